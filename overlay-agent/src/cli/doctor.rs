@@ -7,11 +7,11 @@ use crate::{
     daemon::config,
     doctor::{
         Check, Verdict,
-        check::ok,
+        check::passed_check,
         docker,
         evaluate::evaluate,
         gather::gather,
-        paths::data_path,
+        paths::check_data_path,
         ports::{self, Ports},
     },
     kernel::host::Directories,
@@ -42,7 +42,7 @@ pub async fn run(
     let mut checks = evaluate(&gather(directories, &settings, &vteps, encrypted).await);
     // Without an agent, or without a cluster, there is nobody to reach.
     if let Ok(peers) = context.client.within(AGENT_TIMEOUT).peers().await {
-        checks.push(data_path(&peers));
+        checks.push(check_data_path(&peers));
     }
     let docker_state = docker::gather(&config::Docker::default());
     checks.extend(docker_state.as_ref().map(docker::evaluate));
@@ -65,13 +65,13 @@ pub async fn run(
 
 /// What to open, as checks: nothing on this host can tell whether it is.
 fn port_checks(ports: &Ports) -> Vec<Check> {
-    ports::needed(ports)
-        .map(|(port, purpose)| ok("open between nodes", format!("{port}: {purpose}")))
+    ports::required_ports(ports)
+        .map(|(port, purpose)| passed_check("open between nodes", format!("{port}: {purpose}")))
         .collect()
 }
 
 fn render_ports(ports: &Ports) -> String {
-    let rows: Vec<[String; 2]> = ports::needed(ports)
+    let rows: Vec<[String; 2]> = ports::required_ports(ports)
         .map(|(port, purpose)| [port, purpose.into()])
         .collect();
     table::render_titled(

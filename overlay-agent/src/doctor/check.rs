@@ -24,16 +24,16 @@ pub struct Check {
     pub remedy: Option<String>,
 }
 
-pub fn ok(check: &'static str, detail: impl Into<String>) -> Check {
+pub fn passed_check(check: &'static str, detail: impl Into<String>) -> Check {
     Check {
         check,
         verdict: Verdict::Ok,
-        detail: in_one_line(&detail.into()),
+        detail: join_lines(&detail.into()),
         remedy: None,
     }
 }
 
-pub fn bad(
+pub fn problem_check(
     verdict: Verdict,
     check: &'static str,
     detail: impl Into<String>,
@@ -42,13 +42,13 @@ pub fn bad(
     Check {
         check,
         verdict,
-        detail: in_one_line(&detail.into()),
+        detail: join_lines(&detail.into()),
         remedy: Some(remedy.into()),
     }
 }
 
 /// Other programs say things in several.
-fn in_one_line(text: &str) -> String {
+fn join_lines(text: &str) -> String {
     let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
     let mut lines: Vec<_> = lines.collect();
     lines.dedup();

@@ -7,24 +7,24 @@ use std::{
 
 use super::{
     Check, Verdict,
-    check::{bad, ok},
+    check::{passed_check, problem_check},
 };
 use crate::daemon::{config, docker::DRIVER};
 
-const NAME: &str = "Docker";
+const CHECK: &str = "Docker";
 /// Holds what the engine asks before the agent answers.
-const UNIT: &str = "overlay-docker.socket";
+const SOCKET_UNIT: &str = "overlay-docker.socket";
 
 /// What is there of engine and driver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DockerFindings {
     /// Whether the engine takes connections.
-    engine_answers: bool,
+    daemon_reachable: bool,
     /// The mode of the driver's socket; `None` if there is none.
     driver_mode: Option<u32>,
-    driver_answers: bool,
+    driver_reachable: bool,
     /// Whether systemd opens the driver's socket before it starts the engine; `None` where systemd does not run.
-    socket_first: Option<bool>,
+    socket_unit_enabled: Option<bool>,
 }
 
 /// Looks for an engine; `None` if this host has none.
@@ -33,27 +33,30 @@ pub fn gather(paths: &config::Docker) -> Option<DockerFindings> {
         return None;
     }
     let driver = paths.plugins.join(format!("{DRIVER}.sock"));
-    let enabled = ["/etc/systemd/system", "/usr/lib/systemd/system"]
-        .map(|units| Path::new(units).join("sockets.target.wants").join(UNIT));
+    let enabled = ["/etc/systemd/system", "/usr/lib/systemd/system"].map(|units| {
+        Path::new(units)
+            .join("sockets.target.wants")
+            .join(SOCKET_UNIT)
+    });
     Some(DockerFindings {
-        engine_answers: UnixStream::connect(&*paths.engine).is_ok(),
+        daemon_reachable: UnixStream::connect(&*paths.engine).is_ok(),
         driver_mode: driver
             .metadata()
             .ok()
             .map(|metadata| metadata.mode() & 0o777),
-        driver_answers: UnixStream::connect(&driver).is_ok(),
-        socket_first: Path::new("/run/systemd/system")
+        driver_reachable: UnixStream::connect(&driver).is_ok(),
+        socket_unit_enabled: Path::new("/run/systemd/system")
             .exists()
             .then(|| enabled.iter().any(|unit| unit.exists())),
     })
 }
 
 /// The verdict on a host with an engine.
-pub fn evaluate(found: &DockerFindings) -> Check {
-    let warn = |detail: &str, remedy: &str| bad(Verdict::Warn, NAME, detail, remedy);
-    match *found {
+pub fn evaluate(findings: &DockerFindings) -> Check {
+    let warn = |detail: &str, remedy: &str| problem_check(Verdict::Warn, CHECK, detail, remedy);
+    match *findings {
         DockerFindings {
-            engine_answers: false,
+            daemon_reachable: false,
             ..
         } => warn(
             "cannot connect to the Docker daemon's socket",
@@ -63,7 +66,7 @@ pub fn evaluate(found: &DockerFindings) -> Check {
             driver_mode: None, ..
         }
         | DockerFindings {
-            driver_answers: false,
+            driver_reachable: false,
             ..
         } => warn(
             "the agent's Docker network driver is not reachable, so containers cannot join \
@@ -79,15 +82,15 @@ pub fn evaluate(found: &DockerFindings) -> Check {
             "restart the agent to recreate the socket",
         ),
         DockerFindings {
-            socket_first: Some(false),
+            socket_unit_enabled: Some(false),
             ..
         } => warn(
             "the Docker daemon can start before the network driver, which delays the start of \
              containers on overlay networks",
             "run `systemctl enable --now overlay-docker.socket` (see docs/install.md)",
         ),
-        _ => ok(
-            NAME,
+        _ => passed_check(
+            CHECK,
             "containers can join overlay networks with `docker run --network`",
         ),
     }
@@ -97,60 +100,60 @@ pub fn evaluate(found: &DockerFindings) -> Check {
 mod tests {
     use super::*;
 
-    const GOOD: DockerFindings = DockerFindings {
-        engine_answers: true,
+    const HEALTHY: DockerFindings = DockerFindings {
+        daemon_reachable: true,
         driver_mode: Some(0o600),
-        driver_answers: true,
-        socket_first: Some(true),
+        driver_reachable: true,
+        socket_unit_enabled: Some(true),
     };
 
     #[test]
-    fn each_lack_is_named_with_its_remedy() {
-        assert_eq!(evaluate(&GOOD).verdict, Verdict::Ok);
+    fn each_docker_problem_warns_with_a_remedy() {
+        assert_eq!(evaluate(&HEALTHY).verdict, Verdict::Ok);
         let not_under_systemd = DockerFindings {
-            socket_first: None,
-            ..GOOD
+            socket_unit_enabled: None,
+            ..HEALTHY
         };
         assert_eq!(evaluate(&not_under_systemd).verdict, Verdict::Ok);
-        for (found, word) in [
+        for (findings, expected) in [
             (
                 DockerFindings {
-                    engine_answers: false,
-                    ..GOOD
+                    daemon_reachable: false,
+                    ..HEALTHY
                 },
                 "systemctl status docker",
             ),
             (
                 DockerFindings {
                     driver_mode: None,
-                    driver_answers: false,
-                    ..GOOD
+                    driver_reachable: false,
+                    ..HEALTHY
                 },
                 "start the agent",
             ),
             (
                 DockerFindings {
                     driver_mode: Some(0o666),
-                    ..GOOD
+                    ..HEALTHY
                 },
                 "recreate",
             ),
             (
                 DockerFindings {
-                    socket_first: Some(false),
-                    ..GOOD
+                    socket_unit_enabled: Some(false),
+                    ..HEALTHY
                 },
-                UNIT,
+                SOCKET_UNIT,
             ),
         ] {
-            let check = evaluate(&found);
+            let check = evaluate(&findings);
             assert_eq!(check.verdict, Verdict::Warn);
-            assert!(check.remedy.unwrap().contains(word), "{found:?}");
+            assert!(check.remedy.unwrap().contains(expected), "{findings:?}");
         }
     }
 
     #[test]
-    fn a_host_without_an_engine_has_nothing_to_check() {
+    fn host_without_docker_has_no_findings() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("docker.sock");
         let paths: config::Docker =

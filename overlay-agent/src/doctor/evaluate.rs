@@ -4,41 +4,41 @@ use overlay_ebpf::packet::mtu::{Carrier, Family, MIN_INNER_IPV6, inner_mtu};
 
 use super::{
     Check, Findings, Jit, Verdict,
-    check::{bad, ok},
-    modules::{ipsec, modules},
+    check::{passed_check, problem_check},
+    modules::{check_ipsec, check_modules},
 };
 
 /// Judges every finding, in the order in which a data plane would stumble over them.
-pub fn evaluate(found: &Findings) -> Vec<Check> {
+pub fn evaluate(findings: &Findings) -> Vec<Check> {
     let mut checks = vec![
-        capabilities(found),
-        kernel(found),
+        check_capabilities(findings),
+        check_kernel_version(findings),
         // Others than this program may look for it.
-        ok("programs", "the BPF programs are embedded in this binary"),
-        bpf(found),
-        tcx(found),
-        programs_before(found),
+        passed_check("programs", "the BPF programs are embedded in this binary"),
+        check_bpf(findings),
+        check_tcx(findings),
+        check_program_order(findings),
     ];
-    checks.extend(modules(found));
-    checks.push(ipsec(found));
-    checks.push(aes_gcm(found));
-    checks.push(conflicts(found));
-    checks.push(disable_xfrm(found));
-    checks.push(rp_filter(found));
-    checks.push(firewall(found));
-    checks.push(flow_table(found));
-    checks.push(forward(found));
-    checks.push(vxlan_port(found));
-    checks.push(ledger(found));
-    checks.push(processors(found));
-    checks.push(ipv6(found));
-    checks.extend(devices(found));
-    if found.capabilities == 0 {
-        checks.retain(|check| !PRIVILEGED.contains(&check.check));
-    } else if !missing_capabilities(found).is_empty() {
+    checks.extend(check_modules(findings));
+    checks.push(check_ipsec(findings));
+    checks.push(check_aes_gcm(findings));
+    checks.push(check_xfrm_conflicts(findings));
+    checks.push(check_disable_xfrm(findings));
+    checks.push(check_rp_filter(findings));
+    checks.push(check_firewall(findings));
+    checks.push(check_flow_table(findings));
+    checks.push(check_forward_chains(findings));
+    checks.push(check_vxlan_port(findings));
+    checks.push(check_key_ledger(findings));
+    checks.push(check_cpu_balance(findings));
+    checks.push(check_ipv6(findings));
+    checks.extend(check_devices(findings));
+    if findings.capabilities == 0 {
+        checks.retain(|check| !PRIVILEGED_CHECKS.contains(&check.check));
+    } else if !missing_capabilities(findings).is_empty() {
         for check in &mut checks {
-            if PRIVILEGED.contains(&check.check) {
-                *check = bad(
+            if PRIVILEGED_CHECKS.contains(&check.check) {
+                *check = problem_check(
                     Verdict::Warn,
                     check.check,
                     "not checked: this check requires the missing capabilities",
@@ -51,7 +51,7 @@ pub fn evaluate(found: &Findings) -> Vec<Check> {
 }
 
 /// Checks whose findings mean nothing without privileges: what may not be looked at seems not to be there.
-const PRIVILEGED: [&str; 8] = [
+const PRIVILEGED_CHECKS: [&str; 8] = [
     "TCX",
     "program order",
     "IPsec",
@@ -62,7 +62,7 @@ const PRIVILEGED: [&str; 8] = [
     "processors",
 ];
 
-fn missing_capabilities(found: &Findings) -> Vec<&'static str> {
+fn missing_capabilities(findings: &Findings) -> Vec<&'static str> {
     // include/uapi/linux/capability.h
     [
         (12, "CAP_NET_ADMIN"),
@@ -70,31 +70,31 @@ fn missing_capabilities(found: &Findings) -> Vec<&'static str> {
         (39, "CAP_BPF"),
     ]
     .into_iter()
-    .filter(|(bit, _)| found.capabilities >> bit & 1 == 0)
+    .filter(|(bit, _)| findings.capabilities >> bit & 1 == 0)
     .map(|(_, name)| name)
     .collect()
 }
 
-fn capabilities(found: &Findings) -> Check {
-    let missing = missing_capabilities(found);
+fn check_capabilities(findings: &Findings) -> Check {
+    let missing = missing_capabilities(findings);
     if missing.is_empty() {
-        ok(
+        passed_check(
             "privileges",
             "this process has CAP_NET_ADMIN, CAP_SYS_ADMIN and CAP_BPF",
         )
-    } else if found.capabilities == 0 {
+    } else if findings.capabilities == 0 {
         // The agent has its own.
-        bad(
+        problem_check(
             Verdict::Warn,
             "privileges",
             format!(
                 "this process has no capabilities, so these checks were skipped: {}",
-                PRIVILEGED.join(", ")
+                PRIVILEGED_CHECKS.join(", ")
             ),
             "run `overlay doctor` as root",
         )
     } else {
-        bad(
+        problem_check(
             Verdict::Fail,
             "privileges",
             format!("this process lacks {}", missing.join(", ")),
@@ -104,26 +104,28 @@ fn capabilities(found: &Findings) -> Check {
 }
 
 /// Major and minor number of a release.
-fn version(release: &str) -> Option<(u32, u32)> {
+fn parse_kernel_version(release: &str) -> Option<(u32, u32)> {
     let mut numbers = release.split(|c: char| !c.is_ascii_digit());
     Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
 }
 
-fn kernel(found: &Findings) -> Check {
-    match version(&found.release) {
-        Some(version) if version >= (6, 1) => ok("kernel", format!("Linux {}", found.release)),
-        _ => bad(
+fn check_kernel_version(findings: &Findings) -> Check {
+    match parse_kernel_version(&findings.kernel_release) {
+        Some(version) if version >= (6, 1) => {
+            passed_check("kernel", format!("Linux {}", findings.kernel_release))
+        }
+        _ => problem_check(
             Verdict::Fail,
             "kernel",
-            format!("Linux {}", found.release),
+            format!("Linux {}", findings.kernel_release),
             "use Linux 6.1 or later",
         ),
     }
 }
 
-fn bpf(found: &Findings) -> Check {
-    if !found.btf {
-        return bad(
+fn check_bpf(findings: &Findings) -> Check {
+    if !findings.btf {
+        return problem_check(
             Verdict::Warn,
             "BPF",
             "the kernel has no BTF (/sys/kernel/btf/vmlinux)",
@@ -131,8 +133,8 @@ fn bpf(found: &Findings) -> Check {
              names",
         );
     }
-    if !found.bpffs {
-        return bad(
+    if !findings.bpffs {
+        return problem_check(
             Verdict::Warn,
             "BPF",
             "no BPF file system is mounted",
@@ -140,25 +142,25 @@ fn bpf(found: &Findings) -> Check {
              possible",
         );
     }
-    match found.jit {
-        Jit::On => ok(
+    match findings.jit {
+        Jit::On => passed_check(
             "BPF",
             "BTF, the BPF file system and the JIT compiler are available",
         ),
-        Jit::Off => bad(
+        Jit::Off => problem_check(
             Verdict::Warn,
             "BPF",
             "the JIT compiler is disabled, so BPF programs are interpreted",
             "run `sysctl -w net.core.bpf_jit_enable=1`",
         ),
-        Jit::Missing => bad(
+        Jit::Missing => problem_check(
             Verdict::Warn,
             "BPF",
             "the JIT compiler is missing or disabled, so BPF programs are interpreted",
             "run `sysctl -w net.core.bpf_jit_enable=1` on the host; if that sysctl does not \
              exist, use a kernel with CONFIG_BPF_JIT",
         ),
-        Jit::Unknown => bad(
+        Jit::Unknown => problem_check(
             Verdict::Warn,
             "BPF",
             "cannot load a test BPF program to check the JIT compiler",
@@ -167,14 +169,14 @@ fn bpf(found: &Findings) -> Check {
     }
 }
 
-fn tcx(found: &Findings) -> Check {
-    if found.tcx {
-        ok(
+fn check_tcx(findings: &Findings) -> Check {
+    if findings.tcx {
+        passed_check(
             "TCX",
             "available: BPF programs are attached as pinned links",
         )
     } else {
-        bad(
+        problem_check(
             Verdict::Warn,
             "TCX",
             "not available (added in Linux 6.6): BPF programs are attached with clsact instead",
@@ -183,60 +185,62 @@ fn tcx(found: &Findings) -> Check {
     }
 }
 
-fn programs_before(found: &Findings) -> Check {
-    if found.programs_before.is_empty() {
-        return ok(
+fn check_program_order(findings: &Findings) -> Check {
+    if findings.preceding_programs.is_empty() {
+        return passed_check(
             "program order",
             "no other software's BPF program runs before the overlay's programs",
         );
     }
-    bad(
+    problem_check(
         Verdict::Warn,
         "program order",
-        found.programs_before.join("; "),
+        findings.preceding_programs.join("; "),
         "the overlay's BPF programs run only if these programs return TC_ACT_UNSPEC: make sure \
          that they do, or attach them after the overlay's programs (identify them with `bpftool \
          net show` and `bpftool prog show id`)",
     )
 }
 
-fn aes_gcm(found: &Findings) -> Check {
+fn check_aes_gcm(findings: &Findings) -> Check {
     // Portable drivers say so in their names; those of instruction sets and devices do not.
-    match &found.aes_gcm {
-        None if found.ipsec_error.is_some() || found.ipsec_skipped => {
-            ok("AES-GCM", "not checked, because IPsec is not in use")
+    match &findings.aes_gcm {
+        None if findings.ipsec_error.is_some() || findings.ipsec_skipped => {
+            passed_check("AES-GCM", "not checked, because IPsec is not in use")
         }
-        None => bad(
+        None => problem_check(
             Verdict::Warn,
             "AES-GCM",
             "/proc/crypto does not list rfc4106(gcm(aes)) yet",
             "no action is needed: the kernel loads the cipher when the first SA is installed",
         ),
-        Some(driver) if driver.contains("generic") || driver.contains("(ctr(aes-lib") => bad(
-            Verdict::Warn,
-            "AES-GCM",
-            format!("not hardware-accelerated ({driver})"),
-            "load the crypto module for this CPU (such as aesni_intel or ghash_ce), or use a CPU \
+        Some(driver) if driver.contains("generic") || driver.contains("(ctr(aes-lib") => {
+            problem_check(
+                Verdict::Warn,
+                "AES-GCM",
+                format!("not hardware-accelerated ({driver})"),
+                "load the crypto module for this CPU (such as aesni_intel or ghash_ce), or use a CPU \
              with AES instructions",
-        ),
-        Some(driver) => ok("AES-GCM", format!("hardware-accelerated ({driver})")),
+            )
+        }
+        Some(driver) => passed_check("AES-GCM", format!("hardware-accelerated ({driver})")),
     }
 }
 
-fn conflicts(found: &Findings) -> Check {
-    if found.conflicts.is_empty() {
-        return ok(
+fn check_xfrm_conflicts(findings: &Findings) -> Check {
+    if findings.xfrm_conflicts.is_empty() {
+        return passed_check(
             "XFRM",
             "no XFRM policy or SA of other software affects overlay traffic",
         );
     }
-    let opens = found.conflicts.iter().any(|(opens, _)| *opens);
-    let list: Vec<&str> = found
-        .conflicts
+    let opens = findings.xfrm_conflicts.iter().any(|(opens, _)| *opens);
+    let list: Vec<&str> = findings
+        .xfrm_conflicts
         .iter()
-        .map(|(_, what)| what.as_str())
+        .map(|(_, description)| description.as_str())
         .collect();
-    bad(
+    problem_check(
         if opens { Verdict::Fail } else { Verdict::Warn },
         "XFRM",
         list.join("; "),
@@ -245,12 +249,12 @@ fn conflicts(found: &Findings) -> Check {
     )
 }
 
-fn disable_xfrm(found: &Findings) -> Check {
-    if found.disable_xfrm.is_empty() {
-        ok("disable_xfrm", "not set on any device")
+fn check_disable_xfrm(findings: &Findings) -> Check {
+    if findings.disable_xfrm.is_empty() {
+        passed_check("disable_xfrm", "not set on any device")
     } else {
-        let devices = found.disable_xfrm.join(", ");
-        bad(
+        let devices = findings.disable_xfrm.join(", ");
+        problem_check(
             Verdict::Fail,
             "disable_xfrm",
             format!(
@@ -262,9 +266,9 @@ fn disable_xfrm(found: &Findings) -> Check {
     }
 }
 
-fn rp_filter(found: &Findings) -> Check {
-    match found.rp_filter_all {
-        1 => bad(
+fn check_rp_filter(findings: &Findings) -> Check {
+    match findings.rp_filter_all {
+        1 => problem_check(
             Verdict::Fail,
             "rp_filter",
             "net.ipv4.conf.all.rp_filter = 1 (strict) drops packets before they reach IPsec, so \
@@ -272,42 +276,42 @@ fn rp_filter(found: &Findings) -> Check {
             "set rp_filter per device instead and run `sysctl -w net.ipv4.conf.all.rp_filter=0`, \
              or set it to 2 (loose)",
         ),
-        value => ok(
+        value => passed_check(
             "rp_filter",
             format!("net.ipv4.conf.all.rp_filter = {value}"),
         ),
     }
 }
 
-fn firewall(found: &Findings) -> Check {
-    match &found.firewall_error {
-        _ if !found.nft => bad(
+fn check_firewall(findings: &Findings) -> Check {
+    match &findings.firewall_error {
+        _ if !findings.nft => problem_check(
             Verdict::Fail,
             "nft",
             "the `nft` command is missing or failed, so encrypted networks stay closed (their \
              traffic is dropped)",
             "install nftables (Debian: `apt install nftables`) and run as root",
         ),
-        Some(error) => bad(
+        Some(error) => problem_check(
             Verdict::Fail,
             "nft",
             format!("the overlay's firewall rules are not installed correctly: {error}"),
             "the agent restores the rules within a second; if the problem persists, check the \
              agent's log to find out what is changing them",
         ),
-        None => ok("nft", "the `nft` command works"),
+        None => passed_check("nft", "the `nft` command works"),
     }
 }
 
-fn flow_table(found: &Findings) -> Check {
-    match &found.flow_table_error {
-        _ if !found.nft => bad(
+fn check_flow_table(findings: &Findings) -> Check {
+    match &findings.flow_table_error {
+        _ if !findings.nft => problem_check(
             Verdict::Warn,
             "flowtable",
             "not checked: the `nft` command is missing or failed",
             "install nftables (Debian: `apt install nftables`) and run as root",
         ),
-        Some(error) => bad(
+        Some(error) => problem_check(
             Verdict::Warn,
             "flowtable",
             format!(
@@ -316,66 +320,66 @@ fn flow_table(found: &Findings) -> Check {
             ),
             "use a kernel with nftables flowtables (CONFIG_NF_FLOW_TABLE_INET, CONFIG_NFT_FLOW_OFFLOAD, CONFIG_NFT_NAT)",
         ),
-        None if found.flow_table_skipped => ok(
+        None if findings.flow_table_skipped => passed_check(
             "flowtable",
             "not checked: the check would load kernel modules that only open encrypted networks \
              need",
         ),
-        None => ok(
+        None => passed_check(
             "flowtable",
             "the kernel can use a flowtable to speed up encrypted traffic",
         ),
     }
 }
 
-fn forward(found: &Findings) -> Check {
-    if !found.owned_tables.is_empty() {
-        let (tables, remedies): (Vec<_>, Vec<_>) = found.owned_tables.iter().cloned().unzip();
-        return bad(
+fn check_forward_chains(findings: &Findings) -> Check {
+    if !findings.owned_tables.is_empty() {
+        let (tables, remedies): (Vec<_>, Vec<_>) = findings.owned_tables.iter().cloned().unzip();
+        return problem_check(
             Verdict::Warn,
             "FORWARD",
             tables.join("; "),
             remedies.join("; "),
         );
     }
-    if found.foreign_chains.is_empty() {
-        ok(
+    if findings.foreign_chains.is_empty() {
+        passed_check(
             "FORWARD",
             "no other software's firewall chain filters forwarded packets or ESP",
         )
     } else {
-        ok(
+        passed_check(
             "FORWARD",
             format!(
                 "other software filters forwarded packets or ESP ({}): a rule at the top of each \
                  chain accepts tunnel traffic, and the chain's drop rules apply to egress traffic",
-                found.foreign_chains.join(", ")
+                findings.foreign_chains.join(", ")
             ),
         )
     }
 }
 
-fn vxlan_port(found: &Findings) -> Check {
-    if found.port_sharers.is_empty() {
-        return ok(
+fn check_vxlan_port(findings: &Findings) -> Check {
+    if findings.other_port_users.is_empty() {
+        return passed_check(
             "port",
-            format!("no other software uses UDP port {}", found.port),
+            format!("no other software uses UDP port {}", findings.port),
         );
     }
-    ok(
+    passed_check(
         "port",
         format!(
             "UDP port {} is shared with {}: this works unless two networks use the same VNI",
-            found.port,
-            found.port_sharers.join(", ")
+            findings.port,
+            findings.other_port_users.join(", ")
         ),
     )
 }
 
-fn ledger(found: &Findings) -> Check {
-    match &found.volatile_state {
-        None => ok("ledger", "the ledger of used keys survives a reboot"),
-        Some(directory) => bad(
+fn check_key_ledger(findings: &Findings) -> Check {
+    match &findings.volatile_state_dir {
+        None => passed_check("ledger", "the ledger of used keys survives a reboot"),
+        Some(directory) => problem_check(
             Verdict::Warn,
             "ledger",
             format!(
@@ -389,24 +393,27 @@ fn ledger(found: &Findings) -> Check {
 }
 
 /// Below so many received bytes it does not matter who decrypts them.
-const MUCH: u64 = 10 << 30;
+const MIN_CPU_CHECK_BYTES: u64 = 10 << 30;
 
-fn processors(found: &Findings) -> Check {
+fn check_cpu_balance(findings: &Findings) -> Check {
     const CHECK: &str = "processors";
-    let all: u64 = found.decrypted.iter().sum();
-    let shares = found.decrypted.iter().enumerate();
+    let total: u64 = findings.decrypted_bytes.iter().sum();
+    let shares = findings.decrypted_bytes.iter().enumerate();
     let busiest = shares.max_by_key(|(_, bytes)| **bytes);
-    let Some((cpu, most)) = busiest.filter(|_| all > 0) else {
-        return ok(CHECK, "no ESP traffic has been received yet");
+    let Some((cpu, busiest_bytes)) = busiest.filter(|_| total > 0) else {
+        return passed_check(CHECK, "no ESP traffic has been received yet");
     };
-    let percent = 100.0 * *most as f64 / all as f64;
+    let percent = 100.0 * *busiest_bytes as f64 / total as f64;
     let detail = format!(
         "the busiest CPU (CPU {cpu}) has decrypted {percent:.0}% of the received ESP traffic"
     );
-    if found.decrypted.len() == 1 || all < MUCH || percent < 70.0 {
-        return ok(CHECK, detail);
+    if findings.decrypted_bytes.len() == 1 || total < MIN_CPU_CHECK_BYTES || percent < 70.0 {
+        return passed_check(CHECK, detail);
     }
-    let nics = found.devices.iter().filter(|(_, device)| device.hardware);
+    let nics = findings
+        .devices
+        .iter()
+        .filter(|(_, device)| device.hardware);
     let nics: Vec<&str> = nics.map(|(name, _)| name.as_str()).collect();
     let nic = if let [nic] = nics[..] { nic } else { "DEVICE" };
     let remedy = format!(
@@ -414,25 +421,25 @@ fn processors(found: &Findings) -> Check {
          rx-flow-hash esp4 sdfn` (`esp6` for IPv6). If the NIC does not support that, set `xdp = \
          \"native\"` to steer ESP across CPUs; on virtio_net, `auto` also does this"
     );
-    bad(Verdict::Warn, CHECK, detail, remedy)
+    problem_check(Verdict::Warn, CHECK, detail, remedy)
 }
 
-fn ipv6(found: &Findings) -> Check {
-    if !found.ipv6 {
-        return bad(
+fn check_ipv6(findings: &Findings) -> Check {
+    if !findings.ipv6 {
+        return problem_check(
             Verdict::Warn,
             "IPv6",
             "IPv6 is disabled in the kernel, so nodes cannot use IPv6 underlay (VTEP) addresses",
             "if you need an IPv6 underlay, boot without ipv6.disable=1",
         );
     }
-    if found.force_forwarding || found.ipv6_forwarding {
-        ok(
+    if findings.force_forwarding || findings.ipv6_forwarding {
+        passed_check(
             "IPv6",
             "the kernel can forward overlay packets to IPsec over IPv6",
         )
     } else {
-        ok(
+        passed_check(
             "IPv6",
             "an encrypted network on an IPv6 underlay will set net.ipv6.conf.all.forwarding = 1 \
              and keep router advertisements working, until the data plane is removed. The host \
@@ -442,13 +449,13 @@ fn ipv6(found: &Findings) -> Check {
     }
 }
 
-fn devices(found: &Findings) -> Vec<Check> {
+fn check_devices(findings: &Findings) -> Vec<Check> {
     let mut checks = Vec::new();
-    let carrier = Carrier::of(true, found.esp_in_udp_port);
-    for (name, device) in &found.devices {
+    let carrier = Carrier::of(true, findings.esp_in_udp_port);
+    for (name, device) in &findings.devices {
         let inner = inner_mtu(device.mtu, Family::V6, carrier);
         checks.push(match inner {
-            Some(mtu) if mtu >= MIN_INNER_IPV6 => ok(
+            Some(mtu) if mtu >= MIN_INNER_IPV6 => passed_check(
                 "MTU",
                 format!(
                     "{name}: MTU {} gives encrypted networks an MTU of {} over IPv4 and {mtu} \
@@ -457,7 +464,7 @@ fn devices(found: &Findings) -> Vec<Check> {
                     inner_mtu(device.mtu, Family::V4, carrier).unwrap_or(0)
                 ),
             ),
-            _ => bad(
+            _ => problem_check(
                 Verdict::Warn,
                 "MTU",
                 format!(
@@ -481,7 +488,7 @@ fn devices(found: &Findings) -> Vec<Check> {
             continue;
         }
         checks.push(if device.offloads.is_empty() {
-            bad(
+            problem_check(
                 Verdict::Warn,
                 "offloads",
                 format!(
@@ -490,9 +497,9 @@ fn devices(found: &Findings) -> Vec<Check> {
                 "install ethtool",
             )
         } else if off.is_empty() {
-            ok("offloads", format!("{name}: GRO, GSO and TSO are enabled"))
+            passed_check("offloads", format!("{name}: GRO, GSO and TSO are enabled"))
         } else {
-            bad(
+            problem_check(
                 Verdict::Warn,
                 "offloads",
                 format!("{name}: {} disabled", off.join(", ")),
@@ -514,10 +521,10 @@ mod tests {
         kernel::modules::{ModuleStatus, Presence, WANTED},
     };
 
-    fn good() -> Findings {
+    fn healthy_findings() -> Findings {
         Findings {
             capabilities: u64::MAX,
-            release: "6.12.30-amd64".into(),
+            kernel_release: "6.12.30-amd64".into(),
             btf: true,
             bpffs: true,
             jit: Jit::On,
@@ -548,8 +555,8 @@ mod tests {
         }
     }
 
-    fn verdict(found: &Findings, name: &str) -> Verdict {
-        evaluate(found)
+    fn verdict(findings: &Findings, name: &str) -> Verdict {
+        evaluate(findings)
             .into_iter()
             .filter(|check| check.check == name)
             .map(|check| {
@@ -561,30 +568,34 @@ mod tests {
     }
 
     #[test]
-    fn good_host_passes_every_check() {
-        for check in evaluate(&good()) {
+    fn healthy_host_passes_every_check() {
+        for check in evaluate(&healthy_findings()) {
             assert_eq!(check.verdict, Verdict::Ok, "{check:?}");
         }
     }
 
     #[test]
-    fn each_shortcoming_is_found_and_has_a_remedy() {
-        type Spoil = fn(&mut Findings);
-        let cases: [(&str, Verdict, Spoil); 26] = [
+    fn each_host_problem_is_reported_with_a_remedy() {
+        type Mutation = fn(&mut Findings);
+        let cases: [(&str, Verdict, Mutation); 26] = [
             ("privileges", Verdict::Fail, |f| f.capabilities = 1 << 12),
             ("privileges", Verdict::Warn, |f| f.capabilities = 0),
             ("module", Verdict::Warn, |f| {
-                f.release = "6.12.118+deb13-amd64".into()
+                f.kernel_release = "6.12.118+deb13-amd64".into()
             }),
-            ("kernel", Verdict::Fail, |f| f.release = "5.15.0-91".into()),
-            ("kernel", Verdict::Fail, |f| f.release = "unknown".into()),
+            ("kernel", Verdict::Fail, |f| {
+                f.kernel_release = "5.15.0-91".into()
+            }),
+            ("kernel", Verdict::Fail, |f| {
+                f.kernel_release = "unknown".into()
+            }),
             ("BPF", Verdict::Warn, |f| f.btf = false),
             ("BPF", Verdict::Warn, |f| f.bpffs = false),
             ("BPF", Verdict::Warn, |f| f.jit = Jit::Off),
             ("BPF", Verdict::Warn, |f| f.jit = Jit::Missing),
             ("TCX", Verdict::Warn, |f| f.tcx = false),
             ("program order", Verdict::Warn, |f| {
-                f.programs_before.push("program x runs first".into());
+                f.preceding_programs.push("program x runs first".into());
             }),
             ("module", Verdict::Warn, |f| {
                 f.modules[0].presence = Presence::Missing;
@@ -592,7 +603,7 @@ mod tests {
             ("module", Verdict::Warn, |f| {
                 let offload = f.modules.iter_mut().find(|it| it.module.is_offload());
                 offload.unwrap().presence = Presence::Installed;
-                f.encrypted = true;
+                f.has_encrypted_network = true;
             }),
             ("IPsec", Verdict::Fail, |f| {
                 f.ipsec_error = Some("no ESP".into())
@@ -601,10 +612,10 @@ mod tests {
                 f.aes_gcm = Some("rfc4106(gcm_base(ctr(aes-generic),ghash-generic))".into());
             }),
             ("XFRM", Verdict::Fail, |f| {
-                f.conflicts.push((true, "policy".into()));
+                f.xfrm_conflicts.push((true, "policy".into()));
             }),
             ("XFRM", Verdict::Warn, |f| {
-                f.conflicts.push((false, "policy".into()));
+                f.xfrm_conflicts.push((false, "policy".into()));
             }),
             ("disable_xfrm", Verdict::Fail, |f| {
                 f.disable_xfrm.push("eth0".into());
@@ -622,10 +633,10 @@ mod tests {
                 f.owned_tables.push(table);
             }),
             ("processors", Verdict::Warn, |f| {
-                f.decrypted = vec![1, MUCH, 2, 3]
+                f.decrypted_bytes = vec![1, MIN_CPU_CHECK_BYTES, 2, 3]
             }),
             ("ledger", Verdict::Warn, |f| {
-                f.volatile_state = Some("/run/overlay".into());
+                f.volatile_state_dir = Some("/run/overlay".into());
             }),
             ("offloads", Verdict::Warn, |f| {
                 for device in f.devices.values_mut() {
@@ -633,22 +644,22 @@ mod tests {
                 }
             }),
         ];
-        for (name, wanted, spoil) in cases {
-            let mut found = good();
-            spoil(&mut found);
-            assert_eq!(verdict(&found, name), wanted, "{name}");
+        for (name, expected, mutate) in cases {
+            let mut findings = healthy_findings();
+            mutate(&mut findings);
+            assert_eq!(verdict(&findings, name), expected, "{name}");
         }
         // Without IPsec that is one finding, in one line.
-        let mut found = good();
-        found.ipsec_error = Some("cannot install an SA\n  Protocol not supported\n".into());
-        found.aes_gcm = None;
-        for status in &mut found.modules {
+        let mut findings = healthy_findings();
+        findings.ipsec_error = Some("cannot install an SA\n  Protocol not supported\n".into());
+        findings.aes_gcm = None;
+        for status in &mut findings.modules {
             status.presence = Presence::Missing;
         }
-        found
+        findings
             .modules
             .retain(|it| it.module.is_for_ipsec() || it.module.is_offload());
-        let checks = evaluate(&found).into_iter();
+        let checks = evaluate(&findings).into_iter();
         let wrong: Vec<_> = checks
             .filter(|check| check.verdict != Verdict::Ok)
             .collect();
@@ -659,25 +670,25 @@ mod tests {
         // What cannot be looked at is not called good.
         let container = Findings {
             capabilities: 1 << 12,
-            ..good()
+            ..healthy_findings()
         };
-        for name in PRIVILEGED {
+        for name in PRIVILEGED_CHECKS {
             assert_eq!(verdict(&container, name), Verdict::Warn, "{name}");
         }
-        let nobody = Findings {
+        let unprivileged = Findings {
             capabilities: 0,
-            ..good()
+            ..healthy_findings()
         };
-        let mut checks = evaluate(&nobody).into_iter();
-        assert!(!checks.any(|check| PRIVILEGED.contains(&check.check)));
-        let mut found = good();
-        found.devices.get_mut("eth0").unwrap().offloads.clear();
-        assert_eq!(verdict(&found, "offloads"), Verdict::Warn);
-        let mut found = good();
-        found.port_sharers.push("device flannel.1".into());
-        assert_eq!(verdict(&found, "port"), Verdict::Ok);
-        let mut found = good();
-        found.rp_filter_all = 2;
-        assert_eq!(verdict(&found, "rp_filter"), Verdict::Ok);
+        let mut checks = evaluate(&unprivileged).into_iter();
+        assert!(!checks.any(|check| PRIVILEGED_CHECKS.contains(&check.check)));
+        let mut findings = healthy_findings();
+        findings.devices.get_mut("eth0").unwrap().offloads.clear();
+        assert_eq!(verdict(&findings, "offloads"), Verdict::Warn);
+        let mut findings = healthy_findings();
+        findings.other_port_users.push("device flannel.1".into());
+        assert_eq!(verdict(&findings, "port"), Verdict::Ok);
+        let mut findings = healthy_findings();
+        findings.rp_filter_all = 2;
+        assert_eq!(verdict(&findings, "rp_filter"), Verdict::Ok);
     }
 }

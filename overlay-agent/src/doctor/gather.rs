@@ -29,16 +29,16 @@ pub async fn gather(
     directories: &Directories,
     settings: &DataPlaneSettings,
     vteps: &[std::net::IpAddr],
-    encrypted: bool,
+    has_encrypted_network: bool,
 ) -> Findings {
     let pins = &directories.pins;
     let ipv6 = Path::new("/proc/sys/net/ipv6").exists();
     let view = firewall::FirewallView::default();
     let nft = view.works().await;
-    let devices = devices().await;
+    let devices = underlay_devices().await;
     let disable_xfrm = std::iter::once("all")
         .chain(devices.keys().map(String::as_str))
-        .filter(|device| number(&format!("net/ipv4/conf/{device}/disable_xfrm")) > 0)
+        .filter(|device| read_sysctl_u8(&format!("net/ipv4/conf/{device}/disable_xfrm")) > 0)
         .map(str::to_owned)
         .collect();
     let (foreign_chains, owned_tables) = if nft {
@@ -61,7 +61,7 @@ pub async fn gather(
         families.extend(ipv6.then_some(Family::V6));
     }
     let modules = modules::inspect(&families);
-    let may_probe = encrypted || !modules::is_modular();
+    let may_probe = has_encrypted_network || !modules::is_modular();
     let ipsec_skipped = modules.iter().any(|status| {
         let needs_loading = status.module.is_for_ipsec() && status.presence != Presence::Loaded;
         needs_loading && (!may_probe || status.forbidden.is_some())
@@ -76,29 +76,29 @@ pub async fn gather(
         false => None,
     };
     Findings {
-        capabilities: capabilities(),
-        release: sysctl::read("kernel/osrelease")
+        capabilities: effective_capabilities(),
+        kernel_release: sysctl::read("kernel/osrelease")
             .ok()
             .flatten()
             .unwrap_or_default(),
         btf: Path::new("/sys/kernel/btf/vmlinux").exists(),
         bpffs: is_bpffs(pins),
-        jit: jit(),
+        jit: detect_jit(),
         tcx: bpf::supports_tcx().unwrap_or(false),
         modules,
         // After the attempt above, which makes the kernel instantiate the algorithm.
         aes_gcm: fs::read_to_string("/proc/crypto")
             .ok()
-            .and_then(|crypto| aes_gcm(&crypto)),
-        encrypted,
+            .and_then(|crypto| aes_gcm_driver(&crypto)),
+        has_encrypted_network,
         ipsec_skipped,
         ipsec_error: ipsec_error.map(|error| error.to_string()),
         devices,
-        port_sharers: shared_port::others(settings.port).await.unwrap_or_default(),
-        conflicts: conflicts(settings, vteps).await,
-        decrypted: decrypted(pins),
-        programs_before: programs_before(pins).await,
-        rp_filter_all: number("net/ipv4/conf/all/rp_filter"),
+        other_port_users: shared_port::others(settings.port).await.unwrap_or_default(),
+        xfrm_conflicts: xfrm_conflicts(settings, vteps).await,
+        decrypted_bytes: decrypted_bytes_per_cpu(pins),
+        preceding_programs: preceding_programs(pins).await,
+        rp_filter_all: read_sysctl_u8("net/ipv4/conf/all/rp_filter"),
         disable_xfrm,
         foreign_chains: foreign_chains
             .into_iter()
@@ -112,11 +112,11 @@ pub async fn gather(
         flow_table_error,
         flow_table_skipped,
         firewall_error,
-        volatile_state: is_volatile(&directories.state)
+        volatile_state_dir: is_volatile(&directories.state)
             .then(|| directories.state.display().to_string()),
         ipv6,
         force_forwarding: Path::new("/proc/sys/net/ipv6/conf/default/force_forwarding").exists(),
-        ipv6_forwarding: number("net/ipv6/conf/all/forwarding") > 0,
+        ipv6_forwarding: read_sysctl_u8("net/ipv6/conf/all/forwarding") > 0,
         port: settings.port,
         esp_in_udp_port: settings.esp_in_udp_port.unwrap_or(0),
     }
@@ -131,7 +131,7 @@ async fn firewall_error(view: &firewall::FirewallView) -> Option<String> {
     }
 }
 
-fn jit() -> Jit {
+fn detect_jit() -> Jit {
     match bpf::compiles() {
         Ok(true) => Jit::On,
         // Only the first network namespace shows the setting; what is off there is off everywhere.
@@ -146,7 +146,7 @@ fn jit() -> Jit {
     }
 }
 
-fn number(path: &str) -> u8 {
+fn read_sysctl_u8(path: &str) -> u8 {
     sysctl::read(path)
         .ok()
         .flatten()
@@ -154,7 +154,7 @@ fn number(path: &str) -> u8 {
         .unwrap_or(0)
 }
 
-fn capabilities() -> u64 {
+fn effective_capabilities() -> u64 {
     fs::read_to_string("/proc/self/status")
         .ok()
         .and_then(|status| {
@@ -167,24 +167,24 @@ fn capabilities() -> u64 {
 /// Whether it is, or would be made, on a BPF file system.
 fn is_bpffs(pins: &Path) -> bool {
     // BPF_FS_MAGIC, include/uapi/linux/magic.h
-    file_system(pins) == Some(0xcafe_4a11)
+    file_system_type(pins) == Some(0xcafe_4a11)
 }
 
 /// Whether it is, or would be made, in memory.
 fn is_volatile(state: &Path) -> bool {
     // TMPFS_MAGIC and RAMFS_MAGIC, include/uapi/linux/magic.h
-    matches!(file_system(state), Some(0x0102_1994 | 0x8584_58f6))
+    matches!(file_system_type(state), Some(0x0102_1994 | 0x8584_58f6))
 }
 
 /// The magic number of the file system that the nearest existing directory is on.
-fn file_system(path: &Path) -> Option<i64> {
+fn file_system_type(path: &Path) -> Option<i64> {
     path.ancestors()
         .find_map(|path| rustix::fs::statfs(path).ok())
         .map(|status| status.f_type)
 }
 
 /// The driver that the kernel would take: the one with the highest priority.
-fn aes_gcm(crypto: &str) -> Option<String> {
+fn aes_gcm_driver(crypto: &str) -> Option<String> {
     crypto
         .split("\n\n")
         .filter_map(|block| {
@@ -201,7 +201,7 @@ fn aes_gcm(crypto: &str) -> Option<String> {
         .map(|(_, driver)| driver.to_owned())
 }
 
-async fn devices() -> BTreeMap<String, DoctorDevice> {
+async fn underlay_devices() -> BTreeMap<String, DoctorDevice> {
     let Ok(rtnl) = rtnl::Handle::open() else {
         return BTreeMap::new();
     };
@@ -215,7 +215,7 @@ async fn devices() -> BTreeMap<String, DoctorDevice> {
                     .join("device")
                     .exists(),
                 gro: ethtool::gro(name).ok(),
-                offloads: offloads(name),
+                offloads: read_offloads(name),
             };
             (name.clone(), found)
         })
@@ -223,7 +223,7 @@ async fn devices() -> BTreeMap<String, DoctorDevice> {
 }
 
 /// The segmentation offloads by `ethtool -k`; none where the command is missing.
-fn offloads(device: &str) -> BTreeMap<String, bool> {
+fn read_offloads(device: &str) -> BTreeMap<String, bool> {
     let Ok(output) = Command::new("ethtool").args(["-k", device]).output() else {
         return BTreeMap::new();
     };
@@ -231,7 +231,7 @@ fn offloads(device: &str) -> BTreeMap<String, bool> {
 }
 
 fn parse_offloads(text: &str) -> BTreeMap<String, bool> {
-    const WANTED: [&str; 3] = [
+    const OFFLOAD_FEATURES: [&str; 3] = [
         "generic-segmentation-offload",
         "tcp-segmentation-offload",
         "tx-udp_tnl-segmentation",
@@ -239,14 +239,14 @@ fn parse_offloads(text: &str) -> BTreeMap<String, bool> {
     text.lines()
         .filter_map(|line| {
             let (name, value) = line.trim().split_once(':')?;
-            WANTED
+            OFFLOAD_FEATURES
                 .contains(&name)
                 .then(|| (name.to_owned(), value.trim().starts_with("on")))
         })
         .collect()
 }
 
-async fn conflicts(
+async fn xfrm_conflicts(
     settings: &DataPlaneSettings,
     vteps: &[std::net::IpAddr],
 ) -> Vec<(bool, String)> {
@@ -262,7 +262,7 @@ async fn conflicts(
 }
 
 /// None where no data plane is loaded.
-fn decrypted(pins: &Path) -> Vec<u64> {
+fn decrypted_bytes_per_cpu(pins: &Path) -> Vec<u64> {
     let Ok(Some(pinned)) = bpf::Pinned::open(pins) else {
         return Vec::new();
     };
@@ -271,7 +271,7 @@ fn decrypted(pins: &Path) -> Vec<u64> {
 }
 
 /// None where no data plane is loaded.
-async fn programs_before(pins: &Path) -> Vec<String> {
+async fn preceding_programs(pins: &Path) -> Vec<String> {
     let (Ok(Some(pinned)), Ok(rtnl)) = (bpf::Pinned::open(pins), rtnl::Handle::open()) else {
         return Vec::new();
     };
@@ -296,12 +296,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn driver_with_the_highest_priority_counts() {
+    fn highest_priority_aes_gcm_driver_is_selected() {
         let crypto = "name         : rfc4106(gcm(aes))\ndriver       : slow-generic\npriority     : 100\n\n\
                       name         : gcm(aes)\ndriver       : other\npriority     : 900\n\n\
                       name         : rfc4106(gcm(aes))\ndriver       : rfc4106-gcm-aesni\npriority     : 400\n";
-        assert_eq!(aes_gcm(crypto).as_deref(), Some("rfc4106-gcm-aesni"));
-        assert_eq!(aes_gcm(""), None);
+        assert_eq!(aes_gcm_driver(crypto).as_deref(), Some("rfc4106-gcm-aesni"));
+        assert_eq!(aes_gcm_driver(""), None);
     }
 
     #[test]

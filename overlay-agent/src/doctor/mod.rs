@@ -21,7 +21,7 @@ pub struct Findings {
     /// Effective capabilities (`CapEff` of /proc/self/status).
     pub capabilities: u64,
     /// `uname -r`.
-    pub release: String,
+    pub kernel_release: String,
     /// `/sys/kernel/btf/vmlinux`.
     pub btf: bool,
     /// A BPF file system at or above the pin directory.
@@ -30,7 +30,7 @@ pub struct Findings {
     pub tcx: bool,
     pub modules: Vec<ModuleStatus>,
     /// Whether this host has an encrypted network.
-    pub encrypted: bool,
+    pub has_encrypted_network: bool,
     /// Whether IPsec was not tried, because that would load a module that is forbidden or that no network needs.
     pub ipsec_skipped: bool,
     /// Installing SAs and an xfrm interface, for the families of the VTEPs, or else of the kernel.
@@ -40,13 +40,13 @@ pub struct Findings {
     pub aes_gcm: Option<String>,
     pub devices: BTreeMap<String, DoctorDevice>,
     /// Other software on our port.
-    pub port_sharers: Vec<String>,
+    pub other_port_users: Vec<String>,
     /// XFRM objects of other software: whether traffic could pass in clear, and what.
-    pub conflicts: Vec<(bool, String)>,
+    pub xfrm_conflicts: Vec<(bool, String)>,
     /// Bytes that each processor got from IPsec, since the data plane was loaded.
-    pub decrypted: Vec<u64>,
+    pub decrypted_bytes: Vec<u64>,
     /// Programs of other software that run before ours at the same place.
-    pub programs_before: Vec<String>,
+    pub preceding_programs: Vec<String>,
     pub rp_filter_all: u8,
     pub disable_xfrm: Vec<String>,
     /// Chains of other software that packets of the overlay pass.
@@ -61,7 +61,7 @@ pub struct Findings {
     /// What is wrong with our own table, although a data plane is loaded.
     pub firewall_error: Option<String>,
     /// The directory of what must survive a reboot, if it is in memory and would not.
-    pub volatile_state: Option<String>,
+    pub volatile_state_dir: Option<String>,
     pub ipv6: bool,
     pub force_forwarding: bool,
     pub ipv6_forwarding: bool,

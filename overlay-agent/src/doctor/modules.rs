@@ -4,35 +4,39 @@ use overlay_core::dataplane::underlay::ForbiddenModule;
 
 use super::{
     Check, Findings, Verdict,
-    check::{bad, ok},
+    check::{passed_check, problem_check},
 };
 use crate::kernel::modules::{ModuleStatus, Presence, offload::is_slow_with_offload};
 
-const MODULE: &str = "module";
-const IPSEC: &str = "IPsec";
+const MODULE_CHECK: &str = "module";
+const IPSEC_CHECK: &str = "IPsec";
 
-pub(super) fn modules(found: &Findings) -> Vec<Check> {
-    let ipsec_fails = found.ipsec_error.is_some();
+pub(super) fn check_modules(findings: &Findings) -> Vec<Check> {
+    let ipsec_fails = findings.ipsec_error.is_some();
     // The IPsec check reports its missing modules together.
     let is_separate = |status: &&ModuleStatus| {
         let is_part = status.module.is_for_ipsec() || status.module.is_offload();
-        let is_named = status.forbidden.is_some();
-        !ipsec_fails || !is_part || status.presence == Presence::Loaded || is_named
+        let is_forbidden = status.forbidden.is_some();
+        !ipsec_fails || !is_part || status.presence == Presence::Loaded || is_forbidden
     };
-    let modules = found.modules.iter().filter(is_separate);
+    let modules = findings.modules.iter().filter(is_separate);
     let check = |status: &ModuleStatus| match &status.forbidden {
-        Some(rule) => forbidden(found, status, rule),
-        None if status.module.is_offload() => offload(found, status),
-        None => allowed(status),
+        Some(rule) => check_forbidden_module(findings, status, rule),
+        None if status.module.is_offload() => check_offload_module(findings, status),
+        None => check_allowed_module(status),
     };
     modules.map(check).collect()
 }
 
-fn forbidden(found: &Findings, status: &ModuleStatus, rule: &ForbiddenModule) -> Check {
+fn check_forbidden_module(
+    findings: &Findings,
+    status: &ModuleStatus,
+    rule: &ForbiddenModule,
+) -> Check {
     if status.presence == Presence::Loaded {
-        return bad(
+        return problem_check(
             Verdict::Warn,
-            MODULE,
+            MODULE_CHECK,
             format!("{rule}, but the module is already loaded, so the overlay can use it"),
             "the rule only prevents loading: reboot the host to unload the module, or remove the rule",
         );
@@ -40,43 +44,43 @@ fn forbidden(found: &Findings, status: &ModuleStatus, rule: &ForbiddenModule) ->
     let (verdict, effect) = match status.module {
         module if module.is_offload() => (Verdict::Warn, "encrypted networks are slower"),
         module if module.is_for_ipsec() => (
-            ipsec_verdict(found),
+            ipsec_verdict(findings),
             "encrypted networks stay closed (their traffic is dropped)",
         ),
         _ => (Verdict::Fail, "every network needs this module"),
     };
-    bad(
+    problem_check(
         verdict,
-        MODULE,
+        MODULE_CHECK,
         format!("{rule}: {effect}"),
         "find out why the module is forbidden, update the kernel if it has a vulnerability, and then remove the rule",
     )
 }
 
 /// A host that forbids IPsec on purpose is healthy as long as it has no encrypted network.
-const fn ipsec_verdict(found: &Findings) -> Verdict {
-    if found.encrypted {
+const fn ipsec_verdict(findings: &Findings) -> Verdict {
+    if findings.has_encrypted_network {
         Verdict::Fail
     } else {
         Verdict::Warn
     }
 }
 
-fn allowed(
+fn check_allowed_module(
     ModuleStatus {
         module, presence, ..
     }: &ModuleStatus,
 ) -> Check {
     let name = module.name;
     match presence {
-        Presence::Loaded => ok(MODULE, format!("{name} is loaded or built in")),
-        Presence::Installed => ok(
-            MODULE,
+        Presence::Loaded => passed_check(MODULE_CHECK, format!("{name} is loaded or built in")),
+        Presence::Installed => passed_check(
+            MODULE_CHECK,
             format!("{name} is installed and will be loaded when a network needs it"),
         ),
-        Presence::Missing => bad(
+        Presence::Missing => problem_check(
             Verdict::Warn,
-            MODULE,
+            MODULE_CHECK,
             format!(
                 "{name} is not installed; it is needed for {}",
                 module.purpose
@@ -86,12 +90,12 @@ fn allowed(
     }
 }
 
-fn offload(found: &Findings, status: &ModuleStatus) -> Check {
-    let (name, release) = (status.module.name, &found.release);
+fn check_offload_module(findings: &Findings, status: &ModuleStatus) -> Check {
+    let (name, release) = (status.module.name, &findings.kernel_release);
     match (is_slow_with_offload(release), status.presence) {
-        (true, Presence::Loaded) => bad(
+        (true, Presence::Loaded) => problem_check(
             Verdict::Warn,
-            MODULE,
+            MODULE_CHECK,
             format!(
                 "{name} limits encrypted TCP to a few Mbit/s on Linux {release} because of a \
                  kernel bug"
@@ -99,16 +103,16 @@ fn offload(found: &Findings, status: &ModuleStatus) -> Check {
             "upgrade to Linux 6.12.121 or later. Until then, reboot the host: on this kernel the \
              agent does not load the module, and unloads it if no SA uses it",
         ),
-        (true, _) => ok(
-            MODULE,
+        (true, _) => passed_check(
+            MODULE_CHECK,
             format!(
                 "{name} is intentionally not loaded: on Linux {release} it would slow down \
                  encrypted TCP"
             ),
         ),
-        (false, Presence::Installed) if found.encrypted => bad(
+        (false, Presence::Installed) if findings.has_encrypted_network => problem_check(
             Verdict::Warn,
-            MODULE,
+            MODULE_CHECK,
             format!(
                 "{name} is not loaded: encrypted networks are slower without {}",
                 status.module.purpose
@@ -118,21 +122,21 @@ fn offload(found: &Findings, status: &ModuleStatus) -> Check {
                  the module"
             ),
         ),
-        (false, _) => allowed(status),
+        (false, _) => check_allowed_module(status),
     }
 }
 
-pub(super) fn ipsec(found: &Findings) -> Check {
+pub(super) fn check_ipsec(findings: &Findings) -> Check {
     let absent = |presence: fn(Presence) -> bool| {
-        let modules = found.modules.iter();
+        let modules = findings.modules.iter();
         modules.filter(move |it| it.module.is_for_ipsec() && presence(it.presence))
     };
     let forbidden = absent(|it| it != Presence::Loaded).filter_map(|it| it.forbidden.as_ref());
     let forbidden: Vec<_> = forbidden.map(|it| it.name.as_str()).collect();
     if !forbidden.is_empty() {
-        return bad(
-            ipsec_verdict(found),
-            IPSEC,
+        return problem_check(
+            ipsec_verdict(findings),
+            IPSEC_CHECK,
             format!(
                 "not checked: the host forbids loading {}",
                 forbidden.join(", ")
@@ -142,27 +146,27 @@ pub(super) fn ipsec(found: &Findings) -> Check {
     }
     let missing = absent(|it| it == Presence::Missing).map(|it| it.module.name);
     let missing = missing.collect::<Vec<_>>().join(", ");
-    let error = match &found.ipsec_error {
+    let error = match &findings.ipsec_error {
         Some(error) => error.trim_end(),
-        None if !found.ipsec_skipped => {
-            return ok(
-                IPSEC,
+        None if !findings.ipsec_skipped => {
+            return passed_check(
+                IPSEC_CHECK,
                 "the kernel supports XFRM interfaces and SAs with rfc4106(gcm(aes)), ESN and \
                  BEET mode",
             );
         }
         None if missing.is_empty() => {
-            return ok(
-                IPSEC,
+            return passed_check(
+                IPSEC_CHECK,
                 "not checked: the check would load the ESP modules, and this host has no \
                  encrypted network",
             );
         }
         None => "required kernel modules are not installed",
     };
-    bad(
+    problem_check(
         Verdict::Fail,
-        IPSEC,
+        IPSEC_CHECK,
         match missing.is_empty() {
             true => error.to_owned(),
             false => format!("{error} (missing: {missing})"),

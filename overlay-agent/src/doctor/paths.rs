@@ -2,30 +2,30 @@
 
 use super::{
     Check, Verdict,
-    check::{bad, ok},
+    check::{passed_check, problem_check},
 };
 use crate::api::status::{NetworkKind, Peer};
 
 const CHECK: &str = "data path";
 
 /// Judges the paths to all peers.
-pub fn data_path(peers: &[Peer]) -> Check {
+pub fn check_data_path(peers: &[Peer]) -> Check {
     let paths = || {
         let all = peers.iter();
         all.flat_map(|peer| peer.paths.iter().map(move |path| (peer, path)))
     };
-    let answering = |answers| paths().filter(move |(_, path)| path.answers == answers);
-    let blocked: Vec<String> = answering(Some(false))
+    let paths_with = |reachable| paths().filter(move |(_, path)| path.answers == reachable);
+    let blocked: Vec<String> = paths_with(Some(false))
         .map(|(peer, path)| {
-            let over = match path.network {
+            let kind = match path.network {
                 NetworkKind::Encrypted => "encrypted",
                 NetworkKind::Plain | NetworkKind::Unknown => "unencrypted",
             };
-            format!("{} ({over} networks)", peer.name)
+            format!("{} ({kind} networks)", peer.name)
         })
         .collect();
     if !blocked.is_empty() {
-        return bad(
+        return problem_check(
             Verdict::Fail,
             CHECK,
             format!("no response to probes from {}", blocked.join(", ")),
@@ -33,11 +33,11 @@ pub fn data_path(peers: &[Peer]) -> Check {
              hosts and in any firewall between them",
         );
     }
-    let (open, unknown) = (answering(Some(true)).count(), answering(None).count());
+    let (open, unknown) = (paths_with(Some(true)).count(), paths_with(None).count());
     let detail = match (open, unknown) {
         (0, 0) => "no other node shares a network with this node".to_owned(),
         (open, 0) => format!("paths to peers: {open} open"),
         (open, unknown) => format!("paths to peers: {open} open, {unknown} unknown"),
     };
-    ok(CHECK, detail)
+    passed_check(CHECK, detail)
 }

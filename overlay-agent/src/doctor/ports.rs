@@ -49,62 +49,62 @@ impl From<&ClusterView> for Ports {
 }
 
 /// A port or protocol to open.
-pub struct Opening {
-    what: fn(&Ports) -> Option<String>,
+pub struct RequiredPort {
+    describe: fn(&Ports) -> Option<String>,
     pub purpose: &'static str,
 }
 
 /// All of them, also those that only some nodes need.
-pub const OPENINGS: [Opening; 6] = [
-    Opening {
-        what: |ports| Some(format!("TCP {}", ports.control)),
+pub const REQUIRED_PORTS: [RequiredPort; 6] = [
+    RequiredPort {
+        describe: |ports| Some(format!("TCP {}", ports.control)),
         purpose: "control plane: joins, Raft and cluster state",
     },
-    Opening {
-        what: |ports| Some(format!("UDP {}", ports.control)),
+    RequiredPort {
+        describe: |ports| Some(format!("UDP {}", ports.control)),
         purpose: "gossip between nodes",
     },
-    Opening {
-        what: |ports| match ports.esp_in_udp {
+    RequiredPort {
+        describe: |ports| match ports.esp_in_udp {
             None => Some("IP protocol 50 (ESP)".into()),
             Some(_) => None,
         },
         purpose: "encrypted networks",
     },
-    Opening {
-        what: |ports| Some(format!("UDP {} (ESP in UDP)", ports.esp_in_udp?)),
+    RequiredPort {
+        describe: |ports| Some(format!("UDP {} (ESP in UDP)", ports.esp_in_udp?)),
         purpose: "encrypted networks (the data-plane file sets `esp_in_udp_port`)",
     },
-    Opening {
-        what: |ports| Some(format!("UDP {} (VXLAN)", ports.vxlan)),
+    RequiredPort {
+        describe: |ports| Some(format!("UDP {} (VXLAN)", ports.vxlan)),
         purpose: "unencrypted networks",
     },
-    Opening {
-        what: |_| Some("ICMP \"fragmentation needed\", ICMPv6 \"packet too big\"".into()),
+    RequiredPort {
+        describe: |_| Some("ICMP \"fragmentation needed\", ICMPv6 \"packet too big\"".into()),
         purpose: "path MTU discovery",
     },
 ];
 
 /// What a node with these ports needs, and for what.
-pub fn needed(ports: &Ports) -> impl Iterator<Item = (String, &'static str)> {
-    OPENINGS
+pub fn required_ports(ports: &Ports) -> impl Iterator<Item = (String, &'static str)> {
+    REQUIRED_PORTS
         .iter()
-        .filter_map(|opening| Some(((opening.what)(ports)?, opening.purpose)))
+        .filter_map(|port| Some(((port.describe)(ports)?, port.purpose)))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const DOCUMENT: &str = include_str!("../../../docs/operation.md");
+    const OPERATION_GUIDE: &str = include_str!("../../../docs/operation.md");
 
     #[test]
-    fn the_documentation_shows_every_opening() {
+    fn documentation_lists_every_required_port() {
         let mut table = "| Port or protocol | Used for |\n|---|---|\n".to_owned();
-        for (what, purpose) in needed(&Ports::default()) {
-            table += &format!("| {what} | {purpose} |\n");
+        for (description, purpose) in required_ports(&Ports::default()) {
+            table += &format!("| {description} | {purpose} |\n");
         }
-        let (_, section) = DOCUMENT.split_once("\n## Ports to open\n").unwrap();
+        let (_, section) = OPERATION_GUIDE.split_once("\n## Ports to open\n").unwrap();
         let (section, _) = section.split_once("\n## ").unwrap();
         assert!(
             section.contains(&format!("\n\n{table}\n")),
@@ -113,9 +113,9 @@ mod tests {
     }
 
     #[test]
-    fn a_node_needs_its_own_ports_and_esp_or_udp_for_it() {
+    fn required_ports_follow_node_settings() {
         let needed = |ports: &Ports| {
-            let all = needed(ports).map(|(what, _)| what);
+            let all = required_ports(ports).map(|(description, _)| description);
             all.collect::<Vec<_>>().join(", ")
         };
         let ports = Ports {
