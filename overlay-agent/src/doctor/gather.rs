@@ -250,10 +250,10 @@ async fn xfrm_conflicts(
     settings: &DataPlaneSettings,
     vteps: &[std::net::IpAddr],
 ) -> Vec<(bool, String)> {
-    let Ok(xfrm) = xfrm::Handle::open(xfrm::Ownership::of(settings)) else {
+    let Ok(xfrm) = xfrm::Handle::open(xfrm::Ownership::from_settings(settings)) else {
         return Vec::new();
     };
-    xfrm.foreign(vteps)
+    xfrm.find_conflicts(vteps)
         .await
         .unwrap_or_default()
         .into_iter()

@@ -37,7 +37,7 @@ pub enum DropCountersError {
 
 /// What there is to count in this network namespace.
 pub async fn read() -> Result<Vec<KernelDrop>, DropCountersError> {
-    let errors = match xfrm::errors() {
+    let errors = match xfrm::error_counters() {
         Ok(errors) => errors,
         Err(xfrm::XfrmError::Statistics { error, .. })
             if error.kind() == io::ErrorKind::NotFound =>

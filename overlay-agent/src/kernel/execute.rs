@@ -24,7 +24,7 @@ pub async fn execute(host: &mut Host, step: &Step) -> Result<(), HostError> {
         Step::FlowTable(Change::Set(..)) => host.set_flow_table().await?,
         Step::FlowTable(Change::Remove(())) => firewall::remove_flow_table().await?,
         Step::GatewayTable(change) => gateway_table::change(host, change.value()).await?,
-        Step::Unreachable(change) => one(unreachable::change(host, &[change]).await)?,
+        Step::Unreachable(change) => one(unreachable::apply_changes(host, &[change]).await)?,
         Step::Link(Change::Set(name, link)) => links::create(&host.rtnl, name, link).await?,
         Step::Link(Change::Remove(name)) => links::delete(&host.rtnl, name).await?,
         Step::DeviceAddress(Change::Set(it, ())) => addresses::add(&host.rtnl, it).await?,
@@ -106,7 +106,7 @@ pub async fn execute_batch(host: &mut Host, steps: &[Step]) -> Vec<Result<(), Ho
             return map_entries::peers(host, &all).await;
         }
         if let Some(all) = all!(steps, Step::Unreachable(change) => change) {
-            return unreachable::change(host, &all).await;
+            return unreachable::apply_changes(host, &all).await;
         }
     }
     let mut results = Vec::with_capacity(steps.len());

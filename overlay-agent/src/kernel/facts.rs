@@ -93,7 +93,7 @@ pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayStat
     if desired.networks.values().any(|network| network.encrypted) {
         facts.xfrm_conflicts = host
             .xfrm
-            .foreign(&desired.node.vteps)
+            .find_conflicts(&desired.node.vteps)
             .await?
             .into_iter()
             .map(|foreign| XfrmConflict {

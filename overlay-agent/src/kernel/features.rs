@@ -92,7 +92,7 @@ pub async fn probe_ipsec(
     settings: &DataPlaneSettings,
     families: &BTreeSet<Family>,
 ) -> Result<(), IpsecError> {
-    let ownership = xfrm::Ownership::of(settings);
+    let ownership = xfrm::Ownership::from_settings(settings);
     let (settings, families) = (settings.clone(), families.clone());
     on_thread(async move || {
         unshare_network().map_err(IpsecError::Namespace)?;

@@ -155,10 +155,10 @@ impl Host {
             Some(pinned) => Programs::Pinned(Box::new(pinned)),
             None => Programs::None,
         };
-        let ours = xfrm::Ownership::of(settings);
+        let ours = xfrm::Ownership::from_settings(settings);
         let xfrm_before = before
             .iter()
-            .map(xfrm::Ownership::of)
+            .map(xfrm::Ownership::from_settings)
             .filter(|before| *before != ours)
             .map(xfrm::Handle::open)
             .collect::<Result<_, _>>()?;

@@ -27,7 +27,7 @@ use super::{
 use crate::state::{self, gateways};
 
 /// Lists our routes in the kernel, each with its protocol.
-async fn installed(handle: &Handle) -> Result<BTreeMap<IpNet, RouteProtocol>, RtnlError> {
+async fn list_installed(handle: &Handle) -> Result<BTreeMap<IpNet, RouteProtocol>, RtnlError> {
     let mut found = BTreeMap::new();
     for family in [AddressFamily::Inet, AddressFamily::Inet6] {
         let mut request = RouteMessage::default();
@@ -45,7 +45,7 @@ async fn installed(handle: &Handle) -> Result<BTreeMap<IpNet, RouteProtocol>, Rt
 }
 
 /// Reads the stored routes. An unreadable file must not stop the data plane: the step that rewrites it reports the error.
-fn stored(host: &Host) -> BTreeMap<IpNet, Option<IpNet>> {
+fn read_stored(host: &Host) -> BTreeMap<IpNet, Option<IpNet>> {
     let stored = state::unreachable::read(&host.directories.state);
     stored.unwrap_or_default().routes
 }
@@ -54,12 +54,12 @@ fn stored(host: &Host) -> BTreeMap<IpNet, Option<IpNet>> {
 pub(super) async fn observe(
     host: &Host,
 ) -> Result<BTreeMap<UnreachableRoute, UnreachableState>, HostError> {
-    let stored = stored(host);
+    let stored = read_stored(host);
     // A host may have a million routes.
     if stored.is_empty() && !gateways::has_routes(&host.directories.run) {
         return Ok(BTreeMap::new());
     }
-    let installed = installed(&host.rtnl).await?;
+    let installed = list_installed(&host.rtnl).await?;
     let state = |subnet: &IpNet| UnreachableState {
         is_installed: installed.get(subnet) == Some(&KEPT_PROTOCOL),
         is_stored: stored.contains_key(subnet),
@@ -75,7 +75,7 @@ pub(super) async fn fallbacks(
     devices: &BTreeMap<String, LinkDevice>,
     desired: &DataPlane,
 ) -> Result<Fallbacks, HostError> {
-    let stored = stored(host).into_iter();
+    let stored = read_stored(host).into_iter();
     let stored: Fallbacks = stored
         .filter_map(|(to, through)| Some((to, through?)))
         .collect();
@@ -86,7 +86,7 @@ pub(super) async fn fallbacks(
     Ok(unreachable::update_fallbacks(desired, stored, &routes))
 }
 
-fn message(subnet: IpNet, protocol: RouteProtocol) -> RouteMessage {
+fn route_message(subnet: IpNet, protocol: RouteProtocol) -> RouteMessage {
     let builder = RouteMessageBuilder::<IpAddr>::new().kind(RouteType::Unreachable);
     let mut route = builder.protocol(protocol).priority(METRIC).build();
     route.header.address_family = family(subnet.addr());
@@ -99,7 +99,10 @@ fn message(subnet: IpNet, protocol: RouteProtocol) -> RouteMessage {
 
 /// Adds the route for `subnet`, unless it exists.
 pub async fn add(handle: &Handle, subnet: IpNet) -> Result<(), RtnlError> {
-    let request = handle.inner().route().add(message(subnet, KEPT_PROTOCOL));
+    let request = handle
+        .inner()
+        .route()
+        .add(route_message(subnet, KEPT_PROTOCOL));
     let action = || format!("add an unreachable route for {subnet}");
     request.execute().await.tolerate(action, &[libc::EEXIST])?;
     Ok(())
@@ -108,7 +111,7 @@ pub async fn add(handle: &Handle, subnet: IpNet) -> Result<(), RtnlError> {
 /// Applies changes with one read of the routing table and one write of the file. The results are in the order of the changes.
 ///
 /// The kernel is changed even if the file cannot be written, so that a full disk leaks no packet.
-pub(super) async fn change(
+pub(super) async fn apply_changes(
     host: &Host,
     changes: &[&Change<UnreachableRoute, UnreachableState>],
 ) -> Vec<Result<(), HostError>> {
@@ -116,16 +119,16 @@ pub(super) async fn change(
         let failed = || Err(HostError::UnreachableRoutes(error.to_string()));
         changes.iter().map(|_| failed()).collect()
     };
-    let mut installed = match installed(&host.rtnl).await {
+    let mut installed = match list_installed(&host.rtnl).await {
         Ok(installed) => installed,
         Err(error) => return fail_all(error.into()),
     };
-    let (run, mut stored) = (&host.directories.run, stored(host));
+    let (run, mut stored) = (&host.directories.run, read_stored(host));
     let marked = gateways::keep_has_routes(run, true);
     let mut results = Vec::new();
     for change in changes {
         let UnreachableRoute(subnet) = *change.key();
-        let result = change_kernel(&host.rtnl, change, installed.get(&subnet).copied()).await;
+        let result = apply_to_kernel(&host.rtnl, change, installed.get(&subnet).copied()).await;
         if let Some(state) = change.value() {
             installed.insert(subnet, KEPT_PROTOCOL);
             stored.insert(subnet, state.via_subnet);
@@ -144,7 +147,7 @@ pub(super) async fn change(
 }
 
 /// `current` is the protocol of the route that is installed now.
-async fn change_kernel(
+async fn apply_to_kernel(
     handle: &Handle,
     change: &Change<UnreachableRoute, UnreachableState>,
     current: Option<RouteProtocol>,
@@ -155,11 +158,11 @@ async fn change_kernel(
         (Some(_), None) => add(handle, subnet).await?,
         (Some(_), Some(KEPT_PROTOCOL)) | (None, None) => {}
         (Some(_), Some(_)) => {
-            let request = routes.add(message(subnet, KEPT_PROTOCOL)).replace();
+            let request = routes.add(route_message(subnet, KEPT_PROTOCOL)).replace();
             request.execute().await.tolerate(action, &[])?;
         }
         (None, Some(protocol)) => {
-            let request = routes.del(message(subnet, protocol));
+            let request = routes.del(route_message(subnet, protocol));
             request.execute().await.tolerate(action, &[libc::ESRCH])?;
         }
     }

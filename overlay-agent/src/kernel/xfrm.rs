@@ -53,7 +53,7 @@ pub struct Ownership {
 }
 
 impl Ownership {
-    pub fn of(settings: &DataPlaneSettings) -> Self {
+    pub fn from_settings(settings: &DataPlaneSettings) -> Self {
         Self {
             reqid: settings.reqid,
             block_priority: settings.block_priority,
@@ -74,11 +74,11 @@ pub enum XfrmError {
     #[error("XFRM netlink socket error: {0}")]
     Socket(#[source] io::Error),
     /// The kernel refused; `said` is its own explanation.
-    #[error("cannot {action}: {errno}{}{}", in_brackets(.said), hint(.errno))]
-    Refused {
+    #[error("cannot {action}: {errno}{}{}", parenthesize(.message), hint(.errno))]
+    Kernel {
         action: String,
         errno: io::Error,
-        said: Option<String>,
+        message: Option<String>,
     },
     #[error("cannot parse {what} from the kernel: {reason}")]
     Malformed { what: &'static str, reason: String },
@@ -103,9 +103,9 @@ pub enum XfrmError {
     #[error(
         "cannot create {0}: the agent computed an invalid configuration for it; please report this bug"
     )]
-    NotWanted(String),
+    InvalidConfig(String),
     #[error("the kernel's list of XFRM objects kept changing while it was being read")]
-    Unstable,
+    DumpInterrupted,
     #[error("cannot read {path}: {error} (the kernel needs CONFIG_XFRM_STATISTICS)")]
     Statistics {
         path: &'static str,
@@ -113,9 +113,10 @@ pub enum XfrmError {
     },
 }
 
-fn in_brackets(said: &Option<String>) -> String {
-    said.as_ref()
-        .map_or_else(String::new, |said| format!(" ({said})"))
+fn parenthesize(message: &Option<String>) -> String {
+    message
+        .as_ref()
+        .map_or_else(String::new, |message| format!(" ({message})"))
 }
 
 fn hint(errno: &io::Error) -> &'static str {
@@ -133,21 +134,21 @@ fn hint(errno: &io::Error) -> &'static str {
 }
 
 /// In the order of their keys. The first of a key stays, and is told if there is another.
-fn by_key<K: Ord, V>(mut all: Vec<(K, V)>, twice: impl Fn(&mut V)) -> Vec<(K, V)> {
+fn sort_and_dedup<K: Ord, V>(mut all: Vec<(K, V)>, on_duplicate: impl Fn(&mut V)) -> Vec<(K, V)> {
     all.sort_by(|(one, _), (other, _)| one.cmp(other));
     all.dedup_by(|other, one| {
-        let again = one.0 == other.0;
-        if again {
-            twice(&mut one.1);
+        let is_duplicate = one.0 == other.0;
+        if is_duplicate {
+            on_duplicate(&mut one.1);
         }
-        again
+        is_duplicate
     });
     all
 }
 
 /// The map of these, which are in the order of their keys: `known` if it is that, else one made at once, whose nodes are
 /// full.
-fn same_or_new<K: Ord, V: PartialEq>(
+fn reuse_if_equal<K: Ord, V: PartialEq>(
     known: &CopyOnWrite<BTreeMap<K, V>>,
     all: Vec<(K, V)>,
 ) -> CopyOnWrite<BTreeMap<K, V>> {
@@ -160,77 +161,85 @@ fn same_or_new<K: Ord, V: PartialEq>(
 /// A connection to the XFRM database of the network namespace in which it was opened.
 #[derive(Debug)]
 pub struct Handle {
-    ours: Ownership,
+    ownership: Ownership,
     socket: Mutex<Socket>,
 }
 
 impl Handle {
     /// Opens a connection in the calling thread's namespace; needs a tokio runtime.
-    pub fn open(ours: Ownership) -> Result<Self, XfrmError> {
+    pub fn open(ownership: Ownership) -> Result<Self, XfrmError> {
         Ok(Self {
-            ours,
+            ownership,
             socket: Mutex::new(Socket::open(NETLINK_XFRM).map_err(XfrmError::Open)?),
         })
     }
 
     /// Our outbound policies.
     pub async fn observe_policies(&self) -> Result<BTreeMap<PolicyKey, Policy>, XfrmError> {
-        Ok(self.our_policies().await?.into_iter().collect())
+        Ok(self.own_policies().await?.into_iter().collect())
     }
 
     /// Our SAs, without their keys. Larval ones, which have none yet, are left out: installing
     /// resolves them, and else they expire.
     pub async fn observe_states(&self) -> Result<BTreeMap<StateKey, XfrmState>, XfrmError> {
-        Ok(self.our_states().await?.into_iter().collect())
+        Ok(self.own_states().await?.into_iter().collect())
     }
 
     /// As [`Self::observe_policies`]: `known`, where they are that.
-    pub async fn policies_beside(&self, known: &Policies) -> Result<Policies, XfrmError> {
-        Ok(same_or_new(known, self.our_policies().await?))
+    pub async fn observe_policies_reusing(&self, known: &Policies) -> Result<Policies, XfrmError> {
+        Ok(reuse_if_equal(known, self.own_policies().await?))
     }
 
     /// As [`Self::observe_states`]: `known`, where they are that.
-    pub async fn states_beside(&self, known: &States) -> Result<States, XfrmError> {
-        Ok(same_or_new(known, self.our_states().await?))
+    pub async fn observe_states_reusing(&self, known: &States) -> Result<States, XfrmError> {
+        Ok(reuse_if_equal(known, self.own_states().await?))
     }
 
-    async fn our_policies(&self) -> Result<Vec<(PolicyKey, Policy)>, XfrmError> {
-        let ours = self.policies(|found| found.ours(&self.ours)).await?;
-        Ok(by_key(ours, |twice| twice.action = PolicyAction::Other))
+    async fn own_policies(&self) -> Result<Vec<(PolicyKey, Policy)>, XfrmError> {
+        let owned = self
+            .dump_policies(|found| found.ours(&self.ownership))
+            .await?;
+        Ok(sort_and_dedup(owned, |duplicate| {
+            duplicate.action = PolicyAction::Other
+        }))
     }
 
-    async fn our_states(&self) -> Result<Vec<(StateKey, XfrmState)>, XfrmError> {
-        let ours = self.states(|found| found.ours(&self.ours)).await?;
-        Ok(by_key(ours, |twice| twice.mode = StateMode::Other))
+    async fn own_states(&self) -> Result<Vec<(StateKey, XfrmState)>, XfrmError> {
+        let owned = self
+            .dump_states(|found| found.ours(&self.ownership))
+            .await?;
+        Ok(sort_and_dedup(owned, |duplicate| {
+            duplicate.mode = StateMode::Other
+        }))
     }
 
     /// Counters of our SAs.
     pub async fn state_usage(&self) -> Result<BTreeMap<StateKey, Usage>, XfrmError> {
-        let usage = |found: states::Found| Some((found.ours(&self.ours)?.0, found.usage));
-        Ok(self.states(usage).await?.into_iter().collect())
+        let usage = |found: states::Found| Some((found.ours(&self.ownership)?.0, found.usage));
+        Ok(self.dump_states(usage).await?.into_iter().collect())
     }
 
     /// What other software has in XFRM that meets our traffic.
-    pub async fn foreign(&self, vteps: &[IpAddr]) -> Result<Vec<Foreign>, XfrmError> {
-        let policy = |found| foreign::policy(&self.ours, vteps, &found);
-        let mut all = self.policies(policy).await?;
-        let state = |found| foreign::state(&self.ours, vteps, &found);
-        all.extend(self.states(state).await?);
-        if let Some(defaults) = self.defaults().await? {
+    pub async fn find_conflicts(&self, vteps: &[IpAddr]) -> Result<Vec<Foreign>, XfrmError> {
+        let policy = |found| foreign::policy(&self.ownership, vteps, &found);
+        let mut all = self.dump_policies(policy).await?;
+        let state = |found| foreign::state(&self.ownership, vteps, &found);
+        all.extend(self.dump_states(state).await?);
+        if let Some(defaults) = self.default_policies().await? {
             all.extend(foreign::defaults(defaults));
         }
         Ok(all)
     }
 
     /// `None` from a kernel without them (before 5.14).
-    async fn defaults(&self) -> Result<Option<UserPolicyDefault>, XfrmError> {
+    async fn default_policies(&self) -> Result<Option<UserPolicyDefault>, XfrmError> {
         let mut socket = self.socket.lock().await;
-        let question = Request::new(nl::XFRM_MSG_GETDEFAULT, 0, &UserPolicyDefault::default());
+        let request = Request::new(nl::XFRM_MSG_GETDEFAULT, 0, &UserPolicyDefault::default());
         let parse = |body: &[u8]| {
             let what = "the default XFRM policies";
             UserPolicyDefault::parse(body).map_err(|error| wire::malformed(what, error))
         };
-        match socket.get(question, parse).await {
+        match socket.get(request, parse).await {
             Ok(defaults) => Ok(Some(defaults)),
             Err(Refusal::Kernel { errno, .. }) if errno.raw_os_error() == Some(libc::EINVAL) => {
                 Ok(None)
@@ -240,28 +249,28 @@ impl Handle {
     }
 
     /// What `keep` makes of each policy.
-    async fn policies<T>(
+    async fn dump_policies<T>(
         &self,
-        mut keep: impl FnMut(policies::Found) -> Option<T>,
+        mut filter_map: impl FnMut(policies::Found) -> Option<T>,
     ) -> Result<Vec<T>, XfrmError> {
         let mut socket = self.socket.lock().await;
-        let parse = |body: &[u8]| Ok(keep(policies::Found::parse(body)?));
+        let parse = |body: &[u8]| Ok(filter_map(policies::Found::parse(body)?));
         socket.dump(nl::XFRM_MSG_GETPOLICY, parse).await
     }
 
     /// What `keep` makes of each SA.
-    async fn states<T>(
+    async fn dump_states<T>(
         &self,
-        mut keep: impl FnMut(states::Found) -> Option<T>,
+        mut filter_map: impl FnMut(states::Found) -> Option<T>,
     ) -> Result<Vec<T>, XfrmError> {
         let mut socket = self.socket.lock().await;
-        let parse = |body: &[u8]| Ok(keep(states::Found::parse(body)?));
+        let parse = |body: &[u8]| Ok(filter_map(states::Found::parse(body)?));
         socket.dump(nl::XFRM_MSG_GETSA, parse).await
     }
 
     /// Installs an SA; see [`Self::add_states`].
     pub async fn add_state(&self, key: StateKey, state: &XfrmState) -> Result<(), XfrmError> {
-        one(self.add_states(&[(key, state)]).await)
+        single_result(self.add_states(&[(key, state)]).await)
     }
 
     /// Installs SAs, many per system call; the results are in the order of `states`.
@@ -278,16 +287,16 @@ impl Handle {
             .map(|(key, state)| states::install(nl::XFRM_MSG_NEWSA, key, state))
             .collect();
         let mut results = execute(&mut socket, requests).await;
-        for (result, (key, wanted)) in results.iter_mut().zip(states) {
+        for (result, (key, desired)) in results.iter_mut().zip(states) {
             if errno(result) == Some(libc::EEXIST) {
-                *result = resolve_existing(&mut socket, key, wanted).await;
+                *result = resolve_existing(&mut socket, key, desired).await;
             }
         }
         results
     }
 
     pub async fn delete_state(&self, key: StateKey) -> Result<(), XfrmError> {
-        one(self.delete_states(&[key]).await)
+        single_result(self.delete_states(&[key]).await)
     }
 
     /// Deletes SAs; one that is not there is deleted already.
@@ -295,11 +304,11 @@ impl Handle {
         let mut socket = self.socket.lock().await;
         let requests = keys.iter().map(|key| Ok(states::delete(key))).collect();
         let results = execute(&mut socket, requests).await;
-        results.into_iter().map(absent_is_deleted).collect()
+        results.into_iter().map(ignore_not_found).collect()
     }
 
     pub async fn add_policy(&self, key: PolicyKey, policy: Policy) -> Result<(), XfrmError> {
-        one(self.add_policies(&[(key, policy)]).await)
+        single_result(self.add_policies(&[(key, policy)]).await)
     }
 
     /// Adds policies; one of ours with the same selector and mark is replaced atomically.
@@ -313,9 +322,9 @@ impl Handle {
             .map(|(key, policy)| policies::install(nl::XFRM_MSG_NEWPOLICY, key, policy))
             .collect();
         let mut results = execute(&mut socket, requests).await;
-        for (result, (key, wanted)) in results.iter_mut().zip(policies) {
+        for (result, (key, desired)) in results.iter_mut().zip(policies) {
             if errno(result) == Some(libc::EEXIST) {
-                *result = self.replace_policy(&mut socket, key, wanted).await;
+                *result = self.replace_policy(&mut socket, key, desired).await;
             }
         }
         results
@@ -325,24 +334,24 @@ impl Handle {
         &self,
         socket: &mut Socket,
         key: &PolicyKey,
-        wanted: &Policy,
+        desired: &Policy,
     ) -> Result<(), XfrmError> {
         let found = socket
             .get(policies::question(key), policies::Found::parse)
             .await
-            .map_err(|refusal| refusal.into_error(|| format!("look up policy {key}")))?;
-        match found.ours(&self.ours) {
-            Some((_, found)) if found == *wanted => Ok(()),
+            .map_err(|error| error.into_error(|| format!("look up policy {key}")))?;
+        match found.ours(&self.ownership) {
+            Some((_, found)) if found == *desired => Ok(()),
             Some(_) => {
-                let request = policies::install(nl::XFRM_MSG_UPDPOLICY, key, wanted);
-                one(execute(socket, vec![request]).await)
+                let request = policies::install(nl::XFRM_MSG_UPDPOLICY, key, desired);
+                single_result(execute(socket, vec![request]).await)
             }
             None => Err(XfrmError::PolicyExists(*key)),
         }
     }
 
     pub async fn delete_policy(&self, key: PolicyKey) -> Result<(), XfrmError> {
-        one(self.delete_policies(&[key]).await)
+        single_result(self.delete_policies(&[key]).await)
     }
 
     /// Deletes outbound policies; one that is not there is deleted already.
@@ -350,7 +359,7 @@ impl Handle {
         let mut socket = self.socket.lock().await;
         let requests = keys.iter().map(|key| Ok(policies::delete(key))).collect();
         let results = execute(&mut socket, requests).await;
-        results.into_iter().map(absent_is_deleted).collect()
+        results.into_iter().map(ignore_not_found).collect()
     }
 }
 
@@ -360,14 +369,14 @@ pub(super) async fn observe(
     earlier: &[Handle],
     known: &Objects,
 ) -> Result<(Policies, States), XfrmError> {
-    let mut policies = handle.policies_beside(&known.policies).await?;
-    let mut states = handle.states_beside(&known.states).await?;
-    for before in earlier {
+    let mut policies = handle.observe_policies_reusing(&known.policies).await?;
+    let mut states = handle.observe_states_reusing(&known.states).await?;
+    for previous in earlier {
         // Objects that both settings find are taken as the present settings see them.
-        for (key, policy) in before.observe_policies().await? {
+        for (key, policy) in previous.observe_policies().await? {
             policies.entry(key).or_insert(policy);
         }
-        for (key, state) in before.observe_states().await? {
+        for (key, state) in previous.observe_states().await? {
             states.entry(key).or_insert(state);
         }
     }
@@ -376,15 +385,15 @@ pub(super) async fn observe(
 
 /// The kernel's error counters of the calling thread's namespace, by their names in
 /// Documentation/networking/xfrm_proc.rst.
-pub fn errors() -> Result<BTreeMap<String, u64>, XfrmError> {
+pub fn error_counters() -> Result<BTreeMap<String, u64>, XfrmError> {
     // Not /proc/net: that is the namespace of the process' first thread.
     const PATH: &str = "/proc/thread-self/net/xfrm_stat";
     let text =
         fs::read_to_string(PATH).map_err(|error| XfrmError::Statistics { path: PATH, error })?;
-    Ok(parse_errors(&text))
+    Ok(parse_error_counters(&text))
 }
 
-fn parse_errors(text: &str) -> BTreeMap<String, u64> {
+fn parse_error_counters(text: &str) -> BTreeMap<String, u64> {
     text.lines()
         .filter_map(|line| {
             let (name, count) = line.split_once(char::is_whitespace)?;
@@ -394,7 +403,7 @@ fn parse_errors(text: &str) -> BTreeMap<String, u64> {
 }
 
 /// A request to send, and what it would do in words.
-struct Planned {
+struct LabelledRequest {
     request: Request,
     action: String,
 }
@@ -402,23 +411,23 @@ struct Planned {
 /// Sends the requests that could be made, and puts the kernel's answers in the place of each.
 async fn execute(
     socket: &mut Socket,
-    planned: Vec<Result<Planned, XfrmError>>,
+    labelled: Vec<Result<LabelledRequest, XfrmError>>,
 ) -> Vec<Result<(), XfrmError>> {
-    let mut requests = Vec::with_capacity(planned.len());
-    let mut slots = Vec::with_capacity(planned.len());
-    for planned in planned {
-        slots.push(planned.map(|Planned { request, action }| {
+    let mut requests = Vec::with_capacity(labelled.len());
+    let mut slots = Vec::with_capacity(labelled.len());
+    for labelled in labelled {
+        slots.push(labelled.map(|LabelledRequest { request, action }| {
             requests.push(request);
             action
         }));
     }
-    let mut answers = socket.transact(requests).await.into_iter();
+    let mut responses = socket.transact(requests).await.into_iter();
     slots
         .into_iter()
         .map(|slot| {
             let action = slot?;
-            match answers.next() {
-                Some(answer) => answer.map_err(|refusal| refusal.into_error(|| action)),
+            match responses.next() {
+                Some(response) => response.map_err(|error| error.into_error(|| action)),
                 None => Err(XfrmError::Socket(io::ErrorKind::UnexpectedEof.into())),
             }
         })
@@ -428,9 +437,9 @@ async fn execute(
 async fn resolve_existing(
     socket: &mut Socket,
     key: &StateKey,
-    wanted: &XfrmState,
+    desired: &XfrmState,
 ) -> Result<(), XfrmError> {
-    let Keying::Keyed(material) = &wanted.keying else {
+    let Keying::Keyed(material) = &desired.keying else {
         return Err(XfrmError::KeyUnknown(*key));
     };
     let (found, same_key) = socket
@@ -441,16 +450,16 @@ async fn resolve_existing(
             ))
         })
         .await
-        .map_err(|refusal| refusal.into_error(|| format!("look up SA {key}")))?;
+        .map_err(|error| error.into_error(|| format!("look up SA {key}")))?;
     if found.larval {
         // Only of a larval SA does an update take the key over (xfrm_state_update).
-        let request = states::install(nl::XFRM_MSG_UPDSA, key, wanted);
-        return one(execute(socket, vec![request]).await);
+        let request = states::install(nl::XFRM_MSG_UPDSA, key, desired);
+        return single_result(execute(socket, vec![request]).await);
     }
     let same = same_key
         && found.key == Some(*key)
-        && found.reqid == wanted.reqid
-        && found.state.eq_ignoring_key(wanted);
+        && found.reqid == desired.reqid
+        && found.state.eq_ignoring_key(desired);
     if same {
         Ok(())
     } else {
@@ -458,18 +467,18 @@ async fn resolve_existing(
     }
 }
 
-fn one(results: Vec<Result<(), XfrmError>>) -> Result<(), XfrmError> {
+fn single_result(results: Vec<Result<(), XfrmError>>) -> Result<(), XfrmError> {
     results.into_iter().collect()
 }
 
 fn errno(result: &Result<(), XfrmError>) -> Option<i32> {
     match result {
-        Err(XfrmError::Refused { errno, .. }) => errno.raw_os_error(),
+        Err(XfrmError::Kernel { errno, .. }) => errno.raw_os_error(),
         _ => None,
     }
 }
 
-fn absent_is_deleted(result: Result<(), XfrmError>) -> Result<(), XfrmError> {
+fn ignore_not_found(result: Result<(), XfrmError>) -> Result<(), XfrmError> {
     match errno(&result) {
         Some(libc::ESRCH | libc::ENOENT) => Ok(()),
         _ => result,
@@ -483,7 +492,7 @@ mod tests {
     #[test]
     fn error_counters_are_read_by_name() {
         let text = "XfrmInError             \t0\nXfrmInNoPols            \t12\nnonsense\n";
-        let counters = parse_errors(text);
+        let counters = parse_error_counters(text);
         assert_eq!(counters.len(), 2);
         assert_eq!(counters["XfrmInNoPols"], 12);
     }

@@ -19,7 +19,7 @@ const KEY: u8 = 0xa7;
 const REQID: u32 = 0x6f766c;
 
 fn ours() -> Ownership {
-    Ownership::of(&DataPlaneSettings::default())
+    Ownership::from_settings(&DataPlaneSettings::default())
 }
 
 fn ip(text: &str) -> IpAddr {
@@ -142,7 +142,13 @@ fn policies_are_added_observed_and_deleted() {
             shown.contains("proto esp spi 0x00001001 reqid 7304812 mode transport"),
             "{shown}"
         );
-        assert!(handle.foreign(&[ip("10.0.0.1")]).await.unwrap().is_empty());
+        assert!(
+            handle
+                .find_conflicts(&[ip("10.0.0.1")])
+                .await
+                .unwrap()
+                .is_empty()
+        );
 
         let keys: Vec<_> = wanted.keys().copied().collect();
         for _ in 0..2 {
@@ -222,7 +228,7 @@ fn foreign_policies_that_meet_our_traffic_are_named() {
         command(
             "ip xfrm policy add src 10.0.0.0/8 dst 0.0.0.0/0 proto tcp dir out priority 100 action allow",
         );
-        let found = handle.foreign(&[ip("10.0.0.1")]).await.unwrap();
+        let found = handle.find_conflicts(&[ip("10.0.0.1")]).await.unwrap();
         let severities: Vec<_> = found.iter().map(|foreign| foreign.severity).collect();
         assert_eq!(severities.len(), 2, "{found:?}");
         assert!(severities.contains(&Severity::Opens) && severities.contains(&Severity::Breaks));
@@ -240,7 +246,7 @@ fn what_drops_forwarded_packets_is_named() {
     inside(|| async {
         let handle = Handle::open(ours()).unwrap();
         let objects = async || {
-            let found = handle.foreign(&[ip("10.0.0.1")]).await.unwrap();
+            let found = handle.find_conflicts(&[ip("10.0.0.1")]).await.unwrap();
             assert!(found.iter().all(|it| it.severity == Severity::Breaks));
             found.into_iter().map(|it| it.object).collect::<Vec<_>>()
         };
@@ -420,7 +426,7 @@ fn altered_and_foreign_states_are_told_apart() {
                 .values()
                 .all(|state| state.mode == StateMode::Other)
         );
-        let foreign = handle.foreign(&[ip("10.0.0.1")]).await.unwrap();
+        let foreign = handle.find_conflicts(&[ip("10.0.0.1")]).await.unwrap();
         let severities: Vec<_> = foreign.iter().map(|foreign| foreign.severity).collect();
         assert_eq!(severities.len(), 2, "{foreign:?}");
         assert!(severities.contains(&Severity::Breaks));
@@ -509,7 +515,7 @@ fn one_refused_policy_of_a_batch_leaves_the_others() {
 #[test]
 fn error_counters_are_of_the_calling_threads_namespace() {
     inside(|| async {
-        let counters = match xfrm::errors() {
+        let counters = match xfrm::error_counters() {
             Ok(counters) => counters,
             Err(error) => {
                 assert!(
@@ -530,6 +536,6 @@ fn error_counters_are_of_the_calling_threads_namespace() {
         handle.add_policy(key, policy).await.unwrap();
         let socket = std::net::UdpSocket::bind("10.0.0.1:0").unwrap();
         assert!(socket.send_to(b"blocked", "10.0.0.2:4789").is_err());
-        assert_eq!(xfrm::errors().unwrap()["XfrmOutPolBlock"], 1);
+        assert_eq!(xfrm::error_counters().unwrap()["XfrmOutPolBlock"], 1);
     });
 }

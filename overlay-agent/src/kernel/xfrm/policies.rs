@@ -11,7 +11,7 @@ use overlay_ebpf::abi::Spi;
 use rtnetlink::packet_core::Emitable;
 
 use super::{
-    Ownership, Planned, XfrmError,
+    LabelledRequest, Ownership, XfrmError,
     socket::ACKNOWLEDGE,
     states::{address, bits},
     wire::{Request, attributes, malformed, u32_at},
@@ -171,7 +171,11 @@ fn template(source: IpAddr, destination: IpAddr, spi: Spi, reqid: u32) -> UserTe
 
 /// The request that installs an outbound policy: `kind` is `XFRM_MSG_NEWPOLICY` or, to replace,
 /// `XFRM_MSG_UPDPOLICY`.
-pub(super) fn install(kind: u16, key: &PolicyKey, policy: &Policy) -> Result<Planned, XfrmError> {
+pub(super) fn install(
+    kind: u16,
+    key: &PolicyKey,
+    policy: &Policy,
+) -> Result<LabelledRequest, XfrmError> {
     let mut info = UserPolicyInfo {
         selector: selector(key),
         priority: policy.priority,
@@ -179,7 +183,7 @@ pub(super) fn install(kind: u16, key: &PolicyKey, policy: &Policy) -> Result<Pla
         action: nl::XFRM_POLICY_ALLOW,
         ..UserPolicyInfo::default()
     };
-    let not_wanted = || XfrmError::NotWanted(format!("policy {key}"));
+    let not_wanted = || XfrmError::InvalidConfig(format!("policy {key}"));
     let template = match policy.action {
         PolicyAction::Block => {
             info.action = nl::XFRM_POLICY_BLOCK;
@@ -195,14 +199,14 @@ pub(super) fn install(kind: u16, key: &PolicyKey, policy: &Policy) -> Result<Pla
     if let Some(template) = template {
         request = request.attribute(nl::XFRMA_TMPL, &[&emitted(&template)]);
     }
-    Ok(Planned {
+    Ok(LabelledRequest {
         request,
         action: format!("install policy {key}"),
     })
 }
 
-pub(super) fn delete(key: &PolicyKey) -> Planned {
-    Planned {
+pub(super) fn delete(key: &PolicyKey) -> LabelledRequest {
+    LabelledRequest {
         request: with_mark(
             Request::new(nl::XFRM_MSG_DELPOLICY, ACKNOWLEDGE, &id(key)),
             key,

@@ -53,10 +53,10 @@ pub(in crate::kernel) enum Refusal {
 impl Refusal {
     pub(super) fn into_error(self, action: impl FnOnce() -> String) -> XfrmError {
         match self {
-            Self::Kernel { errno, said } => XfrmError::Refused {
+            Self::Kernel { errno, said } => XfrmError::Kernel {
                 action: action(),
                 errno,
-                said,
+                message: said,
             },
             Self::Other(error) => error,
         }
@@ -235,7 +235,7 @@ impl Socket {
                 return Ok(found);
             }
         }
-        Err(XfrmError::Unstable)
+        Err(XfrmError::DumpInterrupted)
     }
 
     /// `None` if the list changed while it was read.

@@ -15,7 +15,7 @@ use overlay_core::{
 use overlay_ebpf::abi::Spi;
 
 use super::{
-    Ownership, Planned, XfrmError,
+    LabelledRequest, Ownership, XfrmError,
     socket::ACKNOWLEDGE,
     wire::{Request, attributes, malformed, u32_at},
 };
@@ -284,7 +284,11 @@ pub(super) fn address(address: &Address, family: u16) -> Option<IpAddr> {
 }
 
 /// The request that installs an SA: `kind` is `XFRM_MSG_NEWSA` or `XFRM_MSG_UPDSA`.
-pub(super) fn install(kind: u16, key: &StateKey, state: &XfrmState) -> Result<Planned, XfrmError> {
+pub(super) fn install(
+    kind: u16,
+    key: &StateKey,
+    state: &XfrmState,
+) -> Result<LabelledRequest, XfrmError> {
     let Keying::Keyed(material) = &state.keying else {
         return Err(XfrmError::KeyUnknown(*key));
     };
@@ -309,7 +313,7 @@ pub(super) fn install(kind: u16, key: &StateKey, state: &XfrmState) -> Result<Pl
             info.selector = selector(key.source, key.destination);
             Some(if_id)
         }
-        StateMode::Other => return Err(XfrmError::NotWanted(format!("SA {key}"))),
+        StateMode::Other => return Err(XfrmError::InvalidConfig(format!("SA {key}"))),
     };
 
     if !(1..=MAX_REPLAY_WINDOW).contains(&state.replay_window) {
@@ -347,14 +351,14 @@ pub(super) fn install(kind: u16, key: &StateKey, state: &XfrmState) -> Result<Pl
             ],
         );
     }
-    Ok(Planned {
+    Ok(LabelledRequest {
         request,
         action: format!("install SA {key}"),
     })
 }
 
-pub(super) fn delete(key: &StateKey) -> Planned {
-    Planned {
+pub(super) fn delete(key: &StateKey) -> LabelledRequest {
+    LabelledRequest {
         request: Request::new(nl::XFRM_MSG_DELSA, ACKNOWLEDGE, &id(key)),
         action: format!("delete SA {key}"),
     }
