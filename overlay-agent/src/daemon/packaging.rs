@@ -106,7 +106,7 @@ fn networkd_ignores_all_overlay_devices() {
         .map(|pattern| pattern.strip_suffix('*').unwrap())
         .collect();
     let endpoint = host_device_name(Vni::new(Vni::MIN).unwrap(), MacAddr([2; 6]));
-    for device in links::OURS.into_iter().chain([endpoint.as_str()]) {
+    for device in links::OWN_DEVICES.into_iter().chain([endpoint.as_str()]) {
         let covered = prefixes.iter().any(|prefix| device.starts_with(prefix));
         assert!(covered, "{device}");
     }

@@ -34,7 +34,7 @@ pub async fn gather(
     let pins = &directories.pins;
     let ipv6 = Path::new("/proc/sys/net/ipv6").exists();
     let view = firewall::FirewallView::default();
-    let nft = view.works().await;
+    let nft = view.is_nft_available().await;
     let devices = underlay_devices().await;
     let disable_xfrm = std::iter::once("all")
         .chain(devices.keys().map(String::as_str))
@@ -205,7 +205,7 @@ async fn underlay_devices() -> BTreeMap<String, DoctorDevice> {
     let Ok(rtnl) = rtnl::Handle::open() else {
         return BTreeMap::new();
     };
-    links::underlay_candidates(&links::all(&rtnl).await.unwrap_or_default())
+    links::underlay_candidates(&links::list(&rtnl).await.unwrap_or_default())
         .map(|device| {
             let name = &device.name;
             let found = DoctorDevice {

@@ -38,7 +38,7 @@ pub async fn observe(
     handle: &Handle,
     devices: &BTreeMap<String, links::LinkDevice>,
 ) -> Result<BTreeSet<DeviceAddress>, InterfaceAddressError> {
-    let ours: BTreeMap<u32, &str> = links::OURS
+    let ours: BTreeMap<u32, &str> = links::OWN_DEVICES
         .iter()
         .filter_map(|name| Some((devices.get(*name)?.index, *name)))
         .collect();

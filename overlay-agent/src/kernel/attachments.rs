@@ -8,16 +8,16 @@ use std::collections::BTreeSet;
 use overlay_core::dataplane::objects::{Attachment, Change, Program};
 
 use super::{
-    host::{Host, HostError, Programs},
+    host::{BpfAccess, Host, HostError},
     links,
 };
 
 /// What runs on the devices. The pins of links whose device is gone are removed, if this process may do that.
 pub(super) fn observe(host: &mut Host) -> Result<BTreeSet<Attachment>, HostError> {
     Ok(match &mut host.programs {
-        Programs::Owned(bpf) => bpf.observe_attachments()?,
-        Programs::Pinned(pinned) => pinned.observe_attachments()?,
-        Programs::None => BTreeSet::new(),
+        BpfAccess::Owned(bpf) => bpf.observe_attachments()?,
+        BpfAccess::ReadOnly(pinned) => pinned.observe_attachments()?,
+        BpfAccess::None => BTreeSet::new(),
     })
 }
 
@@ -26,13 +26,13 @@ pub(super) async fn change(host: &mut Host, change: &Change<Attachment>) -> Resu
         Change::Set(attachment, ()) if attachment.program.is_xdp() => {
             attach_xdp(host, attachment).await
         }
-        Change::Set(attachment, ()) => match host.index(&attachment.device).await {
+        Change::Set(attachment, ()) => match host.ifindex(&attachment.device).await {
             // This one is on all devices of the host, and containers of other software take theirs with them at any time.
             Err(HostError::NoDevice(_)) if attachment.program == Program::UnderlayAudit => Ok(()),
-            index => Ok(host.owned()?.attach(attachment, index?)?),
+            index => Ok(host.bpf_mut()?.attach(attachment, index?)?),
         },
-        Change::Remove(attachment) => match host.known_index(&attachment.device).await? {
-            Some(index) => Ok(host.owned()?.detach(attachment, index)?),
+        Change::Remove(attachment) => match host.last_known_ifindex(&attachment.device).await? {
+            Some(index) => Ok(host.bpf_mut()?.detach(attachment, index)?),
             // With its device an attachment is gone already.
             None => Ok(()),
         },
@@ -42,14 +42,14 @@ pub(super) async fn change(host: &mut Host, change: &Change<Attachment>) -> Resu
 /// Asks a driver once.
 async fn attach_xdp(host: &mut Host, attachment: &Attachment) -> Result<(), HostError> {
     let device = links::get(&host.rtnl, &attachment.device).await?;
-    if let Some(why) = host.refused_xdp.by(&device) {
-        return Err(HostError::RefusedBefore(why.to_owned()));
+    if let Some(why) = host.xdp_rejections.by(&device) {
+        return Err(HostError::PreviouslyRejected(why.to_owned()));
     }
-    let attached = host.owned()?.attach(attachment, device.index);
+    let attached = host.bpf_mut()?.attach(attachment, device.index);
     if let Err(error) = &attached {
         // The attempt may have taken a program of the other mode off.
         let device = links::get(&host.rtnl, &attachment.device).await?;
-        host.refused_xdp.note(&device, error.to_string());
+        host.xdp_rejections.note(&device, error.to_string());
     }
     Ok(attached?)
 }

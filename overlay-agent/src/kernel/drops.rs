@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, io};
 use serde::Serialize;
 
 use super::{
-    firewall::{self, Counters},
+    firewall::{self, FirewallCounters},
     xfrm,
 };
 
@@ -47,14 +47,14 @@ pub async fn read() -> Result<Vec<KernelDrop>, DropCountersError> {
         Err(error) => return Err(error.into()),
     };
     let firewall = match firewall::counters().await {
-        Err(_) if !firewall::works().await => None,
+        Err(_) if !firewall::is_nft_available().await => None,
         counted => counted?,
     };
     Ok(list(errors, firewall))
 }
 
 /// Those that show a barrier at work, whatever they say, then the XFRM errors that occurred.
-fn list(mut errors: BTreeMap<String, u64>, firewall: Option<Counters>) -> Vec<KernelDrop> {
+fn list(mut errors: BTreeMap<String, u64>, firewall: Option<FirewallCounters>) -> Vec<KernelDrop> {
     let injected = firewall.map(|counters| counters.local_injection);
     let stray = firewall.map(|counters| counters.stray);
     let mut drops = vec![
@@ -119,7 +119,7 @@ mod tests {
         ];
         let errors = errors.map(|(name, packets)| (name.to_owned(), packets));
         let count = |packets, bytes| firewall::Count { packets, bytes };
-        let counters = Counters {
+        let counters = FirewallCounters {
             local_injection: count(2, 120),
             stray: count(1, 60),
             cleartext: None,

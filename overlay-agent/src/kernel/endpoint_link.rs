@@ -92,7 +92,7 @@ const HOST_SIDE: [(&str, &str, &str); 7] = [
 ///
 /// What was changed on a pair, or cannot be examined any more, is in [`EndpointLink::altered`].
 pub async fn observe(handle: &Handle) -> Result<BTreeMap<String, EndpointLink>, EndpointLinkError> {
-    observe_beside(&links::all(handle).await?, Seen::default()).await
+    observe_beside(&links::list(handle).await?, Seen::default()).await
 }
 
 /// The pair with this host side.
@@ -158,7 +158,7 @@ pub async fn look(
     let left = match &mut seen.left {
         Some(left) => left,
         left => {
-            let devices = links::all(handle).await?.into_values();
+            let devices = links::list(handle).await?.into_values();
             left.insert(devices.filter(is_endpoint).collect())
         }
     };

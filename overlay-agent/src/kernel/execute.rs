@@ -23,16 +23,18 @@ pub async fn execute(host: &mut Host, step: &Step) -> Result<(), HostError> {
         },
         Step::FlowTable(Change::Set(..)) => host.set_flow_table().await?,
         Step::FlowTable(Change::Remove(())) => firewall::remove_flow_table().await?,
-        Step::GatewayTable(change) => gateway_table::change(host, change.value()).await?,
+        Step::GatewayTable(change) => gateway_table::apply(host, change.value()).await?,
         Step::Unreachable(change) => one(unreachable::apply_changes(host, &[change]).await)?,
         Step::Link(Change::Set(name, link)) => links::create(&host.rtnl, name, link).await?,
         Step::Link(Change::Remove(name)) => links::delete(&host.rtnl, name).await?,
         Step::DeviceAddress(Change::Set(it, ())) => addresses::add(&host.rtnl, it).await?,
         Step::DeviceAddress(Change::Remove(it)) => addresses::remove(&host.rtnl, it).await?,
         Step::Sysctl(Change::Set(path, value)) => {
-            sysctl_overrides::set(&host.originals, path, value)?
+            sysctl_overrides::set(&host.original_sysctls, path, value)?
         }
-        Step::Sysctl(Change::Remove(path)) => sysctl_overrides::restore(&host.originals, path)?,
+        Step::Sysctl(Change::Remove(path)) => {
+            sysctl_overrides::restore(&host.original_sysctls, path)?
+        }
         Step::Policy(Change::Set(key, policy)) => host.xfrm.add_policy(*key, *policy).await?,
         Step::Policy(Change::Remove(key)) => host.xfrm.delete_policy(*key).await?,
         Step::State(Change::Set(key, state)) => one(install(host, &[(*key, state)]).await)?,
@@ -40,7 +42,7 @@ pub async fn execute(host: &mut Host, step: &Step) -> Result<(), HostError> {
         Step::Neighbour(Change::Set(it, ())) => neighbours::add(&host.rtnl, it).await?,
         Step::Neighbour(Change::Remove(it)) => neighbours::remove(&host.rtnl, it).await?,
         Step::EndpointLink(change) => {
-            endpoint_link::change(&host.rtnl, &mut host.seen, change).await?
+            endpoint_link::change(&host.rtnl, &mut host.namespace_scan, change).await?
         }
         Step::Attachment(change) => attachments::change(host, change).await?,
         Step::Config(change) => map_entries::config(host, change).await?,
@@ -128,7 +130,7 @@ async fn install(host: &Host, states: &[(StateKey, &XfrmState)]) -> Vec<Result<(
     });
     if let Err(error) = host.ledger.append(keys) {
         let mut results = vec![Err(error.into())];
-        results.resize_with(states.len(), || Err(HostError::Unrecorded));
+        results.resize_with(states.len(), || Err(HostError::LedgerNotWritten));
         return results;
     }
     let results = host.xfrm.add_states(states).await;

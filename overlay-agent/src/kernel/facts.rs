@@ -32,7 +32,7 @@ pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayStat
     };
     let support = host.module_support.get(desired, host.load_modules).await;
     features.ipsec = support.ipsec;
-    let all = links::all(&host.rtnl).await?;
+    let all = links::list(&host.rtnl).await?;
     let candidates: Vec<_> = links::underlay_candidates(&all).collect();
     let layer3 = candidates
         .iter()
@@ -56,15 +56,15 @@ pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayStat
         accept_ra: accept_ra(host, &devices)?,
         not_forwarding: not_forwarding(host, &candidates, desired)?,
         disable_xfrm: disable_xfrm(&devices)?,
-        flow_table_rejected: host.flows.are_refused(),
+        flow_table_rejected: host.flow_lease.is_table_rejected(),
         // Other drivers reset the link, or take queues away.
         hitless_xdp: candidates
             .iter()
             .filter(|device| device.virtio)
             .map(|device| device.name.clone())
             .collect(),
-        xdp_errors: host.refused_xdp.among(&all),
-        route_conflicts: clashes::find(&host.rtnl, &mut host.clashes, &all, desired).await,
+        xdp_errors: host.xdp_rejections.among(&all),
+        route_conflicts: clashes::find(&host.rtnl, &mut host.route_scan, &all, desired).await,
         fallbacks: unreachable::fallbacks(host, &all, desired).await?,
         devices,
         layer3,
@@ -170,7 +170,7 @@ fn not_forwarding(
         if number(all)? > 0 {
             continue;
         }
-        let mut originals = host.originals.read()?;
+        let mut originals = host.original_sysctls.read()?;
         for device in devices.iter().filter(|device| !device.master) {
             let path = forwarding_sysctl(family, &device.name);
             let before = sysctl::read(&path)?.map(|now| originals.remove(&path).unwrap_or(now));
@@ -206,7 +206,7 @@ fn with_setting(
 /// (`ipv6_accept_ra`, include/net/ipv6.h). Whether it forwards is what it did before we had all
 /// devices forward.
 fn accept_ra(host: &Host, devices: &BTreeSet<String>) -> Result<BTreeSet<String>, HostError> {
-    let before = host.originals.overwritten(sysctl::IPV6_FORWARDING)?;
+    let before = host.original_sysctls.overwritten(sysctl::IPV6_FORWARDING)?;
     let mut found = BTreeSet::new();
     for device in devices {
         let path = format!("net/ipv6/conf/{device}/forwarding");

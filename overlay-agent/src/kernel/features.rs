@@ -32,7 +32,7 @@ pub async fn probe(firewall: &firewall::FirewallView) -> KernelFeatures {
     let (scrubs, netkit, nft, (tcx, decap_l3)) = tokio::join!(
         SCRUBS.get_or_try_init(redirect_peer::scrubs),
         endpoint_link::has_netkit(),
-        firewall.works(),
+        firewall.is_nft_available(),
         async { (bpf::supports_tcx(), bpf::supports_decap_l3()) },
     );
     KernelFeatures {
@@ -58,7 +58,7 @@ fn found(feature: &str, tried: Result<bool, impl std::fmt::Display>) -> bool {
 pub async fn flow_table_error() -> Option<String> {
     let tried = on_thread(async || {
         unshare_network().map_err(|error| error.to_string())?;
-        let tried = firewall::try_flow_table().await;
+        let tried = firewall::probe_flow_table().await;
         tried.map_err(|error| error.to_string())
     });
     match tried.await {

@@ -56,14 +56,14 @@ pub enum FirewallError {
         program: &'static str,
         error: std::io::Error,
     },
-    #[error("`{program}` failed to {action}: {said}{}", hint(.said))]
-    Refused {
+    #[error("`{program}` failed to {action}: {stderr}{}", hint(.stderr))]
+    CommandFailed {
         program: &'static str,
         action: String,
-        said: String,
+        stderr: String,
     },
     #[error("cannot parse the output of `{program}`: {reason}")]
-    Output {
+    InvalidOutput {
         program: &'static str,
         reason: String,
     },
@@ -74,7 +74,7 @@ pub enum FirewallError {
     },
     /// What was set is not what is there now.
     #[error("the firewall rules differ from the rules that were just installed: {0}")]
-    NotInForce(String),
+    NotApplied(String),
 }
 
 /// Packets and their bytes, from the IP header on.
@@ -86,7 +86,7 @@ pub struct Count {
 
 /// The named counters of table `inet overlay`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Counters {
+pub struct FirewallCounters {
     /// What local processes sent to the underlay port.
     pub local_injection: Count,
     /// What came to the IP stack from a device of ours whose program should have taken it.
@@ -119,7 +119,7 @@ struct Accept {
 
 /// What nft lists.
 #[derive(Debug)]
-struct Listed {
+struct RulesetSnapshot {
     /// Our table, if it is there.
     table: Option<Vec<Value>>,
     /// The table that marks ESP from peers, if it is there.
@@ -140,10 +140,10 @@ struct Listed {
     owned: BTreeSet<OwnedTable>,
 }
 
-impl Listed {
+impl RulesetSnapshot {
     /// nft takes several commands at once, but lists nothing then but the table that the last of them names (1.0.6).
     /// So each object is listed by a process of its own, all of them side by side.
-    async fn list() -> Result<Self, FirewallError> {
+    async fn read() -> Result<Self, FirewallError> {
         let chains = nft::list_chains().await?;
         let mut passed = foreign::chains(&chains);
         let mut owned = BTreeSet::new();
@@ -194,7 +194,7 @@ impl Listed {
     }
 
     /// Our firewall without its accepts; `None` without its table.
-    fn tables(&self) -> Option<Firewall> {
+    fn own_tables(&self) -> Option<Firewall> {
         let mut firewall = table::read(self.table.as_deref()?);
         if let Some(listing) = &self.esp {
             let (peers, difference) = esp::read(listing);
@@ -210,107 +210,107 @@ impl Listed {
 /// The firewall of one network namespace, used from its threads. nft is asked again only when the ruleset
 /// has changed: to run it costs more than all else that a look does.
 #[derive(Debug, Default)]
-pub struct FirewallView(Mutex<Option<(u32, Arc<Listed>)>>);
+pub struct FirewallView(Mutex<Option<(u32, Arc<RulesetSnapshot>)>>);
 
 impl FirewallView {
-    async fn listed(&self) -> Result<Arc<Listed>, FirewallError> {
+    async fn snapshot(&self) -> Result<Arc<RulesetSnapshot>, FirewallError> {
         let generation = generation::now();
-        let known = self.last().clone();
+        let known = self.cache().clone();
         if let Some((of, listed)) = known
             && Some(of) == generation
         {
             return Ok(listed);
         }
-        let listed = Arc::new(Listed::list().await?);
+        let listed = Arc::new(RulesetSnapshot::read().await?);
         // It may have changed between two commands.
         let still = generation.filter(|_| generation::now() == generation);
-        *self.last() = still.map(|generation| (generation, listed.clone()));
+        *self.cache() = still.map(|generation| (generation, listed.clone()));
         Ok(listed)
     }
 
-    fn last(&self) -> std::sync::MutexGuard<'_, Option<(u32, Arc<Listed>)>> {
+    fn cache(&self) -> std::sync::MutexGuard<'_, Option<(u32, Arc<RulesetSnapshot>)>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Our firewall as it is; `None` if nothing of it is there.
     pub async fn observe(&self) -> Result<Option<Firewall>, FirewallError> {
-        let listed = self.listed().await?;
-        let accepts = accepts(&listed, &BTreeSet::new()).await?;
-        Ok(observed(&listed, &accepts))
+        let listed = self.snapshot().await?;
+        let accepts = read_accept_rules(&listed, &BTreeSet::new()).await?;
+        Ok(observed_firewall(&listed, &accepts))
     }
 
     /// The table that remembers flows.
     pub async fn flow_table(&self) -> Result<Option<FlowTable>, FirewallError> {
-        Ok(self.listed().await?.flows.as_deref().map(flows::read))
+        Ok(self.snapshot().await?.flows.as_deref().map(flows::read))
     }
 
     /// Every foreign chain that packets of the overlay pass and that can be changed.
     pub async fn foreign_chains(&self) -> Result<BTreeSet<ForeignChain>, FirewallError> {
-        passed(&*self.listed().await?)
+        writable_chains(&*self.snapshot().await?)
     }
 
     pub(super) async fn foreign_rules(&self) -> Result<ForeignRules, FirewallError> {
-        ForeignRules::list(self.listed().await?).await
+        ForeignRules::list(self.snapshot().await?).await
     }
 
     /// The tables that cannot be changed, and may drop packets of the overlay.
     pub async fn owned_tables(&self) -> Result<BTreeSet<OwnedTable>, FirewallError> {
-        Ok(self.listed().await?.owned.clone())
+        Ok(self.snapshot().await?.owned.clone())
     }
 
     /// Whether the `nft` command runs and reaches the kernel.
-    pub async fn works(&self) -> bool {
+    pub async fn is_nft_available(&self) -> bool {
         // Should only our way of listing fail, that error is for who asks next.
-        self.listed().await.is_ok() || works().await
+        self.snapshot().await.is_ok() || is_nft_available().await
     }
 
     /// Makes the firewall be `wanted`. The table is replaced in one transaction, so there is no instant
     /// without the drop, and stands also if an accept then fails.
     pub async fn apply(&self, wanted: &Firewall) -> Result<(), FirewallError> {
-        let listed = self.listed().await?;
-        let accepts = accepts(&listed, &wanted.accepts).await?;
-        if observed(&listed, &accepts).as_ref() == Some(wanted) {
+        let listed = self.snapshot().await?;
+        let accepts = read_accept_rules(&listed, &wanted.accepts).await?;
+        if observed_firewall(&listed, &accepts).as_ref() == Some(wanted) {
             return Ok(());
         }
         let alone = Firewall {
             accepts: BTreeSet::new(),
             ..wanted.clone()
         };
-        let stands = |listed: &Listed| listed.tables() == Some(alone.clone());
+        let stands = |listed: &RulesetSnapshot| listed.own_tables() == Some(alone.clone());
         let mut tables = Vec::new();
         if !stands(&listed) {
             tables.extend(table::replace(wanted));
             tables.extend(esp::replace(&wanted.esp_from));
         }
         let action = "install the overlay's firewall rules";
-        change(action, tables, &wanted.accepts, &accepts).await?;
-        let listed = self.listed().await?;
+        apply_changes(action, tables, &wanted.accepts, &accepts).await?;
+        let listed = self.snapshot().await?;
         if stands(&listed) {
             return Ok(());
         }
-        let why = listed.tables().and_then(|tables| tables.altered);
-        Err(FirewallError::NotInForce(why.unwrap_or_else(|| {
+        let why = listed.own_tables().and_then(|tables| tables.altered);
+        Err(FirewallError::NotApplied(why.unwrap_or_else(|| {
             "another program is changing the rules at the same time".to_owned()
         })))
     }
 
     /// Removes the table and every accept of ours; what is not there is removed already.
     pub async fn remove(&self) -> Result<(), FirewallError> {
-        let listed = self.listed().await?;
+        let listed = self.snapshot().await?;
         let mut tables = Vec::new();
         if listed.table.is_some() || listed.esp.is_some() {
             tables.extend(table::remove());
             tables.extend(esp::replace(&BTreeSet::new()));
         }
         let action = "remove the overlay's firewall rules";
-        let accepts = accepts(&listed, &BTreeSet::new()).await?;
-        change(action, tables, &BTreeSet::new(), &accepts).await
+        let accepts = read_accept_rules(&listed, &BTreeSet::new()).await?;
+        apply_changes(action, tables, &BTreeSet::new(), &accepts).await
     }
 }
 
 /// Executes the commands for our tables, and makes our accepts, of which `found` are there, stand in `wanted` and
 /// nowhere else.
-async fn change(
+async fn apply_changes(
     action: &str,
     tables: Vec<Value>,
     wanted: &BTreeSet<ForeignChain>,
@@ -326,25 +326,28 @@ async fn change(
     let mut result = Ok(());
     if accepts.is_empty() || nft::apply(action, together).await.is_err() {
         nft::apply(action, tables).await?;
-        result = accept_one_by_one(accepts).await;
+        result = apply_accepts_per_chain(accepts).await;
     }
     result.and(legacy::make_equal(wanted, found).await)
 }
 
-fn passed(listed: &Listed) -> Result<BTreeSet<ForeignChain>, FirewallError> {
+fn writable_chains(listed: &RulesetSnapshot) -> Result<BTreeSet<ForeignChain>, FirewallError> {
     let mut chains = legacy::chains()?;
     chains.extend(listed.foreign.iter().cloned());
     Ok(chains)
 }
 
 /// The agent's firewall as listed; `None` if nothing of it is there.
-fn observed(listed: &Listed, accepts: &BTreeMap<ForeignChain, Accept>) -> Option<Firewall> {
+fn observed_firewall(
+    listed: &RulesetSnapshot,
+    accepts: &BTreeMap<ForeignChain, Accept>,
+) -> Option<Firewall> {
     let installed = accepts
         .keys()
         .filter(|it| !accepts[it].installed.is_empty());
     let (in_force, displaced): (BTreeSet<_>, BTreeSet<_>) =
         installed.cloned().partition(|it| accepts[it].in_force);
-    let tables = listed.tables().or_else(|| {
+    let tables = listed.own_tables().or_else(|| {
         (!in_force.is_empty() || !displaced.is_empty()).then(|| Firewall {
             altered: Some("the nftables table inet overlay is missing".to_owned()),
             ..Firewall::default()
@@ -375,7 +378,7 @@ pub(super) async fn observe(
 async fn has_nft(view: &FirewallView, features: Option<KernelFeatures>) -> bool {
     match features {
         Some(features) => features.nft,
-        None => view.works().await,
+        None => view.is_nft_available().await,
     }
 }
 
@@ -389,8 +392,8 @@ pub async fn remove() -> Result<(), FirewallError> {
     FirewallView::default().remove().await
 }
 
-/// As [`FirewallView::works`], for who asks once.
-pub async fn works() -> bool {
+/// As [`FirewallView::is_nft_available`], for who asks once.
+pub async fn is_nft_available() -> bool {
     nft::works().await
 }
 
@@ -415,7 +418,7 @@ fn accept_commands<'a>(
 }
 
 /// The first error is returned once all others are set.
-async fn accept_one_by_one(
+async fn apply_accepts_per_chain(
     commands: BTreeMap<&ForeignChain, Vec<Value>>,
 ) -> Result<(), FirewallError> {
     let mut result = Ok(());
@@ -426,7 +429,7 @@ async fn accept_one_by_one(
         );
         match nft::apply(&action, commands).await {
             // The chain has gone meanwhile, as those of a firewall that is loaded anew: it needs none.
-            Err(FirewallError::Refused { said, .. }) if nft::says_missing(&said) => {}
+            Err(FirewallError::CommandFailed { stderr: said, .. }) if nft::says_missing(&said) => {}
             done => result = result.and(done),
         }
     }
@@ -440,7 +443,7 @@ pub async fn set_flow_table() -> Result<(), FirewallError> {
 
 /// Whether this kernel and its `nft` can do that, tried where nothing is sent: in the network namespace of the
 /// calling thread, which must be its own.
-pub async fn try_flow_table() -> Result<(), FirewallError> {
+pub async fn probe_flow_table() -> Result<(), FirewallError> {
     nft::apply("create the flowtable", flows::replace("lo")).await
 }
 
@@ -450,15 +453,15 @@ pub async fn remove_flow_table() -> Result<(), FirewallError> {
 }
 
 /// What our table has dropped; `None` without it.
-pub async fn counters() -> Result<Option<Counters>, FirewallError> {
+pub async fn counters() -> Result<Option<FirewallCounters>, FirewallError> {
     Ok(nft::list_table(table::NAME)
         .await?
         .and_then(|listing| table::counters(&listing)))
 }
 
 /// The agent's accept rules that are installed or `wanted`.
-async fn accepts(
-    listed: &Arc<Listed>,
+async fn read_accept_rules(
+    listed: &Arc<RulesetSnapshot>,
     wanted: &BTreeSet<ForeignChain>,
 ) -> Result<BTreeMap<ForeignChain, Accept>, FirewallError> {
     let mut rules = ForeignRules::list(listed.clone()).await?;

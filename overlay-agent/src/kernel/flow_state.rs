@@ -3,29 +3,30 @@
 use std::time::{Duration, Instant};
 
 /// How long a kernel that refused the table is not asked again.
-const REFUSED: Duration = Duration::from_secs(600);
+const RETRY_DELAY: Duration = Duration::from_secs(600);
 
 /// What the host remembers of the table and the lease.
 #[derive(Debug)]
-pub(super) struct Flows {
+pub(super) struct FlowLeaseState {
     /// When the table was refused last.
-    pub(super) refused: Option<Instant>,
+    pub(super) rejected_at: Option<Instant>,
     /// Whether the lease may still last.
     pub(super) leased: bool,
 }
 
-impl Default for Flows {
+impl Default for FlowLeaseState {
     fn default() -> Self {
         Self {
-            refused: None,
+            rejected_at: None,
             // Of the agent before this one.
             leased: true,
         }
     }
 }
 
-impl Flows {
-    pub(super) fn are_refused(&self) -> bool {
-        self.refused.is_some_and(|since| since.elapsed() < REFUSED)
+impl FlowLeaseState {
+    pub(super) fn is_table_rejected(&self) -> bool {
+        self.rejected_at
+            .is_some_and(|since| since.elapsed() < RETRY_DELAY)
     }
 }

@@ -11,14 +11,14 @@ use super::{
 use crate::state::gateways;
 
 /// Replaces the table in one transaction. Connections go on: the kernel remembers their translation.
-pub(super) async fn change(host: &Host, wanted: Option<&GatewayTable>) -> Result<(), HostError> {
-    let before = gateways::table(&host.directories.run).map(|set| set.table);
-    let set = firewall::gateway::replace(wanted).await?;
-    gateways::keep_table(&host.directories.run, set.as_ref())?;
+pub(super) async fn apply(host: &Host, desired: Option<&GatewayTable>) -> Result<(), HostError> {
+    let before = gateways::table(&host.directories.run).map(|applied| applied.table);
+    let applied = firewall::gateway::replace(desired).await?;
+    gateways::keep_table(&host.directories.run, applied.as_ref())?;
     // The same table is set again after others have removed it.
-    let ports = moved_udp_ports(
-        before.as_ref().filter(|before| Some(*before) != wanted),
-        wanted,
+    let ports = changed_udp_ports(
+        before.as_ref().filter(|before| Some(*before) != desired),
+        desired,
     );
     if !ports.is_empty()
         && let Err(error) = conntrack::forget_ports(&ports).await
@@ -29,7 +29,7 @@ pub(super) async fn change(host: &Host, wanted: Option<&GatewayTable>) -> Result
     Ok(())
 }
 
-fn moved_udp_ports(before: Option<&GatewayTable>, now: Option<&GatewayTable>) -> BTreeSet<u16> {
+fn changed_udp_ports(before: Option<&GatewayTable>, now: Option<&GatewayTable>) -> BTreeSet<u16> {
     let [before, now] = [before, now].map(|table| {
         let gateways = table.into_iter().flat_map(|table| &table.gateways);
         let ports = gateways.flat_map(|gateway| &gateway.ports);

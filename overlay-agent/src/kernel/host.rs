@@ -12,7 +12,7 @@ use super::{
     addresses,
     bpf::{self, Bpf, BpfError, Maps, Pinned},
     clashes, endpoint_link, firewall,
-    flow_state::Flows,
+    flow_state::FlowLeaseState,
     links,
     modules::support::SupportCache,
     neighbours,
@@ -61,12 +61,12 @@ pub enum HostError {
         "the SA was not installed because the ledger of used keys could not be written; see the \
          error for the first SA in this batch"
     )]
-    Unrecorded,
+    LedgerNotWritten,
     #[error(
         "the BPF programs may still use the old peer entry; see the error for the first peer in \
          this batch"
     )]
-    Remembered,
+    StalePeerCache,
     #[error(
         "the BPF programs are not loaded: either loading them failed, or the data plane was \
          opened read-only"
@@ -78,7 +78,7 @@ pub enum HostError {
     )]
     UdpSockets { source: std::io::Error },
     #[error("not retried, because the driver rejected an earlier attempt: {0}")]
-    RefusedBefore(String),
+    PreviouslyRejected(String),
     #[error(
         "sysctl {0} does not exist: the device or the kernel feature that provides it is missing"
     )]
@@ -90,19 +90,19 @@ pub enum HostError {
 
 /// The eBPF programs and maps, by what this process may do with them.
 #[derive(Debug)]
-pub(super) enum Programs {
+pub(super) enum BpfAccess {
     None,
     /// This process may only read them.
-    Pinned(Box<Pinned>),
+    ReadOnly(Box<Pinned>),
     /// This process may change them.
     Owned(Box<Bpf>),
 }
 
-impl Programs {
+impl BpfAccess {
     pub(super) fn pinned(&self) -> Option<&Pinned> {
         match self {
             Self::None => None,
-            Self::Pinned(pinned) => Some(pinned),
+            Self::ReadOnly(pinned) => Some(pinned),
             Self::Owned(bpf) => Some(bpf),
         }
     }
@@ -116,30 +116,30 @@ pub struct Host {
     pub(super) xfrm: xfrm::Handle,
     pub(super) firewall: firewall::FirewallView,
     /// XFRM under the settings of earlier data planes, whose objects are ours, too.
-    pub(super) xfrm_before: Vec<xfrm::Handle>,
-    pub(super) programs: Programs,
+    pub(super) previous_xfrm: Vec<xfrm::Handle>,
+    pub(super) programs: BpfAccess,
     /// Loads the programs, which takes long, while the host is looked at.
-    prepared: Option<thread::JoinHandle<Result<bpf::Prepared, BpfError>>>,
+    preload: Option<thread::JoinHandle<Result<bpf::Prepared, BpfError>>>,
     pub(super) ledger: UsedKeys,
-    pub(super) originals: OriginalSysctls,
+    pub(super) original_sysctls: OriginalSysctls,
     pub(super) features: Option<KernelFeatures>,
     pub(super) module_support: SupportCache,
     /// Whether an observation may load kernel modules.
     pub(super) load_modules: bool,
-    pub(super) wanted_sizes: MapSizes,
+    pub(super) desired_sizes: MapSizes,
     /// The names of devices by index at the last observation. Entries of devices that are gone are
     /// deleted by index.
     pub(super) devices: BTreeMap<u32, String>,
-    pub(super) refused_xdp: RefusedXdp,
-    pub(super) flows: Flows,
+    pub(super) xdp_rejections: RefusedXdp,
+    pub(super) flow_lease: FlowLeaseState,
     /// `None` before the first look at the processors.
-    pub(super) spreading: Option<CpuSteering>,
+    pub(super) cpu_steering: Option<CpuSteering>,
     /// UDP port of the underlay.
     pub(super) port: u16,
     /// `None` before the first.
-    pub(super) clashes: Option<clashes::Look>,
-    /// What [`Self::look_inside`] has observed so far.
-    pub(super) seen: endpoint_link::Seen,
+    pub(super) route_scan: Option<clashes::Look>,
+    /// What [`Self::scan_namespaces`] has observed so far.
+    pub(super) namespace_scan: endpoint_link::Seen,
 }
 
 impl Host {
@@ -149,50 +149,50 @@ impl Host {
     pub fn open(
         directories: Directories,
         settings: &DataPlaneSettings,
-        before: &[DataPlaneSettings],
+        previous: &[DataPlaneSettings],
     ) -> Result<Self, HostError> {
         let programs = match Pinned::open(&directories.pins)? {
-            Some(pinned) => Programs::Pinned(Box::new(pinned)),
-            None => Programs::None,
+            Some(pinned) => BpfAccess::ReadOnly(Box::new(pinned)),
+            None => BpfAccess::None,
         };
-        let ours = xfrm::Ownership::from_settings(settings);
-        let xfrm_before = before
+        let ownership = xfrm::Ownership::from_settings(settings);
+        let previous_xfrm = previous
             .iter()
             .map(xfrm::Ownership::from_settings)
-            .filter(|before| *before != ours)
+            .filter(|previous| *previous != ownership)
             .map(xfrm::Handle::open)
             .collect::<Result<_, _>>()?;
         Ok(Self {
             rtnl: rtnl::Handle::open()?,
-            xfrm: xfrm::Handle::open(ours)?,
-            xfrm_before,
+            xfrm: xfrm::Handle::open(ownership)?,
+            previous_xfrm,
             firewall: firewall::FirewallView::default(),
             programs,
-            prepared: None,
+            preload: None,
             ledger: UsedKeys::new(&directories.state),
-            originals: OriginalSysctls::new(&directories.run),
+            original_sysctls: OriginalSysctls::new(&directories.run),
             features: None,
             module_support: SupportCache::default(),
             load_modules: false,
-            wanted_sizes: settings.map_sizes,
+            desired_sizes: settings.map_sizes,
             devices: BTreeMap::new(),
-            refused_xdp: RefusedXdp::default(),
-            flows: Flows::default(),
-            spreading: None,
+            xdp_rejections: RefusedXdp::default(),
+            flow_lease: FlowLeaseState::default(),
+            cpu_steering: None,
             port: settings.port,
-            clashes: None,
-            seen: endpoint_link::Seen::default(),
+            route_scan: None,
+            namespace_scan: endpoint_link::Seen::default(),
             directories,
         })
     }
 
     /// Records new keys as those of a cluster's epochs, not of a keys file.
-    pub const fn keys_are_of_epochs(&mut self) {
+    pub const fn use_epoch_ledger(&mut self) {
         self.ledger.are_of_epochs();
     }
 
     /// Tells the ledger of used keys that no SA of the oldest epoch is desired any more.
-    pub fn end_epoch(&self) -> Result<(), HostError> {
+    pub fn retire_epoch(&self) -> Result<(), HostError> {
         Ok(self.ledger.end_epoch()?)
     }
 
@@ -200,47 +200,47 @@ impl Host {
     /// loaded, [`Self::load_programs`] is a later step.
     pub fn take_over(&mut self) -> Result<(), HostError> {
         self.load_modules = true;
-        if let Programs::Pinned(pinned) = &self.programs {
-            let sizes = map_sizes(pinned, &self.wanted_sizes);
-            self.programs = Programs::None;
+        if let BpfAccess::ReadOnly(pinned) = &self.programs {
+            let sizes = map_sizes(pinned, &self.desired_sizes);
+            self.programs = BpfAccess::None;
             let bpf = Bpf::load(&self.directories.pins, &sizes)?;
-            self.programs = Programs::Owned(Box::new(bpf));
+            self.programs = BpfAccess::Owned(Box::new(bpf));
         }
         Ok(())
     }
 
     /// Begins with what [`Self::load_programs`] will do if no programs are loaded.
-    pub fn prepare_programs(&mut self, sizes: MapSizes) {
-        if matches!(self.programs, Programs::None) {
+    pub fn preload_programs(&mut self, sizes: MapSizes) {
+        if matches!(self.programs, BpfAccess::None) {
             let load = thread::Builder::new().name("load".into());
-            self.prepared = load.spawn(move || bpf::Prepared::new(sizes)).ok();
+            self.preload = load.spawn(move || bpf::Prepared::new(sizes)).ok();
         }
     }
 
     /// Loads the programs, with maps of these sizes.
     pub(super) fn load_programs(&mut self, sizes: &MapSizes) -> Result<(), BpfError> {
-        let prepared = self.prepared.take();
+        let preloaded = self.preload.take();
         // What has failed there fails again, and is reported.
-        let prepared = prepared.and_then(|load| load.join().ok()?.ok());
+        let preloaded = preloaded.and_then(|load| load.join().ok()?.ok());
         let loader = bpf::Loader::new(&self.directories.pins).sizes(*sizes);
-        let bpf = loader.prepared(prepared).load()?;
-        self.programs = Programs::Owned(Box::new(bpf));
+        let bpf = loader.prepared(preloaded).load()?;
+        self.programs = BpfAccess::Owned(Box::new(bpf));
         Ok(())
     }
 
     /// Takes every program off its device, and removes the programs and the maps.
     pub(super) fn unload_programs(&mut self) -> Result<(), HostError> {
-        match std::mem::replace(&mut self.programs, Programs::None) {
-            Programs::Owned(bpf) => Ok(bpf.clear()?),
+        match std::mem::replace(&mut self.programs, BpfAccess::None) {
+            BpfAccess::Owned(bpf) => Ok(bpf.clear()?),
             _ => self.remove_pins(),
         }
     }
 
     /// The programs and maps, to change them.
-    pub(super) fn owned(&mut self) -> Result<&mut Bpf, HostError> {
+    pub(super) fn bpf_mut(&mut self) -> Result<&mut Bpf, HostError> {
         match &mut self.programs {
-            Programs::Owned(bpf) => Ok(bpf),
-            Programs::None | Programs::Pinned(_) => Err(HostError::NotLoaded),
+            BpfAccess::Owned(bpf) => Ok(bpf),
+            BpfAccess::None | BpfAccess::ReadOnly(_) => Err(HostError::NotLoaded),
         }
     }
 
@@ -249,11 +249,11 @@ impl Host {
         &mut self,
         change: impl FnOnce(&mut Maps) -> Result<T, BpfError>,
     ) -> Result<T, HostError> {
-        Ok(self.owned()?.change_maps(change)?)
+        Ok(self.bpf_mut()?.change_maps(change)?)
     }
 
     /// The index of a device that is there.
-    pub(super) async fn index(&self, device: &str) -> Result<u32, HostError> {
+    pub(super) async fn ifindex(&self, device: &str) -> Result<u32, HostError> {
         let found = links::find(&self.rtnl, device).await?;
         found
             .map(|device| device.index)
@@ -261,15 +261,15 @@ impl Host {
     }
 
     /// The index of a device that is there, or was at the last observation.
-    pub(super) async fn known_index(&self, device: &str) -> Result<Option<u32>, HostError> {
+    pub(super) async fn last_known_ifindex(&self, device: &str) -> Result<Option<u32>, HostError> {
         if let Some(index) = device.strip_prefix('#') {
             return Ok(index.parse().ok());
         }
         let now = links::find(&self.rtnl, device).await?;
-        let before = || self.devices.iter().find(|(_, name)| *name == device);
+        let previous = || self.devices.iter().find(|(_, name)| *name == device);
         Ok(now
             .map(|device| device.index)
-            .or_else(|| before().map(|(index, _)| *index)))
+            .or_else(|| previous().map(|(index, _)| *index)))
     }
 
     /// The programs and maps; `None` if they are not loaded.
@@ -287,20 +287,20 @@ impl Host {
 
     /// Observes the namespaces of at most `at_most` endpoints, for the next observation. Returns
     /// whether it has observed all.
-    pub async fn look_inside(&mut self, at_most: usize) -> Result<bool, HostError> {
-        Ok(endpoint_link::look(&self.rtnl, &mut self.seen, at_most).await?)
+    pub async fn scan_namespaces(&mut self, limit: usize) -> Result<bool, HostError> {
+        Ok(endpoint_link::look(&self.rtnl, &mut self.namespace_scan, limit).await?)
     }
 
     /// Removes pins that cannot be taken over, and detaches their programs.
     pub fn remove_pins(&mut self) -> Result<(), HostError> {
-        self.programs = Programs::None;
+        self.programs = BpfAccess::None;
         Ok(bpf::clear(&self.directories.pins)?)
     }
 }
 
 /// The sizes of the loaded maps. That of `events` cannot be read, and release 0.3 has no `connections`: these are as
 /// `wanted`.
-pub(super) fn map_sizes(pinned: &Pinned, wanted: &MapSizes) -> MapSizes {
+pub(super) fn map_sizes(pinned: &Pinned, desired: &MapSizes) -> MapSizes {
     let maps = pinned.maps();
     MapSizes {
         networks: maps.networks.capacity(),
@@ -314,7 +314,7 @@ pub(super) fn map_sizes(pinned: &Pinned, wanted: &MapSizes) -> MapSizes {
         connections: maps
             .of_services
             .as_ref()
-            .map_or(wanted.connections, |maps| maps.capacity()),
-        events: wanted.events,
+            .map_or(desired.connections, |maps| maps.capacity()),
+        events: desired.events,
     }
 }

@@ -34,7 +34,7 @@ use super::{
 mod device;
 
 /// Every device name of ours in the host's namespace, endpoint devices aside.
-pub const OURS: [&str; 6] = [
+pub const OWN_DEVICES: [&str; 6] = [
     HOP_DEVICE,
     REENTRY_DEVICE,
     XFRM_DEVICE,
@@ -44,9 +44,9 @@ pub const OURS: [&str; 6] = [
 ];
 
 /// A `gso_max_size` below any worthwhile GSO packet, above the least that kernels accept.
-const SEGMENTING_SIZE: u32 = 512;
+const SEGMENTING_GSO_SIZE: u32 = 512;
 /// The kernel's default (`GSO_LEGACY_MAX_SIZE`).
-const GSO_SIZE: u32 = 65_536;
+const DEFAULT_GSO_SIZE: u32 = 65_536;
 
 #[derive(Debug, thiserror::Error)]
 pub enum LinkError {
@@ -63,12 +63,12 @@ pub enum LinkError {
         "VXLAN device {device} already uses UDP port {port}{REMEDY}delete that device, or \
          configure another port for the overlay"
     )]
-    PortTaken { device: String, port: u16 },
+    PortUsedByDevice { device: String, port: u16 },
     #[error(
         "UDP port {port} is in use by another socket{REMEDY}stop the process that owns the \
          socket (see `ss -ulnp`), or configure another port for the overlay"
     )]
-    PortBound { port: u16 },
+    PortUsedBySocket { port: u16 },
     #[error("cannot change the GRO setting of {device}: {error}")]
     Gro {
         device: String,
@@ -81,7 +81,7 @@ pub enum LinkError {
     #[error(
         "cannot create device {name}: the agent computed an invalid configuration for it; please report this bug"
     )]
-    NotWanted { name: String },
+    InvalidConfig { name: String },
     #[error("cannot generate a random MAC address for {name}: {error}")]
     Random {
         name: String,
@@ -92,7 +92,7 @@ pub enum LinkError {
 /// Our devices as they are. A device that others changed is [`Link::Altered`]; another's device of
 /// one of our names is an error.
 pub async fn observe(handle: &Handle) -> Result<BTreeMap<String, Link>, LinkError> {
-    ours(&all(handle).await?)
+    ours(&list(handle).await?)
 }
 
 /// As [`observe`], among these.
@@ -100,7 +100,7 @@ pub fn ours(devices: &BTreeMap<String, LinkDevice>) -> Result<BTreeMap<String, L
     let mut links = BTreeMap::new();
     for device in devices.values() {
         let name = device.name.as_str();
-        if !OURS.contains(&name) {
+        if !OWN_DEVICES.contains(&name) {
             continue;
         }
         let link = match (&device.kind, name) {
@@ -109,51 +109,53 @@ pub fn ours(devices: &BTreeMap<String, LinkDevice>) -> Result<BTreeMap<String, L
                     .values()
                     .find(|other| Some(other.index) == *peer)
                     .filter(|other| other.name == REENTRY_DEVICE)
-                    .ok_or_else(|| foreign(device))?;
-                altered(device).or_else(|| altered(reentry)).map_or(
-                    Link::Veth {
-                        peer: REENTRY_DEVICE.to_owned(),
-                        mtu: device.mtu.min(reentry.mtu),
-                        segments_ipv6: device
-                            .gso_max_size
-                            .is_some_and(|size| size <= SEGMENTING_SIZE),
-                    },
-                    Link::Altered,
-                )
+                    .ok_or_else(|| foreign_device_error(device))?;
+                describe_drift(device)
+                    .or_else(|| describe_drift(reentry))
+                    .map_or(
+                        Link::Veth {
+                            peer: REENTRY_DEVICE.to_owned(),
+                            mtu: device.mtu.min(reentry.mtu),
+                            segments_ipv6: device
+                                .gso_max_size
+                                .is_some_and(|size| size <= SEGMENTING_GSO_SIZE),
+                        },
+                        Link::Altered,
+                    )
             }
             (Kind::Veth { peer }, REENTRY_DEVICE) => {
                 if !devices
                     .values()
                     .any(|other| Some(other.index) == *peer && other.name == HOP_DEVICE)
                 {
-                    return Err(foreign(device));
+                    return Err(foreign_device_error(device));
                 }
                 continue;
             }
-            (Kind::Xfrm { if_id }, XFRM_DEVICE | DATAGRAM_DEVICE) => altered(device).map_or(
+            (Kind::Xfrm { if_id }, XFRM_DEVICE | DATAGRAM_DEVICE) => describe_drift(device).map_or(
                 Link::Xfrm {
                     if_id: *if_id,
                     mtu: device.mtu,
                 },
                 Link::Altered,
             ),
-            (Kind::Vxlan(vxlan), GRO_DEVICE) if vxlan.external => altered(device)
+            (Kind::Vxlan(vxlan), GRO_DEVICE) if vxlan.external => describe_drift(device)
                 .or_else(|| {
                     (!vxlan.zero_checksum6_rx)
                         .then(|| format!("{GRO_DEVICE} rejects zero UDP checksums"))
                 })
                 .map_or(Link::VxlanExternal { port: vxlan.port }, Link::Altered),
             (Kind::Vxlan(vxlan), SHARED_GRO_DEVICE) if !vxlan.external => {
-                altered(device).map_or(Link::VxlanShared { port: vxlan.port }, Link::Altered)
+                describe_drift(device).map_or(Link::VxlanShared { port: vxlan.port }, Link::Altered)
             }
-            _ => return Err(foreign(device)),
+            _ => return Err(foreign_device_error(device)),
         };
         links.insert(device.name.clone(), link);
     }
     Ok(links)
 }
 
-fn foreign(device: &LinkDevice) -> LinkError {
+fn foreign_device_error(device: &LinkDevice) -> LinkError {
     LinkError::Foreign {
         name: device.name.clone(),
         found: device.kind.to_string(),
@@ -161,7 +163,7 @@ fn foreign(device: &LinkDevice) -> LinkError {
 }
 
 /// What is not as [`create`] makes it, apart from what [`Link`] says.
-fn altered(device: &LinkDevice) -> Option<String> {
+fn describe_drift(device: &LinkDevice) -> Option<String> {
     let name = &device.name;
     if !device.up {
         Some(format!("{name} is down"))
@@ -206,7 +208,7 @@ pub async fn create(handle: &Handle, name: &str, link: &Link) -> Result<(), Link
             }
         }
         Link::Xfrm { if_id, mtu } => {
-            if !matches!(all(handle).await?.get(name), Some(LinkDevice { kind: Kind::Xfrm { if_id: found }, .. }) if found == if_id)
+            if !matches!(list(handle).await?.get(name), Some(LinkDevice { kind: Kind::Xfrm { if_id: found }, .. }) if found == if_id)
             {
                 delete(handle, name).await?;
                 let message = LinkMessageBuilder::<LinkXfrm>::new(name)
@@ -224,12 +226,12 @@ pub async fn create(handle: &Handle, name: &str, link: &Link) -> Result<(), Link
         Link::VxlanExternal { port } => {
             // It has the port for itself.
             delete(handle, SHARED_GRO_DEVICE).await?;
-            let devices = all(handle).await?;
+            let devices = list(handle).await?;
             if let Some(other) = devices.values().find(|other| {
                 other.name != name
                     && matches!(&other.kind, Kind::Vxlan(vxlan) if vxlan.port == *port)
             }) {
-                return Err(LinkError::PortTaken {
+                return Err(LinkError::PortUsedByDevice {
                     device: other.name.clone(),
                     port: *port,
                 });
@@ -267,7 +269,7 @@ pub async fn create(handle: &Handle, name: &str, link: &Link) -> Result<(), Link
             take_port(handle, name, *port).await?;
         }
         Link::Altered(_) => {
-            return Err(LinkError::NotWanted {
+            return Err(LinkError::InvalidConfig {
                 name: name.to_owned(),
             });
         }
@@ -279,9 +281,9 @@ pub async fn create(handle: &Handle, name: &str, link: &Link) -> Result<(), Link
 async fn take_port(handle: &Handle, name: &str, port: u16) -> Result<(), LinkError> {
     match set_up(handle, name, None).await {
         Err(LinkError::Netlink(error)) if error.errno() == Some(libc::EADDRINUSE) => {
-            Err(LinkError::PortBound { port })
+            Err(LinkError::PortUsedBySocket { port })
         }
-        done => done,
+        result => result,
     }
 }
 
@@ -304,13 +306,13 @@ pub(super) fn new_mac(name: &str) -> Result<Vec<u8>, LinkError> {
 async fn limit_gso(handle: &Handle, name: &str, segments_ipv6: bool) -> Result<(), LinkError> {
     let index = index(handle, name).await?;
     let size = if segments_ipv6 {
-        SEGMENTING_SIZE
+        SEGMENTING_GSO_SIZE
     } else {
-        GSO_SIZE
+        DEFAULT_GSO_SIZE
     };
     let message = LinkUnspec::new_with_index(index)
         .append_extra_attribute(LinkAttribute::GsoMaxSize(size))
-        .append_extra_attribute(LinkAttribute::GsoIpv4MaxSize(GSO_SIZE))
+        .append_extra_attribute(LinkAttribute::GsoIpv4MaxSize(DEFAULT_GSO_SIZE))
         .build();
     change(handle, format!("limit the GSO size of {name}"), message).await
 }
@@ -440,13 +442,13 @@ pub(super) async fn find(handle: &Handle, name: &str) -> Result<Option<LinkDevic
 }
 
 /// Every device of the namespace, by name.
-pub async fn all(handle: &Handle) -> Result<BTreeMap<String, LinkDevice>, LinkError> {
-    let question = RouteNetlinkMessage::GetLink(LinkMessage::default());
+pub async fn list(handle: &Handle) -> Result<BTreeMap<String, LinkDevice>, LinkError> {
+    let request = RouteNetlinkMessage::GetLink(LinkMessage::default());
     let device = |object| match object {
         RouteNetlinkMessage::NewLink(message) => Some(LinkDevice::from_message(&message)),
         _ => None,
     };
-    let devices = handle.dump("devices", question, device).await?;
+    let devices = handle.dump("devices", request, device).await?;
     Ok(devices
         .into_iter()
         .map(|device| (device.name.clone(), device))
@@ -459,13 +461,13 @@ pub fn underlay_candidates(
 ) -> impl Iterator<Item = &LinkDevice> {
     devices.values().filter(|device| {
         let name = device.name.as_str();
-        let ours = [
+        let prefixes = [
             endpoint_name::ENDPOINT_PREFIX,
             endpoint_name::PENDING_PREFIX,
             endpoint_name::GATEWAY_PREFIX,
         ];
-        let named = ours.iter().any(|prefix| name.starts_with(prefix));
-        let endpoint = named && device.kind.is_pair();
-        !device.loopback && !OURS.contains(&name) && !endpoint
+        let has_own_prefix = prefixes.iter().any(|prefix| name.starts_with(prefix));
+        let endpoint = has_own_prefix && device.kind.is_pair();
+        !device.loopback && !OWN_DEVICES.contains(&name) && !endpoint
     })
 }

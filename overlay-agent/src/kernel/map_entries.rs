@@ -161,10 +161,10 @@ pub(super) async fn local_port(
 ) -> Result<(), HostError> {
     let change = match change {
         Change::Set(device, port) => {
-            let ifindex = host.index(device).await?;
+            let ifindex = host.ifindex(device).await?;
             Change::Set(LocalPortKey { ifindex }, *port)
         }
-        Change::Remove(device) => match host.known_index(device).await? {
+        Change::Remove(device) => match host.last_known_ifindex(device).await? {
             Some(ifindex) => Change::Remove(LocalPortKey { ifindex }),
             None => return Ok(()),
         },
@@ -180,10 +180,10 @@ async fn located<K: Copy, V>(
 ) -> Result<Change<K, V>, HostError> {
     Ok(match change {
         Change::Set(key, EndpointEntry::Local { device }) => {
-            Change::Set(*key, entry(Location::Local, host.index(device).await?, 0))
+            Change::Set(*key, entry(Location::Local, host.ifindex(device).await?, 0))
         }
         Change::Set(key, EndpointEntry::Gateway { device }) => {
-            let ifindex = host.index(device).await?;
+            let ifindex = host.ifindex(device).await?;
             Change::Set(*key, entry(Location::Local, ifindex, Endpoint::GATEWAY))
         }
         Change::Set(key, EndpointEntry::Remote { peer }) => {
@@ -225,7 +225,7 @@ pub(super) async fn peers(
     peers: &[(&PeerKey, &PeerEntry)],
 ) -> Vec<Result<(), HostError>> {
     let entries = peers.iter().map(|(_, entry)| *entry);
-    host.know_flows(entries).await;
+    host.create_conntrack_entries(entries).await;
     let mut devices = BTreeMap::new();
     let mut new = Vec::with_capacity(peers.len());
     for (key, entry) in peers {
@@ -241,7 +241,7 @@ pub(super) async fn peers(
     if let Err(error) = all {
         results.clear();
         results.push(Err(error));
-        results.resize_with(peers.len(), || Err(HostError::Remembered));
+        results.resize_with(peers.len(), || Err(HostError::StalePeerCache));
     }
     results
 }
@@ -256,7 +256,7 @@ async fn peer<'a>(
     let index = match devices.get(device) {
         Some(index) => *index,
         None => {
-            let index = host.known_index(device).await?;
+            let index = host.last_known_ifindex(device).await?;
             devices.insert(device, index);
             index
         }

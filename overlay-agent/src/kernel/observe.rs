@@ -15,14 +15,14 @@ use super::{
 /// Observes all objects. Those whose number grows with the cluster are copied from `known` if they
 /// have not changed.
 pub async fn observe(host: &mut Host, known: &Objects) -> Result<Objects, HostError> {
-    let devices = links::all(&host.rtnl).await?;
+    let devices = links::list(&host.rtnl).await?;
     host.devices = devices
         .values()
         .map(|device| (device.index, device.name.clone()))
         .collect();
-    let (policies, states) = xfrm::observe(&host.xfrm, &host.xfrm_before, known).await?;
+    let (policies, states) = xfrm::observe(&host.xfrm, &host.previous_xfrm, known).await?;
     let (firewall, flow_table) = firewall::observe(&host.firewall, host.features).await?;
-    let seen = std::mem::take(&mut host.seen);
+    let seen = std::mem::take(&mut host.namespace_scan);
     Ok(Objects {
         policies,
         states,
@@ -35,13 +35,13 @@ pub async fn observe(host: &mut Host, known: &Objects) -> Result<Objects, HostEr
         )
         .await?,
         unreachable: unreachable::observe(host).await?,
-        sysctls: sysctl::observe(host.originals.read()?.keys().map(String::as_str))?,
+        sysctls: sysctl::observe(host.original_sysctls.read()?.keys().map(String::as_str))?,
         links: links::ours(&devices)?,
         addresses: addresses::observe(&host.rtnl, &devices).await?,
         neighbours: neighbours::observe(&host.rtnl, &devices).await?.into(),
         endpoints: endpoint_link::observe_beside(&devices, seen).await?,
         attachments: attachments::observe(host)?,
-        programs: (host.programs.pinned()).map(|pinned| map_sizes(pinned, &host.wanted_sizes)),
+        programs: (host.programs.pinned()).map(|pinned| map_sizes(pinned, &host.desired_sizes)),
         maps: map_entries::observe(host, &known.maps, &devices)?,
     })
 }
@@ -58,7 +58,7 @@ pub struct PolledState {
 /// Reads the polled state, to be compared with that of the last poll. This is cheap enough for
 /// several polls a second, and yields every few milliseconds so that the caller can drop it.
 pub async fn polled_state(host: &Host) -> Result<PolledState, HostError> {
-    let saved = host.originals.read()?;
+    let saved = host.original_sysctls.read()?;
     let pinned = host.programs.pinned();
     Ok(PolledState {
         sysctls: sysctl::observe(saved.keys().map(String::as_str))?,

@@ -38,7 +38,7 @@ fn look(host: &mut Host, is_possible: bool) -> anyhow::Result<SteeringState> {
         .config
         .get()?
         .is_some_and(|config| config.processors > 0);
-    let spreading = host.spreading.get_or_insert(CpuSteering::new(is_on));
+    let spreading = host.cpu_steering.get_or_insert(CpuSteering::new(is_on));
     Ok(spreading.update(bpf::since_boot(), loads, is_possible))
 }
 

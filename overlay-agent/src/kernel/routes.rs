@@ -96,7 +96,7 @@ impl<'a> Routes<'a> {
             if device.loopback {
                 return Err(unreachable("the address belongs to this host".to_owned()));
             }
-            if links::OURS.contains(&device.name.as_str()) {
+            if links::OWN_DEVICES.contains(&device.name.as_str()) {
                 return Err(unreachable(format!(
                     "the route points to the overlay's own device {}",
                     device.name
@@ -235,7 +235,7 @@ pub async fn main_table(
             let hop = Answer::of(&route).next_hops.into_iter().next();
             let device = hop.and_then(|hop| names.get(&hop.device));
             let device = device.copied().unwrap_or("no device");
-            let is_ours = links::OURS.contains(&device)
+            let is_ours = links::OWN_DEVICES.contains(&device)
                 || device.starts_with(GATEWAY_PREFIX)
                 || route_ownership::is_ours(&route);
             (!is_ours).then(|| (net, device.to_owned()))

@@ -41,7 +41,7 @@ pub(super) async fn look(
 fn vxlan(devices: &BTreeMap<String, LinkDevice>, port: u16) -> BTreeMap<String, Option<u32>> {
     let others = devices
         .values()
-        .filter(|device| !links::OURS.contains(&device.name.as_str()));
+        .filter(|device| !links::OWN_DEVICES.contains(&device.name.as_str()));
     others
         .filter_map(|device| match &device.kind {
             Kind::Vxlan(vxlan) if vxlan.port == port => {
@@ -72,7 +72,7 @@ async fn is_bound(rtnl: &rtnl::Handle, port: u16) -> Result<bool, HostError> {
 /// Who else has `port` on this host, in words.
 pub async fn others(port: u16) -> Result<Vec<String>, HostError> {
     let rtnl = rtnl::Handle::open()?;
-    let devices = vxlan(&links::all(&rtnl).await?, port);
+    let devices = vxlan(&links::list(&rtnl).await?, port);
     let mut others: Vec<String> = devices
         .into_iter()
         .map(|(name, vni)| match vni {

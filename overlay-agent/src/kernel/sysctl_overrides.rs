@@ -27,7 +27,7 @@ pub(super) fn restore(originals: &OriginalSysctls, path: &str) -> Result<(), Hos
     // Those that it overwrites when it is written back.
     let beside = originals.overwritten(path)?;
     for (path, value) in before.into_iter().chain(beside) {
-        let own = links::OURS
+        let own = links::OWN_DEVICES
             .iter()
             .any(|device| path.contains(&format!("/{device}/")));
         // Somebody has made the host a router since, such as a Docker engine.

@@ -441,13 +441,13 @@ impl Reconciler {
         superseded: impl Future<Output = ()>,
         at_least: usize,
     ) -> Result<bool, HostError> {
-        if at_least > 0 && self.host.look_inside(at_least).await? {
+        if at_least > 0 && self.host.scan_namespaces(at_least).await? {
             return Ok(true);
         }
         tokio::select! {
             biased;
             () = superseded => Ok(false),
-            all = self.host.look_inside(usize::MAX) => all,
+            all = self.host.scan_namespaces(usize::MAX) => all,
         }
     }
 
@@ -572,7 +572,7 @@ impl Reconciler {
         if without.is_empty() {
             return Ok(Default::default());
         }
-        let devices = links::all(self.host.rtnl()).await?;
+        let devices = links::list(self.host.rtnl()).await?;
         let without = without.into_iter();
         Ok(without.partition(|name| !devices.contains_key(name)))
     }

@@ -126,7 +126,7 @@ impl HostDataPath {
     fn open(&self, desired: &DataPlane) -> Result<Host, Message> {
         let mut host = Host::open(self.directories.clone(), &desired.settings, &self.last)
             .map_err(|error| Message::from_display(&error))?;
-        host.keys_are_of_epochs();
+        host.use_epoch_ledger();
         Ok(host)
     }
 
@@ -292,7 +292,7 @@ impl HostDataPath {
         }
         if oldest > self.oldest_epoch
             && self.oldest_epoch.is_some()
-            && let Err(error) = reconciler.host().end_epoch()
+            && let Err(error) = reconciler.host().retire_epoch()
         {
             tracing::warn!(target: LOG, %error, "failed to prune the ledger of used keys; it will be larger than necessary");
         }
@@ -536,7 +536,7 @@ impl DataPath for HostDataPath {
         let mut host = self.open(&initial)?;
         host.take_over()
             .map_err(|error| Message::from_display(&error))?;
-        host.prepare_programs(initial.settings.map_sizes);
+        host.preload_programs(initial.settings.map_sizes);
         let reconciler = self.reconciler.insert(Reconciler::new(host, initial));
         let left = reconciler
             .look()

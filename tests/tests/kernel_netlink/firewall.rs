@@ -9,7 +9,7 @@ use std::{
 };
 
 use overlay_agent::kernel::{
-    firewall::{self, Counters},
+    firewall::{self, FirewallCounters},
     links,
     rtnl::Handle,
 };
@@ -90,7 +90,7 @@ fn local_process_cannot_send_to_the_port() {
             .unwrap();
         assert_eq!(
             firewall::counters().await.unwrap(),
-            Some(Counters::default())
+            Some(FirewallCounters::default())
         );
         for (from, to) in [
             ("0.0.0.0:0", "10.0.0.2:4789"),

@@ -213,14 +213,14 @@ fn other_user_of_the_port_is_named() {
             .await
             .unwrap_err();
         assert!(refused.to_string().contains("flannel.1"), "{refused}");
-        assert!(matches!(refused, LinkError::PortTaken { .. }));
+        assert!(matches!(refused, LinkError::PortUsedByDevice { .. }));
         command("ip link del flannel.1");
         let socket = UdpSocket::bind("0.0.0.0:4789").unwrap();
         let refused = links::create(&handle, GRO_DEVICE, &wanted)
             .await
             .unwrap_err();
         assert!(
-            matches!(refused, LinkError::PortBound { port: 4789 }),
+            matches!(refused, LinkError::PortUsedBySocket { port: 4789 }),
             "{refused}"
         );
         drop(socket);
@@ -269,7 +269,7 @@ fn underlay_candidates_are_all_but_loopback_and_ours() {
         command("ip link add up0 type veth peer name up1");
         command("ip link add ovle0123456789 type veth peer name c0");
         command("ip link add ovle-bridge type bridge");
-        let devices = links::all(&handle).await.unwrap();
+        let devices = links::list(&handle).await.unwrap();
         let found = links::underlay_candidates(&devices);
         let found: Vec<_> = found.map(|device| device.name.as_str()).collect();
         assert_eq!(found, ["c0", "ovle-bridge", "up0", "up1"]);
@@ -290,14 +290,14 @@ fn host_address_is_added_observed_and_removed() {
             addresses::add(&handle, &address).await.unwrap();
         }
         command("ip addr add 192.0.2.1/32 dev ovl-in");
-        let observed = addresses::observe(&handle, &links::all(&handle).await.unwrap())
+        let observed = addresses::observe(&handle, &links::list(&handle).await.unwrap())
             .await
             .unwrap();
         assert_eq!(observed, [address.clone()].into());
         let shown = command("ip -o addr show ovl-in to 192.0.0.8");
         assert!(shown.contains("192.0.0.8/32 scope host"), "{shown}");
         let holders = async || {
-            let devices = links::all(&handle).await.unwrap();
+            let devices = links::list(&handle).await.unwrap();
             let asked = [address.address];
             let holders = addresses::holders(&handle, &devices, &asked);
             holders.await.unwrap()
@@ -307,7 +307,7 @@ fn host_address_is_added_observed_and_removed() {
             addresses::remove(&handle, &address).await.unwrap();
         }
         assert!(
-            addresses::observe(&handle, &links::all(&handle).await.unwrap())
+            addresses::observe(&handle, &links::list(&handle).await.unwrap())
                 .await
                 .unwrap()
                 .is_empty()

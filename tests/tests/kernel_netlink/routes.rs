@@ -42,7 +42,7 @@ fn underlay() -> Namespace {
 
 async fn resolve(vtep: &str, source: &str, mark: Option<u32>) -> Result<UnderlayRoute, RouteError> {
     let handle = Handle::open().unwrap();
-    let devices = links::all(&handle).await.unwrap();
+    let devices = links::list(&handle).await.unwrap();
     let routes = Routes::new(&handle, &devices);
     routes.resolve(ip(vtep), ip(source), mark).await
 }
@@ -200,7 +200,7 @@ fn neighbours_are_kept_resolved_and_those_of_others_left_alone() {
             neighbours::add(&handle, neighbour).await.unwrap();
             neighbours::add(&handle, neighbour).await.unwrap();
         }
-        let devices = links::all(&handle).await.unwrap();
+        let devices = links::list(&handle).await.unwrap();
         let observed = neighbours::observe(&handle, &devices).await.unwrap();
         assert_eq!(observed.into_iter().collect::<Vec<_>>(), wanted);
 

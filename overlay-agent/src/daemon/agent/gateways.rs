@@ -271,7 +271,7 @@ async fn check_host_conflicts(
         ))
     };
     let handle = rtnl::Handle::open().map_err(|error| errors::internal(&error))?;
-    let devices = links::all(&handle)
+    let devices = links::list(&handle)
         .await
         .map_err(|error| errors::internal(&error))?;
     let shared: Vec<_> = network.subnets.values().map(Subnet::gateway).collect();

@@ -12,7 +12,7 @@ use crate::{
 /// The networks that this host reaches, and by what.
 pub(super) async fn host_routes() -> Result<Vec<(IpNet, String)>, ApiError> {
     let host = rtnl::Handle::open().map_err(|error| errors::internal(&error))?;
-    let devices = links::all(&host)
+    let devices = links::list(&host)
         .await
         .map_err(|error| errors::internal(&error))?;
     let routes = routes::main_table(&host, &devices, |_| true).await;

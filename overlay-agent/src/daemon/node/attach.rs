@@ -291,7 +291,9 @@ pub async fn prune_exited_endpoints(run: &Path) -> Result<(), StateError> {
         return Ok(());
     }
     let devices = match Handle::open() {
-        Ok(handle) => links::all(&handle).await.map_err(|error| error.to_string()),
+        Ok(handle) => links::list(&handle)
+            .await
+            .map_err(|error| error.to_string()),
         Err(error) => Err(error.to_string()),
     };
     match devices {

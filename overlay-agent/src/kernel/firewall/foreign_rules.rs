@@ -15,7 +15,7 @@ use overlay_core::{
 };
 use overlay_protocols::firewall::{iptables, nftables};
 
-use super::{Accept, FirewallError, Listed, command, legacy, nft};
+use super::{Accept, FirewallError, RulesetSnapshot, command, legacy, nft};
 
 /// Maximum number of chains listed in one nftables table. Each takes a run of `nft`.
 const MAX_CHAINS: usize = 32;
@@ -25,13 +25,13 @@ pub(super) type Tables = BTreeMap<(ChainFamily, String), Table>;
 
 /// A snapshot of the nftables and legacy iptables chains that packets of the overlay pass.
 pub(in crate::kernel) struct ForeignRules {
-    listed: Arc<Listed>,
+    listed: Arc<RulesetSnapshot>,
     legacy_chains: BTreeSet<ForeignChain>,
     tables: Tables,
 }
 
 impl ForeignRules {
-    pub(super) async fn list(listed: Arc<Listed>) -> Result<Self, FirewallError> {
+    pub(super) async fn list(listed: Arc<RulesetSnapshot>) -> Result<Self, FirewallError> {
         let legacy_chains = legacy::chains()?;
         let mut tables = listed.cached_tables().clone();
         tables.extend(legacy::list_tables(&legacy_chains).await?);
@@ -151,7 +151,7 @@ impl ForeignRules {
     }
 }
 
-impl Listed {
+impl RulesetSnapshot {
     fn cached_tables(&self) -> std::sync::MutexGuard<'_, Tables> {
         self.rules.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -21,7 +21,7 @@ pub(in crate::kernel) async fn observe(
     if !has_nft(view, features).await {
         return Ok(None);
     }
-    let listed = match view.listed().await {
+    let listed = match view.snapshot().await {
         Err(FirewallError::NftMissing) => return Ok(None),
         listed => listed?,
     };

@@ -151,13 +151,13 @@ async fn change(verb: &str, position: &[&str], chain: &ForeignChain) -> Result<(
     if output.success {
         return Ok(());
     }
-    Err(FirewallError::Refused {
+    Err(FirewallError::CommandFailed {
         program,
         action: format!(
             "allow overlay traffic in chain {} of table {}",
             chain.chain, chain.table
         ),
-        said: output.stderr,
+        stderr: output.stderr,
     })
 }
 

@@ -94,10 +94,10 @@ fn succeeded(output: &Output, action: &str) -> Result<(), FirewallError> {
     if output.success {
         return Ok(());
     }
-    Err(FirewallError::Refused {
+    Err(FirewallError::CommandFailed {
         program: NFT,
         action: action.to_owned(),
-        said: output.stderr.clone(),
+        stderr: output.stderr.clone(),
     })
 }
 
@@ -107,7 +107,7 @@ fn objects<T: DeserializeOwned>(output: Output, action: &str) -> Result<Vec<T>, 
     if output.stdout.trim_ascii().is_empty() {
         return Ok(Vec::new());
     }
-    let unreadable = |reason: String| FirewallError::Output {
+    let unreadable = |reason: String| FirewallError::InvalidOutput {
         program: NFT,
         reason,
     };

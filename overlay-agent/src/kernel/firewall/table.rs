@@ -8,7 +8,7 @@ use overlay_core::dataplane::objects::{
 };
 use serde_json::{Map, Value, json};
 
-use super::{Count, Counters};
+use super::{Count, FirewallCounters};
 
 pub(super) const FAMILY: &str = "inet";
 pub(super) const NAME: &str = "overlay";
@@ -274,7 +274,7 @@ pub(super) fn difference(listing: &[Value], objects: &[Value]) -> Option<String>
 }
 
 /// What the counters of the table say.
-pub(super) fn counters(listing: &[Value]) -> Option<Counters> {
+pub(super) fn counters(listing: &[Value]) -> Option<FirewallCounters> {
     let count = |name| {
         let counter = listing
             .iter()
@@ -285,7 +285,7 @@ pub(super) fn counters(listing: &[Value]) -> Option<Counters> {
             bytes: counter["bytes"].as_u64()?,
         })
     };
-    Some(Counters {
+    Some(FirewallCounters {
         local_injection: count(LOCAL_INJECTION)?,
         stray: count(STRAY)?,
         cleartext: count(CLEARTEXT),
