@@ -1216,7 +1216,7 @@ fn features_are_what_the_kernel_release_promises() {
         assert_eq!(bpf::supports_decap_l3().unwrap(), release >= (6, 3));
         let scrubs = tokio::runtime::Runtime::new()
             .unwrap()
-            .block_on(redirect_peer::scrubs())
+            .block_on(redirect_peer::scrubs_packets())
             .unwrap();
         println!("bpf_redirect_peer scrubs: {scrubs}");
         // Stable kernels before have it or not, which is why it is tried.

@@ -148,7 +148,9 @@ pub async fn init(context: &mut Context, arguments: InitArguments) -> Result<Out
 
 /// Who else has the port on this host; `None` if nobody has, or nobody can tell.
 async fn other_port_users(port: u16) -> Option<String> {
-    let others = shared_port::others(port).await.unwrap_or_default();
+    let others = shared_port::describe_other_users(port)
+        .await
+        .unwrap_or_default();
     (!others.is_empty()).then(|| others.join(", "))
 }
 

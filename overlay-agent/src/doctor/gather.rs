@@ -94,7 +94,9 @@ pub async fn gather(
         ipsec_skipped,
         ipsec_error: ipsec_error.map(|error| error.to_string()),
         devices,
-        other_port_users: shared_port::others(settings.port).await.unwrap_or_default(),
+        other_port_users: shared_port::describe_other_users(settings.port)
+            .await
+            .unwrap_or_default(),
         xfrm_conflicts: xfrm_conflicts(settings, vteps).await,
         decrypted_bytes: decrypted_bytes_per_cpu(pins),
         preceding_programs: preceding_programs(pins).await,

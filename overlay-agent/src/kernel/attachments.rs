@@ -42,14 +42,14 @@ pub(super) async fn change(host: &mut Host, change: &Change<Attachment>) -> Resu
 /// Asks a driver once.
 async fn attach_xdp(host: &mut Host, attachment: &Attachment) -> Result<(), HostError> {
     let device = links::get(&host.rtnl, &attachment.device).await?;
-    if let Some(why) = host.xdp_rejections.by(&device) {
+    if let Some(why) = host.xdp_rejections.reason_for(&device) {
         return Err(HostError::PreviouslyRejected(why.to_owned()));
     }
     let attached = host.bpf_mut()?.attach(attachment, device.index);
     if let Err(error) = &attached {
         // The attempt may have taken a program of the other mode off.
         let device = links::get(&host.rtnl, &attachment.device).await?;
-        host.xdp_rejections.note(&device, error.to_string());
+        host.xdp_rejections.record(&device, error.to_string());
     }
     Ok(attached?)
 }

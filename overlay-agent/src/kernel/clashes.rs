@@ -56,7 +56,7 @@ pub(super) async fn find(
         let mut subnets = subnets.iter();
         subnets.any(|subnet| subnet.contains(route) || route.contains(subnet))
     };
-    let routes = match routes::main_table(handle, devices, overlaps).await {
+    let routes = match routes::list_main_table(handle, devices, overlaps).await {
         Ok(routes) => routes,
         Err(error) => {
             tracing::warn!(%error, "failed to read the routing table; cannot check whether host routes overlap the \

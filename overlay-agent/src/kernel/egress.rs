@@ -13,7 +13,7 @@ use overlay_core::{
 
 use super::{
     firewall::{FirewallError, FirewallView},
-    routes::Routes,
+    routes::RouteResolver,
 };
 
 /// Documentation addresses (RFC 5737, RFC 3849) that stand for the Internet in route lookups. No packet is sent to them.
@@ -23,7 +23,7 @@ const OUTSIDE_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0xfffe, 0, 0, 0, 0, 1)
 /// Sets [`UnderlayState::gateway_accepts`] and [`UnderlayState::egress_blocks`].
 pub(super) async fn gather(
     firewall: &FirewallView,
-    routes: &Routes<'_>,
+    routes: &RouteResolver<'_>,
     desired: &DataPlane,
     facts: &mut UnderlayState,
 ) -> Result<(), FirewallError> {
@@ -33,8 +33,8 @@ pub(super) async fn gather(
     }
     let mut rules = firewall.foreign_rules().await?;
     facts.gateway_accepts = rules.gateway_accepts().await;
-    let uplink_v4 = routes.device_towards(OUTSIDE_V4.into()).await;
-    let uplink_v6 = routes.device_towards(OUTSIDE_V6.into()).await;
+    let uplink_v4 = routes.egress_device(OUTSIDE_V4.into()).await;
+    let uplink_v6 = routes.egress_device(OUTSIDE_V6.into()).await;
     for gateway in routing.gateways.iter().filter(|gateway| gateway.egress) {
         for subnet in &routing.cluster_subnets {
             if !gateway.addresses.iter().any(|it| subnet.contains(it)) {

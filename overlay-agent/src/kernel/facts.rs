@@ -15,12 +15,11 @@ use overlay_core::dataplane::{
 };
 
 use super::{
-    addresses, clashes, egress, features,
+    addresses, clashes, cpu_load, egress, features,
     host::{Host, HostError},
     links::{self, LinkDevice, LinkLayer},
     netns::Netns,
-    processors,
-    routes::{self, Routes},
+    routes::{self, RouteResolver},
     shared_port, sysctl, udp_sockets, unreachable,
     xfrm::Severity,
 };
@@ -46,7 +45,7 @@ pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayStat
             LinkLayer::Ethernet | LinkLayer::None => None,
         })
         .collect();
-    let shared_port = shared_port::look(host, &all, desired.settings.port).await?;
+    let shared_port = shared_port::detect(host, &all, desired.settings.port).await?;
     let devices = candidates.iter().map(|device| device.name.clone());
     let devices: BTreeSet<String> = devices.collect();
     let mut facts = UnderlayState {
@@ -63,7 +62,7 @@ pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayStat
             .filter(|device| device.virtio)
             .map(|device| device.name.clone())
             .collect(),
-        xdp_errors: host.xdp_rejections.among(&all),
+        xdp_errors: host.xdp_rejections.current_reasons(&all),
         route_conflicts: clashes::find(&host.rtnl, &mut host.route_scan, &all, desired).await,
         fallbacks: unreachable::fallbacks(host, &all, desired).await?,
         devices,
@@ -74,19 +73,19 @@ pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayStat
         missing_endpoints: gone(&all, desired),
         ..UnderlayState::default()
     };
-    let routes = Routes::new(&host.rtnl, &all);
+    let routes = RouteResolver::new(&host.rtnl, &all);
     facts.routes = resolve(&routes, desired, &facts, None).await;
     if desired.networks.values().any(|network| network.encrypted)
-        && routes::depend_on_marks(&host.rtnl).await?
+        && routes::has_fwmark_rules(&host.rtnl).await?
     {
         let mark = Some(desired.settings.mark.value);
         facts.marked_routes = Some(resolve(&routes, desired, &facts, mark).await);
     }
     let can_spread = cpu_steering::is_possible(desired.settings.xdp, &facts);
-    facts.steering = processors::spread(host, can_spread);
+    facts.steering = cpu_load::update_steering(host, can_spread);
     if features.nft {
         facts.foreign_chains = host.firewall.foreign_chains().await?;
-        let routes = Routes::new(&host.rtnl, &all);
+        let routes = RouteResolver::new(&host.rtnl, &all);
         egress::gather(&host.firewall, &routes, desired, &mut facts).await?;
         facts.owned_tables = host.firewall.owned_tables().await?;
     }
@@ -112,7 +111,7 @@ pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayStat
 
 /// The routes of packets with `mark` to the VTEPs of all peers.
 async fn resolve(
-    routes: &Routes<'_>,
+    routes: &RouteResolver<'_>,
     desired: &DataPlane,
     facts: &UnderlayState,
     mark: Option<u32>,

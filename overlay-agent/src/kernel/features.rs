@@ -17,7 +17,7 @@ use tokio::sync::OnceCell;
 
 use super::{
     bpf, endpoint_link, firewall, links,
-    probe_thread::{on_thread, unshare_network},
+    probe_thread::{run_on_thread, unshare_network},
     redirect_peer, rtnl, xfrm,
 };
 
@@ -30,7 +30,7 @@ pub async fn probe(firewall: &firewall::FirewallView) -> KernelFeatures {
     static SCRUBS: OnceCell<bool> = OnceCell::const_new();
     let ipv6 = Path::new("/proc/sys/net/ipv6").exists();
     let (scrubs, netkit, nft, (tcx, decap_l3)) = tokio::join!(
-        SCRUBS.get_or_try_init(redirect_peer::scrubs),
+        SCRUBS.get_or_try_init(redirect_peer::scrubs_packets),
         endpoint_link::has_netkit(),
         firewall.is_nft_available(),
         async { (bpf::supports_tcx(), bpf::supports_decap_l3()) },
@@ -56,7 +56,7 @@ fn found(feature: &str, tried: Result<bool, impl std::fmt::Display>) -> bool {
 
 /// Why this kernel cannot remember flows; `None` if it can.
 pub async fn flow_table_error() -> Option<String> {
-    let tried = on_thread(async || {
+    let tried = run_on_thread(async || {
         unshare_network().map_err(|error| error.to_string())?;
         let tried = firewall::probe_flow_table().await;
         tried.map_err(|error| error.to_string())
@@ -94,7 +94,7 @@ pub async fn probe_ipsec(
 ) -> Result<(), IpsecError> {
     let ownership = xfrm::Ownership::from_settings(settings);
     let (settings, families) = (settings.clone(), families.clone());
-    on_thread(async move || {
+    run_on_thread(async move || {
         unshare_network().map_err(IpsecError::Namespace)?;
         try_ipsec(ownership, &settings, &families).await
     })

@@ -16,7 +16,7 @@ use super::{
     links,
     modules::support::SupportCache,
     neighbours,
-    refused_xdp::RefusedXdp,
+    refused_xdp::XdpRejections,
     routes, rtnl, sysctl, xfrm,
 };
 use crate::state::{StateError, original_sysctls::OriginalSysctls, used_keys::UsedKeys};
@@ -130,7 +130,7 @@ pub struct Host {
     /// The names of devices by index at the last observation. Entries of devices that are gone are
     /// deleted by index.
     pub(super) devices: BTreeMap<u32, String>,
-    pub(super) xdp_rejections: RefusedXdp,
+    pub(super) xdp_rejections: XdpRejections,
     pub(super) flow_lease: FlowLeaseState,
     /// `None` before the first look at the processors.
     pub(super) cpu_steering: Option<CpuSteering>,
@@ -176,7 +176,7 @@ impl Host {
             load_modules: false,
             desired_sizes: settings.map_sizes,
             devices: BTreeMap::new(),
-            xdp_rejections: RefusedXdp::default(),
+            xdp_rejections: XdpRejections::default(),
             flow_lease: FlowLeaseState::default(),
             cpu_steering: None,
             port: settings.port,

@@ -9,7 +9,7 @@ use rtnetlink::packet_route::{
     tc::{TcAttribute, TcHandle, TcMessage},
 };
 
-use super::{bpf, ethtool, processors, rtnl::Handle};
+use super::{bpf, cpu_load, ethtool, rtnl::Handle};
 
 /// The counters of the host whose data plane is pinned at `pins`.
 pub async fn read(pins: &Path) -> anyhow::Result<LoadCounters> {
@@ -31,7 +31,7 @@ pub async fn read(pins: &Path) -> anyhow::Result<LoadCounters> {
     Ok(LoadCounters {
         devices: devices.await?.into_iter().collect(),
         time: bpf::since_boot(),
-        soft_interrupts: processors::soft_interrupts()?,
+        soft_interrupts: cpu_load::softirq_times()?,
     })
 }
 

@@ -20,7 +20,7 @@ use tokio::sync::OnceCell;
 
 use super::{
     netns::{Netns, NetnsError},
-    probe_thread::{on_thread, unshare_network},
+    probe_thread::{run_on_thread, unshare_network},
     sysctl,
 };
 
@@ -77,7 +77,7 @@ impl ProbeSpace {
 }
 
 async fn make() -> io::Result<Netns> {
-    on_thread(|| async {
+    run_on_thread(|| async {
         unshare_network()?;
         let group = rustix::process::getegid().as_raw();
         // Who may open such sockets; by default nobody.

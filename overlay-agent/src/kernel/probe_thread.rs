@@ -4,7 +4,7 @@ use std::{future::Future, io, thread};
 
 /// Runs `work` on a thread and a tokio runtime of its own. The thread may change its network
 /// namespace, because it ends with the work.
-pub(super) async fn on_thread<T, F>(work: impl FnOnce() -> F + Send + 'static) -> io::Result<T>
+pub(super) async fn run_on_thread<T, F>(work: impl FnOnce() -> F + Send + 'static) -> io::Result<T>
 where
     T: Send + 'static,
     F: Future<Output = T>,

@@ -30,8 +30,8 @@ const DEVICE: &str = "probe";
 /// IEEE 802 "Local Experimental Ethertype 1": the kernel has no protocol for it.
 const ETHER_TYPE: u16 = 0x88b5;
 /// The frame comes back within the call that sends it, or in a softirq soon after.
-const LOOKS: u32 = 1000;
-const BETWEEN_LOOKS: Duration = Duration::from_millis(1);
+const MAX_ATTEMPTS: u32 = 1000;
+const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
 #[derive(Debug, thiserror::Error)]
 pub enum RedirectPeerError {
@@ -53,13 +53,13 @@ pub enum RedirectPeerError {
 
 /// In namespaces that end with the attempt: sends a frame for another host out of a container, has
 /// it sent back there by `bpf_redirect_peer`, and looks for whom the kernel takes it then.
-pub async fn scrubs() -> Result<bool, RedirectPeerError> {
-    probe_thread::on_thread(attempt)
+pub async fn scrubs_packets() -> Result<bool, RedirectPeerError> {
+    probe_thread::run_on_thread(run_probe)
         .await
         .map_err(RedirectPeerError::Namespace)?
 }
 
-async fn attempt() -> Result<bool, RedirectPeerError> {
+async fn run_probe() -> Result<bool, RedirectPeerError> {
     probe_thread::unshare_network().map_err(RedirectPeerError::Namespace)?;
     let container = Netns::current()?;
     let inside = rtnl::Handle::open()?;
@@ -89,14 +89,16 @@ async fn attempt() -> Result<bool, RedirectPeerError> {
     frame[..6].copy_from_slice(&[2, 0, 0, 0, 0, 1]);
     frame[6..12].copy_from_slice(&[2, 0, 0, 0, 0, 2]);
     frame[12..14].copy_from_slice(&ETHER_TYPE.to_be_bytes());
-    for _ in 0..LOOKS {
+    for _ in 0..MAX_ATTEMPTS {
         // Again each time: a busy kernel takes a while to notice that the other end is up, and until then
         // the device drops what it is to send (`linkwatch_event`, net/core/link_watch.c).
         rustix::io::write(&socket, &frame)
             .map_err(|error| RedirectPeerError::Socket(error.into()))?;
         match packet_socket::receive(&socket, &mut []) {
-            Ok(found) => return Ok(found.kind == libc::PACKET_HOST),
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => thread::sleep(BETWEEN_LOOKS),
+            Ok(received) => return Ok(received.kind == libc::PACKET_HOST),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                thread::sleep(RETRY_INTERVAL)
+            }
             Err(error) => return Err(RedirectPeerError::Socket(error)),
         }
     }

@@ -6,10 +6,10 @@ use overlay_core::dataplane::{
 };
 
 use super::{
-    bpf,
+    bpf, dns_redirect,
     host::{Directories, Host, HostError},
     netns::Netns,
-    query_redirect, shared_port,
+    shared_port,
 };
 use crate::state::{StateError, last_desired::LastDesired};
 
@@ -35,7 +35,7 @@ pub async fn remove(
         Some(last) => last.settings(),
         None => vec![DataPlaneSettings::default()],
     };
-    let mut host = open(directories, &settings)?;
+    let mut host = open_host(directories, &settings)?;
     let report = reconcile::clear(&mut host, stop).await?;
     if report.is_complete() {
         let endpoints = last.and_then(|last| last.desired().ok());
@@ -46,18 +46,20 @@ pub async fn remove(
             // Most containers are gone, or have no table.
             if let (NetnsRef::Path(_), Ok(netns)) = (&endpoint.netns, Netns::open(&endpoint.netns))
             {
-                let _absent = netns.run(async || query_redirect::believe_here()).await;
+                let _absent = netns
+                    .run(async || dns_redirect::allow_nxdomain_in_current_netns())
+                    .await;
             }
         }
         LastDesired::remove(&directories.run)?;
-        shared_port::forget(&directories.state)?;
+        shared_port::clear(&directories.state)?;
     }
     Ok(report)
 }
 
 /// Programs that cannot be taken over (of another version, or this binary has none) are removed by
 /// their pins alone; those that send go first.
-fn open(directories: &Directories, settings: &[DataPlaneSettings]) -> Result<Host, HostError> {
+fn open_host(directories: &Directories, settings: &[DataPlaneSettings]) -> Result<Host, HostError> {
     let opened = Host::open(directories.clone(), &settings[0], settings).and_then(|mut host| {
         host.take_over()?;
         Ok(host)

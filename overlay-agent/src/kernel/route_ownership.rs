@@ -11,10 +11,10 @@ pub const METRIC: u32 = 1 << 30;
 
 /// systemd-networkd deletes the routes of every other protocol whenever it configures a link (`ManageForeignRoutes=`), and so
 /// at every boot. Release 0.4 used [`PROTOCOL`].
-pub(super) const KEPT_PROTOCOL: RouteProtocol = RouteProtocol::Kernel;
+pub(super) const PERSISTENT_PROTOCOL: RouteProtocol = RouteProtocol::Kernel;
 
-pub(super) fn is_ours(route: &RouteMessage) -> bool {
+pub(super) fn is_own_route(route: &RouteMessage) -> bool {
     route.header.kind == RouteType::Unreachable
-        && [KEPT_PROTOCOL, PROTOCOL].contains(&route.header.protocol)
+        && [PERSISTENT_PROTOCOL, PROTOCOL].contains(&route.header.protocol)
         && route.attributes.contains(&RouteAttribute::Priority(METRIC))
 }

@@ -39,16 +39,16 @@ pub enum RouteError {
         reason: String,
     },
     #[error("VTEP {vtep} and local VTEP {source_vtep} have different address families")]
-    Families { vtep: IpAddr, source_vtep: IpAddr },
+    FamilyMismatch { vtep: IpAddr, source_vtep: IpAddr },
 }
 
 /// The devices of one moment, over which routes to VTEPs are looked up.
-pub struct Routes<'a> {
+pub struct RouteResolver<'a> {
     handle: &'a Handle,
     devices: BTreeMap<u32, &'a LinkDevice>,
 }
 
-impl<'a> Routes<'a> {
+impl<'a> RouteResolver<'a> {
     pub fn new(handle: &'a Handle, devices: &'a BTreeMap<String, LinkDevice>) -> Self {
         let devices = devices.values();
         Self {
@@ -69,7 +69,7 @@ impl<'a> Routes<'a> {
         mark: Option<u32>,
     ) -> Result<UnderlayRoute, RouteError> {
         if vtep.is_ipv4() != source.is_ipv4() {
-            return Err(RouteError::Families {
+            return Err(RouteError::FamilyMismatch {
                 vtep,
                 source_vtep: source,
             });
@@ -79,17 +79,17 @@ impl<'a> Routes<'a> {
             source_vtep: source,
             reason,
         };
-        let mut question = question(vtep, source, mark);
-        question.header.flags = RouteFlags::FibMatch;
-        let mut answer = self.ask(&question).await.map_err(unreachable)?;
-        if answer.next_hops.is_empty() {
+        let mut request = lookup_request(vtep, source, mark);
+        request.header.flags = RouteFlags::FibMatch;
+        let mut info = self.query(&request).await.map_err(unreachable)?;
+        if info.next_hops.is_empty() {
             // With `nexthop_compat_mode` 0 the entry of a next-hop object has its number alone.
-            question.header.flags = RouteFlags::empty();
-            answer.next_hops = self.ask(&question).await.map_err(unreachable)?.next_hops;
+            request.header.flags = RouteFlags::empty();
+            info.next_hops = self.query(&request).await.map_err(unreachable)?.next_hops;
         }
         let mut next_hops = Vec::new();
-        let mut mtu = answer.mtu;
-        for hop in answer.next_hops {
+        let mut mtu = info.mtu;
+        for hop in info.next_hops {
             let device = self.devices.get(&hop.device).ok_or_else(|| {
                 unreachable(format!("the route's device {} was deleted", hop.device))
             })?;
@@ -102,8 +102,8 @@ impl<'a> Routes<'a> {
                     device.name
                 )));
             }
-            let widest = device.mtu_for(vtep);
-            mtu = Some(mtu.map_or(widest, |mtu| mtu.min(widest)));
+            let device_mtu = device.mtu_for(vtep);
+            mtu = Some(mtu.map_or(device_mtu, |mtu| mtu.min(device_mtu)));
             next_hops.push(Neighbour {
                 device: device.name.clone(),
                 address: hop.gateway.unwrap_or(vtep),
@@ -118,14 +118,14 @@ impl<'a> Routes<'a> {
     }
 
     /// The device by which packets to `destination` leave; `None` without a route, or with several devices.
-    pub async fn device_towards(&self, destination: IpAddr) -> Option<String> {
-        let mut question = question(destination, destination, None);
-        question.header.flags = RouteFlags::FibMatch;
-        question.header.source_prefix_length = 0;
-        question
+    pub async fn egress_device(&self, destination: IpAddr) -> Option<String> {
+        let mut request = lookup_request(destination, destination, None);
+        request.header.flags = RouteFlags::FibMatch;
+        request.header.source_prefix_length = 0;
+        request
             .attributes
             .retain(|attribute| !matches!(attribute, RouteAttribute::Source(_)));
-        let next_hops = self.ask(&question).await.ok()?.next_hops;
+        let next_hops = self.query(&request).await.ok()?.next_hops;
         let device = next_hops.first()?.device;
         let is_single = next_hops.iter().all(|hop| hop.device == device);
         let device = self.devices.get(&device).filter(|_| is_single)?;
@@ -133,15 +133,15 @@ impl<'a> Routes<'a> {
     }
 
     /// The answer to one question, or in words why there is none.
-    async fn ask(&self, question: &RouteMessage) -> Result<Answer, String> {
-        let mut routes = pin!(self.handle.inner().route().get(question.clone()).execute());
+    async fn query(&self, request: &RouteMessage) -> Result<RouteInfo, String> {
+        let mut routes = pin!(self.handle.inner().route().get(request.clone()).execute());
         let route = routes
             .try_next()
             .await
-            .map_err(refusal)?
+            .map_err(describe_lookup_error)?
             .ok_or_else(|| "the kernel did not respond to the route lookup".to_owned())?;
         match route.header.kind {
-            RouteType::Unicast => Ok(Answer::of(&route)),
+            RouteType::Unicast => Ok(RouteInfo::from_message(&route)),
             RouteType::Local => Err("the address belongs to this host".to_owned()),
             kind => Err(format!("the route is of type {kind:?}")),
         }
@@ -149,16 +149,16 @@ impl<'a> Routes<'a> {
 }
 
 /// Whether a rule of this host lets marks decide which table a packet's route is looked up in.
-pub async fn depend_on_marks(handle: &Handle) -> Result<bool, RouteError> {
+pub async fn has_fwmark_rules(handle: &Handle) -> Result<bool, RouteError> {
     for family in [AddressFamily::Inet, AddressFamily::Inet6] {
-        let mut question = RuleMessage::default();
-        question.header.family = family;
-        let asks = |object| match object {
-            RouteNetlinkMessage::NewRule(rule) => asks_for_mark(&rule).then_some(()),
+        let mut request = RuleMessage::default();
+        request.header.family = family;
+        let uses_mark = |object| match object {
+            RouteNetlinkMessage::NewRule(rule) => matches_fwmark(&rule).then_some(()),
             _ => None,
         };
-        let question = RouteNetlinkMessage::GetRule(question);
-        match handle.dump("routing rules", question, asks).await {
+        let request = RouteNetlinkMessage::GetRule(request);
+        match handle.dump("routing rules", request, uses_mark).await {
             Ok(found) if found.is_empty() => {}
             Ok(_) => return Ok(true),
             // A kernel without policy routing, or without the family.
@@ -169,14 +169,14 @@ pub async fn depend_on_marks(handle: &Handle) -> Result<bool, RouteError> {
     Ok(false)
 }
 
-fn asks_for_mark(rule: &RuleMessage) -> bool {
+fn matches_fwmark(rule: &RuleMessage) -> bool {
     let mut attributes = rule.attributes.iter();
     attributes.any(|attribute| {
         matches!(attribute, RuleAttribute::FwMark(mark) | RuleAttribute::FwMask(mark) if *mark != 0)
     })
 }
 
-fn question(vtep: IpAddr, source: IpAddr, mark: Option<u32>) -> RouteMessage {
+fn lookup_request(vtep: IpAddr, source: IpAddr, mark: Option<u32>) -> RouteMessage {
     let mut message = RouteMessage::default();
     let bits = if vtep.is_ipv4() { 32 } else { 128 };
     message.header.address_family = if vtep.is_ipv4() {
@@ -194,7 +194,7 @@ fn question(vtep: IpAddr, source: IpAddr, mark: Option<u32>) -> RouteMessage {
     message
 }
 
-fn refusal(error: rtnetlink::Error) -> String {
+fn describe_lookup_error(error: rtnetlink::Error) -> String {
     match error {
         rtnetlink::Error::NetlinkError(message) => {
             let errno = message.to_io();
@@ -214,10 +214,10 @@ fn refusal(error: rtnetlink::Error) -> String {
 /// Those routes of this host's main table, in both families, that `is_meant`, each with the device that
 /// it leads to. Default routes lead everywhere and are left out; so are those of the overlay's own
 /// devices.
-pub async fn main_table(
+pub async fn list_main_table(
     handle: &Handle,
     devices: &BTreeMap<String, LinkDevice>,
-    is_meant: impl Fn(&IpNet) -> bool,
+    filter: impl Fn(&IpNet) -> bool,
 ) -> Result<Vec<(IpNet, String)>, RouteError> {
     let devices = devices.values();
     let names: BTreeMap<u32, &str> = devices
@@ -225,30 +225,30 @@ pub async fn main_table(
         .collect();
     let mut found = Vec::new();
     for family in [AddressFamily::Inet, AddressFamily::Inet6] {
-        let mut question = RouteMessage::default();
-        question.header.address_family = family;
+        let mut request = RouteMessage::default();
+        request.header.address_family = family;
         let route = |object| {
             let RouteNetlinkMessage::NewRoute(route) = object else {
                 return None;
             };
-            let net = destination(&route).filter(&is_meant)?;
-            let hop = Answer::of(&route).next_hops.into_iter().next();
+            let net = destination(&route).filter(&filter)?;
+            let hop = RouteInfo::from_message(&route).next_hops.into_iter().next();
             let device = hop.and_then(|hop| names.get(&hop.device));
             let device = device.copied().unwrap_or("no device");
             let is_ours = links::OWN_DEVICES.contains(&device)
                 || device.starts_with(GATEWAY_PREFIX)
-                || route_ownership::is_ours(&route);
+                || route_ownership::is_own_route(&route);
             (!is_ours).then(|| (net, device.to_owned()))
         };
-        let question = RouteNetlinkMessage::GetRoute(question);
-        found.extend(handle.dump("routes", question, route).await?);
+        let request = RouteNetlinkMessage::GetRoute(request);
+        found.extend(handle.dump("routes", request, route).await?);
     }
     Ok(found)
 }
 
 /// Lists the routes of the main table that have a next hop on a gateway, each with the gateway's interface. Default routes are left
 /// out, as are routes that an `unreachable` route of ours would override.
-pub(super) async fn through_gateways(
+pub(super) async fn list_via_gateways(
     handle: &Handle,
     devices: &BTreeMap<String, LinkDevice>,
 ) -> Result<Vec<(IpNet, String)>, RouteError> {
@@ -263,7 +263,7 @@ pub(super) async fn through_gateways(
         request.header.address_family = family;
         let through_gateway = |object| match object {
             RouteNetlinkMessage::NewRoute(route) if !route.attributes.iter().any(is_overridden) => {
-                let hops = Answer::of(&route).next_hops;
+                let hops = RouteInfo::from_message(&route).next_hops;
                 let name = hops.iter().find_map(|hop| names.get(&hop.device))?;
                 Some((destination(&route)?, (*name).clone()))
             }
@@ -309,7 +309,7 @@ pub(super) fn destination(route: &RouteMessage) -> Option<IpNet> {
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Answer {
+struct RouteInfo {
     next_hops: Vec<NextHop>,
     mtu: Option<u32>,
 }
@@ -320,9 +320,9 @@ struct NextHop {
     gateway: Option<IpAddr>,
 }
 
-impl Answer {
-    fn of(route: &RouteMessage) -> Self {
-        let mut answer = Self::default();
+impl RouteInfo {
+    fn from_message(route: &RouteMessage) -> Self {
+        let mut info = Self::default();
         let mut device = None;
         for attribute in &route.attributes {
             match attribute {
@@ -330,15 +330,14 @@ impl Answer {
                 RouteAttribute::MultiPath(hops) => {
                     // The kernel passes over those whose device is down.
                     let alive = |hop: &&RouteNextHop| !hop.flags.contains(RouteNextHopFlags::Dead);
-                    answer
-                        .next_hops
+                    info.next_hops
                         .extend(hops.iter().filter(alive).map(|hop| NextHop {
                             device: hop.interface_index,
                             gateway: gateway(&hop.attributes),
                         }));
                 }
                 RouteAttribute::Metrics(metrics) => {
-                    answer.mtu = metrics.iter().find_map(|metric| match metric {
+                    info.mtu = metrics.iter().find_map(|metric| match metric {
                         RouteMetric::Mtu(mtu) if *mtu > 0 => Some(*mtu),
                         _ => None,
                     });
@@ -346,13 +345,13 @@ impl Answer {
                 _ => {}
             }
         }
-        if answer.next_hops.is_empty() {
-            answer.next_hops.extend(device.map(|device| NextHop {
+        if info.next_hops.is_empty() {
+            info.next_hops.extend(device.map(|device| NextHop {
                 device,
                 gateway: gateway(&route.attributes),
             }));
         }
-        answer
+        info
     }
 }
 
@@ -371,7 +370,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_routes_of_the_main_table_lead_somewhere() {
+    fn destination_ignores_default_routes_and_other_tables() {
         let route = |table: u8, length, address: Option<[u8; 4]>| {
             let mut route = RouteMessage::default();
             route.header.table = table;
@@ -397,8 +396,8 @@ mod tests {
             RouteAttribute::Metrics(vec![RouteMetric::Lock(0), RouteMetric::Mtu(1400)]),
         ];
         assert_eq!(
-            Answer::of(&route),
-            Answer {
+            RouteInfo::from_message(&route),
+            RouteInfo {
                 next_hops: vec![NextHop {
                     device: 3,
                     gateway: Some("fe80::1".parse().unwrap()),
@@ -409,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn every_next_hop_that_is_alive_counts() {
+    fn dead_next_hops_are_skipped() {
         let hop = |device, flags| {
             let mut hop = RouteNextHop::default();
             (hop.interface_index, hop.flags) = (device, flags);
@@ -421,7 +420,7 @@ mod tests {
             hop(4, RouteNextHopFlags::Dead),
             hop(5, RouteNextHopFlags::Onlink),
         ])];
-        let hops = Answer::of(&route).next_hops;
+        let hops = RouteInfo::from_message(&route).next_hops;
         assert_eq!(
             hops.iter().map(|hop| hop.device).collect::<Vec<_>>(),
             [3, 5]
@@ -429,14 +428,14 @@ mod tests {
     }
 
     #[test]
-    fn only_rules_with_a_mark_ask_for_one() {
-        let asks = |attribute| {
+    fn fwmark_rules_are_detected() {
+        let uses_mark = |attribute| {
             let mut rule = RuleMessage::default();
             rule.attributes = vec![RuleAttribute::Priority(100), attribute];
-            asks_for_mark(&rule)
+            matches_fwmark(&rule)
         };
-        assert!(!asks(RuleAttribute::Table(254)));
-        assert!(asks(RuleAttribute::FwMark(0xa7)));
-        assert!(asks(RuleAttribute::FwMask(0xff)));
+        assert!(!uses_mark(RuleAttribute::Table(254)));
+        assert!(uses_mark(RuleAttribute::FwMark(0xa7)));
+        assert!(uses_mark(RuleAttribute::FwMask(0xff)));
     }
 }

@@ -48,47 +48,48 @@ impl Handle {
     /// is read again. The dumps of the crate `rtnetlink` take such a list for whole.
     pub(super) async fn dump<T>(
         &self,
-        what: &str,
-        question: RouteNetlinkMessage,
-        mut keep: impl FnMut(RouteNetlinkMessage) -> Option<T>,
+        object_kind: &str,
+        query: RouteNetlinkMessage,
+        mut filter_map: impl FnMut(RouteNetlinkMessage) -> Option<T>,
     ) -> Result<Vec<T>, RtnlError> {
-        let action = || format!("list {what}");
+        let action = || format!("list {object_kind}");
         for _ in 0..DUMP_ATTEMPTS {
-            let mut request = NetlinkMessage::from(question.clone());
+            let mut request = NetlinkMessage::from(query.clone());
             request.header.flags = NLM_F_REQUEST | NLM_F_DUMP;
-            let answers = self.0.clone().request(request);
-            let mut answers = pin!(answers.map_err(|error| RtnlError::new(action(), error))?);
-            let mut list = List::default();
-            while let Some(answer) = answers.next().await {
-                list.add(answer, &mut keep)
+            let responses = self.0.clone().request(request);
+            let mut responses = pin!(responses.map_err(|error| RtnlError::new(action(), error))?);
+            let mut collector = DumpCollector::default();
+            while let Some(response) = responses.next().await {
+                collector
+                    .push(response, &mut filter_map)
                     .map_err(|error| RtnlError::new(action(), error))?;
             }
-            if list.errno != 0 {
-                return Err(RtnlError::Refused {
+            if collector.errno != 0 {
+                return Err(RtnlError::Kernel {
                     action: action(),
-                    errno: io::Error::from_raw_os_error(-list.errno),
+                    errno: io::Error::from_raw_os_error(-collector.errno),
                 });
             }
-            if let Some(whole) = list.whole() {
-                return Ok(whole);
+            if let Some(items) = collector.finish() {
+                return Ok(items);
             }
         }
-        Err(RtnlError::Unstable { action: action() })
+        Err(RtnlError::DumpInterrupted { action: action() })
     }
 }
 
 /// The number that a namespace has in another one, where devices name that of their other end by it.
-pub(super) async fn number(handle: &Handle, netns: &Netns) -> Result<Option<i32>, RtnlError> {
+pub(super) async fn netns_id(handle: &Handle, netns: &Netns) -> Result<Option<i32>, RtnlError> {
     let action = || format!("look up the ID of {netns}");
     let mut message = NsidMessage::default();
     let descriptor = netns.as_fd().as_raw_fd().unsigned_abs();
     message.attributes.push(NsidAttribute::Fd(descriptor));
     let mut request = NetlinkMessage::from(RouteNetlinkMessage::GetNsId(message));
     request.header.flags = NLM_F_REQUEST;
-    let answers = handle.0.clone().request(request);
-    let mut answers = pin!(answers.map_err(|error| RtnlError::new(action(), error))?);
-    let mut found = List::default();
-    while let Some(answer) = answers.next().await {
+    let responses = handle.0.clone().request(request);
+    let mut responses = pin!(responses.map_err(|error| RtnlError::new(action(), error))?);
+    let mut collector = DumpCollector::default();
+    while let Some(response) = responses.next().await {
         let number = |object| match object {
             RouteNetlinkMessage::NewNsId(message) => {
                 message.attributes.into_iter().find_map(|it| match it {
@@ -99,49 +100,49 @@ pub(super) async fn number(handle: &Handle, netns: &Netns) -> Result<Option<i32>
             }
             _ => None,
         };
-        let added = found.add(answer, number);
+        let added = collector.push(response, number);
         added.map_err(|error| RtnlError::new(action(), error))?;
     }
-    Ok(found.found.pop())
+    Ok(collector.items.pop())
 }
 
 /// The answers to one request for a list.
-struct List<T> {
-    found: Vec<T>,
+struct DumpCollector<T> {
+    items: Vec<T>,
     interrupted: bool,
     /// Negative where the kernel could not list all.
     errno: i32,
 }
 
-impl<T> Default for List<T> {
+impl<T> Default for DumpCollector<T> {
     fn default() -> Self {
         Self {
-            found: Vec::new(),
+            items: Vec::new(),
             interrupted: false,
             errno: 0,
         }
     }
 }
 
-impl<T> List<T> {
-    fn add(
+impl<T> DumpCollector<T> {
+    fn push(
         &mut self,
-        answer: NetlinkMessage<RouteNetlinkMessage>,
-        keep: impl FnOnce(RouteNetlinkMessage) -> Option<T>,
+        response: NetlinkMessage<RouteNetlinkMessage>,
+        filter_map: impl FnOnce(RouteNetlinkMessage) -> Option<T>,
     ) -> Result<(), rtnetlink::Error> {
-        self.interrupted |= answer.header.flags & NLM_F_DUMP_INTR != 0;
-        match answer.payload {
-            NetlinkPayload::InnerMessage(object) => self.found.extend(keep(object)),
+        self.interrupted |= response.header.flags & NLM_F_DUMP_INTR != 0;
+        match response.payload {
+            NetlinkPayload::InnerMessage(object) => self.items.extend(filter_map(object)),
             NetlinkPayload::Done(done) => self.errno = done.code,
             NetlinkPayload::Error(error) => return Err(rtnetlink::Error::NetlinkError(error)),
-            _ => return Err(rtnetlink::Error::UnexpectedMessage(answer)),
+            _ => return Err(rtnetlink::Error::UnexpectedMessage(response)),
         }
         Ok(())
     }
 
     /// `None` if objects may be missing.
-    fn whole(self) -> Option<Vec<T>> {
-        (!self.interrupted).then_some(self.found)
+    fn finish(self) -> Option<Vec<T>> {
+        (!self.interrupted).then_some(self.items)
     }
 }
 
@@ -151,29 +152,29 @@ pub enum RtnlError {
     Open(#[source] io::Error),
     /// The kernel answered with an error number.
     #[error("cannot {action}: {errno}{}", hint(.errno))]
-    Refused { action: String, errno: io::Error },
+    Kernel { action: String, errno: io::Error },
     #[error("cannot {action}: {reason}")]
     Protocol { action: String, reason: String },
     #[error(
         "cannot {action}: the list changed during each of {DUMP_ATTEMPTS} attempts to read \
          it{REMEDY}use `ip monitor` to find out what keeps changing"
     )]
-    Unstable { action: String },
+    DumpInterrupted { action: String },
 }
 
 impl RtnlError {
     /// The error number, if it was the kernel that refused.
     pub fn errno(&self) -> Option<i32> {
         match self {
-            Self::Open(errno) | Self::Refused { errno, .. } => errno.raw_os_error(),
-            Self::Protocol { .. } | Self::Unstable { .. } => None,
+            Self::Open(errno) | Self::Kernel { errno, .. } => errno.raw_os_error(),
+            Self::Protocol { .. } | Self::DumpInterrupted { .. } => None,
         }
     }
 
     pub(super) fn new(action: impl Into<String>, error: rtnetlink::Error) -> Self {
         let action = action.into();
         match error {
-            rtnetlink::Error::NetlinkError(message) => Self::Refused {
+            rtnetlink::Error::NetlinkError(message) => Self::Kernel {
                 action,
                 errno: io::Error::from_raw_os_error(-message.raw_code()),
             },
@@ -242,30 +243,30 @@ mod tests {
 
     use super::*;
 
-    type Answer = NetlinkMessage<RouteNetlinkMessage>;
+    type Response = NetlinkMessage<RouteNetlinkMessage>;
 
-    fn listed(answers: impl IntoIterator<Item = Answer>) -> Option<usize> {
-        let mut list = List::default();
-        for answer in answers {
-            list.add(answer, Some).unwrap();
+    fn collected_len(responses: impl IntoIterator<Item = Response>) -> Option<usize> {
+        let mut collector = DumpCollector::default();
+        for response in responses {
+            collector.push(response, Some).unwrap();
         }
-        list.whole().map(|found| found.len())
+        collector.finish().map(|found| found.len())
     }
 
     #[test]
-    fn a_list_that_any_of_its_messages_calls_interrupted_is_not_whole() {
-        let link = || Answer::from(RouteNetlinkMessage::NewLink(Default::default()));
+    fn dump_with_any_interrupted_message_is_discarded() {
+        let link = || Response::from(RouteNetlinkMessage::NewLink(Default::default()));
         let done = || {
             let mut done = link();
             done.payload = NetlinkPayload::Done(DoneMessage::default());
             done
         };
-        let interrupted = |mut answer: Answer| {
-            answer.header.flags |= NLM_F_DUMP_INTR;
-            answer
+        let interrupted = |mut response: Response| {
+            response.header.flags |= NLM_F_DUMP_INTR;
+            response
         };
-        assert_eq!(listed([link(), link(), done()]), Some(2));
-        assert_eq!(listed([link(), interrupted(link()), done()]), None);
-        assert_eq!(listed([link(), link(), interrupted(done())]), None);
+        assert_eq!(collected_len([link(), link(), done()]), Some(2));
+        assert_eq!(collected_len([link(), interrupted(link()), done()]), None);
+        assert_eq!(collected_len([link(), link(), interrupted(done())]), None);
     }
 }

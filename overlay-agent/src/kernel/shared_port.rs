@@ -18,17 +18,17 @@ use super::{
 use crate::state::shared_ports::SharedPorts;
 
 /// Who else has `port`, among all `devices` but ours.
-pub(super) async fn look(
+pub(super) async fn detect(
     host: &Host,
     devices: &BTreeMap<String, LinkDevice>,
     port: u16,
 ) -> Result<Option<SharedPort>, HostError> {
-    let others = vxlan(devices, port);
+    let others = foreign_vxlan_devices(devices, port);
     let known = SharedPorts::new(&host.directories.state);
     if known.has(port)? {
         return Ok(Some(SharedPort { devices: others }));
     }
-    if others.is_empty() && !is_bound(&host.rtnl, port).await? {
+    if others.is_empty() && !has_foreign_socket(&host.rtnl, port).await? {
         return Ok(None);
     }
     if host.load_modules {
@@ -38,7 +38,10 @@ pub(super) async fn look(
 }
 
 /// The other VXLAN devices on `port`, with their VNIs.
-fn vxlan(devices: &BTreeMap<String, LinkDevice>, port: u16) -> BTreeMap<String, Option<u32>> {
+fn foreign_vxlan_devices(
+    devices: &BTreeMap<String, LinkDevice>,
+    port: u16,
+) -> BTreeMap<String, Option<u32>> {
     let others = devices
         .values()
         .filter(|device| !links::OWN_DEVICES.contains(&device.name.as_str()));
@@ -55,7 +58,7 @@ fn vxlan(devices: &BTreeMap<String, LinkDevice>, port: u16) -> BTreeMap<String, 
 
 /// Whether a socket has the port that is not that of our own device: a process', or the kernel's for a
 /// device in another network namespace.
-async fn is_bound(rtnl: &rtnl::Handle, port: u16) -> Result<bool, HostError> {
+async fn has_foreign_socket(rtnl: &rtnl::Handle, port: u16) -> Result<bool, HostError> {
     let sockets = udp_sockets::bound_to(port).map_err(|source| HostError::UdpSockets { source })?;
     if sockets.is_empty() {
         return Ok(false);
@@ -70,9 +73,9 @@ async fn is_bound(rtnl: &rtnl::Handle, port: u16) -> Result<bool, HostError> {
 }
 
 /// Who else has `port` on this host, in words.
-pub async fn others(port: u16) -> Result<Vec<String>, HostError> {
+pub async fn describe_other_users(port: u16) -> Result<Vec<String>, HostError> {
     let rtnl = rtnl::Handle::open()?;
-    let devices = vxlan(&links::list(&rtnl).await?, port);
+    let devices = foreign_vxlan_devices(&links::list(&rtnl).await?, port);
     let mut others: Vec<String> = devices
         .into_iter()
         .map(|(name, vni)| match vni {
@@ -80,13 +83,13 @@ pub async fn others(port: u16) -> Result<Vec<String>, HostError> {
             None => format!("device {name}"),
         })
         .collect();
-    if others.is_empty() && is_bound(&rtnl, port).await? {
+    if others.is_empty() && has_foreign_socket(&rtnl, port).await? {
         others.push("a socket (`ss -ulnp` may show its process)".to_owned());
     }
     Ok(others)
 }
 
 /// Forgets all shared ports.
-pub(super) fn forget(state: &Path) -> Result<(), HostError> {
+pub(super) fn clear(state: &Path) -> Result<(), HostError> {
     Ok(SharedPorts::new(state).remove()?)
 }

@@ -119,14 +119,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn name_that_leaves_proc_sys_is_refused() {
+    fn name_outside_proc_sys_is_rejected() {
         for name in ["", "/etc/passwd", "net/../../etc/passwd", "../sys"] {
             assert!(matches!(read(name), Err(SysctlError::Name(_))), "{name:?}");
         }
     }
 
     #[test]
-    fn missing_setting_reads_as_none_and_is_left_out_of_what_is_observed() {
+    fn missing_sysctl_reads_as_none_and_is_not_observed() {
         let missing = "net/ipv4/conf/no-such-device/forwarding";
         assert_eq!(read(missing).unwrap(), None);
         let observed = observe(["kernel/ostype", missing]).unwrap();

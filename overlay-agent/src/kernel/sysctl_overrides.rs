@@ -11,22 +11,22 @@ use crate::state::original_sysctls::OriginalSysctls;
 
 /// Sets a value, and keeps that from before.
 pub(super) fn set(originals: &OriginalSysctls, path: &str, value: &str) -> Result<(), HostError> {
-    let before = read(path)?.ok_or_else(|| HostError::NoSysctl(path.to_owned()))?;
-    let overwritten = if before == value {
+    let original = read(path)?.ok_or_else(|| HostError::NoSysctl(path.to_owned()))?;
+    let overwritten = if original == value {
         BTreeMap::new()
     } else {
         overwritten_by(path)?
     };
-    originals.remember(path, &before, overwritten)?;
+    originals.remember(path, &original, overwritten)?;
     Ok(write(path, value)?)
 }
 
 /// Sets the value from before the first [`set`].
 pub(super) fn restore(originals: &OriginalSysctls, path: &str) -> Result<(), HostError> {
-    let before = originals.read()?.remove_entry(path);
+    let original = originals.read()?.remove_entry(path);
     // Those that it overwrites when it is written back.
-    let beside = originals.overwritten(path)?;
-    for (path, value) in before.into_iter().chain(beside) {
+    let overwritten = originals.overwritten(path)?;
+    for (path, value) in original.into_iter().chain(overwritten) {
         let own = links::OWN_DEVICES
             .iter()
             .any(|device| path.contains(&format!("/{device}/")));

@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn other_ports_and_noise_are_nothing() {
+    fn other_ports_and_malformed_lines_are_ignored() {
         let table =
             "  sl  local_address rem_address   st\n 1: 00000000:1194 00000000:0000 07\n 2: xx\n";
         assert_eq!(parse(table, 4500).count(), 1);

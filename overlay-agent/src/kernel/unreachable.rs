@@ -20,7 +20,7 @@ use rtnetlink::{
 use super::{
     host::{Host, HostError},
     links::LinkDevice,
-    route_ownership::{KEPT_PROTOCOL, METRIC, is_ours},
+    route_ownership::{METRIC, PERSISTENT_PROTOCOL, is_own_route},
     routes::{self, destination, family},
     rtnl::{Handle, RtnlError, Tolerate as _},
 };
@@ -32,14 +32,14 @@ async fn list_installed(handle: &Handle) -> Result<BTreeMap<IpNet, RouteProtocol
     for family in [AddressFamily::Inet, AddressFamily::Inet6] {
         let mut request = RouteMessage::default();
         request.header.address_family = family;
-        let ours = |object| match object {
-            RouteNetlinkMessage::NewRoute(route) if is_ours(&route) => {
+        let own_route = |object| match object {
+            RouteNetlinkMessage::NewRoute(route) if is_own_route(&route) => {
                 Some((destination(&route)?, route.header.protocol))
             }
             _ => None,
         };
         let request = RouteNetlinkMessage::GetRoute(request);
-        found.extend(handle.dump("routes", request, ours).await?);
+        found.extend(handle.dump("routes", request, own_route).await?);
     }
     Ok(found)
 }
@@ -61,7 +61,7 @@ pub(super) async fn observe(
     }
     let installed = list_installed(&host.rtnl).await?;
     let state = |subnet: &IpNet| UnreachableState {
-        is_installed: installed.get(subnet) == Some(&KEPT_PROTOCOL),
+        is_installed: installed.get(subnet) == Some(&PERSISTENT_PROTOCOL),
         is_stored: stored.contains_key(subnet),
         via_subnet: stored.get(subnet).copied().flatten(),
     };
@@ -80,7 +80,7 @@ pub(super) async fn fallbacks(
         .filter_map(|(to, through)| Some((to, through?)))
         .collect();
     let routes = match unreachable::fallbacks_depend_on_routes(desired, &stored) {
-        true => routes::through_gateways(&host.rtnl, devices).await?,
+        true => routes::list_via_gateways(&host.rtnl, devices).await?,
         false => Vec::new(),
     };
     Ok(unreachable::update_fallbacks(desired, stored, &routes))
@@ -102,7 +102,7 @@ pub async fn add(handle: &Handle, subnet: IpNet) -> Result<(), RtnlError> {
     let request = handle
         .inner()
         .route()
-        .add(route_message(subnet, KEPT_PROTOCOL));
+        .add(route_message(subnet, PERSISTENT_PROTOCOL));
     let action = || format!("add an unreachable route for {subnet}");
     request.execute().await.tolerate(action, &[libc::EEXIST])?;
     Ok(())
@@ -130,7 +130,7 @@ pub(super) async fn apply_changes(
         let UnreachableRoute(subnet) = *change.key();
         let result = apply_to_kernel(&host.rtnl, change, installed.get(&subnet).copied()).await;
         if let Some(state) = change.value() {
-            installed.insert(subnet, KEPT_PROTOCOL);
+            installed.insert(subnet, PERSISTENT_PROTOCOL);
             stored.insert(subnet, state.via_subnet);
         } else if result.is_ok() {
             installed.remove(&subnet);
@@ -156,9 +156,11 @@ async fn apply_to_kernel(
     let action = || change.to_string();
     match (change.value(), current) {
         (Some(_), None) => add(handle, subnet).await?,
-        (Some(_), Some(KEPT_PROTOCOL)) | (None, None) => {}
+        (Some(_), Some(PERSISTENT_PROTOCOL)) | (None, None) => {}
         (Some(_), Some(_)) => {
-            let request = routes.add(route_message(subnet, KEPT_PROTOCOL)).replace();
+            let request = routes
+                .add(route_message(subnet, PERSISTENT_PROTOCOL))
+                .replace();
             request.execute().await.tolerate(action, &[])?;
         }
         (None, Some(protocol)) => {

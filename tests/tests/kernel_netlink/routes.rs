@@ -4,7 +4,7 @@ use std::{net::IpAddr, time::Duration};
 
 use overlay_agent::kernel::{
     links, neighbours,
-    routes::{self, RouteError, Routes},
+    routes::{self, RouteError, RouteResolver},
     rtnl::Handle,
 };
 use overlay_core::dataplane::{objects::Neighbour, underlay::UnderlayRoute};
@@ -43,7 +43,7 @@ fn underlay() -> Namespace {
 async fn resolve(vtep: &str, source: &str, mark: Option<u32>) -> Result<UnderlayRoute, RouteError> {
     let handle = Handle::open().unwrap();
     let devices = links::list(&handle).await.unwrap();
-    let routes = Routes::new(&handle, &devices);
+    let routes = RouteResolver::new(&handle, &devices);
     routes.resolve(ip(vtep), ip(source), mark).await
 }
 
@@ -126,10 +126,10 @@ fn equal_cost_routes_have_all_next_hops_and_marks_their_own_routes() {
         );
         let mark = Some(0x6000_00a7);
         let handle = Handle::open().unwrap();
-        assert!(!routes::depend_on_marks(&handle).await.unwrap());
+        assert!(!routes::has_fwmark_rules(&handle).await.unwrap());
         command("ip rule add fwmark 0x600000a7/0xff0000ff table 100");
         command("ip route add 192.0.2.0/24 via 10.0.0.99 mtu 1300 table 100");
-        assert!(routes::depend_on_marks(&handle).await.unwrap());
+        assert!(routes::has_fwmark_rules(&handle).await.unwrap());
         let (v4, v6) = ("10.0.0.1", "2001:db8::1");
         for (vtep, source, mark, expected) in [
             (

@@ -16,7 +16,7 @@ use crate::{
         dns::{Dns, ResolverMode},
         node::NodeRuntime,
     },
-    kernel::{netns, query_redirect},
+    kernel::{dns_redirect, netns},
 };
 
 /// The time between two looks at which nodes are reached.
@@ -84,7 +84,9 @@ impl Resolvers {
                 (&endpoint.netns, netns::Netns::open(&endpoint.netns))
                 && is_docker_netns(path)
             {
-                let _absent = netns.run(async || query_redirect::believe_here()).await;
+                let _absent = netns
+                    .run(async || dns_redirect::allow_nxdomain_in_current_netns())
+                    .await;
             }
             return Ok(());
         };

@@ -15,7 +15,7 @@ pub(super) async fn host_routes() -> Result<Vec<(IpNet, String)>, ApiError> {
     let devices = links::list(&host)
         .await
         .map_err(|error| errors::internal(&error))?;
-    let routes = routes::main_table(&host, &devices, |_| true).await;
+    let routes = routes::list_main_table(&host, &devices, |_| true).await;
     routes.map_err(|error| errors::internal(&error))
 }
 

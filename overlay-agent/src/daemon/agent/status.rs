@@ -96,7 +96,9 @@ impl StatusReporter {
             .assemble(read_kernel_drops().await, KernelDrops::Current)
             .await;
         if let Some(vxlan) = &mut status.vxlan {
-            vxlan.shared_with = shared_port::others(vxlan.port).await.unwrap_or_default();
+            vxlan.shared_with = shared_port::describe_other_users(vxlan.port)
+                .await
+                .unwrap_or_default();
         }
         Ok(status)
     }

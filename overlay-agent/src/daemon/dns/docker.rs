@@ -1,7 +1,7 @@
 //! The resolver of a container that Docker's own DNS server serves as well.
 //!
 //! Programs ask [`ADDRESS`](super::ADDRESS), from where rules of the Docker engine lead them to its server. A
-//! table of ours leads them here first ([`QueryRedirect`]). What no endpoint has is asked of Docker's server,
+//! table of ours leads them here first ([`DnsRedirect`]). What no endpoint has is asked of Docker's server,
 //! at the same address and with [`BYPASS_MARK`], which passes our table. So neither the engine's rules nor the port
 //! of its server matter, both of which it changes.
 
@@ -20,9 +20,9 @@ use super::{
     sockets::{self, SocketsError, StdSockets},
 };
 use crate::kernel::{
+    dns_redirect::{DnsRedirect, DnsRedirectSpec},
     netns::{Netns, NetnsError},
     netns_visitor::NetnsVisitor,
-    query_redirect::{QueryRedirect, QueryRoute},
 };
 
 /// Where the resolver is. The next agent's has the same place: connection tracking goes on to lead there whoever asks
@@ -34,7 +34,7 @@ const BYPASS_MARK: u32 = 0x6f76_6c44;
 
 /// Opens the sockets of a resolver in the network namespace of the calling thread, and leads queries there. With
 /// them comes the namespace, by no path: an open file would keep others from unmounting that.
-pub fn open() -> Result<(StdSockets, QueryRedirect, Netns), SocketsError> {
+pub fn open() -> Result<(StdSockets, DnsRedirect, Netns), SocketsError> {
     let socket_error = |attempt| move |source| SocketsError::Socket { attempt, source };
     let sockets = match sockets::open(LISTEN_ADDRESS) {
         // A program of the container has it: any other will do.
@@ -46,11 +46,11 @@ pub fn open() -> Result<(StdSockets, QueryRedirect, Netns), SocketsError> {
     let (udp, tcp) = sockets
         .addresses()
         .map_err(socket_error("read the resolver's port numbers"))?;
-    let redirect = QueryRedirect::set(QueryRoute {
-        asked: super::ADDRESS,
+    let redirect = DnsRedirect::install(DnsRedirectSpec {
+        original: super::ADDRESS,
         udp,
         tcp,
-        except: BYPASS_MARK,
+        bypass_mark: BYPASS_MARK,
     });
     let redirect = redirect.map_err(socket_error(
         "create the nftables tables `ip overlay_dns` and `ip overlay_names`",

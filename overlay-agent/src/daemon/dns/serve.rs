@@ -30,7 +30,7 @@ use super::{
     rate_limit::QueryRateLimiter,
     sockets::Sockets,
 };
-use crate::kernel::query_redirect::QueryRedirect;
+use crate::kernel::dns_redirect::DnsRedirect;
 
 /// Bounds of one container.
 #[derive(Debug, Clone)]
@@ -71,7 +71,7 @@ pub struct Shared {
 /// What the resolver of a container needs if a Docker engine has a server there as well.
 #[derive(Debug)]
 pub struct DockerDns {
-    pub redirect: QueryRedirect,
+    pub redirect: DnsRedirect,
     pub server: DockerDnsServer,
 }
 
@@ -79,7 +79,7 @@ pub struct DockerDns {
 #[derive(Debug)]
 pub struct Resolver {
     scope: Arc<Mutex<Arc<[Vni]>>>,
-    redirect: Option<QueryRedirect>,
+    redirect: Option<DnsRedirect>,
     tasks: [JoinHandle<()>; 2],
 }
 
@@ -117,7 +117,7 @@ impl Resolver {
     /// Closes the sockets of a container that has no endpoint any more.
     pub async fn detach(self) {
         if let Some(redirect) = &self.redirect {
-            redirect.believe();
+            redirect.allow_nxdomain();
         }
         self.stop().await;
     }

@@ -140,7 +140,7 @@ async fn other_end(
         Some(other) if other.other_netns.is_none() && Netns::current()?.id() == netns.id() => {
             Ok(found)
         }
-        Some(other) if other.other_netns != rtnl::number(handle, netns).await? => Ok(None),
+        Some(other) if other.other_netns != rtnl::netns_id(handle, netns).await? => Ok(None),
         _ => Ok(found),
     }
 }

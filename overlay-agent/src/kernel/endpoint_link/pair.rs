@@ -19,7 +19,7 @@ use super::EndpointLinkError;
 use crate::kernel::{
     links::{self, Kind, LinkError},
     netns::Netns,
-    probe_thread::{on_thread, unshare_network},
+    probe_thread::{run_on_thread, unshare_network},
     rtnl::{Handle, RtnlError, Tolerate as _},
 };
 
@@ -90,7 +90,7 @@ fn netkit(peer: LinkMessage) -> InfoData {
 /// Whether endpoints get netkit devices. It is a property of the kernel, which is asked once.
 pub async fn has_netkit() -> bool {
     static FOUND: OnceCell<bool> = OnceCell::const_new();
-    let ask = async || match on_thread(attempt).await {
+    let ask = async || match run_on_thread(attempt).await {
         Ok(Ok(room)) => room >= HEADROOM,
         Ok(Err(error)) => missing(&error),
         Err(error) => missing(&error),

@@ -13,7 +13,7 @@ pub struct LinkDevice {
     pub index: u32,
     pub name: String,
     pub kind: Kind,
-    /// The number of the namespace with the other end, if that is another ([`number`](crate::kernel::rtnl::number)).
+    /// The number of the namespace with the other end, if that is another ([`number`](crate::kernel::rtnl::netns_id)).
     pub(crate) other_netns: Option<i32>,
     pub mac: Option<MacAddr>,
     /// Largest IP packet, bytes.

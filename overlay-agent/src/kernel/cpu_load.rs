@@ -11,26 +11,26 @@ use procfs_core::{ExplicitSystemInfo, FromReadSI as _, KernelStats};
 use super::{bpf, host::Host};
 
 /// Looks at the processors. Where that fails, ESP stays where it arrives.
-pub(super) fn spread(host: &mut Host, is_possible: bool) -> SteeringState {
-    look(host, is_possible).unwrap_or_else(|error| {
+pub(super) fn update_steering(host: &mut Host, is_possible: bool) -> SteeringState {
+    try_update_steering(host, is_possible).unwrap_or_else(|error| {
         tracing::debug!(%error, "failed to read the CPU state; ESP is not steered across CPUs");
         SteeringState::default()
     })
 }
 
-fn look(host: &mut Host, is_possible: bool) -> anyhow::Result<SteeringState> {
+fn try_update_steering(host: &mut Host, is_possible: bool) -> anyhow::Result<SteeringState> {
     let Some(maps) = host.programs.pinned().map(bpf::Pinned::maps) else {
         return Ok(SteeringState::default());
     };
     let online = aya::util::online_cpus().map_err(|(_, error)| error)?;
     let decrypted = maps.processors.decrypted()?;
     let mut loads = Vec::new();
-    for (processor, soft_interrupts) in online.into_iter().zip(soft_interrupts()?) {
+    for (cpu, softirq_time) in online.into_iter().zip(softirq_times()?) {
         // Those that are off have done nothing.
-        loads.resize(processor as usize, CpuLoad::default());
+        loads.resize(cpu as usize, CpuLoad::default());
         let decrypted = decrypted.get(loads.len()).copied().unwrap_or_default();
         loads.push(CpuLoad {
-            softirq_time: soft_interrupts,
+            softirq_time,
             decrypted,
         });
     }
@@ -38,12 +38,12 @@ fn look(host: &mut Host, is_possible: bool) -> anyhow::Result<SteeringState> {
         .config
         .get()?
         .is_some_and(|config| config.processors > 0);
-    let spreading = host.cpu_steering.get_or_insert(CpuSteering::new(is_on));
-    Ok(spreading.update(bpf::since_boot(), loads, is_possible))
+    let steering = host.cpu_steering.get_or_insert(CpuSteering::new(is_on));
+    Ok(steering.update(bpf::since_boot(), loads, is_possible))
 }
 
 /// The time that each processor which is online has spent in soft interrupts.
-pub(super) fn soft_interrupts() -> anyhow::Result<Vec<Duration>> {
+pub(super) fn softirq_times() -> anyhow::Result<Vec<Duration>> {
     let system = ExplicitSystemInfo {
         boot_time_secs: 0,
         ticks_per_second: rustix::param::clock_ticks_per_second(),
@@ -60,8 +60,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn soft_interrupts_are_read_for_each_processor_that_is_online() {
-        let times = soft_interrupts().unwrap();
+    fn softirq_time_is_read_for_each_online_cpu() {
+        let times = softirq_times().unwrap();
         assert_eq!(times.len(), aya::util::online_cpus().unwrap().len());
         assert!(times.iter().all(|time| *time < bpf::since_boot()));
     }

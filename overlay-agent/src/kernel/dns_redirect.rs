@@ -20,73 +20,73 @@ use super::{
     xfrm::wire::Request,
 };
 
-const REDIRECT: &str = "overlay_dns";
-const MISSING: &str = "overlay_names";
+const REDIRECT_TABLE: &str = "overlay_dns";
+const NXDOMAIN_TABLE: &str = "overlay_names";
 const OUTPUT: &str = "output";
 const INPUT: &str = "input";
 /// Before others that translate destinations, at -100: the first translation counts.
 const PRIORITY: i32 = -110;
 /// `NFT_TABLE_F_OWNER`, since Linux 5.12.
-const OWNER: u32 = 2;
+const NFT_TABLE_F_OWNER: u32 = 2;
 /// `NF_INET_LOCAL_IN` and `NF_INET_LOCAL_OUT`.
 const LOCAL_IN: u32 = 1;
 const LOCAL_OUT: u32 = 3;
 
 /// Queries on their way to a server, and whom they reach instead.
 #[derive(Debug, Clone, Copy)]
-pub struct QueryRoute {
-    pub asked: SocketAddrV4,
+pub struct DnsRedirectSpec {
+    pub original: SocketAddrV4,
     /// The other server, which asks the first one from its own address.
     pub udp: SocketAddrV4,
     pub tcp: SocketAddrV4,
     /// Packets with this mark reach the server that they are sent to.
-    pub except: u32,
+    pub bypass_mark: u32,
 }
 
 /// The tables of a network namespace. The redirection ends with this.
 #[derive(Debug)]
-pub struct QueryRedirect {
+pub struct DnsRedirect {
     socket: NftSocket,
-    route: QueryRoute,
+    spec: DnsRedirectSpec,
 }
 
-impl QueryRedirect {
+impl DnsRedirect {
     /// Makes the tables in the calling thread's network namespace.
-    pub fn set(route: QueryRoute) -> io::Result<Self> {
+    pub fn install(spec: DnsRedirectSpec) -> io::Result<Self> {
         let socket = NftSocket::open()?;
-        socket.change(missing(route))?;
-        let redirect = Self { socket, route };
-        redirect.socket.change(redirected(route))?;
-        redirect.forget_flows();
+        socket.change(nxdomain_table(spec))?;
+        let redirect = Self { socket, spec };
+        redirect.socket.change(redirect_table(spec))?;
+        redirect.flush_conntrack();
         Ok(redirect)
     }
 
     /// Removes the redirection. Needs a tokio runtime.
     pub fn remove(self) {
-        if let Err(error) = self.socket.change(vec![delete(REDIRECT, true)]) {
+        if let Err(error) = self.socket.change(vec![delete(REDIRECT_TABLE, true)]) {
             tracing::debug!(
-                "failed to delete the nftables table {REDIRECT}; the kernel will remove it \
+                "failed to delete the nftables table {REDIRECT_TABLE}; the kernel will remove it \
                  later: {error}"
             );
         }
-        self.forget_flows();
+        self.flush_conntrack();
         // The kernel lets a socket that has changed tables wait for all processors, some 10 ms.
         spawn_blocking(move || drop(self));
     }
 
     /// Lets the first server say again that names don't exist.
-    pub fn believe(&self) {
-        if let Err(error) = believe(&self.socket) {
-            tracing::debug!("failed to delete the nftables table {MISSING}: {error}");
+    pub fn allow_nxdomain(&self) {
+        if let Err(error) = delete_nxdomain_table(&self.socket) {
+            tracing::debug!("failed to delete the nftables table {NXDOMAIN_TABLE}: {error}");
         }
     }
 
     /// Lets programs that ask again and again from the same ports notice the change, which connection tracking would
     /// hide from them for as long as they ask. Kernels before 6.9 cannot: there a pause of two minutes helps.
-    fn forget_flows(&self) {
-        let QueryRoute { asked, udp, .. } = self.route;
+    fn flush_conntrack(&self) {
+        let DnsRedirectSpec { original, udp, .. } = self.spec;
         for mut request in [
-            conntrack::forget(asked),
+            conntrack::forget(original),
             conntrack::forget_answered_by(*udp.ip()),
         ] {
             let _ = self.socket.ask(request.bytes_with_sequence(0));
@@ -94,36 +94,36 @@ impl QueryRedirect {
     }
 }
 
-/// Does what [`QueryRedirect::believe`] does in the calling thread's network namespace, where an earlier agent served.
-pub fn believe_here() -> io::Result<()> {
-    believe(&NftSocket::open()?)
+/// Does what [`DnsRedirect::allow_nxdomain`] does in the calling thread's network namespace, where an earlier agent served.
+pub fn allow_nxdomain_in_current_netns() -> io::Result<()> {
+    delete_nxdomain_table(&NftSocket::open()?)
 }
 
-fn believe(socket: &NftSocket) -> io::Result<()> {
+fn delete_nxdomain_table(socket: &NftSocket) -> io::Result<()> {
     // To delete what is not there would be an error.
-    socket.change(vec![table(MISSING, 0), delete(MISSING, true)])
+    socket.change(vec![table(NXDOMAIN_TABLE, 0), delete(NXDOMAIN_TABLE, true)])
 }
 
-fn redirected(route: QueryRoute) -> Vec<Request> {
+fn redirect_table(spec: DnsRedirectSpec) -> Vec<Request> {
     vec![
-        table(REDIRECT, OWNER),
-        chain(REDIRECT, OUTPUT, "nat", LOCAL_OUT, PRIORITY),
-        redirect(route, libc::IPPROTO_UDP, route.udp, false),
-        redirect(route, libc::IPPROTO_TCP, route.tcp, true),
+        table(REDIRECT_TABLE, NFT_TABLE_F_OWNER),
+        chain(REDIRECT_TABLE, OUTPUT, "nat", LOCAL_OUT, PRIORITY),
+        dnat_rule(spec, libc::IPPROTO_UDP, spec.udp, false),
+        dnat_rule(spec, libc::IPPROTO_TCP, spec.tcp, true),
     ]
 }
 
 /// `meta mark != EXCEPT meta l4proto PROTOCOL ip daddr ASKED th dport ASKED dnat to SERVER`.
-fn redirect(route: QueryRoute, protocol: i32, server: SocketAddrV4, last: bool) -> Request {
+fn dnat_rule(spec: DnsRedirectSpec, protocol: i32, server: SocketAddrV4, last: bool) -> Request {
     let expressions = [
         load_meta(3),
-        is_not(&route.except.to_ne_bytes()),
+        is_not(&spec.bypass_mark.to_ne_bytes()),
         load_meta(16),
         is(&[protocol as u8]),
         load_payload(NETWORK_HEADER, 16, 4),
-        is(&route.asked.ip().octets()),
+        is(&spec.original.ip().octets()),
         load_payload(TRANSPORT_HEADER, 2, 2),
-        is(&route.asked.port().to_be_bytes()),
+        is(&spec.original.port().to_be_bytes()),
         immediate(1, &server.ip().octets()),
         immediate(2, &server.port().to_be_bytes()),
         expression(
@@ -137,18 +137,18 @@ fn redirect(route: QueryRoute, protocol: i32, server: SocketAddrV4, last: bool) 
             ],
         ),
     ];
-    rule(REDIRECT, OUTPUT, &expressions, last)
+    rule(REDIRECT_TABLE, OUTPUT, &expressions, last)
 }
 
 /// `meta l4proto udp ct reply saddr ASKED ip daddr != SERVER`, an answer whose code is NXDOMAIN: `drop`.
-fn missing(route: QueryRoute) -> Vec<Request> {
+fn nxdomain_table(spec: DnsRedirectSpec) -> Vec<Request> {
     let expressions = [
         load_meta(16),
         is(&[libc::IPPROTO_UDP as u8]),
         load_answering(),
-        is(&route.asked.ip().octets()),
+        is(&spec.original.ip().octets()),
         load_payload(NETWORK_HEADER, 16, 4),
-        is_not(&route.udp.ip().octets()),
+        is_not(&spec.udp.ip().octets()),
         // The flags of a DNS message, behind the header of UDP and the message's number.
         load_payload(TRANSPORT_HEADER, 10, 2),
         mask(&[0x80, 0x0f]),
@@ -157,10 +157,10 @@ fn missing(route: QueryRoute) -> Vec<Request> {
     ];
     vec![
         // One of an earlier agent may be there.
-        table(MISSING, 0),
-        delete(MISSING, false),
-        table(MISSING, 0),
-        chain(MISSING, INPUT, "filter", LOCAL_IN, 0),
-        rule(MISSING, INPUT, &expressions, true),
+        table(NXDOMAIN_TABLE, 0),
+        delete(NXDOMAIN_TABLE, false),
+        table(NXDOMAIN_TABLE, 0),
+        chain(NXDOMAIN_TABLE, INPUT, "filter", LOCAL_IN, 0),
+        rule(NXDOMAIN_TABLE, INPUT, &expressions, true),
     ]
 }
