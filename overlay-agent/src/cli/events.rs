@@ -77,7 +77,7 @@ pub async fn run(directories: &Directories, arguments: &Arguments) -> Result<Out
             }
             Err(error) => return Err(error.into()),
         };
-        let device = links::name_of(&rtnl, event.ifindex).await?;
+        let device = links::name_by_index(&rtnl, event.ifindex).await?;
         let event = names.resolve(&event, device);
         let text = match arguments.format {
             Format::Json => serde_json::to_string(&event)?,

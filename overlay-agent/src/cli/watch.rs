@@ -12,7 +12,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::{CliError, Outcome, apply, report, stop::StopSignal};
 use crate::{
-    kernel::{host::Directories, monitor::Monitor},
+    kernel::{host::Directories, monitor::NetlinkMonitor},
     reconciler::checks::{CheckError, DriftEvent, Reconciler, next_look},
     state::last_desired::Record,
 };
@@ -29,7 +29,7 @@ pub async fn run(directories: Directories, arguments: &Arguments) -> Result<Outc
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     // Before the first observation: what changes after it is heard of.
-    let mut monitor = Monitor::open()?;
+    let mut monitor = NetlinkMonitor::open()?;
     let mut watch = DataPlaneWatcher::start(directories, arguments.file.clone())?;
 
     let start = Instant::now();

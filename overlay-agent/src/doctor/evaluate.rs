@@ -518,7 +518,7 @@ mod tests {
     use super::*;
     use crate::{
         doctor::DoctorDevice,
-        kernel::modules::{ModuleStatus, Presence, WANTED},
+        kernel::modules::{MODULES, ModulePresence, ModuleStatus},
     };
 
     fn healthy_findings() -> Findings {
@@ -529,10 +529,10 @@ mod tests {
             bpffs: true,
             jit: Jit::On,
             tcx: true,
-            modules: WANTED
+            modules: MODULES
                 .map(|module| ModuleStatus {
                     module,
-                    presence: Presence::Loaded,
+                    presence: ModulePresence::Loaded,
                     forbidden: None,
                 })
                 .into(),
@@ -598,11 +598,11 @@ mod tests {
                 f.preceding_programs.push("program x runs first".into());
             }),
             ("module", Verdict::Warn, |f| {
-                f.modules[0].presence = Presence::Missing;
+                f.modules[0].presence = ModulePresence::Missing;
             }),
             ("module", Verdict::Warn, |f| {
                 let offload = f.modules.iter_mut().find(|it| it.module.is_offload());
-                offload.unwrap().presence = Presence::Installed;
+                offload.unwrap().presence = ModulePresence::Installed;
                 f.has_encrypted_network = true;
             }),
             ("IPsec", Verdict::Fail, |f| {
@@ -654,7 +654,7 @@ mod tests {
         findings.ipsec_error = Some("cannot install an SA\n  Protocol not supported\n".into());
         findings.aes_gcm = None;
         for status in &mut findings.modules {
-            status.presence = Presence::Missing;
+            status.presence = ModulePresence::Missing;
         }
         findings
             .modules

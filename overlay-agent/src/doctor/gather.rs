@@ -17,7 +17,7 @@ use crate::kernel::{
     bpf, ethtool, features, firewall,
     host::Directories,
     links,
-    modules::{self, Presence},
+    modules::{self, ModulePresence},
     rtnl, shared_port, sysctl,
     xfrm::{self, Severity},
 };
@@ -63,7 +63,8 @@ pub async fn gather(
     let modules = modules::inspect(&families);
     let may_probe = has_encrypted_network || !modules::is_modular();
     let ipsec_skipped = modules.iter().any(|status| {
-        let needs_loading = status.module.is_for_ipsec() && status.presence != Presence::Loaded;
+        let needs_loading =
+            status.module.is_for_ipsec() && status.presence != ModulePresence::Loaded;
         needs_loading && (!may_probe || status.forbidden.is_some())
     });
     let ipsec_error = match ipsec_skipped {

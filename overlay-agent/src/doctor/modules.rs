@@ -6,7 +6,7 @@ use super::{
     Check, Findings, Verdict,
     check::{passed_check, problem_check},
 };
-use crate::kernel::modules::{ModuleStatus, Presence, offload::is_slow_with_offload};
+use crate::kernel::modules::{ModulePresence, ModuleStatus, offload::is_slow_with_offload};
 
 const MODULE_CHECK: &str = "module";
 const IPSEC_CHECK: &str = "IPsec";
@@ -17,7 +17,7 @@ pub(super) fn check_modules(findings: &Findings) -> Vec<Check> {
     let is_separate = |status: &&ModuleStatus| {
         let is_part = status.module.is_for_ipsec() || status.module.is_offload();
         let is_forbidden = status.forbidden.is_some();
-        !ipsec_fails || !is_part || status.presence == Presence::Loaded || is_forbidden
+        !ipsec_fails || !is_part || status.presence == ModulePresence::Loaded || is_forbidden
     };
     let modules = findings.modules.iter().filter(is_separate);
     let check = |status: &ModuleStatus| match &status.forbidden {
@@ -33,7 +33,7 @@ fn check_forbidden_module(
     status: &ModuleStatus,
     rule: &ForbiddenModule,
 ) -> Check {
-    if status.presence == Presence::Loaded {
+    if status.presence == ModulePresence::Loaded {
         return problem_check(
             Verdict::Warn,
             MODULE_CHECK,
@@ -73,12 +73,14 @@ fn check_allowed_module(
 ) -> Check {
     let name = module.name;
     match presence {
-        Presence::Loaded => passed_check(MODULE_CHECK, format!("{name} is loaded or built in")),
-        Presence::Installed => passed_check(
+        ModulePresence::Loaded => {
+            passed_check(MODULE_CHECK, format!("{name} is loaded or built in"))
+        }
+        ModulePresence::Installed => passed_check(
             MODULE_CHECK,
             format!("{name} is installed and will be loaded when a network needs it"),
         ),
-        Presence::Missing => problem_check(
+        ModulePresence::Missing => problem_check(
             Verdict::Warn,
             MODULE_CHECK,
             format!(
@@ -93,7 +95,7 @@ fn check_allowed_module(
 fn check_offload_module(findings: &Findings, status: &ModuleStatus) -> Check {
     let (name, release) = (status.module.name, &findings.kernel_release);
     match (is_slow_with_offload(release), status.presence) {
-        (true, Presence::Loaded) => problem_check(
+        (true, ModulePresence::Loaded) => problem_check(
             Verdict::Warn,
             MODULE_CHECK,
             format!(
@@ -110,7 +112,7 @@ fn check_offload_module(findings: &Findings, status: &ModuleStatus) -> Check {
                  encrypted TCP"
             ),
         ),
-        (false, Presence::Installed) if findings.has_encrypted_network => problem_check(
+        (false, ModulePresence::Installed) if findings.has_encrypted_network => problem_check(
             Verdict::Warn,
             MODULE_CHECK,
             format!(
@@ -127,11 +129,12 @@ fn check_offload_module(findings: &Findings, status: &ModuleStatus) -> Check {
 }
 
 pub(super) fn check_ipsec(findings: &Findings) -> Check {
-    let absent = |presence: fn(Presence) -> bool| {
+    let absent = |presence: fn(ModulePresence) -> bool| {
         let modules = findings.modules.iter();
         modules.filter(move |it| it.module.is_for_ipsec() && presence(it.presence))
     };
-    let forbidden = absent(|it| it != Presence::Loaded).filter_map(|it| it.forbidden.as_ref());
+    let forbidden =
+        absent(|it| it != ModulePresence::Loaded).filter_map(|it| it.forbidden.as_ref());
     let forbidden: Vec<_> = forbidden.map(|it| it.name.as_str()).collect();
     if !forbidden.is_empty() {
         return problem_check(
@@ -144,7 +147,7 @@ pub(super) fn check_ipsec(findings: &Findings) -> Check {
             "see the `module` checks for each rule and the file that contains it",
         );
     }
-    let missing = absent(|it| it == Presence::Missing).map(|it| it.module.name);
+    let missing = absent(|it| it == ModulePresence::Missing).map(|it| it.module.name);
     let missing = missing.collect::<Vec<_>>().join(", ");
     let error = match &findings.ipsec_error {
         Some(error) => error.trim_end(),

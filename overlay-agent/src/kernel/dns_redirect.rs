@@ -14,8 +14,9 @@ use tokio::task::spawn_blocking;
 use super::{
     conntrack,
     nft_message::{
-        NETWORK_HEADER, NftSocket, TRANSPORT_HEADER, chain, delete, drop_packet, expression,
-        immediate, is, is_not, load_answering, load_meta, load_payload, mask, number, rule, table,
+        NETWORK_HEADER, NftSocket, TRANSPORT_HEADER, add_chain, add_rule, add_table, bitwise_and,
+        cmp_eq, cmp_neq, delete_table, drop_packet, expression, immediate, load_ct_reply_source,
+        load_meta, load_payload, u32_attribute,
     },
     xfrm::wire::Request,
 };
@@ -54,16 +55,16 @@ impl DnsRedirect {
     /// Makes the tables in the calling thread's network namespace.
     pub fn install(spec: DnsRedirectSpec) -> io::Result<Self> {
         let socket = NftSocket::open()?;
-        socket.change(nxdomain_table(spec))?;
+        socket.commit(nxdomain_table(spec))?;
         let redirect = Self { socket, spec };
-        redirect.socket.change(redirect_table(spec))?;
+        redirect.socket.commit(redirect_table(spec))?;
         redirect.flush_conntrack();
         Ok(redirect)
     }
 
     /// Removes the redirection. Needs a tokio runtime.
     pub fn remove(self) {
-        if let Err(error) = self.socket.change(vec![delete(REDIRECT_TABLE, true)]) {
+        if let Err(error) = self.socket.commit(vec![delete_table(REDIRECT_TABLE, true)]) {
             tracing::debug!(
                 "failed to delete the nftables table {REDIRECT_TABLE}; the kernel will remove it \
                  later: {error}"
@@ -89,7 +90,7 @@ impl DnsRedirect {
             conntrack::forget(original),
             conntrack::forget_answered_by(*udp.ip()),
         ] {
-            let _ = self.socket.ask(request.bytes_with_sequence(0));
+            let _ = self.socket.send_and_ack(request.bytes_with_sequence(0));
         }
     }
 }
@@ -101,13 +102,16 @@ pub fn allow_nxdomain_in_current_netns() -> io::Result<()> {
 
 fn delete_nxdomain_table(socket: &NftSocket) -> io::Result<()> {
     // To delete what is not there would be an error.
-    socket.change(vec![table(NXDOMAIN_TABLE, 0), delete(NXDOMAIN_TABLE, true)])
+    socket.commit(vec![
+        add_table(NXDOMAIN_TABLE, 0),
+        delete_table(NXDOMAIN_TABLE, true),
+    ])
 }
 
 fn redirect_table(spec: DnsRedirectSpec) -> Vec<Request> {
     vec![
-        table(REDIRECT_TABLE, NFT_TABLE_F_OWNER),
-        chain(REDIRECT_TABLE, OUTPUT, "nat", LOCAL_OUT, PRIORITY),
+        add_table(REDIRECT_TABLE, NFT_TABLE_F_OWNER),
+        add_chain(REDIRECT_TABLE, OUTPUT, "nat", LOCAL_OUT, PRIORITY),
         dnat_rule(spec, libc::IPPROTO_UDP, spec.udp, false),
         dnat_rule(spec, libc::IPPROTO_TCP, spec.tcp, true),
     ]
@@ -117,50 +121,50 @@ fn redirect_table(spec: DnsRedirectSpec) -> Vec<Request> {
 fn dnat_rule(spec: DnsRedirectSpec, protocol: i32, server: SocketAddrV4, last: bool) -> Request {
     let expressions = [
         load_meta(3),
-        is_not(&spec.bypass_mark.to_ne_bytes()),
+        cmp_neq(&spec.bypass_mark.to_ne_bytes()),
         load_meta(16),
-        is(&[protocol as u8]),
+        cmp_eq(&[protocol as u8]),
         load_payload(NETWORK_HEADER, 16, 4),
-        is(&spec.original.ip().octets()),
+        cmp_eq(&spec.original.ip().octets()),
         load_payload(TRANSPORT_HEADER, 2, 2),
-        is(&spec.original.port().to_be_bytes()),
+        cmp_eq(&spec.original.port().to_be_bytes()),
         immediate(1, &server.ip().octets()),
         immediate(2, &server.port().to_be_bytes()),
         expression(
             "nat",
             &[
                 // `NFT_NAT_DNAT`, and the registers of address and port.
-                number(1, 1),
-                number(2, libc::AF_INET as u32),
-                number(3, 1),
-                number(5, 2),
+                u32_attribute(1, 1),
+                u32_attribute(2, libc::AF_INET as u32),
+                u32_attribute(3, 1),
+                u32_attribute(5, 2),
             ],
         ),
     ];
-    rule(REDIRECT_TABLE, OUTPUT, &expressions, last)
+    add_rule(REDIRECT_TABLE, OUTPUT, &expressions, last)
 }
 
 /// `meta l4proto udp ct reply saddr ASKED ip daddr != SERVER`, an answer whose code is NXDOMAIN: `drop`.
 fn nxdomain_table(spec: DnsRedirectSpec) -> Vec<Request> {
     let expressions = [
         load_meta(16),
-        is(&[libc::IPPROTO_UDP as u8]),
-        load_answering(),
-        is(&spec.original.ip().octets()),
+        cmp_eq(&[libc::IPPROTO_UDP as u8]),
+        load_ct_reply_source(),
+        cmp_eq(&spec.original.ip().octets()),
         load_payload(NETWORK_HEADER, 16, 4),
-        is_not(&spec.udp.ip().octets()),
+        cmp_neq(&spec.udp.ip().octets()),
         // The flags of a DNS message, behind the header of UDP and the message's number.
         load_payload(TRANSPORT_HEADER, 10, 2),
-        mask(&[0x80, 0x0f]),
-        is(&[0x80, 0x03]),
+        bitwise_and(&[0x80, 0x0f]),
+        cmp_eq(&[0x80, 0x03]),
         drop_packet(),
     ];
     vec![
         // One of an earlier agent may be there.
-        table(NXDOMAIN_TABLE, 0),
-        delete(NXDOMAIN_TABLE, false),
-        table(NXDOMAIN_TABLE, 0),
-        chain(NXDOMAIN_TABLE, INPUT, "filter", LOCAL_IN, 0),
-        rule(NXDOMAIN_TABLE, INPUT, &expressions, true),
+        add_table(NXDOMAIN_TABLE, 0),
+        delete_table(NXDOMAIN_TABLE, false),
+        add_table(NXDOMAIN_TABLE, 0),
+        add_chain(NXDOMAIN_TABLE, INPUT, "filter", LOCAL_IN, 0),
+        add_rule(NXDOMAIN_TABLE, INPUT, &expressions, true),
     ]
 }

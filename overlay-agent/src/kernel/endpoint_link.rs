@@ -188,7 +188,7 @@ pub async fn process_behind(
         return Ok(None);
     };
     let own = Netns::current()?.id();
-    for (id, process) in netns::of_processes() {
+    for (id, process) in netns::process_namespaces() {
         if id == own {
             continue;
         }

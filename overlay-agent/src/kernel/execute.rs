@@ -45,12 +45,12 @@ pub async fn execute(host: &mut Host, step: &Step) -> Result<(), HostError> {
             endpoint_link::change(&host.rtnl, &mut host.namespace_scan, change).await?
         }
         Step::Attachment(change) => attachments::change(host, change).await?,
-        Step::Config(change) => map_entries::config(host, change).await?,
-        Step::LocalPort(change) => map_entries::local_port(host, change).await?,
-        Step::Endpoint(change) => map_entries::endpoint(host, change).await?,
-        Step::Flood(change) => map_entries::flood(host, change).await?,
+        Step::Config(change) => map_entries::apply_config(host, change).await?,
+        Step::LocalPort(change) => map_entries::apply_local_port(host, change).await?,
+        Step::Endpoint(change) => map_entries::apply_endpoint(host, change).await?,
+        Step::Flood(change) => map_entries::apply_flood_target(host, change).await?,
         Step::Peer(Change::Set(key, entry)) => {
-            one(map_entries::peers(host, &[(key, entry)]).await)?
+            one(map_entries::put_peers(host, &[(key, entry)]).await)?
         }
         Step::Peer(Change::Remove(key)) => {
             host.change_maps(|maps| maps.peers.delete(key))?;
@@ -105,7 +105,7 @@ pub async fn execute_batch(host: &mut Host, steps: &[Step]) -> Vec<Result<(), Ho
             return of_xfrm(host.xfrm.delete_states(&keys).await);
         }
         if let Some(all) = all!(steps, Step::Peer(Change::Set(key, entry)) => (key, entry)) {
-            return map_entries::peers(host, &all).await;
+            return map_entries::put_peers(host, &all).await;
         }
         if let Some(all) = all!(steps, Step::Unreachable(change) => change) {
             return unreachable::apply_changes(host, &all).await;

@@ -92,11 +92,13 @@ pub enum LinkError {
 /// Our devices as they are. A device that others changed is [`Link::Altered`]; another's device of
 /// one of our names is an error.
 pub async fn observe(handle: &Handle) -> Result<BTreeMap<String, Link>, LinkError> {
-    ours(&list(handle).await?)
+    own_links(&list(handle).await?)
 }
 
 /// As [`observe`], among these.
-pub fn ours(devices: &BTreeMap<String, LinkDevice>) -> Result<BTreeMap<String, Link>, LinkError> {
+pub fn own_links(
+    devices: &BTreeMap<String, LinkDevice>,
+) -> Result<BTreeMap<String, Link>, LinkError> {
     let mut links = BTreeMap::new();
     for device in devices.values() {
         let name = device.name.as_str();
@@ -192,19 +194,19 @@ pub async fn create(handle: &Handle, name: &str, link: &Link) -> Result<(), Link
             if existing.is_none() {
                 let peer_message = LinkMessageBuilder::<LinkUnspec>::new()
                     .name(peer.as_str())
-                    .address(new_mac(peer)?)
+                    .address(random_mac(peer)?)
                     .mtu(*mtu)
                     .build();
                 let message = LinkVeth::new(name, peer)
                     .set_info_data(InfoData::Veth(InfoVeth::Peer(peer_message)))
-                    .address(new_mac(name)?)
+                    .address(random_mac(name)?)
                     .mtu(*mtu)
                     .build();
                 add(handle, name, message).await?;
             }
             limit_gso(handle, name, *segments_ipv6).await?;
             for end in [name, peer] {
-                set_up(handle, end, Some(*mtu)).await?;
+                bring_up(handle, end, Some(*mtu)).await?;
             }
         }
         Link::Xfrm { if_id, mtu } => {
@@ -221,7 +223,7 @@ pub async fn create(handle: &Handle, name: &str, link: &Link) -> Result<(), Link
                 device: name.to_owned(),
                 error,
             })?;
-            set_up(handle, name, Some(*mtu)).await?;
+            bring_up(handle, name, Some(*mtu)).await?;
         }
         Link::VxlanExternal { port } => {
             // It has the port for itself.
@@ -241,7 +243,7 @@ pub async fn create(handle: &Handle, name: &str, link: &Link) -> Result<(), Link
             {
                 delete(handle, name).await?;
                 let message = LinkMessageBuilder::<LinkVxlan>::new(name)
-                    .address(new_mac(name)?)
+                    .address(random_mac(name)?)
                     .port(*port)
                     .collect_metadata(true)
                     .learning(false)
@@ -249,7 +251,7 @@ pub async fn create(handle: &Handle, name: &str, link: &Link) -> Result<(), Link
                     .build();
                 add(handle, name, message).await?;
             }
-            take_port(handle, name, *port).await?;
+            bring_up_vxlan(handle, name, *port).await?;
         }
         Link::VxlanShared { port } => {
             // It would keep the port from all others.
@@ -260,13 +262,13 @@ pub async fn create(handle: &Handle, name: &str, link: &Link) -> Result<(), Link
                 delete(handle, name).await?;
                 // No network has VNI 0, so that no packet is for this device.
                 let message = LinkVxlan::new(name, 0)
-                    .address(new_mac(name)?)
+                    .address(random_mac(name)?)
                     .port(*port)
                     .learning(false)
                     .build();
                 add(handle, name, message).await?;
             }
-            take_port(handle, name, *port).await?;
+            bring_up_vxlan(handle, name, *port).await?;
         }
         Link::Altered(_) => {
             return Err(LinkError::InvalidConfig {
@@ -278,8 +280,8 @@ pub async fn create(handle: &Handle, name: &str, link: &Link) -> Result<(), Link
 }
 
 /// Sets up a vxlan device, which opens its socket.
-async fn take_port(handle: &Handle, name: &str, port: u16) -> Result<(), LinkError> {
-    match set_up(handle, name, None).await {
+async fn bring_up_vxlan(handle: &Handle, name: &str, port: u16) -> Result<(), LinkError> {
+    match bring_up(handle, name, None).await {
         Err(LinkError::Netlink(error)) if error.errno() == Some(libc::EADDRINUSE) => {
             Err(LinkError::PortUsedBySocket { port })
         }
@@ -289,7 +291,7 @@ async fn take_port(handle: &Handle, name: &str, port: u16) -> Result<(), LinkErr
 
 /// A random, locally administered MAC for a device that is about to be made. udev gives another one to
 /// devices that were made without (`MACAddressPolicy=persistent`), after we have noted the first.
-pub(super) fn new_mac(name: &str) -> Result<Vec<u8>, LinkError> {
+pub(super) fn random_mac(name: &str) -> Result<Vec<u8>, LinkError> {
     let mut mac = [0; 6];
     getrandom::fill(&mut mac).map_err(|error| LinkError::Random {
         name: name.to_owned(),
@@ -333,9 +335,9 @@ pub(super) async fn add(
 
 /// Sets MTU, no IPv6 addresses of the device's own, and up, in this order: a device that comes up
 /// first has made its link-local address already.
-async fn set_up(handle: &Handle, name: &str, mtu: Option<u32>) -> Result<(), LinkError> {
+async fn bring_up(handle: &Handle, name: &str, mtu: Option<u32>) -> Result<(), LinkError> {
     let index = index(handle, name).await?;
-    no_ipv6_addresses(handle, name, index).await?;
+    disable_ipv6_addr_gen(handle, name, index).await?;
     let mut message = LinkUnspec::new_with_index(index).nocontroller().up();
     if let Some(mtu) = mtu {
         message = message.mtu(mtu);
@@ -344,7 +346,7 @@ async fn set_up(handle: &Handle, name: &str, mtu: Option<u32>) -> Result<(), Lin
 }
 
 /// `addrgenmode none`. A kernel without IPv6 has nothing to set.
-pub(super) async fn no_ipv6_addresses(
+pub(super) async fn disable_ipv6_addr_gen(
     handle: &Handle,
     name: &str,
     index: u32,
@@ -415,7 +417,7 @@ pub async fn mac(handle: &Handle, name: &str) -> Result<MacAddr, LinkError> {
 }
 
 /// Name of the device with a kernel index.
-pub async fn name_of(handle: &Handle, index: u32) -> Result<Option<String>, LinkError> {
+pub async fn name_by_index(handle: &Handle, index: u32) -> Result<Option<String>, LinkError> {
     let mut found = handle.inner().link().get().match_index(index).execute();
     let message = found
         .try_next()

@@ -13,18 +13,18 @@ use super::{bpf, cpu_load, ethtool, rtnl::Handle};
 
 /// The counters of the host whose data plane is pinned at `pins`.
 pub async fn read(pins: &Path) -> anyhow::Result<LoadCounters> {
-    let wanted = bpf::devices_of_peers(pins)?;
+    let ifindexes = bpf::devices_of_peers(pins)?;
     let handle = Handle::open()?;
-    let question = RouteNetlinkMessage::GetQueueDiscipline(TcMessage::default());
-    let queues = handle.dump("queues", question, |object| match object {
+    let request = RouteNetlinkMessage::GetQueueDiscipline(TcMessage::default());
+    let queues = handle.dump("queues", request, |object| match object {
         RouteNetlinkMessage::NewQueueDiscipline(message) => queue_drops(&message),
         _ => None,
     });
     let queues: BTreeMap<u32, u32> = queues.await?.into_iter().collect();
-    let question = RouteNetlinkMessage::GetLink(LinkMessage::default());
-    let devices = handle.dump("devices", question, |object| match object {
-        RouteNetlinkMessage::NewLink(message) if wanted.contains(&message.header.index) => {
-            device(&message, queues.get(&message.header.index).copied())
+    let request = RouteNetlinkMessage::GetLink(LinkMessage::default());
+    let devices = handle.dump("devices", request, |object| match object {
+        RouteNetlinkMessage::NewLink(message) if ifindexes.contains(&message.header.index) => {
+            device_counters(&message, queues.get(&message.header.index).copied())
         }
         _ => None,
     });
@@ -44,7 +44,10 @@ fn queue_drops(message: &TcMessage) -> Option<(u32, u32)> {
     (message.header.parent == TcHandle::ROOT).then_some((message.header.index as u32, drops?))
 }
 
-fn device(message: &LinkMessage, queue_drops: Option<u32>) -> Option<(String, DeviceCounters)> {
+fn device_counters(
+    message: &LinkMessage,
+    queue_drops: Option<u32>,
+) -> Option<(String, DeviceCounters)> {
     let (mut name, mut stats) = (None, None);
     for attribute in &message.attributes {
         match attribute {

@@ -26,7 +26,7 @@ pub(super) fn observe(
         return Ok(MapEntries::default());
     };
     let maps = pinned.maps();
-    let own = OwnDevices::among(devices);
+    let own = OwnDevices::from_devices(devices);
     // One that is gone gets `#` and its index, which is no name of our devices.
     let name = |index: u32| match host.devices.get(&index) {
         Some(name) => name.clone(),
@@ -58,7 +58,7 @@ pub(super) fn observe(
         None => Default::default(),
     };
     Ok(MapEntries {
-        config: maps.config.get()?.and_then(|config| own.entry(&config)),
+        config: maps.config.get()?.and_then(|config| own.to_entry(&config)),
         networks: maps.networks.read()?,
         local_ports: maps
             .local_ports
@@ -92,7 +92,7 @@ struct OwnDevices {
 }
 
 impl OwnDevices {
-    fn among(devices: &BTreeMap<String, LinkDevice>) -> Self {
+    fn from_devices(devices: &BTreeMap<String, LinkDevice>) -> Self {
         let index = |name: &str| devices.get(name).map_or(0, |device| device.index);
         let reentry_mac = devices.get(REENTRY_DEVICE).and_then(|device| device.mac);
         Self {
@@ -103,7 +103,7 @@ impl OwnDevices {
         }
     }
 
-    fn config(&self, entry: &ConfigEntry) -> Config {
+    fn to_config(&self, entry: &ConfigEntry) -> Config {
         Config {
             abi_version: abi::ABI_VERSION,
             flags: entry.flags,
@@ -121,7 +121,7 @@ impl OwnDevices {
     }
 
     /// The entry of the map `config`, if it names the present devices.
-    fn entry(&self, config: &Config) -> Option<ConfigEntry> {
+    fn to_entry(&self, config: &Config) -> Option<ConfigEntry> {
         let entry = ConfigEntry {
             node: config.node,
             flags: config.flags,
@@ -131,11 +131,11 @@ impl OwnDevices {
             esp_in_udp_port: config.esp_in_udp_port,
             steering_cpus: config.processors,
         };
-        (self.config(&entry) == *config).then_some(entry)
+        (self.to_config(&entry) == *config).then_some(entry)
     }
 }
 
-pub(super) async fn config(
+pub(super) async fn apply_config(
     host: &mut Host,
     change: &Change<(), ConfigEntry>,
 ) -> Result<(), HostError> {
@@ -148,14 +148,14 @@ pub(super) async fn config(
         let device = links::find(&host.rtnl, name).await?;
         devices.extend(device.map(|device| (name.to_owned(), device)));
     }
-    let config = OwnDevices::among(&devices).config(entry);
+    let config = OwnDevices::from_devices(&devices).to_config(entry);
     host.change_maps(|maps| {
         maps.processors.open_to(config.processors)?;
         maps.config.put(&config)
     })
 }
 
-pub(super) async fn local_port(
+pub(super) async fn apply_local_port(
     host: &mut Host,
     change: &Change<String, LocalPort>,
 ) -> Result<(), HostError> {
@@ -173,7 +173,7 @@ pub(super) async fn local_port(
 }
 
 /// The change with a value that `entry` makes of location, device and peer, as the maps have them.
-async fn located<K: Copy, V>(
+async fn resolve_location<K: Copy, V>(
     host: &Host,
     change: &Change<K, EndpointEntry>,
     entry: impl FnOnce(Location, u32, u32) -> V,
@@ -193,11 +193,11 @@ async fn located<K: Copy, V>(
     })
 }
 
-pub(super) async fn endpoint(
+pub(super) async fn apply_endpoint(
     host: &mut Host,
     change: &Change<EndpointKey, EndpointEntry>,
 ) -> Result<(), HostError> {
-    let change = located(host, change, |location, ifindex, peer| Endpoint {
+    let change = resolve_location(host, change, |location, ifindex, peer| Endpoint {
         location,
         ifindex,
         peer,
@@ -206,11 +206,11 @@ pub(super) async fn endpoint(
     host.change_maps(|maps| maps.endpoints.change(&change))
 }
 
-pub(super) async fn flood(
+pub(super) async fn apply_flood_target(
     host: &mut Host,
     change: &Change<FloodKey, EndpointEntry>,
 ) -> Result<(), HostError> {
-    let change = located(host, change, |location, ifindex, peer| FloodTarget {
+    let change = resolve_location(host, change, |location, ifindex, peer| FloodTarget {
         location,
         ifindex,
         peer,
@@ -220,7 +220,7 @@ pub(super) async fn flood(
 }
 
 /// Writes all of them before programs ask again.
-pub(super) async fn peers(
+pub(super) async fn put_peers(
     host: &mut Host,
     peers: &[(&PeerKey, &PeerEntry)],
 ) -> Vec<Result<(), HostError>> {
@@ -229,16 +229,16 @@ pub(super) async fn peers(
     let mut devices = BTreeMap::new();
     let mut new = Vec::with_capacity(peers.len());
     for (key, entry) in peers {
-        new.push((key, peer(host, entry, &mut devices).await));
+        new.push((key, resolve_peer(host, entry, &mut devices).await));
     }
     let mut results = Vec::with_capacity(peers.len());
-    let all = host.change_maps(|maps| {
+    let batch_result = host.change_maps(|maps| {
         for (key, entry) in new {
             results.push(entry.and_then(|entry| Ok(maps.peers.put(key, &entry)?)));
         }
         Ok(())
     });
-    if let Err(error) = all {
+    if let Err(error) = batch_result {
         results.clear();
         results.push(Err(error));
         results.resize_with(peers.len(), || Err(HostError::StalePeerCache));
@@ -247,7 +247,7 @@ pub(super) async fn peers(
 }
 
 /// `devices` are those looked up for the peers before: nearly all share one.
-async fn peer<'a>(
+async fn resolve_peer<'a>(
     host: &Host,
     entry: &'a PeerEntry,
     devices: &mut BTreeMap<&'a str, Option<u32>>,

@@ -21,12 +21,12 @@ pub struct Module {
     /// A function of it: what is built in shows in /proc/kallsyms and may show nowhere else.
     symbol: &'static str,
     pub purpose: &'static str,
-    pub role: Role,
+    pub role: ModuleRole,
 }
 
 /// Which networks use a module.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Role {
+pub enum ModuleRole {
     /// Every network needs it.
     Base,
     /// Encrypted networks need it.
@@ -38,62 +38,62 @@ pub enum Role {
 }
 
 /// The modules that a data plane asks for, in the order in which a packet meets them.
-pub const WANTED: [Module; 9] = [
+pub const MODULES: [Module; 9] = [
     Module {
         name: "veth",
         alias: "rtnl-link-veth",
         symbol: "veth_xmit",
         purpose: "endpoint interfaces and the device that passes packets to IPsec",
-        role: Role::Base,
+        role: ModuleRole::Base,
     },
     Module {
         name: "vxlan",
         alias: "rtnl-link-vxlan",
         symbol: "vxlan_xmit",
         purpose: "VXLAN GRO",
-        role: Role::Base,
+        role: ModuleRole::Base,
     },
     Module {
         name: "nf_tables",
         alias: "nfnetlink-subsys-10",
         symbol: "nft_do_chain",
         purpose: "the firewall rules that stop local processes from injecting packets",
-        role: Role::Base,
+        role: ModuleRole::Base,
     },
     Module {
         name: "esp4",
         alias: "xfrm-type-2-50",
         symbol: "esp_init_state",
         purpose: "ESP over IPv4",
-        role: Role::Esp(Family::V4),
+        role: ModuleRole::Esp(Family::V4),
     },
     Module {
         name: "esp6",
         alias: "xfrm-type-10-50",
         symbol: "esp6_init_state",
         purpose: "ESP over IPv6",
-        role: Role::Esp(Family::V6),
+        role: ModuleRole::Esp(Family::V6),
     },
     Module {
         name: "esp4_offload",
         alias: "xfrm-offload-2-50",
         symbol: "esp4_gso_segment",
         purpose: "GSO for ESP over IPv4",
-        role: Role::Offload(Family::V4),
+        role: ModuleRole::Offload(Family::V4),
     },
     Module {
         name: "esp6_offload",
         alias: "xfrm-offload-10-50",
         symbol: "esp6_gso_segment",
         purpose: "GSO for ESP over IPv6",
-        role: Role::Offload(Family::V6),
+        role: ModuleRole::Offload(Family::V6),
     },
     Module {
         name: "xfrm_interface",
         alias: "rtnl-link-xfrm",
         symbol: "xfrmi_newlink",
         purpose: "the interface that receives decrypted packets",
-        role: Role::Ipsec,
+        role: ModuleRole::Ipsec,
     },
     // The agent lists XFRM objects on every node, to remove those of encrypted networks that no longer exist.
     Module {
@@ -101,36 +101,36 @@ pub const WANTED: [Module; 9] = [
         alias: "net-pf-16-proto-6",
         symbol: "xfrm_user_rcv_msg",
         purpose: "configuring IPsec through netlink",
-        role: Role::Base,
+        role: ModuleRole::Base,
     },
 ];
 
 impl Module {
-    fn with_role(role: Role) -> Self {
-        let module = WANTED.into_iter().find(|module| module.role == role);
+    fn with_role(role: ModuleRole) -> Self {
+        let module = MODULES.into_iter().find(|module| module.role == role);
         module.expect("a module for each role")
     }
 
     /// Whether encrypted networks stay closed without the module, and other networks work.
     pub const fn is_for_ipsec(&self) -> bool {
-        matches!(self.role, Role::Ipsec | Role::Esp(_))
+        matches!(self.role, ModuleRole::Ipsec | ModuleRole::Esp(_))
     }
 
     pub const fn is_offload(&self) -> bool {
-        matches!(self.role, Role::Offload(_))
+        matches!(self.role, ModuleRole::Offload(_))
     }
 
     /// Whether a node uses the module when it encrypts over `families`, which is empty without an encrypted network.
     fn is_used_with(&self, families: &BTreeSet<Family>) -> bool {
         match self.role {
-            Role::Base => true,
-            Role::Ipsec => !families.is_empty(),
-            Role::Esp(family) | Role::Offload(family) => families.contains(&family),
+            ModuleRole::Base => true,
+            ModuleRole::Ipsec => !families.is_empty(),
+            ModuleRole::Esp(family) | ModuleRole::Offload(family) => families.contains(&family),
         }
     }
 
     /// The first of `rules` that forbids the module.
-    fn rule<'a>(&self, rules: &'a [Rule]) -> Option<&'a Rule> {
+    fn forbidding_rule<'a>(&self, rules: &'a [Rule]) -> Option<&'a Rule> {
         rules.iter().find(|it| it.forbids(self.name, self.alias))
     }
 
@@ -144,13 +144,13 @@ impl Module {
     }
 
     fn is_in_kernel(&self) -> bool {
-        is_loaded(self) || in_kernel(&[*self], &built_in()) == [true]
+        is_loaded(self) || check_in_kernel(&[*self], &built_in_modules()) == [true]
     }
 }
 
 /// Where a module's code is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Presence {
+pub enum ModulePresence {
     /// In the kernel: built in, or loaded.
     Loaded,
     /// On disk, and not loaded.
@@ -162,25 +162,27 @@ pub enum Presence {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ModuleStatus {
     pub module: Module,
-    pub presence: Presence,
+    pub presence: ModulePresence,
     pub forbidden: Option<ForbiddenModule>,
 }
 
 /// The status of the modules that a node uses when it encrypts over `families`. Nothing is loaded.
 pub fn inspect(families: &BTreeSet<Family>) -> Vec<ModuleStatus> {
-    let modules = WANTED.into_iter().filter(|it| it.is_used_with(families));
+    let modules = MODULES.into_iter().filter(|it| it.is_used_with(families));
     let modules: Vec<_> = modules.collect();
-    let (rules, installed) = (host_rules::read(), listed_in("modules.dep"));
+    let (rules, installed) = (host_rules::read(), read_module_list("modules.dep"));
     let status = |(module, in_kernel): (&Module, bool)| ModuleStatus {
         module: *module,
         presence: match in_kernel {
-            true => Presence::Loaded,
-            false if installed.contains(module.name) => Presence::Installed,
-            false => Presence::Missing,
+            true => ModulePresence::Loaded,
+            false if installed.contains(module.name) => ModulePresence::Installed,
+            false => ModulePresence::Missing,
         },
-        forbidden: module.rule(&rules).map(|rule| module.forbidden_by(rule)),
+        forbidden: module
+            .forbidding_rule(&rules)
+            .map(|rule| module.forbidden_by(rule)),
     };
-    let in_kernel = in_kernel(&modules, &built_in());
+    let in_kernel = check_in_kernel(&modules, &built_in_modules());
     modules.iter().zip(in_kernel).map(status).collect()
 }
 
@@ -189,7 +191,7 @@ pub fn is_modular() -> bool {
     Path::new("/proc/modules").exists()
 }
 
-fn release() -> String {
+fn kernel_release() -> String {
     let system = rustix::system::uname();
     system.release().to_string_lossy().into_owned()
 }
@@ -200,17 +202,17 @@ fn is_loaded(module: &Module) -> bool {
 }
 
 /// The names of what is built in, as far as the kernel's installation says.
-fn built_in() -> BTreeSet<String> {
-    listed_in("modules.builtin")
+fn built_in_modules() -> BTreeSet<String> {
+    read_module_list("modules.builtin")
 }
 
-fn listed_in(file: &str) -> BTreeSet<String> {
-    let list = fs::read_to_string(format!("/lib/modules/{}/{file}", release()));
-    names(&list.unwrap_or_default())
+fn read_module_list(file: &str) -> BTreeSet<String> {
+    let list = fs::read_to_string(format!("/lib/modules/{}/{file}", kernel_release()));
+    parse_module_names(&list.unwrap_or_default())
 }
 
 /// The modules of a list whose lines start with a file, such as `kernel/net/xfrm/xfrm_user.ko`.
-fn names(list: &str) -> BTreeSet<String> {
+fn parse_module_names(list: &str) -> BTreeSet<String> {
     list.lines()
         .filter_map(|line| {
             line.split(':')
@@ -226,17 +228,17 @@ fn names(list: &str) -> BTreeSet<String> {
 }
 
 /// For each module, whether it is loaded or built in.
-fn in_kernel(modules: &[Module], built_in: &BTreeSet<String>) -> Vec<bool> {
+fn check_in_kernel(modules: &[Module], built_in: &BTreeSet<String>) -> Vec<bool> {
     // A list of some hundred thousand lines: read only where nothing else shows a module.
-    let symbols = LazyCell::new(|| symbols(modules));
-    let is_there = |module: &Module| {
+    let symbols = LazyCell::new(|| kernel_symbols(modules));
+    let is_present = |module: &Module| {
         is_loaded(module) || built_in.contains(module.name) || symbols.contains(module.symbol)
     };
-    modules.iter().map(is_there).collect()
+    modules.iter().map(is_present).collect()
 }
 
 /// Those of the modules' symbols that the kernel has.
-fn symbols(modules: &[Module]) -> BTreeSet<&'static str> {
+fn kernel_symbols(modules: &[Module]) -> BTreeSet<&'static str> {
     let list = fs::read_to_string("/proc/kallsyms").unwrap_or_default();
     list.lines()
         .filter_map(|line| line.split_whitespace().nth(2))
@@ -252,20 +254,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn built_in_modules_are_known_by_their_own_names() {
+    fn module_names_are_parsed_from_file_paths() {
         let list = "kernel/net/xfrm/xfrm_user.ko\nkernel/net/ipv4/esp4-offload.ko.xz: kernel/net/ipv4/esp4.ko.xz\n";
         let expected = ["esp4_offload", "xfrm_user"].map(str::to_owned);
-        assert_eq!(names(list), expected.into());
+        assert_eq!(parse_module_names(list), expected.into());
     }
 
     #[test]
-    fn what_shows_nowhere_is_not_loaded() {
+    fn unknown_module_is_in_kernel_only_if_built_in() {
         let module = Module {
             name: "no_such_module",
             symbol: "no_such_symbol",
-            ..WANTED[0]
+            ..MODULES[0]
         };
-        let built_in = |name: &str| in_kernel(&[module], &BTreeSet::from([name.to_owned()]));
+        let built_in = |name: &str| check_in_kernel(&[module], &BTreeSet::from([name.to_owned()]));
         assert_eq!(built_in("another"), [false]);
         assert_eq!(built_in(module.name), [true]);
     }

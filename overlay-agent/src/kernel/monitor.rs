@@ -22,8 +22,8 @@ const NEIGHBOUR_MESSAGES: [u16; 2] = [28, 29];
 /// Room for any of them.
 const NEIGHBOUR_LEN: usize = 512;
 /// Messages of a burst that the kernel keeps for us, bytes; a longer burst is an
-/// [`Origin::Overrun`], which is as good a reason to look.
-const QUEUE: libc::c_int = 1 << 20;
+/// [`ChangeSource::Overrun`], which is as good a reason to look.
+const RECEIVE_BUFFER_SIZE: libc::c_int = 1 << 20;
 
 /// Groups of rtnetlink (`RTNLGRP_*`, include/uapi/linux/rtnetlink.h).
 const ROUTE_GROUPS: [(u32, &str); 11] = [
@@ -48,7 +48,7 @@ const NETFILTER_GROUPS: [(u32, &str); 1] = [(7, "NFTABLES")];
 
 /// Which part of the kernel spoke.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Origin {
+pub enum ChangeSource {
     /// Links, addresses, routes, rules, TC filters, or the settings that rtnetlink tells of.
     Route,
     Xfrm,
@@ -57,7 +57,7 @@ pub enum Origin {
     Overrun,
 }
 
-impl fmt::Display for Origin {
+impl fmt::Display for ChangeSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Route => "rtnetlink",
@@ -92,18 +92,18 @@ pub enum MonitorError {
 }
 
 /// Listens in the network namespace in which it was opened.
-pub struct Monitor {
-    route: Listener<NEIGHBOUR_LEN>,
-    xfrm: Listener<HEADER_LEN>,
+pub struct NetlinkMonitor {
+    route: GroupListener<NEIGHBOUR_LEN>,
+    xfrm: GroupListener<HEADER_LEN>,
     /// `None` where the kernel has no nfnetlink: then there is no nftables either.
-    netfilter: Option<Listener<HEADER_LEN>>,
+    netfilter: Option<GroupListener<HEADER_LEN>>,
 }
 
-impl Monitor {
+impl NetlinkMonitor {
     /// Joins all groups. What happens from then on is told.
     pub fn open() -> Result<Self, MonitorError> {
         let netfilter =
-            Listener::<HEADER_LEN>::open("netfilter", NETLINK_NETFILTER, &NETFILTER_GROUPS);
+            GroupListener::<HEADER_LEN>::open("netfilter", NETLINK_NETFILTER, &NETFILTER_GROUPS);
         let netfilter = match netfilter {
             Ok(listener) => Some(listener),
             Err(error) => {
@@ -113,14 +113,14 @@ impl Monitor {
             }
         };
         Ok(Self {
-            route: Listener::open("rtnetlink", NETLINK_ROUTE, &ROUTE_GROUPS)?,
-            xfrm: Listener::open("XFRM", NETLINK_XFRM, &XFRM_GROUPS)?,
+            route: GroupListener::open("rtnetlink", NETLINK_ROUTE, &ROUTE_GROUPS)?,
+            xfrm: GroupListener::open("XFRM", NETLINK_XFRM, &XFRM_GROUPS)?,
             netfilter,
         })
     }
 
     /// Waits for the next message. Dropping the future loses none.
-    pub async fn changed(&mut self) -> Result<Origin, MonitorError> {
+    pub async fn changed(&mut self) -> Result<ChangeSource, MonitorError> {
         let Self {
             route,
             xfrm,
@@ -128,21 +128,21 @@ impl Monitor {
         } = self;
         let netfilter = async {
             match netfilter {
-                Some(listener) => listener.heard().await,
+                Some(listener) => listener.receive().await,
                 None => std::future::pending().await,
             }
         };
-        let (heard, origin) = tokio::select! {
-            heard = route.heard() => (heard?, Origin::Route),
-            heard = xfrm.heard() => (heard?, Origin::Xfrm),
-            heard = netfilter => (heard?, Origin::Nftables),
+        let (notification, origin) = tokio::select! {
+            notification = route.receive() => (notification?, ChangeSource::Route),
+            notification = xfrm.receive() => (notification?, ChangeSource::Xfrm),
+            notification = netfilter => (notification?, ChangeSource::Nftables),
         };
-        Ok(match heard {
+        Ok(match notification {
             Notification::Message(kind) => {
                 tracing::trace!(%origin, kind, "heard");
                 origin
             }
-            Notification::Overrun => Origin::Overrun,
+            Notification::Overrun => ChangeSource::Overrun,
         })
     }
 }
@@ -155,12 +155,12 @@ enum Notification {
 }
 
 /// Reads `ROOM` bytes of each message.
-struct Listener<const ROOM: usize> {
+struct GroupListener<const ROOM: usize> {
     family: &'static str,
     socket: TokioSocket,
 }
 
-impl<const ROOM: usize> Listener<ROOM> {
+impl<const ROOM: usize> GroupListener<ROOM> {
     fn open(
         family: &'static str,
         protocol: isize,
@@ -170,7 +170,7 @@ impl<const ROOM: usize> Listener<ROOM> {
         let mut socket = TokioSocket::new(protocol).map_err(open)?;
         socket.socket_mut().bind_auto().map_err(open)?;
         // Without it bursts are told as overruns, which is no loss.
-        let _smaller = socket.socket_ref().set_rx_buf_sz(QUEUE);
+        let _ignored = socket.socket_ref().set_rx_buf_sz(RECEIVE_BUFFER_SIZE);
         for &(number, group) in groups {
             socket
                 .socket_ref()
@@ -184,7 +184,7 @@ impl<const ROOM: usize> Listener<ROOM> {
         Ok(Self { family, socket })
     }
 
-    async fn heard(&mut self) -> Result<Notification, MonitorError> {
+    async fn receive(&mut self) -> Result<Notification, MonitorError> {
         loop {
             let mut message = [0; ROOM];
             let mut free = &mut message[..];
@@ -195,7 +195,7 @@ impl<const ROOM: usize> Listener<ROOM> {
                     let kind = u16::from_ne_bytes([message[4], message[5]]);
                     if !NEIGHBOUR_MESSAGES.contains(&kind)
                         || ROOM < NEIGHBOUR_LEN
-                        || neighbours::is_loss_of_ours(&message[..read])
+                        || neighbours::is_own_entry_deleted(&message[..read])
                     {
                         return Ok(Notification::Message(kind));
                     }

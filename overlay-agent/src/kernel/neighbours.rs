@@ -40,7 +40,7 @@ pub enum NeighbourError {
 
 /// A neighbour entry of ours and what the kernel knows of it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Resolution {
+pub struct ResolvedNeighbour {
     pub neighbour: Neighbour,
     /// `None` while the kernel has no answer.
     pub mac: Option<MacAddr>,
@@ -62,17 +62,17 @@ pub async fn observe(
 pub async fn resolutions(
     handle: &Handle,
     devices: &BTreeMap<String, LinkDevice>,
-) -> Result<Vec<Resolution>, NeighbourError> {
+) -> Result<Vec<ResolvedNeighbour>, NeighbourError> {
     let devices = devices.values();
     let names: BTreeMap<u32, &String> =
         devices.map(|device| (device.index, &device.name)).collect();
-    let question = RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default());
+    let request = RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default());
     let resolution = |object| {
         let RouteNetlinkMessage::NewNeighbour(message) = object else {
             return None;
         };
-        let entry = Entry::of(&message)?;
-        Some(Resolution {
+        let entry = NeighbourEntry::from_message(&message)?;
+        Some(ResolvedNeighbour {
             neighbour: Neighbour {
                 device: (*names.get(&message.header.ifindex)?).clone(),
                 address: entry.address,
@@ -80,16 +80,16 @@ pub async fn resolutions(
             mac: entry.mac,
         })
     };
-    Ok(handle.dump("neighbours", question, resolution).await?)
+    Ok(handle.dump("neighbours", request, resolution).await?)
 }
 
 /// Whether a message of the kernel says that an entry of ours is gone.
-pub(super) fn is_loss_of_ours(message: &[u8]) -> bool {
+pub(super) fn is_own_entry_deleted(message: &[u8]) -> bool {
     match NetlinkMessage::<RouteNetlinkMessage>::deserialize(message) {
         Ok(NetlinkMessage {
             payload: NetlinkPayload::InnerMessage(RouteNetlinkMessage::DelNeighbour(message)),
             ..
-        }) => Entry::of(&message).is_some(),
+        }) => NeighbourEntry::from_message(&message).is_some(),
         _ => false,
     }
 }
@@ -108,8 +108,8 @@ pub async fn add(handle: &Handle, neighbour: &Neighbour) -> Result<(), Neighbour
         request.message_mut().attributes.push(managed);
         request.state(NeighbourState::None)
     };
-    let ours = NeighbourAttribute::Protocol(RouteProtocol::Other(PROTOCOL));
-    request.message_mut().attributes.push(ours);
+    let protocol = NeighbourAttribute::Protocol(RouteProtocol::Other(PROTOCOL));
+    request.message_mut().attributes.push(protocol);
     // Replacing changes no state (`__neigh_update` in net/core/neighbour.c), but without it an
     // entry that traffic has made already is refused.
     request.replace().execute().await.map_err(|error| {
@@ -161,18 +161,18 @@ pub async fn remove(handle: &Handle, neighbour: &Neighbour) -> Result<(), Neighb
 }
 
 #[derive(Debug, PartialEq, Eq)]
-struct Entry {
+struct NeighbourEntry {
     address: IpAddr,
     mac: Option<MacAddr>,
 }
 
-impl Entry {
+impl NeighbourEntry {
     /// `None` unless the entry is ours, and managed or permanent.
-    fn of(message: &NeighbourMessage) -> Option<Self> {
+    fn from_message(message: &NeighbourMessage) -> Option<Self> {
         let mut address = None;
         let mut mac = None;
         let mut managed = message.header.state == NeighbourState::Permanent;
-        let mut ours = false;
+        let mut is_owned = false;
         for attribute in &message.attributes {
             match attribute {
                 NeighbourAttribute::Destination(NeighbourAddress::Inet(found)) => {
@@ -188,12 +188,12 @@ impl Entry {
                     managed = flags.contains(NeighbourExtFlags::Managed);
                 }
                 NeighbourAttribute::Protocol(protocol) => {
-                    ours = u8::from(*protocol) == PROTOCOL;
+                    is_owned = u8::from(*protocol) == PROTOCOL;
                 }
                 _ => {}
             }
         }
-        (managed && ours).then_some(())?;
+        (managed && is_owned).then_some(())?;
         Some(Self {
             address: address?,
             mac,
@@ -208,34 +208,38 @@ mod tests {
     use super::*;
 
     #[test]
-    fn managed_entry_of_other_software_is_not_ours() {
+    fn foreign_managed_entry_is_ignored() {
         let mut message = NeighbourMessage::default();
         message.header.family = AddressFamily::Inet;
         message.attributes = vec![
             NeighbourAttribute::Destination(NeighbourAddress::Inet([10, 0, 0, 1].into())),
             NeighbourAttribute::ExtFlags(NeighbourExtFlags::Managed),
         ];
-        assert_eq!(Entry::of(&message), None);
+        assert_eq!(NeighbourEntry::from_message(&message), None);
         message
             .attributes
             .push(NeighbourAttribute::Protocol(RouteProtocol::Other(PROTOCOL)));
         assert_eq!(
-            Entry::of(&message),
-            Some(Entry {
+            NeighbourEntry::from_message(&message),
+            Some(NeighbourEntry {
                 address: [10, 0, 0, 1].into(),
                 mac: None
             })
         );
-        let told = |message| {
-            let mut told = NetlinkMessage::from(message);
-            told.finalize();
-            let mut bytes = vec![0; told.buffer_len()];
-            told.serialize(&mut bytes);
-            is_loss_of_ours(&bytes)
+        let notification = |message| {
+            let mut notification = NetlinkMessage::from(message);
+            notification.finalize();
+            let mut bytes = vec![0; notification.buffer_len()];
+            notification.serialize(&mut bytes);
+            is_own_entry_deleted(&bytes)
         };
-        assert!(!told(RouteNetlinkMessage::NewNeighbour(message.clone())));
-        assert!(told(RouteNetlinkMessage::DelNeighbour(message.clone())));
+        assert!(!notification(RouteNetlinkMessage::NewNeighbour(
+            message.clone()
+        )));
+        assert!(notification(RouteNetlinkMessage::DelNeighbour(
+            message.clone()
+        )));
         message.attributes.pop();
-        assert!(!told(RouteNetlinkMessage::DelNeighbour(message)));
+        assert!(!notification(RouteNetlinkMessage::DelNeighbour(message)));
     }
 }

@@ -86,7 +86,7 @@ impl fmt::Display for NetnsDisplay {
 }
 
 /// Whether what is named is there and is this namespace.
-pub fn is(netns: &NetnsRef, id: NetnsId) -> bool {
+pub fn refers_to(netns: &NetnsRef, id: NetnsId) -> bool {
     path(netns).is_ok_and(|path| {
         rustix::fs::stat(&path)
             .is_ok_and(|stat| (stat.st_dev, stat.st_ino) == (id.device, id.inode))
@@ -94,18 +94,18 @@ pub fn is(netns: &NetnsRef, id: NetnsId) -> bool {
 }
 
 /// The network namespaces that processes are in, each with one of these processes.
-pub fn of_processes() -> BTreeMap<NetnsId, u32> {
+pub fn process_namespaces() -> BTreeMap<NetnsId, u32> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let processes = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     processes
-        .filter_map(|process: u32| {
+        .filter_map(|pid: u32| {
             // Processes end at any time.
-            let stat = rustix::fs::stat(format!("/proc/{process}/ns/net")).ok()?;
+            let stat = rustix::fs::stat(format!("/proc/{pid}/ns/net")).ok()?;
             let id = NetnsId {
                 device: stat.st_dev,
                 inode: stat.st_ino,
             };
-            Some((id, process))
+            Some((id, pid))
         })
         .collect()
 }
@@ -202,7 +202,7 @@ impl Netns {
         thread::Builder::new()
             .name("netns".to_owned())
             .spawn(move || {
-                let done = (|| {
+                let result = (|| {
                     enter(file.as_fd(), &name)?;
                     let runtime = tokio::runtime::Builder::new_current_thread()
                         .enable_all()
@@ -211,11 +211,11 @@ impl Netns {
                     Ok(runtime.block_on(work()))
                 })();
                 // The caller may have given up waiting; then nobody needs the result.
-                let _ = sender.send(done);
+                let _ = sender.send(result);
             })
             .map_err(|error| thread_error(&netns, error))?;
         match receiver.await {
-            Ok(done) => done,
+            Ok(result) => result,
             Err(_) => Err(NetnsError::Panicked { netns }),
         }
     }
@@ -257,57 +257,60 @@ mod tests {
     use super::*;
 
     #[test]
-    fn own_namespace_opens_by_pid_and_path_as_the_same() {
+    fn namespace_has_same_id_by_pid_and_by_path() {
         let by_pid = Netns::open(&NetnsRef::Pid(std::process::id())).unwrap();
         let by_path = Netns::open(&NetnsRef::Path("/proc/self/ns/net".into())).unwrap();
         assert_eq!(by_pid.id(), by_path.id());
         assert_eq!(by_pid.id(), Netns::current().unwrap().id());
-        assert!(is(&NetnsRef::Pid(std::process::id()), by_path.id()));
-        assert!(!is(&NetnsRef::Pid(u32::MAX), by_path.id()));
-        assert!(of_processes().contains_key(&by_path.id()));
-        assert!(!is(
+        assert!(refers_to(&NetnsRef::Pid(std::process::id()), by_path.id()));
+        assert!(!refers_to(&NetnsRef::Pid(u32::MAX), by_path.id()));
+        assert!(process_namespaces().contains_key(&by_path.id()));
+        assert!(!refers_to(
             &NetnsRef::Path("/proc/self/ns/uts".into()),
             by_path.id()
         ));
     }
 
     #[test]
-    fn what_is_no_network_namespace_is_refused() {
-        let refused = |path: &str| Netns::open(&NetnsRef::Path(path.into())).unwrap_err();
+    fn non_netns_file_is_rejected() {
+        let open_error = |path: &str| Netns::open(&NetnsRef::Path(path.into())).unwrap_err();
         assert!(matches!(
-            refused("/proc/self/ns/uts"),
+            open_error("/proc/self/ns/uts"),
             NetnsError::NotANetns { .. }
         ));
         assert!(matches!(
-            refused("/proc/version"),
+            open_error("/proc/version"),
             NetnsError::NotANetns { .. }
         ));
-        assert!(matches!(refused("/no/such/file"), NetnsError::Open { .. }));
+        assert!(matches!(
+            open_error("/no/such/file"),
+            NetnsError::Open { .. }
+        ));
     }
 
     #[test]
-    fn name_cannot_leave_its_directory() {
+    fn name_with_path_traversal_is_rejected() {
         for name in ["", "..", "a/b", "/proc/self/ns/net"] {
-            let refused = Netns::open(&NetnsRef::Name(name.to_owned())).unwrap_err();
-            assert!(matches!(refused, NetnsError::Name(_)), "{name:?}");
+            let error = Netns::open(&NetnsRef::Name(name.to_owned())).unwrap_err();
+            assert!(matches!(error, NetnsError::Name(_)), "{name:?}");
         }
     }
 
     #[test]
-    fn ended_process_is_named_in_the_error() {
-        let refused = Netns::open(&NetnsRef::Pid(u32::MAX)).unwrap_err();
-        let words = refused.to_string();
-        assert!(words.contains("process 4294967295"), "{words}");
-        assert!(words.contains("has exited"), "{words}");
+    fn error_mentions_exited_process() {
+        let error = Netns::open(&NetnsRef::Pid(u32::MAX)).unwrap_err();
+        let message = error.to_string();
+        assert!(message.contains("process 4294967295"), "{message}");
+        assert!(message.contains("has exited"), "{message}");
     }
 
     #[test]
-    fn a_pipe_in_the_place_of_a_namespace_holds_nobody_up() {
+    fn opening_a_fifo_fails_without_blocking() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("pipe");
         let mode = rustix::fs::Mode::RUSR;
         rustix::fs::mknodat(rustix::fs::CWD, &path, rustix::fs::FileType::Fifo, mode, 0).unwrap();
-        let refused = Netns::open(&NetnsRef::Path(path));
-        assert!(matches!(refused, Err(NetnsError::NotANetns { .. })));
+        let result = Netns::open(&NetnsRef::Path(path));
+        assert!(matches!(result, Err(NetnsError::NotANetns { .. })));
     }
 }

@@ -39,7 +39,7 @@ impl NftSocket {
     }
 
     /// Executes requests in one transaction. The last one asks for the acknowledgement.
-    pub fn change(&self, requests: Vec<Request>) -> io::Result<()> {
+    pub fn commit(&self, requests: Vec<Request>) -> io::Result<()> {
         // The resource is the subsystem that the batch is for.
         let boundary = |kind| Request::with_body(kind, 0, &[0, 0, 0, 10]);
         let mut bytes = Vec::new();
@@ -47,17 +47,17 @@ impl NftSocket {
         for mut request in begin.chain(requests).chain([boundary(BATCH_END)]) {
             bytes.extend_from_slice(request.bytes_with_sequence(0));
         }
-        self.ask(&bytes)
+        self.send_and_ack(&bytes)
     }
 
     /// Only the last request asks for an acknowledgement: what comes first is that, or why the first failed.
-    pub fn ask(&self, requests: &[u8]) -> io::Result<()> {
+    pub fn send_and_ack(&self, requests: &[u8]) -> io::Result<()> {
         self.0.send(requests, 0)?;
-        let mut answer = Vec::with_capacity(4096);
+        let mut response = Vec::with_capacity(4096);
         // The kernel answers within the call that asks.
-        self.0.recv(&mut answer, libc::MSG_DONTWAIT)?;
+        self.0.recv(&mut response, libc::MSG_DONTWAIT)?;
         // `struct nlmsgerr` behind `struct nlmsghdr`.
-        match answer.get(16..).and_then(<[u8]>::first_chunk) {
+        match response.get(16..).and_then(<[u8]>::first_chunk) {
             Some([0, 0, 0, 0]) => Ok(()),
             Some(&code) => Err(io::Error::from_raw_os_error(-i32::from_ne_bytes(code))),
             None => Err(io::ErrorKind::InvalidData.into()),
@@ -66,32 +66,32 @@ impl NftSocket {
 }
 
 /// Makes a table for IPv4, unless it is there. With `NFT_TABLE_F_OWNER` it ends with the socket.
-pub fn table(table: &str, flags: u32) -> Request {
+pub fn add_table(table: &str, flags: u32) -> Request {
     request(NEW_TABLE, CREATE)
-        .attribute(1, &[&name(table)])
+        .attribute(1, &[&nul_terminated(table)])
         .attribute(2, &[&flags.to_be_bytes()])
 }
 
-pub fn delete(table: &str, last: bool) -> Request {
+pub fn delete_table(table: &str, last: bool) -> Request {
     let flags = if last { ACKNOWLEDGE } else { 0 };
-    request(DELETE_TABLE, flags).attribute(1, &[&name(table)])
+    request(DELETE_TABLE, flags).attribute(1, &[&nul_terminated(table)])
 }
 
 /// Makes a base chain of a `kind` at a hook (`NF_INET_…`).
-pub fn chain(table: &str, chain: &str, kind: &str, hook: u32, priority: i32) -> Request {
-    let hook = [number(1, hook), number(2, priority as u32)];
+pub fn add_chain(table: &str, chain: &str, kind: &str, hook: u32, priority: i32) -> Request {
+    let hook = [u32_attribute(1, hook), u32_attribute(2, priority as u32)];
     request(NEW_CHAIN, CREATE)
-        .attribute(1, &[&name(table)])
-        .attribute(3, &[&name(chain)])
+        .attribute(1, &[&nul_terminated(table)])
+        .attribute(3, &[&nul_terminated(chain)])
         .attribute(4 | NESTED, &[&hook.concat()])
-        .attribute(7, &[&name(kind)])
+        .attribute(7, &[&nul_terminated(kind)])
 }
 
-pub fn rule(table: &str, chain: &str, expressions: &[Vec<u8>], last: bool) -> Request {
+pub fn add_rule(table: &str, chain: &str, expressions: &[Vec<u8>], last: bool) -> Request {
     let flags = if last { ACKNOWLEDGE } else { 0 };
     request(NEW_RULE, CREATE | APPEND | flags)
-        .attribute(1, &[&name(table)])
-        .attribute(2, &[&name(chain)])
+        .attribute(1, &[&nul_terminated(table)])
+        .attribute(2, &[&nul_terminated(chain)])
         .attribute(4 | NESTED, &[&expressions.concat()])
 }
 
@@ -101,77 +101,91 @@ fn request(kind: u16, flags: u16) -> Request {
 
 /// `meta mark` (3) or `meta l4proto` (16), into register 1.
 pub fn load_meta(key: u32) -> Vec<u8> {
-    load("meta", &[number(2, key)])
+    load("meta", &[u32_attribute(2, key)])
 }
 
 pub fn load_payload(base: u32, offset: u32, length: u32) -> Vec<u8> {
     load(
         "payload",
-        &[number(2, base), number(3, offset), number(4, length)],
+        &[
+            u32_attribute(2, base),
+            u32_attribute(3, offset),
+            u32_attribute(4, length),
+        ],
     )
 }
 
 /// `ct reply saddr`: who answers, before that is translated.
-pub fn load_answering() -> Vec<u8> {
-    load("ct", &[number(2, 19), attribute(3, &[1])])
+pub fn load_ct_reply_source() -> Vec<u8> {
+    load("ct", &[u32_attribute(2, 19), attribute(3, &[1])])
 }
 
 /// An expression that writes register 1.
 fn load(kind: &str, data: &[Vec<u8>]) -> Vec<u8> {
-    expression(kind, &[number(1, 1), data.concat()])
+    expression(kind, &[u32_attribute(1, 1), data.concat()])
 }
 
 /// Keeps of register 1 the bits of the mask.
-pub fn mask(mask: &[u8]) -> Vec<u8> {
+pub fn bitwise_and(mask: &[u8]) -> Vec<u8> {
     expression(
         "bitwise",
         &[
-            number(1, 1),
-            number(2, 1),
-            number(3, mask.len() as u32),
-            data(4, mask),
-            data(5, &vec![0; mask.len()]),
+            u32_attribute(1, 1),
+            u32_attribute(2, 1),
+            u32_attribute(3, mask.len() as u32),
+            data_attribute(4, mask),
+            data_attribute(5, &vec![0; mask.len()]),
         ],
     )
 }
 
 /// Goes on if register 1 is the value.
-pub fn is(value: &[u8]) -> Vec<u8> {
+pub fn cmp_eq(value: &[u8]) -> Vec<u8> {
     compare(0, value)
 }
 
-pub fn is_not(value: &[u8]) -> Vec<u8> {
+pub fn cmp_neq(value: &[u8]) -> Vec<u8> {
     compare(1, value)
 }
 
 fn compare(operator: u32, value: &[u8]) -> Vec<u8> {
-    expression("cmp", &[number(1, 1), number(2, operator), data(3, value)])
+    expression(
+        "cmp",
+        &[
+            u32_attribute(1, 1),
+            u32_attribute(2, operator),
+            data_attribute(3, value),
+        ],
+    )
 }
 
 pub fn immediate(register: u32, value: &[u8]) -> Vec<u8> {
-    expression("immediate", &[number(1, register), data(2, value)])
+    expression(
+        "immediate",
+        &[u32_attribute(1, register), data_attribute(2, value)],
+    )
 }
 
 pub fn drop_packet() -> Vec<u8> {
     // `NF_DROP`, in the register of verdicts.
-    let verdict = attribute(2 | NESTED, &number(1, 0));
+    let verdict = attribute(2 | NESTED, &u32_attribute(1, 0));
     let data = attribute(2 | NESTED, &verdict);
-    expression("immediate", &[number(1, 0), data])
+    expression("immediate", &[u32_attribute(1, 0), data])
 }
 
 pub fn expression(kind: &str, attributes: &[Vec<u8>]) -> Vec<u8> {
     let named = [
-        attribute(1, &name(kind)),
+        attribute(1, &nul_terminated(kind)),
         attribute(2 | NESTED, &attributes.concat()),
     ];
     attribute(1 | NESTED, &named.concat())
 }
 
-fn data(kind: u16, value: &[u8]) -> Vec<u8> {
+fn data_attribute(kind: u16, value: &[u8]) -> Vec<u8> {
     attribute(kind | NESTED, &attribute(1, value))
 }
 
-pub fn number(kind: u16, value: u32) -> Vec<u8> {
+pub fn u32_attribute(kind: u16, value: u32) -> Vec<u8> {
     attribute(kind, &value.to_be_bytes())
 }
 
@@ -182,6 +196,6 @@ fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
 }
 
 /// With the zero that ends it.
-fn name(text: &str) -> Vec<u8> {
+fn nul_terminated(text: &str) -> Vec<u8> {
     [text.as_bytes(), &[0]].concat()
 }

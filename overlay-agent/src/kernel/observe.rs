@@ -22,7 +22,7 @@ pub async fn observe(host: &mut Host, known: &Objects) -> Result<Objects, HostEr
         .collect();
     let (policies, states) = xfrm::observe(&host.xfrm, &host.previous_xfrm, known).await?;
     let (firewall, flow_table) = firewall::observe(&host.firewall, host.features).await?;
-    let seen = std::mem::take(&mut host.namespace_scan);
+    let scan = std::mem::take(&mut host.namespace_scan);
     Ok(Objects {
         policies,
         states,
@@ -36,10 +36,10 @@ pub async fn observe(host: &mut Host, known: &Objects) -> Result<Objects, HostEr
         .await?,
         unreachable: unreachable::observe(host).await?,
         sysctls: sysctl::observe(host.original_sysctls.read()?.keys().map(String::as_str))?,
-        links: links::ours(&devices)?,
+        links: links::own_links(&devices)?,
         addresses: addresses::observe(&host.rtnl, &devices).await?,
         neighbours: neighbours::observe(&host.rtnl, &devices).await?.into(),
-        endpoints: endpoint_link::observe_beside(&devices, seen).await?,
+        endpoints: endpoint_link::observe_beside(&devices, scan).await?,
         attachments: attachments::observe(host)?,
         programs: (host.programs.pinned()).map(|pinned| map_sizes(pinned, &host.desired_sizes)),
         maps: map_entries::observe(host, &known.maps, &devices)?,

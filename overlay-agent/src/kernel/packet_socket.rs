@@ -7,11 +7,11 @@ use std::{
 };
 
 /// `SIOCGSTAMPNS` of asm-generic/sockios.h.
-const TIME_OF_LAST: libc::Ioctl = 0x8907;
+const SIOCGSTAMPNS: libc::Ioctl = 0x8907;
 
 /// A frame that was received.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Received {
+pub struct ReceivedFrame {
     /// Length of the frame, also of what did not fit the buffer.
     pub length: usize,
     /// For whom it is: `PACKET_HOST`, `PACKET_OUTGOING`, …
@@ -35,7 +35,7 @@ pub fn open() -> io::Result<OwnedFd> {
 }
 
 /// Lets so many bytes of frames wait in it, whatever the host's limit is.
-pub fn make_room(socket: &impl AsRawFd, bytes: i32) -> io::Result<()> {
+pub fn set_receive_buffer(socket: &impl AsRawFd, bytes: i32) -> io::Result<()> {
     // SAFETY: the option is an `int`, of the length given.
     let result = unsafe {
         libc::setsockopt(
@@ -59,7 +59,7 @@ pub fn bind(socket: &OwnedFd, ifindex: u32, ether_type: u16) -> io::Result<()> {
         sll_family: libc::AF_PACKET as u16,
         sll_protocol: ether_type.to_be(),
         sll_ifindex: ifindex as i32,
-        ..no_address()
+        ..zeroed_address()
     };
     // SAFETY: the address is of the family of the socket, and the length is its own.
     let result = unsafe {
@@ -77,8 +77,8 @@ pub fn bind(socket: &OwnedFd, ifindex: u32, ether_type: u16) -> io::Result<()> {
 }
 
 /// Takes a frame; the buffer gets its beginning.
-pub fn receive(socket: &impl AsRawFd, buffer: &mut [u8]) -> io::Result<Received> {
-    let mut address = no_address();
+pub fn receive(socket: &impl AsRawFd, buffer: &mut [u8]) -> io::Result<ReceivedFrame> {
+    let mut address = zeroed_address();
     let mut address_length = size_of_val(&address) as u32;
     // SAFETY: `buffer` and `address` are writable for the lengths given.
     let length = unsafe {
@@ -94,20 +94,20 @@ pub fn receive(socket: &impl AsRawFd, buffer: &mut [u8]) -> io::Result<Received>
     let Ok(length) = usize::try_from(length) else {
         return Err(io::Error::last_os_error());
     };
-    Ok(Received {
+    Ok(ReceivedFrame {
         length,
         kind: address.sll_pkttype,
     })
 }
 
 /// When the frame that was received last passed, since 1970.
-pub fn time_of_last(socket: &impl AsRawFd) -> io::Result<Duration> {
+pub fn last_timestamp(socket: &impl AsRawFd) -> io::Result<Duration> {
     let mut time = libc::timespec {
         tv_sec: 0,
         tv_nsec: 0,
     };
     // SAFETY: the request writes a `timespec`, as the machine's own programs know it.
-    let result = unsafe { libc::ioctl(socket.as_raw_fd(), TIME_OF_LAST, &raw mut time) };
+    let result = unsafe { libc::ioctl(socket.as_raw_fd(), SIOCGSTAMPNS, &raw mut time) };
     if result < 0 {
         return Err(io::Error::last_os_error());
     }
@@ -118,29 +118,29 @@ pub fn time_of_last(socket: &impl AsRawFd) -> io::Result<Duration> {
 }
 
 /// Frames that found no room in the socket since the last call.
-pub fn missed(socket: &impl AsRawFd) -> io::Result<u32> {
-    let mut found = libc::tpacket_stats {
+pub fn take_drop_count(socket: &impl AsRawFd) -> io::Result<u32> {
+    let mut stats = libc::tpacket_stats {
         tp_packets: 0,
         tp_drops: 0,
     };
-    let mut length = size_of_val(&found) as u32;
+    let mut length = size_of_val(&stats) as u32;
     // SAFETY: `found` is writable for `length` bytes.
     let result = unsafe {
         libc::getsockopt(
             socket.as_raw_fd(),
             libc::SOL_PACKET,
             libc::PACKET_STATISTICS,
-            (&raw mut found).cast(),
+            (&raw mut stats).cast(),
             &raw mut length,
         )
     };
     if result < 0 {
         return Err(io::Error::last_os_error());
     }
-    Ok(found.tp_drops)
+    Ok(stats.tp_drops)
 }
 
-fn no_address() -> libc::sockaddr_ll {
+fn zeroed_address() -> libc::sockaddr_ll {
     libc::sockaddr_ll {
         sll_family: 0,
         sll_protocol: 0,

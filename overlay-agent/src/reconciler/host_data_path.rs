@@ -31,8 +31,8 @@ use crate::{
     kernel::{
         bpf,
         host::{Directories, Host},
-        monitor::Monitor,
-        probe_space::ProbeSpace,
+        monitor::NetlinkMonitor,
+        probe_netns::ProbeNetns,
     },
     memory,
     reconciler::checks::{CheckError, DriftEvent, Reconciler, next_look},
@@ -70,7 +70,7 @@ pub struct HostDataPath {
     /// The data plane whose settings open the kernel before the first change.
     initial: DataPlane,
     reconciler: Option<Reconciler>,
-    monitor: Option<Monitor>,
+    monitor: Option<NetlinkMonitor>,
     start: Instant,
     pace: CheckScheduler,
     look_at: Instant,
@@ -92,13 +92,13 @@ pub struct HostDataPath {
     /// The networks that the last steps left closed, and why.
     closed: BTreeMap<Vni, Message>,
     /// Where this node answers probes; `None` if this kernel refuses the endpoints for it.
-    probes: Option<ProbeSpace>,
+    probes: Option<ProbeNetns>,
     times: PassTimes,
 }
 
 impl HostDataPath {
     /// `initial` is an empty data plane with the settings that are likely to come.
-    pub fn new(directories: Directories, initial: DataPlane, probes: ProbeSpace) -> Self {
+    pub fn new(directories: Directories, initial: DataPlane, probes: ProbeNetns) -> Self {
         let now = Instant::now();
         Self {
             directories,
@@ -177,7 +177,7 @@ impl HostDataPath {
 
     /// How much reaches the peers, as far as probes have found.
     fn path_mtus(&self, desired: &DataPlane) -> BTreeMap<PeerIndex, u32> {
-        let narrow = self.probes.as_ref().map(ProbeSpace::narrow);
+        let narrow = self.probes.as_ref().map(ProbeNetns::reduced_mtus);
         probes::path_mtus(desired, &narrow.unwrap_or_default())
     }
 
@@ -528,7 +528,7 @@ fn oldest_epoch(desired: &DataPlane) -> Option<Epoch> {
 impl DataPath for HostDataPath {
     async fn take_over(&mut self) -> Result<LeftSas, Message> {
         // The monitor opens before the first observation, so that it reports every later change.
-        self.monitor = Some(Monitor::open().map_err(|error| Message::from_display(&error))?);
+        self.monitor = Some(NetlinkMonitor::open().map_err(|error| Message::from_display(&error))?);
         let last = LastDesired::read(&self.directories.run)
             .map_err(|error| Message::from_display(&error))?;
         self.last = last.as_ref().map(LastDesired::settings).unwrap_or_default();

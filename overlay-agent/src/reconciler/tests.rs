@@ -23,7 +23,7 @@ use tempfile::TempDir;
 use super::{host_data_path::HostDataPath, *};
 use crate::{
     daemon::node::testing::in_namespace,
-    kernel::{host::Directories, probe_space::ProbeSpace, probe_thread::unshare_network},
+    kernel::{host::Directories, probe_netns::ProbeNetns, probe_thread::unshare_network},
     state::last_desired::LastDesired,
 };
 
@@ -224,7 +224,7 @@ async fn start(
     empty: DataPlane,
 ) -> (ReconcilerThread, mpsc::Receiver<ReconcilerEvent>) {
     let started = ReconcilerThread::start(move || {
-        HostDataPath::new(directories, empty, ProbeSpace::default())
+        HostDataPath::new(directories, empty, ProbeNetns::default())
     })
     .await;
     let (applier, found, begin) = started.unwrap_or_else(|error| panic!("{error}"));

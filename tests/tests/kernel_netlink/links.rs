@@ -93,10 +93,13 @@ fn hop_pair_is_up_without_addresses_and_created_once() {
             .to_string();
         assert_eq!(json("ip -j link show ovl-in")[0]["address"], mac);
         assert_eq!(
-            links::name_of(&handle, index).await.unwrap().as_deref(),
+            links::name_by_index(&handle, index)
+                .await
+                .unwrap()
+                .as_deref(),
             Some(HOP_DEVICE)
         );
-        assert_eq!(links::name_of(&handle, 99_999).await.unwrap(), None);
+        assert_eq!(links::name_by_index(&handle, 99_999).await.unwrap(), None);
 
         links::delete(&handle, HOP_DEVICE).await.unwrap();
         links::delete(&handle, HOP_DEVICE).await.unwrap();

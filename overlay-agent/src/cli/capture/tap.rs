@@ -57,7 +57,7 @@ impl TapSocket {
         let opened = netns.run(move || async move {
             let index = if_nametoindex(name.as_str()).map_err(io::Error::from)?;
             let socket = packet_socket::open()?;
-            packet_socket::make_room(&socket, RECEIVE_BUFFER_BYTES)?;
+            packet_socket::set_receive_buffer(&socket, RECEIVE_BUFFER_BYTES)?;
             packet_socket::bind(&socket, index, libc::ETH_P_ALL as u16)?;
             Ok::<_, io::Error>(socket)
         });
@@ -104,7 +104,7 @@ async fn read(
         };
         let received = ready.try_io(|socket| {
             let received = packet_socket::receive(socket, &mut buffer)?;
-            Ok((received, packet_socket::time_of_last(socket)?))
+            Ok((received, packet_socket::last_timestamp(socket)?))
         });
         let (received, time) = match received {
             Ok(Ok(received)) => received,
@@ -136,12 +136,12 @@ impl Tap {
     pub fn is_attached_to(&self, netns: &Named, interface: &str) -> bool {
         self.interface == interface
             && !self.reader.is_finished()
-            && netns::is(&NetnsRef::from(netns.clone()), self.netns)
+            && netns::refers_to(&NetnsRef::from(netns.clone()), self.netns)
     }
 
     /// Lets go of the container; the number of packets that it missed.
     pub fn close(self) -> u64 {
         self.reader.abort();
-        packet_socket::missed(&self.socket.as_raw_fd()).map_or(0, u64::from)
+        packet_socket::take_drop_count(&self.socket.as_raw_fd()).map_or(0, u64::from)
     }
 }

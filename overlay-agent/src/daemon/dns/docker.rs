@@ -22,7 +22,7 @@ use super::{
 use crate::kernel::{
     dns_redirect::{DnsRedirect, DnsRedirectSpec},
     netns::{Netns, NetnsError},
-    netns_visitor::NetnsVisitor,
+    netns_worker::NetnsWorker,
 };
 
 /// Where the resolver is. The next agent's has the same place: connection tracking goes on to lead there whoever asks
@@ -67,11 +67,11 @@ pub fn open() -> Result<(StdSockets, DnsRedirect, Netns), SocketsError> {
 #[derive(Debug)]
 pub struct DockerDnsServer {
     netns: Arc<Netns>,
-    visitor: NetnsVisitor,
+    visitor: NetnsWorker,
 }
 
 impl DockerDnsServer {
-    pub fn new(netns: Netns, visitor: NetnsVisitor) -> Self {
+    pub fn new(netns: Netns, visitor: NetnsWorker) -> Self {
         Self {
             netns: Arc::new(netns),
             visitor,

@@ -52,7 +52,7 @@ use self::{
 use super::config;
 use crate::kernel::{
     netns::{self, Netns, NetnsId},
-    netns_visitor::NetnsVisitor,
+    netns_worker::NetnsWorker,
 };
 
 /// Where a container finds the resolver: the address that Docker's has.
@@ -127,7 +127,7 @@ struct Containers {
     /// In the order of attachment.
     attached: Vec<Attachment>,
     /// Opens the sockets to Docker's servers; there since the first of them.
-    visitor: Option<NetnsVisitor>,
+    visitor: Option<NetnsWorker>,
 }
 
 #[derive(Debug)]
@@ -304,11 +304,11 @@ impl Drop for Dns {
 }
 
 impl Containers {
-    fn visitor(&mut self) -> Result<NetnsVisitor, netns::NetnsError> {
+    fn visitor(&mut self) -> Result<NetnsWorker, netns::NetnsError> {
         if let Some(visitor) = &self.visitor {
             return Ok(visitor.clone());
         }
-        let visitor = NetnsVisitor::start()?;
+        let visitor = NetnsWorker::start()?;
         Ok(self.visitor.insert(visitor).clone())
     }
 
@@ -355,7 +355,7 @@ async fn poll_host(
         let before = containers.attached.len();
         containers
             .attached
-            .retain(|attachment| netns::is(&attachment.netns, attachment.id));
+            .retain(|attachment| netns::refers_to(&attachment.netns, attachment.id));
         if containers.attached.len() < before {
             tracing::info!(
                 endpoints = before - containers.attached.len(),

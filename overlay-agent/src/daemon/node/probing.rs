@@ -27,7 +27,7 @@ use tokio::{
 use super::{events::NodeEventKind, machine::SharedMachine, reporter::Reporter};
 use crate::{
     finding::Finding,
-    kernel::{bpf::Pinned, probe_space::ProbeSpace},
+    kernel::{bpf::Pinned, probe_netns::ProbeNetns},
     reconciler::ApplyOutcome,
 };
 
@@ -46,7 +46,7 @@ const REPLY_HEADER_LEN: usize = 8;
 pub struct Probing {
     machine: Arc<SharedMachine>,
     reporter: Arc<Reporter>,
-    space: ProbeSpace,
+    space: ProbeNetns,
     pins: PathBuf,
     prober: Mutex<Prober>,
     problems: Mutex<BTreeSet<PathProblem>>,
@@ -67,7 +67,7 @@ impl Probing {
     pub(super) fn new(
         machine: Arc<SharedMachine>,
         reporter: Arc<Reporter>,
-        space: ProbeSpace,
+        space: ProbeNetns,
         pins: PathBuf,
     ) -> Self {
         Self {
@@ -243,7 +243,7 @@ impl Probing {
     fn emit_path_problems(&self) {
         let reports = self.reports().into_iter();
         let narrow = reports.filter_map(|(path, report)| Some((path, report.reduced_mtu()?)));
-        self.space.found_narrow(narrow.collect());
+        self.space.set_reduced_mtus(narrow.collect());
         let now = self.path_problems();
         let mut known = self.problems.lock();
         let known = known.as_deref_mut();

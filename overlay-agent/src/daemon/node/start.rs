@@ -64,7 +64,7 @@ use crate::{
         renewal::CertificateRenewer,
         tls::{Tls, TlsIdentity},
     },
-    kernel::{host::Directories, probe_space::ProbeSpace},
+    kernel::{host::Directories, probe_netns::ProbeNetns},
     reconciler::{DataPath, ReconcilerThread, host_data_path::HostDataPath},
     state::{
         endpoints,
@@ -180,7 +180,7 @@ impl NodeRuntime {
         let directories = setup.directories.clone();
         attach::prune_exited_endpoints(&directories.run).await?;
         let initial = empty_data_plane(&setup)?;
-        let probes = ProbeSpace::default();
+        let probes = ProbeNetns::default();
         let path_probes = probes.clone();
         Self::start_with_data_path(setup, members, upstream, manager, probes, move || {
             HostDataPath::new(directories, initial, path_probes)
@@ -195,7 +195,7 @@ impl NodeRuntime {
         members: Arc<LiveMembers>,
         upstream: Upstream,
         manager: Arc<ManagerRole>,
-        probes: ProbeSpace,
+        probes: ProbeNetns,
         path: impl FnOnce() -> P + Send + 'static,
     ) -> Result<Arc<Self>, StartError> {
         let NodeSetup {

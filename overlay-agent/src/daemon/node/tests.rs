@@ -72,7 +72,7 @@ use crate::{
         members::LiveMembers,
         tls::{Tls, TlsIdentity},
     },
-    kernel::{host::Directories, probe_space::ProbeSpace},
+    kernel::{host::Directories, probe_netns::ProbeNetns},
     reconciler::{ApplyOutcome, DataPath, LeftSas, PendingChanges, ReconcilerEvent},
     state::{last_desired::Record, manager::ManagerFiles, membership::MembershipFiles},
 };
@@ -524,7 +524,7 @@ impl NodeTestCluster {
         let kernel = host.kernel.clone();
         let run = path("run");
         let path = move || FakeDataPath { kernel, run };
-        let probes = ProbeSpace::default();
+        let probes = ProbeNetns::default();
         let node = NodeRuntime::start_with_data_path(setup, known, upstream, manager, probes, path)
             .await
             .unwrap();

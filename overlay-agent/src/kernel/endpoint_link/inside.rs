@@ -128,7 +128,7 @@ async fn other_end(
     let Some(index) = device.kind.other_end() else {
         return Ok(None);
     };
-    let Some(name) = links::name_of(handle, index).await? else {
+    let Some(name) = links::name_by_index(handle, index).await? else {
         return Ok(None);
     };
     let found = links::find(handle, &name)

@@ -50,7 +50,7 @@ pub(super) async fn add(
     let message = LinkMessageBuilder::<LinkUnspec>::new_with_info_kind(kind)
         .set_info_data(data)
         .name(device)
-        .address(links::new_mac(device)?)
+        .address(links::random_mac(device)?)
         .mtu(wanted.mtu)
         .build();
     handle

@@ -4,20 +4,26 @@ use std::{collections::BTreeSet, env, process::Command};
 
 use overlay_core::address::family::Family;
 
-use super::{Module, Role, WANTED, built_in, host_rules, is_loaded, is_modular, release};
+use super::{
+    MODULES, Module, ModuleRole, built_in_modules, host_rules, is_loaded, is_modular,
+    kernel_release,
+};
 
 /// Loads the offload module of each of `families` whose ESP module is in the kernel, unless the host forbids either.
 ///
 /// modprobe therefore never loads ESP as a dependency, which would bypass a `blacklist` rule.
 pub fn load(families: &BTreeSet<Family>) {
-    if !is_modular() || is_slow_with_offload(&release()) {
+    if !is_modular() || is_slow_with_offload(&kernel_release()) {
         return;
     }
-    let (rules, built_in) = (host_rules::read(), built_in());
+    let (rules, built_in) = (host_rules::read(), built_in_modules());
     let is_present = |module: &Module| is_loaded(module) || built_in.contains(module.name);
     for family in families {
-        let [esp, offload] = [Role::Esp(*family), Role::Offload(*family)].map(Module::with_role);
-        let is_forbidden = [esp, offload].iter().any(|it| it.rule(&rules).is_some());
+        let [esp, offload] =
+            [ModuleRole::Esp(*family), ModuleRole::Offload(*family)].map(Module::with_role);
+        let is_forbidden = [esp, offload]
+            .iter()
+            .any(|it| it.forbidding_rule(&rules).is_some());
         if is_forbidden || is_present(&offload) || !esp.is_in_kernel() {
             continue;
         }
@@ -32,10 +38,10 @@ pub fn load(families: &BTreeSet<Family>) {
 
 /// Unloads the offload modules on a kernel that they slow down. The kernel refuses while an SA uses one.
 pub fn unload_if_slow() {
-    if !is_slow_with_offload(&release()) {
+    if !is_slow_with_offload(&kernel_release()) {
         return;
     }
-    for module in WANTED.iter().filter(|it| it.is_offload() && is_loaded(it)) {
+    for module in MODULES.iter().filter(|it| it.is_offload() && is_loaded(it)) {
         run("modprobe", &["--quiet", "--remove", module.name]);
     }
 }

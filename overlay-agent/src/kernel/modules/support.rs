@@ -8,7 +8,7 @@ use overlay_core::{
 };
 use overlay_protocols::modprobe::Rule;
 
-use super::{Module, WANTED, host_rules, is_loaded, offload};
+use super::{MODULES, Module, host_rules, is_loaded, offload};
 use crate::kernel::features;
 
 /// What the kernel and the host's module rules allow.
@@ -88,9 +88,9 @@ impl SupportCache {
 
 fn read_inputs(families: &BTreeSet<Family>) -> Vec<Input> {
     let rules = host_rules::read();
-    let modules = WANTED.into_iter();
+    let modules = MODULES.into_iter();
     let needed = modules.filter(|module| module.is_used_with(families) && !module.is_offload());
     needed
-        .map(|module| Input::new(module, module.rule(&rules).cloned()))
+        .map(|module| Input::new(module, module.forbidding_rule(&rules).cloned()))
         .collect()
 }

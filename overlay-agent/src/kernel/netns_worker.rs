@@ -12,23 +12,23 @@ use tokio::sync::oneshot;
 
 use super::netns::{Netns, NetnsError};
 
-type Visit = Box<dyn FnOnce() + Send>;
+type Job = Box<dyn FnOnce() + Send>;
 
 /// Clones share the thread, which ends with the last of them.
 #[derive(Debug, Clone)]
-pub struct NetnsVisitor(mpsc::Sender<Visit>);
+pub struct NetnsWorker(mpsc::Sender<Job>);
 
-impl NetnsVisitor {
+impl NetnsWorker {
     /// Starts the thread. Between two visits it is in the namespace of the calling thread.
     pub fn start() -> Result<Self, NetnsError> {
         let home = Netns::current()?;
         let name = home.to_string();
-        let (visitor, visits) = mpsc::channel::<Visit>();
+        let (sender, jobs) = mpsc::channel::<Job>();
         let started = thread::Builder::new()
             .name("netns-visitor".to_owned())
             .spawn(move || {
-                for visit in visits {
-                    visit();
+                for job in jobs {
+                    job();
                     // A thread keeps the namespace alive that it is in.
                     if let Err(error) = home.enter() {
                         tracing::error!(
@@ -40,7 +40,7 @@ impl NetnsVisitor {
                 }
             });
         match started {
-            Ok(_) => Ok(Self(visitor)),
+            Ok(_) => Ok(Self(sender)),
             Err(error) => Err(NetnsError::Thread { netns: name, error }),
         }
     }
@@ -52,14 +52,14 @@ impl NetnsVisitor {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, NetnsError> {
         let (sender, receiver) = oneshot::channel();
-        let inside = Arc::clone(netns);
-        let visit = move || {
-            let done = inside.enter().map(|()| work());
+        let target = Arc::clone(netns);
+        let job = move || {
+            let result = target.enter().map(|()| work());
             // The caller may have given up waiting; then nobody needs the result.
-            let _ = sender.send(done);
+            let _ = sender.send(result);
         };
         // A thread that has ended drops the sender, and so says it.
-        let _ = self.0.send(Box::new(visit));
+        let _ = self.0.send(Box::new(job));
         receiver.await.unwrap_or_else(|_| {
             Err(NetnsError::Panicked {
                 netns: netns.to_string(),

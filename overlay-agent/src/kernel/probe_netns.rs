@@ -26,17 +26,17 @@ use super::{
 
 /// Clones are the same namespace, which is made when it is first needed.
 #[derive(Debug, Clone, Default)]
-pub struct ProbeSpace {
+pub struct ProbeNetns {
     netns: Arc<OnceCell<Option<Netns>>>,
-    narrow: Arc<Mutex<BTreeMap<PathId, u32>>>,
+    reduced_mtus: Arc<Mutex<BTreeMap<PathId, u32>>>,
 }
 
-impl ProbeSpace {
+impl ProbeNetns {
     /// The namespace as a path that leads there for as long as this process runs; `None` if it cannot be made.
     pub async fn netns(&self) -> Option<NetnsRef> {
         let netns = self.netns.get_or_init(|| async {
-            let made = make().await;
-            made.inspect_err(|error| tracing::warn!(%error, "failed to create the network namespace for probes; paths to other nodes are not \
+            let created = create_netns().await;
+            created.inspect_err(|error| tracing::warn!(%error, "failed to create the network namespace for probes; paths to other nodes are not \
                  probed"))
                 .ok()
         });
@@ -46,17 +46,19 @@ impl ProbeSpace {
     }
 
     /// The paths that are narrower than their routes promise, with the longest packets of containers that come through.
-    pub fn narrow(&self) -> BTreeMap<PathId, u32> {
-        self.found().clone()
+    pub fn reduced_mtus(&self) -> BTreeMap<PathId, u32> {
+        self.lock_reduced_mtus().clone()
     }
 
     /// Passes on what probes have found.
-    pub fn found_narrow(&self, paths: BTreeMap<PathId, u32>) {
-        *self.found() = paths;
+    pub fn set_reduced_mtus(&self, paths: BTreeMap<PathId, u32>) {
+        *self.lock_reduced_mtus() = paths;
     }
 
-    fn found(&self) -> MutexGuard<'_, BTreeMap<PathId, u32>> {
-        self.narrow.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_reduced_mtus(&self) -> MutexGuard<'_, BTreeMap<PathId, u32>> {
+        self.reduced_mtus
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// A socket for echo requests in the namespace. What it sends is never fragmented, and as large as the caller
@@ -76,7 +78,7 @@ impl ProbeSpace {
     }
 }
 
-async fn make() -> io::Result<Netns> {
+async fn create_netns() -> io::Result<Netns> {
     run_on_thread(|| async {
         unshare_network()?;
         let group = rustix::process::getegid().as_raw();
