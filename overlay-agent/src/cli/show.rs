@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     kernel::{
-        drops::{self as kernel_drops, KernelDrop},
+        drops::{self as kernel_drops, KernelDropCounter},
         host::{Directories, Host},
         xfrm::Usage,
     },
@@ -36,7 +36,7 @@ struct DataPlaneReport {
     /// By the programs.
     drops: Vec<DropInfo>,
     /// By XFRM and the firewall.
-    kernel_drops: Vec<KernelDrop>,
+    kernel_drops: Vec<KernelDropCounter>,
     /// Steps that would make the kernel equal to what was applied last; `None` without a last apply.
     differences: Option<Vec<String>>,
     problems: Vec<String>,

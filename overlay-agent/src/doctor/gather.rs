@@ -217,7 +217,7 @@ async fn underlay_devices() -> BTreeMap<String, DoctorDevice> {
                     .join(name)
                     .join("device")
                     .exists(),
-                gro: ethtool::gro(name).ok(),
+                gro: ethtool::is_gro_enabled(name).ok(),
                 offloads: read_offloads(name),
             };
             (name.clone(), found)

@@ -38,32 +38,32 @@ pub async fn observe(
     handle: &Handle,
     devices: &BTreeMap<String, links::LinkDevice>,
 ) -> Result<BTreeSet<DeviceAddress>, InterfaceAddressError> {
-    let ours: BTreeMap<u32, &str> = links::OWN_DEVICES
+    let own_devices: BTreeMap<u32, &str> = links::OWN_DEVICES
         .iter()
         .filter_map(|name| Some((devices.get(*name)?.index, *name)))
         .collect();
-    Ok(all(handle)
+    Ok(list_all(handle)
         .await?
         .into_iter()
-        .filter(|found| found.set_by_us)
-        .filter_map(|found| {
+        .filter(|entry| entry.is_owned)
+        .filter_map(|entry| {
             Some(DeviceAddress {
-                device: (*ours.get(&found.index)?).to_owned(),
-                address: found.address,
-                prefix_length: found.prefix_length,
+                device: (*own_devices.get(&entry.index)?).to_owned(),
+                address: entry.address,
+                prefix_length: entry.prefix_length,
             })
         })
         .collect())
 }
 
 /// Adds an address with the scope of the host; one that is there is added already.
-pub async fn add(handle: &Handle, wanted: &DeviceAddress) -> Result<(), InterfaceAddressError> {
-    let index = links::index(handle, &wanted.device).await?;
-    set(
+pub async fn add(handle: &Handle, desired: &DeviceAddress) -> Result<(), InterfaceAddressError> {
+    let index = links::index(handle, &desired.device).await?;
+    add_by_index(
         handle,
         index,
-        &wanted.device,
-        (wanted.address, wanted.prefix_length),
+        &desired.device,
+        (desired.address, desired.prefix_length),
         AddressScope::Host,
     )
     .await
@@ -74,7 +74,7 @@ pub async fn remove(handle: &Handle, address: &DeviceAddress) -> Result<(), Inte
     let Some(device) = links::find(handle, &address.device).await? else {
         return Ok(());
     };
-    unset(
+    remove_by_index(
         handle,
         device.index,
         &device.name,
@@ -84,27 +84,27 @@ pub async fn remove(handle: &Handle, address: &DeviceAddress) -> Result<(), Inte
 }
 
 /// The addresses of this host that others have set.
-pub async fn of_host(
+pub async fn host_addresses(
     handle: &Handle,
 ) -> Result<BTreeMap<IpAddr, AddressAssignment>, InterfaceAddressError> {
-    let found = all(handle).await?.into_iter();
-    let of_others = found.filter(|found| !found.set_by_us);
-    let place = |found: &Found| AddressAssignment {
+    let found = list_all(handle).await?.into_iter();
+    let foreign = found.filter(|found| !found.is_owned);
+    let location = |found: &AddressEntry| AddressAssignment {
         device: found.index,
         prefix_length: found.prefix_length,
     };
-    Ok(of_others
-        .map(|found| (found.address, place(&found)))
+    Ok(foreign
+        .map(|found| (found.address, location(&found)))
         .collect())
 }
 
 /// Those of the addresses that this host has, each with the device that holds it.
-pub async fn holders(
+pub async fn vtep_devices(
     handle: &Handle,
     devices: &BTreeMap<String, links::LinkDevice>,
     addresses: &[IpAddr],
 ) -> Result<BTreeMap<IpAddr, VtepDevice>, InterfaceAddressError> {
-    let found = all(handle).await?;
+    let found = list_all(handle).await?;
     let holder = |address: &IpAddr| {
         let found = found.iter().find(|found| found.address == *address)?;
         let mut devices = devices.values();
@@ -121,21 +121,21 @@ pub async fn holders(
 }
 
 /// What we set on one device.
-pub(super) async fn set_on(
+pub(super) async fn list_owned(
     handle: &Handle,
     index: u32,
 ) -> Result<BTreeSet<(IpAddr, u8)>, InterfaceAddressError> {
-    Ok(all(handle)
+    Ok(list_all(handle)
         .await?
         .into_iter()
-        .filter(|found| found.set_by_us && found.index == index)
-        .map(|found| (found.address, found.prefix_length))
+        .filter(|entry| entry.is_owned && entry.index == index)
+        .map(|entry| (entry.address, entry.prefix_length))
         .collect())
 }
 
 /// Sets an address. No duplicate-address detection: its probes would be answered by nobody, and the
 /// address could not be used for a second.
-pub(super) async fn set(
+pub(super) async fn add_by_index(
     handle: &Handle,
     index: u32,
     device: &str,
@@ -172,7 +172,7 @@ pub(super) async fn set(
     Ok(())
 }
 
-pub(super) async fn unset(
+pub(super) async fn remove_by_index(
     handle: &Handle,
     index: u32,
     device: &str,
@@ -201,24 +201,24 @@ pub(super) async fn unset(
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Found {
+struct AddressEntry {
     index: u32,
     address: IpAddr,
     prefix_length: u8,
-    set_by_us: bool,
+    is_owned: bool,
 }
 
-impl Found {
-    fn of(message: &AddressMessage) -> Option<Self> {
+impl AddressEntry {
+    fn from_message(message: &AddressMessage) -> Option<Self> {
         let mut local = None;
         let mut plain = None;
-        let mut set_by_us = false;
+        let mut is_owned = false;
         for attribute in &message.attributes {
             match attribute {
                 AddressAttribute::Local(address) => local = Some(*address),
                 // Of a point-to-point link the other end's; else the same, and IPv6 has only it.
                 AddressAttribute::Address(address) => plain = Some(*address),
-                AddressAttribute::Protocol(protocol) => set_by_us = *protocol == PROTOCOL,
+                AddressAttribute::Protocol(protocol) => is_owned = *protocol == PROTOCOL,
                 _ => {}
             }
         }
@@ -226,18 +226,18 @@ impl Found {
             index: message.header.index,
             address: local.or(plain)?,
             prefix_length: message.header.prefix_len,
-            set_by_us,
+            is_owned,
         })
     }
 }
 
-async fn all(handle: &Handle) -> Result<Vec<Found>, InterfaceAddressError> {
-    let question = RouteNetlinkMessage::GetAddress(AddressMessage::default());
+async fn list_all(handle: &Handle) -> Result<Vec<AddressEntry>, InterfaceAddressError> {
+    let request = RouteNetlinkMessage::GetAddress(AddressMessage::default());
     let found = |object| match object {
-        RouteNetlinkMessage::NewAddress(message) => Found::of(&message),
+        RouteNetlinkMessage::NewAddress(message) => AddressEntry::from_message(&message),
         _ => None,
     };
-    Ok(handle.dump("addresses", question, found).await?)
+    Ok(handle.dump("addresses", request, found).await?)
 }
 
 #[cfg(test)]
@@ -245,15 +245,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn own_end_of_a_point_to_point_link_is_the_address() {
+    fn point_to_point_link_uses_local_address() {
         let mut message = AddressMessage::default();
         message.header.prefix_len = 32;
         message.attributes = vec![
             AddressAttribute::Address("10.0.0.2".parse().unwrap()),
             AddressAttribute::Local("10.0.0.1".parse().unwrap()),
         ];
-        let found = Found::of(&message).unwrap();
+        let found = AddressEntry::from_message(&message).unwrap();
         assert_eq!(found.address, "10.0.0.1".parse::<IpAddr>().unwrap());
-        assert!(!found.set_by_us);
+        assert!(!found.is_owned);
     }
 }

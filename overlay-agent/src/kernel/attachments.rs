@@ -21,7 +21,10 @@ pub(super) fn observe(host: &mut Host) -> Result<BTreeSet<Attachment>, HostError
     })
 }
 
-pub(super) async fn change(host: &mut Host, change: &Change<Attachment>) -> Result<(), HostError> {
+pub(super) async fn apply_change(
+    host: &mut Host,
+    change: &Change<Attachment>,
+) -> Result<(), HostError> {
     match change {
         Change::Set(attachment, ()) if attachment.program.is_xdp() => {
             attach_xdp(host, attachment).await
@@ -42,8 +45,8 @@ pub(super) async fn change(host: &mut Host, change: &Change<Attachment>) -> Resu
 /// Asks a driver once.
 async fn attach_xdp(host: &mut Host, attachment: &Attachment) -> Result<(), HostError> {
     let device = links::get(&host.rtnl, &attachment.device).await?;
-    if let Some(why) = host.xdp_rejections.reason_for(&device) {
-        return Err(HostError::PreviouslyRejected(why.to_owned()));
+    if let Some(reason) = host.xdp_rejections.reason_for(&device) {
+        return Err(HostError::PreviouslyRejected(reason.to_owned()));
     }
     let attached = host.bpf_mut()?.attach(attachment, device.index);
     if let Err(error) = &attached {

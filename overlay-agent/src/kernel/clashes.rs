@@ -14,27 +14,27 @@ use overlay_core::{
 use super::{links::LinkDevice, routes, rtnl::Handle};
 
 /// Reading the routes takes at most one part in this many of the time: a host may have a million.
-const SHARE: u32 = 20;
+const SCAN_INTERVAL_FACTOR: u32 = 20;
 
 /// The last look at the routes.
 #[derive(Debug)]
-pub(super) struct Look {
+pub(super) struct RouteScan {
     subnets: BTreeSet<IpNet>,
-    began: Instant,
-    took: Duration,
+    started: Instant,
+    duration: Duration,
     clashes: Vec<RouteConflict>,
 }
 
-impl Look {
-    fn still_holds(&self, subnets: &BTreeSet<IpNet>, now: Instant) -> bool {
-        self.subnets == *subnets && now - self.began < self.took * SHARE
+impl RouteScan {
+    fn is_valid_for(&self, subnets: &BTreeSet<IpNet>, now: Instant) -> bool {
+        self.subnets == *subnets && now - self.started < self.duration * SCAN_INTERVAL_FACTOR
     }
 }
 
 /// One route for each subnet that clashes.
 pub(super) async fn find(
     handle: &Handle,
-    cached: &mut Option<Look>,
+    cached: &mut Option<RouteScan>,
     devices: &BTreeMap<String, LinkDevice>,
     desired: &DataPlane,
 ) -> Vec<RouteConflict> {
@@ -43,14 +43,14 @@ pub(super) async fn find(
         .flat_map(LocalEndpoint::subnets)
         .chain(desired.routing.gateway_subnets.iter().copied())
         .collect();
-    let began = Instant::now();
+    let started = Instant::now();
     if subnets.is_empty() {
         return Vec::new();
     }
-    if let Some(look) = cached
-        && look.still_holds(&subnets, began)
+    if let Some(scan) = cached
+        && scan.is_valid_for(&subnets, started)
     {
-        return look.clashes.clone();
+        return scan.clashes.clone();
     }
     let overlaps = |route: &IpNet| {
         let mut subnets = subnets.iter();
@@ -68,10 +68,10 @@ pub(super) async fn find(
         .iter()
         .filter_map(|subnet| subnet::check_route_conflicts(subnet, &routes).err())
         .collect();
-    *cached = Some(Look {
+    *cached = Some(RouteScan {
         subnets,
-        began,
-        took: began.elapsed(),
+        started,
+        duration: started.elapsed(),
         clashes: clashes.clone(),
     });
     clashes
@@ -82,17 +82,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_look_holds_longer_and_only_for_its_subnets() {
+    fn cached_scan_expires_by_duration_and_on_subnet_change() {
         let subnets: BTreeSet<IpNet> = ["10.0.9.0/24".parse().unwrap()].into();
-        let began = Instant::now();
-        let look = Look {
+        let started = Instant::now();
+        let scan = RouteScan {
             subnets: subnets.clone(),
-            began,
-            took: Duration::from_secs(1),
+            started,
+            duration: Duration::from_secs(1),
             clashes: Vec::new(),
         };
-        assert!(look.still_holds(&subnets, began + Duration::from_secs(19)));
-        assert!(!look.still_holds(&subnets, began + Duration::from_secs(20)));
-        assert!(!look.still_holds(&BTreeSet::new(), began));
+        assert!(scan.is_valid_for(&subnets, started + Duration::from_secs(19)));
+        assert!(!scan.is_valid_for(&subnets, started + Duration::from_secs(20)));
+        assert!(!scan.is_valid_for(&BTreeSet::new(), started));
     }
 }

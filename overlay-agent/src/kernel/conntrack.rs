@@ -21,16 +21,16 @@ use super::{
 };
 
 /// How long an entry stays without a packet, seconds.
-const TIMEOUT: u32 = 120;
+const ENTRY_TIMEOUT_SECS: u32 = 120;
 
 /// `IPCTNL_MSG_CT_NEW` of `NFNL_SUBSYS_CTNETLINK` (include/uapi/linux/netfilter/nfnetlink_conntrack.h).
-const NEW: u16 = 1 << 8;
-const GET: u16 = 1 << 8 | 1;
-const DELETE: u16 = 1 << 8 | 2;
+const CT_NEW: u16 = 1 << 8;
+const CT_GET: u16 = 1 << 8 | 1;
+const CT_DELETE: u16 = 1 << 8 | 2;
 const CREATE: u16 = libc::NLM_F_CREATE as u16;
 /// `IPS_SEEN_REPLY | IPS_ASSURED | IPS_CONFIRMED` (nf_conntrack_common.h). An assured entry makes no room
 /// for others in a full table.
-const STATUS: u32 = 1 << 1 | ASSURED | 1 << 3;
+const INITIAL_STATUS: u32 = 1 << 1 | ASSURED | 1 << 3;
 /// Of UDP: packets have gone both ways for two seconds.
 const ASSURED: u32 = 1 << 2;
 
@@ -43,7 +43,7 @@ const ATTRIBUTE_ZONE: u16 = 18;
 const ATTRIBUTE_FILTER: u16 = 25 | NESTED;
 const ATTRIBUTE_STATUS_MASK: u16 = 26;
 /// What of a tuple counts (`CTA_FILTER_F_*`, net/netfilter/nf_internals.h).
-mod counts {
+mod filter_flags {
     pub const SOURCE: u32 = 1;
     pub const DESTINATION: u32 = 1 << 1;
     pub const PROTOCOL: u32 = 1 << 3;
@@ -59,8 +59,8 @@ pub struct Flow {
     pub destination: (IpAddr, u16),
 }
 
-/// Has connection tracking know these flows for [`TIMEOUT`], whether it knows them already or not.
-pub async fn know(flows: impl IntoIterator<Item = Flow>) -> io::Result<()> {
+/// Has connection tracking know these flows for [`ENTRY_TIMEOUT_SECS`], whether it knows them already or not.
+pub async fn create_entries(flows: impl IntoIterator<Item = Flow>) -> io::Result<()> {
     let mut flows = flows.into_iter().peekable();
     if flows.peek().is_none() {
         return Ok(());
@@ -68,9 +68,9 @@ pub async fn know(flows: impl IntoIterator<Item = Flow>) -> io::Result<()> {
     let mut socket = Socket::open(NETLINK_NETFILTER)?;
     // A node of a large cluster has thousands.
     while flows.peek().is_some() {
-        let requests = flows.by_ref().take(BATCH).map(request).collect();
-        for answer in socket.transact(requests).await {
-            match answer {
+        let requests = flows.by_ref().take(BATCH).map(create_request).collect();
+        for response in socket.transact(requests).await {
+            match response {
                 Ok(()) => {}
                 Err(Refusal::Kernel { errno, .. }) => return Err(errno),
                 Err(Refusal::Other(error)) => return Err(io::Error::other(error)),
@@ -80,7 +80,7 @@ pub async fn know(flows: impl IntoIterator<Item = Flow>) -> io::Result<()> {
     Ok(())
 }
 
-fn request(flow: Flow) -> Request {
+fn create_request(flow: Flow) -> Request {
     let Flow {
         source,
         destination,
@@ -91,79 +91,84 @@ fn request(flow: Flow) -> Request {
         libc::AF_INET6
     };
     // `struct nfgenmsg`: family, version 0, no resource.
-    Request::with_body(NEW, ACKNOWLEDGE | CREATE, &[family as u8, 0, 0, 0])
+    Request::with_body(CT_NEW, ACKNOWLEDGE | CREATE, &[family as u8, 0, 0, 0])
         .attribute(TUPLE_ORIGINAL, &[&tuple(source, destination)])
         .attribute(TUPLE_REPLY, &[&tuple(destination, source)])
-        .attribute(ATTRIBUTE_STATUS, &[&STATUS.to_be_bytes()])
-        .attribute(ATTRIBUTE_TIMEOUT, &[&TIMEOUT.to_be_bytes()])
+        .attribute(ATTRIBUTE_STATUS, &[&INITIAL_STATUS.to_be_bytes()])
+        .attribute(ATTRIBUTE_TIMEOUT, &[&ENTRY_TIMEOUT_SECS.to_be_bytes()])
         .attribute(ATTRIBUTE_ZONE, &[&ZONE.to_be_bytes()])
 }
 
 /// The request to forget the assured flows of UDP to an address and port: their next packet is asked about
 /// like a first one. Kernels before 6.9 look for one flow without a source, and find none.
-pub(super) fn forget(destination: SocketAddrV4) -> Request {
-    let original = counts::DESTINATION | counts::PROTOCOL | counts::DESTINATION_PORT;
-    forgetting(original, 0)
-        .attribute(TUPLE_ORIGINAL, &[&tuple(ANYWHERE, socket(destination))])
+pub(super) fn flush_by_destination(destination: SocketAddrV4) -> Request {
+    let original =
+        filter_flags::DESTINATION | filter_flags::PROTOCOL | filter_flags::DESTINATION_PORT;
+    flush_request(original, 0)
+        .attribute(
+            TUPLE_ORIGINAL,
+            &[&tuple(UNSPECIFIED, to_ip_and_port(destination))],
+        )
         .attribute(ATTRIBUTE_STATUS, &[&ASSURED.to_be_bytes()])
         .attribute(ATTRIBUTE_STATUS_MASK, &[&ASSURED.to_be_bytes()])
 }
 
 /// The same for all flows of UDP that lead to an address, whatever address they were sent to.
-pub(super) fn forget_answered_by(server: Ipv4Addr) -> Request {
-    let server = tuple((server.into(), 0), ANYWHERE);
-    forgetting(0, counts::SOURCE | counts::PROTOCOL).attribute(TUPLE_REPLY, &[&server])
+pub(super) fn flush_by_reply_source(server: Ipv4Addr) -> Request {
+    let server = tuple((server.into(), 0), UNSPECIFIED);
+    flush_request(0, filter_flags::SOURCE | filter_flags::PROTOCOL)
+        .attribute(TUPLE_REPLY, &[&server])
 }
 
 /// Forgets the flows of UDP to these ports, but those that the host masquerades on their way elsewhere. A client that
 /// never pauses would else stay with where the port led before.
-pub(super) async fn forget_ports(ports: &BTreeSet<u16>) -> io::Result<()> {
+pub(super) async fn flush_udp_ports(ports: &BTreeSet<u16>) -> io::Result<()> {
     let mut socket = Socket::open(NETLINK_NETFILTER)?;
-    let all = Request::with_body(GET, libc::NLM_F_DUMP as u16, &[0; 4]);
-    let mut pick = |entry: &[u8]| Ok(forget_entry(entry, ports));
+    let dump_request = Request::with_body(CT_GET, libc::NLM_F_DUMP as u16, &[0; 4]);
+    let mut pick = |entry: &[u8]| Ok(delete_request_for_entry(entry, ports));
     let requests = socket
-        .dump_once(all, &mut pick)
+        .dump_once(dump_request, &mut pick)
         .await
         .map_err(io::Error::other)?;
     // Entries end at any time.
-    let _gone = socket.transact(requests.unwrap_or_default()).await;
+    let _ignored = socket.transact(requests.unwrap_or_default()).await;
     Ok(())
 }
 
-fn forget_entry(entry: &[u8], ports: &BTreeSet<u16>) -> Option<Request> {
+fn delete_request_for_entry(entry: &[u8], ports: &BTreeSet<u16>) -> Option<Request> {
     /// `IPS_SRC_NAT` and `IPS_DST_NAT`.
     const SOURCE_NAT: u32 = 1 << 4;
     const DESTINATION_NAT: u32 = 1 << 5;
-    fn find(bytes: &[u8], wanted: u16) -> Option<&[u8]> {
+    fn find(bytes: &[u8], attribute_type: u16) -> Option<&[u8]> {
         attributes(bytes)
             .flatten()
-            .find_map(|(kind, value)| (kind == wanted & !NESTED).then_some(value))
+            .find_map(|(kind, value)| (kind == attribute_type & !NESTED).then_some(value))
     }
     let (header, entry) = entry.split_at_checked(4)?;
     let original = find(entry, TUPLE_ORIGINAL)?;
     let protocol = find(original, TUPLE_PROTOCOL)?;
     let port = u16::from_be_bytes(find(protocol, 3)?.try_into().ok()?);
     let status = u32::from_be_bytes(find(entry, ATTRIBUTE_STATUS)?.try_into().ok()?);
-    let is_meant = find(protocol, 1)? == [libc::IPPROTO_UDP as u8]
+    let is_match = find(protocol, 1)? == [libc::IPPROTO_UDP as u8]
         && ports.contains(&port)
         && status & (SOURCE_NAT | DESTINATION_NAT) != SOURCE_NAT;
-    is_meant.then(|| {
-        Request::with_body(DELETE, ACKNOWLEDGE, header).attribute(TUPLE_ORIGINAL, &[original])
+    is_match.then(|| {
+        Request::with_body(CT_DELETE, ACKNOWLEDGE, header).attribute(TUPLE_ORIGINAL, &[original])
     })
 }
 
-const ANYWHERE: (IpAddr, u16) = (IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
+const UNSPECIFIED: (IpAddr, u16) = (IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
-fn socket(address: SocketAddrV4) -> (IpAddr, u16) {
+fn to_ip_and_port(address: SocketAddrV4) -> (IpAddr, u16) {
     (IpAddr::V4(*address.ip()), address.port())
 }
 
-fn forgetting(of_original: u32, of_reply: u32) -> Request {
+fn flush_request(original_flags: u32, reply_flags: u32) -> Request {
     let mut filter = Vec::new();
-    for (kind, parts) in [(1, of_original), (2, of_reply)] {
+    for (kind, parts) in [(1, original_flags), (2, reply_flags)] {
         append_attribute(&mut filter, kind, &[&parts.to_ne_bytes()]);
     }
-    Request::with_body(DELETE, ACKNOWLEDGE, &[libc::AF_INET as u8, 0, 0, 0])
+    Request::with_body(CT_DELETE, ACKNOWLEDGE, &[libc::AF_INET as u8, 0, 0, 0])
         .attribute(ATTRIBUTE_FILTER, &[&filter])
 }
 

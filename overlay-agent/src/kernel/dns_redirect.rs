@@ -87,8 +87,8 @@ impl DnsRedirect {
     fn flush_conntrack(&self) {
         let DnsRedirectSpec { original, udp, .. } = self.spec;
         for mut request in [
-            conntrack::forget(original),
-            conntrack::forget_answered_by(*udp.ip()),
+            conntrack::flush_by_destination(original),
+            conntrack::flush_by_reply_source(*udp.ip()),
         ] {
             let _ = self.socket.send_and_ack(request.bytes_with_sequence(0));
         }

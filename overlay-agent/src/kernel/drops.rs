@@ -17,7 +17,7 @@ pub const CLEARTEXT: &str = "cleartext";
 
 /// A counter of this network namespace.
 #[derive(Debug, PartialEq, Eq, Serialize)]
-pub struct KernelDrop {
+pub struct KernelDropCounter {
     /// The kernel's name of it, or that of the counter in table `inet overlay`.
     pub counter: String,
     /// `None` where nothing counts: no such counter in this kernel, or no firewall table of ours.
@@ -36,7 +36,7 @@ pub enum DropCountersError {
 }
 
 /// What there is to count in this network namespace.
-pub async fn read() -> Result<Vec<KernelDrop>, DropCountersError> {
+pub async fn read() -> Result<Vec<KernelDropCounter>, DropCountersError> {
     let errors = match xfrm::error_counters() {
         Ok(errors) => errors,
         Err(xfrm::XfrmError::Statistics { error, .. })
@@ -48,31 +48,34 @@ pub async fn read() -> Result<Vec<KernelDrop>, DropCountersError> {
     };
     let firewall = match firewall::counters().await {
         Err(_) if !firewall::is_nft_available().await => None,
-        counted => counted?,
+        result => result?,
     };
-    Ok(list(errors, firewall))
+    Ok(collect_counters(errors, firewall))
 }
 
 /// Those that show a barrier at work, whatever they say, then the XFRM errors that occurred.
-fn list(mut errors: BTreeMap<String, u64>, firewall: Option<FirewallCounters>) -> Vec<KernelDrop> {
+fn collect_counters(
+    mut errors: BTreeMap<String, u64>,
+    firewall: Option<FirewallCounters>,
+) -> Vec<KernelDropCounter> {
     let injected = firewall.map(|counters| counters.local_injection);
     let stray = firewall.map(|counters| counters.stray);
     let mut drops = vec![
-        KernelDrop {
+        KernelDropCounter {
             counter: BLOCK_POLICY.to_owned(),
             packets: errors.remove(BLOCK_POLICY),
             bytes: None,
             text: "The kernel's IPsec policy dropped a packet of an encrypted network, because the \
                  packet would have left the host unencrypted.",
         },
-        KernelDrop {
+        KernelDropCounter {
             counter: LOCAL_INJECTION.to_owned(),
             packets: injected.map(|count| count.packets),
             bytes: injected.map(|count| count.bytes),
             text: "The firewall dropped a datagram that a local process sent to the overlay's \
                  VXLAN port.",
         },
-        KernelDrop {
+        KernelDropCounter {
             counter: STRAY.to_owned(),
             packets: stray.map(|count| count.packets),
             bytes: stray.map(|count| count.bytes),
@@ -81,7 +84,7 @@ fn list(mut errors: BTreeMap<String, u64>, firewall: Option<FirewallCounters>) -
         },
     ];
     let cleartext = firewall.and_then(|counters| counters.cleartext);
-    drops.extend(cleartext.map(|count| KernelDrop {
+    drops.extend(cleartext.map(|count| KernelDropCounter {
         counter: CLEARTEXT.to_owned(),
         packets: Some(count.packets),
         bytes: Some(count.bytes),
@@ -90,7 +93,7 @@ fn list(mut errors: BTreeMap<String, u64>, firewall: Option<FirewallCounters>) -
              VXLAN port.",
     }));
     let occurred = errors.into_iter().filter(|(_, packets)| *packets > 0);
-    drops.extend(occurred.map(|(counter, packets)| KernelDrop {
+    drops.extend(occurred.map(|(counter, packets)| KernelDropCounter {
         counter,
         packets: Some(packets),
         bytes: None,
@@ -103,7 +106,7 @@ fn list(mut errors: BTreeMap<String, u64>, firewall: Option<FirewallCounters>) -
 mod tests {
     use super::*;
 
-    fn packets(drops: &[KernelDrop]) -> Vec<(&str, Option<u64>)> {
+    fn packets(drops: &[KernelDropCounter]) -> Vec<(&str, Option<u64>)> {
         drops
             .iter()
             .map(|drop| (drop.counter.as_str(), drop.packets))
@@ -111,20 +114,20 @@ mod tests {
     }
 
     #[test]
-    fn barriers_are_listed_always_and_other_xfrm_errors_once_they_occurred() {
+    fn lists_barrier_counters_and_nonzero_xfrm_errors() {
         let errors = [
             ("XfrmInError", 0),
             (BLOCK_POLICY, 0),
             ("XfrmInStateProtoError", 3),
         ];
         let errors = errors.map(|(name, packets)| (name.to_owned(), packets));
-        let count = |packets, bytes| firewall::Count { packets, bytes };
+        let count = |packets, bytes| firewall::PacketCounter { packets, bytes };
         let counters = FirewallCounters {
             local_injection: count(2, 120),
             stray: count(1, 60),
             cleartext: None,
         };
-        let drops = list(errors.into(), Some(counters));
+        let drops = collect_counters(errors.into(), Some(counters));
         assert_eq!(
             packets(&drops),
             [
@@ -138,8 +141,8 @@ mod tests {
     }
 
     #[test]
-    fn a_counter_that_is_not_there_is_not_zero() {
-        let drops = list(BTreeMap::new(), None);
+    fn missing_counter_is_none_rather_than_zero() {
+        let drops = collect_counters(BTreeMap::new(), None);
         assert_eq!(
             packets(&drops),
             [(BLOCK_POLICY, None), (LOCAL_INJECTION, None), (STRAY, None)]

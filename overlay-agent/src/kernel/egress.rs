@@ -17,8 +17,8 @@ use super::{
 };
 
 /// Documentation addresses (RFC 5737, RFC 3849) that stand for the Internet in route lookups. No packet is sent to them.
-const OUTSIDE_V4: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 201);
-const OUTSIDE_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0xfffe, 0, 0, 0, 0, 1);
+const EXTERNAL_ADDRESS_V4: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 201);
+const EXTERNAL_ADDRESS_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0xfffe, 0, 0, 0, 0, 1);
 
 /// Sets [`UnderlayState::gateway_accepts`] and [`UnderlayState::egress_blocks`].
 pub(super) async fn gather(
@@ -33,8 +33,8 @@ pub(super) async fn gather(
     }
     let mut rules = firewall.foreign_rules().await?;
     facts.gateway_accepts = rules.gateway_accepts().await;
-    let uplink_v4 = routes.egress_device(OUTSIDE_V4.into()).await;
-    let uplink_v6 = routes.egress_device(OUTSIDE_V6.into()).await;
+    let uplink_v4 = routes.egress_device(EXTERNAL_ADDRESS_V4.into()).await;
+    let uplink_v6 = routes.egress_device(EXTERNAL_ADDRESS_V6.into()).await;
     for gateway in routing.gateways.iter().filter(|gateway| gateway.egress) {
         for subnet in &routing.cluster_subnets {
             if !gateway.addresses.iter().any(|it| subnet.contains(it)) {

@@ -19,7 +19,7 @@ pub struct EndpointCounters {
     /// Index of the device on the host, which changes when it is made anew.
     pub index: u32,
     /// `None` if the interface went away meanwhile.
-    pub counted: Option<InterfaceCounters>,
+    pub counters: Option<InterfaceCounters>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,32 +33,38 @@ pub struct InterfaceCounters {
 /// The counters of all endpoints of this network namespace, by the name of the device on the host.
 pub async fn read() -> Result<BTreeMap<String, EndpointCounters>, RtnlError> {
     let handle = Handle::open()?;
-    let question = RouteNetlinkMessage::GetLink(LinkMessage::default());
-    let pairs = handle.dump("devices", question, |object| match object {
-        RouteNetlinkMessage::NewLink(message) => Pair::of(&message),
+    let request = RouteNetlinkMessage::GetLink(LinkMessage::default());
+    let pairs = handle.dump("devices", request, |object| match object {
+        RouteNetlinkMessage::NewLink(message) => DevicePair::from_message(&message),
         _ => None,
     });
     let mut all = BTreeMap::new();
     for pair in pairs.await? {
-        let counted = inside(&handle, &pair).await?;
+        let stats = read_peer_counters(&handle, &pair).await?;
         let index = pair.index;
-        all.insert(pair.name, EndpointCounters { index, counted });
+        all.insert(
+            pair.name,
+            EndpointCounters {
+                index,
+                counters: stats,
+            },
+        );
     }
     Ok(all)
 }
 
 /// An endpoint's device on the host, and where its other end is.
 #[derive(Debug, PartialEq, Eq)]
-struct Pair {
+struct DevicePair {
     name: String,
     index: u32,
-    other_end: u32,
+    peer_index: u32,
     /// The kernel's number for the other end's namespace; `None` is that of the host.
     netns: Option<i32>,
 }
 
-impl Pair {
-    fn of(message: &LinkMessage) -> Option<Self> {
+impl DevicePair {
+    fn from_message(message: &LinkMessage) -> Option<Self> {
         let (mut name, mut other_end, mut netns) = (None, None, None);
         for attribute in &message.attributes {
             match attribute {
@@ -73,15 +79,18 @@ impl Pair {
                 .filter(|name| name.starts_with(ENDPOINT_PREFIX))?
                 .clone(),
             index: message.header.index,
-            other_end: other_end?,
+            peer_index: other_end?,
             netns,
         })
     }
 }
 
 /// Asks for the other end from here (`IFLA_TARGET_NETNSID`), so that no thread has to go there.
-async fn inside(handle: &Handle, pair: &Pair) -> Result<Option<InterfaceCounters>, RtnlError> {
-    let mut request = handle.inner().link().get().match_index(pair.other_end);
+async fn read_peer_counters(
+    handle: &Handle,
+    pair: &DevicePair,
+) -> Result<Option<InterfaceCounters>, RtnlError> {
+    let mut request = handle.inner().link().get().match_index(pair.peer_index);
     let netns = pair.netns.map(LinkAttribute::IfNetnsId);
     request.message_mut().attributes.extend(netns);
     let mut found = request.execute();
@@ -95,10 +104,10 @@ async fn inside(handle: &Handle, pair: &Pair) -> Result<Option<InterfaceCounters
         // The device, or its namespace, is gone.
         &[libc::ENODEV, libc::EINVAL],
     )?;
-    Ok(message.flatten().as_ref().and_then(counters))
+    Ok(message.flatten().as_ref().and_then(parse_counters))
 }
 
-fn counters(message: &LinkMessage) -> Option<InterfaceCounters> {
+fn parse_counters(message: &LinkMessage) -> Option<InterfaceCounters> {
     message
         .attributes
         .iter()

@@ -51,18 +51,18 @@ pub enum EndpointLinkError {
         "{netns} already has an interface {interface}{REMEDY}remove that interface, or choose \
          another interface name for the endpoint"
     )]
-    InterfaceTaken { interface: String, netns: String },
+    InterfaceExists { interface: String, netns: String },
     /// The name of the host-side device is another's, or another endpoint's.
     #[error(
         "device {device} is {found}, not the host side of this endpoint{REMEDY}remove it (`ip link delete {device}`)"
     )]
-    DeviceTaken { device: String, found: String },
+    DeviceNameInUse { device: String, found: String },
     /// Another has a route there.
     #[error(
         "{netns} already has a route with the same destination as {route}{REMEDY}remove the \
          existing route (`ip route delete`), or omit the new route"
     )]
-    RouteTaken { route: Route, netns: String },
+    RouteExists { route: Route, netns: String },
     #[error("the endpoint's namespace path and interface name are too long: they need {length} bytes \
          in the device alias, and the limit is {limit}{REMEDY}use a shorter path for the \
          namespace", limit = alias::LIMIT)]
@@ -78,7 +78,7 @@ pub enum EndpointLinkError {
 /// Settings of the host side, below `net/`: until `endpoint_tx` is attached, and should it ever be
 /// gone, nothing that a container sends may reach the host's IP stack. No address is on the device
 /// and no route leads there, so strict reverse-path filtering refuses every source.
-const HOST_SIDE: [(&str, &str, &str); 7] = [
+const HOST_SIDE_SYSCTLS: [(&str, &str, &str); 7] = [
     ("ipv6", "disable_ipv6", "1"),
     ("ipv4", "forwarding", "0"),
     ("ipv4", "rp_filter", "1"),
@@ -92,31 +92,31 @@ const HOST_SIDE: [(&str, &str, &str); 7] = [
 ///
 /// What was changed on a pair, or cannot be examined any more, is in [`EndpointLink::altered`].
 pub async fn observe(handle: &Handle) -> Result<BTreeMap<String, EndpointLink>, EndpointLinkError> {
-    observe_beside(&links::list(handle).await?, Seen::default()).await
+    observe_with_scan(&links::list(handle).await?, NamespaceScan::default()).await
 }
 
 /// The pair with this host side.
 pub async fn observe_one(device: &str) -> Result<Option<EndpointLink>, EndpointLinkError> {
-    let Some(device) = find(&Handle::open()?, device).await? else {
+    let Some(device) = find_host_side(&Handle::open()?, device).await? else {
         return Ok(None);
     };
-    endpoint(&device, look_inside(&device).await?).map(Some)
+    build_endpoint_link(&device, inspect_peer(&device).await?).map(Some)
 }
 
 /// As [`observe`] among these devices, without a look into the namespaces that were looked into
 /// already.
-pub async fn observe_beside(
+pub async fn observe_with_scan(
     devices: &BTreeMap<String, LinkDevice>,
-    mut seen: Seen,
+    mut scan: NamespaceScan,
 ) -> Result<BTreeMap<String, EndpointLink>, EndpointLinkError> {
     let mut endpoints = BTreeMap::new();
     for (name, device) in devices {
         if is_endpoint(device) {
-            let inside = match seen.take(device) {
+            let inside = match scan.take(device) {
                 Some(inside) => inside,
-                None => look_inside(device).await?,
+                None => inspect_peer(device).await?,
             };
-            endpoints.insert(name.clone(), endpoint(device, inside)?);
+            endpoints.insert(name.clone(), build_endpoint_link(device, inside)?);
         }
     }
     Ok(endpoints)
@@ -125,62 +125,62 @@ pub async fn observe_beside(
 /// Container's ends that were found as they should be, for a look that is not done at one go: looking
 /// into a thousand namespaces takes seconds.
 #[derive(Debug, Default)]
-pub struct Seen {
-    inside: BTreeMap<String, (LinkDevice, Found)>,
+pub struct NamespaceScan {
+    results: BTreeMap<String, (LinkDevice, PeerInspection)>,
     /// The host sides that are still to be looked behind; `None` before they are listed.
-    left: Option<Vec<LinkDevice>>,
+    pending: Option<Vec<LinkDevice>>,
 }
 
-impl Seen {
-    fn take(&mut self, device: &LinkDevice) -> Option<Found> {
-        let (seen, inside) = self.inside.remove(&device.name)?;
-        is_same(&seen, device).then_some(inside)
+impl NamespaceScan {
+    fn take(&mut self, device: &LinkDevice) -> Option<PeerInspection> {
+        let (previous, inside) = self.results.remove(&device.name)?;
+        is_same_device(&previous, device).then_some(inside)
     }
 
     /// The endpoint is changed, and has to be looked at again.
-    fn forget(&mut self, device: &str) {
-        self.inside.remove(device);
+    fn invalidate(&mut self, device: &str) {
+        self.results.remove(device);
     }
 }
 
 /// Of the host side itself nothing is kept.
-fn is_same(seen: &LinkDevice, now: &LinkDevice) -> bool {
-    (seen.index, &seen.kind, &seen.alias) == (now.index, &now.kind, &now.alias)
+fn is_same_device(previous: &LinkDevice, now: &LinkDevice) -> bool {
+    (previous.index, &previous.kind, &previous.alias) == (now.index, &now.kind, &now.alias)
 }
 
 /// Looks into so many more namespaces; whether none is left. It may be dropped, and goes on where it
 /// was.
-pub async fn look(
+pub async fn scan_namespaces(
     handle: &Handle,
-    seen: &mut Seen,
-    at_most: usize,
+    scan: &mut NamespaceScan,
+    limit: usize,
 ) -> Result<bool, EndpointLinkError> {
-    let left = match &mut seen.left {
-        Some(left) => left,
-        left => {
+    let pending = match &mut scan.pending {
+        Some(pending) => pending,
+        pending => {
             let devices = links::list(handle).await?.into_values();
-            left.insert(devices.filter(is_endpoint).collect())
+            pending.insert(devices.filter(is_endpoint).collect())
         }
     };
-    for _ in 0..at_most {
-        let Some(device) = left.last() else {
+    for _ in 0..limit {
+        let Some(device) = pending.last() else {
             break;
         };
-        let inside = look_inside(device).await?;
-        let Some(device) = left.pop() else {
+        let inside = inspect_peer(device).await?;
+        let Some(device) = pending.pop() else {
             break;
         };
         // What is not as it should be is looked at once more before it is told.
-        if matches!(&inside, Found::Inside(_, inside) if inside.altered.is_none()) {
-            seen.inside.insert(device.name.clone(), (device, inside));
+        if matches!(&inside, PeerInspection::Present(_, inside) if inside.altered.is_none()) {
+            scan.results.insert(device.name.clone(), (device, inside));
         }
     }
-    Ok(left.is_empty())
+    Ok(pending.is_empty())
 }
 
 /// A process in the namespace of an endpoint that can't be reached by its name any more; `None` if there is none, or no
 /// such endpoint.
-pub async fn process_behind(
+pub async fn find_namespace_process(
     handle: &Handle,
     device: &str,
 ) -> Result<Option<u32>, EndpointLinkError> {
@@ -188,15 +188,15 @@ pub async fn process_behind(
         return Ok(None);
     };
     let own = Netns::current()?.id();
-    for (id, process) in netns::process_namespaces() {
+    for (id, pid) in netns::process_namespaces() {
         if id == own {
             continue;
         }
         // A process that has ended meanwhile is none.
-        if let Ok(netns) = Netns::open(&NetnsRef::Pid(process))
+        if let Ok(netns) = Netns::open(&NetnsRef::Pid(pid))
             && inside::examine(&netns, &device).await?.is_some()
         {
-            return Ok(Some(process));
+            return Ok(Some(pid));
         }
     }
     Ok(None)
@@ -204,7 +204,7 @@ pub async fn process_behind(
 
 /// The name that a container engine gave the other end of `device` in a namespace; `None` as long as it is not there. The
 /// container reaches `subnets` by no other way from then on.
-pub async fn taken(
+pub async fn secure_moved_interface(
     device: &str,
     netns: &NetnsRef,
     subnets: Vec<IpNet>,
@@ -215,7 +215,7 @@ pub async fn taken(
 }
 
 /// Whether an interface is in the namespace of the caller.
-pub fn is_here(interface: &str) -> bool {
+pub fn interface_exists(interface: &str) -> bool {
     nix::net::if_::if_nametoindex(interface).is_ok()
 }
 
@@ -230,28 +230,28 @@ fn is_endpoint(device: &LinkDevice) -> bool {
 
 /// What can be said of the container's end of a pair.
 #[derive(Debug)]
-enum Found {
-    HalfMade,
+enum PeerInspection {
+    Incomplete,
     /// Of a container engine, which moves and sets up the container's end.
-    Engine(Alias, MacAddr),
-    Lost(Alias, String),
-    Inside(Alias, Inside),
+    RuntimeManaged(Alias, MacAddr),
+    Unreachable(Alias, String),
+    Present(Alias, Inside),
 }
 
-async fn look_inside(device: &LinkDevice) -> Result<Found, EndpointLinkError> {
+async fn inspect_peer(device: &LinkDevice) -> Result<PeerInspection, EndpointLinkError> {
     let Some(alias) = device.alias.as_deref().and_then(Alias::parse) else {
-        return Ok(Found::HalfMade);
+        return Ok(PeerInspection::Incomplete);
     };
     if let NetnsRef::Runtime(mac) = alias.netns {
-        return Ok(Found::Engine(alias, mac));
+        return Ok(PeerInspection::RuntimeManaged(alias, mac));
     }
     let inside = match Netns::open(&alias.netns) {
         Ok(open) => inside::examine(&open, device).await?,
-        Err(error) => return Ok(Found::Lost(alias, error.to_string())),
+        Err(error) => return Ok(PeerInspection::Unreachable(alias, error.to_string())),
     };
     Ok(match inside {
-        Some(inside) => Found::Inside(alias, inside),
-        None => Found::Lost(
+        Some(inside) => PeerInspection::Present(alias, inside),
+        None => PeerInspection::Unreachable(
             alias,
             "the container interface is not in the endpoint's network namespace".to_owned(),
         ),
@@ -259,15 +259,18 @@ async fn look_inside(device: &LinkDevice) -> Result<Found, EndpointLinkError> {
 }
 
 /// The pair, with its host side as it is now.
-fn endpoint(device: &LinkDevice, found: Found) -> Result<EndpointLink, EndpointLinkError> {
-    let (Alias { netns, .. }, inside) = match found {
-        Found::HalfMade => {
-            return Ok(unknown(
+fn build_endpoint_link(
+    device: &LinkDevice,
+    inspection: PeerInspection,
+) -> Result<EndpointLink, EndpointLinkError> {
+    let (Alias { netns, .. }, inside) = match inspection {
+        PeerInspection::Incomplete => {
+            return Ok(unknown_endpoint_link(
                 device,
                 "the endpoint was only partially created".to_owned(),
             ));
         }
-        Found::Engine(Alias { netns, interface }, mac) => {
+        PeerInspection::RuntimeManaged(Alias { netns, interface }, mac) => {
             return Ok(EndpointLink {
                 netns,
                 interface,
@@ -275,18 +278,18 @@ fn endpoint(device: &LinkDevice, found: Found) -> Result<EndpointLink, EndpointL
                 addresses: Default::default(),
                 routes: Default::default(),
                 mtu: device.mtu,
-                altered: host_side_altered(device, device.mtu)?,
+                altered: host_side_drift(device, device.mtu)?,
                 implied_routes: Default::default(),
             });
         }
-        Found::Lost(Alias { netns, interface }, why) => {
+        PeerInspection::Unreachable(Alias { netns, interface }, reason) => {
             return Ok(EndpointLink {
                 netns,
                 interface,
-                ..unknown(device, why)
+                ..unknown_endpoint_link(device, reason)
             });
         }
-        Found::Inside(alias, inside) => (alias, inside),
+        PeerInspection::Present(alias, inside) => (alias, inside),
     };
     let Inside {
         interface,
@@ -299,7 +302,7 @@ fn endpoint(device: &LinkDevice, found: Found) -> Result<EndpointLink, EndpointL
     } = inside;
     let altered = match altered {
         Some(altered) => Some(altered),
-        None => host_side_altered(device, mtu)?,
+        None => host_side_drift(device, mtu)?,
     };
     Ok(EndpointLink {
         netns,
@@ -314,7 +317,7 @@ fn endpoint(device: &LinkDevice, found: Found) -> Result<EndpointLink, EndpointL
 }
 
 /// An endpoint of which nothing but the host side is known.
-fn unknown(device: &LinkDevice, why: String) -> EndpointLink {
+fn unknown_endpoint_link(device: &LinkDevice, reason: String) -> EndpointLink {
     EndpointLink {
         netns: NetnsRef::Path(Default::default()),
         interface: String::new(),
@@ -322,12 +325,12 @@ fn unknown(device: &LinkDevice, why: String) -> EndpointLink {
         addresses: Default::default(),
         routes: Default::default(),
         mtu: device.mtu,
-        altered: Some(why),
+        altered: Some(reason),
         implied_routes: Default::default(),
     }
 }
 
-fn host_side_altered(device: &LinkDevice, mtu: u32) -> Result<Option<String>, EndpointLinkError> {
+fn host_side_drift(device: &LinkDevice, mtu: u32) -> Result<Option<String>, EndpointLinkError> {
     let name = &device.name;
     if !device.up {
         return Ok(Some(format!("{name} is down")));
@@ -338,7 +341,7 @@ fn host_side_altered(device: &LinkDevice, mtu: u32) -> Result<Option<String>, En
     if device.mtu != mtu {
         return Ok(Some(format!("{name} has MTU {}", device.mtu)));
     }
-    for (path, value) in host_side_settings(name) {
+    for (path, value) in host_side_sysctls(name) {
         if let Some(found) = sysctl::read(&path)?
             && found != value
         {
@@ -348,18 +351,18 @@ fn host_side_altered(device: &LinkDevice, mtu: u32) -> Result<Option<String>, En
     Ok(None)
 }
 
-fn host_side_settings(device: &str) -> impl Iterator<Item = (String, &'static str)> {
-    HOST_SIDE
+fn host_side_sysctls(device: &str) -> impl Iterator<Item = (String, &'static str)> {
+    HOST_SIDE_SYSCTLS
         .into_iter()
         .map(move |(family, name, value)| (format!("net/{family}/conf/{device}/{name}"), value))
 }
 
-pub(super) async fn change(
+pub(super) async fn apply_change(
     handle: &Handle,
-    seen: &mut Seen,
+    scan: &mut NamespaceScan,
     change: &Change<String, EndpointLink>,
 ) -> Result<(), EndpointLinkError> {
-    seen.forget(change.key());
+    scan.invalidate(change.key());
     match change {
         Change::Set(name, link) => create(handle, name, link).await,
         Change::Remove(name) => detach(handle, name).await,
@@ -371,18 +374,18 @@ pub(super) async fn change(
 pub async fn create(
     handle: &Handle,
     device: &str,
-    wanted: &EndpointLink,
+    desired: &EndpointLink,
 ) -> Result<(), EndpointLinkError> {
     let alias = Alias {
-        interface: wanted.interface.clone(),
-        netns: wanted.netns.clone(),
+        interface: desired.interface.clone(),
+        netns: desired.netns.clone(),
     };
     let alias = alias.to_string();
-    if matches!(wanted.netns, NetnsRef::Runtime(_)) {
-        return create_for_engine(handle, device, &alias, wanted).await;
+    if matches!(desired.netns, NetnsRef::Runtime(_)) {
+        return create_for_runtime(handle, device, &alias, desired).await;
     }
-    let netns = Netns::open(&wanted.netns)?;
-    if netns.id() == Netns::current()?.id() && wanted.netns != NetnsRef::Host {
+    let netns = Netns::open(&desired.netns)?;
+    if netns.id() == Netns::current()?.id() && desired.netns != NetnsRef::Host {
         return Err(EndpointLinkError::HostNetns {
             device: device.to_owned(),
             netns: netns.to_string(),
@@ -393,29 +396,32 @@ pub async fn create(
             length: alias.len(),
         });
     }
-    if let Some(existing) = find(handle, device).await? {
-        let there = inside::examine(&netns, &existing).await?;
-        if there.is_some_and(|inside| inside.interface == wanted.interface) {
-            return complete(handle, &existing, &alias, &netns, wanted).await;
+    if let Some(existing) = find_host_side(handle, device).await? {
+        let peer = inside::examine(&netns, &existing).await?;
+        if peer.is_some_and(|inside| inside.interface == desired.interface) {
+            return configure_pair(handle, &existing, &alias, &netns, desired).await;
         }
         detach(handle, device).await?;
     }
-    pair::add(handle, device, Some(&netns), wanted).await?;
-    let completed = match links::get(handle, device).await {
-        Ok(made) => complete(handle, &made, &alias, &netns, wanted).await,
+    pair::add(handle, device, Some(&netns), desired).await?;
+    let result = match links::get(handle, device).await {
+        Ok(created) => configure_pair(handle, &created, &alias, &netns, desired).await,
         Err(error) => Err(error.into()),
     };
-    if completed.is_err() {
+    if result.is_err() {
         // The first error says why; a device left behind shows when it is next observed.
         let _ = detach(handle, device).await;
     }
-    completed
+    result
 }
 
 /// The host side of a pair, if it is there.
-async fn find(handle: &Handle, device: &str) -> Result<Option<LinkDevice>, EndpointLinkError> {
+async fn find_host_side(
+    handle: &Handle,
+    device: &str,
+) -> Result<Option<LinkDevice>, EndpointLinkError> {
     match links::find(handle, device).await? {
-        Some(found) if !is_endpoint(&found) => Err(EndpointLinkError::DeviceTaken {
+        Some(found) if !is_endpoint(&found) => Err(EndpointLinkError::DeviceNameInUse {
             device: device.to_owned(),
             found: found.kind.to_string(),
         }),
@@ -424,51 +430,51 @@ async fn find(handle: &Handle, device: &str) -> Result<Option<LinkDevice>, Endpo
 }
 
 /// Makes a pair whose other end stays on the host, down, until a container engine takes it. Wherever that end is, it stays.
-async fn create_for_engine(
+async fn create_for_runtime(
     handle: &Handle,
     device: &str,
     alias: &str,
-    wanted: &EndpointLink,
+    desired: &EndpointLink,
 ) -> Result<(), EndpointLinkError> {
-    let existing = match find(handle, device).await? {
+    let existing = match find_host_side(handle, device).await? {
         Some(existing) => existing,
         None => {
-            pair::add(handle, device, None, wanted).await?;
+            pair::add(handle, device, None, desired).await?;
             links::get(handle, device).await?
         }
     };
-    set_host_side(handle, &existing, alias, wanted).await?;
+    configure_host_side(handle, &existing, alias, desired).await?;
     bring_up(handle, &existing).await
 }
 
 /// The host side comes up last: the container sends nothing before both are complete.
-async fn complete(
+async fn configure_pair(
     handle: &Handle,
     device: &LinkDevice,
     alias: &str,
     netns: &Netns,
-    wanted: &EndpointLink,
+    desired: &EndpointLink,
 ) -> Result<(), EndpointLinkError> {
-    set_host_side(handle, device, alias, wanted).await?;
-    inside::complete(netns, device, wanted).await?;
+    configure_host_side(handle, device, alias, desired).await?;
+    inside::complete(netns, device, desired).await?;
     bring_up(handle, device).await
 }
 
-async fn set_host_side(
+async fn configure_host_side(
     handle: &Handle,
     device: &LinkDevice,
     alias: &str,
-    wanted: &EndpointLink,
+    desired: &EndpointLink,
 ) -> Result<(), EndpointLinkError> {
     let name = &device.name;
-    for (path, value) in host_side_settings(name) {
+    for (path, value) in host_side_sysctls(name) {
         if sysctl::read(&path)?.is_some() {
             sysctl::write(&path, value)?;
         }
     }
     let message = LinkUnspec::new_with_index(device.index)
         .nocontroller()
-        .mtu(wanted.mtu)
+        .mtu(desired.mtu)
         .append_extra_attribute(LinkAttribute::IfAlias(alias.to_owned()))
         .build();
     links::change(handle, format!("configure device {name}"), message).await?;

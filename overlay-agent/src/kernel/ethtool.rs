@@ -13,11 +13,11 @@ const ETHTOOL_GSSET_INFO: u32 = 0x37;
 const ETHTOOL_SFEATURES: u32 = 0x3b;
 const ETH_SS_FEATURES: u32 = 4;
 /// `ETH_GSTRING_LEN` in words.
-const NAME: usize = 8;
+const FEATURE_NAME_WORDS: usize = 8;
 const SIOCETHTOOL: libc::Ioctl = 0x8946;
 
 /// How the names begin of the features by which a device takes GSO packets of a tunnel.
-const TUNNELS: [&[u8]; 3] = [b"tx-gre-", b"tx-ipxip", b"tx-udp_tnl-"];
+const TUNNEL_FEATURE_PREFIXES: [&[u8]; 3] = [b"tx-gre-", b"tx-ipxip", b"tx-udp_tnl-"];
 
 /// The speed of a link in Mbit/s; `None` if its driver does not know.
 pub fn speed(device: &str) -> Option<u32> {
@@ -32,33 +32,36 @@ pub fn speed(device: &str) -> Option<u32> {
 }
 
 /// Whether GRO is on, for a device of the calling thread's network namespace.
-pub fn gro(device: &str) -> io::Result<bool> {
-    call(device, ETHTOOL_GGRO, 0).map(|value| value != 0)
+pub fn is_gro_enabled(device: &str) -> io::Result<bool> {
+    value_ioctl(device, ETHTOOL_GGRO, 0).map(|value| value != 0)
 }
 
 /// Switches GRO. On a veth it makes the device take packets through NAPI, without which it accepts
 /// none from XDP.
 pub fn set_gro(device: &str, on: bool) -> io::Result<()> {
-    call(device, ETHTOOL_SGRO, u32::from(on)).map(|_| ())
+    value_ioctl(device, ETHTOOL_SGRO, u32::from(on)).map(|_| ())
 }
 
 /// Has the kernel cut GSO packets of tunnels up before they reach the device: it can't do so in a second tunnel.
-pub fn segment_tunnels(device: &str) -> io::Result<()> {
+pub fn disable_tunnel_offloads(device: &str) -> io::Result<()> {
     let mut info = [ETHTOOL_GSSET_INFO, 0, 0, 0, 0];
     info[2..4].copy_from_slice(&bytemuck::cast::<u64, [u32; 2]>(1 << ETH_SS_FEATURES));
     // SAFETY: `struct ethtool_sset_info` with room for the size of the one set that it names.
     unsafe { ioctl(device, &mut info) }?;
     let count = info[4];
     let mut names = vec![ETHTOOL_GSTRINGS, ETH_SS_FEATURES, count];
-    names.resize(3 + NAME * count as usize, 0);
+    names.resize(3 + FEATURE_NAME_WORDS * count as usize, 0);
     // SAFETY: `struct ethtool_gstrings` with room for all features, whose number is a constant of the kernel.
     unsafe { ioctl(device, &mut names) }?;
     let blocks = count.div_ceil(32);
     let mut features = vec![ETHTOOL_SFEATURES, blocks];
     features.resize(2 + 2 * blocks as usize, 0);
-    for (bit, name) in names[3..].chunks(NAME).enumerate() {
+    for (bit, name) in names[3..].chunks(FEATURE_NAME_WORDS).enumerate() {
         let name: &[u8] = bytemuck::cast_slice(name);
-        if TUNNELS.iter().any(|tunnel| name.starts_with(tunnel)) {
+        if TUNNEL_FEATURE_PREFIXES
+            .iter()
+            .any(|tunnel| name.starts_with(tunnel))
+        {
             // Valid, and not requested.
             features[2 + bit / 32 * 2] |= 1 << (bit % 32);
         }
@@ -67,7 +70,7 @@ pub fn segment_tunnels(device: &str) -> io::Result<()> {
     unsafe { ioctl(device, &mut features) }
 }
 
-fn call(device: &str, command: u32, data: u32) -> io::Result<u32> {
+fn value_ioctl(device: &str, command: u32, data: u32) -> io::Result<u32> {
     let mut value = [command, data];
     // SAFETY: the commands for GRO take a `struct ethtool_value`.
     unsafe { ioctl(device, &mut value) }?;
@@ -96,8 +99,8 @@ unsafe fn ioctl(device: &str, words: &mut [u32]) -> io::Result<()> {
     }
     // SAFETY: the kernel reads the NUL-terminated name from `request`, and reads and writes
     // at `ifru_data`, which points to `words`; both live until the call returns.
-    let done = unsafe { libc::ioctl(socket.as_raw_fd(), SIOCETHTOOL, &raw mut request) };
-    if done < 0 {
+    let result = unsafe { libc::ioctl(socket.as_raw_fd(), SIOCETHTOOL, &raw mut request) };
+    if result < 0 {
         return Err(io::Error::last_os_error());
     }
     Ok(())
@@ -109,8 +112,8 @@ mod tests {
 
     #[test]
     fn missing_device_and_long_name_are_errors() {
-        let missing = gro("no-such-device").unwrap_err();
+        let missing = is_gro_enabled("no-such-device").unwrap_err();
         assert_eq!(missing.raw_os_error(), Some(libc::ENODEV));
-        assert!(gro("a-name-that-is-too-long").is_err());
+        assert!(is_gro_enabled("a-name-that-is-too-long").is_err());
     }
 }

@@ -18,13 +18,15 @@ pub async fn execute(host: &mut Host, step: &Step) -> Result<(), HostError> {
         Step::Programs(Change::Set((), sizes)) => host.load_programs(sizes)?,
         Step::Programs(Change::Remove(())) => host.unload_programs()?,
         Step::Firewall(change) => match change.value() {
-            Some(wanted) => host.firewall.apply(wanted).await?,
+            Some(desired) => host.firewall.apply(desired).await?,
             None => host.firewall.remove().await?,
         },
         Step::FlowTable(Change::Set(..)) => host.set_flow_table().await?,
         Step::FlowTable(Change::Remove(())) => firewall::remove_flow_table().await?,
         Step::GatewayTable(change) => gateway_table::apply(host, change.value()).await?,
-        Step::Unreachable(change) => one(unreachable::apply_changes(host, &[change]).await)?,
+        Step::Unreachable(change) => {
+            single_result(unreachable::apply_changes(host, &[change]).await)?
+        }
         Step::Link(Change::Set(name, link)) => links::create(&host.rtnl, name, link).await?,
         Step::Link(Change::Remove(name)) => links::delete(&host.rtnl, name).await?,
         Step::DeviceAddress(Change::Set(it, ())) => addresses::add(&host.rtnl, it).await?,
@@ -37,20 +39,22 @@ pub async fn execute(host: &mut Host, step: &Step) -> Result<(), HostError> {
         }
         Step::Policy(Change::Set(key, policy)) => host.xfrm.add_policy(*key, *policy).await?,
         Step::Policy(Change::Remove(key)) => host.xfrm.delete_policy(*key).await?,
-        Step::State(Change::Set(key, state)) => one(install(host, &[(*key, state)]).await)?,
+        Step::State(Change::Set(key, state)) => {
+            single_result(install(host, &[(*key, state)]).await)?
+        }
         Step::State(Change::Remove(key)) => host.xfrm.delete_state(*key).await?,
         Step::Neighbour(Change::Set(it, ())) => neighbours::add(&host.rtnl, it).await?,
         Step::Neighbour(Change::Remove(it)) => neighbours::remove(&host.rtnl, it).await?,
         Step::EndpointLink(change) => {
-            endpoint_link::change(&host.rtnl, &mut host.namespace_scan, change).await?
+            endpoint_link::apply_change(&host.rtnl, &mut host.namespace_scan, change).await?
         }
-        Step::Attachment(change) => attachments::change(host, change).await?,
+        Step::Attachment(change) => attachments::apply_change(host, change).await?,
         Step::Config(change) => map_entries::apply_config(host, change).await?,
         Step::LocalPort(change) => map_entries::apply_local_port(host, change).await?,
         Step::Endpoint(change) => map_entries::apply_endpoint(host, change).await?,
         Step::Flood(change) => map_entries::apply_flood_target(host, change).await?,
         Step::Peer(Change::Set(key, entry)) => {
-            one(map_entries::put_peers(host, &[(key, entry)]).await)?
+            single_result(map_entries::put_peers(host, &[(key, entry)]).await)?
         }
         Step::Peer(Change::Remove(key)) => {
             host.change_maps(|maps| maps.peers.delete(key))?;
@@ -71,7 +75,7 @@ pub async fn execute(host: &mut Host, step: &Step) -> Result<(), HostError> {
     Ok(())
 }
 
-fn one(results: Vec<Result<(), HostError>>) -> Result<(), HostError> {
+fn single_result(results: Vec<Result<(), HostError>>) -> Result<(), HostError> {
     results.into_iter().collect()
 }
 
@@ -92,23 +96,24 @@ macro_rules! all {
 /// many; the results are in their order.
 pub async fn execute_batch(host: &mut Host, steps: &[Step]) -> Vec<Result<(), HostError>> {
     if steps.len() > 1 {
-        if let Some(all) = all!(steps, Step::Policy(Change::Set(key, policy)) => (*key, *policy)) {
-            return of_xfrm(host.xfrm.add_policies(&all).await);
+        if let Some(batch) = all!(steps, Step::Policy(Change::Set(key, policy)) => (*key, *policy))
+        {
+            return into_host_results(host.xfrm.add_policies(&batch).await);
         }
         if let Some(keys) = all!(steps, Step::Policy(Change::Remove(key)) => *key) {
-            return of_xfrm(host.xfrm.delete_policies(&keys).await);
+            return into_host_results(host.xfrm.delete_policies(&keys).await);
         }
-        if let Some(all) = all!(steps, Step::State(Change::Set(key, state)) => (*key, state)) {
-            return install(host, &all).await;
+        if let Some(batch) = all!(steps, Step::State(Change::Set(key, state)) => (*key, state)) {
+            return install(host, &batch).await;
         }
         if let Some(keys) = all!(steps, Step::State(Change::Remove(key)) => *key) {
-            return of_xfrm(host.xfrm.delete_states(&keys).await);
+            return into_host_results(host.xfrm.delete_states(&keys).await);
         }
-        if let Some(all) = all!(steps, Step::Peer(Change::Set(key, entry)) => (key, entry)) {
-            return map_entries::put_peers(host, &all).await;
+        if let Some(batch) = all!(steps, Step::Peer(Change::Set(key, entry)) => (key, entry)) {
+            return map_entries::put_peers(host, &batch).await;
         }
-        if let Some(all) = all!(steps, Step::Unreachable(change) => change) {
-            return unreachable::apply_changes(host, &all).await;
+        if let Some(batch) = all!(steps, Step::Unreachable(change) => change) {
+            return unreachable::apply_changes(host, &batch).await;
         }
     }
     let mut results = Vec::with_capacity(steps.len());
@@ -118,7 +123,7 @@ pub async fn execute_batch(host: &mut Host, steps: &[Step]) -> Vec<Result<(), Ho
     results
 }
 
-fn of_xfrm(results: Vec<Result<(), xfrm::XfrmError>>) -> Vec<Result<(), HostError>> {
+fn into_host_results(results: Vec<Result<(), xfrm::XfrmError>>) -> Vec<Result<(), HostError>> {
     results.into_iter().map(|result| Ok(result?)).collect()
 }
 

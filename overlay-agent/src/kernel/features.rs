@@ -36,9 +36,9 @@ pub async fn probe(firewall: &firewall::FirewallView) -> KernelFeatures {
         async { (bpf::supports_tcx(), bpf::supports_decap_l3()) },
     );
     KernelFeatures {
-        tcx: found("TCX", tcx),
-        decap_l3: found("BPF_F_ADJ_ROOM_DECAP_L3", decap_l3),
-        redirect_peer: found("bpf_redirect_peer", scrubs.copied()),
+        tcx: supported_or_log("TCX", tcx),
+        decap_l3: supported_or_log("BPF_F_ADJ_ROOM_DECAP_L3", decap_l3),
+        redirect_peer: supported_or_log("bpf_redirect_peer", scrubs.copied()),
         netkit,
         ipsec: false,
         ipv6,
@@ -47,8 +47,8 @@ pub async fn probe(firewall: &firewall::FirewallView) -> KernelFeatures {
     }
 }
 
-fn found(feature: &str, tried: Result<bool, impl std::fmt::Display>) -> bool {
-    tried.unwrap_or_else(|error| {
+fn supported_or_log(feature: &str, result: Result<bool, impl std::fmt::Display>) -> bool {
+    result.unwrap_or_else(|error| {
         tracing::debug!(%error, "{feature}");
         false
     })
@@ -56,13 +56,13 @@ fn found(feature: &str, tried: Result<bool, impl std::fmt::Display>) -> bool {
 
 /// Why this kernel cannot remember flows; `None` if it can.
 pub async fn flow_table_error() -> Option<String> {
-    let tried = run_on_thread(async || {
+    let result = run_on_thread(async || {
         unshare_network().map_err(|error| error.to_string())?;
-        let tried = firewall::probe_flow_table().await;
-        tried.map_err(|error| error.to_string())
+        let result = firewall::probe_flow_table().await;
+        result.map_err(|error| error.to_string())
     });
-    match tried.await {
-        Ok(tried) => tried.err(),
+    match result.await {
+        Ok(result) => result.err(),
         Err(error) => Some(error.to_string()),
     }
 }
@@ -96,13 +96,13 @@ pub async fn probe_ipsec(
     let (settings, families) = (settings.clone(), families.clone());
     run_on_thread(async move || {
         unshare_network().map_err(IpsecError::Namespace)?;
-        try_ipsec(ownership, &settings, &families).await
+        install_test_objects(ownership, &settings, &families).await
     })
     .await
     .map_err(IpsecError::Namespace)?
 }
 
-async fn try_ipsec(
+async fn install_test_objects(
     ownership: xfrm::Ownership,
     settings: &DataPlaneSettings,
     families: &BTreeSet<Family>,

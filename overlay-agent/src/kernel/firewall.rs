@@ -79,7 +79,7 @@ pub enum FirewallError {
 
 /// Packets and their bytes, from the IP header on.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Count {
+pub struct PacketCounter {
     pub packets: u64,
     pub bytes: u64,
 }
@@ -88,15 +88,15 @@ pub struct Count {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct FirewallCounters {
     /// What local processes sent to the underlay port.
-    pub local_injection: Count,
+    pub local_injection: PacketCounter,
     /// What came to the IP stack from a device of ours whose program should have taken it.
-    pub stray: Count,
+    pub stray: PacketCounter,
     /// What was about to leave in clear; `None` where the block policies alone see to that.
-    pub cleartext: Option<Count>,
+    pub cleartext: Option<PacketCounter>,
 }
 
-fn hint(said: &str) -> &'static str {
-    if said.contains("Operation not permitted") {
+fn hint(stderr: &str) -> &'static str {
+    if stderr.contains("Operation not permitted") {
         " (this requires root, or CAP_NET_ADMIN in this network namespace; a table that is owned \
          by another daemon can only be changed by that daemon)"
     } else {
@@ -106,9 +106,9 @@ fn hint(said: &str) -> &'static str {
 
 /// One kind of the agent's accept rules in a foreign chain. Indices count all rules of the chain.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Accept {
+struct AcceptRuleState {
     /// Whether the rule is installed once, and at its position.
-    in_force: bool,
+    in_place: bool,
     /// The indices of the installed copies.
     installed: Vec<usize>,
     /// The index at which the rule belongs; `None` if the chain needs no such rule.
@@ -145,7 +145,7 @@ impl RulesetSnapshot {
     /// So each object is listed by a process of its own, all of them side by side.
     async fn read() -> Result<Self, FirewallError> {
         let chains = nft::list_chains().await?;
-        let mut passed = foreign::chains(&chains);
+        let mut traversed = foreign::chains(&chains);
         let mut owned = BTreeSet::new();
         let (mut read_only, mut dormant) = (BTreeSet::new(), BTreeSet::new());
         for (family, name) in foreign::with_flags(&chains) {
@@ -154,27 +154,31 @@ impl RulesetSnapshot {
                 chain.table == name && foreign::family(chain.family) == Some(family.as_str())
             };
             if foreign::has_flag(&table, "dormant") {
-                dormant.extend(passed.iter().filter(|chain| inside(chain)).cloned());
+                dormant.extend(traversed.iter().filter(|chain| inside(chain)).cloned());
             }
             if foreign::has_flag(&table, "owner") {
-                let (its, others) = passed.into_iter().partition(inside);
-                owned.extend(foreign::may_drop(&name, &table, &its));
-                read_only.extend(its);
-                passed = others;
+                let (in_table, others) = traversed.into_iter().partition(inside);
+                owned.extend(foreign::may_drop(&name, &table, &in_table));
+                read_only.extend(in_table);
+                traversed = others;
             }
         }
-        let foreign = try_join_all(passed.iter().map(async |chain| {
+        let foreign = try_join_all(traversed.iter().map(async |chain| {
             let name = chain.name();
             let rules = foreign_rules::list_chain(&name).await?;
             Ok::<_, FirewallError>((name, rules))
         }));
-        let ours = async |name| match table::is_listed(&chains, name) {
+        let list_own = async |name| match table::is_listed(&chains, name) {
             true => nft::list_table(name).await,
             false => Ok(None),
         };
-        let (table, esp, flows) = (ours(table::NAME), ours(esp::NAME), ours(flows::NAME));
+        let (table, esp, flows) = (
+            list_own(table::NAME),
+            list_own(esp::NAME),
+            list_own(flows::NAME),
+        );
         let (foreign, table, esp, flows, gateway) =
-            join5(foreign, table, esp, flows, ours(gateway::NAME)).await;
+            join5(foreign, table, esp, flows, list_own(gateway::NAME)).await;
         let mut rules = Tables::new();
         for (name, chain) in foreign? {
             let table = rules.entry((name.family, name.table)).or_default();
@@ -185,7 +189,7 @@ impl RulesetSnapshot {
             esp: esp?,
             flows: flows?,
             gateway: gateway?.as_deref().map(gateway::digest),
-            foreign: passed,
+            foreign: traversed,
             read_only,
             dormant,
             rules: Mutex::new(rules),
@@ -215,17 +219,17 @@ pub struct FirewallView(Mutex<Option<(u32, Arc<RulesetSnapshot>)>>);
 impl FirewallView {
     async fn snapshot(&self) -> Result<Arc<RulesetSnapshot>, FirewallError> {
         let generation = generation::now();
-        let known = self.cache().clone();
-        if let Some((of, listed)) = known
-            && Some(of) == generation
+        let cached = self.cache().clone();
+        if let Some((cached_generation, snapshot)) = cached
+            && Some(cached_generation) == generation
         {
-            return Ok(listed);
+            return Ok(snapshot);
         }
-        let listed = Arc::new(RulesetSnapshot::read().await?);
+        let snapshot = Arc::new(RulesetSnapshot::read().await?);
         // It may have changed between two commands.
-        let still = generation.filter(|_| generation::now() == generation);
-        *self.cache() = still.map(|generation| (generation, listed.clone()));
-        Ok(listed)
+        let unchanged = generation.filter(|_| generation::now() == generation);
+        *self.cache() = unchanged.map(|generation| (generation, snapshot.clone()));
+        Ok(snapshot)
     }
 
     fn cache(&self) -> std::sync::MutexGuard<'_, Option<(u32, Arc<RulesetSnapshot>)>> {
@@ -234,9 +238,9 @@ impl FirewallView {
 
     /// Our firewall as it is; `None` if nothing of it is there.
     pub async fn observe(&self) -> Result<Option<Firewall>, FirewallError> {
-        let listed = self.snapshot().await?;
-        let accepts = read_accept_rules(&listed, &BTreeSet::new()).await?;
-        Ok(observed_firewall(&listed, &accepts))
+        let snapshot = self.snapshot().await?;
+        let accepts = read_accept_rules(&snapshot, &BTreeSet::new()).await?;
+        Ok(observed_firewall(&snapshot, &accepts))
     }
 
     /// The table that remembers flows.
@@ -266,44 +270,45 @@ impl FirewallView {
 
     /// Makes the firewall be `wanted`. The table is replaced in one transaction, so there is no instant
     /// without the drop, and stands also if an accept then fails.
-    pub async fn apply(&self, wanted: &Firewall) -> Result<(), FirewallError> {
-        let listed = self.snapshot().await?;
-        let accepts = read_accept_rules(&listed, &wanted.accepts).await?;
-        if observed_firewall(&listed, &accepts).as_ref() == Some(wanted) {
+    pub async fn apply(&self, desired: &Firewall) -> Result<(), FirewallError> {
+        let snapshot = self.snapshot().await?;
+        let accepts = read_accept_rules(&snapshot, &desired.accepts).await?;
+        if observed_firewall(&snapshot, &accepts).as_ref() == Some(desired) {
             return Ok(());
         }
-        let alone = Firewall {
+        let tables_only = Firewall {
             accepts: BTreeSet::new(),
-            ..wanted.clone()
+            ..desired.clone()
         };
-        let stands = |listed: &RulesetSnapshot| listed.own_tables() == Some(alone.clone());
+        let is_installed =
+            |snapshot: &RulesetSnapshot| snapshot.own_tables() == Some(tables_only.clone());
         let mut tables = Vec::new();
-        if !stands(&listed) {
-            tables.extend(table::replace(wanted));
-            tables.extend(esp::replace(&wanted.esp_from));
+        if !is_installed(&snapshot) {
+            tables.extend(table::replace(desired));
+            tables.extend(esp::replace(&desired.esp_from));
         }
         let action = "install the overlay's firewall rules";
-        apply_changes(action, tables, &wanted.accepts, &accepts).await?;
-        let listed = self.snapshot().await?;
-        if stands(&listed) {
+        apply_changes(action, tables, &desired.accepts, &accepts).await?;
+        let snapshot = self.snapshot().await?;
+        if is_installed(&snapshot) {
             return Ok(());
         }
-        let why = listed.own_tables().and_then(|tables| tables.altered);
-        Err(FirewallError::NotApplied(why.unwrap_or_else(|| {
+        let reason = snapshot.own_tables().and_then(|tables| tables.altered);
+        Err(FirewallError::NotApplied(reason.unwrap_or_else(|| {
             "another program is changing the rules at the same time".to_owned()
         })))
     }
 
     /// Removes the table and every accept of ours; what is not there is removed already.
     pub async fn remove(&self) -> Result<(), FirewallError> {
-        let listed = self.snapshot().await?;
+        let snapshot = self.snapshot().await?;
         let mut tables = Vec::new();
-        if listed.table.is_some() || listed.esp.is_some() {
+        if snapshot.table.is_some() || snapshot.esp.is_some() {
             tables.extend(table::remove());
             tables.extend(esp::replace(&BTreeSet::new()));
         }
         let action = "remove the overlay's firewall rules";
-        let accepts = read_accept_rules(&listed, &BTreeSet::new()).await?;
+        let accepts = read_accept_rules(&snapshot, &BTreeSet::new()).await?;
         apply_changes(action, tables, &BTreeSet::new(), &accepts).await
     }
 }
@@ -313,41 +318,41 @@ impl FirewallView {
 async fn apply_changes(
     action: &str,
     tables: Vec<Value>,
-    wanted: &BTreeSet<ForeignChain>,
-    found: &BTreeMap<ForeignChain, Accept>,
+    desired: &BTreeSet<ForeignChain>,
+    found: &BTreeMap<ForeignChain, AcceptRuleState>,
 ) -> Result<(), FirewallError> {
-    let accepts = accept_commands(wanted, found);
-    let together = [&tables]
+    let accepts = accept_commands(desired, found);
+    let combined = [&tables]
         .into_iter()
         .chain(accepts.values())
         .flatten()
         .cloned()
         .collect();
     let mut result = Ok(());
-    if accepts.is_empty() || nft::apply(action, together).await.is_err() {
+    if accepts.is_empty() || nft::apply(action, combined).await.is_err() {
         nft::apply(action, tables).await?;
         result = apply_accepts_per_chain(accepts).await;
     }
-    result.and(legacy::make_equal(wanted, found).await)
+    result.and(legacy::make_equal(desired, found).await)
 }
 
-fn writable_chains(listed: &RulesetSnapshot) -> Result<BTreeSet<ForeignChain>, FirewallError> {
+fn writable_chains(snapshot: &RulesetSnapshot) -> Result<BTreeSet<ForeignChain>, FirewallError> {
     let mut chains = legacy::chains()?;
-    chains.extend(listed.foreign.iter().cloned());
+    chains.extend(snapshot.foreign.iter().cloned());
     Ok(chains)
 }
 
 /// The agent's firewall as listed; `None` if nothing of it is there.
 fn observed_firewall(
-    listed: &RulesetSnapshot,
-    accepts: &BTreeMap<ForeignChain, Accept>,
+    snapshot: &RulesetSnapshot,
+    accepts: &BTreeMap<ForeignChain, AcceptRuleState>,
 ) -> Option<Firewall> {
     let installed = accepts
         .keys()
         .filter(|it| !accepts[it].installed.is_empty());
     let (in_force, displaced): (BTreeSet<_>, BTreeSet<_>) =
-        installed.cloned().partition(|it| accepts[it].in_force);
-    let tables = listed.own_tables().or_else(|| {
+        installed.cloned().partition(|it| accepts[it].in_place);
+    let tables = snapshot.own_tables().or_else(|| {
         (!in_force.is_empty() || !displaced.is_empty()).then(|| Firewall {
             altered: Some("the nftables table inet overlay is missing".to_owned()),
             ..Firewall::default()
@@ -383,8 +388,8 @@ async fn has_nft(view: &FirewallView, features: Option<KernelFeatures>) -> bool 
 }
 
 /// As [`FirewallView::apply`], for who does it once.
-pub async fn apply(wanted: &Firewall) -> Result<(), FirewallError> {
-    FirewallView::default().apply(wanted).await
+pub async fn apply(desired: &Firewall) -> Result<(), FirewallError> {
+    FirewallView::default().apply(desired).await
 }
 
 /// As [`FirewallView::remove`], for who does it once.
@@ -399,16 +404,16 @@ pub async fn is_nft_available() -> bool {
 
 /// The commands by which our accepts stand in `wanted` and nowhere else, by chain of nftables.
 fn accept_commands<'a>(
-    wanted: &BTreeSet<ForeignChain>,
-    found: &'a BTreeMap<ForeignChain, Accept>,
+    desired: &BTreeSet<ForeignChain>,
+    found: &'a BTreeMap<ForeignChain, AcceptRuleState>,
 ) -> BTreeMap<&'a ForeignChain, Vec<Value>> {
     let mut all = BTreeMap::new();
     for (chain, accept) in found {
-        let wanted = wanted.contains(chain);
-        if accept.in_force && wanted {
+        let desired = desired.contains(chain);
+        if accept.in_place && desired {
             continue;
         }
-        let mut commands = Vec::from_iter(foreign::insert(chain, accept).filter(|_| wanted));
+        let mut commands = Vec::from_iter(foreign::insert(chain, accept).filter(|_| desired));
         commands.extend(foreign::remove(chain, accept));
         if !commands.is_empty() {
             all.insert(chain, commands);
@@ -429,8 +434,8 @@ async fn apply_accepts_per_chain(
         );
         match nft::apply(&action, commands).await {
             // The chain has gone meanwhile, as those of a firewall that is loaded anew: it needs none.
-            Err(FirewallError::CommandFailed { stderr: said, .. }) if nft::says_missing(&said) => {}
-            done => result = result.and(done),
+            Err(FirewallError::CommandFailed { stderr, .. }) if nft::says_missing(&stderr) => {}
+            applied => result = result.and(applied),
         }
     }
     result
@@ -461,9 +466,9 @@ pub async fn counters() -> Result<Option<FirewallCounters>, FirewallError> {
 
 /// The agent's accept rules that are installed or `wanted`.
 async fn read_accept_rules(
-    listed: &Arc<RulesetSnapshot>,
-    wanted: &BTreeSet<ForeignChain>,
-) -> Result<BTreeMap<ForeignChain, Accept>, FirewallError> {
-    let mut rules = ForeignRules::list(listed.clone()).await?;
-    Ok(rules.accepts(wanted).await)
+    snapshot: &Arc<RulesetSnapshot>,
+    desired: &BTreeSet<ForeignChain>,
+) -> Result<BTreeMap<ForeignChain, AcceptRuleState>, FirewallError> {
+    let mut rules = ForeignRules::list(snapshot.clone()).await?;
+    Ok(rules.accepts(desired).await)
 }

@@ -51,7 +51,8 @@ impl Host {
         };
         let peers = objects.maps.peers.values();
         let expiry = bpf::since_boot() + LEASE_DURATION;
-        match conntrack::know(peers.flat_map(|peer| peer_flows(peer, config.port))).await {
+        match conntrack::create_entries(peers.flat_map(|peer| peer_flows(peer, config.port))).await
+        {
             Ok(()) => self.set_flow_lease(expiry),
             Err(error) => {
                 tracing::debug!(%error, "failed to create conntrack entries; encrypted traffic bypasses the flowtable");
@@ -69,7 +70,9 @@ impl Host {
             return;
         }
         let port = self.port;
-        if let Err(error) = conntrack::know(peers.flat_map(|peer| peer_flows(peer, port))).await {
+        if let Err(error) =
+            conntrack::create_entries(peers.flat_map(|peer| peer_flows(peer, port))).await
+        {
             tracing::debug!(%error, "failed to create conntrack entries; encrypted traffic bypasses the flowtable");
             self.revoke_flow_lease();
         }

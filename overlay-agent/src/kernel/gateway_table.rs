@@ -21,7 +21,7 @@ pub(super) async fn apply(host: &Host, desired: Option<&GatewayTable>) -> Result
         desired,
     );
     if !ports.is_empty()
-        && let Err(error) = conntrack::forget_ports(&ports).await
+        && let Err(error) = conntrack::flush_udp_ports(&ports).await
     {
         tracing::warn!(%error, "failed to delete conntrack entries; existing clients of published UDP ports reach \
              the new destination only after their entries expire");

@@ -137,9 +137,9 @@ pub struct Host {
     /// UDP port of the underlay.
     pub(super) port: u16,
     /// `None` before the first.
-    pub(super) route_scan: Option<clashes::Look>,
+    pub(super) route_scan: Option<clashes::RouteScan>,
     /// What [`Self::scan_namespaces`] has observed so far.
-    pub(super) namespace_scan: endpoint_link::Seen,
+    pub(super) namespace_scan: endpoint_link::NamespaceScan,
 }
 
 impl Host {
@@ -181,7 +181,7 @@ impl Host {
             cpu_steering: None,
             port: settings.port,
             route_scan: None,
-            namespace_scan: endpoint_link::Seen::default(),
+            namespace_scan: endpoint_link::NamespaceScan::default(),
             directories,
         })
     }
@@ -288,7 +288,7 @@ impl Host {
     /// Observes the namespaces of at most `at_most` endpoints, for the next observation. Returns
     /// whether it has observed all.
     pub async fn scan_namespaces(&mut self, limit: usize) -> Result<bool, HostError> {
-        Ok(endpoint_link::look(&self.rtnl, &mut self.namespace_scan, limit).await?)
+        Ok(endpoint_link::scan_namespaces(&self.rtnl, &mut self.namespace_scan, limit).await?)
     }
 
     /// Removes pins that cannot be taken over, and detaches their programs.

@@ -39,7 +39,7 @@ pub async fn observe(host: &mut Host, known: &Objects) -> Result<Objects, HostEr
         links: links::own_links(&devices)?,
         addresses: addresses::observe(&host.rtnl, &devices).await?,
         neighbours: neighbours::observe(&host.rtnl, &devices).await?.into(),
-        endpoints: endpoint_link::observe_beside(&devices, scan).await?,
+        endpoints: endpoint_link::observe_with_scan(&devices, scan).await?,
         attachments: attachments::observe(host)?,
         programs: (host.programs.pinned()).map(|pinned| map_sizes(pinned, &host.desired_sizes)),
         maps: map_entries::observe(host, &known.maps, &devices)?,

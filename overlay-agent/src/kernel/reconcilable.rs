@@ -8,16 +8,16 @@ use overlay_core::dataplane::{
 };
 
 use super::{
-    execute, facts,
+    execute,
     host::{Host, HostError},
-    observe,
+    observe, underlay,
 };
 
 impl Kernel for Host {
     type Error = HostError;
 
     async fn underlay_state(&mut self, desired: &DataPlane) -> Result<UnderlayState, HostError> {
-        facts::gather(self, desired).await
+        underlay::gather(self, desired).await
     }
 
     async fn observe(&mut self) -> Result<Objects, HostError> {

@@ -34,7 +34,7 @@ use overlay_ebpf::abi::PeerIndex;
 use crate::{
     finding::Finding,
     kernel::{
-        endpoint_link::process_behind,
+        endpoint_link::find_namespace_process,
         host::{Host, HostError},
         links,
         netns::{Netns, NetnsId},
@@ -471,7 +471,7 @@ impl Reconciler {
         self.moved.retain(|device, _| nameless.contains(device));
         for device in nameless {
             if !self.moved.contains_key(&device)
-                && let Ok(Some(process)) = process_behind(self.host.rtnl(), &device).await
+                && let Ok(Some(process)) = find_namespace_process(self.host.rtnl(), &device).await
             {
                 self.moved.insert(device, process);
             }

@@ -315,7 +315,7 @@ fn routes_are_set_repaired_and_removed_and_those_of_others_stay() {
             wanted.routes.insert(taken);
             let refused = create(&wanted).await.unwrap_err();
             assert!(
-                matches!(refused, EndpointLinkError::RouteTaken { route, .. } if route == taken),
+                matches!(refused, EndpointLinkError::RouteExists { route, .. } if route == taken),
                 "{refused}"
             );
             assert_eq!(shown(), before);
@@ -363,7 +363,7 @@ fn pair_of_a_nested_host_with_the_same_numbers_is_another() {
         stranger.command("ip link set eth0 up");
         let taken = async |netns: &Namespace| {
             let (device, netns) = (device(), netns.reference());
-            let taken = endpoint_link::taken(&device, &netns, Vec::new());
+            let taken = endpoint_link::secure_moved_interface(&device, &netns, Vec::new());
             taken.await.unwrap()
         };
         assert_eq!(taken(&container).await.as_deref(), Some("eth0"));
@@ -402,7 +402,7 @@ fn taken_names_are_refused_and_nothing_is_left() {
         container.command("ip link add eth0 type bridge");
         let refused = refusal(&handle, &wanted).await;
         assert!(
-            matches!(&refused, EndpointLinkError::InterfaceTaken { interface, .. } if interface == "eth0"),
+            matches!(&refused, EndpointLinkError::InterfaceExists { interface, .. } if interface == "eth0"),
             "{refused}"
         );
         assert!(!command("ip -o link").contains("ovle"));
@@ -411,7 +411,7 @@ fn taken_names_are_refused_and_nothing_is_left() {
         command(&format!("ip link add {} type bridge", device()));
         let refused = refusal(&handle, &wanted).await;
         assert!(
-            matches!(refused, EndpointLinkError::DeviceTaken { .. }),
+            matches!(refused, EndpointLinkError::DeviceNameInUse { .. }),
             "{refused}"
         );
         assert!(!container.command("ip -o link").contains("eth0"));

@@ -302,7 +302,7 @@ fn host_address_is_added_observed_and_removed() {
         let holders = async || {
             let devices = links::list(&handle).await.unwrap();
             let asked = [address.address];
-            let holders = addresses::holders(&handle, &devices, &asked);
+            let holders = addresses::vtep_devices(&handle, &devices, &asked);
             holders.await.unwrap()
         };
         assert_eq!(holders().await[&address.address].device, REENTRY_DEVICE);

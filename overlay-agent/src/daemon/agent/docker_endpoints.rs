@@ -242,7 +242,7 @@ impl DockerHandle {
 
     /// Whether the engine has taken the interface from the host.
     pub(in crate::daemon) fn has_left_host_netns(endpoint: &LocalEndpoint) -> bool {
-        !endpoint_link::is_here(&pending_device_name(endpoint.vni, endpoint.mac))
+        !endpoint_link::interface_exists(&pending_device_name(endpoint.vni, endpoint.mac))
     }
 
     /// Takes an endpoint over whose interface the engine has moved into a container; `false` if it is not there.
@@ -255,7 +255,7 @@ impl DockerHandle {
         let netns = NetnsRef::Path(sandbox.to_owned());
         let device = host_device_name(endpoint.vni, endpoint.mac);
         let subnets = endpoint.subnets().collect();
-        let moved = endpoint_link::taken(&device, &netns, subnets).await;
+        let moved = endpoint_link::secure_moved_interface(&device, &netns, subnets).await;
         let Some(interface) = moved.map_err(|error| errors::internal(&error))? else {
             return Ok(false);
         };

@@ -275,7 +275,7 @@ async fn check_host_conflicts(
         .await
         .map_err(|error| errors::internal(&error))?;
     let shared: Vec<_> = network.subnets.values().map(Subnet::gateway).collect();
-    let holders = addresses::holders(&handle, &devices, &shared).await;
+    let holders = addresses::vtep_devices(&handle, &devices, &shared).await;
     if let Some((address, holder)) = holders
         .map_err(|error| errors::internal(&error))?
         .pop_first()

@@ -31,7 +31,7 @@ const DEFAULT_ROUTE_TARGETS: (Ipv4Addr, Ipv6Addr) = (
 
 /// The addresses of this host, and those from which it sends to the other nodes of the view.
 pub async fn read(view: &ClusterView) -> Result<HostAddresses, InterfaceAddressError> {
-    let all = addresses::of_host(&Handle::open()?).await?;
+    let all = addresses::host_addresses(&Handle::open()?).await?;
     let others = || {
         let others = view.peers.iter().filter(|(id, _)| **id != view.node);
         others.flat_map(|(_, peer)| peer.contact.vteps.iter())
@@ -83,7 +83,7 @@ pub fn vteps(advertised: &[IpAddr]) -> Result<Vteps, ApiError> {
 /// run.
 pub async fn check_assigned(advertised: &[IpAddr]) -> Result<(), ApiError> {
     let handle = Handle::open().map_err(|error| errors::internal(&error))?;
-    let assigned = addresses::of_host(&handle).await;
+    let assigned = addresses::host_addresses(&handle).await;
     let assigned = assigned.map_err(|error| errors::internal(&error))?;
     let Some(missing) = advertised.iter().find(|it| !assigned.contains_key(*it)) else {
         return Ok(());

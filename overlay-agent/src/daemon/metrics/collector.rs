@@ -313,7 +313,7 @@ fn network_readings(
         Ok(counters) => totals.update(endpoints.iter().filter_map(|endpoint| {
             let device = host_device_name(endpoint.vni, endpoint.mac);
             let found = counters.get(&device)?;
-            let counters = found.counted.map(Traffic::from);
+            let counters = found.counters.map(Traffic::from);
             Some(((device, found.index), endpoint.vni, counters))
         })),
         Err(error) => {

@@ -52,7 +52,7 @@ pub(super) async fn examine(
             };
             let altered = if !device.up {
                 Some(format!("{} is down in its namespace", device.name))
-            } else if !matches!(ethtool::gro(&device.name), Ok(true)) {
+            } else if !matches!(ethtool::is_gro_enabled(&device.name), Ok(true)) {
                 Some(format!(
                     "GRO is disabled on {} in its namespace",
                     device.name
@@ -70,7 +70,7 @@ pub(super) async fn examine(
             Ok(Some(Inside {
                 mac: device.mac.unwrap_or(MacAddr([0; 6])),
                 mtu: device.mtu,
-                addresses: addresses::set_on(&handle, device.index).await?,
+                addresses: addresses::list_owned(&handle, device.index).await?,
                 routes,
                 implied_routes,
                 interface: device.name,
@@ -158,7 +158,7 @@ pub(super) async fn complete(
             let interface = &wanted.interface;
             let device = links::get(&handle, interface).await?;
             if other_end(&handle, &host_side).await?.as_ref() != Some(&device) {
-                return Err(EndpointLinkError::InterfaceTaken {
+                return Err(EndpointLinkError::InterfaceExists {
                     interface: interface.clone(),
                     netns: name,
                 });
@@ -179,7 +179,7 @@ pub(super) async fn complete(
                 distrust(interface)?;
             }
             let offloads = ethtool::set_gro(interface, true)
-                .and_then(|()| ethtool::segment_tunnels(interface));
+                .and_then(|()| ethtool::disable_tunnel_offloads(interface));
             offloads.map_err(|error| EndpointLinkError::Offloads {
                 interface: interface.clone(),
                 netns: name.clone(),
@@ -245,23 +245,25 @@ async fn set_addresses(
             sysctl::write(&switch, "0")?;
         }
     }
-    let found = addresses::set_on(handle, index).await?;
+    let found = addresses::list_owned(handle, index).await?;
     for address in found.difference(&wanted.addresses) {
-        addresses::unset(handle, index, interface, *address).await?;
+        addresses::remove_by_index(handle, index, interface, *address).await?;
     }
     let missing: Vec<_> = wanted.addresses.difference(&found).collect();
     for address in &missing {
-        addresses::set(handle, index, interface, **address, AddressScope::Universe).await?;
+        addresses::add_by_index(handle, index, interface, **address, AddressScope::Universe)
+            .await?;
     }
     if missing.is_empty() {
         return Ok(());
     }
     // On older kernels the same address, set by another, keeps the other's mark.
-    let found = addresses::set_on(handle, index).await?;
+    let found = addresses::list_owned(handle, index).await?;
     for address in missing {
         if !found.contains(address) {
-            addresses::unset(handle, index, interface, *address).await?;
-            addresses::set(handle, index, interface, *address, AddressScope::Universe).await?;
+            addresses::remove_by_index(handle, index, interface, *address).await?;
+            addresses::add_by_index(handle, index, interface, *address, AddressScope::Universe)
+                .await?;
         }
     }
     Ok(())
@@ -296,7 +298,7 @@ async fn set_routes(
         }
         for &route in wanted.difference(&found) {
             if !routes::set(handle, over, interface, &route).await? {
-                return Err(EndpointLinkError::RouteTaken {
+                return Err(EndpointLinkError::RouteExists {
                     route,
                     netns: netns.to_owned(),
                 });

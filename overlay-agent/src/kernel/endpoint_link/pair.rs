@@ -70,7 +70,7 @@ pub(super) async fn add(
             &[libc::EEXIST],
         )?
         // The host side's name was free a moment ago.
-        .ok_or_else(|| EndpointLinkError::InterfaceTaken {
+        .ok_or_else(|| EndpointLinkError::InterfaceExists {
             interface: wanted.interface.clone(),
             netns: place(),
         })

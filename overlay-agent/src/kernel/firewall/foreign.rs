@@ -12,7 +12,7 @@ use overlay_core::{
 use overlay_protocols::firewall::nftables;
 use serde_json::{Value, json};
 
-use super::{Accept, esp, flows, gateway, table};
+use super::{AcceptRuleState, esp, flows, gateway, table};
 
 /// nft's name of a family; `None` for legacy iptables.
 pub(super) fn family(family: ChainFamily) -> Option<&'static str> {
@@ -110,7 +110,7 @@ pub(super) fn may_drop(
 }
 
 /// The command that puts the accept rule at its position; none for legacy iptables, or if the chain needs no such rule.
-pub(super) fn insert(chain: &ForeignChain, accept: &Accept) -> Option<Value> {
+pub(super) fn insert(chain: &ForeignChain, accept: &AcceptRuleState) -> Option<Value> {
     let mut rule = json!({
         "family": family(chain.family)?, "table": chain.table, "chain": chain.chain,
         "comment": comment(chain.traffic),
@@ -127,7 +127,7 @@ pub(super) fn insert(chain: &ForeignChain, accept: &Accept) -> Option<Value> {
 }
 
 /// The commands that remove our rules from a chain; none for legacy iptables.
-pub(super) fn remove(chain: &ForeignChain, accept: &Accept) -> Vec<Value> {
+pub(super) fn remove(chain: &ForeignChain, accept: &AcceptRuleState) -> Vec<Value> {
     let Some(family) = family(chain.family) else {
         return Vec::new();
     };

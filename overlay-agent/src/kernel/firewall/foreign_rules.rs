@@ -15,7 +15,7 @@ use overlay_core::{
 };
 use overlay_protocols::firewall::{iptables, nftables};
 
-use super::{Accept, FirewallError, RulesetSnapshot, command, legacy, nft};
+use super::{AcceptRuleState, FirewallError, RulesetSnapshot, command, legacy, nft};
 
 /// Maximum number of chains listed in one nftables table. Each takes a run of `nft`.
 const MAX_CHAINS: usize = 32;
@@ -52,7 +52,7 @@ impl ForeignRules {
     pub(super) async fn accepts(
         &mut self,
         wanted: &BTreeSet<ForeignChain>,
-    ) -> BTreeMap<ForeignChain, Accept> {
+    ) -> BTreeMap<ForeignChain, AcceptRuleState> {
         let mut candidates = wanted.clone();
         for chain in self.writable() {
             candidates.extend(chain.for_gateways());
@@ -66,8 +66,8 @@ impl ForeignRules {
                 if installed.is_empty() && !wanted.contains(&chain) {
                     return Ok(None);
                 }
-                Ok(Some(Accept {
-                    in_force: placement::is_in_place(table, &chain.chain, chain.traffic)?,
+                Ok(Some(AcceptRuleState {
+                    in_place: placement::is_in_place(table, &chain.chain, chain.traffic)?,
                     position: placement::position(table, &chain.chain, chain.traffic)?,
                     installed,
                     handles: rules.iter().map(|rule| rule.handle).collect(),

@@ -11,7 +11,7 @@ use overlay_core::{
 };
 use overlay_protocols::firewall::iptables;
 
-use super::{Accept, FirewallError, command, foreign_rules::Tables};
+use super::{AcceptRuleState, FirewallError, command, foreign_rules::Tables};
 
 /// Chains that filter where packets of the overlay pass.
 const CHAINS: [(&str, &str, AcceptedTraffic); 6] = [
@@ -96,12 +96,12 @@ async fn list_table(chain: &ForeignChain) -> Result<Table, FirewallError> {
 /// Puts the agent's rules at their positions in the chains of `wanted`, and removes the other rules of `found`.
 pub(super) async fn make_equal(
     wanted: &BTreeSet<ForeignChain>,
-    found: &BTreeMap<ForeignChain, Accept>,
+    found: &BTreeMap<ForeignChain, AcceptRuleState>,
 ) -> Result<(), FirewallError> {
     for (chain, accept) in found {
         let is_legacy = matches!(chain.family, ChainFamily::LegacyIp | ChainFamily::LegacyIp6);
         let is_wanted = wanted.contains(chain);
-        if is_legacy && !(accept.in_force && is_wanted) {
+        if is_legacy && !(accept.in_place && is_wanted) {
             replace(chain, is_wanted).await?;
         }
     }

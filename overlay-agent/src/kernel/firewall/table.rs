@@ -8,7 +8,7 @@ use overlay_core::dataplane::objects::{
 };
 use serde_json::{Map, Value, json};
 
-use super::{Count, FirewallCounters};
+use super::{FirewallCounters, PacketCounter};
 
 pub(super) const FAMILY: &str = "inet";
 pub(super) const NAME: &str = "overlay";
@@ -280,7 +280,7 @@ pub(super) fn counters(listing: &[Value]) -> Option<FirewallCounters> {
             .iter()
             .filter_map(|object| object.get("counter"))
             .find(|counter| counter["name"] == name)?;
-        Some(Count {
+        Some(PacketCounter {
             packets: counter["packets"].as_u64()?,
             bytes: counter["bytes"].as_u64()?,
         })
@@ -439,7 +439,7 @@ mod tests {
     fn table_is_read_back_as_set() {
         let listing = listed(&firewall());
         assert_eq!(read(&listing), firewall());
-        let count = Count {
+        let count = PacketCounter {
             packets: 3,
             bytes: 120,
         };

@@ -38,7 +38,7 @@ pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayStat
         .filter(|device| device.link_layer == LinkLayer::None)
         .map(|device| device.name.clone())
         .collect();
-    let unreadable = candidates
+    let unsupported_link_layers = candidates
         .iter()
         .filter_map(|device| match device.link_layer {
             LinkLayer::Other(kind) => Some((device.name.clone(), kind.to_string())),
@@ -51,10 +51,10 @@ pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayStat
     let mut facts = UnderlayState {
         features,
         forbidden_modules: support.forbidden,
-        rp_filter_all: number("net/ipv4/conf/all/rp_filter")?,
-        accept_ra: accept_ra(host, &devices)?,
-        not_forwarding: not_forwarding(host, &candidates, desired)?,
-        disable_xfrm: disable_xfrm(&devices)?,
+        rp_filter_all: read_sysctl_u8("net/ipv4/conf/all/rp_filter")?,
+        accept_ra: devices_accepting_ra(host, &devices)?,
+        not_forwarding: non_forwarding_devices(host, &candidates, desired)?,
+        disable_xfrm: devices_with_disable_xfrm(&devices)?,
         flow_table_rejected: host.flow_lease.is_table_rejected(),
         // Other drivers reset the link, or take queues away.
         hitless_xdp: candidates
@@ -67,22 +67,22 @@ pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayStat
         fallbacks: unreachable::fallbacks(host, &all, desired).await?,
         devices,
         layer3,
-        unsupported_link_layers: unreadable,
+        unsupported_link_layers,
         shared_port,
-        vteps: addresses::holders(&host.rtnl, &all, &desired.node.vteps).await?,
-        missing_endpoints: gone(&all, desired),
+        vteps: addresses::vtep_devices(&host.rtnl, &all, &desired.node.vteps).await?,
+        missing_endpoints: endpoints_without_netns(&all, desired),
         ..UnderlayState::default()
     };
     let routes = RouteResolver::new(&host.rtnl, &all);
-    facts.routes = resolve(&routes, desired, &facts, None).await;
+    facts.routes = resolve_peer_routes(&routes, desired, &facts, None).await;
     if desired.networks.values().any(|network| network.encrypted)
         && routes::has_fwmark_rules(&host.rtnl).await?
     {
         let mark = Some(desired.settings.mark.value);
-        facts.marked_routes = Some(resolve(&routes, desired, &facts, mark).await);
+        facts.marked_routes = Some(resolve_peer_routes(&routes, desired, &facts, mark).await);
     }
-    let can_spread = cpu_steering::is_possible(desired.settings.xdp, &facts);
-    facts.steering = cpu_load::update_steering(host, can_spread);
+    let can_steer = cpu_steering::is_possible(desired.settings.xdp, &facts);
+    facts.steering = cpu_load::update_steering(host, can_steer);
     if features.nft {
         facts.foreign_chains = host.firewall.foreign_chains().await?;
         let routes = RouteResolver::new(&host.rtnl, &all);
@@ -110,7 +110,7 @@ pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayStat
 }
 
 /// The routes of packets with `mark` to the VTEPs of all peers.
-async fn resolve(
+async fn resolve_peer_routes(
     routes: &RouteResolver<'_>,
     desired: &DataPlane,
     facts: &UnderlayState,
@@ -139,7 +139,10 @@ async fn resolve(
 }
 
 /// As [`UnderlayState::missing_endpoints`].
-fn gone(devices: &BTreeMap<String, LinkDevice>, desired: &DataPlane) -> BTreeSet<String> {
+fn endpoints_without_netns(
+    devices: &BTreeMap<String, LinkDevice>,
+    desired: &DataPlane,
+) -> BTreeSet<String> {
     desired
         .local_endpoints
         .iter()
@@ -155,7 +158,7 @@ fn gone(devices: &BTreeMap<String, LinkDevice>, desired: &DataPlane) -> BTreeSet
 }
 
 /// As [`UnderlayState::not_forwarding`].
-fn not_forwarding(
+fn non_forwarding_devices(
     host: &Host,
     devices: &[&LinkDevice],
     desired: &DataPlane,
@@ -166,7 +169,7 @@ fn not_forwarding(
             Family::V4 => sysctl::IPV4_FORWARDING,
             Family::V6 => sysctl::IPV6_FORWARDING,
         };
-        if number(all)? > 0 {
+        if read_sysctl_u8(all)? > 0 {
             continue;
         }
         let mut originals = host.original_sysctls.read()?;
@@ -181,20 +184,20 @@ fn not_forwarding(
     Ok(found)
 }
 
-fn number(path: &str) -> Result<u8, HostError> {
+fn read_sysctl_u8(path: &str) -> Result<u8, HostError> {
     Ok(sysctl::read(path)?
         .and_then(|value| value.parse().ok())
         .unwrap_or(0))
 }
 
 /// The devices whose setting is there and not 0.
-fn with_setting(
+fn devices_with_sysctl(
     devices: &BTreeSet<String>,
     path: impl Fn(&str) -> String,
 ) -> Result<BTreeSet<String>, HostError> {
     let mut found = BTreeSet::new();
     for device in devices {
-        if number(&path(device))? > 0 {
+        if read_sysctl_u8(&path(device))? > 0 {
             found.insert(device.clone());
         }
     }
@@ -204,7 +207,10 @@ fn with_setting(
 /// A device accepts router advertisements at 1 unless it forwards, at 2 in any case
 /// (`ipv6_accept_ra`, include/net/ipv6.h). Whether it forwards is what it did before we had all
 /// devices forward.
-fn accept_ra(host: &Host, devices: &BTreeSet<String>) -> Result<BTreeSet<String>, HostError> {
+fn devices_accepting_ra(
+    host: &Host,
+    devices: &BTreeSet<String>,
+) -> Result<BTreeSet<String>, HostError> {
     let before = host.original_sysctls.overwritten(sysctl::IPV6_FORWARDING)?;
     let mut found = BTreeSet::new();
     for device in devices {
@@ -212,9 +218,9 @@ fn accept_ra(host: &Host, devices: &BTreeSet<String>) -> Result<BTreeSet<String>
         let inherited = || before.get("net/ipv6/conf/default/forwarding");
         let forwards = match before.get(&path).or_else(inherited) {
             Some(value) => value != "0",
-            None => number(&path)? > 0,
+            None => read_sysctl_u8(&path)? > 0,
         };
-        let setting = number(&format!("net/ipv6/conf/{device}/accept_ra"))?;
+        let setting = read_sysctl_u8(&format!("net/ipv6/conf/{device}/accept_ra"))?;
         if setting == 2 || (setting == 1 && !forwards) {
             found.insert(device.clone());
         }
@@ -224,11 +230,11 @@ fn accept_ra(host: &Host, devices: &BTreeSet<String>) -> Result<BTreeSet<String>
 
 /// For IPv4 the kernel asks the device and `all`; for IPv6 the device
 /// (`IN_DEV_ORCONF(…, NOXFRM)`, `ip6_dst_alloc` with `disable_policy`).
-fn disable_xfrm(devices: &BTreeSet<String>) -> Result<BTreeSet<String>, HostError> {
-    if number("net/ipv4/conf/all/disable_xfrm")? > 0 {
+fn devices_with_disable_xfrm(devices: &BTreeSet<String>) -> Result<BTreeSet<String>, HostError> {
+    if read_sysctl_u8("net/ipv4/conf/all/disable_xfrm")? > 0 {
         return Ok(devices.clone());
     }
-    with_setting(devices, |device| {
+    devices_with_sysctl(devices, |device| {
         format!("net/ipv4/conf/{device}/disable_xfrm")
     })
 }
