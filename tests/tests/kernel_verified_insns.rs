@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use overlay_agent::kernel::bpf::{Bpf, Verified};
+use overlay_agent::kernel::bpf::{Bpf, ProgramVerdict};
 use overlay_tests::testrun::Harness;
 
 /// Program → instructions, by kernel (`major.minor`).
@@ -27,7 +27,7 @@ fn no_program_has_become_much_harder_to_verify() {
     let found: BTreeMap<String, u64> = Bpf::verify()
         .expect("the object is read")
         .into_iter()
-        .map(|Verified { program, outcome }| {
+        .map(|ProgramVerdict { program, outcome }| {
             let report = outcome.unwrap_or_else(|error| panic!("{program}: {error}"));
             let insns = report.verified_insns.expect("kernels from 5.16 count them");
             (program.to_owned(), u64::from(insns))

@@ -1,7 +1,7 @@
 use serde::Serialize;
 
 use super::{CliError, Outcome};
-use crate::kernel::bpf::{Bpf, Verified};
+use crate::kernel::bpf::{Bpf, ProgramVerdict};
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
@@ -19,8 +19,8 @@ struct VerifierLine {
     error: Option<String>,
 }
 
-impl From<Verified> for VerifierLine {
-    fn from(verified: Verified) -> Self {
+impl From<ProgramVerdict> for VerifierLine {
+    fn from(verified: ProgramVerdict) -> Self {
         let (report, error) = match verified.outcome {
             Ok(report) => (Some(report), None),
             Err(error) => (None, Some(error.to_string())),

@@ -59,18 +59,20 @@ pub async fn execute(host: &mut Host, step: &Step) -> Result<(), HostError> {
         Step::Peer(Change::Remove(key)) => {
             host.change_maps(|maps| maps.peers.delete(key))?;
         }
-        Step::Network(change) => host.change_maps(|maps| maps.networks.change(change))?,
-        Step::Address(change) => host.change_maps(|maps| maps.addresses.change(change))?,
+        Step::Network(change) => host.change_maps(|maps| maps.networks.apply_change(change))?,
+        Step::Address(change) => host.change_maps(|maps| maps.addresses.apply_change(change))?,
         Step::Prefix(change) => host.change_maps(|maps| maps.prefixes.change(change))?,
         Step::Service(change) => {
-            host.change_maps(|maps| maps.service_maps()?.services.change(change))?
+            host.change_maps(|maps| maps.service_maps()?.services.apply_change(change))?
         }
         Step::Backend(change) => {
-            host.change_maps(|maps| maps.service_maps()?.backends.change(change))?
+            host.change_maps(|maps| maps.service_maps()?.backends.apply_change(change))?
         }
-        Step::Vtep(change) => host.change_maps(|maps| maps.vteps.change(change))?,
-        Step::Membership(change) => host.change_maps(|maps| maps.memberships.change(change))?,
-        Step::Sa(change) => host.change_maps(|maps| maps.sas.change(change))?,
+        Step::Vtep(change) => host.change_maps(|maps| maps.vteps.apply_change(change))?,
+        Step::Membership(change) => {
+            host.change_maps(|maps| maps.memberships.apply_change(change))?
+        }
+        Step::Sa(change) => host.change_maps(|maps| maps.sas.apply_change(change))?,
     }
     Ok(())
 }

@@ -52,8 +52,8 @@ pub(super) fn observe(
     let flooded = |value: FloodTarget| entry(value.location, value.ifindex, value.peer);
     let (services, backends) = match &maps.of_services {
         Some(maps) => (
-            maps.services.read_beside(&known.services, |value| value)?,
-            maps.backends.read_beside(&known.backends, |value| value)?,
+            maps.services.read_reusing(&known.services, |value| value)?,
+            maps.backends.read_reusing(&known.backends, |value| value)?,
         ),
         None => Default::default(),
     };
@@ -66,20 +66,20 @@ pub(super) fn observe(
             .into_iter()
             .map(|(key, value)| (name(key.ifindex), value))
             .collect(),
-        endpoints: maps.endpoints.read_beside(&known.endpoints, endpoint)?,
+        endpoints: maps.endpoints.read_reusing(&known.endpoints, endpoint)?,
         addresses: maps
             .addresses
-            .read_beside(&known.addresses, |value| value)?,
+            .read_reusing(&known.addresses, |value| value)?,
         prefixes: maps.prefixes.read()?,
         services,
         backends,
         peers: maps.peers.read_beside(&known.peers, peer)?,
-        vteps: maps.vteps.read_beside(&known.vteps, |value| value)?,
+        vteps: maps.vteps.read_reusing(&known.vteps, |value| value)?,
         memberships: maps
             .memberships
-            .read_beside(&known.memberships, |value| value)?,
-        flood_lists: maps.flood_lists.read_beside(&known.flood_lists, flooded)?,
-        sas: maps.sas.read_beside(&known.sas, |value| value)?,
+            .read_reusing(&known.memberships, |value| value)?,
+        flood_lists: maps.flood_lists.read_reusing(&known.flood_lists, flooded)?,
+        sas: maps.sas.read_reusing(&known.sas, |value| value)?,
     })
 }
 
@@ -169,7 +169,7 @@ pub(super) async fn apply_local_port(
             None => return Ok(()),
         },
     };
-    host.change_maps(|maps| maps.local_ports.change(&change))
+    host.change_maps(|maps| maps.local_ports.apply_change(&change))
 }
 
 /// The change with a value that `entry` makes of location, device and peer, as the maps have them.
@@ -203,7 +203,7 @@ pub(super) async fn apply_endpoint(
         peer,
     });
     let change = change.await?;
-    host.change_maps(|maps| maps.endpoints.change(&change))
+    host.change_maps(|maps| maps.endpoints.apply_change(&change))
 }
 
 pub(super) async fn apply_flood_target(
@@ -216,7 +216,7 @@ pub(super) async fn apply_flood_target(
         peer,
     });
     let change = change.await?;
-    host.change_maps(|maps| maps.flood_lists.change(&change))
+    host.change_maps(|maps| maps.flood_lists.apply_change(&change))
 }
 
 /// Writes all of them before programs ask again.

@@ -85,7 +85,7 @@ impl Maps {
             peers: PeerMap {
                 // A frame in flight could go to another member of the cluster, which drops it; on an
                 // encrypted network under that member's own SA. And a new epoch replaces them all.
-                peers: open_table(pins, map::PEERS)?.harmless(),
+                peers: open_table(pins, map::PEERS)?.without_grace_period(),
                 counters: PeerCounters::open(pins)?,
             },
             flood_lists: open_table(pins, map::FLOOD_LISTS)?,
@@ -227,13 +227,13 @@ impl PeerMap {
         Ok(existed)
     }
 
-    /// As [`Table::read_beside`].
+    /// As [`Table::read_reusing`].
     pub fn read_beside<W: PartialEq>(
         &self,
         known: &CopyOnWrite<BTreeMap<PeerKey, W>>,
         of: impl Fn(Peer) -> W,
     ) -> Result<CopyOnWrite<BTreeMap<PeerKey, W>>, BpfError> {
-        self.peers.read_beside(known, of)
+        self.peers.read_reusing(known, of)
     }
 
     /// As [`Table::digest`].

@@ -62,7 +62,7 @@ pub use self::{
     pinned::Pinned,
     probe::{compiles, return_to_peer, supports_decap_l3, supports_tcx},
     table::Table,
-    verify::{ProgramReport, Verified},
+    verify::{ProgramReport, ProgramVerdict},
 };
 pub use overlay_protocols::config::DEFAULT_PIN_ROOT;
 
@@ -84,12 +84,12 @@ impl Bpf {
     }
 
     /// Loads every program of the embedded object into the kernel and unloads it again.
-    pub fn verify() -> Result<Vec<Verified>, BpfError> {
+    pub fn verify() -> Result<Vec<ProgramVerdict>, BpfError> {
         Self::verify_object(crate::bpf_object::BPF_OBJECT)
     }
 
     /// As [`Self::verify`], for another object.
-    pub fn verify_object(object: &[u8]) -> Result<Vec<Verified>, BpfError> {
+    pub fn verify_object(object: &[u8]) -> Result<Vec<ProgramVerdict>, BpfError> {
         verify::verify(object)
     }
 

@@ -47,7 +47,7 @@ impl ServiceMaps {
             .map_err(failed("open", map::CONNECTIONS))?;
         Ok(Some(Self {
             // The programs read an entry twice. A node that is lost replaces those of many services.
-            services: open_table(pins, map::SERVICES)?.harmless(),
+            services: open_table(pins, map::SERVICES)?.without_grace_period(),
             backends: open_table(pins, map::BACKENDS)?,
             stats: open_table(pins, map::BACKEND_STATS)?,
             capacity: info.max_entries(),

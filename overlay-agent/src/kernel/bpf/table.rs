@@ -17,7 +17,7 @@ use overlay_core::dataplane::{copy_on_write::CopyOnWrite, objects::Change};
 use super::{error::BpfError, grace::Freed, sys};
 
 /// Entries that one system call reads.
-const AT_A_TIME: usize = 1024;
+const BATCH_SIZE: usize = 1024;
 
 /// A hash map with keys `K` of `KS` bytes and values `V` of `VS` bytes.
 #[derive(Debug)]
@@ -26,7 +26,7 @@ pub struct Table<K, V, const KS: usize, const VS: usize> {
     /// Field of `map_sizes` that sets the capacity.
     setting: &'static str,
     capacity: u32,
-    reuse: Reuse,
+    reuse: ReuseHazard,
     map: HashMap<MapData, [u8; KS], [u8; VS]>,
     /// Of the same map, for what aya does not offer.
     fd: OwnedFd,
@@ -54,11 +54,11 @@ impl TableDigest {
 
 /// Whether a new entry may get memory that a program could still be reading; see [`super::grace`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Reuse {
+enum ReuseHazard {
     /// Nothing was freed since the last grace period.
-    Impossible,
+    Clear,
     /// An entry was freed, or may have been by an earlier process.
-    Possible(Freed),
+    Pending(Freed),
     /// Reading another key's entry does no harm.
     Harmless,
 }
@@ -91,7 +91,7 @@ where
             name,
             setting,
             capacity,
-            reuse: Reuse::Possible(Freed::now()),
+            reuse: ReuseHazard::Pending(Freed::now()),
             map,
             fd,
             types: PhantomData,
@@ -109,13 +109,13 @@ where
         match self.map.get(&key, 0) {
             Ok(value) => from_array(self.name, "value", &key, &value).map(Some),
             Err(MapError::KeyNotFound) => Ok(None),
-            Err(source) => Err(self.failed("look up an entry in", source)),
+            Err(source) => Err(self.map_error("look up an entry in", source)),
         }
     }
 
     /// For a map in which a program may read another key's entry for one packet without harm.
-    pub(super) fn harmless(mut self) -> Self {
-        self.reuse = Reuse::Harmless;
+    pub(super) fn without_grace_period(mut self) -> Self {
+        self.reuse = ReuseHazard::Harmless;
         self
     }
 
@@ -128,16 +128,16 @@ where
         /// Flags of include/uapi/linux/bpf.h.
         const BPF_ANY: u64 = 0;
         const BPF_NOEXIST: u64 = 1;
-        if let Reuse::Possible(freed) = self.reuse {
-            freed
+        if let ReuseHazard::Pending(cookie) = self.reuse {
+            cookie
                 .settle()
-                .map_err(|source| self.failed("wait for the readers of", source.into()))?;
-            self.reuse = Reuse::Impossible;
+                .map_err(|source| self.map_error("wait for the readers of", source.into()))?;
+            self.reuse = ReuseHazard::Clear;
         }
         let (key, value) = (to_array(key), to_array(value));
         let mut result = self.map.insert(key, value, BPF_NOEXIST);
         if errno(&result) == Some(libc::EEXIST) {
-            self.freed();
+            self.record_free();
             result = self.map.insert(key, value, BPF_ANY);
         }
         if errno(&result) == Some(libc::E2BIG) {
@@ -147,7 +147,7 @@ where
                 setting: self.setting,
             });
         }
-        result.map_err(|source| self.failed("write to", source))
+        result.map_err(|source| self.map_error("write to", source))
     }
 
     /// Removes an entry; tells whether there was one.
@@ -156,23 +156,23 @@ where
         if errno(&result) == Some(libc::ENOENT) {
             return Ok(false);
         }
-        self.freed();
+        self.record_free();
         result
             .map(|()| true)
-            .map_err(|source| self.failed("delete from", source))
+            .map_err(|source| self.map_error("delete from", source))
     }
 
     /// As [`Self::put`] or [`Self::delete`].
-    pub fn change(&mut self, change: &Change<K, V>) -> Result<(), BpfError> {
+    pub fn apply_change(&mut self, change: &Change<K, V>) -> Result<(), BpfError> {
         match change {
             Change::Set(key, value) => self.put(key, value),
             Change::Remove(key) => self.delete(key).map(drop),
         }
     }
 
-    fn freed(&mut self) {
-        if self.reuse != Reuse::Harmless {
-            self.reuse = Reuse::Possible(Freed::now());
+    fn record_free(&mut self) {
+        if self.reuse != ReuseHazard::Harmless {
+            self.reuse = ReuseHazard::Pending(Freed::now());
         }
     }
 
@@ -180,7 +180,7 @@ where
     pub fn read(&self) -> Result<BTreeMap<K, V>, BpfError> {
         let mut entries = Vec::new();
         self.for_each(|key, value| {
-            entries.push(self.entry(key, value)?);
+            entries.push(self.decode_entry(key, value)?);
             Ok(())
         })?;
         // Of all at once the nodes are full, of one after the other half full.
@@ -188,16 +188,16 @@ where
     }
 
     /// Every entry, as [`Self::read`] has it, with what `of` makes of its value: `known`, where it is that.
-    pub fn read_beside<W: PartialEq>(
+    pub fn read_reusing<W: PartialEq>(
         &self,
         known: &CopyOnWrite<BTreeMap<K, W>>,
-        of: impl Fn(V) -> W,
+        convert: impl Fn(V) -> W,
     ) -> Result<CopyOnWrite<BTreeMap<K, W>>, BpfError> {
         let (mut same, mut entries) = (0, 0);
         self.for_each(|key, value| {
-            let (key, value) = self.entry(key, value)?;
+            let (key, value) = self.decode_entry(key, value)?;
             entries += 1;
-            same += usize::from(known.get(&key) == Some(&of(value)));
+            same += usize::from(known.get(&key) == Some(&convert(value)));
             Ok(())
         })?;
         if same == entries && same == known.len() {
@@ -205,14 +205,14 @@ where
         }
         let mut all = Vec::with_capacity(entries);
         self.for_each(|key, value| {
-            let (key, value) = self.entry(key, value)?;
-            all.push((key, of(value)));
+            let (key, value) = self.decode_entry(key, value)?;
+            all.push((key, convert(value)));
             Ok(())
         })?;
         Ok(all.into_iter().collect())
     }
 
-    fn entry(&self, key: &[u8; KS], value: &[u8; VS]) -> Result<(K, V), BpfError> {
+    fn decode_entry(&self, key: &[u8; KS], value: &[u8; VS]) -> Result<(K, V), BpfError> {
         Ok((
             from_array(self.name, "key", key, key)?,
             from_array(self.name, "value", key, value)?,
@@ -231,14 +231,14 @@ where
 
     fn for_each(
         &self,
-        mut take: impl FnMut(&[u8; KS], &[u8; VS]) -> Result<(), BpfError>,
+        mut visit: impl FnMut(&[u8; KS], &[u8; VS]) -> Result<(), BpfError>,
     ) -> Result<(), BpfError> {
-        let failed = |source: io::Error| self.failed("read", source.into());
-        let mut keys = vec![[0; KS]; AT_A_TIME];
-        let mut values = vec![[0; VS]; AT_A_TIME];
-        let mut from = None;
+        let failed = |source: io::Error| self.map_error("read", source.into());
+        let mut keys = vec![[0; KS]; BATCH_SIZE];
+        let mut values = vec![[0; VS]; BATCH_SIZE];
+        let mut cursor = None;
         loop {
-            let batch = match sys::batch_read(self.fd.as_fd(), from, &mut keys, &mut values) {
+            let batch = match sys::batch_read(self.fd.as_fd(), cursor, &mut keys, &mut values) {
                 Err(error) if error.raw_os_error() == Some(libc::ENOSPC) => {
                     // A bucket that holds more.
                     keys.resize(2 * keys.len(), [0; KS]);
@@ -248,16 +248,16 @@ where
                 batch => batch.map_err(failed)?,
             };
             for (key, value) in keys.iter().zip(&values).take(batch.entries) {
-                take(key, value)?;
+                visit(key, value)?;
             }
-            from = batch.next;
-            if from.is_none() {
+            cursor = batch.next;
+            if cursor.is_none() {
                 return Ok(());
             }
         }
     }
 
-    fn failed(&self, attempt: &'static str, source: MapError) -> BpfError {
+    fn map_error(&self, attempt: &'static str, source: MapError) -> BpfError {
         BpfError::Map {
             attempt,
             map: self.name,
@@ -306,22 +306,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_digest_is_of_the_entries_whatever_their_order() {
-        let of = |entries: &[(u8, u8)]| {
+    fn digest_is_independent_of_entry_order() {
+        let digest_of = |entries: &[(u8, u8)]| {
             let mut digest = TableDigest::default();
             for (key, value) in entries {
                 digest.add(&[*key], &[*value]);
             }
             digest
         };
-        assert_eq!(of(&[(1, 2), (3, 4)]), of(&[(3, 4), (1, 2)]));
+        assert_eq!(digest_of(&[(1, 2), (3, 4)]), digest_of(&[(3, 4), (1, 2)]));
         for other in [&[(1, 2)][..], &[(1, 4), (3, 2)], &[(1, 2), (3, 5)], &[]] {
-            assert_ne!(of(&[(1, 2), (3, 4)]), of(other));
+            assert_ne!(digest_of(&[(1, 2), (3, 4)]), digest_of(other));
         }
     }
 
     #[test]
-    fn an_invalid_enum_is_an_error_that_names_map_and_key() {
+    fn invalid_enum_error_includes_map_and_key() {
         let good: [u8; 8] = to_array(&Vtep {
             role: VtepRole::Remote,
             peer: 7,

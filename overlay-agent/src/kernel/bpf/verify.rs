@@ -10,7 +10,7 @@ use aya::{
 use super::{error::BpfError, hook::PROGRAMS};
 
 /// Lines of the verifier's log that an error shows: it ends with the reason.
-const LOG_LINES: usize = 40;
+const MAX_LOG_LINES: usize = 40;
 
 /// The cost of a program on the running kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub struct ProgramReport {
 
 /// The verdict on a program.
 #[derive(Debug)]
-pub struct Verified {
+pub struct ProgramVerdict {
     /// Name in [`overlay_ebpf::abi::program`].
     pub program: &'static str,
     /// [`BpfError::Verifier`] if the kernel refused it.
@@ -35,18 +35,18 @@ pub struct Verified {
 
 /// Loads every program of an object into the kernel, with the object's own map sizes, and unloads
 /// it again. Nothing is pinned.
-pub(super) fn verify(object: &[u8]) -> Result<Vec<Verified>, BpfError> {
+pub(super) fn verify(object: &[u8]) -> Result<Vec<ProgramVerdict>, BpfError> {
     let mut ebpf = EbpfLoader::new()
         .btf(None)
         .load(object)
         .map_err(BpfError::Load)?;
     Ok(PROGRAMS
         .into_iter()
-        .map(|name| Verified {
+        .map(|name| ProgramVerdict {
             program: name,
             outcome: match ebpf.program_mut(name) {
                 Some(program) => load_program(name, program),
-                None => Err(missing(name)),
+                None => Err(missing_program(name)),
             },
         })
         .collect())
@@ -59,7 +59,7 @@ pub(super) fn load_programs(ebpf: &mut Ebpf) -> Result<(), BpfError> {
     thread::scope(|scope| {
         let mut loads = Vec::new();
         for name in PROGRAMS {
-            let program = programs.remove(name).ok_or_else(|| missing(name))?;
+            let program = programs.remove(name).ok_or_else(|| missing_program(name))?;
             loads.push(scope.spawn(move || load_program(name, program)));
         }
         for load in loads {
@@ -69,7 +69,7 @@ pub(super) fn load_programs(ebpf: &mut Ebpf) -> Result<(), BpfError> {
     })
 }
 
-const fn missing(name: &'static str) -> BpfError {
+const fn missing_program(name: &'static str) -> BpfError {
     BpfError::Missing {
         kind: "program",
         name,
@@ -83,7 +83,7 @@ fn load_program(name: &'static str, program: &mut Program) -> Result<ProgramRepo
         Program::Xdp(program) => program.load(),
         _ => Err(ProgramError::UnexpectedProgramType),
     }
-    .map_err(|error| refused(name, error))?;
+    .map_err(|error| load_error(name, error))?;
     let load_time_us = start.elapsed().as_micros() as u64;
     let info = program.info().map_err(|source| BpfError::Program {
         attempt: "query",
@@ -97,7 +97,7 @@ fn load_program(name: &'static str, program: &mut Program) -> Result<ProgramRepo
     })
 }
 
-fn refused(program: &'static str, error: ProgramError) -> BpfError {
+fn load_error(program: &'static str, error: ProgramError) -> BpfError {
     match error {
         ProgramError::LoadError {
             io_error,
@@ -105,7 +105,7 @@ fn refused(program: &'static str, error: ProgramError) -> BpfError {
         } => BpfError::Verifier {
             program,
             source: io_error,
-            log: tail(&verifier_log.to_string()),
+            log: log_tail(&verifier_log.to_string()),
         },
         source => BpfError::Program {
             attempt: "load",
@@ -117,10 +117,10 @@ fn refused(program: &'static str, error: ProgramError) -> BpfError {
 
 /// The end of a verifier log. Linux 7.3 appends a line of statistics for each subprogram, which would displace the reason
 /// for the refusal.
-fn tail(log: &str) -> String {
+fn log_tail(log: &str) -> String {
     let is_statistic = |line: &str| line.starts_with("subprog ") && line.contains(" insns_self ");
     let lines: Vec<_> = log.lines().filter(|line| !is_statistic(line)).collect();
-    lines[lines.len().saturating_sub(LOG_LINES)..].join("\n")
+    lines[lines.len().saturating_sub(MAX_LOG_LINES)..].join("\n")
 }
 
 #[cfg(test)]
@@ -128,17 +128,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_end_of_a_long_log_is_kept() {
+    fn long_verifier_log_is_truncated_to_its_tail() {
         let log: String = (0..100).map(|line| format!("{line}\n")).collect();
-        let tail = tail(&log);
-        assert_eq!(tail.lines().count(), LOG_LINES);
+        let tail = log_tail(&log);
+        assert_eq!(tail.lines().count(), MAX_LOG_LINES);
         assert!(tail.starts_with("60\n") && tail.ends_with("99"));
     }
 
     #[test]
-    fn statistics_of_subprograms_do_not_displace_the_reason() {
+    fn log_tail_omits_subprogram_statistics() {
         let statistics = "subprog 1 (open) global insns_self 85 insns_total 85 stack 0\n";
         let log = format!("the reason\n{}", statistics.repeat(100));
-        assert_eq!(tail(&log), "the reason");
+        assert_eq!(log_tail(&log), "the reason");
     }
 }
