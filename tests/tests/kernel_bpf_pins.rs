@@ -20,7 +20,7 @@ use aya::maps::{Array, Map, MapData};
 use overlay_agent::{
     bpf_object::BPF_OBJECT,
     kernel::{
-        bpf::{self, Bpf, BpfError, Loader, Pinned, TcHook},
+        bpf::{self, Bpf, BpfError, Loader, PinnedBpf, TcHook},
         redirect_peer,
     },
 };
@@ -249,7 +249,7 @@ fn config() -> Config {
 #[test]
 fn a_fresh_load_pins_everything_and_clear_leaves_nothing() {
     bed("fresh", |bed| {
-        assert!(Pinned::open(&bed.root).unwrap().is_none());
+        assert!(PinnedBpf::open(&bed.root).unwrap().is_none());
         for tc in tc_hooks() {
             let mut bpf = bed.load(tc);
             attach_all(&mut bpf, &underlay());
@@ -297,7 +297,7 @@ fn a_take_over_keeps_entries_programs_and_attachments() {
             let id = bpf.program_id(program::UNDERLAY_AUDIT);
             drop(bpf);
 
-            let seen = Pinned::open(&bed.root).unwrap().unwrap();
+            let seen = PinnedBpf::open(&bed.root).unwrap().unwrap();
             assert_eq!(
                 seen.observe_attachments().unwrap(),
                 BTreeSet::from(underlay())
@@ -339,7 +339,7 @@ fn what_release_0_2_left_opens_and_is_taken_over() {
         ] {
             fs::remove_file(bed.pins("maps").join(later)).unwrap();
         }
-        assert!(Pinned::open(&bed.root).unwrap().is_some());
+        assert!(PinnedBpf::open(&bed.root).unwrap().is_some());
         bed.load(TcHook::Auto).clear().unwrap();
     });
 }
@@ -660,13 +660,13 @@ fn our_tc_programs_run_before_those_of_others() {
         theirs.attach(&audit, veth).unwrap();
         let mut ours = bed.load(TcHook::Auto);
         ours.attach(&audit, veth).unwrap();
-        assert_eq!(ours.programs_before(&audit, veth).unwrap(), []);
+        assert_eq!(ours.preceding_programs(&audit, veth).unwrap(), []);
 
         // Whoever insists on being first is seen.
         theirs.clear().unwrap();
         let mut theirs = other();
         theirs.attach(&audit, veth).unwrap();
-        let before = ours.programs_before(&audit, veth).unwrap();
+        let before = ours.preceding_programs(&audit, veth).unwrap();
         assert_eq!(before.len(), 1);
         assert_eq!(
             Some(before[0].id),
@@ -804,7 +804,7 @@ fn pins_of_another_abi_version_are_refused_and_can_be_cleared() {
             "{text}"
         );
         assert!(matches!(
-            Pinned::open(&bed.root),
+            PinnedBpf::open(&bed.root),
             Err(BpfError::OtherAbi { .. })
         ));
         bpf::clear(&bed.root).unwrap();
@@ -836,7 +836,7 @@ fn a_second_process_waits_and_then_names_the_first() {
         }
         assert!(start.elapsed() >= Duration::from_millis(200));
         // Looking needs no lock.
-        assert!(Pinned::open(&bed.root).unwrap().is_some());
+        assert!(PinnedBpf::open(&bed.root).unwrap().is_some());
         thread::scope(|scope| {
             let waiting = scope.spawn(|| {
                 bed.loader(TcHook::Auto)

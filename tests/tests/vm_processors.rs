@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_agent::kernel::bpf::Pinned;
+use overlay_agent::kernel::bpf::PinnedBpf;
 use overlay_tests::{
     hostile::{Siege, VNI, damage, maps, stays_encrypted},
     lab::{Lab, NetworkSpec, Node, NodeSpec, Spec, WIRE, command, eventually, traffic::UdpEcho},
@@ -19,8 +19,8 @@ const PATIENCE: Duration = Duration::from_secs(120);
 
 /// The processor that decrypts most of 256 equal flows, and its share of their bytes.
 fn busiest(lab: &Lab) -> Result<(usize, f64)> {
-    let pinned = Pinned::open(lab.node(2)?.pins())?.context("no data plane")?;
-    let before = pinned.maps().processors.decrypted()?;
+    let pinned = PinnedBpf::open(lab.node(2)?.pins())?.context("no data plane")?;
+    let before = pinned.maps().cpus.decrypted_per_cpu()?;
     let echo = UdpEcho::start(lab.netns("b")?, lab.ip("b", "blue")?, 7000)?;
     lab.netns("a")?.enter(|| {
         // Each takes its lane by its ports, which are the same in each run.
@@ -33,7 +33,7 @@ fn busiest(lab: &Lab) -> Result<(usize, f64)> {
             })
         })
     })??;
-    let after = pinned.maps().processors.decrypted()?;
+    let after = pinned.maps().cpus.decrypted_per_cpu()?;
     let bytes = after
         .iter()
         .zip(before)
@@ -94,7 +94,7 @@ fn begin_trial(siege: &Siege) -> Result<()> {
         share > 0.9 && !has_xdp(node)?,
         "spread without a need: {share}"
     );
-    let pinned = Pinned::open(node.pins())?.context("no data plane")?;
+    let pinned = PinnedBpf::open(node.pins())?.context("no data plane")?;
     eventually(PATIENCE, || {
         times.set(processor, 2 * began.elapsed())?;
         let config = pinned.maps().config.get()?.context("no configuration")?;

@@ -60,7 +60,7 @@ use crate::{
     api::{SOCKET_NAME, client::ApiClient},
     arguments, daemon,
     kernel::{
-        bpf::{DEFAULT_PIN_ROOT, Pinned},
+        bpf::{DEFAULT_PIN_ROOT, PinnedBpf},
         host::Directories,
     },
     log_layer::EscapingLayer,
@@ -444,8 +444,8 @@ async fn run_dataplane_command(
 }
 
 /// The loaded data plane, to look at.
-fn open_pinned(directories: &Directories) -> Result<Pinned, CliError> {
-    Pinned::open(&directories.pins)?.ok_or_else(|| {
+fn open_pinned(directories: &Directories) -> Result<PinnedBpf, CliError> {
+    PinnedBpf::open(&directories.pins)?.ok_or_else(|| {
         CliError::Runtime(anyhow!(
             "no BPF programs are pinned under {}: run `overlay dataplane apply` to load them",
             directories.pins.display()

@@ -49,7 +49,7 @@ pub async fn gather(
     } else {
         Default::default()
     };
-    let is_loaded = matches!(bpf::Pinned::open(pins), Ok(Some(_)));
+    let is_loaded = matches!(bpf::PinnedBpf::open(pins), Ok(Some(_)));
     let firewall_error = if nft && is_loaded {
         firewall_error(&view).await
     } else {
@@ -135,7 +135,7 @@ async fn firewall_error(view: &firewall::FirewallView) -> Option<String> {
 }
 
 fn detect_jit() -> Jit {
-    match bpf::compiles() {
+    match bpf::is_jit_enabled() {
         Ok(true) => Jit::On,
         // Only the first network namespace shows the setting; what is off there is off everywhere.
         Ok(false) => match sysctl::read("net/core/bpf_jit_enable") {
@@ -266,16 +266,16 @@ async fn xfrm_conflicts(
 
 /// None where no data plane is loaded.
 fn decrypted_bytes_per_cpu(pins: &Path) -> Vec<u64> {
-    let Ok(Some(pinned)) = bpf::Pinned::open(pins) else {
+    let Ok(Some(pinned)) = bpf::PinnedBpf::open(pins) else {
         return Vec::new();
     };
-    let counts = pinned.maps().processors.decrypted().unwrap_or_default();
+    let counts = pinned.maps().cpus.decrypted_per_cpu().unwrap_or_default();
     counts.iter().map(|count| count.bytes).collect()
 }
 
 /// None where no data plane is loaded.
 async fn preceding_programs(pins: &Path) -> Vec<String> {
-    let (Ok(Some(pinned)), Ok(rtnl)) = (bpf::Pinned::open(pins), rtnl::Handle::open()) else {
+    let (Ok(Some(pinned)), Ok(rtnl)) = (bpf::PinnedBpf::open(pins), rtnl::Handle::open()) else {
         return Vec::new();
     };
     let mut found = Vec::new();
@@ -283,7 +283,7 @@ async fn preceding_programs(pins: &Path) -> Vec<String> {
         let Ok(index) = links::index(&rtnl, &attachment.device).await else {
             continue;
         };
-        let before = pinned.programs_before(&attachment, index);
+        let before = pinned.preceding_programs(&attachment, index);
         for other in before.unwrap_or_default() {
             let Attachment { program, device } = &attachment;
             found.push(format!(

@@ -19,11 +19,11 @@ pub(super) fn update_steering(host: &mut Host, is_possible: bool) -> SteeringSta
 }
 
 fn try_update_steering(host: &mut Host, is_possible: bool) -> anyhow::Result<SteeringState> {
-    let Some(maps) = host.programs.pinned().map(bpf::Pinned::maps) else {
+    let Some(maps) = host.programs.pinned().map(bpf::PinnedBpf::maps) else {
         return Ok(SteeringState::default());
     };
     let online = aya::util::online_cpus().map_err(|(_, error)| error)?;
-    let decrypted = maps.processors.decrypted()?;
+    let decrypted = maps.cpus.decrypted_per_cpu()?;
     let mut loads = Vec::new();
     for (cpu, softirq_time) in online.into_iter().zip(softirq_times()?) {
         // Those that are off have done nothing.

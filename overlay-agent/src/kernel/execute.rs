@@ -61,12 +61,12 @@ pub async fn execute(host: &mut Host, step: &Step) -> Result<(), HostError> {
         }
         Step::Network(change) => host.change_maps(|maps| maps.networks.apply_change(change))?,
         Step::Address(change) => host.change_maps(|maps| maps.addresses.apply_change(change))?,
-        Step::Prefix(change) => host.change_maps(|maps| maps.prefixes.change(change))?,
+        Step::Prefix(change) => host.change_maps(|maps| maps.prefixes.apply_change(change))?,
         Step::Service(change) => {
-            host.change_maps(|maps| maps.service_maps()?.services.apply_change(change))?
+            host.change_maps(|maps| maps.service_maps_mut()?.services.apply_change(change))?
         }
         Step::Backend(change) => {
-            host.change_maps(|maps| maps.service_maps()?.backends.apply_change(change))?
+            host.change_maps(|maps| maps.service_maps_mut()?.backends.apply_change(change))?
         }
         Step::Vtep(change) => host.change_maps(|maps| maps.vteps.apply_change(change))?,
         Step::Membership(change) => {

@@ -10,7 +10,7 @@ use overlay_core::dataplane::{
 
 use super::{
     addresses,
-    bpf::{self, Bpf, BpfError, Maps, Pinned},
+    bpf::{self, Bpf, BpfError, Maps, PinnedBpf},
     clashes, endpoint_link, firewall,
     flow_state::FlowLeaseState,
     links,
@@ -93,13 +93,13 @@ pub enum HostError {
 pub(super) enum BpfAccess {
     None,
     /// This process may only read them.
-    ReadOnly(Box<Pinned>),
+    ReadOnly(Box<PinnedBpf>),
     /// This process may change them.
     Owned(Box<Bpf>),
 }
 
 impl BpfAccess {
-    pub(super) fn pinned(&self) -> Option<&Pinned> {
+    pub(super) fn pinned(&self) -> Option<&PinnedBpf> {
         match self {
             Self::None => None,
             Self::ReadOnly(pinned) => Some(pinned),
@@ -151,7 +151,7 @@ impl Host {
         settings: &DataPlaneSettings,
         previous: &[DataPlaneSettings],
     ) -> Result<Self, HostError> {
-        let programs = match Pinned::open(&directories.pins)? {
+        let programs = match PinnedBpf::open(&directories.pins)? {
             Some(pinned) => BpfAccess::ReadOnly(Box::new(pinned)),
             None => BpfAccess::None,
         };
@@ -273,7 +273,7 @@ impl Host {
     }
 
     /// The programs and maps; `None` if they are not loaded.
-    pub fn pinned(&self) -> Option<&Pinned> {
+    pub fn pinned(&self) -> Option<&PinnedBpf> {
         self.programs.pinned()
     }
 
@@ -300,7 +300,7 @@ impl Host {
 
 /// The sizes of the loaded maps. That of `events` cannot be read, and release 0.3 has no `connections`: these are as
 /// `wanted`.
-pub(super) fn map_sizes(pinned: &Pinned, desired: &MapSizes) -> MapSizes {
+pub(super) fn map_sizes(pinned: &PinnedBpf, desired: &MapSizes) -> MapSizes {
     let maps = pinned.maps();
     MapSizes {
         networks: maps.networks.capacity(),
@@ -312,7 +312,7 @@ pub(super) fn map_sizes(pinned: &Pinned, desired: &MapSizes) -> MapSizes {
         flood_lists: maps.flood_lists.capacity(),
         sas: maps.sas.capacity(),
         connections: maps
-            .of_services
+            .service_maps
             .as_ref()
             .map_or(desired.connections, |maps| maps.capacity()),
         events: desired.events,

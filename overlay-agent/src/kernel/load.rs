@@ -13,7 +13,7 @@ use super::{bpf, cpu_load, ethtool, rtnl::Handle};
 
 /// The counters of the host whose data plane is pinned at `pins`.
 pub async fn read(pins: &Path) -> anyhow::Result<LoadCounters> {
-    let ifindexes = bpf::devices_of_peers(pins)?;
+    let ifindexes = bpf::peer_underlay_ifindexes(pins)?;
     let handle = Handle::open()?;
     let request = RouteNetlinkMessage::GetQueueDiscipline(TcMessage::default());
     let queues = handle.dump("queues", request, |object| match object {

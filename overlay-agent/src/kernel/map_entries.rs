@@ -50,7 +50,7 @@ pub(super) fn observe(
     };
     let endpoint = |value: Endpoint| entry(value.location, value.ifindex, value.peer);
     let flooded = |value: FloodTarget| entry(value.location, value.ifindex, value.peer);
-    let (services, backends) = match &maps.of_services {
+    let (services, backends) = match &maps.service_maps {
         Some(maps) => (
             maps.services.read_reusing(&known.services, |value| value)?,
             maps.backends.read_reusing(&known.backends, |value| value)?,
@@ -73,7 +73,7 @@ pub(super) fn observe(
         prefixes: maps.prefixes.read()?,
         services,
         backends,
-        peers: maps.peers.read_beside(&known.peers, peer)?,
+        peers: maps.peers.read_reusing(&known.peers, peer)?,
         vteps: maps.vteps.read_reusing(&known.vteps, |value| value)?,
         memberships: maps
             .memberships
@@ -150,7 +150,7 @@ pub(super) async fn apply_config(
     }
     let config = OwnDevices::from_devices(&devices).to_config(entry);
     host.change_maps(|maps| {
-        maps.processors.open_to(config.processors)?;
+        maps.cpus.enable_cpus(config.processors)?;
         maps.config.put(&config)
     })
 }

@@ -6,7 +6,7 @@ use overlay_core::dataplane::objects::{Attachment, Objects};
 
 use super::{
     addresses, attachments,
-    bpf::{MapsDigest, Pinned},
+    bpf::{MapsDigest, PinnedBpf},
     endpoint_link, firewall,
     host::{Host, HostError, map_sizes},
     links, map_entries, neighbours, sysctl, unreachable, xfrm,
@@ -63,10 +63,10 @@ pub async fn polled_state(host: &Host) -> Result<PolledState, HostError> {
     Ok(PolledState {
         sysctls: sysctl::observe(saved.keys().map(String::as_str))?,
         attachments: match pinned {
-            Some(pinned) => pinned.watch_attachments().await?,
+            Some(pinned) => pinned.observe_attachments_async().await?,
             None => Default::default(),
         },
-        maps: pinned.map(Pinned::digest_maps).transpose()?,
+        maps: pinned.map(PinnedBpf::digest_maps).transpose()?,
         legacy_iptables: firewall::legacy_table_sizes(),
     })
 }

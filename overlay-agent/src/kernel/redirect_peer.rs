@@ -82,7 +82,7 @@ async fn run_probe() -> Result<bool, RedirectPeerError> {
     }
     let index = links::index(&inside, DEVICE).await?;
     packet_socket::bind(&socket, index, ETHER_TYPE).map_err(RedirectPeerError::Socket)?;
-    let _attached = bpf::return_to_peer(links::index(&host, DEVICE).await?)?;
+    let _attached = bpf::attach_redirect_peer_probe(links::index(&host, DEVICE).await?)?;
 
     let mut frame = [0u8; 60];
     // Nobody's address, nobody's address, type.

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, fmt};
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_agent::kernel::bpf::Pinned;
+use overlay_agent::kernel::bpf::PinnedBpf;
 use overlay_ebpf::abi::{Direction, DropReason};
 use serde_json::Value;
 
@@ -16,7 +16,7 @@ pub struct DropCounts(BTreeMap<(DropReason, Direction), u64>);
 impl DropCounts {
     /// Reads those of a node: from its map, as `show` looks at much more and takes its time.
     pub fn of(node: &Node) -> Result<Self> {
-        let drops = Pinned::open(node.pins())?
+        let drops = PinnedBpf::open(node.pins())?
             .context("no data plane is pinned")?
             .drops()?;
         let packets = drops.into_iter().map(|(key, count)| (key, count.packets));

@@ -46,7 +46,7 @@ use crate::{
     },
     finding::Finding,
     kernel::{
-        bpf::Pinned,
+        bpf::PinnedBpf,
         drops::{self, BLOCK_POLICY, CLEARTEXT},
         shared_port,
     },
@@ -239,7 +239,7 @@ impl StatusReporter {
     async fn read_bpf_drops(&self) -> DropCounts {
         let mut problems = Vec::new();
         let pins = self.pins.clone();
-        let read = tokio::task::spawn_blocking(move || match Pinned::open(&pins)? {
+        let read = tokio::task::spawn_blocking(move || match PinnedBpf::open(&pins)? {
             Some(pinned) => pinned.drops(),
             None => Ok(BTreeMap::new()),
         });
@@ -267,7 +267,7 @@ impl StatusReporter {
         let runtime = self.current.runtime()?;
         let status = runtime.status();
         let view = runtime.view();
-        let Some(pinned) = Pinned::open(&self.pins).map_err(|error| errors::internal(&error))?
+        let Some(pinned) = PinnedBpf::open(&self.pins).map_err(|error| errors::internal(&error))?
         else {
             return Ok(Vec::new());
         };

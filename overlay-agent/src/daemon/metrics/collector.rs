@@ -30,7 +30,7 @@ use crate::{
         node::{NodeRuntime, RuntimeStatus},
     },
     kernel::{
-        bpf::{BpfError, Pinned},
+        bpf::{BpfError, PinnedBpf},
         drops::{BLOCK_POLICY, CLEARTEXT, LOCAL_INJECTION, STRAY},
         endpoint_counters::{self, EndpointCounters, InterfaceCounters},
         rtnl::RtnlError,
@@ -131,10 +131,13 @@ impl MetricsCollector {
     async fn read_bpf_counters(&self) -> (BTreeMap<PeerKey, PeerStats>, Vec<PacketCount>) {
         let pins = self.pins.clone();
         let read = tokio::task::spawn_blocking(move || -> Result<_, BpfError> {
-            let Some(pinned) = Pinned::open(&pins)? else {
+            let Some(pinned) = PinnedBpf::open(&pins)? else {
                 return Ok(Default::default());
             };
-            Ok((pinned.peer_stats()?, pinned.maps().processors.decrypted()?))
+            Ok((
+                pinned.peer_stats()?,
+                pinned.maps().cpus.decrypted_per_cpu()?,
+            ))
         });
         match read.await {
             Ok(Ok(counters)) => counters,

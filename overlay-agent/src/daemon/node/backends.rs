@@ -36,7 +36,7 @@ use super::{
 use crate::{
     api::service::{Connections, Service, ServiceBackend},
     daemon::control::client::{ClientError, ControlClient},
-    kernel::bpf::{BpfError, Pinned},
+    kernel::bpf::{BpfError, PinnedBpf},
 };
 
 /// How long an agent may take to answer a call, and after that its host. Both fit before a path is silent.
@@ -111,13 +111,13 @@ impl BackendMonitor {
         if self.machine.look(|machine| machine.services().is_empty()) {
             return Ok(ConnectionCounts::default());
         }
-        let Some(pinned) = Pinned::open(&self.pins)? else {
+        let Some(pinned) = PinnedBpf::open(&self.pins)? else {
             return Ok(ConnectionCounts::default());
         };
         let maps = pinned.maps();
-        let total = maps.of_services.as_ref().map(|maps| maps.stats.read());
+        let total = maps.service_maps.as_ref().map(|maps| maps.stats.read());
         Ok(ConnectionCounts {
-            open: maps.open_connections()?,
+            open: maps.count_open_connections()?,
             total: total.transpose()?.unwrap_or_default(),
         })
     }
@@ -308,8 +308,8 @@ impl BackendMonitor {
                 backend_stats_keys(service.vni, &service.addresses, &it.addresses)
             })
             .collect();
-        let pinned = Pinned::open(&self.pins)?;
-        pinned.map_or(Ok(()), |mut pinned| pinned.keep_backend_stats(&live_keys))
+        let pinned = PinnedBpf::open(&self.pins)?;
+        pinned.map_or(Ok(()), |mut pinned| pinned.retain_backend_stats(&live_keys))
     }
 }
 

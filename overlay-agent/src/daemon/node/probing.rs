@@ -27,7 +27,7 @@ use tokio::{
 use super::{events::NodeEventKind, machine::SharedMachine, reporter::Reporter};
 use crate::{
     finding::Finding,
-    kernel::{bpf::Pinned, probe_netns::ProbeNetns},
+    kernel::{bpf::PinnedBpf, probe_netns::ProbeNetns},
     reconciler::ApplyOutcome,
 };
 
@@ -222,7 +222,7 @@ impl Probing {
     /// Reads the frames that the programs have counted with each peer.
     async fn read_frame_counters(&self) {
         let pins = self.pins.clone();
-        let read = tokio::task::spawn_blocking(move || match Pinned::open(&pins) {
+        let read = tokio::task::spawn_blocking(move || match PinnedBpf::open(&pins) {
             Ok(Some(pinned)) => pinned.peer_stats().unwrap_or_default(),
             // Whoever needs the programs says why they cannot be read.
             Ok(None) | Err(_) => BTreeMap::new(),

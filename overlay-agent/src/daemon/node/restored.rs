@@ -18,7 +18,7 @@ use overlay_ebpf::{
 
 use crate::{
     kernel::{
-        bpf::{BpfError, Pinned},
+        bpf::{BpfError, PinnedBpf},
         host::Directories,
     },
     state::last_desired::LastDesired,
@@ -51,7 +51,7 @@ pub fn restore_remote_endpoints(
 
 /// The endpoints of peers in the pinned maps; `None` if there are no maps.
 fn endpoints_from_maps(pins: &Path) -> Result<Option<Vec<(u32, EndpointRecord)>>, BpfError> {
-    let Some(pinned) = Pinned::open(pins)? else {
+    let Some(pinned) = PinnedBpf::open(pins)? else {
         return Ok(None);
     };
     let maps = pinned.observe_maps()?;
@@ -135,10 +135,10 @@ pub fn restore_backends(pins: &Path) -> RestoredBackends {
 
 fn backends_from_maps(pins: &Path) -> Result<RestoredBackends, BpfError> {
     let mut restored = RestoredBackends::new();
-    let pinned = Pinned::open(pins)?;
+    let pinned = PinnedBpf::open(pins)?;
     let Some(maps) = pinned
         .as_ref()
-        .and_then(|it| it.maps().of_services.as_ref())
+        .and_then(|it| it.maps().service_maps.as_ref())
     else {
         return Ok(restored);
     };

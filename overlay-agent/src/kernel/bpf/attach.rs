@@ -15,7 +15,7 @@ use super::{
     error::BpfError,
     hook::{self, Hook, XdpMode},
     pin_root,
-    pinned::{PinnedLink, foreign_program, in_chain, open_link},
+    pinned::{PinnedLink, foreign_program, is_in_chain, open_link},
     sys,
 };
 
@@ -57,7 +57,7 @@ impl Bpf {
         hook: Hook,
     ) -> Result<(), BpfError> {
         if let Some(link) = self.link(attachment, ifindex)? {
-            if !in_chain(&link)? {
+            if !is_in_chain(&link)? {
                 return Err(BpfError::OtherNamespace { pin: link.path });
             }
             return self.update(&link);
@@ -95,7 +95,7 @@ impl Bpf {
     /// The attachment's link, if there is one and its device still exists.
     fn link(&self, attachment: &Attachment, ifindex: u32) -> Result<Option<PinnedLink>, BpfError> {
         let name = hook::name(attachment.program);
-        let path = self.pins.link(name, ifindex);
+        let path = self.pins.link_path(name, ifindex);
         match open_link(path, name)? {
             Some(link) if link.info.ifindex == ifindex => Ok(Some(link)),
             Some(link) => {
@@ -129,7 +129,7 @@ impl Bpf {
             source,
         })?;
         // Until it is pinned the link ends with its descriptor: a failure here leaves nothing.
-        let path = self.pins.link(name, ifindex);
+        let path = self.pins.link_path(name, ifindex);
         sys::object_pin(link.as_fd(), &path).map_err(BpfError::pin("pin the BPF link at", path))
     }
 

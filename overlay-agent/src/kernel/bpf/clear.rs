@@ -29,10 +29,10 @@ pub fn clear(root: &Path) -> Result<(), BpfError> {
 
 pub(super) fn clear_locked(root: &Path, lock: Lock) -> Result<(), BpfError> {
     PinRoot::new(root).check_owner()?;
-    let versions = pin_root::versions(root)?;
+    let versions = pin_root::version_dirs(root)?;
     let mut links = Vec::new();
     for version in &versions {
-        links.extend(pin_root::entries(&version.join("links"))?);
+        links.extend(pin_root::list_dir(&version.join("links"))?);
     }
     links.sort_by_key(|path| removal_order(program_of(path)));
     for path in links {

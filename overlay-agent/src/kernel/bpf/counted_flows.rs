@@ -10,7 +10,7 @@ use super::{
     generation::Generation,
     pin_root::PinRoot,
     pinned_table::{open_table, table},
-    single::Single,
+    single::SingleEntryMap,
     table::Table,
 };
 
@@ -19,7 +19,7 @@ type Flows = table!(CountedFlowKey => CountedFlow);
 /// For the process that holds the lock of the data plane, because it advances the generation.
 #[derive(Debug)]
 pub struct CountedFlows {
-    counting: Single<[u64; 2]>,
+    counting: SingleEntryMap<[u64; 2]>,
     generation: Generation,
     flows: Flows,
     pairs: Flows,
@@ -29,11 +29,11 @@ impl CountedFlows {
     /// `None` while no programs that count are pinned at `root`.
     pub fn open(root: &Path) -> Result<Option<Self>, BpfError> {
         let pins = PinRoot::new(root);
-        if !pins.map(map::COUNTED_PAIRS).exists() {
+        if !pins.map_path(map::COUNTED_PAIRS).exists() {
             return Ok(None);
         }
         Ok(Some(Self {
-            counting: Single::open(&pins, map::COUNTING)?,
+            counting: SingleEntryMap::open(&pins, map::COUNTING)?,
             generation: Generation::open(&pins)?,
             flows: open_table(&pins, map::COUNTED_FLOWS)?,
             pairs: open_table(&pins, map::COUNTED_PAIRS)?,

@@ -5,15 +5,15 @@ use std::sync::{Mutex, PoisonError};
 
 use overlay_ebpf::abi::map;
 
-use super::{error::BpfError, pin_root::PinRoot, single::Single};
+use super::{error::BpfError, pin_root::PinRoot, single::SingleEntryMap};
 
 /// For whoever may write to the maps.
 #[derive(Debug)]
-pub(super) struct Generation(Single<u64>);
+pub(super) struct Generation(SingleEntryMap<u64>);
 
 impl Generation {
     pub(super) fn open(pins: &PinRoot) -> Result<Self, BpfError> {
-        Single::open(pins, map::GENERATION).map(Self)
+        SingleEntryMap::open(pins, map::GENERATION).map(Self)
     }
 
     /// From here on programs ask the maps again.

@@ -26,7 +26,7 @@ use super::{
     lock::Lock,
     map_spec::{self, MapSpec},
     pin_root::{self, PinRoot},
-    pinned::{self, Pinned},
+    pinned::{self, PinnedBpf},
     probe, sys, verify,
 };
 
@@ -126,7 +126,7 @@ impl<'a> Loader<'a> {
 
         let pins = PinRoot::new(&self.root);
         let lock = Lock::acquire(&self.root, self.patience)?;
-        pins.mount()?;
+        pins.ensure_mounted()?;
         pins.check_owner()?;
         pins.check_version()?;
         void_memories(&pins)?;
@@ -135,7 +135,7 @@ impl<'a> Loader<'a> {
         let whole = pinned.len() == specs.len()
             && PROGRAMS
                 .iter()
-                .all(|program| pins.program(program).exists());
+                .all(|program| pins.program_path(program).exists());
         // Verifying the same programs again would take most of the time that a repair has.
         if !(whole && pins.has_object(&name)) {
             let prepared = self.prepared.filter(|prepared| {
@@ -153,7 +153,7 @@ impl<'a> Loader<'a> {
 
         let mut bpf = Bpf {
             generation: Generation::open(&pins)?,
-            pinned: Pinned::from_pins(pins)?,
+            pinned: PinnedBpf::from_pins(pins)?,
             tcx,
             lock,
         };
@@ -167,12 +167,12 @@ impl<'a> Loader<'a> {
 /// Makes the programs forget what they remember of the maps: who changed them last may have ended before it
 /// could say so.
 fn void_memories(pins: &PinRoot) -> Result<(), BpfError> {
-    if pins.map(map::GENERATION).exists() {
+    if pins.map_path(map::GENERATION).exists() {
         return Generation::open(pins)?.advance();
     }
     // A generation that begins anew would come to the numbers of old answers again.
     for name in [map::SENT_FLOWS, map::RECEIVED_FLOWS] {
-        pin_root::unpin(&pins.map(name))?;
+        pin_root::unpin(&pins.map_path(name))?;
     }
     Ok(())
 }
@@ -190,7 +190,7 @@ fn load_beside<'a>(
 ) -> Result<Ebpf, BpfError> {
     let mut loader = EbpfLoader::new();
     for name in pinned {
-        loader.map_pin_path(name, pins.map(name));
+        loader.map_pin_path(name, pins.map_path(name));
     }
     verified(bytes, specs, loader)
 }
@@ -234,7 +234,7 @@ fn name_of(object: &[u8]) -> String {
 fn check_pinned_maps(pins: &PinRoot, specs: &[MapSpec]) -> Result<Vec<&'static str>, BpfError> {
     let mut pinned = Vec::new();
     for spec in specs {
-        let path = pins.map(spec.name);
+        let path = pins.map_path(spec.name);
         if path.exists() {
             let info = MapInfo::from_pin(&path).map_err(|source| BpfError::Map {
                 attempt: "open the pinned",
@@ -253,7 +253,7 @@ fn pin_maps(ebpf: &Ebpf, pins: &PinRoot, pinned: &[&str]) -> Result<(), BpfError
         if pinned.contains(&name) {
             continue;
         }
-        let path = pins.map(name);
+        let path = pins.map_path(name);
         ebpf.map(name)
             .ok_or(BpfError::Missing { kind: "map", name })?
             .pin(&path)
@@ -280,15 +280,16 @@ fn pin_programs(ebpf: &Ebpf, pins: &PinRoot) -> Result<(), BpfError> {
             source,
         };
         let info = program.info().map_err(failed)?;
-        same &= ProgramInfo::from_pin(pins.program(name)).is_ok_and(|old| is_same(&old, &info));
+        same &=
+            ProgramInfo::from_pin(pins.program_path(name)).is_ok_and(|old| is_same(&old, &info));
         programs.push((name, pinned::fd(program).map_err(failed)?));
     }
     if same {
         return Ok(());
     }
     for (name, fd) in programs {
-        let path = pins.program(name);
-        let new = pins.program(&format!("{name}_new"));
+        let path = pins.program_path(name);
+        let new = pins.program_path(&format!("{name}_new"));
         // Left by an interrupted load.
         pin_root::unpin(&new)?;
         sys::object_pin(fd.as_fd(), &new).map_err(BpfError::pin("pin a BPF program at", &new))?;

@@ -4,7 +4,7 @@ use aya_log::{EbpfLogger, Error};
 use overlay_ebpf::abi::program;
 use tokio::io::{Interest, unix::AsyncFd};
 
-use super::{error::BpfError, pinned::Pinned};
+use super::{error::BpfError, pinned::PinnedBpf};
 
 /// Their map in errors.
 const MAP: &str = "AYA_LOGS";
@@ -23,7 +23,7 @@ impl<T: log::Log> Logs<T> {
     /// # Errors
     ///
     /// [`BpfError::NoLogs`] if the programs were built without logging.
-    pub fn open(pinned: &Pinned, to: T) -> Result<Self, BpfError> {
+    pub fn open(pinned: &PinnedBpf, to: T) -> Result<Self, BpfError> {
         // Any program leads to the map; this one is in every data plane.
         let name = program::UNDERLAY_AUDIT;
         let program = pinned.id(name)?;
@@ -54,7 +54,7 @@ impl<T: log::Log> Logs<T> {
     }
 
     /// Whether these are the programs that log here: others, of another load, log elsewhere.
-    pub fn is_of(&self, pinned: &Pinned) -> bool {
+    pub fn is_of(&self, pinned: &PinnedBpf) -> bool {
         pinned.program_id(program::UNDERLAY_AUDIT) == Some(self.program)
     }
 

@@ -18,14 +18,14 @@ use overlay_ebpf::{
 
 use super::{
     counters::PeerCounters,
+    cpus::CpuMaps,
     error::BpfError,
     flow_lease::FlowLeaseMap,
     pin_root::PinRoot,
     pinned_table::{open_table, table},
     prefixes::Prefixes,
-    processors::Processors,
     services::ServiceMaps,
-    single::Single,
+    single::SingleEntryMap,
     table::{Table, TableDigest, from_array, to_array},
 };
 
@@ -44,8 +44,8 @@ pub struct Maps {
     pub vteps: table!(VtepKey => Vtep),
     pub memberships: table!(MembershipKey => Membership),
     pub flow_lease: FlowLeaseMap,
-    pub processors: Processors,
-    pub of_services: Option<ServiceMaps>,
+    pub cpus: CpuMaps,
+    pub service_maps: Option<ServiceMaps>,
 }
 
 /// What stands for everything that the maps hold: equal where nothing has changed.
@@ -54,7 +54,7 @@ pub struct MapsDigest {
     config: Option<Config>,
     prefixes: BTreeMap<abi::PrefixKey, Address>,
     tables: [TableDigest; 9],
-    of_services: Option<[TableDigest; 2]>,
+    service_maps: Option<[TableDigest; 2]>,
 }
 
 /// What the maps hold, with device indices as they stand there.
@@ -76,7 +76,7 @@ pub struct ObservedMaps {
 impl Maps {
     pub(super) fn open(pins: &PinRoot) -> Result<Self, BpfError> {
         Ok(Self {
-            config: ConfigMap(Single::open(pins, map::CONFIG)?),
+            config: ConfigMap(SingleEntryMap::open(pins, map::CONFIG)?),
             local_ports: open_table(pins, map::LOCAL_PORTS)?,
             networks: open_table(pins, map::NETWORKS)?,
             addresses: open_table(pins, map::ADDRESSES)?,
@@ -93,8 +93,8 @@ impl Maps {
             vteps: open_table(pins, map::VTEPS)?,
             memberships: open_table(pins, map::MEMBERSHIPS)?,
             flow_lease: FlowLeaseMap::open(pins)?,
-            processors: Processors::open(pins)?,
-            of_services: ServiceMaps::open(pins)?,
+            cpus: CpuMaps::open(pins)?,
+            service_maps: ServiceMaps::open(pins)?,
         })
     }
 
@@ -128,10 +128,10 @@ impl Maps {
             sas,
             vteps,
             memberships,
-            of_services,
+            service_maps: of_services,
             // Of these nothing is wanted: the lease runs out by itself, and `config` says how many processors there are.
             flow_lease: _,
-            processors: _,
+            cpus: _,
         } = self;
         Ok(MapsDigest {
             config: config.get()?,
@@ -147,7 +147,7 @@ impl Maps {
                 vteps.digest()?,
                 memberships.digest()?,
             ],
-            of_services: match of_services {
+            service_maps: match of_services {
                 Some(maps) => Some([maps.services.digest()?, maps.backends.digest()?]),
                 None => None,
             },
@@ -155,9 +155,9 @@ impl Maps {
     }
 
     /// The connections of this node's endpoints that TCP has not ended, or by which UDP has sent lately.
-    pub fn open_connections(&self) -> Result<BTreeMap<BackendStatsKey, u64>, BpfError> {
+    pub fn count_open_connections(&self) -> Result<BTreeMap<BackendStatsKey, u64>, BpfError> {
         let mut open = BTreeMap::new();
-        let Some(maps) = &self.of_services else {
+        let Some(maps) = &self.service_maps else {
             return Ok(open);
         };
         let ports = self.local_ports.read()?;
@@ -179,8 +179,8 @@ impl Maps {
     }
 
     /// For who changes them: the data plane is this release's then.
-    pub fn service_maps(&mut self) -> Result<&mut ServiceMaps, BpfError> {
-        self.of_services.as_mut().ok_or(BpfError::Missing {
+    pub fn service_maps_mut(&mut self) -> Result<&mut ServiceMaps, BpfError> {
+        self.service_maps.as_mut().ok_or(BpfError::Missing {
             kind: "map",
             name: map::SERVICES,
         })
@@ -188,9 +188,9 @@ impl Maps {
 }
 
 /// The indices of the devices that lead to peers, in the data plane at `root` if there is one.
-pub fn devices_of_peers(root: &Path) -> Result<BTreeSet<u32>, BpfError> {
+pub fn peer_underlay_ifindexes(root: &Path) -> Result<BTreeSet<u32>, BpfError> {
     let pins = PinRoot::new(root);
-    if !pins.map(map::PEERS).exists() {
+    if !pins.map_path(map::PEERS).exists() {
         return Ok(BTreeSet::new());
     }
     let peers: table!(PeerKey => Peer) = open_table(&pins, map::PEERS)?;
@@ -228,7 +228,7 @@ impl PeerMap {
     }
 
     /// As [`Table::read_reusing`].
-    pub fn read_beside<W: PartialEq>(
+    pub fn read_reusing<W: PartialEq>(
         &self,
         known: &CopyOnWrite<BTreeMap<PeerKey, W>>,
         of: impl Fn(Peer) -> W,
@@ -250,7 +250,7 @@ const CONFIG_SIZE: usize = size_of::<Config>();
 
 /// `config`.
 #[derive(Debug)]
-pub struct ConfigMap(Single<[u8; CONFIG_SIZE]>);
+pub struct ConfigMap(SingleEntryMap<[u8; CONFIG_SIZE]>);
 
 impl ConfigMap {
     /// The configuration; `None` before the first apply.
@@ -275,7 +275,7 @@ impl ConfigMap {
         };
         match self.get()? {
             Some(found) if found == wanted => Ok(()),
-            Some(found) if differs_in_one_word_each(&found, &wanted) => self.write(&wanted),
+            Some(found) if can_update_in_place(&found, &wanted) => self.write(&wanted),
             Some(found) => {
                 self.write(&Config {
                     abi_version: 0,
@@ -297,7 +297,7 @@ impl ConfigMap {
 }
 
 /// Whether only fields changed whose new value is right beside the old value of any other.
-fn differs_in_one_word_each(found: &Config, wanted: &Config) -> bool {
+fn can_update_in_place(found: &Config, wanted: &Config) -> bool {
     Config {
         flags: wanted.flags,
         event_sample: wanted.event_sample,
@@ -318,7 +318,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_flags_and_sampling_change_while_the_data_plane_is_open() {
+    fn only_independent_config_fields_update_in_place() {
         let found = Config {
             port: 4789,
             ..Config::zeroed()
@@ -329,11 +329,11 @@ mod tests {
             processors: 4,
             ..found
         };
-        assert!(differs_in_one_word_each(&found, &sampled));
+        assert!(can_update_in_place(&found, &sampled));
         let moved = Config {
             port: 4790,
             ..sampled
         };
-        assert!(!differs_in_one_word_each(&found, &moved));
+        assert!(!can_update_in_place(&found, &moved));
     }
 }

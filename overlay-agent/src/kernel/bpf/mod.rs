@@ -3,7 +3,7 @@
 //!
 //! Everything is pinned below one directory, `ROOT/v{ABI}/{maps,progs,links,object}`, so traffic goes on
 //! when the agent ends, and the next agent takes it over: maps stay, programs change atomically
-//! where they are attached. [`Bpf`] holds a lock on the directory; [`Pinned`] only looks.
+//! where they are attached. [`Bpf`] holds a lock on the directory; [`PinnedBpf`] only looks.
 //!
 //! All calls are synchronous and act on the network namespace of the calling thread.
 //!
@@ -14,6 +14,7 @@ mod clear;
 mod clsact;
 mod counted_flows;
 mod counters;
+mod cpus;
 mod error;
 mod events;
 mod flow_lease;
@@ -32,7 +33,6 @@ mod pinned;
 mod pinned_table;
 mod prefixes;
 mod probe;
-mod processors;
 mod services;
 mod single;
 mod sys;
@@ -57,10 +57,10 @@ pub use self::{
     grace::settle_soon,
     loader::{Loader, Prepared},
     logs::Logs,
-    maps::{ConfigMap, Maps, MapsDigest, ObservedMaps, PeerMap, devices_of_peers},
+    maps::{ConfigMap, Maps, MapsDigest, ObservedMaps, PeerMap, peer_underlay_ifindexes},
     netlink::NetlinkError,
-    pinned::Pinned,
-    probe::{compiles, return_to_peer, supports_decap_l3, supports_tcx},
+    pinned::PinnedBpf,
+    probe::{attach_redirect_peer_probe, is_jit_enabled, supports_decap_l3, supports_tcx},
     table::Table,
     verify::{ProgramReport, ProgramVerdict},
 };
@@ -69,7 +69,7 @@ pub use overlay_protocols::config::DEFAULT_PIN_ROOT;
 /// A loaded data plane that this process alone may change. It stays when the value is dropped.
 #[derive(Debug)]
 pub struct Bpf {
-    pinned: Pinned,
+    pinned: PinnedBpf,
     generation: Generation,
     /// TCX, or clsact.
     tcx: bool,
@@ -121,15 +121,15 @@ impl Bpf {
 }
 
 impl Deref for Bpf {
-    type Target = Pinned;
+    type Target = PinnedBpf;
 
-    fn deref(&self) -> &Pinned {
+    fn deref(&self) -> &PinnedBpf {
         &self.pinned
     }
 }
 
 impl DerefMut for Bpf {
-    fn deref_mut(&mut self) -> &mut Pinned {
+    fn deref_mut(&mut self) -> &mut PinnedBpf {
         &mut self.pinned
     }
 }

@@ -136,7 +136,7 @@ impl Netlink {
         self.dump(&link_request(0))?
             .iter()
             .filter(|(kind, _)| *kind == RTM_NEWLINK)
-            .map(|(_, payload)| device(payload))
+            .map(|(_, payload)| parse_device(payload))
             .collect()
     }
 
@@ -149,7 +149,7 @@ impl Netlink {
         replies
             .iter()
             .find(|(kind, _)| *kind == RTM_NEWLINK)
-            .map(|(_, payload)| device(payload))
+            .map(|(_, payload)| parse_device(payload))
             .transpose()
     }
 
@@ -300,7 +300,7 @@ impl Netlink {
                 interrupted |= reply.flags() & NLM_F_DUMP_INTR != 0;
                 match reply.message_type() {
                     NLMSG_ERROR | NLMSG_DONE => {
-                        result(&reply)?;
+                        parse_ack(&reply)?;
                         if interrupted {
                             return Err(io::Error::from_raw_os_error(libc::EINTR).into());
                         }
@@ -344,7 +344,7 @@ fn link_request(ifindex: u32) -> RouteNetlinkMessage {
 }
 
 /// The outcome in an NLMSG_ERROR or NLMSG_DONE.
-fn result(reply: &NetlinkBuffer<&[u8]>) -> Result<(), NetlinkError> {
+fn parse_ack(reply: &NetlinkBuffer<&[u8]>) -> Result<(), NetlinkError> {
     let (code, extended_ack) = if reply.message_type() == NLMSG_ERROR {
         let error =
             ErrorBuffer::new_checked(reply.payload()).map_err(|_| NetlinkError::truncated())?;
@@ -366,17 +366,17 @@ fn result(reply: &NetlinkBuffer<&[u8]>) -> Result<(), NetlinkError> {
     }
     let message = find_attribute(extended_ack, NLMSGERR_ATTR_MSG)
         .filter(|_| reply.flags() & NLM_F_ACK_TLVS != 0)
-        .map(|text| text_of(text.value()));
+        .map(|text| parse_c_string(text.value()));
     Err(NetlinkError {
         source: io::Error::from_raw_os_error(-code),
         message,
     })
 }
 
-fn device(payload: &[u8]) -> Result<Device, NetlinkError> {
+fn parse_device(payload: &[u8]) -> Result<Device, NetlinkError> {
     let header = LinkHeader::parse(payload).map_err(|_| NetlinkError::truncated())?;
     let attributes = &payload[header.buffer_len()..];
-    let name = find_attribute(attributes, IFLA_IFNAME).map(|name| text_of(name.value()));
+    let name = find_attribute(attributes, IFLA_IFNAME).map(|name| parse_c_string(name.value()));
     let xdp = find_attribute(attributes, IFLA_XDP).map(|xdp| {
         let programs = iter_attributes(xdp.value()).filter_map(|nla| match LinkXdp::parse(&nla) {
             Ok(LinkXdp::DrvProgId(id)) => Some((XdpMode::Native, id)),
@@ -420,7 +420,7 @@ fn split_tc(payload: &[u8]) -> Result<(TcHeader, &[u8]), NetlinkError> {
 
 /// Returns whether the attributes belong to a qdisc or filter of this kind.
 fn has_kind(attributes: &[u8], kind: &str) -> bool {
-    find_attribute(attributes, TCA_KIND).is_some_and(|name| text_of(name.value()) == kind)
+    find_attribute(attributes, TCA_KIND).is_some_and(|name| parse_c_string(name.value()) == kind)
 }
 
 /// Iterates over encoded attributes, up to the first malformed one.
@@ -432,7 +432,7 @@ fn find_attribute(bytes: &[u8], kind: u16) -> Option<NlaBuffer<&[u8]>> {
     iter_attributes(bytes).find(|nla| nla.kind() == kind)
 }
 
-fn text_of(bytes: &[u8]) -> String {
+fn parse_c_string(bytes: &[u8]) -> String {
     let end = bytes.iter().position(|byte| *byte == 0);
     String::from_utf8_lossy(&bytes[..end.unwrap_or(bytes.len())]).into_owned()
 }
@@ -449,16 +449,16 @@ mod tests {
         bytes
     }
 
-    /// Passes a final reply with extended ACK attributes to [`result`].
+    /// Passes a final reply with extended ACK attributes to [`parse_ack`].
     fn error_of(payload: NetlinkPayload<RouteNetlinkMessage>) -> NetlinkError {
         let mut reply = NetlinkMessage::new(NetlinkHeader::default(), payload);
         reply.header.flags = NLM_F_ACK_TLVS;
         reply.finalize();
-        result(&NetlinkBuffer::new(encode(&reply).as_slice())).unwrap_err()
+        parse_ack(&NetlinkBuffer::new(encode(&reply).as_slice())).unwrap_err()
     }
 
     #[test]
-    fn an_error_carries_the_words_of_the_kernel() {
+    fn error_includes_extended_ack_message() {
         let text = encode(&DefaultNla::new(
             NLMSGERR_ATTR_MSG,
             b"no such kind\0".to_vec(),
@@ -513,7 +513,7 @@ mod tests {
             name: "eth\u{fffd}".to_owned(),
             xdp: vec![(XdpMode::Native, 5)],
         };
-        assert_eq!(device(&encode(&link)).unwrap(), expected);
+        assert_eq!(parse_device(&encode(&link)).unwrap(), expected);
     }
 
     #[test]

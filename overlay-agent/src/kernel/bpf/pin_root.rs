@@ -34,29 +34,29 @@ impl PinRoot {
         &self.root
     }
 
-    fn version(&self) -> PathBuf {
+    fn version_dir(&self) -> PathBuf {
         self.root.join(format!("v{ABI_VERSION}"))
     }
 
-    pub(super) fn maps(&self) -> PathBuf {
-        self.version().join("maps")
+    pub(super) fn maps_dir(&self) -> PathBuf {
+        self.version_dir().join("maps")
     }
 
-    pub(super) fn programs(&self) -> PathBuf {
-        self.version().join("progs")
+    pub(super) fn programs_dir(&self) -> PathBuf {
+        self.version_dir().join("progs")
     }
 
-    pub(super) fn links(&self) -> PathBuf {
-        self.version().join("links")
+    pub(super) fn links_dir(&self) -> PathBuf {
+        self.version_dir().join("links")
     }
 
-    pub(super) fn map(&self, name: &str) -> PathBuf {
-        self.maps().join(name)
+    pub(super) fn map_path(&self, name: &str) -> PathBuf {
+        self.maps_dir().join(name)
     }
 
     /// Opens a pinned map.
     pub(super) fn open_map(&self, name: &'static str) -> Result<MapData, BpfError> {
-        let path = self.map(name);
+        let path = self.map_path(name);
         if !path.exists() {
             return Err(BpfError::NotPinned {
                 kind: "map",
@@ -71,25 +71,25 @@ impl PinRoot {
         })
     }
 
-    pub(super) fn program(&self, name: &str) -> PathBuf {
-        self.programs().join(name)
+    pub(super) fn program_path(&self, name: &str) -> PathBuf {
+        self.programs_dir().join(name)
     }
 
     /// A symbolic link to nowhere whose target names the object of the pinned programs: a BPF file
     /// system holds no other text.
-    fn object(&self) -> PathBuf {
-        self.version().join("object")
+    fn object_path(&self) -> PathBuf {
+        self.version_dir().join("object")
     }
 
     /// Whether the pinned programs are known to come from the object with this name.
     pub(super) fn has_object(&self, name: &str) -> bool {
-        fs::read_link(self.object()).is_ok_and(|target| target == Path::new(name))
+        fs::read_link(self.object_path()).is_ok_and(|target| target == Path::new(name))
     }
 
     /// Says that the pinned programs come from the object with this name; with `None`, that it is not
     /// known, as while they are replaced.
     pub(super) fn set_object(&self, name: Option<&str>) -> Result<(), BpfError> {
-        let path = self.object();
+        let path = self.object_path();
         unpin(&path)?;
         match name {
             Some(name) => {
@@ -100,12 +100,12 @@ impl PinRoot {
     }
 
     /// Indices, because names of devices may hold a dot, which bpffs refuses, and change.
-    pub(super) fn link(&self, program: &str, ifindex: u32) -> PathBuf {
-        self.links().join(format!("{program}-{ifindex}"))
+    pub(super) fn link_path(&self, program: &str, ifindex: u32) -> PathBuf {
+        self.links_dir().join(format!("{program}-{ifindex}"))
     }
 
     /// Makes sure that there is a BPF file system below the root.
-    pub(super) fn mount(&self) -> Result<(), BpfError> {
+    pub(super) fn ensure_mounted(&self) -> Result<(), BpfError> {
         let mut existing = self.root.as_path();
         while !existing.exists() {
             existing = existing
@@ -128,10 +128,10 @@ impl PinRoot {
     pub(super) fn create(&self) -> Result<(), BpfError> {
         for directory in [
             self.root.clone(),
-            self.version(),
-            self.maps(),
-            self.programs(),
-            self.links(),
+            self.version_dir(),
+            self.maps_dir(),
+            self.programs_dir(),
+            self.links_dir(),
         ] {
             DirBuilder::new()
                 .recursive(true)
@@ -165,7 +165,7 @@ impl PinRoot {
 
     /// Refuses pins of an agent with another map ABI.
     pub(super) fn check_version(&self) -> Result<(), BpfError> {
-        let others: Vec<_> = versions(&self.root)?
+        let others: Vec<_> = version_dirs(&self.root)?
             .into_iter()
             .filter_map(|path| Some(path.file_name()?.to_str()?.strip_prefix('v')?.to_owned()))
             .filter(|version| *version != ABI_VERSION.to_string())
@@ -183,7 +183,7 @@ impl PinRoot {
 
 /// The data planes at a root, one per ABI version. Anything else there is not ours to remove, and so
 /// is everything on another file system.
-pub(super) fn versions(root: &Path) -> Result<Vec<PathBuf>, BpfError> {
+pub(super) fn version_dirs(root: &Path) -> Result<Vec<PathBuf>, BpfError> {
     if root.exists() && !is_bpffs(root)? {
         return Err(BpfError::NotBpffs(root.to_path_buf()));
     }
@@ -193,7 +193,7 @@ pub(super) fn versions(root: &Path) -> Result<Vec<PathBuf>, BpfError> {
             .and_then(|name| name.strip_prefix('v'))
             .is_some_and(|number| number.parse::<u32>().is_ok())
     };
-    Ok(entries(root)?.into_iter().filter(is_version).collect())
+    Ok(list_dir(root)?.into_iter().filter(is_version).collect())
 }
 
 fn is_bpffs(path: &Path) -> Result<bool, BpfError> {
@@ -205,7 +205,7 @@ fn is_bpffs(path: &Path) -> Result<bool, BpfError> {
 }
 
 /// What is in a directory, sorted; nothing if it does not exist.
-pub(super) fn entries(directory: &Path) -> Result<Vec<PathBuf>, BpfError> {
+pub(super) fn list_dir(directory: &Path) -> Result<Vec<PathBuf>, BpfError> {
     let listing = match fs::read_dir(directory) {
         Ok(listing) => listing,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -234,20 +234,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_root_outside_of_any_bpf_file_system_is_refused_and_nothing_is_mounted() {
+    fn mount_rejects_root_outside_bpffs() {
         let root = PinRoot::new(&std::env::temp_dir().join("overlay-no-bpffs"));
-        assert!(matches!(root.mount(), Err(BpfError::NotBpffs(_))));
+        assert!(matches!(root.ensure_mounted(), Err(BpfError::NotBpffs(_))));
     }
 
     #[test]
-    fn nothing_outside_of_a_bpf_file_system_is_ever_removed() {
+    fn version_listing_rejects_root_outside_bpffs() {
         let root = std::env::temp_dir();
-        assert!(matches!(versions(&root), Err(BpfError::NotBpffs(_))));
+        assert!(matches!(version_dirs(&root), Err(BpfError::NotBpffs(_))));
     }
 
     #[test]
-    fn a_link_pin_has_no_dot_in_its_name() {
-        let pin = PinRoot::new(Path::new("/sys/fs/bpf/overlay")).link("underlay_audit", 17);
+    fn link_pin_is_named_by_program_and_ifindex() {
+        let pin = PinRoot::new(Path::new("/sys/fs/bpf/overlay")).link_path("underlay_audit", 17);
         assert_eq!(
             pin,
             Path::new("/sys/fs/bpf/overlay/v1/links/underlay_audit-17")

@@ -28,16 +28,16 @@ use super::{
 
 /// A loaded data plane, to look at. [`super::Bpf`] is one that may be changed.
 #[derive(Debug)]
-pub struct Pinned {
+pub struct PinnedBpf {
     pub(super) pins: PinRoot,
     pub(super) maps: Maps,
-    pub(super) programs: BTreeMap<&'static str, Loaded>,
+    pub(super) programs: BTreeMap<&'static str, LoadedProgram>,
     drops: DropCounters,
 }
 
 /// A program in the kernel.
 #[derive(Debug)]
-pub(super) struct Loaded {
+pub(super) struct LoadedProgram {
     pub(super) program: AyaProgram,
     pub(super) id: u32,
 }
@@ -53,14 +53,14 @@ pub(super) struct PinnedLink {
 }
 
 /// A look at what is attached, link by link.
-struct Look {
+struct AttachmentScan {
     netlink: Netlink,
     names: BTreeMap<u32, String>,
     links: std::vec::IntoIter<PathBuf>,
     found: BTreeSet<Attachment>,
 }
 
-impl Look {
+impl AttachmentScan {
     fn insert(&mut self, program: Program, ifindex: u32) {
         if let Some(name) = self.names.get(&ifindex) {
             self.found.insert(Attachment {
@@ -71,10 +71,10 @@ impl Look {
     }
 
     /// Looks at so many more of the links; whether some are left.
-    fn go_on(&mut self, pinned: &Pinned, at_most: usize) -> Result<bool, BpfError> {
-        let paths: Vec<PathBuf> = self.links.by_ref().take(at_most).collect();
+    fn scan_links(&mut self, pinned: &PinnedBpf, limit: usize) -> Result<bool, BpfError> {
+        let paths: Vec<PathBuf> = self.links.by_ref().take(limit).collect();
         for path in paths {
-            let Some(link) = link_at(path)? else {
+            let Some(link) = open_link_at(path)? else {
                 continue;
             };
             let Some(program) = hook::tc_program(link.program) else {
@@ -82,7 +82,7 @@ impl Look {
             };
             if link.info.program == pinned.id(link.program)?
                 && self.names.contains_key(&link.info.ifindex)
-                && in_chain(&link)?
+                && is_in_chain(&link)?
             {
                 self.insert(program, link.info.ifindex);
             }
@@ -91,7 +91,7 @@ impl Look {
     }
 
     /// Those without links.
-    fn end(mut self, pinned: &Pinned) -> Result<BTreeSet<Attachment>, BpfError> {
+    fn finish(mut self, pinned: &PinnedBpf) -> Result<BTreeSet<Attachment>, BpfError> {
         for attached in clsact::list(&mut self.netlink)? {
             if attached.filter.program == pinned.id(hook::name(attached.program))? {
                 self.insert(attached.program, attached.ifindex);
@@ -101,13 +101,13 @@ impl Look {
     }
 }
 
-impl Pinned {
+impl PinnedBpf {
     /// Opens the data plane at a pin directory without changing anything; `None` if there is none.
     pub fn open(root: &Path) -> Result<Option<Self>, BpfError> {
         let pins = PinRoot::new(root);
         pins.check_owner()?;
         pins.check_version()?;
-        if !pins.maps().exists() {
+        if !pins.maps_dir().exists() {
             return Ok(None);
         }
         Self::from_pins(pins).map(Some)
@@ -157,16 +157,19 @@ impl Pinned {
     }
 
     /// Removes the counts of all other backends. No program acts upon them.
-    pub fn keep_backend_stats(&mut self, kept: &BTreeSet<BackendStatsKey>) -> Result<(), BpfError> {
-        let Some(maps) = &mut self.maps.of_services else {
+    pub fn retain_backend_stats(
+        &mut self,
+        active: &BTreeSet<BackendStatsKey>,
+    ) -> Result<(), BpfError> {
+        let Some(maps) = &mut self.maps.service_maps else {
             return Ok(());
         };
-        let mut gone = maps
+        let mut stale = maps
             .stats
             .read()?
             .into_keys()
-            .filter(|key| !kept.contains(key));
-        gone.try_for_each(|key| maps.stats.delete(&key).map(drop))
+            .filter(|key| !active.contains(key));
+        stale.try_for_each(|key| maps.stats.delete(&key).map(drop))
     }
 
     /// Sampled drops as they happen; must be called within a tokio runtime.
@@ -189,35 +192,35 @@ impl Pinned {
     /// What runs on the devices of the current network namespace. Only the current version of a
     /// program counts.
     pub fn observe_attachments(&self) -> Result<BTreeSet<Attachment>, BpfError> {
-        let mut look = self.look()?;
-        while look.go_on(self, usize::MAX)? {}
-        look.end(self)
+        let mut scan = self.start_scan()?;
+        while scan.scan_links(self, usize::MAX)? {}
+        scan.finish(self)
     }
 
     /// As [`Self::observe_attachments`]; lets other work of the thread in between every few
     /// milliseconds.
-    pub async fn watch_attachments(&self) -> Result<BTreeSet<Attachment>, BpfError> {
+    pub async fn observe_attachments_async(&self) -> Result<BTreeSet<Attachment>, BpfError> {
         /// Some three system calls each.
-        const LINKS: usize = 64;
-        let mut look = self.look()?;
-        while look.go_on(self, LINKS)? {
+        const LINKS_PER_YIELD: usize = 64;
+        let mut scan = self.start_scan()?;
+        while scan.scan_links(self, LINKS_PER_YIELD)? {
             tokio::task::yield_now().await;
         }
-        look.end(self)
+        scan.finish(self)
     }
 
-    fn look(&self) -> Result<Look, BpfError> {
+    fn start_scan(&self) -> Result<AttachmentScan, BpfError> {
         let mut netlink = self.netlink()?;
         let devices = netlink
             .devices()
             .map_err(BpfError::netlink("list the network devices"))?;
-        let mut look = Look {
+        let mut scan = AttachmentScan {
             netlink,
             names: devices
                 .iter()
                 .map(|device| (device.ifindex, device.name.clone()))
                 .collect(),
-            links: pin_root::entries(&self.pins.links())?.into_iter(),
+            links: pin_root::list_dir(&self.pins.links_dir())?.into_iter(),
             found: BTreeSet::new(),
         };
         let xdp = self.id(program::UNDERLAY_RX_XDP)?;
@@ -227,28 +230,28 @@ impl Pinned {
                     XdpMode::Native => Program::UnderlayRxXdpNative,
                     XdpMode::Generic => Program::UnderlayRxXdpGeneric,
                 };
-                look.insert(program, device.ifindex);
+                scan.insert(program, device.ifindex);
             }
         }
-        Ok(look)
+        Ok(scan)
     }
 
     /// Programs of others that run **before** ours at the same place under TCX. One that answers
     /// `TC_ACT_OK` ends the chain, and ours does not run.
-    pub fn programs_before(
+    pub fn preceding_programs(
         &self,
         attachment: &Attachment,
         ifindex: u32,
     ) -> Result<Vec<ForeignProgram>, BpfError> {
         let hook = hook::hook(attachment.program);
-        let ours = self.id(hook::name(attachment.program))?;
+        let own_id = self.id(hook::name(attachment.program))?;
         if matches!(hook, Hook::Xdp(_)) {
             return Ok(Vec::new());
         }
         let name = hook::name(attachment.program);
-        let link = open_link(self.pins.link(name, ifindex), name)?;
-        let place = link.map_or(sys::attach_type(hook), |link| link.info.attach_type);
-        let chain = match sys::chain(ifindex, place) {
+        let link = open_link(self.pins.link_path(name, ifindex), name)?;
+        let attach_type = link.map_or(sys::attach_type(hook), |link| link.info.attach_type);
+        let chain = match sys::query_chain(ifindex, attach_type) {
             Ok(chain) => chain,
             // No TCX before 6.6.
             Err(error) if error.raw_os_error() == Some(libc::EINVAL) => Vec::new(),
@@ -266,7 +269,7 @@ impl Pinned {
         };
         Ok(chain
             .into_iter()
-            .take_while(|member| member.program != ours)
+            .take_while(|member| member.program != own_id)
             .map(|member| foreign_program(member.program))
             .collect())
     }
@@ -274,8 +277,8 @@ impl Pinned {
     /// The pinned links, also those whose device is gone.
     pub(super) fn links(&self) -> Result<Vec<PinnedLink>, BpfError> {
         let mut links = Vec::new();
-        for path in pin_root::entries(&self.pins.links())? {
-            links.extend(link_at(path)?);
+        for path in pin_root::list_dir(&self.pins.links_dir())? {
+            links.extend(open_link_at(path)?);
         }
         Ok(links)
     }
@@ -294,7 +297,7 @@ impl Pinned {
             })
     }
 
-    fn loaded(&self, name: &'static str) -> Result<&Loaded, BpfError> {
+    fn loaded(&self, name: &'static str) -> Result<&LoadedProgram, BpfError> {
         self.programs.get(name).ok_or(BpfError::Missing {
             kind: "program",
             name,
@@ -315,8 +318,8 @@ pub(super) fn fd(program: &AyaProgram) -> Result<&ProgramFd, ProgramError> {
     }
 }
 
-fn open_program(pins: &PinRoot, name: &'static str) -> Result<Loaded, BpfError> {
-    let path = pins.program(name);
+fn open_program(pins: &PinRoot, name: &'static str) -> Result<LoadedProgram, BpfError> {
+    let path = pins.program_path(name);
     if !path.exists() {
         return Err(BpfError::NotPinned {
             kind: "program",
@@ -336,19 +339,19 @@ fn open_program(pins: &PinRoot, name: &'static str) -> Result<Loaded, BpfError> 
     };
     let program = program.map_err(failed)?;
     let id = program.info().map_err(failed)?.id();
-    Ok(Loaded { program, id })
+    Ok(LoadedProgram { program, id })
 }
 
 /// Opens the link at a path below the pins; `None` if there is none of ours.
-fn link_at(path: PathBuf) -> Result<Option<PinnedLink>, BpfError> {
-    match made_for(&path) {
+fn open_link_at(path: PathBuf) -> Result<Option<PinnedLink>, BpfError> {
+    match parse_link_pin(&path) {
         Some((program, _)) => open_link(path, program),
         None => Ok(None),
     }
 }
 
 /// The program and the device that the pin of a link names.
-fn made_for(path: &Path) -> Option<(&'static str, u32)> {
+fn parse_link_pin(path: &Path) -> Option<(&'static str, u32)> {
     let (program, ifindex) = path.file_name()?.to_str()?.rsplit_once('-')?;
     let program = PROGRAMS.into_iter().find(|known| *known == program)?;
     Some((program, ifindex.parse().ok()?))
@@ -369,7 +372,7 @@ pub(super) fn open_link(
         .map_err(BpfError::pin("query the BPF link at", &path))?;
     if info.attach_type == sys::attach_type(Hook::Netkit) && info.ifindex != 0 {
         // The kernel names the container's end, and wants to be asked by the host's.
-        info.ifindex = made_for(&path).map_or(0, |(_, ifindex)| ifindex);
+        info.ifindex = parse_link_pin(&path).map_or(0, |(_, ifindex)| ifindex);
     }
     Ok(Some(PinnedLink {
         path,
@@ -380,8 +383,8 @@ pub(super) fn open_link(
 }
 
 /// Whether a link is on a device of this namespace: another one can have the same index.
-pub(super) fn in_chain(link: &PinnedLink) -> Result<bool, BpfError> {
-    match sys::chain(link.info.ifindex, link.info.attach_type) {
+pub(super) fn is_in_chain(link: &PinnedLink) -> Result<bool, BpfError> {
+    match sys::query_chain(link.info.ifindex, link.info.attach_type) {
         Ok(chain) => Ok(chain.iter().any(|member| member.link == link.info.id)),
         // No device has the index here, or one of another kind.
         Err(error) if matches!(error.raw_os_error(), Some(libc::ENODEV | libc::ENXIO)) => Ok(false),

@@ -6,7 +6,7 @@ use aya::maps::{LpmTrie, Map, MapData, MapError, lpm_trie::Key};
 use overlay_core::dataplane::objects::Change;
 use overlay_ebpf::abi::{Address, AddressKey, PrefixKey, map::PREFIXES};
 
-use super::{error::BpfError, pin_root::PinRoot, single::failed, table::to_array};
+use super::{error::BpfError, pin_root::PinRoot, single::map_error, table::to_array};
 
 type Trie = LpmTrie<MapData, [u8; size_of::<AddressKey>()], [u8; size_of::<Address>()]>;
 
@@ -21,16 +21,16 @@ impl fmt::Debug for Prefixes {
 
 impl Prefixes {
     pub(super) fn open(pins: &PinRoot) -> Result<Self, BpfError> {
-        if !pins.map(PREFIXES).exists() {
+        if !pins.map_path(PREFIXES).exists() {
             return Ok(Self(None));
         }
         let trie = Map::from_map_data(pins.open_map(PREFIXES)?).and_then(Trie::try_from);
-        Ok(Self(Some(trie.map_err(failed("open", PREFIXES))?)))
+        Ok(Self(Some(trie.map_err(map_error("open", PREFIXES))?)))
     }
 
     pub fn read(&self) -> Result<BTreeMap<PrefixKey, Address>, BpfError> {
         let entries = self.0.iter().flat_map(Trie::iter).map(|entry| {
-            let (key, value) = entry.map_err(failed("read", PREFIXES))?;
+            let (key, value) = entry.map_err(map_error("read", PREFIXES))?;
             let key = PrefixKey {
                 length: key.prefix_len(),
                 first: bytemuck::cast(key.data()),
@@ -40,23 +40,23 @@ impl Prefixes {
         entries.collect()
     }
 
-    pub fn change(&mut self, change: &Change<PrefixKey, Address>) -> Result<(), BpfError> {
+    pub fn apply_change(&mut self, change: &Change<PrefixKey, Address>) -> Result<(), BpfError> {
         let trie = self.0.as_mut().ok_or(BpfError::Missing {
             kind: "map",
             name: PREFIXES,
         })?;
         let key = Key::new(change.key().length, to_array(&change.key().first));
-        let done = match change.value() {
+        let result = match change.value() {
             Some(value) => trie.insert(&key, to_array(value), 0),
             None => trie.remove(&key),
         };
-        match done {
+        match result {
             Err(MapError::SyscallError(error))
                 if error.io_error.raw_os_error() == Some(libc::ENOENT) =>
             {
                 Ok(())
             }
-            done => done.map_err(failed("write to", PREFIXES)),
+            result => result.map_err(map_error("write to", PREFIXES)),
         }
     }
 }

@@ -13,7 +13,7 @@ const LICENSE: &std::ffi::CStr = c"Dual MIT/GPL";
 /// Whether TC programs can be attached by TCX links (kernel 6.6): asks for the chain of loopback.
 pub fn supports_tcx() -> Result<bool, BpfError> {
     const LOOPBACK: u32 = 1;
-    match sys::chain(LOOPBACK, sys::attach_type(Hook::TcIngress)) {
+    match sys::query_chain(LOOPBACK, sys::attach_type(Hook::TcIngress)) {
         Ok(_) => Ok(true),
         Err(error) => match error.raw_os_error() {
             Some(libc::ENODEV) => Ok(true),
@@ -29,10 +29,10 @@ pub fn supports_tcx() -> Result<bool, BpfError> {
 
 /// Whether the kernel compiles programs: loads a small one and looks at it. No file says so in every
 /// network namespace.
-pub fn compiles() -> Result<bool, BpfError> {
+pub fn is_jit_enabled() -> Result<bool, BpfError> {
     let program = [instruction(MOV, 0, 0), instruction(EXIT, 0, 0)];
     sys::classifier_load(&program, LICENSE)
-        .and_then(|program| sys::is_compiled(program.as_fd()))
+        .and_then(|program| sys::is_jited(program.as_fd()))
         .map_err(|source| BpfError::Probe {
             feature: "the JIT compiler",
             source,
@@ -71,7 +71,7 @@ pub fn supports_decap_l3() -> Result<bool, BpfError> {
 
 /// Attaches a program to a veth that sends what arrives there back to its peer by
 /// `bpf_redirect_peer`: while the link is held, or, without TCX, while the device lives.
-pub fn return_to_peer(ifindex: u32) -> Result<Option<OwnedFd>, BpfError> {
+pub fn attach_redirect_peer_probe(ifindex: u32) -> Result<Option<OwnedFd>, BpfError> {
     const BPF_FUNC_REDIRECT_PEER: i32 = 155;
     const HOOK: Hook = Hook::TcIngress;
 

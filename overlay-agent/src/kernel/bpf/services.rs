@@ -10,14 +10,14 @@ use super::{
     error::BpfError,
     pin_root::PinRoot,
     pinned_table::{open_table, table},
-    single::failed,
+    single::map_error,
     sys,
     table::Table,
 };
 
-const CONNECTION: usize = size_of::<Connection>();
+const CONNECTION_SIZE: usize = size_of::<Connection>();
 /// Connections that one system call reads.
-const AT_A_TIME: usize = 1024;
+const BATCH_SIZE: usize = 1024;
 
 #[derive(Debug)]
 pub struct ServiceMaps {
@@ -38,13 +38,13 @@ impl ServiceMaps {
             map::BACKEND_STATS,
             map::CONNECTIONS,
         ];
-        if !names.iter().all(|name| pins.map(name).exists()) {
+        if !names.iter().all(|name| pins.map_path(name).exists()) {
             return Ok(None);
         }
         let connections = pins.open_map(map::CONNECTIONS)?;
         let info = connections
             .info()
-            .map_err(failed("open", map::CONNECTIONS))?;
+            .map_err(map_error("open", map::CONNECTIONS))?;
         Ok(Some(Self {
             // The programs read an entry twice. A node that is lost replaces those of many services.
             services: open_table(pins, map::SERVICES)?.without_grace_period(),
@@ -61,23 +61,30 @@ impl ServiceMaps {
     }
 
     /// Passes on each entry of `connections` that is not another's to take.
-    pub(super) fn for_each_live(&self, mut take: impl FnMut(&Connection)) -> Result<(), BpfError> {
+    pub(super) fn for_each_live(&self, mut visit: impl FnMut(&Connection)) -> Result<(), BpfError> {
         let time = clock_gettime(ClockId::Monotonic);
         let now = Connection::tick(time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64);
-        let (mut keys, mut values) = (vec![[0; 4]; AT_A_TIME], vec![[0; CONNECTION]; AT_A_TIME]);
-        let mut from = None;
+        let (mut keys, mut values) = (
+            vec![[0; 4]; BATCH_SIZE],
+            vec![[0; CONNECTION_SIZE]; BATCH_SIZE],
+        );
+        let mut cursor = None;
         loop {
-            let batch =
-                sys::batch_read(self.connections.fd().as_fd(), from, &mut keys, &mut values)
-                    .map_err(|error| failed("read", map::CONNECTIONS)(error.into()))?;
+            let batch = sys::batch_read(
+                self.connections.fd().as_fd(),
+                cursor,
+                &mut keys,
+                &mut values,
+            )
+            .map_err(|error| map_error("read", map::CONNECTIONS)(error.into()))?;
             for value in &values[..batch.entries] {
                 let entry: Connection = bytemuck::pod_read_unaligned(value);
                 if entry.seen > Connection::CLAIMED && !entry.has_expired(entry.seen, now) {
-                    take(&entry);
+                    visit(&entry);
                 }
             }
-            from = batch.next;
-            if from.is_none() {
+            cursor = batch.next;
+            if cursor.is_none() {
                 return Ok(());
             }
         }

@@ -10,36 +10,36 @@ use aya::{
 use super::{error::BpfError, pin_root::PinRoot};
 
 /// The only entry of a pinned map.
-pub(super) struct Single<V: Pod> {
+pub(super) struct SingleEntryMap<V: Pod> {
     name: &'static str,
     map: Array<MapData, V>,
 }
 
-impl<V: Pod> fmt::Debug for Single<V> {
+impl<V: Pod> fmt::Debug for SingleEntryMap<V> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Single").field(&self.name).finish()
     }
 }
 
-impl<V: Pod> Single<V> {
+impl<V: Pod> SingleEntryMap<V> {
     pub(super) fn open(pins: &PinRoot, name: &'static str) -> Result<Self, BpfError> {
         let map = Map::from_map_data(pins.open_map(name)?)
             .and_then(Array::try_from)
-            .map_err(failed("open", name))?;
+            .map_err(map_error("open", name))?;
         Ok(Self { name, map })
     }
 
     pub(super) fn get(&self) -> Result<V, BpfError> {
-        self.map.get(&0, 0).map_err(failed("read", self.name))
+        self.map.get(&0, 0).map_err(map_error("read", self.name))
     }
 
     pub(super) fn set(&mut self, value: V) -> Result<(), BpfError> {
         let set = self.map.set(0, value, 0);
-        set.map_err(failed("write to", self.name))
+        set.map_err(map_error("write to", self.name))
     }
 }
 
-pub(super) fn failed(
+pub(super) fn map_error(
     attempt: &'static str,
     map: &'static str,
 ) -> impl FnOnce(MapError) -> BpfError {

@@ -111,7 +111,7 @@ fn object_info<I: Pod>(object: BorrowedFd<'_>, info: &mut I) -> io::Result<()> {
 }
 
 /// Whether the kernel's JIT compiler has translated a program; without it the program is interpreted.
-pub(super) fn is_compiled(program: BorrowedFd<'_>) -> io::Result<bool> {
+pub(super) fn is_jited(program: BorrowedFd<'_>) -> io::Result<bool> {
     #[repr(C)]
     #[derive(Clone, Copy, Pod, Zeroable)]
     struct Info {
@@ -154,12 +154,12 @@ pub(super) fn link_info(link: BorrowedFd<'_>) -> io::Result<Option<LinkInfo>> {
     }
     let mut info = Info::zeroed();
     object_info(link, &mut info)?;
-    let ours = [
+    let supported = [
         bpf_link_type::BPF_LINK_TYPE_XDP as u32,
         bpf_link_type::BPF_LINK_TYPE_TCX as u32,
         bpf_link_type::BPF_LINK_TYPE_NETKIT as u32,
     ];
-    Ok(ours.contains(&info.kind).then_some(LinkInfo {
+    Ok(supported.contains(&info.kind).then_some(LinkInfo {
         id: info.id,
         program: info.program,
         ifindex: info.ifindex,
@@ -236,14 +236,14 @@ pub(super) fn link_detach(link: BorrowedFd<'_>) -> io::Result<()> {
 
 /// One member of a chain of TC programs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct ChainMember {
+pub(super) struct ChainEntry {
     pub(super) program: u32,
     /// 0 for a program attached without a link.
     pub(super) link: u32,
 }
 
 /// The chain of a device for an attach type, in the order in which it runs.
-pub(super) fn chain(ifindex: u32, attach_type: u32) -> io::Result<Vec<ChainMember>> {
+pub(super) fn query_chain(ifindex: u32, attach_type: u32) -> io::Result<Vec<ChainEntry>> {
     #[repr(C)]
     #[derive(Clone, Copy, Pod, Zeroable)]
     struct Attr {
@@ -275,7 +275,7 @@ pub(super) fn chain(ifindex: u32, attach_type: u32) -> io::Result<Vec<ChainMembe
         .into_iter()
         .zip(links)
         .take(attr.count as usize)
-        .map(|(program, link)| ChainMember { program, link })
+        .map(|(program, link)| ChainEntry { program, link })
         .collect())
 }
 
@@ -334,7 +334,7 @@ pub(super) struct Batch {
 /// more entries than fit.
 pub(super) fn batch_read<const KS: usize, const VS: usize>(
     map: BorrowedFd<'_>,
-    from: Option<u32>,
+    cursor: Option<u32>,
     keys: &mut [[u8; KS]],
     values: &mut [[u8; VS]],
 ) -> io::Result<Batch> {
@@ -363,9 +363,9 @@ pub(super) fn batch_read<const KS: usize, const VS: usize>(
     }
     let mut next = 0u32;
     let mut attr = Attr {
-        in_batch: from
+        in_batch: cursor
             .as_ref()
-            .map_or(0, |from| std::ptr::from_ref(from) as u64),
+            .map_or(0, |cursor| std::ptr::from_ref(cursor) as u64),
         out_batch: std::ptr::from_mut(&mut next) as u64,
         keys: keys.as_mut_ptr() as u64,
         values: values.as_mut_ptr() as u64,
