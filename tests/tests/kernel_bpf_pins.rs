@@ -69,7 +69,7 @@ impl Bed {
             .object(BPF_OBJECT)
             .sizes(SIZES)
             .tc_hook(tc)
-            .patience(Duration::from_millis(200))
+            .lock_timeout(Duration::from_millis(200))
     }
 
     fn pins(&self, directory: &str) -> PathBuf {
@@ -805,7 +805,7 @@ fn pins_of_another_abi_version_are_refused_and_can_be_cleared() {
         );
         assert!(matches!(
             PinnedBpf::open(&bed.root),
-            Err(BpfError::OtherAbi { .. })
+            Err(BpfError::AbiMismatch { .. })
         ));
         bpf::clear(&bed.root).unwrap();
         assert!(!bed.root.exists());
@@ -840,7 +840,7 @@ fn a_second_process_waits_and_then_names_the_first() {
         thread::scope(|scope| {
             let waiting = scope.spawn(|| {
                 bed.loader(TcHook::Auto)
-                    .patience(Duration::from_secs(10))
+                    .lock_timeout(Duration::from_secs(10))
                     .load()
             });
             thread::sleep(Duration::from_millis(100));

@@ -251,7 +251,7 @@ fn more_connections_than_the_map_holds_are_counted_by_pair() -> Result<()> {
     // The agent would make room meanwhile.
     cluster.agent(1)?.pause(true)?;
     let counted = CountedFlows::open(cluster.lab.node(1)?.pins())?;
-    counted.context("no maps")?.count_for(LIMIT)?;
+    counted.context("no maps")?.enable_for(LIMIT)?;
     let more = 500;
     for port in 1..=CountedFlowKey::MOST + more {
         socket.send_to(b"x", (to, port as u16))?;

@@ -11,7 +11,7 @@ use log::{Log, Metadata, Record};
 
 use super::{CliError, Outcome, open_pinned};
 use crate::{
-    kernel::{bpf::Logs, host::Directories},
+    kernel::{bpf::LogReader, host::Directories},
     output,
 };
 
@@ -49,20 +49,20 @@ fn format_record(record: &Record<'_>) -> String {
 
 pub async fn run(directories: &Directories) -> Result<Outcome, CliError> {
     let logger = StdoutLogger::default();
-    let mut logs = Logs::open(&open_pinned(directories)?, logger.clone())?;
+    let mut logs = LogReader::open(&open_pinned(directories)?, logger.clone())?;
     let mut poll_timer = tokio::time::interval(POLL_INTERVAL);
     while !logger.closed.load(Ordering::Relaxed) {
         tokio::select! {
-            more = logs.more() => more?,
+            more = logs.flush_and_wait() => more?,
             interrupted = tokio::signal::ctrl_c() => {
                 interrupted?;
                 return Ok(Outcome::Success);
             }
             _ = poll_timer.tick() => {
                 let pinned = open_pinned(directories)?;
-                if !logs.is_of(&pinned) {
+                if !logs.belongs_to(&pinned) {
                     tracing::warn!("the BPF programs were replaced; reopening their log");
-                    logs = Logs::open(&pinned, logger.clone())?;
+                    logs = LogReader::open(&pinned, logger.clone())?;
                 }
             }
         }

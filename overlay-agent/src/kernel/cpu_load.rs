@@ -39,7 +39,7 @@ fn try_update_steering(host: &mut Host, is_possible: bool) -> anyhow::Result<Ste
         .get()?
         .is_some_and(|config| config.processors > 0);
     let steering = host.cpu_steering.get_or_insert(CpuSteering::new(is_on));
-    Ok(steering.update(bpf::since_boot(), loads, is_possible))
+    Ok(steering.update(bpf::monotonic_now(), loads, is_possible))
 }
 
 /// The time that each processor which is online has spent in soft interrupts.
@@ -63,6 +63,6 @@ mod tests {
     fn softirq_time_is_read_for_each_online_cpu() {
         let times = softirq_times().unwrap();
         assert_eq!(times.len(), aya::util::online_cpus().unwrap().len());
-        assert!(times.iter().all(|time| *time < bpf::since_boot()));
+        assert!(times.iter().all(|time| *time < bpf::monotonic_now()));
     }
 }

@@ -50,7 +50,7 @@ impl Host {
             return self.revoke_flow_lease();
         };
         let peers = objects.maps.peers.values();
-        let expiry = bpf::since_boot() + LEASE_DURATION;
+        let expiry = bpf::monotonic_now() + LEASE_DURATION;
         match conntrack::create_entries(peers.flat_map(|peer| peer_flows(peer, config.port))).await
         {
             Ok(()) => self.set_flow_lease(expiry),

@@ -119,7 +119,7 @@ pub struct Host {
     pub(super) previous_xfrm: Vec<xfrm::Handle>,
     pub(super) programs: BpfAccess,
     /// Loads the programs, which takes long, while the host is looked at.
-    preload: Option<thread::JoinHandle<Result<bpf::Prepared, BpfError>>>,
+    preload: Option<thread::JoinHandle<Result<bpf::PreloadedPrograms, BpfError>>>,
     pub(super) ledger: UsedKeys,
     pub(super) original_sysctls: OriginalSysctls,
     pub(super) features: Option<KernelFeatures>,
@@ -213,7 +213,7 @@ impl Host {
     pub fn preload_programs(&mut self, sizes: MapSizes) {
         if matches!(self.programs, BpfAccess::None) {
             let load = thread::Builder::new().name("load".into());
-            self.preload = load.spawn(move || bpf::Prepared::new(sizes)).ok();
+            self.preload = load.spawn(move || bpf::PreloadedPrograms::new(sizes)).ok();
         }
     }
 
@@ -223,7 +223,7 @@ impl Host {
         // What has failed there fails again, and is reported.
         let preloaded = preloaded.and_then(|load| load.join().ok()?.ok());
         let loader = bpf::Loader::new(&self.directories.pins).sizes(*sizes);
-        let bpf = loader.prepared(preloaded).load()?;
+        let bpf = loader.preloaded(preloaded).load()?;
         self.programs = BpfAccess::Owned(Box::new(bpf));
         Ok(())
     }

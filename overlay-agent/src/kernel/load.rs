@@ -30,7 +30,7 @@ pub async fn read(pins: &Path) -> anyhow::Result<LoadCounters> {
     });
     Ok(LoadCounters {
         devices: devices.await?.into_iter().collect(),
-        time: bpf::since_boot(),
+        time: bpf::monotonic_now(),
         soft_interrupts: cpu_load::softirq_times()?,
     })
 }

@@ -427,7 +427,7 @@ impl HostDataPath {
                     self.pace.notified(self.start.elapsed());
                 }
                 self.followed = Instant::now();
-                bpf::settle_soon();
+                bpf::start_grace_period();
                 tracing::debug!(target: LOG, took = ?began.elapsed(), steps = report.done.len(), "followed");
                 return self.outcome(Some(&report));
             }

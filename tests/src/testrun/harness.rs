@@ -202,13 +202,13 @@ impl Harness {
             _ => row,
         };
         self.counted
-            .count_for(Duration::from_secs(60))
+            .enable_for(Duration::from_secs(60))
             .map_err(|error| error.to_string())?;
         let checked = self
             .check_unfilled(row)
             .and_then(|()| self.check_unfilled(row));
         let flows = self.counted.read().map_err(|error| error.to_string())?;
-        self.counted.stop().map_err(|error| error.to_string())?;
+        self.counted.disable().map_err(|error| error.to_string())?;
         let ends = flows.values().flat_map(|flow| flow.ends);
         let sums = ends.fold((0, 0), |sums, end| {
             (sums.0 + end.packets, sums.1 + end.dropped)

@@ -27,7 +27,7 @@ use super::{CliError, Context, Outcome, human, open_pinned, secret_file, values}
 use crate::{
     api::endpoint::{Endpoint, EndpointQuery},
     kernel::{
-        bpf::{self, Records},
+        bpf::{self, RingBufReader},
         host::Directories,
     },
 };
@@ -116,10 +116,10 @@ pub async fn run(
         arguments.snaplen,
     )?;
 
-    bpf::watch(&directories.pins, network.vni, DROP_CAPTURE_LEASE)?;
-    let mut drops = Records::captured(&directories.pins)?;
+    bpf::enable_capture(&directories.pins, network.vni, DROP_CAPTURE_LEASE)?;
+    let mut drops = RingBufReader::open_captured(&directories.pins)?;
     // Of an earlier capture.
-    while drops.take().is_some() {}
+    while drops.try_next().is_some() {}
     let (sender, mut receiver) = mpsc::channel(PACKET_QUEUE_CAPACITY);
     let mut taps = Taps {
         sender,
@@ -147,7 +147,7 @@ pub async fn run(
                 }
             } => break,
             _ = poll_timer.tick() => {
-                bpf::watch(&directories.pins, network.vni, DROP_CAPTURE_LEASE)?;
+                bpf::enable_capture(&directories.pins, network.vni, DROP_CAPTURE_LEASE)?;
                 // An agent that is away for a moment changes no container.
                 if let Ok(endpoints) = context.client.endpoints(&query).await {
                     taps.sync(endpoints, &mut capture).await?;
@@ -166,7 +166,7 @@ pub async fn run(
             }
         }
     }
-    bpf::watch(&directories.pins, network.vni, Duration::ZERO)?;
+    bpf::enable_capture(&directories.pins, network.vni, Duration::ZERO)?;
     taps.close();
     while let Ok(packet) = receiver.try_recv() {
         capture.reorder.push_seen(packet);
@@ -211,7 +211,7 @@ impl Capture<'_> {
             _ => PacketDirection::Received,
         };
         let outer_len = packet.shown as usize - frame.len();
-        let age = bpf::since_boot().saturating_sub(Duration::from_nanos(packet.time));
+        let age = bpf::monotonic_now().saturating_sub(Duration::from_nanos(packet.time));
         let limit = frame.len().min(self.arguments.snaplen as usize);
         self.reorder.push_dropped(CapturedPacket {
             time: now().saturating_sub(age),

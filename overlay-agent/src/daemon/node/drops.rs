@@ -15,7 +15,7 @@ use super::{
     machine::SharedMachine,
     reporter::Reporter,
 };
-use crate::kernel::bpf::{self, Records};
+use crate::kernel::bpf::{self, RingBufReader};
 
 /// Between two looks: the buffer holds some two hundred packets, and who follows waits no longer.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -42,13 +42,13 @@ impl DropSampler {
         loop {
             sleep(POLL_INTERVAL).await;
             // The data path stands a moment after the node, and may be made anew.
-            let Ok(mut samples) = Records::samples(&self.pins) else {
+            let Ok(mut samples) = RingBufReader::open_samples(&self.pins) else {
                 continue;
             };
             for _ in 0..POLLS_PER_REOPEN {
                 sleep(POLL_INTERVAL).await;
-                let now = (self.reporter.wall_time(), bpf::since_boot());
-                let packets = std::iter::from_fn(|| samples.take()).filter_map(Result::ok);
+                let now = (self.reporter.wall_time(), bpf::monotonic_now());
+                let packets = std::iter::from_fn(|| samples.try_next()).filter_map(Result::ok);
                 for (dropped, time) in aggregate(packets, &self.machine.view(), now) {
                     self.reporter
                         .events

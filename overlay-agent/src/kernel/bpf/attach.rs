@@ -37,7 +37,7 @@ impl Bpf {
     ///
     /// [`BpfError::ForeignXdp`] if the device runs another's XDP program; it is left alone.
     pub fn attach(&mut self, attachment: &Attachment, ifindex: u32) -> Result<(), BpfError> {
-        match hook::hook(attachment.program) {
+        match hook::for_program(attachment.program) {
             Hook::Xdp(mode) => self.attach_xdp(attachment, ifindex, mode),
             hook if self.tcx => self.attach_tcx(attachment, ifindex, hook),
             _ => clsact::attach(
@@ -56,13 +56,13 @@ impl Bpf {
         ifindex: u32,
         hook: Hook,
     ) -> Result<(), BpfError> {
-        if let Some(link) = self.link(attachment, ifindex)? {
+        if let Some(link) = self.find_link(attachment, ifindex)? {
             if !is_in_chain(&link)? {
                 return Err(BpfError::OtherNamespace { pin: link.path });
             }
-            return self.update(&link);
+            return self.update_link(&link);
         }
-        self.create(attachment, ifindex, hook)
+        self.create_link(attachment, ifindex, hook)
     }
 
     fn attach_xdp(
@@ -72,12 +72,12 @@ impl Bpf {
         mode: XdpMode,
     ) -> Result<(), BpfError> {
         let running = self.running_xdp(ifindex)?;
-        if let Some(link) = self.link(attachment, ifindex)? {
+        if let Some(link) = self.find_link(attachment, ifindex)? {
             match running.iter().find(|(_, id)| *id == link.info.program) {
                 None => return Err(BpfError::OtherNamespace { pin: link.path }),
-                Some((found, _)) if *found == mode => return self.update(&link),
+                Some((found, _)) if *found == mode => return self.update_link(&link),
                 // The kernel runs one mode at a time.
-                Some(_) => remove(&link)?,
+                Some(_) => remove_link(&link)?,
             }
         } else if let Some((mode, id)) = running.first() {
             return Err(BpfError::ForeignXdp {
@@ -89,24 +89,33 @@ impl Bpf {
                 },
             });
         }
-        self.create(attachment, ifindex, Hook::Xdp(mode))
+        self.create_link(attachment, ifindex, Hook::Xdp(mode))
     }
 
     /// The attachment's link, if there is one and its device still exists.
-    fn link(&self, attachment: &Attachment, ifindex: u32) -> Result<Option<PinnedLink>, BpfError> {
+    fn find_link(
+        &self,
+        attachment: &Attachment,
+        ifindex: u32,
+    ) -> Result<Option<PinnedLink>, BpfError> {
         let name = hook::name(attachment.program);
         let path = self.pins.link_path(name, ifindex);
         match open_link(path, name)? {
             Some(link) if link.info.ifindex == ifindex => Ok(Some(link)),
             Some(link) => {
-                remove(&link)?;
+                remove_link(&link)?;
                 Ok(None)
             }
             None => Ok(None),
         }
     }
 
-    fn create(&self, attachment: &Attachment, ifindex: u32, hook: Hook) -> Result<(), BpfError> {
+    fn create_link(
+        &self,
+        attachment: &Attachment,
+        ifindex: u32,
+        hook: Hook,
+    ) -> Result<(), BpfError> {
         let name = hook::name(attachment.program);
         let fd = self.fd(name)?;
         let link = match attachment.program {
@@ -134,7 +143,7 @@ impl Bpf {
     }
 
     /// Gives a link the current version of its program.
-    fn update(&self, link: &PinnedLink) -> Result<(), BpfError> {
+    fn update_link(&self, link: &PinnedLink) -> Result<(), BpfError> {
         if link.info.program == self.id(link.program)? {
             return Ok(());
         }
@@ -157,8 +166,8 @@ impl Bpf {
 
     /// Takes a program off a device; it may be off already, and the device gone.
     pub fn detach(&mut self, attachment: &Attachment, ifindex: u32) -> Result<(), BpfError> {
-        let link = self.link(attachment, ifindex)?;
-        match hook::hook(attachment.program) {
+        let link = self.find_link(attachment, ifindex)?;
+        match hook::for_program(attachment.program) {
             Hook::Xdp(mode) => match link {
                 // Attaching in another mode took this one off.
                 Some(link)
@@ -166,13 +175,13 @@ impl Bpf {
                         .running_xdp(ifindex)?
                         .contains(&(mode, link.info.program)) =>
                 {
-                    remove(&link)
+                    remove_link(&link)
                 }
                 _ => Ok(()),
             },
             _ => {
                 if let Some(link) = link {
-                    remove(&link)?;
+                    remove_link(&link)?;
                 }
                 clsact::detach(
                     &mut self.netlink()?,
@@ -187,12 +196,12 @@ impl Bpf {
     /// As [`super::Pinned::observe_attachments`]; and removes the pins of links whose devices are
     /// gone.
     pub fn observe_attachments(&mut self) -> Result<BTreeSet<Attachment>, BpfError> {
-        self.remove_vanished()?;
+        self.unpin_defunct_links()?;
         self.pinned.observe_attachments()
     }
 
     /// Removes the pins of links whose devices are gone.
-    fn remove_vanished(&self) -> Result<(), BpfError> {
+    fn unpin_defunct_links(&self) -> Result<(), BpfError> {
         for link in self.links()? {
             if link.info.ifindex == 0 {
                 pin_root::unpin(&link.path)?;
@@ -203,9 +212,9 @@ impl Bpf {
 
     /// Gives everything that an earlier agent attached the current programs. Each change is atomic:
     /// a packet meets the old version or the new one.
-    pub(super) fn take_over(&self) -> Result<(), BpfError> {
+    pub(super) fn update_attachments(&self) -> Result<(), BpfError> {
         for link in self.links()? {
-            match self.update(&link) {
+            match self.update_link(&link) {
                 _ if link.info.ifindex == 0 => pin_root::unpin(&link.path)?,
                 Err(BpfError::Pin { source, .. })
                     if source.raw_os_error() == Some(libc::ENOLINK) =>
@@ -234,7 +243,7 @@ impl Bpf {
 }
 
 /// Detaches a link, even if another process holds it, and removes its pin.
-pub(super) fn remove(link: &PinnedLink) -> Result<(), BpfError> {
+pub(super) fn remove_link(link: &PinnedLink) -> Result<(), BpfError> {
     match sys::link_detach(link.fd.as_fd()) {
         // Its device is gone.
         Err(error) if error.raw_os_error() == Some(libc::ENOLINK) => {}

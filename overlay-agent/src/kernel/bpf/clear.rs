@@ -7,14 +7,14 @@ use super::{
     clsact,
     error::BpfError,
     hook,
-    lock::Lock,
+    lock::PinLock,
     netlink::Netlink,
     pin_root::{self, PinRoot},
     sys,
 };
 
 /// How long to wait for another process that is changing the data plane.
-const PATIENCE: Duration = Duration::from_secs(5);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Takes every program of the data plane at a pin directory off its device and removes every pin,
 /// also those of another ABI version, of an interrupted load or of a mismatched one. Does nothing if
@@ -23,18 +23,18 @@ const PATIENCE: Duration = Duration::from_secs(5);
 /// Links go wherever their devices are; clsact filters (kernels before 6.6) are found in the current
 /// network namespace. A clsact qdisc stays: others may use it, and an empty one does nothing.
 pub fn clear(root: &Path) -> Result<(), BpfError> {
-    let lock = Lock::acquire(root, PATIENCE)?;
+    let lock = PinLock::acquire(root, LOCK_TIMEOUT)?;
     clear_locked(root, lock)
 }
 
-pub(super) fn clear_locked(root: &Path, lock: Lock) -> Result<(), BpfError> {
+pub(super) fn clear_locked(root: &Path, lock: PinLock) -> Result<(), BpfError> {
     PinRoot::new(root).check_owner()?;
     let versions = pin_root::version_dirs(root)?;
     let mut links = Vec::new();
     for version in &versions {
         links.extend(pin_root::list_dir(&version.join("links"))?);
     }
-    links.sort_by_key(|path| removal_order(program_of(path)));
+    links.sort_by_key(|path| removal_order(program_name_from_pin(path)));
     for path in links {
         let link =
             sys::object_get(&path).map_err(BpfError::pin("open the pinned BPF object", &path))?;
@@ -66,7 +66,7 @@ pub(super) fn clear_locked(root: &Path, lock: Lock) -> Result<(), BpfError> {
 }
 
 /// `underlay_audit-17` → `underlay_audit`.
-fn program_of(path: &Path) -> &str {
+fn program_name_from_pin(path: &Path) -> &str {
     path.file_name()
         .and_then(|name| name.to_str())
         .and_then(|name| name.rsplit_once('-'))

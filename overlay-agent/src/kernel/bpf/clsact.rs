@@ -18,25 +18,25 @@ use super::{
 const PRIORITY: u16 = 1;
 
 /// "ovl", and the position in [`PROGRAMS`] in the lowest byte.
-const HANDLE: u32 = 0x6f76_6c00;
+const HANDLE_BASE: u32 = 0x6f76_6c00;
 
 /// One of our filters.
 #[derive(Debug)]
-pub(super) struct Attached {
+pub(super) struct AttachedFilter {
     pub(super) program: Program,
     pub(super) ifindex: u32,
     pub(super) filter: Filter,
 }
 
-fn handle(program: &str) -> u32 {
+fn filter_handle(program: &str) -> u32 {
     PROGRAMS
         .iter()
         .position(|known| *known == program)
-        .map_or(HANDLE, |position| HANDLE | position as u32)
+        .map_or(HANDLE_BASE, |position| HANDLE_BASE | position as u32)
 }
 
 /// Our filters on every device of the namespace.
-pub(super) fn list(netlink: &mut Netlink) -> Result<Vec<Attached>, BpfError> {
+pub(super) fn list(netlink: &mut Netlink) -> Result<Vec<AttachedFilter>, BpfError> {
     let devices = netlink
         .clsact_devices()
         .map_err(BpfError::netlink("list the clsact qdiscs"))?;
@@ -59,11 +59,11 @@ pub(super) fn list(netlink: &mut Netlink) -> Result<Vec<Attached>, BpfError> {
             for filter in filters {
                 let program = PROGRAMS
                     .into_iter()
-                    .find(|name| handle(name) == filter.handle)
+                    .find(|name| filter_handle(name) == filter.handle)
                     .and_then(hook::tc_program)
-                    .filter(|program| hook::hook(*program) == hook);
+                    .filter(|program| hook::for_program(*program) == hook);
                 if let (PRIORITY, Some(program)) = (filter.priority, program) {
-                    attached.push(Attached {
+                    attached.push(AttachedFilter {
                         program,
                         ifindex,
                         filter,
@@ -83,7 +83,7 @@ pub(super) fn attach(
     device: &str,
     fd: BorrowedFd<'_>,
 ) -> Result<(), BpfError> {
-    let hook = hook::hook(program);
+    let hook = hook::for_program(program);
     let name = hook::name(program);
     let failed = |hint| {
         move |source: super::netlink::NetlinkError| BpfError::Attach {
@@ -101,7 +101,7 @@ pub(super) fn attach(
          qdisc (`tc qdisc del dev DEVICE ingress`)",
     ))?;
     netlink
-        .set_filter(ifindex, hook, PRIORITY, handle(name), fd, name)
+        .set_filter(ifindex, hook, PRIORITY, filter_handle(name), fd, name)
         .map_err(failed(
             "TC priority 1 must be unused or contain only BPF filters for all protocols: check \
              `tc filter show dev DEVICE`",
@@ -115,10 +115,10 @@ pub(super) fn detach(
     ifindex: u32,
     device: &str,
 ) -> Result<(), BpfError> {
-    let hook = hook::hook(program);
+    let hook = hook::for_program(program);
     let name = hook::name(program);
     netlink
-        .delete_filter(ifindex, hook, PRIORITY, handle(name))
+        .delete_filter(ifindex, hook, PRIORITY, filter_handle(name))
         .map_err(|source| BpfError::Attach {
             attempt: "detach",
             program: name,
@@ -137,8 +137,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn handles_are_stable_because_later_agents_look_for_them() {
-        assert_eq!(handle(program::ENDPOINT_TX), 0x6f76_6c00);
-        assert_eq!(handle(program::UNDERLAY_AUDIT), 0x6f76_6c05);
+    fn filter_handles_are_stable_across_releases() {
+        assert_eq!(filter_handle(program::ENDPOINT_TX), 0x6f76_6c00);
+        assert_eq!(filter_handle(program::UNDERLAY_AUDIT), 0x6f76_6c05);
     }
 }

@@ -6,23 +6,23 @@ use overlay_ebpf::abi::{CountedFlow, CountedFlowKey, Counting, map};
 
 use super::{
     error::BpfError,
-    events::since_boot,
-    generation::Generation,
+    events::monotonic_now,
+    generation::GenerationMap,
     pin_root::PinRoot,
     pinned_table::{open_table, table},
     single::SingleEntryMap,
     table::Table,
 };
 
-type Flows = table!(CountedFlowKey => CountedFlow);
+type FlowMap = table!(CountedFlowKey => CountedFlow);
 
 /// For the process that holds the lock of the data plane, because it advances the generation.
 #[derive(Debug)]
 pub struct CountedFlows {
     counting: SingleEntryMap<[u64; 2]>,
-    generation: Generation,
-    flows: Flows,
-    pairs: Flows,
+    generation: GenerationMap,
+    flows: FlowMap,
+    pairs: FlowMap,
 }
 
 impl CountedFlows {
@@ -34,20 +34,21 @@ impl CountedFlows {
         }
         Ok(Some(Self {
             counting: SingleEntryMap::open(&pins, map::COUNTING)?,
-            generation: Generation::open(&pins)?,
+            generation: GenerationMap::open(&pins)?,
             flows: open_table(&pins, map::COUNTED_FLOWS)?,
             pairs: open_table(&pins, map::COUNTED_PAIRS)?,
         }))
     }
 
     /// Has the programs count for so long from now. Returns the packets that found no room since the last call.
-    pub fn count_for(&mut self, time: Duration) -> Result<u64, BpfError> {
-        let nanoseconds = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
+    pub fn enable_for(&mut self, duration: Duration) -> Result<u64, BpfError> {
+        let nanoseconds =
+            |duration: Duration| u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         let before: Counting = bytemuck::cast(self.counting.get()?);
-        let until = nanoseconds(since_boot() + time);
+        let until = nanoseconds(monotonic_now() + duration);
         let counting = Counting { until, missed: 0 };
         self.counting.set(bytemuck::cast(counting))?;
-        if before.until <= nanoseconds(since_boot()) {
+        if before.until <= nanoseconds(monotonic_now()) {
             // Flows that the programs remember would pass uncounted.
             self.generation.advance()?;
         }
@@ -55,10 +56,10 @@ impl CountedFlows {
     }
 
     /// Ends the counting, and forgets the counts.
-    pub fn stop(&mut self) -> Result<(), BpfError> {
+    pub fn disable(&mut self) -> Result<(), BpfError> {
         self.counting.set([0; 2])?;
         let all = self.read()?;
-        self.forget(all.keys())
+        self.remove(all.keys())
     }
 
     /// The entries of both maps. What has no ports may be in both, and is added up.
@@ -79,7 +80,7 @@ impl CountedFlows {
         Ok(all)
     }
 
-    pub fn forget<'a>(
+    pub fn remove<'a>(
         &mut self,
         keys: impl IntoIterator<Item = &'a CountedFlowKey>,
     ) -> Result<(), BpfError> {

@@ -11,15 +11,15 @@ use super::{
     table::{from_array, to_array},
 };
 
-const PEER_KEY: usize = size_of::<PeerKey>();
-const PEER_STATS: usize = size_of::<PeerStats>();
-const COUNTER_KEY: usize = size_of::<CounterKey>();
-const PACKET_COUNT: usize = size_of::<PacketCount>();
+const PEER_KEY_SIZE: usize = size_of::<PeerKey>();
+const PEER_STATS_SIZE: usize = size_of::<PeerStats>();
+const COUNTER_KEY_SIZE: usize = size_of::<CounterKey>();
+const PACKET_COUNT_SIZE: usize = size_of::<PacketCount>();
 
 /// `drops`: packets and bytes dropped since the data plane was loaded.
 #[derive(Debug)]
 pub(super) struct DropCounters {
-    data: PerCpu<COUNTER_KEY, PACKET_COUNT>,
+    data: PerCpu<COUNTER_KEY_SIZE, PACKET_COUNT_SIZE>,
 }
 
 impl DropCounters {
@@ -47,7 +47,7 @@ impl DropCounters {
 /// `peer_stats`: frames and bytes exchanged with each peer.
 #[derive(Debug)]
 pub(super) struct PeerCounters {
-    data: PerCpu<PEER_KEY, PEER_STATS>,
+    data: PerCpu<PEER_KEY_SIZE, PEER_STATS_SIZE>,
 }
 
 impl PeerCounters {
@@ -122,9 +122,9 @@ impl<const KS: usize, const VS: usize> PerCpu<KS, VS> {
         let limit = 4 * self.capacity as usize + 64;
         for (position, entry) in self.map.iter().enumerate() {
             if position >= limit {
-                return Err(BpfError::Unsteady(self.name));
+                return Err(BpfError::ConcurrentModification(self.name));
             }
-            let (key, values) = entry.map_err(|source| self.failed("read", source))?;
+            let (key, values) = entry.map_err(|source| self.map_error("read", source))?;
             visit(&key, &values)?;
         }
         Ok(())
@@ -136,7 +136,7 @@ impl<const KS: usize, const VS: usize> PerCpu<KS, VS> {
         let cpus = aya::util::nr_cpus()
             .map_err(|(path, error)| BpfError::io("read the number of CPUs from", path)(error))?;
         let zero = PerCpuValues::try_from(vec![[0; VS]; cpus])
-            .map_err(|source| self.failed("prepare a value for", source.into()))?;
+            .map_err(|source| self.map_error("prepare a value for", source.into()))?;
         match self.map.insert(key, zero, BPF_NOEXIST) {
             Ok(()) => Ok(()),
             Err(MapError::SyscallError(error))
@@ -153,7 +153,7 @@ impl<const KS: usize, const VS: usize> PerCpu<KS, VS> {
                     setting,
                 })
             }
-            Err(source) => Err(self.failed("write to", source)),
+            Err(source) => Err(self.map_error("write to", source)),
         }
     }
 
@@ -165,11 +165,11 @@ impl<const KS: usize, const VS: usize> PerCpu<KS, VS> {
             {
                 Ok(())
             }
-            Err(source) => Err(self.failed("delete from", source)),
+            Err(source) => Err(self.map_error("delete from", source)),
         }
     }
 
-    fn failed(&self, attempt: &'static str, source: MapError) -> BpfError {
+    fn map_error(&self, attempt: &'static str, source: MapError) -> BpfError {
         BpfError::Map {
             attempt,
             map: self.name,

@@ -26,14 +26,14 @@ pub enum BpfError {
     /// The object's idea of a map differs from the agent's.
     #[error(
         "map `{map}` in the BPF object has {property} {found}, but this agent's ABI requires \
-         {wanted}{REMEDY}build the agent and the BPF object from the same source with `cargo \
+         {expected}{REMEDY}build the agent and the BPF object from the same source with `cargo \
          xtask build`"
     )]
-    ObjectMap {
+    ObjectMapMismatch {
         map: &'static str,
         property: &'static str,
         found: String,
-        wanted: String,
+        expected: String,
     },
 
     /// Another process works on the same pins.
@@ -74,14 +74,14 @@ pub enum BpfError {
     /// An agent of another map ABI left its pins.
     #[error(
         "{} contains a data plane with ABI version {found}, but this agent uses version \
-         {wanted}{REMEDY}run an agent with the matching ABI version, or remove the data plane \
+         {expected}{REMEDY}run an agent with the matching ABI version, or remove the data plane \
          with `overlay dataplane clear` (this stops its traffic)",
         root.display()
     )]
-    OtherAbi {
+    AbiMismatch {
         root: PathBuf,
         found: String,
-        wanted: u32,
+        expected: u32,
     },
 
     /// The data plane is not there, or an agent was interrupted while it was loading it.
@@ -94,7 +94,7 @@ pub enum BpfError {
 
     /// A pinned map cannot be taken over.
     #[error(
-        "pinned map `{map}` has {property} {found}, expected {wanted}{REMEDY}{remedy}, or remove \
+        "pinned map `{map}` has {property} {found}, expected {expected}{REMEDY}{remedy}, or remove \
          the data plane with `overlay dataplane clear` and apply it again (this interrupts its \
          traffic)"
     )]
@@ -102,12 +102,12 @@ pub enum BpfError {
         map: &'static str,
         property: &'static str,
         found: String,
-        wanted: String,
+        expected: String,
         remedy: String,
     },
 
     /// The object could not be loaded, before any program was verified.
-    #[error("cannot load the BPF object: {}", chain(.0))]
+    #[error("cannot load the BPF object: {}", format_error_chain(.0))]
     Load(#[source] EbpfError),
 
     /// The verifier refused a program.
@@ -123,7 +123,10 @@ pub enum BpfError {
     },
 
     /// An operation on a program failed.
-    #[error("cannot {attempt} BPF program `{program}`: {}", chain(source))]
+    #[error(
+        "cannot {attempt} BPF program `{program}`: {}",
+        format_error_chain(source)
+    )]
     Program {
         attempt: &'static str,
         program: &'static str,
@@ -191,7 +194,7 @@ pub enum BpfError {
     },
 
     /// A map operation failed.
-    #[error("cannot {attempt} BPF map `{map}`: {}", chain(source))]
+    #[error("cannot {attempt} BPF map `{map}`: {}", format_error_chain(source))]
     Map {
         attempt: &'static str,
         map: &'static str,
@@ -214,7 +217,7 @@ pub enum BpfError {
 
     /// The map was written to faster than it could be read.
     #[error("BPF map `{0}` kept changing while it was being read{REMEDY}try again")]
-    Unsteady(&'static str),
+    ConcurrentModification(&'static str),
 
     /// Feature `aya-log` of `overlay-ebpf` was off.
     #[error(
@@ -288,7 +291,7 @@ impl fmt::Display for ForeignProgram {
 }
 
 /// aya's errors name their cause in `source` only.
-fn chain(error: &dyn std::error::Error) -> String {
+fn format_error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(error) = source {

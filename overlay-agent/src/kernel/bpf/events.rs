@@ -11,11 +11,11 @@ use tokio::io::{Interest, unix::AsyncFd};
 use super::{error::BpfError, pin_root::PinRoot};
 
 /// Sampled drops, without the packets.
-pub type DropEvents = Records<DropEvent>;
+pub type DropEvents = RingBufReader<DropEvent>;
 
 /// Reader of a ring buffer. It has one read position for everybody: a second reader takes records
 /// from the first.
-pub struct Records<T> {
+pub struct RingBufReader<T> {
     ring: AsyncFd<RingBuf<MapData>>,
     map: &'static str,
     _record: PhantomData<T>,
@@ -24,24 +24,24 @@ pub struct Records<T> {
 impl DropEvents {
     /// Must be called within a tokio runtime.
     pub(super) fn open(pins: &PinRoot) -> Result<Self, BpfError> {
-        Self::of(pins, map::EVENTS)
+        Self::open_map(pins, map::EVENTS)
     }
 }
 
-impl Records<DroppedPacket> {
+impl RingBufReader<DroppedPacket> {
     /// A sample of the packets that are dropped, for the agent of the data plane at `root`.
-    pub fn samples(root: &Path) -> Result<Self, BpfError> {
-        Self::of(&PinRoot::new(root), map::SAMPLES)
+    pub fn open_samples(root: &Path) -> Result<Self, BpfError> {
+        Self::open_map(&PinRoot::new(root), map::SAMPLES)
     }
 
-    /// All that are dropped in the network that somebody [watches](watch).
-    pub fn captured(root: &Path) -> Result<Self, BpfError> {
-        Self::of(&PinRoot::new(root), map::CAPTURED)
+    /// All that are dropped in the network that somebody [watches](enable_capture).
+    pub fn open_captured(root: &Path) -> Result<Self, BpfError> {
+        Self::open_map(&PinRoot::new(root), map::CAPTURED)
     }
 }
 
-impl<T: CheckedBitPattern> Records<T> {
-    fn of(pins: &PinRoot, map: &'static str) -> Result<Self, BpfError> {
+impl<T: CheckedBitPattern> RingBufReader<T> {
+    fn open_map(pins: &PinRoot, map: &'static str) -> Result<Self, BpfError> {
         let ring = Map::from_map_data(pins.open_map(map)?)
             .and_then(RingBuf::try_from)
             .map_err(|source| BpfError::Map {
@@ -66,7 +66,7 @@ impl<T: CheckedBitPattern> Records<T> {
     }
 
     /// The next record that is there. An invalid one is consumed, too, so that the next call goes on after it.
-    pub fn take(&mut self) -> Option<Result<T, BpfError>> {
+    pub fn try_next(&mut self) -> Option<Result<T, BpfError>> {
         let record = self.ring.get_mut().next()?;
         let read = bytemuck::checked::try_pod_read_unaligned(&record);
         Some(read.map_err(|error| BpfError::InvalidEvent(error.to_string())))
@@ -75,7 +75,7 @@ impl<T: CheckedBitPattern> Records<T> {
     /// The next record, once there is one.
     pub async fn next(&mut self) -> Result<T, BpfError> {
         loop {
-            if let Some(record) = self.take() {
+            if let Some(record) = self.try_next() {
                 return record;
             }
             let mut ready = self
@@ -94,7 +94,7 @@ impl<T: CheckedBitPattern> Records<T> {
 }
 
 /// Lets the programs show every packet that they drop in a network, for so long.
-pub fn watch(root: &Path, vni: Vni, time: Duration) -> Result<(), BpfError> {
+pub fn enable_capture(root: &Path, vni: Vni, duration: Duration) -> Result<(), BpfError> {
     let error = |attempt, source| BpfError::Map {
         attempt,
         map: map::WATCH,
@@ -105,7 +105,7 @@ pub fn watch(root: &Path, vni: Vni, time: Duration) -> Result<(), BpfError> {
         .and_then(Array::try_from)
         .map_err(|source| error("open", source))?;
     let value = Watch {
-        until: u64::try_from((since_boot() + time).as_nanos()).unwrap_or(u64::MAX),
+        until: u64::try_from((monotonic_now() + duration).as_nanos()).unwrap_or(u64::MAX),
         vni: vni.get(),
         reserved: [0; 4],
     };
@@ -116,7 +116,7 @@ pub fn watch(root: &Path, vni: Vni, time: Duration) -> Result<(), BpfError> {
 }
 
 /// The time of `CLOCK_MONOTONIC`, by which the programs go.
-pub fn since_boot() -> Duration {
+pub fn monotonic_now() -> Duration {
     let now = clock_gettime(ClockId::Monotonic);
     Duration::new(now.tv_sec.unsigned_abs(), now.tv_nsec.unsigned_abs() as u32)
 }

@@ -9,9 +9,9 @@ use super::{error::BpfError, pin_root::PinRoot, single::SingleEntryMap};
 
 /// For whoever may write to the maps.
 #[derive(Debug)]
-pub(super) struct Generation(SingleEntryMap<u64>);
+pub(super) struct GenerationMap(SingleEntryMap<u64>);
 
-impl Generation {
+impl GenerationMap {
     pub(super) fn open(pins: &PinRoot) -> Result<Self, BpfError> {
         SingleEntryMap::open(pins, map::GENERATION).map(Self)
     }
@@ -19,8 +19,8 @@ impl Generation {
     /// From here on programs ask the maps again.
     pub(super) fn advance(&mut self) -> Result<(), BpfError> {
         // Of two threads the slower would bring an old number back, and with it old answers.
-        static ONE: Mutex<()> = Mutex::new(());
-        let _one = ONE.lock().unwrap_or_else(PoisonError::into_inner);
+        static ADVANCE_LOCK: Mutex<()> = Mutex::new(());
+        let _guard = ADVANCE_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
         // Read each time: who changes an entry by hand advances it, too.
         let value = self.0.get()?;
         self.0.set(value + 1)

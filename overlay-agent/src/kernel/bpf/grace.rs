@@ -18,96 +18,100 @@ use aya_obj::generated::bpf_map_type;
 use super::sys;
 
 /// One wait serves all maps of which entries were freed before it began.
-struct Waits {
-    state: Mutex<State>,
-    ended: Condvar,
+struct GracePeriods {
+    state: Mutex<GraceState>,
+    completed: Condvar,
 }
 
-struct State {
+struct GraceState {
     /// Numbers of waits, from 1: the newest that has begun and the newest that has ended well.
-    begun: u64,
-    ended: u64,
+    last_started: u64,
+    last_completed: u64,
     running: BTreeSet<u64>,
     /// Entries were freed since the newest wait began.
-    freed: bool,
+    has_pending_frees: bool,
 }
 
-impl Waits {
+impl GracePeriods {
     const fn new() -> Self {
         Self {
-            state: Mutex::new(State {
-                begun: 0,
-                ended: 0,
+            state: Mutex::new(GraceState {
+                last_started: 0,
+                last_completed: 0,
                 running: BTreeSet::new(),
-                freed: false,
+                has_pending_frees: false,
             }),
-            ended: Condvar::new(),
+            completed: Condvar::new(),
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, GraceState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn freed(&self) -> Freed {
+    fn record_free(&self) -> GraceCookie {
         let mut state = self.state();
-        state.freed = true;
-        Freed(state.begun)
+        state.has_pending_frees = true;
+        GraceCookie(state.last_started)
     }
 
     /// Does not begin a wait where another thread waits already.
-    fn settle(&self, freed: Freed, wait: impl Fn() -> io::Result<()>) -> io::Result<()> {
+    fn synchronize(
+        &self,
+        cookie: GraceCookie,
+        wait: impl Fn() -> io::Result<()>,
+    ) -> io::Result<()> {
         let mut state = self.state();
-        while state.ended <= freed.0 {
-            if state.running.iter().any(|number| *number > freed.0) {
-                let waited = self.ended.wait(state);
+        while state.last_completed <= cookie.0 {
+            if state.running.iter().any(|number| *number > cookie.0) {
+                let waited = self.completed.wait(state);
                 state = waited.unwrap_or_else(PoisonError::into_inner);
                 continue;
             }
-            state.begun += 1;
-            state.freed = false;
-            let number = state.begun;
+            state.last_started += 1;
+            state.has_pending_frees = false;
+            let number = state.last_started;
             state.running.insert(number);
             drop(state);
             let waited = wait();
             state = self.state();
             state.running.remove(&number);
             if waited.is_ok() {
-                state.ended = state.ended.max(number);
+                state.last_completed = state.last_completed.max(number);
             }
-            self.ended.notify_all();
+            self.completed.notify_all();
             waited?;
         }
         Ok(())
     }
 }
 
-static WAITS: Waits = Waits::new();
+static GRACE_PERIODS: GracePeriods = GracePeriods::new();
 
 /// When an entry was freed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Freed(u64);
+pub(super) struct GraceCookie(u64);
 
-impl Freed {
+impl GraceCookie {
     pub(super) fn now() -> Self {
-        WAITS.freed()
+        GRACE_PERIODS.record_free()
     }
 
     /// Returns when every program run that was under way then has ended: at once, or after some
     /// milliseconds.
-    pub(super) fn settle(self) -> io::Result<()> {
-        WAITS.settle(self, wait)
+    pub(super) fn synchronize(self) -> io::Result<()> {
+        GRACE_PERIODS.synchronize(self, wait_for_running_programs)
     }
 }
 
 /// Waits on a thread of its own if entries were freed, so that the next write need not.
-pub fn settle_soon() {
-    if WAITS.state().freed {
-        let settled = thread::Builder::new()
+pub fn start_grace_period() {
+    if GRACE_PERIODS.state().has_pending_frees {
+        let spawned = thread::Builder::new()
             .name("grace".into())
-            .spawn(|| Freed::now().settle());
+            .spawn(|| GraceCookie::now().synchronize());
         // The next write waits.
-        drop(settled);
+        drop(spawned);
     }
 }
 
@@ -115,24 +119,24 @@ pub fn settle_soon() {
 ///
 /// The kernel promises this for an update of a map of maps (`maybe_wait_bpf_programs`,
 /// kernel/bpf/syscall.c), on every configuration; membarrier(2) refuses with `nohz_full`.
-fn wait() -> io::Result<()> {
-    static MAPS: OnceLock<Maps> = OnceLock::new();
+fn wait_for_running_programs() -> io::Result<()> {
+    static MAPS: OnceLock<SyncMaps> = OnceLock::new();
     let maps = match MAPS.get() {
         Some(maps) => maps,
         None => {
-            let maps = Maps::create()?;
+            let maps = SyncMaps::create()?;
             MAPS.get_or_init(|| maps)
         }
     };
     sys::map_of_maps_set(maps.outer.as_fd(), maps.inner.as_fd())
 }
 
-struct Maps {
+struct SyncMaps {
     outer: OwnedFd,
     inner: OwnedFd,
 }
 
-impl Maps {
+impl SyncMaps {
     fn create() -> io::Result<Self> {
         let inner = sys::map_create(bpf_map_type::BPF_MAP_TYPE_ARRAY, None)?;
         let outer = sys::map_create(
@@ -150,36 +154,36 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_wait_serves_all_that_was_freed_before_it_began() {
-        let (waits, count) = (Waits::new(), Cell::new(0));
+    fn one_grace_period_covers_all_earlier_frees() {
+        let (periods, count) = (GracePeriods::new(), Cell::new(0));
         let wait = || {
             count.set(count.get() + 1);
             Ok(())
         };
-        let (first, second) = (waits.freed(), waits.freed());
-        waits.settle(first, wait).unwrap();
-        waits.settle(second, wait).unwrap();
+        let (first, second) = (periods.record_free(), periods.record_free());
+        periods.synchronize(first, wait).unwrap();
+        periods.synchronize(second, wait).unwrap();
         assert_eq!(count.get(), 1);
-        waits.settle(waits.freed(), wait).unwrap();
+        periods.synchronize(periods.record_free(), wait).unwrap();
         assert_eq!(count.get(), 2);
     }
 
     #[test]
-    fn what_was_freed_during_a_wait_needs_another_and_a_failed_wait_serves_nobody() {
-        let waits = Waits::new();
-        let first = waits.freed();
-        let meanwhile = Cell::new(None);
-        waits
-            .settle(first, || {
-                meanwhile.set(Some(waits.freed()));
+    fn free_during_grace_period_needs_another_successful_one() {
+        let periods = GracePeriods::new();
+        let first = periods.record_free();
+        let during_wait = Cell::new(None);
+        periods
+            .synchronize(first, || {
+                during_wait.set(Some(periods.record_free()));
                 Ok(())
             })
             .unwrap();
-        let refused = || Err(io::ErrorKind::OutOfMemory.into());
-        let meanwhile = meanwhile.get().unwrap();
-        waits.settle(meanwhile, refused).unwrap_err();
-        waits.settle(meanwhile, refused).unwrap_err();
-        waits.settle(meanwhile, || Ok(())).unwrap();
-        waits.settle(meanwhile, refused).unwrap();
+        let fail = || Err(io::ErrorKind::OutOfMemory.into());
+        let during_wait = during_wait.get().unwrap();
+        periods.synchronize(during_wait, fail).unwrap_err();
+        periods.synchronize(during_wait, fail).unwrap_err();
+        periods.synchronize(during_wait, || Ok(())).unwrap();
+        periods.synchronize(during_wait, fail).unwrap();
     }
 }

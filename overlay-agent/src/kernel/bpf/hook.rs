@@ -74,7 +74,7 @@ pub(super) const fn name(program: Program) -> &'static str {
     }
 }
 
-pub(super) const fn hook(program: Program) -> Hook {
+pub(super) const fn for_program(program: Program) -> Hook {
     match program {
         Program::EndpointTx
         | Program::Reentry
@@ -88,10 +88,10 @@ pub(super) const fn hook(program: Program) -> Hook {
 }
 
 /// The TC program with this name.
-pub(super) fn tc_program(wanted: &str) -> Option<Program> {
-    ATTACHABLE
-        .into_iter()
-        .find(|&program| !matches!(hook(program), Hook::Xdp(_)) && name(program) == wanted)
+pub(super) fn tc_program(program_name: &str) -> Option<Program> {
+    ATTACHABLE.into_iter().find(|&program| {
+        !matches!(for_program(program), Hook::Xdp(_)) && name(program) == program_name
+    })
 }
 
 #[cfg(test)]

@@ -21,9 +21,9 @@ use super::{
     Bpf,
     attach::TcHook,
     error::BpfError,
-    generation::Generation,
+    generation::GenerationMap,
     hook::PROGRAMS,
-    lock::Lock,
+    lock::PinLock,
     map_spec::{self, MapSpec},
     pin_root::{self, PinRoot},
     pinned::{self, PinnedBpf},
@@ -36,18 +36,18 @@ const LOG_MAP: &str = "AYA_LOGS";
 
 /// Programs that the verifier has passed, with new maps. Nothing of them is pinned: they go with the value.
 #[derive(Debug)]
-pub struct Prepared {
+pub struct PreloadedPrograms {
     ebpf: Ebpf,
     object: &'static [u8],
     sizes: MapSizes,
 }
 
-impl Prepared {
+impl PreloadedPrograms {
     /// Of the object in this binary.
     pub fn new(sizes: MapSizes) -> Result<Self, BpfError> {
         let bytes = crate::bpf_object::BPF_OBJECT;
         let specs = map_spec::specs(&parse(bytes)?, &sizes)?;
-        let ebpf = verified(bytes, &specs, EbpfLoader::new())?;
+        let ebpf = load_and_verify(bytes, &specs, EbpfLoader::new())?;
         Ok(Self {
             ebpf,
             object: bytes,
@@ -63,8 +63,8 @@ pub struct Loader<'a> {
     sizes: MapSizes,
     object: &'a [u8],
     tc: TcHook,
-    patience: Duration,
-    prepared: Option<Prepared>,
+    lock_timeout: Duration,
+    preloaded: Option<PreloadedPrograms>,
 }
 
 impl<'a> Loader<'a> {
@@ -75,8 +75,8 @@ impl<'a> Loader<'a> {
             sizes: MapSizes::default(),
             object: crate::bpf_object::BPF_OBJECT,
             tc: TcHook::Auto,
-            patience: Duration::from_secs(5),
-            prepared: None,
+            lock_timeout: Duration::from_secs(5),
+            preloaded: None,
         }
     }
 
@@ -99,14 +99,14 @@ impl<'a> Loader<'a> {
     }
 
     /// How long to wait for another process that is changing the data plane.
-    pub fn patience(mut self, patience: Duration) -> Self {
-        self.patience = patience;
+    pub fn lock_timeout(mut self, timeout: Duration) -> Self {
+        self.lock_timeout = timeout;
         self
     }
 
     /// Programs that are loaded already. They are used where no maps are there yet, and these have the right size.
-    pub fn prepared(mut self, prepared: Option<Prepared>) -> Self {
-        self.prepared = prepared;
+    pub fn preloaded(mut self, preloaded: Option<PreloadedPrograms>) -> Self {
+        self.preloaded = preloaded;
         self
     }
 
@@ -125,39 +125,39 @@ impl<'a> Loader<'a> {
         };
 
         let pins = PinRoot::new(&self.root);
-        let lock = Lock::acquire(&self.root, self.patience)?;
+        let lock = PinLock::acquire(&self.root, self.lock_timeout)?;
         pins.ensure_mounted()?;
         pins.check_owner()?;
         pins.check_version()?;
-        void_memories(&pins)?;
+        invalidate_flow_caches(&pins)?;
         let pinned = check_pinned_maps(&pins, &specs)?;
-        let name = name_of(bytes);
-        let whole = pinned.len() == specs.len()
+        let name = object_digest(bytes);
+        let is_complete = pinned.len() == specs.len()
             && PROGRAMS
                 .iter()
                 .all(|program| pins.program_path(program).exists());
         // Verifying the same programs again would take most of the time that a repair has.
-        if !(whole && pins.has_object(&name)) {
-            let prepared = self.prepared.filter(|prepared| {
+        if !(is_complete && pins.has_object(&name)) {
+            let preloaded = self.preloaded.filter(|preloaded| {
                 pinned.is_empty()
-                    && std::ptr::eq(prepared.object, bytes)
-                    && prepared.sizes == self.sizes
+                    && std::ptr::eq(preloaded.object, bytes)
+                    && preloaded.sizes == self.sizes
             });
-            let ebpf = match prepared {
-                Some(prepared) => prepared.ebpf,
-                None => load_beside(bytes, &specs, &pins, &pinned)?,
+            let ebpf = match preloaded {
+                Some(preloaded) => preloaded.ebpf,
+                None => load_with_pinned_maps(bytes, &specs, &pins, &pinned)?,
             };
-            pin(&ebpf, &pins, &pinned)?;
+            pin_all(&ebpf, &pins, &pinned)?;
             pins.set_object(Some(&name))?;
         }
 
         let mut bpf = Bpf {
-            generation: Generation::open(&pins)?,
+            generation: GenerationMap::open(&pins)?,
             pinned: PinnedBpf::from_pins(pins)?,
             tcx,
             lock,
         };
-        bpf.take_over()?;
+        bpf.update_attachments()?;
         // Until here programs of another version may have run, which judged by other rules.
         bpf.generation.advance()?;
         Ok(bpf)
@@ -166,9 +166,9 @@ impl<'a> Loader<'a> {
 
 /// Makes the programs forget what they remember of the maps: who changed them last may have ended before it
 /// could say so.
-fn void_memories(pins: &PinRoot) -> Result<(), BpfError> {
+fn invalidate_flow_caches(pins: &PinRoot) -> Result<(), BpfError> {
     if pins.map_path(map::GENERATION).exists() {
-        return Generation::open(pins)?.advance();
+        return GenerationMap::open(pins)?.advance();
     }
     // A generation that begins anew would come to the numbers of old answers again.
     for name in [map::SENT_FLOWS, map::RECEIVED_FLOWS] {
@@ -182,7 +182,7 @@ fn parse(object: &[u8]) -> Result<Object, BpfError> {
 }
 
 /// The programs with the maps that are pinned already.
-fn load_beside<'a>(
+fn load_with_pinned_maps<'a>(
     bytes: &[u8],
     specs: &'a [MapSpec],
     pins: &PinRoot,
@@ -192,11 +192,11 @@ fn load_beside<'a>(
     for name in pinned {
         loader.map_pin_path(name, pins.map_path(name));
     }
-    verified(bytes, specs, loader)
+    load_and_verify(bytes, specs, loader)
 }
 
 /// Whatever the verifier refuses, it refuses before anything is pinned.
-fn verified<'a>(
+fn load_and_verify<'a>(
     bytes: &[u8],
     specs: &'a [MapSpec],
     mut loader: EbpfLoader<'a>,
@@ -215,7 +215,7 @@ fn verified<'a>(
     Ok(ebpf)
 }
 
-fn pin(ebpf: &Ebpf, pins: &PinRoot, pinned: &[&'static str]) -> Result<(), BpfError> {
+fn pin_all(ebpf: &Ebpf, pins: &PinRoot, pinned: &[&'static str]) -> Result<(), BpfError> {
     pins.create()?;
     pins.set_object(None)?;
     pin_maps(ebpf, pins, pinned)?;
@@ -223,7 +223,7 @@ fn pin(ebpf: &Ebpf, pins: &PinRoot, pinned: &[&'static str]) -> Result<(), BpfEr
 }
 
 /// The name of an object: its SHA-256, hexadecimal.
-fn name_of(object: &[u8]) -> String {
+fn object_digest(object: &[u8]) -> String {
     Sha256::digest(object)
         .iter()
         .map(|byte| format!("{byte:02x}"))
@@ -280,8 +280,8 @@ fn pin_programs(ebpf: &Ebpf, pins: &PinRoot) -> Result<(), BpfError> {
             source,
         };
         let info = program.info().map_err(failed)?;
-        same &=
-            ProgramInfo::from_pin(pins.program_path(name)).is_ok_and(|old| is_same(&old, &info));
+        same &= ProgramInfo::from_pin(pins.program_path(name))
+            .is_ok_and(|old| is_same_program(&old, &info));
         programs.push((name, pinned::fd(program).map_err(failed)?));
     }
     if same {
@@ -299,11 +299,11 @@ fn pin_programs(ebpf: &Ebpf, pins: &PinRoot) -> Result<(), BpfError> {
 }
 
 /// Whether two programs have the same instructions, the same maps and the same constants.
-fn is_same(old: &ProgramInfo, new: &ProgramInfo) -> bool {
+fn is_same_program(old: &ProgramInfo, new: &ProgramInfo) -> bool {
     old.tag() == new.tag()
         && map_ids(old)
             .zip(map_ids(new))
-            .and_then(|(old, new)| same_constants(&old, &new))
+            .and_then(|(old, new)| has_same_constants(&old, &new))
             .unwrap_or(false)
 }
 
@@ -313,7 +313,7 @@ fn map_ids(program: &ProgramInfo) -> Option<BTreeSet<u32>> {
 
 /// Whether the maps that two programs do not share hold the same: the compiler's constants
 /// (`.rodata`) and the log lines, of which every load makes its own.
-fn same_constants(old: &BTreeSet<u32>, new: &BTreeSet<u32>) -> Option<bool> {
+fn has_same_constants(old: &BTreeSet<u32>, new: &BTreeSet<u32>) -> Option<bool> {
     let read = |ids: &BTreeSet<u32>, others: &BTreeSet<u32>| {
         let mut sections = ids
             .difference(others)

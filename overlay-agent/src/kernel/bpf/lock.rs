@@ -14,24 +14,24 @@ use super::error::BpfError;
 /// A BPF file system has no file locks, so they are here.
 const DIRECTORY: &str = "/run/overlay";
 
-const POLL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The right to change the data plane at a pin directory; ends with the value or the process.
 #[derive(Debug)]
-pub(super) struct Lock {
+pub(super) struct PinLock {
     path: PathBuf,
     _file: File,
 }
 
-impl Lock {
+impl PinLock {
     /// Takes the lock of `root`, waiting `patience` at the most.
-    pub(super) fn acquire(root: &Path, patience: Duration) -> Result<Self, BpfError> {
+    pub(super) fn acquire(root: &Path, timeout: Duration) -> Result<Self, BpfError> {
         let path = Path::new(DIRECTORY).join(file_name(root));
-        let deadline = Instant::now() + patience;
+        let deadline = Instant::now() + timeout;
         loop {
             let mut file = open(&path)?;
             match file.try_lock() {
-                Ok(()) if is_at(&file, &path)? => {
+                Ok(()) if is_same_file(&file, &path)? => {
                     file.set_len(0)
                         .and_then(|()| file.rewind())
                         .and_then(|()| writeln!(file, "{}", std::process::id()))
@@ -40,7 +40,9 @@ impl Lock {
                 }
                 // The holder removed the file: this lock excludes nobody who comes now.
                 Ok(()) => {}
-                Err(TryLockError::WouldBlock) if Instant::now() < deadline => thread::sleep(POLL),
+                Err(TryLockError::WouldBlock) if Instant::now() < deadline => {
+                    thread::sleep(POLL_INTERVAL)
+                }
                 Err(TryLockError::WouldBlock) => {
                     let mut holder = String::new();
                     // Who holds it is a hint in the message, no more.
@@ -49,7 +51,7 @@ impl Lock {
                         root: root.to_path_buf(),
                         lock: path,
                         holder: holder.trim().parse().ok(),
-                        waited: patience,
+                        waited: timeout,
                     });
                 }
                 Err(TryLockError::Error(error)) => {
@@ -86,12 +88,12 @@ fn open(path: &Path) -> Result<File, BpfError> {
 }
 
 /// Whether `file` is what stands at `path`.
-fn is_at(file: &File, path: &Path) -> Result<bool, BpfError> {
-    let held = file
+fn is_same_file(file: &File, path: &Path) -> Result<bool, BpfError> {
+    let opened = file
         .metadata()
         .map_err(BpfError::io("read the metadata of the lock file", path))?;
     match fs::symlink_metadata(path) {
-        Ok(found) => Ok((found.dev(), found.ino()) == (held.dev(), held.ino())),
+        Ok(found) => Ok((found.dev(), found.ino()) == (opened.dev(), opened.ino())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
         Err(error) => Err(BpfError::io("read the metadata of the lock file", path)(
             error,
@@ -116,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lock_is_named_after_its_pin_directory() {
+    fn lock_file_is_named_after_pin_directory() {
         assert_eq!(
             file_name(Path::new("/sys/fs/bpf/overlay")),
             "bpf-sys-fs-bpf-overlay.lock"

@@ -79,7 +79,7 @@ fn abi_shape(name: &str) -> (bpf_map_type, usize, usize) {
 }
 
 /// The setting for a map's size, and its value.
-pub(super) fn size(name: &str, sizes: &MapSizes) -> Option<(&'static str, u32)> {
+pub(super) fn size_setting(name: &str, sizes: &MapSizes) -> Option<(&'static str, u32)> {
     Some(match name {
         map::NETWORKS => ("networks", sizes.networks),
         map::LOCAL_PORTS => ("local_ports", sizes.local_ports),
@@ -103,9 +103,9 @@ fn ring_size(bytes: u32) -> u32 {
 
 /// Reads the maps of an object, checks them against the ABI, and applies the sizes.
 pub(super) fn specs(object: &Object, sizes: &MapSizes) -> Result<Vec<MapSpec>, BpfError> {
-    let processors = aya::util::nr_cpus()
+    let cpus = aya::util::nr_cpus()
         .map_err(|(path, error)| BpfError::io("read the number of CPUs from", path)(error))?;
-    let processors = u32::try_from(processors).unwrap_or(u32::MAX);
+    let cpus = u32::try_from(cpus).unwrap_or(u32::MAX);
     map::ALL
         .into_iter()
         .map(|name| {
@@ -114,7 +114,7 @@ pub(super) fn specs(object: &Object, sizes: &MapSizes) -> Result<Vec<MapSpec>, B
                 .get(name)
                 .ok_or(BpfError::Missing { kind: "map", name })?;
             let (map_type, key_size, value_size) = abi_shape(name);
-            let size = size(name, sizes);
+            let size = size_setting(name, sizes);
             let spec = MapSpec {
                 name,
                 map_type: map_type as u32,
@@ -122,7 +122,7 @@ pub(super) fn specs(object: &Object, sizes: &MapSizes) -> Result<Vec<MapSpec>, B
                 value_size: value_size as u32,
                 max_entries: match size {
                     Some((_, size)) => size,
-                    None if name == map::PROCESSORS => processors,
+                    None if name == map::PROCESSORS => cpus,
                     None if name == map::CONNECTION_KEYS => {
                         abi::ConnectionKeys::length(sizes.connections)
                     }
@@ -136,13 +136,13 @@ pub(super) fn specs(object: &Object, sizes: &MapSizes) -> Result<Vec<MapSpec>, B
                 ("key size", definition.key_size(), spec.key_size),
                 ("value size", definition.value_size(), spec.value_size),
             ];
-            for (property, found, wanted) in found {
-                if found != wanted {
-                    return Err(BpfError::ObjectMap {
+            for (property, found, expected) in found {
+                if found != expected {
+                    return Err(BpfError::ObjectMapMismatch {
                         map: name,
                         property,
-                        found: show(property, found),
-                        wanted: show(property, wanted),
+                        found: format_property(property, found),
+                        expected: format_property(property, expected),
                     });
                 }
             }
@@ -162,13 +162,13 @@ impl MapSpec {
             ("max_entries", info.max_entries(), self.max_entries),
             ("flags", info.map_flags(), self.flags),
         ];
-        for (property, found, wanted) in properties {
-            if found != wanted {
+        for (property, found, expected) in properties {
+            if found != expected {
                 return Err(BpfError::MapMismatch {
                     map: self.name,
                     property,
-                    found: show(property, found),
-                    wanted: show(property, wanted),
+                    found: format_property(property, found),
+                    expected: format_property(property, expected),
                     remedy: match (property, self.setting) {
                         ("max_entries", Some(setting)) => {
                             format!("set `map_sizes.{setting}` to {found}")
@@ -182,7 +182,7 @@ impl MapSpec {
     }
 }
 
-fn show(property: &str, value: u32) -> String {
+fn format_property(property: &str, value: u32) -> String {
     match property {
         "type" => bpf_map_type::try_from(value)
             .map(|known| format!("{known:?}").replace("BPF_MAP_TYPE_", ""))
@@ -197,10 +197,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_map_that_the_cluster_fills_has_a_size_setting() {
+    fn only_fixed_size_maps_lack_a_size_setting() {
         let fixed: Vec<_> = map::ALL
             .into_iter()
-            .filter(|name| size(name, &MapSizes::default()).is_none())
+            .filter(|name| size_setting(name, &MapSizes::default()).is_none())
             .collect();
         assert_eq!(
             fixed,
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ring_buffer_has_a_power_of_two_of_pages() {
+    fn ring_size_rounds_up_to_power_of_two_pages() {
         let page = rustix::param::page_size() as u32;
         assert_eq!(ring_size(1), page);
         assert_eq!(ring_size(page), page);
@@ -248,9 +248,9 @@ mod tests {
     }
 
     #[test]
-    fn properties_are_shown_as_bpftool_shows_them() {
-        assert_eq!(show("type", 1), "HASH");
-        assert_eq!(show("flags", 1), "0x1");
-        assert_eq!(show("key size", 12), "12");
+    fn properties_are_formatted_like_bpftool() {
+        assert_eq!(format_property("type", 1), "HASH");
+        assert_eq!(format_property("flags", 1), "0x1");
+        assert_eq!(format_property("key size", 12), "12");
     }
 }

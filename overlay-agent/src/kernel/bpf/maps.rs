@@ -128,7 +128,7 @@ impl Maps {
             sas,
             vteps,
             memberships,
-            service_maps: of_services,
+            service_maps,
             // Of these nothing is wanted: the lease runs out by itself, and `config` says how many processors there are.
             flow_lease: _,
             cpus: _,
@@ -147,7 +147,7 @@ impl Maps {
                 vteps.digest()?,
                 memberships.digest()?,
             ],
-            service_maps: match of_services {
+            service_maps: match service_maps {
                 Some(maps) => Some([maps.services.digest()?, maps.backends.digest()?]),
                 None => None,
             },
@@ -231,9 +231,9 @@ impl PeerMap {
     pub fn read_reusing<W: PartialEq>(
         &self,
         known: &CopyOnWrite<BTreeMap<PeerKey, W>>,
-        of: impl Fn(Peer) -> W,
+        convert: impl Fn(Peer) -> W,
     ) -> Result<CopyOnWrite<BTreeMap<PeerKey, W>>, BpfError> {
-        self.peers.read_reusing(known, of)
+        self.peers.read_reusing(known, convert)
     }
 
     /// As [`Table::digest`].
@@ -265,28 +265,28 @@ impl ConfigMap {
     /// change that would be wrong half-done closes the data plane for its length (microseconds).
     /// One that changes nothing writes nothing.
     pub fn put(&mut self, config: &Config) -> Result<(), BpfError> {
-        let wanted = Config {
+        let desired = Config {
             abi_version: ABI_VERSION,
             ..*config
         };
         let closed = Config {
             abi_version: 0,
-            ..wanted
+            ..desired
         };
         match self.get()? {
-            Some(found) if found == wanted => Ok(()),
-            Some(found) if can_update_in_place(&found, &wanted) => self.write(&wanted),
-            Some(found) => {
+            Some(current) if current == desired => Ok(()),
+            Some(current) if can_update_in_place(&current, &desired) => self.write(&desired),
+            Some(current) => {
                 self.write(&Config {
                     abi_version: 0,
-                    ..found
+                    ..current
                 })?;
                 self.write(&closed)?;
-                self.write(&wanted)
+                self.write(&desired)
             }
             None => {
                 self.write(&closed)?;
-                self.write(&wanted)
+                self.write(&desired)
             }
         }
     }
@@ -297,13 +297,13 @@ impl ConfigMap {
 }
 
 /// Whether only fields changed whose new value is right beside the old value of any other.
-fn can_update_in_place(found: &Config, wanted: &Config) -> bool {
+fn can_update_in_place(current: &Config, desired: &Config) -> bool {
     Config {
-        flags: wanted.flags,
-        event_sample: wanted.event_sample,
-        processors: wanted.processors,
-        ..*found
-    } == *wanted
+        flags: desired.flags,
+        event_sample: desired.event_sample,
+        processors: desired.processors,
+        ..*current
+    } == *desired
 }
 
 const _: () = assert!(
@@ -319,7 +319,7 @@ mod tests {
 
     #[test]
     fn only_independent_config_fields_update_in_place() {
-        let found = Config {
+        let current = Config {
             port: 4789,
             ..Config::zeroed()
         };
@@ -327,13 +327,13 @@ mod tests {
             event_sample: 1,
             flags: 2,
             processors: 4,
-            ..found
+            ..current
         };
-        assert!(can_update_in_place(&found, &sampled));
+        assert!(can_update_in_place(&current, &sampled));
         let moved = Config {
             port: 4790,
             ..sampled
         };
-        assert!(!can_update_in_place(&found, &moved));
+        assert!(!can_update_in_place(&current, &moved));
     }
 }

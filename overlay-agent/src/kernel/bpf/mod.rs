@@ -44,7 +44,7 @@ use std::{
     path::Path,
 };
 
-use self::{generation::Generation, lock::Lock};
+use self::{generation::GenerationMap, lock::PinLock};
 #[cfg(feature = "aya-log")]
 use overlay_core::dataplane::desired::MapSizes;
 
@@ -53,10 +53,10 @@ pub use self::{
     clear::clear,
     counted_flows::CountedFlows,
     error::{BpfError, ForeignProgram},
-    events::{DropEvents, Records, since_boot, watch},
-    grace::settle_soon,
-    loader::{Loader, Prepared},
-    logs::Logs,
+    events::{DropEvents, RingBufReader, enable_capture, monotonic_now},
+    grace::start_grace_period,
+    loader::{Loader, PreloadedPrograms},
+    logs::LogReader,
     maps::{ConfigMap, Maps, MapsDigest, ObservedMaps, PeerMap, peer_underlay_ifindexes},
     netlink::NetlinkError,
     pinned::PinnedBpf,
@@ -70,10 +70,10 @@ pub use overlay_protocols::config::DEFAULT_PIN_ROOT;
 #[derive(Debug)]
 pub struct Bpf {
     pinned: PinnedBpf,
-    generation: Generation,
+    generation: GenerationMap,
     /// TCX, or clsact.
     tcx: bool,
-    lock: Lock,
+    lock: PinLock,
 }
 
 impl Bpf {

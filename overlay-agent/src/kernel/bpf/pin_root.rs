@@ -173,10 +173,10 @@ impl PinRoot {
         if others.is_empty() {
             return Ok(());
         }
-        Err(BpfError::OtherAbi {
+        Err(BpfError::AbiMismatch {
             root: self.root.clone(),
             found: others.join(", "),
-            wanted: ABI_VERSION,
+            expected: ABI_VERSION,
         })
     }
 }

@@ -243,7 +243,7 @@ impl PinnedBpf {
         attachment: &Attachment,
         ifindex: u32,
     ) -> Result<Vec<ForeignProgram>, BpfError> {
-        let hook = hook::hook(attachment.program);
+        let hook = hook::for_program(attachment.program);
         let own_id = self.id(hook::name(attachment.program))?;
         if matches!(hook, Hook::Xdp(_)) {
             return Ok(Vec::new());

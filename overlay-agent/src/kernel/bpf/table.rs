@@ -14,7 +14,7 @@ use aya::maps::{HashMap, Map, MapData, MapError};
 use bytemuck::{CheckedBitPattern, NoUninit};
 use overlay_core::dataplane::{copy_on_write::CopyOnWrite, objects::Change};
 
-use super::{error::BpfError, grace::Freed, sys};
+use super::{error::BpfError, grace::GraceCookie, sys};
 
 /// Entries that one system call reads.
 const BATCH_SIZE: usize = 1024;
@@ -58,7 +58,7 @@ enum ReuseHazard {
     /// Nothing was freed since the last grace period.
     Clear,
     /// An entry was freed, or may have been by an earlier process.
-    Pending(Freed),
+    Pending(GraceCookie),
     /// Reading another key's entry does no harm.
     Harmless,
 }
@@ -91,7 +91,7 @@ where
             name,
             setting,
             capacity,
-            reuse: ReuseHazard::Pending(Freed::now()),
+            reuse: ReuseHazard::Pending(GraceCookie::now()),
             map,
             fd,
             types: PhantomData,
@@ -130,7 +130,7 @@ where
         const BPF_NOEXIST: u64 = 1;
         if let ReuseHazard::Pending(cookie) = self.reuse {
             cookie
-                .settle()
+                .synchronize()
                 .map_err(|source| self.map_error("wait for the readers of", source.into()))?;
             self.reuse = ReuseHazard::Clear;
         }
@@ -172,7 +172,7 @@ where
 
     fn record_free(&mut self) {
         if self.reuse != ReuseHazard::Harmless {
-            self.reuse = ReuseHazard::Pending(Freed::now());
+            self.reuse = ReuseHazard::Pending(GraceCookie::now());
         }
     }
 

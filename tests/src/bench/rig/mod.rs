@@ -120,10 +120,10 @@ impl Rig {
             all.extend(CountedFlows::open(node.pins())?);
         }
         for counted in &mut all {
-            counted.count_for(Duration::from_secs(3600))?;
+            counted.enable_for(Duration::from_secs(3600))?;
         }
         let done = work();
-        all.iter_mut().try_for_each(CountedFlows::stop)?;
+        all.iter_mut().try_for_each(CountedFlows::disable)?;
         done
     }
 

@@ -245,7 +245,7 @@ impl OverviewSampler {
 
 async fn stop_counting(pins: &Path) -> anyhow::Result<()> {
     let pins = pins.to_owned();
-    let stop = move || CountedFlows::open(&pins)?.map_or(Ok(()), |mut maps| maps.stop());
+    let stop = move || CountedFlows::open(&pins)?.map_or(Ok(()), |mut maps| maps.disable());
     Ok(spawn_blocking(stop).await??)
 }
 
@@ -277,13 +277,13 @@ impl FlowCounter {
         let (pins, runtime) = (pins.to_owned(), runtime.clone());
         let read = spawn_blocking(move || {
             let (mut counts, mut missed, mut expired) = (FlowSnapshot::default(), 0, Vec::new());
-            counts.time = bpf::since_boot();
+            counts.time = bpf::monotonic_now();
             // The maps are opened each time, because the data plane may be made anew.
             if let Some(mut maps) = CountedFlows::open(&pins)? {
-                missed = maps.count_for(FLOW_COUNTING_LEASE)?;
+                missed = maps.enable_for(FLOW_COUNTING_LEASE)?;
                 counts.flows = maps.read()?;
                 expired = counts.expired_keys(&self.counts);
-                maps.forget(&expired)?;
+                maps.remove(&expired)?;
             }
             self.find_owners(&runtime, &counts);
             let sample = (reading == Reading::Rates).then(|| {
