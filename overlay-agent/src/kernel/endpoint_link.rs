@@ -15,7 +15,7 @@ use overlay_core::{
 use overlay_ebpf::abi::MacAddr;
 use rtnetlink::{LinkUnspec, packet_route::link::LinkAttribute};
 
-use self::{alias::Alias, inside::Inside};
+use self::{alias::Alias, container_side::ContainerSide};
 use super::{
     addresses,
     links::{self, LinkDevice},
@@ -25,8 +25,8 @@ use super::{
 };
 
 mod alias;
-mod inside;
-mod other_ways;
+mod container_side;
+mod leak_guard;
 mod pair;
 mod routes;
 
@@ -65,7 +65,7 @@ pub enum EndpointLinkError {
     RouteExists { route: Route, netns: String },
     #[error("the endpoint's namespace path and interface name are too long: they need {length} bytes \
          in the device alias, and the limit is {limit}{REMEDY}use a shorter path for the \
-         namespace", limit = alias::LIMIT)]
+         namespace", limit = alias::MAX_LEN)]
     AliasTooLong { length: usize },
     #[error("cannot configure offloads on {interface} in {netns}: {error}")]
     Offloads {
@@ -194,7 +194,7 @@ pub async fn find_namespace_process(
         }
         // A process that has ended meanwhile is none.
         if let Ok(netns) = Netns::open(&NetnsRef::Pid(pid))
-            && inside::examine(&netns, &device).await?.is_some()
+            && container_side::inspect(&netns, &device).await?.is_some()
         {
             return Ok(Some(pid));
         }
@@ -211,7 +211,7 @@ pub async fn secure_moved_interface(
 ) -> Result<Option<String>, EndpointLinkError> {
     let handle = Handle::open()?;
     let device = links::get(&handle, device).await?;
-    inside::taken(&Netns::open(netns)?, &device, subnets).await
+    container_side::secure_moved_interface(&Netns::open(netns)?, &device, subnets).await
 }
 
 /// Whether an interface is in the namespace of the caller.
@@ -235,7 +235,7 @@ enum PeerInspection {
     /// Of a container engine, which moves and sets up the container's end.
     RuntimeManaged(Alias, MacAddr),
     Unreachable(Alias, String),
-    Present(Alias, Inside),
+    Present(Alias, ContainerSide),
 }
 
 async fn inspect_peer(device: &LinkDevice) -> Result<PeerInspection, EndpointLinkError> {
@@ -246,7 +246,7 @@ async fn inspect_peer(device: &LinkDevice) -> Result<PeerInspection, EndpointLin
         return Ok(PeerInspection::RuntimeManaged(alias, mac));
     }
     let inside = match Netns::open(&alias.netns) {
-        Ok(open) => inside::examine(&open, device).await?,
+        Ok(open) => container_side::inspect(&open, device).await?,
         Err(error) => return Ok(PeerInspection::Unreachable(alias, error.to_string())),
     };
     Ok(match inside {
@@ -291,7 +291,7 @@ fn build_endpoint_link(
         }
         PeerInspection::Present(alias, inside) => (alias, inside),
     };
-    let Inside {
+    let ContainerSide {
         interface,
         mac,
         mtu,
@@ -391,13 +391,13 @@ pub async fn create(
             netns: netns.to_string(),
         });
     }
-    if alias.len() > alias::LIMIT {
+    if alias.len() > alias::MAX_LEN {
         return Err(EndpointLinkError::AliasTooLong {
             length: alias.len(),
         });
     }
     if let Some(existing) = find_host_side(handle, device).await? {
-        let peer = inside::examine(&netns, &existing).await?;
+        let peer = container_side::inspect(&netns, &existing).await?;
         if peer.is_some_and(|inside| inside.interface == desired.interface) {
             return configure_pair(handle, &existing, &alias, &netns, desired).await;
         }
@@ -456,7 +456,7 @@ async fn configure_pair(
     desired: &EndpointLink,
 ) -> Result<(), EndpointLinkError> {
     configure_host_side(handle, device, alias, desired).await?;
-    inside::complete(netns, device, desired).await?;
+    container_side::configure(netns, device, desired).await?;
     bring_up(handle, device).await
 }
 

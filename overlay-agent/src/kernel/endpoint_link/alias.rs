@@ -5,7 +5,7 @@ use std::{fmt, path::PathBuf};
 use overlay_core::dataplane::desired::NetnsRef;
 
 /// Bytes of an alias (`IFALIASZ` of linux/if.h, with its NUL).
-pub(super) const LIMIT: usize = 255;
+pub(super) const MAX_LEN: usize = 255;
 const PREFIX: &str = "overlay endpoint ";
 
 /// How the operator named the container's end.
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn alias_is_read_back_as_written() {
+    fn alias_round_trips() {
         for netns in [
             NetnsRef::Name("blue".to_owned()),
             NetnsRef::Pid(4711),
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn alias_of_another_is_not_ours() {
+    fn foreign_alias_is_rejected() {
         for alias in [
             "",
             "uplink",

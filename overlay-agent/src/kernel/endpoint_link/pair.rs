@@ -32,26 +32,26 @@ pub(super) async fn add(
     handle: &Handle,
     device: &str,
     netns: Option<&Netns>,
-    wanted: &EndpointLink,
+    desired: &EndpointLink,
 ) -> Result<(), EndpointLinkError> {
     let mut peer = LinkMessageBuilder::<LinkUnspec>::new()
-        .name(wanted.interface.as_str())
-        .address(wanted.mac.0.to_vec())
-        .mtu(wanted.mtu);
+        .name(desired.interface.as_str())
+        .address(desired.mac.0.to_vec())
+        .mtu(desired.mtu);
     if let Some(netns) = netns {
         peer = peer.setns_by_fd(netns.as_fd().as_raw_fd());
     }
     let peer = peer.build();
-    let place = || netns.map_or_else(|| "the host".to_owned(), ToString::to_string);
+    let location = || netns.map_or_else(|| "the host".to_owned(), ToString::to_string);
     let (kind, data) = match has_netkit().await {
-        true => (InfoKind::Netkit, netkit(peer)),
+        true => (InfoKind::Netkit, netkit_info(peer)),
         false => (InfoKind::Veth, InfoData::Veth(InfoVeth::Peer(peer))),
     };
     let message = LinkMessageBuilder::<LinkUnspec>::new_with_info_kind(kind)
         .set_info_data(data)
         .name(device)
         .address(links::random_mac(device)?)
-        .mtu(wanted.mtu)
+        .mtu(desired.mtu)
         .build();
     handle
         .inner()
@@ -63,21 +63,21 @@ pub(super) async fn add(
             || {
                 format!(
                     "create endpoint {device} with interface {} in {}",
-                    wanted.interface,
-                    place()
+                    desired.interface,
+                    location()
                 )
             },
             &[libc::EEXIST],
         )?
         // The host side's name was free a moment ago.
         .ok_or_else(|| EndpointLinkError::InterfaceExists {
-            interface: wanted.interface.clone(),
-            netns: place(),
+            interface: desired.interface.clone(),
+            netns: location(),
         })
 }
 
 /// What the container sends is dropped where no program runs; what is for the container passes.
-fn netkit(peer: LinkMessage) -> InfoData {
+fn netkit_info(peer: LinkMessage) -> InfoData {
     InfoData::Netkit(vec![
         InfoNetkit::Mode(NetkitMode::L2),
         InfoNetkit::Policy(NetkitPolicy::Pass),
@@ -89,29 +89,29 @@ fn netkit(peer: LinkMessage) -> InfoData {
 
 /// Whether endpoints get netkit devices. It is a property of the kernel, which is asked once.
 pub async fn has_netkit() -> bool {
-    static FOUND: OnceCell<bool> = OnceCell::const_new();
-    let ask = async || match run_on_thread(attempt).await {
-        Ok(Ok(room)) => room >= HEADROOM,
-        Ok(Err(error)) => missing(&error),
-        Err(error) => missing(&error),
+    static SUPPORTED: OnceCell<bool> = OnceCell::const_new();
+    let probe = async || match run_on_thread(probe_netkit_headroom).await {
+        Ok(Ok(headroom)) => headroom >= HEADROOM,
+        Ok(Err(error)) => log_unsupported(&error),
+        Err(error) => log_unsupported(&error),
     };
-    *FOUND.get_or_init(ask).await
+    *SUPPORTED.get_or_init(probe).await
 }
 
-fn missing(error: &dyn std::error::Error) -> bool {
+fn log_unsupported(error: &dyn std::error::Error) -> bool {
     tracing::debug!(%error, "netkit");
     false
 }
 
 /// The room that a kernel leaves which is asked for it, in a network namespace that ends with the attempt. Older
 /// kernels make the device and ignore the question.
-async fn attempt() -> Result<u16, LinkError> {
+async fn probe_netkit_headroom() -> Result<u16, LinkError> {
     const DEVICE: &str = "probe";
     unshare_network().map_err(RtnlError::Open)?;
     let handle = Handle::open()?;
     let peer = LinkMessageBuilder::<LinkUnspec>::new().build();
     let message = LinkMessageBuilder::<LinkUnspec>::new_with_info_kind(InfoKind::Netkit)
-        .set_info_data(netkit(peer))
+        .set_info_data(netkit_info(peer))
         .name(DEVICE)
         .build();
     links::add(&handle, DEVICE, message).await?;

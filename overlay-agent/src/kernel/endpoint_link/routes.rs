@@ -20,31 +20,31 @@ use crate::kernel::{
 };
 
 /// Above the metrics that routes have by default. The index of the interface is added, so that each has its own.
-const IMPLIED: u32 = 2000;
+const IMPLIED_METRIC_BASE: u32 = 2000;
 
 /// The routes of one kind over one interface.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Over {
+pub(super) struct RouteTarget {
     pub(super) index: u32,
     /// Whether they follow from the network, or were asked for.
     pub(super) implied: bool,
 }
 
 /// What we set on one device: the routes that were asked for, then the implied ones.
-pub(super) async fn set_on(
+pub(super) async fn list_owned(
     handle: &Handle,
     index: u32,
 ) -> Result<[BTreeSet<Route>; 2], rtnl::RtnlError> {
     let mut found = [BTreeSet::new(), BTreeSet::new()];
     for family in [AddressFamily::Inet, AddressFamily::Inet6] {
-        let mut question = RouteMessage::default();
-        question.header.address_family = family;
-        let question = RouteNetlinkMessage::GetRoute(question);
+        let mut request = RouteMessage::default();
+        request.header.address_family = family;
+        let request = RouteNetlinkMessage::GetRoute(request);
         let route = |object| match object {
-            RouteNetlinkMessage::NewRoute(message) => ours(&message, index),
+            RouteNetlinkMessage::NewRoute(message) => parse_owned_route(&message, index),
             _ => None,
         };
-        for (route, implied) in handle.dump("routes", question, route).await? {
+        for (route, implied) in handle.dump("routes", request, route).await? {
             found[usize::from(implied)].insert(route);
         }
     }
@@ -52,16 +52,16 @@ pub(super) async fn set_on(
 }
 
 /// Sets a route; `false` if another has one to the same network.
-pub(super) async fn set(
+pub(super) async fn add(
     handle: &Handle,
-    over: Over,
+    target: RouteTarget,
     device: &str,
     route: &Route,
 ) -> Result<bool, rtnl::RtnlError> {
     let added = handle
         .inner()
         .route()
-        .add(message(over, route))
+        .add(route_message(target, route))
         .execute()
         .await
         .tolerate(|| format!("add route {route} on {device}"), &[libc::EEXIST])?;
@@ -69,16 +69,16 @@ pub(super) async fn set(
 }
 
 /// Removes a route of ours; one that is not there is removed already.
-pub(super) async fn unset(
+pub(super) async fn remove(
     handle: &Handle,
-    over: Over,
+    target: RouteTarget,
     device: &str,
     route: &Route,
 ) -> Result<(), rtnl::RtnlError> {
     handle
         .inner()
         .route()
-        .del(message(over, route))
+        .del(route_message(target, route))
         .execute()
         .await
         .tolerate(
@@ -88,7 +88,7 @@ pub(super) async fn unset(
     Ok(())
 }
 
-fn message(Over { index, implied }: Over, route: &Route) -> RouteMessage {
+fn route_message(RouteTarget { index, implied }: RouteTarget, route: &Route) -> RouteMessage {
     let (address, length) = route.to;
     let mut message = RouteMessage::default();
     message.header.address_family = family(address);
@@ -109,7 +109,7 @@ fn message(Over { index, implied }: Over, route: &Route) -> RouteMessage {
     if implied {
         message
             .attributes
-            .push(RouteAttribute::Priority(IMPLIED + index));
+            .push(RouteAttribute::Priority(IMPLIED_METRIC_BASE + index));
     }
     if let Some(via) = route.via {
         message.attributes.push(RouteAttribute::Gateway(via.into()));
@@ -118,7 +118,7 @@ fn message(Over { index, implied }: Over, route: &Route) -> RouteMessage {
 }
 
 /// The route, if it is one that we set on the device, and whether it is implied.
-fn ours(message: &RouteMessage, index: u32) -> Option<(Route, bool)> {
+fn parse_owned_route(message: &RouteMessage, index: u32) -> Option<(Route, bool)> {
     let header = &message.header;
     // A clone is what path-MTU discovery or a redirect has learnt for one destination.
     if header.protocol != PROTOCOL
@@ -136,8 +136,8 @@ fn ours(message: &RouteMessage, index: u32) -> Option<(Route, bool)> {
     let (mut via, mut device) = (None, None);
     for attribute in &message.attributes {
         match attribute {
-            RouteAttribute::Destination(to) => address = ip(to)?,
-            RouteAttribute::Gateway(gateway) => via = Some(ip(gateway)?),
+            RouteAttribute::Destination(to) => address = to_ip_addr(to)?,
+            RouteAttribute::Gateway(gateway) => via = Some(to_ip_addr(gateway)?),
             RouteAttribute::Oif(index) => device = Some(*index),
             _ => {}
         }
@@ -145,11 +145,11 @@ fn ours(message: &RouteMessage, index: u32) -> Option<(Route, bool)> {
     let to = (address, header.destination_prefix_length);
     let implied = message
         .attributes
-        .contains(&RouteAttribute::Priority(IMPLIED + index));
+        .contains(&RouteAttribute::Priority(IMPLIED_METRIC_BASE + index));
     (device == Some(index)).then_some((Route { to, via }, implied))
 }
 
-fn ip(address: &RouteAddress) -> Option<IpAddr> {
+fn to_ip_addr(address: &RouteAddress) -> Option<IpAddr> {
     match address {
         RouteAddress::Inet(v4) => Some((*v4).into()),
         RouteAddress::Inet6(v6) => Some((*v6).into()),
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn route_is_read_back_as_written() {
+    fn route_message_round_trips() {
         for route in [
             route("10.9.0.0", 16, Some("10.1.0.254")),
             route("0.0.0.0", 0, None),
@@ -179,28 +179,32 @@ mod tests {
             route("fd00:9::", 32, None),
         ] {
             for implied in [false, true] {
-                let message = message(Over { index: 7, implied }, &route);
-                assert_eq!(ours(&message, 7), Some((route, implied)), "{route}");
-                assert_eq!(ours(&message, 8), None, "{route}");
+                let message = route_message(RouteTarget { index: 7, implied }, &route);
+                assert_eq!(
+                    parse_owned_route(&message, 7),
+                    Some((route, implied)),
+                    "{route}"
+                );
+                assert_eq!(parse_owned_route(&message, 8), None, "{route}");
             }
         }
     }
 
     #[test]
-    fn route_of_another_or_learnt_is_not_ours() {
-        let spoils: [fn(&mut RouteHeader); 3] = [
+    fn foreign_and_cloned_routes_are_ignored() {
+        let mutations: [fn(&mut RouteHeader); 3] = [
             |header| header.protocol = RouteProtocol::Static,
             |header| header.flags = RouteFlags::Cloned,
             |header| header.table = 7,
         ];
-        for spoil in spoils {
-            let over = Over {
+        for mutate in mutations {
+            let target = RouteTarget {
                 index: 7,
                 implied: false,
             };
-            let mut message = message(over, &route("10.9.0.0", 16, Some("10.1.0.254")));
-            spoil(&mut message.header);
-            assert_eq!(ours(&message, 7), None);
+            let mut message = route_message(target, &route("10.9.0.0", 16, Some("10.1.0.254")));
+            mutate(&mut message.header);
+            assert_eq!(parse_owned_route(&message, 7), None);
         }
     }
 }

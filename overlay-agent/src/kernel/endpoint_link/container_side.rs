@@ -13,7 +13,7 @@ use rtnetlink::{
     packet_route::{address::AddressScope, link::LinkAttribute},
 };
 
-use super::{EndpointLinkError, other_ways, routes};
+use super::{EndpointLinkError, leak_guard, routes};
 use crate::kernel::{
     addresses, ethtool,
     links::{self, LinkDevice},
@@ -26,7 +26,7 @@ use crate::kernel::{
 const GSO_LIMIT: u32 = 65_536;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Inside {
+pub(super) struct ContainerSide {
     pub(super) interface: String,
     pub(super) mac: MacAddr,
     pub(super) mtu: u32,
@@ -39,15 +39,15 @@ pub(super) struct Inside {
 }
 
 /// The other end of `host_side`; `None` if it is not in the namespace.
-pub(super) async fn examine(
+pub(super) async fn inspect(
     netns: &Netns,
     host_side: &LinkDevice,
-) -> Result<Option<Inside>, EndpointLinkError> {
-    let host_side = HostSide::of(host_side)?;
+) -> Result<Option<ContainerSide>, EndpointLinkError> {
+    let host_side = HostSide::new(host_side)?;
     netns
         .run(move || async move {
             let handle = Handle::open()?;
-            let Some(device) = other_end(&handle, &host_side).await? else {
+            let Some(device) = find_peer(&handle, &host_side).await? else {
                 return Ok(None);
             };
             let altered = if !device.up {
@@ -66,8 +66,8 @@ pub(super) async fn examine(
             } else {
                 None
             };
-            let [routes, implied_routes] = routes::set_on(&handle, device.index).await?;
-            Ok(Some(Inside {
+            let [routes, implied_routes] = routes::list_owned(&handle, device.index).await?;
+            Ok(Some(ContainerSide {
                 mac: device.mac.unwrap_or(MacAddr([0; 6])),
                 mtu: device.mtu,
                 addresses: addresses::list_owned(&handle, device.index).await?,
@@ -82,22 +82,22 @@ pub(super) async fn examine(
 
 /// The name of the other end in this namespace, if a container engine has moved it there. From then on nothing that is for
 /// `subnets` leaves the container another way, should the interface go.
-pub(super) async fn taken(
+pub(super) async fn secure_moved_interface(
     netns: &Netns,
     host_side: &LinkDevice,
     subnets: Vec<IpNet>,
 ) -> Result<Option<String>, EndpointLinkError> {
-    let host_side = HostSide::of(host_side)?;
+    let host_side = HostSide::new(host_side)?;
     netns
         .run(move || async move {
             let handle = Handle::open()?;
-            let device = other_end(&handle, &host_side).await?;
+            let device = find_peer(&handle, &host_side).await?;
             // The engine brings it up when it has its name and addresses.
             let Some(device) = device.filter(|device| device.up) else {
                 return Ok(None);
             };
             for subnet in &subnets {
-                other_ways::refuse(&handle, subnet).await?;
+                leak_guard::add_rules(&handle, subnet).await?;
             }
             Ok(Some(device.name))
         })
@@ -112,7 +112,7 @@ struct HostSide {
 
 impl HostSide {
     /// The device must be in the calling thread's namespace.
-    fn of(device: &LinkDevice) -> Result<Self, EndpointLinkError> {
+    fn new(device: &LinkDevice) -> Result<Self, EndpointLinkError> {
         Ok(Self {
             device: device.clone(),
             netns: Netns::current()?,
@@ -120,7 +120,7 @@ impl HostSide {
     }
 }
 
-async fn other_end(
+async fn find_peer(
     handle: &Handle,
     host_side: &HostSide,
 ) -> Result<Option<LinkDevice>, EndpointLinkError> {
@@ -146,28 +146,32 @@ async fn other_end(
 }
 
 /// Makes the container's end be as wanted, and brings it and loopback up.
-pub(super) async fn complete(
+pub(super) async fn configure(
     netns: &Netns,
     host_side: &LinkDevice,
-    wanted: &EndpointLink,
+    desired: &EndpointLink,
 ) -> Result<(), EndpointLinkError> {
-    let (host_side, wanted, name) = (HostSide::of(host_side)?, wanted.clone(), netns.to_string());
+    let (host_side, desired, name) = (
+        HostSide::new(host_side)?,
+        desired.clone(),
+        netns.to_string(),
+    );
     netns
         .run(move || async move {
             let handle = Handle::open()?;
-            let interface = &wanted.interface;
+            let interface = &desired.interface;
             let device = links::get(&handle, interface).await?;
-            if other_end(&handle, &host_side).await?.as_ref() != Some(&device) {
+            if find_peer(&handle, &host_side).await?.as_ref() != Some(&device) {
                 return Err(EndpointLinkError::InterfaceExists {
                     interface: interface.clone(),
                     netns: name,
                 });
             }
             let index = device.index;
-            if device.mac != Some(wanted.mac) || device.mtu != wanted.mtu {
+            if device.mac != Some(desired.mac) || device.mtu != desired.mtu {
                 let message = LinkUnspec::new_with_index(index)
-                    .address(wanted.mac.0.to_vec())
-                    .mtu(wanted.mtu)
+                    .address(desired.mac.0.to_vec())
+                    .mtu(desired.mtu)
                     .build();
                 let action = format!("set the MAC address and MTU of {interface} in {name}");
                 links::change(&handle, action, message).await?;
@@ -175,8 +179,8 @@ pub(super) async fn complete(
             if exceeds_gso_limit(&device) {
                 limit_gso(&handle, &device).await?;
             }
-            if wanted.netns == NetnsRef::Host {
-                distrust(interface)?;
+            if desired.netns == NetnsRef::Host {
+                harden_gateway_ipv6(interface)?;
             }
             let offloads = ethtool::set_gro(interface, true)
                 .and_then(|()| ethtool::disable_tunnel_offloads(interface));
@@ -190,14 +194,14 @@ pub(super) async fn complete(
                 let up = LinkUnspec::new_with_index(index).up().build();
                 links::change(&handle, format!("bring {device} up in {name}"), up).await?;
             }
-            set_addresses(&handle, index, &wanted).await?;
-            set_routes(&handle, index, &name, &wanted).await
+            set_addresses(&handle, index, &desired).await?;
+            set_routes(&handle, index, &name, &desired).await
         })
         .await?
 }
 
 /// Endpoints give their host no routes and dispute none of its addresses.
-fn distrust(gateway: &str) -> Result<(), EndpointLinkError> {
+fn harden_gateway_ipv6(gateway: &str) -> Result<(), EndpointLinkError> {
     for name in ["accept_ra", "accept_redirects", "accept_dad"] {
         let path = format!("net/ipv6/conf/{gateway}/{name}");
         if sysctl::read(&path)?.is_some() {
@@ -231,25 +235,25 @@ async fn limit_gso(handle: &Handle, device: &LinkDevice) -> Result<(), EndpointL
 async fn set_addresses(
     handle: &Handle,
     index: u32,
-    wanted: &EndpointLink,
+    desired: &EndpointLink,
 ) -> Result<(), EndpointLinkError> {
-    let interface = &wanted.interface;
-    if wanted
+    let interface = &desired.interface;
+    if desired
         .addresses
         .iter()
         .any(|(address, _)| address.is_ipv6())
     {
         // Container engines switch IPv6 off where they gave no IPv6 address themselves.
-        let switch = format!("net/ipv6/conf/{interface}/disable_ipv6");
-        if sysctl::read(&switch)?.is_some() {
-            sysctl::write(&switch, "0")?;
+        let path = format!("net/ipv6/conf/{interface}/disable_ipv6");
+        if sysctl::read(&path)?.is_some() {
+            sysctl::write(&path, "0")?;
         }
     }
     let found = addresses::list_owned(handle, index).await?;
-    for address in found.difference(&wanted.addresses) {
+    for address in found.difference(&desired.addresses) {
         addresses::remove_by_index(handle, index, interface, *address).await?;
     }
-    let missing: Vec<_> = wanted.addresses.difference(&found).collect();
+    let missing: Vec<_> = desired.addresses.difference(&found).collect();
     for address in &missing {
         addresses::add_by_index(handle, index, interface, **address, AddressScope::Universe)
             .await?;
@@ -274,30 +278,30 @@ async fn set_routes(
     handle: &Handle,
     index: u32,
     netns: &str,
-    wanted: &EndpointLink,
+    desired: &EndpointLink,
 ) -> Result<(), EndpointLinkError> {
-    let interface = &wanted.interface;
+    let interface = &desired.interface;
     // The route to an owned subnet goes with its owner, and a default route that is not ours would take its place.
-    if wanted.implied_routes.iter().all(|route| route.to.1 > 0) {
+    if desired.implied_routes.iter().all(|route| route.to.1 > 0) {
         for &Route {
             to: (address, length),
             ..
-        } in &wanted.implied_routes
+        } in &desired.implied_routes
         {
-            other_ways::refuse(handle, &IpNet::new_assert(address, length)).await?;
+            leak_guard::add_rules(handle, &IpNet::new_assert(address, length)).await?;
         }
     }
-    let [asked, implied] = routes::set_on(handle, index).await?;
-    for (implied, found, wanted) in [
-        (false, asked, &wanted.routes),
-        (true, implied, &wanted.implied_routes),
+    let [explicit, implied] = routes::list_owned(handle, index).await?;
+    for (implied, found, desired) in [
+        (false, explicit, &desired.routes),
+        (true, implied, &desired.implied_routes),
     ] {
-        let over = routes::Over { index, implied };
-        for route in found.difference(wanted) {
-            routes::unset(handle, over, interface, route).await?;
+        let target = routes::RouteTarget { index, implied };
+        for route in found.difference(desired) {
+            routes::remove(handle, target, interface, route).await?;
         }
-        for &route in wanted.difference(&found) {
-            if !routes::set(handle, over, interface, &route).await? {
+        for &route in desired.difference(&found) {
+            if !routes::add(handle, target, interface, &route).await? {
                 return Err(EndpointLinkError::RouteExists {
                     route,
                     netns: netns.to_owned(),

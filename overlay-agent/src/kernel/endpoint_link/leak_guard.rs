@@ -14,21 +14,21 @@ use crate::kernel::{
 };
 
 /// Before the rule for everything, which has 32766.
-const OWN_ROUTES: u32 = 32_764;
-const REFUSE: u32 = 32_765;
+const LOOKUP_PRIORITY: u32 = 32_764;
+const UNREACHABLE_PRIORITY: u32 = 32_765;
 
 /// Lets a container reach a network by routes to it or to a part of it, and by no wider one.
-pub(super) async fn refuse(handle: &Handle, net: &IpNet) -> Result<(), rtnl::RtnlError> {
-    let wider = u32::from(net.prefix_len()).saturating_sub(1);
+pub(super) async fn add_rules(handle: &Handle, net: &IpNet) -> Result<(), rtnl::RtnlError> {
+    let suppress_length = u32::from(net.prefix_len()).saturating_sub(1);
     let rules = [
         (
-            OWN_ROUTES,
+            LOOKUP_PRIORITY,
             RuleAction::ToTable,
-            Some(RuleAttribute::SuppressPrefixLen(wider)),
+            Some(RuleAttribute::SuppressPrefixLen(suppress_length)),
         ),
-        (REFUSE, RuleAction::Unreachable, None),
+        (UNREACHABLE_PRIORITY, RuleAction::Unreachable, None),
     ];
-    for (priority, action, more) in rules {
+    for (priority, action, extra_attribute) in rules {
         let mut request = handle.inner().rule().add();
         let message = request.message_mut();
         message.header.family = family(net.addr());
@@ -42,7 +42,7 @@ pub(super) async fn refuse(handle: &Handle, net: &IpNet) -> Result<(), rtnl::Rtn
             RuleAttribute::Destination(net.addr()),
             RuleAttribute::Priority(priority),
         ];
-        message.attributes.extend(more);
+        message.attributes.extend(extra_attribute);
         request.execute().await.tolerate(
             || format!("add the routing rules that keep traffic for {net} off the default route"),
             &[libc::EEXIST],
