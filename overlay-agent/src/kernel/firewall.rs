@@ -145,20 +145,20 @@ impl RulesetSnapshot {
     /// So each object is listed by a process of its own, all of them side by side.
     async fn read() -> Result<Self, FirewallError> {
         let chains = nft::list_chains().await?;
-        let mut traversed = foreign::chains(&chains);
+        let mut traversed = foreign::filter_chains(&chains);
         let mut owned = BTreeSet::new();
         let (mut read_only, mut dormant) = (BTreeSet::new(), BTreeSet::new());
-        for (family, name) in foreign::with_flags(&chains) {
+        for (family, name) in foreign::tables_with_flags(&chains) {
             let table = nft::show_table(&family, &name).await?;
             let inside = |chain: &ForeignChain| {
-                chain.table == name && foreign::family(chain.family) == Some(family.as_str())
+                chain.table == name && foreign::family_name(chain.family) == Some(family.as_str())
             };
             if foreign::has_flag(&table, "dormant") {
                 dormant.extend(traversed.iter().filter(|chain| inside(chain)).cloned());
             }
             if foreign::has_flag(&table, "owner") {
                 let (in_table, others) = traversed.into_iter().partition(inside);
-                owned.extend(foreign::may_drop(&name, &table, &in_table));
+                owned.extend(foreign::blocking_owned_table(&name, &table, &in_table));
                 read_only.extend(in_table);
                 traversed = others;
             }
@@ -199,9 +199,9 @@ impl RulesetSnapshot {
 
     /// Our firewall without its accepts; `None` without its table.
     fn own_tables(&self) -> Option<Firewall> {
-        let mut firewall = table::read(self.table.as_deref()?);
+        let mut firewall = table::parse_listing(self.table.as_deref()?);
         if let Some(listing) = &self.esp {
-            let (peers, difference) = esp::read(listing);
+            let (peers, difference) = esp::parse_listing(listing);
             let altered = difference
                 .map(|difference| format!("the nftables table inet overlay_esp {difference}"));
             firewall.esp_from = peers;
@@ -218,7 +218,7 @@ pub struct FirewallView(Mutex<Option<(u32, Arc<RulesetSnapshot>)>>);
 
 impl FirewallView {
     async fn snapshot(&self) -> Result<Arc<RulesetSnapshot>, FirewallError> {
-        let generation = generation::now();
+        let generation = generation::current();
         let cached = self.cache().clone();
         if let Some((cached_generation, snapshot)) = cached
             && Some(cached_generation) == generation
@@ -227,7 +227,7 @@ impl FirewallView {
         }
         let snapshot = Arc::new(RulesetSnapshot::read().await?);
         // It may have changed between two commands.
-        let unchanged = generation.filter(|_| generation::now() == generation);
+        let unchanged = generation.filter(|_| generation::current() == generation);
         *self.cache() = unchanged.map(|generation| (generation, snapshot.clone()));
         Ok(snapshot)
     }
@@ -245,7 +245,12 @@ impl FirewallView {
 
     /// The table that remembers flows.
     pub async fn flow_table(&self) -> Result<Option<FlowTable>, FirewallError> {
-        Ok(self.snapshot().await?.flows.as_deref().map(flows::read))
+        Ok(self
+            .snapshot()
+            .await?
+            .flows
+            .as_deref()
+            .map(flows::parse_listing))
     }
 
     /// Every foreign chain that packets of the overlay pass and that can be changed.
@@ -284,8 +289,8 @@ impl FirewallView {
             |snapshot: &RulesetSnapshot| snapshot.own_tables() == Some(tables_only.clone());
         let mut tables = Vec::new();
         if !is_installed(&snapshot) {
-            tables.extend(table::replace(desired));
-            tables.extend(esp::replace(&desired.esp_from));
+            tables.extend(table::replace_commands(desired));
+            tables.extend(esp::replace_commands(&desired.esp_from));
         }
         let action = "install the overlay's firewall rules";
         apply_changes(action, tables, &desired.accepts, &accepts).await?;
@@ -304,8 +309,8 @@ impl FirewallView {
         let snapshot = self.snapshot().await?;
         let mut tables = Vec::new();
         if snapshot.table.is_some() || snapshot.esp.is_some() {
-            tables.extend(table::remove());
-            tables.extend(esp::replace(&BTreeSet::new()));
+            tables.extend(table::remove_commands());
+            tables.extend(esp::replace_commands(&BTreeSet::new()));
         }
         let action = "remove the overlay's firewall rules";
         let accepts = read_accept_rules(&snapshot, &BTreeSet::new()).await?;
@@ -333,7 +338,7 @@ async fn apply_changes(
         nft::apply(action, tables).await?;
         result = apply_accepts_per_chain(accepts).await;
     }
-    result.and(legacy::make_equal(desired, found).await)
+    result.and(legacy::sync_accept_rules(desired, found).await)
 }
 
 fn writable_chains(snapshot: &RulesetSnapshot) -> Result<BTreeSet<ForeignChain>, FirewallError> {
@@ -399,7 +404,7 @@ pub async fn remove() -> Result<(), FirewallError> {
 
 /// As [`FirewallView::is_nft_available`], for who asks once.
 pub async fn is_nft_available() -> bool {
-    nft::works().await
+    nft::is_available().await
 }
 
 /// The commands by which our accepts stand in `wanted` and nowhere else, by chain of nftables.
@@ -413,8 +418,9 @@ fn accept_commands<'a>(
         if accept.in_place && desired {
             continue;
         }
-        let mut commands = Vec::from_iter(foreign::insert(chain, accept).filter(|_| desired));
-        commands.extend(foreign::remove(chain, accept));
+        let mut commands =
+            Vec::from_iter(foreign::insert_command(chain, accept).filter(|_| desired));
+        commands.extend(foreign::remove_commands(chain, accept));
         if !commands.is_empty() {
             all.insert(chain, commands);
         }
@@ -434,7 +440,8 @@ async fn apply_accepts_per_chain(
         );
         match nft::apply(&action, commands).await {
             // The chain has gone meanwhile, as those of a firewall that is loaded anew: it needs none.
-            Err(FirewallError::CommandFailed { stderr, .. }) if nft::says_missing(&stderr) => {}
+            Err(FirewallError::CommandFailed { stderr, .. })
+                if nft::is_not_found_error(&stderr) => {}
             applied => result = result.and(applied),
         }
     }
@@ -443,25 +450,29 @@ async fn apply_accepts_per_chain(
 
 /// Makes the kernel remember flows, whatever stands under the table's name.
 pub async fn set_flow_table() -> Result<(), FirewallError> {
-    nft::apply("create the flowtable", flows::replace(REENTRY_DEVICE)).await
+    nft::apply(
+        "create the flowtable",
+        flows::replace_commands(REENTRY_DEVICE),
+    )
+    .await
 }
 
 /// Whether this kernel and its `nft` can do that, tried where nothing is sent: in the network namespace of the
 /// calling thread, which must be its own.
 pub async fn probe_flow_table() -> Result<(), FirewallError> {
-    nft::apply("create the flowtable", flows::replace("lo")).await
+    nft::apply("create the flowtable", flows::replace_commands("lo")).await
 }
 
 /// Removes the table that remembers flows; what is not there is removed already.
 pub async fn remove_flow_table() -> Result<(), FirewallError> {
-    nft::apply("remove the flowtable", flows::remove()).await
+    nft::apply("remove the flowtable", flows::remove_commands()).await
 }
 
 /// What our table has dropped; `None` without it.
 pub async fn counters() -> Result<Option<FirewallCounters>, FirewallError> {
     Ok(nft::list_table(table::NAME)
         .await?
-        .and_then(|listing| table::counters(&listing)))
+        .and_then(|listing| table::parse_counters(&listing)))
 }
 
 /// The agent's accept rules that are installed or `wanted`.

@@ -7,7 +7,7 @@ use tokio::{io::AsyncWriteExt as _, process::Command};
 use super::FirewallError;
 
 /// What a command printed, and whether it succeeded.
-pub(super) struct Output {
+pub(super) struct CommandOutput {
     pub(super) success: bool,
     pub(super) stdout: Vec<u8>,
     pub(super) stderr: String,
@@ -18,12 +18,12 @@ pub(super) async fn run(
     program: &'static str,
     arguments: &[&str],
     input: &[u8],
-) -> Result<Option<Output>, FirewallError> {
+) -> Result<Option<CommandOutput>, FirewallError> {
     let failed = |error| FirewallError::Run { program, error };
     let mut command = Command::new(program);
     command
         .args(arguments)
-        .env("PATH", path())
+        .env("PATH", search_path())
         .env("LC_ALL", "C")
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -48,7 +48,7 @@ pub(super) async fn run(
         Err(error) if output.status.success() => return Err(failed(error)),
         _ => {}
     }
-    Ok(Some(Output {
+    Ok(Some(CommandOutput {
         success: output.status.success(),
         stdout: output.stdout,
         stderr: String::from_utf8_lossy(&output.stderr).trim().to_owned(),
@@ -56,7 +56,7 @@ pub(super) async fn run(
 }
 
 /// Firewall programs stand in directories that are not on everyone's path.
-fn path() -> OsString {
+fn search_path() -> OsString {
     let mut path = env::var_os("PATH").unwrap_or_default();
     path.push(":/usr/sbin:/sbin");
     path

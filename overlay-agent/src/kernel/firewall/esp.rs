@@ -6,23 +6,23 @@ use std::{collections::BTreeSet, net::IpAddr};
 use overlay_core::firewall::accept::ESP_MARK;
 use serde_json::{Value, json};
 
-use super::table::{ESP, Objects, difference, elements, matches};
+use super::table::{ESP, TableBuilder, difference, match_eq, set_elements};
 
 pub(super) const NAME: &str = "overlay_esp";
 const PEERS4: &str = "peers4";
 const PEERS6: &str = "peers6";
 const INPUT: &str = "input";
 
-const TABLE: Objects = Objects(NAME);
+const TABLE: TableBuilder = TableBuilder(NAME);
 
 /// Commands that put the table in the place of whatever bears its name; without peers there is none.
-pub(super) fn replace(peers: &BTreeSet<IpAddr>) -> Vec<Value> {
-    TABLE.replace(objects(peers))
+pub(super) fn replace_commands(peers: &BTreeSet<IpAddr>) -> Vec<Value> {
+    TABLE.replace_commands(objects(peers))
 }
 
 /// The peers in a listing of the table, and how it differs from what was set.
-pub(super) fn read(listing: &[Value]) -> (BTreeSet<IpAddr>, Option<String>) {
-    let peers = elements(listing, [PEERS4, PEERS6]);
+pub(super) fn parse_listing(listing: &[Value]) -> (BTreeSet<IpAddr>, Option<String>) {
+    let peers = set_elements(listing, [PEERS4, PEERS6]);
     let difference = difference(listing, &objects(&peers));
     (peers, difference)
 }
@@ -44,10 +44,10 @@ fn objects(peers: &BTreeSet<IpAddr>) -> Vec<Value> {
             INPUT,
             "ESP from peers",
             vec![
-                matches(json!({ "meta": { "key": "l4proto" } }), json!(ESP)),
-                matches(source, json!(format!("@{peers}"))),
+                match_eq(json!({ "meta": { "key": "l4proto" } }), json!(ESP)),
+                match_eq(source, json!(format!("@{peers}"))),
                 // Another IPsec daemon may choose its SA by a mark.
-                matches(mark(), json!(0)),
+                match_eq(mark(), json!(0)),
                 json!({ "mangle": { "key": mark(), "value": ESP_MARK } }),
             ],
         ));
@@ -60,16 +60,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn peers_are_read_back_as_set_and_a_missing_rule_is_seen() {
+    fn peers_round_trip_and_missing_rule_is_detected() {
         let peers: BTreeSet<IpAddr> = ["10.0.0.2", "2001:db8::2"]
             .map(|peer| peer.parse().unwrap())
             .into();
         let mut listing = objects(&peers);
-        assert_eq!(read(&listing), (peers.clone(), None));
+        assert_eq!(parse_listing(&listing), (peers.clone(), None));
         listing.pop();
-        let (found, difference) = read(&listing);
+        let (found, difference) = parse_listing(&listing);
         assert_eq!(found, peers);
         assert!(difference.unwrap().contains("is missing rule"));
-        assert_eq!(replace(&BTreeSet::new()).len(), 2, "made and deleted");
+        assert_eq!(
+            replace_commands(&BTreeSet::new()).len(),
+            2,
+            "made and deleted"
+        );
     }
 }

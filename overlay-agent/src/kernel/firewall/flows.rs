@@ -7,7 +7,7 @@ use overlay_core::dataplane::objects::{FlowTable, REENTRY_DEVICE};
 use overlay_ebpf::packet::flow::{FIRST_LANE_PORT, LAST_LANE_PORT};
 use serde_json::{Value, json};
 
-use super::table::{FAMILY, Objects, difference, matches};
+use super::table::{FAMILY, TableBuilder, difference, match_eq};
 
 pub(super) const NAME: &str = "overlay_flows";
 /// The conntrack zone of these packets, which keeps them apart from the host's own.
@@ -18,20 +18,20 @@ const PREROUTING: &str = "prerouting";
 const FORWARD: &str = "forward";
 const POSTROUTING: &str = "postrouting";
 
-const TABLE: Objects = Objects(NAME);
+const TABLE: TableBuilder = TableBuilder(NAME);
 
 /// Commands that put the table in the place of whatever bears its name, for what comes from a device.
-pub(super) fn replace(device: &str) -> Vec<Value> {
-    TABLE.replace(objects(device))
+pub(super) fn replace_commands(device: &str) -> Vec<Value> {
+    TABLE.replace_commands(objects(device))
 }
 
 /// Commands that delete the table, if it is there.
-pub(super) fn remove() -> Vec<Value> {
-    TABLE.replace(Vec::new())
+pub(super) fn remove_commands() -> Vec<Value> {
+    TABLE.replace_commands(Vec::new())
 }
 
 /// What a listing of the table says.
-pub(super) fn read(listing: &[Value]) -> FlowTable {
+pub(super) fn parse_listing(listing: &[Value]) -> FlowTable {
     match difference(listing, &objects(REENTRY_DEVICE)) {
         None => FlowTable::Installed,
         Some(difference) => FlowTable::Altered(difference),
@@ -39,11 +39,11 @@ pub(super) fn read(listing: &[Value]) -> FlowTable {
 }
 
 fn objects(device: &str) -> Vec<Value> {
-    let reentered = || matches(json!({ "meta": { "key": "iifname" } }), json!(device));
+    let reentered = || match_eq(json!({ "meta": { "key": "iifname" } }), json!(device));
     let ports = json!({ "payload": { "protocol": "udp", "field": "sport" } });
-    let ports = matches(ports, json!({ "range": [FIRST_LANE_PORT, LAST_LANE_PORT] }));
+    let ports = match_eq(ports, json!({ "range": [FIRST_LANE_PORT, LAST_LANE_PORT] }));
     let zone = || json!({ "ct": { "key": "zone" } });
-    let encrypted = matches(json!({ "rt": { "key": "ipsec" } }), json!(true));
+    let encrypted = match_eq(json!({ "rt": { "key": "ipsec" } }), json!(true));
     let mut objects = vec![
         TABLE.table(),
         json!({ "flowtable": {
@@ -81,7 +81,7 @@ fn objects(device: &str) -> Vec<Value> {
             POSTROUTING,
             "keeps its address",
             vec![
-                matches(zone(), json!(ZONE)),
+                match_eq(zone(), json!(ZONE)),
                 json!({ "snat": { "family": family, "addr": source } }),
             ],
         ));
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn table_is_read_back_as_set_and_every_missing_object_is_seen() {
+    fn table_round_trips_and_missing_objects_are_detected() {
         let mut listing = vec![json!({ "metainfo": { "version": "1.0.6" } })];
         for (handle, mut object) in objects(REENTRY_DEVICE).into_iter().enumerate() {
             for body in object.as_object_mut().unwrap().values_mut() {
@@ -102,28 +102,28 @@ mod tests {
             }
             listing.push(object);
         }
-        assert_eq!(read(&listing), FlowTable::Installed);
+        assert_eq!(parse_listing(&listing), FlowTable::Installed);
         for removed in 1..listing.len() {
             let mut listing = listing.clone();
             let object = listing.remove(removed);
             assert!(
-                matches!(read(&listing), FlowTable::Altered(_)),
+                matches!(parse_listing(&listing), FlowTable::Altered(_)),
                 "without {object}"
             );
         }
     }
 
     #[test]
-    fn table_that_has_lost_its_device_is_altered() {
+    fn flowtable_without_device_is_altered() {
         let mut listing = objects(REENTRY_DEVICE);
         for object in &mut listing {
             if let Some(flows) = object["flowtable"].as_object_mut() {
                 flows.remove("dev");
             }
         }
-        let FlowTable::Altered(why) = read(&listing) else {
+        let FlowTable::Altered(reason) = parse_listing(&listing) else {
             panic!("a flowtable without a device remembers nothing");
         };
-        assert!(why.contains("flowtable"), "{why}");
+        assert!(reason.contains("flowtable"), "{reason}");
     }
 }

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use super::{AcceptRuleState, esp, flows, gateway, table};
 
 /// nft's name of a family; `None` for legacy iptables.
-pub(super) fn family(family: ChainFamily) -> Option<&'static str> {
+pub(super) fn family_name(family: ChainFamily) -> Option<&'static str> {
     match family {
         ChainFamily::Ip => Some("ip"),
         ChainFamily::Ip6 => Some("ip6"),
@@ -25,12 +25,14 @@ pub(super) fn family(family: ChainFamily) -> Option<&'static str> {
 }
 
 /// The foreign base chains of a listing that filter where packets of the overlay pass.
-pub(super) fn chains(listing: &[Value]) -> BTreeSet<ForeignChain> {
+pub(super) fn filter_chains(listing: &[Value]) -> BTreeSet<ForeignChain> {
     listing
         .iter()
         .filter_map(|object| object.get("chain"))
         // nat chains do not see untracked packets.
-        .filter(|chain| chain["type"] == "filter" && !is_ours(&chain["family"], &chain["table"]))
+        .filter(|chain| {
+            chain["type"] == "filter" && !is_own_table(&chain["family"], &chain["table"])
+        })
         .filter_map(|chain| {
             Some(ForeignChain {
                 traffic: match chain["hook"].as_str()? {
@@ -51,7 +53,7 @@ pub(super) fn chains(listing: &[Value]) -> BTreeSet<ForeignChain> {
         .collect()
 }
 
-fn is_ours(family: &Value, table: &Value) -> bool {
+fn is_own_table(family: &Value, table: &Value) -> bool {
     family == table::FAMILY
         && [table::NAME, esp::NAME, flows::NAME, gateway::NAME]
             .iter()
@@ -60,11 +62,13 @@ fn is_ours(family: &Value, table: &Value) -> bool {
 
 /// The foreign tables of a listing that have flags, by family and name: one of them may be that only its
 /// owner can change the table. What nft 1.0.6 says of flags in JSON is garbage.
-pub(super) fn with_flags(listing: &[Value]) -> Vec<(String, String)> {
+pub(super) fn tables_with_flags(listing: &[Value]) -> Vec<(String, String)> {
     listing
         .iter()
         .filter_map(|object| object.get("table"))
-        .filter(|table| table.get("flags").is_some() && !is_ours(&table["family"], &table["name"]))
+        .filter(|table| {
+            table.get("flags").is_some() && !is_own_table(&table["family"], &table["name"])
+        })
         .filter_map(|table| {
             let text = |field: &str| Some(table[field].as_str()?.to_owned());
             Some((text("family")?, text("name")?))
@@ -73,17 +77,17 @@ pub(super) fn with_flags(listing: &[Value]) -> Vec<(String, String)> {
 }
 
 /// Whether a table, in nft's own language, has this flag.
-pub(super) fn has_flag(table: &str, wanted: &str) -> bool {
+pub(super) fn has_flag(table: &str, flag_name: &str) -> bool {
     let mut lines = table.lines().map(str::trim);
     lines.any(|line| {
         line.strip_prefix("flags ")
-            .is_some_and(|flags| flags.split(',').any(|flag| flag.trim() == wanted))
+            .is_some_and(|flags| flags.split(',').any(|flag| flag.trim() == flag_name))
     })
 }
 
 /// What of an owned table, in nft's own language, may drop packets of the overlay. Its owner may have
 /// been told to let them pass.
-pub(super) fn may_drop(
+pub(super) fn blocking_owned_table(
     name: &str,
     table: &str,
     chains: &BTreeSet<ForeignChain>,
@@ -92,14 +96,14 @@ pub(super) fn may_drop(
     let chains: BTreeSet<String> = chains
         .iter()
         .filter(|chain| {
-            let told = match chain.traffic {
+            let allow_rule = match chain.traffic {
                 AcceptedTraffic::Reentered => REENTRY_DEVICE,
                 AcceptedTraffic::Esp => "esp accept",
                 AcceptedTraffic::FromGateway
                 | AcceptedTraffic::ToGateway
                 | AcceptedTraffic::ReplyFromGateway => GATEWAY_PREFIX,
             };
-            drops && !table.contains(told)
+            drops && !table.contains(allow_rule)
         })
         .map(|chain| chain.chain.clone())
         .collect();
@@ -110,9 +114,9 @@ pub(super) fn may_drop(
 }
 
 /// The command that puts the accept rule at its position; none for legacy iptables, or if the chain needs no such rule.
-pub(super) fn insert(chain: &ForeignChain, accept: &AcceptRuleState) -> Option<Value> {
+pub(super) fn insert_command(chain: &ForeignChain, accept: &AcceptRuleState) -> Option<Value> {
     let mut rule = json!({
-        "family": family(chain.family)?, "table": chain.table, "chain": chain.chain,
+        "family": family_name(chain.family)?, "table": chain.table, "chain": chain.chain,
         "comment": comment(chain.traffic),
         "expr": nftables::accept_statements(chain.traffic),
     });
@@ -127,8 +131,8 @@ pub(super) fn insert(chain: &ForeignChain, accept: &AcceptRuleState) -> Option<V
 }
 
 /// The commands that remove our rules from a chain; none for legacy iptables.
-pub(super) fn remove(chain: &ForeignChain, accept: &AcceptRuleState) -> Vec<Value> {
-    let Some(family) = family(chain.family) else {
+pub(super) fn remove_commands(chain: &ForeignChain, accept: &AcceptRuleState) -> Vec<Value> {
+    let Some(family) = family_name(chain.family) else {
         return Vec::new();
     };
     accept
@@ -153,7 +157,7 @@ mod tests {
         \t\treject with icmpx admin-prohibited\n\t}\n}\n";
 
     #[test]
-    fn owner_is_read_from_the_flags_alone() {
+    fn owner_flag_is_parsed_only_from_flags_line() {
         let has_owner = |table| has_flag(table, "owner");
         assert!(has_owner(OWNED));
         assert!(!has_owner("table ip owner {\n\tflags dormant\n}"));
@@ -163,36 +167,42 @@ mod tests {
             json!({ "table": { "family": "inet", "name": "overlay", "flags": "dormant" } }),
             json!({ "table": { "family": "ip", "name": "filter" } }),
         ];
-        assert_eq!(with_flags(&listing), [("inet".into(), "firewalld".into())]);
+        assert_eq!(
+            tables_with_flags(&listing),
+            [("inet".into(), "firewalld".into())]
+        );
     }
 
     #[test]
-    fn owned_table_is_named_until_its_owner_lets_the_packets_pass() {
-        let chain = |name: &str, passing| ForeignChain {
+    fn owned_table_is_reported_until_it_allows_overlay_traffic() {
+        let chain = |name: &str, traffic| ForeignChain {
             family: ChainFamily::Inet,
             table: "firewalld".into(),
             chain: name.into(),
-            traffic: passing,
+            traffic,
         };
         let chains = BTreeSet::from([
             chain("filter_FORWARD", AcceptedTraffic::Reentered),
             chain("filter_INPUT", AcceptedTraffic::Esp),
         ]);
         let names = |table: &str| {
-            let found = may_drop("firewalld", table, &chains)?;
+            let found = blocking_owned_table("firewalld", table, &chains)?;
             Some(found.chains.into_iter().collect::<Vec<_>>().join(" "))
         };
-        let told = format!("{OWNED}\tiifname \"ovl-in\" goto filter_FWD_trusted\n");
+        let allowed = format!("{OWNED}\tiifname \"ovl-in\" goto filter_FWD_trusted\n");
         assert_eq!(names(OWNED).as_deref(), Some("filter_FORWARD filter_INPUT"));
-        assert_eq!(names(&told).as_deref(), Some("filter_INPUT"));
-        assert_eq!(names(&format!("{told}\tmeta l4proto esp accept\n")), None);
+        assert_eq!(names(&allowed).as_deref(), Some("filter_INPUT"));
+        assert_eq!(
+            names(&format!("{allowed}\tmeta l4proto esp accept\n")),
+            None
+        );
         assert_eq!(names("table inet x {\n\tcounter\n}"), None);
     }
 
     #[test]
-    fn only_filtering_chains_on_the_way_are_taken() {
+    fn only_filter_chains_on_packet_path_are_selected() {
         let chain = |family: &str, table: &str, kind: &str, hook: &str| json!({ "chain": { "family": family, "table": table, "name": "c", "type": kind, "hook": hook } });
-        let found = chains(&[
+        let found = filter_chains(&[
             chain("ip", "filter", "filter", "forward"),
             chain("inet", "firewalld", "filter", "prerouting"),
             chain("ip", "nat", "nat", "prerouting"),

@@ -25,45 +25,45 @@ pub(super) type Tables = BTreeMap<(ChainFamily, String), Table>;
 
 /// A snapshot of the nftables and legacy iptables chains that packets of the overlay pass.
 pub(in crate::kernel) struct ForeignRules {
-    listed: Arc<RulesetSnapshot>,
+    snapshot: Arc<RulesetSnapshot>,
     legacy_chains: BTreeSet<ForeignChain>,
     tables: Tables,
 }
 
 impl ForeignRules {
-    pub(super) async fn list(listed: Arc<RulesetSnapshot>) -> Result<Self, FirewallError> {
+    pub(super) async fn list(snapshot: Arc<RulesetSnapshot>) -> Result<Self, FirewallError> {
         let legacy_chains = legacy::chains()?;
-        let mut tables = listed.cached_tables().clone();
+        let mut tables = snapshot.cached_tables().clone();
         tables.extend(legacy::list_tables(&legacy_chains).await?);
         Ok(Self {
-            listed,
+            snapshot,
             legacy_chains,
             tables,
         })
     }
 
     /// The base chains to which the agent can add rules.
-    fn writable(&self) -> BTreeSet<ForeignChain> {
-        &self.legacy_chains | &self.listed.foreign
+    fn writable_chains(&self) -> BTreeSet<ForeignChain> {
+        &self.legacy_chains | &self.snapshot.foreign
     }
 
     /// The agent's accept rules, and what it takes to put each at its position. Rules that are neither installed nor
     /// `wanted` are left out.
     pub(super) async fn accepts(
         &mut self,
-        wanted: &BTreeSet<ForeignChain>,
+        desired: &BTreeSet<ForeignChain>,
     ) -> BTreeMap<ForeignChain, AcceptRuleState> {
-        let mut candidates = wanted.clone();
-        for chain in self.writable() {
+        let mut candidates = desired.clone();
+        for chain in self.writable_chains() {
             candidates.extend(chain.for_gateways());
             candidates.insert(chain);
         }
         let mut accepts = BTreeMap::new();
         for chain in candidates {
-            let accept = self.decide(&chain, |table| {
+            let accept = self.evaluate(&chain, |table| {
                 let rules = &table.chain(&chain.chain)?.rules;
                 let installed = placement::installed_indices(rules, chain.traffic);
-                if installed.is_empty() && !wanted.contains(&chain) {
+                if installed.is_empty() && !desired.contains(&chain) {
                     return Ok(None);
                 }
                 Ok(Some(AcceptRuleState {
@@ -83,9 +83,13 @@ impl ForeignRules {
     /// The accept rules that traffic through gateways needs.
     pub(in crate::kernel) async fn gateway_accepts(&mut self) -> BTreeSet<ForeignChain> {
         let mut needed = BTreeSet::new();
-        for chain in self.writable().iter().flat_map(ForeignChain::for_gateways) {
+        for chain in self
+            .writable_chains()
+            .iter()
+            .flat_map(ForeignChain::for_gateways)
+        {
             let position = |table: &Table| placement::position(table, &chain.chain, chain.traffic);
-            if self.decide(&chain, position).await.is_some() {
+            if self.evaluate(&chain, position).await.is_some() {
                 needed.insert(chain);
             }
         }
@@ -97,19 +101,19 @@ impl ForeignRules {
         &mut self,
         path: &EgressPath,
     ) -> Vec<(ChainName, bool)> {
-        let writable = self.writable();
+        let writable = self.writable_chains();
         let mut found = Vec::new();
-        for base in &writable | &self.listed.read_only {
+        for base in &writable | &self.snapshot.read_only {
             // kube-proxy's table grows with the number of services, and drops packets of single services only.
             if !base.filters_forwarded(path.subnet.addr())
                 || base.table == "kube-proxy"
-                || self.listed.dormant.contains(&base)
+                || self.snapshot.dormant.contains(&base)
             {
                 continue;
             }
             let is_writable = writable.contains(&base);
             let find = |table: &Table| egress::find_drop(table, &base.chain, path, is_writable);
-            if let Some(dropped) = self.decide(&base, find).await {
+            if let Some(dropped) = self.evaluate(&base, find).await {
                 let name = ChainName {
                     chain: dropped.chain,
                     ..base.name()
@@ -121,7 +125,7 @@ impl ForeignRules {
     }
 
     /// Runs `decision` on the table of `base`, and lists each chain that it requests.
-    async fn decide<T>(
+    async fn evaluate<T>(
         &mut self,
         base: &ForeignChain,
         decision: impl Fn(&Table) -> Result<T, UnlistedChain>,
@@ -145,7 +149,7 @@ impl ForeignRules {
             });
             table.chains.insert(name.chain, listed);
             table.complete = table.chains.len() >= MAX_CHAINS;
-            let mut cache = self.listed.cached_tables();
+            let mut cache = self.snapshot.cached_tables();
             cache.insert(key.clone(), table.clone());
         }
     }

@@ -21,18 +21,18 @@ pub(in crate::kernel) async fn observe(
     if !has_nft(view, features).await {
         return Ok(None);
     }
-    let listed = match view.snapshot().await {
+    let snapshot = match view.snapshot().await {
         Err(FirewallError::NftMissing) => return Ok(None),
-        listed => listed?,
+        snapshot => snapshot?,
     };
-    Ok(listed.gateway.map(|digest| {
-        let set = gateways::table(run).filter(|set| set.digest == digest);
-        set.map(|set| set.table).unwrap_or_default()
+    Ok(snapshot.gateway.map(|digest| {
+        let applied = gateways::table(run).filter(|applied| applied.digest == digest);
+        applied.map(|applied| applied.table).unwrap_or_default()
     }))
 }
 
 pub(super) fn digest(listing: &[Value]) -> [u8; 32] {
-    Sha256::digest(table::normal(listing).concat()).into()
+    Sha256::digest(table::canonical_form(listing).concat()).into()
 }
 
 /// Installs `wanted`, or deletes the table if it is `None`. Returns the installed table with the digest of its listing.
@@ -43,7 +43,7 @@ pub(in crate::kernel) async fn replace(
     if let Some(wanted) = wanted {
         script += &format!(
             "table inet {NAME} {{\n{}}}\n",
-            gateway_rules::chains(wanted)
+            gateway_rules::render_chains(wanted)
         );
     }
     nft::run_script("install the gateway firewall rules", &script).await?;

@@ -17,25 +17,25 @@ use overlay_core::{
     firewall::accept::REPLY_MARK,
 };
 
-const FROM: &str = r#"iifname "ovlg*""#;
-const TO: &str = r#"oifname "ovlg*""#;
+const FROM_GATEWAY: &str = r#"iifname "ovlg*""#;
+const TO_GATEWAY: &str = r#"oifname "ovlg*""#;
 
 /// What stands between the braces of the table.
-pub(super) fn chains(table: &GatewayTable) -> String {
+pub(super) fn render_chains(table: &GatewayTable) -> String {
     let mut text = String::new();
     let mut chain = |name: &str, hook: &str, rules: Vec<String>| {
         text += &format!("chain {name} {{\n{hook}\n{}\n}}\n", rules.join("\n"));
     };
-    chain("from_endpoints", "", from_endpoints(table));
+    chain("from_endpoints", "", endpoint_ingress_rules(table));
     chain(
         "prerouting",
         "type filter hook prerouting priority -310;",
-        prerouting(table),
+        prerouting_rules(table),
     );
     chain(
         "forward",
         "type filter hook forward priority -10;",
-        forward(table),
+        forward_rules(table),
     );
     if table.marks_replies {
         // A mark of other software is kept. Such a reply then meets the catch-all rule.
@@ -43,17 +43,19 @@ pub(super) fn chains(table: &GatewayTable) -> String {
             "mark_replies",
             "type filter hook forward priority -400;",
             vec![format!(
-                "{FROM} ct direction reply meta mark 0 meta mark set {REPLY_MARK}"
+                "{FROM_GATEWAY} ct direction reply meta mark 0 meta mark set {REPLY_MARK}"
             )],
         );
         chain(
             "unmark_replies",
             "type filter hook forward priority 10000;",
-            vec![format!("{FROM} meta mark {REPLY_MARK} meta mark set 0")],
+            vec![format!(
+                "{FROM_GATEWAY} meta mark {REPLY_MARK} meta mark set 0"
+            )],
         );
     }
     if table.gateways.iter().any(Gateway::forwards) {
-        chain("published", "", published(table));
+        chain("published", "", published_port_rules(table));
         let local = || "fib daddr type local jump published".to_owned();
         chain(
             "from_others",
@@ -68,14 +70,14 @@ pub(super) fn chains(table: &GatewayTable) -> String {
         chain(
             "postrouting",
             "type nat hook postrouting priority 99;",
-            postrouting(table),
+            postrouting_rules(table),
         );
     }
     text
 }
 
-fn prerouting(table: &GatewayTable) -> Vec<String> {
-    let mut rules = vec![format!("{FROM} goto from_endpoints")];
+fn prerouting_rules(table: &GatewayTable) -> Vec<String> {
+    let mut rules = vec![format!("{FROM_GATEWAY} goto from_endpoints")];
     if table
         .gateways
         .iter()
@@ -85,17 +87,19 @@ fn prerouting(table: &GatewayTable) -> Vec<String> {
         rules.push("iif != lo ip daddr 127.0.0.0/8 drop".into());
     }
     // Nobody speaks for an endpoint in clear, or to the gateway.
-    let own = subnets_of(table, &table.gateways);
-    if let Some((passage, _)) = passage(table) {
-        rules.extend(among("saddr", &passage.former_subnets).map(|it| format!("{it} accept")));
+    let own = gateway_subnets(table, &table.gateways);
+    if let Some((cluster_ip, _)) = cluster_ip_rules(table) {
+        rules.extend(
+            match_subnets("saddr", &cluster_ip.former_subnets).map(|it| format!("{it} accept")),
+        );
     }
-    let either = among("saddr", &own).chain(among("daddr", &own));
+    let either = match_subnets("saddr", &own).chain(match_subnets("daddr", &own));
     rules.extend(either.map(|own| format!("{own} iif != lo drop")));
     rules
 }
 
 /// Those of these gateways' networks.
-fn subnets_of(table: &GatewayTable, gateways: &[Gateway]) -> BTreeSet<IpNet> {
+fn gateway_subnets(table: &GatewayTable, gateways: &[Gateway]) -> BTreeSet<IpNet> {
     let has_gateway = |subnet: &IpNet| {
         let mut addresses = gateways.iter().flat_map(|gateway| &gateway.addresses);
         addresses.any(|address| subnet.contains(address))
@@ -108,13 +112,13 @@ fn subnets_of(table: &GatewayTable, gateways: &[Gateway]) -> BTreeSet<IpNet> {
         .collect()
 }
 
-fn passage(table: &GatewayTable) -> Option<(&ClusterIpRules, &Gateway)> {
-    let passage = table.cluster_ip_rules.as_ref()?;
-    let gateway = table.gateways.iter().find(|it| it.vni == passage.vni)?;
-    Some((passage, gateway))
+fn cluster_ip_rules(table: &GatewayTable) -> Option<(&ClusterIpRules, &Gateway)> {
+    let cluster_ip = table.cluster_ip_rules.as_ref()?;
+    let gateway = table.gateways.iter().find(|it| it.vni == cluster_ip.vni)?;
+    Some((cluster_ip, gateway))
 }
 
-fn from_endpoints(table: &GatewayTable) -> Vec<String> {
+fn endpoint_ingress_rules(table: &GatewayTable) -> Vec<String> {
     vec![
         // The mark of ESP from peers opens the host's firewall.
         "meta mark set 0".into(),
@@ -126,40 +130,43 @@ fn from_endpoints(table: &GatewayTable) -> Vec<String> {
     ]
 }
 
-fn forward(table: &GatewayTable) -> Vec<String> {
+fn forward_rules(table: &GatewayTable) -> Vec<String> {
     let mut rules = Vec::new();
     if table.gateways.iter().any(Gateway::forwards) {
         rules.extend([
-            format!("{TO} ct direction reply accept"),
-            format!("{TO} ct status dnat accept"),
+            format!("{TO_GATEWAY} ct direction reply accept"),
+            format!("{TO_GATEWAY} ct status dnat accept"),
         ]);
     }
-    if let Some((passage, gateway)) = passage(table) {
-        let (from, to) = (from(gateway), to(gateway));
-        let former = among("saddr", &passage.former_subnets);
+    if let Some((cluster_ip, gateway)) = cluster_ip_rules(table) {
+        let (from, to) = (match_iif(gateway), match_oif(gateway));
+        let former = match_subnets("saddr", &cluster_ip.former_subnets);
         rules.extend(former.map(|former| format!("{to} {former} accept")));
-        let services = among("daddr", &passage.service_subnets);
+        let services = match_subnets("daddr", &cluster_ip.service_subnets);
         rules.extend(services.map(|services| format!("{from} {services} drop")));
         // A backend of kube-proxy can lie in an estimate that is too wide.
-        let estimated = among("daddr", &passage.estimated_service_subnets);
+        let estimated = match_subnets("daddr", &cluster_ip.estimated_service_subnets);
         rules.extend(estimated.map(|it| format!("{from} {it} ct status & dnat == 0 drop")));
     }
-    rules.push(format!("{TO} drop"));
+    rules.push(format!("{TO_GATEWAY} drop"));
     rules.extend(
-        among("daddr", &table.cluster_subnets).map(|inside| format!("{FROM} {inside} drop")),
+        match_subnets("daddr", &table.cluster_subnets)
+            .map(|inside| format!("{FROM_GATEWAY} {inside} drop")),
     );
     for gateway in table.gateways.iter().filter(|gateway| gateway.forwards()) {
-        let from = from(gateway);
-        rules.extend(among("daddr", &gateway.granted).map(|owned| format!("{from} {owned} drop")));
+        let from = match_iif(gateway);
+        rules.extend(
+            match_subnets("daddr", &gateway.granted).map(|owned| format!("{from} {owned} drop")),
+        );
         rules.push(match gateway.egress {
             // What is not tracked would keep its source.
             true => format!("{from} ct state new,established,related accept"),
             false => format!("{from} ct direction reply accept"),
         });
     }
-    rules.push(format!("{FROM} drop"));
+    rules.push(format!("{FROM_GATEWAY} drop"));
     for (family, index) in &table.forwarding_devices {
-        let opened = format!("{} iif {index}", of_family(*family));
+        let opened = format!("{} iif {index}", match_family(*family));
         // With `br_netfilter`, what a bridge passes on comes by here, too.
         rules.push(format!(
             r#"{opened} oif {index} meta iifkind "bridge" accept"#
@@ -169,12 +176,12 @@ fn forward(table: &GatewayTable) -> Vec<String> {
     rules
 }
 
-fn published(table: &GatewayTable) -> Vec<String> {
+fn published_port_rules(table: &GatewayTable) -> Vec<String> {
     let ports = table.gateways.iter().flat_map(|gateway| &gateway.ports);
     let rules = ports.map(|(port, to)| {
-        let ip = header(*to);
+        let ip = ip_keyword(*to);
         let at = port.only_at().map_or_else(
-            || of_family(Family::from_address(*to)).into(),
+            || match_family(Family::from_address(*to)).into(),
             |at| format!("{ip} daddr {at}"),
         );
         let to = SocketAddr::new(*to, port.endpoint.get());
@@ -186,50 +193,55 @@ fn published(table: &GatewayTable) -> Vec<String> {
     rules.collect()
 }
 
-fn postrouting(table: &GatewayTable) -> Vec<String> {
+fn postrouting_rules(table: &GatewayTable) -> Vec<String> {
     // Answers to loopback and to endpoints would not come back through the host.
     let mut rules = vec![
-        format!("{TO} ip saddr 127.0.0.0/8 masquerade"),
-        format!("{FROM} {TO} masquerade"),
+        format!("{TO_GATEWAY} ip saddr 127.0.0.0/8 masquerade"),
+        format!("{FROM_GATEWAY} {TO_GATEWAY} masquerade"),
     ];
-    if let Some((passage, gateway)) = passage(table) {
+    if let Some((cluster_ip, gateway)) = cluster_ip_rules(table) {
         // The host itself, or a `hostNetwork` pod, sends to a ClusterIP that kube-proxy has not translated.
-        let services = among("daddr", &passage.service_subnets);
+        let services = match_subnets("daddr", &cluster_ip.service_subnets);
         rules.extend(services.map(|services| format!("oif != lo {services} drop")));
         // Other nodes take no source from outside the network. The host has chosen its own before a service was translated.
-        let (to, own) = (to(gateway), subnets_of(table, slice::from_ref(gateway)));
-        let others = among("saddr !=", &own);
+        let (to, own) = (
+            match_oif(gateway),
+            gateway_subnets(table, slice::from_ref(gateway)),
+        );
+        let others = match_subnets("saddr !=", &own);
         rules.extend(others.map(|other| format!("{to} {other} fib saddr type local masquerade")));
-        let former = among("saddr", &passage.former_subnets);
+        let former = match_subnets("saddr", &cluster_ip.former_subnets);
         rules.extend(former.map(|former| format!("{to} {former} masquerade")));
     }
-    let ways_out = table.gateways.iter().filter(|gateway| gateway.egress);
-    rules.extend(ways_out.map(|gateway| format!("{} masquerade", from(gateway))));
+    let egress_gateways = table.gateways.iter().filter(|gateway| gateway.egress);
+    rules.extend(egress_gateways.map(|gateway| format!("{} masquerade", match_iif(gateway))));
     rules
 }
 
-fn from(gateway: &Gateway) -> String {
+fn match_iif(gateway: &Gateway) -> String {
     format!(r#"iifname "{}""#, gateway_name(gateway.vni))
 }
 
-fn to(gateway: &Gateway) -> String {
+fn match_oif(gateway: &Gateway) -> String {
     format!(r#"oifname "{}""#, gateway_name(gateway.vni))
 }
 
 /// Conditions that an address is in one of the subnets, one for each family.
-fn among(field: &str, subnets: &BTreeSet<IpNet>) -> impl Iterator<Item = String> {
+fn match_subnets(field: &str, subnets: &BTreeSet<IpNet>) -> impl Iterator<Item = String> {
     ["ip", "ip6"].into_iter().filter_map(move |ip| {
-        let subnets = subnets.iter().filter(|subnet| header(subnet.addr()) == ip);
+        let subnets = subnets
+            .iter()
+            .filter(|subnet| ip_keyword(subnet.addr()) == ip);
         let subnets: Vec<_> = subnets.map(IpNet::to_string).collect();
         (!subnets.is_empty()).then(|| format!("{ip} {field} {{ {} }}", subnets.join(", ")))
     })
 }
 
-const fn header(address: IpAddr) -> &'static str {
+const fn ip_keyword(address: IpAddr) -> &'static str {
     if address.is_ipv4() { "ip" } else { "ip6" }
 }
 
-const fn of_family(family: Family) -> &'static str {
+const fn match_family(family: Family) -> &'static str {
     match family {
         Family::V4 => "meta nfproto ipv4",
         Family::V6 => "meta nfproto ipv6",

@@ -11,19 +11,19 @@ const NFT_MSG_GETGEN: u16 = 16;
 const NFTA_GEN_ID: u16 = 1;
 const NLM_F_REQUEST: u16 = 1;
 /// Of `struct nlmsghdr` and of `struct nfgenmsg`.
-const HEADER: usize = 16;
-const FAMILY: usize = 4;
+const HEADER_LEN: usize = 16;
+const NFGENMSG_LEN: usize = 4;
 /// Of `struct nlattr`.
-const ATTRIBUTE: usize = 4;
+const ATTRIBUTE_HEADER_LEN: usize = 4;
 
 /// That of the calling thread's network namespace; `None` if the kernel does not say.
-pub(super) fn now() -> Option<u32> {
+pub(super) fn current() -> Option<u32> {
     let mut buffer = Vec::with_capacity(4096);
-    ask(&mut buffer).ok()?;
+    query(&mut buffer).ok()?;
     parse(&buffer)
 }
 
-fn ask(buffer: &mut Vec<u8>) -> io::Result<()> {
+fn query(buffer: &mut Vec<u8>) -> io::Result<()> {
     let mut socket = Socket::new(NETLINK_NETFILTER)?;
     socket.bind_auto()?;
     socket.connect(&SocketAddr::new(0, 0))?;
@@ -34,9 +34,9 @@ fn ask(buffer: &mut Vec<u8>) -> io::Result<()> {
 }
 
 /// Host byte order throughout, as netlink has it.
-fn request() -> [u8; HEADER + FAMILY] {
-    let mut bytes = [0; HEADER + FAMILY];
-    let length = (HEADER + FAMILY) as u32;
+fn request() -> [u8; HEADER_LEN + NFGENMSG_LEN] {
+    let mut bytes = [0; HEADER_LEN + NFGENMSG_LEN];
+    let length = (HEADER_LEN + NFGENMSG_LEN) as u32;
     bytes[..4].copy_from_slice(&length.to_ne_bytes());
     bytes[4..6].copy_from_slice(&(NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_GETGEN).to_ne_bytes());
     bytes[6..8].copy_from_slice(&NLM_F_REQUEST.to_ne_bytes());
@@ -44,21 +44,25 @@ fn request() -> [u8; HEADER + FAMILY] {
     bytes
 }
 
-fn parse(answer: &[u8]) -> Option<u32> {
-    let half = |at: usize| Some(u16::from_ne_bytes(*answer.get(at..at + 2)?.first_chunk()?));
-    if half(4)? != NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_NEWGEN {
+fn parse(response: &[u8]) -> Option<u32> {
+    let u16_at = |offset: usize| {
+        Some(u16::from_ne_bytes(
+            *response.get(offset..offset + 2)?.first_chunk()?,
+        ))
+    };
+    if u16_at(4)? != NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_NEWGEN {
         return None;
     }
-    let mut at = HEADER + FAMILY;
+    let mut offset = HEADER_LEN + NFGENMSG_LEN;
     loop {
-        let (length, kind) = (usize::from(half(at)?), half(at + 2)?);
+        let (length, kind) = (usize::from(u16_at(offset)?), u16_at(offset + 2)?);
         if kind == NFTA_GEN_ID {
-            let value = answer.get(at + ATTRIBUTE..at + length)?;
+            let value = response.get(offset + ATTRIBUTE_HEADER_LEN..offset + length)?;
             // In network byte order.
             return Some(u32::from_be_bytes(value.try_into().ok()?));
         }
         // Attributes are aligned to 4 bytes.
-        at += length.max(ATTRIBUTE).next_multiple_of(4);
+        offset += length.max(ATTRIBUTE_HEADER_LEN).next_multiple_of(4);
     }
 }
 
@@ -68,11 +72,11 @@ mod tests {
 
     use super::*;
 
-    fn answer(attributes: &[(u16, &[u8])]) -> Vec<u8> {
+    fn build_response(attributes: &[(u16, &[u8])]) -> Vec<u8> {
         let mut bytes = request().to_vec();
         bytes[4..6].copy_from_slice(&(NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_NEWGEN).to_ne_bytes());
         for (kind, value) in attributes {
-            let length = (ATTRIBUTE + value.len()) as u16;
+            let length = (ATTRIBUTE_HEADER_LEN + value.len()) as u16;
             bytes.extend(length.to_ne_bytes());
             bytes.extend(kind.to_ne_bytes());
             bytes.extend(*value);
@@ -82,20 +86,20 @@ mod tests {
     }
 
     #[test]
-    fn the_number_is_found_among_other_attributes() {
-        let bytes = answer(&[(3, b"nft"), (NFTA_GEN_ID, &[0, 0, 1, 2]), (2, &[0; 4])]);
+    fn generation_id_is_found_among_other_attributes() {
+        let bytes = build_response(&[(3, b"nft"), (NFTA_GEN_ID, &[0, 0, 1, 2]), (2, &[0; 4])]);
         assert_eq!(parse(&bytes), Some(258));
-        assert_eq!(parse(&answer(&[(3, b"nft")])), None);
-        assert_eq!(parse(&answer(&[(NFTA_GEN_ID, &[1, 2])])), None);
+        assert_eq!(parse(&build_response(&[(3, b"nft")])), None);
+        assert_eq!(parse(&build_response(&[(NFTA_GEN_ID, &[1, 2])])), None);
         assert_eq!(parse(&request()), None, "that is no answer");
     }
 
     proptest! {
         #[test]
-        fn arbitrary_answers_end(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-            let mut answer = answer(&[]);
-            answer.extend(bytes);
-            parse(&answer);
+        fn parser_terminates_on_arbitrary_input(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+            let mut response = build_response(&[]);
+            response.extend(bytes);
+            parse(&response);
         }
     }
 }

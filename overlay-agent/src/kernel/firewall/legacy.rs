@@ -48,20 +48,20 @@ pub(super) fn chains() -> Result<BTreeSet<ForeignChain>, FirewallError> {
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             Err(error) => return Err(FirewallError::Read { path, error }),
         };
-        chains.extend(chains_of(family, &names));
+        chains.extend(chains_for_tables(family, &names));
     }
     Ok(chains)
 }
 
-fn chains_of(family: ChainFamily, names: &str) -> impl Iterator<Item = ForeignChain> {
+fn chains_for_tables(family: ChainFamily, names: &str) -> impl Iterator<Item = ForeignChain> {
     CHAINS
         .into_iter()
         .filter(|(table, ..)| names.lines().any(|name| name == *table))
-        .map(move |(table, chain, passing)| ForeignChain {
+        .map(move |(table, chain, traffic)| ForeignChain {
             family,
             table: table.to_owned(),
             chain: chain.to_owned(),
-            traffic: passing,
+            traffic,
         })
 }
 
@@ -94,28 +94,28 @@ async fn list_table(chain: &ForeignChain) -> Result<Table, FirewallError> {
 }
 
 /// Puts the agent's rules at their positions in the chains of `wanted`, and removes the other rules of `found`.
-pub(super) async fn make_equal(
-    wanted: &BTreeSet<ForeignChain>,
+pub(super) async fn sync_accept_rules(
+    desired: &BTreeSet<ForeignChain>,
     found: &BTreeMap<ForeignChain, AcceptRuleState>,
 ) -> Result<(), FirewallError> {
     for (chain, accept) in found {
         let is_legacy = matches!(chain.family, ChainFamily::LegacyIp | ChainFamily::LegacyIp6);
-        let is_wanted = wanted.contains(chain);
-        if is_legacy && !(accept.in_place && is_wanted) {
-            replace(chain, is_wanted).await?;
+        let is_desired = desired.contains(chain);
+        if is_legacy && !(accept.in_place && is_desired) {
+            replace_accept_rule(chain, is_desired).await?;
         }
     }
     Ok(())
 }
 
 /// Removes the installed copies of an accept rule, and inserts one at its position if it is wanted.
-async fn replace(chain: &ForeignChain, is_wanted: bool) -> Result<(), FirewallError> {
+async fn replace_accept_rule(chain: &ForeignChain, is_desired: bool) -> Result<(), FirewallError> {
     // Each change shifts the indices, so an earlier listing is of no use.
     let table = list_table(chain).await?;
     let rules = table.chain(&chain.chain).map_or(&[][..], |it| &it.rules);
     let installed = placement::installed_indices(rules, chain.traffic);
     let position = placement::position(&table, &chain.chain, chain.traffic);
-    let position = position.ok().flatten().filter(|_| is_wanted);
+    let position = position.ok().flatten().filter(|_| is_desired);
     let earlier = installed.partition_point(|index| Some(*index) < position);
     // `-D` deletes the first matching rule. If all copies precede the position, the new rule goes in before they are
     // deleted, and no packet is lost.
@@ -123,15 +123,15 @@ async fn replace(chain: &ForeignChain, is_wanted: bool) -> Result<(), FirewallEr
     let insert = async |shift: usize| match position {
         None => Ok(()),
         Some(end) if end == rules.len() && chain.traffic.is_gateway_traffic() => {
-            change("-A", &[], chain).await
+            run_rule_command("-A", &[], chain).await
         }
-        Some(index) => change("-I", &[&(index - shift + 1).to_string()], chain).await,
+        Some(index) => run_rule_command("-I", &[&(index - shift + 1).to_string()], chain).await,
     };
     if inserts_first {
         insert(0).await?;
     }
     for _ in &installed {
-        change("-D", &[], chain).await?;
+        run_rule_command("-D", &[], chain).await?;
     }
     if !inserts_first {
         insert(earlier).await?;
@@ -139,7 +139,11 @@ async fn replace(chain: &ForeignChain, is_wanted: bool) -> Result<(), FirewallEr
     Ok(())
 }
 
-async fn change(verb: &str, position: &[&str], chain: &ForeignChain) -> Result<(), FirewallError> {
+async fn run_rule_command(
+    verb: &str,
+    position: &[&str],
+    chain: &ForeignChain,
+) -> Result<(), FirewallError> {
     let program = program(chain.family);
     let rule = iptables::accept_arguments(chain.traffic);
     let mut arguments = vec!["-w", "-t", &chain.table, verb, &chain.chain];
@@ -166,8 +170,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tables_in_use_give_their_chains() {
-        let chains: Vec<_> = chains_of(ChainFamily::LegacyIp, "nat\nmangle\n").collect();
+    fn only_chains_of_active_tables_are_listed() {
+        let chains: Vec<_> = chains_for_tables(ChainFamily::LegacyIp, "nat\nmangle\n").collect();
         assert_eq!(chains.len(), 3);
         assert!(chains.iter().all(|chain| chain.table == "mangle"));
     }

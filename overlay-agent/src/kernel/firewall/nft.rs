@@ -6,14 +6,14 @@ use serde_json::{Value, json};
 
 use super::{
     FirewallError,
-    command::{self, Output},
+    command::{self, CommandOutput},
     table,
 };
 
 const NFT: &str = "nft";
 
 /// Whether the command runs and reaches the kernel.
-pub(super) async fn works() -> bool {
+pub(super) async fn is_available() -> bool {
     run(&["list", "tables"], b"")
         .await
         .is_ok_and(|output| output.success)
@@ -25,19 +25,19 @@ pub(super) async fn list_table(name: &str) -> Result<Option<Vec<Value>>, Firewal
     if !output.success && is_missing(&output) {
         return Ok(None);
     }
-    objects(output, "list the overlay's table").map(Some)
+    parse_objects(output, "list the overlay's table").map(Some)
 }
 
 /// Every table, and the chains of each that have a hook.
 pub(super) async fn list_chains() -> Result<Vec<Value>, FirewallError> {
     let output = run(&["-j", "list tables; list chains"], b"").await?;
-    let all: Vec<Hooked> = objects(output, "list tables and chains")?;
+    let all: Vec<TableOrBaseChain> = parse_objects(output, "list tables and chains")?;
     Ok(all.into_iter().filter_map(|it| it.0).collect())
 }
 
 /// A chain and its rules; nothing if it has just gone.
 pub(super) async fn list_chain(chain: &ChainName) -> Result<Vec<Value>, FirewallError> {
-    let Some(family) = super::foreign::family(chain.family) else {
+    let Some(family) = super::foreign::family_name(chain.family) else {
         return Ok(Vec::new());
     };
     // As arguments, the names would be parsed as nft's own language.
@@ -47,7 +47,7 @@ pub(super) async fn list_chain(chain: &ChainName) -> Result<Vec<Value>, Firewall
     if !output.success && is_missing(&output) {
         return Ok(Vec::new());
     }
-    objects(output, "list a chain")
+    parse_objects(output, "list a chain")
 }
 
 /// A table in nft's own language; nothing if it has just gone.
@@ -56,7 +56,7 @@ pub(super) async fn show_table(family: &str, name: &str) -> Result<String, Firew
     if !output.success && is_missing(&output) {
         return Ok(String::new());
     }
-    succeeded(&output, "list a table")?;
+    check_success(&output, "list a table")?;
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
@@ -67,30 +67,30 @@ pub(super) async fn apply(action: &str, commands: Vec<Value>) -> Result<(), Fire
     }
     let script = json!({ "nftables": commands }).to_string();
     let output = run(&["-j", "-f", "-"], script.as_bytes()).await?;
-    succeeded(&output, action)
+    check_success(&output, action)
 }
 
 /// The same for commands in nft's own language.
 pub(super) async fn run_script(action: &str, script: &str) -> Result<(), FirewallError> {
-    succeeded(&run(&["-f", "-"], script.as_bytes()).await?, action)
+    check_success(&run(&["-f", "-"], script.as_bytes()).await?, action)
 }
 
-async fn run(arguments: &[&str], input: &[u8]) -> Result<Output, FirewallError> {
+async fn run(arguments: &[&str], input: &[u8]) -> Result<CommandOutput, FirewallError> {
     command::run(NFT, arguments, input)
         .await?
         .ok_or(FirewallError::NftMissing)
 }
 
-fn is_missing(output: &Output) -> bool {
-    says_missing(&output.stderr)
+fn is_missing(output: &CommandOutput) -> bool {
+    is_not_found_error(&output.stderr)
 }
 
 /// Whether a table, chain or rule is not there.
-pub(super) fn says_missing(said: &str) -> bool {
-    said.contains("No such file or directory")
+pub(super) fn is_not_found_error(stderr: &str) -> bool {
+    stderr.contains("No such file or directory")
 }
 
-fn succeeded(output: &Output, action: &str) -> Result<(), FirewallError> {
+fn check_success(output: &CommandOutput, action: &str) -> Result<(), FirewallError> {
     if output.success {
         return Ok(());
     }
@@ -101,8 +101,11 @@ fn succeeded(output: &Output, action: &str) -> Result<(), FirewallError> {
     })
 }
 
-fn objects<T: DeserializeOwned>(output: Output, action: &str) -> Result<Vec<T>, FirewallError> {
-    succeeded(&output, action)?;
+fn parse_objects<T: DeserializeOwned>(
+    output: CommandOutput,
+    action: &str,
+) -> Result<Vec<T>, FirewallError> {
+    check_success(&output, action)?;
     // Nothing at all is printed where there is nothing to list, by some versions.
     if output.stdout.trim_ascii().is_empty() {
         return Ok(Vec::new());
@@ -128,9 +131,9 @@ struct Document<T> {
 /// `None` for a chain without a hook, as soon as it is read: kube-proxy has one for each backend in the cluster.
 #[derive(Deserialize)]
 #[serde(from = "Value")]
-struct Hooked(Option<Value>);
+struct TableOrBaseChain(Option<Value>);
 
-impl From<Value> for Hooked {
+impl From<Value> for TableOrBaseChain {
     fn from(object: Value) -> Self {
         let is_hooked = object
             .get("chain")

@@ -12,7 +12,7 @@ use super::{FirewallCounters, PacketCounter};
 
 pub(super) const FAMILY: &str = "inet";
 pub(super) const NAME: &str = "overlay";
-const TABLE: Objects = Objects(NAME);
+const TABLE: TableBuilder = TableBuilder(NAME);
 const LOCAL_INJECTION: &str = "local_injection";
 const STRAY: &str = "stray";
 const CLEARTEXT: &str = "cleartext";
@@ -33,22 +33,22 @@ pub(super) fn is_listed(listing: &[Value], name: &str) -> bool {
 /// Priority of the chains: `raw`, before connection tracking at −200.
 const PRIORITY: i32 = -300;
 /// Comment of the rules that name [`Firewall::port`].
-const INJECTED: &str = "local processes must not inject into the overlay";
+const INJECTION_COMMENT: &str = "local processes must not inject into the overlay";
 /// Comment of the rule that names [`Firewall::esp_in_udp_port`].
-const SENT_ESP_IN_UDP: &str = "sent ESP in UDP";
-const RECEIVED_ESP: &str = "received ESP";
-const SENT_ESP: &str = "sent ESP";
+const SENT_ESP_IN_UDP_COMMENT: &str = "sent ESP in UDP";
+const RECEIVED_ESP_COMMENT: &str = "received ESP";
+const SENT_ESP_COMMENT: &str = "sent ESP";
 /// By number: names depend on /etc/protocols.
 pub(super) const ESP: u32 = 50;
 
 /// Commands that put the table in the place of whatever bears its name.
-pub(super) fn replace(firewall: &Firewall) -> Vec<Value> {
-    TABLE.replace(objects(firewall))
+pub(super) fn replace_commands(firewall: &Firewall) -> Vec<Value> {
+    TABLE.replace_commands(objects(firewall))
 }
 
 /// Commands that delete the table, if it is there.
-pub(super) fn remove() -> Vec<Value> {
-    TABLE.replace(Vec::new())
+pub(super) fn remove_commands() -> Vec<Value> {
+    TABLE.replace_commands(Vec::new())
 }
 
 /// The objects of the table, in nft's JSON (libnftables-json(5)); with [`Firewall::is_v0_3_layout`], those of release 0.3.
@@ -66,29 +66,29 @@ fn objects(firewall: &Firewall) -> Vec<Value> {
         TABLE.chain("filter", PREROUTING, PRIORITY),
         TABLE.chain("filter", OUTPUT, PRIORITY),
     ];
-    let esp = || matches(json!({ "meta": { "key": "l4proto" } }), json!(ESP));
+    let esp = || match_eq(json!({ "meta": { "key": "l4proto" } }), json!(ESP));
     let notrack = || json!({ "notrack": null });
     if !firewall.is_v0_3_layout {
         // First, because there is most of it: no other rule is for it.
         for vtep in &firewall.local_vteps {
             let protocol = if vtep.is_ipv4() { "ip" } else { "ip6" };
-            let is = |field| matches(payload(protocol, field), json!(vtep.to_string()));
+            let is = |field| match_eq(payload(protocol, field), json!(vtep.to_string()));
             let rule = |chain, comment, field| {
                 let accept = json!({ "accept": null });
                 TABLE.rule(chain, comment, vec![is(field), esp(), notrack(), accept])
             };
-            objects.push(rule(PREROUTING, RECEIVED_ESP, "daddr"));
-            objects.push(rule(OUTPUT, SENT_ESP, "saddr"));
+            objects.push(rule(PREROUTING, RECEIVED_ESP_COMMENT, "daddr"));
+            objects.push(rule(OUTPUT, SENT_ESP_COMMENT, "saddr"));
         }
     }
-    let udp = || matches(payload("udp", "dport"), json!(port));
+    let udp = || match_eq(payload("udp", "dport"), json!(port));
     let injected = |conditions: Vec<Value>| {
         let drop = [
             json!({ "counter": LOCAL_INJECTION }),
             json!({ "drop": null }),
         ];
         let expr = [udp()].into_iter().chain(conditions).chain(drop);
-        TABLE.rule(OUTPUT, INJECTED, expr.collect())
+        TABLE.rule(OUTPUT, INJECTION_COMMENT, expr.collect())
     };
     let mut devices = vec![GRO_DEVICE, HOP_DEVICE, XFRM_DEVICE];
     devices.extend((!firewall.is_v0_3_layout).then_some(DATAGRAM_DEVICE));
@@ -99,8 +99,8 @@ fn objects(firewall: &Firewall) -> Vec<Value> {
             // What comes from another address of the host, or a forged one, is left to `underlay_audit`: XFRM
             // would encrypt for our SAs only what comes from a VTEP.
             for (protocol, vteps) in [("ip", VTEPS4), ("ip6", VTEPS6)] {
-                let source = among(protocol, "saddr", vteps);
-                objects.push(injected(vec![source, marked(shared.mark)]));
+                let source = match_set(protocol, "saddr", vteps);
+                objects.push(injected(vec![source, match_mark(shared.mark)]));
             }
         }
     }
@@ -112,11 +112,11 @@ fn objects(firewall: &Firewall) -> Vec<Value> {
                 FORWARD,
                 "what re-enters leaves encrypted",
                 vec![
-                    matches(
+                    match_eq(
                         json!({ "meta": { "key": "iifname" } }),
                         json!(REENTRY_DEVICE),
                     ),
-                    matches(json!({ "rt": { "key": "ipsec" } }), json!(false)),
+                    match_eq(json!({ "rt": { "key": "ipsec" } }), json!(false)),
                     json!({ "counter": CLEARTEXT }),
                     json!({ "drop": null }),
                 ],
@@ -130,14 +130,14 @@ fn objects(firewall: &Firewall) -> Vec<Value> {
             PREROUTING,
             "devices of the overlay hand nothing to the host",
             vec![
-                matches(json!({ "meta": { "key": "iifname" } }), json!(device)),
+                match_eq(json!({ "meta": { "key": "iifname" } }), json!(device)),
                 json!({ "counter": STRAY }),
                 json!({ "drop": null }),
             ],
         ));
     }
     for (protocol, vteps) in [("ip", VTEPS4), ("ip6", VTEPS6)] {
-        let vtep = |field| among(protocol, field, vteps);
+        let vtep = |field| match_set(protocol, field, vteps);
         objects.extend([
             TABLE.rule(
                 PREROUTING,
@@ -154,25 +154,29 @@ fn objects(firewall: &Firewall) -> Vec<Value> {
             let rule = |chain, comment, field| {
                 TABLE.rule(chain, comment, vec![vtep(field), esp(), notrack()])
             };
-            objects.push(rule(PREROUTING, RECEIVED_ESP, "daddr"));
-            objects.push(rule(OUTPUT, SENT_ESP, "saddr"));
+            objects.push(rule(PREROUTING, RECEIVED_ESP_COMMENT, "daddr"));
+            objects.push(rule(OUTPUT, SENT_ESP_COMMENT, "saddr"));
         }
         // What XFRM sends passes the output hook too, so that what local processes send to the port is
         // left to `underlay_audit`. Received, `underlay_rx` has made ESP of it.
         if let Some(port) = firewall.esp_in_udp_port {
-            let udp = matches(payload("udp", "dport"), json!(port));
-            objects.push(TABLE.rule(OUTPUT, SENT_ESP_IN_UDP, vec![vtep("saddr"), udp, notrack()]));
+            let udp = match_eq(payload("udp", "dport"), json!(port));
+            objects.push(TABLE.rule(
+                OUTPUT,
+                SENT_ESP_IN_UDP_COMMENT,
+                vec![vtep("saddr"), udp, notrack()],
+            ));
         }
     }
     objects
 }
 
 /// Makes the objects of one of our tables.
-pub(super) struct Objects(pub(super) &'static str);
+pub(super) struct TableBuilder(pub(super) &'static str);
 
-impl Objects {
+impl TableBuilder {
     /// Commands that put these objects in the place of whatever bears the table's name.
-    pub(super) fn replace(&self, objects: Vec<Value>) -> Vec<Value> {
+    pub(super) fn replace_commands(&self, objects: Vec<Value>) -> Vec<Value> {
         let before = [
             json!({ "add": self.table() }),
             json!({ "delete": self.table() }),
@@ -220,30 +224,30 @@ impl Objects {
 }
 
 /// Whether an address of a packet is in a set.
-fn among(protocol: &str, field: &str, set: &str) -> Value {
-    matches(payload(protocol, field), json!(format!("@{set}")))
+fn match_set(protocol: &str, field: &str, set: &str) -> Value {
+    match_eq(payload(protocol, field), json!(format!("@{set}")))
 }
 
 fn payload(protocol: &str, field: &str) -> Value {
     json!({ "payload": { "protocol": protocol, "field": field } })
 }
 
-pub(super) fn matches(left: Value, right: Value) -> Value {
+pub(super) fn match_eq(left: Value, right: Value) -> Value {
     json!({ "match": { "op": "==", "left": left, "right": right } })
 }
 
-fn marked(PacketMark { value, mask }: PacketMark) -> Value {
+fn match_mark(PacketMark { value, mask }: PacketMark) -> Value {
     let mark = json!({ "meta": { "key": "mark" } });
-    matches(json!({ "&": [mark, mask] }), json!(value))
+    match_eq(json!({ "&": [mark, mask] }), json!(value))
 }
 
 /// What a listing of the table says, without what stands elsewhere ([`Firewall::accepts`], [`Firewall::esp_from`]).
-pub(super) fn read(listing: &[Value]) -> Firewall {
+pub(super) fn parse_listing(listing: &[Value]) -> Firewall {
     let mut firewall = Firewall {
-        port: port_of(listing, INJECTED).unwrap_or(0),
-        esp_in_udp_port: port_of(listing, SENT_ESP_IN_UDP),
-        local_vteps: elements(listing, [VTEPS4, VTEPS6]),
-        shared: shared(listing),
+        port: rule_port(listing, INJECTION_COMMENT).unwrap_or(0),
+        esp_in_udp_port: rule_port(listing, SENT_ESP_IN_UDP_COMMENT),
+        local_vteps: set_elements(listing, [VTEPS4, VTEPS6]),
+        shared: parse_shared(listing),
         ..Firewall::default()
     };
     if let Some(found) = difference(listing, &objects(&firewall)) {
@@ -258,23 +262,23 @@ pub(super) fn read(listing: &[Value]) -> Firewall {
 
 /// How a listing differs from the objects that were set; `None` if it is the same.
 pub(super) fn difference(listing: &[Value], objects: &[Value]) -> Option<String> {
-    let (found, expected) = (normal(listing), normal(objects));
+    let (found, expected) = (canonical_form(listing), canonical_form(objects));
     if found == expected {
         return None;
     }
-    let beyond = |these: &[String], those: &[String]| {
-        let mut these = these.iter();
-        these.find(|object| !those.contains(object)).cloned()
+    let first_extra = |left: &[String], right: &[String]| {
+        let mut left = left.iter();
+        left.find(|object| !right.contains(object)).cloned()
     };
-    let added = beyond(&found, &expected).map(|object| format!("has an unexpected {object}"));
-    let missing = || beyond(&expected, &found).map(|object| format!("is missing {object}"));
+    let added = first_extra(&found, &expected).map(|object| format!("has an unexpected {object}"));
+    let missing = || first_extra(&expected, &found).map(|object| format!("is missing {object}"));
     added
         .or_else(missing)
         .or_else(|| Some("has its rules in the wrong order".to_owned()))
 }
 
 /// What the counters of the table say.
-pub(super) fn counters(listing: &[Value]) -> Option<FirewallCounters> {
+pub(super) fn parse_counters(listing: &[Value]) -> Option<FirewallCounters> {
     let count = |name| {
         let counter = listing
             .iter()
@@ -293,21 +297,22 @@ pub(super) fn counters(listing: &[Value]) -> Option<FirewallCounters> {
 }
 
 /// The port that the rule with this comment asks for.
-fn port_of(listing: &[Value], comment: &str) -> Option<u16> {
+fn rule_port(listing: &[Value], comment: &str) -> Option<u16> {
     listing
         .iter()
         .filter_map(|object| object.get("rule"))
         .find(|rule| rule["comment"] == comment)
         .and_then(|rule| {
             let mut conditions = rule["expr"].as_array()?.iter().map(|expr| &expr["match"]);
-            conditions.find(|asked| asked["left"] == payload("udp", "dport"))?["right"].as_u64()
+            conditions.find(|condition| condition["left"] == payload("udp", "dport"))?["right"]
+                .as_u64()
         })
         .and_then(|port| u16::try_from(port).ok())
 }
 
-fn shared(listing: &[Value]) -> Option<SharedFirewall> {
+fn parse_shared(listing: &[Value]) -> Option<SharedFirewall> {
     let rules = listing.iter().filter_map(|object| object.get("rule"));
-    let mut injected = rules.filter(|rule| rule["comment"] == INJECTED);
+    let mut injected = rules.filter(|rule| rule["comment"] == INJECTION_COMMENT);
     let marked = &injected.next()?["expr"][2]["match"];
     let number = |value: &Value| u32::try_from(value.as_u64()?).ok();
     Some(SharedFirewall {
@@ -321,7 +326,7 @@ fn shared(listing: &[Value]) -> Option<SharedFirewall> {
     })
 }
 
-pub(super) fn elements(listing: &[Value], sets: [&str; 2]) -> BTreeSet<IpAddr> {
+pub(super) fn set_elements(listing: &[Value], sets: [&str; 2]) -> BTreeSet<IpAddr> {
     listing
         .iter()
         .filter_map(|object| object.get("set"))
@@ -334,7 +339,7 @@ pub(super) fn elements(listing: &[Value], sets: [&str; 2]) -> BTreeSet<IpAddr> {
 
 /// The objects without what the kernel adds (handles, counts) and in an order that does not depend
 /// on when they were made; rules keep theirs.
-pub(super) fn normal(objects: &[Value]) -> Vec<String> {
+pub(super) fn canonical_form(objects: &[Value]) -> Vec<String> {
     let mut others = BTreeSet::new();
     let mut rules: Vec<(String, String)> = Vec::new();
     for object in objects {
@@ -347,18 +352,18 @@ pub(super) fn normal(objects: &[Value]) -> Vec<String> {
         let mut body = body.as_object().cloned().unwrap_or_default();
         body.remove("handle");
         normalize(kind, &mut body);
-        let words = format!("{kind} {}", Value::Object(body.clone()));
+        let text = format!("{kind} {}", Value::Object(body.clone()));
         if kind == "rule" {
-            rules.push((body["chain"].to_string(), words));
+            rules.push((body["chain"].to_string(), text));
         } else {
-            others.insert(words);
+            others.insert(text);
         }
     }
     // Stable: within a chain the order decides.
     rules.sort_by(|a, b| a.0.cmp(&b.0));
     others
         .into_iter()
-        .chain(rules.into_iter().map(|(_, words)| words))
+        .chain(rules.into_iter().map(|(_, text)| text))
         .collect()
 }
 
@@ -412,7 +417,7 @@ mod tests {
     }
 
     /// As nft 1.0.6 prints it: handles, counts, names of protocols.
-    fn listed(firewall: &Firewall) -> Vec<Value> {
+    fn nft_listing(firewall: &Firewall) -> Vec<Value> {
         let mut listing = vec![json!({ "metainfo": { "version": "1.0.6" } })];
         for (handle, mut object) in objects(firewall).into_iter().enumerate() {
             for (kind, body) in object.as_object_mut().unwrap() {
@@ -436,29 +441,29 @@ mod tests {
     }
 
     #[test]
-    fn table_is_read_back_as_set() {
-        let listing = listed(&firewall());
-        assert_eq!(read(&listing), firewall());
+    fn table_round_trips() {
+        let listing = nft_listing(&firewall());
+        assert_eq!(parse_listing(&listing), firewall());
         let count = PacketCounter {
             packets: 3,
             bytes: 120,
         };
-        let counters = counters(&listing).unwrap();
+        let counters = parse_counters(&listing).unwrap();
         assert_eq!(counters.local_injection, count);
         assert_eq!(counters.stray, count);
     }
 
     #[test]
-    fn table_with_esp_in_udp_is_read_back_as_set() {
+    fn table_with_esp_in_udp_round_trips() {
         let firewall = Firewall {
             esp_in_udp_port: Some(4500),
             ..firewall()
         };
-        assert_eq!(read(&listed(&firewall)), firewall);
+        assert_eq!(parse_listing(&nft_listing(&firewall)), firewall);
     }
 
     #[test]
-    fn table_beside_other_vxlan_is_read_back_as_set() {
+    fn table_with_shared_port_round_trips() {
         for encrypted in [false, true] {
             let mark = PacketMark {
                 value: 0x6000_00a7,
@@ -468,66 +473,66 @@ mod tests {
                 shared: Some(SharedFirewall { mark, encrypted }),
                 ..firewall()
             };
-            assert_eq!(read(&listed(&firewall)), firewall);
+            assert_eq!(parse_listing(&nft_listing(&firewall)), firewall);
         }
     }
 
     #[test]
-    fn table_of_release_0_3_is_known() {
+    fn table_from_release_0_3_is_recognized() {
         let firewall = Firewall {
             is_v0_3_layout: true,
             ..firewall()
         };
-        assert_eq!(read(&listed(&firewall)), firewall);
+        assert_eq!(parse_listing(&nft_listing(&firewall)), firewall);
     }
 
     #[test]
-    fn ipv4_only_table_is_read_back_as_set() {
+    fn ipv4_only_table_round_trips() {
         let mut firewall = firewall();
         firewall.local_vteps.retain(IpAddr::is_ipv4);
-        assert_eq!(read(&listed(&firewall)), firewall);
+        assert_eq!(parse_listing(&nft_listing(&firewall)), firewall);
     }
 
     #[test]
-    fn every_removed_object_is_seen() {
-        let listing = listed(&firewall());
+    fn every_removed_object_is_detected() {
+        let listing = nft_listing(&firewall());
         for removed in 1..listing.len() {
             let mut listing = listing.clone();
             let object = listing.remove(removed);
-            let altered = read(&listing).altered;
+            let altered = parse_listing(&listing).altered;
             assert!(altered.is_some(), "without {object}");
         }
     }
 
     #[test]
-    fn added_rule_and_changed_order_are_seen() {
-        let mut listing = listed(&firewall());
+    fn added_and_reordered_rules_are_detected() {
+        let mut listing = nft_listing(&firewall());
         listing.push(TABLE.rule(OUTPUT, "x", vec![json!({ "accept": null })]));
         assert!(
-            read(&listing)
+            parse_listing(&listing)
                 .altered
                 .unwrap()
                 .contains("has an unexpected rule")
         );
 
-        let mut listing = listed(&firewall());
+        let mut listing = nft_listing(&firewall());
         let last = listing.len() - 1;
         let first = listing
             .iter()
             .position(|object| object["rule"]["chain"] == OUTPUT)
             .unwrap();
         listing.swap(first, last);
-        assert!(read(&listing).altered.is_some());
+        assert!(parse_listing(&listing).altered.is_some());
     }
 
     #[test]
-    fn chain_with_another_policy_is_seen() {
-        let mut listing = listed(&firewall());
+    fn changed_chain_priority_is_detected() {
+        let mut listing = nft_listing(&firewall());
         for object in &mut listing {
             if object["chain"]["name"] == OUTPUT {
                 object["chain"]["prio"] = json!(0);
             }
         }
-        assert!(read(&listing).altered.is_some());
+        assert!(parse_listing(&listing).altered.is_some());
     }
 }
