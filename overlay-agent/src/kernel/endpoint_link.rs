@@ -335,7 +335,7 @@ fn host_side_drift(device: &LinkDevice, mtu: u32) -> Result<Option<String>, Endp
     if !device.up {
         return Ok(Some(format!("{name} is down")));
     }
-    if device.master {
+    if device.has_master {
         return Ok(Some(format!("{name} was added to a bridge, bond or VRF")));
     }
     if device.mtu != mtu {

@@ -25,7 +25,7 @@ use rtnetlink::{
     },
 };
 
-pub use self::device::{Kind, LinkDevice, LinkLayer};
+pub use self::device::{LinkDevice, LinkKind, LinkLayer};
 use super::{
     ethtool,
     rtnl::{self, Handle, Tolerate as _},
@@ -106,7 +106,7 @@ pub fn own_links(
             continue;
         }
         let link = match (&device.kind, name) {
-            (Kind::Veth { peer }, HOP_DEVICE) => {
+            (LinkKind::Veth { peer }, HOP_DEVICE) => {
                 let reentry = devices
                     .values()
                     .find(|other| Some(other.index) == *peer)
@@ -125,7 +125,7 @@ pub fn own_links(
                         Link::Altered,
                     )
             }
-            (Kind::Veth { peer }, REENTRY_DEVICE) => {
+            (LinkKind::Veth { peer }, REENTRY_DEVICE) => {
                 if !devices
                     .values()
                     .any(|other| Some(other.index) == *peer && other.name == HOP_DEVICE)
@@ -134,20 +134,21 @@ pub fn own_links(
                 }
                 continue;
             }
-            (Kind::Xfrm { if_id }, XFRM_DEVICE | DATAGRAM_DEVICE) => describe_drift(device).map_or(
-                Link::Xfrm {
-                    if_id: *if_id,
-                    mtu: device.mtu,
-                },
-                Link::Altered,
-            ),
-            (Kind::Vxlan(vxlan), GRO_DEVICE) if vxlan.external => describe_drift(device)
+            (LinkKind::Xfrm { if_id }, XFRM_DEVICE | DATAGRAM_DEVICE) => describe_drift(device)
+                .map_or(
+                    Link::Xfrm {
+                        if_id: *if_id,
+                        mtu: device.mtu,
+                    },
+                    Link::Altered,
+                ),
+            (LinkKind::Vxlan(vxlan), GRO_DEVICE) if vxlan.external => describe_drift(device)
                 .or_else(|| {
                     (!vxlan.zero_checksum6_rx)
                         .then(|| format!("{GRO_DEVICE} rejects zero UDP checksums"))
                 })
                 .map_or(Link::VxlanExternal { port: vxlan.port }, Link::Altered),
-            (Kind::Vxlan(vxlan), SHARED_GRO_DEVICE) if !vxlan.external => {
+            (LinkKind::Vxlan(vxlan), SHARED_GRO_DEVICE) if !vxlan.external => {
                 describe_drift(device).map_or(Link::VxlanShared { port: vxlan.port }, Link::Altered)
             }
             _ => return Err(foreign_device_error(device)),
@@ -173,7 +174,7 @@ fn describe_drift(device: &LinkDevice) -> Option<String> {
         Some(format!("{name} has IPv6 address generation enabled"))
     } else {
         device
-            .master
+            .has_master
             .then(|| format!("{name} was added to a bridge, bond or VRF"))
     }
 }
@@ -210,7 +211,7 @@ pub async fn create(handle: &Handle, name: &str, link: &Link) -> Result<(), Link
             }
         }
         Link::Xfrm { if_id, mtu } => {
-            if !matches!(list(handle).await?.get(name), Some(LinkDevice { kind: Kind::Xfrm { if_id: found }, .. }) if found == if_id)
+            if !matches!(list(handle).await?.get(name), Some(LinkDevice { kind: LinkKind::Xfrm { if_id: found }, .. }) if found == if_id)
             {
                 delete(handle, name).await?;
                 let message = LinkMessageBuilder::<LinkXfrm>::new(name)
@@ -231,14 +232,14 @@ pub async fn create(handle: &Handle, name: &str, link: &Link) -> Result<(), Link
             let devices = list(handle).await?;
             if let Some(other) = devices.values().find(|other| {
                 other.name != name
-                    && matches!(&other.kind, Kind::Vxlan(vxlan) if vxlan.port == *port)
+                    && matches!(&other.kind, LinkKind::Vxlan(vxlan) if vxlan.port == *port)
             }) {
                 return Err(LinkError::PortUsedByDevice {
                     device: other.name.clone(),
                     port: *port,
                 });
             }
-            if !matches!(devices.get(name), Some(LinkDevice { kind: Kind::Vxlan(vxlan), .. })
+            if !matches!(devices.get(name), Some(LinkDevice { kind: LinkKind::Vxlan(vxlan), .. })
                 if vxlan.external && vxlan.zero_checksum6_rx && vxlan.port == *port)
             {
                 delete(handle, name).await?;
@@ -256,7 +257,7 @@ pub async fn create(handle: &Handle, name: &str, link: &Link) -> Result<(), Link
         Link::VxlanShared { port } => {
             // It would keep the port from all others.
             delete(handle, GRO_DEVICE).await?;
-            if !matches!(find(handle, name).await?, Some(LinkDevice { kind: Kind::Vxlan(vxlan), .. })
+            if !matches!(find(handle, name).await?, Some(LinkDevice { kind: LinkKind::Vxlan(vxlan), .. })
                 if !vxlan.external && vxlan.port == *port)
             {
                 delete(handle, name).await?;

@@ -12,7 +12,7 @@ use overlay_core::dataplane::{
 
 use super::{
     host::{Host, HostError},
-    links::{self, Kind, LinkDevice},
+    links::{self, LinkDevice, LinkKind},
     rtnl, udp_sockets,
 };
 use crate::state::shared_ports::SharedPorts;
@@ -47,7 +47,7 @@ fn foreign_vxlan_devices(
         .filter(|device| !links::OWN_DEVICES.contains(&device.name.as_str()));
     others
         .filter_map(|device| match &device.kind {
-            Kind::Vxlan(vxlan) if vxlan.port == port => {
+            LinkKind::Vxlan(vxlan) if vxlan.port == port => {
                 let vni = (!vxlan.external).then_some(vxlan.vni);
                 Some((device.name.clone(), vni))
             }

@@ -173,7 +173,7 @@ fn non_forwarding_devices(
             continue;
         }
         let mut originals = host.original_sysctls.read()?;
-        for device in devices.iter().filter(|device| !device.master) {
+        for device in devices.iter().filter(|device| !device.has_master) {
             let path = forwarding_sysctl(family, &device.name);
             let before = sysctl::read(&path)?.map(|now| originals.remove(&path).unwrap_or(now));
             if before.as_deref() == Some("0") {

@@ -125,7 +125,7 @@ async fn find_peer(
     host_side: &HostSide,
 ) -> Result<Option<LinkDevice>, EndpointLinkError> {
     let HostSide { device, netns } = host_side;
-    let Some(index) = device.kind.other_end() else {
+    let Some(index) = device.kind.peer_index() else {
         return Ok(None);
     };
     let Some(name) = links::name_by_index(handle, index).await? else {
@@ -133,14 +133,14 @@ async fn find_peer(
     };
     let found = links::find(handle, &name)
         .await?
-        .filter(|found| found.index == index && found.kind.other_end() == Some(device.index));
+        .filter(|found| found.index == index && found.kind.peer_index() == Some(device.index));
     // Indices are of one namespace. Where hosts are nested, a stranger's pair may have the same two.
     match &found {
         // Both ends of a gateway are on the host.
-        Some(other) if other.other_netns.is_none() && Netns::current()?.id() == netns.id() => {
+        Some(other) if other.peer_netns_id.is_none() && Netns::current()?.id() == netns.id() => {
             Ok(found)
         }
-        Some(other) if other.other_netns != rtnl::netns_id(handle, netns).await? => Ok(None),
+        Some(other) if other.peer_netns_id != rtnl::netns_id(handle, netns).await? => Ok(None),
         _ => Ok(found),
     }
 }

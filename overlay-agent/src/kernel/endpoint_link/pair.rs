@@ -17,7 +17,7 @@ use tokio::sync::OnceCell;
 
 use super::EndpointLinkError;
 use crate::kernel::{
-    links::{self, Kind, LinkError},
+    links::{self, LinkError, LinkKind},
     netns::Netns,
     probe_thread::{run_on_thread, unshare_network},
     rtnl::{Handle, RtnlError, Tolerate as _},
@@ -116,7 +116,7 @@ async fn probe_netkit_headroom() -> Result<u16, LinkError> {
         .build();
     links::add(&handle, DEVICE, message).await?;
     match links::get(&handle, DEVICE).await?.kind {
-        Kind::Netkit { headroom, .. } => Ok(headroom),
+        LinkKind::Netkit { headroom, .. } => Ok(headroom),
         _ => Ok(0),
     }
 }

@@ -12,9 +12,9 @@ use rtnetlink::packet_route::link::{
 pub struct LinkDevice {
     pub index: u32,
     pub name: String,
-    pub kind: Kind,
+    pub kind: LinkKind,
     /// The number of the namespace with the other end, if that is another ([`number`](crate::kernel::rtnl::netns_id)).
-    pub(crate) other_netns: Option<i32>,
+    pub(crate) peer_netns_id: Option<i32>,
     pub mac: Option<MacAddr>,
     /// Largest IP packet, bytes.
     pub mtu: u32,
@@ -24,7 +24,7 @@ pub struct LinkDevice {
     pub loopback: bool,
     pub link_layer: LinkLayer,
     /// Whether it belongs to a bridge, bond or VRF.
-    pub master: bool,
+    pub has_master: bool,
     /// `ip link … alias`.
     pub alias: Option<String>,
     /// Longest GSO packet that it transmits whole, bytes.
@@ -65,7 +65,7 @@ impl LinkLayer {
 
 /// What kind of device it is.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Kind {
+pub enum LinkKind {
     /// `peer`: index of the other end, in its own namespace.
     Veth {
         peer: Option<u32>,
@@ -98,14 +98,14 @@ pub struct Vxlan {
     pub zero_checksum6_rx: bool,
 }
 
-impl Kind {
+impl LinkKind {
     /// Whether it is one of a pair of devices, of which each receives what the other one sends.
     pub fn is_pair(&self) -> bool {
         matches!(self, Self::Veth { .. } | Self::Netkit { .. })
     }
 
     /// Index of the other end of a pair, in its own namespace.
-    pub fn other_end(&self) -> Option<u32> {
+    pub fn peer_index(&self) -> Option<u32> {
         match self {
             Self::Veth { peer } | Self::Netkit { peer, .. } => *peer,
             _ => None,
@@ -113,7 +113,7 @@ impl Kind {
     }
 }
 
-impl fmt::Display for Kind {
+impl fmt::Display for LinkKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Veth { .. } => f.write_str("a veth device"),
@@ -139,15 +139,15 @@ impl LinkDevice {
         let mut device = Self {
             index: message.header.index,
             name: String::new(),
-            kind: Kind::Plain,
-            other_netns: None,
+            kind: LinkKind::Plain,
+            peer_netns_id: None,
             mac: None,
             mtu: 0,
             ipv6_mtu: None,
             up: message.header.flags.contains(LinkFlags::Up),
             loopback: message.header.link_layer_type == LinkLayerType::Loopback,
             link_layer: LinkLayer::new(message.header.link_layer_type, message.header.flags),
-            master: false,
+            has_master: false,
             alias: None,
             gso_max_size: None,
             gso_ipv4_max_size: None,
@@ -166,8 +166,8 @@ impl LinkDevice {
                     device.mac = address.as_slice().try_into().ok().map(MacAddr);
                 }
                 LinkAttribute::Link(index) => link = Some(*index),
-                LinkAttribute::LinkNetNsId(number) => device.other_netns = Some(*number),
-                LinkAttribute::Controller(_) => device.master = true,
+                LinkAttribute::LinkNetNsId(number) => device.peer_netns_id = Some(*number),
+                LinkAttribute::Controller(_) => device.has_master = true,
                 LinkAttribute::Xdp(parts) => {
                     device.xdp_program = parts
                         .iter()
@@ -179,13 +179,13 @@ impl LinkDevice {
                 }
                 LinkAttribute::ParentDevBusName(bus) => device.virtio = bus == "virtio",
                 LinkAttribute::IfAlias(alias) => device.alias = Some(alias.clone()),
-                LinkAttribute::LinkInfo(infos) => device.kind = kind(infos),
+                LinkAttribute::LinkInfo(infos) => device.kind = parse_kind(infos),
                 LinkAttribute::AfSpecUnspec(families) => {
-                    device.addr_gen = of_ipv6(families, |setting| match setting {
+                    device.addr_gen = find_ipv6_setting(families, |setting| match setting {
                         AfSpecInet6::AddrGenMode(mode) => Some(*mode),
                         _ => None,
                     });
-                    device.ipv6_mtu = of_ipv6(families, |setting| match setting {
+                    device.ipv6_mtu = find_ipv6_setting(families, |setting| match setting {
                         AfSpecInet6::DevConf(settings) => settings.mtu6.try_into().ok(),
                         _ => None,
                     });
@@ -193,38 +193,38 @@ impl LinkDevice {
                 _ => {}
             }
         }
-        if let Kind::Veth { peer } | Kind::Netkit { peer, .. } = &mut device.kind {
+        if let LinkKind::Veth { peer } | LinkKind::Netkit { peer, .. } = &mut device.kind {
             *peer = link;
         }
         device
     }
 }
 
-fn kind(infos: &[LinkInfo]) -> Kind {
-    let mut kind = Kind::Plain;
+fn parse_kind(infos: &[LinkInfo]) -> LinkKind {
+    let mut kind = LinkKind::Plain;
     for info in infos {
         match info {
-            LinkInfo::Kind(InfoKind::Veth) => kind = Kind::Veth { peer: None },
+            LinkInfo::Kind(InfoKind::Veth) => kind = LinkKind::Veth { peer: None },
             LinkInfo::Kind(InfoKind::Netkit) => {
-                kind = Kind::Netkit {
+                kind = LinkKind::Netkit {
                     peer: None,
                     headroom: 0,
                 };
             }
-            LinkInfo::Kind(InfoKind::Xfrm) => kind = Kind::Xfrm { if_id: 0 },
-            LinkInfo::Kind(InfoKind::Vxlan) => kind = Kind::Vxlan(Vxlan::default()),
-            LinkInfo::Kind(other) => kind = Kind::Other(other.to_string()),
+            LinkInfo::Kind(InfoKind::Xfrm) => kind = LinkKind::Xfrm { if_id: 0 },
+            LinkInfo::Kind(InfoKind::Vxlan) => kind = LinkKind::Vxlan(Vxlan::default()),
+            LinkInfo::Kind(other) => kind = LinkKind::Other(other.to_string()),
             // The kind comes first: the kernel writes it so, and the data cannot be read without.
             LinkInfo::Data(InfoData::Xfrm(data)) => {
                 for item in data {
-                    if let (Kind::Xfrm { if_id }, InfoXfrm::IfId(found)) = (&mut kind, item) {
+                    if let (LinkKind::Xfrm { if_id }, InfoXfrm::IfId(found)) = (&mut kind, item) {
                         *if_id = *found;
                     }
                 }
             }
             LinkInfo::Data(InfoData::Netkit(data)) => {
                 for item in data {
-                    if let (Kind::Netkit { headroom, .. }, InfoNetkit::Headroom(found)) =
+                    if let (LinkKind::Netkit { headroom, .. }, InfoNetkit::Headroom(found)) =
                         (&mut kind, item)
                     {
                         *headroom = *found;
@@ -232,7 +232,7 @@ fn kind(infos: &[LinkInfo]) -> Kind {
                 }
             }
             LinkInfo::Data(InfoData::Vxlan(data)) => {
-                if let Kind::Vxlan(vxlan) = &mut kind {
+                if let LinkKind::Vxlan(vxlan) = &mut kind {
                     for item in data {
                         match item {
                             InfoVxlan::Id(vni) => vxlan.vni = *vni,
@@ -253,7 +253,10 @@ fn kind(infos: &[LinkInfo]) -> Kind {
 }
 
 /// The first setting of IPv6 that `find` finds.
-fn of_ipv6<T>(families: &[AfSpecUnspec], find: impl Fn(&AfSpecInet6) -> Option<T>) -> Option<T> {
+fn find_ipv6_setting<T>(
+    families: &[AfSpecUnspec],
+    find: impl Fn(&AfSpecInet6) -> Option<T>,
+) -> Option<T> {
     families.iter().find_map(|family| match family {
         AfSpecUnspec::Inet6(settings) => settings.iter().find_map(&find),
         _ => None,
@@ -277,7 +280,7 @@ mod tests {
         assert_eq!(device.name, "ovl-gro");
         assert_eq!(
             device.kind,
-            Kind::Vxlan(Vxlan {
+            LinkKind::Vxlan(Vxlan {
                 vni: 0,
                 port: 4790,
                 external: true,
@@ -287,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_tunnel_with_two_ends_lacks_a_header() {
+    fn link_layer_is_derived_from_type_and_flags() {
         let p2p = LinkFlags::Pointopoint;
         for (kind, flags, expected) in [
             (
@@ -321,6 +324,6 @@ mod tests {
             .build();
         let device = LinkDevice::from_message(&message);
         assert!(device.up);
-        assert_eq!(device.kind, Kind::Xfrm { if_id: 7 });
+        assert_eq!(device.kind, LinkKind::Xfrm { if_id: 7 });
     }
 }
