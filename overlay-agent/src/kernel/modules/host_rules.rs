@@ -30,17 +30,17 @@ const MAX_FILE_SIZE: u64 = 1 << 20;
 
 /// The rules of the host, of this process's own root directory, and of the kernel command line.
 pub fn read() -> Vec<Rule> {
-    let mut rules = read_below(Path::new(HOST_ROOT));
-    rules.extend(read_below(Path::new("/")));
+    let mut rules = read_from_root(Path::new(HOST_ROOT));
+    rules.extend(read_from_root(Path::new("/")));
     let command_line = fs::read_to_string("/proc/cmdline").unwrap_or_default();
     rules.extend(modprobe::parse_command_line(&command_line));
     rules
 }
 
-fn read_below(root: &Path) -> Vec<Rule> {
+fn read_from_root(root: &Path) -> Vec<Rule> {
     let mut files = BTreeMap::new();
     for directory in DIRECTORIES.map(Path::new) {
-        let entries = open(root, directory).and_then(|directory| Ok(Dir::new(directory)?));
+        let entries = open_in_root(root, directory).and_then(|directory| Ok(Dir::new(directory)?));
         for entry in entries.into_iter().flatten().map_while(Result::ok) {
             let name = entry.file_name().to_bytes();
             if name.ends_with(b".conf") && !name.starts_with(b".") {
@@ -51,7 +51,7 @@ fn read_below(root: &Path) -> Vec<Rule> {
     }
     let rules = files.values().flat_map(|path| {
         let mut content = Vec::new();
-        let file = open(root, path).map(File::from);
+        let file = open_in_root(root, path).map(File::from);
         if let Err(error) = file.and_then(|file| file.take(MAX_FILE_SIZE).read_to_end(&mut content))
         {
             tracing::debug!(%error, path = %path.display(), "cannot read a modprobe.d file");
@@ -63,7 +63,7 @@ fn read_below(root: &Path) -> Vec<Rule> {
 }
 
 /// Opens `path` for reading, and resolves absolute symbolic links below `root`.
-fn open(root: &Path, path: &Path) -> io::Result<OwnedFd> {
+fn open_in_root(root: &Path, path: &Path) -> io::Result<OwnedFd> {
     let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK;
     let root = File::open(root)?;
     match rustix::fs::openat2(&root, path, flags, Mode::empty(), ResolveFlags::IN_ROOT) {
@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     fn sources(root: &Path) -> Vec<String> {
-        let rules = read_below(root).into_iter();
+        let rules = read_from_root(root).into_iter();
         rules.map(|rule| rule.source).collect()
     }
 

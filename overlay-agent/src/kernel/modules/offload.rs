@@ -71,11 +71,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_kernel_with_slow_offload_is_known_by_its_release() {
+    fn slow_offload_kernels_are_detected_by_release() {
         for slow in ["6.12.115+deb13-amd64", "6.12.118", "6.12.120-1"] {
             assert!(is_slow_with_offload(slow), "{slow}");
         }
-        for right in [
+        for unaffected in [
             "6.12.113+deb13-amd64",
             "6.12.121+deb13-cloud-amd64",
             "6.1.0-118-amd64",
@@ -83,7 +83,7 @@ mod tests {
             "7.2.116",
             "",
         ] {
-            assert!(!is_slow_with_offload(right), "{right}");
+            assert!(!is_slow_with_offload(unaffected), "{unaffected}");
         }
     }
 }

@@ -13,23 +13,23 @@ use crate::kernel::features;
 
 /// What the kernel and the host's module rules allow.
 #[derive(Debug, Clone, Default)]
-pub struct Support {
+pub struct ModuleSupport {
     /// Whether IPsec works. It is not tried without an encrypted network.
     pub ipsec: bool,
     /// The needed modules that the host forbids and that are not in the kernel.
     pub forbidden: Vec<ForbiddenModule>,
 }
 
-/// The state of one needed module, as far as [`Support`] depends on it.
+/// The state of one needed module, as far as [`ModuleSupport`] depends on it.
 #[derive(Debug, PartialEq, Eq)]
-struct Input {
+struct ModuleInput {
     module: Module,
     rule: Option<Rule>,
     /// `None` if it makes no difference.
     is_loaded: Option<bool>,
 }
 
-impl Input {
+impl ModuleInput {
     fn new(module: Module, rule: Option<Rule>) -> Self {
         let matters = module.is_for_ipsec() || rule.is_some();
         Self {
@@ -40,13 +40,13 @@ impl Input {
     }
 }
 
-/// Caches [`Support`] until a needed module is loaded or unloaded, or a rule for one changes.
+/// Caches [`ModuleSupport`] until a needed module is loaded or unloaded, or a rule for one changes.
 #[derive(Debug, Default)]
-pub struct SupportCache(Option<(Vec<Input>, Support)>);
+pub struct SupportCache(Option<(Vec<ModuleInput>, ModuleSupport)>);
 
 impl SupportCache {
     /// `may_change_host` is whether the offload modules may be loaded or unloaded.
-    pub async fn get(&mut self, desired: &DataPlane, may_change_host: bool) -> Support {
+    pub async fn get(&mut self, desired: &DataPlane, may_change_host: bool) -> ModuleSupport {
         let encrypted = desired.networks.values().any(|network| network.encrypted);
         let vteps = desired.node.vteps.iter().filter(|_| encrypted);
         let families: BTreeSet<_> = vteps.copied().map(Family::from_address).collect();
@@ -56,11 +56,13 @@ impl SupportCache {
         {
             return support.clone();
         }
-        let forbidden = inputs.iter().filter_map(|Input { module, rule, .. }| {
-            let rule = rule.as_ref().filter(|_| !module.is_in_kernel())?;
-            Some(module.forbidden_by(rule))
-        });
-        let mut support = Support {
+        let forbidden = inputs
+            .iter()
+            .filter_map(|ModuleInput { module, rule, .. }| {
+                let rule = rule.as_ref().filter(|_| !module.is_in_kernel())?;
+                Some(module.forbidden_by(rule))
+            });
+        let mut support = ModuleSupport {
             ipsec: false,
             forbidden: forbidden.collect(),
         };
@@ -80,17 +82,17 @@ impl SupportCache {
         }
         // The probe has loaded modules.
         let inputs = inputs.into_iter();
-        let inputs = inputs.map(|input| Input::new(input.module, input.rule));
+        let inputs = inputs.map(|input| ModuleInput::new(input.module, input.rule));
         self.0 = Some((inputs.collect(), support.clone()));
         support
     }
 }
 
-fn read_inputs(families: &BTreeSet<Family>) -> Vec<Input> {
+fn read_inputs(families: &BTreeSet<Family>) -> Vec<ModuleInput> {
     let rules = host_rules::read();
     let modules = MODULES.into_iter();
     let needed = modules.filter(|module| module.is_used_with(families) && !module.is_offload());
     needed
-        .map(|module| Input::new(module, module.forbidding_rule(&rules).cloned()))
+        .map(|module| ModuleInput::new(module, module.forbidding_rule(&rules).cloned()))
         .collect()
 }
