@@ -19,7 +19,7 @@ use crate::kernel::{
     links,
     modules::{self, ModulePresence},
     rtnl, shared_port, sysctl,
-    xfrm::{self, Severity},
+    xfrm::{self, ConflictSeverity},
 };
 
 /// Looks at everything. What cannot be looked at counts as missing.
@@ -260,7 +260,12 @@ async fn xfrm_conflicts(
         .await
         .unwrap_or_default()
         .into_iter()
-        .map(|foreign| (foreign.severity == Severity::Opens, foreign.to_string()))
+        .map(|foreign| {
+            (
+                foreign.severity == ConflictSeverity::LeaksCleartext,
+                foreign.to_string(),
+            )
+        })
         .collect()
 }
 

@@ -15,7 +15,7 @@ use netlink_sys::protocols::NETLINK_NETFILTER;
 use super::{
     firewall::flows::ZONE,
     xfrm::{
-        socket::{ACKNOWLEDGE, BATCH, Refusal, Socket},
+        socket::{ACKNOWLEDGE, MAX_BATCH_REQUESTS, NetlinkRequestError, NetlinkSocket},
         wire::{Request, append_attribute, attributes},
     },
 };
@@ -65,15 +65,19 @@ pub async fn create_entries(flows: impl IntoIterator<Item = Flow>) -> io::Result
     if flows.peek().is_none() {
         return Ok(());
     }
-    let mut socket = Socket::open(NETLINK_NETFILTER)?;
+    let mut socket = NetlinkSocket::open(NETLINK_NETFILTER)?;
     // A node of a large cluster has thousands.
     while flows.peek().is_some() {
-        let requests = flows.by_ref().take(BATCH).map(create_request).collect();
+        let requests = flows
+            .by_ref()
+            .take(MAX_BATCH_REQUESTS)
+            .map(create_request)
+            .collect();
         for response in socket.transact(requests).await {
             match response {
                 Ok(()) => {}
-                Err(Refusal::Kernel { errno, .. }) => return Err(errno),
-                Err(Refusal::Other(error)) => return Err(io::Error::other(error)),
+                Err(NetlinkRequestError::Kernel { errno, .. }) => return Err(errno),
+                Err(NetlinkRequestError::Other(error)) => return Err(io::Error::other(error)),
             }
         }
     }
@@ -123,7 +127,7 @@ pub(super) fn flush_by_reply_source(server: Ipv4Addr) -> Request {
 /// Forgets the flows of UDP to these ports, but those that the host masquerades on their way elsewhere. A client that
 /// never pauses would else stay with where the port led before.
 pub(super) async fn flush_udp_ports(ports: &BTreeSet<u16>) -> io::Result<()> {
-    let mut socket = Socket::open(NETLINK_NETFILTER)?;
+    let mut socket = NetlinkSocket::open(NETLINK_NETFILTER)?;
     let dump_request = Request::with_body(CT_GET, libc::NLM_F_DUMP as u16, &[0; 4]);
     let mut pick = |entry: &[u8]| Ok(delete_request_for_entry(entry, ports));
     let requests = socket

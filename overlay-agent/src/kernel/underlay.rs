@@ -21,7 +21,7 @@ use super::{
     netns::Netns,
     routes::{self, RouteResolver},
     shared_port, sysctl, udp_sockets, unreachable,
-    xfrm::Severity,
+    xfrm::ConflictSeverity,
 };
 
 pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayState, HostError> {
@@ -96,7 +96,7 @@ pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayStat
             .await?
             .into_iter()
             .map(|foreign| XfrmConflict {
-                leaks_cleartext: foreign.severity == Severity::Opens,
+                leaks_cleartext: foreign.severity == ConflictSeverity::LeaksCleartext,
                 object: foreign.object,
                 effect: foreign.effect.to_owned(),
             })

@@ -20,11 +20,11 @@ use overlay_core::{
 use tokio::sync::Mutex;
 
 pub use self::{
-    foreign::{Foreign, Severity},
+    foreign::{ConflictSeverity, ForeignXfrmObject},
     states::Usage,
 };
 use self::{
-    socket::{Refusal, Socket},
+    socket::{NetlinkRequestError, NetlinkSocket},
     wire::Request,
 };
 
@@ -162,7 +162,7 @@ fn reuse_if_equal<K: Ord, V: PartialEq>(
 #[derive(Debug)]
 pub struct Handle {
     ownership: Ownership,
-    socket: Mutex<Socket>,
+    socket: Mutex<NetlinkSocket>,
 }
 
 impl Handle {
@@ -170,7 +170,7 @@ impl Handle {
     pub fn open(ownership: Ownership) -> Result<Self, XfrmError> {
         Ok(Self {
             ownership,
-            socket: Mutex::new(Socket::open(NETLINK_XFRM).map_err(XfrmError::Open)?),
+            socket: Mutex::new(NetlinkSocket::open(NETLINK_XFRM).map_err(XfrmError::Open)?),
         })
     }
 
@@ -197,7 +197,7 @@ impl Handle {
 
     async fn own_policies(&self) -> Result<Vec<(PolicyKey, Policy)>, XfrmError> {
         let owned = self
-            .dump_policies(|found| found.ours(&self.ownership))
+            .dump_policies(|found| found.to_own_policy(&self.ownership))
             .await?;
         Ok(sort_and_dedup(owned, |duplicate| {
             duplicate.action = PolicyAction::Other
@@ -206,7 +206,7 @@ impl Handle {
 
     async fn own_states(&self) -> Result<Vec<(StateKey, XfrmState)>, XfrmError> {
         let owned = self
-            .dump_states(|found| found.ours(&self.ownership))
+            .dump_states(|found| found.to_own_state(&self.ownership))
             .await?;
         Ok(sort_and_dedup(owned, |duplicate| {
             duplicate.mode = StateMode::Other
@@ -215,18 +215,22 @@ impl Handle {
 
     /// Counters of our SAs.
     pub async fn state_usage(&self) -> Result<BTreeMap<StateKey, Usage>, XfrmError> {
-        let usage = |found: states::Found| Some((found.ours(&self.ownership)?.0, found.usage));
+        let usage =
+            |found: states::KernelSa| Some((found.to_own_state(&self.ownership)?.0, found.usage));
         Ok(self.dump_states(usage).await?.into_iter().collect())
     }
 
     /// What other software has in XFRM that meets our traffic.
-    pub async fn find_conflicts(&self, vteps: &[IpAddr]) -> Result<Vec<Foreign>, XfrmError> {
-        let policy = |found| foreign::policy(&self.ownership, vteps, &found);
+    pub async fn find_conflicts(
+        &self,
+        vteps: &[IpAddr],
+    ) -> Result<Vec<ForeignXfrmObject>, XfrmError> {
+        let policy = |found| foreign::check_policy(&self.ownership, vteps, &found);
         let mut all = self.dump_policies(policy).await?;
-        let state = |found| foreign::state(&self.ownership, vteps, &found);
+        let state = |found| foreign::check_state(&self.ownership, vteps, &found);
         all.extend(self.dump_states(state).await?);
         if let Some(defaults) = self.default_policies().await? {
-            all.extend(foreign::defaults(defaults));
+            all.extend(foreign::check_defaults(defaults));
         }
         Ok(all)
     }
@@ -241,7 +245,9 @@ impl Handle {
         };
         match socket.get(request, parse).await {
             Ok(defaults) => Ok(Some(defaults)),
-            Err(Refusal::Kernel { errno, .. }) if errno.raw_os_error() == Some(libc::EINVAL) => {
+            Err(NetlinkRequestError::Kernel { errno, .. })
+                if errno.raw_os_error() == Some(libc::EINVAL) =>
+            {
                 Ok(None)
             }
             Err(refusal) => Err(refusal.into_error(|| "query the default XFRM policies".into())),
@@ -251,20 +257,20 @@ impl Handle {
     /// What `keep` makes of each policy.
     async fn dump_policies<T>(
         &self,
-        mut filter_map: impl FnMut(policies::Found) -> Option<T>,
+        mut filter_map: impl FnMut(policies::KernelPolicy) -> Option<T>,
     ) -> Result<Vec<T>, XfrmError> {
         let mut socket = self.socket.lock().await;
-        let parse = |body: &[u8]| Ok(filter_map(policies::Found::parse(body)?));
+        let parse = |body: &[u8]| Ok(filter_map(policies::KernelPolicy::parse(body)?));
         socket.dump(nl::XFRM_MSG_GETPOLICY, parse).await
     }
 
     /// What `keep` makes of each SA.
     async fn dump_states<T>(
         &self,
-        mut filter_map: impl FnMut(states::Found) -> Option<T>,
+        mut filter_map: impl FnMut(states::KernelSa) -> Option<T>,
     ) -> Result<Vec<T>, XfrmError> {
         let mut socket = self.socket.lock().await;
-        let parse = |body: &[u8]| Ok(filter_map(states::Found::parse(body)?));
+        let parse = |body: &[u8]| Ok(filter_map(states::KernelSa::parse(body)?));
         socket.dump(nl::XFRM_MSG_GETSA, parse).await
     }
 
@@ -284,7 +290,7 @@ impl Handle {
         let mut socket = self.socket.lock().await;
         let requests = states
             .iter()
-            .map(|(key, state)| states::install(nl::XFRM_MSG_NEWSA, key, state))
+            .map(|(key, state)| states::install_request(nl::XFRM_MSG_NEWSA, key, state))
             .collect();
         let mut results = execute(&mut socket, requests).await;
         for (result, (key, desired)) in results.iter_mut().zip(states) {
@@ -302,7 +308,10 @@ impl Handle {
     /// Deletes SAs; one that is not there is deleted already.
     pub async fn delete_states(&self, keys: &[StateKey]) -> Vec<Result<(), XfrmError>> {
         let mut socket = self.socket.lock().await;
-        let requests = keys.iter().map(|key| Ok(states::delete(key))).collect();
+        let requests = keys
+            .iter()
+            .map(|key| Ok(states::delete_request(key)))
+            .collect();
         let results = execute(&mut socket, requests).await;
         results.into_iter().map(ignore_not_found).collect()
     }
@@ -319,7 +328,7 @@ impl Handle {
         let mut socket = self.socket.lock().await;
         let requests = policies
             .iter()
-            .map(|(key, policy)| policies::install(nl::XFRM_MSG_NEWPOLICY, key, policy))
+            .map(|(key, policy)| policies::install_request(nl::XFRM_MSG_NEWPOLICY, key, policy))
             .collect();
         let mut results = execute(&mut socket, requests).await;
         for (result, (key, desired)) in results.iter_mut().zip(policies) {
@@ -332,18 +341,18 @@ impl Handle {
 
     async fn replace_policy(
         &self,
-        socket: &mut Socket,
+        socket: &mut NetlinkSocket,
         key: &PolicyKey,
         desired: &Policy,
     ) -> Result<(), XfrmError> {
         let found = socket
-            .get(policies::question(key), policies::Found::parse)
+            .get(policies::get_request(key), policies::KernelPolicy::parse)
             .await
             .map_err(|error| error.into_error(|| format!("look up policy {key}")))?;
-        match found.ours(&self.ownership) {
+        match found.to_own_policy(&self.ownership) {
             Some((_, found)) if found == *desired => Ok(()),
             Some(_) => {
-                let request = policies::install(nl::XFRM_MSG_UPDPOLICY, key, desired);
+                let request = policies::install_request(nl::XFRM_MSG_UPDPOLICY, key, desired);
                 single_result(execute(socket, vec![request]).await)
             }
             None => Err(XfrmError::PolicyExists(*key)),
@@ -357,7 +366,10 @@ impl Handle {
     /// Deletes outbound policies; one that is not there is deleted already.
     pub async fn delete_policies(&self, keys: &[PolicyKey]) -> Vec<Result<(), XfrmError>> {
         let mut socket = self.socket.lock().await;
-        let requests = keys.iter().map(|key| Ok(policies::delete(key))).collect();
+        let requests = keys
+            .iter()
+            .map(|key| Ok(policies::delete_request(key)))
+            .collect();
         let results = execute(&mut socket, requests).await;
         results.into_iter().map(ignore_not_found).collect()
     }
@@ -410,7 +422,7 @@ struct LabelledRequest {
 
 /// Sends the requests that could be made, and puts the kernel's answers in the place of each.
 async fn execute(
-    socket: &mut Socket,
+    socket: &mut NetlinkSocket,
     labelled: Vec<Result<LabelledRequest, XfrmError>>,
 ) -> Vec<Result<(), XfrmError>> {
     let mut requests = Vec::with_capacity(labelled.len());
@@ -435,7 +447,7 @@ async fn execute(
 }
 
 async fn resolve_existing(
-    socket: &mut Socket,
+    socket: &mut NetlinkSocket,
     key: &StateKey,
     desired: &XfrmState,
 ) -> Result<(), XfrmError> {
@@ -443,9 +455,9 @@ async fn resolve_existing(
         return Err(XfrmError::KeyUnknown(*key));
     };
     let (found, same_key) = socket
-        .get(states::question(key), |body| {
+        .get(states::get_request(key), |body| {
             Ok((
-                states::Found::parse(body)?,
+                states::KernelSa::parse(body)?,
                 states::has_key(body, material)?,
             ))
         })
@@ -453,7 +465,7 @@ async fn resolve_existing(
         .map_err(|error| error.into_error(|| format!("look up SA {key}")))?;
     if found.larval {
         // Only of a larval SA does an update take the key over (xfrm_state_update).
-        let request = states::install(nl::XFRM_MSG_UPDSA, key, desired);
+        let request = states::install_request(nl::XFRM_MSG_UPDSA, key, desired);
         return single_result(execute(socket, vec![request]).await);
     }
     let same = same_key

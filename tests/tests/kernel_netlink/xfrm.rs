@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr, time::Instant};
 
-use overlay_agent::kernel::xfrm::{self, Handle, Ownership, Severity, XfrmError};
+use overlay_agent::kernel::xfrm::{self, ConflictSeverity, Handle, Ownership, XfrmError};
 use overlay_core::{
     dataplane::{
         desired::{DataPlaneSettings, Keying},
@@ -231,7 +231,10 @@ fn foreign_policies_that_meet_our_traffic_are_named() {
         let found = handle.find_conflicts(&[ip("10.0.0.1")]).await.unwrap();
         let severities: Vec<_> = found.iter().map(|foreign| foreign.severity).collect();
         assert_eq!(severities.len(), 2, "{found:?}");
-        assert!(severities.contains(&Severity::Opens) && severities.contains(&Severity::Breaks));
+        assert!(
+            severities.contains(&ConflictSeverity::LeaksCleartext)
+                && severities.contains(&ConflictSeverity::DropsTraffic)
+        );
         assert!(
             found
                 .iter()
@@ -247,7 +250,11 @@ fn what_drops_forwarded_packets_is_named() {
         let handle = Handle::open(ours()).unwrap();
         let objects = async || {
             let found = handle.find_conflicts(&[ip("10.0.0.1")]).await.unwrap();
-            assert!(found.iter().all(|it| it.severity == Severity::Breaks));
+            assert!(
+                found
+                    .iter()
+                    .all(|it| it.severity == ConflictSeverity::DropsTraffic)
+            );
             found.into_iter().map(|it| it.object).collect::<Vec<_>>()
         };
         assert_eq!(objects().await, [""; 0]);
@@ -429,7 +436,7 @@ fn altered_and_foreign_states_are_told_apart() {
         let foreign = handle.find_conflicts(&[ip("10.0.0.1")]).await.unwrap();
         let severities: Vec<_> = foreign.iter().map(|foreign| foreign.severity).collect();
         assert_eq!(severities.len(), 2, "{foreign:?}");
-        assert!(severities.contains(&Severity::Breaks));
+        assert!(severities.contains(&ConflictSeverity::DropsTraffic));
     });
 }
 

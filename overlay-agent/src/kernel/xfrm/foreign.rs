@@ -7,13 +7,13 @@ use overlay_core::dataplane::desired::datagrams_if_id;
 
 use super::{
     Ownership, policies,
-    states::{self, address},
+    states::{self, to_ip_addr},
 };
 
 /// Something of other software in XFRM that meets our traffic.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Foreign {
-    pub severity: Severity,
+pub struct ForeignXfrmObject {
+    pub severity: ConflictSeverity,
     /// The object, for example `policy out 10.0.0.0/8 → 0.0.0.0/0 priority 100`.
     pub object: String,
     /// What it does to us.
@@ -22,31 +22,31 @@ pub struct Foreign {
 
 /// How much it matters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Severity {
+pub enum ConflictSeverity {
     /// Worth a look.
     Notice,
     /// Traffic of ours does not pass.
-    Breaks,
+    DropsTraffic,
     /// Traffic of ours could pass one of the three barriers in clear.
-    Opens,
+    LeaksCleartext,
 }
 
-impl fmt::Display for Foreign {
+impl fmt::Display for ForeignXfrmObject {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.object, self.effect)
     }
 }
 
-pub(super) fn policy(
-    ours: &Ownership,
+pub(super) fn check_policy(
+    ownership: &Ownership,
     vteps: &[IpAddr],
-    found: &policies::Found,
-) -> Option<Foreign> {
-    if found.ours(ours).is_some() {
+    found: &policies::KernelPolicy,
+) -> Option<ForeignXfrmObject> {
+    if found.to_own_policy(ownership).is_some() {
         return None;
     }
-    let judged = |severity, effect| {
-        Some(Foreign {
+    let conflict = |severity, effect| {
+        Some(ForeignXfrmObject {
             severity,
             object: describe_policy(found),
             effect,
@@ -62,41 +62,41 @@ pub(super) fn policy(
     let forwards = found.info.direction == nl::XFRM_POLICY_FWD
         && found.if_id == 0
         && found.mark.mask == 0
-        && meets_our_traffic(ours, vteps, found);
+        && matches_overlay_traffic(ownership, vteps, found);
     if forwards && !unencrypted_passes {
-        return judged(
-            Severity::Breaks,
+        return conflict(
+            ConflictSeverity::DropsTraffic,
             "this policy applies to forwarded packets, so it drops overlay packets before they \
              reach IPsec",
         );
     }
-    let meets = found.info.direction == nl::XFRM_POLICY_OUT
+    let applies = found.info.direction == nl::XFRM_POLICY_OUT
         && found.if_id == 0
-        && found.info.priority <= ours.block_priority
-        && meets_our_traffic(ours, vteps, found);
-    if meets && unencrypted_passes {
-        judged(
-            Severity::Opens,
+        && found.info.priority <= ownership.block_priority
+        && matches_overlay_traffic(ownership, vteps, found);
+    if applies && unencrypted_passes {
+        conflict(
+            ConflictSeverity::LeaksCleartext,
             "this policy takes precedence over the overlay's block policy and lets overlay \
              packets leave unencrypted",
         )
-    } else if found.has_reqid(ours.reqid) {
-        judged(
-            Severity::Notice,
+    } else if found.has_reqid(ownership.reqid) {
+        conflict(
+            ConflictSeverity::Notice,
             "it uses the same reqid as the overlay: change the reqid of the overlay or of the \
              other software",
         )
-    } else if !meets {
+    } else if !applies {
         None
-    } else if found.info.priority <= ours.policy_priority {
-        judged(
-            Severity::Breaks,
+    } else if found.info.priority <= ownership.policy_priority {
+        conflict(
+            ConflictSeverity::DropsTraffic,
             "this policy matches overlay packets and takes precedence over the overlay's own \
              policies",
         )
     } else {
-        judged(
-            Severity::Notice,
+        conflict(
+            ConflictSeverity::Notice,
             "this policy matches overlay packets that have no SA",
         )
     }
@@ -104,7 +104,7 @@ pub(super) fn policy(
 
 /// The defaults for packets that no policy matches (`ip xfrm policy setdefault`), if they stop the
 /// overlay.
-pub(super) fn defaults(found: UserPolicyDefault) -> impl Iterator<Item = Foreign> {
+pub(super) fn check_defaults(found: UserPolicyDefault) -> impl Iterator<Item = ForeignXfrmObject> {
     let all = [
         (
             found.forward,
@@ -128,8 +128,8 @@ pub(super) fn defaults(found: UserPolicyDefault) -> impl Iterator<Item = Foreign
     let blocking = all
         .into_iter()
         .filter(|(action, ..)| *action == nl::XFRM_USERPOLICY_BLOCK);
-    blocking.map(|(_, direction, effect)| Foreign {
-        severity: Severity::Breaks,
+    blocking.map(|(_, direction, effect)| ForeignXfrmObject {
+        severity: ConflictSeverity::DropsTraffic,
         object: format!("default policy {direction} block"),
         effect,
     })
@@ -137,19 +137,23 @@ pub(super) fn defaults(found: UserPolicyDefault) -> impl Iterator<Item = Foreign
 
 /// Whether a packet that we send could match the selector, whatever its mark: other software may
 /// have changed it.
-fn meets_our_traffic(ours: &Ownership, vteps: &[IpAddr], found: &policies::Found) -> bool {
+fn matches_overlay_traffic(
+    ownership: &Ownership,
+    vteps: &[IpAddr],
+    found: &policies::KernelPolicy,
+) -> bool {
     let selector = &found.info.selector;
     let source = vteps.iter().any(|&vtep| {
-        address(&selector.saddr, selector.family)
+        to_ip_addr(&selector.saddr, selector.family)
             .is_some_and(|network| network.is_ipv4() == vtep.is_ipv4())
-            && policies::contains(&selector.saddr, selector.prefixlen_s, vtep)
+            && policies::prefix_contains(&selector.saddr, selector.prefixlen_s, vtep)
     });
     let protocol = selector.proto == 0 || i32::from(selector.proto) == libc::IPPROTO_UDP;
-    let port = selector.dport & selector.dport_mask == ours.port & selector.dport_mask;
+    let port = selector.dport & selector.dport_mask == ownership.port & selector.dport_mask;
     source && protocol && port
 }
 
-fn describe_policy(found: &policies::Found) -> String {
+fn describe_policy(found: &policies::KernelPolicy) -> String {
     let info = &found.info;
     let selector = &info.selector;
     let direction = match info.direction {
@@ -159,7 +163,7 @@ fn describe_policy(found: &policies::Found) -> String {
         // 3 to 5: bound to one socket (XFRM_POLICY_MAX in net/xfrm.h).
         _ => "socket",
     };
-    let prefix = |found, length| match address(found, selector.family) {
+    let prefix = |found, length| match to_ip_addr(found, selector.family) {
         Some(found) => format!("{found}/{length}"),
         None => "any".to_owned(),
     };
@@ -178,32 +182,38 @@ fn describe_policy(found: &policies::Found) -> String {
     )
 }
 
-pub(super) fn state(ours: &Ownership, vteps: &[IpAddr], found: &states::Found) -> Option<Foreign> {
-    if found.larval || found.ours(ours).is_some() {
+pub(super) fn check_state(
+    ownership: &Ownership,
+    vteps: &[IpAddr],
+    found: &states::KernelSa,
+) -> Option<ForeignXfrmObject> {
+    if found.larval || found.to_own_state(ownership).is_some() {
         return None;
     }
-    let effect = if found.reqid == ours.reqid {
+    let effect = if found.reqid == ownership.reqid {
         (
-            Severity::Notice,
+            ConflictSeverity::Notice,
             "it uses the same reqid as the overlay: change the reqid of the overlay or of the \
              other software",
         )
-    } else if [ours.if_id, datagrams_if_id(ours.if_id)].contains(&found.if_id) && ours.if_id != 0 {
+    } else if [ownership.if_id, datagrams_if_id(ownership.if_id)].contains(&found.if_id)
+        && ownership.if_id != 0
+    {
         (
-            Severity::Breaks,
+            ConflictSeverity::DropsTraffic,
             "this SA delivers packets to the overlay's XFRM interface, which drops them: use a \
              different if_id",
         )
     } else if vteps.contains(&found.source) || vteps.contains(&found.destination) {
         (
-            Severity::Notice,
+            ConflictSeverity::Notice,
             "another IPsec daemon uses this VTEP address: its SPIs must not overlap with the \
              overlay's SPIs",
         )
     } else {
         return None;
     };
-    Some(Foreign {
+    Some(ForeignXfrmObject {
         severity: effect.0,
         object: format!(
             "state {} → {} protocol {} SPI {:#010x} reqid {} if_id {:#x}",
@@ -219,7 +229,7 @@ mod tests {
 
     use super::*;
 
-    const OURS: Ownership = Ownership {
+    const OWNERSHIP: Ownership = Ownership {
         reqid: 7,
         block_priority: 9000,
         policy_priority: 1000,
@@ -228,7 +238,7 @@ mod tests {
     };
     const VTEP: &str = "10.0.0.1";
 
-    fn allow(network: &str, length: u8, priority: u32) -> policies::Found {
+    fn allow_policy(network: &str, length: u8, priority: u32) -> policies::KernelPolicy {
         let mut info = UserPolicyInfo {
             direction: nl::XFRM_POLICY_OUT,
             action: nl::XFRM_POLICY_ALLOW,
@@ -238,7 +248,7 @@ mod tests {
         info.selector
             .source_prefix(&network.parse().unwrap(), length);
         info.selector.prefixlen_s = length;
-        policies::Found {
+        policies::KernelPolicy {
             info,
             mark: Mark::default(),
             if_id: 0,
@@ -246,9 +256,9 @@ mod tests {
         }
     }
 
-    fn judge(found: policies::Found) -> Option<Severity> {
+    fn severity_of(found: policies::KernelPolicy) -> Option<ConflictSeverity> {
         let vteps = [VTEP.parse().unwrap()];
-        policy(&OURS, &vteps, &found)
+        check_policy(&OWNERSHIP, &vteps, &found)
             .into_iter()
             .collect::<Vec<_>>()
             .first()
@@ -256,45 +266,60 @@ mod tests {
     }
 
     #[test]
-    fn allowing_policy_ahead_of_the_block_opens_a_barrier() {
-        assert_eq!(judge(allow("10.0.0.0", 8, 8999)), Some(Severity::Opens));
-        assert_eq!(judge(allow("0.0.0.0", 0, 8999)), Some(Severity::Opens));
-        assert_eq!(judge(allow("10.0.0.0", 8, 9001)), None);
-        assert_eq!(judge(allow("192.168.0.0", 16, 1)), None);
+    fn allow_policy_before_block_policy_leaks_cleartext() {
+        assert_eq!(
+            severity_of(allow_policy("10.0.0.0", 8, 8999)),
+            Some(ConflictSeverity::LeaksCleartext)
+        );
+        assert_eq!(
+            severity_of(allow_policy("0.0.0.0", 0, 8999)),
+            Some(ConflictSeverity::LeaksCleartext)
+        );
+        assert_eq!(severity_of(allow_policy("10.0.0.0", 8, 9001)), None);
+        assert_eq!(severity_of(allow_policy("192.168.0.0", 16, 1)), None);
     }
 
     #[test]
-    fn allowing_policy_opens_a_barrier_whatever_its_reqid() {
-        let mut found = allow("10.0.0.0", 8, 8999);
+    fn allow_policy_leaks_cleartext_regardless_of_reqid() {
+        let mut found = allow_policy("10.0.0.0", 8, 8999);
         found.templates.push(UserTemplate {
-            reqid: OURS.reqid,
+            reqid: OWNERSHIP.reqid,
             optional: 1,
             ..UserTemplate::default()
         });
-        assert_eq!(judge(found.clone()), Some(Severity::Opens));
+        assert_eq!(
+            severity_of(found.clone()),
+            Some(ConflictSeverity::LeaksCleartext)
+        );
         found.templates[0].optional = 0;
-        assert_eq!(judge(found), Some(Severity::Notice));
+        assert_eq!(severity_of(found), Some(ConflictSeverity::Notice));
     }
 
     #[test]
-    fn policy_for_forwarding_breaks_unless_it_lets_unencrypted_packets_pass() {
-        let mut found = allow("10.0.0.0", 8, 9001);
+    fn forward_policy_conflicts_unless_it_allows_cleartext() {
+        let mut found = allow_policy("10.0.0.0", 8, 9001);
         found.info.direction = nl::XFRM_POLICY_FWD;
-        assert_eq!(judge(found.clone()), None);
+        assert_eq!(severity_of(found.clone()), None);
         found.templates.push(UserTemplate::default());
-        assert_eq!(judge(found.clone()), Some(Severity::Breaks));
+        assert_eq!(
+            severity_of(found.clone()),
+            Some(ConflictSeverity::DropsTraffic)
+        );
         found.mark = Mark { value: 5, mask: 7 };
-        assert_eq!(judge(found), None, "our packets have another mark");
-        let mut block = allow("10.0.0.0", 8, 1);
+        assert_eq!(severity_of(found), None, "our packets have another mark");
+        let mut block = allow_policy("10.0.0.0", 8, 1);
         block.info.direction = nl::XFRM_POLICY_FWD;
         block.info.action = nl::XFRM_POLICY_BLOCK;
-        assert_eq!(judge(block.clone()), Some(Severity::Breaks));
+        assert_eq!(
+            severity_of(block.clone()),
+            Some(ConflictSeverity::DropsTraffic)
+        );
         block.info.selector.proto = libc::IPPROTO_TCP as u8;
-        assert_eq!(judge(block), None);
+        assert_eq!(severity_of(block), None);
     }
 
     #[test]
-    fn blocking_defaults_are_named_by_direction() {
+    fn blocking_default_policies_are_reported_by_direction() {
         let (accept, block) = (2, nl::XFRM_USERPOLICY_BLOCK);
         let objects = |[input, forward, output]: [u8; 3]| {
             let found = UserPolicyDefault {
@@ -302,7 +327,7 @@ mod tests {
                 forward,
                 output,
             };
-            let foreign = defaults(found).map(|foreign| foreign.object);
+            let foreign = check_defaults(found).map(|foreign| foreign.object);
             foreign.collect::<Vec<_>>()
         };
         assert_eq!(objects([accept; 3]), [""; 0]);
@@ -314,25 +339,31 @@ mod tests {
     }
 
     #[test]
-    fn policy_of_another_protocol_or_port_does_not_meet_ours() {
-        let mut tcp = allow("10.0.0.0", 8, 1);
+    fn policy_for_other_protocol_or_port_does_not_conflict() {
+        let mut tcp = allow_policy("10.0.0.0", 8, 1);
         tcp.info.selector.proto = libc::IPPROTO_TCP as u8;
-        assert_eq!(judge(tcp), None);
-        let mut dns = allow("10.0.0.0", 8, 1);
+        assert_eq!(severity_of(tcp), None);
+        let mut dns = allow_policy("10.0.0.0", 8, 1);
         dns.info.selector.proto = libc::IPPROTO_UDP as u8;
         dns.info.selector.dport = 53;
         dns.info.selector.dport_mask = u16::MAX;
-        assert_eq!(judge(dns), None);
+        assert_eq!(severity_of(dns), None);
     }
 
     #[test]
-    fn required_template_ahead_of_ours_breaks_and_behind_is_a_notice() {
+    fn severity_of_required_template_depends_on_priority() {
         let with_template = |priority| {
-            let mut found = allow("10.0.0.0", 8, priority);
+            let mut found = allow_policy("10.0.0.0", 8, priority);
             found.templates.push(UserTemplate::default());
             found
         };
-        assert_eq!(judge(with_template(500)), Some(Severity::Breaks));
-        assert_eq!(judge(with_template(5000)), Some(Severity::Notice));
+        assert_eq!(
+            severity_of(with_template(500)),
+            Some(ConflictSeverity::DropsTraffic)
+        );
+        assert_eq!(
+            severity_of(with_template(5000)),
+            Some(ConflictSeverity::Notice)
+        );
     }
 }

@@ -13,26 +13,26 @@ use rtnetlink::packet_core::Emitable;
 use super::{
     LabelledRequest, Ownership, XfrmError,
     socket::ACKNOWLEDGE,
-    states::{address, bits},
+    states::{host_prefix_len, to_ip_addr},
     wire::{Request, attributes, malformed, u32_at},
 };
 
 /// A policy as the kernel describes it, whoever made it.
 #[derive(Debug, Clone)]
-pub(super) struct Found {
+pub(super) struct KernelPolicy {
     pub(super) info: UserPolicyInfo,
     pub(super) mark: Mark,
     pub(super) if_id: u32,
     pub(super) templates: Vec<UserTemplate>,
 }
 
-impl Found {
+impl KernelPolicy {
     pub(super) fn parse(body: &[u8]) -> Result<Self, XfrmError> {
-        const WHAT: &str = "an XFRM policy";
-        let info = UserPolicyInfo::parse(body).map_err(|error| malformed(WHAT, error))?;
+        const OBJECT_KIND: &str = "an XFRM policy";
+        let info = UserPolicyInfo::parse(body).map_err(|error| malformed(OBJECT_KIND, error))?;
         let rest = body
             .get(XFRM_USER_POLICY_INFO_LEN..)
-            .ok_or_else(|| malformed(WHAT, "the data is truncated"))?;
+            .ok_or_else(|| malformed(OBJECT_KIND, "the data is truncated"))?;
         let mut found = Self {
             info,
             mark: Mark::default(),
@@ -43,7 +43,8 @@ impl Found {
             let (kind, value) = attribute?;
             match kind {
                 nl::XFRMA_MARK => {
-                    found.mark = Mark::parse(value).map_err(|error| malformed(WHAT, error))?;
+                    found.mark =
+                        Mark::parse(value).map_err(|error| malformed(OBJECT_KIND, error))?;
                 }
                 nl::XFRMA_IF_ID => found.if_id = u32_at(value, 0).unwrap_or(0),
                 nl::XFRMA_TMPL => {
@@ -51,7 +52,7 @@ impl Found {
                         .chunks_exact(XFRM_USER_TEMPLATE_LEN)
                         .map(UserTemplate::parse)
                         .collect::<Result<_, _>>()
-                        .map_err(|error| malformed(WHAT, error))?;
+                        .map_err(|error| malformed(OBJECT_KIND, error))?;
                 }
                 _ => {}
             }
@@ -61,25 +62,25 @@ impl Found {
 
     /// The policy in our vocabulary, if it is ours: outbound, with our reqid in a template, or a
     /// block of our port at our block priority.
-    pub(super) fn ours(&self, ours: &Ownership) -> Option<(PolicyKey, Policy)> {
+    pub(super) fn to_own_policy(&self, ownership: &Ownership) -> Option<(PolicyKey, Policy)> {
         if self.info.direction != nl::XFRM_POLICY_OUT {
             return None;
         }
         let key = self.key()?;
         let block = self.is_block();
-        let marked_ours = self.has_reqid(ours.reqid)
+        let is_owned = self.has_reqid(ownership.reqid)
             || (self.info.action == nl::XFRM_POLICY_BLOCK
-                && self.info.priority == ours.block_priority
-                && key.udp_port == Some(ours.port));
-        if !marked_ours {
+                && self.info.priority == ownership.block_priority
+                && key.udp_port == Some(ownership.port));
+        if !is_owned {
             return None;
         }
-        let action = if !self.is_plain() {
+        let action = if !self.has_default_options() {
             PolicyAction::Other
         } else if block {
             PolicyAction::Block
         } else {
-            self.encrypt(&key).unwrap_or(PolicyAction::Other)
+            self.encrypt_action(&key).unwrap_or(PolicyAction::Other)
         };
         Some((
             key,
@@ -101,14 +102,14 @@ impl Found {
     }
 
     /// Without interface, limits and flags.
-    fn is_plain(&self) -> bool {
+    fn has_default_options(&self) -> bool {
         self.if_id == 0
             && self.info.flags == 0
             && self.info.share == 0
             && self.info.lifetime_cfg == LifetimeConfig::default()
     }
 
-    fn encrypt(&self, key: &PolicyKey) -> Option<PolicyAction> {
+    fn encrypt_action(&self, key: &PolicyKey) -> Option<PolicyAction> {
         let [template] = self.templates.as_slice() else {
             return None;
         };
@@ -126,9 +127,9 @@ impl Found {
     /// `None` if the selector says more than a [`PolicyKey`] can.
     fn key(&self) -> Option<PolicyKey> {
         let found = &self.info.selector;
-        let source = address(&found.saddr, found.family)?;
+        let source = to_ip_addr(&found.saddr, found.family)?;
         let destination = (found.prefixlen_d != 0)
-            .then(|| address(&found.daddr, found.family))
+            .then(|| to_ip_addr(&found.daddr, found.family))
             .flatten();
         let udp_port = (found.proto == libc::IPPROTO_UDP as u8).then_some(found.dport);
         let key = PolicyKey {
@@ -144,9 +145,9 @@ impl Found {
 
 fn selector(key: &PolicyKey) -> Selector {
     let mut selector = Selector::default();
-    selector.source_prefix(&key.source, bits(key.source));
+    selector.source_prefix(&key.source, host_prefix_len(key.source));
     if let Some(destination) = key.destination {
-        selector.destination_prefix(&destination, bits(destination));
+        selector.destination_prefix(&destination, host_prefix_len(destination));
     }
     if let Some(port) = key.udp_port {
         selector.proto = libc::IPPROTO_UDP as u8;
@@ -171,7 +172,7 @@ fn template(source: IpAddr, destination: IpAddr, spi: Spi, reqid: u32) -> UserTe
 
 /// The request that installs an outbound policy: `kind` is `XFRM_MSG_NEWPOLICY` or, to replace,
 /// `XFRM_MSG_UPDPOLICY`.
-pub(super) fn install(
+pub(super) fn install_request(
     kind: u16,
     key: &PolicyKey,
     policy: &Policy,
@@ -183,21 +184,21 @@ pub(super) fn install(
         action: nl::XFRM_POLICY_ALLOW,
         ..UserPolicyInfo::default()
     };
-    let not_wanted = || XfrmError::InvalidConfig(format!("policy {key}"));
+    let invalid_config = || XfrmError::InvalidConfig(format!("policy {key}"));
     let template = match policy.action {
         PolicyAction::Block => {
             info.action = nl::XFRM_POLICY_BLOCK;
             None
         }
         PolicyAction::Encrypt { spi, reqid } => {
-            let destination = key.destination.ok_or_else(not_wanted)?;
+            let destination = key.destination.ok_or_else(invalid_config)?;
             Some(template(key.source, destination, spi, reqid))
         }
-        PolicyAction::Other => return Err(not_wanted()),
+        PolicyAction::Other => return Err(invalid_config()),
     };
     let mut request = with_mark(Request::new(kind, ACKNOWLEDGE, &info), key);
     if let Some(template) = template {
-        request = request.attribute(nl::XFRMA_TMPL, &[&emitted(&template)]);
+        request = request.attribute(nl::XFRMA_TMPL, &[&to_bytes(&template)]);
     }
     Ok(LabelledRequest {
         request,
@@ -205,21 +206,24 @@ pub(super) fn install(
     })
 }
 
-pub(super) fn delete(key: &PolicyKey) -> LabelledRequest {
+pub(super) fn delete_request(key: &PolicyKey) -> LabelledRequest {
     LabelledRequest {
         request: with_mark(
-            Request::new(nl::XFRM_MSG_DELPOLICY, ACKNOWLEDGE, &id(key)),
+            Request::new(nl::XFRM_MSG_DELPOLICY, ACKNOWLEDGE, &policy_id(key)),
             key,
         ),
         action: format!("delete policy {key}"),
     }
 }
 
-pub(super) fn question(key: &PolicyKey) -> Request {
-    with_mark(Request::new(nl::XFRM_MSG_GETPOLICY, 0, &id(key)), key)
+pub(super) fn get_request(key: &PolicyKey) -> Request {
+    with_mark(
+        Request::new(nl::XFRM_MSG_GETPOLICY, 0, &policy_id(key)),
+        key,
+    )
 }
 
-fn id(key: &PolicyKey) -> UserPolicyId {
+fn policy_id(key: &PolicyKey) -> UserPolicyId {
     UserPolicyId {
         selector: selector(key),
         index: 0,
@@ -236,17 +240,17 @@ fn with_mark(request: Request, key: &PolicyKey) -> Request {
         value: key.mark,
         mask: key.mark_mask,
     };
-    request.attribute(nl::XFRMA_MARK, &[&emitted(&mark)])
+    request.attribute(nl::XFRMA_MARK, &[&to_bytes(&mark)])
 }
 
-fn emitted(value: &impl Emitable) -> Vec<u8> {
+fn to_bytes(value: &impl Emitable) -> Vec<u8> {
     let mut bytes = vec![0; value.buffer_len()];
     value.emit(&mut bytes);
     bytes
 }
 
 /// Whether `address` is inside the selector's prefix `network/length`.
-pub(super) fn contains(network: &Address, length: u8, address: IpAddr) -> bool {
+pub(super) fn prefix_contains(network: &Address, length: u8, address: IpAddr) -> bool {
     let (network, address) = match address {
         IpAddr::V4(address) => (
             u128::from(u32::from(network.to_ipv4())) << 96,
@@ -262,7 +266,7 @@ pub(super) fn contains(network: &Address, length: u8, address: IpAddr) -> bool {
 mod tests {
     use super::*;
 
-    const OURS: Ownership = Ownership {
+    const OWNERSHIP: Ownership = Ownership {
         reqid: 7,
         block_priority: 9000,
         policy_priority: 1000,
@@ -270,16 +274,16 @@ mod tests {
         if_id: 3,
     };
 
-    fn found(key: &PolicyKey, policy: &Policy) -> Found {
-        let Ok(planned) = install(nl::XFRM_MSG_NEWPOLICY, key, policy) else {
+    fn round_trip(key: &PolicyKey, policy: &Policy) -> KernelPolicy {
+        let Ok(labelled) = install_request(nl::XFRM_MSG_NEWPOLICY, key, policy) else {
             panic!("not a policy to install");
         };
-        let mut request = planned.request;
+        let mut request = labelled.request;
         let bytes = request.bytes_with_sequence(0);
-        Found::parse(&bytes[super::super::wire::HEADER_LEN..]).unwrap()
+        KernelPolicy::parse(&bytes[super::super::wire::HEADER_LEN..]).unwrap()
     }
 
-    fn encrypt() -> (PolicyKey, Policy) {
+    fn encrypt_policy() -> (PolicyKey, Policy) {
         let key = PolicyKey {
             source: "2001:db8::1".parse().unwrap(),
             destination: Some("2001:db8::2".parse().unwrap()),
@@ -296,7 +300,7 @@ mod tests {
         (key, policy)
     }
 
-    fn block() -> (PolicyKey, Policy) {
+    fn block_policy() -> (PolicyKey, Policy) {
         let key = PolicyKey {
             source: "192.0.2.1".parse().unwrap(),
             destination: None,
@@ -312,37 +316,44 @@ mod tests {
     }
 
     #[test]
-    fn policies_are_read_back_as_written() {
-        for (key, policy) in [encrypt(), block()] {
-            assert_eq!(found(&key, &policy).ours(&OURS), Some((key, policy)));
+    fn policies_round_trip() {
+        for (key, policy) in [encrypt_policy(), block_policy()] {
+            assert_eq!(
+                round_trip(&key, &policy).to_own_policy(&OWNERSHIP),
+                Some((key, policy))
+            );
         }
     }
 
     #[test]
-    fn optional_template_is_not_what_we_install() {
-        let (key, policy) = encrypt();
-        let mut found = found(&key, &policy);
+    fn optional_template_is_detected_as_altered() {
+        let (key, policy) = encrypt_policy();
+        let mut found = round_trip(&key, &policy);
         found.templates[0].optional = 1;
-        let (_, policy) = found.ours(&OURS).unwrap();
+        let (_, policy) = found.to_own_policy(&OWNERSHIP).unwrap();
         assert_eq!(policy.action, PolicyAction::Other);
     }
 
     #[test]
-    fn block_of_other_software_is_not_ours() {
-        let (key, mut policy) = block();
+    fn foreign_block_policy_is_ignored() {
+        let (key, mut policy) = block_policy();
         policy.priority = 10;
-        assert_eq!(found(&key, &policy).ours(&OURS), None);
+        assert_eq!(round_trip(&key, &policy).to_own_policy(&OWNERSHIP), None);
     }
 
     #[test]
-    fn prefixes_of_both_families_and_the_default_route_contain() {
+    fn prefix_contains_handles_both_families_and_zero_length() {
         let ip = |text: &str| text.parse::<IpAddr>().unwrap();
         let net = |text: &str| Address::from_ip(&ip(text));
-        assert!(contains(&net("10.0.0.0"), 8, ip("10.9.9.9")));
-        assert!(!contains(&net("10.0.0.0"), 8, ip("11.0.0.0")));
-        assert!(contains(&net("0.0.0.0"), 0, ip("11.0.0.0")));
-        assert!(contains(&net("2001:db8::"), 32, ip("2001:db8:1::1")));
-        assert!(contains(&net("2001:db8::1"), 128, ip("2001:db8::1")));
-        assert!(!contains(&net("2001:db8::1"), 128, ip("2001:db8::2")));
+        assert!(prefix_contains(&net("10.0.0.0"), 8, ip("10.9.9.9")));
+        assert!(!prefix_contains(&net("10.0.0.0"), 8, ip("11.0.0.0")));
+        assert!(prefix_contains(&net("0.0.0.0"), 0, ip("11.0.0.0")));
+        assert!(prefix_contains(&net("2001:db8::"), 32, ip("2001:db8:1::1")));
+        assert!(prefix_contains(&net("2001:db8::1"), 128, ip("2001:db8::1")));
+        assert!(!prefix_contains(
+            &net("2001:db8::1"),
+            128,
+            ip("2001:db8::2")
+        ));
     }
 }

@@ -14,9 +14,9 @@ use super::{
 const RECEIVE_LEN: usize = 64 * 1024;
 /// Requests per system call: their answers must fit the default receive buffer of 208 KiB, in
 /// which each takes about 1 KiB.
-pub(in crate::kernel) const BATCH: usize = 64;
+pub(in crate::kernel) const MAX_BATCH_REQUESTS: usize = 64;
 /// Bytes per system call, well below the default send buffer.
-const BATCH_BYTES: usize = 64 * 1024;
+const MAX_BATCH_BYTES: usize = 64 * 1024;
 /// How often a list is read again that changed while it was read.
 const DUMP_ATTEMPTS: usize = 8;
 
@@ -30,46 +30,49 @@ const NLMSG_DONE: u16 = libc::NLMSG_DONE as u16;
 /// Explanation in words (`NLMSGERR_ATTR_MSG`).
 const NLMSGERR_ATTR_MSG: u16 = 1;
 
-pub(in crate::kernel) struct Socket {
+pub(in crate::kernel) struct NetlinkSocket {
     socket: TokioSocket,
     sequence: u32,
 }
 
-impl fmt::Debug for Socket {
+impl fmt::Debug for NetlinkSocket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Socket")
     }
 }
 
 /// Why a request failed.
-pub(in crate::kernel) enum Refusal {
+pub(in crate::kernel) enum NetlinkRequestError {
     Kernel {
         errno: io::Error,
-        said: Option<String>,
+        message: Option<String>,
     },
     Other(XfrmError),
 }
 
-impl Refusal {
+impl NetlinkRequestError {
     pub(super) fn into_error(self, action: impl FnOnce() -> String) -> XfrmError {
         match self {
-            Self::Kernel { errno, said } => XfrmError::Kernel {
+            Self::Kernel {
+                errno,
+                message: explanation,
+            } => XfrmError::Kernel {
                 action: action(),
                 errno,
-                message: said,
+                message: explanation,
             },
             Self::Other(error) => error,
         }
     }
 }
 
-impl From<XfrmError> for Refusal {
+impl From<XfrmError> for NetlinkRequestError {
     fn from(error: XfrmError) -> Self {
         Self::Other(error)
     }
 }
 
-impl Socket {
+impl NetlinkSocket {
     /// Of a netlink family.
     pub(in crate::kernel) fn open(family: isize) -> io::Result<Self> {
         let mut socket = TokioSocket::new(family)?;
@@ -88,56 +91,60 @@ impl Socket {
     pub(in crate::kernel) async fn transact(
         &mut self,
         mut requests: Vec<Request>,
-    ) -> Vec<Result<(), Refusal>> {
-        let mut answers = Vec::with_capacity(requests.len());
+    ) -> Vec<Result<(), NetlinkRequestError>> {
+        let mut responses = Vec::with_capacity(requests.len());
         let mut rest = requests.as_mut_slice();
         while !rest.is_empty() {
             let mut bytes = 0;
             let count = rest
                 .iter()
-                .take(BATCH)
+                .take(MAX_BATCH_REQUESTS)
                 .take_while(|request| {
                     bytes += request.len();
-                    bytes <= BATCH_BYTES
+                    bytes <= MAX_BATCH_BYTES
                 })
                 .count()
                 .max(1);
             let (batch, later) = rest.split_at_mut(count);
-            answers.extend(self.transact_batch(batch).await);
+            responses.extend(self.transact_batch(batch).await);
             rest = later;
         }
-        answers
+        responses
     }
 
-    async fn transact_batch(&mut self, batch: &mut [Request]) -> Vec<Result<(), Refusal>> {
-        let mut answers: Vec<Option<Result<(), Refusal>>> = batch.iter().map(|_| None).collect();
-        let mut exchanged = self.exchange(batch, &mut answers).await;
-        if exchanged.as_ref().is_err_and(answers_were_lost) {
-            exchanged = self.repeat(batch, &mut answers).await;
+    async fn transact_batch(
+        &mut self,
+        batch: &mut [Request],
+    ) -> Vec<Result<(), NetlinkRequestError>> {
+        let mut responses: Vec<Option<Result<(), NetlinkRequestError>>> =
+            batch.iter().map(|_| None).collect();
+        let mut exchanged = self.exchange(batch, &mut responses).await;
+        if exchanged.as_ref().is_err_and(is_overrun) {
+            exchanged = self.retry_unacknowledged(batch, &mut responses).await;
         }
         if let Err(error) = exchanged {
             let kind = error.kind();
             let mut error = Some(error);
-            for answer in &mut answers {
-                if answer.is_none() {
+            for response in &mut responses {
+                if response.is_none() {
                     let error = error.take().unwrap_or_else(|| kind.into());
-                    *answer = Some(Err(XfrmError::Socket(error).into()));
+                    *response = Some(Err(XfrmError::Socket(error).into()));
                 }
             }
         }
-        answers.into_iter().flatten().collect()
+        responses.into_iter().flatten().collect()
     }
 
     /// Sends those once more that were not answered, one at a time: one answer has room. They may have
     /// been carried out: what is repeated finds the object as it is wanted, or finds none to delete.
-    async fn repeat(
+    async fn retry_unacknowledged(
         &mut self,
         batch: &mut [Request],
-        answers: &mut [Option<Result<(), Refusal>>],
+        responses: &mut [Option<Result<(), NetlinkRequestError>>],
     ) -> io::Result<()> {
-        for (request, answer) in batch.iter_mut().zip(answers) {
-            if answer.is_none() {
-                self.exchange(slice::from_mut(request), slice::from_mut(answer))
+        for (request, response) in batch.iter_mut().zip(responses) {
+            if response.is_none() {
+                self.exchange(slice::from_mut(request), slice::from_mut(response))
                     .await?;
             }
         }
@@ -148,7 +155,7 @@ impl Socket {
     async fn exchange(
         &mut self,
         batch: &mut [Request],
-        answers: &mut [Option<Result<(), Refusal>>],
+        responses: &mut [Option<Result<(), NetlinkRequestError>>],
     ) -> io::Result<()> {
         let first = self.sequence.wrapping_add(1);
         let total = batch.iter().map(Request::len).sum();
@@ -158,17 +165,17 @@ impl Socket {
             bytes.extend_from_slice(request.bytes_with_sequence(self.sequence));
         }
         self.send(&bytes).await?;
-        let mut buffer = Buffer::new();
+        let mut buffer = ZeroizingBuffer::new();
         let mut lost = None;
-        while answers.iter().any(Option::is_none) {
+        while responses.iter().any(Option::is_none) {
             let received = match &lost {
                 None => self.receive(&mut buffer).await,
                 // The kernel has answered before the send returned: nothing more comes.
-                Some(_) => self.receive_now(&mut buffer),
+                Some(_) => self.try_receive(&mut buffer),
             };
             let datagram = match received {
                 Ok(datagram) => datagram,
-                Err(error) if answers_were_lost(&error) => {
+                Err(error) if is_overrun(&error) => {
                     lost = Some(error);
                     continue;
                 }
@@ -179,13 +186,14 @@ impl Socket {
             };
             for message in messages(datagram) {
                 let message = message.map_err(io::Error::other)?;
-                let Some(answer) = answers.get_mut(message.sequence.wrapping_sub(first) as usize)
+                let Some(response) =
+                    responses.get_mut(message.sequence.wrapping_sub(first) as usize)
                 else {
                     // The answer to a request whose caller has given up.
                     continue;
                 };
                 if message.kind == NLMSG_ERROR {
-                    *answer = Some(acknowledgement(&message));
+                    *response = Some(parse_ack(&message));
                 }
             }
         }
@@ -197,13 +205,13 @@ impl Socket {
         &mut self,
         mut request: Request,
         parse: impl FnOnce(&[u8]) -> Result<T, XfrmError>,
-    ) -> Result<T, Refusal> {
+    ) -> Result<T, NetlinkRequestError> {
         self.sequence = self.sequence.wrapping_add(1);
         let sequence = self.sequence;
         self.send(request.bytes_with_sequence(sequence))
             .await
             .map_err(XfrmError::Socket)?;
-        let mut buffer = Buffer::new();
+        let mut buffer = ZeroizingBuffer::new();
         loop {
             let datagram = self.receive(&mut buffer).await.map_err(XfrmError::Socket)?;
             for message in messages(datagram) {
@@ -212,7 +220,7 @@ impl Socket {
                     continue;
                 }
                 if message.kind == NLMSG_ERROR {
-                    acknowledgement(&message)?;
+                    parse_ack(&message)?;
                     continue;
                 }
                 return Ok(parse(message.body)?);
@@ -228,11 +236,11 @@ impl Socket {
         mut parse: impl FnMut(&[u8]) -> Result<Option<T>, XfrmError>,
     ) -> Result<Vec<T>, XfrmError> {
         for _ in 0..DUMP_ATTEMPTS {
-            if let Some(found) = self
+            if let Some(items) = self
                 .dump_once(Request::without_body(kind, NLM_F_DUMP), &mut parse)
                 .await?
             {
-                return Ok(found);
+                return Ok(items);
             }
         }
         Err(XfrmError::DumpInterrupted)
@@ -249,9 +257,9 @@ impl Socket {
         self.send(request.bytes_with_sequence(sequence))
             .await
             .map_err(XfrmError::Socket)?;
-        let mut found = Vec::new();
+        let mut items = Vec::new();
         let mut stable = true;
-        let mut buffer = Buffer::new();
+        let mut buffer = ZeroizingBuffer::new();
         loop {
             let datagram = self.receive(&mut buffer).await.map_err(XfrmError::Socket)?;
             for message in messages(datagram) {
@@ -261,10 +269,10 @@ impl Socket {
                 }
                 stable &= message.flags & NLM_F_DUMP_INTR == 0;
                 match message.kind {
-                    NLMSG_DONE => return Ok(stable.then_some(found)),
-                    NLMSG_ERROR => acknowledgement(&message)
-                        .map_err(|refusal| refusal.into_error(|| "list XFRM objects".to_owned()))?,
-                    _ => found.extend(parse(message.body)?),
+                    NLMSG_DONE => return Ok(stable.then_some(items)),
+                    NLMSG_ERROR => parse_ack(&message)
+                        .map_err(|error| error.into_error(|| "list XFRM objects".to_owned()))?,
+                    _ => items.extend(parse(message.body)?),
                 }
             }
         }
@@ -275,38 +283,38 @@ impl Socket {
         self.socket.send(bytes).await.map(|_| ())
     }
 
-    async fn receive<'a>(&mut self, buffer: &'a mut Buffer) -> io::Result<&'a [u8]> {
-        let mut free = buffer.erased();
+    async fn receive<'a>(&mut self, buffer: &'a mut ZeroizingBuffer) -> io::Result<&'a [u8]> {
+        let mut free = buffer.reset();
         self.socket.recv(&mut free).await?;
-        let left = free.len();
-        buffer.datagram(left)
+        let unused = free.len();
+        buffer.datagram(unused)
     }
 
     /// What has come already.
-    fn receive_now<'a>(&mut self, buffer: &'a mut Buffer) -> io::Result<&'a [u8]> {
-        let mut free = buffer.erased();
+    fn try_receive<'a>(&mut self, buffer: &'a mut ZeroizingBuffer) -> io::Result<&'a [u8]> {
+        let mut free = buffer.reset();
         self.socket
             .socket_ref()
             .recv(&mut free, libc::MSG_DONTWAIT)?;
-        let left = free.len();
-        buffer.datagram(left)
+        let unused = free.len();
+        buffer.datagram(unused)
     }
 }
 
 /// The receive buffer had no room for an answer, or the kernel no memory.
-fn answers_were_lost(error: &io::Error) -> bool {
+fn is_overrun(error: &io::Error) -> bool {
     error.raw_os_error() == Some(libc::ENOBUFS)
 }
 
 /// Room for one datagram. A state tells its key, so what was received is erased before the next and at
 /// the end: by words, and not what was never written, because an answer of 36 bytes comes to each
 /// request.
-struct Buffer {
+struct ZeroizingBuffer {
     words: Vec<u64>,
     used: usize,
 }
 
-impl Buffer {
+impl ZeroizingBuffer {
     fn new() -> Self {
         Self {
             words: vec![0; RECEIVE_LEN / size_of::<u64>()],
@@ -319,14 +327,14 @@ impl Buffer {
         self.used = 0;
     }
 
-    fn erased(&mut self) -> &mut [u8] {
+    fn reset(&mut self) -> &mut [u8] {
         self.erase();
         bytemuck::cast_slice_mut(&mut self.words)
     }
 
     /// What was received, if it left so much free.
-    fn datagram(&mut self, left: usize) -> io::Result<&[u8]> {
-        self.used = RECEIVE_LEN - left;
+    fn datagram(&mut self, unused: usize) -> io::Result<&[u8]> {
+        self.used = RECEIVE_LEN - unused;
         if self.used == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
@@ -334,7 +342,7 @@ impl Buffer {
     }
 }
 
-impl Drop for Buffer {
+impl Drop for ZeroizingBuffer {
     fn drop(&mut self) {
         self.erase();
     }
@@ -343,7 +351,7 @@ impl Drop for Buffer {
 pub(in crate::kernel) const ACKNOWLEDGE: u16 = NLM_F_ACK;
 
 /// Reads `struct nlmsgerr` and, behind the quoted header, the kernel's explanation.
-fn acknowledgement(message: &Message<'_>) -> Result<(), Refusal> {
+fn parse_ack(message: &Message<'_>) -> Result<(), NetlinkRequestError> {
     let code = u32_at(message.body, 0)
         .ok_or_else(|| wire::malformed("an acknowledgement", "the message is empty"))?
         as i32;
@@ -352,7 +360,7 @@ fn acknowledgement(message: &Message<'_>) -> Result<(), Refusal> {
     }
     let quoted = 4 + wire::HEADER_LEN;
     let explained = NLM_F_ACK_TLVS | NLM_F_CAPPED;
-    let said = (message.flags & explained == explained)
+    let explanation = (message.flags & explained == explained)
         .then(|| message.body.get(quoted..))
         .flatten()
         .and_then(|rest| {
@@ -365,9 +373,9 @@ fn acknowledgement(message: &Message<'_>) -> Result<(), Refusal> {
                 .trim_end_matches('\0')
                 .to_owned()
         });
-    Err(Refusal::Kernel {
+    Err(NetlinkRequestError::Kernel {
         errno: io::Error::from_raw_os_error(-code),
-        said,
+        message: explanation,
     })
 }
 
@@ -380,18 +388,18 @@ mod tests {
     use crate::daemon::node::testing::in_namespace;
 
     #[test]
-    fn what_was_received_is_erased_before_the_next_and_no_more_than_that_is_touched() {
-        let mut buffer = Buffer::new();
-        buffer.erased()[..9].fill(0x5a);
+    fn receive_buffer_is_zeroized_before_reuse() {
+        let mut buffer = ZeroizingBuffer::new();
+        buffer.reset()[..9].fill(0x5a);
         assert_eq!(buffer.datagram(RECEIVE_LEN - 9).unwrap(), [0x5a; 9]);
-        assert!(buffer.erased().iter().all(|byte| *byte == 0));
+        assert!(buffer.reset().iter().all(|byte| *byte == 0));
         assert!(buffer.datagram(RECEIVE_LEN).is_err());
     }
 
     #[test]
-    fn requests_whose_answers_found_no_room_are_asked_again() {
+    fn requests_are_retried_after_receive_buffer_overrun() {
         in_namespace(async {
-            let mut socket = Socket::open(NETLINK_XFRM).unwrap();
+            let mut socket = NetlinkSocket::open(NETLINK_XFRM).unwrap();
             // Room for a few answers.
             socket.socket.socket_ref().set_rx_buf_sz(1_u32).unwrap();
             let key = |mark| PolicyKey {
@@ -401,11 +409,11 @@ mod tests {
                 mark,
                 mark_mask: u32::MAX,
             };
-            let requests = (0..100).map(|mark| policies::delete(&key(mark)).request);
-            let answers = socket.transact(requests.collect()).await;
-            assert_eq!(answers.len(), 100);
-            for answer in answers {
-                let Err(Refusal::Kernel { errno, .. }) = answer else {
+            let requests = (0..100).map(|mark| policies::delete_request(&key(mark)).request);
+            let responses = socket.transact(requests.collect()).await;
+            assert_eq!(responses.len(), 100);
+            for response in responses {
+                let Err(NetlinkRequestError::Kernel { errno, .. }) = response else {
                     panic!("there is no such policy");
                 };
                 assert_eq!(errno.raw_os_error(), Some(libc::ENOENT));
@@ -414,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn refusal_says_what_the_kernel_said_and_nothing_of_the_request() {
+    fn error_includes_kernel_message_but_not_the_request() {
         let mut body = (-libc::EINVAL).to_ne_bytes().to_vec();
         body.extend([0xab; wire::HEADER_LEN]);
         body.extend(15u16.to_ne_bytes());
@@ -426,17 +434,17 @@ mod tests {
             sequence: 1,
             body: &body,
         };
-        let Err(refusal) = acknowledgement(&message) else {
+        let Err(error) = parse_ack(&message) else {
             panic!("an error was taken for success");
         };
-        let words = refusal.into_error(|| "install SA x".to_owned()).to_string();
-        assert!(words.contains("install SA x"), "{words}");
-        assert!(words.contains("(Bad mode!!)"), "{words}");
-        assert!(!words.contains("171") && !words.contains("ab"), "{words}");
+        let text = error.into_error(|| "install SA x".to_owned()).to_string();
+        assert!(text.contains("install SA x"), "{text}");
+        assert!(text.contains("(Bad mode!!)"), "{text}");
+        assert!(!text.contains("171") && !text.contains("ab"), "{text}");
     }
 
     #[test]
-    fn quoted_request_is_never_read_as_an_explanation() {
+    fn echoed_request_is_not_parsed_as_extended_ack() {
         let mut body = (-libc::EINVAL).to_ne_bytes().to_vec();
         body.extend([0; wire::HEADER_LEN]);
         body.extend(8u16.to_ne_bytes());
@@ -448,9 +456,13 @@ mod tests {
             sequence: 1,
             body: &body,
         };
-        let Err(Refusal::Kernel { said, .. }) = acknowledgement(&message) else {
+        let Err(NetlinkRequestError::Kernel {
+            message: explanation,
+            ..
+        }) = parse_ack(&message)
+        else {
             panic!("an error was taken for success");
         };
-        assert_eq!(said, None);
+        assert_eq!(explanation, None);
     }
 }

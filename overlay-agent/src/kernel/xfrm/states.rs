@@ -41,7 +41,7 @@ const ESN_WINDOW: usize = 20;
 const MAX_REPLAY_WINDOW: u32 = 4096;
 
 /// XFRM attributes that change what an SA does; an SA of ours with one of them was tampered with.
-const ALTERING: [u16; 6] = [
+const UNEXPECTED_ATTRIBUTES: [u16; 6] = [
     nl::XFRMA_COADDR,
     nl::XFRMA_MARK,
     nl::XFRMA_TFCPAD,
@@ -49,7 +49,7 @@ const ALTERING: [u16; 6] = [
     nl::XFRMA_OFFLOAD_DEV,
     nl::XFRMA_SET_MARK,
 ];
-const ALGORITHMS: [u16; 5] = [
+const ALGORITHM_ATTRIBUTES: [u16; 5] = [
     nl::XFRMA_ALG_AEAD,
     nl::XFRMA_ALG_AUTH,
     nl::XFRMA_ALG_AUTH_TRUNC,
@@ -87,7 +87,7 @@ pub struct Usage {
 
 /// An SA as the kernel describes it, whoever made it. Its key is not kept.
 #[derive(Debug, Clone)]
-pub(super) struct Found {
+pub(super) struct KernelSa {
     pub(super) source: IpAddr,
     pub(super) destination: IpAddr,
     /// Host byte order.
@@ -104,24 +104,24 @@ pub(super) struct Found {
     pub(super) usage: Usage,
 }
 
-impl Found {
-    pub(super) fn ours(&self, ours: &Ownership) -> Option<(StateKey, XfrmState)> {
-        if self.larval || self.reqid != ours.reqid {
+impl KernelSa {
+    pub(super) fn to_own_state(&self, ownership: &Ownership) -> Option<(StateKey, XfrmState)> {
+        if self.larval || self.reqid != ownership.reqid {
             return None;
         }
         Some((self.key?, self.state.clone()))
     }
 
     pub(super) fn parse(body: &[u8]) -> Result<Self, XfrmError> {
-        const WHAT: &str = "an XFRM state";
-        let info = UserSaInfo::parse(body).map_err(|error| malformed(WHAT, error))?;
+        const OBJECT_KIND: &str = "an XFRM state";
+        let info = UserSaInfo::parse(body).map_err(|error| malformed(OBJECT_KIND, error))?;
         let rest = body
             .get(XFRM_USER_SA_INFO_LEN..)
-            .ok_or_else(|| malformed(WHAT, "the data is truncated"))?;
-        let source = address(&info.saddr, info.family)
-            .ok_or_else(|| malformed(WHAT, "unknown address family"))?;
-        let destination = address(&info.id.daddr, info.family)
-            .ok_or_else(|| malformed(WHAT, "unknown address family"))?;
+            .ok_or_else(|| malformed(OBJECT_KIND, "the data is truncated"))?;
+        let source = to_ip_addr(&info.saddr, info.family)
+            .ok_or_else(|| malformed(OBJECT_KIND, "unknown address family"))?;
+        let destination = to_ip_addr(&info.id.daddr, info.family)
+            .ok_or_else(|| malformed(OBJECT_KIND, "unknown address family"))?;
         let key = Spi::new(info.id.spi)
             .ok()
             .filter(|_| info.id.proto == libc::IPPROTO_ESP as u8)
@@ -148,8 +148,8 @@ impl Found {
         let mut encap = None;
         for attribute in attributes(rest) {
             let (kind, value) = attribute?;
-            larval &= !ALGORITHMS.contains(&kind);
-            altered |= ALTERING.contains(&kind) && !is_null_mark(kind, value);
+            larval &= !ALGORITHM_ATTRIBUTES.contains(&kind);
+            altered |= UNEXPECTED_ATTRIBUTES.contains(&kind) && !is_null_mark(kind, value);
             match kind {
                 nl::XFRMA_ALG_AEAD => cipher = is_our_cipher(value),
                 nl::XFRMA_ENCAP => {
@@ -159,10 +159,10 @@ impl Found {
                 nl::XFRMA_IF_ID => if_id = u32_at(value, 0).unwrap_or(0),
                 nl::XFRMA_REPLAY_ESN_VAL => {
                     let field = |offset| u32_at(value, offset).unwrap_or(0);
-                    let whole = |high, low| u64::from(field(high)) << 32 | u64::from(field(low));
+                    let sequence = |high, low| u64::from(field(high)) << 32 | u64::from(field(low));
                     window = Some(field(ESN_WINDOW));
-                    usage.sent_sequence = whole(ESN_OSEQ_HI, ESN_OSEQ);
-                    usage.received_sequence = whole(ESN_SEQ_HI, ESN_SEQ);
+                    usage.sent_sequence = sequence(ESN_OSEQ_HI, ESN_OSEQ);
+                    usage.received_sequence = sequence(ESN_SEQ_HI, ESN_SEQ);
                 }
                 _ => {}
             }
@@ -178,7 +178,7 @@ impl Found {
                 };
         let pair = selector(source, destination);
         let mode = match info.mode {
-            nl::XFRM_MODE_TRANSPORT if plain && if_id == 0 && is_open(&info.selector) => {
+            nl::XFRM_MODE_TRANSPORT if plain && if_id == 0 && is_wildcard(&info.selector) => {
                 StateMode::Transport
             }
             nl::XFRM_MODE_BEET if plain && encap.is_none() && info.selector == pair => {
@@ -255,7 +255,7 @@ fn is_null_mark(kind: u16, value: &[u8]) -> bool {
     kind == nl::XFRMA_MARK && value.iter().all(|&byte| byte == 0)
 }
 
-fn is_open(selector: &Selector) -> bool {
+fn is_wildcard(selector: &Selector) -> bool {
     *selector
         == Selector {
             family: selector.family,
@@ -266,16 +266,16 @@ fn is_open(selector: &Selector) -> bool {
 /// `source/32 → destination/32`, or /128.
 fn selector(source: IpAddr, destination: IpAddr) -> Selector {
     let mut selector = Selector::default();
-    selector.source_prefix(&source, bits(source));
-    selector.destination_prefix(&destination, bits(destination));
+    selector.source_prefix(&source, host_prefix_len(source));
+    selector.destination_prefix(&destination, host_prefix_len(destination));
     selector
 }
 
-pub(super) const fn bits(address: IpAddr) -> u8 {
+pub(super) const fn host_prefix_len(address: IpAddr) -> u8 {
     if address.is_ipv4() { 32 } else { 128 }
 }
 
-pub(super) fn address(address: &Address, family: u16) -> Option<IpAddr> {
+pub(super) fn to_ip_addr(address: &Address, family: u16) -> Option<IpAddr> {
     match i32::from(family) {
         libc::AF_INET => Some(address.to_ipv4().into()),
         libc::AF_INET6 => Some(address.to_ipv6().into()),
@@ -284,7 +284,7 @@ pub(super) fn address(address: &Address, family: u16) -> Option<IpAddr> {
 }
 
 /// The request that installs an SA: `kind` is `XFRM_MSG_NEWSA` or `XFRM_MSG_UPDSA`.
-pub(super) fn install(
+pub(super) fn install_request(
     kind: u16,
     key: &StateKey,
     state: &XfrmState,
@@ -357,18 +357,18 @@ pub(super) fn install(
     })
 }
 
-pub(super) fn delete(key: &StateKey) -> LabelledRequest {
+pub(super) fn delete_request(key: &StateKey) -> LabelledRequest {
     LabelledRequest {
-        request: Request::new(nl::XFRM_MSG_DELSA, ACKNOWLEDGE, &id(key)),
+        request: Request::new(nl::XFRM_MSG_DELSA, ACKNOWLEDGE, &sa_id(key)),
         action: format!("delete SA {key}"),
     }
 }
 
-pub(super) fn question(key: &StateKey) -> Request {
-    Request::new(nl::XFRM_MSG_GETSA, 0, &id(key))
+pub(super) fn get_request(key: &StateKey) -> Request {
+    Request::new(nl::XFRM_MSG_GETSA, 0, &sa_id(key))
 }
 
-fn id(key: &StateKey) -> UserSaId {
+fn sa_id(key: &StateKey) -> UserSaId {
     let mut id = UserSaId::default();
     id.destination(&key.destination);
     id.spi = key.spi.get();
@@ -381,7 +381,7 @@ mod tests {
     use super::*;
     use crate::kernel::xfrm::wire::HEADER_LEN;
 
-    const OURS: Ownership = Ownership {
+    const OWNERSHIP: Ownership = Ownership {
         reqid: 7,
         block_priority: 9000,
         policy_priority: 1000,
@@ -397,7 +397,7 @@ mod tests {
         }
     }
 
-    fn wanted(mode: StateMode) -> XfrmState {
+    fn desired_state(mode: StateMode) -> XfrmState {
         XfrmState {
             mode,
             reqid: 7,
@@ -409,52 +409,55 @@ mod tests {
     }
 
     fn body(state: &XfrmState) -> Vec<u8> {
-        let Ok(planned) = install(nl::XFRM_MSG_NEWSA, &key(), state) else {
+        let Ok(labelled) = install_request(nl::XFRM_MSG_NEWSA, &key(), state) else {
             panic!("not an SA to install");
         };
-        let mut request = planned.request;
+        let mut request = labelled.request;
         request.bytes_with_sequence(0)[HEADER_LEN..].to_vec()
     }
 
     #[test]
-    fn states_are_read_back_as_written_without_their_key() {
+    fn states_round_trip_without_key_material() {
         for mode in [StateMode::Transport, StateMode::Beet { if_id: 3 }] {
-            let wanted = wanted(mode);
-            let (found_key, found) = Found::parse(&body(&wanted)).unwrap().ours(&OURS).unwrap();
+            let desired = desired_state(mode);
+            let (found_key, found) = KernelSa::parse(&body(&desired))
+                .unwrap()
+                .to_own_state(&OWNERSHIP)
+                .unwrap();
             assert_eq!(found_key, key());
-            assert!(found.eq_ignoring_key(&wanted), "{found:?}");
+            assert!(found.eq_ignoring_key(&desired), "{found:?}");
             assert_eq!(found.keying, Keying::Adopted);
         }
     }
 
     #[test]
-    fn ports_of_esp_in_udp_are_read_back_and_compared() {
-        let mut state = wanted(StateMode::Transport);
+    fn esp_in_udp_ports_round_trip_and_are_compared() {
+        let mut state = desired_state(StateMode::Transport);
         state.encap = Some(Encap::new(key().spi, 4500));
         assert_eq!(state.encap.map(|encap| encap.source_port), Some(0xc002));
         let mut bytes = body(&state);
-        let found = Found::parse(&bytes).unwrap().state;
+        let found = KernelSa::parse(&bytes).unwrap().state;
         assert!(found.eq_ignoring_key(&state), "{found:?}");
-        assert!(!found.eq_ignoring_key(&wanted(StateMode::Transport)));
+        assert!(!found.eq_ignoring_key(&desired_state(StateMode::Transport)));
 
         // The attribute is the last one; its first byte is the type.
         let kind = bytes.len() - ENCAP_LEN;
         bytes[kind] = 7;
-        let found = Found::parse(&bytes).unwrap().state;
+        let found = KernelSa::parse(&bytes).unwrap().state;
         assert_eq!((found.mode, found.encap), (StateMode::Other, None));
     }
 
     #[test]
-    fn an_inbound_sa_with_esp_in_udp_is_not_ours() {
-        let mut state = wanted(StateMode::Beet { if_id: 3 });
+    fn inbound_sa_with_esp_in_udp_is_detected_as_altered() {
+        let mut state = desired_state(StateMode::Beet { if_id: 3 });
         state.encap = Some(Encap::new(key().spi, 4500));
-        let found = Found::parse(&body(&state)).unwrap().state;
+        let found = KernelSa::parse(&body(&state)).unwrap().state;
         assert_eq!(found.mode, StateMode::Other);
     }
 
     #[test]
-    fn keys_are_compared_whole() {
-        let bytes = body(&wanted(StateMode::Transport));
+    fn key_comparison_covers_every_byte() {
+        let bytes = body(&desired_state(StateMode::Transport));
         let mut other = [0x5a; KeyMaterial::LEN];
         assert!(has_key(&bytes, &KeyMaterial::new(other)).unwrap());
         other[KeyMaterial::LEN - 1] ^= 1;
@@ -462,35 +465,35 @@ mod tests {
     }
 
     #[test]
-    fn changed_flags_mark_or_selector_make_an_sa_another() {
+    fn changed_flags_mark_or_selector_are_detected_as_altered() {
         let offset_of_flags = 224 - 8;
-        let mut bytes = body(&wanted(StateMode::Transport));
+        let mut bytes = body(&desired_state(StateMode::Transport));
         bytes[offset_of_flags] = 0;
-        let mode = |bytes: &[u8]| Found::parse(bytes).unwrap().state.mode;
+        let mode = |bytes: &[u8]| KernelSa::parse(bytes).unwrap().state.mode;
         assert_eq!(mode(&bytes), StateMode::Other);
 
-        let mut bytes = body(&wanted(StateMode::Transport));
+        let mut bytes = body(&desired_state(StateMode::Transport));
         bytes.extend([12, 0, nl::XFRMA_MARK as u8, 0, 1, 0, 0, 0, 1, 0, 0, 0]);
         assert_eq!(mode(&bytes), StateMode::Other);
 
-        let mut bytes = body(&wanted(StateMode::Beet { if_id: 3 }));
+        let mut bytes = body(&desired_state(StateMode::Beet { if_id: 3 }));
         bytes[0] ^= 1;
         assert_eq!(mode(&bytes), StateMode::Other);
     }
 
     #[test]
     fn sa_without_algorithm_is_larval_and_not_observed() {
-        let bytes = &body(&wanted(StateMode::Transport))[..XFRM_USER_SA_INFO_LEN];
-        let found = Found::parse(bytes).unwrap();
+        let bytes = &body(&desired_state(StateMode::Transport))[..XFRM_USER_SA_INFO_LEN];
+        let found = KernelSa::parse(bytes).unwrap();
         assert!(found.larval);
-        assert!(found.ours(&OURS).is_none());
+        assert!(found.to_own_state(&OWNERSHIP).is_none());
     }
 
     #[test]
     fn adopted_state_cannot_be_installed() {
-        let mut state = wanted(StateMode::Transport);
+        let mut state = desired_state(StateMode::Transport);
         state.keying = Keying::Adopted;
-        let refused = install(nl::XFRM_MSG_NEWSA, &key(), &state);
-        assert!(matches!(refused, Err(XfrmError::KeyUnknown(_))));
+        let result = install_request(nl::XFRM_MSG_NEWSA, &key(), &state);
+        assert!(matches!(result, Err(XfrmError::KeyUnknown(_))));
     }
 }

@@ -94,17 +94,17 @@ pub(super) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Result<Message<
 }
 
 fn read_message<'a>(bytes: &mut &'a [u8]) -> Result<Message<'a>, XfrmError> {
-    let short = || malformed("a netlink message", "the data is truncated");
-    let length = u32_at(bytes, 0).ok_or_else(short)? as usize;
+    let truncated = || malformed("a netlink message", "the data is truncated");
+    let length = u32_at(bytes, 0).ok_or_else(truncated)? as usize;
     let message = bytes
         .get(..length)
         .filter(|_| length >= HEADER_LEN)
-        .ok_or_else(short)?;
+        .ok_or_else(truncated)?;
     *bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or(&[]);
     Ok(Message {
-        kind: u16_at(message, 4).ok_or_else(short)?,
-        flags: u16_at(message, 6).ok_or_else(short)?,
-        sequence: u32_at(message, 8).ok_or_else(short)?,
+        kind: u16_at(message, 4).ok_or_else(truncated)?,
+        flags: u16_at(message, 6).ok_or_else(truncated)?,
+        sequence: u32_at(message, 8).ok_or_else(truncated)?,
         body: &message[HEADER_LEN..],
     })
 }
@@ -140,10 +140,12 @@ pub(in crate::kernel) fn attributes(
 }
 
 fn read_attribute<'a>(bytes: &mut &'a [u8]) -> Result<(u16, &'a [u8]), XfrmError> {
-    let short = || malformed("a netlink attribute", "the data is truncated");
-    let length = u16_at(bytes, 0).ok_or_else(short)? as usize;
-    let kind = u16_at(bytes, 2).ok_or_else(short)? & ATTRIBUTE_TYPE_MASK;
-    let value = bytes.get(ATTRIBUTE_HEADER_LEN..length).ok_or_else(short)?;
+    let truncated = || malformed("a netlink attribute", "the data is truncated");
+    let length = u16_at(bytes, 0).ok_or_else(truncated)? as usize;
+    let kind = u16_at(bytes, 2).ok_or_else(truncated)? & ATTRIBUTE_TYPE_MASK;
+    let value = bytes
+        .get(ATTRIBUTE_HEADER_LEN..length)
+        .ok_or_else(truncated)?;
     *bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or(&[]);
     Ok((kind, value))
 }
@@ -172,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn attributes_come_back_as_written() {
+    fn attributes_round_trip() {
         let mut request = Request::without_body(0x10, 4)
             .attribute(31, &[&7u32.to_ne_bytes()])
             .attribute(18, &[b"abc", b"de"]);
@@ -187,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn request_never_moves_its_buffer() {
+    fn request_buffer_is_never_reallocated() {
         let request = Request::without_body(0x10, 0);
         let before = request.0.as_ptr();
         let request = request
@@ -198,7 +200,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn noise_is_read_to_an_end(bytes in prop::collection::vec(any::<u8>(), 0..256)) {
+        fn parsers_terminate_on_arbitrary_input(bytes in prop::collection::vec(any::<u8>(), 0..256)) {
             prop_assert!(messages(&bytes).count() <= bytes.len());
             prop_assert!(attributes(&bytes).count() <= bytes.len());
         }
