@@ -13,7 +13,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use super::{CliError, Outcome, apply, report, stop::StopSignal};
 use crate::{
     kernel::{host::Directories, monitor::NetlinkMonitor},
-    reconciler::checks::{CheckError, DriftEvent, Reconciler, next_look},
+    reconciler::checks::{CheckError, DriftEvent, Reconciler, next_poll_delay},
     state::last_desired::Record,
 };
 
@@ -38,7 +38,7 @@ pub async fn run(directories: Directories, arguments: &Arguments) -> Result<Outc
     report::print(&first, true);
     println!("watching {}", arguments.file.display());
 
-    let mut next_scan_at = Instant::now() + next_look(Duration::ZERO);
+    let mut next_scan_at = Instant::now() + next_poll_delay(Duration::ZERO);
     let at = tokio::time::Instant::from_std;
     // Between steps it has been seen already.
     while !watch.stop.is_requested() {
@@ -60,10 +60,10 @@ pub async fn run(directories: Directories, arguments: &Arguments) -> Result<Outc
             }
             () = tokio::time::sleep_until(at(next_scan_at)) => {
                 let scan_started = Instant::now();
-                if watch.reconciler.differs().await {
+                if watch.reconciler.has_polled_drift().await {
                     scheduler.on_drift_found(start.elapsed());
                 }
-                next_scan_at = Instant::now() + next_look(scan_started.elapsed());
+                next_scan_at = Instant::now() + next_poll_delay(scan_started.elapsed());
             }
             heard = monitor.changed() => {
                 tracing::debug!(origin = %heard?, "received a change notification from the kernel");
@@ -128,7 +128,7 @@ impl DataPlaneWatcher {
         let stop = self.stop.clone();
         let checked = self
             .reconciler
-            .check_at(
+            .run_scheduled_check(
                 scheduler,
                 start,
                 pending(),

@@ -46,13 +46,13 @@ use crate::{
 const LOG: &str = "overlay_agent::kernel::keeper";
 
 /// The shortest time between two polls of the state whose changes the kernel does not announce.
-const LOOK: Duration = Duration::from_millis(400);
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(400);
 /// Polling takes at most one part in this many of the time.
-const LOOK_SHARE: u32 = 20;
+const POLL_INTERVAL_FACTOR: u32 = 20;
 
 /// The time until the next poll, after one that took `took`.
-pub fn next_look(took: Duration) -> Duration {
-    LOOK.max(took * LOOK_SHARE)
+pub fn next_poll_delay(elapsed: Duration) -> Duration {
+    MIN_POLL_INTERVAL.max(elapsed * POLL_INTERVAL_FACTOR)
 }
 
 /// What a check finds or does, as the operator reads it.
@@ -67,7 +67,7 @@ pub enum DriftEvent {
     Repaired(String),
     Problem(String),
     /// A problem is solved.
-    Gone(String),
+    Resolved(String),
 }
 
 impl DriftEvent {
@@ -88,7 +88,7 @@ impl fmt::Display for DriftEvent {
             Self::Alarm(alarm) => write!(f, "alarm: {alarm}"),
             Self::Repaired(step) => write!(f, "repaired: {step}"),
             Self::Problem(problem) => f.write_str(problem),
-            Self::Gone(problem) => write!(f, "resolved: {problem}"),
+            Self::Resolved(problem) => write!(f, "resolved: {problem}"),
         }
     }
 }
@@ -104,41 +104,41 @@ pub enum CheckError {
 }
 
 /// The kernel during a check, which a new change may interrupt until the first step.
-struct Interruptible<'a> {
+struct InterruptibleKernel<'a> {
     host: &'a mut Host,
     endpoints: &'a [LocalEndpoint],
     /// Once a step needs it.
     by_device: OnceCell<BTreeMap<String, &'a LocalEndpoint>>,
     /// Whether a change that waits takes an endpoint from its container.
-    lets_go: &'a dyn Fn(&LocalEndpoint) -> bool,
+    is_releasing: &'a dyn Fn(&LocalEndpoint) -> bool,
     /// `None` after the first step: a check that has changed something runs to its end.
     superseded: Option<Pin<&'a mut (dyn Future<Output = ()> + 'a)>>,
 }
 
-impl Interruptible<'_> {
+impl InterruptibleKernel<'_> {
     async fn unless_superseded<T>(
         superseded: &mut Option<Pin<&mut (dyn Future<Output = ()> + '_)>>,
-        look: impl Future<Output = Result<T, HostError>>,
+        observation: impl Future<Output = Result<T, HostError>>,
     ) -> Result<T, CheckError> {
         match superseded {
-            None => Ok(look.await?),
+            None => Ok(observation.await?),
             Some(superseded) => {
-                let looked = tokio::select! {
+                let observed = tokio::select! {
                     biased;
                     () = superseded.as_mut() => return Err(CheckError::Superseded),
-                    looked = look => looked?,
+                    observed = observation => observed?,
                 };
                 // The last part of a look takes long enough for a change to come.
                 match superseded.as_mut().now_or_never() {
                     Some(()) => Err(CheckError::Superseded),
-                    None => Ok(looked),
+                    None => Ok(observed),
                 }
             }
         }
     }
 }
 
-impl Kernel for Interruptible<'_> {
+impl Kernel for InterruptibleKernel<'_> {
     type Error = CheckError;
 
     async fn underlay_state(&mut self, desired: &DataPlane) -> Result<UnderlayState, CheckError> {
@@ -157,11 +157,15 @@ impl Kernel for Interruptible<'_> {
         Ok(self.host.used_keys()?)
     }
 
-    fn is_endpoint_released(&self, of: &str) -> bool {
+    fn is_endpoint_released(&self, device_name: &str) -> bool {
         let endpoints = self.endpoints.iter();
-        let by_device = || endpoints.map(|of| (device(of), of)).collect();
-        let endpoint = self.by_device.get_or_init(by_device).get(of);
-        endpoint.is_some_and(|endpoint| (self.lets_go)(endpoint))
+        let by_device = || {
+            endpoints
+                .map(|device_name| (endpoint_device(device_name), device_name))
+                .collect()
+        };
+        let endpoint = self.by_device.get_or_init(by_device).get(device_name);
+        endpoint.is_some_and(|endpoint| (self.is_releasing)(endpoint))
     }
 
     async fn execute(&mut self, step: &Step) -> Result<(), CheckError> {
@@ -178,15 +182,15 @@ impl Kernel for Interruptible<'_> {
 
 /// The part of a data plane on which the underlay facts depend.
 #[derive(Debug, PartialEq, Eq)]
-struct FactsScope {
+struct UnderlayScope {
     vteps: BTreeSet<IpAddr>,
     encrypted: bool,
     forwarded: BTreeSet<Family>,
     enclosed: BTreeSet<ipnet::IpNet>,
 }
 
-impl FactsScope {
-    fn of(desired: &DataPlane) -> Self {
+impl UnderlayScope {
+    fn from_desired(desired: &DataPlane) -> Self {
         Self {
             vteps: desired.peers.values().map(|peer| peer.vtep).collect(),
             encrypted: desired.networks.values().any(|network| network.encrypted),
@@ -196,7 +200,7 @@ impl FactsScope {
     }
 
     fn covers(&self, desired: &DataPlane) -> bool {
-        let now = Self::of(desired);
+        let now = Self::from_desired(desired);
         now.vteps.is_subset(&self.vteps)
             && (self.encrypted || !now.encrypted)
             && now.forwarded.is_subset(&self.forwarded)
@@ -212,21 +216,21 @@ pub struct Reconciler {
     /// What the kernel held after the last pass.
     known: Option<KernelSnapshot>,
     /// The scope of the facts in `known`; `None` before they are gathered.
-    facts_scope: Option<FactsScope>,
+    underlay_scope: Option<UnderlayScope>,
     /// Since the last check no step has failed and the node's own settings are the same.
     consistent: bool,
     /// Whether a check has finished since the start.
-    checked: bool,
+    has_checked: bool,
     /// The desired data plane changed since the last pass, so the steps of the next one are no
     /// repairs.
-    wanted_anew: bool,
+    desired_changed: bool,
     /// The polled state after the last check; `None` while a check is due anyway.
     polled: Option<PolledState>,
     problems: BTreeSet<Finding>,
     /// The last one about spreading ESP that was reported.
-    decision: Option<SteeringDecision>,
+    steering_decision: Option<SteeringDecision>,
     /// Host-side devices of the endpoints whose namespace is gone.
-    gone: BTreeSet<String>,
+    missing_netns: BTreeSet<String>,
     /// A process in the namespace of each endpoint that cannot be reached by its name any more, by host-side device.
     moved: BTreeMap<String, u32>,
 }
@@ -239,14 +243,14 @@ impl Reconciler {
             host,
             desired,
             known: None,
-            facts_scope: None,
+            underlay_scope: None,
             consistent: false,
-            checked: false,
-            wanted_anew: false,
+            has_checked: false,
+            desired_changed: false,
             polled: None,
             problems: BTreeSet::new(),
-            decision: None,
-            gone: BTreeSet::new(),
+            steering_decision: None,
+            missing_netns: BTreeSet::new(),
             moved: BTreeMap::new(),
         }
     }
@@ -259,7 +263,7 @@ impl Reconciler {
         self.namespaces = process_namespaces(&desired);
         self.desired = desired;
         self.consistent = false;
-        self.wanted_anew = true;
+        self.desired_changed = true;
         Ok(())
     }
 
@@ -272,7 +276,7 @@ impl Reconciler {
     }
 
     /// What the kernel held when it was last observed, updated by the steps since then.
-    pub fn left(&self) -> Option<&Objects> {
+    pub fn known_objects(&self) -> Option<&Objects> {
         self.known.as_ref().map(|known| &known.objects)
     }
 
@@ -281,8 +285,8 @@ impl Reconciler {
     }
 
     /// The host-side devices of the endpoints whose namespace was gone at the last check.
-    pub const fn gone_endpoints(&self) -> &BTreeSet<String> {
-        &self.gone
+    pub const fn endpoints_without_netns(&self) -> &BTreeSet<String> {
+        &self.missing_netns
     }
 
     /// Processes by which endpoints can be reached whose own name leads there no longer.
@@ -291,9 +295,9 @@ impl Reconciler {
     }
 
     /// Observes the kernel for the first time.
-    pub async fn look(&mut self) -> Result<&Objects, HostError> {
+    pub async fn observe_initial(&mut self) -> Result<&Objects, HostError> {
         let objects = self.host.observe().await?;
-        self.facts_scope = None;
+        self.underlay_scope = None;
         let known = self.known.insert(KernelSnapshot {
             objects,
             underlay: UnderlayState::default(),
@@ -302,17 +306,17 @@ impl Reconciler {
     }
 
     /// Replaces the desired data plane. Its settings must be those of the one before.
-    pub fn want(&mut self, desired: DataPlane) {
+    pub fn set_desired(&mut self, desired: DataPlane) {
         let before: BTreeMap<String, &NetnsRef> = self
             .desired
             .local_endpoints
             .iter()
-            .map(|endpoint| (device(endpoint), &endpoint.netns))
+            .map(|endpoint| (endpoint_device(endpoint), &endpoint.netns))
             .collect();
         let named = |endpoint: &&LocalEndpoint| matches!(endpoint.netns, NetnsRef::Pid(_));
         let mut namespaces = BTreeMap::new();
         for endpoint in desired.local_endpoints.iter().filter(named) {
-            let device = device(endpoint);
+            let device = endpoint_device(endpoint);
             let known = before.get(&device) == Some(&&endpoint.netns);
             let id = match self.namespaces.get(&device).filter(|_| known) {
                 Some(id) => Some(*id),
@@ -322,40 +326,40 @@ impl Reconciler {
         }
         self.namespaces = namespaces;
         self.consistent &= desired.node == self.desired.node;
-        self.wanted_anew = true;
+        self.desired_changed = true;
         self.desired = desired;
-        self.forget_gone();
+        self.prune_missing_netns();
     }
 
     /// Lets the next check make the endpoints of probes in these namespaces, and remove others.
-    pub fn probe_from(&mut self, probes: BTreeMap<PathKind, NetnsRef>) {
-        self.wanted_anew = true;
+    pub fn set_probes(&mut self, probes: BTreeMap<PathKind, NetnsRef>) {
+        self.desired_changed = true;
         self.desired.probes = probes;
     }
 
     /// Lets the next check tell containers how much reaches the peers.
     pub fn set_path_mtus(&mut self, path_mtus: BTreeMap<PeerIndex, u32>) {
         if self.desired.path_mtus != path_mtus {
-            self.wanted_anew = true;
+            self.desired_changed = true;
             self.desired.path_mtus = path_mtus;
         }
     }
 
     /// Forgets namespaces that are back, or of which nothing is wanted any more: another container may have the address of
     /// one that has ended, and with it the name of its device.
-    fn forget_gone(&mut self) {
-        if self.gone.is_empty() {
+    fn prune_missing_netns(&mut self) {
+        if self.missing_netns.is_empty() {
             return;
         }
         let endpoints = self.desired.local_endpoints.iter();
-        let gone = endpoints.filter(|endpoint| {
-            self.gone.contains(&device(endpoint)) && !self.has_namespace(endpoint)
+        let missing = endpoints.filter(|endpoint| {
+            self.missing_netns.contains(&endpoint_device(endpoint)) && !self.has_namespace(endpoint)
         });
-        self.gone = gone.map(device).collect();
+        self.missing_netns = missing.map(endpoint_device).collect();
     }
 
     /// Forgets the keys of all SAs: the kernel has either installed or refused each of them.
-    pub fn forget_keys(&mut self) {
+    pub fn erase_keys(&mut self) {
         let peers = self.desired.peers.values_mut();
         for sa in peers.flat_map(|peer| &mut peer.sas) {
             sa.keying = Keying::Adopted;
@@ -364,84 +368,79 @@ impl Reconciler {
 
     /// Makes the kernel equal to the desired data plane by what it held after the last pass,
     /// because a full observation takes long. `None` if that is not known, and a check is due.
-    pub async fn follow(
+    pub async fn apply_incremental(
         &mut self,
         stop: impl FnMut() -> bool,
-        tell: &mut dyn FnMut(DriftEvent),
+        emit: &mut dyn FnMut(DriftEvent),
     ) -> Result<Option<ReconcileReport>, ReconcileError<HostError>> {
         if !self.consistent {
             return Ok(None);
         }
-        let (
-            Some(KernelSnapshot {
-                objects,
-                underlay: facts,
-            }),
-            Some(asked),
-        ) = (&mut self.known, &mut self.facts_scope)
+        let (Some(KernelSnapshot { objects, underlay }), Some(cached_scope)) =
+            (&mut self.known, &mut self.underlay_scope)
         else {
             return Ok(None);
         };
-        let desired = without(&self.desired, &self.gone);
-        if !asked.covers(&desired) {
-            *facts = self
+        let desired = without_endpoints(&self.desired, &self.missing_netns);
+        if !cached_scope.covers(&desired) {
+            *underlay = self
                 .host
                 .underlay_state(&desired)
                 .await
                 .map_err(ReconcileError::Kernel)?;
-            *asked = FactsScope::of(&desired);
+            *cached_scope = UnderlayScope::from_desired(&desired);
         }
         // The steps of this pass would look like drift to the next poll.
         self.polled = None;
         self.consistent = false;
         let report =
-            reconcile::apply_incremental(&mut self.host, &desired, facts, objects, stop).await?;
+            reconcile::apply_incremental(&mut self.host, &desired, underlay, objects, stop).await?;
         self.consistent = report.failed.is_empty() && !report.interrupted;
-        self.wanted_anew = false;
-        self.tell_problems(&report, tell);
+        self.desired_changed = false;
+        self.emit_problem_changes(&report, emit);
         Ok(Some(report))
     }
 
     /// Runs [`Self::check`] and reports it to `pace`, whose time began at `start`.
-    pub async fn check_at(
+    pub async fn run_scheduled_check(
         &mut self,
-        pace: &mut CheckScheduler,
+        scheduler: &mut CheckScheduler,
         start: Instant,
         superseded: impl Future<Output = ()>,
         stop: impl FnMut() -> bool,
-        lets_go: impl Fn(&LocalEndpoint) -> bool,
-        tell: &mut dyn FnMut(DriftEvent),
+        is_releasing: impl Fn(&LocalEndpoint) -> bool,
+        emit: &mut dyn FnMut(DriftEvent),
     ) -> Result<ReconcileReport, ReconcileError<CheckError>> {
-        let began = Instant::now();
-        pace.on_check_started();
-        let result = self.check(superseded, stop, lets_go, tell).await;
+        let started = Instant::now();
+        scheduler.on_check_started();
+        let result = self.check(superseded, stop, is_releasing, emit).await;
         if matches!(result, Err(ReconcileError::Kernel(CheckError::Superseded))) {
-            pace.notified(start.elapsed());
+            scheduler.notified(start.elapsed());
             return result;
         }
         let checked = match &result {
             Ok(report) if report.failed.is_empty() => CheckOutcome::Complete,
             _ => CheckOutcome::Failed,
         };
-        pace.on_check_finished(start.elapsed(), began.elapsed(), checked);
+        scheduler.on_check_finished(start.elapsed(), started.elapsed(), checked);
         if result.as_ref().is_ok_and(|report| !report.done.is_empty()) {
             // Other software may have changed a repaired object in a way that the kernel does not
             // announce.
-            pace.notified(start.elapsed());
+            scheduler.notified(start.elapsed());
         }
-        tracing::debug!(target: LOG, took = ?began.elapsed(), ?checked, "checked");
+        tracing::debug!(target: LOG, took = ?started.elapsed(), ?checked, "checked");
         result
     }
 
     /// Observes the namespaces of the endpoints, the slowest part of a check. `false` if a change
     /// interrupts it; the next call continues there and observes at least `at_least` endpoints
     /// first. The next check that finishes uses what was observed.
-    pub async fn look_inside(
+    pub async fn scan_namespaces(
         &mut self,
         superseded: impl Future<Output = ()>,
-        at_least: usize,
+        min_endpoints: usize,
     ) -> Result<bool, HostError> {
-        if at_least > 0 && self.host.scan_namespaces(at_least).await? {
+        if min_endpoints > 0 && self.host.scan_namespaces(min_endpoints).await? {
             return Ok(true);
         }
         tokio::select! {
@@ -457,49 +456,54 @@ impl Reconciler {
         &mut self,
         superseded: impl Future<Output = ()>,
         stop: impl FnMut() -> bool,
-        lets_go: impl Fn(&LocalEndpoint) -> bool,
-        tell: &mut dyn FnMut(DriftEvent),
+        is_releasing: impl Fn(&LocalEndpoint) -> bool,
+        emit: &mut dyn FnMut(DriftEvent),
     ) -> Result<ReconcileReport, ReconcileError<CheckError>> {
         self.polled = None;
         let mut superseded = std::pin::pin!(superseded);
         let mut superseded: Option<Pin<&mut (dyn Future<Output = ()> + '_)>> =
             Some(superseded.as_mut());
-        let (gone, nameless) = Interruptible::unless_superseded(&mut superseded, self.unreached())
-            .await
-            .map_err(ReconcileError::Kernel)?;
-        self.gone = gone;
-        self.moved.retain(|device, _| nameless.contains(device));
-        for device in nameless {
+        let (missing, unresolved) = InterruptibleKernel::unless_superseded(
+            &mut superseded,
+            self.find_unresolved_endpoints(),
+        )
+        .await
+        .map_err(ReconcileError::Kernel)?;
+        self.missing_netns = missing;
+        self.moved.retain(|device, _| unresolved.contains(device));
+        for device in unresolved {
             if !self.moved.contains_key(&device)
-                && let Ok(Some(process)) = find_namespace_process(self.host.rtnl(), &device).await
+                && let Ok(Some(pid)) = find_namespace_process(self.host.rtnl(), &device).await
             {
-                self.moved.insert(device, process);
+                self.moved.insert(device, pid);
             }
         }
-        let polled =
-            Interruptible::unless_superseded(&mut superseded, observe::polled_state(&self.host))
-                .await
-                .map_err(ReconcileError::Kernel)?;
-        let desired = without(&self.desired, &self.gone);
-        let first = !self.checked;
-        let mut interruptible = Interruptible {
+        let polled = InterruptibleKernel::unless_superseded(
+            &mut superseded,
+            observe::polled_state(&self.host),
+        )
+        .await
+        .map_err(ReconcileError::Kernel)?;
+        let desired = without_endpoints(&self.desired, &self.missing_netns);
+        let first = !self.has_checked;
+        let mut interruptible = InterruptibleKernel {
             host: &mut self.host,
             endpoints: &desired.local_endpoints,
             by_device: OnceCell::new(),
-            lets_go: &lets_go,
+            is_releasing: &is_releasing,
             superseded,
         };
-        let asked = &mut self.facts_scope;
-        let told = |known: Option<&KernelSnapshot>, found: &KernelSnapshot| {
-            let scope = FactsScope::of(&desired);
+        let cached_scope = &mut self.underlay_scope;
+        let on_observed = |known: Option<&KernelSnapshot>, found: &KernelSnapshot| {
+            let scope = UnderlayScope::from_desired(&desired);
             if let Some(known) = known {
-                tell_changes(known, asked.is_some().then_some(&scope), found, tell);
+                emit_drift(known, cached_scope.is_some().then_some(&scope), found, emit);
             }
-            *asked = Some(scope);
+            *cached_scope = Some(scope);
         };
         let known = &mut self.known;
         let outcome =
-            reconcile::reconcile_from(&mut interruptible, &desired, known, stop, told).await;
+            reconcile::reconcile_from(&mut interruptible, &desired, known, stop, on_observed).await;
         let report = match outcome {
             Ok(report) => report,
             Err(error) => {
@@ -507,12 +511,12 @@ impl Reconciler {
                 return Err(error);
             }
         };
-        let decided = self.tell_decision(tell);
-        if !first && !self.wanted_anew {
+        let decided = self.emit_steering_decision(emit);
+        if !first && !self.desired_changed {
             let facts = self.known.as_ref().map(|known| &known.underlay);
             for step in &report.done {
                 let repaired = DriftEvent::Repaired(step.to_string());
-                tell(match step {
+                emit(match step {
                     Step::Attachment(Change::Set(attachment, ()))
                         if attachment.program == Program::UnderlayAudit
                             && !facts.is_some_and(|facts| {
@@ -538,14 +542,14 @@ impl Reconciler {
             self.host.renew_flow_lease(&known.objects).await;
         }
         self.consistent = report.failed.is_empty() && !report.interrupted;
-        self.wanted_anew = false;
-        self.tell_problems(&report, tell);
-        self.checked = true;
+        self.desired_changed = false;
+        self.emit_problem_changes(&report, emit);
+        self.has_checked = true;
         Ok(report)
     }
 
     /// Whether state differs whose changes the kernel does not announce.
-    pub async fn differs(&self) -> bool {
+    pub async fn has_polled_drift(&self) -> bool {
         let Some(known) = &self.polled else {
             return false;
         };
@@ -554,27 +558,31 @@ impl Reconciler {
             // The check that follows reports this error.
             Err(_) => true,
         };
-        let unreached = self.unreached().await;
-        differs || unreached.is_ok_and(|(gone, _)| gone != self.gone)
+        let unresolved = self.find_unresolved_endpoints().await;
+        differs || unresolved.is_ok_and(|(missing, _)| missing != self.missing_netns)
     }
 
     /// The host-side devices of the endpoints whose name leads to no namespace: first of those whose namespace is gone,
     /// and their devices with it, then of those that are still somewhere.
-    async fn unreached(&self) -> Result<(BTreeSet<String>, BTreeSet<String>), HostError> {
+    async fn find_unresolved_endpoints(
+        &self,
+    ) -> Result<(BTreeSet<String>, BTreeSet<String>), HostError> {
         /// This many endpoints take a few milliseconds.
-        const AT_A_TIME: usize = 128;
-        let mut without = Vec::new();
-        for endpoints in self.desired.local_endpoints.chunks(AT_A_TIME) {
-            let lacking = endpoints.iter().filter(|of| !self.has_namespace(of));
-            without.extend(lacking.map(device));
+        const ENDPOINTS_PER_YIELD: usize = 128;
+        let mut missing = Vec::new();
+        for endpoints in self.desired.local_endpoints.chunks(ENDPOINTS_PER_YIELD) {
+            let lacking = endpoints
+                .iter()
+                .filter(|endpoint| !self.has_namespace(endpoint));
+            missing.extend(lacking.map(endpoint_device));
             tokio::task::yield_now().await;
         }
-        if without.is_empty() {
+        if missing.is_empty() {
             return Ok(Default::default());
         }
         let devices = links::list(self.host.rtnl()).await?;
-        let without = without.into_iter();
-        Ok(without.partition(|name| !devices.contains_key(name)))
+        let missing = missing.into_iter();
+        Ok(missing.partition(|name| !devices.contains_key(name)))
     }
 
     fn has_namespace(&self, endpoint: &LocalEndpoint) -> bool {
@@ -586,29 +594,31 @@ impl Reconciler {
         };
         match endpoint.netns {
             // The kernel may have given the PID of an ended process to another one.
-            NetnsRef::Pid(_) => self.namespaces.get(&device(endpoint)) == Some(&netns.id()),
+            NetnsRef::Pid(_) => {
+                self.namespaces.get(&endpoint_device(endpoint)) == Some(&netns.id())
+            }
             NetnsRef::Name(_) | NetnsRef::Path(_) | NetnsRef::Runtime(_) | NetnsRef::Host => true,
         }
     }
 
     /// Reports a new decision about spreading ESP; whether there is one.
-    fn tell_decision(&mut self, tell: &mut dyn FnMut(DriftEvent)) -> bool {
+    fn emit_steering_decision(&mut self, emit: &mut dyn FnMut(DriftEvent)) -> bool {
         let last = self
             .known
             .as_ref()
             .and_then(|known| known.underlay.steering.decision);
-        let new = last.filter(|_| last != self.decision);
-        self.decision = last;
+        let new = last.filter(|_| last != self.steering_decision);
+        self.steering_decision = last;
         if let Some(decision) = new {
-            tell(DriftEvent::Underlay(decision.to_string()));
+            emit(DriftEvent::Underlay(decision.to_string()));
         }
         new.is_some()
     }
 
     /// Reports which problems are new and which are solved.
-    fn tell_problems(&mut self, report: &ReconcileReport, tell: &mut dyn FnMut(DriftEvent)) {
+    fn emit_problem_changes(&mut self, report: &ReconcileReport, emit: &mut dyn FnMut(DriftEvent)) {
         let mut now: BTreeSet<Finding> = report.problems.iter().map(Finding::from).collect();
-        let without = |endpoint: &LocalEndpoint| {
+        let to_finding = |endpoint: &LocalEndpoint| {
             let subject = ProblemSubject::endpoint(&self.desired, endpoint);
             let text = format_args!(
                 "{subject}: removed because its network namespace no longer \
@@ -622,15 +632,15 @@ impl Reconciler {
             self.desired
                 .local_endpoints
                 .iter()
-                .filter(|endpoint| self.gone.contains(&device(endpoint)))
-                .map(without),
+                .filter(|endpoint| self.missing_netns.contains(&endpoint_device(endpoint)))
+                .map(to_finding),
         );
-        if self.checked {
+        if self.has_checked {
             for problem in now.difference(&self.problems) {
-                tell(DriftEvent::Problem(problem.to_string()));
+                emit(DriftEvent::Problem(problem.to_string()));
             }
             for problem in self.problems.difference(&now) {
-                tell(DriftEvent::Gone(problem.to_string()));
+                emit(DriftEvent::Resolved(problem.to_string()));
             }
         }
         self.problems = now;
@@ -639,41 +649,41 @@ impl Reconciler {
 
 /// Reports what other software changed. `scope` is that of the facts in `found`; `None` if those of
 /// `known` were never gathered.
-fn tell_changes(
+fn emit_drift(
     known: &KernelSnapshot,
-    scope: Option<&FactsScope>,
+    scope: Option<&UnderlayScope>,
     found: &KernelSnapshot,
-    tell: &mut dyn FnMut(DriftEvent),
+    emit: &mut dyn FnMut(DriftEvent),
 ) {
     if let Some(scope) = scope {
         for change in drift::device_changes(&known.underlay, &found.underlay) {
-            tell(DriftEvent::Routine(format!("underlay: {change}")));
+            emit(DriftEvent::Routine(format!("underlay: {change}")));
         }
         for change in drift::underlay_changes(&known.underlay, &found.underlay, &scope.vteps) {
-            tell(DriftEvent::Underlay(change));
+            emit(DriftEvent::Underlay(change));
         }
         for conflict in drift::new_conflicts(&known.underlay, &found.underlay) {
-            tell(DriftEvent::Alarm(conflict));
+            emit(DriftEvent::Alarm(conflict));
         }
     }
     for alarm in drift::alarms(&known.objects, &found.objects, &found.underlay) {
-        tell(DriftEvent::Alarm(alarm));
+        emit(DriftEvent::Alarm(alarm));
     }
 }
 
 /// The data plane without the endpoints whose host-side devices are in `gone`.
-fn without<'a>(desired: &'a DataPlane, gone: &BTreeSet<String>) -> Cow<'a, DataPlane> {
-    if gone.is_empty() {
+fn without_endpoints<'a>(desired: &'a DataPlane, missing: &BTreeSet<String>) -> Cow<'a, DataPlane> {
+    if missing.is_empty() {
         return Cow::Borrowed(desired);
     }
     let mut desired = desired.clone();
     desired
         .local_endpoints
-        .retain(|endpoint| !gone.contains(&device(endpoint)));
+        .retain(|endpoint| !missing.contains(&endpoint_device(endpoint)));
     Cow::Owned(desired)
 }
 
-fn device(endpoint: &LocalEndpoint) -> String {
+fn endpoint_device(endpoint: &LocalEndpoint) -> String {
     host_device_name(endpoint.vni, endpoint.mac)
 }
 
@@ -683,6 +693,11 @@ fn process_namespaces(desired: &DataPlane) -> BTreeMap<String, NetnsId> {
         .local_endpoints
         .iter()
         .filter(|endpoint| matches!(endpoint.netns, NetnsRef::Pid(_)))
-        .filter_map(|endpoint| Some((device(endpoint), Netns::open(&endpoint.netns).ok()?.id())))
+        .filter_map(|endpoint| {
+            Some((
+                endpoint_device(endpoint),
+                Netns::open(&endpoint.netns).ok()?.id(),
+            ))
+        })
         .collect()
 }

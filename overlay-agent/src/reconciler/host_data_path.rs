@@ -22,9 +22,9 @@ use overlay_core::{
 use overlay_ebpf::abi::{Epoch, PeerIndex, Vni};
 
 use super::{
-    ApplyOutcome, DataPath, LeftSas, PendingChanges, ReconcilerEvent, left_sas,
-    map_use::map_use,
-    pass_times::{Pass, PassTimes},
+    ApplyOutcome, DataPath, InheritedSas, PendingChanges, ReconcilerEvent, installed_sas,
+    map_usage::map_usage,
+    pass_times::{PassKind, PassTimes},
 };
 use crate::{
     finding::Finding,
@@ -35,7 +35,7 @@ use crate::{
         probe_netns::ProbeNetns,
     },
     memory,
-    reconciler::checks::{CheckError, DriftEvent, Reconciler, next_look},
+    reconciler::checks::{CheckError, DriftEvent, Reconciler, next_poll_delay},
     state::last_desired::{LastDesired, Record},
 };
 
@@ -44,25 +44,25 @@ const LOG: &str = "overlay_agent::daemon::node::applier::path";
 
 /// A new change interrupts a check, unless the last complete check is older than this. Then the
 /// check continues between the changes.
-const UNCHECKED: Duration = Duration::from_secs(10);
+const CHECK_STALE_AFTER: Duration = Duration::from_secs(10);
 /// How many endpoints such a check observes between two changes, which takes some ten milliseconds.
-const BETWEEN: usize = 8;
+const MIN_SCAN_BATCH: usize = 8;
 /// A check waits for this long after a change, because endpoints often come one after the other. It
-/// does not wait if the last complete check is older than [`UNCHECKED`].
-const QUIET: Duration = Duration::from_millis(250);
+/// does not wait if the last complete check is older than [`CHECK_STALE_AFTER`].
+const CHECK_DEBOUNCE: Duration = Duration::from_millis(250);
 /// Changes wait for a check if the last complete one is older than this.
-const OVERDUE: Duration = Duration::from_secs(30);
+const CHECK_OVERDUE_AFTER: Duration = Duration::from_secs(30);
 /// The time from a change to the record of the desired data plane, which `overlay dataplane show`
 /// reads.
-const RECORD: Duration = Duration::from_millis(500);
+const SAVE_DELAY: Duration = Duration::from_millis(500);
 /// The time from work on a data plane to the release of the memory of its copies. More work in
 /// between does not delay it.
-const GIVE_BACK: Duration = Duration::from_secs(1);
+const MEMORY_RELEASE_DELAY: Duration = Duration::from_secs(1);
 /// Memory is released at least this often, because the rest of the agent leaves some to release,
 /// too.
-const GIVE_BACK_ANYWAY: Duration = Duration::from_secs(10);
+const MEMORY_RELEASE_INTERVAL: Duration = Duration::from_secs(10);
 /// The time between two readings of what the SAs have carried.
-const USAGE: Duration = Duration::from_secs(20);
+const SA_USAGE_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The kernel of this host, as the reconciler's thread drives it.
 pub struct HostDataPath {
@@ -72,20 +72,20 @@ pub struct HostDataPath {
     reconciler: Option<Reconciler>,
     monitor: Option<NetlinkMonitor>,
     start: Instant,
-    pace: CheckScheduler,
-    look_at: Instant,
-    usage_at: Instant,
+    scheduler: CheckScheduler,
+    next_poll: Instant,
+    next_usage_read: Instant,
     /// When the last complete check ended.
-    checked: Instant,
+    last_check: Instant,
     /// When the last change was applied.
-    followed: Instant,
+    last_apply: Instant,
     /// Since when the record differs from the desired data plane; `None` if it does not.
-    record_since: Option<Instant>,
-    give_back_at: Instant,
+    dirty_since: Option<Instant>,
+    next_memory_release: Instant,
     /// Whether objects of earlier settings may still be in the kernel.
-    unsettled: bool,
+    may_have_stale_objects: bool,
     /// The settings whose objects may be in the kernel.
-    last: Vec<DataPlaneSettings>,
+    previous_settings: Vec<DataPlaneSettings>,
     /// The oldest epoch among the SAs that were desired last.
     oldest_epoch: Option<Epoch>,
     problem: Option<Message>,
@@ -106,15 +106,15 @@ impl HostDataPath {
             reconciler: None,
             monitor: None,
             start: now,
-            pace: CheckScheduler::new(Duration::ZERO),
-            look_at: now,
-            usage_at: now,
-            checked: now,
-            followed: now,
-            record_since: None,
-            give_back_at: now + GIVE_BACK_ANYWAY,
-            unsettled: true,
-            last: Vec::new(),
+            scheduler: CheckScheduler::new(Duration::ZERO),
+            next_poll: now,
+            next_usage_read: now,
+            last_check: now,
+            last_apply: now,
+            dirty_since: None,
+            next_memory_release: now + MEMORY_RELEASE_INTERVAL,
+            may_have_stale_objects: true,
+            previous_settings: Vec::new(),
             oldest_epoch: None,
             problem: None,
             closed: BTreeMap::new(),
@@ -123,30 +123,34 @@ impl HostDataPath {
         }
     }
 
-    fn open(&self, desired: &DataPlane) -> Result<Host, Message> {
-        let mut host = Host::open(self.directories.clone(), &desired.settings, &self.last)
-            .map_err(|error| Message::from_display(&error))?;
+    fn open_host(&self, desired: &DataPlane) -> Result<Host, Message> {
+        let mut host = Host::open(
+            self.directories.clone(),
+            &desired.settings,
+            &self.previous_settings,
+        )
+        .map_err(|error| Message::from_display(&error))?;
         host.use_epoch_ledger();
         Ok(host)
     }
 
     /// Replaces the desired data plane, and opens the kernel anew if the settings differ.
-    fn want(&mut self, mut desired: DataPlane) -> Result<(), Message> {
+    fn set_desired(&mut self, mut desired: DataPlane) -> Result<(), Message> {
         desired.probes = self.present_probes(desired.node.index);
         desired.path_mtus = self.path_mtus(&desired);
         let reopened = match &self.reconciler {
             Some(reconciler) if reconciler.desired().settings == desired.settings => None,
-            _ => Some(self.open(&desired)?),
+            _ => Some(self.open_host(&desired)?),
         };
-        let first = self.record_since.is_none() && self.unsettled;
+        let first = self.dirty_since.is_none() && self.may_have_stale_objects;
         match (&mut self.reconciler, reopened) {
-            (Some(reconciler), None) => reconciler.want(desired),
+            (Some(reconciler), None) => reconciler.set_desired(desired),
             (Some(reconciler), Some(host)) => {
                 reconciler
                     .reopen(host, desired)
                     .map_err(|error| Message::from_display(&error))?;
-                self.unsettled = true;
-                return self.record();
+                self.may_have_stale_objects = true;
+                return self.save_desired();
             }
             (None, _) => {
                 return Err("the agent has not taken control of the kernel's data plane".into());
@@ -155,9 +159,9 @@ impl HostDataPath {
         if first {
             // The record precedes the first step, because `overlay dataplane clear` finds our
             // objects by its settings.
-            return self.record();
+            return self.save_desired();
         }
-        self.record_since.get_or_insert_with(Instant::now);
+        self.dirty_since.get_or_insert_with(Instant::now);
         Ok(())
     }
 
@@ -169,19 +173,19 @@ impl HostDataPath {
         };
         let mut probes = reconciler.desired().probes.clone();
         probes.retain(|kind, _| {
-            let left = reconciler.left();
-            left.is_some_and(|left| left.endpoints.contains_key(&kind.device(own)))
+            let objects = reconciler.known_objects();
+            objects.is_some_and(|objects| objects.endpoints.contains_key(&kind.device(own)))
         });
         probes
     }
 
     /// How much reaches the peers, as far as probes have found.
     fn path_mtus(&self, desired: &DataPlane) -> BTreeMap<PeerIndex, u32> {
-        let narrow = self.probes.as_ref().map(ProbeNetns::reduced_mtus);
-        probes::path_mtus(desired, &narrow.unwrap_or_default())
+        let reduced_mtus = self.probes.as_ref().map(ProbeNetns::reduced_mtus);
+        probes::path_mtus(desired, &reduced_mtus.unwrap_or_default())
     }
 
-    fn follow_path_mtus(&mut self) {
+    fn sync_path_mtus(&mut self) {
         let desired = self.reconciler.as_ref().map(Reconciler::desired);
         let Some(path_mtus) = desired.map(|desired| self.path_mtus(desired)) else {
             return;
@@ -207,24 +211,24 @@ impl HostDataPath {
     /// Adds the missing probe endpoints to what the next pass creates.
     async fn add_probes(&mut self) {
         let missing = self.missing_probes();
-        let (Some(reconciler), Some(space)) = (&mut self.reconciler, &self.probes) else {
+        let (Some(reconciler), Some(probe_netns)) = (&mut self.reconciler, &self.probes) else {
             return;
         };
         if missing.is_empty() {
             return;
         }
         let mut probes = reconciler.desired().probes.clone();
-        match space.netns().await {
+        match probe_netns.netns().await {
             Some(netns) => {
                 probes.extend(missing.into_iter().map(|kind| (kind, netns.clone())));
-                reconciler.probe_from(probes);
+                reconciler.set_probes(probes);
             }
             None => self.probes = None,
         }
     }
 
     /// Does without probes if their endpoints cannot be made: traffic needs none.
-    fn give_up_probes(&mut self, report: &ReconcileReport) {
+    fn disable_probes_on_failure(&mut self, report: &ReconcileReport) {
         let Some(reconciler) = &mut self.reconciler else {
             return;
         };
@@ -232,48 +236,54 @@ impl HostDataPath {
         let devices = PathKind::ALL.map(|kind| kind.device(own));
         let mut failed = report.failed.iter();
         let failed = failed.find(|failure| {
-            let of = failure.step.endpoint_device();
-            of.is_some_and(|of| devices.iter().any(|device| device == of))
+            let endpoint = failure.step.endpoint_device();
+            endpoint.is_some_and(|endpoint| devices.iter().any(|device| device == endpoint))
         });
-        if let Some(StepFailure { step, cause: why }) = failed {
-            let (FailureCause::Rejected(why) | FailureCause::Blocked(why)) = why;
-            tracing::warn!(target: LOG, "failed to set up probes, so paths to other nodes are not probed: {step}: {why}");
+        if let Some(StepFailure {
+            step,
+            cause: reason,
+        }) = failed
+        {
+            let (FailureCause::Rejected(reason) | FailureCause::Blocked(reason)) = reason;
+            tracing::warn!(target: LOG, "failed to set up probes, so paths to other nodes are not probed: {step}: {reason}");
             self.probes = None;
-            reconciler.probe_from(BTreeMap::new());
+            reconciler.set_probes(BTreeMap::new());
         }
     }
 
     /// Writes the record of the desired data plane, without its keys.
-    fn record(&mut self) -> Result<(), Message> {
-        self.record_since = None;
-        self.worked();
+    fn save_desired(&mut self) -> Result<(), Message> {
+        self.dirty_since = None;
+        self.schedule_memory_release();
         let Some(reconciler) = &self.reconciler else {
             return Ok(());
         };
         let desired = reconciler.desired();
-        let record = if self.unsettled {
-            Record::new(desired, &self.last)
+        let record = if self.may_have_stale_objects {
+            Record::new(desired, &self.previous_settings)
         } else {
             Record::settled(desired)
         };
         record
             .write(&self.directories.run)
             .map_err(|error| Message::from_display(&error))?;
-        self.last = record.settings();
+        self.previous_settings = record.settings();
         Ok(())
     }
 
-    fn worked(&mut self) {
-        self.give_back_at = self.give_back_at.min(Instant::now() + GIVE_BACK);
+    fn schedule_memory_release(&mut self) {
+        self.next_memory_release = self
+            .next_memory_release
+            .min(Instant::now() + MEMORY_RELEASE_DELAY);
     }
 
-    fn give_back(&mut self) {
-        self.give_back_at = Instant::now() + GIVE_BACK_ANYWAY;
+    fn release_memory(&mut self) {
+        self.next_memory_release = Instant::now() + MEMORY_RELEASE_INTERVAL;
         memory::trim_heap();
     }
 
-    fn recorded(&mut self) {
-        if let Err(error) = self.record() {
+    fn save_desired_or_warn(&mut self) {
+        if let Err(error) = self.save_desired() {
             tracing::warn!(target: LOG, %error, "failed to save the desired state; `overlay dataplane show` will use an outdated \
                  one");
         }
@@ -281,11 +291,11 @@ impl HostDataPath {
 
     /// Forgets the keys that the kernel has installed or refused. When the oldest epoch ends, the
     /// ledger of used keys drops those of earlier epochs.
-    fn forget_keys(&mut self) {
+    fn erase_keys(&mut self) {
         let Some(reconciler) = &mut self.reconciler else {
             return;
         };
-        reconciler.forget_keys();
+        reconciler.erase_keys();
         let oldest = oldest_epoch(reconciler.desired());
         if oldest.is_none() || oldest == self.oldest_epoch {
             return;
@@ -300,7 +310,7 @@ impl HostDataPath {
     }
 
     /// The outcome of an attempt, by the report of its steps.
-    fn outcome(&mut self, report: Option<&ReconcileReport>) -> ApplyOutcome {
+    fn build_outcome(&mut self, report: Option<&ReconcileReport>) -> ApplyOutcome {
         if let Some(report) = report {
             let closing = report.problems.iter().filter(|problem| problem.closes);
             let closed = closing.filter_map(|problem| match &problem.subject {
@@ -322,9 +332,9 @@ impl HostDataPath {
             .collect();
         let mut outcome = ApplyOutcome {
             attempt: 0,
-            held: reconciler
-                .left()
-                .map(|left| left_sas::held(left, &vteps))
+            installed_sas: reconciler
+                .known_objects()
+                .map(|objects| installed_sas::list_installed(objects, &vteps))
                 .unwrap_or_default(),
             local_endpoints: desired.local_endpoints.len(),
             remote_endpoints: desired.remote_endpoints.len(),
@@ -333,39 +343,46 @@ impl HostDataPath {
                 .iter()
                 .map(|problem| problem.clone().with_cluster_remedy())
                 .collect(),
-            refused: BTreeMap::new(),
-            gone: reconciler.gone_endpoints().clone(),
+            failed_endpoints: BTreeMap::new(),
+            missing_netns: reconciler.endpoints_without_netns().clone(),
             moved: reconciler.moved_endpoints().clone(),
             closed: self.closed.clone(),
             paths: reconciler
-                .left()
-                .map(|left| probes::probeable_paths(left, desired.node.index))
+                .known_objects()
+                .map(|objects| probes::probeable_paths(objects, desired.node.index))
                 .unwrap_or_default(),
-            keyless: reconciler
-                .left()
+            keyless_peers: reconciler
+                .known_objects()
                 .map(probes::peers_without_keys)
                 .unwrap_or_default(),
             times: Box::new(self.times),
-            maps: reconciler.left().map(map_use).unwrap_or_default(),
+            maps: reconciler
+                .known_objects()
+                .map(map_usage)
+                .unwrap_or_default(),
         };
-        let failed = |why| Finding::error(ProblemCode::DATA_PLANE_FAILED, why);
+        let failed = |reason| Finding::error(ProblemCode::DATA_PLANE_FAILED, reason);
         outcome.problems.extend(self.problem.as_ref().map(failed));
         if let Some(report) = report {
             for failure in &report.failed {
-                let (FailureCause::Rejected(why) | FailureCause::Blocked(why)) = &failure.cause;
-                let text = format_args!("{}: {why}", failure.step);
+                let (FailureCause::Rejected(reason) | FailureCause::Blocked(reason)) =
+                    &failure.cause;
+                let text = format_args!("{}: {reason}", failure.step);
                 let finding = Finding::error(ProblemCode::KERNEL_CHANGE_FAILED, text);
                 outcome
                     .problems
                     .insert(finding.with_subjects(step_subject(desired, &failure.step)));
-                let of_ports = matches!(failure.step, Step::GatewayTable(_));
+                let affects_ports = matches!(failure.step, Step::GatewayTable(_));
                 let published = desired
                     .local_endpoints
                     .iter()
-                    .filter(|it| of_ports && !it.exposed.ports.is_empty());
+                    .filter(|it| affects_ports && !it.exposed.ports.is_empty());
                 let published = published.map(|it| host_device_name(it.vni, it.mac));
                 for device in published.chain(failure.step.endpoint_device().map(str::to_owned)) {
-                    outcome.refused.entry(device).or_insert(why.clone());
+                    outcome
+                        .failed_endpoints
+                        .entry(device)
+                        .or_insert(reason.clone());
                 }
             }
             for step in &report.unsettled {
@@ -385,51 +402,56 @@ impl HostDataPath {
         });
         for endpoint in &desired.local_endpoints {
             let device = host_device_name(endpoint.vni, endpoint.mac);
-            let stands = reconciler
-                .left()
-                .is_some_and(|left| left.endpoints.contains_key(&device));
-            if !stands {
-                let why = || match (&self.problem, closing) {
+            let is_installed = reconciler
+                .known_objects()
+                .is_some_and(|objects| objects.endpoints.contains_key(&device));
+            if !is_installed {
+                let reason = || match (&self.problem, closing) {
                     (Some(problem), _) => problem.clone(),
                     (None, Some(problem)) => Finding::from(problem).with_cluster_remedy().message,
                     (None, None) => "the endpoint's device does not exist".into(),
                 };
-                outcome.refused.entry(device).or_insert_with(why);
+                outcome
+                    .failed_endpoints
+                    .entry(device)
+                    .or_insert_with(reason);
             }
         }
         outcome
     }
 
     /// Makes the kernel equal to the desired data plane, without observing it if its state is known.
-    async fn follow_or_check(
+    async fn apply_or_check(
         &mut self,
         changes: &PendingChanges,
-        tell: &mut dyn FnMut(ReconcilerEvent),
+        emit: &mut dyn FnMut(ReconcilerEvent),
     ) -> ApplyOutcome {
         let Some(reconciler) = self.reconciler.as_mut() else {
             return ApplyOutcome::default();
         };
-        let began = Instant::now();
+        let started = Instant::now();
         let mut drift = |drift: DriftEvent| {
-            self.times.count(&drift);
-            tell(ReconcilerEvent::Drift(drift));
+            self.times.count_repair(&drift);
+            emit(ReconcilerEvent::Drift(drift));
         };
-        let followed = reconciler.follow(|| changes.closed(), &mut drift).await;
-        if matches!(followed, Ok(Some(_))) {
-            self.times.add(Pass::Follow, began.elapsed());
+        let applied = reconciler
+            .apply_incremental(|| changes.is_closed(), &mut drift)
+            .await;
+        if matches!(applied, Ok(Some(_))) {
+            self.times.observe(PassKind::Incremental, started.elapsed());
         }
-        match followed {
+        match applied {
             Ok(Some(report)) if report.failed.is_empty() => {
                 self.problem = None;
-                self.forget_keys();
+                self.erase_keys();
                 if !report.done.is_empty() {
                     // A check follows these steps as soon as no change waits.
-                    self.pace.notified(self.start.elapsed());
+                    self.scheduler.notified(self.start.elapsed());
                 }
-                self.followed = Instant::now();
+                self.last_apply = Instant::now();
                 bpf::start_grace_period();
-                tracing::debug!(target: LOG, took = ?began.elapsed(), steps = report.done.len(), "followed");
-                return self.outcome(Some(&report));
+                tracing::debug!(target: LOG, took = ?started.elapsed(), steps = report.done.len(), "followed");
+                return self.build_outcome(Some(&report));
             }
             // A check observes what failed.
             Ok(_) => {}
@@ -437,73 +459,75 @@ impl HostDataPath {
                 tracing::error!(target: LOG, "failed to apply the change to the desired state: {error}");
             }
         }
-        let checked = self.checked(pending(), changes, tell).await;
-        checked.unwrap_or_default()
+        let result = self.run_check(pending(), changes, emit).await;
+        result.unwrap_or_default()
     }
 
-    async fn checked(
+    async fn run_check(
         &mut self,
         superseded: impl Future<Output = ()>,
         changes: &PendingChanges,
-        tell: &mut dyn FnMut(ReconcilerEvent),
+        emit: &mut dyn FnMut(ReconcilerEvent),
     ) -> Option<ApplyOutcome> {
         // The check makes copies of its own, so the memory of the earlier ones is released first.
-        self.give_back();
+        self.release_memory();
         let reconciler = self.reconciler.as_mut()?;
-        let began = Instant::now();
+        let started = Instant::now();
         let mut drift = |drift: DriftEvent| {
-            self.times.count(&drift);
-            tell(ReconcilerEvent::Drift(drift));
+            self.times.count_repair(&drift);
+            emit(ReconcilerEvent::Drift(drift));
         };
-        let checked = reconciler
-            .check_at(
-                &mut self.pace,
+        let result = reconciler
+            .run_scheduled_check(
+                &mut self.scheduler,
                 self.start,
                 superseded,
-                || changes.closed(),
-                |endpoint| changes.lets_go(endpoint),
+                || changes.is_closed(),
+                |endpoint| changes.is_releasing(endpoint),
                 &mut drift,
             )
             .await;
-        if !matches!(checked, Err(ReconcileError::Kernel(CheckError::Superseded))) {
-            self.times.add(Pass::Check, began.elapsed());
+        if !matches!(result, Err(ReconcileError::Kernel(CheckError::Superseded))) {
+            self.times.observe(PassKind::Check, started.elapsed());
         }
-        match checked {
+        match result {
             Ok(report) => {
-                self.checked = Instant::now();
-                self.give_up_probes(&report);
-                self.worked();
+                self.last_check = Instant::now();
+                self.disable_probes_on_failure(&report);
+                self.schedule_memory_release();
                 self.problem = None;
-                self.forget_keys();
-                if self.unsettled && report.failed.is_empty() && !report.interrupted {
-                    self.unsettled = false;
-                    self.record_since.get_or_insert_with(Instant::now);
+                self.erase_keys();
+                if self.may_have_stale_objects && report.failed.is_empty() && !report.interrupted {
+                    self.may_have_stale_objects = false;
+                    self.dirty_since.get_or_insert_with(Instant::now);
                 }
-                Some(self.outcome(Some(&report)))
+                Some(self.build_outcome(Some(&report)))
             }
             Err(ReconcileError::Kernel(CheckError::Superseded)) => None,
             Err(error) => {
                 tracing::error!(target: LOG, "failed to check the data plane; retrying: {error:#}");
                 self.problem = Some(Message::from_display(&error));
-                Some(self.outcome(None))
+                Some(self.build_outcome(None))
             }
         }
     }
 
-    async fn tell_usage(&mut self, tell: &mut dyn FnMut(ReconcilerEvent)) {
-        self.usage_at = Instant::now() + USAGE;
-        let Some((reconciler, left)) = self
+    async fn emit_sa_usage(&mut self, emit: &mut dyn FnMut(ReconcilerEvent)) {
+        self.next_usage_read = Instant::now() + SA_USAGE_INTERVAL;
+        let Some((reconciler, objects)) = self
             .reconciler
             .as_ref()
-            .and_then(|reconciler| Some((reconciler, reconciler.left()?)))
+            .and_then(|reconciler| Some((reconciler, reconciler.known_objects()?)))
         else {
             return;
         };
-        if left.states.is_empty() {
+        if objects.states.is_empty() {
             return;
         }
         match reconciler.host().xfrm().state_usage().await {
-            Ok(used) => tell(ReconcilerEvent::Usage(left_sas::usage(left, &used))),
+            Ok(usage) => emit(ReconcilerEvent::Usage(installed_sas::usage(
+                objects, &usage,
+            ))),
             Err(error) => {
                 tracing::warn!(target: LOG, %error, "failed to read the traffic counters of the SAs")
             }
@@ -526,60 +550,60 @@ fn oldest_epoch(desired: &DataPlane) -> Option<Epoch> {
 }
 
 impl DataPath for HostDataPath {
-    async fn take_over(&mut self) -> Result<LeftSas, Message> {
+    async fn take_over(&mut self) -> Result<InheritedSas, Message> {
         // The monitor opens before the first observation, so that it reports every later change.
         self.monitor = Some(NetlinkMonitor::open().map_err(|error| Message::from_display(&error))?);
         let last = LastDesired::read(&self.directories.run)
             .map_err(|error| Message::from_display(&error))?;
-        self.last = last.as_ref().map(LastDesired::settings).unwrap_or_default();
+        self.previous_settings = last.as_ref().map(LastDesired::settings).unwrap_or_default();
         let initial = self.initial.clone();
-        let mut host = self.open(&initial)?;
+        let mut host = self.open_host(&initial)?;
         host.take_over()
             .map_err(|error| Message::from_display(&error))?;
         host.preload_programs(initial.settings.map_sizes);
         let reconciler = self.reconciler.insert(Reconciler::new(host, initial));
-        let left = reconciler
-            .look()
+        let objects = reconciler
+            .observe_initial()
             .await
             .map_err(|error| Message::from_display(&error))?;
-        Ok(left_sas::found(left))
+        Ok(installed_sas::list_adoptable(objects))
     }
 
     async fn apply(
         &mut self,
         desired: DataPlane,
         changes: &PendingChanges,
-        tell: &mut dyn FnMut(ReconcilerEvent),
+        emit: &mut dyn FnMut(ReconcilerEvent),
     ) -> ApplyOutcome {
-        self.worked();
+        self.schedule_memory_release();
         // Changes that follow each other without a pause must not delay the probe endpoints.
         let lacked_probes = !self.missing_probes().is_empty();
-        if let Err(error) = self.want(desired) {
+        if let Err(error) = self.set_desired(desired) {
             tracing::error!(target: LOG, %error, "failed to accept the new desired state; the data plane is unchanged");
             self.problem = Some(error);
-            return self.outcome(None);
+            return self.build_outcome(None);
         }
         if lacked_probes {
             self.add_probes().await;
         }
-        self.follow_or_check(changes, tell).await
+        self.apply_or_check(changes, emit).await
     }
 
-    async fn due(&mut self) {
+    async fn wait_for_work(&mut self) {
         if !self.missing_probes().is_empty() {
             return;
         }
         let at = tokio::time::Instant::from_std;
         loop {
-            let next = self.record_since.map(|since| since + RECORD);
-            let quiet = if self.checked.elapsed() > UNCHECKED {
-                self.followed
+            let next = self.dirty_since.map(|since| since + SAVE_DELAY);
+            let quiet = if self.last_check.elapsed() > CHECK_STALE_AFTER {
+                self.last_apply
             } else {
-                self.followed + QUIET
+                self.last_apply + CHECK_DEBOUNCE
             };
-            let check_at = quiet.max(self.start + self.pace.next_check_at());
-            let look_at = quiet.max(self.look_at);
-            let give_back_at = self.give_back_at;
+            let check_at = quiet.max(self.start + self.scheduler.next_check_at());
+            let poll_at = quiet.max(self.next_poll);
+            let release_at = self.next_memory_release;
             let monitor = async {
                 match &mut self.monitor {
                     Some(monitor) => monitor.changed().await,
@@ -591,27 +615,27 @@ impl DataPath for HostDataPath {
                 // the check.
                 biased;
                 () = tokio::time::sleep_until(at(check_at)) => return,
-                () = tokio::time::sleep_until(at(self.usage_at)) => return,
-                () = tokio::time::sleep_until(at(look_at)) => {
-                    let began = Instant::now();
+                () = tokio::time::sleep_until(at(self.next_usage_read)) => return,
+                () = tokio::time::sleep_until(at(poll_at)) => {
+                    let started = Instant::now();
                     if let Some(reconciler) = &self.reconciler
-                        && reconciler.differs().await
+                        && reconciler.has_polled_drift().await
                     {
-                        self.pace.on_drift_found(self.start.elapsed());
+                        self.scheduler.on_drift_found(self.start.elapsed());
                     }
-                    self.look_at = Instant::now() + next_look(began.elapsed());
+                    self.next_poll = Instant::now() + next_poll_delay(started.elapsed());
                 }
                 () = async {
                     match next {
                         Some(next) => tokio::time::sleep_until(at(next)).await,
                         None => pending().await,
                     }
-                } => self.recorded(),
-                () = tokio::time::sleep_until(at(give_back_at)) => self.give_back(),
-                heard = monitor => match heard {
+                } => self.save_desired_or_warn(),
+                () = tokio::time::sleep_until(at(release_at)) => self.release_memory(),
+                notification = monitor => match notification {
                     Ok(origin) => {
                         tracing::trace!(target: LOG, %origin, "received a change notification from the kernel");
-                        self.pace.notified(self.start.elapsed());
+                        self.scheduler.notified(self.start.elapsed());
                     }
                     Err(error) => {
                         tracing::error!(target: LOG, %error, "kernel change monitoring failed; changes are detected only by the \
@@ -626,61 +650,70 @@ impl DataPath for HostDataPath {
     async fn check(
         &mut self,
         changes: &PendingChanges,
-        tell: &mut dyn FnMut(ReconcilerEvent),
+        emit: &mut dyn FnMut(ReconcilerEvent),
     ) -> Option<ApplyOutcome> {
         if !self.missing_probes().is_empty() {
             self.add_probes().await;
-            return Some(self.follow_or_check(changes, tell).await);
+            return Some(self.apply_or_check(changes, emit).await);
         }
-        if self.usage_at <= Instant::now() {
-            self.tell_usage(tell).await;
+        if self.next_usage_read <= Instant::now() {
+            self.emit_sa_usage(emit).await;
         }
-        if self.pace.next_check_at() > self.start.elapsed() {
+        if self.scheduler.next_check_at() > self.start.elapsed() {
             return None;
         }
-        self.follow_path_mtus();
-        let unchecked = self.checked.elapsed();
-        if unchecked < OVERDUE
+        self.sync_path_mtus();
+        let since_check = self.last_check.elapsed();
+        if since_check < CHECK_OVERDUE_AFTER
             && let Some(reconciler) = &mut self.reconciler
         {
-            let at_least = if unchecked > UNCHECKED { BETWEEN } else { 0 };
+            let min_endpoints = if since_check > CHECK_STALE_AFTER {
+                MIN_SCAN_BATCH
+            } else {
+                0
+            };
             // The check that follows reports why this failed.
-            if let Ok(false) = reconciler.look_inside(changes.superseded(), at_least).await {
-                self.pace.notified(self.start.elapsed());
+            if let Ok(false) = reconciler
+                .scan_namespaces(changes.superseded(), min_endpoints)
+                .await
+            {
+                self.scheduler.notified(self.start.elapsed());
                 return None;
             }
         }
-        if unchecked > UNCHECKED {
-            self.checked(pending(), changes, tell).await
+        if since_check > CHECK_STALE_AFTER {
+            self.run_check(pending(), changes, emit).await
         } else {
-            self.checked(changes.superseded(), changes, tell).await
+            self.run_check(changes.superseded(), changes, emit).await
         }
     }
 
     async fn clear(&mut self) -> Result<(), String> {
-        self.record_since = None;
+        self.dirty_since = None;
         let desired = match &self.reconciler {
             Some(reconciler) => reconciler.desired().clone(),
             None => self.initial.clone(),
         };
         self.reconciler = None;
-        let mut host = self.open(&desired).map_err(|error| error.to_string())?;
+        let mut host = self
+            .open_host(&desired)
+            .map_err(|error| error.to_string())?;
         host.take_over().map_err(|error| error.to_string())?;
         let report = reconcile::clear(&mut host, || false)
             .await
             .map_err(|error| error.to_string())?;
         if let Some(failure) = report.failed.first() {
-            let (FailureCause::Rejected(why) | FailureCause::Blocked(why)) = &failure.cause;
-            return Err(format!("{}: {why}", failure.step));
+            let (FailureCause::Rejected(reason) | FailureCause::Blocked(reason)) = &failure.cause;
+            return Err(format!("{}: {reason}", failure.step));
         }
         LastDesired::remove(&self.directories.run).map_err(|error| error.to_string())?;
-        self.last = Vec::new();
+        self.previous_settings = Vec::new();
         Ok(())
     }
 
-    async fn end(&mut self) {
-        if self.record_since.is_some() {
-            self.recorded();
+    async fn shutdown(&mut self) {
+        if self.dirty_since.is_some() {
+            self.save_desired_or_warn();
         }
     }
 }

@@ -3,8 +3,8 @@
 
 pub mod checks;
 pub mod host_data_path;
-pub mod left_sas;
-pub mod map_use;
+pub mod installed_sas;
+pub mod map_usage;
 pub mod pass_times;
 #[cfg(test)]
 mod tests;
@@ -28,33 +28,33 @@ use overlay_core::{
 use overlay_ebpf::abi::{PeerIndex, Vni};
 use tokio::sync::{Notify, oneshot, watch};
 
-use self::{checks::DriftEvent, map_use::MapUse, pass_times::PassTimes};
+use self::{checks::DriftEvent, map_usage::MapUsage, pass_times::PassTimes};
 use crate::finding::Finding;
 
 /// The name of these events in the log and in the setting `log.level`.
 const LOG: &str = "overlay_agent::daemon::node::applier";
 
 /// How long [`ReconcilerThread::stop`] waits for the thread's last steps.
-const END: Duration = Duration::from_secs(15);
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The SAs of each peer that an earlier agent left in the kernel, with the epoch and slot that it
 /// used for sending.
-pub type LeftSas = BTreeMap<PeerIndex, (Vec<AdoptedSa>, Option<Transmit>)>;
+pub type InheritedSas = BTreeMap<PeerIndex, (Vec<AdoptedSa>, Option<Transmit>)>;
 
 /// What the kernel holds after an attempt.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ApplyOutcome {
     /// The newest attempt that this outcome includes; 0 before the first.
     pub attempt: u64,
-    pub held: BTreeSet<InstalledSa>,
+    pub installed_sas: BTreeSet<InstalledSa>,
     pub local_endpoints: usize,
     pub remote_endpoints: usize,
     /// What differs from the desired data plane, and why.
     pub problems: BTreeSet<Finding>,
     /// Why an endpoint is missing, by its host-side device.
-    pub refused: BTreeMap<String, Message>,
+    pub failed_endpoints: BTreeMap<String, Message>,
     /// The host-side devices of endpoints whose network namespace is gone.
-    pub gone: BTreeSet<String>,
+    pub missing_netns: BTreeSet<String>,
     /// Processes by which endpoints can be reached whose own name leads there no longer, by host-side device.
     pub moved: BTreeMap<String, u32>,
     /// Why a network carries nothing on this host.
@@ -62,10 +62,10 @@ pub struct ApplyOutcome {
     /// The paths to peers that can be probed, each with the largest packet of its containers.
     pub paths: BTreeMap<PathId, u32>,
     /// The peers that have no live outbound SA.
-    pub keyless: BTreeSet<PeerIndex>,
+    pub keyless_peers: BTreeSet<PeerIndex>,
     /// Of all passes so far.
     pub times: Box<PassTimes>,
-    pub maps: Vec<MapUse>,
+    pub maps: Vec<MapUsage>,
 }
 
 /// What the reconciler reports to the node.
@@ -83,47 +83,47 @@ pub enum ReconcilerEvent {
 pub trait DataPath {
     /// Takes over the kernel's objects and returns the SAs that an earlier agent left. The error
     /// tells the operator what to do.
-    fn take_over(&mut self) -> impl Future<Output = Result<LeftSas, Message>>;
+    fn take_over(&mut self) -> impl Future<Output = Result<InheritedSas, Message>>;
 
     /// Makes the kernel equal to `desired`. It stops between two steps once `changes` is closed.
     fn apply(
         &mut self,
         desired: DataPlane,
         changes: &PendingChanges,
-        tell: &mut dyn FnMut(ReconcilerEvent),
+        emit: &mut dyn FnMut(ReconcilerEvent),
     ) -> impl Future<Output = ApplyOutcome>;
 
     /// Returns when [`DataPath::check`] has something to do. The caller may drop the future at any
     /// time.
-    fn due(&mut self) -> impl Future<Output = ()>;
+    fn wait_for_work(&mut self) -> impl Future<Output = ()>;
 
     /// Observes the kernel and repairs it. `None` if no check was due or a new change interrupted
     /// it.
     fn check(
         &mut self,
         changes: &PendingChanges,
-        tell: &mut dyn FnMut(ReconcilerEvent),
+        emit: &mut dyn FnMut(ReconcilerEvent),
     ) -> impl Future<Output = Option<ApplyOutcome>>;
 
     /// Removes every object of this program from the kernel.
     fn clear(&mut self) -> impl Future<Output = Result<(), String>>;
 
     /// Runs last on the thread. The kernel keeps its objects.
-    fn end(&mut self) -> impl Future<Output = ()>;
+    fn shutdown(&mut self) -> impl Future<Output = ()>;
 }
 
 /// The changes that the thread has not taken yet. A new data plane replaces the one before it.
 #[derive(Default)]
 pub struct PendingChanges {
     state: Mutex<PendingState>,
-    new: Notify,
+    notify: Notify,
 }
 
 #[derive(Default)]
 struct PendingState {
     /// The thread takes the data plane without a copy, because it holds keys.
     next: Option<(u64, Box<DataPlane>)>,
-    newest: u64,
+    newest_attempt: u64,
     clear: Option<oneshot::Sender<Result<(), String>>>,
     closed: bool,
 }
@@ -131,17 +131,17 @@ struct PendingState {
 enum PendingChange {
     Apply(u64, Box<DataPlane>),
     Clear(oneshot::Sender<Result<(), String>>),
-    End,
+    Shutdown,
 }
 
 impl PendingChanges {
     /// Replaces the desired data plane. An attempt older than the newest is ignored.
     pub fn apply(&self, attempt: u64, data_plane: Box<DataPlane>) {
         let mut state = self.state();
-        if attempt > state.newest && !state.closed {
-            state.newest = attempt;
+        if attempt > state.newest_attempt && !state.closed {
+            state.newest_attempt = attempt;
             state.next = Some((attempt, data_plane));
-            self.new.notify_one();
+            self.notify.notify_one();
         }
     }
 
@@ -152,51 +152,52 @@ impl PendingChanges {
         if !state.closed {
             state.next = None;
             // No attempt can follow a removal.
-            state.newest = u64::MAX;
+            state.newest_attempt = u64::MAX;
             state.clear = Some(sender);
-            self.new.notify_one();
+            self.notify.notify_one();
         }
         receiver
     }
 
     pub fn close(&self) {
         self.state().closed = true;
-        self.new.notify_one();
+        self.notify.notify_one();
     }
 
-    pub fn closed(&self) -> bool {
+    pub fn is_closed(&self) -> bool {
         self.state().closed
     }
 
     /// Returns when a change waits that the thread has not taken, or when the changes are closed.
     pub async fn superseded(&self) {
         loop {
-            let new = self.new.notified();
+            let notified = self.notify.notified();
             {
                 let state = self.state();
                 if state.closed || state.next.is_some() || state.clear.is_some() {
                     return;
                 }
             }
-            new.await;
+            notified.await;
         }
     }
 
     /// Whether a change waits that takes an endpoint from its container, or is without it.
-    fn lets_go(&self, endpoint: &LocalEndpoint) -> bool {
+    fn is_releasing(&self, endpoint: &LocalEndpoint) -> bool {
         let state = self.state();
         state.next.as_ref().is_some_and(|(_, next)| {
-            let mut kept = next.local_endpoints.iter();
-            !kept.any(|kept| {
-                (kept.vni, kept.mac, &kept.netns) == (endpoint.vni, endpoint.mac, &endpoint.netns)
+            let mut candidates = next.local_endpoints.iter();
+            !candidates.any(|candidates| {
+                (candidates.vni, candidates.mac, &candidates.netns)
+                    == (endpoint.vni, endpoint.mac, &endpoint.netns)
             })
         })
     }
 
-    fn take(&self) -> Option<PendingChange> {
+    fn take_next(&self) -> Option<PendingChange> {
         let mut state = self.state();
         if state.closed {
-            return Some(PendingChange::End);
+            return Some(PendingChange::Shutdown);
         }
         if let Some(done) = state.clear.take() {
             return Some(PendingChange::Clear(done));
@@ -213,19 +214,19 @@ impl PendingChanges {
 /// The thread that applies changes to the kernel and repairs what other software changes.
 pub struct ReconcilerThread {
     pub changes: Arc<PendingChanges>,
-    ended: watch::Receiver<bool>,
+    exited: watch::Receiver<bool>,
 }
 
 impl ReconcilerThread {
     /// Starts the thread and waits until it has taken the kernel over. `path` runs on the thread.
     pub async fn start<P: DataPath>(
         path: impl FnOnce() -> P + Send + 'static,
-    ) -> Result<(Self, LeftSas, Begin), Message> {
+    ) -> Result<(Self, InheritedSas, ReconcilerStarter), Message> {
         let changes = Arc::new(PendingChanges::default());
-        let (found, finding) = oneshot::channel();
-        let (begin, begun) = oneshot::channel();
-        let (end, ended) = watch::channel(false);
-        let own = changes.clone();
+        let (inherited, inherited_rx) = oneshot::channel();
+        let (sink_tx, sink_rx) = oneshot::channel();
+        let (exited_tx, exited) = watch::channel(false);
+        let shared = changes.clone();
         thread::Builder::new()
             .name("data-path".into())
             .spawn(move || {
@@ -233,69 +234,73 @@ impl ReconcilerThread {
                     .enable_all()
                     .build();
                 match runtime {
-                    Ok(runtime) => runtime.block_on(run(path(), &own, found, begun)),
+                    Ok(runtime) => runtime.block_on(run(path(), &shared, inherited, sink_rx)),
                     Err(error) => {
-                        let _gone = found.send(Err(Message::from_display(&error)));
+                        let _ignored = inherited.send(Err(Message::from_display(&error)));
                     }
                 }
                 // The receiver is gone if nobody waits for the end.
-                let _gone = end.send(true);
+                let _ignored = exited_tx.send(true);
             })
             .map_err(|error| format!("cannot start the data plane thread: {error}"))?;
-        let found = finding.await.map_err(|_| {
+        let inherited = inherited_rx.await.map_err(|_| {
             Message::from("the data plane thread exited").with_remedy("check the agent's log")
         })??;
-        Ok((Self { changes, ended }, found, Begin(begin)))
+        Ok((
+            Self { changes, exited },
+            inherited,
+            ReconcilerStarter(sink_tx),
+        ))
     }
 
     /// Ends the thread. The kernel keeps its objects.
     pub async fn stop(&self) {
         self.changes.close();
-        let mut ended = self.ended.clone();
-        let waited = tokio::time::timeout(END, ended.wait_for(|ended| *ended)).await;
+        let mut ended = self.exited.clone();
+        let waited = tokio::time::timeout(STOP_TIMEOUT, ended.wait_for(|ended| *ended)).await;
         if waited.is_err() {
             tracing::warn!(target: LOG, "timed out waiting for the data plane thread to finish its last step");
         }
     }
 }
 
-type Tell = Box<dyn FnMut(ReconcilerEvent) + Send>;
+type EventSink = Box<dyn FnMut(ReconcilerEvent) + Send>;
 
 /// Lets a started [`ReconcilerThread`] take changes, and names the receiver of its events.
-pub struct Begin(oneshot::Sender<Tell>);
+pub struct ReconcilerStarter(oneshot::Sender<EventSink>);
 
-impl Begin {
-    pub fn tell(self, tell: impl FnMut(ReconcilerEvent) + Send + 'static) {
-        let _ended = self.0.send(Box::new(tell));
+impl ReconcilerStarter {
+    pub fn start(self, emit: impl FnMut(ReconcilerEvent) + Send + 'static) {
+        let _ignored = self.0.send(Box::new(emit));
     }
 }
 
 async fn run(
     mut path: impl DataPath,
     changes: &PendingChanges,
-    found: oneshot::Sender<Result<LeftSas, Message>>,
-    begun: oneshot::Receiver<Tell>,
+    inherited: oneshot::Sender<Result<InheritedSas, Message>>,
+    sink_rx: oneshot::Receiver<EventSink>,
 ) {
-    let taken = path.take_over().await;
-    let failed = taken.is_err();
-    if found.send(taken).is_err() || failed {
+    let result = path.take_over().await;
+    let failed = result.is_err();
+    if inherited.send(result).is_err() || failed {
         return;
     }
-    let Ok(mut tell) = begun.await else {
+    let Ok(mut emit) = sink_rx.await else {
         return;
     };
     let mut attempt = 0;
     loop {
-        match changes.take() {
-            Some(PendingChange::End) => break,
+        match changes.take_next() {
+            Some(PendingChange::Shutdown) => break,
             Some(PendingChange::Clear(done)) => {
-                let _gone = done.send(path.clear().await);
+                let _ignored = done.send(path.clear().await);
                 attempt = 0;
             }
             Some(PendingChange::Apply(number, data_plane)) => {
                 attempt = number;
-                let outcome = path.apply(*data_plane, changes, &mut tell).await;
-                tell(ReconcilerEvent::Outcome(ApplyOutcome {
+                let outcome = path.apply(*data_plane, changes, &mut emit).await;
+                emit(ReconcilerEvent::Outcome(ApplyOutcome {
                     attempt,
                     ..outcome
                 }));
@@ -304,13 +309,13 @@ async fn run(
                 biased;
                 () = changes.superseded() => {}
                 // Before the first change there is nothing to check.
-                () = path.due(), if attempt > 0 => {
-                    if let Some(outcome) = path.check(changes, &mut tell).await {
-                        tell(ReconcilerEvent::Outcome(ApplyOutcome { attempt, ..outcome }));
+                () = path.wait_for_work(), if attempt > 0 => {
+                    if let Some(outcome) = path.check(changes, &mut emit).await {
+                        emit(ReconcilerEvent::Outcome(ApplyOutcome { attempt, ..outcome }));
                     }
                 }
             },
         }
     }
-    path.end().await;
+    path.shutdown().await;
 }

@@ -6,24 +6,24 @@ use super::checks::DriftEvent;
 
 /// What a pass was for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Pass {
+pub enum PassKind {
     /// A change was followed by what the kernel held before.
-    Follow,
+    Incremental,
     /// Everything was looked at.
     Check,
 }
 
 /// Passes of one kind since the agent began.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Times {
-    /// Passes up to each of [`Self::LIMITS`] and above the one before, then the longer ones.
-    pub buckets: [u64; Self::LIMITS.len() + 1],
+pub struct DurationHistogram {
+    /// Passes up to each of [`Self::BUCKET_BOUNDS`] and above the one before, then the longer ones.
+    pub buckets: [u64; Self::BUCKET_BOUNDS.len() + 1],
     pub sum: Duration,
 }
 
-impl Times {
+impl DurationHistogram {
     /// From a change of one endpoint to a look at tens of thousands.
-    pub const LIMITS: [Duration; 9] = [
+    pub const BUCKET_BOUNDS: [Duration; 9] = [
         Duration::from_millis(1),
         Duration::from_millis(5),
         Duration::from_millis(10),
@@ -35,10 +35,13 @@ impl Times {
         Duration::from_secs(10),
     ];
 
-    pub fn add(&mut self, took: Duration) {
-        let longer = Self::LIMITS.iter().filter(|limit| took > **limit).count();
-        self.buckets[longer] += 1;
-        self.sum += took;
+    pub fn observe(&mut self, duration: Duration) {
+        let bucket = Self::BUCKET_BOUNDS
+            .iter()
+            .filter(|limit| duration > **limit)
+            .count();
+        self.buckets[bucket] += 1;
+        self.sum += duration;
     }
 
     pub fn count(&self) -> u64 {
@@ -49,22 +52,22 @@ impl Times {
 /// All passes, and what they repaired.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PassTimes {
-    pub follow: Times,
-    pub check: Times,
+    pub incremental: DurationHistogram,
+    pub check: DurationHistogram,
     /// Repairs of what other software changed.
     pub repairs: u64,
 }
 
 impl PassTimes {
-    pub fn add(&mut self, pass: Pass, took: Duration) {
+    pub fn observe(&mut self, pass: PassKind, duration: Duration) {
         match pass {
-            Pass::Follow => self.follow.add(took),
-            Pass::Check => self.check.add(took),
+            PassKind::Incremental => self.incremental.observe(duration),
+            PassKind::Check => self.check.observe(duration),
         }
     }
 
     /// Counts an event if it is a repair.
-    pub fn count(&mut self, event: &DriftEvent) {
+    pub fn count_repair(&mut self, event: &DriftEvent) {
         self.repairs += u64::from(matches!(event, DriftEvent::Repaired(_)));
     }
 }
@@ -74,14 +77,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pass_is_in_the_bucket_whose_limit_it_does_not_exceed() {
+    fn bucket_upper_bounds_are_inclusive() {
         let mut times = PassTimes::default();
         for millis in [0, 1, 2, 10_000, 10_001] {
-            times.add(Pass::Check, Duration::from_millis(millis));
+            times.observe(PassKind::Check, Duration::from_millis(millis));
         }
         assert_eq!(times.check.buckets, [2, 1, 0, 0, 0, 0, 0, 0, 1, 1]);
         assert_eq!(times.check.count(), 5);
         assert_eq!(times.check.sum, Duration::from_millis(20_004));
-        assert_eq!(times.follow, Times::default());
+        assert_eq!(times.incremental, DurationHistogram::default());
     }
 }

@@ -27,21 +27,21 @@ use crate::{
     state::last_desired::LastDesired,
 };
 
-const LONG: Duration = Duration::from_secs(60);
+const EVENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The network namespaces of containers, which end when this is dropped.
 struct Containers(Vec<File>);
 
 impl Containers {
     fn new(number: usize) -> Self {
-        let make = |_| {
-            let made = thread::spawn(|| {
+        let create = |_| {
+            let spawned = thread::spawn(|| {
                 unshare_network().unwrap();
                 File::open("/proc/thread-self/ns/net").unwrap()
             });
-            made.join().unwrap()
+            spawned.join().unwrap()
         };
-        Self((0..number).map(make).collect())
+        Self((0..number).map(create).collect())
     }
 
     fn netns(&self, number: usize) -> NetnsRef {
@@ -73,19 +73,19 @@ fn vni() -> Vni {
 }
 
 fn ip(arguments: &str) -> String {
-    let done = Command::new("ip")
+    let output = Command::new("ip")
         .args(arguments.split(' '))
         .output()
         .unwrap();
-    assert!(done.status.success(), "ip {arguments}: {done:?}");
-    String::from_utf8(done.stdout).unwrap()
+    assert!(output.status.success(), "ip {arguments}: {output:?}");
+    String::from_utf8(output.stdout).unwrap()
 }
 
 /// Node 1 on a wire, with its desired data plane.
-struct Lab {
+struct ReconcilerFixture {
     directories: Directories,
     _files: TempDir,
-    applier: ReconcilerThread,
+    reconciler: ReconcilerThread,
     events: mpsc::Receiver<ReconcilerEvent>,
     attempt: u64,
     desired: DataPlane,
@@ -135,7 +135,7 @@ fn desired(peers: u8) -> DataPlane {
     }
 }
 
-impl Lab {
+impl ReconcilerFixture {
     async fn new(peers: u8) -> Self {
         ip("link add wire0 type veth peer name wire1");
         ip("addr add 198.51.100.1/24 dev wire0");
@@ -154,11 +154,11 @@ impl Lab {
             peers: BTreeMap::new(),
             ..desired.clone()
         };
-        let (applier, events) = start(directories.clone(), empty).await;
+        let (reconciler, events) = start(directories.clone(), empty).await;
         Self {
             directories,
             _files: files,
-            applier,
+            reconciler,
             events,
             attempt: 0,
             desired,
@@ -168,54 +168,60 @@ impl Lab {
     /// Applies the desired data plane and waits for the outcome.
     fn apply(&mut self) -> (ApplyOutcome, Duration) {
         self.attempt += 1;
-        let began = Instant::now();
-        self.applier
+        let started = Instant::now();
+        self.reconciler
             .changes
             .apply(self.attempt, Box::new(self.desired.clone()));
         loop {
-            if let ReconcilerEvent::Outcome(outcome) = self.events.recv_timeout(LONG).unwrap()
+            if let ReconcilerEvent::Outcome(outcome) =
+                self.events.recv_timeout(EVENT_TIMEOUT).unwrap()
                 && outcome.attempt == self.attempt
             {
-                return (outcome, began.elapsed());
+                return (outcome, started.elapsed());
             }
         }
     }
 
-    fn applied(&mut self) -> Duration {
+    fn apply_ok(&mut self) -> Duration {
         let (outcome, took) = self.apply();
-        assert_eq!(outcome.refused, BTreeMap::new(), "{:?}", outcome.problems);
+        assert_eq!(
+            outcome.failed_endpoints,
+            BTreeMap::new(),
+            "{:?}",
+            outcome.problems
+        );
         took
     }
 
     /// Waits for a drift event that contains `what`.
-    fn told(&self, what: &str) {
-        let began = Instant::now();
-        while began.elapsed() < LONG {
-            if let ReconcilerEvent::Drift(told) = self.events.recv_timeout(LONG).unwrap()
-                && told.to_string().contains(what)
+    fn wait_for_drift(&self, expected: &str) {
+        let started = Instant::now();
+        while started.elapsed() < EVENT_TIMEOUT {
+            if let ReconcilerEvent::Drift(event) = self.events.recv_timeout(EVENT_TIMEOUT).unwrap()
+                && event.to_string().contains(expected)
             {
                 return;
             }
         }
-        panic!("not told: {what}");
+        panic!("not told: {expected}");
     }
 
     async fn restart(&mut self) {
-        self.applier.stop().await;
+        self.reconciler.stop().await;
         let empty = DataPlane {
             local_endpoints: Vec::new(),
             remote_endpoints: Default::default(),
             ..self.desired.clone()
         };
-        (self.applier, self.events) = start(self.directories.clone(), empty).await;
+        (self.reconciler, self.events) = start(self.directories.clone(), empty).await;
         self.attempt = 0;
     }
 }
 
-impl Drop for Lab {
+impl Drop for ReconcilerFixture {
     fn drop(&mut self) {
         // A failed test may have left files.
-        let _gone = std::fs::remove_dir_all(&self.directories.pins);
+        let _ignored = std::fs::remove_dir_all(&self.directories.pins);
     }
 }
 
@@ -227,13 +233,13 @@ async fn start(
         HostDataPath::new(directories, empty, ProbeNetns::default())
     })
     .await;
-    let (applier, found, begin) = started.unwrap_or_else(|error| panic!("{error}"));
-    assert_eq!(found, LeftSas::new());
+    let (reconciler, inherited, starter) = started.unwrap_or_else(|error| panic!("{error}"));
+    assert_eq!(inherited, InheritedSas::new());
     let (sender, events) = mpsc::channel();
-    begin.tell(move |told| {
-        let _gone = sender.send(told);
+    starter.start(move |event| {
+        let _ignored = sender.send(event);
     });
-    (applier, events)
+    (reconciler, events)
 }
 
 fn device(endpoint: &LocalEndpoint) -> String {
@@ -256,45 +262,45 @@ fn pins(directory: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
-fn an_endpoint_is_let_go_when_what_waits_has_it_elsewhere_or_not_at_all() {
+fn pending_change_releases_moved_or_removed_endpoint() {
     let containers = Containers(vec![File::open("/dev/null").unwrap()]);
     let [web, db] = [0, 1].map(|number| containers.endpoint(number));
     let changes = PendingChanges::default();
-    assert!(!changes.lets_go(&web));
-    let wanted = |attempt, local_endpoints: &[&LocalEndpoint]| {
+    assert!(!changes.is_releasing(&web));
+    let submit = |attempt, local_endpoints: &[&LocalEndpoint]| {
         let next = DataPlane {
             local_endpoints: local_endpoints.iter().copied().cloned().collect(),
             ..desired(0)
         };
         changes.apply(attempt, Box::new(next));
-        [&web, &db].map(|endpoint| changes.lets_go(endpoint))
+        [&web, &db].map(|endpoint| changes.is_releasing(endpoint))
     };
-    assert_eq!(wanted(1, &[&web, &db]), [false, false]);
-    assert_eq!(wanted(2, &[&db]), [true, false]);
-    let taken = LocalEndpoint {
+    assert_eq!(submit(1, &[&web, &db]), [false, false]);
+    assert_eq!(submit(2, &[&db]), [true, false]);
+    let moved = LocalEndpoint {
         netns: NetnsRef::Runtime(db.mac),
         ..db.clone()
     };
-    assert_eq!(wanted(3, &[&web, &taken]), [false, true]);
+    assert_eq!(submit(3, &[&web, &moved]), [false, true]);
 }
 
 #[test]
-fn the_kernel_follows_is_repaired_taken_over_and_cleared() {
+fn reconciler_applies_repairs_takes_over_and_clears() {
     in_namespace(async {
         // No peer, and so no endpoint for probes, whose namespace only an agent has.
-        let mut lab = Lab::new(0).await;
+        let mut fixture = ReconcilerFixture::new(0).await;
         let containers = Containers::new(2);
         let (first, second) = (containers.endpoint(0), containers.endpoint(1));
-        lab.desired.local_endpoints = vec![first.clone()];
-        lab.applied();
+        fixture.desired.local_endpoints = vec![first.clone()];
+        fixture.apply_ok();
         ip(&format!("link show {}", device(&first)));
-        lab.desired.local_endpoints.push(second.clone());
-        lab.applied();
+        fixture.desired.local_endpoints.push(second.clone());
+        fixture.apply_ok();
         ip(&format!("link show {}", device(&second)));
 
         ip(&format!("link del {}", device(&second)));
-        lab.told("alarm: ");
-        lab.told("repaired: ");
+        fixture.wait_for_drift("alarm: ");
+        fixture.wait_for_drift("repaired: ");
         ip(&format!("link show {}", device(&second)));
 
         // An endpoint that cannot be made is reported and does not affect the others.
@@ -302,53 +308,59 @@ fn the_kernel_follows_is_repaired_taken_over_and_cleared() {
             netns: NetnsRef::Name("no-such-namespace".into()),
             ..containers.endpoint(5)
         };
-        lab.desired.local_endpoints.push(missing.clone());
-        let (outcome, _) = lab.apply();
+        fixture.desired.local_endpoints.push(missing.clone());
+        let (outcome, _) = fixture.apply();
         assert_eq!(
-            outcome.refused.keys().collect::<Vec<_>>(),
+            outcome.failed_endpoints.keys().collect::<Vec<_>>(),
             [&device(&missing)],
             "{:?}",
             outcome.problems
         );
-        lab.desired.local_endpoints.pop();
-        lab.applied();
+        fixture.desired.local_endpoints.pop();
+        fixture.apply_ok();
 
         // The record holds the desired data plane, and the next agent takes over without a change.
-        lab.restart().await;
-        let record = LastDesired::read(&lab.directories.run).unwrap().unwrap();
-        assert_eq!(record.desired().unwrap(), lab.desired);
+        fixture.restart().await;
+        let record = LastDesired::read(&fixture.directories.run)
+            .unwrap()
+            .unwrap();
+        assert_eq!(record.desired().unwrap(), fixture.desired);
         ip(&format!("link show {}", device(&first)));
         let index = ip(&format!("-o link show {}", device(&first)));
-        lab.applied();
+        fixture.apply_ok();
         assert_eq!(ip(&format!("-o link show {}", device(&first))), index);
 
-        lab.desired.local_endpoints.remove(0);
-        lab.applied();
+        fixture.desired.local_endpoints.remove(0);
+        fixture.apply_ok();
         assert!(!ip("-o link").contains(&device(&first)));
 
-        lab.applier.changes.clear().await.unwrap().unwrap();
-        lab.applier.stop().await;
+        fixture.reconciler.changes.clear().await.unwrap().unwrap();
+        fixture.reconciler.stop().await;
         assert!(!ip("-o link").contains("ovl"), "{}", ip("-o link"));
-        assert_eq!(pins(&lab.directories.pins), Vec::<PathBuf>::new());
-        assert!(LastDesired::read(&lab.directories.run).unwrap().is_none());
+        assert_eq!(pins(&fixture.directories.pins), Vec::<PathBuf>::new());
+        assert!(
+            LastDesired::read(&fixture.directories.run)
+                .unwrap()
+                .is_none()
+        );
     });
 }
 
 /// Other nodes refuse connections to a backend whose node does not answer probes.
 #[test]
-fn probe_endpoints_are_created_by_the_second_pass_on_an_idle_and_on_a_busy_node() {
+fn second_pass_creates_probe_endpoints_on_idle_and_busy_node() {
     for is_busy in [false, true] {
         in_namespace(async move {
-            let mut lab = Lab::new(1).await;
+            let mut fixture = ReconcilerFixture::new(1).await;
             let containers = Containers::new(2);
-            lab.desired.local_endpoints = vec![containers.endpoint(0)];
-            let (first, _) = lab.apply();
+            fixture.desired.local_endpoints = vec![containers.endpoint(0)];
+            let (first, _) = fixture.apply();
             assert_eq!(first.paths, BTreeMap::new(), "the first attach waited");
             let second = if is_busy {
-                lab.desired.local_endpoints.push(containers.endpoint(1));
-                lab.apply().0
+                fixture.desired.local_endpoints.push(containers.endpoint(1));
+                fixture.apply().0
             } else {
-                let events = std::iter::from_fn(|| lab.events.recv_timeout(LONG).ok());
+                let events = std::iter::from_fn(|| fixture.events.recv_timeout(EVENT_TIMEOUT).ok());
                 let mut outcomes = events.filter_map(|event| match event {
                     ReconcilerEvent::Outcome(outcome) => Some(outcome),
                     _ => None,
@@ -358,18 +370,18 @@ fn probe_endpoints_are_created_by_the_second_pass_on_an_idle_and_on_a_busy_node(
                 second
             };
             assert_eq!(second.paths.len(), 1, "{:?}", second.problems);
-            lab.applier.changes.clear().await.unwrap().unwrap();
-            lab.applier.stop().await;
+            fixture.reconciler.changes.clear().await.unwrap().unwrap();
+            fixture.reconciler.stop().await;
         });
     }
 }
 
 /// Prints the percentiles of `times`, which come at the end of a run.
-fn figures(what: &str, times: &mut [Duration]) -> Duration {
+fn print_percentiles(label: &str, times: &mut [Duration]) -> Duration {
     times.sort_unstable();
     let at = |share: usize| times[(times.len() - 1) * share / 100];
     println!(
-        "{what}: median {:?}, 99 % {:?}, longest {:?}",
+        "{label}: median {:?}, 99 % {:?}, longest {:?}",
         at(50),
         at(99),
         at(100)
@@ -381,28 +393,30 @@ fn figures(what: &str, times: &mut [Duration]) -> Duration {
 /// minute.
 #[test]
 #[ignore = "a measurement: cargo test --release -p overlay-agent --lib figures_of -- --ignored --nocapture"]
-fn figures_of_attaching_and_of_many_remote_endpoints() {
+fn benchmark_attach_latency_with_many_remote_endpoints() {
     in_namespace(async {
         const ENDPOINTS: usize = 1000;
         const REMOTE: usize = 50_000;
         const PEERS: usize = 50;
-        let mut lab = Lab::new(PEERS as u8).await;
+        let mut fixture = ReconcilerFixture::new(PEERS as u8).await;
         let containers = Containers::new(250);
-        lab.applied();
-        let attach = |lab: &mut Lab, numbers: std::ops::Range<usize>| -> Vec<Duration> {
-            numbers
-                .map(|number| {
-                    lab.desired
-                        .local_endpoints
-                        .push(containers.endpoint(number));
-                    lab.applied()
-                })
-                .collect()
-        };
-        let mut filling = attach(&mut lab, 0..ENDPOINTS - 200);
-        figures("attach, up to 800 endpoints", &mut filling);
-        let mut full = attach(&mut lab, ENDPOINTS - 200..ENDPOINTS);
-        let slowest = figures("attach, 800 to 1,000 endpoints", &mut full);
+        fixture.apply_ok();
+        let attach =
+            |fixture: &mut ReconcilerFixture, numbers: std::ops::Range<usize>| -> Vec<Duration> {
+                numbers
+                    .map(|number| {
+                        fixture
+                            .desired
+                            .local_endpoints
+                            .push(containers.endpoint(number));
+                        fixture.apply_ok()
+                    })
+                    .collect()
+            };
+        let mut filling = attach(&mut fixture, 0..ENDPOINTS - 200);
+        print_percentiles("attach, up to 800 endpoints", &mut filling);
+        let mut full = attach(&mut fixture, ENDPOINTS - 200..ENDPOINTS);
+        let slowest = print_percentiles("attach, 800 to 1,000 endpoints", &mut full);
 
         let many = (0..REMOTE).map(|number| {
             let [high, low] = u16::try_from(number).unwrap().to_be_bytes();
@@ -414,15 +428,15 @@ fn figures_of_attaching_and_of_many_remote_endpoints() {
                 addresses: [ip.into()].into(),
             }
         });
-        lab.desired.remote_endpoints = many.collect();
-        let took = lab.applied();
+        fixture.desired.remote_endpoints = many.collect();
+        let took = fixture.apply_ok();
         println!("{REMOTE} remote endpoints at once: {took:?}");
-        let mut beside = attach(&mut lab, ENDPOINTS..ENDPOINTS + 100);
-        figures("attach beside 50,000 remote endpoints", &mut beside);
-        lab.desired.remote_endpoints = Default::default();
-        println!("and out again: {:?}", lab.applied());
-        lab.applier.changes.clear().await.unwrap().unwrap();
-        lab.applier.stop().await;
+        let mut with_remote = attach(&mut fixture, ENDPOINTS..ENDPOINTS + 100);
+        print_percentiles("attach beside 50,000 remote endpoints", &mut with_remote);
+        fixture.desired.remote_endpoints = Default::default();
+        println!("and out again: {:?}", fixture.apply_ok());
+        fixture.reconciler.changes.clear().await.unwrap().unwrap();
+        fixture.reconciler.stop().await;
         if !cfg!(debug_assertions) {
             assert!(slowest <= Duration::from_millis(50), "{slowest:?}");
             assert!(took <= Duration::from_secs(1), "{took:?}");

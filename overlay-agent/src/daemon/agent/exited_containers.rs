@@ -33,7 +33,7 @@ impl NamespaceWatcher {
                 }
                 let (gone, moved) = {
                     let outcome = outcomes.borrow_and_update();
-                    (outcome.gone.clone(), outcome.moved.clone())
+                    (outcome.missing_netns.clone(), outcome.moved.clone())
                 };
                 for endpoint in node.endpoints() {
                     if let Some(process) = moved.get(&host_device(&endpoint)) {
@@ -56,7 +56,7 @@ impl NamespaceWatcher {
         let mut exited = runtime.endpoints();
         exited.retain(|endpoint| gone.contains(&host_device(endpoint)));
         tokio::time::sleep(DETACH_GRACE_PERIOD).await;
-        let still_gone = runtime.outcomes().borrow().gone.clone();
+        let still_gone = runtime.outcomes().borrow().missing_netns.clone();
         for endpoint in exited {
             let device = host_device(&endpoint);
             // Somebody may have detached it meanwhile, and attached the next container under its name.

@@ -15,7 +15,7 @@ use super::{
     readings::Readings,
     samples::{Sample, Value, samples},
 };
-use crate::reconciler::pass_times::Times;
+use crate::reconciler::pass_times::DurationHistogram;
 
 /// Readings as a source of metrics.
 #[derive(Debug)]
@@ -75,8 +75,10 @@ fn labels<'a>(family: &'static MetricFamily, sample: &Sample<'a>) -> Vec<(&'stat
     family.labels.iter().copied().zip(values).collect()
 }
 
-fn buckets(times: &Times) -> Vec<(f64, u64)> {
-    let limits = Times::LIMITS.iter().map(|limit| limit.as_secs_f64());
+fn buckets(times: &DurationHistogram) -> Vec<(f64, u64)> {
+    let limits = DurationHistogram::BUCKET_BOUNDS
+        .iter()
+        .map(|limit| limit.as_secs_f64());
     let limits = limits.chain([f64::INFINITY]);
     limits.zip(times.buckets).collect()
 }

@@ -6,14 +6,14 @@ use super::{
     families::{self as f, MetricFamily},
     readings::{NodeReadings, PeerReading, Readings},
 };
-use crate::reconciler::pass_times::Times;
+use crate::reconciler::pass_times::DurationHistogram;
 
 /// A value of a family.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Value {
     Counter(u64),
     Gauge(f64),
-    Histogram(Times),
+    Histogram(DurationHistogram),
     Info,
 }
 
@@ -121,7 +121,7 @@ impl<'a> Builder<'a> {
         self.add_services(node);
         self.add_keys(node);
         let times = &node.reconciler.times;
-        let passes = [("follow", times.follow), ("check", times.check)];
+        let passes = [("follow", times.incremental), ("check", times.check)];
         let passes = passes.into_iter();
         self.add_all(
             &f::PASSES,

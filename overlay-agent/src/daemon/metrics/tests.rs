@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use rustix::time::{ClockId, clock_gettime};
 
 use super::{TextFormat, exposition::encode_metrics, families, readings::*, samples::samples};
-use crate::reconciler::pass_times::{Pass, PassTimes};
+use crate::reconciler::pass_times::{PassKind, PassTimes};
 
 const FORMATS: [TextFormat; 2] = [TextFormat::OpenMetrics, TextFormat::Prometheus];
 
@@ -19,7 +19,7 @@ fn full_readings(peers: usize) -> Readings {
         received_bytes: 4,
     };
     let mut times = PassTimes::default();
-    times.add(Pass::Check, Duration::from_millis(70));
+    times.observe(PassKind::Check, Duration::from_millis(70));
     let path = |network| PathReading {
         network,
         up: Some(true),

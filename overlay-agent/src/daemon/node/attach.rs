@@ -201,7 +201,7 @@ impl EndpointAttacher {
             false => AttachError::Timeout { name: name() },
         })?;
         let device = host_device_name(endpoint.vni, endpoint.mac);
-        match outcome.refused.get(&device) {
+        match outcome.failed_endpoints.get(&device) {
             None => Ok(()),
             Some(reason) => Err(AttachError::Kernel {
                 name: name(),

@@ -188,7 +188,7 @@ impl BackendMonitor {
                 _ = ticks.tick() => {
                     let outcome = self.machine.outcome();
                     let paths = self.machine.look(|machine| machine.backend_paths()).into_iter().filter_map(|path| {
-                        let is_closed = path.kind == PathKind::Encrypted && outcome.keyless.contains(&path.peer);
+                        let is_closed = path.kind == PathKind::Encrypted && outcome.keyless_peers.contains(&path.peer);
                         (is_closed || outcome.paths.contains_key(&path)).then_some((path, is_closed))
                     });
                     let round = health.next_round(&paths.collect());

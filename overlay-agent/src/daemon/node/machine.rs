@@ -212,7 +212,7 @@ impl SharedMachine {
         match event {
             ReconcilerEvent::Outcome(outcome) => {
                 self.with(|machine, now, rng| {
-                    machine.handle_applied(outcome.attempt, &outcome.held, now, rng);
+                    machine.handle_applied(outcome.attempt, &outcome.installed_sas, now, rng);
                 });
                 let before = self.outcome.send_replace(Arc::new(outcome));
                 let now = self.outcome.borrow().clone();
@@ -224,7 +224,7 @@ impl SharedMachine {
                 }
             }
             // The outcome contains the problems.
-            ReconcilerEvent::Drift(DriftEvent::Problem(_) | DriftEvent::Gone(_)) => {}
+            ReconcilerEvent::Drift(DriftEvent::Problem(_) | DriftEvent::Resolved(_)) => {}
             ReconcilerEvent::Drift(DriftEvent::Routine(text)) => {
                 tracing::debug!(target: LOG, "{text}");
             }
@@ -353,7 +353,7 @@ impl SharedMachine {
     /// Why the endpoint of this network and host-side device carries nothing; `None` if it does.
     pub fn problem_of(&self, vni: Vni, device: &str) -> Option<Message> {
         let outcome = self.outcome.borrow();
-        let refused = outcome.refused.get(device);
+        let refused = outcome.failed_endpoints.get(device);
         refused.or_else(|| outcome.closed.get(&vni)).cloned()
     }
 

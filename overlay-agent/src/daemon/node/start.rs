@@ -361,7 +361,7 @@ impl NodeRuntime {
             stop,
         });
         let weak = Arc::downgrade(&node.machine);
-        begin.tell(move |event| {
+        begin.start(move |event| {
             if let Some(machine) = weak.upgrade() {
                 machine.on_reconciler_event(event);
             }

@@ -118,7 +118,7 @@ impl NodeRuntime {
             .filter_map(|(peer, ..)| sends(peer))
             .collect();
         let mut sas: BTreeMap<PeerIndex, usize> = BTreeMap::new();
-        for (peer, ..) in &outcome.held {
+        for (peer, ..) in &outcome.installed_sas {
             *sas.entry(*peer).or_default() += 1;
         }
         let membership = member.gossip().membership();

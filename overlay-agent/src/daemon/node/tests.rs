@@ -73,7 +73,7 @@ use crate::{
         tls::{Tls, TlsIdentity},
     },
     kernel::{host::Directories, probe_netns::ProbeNetns},
-    reconciler::{ApplyOutcome, DataPath, LeftSas, PendingChanges, ReconcilerEvent},
+    reconciler::{ApplyOutcome, DataPath, InheritedSas, PendingChanges, ReconcilerEvent},
     state::{last_desired::Record, manager::ManagerFiles, membership::MembershipFiles},
 };
 
@@ -141,10 +141,10 @@ impl FakeKernel {
             })
             .collect();
         let outcome = ApplyOutcome {
-            held: self.sas.keys().copied().collect(),
+            installed_sas: self.sas.keys().copied().collect(),
             local_endpoints: plan.local_endpoints.len(),
             remote_endpoints: plan.remote_endpoints.len(),
-            refused: rejected,
+            failed_endpoints: rejected,
             ..ApplyOutcome::default()
         };
         self.plan = Some(plan);
@@ -164,9 +164,9 @@ impl FakeDataPath {
 }
 
 impl DataPath for FakeDataPath {
-    async fn take_over(&mut self) -> Result<LeftSas, overlay_core::diagnostic::Message> {
+    async fn take_over(&mut self) -> Result<InheritedSas, overlay_core::diagnostic::Message> {
         let kernel = self.kernel();
-        let mut found = LeftSas::new();
+        let mut found = InheritedSas::new();
         for ((peer, ..), (_, sa)) in &kernel.sas {
             let adopted = AdoptedSa {
                 direction: sa.direction,
@@ -194,7 +194,7 @@ impl DataPath for FakeDataPath {
         self.kernel().apply(desired)
     }
 
-    async fn due(&mut self) {
+    async fn wait_for_work(&mut self) {
         std::future::pending().await
     }
 
@@ -214,7 +214,7 @@ impl DataPath for FakeDataPath {
         Ok(())
     }
 
-    async fn end(&mut self) {}
+    async fn shutdown(&mut self) {}
 }
 
 /// The managers' log, and the authority that issues certificates.

@@ -132,8 +132,8 @@ async fn check(reconciler: &mut Reconciler) -> Result<()> {
 pub async fn follow(reconciler: &mut Reconciler, desired: &DataPlane) -> Result<Duration> {
     let desired = desired.clone();
     let began = Instant::now();
-    reconciler.want(desired);
-    let report = reconciler.follow(|| false, &mut |_| {}).await?;
+    reconciler.set_desired(desired);
+    let report = reconciler.apply_incremental(|| false, &mut |_| {}).await?;
     let took = began.elapsed();
     let report = report
         .context("the reconciler must read the kernel's state before it can apply changes")?;

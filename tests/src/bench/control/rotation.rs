@@ -168,7 +168,7 @@ async fn run(
         bench.phase("4 check", &mut desired, 0).await?;
         let held = bench
             .reconciler
-            .left()
+            .known_objects()
             .context("the reconciler has not read the kernel's state")?;
         ensure!(
             held.states.len() == 2 * sas,
@@ -191,7 +191,7 @@ impl Bench {
         let used = self.beside.used_keys()?;
         let left = self
             .reconciler
-            .left()
+            .known_objects()
             .context("the reconciler has not read the kernel's state")?;
         let began = Instant::now();
         let plan =
@@ -209,8 +209,11 @@ impl Bench {
         let (user, system) = cpu()?;
         let began = Instant::now();
         if sas > 0 {
-            self.reconciler.want(wanted);
-            let report = self.reconciler.follow(|| false, &mut |_| {}).await?;
+            self.reconciler.set_desired(wanted);
+            let report = self
+                .reconciler
+                .apply_incremental(|| false, &mut |_| {})
+                .await?;
             let report = report.context(
                 "the reconciler must read the kernel's state before it can apply changes",
             )?;
@@ -220,7 +223,7 @@ impl Bench {
                 "{does}: {:?}, {problem:?}",
                 report.failed.first()
             );
-            self.reconciler.forget_keys();
+            self.reconciler.erase_keys();
         } else {
             let done = self.check().await?;
             ensure!(done == 0, "the check ran {done} steps, expected none");

@@ -19,39 +19,43 @@ use overlay_ebpf::abi::{
     VtepRole,
 };
 
-use super::LeftSas;
+use super::InheritedSas;
 use crate::kernel::xfrm;
 
 /// The SAs among the objects in `left`. `vteps` adds addresses of peers to those in the map
 /// `vteps`.
-pub fn held(left: &Objects, vteps: &BTreeMap<PeerIndex, IpAddr>) -> BTreeSet<InstalledSa> {
-    let found = Lookup::new(left, vteps);
-    left.maps
+pub fn list_installed(
+    objects: &Objects,
+    vteps: &BTreeMap<PeerIndex, IpAddr>,
+) -> BTreeSet<InstalledSa> {
+    let index = SaIndex::new(objects, vteps);
+    objects
+        .maps
         .sas
         .iter()
         .filter_map(|(key, sa)| {
-            found.state(key, sa)?;
-            let sa = adopted(sa)?;
-            Some((sa.0, slot_of(&sa.1), sa.1.lane))
+            index.find_state(key, sa)?;
+            let sa = parse_entry(sa)?;
+            Some((sa.0, slot_key(&sa.1), sa.1.lane))
         })
         .collect()
 }
 
 /// The SAs that an earlier agent left, with the epoch and slot that it used for sending to each
 /// peer.
-pub fn found(left: &Objects) -> LeftSas {
-    let lookup = Lookup::new(left, &BTreeMap::new());
-    let mut found = LeftSas::new();
-    for (key, sa) in &left.maps.sas {
-        if lookup.state(key, sa).is_some()
-            && let Some((peer, sa)) = adopted(sa)
+pub fn list_adoptable(objects: &Objects) -> InheritedSas {
+    let index = SaIndex::new(objects, &BTreeMap::new());
+    let mut adoptable = InheritedSas::new();
+    for (key, sa) in &objects.maps.sas {
+        if index.find_state(key, sa).is_some()
+            && let Some((peer, sa)) = parse_entry(sa)
         {
-            found.entry(peer).or_default().0.push(sa);
+            adoptable.entry(peer).or_default().0.push(sa);
         }
     }
-    for (key, entry) in &left.maps.peers {
+    for (key, entry) in &objects.maps.peers {
         if let Ok(peer) = PeerIndex::new(key.peer)
-            && let Some((_, transmit)) = found.get_mut(&peer)
+            && let Some((_, transmit)) = adoptable.get_mut(&peer)
             && entry.tx.lanes > 0
         {
             *transmit = Some(Transmit {
@@ -61,25 +65,25 @@ pub fn found(left: &Objects) -> LeftSas {
             });
         }
     }
-    found
+    adoptable
 }
 
 /// What the SAs of each slot have carried: the sum of the bytes of its lanes, and their largest
 /// sequence number.
 pub fn usage(
-    left: &Objects,
+    objects: &Objects,
     used: &BTreeMap<StateKey, xfrm::Usage>,
 ) -> BTreeMap<(PeerIndex, SlotKey), SaUsage> {
-    let lookup = Lookup::new(left, &BTreeMap::new());
+    let index = SaIndex::new(objects, &BTreeMap::new());
     let mut out: BTreeMap<(PeerIndex, SlotKey), SaUsage> = BTreeMap::new();
-    for (key, sa) in &left.maps.sas {
-        let (Some(state), Some((peer, sa))) = (lookup.state(key, sa), adopted(sa)) else {
+    for (key, sa) in &objects.maps.sas {
+        let (Some(state), Some((peer, sa))) = (index.find_state(key, sa), parse_entry(sa)) else {
             continue;
         };
         let Some(used) = used.get(state) else {
             continue;
         };
-        let slot = out.entry((peer, slot_of(&sa))).or_insert(SaUsage {
+        let slot = out.entry((peer, slot_key(&sa))).or_insert(SaUsage {
             sequence: 0,
             bytes: 0,
         });
@@ -93,7 +97,7 @@ pub fn usage(
     out
 }
 
-fn slot_of(sa: &AdoptedSa) -> SlotKey {
+fn slot_key(sa: &AdoptedSa) -> SlotKey {
     SlotKey {
         direction: sa.direction,
         slot: sa.slot,
@@ -101,7 +105,7 @@ fn slot_of(sa: &AdoptedSa) -> SlotKey {
 }
 
 /// The peer and the SA of an entry in the map `sas`; `None` if no agent can have written it.
-fn adopted(sa: &SecurityAssociation) -> Option<(PeerIndex, AdoptedSa)> {
+fn parse_entry(sa: &SecurityAssociation) -> Option<(PeerIndex, AdoptedSa)> {
     let adopted = AdoptedSa {
         direction: match sa.direction {
             SaDirection::Out => Direction::Out,
@@ -117,25 +121,25 @@ fn adopted(sa: &SecurityAssociation) -> Option<(PeerIndex, AdoptedSa)> {
 }
 
 /// The XFRM states by SPI, and the VTEPs of each peer.
-struct Lookup<'a> {
+struct SaIndex<'a> {
     states: BTreeMap<u32, Vec<(&'a StateKey, StateMode)>>,
     vteps: BTreeMap<u32, BTreeSet<IpAddr>>,
 }
 
-impl<'a> Lookup<'a> {
-    fn new(left: &'a Objects, known: &BTreeMap<PeerIndex, IpAddr>) -> Self {
+impl<'a> SaIndex<'a> {
+    fn new(objects: &'a Objects, known: &BTreeMap<PeerIndex, IpAddr>) -> Self {
         let mut states: BTreeMap<u32, Vec<_>> = BTreeMap::new();
-        for (key, state) in &left.states {
+        for (key, state) in &objects.states {
             states
                 .entry(key.spi.get())
                 .or_default()
                 .push((key, state.mode));
         }
         let mut vteps: BTreeMap<u32, BTreeSet<IpAddr>> = BTreeMap::new();
-        for (key, vtep) in &left.maps.vteps {
+        for (key, vtep) in &objects.maps.vteps {
             if vtep.role == VtepRole::Remote {
-                let of_peer = vteps.entry(vtep.peer).or_default();
-                of_peer.insert(from_mapped_bytes(&key.address));
+                let peer_vteps = vteps.entry(vtep.peer).or_default();
+                peer_vteps.insert(from_mapped_bytes(&key.address));
             }
         }
         for (peer, vtep) in known {
@@ -146,14 +150,14 @@ impl<'a> Lookup<'a> {
 
     /// The XFRM state of an entry. A sender uses one SPI for all its peers, so the destination
     /// tells its outbound states apart. If the peer's address is unknown, any destination matches.
-    fn state(
+    fn find_state(
         &self,
         key: &SecurityAssociationKey,
         sa: &SecurityAssociation,
     ) -> Option<&'a StateKey> {
         let states = self.states.get(&key.spi)?;
         let vteps = self.vteps.get(&sa.peer);
-        let is_it = |(state, mode): &&(&StateKey, StateMode)| match sa.direction {
+        let is_match = |(state, mode): &&(&StateKey, StateMode)| match sa.direction {
             SaDirection::Out => {
                 *mode == StateMode::Transport
                     && vteps.is_none_or(|vteps| vteps.contains(&state.destination))
@@ -163,7 +167,7 @@ impl<'a> Lookup<'a> {
                     && vteps.is_none_or(|vteps| vteps.contains(&state.source))
             }
         };
-        states.iter().find(is_it).map(|(state, _)| *state)
+        states.iter().find(is_match).map(|(state, _)| *state)
     }
 }
 
@@ -187,39 +191,39 @@ mod tests {
         kernel.objects
     }
 
-    fn wanted(desired: &DataPlane) -> BTreeSet<InstalledSa> {
-        let sas = |(peer, of): (&PeerIndex, &overlay_core::dataplane::desired::Peer)| {
+    fn desired_sas(desired: &DataPlane) -> BTreeSet<InstalledSa> {
+        let sas = |(peer, config): (&PeerIndex, &overlay_core::dataplane::desired::Peer)| {
             let peer = *peer;
             let name = move |sa: &overlay_core::dataplane::desired::SecurityAssociation| {
                 let (direction, slot) = (sa.direction, sa.slot);
                 (peer, SlotKey { direction, slot }, sa.lane)
             };
-            of.sas.iter().map(name).collect::<Vec<_>>()
+            config.sas.iter().map(name).collect::<Vec<_>>()
         };
         desired.peers.iter().flat_map(sas).collect()
     }
 
     #[test]
-    fn what_was_installed_is_held_and_found_again_but_for_what_was_lost() {
+    fn installed_sas_are_listed_unless_xfrm_state_is_missing() {
         let desired = example();
         let mut objects = applied(&desired);
-        let all = wanted(&desired);
+        let all = desired_sas(&desired);
         assert!(!all.is_empty());
-        assert_eq!(held(&objects, &BTreeMap::new()), all);
-        let again = found(&objects);
+        assert_eq!(list_installed(&objects, &BTreeMap::new()), all);
+        let again = list_adoptable(&objects);
         for (peer, (sas, transmit)) in &again {
             assert_eq!(sas.len(), desired.peers[peer].sas.len());
             assert_eq!(*transmit, desired.peers[peer].transmit);
         }
         let lost = *objects.states.keys().next().unwrap();
         objects.states.remove(&lost);
-        let still = held(&objects, &BTreeMap::new());
-        assert_eq!(still.len(), all.len() - 1);
-        assert!(still.is_subset(&all));
+        let remaining = list_installed(&objects, &BTreeMap::new());
+        assert_eq!(remaining.len(), all.len() - 1);
+        assert!(remaining.is_subset(&all));
     }
 
     #[test]
-    fn usage_is_of_slots() {
+    fn usage_is_aggregated_per_slot() {
         let desired = example();
         let objects = applied(&desired);
         let used: BTreeMap<_, _> = objects

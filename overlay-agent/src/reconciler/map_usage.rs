@@ -5,18 +5,18 @@ use overlay_ebpf::abi::{BackendKey, ServiceKey, map};
 
 /// A map, its entries, and how many it can have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct MapUse {
+pub struct MapUsage {
     pub map: &'static str,
     pub entries: usize,
     pub capacity: u32,
 }
 
 /// Every map that fills with the cluster; none before they are loaded.
-pub fn map_use(left: &Objects) -> Vec<MapUse> {
-    let Some(sizes) = left.programs else {
+pub fn map_usage(objects: &Objects) -> Vec<MapUsage> {
+    let Some(sizes) = objects.programs else {
         return Vec::new();
     };
-    let maps = &left.maps;
+    let maps = &objects.maps;
     [
         (map::NETWORKS, maps.networks.len(), sizes.networks),
         (map::LOCAL_PORTS, maps.local_ports.len(), sizes.local_ports),
@@ -34,7 +34,7 @@ pub fn map_use(left: &Objects) -> Vec<MapUse> {
             BackendKey::MOST as u32 / 2,
         ),
     ]
-    .map(|(map, entries, capacity)| MapUse {
+    .map(|(map, entries, capacity)| MapUsage {
         map,
         entries,
         capacity,
