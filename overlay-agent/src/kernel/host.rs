@@ -188,12 +188,12 @@ impl Host {
 
     /// Records new keys as those of a cluster's epochs, not of a keys file.
     pub const fn use_epoch_ledger(&mut self) {
-        self.ledger.are_of_epochs();
+        self.ledger.use_epoch_files();
     }
 
     /// Tells the ledger of used keys that no SA of the oldest epoch is desired any more.
     pub fn retire_epoch(&self) -> Result<(), HostError> {
-        Ok(self.ledger.end_epoch()?)
+        Ok(self.ledger.retire_epoch()?)
     }
 
     /// Takes over the loaded programs, so that only this process may change them. If none are

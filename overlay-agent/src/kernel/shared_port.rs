@@ -25,7 +25,7 @@ pub(super) async fn detect(
 ) -> Result<Option<SharedPort>, HostError> {
     let others = foreign_vxlan_devices(devices, port);
     let known = SharedPorts::new(&host.directories.state);
-    if known.has(port)? {
+    if known.contains(port)? {
         return Ok(Some(SharedPort { devices: others }));
     }
     if others.is_empty() && !has_foreign_socket(&host.rtnl, port).await? {
@@ -91,5 +91,5 @@ pub async fn describe_other_users(port: u16) -> Result<Vec<String>, HostError> {
 
 /// Forgets all shared ports.
 pub(super) fn clear(state: &Path) -> Result<(), HostError> {
-    Ok(SharedPorts::new(state).remove()?)
+    Ok(SharedPorts::new(state).clear()?)
 }

@@ -17,7 +17,7 @@ pub(super) fn set(originals: &OriginalSysctls, path: &str, value: &str) -> Resul
     } else {
         overwritten_by(path)?
     };
-    originals.remember(path, &original, overwritten)?;
+    originals.save(path, &original, overwritten)?;
     Ok(write(path, value)?)
 }
 
@@ -39,5 +39,5 @@ pub(super) fn restore(originals: &OriginalSysctls, path: &str) -> Result<(), Hos
             write(&path, &value)?;
         }
     }
-    Ok(originals.forget(path)?)
+    Ok(originals.remove(path)?)
 }

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, net::IpAddr, path::Path};
 use overlay_ebpf::abi::Vni;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use super::{FORMAT, StateError, atomic_file, check_format};
+use super::{FORMAT_VERSION, StateError, atomic_file, check_format};
 
 /// In the directory that outlives a reboot, as the engine's networks do.
 pub const NETWORKS: &str = "engine-networks.json";
@@ -57,7 +57,7 @@ pub fn write<T: Serialize + Clone>(
     known: &BTreeMap<String, T>,
 ) -> Result<(), StateError> {
     let file = File {
-        format: FORMAT,
+        format: FORMAT_VERSION,
         known: known.clone(),
     };
     atomic_file::replace_json(path, &file)

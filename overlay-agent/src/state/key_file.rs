@@ -190,7 +190,7 @@ mod tests {
         std::os::unix::fs::chown(&path, Some(1000), None).unwrap();
         assert!(matches!(
             read(&path),
-            Err(StateError::Exposed { owner: 1000, .. })
+            Err(StateError::InsecurePermissions { owner: 1000, .. })
         ));
     }
 

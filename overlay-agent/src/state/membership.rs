@@ -155,7 +155,7 @@ impl MembershipFiles {
         let trust = self.checked(ROOTS, |bytes| {
             postcard::from_bytes(bytes).map_err(|error| error.to_string())
         })?;
-        let view = self.checked(VIEW, |bytes| view(bytes, key.node_id()))?;
+        let view = self.checked(VIEW, |bytes| decode_view(bytes, key.node_id()))?;
         let missing = [
             (CERTIFICATE_FILE, certificate.is_none()),
             (ROOTS, trust.is_none()),
@@ -182,7 +182,7 @@ impl MembershipFiles {
     /// writes leaves a view that is newer than its copy.
     fn newest(&self, kept: ClusterView) -> Result<ClusterView, StateError> {
         let copy = self.copies.read(kept.node, VIEW)?;
-        let copy = copy.and_then(|copy| view(&copy, kept.node).ok());
+        let copy = copy.and_then(|copy| decode_view(&copy, kept.node).ok());
         Ok(match copy {
             Some(copy) if copy != kept && copy.version >= kept.version => {
                 let path = self.path(VIEW);
@@ -212,7 +212,7 @@ impl MembershipFiles {
     /// The address for other nodes' connections, if an operator has set it.
     pub fn listen(&self) -> Result<Option<SocketAddr>, StateError> {
         self.checked(LISTEN, |bytes| {
-            number(bytes)
+            parse_text(bytes)
                 .ok_or_else(|| "the file does not contain a valid address and port".to_owned())
         })
     }
@@ -229,7 +229,7 @@ impl MembershipFiles {
 
     /// Counts this start of the agent. The number is larger than every earlier one, also after a
     /// crash.
-    pub fn start(&self) -> Result<Generation, StateError> {
+    pub fn next_generation(&self) -> Result<Generation, StateError> {
         let next = Generation(self.generation()?.0.saturating_add(1));
         self.keep_generation(next)?;
         Ok(next)
@@ -237,7 +237,7 @@ impl MembershipFiles {
 
     fn generation(&self) -> Result<Generation, StateError> {
         let kept = self.checked(GENERATION, |bytes| {
-            number(bytes).ok_or_else(|| "the file does not contain a valid number".to_owned())
+            parse_text(bytes).ok_or_else(|| "the file does not contain a valid number".to_owned())
         })?;
         Ok(Generation(kept.unwrap_or(0)))
     }
@@ -291,7 +291,7 @@ impl MembershipFiles {
     }
 }
 
-fn view(bytes: &[u8], node: NodeId) -> Result<ClusterView, String> {
+fn decode_view(bytes: &[u8], node: NodeId) -> Result<ClusterView, String> {
     match ViewUpdate::decode(bytes).map_err(|error| error.to_string())? {
         ViewUpdate::Full(view) if view.node == node => Ok(*view),
         ViewUpdate::Full(view) => Err(format!("the file belongs to node {}", view.node)),
@@ -302,7 +302,7 @@ fn view(bytes: &[u8], node: NodeId) -> Result<ClusterView, String> {
 }
 
 /// Reads the text of a number or an address.
-fn number<T: FromStr>(bytes: &[u8]) -> Option<T> {
+fn parse_text<T: FromStr>(bytes: &[u8]) -> Option<T> {
     str::from_utf8(bytes).ok()?.trim().parse().ok()
 }
 
@@ -326,7 +326,7 @@ mod tests {
     use crate::state::atomic_file::testing::Directory;
 
     /// Writes the files of a member, and returns them with their content.
-    fn member(directory: &Directory) -> (MembershipFiles, StoredMembership) {
+    fn write_membership(directory: &Directory) -> (MembershipFiles, StoredMembership) {
         let mut rng = StdRng::seed_from_u64(1);
         let (validity, now) = (Validity::default(), testing::TIME);
         let cluster = ClusterId::from_bytes([7; 16]);
@@ -355,9 +355,9 @@ mod tests {
     }
 
     #[test]
-    fn a_member_finds_again_what_it_kept() {
+    fn membership_round_trips() {
         let directory = Directory::new();
-        let (files, kept) = member(&directory);
+        let (files, kept) = write_membership(&directory);
         let found = files.load().unwrap().unwrap();
         assert_eq!(found.key.node_id(), kept.key.node_id());
         assert_eq!(found.certificate, kept.certificate);
@@ -365,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_without_files_is_no_member() {
+    fn host_without_files_has_no_membership() {
         let directory = Directory::new();
         let files = MembershipFiles::new(directory.path());
         assert!(files.key().unwrap().is_none());
@@ -375,18 +375,18 @@ mod tests {
     }
 
     #[test]
-    fn each_start_has_a_larger_number() {
+    fn generation_increases_with_each_start() {
         let directory = Directory::new();
         let files = MembershipFiles::new(directory.path());
-        assert_eq!(files.start().unwrap(), Generation(1));
-        assert_eq!(files.start().unwrap(), Generation(2));
+        assert_eq!(files.next_generation().unwrap(), Generation(1));
+        assert_eq!(files.next_generation().unwrap(), Generation(2));
         files.keep_generation(Generation(9)).unwrap();
         files.keep_generation(Generation(3)).unwrap();
-        assert_eq!(files.start().unwrap(), Generation(10));
+        assert_eq!(files.next_generation().unwrap(), Generation(10));
     }
 
     #[test]
-    fn the_newest_epoch_stays() {
+    fn older_epoch_does_not_replace_newer() {
         let directory = Directory::new();
         let files = MembershipFiles::new(directory.path());
         let epoch = |incarnation, number| EpochName {
@@ -400,9 +400,9 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_never_replaced_and_leaving_forgets_it() {
+    fn node_key_is_never_replaced_until_cleared() {
         let directory = Directory::new();
-        let (files, kept) = member(&directory);
+        let (files, kept) = write_membership(&directory);
         let error = files.keep_key(&kept.key).unwrap_err().to_string();
         assert!(error.contains("leave the cluster first"), "{error}");
         files.forget().unwrap();
@@ -411,9 +411,9 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_others_may_read_and_a_damaged_one_are_named() {
+    fn insecure_or_unrecoverable_file_is_reported_by_name() {
         let directory = Directory::new();
-        let (files, _) = member(&directory);
+        let (files, _) = write_membership(&directory);
         let directory = directory.path().join(DIRECTORY);
         for name in [KEY, CERTIFICATE_FILE, ROOTS, VIEW] {
             let path = directory.join(name);
@@ -458,9 +458,9 @@ mod tests {
     }
 
     #[test]
-    fn a_flipped_bit_in_the_view_is_noticed_and_a_view_that_is_newer_than_its_copy_is_taken() {
+    fn view_that_differs_from_its_copy_is_used_only_if_newer() {
         let directory = Directory::new();
-        let (files, kept) = member(&directory);
+        let (files, kept) = write_membership(&directory);
         let write = |view: &ClusterView| {
             let bytes = ViewUpdate::Full(Box::new(view.clone())).encode();
             atomic_file::replace(&files.path(VIEW), &bytes).unwrap();
@@ -475,10 +475,10 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_has_run_is_no_fresh_host_when_a_file_is_missing() {
+    fn missing_file_is_an_error_after_first_start() {
         let directory = Directory::new();
-        let (files, _) = member(&directory);
-        files.start().unwrap();
+        let (files, _) = write_membership(&directory);
+        files.next_generation().unwrap();
         fs::remove_file(files.path(VIEW)).unwrap();
         files.copies.remove(VIEW).unwrap();
         for missing in [VIEW, KEY] {
@@ -494,9 +494,9 @@ mod tests {
     }
 
     #[test]
-    fn a_view_of_another_node_is_refused() {
+    fn view_of_another_node_is_rejected() {
         let directory = Directory::new();
-        let (files, _) = member(&directory);
+        let (files, _) = write_membership(&directory);
         files.keep_view(&testing::view()).unwrap();
         files.copies.remove(VIEW).unwrap();
         let error = files.load().unwrap_err().to_string();

@@ -48,7 +48,7 @@ pub enum StateError {
          {mode:04o}){REMEDY}run `chown root:root` and `chmod 600` on it, and treat the secrets \
          as compromised", path.display()
     )]
-    Exposed {
+    InsecurePermissions {
         path: PathBuf,
         owner: u32,
         mode: u32,
@@ -76,12 +76,12 @@ impl StateError {
 }
 
 /// The number in files that name their format.
-const FORMAT: u32 = 1;
+const FORMAT_VERSION: u32 = 1;
 
 /// Refuses the file of a later release, which must not be taken for an empty one.
 fn check_format(path: &Path, format: u32, remedy: &'static str) -> Result<(), StateError> {
     match format {
-        FORMAT => Ok(()),
+        FORMAT_VERSION => Ok(()),
         _ => Err(StateError::content(
             path,
             format!("the file has format {format}, which was written by a later release"),
@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_advice_about_a_bad_file_is_its_remedy() {
+    fn content_error_splits_into_description_and_remedy() {
         let error = StateError::content(Path::new("/keys"), "bad line", "correct the line");
         let message = Message::from_display(&error);
         assert_eq!(message.description(), "/keys: bad line");

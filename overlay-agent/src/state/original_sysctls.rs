@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{StateError, atomic_file};
 
-const NAME: &str = "sysctls.json";
+const FILE_NAME: &str = "sysctls.json";
 
 #[derive(Debug)]
 pub struct OriginalSysctls {
@@ -19,7 +19,7 @@ pub struct OriginalSysctls {
 
 /// The content of the file.
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct Originals {
+struct SysctlsFile {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     overwritten: BTreeMap<String, BTreeMap<String, String>>,
     #[serde(flatten)]
@@ -29,7 +29,7 @@ struct Originals {
 impl OriginalSysctls {
     pub fn new(run_dir: &Path) -> Self {
         Self {
-            path: run_dir.join(NAME),
+            path: run_dir.join(FILE_NAME),
         }
     }
 
@@ -43,7 +43,7 @@ impl OriginalSysctls {
         Ok(self.load()?.overwritten.remove(name).unwrap_or_default())
     }
 
-    fn load(&self) -> Result<Originals, StateError> {
+    fn load(&self) -> Result<SysctlsFile, StateError> {
         let remedy = "remove the file; clearing the data plane will then not restore the original sysctl \
              values";
         Ok(atomic_file::read_json(&self.path, remedy)?.unwrap_or_default())
@@ -51,7 +51,7 @@ impl OriginalSysctls {
 
     /// Keeps the value of a sysctl, and of those that changing it overwrites, unless they are kept
     /// already.
-    pub fn remember(
+    pub fn save(
         &self,
         name: &str,
         value: &str,
@@ -68,7 +68,7 @@ impl OriginalSysctls {
         self.write(&all)
     }
 
-    pub fn forget(&self, name: &str) -> Result<(), StateError> {
+    pub fn remove(&self, name: &str) -> Result<(), StateError> {
         let mut all = self.load()?;
         all.overwritten.remove(name);
         match all.values.remove(name) {
@@ -78,7 +78,7 @@ impl OriginalSysctls {
         }
     }
 
-    fn write(&self, all: &Originals) -> Result<(), StateError> {
+    fn write(&self, all: &SysctlsFile) -> Result<(), StateError> {
         let text = serde_json::to_vec_pretty(all)
             .map_err(|error| StateError::content(&self.path, error, "report this as a bug"))?;
         atomic_file::replace(&self.path, &text)
@@ -91,18 +91,18 @@ mod tests {
     use crate::state::atomic_file::testing::Directory;
 
     #[test]
-    fn first_value_is_kept_until_it_is_forgotten() {
+    fn first_saved_value_is_kept_until_removed() {
         let directory = Directory::new();
         let originals = OriginalSysctls::new(directory.path());
-        let beside = |value: &str| BTreeMap::from([("net/b".to_owned(), value.to_owned())]);
-        originals.remember("net/a", "0", beside("7")).unwrap();
-        originals.remember("net/a", "1", beside("8")).unwrap();
+        let overwritten = |value: &str| BTreeMap::from([("net/b".to_owned(), value.to_owned())]);
+        originals.save("net/a", "0", overwritten("7")).unwrap();
+        originals.save("net/a", "1", overwritten("8")).unwrap();
         assert_eq!(
             originals.read().unwrap(),
             [("net/a".to_owned(), "0".to_owned())].into()
         );
-        assert_eq!(originals.overwritten("net/a").unwrap(), beside("7"));
-        originals.forget("net/a").unwrap();
+        assert_eq!(originals.overwritten("net/a").unwrap(), overwritten("7"));
+        originals.remove("net/a").unwrap();
         assert!(originals.read().unwrap().is_empty());
         assert!(originals.overwritten("net/a").unwrap().is_empty());
         assert!(!originals.path.exists());

@@ -13,7 +13,7 @@ use zeroize::Zeroizing;
 use super::StateError;
 
 /// Bytes of a file at the most: the keys of some hundred nodes, with room to spare.
-const MAX: u64 = 1 << 30;
+const MAX_FILE_SIZE: u64 = 1 << 30;
 
 /// Creates a file that nobody else may use; one that exists is left alone.
 pub fn create(path: &Path) -> io::Result<File> {
@@ -29,13 +29,13 @@ pub fn read(path: &Path) -> Result<Option<Zeroizing<Vec<u8>>>, StateError> {
         .custom_flags(libc::O_NOFOLLOW | libc::O_CLOEXEC)
         .open(path);
     match opened {
-        Ok(file) => read_open(file, path).map(Some),
+        Ok(file) => read_checked(file, path).map(Some),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(StateError::io("open", path)(error)),
     }
 }
 
-fn read_open(mut file: File, path: &Path) -> Result<Zeroizing<Vec<u8>>, StateError> {
+fn read_checked(mut file: File, path: &Path) -> Result<Zeroizing<Vec<u8>>, StateError> {
     let metadata = file
         .metadata()
         .map_err(StateError::io("read the metadata of", path))?;
@@ -45,15 +45,16 @@ fn read_open(mut file: File, path: &Path) -> Result<Zeroizing<Vec<u8>>, StateErr
     }
     let (owner, mode) = (metadata.uid(), metadata.mode() & 0o7777);
     if owner != geteuid().as_raw() || (mode != 0o600 && mode != 0o400) {
-        return Err(StateError::Exposed {
+        return Err(StateError::InsecurePermissions {
             path: path.to_owned(),
             owner,
             mode,
         });
     }
-    if metadata.len() > MAX {
-        let reason =
-            format!("the file exceeds the size limit for files with secrets ({MAX} bytes)");
+    if metadata.len() > MAX_FILE_SIZE {
+        let reason = format!(
+            "the file exceeds the size limit for files with secrets ({MAX_FILE_SIZE} bytes)"
+        );
         return Err(StateError::content(
             path,
             reason,

@@ -6,18 +6,18 @@ use overlay_core::endpoint::attach::reservation::Reservation;
 use overlay_ebpf::abi::Vni;
 use serde::{Deserialize, Serialize};
 
-use super::{FORMAT, StateError, atomic_file, check_format};
+use super::{FORMAT_VERSION, StateError, atomic_file, check_format};
 
 const REMEDY: &str = "remove the file and reserve the addresses again";
 
 #[derive(Debug, Serialize, Deserialize)]
-struct File {
+struct ReservationsFile {
     format: u32,
-    reservations: Vec<Kept>,
+    reservations: Vec<StoredReservation>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Kept {
+struct StoredReservation {
     vni: u32,
     address: IpAddr,
     owner: String,
@@ -25,29 +25,29 @@ struct Kept {
 
 /// The reservations in a file; none if there is no file.
 pub fn read(path: &Path) -> Result<Vec<Reservation>, StateError> {
-    let Some(file) = atomic_file::read_json::<File>(path, REMEDY)? else {
+    let Some(file) = atomic_file::read_json::<ReservationsFile>(path, REMEDY)? else {
         return Ok(Vec::new());
     };
     check_format(path, file.format, REMEDY)?;
-    let reservations = file.reservations.into_iter().map(|kept| {
+    let reservations = file.reservations.into_iter().map(|stored| {
         Ok(Reservation {
-            vni: Vni::new(kept.vni).map_err(|error| StateError::content(path, error, REMEDY))?,
-            address: kept.address,
-            owner: kept.owner,
+            vni: Vni::new(stored.vni).map_err(|error| StateError::content(path, error, REMEDY))?,
+            address: stored.address,
+            owner: stored.owner,
         })
     });
     reservations.collect()
 }
 
 pub fn write(path: &Path, reservations: &[Reservation]) -> Result<(), StateError> {
-    let kept = reservations.iter().map(|it| Kept {
+    let stored = reservations.iter().map(|it| StoredReservation {
         vni: it.vni.get(),
         address: it.address,
         owner: it.owner.clone(),
     });
-    let file = File {
-        format: FORMAT,
-        reservations: kept.collect(),
+    let file = ReservationsFile {
+        format: FORMAT_VERSION,
+        reservations: stored.collect(),
     };
     atomic_file::replace_json(path, &file)
 }
@@ -58,24 +58,24 @@ mod tests {
     use crate::state::atomic_file::testing::Directory;
 
     #[test]
-    fn reservations_come_back_and_what_is_not_understood_is_kept_and_named() {
+    fn reservations_round_trip_and_unreadable_file_is_reported() {
         let directory = Directory::new();
         let path = directory.path().join("reservations.json");
         assert_eq!(read(&path).unwrap(), []);
-        let kept = Reservation {
+        let stored = Reservation {
             vni: Vni::new(4096).unwrap(),
             address: [10, 0, 9, 7].into(),
             owner: "docker \"a\"\u{202e}".into(),
         };
-        write(&path, std::slice::from_ref(&kept)).unwrap();
-        assert_eq!(read(&path).unwrap(), [kept]);
-        for (text, why) in [
+        write(&path, std::slice::from_ref(&stored)).unwrap();
+        assert_eq!(read(&path).unwrap(), [stored]);
+        for (text, expected) in [
             (r#"{"format":2,"reservations":[]}"#, "later release"),
             ("[", "reserve the addresses"),
         ] {
             std::fs::write(&path, text).unwrap();
             let error = read(&path).unwrap_err().to_string();
-            assert!(error.contains(why), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

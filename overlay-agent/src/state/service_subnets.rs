@@ -6,21 +6,21 @@ use overlay_core::dataplane::routing::ClusterIpRules;
 
 use super::{StateError, atomic_file};
 
-const NAME: &str = "service-subnets.json";
+const FILE_NAME: &str = "service-subnets.json";
 
 pub fn read(state_dir: &Path) -> Result<Option<ClusterIpRules>, StateError> {
     let remedy = "the agent replaces the file when the API server responds";
-    atomic_file::read_json(&state_dir.join(NAME), remedy)
+    atomic_file::read_json(&state_dir.join(FILE_NAME), remedy)
 }
 
 /// Replaces the file if its content differs.
-pub fn write(state_dir: &Path, passage: &ClusterIpRules) -> Result<(), StateError> {
+pub fn write(state_dir: &Path, rules: &ClusterIpRules) -> Result<(), StateError> {
     match read(state_dir) {
-        Ok(Some(stored)) if stored == *passage => Ok(()),
-        _ => atomic_file::replace_json(&state_dir.join(NAME), passage),
+        Ok(Some(stored)) if stored == *rules => Ok(()),
+        _ => atomic_file::replace_json(&state_dir.join(FILE_NAME), rules),
     }
 }
 
 pub fn remove(state_dir: &Path) -> Result<(), StateError> {
-    atomic_file::remove(&state_dir.join(NAME))
+    atomic_file::remove(&state_dir.join(FILE_NAME))
 }

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use super::{StateError, atomic_file};
 
-const NAME: &str = "shared-ports";
+const FILE_NAME: &str = "shared-ports";
 
 #[derive(Debug)]
 pub struct SharedPorts {
@@ -14,7 +14,7 @@ pub struct SharedPorts {
 impl SharedPorts {
     pub fn new(state_dir: &Path) -> Self {
         Self {
-            path: state_dir.join(NAME),
+            path: state_dir.join(FILE_NAME),
         }
     }
 
@@ -24,7 +24,7 @@ impl SharedPorts {
         Ok(text.lines().filter_map(|line| line.parse().ok()).collect())
     }
 
-    pub fn has(&self, port: u16) -> Result<bool, StateError> {
+    pub fn contains(&self, port: u16) -> Result<bool, StateError> {
         Ok(self.read()?.contains(&port))
     }
 
@@ -38,7 +38,7 @@ impl SharedPorts {
         atomic_file::replace(&self.path, lines.collect::<String>().as_bytes())
     }
 
-    pub fn remove(&self) -> Result<(), StateError> {
+    pub fn clear(&self) -> Result<(), StateError> {
         atomic_file::remove(&self.path)
     }
 }
@@ -49,17 +49,17 @@ mod tests {
     use crate::state::atomic_file::testing::Directory;
 
     #[test]
-    fn ports_are_remembered_until_all_are_removed() {
+    fn ports_persist_until_cleared() {
         let directory = Directory::new();
         let ports = || SharedPorts::new(directory.path());
-        assert!(!ports().has(4789).unwrap());
+        assert!(!ports().contains(4789).unwrap());
         for port in [4789, 8472, 4789] {
             ports().add(port).unwrap();
         }
-        assert!(ports().has(4789).unwrap() && ports().has(8472).unwrap());
-        assert!(!ports().has(4790).unwrap());
-        ports().remove().unwrap();
-        ports().remove().unwrap();
-        assert!(!ports().has(4789).unwrap());
+        assert!(ports().contains(4789).unwrap() && ports().contains(8472).unwrap());
+        assert!(!ports().contains(4790).unwrap());
+        ports().clear().unwrap();
+        ports().clear().unwrap();
+        assert!(!ports().contains(4789).unwrap());
     }
 }

@@ -13,7 +13,7 @@ use ipnet::IpNet;
 
 use super::{StateError, atomic_file};
 
-const NAME: &str = "unreachable-routes";
+const FILE_NAME: &str = "unreachable-routes";
 
 /// The content of the file.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub struct StoredRoutes {
 }
 
 pub fn path(state_dir: &Path) -> PathBuf {
-    state_dir.join(NAME)
+    state_dir.join(FILE_NAME)
 }
 
 /// Reads the file. A missing file has no routes.
@@ -37,7 +37,7 @@ pub fn read(state_dir: &Path) -> Result<StoredRoutes, StateError> {
     };
     let mut stored = StoredRoutes::default();
     for (number, line) in (1..).zip(String::from_utf8_lossy(&bytes).lines()) {
-        let mut subnets = line.split_whitespace().map(subnet);
+        let mut subnets = line.split_whitespace().map(parse_subnet);
         match subnets.next() {
             Some(Some(to)) => stored.routes.extend([(to, subnets.next().flatten())]),
             Some(None) => stored.invalid_lines.push(number),
@@ -48,7 +48,7 @@ pub fn read(state_dir: &Path) -> Result<StoredRoutes, StateError> {
 }
 
 /// The kernel rejects host bits, and the agent never owns a default route.
-fn subnet(word: &str) -> Option<IpNet> {
+fn parse_subnet(word: &str) -> Option<IpNet> {
     let subnet: IpNet = word.parse().ok()?;
     (subnet == subnet.trunc() && subnet.prefix_len() > 0).then_some(subnet)
 }
@@ -71,7 +71,7 @@ mod tests {
     use crate::state::atomic_file::testing::Directory;
 
     #[test]
-    fn a_damaged_line_does_not_lose_the_other_routes() {
+    fn invalid_line_does_not_affect_other_routes() {
         let directory = Directory::new();
         let state = directory.path();
         let text = b"10.0.9.0/24\n\xff\0\n\n10.0.9.1/24\n::/0\n fd00:20::/64\t10.0.9.0/24\r\n";

@@ -20,13 +20,13 @@ use overlay_core::dataplane::key_id::KeyId;
 
 use super::{StateError, atomic_file};
 
-const NAME: &str = "used-keys";
+const PERMANENT_FILE: &str = "used-keys";
 /// The keys of epochs that were recorded since an epoch last ended, and those of the interval
 /// before that.
-const RECENT: &str = "used-keys-of-epochs";
-const EARLIER: &str = "used-keys-of-epochs-before";
+const RECENT_EPOCH_FILE: &str = "used-keys-of-epochs";
+const PREVIOUS_EPOCH_FILE: &str = "used-keys-of-epochs-before";
 /// The length of a line: sixteen digits and a newline.
-const LINE: usize = 17;
+const LINE_LEN: usize = 17;
 
 const REMEDY: &str = "this ledger prevents key reuse: restore it from a backup, or remove it and generate new \
      keys for every pair of nodes";
@@ -36,27 +36,27 @@ const REMEDY: &str = "this ledger prevents key reuse: restore it from a backup, 
 pub struct UsedKeys {
     directory: PathBuf,
     /// The file in which new keys are recorded.
-    name: &'static str,
+    active_file: &'static str,
 }
 
 impl UsedKeys {
-    /// Opens the ledger. It keeps new keys for good until [`Self::are_of_epochs`] is called.
+    /// Opens the ledger. It keeps new keys for good until [`Self::use_epoch_files`] is called.
     pub fn new(state_dir: &Path) -> Self {
         Self {
             directory: state_dir.to_owned(),
-            name: NAME,
+            active_file: PERMANENT_FILE,
         }
     }
 
     /// Records new keys as those of epochs.
-    pub const fn are_of_epochs(&mut self) {
-        self.name = RECENT;
+    pub const fn use_epoch_files(&mut self) {
+        self.active_file = RECENT_EPOCH_FILE;
     }
 
     /// Reads every key in the ledger; none if there is no ledger yet.
     pub fn read(&self) -> Result<BTreeSet<KeyId>, StateError> {
         let mut keys = BTreeSet::new();
-        for name in [NAME, EARLIER, RECENT] {
+        for name in [PERMANENT_FILE, PREVIOUS_EPOCH_FILE, RECENT_EPOCH_FILE] {
             let path = self.directory.join(name);
             let text = atomic_file::read(&path)?.unwrap_or_default();
             keys.append(&mut parse(&path, &text)?);
@@ -66,9 +66,9 @@ impl UsedKeys {
 
     /// Notes that an epoch has ended, so that no SA of it is desired any more. Forgets the keys of
     /// epochs that were recorded before the previous call.
-    pub fn end_epoch(&self) -> Result<(), StateError> {
-        let recent = self.directory.join(RECENT);
-        match fs::rename(&recent, self.directory.join(EARLIER)) {
+    pub fn retire_epoch(&self) -> Result<(), StateError> {
+        let recent = self.directory.join(RECENT_EPOCH_FILE);
+        match fs::rename(&recent, self.directory.join(PREVIOUS_EPOCH_FILE)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             renamed => renamed
                 .map_err(StateError::io("rename", &recent))
@@ -84,7 +84,7 @@ impl UsedKeys {
             return Ok(());
         }
         atomic_file::create_directory(&self.directory)?;
-        let path = self.directory.join(self.name);
+        let path = self.directory.join(self.active_file);
         let mut file = OpenOptions::new()
             .read(true)
             .append(true)
@@ -92,7 +92,7 @@ impl UsedKeys {
             .mode(0o600)
             .open(&path)
             .map_err(StateError::io("open", &path))?;
-        cut_torn(&path, &mut file)?;
+        truncate_partial_line(&path, &mut file)?;
         file.write_all(lines.as_bytes())
             .and_then(|()| file.sync_all())
             .map_err(StateError::io("write", &path))?;
@@ -101,8 +101,8 @@ impl UsedKeys {
 }
 
 fn parse(path: &Path, text: &str) -> Result<BTreeSet<KeyId>, StateError> {
-    let (whole, _torn) = split_torn(text);
-    whole
+    let (complete, _torn) = split_partial_line(text);
+    complete
         .lines()
         .map(|line| {
             line.parse()
@@ -112,21 +112,21 @@ fn parse(path: &Path, text: &str) -> Result<BTreeSet<KeyId>, StateError> {
 }
 
 /// Removes an incomplete last line, which a crash has left. Its key was never installed.
-fn cut_torn(path: &Path, file: &mut File) -> Result<(), StateError> {
+fn truncate_partial_line(path: &Path, file: &mut File) -> Result<(), StateError> {
     let io = |attempt| StateError::io(attempt, path);
     let length = file.metadata().map_err(io("read the metadata of"))?.len();
-    let from = length.saturating_sub(LINE as u64);
+    let from = length.saturating_sub(LINE_LEN as u64);
     file.seek(SeekFrom::Start(from)).map_err(io("seek in"))?;
     let mut end = Vec::new();
     file.read_to_end(&mut end).map_err(io("read"))?;
     let torn = end.iter().rev().take_while(|&&byte| byte != b'\n').count();
-    if torn > 0 && torn < LINE {
+    if torn > 0 && torn < LINE_LEN {
         file.set_len(length - torn as u64).map_err(io("repair"))?;
     }
     Ok(())
 }
 
-fn split_torn(text: &str) -> (&str, &str) {
+fn split_partial_line(text: &str) -> (&str, &str) {
     text.split_at(text.rfind('\n').map_or(0, |newline| newline + 1))
 }
 
@@ -136,10 +136,10 @@ mod tests {
     use crate::state::atomic_file::testing::Directory;
 
     #[test]
-    fn keys_stay_in_the_ledger_and_a_torn_line_does_not() {
+    fn ledger_keeps_keys_and_discards_partial_line() {
         let directory = Directory::new();
         let ledger = UsedKeys::new(&directory.path().join("deep/er"));
-        let path = directory.path().join("deep/er").join(NAME);
+        let path = directory.path().join("deep/er").join(PERMANENT_FILE);
         assert!(ledger.read().unwrap().is_empty());
         ledger.append([]).unwrap();
         assert!(!path.exists());
@@ -156,10 +156,10 @@ mod tests {
     }
 
     #[test]
-    fn ledger_that_cannot_be_read_is_an_error_and_not_an_empty_one() {
+    fn unreadable_ledger_is_an_error() {
         let directory = Directory::new();
         let ledger = UsedKeys::new(directory.path());
-        let path = directory.path().join(NAME);
+        let path = directory.path().join(PERMANENT_FILE);
         fs::write(&path, "not a key\n").unwrap();
         let error = ledger.read().unwrap_err().to_string();
         assert!(
@@ -171,7 +171,7 @@ mod tests {
         assert!(ledger.read().is_err());
     }
     #[test]
-    fn keys_of_epochs_are_known_until_the_epoch_after_theirs_is_over() {
+    fn epoch_keys_are_retained_until_next_epoch_retires() {
         let directory = Directory::new();
         let mut ledger = UsedKeys::new(directory.path());
         let key = |number: u8| KeyId([number; 8]);
@@ -181,19 +181,19 @@ mod tests {
         };
         // This key comes from a file.
         ledger.append([key(9)]).unwrap();
-        ledger.are_of_epochs();
-        ledger.end_epoch().unwrap();
+        ledger.use_epoch_files();
+        ledger.retire_epoch().unwrap();
         ledger.append([key(1)]).unwrap();
         assert_eq!(known(&ledger), [1, 9]);
         for number in 1..5 {
             // The keys of the next epoch are recorded before the present one ends.
             ledger.append([key(number + 1)]).unwrap();
             assert!(known(&ledger).contains(&number));
-            ledger.end_epoch().unwrap();
+            ledger.retire_epoch().unwrap();
             assert!(known(&ledger).contains(&(number + 1)));
         }
         // No keys were recorded since, and the present ones are still in the ledger.
-        ledger.end_epoch().unwrap();
+        ledger.retire_epoch().unwrap();
         assert_eq!(known(&ledger), [5, 9]);
     }
 }

@@ -55,7 +55,7 @@ impl Liar {
         let members = Arc::new(LiveMembers::new(&stored.view));
         let tls = Tls::new(own, members, Arc::new(DefaultTimeProvider));
         Ok(Self {
-            generation: files.start()?,
+            generation: files.next_generation()?,
             boot: BootNonce::from_bytes(rand::random()),
             client: ControlClient::new(tls, ClientLimits::default())?,
             runtime: Builder::new_current_thread().enable_all().build()?,

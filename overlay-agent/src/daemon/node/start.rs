@@ -212,7 +212,7 @@ impl NodeRuntime {
         let contact = own.contact.clone();
         let membership = MembershipFiles::new(&directories.state);
         let newest_epoch = membership.newest_epoch()?;
-        let generation = membership.start()?;
+        let generation = membership.next_generation()?;
         let stored_endpoints = endpoints::read(&directories.run)?;
         let accepted = restore_remote_endpoints(&directories, &stored.view);
         let backends = restore_backends(&directories.pins);
