@@ -13,7 +13,7 @@ use crate::{
     kernel::host::{Directories, Host},
     state::{
         key_file,
-        last_desired::{LastDesired, Record},
+        last_desired::{DesiredRecord, LastDesired},
     },
     text_file::{self, FileSpec},
 };
@@ -44,7 +44,7 @@ pub async fn run(directories: Directories, arguments: &Arguments) -> Result<Outc
     }
     let stop = StopSignal::watch()?;
     host.take_over()?;
-    Record::new(&desired, &previous_settings).write(&directories.run)?;
+    DesiredRecord::new(&desired, &previous_settings).write(&directories.run)?;
     let mut known = None;
     let stopped = || stop.is_requested();
     let applied =
@@ -58,7 +58,7 @@ pub async fn run(directories: Directories, arguments: &Arguments) -> Result<Outc
         Err(error) => return Err(error.into()),
     };
     if report.failed.is_empty() && !report.interrupted {
-        Record::settled(&desired).write(&directories.run)?;
+        DesiredRecord::settled(&desired).write(&directories.run)?;
     }
     Ok(report::print(&report, !arguments.quiet))
 }

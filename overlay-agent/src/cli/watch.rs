@@ -14,7 +14,7 @@ use super::{CliError, Outcome, apply, report, stop::StopSignal};
 use crate::{
     kernel::{host::Directories, monitor::NetlinkMonitor},
     reconciler::checks::{CheckError, DriftEvent, Reconciler, next_poll_delay},
-    state::last_desired::Record,
+    state::last_desired::DesiredRecord,
 };
 
 #[derive(Debug, clap::Args)]
@@ -90,7 +90,7 @@ impl DataPlaneWatcher {
         let (mut host, previous_settings) = apply::open_host(&directories, &desired)?;
         let stop = StopSignal::watch()?;
         host.take_over()?;
-        Record::new(&desired, &previous_settings).write(&directories.run)?;
+        DesiredRecord::new(&desired, &previous_settings).write(&directories.run)?;
         Ok(Self {
             directories,
             file: path,
@@ -113,7 +113,8 @@ impl DataPlaneWatcher {
         };
         let (host, previous_settings) = apply::open_host(&self.directories, &desired)?;
         self.reconciler.reopen(host, desired)?;
-        Record::new(self.reconciler.desired(), &previous_settings).write(&self.directories.run)?;
+        DesiredRecord::new(self.reconciler.desired(), &previous_settings)
+            .write(&self.directories.run)?;
         tracing::warn!("reloaded {}", self.file.display());
         self.unsettled = true;
         Ok(())
@@ -140,7 +141,7 @@ impl DataPlaneWatcher {
         let report = checked.map_err(to_cli_error)?;
         if self.unsettled && report.failed.is_empty() && !report.interrupted {
             self.unsettled = false;
-            Record::settled(self.reconciler.desired()).write(&self.directories.run)?;
+            DesiredRecord::settled(self.reconciler.desired()).write(&self.directories.run)?;
         }
         Ok(report)
     }

@@ -206,8 +206,8 @@ impl<R: RenewalContext> CertificateRenewer<R> {
         let certificate = renewed.certificate.clone();
         let files = Arc::clone(&self.files);
         let written = tokio::task::spawn_blocking(move || {
-            files.keep_trust(&renewed.trust)?;
-            files.keep_certificate(&renewed.certificate)
+            files.save_trust(&renewed.trust)?;
+            files.save_certificate(&renewed.certificate)
         });
         let written = written.await;
         // The certificate is used even if the disk is full, because the old one would expire.
@@ -364,7 +364,7 @@ mod tests {
             let first = context.issue_certificate(&key(n), role).unwrap();
             let identity = Arc::new(TlsIdentity::new(key(n), &first.certificate).unwrap());
             let files = Arc::new(MembershipFiles::new(directory.path()));
-            files.keep_key(&key(n)).unwrap();
+            files.save_key(&key(n)).unwrap();
             let trust = context
                 .state
                 .read()
@@ -373,9 +373,9 @@ mod tests {
                 .unwrap()
                 .trust()
                 .clone();
-            files.keep_trust(&trust).unwrap();
+            files.save_trust(&trust).unwrap();
             files
-                .keep_view(&view(&context.state.read().unwrap(), n))
+                .save_view(&view(&context.state.read().unwrap(), n))
                 .unwrap();
             let tls = Tls::new(identity.clone(), members.clone(), clock);
             let client = ControlClient::new(tls, ClientLimits::default()).unwrap();

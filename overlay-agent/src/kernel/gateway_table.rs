@@ -12,9 +12,9 @@ use crate::state::gateways;
 
 /// Replaces the table in one transaction. Connections go on: the kernel remembers their translation.
 pub(super) async fn apply(host: &Host, desired: Option<&GatewayTable>) -> Result<(), HostError> {
-    let before = gateways::table(&host.directories.run).map(|applied| applied.table);
+    let before = gateways::read_table(&host.directories.run).map(|applied| applied.table);
     let applied = firewall::gateway::replace(desired).await?;
-    gateways::keep_table(&host.directories.run, applied.as_ref())?;
+    gateways::save_table(&host.directories.run, applied.as_ref())?;
     // The same table is set again after others have removed it.
     let ports = changed_udp_ports(
         before.as_ref().filter(|before| Some(*before) != desired),

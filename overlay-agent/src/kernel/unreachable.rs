@@ -124,7 +124,7 @@ pub(super) async fn apply_changes(
         Err(error) => return fail_all(error.into()),
     };
     let (run, mut stored) = (&host.directories.run, read_stored(host));
-    let marked = gateways::keep_has_routes(run, true);
+    let marked = gateways::set_has_routes(run, true);
     let mut results = Vec::new();
     for change in changes {
         let UnreachableRoute(subnet) = *change.key();
@@ -140,7 +140,7 @@ pub(super) async fn apply_changes(
     }
     let written = state::unreachable::write(&host.directories.state, &stored).and(marked);
     let written = written.and_then(|()| match installed.is_empty() {
-        true => gateways::keep_has_routes(run, false),
+        true => gateways::set_has_routes(run, false),
         false => Ok(()),
     });
     written.map_or_else(|error| fail_all(error.into()), |()| results)

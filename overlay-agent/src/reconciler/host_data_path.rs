@@ -36,7 +36,7 @@ use crate::{
     },
     memory,
     reconciler::checks::{CheckError, DriftEvent, Reconciler, next_poll_delay},
-    state::last_desired::{LastDesired, Record},
+    state::last_desired::{DesiredRecord, LastDesired},
 };
 
 /// The name of these events in the log and in the setting `log.level`.
@@ -260,9 +260,9 @@ impl HostDataPath {
         };
         let desired = reconciler.desired();
         let record = if self.may_have_stale_objects {
-            Record::new(desired, &self.previous_settings)
+            DesiredRecord::new(desired, &self.previous_settings)
         } else {
-            Record::settled(desired)
+            DesiredRecord::settled(desired)
         };
         record
             .write(&self.directories.run)

@@ -52,11 +52,11 @@ pub fn replace_with(
         .and_then(|()| file.get_ref().sync_all())
         .map_err(StateError::io("write", &new))?;
     fs::rename(&new, path).map_err(StateError::io("replace", path))?;
-    sync_name(path)
+    sync_parent_dir(path)
 }
 
 /// Makes the name of a file survive a crash.
-pub fn sync_name(path: &Path) -> Result<(), StateError> {
+pub fn sync_parent_dir(path: &Path) -> Result<(), StateError> {
     let directory = match path.parent() {
         Some(parent) if parent != Path::new("") => parent,
         _ => Path::new("."),

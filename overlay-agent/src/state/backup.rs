@@ -40,10 +40,10 @@ pub enum BackupFileError {
 
 /// The content of a backup.
 #[derive(Debug, Clone)]
-pub struct Restored {
+pub struct RestoredBackup {
     pub cluster: ClusterId,
     /// When the backup was made, by the manager's clock.
-    pub made: Timestamp,
+    pub created_at: Timestamp,
     pub state: LogState,
 }
 
@@ -53,20 +53,20 @@ pub struct Restored {
 pub fn write(
     path: &Path,
     state: &LogState,
-    made: Timestamp,
+    created_at: Timestamp,
     rng: &mut impl CryptoRng,
 ) -> Result<BackupKey, BackupFileError> {
     let key = BackupKey::generate(rng);
-    let bytes = Backup::seal(state, made, &key, rng).map_err(in_file(path))?;
+    let bytes = Backup::seal(state, created_at, &key, rng).map_err(with_path(path))?;
     let mut name = path.file_name().unwrap_or_default().to_owned();
     name.push(format!(".{}.new", std::process::id()));
     let new = path.with_file_name(name);
-    if let Err(error) = write_new(&new, &bytes).and_then(|()| publish(&new, path)) {
+    if let Err(error) = write_new(&new, &bytes).and_then(|()| rename_no_replace(&new, path)) {
         // This removes the unfinished file. Only the first error is reported.
         let _ = fs::remove_file(&new);
         return Err(error);
     }
-    atomic_file::sync_name(path)?;
+    atomic_file::sync_parent_dir(path)?;
     Ok(key)
 }
 
@@ -79,7 +79,7 @@ fn write_new(path: &Path, bytes: &[u8]) -> Result<(), BackupFileError> {
 }
 
 /// Gives the file its name, unless another file has it.
-fn publish(new: &Path, path: &Path) -> Result<(), BackupFileError> {
+fn rename_no_replace(new: &Path, path: &Path) -> Result<(), BackupFileError> {
     renameat_with(CWD, new, CWD, path, RenameFlags::NOREPLACE).map_err(|error| match error {
         Errno::EXIST => BackupFileError::Exists {
             path: path.display().to_string(),
@@ -93,23 +93,25 @@ fn publish(new: &Path, path: &Path) -> Result<(), BackupFileError> {
 pub fn read(
     path: &Path,
     key: &BackupKey,
-    wanted: Option<ClusterId>,
-) -> Result<Restored, BackupFileError> {
+    expected_cluster: Option<ClusterId>,
+) -> Result<RestoredBackup, BackupFileError> {
     let file = File::open(path).map_err(StateError::io("open", path))?;
     let mut bytes = Vec::new();
     file.take(MAX_LEN as u64 + 1)
         .read_to_end(&mut bytes)
         .map_err(StateError::io("read", path))?;
-    let backup = Backup::parse(&bytes).map_err(in_file(path))?;
-    let state = backup.open(key, wanted).map_err(in_file(path))?;
-    Ok(Restored {
+    let backup = Backup::parse(&bytes).map_err(with_path(path))?;
+    let state = backup
+        .open(key, expected_cluster)
+        .map_err(with_path(path))?;
+    Ok(RestoredBackup {
         cluster: backup.cluster,
-        made: backup.created_at,
+        created_at: backup.created_at,
         state,
     })
 }
 
-fn in_file(path: &Path) -> impl FnOnce(BackupError) -> BackupFileError {
+fn with_path(path: &Path) -> impl FnOnce(BackupError) -> BackupFileError {
     let path = path.display().to_string();
     move |source| BackupFileError::Backup { path, source }
 }
@@ -125,20 +127,20 @@ mod tests {
     };
 
     #[test]
-    fn a_backup_is_for_its_owner_and_comes_back_whole() {
+    fn backup_has_mode_0600_and_round_trips() {
         let directory = Directory::new();
         let path = directory.path().join("cluster.backup");
         let state = initial_state();
         let key = write(&path, &state, NOW, &mut rng(1)).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().mode() & 0o7777, 0o600);
         let restored = read(&path, &key, None).unwrap();
-        assert_eq!((restored.state, restored.made), (state, NOW));
+        assert_eq!((restored.state, restored.created_at), (state, NOW));
         let names: Vec<_> = fs::read_dir(directory.path()).unwrap().collect();
         assert_eq!(names.len(), 1, "{names:?}");
     }
 
     #[test]
-    fn a_file_that_exists_is_left_alone() {
+    fn existing_file_is_not_overwritten() {
         let directory = Directory::new();
         let path = directory.path().join("cluster.backup");
         fs::write(&path, "another").unwrap();
@@ -149,21 +151,21 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_a_backup_is_said_with_its_name() {
+    fn backup_errors_include_the_file_name() {
         let directory = Directory::new();
         let path = directory.path().join("cluster.backup");
         let key = write(&path, &initial_state(), NOW, &mut rng(1)).unwrap();
-        let error = |key: &BackupKey, wanted| {
-            let error = read(&path, key, wanted).unwrap_err().to_string();
+        let error = |key: &BackupKey, expected_cluster| {
+            let error = read(&path, key, expected_cluster).unwrap_err().to_string();
             assert!(error.contains("cluster.backup"), "{error}");
             error
         };
         let other = BackupKey::generate(&mut rng(2));
         assert!(error(&other, None).contains("backup key is wrong"));
-        let wanted = Some(ClusterId::from_bytes([9; 16]));
-        assert!(error(&key, wanted).contains("the cluster to restore is"));
-        let whole = fs::read(&path).unwrap();
-        fs::write(&path, &whole[..whole.len() / 2]).unwrap();
+        let expected_cluster = Some(ClusterId::from_bytes([9; 16]));
+        assert!(error(&key, expected_cluster).contains("the cluster to restore is"));
+        let content = fs::read(&path).unwrap();
+        fs::write(&path, &content[..content.len() / 2]).unwrap();
         assert!(error(&key, None).contains("truncated"));
         fs::remove_file(&path).unwrap();
         assert!(error(&key, None).contains("open"));

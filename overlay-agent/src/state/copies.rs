@@ -12,16 +12,16 @@ use super::{StateError, atomic_file, private_file};
 
 const DIRECTORY: &str = "copies";
 /// The length of the checksum, which stands before the content.
-const SUM: usize = 32;
+const CHECKSUM_LEN: usize = 32;
 
 /// The copies of the files in one directory.
 #[derive(Debug)]
-pub struct Copies {
+pub struct BackupCopies {
     directory: PathBuf,
 }
 
-impl Copies {
-    pub fn of(directory: &Path) -> Self {
+impl BackupCopies {
+    pub fn new(directory: &Path) -> Self {
         Self {
             directory: directory.join(DIRECTORY),
         }
@@ -36,7 +36,7 @@ impl Copies {
     pub fn read(&self, node: NodeId, name: &str) -> Result<Option<Zeroizing<Vec<u8>>>, StateError> {
         let copy = private_file::read(&self.directory.join(name))?;
         Ok(copy.and_then(|copy| {
-            let (sum, content) = copy.split_first_chunk::<SUM>()?;
+            let (sum, content) = copy.split_first_chunk::<CHECKSUM_LEN>()?;
             (*sum == checksum(node, name, content)).then(|| Zeroizing::new(content.to_vec()))
         }))
     }
@@ -46,7 +46,7 @@ impl Copies {
     }
 }
 
-fn checksum(node: NodeId, name: &str, content: &[u8]) -> [u8; SUM] {
+fn checksum(node: NodeId, name: &str, content: &[u8]) -> [u8; CHECKSUM_LEN] {
     let length = u64::try_from(name.len()).unwrap_or(u64::MAX);
     Sha256::new()
         .chain_update(node.as_bytes())

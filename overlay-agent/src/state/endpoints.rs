@@ -15,12 +15,12 @@ use serde::{Deserialize, Serialize};
 
 use super::{StateError, atomic_file};
 
-const NAME: &str = "endpoints.json";
+const FILE_NAME: &str = "endpoints.json";
 const REMEDY: &str = "remove the file and attach the endpoints again";
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Kept {
+struct EndpointFileEntry {
     vni: u32,
     name: String,
     netns: Netns,
@@ -36,7 +36,7 @@ struct Kept {
     exposed: Exposure,
 }
 
-impl From<&LocalEndpoint> for Kept {
+impl From<&LocalEndpoint> for EndpointFileEntry {
     fn from(endpoint: &LocalEndpoint) -> Self {
         Self {
             vni: endpoint.vni.get(),
@@ -56,8 +56,8 @@ impl From<&LocalEndpoint> for Kept {
     }
 }
 
-impl Kept {
-    fn endpoint(self) -> Result<LocalEndpoint, String> {
+impl EndpointFileEntry {
+    fn into_endpoint(self) -> Result<LocalEndpoint, String> {
         let routes = self.routes.into_iter().map(|route| match route.to {
             Destination::Network(to) => Ok(desired::Route {
                 to: (to.ip, to.prefix_length),
@@ -85,11 +85,12 @@ impl Kept {
 
 /// The endpoints that an earlier agent kept; none if there is no file.
 pub fn read(run_dir: &Path) -> Result<Vec<LocalEndpoint>, StateError> {
-    let path = run_dir.join(NAME);
-    let kept: Vec<Kept> = atomic_file::read_json(&path, REMEDY)?.unwrap_or_default();
+    let path = run_dir.join(FILE_NAME);
+    let stored: Vec<EndpointFileEntry> = atomic_file::read_json(&path, REMEDY)?.unwrap_or_default();
     let damaged = |reason: String| StateError::content(&path, reason, REMEDY);
-    kept.into_iter()
-        .map(|kept| kept.endpoint().map_err(damaged))
+    stored
+        .into_iter()
+        .map(|stored| stored.into_endpoint().map_err(damaged))
         .collect()
 }
 
@@ -97,13 +98,13 @@ pub fn write<'a>(
     run_dir: &Path,
     endpoints: impl Iterator<Item = &'a LocalEndpoint>,
 ) -> Result<(), StateError> {
-    let path = run_dir.join(NAME);
-    let kept: Vec<Kept> = endpoints.map(Into::into).collect();
-    atomic_file::replace_json(&path, &kept)
+    let path = run_dir.join(FILE_NAME);
+    let stored: Vec<EndpointFileEntry> = endpoints.map(Into::into).collect();
+    atomic_file::replace_json(&path, &stored)
 }
 
 pub fn remove(run_dir: &Path) -> Result<(), StateError> {
-    atomic_file::remove(&run_dir.join(NAME))
+    atomic_file::remove(&run_dir.join(FILE_NAME))
 }
 
 #[cfg(test)]
@@ -114,7 +115,7 @@ mod tests {
     use crate::state::atomic_file::testing::Directory;
 
     #[test]
-    fn endpoints_come_back_as_they_were_and_a_damaged_file_is_named() {
+    fn endpoints_round_trip_and_corrupt_file_is_reported() {
         let directory = Directory::new();
         assert_eq!(read(directory.path()).unwrap(), []);
         let mut endpoints = vec![testing::local(4096, 1), testing::local(4097, 2)];
@@ -123,9 +124,12 @@ mod tests {
         endpoints[1].labels = Labels::new([("a".into(), "b".into())].into()).unwrap();
         write(directory.path(), endpoints.iter()).unwrap();
         assert_eq!(read(directory.path()).unwrap(), endpoints);
-        std::fs::write(directory.path().join(NAME), "[{}]").unwrap();
+        std::fs::write(directory.path().join(FILE_NAME), "[{}]").unwrap();
         let error = read(directory.path()).unwrap_err().to_string();
-        assert!(error.contains(NAME) && error.contains("attach"), "{error}");
+        assert!(
+            error.contains(FILE_NAME) && error.contains("attach"),
+            "{error}"
+        );
         remove(directory.path()).unwrap();
         assert_eq!(read(directory.path()).unwrap(), []);
     }

@@ -7,38 +7,38 @@ use serde::{Deserialize, Serialize};
 
 use super::{StateError, atomic_file};
 
-const TABLE: &str = "gateway-table.json";
-const ROUTES: &str = "unreachable-routes";
+const TABLE_FILE: &str = "gateway-table.json";
+const ROUTES_MARKER_FILE: &str = "unreachable-routes";
 
 #[derive(Debug, Serialize, Deserialize)]
-pub struct SetTable {
+pub struct AppliedGatewayTable {
     pub table: GatewayTable,
     /// Of what nft listed afterwards.
     pub digest: [u8; 32],
 }
 
 /// `None` if the file is missing or damaged: the table is then set anew.
-pub fn table(run_dir: &Path) -> Option<SetTable> {
-    atomic_file::read_json(&run_dir.join(TABLE), "")
+pub fn read_table(run_dir: &Path) -> Option<AppliedGatewayTable> {
+    atomic_file::read_json(&run_dir.join(TABLE_FILE), "")
         .ok()
         .flatten()
 }
 
-pub fn keep_table(run_dir: &Path, set: Option<&SetTable>) -> Result<(), StateError> {
-    match set {
-        Some(set) => atomic_file::replace_json(&run_dir.join(TABLE), set),
-        None => atomic_file::remove(&run_dir.join(TABLE)),
+pub fn save_table(run_dir: &Path, applied: Option<&AppliedGatewayTable>) -> Result<(), StateError> {
+    match applied {
+        Some(applied) => atomic_file::replace_json(&run_dir.join(TABLE_FILE), applied),
+        None => atomic_file::remove(&run_dir.join(TABLE_FILE)),
     }
 }
 
 /// Whether the host may have routes of ours.
 pub fn has_routes(run_dir: &Path) -> bool {
-    run_dir.join(ROUTES).exists()
+    run_dir.join(ROUTES_MARKER_FILE).exists()
 }
 
-pub fn keep_has_routes(run_dir: &Path, has: bool) -> Result<(), StateError> {
-    match has {
-        true => atomic_file::replace(&run_dir.join(ROUTES), b""),
-        false => atomic_file::remove(&run_dir.join(ROUTES)),
+pub fn set_has_routes(run_dir: &Path, present: bool) -> Result<(), StateError> {
+    match present {
+        true => atomic_file::replace(&run_dir.join(ROUTES_MARKER_FILE), b""),
+        false => atomic_file::remove(&run_dir.join(ROUTES_MARKER_FILE)),
     }
 }

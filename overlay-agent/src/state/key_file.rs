@@ -20,14 +20,14 @@ use super::{StateError, atomic_file, private_file};
 
 /// Reads the keys of a file that the owner of this process owns and nobody else may use.
 pub fn read(path: &Path) -> Result<Vec<KeyEntry>, StateError> {
-    let text = encoding::decode(&bytes(path)?).map_err(|error| {
+    let text = encoding::decode(&read_bytes(path)?).map_err(|error| {
         let reason = format!("the file {error}");
         StateError::content(path, reason, "specify a text file that contains keys")
     })?;
     keys::parse(&text).map_err(|error| StateError::content(path, error, "correct the line"))
 }
 
-fn bytes(path: &Path) -> Result<Zeroizing<Vec<u8>>, StateError> {
+fn read_bytes(path: &Path) -> Result<Zeroizing<Vec<u8>>, StateError> {
     let remedy = "create a keys file with `overlay dataplane keygen`";
     private_file::read(path)?
         .ok_or_else(|| StateError::content(path, "the file does not exist", remedy))
@@ -80,16 +80,16 @@ pub fn create(path: &Path, entries: &[KeyEntry]) -> Result<(), StateError> {
 pub fn append(path: &Path, entries: &[KeyEntry]) -> Result<(), StateError> {
     let known: BTreeMap<_, Epoch> = read(path)?
         .iter()
-        .map(|entry| (identity(entry), entry.epoch))
+        .map(|entry| (sa_identity(entry), entry.epoch))
         .collect();
-    if let Some(entry) = entries.iter().find(|e| known.contains_key(&identity(e))) {
+    if let Some(entry) = entries.iter().find(|e| known.contains_key(&sa_identity(e))) {
         let reason = format!(
             "the file already contains a key from node {} to {} for slot {} lane {}",
             entry.sender, entry.receiver, entry.slot, entry.lane
         );
         return Err(StateError::content(path, reason, "use another --slot"));
     }
-    let before = bytes(path)?;
+    let before = read_bytes(path)?;
     if encoding::is_utf16(&before) {
         return Err(StateError::content(
             path,
@@ -110,7 +110,7 @@ pub fn append(path: &Path, entries: &[KeyEntry]) -> Result<(), StateError> {
     write(file, path, entries)
 }
 
-fn identity(entry: &KeyEntry) -> (PeerIndex, PeerIndex, Slot, Lane) {
+fn sa_identity(entry: &KeyEntry) -> (PeerIndex, PeerIndex, Slot, Lane) {
     (entry.sender, entry.receiver, entry.slot, entry.lane)
 }
 
@@ -118,7 +118,7 @@ fn write(mut file: File, path: &Path, entries: &[KeyEntry]) -> Result<(), StateE
     file.write_all(keys::write(entries).as_bytes())
         .and_then(|()| file.sync_all())
         .map_err(StateError::io("write the keys file", path))?;
-    atomic_file::sync_name(path)
+    atomic_file::sync_parent_dir(path)
 }
 
 #[cfg(test)]
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn every_ordered_pair_and_lane_has_a_key_of_its_own() {
+    fn every_ordered_pair_and_lane_has_a_distinct_key() {
         let keys = keys(0);
         assert_eq!(keys.len(), 3 * 2 * 2);
         for (i, a) in keys.iter().enumerate() {
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_file_is_roots_alone_and_never_overwritten() {
+    fn keys_file_is_root_only_and_never_overwritten() {
         // Ownership by root is part of what is tested.
         if !is_root() {
             eprintln!("skipped: this test needs root");
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_read_and_added_however_an_editor_saved_the_file() {
+    fn keys_file_handles_bom_crlf_and_utf16() {
         let directory = Directory::new();
         let path = directory.path().join("keys.toml");
         create(&path, &keys(0)).unwrap();
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_file_is_not_followed_through_a_link() {
+    fn symlinked_keys_file_is_rejected() {
         let directory = Directory::new();
         let path = directory.path().join("keys.toml");
         let link = directory.path().join("link.toml");

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize, Serializer, ser::SerializeStruct as _};
 
 use super::{StateError, atomic_file};
 
-const NAME: &str = "desired.json";
+const FILE_NAME: &str = "desired.json";
 const REMEDY: &str = "remove the file and apply the data plane again";
 
 /// The last data plane. Its SAs have the names of their keys instead of the keys.
@@ -22,7 +22,7 @@ const REMEDY: &str = "remove the file and apply the data plane again";
 #[serde(deny_unknown_fields)]
 pub struct LastDesired {
     file: File,
-    sas: Vec<Sa>,
+    sas: Vec<StoredSa>,
     /// The settings of earlier data planes whose objects may remain, because no apply has finished
     /// since.
     #[serde(default)]
@@ -34,7 +34,7 @@ pub struct LastDesired {
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Sa {
+struct StoredSa {
     peer: u32,
     outbound: bool,
     epoch: u32,
@@ -47,8 +47,8 @@ struct Sa {
     key_id: Option<String>,
 }
 
-impl Sa {
-    fn of(peer: PeerIndex, sa: &SecurityAssociation) -> Self {
+impl StoredSa {
+    fn new(peer: PeerIndex, sa: &SecurityAssociation) -> Self {
         Self {
             peer: peer.get(),
             outbound: sa.direction == Direction::Out,
@@ -67,31 +67,37 @@ impl Sa {
 
 /// The desired data plane, to be written as the [`LastDesired`].
 #[derive(Debug)]
-pub struct Record<'a> {
+pub struct DesiredRecord<'a> {
     desired: &'a DataPlane,
-    before: Vec<desired::DataPlaneSettings>,
+    previous_settings: Vec<desired::DataPlaneSettings>,
 }
 
-impl<'a> Record<'a> {
+impl<'a> DesiredRecord<'a> {
     /// `before` has the settings of earlier data planes whose objects may remain until an apply has
     /// finished.
-    pub fn new(desired: &'a DataPlane, before: &[desired::DataPlaneSettings]) -> Self {
-        let others = before.iter().filter(|one| **one != desired.settings);
-        let mut before: Vec<_> = others.cloned().collect();
-        before.dedup();
-        Self { desired, before }
+    pub fn new(desired: &'a DataPlane, previous: &[desired::DataPlaneSettings]) -> Self {
+        let others = previous.iter().filter(|one| **one != desired.settings);
+        let mut previous: Vec<_> = others.cloned().collect();
+        previous.dedup();
+        Self {
+            desired,
+            previous_settings: previous,
+        }
     }
 
     /// The record after an apply has finished: no objects of earlier settings remain.
     pub const fn settled(desired: &'a DataPlane) -> Self {
-        let before = Vec::new();
-        Self { desired, before }
+        let previous_settings = Vec::new();
+        Self {
+            desired,
+            previous_settings,
+        }
     }
 
     /// Returns the same as [`LastDesired::settings`].
     pub fn settings(self) -> Vec<desired::DataPlaneSettings> {
         let mut all = vec![self.desired.settings.clone()];
-        all.extend(self.before);
+        all.extend(self.previous_settings);
         all
     }
 
@@ -102,16 +108,16 @@ impl<'a> Record<'a> {
     }
 }
 
-impl Serialize for Record<'_> {
+impl Serialize for DesiredRecord<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let sas = self.desired.peers.values().flat_map(|peer| {
             let sas = peer.sas.iter();
-            sas.map(|sa| Sa::of(peer.index, sa))
+            sas.map(|sa| StoredSa::new(peer.index, sa))
         });
         let mut record = serializer.serialize_struct("LastDesired", 3)?;
         record.serialize_field("file", &DataPlaneAsFile(self.desired))?;
         record.serialize_field("sas", &LazySeq(sas))?;
-        let before = self.before.iter().map(SettingsSection::from);
+        let before = self.previous_settings.iter().map(SettingsSection::from);
         record.serialize_field("before", &LazySeq(before))?;
         if !self.desired.routing.is_empty() {
             record.serialize_field("routing", &self.desired.routing)?;
@@ -121,7 +127,7 @@ impl Serialize for Record<'_> {
 }
 
 fn path(run_dir: &Path) -> PathBuf {
-    run_dir.join(NAME)
+    run_dir.join(FILE_NAME)
 }
 
 impl LastDesired {
@@ -166,10 +172,10 @@ impl LastDesired {
     /// Reads that part alone: the others grow with the cluster.
     pub fn routing(run_dir: &Path) -> Result<Option<Routing>, StateError> {
         #[derive(Deserialize)]
-        struct Part {
+        struct RoutingOnly {
             routing: Option<Routing>,
         }
-        let part: Option<Part> = atomic_file::read_json(&path(run_dir), REMEDY)?;
+        let part: Option<RoutingOnly> = atomic_file::read_json(&path(run_dir), REMEDY)?;
         Ok(part.and_then(|part| part.routing))
     }
 
@@ -189,7 +195,7 @@ mod tests {
     use crate::state::atomic_file::testing::Directory;
 
     #[test]
-    fn last_desired_comes_back_without_its_keys() {
+    fn last_desired_round_trips_without_keys() {
         let text = include_str!("../../../docs/examples/node-1.toml");
         let file = File::parse(text, Format::Toml).unwrap();
         let key = KeyEntry {
@@ -206,10 +212,11 @@ mod tests {
             port: 4790,
             ..desired.settings.clone()
         };
-        let record = Record::new(&desired, &[other.clone(), desired.settings.clone(), other]);
+        let record =
+            DesiredRecord::new(&desired, &[other.clone(), desired.settings.clone(), other]);
         record.write(directory.path()).unwrap();
         let settings = record.settings();
-        let stored = std::fs::read_to_string(directory.path().join(NAME)).unwrap();
+        let stored = std::fs::read_to_string(directory.path().join(FILE_NAME)).unwrap();
         let hex: String = key
             .key
             .expose()
@@ -218,14 +225,14 @@ mod tests {
             .collect();
         assert!(!stored.contains(&hex));
         assert!(stored.contains(&KeyId::from_material(&key.key).to_string()));
-        let back = LastDesired::read(directory.path()).unwrap().unwrap();
-        assert_eq!(back.settings(), settings);
+        let restored = LastDesired::read(directory.path()).unwrap().unwrap();
+        assert_eq!(restored.settings(), settings);
         assert_eq!(settings.len(), 2);
         for peer in desired.peers.values_mut() {
             for sa in &mut peer.sas {
                 sa.keying = Keying::Adopted;
             }
         }
-        assert_eq!(back.desired().unwrap(), desired);
+        assert_eq!(restored.desired().unwrap(), desired);
     }
 }

@@ -10,63 +10,69 @@ use overlay_core::cluster::identity::unlock::DataKey;
 
 use super::{StateError, atomic_file, private_file};
 
-const NAME: &str = "cluster/manager.mark";
+const FILE_NAME: &str = "cluster/manager.mark";
 
 /// The file of the mark.
 #[derive(Debug)]
-pub struct LogMark {
+pub struct LogWatermarkFile {
     path: PathBuf,
 }
 
 /// The last entry of the log that was in force, and the data key of the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Mark {
-    key: String,
+pub struct LogWatermark {
+    key_fingerprint: String,
     pub index: u64,
 }
 
-impl Mark {
+impl LogWatermark {
     pub fn new(key: &DataKey, index: u64) -> Self {
         Self {
-            key: key.fingerprint(),
+            key_fingerprint: key.fingerprint(),
             index,
         }
     }
 
     /// Whether it is of the log with this data key.
-    pub fn is_of(&self, key: &DataKey) -> bool {
-        self.key == key.fingerprint()
+    pub fn matches_key(&self, key: &DataKey) -> bool {
+        self.key_fingerprint == key.fingerprint()
     }
 }
 
-impl LogMark {
+impl LogWatermarkFile {
     pub fn new(state_dir: &Path) -> Self {
         Self {
-            path: state_dir.join(NAME),
+            path: state_dir.join(FILE_NAME),
         }
     }
 
     /// Reads the mark; `None` if this host was no manager, or its file is damaged.
-    pub fn read(&self) -> Result<Option<Mark>, StateError> {
+    pub fn read(&self) -> Result<Option<LogWatermark>, StateError> {
         let bytes = private_file::read(&self.path)?;
         let text = bytes
             .as_deref()
             .and_then(|bytes| str::from_utf8(bytes).ok());
         Ok(text.and_then(|text| {
             let (key, index) = text.trim_end().split_once(' ')?;
-            Some(Mark {
-                key: key.to_owned(),
+            Some(LogWatermark {
+                key_fingerprint: key.to_owned(),
                 index: index.parse().ok()?,
             })
         }))
     }
 
-    pub fn write(&self, mark: &Mark) -> Result<(), StateError> {
-        let Mark { key, index } = mark;
-        atomic_file::replace(&self.path, format!("{key} {index}\n").as_bytes())
+    pub fn write(&self, mark: &LogWatermark) -> Result<(), StateError> {
+        let LogWatermark {
+            key_fingerprint,
+            index,
+        } = mark;
+        atomic_file::replace(
+            &self.path,
+            format!("{key_fingerprint} {index}\n").as_bytes(),
+        )
     }
 
-    pub fn forget(&self) -> Result<(), StateError> {
+    pub fn remove(&self) -> Result<(), StateError> {
         atomic_file::remove(&self.path)
     }
 }
@@ -79,21 +85,21 @@ mod tests {
     use crate::{daemon::testing::rng, state::atomic_file::testing::Directory};
 
     #[test]
-    fn a_mark_is_of_one_log_and_a_damaged_one_says_nothing() {
+    fn watermark_matches_only_its_key_and_corrupt_file_is_ignored() {
         let directory = Directory::new();
-        let file = LogMark::new(directory.path());
+        let file = LogWatermarkFile::new(directory.path());
         assert_eq!(file.read().unwrap(), None);
         let [key, other] = [1, 2].map(|seed| DataKey::generate(&mut rng(seed)));
-        let mark = Mark::new(&key, 77);
+        let mark = LogWatermark::new(&key, 77);
         file.write(&mark).unwrap();
         let read = file.read().unwrap().unwrap();
         assert_eq!(read, mark);
-        assert!(read.is_of(&key) && !read.is_of(&other));
+        assert!(read.matches_key(&key) && !read.matches_key(&other));
         for damaged in ["", "77", "abc x\n", "\u{1}"] {
             fs::write(&file.path, damaged).unwrap();
             assert_eq!(file.read().unwrap(), None, "{damaged:?}");
         }
-        file.forget().unwrap();
-        file.forget().unwrap();
+        file.remove().unwrap();
+        file.remove().unwrap();
     }
 }

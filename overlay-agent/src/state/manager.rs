@@ -31,23 +31,23 @@ use rand::CryptoRng;
 use rustix::process::geteuid;
 use zeroize::Zeroizing;
 
-use super::{StateError, atomic_file, log_mark::LogMark, private_file};
+use super::{StateError, atomic_file, log_mark::LogWatermarkFile, private_file};
 
 const DIRECTORY: &str = "cluster/manager";
 /// Where the files of before are while a backup is restored.
-const ASIDE: &str = "cluster/manager.before";
+const PREVIOUS_DIRECTORY: &str = "cluster/manager.before";
 const LOCKED_KEY: &str = "data.key";
 const DISK_KEY: &str = "disk.key";
 const STORE: &str = "store.redb";
 /// In the files of before only: the incarnation of the cluster that they are of.
 const INCARNATION: &str = "incarnation";
 
-const JOIN_AGAIN: &str = "restore it from a backup of this host, or remove this manager from the cluster and join \
+const REJOIN_REMEDY: &str = "restore it from a backup of this host, or remove this manager from the cluster and join \
      again";
 
 /// Why a manager's files could not be opened or changed.
 #[derive(Debug, thiserror::Error)]
-pub enum ManagerError {
+pub enum ManagerFilesError {
     #[error(transparent)]
     State(#[from] StateError),
     /// The key is wrong, or the file is damaged.
@@ -79,12 +79,12 @@ pub enum ManagerError {
 #[derive(Debug)]
 pub struct ManagerFiles {
     directory: PathBuf,
-    aside: PathBuf,
+    previous_directory: PathBuf,
     /// How far the log was.
-    pub mark: LogMark,
+    pub watermark: LogWatermarkFile,
     cluster: ClusterId,
     /// Held while the lock changes: two files belong together.
-    locking: Mutex<()>,
+    relock_mutex: Mutex<()>,
 }
 
 /// The data key of a manager at its start.
@@ -98,7 +98,7 @@ pub enum ManagerKey {
 
 /// The result of creating a manager's files.
 #[derive(Debug)]
-pub struct Created {
+pub struct CreatedKeys {
     pub key: DataKey,
     /// The unlock key for the operator, if autolock is on.
     pub unlock_key: Option<UnlockKey>,
@@ -108,10 +108,10 @@ impl ManagerFiles {
     pub fn new(state_dir: &Path, cluster: ClusterId) -> Self {
         Self {
             directory: state_dir.join(DIRECTORY),
-            aside: state_dir.join(ASIDE),
-            mark: LogMark::new(state_dir),
+            previous_directory: state_dir.join(PREVIOUS_DIRECTORY),
+            watermark: LogWatermarkFile::new(state_dir),
             cluster,
-            locking: Mutex::default(),
+            relock_mutex: Mutex::default(),
         }
     }
 
@@ -120,18 +120,18 @@ impl ManagerFiles {
     }
 
     /// The path of the store, which contains the managers' log and state.
-    pub fn store(&self) -> PathBuf {
+    pub fn store_path(&self) -> PathBuf {
         self.path(STORE)
     }
 
     /// Whether this host has a manager's state, locked or not.
-    pub fn exists(&self) -> Result<bool, ManagerError> {
+    pub fn exists(&self) -> Result<bool, ManagerFilesError> {
         Ok(self.locked_key()?.is_some())
     }
 
     /// How the data key is locked.
-    pub fn lock(&self) -> Result<LockKind, ManagerError> {
-        Ok(self.present()?.lock())
+    pub fn lock_kind(&self) -> Result<LockKind, ManagerFilesError> {
+        Ok(self.require_locked_key()?.lock())
     }
 
     /// Creates the data key of a new manager and locks it.
@@ -139,25 +139,25 @@ impl ManagerFiles {
         &self,
         lock: LockKind,
         rng: &mut impl CryptoRng,
-    ) -> Result<Created, ManagerError> {
+    ) -> Result<CreatedKeys, ManagerFilesError> {
         if self.exists()? {
             let path = self.path(LOCKED_KEY);
-            return Err(ManagerError::Exists { path });
+            return Err(ManagerFilesError::Exists { path });
         }
-        let path = self.store();
+        let path = self.store_path();
         if fs::exists(&path).map_err(StateError::io("read the metadata of", &path))? {
-            return Err(ManagerError::StoreWithoutKey { path });
+            return Err(ManagerFilesError::StoreWithoutKey { path });
         }
         atomic_file::create_directory(&self.directory)?;
         self.check_directory()?;
         let key = DataKey::generate(rng);
         let unlock_key = self.relock(&key, lock, rng)?;
-        Ok(Created { key, unlock_key })
+        Ok(CreatedKeys { key, unlock_key })
     }
 
     /// Opens the data key, if that needs no operator.
-    pub fn open(&self) -> Result<ManagerKey, ManagerError> {
-        let locked = self.present()?;
+    pub fn open(&self) -> Result<ManagerKey, ManagerFilesError> {
+        let locked = self.require_locked_key()?;
         self.check_directory()?;
         match locked.lock() {
             LockKind::Unlock => {
@@ -174,8 +174,10 @@ impl ManagerFiles {
     }
 
     /// Opens the data key with the operator's unlock key.
-    pub fn unlock(&self, key: &UnlockKey) -> Result<DataKey, ManagerError> {
-        Ok(self.present()?.unlock(LockKey::Unlock(key), self.cluster)?)
+    pub fn unlock(&self, key: &UnlockKey) -> Result<DataKey, ManagerFilesError> {
+        Ok(self
+            .require_locked_key()?
+            .unlock(LockKey::Unlock(key), self.cluster)?)
     }
 
     /// Turns autolock on or off. `key` is the data key. Returns the operator's new unlock key if
@@ -185,10 +187,13 @@ impl ManagerFiles {
         on: bool,
         key: &DataKey,
         rng: &mut impl CryptoRng,
-    ) -> Result<Option<UnlockKey>, ManagerError> {
-        let _one = self.locking.lock().unwrap_or_else(PoisonError::into_inner);
+    ) -> Result<Option<UnlockKey>, ManagerFilesError> {
+        let _guard = self
+            .relock_mutex
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let lock = if on { LockKind::Unlock } else { LockKind::Disk };
-        if self.lock()? == lock {
+        if self.lock_kind()? == lock {
             return Ok(None);
         }
         self.relock(key, lock, rng)
@@ -200,36 +205,39 @@ impl ManagerFiles {
         &self,
         key: &DataKey,
         rng: &mut impl CryptoRng,
-    ) -> Result<UnlockKey, ManagerError> {
-        let _one = self.locking.lock().unwrap_or_else(PoisonError::into_inner);
-        match self.lock()? {
-            LockKind::Disk => Err(ManagerError::NoAutolock),
+    ) -> Result<UnlockKey, ManagerFilesError> {
+        let _guard = self
+            .relock_mutex
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        match self.lock_kind()? {
+            LockKind::Disk => Err(ManagerFilesError::NoAutolock),
             LockKind::Unlock => self
                 .relock(key, LockKind::Unlock, rng)?
-                .ok_or(ManagerError::NoAutolock),
+                .ok_or(ManagerFilesError::NoAutolock),
         }
     }
 
     /// Removes the files of a manager, of whatever cluster they are.
-    pub fn remove(state_dir: &Path) -> Result<(), ManagerError> {
-        Self::new(state_dir, ClusterId::from_bytes([0; 16])).forget()
+    pub fn remove(state_dir: &Path) -> Result<(), ManagerFilesError> {
+        Self::new(state_dir, ClusterId::from_bytes([0; 16])).clear()
     }
 
     /// Removes the state and then its keys, so that an interrupted removal can be repeated.
-    pub fn forget(&self) -> Result<(), ManagerError> {
-        self.forget_aside()?;
+    pub fn clear(&self) -> Result<(), ManagerFilesError> {
+        self.remove_stash()?;
         remove_all(&self.directory)?;
-        Ok(self.mark.forget()?)
+        Ok(self.watermark.remove()?)
     }
 
     /// Makes room for the state of a later incarnation than this one. The present state can be taken
     /// back.
-    pub fn set_aside(&self, incarnation: u32) -> Result<(), ManagerError> {
-        self.forget_aside()?;
+    pub fn stash(&self, incarnation: u32) -> Result<(), ManagerFilesError> {
+        self.remove_stash()?;
         if self.directory.exists() {
             let text = incarnation.to_string();
             atomic_file::replace(&self.path(INCARNATION), text.as_bytes())?;
-            fs::rename(&self.directory, &self.aside)
+            fs::rename(&self.directory, &self.previous_directory)
                 .map_err(StateError::io("rename", &self.directory))?;
         }
         Ok(())
@@ -237,20 +245,20 @@ impl ManagerFiles {
 
     /// Takes the state back that was set aside, if the node is still of that incarnation: a restore
     /// has failed or was interrupted.
-    pub fn take_back(&self, incarnation: u32) -> Result<(), ManagerError> {
-        let kept = private_file::read(&self.aside.join(INCARNATION))?;
-        if kept.is_some_and(|kept| *kept == *incarnation.to_string().as_bytes()) {
+    pub fn restore_stash(&self, incarnation: u32) -> Result<(), ManagerFilesError> {
+        let stashed = private_file::read(&self.previous_directory.join(INCARNATION))?;
+        if stashed.is_some_and(|stashed| *stashed == *incarnation.to_string().as_bytes()) {
             remove_all(&self.directory)?;
-            fs::rename(&self.aside, &self.directory)
-                .map_err(StateError::io("rename", &self.aside))?;
+            fs::rename(&self.previous_directory, &self.directory)
+                .map_err(StateError::io("rename", &self.previous_directory))?;
             atomic_file::remove(&self.path(INCARNATION))?;
         }
         Ok(())
     }
 
     /// Removes the state that was set aside.
-    pub fn forget_aside(&self) -> Result<(), ManagerError> {
-        Ok(remove_all(&self.aside)?)
+    pub fn remove_stash(&self) -> Result<(), ManagerFilesError> {
+        Ok(remove_all(&self.previous_directory)?)
     }
 
     fn relock(
@@ -258,7 +266,7 @@ impl ManagerFiles {
         data: &DataKey,
         lock: LockKind,
         rng: &mut impl CryptoRng,
-    ) -> Result<Option<UnlockKey>, ManagerError> {
+    ) -> Result<Option<UnlockKey>, ManagerFilesError> {
         let write = |key: LockKey<'_>, rng: &mut _| {
             let locked = LockedKey::new(data, key, self.cluster, rng);
             atomic_file::replace(&self.path(LOCKED_KEY), &locked.to_bytes())
@@ -280,21 +288,22 @@ impl ManagerFiles {
         }
     }
 
-    fn locked_key(&self) -> Result<Option<LockedKey>, ManagerError> {
+    fn locked_key(&self) -> Result<Option<LockedKey>, ManagerFilesError> {
         private_file::read(&self.path(LOCKED_KEY))?
             .map(|bytes| LockedKey::from_bytes(&bytes).map_err(Into::into))
             .transpose()
     }
 
-    fn present(&self) -> Result<LockedKey, ManagerError> {
-        self.locked_key()?.ok_or_else(|| ManagerError::NotManager {
-            path: self.path(LOCKED_KEY),
-        })
+    fn require_locked_key(&self) -> Result<LockedKey, ManagerFilesError> {
+        self.locked_key()?
+            .ok_or_else(|| ManagerFilesError::NotManager {
+                path: self.path(LOCKED_KEY),
+            })
     }
 
-    fn disk_key(&self) -> Result<DiskKey, ManagerError> {
+    fn disk_key(&self) -> Result<DiskKey, ManagerFilesError> {
         let path = self.path(DISK_KEY);
-        let content = |reason| StateError::content(&path, reason, JOIN_AGAIN);
+        let content = |reason| StateError::content(&path, reason, REJOIN_REMEDY);
         let bytes = private_file::read(&path)?.ok_or_else(|| content("the file does not exist"))?;
         let key: [u8; Secret::LEN] = bytes
             .as_slice()
@@ -360,13 +369,13 @@ mod tests {
     }
 
     #[test]
-    fn a_manager_starts_by_itself_with_the_disk_key() {
+    fn disk_key_unlocks_manager_without_operator() {
         let directory = Directory::new();
         let manager = manager(&directory);
         assert!(!manager.exists().unwrap());
         assert!(matches!(
             manager.open(),
-            Err(ManagerError::NotManager { .. })
+            Err(ManagerFilesError::NotManager { .. })
         ));
         let created = manager.create(LockKind::Disk, &mut rng(1)).unwrap();
         assert_eq!(created.unlock_key, None);
@@ -379,11 +388,11 @@ mod tests {
         assert_eq!(mode & 0o7777, 0o700);
         // The data key of another cluster does not open.
         let other = ManagerFiles::new(directory.path(), ClusterId::from_bytes([8; 16]));
-        assert!(matches!(other.open(), Err(ManagerError::Unlock(_))));
+        assert!(matches!(other.open(), Err(ManagerFilesError::Unlock(_))));
     }
 
     #[test]
-    fn whoever_changes_the_lock_at_once_the_state_opens_afterwards() {
+    fn data_key_opens_after_concurrent_lock_changes() {
         let directory = Directory::new();
         let manager = manager(&directory);
         let created = manager.create(LockKind::Unlock, &mut rng(1)).unwrap();
@@ -418,32 +427,32 @@ mod tests {
 
     /// Also when the other files of the node are damaged, and nothing says of which cluster they are.
     #[test]
-    fn the_keys_of_the_authority_are_gone_when_a_node_leaves() {
+    fn remove_deletes_current_and_stashed_state() {
         let directory = Directory::new();
         let manager = manager(&directory);
         manager.create(LockKind::Disk, &mut rng(1)).unwrap();
-        fs::write(manager.store(), "sealed").unwrap();
-        manager.set_aside(0).unwrap();
+        fs::write(manager.store_path(), "sealed").unwrap();
+        manager.stash(0).unwrap();
         manager.create(LockKind::Disk, &mut rng(2)).unwrap();
         ManagerFiles::remove(directory.path()).unwrap();
-        assert!(!manager.directory.exists() && !manager.aside.exists());
+        assert!(!manager.directory.exists() && !manager.previous_directory.exists());
     }
 
     #[test]
-    fn a_state_that_was_set_aside_comes_back_in_its_incarnation_alone() {
+    fn stash_is_restored_only_for_same_incarnation() {
         let directory = Directory::new();
         let manager = manager(&directory);
         let before = manager.create(LockKind::Disk, &mut rng(1)).unwrap().key;
-        manager.set_aside(3).unwrap();
+        manager.stash(3).unwrap();
         let after = manager.create(LockKind::Disk, &mut rng(2)).unwrap().key;
-        manager.take_back(4).unwrap();
+        manager.restore_stash(4).unwrap();
         assert_eq!(open(&manager), after);
-        manager.take_back(3).unwrap();
+        manager.restore_stash(3).unwrap();
         assert_eq!(open(&manager), before);
     }
 
     #[test]
-    fn autolock_needs_the_operators_key() {
+    fn autolock_requires_unlock_key() {
         let directory = Directory::new();
         let manager = manager(&directory);
         let created = manager.create(LockKind::Unlock, &mut rng(1)).unwrap();
@@ -454,7 +463,7 @@ mod tests {
         let wrong = manager.unlock(&UnlockKey::generate(&mut rng(9)));
         assert!(matches!(
             wrong,
-            Err(ManagerError::Unlock(UnlockError::WrongKey { .. }))
+            Err(ManagerFilesError::Unlock(UnlockError::WrongKey { .. }))
         ));
 
         let next = manager
@@ -465,13 +474,13 @@ mod tests {
     }
 
     #[test]
-    fn autolock_is_turned_on_and_off_and_the_state_stays() {
+    fn toggling_autolock_preserves_data_key() {
         let directory = Directory::new();
         let manager = manager(&directory);
         let data = manager.create(LockKind::Disk, &mut rng(1)).unwrap().key;
         assert!(matches!(
             manager.rotate_unlock_key(&data, &mut rng(2)),
-            Err(ManagerError::NoAutolock)
+            Err(ManagerFilesError::NoAutolock)
         ));
         let off = manager.set_autolock(false, &data, &mut rng(2)).unwrap();
         assert_eq!(off, None, "as it was");
@@ -486,7 +495,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crash_between_two_files_leaves_the_old_lock_or_the_new_one() {
+    fn crash_during_relock_leaves_old_or_new_lock() {
         let directory = Directory::new();
         let manager = manager(&directory);
         let data = manager.create(LockKind::Disk, &mut rng(1)).unwrap().key;
@@ -503,28 +512,28 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_never_replaced_and_no_store_is_left_without_one() {
+    fn create_rejects_existing_key_or_orphaned_store() {
         let directory = Directory::new();
         let manager = manager(&directory);
         let data = manager.create(LockKind::Disk, &mut rng(1)).unwrap().key;
         assert!(matches!(
             manager.create(LockKind::Disk, &mut rng(2)),
-            Err(ManagerError::Exists { .. })
+            Err(ManagerFilesError::Exists { .. })
         ));
         assert_eq!(open(&manager), data);
-        atomic_file::replace(&manager.store(), b"sealed").unwrap();
+        atomic_file::replace(&manager.store_path(), b"sealed").unwrap();
         atomic_file::remove(&manager.path(LOCKED_KEY)).unwrap();
         assert!(matches!(
             manager.create(LockKind::Disk, &mut rng(2)),
-            Err(ManagerError::StoreWithoutKey { .. })
+            Err(ManagerFilesError::StoreWithoutKey { .. })
         ));
-        manager.forget().unwrap();
-        manager.forget().unwrap();
+        manager.clear().unwrap();
+        manager.clear().unwrap();
         manager.create(LockKind::Disk, &mut rng(2)).unwrap();
     }
 
     #[test]
-    fn files_that_others_may_use_or_that_are_damaged_are_refused() {
+    fn insecure_or_corrupt_key_files_are_rejected() {
         let directory = Directory::new();
         let manager = manager(&directory);
         manager.create(LockKind::Disk, &mut rng(1)).unwrap();

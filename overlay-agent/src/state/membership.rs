@@ -23,7 +23,7 @@ use overlay_core::{
     replicated::view::{ClusterView, ViewUpdate},
 };
 
-use super::{StateError, atomic_file, copies::Copies, private_file, reservations};
+use super::{StateError, atomic_file, copies::BackupCopies, private_file, reservations};
 
 const DIRECTORY: &str = "cluster";
 const KEY: &str = "node.key";
@@ -35,14 +35,14 @@ const VIEW: &str = "view";
 const LISTEN: &str = "listen";
 const RESERVATIONS: &str = "reservations.json";
 
-const JOIN_AGAIN: &str =
+const REJOIN_REMEDY: &str =
     "restore the file from a backup of this node, or leave the cluster and join again";
 
 /// The files of this node's membership in a cluster.
 #[derive(Debug)]
 pub struct MembershipFiles {
     directory: PathBuf,
-    copies: Copies,
+    copies: BackupCopies,
 }
 
 /// The content of a member's files.
@@ -59,7 +59,7 @@ impl MembershipFiles {
     pub fn new(state_dir: &Path) -> Self {
         let directory = state_dir.join(DIRECTORY);
         Self {
-            copies: Copies::of(&directory),
+            copies: BackupCopies::new(&directory),
             directory,
         }
     }
@@ -68,8 +68,8 @@ impl MembershipFiles {
         self.directory.join(name)
     }
 
-    fn damaged(&self, name: &str, reason: impl ToString) -> StateError {
-        StateError::content(&self.path(name), reason, JOIN_AGAIN)
+    fn corrupt_error(&self, name: &str, reason: impl ToString) -> StateError {
+        StateError::content(&self.path(name), reason, REJOIN_REMEDY)
     }
 
     /// Reads the node's key; `None` on a host that never began to join.
@@ -77,15 +77,15 @@ impl MembershipFiles {
         let Some(bytes) = private_file::read(&self.path(KEY))? else {
             return Ok(None);
         };
-        let text = str::from_utf8(&bytes).map_err(|error| self.damaged(KEY, error))?;
+        let text = str::from_utf8(&bytes).map_err(|error| self.corrupt_error(KEY, error))?;
         NodeKey::from_pem(text)
             .map(Some)
-            .map_err(|error| self.damaged(KEY, error))
+            .map_err(|error| self.corrupt_error(KEY, error))
     }
 
     /// Writes a new node's key. An existing key is never replaced, because it is the node's
     /// identity.
-    pub fn keep_key(&self, key: &NodeKey) -> Result<(), StateError> {
+    pub fn save_key(&self, key: &NodeKey) -> Result<(), StateError> {
         if self.key()?.is_some() {
             return Err(StateError::content(
                 &self.path(KEY),
@@ -97,13 +97,13 @@ impl MembershipFiles {
     }
 
     /// Reads a file. If it is damaged or missing, its copy is taken and written in its place.
-    fn checked<T>(
+    fn read_or_recover<T>(
         &self,
         name: &str,
-        read: impl Fn(&[u8]) -> Result<T, String>,
+        parse: impl Fn(&[u8]) -> Result<T, String>,
     ) -> Result<Option<T>, StateError> {
         let content = private_file::read(&self.path(name))?;
-        let fault = match content.map(|content| read(&content)) {
+        let fault = match content.map(|content| parse(&content)) {
             Some(Ok(value)) => return Ok(Some(value)),
             Some(Err(fault)) => Some(fault),
             None => None,
@@ -112,7 +112,7 @@ impl MembershipFiles {
             Some(key) => self.copies.read(key.node_id(), name)?,
             None => None,
         };
-        let value = copy.as_ref().and_then(|copy| read(copy).ok());
+        let value = copy.as_ref().and_then(|copy| parse(copy).ok());
         match (copy, value, fault) {
             (Some(copy), Some(value), fault) => {
                 let path = self.path(name);
@@ -121,13 +121,13 @@ impl MembershipFiles {
                 atomic_file::replace(&path, &copy)?;
                 Ok(Some(value))
             }
-            (_, _, Some(fault)) => Err(self.damaged(name, fault)),
+            (_, _, Some(fault)) => Err(self.corrupt_error(name, fault)),
             (_, _, None) => Ok(None),
         }
     }
 
     /// Writes a file and its copy.
-    fn keep(&self, name: &str, content: &[u8]) -> Result<(), StateError> {
+    fn save_with_copy(&self, name: &str, content: &[u8]) -> Result<(), StateError> {
         atomic_file::replace(&self.path(name), content)?;
         match self.key()? {
             Some(key) => self.copies.write(key.node_id(), name, content),
@@ -144,18 +144,18 @@ impl MembershipFiles {
     pub fn load(&self) -> Result<Option<StoredMembership>, StateError> {
         let Some(key) = self.key()? else {
             return match self.has_run() {
-                true => Err(self.damaged(KEY, "the file is missing")),
+                true => Err(self.corrupt_error(KEY, "the file is missing")),
                 false => Ok(None),
             };
         };
-        let certificate = self.checked(CERTIFICATE_FILE, |bytes| {
+        let certificate = self.read_or_recover(CERTIFICATE_FILE, |bytes| {
             let text = str::from_utf8(bytes).map_err(|error| error.to_string())?;
             pem::decode(CERTIFICATE, text).map_err(|error| error.to_string())
         })?;
-        let trust = self.checked(ROOTS, |bytes| {
+        let trust = self.read_or_recover(ROOTS, |bytes| {
             postcard::from_bytes(bytes).map_err(|error| error.to_string())
         })?;
-        let view = self.checked(VIEW, |bytes| decode_view(bytes, key.node_id()))?;
+        let view = self.read_or_recover(VIEW, |bytes| decode_view(bytes, key.node_id()))?;
         let missing = [
             (CERTIFICATE_FILE, certificate.is_none()),
             (ROOTS, trust.is_none()),
@@ -163,7 +163,7 @@ impl MembershipFiles {
         ];
         match (certificate, trust, view) {
             (Some(certificate), Some(trust), Some(view)) => Ok(Some(StoredMembership {
-                view: self.newest(view)?,
+                view: self.pick_newest_view(view)?,
                 key,
                 certificate: certificate.to_vec(),
                 trust,
@@ -173,56 +173,56 @@ impl MembershipFiles {
             _ => {
                 let missing = missing.iter().find(|(_, is_missing)| *is_missing);
                 let name = missing.map_or(VIEW, |(name, _)| name);
-                Err(self.damaged(name, "the file is missing"))
+                Err(self.corrupt_error(name, "the file is missing"))
             }
         }
     }
 
     /// The view, or its copy. A flipped bit may leave a view that can be read. An agent that ended between its two
     /// writes leaves a view that is newer than its copy.
-    fn newest(&self, kept: ClusterView) -> Result<ClusterView, StateError> {
-        let copy = self.copies.read(kept.node, VIEW)?;
-        let copy = copy.and_then(|copy| decode_view(&copy, kept.node).ok());
+    fn pick_newest_view(&self, stored: ClusterView) -> Result<ClusterView, StateError> {
+        let copy = self.copies.read(stored.node, VIEW)?;
+        let copy = copy.and_then(|copy| decode_view(&copy, stored.node).ok());
         Ok(match copy {
-            Some(copy) if copy != kept && copy.version >= kept.version => {
+            Some(copy) if copy != stored && copy.version >= stored.version => {
                 let path = self.path(VIEW);
                 tracing::warn!(path = %path.display(), "a state file is damaged; using its backup copy");
                 copy
             }
-            _ => kept,
+            _ => stored,
         })
     }
 
     /// Writes the certificate, which is given as DER.
-    pub fn keep_certificate(&self, certificate: &[u8]) -> Result<(), StateError> {
+    pub fn save_certificate(&self, certificate: &[u8]) -> Result<(), StateError> {
         let text = pem::encode(CERTIFICATE, certificate);
-        self.keep(CERTIFICATE_FILE, text.as_bytes())
+        self.save_with_copy(CERTIFICATE_FILE, text.as_bytes())
     }
 
-    pub fn keep_trust(&self, trust: &TrustBundle) -> Result<(), StateError> {
-        let bytes = postcard::to_stdvec(trust).map_err(|error| self.damaged(ROOTS, error))?;
-        self.keep(ROOTS, &bytes)
+    pub fn save_trust(&self, trust: &TrustBundle) -> Result<(), StateError> {
+        let bytes = postcard::to_stdvec(trust).map_err(|error| self.corrupt_error(ROOTS, error))?;
+        self.save_with_copy(ROOTS, &bytes)
     }
 
-    pub fn keep_view(&self, view: &ClusterView) -> Result<(), StateError> {
+    pub fn save_view(&self, view: &ClusterView) -> Result<(), StateError> {
         let bytes = ViewUpdate::Full(Box::new(view.clone())).encode();
-        self.keep(VIEW, &bytes)
+        self.save_with_copy(VIEW, &bytes)
     }
 
     /// The address for other nodes' connections, if an operator has set it.
-    pub fn listen(&self) -> Result<Option<SocketAddr>, StateError> {
-        self.checked(LISTEN, |bytes| {
+    pub fn listen_address(&self) -> Result<Option<SocketAddr>, StateError> {
+        self.read_or_recover(LISTEN, |bytes| {
             parse_text(bytes)
                 .ok_or_else(|| "the file does not contain a valid address and port".to_owned())
         })
     }
 
-    pub fn keep_listen(&self, listen: SocketAddr) -> Result<(), StateError> {
-        self.keep(LISTEN, format!("{listen}\n").as_bytes())
+    pub fn save_listen_address(&self, listen: SocketAddr) -> Result<(), StateError> {
+        self.save_with_copy(LISTEN, format!("{listen}\n").as_bytes())
     }
 
     /// Lets the node listen at its control address again.
-    pub fn forget_listen(&self) -> Result<(), StateError> {
+    pub fn remove_listen_address(&self) -> Result<(), StateError> {
         atomic_file::remove(&self.path(LISTEN))?;
         self.copies.remove(LISTEN)
     }
@@ -231,36 +231,39 @@ impl MembershipFiles {
     /// crash.
     pub fn next_generation(&self) -> Result<Generation, StateError> {
         let next = Generation(self.generation()?.0.saturating_add(1));
-        self.keep_generation(next)?;
+        self.save_generation(next)?;
         Ok(next)
     }
 
     fn generation(&self) -> Result<Generation, StateError> {
-        let kept = self.checked(GENERATION, |bytes| {
+        let stored = self.read_or_recover(GENERATION, |bytes| {
             parse_text(bytes).ok_or_else(|| "the file does not contain a valid number".to_owned())
         })?;
-        Ok(Generation(kept.unwrap_or(0)))
+        Ok(Generation(stored.unwrap_or(0)))
     }
 
     /// Keeps a generation that is larger than the one on disk, because other nodes know this one by
     /// it.
-    pub fn keep_generation(&self, generation: Generation) -> Result<(), StateError> {
+    pub fn save_generation(&self, generation: Generation) -> Result<(), StateError> {
         let generation = generation.max(self.generation()?);
-        self.keep(GENERATION, format!("{generation}\n").as_bytes())
+        self.save_with_copy(GENERATION, format!("{generation}\n").as_bytes())
     }
 
     /// The newest epoch that an agent of this node has seen.
     pub fn newest_epoch(&self) -> Result<Option<EpochName>, StateError> {
-        self.checked(EPOCH, |bytes| {
+        self.read_or_recover(EPOCH, |bytes| {
             postcard::from_bytes(bytes).map_err(|error| error.to_string())
         })
     }
 
     /// Writes the epoch, unless a newer one is on disk.
-    pub fn keep_epoch(&self, epoch: EpochName) -> Result<(), StateError> {
-        let newest = self.newest_epoch()?.map_or(epoch, |kept| kept.max(epoch));
-        let bytes = postcard::to_stdvec(&newest).map_err(|error| self.damaged(EPOCH, error))?;
-        self.keep(EPOCH, &bytes)
+    pub fn save_epoch(&self, epoch: EpochName) -> Result<(), StateError> {
+        let newest = self
+            .newest_epoch()?
+            .map_or(epoch, |stored| stored.max(epoch));
+        let bytes =
+            postcard::to_stdvec(&newest).map_err(|error| self.corrupt_error(EPOCH, error))?;
+        self.save_with_copy(EPOCH, &bytes)
     }
 
     /// The addresses that this node keeps for others.
@@ -268,12 +271,12 @@ impl MembershipFiles {
         reservations::read(&self.path(RESERVATIONS))
     }
 
-    pub fn keep_reservations(&self, reservations: &[Reservation]) -> Result<(), StateError> {
+    pub fn save_reservations(&self, reservations: &[Reservation]) -> Result<(), StateError> {
         reservations::write(&self.path(RESERVATIONS), reservations)
     }
 
     /// Removes all files, the key last, so that an interrupted removal can be repeated.
-    pub fn forget(&self) -> Result<(), StateError> {
+    pub fn clear(&self) -> Result<(), StateError> {
         for name in [
             VIEW,
             EPOCH,
@@ -346,22 +349,22 @@ mod tests {
             view,
         };
         let files = MembershipFiles::new(directory.path());
-        files.keep_key(&stored.key).unwrap();
-        files.keep_certificate(&stored.certificate).unwrap();
-        files.keep_trust(&stored.trust).unwrap();
+        files.save_key(&stored.key).unwrap();
+        files.save_certificate(&stored.certificate).unwrap();
+        files.save_trust(&stored.trust).unwrap();
         assert!(files.load().unwrap().is_none(), "not yet whole");
-        files.keep_view(&stored.view).unwrap();
+        files.save_view(&stored.view).unwrap();
         (files, stored)
     }
 
     #[test]
     fn membership_round_trips() {
         let directory = Directory::new();
-        let (files, kept) = write_membership(&directory);
-        let found = files.load().unwrap().unwrap();
-        assert_eq!(found.key.node_id(), kept.key.node_id());
-        assert_eq!(found.certificate, kept.certificate);
-        assert_eq!((found.trust, found.view), (kept.trust, kept.view));
+        let (files, stored) = write_membership(&directory);
+        let loaded = files.load().unwrap().unwrap();
+        assert_eq!(loaded.key.node_id(), stored.key.node_id());
+        assert_eq!(loaded.certificate, stored.certificate);
+        assert_eq!((loaded.trust, loaded.view), (stored.trust, stored.view));
     }
 
     #[test]
@@ -371,7 +374,7 @@ mod tests {
         assert!(files.key().unwrap().is_none());
         assert!(files.load().unwrap().is_none());
         assert_eq!(files.newest_epoch().unwrap(), None);
-        files.forget().unwrap();
+        files.clear().unwrap();
     }
 
     #[test]
@@ -380,8 +383,8 @@ mod tests {
         let files = MembershipFiles::new(directory.path());
         assert_eq!(files.next_generation().unwrap(), Generation(1));
         assert_eq!(files.next_generation().unwrap(), Generation(2));
-        files.keep_generation(Generation(9)).unwrap();
-        files.keep_generation(Generation(3)).unwrap();
+        files.save_generation(Generation(9)).unwrap();
+        files.save_generation(Generation(3)).unwrap();
         assert_eq!(files.next_generation().unwrap(), Generation(10));
     }
 
@@ -394,20 +397,20 @@ mod tests {
             number,
             hash: [1; 8],
         };
-        files.keep_epoch(epoch(1, 3)).unwrap();
-        files.keep_epoch(epoch(0, 9)).unwrap();
+        files.save_epoch(epoch(1, 3)).unwrap();
+        files.save_epoch(epoch(0, 9)).unwrap();
         assert_eq!(files.newest_epoch().unwrap(), Some(epoch(1, 3)));
     }
 
     #[test]
     fn node_key_is_never_replaced_until_cleared() {
         let directory = Directory::new();
-        let (files, kept) = write_membership(&directory);
-        let error = files.keep_key(&kept.key).unwrap_err().to_string();
+        let (files, stored) = write_membership(&directory);
+        let error = files.save_key(&stored.key).unwrap_err().to_string();
         assert!(error.contains("leave the cluster first"), "{error}");
-        files.forget().unwrap();
+        files.clear().unwrap();
         assert!(files.key().unwrap().is_none());
-        files.keep_key(&kept.key).unwrap();
+        files.save_key(&stored.key).unwrap();
     }
 
     #[test]
@@ -429,29 +432,29 @@ mod tests {
                 "{error}"
             );
             mode(0o600).unwrap();
-            let whole = fs::read(&path).unwrap();
+            let content = fs::read(&path).unwrap();
             let copy = directory.join("copies").join(name);
-            for damage in [&whole[..whole.len() / 2], b""] {
+            for damage in [&content[..content.len() / 2], b""] {
                 fs::write(&path, damage).unwrap();
                 if name == KEY {
                     continue;
                 }
                 assert!(files.load().unwrap().is_some(), "of its copy");
-                assert_eq!(fs::read(&path).unwrap(), whole);
+                assert_eq!(fs::read(&path).unwrap(), content);
                 fs::remove_file(&path).unwrap();
                 assert!(files.load().unwrap().is_some(), "of its copy");
             }
-            fs::write(&path, &whole[..whole.len() / 2]).unwrap();
-            let kept = fs::read(&copy).ok();
-            let _none = fs::remove_file(&copy);
+            fs::write(&path, &content[..content.len() / 2]).unwrap();
+            let stored = fs::read(&copy).ok();
+            let _ignored = fs::remove_file(&copy);
             let error = files.load().unwrap_err().to_string();
             assert!(
                 error.contains(name) && error.contains("join again"),
                 "{error}"
             );
-            fs::write(&path, &whole).unwrap();
-            if let Some(kept) = kept {
-                atomic_file::replace(&copy, &kept).unwrap();
+            fs::write(&path, &content).unwrap();
+            if let Some(stored) = stored {
+                atomic_file::replace(&copy, &stored).unwrap();
             }
             files.load().unwrap();
         }
@@ -460,15 +463,15 @@ mod tests {
     #[test]
     fn view_that_differs_from_its_copy_is_used_only_if_newer() {
         let directory = Directory::new();
-        let (files, kept) = write_membership(&directory);
+        let (files, stored) = write_membership(&directory);
         let write = |view: &ClusterView| {
             let bytes = ViewUpdate::Full(Box::new(view.clone())).encode();
             atomic_file::replace(&files.path(VIEW), &bytes).unwrap();
             files.load().unwrap().unwrap().view
         };
-        let mut flipped = kept.view.clone();
+        let mut flipped = stored.view.clone();
         flipped.leases.clear();
-        assert_eq!(write(&flipped), kept.view);
+        assert_eq!(write(&flipped), stored.view);
         let mut newer = flipped.clone();
         newer.version.revision += 1;
         assert_eq!(write(&newer), newer);
@@ -482,14 +485,14 @@ mod tests {
         fs::remove_file(files.path(VIEW)).unwrap();
         files.copies.remove(VIEW).unwrap();
         for missing in [VIEW, KEY] {
-            let _gone = fs::remove_file(files.path(missing));
+            let _ignored = fs::remove_file(files.path(missing));
             let error = files.load().unwrap_err().to_string();
             assert!(
                 error.contains(&format!("{missing}: the file is missing")),
                 "{error}"
             );
         }
-        files.forget().unwrap();
+        files.clear().unwrap();
         assert!(files.load().unwrap().is_none());
     }
 
@@ -497,7 +500,7 @@ mod tests {
     fn view_of_another_node_is_rejected() {
         let directory = Directory::new();
         let (files, _) = write_membership(&directory);
-        files.keep_view(&testing::view()).unwrap();
+        files.save_view(&testing::view()).unwrap();
         files.copies.remove(VIEW).unwrap();
         let error = files.load().unwrap_err().to_string();
         assert!(error.contains("the file belongs to node"), "{error}");

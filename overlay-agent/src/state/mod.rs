@@ -3,8 +3,8 @@
 pub(crate) mod atomic_file;
 pub mod backup;
 mod copies;
+pub mod docker_ids;
 pub mod endpoints;
-pub mod engine;
 pub mod gateways;
 pub mod key_file;
 pub mod last_desired;

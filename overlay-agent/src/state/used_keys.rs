@@ -72,7 +72,7 @@ impl UsedKeys {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             renamed => renamed
                 .map_err(StateError::io("rename", &recent))
-                .and_then(|()| atomic_file::sync_name(&recent)),
+                .and_then(|()| atomic_file::sync_parent_dir(&recent)),
         }
     }
 
@@ -96,7 +96,7 @@ impl UsedKeys {
         file.write_all(lines.as_bytes())
             .and_then(|()| file.sync_all())
             .map_err(StateError::io("write", &path))?;
-        atomic_file::sync_name(&path)
+        atomic_file::sync_parent_dir(&path)
     }
 }
 

@@ -82,7 +82,9 @@ impl NodeLifecycle {
                     .await?
             }
         };
-        let previous_listen = files.listen().map_err(|error| errors::internal(&error))?;
+        let previous_listen = files
+            .listen_address()
+            .map_err(|error| errors::internal(&error))?;
         if let HostState::Running(runtime) = self.current.state() {
             self.resolvers.stop_resolvers().await;
             runtime.stop().await;
@@ -96,7 +98,7 @@ impl NodeLifecycle {
         let restored = self.apply_restore(plan, &manager, incarnation, request.listen);
         match restored.await {
             Ok(runtime) => {
-                if let Err(error) = manager.forget_aside() {
+                if let Err(error) = manager.remove_stash() {
                     tracing::warn!(%error, "failed to delete the manager state from before the restore; it remains \
                          on disk");
                 }
@@ -184,15 +186,18 @@ impl NodeLifecycle {
             None => Tokens::random(now, None, &mut rng),
         };
         // The operator's unlock key does not open the new state, which has a key of its own.
-        if manager.lock().is_ok_and(|lock| lock == LockKind::Unlock) {
+        if manager
+            .lock_kind()
+            .is_ok_and(|lock| lock == LockKind::Unlock)
+        {
             tracing::warn!(
                 "restoring a backup disables autolock; enable it again with `overlay autolock on`"
             );
         }
         // What an interrupted restore has set aside is the state of before.
         manager
-            .take_back(incarnation)
-            .and_then(|()| manager.set_aside(incarnation))
+            .restore_stash(incarnation)
+            .and_then(|()| manager.stash(incarnation))
             .map_err(|error| errors::internal(&error))?;
         let created = manager
             .create(LockKind::Disk, &mut rng)
@@ -212,18 +217,18 @@ impl NodeLifecycle {
         let text = |error: StateError| error.to_string();
         let result = match before {
             None => manager
-                .forget()
+                .clear()
                 .map_err(|error| error.to_string())
-                .and_then(|()| files.forget().map_err(text)),
+                .and_then(|()| files.clear().map_err(text)),
             Some(before) => {
-                let restored = manager.take_back(before.view.version.incarnation);
+                let restored = manager.restore_stash(before.view.version.incarnation);
                 let saved = restored.map_err(|error| error.to_string()).and_then(|()| {
-                    files.keep_trust(&before.trust).map_err(text)?;
-                    files.keep_certificate(&before.certificate).map_err(text)?;
-                    files.keep_view(&before.view).map_err(text)?;
+                    files.save_trust(&before.trust).map_err(text)?;
+                    files.save_certificate(&before.certificate).map_err(text)?;
+                    files.save_view(&before.view).map_err(text)?;
                     match previous_listen {
-                        Some(listen) => files.keep_listen(listen).map_err(text),
-                        None => files.forget_listen().map_err(text),
+                        Some(listen) => files.save_listen_address(listen).map_err(text),
+                        None => files.remove_listen_address().map_err(text),
                     }
                 });
                 match saved {

@@ -97,7 +97,7 @@ impl NodeLifecycle {
         };
         let manager = ManagerFiles::new(&self.options.directories.state, stored.view.cluster);
         let incarnation = stored.view.version.incarnation;
-        let restored = manager.take_back(incarnation);
+        let restored = manager.restore_stash(incarnation);
         restored.map_err(|error| errors::internal(&error))?;
         self.start_node(stored, ManagerStart::AsStored).await?;
         Ok(())
@@ -125,7 +125,7 @@ impl NodeLifecycle {
         })?;
         let stored_listen = self
             .files()
-            .listen()
+            .listen_address()
             .map_err(|error| errors::internal(&error))?;
         let address = stored_listen.unwrap_or_else(|| self.listen_address(control));
         let error = match NodeSockets::bind(address).await {
@@ -152,7 +152,7 @@ impl NodeLifecycle {
         let NodeSockets { control, gossip } = sockets;
         let stored_listen = self
             .files()
-            .listen()
+            .listen_address()
             .map_err(|error| errors::internal(&error))?;
         let host = self.host.read();
         let setup = NodeSetup {

@@ -19,7 +19,7 @@ use crate::{
         secret::Blob,
     },
     daemon::node::{ManagerState, NodeRuntime, StartError},
-    state::manager::ManagerError,
+    state::manager::ManagerFilesError,
 };
 
 /// Handles one API call about the state that this manager stores.
@@ -49,7 +49,7 @@ impl ManagerStateApi {
             ManagerState::Locked => {}
         }
         running.unlock(&key).await.map_err(|error| match error {
-            StartError::Manager(ManagerError::Unlock(UnlockError::WrongKey { .. })) => {
+            StartError::Manager(ManagerFilesError::Unlock(UnlockError::WrongKey { .. })) => {
                 ApiError::from_error(Code::Forbidden, &error)
             }
             error => errors::from_start(&error),
@@ -100,7 +100,7 @@ impl ManagerStateApi {
         let lock = running
             .manager
             .files
-            .lock()
+            .lock_kind()
             .map_err(|error| errors::internal(&error))?;
         Ok(UnlockKey {
             autolock: lock == LockKind::Unlock,

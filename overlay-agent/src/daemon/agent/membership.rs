@@ -157,7 +157,7 @@ impl NodeLifecycle {
         let manager = ManagerFiles::new(&self.options.directories.state, view.cluster);
         // An earlier attempt may have left files before it failed. No other node can have joined
         // that cluster.
-        manager.forget().map_err(|error| errors::internal(&error))?;
+        manager.clear().map_err(|error| errors::internal(&error))?;
         let lock = if request.autolock {
             LockKind::Unlock
         } else {
@@ -178,8 +178,8 @@ impl NodeLifecycle {
         let runtime = match self.start_node(stored, start).await {
             Ok(runtime) => runtime,
             Err(error) => {
-                let _ignored = manager.forget();
-                let _ignored = self.files().forget();
+                let _ignored = manager.clear();
+                let _ignored = self.files().clear();
                 return Err(error);
             }
         };
@@ -220,13 +220,13 @@ impl NodeLifecycle {
             Ok(joined) => joined,
             Err(error) => {
                 // A key is useless if no roster contains it.
-                let _ignored = files.forget();
+                let _ignored = files.clear();
                 return Err(error);
             }
         };
         save_credentials(&files, &joined.certificate, &joined.trust, request.listen)?;
         files
-            .keep_view(&joined.view)
+            .save_view(&joined.view)
             .map_err(|error| errors::internal(&error))?;
         let stored = StoredMembership {
             key,
@@ -342,7 +342,7 @@ impl NodeLifecycle {
         crate::state::service_subnets::remove(&self.options.directories.state)
             .map_err(|error| errors::internal(&error))?;
         self.files()
-            .forget()
+            .clear()
             .map_err(|error| errors::internal(&error))?;
         self.current.set_state(HostState::NotMember);
         Ok(())
@@ -515,7 +515,7 @@ pub(super) fn load_or_create_key(files: &MembershipFiles) -> Result<NodeKey, Api
     }
     let key = NodeKey::generate(&mut rng()?);
     files
-        .keep_key(&key)
+        .save_key(&key)
         .map_err(|error| errors::internal(&error))?;
     Ok(key)
 }
@@ -527,9 +527,9 @@ pub(super) fn save_credentials(
     listen: Option<SocketAddr>,
 ) -> Result<(), ApiError> {
     files
-        .keep_trust(trust)
-        .and_then(|()| files.keep_certificate(certificate))
-        .and_then(|()| listen.map_or(Ok(()), |listen| files.keep_listen(listen)))
+        .save_trust(trust)
+        .and_then(|()| files.save_certificate(certificate))
+        .and_then(|()| listen.map_or(Ok(()), |listen| files.save_listen_address(listen)))
         .map_err(|error| errors::internal(&error))
 }
 

@@ -84,7 +84,7 @@ impl NodeLifecycle {
         let files = self.files();
         let saved =
             save_credentials(&files, &joined.certificate, &joined.trust, None).and_then(|()| {
-                let saved = files.keep_view(&joined.view);
+                let saved = files.save_view(&joined.view);
                 saved.map_err(|error| errors::internal(&error))
             });
         match saved {

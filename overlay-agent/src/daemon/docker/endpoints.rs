@@ -31,7 +31,7 @@ use crate::{
         agent::{DockerAttachRequest, DockerHandle},
         node::provisional_name,
     },
-    state::engine::KeptEndpoint,
+    state::docker_ids::StoredDockerEndpoint,
 };
 
 /// How long an engine may take from `Join` until the container has its interface.
@@ -68,7 +68,7 @@ impl Driver {
         }
         let name = provisional_name(id.short());
         // Before it is made: whatever becomes of the call or the agent, it is found again and ended.
-        let stored = KeptEndpoint {
+        let stored = StoredDockerEndpoint {
             cluster: self.agent.cluster_id().unwrap_or_default(),
             network: create.ids.network.as_str().to_owned(),
             vni: network.vni,
@@ -307,12 +307,12 @@ impl Driver {
             return true;
         };
         let is_named = name == label;
-        self.save_endpoint(id, KeptEndpoint { name, ..stored })
+        self.save_endpoint(id, StoredDockerEndpoint { name, ..stored })
             .await;
         is_named
     }
 
-    async fn save_endpoint(&self, id: &DockerId, endpoint: KeptEndpoint) {
+    async fn save_endpoint(&self, id: &DockerId, endpoint: StoredDockerEndpoint) {
         if let Err(error) = self.ids.set_endpoint(id, endpoint).await {
             tracing::warn!(%error, "failed to store a Docker endpoint on disk; the record will be lost when the \
                  agent stops");
@@ -345,7 +345,7 @@ impl Driver {
                 .agent
                 .set_endpoint_aliases(stored.vni, &stored.name, &others);
             let restarts = container.auto_restarts();
-            self.save_endpoint(&at.endpoint, KeptEndpoint { restarts, ..stored })
+            self.save_endpoint(&at.endpoint, StoredDockerEndpoint { restarts, ..stored })
                 .await;
         }
         true
@@ -402,7 +402,7 @@ impl Driver {
         removed.map_err(|error| ApiError::from_error(Code::Internal, &error))
     }
 
-    async fn detach_with_retry(&self, stored: &KeptEndpoint) -> Result<(), ApiError> {
+    async fn detach_with_retry(&self, stored: &StoredDockerEndpoint) -> Result<(), ApiError> {
         let mut pause = Duration::from_millis(100);
         for attempt in 1.. {
             let endpoint = self.agent.find_local_endpoint(stored.vni, &stored.name)?;

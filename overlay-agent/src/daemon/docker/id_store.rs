@@ -14,15 +14,15 @@ use crate::{
     daemon::agent::DockerHandle,
     state::{
         StateError,
-        engine::{self, KeptEndpoint, KeptNetwork},
+        docker_ids::{self, StoredDockerEndpoint, StoredDockerNetwork},
     },
 };
 
 /// Networks and endpoints of the engine, by its identifiers. Those of a cluster that this host has left mean nothing.
 pub struct DockerIdStore {
     agent: Arc<DockerHandle>,
-    networks: PersistentMap<KeptNetwork>,
-    endpoints: PersistentMap<KeptEndpoint>,
+    networks: PersistentMap<StoredDockerNetwork>,
+    endpoints: PersistentMap<StoredDockerEndpoint>,
     endpoint_locks: [tokio::sync::Mutex<()>; 64],
     /// Endpoints between the engine's `Leave` and their next `Join` or their deletion.
     left_endpoints: Mutex<BTreeSet<DockerId>>,
@@ -49,7 +49,7 @@ where
 {
     fn load(path: PathBuf) -> Self {
         // Without them the engine's calls fail in words, and its containers can be started anew.
-        let by_id = engine::read(&path).unwrap_or_else(|error| {
+        let by_id = docker_ids::read(&path).unwrap_or_else(|error| {
             tracing::error!(%error, "failed to read the stored records of Docker networks or endpoints");
             BTreeMap::new()
         });
@@ -90,7 +90,7 @@ where
             (entries.by_id.clone(), entries.version)
         };
         let path = self.path.clone();
-        let write = tokio::task::spawn_blocking(move || engine::write(&path, &by_id));
+        let write = tokio::task::spawn_blocking(move || docker_ids::write(&path, &by_id));
         match write.await {
             Ok(result) => result?,
             Err(error) => {
@@ -114,8 +114,8 @@ impl DockerIdStore {
     pub fn load(agent: &Arc<DockerHandle>) -> Self {
         let state = &agent.directories().state;
         Self {
-            networks: PersistentMap::load(state.join(engine::NETWORKS)),
-            endpoints: PersistentMap::load(state.join(engine::ENDPOINTS)),
+            networks: PersistentMap::load(state.join(docker_ids::NETWORKS_FILE)),
+            endpoints: PersistentMap::load(state.join(docker_ids::ENDPOINTS_FILE)),
             endpoint_locks: std::array::from_fn(|_| tokio::sync::Mutex::default()),
             left_endpoints: Mutex::default(),
             agent: agent.clone(),
@@ -147,7 +147,7 @@ impl DockerIdStore {
 
     pub async fn set_network(&self, id: &DockerId, vni: Vni) -> Result<(), StateError> {
         let cluster = self.agent.cluster_id().unwrap_or_default();
-        let stored = KeptNetwork { cluster, vni };
+        let stored = StoredDockerNetwork { cluster, vni };
         self.networks.set(id, Some(stored)).await
     }
 
@@ -174,7 +174,7 @@ impl DockerIdStore {
         all.into_iter().map(|(id, _)| id).collect()
     }
 
-    pub fn endpoint(&self, id: &DockerId) -> Option<KeptEndpoint> {
+    pub fn endpoint(&self, id: &DockerId) -> Option<StoredDockerEndpoint> {
         let stored = self.endpoints.get(id)?;
         self.is_current_cluster(&stored.cluster).then_some(stored)
     }
@@ -182,7 +182,7 @@ impl DockerIdStore {
     pub async fn set_endpoint(
         &self,
         id: &DockerId,
-        endpoint: KeptEndpoint,
+        endpoint: StoredDockerEndpoint,
     ) -> Result<(), StateError> {
         self.endpoints.set(id, Some(endpoint)).await
     }
@@ -193,7 +193,7 @@ impl DockerIdStore {
     }
 
     /// All endpoints of the engine, also those of a cluster that this host has left.
-    pub fn endpoints(&self) -> Vec<(DockerId, KeptEndpoint)> {
+    pub fn endpoints(&self) -> Vec<(DockerId, StoredDockerEndpoint)> {
         self.endpoints.all()
     }
 }

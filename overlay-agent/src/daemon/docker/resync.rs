@@ -25,7 +25,7 @@ use super::{
 use crate::{
     api::status::{Problem, Severity},
     daemon::agent::MembershipHandle,
-    state::engine::KeptEndpoint,
+    state::docker_ids::StoredDockerEndpoint,
 };
 
 /// Between two looks. What is missing in both is lost.
@@ -127,7 +127,7 @@ impl Driver {
     }
 
     /// Whether the endpoint is not known to be in its container yet.
-    fn is_awaiting_container(&self, stored: &KeptEndpoint) -> bool {
+    fn is_awaiting_container(&self, stored: &StoredDockerEndpoint) -> bool {
         let endpoint = self.agent.find_local_endpoint(stored.vni, &stored.name);
         let endpoint = endpoint.ok().flatten();
         endpoint.is_some_and(|endpoint| matches!(endpoint.netns, NetnsRef::Runtime(_)))

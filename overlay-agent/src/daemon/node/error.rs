@@ -13,7 +13,7 @@ use overlay_core::{
 use super::upstream::UpstreamError;
 use crate::{
     daemon::{managers::RaftManagerError, tls::TlsIdentityError},
-    state::{StateError, manager::ManagerError},
+    state::{StateError, manager::ManagerFilesError},
 };
 
 /// How long the kernel may take to apply the change.
@@ -31,7 +31,7 @@ pub enum StartError {
     #[error("failed to publish the existing endpoints to the other nodes: {0}")]
     Publish(#[from] PublishError),
     #[error(transparent)]
-    Manager(#[from] ManagerError),
+    Manager(#[from] ManagerFilesError),
     #[error(transparent)]
     Raft(#[from] RaftManagerError),
     #[error(transparent)]

@@ -199,8 +199,8 @@ impl ManagerRole {
         let files = &self.files;
         let opened = if files.exists()? {
             files.open()?
-        } else if files.mark.read()?.is_some() {
-            let path = files.store();
+        } else if files.watermark.read()?.is_some() {
+            let path = files.store_path();
             return Err(RaftManagerError::NoStore { path }.into());
         } else {
             ManagerKey::Open(files.create(LockKind::Disk, &mut rng()?)?.key)
@@ -220,12 +220,16 @@ impl ManagerRole {
         view: &ClusterView,
         key: DataKey,
     ) -> Result<(), StartError> {
-        let mark = self.files.mark.read()?.filter(|mark| mark.is_of(&key));
+        let mark = self
+            .files
+            .watermark
+            .read()?
+            .filter(|mark| mark.matches_key(&key));
         let setup = ManagerSetup {
             min_log_index: mark.map(|mark| mark.index),
             ..self.setup(view, &key)?
         };
-        let manager = if self.files.store().exists() || setup.min_log_index.is_some() {
+        let manager = if self.files.store_path().exists() || setup.min_log_index.is_some() {
             managers::open(setup).await?
         } else {
             managers::await_promotion(setup).await?
@@ -247,7 +251,7 @@ impl ManagerRole {
     pub async fn stop_and_remove_state(&self) -> Result<(), StartError> {
         let _guard = self.transition_lock.lock().await;
         self.stop().await;
-        Ok(self.files.forget()?)
+        Ok(self.files.clear()?)
     }
 
     pub(super) fn problem(&self) -> Option<Message> {
@@ -276,7 +280,7 @@ impl ManagerRole {
             index: own.index,
             control: own.contact.control,
             client: self.client.clone(),
-            store: self.files.store(),
+            store: self.files.store_path(),
             seal: Arc::new(seal),
             min_log_index: None,
             clock: Arc::new(HostClock),

@@ -52,8 +52,8 @@ impl NodeFiles {
     /// Keeps the view, and before it its epoch, because a lost view can be pulled again.
     pub fn save_view(&self, view: &ClusterView) -> Result<(), StateError> {
         self.with_membership(|files| {
-            files.keep_epoch(view.epochs.current)?;
-            files.keep_view(view)?;
+            files.save_epoch(view.epochs.current)?;
+            files.save_view(view)?;
             *self.saved_networks() = view.networks.keys().copied().collect();
             Ok(())
         })
@@ -85,7 +85,7 @@ impl NodeFiles {
     }
 
     pub fn save_generation(&self, generation: Generation) -> Result<(), StateError> {
-        self.with_membership(|files| files.keep_generation(generation))
+        self.with_membership(|files| files.save_generation(generation))
     }
 
     /// Keeps the list, unless a later one is on disk.
@@ -111,7 +111,7 @@ impl NodeFiles {
             let list = list();
             match files.reservations() {
                 Ok(saved) if saved == list => Ok(()),
-                _ => files.keep_reservations(&list),
+                _ => files.save_reservations(&list),
             }
         })
     }
@@ -119,7 +119,7 @@ impl NodeFiles {
     /// Removes all files of the cluster, after the node has left it.
     pub fn remove_all(&self) -> Result<(), StateError> {
         endpoints::remove(&self.run)?;
-        self.with_membership(MembershipFiles::forget)
+        self.with_membership(MembershipFiles::clear)
     }
 
     fn with_membership<T>(

@@ -26,7 +26,7 @@ use crate::{
         members::LiveMembers,
         renewal::RenewalContext,
     },
-    state::log_mark::Mark,
+    state::log_mark::LogWatermark,
 };
 
 /// The name of the events of a log that has stopped.
@@ -97,11 +97,11 @@ impl RoleController {
             (Role::Worker, ManagerState::Running | ManagerState::Locked) => {
                 tracing::info!(target: LOG, "this node was demoted to a worker");
                 manager_role.stop().await;
-                manager_role.files.forget().map_err(StartError::from)
+                manager_role.files.clear().map_err(StartError::from)
             }
             // What a manager left whose log was lost.
             (Role::Worker, ManagerState::Worker) if manager_role.problem().is_some() => {
-                manager_role.files.forget().map_err(StartError::from)
+                manager_role.files.clear().map_err(StartError::from)
             }
             _ => Ok(()),
         };
@@ -203,9 +203,10 @@ impl RoleController {
 
     fn persist_log_position(&self, applied: Option<u64>) {
         let manager_role = &self.manager;
-        let mark = applied.and_then(|index| manager_role.with_key(|key| Mark::new(key, index)));
+        let mark =
+            applied.and_then(|index| manager_role.with_key(|key| LogWatermark::new(key, index)));
         if let Some(mark) = mark
-            && let Err(error) = manager_role.files.mark.write(&mark)
+            && let Err(error) = manager_role.files.watermark.write(&mark)
         {
             tracing::warn!(target: SUPERVISOR_LOG_TARGET, %error, "failed to record the Raft log position; an outdated copy of the log would not \
                  be detected");

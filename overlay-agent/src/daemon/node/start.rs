@@ -176,7 +176,7 @@ impl NodeRuntime {
             upstream.update_managers(view);
             refresh_view(view, &upstream).await;
         }
-        MembershipFiles::new(&setup.directories.state).keep_view(view)?;
+        MembershipFiles::new(&setup.directories.state).save_view(view)?;
         let directories = setup.directories.clone();
         attach::prune_exited_endpoints(&directories.run).await?;
         let initial = empty_data_plane(&setup)?;

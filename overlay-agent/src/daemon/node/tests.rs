@@ -74,7 +74,7 @@ use crate::{
     },
     kernel::{host::Directories, probe_netns::ProbeNetns},
     reconciler::{ApplyOutcome, DataPath, InheritedSas, PendingChanges, ReconcilerEvent},
-    state::{last_desired::Record, manager::ManagerFiles, membership::MembershipFiles},
+    state::{last_desired::DesiredRecord, manager::ManagerFiles, membership::MembershipFiles},
 };
 
 const NOW: Timestamp = Timestamp::from_secs(1_800_000_000);
@@ -190,7 +190,7 @@ impl DataPath for FakeDataPath {
         _: &PendingChanges,
         _: &mut dyn FnMut(ReconcilerEvent),
     ) -> ApplyOutcome {
-        Record::settled(&desired).write(&self.run).unwrap();
+        DesiredRecord::settled(&desired).write(&self.run).unwrap();
         self.kernel().apply(desired)
     }
 
@@ -447,11 +447,11 @@ impl NodeTestCluster {
                     &mut seeds,
                 )
                 .unwrap();
-            files.keep_key(&key).unwrap();
-            files.keep_certificate(&certificate).unwrap();
+            files.save_key(&key).unwrap();
+            files.save_certificate(&certificate).unwrap();
             let trust = TrustBundle::new(log.authority.root().clone());
-            files.keep_trust(&trust).unwrap();
-            files.keep_view(&log.view(key.node_id())).unwrap();
+            files.save_trust(&trust).unwrap();
+            files.save_view(&log.view(key.node_id())).unwrap();
             NodeTestHost {
                 key,
                 number,

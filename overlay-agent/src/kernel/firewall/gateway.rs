@@ -9,7 +9,7 @@ use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
 use super::{FirewallError, FirewallView, gateway_rules, has_nft, nft, table};
-use crate::state::gateways::{self, SetTable};
+use crate::state::gateways::{self, AppliedGatewayTable};
 
 pub(super) const NAME: &str = "overlay_gateway";
 
@@ -26,7 +26,7 @@ pub(in crate::kernel) async fn observe(
         snapshot => snapshot?,
     };
     Ok(snapshot.gateway.map(|digest| {
-        let applied = gateways::table(run).filter(|applied| applied.digest == digest);
+        let applied = gateways::read_table(run).filter(|applied| applied.digest == digest);
         applied.map(|applied| applied.table).unwrap_or_default()
     }))
 }
@@ -38,7 +38,7 @@ pub(super) fn digest(listing: &[Value]) -> [u8; 32] {
 /// Installs `wanted`, or deletes the table if it is `None`. Returns the installed table with the digest of its listing.
 pub(in crate::kernel) async fn replace(
     wanted: Option<&GatewayTable>,
-) -> Result<Option<SetTable>, FirewallError> {
+) -> Result<Option<AppliedGatewayTable>, FirewallError> {
     let mut script = format!("add table inet {NAME}\ndelete table inet {NAME}\n");
     if let Some(wanted) = wanted {
         script += &format!(
@@ -48,7 +48,7 @@ pub(in crate::kernel) async fn replace(
     }
     nft::run_script("install the gateway firewall rules", &script).await?;
     let set = wanted.cloned().zip(nft::list_table(NAME).await?);
-    Ok(set.map(|(table, listing)| SetTable {
+    Ok(set.map(|(table, listing)| AppliedGatewayTable {
         table,
         digest: digest(&listing),
     }))

@@ -9,20 +9,20 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use super::{FORMAT_VERSION, StateError, atomic_file, check_format};
 
 /// In the directory that outlives a reboot, as the engine's networks do.
-pub const NETWORKS: &str = "engine-networks.json";
+pub const NETWORKS_FILE: &str = "engine-networks.json";
 /// There, too: the engine ends endpoints of before a reboot after it.
-pub const ENDPOINTS: &str = "engine-endpoints.json";
+pub const ENDPOINTS_FILE: &str = "engine-endpoints.json";
 
 const REMEDY: &str = "remove the file and restart the containers on overlay networks";
 #[derive(Debug, Serialize, Deserialize)]
-struct File<T> {
+struct IdFile<T> {
     format: u32,
     known: BTreeMap<String, T>,
 }
 
 /// A network of the engine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KeptNetwork {
+pub struct StoredDockerNetwork {
     /// Of which cluster it is: another has other networks with the same numbers.
     pub cluster: String,
     pub vni: Vni,
@@ -30,7 +30,7 @@ pub struct KeptNetwork {
 
 /// An endpoint of the engine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KeptEndpoint {
+pub struct StoredDockerEndpoint {
     pub cluster: String,
     /// The engine's identifier of its network.
     pub network: String,
@@ -45,7 +45,7 @@ pub struct KeptEndpoint {
 
 /// What is in a file; nothing if there is none.
 pub fn read<T: DeserializeOwned>(path: &Path) -> Result<BTreeMap<String, T>, StateError> {
-    let Some(File { format, known }) = atomic_file::read_json(path, REMEDY)? else {
+    let Some(IdFile { format, known }) = atomic_file::read_json(path, REMEDY)? else {
         return Ok(BTreeMap::new());
     };
     check_format(path, format, REMEDY)?;
@@ -56,7 +56,7 @@ pub fn write<T: Serialize + Clone>(
     path: &Path,
     known: &BTreeMap<String, T>,
 ) -> Result<(), StateError> {
-    let file = File {
+    let file = IdFile {
         format: FORMAT_VERSION,
         known: known.clone(),
     };
@@ -69,11 +69,14 @@ mod tests {
     use crate::state::atomic_file::testing::Directory;
 
     #[test]
-    fn what_identifiers_mean_comes_back_and_a_later_format_is_refused() {
+    fn ids_round_trip_and_newer_format_is_rejected() {
         let directory = Directory::new();
-        let path = directory.path().join(ENDPOINTS);
-        assert_eq!(read::<KeptEndpoint>(&path).unwrap(), BTreeMap::new());
-        let endpoint = KeptEndpoint {
+        let path = directory.path().join(ENDPOINTS_FILE);
+        assert_eq!(
+            read::<StoredDockerEndpoint>(&path).unwrap(),
+            BTreeMap::new()
+        );
+        let endpoint = StoredDockerEndpoint {
             cluster: "c1".into(),
             network: "4567".into(),
             vni: Vni::new(4096).unwrap(),
@@ -85,7 +88,7 @@ mod tests {
         write(&path, &known).unwrap();
         assert_eq!(read(&path).unwrap(), known);
         std::fs::write(&path, r#"{"format":2,"known":{}}"#).unwrap();
-        let error = read::<KeptEndpoint>(&path).unwrap_err().to_string();
+        let error = read::<StoredDockerEndpoint>(&path).unwrap_err().to_string();
         assert!(error.contains("later release"), "{error}");
     }
 }
