@@ -117,7 +117,7 @@ pub fn parse_subnet(text: &str) -> Result<IpNet, String> {
 
 pub fn parse_mac(text: &str) -> Result<MacAddr, String> {
     text.parse()
-        .map_err(|error: overlay_ebpf::abi::NoMacAddr| error.to_string())
+        .map_err(|error: overlay_ebpf::abi::ParseMacAddrError| error.to_string())
 }
 
 /// `NET[,size=PREFIX]`.

@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn default_mark_is_clear_of_the_neighbours() {
+    fn default_mark_avoids_docker_kube_proxy_and_cilium() {
         let layout = MarkLayout::DEFAULT;
         assert!(layout.is_consistent());
         for slot in 0..=255 {

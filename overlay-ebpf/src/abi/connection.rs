@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_keeps_its_entry_for_days_until_both_have_finished() {
+    fn tcp_lifetime_depends_on_connection_state() {
         use Side::{Backend, Client};
         use tcp::{ACK, FIN, RST, SYN};
         let open = [(Client, SYN), (Backend, SYN | ACK), (Client, ACK)];
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_that_is_being_filled_or_was_seen_later_has_not_expired() {
+    fn claimed_or_recently_seen_entry_is_not_expired() {
         let closed = tcp_after(&[(Side::Client, tcp::RST)]);
         assert!(closed.has_expired(Connection::FREE, 2) && closed.has_expired(100, 105));
         assert!(!closed.has_expired(100, 104) && !closed.has_expired(100, 99));
@@ -264,7 +264,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_source_port_is_one_that_linux_chooses_or_becomes_privileged(port: u16, attempt in 0..8_u32) {
+        fn source_port_avoids_ephemeral_and_privileged_ranges(port: u16, attempt in 0..8_u32) {
             let source = Connection::source_port(port, attempt);
             prop_assert!(source < 32_768);
             prop_assert!(source >= 1024 || (source == port && attempt == 0));

@@ -130,7 +130,7 @@ impl FlowEnd {
         if segment.numbers == 0 {
             return false;
         }
-        if self.has(Self::NUMBERED) && !is_before(self.next, end) {
+        if self.has(Self::NUMBERED) && !seq_before(self.next, end) {
             // Nobody knows which copy the acknowledgement is for (Karn's algorithm).
             self.timed_at = 0;
             return true;
@@ -147,7 +147,7 @@ impl FlowEnd {
     #[inline(always)]
     pub fn receive(&mut self, segment: &Segment, now: u64) {
         let acknowledges = segment.packet.flags as u8 & ACK != 0;
-        if !acknowledges || self.timed_at == 0 || is_before(segment.acknowledged, self.timed) {
+        if !acknowledges || self.timed_at == 0 || seq_before(segment.acknowledged, self.timed) {
             return;
         }
         let sample = now.saturating_sub(self.timed_at) / 1000 + 1;
@@ -161,7 +161,7 @@ impl FlowEnd {
 
 /// Sequence numbers wrap (RFC 9293 section 3.4).
 #[inline(always)]
-const fn is_before(one: u32, other: u32) -> bool {
+const fn seq_before(one: u32, other: u32) -> bool {
     (one.wrapping_sub(other) as i32) < 0
 }
 
@@ -182,7 +182,7 @@ mod tests {
 
     use super::*;
 
-    const MILLI: u64 = 1_000_000;
+    const NANOS_PER_MILLI: u64 = 1_000_000;
 
     fn segment(flags: u8, sequence: u32, numbers: u32, acknowledged: u32) -> Segment {
         let mut segment = Segment::zeroed();
@@ -197,7 +197,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn both_directions_have_one_key_and_different_ends(one: [u64; 2], other: [u64; 2], ports: [u16; 2]) {
+        fn both_directions_share_a_key_with_opposite_ends(one: [u64; 2], other: [u64; 2], ports: [u16; 2]) {
             prop_assume!(one != other);
             let tuple = Tuple {
                 source: Ip::of(one),
@@ -206,39 +206,39 @@ mod tests {
                 destination_port: ports[1],
                 ..Tuple::zeroed()
             };
-            let (mut there, mut back) = (CountedFlowKey::zeroed(), CountedFlowKey::zeroed());
-            let sender = there.set(&tuple, 7);
-            prop_assert_eq!(back.set(&tuple.reversed(), 7), 1 - sender);
-            prop_assert_eq!(there, back);
-            prop_assert_eq!((there.addresses[sender], there.ports[sender]), (tuple.source, ports[0]));
+            let (mut forward, mut reverse) = (CountedFlowKey::zeroed(), CountedFlowKey::zeroed());
+            let sender = forward.set(&tuple, 7);
+            prop_assert_eq!(reverse.set(&tuple.reversed(), 7), 1 - sender);
+            prop_assert_eq!(forward, reverse);
+            prop_assert_eq!((forward.addresses[sender], forward.ports[sender]), (tuple.source, ports[0]));
         }
 
         #[test]
-        fn what_is_sent_again_is_counted_and_not_timed(first in prop_oneof![any::<u32>(), u32::MAX - 300..]) {
+        fn retransmits_are_detected_and_excluded_from_rtt(first in prop_oneof![any::<u32>(), u32::MAX - 300..]) {
             let at = |offset| first.wrapping_add(offset);
             let mut end = FlowEnd::zeroed();
-            prop_assert!(!end.send(&segment(SYN, at(0), 1, 0), MILLI));
-            end.receive(&segment(SYN | ACK, 0, 1, at(1)), 9 * MILLI);
+            prop_assert!(!end.send(&segment(SYN, at(0), 1, 0), NANOS_PER_MILLI));
+            end.receive(&segment(SYN | ACK, 0, 1, at(1)), 9 * NANOS_PER_MILLI);
             prop_assert_eq!(end.round_trip_micros, 8001);
 
-            prop_assert!(!end.send(&segment(ACK, at(1), 0, 0), 10 * MILLI));
-            prop_assert!(!end.send(&segment(ACK, at(1), 100, 0), 10 * MILLI));
-            prop_assert!(!end.send(&segment(ACK, at(101), 100, 0), 11 * MILLI));
-            end.receive(&segment(ACK, 0, 0, at(1)), 12 * MILLI);
-            prop_assert!(end.send(&segment(ACK, at(1), 100, 0), 200 * MILLI));
-            end.receive(&segment(ACK, 0, 0, at(201)), 201 * MILLI);
+            prop_assert!(!end.send(&segment(ACK, at(1), 0, 0), 10 * NANOS_PER_MILLI));
+            prop_assert!(!end.send(&segment(ACK, at(1), 100, 0), 10 * NANOS_PER_MILLI));
+            prop_assert!(!end.send(&segment(ACK, at(101), 100, 0), 11 * NANOS_PER_MILLI));
+            end.receive(&segment(ACK, 0, 0, at(1)), 12 * NANOS_PER_MILLI);
+            prop_assert!(end.send(&segment(ACK, at(1), 100, 0), 200 * NANOS_PER_MILLI));
+            end.receive(&segment(ACK, 0, 0, at(201)), 201 * NANOS_PER_MILLI);
             prop_assert_eq!(end.round_trip_micros, 8001);
 
-            prop_assert!(!end.send(&segment(ACK | FIN, at(201), 101, 0), 300 * MILLI));
-            end.receive(&segment(ACK, 0, 0, at(302)), 316 * MILLI);
+            prop_assert!(!end.send(&segment(ACK | FIN, at(201), 101, 0), 300 * NANOS_PER_MILLI));
+            end.receive(&segment(ACK, 0, 0, at(302)), 316 * NANOS_PER_MILLI);
             prop_assert_eq!(end.round_trip_micros, 9001);
             prop_assert!(end.has(FlowEnd::OPENED) && end.has(FlowEnd::CLOSED));
 
             // The same ports once more, with lower numbers.
             let again = segment(SYN, first.wrapping_sub(5000), 1, 0);
-            prop_assert!(!end.send(&again, 400 * MILLI));
+            prop_assert!(!end.send(&again, 400 * NANOS_PER_MILLI));
             prop_assert!(!end.has(FlowEnd::CLOSED));
-            prop_assert!(end.send(&again, 1400 * MILLI));
+            prop_assert!(end.send(&again, 1400 * NANOS_PER_MILLI));
         }
     }
 }

@@ -158,14 +158,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_dense_from_one() {
+    fn reason_numbers_are_contiguous_from_one() {
         for (position, reason) in DropReason::ALL.iter().enumerate() {
             assert_eq!(*reason as usize, position + 1, "{}", reason.name());
         }
     }
 
     #[test]
-    fn every_reason_explains_itself_in_a_sentence() {
+    fn every_reason_has_text_and_explanation() {
         for reason in DropReason::ALL {
             assert!(
                 reason.explanation().trim_end().ends_with('.'),

@@ -26,7 +26,7 @@ pub struct DropEvent {
 }
 
 /// What is shown of a packet, in bytes: enough for the headers outside and inside, and the beginning of what they carry.
-pub const SHOWN: usize = 256;
+pub const SNAP_LEN: usize = 256;
 
 /// One record of `samples` and `captured`: a dropped packet as it was at that moment.
 #[repr(C)]
@@ -48,7 +48,7 @@ pub struct DroppedPacket {
     pub shown: u32,
     /// 1 if the packet begins with its IP header, 0 if with the Ethernet header.
     pub bare: u32,
-    pub bytes: [u8; SHOWN],
+    pub bytes: [u8; SNAP_LEN],
 }
 
 /// Value of the `watch` array (one entry, index 0): whose drops go to `captured`, each of them.

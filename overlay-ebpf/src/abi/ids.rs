@@ -301,7 +301,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn vni_rejects_reserved_and_oversized_numbers_by_name() {
+    fn vni_rejects_reserved_and_oversized_numbers() {
         assert_eq!(Vni::new(0), Err(IdError::VniReserved(0)));
         assert_eq!(Vni::new(4095), Err(IdError::VniReserved(4095)));
         assert_eq!(Vni::new(1 << 24), Err(IdError::VniTooLarge(1 << 24)));
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn spi_names_sender_slot_and_lane() {
+    fn spi_encodes_sender_slot_and_lane() {
         let spi = Spi::of(
             PeerIndex::new(PeerIndex::MAX).unwrap(),
             Slot::new(255),
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn mac_addresses_are_read_as_people_write_them() {
+    fn mac_address_parses_common_notations() {
         let mac = MacAddr([2, 0x42, 0x0a, 0, 9, 0xfe]);
         for text in [
             "02:42:0a:00:09:fe",
@@ -368,28 +368,28 @@ mod tests {
             "02420a0009fe",
             "02:42:0a:00:09:é",
         ] {
-            assert_eq!(text.parse::<MacAddr>(), Err(NoMacAddr), "{text}");
+            assert_eq!(text.parse::<MacAddr>(), Err(ParseMacAddrError), "{text}");
         }
     }
 }
 
 /// A text that is no MAC address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct NoMacAddr;
+pub struct ParseMacAddrError;
 
-impl fmt::Display for NoMacAddr {
+impl fmt::Display for ParseMacAddrError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("not a valid MAC address: write six bytes, such as 02:42:0a:00:00:01")
     }
 }
 
-impl core::error::Error for NoMacAddr {}
+impl core::error::Error for ParseMacAddrError {}
 
 /// As Linux writes it (`02:42:0a:00:00:01`), Windows (`02-42-0A-00-00-01`) or a switch (`0242.0a00.0001`).
 impl core::str::FromStr for MacAddr {
-    type Err = NoMacAddr;
+    type Err = ParseMacAddrError;
 
-    fn from_str(text: &str) -> Result<Self, NoMacAddr> {
+    fn from_str(text: &str) -> Result<Self, ParseMacAddrError> {
         let text = text.trim();
         let (separator, digits) = match text {
             _ if text.contains('.') => ('.', 4),
@@ -399,16 +399,16 @@ impl core::str::FromStr for MacAddr {
         let mut bytes = [0; 6];
         let mut parts = text.split(separator);
         for group in bytes.chunks_exact_mut(digits / 2) {
-            let part = parts.next().ok_or(NoMacAddr)?;
+            let part = parts.next().ok_or(ParseMacAddrError)?;
             if part.len() != digits || !part.bytes().all(|digit| digit.is_ascii_hexdigit()) {
-                return Err(NoMacAddr);
+                return Err(ParseMacAddrError);
             }
-            let number = u16::from_str_radix(part, 16).map_err(|_| NoMacAddr)?;
+            let number = u16::from_str_radix(part, 16).map_err(|_| ParseMacAddrError)?;
             group.copy_from_slice(&number.to_be_bytes()[2 - digits / 2..]);
         }
         match parts.next() {
             None => Ok(Self(bytes)),
-            Some(_) => Err(NoMacAddr),
+            Some(_) => Err(ParseMacAddrError),
         }
     }
 }
@@ -420,7 +420,7 @@ mod serialized {
 
     use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-    use super::{IdError, Lane, MacAddr, NoMacAddr, PeerIndex, Spi, Vni};
+    use super::{IdError, Lane, MacAddr, ParseMacAddrError, PeerIndex, Spi, Vni};
 
     macro_rules! checked {
         ($($id:ident: $number:ty),+) => {$(
@@ -456,16 +456,16 @@ mod serialized {
     impl<'de> Deserialize<'de> for MacAddr {
         fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
             if deserializer.is_human_readable() {
-                deserializer.deserialize_str(Text)
+                deserializer.deserialize_str(MacAddrVisitor)
             } else {
                 <[u8; 6]>::deserialize(deserializer).map(MacAddr)
             }
         }
     }
 
-    struct Text;
+    struct MacAddrVisitor;
 
-    impl de::Visitor<'_> for Text {
+    impl de::Visitor<'_> for MacAddrVisitor {
         type Value = MacAddr;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -473,7 +473,8 @@ mod serialized {
         }
 
         fn visit_str<E: de::Error>(self, text: &str) -> Result<MacAddr, E> {
-            text.parse().map_err(|error: NoMacAddr| E::custom(error))
+            text.parse()
+                .map_err(|error: ParseMacAddrError| E::custom(error))
         }
     }
 }

@@ -31,10 +31,10 @@ pub use drop_reason::{Direction, DropReason};
 pub use endpoint::{
     Address, AddressKey, Endpoint, EndpointKey, LocalPort, LocalPortKey, Location, PrefixKey,
 };
-pub use event::{DropEvent, DroppedPacket, SHOWN, Watch};
+pub use event::{DropEvent, DroppedPacket, SNAP_LEN, Watch};
 pub use flow_cache::{FLOWS, NEXT_HOPS, NextHop, ReceivedFlow, SentFlow};
 pub use flow_lease::FlowLease;
-pub use ids::{Epoch, IdError, Lane, MacAddr, NoMacAddr, PeerIndex, Slot, Spi, Vni};
+pub use ids::{Epoch, IdError, Lane, MacAddr, ParseMacAddrError, PeerIndex, Slot, Spi, Vni};
 pub use network::{
     FLOOD_TARGETS_MAX, FloodKey, FloodTarget, Membership, MembershipKey, Network, NetworkFlags,
     NetworkKey,

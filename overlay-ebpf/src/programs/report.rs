@@ -11,7 +11,7 @@ use aya_ebpf::{
     maps::ring_buf::RingBufEntry,
     programs::{TcContext, XdpContext},
 };
-use overlay_ebpf::abi::{CounterKey, Direction, DropEvent, DropReason, DroppedPacket, SHOWN};
+use overlay_ebpf::abi::{CounterKey, Direction, DropEvent, DropReason, DroppedPacket, SNAP_LEN};
 
 use super::{
     TC_DROP,
@@ -201,7 +201,7 @@ fn export_xdp(ctx: &XdpContext, drop: &Drop, outputs: u32) {
     );
 }
 
-const _: () = assert!(SHOWN.is_power_of_two());
+const _: () = assert!(SNAP_LEN.is_power_of_two());
 
 /// Writes the start of a dropped packet to the ring buffers that `outputs` selects. `load` copies a
 /// given number of packet bytes, and returns whether it succeeded.
@@ -218,7 +218,7 @@ fn export_packet(
             return;
         };
         let packet = entry.as_mut_ptr();
-        let captured_len = length.min(SHOWN as u32);
+        let captured_len = length.min(SNAP_LEN as u32);
         // SAFETY: this program owns the entry until it submits it. Readers ignore the bytes that
         // stay uninitialized, because the entry states how many are valid. The helper has no
         // preconditions.
@@ -233,7 +233,7 @@ fn export_packet(
             (*packet).bare = u32::from(outputs & STARTS_AT_L3 != 0);
             // The mask proves that the length is not 0, which verifiers before Linux 6.2 cannot
             // infer from a comparison. For an empty packet, it gives 256, and the load fails.
-            let load_len = (captured_len.wrapping_sub(1) & (SHOWN as u32 - 1)) + 1;
+            let load_len = (captured_len.wrapping_sub(1) & (SNAP_LEN as u32 - 1)) + 1;
             let loaded = load((&raw mut (*packet).bytes).cast(), load_len);
             (*packet).shown = if loaded { captured_len } else { 0 };
         }

@@ -19,7 +19,7 @@ use overlay_agent::kernel::bpf::{Bpf, CountedFlows, supports_decap_l3};
 use overlay_core::dataplane::{desired::MapSizes, dropped};
 use overlay_ebpf::abi::{
     ABI_VERSION, Config, Direction, DropEvent, DropReason, DroppedPacket, PacketCount, PeerKey,
-    PeerStats, SHOWN, Watch, map, program,
+    PeerStats, SNAP_LEN, Watch, map, program,
 };
 
 use super::{
@@ -555,7 +555,7 @@ fn records<T: CheckedBitPattern>(ring: &mut RingBuf<MapData>) -> Result<Vec<T>, 
 fn shows(shown: &DroppedPacket, row: &Row, (reason, direction): (DropReason, Direction)) -> bool {
     let packet = row.dropped.as_ref().unwrap_or(&row.packet);
     let bare = row.program == program::UNDERLAY_AUDIT_L3;
-    let beginning = &packet[..packet.len().min(SHOWN)];
+    let beginning = &packet[..packet.len().min(SNAP_LEN)];
     (shown.reason, shown.direction) == (reason, direction)
         && shown.ifindex == row.ifindex
         && shown.length as usize == packet.len()

@@ -112,7 +112,7 @@ mod fuzz_target;
 #[cfg(test)]
 mod tests {
     use etherparse::PacketBuilder;
-    use overlay_ebpf::abi::{DropReason, SHOWN};
+    use overlay_ebpf::abi::{DropReason, SNAP_LEN};
     use proptest::prelude::*;
 
     use super::*;
@@ -142,8 +142,8 @@ mod tests {
     }
 
     fn dropped(direction: Direction, vni: u32, data: &[u8], is_l3: bool) -> DroppedPacket {
-        let captured = data.len().min(SHOWN);
-        let mut bytes = [0; SHOWN];
+        let captured = data.len().min(SNAP_LEN);
+        let mut bytes = [0; SNAP_LEN];
         bytes[..captured].copy_from_slice(&data[..captured]);
         DroppedPacket {
             time: 1,
@@ -212,7 +212,7 @@ mod tests {
         fn arbitrary_dropped_packets_never_panic(
             metadata in any::<[u8; 3]>(),
             data in prop_oneof![
-                proptest::collection::vec(any::<u8>(), 0..SHOWN),
+                proptest::collection::vec(any::<u8>(), 0..SNAP_LEN),
                 (0..120_usize, any::<u8>()).prop_map(|(at, to)| {
                     let mut outer = vxlan_encapsulate(&frame(), fuzz_target::VNI);
                     let at = at % outer.len();

@@ -106,7 +106,7 @@ fn describe(packet: &DroppedPacket, view: &ClusterView) -> DropSummary {
 #[cfg(test)]
 mod tests {
     use overlay_core::node::plan::testing;
-    use overlay_ebpf::abi::{Direction, DropReason, SHOWN};
+    use overlay_ebpf::abi::{Direction, DropReason, SNAP_LEN};
 
     use super::*;
 
@@ -125,7 +125,7 @@ mod tests {
             peer: peer.index.get(),
             shown: 0,
             bare: 0,
-            bytes: [0; SHOWN],
+            bytes: [0; SNAP_LEN],
         };
         let again = DroppedPacket {
             time: 6_000_000_000,

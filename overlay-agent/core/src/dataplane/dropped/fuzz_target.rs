@@ -1,7 +1,7 @@
 //! The fuzz target for decoding dropped packets. The unit tests, the random-input tests and the fuzzer share it.
 
 use overlay_core::dataplane::dropped::{self, Flow};
-use overlay_ebpf::abi::{Direction, DropReason, DroppedPacket, SHOWN};
+use overlay_ebpf::abi::{Direction, DropReason, DroppedPacket, SNAP_LEN};
 
 /// The UDP port of VXLAN.
 pub const PORT: u16 = 4789;
@@ -16,8 +16,8 @@ pub fn dropped(input: &[u8]) -> bool {
     let [direction, bare, has_vni, whole @ ..] = input else {
         return false;
     };
-    let shown = whole.len().min(SHOWN);
-    let mut bytes = [0; SHOWN];
+    let shown = whole.len().min(SNAP_LEN);
+    let mut bytes = [0; SNAP_LEN];
     bytes[..shown].copy_from_slice(&whole[..shown]);
     let packet = DroppedPacket {
         time: 1,

@@ -6,7 +6,7 @@ use std::{
     str::FromStr,
 };
 
-use overlay_ebpf::abi::{Epoch, MacAddr, MarkLayout, NoMacAddr, PeerIndex, Slot, Vni};
+use overlay_ebpf::abi::{Epoch, MacAddr, MarkLayout, ParseMacAddrError, PeerIndex, Slot, Vni};
 use serde::{Deserialize, Serialize};
 
 use crate::dataplane::desired::{self, NetnsRef};
@@ -222,7 +222,7 @@ impl FromStr for Mac {
     fn from_str(text: &str) -> Result<Self, String> {
         text.parse()
             .map(Self)
-            .map_err(|error: NoMacAddr| format!("`{text}` is {error}"))
+            .map_err(|error: ParseMacAddrError| format!("`{text}` is {error}"))
     }
 }
 
