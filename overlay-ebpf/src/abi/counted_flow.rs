@@ -4,7 +4,7 @@ use bytemuck::{Pod, Zeroable};
 
 use super::Ip;
 use crate::packet::{
-    segment::{HEADERS, Segment},
+    segment::{MAX_HEADERS_LEN, Segment},
     tcp::{self, ACK, FIN, RST, SYN},
     tuple::Tuple,
 };
@@ -121,7 +121,7 @@ impl FlowEnd {
             // A new connection has the ports of an old one.
             self.flags &= Self::LOCAL;
         }
-        if tcp::opens(flags) {
+        if tcp::is_initial_syn(flags) {
             self.flags |= Self::OPENED;
         }
         if flags & (FIN | RST) != 0 {
@@ -169,7 +169,7 @@ const fn seq_before(one: u32, other: u32) -> bool {
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
 pub struct CountedPacket {
-    pub headers: [u16; HEADERS / 2],
+    pub headers: [u16; MAX_HEADERS_LEN / 2],
     pub segment: Segment,
     pub key: CountedFlowKey,
     /// Stays zeros: what a new entry begins as.

@@ -36,10 +36,10 @@ pub struct NeighbourSolicitation {
 
 impl NeighbourSolicitation {
     /// Reads the message, which starts at the ICMPv6 type. What RFC 4861 section 7.1.1 asks beyond
-    /// it is [`valid_hop_limit`] and [`solicitation_checksum_ok`].
+    /// it is [`is_valid_hop_limit`] and [`solicitation_checksum_ok`].
     #[inline(always)]
     pub const fn parse(icmp: &[u8; MESSAGE_LEN]) -> Result<Self, NdpError> {
-        match target(icmp, icmpv6_type::NEIGHBOUR_SOLICITATION) {
+        match parse_target(icmp, icmpv6_type::NEIGHBOUR_SOLICITATION) {
             Ok(target) => Ok(Self { target }),
             Err(error) => Err(error),
         }
@@ -58,7 +58,7 @@ impl NeighbourAdvertisement {
     /// Reads the message, which starts at the ICMPv6 type.
     #[inline(always)]
     pub const fn parse(icmp: &[u8; MESSAGE_LEN]) -> Result<Self, NdpError> {
-        match target(icmp, icmpv6_type::NEIGHBOUR_ADVERTISEMENT) {
+        match parse_target(icmp, icmpv6_type::NEIGHBOUR_ADVERTISEMENT) {
             Ok(target) => Ok(Self {
                 target,
                 solicited: bytes::byte::<4, _>(icmp) & SOLICITED != 0,
@@ -69,7 +69,7 @@ impl NeighbourAdvertisement {
 }
 
 #[inline(always)]
-const fn target(icmp: &[u8; MESSAGE_LEN], message_type: u8) -> Result<[u8; 16], NdpError> {
+const fn parse_target(icmp: &[u8; MESSAGE_LEN], message_type: u8) -> Result<[u8; 16], NdpError> {
     if bytes::byte::<0, _>(icmp) != message_type {
         return Err(NdpError::Type);
     }
@@ -87,17 +87,17 @@ const fn target(icmp: &[u8; MESSAGE_LEN], message_type: u8) -> Result<[u8; 16], 
 /// is another. Options may stand in any order; this reads the one given.
 #[inline(always)]
 pub const fn source_link_layer(option: &[u8; OPTION_LEN]) -> Option<[u8; 6]> {
-    link_layer(option, SOURCE_LINK_LAYER)
+    parse_link_layer_option(option, SOURCE_LINK_LAYER)
 }
 
 /// The MAC of a target link-layer address option, which advertisements carry.
 #[inline(always)]
 pub const fn target_link_layer(option: &[u8; OPTION_LEN]) -> Option<[u8; 6]> {
-    link_layer(option, TARGET_LINK_LAYER)
+    parse_link_layer_option(option, TARGET_LINK_LAYER)
 }
 
 #[inline(always)]
-const fn link_layer(option: &[u8; OPTION_LEN], option_type: u8) -> Option<[u8; 6]> {
+const fn parse_link_layer_option(option: &[u8; OPTION_LEN], option_type: u8) -> Option<[u8; 6]> {
     // The length counts units of 8 bytes.
     if bytes::be16::<0, _>(option) == u16::from_be_bytes([option_type, 1]) {
         Some(bytes::take::<2, 6, _>(option))
@@ -109,7 +109,7 @@ const fn link_layer(option: &[u8; OPTION_LEN], option_type: u8) -> Option<[u8; 6
 /// Whether a message can only come from this link: a router would have lowered the hop limit
 /// (RFC 4861 section 11.2).
 #[inline(always)]
-pub const fn valid_hop_limit(hop_limit: u8) -> bool {
+pub const fn is_valid_hop_limit(hop_limit: u8) -> bool {
     hop_limit == 255
 }
 
@@ -136,7 +136,7 @@ pub fn solicitation_checksum_ok<const N: usize>(ip: &[u8; 40], icmp: &[u8; N]) -
 /// A solicitation from `::` is answered to [`ALL_NODES`]; an answer to a multicast address never
 /// has the solicited flag, whatever `solicited` says.
 #[inline(always)]
-pub fn advertisement(
+pub fn build_advertisement(
     target: [u8; 16],
     mac: [u8; 6],
     destination: [u8; 16],
@@ -206,7 +206,7 @@ pub const fn is_link_local(address: [u8; 16]) -> bool {
 /// The MAC from which a kernel has formed `address` (RFC 4291 section 2.5.6 and appendix A), if it is
 /// link-local and formed so: the default for the veth devices of containers.
 #[inline(always)]
-pub const fn mac_of_link_local(address: [u8; 16]) -> Option<[u8; 6]> {
+pub const fn mac_from_link_local(address: [u8; 16]) -> Option<[u8; 6]> {
     let [high, low] = halves(address);
     if high != 0xfe80 << 48 || low >> 24 & 0xffff != 0xfffe {
         return None;
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn captured_solicitation_names_target_and_source_mac() {
+    fn parses_captured_solicitation() {
         let frame = &captures::SOLICITATION;
         assert_eq!(
             NeighbourSolicitation::parse(&message(frame)),
@@ -283,13 +283,13 @@ mod tests {
             Some([2, 0, 0, 0, 0, 0x0a])
         );
         let ip = Ipv6::parse(&ip(frame)).unwrap();
-        assert!(valid_hop_limit(ip.hop_limit));
+        assert!(is_valid_hop_limit(ip.hop_limit));
         assert_eq!(ip.destination, solicited_node_multicast(B));
         assert_eq!(bytes::take::<0, 6, _>(frame), multicast_mac(ip.destination));
     }
 
     #[test]
-    fn captured_probe_comes_from_the_unspecified_address_without_a_source_mac() {
+    fn captured_dad_probe_has_unspecified_source_and_no_mac() {
         let frame = &captures::PROBE;
         let target = NeighbourSolicitation::parse(&message(frame))
             .unwrap()
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn captured_advertisements_name_their_target() {
+    fn parses_captured_advertisements() {
         let frame = &captures::ADVERTISEMENT;
         assert_eq!(
             NeighbourAdvertisement::parse(&message(frame)),
@@ -318,17 +318,17 @@ mod tests {
     }
 
     #[test]
-    fn advertisement_is_the_kernels() {
+    fn advertisement_matches_kernel_capture() {
         assert_eq!(
-            advertisement(B, MAC_B, A, true),
+            build_advertisement(B, MAC_B, A, true),
             bytes::take::<14, 72, _>(&captures::ADVERTISEMENT)
         );
     }
 
     #[test]
-    fn an_answer_to_a_probe_goes_to_all_nodes_unsolicited() {
+    fn dad_reply_is_unsolicited_and_sent_to_all_nodes() {
         for destination in [[0; 16], ALL_NODES] {
-            let packet = advertisement(B, MAC_B, destination, true);
+            let packet = build_advertisement(B, MAC_B, destination, true);
             let ip = Ipv6::parse(&bytes::take::<0, 40, _>(&packet)).unwrap();
             assert_eq!(
                 (ip.source, ip.destination, ip.hop_limit),
@@ -336,7 +336,7 @@ mod tests {
             );
             let icmp = bytes::take::<40, 24, _>(&packet);
             assert!(!NeighbourAdvertisement::parse(&icmp).unwrap().solicited);
-            assert_eq!(packet, advertisement(B, MAC_B, ALL_NODES, false));
+            assert_eq!(packet, build_advertisement(B, MAC_B, ALL_NODES, false));
         }
         assert_eq!(multicast_mac(ALL_NODES), [0x33, 0x33, 0, 0, 0, 1]);
     }
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn each_error_has_its_cause() {
+    fn malformed_messages_return_specific_errors() {
         let solicitation = message(&captures::SOLICITATION);
         for (at, value, expected) in [
             (0, icmpv6_type::NEIGHBOUR_ADVERTISEMENT, NdpError::Type),
@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn an_option_of_another_length_is_no_ethernet_address() {
+    fn link_layer_option_with_wrong_length_is_ignored() {
         for length in (0..=255).filter(|length| *length != 1) {
             assert_eq!(source_link_layer(&[1, length, 2, 0, 0, 0, 0, 1]), None);
             assert_eq!(target_link_layer(&[2, length, 2, 0, 0, 0, 0, 1]), None);
@@ -402,9 +402,9 @@ mod tests {
     }
 
     #[test]
-    fn a_mac_is_read_from_addresses_that_are_formed_from_one() {
+    fn mac_is_extracted_only_from_eui64_link_local() {
         let of =
-            |text: &str| mac_of_link_local(text.parse::<std::net::Ipv6Addr>().unwrap().octets());
+            |text: &str| mac_from_link_local(text.parse::<std::net::Ipv6Addr>().unwrap().octets());
         assert_eq!(of("fe80::42:aff:fe00:903"), Some([2, 0x42, 10, 0, 9, 3]));
         for text in [
             "fe80::1",
@@ -420,8 +420,10 @@ mod tests {
     }
 
     #[test]
-    fn only_the_full_hop_limit_is_on_link() {
-        assert!((0..255).all(|hop_limit| !valid_hop_limit(hop_limit)) && valid_hop_limit(255));
+    fn only_hop_limit_255_is_valid() {
+        assert!(
+            (0..255).all(|hop_limit| !is_valid_hop_limit(hop_limit)) && is_valid_hop_limit(255)
+        );
     }
 
     #[test]
@@ -463,10 +465,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn parse_back(target: [u8; 16], mac: [u8; 6], destination: [u8; 16], solicited: bool) {
+        fn advertisement_round_trips(target: [u8; 16], mac: [u8; 6], destination: [u8; 16], solicited: bool) {
             let mut target = target;
             target[0] &= 0x7f;
-            let packet = advertisement(target, mac, destination, solicited);
+            let packet = build_advertisement(target, mac, destination, solicited);
             let icmp = bytes::take::<40, 24, _>(&packet);
             let read = NeighbourAdvertisement::parse(&icmp).unwrap();
             prop_assert_eq!(read.target, target);
@@ -480,7 +482,7 @@ mod tests {
         }
 
         #[test]
-        fn parse_noise(noise: [u8; MESSAGE_LEN], icmp_type in 135u8..=136, option: [u8; 8]) {
+        fn parser_handles_random_input(noise: [u8; MESSAGE_LEN], icmp_type in 135u8..=136, option: [u8; 8]) {
             let mut icmp = noise;
             icmp[0] = icmp_type;
             icmp[1] &= 1;

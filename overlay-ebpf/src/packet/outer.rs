@@ -50,7 +50,7 @@ impl Macs {
 
 /// What the outer headers of a frame say, apart from the addresses of the VTEPs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Outer {
+pub struct OuterHeaders {
     pub macs: Macs,
     /// DSCP and ECN, from [`ecn::outer_from_inner`](super::ecn::outer_from_inner).
     pub dscp_ecn: u8,
@@ -69,7 +69,7 @@ pub struct Outer {
     pub identification: u16,
 }
 
-impl Outer {
+impl OuterHeaders {
     #[inline(always)]
     const fn udp_len(&self) -> u16 {
         self.inner_len.saturating_add(UDP_VXLAN_LEN)
@@ -86,7 +86,7 @@ impl Outer {
             self.destination_port.to_be(),
             self.udp_len().to_be(),
             0,
-            pair(vxlan::FLAG_VNI, 0),
+            ne_word(vxlan::FLAG_VNI, 0),
             0,
             ((vni >> 16) as u16).to_be(),
             (vni as u16).to_be(),
@@ -105,7 +105,11 @@ pub struct ReceivedV4 {
 /// Reads headers that leave nothing to judge but their addresses and VNI: a whole VXLAN datagram to `port`, in
 /// a packet of `length` bytes with its Ethernet header. Anything else is `None`, good or bad.
 #[inline(always)]
-pub fn ordinary_v4(headers: &[u8; OVERHEAD_V4], port: u16, length: u32) -> Option<ReceivedV4> {
+pub fn parse_fast_path_v4(
+    headers: &[u8; OVERHEAD_V4],
+    port: u16,
+    length: u32,
+) -> Option<ReceivedV4> {
     // First what most of a host's other packets differ in.
     if bytes::byte::<23, _>(headers) != ip_protocol::UDP
         || bytes::be16::<36, _>(headers) != port
@@ -133,36 +137,40 @@ pub fn ordinary_v4(headers: &[u8; OVERHEAD_V4], port: u16, length: u32) -> Optio
 /// Outer headers over IPv4 and the inner Ethernet header. Where "don't fragment" is set the
 /// identification means nothing and is 0 (RFC 6864 section 4.1).
 #[inline(always)]
-pub fn v4(
-    outer: &Outer,
+pub fn build_v4(
+    outer: &OuterHeaders,
     source: [u8; 4],
     destination: [u8; 4],
     inner_ethernet: &[u8; ethernet::HEADER_LEN],
 ) -> [u8; V4_LEN] {
-    whole(
+    append_inner_ethernet(
         &v4_words(outer, bytemuck::cast(source), bytemuck::cast(destination)),
         inner_ethernet,
     )
 }
 
-/// The outer headers of [`v4`] as 16-bit words in memory order. Every field stands at an even
+/// The outer headers of [`build_v4`] as 16-bit words in memory order. Every field stands at an even
 /// offset, and without unaligned access a BPF program writes words with half the instructions.
 #[inline(always)]
-pub fn v4_words(outer: &Outer, source: [u16; 2], destination: [u16; 2]) -> [u16; OVERHEAD_V4 / 2] {
+pub fn v4_words(
+    outer: &OuterHeaders,
+    source: [u16; 2],
+    destination: [u16; 2],
+) -> [u16; OVERHEAD_V4 / 2] {
     let Macs {
         destination: [d0, d1, d2],
         source: [s0, s1, s2],
     } = outer.macs;
     let [a0, a1] = source;
     let [b0, b1] = destination;
-    let version = pair(0x45, outer.dscp_ecn);
+    let version = ne_word(0x45, outer.dscp_ecn);
     let length = outer
         .udp_len()
         .saturating_add(ipv4::HEADER_LEN as u16)
         .to_be();
     let identification = outer.identification.to_be();
     let fragment = (((outer.identification == 0) as u16) << 14).to_be();
-    let ttl = pair(HOP_LIMIT, ip_protocol::UDP);
+    let ttl = ne_word(HOP_LIMIT, ip_protocol::UDP);
     // The one's complement sum does not depend on the byte order (RFC 1071 section 2(B)).
     let checksum = super::checksum::finish(
         version as u32
@@ -207,8 +215,8 @@ pub fn v4_words(outer: &Outer, source: [u16; 2], destination: [u16; 2]) -> [u16;
 
 /// Outer headers over IPv6 and the inner Ethernet header.
 #[inline(always)]
-pub fn v6(
-    outer: &Outer,
+pub fn build_v6(
+    outer: &OuterHeaders,
     source: [u8; 16],
     destination: [u8; 16],
     inner_ethernet: &[u8; ethernet::HEADER_LEN],
@@ -218,14 +226,14 @@ pub fn v6(
     headers[11..19].copy_from_slice(&bytemuck::cast::<_, [u16; 8]>(source));
     headers[19..27].copy_from_slice(&bytemuck::cast::<_, [u16; 8]>(destination));
     headers[27..].copy_from_slice(&outer.udp_vxlan());
-    whole(&headers, inner_ethernet)
+    append_inner_ethernet(&headers, inner_ethernet)
 }
 
-/// Ethernet and IPv6 header of [`v6`] up to the addresses, as 16-bit words in memory order. The
-/// addresses stand at byte [`V6_ADDRESSES`], the words of [`Outer::udp_vxlan`] behind them: a BPF
+/// Ethernet and IPv6 header of [`build_v6`] up to the addresses, as 16-bit words in memory order. The
+/// addresses stand at byte [`V6_ADDRESSES_OFFSET`], the words of [`OuterHeaders::udp_vxlan`] behind them: a BPF
 /// program that holds all at once runs out of registers.
 #[inline(always)]
-pub const fn v6_words(outer: &Outer) -> [u16; 11] {
+pub const fn v6_words(outer: &OuterHeaders) -> [u16; 11] {
     let Macs {
         destination: [d0, d1, d2],
         source: [s0, s1, s2],
@@ -242,33 +250,33 @@ pub const fn v6_words(outer: &Outer) -> [u16; 11] {
         ((version >> 16) as u16).to_be(),
         (version as u16).to_be(),
         outer.udp_len().to_be(),
-        pair(ip_protocol::UDP, HOP_LIMIT),
+        ne_word(ip_protocol::UDP, HOP_LIMIT),
     ]
 }
 
-/// Offset of the source address of [`v6`].
-pub const V6_ADDRESSES: usize = ethernet::HEADER_LEN + 8;
-/// Offset of the UDP header of [`v6`].
-pub const V6_UDP: usize = ethernet::HEADER_LEN + ipv6::HEADER_LEN;
+/// Offset of the source address of [`build_v6`].
+pub const V6_ADDRESSES_OFFSET: usize = ethernet::HEADER_LEN + 8;
+/// Offset of the UDP header of [`build_v6`].
+pub const V6_UDP_OFFSET: usize = ethernet::HEADER_LEN + ipv6::HEADER_LEN;
 
 /// Two bytes as the word they are in memory.
 #[inline(always)]
-const fn pair(first: u8, second: u8) -> u16 {
+const fn ne_word(first: u8, second: u8) -> u16 {
     u16::from_ne_bytes([first, second])
 }
 
 #[inline(always)]
 const fn mac_words(mac: [u8; 6]) -> [u16; 3] {
     [
-        pair(mac[0], mac[1]),
-        pair(mac[2], mac[3]),
-        pair(mac[4], mac[5]),
+        ne_word(mac[0], mac[1]),
+        ne_word(mac[2], mac[3]),
+        ne_word(mac[4], mac[5]),
     ]
 }
 
 /// Outer headers and the inner Ethernet header behind them.
 #[inline(always)]
-fn whole<const WORDS: usize, const LEN: usize>(
+fn append_inner_ethernet<const WORDS: usize, const LEN: usize>(
     outer: &[u16; WORDS],
     inner_ethernet: &[u8; ethernet::HEADER_LEN],
 ) -> [u8; LEN] {
@@ -293,8 +301,8 @@ mod tests {
             source_mac: [u8; 6], destination_mac: [u8; 6], dscp_ecn: u8, hash: u32,
             destination_port: u16, vni in 1u32..1 << 24, inner_len in 14u16..=MAX_INNER_LEN_V4,
             identification in prop_oneof![Just(0), any::<u16>()],
-        ) -> Outer {
-            Outer {
+        ) -> OuterHeaders {
+            OuterHeaders {
                 macs: Macs::new(destination_mac, source_mac),
                 dscp_ecn: ecn::outer_from_inner(dscp_ecn),
                 source_port: flow::source_port(hash),
@@ -308,8 +316,8 @@ mod tests {
     }
 
     /// The headers of a capture up to and including the inner Ethernet header, built by us.
-    fn like(source_port: u16, vni: u32) -> Outer {
-        Outer {
+    fn capture_headers(source_port: u16, vni: u32) -> OuterHeaders {
+        OuterHeaders {
             macs: Macs::new([2, 0, 0, 0, 0, 0x0b], [2, 0, 0, 0, 0, 0x0a]),
             dscp_ecn: 0,
             source_port,
@@ -322,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_over_v4_are_those_of_the_kernels_vxlan_device() {
+    fn v4_headers_match_kernel_vxlan_capture() {
         let mut expected = captures::VXLAN_V4;
         // The kernel counts identifications in spite of DF, and computes a UDP checksum over IPv4.
         let identification = bytes::be16::<18, _>(&expected);
@@ -330,8 +338,8 @@ mod tests {
         bytes::put::<18, _, _>(&mut expected, &[0, 0]);
         bytes::put::<24, _, _>(&mut expected, &checksum.to_be_bytes());
         bytes::put::<40, _, _>(&mut expected, &[0, 0]);
-        let built = v4(
-            &like(0xd03a, 4097),
+        let built = build_v4(
+            &capture_headers(0xd03a, 4097),
             [192, 0, 2, 10],
             [192, 0, 2, 11],
             &bytes::take::<50, 14, _>(&expected),
@@ -340,10 +348,10 @@ mod tests {
     }
 
     #[test]
-    fn headers_over_v6_are_those_of_the_kernels_vxlan_device() {
+    fn v6_headers_match_kernel_vxlan_capture() {
         let expected = captures::VXLAN_V6;
-        let built = v6(
-            &like(0xeddc, 70_000),
+        let built = build_v6(
+            &capture_headers(0xeddc, 70_000),
             bytes::take::<22, 16, _>(&expected),
             bytes::take::<38, 16, _>(&expected),
             &bytes::take::<70, 14, _>(&expected),
@@ -358,39 +366,39 @@ mod tests {
     }
 
     #[test]
-    fn an_oversized_frame_never_wraps_a_length() {
-        let outer = Outer {
+    fn oversized_frame_saturates_length_fields() {
+        let outer = OuterHeaders {
             inner_len: u16::MAX,
-            ..like(49_152, 4096)
+            ..capture_headers(49_152, 4096)
         };
-        let over_v4 = v4(&outer, [1; 4], [2; 4], &[0; 14]);
+        let over_v4 = build_v4(&outer, [1; 4], [2; 4], &[0; 14]);
         assert_eq!(bytes::be16::<16, _>(&over_v4), u16::MAX);
-        let over_v6 = v6(&outer, [1; 16], [2; 16], &[0; 14]);
+        let over_v6 = build_v6(&outer, [1; 16], [2; 16], &[0; 14]);
         assert_eq!(bytes::be16::<18, _>(&over_v6), u16::MAX);
-        let longest = Outer {
+        let longest = OuterHeaders {
             inner_len: MAX_INNER_LEN_V4,
             ..outer
         };
         assert_eq!(
-            bytes::be16::<16, _>(&v4(&longest, [1; 4], [2; 4], &[0; 14])),
+            bytes::be16::<16, _>(&build_v4(&longest, [1; 4], [2; 4], &[0; 14])),
             u16::MAX
         );
-        let longest = Outer {
+        let longest = OuterHeaders {
             inner_len: MAX_INNER_LEN_V6,
             ..outer
         };
         assert_eq!(
-            bytes::be16::<18, _>(&v6(&longest, [1; 16], [2; 16], &[0; 14])),
+            bytes::be16::<18, _>(&build_v6(&longest, [1; 16], [2; 16], &[0; 14])),
             u16::MAX
         );
     }
 
     proptest! {
            #[test]
-           fn v4_is_a_frame_that_another_implementation_reads(
+           fn etherparse_parses_v4_headers(
                outer in outer(), source: [u8; 4], destination: [u8; 4], inner: [u8; 14],
            ) {
-               let headers = v4(&outer, source, destination, &inner);
+               let headers = build_v4(&outer, source, destination, &inner);
                let mut frame = headers.to_vec();
                frame.resize(OVERHEAD_V4 + outer.inner_len as usize, 0);
                let read = SlicedPacket::from_ethernet(&frame).unwrap();
@@ -412,10 +420,10 @@ mod tests {
            }
 
            #[test]
-           fn v6_is_a_frame_that_another_implementation_reads(
+           fn etherparse_parses_v6_headers(
                outer in outer(), source: [u8; 16], destination: [u8; 16], inner: [u8; 14],
            ) {
-               let headers = v6(&outer, source, destination, &inner);
+               let headers = build_v6(&outer, source, destination, &inner);
                let mut frame = headers.to_vec();
                frame.resize(OVERHEAD_V6 + outer.inner_len as usize, 0);
                let read = SlicedPacket::from_ethernet(&frame).unwrap();
@@ -434,7 +442,7 @@ mod tests {
            }
 
            #[test]
-           fn v4_is_what_another_implementation_builds(
+           fn v4_headers_match_etherparse_builder(
                outer in outer(), source: [u8; 4], destination: [u8; 4], inner: [u8; 14],
            ) {
                let payload = vec![0; outer.inner_len as usize + vxlan::HEADER_LEN];
@@ -445,7 +453,7 @@ mod tests {
                    .udp(outer.source_port, outer.destination_port)
                    .write(&mut expected, &payload)
                    .unwrap();
-               let headers = v4(&Outer { dscp_ecn: 0, identification: 0, ..outer }, source, destination, &inner);
+               let headers = build_v4(&OuterHeaders { dscp_ecn: 0, identification: 0, ..outer }, source, destination, &inner);
                prop_assert_eq!(&headers[..40], &expected[..40]);
            }
        }

@@ -10,7 +10,7 @@ use super::{
 };
 
 /// Bytes of a frame that are read: a power of two, for the verifier.
-pub const HEADERS: usize = 128;
+pub const MAX_HEADERS_LEN: usize = 128;
 
 /// An IP packet. One without ports, such as a later fragment or an ICMP error, has 0 for both.
 #[repr(C)]
@@ -28,33 +28,39 @@ pub struct Segment {
 impl Segment {
     /// Reads a frame of `length` bytes from its first 16-bit words in memory order; `false` if it has no IP packet.
     #[inline(always)]
-    pub fn read(&mut self, frame: &[u16; HEADERS / 2], length: u32) -> bool {
+    pub fn read(&mut self, frame: &[u16; MAX_HEADERS_LEN / 2], length: u32) -> bool {
         self.packet.flags = 0;
         match u16::from_be(frame[6]) {
             ether_type::IPV4 if length >= 14 + 20 => {
-                let is_bare = self.packet.read_ipv4(words::<7, _>(frame));
+                let has_no_options = self.packet.read_ipv4(words_at::<7, _>(frame));
                 self.packet.set_ports(0, 0);
-                if is_bare && !self.packet.has(Packet::LATER) {
+                if has_no_options && !self.packet.has(Packet::LATER) {
                     let stated = u32::from(u16::from_be(frame[8]));
-                    self.transport(words::<17, _>(frame), payload(stated, 20, length - 14 - 20));
+                    self.read_transport(
+                        words_at::<17, _>(frame),
+                        payload_len(stated, 20, length - 14 - 20),
+                    );
                 }
                 true
             }
             ether_type::IPV6 if length >= 14 + 40 => {
-                let is_good = self.packet.read_ipv6(words::<7, _>(frame));
+                let is_valid = self.packet.read_ipv6(words_at::<7, _>(frame));
                 self.packet.set_ports(0, 0);
                 let stated = u32::from(u16::from_be(frame[9]));
                 // `set_ports` has made ICMP of ICMPv6, which `read_transport` tells apart.
                 self.packet.tuple.protocol = frame[10].to_ne_bytes()[0].into();
-                self.transport(words::<27, _>(frame), payload(stated, 0, length - 14 - 40));
-                is_good
+                self.read_transport(
+                    words_at::<27, _>(frame),
+                    payload_len(stated, 0, length - 14 - 40),
+                );
+                is_valid
             }
             _ => false,
         }
     }
 
     #[inline(always)]
-    fn transport(&mut self, header: &[u16; tcp::HEADER_LEN / 2], length: u32) {
+    fn read_transport(&mut self, header: &[u16; tcp::HEADER_LEN / 2], length: u32) {
         let &[a, b, s0, s1, a0, a1, offset_flags, ..] = header;
         if length < 8 || self.packet.read_transport(&[a, b, s0, s1]) != Transport::Ports {
             return self.packet.set_ports(0, 0);
@@ -75,16 +81,16 @@ impl Segment {
 /// Bytes behind an IP header that says `stated` of them and `counted` of its own. Ethernet pads short frames, and a GSO
 /// packet beyond 64 KiB says 0.
 #[inline(always)]
-fn payload(stated: u32, counted: u32, there: u32) -> u32 {
+fn payload_len(stated: u32, header_len: u32, available: u32) -> u32 {
     stated
-        .wrapping_sub(counted + 1)
+        .wrapping_sub(header_len + 1)
         .saturating_add(1)
-        .min(there)
+        .min(available)
 }
 
 #[inline(always)]
-fn words<const AT: usize, const N: usize>(frame: &[u16; HEADERS / 2]) -> &[u16; N] {
-    const { assert!(AT + N <= HEADERS / 2) };
+fn words_at<const AT: usize, const N: usize>(frame: &[u16; MAX_HEADERS_LEN / 2]) -> &[u16; N] {
+    const { assert!(AT + N <= MAX_HEADERS_LEN / 2) };
     frame[AT..].first_chunk().unwrap_or(const { &[0; N] })
 }
 
@@ -98,9 +104,9 @@ mod tests {
 
     fn read(frame: &[u8]) -> Option<Segment> {
         // What an earlier frame has left.
-        let mut words = [0xaaaa; HEADERS / 2];
-        let shown = frame.len().min(HEADERS);
-        bytemuck::bytes_of_mut(&mut words)[..shown].copy_from_slice(&frame[..shown]);
+        let mut words = [0xaaaa; MAX_HEADERS_LEN / 2];
+        let copied = frame.len().min(MAX_HEADERS_LEN);
+        bytemuck::bytes_of_mut(&mut words)[..copied].copy_from_slice(&frame[..copied]);
         let mut segment: Segment = bytemuck::cast([0x55_u8; size_of::<Segment>()]);
         segment.read(&words, frame.len() as u32).then_some(segment)
     }
@@ -121,7 +127,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn tcp_has_its_numbers_whatever_pads_it(ipv6: bool, sequence: u32, acknowledged: u32, data in 0..300_usize, fin: bool, padding in 0..8_usize) {
+        fn tcp_sequence_numbers_ignore_ethernet_padding(ipv6: bool, sequence: u32, acknowledged: u32, data in 0..300_usize, fin: bool, padding in 0..8_usize) {
             let tcp = ip(ipv6).tcp(40_000, 80, sequence, 512).ack(acknowledged);
             let mut frame = Vec::new();
             if fin { tcp.fin() } else { tcp }.write(&mut frame, &vec![1; data]).unwrap();
@@ -133,7 +139,7 @@ mod tests {
         }
 
         #[test]
-        fn a_frame_that_is_cut_has_nothing_of_an_earlier_one(ipv6: bool, length in 0..80_usize) {
+        fn truncated_frame_does_not_read_stale_data(ipv6: bool, length in 0..80_usize) {
             let mut frame = Vec::new();
             ip(ipv6).udp(5, 53).write(&mut frame, &[0; 60]).unwrap();
             let header = if ipv6 { 54 } else { 34 };
@@ -147,12 +153,12 @@ mod tests {
     }
 
     #[test]
-    fn echoes_of_both_families_are_icmp_with_their_identifier() {
+    fn icmp_echo_identifier_is_used_as_port() {
         let (mut v4, mut v6) = (Vec::new(), Vec::new());
-        let asked = ip(false).icmpv4_echo_request(7, 1);
-        asked.write(&mut v4, &[]).unwrap();
-        let answered = ip(true).icmpv6_echo_reply(7, 1);
-        answered.write(&mut v6, &[]).unwrap();
+        let request = ip(false).icmpv4_echo_request(7, 1);
+        request.write(&mut v4, &[]).unwrap();
+        let reply = ip(true).icmpv6_echo_reply(7, 1);
+        reply.write(&mut v6, &[]).unwrap();
         assert_eq!(ports(&read(&v4).unwrap()), (ICMP, 7, 0));
         assert_eq!(ports(&read(&v6).unwrap()), (ICMP, 0, 7));
     }

@@ -2,7 +2,7 @@
 
 pub const HEADER_LEN: usize = 20;
 /// Offset of the checksum.
-pub const CHECKSUM: usize = 16;
+pub const CHECKSUM_OFFSET: usize = 16;
 
 pub const FIN: u8 = 0x01;
 pub const SYN: u8 = 0x02;
@@ -11,14 +11,14 @@ pub const ACK: u8 = 0x10;
 
 /// Whether a segment with these flags opens a connection.
 #[inline(always)]
-pub const fn opens(flags: u8) -> bool {
+pub const fn is_initial_syn(flags: u8) -> bool {
     flags & (SYN | ACK | RST) == SYN
 }
 
 /// The reset that answers a segment of `length` bytes (RFC 9293 section 3.10.7.1), without its checksum. Both headers
 /// are 16-bit words in memory order.
 #[inline(always)]
-pub const fn reset(header: &[u16; HEADER_LEN / 2], length: u32) -> [u16; HEADER_LEN / 2] {
+pub const fn build_reset(header: &[u16; HEADER_LEN / 2], length: u32) -> [u16; HEADER_LEN / 2] {
     let &[source, destination, s0, s1, a0, a1, offset_flags, ..] = header;
     let [offset, flags] = offset_flags.to_ne_bytes();
     let (sequence, acknowledged, flags) = if flags & ACK != 0 {
@@ -53,20 +53,20 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_reset_has_the_numbers_that_its_receiver_expects(sequence: u32, acknowledged: Option<u32>, data in 0..1400_u32) {
-            let mut asked = TcpHeader::new(40_000, 80, sequence, 512);
-            asked.syn = acknowledged.is_none();
-            asked.ack = acknowledged.is_some();
-            asked.acknowledgment_number = acknowledged.unwrap_or(0);
-            let header: [u8; HEADER_LEN] = asked.to_bytes()[..].try_into().unwrap();
-            let answer = reset(&bytemuck::cast(header), HEADER_LEN as u32 + data);
+        fn reset_has_expected_sequence_and_ack_numbers(sequence: u32, acknowledged: Option<u32>, data in 0..1400_u32) {
+            let mut request = TcpHeader::new(40_000, 80, sequence, 512);
+            request.syn = acknowledged.is_none();
+            request.ack = acknowledged.is_some();
+            request.acknowledgment_number = acknowledged.unwrap_or(0);
+            let header: [u8; HEADER_LEN] = request.to_bytes()[..].try_into().unwrap();
+            let reply = build_reset(&bytemuck::cast(header), HEADER_LEN as u32 + data);
             let mut expected = TcpHeader::new(80, 40_000, acknowledged.unwrap_or(0), 0);
             expected.rst = true;
-            if asked.syn {
+            if request.syn {
                 expected.ack = true;
                 expected.acknowledgment_number = sequence.wrapping_add(data + 1);
             }
-            prop_assert_eq!(bytemuck::bytes_of(&answer), &expected.to_bytes()[..]);
+            prop_assert_eq!(bytemuck::bytes_of(&reply), &expected.to_bytes()[..]);
         }
     }
 }

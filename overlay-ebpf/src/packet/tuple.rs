@@ -45,7 +45,7 @@ impl Tuple {
     }
 
     #[inline(always)]
-    const fn rest(&self) -> u64 {
+    const fn device_and_ports(&self) -> u64 {
         self.device as u64 | (self.source_port as u64) << 32 | (self.destination_port as u64) << 48
     }
 
@@ -54,7 +54,7 @@ impl Tuple {
     pub fn is(&self, other: &Self) -> bool {
         self.source.difference(&other.source)
             | self.destination.difference(&other.destination)
-            | (self.rest() ^ other.rest())
+            | (self.device_and_ports() ^ other.device_and_ports())
             | (self.protocol ^ other.protocol)
             == 0
     }
@@ -63,7 +63,10 @@ impl Tuple {
     pub fn hash(&self) -> u32 {
         let (&[a, b], &[c, d]) = (self.source.words(), self.destination.words());
         // The addresses of a network differ in their last four bytes.
-        flow::mix(a ^ b ^ c ^ d.rotate_left(32) ^ self.protocol, self.rest())
+        flow::mix(
+            a ^ b ^ c ^ d.rotate_left(32) ^ self.protocol,
+            self.device_and_ports(),
+        )
     }
 
     /// Both ports as they stand in a TCP or UDP header.
@@ -82,7 +85,7 @@ impl Tuple {
 
 /// What one address adds to a checksum in place of another; less than 2¹⁹.
 #[inline(always)]
-pub fn address_change<const IPV6: bool>(old: &Ip, new: &Ip) -> u32 {
+pub fn address_checksum_diff<const IPV6: bool>(old: &Ip, new: &Ip) -> u32 {
     let (&[a, b], &[c, d]) = (old.words(), new.words());
     let halves = |word: u64| (word >> 32) + (word & 0xffff_ffff);
     let sum = halves(!b) + halves(d) + if IPV6 { halves(!a) + halves(c) } else { 0 };
@@ -109,7 +112,7 @@ pub enum Transport {
     /// The packet has its ports now.
     Ports,
     /// An ICMP error, whose quote has them.
-    Error,
+    IcmpError,
     Other,
 }
 
@@ -130,19 +133,19 @@ impl Packet {
     #[inline(always)]
     pub fn read_ipv4(&mut self, header: &[u16; 10]) -> bool {
         let &[first, _, id, fragment, ttl_protocol, _, s0, s1, d0, d1] = header;
-        self.tuple.source = Ip::of([0, word([0, 0xffff, s0, s1])]);
-        self.tuple.destination = Ip::of([0, word([0, 0xffff, d0, d1])]);
+        self.tuple.source = Ip::of([0, pack_native([0, 0xffff, s0, s1])]);
+        self.tuple.destination = Ip::of([0, pack_native([0, 0xffff, d0, d1])]);
         self.tuple.protocol = ttl_protocol.to_ne_bytes()[1].into();
         self.identification = id.into();
         let fragment = u16::from_be(fragment);
-        self.form = Self::of_fragment(fragment & 0x3fff != 0, fragment & 0x1fff != 0);
+        self.form = Self::fragment_bits(fragment & 0x3fff != 0, fragment & 0x1fff != 0);
         first.to_ne_bytes()[0] == 0x45
     }
 
     /// Reads an IPv6 header; `false` if it is none, or has an address that the maps would take for one of IPv4.
     #[inline(always)]
     pub fn read_ipv6(&mut self, header: &[u16; 20]) -> bool {
-        let at = |n: usize| word([header[n], header[n + 1], header[n + 2], header[n + 3]]);
+        let at = |n: usize| pack_native([header[n], header[n + 1], header[n + 2], header[n + 3]]);
         self.tuple.source = Ip::of([at(4), at(8)]);
         self.tuple.destination = Ip::of([at(12), at(16)]);
         self.tuple.protocol = header[3].to_ne_bytes()[0].into();
@@ -160,11 +163,11 @@ impl Packet {
     pub fn read_fragment_header(&mut self, &[next, offset, i0, i1]: &[u16; 4]) {
         self.tuple.protocol = next.to_ne_bytes()[0].into();
         self.identification = u32::from(i0) << 16 | u32::from(i1);
-        self.form |= Self::of_fragment(true, u16::from_be(offset) >> 3 != 0);
+        self.form |= Self::fragment_bits(true, u16::from_be(offset) >> 3 != 0);
     }
 
     #[inline(always)]
-    const fn of_fragment(fragment: bool, later: bool) -> u16 {
+    const fn fragment_bits(fragment: bool, later: bool) -> u16 {
         fragment as u16 * Self::FRAGMENT + later as u16 * Self::LATER
     }
 
@@ -180,7 +183,7 @@ impl Packet {
             | (ICMPV6, true, 1..=4)
                 if !self.has(Self::FRAGMENT) =>
             {
-                return Transport::Error;
+                return Transport::IcmpError;
             }
             _ => return Transport::Other,
         };
@@ -208,7 +211,7 @@ impl Packet {
 
 /// Four words as one, each where it is in memory.
 #[inline(always)]
-const fn word([a, b, c, d]: [u16; 4]) -> u64 {
+const fn pack_native([a, b, c, d]: [u16; 4]) -> u64 {
     super::flow_key::word(if cfg!(target_endian = "little") {
         [a, b, c, d]
     } else {
@@ -263,11 +266,14 @@ mod tests {
         (packet.tuple, udp[3])
     }
 
-    fn changes_add_up<const IPV6: bool>(addresses: [[[u8; 16]; 2]; 2], ports: [[u16; 2]; 2]) {
+    fn assert_checksum_diffs<const IPV6: bool>(
+        addresses: [[[u8; 16]; 2]; 2],
+        ports: [[u16; 2]; 2],
+    ) {
         let [(old, before), (new, after)] =
             [0, 1].map(|n| datagram::<IPV6>(addresses[n], ports[n]));
-        let change = address_change::<IPV6>(&old.source, &new.source)
-            + address_change::<IPV6>(&old.destination, &new.destination)
+        let change = address_checksum_diff::<IPV6>(&old.source, &new.source)
+            + address_checksum_diff::<IPV6>(&old.destination, &new.destination)
             + old.port_change(&new);
         // 0 and 0xffff are the same number.
         assert_eq!(checksum::changed(before, change) % 0xffff, after % 0xffff);
@@ -276,14 +282,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_changed_checksum_is_that_of_the_changed_packet(addresses: [[[u8; 16]; 2]; 2], ports: [[u16; 2]; 2]) {
-            changes_add_up::<false>(addresses, ports);
-            changes_add_up::<true>(addresses, ports);
+        fn incremental_checksum_matches_rewritten_packet(addresses: [[[u8; 16]; 2]; 2], ports: [[u16; 2]; 2]) {
+            assert_checksum_diffs::<false>(addresses, ports);
+            assert_checksum_diffs::<true>(addresses, ports);
         }
     }
 
     #[test]
-    fn the_ports_of_one_client_spread_over_keys_and_their_bits() {
+    fn client_ports_hash_evenly_across_buckets() {
         let (mut tuple, _) = datagram::<false>([[1; 16], [2; 16]], [0, 80]);
         let mut buckets = vec![0; 7000];
         for port in 32_768..60_768 {

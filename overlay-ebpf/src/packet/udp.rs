@@ -48,7 +48,7 @@ mod tests {
     use crate::packet::captures;
 
     #[test]
-    fn captured_header_reads_field_by_field() {
+    fn parses_captured_header() {
         assert_eq!(
             Udp::parse(&bytes::take::<34, 8, _>(&captures::VXLAN_V4)),
             Udp {
@@ -62,7 +62,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn parse_back(header: [u8; HEADER_LEN]) {
+        fn header_round_trips(header: [u8; HEADER_LEN]) {
             prop_assert_eq!(Udp::parse(&header).to_bytes(), header);
         }
     }

@@ -76,7 +76,7 @@ mod tests {
     use crate::packet::captures;
 
     #[test]
-    fn headers_of_the_kernels_vxlan_device_are_read() {
+    fn parses_captured_headers() {
         assert_eq!(
             parse(&bytes::take::<42, 8, _>(&captures::VXLAN_V4)),
             Ok(4097)
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn reserved_bits_are_ignored_on_receipt_and_refused_on_transmission() {
+    fn reserved_bits_are_ignored_on_rx_and_rejected_on_tx() {
         const I: u32 = 4;
         for bit in 0..64 {
             let header = (u64::from_be_bytes(to_bytes(0xabcdef)) ^ 1 << (63 - bit)).to_be_bytes();
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn vni_zero_is_its_own_error() {
+    fn vni_zero_returns_distinct_error() {
         assert_eq!(parse(&to_bytes(0)), Err(VxlanError::VniZero));
         assert_eq!(parse(&[0; 8]), Err(VxlanError::Flags));
         assert_eq!(DropReason::from(VxlanError::VniZero), DropReason::VniZero);
@@ -118,13 +118,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn parse_back(vni in 1u32..1 << 24) {
+        fn header_round_trips(vni in 1u32..1 << 24) {
             prop_assert_eq!(parse(&to_bytes(vni)), Ok(vni));
             prop_assert_eq!(parse_outgoing(&to_bytes(vni)), Ok(vni));
         }
 
         #[test]
-        fn parse_noise(header: [u8; HEADER_LEN]) {
+        fn parser_handles_random_input(header: [u8; HEADER_LEN]) {
             let received = parse(&header);
             match parse_outgoing(&header) {
                 Ok(vni) => prop_assert_eq!((to_bytes(vni), received), (header, Ok(vni))),

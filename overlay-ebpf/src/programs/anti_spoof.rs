@@ -75,7 +75,7 @@ fn check_ipv6<F: Frame>(frame: &F, l3: usize, vni: u32, mac: [u8; 6]) -> Result<
     if !is_own_link_local(&ip.source, mac) {
         check_owner(vni, ip.source, mac)?;
     }
-    if ndp::valid_hop_limit(ip.hop_limit)
+    if ndp::is_valid_hop_limit(ip.hop_limit)
         && matches!(
             ip.next_header,
             ip_protocol::HOP_BY_HOP | ip_protocol::ROUTING | ip_protocol::DESTINATION_OPTIONS

@@ -15,7 +15,7 @@ use aya_ebpf::{
 };
 use overlay_ebpf::{
     abi::{CountedFlow, DropReason, FlowEnd, LocalPortKey, Vni},
-    packet::{segment::HEADERS, tcp},
+    packet::{segment::MAX_HEADERS_LEN, tcp},
 };
 
 use super::{
@@ -145,7 +145,8 @@ extern "C" fn parse_counted_packet(skb: *mut __sk_buff, vni_offset: u32) -> Send
     let length = ctx.len() - offset;
     // The mask proves that the length is not 0. Verifiers before Linux 6.2 cannot infer that from a
     // comparison.
-    let load_len = (black_box(length.min(HEADERS as u32) - 1) & (HEADERS as u32 - 1)) + 1;
+    let load_len =
+        (black_box(length.min(MAX_HEADERS_LEN as u32) - 1) & (MAX_HEADERS_LEN as u32 - 1)) + 1;
     // SAFETY: `load_len` is at most the size of `scratch.headers`. The context pointer comes from
     // the kernel.
     let failed = unsafe {
@@ -250,7 +251,7 @@ extern "C" fn track_flow_state(
             add(&mut flow.ends[sender].retransmits, packets);
         }
     }
-    if outcome & RECEIVED == 0 && (is_first || tcp::opens(flags)) {
+    if outcome & RECEIVED == 0 && (is_first || tcp::is_initial_syn(flags)) {
         flow.ends[sender].flags |= FlowEnd::LOCAL;
         if let Some(connection) = connection_table::find_by_translated(&segment.packet.tuple) {
             flow.ends[sender].flags |= FlowEnd::OPENED;

@@ -18,8 +18,8 @@ use overlay_ebpf::{
         ipv4::{self, Ipv4},
         ipv6::Ipv6,
         ndp::{self, NeighbourAdvertisement, NeighbourSolicitation},
-        outer::{self, Macs, Outer},
-        segment::{HEADERS, Segment},
+        outer::{self, Macs, OuterHeaders},
+        segment::{MAX_HEADERS_LEN, Segment},
         tuple::{Packet, Transport},
         udp::Udp,
         vxlan,
@@ -101,7 +101,7 @@ fn check_outer(frame: &[u8]) -> Option<()> {
     if inner_len < 14 {
         return None;
     }
-    let headers = Outer {
+    let headers = OuterHeaders {
         macs: Macs::new(ethernet.destination, ethernet.source),
         dscp_ecn: match ip {
             Ip::V4(ip) => ip.tos(),
@@ -125,7 +125,8 @@ fn check_outer(frame: &[u8]) -> Option<()> {
             {
                 return None;
             }
-            let mut expected = outer::v4(&headers, ip.source, ip.destination, &inner_ethernet);
+            let mut expected =
+                outer::build_v4(&headers, ip.source, ip.destination, &inner_ethernet);
             let as_received = Ipv4 {
                 identification: ip.identification,
                 dont_fragment: ip.dont_fragment,
@@ -147,7 +148,8 @@ fn check_outer(frame: &[u8]) -> Option<()> {
             if ip.payload_len != udp.length {
                 return None;
             }
-            let mut expected = outer::v6(&headers, ip.source, ip.destination, &inner_ethernet);
+            let mut expected =
+                outer::build_v6(&headers, ip.source, ip.destination, &inner_ethernet);
             bytes::put::<21, _, _>(&mut expected, &[ip.hop_limit]);
             bytes::put::<60, _, _>(&mut expected, &udp.checksum.to_be_bytes());
             bytes::put::<62, _, _>(&mut expected, &vxlan);
@@ -162,7 +164,7 @@ fn check_outer(frame: &[u8]) -> Option<()> {
 fn check_fast_path(frame: &[u8]) {
     const PORT: u16 = 4789;
     let found = field(frame, 0)
-        .and_then(|headers| outer::ordinary_v4(&headers, PORT, frame.len() as u32))
+        .and_then(|headers| outer::parse_fast_path_v4(&headers, PORT, frame.len() as u32))
         .map(|headers| (headers.dscp_ecn, headers.vni));
     let parse_fully = || {
         let (Ip::V4(ip), ip_protocol::UDP, offset) = parse_ip(frame)? else {
@@ -287,12 +289,12 @@ fn check_nd(frame: &[u8]) -> Option<()> {
     ndp::solicitation_checksum_ok(&header, &message);
 
     let mac = [2, 0x42, 10, 0, 9, 3];
-    let reply = ndp::advertisement(solicitation.target, mac, ip.source, true);
+    let reply = ndp::build_advertisement(solicitation.target, mac, ip.source, true);
     let reply_ip = Ipv6::parse(&bytes::take::<0, 40, _>(&reply)).unwrap();
     let icmp = bytes::take::<40, 32, _>(&reply);
     let advertisement = NeighbourAdvertisement::parse(&bytes::take::<0, 24, _>(&icmp)).unwrap();
     // RFC 4861 section 7.1.2: validation of neighbour advertisements.
-    assert!(ndp::valid_hop_limit(reply_ip.hop_limit));
+    assert!(ndp::is_valid_hop_limit(reply_ip.hop_limit));
     assert!(ndp::solicitation_checksum_ok(&reply_ip.to_bytes(), &icmp));
     assert!(!(advertisement.solicited && ndp::is_multicast(reply_ip.destination)));
     assert!(!ndp::is_unspecified(reply_ip.destination));
@@ -367,8 +369,8 @@ pub fn tuple(frame: &[u8]) -> bool {
 }
 
 fn check_segment(frame: &[u8]) -> Option<()> {
-    let mut words = [0; HEADERS / 2];
-    let copied = frame.len().min(HEADERS);
+    let mut words = [0; MAX_HEADERS_LEN / 2];
+    let copied = frame.len().min(MAX_HEADERS_LEN);
     bytemuck::bytes_of_mut(&mut words)[..copied].copy_from_slice(&frame[..copied]);
     let mut segment = Segment::zeroed();
     (segment.read(&words, frame.len() as u32) && segment.packet.flags != 0).then_some(())?;

@@ -16,7 +16,7 @@ use overlay_ebpf::{
     abi::{Config, DropReason, Peer, TxState, Vni},
     packet::{
         ecn, flow,
-        outer::{self, Macs, Outer},
+        outer::{self, Macs, OuterHeaders},
     },
 };
 
@@ -188,7 +188,7 @@ pub fn write(
     } else {
         flow::source_port(flow.hash)
     };
-    let headers = Outer {
+    let headers = OuterHeaders {
         macs: egress.macs,
         dscp_ecn: ecn::outer_from_inner(flow.dscp_ecn),
         source_port,
@@ -209,7 +209,7 @@ pub fn write(
         return store_words(ctx, 0, outer::v4_words(&headers, [s0, s1], [d0, d1]));
     }
     store_words(ctx, 0, outer::v6_words(&headers))
-        && store_words(ctx, outer::V6_ADDRESSES, *source)
-        && store_words(ctx, outer::V6_ADDRESSES + 16, *destination)
-        && store_words(ctx, outer::V6_UDP, headers.udp_vxlan())
+        && store_words(ctx, outer::V6_ADDRESSES_OFFSET, *source)
+        && store_words(ctx, outer::V6_ADDRESSES_OFFSET + 16, *destination)
+        && store_words(ctx, outer::V6_UDP_OFFSET, headers.udp_vxlan())
 }

@@ -139,7 +139,7 @@ fn reply_nd(
     let Ok(solicitation) = NeighbourSolicitation::parse(icmp) else {
         return Ok(Neighbour::NotRequest);
     };
-    if !ndp::valid_hop_limit(ip.hop_limit) {
+    if !ndp::is_valid_hop_limit(ip.hop_limit) {
         return Err(DropReason::SpoofedAddress);
     }
     let owner = match owner(vni, solicitation.target) {
@@ -150,7 +150,7 @@ fn reply_nd(
     // reply goes to the all-nodes group.
     let probe = ip.source == [0; 16];
     let destination = if probe { ndp::ALL_NODES } else { ip.source };
-    let reply = ndp::advertisement(solicitation.target, owner, destination, !probe);
+    let reply = ndp::build_advertisement(solicitation.target, owner, destination, !probe);
     let header = Ethernet {
         destination: ethernet.source,
         source: owner,
@@ -175,7 +175,7 @@ fn owner(vni: u32, address: [u8; 16]) -> Option<[u8; 6]> {
     if let Some(owner) = maps::address(&AddressKey { vni, address }) {
         return Some(owner.mac);
     }
-    let mac = ndp::mac_of_link_local(address)?;
+    let mac = ndp::mac_from_link_local(address)?;
     maps::endpoint(&EndpointKey {
         vni,
         mac,

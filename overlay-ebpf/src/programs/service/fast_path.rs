@@ -75,8 +75,10 @@ fn translate(ctx: &TcContext, device: u32, side: Side) -> Option<Action> {
     let is_match = connection_table::load(&connection.seen) == now
         && connection.hairpin == 0
         && connection.sent_by(side).is(&packet.tuple);
-    let is_backend_valid =
-        || connection.generation == maps::generation() as u32 && !tcp::opens(packet.flags as u8);
+    let is_backend_valid = || {
+        connection.generation == maps::generation() as u32
+            && !tcp::is_initial_syn(packet.flags as u8)
+    };
     (is_match && (side == Side::Backend || is_backend_valid())).then_some(())?;
     let new = rewrite::translate(&packet, connection, side);
     let is_done = rewrite::headers::<false, L4>(ctx, &packet, &new).is_some()

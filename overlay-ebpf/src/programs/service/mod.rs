@@ -74,7 +74,8 @@ extern "C" fn slow_path_to_backend(skb: *mut __sk_buff) -> i32 {
     let mut found = connection_table::find(scratch);
     let is_backend_valid = found.connection().is_some_and(|connection| {
         let is_current = connection.generation == scratch.generation;
-        found.side() == Side::Backend || (is_current && !tcp::opens(scratch.packet.flags as u8))
+        found.side() == Side::Backend
+            || (is_current && !tcp::is_initial_syn(scratch.packet.flags as u8))
     });
     if !is_backend_valid && !scratch.packet.has(Packet::LATER | Packet::ERROR) {
         found = select::connection(scratch, found);

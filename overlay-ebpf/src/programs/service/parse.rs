@@ -48,7 +48,7 @@ fn frame(ctx: &TcContext, packet: &mut Packet) -> Option<()> {
     match transport {
         Transport::Ports if packet.has(Packet::FRAGMENT) => fragment(packet),
         Transport::Ports => Some(()),
-        Transport::Error => error(ctx, packet),
+        Transport::IcmpError => error(ctx, packet),
         Transport::Other => None,
     }
 }

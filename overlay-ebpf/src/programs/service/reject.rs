@@ -94,7 +94,7 @@ extern "C" fn send_reset(skb: *mut __sk_buff, scratch: *mut Translation) -> i32 
 fn reset<const IPV6: bool, const L4: usize>(ctx: &TcContext, packet: &Packet) -> Option<()> {
     const LENGTH: u16 = tcp::HEADER_LEN as u16;
     let skb = ctx.skb.skb;
-    let header = tcp::reset(words(ctx, L4)?, ctx.len() - L4 as u32);
+    let header = tcp::build_reset(words(ctx, L4)?, ctx.len() - L4 as u32);
     let header_sum = checksum::of_words(&header);
     store_words(ctx, L4, header).then_some(())?;
     let &client = words::<3>(ctx, 6)?;
@@ -116,7 +116,7 @@ fn reset<const IPV6: bool, const L4: usize>(ctx: &TcContext, packet: &Packet) ->
         stored.then_some(checksum::of_words(&[s0, s1, d0, d1]))?
     };
     let pseudo_sum = address_sum + u32::from((LENGTH + u16::from(TCP)).to_be());
-    let at = (L4 + tcp::CHECKSUM) as u32;
+    let at = (L4 + tcp::CHECKSUM_OFFSET) as u32;
     // The checksum field starts at 0, and the kernel adds both sums to it. With checksum offload,
     // the kernel skips the header's sum and leaves it to the device.
     // SAFETY: the context pointer is the one that the kernel passed to this program.

@@ -12,7 +12,7 @@ use overlay_ebpf::{
         checksum,
         ip_protocol::{ICMP, TCP, UDP},
         tcp,
-        tuple::{Packet, Tuple, address_change, address_words},
+        tuple::{Packet, Tuple, address_checksum_diff, address_words},
     },
 };
 
@@ -104,7 +104,7 @@ pub fn headers<const IPV6: bool, const L4: usize>(
     }
     ports::<L4>(ctx, new)?;
     let (at, flags) = match new.protocol as u8 {
-        TCP => (L4 + tcp::CHECKSUM, 0),
+        TCP => (L4 + tcp::CHECKSUM_OFFSET, 0),
         // A UDP checksum of 0 means that there is none, and must stay 0.
         UDP => (L4 + 6, BPF_F_MARK_MANGLED_0),
         _ => (L4 + 2, 0),
@@ -138,8 +138,8 @@ fn addresses<const IPV6: bool, const AT: usize>(
     source: &Ip,
     destination: &Ip,
 ) -> Option<u32> {
-    let change = address_change::<IPV6>(&old.source, source)
-        + address_change::<IPV6>(&old.destination, destination);
+    let change = address_checksum_diff::<IPV6>(&old.source, source)
+        + address_checksum_diff::<IPV6>(&old.destination, destination);
     let (source, destination) = (address_words(source), address_words(destination));
     let stored = if IPV6 {
         copy_words(ctx, AT + 8, source) && copy_words(ctx, AT + 24, destination)

@@ -44,8 +44,8 @@ extern "C" fn select_connection(scratch: *mut Translation, existing: i32) -> i32
     scratch.vni = port.vni;
     let [_, _, a, b, c, _]: [u16; 6] = bytemuck::cast(*port);
     scratch.client_mac = [a, b, c];
-    let opens =
-        scratch.packet.tuple.protocol != u64::from(TCP) || tcp::opens(scratch.packet.flags as u8);
+    let opens = scratch.packet.tuple.protocol != u64::from(TCP)
+        || tcp::is_initial_syn(scratch.packet.flags as u8);
     scratch.backend = Ip::of([black_box(0); 2]);
     if let Some(connection) = ConnectionRef(existing).connection() {
         words::copy(&connection.backend, &mut scratch.backend);
