@@ -1,6 +1,6 @@
 //! From what was found to verdicts and remedies.
 
-use overlay_ebpf::packet::mtu::{Carrier, Family, MIN_INNER_IPV6, inner_mtu};
+use overlay_ebpf::packet::mtu::{Encapsulation, Family, MIN_INNER_MTU_IPV6, inner_mtu};
 
 use super::{
     Check, Findings, Jit, Verdict,
@@ -451,11 +451,11 @@ fn check_ipv6(findings: &Findings) -> Check {
 
 fn check_devices(findings: &Findings) -> Vec<Check> {
     let mut checks = Vec::new();
-    let carrier = Carrier::of(true, findings.esp_in_udp_port);
+    let carrier = Encapsulation::new(true, findings.esp_in_udp_port);
     for (name, device) in &findings.devices {
         let inner = inner_mtu(device.mtu, Family::V6, carrier);
         checks.push(match inner {
-            Some(mtu) if mtu >= MIN_INNER_IPV6 => passed_check(
+            Some(mtu) if mtu >= MIN_INNER_MTU_IPV6 => passed_check(
                 "MTU",
                 format!(
                     "{name}: MTU {} gives encrypted networks an MTU of {} over IPv4 and {mtu} \
@@ -468,7 +468,7 @@ fn check_devices(findings: &Findings) -> Vec<Check> {
                 Verdict::Warn,
                 "MTU",
                 format!(
-                    "{name}: MTU {} gives encrypted networks an MTU below {MIN_INNER_IPV6}, the \
+                    "{name}: MTU {} gives encrypted networks an MTU below {MIN_INNER_MTU_IPV6}, the \
                      minimum for IPv6",
                     device.mtu
                 ),

@@ -177,7 +177,7 @@ impl Lane {
 
     /// Whether it carries no TCP, see [`flow::lane`](crate::packet::flow::lane).
     pub const fn carries_datagrams(self) -> bool {
-        self.0 & crate::packet::flow::DATAGRAMS != 0
+        self.0 & crate::packet::flow::DATAGRAM_LANE_BIT != 0
     }
 }
 

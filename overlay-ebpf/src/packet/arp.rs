@@ -11,7 +11,7 @@ pub const REQUEST: u16 = 1;
 pub const REPLY: u16 = 2;
 
 /// Hardware type of Ethernet (IANA registry "ARP Parameters").
-const ETHERNET: u16 = 1;
+const HARDWARE_TYPE_ETHERNET: u16 = 1;
 
 /// Why 28 bytes are not ARP for IPv4 over Ethernet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,7 +38,7 @@ pub struct Arp {
 impl Arp {
     #[inline(always)]
     pub const fn parse(packet: &[u8; PACKET_LEN]) -> Result<Self, ArpError> {
-        if bytes::be16::<0, _>(packet) != ETHERNET {
+        if bytes::be16::<0, _>(packet) != HARDWARE_TYPE_ETHERNET {
             return Err(ArpError::HardwareType);
         }
         if bytes::be16::<2, _>(packet) != ether_type::IPV4 {
@@ -49,24 +49,24 @@ impl Arp {
         }
         Ok(Self {
             operation: bytes::be16::<6, _>(packet),
-            sender_mac: bytes::take::<8, 6, _>(packet),
-            sender_ip: bytes::take::<14, 4, _>(packet),
-            target_mac: bytes::take::<18, 6, _>(packet),
-            target_ip: bytes::take::<24, 4, _>(packet),
+            sender_mac: bytes::read::<8, 6, _>(packet),
+            sender_ip: bytes::read::<14, 4, _>(packet),
+            target_mac: bytes::read::<18, 6, _>(packet),
+            target_ip: bytes::read::<24, 4, _>(packet),
         })
     }
 
     #[inline(always)]
     pub const fn to_bytes(&self) -> [u8; PACKET_LEN] {
         let mut packet = [0; PACKET_LEN];
-        bytes::put::<0, _, _>(&mut packet, &ETHERNET.to_be_bytes());
-        bytes::put::<2, _, _>(&mut packet, &ether_type::IPV4.to_be_bytes());
-        bytes::put::<4, _, _>(&mut packet, &[6, 4]);
-        bytes::put::<6, _, _>(&mut packet, &self.operation.to_be_bytes());
-        bytes::put::<8, _, _>(&mut packet, &self.sender_mac);
-        bytes::put::<14, _, _>(&mut packet, &self.sender_ip);
-        bytes::put::<18, _, _>(&mut packet, &self.target_mac);
-        bytes::put::<24, _, _>(&mut packet, &self.target_ip);
+        bytes::write::<0, _, _>(&mut packet, &HARDWARE_TYPE_ETHERNET.to_be_bytes());
+        bytes::write::<2, _, _>(&mut packet, &ether_type::IPV4.to_be_bytes());
+        bytes::write::<4, _, _>(&mut packet, &[6, 4]);
+        bytes::write::<6, _, _>(&mut packet, &self.operation.to_be_bytes());
+        bytes::write::<8, _, _>(&mut packet, &self.sender_mac);
+        bytes::write::<14, _, _>(&mut packet, &self.sender_ip);
+        bytes::write::<18, _, _>(&mut packet, &self.target_mac);
+        bytes::write::<24, _, _>(&mut packet, &self.target_ip);
         packet
     }
 
@@ -108,11 +108,11 @@ mod tests {
     use crate::packet::captures;
 
     fn request() -> [u8; PACKET_LEN] {
-        bytes::take::<14, 28, _>(&captures::ARP_REQUEST)
+        bytes::read::<14, 28, _>(&captures::ARP_REQUEST)
     }
 
     #[test]
-    fn captured_request_reads_field_by_field() {
+    fn parses_captured_request() {
         let arp = Arp::parse(&request()).unwrap();
         assert_eq!(
             arp,
@@ -128,13 +128,13 @@ mod tests {
     }
 
     #[test]
-    fn reply_is_the_kernels() {
+    fn reply_matches_kernel_capture() {
         let reply = Arp::parse(&request()).unwrap().reply([2, 0, 0, 0, 0, 0x0b]);
-        assert_eq!(reply, bytes::take::<14, 28, _>(&captures::ARP_REPLY));
+        assert_eq!(reply, bytes::read::<14, 28, _>(&captures::ARP_REPLY));
     }
 
     #[test]
-    fn each_error_has_its_cause() {
+    fn malformed_packets_return_specific_errors() {
         for (at, value, expected) in [
             (1, 6, ArpError::HardwareType),
             (2, 0x86, ArpError::ProtocolType),
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn probe_and_announcement_are_told_apart() {
+    fn distinguishes_probe_from_announcement() {
         let own = [10, 0, 9, 2];
         for (operation, sender_ip, target_ip, probe, gratuitous) in [
             (REQUEST, [0; 4], own, true, false),
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_probe_is_answered_to_nobodys_address() {
+    fn probe_reply_targets_unspecified_address() {
         let probe = Arp {
             sender_ip: [0; 4],
             ..Arp::parse(&request()).unwrap()
@@ -187,14 +187,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn parse_back(mut packet: [u8; PACKET_LEN]) {
+        fn packet_round_trips(mut packet: [u8; PACKET_LEN]) {
             packet[..6].copy_from_slice(&[0, 1, 8, 0, 6, 4]);
             prop_assert_eq!(Arp::parse(&packet).unwrap().to_bytes(), packet);
         }
 
         #[test]
-        fn parse_noise(noise: [u8; PACKET_LEN], start in 0usize..=6) {
-            let mut packet = noise;
+        fn parser_handles_random_input(random: [u8; PACKET_LEN], start in 0usize..=6) {
+            let mut packet = random;
             packet[..start].copy_from_slice(&[0, 1, 8, 0, 6, 4][..start]);
             if let Ok(arp) = Arp::parse(&packet) {
                 prop_assert_eq!(arp.to_bytes(), packet);
@@ -202,7 +202,7 @@ mod tests {
         }
 
         #[test]
-        fn reply_answers_the_request(mut packet: [u8; PACKET_LEN], mac: [u8; 6]) {
+        fn reply_swaps_sender_and_target(mut packet: [u8; PACKET_LEN], mac: [u8; 6]) {
             packet[..6].copy_from_slice(&[0, 1, 8, 0, 6, 4]);
             let reply = Arp::parse(&packet).unwrap().reply(mac);
             let oracle = ArpPacketSlice::from_slice(&reply).unwrap();

@@ -19,7 +19,7 @@
 
 /// The `N` bytes of `from` that start at `AT`.
 #[inline(always)]
-pub const fn take<const AT: usize, const N: usize, const M: usize>(from: &[u8; M]) -> [u8; N] {
+pub const fn read<const AT: usize, const N: usize, const M: usize>(from: &[u8; M]) -> [u8; N] {
     const { assert!(AT + N <= M, "the field ends beyond the array") };
     let (_, rest) = from.split_at(AT);
     match rest.first_chunk() {
@@ -30,34 +30,34 @@ pub const fn take<const AT: usize, const N: usize, const M: usize>(from: &[u8; M
 
 /// Copies `field` into `into`, starting at `AT`.
 #[inline(always)]
-pub const fn put<const AT: usize, const N: usize, const M: usize>(
+pub const fn write<const AT: usize, const N: usize, const M: usize>(
     into: &mut [u8; M],
     field: &[u8; N],
 ) {
     const { assert!(AT + N <= M, "the field ends beyond the array") };
     let (_, rest) = into.split_at_mut(AT);
-    if let Some(place) = rest.first_chunk_mut() {
-        *place = *field;
+    if let Some(destination) = rest.first_chunk_mut() {
+        *destination = *field;
     }
 }
 
 /// The byte at `AT`.
 #[inline(always)]
 pub const fn byte<const AT: usize, const M: usize>(from: &[u8; M]) -> u8 {
-    let [byte] = take::<AT, 1, M>(from);
+    let [byte] = read::<AT, 1, M>(from);
     byte
 }
 
 /// The big-endian 16-bit number at `AT`.
 #[inline(always)]
 pub const fn be16<const AT: usize, const M: usize>(from: &[u8; M]) -> u16 {
-    u16::from_be_bytes(take::<AT, 2, M>(from))
+    u16::from_be_bytes(read::<AT, 2, M>(from))
 }
 
 /// The big-endian 32-bit number at `AT`.
 #[inline(always)]
 pub const fn be32<const AT: usize, const M: usize>(from: &[u8; M]) -> u32 {
-    u32::from_be_bytes(take::<AT, 4, M>(from))
+    u32::from_be_bytes(read::<AT, 4, M>(from))
 }
 
 #[cfg(test)]
@@ -67,9 +67,9 @@ mod tests {
     const FIELD: [u8; 6] = [0, 1, 2, 3, 4, 5];
 
     #[test]
-    fn a_field_may_reach_the_last_byte_and_be_empty() {
-        assert_eq!(take::<2, 4, _>(&FIELD), [2, 3, 4, 5]);
-        assert_eq!(take::<6, 0, _>(&FIELD), []);
+    fn field_may_end_at_last_byte_or_be_empty() {
+        assert_eq!(read::<2, 4, _>(&FIELD), [2, 3, 4, 5]);
+        assert_eq!(read::<6, 0, _>(&FIELD), []);
         assert_eq!(byte::<5, _>(&FIELD), 5);
     }
 
@@ -80,9 +80,9 @@ mod tests {
     }
 
     #[test]
-    fn put_changes_the_field_alone() {
+    fn write_changes_only_the_field() {
         let mut bytes = FIELD;
-        put::<2, _, _>(&mut bytes, &[9, 9]);
+        write::<2, _, _>(&mut bytes, &[9, 9]);
         assert_eq!(bytes, [0, 1, 9, 9, 4, 5]);
     }
 }

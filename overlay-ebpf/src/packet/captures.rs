@@ -39,12 +39,12 @@ pub const ADVERTISEMENT: [u8; 86] = hex(
 );
 
 /// Duplicate-address probe for fe80::ff:fe00:a, with the nonce option of RFC 7527.
-pub const PROBE: [u8; 86] = hex(
+pub const DAD_PROBE: [u8; 86] = hex(
     "3333ff00000a02000000000a86dd6000000000203aff00000000000000000000000000000000ff0200000000000000000001ff00000a870087c600000000fe80000000000000000000fffe00000a0e01127f576d7d57",
 );
 
 /// Neighbour advertisement without an option, in answer to an unreachability probe.
-pub const BARE_ADVERTISEMENT: [u8; 78] = hex(
+pub const ADVERTISEMENT_WITHOUT_OPTION: [u8; 78] = hex(
     "02000000000b02000000000a86dd6000000000183aff20010db800000000000000000000000afe80000000000000000000fffe00000b8800de9a4000000020010db800000000000000000000000a",
 );
 

@@ -56,13 +56,13 @@ pub const fn update(old_checksum: u16, old: u16, new: u16) -> u16 {
 
 /// The checksum after `change` was added to the sum of its message, both in one byte order.
 #[inline(always)]
-pub const fn changed(old_checksum: u16, change: u32) -> u16 {
-    finish(!old_checksum as u32 + change)
+pub const fn apply_diff(old_checksum: u16, diff: u32) -> u16 {
+    finish(!old_checksum as u32 + diff)
 }
 
 /// Sum of words, in their own byte order.
 #[inline(always)]
-pub fn of_words<const N: usize>(words: &[u16; N]) -> u32 {
+pub fn sum_words<const N: usize>(words: &[u16; N]) -> u32 {
     let mut sum = 0;
     for word in words {
         sum += u32::from(*word);
@@ -73,13 +73,18 @@ pub fn of_words<const N: usize>(words: &[u16; N]) -> u32 {
 /// Sum of the IPv6 pseudo-header (RFC 8200 section 8.1); `length` is the upper-layer length in
 /// bytes.
 #[inline(always)]
-pub fn pseudo_v6(source: &[u8; 16], destination: &[u8; 16], length: u16, next_header: u8) -> u32 {
+pub fn pseudo_header_v6(
+    source: &[u8; 16],
+    destination: &[u8; 16],
+    length: u16,
+    next_header: u8,
+) -> u32 {
     sum(source) + sum(destination) + length as u32 + next_header as u32
 }
 
 /// Sum of two IPv4 addresses.
 #[inline(always)]
-pub(super) const fn addresses_v4(source: &[u8; 4], destination: &[u8; 4]) -> u32 {
+pub(super) const fn sum_addresses_v4(source: &[u8; 4], destination: &[u8; 4]) -> u32 {
     bytes::be16::<0, _>(source) as u32
         + bytes::be16::<2, _>(source) as u32
         + bytes::be16::<0, _>(destination) as u32
@@ -93,7 +98,7 @@ mod tests {
     use super::*;
 
     /// RFC 1071 section 4.1, word by word with the end-around carry at once.
-    fn naive(bytes: &[u8]) -> u16 {
+    fn naive_sum(bytes: &[u8]) -> u16 {
         bytes.chunks(2).fold(0u16, |sum, word| {
             let word = u16::from_be_bytes([word[0], *word.get(1).unwrap_or(&0)]);
             let (sum, carry) = sum.overflowing_add(word);
@@ -121,16 +126,16 @@ mod tests {
         assert_eq!(fold(sum(&[0xff; (1 << 16) - 2])), 0xffff);
         // The words of 32 bits add up to all ones twice, and the last byte carries once more.
         let bytes = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1, 0];
-        assert_eq!(fold(sum(&bytes)), naive(&bytes));
+        assert_eq!(fold(sum(&bytes)), naive_sum(&bytes));
     }
 
     proptest! {
         #[test]
-        fn sum_agrees_with_the_naive_one(even: [u8; 64], odd: [u8; 41]) {
-            prop_assert_eq!(fold(sum(&even)), naive(&even));
-            prop_assert_eq!(fold(sum(&odd)), naive(&odd));
+        fn sum_matches_naive_implementation(even: [u8; 64], odd: [u8; 41]) {
+            prop_assert_eq!(fold(sum(&even)), naive_sum(&even));
+            prop_assert_eq!(fold(sum(&odd)), naive_sum(&odd));
             let whole = [even.as_slice(), odd.as_slice()].concat();
-            prop_assert_eq!(fold(sum(&even) + sum(&odd)), naive(&whole));
+            prop_assert_eq!(fold(sum(&even) + sum(&odd)), naive_sum(&whole));
         }
 
         #[test]
@@ -171,8 +176,8 @@ mod tests {
             header[34..36].copy_from_slice(&length.to_be_bytes());
             header[39] = next_header;
             prop_assert_eq!(
-                fold(pseudo_v6(&source, &destination, length, next_header)),
-                naive(&header)
+                fold(pseudo_header_v6(&source, &destination, length, next_header)),
+                naive_sum(&header)
             );
         }
     }

@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn what_goes_in_comes_out_when_no_router_marks() {
+    fn ecn_is_preserved_without_congestion_marks() {
         for tos in 0..=255 {
             assert_eq!(outer_from_inner(tos), tos);
             assert_eq!(decapsulate(tos, outer_from_inner(tos)), Ok(tos & 3));
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn congestion_has_its_drop_reason() {
+    fn congestion_maps_to_drop_reason() {
         assert_eq!(DropReason::from(Congestion), DropReason::EcnCongestion);
     }
 }

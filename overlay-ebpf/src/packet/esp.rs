@@ -28,11 +28,11 @@ impl Esp {
 /// The processor that decrypts what comes by an SA, below `processors`. The lanes of a sender go to different ones,
 /// and stay there when keys change.
 #[inline(always)]
-pub const fn processor(spi: u32, processors: u16) -> Option<u32> {
+pub const fn steering_cpu(spi: u32, cpus: u16) -> Option<u32> {
     /// Senders begin this far apart: more than there are lanes, and a prime.
     const STRIDE: u32 = 17;
     let (sender, lane) = (spi >> 12, spi & 0xf);
-    (sender * STRIDE + lane).checked_rem(processors as u32)
+    (sender * STRIDE + lane).checked_rem(cpus as u32)
 }
 
 #[cfg(test)]
@@ -40,14 +40,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lanes_and_senders_are_spread_whatever_the_slot() {
+    fn cpu_steering_depends_on_sender_and_lane_but_not_slot() {
         let spi = |sender: u32, slot: u32, lane: u32| sender << 12 | slot << 4 | lane;
         for slot in [0, 7, 255] {
-            let lanes = |sender| [0, 1, 2, 3].map(|lane| processor(spi(sender, slot, lane), 4));
+            let lanes = |sender| [0, 1, 2, 3].map(|lane| steering_cpu(spi(sender, slot, lane), 4));
             assert_eq!(lanes(4), [0, 1, 2, 3].map(Some));
             assert_eq!(lanes(5), [1, 2, 3, 0].map(Some));
         }
-        assert_eq!(processor(spi(5, 0, 3), 0), None);
+        assert_eq!(steering_cpu(spi(5, 0, 3), 0), None);
     }
 
     #[test]

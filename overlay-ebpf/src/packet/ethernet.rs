@@ -29,8 +29,8 @@ impl Ethernet {
     #[inline(always)]
     pub const fn parse(header: &[u8; HEADER_LEN]) -> Self {
         Self {
-            destination: bytes::take::<0, 6, _>(header),
-            source: bytes::take::<6, 6, _>(header),
+            destination: bytes::read::<0, 6, _>(header),
+            source: bytes::read::<6, 6, _>(header),
             ether_type: bytes::be16::<12, _>(header),
         }
     }
@@ -38,15 +38,15 @@ impl Ethernet {
     #[inline(always)]
     pub const fn to_bytes(&self) -> [u8; HEADER_LEN] {
         let mut header = [0; HEADER_LEN];
-        bytes::put::<0, _, _>(&mut header, &self.destination);
-        bytes::put::<6, _, _>(&mut header, &self.source);
-        bytes::put::<12, _, _>(&mut header, &self.ether_type.to_be_bytes());
+        bytes::write::<0, _, _>(&mut header, &self.destination);
+        bytes::write::<6, _, _>(&mut header, &self.source);
+        bytes::write::<12, _, _>(&mut header, &self.ether_type.to_be_bytes());
         header
     }
 
     /// Whether an 802.1Q or 802.1ad tag follows the addresses.
     #[inline(always)]
-    pub const fn is_tagged(&self) -> bool {
+    pub const fn is_vlan_tagged(&self) -> bool {
         matches!(self.ether_type, ether_type::VLAN | ether_type::QINQ)
     }
 }
@@ -59,9 +59,9 @@ mod tests {
     use crate::packet::captures;
 
     #[test]
-    fn captured_header_reads_in_transmission_order() {
+    fn parses_captured_header() {
         assert_eq!(
-            Ethernet::parse(&bytes::take::<0, 14, _>(&captures::ARP_REQUEST)),
+            Ethernet::parse(&bytes::read::<0, 14, _>(&captures::ARP_REQUEST)),
             Ethernet {
                 destination: [0xff; 6],
                 source: [2, 0, 0, 0, 0, 0x0a],
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn both_vlan_tags_are_tags() {
+    fn detects_vlan_and_qinq_tags() {
         for (ether_type, tagged) in [
             (0x8100, true),
             (0x88a8, true),
@@ -81,7 +81,7 @@ mod tests {
             let mut header = [0; HEADER_LEN];
             header[12..].copy_from_slice(&u16::to_be_bytes(ether_type));
             assert_eq!(
-                Ethernet::parse(&header).is_tagged(),
+                Ethernet::parse(&header).is_vlan_tagged(),
                 tagged,
                 "{ether_type:#x}"
             );
@@ -90,7 +90,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn parse_back(header: [u8; HEADER_LEN]) {
+        fn header_round_trips(header: [u8; HEADER_LEN]) {
             prop_assert_eq!(Ethernet::parse(&header).to_bytes(), header);
         }
     }

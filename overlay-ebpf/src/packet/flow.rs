@@ -17,14 +17,14 @@ pub const FIRST_LANE_PORT: u16 = 32768;
 pub const LAST_LANE_PORT: u16 = lane_port(0xfff);
 
 /// The bit of a flow hash that says whether the flow is TCP. Programs have no stack for another word.
-const TCP: u32 = 1;
+const TCP_BIT: u32 = 1;
 
 /// Flow hash of an IPv4 packet. `ports` is source and destination port in any fixed order.
 #[inline(always)]
 pub const fn hash_v4(source: [u8; 4], destination: [u8; 4], protocol: u8, ports: u32) -> u32 {
     let addresses =
         (u32::from_be_bytes(source) as u64) << 32 | u32::from_be_bytes(destination) as u64;
-    with_layer_4(absorb(SEED, addresses), protocol, ports)
+    finalize_with_l4(absorb(SEED, addresses), protocol, ports)
 }
 
 /// Flow hash of an IPv6 packet. `ports` is source and destination port in any fixed order.
@@ -34,16 +34,16 @@ pub const fn hash_v6(source: [u8; 16], destination: [u8; 16], protocol: u8, port
     let [destination_high, destination_low] = halves(destination);
     let state = absorb(absorb(SEED, source_high), source_low);
     let state = absorb(absorb(state, destination_high), destination_low);
-    with_layer_4(state, protocol, ports)
+    finalize_with_l4(state, protocol, ports)
 }
 
 /// Flow hash of a frame that is neither IPv4 nor IPv6: both MACs and the Ethertype.
 #[inline(always)]
 pub const fn hash_ethernet(header: &[u8; 14]) -> u32 {
-    let first = u64::from_be_bytes(super::bytes::take::<0, 8, _>(header));
+    let first = u64::from_be_bytes(super::bytes::read::<0, 8, _>(header));
     let rest = (super::bytes::be32::<8, _>(header) as u64) << 16
         | super::bytes::be16::<12, _>(header) as u64;
-    mix(first, rest) & !TCP
+    mix(first, rest) & !TCP_BIT
 }
 
 /// Hash of two words that are no flow's own.
@@ -84,7 +84,7 @@ pub const fn lane_port(slot_and_lane: u16) -> u16 {
 
 /// The outer IPv6 flow label of a flow, 20 bits (RFC 6438 section 2).
 #[inline(always)]
-pub const fn label(hash: u32) -> u32 {
+pub const fn flow_label(hash: u32) -> u32 {
     hash & 0xf_ffff
 }
 
@@ -92,15 +92,15 @@ pub const fn label(hash: u32) -> u32 {
 ///
 /// What is not TCP gains nothing from GRO behind IPsec, and pays for it. So inbound SAs of these lanes lead to
 /// an interface without.
-pub const DATAGRAMS: u8 = 4;
+pub const DATAGRAM_LANE_BIT: u8 = 4;
 
 /// The lane of a flow, below `lanes`, which is 1 to 16 (0 counts as 1). Four lanes or fewer carry everything.
 #[inline(always)]
 pub const fn lane(hash: u32, lanes: u8) -> u8 {
-    let first = if hash & TCP != 0 || lanes <= DATAGRAMS {
+    let first = if hash & TCP_BIT != 0 || lanes <= DATAGRAM_LANE_BIT {
         0
     } else {
-        DATAGRAMS
+        DATAGRAM_LANE_BIT
     };
     // From the first lane of a kind on, four of every eight are of that kind.
     let rest = (lanes - first) as u32;
@@ -113,9 +113,9 @@ pub const fn lane(hash: u32, lanes: u8) -> u8 {
 const SEED: u64 = 0x9e37_79b9_7f4a_7c15;
 
 #[inline(always)]
-const fn with_layer_4(state: u64, protocol: u8, ports: u32) -> u32 {
+const fn finalize_with_l4(state: u64, protocol: u8, ports: u32) -> u32 {
     let hash = finalize(absorb(state, (protocol as u64) << 32 | ports as u64));
-    hash & !TCP | (protocol == ip_protocol::TCP) as u32
+    hash & !TCP_BIT | (protocol == ip_protocol::TCP) as u32
 }
 
 /// Takes one word in. The multiplication is invertible, so two messages that differ in one word
@@ -135,8 +135,8 @@ const fn finalize(state: u64) -> u32 {
 #[inline(always)]
 const fn halves(address: [u8; 16]) -> [u64; 2] {
     [
-        u64::from_be_bytes(super::bytes::take::<0, 8, _>(&address)),
-        u64::from_be_bytes(super::bytes::take::<8, 8, _>(&address)),
+        u64::from_be_bytes(super::bytes::read::<0, 8, _>(&address)),
+        u64::from_be_bytes(super::bytes::read::<8, 8, _>(&address)),
     ]
 }
 
@@ -200,15 +200,15 @@ mod tests {
     }
 
     #[test]
-    fn flows_spread_evenly_over_the_lanes_of_their_kind() {
+    fn flows_spread_evenly_over_tcp_and_datagram_lanes() {
         for (name, hash) in flow_sets() {
-            for (lanes, kind) in (2..=16).flat_map(|lanes| [(lanes, TCP), (lanes, 0)]) {
+            for (lanes, kind) in (2..=16).flat_map(|lanes| [(lanes, TCP_BIT), (lanes, 0)]) {
                 let mut counts = vec![0; usize::from(lanes)];
                 for i in 0..FLOWS {
-                    counts[usize::from(lane(hash(i) & !TCP | kind, lanes))] += 1;
+                    counts[usize::from(lane(hash(i) & !TCP_BIT | kind, lanes))] += 1;
                 }
                 for (lane, count) in (0..).zip(&counts) {
-                    let fits = lanes <= 4 || (lane & DATAGRAMS == 0) == (kind == TCP);
+                    let fits = lanes <= 4 || (lane & DATAGRAM_LANE_BIT == 0) == (kind == TCP_BIT);
                     assert_eq!(*count > 0, fits, "{name}: {counts:?}");
                 }
                 counts.retain(|count| *count > 0);
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn all_but_tcp_takes_the_lanes_of_datagrams() {
+    fn non_tcp_flows_use_datagram_lanes() {
         for protocol in 0..=u8::MAX {
             let v4 = hash_v4([10; 4], [11; 4], protocol, 5);
             for hash in [v4, hash_v6([10; 16], [11; 16], protocol, 5)] {
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn every_source_port_but_the_one_that_azure_drops_is_chosen() {
+    fn source_ports_cover_range_except_azure_host_port() {
         let chosen: std::collections::BTreeSet<u16> =
             (0..1 << 14).map(|upper| source_port(upper << 18)).collect();
         let expected = (49_152..=65_535).filter(|port| *port != 65_330);
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn each_slot_and_lane_has_a_port_that_no_flow_has() {
+    fn lane_ports_are_unique_and_disjoint_from_flow_ports() {
         let ports: std::collections::BTreeSet<u16> = (0..1 << 12).map(lane_port).collect();
         assert!(ports.iter().all(|port| *port < FIRST_SOURCE_PORT));
         assert!(ports.into_iter().eq(FIRST_LANE_PORT..=LAST_LANE_PORT));
@@ -313,24 +313,24 @@ mod tests {
     }
 
     #[test]
-    fn ports_and_lanes_stay_in_range_at_the_ends() {
+    fn ports_and_lanes_stay_in_range_for_extreme_hashes() {
         assert_eq!((source_port(0), source_port(u32::MAX)), (49_152, 65_535));
         for lanes in 1..=16 {
-            let last = lane(u32::MAX, lanes).max(lane(!TCP, lanes));
-            assert_eq!((lane(TCP, lanes), last), (0, lanes - 1));
+            let last = lane(u32::MAX, lanes).max(lane(!TCP_BIT, lanes));
+            assert_eq!((lane(TCP_BIT, lanes), last), (0, lanes - 1));
         }
         assert_eq!(lane(u32::MAX, 0), 0);
     }
 
     proptest! {
         #[test]
-        fn each_part_of_a_flow_counts(
+        fn hash_is_deterministic_and_depends_on_ports(
             source: [u8; 16], destination: [u8; 16], protocol: u8, ports: u32, bit in 0u32..32,
         ) {
             let hash = hash_v6(source, destination, protocol, ports);
             prop_assert_eq!(hash, hash_v6(source, destination, protocol, ports));
             prop_assert!(source_port(hash) >= FIRST_SOURCE_PORT);
-            prop_assert!(label(hash) < 1 << 20);
+            prop_assert!(flow_label(hash) < 1 << 20);
             for lanes in 1..=16 {
                 prop_assert!(lane(hash, lanes) < lanes);
             }

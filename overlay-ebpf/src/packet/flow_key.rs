@@ -36,7 +36,7 @@ impl FlowKey {
 
     /// Key of an IPv4 packet without options, from its Ethernet header on.
     #[inline(always)]
-    pub const fn ipv4(headers: &[u16; V4_WORDS], from: u32) -> Option<Self> {
+    pub const fn ipv4(headers: &[u16; V4_WORDS], origin: u32) -> Option<Self> {
         let &[.., kind, version_tos, total_len, _, _, _, _, s0, s1, _, _] = headers;
         let [version_ihl, _] = version_tos.to_ne_bytes();
         if kind != ether_type::IPV4.to_be()
@@ -48,14 +48,14 @@ impl FlowKey {
         let prefix = 0xffff_u16;
         Some(Self::new(
             headers.first_chunk(),
-            from,
-            [0, word([0, prefix, s0, s1])],
+            origin,
+            [0, pack_words([0, prefix, s0, s1])],
         ))
     }
 
     /// Key of an IPv6 packet with TCP or UDP, from its Ethernet header on.
     #[inline(always)]
-    pub const fn ipv6(headers: &[u16; V6_WORDS], from: u32) -> Option<Self> {
+    pub const fn ipv6(headers: &[u16; V6_WORDS], origin: u32) -> Option<Self> {
         let &[
             _,
             _,
@@ -80,7 +80,7 @@ impl FlowKey {
         ] = headers;
         let [version, _] = version_class.to_ne_bytes();
         let [next_header, _] = next_header_hop_limit.to_ne_bytes();
-        let prefix = word([s0, s1, s2, s3]);
+        let prefix = pack_words([s0, s1, s2, s3]);
         if kind != ether_type::IPV6.to_be()
             || version >> 4 != 6
             || !matches!(next_header, ip_protocol::TCP | ip_protocol::UDP)
@@ -91,19 +91,19 @@ impl FlowKey {
         }
         Some(Self::new(
             headers.first_chunk(),
-            from,
-            [prefix, word([s4, s5, s6, s7])],
+            origin,
+            [prefix, pack_words([s4, s5, s6, s7])],
         ))
     }
 
     #[inline(always)]
-    const fn new(macs: Option<&[u16; 6]>, from: u32, source: [u64; 2]) -> Self {
+    const fn new(macs: Option<&[u16; 6]>, origin: u32, source: [u64; 2]) -> Self {
         let Some(&[d0, d1, d2, s0, s1, s2]) = macs else {
             return Self::NONE;
         };
         Self {
-            macs: word([d0, d1, d2, s0]),
-            rest: word([s1, s2, 0, 0]) | (from as u64) << 32,
+            macs: pack_words([d0, d1, d2, s0]),
+            rest: pack_words([s1, s2, 0, 0]) | (origin as u64) << 32,
             source,
         }
     }
@@ -117,7 +117,7 @@ impl FlowKey {
 
 /// Four 16-bit words as one, the first in the lowest bits.
 #[inline(always)]
-pub const fn word([a, b, c, d]: [u16; 4]) -> u64 {
+pub const fn pack_words([a, b, c, d]: [u16; 4]) -> u64 {
     a as u64 | (b as u64) << 16 | (c as u64) << 32 | (d as u64) << 48
 }
 
@@ -130,17 +130,17 @@ mod tests {
     const V4: usize = 2 * V4_WORDS;
     const V6: usize = 2 * V6_WORDS;
 
-    fn v4(mut frame: [u8; V4], from: u32) -> Option<FlowKey> {
+    fn v4(mut frame: [u8; V4], origin: u32) -> Option<FlowKey> {
         frame[12..15].copy_from_slice(&[8, 0, 0x45]);
         frame[16] |= 1;
-        FlowKey::ipv4(&bytemuck::cast(frame), from)
+        FlowKey::ipv4(&bytemuck::cast(frame), origin)
     }
 
-    fn v6(mut frame: [u8; V6], from: u32) -> Option<FlowKey> {
+    fn v6(mut frame: [u8; V6], origin: u32) -> Option<FlowKey> {
         frame[12..15].copy_from_slice(&[0x86, 0xdd, 0x60]);
         frame[20] = ip_protocol::UDP;
         frame[22] |= 0x20;
-        FlowKey::ipv6(&bytemuck::cast(frame), from)
+        FlowKey::ipv6(&bytemuck::cast(frame), origin)
     }
 
     fn any_v4() -> impl Strategy<Value = [u8; V4]> {
@@ -163,36 +163,36 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_flipped_bit_makes_another_key_if_the_maps_are_asked_for_it(
+        fn ipv4_key_depends_only_on_macs_source_and_origin(
             frame in any_v4(),
-            from: u32,
+            origin: u32,
             bit in 0..8 * V4,
         ) {
-            let key = v4(frame, from).unwrap();
+            let key = v4(frame, origin).unwrap();
             let mut other = frame;
             other[bit / 8] ^= 1 << (bit % 8);
-            let asked = matches!(bit / 8, 0..12 | 26..30);
-            prop_assert_eq!(v4(other, from) != Some(key), asked);
-            prop_assert_ne!(v4(frame, from ^ 1 << (bit % 32)), Some(key));
+            let is_key_bit = matches!(bit / 8, 0..12 | 26..30);
+            prop_assert_eq!(v4(other, origin) != Some(key), is_key_bit);
+            prop_assert_ne!(v4(frame, origin ^ 1 << (bit % 32)), Some(key));
         }
 
         #[test]
-        fn ipv6_sources_count_as_a_whole(frame in any_v6(), from: u32, bit in 0..8 * V6) {
-            let key = v6(frame, from).unwrap();
+        fn ipv6_key_covers_whole_source_address(frame in any_v6(), origin: u32, bit in 0..8 * V6) {
+            let key = v6(frame, origin).unwrap();
             let mut other = frame;
             other[bit / 8] ^= 1 << (bit % 8);
             // A bit that the test sets itself.
             prop_assume!(bit != 8 * 22 + 5);
-            let asked = matches!(bit / 8, 0..12 | 22..38);
-            prop_assert_eq!(v6(other, from) != Some(key), asked);
-            prop_assert_ne!(v6(frame, from ^ 1 << (bit % 32)), Some(key));
+            let is_key_bit = matches!(bit / 8, 0..12 | 22..38);
+            prop_assert_eq!(v6(other, origin) != Some(key), is_key_bit);
+            prop_assert_ne!(v6(frame, origin ^ 1 << (bit % 32)), Some(key));
         }
 
         #[test]
-        fn no_ipv6_packet_has_the_key_of_an_ipv4_one(
+        fn ipv4_mapped_ipv6_source_has_no_key(
             v4_frame in any_v4(),
             v6_frame in any_v6(),
-            from: u32,
+            origin: u32,
         ) {
             let mut same = v6_frame;
             same[..12].copy_from_slice(&v4_frame[..12]);
@@ -200,13 +200,13 @@ mod tests {
             same[34..38].copy_from_slice(&v4_frame[26..30]);
             same[12..15].copy_from_slice(&[0x86, 0xdd, 0x60]);
             same[20] = ip_protocol::UDP;
-            prop_assert_eq!(FlowKey::ipv6(&bytemuck::cast(same), from), None);
-            prop_assert!(v4(v4_frame, from).unwrap().slot(1024) < 1024);
+            prop_assert_eq!(FlowKey::ipv6(&bytemuck::cast(same), origin), None);
+            prop_assert!(v4(v4_frame, origin).unwrap().slot(1024) < 1024);
         }
     }
 
     #[test]
-    fn the_flows_of_a_host_spread_over_the_slots() {
+    fn flows_spread_across_cache_entries() {
         let mut taken = std::collections::BTreeSet::new();
         for pair in 0..256_u32 {
             let (source, destination) = (pair as u8 >> 4, pair as u8 & 15);

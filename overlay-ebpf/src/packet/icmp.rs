@@ -3,7 +3,7 @@
 
 use super::{
     bytes,
-    checksum::{self, of_words as word_sum},
+    checksum::{self, sum_words as word_sum},
     icmpv6_type, ip_protocol,
     ipv4::{self, Ipv4},
     ipv6::{self, Ipv6},
@@ -16,25 +16,25 @@ pub const HEADERS_V4_LEN: usize = ipv4::HEADER_LEN + 8;
 pub const HEADERS_V6_LEN: usize = ipv6::HEADER_LEN + 8;
 
 /// Bytes of the largest message over IPv4 (RFC 1812 section 4.3.2.3).
-pub const MESSAGE_V4_MAX: usize = 576;
+pub const MAX_MESSAGE_V4_LEN: usize = 576;
 /// Bytes of the largest message over IPv6 (RFC 4443 section 2.4 (c)).
-pub const MESSAGE_V6_MAX: usize = 1280;
+pub const MAX_MESSAGE_V6_LEN: usize = 1280;
 
 /// Bytes of the message where the path takes less than that. It quotes 20 bytes behind the IP header, a
 /// TCP header without options: the kernel cuts no packet before a checksum that it is still to fill in.
-pub const SHORT_MESSAGE_V4: usize = HEADERS_V4_LEN + ipv4::HEADER_LEN + 20;
+pub const SHORT_MESSAGE_V4_LEN: usize = HEADERS_V4_LEN + ipv4::HEADER_LEN + 20;
 /// The same over IPv6.
-pub const SHORT_MESSAGE_V6: usize = HEADERS_V6_LEN + ipv6::HEADER_LEN + 20;
+pub const SHORT_MESSAGE_V6_LEN: usize = HEADERS_V6_LEN + ipv6::HEADER_LEN + 20;
 
-/// What [`answerable_v4`] reads: the header and 64 bits of data (RFC 792).
+/// What [`may_send_error_v4`] reads: the header and 64 bits of data (RFC 792).
 pub const ORIGINAL_V4_LEN: usize = ipv4::HEADER_LEN + 8;
-/// What [`answerable_v6`] reads: the header and as much data as over IPv4.
+/// What [`may_send_error_v6`] reads: the header and as much data as over IPv4.
 pub const ORIGINAL_V6_LEN: usize = ipv6::HEADER_LEN + 8;
 
 const DESTINATION_UNREACHABLE: u8 = 3;
 const FRAGMENTATION_NEEDED: u8 = 4;
-const NO_PORT_V4: u8 = 3;
-const NO_PORT_V6: u8 = 4;
+const CODE_PORT_UNREACHABLE_V4: u8 = 3;
+const CODE_PORT_UNREACHABLE_V6: u8 = 4;
 
 /// In place of an MTU: the message says "port unreachable".
 pub const PORT_UNREACHABLE: u32 = 0;
@@ -57,15 +57,15 @@ pub struct Quote {
 /// `original` is the header of the quoted packet, without options; its destination answers. Both
 /// it and the result are 16-bit words in memory order: a BPF program writes them in place.
 #[inline(always)]
-pub fn too_big_v4(original: &[u16; 10], quote: Quote, mtu: u16) -> [u16; HEADERS_V4_LEN / 2] {
+pub fn error_headers_v4(original: &[u16; 10], quote: Quote, mtu: u16) -> [u16; HEADERS_V4_LEN / 2] {
     let &[.., d0, d1, s0, s1] = original;
-    let version = pair(0x45, CLASS_SELECTOR_6 << 2);
+    let version = ne_word(0x45, CLASS_SELECTOR_6 << 2);
     let length = (HEADERS_V4_LEN as u16 + quote.len).to_be();
     let fragment = 0x4000u16.to_be();
-    let ttl = pair(64, ip_protocol::ICMP);
+    let ttl = ne_word(64, ip_protocol::ICMP);
     let kind = match u32::from(mtu) {
-        PORT_UNREACHABLE => pair(DESTINATION_UNREACHABLE, NO_PORT_V4),
-        _ => pair(DESTINATION_UNREACHABLE, FRAGMENTATION_NEEDED),
+        PORT_UNREACHABLE => ne_word(DESTINATION_UNREACHABLE, CODE_PORT_UNREACHABLE_V4),
+        _ => ne_word(DESTINATION_UNREACHABLE, FRAGMENTATION_NEEDED),
     };
     // The one's complement sum does not depend on the byte order (RFC 1071 section 2(B)).
     let header = checksum::finish(word_sum(&[version, length, fragment, ttl, s0, s1, d0, d1]));
@@ -89,9 +89,9 @@ pub fn too_big_v4(original: &[u16; 10], quote: Quote, mtu: u16) -> [u16; HEADERS
 }
 
 /// What stands before the quoted packet in the IPv6 packet that tells its sender: at most `mtu`
-/// bytes per IP packet (RFC 4443 section 3.2). Arguments and result are as those of [`too_big_v4`].
+/// bytes per IP packet (RFC 4443 section 3.2). Arguments and result are as those of [`error_headers_v4`].
 #[inline(always)]
-pub fn too_big_v6(original: &[u16; 20], quote: Quote, mtu: u32) -> [u16; HEADERS_V6_LEN / 2] {
+pub fn error_headers_v6(original: &[u16; 20], quote: Quote, mtu: u32) -> [u16; HEADERS_V6_LEN / 2] {
     let &[
         ..,
         d0,
@@ -113,22 +113,25 @@ pub fn too_big_v6(original: &[u16; 20], quote: Quote, mtu: u32) -> [u16; HEADERS
     ] = original;
     let length = (8 + quote.len).to_be();
     let kind = match mtu {
-        PORT_UNREACHABLE => pair(icmpv6_type::DESTINATION_UNREACHABLE, NO_PORT_V6),
-        _ => pair(icmpv6_type::PACKET_TOO_BIG, 0),
+        PORT_UNREACHABLE => ne_word(
+            icmpv6_type::DESTINATION_UNREACHABLE,
+            CODE_PORT_UNREACHABLE_V6,
+        ),
+        _ => ne_word(icmpv6_type::PACKET_TOO_BIG, 0),
     };
     let [m0, m1] = [((mtu >> 16) as u16).to_be(), (mtu as u16).to_be()];
     // With the pseudo-header of RFC 8200 section 8.1: addresses, length, next header.
     let message = checksum::finish(
         word_sum(&[s0, s1, s2, s3, s4, s5, s6, s7])
             + word_sum(&[d0, d1, d2, d3, d4, d5, d6, d7])
-            + word_sum(&[length, pair(0, ip_protocol::ICMPV6), kind, m0, m1])
+            + word_sum(&[length, ne_word(0, ip_protocol::ICMPV6), kind, m0, m1])
             + u32::from(quote.sum),
     );
     [
-        pair(0x60, 0),
+        ne_word(0x60, 0),
         0,
         length,
-        pair(ip_protocol::ICMPV6, 64),
+        ne_word(ip_protocol::ICMPV6, 64),
         s0,
         s1,
         s2,
@@ -154,7 +157,7 @@ pub fn too_big_v6(original: &[u16; 20], quote: Quote, mtu: u32) -> [u16; HEADERS
 
 /// Two bytes as the word they are in memory.
 #[inline(always)]
-const fn pair(first: u8, second: u8) -> u16 {
+const fn ne_word(first: u8, second: u8) -> u16 {
     u16::from_ne_bytes([first, second])
 }
 
@@ -162,8 +165,8 @@ const fn pair(first: u8, second: u8) -> u16 {
 /// error, a later fragment, a packet to many, or one whose source is no single host. Options are
 /// refused too: with them, 28 bytes do not hold the data that an error must quote.
 #[inline(always)]
-pub const fn answerable_v4(original: &[u8; ORIGINAL_V4_LEN]) -> bool {
-    let Ok(ip) = Ipv4::parse(&bytes::take::<0, 20, _>(original)) else {
+pub const fn may_send_error_v4(original: &[u8; ORIGINAL_V4_LEN]) -> bool {
+    let Ok(ip) = Ipv4::parse(&bytes::read::<0, 20, _>(original)) else {
         return false;
     };
     // Destination unreachable, source quench, redirect, time exceeded, parameter problem (RFC 792).
@@ -185,8 +188,8 @@ pub const fn answerable_v4(original: &[u8; ORIGINAL_V4_LEN]) -> bool {
 /// an ICMPv6 error or redirect, nor to a source that is no single node. A multicast destination
 /// does not forbid it.
 #[inline(always)]
-pub const fn answerable_v6(original: &[u8; ORIGINAL_V6_LEN]) -> bool {
-    let Ok(ip) = Ipv6::parse(&bytes::take::<0, 40, _>(original)) else {
+pub const fn may_send_error_v6(original: &[u8; ORIGINAL_V6_LEN]) -> bool {
+    let Ok(ip) = Ipv6::parse(&bytes::read::<0, 40, _>(original)) else {
         return false;
     };
     let icmp_type = bytes::byte::<40, _>(original);
@@ -210,14 +213,14 @@ mod tests {
     fn message_v4(original: &[u8], max: usize, mtu: u16) -> Vec<u8> {
         let quoted = &original[..original.len().min(max - HEADERS_V4_LEN)];
         let header: [u8; 20] = *quoted.first_chunk().unwrap();
-        let headers = too_big_v4(&bytemuck::cast(header), quote(quoted), mtu);
+        let headers = error_headers_v4(&bytemuck::cast(header), quote(quoted), mtu);
         [bytemuck::bytes_of(&headers), quoted].concat()
     }
 
     fn message_v6(original: &[u8], max: usize, mtu: u32) -> Vec<u8> {
         let quoted = &original[..original.len().min(max - HEADERS_V6_LEN)];
         let header: [u8; 40] = *quoted.first_chunk().unwrap();
-        let headers = too_big_v6(&bytemuck::cast(header), quote(quoted), mtu);
+        let headers = error_headers_v6(&bytemuck::cast(header), quote(quoted), mtu);
         [bytemuck::bytes_of(&headers), quoted].concat()
     }
 
@@ -232,18 +235,18 @@ mod tests {
     }
 
     fn original_v4() -> [u8; ORIGINAL_V4_LEN] {
-        bytes::take::<14, 28, _>(&captures::VXLAN_V4)
+        bytes::read::<14, 28, _>(&captures::VXLAN_V4)
     }
 
     fn original_v6() -> [u8; ORIGINAL_V6_LEN] {
-        bytes::take::<14, 48, _>(&captures::VXLAN_V6)
+        bytes::read::<14, 48, _>(&captures::VXLAN_V6)
     }
 
     #[test]
-    fn too_big_v4_is_a_packet_that_another_implementation_reads() {
+    fn etherparse_parses_fragmentation_needed() {
         let mut original = original_v4().to_vec();
         original.resize(1500, 0x5a);
-        let packet = message_v4(&original, MESSAGE_V4_MAX, 1416);
+        let packet = message_v4(&original, MAX_MESSAGE_V4_LEN, 1416);
         let read = SlicedPacket::from_ip(&packet).unwrap();
         let ip = read.net.unwrap();
         let ip = ip.ipv4_ref().unwrap().header();
@@ -267,18 +270,18 @@ mod tests {
     }
 
     #[test]
-    fn too_big_v6_is_a_packet_that_another_implementation_reads() {
+    fn etherparse_parses_packet_too_big() {
         let mut original = original_v6().to_vec();
         original.resize(1500, 0x5a);
-        let packet = message_v6(&original, MESSAGE_V6_MAX, 1396);
+        let packet = message_v6(&original, MAX_MESSAGE_V6_LEN, 1396);
         let read = SlicedPacket::from_ip(&packet).unwrap();
         let ip = read.net.unwrap();
         let ip = ip.ipv6_ref().unwrap().header();
         assert_eq!((ip.hop_limit(), ip.payload_length()), (64, 1240));
-        assert_eq!(ip.source(), bytes::take::<38, 16, _>(&captures::VXLAN_V6));
+        assert_eq!(ip.source(), bytes::read::<38, 16, _>(&captures::VXLAN_V6));
         assert_eq!(
             ip.destination(),
-            bytes::take::<22, 16, _>(&captures::VXLAN_V6)
+            bytes::read::<22, 16, _>(&captures::VXLAN_V6)
         );
         let Some(TransportSlice::Icmpv6(icmp)) = read.transport else {
             panic!("no ICMPv6: {:?}", read.transport);
@@ -289,14 +292,14 @@ mod tests {
     }
 
     #[test]
-    fn no_error_about_an_error_nor_to_many_over_v4() {
-        assert!(answerable_v4(&original_v4()));
+    fn v4_error_is_suppressed_for_errors_and_multicast() {
+        assert!(may_send_error_v4(&original_v4()));
         let with = |changes: &[(usize, u8)]| {
             let mut packet = original_v4();
             for &(at, value) in changes {
                 packet[at] = value;
             }
-            answerable_v4(&packet)
+            may_send_error_v4(&packet)
         };
         for icmp_type in [3, 4, 5, 11, 12] {
             assert!(!with(&[(9, 1), (20, icmp_type)]), "ICMP type {icmp_type}");
@@ -318,14 +321,14 @@ mod tests {
     }
 
     #[test]
-    fn no_error_about_an_error_over_v6_but_multicast_is_answered() {
-        assert!(answerable_v6(&original_v6()));
+    fn v6_error_is_suppressed_for_errors_but_not_multicast_destinations() {
+        assert!(may_send_error_v6(&original_v6()));
         let with = |changes: &[(usize, u8)]| {
             let mut packet = original_v6();
             for &(at, value) in changes {
                 packet[at] = value;
             }
-            answerable_v6(&packet)
+            may_send_error_v6(&packet)
         };
         for icmp_type in [1, 2, 3, 4, 127, icmpv6_type::REDIRECT] {
             assert!(
@@ -338,22 +341,22 @@ mod tests {
         assert!(!with(&[(8, 0xff)]), "multicast source");
         let mut unspecified = original_v6();
         unspecified[8..24].fill(0);
-        assert!(!answerable_v6(&unspecified));
+        assert!(!may_send_error_v6(&unspecified));
     }
 
     proptest! {
         #[test]
-        fn checksums_are_right_for_any_original(
+        fn checksums_are_valid_for_any_quoted_packet(
             original in prop::collection::vec(any::<u8>(), 48..1500), mtu: u16,
         ) {
-            let packet = message_v4(&original, MESSAGE_V4_MAX, mtu);
+            let packet = message_v4(&original, MAX_MESSAGE_V4_LEN, mtu);
             prop_assert!(ipv4::checksum_ok(packet.first_chunk().unwrap()));
             let icmp = Icmpv4Slice::from_slice(&packet[20..]).unwrap();
             prop_assert_eq!(icmp.icmp_type().calc_checksum(icmp.payload()), icmp.checksum());
             prop_assert_eq!(&packet[12..16], &original[16..20]);
             prop_assert_eq!(&packet[16..20], &original[12..16]);
 
-            let packet = message_v6(&original, MESSAGE_V6_MAX, mtu as u32);
+            let packet = message_v6(&original, MAX_MESSAGE_V6_LEN, mtu as u32);
             let source = *packet[8..].first_chunk().unwrap();
             let destination = *packet[24..].first_chunk().unwrap();
             let icmp = Icmpv6Slice::from_slice(&packet[40..]).unwrap();
@@ -363,17 +366,17 @@ mod tests {
         }
 
         #[test]
-        fn parse_noise(v4: [u8; ORIGINAL_V4_LEN], v6: [u8; ORIGINAL_V6_LEN]) {
-            answerable_v4(&v4);
-            answerable_v6(&v6);
+        fn error_checks_handle_random_input(v4: [u8; ORIGINAL_V4_LEN], v6: [u8; ORIGINAL_V6_LEN]) {
+            may_send_error_v4(&v4);
+            may_send_error_v6(&v6);
         }
 
         #[test]
-        fn our_own_errors_are_never_answered(v4: [u8; ORIGINAL_V4_LEN], v6: [u8; ORIGINAL_V6_LEN]) {
-            let packet = message_v4(&v4, MESSAGE_V4_MAX, 1416);
-            prop_assert!(!answerable_v4(packet.first_chunk().unwrap()));
-            let packet = message_v6(&v6, MESSAGE_V6_MAX, 1396);
-            prop_assert!(!answerable_v6(packet.first_chunk().unwrap()));
+        fn generated_errors_never_trigger_errors(v4: [u8; ORIGINAL_V4_LEN], v6: [u8; ORIGINAL_V6_LEN]) {
+            let packet = message_v4(&v4, MAX_MESSAGE_V4_LEN, 1416);
+            prop_assert!(!may_send_error_v4(packet.first_chunk().unwrap()));
+            let packet = message_v6(&v6, MAX_MESSAGE_V6_LEN, 1396);
+            prop_assert!(!may_send_error_v6(packet.first_chunk().unwrap()));
         }
     }
 }

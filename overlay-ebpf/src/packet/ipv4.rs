@@ -75,8 +75,8 @@ impl Ipv4 {
             ttl: bytes::byte::<8, _>(header),
             protocol: bytes::byte::<9, _>(header),
             checksum: bytes::be16::<10, _>(header),
-            source: bytes::take::<12, 4, _>(header),
-            destination: bytes::take::<16, 4, _>(header),
+            source: bytes::read::<12, 4, _>(header),
+            destination: bytes::read::<16, 4, _>(header),
         })
     }
 
@@ -115,17 +115,17 @@ impl Ipv4 {
             + self.identification as u32
             + fragment as u32
             + u16::from_be_bytes([self.ttl, self.protocol]) as u32
-            + checksum::addresses_v4(&self.source, &self.destination);
+            + checksum::sum_addresses_v4(&self.source, &self.destination);
 
         let mut header = [0; HEADER_LEN];
-        bytes::put::<0, _, _>(&mut header, &[version_ihl, tos]);
-        bytes::put::<2, _, _>(&mut header, &self.total_len.to_be_bytes());
-        bytes::put::<4, _, _>(&mut header, &self.identification.to_be_bytes());
-        bytes::put::<6, _, _>(&mut header, &fragment.to_be_bytes());
-        bytes::put::<8, _, _>(&mut header, &[self.ttl, self.protocol]);
-        bytes::put::<10, _, _>(&mut header, &checksum::finish(sum).to_be_bytes());
-        bytes::put::<12, _, _>(&mut header, &self.source);
-        bytes::put::<16, _, _>(&mut header, &self.destination);
+        bytes::write::<0, _, _>(&mut header, &[version_ihl, tos]);
+        bytes::write::<2, _, _>(&mut header, &self.total_len.to_be_bytes());
+        bytes::write::<4, _, _>(&mut header, &self.identification.to_be_bytes());
+        bytes::write::<6, _, _>(&mut header, &fragment.to_be_bytes());
+        bytes::write::<8, _, _>(&mut header, &[self.ttl, self.protocol]);
+        bytes::write::<10, _, _>(&mut header, &checksum::finish(sum).to_be_bytes());
+        bytes::write::<12, _, _>(&mut header, &self.source);
+        bytes::write::<16, _, _>(&mut header, &self.destination);
         header
     }
 }
@@ -145,11 +145,11 @@ mod tests {
     use crate::packet::{captures, ip_protocol};
 
     fn captured() -> [u8; HEADER_LEN] {
-        bytes::take::<14, 20, _>(&captures::VXLAN_V4)
+        bytes::read::<14, 20, _>(&captures::VXLAN_V4)
     }
 
     #[test]
-    fn captured_header_reads_field_by_field() {
+    fn parses_captured_header() {
         assert_eq!(
             Ipv4::parse(&captured()),
             Ok(Ipv4 {
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn each_error_has_its_cause() {
+    fn malformed_headers_return_specific_errors() {
         for (at, value, expected) in [
             (0, 0x65, Err(Ipv4Error::Version)),
             (0, 0x44, Err(Ipv4Error::HeaderLength)),
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn one_wrong_bit_spoils_the_checksum() {
+    fn checksum_detects_single_bit_flips() {
         for bit in 0..HEADER_LEN * 8 {
             let mut header = captured();
             header[bit / 8] ^= 1 << (bit % 8);
@@ -225,7 +225,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn parse_back(mut header: [u8; HEADER_LEN], ihl in 5u8..=15) {
+        fn header_round_trips(mut header: [u8; HEADER_LEN], ihl in 5u8..=15) {
             header[0] = 0x40 | ihl;
             header[2] |= 0x80;
             header[6] &= 0x7f;
@@ -237,7 +237,7 @@ mod tests {
         }
 
         #[test]
-        fn parse_noise(mut header: [u8; HEADER_LEN], version_ihl in proptest::option::of(0x45u8..=0x46)) {
+        fn parser_matches_etherparse_on_random_input(mut header: [u8; HEADER_LEN], version_ihl in proptest::option::of(0x45u8..=0x46)) {
             if let Some(byte) = version_ihl {
                 header[0] = byte;
             }

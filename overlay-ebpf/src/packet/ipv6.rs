@@ -41,8 +41,8 @@ impl Ipv6 {
             payload_len: bytes::be16::<4, _>(header),
             next_header: bytes::byte::<6, _>(header),
             hop_limit: bytes::byte::<7, _>(header),
-            source: bytes::take::<8, 16, _>(header),
-            destination: bytes::take::<24, 16, _>(header),
+            source: bytes::read::<8, 16, _>(header),
+            destination: bytes::read::<24, 16, _>(header),
         })
     }
 
@@ -63,11 +63,11 @@ impl Ipv6 {
     pub const fn to_bytes(&self) -> [u8; HEADER_LEN] {
         let word = 6 << 28 | (self.traffic_class as u32) << 20 | (self.flow_label & 0xf_ffff);
         let mut header = [0; HEADER_LEN];
-        bytes::put::<0, _, _>(&mut header, &word.to_be_bytes());
-        bytes::put::<4, _, _>(&mut header, &self.payload_len.to_be_bytes());
-        bytes::put::<6, _, _>(&mut header, &[self.next_header, self.hop_limit]);
-        bytes::put::<8, _, _>(&mut header, &self.source);
-        bytes::put::<24, _, _>(&mut header, &self.destination);
+        bytes::write::<0, _, _>(&mut header, &word.to_be_bytes());
+        bytes::write::<4, _, _>(&mut header, &self.payload_len.to_be_bytes());
+        bytes::write::<6, _, _>(&mut header, &[self.next_header, self.hop_limit]);
+        bytes::write::<8, _, _>(&mut header, &self.source);
+        bytes::write::<24, _, _>(&mut header, &self.destination);
         header
     }
 }
@@ -81,14 +81,14 @@ mod tests {
     use crate::packet::{captures, ip_protocol};
 
     #[test]
-    fn captured_header_reads_field_by_field() {
+    fn parses_captured_header() {
         let mut source = [0; 16];
         source[..4].copy_from_slice(&[0x20, 0x01, 0x0d, 0xb8]);
         let mut destination = source;
         source[15] = 0x0a;
         destination[15] = 0x0b;
         assert_eq!(
-            Ipv6::parse(&bytes::take::<14, 40, _>(&captures::VXLAN_V6)),
+            Ipv6::parse(&bytes::read::<14, 40, _>(&captures::VXLAN_V6)),
             Ok(Ipv6 {
                 traffic_class: 0,
                 flow_label: 0,
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn traffic_class_and_flow_label_cross_byte_borders() {
+    fn traffic_class_and_flow_label_cross_byte_boundaries() {
         let mut header = [0; HEADER_LEN];
         header[..4].copy_from_slice(&[0x6b, 0x9a, 0xbc, 0xde]);
         let ip = Ipv6::parse(&header).unwrap();
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn no_other_version_is_accepted() {
+    fn other_versions_are_rejected() {
         for version in (0..16).filter(|version| *version != 6) {
             let mut header = [0; HEADER_LEN];
             header[0] = version << 4;
@@ -120,13 +120,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn parse_back(mut header: [u8; HEADER_LEN]) {
+        fn header_round_trips(mut header: [u8; HEADER_LEN]) {
             header[0] = 0x60 | (header[0] & 0xf);
             prop_assert_eq!(Ipv6::parse(&header).unwrap().to_bytes(), header);
         }
 
         #[test]
-        fn parse_noise(header: [u8; HEADER_LEN]) {
+        fn parser_matches_etherparse_on_random_input(header: [u8; HEADER_LEN]) {
             let oracle = Ipv6HeaderSlice::from_slice(&header);
             prop_assert_eq!(Ipv6::parse(&header).is_ok(), oracle.is_ok());
             let (Ok(ip), Ok(oracle)) = (Ipv6::parse(&header), oracle) else { return Ok(()) };

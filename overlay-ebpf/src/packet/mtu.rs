@@ -31,14 +31,14 @@ pub const ESP_ALIGNMENT: u32 = 4;
 pub const ESP_ICV_LEN: u32 = 16;
 
 /// The smallest MTU IPv4 allows (RFC 791 section 3.2), and Linux for an Ethernet device.
-pub const MIN_INNER: u32 = 68;
+pub const MIN_INNER_MTU: u32 = 68;
 /// The smallest MTU IPv6 allows (RFC 8200 section 5); below it a network has no IPv6.
-pub const MIN_INNER_IPV6: u32 = 1280;
+pub const MIN_INNER_MTU_IPV6: u32 = 1280;
 
 /// Longest IPv4 packet that its sender may be unable to make shorter: Linux takes no smaller path MTU
 /// than 552 bytes (`net.ipv4.route.min_pmtu`), and every host takes 576 (RFC 791 section 3.1). Of IPv6 it
-/// is [`MIN_INNER_IPV6`].
-pub const LEAST_IPV4: u32 = 576;
+/// is [`MIN_INNER_MTU_IPV6`].
+pub const MIN_PATH_MTU_IPV4: u32 = 576;
 
 /// Family of the outer addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,7 +60,7 @@ impl Family {
 
 /// What carries the overlay's packets between two VTEPs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Carrier {
+pub enum Encapsulation {
     /// VXLAN in clear.
     Plain,
     Esp,
@@ -68,10 +68,10 @@ pub enum Carrier {
     EspInUdp,
 }
 
-impl Carrier {
+impl Encapsulation {
     /// Of a network, on a node whose ESP goes to this UDP port, or 0.
     #[inline(always)]
-    pub const fn of(encrypted: bool, esp_in_udp_port: u16) -> Self {
+    pub const fn new(encrypted: bool, esp_in_udp_port: u16) -> Self {
         match (encrypted, esp_in_udp_port) {
             (false, _) => Self::Plain,
             (true, 0) => Self::Esp,
@@ -92,25 +92,29 @@ impl Carrier {
 }
 
 /// The largest inner packet that an underlay of `outer_mtu` carries, or `None` if that is below
-/// [`MIN_INNER`].
+/// [`MIN_INNER_MTU`].
 #[inline(always)]
-pub const fn inner_mtu(outer_mtu: u32, family: Family, carrier: Carrier) -> Option<u32> {
+pub const fn inner_mtu(outer_mtu: u32, family: Family, encap: Encapsulation) -> Option<u32> {
     let ip = family.header_len();
-    let inner = if let Some(esp) = carrier.esp_len() {
+    let inner = if let Some(esp) = encap.esp_len() {
         let ciphertext = outer_mtu.saturating_sub(ip + esp) & !(ESP_ALIGNMENT - 1);
         ciphertext.saturating_sub(TUNNEL_LEN + ESP_TRAILER_LEN)
     } else {
         outer_mtu.saturating_sub(ip + TUNNEL_LEN)
     };
-    if inner < MIN_INNER { None } else { Some(inner) }
+    if inner < MIN_INNER_MTU {
+        None
+    } else {
+        Some(inner)
+    }
 }
 
 /// Bytes of the outer packet that carries an inner packet of `inner_mtu` bytes. `u32::MAX` if they
 /// do not fit 32 bits.
 #[inline(always)]
-pub const fn outer_len(inner_mtu: u32, family: Family, carrier: Carrier) -> u32 {
+pub const fn outer_len(inner_mtu: u32, family: Family, encap: Encapsulation) -> u32 {
     let ip = family.header_len();
-    if let Some(esp) = carrier.esp_len() {
+    if let Some(esp) = encap.esp_len() {
         let ciphertext = inner_mtu
             .saturating_add(TUNNEL_LEN + ESP_TRAILER_LEN)
             .checked_next_multiple_of(ESP_ALIGNMENT);
@@ -128,13 +132,13 @@ mod tests {
     use proptest::prelude::*;
 
     use super::{
-        Carrier::{Esp, EspInUdp, Plain},
+        Encapsulation::{Esp, EspInUdp, Plain},
         Family::{V4, V6},
         *,
     };
 
     #[test]
-    fn usual_underlays() {
+    fn inner_mtu_for_common_underlays() {
         for (outer, v4_plain, v6_plain, v4_encrypted, v6_encrypted) in [
             (1500, 1450, 1430, 1416, 1396),
             // An Ethernet "baby giant", a cloud's jumbo frame, the usual jumbo frame.
@@ -155,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn plain_overhead_is_that_of_the_headers_less_the_outer_ethernet_header() {
+    fn plain_overhead_matches_outer_headers() {
         use crate::packet::outer::{OVERHEAD_V4, OVERHEAD_V6};
         // The inner Ethernet header takes the place of the outer one, which no MTU counts.
         assert_eq!(outer_len(1000, V4, Plain), 1000 + OVERHEAD_V4 as u32);
@@ -171,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn udp_around_esp_costs_eight_bytes() {
+    fn esp_in_udp_adds_eight_bytes() {
         assert_eq!(inner_mtu(1500, V4, EspInUdp), Some(1408));
         assert_eq!(inner_mtu(1500, V6, EspInUdp), Some(1388));
         for inner in 68..2000 {
@@ -185,10 +189,10 @@ mod tests {
     }
 
     #[test]
-    fn too_small_an_underlay_carries_nothing() {
+    fn too_small_underlay_has_no_inner_mtu() {
         assert_eq!(inner_mtu(0, V6, Esp), None);
         assert_eq!(inner_mtu(117, V4, Plain), None);
-        assert_eq!(inner_mtu(118, V4, Plain), Some(MIN_INNER));
+        assert_eq!(inner_mtu(118, V4, Plain), Some(MIN_INNER_MTU));
         assert_eq!(inner_mtu(u32::MAX, V4, Plain), Some(u32::MAX - 50));
         assert_eq!(outer_len(u32::MAX, V6, Esp), u32::MAX);
     }
@@ -197,13 +201,13 @@ mod tests {
         #[test]
         fn inner_mtu_is_the_largest_that_fits(outer in 0u32..70_000, v6: bool, encrypted: bool, port in 0u16..2) {
             let family = if v6 { V6 } else { V4 };
-            let carrier = Carrier::of(encrypted, port);
-            match inner_mtu(outer, family, carrier) {
+            let encap = Encapsulation::new(encrypted, port);
+            match inner_mtu(outer, family, encap) {
                 Some(inner) => {
-                    prop_assert!(outer_len(inner, family, carrier) <= outer);
-                    prop_assert!(outer_len(inner + 1, family, carrier) > outer);
+                    prop_assert!(outer_len(inner, family, encap) <= outer);
+                    prop_assert!(outer_len(inner + 1, family, encap) > outer);
                 }
-                None => prop_assert!(outer_len(MIN_INNER, family, carrier) > outer),
+                None => prop_assert!(outer_len(MIN_INNER_MTU, family, encap) > outer),
             }
         }
     }

@@ -76,7 +76,7 @@ const fn parse_target(icmp: &[u8; MESSAGE_LEN], message_type: u8) -> Result<[u8;
     if bytes::byte::<1, _>(icmp) != 0 {
         return Err(NdpError::Code);
     }
-    let target = bytes::take::<8, 16, _>(icmp);
+    let target = bytes::read::<8, 16, _>(icmp);
     if is_multicast(target) {
         return Err(NdpError::MulticastTarget);
     }
@@ -100,7 +100,7 @@ pub const fn target_link_layer(option: &[u8; OPTION_LEN]) -> Option<[u8; 6]> {
 const fn parse_link_layer_option(option: &[u8; OPTION_LEN], option_type: u8) -> Option<[u8; 6]> {
     // The length counts units of 8 bytes.
     if bytes::be16::<0, _>(option) == u16::from_be_bytes([option_type, 1]) {
-        Some(bytes::take::<2, 6, _>(option))
+        Some(bytes::read::<2, 6, _>(option))
     } else {
         None
     }
@@ -118,9 +118,9 @@ pub const fn is_valid_hop_limit(hop_limit: u8) -> bool {
 #[inline(always)]
 pub fn solicitation_checksum_ok<const N: usize>(ip: &[u8; 40], icmp: &[u8; N]) -> bool {
     let length = bytes::be16::<4, _>(ip);
-    let pseudo = checksum::pseudo_v6(
-        &bytes::take::<8, 16, _>(ip),
-        &bytes::take::<24, 16, _>(ip),
+    let pseudo = checksum::pseudo_header_v6(
+        &bytes::read::<8, 16, _>(ip),
+        &bytes::read::<24, 16, _>(ip),
         length,
         ip_protocol::ICMPV6,
     );
@@ -157,7 +157,7 @@ pub fn build_advertisement(
     let option = [TARGET_LINK_LAYER, 1];
     // From the parts: a copy of the message to sum would cost its size in BPF stack. The target
     // counts twice, as the source in the pseudo-header and in the message.
-    let sum = checksum::pseudo_v6(&target, &destination, ICMP_LEN, ip_protocol::ICMPV6)
+    let sum = checksum::pseudo_header_v6(&target, &destination, ICMP_LEN, ip_protocol::ICMPV6)
         + checksum::sum(&target)
         + checksum::sum(&icmp_type)
         + checksum::sum(&[flags])
@@ -174,13 +174,13 @@ pub fn build_advertisement(
         destination,
     };
     let mut packet = [0; ADVERTISEMENT_LEN];
-    bytes::put::<0, _, _>(&mut packet, &ip.to_bytes());
-    bytes::put::<40, _, _>(&mut packet, &icmp_type);
-    bytes::put::<42, _, _>(&mut packet, &checksum::finish(sum).to_be_bytes());
-    bytes::put::<44, _, _>(&mut packet, &[flags]);
-    bytes::put::<48, _, _>(&mut packet, &target);
-    bytes::put::<64, _, _>(&mut packet, &option);
-    bytes::put::<66, _, _>(&mut packet, &mac);
+    bytes::write::<0, _, _>(&mut packet, &ip.to_bytes());
+    bytes::write::<40, _, _>(&mut packet, &icmp_type);
+    bytes::write::<42, _, _>(&mut packet, &checksum::finish(sum).to_be_bytes());
+    bytes::write::<44, _, _>(&mut packet, &[flags]);
+    bytes::write::<48, _, _>(&mut packet, &target);
+    bytes::write::<64, _, _>(&mut packet, &option);
+    bytes::write::<66, _, _>(&mut packet, &mac);
     packet
 }
 
@@ -226,7 +226,7 @@ pub const fn is_solicited_node_multicast(address: [u8; 16]) -> bool {
 #[inline(always)]
 pub const fn solicited_node_multicast(target: [u8; 16]) -> [u8; 16] {
     let mut group = [0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff, 0, 0, 0];
-    bytes::put::<13, _, _>(&mut group, &bytes::take::<13, 3, _>(&target));
+    bytes::write::<13, _, _>(&mut group, &bytes::read::<13, 3, _>(&target));
     group
 }
 
@@ -235,15 +235,15 @@ pub const fn solicited_node_multicast(target: [u8; 16]) -> [u8; 16] {
 #[inline(always)]
 pub const fn multicast_mac(group: [u8; 16]) -> [u8; 6] {
     let mut mac = [0x33; 6];
-    bytes::put::<2, _, _>(&mut mac, &bytes::take::<12, 4, _>(&group));
+    bytes::write::<2, _, _>(&mut mac, &bytes::read::<12, 4, _>(&group));
     mac
 }
 
 #[inline(always)]
 const fn halves(address: [u8; 16]) -> [u64; 2] {
     [
-        u64::from_be_bytes(bytes::take::<0, 8, _>(&address)),
-        u64::from_be_bytes(bytes::take::<8, 8, _>(&address)),
+        u64::from_be_bytes(bytes::read::<0, 8, _>(&address)),
+        u64::from_be_bytes(bytes::read::<8, 8, _>(&address)),
     ]
 }
 
@@ -260,15 +260,15 @@ mod tests {
     const MAC_B: [u8; 6] = [2, 0, 0, 0, 0, 0x0b];
 
     fn ip(frame: &[u8; 86]) -> [u8; 40] {
-        bytes::take::<14, 40, _>(frame)
+        bytes::read::<14, 40, _>(frame)
     }
 
     fn icmp(frame: &[u8; 86]) -> [u8; 32] {
-        bytes::take::<54, 32, _>(frame)
+        bytes::read::<54, 32, _>(frame)
     }
 
     fn message(frame: &[u8; 86]) -> [u8; MESSAGE_LEN] {
-        bytes::take::<54, 24, _>(frame)
+        bytes::read::<54, 24, _>(frame)
     }
 
     #[test]
@@ -279,24 +279,24 @@ mod tests {
             Ok(NeighbourSolicitation { target: B })
         );
         assert_eq!(
-            source_link_layer(&bytes::take::<78, 8, _>(frame)),
+            source_link_layer(&bytes::read::<78, 8, _>(frame)),
             Some([2, 0, 0, 0, 0, 0x0a])
         );
         let ip = Ipv6::parse(&ip(frame)).unwrap();
         assert!(is_valid_hop_limit(ip.hop_limit));
         assert_eq!(ip.destination, solicited_node_multicast(B));
-        assert_eq!(bytes::take::<0, 6, _>(frame), multicast_mac(ip.destination));
+        assert_eq!(bytes::read::<0, 6, _>(frame), multicast_mac(ip.destination));
     }
 
     #[test]
     fn captured_dad_probe_has_unspecified_source_and_no_mac() {
-        let frame = &captures::PROBE;
+        let frame = &captures::DAD_PROBE;
         let target = NeighbourSolicitation::parse(&message(frame))
             .unwrap()
             .target;
         assert!(is_link_local(target));
         assert!(is_unspecified(Ipv6::parse(&ip(frame)).unwrap().source));
-        assert_eq!(source_link_layer(&bytes::take::<78, 8, _>(frame)), None);
+        assert_eq!(source_link_layer(&bytes::read::<78, 8, _>(frame)), None);
         assert!(solicitation_checksum_ok(&ip(frame), &icmp(frame)));
     }
 
@@ -310,10 +310,10 @@ mod tests {
                 solicited: true
             })
         );
-        let option = bytes::take::<78, 8, _>(frame);
+        let option = bytes::read::<78, 8, _>(frame);
         assert_eq!(target_link_layer(&option), Some(MAC_B));
         assert_eq!(source_link_layer(&option), None);
-        let bare = bytes::take::<54, 24, _>(&captures::BARE_ADVERTISEMENT);
+        let bare = bytes::read::<54, 24, _>(&captures::ADVERTISEMENT_WITHOUT_OPTION);
         assert_eq!(NeighbourAdvertisement::parse(&bare).unwrap().target, A);
     }
 
@@ -321,7 +321,7 @@ mod tests {
     fn advertisement_matches_kernel_capture() {
         assert_eq!(
             build_advertisement(B, MAC_B, A, true),
-            bytes::take::<14, 72, _>(&captures::ADVERTISEMENT)
+            bytes::read::<14, 72, _>(&captures::ADVERTISEMENT)
         );
     }
 
@@ -329,12 +329,12 @@ mod tests {
     fn dad_reply_is_unsolicited_and_sent_to_all_nodes() {
         for destination in [[0; 16], ALL_NODES] {
             let packet = build_advertisement(B, MAC_B, destination, true);
-            let ip = Ipv6::parse(&bytes::take::<0, 40, _>(&packet)).unwrap();
+            let ip = Ipv6::parse(&bytes::read::<0, 40, _>(&packet)).unwrap();
             assert_eq!(
                 (ip.source, ip.destination, ip.hop_limit),
                 (B, ALL_NODES, 255)
             );
-            let icmp = bytes::take::<40, 24, _>(&packet);
+            let icmp = bytes::read::<40, 24, _>(&packet);
             assert!(!NeighbourAdvertisement::parse(&icmp).unwrap().solicited);
             assert_eq!(packet, build_advertisement(B, MAC_B, ALL_NODES, false));
         }
@@ -356,17 +356,17 @@ mod tests {
         }
         // A longer message than the header says, its checksum right for that header.
         let mut longer = [0; 40];
-        bytes::put::<0, _, _>(&mut longer, &icmp(&frame));
+        bytes::write::<0, _, _>(&mut longer, &icmp(&frame));
         assert!(!solicitation_checksum_ok(&ip(&frame), &longer));
-        let bare = &captures::BARE_ADVERTISEMENT;
+        let bare = &captures::ADVERTISEMENT_WITHOUT_OPTION;
         assert!(solicitation_checksum_ok(
-            &bytes::take::<14, 40, _>(bare),
-            &bytes::take::<54, 24, _>(bare)
+            &bytes::read::<14, 40, _>(bare),
+            &bytes::read::<54, 24, _>(bare)
         ));
         let router = &captures::ROUTER_SOLICITATION;
         assert!(solicitation_checksum_ok(
-            &bytes::take::<14, 40, _>(router),
-            &bytes::take::<54, 16, _>(router)
+            &bytes::read::<14, 40, _>(router),
+            &bytes::read::<54, 16, _>(router)
         ));
     }
 
@@ -469,21 +469,21 @@ mod tests {
             let mut target = target;
             target[0] &= 0x7f;
             let packet = build_advertisement(target, mac, destination, solicited);
-            let icmp = bytes::take::<40, 24, _>(&packet);
+            let icmp = bytes::read::<40, 24, _>(&packet);
             let read = NeighbourAdvertisement::parse(&icmp).unwrap();
             prop_assert_eq!(read.target, target);
             prop_assert_eq!(read.solicited, solicited && !is_multicast(destination));
-            prop_assert_eq!(target_link_layer(&bytes::take::<64, 8, _>(&packet)), Some(mac));
+            prop_assert_eq!(target_link_layer(&bytes::read::<64, 8, _>(&packet)), Some(mac));
 
-            let ip = Ipv6::parse(&bytes::take::<0, 40, _>(&packet)).unwrap();
+            let ip = Ipv6::parse(&bytes::read::<0, 40, _>(&packet)).unwrap();
             prop_assert_eq!(ip.payload_len as usize, packet.len() - 40);
             let oracle = Icmpv6Slice::from_slice(&packet[40..]).unwrap();
             prop_assert!(oracle.is_checksum_valid(ip.source, ip.destination));
         }
 
         #[test]
-        fn parser_handles_random_input(noise: [u8; MESSAGE_LEN], icmp_type in 135u8..=136, option: [u8; 8]) {
-            let mut icmp = noise;
+        fn parser_handles_random_input(random: [u8; MESSAGE_LEN], icmp_type in 135u8..=136, option: [u8; 8]) {
+            let mut icmp = random;
             icmp[0] = icmp_type;
             icmp[1] &= 1;
             let solicitation = NeighbourSolicitation::parse(&icmp);
@@ -502,10 +502,10 @@ mod tests {
         ) {
             header[4..7].copy_from_slice(&[0, 32, ip_protocol::ICMPV6]);
             let (source, destination) =
-                (bytes::take::<8, 16, _>(&header), bytes::take::<24, 16, _>(&header));
+                (bytes::read::<8, 16, _>(&header), bytes::read::<24, 16, _>(&header));
             if right {
                 icmp[2..4].fill(0);
-                let pseudo = checksum::pseudo_v6(&source, &destination, 32, ip_protocol::ICMPV6);
+                let pseudo = checksum::pseudo_header_v6(&source, &destination, 32, ip_protocol::ICMPV6);
                 let checksum = checksum::finish(pseudo + checksum::sum(&icmp));
                 icmp[2..4].copy_from_slice(&checksum.to_be_bytes());
                 prop_assert!(solicitation_checksum_ok(&header, &icmp));

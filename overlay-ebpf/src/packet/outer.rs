@@ -57,7 +57,7 @@ pub struct OuterHeaders {
     /// From [`flow::source_port`](super::flow::source_port).
     pub source_port: u16,
     pub destination_port: u16,
-    /// From [`flow::label`](super::flow::label); lower 20 bits, IPv6 only.
+    /// From [`flow::flow_label`](super::flow::flow_label); lower 20 bits, IPv6 only.
     pub flow_label: u32,
     /// 24 bits.
     pub vni: u32,
@@ -117,17 +117,17 @@ pub fn parse_fast_path_v4(
     {
         return None;
     }
-    let ip = Ipv4::parse(&bytes::take::<14, 20, _>(headers)).ok()?;
+    let ip = Ipv4::parse(&bytes::read::<14, 20, _>(headers)).ok()?;
     if ip.has_options() || ip.is_fragment() {
         return None;
     }
-    let udp = Udp::parse(&bytes::take::<34, 8, _>(headers));
+    let udp = Udp::parse(&bytes::read::<34, 8, _>(headers));
     if u32::from(ip.total_len) + ethernet::HEADER_LEN as u32 > length
         || u32::from(udp.length) + ipv4::HEADER_LEN as u32 != u32::from(ip.total_len)
     {
         return None;
     }
-    let vni = vxlan::parse(&bytes::take::<42, 8, _>(headers)).ok()?;
+    let vni = vxlan::parse(&bytes::read::<42, 8, _>(headers)).ok()?;
     Some(ReceivedV4 {
         dscp_ecn: ip.tos(),
         vni,
@@ -307,7 +307,7 @@ mod tests {
                 dscp_ecn: ecn::outer_from_inner(dscp_ecn),
                 source_port: flow::source_port(hash),
                 destination_port,
-                flow_label: flow::label(hash),
+                flow_label: flow::flow_label(hash),
                 vni,
                 inner_len,
                 identification,
@@ -335,14 +335,14 @@ mod tests {
         // The kernel counts identifications in spite of DF, and computes a UDP checksum over IPv4.
         let identification = bytes::be16::<18, _>(&expected);
         let checksum = checksum::update(bytes::be16::<24, _>(&expected), identification, 0);
-        bytes::put::<18, _, _>(&mut expected, &[0, 0]);
-        bytes::put::<24, _, _>(&mut expected, &checksum.to_be_bytes());
-        bytes::put::<40, _, _>(&mut expected, &[0, 0]);
+        bytes::write::<18, _, _>(&mut expected, &[0, 0]);
+        bytes::write::<24, _, _>(&mut expected, &checksum.to_be_bytes());
+        bytes::write::<40, _, _>(&mut expected, &[0, 0]);
         let built = build_v4(
             &capture_headers(0xd03a, 4097),
             [192, 0, 2, 10],
             [192, 0, 2, 11],
-            &bytes::take::<50, 14, _>(&expected),
+            &bytes::read::<50, 14, _>(&expected),
         );
         assert_eq!(built, expected);
     }
@@ -352,9 +352,9 @@ mod tests {
         let expected = captures::VXLAN_V6;
         let built = build_v6(
             &capture_headers(0xeddc, 70_000),
-            bytes::take::<22, 16, _>(&expected),
-            bytes::take::<38, 16, _>(&expected),
-            &bytes::take::<70, 14, _>(&expected),
+            bytes::read::<22, 16, _>(&expected),
+            bytes::read::<38, 16, _>(&expected),
+            &bytes::read::<70, 14, _>(&expected),
         );
         assert_eq!(built, expected);
     }
@@ -415,8 +415,8 @@ mod tests {
                prop_assert_eq!(udp.source_port(), outer.source_port);
                prop_assert_eq!(udp.destination_port(), outer.destination_port);
                prop_assert_eq!((udp.length() as usize, udp.checksum()), (frame.len() - 34, 0));
-               prop_assert_eq!(vxlan::parse(&bytes::take::<42, 8, _>(&headers)), Ok(outer.vni));
-               prop_assert_eq!(bytes::take::<50, 14, _>(&headers), inner);
+               prop_assert_eq!(vxlan::parse(&bytes::read::<42, 8, _>(&headers)), Ok(outer.vni));
+               prop_assert_eq!(bytes::read::<50, 14, _>(&headers), inner);
            }
 
            #[test]
@@ -437,8 +437,8 @@ mod tests {
                prop_assert_eq!(udp.source_port(), outer.source_port);
                prop_assert_eq!(udp.destination_port(), outer.destination_port);
                prop_assert_eq!((udp.length() as usize, udp.checksum()), (frame.len() - 54, 0));
-               prop_assert_eq!(vxlan::parse(&bytes::take::<62, 8, _>(&headers)), Ok(outer.vni));
-               prop_assert_eq!(bytes::take::<70, 14, _>(&headers), inner);
+               prop_assert_eq!(vxlan::parse(&bytes::read::<62, 8, _>(&headers)), Ok(outer.vni));
+               prop_assert_eq!(bytes::read::<70, 14, _>(&headers), inner);
            }
 
            #[test]

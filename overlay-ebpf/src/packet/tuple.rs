@@ -212,7 +212,7 @@ impl Packet {
 /// Four words as one, each where it is in memory.
 #[inline(always)]
 const fn pack_native([a, b, c, d]: [u16; 4]) -> u64 {
-    super::flow_key::word(if cfg!(target_endian = "little") {
+    super::flow_key::pack_words(if cfg!(target_endian = "little") {
         [a, b, c, d]
     } else {
         [d, c, b, a]
@@ -276,7 +276,10 @@ mod tests {
             + address_checksum_diff::<IPV6>(&old.destination, &new.destination)
             + old.port_change(&new);
         // 0 and 0xffff are the same number.
-        assert_eq!(checksum::changed(before, change) % 0xffff, after % 0xffff);
+        assert_eq!(
+            checksum::apply_diff(before, change) % 0xffff,
+            after % 0xffff
+        );
         assert_eq!(old.is(&new), old == new);
     }
 

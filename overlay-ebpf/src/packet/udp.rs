@@ -32,10 +32,10 @@ impl Udp {
     #[inline(always)]
     pub const fn to_bytes(&self) -> [u8; HEADER_LEN] {
         let mut header = [0; HEADER_LEN];
-        bytes::put::<0, _, _>(&mut header, &self.source_port.to_be_bytes());
-        bytes::put::<2, _, _>(&mut header, &self.destination_port.to_be_bytes());
-        bytes::put::<4, _, _>(&mut header, &self.length.to_be_bytes());
-        bytes::put::<6, _, _>(&mut header, &self.checksum.to_be_bytes());
+        bytes::write::<0, _, _>(&mut header, &self.source_port.to_be_bytes());
+        bytes::write::<2, _, _>(&mut header, &self.destination_port.to_be_bytes());
+        bytes::write::<4, _, _>(&mut header, &self.length.to_be_bytes());
+        bytes::write::<6, _, _>(&mut header, &self.checksum.to_be_bytes());
         header
     }
 }
@@ -50,7 +50,7 @@ mod tests {
     #[test]
     fn parses_captured_header() {
         assert_eq!(
-            Udp::parse(&bytes::take::<34, 8, _>(&captures::VXLAN_V4)),
+            Udp::parse(&bytes::read::<34, 8, _>(&captures::VXLAN_V4)),
             Udp {
                 source_port: 0xd03a,
                 destination_port: 4789,

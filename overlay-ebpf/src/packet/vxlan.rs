@@ -63,8 +63,8 @@ pub const fn parse_outgoing(header: &[u8; HEADER_LEN]) -> Result<u32, VxlanError
 #[inline(always)]
 pub const fn to_bytes(vni: u32) -> [u8; HEADER_LEN] {
     let mut header = [0; HEADER_LEN];
-    bytes::put::<0, _, _>(&mut header, &FLAGS.to_be_bytes());
-    bytes::put::<4, _, _>(&mut header, &(vni << 8).to_be_bytes());
+    bytes::write::<0, _, _>(&mut header, &FLAGS.to_be_bytes());
+    bytes::write::<4, _, _>(&mut header, &(vni << 8).to_be_bytes());
     header
 }
 
@@ -78,11 +78,11 @@ mod tests {
     #[test]
     fn parses_captured_headers() {
         assert_eq!(
-            parse(&bytes::take::<42, 8, _>(&captures::VXLAN_V4)),
+            parse(&bytes::read::<42, 8, _>(&captures::VXLAN_V4)),
             Ok(4097)
         );
         assert_eq!(
-            parse(&bytes::take::<62, 8, _>(&captures::VXLAN_V6)),
+            parse(&bytes::read::<62, 8, _>(&captures::VXLAN_V6)),
             Ok(70_000)
         );
     }

@@ -12,8 +12,8 @@ use overlay_ebpf::packet::{
     checksum,
     ethernet::{Ethernet, ether_type},
     icmp::{
-        self, HEADERS_V4_LEN, HEADERS_V6_LEN, MESSAGE_V4_MAX, MESSAGE_V6_MAX, Quote,
-        SHORT_MESSAGE_V4, SHORT_MESSAGE_V6,
+        self, HEADERS_V4_LEN, HEADERS_V6_LEN, MAX_MESSAGE_V4_LEN, MAX_MESSAGE_V6_LEN, Quote,
+        SHORT_MESSAGE_V4_LEN, SHORT_MESSAGE_V6_LEN,
     },
 };
 
@@ -52,31 +52,31 @@ fn build_and_send(ctx: &TcContext, mtu: u32) -> Option<i32> {
     }
     match ethertype {
         ether_type::IPV4 => {
-            if !icmp::answerable_v4(ctx.bytes::<28>(14)?) {
+            if !icmp::may_send_error_v4(ctx.bytes::<28>(14)?) {
                 return None;
             }
             // The error must fit into `mtu`, or the container's device rejects it. The original
             // packet is longer than `mtu`, so it always has enough bytes to quote.
-            let quote = if mtu >= MESSAGE_V4_MAX as u32 {
-                quote::<HEADERS_V4_LEN, MESSAGE_V4_MAX>(ctx)
+            let quote = if mtu >= MAX_MESSAGE_V4_LEN as u32 {
+                quote::<HEADERS_V4_LEN, MAX_MESSAGE_V4_LEN>(ctx)
             } else {
-                quote::<HEADERS_V4_LEN, SHORT_MESSAGE_V4>(ctx)
+                quote::<HEADERS_V4_LEN, SHORT_MESSAGE_V4_LEN>(ctx)
             }?;
             let original = words::<10>(ctx, 14 + HEADERS_V4_LEN)?;
-            let headers = icmp::too_big_v4(original, quote, mtu as u16);
+            let headers = icmp::error_headers_v4(original, quote, mtu as u16);
             store_words(ctx, 14, headers).then_some(())?;
         }
         ether_type::IPV6 => {
-            if !icmp::answerable_v6(ctx.bytes::<48>(14)?) {
+            if !icmp::may_send_error_v6(ctx.bytes::<48>(14)?) {
                 return None;
             }
-            let quote = if mtu >= MESSAGE_V6_MAX as u32 {
-                quote::<HEADERS_V6_LEN, MESSAGE_V6_MAX>(ctx)
+            let quote = if mtu >= MAX_MESSAGE_V6_LEN as u32 {
+                quote::<HEADERS_V6_LEN, MAX_MESSAGE_V6_LEN>(ctx)
             } else {
-                quote::<HEADERS_V6_LEN, SHORT_MESSAGE_V6>(ctx)
+                quote::<HEADERS_V6_LEN, SHORT_MESSAGE_V6_LEN>(ctx)
             }?;
             let original = words::<20>(ctx, 14 + HEADERS_V6_LEN)?;
-            let headers = icmp::too_big_v6(original, quote, mtu);
+            let headers = icmp::error_headers_v6(original, quote, mtu);
             store_words(ctx, 14, headers).then_some(())?;
         }
         _ => return None,

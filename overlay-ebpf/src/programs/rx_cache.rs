@@ -45,7 +45,7 @@ pub fn lookup(ctx: &TcContext, config: &Config, path: Path, spi: u32) -> CacheLo
 #[inline(always)]
 fn try_lookup(ctx: &TcContext, config: &Config, path: Path, spi: u32) -> Option<CacheLookup> {
     let outer = headers::parse_fast_path_v4(ctx.bytes(0)?, config.port, ctx.len())?;
-    let vteps = flow_key::word(*frame::words(ctx, 14 + 12)?);
+    let vteps = flow_key::pack_words(*frame::words(ctx, 14 + 12)?);
     frame::make_linear(ctx, inner::MAX_HEADERS_LEN);
     let vni_and_path = outer.vni | (path as u32) << 24;
     let key = match FlowKey::ipv4(frame::words(ctx, outer::V4_LEN)?, vni_and_path) {

@@ -17,7 +17,7 @@ use aya_ebpf::{
 };
 use overlay_ebpf::{
     abi::{Config, ConfigFlags, Direction, DropReason},
-    packet::{esp::processor, ethernet::ether_type, ip_protocol},
+    packet::{esp::steering_cpu, ethernet::ether_type, ip_protocol},
 };
 
 use super::{
@@ -43,7 +43,7 @@ pub fn underlay_rx_xdp(ctx: &XdpContext) -> Result<u32, Drop> {
         Class::Esp(esp) if !outer::is_local(&esp.destination) => Ok(XDP_PASS),
         Class::Esp(esp) | Class::EspInUdp(esp) => {
             outer::check_esp_source(config, &esp)?;
-            Ok(match processor(esp.spi, config.processors) {
+            Ok(match steering_cpu(esp.spi, config.processors) {
                 Some(cpu) => maps::redirect_to_cpu(cpu),
                 None => XDP_PASS,
             })

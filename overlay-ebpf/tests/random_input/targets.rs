@@ -131,15 +131,15 @@ fn check_outer(frame: &[u8]) -> Option<()> {
                 identification: ip.identification,
                 dont_fragment: ip.dont_fragment,
                 ttl: ip.ttl,
-                ..Ipv4::parse(&bytes::take::<14, 20, _>(&expected)).unwrap()
+                ..Ipv4::parse(&bytes::read::<14, 20, _>(&expected)).unwrap()
             };
-            bytes::put::<14, _, _>(&mut expected, &as_received.to_bytes());
-            bytes::put::<40, _, _>(&mut expected, &udp.checksum.to_be_bytes());
-            bytes::put::<42, _, _>(&mut expected, &vxlan);
+            bytes::write::<14, _, _>(&mut expected, &as_received.to_bytes());
+            bytes::write::<40, _, _>(&mut expected, &udp.checksum.to_be_bytes());
+            bytes::write::<42, _, _>(&mut expected, &vxlan);
             let mut received: [u8; outer::V4_LEN] = field(frame, 0)?;
             // The parser drops the reserved IPv4 flag, which also changes the checksum.
             if received[20] & 0x80 != 0 || ip.checksum == 0xffff {
-                bytes::put::<14, _, _>(&mut received, &as_received.to_bytes());
+                bytes::write::<14, _, _>(&mut received, &as_received.to_bytes());
             }
             assert_eq!(expected, received);
             let _ = ecn::decapsulate(inner_tos(frame, offset + 16).unwrap_or(0), ip.tos());
@@ -150,9 +150,9 @@ fn check_outer(frame: &[u8]) -> Option<()> {
             }
             let mut expected =
                 outer::build_v6(&headers, ip.source, ip.destination, &inner_ethernet);
-            bytes::put::<21, _, _>(&mut expected, &[ip.hop_limit]);
-            bytes::put::<60, _, _>(&mut expected, &udp.checksum.to_be_bytes());
-            bytes::put::<62, _, _>(&mut expected, &vxlan);
+            bytes::write::<21, _, _>(&mut expected, &[ip.hop_limit]);
+            bytes::write::<60, _, _>(&mut expected, &udp.checksum.to_be_bytes());
+            bytes::write::<62, _, _>(&mut expected, &vxlan);
             assert_eq!(Some(expected), field(frame, 0));
             let _ = ecn::decapsulate(inner_tos(frame, offset + 16).unwrap_or(0), ip.traffic_class);
         }
@@ -290,9 +290,9 @@ fn check_nd(frame: &[u8]) -> Option<()> {
 
     let mac = [2, 0x42, 10, 0, 9, 3];
     let reply = ndp::build_advertisement(solicitation.target, mac, ip.source, true);
-    let reply_ip = Ipv6::parse(&bytes::take::<0, 40, _>(&reply)).unwrap();
-    let icmp = bytes::take::<40, 32, _>(&reply);
-    let advertisement = NeighbourAdvertisement::parse(&bytes::take::<0, 24, _>(&icmp)).unwrap();
+    let reply_ip = Ipv6::parse(&bytes::read::<0, 40, _>(&reply)).unwrap();
+    let icmp = bytes::read::<40, 32, _>(&reply);
+    let advertisement = NeighbourAdvertisement::parse(&bytes::read::<0, 24, _>(&icmp)).unwrap();
     // RFC 4861 section 7.1.2: validation of neighbour advertisements.
     assert!(ndp::is_valid_hop_limit(reply_ip.hop_limit));
     assert!(ndp::solicitation_checksum_ok(&reply_ip.to_bytes(), &icmp));
@@ -300,7 +300,7 @@ fn check_nd(frame: &[u8]) -> Option<()> {
     assert!(!ndp::is_unspecified(reply_ip.destination));
     assert_eq!(advertisement.target, solicitation.target);
     assert_eq!(
-        ndp::target_link_layer(&bytes::take::<24, 8, _>(&icmp)),
+        ndp::target_link_layer(&bytes::read::<24, 8, _>(&icmp)),
         Some(mac)
     );
     Some(())
@@ -323,12 +323,12 @@ fn check_inner(frame: &[u8]) -> Option<()> {
         Ip::V4(ip) => {
             check_flow_hash(flow::hash_v4(ip.source, ip.destination, protocol, ports));
             let original = field(frame, 14)?;
-            if !icmp::answerable_v4(&original) {
+            if !icmp::may_send_error_v4(&original) {
                 return None;
             }
             let quote = quote(&original);
-            let headers = icmp::too_big_v4(
-                &bytemuck::cast(bytes::take::<0, 20, _>(&original)),
+            let headers = icmp::error_headers_v4(
+                &bytemuck::cast(bytes::read::<0, 20, _>(&original)),
                 quote,
                 1416,
             );
@@ -339,24 +339,24 @@ fn check_inner(frame: &[u8]) -> Option<()> {
                 icmp.icmp_type().calc_checksum(icmp.payload()),
                 icmp.checksum()
             );
-            assert!(!icmp::answerable_v4(reply.first_chunk().unwrap()));
+            assert!(!icmp::may_send_error_v4(reply.first_chunk().unwrap()));
         }
         Ip::V6(ip) => {
             check_flow_hash(flow::hash_v6(ip.source, ip.destination, protocol, ports));
             let original = field(frame, 14)?;
-            if !icmp::answerable_v6(&original) {
+            if !icmp::may_send_error_v6(&original) {
                 return None;
             }
             let quote = quote(&original);
-            let headers = icmp::too_big_v6(
-                &bytemuck::cast(bytes::take::<0, 40, _>(&original)),
+            let headers = icmp::error_headers_v6(
+                &bytemuck::cast(bytes::read::<0, 40, _>(&original)),
                 quote,
                 1396,
             );
             let reply = [bytemuck::bytes_of(&headers), &original].concat();
             let icmp = Icmpv6Slice::from_slice(&reply[40..]).unwrap();
             assert!(icmp.is_checksum_valid(ip.destination, ip.source));
-            assert!(!icmp::answerable_v6(reply.first_chunk().unwrap()));
+            assert!(!icmp::may_send_error_v6(reply.first_chunk().unwrap()));
         }
     }
     Some(())
@@ -448,6 +448,6 @@ fn quote<const N: usize>(original: &[u8; N]) -> icmp::Quote {
 
 fn check_flow_hash(hash: u32) {
     assert!(flow::source_port(hash) >= flow::FIRST_SOURCE_PORT);
-    assert!(flow::label(hash) < 1 << 20);
+    assert!(flow::flow_label(hash) < 1 << 20);
     assert!((1..=16).all(|lanes| flow::lane(hash, lanes) < lanes));
 }

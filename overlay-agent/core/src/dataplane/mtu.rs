@@ -4,8 +4,8 @@ use std::net::IpAddr;
 
 use overlay_ebpf::packet::{
     mtu::{
-        Carrier, ESP_ALIGNMENT, ESP_HEADER_LEN, ESP_ICV_LEN, ESP_IV_LEN, ESP_TRAILER_LEN, Family,
-        MIN_INNER, TUNNEL_LEN, inner_mtu,
+        ESP_ALIGNMENT, ESP_HEADER_LEN, ESP_ICV_LEN, ESP_IV_LEN, ESP_TRAILER_LEN, Encapsulation,
+        Family, MIN_INNER_MTU, TUNNEL_LEN, inner_mtu,
     },
     udp,
 };
@@ -24,7 +24,7 @@ pub struct Path<'a> {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MtuError {
     #[error(
-        "the path to {to} has MTU {outer_mtu}, which leaves less than {MIN_INNER} bytes for the \
+        "the path to {to} has MTU {outer_mtu}, which leaves less than {MIN_INNER_MTU} bytes for the \
          inner packet: {arithmetic}"
     )]
     PathTooSmall {
@@ -33,7 +33,7 @@ pub enum MtuError {
         arithmetic: String,
     },
     #[error(
-        "mtu = {wanted} is too small: IPv4 needs at least {MIN_INNER} (RFC 791 section 3.2), and \
+        "mtu = {wanted} is too small: IPv4 needs at least {MIN_INNER_MTU} (RFC 791 section 3.2), and \
          IPv6 at least 1280 (RFC 8200 section 5)"
     )]
     ManualTooSmall { wanted: u32 },
@@ -59,10 +59,10 @@ pub fn family(address: IpAddr) -> Family {
 /// `None` if there is neither a path nor a manual value.
 pub fn network_mtu<'a>(
     paths: impl IntoIterator<Item = Path<'a>>,
-    carrier: Carrier,
+    carrier: Encapsulation,
     manual: Option<u32>,
 ) -> Result<Option<u32>, MtuError> {
-    if let Some(requested) = manual.filter(|&requested| requested < MIN_INNER) {
+    if let Some(requested) = manual.filter(|&requested| requested < MIN_INNER_MTU) {
         return Err(MtuError::ManualTooSmall { wanted: requested });
     }
     let mut smallest: Option<(u32, Path<'a>)> = None;
@@ -93,17 +93,17 @@ pub fn network_mtu<'a>(
 }
 
 /// The calculation of [`inner_mtu`], spelled out.
-fn explain_calculation(outer_mtu: u32, family: Family, carrier: Carrier) -> String {
+fn explain_calculation(outer_mtu: u32, family: Family, carrier: Encapsulation) -> String {
     let ip = family.header_len();
     let result = match inner_mtu(outer_mtu, family, carrier) {
         Some(mtu) => mtu.to_string(),
-        None => format!("less than {MIN_INNER}"),
+        None => format!("less than {MIN_INNER_MTU}"),
     };
     if let Some(esp) = carrier.esp_len() {
         let ciphertext = outer_mtu.saturating_sub(ip + esp) & !(ESP_ALIGNMENT - 1);
         let udp = match carrier {
-            Carrier::EspInUdp => format!(" − {} (UDP)", udp::HEADER_LEN),
-            Carrier::Plain | Carrier::Esp => String::new(),
+            Encapsulation::EspInUdp => format!(" − {} (UDP)", udp::HEADER_LEN),
+            Encapsulation::Plain | Encapsulation::Esp => String::new(),
         };
         format!(
             "{outer_mtu} − {ip} (outer IP){udp} − {ESP_HEADER_LEN} (ESP) − {ESP_IV_LEN} (IV) − \
@@ -133,40 +133,43 @@ mod tests {
 
     #[test]
     fn network_mtu_is_minimum_over_paths() {
-        assert_eq!(network_mtu([ETHERNET], Carrier::Esp, None), Ok(Some(1416)));
         assert_eq!(
-            network_mtu([ETHERNET], Carrier::Plain, None),
+            network_mtu([ETHERNET], Encapsulation::Esp, None),
+            Ok(Some(1416))
+        );
+        assert_eq!(
+            network_mtu([ETHERNET], Encapsulation::Plain, None),
             Ok(Some(1450))
         );
         assert_eq!(
-            network_mtu([ETHERNET, SMALL], Carrier::Plain, None),
+            network_mtu([ETHERNET, SMALL], Encapsulation::Plain, None),
             Ok(Some(1330))
         );
-        assert_eq!(network_mtu([], Carrier::Plain, None), Ok(None));
+        assert_eq!(network_mtu([], Encapsulation::Plain, None), Ok(None));
     }
 
     #[test]
     fn manual_mtu_up_to_the_derived_one_is_accepted() {
         assert_eq!(
-            network_mtu([ETHERNET], Carrier::Esp, Some(1416)),
+            network_mtu([ETHERNET], Encapsulation::Esp, Some(1416)),
             Ok(Some(1416))
         );
         assert_eq!(
-            network_mtu([ETHERNET], Carrier::Esp, Some(1300)),
+            network_mtu([ETHERNET], Encapsulation::Esp, Some(1300)),
             Ok(Some(1300))
         );
     }
 
     #[test]
     fn oversized_manual_mtu_is_rejected_with_calculation() {
-        let error = network_mtu([ETHERNET, SMALL], Carrier::Esp, Some(1500)).unwrap_err();
+        let error = network_mtu([ETHERNET, SMALL], Encapsulation::Esp, Some(1500)).unwrap_err();
         assert_eq!(
             error.to_string(),
             "mtu = 1500 is too large: the path to c has MTU 1400, and 1400 − 40 (outer IP) − 8 (ESP) \
              − 8 (IV) − 16 (ICV), rounded down to a multiple of 4 = 1328; 1328 − 30 (UDP, VXLAN, Ethernet) − \
              2 (ESP trailer) = 1296"
         );
-        let error = network_mtu([ETHERNET], Carrier::Plain, Some(1451)).unwrap_err();
+        let error = network_mtu([ETHERNET], Encapsulation::Plain, Some(1451)).unwrap_err();
         assert!(
             error
                 .to_string()
@@ -176,7 +179,7 @@ mod tests {
 
     #[test]
     fn calculation_includes_esp_in_udp_header() {
-        let error = network_mtu([ETHERNET], Carrier::EspInUdp, Some(1416)).unwrap_err();
+        let error = network_mtu([ETHERNET], Encapsulation::EspInUdp, Some(1416)).unwrap_err();
         assert_eq!(
             error.to_string(),
             "mtu = 1416 is too large: the path to b has MTU 1500, and 1500 − 20 (outer IP) − 8 (UDP) \
@@ -188,13 +191,13 @@ mod tests {
     #[test]
     fn manual_mtu_below_ip_minimum_is_rejected() {
         let error_for = |paths: &[Path<'static>]| {
-            network_mtu(paths.iter().copied(), Carrier::Plain, Some(67)).unwrap_err()
+            network_mtu(paths.iter().copied(), Encapsulation::Plain, Some(67)).unwrap_err()
         };
         for paths in [&[][..], &[ETHERNET]] {
             assert_eq!(error_for(paths), MtuError::ManualTooSmall { wanted: 67 });
         }
         assert_eq!(
-            network_mtu([ETHERNET], Carrier::Plain, Some(68)),
+            network_mtu([ETHERNET], Encapsulation::Plain, Some(68)),
             Ok(Some(68))
         );
     }
@@ -206,7 +209,7 @@ mod tests {
             ..ETHERNET
         };
         assert!(matches!(
-            network_mtu([tiny], Carrier::Plain, None),
+            network_mtu([tiny], Encapsulation::Plain, None),
             Err(MtuError::PathTooSmall { outer_mtu: 100, .. })
         ));
     }

@@ -16,7 +16,7 @@ use std::{
 
 use overlay_ebpf::{
     abi::{self, PeerIndex, Vni},
-    packet::mtu::{Carrier, outer_len},
+    packet::mtu::{Encapsulation, outer_len},
 };
 
 use super::{
@@ -119,7 +119,7 @@ pub fn path_mtus(
         let Some(peer) = desired.peers.get(&path.peer) else {
             continue;
         };
-        let carrier = Carrier::of(path.kind == PathKind::Encrypted, esp_in_udp_port);
+        let carrier = Encapsulation::new(path.kind == PathKind::Encrypted, esp_in_udp_port);
         let outer = outer_len(*inner, mtu::family(peer.vtep), carrier);
         let min_mtu = mtus.entry(path.peer).or_insert(outer);
         *min_mtu = outer.min(*min_mtu);

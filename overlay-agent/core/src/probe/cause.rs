@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fmt};
 
-use overlay_ebpf::packet::mtu::MIN_INNER_IPV6;
+use overlay_ebpf::packet::mtu::MIN_INNER_MTU_IPV6;
 
 use super::PathReport;
 use crate::{
@@ -101,7 +101,9 @@ impl Fault {
         Some(Self::MtuTooSmall {
             kind,
             // Containers are told to send less, but none has to take less than this.
-            mtu: report.reduced_mtu().filter(|mtu| *mtu < MIN_INNER_IPV6)?,
+            mtu: report
+                .reduced_mtu()
+                .filter(|mtu| *mtu < MIN_INNER_MTU_IPV6)?,
             endpoint_mtu: report.endpoint_mtu,
         })
     }

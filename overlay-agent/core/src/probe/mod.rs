@@ -18,7 +18,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use overlay_ebpf::{
     abi::PeerIndex,
-    packet::mtu::{Carrier, Family, outer_len},
+    packet::mtu::{Encapsulation, Family, outer_len},
 };
 
 pub use self::path::{PathReport, SMALL_PROBE_SIZE};
@@ -57,7 +57,7 @@ pub struct Probe {
 impl Probe {
     /// Bytes on the wire: Ethernet, and headers of the usual underlay.
     fn wire_size(&self) -> u32 {
-        let carrier = Carrier::of(self.path.kind == PathKind::Encrypted, 0);
+        let carrier = Encapsulation::new(self.path.kind == PathKind::Encrypted, 0);
         14 + outer_len(self.size, Family::V4, carrier)
     }
 }

@@ -198,7 +198,7 @@ pub fn write(
         // segmentation rewrites the length fields.
         inner_len: flow.frame_len as u16,
         identification: (egress.flags_and_identification >> 16) as u16,
-        flow_label: flow::label(flow.hash),
+        flow_label: flow::flow_label(flow.hash),
     };
     // SAFETY: `local_vtep` has 16 bytes and is at an even offset in the map value.
     let source = unsafe { &*(&raw const peer.local_vtep).cast::<[u16; 8]>() };

@@ -9,7 +9,7 @@ use overlay_ebpf::{
         flow, ip_protocol,
         ipv4::Ipv4,
         ipv6::Ipv6,
-        mtu::{self, Carrier, Family},
+        mtu::{self, Encapsulation, Family},
     },
 };
 
@@ -40,8 +40,8 @@ impl InnerFlow {
     #[inline(always)]
     pub const fn min_mtu(&self) -> u32 {
         match self.ip_version {
-            4 => mtu::LEAST_IPV4,
-            6 => mtu::MIN_INNER_IPV6,
+            4 => mtu::MIN_PATH_MTU_IPV4,
+            6 => mtu::MIN_INNER_MTU_IPV6,
             _ => u32::MAX,
         }
     }
@@ -57,8 +57,8 @@ impl InnerFlow {
 
     /// The transport between the hosts: plain VXLAN, ESP, or ESP in UDP.
     #[inline(always)]
-    pub fn carrier(&self, config: &Config) -> Carrier {
-        Carrier::of(self.encrypted, config.esp_in_udp_port)
+    pub fn carrier(&self, config: &Config) -> Encapsulation {
+        Encapsulation::new(self.encrypted, config.esp_in_udp_port)
     }
 
     /// Length of the outer IP packet that carries this packet, or one of its GSO segments, to

@@ -95,7 +95,7 @@ fn reset<const IPV6: bool, const L4: usize>(ctx: &TcContext, packet: &Packet) ->
     const LENGTH: u16 = tcp::HEADER_LEN as u16;
     let skb = ctx.skb.skb;
     let header = tcp::build_reset(words(ctx, L4)?, ctx.len() - L4 as u32);
-    let header_sum = checksum::of_words(&header);
+    let header_sum = checksum::sum_words(&header);
     store_words(ctx, L4, header).then_some(())?;
     let &client = words::<3>(ctx, 6)?;
     (copy_words(ctx, 0, &client) && store_words(ctx, 6, SERVICE_MAC_WORDS)).then_some(())?;
@@ -105,7 +105,7 @@ fn reset<const IPV6: bool, const L4: usize>(ctx: &TcContext, packet: &Packet) ->
         let stored = store_words(ctx, L3 + 4, [LENGTH.to_be()])
             && copy_words(ctx, L3 + 8, source)
             && copy_words(ctx, L3 + 24, destination);
-        stored.then_some(checksum::of_words(source) + checksum::of_words(destination))?
+        stored.then_some(checksum::sum_words(source) + checksum::sum_words(destination))?
     } else {
         let (&[.., s0, s1], &[.., d0, d1]) = (source, destination);
         let &[_, old, _, _, _, sum] = words(ctx, L3)?;
@@ -113,7 +113,7 @@ fn reset<const IPV6: bool, const L4: usize>(ctx: &TcContext, packet: &Packet) ->
         let sum = checksum::update(sum, old, new);
         let stored =
             store_words(ctx, L3 + 2, [new]) && store_words(ctx, L3 + 10, [sum, s0, s1, d0, d1]);
-        stored.then_some(checksum::of_words(&[s0, s1, d0, d1]))?
+        stored.then_some(checksum::sum_words(&[s0, s1, d0, d1]))?
     };
     let pseudo_sum = address_sum + u32::from((LENGTH + u16::from(TCP)).to_be());
     let at = (L4 + tcp::CHECKSUM_OFFSET) as u32;

@@ -122,7 +122,7 @@ pub fn headers<const IPV6: bool, const L4: usize>(
         let &[after] = words(ctx, at)?;
         // If the field did not change like a complete checksum, the checksum is offloaded. The
         // helper would then ignore the port change, so skip the call.
-        if after % 0xffff != checksum::changed(before, change) % 0xffff {
+        if after % 0xffff != checksum::apply_diff(before, change) % 0xffff {
             return Some(());
         }
     }
@@ -145,7 +145,7 @@ fn addresses<const IPV6: bool, const AT: usize>(
         copy_words(ctx, AT + 8, source) && copy_words(ctx, AT + 24, destination)
     } else {
         let (&[sum], &[.., s0, s1], &[.., d0, d1]) = (words(ctx, AT + 10)?, source, destination);
-        let sum = checksum::changed(sum, change);
+        let sum = checksum::apply_diff(sum, change);
         store_words(ctx, AT + 10, [sum, s0, s1, d0, d1])
     };
     stored.then_some(change)
@@ -200,5 +200,5 @@ fn error<const IPV6: bool, const QUOTE: usize, const L4: usize>(
         change += quoted + outer;
     }
     let &[sum] = words(ctx, QUOTE - 6)?;
-    store_words(ctx, QUOTE - 6, [checksum::changed(sum, change)]).then_some(())
+    store_words(ctx, QUOTE - 6, [checksum::apply_diff(sum, change)]).then_some(())
 }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use overlay_ebpf::{
     abi::{Lane, MarkLayout, Vni},
-    packet::mtu::{MIN_INNER, MIN_INNER_IPV6},
+    packet::mtu::{MIN_INNER_MTU, MIN_INNER_MTU_IPV6},
 };
 use serde::{Deserialize, Serialize};
 
@@ -122,7 +122,7 @@ pub enum SettingsError {
     /// The number of lanes is 0, or more than the four bits of a lane allow.
     #[error("a lane count of {lanes} is outside the allowed range{REMEDY}use 1 to {max} lanes", max = Lane::COUNT)]
     Lanes { lanes: u8 },
-    /// The MTU is out of range: IPv6 needs 1280 (RFC 8200 section 5), and IPv4 needs [`MIN_INNER`].
+    /// The MTU is out of range: IPv6 needs 1280 (RFC 8200 section 5), and IPv4 needs [`MIN_INNER_MTU`].
     #[error("an MTU of {mtu} is outside the allowed range{REMEDY}use {least} to {MAX_MTU} bytes")]
     Mtu { mtu: u32, least: u32 },
     /// The byte limit would end an SA faster than a rotation replaces it.
@@ -231,8 +231,8 @@ impl ClusterSettings {
 /// Whether endpoints with addresses of this family may have this MTU.
 pub fn check_mtu(mtu: u32, family: Family) -> Result<(), SettingsError> {
     let least = match family {
-        Family::V4 => MIN_INNER,
-        Family::V6 => MIN_INNER_IPV6,
+        Family::V4 => MIN_INNER_MTU,
+        Family::V6 => MIN_INNER_MTU_IPV6,
     };
     if (least..=MAX_MTU).contains(&mtu) {
         Ok(())

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use overlay_ebpf::packet::mtu::MIN_INNER_IPV6;
+use overlay_ebpf::packet::mtu::MIN_INNER_MTU_IPV6;
 
 use super::{plan::Plan, routing};
 use crate::{
@@ -194,14 +194,14 @@ fn compile_endpoints(plan: &Plan<'_>, objects: &mut Objects, problems: &mut Vec<
         // The kernel takes IPv6 off a device with a smaller MTU (RFC 8200 section 5).
         let (usable, lost): (BTreeSet<_>, BTreeSet<_>) =
             routing::interface_addresses(&plan.desired.routing, endpoint)
-                .partition(|(address, _)| address.is_ipv4() || mtu >= MIN_INNER_IPV6);
+                .partition(|(address, _)| address.is_ipv4() || mtu >= MIN_INNER_MTU_IPV6);
         if !lost.is_empty() {
             problems.push(Problem::warning(
                 ProblemCode::ENDPOINT_IPV6_DISABLED,
                 ProblemSubject::endpoint(plan.desired, endpoint),
                 format!(
                     "the endpoint's IPv6 addresses and routes are not configured, because its \
-                     MTU is {mtu} and IPv6 needs at least {MIN_INNER_IPV6}"
+                     MTU is {mtu} and IPv6 needs at least {MIN_INNER_MTU_IPV6}"
                 ),
                 "raise the MTU of the underlay, or remove the IPv6 addresses and routes",
             ));
@@ -209,7 +209,7 @@ fn compile_endpoints(plan: &Plan<'_>, objects: &mut Objects, problems: &mut Vec<
         // The engine gives the interface its addresses when it has moved it into the container.
         let is_agent_managed = !matches!(endpoint.netns, NetnsRef::Runtime(_));
         let is_set =
-            |route: &Route| is_agent_managed && (route.to.0.is_ipv4() || mtu >= MIN_INNER_IPV6);
+            |route: &Route| is_agent_managed && (route.to.0.is_ipv4() || mtu >= MIN_INNER_MTU_IPV6);
         let implied = routing::implied_routes(&plan.desired.routing, endpoint);
         objects.endpoints.insert(
             host_device_name(endpoint.vni, endpoint.mac),

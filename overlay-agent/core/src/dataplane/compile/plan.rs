@@ -7,7 +7,7 @@ use std::{
 
 use overlay_ebpf::{
     abi::{self, PeerIndex, Vni},
-    packet::mtu::{Carrier, MIN_INNER_IPV6},
+    packet::mtu::{Encapsulation, MIN_INNER_MTU_IPV6},
 };
 
 use crate::{
@@ -448,7 +448,7 @@ impl<'a> Plan<'a> {
             Err(_) => self.network_mtu(network, shared, None).ok().flatten(),
         };
         self.endpoint_mtu
-            .insert(network.vni, usable.unwrap_or(MIN_INNER_IPV6));
+            .insert(network.vni, usable.unwrap_or(MIN_INNER_MTU_IPV6));
         let mut open = true;
         if network.encrypted
             && let Some((reason, remedy)) =
@@ -601,7 +601,7 @@ impl<'a> Plan<'a> {
             })
         });
         let port = self.desired.settings.esp_in_udp_port.unwrap_or(0);
-        let carrier = Carrier::of(network.encrypted, port);
+        let carrier = Encapsulation::new(network.encrypted, port);
         if paths.is_empty() {
             mtu::network_mtu(devices, carrier, manual)
         } else {
