@@ -6,13 +6,13 @@ use std::{fmt::Write as _, fs, path::PathBuf};
 
 use overlay_ebpf::abi::{self, Direction, DropReason};
 
-fn docs(name: &str) -> PathBuf {
+fn docs_path(name: &str) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR"))
         .join("../docs")
         .join(name)
 }
 
-fn drop_reasons() -> String {
+fn render_drop_reasons() -> String {
     let mut page = String::from(
         "# Drop reasons\n\n\
          The eBPF data plane counts every packet that it drops. The counters are in the BPF map \
@@ -51,8 +51,8 @@ fn drop_reasons() -> String {
 
 #[test]
 fn drop_reasons_page_is_current() {
-    let path = docs("reference/drop-reasons.md");
-    let expected = drop_reasons();
+    let path = docs_path("reference/drop-reasons.md");
+    let expected = render_drop_reasons();
     if std::env::var_os("UPDATE_DOCS").is_some() {
         fs::write(&path, &expected).unwrap();
     }
@@ -64,8 +64,8 @@ fn drop_reasons_page_is_current() {
 }
 
 #[test]
-fn abi_page_names_every_map_and_the_version() {
-    let page = fs::read_to_string(docs("development/abi.md")).unwrap();
+fn abi_page_lists_every_map_and_the_version() {
+    let page = fs::read_to_string(docs_path("development/abi.md")).unwrap();
     for name in abi::map::ALL {
         assert!(
             page.contains(&format!("`{name}`")),
@@ -76,8 +76,8 @@ fn abi_page_names_every_map_and_the_version() {
 }
 
 #[test]
-fn abi_page_gives_the_sizes_of_keys_and_values() {
-    let page = fs::read_to_string(docs("development/abi.md")).unwrap();
+fn abi_page_lists_key_and_value_sizes() {
+    let page = fs::read_to_string(docs_path("development/abi.md")).unwrap();
     for (map, key, value) in [
         ("config", 4, size_of::<abi::Config>()),
         (
