@@ -16,7 +16,7 @@ struct Options {
     json: bool,
 }
 
-fn options() -> Option<Options> {
+fn parse_options() -> Option<Options> {
     let mut options = Options {
         rotation: false,
         sizes: vec![3, 25, 100, 500],
@@ -59,7 +59,7 @@ fn main() -> ExitCode {
         seed,
         loss,
         json,
-    }) = options()
+    }) = parse_options()
     else {
         eprintln!("{USAGE}");
         return ExitCode::from(2);
