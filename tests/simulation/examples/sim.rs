@@ -66,20 +66,23 @@ fn main() -> ExitCode {
     };
     let mut reports = Vec::new();
     match rotation {
-        true => println!("{}", RotationReport::HEAD),
-        false if !json => println!("{}", GossipReport::HEAD),
+        true => println!("{}", RotationReport::TABLE_HEADER),
+        false if !json => println!("{}", GossipReport::TABLE_HEADER),
         false => {}
     }
     for size in sizes {
         eprintln!("simulating {size} nodes …");
         if rotation {
-            println!("{}", overlay_simulation::rotation(size, seed, loss).row());
+            println!(
+                "{}",
+                overlay_simulation::measure_rotation(size, seed, loss).table_row()
+            );
             continue;
         }
-        let report = overlay_simulation::gossip(size, seed, loss);
+        let report = overlay_simulation::measure_gossip(size, seed, loss);
         match json {
-            true => reports.push(report.json()),
-            false => println!("{}", report.row()),
+            true => reports.push(report.to_json()),
+            false => println!("{}", report.table_row()),
         }
     }
     if json {

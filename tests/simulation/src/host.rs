@@ -52,7 +52,7 @@ impl std::ops::AddAssign for Traffic {
 #[derive(Debug, Default)]
 pub struct Disk {
     pub view: Option<ClusterView>,
-    pub newest: Option<EpochName>,
+    pub newest_epoch: Option<EpochName>,
     pub reservations: Vec<Reservation>,
     /// Ends with a reboot.
     pub endpoints: Vec<LocalEndpoint>,
@@ -65,7 +65,7 @@ pub struct Host {
     /// Since it joined.
     pub index: Option<PeerIndex>,
     /// The agent, unless it is dead.
-    pub member: Option<NodeMachine>,
+    pub machine: Option<NodeMachine>,
     /// Counts the starts of the agent.
     pub generation: u64,
     pub disk: Disk,
@@ -73,28 +73,28 @@ pub struct Host {
     /// The containers that run, by network and name.
     pub containers: BTreeSet<(Vni, String)>,
     /// Hosts reach only others of their side; side 0 has the managers' majority.
-    pub side: u8,
+    pub partition: u8,
     /// Since when the agent runs on side 0.
-    pub well_since: Instant,
+    pub healthy_since: Instant,
     /// It hears of the log so much later.
     pub log_delay: std::time::Duration,
     /// It does not follow the log: it was removed and wants to stay.
-    pub deaf: bool,
+    pub ignores_log: bool,
     pub traffic: Traffic,
     /// What the agent has done, and when it dies of it.
     pub actions: usize,
-    pub dies_after: Option<usize>,
+    pub crash_after: Option<usize>,
 
     /// The data plane that the kernel gets next, and the one that it is getting.
-    pub(crate) next: Option<(u64, Box<DataPlane>)>,
-    pub(crate) applying: Option<(u64, Box<DataPlane>)>,
+    pub(crate) pending_plan: Option<(u64, Box<DataPlane>)>,
+    pub(crate) applying_plan: Option<(u64, Box<DataPlane>)>,
     /// The newest data plane that was wanted, and applied.
-    pub(crate) wanted: u64,
-    pub(crate) applied: u64,
-    pub(crate) wake: Option<Instant>,
+    pub(crate) desired_attempt: u64,
+    pub(crate) applied_attempt: u64,
+    pub(crate) next_wakeup: Option<Instant>,
     /// Whether a look at the log is under way.
     pub(crate) pulling: bool,
-    pub(crate) secrets: BTreeSet<EpochName>,
+    pub(crate) pending_secrets: BTreeSet<EpochName>,
 }
 
 impl Host {
@@ -105,25 +105,25 @@ impl Host {
             key,
             address: ([172, 16 + a, b, c], 7946).into(),
             index: None,
-            member: None,
+            machine: None,
             generation: 0,
             disk: Disk::default(),
             kernel: Kernel::default(),
             containers: BTreeSet::new(),
-            side: 0,
-            well_since: now,
+            partition: 0,
+            healthy_since: now,
             log_delay: std::time::Duration::ZERO,
-            deaf: false,
+            ignores_log: false,
             traffic: Traffic::default(),
             actions: 0,
-            dies_after: None,
-            next: None,
-            applying: None,
-            wanted: 0,
-            applied: 0,
-            wake: None,
+            crash_after: None,
+            pending_plan: None,
+            applying_plan: None,
+            desired_attempt: 0,
+            applied_attempt: 0,
+            next_wakeup: None,
             pulling: false,
-            secrets: BTreeSet::new(),
+            pending_secrets: BTreeSet::new(),
         }
     }
 
@@ -146,12 +146,12 @@ impl Host {
     }
 
     /// The endpoints of other nodes in the kernel, which the next agent takes over.
-    pub(crate) fn remembered(&self) -> Vec<(NodeId, EndpointRecord)> {
+    pub(crate) fn restored_endpoints(&self) -> Vec<(NodeId, EndpointRecord)> {
         let view = self.disk.view.iter().flat_map(|view| &view.peers);
         let owners: BTreeMap<_, _> = view.map(|(id, peer)| (peer.index, *id)).collect();
         let plan = self.kernel.plan.iter();
         let remote = plan.flat_map(|plan| plan.remote_endpoints.iter());
-        let remembered = remote.filter_map(|endpoint| {
+        let restored = remote.filter_map(|endpoint| {
             let record = EndpointRecord {
                 vni: endpoint.vni,
                 mac: endpoint.mac,
@@ -160,6 +160,6 @@ impl Host {
             };
             Some((*owners.get(&endpoint.peer)?, record))
         });
-        remembered.collect()
+        restored.collect()
     }
 }

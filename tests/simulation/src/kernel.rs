@@ -17,7 +17,7 @@ use overlay_core::{
 use overlay_ebpf::abi::{Epoch, Lane, PeerIndex, Vni};
 
 /// First bytes of a key: enough to tell keys apart.
-pub type KeyName = u64;
+pub type KeyId = u64;
 
 /// The SAs of a slot.
 #[derive(Debug, Clone)]
@@ -25,7 +25,7 @@ pub struct KernelSlot {
     epoch: Epoch,
     sender_generation: u64,
     receiver_generation: u64,
-    pub keys: BTreeMap<Lane, KeyName>,
+    pub keys: BTreeMap<Lane, KeyId>,
     /// Outbound: when a packet was last sent in it, if it is not sent in now.
     last_sent: Option<Instant>,
 }
@@ -37,11 +37,11 @@ pub struct KernelPeer {
     pub transmit: Option<Transmit>,
 }
 
-type Keys = BTreeMap<Lane, KeyName>;
+type Keys = BTreeMap<Lane, KeyId>;
 
 /// A change of a peer that traffic could notice.
 #[derive(Debug)]
-pub enum Change {
+pub enum SlotChange {
     /// Sent in from now on.
     Opened(Keys),
     /// Received no more. Whether the peer has sent in it until now is asked of the peer.
@@ -59,10 +59,10 @@ pub struct Kernel {
 
 impl Kernel {
     /// Slots of one direction and peer, at the most.
-    const BOUND: usize = 4;
+    const MAX_SLOTS_PER_DIRECTION: usize = 4;
 
     /// SAs that `plan` wants and the kernel lacks.
-    pub fn lacks(&self, plan: &DataPlane) -> usize {
+    pub fn count_missing_sas(&self, plan: &DataPlane) -> usize {
         let sas = plan.peers.iter().flat_map(|(index, peer)| {
             let known = self.peers.get(index);
             peer.sas.iter().filter(move |sa| {
@@ -82,8 +82,8 @@ impl Kernel {
         &mut self,
         plan: Box<DataPlane>,
         now: Instant,
-        mut refuse: impl FnMut() -> bool,
-    ) -> (Vec<KeyName>, Vec<(PeerIndex, Change)>) {
+        mut should_reject: impl FnMut() -> bool,
+    ) -> (Vec<KeyId>, Vec<(PeerIndex, SlotChange)>) {
         let (mut sent, mut changes) = (Vec::new(), Vec::new());
         let peers: BTreeSet<PeerIndex> = self
             .peers
@@ -93,14 +93,17 @@ impl Kernel {
             .collect();
         for index in peers {
             let state = self.peers.entry(index).or_default();
-            let wanted = plan.peers.get(&index);
-            sent.extend(state.install(wanted, &mut refuse));
-            let changed = state.switch(wanted, now).into_iter();
-            let changed = changed.chain(state.remove(wanted, now));
+            let desired = plan.peers.get(&index);
+            sent.extend(state.install(desired, &mut should_reject));
+            let changed = state.switch_tx_slot(desired, now).into_iter();
+            let changed = changed.chain(state.remove_stale_slots(desired, now));
             changes.extend(changed.map(|change| (index, change)));
             for direction in [Direction::In, Direction::Out] {
-                let held = state.slots.keys().filter(|key| key.direction == direction);
-                assert!(held.count() <= Self::BOUND, "SAs of a peer are bounded");
+                let installed = state.slots.keys().filter(|key| key.direction == direction);
+                assert!(
+                    installed.count() <= Self::MAX_SLOTS_PER_DIRECTION,
+                    "SAs of a peer are bounded"
+                );
             }
             if state.slots.is_empty() {
                 self.peers.remove(&index);
@@ -111,23 +114,23 @@ impl Kernel {
     }
 
     /// All SAs that the kernel holds.
-    pub fn held(&self) -> BTreeSet<InstalledSa> {
+    pub fn installed_sas(&self) -> BTreeSet<InstalledSa> {
         let peers = self.peers.iter();
-        let held = peers.flat_map(|(peer, state)| {
+        let installed = peers.flat_map(|(peer, state)| {
             state.slots.iter().flat_map(move |(key, slot)| {
                 let lanes = slot.keys.keys();
                 lanes.map(move |lane| (*peer, *key, *lane))
             })
         });
-        held.collect()
+        installed.collect()
     }
 
     /// Somebody flushes the SAs of a slot.
-    pub fn lose(&mut self, peer: PeerIndex, key: SlotKey, now: Instant) {
+    pub fn flush_slot(&mut self, peer: PeerIndex, key: SlotKey, now: Instant) {
         if let Some(state) = self.peers.get_mut(&peer) {
             let sends = state.transmit.is_some_and(|it| it.slot == key.slot);
             if key.direction == Direction::Out && sends {
-                state.stop(now);
+                state.stop_transmitting(now);
                 state.transmit = None;
             }
             state.slots.remove(&key);
@@ -135,7 +138,7 @@ impl Kernel {
     }
 
     /// What a new agent finds.
-    pub fn adopted(&self) -> Vec<(PeerIndex, Vec<AdoptedSa>, Option<Transmit>)> {
+    pub fn adoptable_sas(&self) -> Vec<(PeerIndex, Vec<AdoptedSa>, Option<Transmit>)> {
         let of_peer = |state: &KernelPeer| {
             let sas = state.slots.iter().flat_map(|(key, slot)| {
                 slot.keys.keys().map(|lane| AdoptedSa {
@@ -156,7 +159,7 @@ impl Kernel {
     }
 
     /// Whether a packet under these keys would be opened.
-    pub fn opens(&self, sender: PeerIndex, keys: &Keys) -> bool {
+    pub fn can_decrypt(&self, sender: PeerIndex, keys: &Keys) -> bool {
         self.peers.get(&sender).is_some_and(|state| {
             let mut slots = state.slots.iter();
             slots.any(|(key, slot)| key.direction == Direction::In && slot.keys == *keys)
@@ -164,7 +167,7 @@ impl Kernel {
     }
 
     /// Addresses that containers of this host have.
-    pub fn local(&self) -> impl Iterator<Item = (Vni, IpAddr)> {
+    pub fn local_addresses(&self) -> impl Iterator<Item = (Vni, IpAddr)> {
         let endpoints = self.plan.iter().flat_map(|plan| &plan.local_endpoints);
         endpoints.flat_map(|endpoint| endpoint.addresses.iter().map(|(ip, _)| (endpoint.vni, *ip)))
     }
@@ -173,12 +176,12 @@ impl Kernel {
 impl KernelPeer {
     fn install(
         &mut self,
-        wanted: Option<&Peer>,
-        refuse: &mut impl FnMut() -> bool,
-    ) -> Vec<KeyName> {
+        desired: Option<&Peer>,
+        should_reject: &mut impl FnMut() -> bool,
+    ) -> Vec<KeyId> {
         let mut sent = Vec::new();
         let mut new: BTreeMap<SlotKey, Option<KernelSlot>> = BTreeMap::new();
-        for sa in wanted.into_iter().flat_map(|peer| &peer.sas) {
+        for sa in desired.into_iter().flat_map(|peer| &peer.sas) {
             let slot = SlotKey {
                 direction: sa.direction,
                 slot: sa.slot,
@@ -186,7 +189,7 @@ impl KernelPeer {
             let Keying::Keyed(material) = &sa.keying else {
                 continue;
             };
-            let key = key_name(material.expose());
+            let key = key_id(material.expose());
             if let Some(known) = self.slots.get(&slot) {
                 let same = known.keys.get(&sa.lane) == Some(&key);
                 assert!(
@@ -195,8 +198,8 @@ impl KernelPeer {
                 );
                 continue;
             }
-            let made = new.entry(slot).or_insert_with(|| {
-                (!refuse()).then(|| KernelSlot {
+            let created = new.entry(slot).or_insert_with(|| {
+                (!should_reject()).then(|| KernelSlot {
                     epoch: sa.epoch,
                     sender_generation: sa.sender_generation,
                     receiver_generation: sa.receiver_generation,
@@ -204,21 +207,21 @@ impl KernelPeer {
                     last_sent: None,
                 })
             });
-            if let Some(made) = made {
-                made.keys.insert(sa.lane, key);
+            if let Some(created) = created {
+                created.keys.insert(sa.lane, key);
                 if sa.direction == Direction::Out {
                     sent.push(key);
                 }
             }
         }
-        let made = new.into_iter().filter_map(|(key, slot)| Some((key, slot?)));
-        self.slots.extend(made);
+        let created = new.into_iter().filter_map(|(key, slot)| Some((key, slot?)));
+        self.slots.extend(created);
         sent
     }
 
     /// Sends in the slot that is wanted, once all its SAs are there.
-    fn switch(&mut self, wanted: Option<&Peer>, now: Instant) -> Option<Change> {
-        let transmit = wanted.and_then(|peer| peer.transmit).filter(|transmit| {
+    fn switch_tx_slot(&mut self, desired: Option<&Peer>, now: Instant) -> Option<SlotChange> {
+        let transmit = desired.and_then(|peer| peer.transmit).filter(|transmit| {
             let slot = SlotKey {
                 direction: Direction::Out,
                 slot: transmit.slot,
@@ -229,34 +232,36 @@ impl KernelPeer {
         if transmit == self.transmit {
             return None;
         }
-        self.stop(now);
+        self.stop_transmitting(now);
         self.transmit = transmit;
-        self.sent_in().map(Change::Opened)
+        self.tx_keys().map(SlotChange::Opened)
     }
 
-    fn remove(&mut self, wanted: Option<&Peer>, now: Instant) -> Vec<Change> {
-        let is_wanted = |key: &SlotKey| {
-            let mut sas = wanted.into_iter().flat_map(|peer| &peer.sas);
+    fn remove_stale_slots(&mut self, desired: Option<&Peer>, now: Instant) -> Vec<SlotChange> {
+        let is_desired = |key: &SlotKey| {
+            let mut sas = desired.into_iter().flat_map(|peer| &peer.sas);
             sas.any(|sa| (sa.direction, sa.slot) == (key.direction, key.slot))
         };
-        let unwanted: Vec<_> = self
+        let stale: Vec<_> = self
             .slots
             .keys()
-            .filter(|key| !is_wanted(key))
+            .filter(|key| !is_desired(key))
             .copied()
             .collect();
-        let gone = unwanted.into_iter().rev().filter_map(|key| {
+        let removed = stale.into_iter().rev().filter_map(|key| {
             let slot = self.slots.remove(&key)?;
             match (key.direction, slot.last_sent) {
-                (Direction::In, _) => Some(Change::Closed(slot.keys)),
-                (Direction::Out, Some(last)) => Some(Change::Dropped(slot.keys, now.since(last))),
+                (Direction::In, _) => Some(SlotChange::Closed(slot.keys)),
+                (Direction::Out, Some(last)) => {
+                    Some(SlotChange::Dropped(slot.keys, now.since(last)))
+                }
                 (Direction::Out, None) => None,
             }
         });
-        gone.collect()
+        removed.collect()
     }
 
-    fn stop(&mut self, now: Instant) {
+    fn stop_transmitting(&mut self, now: Instant) {
         if let Some(transmit) = self.transmit {
             let slot = SlotKey {
                 direction: Direction::Out,
@@ -269,7 +274,7 @@ impl KernelPeer {
     }
 
     /// Keys of the slot that is sent in.
-    pub fn sent_in(&self) -> Option<Keys> {
+    pub fn tx_keys(&self) -> Option<Keys> {
         let slot = SlotKey {
             direction: Direction::Out,
             slot: self.transmit?.slot,
@@ -278,15 +283,15 @@ impl KernelPeer {
     }
 
     /// Whether a packet under these keys left within so long before now.
-    pub fn sent_lately(&self, keys: &Keys, within: Duration, now: Instant) -> bool {
+    pub fn sent_recently(&self, keys: &Keys, within: Duration, now: Instant) -> bool {
         self.slots.values().any(|slot| {
-            let lately = slot.last_sent.is_some_and(|last| now.since(last) < within);
-            slot.keys == *keys && lately
+            let is_recent = slot.last_sent.is_some_and(|last| now.since(last) < within);
+            slot.keys == *keys && is_recent
         })
     }
 }
 
-pub fn key_name(key: &[u8]) -> KeyName {
+pub fn key_id(key: &[u8]) -> KeyId {
     key.iter()
         .take(8)
         .fold(0, |name, byte| name << 8 | u64::from(*byte))

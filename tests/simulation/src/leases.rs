@@ -26,16 +26,16 @@ use overlay_core::{
 use overlay_ebpf::abi::Vni;
 
 use crate::{
-    managers::Unheard,
-    weather::{ms, seconds},
-    world::{BLUE, Event, Proposal, Then, World},
+    conditions::{ms, seconds},
+    managers::ProposalError,
+    simulation::{Continuation, DEFAULT_NETWORK, Event, Proposal, Simulation},
 };
 
 /// How long the search for one address may go on.
-const SEARCH: Duration = seconds(25);
+const SEARCH_TIMEOUT: Duration = seconds(25);
 /// How long another node may take to give up an address.
-const ASK: Duration = seconds(8);
-const LOOK: Duration = seconds(5);
+const HANDOVER_TIMEOUT: Duration = seconds(8);
+const LEASE_POLL_INTERVAL: Duration = seconds(5);
 
 /// What an address is for.
 #[derive(Debug, Clone)]
@@ -46,29 +46,29 @@ enum Purpose {
 
 /// A host's search for an address.
 #[derive(Debug)]
-pub struct Search {
+pub struct PendingAllocation {
     host: usize,
     generation: u64,
     purpose: Purpose,
     search: AddressSearch,
-    since: Instant,
+    started: Instant,
 }
 
 /// A host's attempt to give an address up to another one.
 #[derive(Debug)]
-pub struct Surrender {
+pub struct PendingHandover {
     host: usize,
     generation: u64,
     request: AddressReleaseRequest,
-    since: Instant,
-    search: Box<Search>,
+    started: Instant,
+    search: Box<PendingAllocation>,
 }
 
 /// A request for a container in the first network.
-pub fn container(name: impl Into<String>) -> EndpointRequest {
+pub fn container_request(name: impl Into<String>) -> EndpointRequest {
     let name = name.into();
     EndpointRequest {
-        network: BLUE.into(),
+        network: DEFAULT_NETWORK.into(),
         netns: NetnsRef::Name(name.clone()),
         name,
         interface: "eth0".into(),
@@ -82,67 +82,71 @@ pub fn container(name: impl Into<String>) -> EndpointRequest {
     }
 }
 
-impl World {
-    /// Starts a container. It has an address once the events say so; what fails is in [`World::failed`].
+impl Simulation {
+    /// Starts a container. It has an address once the events say so; what fails is in [`Simulation::failed_allocations`].
     pub fn attach(&mut self, host: usize, request: EndpointRequest) {
-        self.seek(host, Purpose::Container(request));
+        self.start_search(host, Purpose::Container(request));
     }
 
     /// Keeps an address of the first network on a host.
     pub fn reserve(&mut self, host: usize, address: Option<IpAddr>, owner: &str) {
         let address = address.map_or(RequestedAddress::Any(None), RequestedAddress::Specific);
-        self.seek(
+        self.start_search(
             host,
             Purpose::Reservation(ReservationRequest {
-                network: BLUE.into(),
+                network: DEFAULT_NETWORK.into(),
                 address,
                 owner: owner.into(),
             }),
         );
     }
 
-    fn seek(&mut self, host: usize, purpose: Purpose) {
-        let search = Box::new(Search {
+    fn start_search(&mut self, host: usize, purpose: Purpose) {
+        let search = Box::new(PendingAllocation {
             host,
             generation: self.hosts[host].generation,
             purpose,
             search: AddressSearch::default(),
-            since: self.now,
+            started: self.now,
         });
-        self.search(search);
+        self.continue_search(search);
     }
 
     /// Starts a container on each host that has none, and waits until all have addresses.
     pub fn attach_everywhere(&mut self) {
         for host in 0..self.hosts.len() {
-            self.attach(host, container(format!("web-{host}")));
+            self.attach(host, container_request(format!("web-{host}")));
         }
-        let all = |world: &mut Self| world.hosts.iter().all(|host| !host.containers.is_empty());
+        let all = |sim: &mut Self| sim.hosts.iter().all(|host| !host.containers.is_empty());
         let attached = self.run_until(seconds(120), ms(100), all);
-        assert!(attached, "all have a container: {:?}", self.failed);
+        assert!(
+            attached,
+            "all have a container: {:?}",
+            self.failed_allocations
+        );
     }
 
-    pub(crate) fn search(&mut self, mut search: Box<Search>) {
+    pub(crate) fn continue_search(&mut self, mut search: Box<PendingAllocation>) {
         let (now, number) = (self.now, search.host);
         let host = &mut self.hosts[number];
         if host.generation != search.generation {
-            return self.fail(&search, "the agent has started anew");
+            return self.fail_search(&search, "the agent has started anew");
         }
-        let Some(member) = &mut host.member else {
-            return self.fail(&search, "the agent is down");
+        let Some(machine) = &mut host.machine else {
+            return self.fail_search(&search, "the agent is down");
         };
         let rested = search.search.reuse_quarantined;
         let attempt = match &search.purpose {
             Purpose::Container(request) => {
-                let attached = member.attach(request.clone(), rested, now, &mut self.rng);
+                let attached = machine.attach(request.clone(), rested, now, &mut self.rng);
                 attached.map(|endpoint| {
                     host.containers.insert((endpoint.vni, endpoint.name));
                 })
             }
-            Purpose::Reservation(request) => match member.reserve(request.clone(), rested, now) {
+            Purpose::Reservation(request) => match machine.reserve(request.clone(), rested, now) {
                 Ok(_) => {
-                    let kept = member.endpoints().reservations().cloned();
-                    host.disk.reservations = kept.collect();
+                    let reserved = machine.endpoints().reservations().cloned();
+                    host.disk.reservations = reserved.collect();
                     Ok(())
                 }
                 Err(error) => Err(error.into()),
@@ -150,153 +154,176 @@ impl World {
         };
         let command = match attempt {
             Ok(()) => {
-                self.hold_addresses(number);
-                return self.act(number);
+                self.update_address_holders(number);
+                return self.process_actions(number);
             }
             Err(NodeAttachError::Endpoint(EndpointError::LeaseNeeded { command, .. })) => *command,
-            Err(error) => return self.fail(&search, &error.to_string()),
+            Err(error) => return self.fail_search(&search, &error.to_string()),
         };
-        if now.since(search.since) > SEARCH {
-            return self.fail(&search, "no address in time");
+        if now.since(search.started) > SEARCH_TIMEOUT {
+            return self.fail_search(&search, "no address in time");
         }
         search.generation = host.generation;
-        self.propose(number, command, Then::Search(search));
+        self.propose(number, command, Continuation::Search(search));
     }
 
-    fn fail(&mut self, search: &Search, why: &str) {
+    fn fail_search(&mut self, search: &PendingAllocation, reason: &str) {
         let name = match &search.purpose {
             Purpose::Container(request) => request.name.clone(),
             Purpose::Reservation(request) => request.owner.clone(),
         };
-        self.failed.push((search.host, name, why.to_owned()));
+        self.failed_allocations
+            .push((search.host, name, reason.to_owned()));
     }
 
-    pub(crate) fn decided(&mut self, proposal: Proposal, outcome: Result<CommandOutcome, Unheard>) {
+    pub(crate) fn handle_proposal_result(
+        &mut self,
+        proposal: Proposal,
+        outcome: Result<CommandOutcome, ProposalError>,
+    ) {
         let Proposal {
             from,
             command,
-            then,
+            continuation,
         } = proposal;
-        self.pull(from, Duration::ZERO);
-        match then {
-            Then::Lease => {}
-            Then::Search(search) => self.go_on(search, &command, outcome),
-            Then::Surrender(surrender) => match outcome {
+        self.schedule_pull(from, Duration::ZERO);
+        match continuation {
+            Continuation::Lease => {}
+            Continuation::Search(search) => self.handle_lease_result(search, &command, outcome),
+            Continuation::Handover(handover) => match outcome {
                 Ok(_) if matches!(command, Command::ReturnBlock { .. }) => {
-                    self.answer(*surrender, true);
+                    self.send_handover_response(*handover, true);
                 }
-                Ok(_) => self.push(ms(50), Event::Surrender(surrender)),
-                Err(_) => self.answer(*surrender, false),
+                Ok(_) => self.schedule(ms(50), Event::Handover(handover)),
+                Err(_) => self.send_handover_response(*handover, false),
             },
         }
     }
 
-    fn go_on(
+    fn handle_lease_result(
         &mut self,
-        mut search: Box<Search>,
+        mut search: Box<PendingAllocation>,
         command: &Command,
-        outcome: Result<CommandOutcome, Unheard>,
+        outcome: Result<CommandOutcome, ProposalError>,
     ) {
-        let refusal = match outcome {
-            Ok(_) => return self.push(ms(20), Event::Search(search)),
-            Err(Unheard::Undecided) => return self.push(seconds(1), Event::Search(search)),
-            Err(Unheard::Refused(refusal)) => *refusal,
+        let error = match outcome {
+            Ok(_) => return self.schedule(ms(20), Event::Search(search)),
+            Err(ProposalError::Undecided) => {
+                return self.schedule(seconds(1), Event::Search(search));
+            }
+            Err(ProposalError::Rejected(error)) => *error,
         };
-        let LogCommandError::Block(refusal) = refusal else {
-            return self.fail(&search, &refusal.to_string());
+        let LogCommandError::Block(error) = error else {
+            return self.fail_search(&search, &error.to_string());
         };
-        let Some(member) = &self.hosts[search.host].member else {
-            return self.fail(&search, "the agent is down");
+        let Some(machine) = &self.hosts[search.host].machine else {
+            return self.fail_search(&search, "the agent is down");
         };
-        match search.search.on_lease_rejected(member, command, &refusal) {
-            SearchStep::Retry => self.search(search),
-            SearchStep::WaitForView => self.push(ms(250), Event::Search(search)),
-            SearchStep::QueryNode { node, request, .. } => match self.number_of(&node) {
+        match search.search.on_lease_rejected(machine, command, &error) {
+            SearchStep::Retry => self.continue_search(search),
+            SearchStep::WaitForView => self.schedule(ms(250), Event::Search(search)),
+            SearchStep::QueryNode { node, request, .. } => match self.host_by_id(&node) {
                 Some(to) => {
-                    let delay = self.weather.carry(300, &mut self.rng);
-                    self.push(
+                    let delay = self.conditions.sample_tcp_delay(300, &mut self.rng);
+                    self.schedule(
                         delay,
-                        Event::Ask {
+                        Event::AddressRequested {
                             search,
                             to,
                             request,
                         },
                     );
                 }
-                None => self.fail(&search, "a node that is unknown has the address"),
+                None => self.fail_search(&search, "a node that is unknown has the address"),
             },
-            SearchStep::Exhausted => self.fail(&search, &refusal.to_string()),
+            SearchStep::Exhausted => self.fail_search(&search, &error.to_string()),
         }
     }
 
-    pub(crate) fn asked(&mut self, search: Box<Search>, to: usize, request: AddressReleaseRequest) {
+    pub(crate) fn handle_address_request(
+        &mut self,
+        search: Box<PendingAllocation>,
+        to: usize,
+        request: AddressReleaseRequest,
+    ) {
         let host = &self.hosts[to];
-        let surrender = Surrender {
+        let handover = PendingHandover {
             host: to,
             generation: host.generation,
             request,
-            since: self.now,
+            started: self.now,
             search,
         };
-        match host.member.is_some() && self.reach(surrender.search.host, to) {
-            true => self.surrender(Box::new(surrender)),
-            false => self.answer(surrender, false),
+        match host.machine.is_some() && self.can_reach(handover.search.host, to) {
+            true => self.continue_handover(Box::new(handover)),
+            false => self.send_handover_response(handover, false),
         }
     }
 
-    pub(crate) fn surrender(&mut self, surrender: Box<Surrender>) {
-        let (now, number) = (self.now, surrender.host);
+    pub(crate) fn continue_handover(&mut self, handover: Box<PendingHandover>) {
+        let (now, number) = (self.now, handover.host);
         let host = &mut self.hosts[number];
-        let has_let_go = host.applied >= host.wanted;
-        let same = host.generation == surrender.generation;
-        let Some(member) = host.member.as_mut().filter(|_| same) else {
-            return self.answer(*surrender, false);
+        let is_kernel_current = host.applied_attempt >= host.desired_attempt;
+        let same = host.generation == handover.generation;
+        let Some(machine) = host.machine.as_mut().filter(|_| same) else {
+            return self.send_handover_response(*handover, false);
         };
-        let command = match has_let_go {
-            true => member.yield_address(&surrender.request, true, now),
+        let command = match is_kernel_current {
+            true => machine.yield_address(&handover.request, true, now),
             false => None,
         };
         match command {
-            Some(command) => self.propose(number, command, Then::Surrender(surrender)),
-            None if now.since(surrender.since) < ASK
-                && member.can_yield_address(&surrender.request, true, now + PROPAGATION_DELAY) =>
+            Some(command) => self.propose(number, command, Continuation::Handover(handover)),
+            None if now.since(handover.started) < HANDOVER_TIMEOUT
+                && machine.can_yield_address(&handover.request, true, now + PROPAGATION_DELAY) =>
             {
-                self.push(ms(250), Event::Surrender(surrender));
+                self.schedule(ms(250), Event::Handover(handover));
             }
-            None => self.answer(*surrender, false),
+            None => self.send_handover_response(*handover, false),
         }
     }
 
-    fn answer(&mut self, surrender: Surrender, given: bool) {
-        let by = self.hosts[surrender.host].id;
-        let delay = self.weather.carry(300, &mut self.rng);
-        let search = surrender.search;
-        self.push(delay, Event::Given { search, by, given });
+    fn send_handover_response(&mut self, handover: PendingHandover, given: bool) {
+        let by = self.hosts[handover.host].id;
+        let delay = self.conditions.sample_tcp_delay(300, &mut self.rng);
+        let search = handover.search;
+        self.schedule(delay, Event::HandoverResponse { search, by, given });
     }
 
-    pub(crate) fn given(&mut self, mut search: Box<Search>, by: NodeId, given: bool) {
+    pub(crate) fn handle_handover_response(
+        &mut self,
+        mut search: Box<PendingAllocation>,
+        by: NodeId,
+        given: bool,
+    ) {
         search.search.on_response(by, given);
-        self.search(search);
+        self.continue_search(search);
     }
 
-    pub(crate) fn look_at_leases(&mut self, number: usize, generation: u64) {
+    pub(crate) fn poll_leases(&mut self, number: usize, generation: u64) {
         let now = self.now;
         let host = &mut self.hosts[number];
-        let has_let_go = host.applied >= host.wanted;
-        let Some(member) = host
-            .member
+        let is_kernel_current = host.applied_attempt >= host.desired_attempt;
+        let Some(machine) = host
+            .machine
             .as_mut()
             .filter(|_| host.generation == generation)
         else {
             return;
         };
-        let due = has_let_go.then(|| member.next_lease_command(now)).flatten();
+        let due = is_kernel_current
+            .then(|| machine.next_lease_command(now))
+            .flatten();
         // Several changes follow each other closely.
-        let next = if due.is_some() { ms(200) } else { LOOK };
+        let next = if due.is_some() {
+            ms(200)
+        } else {
+            LEASE_POLL_INTERVAL
+        };
         if let Some(command) = due {
-            self.propose(number, command, Then::Lease);
+            self.propose(number, command, Continuation::Lease);
         }
-        self.push(next, Event::Look(number, generation));
+        self.schedule(next, Event::PollLeases(number, generation));
     }
 
     /// A host leaves the cluster in order: its containers end, and its agent with them.
@@ -304,10 +331,10 @@ impl World {
         let now = self.now;
         let host = &mut self.hosts[number];
         let node = host.id;
-        if let Some(member) = &mut host.member {
-            member.leave(now);
+        if let Some(machine) = &mut host.machine {
+            machine.leave(now);
         }
-        self.act(number);
+        self.process_actions(number);
         let clock = self.clock();
         let prepared = prepare(self.cluster(), Command::Leave { node }, &Default::default());
         let Ok(PreparedCommand::Write(commands)) = prepared else {
@@ -316,53 +343,59 @@ impl World {
         // The kernel lets go before others get the addresses: who has heard of the leave takes nothing from it.
         self.lose_power(number);
         commands.into_iter().for_each(|command| {
-            self.decide(command);
+            self.commit(command);
         });
     }
 
     /// Ends all reservations of a host.
-    pub fn release_all(&mut self, number: usize) {
+    pub fn release_reservations(&mut self, number: usize) {
         let host = &mut self.hosts[number];
         host.disk.reservations.clear();
-        if let Some(member) = &mut host.member {
-            let kept: Vec<_> = member.endpoints().reservations().cloned().collect();
-            for kept in kept {
-                let ended = member.unreserve(BLUE, kept.address);
-                ended.expect("it was kept");
+        if let Some(machine) = &mut host.machine {
+            let reserved: Vec<_> = machine.endpoints().reservations().cloned().collect();
+            for reserved in reserved {
+                let released = machine.unreserve(DEFAULT_NETWORK, reserved.address);
+                released.expect("it was kept");
             }
         }
     }
 
     /// The addresses of a network that containers have, and their hosts.
     pub fn addresses(&self, vni: Vni) -> impl Iterator<Item = (usize, IpAddr)> {
-        let of = self.holders.iter().filter(move |((of, _), _)| *of == vni);
+        let of = self
+            .address_holders
+            .iter()
+            .filter(move |((of, _), _)| *of == vni);
         of.map(|((_, address), host)| (*host, *address))
     }
 
     /// A container ends without a word, and its network namespace with it.
-    pub fn end_container(&mut self, number: usize, vni: Vni, name: &str) {
+    pub fn stop_container(&mut self, number: usize, vni: Vni, name: &str) {
         let host = &mut self.hosts[number];
         host.containers.remove(&(vni, name.to_owned()));
-        if host.member.is_some() {
-            self.push(seconds(3), Event::Ended(number, vni, name.to_owned()));
+        if host.machine.is_some() {
+            self.schedule(
+                seconds(3),
+                Event::ContainerExited(number, vni, name.to_owned()),
+            );
         }
     }
 
-    pub(crate) fn ended(&mut self, number: usize, vni: Vni, name: &str) {
+    pub(crate) fn handle_container_exit(&mut self, number: usize, vni: Vni, name: &str) {
         let now = self.now;
         let host = &mut self.hosts[number];
         if host.containers.contains(&(vni, name.to_owned())) {
             return;
         }
-        let Some(member) = &mut host.member else {
+        let Some(machine) = &mut host.machine else {
             return;
         };
-        let network = member.view().networks.get(&vni);
+        let network = machine.view().networks.get(&vni);
         if let Some(network) = network.map(|network| network.name.to_string()) {
             // It may have been detached already.
-            let _gone = member.detach(&network, name, now, &mut self.rng);
+            let _ignored = machine.detach(&network, name, now, &mut self.rng);
         }
-        self.act(number);
+        self.process_actions(number);
     }
 
     /// Notes whose containers have which addresses: those of the kernel, and those that an agent has given.
@@ -370,35 +403,36 @@ impl World {
     /// # Panics
     ///
     /// If an address is given that another host still uses.
-    pub(crate) fn hold_addresses(&mut self, number: usize) {
+    pub(crate) fn update_address_holders(&mut self, number: usize) {
         let host = &self.hosts[number];
         let given = host
-            .member
+            .machine
             .iter()
-            .flat_map(|member| member.endpoints().iter());
+            .flat_map(|machine| machine.endpoints().iter());
         let given = given.flat_map(|endpoint| {
             let addresses = endpoint.addresses.iter();
             addresses.map(move |(ip, _)| (endpoint.vni, *ip))
         });
-        let has: std::collections::BTreeSet<_> = host.kernel.local().chain(given).collect();
-        self.holders
-            .retain(|address, holder| *holder != number || has.contains(address));
-        for address in has {
-            let holder = *self.holders.entry(address).or_insert(number);
-            if holder != number && self.is_shut_out(number) {
+        let in_use: std::collections::BTreeSet<_> =
+            host.kernel.local_addresses().chain(given).collect();
+        self.address_holders
+            .retain(|address, holder| *holder != number || in_use.contains(address));
+        for address in in_use {
+            let holder = *self.address_holders.entry(address).or_insert(number);
+            if holder != number && self.is_locked_out(number) {
                 continue;
             }
             assert!(
-                holder == number || self.is_shut_out(holder),
+                holder == number || self.is_locked_out(holder),
                 "{}: {address:?} is given on host {number}, and host {holder} still has it",
                 self.now
             );
-            self.holders.insert(address, number);
+            self.address_holders.insert(address, number);
         }
     }
 
     /// Whether a host that was put out knows no epoch that is in use: nobody takes anything from it.
-    fn is_shut_out(&self, number: usize) -> bool {
+    fn is_locked_out(&self, number: usize) -> bool {
         let host = &self.hosts[number];
         let epochs = self.cluster().epochs();
         let present = self
@@ -406,8 +440,8 @@ impl World {
             .member_list()
             .present_member(&host.id)
             .is_ok();
-        let view = match &host.member {
-            Some(member) => Some(member.view()),
+        let view = match &host.machine {
+            Some(machine) => Some(machine.view()),
             None => host.disk.view.as_ref(),
         };
         let known = view.map_or(0, |view| view.epochs.current.number);

@@ -2,11 +2,12 @@
 //! real keys; the managers' commands are applied to the real log. Models are the clock, the network, the kernels and the
 //! managers' consensus. Two runs with one seed are the same run.
 //!
-//! While it runs, [`World`] holds the nodes to their promises: no address is used twice, no key is sent under twice, no
-//! packet between nodes that are well is lost, and managers have the same state of the same log. [`World::settle`] waits until
+//! While it runs, [`Simulation`] holds the nodes to their promises: no address is used twice, no key is sent under twice, no
+//! packet between nodes that are well is lost, and managers have the same state of the same log. [`Simulation::settle`] waits until
 //! traffic and names lead to the living.
 
 mod check;
+mod conditions;
 mod host;
 pub mod kernel;
 mod leases;
@@ -15,15 +16,14 @@ mod losses;
 mod managers;
 mod measure;
 mod report;
-mod weather;
+mod simulation;
 mod wire;
-mod world;
 
-pub use check::Fate;
+pub use check::FrameVerdict;
+pub use conditions::{NetworkConditions, ms, seconds};
 pub use host::{Host, Traffic};
-pub use leases::container;
+pub use leases::container_request;
 pub use managers::Managers;
-pub use measure::{gossip, rotation};
+pub use measure::{measure_gossip, measure_rotation};
 pub use report::{GossipReport, RotationReport};
-pub use weather::{Weather, ms, seconds};
-pub use world::{BLUE, Lost, World, network};
+pub use simulation::{DEFAULT_NETWORK, LostPacket, Simulation, network_request};

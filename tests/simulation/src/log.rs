@@ -19,147 +19,151 @@ use overlay_core::{
 use rand::RngExt as _;
 
 use crate::{
-    managers::Unheard,
-    weather::{ms, seconds},
-    world::{Event, Proposal, Then, World},
+    conditions::{ms, seconds},
+    managers::ProposalError,
+    simulation::{Continuation, Event, Proposal, Simulation},
 };
 
 /// The time between two looks of the managers at what is due.
-pub(crate) const TICK: Duration = ms(200);
+pub(crate) const TICK_INTERVAL: Duration = ms(200);
 /// How long after its start a leader counts silent nodes as alive.
-const UNHEARD: Duration = seconds(15);
+const LEADER_GRACE_PERIOD: Duration = seconds(15);
 
-impl World {
+impl Simulation {
     /// An operator's command, which must be carried out.
-    pub fn decide(&mut self, command: Command) -> CommandOutcome {
+    pub fn commit(&mut self, command: Command) -> CommandOutcome {
         let text = format!("{command:?}");
-        let outcome = self.write(command);
-        outcome.unwrap_or_else(|refusal| panic!("{text}: {refusal}"))
+        let outcome = self.try_commit(command);
+        outcome.unwrap_or_else(|error| panic!("{text}: {error}"))
     }
 
-    pub(crate) fn write(&mut self, command: Command) -> Result<CommandOutcome, LogCommandError> {
-        let outcome = self.managers.decide(self.clock(), command);
-        self.announce();
+    pub(crate) fn try_commit(
+        &mut self,
+        command: Command,
+    ) -> Result<CommandOutcome, LogCommandError> {
+        let outcome = self.managers.commit(self.clock(), command);
+        self.notify_log_change();
         outcome
     }
 
     /// All that are up hear of a change of the log soon.
-    pub(crate) fn announce(&mut self) {
+    pub(crate) fn notify_log_change(&mut self) {
         for number in 0..self.hosts.len() {
             let id = self.hosts[number].id;
             if self.managers.state_of(&id).is_some() {
-                let delay = self.weather.delay(&mut self.rng);
-                self.push(delay, Event::CatchUp(number));
+                let delay = self.conditions.sample_delay(&mut self.rng);
+                self.schedule(delay, Event::CatchUp(number));
             }
-            self.pull(number, Duration::ZERO);
+            self.schedule_pull(number, Duration::ZERO);
         }
     }
 
     /// Lets an agent look at the log.
     pub fn pull_now(&mut self, number: usize) {
-        self.pull(number, Duration::ZERO);
+        self.schedule_pull(number, Duration::ZERO);
     }
 
     /// An agent looks at the log soon, unless it does already.
-    pub(crate) fn pull(&mut self, number: usize, after: Duration) {
+    pub(crate) fn schedule_pull(&mut self, number: usize, after: Duration) {
         let host = &mut self.hosts[number];
-        if host.member.is_some() && !host.pulling && !host.deaf {
+        if host.machine.is_some() && !host.pulling && !host.ignores_log {
             host.pulling = true;
             let delay = host.log_delay + after;
-            let delay = delay + self.weather.carry(300, &mut self.rng) * 2;
-            self.push(delay, Event::Pull(number));
+            let delay = delay + self.conditions.sample_tcp_delay(300, &mut self.rng) * 2;
+            self.schedule(delay, Event::PullView(number));
         }
     }
 
     /// A manager that this host reaches: itself if it is one, else any.
-    pub(crate) fn manager_for(&mut self, number: usize) -> Option<NodeId> {
+    pub(crate) fn reachable_manager(&mut self, number: usize) -> Option<NodeId> {
         let host = &self.hosts[number];
         if self.managers.state_of(&host.id).is_some() {
             return Some(host.id);
         }
-        let managers = self.managers.all().filter_map(|id| self.number_of(id));
+        let managers = self.managers.ids().filter_map(|id| self.host_by_id(id));
         let reached = managers.filter(|manager| {
-            self.hosts[*manager].member.is_some() && self.reach(number, *manager)
+            self.hosts[*manager].machine.is_some() && self.can_reach(number, *manager)
         });
         let reached: Vec<_> = reached.collect();
         let any = (!reached.is_empty()).then(|| self.rng.random_range(0..reached.len()));
         any.map(|any| self.hosts[reached[any]].id)
     }
 
-    pub(crate) fn see_log(&mut self, number: usize) {
+    pub(crate) fn pull_view(&mut self, number: usize) {
         self.hosts[number].pulling = false;
-        if self.hosts[number].deaf || self.hosts[number].member.is_none() {
+        if self.hosts[number].ignores_log || self.hosts[number].machine.is_none() {
             return;
         }
-        let Some(manager) = self.manager_for(number) else {
-            return self.pull(number, seconds(1));
+        let Some(manager) = self.reachable_manager(number) else {
+            return self.schedule_pull(number, seconds(1));
         };
         let (now, id) = (self.now, self.hosts[number].id);
-        let Some(member) = &mut self.hosts[number].member else {
+        let Some(machine) = &mut self.hosts[number].machine else {
             return;
         };
-        let have = member.view().version;
+        let current_version = machine.view().version;
         let Some(state) = self.managers.state_of(&manager) else {
             return;
         };
         let newest = self.managers.cluster().version();
-        let seen = match state.view_update(&id, Some(have)) {
-            Ok(update) => match member.update_view(update, now, &mut self.rng) {
+        let seen = match state.view_update(&id, Some(current_version)) {
+            Ok(update) => match machine.update_view(update, now, &mut self.rng) {
                 Err(ViewUpdateError::Gap { .. }) => {
-                    let whole = state.view_update(&id, None).expect("it takes part");
-                    member.update_view(whole, now, &mut self.rng).is_ok()
+                    let full_view = state.view_update(&id, None).expect("it takes part");
+                    machine.update_view(full_view, now, &mut self.rng).is_ok()
                 }
-                taken => taken.is_ok(),
+                result => result.is_ok(),
             },
             Err(_) => {
-                if state.version() >= have {
-                    member.handle_removal(now, &mut self.rng);
+                if state.version() >= current_version {
+                    machine.handle_removal(now, &mut self.rng);
                 }
                 true
             }
         };
-        let lags = !seen || member.view().version < newest && member.view().peers.contains_key(&id);
-        self.act(number);
+        let lags =
+            !seen || machine.view().version < newest && machine.view().peers.contains_key(&id);
+        self.process_actions(number);
         if lags {
-            self.pull(number, ms(100));
+            self.schedule_pull(number, ms(100));
         }
     }
 
-    pub(crate) fn see_secrets(&mut self, number: usize, name: EpochName) {
-        let manager = self.manager_for(number);
+    pub(crate) fn pull_secrets(&mut self, number: usize, name: EpochName) {
+        let manager = self.reachable_manager(number);
         let (now, id) = (self.now, self.hosts[number].id);
         let state = manager.and_then(|manager| self.managers.state_of(&manager));
         let secrets = state.and_then(|state| state.secrets(&id, name).ok().cloned());
         let host = &mut self.hosts[number];
-        let Some(member) = &mut host.member else {
+        let Some(machine) = &mut host.machine else {
             return;
         };
         match secrets {
             Some(secrets) => {
-                host.secrets.remove(&name);
-                let taken = member.handle_secrets(name, secrets, now, &mut self.rng);
-                taken.expect("the managers give the secrets that they name");
-                self.act(number);
+                host.pending_secrets.remove(&name);
+                let result = machine.handle_secrets(name, secrets, now, &mut self.rng);
+                result.expect("the managers give the secrets that they name");
+                self.process_actions(number);
             }
-            None if member.view().epochs.live.contains(&name) => {
-                self.push(seconds(1), Event::Secrets(number, name));
+            None if machine.view().epochs.live.contains(&name) => {
+                self.schedule(seconds(1), Event::PullSecrets(number, name));
             }
             None => {
-                host.secrets.remove(&name);
+                host.pending_secrets.remove(&name);
             }
         }
     }
 
     /// Whether more than half of the managers reach each other, and who leads them.
-    pub(crate) fn elect(&mut self) -> Option<usize> {
+    pub(crate) fn elect_leader(&mut self) -> Option<usize> {
         let managers: Vec<usize> = {
             let roster = self.cluster().member_list().managers();
-            roster.filter_map(|(id, _)| self.number_of(id)).collect()
+            roster.filter_map(|(id, _)| self.host_by_id(id)).collect()
         };
         let votes = |this: &Self| {
             let up = managers.iter().copied().filter(|number| {
                 let host = &this.hosts[*number];
-                host.member.is_some() && host.side == 0
+                host.machine.is_some() && host.partition == 0
             });
             up.collect::<Vec<_>>()
         };
@@ -167,11 +171,11 @@ impl World {
         if up.len() * 2 <= managers.len() {
             return None;
         }
-        let leads = self
+        let leader_host = self
             .managers
             .leader
-            .and_then(|leader| self.number_of(&leader));
-        if let Some(leader) = leads.filter(|leader| up.contains(leader)) {
+            .and_then(|leader| self.host_by_id(&leader));
+        if let Some(leader) = leader_host.filter(|leader| up.contains(leader)) {
             return Some(leader);
         }
         let next = up[self.rng.random_range(0..up.len())];
@@ -184,7 +188,7 @@ impl World {
     }
 
     pub(crate) fn tick(&mut self) {
-        self.push(TICK, Event::Tick);
+        self.schedule(TICK_INTERVAL, Event::Tick);
         let managers: BTreeSet<NodeId> = self
             .cluster()
             .member_list()
@@ -192,30 +196,30 @@ impl World {
             .map(|(id, _)| *id)
             .collect();
         for id in &managers {
-            let up = self.number_of(id).filter(|number| {
+            let up = self.host_by_id(id).filter(|number| {
                 let host = &self.hosts[*number];
-                host.member.is_some() && host.side == 0
+                host.machine.is_some() && host.partition == 0
             });
             if up.is_some() {
                 self.managers.catch_up(id);
             }
         }
-        self.managers.tidy(|id| managers.contains(id));
-        if let Some(leader) = self.elect()
-            && let Some(step) = self.due_rotation(leader)
+        self.managers.compact(|id| managers.contains(id));
+        if let Some(leader) = self.elect_leader()
+            && let Some(step) = self.next_rotation_step(leader)
         {
-            self.rotate_by(step);
+            self.apply_rotation_step(step);
         }
     }
 
-    pub(crate) fn due_rotation(&self, leader: usize) -> Option<schedule::RotationStep> {
+    pub(crate) fn next_rotation_step(&self, leader: usize) -> Option<schedule::RotationStep> {
         let host = &self.hosts[leader];
-        let member = host.member.as_ref()?;
-        let heard = self.now.since(host.well_since) >= UNHEARD;
+        let member = host.machine.as_ref()?;
+        let grace_elapsed = self.now.since(host.healthy_since) >= LEADER_GRACE_PERIOD;
         let up = member.gossip().membership();
         let roster = self.cluster().member_list().iter();
         let present = roster.filter(|(_, member)| member.is_present());
-        let live = present.filter(|(id, _)| !heard || **id == host.id || up.is_up(**id));
+        let live = present.filter(|(id, _)| !grace_elapsed || **id == host.id || up.is_up(**id));
         let live = live.map(|(_, member)| member.index).collect();
         let step = schedule::next_step(&schedule::ScheduleInput {
             epochs: self.cluster().epochs(),
@@ -226,9 +230,9 @@ impl World {
         (!matches!(step, schedule::RotationStep::Wait { .. })).then_some(step)
     }
 
-    pub(crate) fn rotate_by(&mut self, step: schedule::RotationStep) {
+    pub(crate) fn apply_rotation_step(&mut self, step: schedule::RotationStep) {
         let command = match step {
-            schedule::RotationStep::Stage(reason) => self.next_epoch(reason),
+            schedule::RotationStep::Stage(reason) => self.stage_epoch_command(reason),
             schedule::RotationStep::Activate(expected, readiness) => Command::ActivateEpoch {
                 expected,
                 readiness,
@@ -236,11 +240,11 @@ impl World {
             schedule::RotationStep::Retire(expected) => Command::RetireEpoch { expected },
             schedule::RotationStep::Wait { .. } => return,
         };
-        self.steps.push((self.clock(), step));
-        self.decide(command);
+        self.rotation_steps.push((self.clock(), step));
+        self.commit(command);
     }
 
-    pub(crate) fn next_epoch(&mut self, reason: RotationReason) -> Command {
+    pub(crate) fn stage_epoch_command(&mut self, reason: RotationReason) -> Command {
         let expected = self.cluster().epochs().current();
         let secrets = EpochSecrets::random(&mut self.rng);
         let name = secrets.name(expected.incarnation, expected.number + 1);
@@ -252,40 +256,47 @@ impl World {
     }
 
     /// Sends a proposal to the managers.
-    pub(crate) fn propose(&mut self, from: usize, command: Command, then: Then) {
-        let delay = self.weather.carry(300, &mut self.rng);
+    pub(crate) fn propose(&mut self, from: usize, command: Command, continuation: Continuation) {
+        let delay = self.conditions.sample_tcp_delay(300, &mut self.rng);
         let proposal = Box::new(Proposal {
             from,
             command,
-            then,
+            continuation,
         });
-        self.push(delay, Event::Propose(proposal));
+        self.schedule(delay, Event::Propose(proposal));
     }
 
-    pub(crate) fn propose_now(&mut self, proposal: &Proposal) -> Result<CommandOutcome, Unheard> {
-        let reached =
-            self.manager_for(proposal.from).is_some() && self.hosts[proposal.from].side == 0;
-        let Some(leader) = self.elect().filter(|_| reached) else {
-            return Err(Unheard::Undecided);
+    pub(crate) fn handle_proposal(
+        &mut self,
+        proposal: &Proposal,
+    ) -> Result<CommandOutcome, ProposalError> {
+        let reached = self.reachable_manager(proposal.from).is_some()
+            && self.hosts[proposal.from].partition == 0;
+        let Some(leader) = self.elect_leader().filter(|_| reached) else {
+            return Err(ProposalError::Undecided);
         };
-        let used = match (&proposal.command, &self.hosts[leader].member) {
-            (Command::LeaseBlock { network, .. }, Some(member)) => member.used_addresses(*network),
+        let used_addresses = match (&proposal.command, &self.hosts[leader].machine) {
+            (Command::LeaseBlock { network, .. }, Some(machine)) => {
+                machine.used_addresses(*network)
+            }
             _ => BTreeSet::new(),
         };
-        let heard = GossipObservations {
-            used_addresses: used,
+        let observed = GossipObservations {
+            used_addresses,
             live_nodes: None,
         };
-        let refused = |refusal| Err(Unheard::Refused(Box::new(refusal)));
-        let prepared = match prepare(self.cluster(), proposal.command.clone(), &heard) {
+        let rejected = |error| Err(ProposalError::Rejected(Box::new(error)));
+        let prepared = match prepare(self.cluster(), proposal.command.clone(), &observed) {
             Ok(prepared) => prepared,
             Err(unprepared) => {
                 if unprepared.needs_rotation
                     && self.cluster().epochs().phase() == RotationPhase::Stable
                 {
-                    self.rotate_by(schedule::RotationStep::Stage(RotationReason::Operator));
+                    self.apply_rotation_step(schedule::RotationStep::Stage(
+                        RotationReason::Operator,
+                    ));
                 }
-                return refused(unprepared.error);
+                return rejected(unprepared.error);
             }
         };
         let commands = match prepared {
@@ -295,19 +306,19 @@ impl World {
         let mut outcome = CommandOutcome::Done;
         let several = commands.len() > 1;
         for command in commands {
-            if several && self.chance(self.weather.loss / 10.0) {
+            if several && self.chance(self.conditions.loss / 10.0) {
                 // The leader dies between two commands.
                 self.kill(leader);
-                return Err(Unheard::Undecided);
+                return Err(ProposalError::Undecided);
             }
-            outcome = match self.write(command) {
+            outcome = match self.try_commit(command) {
                 Ok(outcome) => outcome,
-                Err(refusal) => return refused(refusal),
+                Err(error) => return rejected(error),
             };
         }
         // The answer may not come back.
-        if self.chance(self.weather.loss / 10.0) {
-            return Err(Unheard::Undecided);
+        if self.chance(self.conditions.loss / 10.0) {
+            return Err(ProposalError::Undecided);
         }
         Ok(outcome)
     }
@@ -315,7 +326,7 @@ impl World {
     /// Begins a rotation, as an operator does.
     pub fn request_rotation(&mut self) {
         if self.cluster().epochs().phase() == RotationPhase::Stable {
-            self.rotate_by(schedule::RotationStep::Stage(RotationReason::Operator));
+            self.apply_rotation_step(schedule::RotationStep::Stage(RotationReason::Operator));
         }
     }
 
@@ -323,12 +334,12 @@ impl World {
     pub fn rotate(&mut self) {
         let before = self.cluster().epochs().newest();
         self.request_rotation();
-        let ended = self.run_until(seconds(600), ms(100), |world| {
-            let epochs = world.cluster().epochs();
+        let finished = self.run_until(seconds(600), ms(100), |sim| {
+            let epochs = sim.cluster().epochs();
             epochs.phase() == RotationPhase::Stable && epochs.current().number > before
         });
         assert!(
-            ended,
+            finished,
             "a rotation ends: {:?}",
             self.cluster().epochs().phase()
         );
@@ -342,8 +353,8 @@ impl World {
             .cluster()
             .tokens()
             .regenerate(clock, &mut self.rng);
-        self.hosts[number].deaf = true;
+        self.hosts[number].ignores_log = true;
         let node = self.hosts[number].id;
-        self.decide(Command::Evict { node, tokens });
+        self.commit(Command::Evict { node, tokens });
     }
 }

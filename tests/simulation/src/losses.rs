@@ -7,75 +7,79 @@ use overlay_ebpf::abi::{PeerIndex, Vni};
 use rand::RngExt as _;
 
 use crate::{
-    kernel::Change,
-    weather::{ms, seconds},
-    world::{Event, Lost, World},
+    conditions::{ms, seconds},
+    kernel::SlotChange,
+    simulation::{Event, LostPacket, Simulation},
 };
 
 /// An agent that was cut off or dead counts as well so long after.
-const CONVALESCENCE: Duration = seconds(20);
+const RECOVERY_PERIOD: Duration = seconds(20);
 
-impl World {
+impl Simulation {
     pub(crate) fn apply_next(&mut self, number: usize) {
         let host = &mut self.hosts[number];
-        if host.applying.is_some() {
+        if host.applying_plan.is_some() {
             return;
         }
-        host.applying = host.next.take();
-        let Some((_, plan)) = &host.applying else {
+        host.applying_plan = host.pending_plan.take();
+        let Some((_, plan)) = &host.applying_plan else {
             return;
         };
-        let lacks = u32::try_from(host.kernel.lacks(plan)).unwrap_or(u32::MAX);
-        let per_sa = self.weather.per_sa / if number.is_multiple_of(2) { 1 } else { 10 };
+        let missing_sas = u32::try_from(host.kernel.count_missing_sas(plan)).unwrap_or(u32::MAX);
+        let per_sa =
+            self.conditions.sa_install_time / if number.is_multiple_of(2) { 1 } else { 10 };
         let generation = host.generation;
-        self.push(ms(1) + per_sa * lacks, Event::Applied(number, generation));
+        self.schedule(
+            ms(1) + per_sa * missing_sas,
+            Event::Applied(number, generation),
+        );
     }
 
-    pub(crate) fn applied(&mut self, number: usize, generation: u64) {
-        let (now, refusals) = (self.now, self.weather.refusals);
+    pub(crate) fn finish_apply(&mut self, number: usize, generation: u64) {
+        let (now, failure_rate) = (self.now, self.conditions.sa_failure_rate);
         let host = &mut self.hosts[number];
         // What a dead agent had in hand is not done.
-        if host.generation != generation || host.member.is_none() {
+        if host.generation != generation || host.machine.is_none() {
             return;
         }
-        let Some((attempt, plan)) = host.applying.take() else {
+        let Some((attempt, plan)) = host.applying_plan.take() else {
             return;
         };
         let rng = &mut self.rng;
-        let refuse = || refusals > 0.0 && rng.random_bool(refusals);
-        let (sent, changes) = host.kernel.apply(plan, now, refuse);
-        host.applied = attempt;
+        let should_reject = || failure_rate > 0.0 && rng.random_bool(failure_rate);
+        let (sent, changes) = host.kernel.apply(plan, now, should_reject);
+        host.applied_attempt = attempt;
         for key in sent {
             assert!(self.sent_keys.insert(key), "a key is used outbound twice");
         }
-        self.hold_addresses(number);
+        self.update_address_holders(number);
         for (peer, change) in changes {
-            self.judge(number, peer, &change);
+            self.check_for_loss(number, peer, &change);
         }
         self.hosts[number].actions += 1;
-        if self.dies(number) {
+        if self.should_crash(number) {
             // Between the system call and the news of it.
             return self.kill(number);
         }
-        self.tell_attempt(number, attempt);
+        self.report_applied(number, attempt);
         self.apply_next(number);
-        self.act(number);
+        self.process_actions(number);
     }
 
-    pub(crate) fn tell_attempt(&mut self, number: usize, attempt: u64) {
-        let held = self.hosts[number].kernel.held();
-        if let Some(member) = &mut self.hosts[number].member {
-            member.handle_applied(attempt, &held, self.now, &mut self.rng);
+    pub(crate) fn report_applied(&mut self, number: usize, attempt: u64) {
+        let installed = self.hosts[number].kernel.installed_sas();
+        if let Some(machine) = &mut self.hosts[number].machine {
+            machine.handle_applied(attempt, &installed, self.now, &mut self.rng);
         }
     }
 
-    pub(crate) fn tell_kernel(&mut self, number: usize) {
-        let applied = self.hosts[number].applied;
-        self.tell_attempt(number, applied);
+    pub(crate) fn report_kernel_state(&mut self, number: usize) {
+        let applied = self.hosts[number].applied_attempt;
+        self.report_applied(number, applied);
     }
 
     /// Whether traffic is lost by a change of a host towards a peer.
-    pub(crate) fn judge(&mut self, number: usize, peer: PeerIndex, change: &Change) {
+    pub(crate) fn check_for_loss(&mut self, number: usize, peer: PeerIndex, change: &SlotChange) {
         let Some(other) = self.by_index.get(&peer).copied() else {
             return;
         };
@@ -84,26 +88,26 @@ impl World {
         };
         let kernel = &self.hosts[other].kernel;
         match change {
-            Change::Opened(keys) if !kernel.opens(index, keys) => {
-                self.lose(number, other, "sent before the receiver could receive");
+            SlotChange::Opened(keys) if !kernel.can_decrypt(index, keys) => {
+                self.record_loss(number, other, "sent before the receiver could receive");
             }
-            Change::Dropped(keys, since)
-                if *since < self.weather.stack && kernel.opens(index, keys) =>
+            SlotChange::Dropped(keys, since)
+                if *since < self.conditions.stack_latency && kernel.can_decrypt(index, keys) =>
             {
-                self.lose(
+                self.record_loss(
                     number,
                     other,
                     "removed at the sender with packets in its stack",
                 );
             }
-            Change::Closed(keys) => {
+            SlotChange::Closed(keys) => {
                 let Some(state) = kernel.peers.get(&index) else {
                     return;
                 };
-                if state.sent_in().as_ref() == Some(keys) {
-                    self.lose(other, number, "closed at the receiver while it is sent in");
-                } else if state.sent_lately(keys, self.weather.packet, self.now) {
-                    self.lose(
+                if state.tx_keys().as_ref() == Some(keys) {
+                    self.record_loss(other, number, "closed at the receiver while it is sent in");
+                } else if state.sent_recently(keys, self.conditions.packet_latency, self.now) {
+                    self.record_loss(
                         other,
                         number,
                         "closed at the receiver with packets in flight",
@@ -114,27 +118,34 @@ impl World {
         }
     }
 
-    pub(crate) fn lose(&mut self, from: usize, to: usize, why: &'static str) {
+    pub(crate) fn record_loss(&mut self, from: usize, to: usize, reason: &'static str) {
         let now = self.now;
-        let is_well = |number: usize| {
+        let is_healthy = |number: usize| {
             let host = &self.hosts[number];
-            host.member.is_some() && host.side == 0 && now.since(host.well_since) >= CONVALESCENCE
+            host.machine.is_some()
+                && host.partition == 0
+                && now.since(host.healthy_since) >= RECOVERY_PERIOD
         };
         let roster = self.cluster().member_list();
         let present = |number: usize| roster.present_member(&self.hosts[number].id).is_ok();
-        if !(present(from) && present(to) && self.share(from, to)) {
+        if !(present(from) && present(to) && self.share_encrypted_network(from, to)) {
             return;
         }
-        if is_well(from) && is_well(to) {
+        if is_healthy(from) && is_healthy(to) {
             let at = now;
-            self.lost.push(Lost { at, from, to, why });
+            self.lost.push(LostPacket {
+                at,
+                from,
+                to,
+                reason,
+            });
         } else {
-            self.excused += 1;
+            self.expected_losses += 1;
         }
     }
 
     /// Whether containers of both hosts are in one encrypted network.
-    pub(crate) fn share(&self, one: usize, other: usize) -> bool {
+    pub(crate) fn share_encrypted_network(&self, one: usize, other: usize) -> bool {
         let networks = |number: usize| -> BTreeSet<Vni> {
             let containers = self.hosts[number].containers.iter();
             containers.map(|(vni, _)| *vni).collect()
@@ -148,7 +159,7 @@ impl World {
     }
 
     /// The direction and slot in which a host sends to another.
-    pub fn sends_in(&self, from: usize, to: usize) -> Option<SlotKey> {
+    pub fn tx_slot(&self, from: usize, to: usize) -> Option<SlotKey> {
         let peer = self.hosts[from].kernel.peers.get(&self.hosts[to].index?)?;
         Some(SlotKey {
             direction: Direction::Out,

@@ -18,8 +18,8 @@ use overlay_ebpf::abi::PeerIndex;
 
 /// Why the managers have not carried out a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Unheard {
-    Refused(Box<LogCommandError>),
+pub enum ProposalError {
+    Rejected(Box<LogCommandError>),
     /// They cannot decide, or their answer was lost.
     Undecided,
 }
@@ -36,7 +36,7 @@ pub struct Managers {
     /// What was decided, with the time of the leader. Entries that all have applied are gone.
     log: Vec<(Timestamp, Command)>,
     /// Entries before the first of `log`.
-    before: usize,
+    log_offset: usize,
     replicas: BTreeMap<NodeId, Replica>,
     pub leader: Option<NodeId>,
     /// What nodes have reported to the leader.
@@ -44,30 +44,30 @@ pub struct Managers {
 }
 
 impl Managers {
-    pub fn found(first: NodeId, at: Timestamp, genesis: Command) -> Self {
+    pub fn bootstrap(first: NodeId, at: Timestamp, genesis: Command) -> Self {
         let mut managers = Self {
             leader: Some(first),
             ..Self::default()
         };
         managers.replicas.insert(first, Replica::default());
-        managers.decide(at, genesis).expect("a cluster");
+        managers.commit(at, genesis).expect("a cluster");
         managers
     }
 
     /// The manager that has applied most.
-    fn newest(&self) -> Option<&Replica> {
+    fn most_advanced_replica(&self) -> Option<&Replica> {
         self.replicas.values().max_by_key(|replica| replica.applied)
     }
 
     /// The state with everything that was decided.
     pub fn cluster(&self) -> &ClusterState {
-        let newest = self.newest();
+        let newest = self.most_advanced_replica();
         let state = newest.and_then(|replica| replica.state.cluster());
         state.expect("the cluster was founded")
     }
 
     /// Those that have a state.
-    pub fn all(&self) -> impl Iterator<Item = &NodeId> {
+    pub fn ids(&self) -> impl Iterator<Item = &NodeId> {
         self.replicas.keys()
     }
 
@@ -78,12 +78,12 @@ impl Managers {
 
     /// What a new manager gets.
     pub fn snapshot(&self) -> Vec<u8> {
-        let newest = self.newest();
+        let newest = self.most_advanced_replica();
         newest.map_or_else(Vec::new, |newest| newest.state.encode().to_vec())
     }
 
     /// Puts a command in the log, and applies it at the leader.
-    pub fn decide(
+    pub fn commit(
         &mut self,
         at: Timestamp,
         command: Command,
@@ -98,10 +98,10 @@ impl Managers {
 
     /// Applies to one manager what was decided. A new one gets a snapshot.
     pub fn catch_up(&mut self, manager: &NodeId) {
-        let end = self.before + self.log.len();
-        let lags = |replica: &Replica| replica.applied < self.before;
+        let end = self.log_offset + self.log.len();
+        let lags = |replica: &Replica| replica.applied < self.log_offset;
         if self.replicas.get(manager).is_none_or(lags) {
-            let newest = self.newest();
+            let newest = self.most_advanced_replica();
             let snapshot = newest.map(|newest| (newest.state.encode(), newest.applied));
             let replica = snapshot.map(|(bytes, applied)| Replica {
                 state: LogState::decode(&bytes).expect("a snapshot"),
@@ -112,8 +112,8 @@ impl Managers {
         let Some(replica) = self.replicas.get_mut(manager) else {
             return;
         };
-        for (at, command) in &self.log[replica.applied - self.before..] {
-            let _refused = replica.state.apply(*at, command.clone());
+        for (at, command) in &self.log[replica.applied - self.log_offset..] {
+            let _ignored = replica.state.apply(*at, command.clone());
         }
         replica.applied = end;
     }
@@ -123,15 +123,15 @@ impl Managers {
     /// # Panics
     ///
     /// If two managers have other states of the same log.
-    pub fn tidy(&mut self, is_manager: impl Fn(&NodeId) -> bool) {
+    pub fn compact(&mut self, is_manager: impl Fn(&NodeId) -> bool) {
         self.replicas.retain(|manager, _| is_manager(manager));
         if self.log.is_empty() {
             return;
         }
         let oldest = self.replicas.values().map(|replica| replica.applied).min();
-        let done = oldest.unwrap_or(self.before) - self.before;
+        let done = oldest.unwrap_or(self.log_offset) - self.log_offset;
         self.log.drain(..done);
-        self.before += done;
+        self.log_offset += done;
         let mut states: BTreeMap<usize, &LogState> = BTreeMap::new();
         for replica in self.replicas.values() {
             let known = *states.entry(replica.applied).or_insert(&replica.state);
@@ -149,7 +149,7 @@ impl Managers {
         }
     }
 
-    pub fn report(&mut self, from: PeerIndex, digest: RotationDigest) {
+    pub fn record_digest(&mut self, from: PeerIndex, digest: RotationDigest) {
         let order = |digest: &RotationDigest| (digest.generation, digest.sequence);
         let known = self.digests.get(&from);
         if known.is_none_or(|known| order(known) < order(&digest)) {

@@ -13,27 +13,27 @@ use overlay_ebpf::abi::Vni;
 use rand::{RngExt as _, seq::SliceRandom as _};
 
 use crate::{
+    conditions::{NetworkConditions, ms, seconds},
     host::Traffic,
-    leases::container,
+    leases::container_request,
     report::{GossipReport, RotationReport},
-    weather::{Weather, ms, seconds},
-    world::World,
+    simulation::Simulation,
 };
 
-const STEP: Duration = ms(20);
+const POLL_INTERVAL: Duration = ms(20);
 /// What takes longer did not happen.
-const LIMIT: Duration = seconds(600);
-const CHANGES: usize = 20;
-const CRASHES: usize = 3;
-const PARTED: Duration = seconds(120);
-const IDLE: Duration = seconds(120);
+const TIMEOUT: Duration = seconds(600);
+const CHANGE_COUNT: usize = 20;
+const CRASH_COUNT: usize = 3;
+const PARTITION_DURATION: Duration = seconds(120);
+const IDLE_DURATION: Duration = seconds(120);
 
-fn world(hosts: usize, seed: u64, loss: f64, encrypted: bool) -> World {
-    World::new(
+fn new_simulation(hosts: usize, seed: u64, loss: f64, encrypted: bool) -> Simulation {
+    Simulation::new(
         seed,
         hosts,
         1,
-        Weather::lossy(loss),
+        NetworkConditions::lossy(loss),
         "10.0.0.0/14",
         encrypted,
     )
@@ -44,21 +44,21 @@ fn world(hosts: usize, seed: u64, loss: f64, encrypted: bool) -> World {
 /// # Panics
 ///
 /// If something does not come about, or a promise is broken on the way.
-pub fn gossip(hosts: usize, seed: u64, loss: f64) -> GossipReport {
-    let mut world = world(hosts, seed, loss, false);
-    let vni = world.first_network();
-    let (cold_start, cold) = cold_start(&mut world);
-    world.run(seconds(60));
-    let rest = world.traffic();
-    world.run(IDLE);
-    let after = world.traffic();
-    let rate = |bytes: u64| bytes as f64 / hosts as f64 / IDLE.as_secs_f64();
-    let idle_datagrams = rate(after.datagram_bytes - rest.datagram_bytes);
-    let idle_sync = rate(after.sync_bytes - rest.sync_bytes);
-    let mut changes = changes(&mut world, vni);
+pub fn measure_gossip(hosts: usize, seed: u64, loss: f64) -> GossipReport {
+    let mut sim = new_simulation(hosts, seed, loss, false);
+    let vni = sim.first_network();
+    let (cold_start, cold) = measure_cold_start(&mut sim);
+    sim.run(seconds(60));
+    let before_idle = sim.traffic();
+    sim.run(IDLE_DURATION);
+    let after = sim.traffic();
+    let rate = |bytes: u64| bytes as f64 / hosts as f64 / IDLE_DURATION.as_secs_f64();
+    let idle_datagrams = rate(after.datagram_bytes - before_idle.datagram_bytes);
+    let idle_sync = rate(after.sync_bytes - before_idle.sync_bytes);
+    let mut changes = measure_propagation(&mut sim, vni);
     changes.sort();
-    let (crash_first, crash_all) = crashes(&mut world);
-    let (heal_records, heal_members) = partition(&mut world);
+    let (crash_first, crash_all) = measure_crash_detection(&mut sim);
+    let (heal_records, heal_members) = measure_partition_recovery(&mut sim);
     GossipReport {
         nodes: hosts,
         cold_start,
@@ -75,135 +75,142 @@ pub fn gossip(hosts: usize, seed: u64, loss: f64) -> GossipReport {
 }
 
 /// Endpoints of others that a host knows, summed over all that run.
-fn known(world: &World) -> usize {
-    let members = world.hosts.iter().filter_map(|host| host.member.as_ref());
-    members
-        .map(|member| member.accepted_endpoints().len())
+fn count_remote_endpoints(sim: &Simulation) -> usize {
+    let machines = sim.hosts.iter().filter_map(|host| host.machine.as_ref());
+    machines
+        .map(|machine| machine.accepted_endpoints().len())
         .sum()
 }
 
-fn all_are_up(world: &World) -> bool {
-    let up = world.up().count();
-    let mut members = world.hosts.iter().filter_map(|host| host.member.as_ref());
-    members.all(|member| member.gossip().membership().up().len() + 1 == up)
+fn all_are_up(sim: &Simulation) -> bool {
+    let up = sim.running_hosts().count();
+    let mut machines = sim.hosts.iter().filter_map(|host| host.machine.as_ref());
+    machines.all(|machine| machine.gossip().membership().up().len() + 1 == up)
 }
 
 /// Starts all hosts within a second, each with one container. Until all know all.
-fn cold_start(world: &mut World) -> (Duration, Traffic) {
-    let hosts = world.hosts.len();
+fn measure_cold_start(sim: &mut Simulation) -> (Duration, Traffic) {
+    let hosts = sim.hosts.len();
     let mut starts: Vec<_> = (0..hosts)
-        .map(|host| (world.rng.random_range(0..1000), host))
+        .map(|host| (sim.rng.random_range(0..1000), host))
         .collect();
     starts.sort_unstable();
     for (at, host) in starts {
-        world.run(ms(at).saturating_sub(world.now.since_start()));
-        world.start(host);
-        world.attach(host, container("web"));
+        sim.run(ms(at).saturating_sub(sim.now.since_start()));
+        sim.start(host);
+        sim.attach(host, container_request("web"));
     }
-    let all = |world: &mut World| known(world) == hosts * (hosts - 1) && all_are_up(world);
+    let all = |sim: &mut Simulation| {
+        count_remote_endpoints(sim) == hosts * (hosts - 1) && all_are_up(sim)
+    };
     assert!(
-        world.run_until(LIMIT, STEP, all),
+        sim.run_until(TIMEOUT, POLL_INTERVAL, all),
         "the cold start ends: {:?}",
-        world.failed
+        sim.failed_allocations
     );
-    (world.now.since_start(), world.traffic())
+    (sim.now.since_start(), sim.traffic())
 }
 
 /// Containers come and go, one at a time: how long it takes until all know of each.
-fn changes(world: &mut World, vni: Vni) -> Vec<Duration> {
+fn measure_propagation(sim: &mut Simulation, vni: Vni) -> Vec<Duration> {
     let mut took = Vec::new();
-    let hosts = world.hosts.len();
-    for change in 0..CHANGES {
-        let host = world.rng.random_range(0..hosts);
-        let before = known(world);
+    let hosts = sim.hosts.len();
+    for change in 0..CHANGE_COUNT {
+        let host = sim.rng.random_range(0..hosts);
+        let before = count_remote_endpoints(sim);
         let name = format!("more-{change}");
-        let begun = world.now;
-        world.attach(host, container(&name));
-        let told = world.run_until(LIMIT, ms(5), |world| known(world) == before + hosts - 1);
-        assert!(told, "a new container reaches all: {:?}", world.failed);
+        let started_at = sim.now;
+        sim.attach(host, container_request(&name));
+        let propagated = sim.run_until(TIMEOUT, ms(5), |sim| {
+            count_remote_endpoints(sim) == before + hosts - 1
+        });
+        assert!(
+            propagated,
+            "a new container reaches all: {:?}",
+            sim.failed_allocations
+        );
         if change % 2 == 0 {
-            took.push(world.now.since(begun));
+            took.push(sim.now.since(started_at));
             continue;
         }
-        world.run(seconds(1));
-        let begun = world.now;
-        world.hosts[host].containers.remove(&(vni, name.clone()));
-        world.ended(host, vni, &name);
-        let told = world.run_until(LIMIT, ms(5), |world| known(world) == before);
-        assert!(told, "the end of a container reaches all");
-        took.push(world.now.since(begun));
-        world.run(seconds(1));
+        sim.run(seconds(1));
+        let started_at = sim.now;
+        sim.hosts[host].containers.remove(&(vni, name.clone()));
+        sim.handle_container_exit(host, vni, &name);
+        let propagated = sim.run_until(TIMEOUT, ms(5), |sim| count_remote_endpoints(sim) == before);
+        assert!(propagated, "the end of a container reaches all");
+        took.push(sim.now.since(started_at));
+        sim.run(seconds(1));
     }
     took
 }
 
 /// One agent after the other stops without a word: until the first and the last of the others know, at the mean.
-fn crashes(world: &mut World) -> (Duration, Duration) {
+fn measure_crash_detection(sim: &mut Simulation) -> (Duration, Duration) {
     let (mut first, mut all) = (Duration::ZERO, Duration::ZERO);
-    for _ in 0..CRASHES {
+    for _ in 0..CRASH_COUNT {
         // The manager goes on.
-        let host = world.rng.random_range(1..world.hosts.len());
-        let id = world.hosts[host].id;
-        let crashed = world.now;
-        world.kill(host);
+        let host = sim.rng.random_range(1..sim.hosts.len());
+        let id = sim.hosts[host].id;
+        let crashed = sim.now;
+        sim.kill(host);
         let mut noticed = None;
-        let known = world.run_until(LIMIT, STEP, |world| {
-            let members = world.hosts.iter().filter_map(|host| host.member.as_ref());
-            let knows = members.filter(|member| !member.gossip().membership().is_up(id));
-            let (knows, now) = (knows.count(), world.now);
+        let known = sim.run_until(TIMEOUT, POLL_INTERVAL, |sim| {
+            let machines = sim.hosts.iter().filter_map(|host| host.machine.as_ref());
+            let knows = machines.filter(|machine| !machine.gossip().membership().is_up(id));
+            let (knows, now) = (knows.count(), sim.now);
             if knows > 0 {
                 noticed.get_or_insert(now);
             }
-            knows == world.up().count()
+            knows == sim.running_hosts().count()
         });
         assert!(known, "a crash is noticed");
-        all += world.now.since(crashed);
+        all += sim.now.since(crashed);
         first += noticed.map_or(Duration::ZERO, |noticed| noticed.since(crashed));
-        world.start(host);
-        world.run_until(LIMIT, seconds(1), |world| all_are_up(world));
+        sim.start(host);
+        sim.run_until(TIMEOUT, seconds(1), |sim| all_are_up(sim));
     }
-    (first / CRASHES as u32, all / CRASHES as u32)
+    (first / CRASH_COUNT as u32, all / CRASH_COUNT as u32)
 }
 
 /// Two halves are apart, both go on changing, and meet again: until all have all records, and until all believe all up.
-fn partition(world: &mut World) -> (Duration, Duration) {
-    let hosts = world.hosts.len();
+fn measure_partition_recovery(sim: &mut Simulation) -> (Duration, Duration) {
+    let hosts = sim.hosts.len();
     let mut order: Vec<_> = (0..hosts).collect();
-    order.shuffle(&mut world.rng);
+    order.shuffle(&mut sim.rng);
     for host in &order[..hosts / 2] {
-        world.hosts[*host].side = 1;
+        sim.hosts[*host].partition = 1;
     }
-    let before = known(world);
-    let started = |world: &World| {
-        world
-            .hosts
+    let before = count_remote_endpoints(sim);
+    let started = |sim: &Simulation| {
+        sim.hosts
             .iter()
             .map(|it| it.containers.len())
             .sum::<usize>()
     };
-    let containers = started(world);
-    for number in 0..CHANGES {
-        let host = world.rng.random_range(0..hosts);
-        world.attach(host, container(format!("parted-{number}")));
-        world.run(PARTED / CHANGES as u32);
+    let containers = started(sim);
+    for number in 0..CHANGE_COUNT {
+        let host = sim.rng.random_range(0..hosts);
+        sim.attach(host, container_request(format!("parted-{number}")));
+        sim.run(PARTITION_DURATION / CHANGE_COUNT as u32);
     }
-    let new = started(world) - containers;
-    for host in &mut world.hosts {
-        host.side = 0;
+    let new = started(sim) - containers;
+    for host in &mut sim.hosts {
+        host.partition = 0;
     }
-    let (healed, mut members) = (world.now, None);
+    let (healed, mut members) = (sim.now, None);
     let mut records = None;
-    let all = world.run_until(LIMIT, STEP, |world| {
-        if all_are_up(world) {
-            members.get_or_insert(world.now);
+    let all = sim.run_until(TIMEOUT, POLL_INTERVAL, |sim| {
+        if all_are_up(sim) {
+            members.get_or_insert(sim.now);
         }
-        if known(world) == before + new * (hosts - 1) {
-            records.get_or_insert(world.now);
+        if count_remote_endpoints(sim) == before + new * (hosts - 1) {
+            records.get_or_insert(sim.now);
         }
         members.is_some() && records.is_some()
     });
     assert!(all, "both halves learn what they missed");
-    let took = |at: Option<Instant>| at.map_or(LIMIT, |at| at.since(healed));
+    let took = |at: Option<Instant>| at.map_or(TIMEOUT, |at| at.since(healed));
     (took(records), took(members))
 }
 
@@ -211,46 +218,46 @@ fn partition(world: &mut World) -> (Duration, Duration) {
 ///
 /// # Panics
 ///
-/// As [`gossip`].
-pub fn rotation(hosts: usize, seed: u64, loss: f64) -> RotationReport {
-    let mut world = world(hosts, seed, loss, true);
-    world.start_all();
-    world.attach_everywhere();
-    world.settle(LIMIT);
-    world.run(seconds(30));
-    world.lost.clear();
-    let before = world.traffic();
-    let start = world.clock();
-    world.rotate();
-    let stable = |world: &mut World| {
-        let live = world
+/// As [`measure_gossip`].
+pub fn measure_rotation(hosts: usize, seed: u64, loss: f64) -> RotationReport {
+    let mut sim = new_simulation(hosts, seed, loss, true);
+    sim.start_all();
+    sim.attach_everywhere();
+    sim.wait_for_convergence(TIMEOUT);
+    sim.run(seconds(30));
+    sim.lost.clear();
+    let before = sim.traffic();
+    let start = sim.clock();
+    sim.rotate();
+    let stable = |sim: &mut Simulation| {
+        let live = sim
             .cluster()
             .member_list()
             .iter()
             .map(|(_, member)| member.index)
             .collect();
         let input = schedule::ScheduleInput {
-            epochs: world.cluster().epochs(),
-            now: world.clock(),
+            epochs: sim.cluster().epochs(),
+            now: sim.clock(),
             live: &live,
-            digests: &world.managers.digests,
+            digests: &sim.managers.digests,
         };
         schedule::count_old_sa_holders(&input) == 0
     };
-    let removed = world.run_until(LIMIT, ms(100), stable);
+    let removed = sim.run_until(TIMEOUT, ms(100), stable);
     assert!(removed, "the epoch before goes");
-    world.settle(LIMIT);
-    let end = world.clock();
-    let traffic = world.traffic();
+    sim.wait_for_convergence(TIMEOUT);
+    let end = sim.clock();
+    let traffic = sim.traffic();
     let step = |is: fn(&RotationStep) -> bool| {
-        let mut steps = world.steps.iter();
+        let mut steps = sim.rotation_steps.iter();
         let found = steps.find(|(at, step)| *at >= start && is(step));
         found.expect("the rotation has ended").0
     };
     let staged = step(|step| matches!(step, RotationStep::Stage(..)));
     let activated = step(|step| matches!(step, RotationStep::Activate(..)));
     let per = |after: u64, before: u64| (after - before) / hosts as u64;
-    let lost = world.lost.len();
+    let lost = sim.lost.len();
     RotationReport {
         nodes: hosts,
         staged: activated.since(staged),
@@ -258,29 +265,29 @@ pub fn rotation(hosts: usize, seed: u64, loss: f64) -> RotationReport {
         acknowledgements: per(traffic.acknowledgements, before.acknowledgements),
         acknowledgement_bytes: per(traffic.acknowledgement_bytes, before.acknowledgement_bytes),
         digest_bytes: per(traffic.digest_bytes, before.digest_bytes),
-        evicted: evict(&mut world),
-        lost: lost + world.lost.len(),
+        evicted: measure_eviction(&mut sim),
+        lost: lost + sim.lost.len(),
     }
 }
 
 /// Until no kernel but its own has an SA of the last host, which ignores its removal.
-fn evict(world: &mut World) -> Duration {
-    world.lost.clear();
-    let victim = world.hosts.len() - 1;
-    let index = world.hosts[victim].index.expect("it has joined");
-    let known = world.cluster().epochs().newest();
-    let begun = world.now;
-    world.evict(victim);
-    let closed = world.run_until(LIMIT, ms(10), |world| {
-        let mut others = world.hosts[..victim].iter();
+fn measure_eviction(sim: &mut Simulation) -> Duration {
+    sim.lost.clear();
+    let victim = sim.hosts.len() - 1;
+    let index = sim.hosts[victim].index.expect("it has joined");
+    let known = sim.cluster().epochs().newest();
+    let started_at = sim.now;
+    sim.evict(victim);
+    let closed = sim.run_until(TIMEOUT, ms(10), |sim| {
+        let mut others = sim.hosts[..victim].iter();
         others.all(|host| !host.kernel.peers.contains_key(&index))
     });
     assert!(closed, "an evicted node is closed out");
-    let took = world.now.since(begun);
-    let follows = world.run_until(LIMIT, ms(100), |world| {
-        let epochs = world.cluster().epochs();
+    let took = sim.now.since(started_at);
+    let rotated = sim.run_until(TIMEOUT, ms(100), |sim| {
+        let epochs = sim.cluster().epochs();
         epochs.phase() == RotationPhase::Stable && epochs.current().number > known
     });
-    assert!(follows, "an urgent rotation follows");
+    assert!(rotated, "an urgent rotation follows");
     took
 }

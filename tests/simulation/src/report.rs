@@ -42,42 +42,42 @@ pub struct RotationReport {
     pub lost: usize,
 }
 
-fn s(duration: Duration) -> String {
+fn format_seconds(duration: Duration) -> String {
     format!("{:.2} s", duration.as_secs_f64())
 }
 
 impl GossipReport {
-    pub const HEAD: &'static str = "| Nodes | Cold start, time | Cold start, traffic per node \
+    pub const TABLE_HEADER: &'static str = "| Nodes | Cold start, time | Cold start, traffic per node \
          | Idle traffic per node (B/s) | Change reaches all nodes, median \
          | Change reaches all nodes, worst | Crash detected by the first node \
          | Crash detected by all nodes | Partition recovery, records \
          | Partition recovery, membership |\n\
          |--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|";
 
-    pub fn idle(&self) -> f64 {
+    pub fn idle_bytes_per_second(&self) -> f64 {
         self.idle_datagrams + self.idle_sync
     }
 
-    /// A row below [`Self::HEAD`], in Markdown.
-    pub fn row(&self) -> String {
+    /// A row below [`Self::TABLE_HEADER`], in Markdown.
+    pub fn table_row(&self) -> String {
         format!(
             "| {} | {} | {:.0} KiB | {:.0} ({:.0} anti-entropy) | {} | {} | {} | {} | {} | {} |",
             self.nodes,
-            s(self.cold_start),
+            format_seconds(self.cold_start),
             self.cold_kib,
-            self.idle(),
+            self.idle_bytes_per_second(),
             self.idle_sync,
-            s(self.change_median),
-            s(self.change_worst),
-            s(self.crash_first),
-            s(self.crash_all),
-            s(self.heal_records),
-            s(self.heal_members),
+            format_seconds(self.change_median),
+            format_seconds(self.change_worst),
+            format_seconds(self.crash_first),
+            format_seconds(self.crash_all),
+            format_seconds(self.heal_records),
+            format_seconds(self.heal_members),
         )
     }
 
     /// A JSON object, times in seconds.
-    pub fn json(&self) -> serde_json::Value {
+    pub fn to_json(&self) -> serde_json::Value {
         let s = |duration: Duration| duration.as_secs_f64();
         serde_json::json!({
             "nodes": self.nodes,
@@ -96,21 +96,21 @@ impl GossipReport {
 }
 
 impl RotationReport {
-    pub const HEAD: &'static str = "| Nodes | New epoch staged on all nodes | Old epoch removed \
+    pub const TABLE_HEADER: &'static str = "| Nodes | New epoch staged on all nodes | Old epoch removed \
          | Acknowledgments sent per node | Acknowledgment bytes per node | Digest bytes per node \
          | Eviction | Packets lost |\n|--:|--:|--:|--:|--:|--:|--:|--:|";
 
-    /// A row below [`Self::HEAD`], in Markdown.
-    pub fn row(&self) -> String {
+    /// A row below [`Self::TABLE_HEADER`], in Markdown.
+    pub fn table_row(&self) -> String {
         format!(
             "| {} | {} | {} | {} | {} | {} | {} | {} |",
             self.nodes,
-            s(self.staged),
-            s(self.removed),
+            format_seconds(self.staged),
+            format_seconds(self.removed),
             self.acknowledgements,
             self.acknowledgement_bytes,
             self.digest_bytes,
-            s(self.evicted),
+            format_seconds(self.evicted),
             self.lost,
         )
     }

@@ -6,91 +6,91 @@ use overlay_core::cluster::id::NodeId;
 use rand::RngExt as _;
 
 use crate::{
-    weather::seconds,
-    world::{Event, Exchange, World},
+    conditions::seconds,
+    simulation::{Event, Simulation, SyncExchange},
 };
 
 /// What each side sends to open a mutual-TLS connection: certificate, signature, TCP's own packets.
-const HANDSHAKE: u64 = 2500;
+const HANDSHAKE_BYTES: u64 = 2500;
 /// How long a call waits for a peer that does not answer.
-const UNREACHABLE: Duration = seconds(3);
+const CONNECT_TIMEOUT: Duration = seconds(3);
 /// Datagrams kept for replay.
-const RECORDED: usize = 10_000;
+const REPLAY_BUFFER_CAPACITY: usize = 10_000;
 
-impl World {
+impl Simulation {
     /// Puts a datagram on the wire, whoever made it.
     pub fn transmit(&mut self, from: SocketAddr, to: SocketAddr, bytes: Vec<u8>) {
-        if self.weather.replayed > 0.0 {
-            if self.recorded.len() == RECORDED {
-                self.recorded.pop_front();
+        if self.conditions.replayed > 0.0 {
+            if self.replay_buffer.len() == REPLAY_BUFFER_CAPACITY {
+                self.replay_buffer.pop_front();
             }
-            self.recorded.push_back((from, to, bytes.clone()));
-            if self.chance(self.weather.replayed) {
-                let old = self.rng.random_range(0..self.recorded.len());
-                let (from, to, bytes) = self.recorded[old].clone();
+            self.replay_buffer.push_back((from, to, bytes.clone()));
+            if self.chance(self.conditions.replayed) {
+                let old = self.rng.random_range(0..self.replay_buffer.len());
+                let (from, to, bytes) = self.replay_buffer[old].clone();
                 self.deliver(from, to, bytes);
             }
         }
-        if self.chance(self.weather.loss) {
+        if self.chance(self.conditions.loss) {
             return;
         }
-        if self.chance(self.weather.duplicated) {
+        if self.chance(self.conditions.duplicated) {
             self.deliver(from, to, bytes.clone());
         }
         self.deliver(from, to, bytes);
     }
 
     pub(crate) fn deliver(&mut self, from: SocketAddr, to: SocketAddr, bytes: Vec<u8>) {
-        let delay = self.weather.delay(&mut self.rng);
-        self.push(delay, Event::Datagram { from, to, bytes });
+        let delay = self.conditions.sample_delay(&mut self.rng);
+        self.schedule(delay, Event::Datagram { from, to, bytes });
     }
 
-    pub(crate) fn begin_sync(&mut self, asking: usize, peer: NodeId) {
-        let Some(answering) = self.number_of(&peer) else {
+    pub(crate) fn start_sync(&mut self, initiator: usize, peer: NodeId) {
+        let Some(responder) = self.host_by_id(&peer) else {
             return;
         };
-        let host = &mut self.hosts[asking];
-        let Some(member) = &mut host.member else {
+        let host = &mut self.hosts[initiator];
+        let Some(machine) = &mut host.machine else {
             return;
         };
-        let (sync, bytes) = member.start_sync(peer);
-        host.traffic.sync_bytes += HANDSHAKE + bytes.len() as u64;
-        let exchange = Box::new(Exchange {
-            asking,
+        let (sync, bytes) = machine.start_sync(peer);
+        host.traffic.sync_bytes += HANDSHAKE_BYTES + bytes.len() as u64;
+        let exchange = Box::new(SyncExchange {
+            initiator,
             generation: host.generation,
-            answering,
+            responder,
             sync,
         });
         // Two round trips open TCP and TLS.
-        let opened = 4 * self.weather.delay(&mut self.rng);
-        let delay = opened + self.weather.carry(bytes.len(), &mut self.rng);
-        self.push(delay, Event::Question { exchange, bytes });
+        let opened = 4 * self.conditions.sample_delay(&mut self.rng);
+        let delay = opened + self.conditions.sample_tcp_delay(bytes.len(), &mut self.rng);
+        self.schedule(delay, Event::SyncRequest { exchange, bytes });
     }
 
-    pub(crate) fn answer_sync(&mut self, exchange: Box<Exchange>, bytes: &[u8]) {
-        let (asking, answering) = (exchange.asking, exchange.answering);
-        let (now, id) = (self.now, self.hosts[asking].id);
-        let reached = self.reach(asking, answering);
-        let host = &mut self.hosts[answering];
-        let Some(member) = host.member.as_mut().filter(|_| reached) else {
+    pub(crate) fn handle_sync_request(&mut self, exchange: Box<SyncExchange>, bytes: &[u8]) {
+        let (initiator, responder) = (exchange.initiator, exchange.responder);
+        let (now, id) = (self.now, self.hosts[initiator].id);
+        let reachable = self.can_reach(initiator, responder);
+        let host = &mut self.hosts[responder];
+        let Some(machine) = host.machine.as_mut().filter(|_| reachable) else {
             let bytes = None;
-            return self.push(UNREACHABLE, Event::Answer { exchange, bytes });
+            return self.schedule(CONNECT_TIMEOUT, Event::SyncResponse { exchange, bytes });
         };
-        let reply = member.respond_to_sync(id, bytes, now, &mut self.rng).ok();
+        let reply = machine.respond_to_sync(id, bytes, now, &mut self.rng).ok();
         let length = reply.as_ref().map_or(0, Vec::len);
         host.traffic.sync_bytes += length as u64;
-        self.act(answering);
-        let delay = self.weather.carry(length, &mut self.rng);
+        self.process_actions(responder);
+        let delay = self.conditions.sample_tcp_delay(length, &mut self.rng);
         let bytes = reply;
-        self.push(delay, Event::Answer { exchange, bytes });
+        self.schedule(delay, Event::SyncResponse { exchange, bytes });
     }
 
-    pub(crate) fn continue_sync(&mut self, mut exchange: Exchange, bytes: Option<Vec<u8>>) {
-        let (now, asking) = (self.now, exchange.asking);
-        let host = &mut self.hosts[asking];
+    pub(crate) fn continue_sync(&mut self, mut exchange: SyncExchange, bytes: Option<Vec<u8>>) {
+        let (now, initiator) = (self.now, exchange.initiator);
+        let host = &mut self.hosts[initiator];
         let generation = host.generation;
-        let Some(member) = host
-            .member
+        let Some(machine) = host
+            .machine
             .as_mut()
             .filter(|_| generation == exchange.generation)
         else {
@@ -98,19 +98,19 @@ impl World {
         };
         let peer = exchange.sync.peer();
         let next = bytes.and_then(|bytes| {
-            let next = member.continue_sync(&mut exchange.sync, &bytes, now, &mut self.rng);
+            let next = machine.continue_sync(&mut exchange.sync, &bytes, now, &mut self.rng);
             next.ok()
         });
         match next {
             Some(Some(bytes)) => {
                 host.traffic.sync_bytes += bytes.len() as u64;
-                let delay = self.weather.carry(bytes.len(), &mut self.rng);
+                let delay = self.conditions.sample_tcp_delay(bytes.len(), &mut self.rng);
                 let exchange = Box::new(exchange);
-                self.push(delay, Event::Question { exchange, bytes });
+                self.schedule(delay, Event::SyncRequest { exchange, bytes });
             }
-            Some(None) => member.finish_sync(peer, Some(exchange.sync), now, &mut self.rng),
-            None => member.finish_sync(peer, None, now, &mut self.rng),
+            Some(None) => machine.finish_sync(peer, Some(exchange.sync), now, &mut self.rng),
+            None => machine.finish_sync(peer, None, now, &mut self.rng),
         }
-        self.act(asking);
+        self.process_actions(initiator);
     }
 }

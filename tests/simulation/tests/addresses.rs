@@ -4,33 +4,33 @@ use std::net::IpAddr;
 
 use overlay_core::{endpoint::attach::EndpointRequest, replicated::command::Command};
 use overlay_ebpf::abi::Vni;
-use overlay_simulation::{Weather, World, container, ms, seconds};
+use overlay_simulation::{NetworkConditions, Simulation, container_request, ms, seconds};
 use rand::RngExt as _;
 
 /// Addresses of a /24 for containers: all but those of the network, its broadcast and its gateway.
 const ALL: usize = 253;
 
-fn world(hosts: usize, subnet: &str) -> (World, Vni) {
-    let mut world = World::new(1, hosts, 1, Weather::default(), subnet, false);
+fn world(hosts: usize, subnet: &str) -> (Simulation, Vni) {
+    let mut world = Simulation::new(1, hosts, 1, NetworkConditions::default(), subnet, false);
     world.start_all();
     world.run(seconds(20));
     let vni = world.first_network();
     (world, vni)
 }
 
-fn containers(world: &World) -> usize {
+fn containers(world: &Simulation) -> usize {
     world.hosts.iter().map(|host| host.containers.len()).sum()
 }
 
 /// Starts a container, and says how long it waited for its address.
-fn start(world: &mut World, host: usize, request: EndpointRequest) -> std::time::Duration {
+fn start(world: &mut Simulation, host: usize, request: EndpointRequest) -> std::time::Duration {
     let (before, begun) = (containers(world), world.now);
     world.attach(host, request);
     let attached = world.run_until(seconds(25), ms(10), |world| containers(world) > before);
     assert!(
         attached,
         "{before} containers are there: {:?}",
-        world.failed
+        world.failed_allocations
     );
     world.now.since(begun)
 }
@@ -39,8 +39,8 @@ fn start(world: &mut World, host: usize, request: EndpointRequest) -> std::time:
 fn a_default_network_serves_250_containers_on_as_many_hosts() {
     let (mut world, _) = world(250, "10.9.0.0/24");
     world.attach_everywhere();
-    assert_eq!(world.failed, []);
-    world.settle(seconds(60));
+    assert_eq!(world.failed_allocations, []);
+    world.wait_for_convergence(seconds(60));
 }
 
 /// Wherever the free addresses are, each host gets them all: containers move about in a network that is full but for one.
@@ -52,22 +52,22 @@ fn the_last_address_goes_wherever_it_is_wanted() {
         // Most of them on a few hosts.
         let host = world.rng.random_range(0..20) * world.rng.random_range(0..20) / 20;
         let name = format!("c{number}");
-        start(&mut world, host, container(&name));
+        start(&mut world, host, container_request(&name));
         names.push((host, name));
     }
-    world.attach(7, container("one-too-many"));
+    world.attach(7, container_request("one-too-many"));
     world.run(seconds(30));
-    let [(7, _, why)] = &world.failed[..] else {
-        panic!("{:?}", world.failed);
+    let [(7, _, why)] = &world.failed_allocations[..] else {
+        panic!("{:?}", world.failed_allocations);
     };
     assert!(why.contains("no address is free"), "{why}");
     let mut waited = Vec::new();
     for round in 0..100 {
         let (host, name) = names.swap_remove(world.rng.random_range(0..names.len()));
-        world.end_container(host, vni, &name);
+        world.stop_container(host, vni, &name);
         world.run(seconds(4));
         let (host, name) = (world.rng.random_range(0..20), format!("m{round}"));
-        waited.push(start(&mut world, host, container(&name)));
+        waited.push(start(&mut world, host, container_request(&name)));
         names.push((host, name));
     }
     waited.sort();
@@ -75,17 +75,17 @@ fn the_last_address_goes_wherever_it_is_wanted() {
         waited[50] < seconds(3) && waited[99] < seconds(6),
         "{waited:?}"
     );
-    world.settle(seconds(60));
+    world.wait_for_convergence(seconds(60));
 }
 
 /// A host may look for an address while it gives one up.
 #[test]
 fn two_hosts_find_the_last_two_addresses_at_the_same_time() {
-    let weather = Weather {
+    let weather = NetworkConditions {
         delay: (ms(1), ms(200)),
-        ..Weather::default()
+        ..NetworkConditions::default()
     };
-    let mut world = World::new(1, 3, 1, weather, "10.9.0.0/29", false);
+    let mut world = Simulation::new(1, 3, 1, weather, "10.9.0.0/29", false);
     world.start_all();
     world.run(seconds(20));
     let vni = world.first_network();
@@ -94,13 +94,13 @@ fn two_hosts_find_the_last_two_addresses_at_the_same_time() {
         let pair = [(round + 1) % 3, round % 3];
         let pause = ms(world.rng.random_range(0..1500));
         for (name, host) in ["one", "other"].into_iter().zip(pair) {
-            world.attach(host, container(name));
+            world.attach(host, container_request(name));
             world.run(pause);
         }
         let attached = world.run_until(seconds(25), ms(10), |world| containers(world) == 5);
-        assert!(attached, "round {round}: {:?}", world.failed);
+        assert!(attached, "round {round}: {:?}", world.failed_allocations);
         for (name, host) in ["one", "other"].into_iter().zip(pair) {
-            world.end_container(host, vni, name);
+            world.stop_container(host, vni, name);
         }
         world.run(seconds(8));
     }
@@ -113,11 +113,11 @@ fn a_fixed_address_moves_from_host_to_host() {
     for host in [0, 1, 2, 1, 0] {
         let request = EndpointRequest {
             addresses: vec![address],
-            ..container("db")
+            ..container_request("db")
         };
         start(&mut world, host, request);
         world.run(seconds(1));
-        world.end_container(host, vni, "db");
+        world.stop_container(host, vni, "db");
         world.run(seconds(4));
     }
 }
@@ -129,20 +129,20 @@ fn replaced_hosts_leave_room_for_the_next_within_two_minutes() {
         let host = world.join(false);
         world.start(host);
         world.run(seconds(20));
-        world.attach(host, container("web"));
+        world.attach(host, container_request("web"));
         let attached = world.run_until(seconds(120), seconds(1), |world| {
             let waits = world.hosts[host].containers.is_empty();
             // Whoever is told that a rotation frees addresses tries again.
-            if waits && !world.failed.is_empty() {
-                world.failed.clear();
-                world.attach(host, container("web"));
+            if waits && !world.failed_allocations.is_empty() {
+                world.failed_allocations.clear();
+                world.attach(host, container_request("web"));
             }
             !waits
         });
-        assert!(attached, "{:?}", world.failed);
+        assert!(attached, "{:?}", world.failed_allocations);
         world.lose_power(host);
         let node = world.hosts[host].id;
-        world.decide(Command::Remove { node, down: true });
+        world.commit(Command::Remove { node, down: true });
     }
     assert!(world.cluster().epochs().current().number > 1);
 }
@@ -154,17 +154,21 @@ fn a_reservation_outlives_container_and_power() {
     world.run(seconds(1));
     let kept = world.hosts[0].disk.reservations[0].address;
     for number in 0..4 {
-        start(&mut world, 1, container(format!("c{number}")));
+        start(&mut world, 1, container_request(format!("c{number}")));
     }
-    world.attach(1, container("one-too-many"));
+    world.attach(1, container_request("one-too-many"));
     world.run(seconds(30));
-    assert_eq!(world.failed.len(), 1, "the fifth address is kept");
+    assert_eq!(
+        world.failed_allocations.len(),
+        1,
+        "the fifth address is kept"
+    );
     world.lose_power(0);
     world.run(seconds(60));
     world.start(0);
     let request = EndpointRequest {
         addresses: vec![kept],
-        ..container("db")
+        ..container_request("db")
     };
     start(&mut world, 0, request);
     let has = world.addresses(vni).any(|has| has == (0, kept));

@@ -18,7 +18,7 @@ use overlay_core::cluster::{
     id::{Generation, NodeId},
 };
 use overlay_ebpf::abi::{MacAddr, Vni};
-use overlay_simulation::{Weather, World, container, ms, seconds};
+use overlay_simulation::{NetworkConditions, Simulation, container_request, ms, seconds};
 
 use crate::gossip::plain;
 
@@ -29,7 +29,7 @@ const VICTIM: usize = 1;
 
 /// A datagram to `to` in the name of `from`, who need not know.
 fn forge(
-    world: &World,
+    world: &Simulation,
     from: usize,
     to: usize,
     members: Vec<Member<GossipIdentity>>,
@@ -75,7 +75,7 @@ fn forge(
     sealer.seal(&payload).expect("fits")
 }
 
-fn boot_of(world: &World, host: usize) -> BootNonce {
+fn boot_of(world: &Simulation, host: usize) -> BootNonce {
     let (id, observer) = (world.hosts[host].id, usize::from(host == 0));
     store(world, observer)
         .node_record(id)
@@ -84,13 +84,13 @@ fn boot_of(world: &World, host: usize) -> BootNonce {
         .boot
 }
 
-fn store(world: &World, host: usize) -> &RecordStore {
-    let member = world.hosts[host].member.as_ref().expect("runs");
+fn store(world: &Simulation, host: usize) -> &RecordStore {
+    let member = world.hosts[host].machine.as_ref().expect("runs");
     member.gossip().store()
 }
 
 /// A record signed by whoever's key, without the checks that an honest node makes.
-fn sign(world: &World, key: &SigningKey, record: &Record) -> Vec<u8> {
+fn sign(world: &Simulation, key: &SigningKey, record: &Record) -> Vec<u8> {
     let mut bytes = postcard::to_extend(record, vec![1]).expect("encodes");
     let message = [
         b"overlay gossip record v1".as_slice(),
@@ -102,7 +102,7 @@ fn sign(world: &World, key: &SigningKey, record: &Record) -> Vec<u8> {
     bytes
 }
 
-fn lies(world: &World) -> Vec<Vec<u8>> {
+fn lies(world: &Simulation) -> Vec<Vec<u8>> {
     let liar = &world.hosts[LIAR];
     let victim = &world.hosts[VICTIM];
     let version = RecordVersion {
@@ -150,25 +150,25 @@ fn lies(world: &World) -> Vec<Vec<u8>> {
     .collect()
 }
 
-fn gossip_of(world: &World, host: usize) -> &Gossip<Members> {
-    world.hosts[host].member.as_ref().expect("runs").gossip()
+fn gossip_of(world: &Simulation, host: usize) -> &Gossip<Members> {
+    world.hosts[host].machine.as_ref().expect("runs").gossip()
 }
 
 /// The liar says something to another node over its own connection, where records come in order and whole.
-fn bring(world: &mut World, to: usize, liar: NodeId, records: Vec<Vec<u8>>) {
+fn bring(world: &mut Simulation, to: usize, liar: NodeId, records: Vec<Vec<u8>>) {
     // Of anti-entropy: version 1, kind 2, which brings records; it lists nothing.
     let question = postcard::to_extend(&(2_u32, records, [(); 0].as_slice()), vec![1]);
     let question = question.expect("has an encoding");
     let now = world.now;
-    let member = world.hosts[to].member.as_mut().expect("runs");
+    let member = world.hosts[to].machine.as_mut().expect("runs");
     let answered = member.respond_to_sync(liar, &question, now, &mut world.rng);
     answered.expect("well formed");
-    world.act(to);
+    world.process_actions(to);
 }
 
 #[test]
 fn forged_records_change_nothing_whoever_sends_them() {
-    let mut world = plain(21, 6, Weather::default());
+    let mut world = plain(21, 6, NetworkConditions::default());
     for record in lies(&world) {
         if let Ok(signed) = SignedRecord::decode(&record) {
             let victim = world.hosts[VICTIM].key.verifying_key();
@@ -198,8 +198,8 @@ fn forged_records_change_nothing_whoever_sends_them() {
         bring(&mut world, to, liar, lies);
     }
     world.run(seconds(30));
-    assert_eq!(world.misled(), None);
-    for host in world.up().collect::<Vec<_>>() {
+    assert_eq!(world.find_endpoint_mismatch(), None);
+    for host in world.running_hosts().collect::<Vec<_>>() {
         let victim = store(&world, host).node_record(world.hosts[VICTIM].id);
         let address = victim.map(|(_, node)| node.control);
         assert_eq!(address, Some(world.hosts[VICTIM].address));
@@ -208,7 +208,7 @@ fn forged_records_change_nothing_whoever_sends_them() {
 
 #[test]
 fn a_liar_about_who_is_up_is_outlived() {
-    let mut world = plain(22, 6, Weather::default());
+    let mut world = plain(22, 6, NetworkConditions::default());
     let victim = world.hosts[VICTIM].id;
     for round in 0..50_u32 {
         let generation = Generation(world.hosts[VICTIM].generation);
@@ -232,21 +232,25 @@ fn a_liar_about_who_is_up_is_outlived() {
         }
         world.run(ms(100));
     }
-    assert_eq!(world.misled(), None, "hints change no record");
+    assert_eq!(
+        world.find_endpoint_mismatch(),
+        None,
+        "hints change no record"
+    );
     let back = world.run_until(seconds(120), seconds(1), |world| {
         let honest = |host: &usize| *host != VICTIM && *host != LIAR;
-        let mut honest = world.up().filter(honest);
+        let mut honest = world.running_hosts().filter(honest);
         honest.all(|host| gossip_of(world, host).membership().is_up(victim))
     });
     assert!(back, "the victim is believed up again once the liar stops");
-    world.attach(VICTIM, container("new"));
+    world.attach(VICTIM, container_request("new"));
     world.run(seconds(3));
-    assert_eq!(world.misled(), None);
+    assert_eq!(world.find_endpoint_mismatch(), None);
 }
 
 #[test]
 fn an_oversized_state_stays_its_owners_problem() {
-    let mut world = plain(23, 4, Weather::default());
+    let mut world = plain(23, 4, NetworkConditions::default());
     let liar = world.hosts[3].id;
     let key = world.hosts[3].key.clone();
     let mut counter = 100;
@@ -279,7 +283,7 @@ fn an_oversized_state_stays_its_owners_problem() {
     );
     assert!(gossip.counters().over_quota > 0);
     assert!(gossip.membership().record_backlog() <= 256);
-    world.attach(1, container("new"));
+    world.attach(1, container_request("new"));
     world.run(seconds(1));
     assert_eq!(world.hosts[1].containers.len(), 2);
 }

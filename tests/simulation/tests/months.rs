@@ -6,12 +6,14 @@ use std::collections::BTreeSet;
 
 use overlay_core::replicated::command::Command;
 use overlay_ebpf::abi::Vni;
-use overlay_simulation::{Fate, Weather, World, container, ms, seconds};
+use overlay_simulation::{
+    FrameVerdict, NetworkConditions, Simulation, container_request, ms, seconds,
+};
 use rand::RngExt as _;
 
 /// A cluster and what has happened to it.
 struct Life {
-    world: World,
+    world: Simulation,
     vni: Vni,
     /// Hosts that are members.
     members: BTreeSet<usize>,
@@ -22,13 +24,13 @@ struct Life {
 impl Life {
     /// Three managers and two workers, with a network that their containers nearly fill.
     fn new(seed: u64) -> Self {
-        let weather = Weather {
+        let weather = NetworkConditions {
             loss: 0.02,
             duplicated: 0.02,
             replayed: 0.01,
-            ..Weather::default()
+            ..NetworkConditions::default()
         };
-        let mut world = World::new(seed, 5, 3, weather, "10.9.0.0/26", true);
+        let mut world = Simulation::new(seed, 5, 3, weather, "10.9.0.0/26", true);
         world.start_all();
         world.run(seconds(5));
         let vni = world.first_network();
@@ -51,7 +53,7 @@ impl Life {
         let managers = (0..3).filter(|host| *host != without);
         let up = managers.filter(|host| {
             let host = &self.world.hosts[*host];
-            host.member.is_some() && host.side == 0
+            host.machine.is_some() && host.partition == 0
         });
         up.count() >= 2
     }
@@ -61,7 +63,7 @@ impl Life {
         for _ in 0..self.world.rng.random_range(1..8) {
             self.started += 1;
             let name = format!("c{}", self.started);
-            self.world.attach(host, container(name));
+            self.world.attach(host, container_request(name));
         }
     }
 
@@ -72,12 +74,12 @@ impl Life {
             all => self.world.rng.random_range(0..all),
         };
         let (vni, name) = containers.iter().nth(nth).cloned().expect("so many");
-        self.world.end_container(host, vni, &name);
+        self.world.stop_container(host, vni, &name);
     }
 
     fn happen(&mut self) {
         let host = self.any();
-        let up = self.world.hosts[host].member.is_some();
+        let up = self.world.hosts[host].machine.is_some();
         let worker = host >= 3;
         match self.world.rng.random_range(0..200) {
             0..=59 if up => self.start_containers(host),
@@ -86,8 +88,8 @@ impl Life {
             175..=178 if self.can_decide(host) => self.world.kill(host),
             179..=181 if self.can_decide(host) => self.world.lose_power(host),
             182..=184 => {
-                let side = u8::from(self.world.hosts[host].side == 0 && self.can_decide(host));
-                self.world.set_side(host, side);
+                let side = u8::from(self.world.hosts[host].partition == 0 && self.can_decide(host));
+                self.world.set_partition(host, side);
             }
             185 if worker && up && self.can_decide(host) => self.leave(host),
             186 if worker && self.can_decide(host) => {
@@ -97,7 +99,7 @@ impl Life {
             187 if worker && !up && self.can_decide(host) => {
                 self.members.remove(&host);
                 let node = self.world.hosts[host].id;
-                self.world.decide(Command::Remove { node, down: true });
+                self.world.commit(Command::Remove { node, down: true });
             }
             188..=190 if self.members.len() < 8 && self.can_decide(host) => {
                 let new = self.world.join(false);
@@ -107,7 +109,7 @@ impl Life {
             191 => self.world.reserve(host, None, "somebody"),
             192..=194 => {
                 let hours = self.world.rng.random_range(6..120);
-                self.world.skip(seconds(hours * 3600));
+                self.world.skip_time(seconds(hours * 3600));
                 self.hours += hours;
             }
             _ => {}
@@ -132,9 +134,9 @@ impl Life {
                 if self.world.hosts[from].containers.is_empty() {
                     continue;
                 }
-                match self.world.frame(from, self.vni, address) {
-                    Fate::Arrives => arrived += 1,
-                    Fate::Dropped(_) => dropped += 1,
+                match self.world.trace_frame(from, self.vni, address) {
+                    FrameVerdict::Delivered => arrived += 1,
+                    FrameVerdict::Dropped(_) => dropped += 1,
                 }
             }
         }
@@ -144,13 +146,13 @@ impl Life {
     /// Everybody comes back, and all is as it should be.
     fn rest(&mut self) {
         for host in self.members.clone() {
-            self.world.set_side(host, 0);
-            if self.world.hosts[host].member.is_none() {
+            self.world.set_partition(host, 0);
+            if self.world.hosts[host].machine.is_none() {
                 self.world.start(host);
             }
         }
         self.world.run(seconds(60));
-        self.world.settle(seconds(180));
+        self.world.wait_for_convergence(seconds(180));
         let (arrived, dropped) = self.send();
         assert_eq!(dropped, 0, "{arrived} frames arrive");
     }
@@ -171,16 +173,16 @@ fn live(seed: u64, events: u32) {
     }
     life.rest();
     for host in life.members.clone() {
-        life.world.release_all(host);
+        life.world.release_reservations(host);
     }
-    life.world.give_everything_back(life.vni);
+    life.world.assert_no_address_leaks(life.vni);
     println!(
         "seed {seed}: {} days, {} containers, {} hosts, epoch {}, {} without an address",
         life.hours / 24,
         life.started,
         life.world.hosts.len(),
         life.world.cluster().epochs().current().number,
-        life.world.failed.len(),
+        life.world.failed_allocations.len(),
     );
 }
 

@@ -1,21 +1,21 @@
 //! Everything at once, from a seed, then quiet: all must heal.
 
 use overlay_core::key::rotation::SlotKey;
-use overlay_simulation::{Weather, World, container, ms, seconds};
+use overlay_simulation::{NetworkConditions, Simulation, container_request, ms, seconds};
 use rand::RngExt as _;
 
 use crate::started;
 
-fn disturb(world: &mut World) {
+fn disturb(world: &mut Simulation) {
     let host = world.rng.random_range(1..world.hosts.len());
-    let up = world.hosts[host].member.is_some();
+    let up = world.hosts[host].machine.is_some();
     match world.rng.random_range(0..9) {
         0 | 1 if up => world.kill(host),
         0..=3 if !up => world.start(host),
         2 if up => world.lose_power(host),
         4 => {
             let side = world.rng.random_range(0..2);
-            world.set_side(host, side);
+            world.set_partition(host, side);
         }
         5 | 6 => world.request_rotation(),
         7 if up => {
@@ -32,29 +32,29 @@ fn disturb(world: &mut World) {
 }
 
 fn storm(seed: u64, hosts: usize) {
-    let mut world = started(seed, hosts, Weather::bad());
-    world.weather.refusals = 0.05;
+    let mut world = started(seed, hosts, NetworkConditions::degraded());
+    world.conditions.sa_failure_rate = 0.05;
     for _ in 0..60 {
         disturb(&mut world);
         let pause = world.rng.random_range(0..6000);
         world.run(ms(pause));
     }
-    world.weather.refusals = 0.0;
+    world.conditions.sa_failure_rate = 0.0;
     for host in 0..hosts {
-        world.set_side(host, 0);
-        if world.hosts[host].member.is_none() {
+        world.set_partition(host, 0);
+        if world.hosts[host].machine.is_none() {
             world.start(host);
         }
         if world.hosts[host].containers.is_empty() {
-            world.attach(host, container(format!("web-{host}")));
+            world.attach(host, container_request(format!("web-{host}")));
         }
     }
     world.run(seconds(90));
-    world.settle(seconds(180));
-    let before = world.excused;
+    world.wait_for_convergence(seconds(180));
+    let before = world.expected_losses;
     world.rotate();
-    world.settle(seconds(60));
-    assert_eq!(world.excused, before, "seed {seed}: quiet again");
+    world.wait_for_convergence(seconds(60));
+    assert_eq!(world.expected_losses, before, "seed {seed}: quiet again");
     assert_eq!(world.alarms, [], "seed {seed}");
 }
 

@@ -14,7 +14,7 @@ pub const fn seconds(seconds: u64) -> Duration {
 
 /// The network between the hosts, and what their kernels take.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Weather {
+pub struct NetworkConditions {
     /// One way, from and to. Messages overtake each other.
     pub delay: (Duration, Duration),
     /// Share of messages that do not arrive. Those over TCP come later.
@@ -26,15 +26,15 @@ pub struct Weather {
     /// Bytes per second of a connection.
     pub bandwidth: f64,
     /// Time in which a data packet arrives, and of that from its mark to its encryption.
-    pub packet: Duration,
-    pub stack: Duration,
+    pub packet_latency: Duration,
+    pub stack_latency: Duration,
     /// Time that a kernel needs for an SA on every second host; the others need a tenth.
-    pub per_sa: Duration,
+    pub sa_install_time: Duration,
     /// Share of new SAs that a kernel refuses.
-    pub refusals: f64,
+    pub sa_failure_rate: f64,
 }
 
-impl Default for Weather {
+impl Default for NetworkConditions {
     /// A data centre.
     fn default() -> Self {
         Self {
@@ -43,15 +43,15 @@ impl Default for Weather {
             duplicated: 0.0,
             replayed: 0.0,
             bandwidth: 50e6,
-            packet: ms(200),
-            stack: ms(100),
-            per_sa: Duration::from_micros(50),
-            refusals: 0.0,
+            packet_latency: ms(200),
+            stack_latency: ms(100),
+            sa_install_time: Duration::from_micros(50),
+            sa_failure_rate: 0.0,
         }
     }
 }
 
-impl Weather {
+impl NetworkConditions {
     /// A data centre whose network loses this share.
     pub fn lossy(loss: f64) -> Self {
         Self {
@@ -61,25 +61,26 @@ impl Weather {
     }
 
     /// Messages are lost, doubled, repeated, and take up to half a second; kernels are slow.
-    pub fn bad() -> Self {
+    pub fn degraded() -> Self {
         Self {
             delay: (ms(1), ms(500)),
             loss: 0.1,
             duplicated: 0.1,
             replayed: 0.05,
-            per_sa: ms(20),
+            sa_install_time: ms(20),
             ..Self::default()
         }
     }
 
-    pub(crate) fn delay(&self, rng: &mut StdRng) -> Duration {
+    pub(crate) fn sample_delay(&self, rng: &mut StdRng) -> Duration {
         let (from, to) = self.delay;
         from + to.saturating_sub(from).mul_f64(rng.random())
     }
 
     /// Delay of a message over TCP: a lost segment is sent again.
-    pub(crate) fn carry(&self, bytes: usize, rng: &mut StdRng) -> Duration {
-        let mut delay = self.delay(rng) + Duration::from_secs_f64(bytes as f64 / self.bandwidth);
+    pub(crate) fn sample_tcp_delay(&self, bytes: usize, rng: &mut StdRng) -> Duration {
+        let mut delay =
+            self.sample_delay(rng) + Duration::from_secs_f64(bytes as f64 / self.bandwidth);
         while self.loss > 0.0 && rng.random_bool(self.loss) {
             delay += ms(200);
         }

@@ -38,19 +38,19 @@ use overlay_ebpf::abi::{PeerIndex, Vni};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use crate::{
+    conditions::{NetworkConditions, seconds},
     host::{Host, Traffic},
-    kernel::KeyName,
-    leases::{Search, Surrender},
-    log::TICK,
-    managers::{Managers, Unheard},
-    weather::{Weather, seconds},
+    kernel::KeyId,
+    leases::{PendingAllocation, PendingHandover},
+    log::TICK_INTERVAL,
+    managers::{Managers, ProposalError},
 };
 
-const START: Timestamp = Timestamp::from_secs(1_800_000_000);
+const START_TIME: Timestamp = Timestamp::from_secs(1_800_000_000);
 /// IPv4 and UDP before each datagram.
-const UDP: u64 = 28;
+const UDP_IPV4_OVERHEAD: u64 = 28;
 /// The time between two looks of an agent at its leases.
-const LOOK: Duration = seconds(5);
+const LEASE_POLL_INTERVAL: Duration = seconds(5);
 
 #[derive(Debug)]
 pub(crate) enum Event {
@@ -60,18 +60,18 @@ pub(crate) enum Event {
         to: SocketAddr,
         bytes: Vec<u8>,
     },
-    Question {
-        exchange: Box<Exchange>,
+    SyncRequest {
+        exchange: Box<SyncExchange>,
         bytes: Vec<u8>,
     },
-    Answer {
-        exchange: Box<Exchange>,
+    SyncResponse {
+        exchange: Box<SyncExchange>,
         /// `None`: the peer was not reached, or refused.
         bytes: Option<Vec<u8>>,
     },
     /// An agent looks at the log.
-    Pull(usize),
-    Secrets(usize, EpochName),
+    PullView(usize),
+    PullSecrets(usize, EpochName),
     Acknowledge {
         from: usize,
         to: usize,
@@ -86,25 +86,25 @@ pub(crate) enum Event {
     /// A proposal reaches the managers.
     Propose(Box<Proposal>),
     /// Their answer comes back.
-    Decided(Box<Proposal>, Result<CommandOutcome, Unheard>),
-    Search(Box<Search>),
+    Decided(Box<Proposal>, Result<CommandOutcome, ProposalError>),
+    Search(Box<PendingAllocation>),
     /// Another node is asked for an address.
-    Ask {
-        search: Box<Search>,
+    AddressRequested {
+        search: Box<PendingAllocation>,
         to: usize,
         request: AddressReleaseRequest,
     },
-    Surrender(Box<Surrender>),
+    Handover(Box<PendingHandover>),
     /// It has answered.
-    Given {
-        search: Box<Search>,
+    HandoverResponse {
+        search: Box<PendingAllocation>,
         by: NodeId,
         given: bool,
     },
     /// An agent looks at its leases.
-    Look(usize, u64),
+    PollLeases(usize, u64),
     /// An agent notices that a container has ended.
-    Ended(usize, Vni, String),
+    ContainerExited(usize, Vni, String),
     /// The managers look at what is due.
     Tick,
     /// A manager hears what was decided.
@@ -112,11 +112,11 @@ pub(crate) enum Event {
 }
 
 #[derive(Debug)]
-pub(crate) struct Exchange {
-    pub(crate) asking: usize,
+pub(crate) struct SyncExchange {
+    pub(crate) initiator: usize,
     /// Of the asking agent when it began: a restart ends it.
     pub(crate) generation: u64,
-    pub(crate) answering: usize,
+    pub(crate) responder: usize,
     pub(crate) sync: SyncSession,
 }
 
@@ -125,34 +125,34 @@ pub(crate) struct Exchange {
 pub(crate) struct Proposal {
     pub from: usize,
     pub command: Command,
-    pub then: Then,
+    pub continuation: Continuation,
 }
 
 #[derive(Debug)]
-pub(crate) enum Then {
-    Search(Box<Search>),
-    Surrender(Box<Surrender>),
+pub(crate) enum Continuation {
+    Search(Box<PendingAllocation>),
+    Handover(Box<PendingHandover>),
     /// A change of the leases that was due.
     Lease,
 }
 
-struct Queued(Instant, u64, Event);
+struct QueuedEvent(Instant, u64, Event);
 
-impl PartialEq for Queued {
+impl PartialEq for QueuedEvent {
     fn eq(&self, other: &Self) -> bool {
         self.cmp(other).is_eq()
     }
 }
 
-impl Eq for Queued {}
+impl Eq for QueuedEvent {}
 
-impl PartialOrd for Queued {
+impl PartialOrd for QueuedEvent {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Queued {
+impl Ord for QueuedEvent {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         (self.0, self.1).cmp(&(other.0, other.1))
     }
@@ -160,48 +160,48 @@ impl Ord for Queued {
 
 /// A packet that did not arrive although both agents were well.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Lost {
+pub struct LostPacket {
     pub at: Instant,
     pub from: usize,
     pub to: usize,
-    pub why: &'static str,
+    pub reason: &'static str,
 }
 
 /// Everything.
-pub struct World {
+pub struct Simulation {
     pub now: Instant,
     /// Hours that were skipped, because nothing happened in them.
     pub(crate) skipped: Duration,
     pub rng: StdRng,
-    pub weather: Weather,
+    pub conditions: NetworkConditions,
     pub hosts: Vec<Host>,
     pub managers: Managers,
-    pub lost: Vec<Lost>,
+    pub lost: Vec<LostPacket>,
     /// Losses while an agent was dead or cut off, or had just come back.
-    pub excused: usize,
+    pub expected_losses: usize,
     pub alarms: Vec<(usize, Alarm)>,
     /// Endpoints of others that a node did not accept.
     pub rejected: Vec<(usize, String)>,
     /// Containers that got no address, and why.
-    pub failed: Vec<(usize, String, String)>,
+    pub failed_allocations: Vec<(usize, String, String)>,
     /// The steps of rotations, with the time of the log.
-    pub steps: Vec<(Timestamp, schedule::RotationStep)>,
+    pub rotation_steps: Vec<(Timestamp, schedule::RotationStep)>,
     /// The host whose containers have an address.
-    pub(crate) holders: BTreeMap<(Vni, IpAddr), usize>,
+    pub(crate) address_holders: BTreeMap<(Vni, IpAddr), usize>,
     pub(crate) settings: RotationSettings,
     pub(crate) by_id: BTreeMap<NodeId, usize>,
     pub(crate) by_index: BTreeMap<PeerIndex, usize>,
-    queue: BinaryHeap<Reverse<Queued>>,
-    pub(crate) queued: u64,
-    pub(crate) sent_keys: HashSet<KeyName>,
-    pub(crate) recorded: VecDeque<(SocketAddr, SocketAddr, Vec<u8>)>,
+    queue: BinaryHeap<Reverse<QueuedEvent>>,
+    pub(crate) event_sequence: u64,
+    pub(crate) sent_keys: HashSet<KeyId>,
+    pub(crate) replay_buffer: VecDeque<(SocketAddr, SocketAddr, Vec<u8>)>,
 }
 
 /// The network that every world begins with.
-pub const BLUE: &str = "blue";
+pub const DEFAULT_NETWORK: &str = "blue";
 
 /// An attachable network.
-pub fn network(name: &str, subnet: &str, encrypted: bool) -> NetworkRequest {
+pub fn network_request(name: &str, subnet: &str, encrypted: bool) -> NetworkRequest {
     NetworkRequest {
         name: NetworkName::new(name).expect("a name"),
         vni: None,
@@ -220,14 +220,14 @@ pub fn network(name: &str, subnet: &str, encrypted: bool) -> NetworkRequest {
     }
 }
 
-impl World {
-    /// A cluster of so many hosts, the first of them managers, with the network [`BLUE`] and no containers. No agent runs
+impl Simulation {
+    /// A cluster of so many hosts, the first of them managers, with the network [`DEFAULT_NETWORK`] and no containers. No agent runs
     /// yet.
     pub fn new(
         seed: u64,
         hosts: usize,
         managers: usize,
-        weather: Weather,
+        conditions: NetworkConditions,
         subnet: &str,
         encrypted: bool,
     ) -> Self {
@@ -243,7 +243,7 @@ impl World {
         };
         let genesis = Genesis {
             cluster,
-            authority: Authority::generate(cluster, &Validity::default(), START, &mut rng)
+            authority: Authority::generate(cluster, &Validity::default(), START_TIME, &mut rng)
                 .expect("an authority"),
             manager: first.applicant(0),
             tokens: Tokens {
@@ -262,19 +262,19 @@ impl World {
             settings: ClusterSettings::default(),
         };
         let genesis = Command::Initialise(Box::new(genesis));
-        let mut world = Self {
+        let mut sim = Self {
             now,
             skipped: Duration::ZERO,
-            weather,
-            managers: Managers::found(first.id, START, genesis),
+            conditions,
+            managers: Managers::bootstrap(first.id, START_TIME, genesis),
             hosts: vec![first],
             lost: Vec::new(),
-            excused: 0,
+            expected_losses: 0,
             alarms: Vec::new(),
             rejected: Vec::new(),
-            failed: Vec::new(),
-            steps: Vec::new(),
-            holders: BTreeMap::new(),
+            failed_allocations: Vec::new(),
+            rotation_steps: Vec::new(),
+            address_holders: BTreeMap::new(),
             settings: RotationSettings {
                 lanes: 2,
                 max_peers_for_double_lanes: 0,
@@ -283,28 +283,32 @@ impl World {
             by_id: BTreeMap::new(),
             by_index: BTreeMap::new(),
             queue: BinaryHeap::new(),
-            queued: 0,
+            event_sequence: 0,
             sent_keys: HashSet::new(),
-            recorded: VecDeque::new(),
+            replay_buffer: VecDeque::new(),
             rng,
         };
-        world.by_id.insert(world.hosts[0].id, 0);
-        world.joined(0, PeerIndex::new(1).expect("an index"));
+        sim.by_id.insert(sim.hosts[0].id, 0);
+        sim.record_join(0, PeerIndex::new(1).expect("an index"));
         for number in 1..hosts {
-            world.join(number < managers);
+            sim.join(number < managers);
         }
-        world.decide(Command::CreateNetwork(network(BLUE, subnet, encrypted)));
-        world.push(TICK, Event::Tick);
-        world
+        sim.commit(Command::CreateNetwork(network_request(
+            DEFAULT_NETWORK,
+            subnet,
+            encrypted,
+        )));
+        sim.schedule(TICK_INTERVAL, Event::Tick);
+        sim
     }
 
     /// The clock of all hosts.
     pub fn clock(&self) -> Timestamp {
-        START.saturating_add(self.now.since_start() + self.skipped)
+        START_TIME.saturating_add(self.now.since_start() + self.skipped)
     }
 
     /// Lets hours pass in which nothing happens but what the log's clock brings.
-    pub fn skip(&mut self, time: Duration) {
+    pub fn skip_time(&mut self, time: Duration) {
         self.skipped += time;
     }
 
@@ -325,12 +329,12 @@ impl World {
         let host = Host::new(key, number, self.now);
         self.by_id.insert(host.id, number);
         self.hosts.push(host);
-        self.join_again(number, manager);
+        self.rejoin(number, manager);
         number
     }
 
     /// Lets a host that has left join again.
-    pub fn join_again(&mut self, number: usize, manager: bool) {
+    pub fn rejoin(&mut self, number: usize, manager: bool) {
         let tokens = self.cluster().tokens();
         let token = if manager {
             &tokens.manager
@@ -341,20 +345,20 @@ impl World {
             token: token.hash(self.cluster().id()),
             applicant: self.hosts[number].applicant(number),
         };
-        let CommandOutcome::Joined { index, .. } = self.decide(command) else {
+        let CommandOutcome::Joined { index, .. } = self.commit(command) else {
             panic!("host {number} has not joined");
         };
-        self.joined(number, index);
+        self.record_join(number, index);
     }
 
-    fn joined(&mut self, number: usize, index: PeerIndex) {
+    fn record_join(&mut self, number: usize, index: PeerIndex) {
         self.hosts[number].index = Some(index);
         self.hosts[number].disk.view = None;
         self.by_index.insert(index, number);
     }
 
     /// The view that a node gets when it joins.
-    fn give_view(&mut self, number: usize) {
+    fn install_initial_view(&mut self, number: usize) {
         let update = self.cluster().view_update(&self.hosts[number].id, None);
         let Ok(ViewUpdate::Full(view)) = update else {
             panic!("host {number} has no view");
@@ -362,21 +366,24 @@ impl World {
         self.hosts[number].disk.view = Some(*view);
     }
 
-    pub(crate) fn push(&mut self, after: Duration, event: Event) {
-        self.queued += 1;
-        self.queue
-            .push(Reverse(Queued(self.now + after, self.queued, event)));
+    pub(crate) fn schedule(&mut self, after: Duration, event: Event) {
+        self.event_sequence += 1;
+        self.queue.push(Reverse(QueuedEvent(
+            self.now + after,
+            self.event_sequence,
+            event,
+        )));
     }
 
-    pub fn chance(&mut self, share: f64) -> bool {
-        share > 0.0 && self.rng.random_bool(share)
+    pub fn chance(&mut self, probability: f64) -> bool {
+        probability > 0.0 && self.rng.random_bool(probability)
     }
 
     /// Starts the agent of a host. It takes over what its kernel and disk have.
     pub fn start(&mut self, number: usize) {
         let now = self.now;
         if self.hosts[number].disk.view.is_none() {
-            self.give_view(number);
+            self.install_initial_view(number);
         }
         self.managers.restart(&self.hosts[number].id);
         let host = &mut self.hosts[number];
@@ -386,47 +393,47 @@ impl World {
             generation: host.generation(),
             boot: BootNonce::from_bytes(self.rng.random()),
             seed: self.rng.random(),
-            newest_epoch: host.disk.newest,
+            newest_epoch: host.disk.newest_epoch,
             host: HostSettings::default(),
             rotation: self.settings,
         };
         let view = host.disk.view.clone().expect("it has joined");
-        let mut member = NodeMachine::new(settings, view, now).expect("a member");
-        for (peer, sas, transmit) in host.kernel.adopted() {
-            member.adopt_sas(peer, &sas, transmit);
+        let mut machine = NodeMachine::new(settings, view, now).expect("a member");
+        for (peer, sas, transmit) in host.kernel.adoptable_sas() {
+            machine.adopt_sas(peer, &sas, transmit);
         }
         let endpoints = host.disk.endpoints.clone();
-        let senseless = member
+        let invalid = machine
             .adopt_endpoints(endpoints.clone(), now)
             .expect("they fit");
-        assert_eq!(senseless, []);
-        member.adopt_reservations(host.disk.reservations.clone(), now);
-        member.restore_remote_endpoints(host.remembered(), now);
-        member
+        assert_eq!(invalid, []);
+        machine.adopt_reservations(host.disk.reservations.clone(), now);
+        machine.restore_remote_endpoints(host.restored_endpoints(), now);
+        machine
             .announce(now, &mut self.rng)
             .expect("an honest record");
-        host.member = Some(member);
-        host.well_since = now;
-        host.wake = None;
-        host.next = None;
-        host.applying = None;
-        (host.wanted, host.applied) = (0, 0);
+        host.machine = Some(machine);
+        host.healthy_since = now;
+        host.next_wakeup = None;
+        host.pending_plan = None;
+        host.applying_plan = None;
+        (host.desired_attempt, host.applied_attempt) = (0, 0);
         host.pulling = false;
-        host.secrets.clear();
-        host.dies_after = None;
+        host.pending_secrets.clear();
+        host.crash_after = None;
         let generation = host.generation;
         let running = host.containers.clone();
         for endpoint in endpoints {
             if !running.contains(&(endpoint.vni, endpoint.name.clone())) {
-                self.push(
+                self.schedule(
                     seconds(3),
-                    Event::Ended(number, endpoint.vni, endpoint.name),
+                    Event::ContainerExited(number, endpoint.vni, endpoint.name),
                 );
             }
         }
-        self.push(LOOK, Event::Look(number, generation));
-        self.pull(number, Duration::ZERO);
-        self.act(number);
+        self.schedule(LEASE_POLL_INTERVAL, Event::PollLeases(number, generation));
+        self.schedule_pull(number, Duration::ZERO);
+        self.process_actions(number);
     }
 
     pub fn start_all(&mut self) {
@@ -438,13 +445,14 @@ impl World {
     /// The agent dies; kernel and containers go on.
     pub fn kill(&mut self, number: usize) {
         let host = &mut self.hosts[number];
-        if let Some(member) = host.member.take() {
-            host.disk.view = Some(member.view().clone());
-            host.disk.newest = Some(member.view().epochs.current).max(host.disk.newest);
-            host.disk.endpoints = member.endpoints().to_vec();
+        if let Some(machine) = host.machine.take() {
+            host.disk.view = Some(machine.view().clone());
+            host.disk.newest_epoch =
+                Some(machine.view().epochs.current).max(host.disk.newest_epoch);
+            host.disk.endpoints = machine.endpoints().to_vec();
         }
-        host.well_since = self.now;
-        host.dies_after = None;
+        host.healthy_since = self.now;
+        host.crash_after = None;
     }
 
     /// The host loses power: kernel and containers are gone, and the agent is down until it is started.
@@ -454,23 +462,23 @@ impl World {
         host.kernel = Default::default();
         host.disk.endpoints = Vec::new();
         host.containers.clear();
-        self.holders.retain(|_, holder| *holder != number);
+        self.address_holders.retain(|_, holder| *holder != number);
     }
 
-    pub fn set_side(&mut self, number: usize, side: u8) {
-        self.hosts[number].side = side;
-        self.hosts[number].well_since = self.now;
-        self.pull(number, Duration::ZERO);
+    pub fn set_partition(&mut self, number: usize, partition: u8) {
+        self.hosts[number].partition = partition;
+        self.hosts[number].healthy_since = self.now;
+        self.schedule_pull(number, Duration::ZERO);
     }
 
     /// The SAs of a slot vanish from a kernel, and the agent notices.
     pub fn lose_sa(&mut self, number: usize, peer: PeerIndex, slot: SlotKey) {
         let host = &mut self.hosts[number];
         // Traffic in it is lost until it is replaced.
-        host.well_since = self.now;
-        host.kernel.lose(peer, slot, self.now);
-        self.tell_kernel(number);
-        self.act(number);
+        host.healthy_since = self.now;
+        host.kernel.flush_slot(peer, slot, self.now);
+        self.report_kernel_state(number);
+        self.process_actions(number);
     }
 
     pub fn run(&mut self, time: Duration) {
@@ -478,11 +486,11 @@ impl World {
         while let Some(Reverse(queued)) = self.queue.peek()
             && queued.0 <= end
         {
-            let Some(Reverse(Queued(at, _, event))) = self.queue.pop() else {
+            let Some(Reverse(QueuedEvent(at, _, event))) = self.queue.pop() else {
                 break;
             };
             self.now = at;
-            self.happen(event);
+            self.handle_event(event);
         }
         self.now = end;
     }
@@ -492,10 +500,10 @@ impl World {
         &mut self,
         limit: Duration,
         step: Duration,
-        mut holds: impl FnMut(&mut Self) -> bool,
+        mut condition: impl FnMut(&mut Self) -> bool,
     ) -> bool {
         let end = self.now + limit;
-        while !holds(self) {
+        while !condition(self) {
             if self.now >= end {
                 return false;
             }
@@ -505,16 +513,16 @@ impl World {
     }
 
     /// The hosts whose agents run.
-    pub fn up(&self) -> impl Iterator<Item = usize> {
-        let up = |(number, host): (usize, &Host)| host.member.is_some().then_some(number);
+    pub fn running_hosts(&self) -> impl Iterator<Item = usize> {
+        let up = |(number, host): (usize, &Host)| host.machine.is_some().then_some(number);
         self.hosts.iter().enumerate().filter_map(up)
     }
 
-    pub(crate) fn number_of(&self, node: &NodeId) -> Option<usize> {
+    pub(crate) fn host_by_id(&self, node: &NodeId) -> Option<usize> {
         self.by_id.get(node).copied()
     }
 
-    fn number_at(&self, address: SocketAddr) -> Option<usize> {
+    fn host_by_address(&self, address: SocketAddr) -> Option<usize> {
         let IpAddr::V4(ip) = address.ip() else {
             return None;
         };
@@ -525,8 +533,8 @@ impl World {
             .filter(|number| *number < self.hosts.len())
     }
 
-    pub(crate) fn reach(&self, one: usize, other: usize) -> bool {
-        self.hosts[one].side == self.hosts[other].side
+    pub(crate) fn can_reach(&self, one: usize, other: usize) -> bool {
+        self.hosts[one].partition == self.hosts[other].partition
     }
 
     pub fn traffic(&self) -> Traffic {
@@ -535,77 +543,83 @@ impl World {
         sum
     }
 
-    fn happen(&mut self, event: Event) {
+    fn handle_event(&mut self, event: Event) {
         let now = self.now;
         match event {
             Event::Wake(number) => {
                 let host = &mut self.hosts[number];
-                if host.wake == Some(now) {
-                    host.wake = None;
-                    if let Some(member) = &mut host.member {
-                        member.advance(now, &mut self.rng);
+                if host.next_wakeup == Some(now) {
+                    host.next_wakeup = None;
+                    if let Some(machine) = &mut host.machine {
+                        machine.advance(now, &mut self.rng);
                     }
-                    self.act(number);
+                    self.process_actions(number);
                 }
             }
             Event::Datagram { from, to, bytes } => {
-                let (Some(sender), Some(number)) = (self.number_at(from), self.number_at(to))
+                let (Some(sender), Some(number)) =
+                    (self.host_by_address(from), self.host_by_address(to))
                 else {
                     return;
                 };
-                if self.reach(sender, number)
-                    && let Some(member) = &mut self.hosts[number].member
+                if self.can_reach(sender, number)
+                    && let Some(machine) = &mut self.hosts[number].machine
                 {
-                    member.handle_datagram(from, &bytes, now, &mut self.rng);
-                    self.act(number);
+                    machine.handle_datagram(from, &bytes, now, &mut self.rng);
+                    self.process_actions(number);
                 }
             }
-            Event::Question { exchange, bytes } => self.answer_sync(exchange, &bytes),
-            Event::Answer { exchange, bytes } => self.continue_sync(*exchange, bytes),
-            Event::Pull(number) => self.see_log(number),
-            Event::Secrets(number, name) => self.see_secrets(number, name),
+            Event::SyncRequest { exchange, bytes } => self.handle_sync_request(exchange, &bytes),
+            Event::SyncResponse { exchange, bytes } => self.continue_sync(*exchange, bytes),
+            Event::PullView(number) => self.pull_view(number),
+            Event::PullSecrets(number, name) => self.pull_secrets(number, name),
             Event::Acknowledge { from, to, message } => {
                 let signer = self.hosts[from].id;
-                if self.reach(from, to)
-                    && let Some(member) = &mut self.hosts[to].member
+                if self.can_reach(from, to)
+                    && let Some(machine) = &mut self.hosts[to].machine
                 {
                     // One that has not heard of the pair yet refuses, and is told again.
-                    let _told = member.handle_acknowledgement(signer, &message, now, &mut self.rng);
-                    self.act(to);
+                    let _ignored =
+                        machine.handle_acknowledgement(signer, &message, now, &mut self.rng);
+                    self.process_actions(to);
                 }
             }
             Event::Report { from, digest } => {
-                let leads = self
+                let leader_host = self
                     .managers
                     .leader
-                    .and_then(|leader| self.number_of(&leader));
-                if let (Some(leader), Some(index)) = (leads, self.hosts[from].index)
-                    && self.reach(from, leader)
+                    .and_then(|leader| self.host_by_id(&leader));
+                if let (Some(leader), Some(index)) = (leader_host, self.hosts[from].index)
+                    && self.can_reach(from, leader)
                 {
-                    self.managers.report(index, *digest);
+                    self.managers.record_digest(index, *digest);
                 }
             }
-            Event::Applied(number, generation) => self.applied(number, generation),
+            Event::Applied(number, generation) => self.finish_apply(number, generation),
             Event::Propose(proposal) => {
-                let outcome = self.propose_now(&proposal);
-                let delay = self.weather.carry(300, &mut self.rng);
-                self.push(delay, Event::Decided(proposal, outcome));
+                let outcome = self.handle_proposal(&proposal);
+                let delay = self.conditions.sample_tcp_delay(300, &mut self.rng);
+                self.schedule(delay, Event::Decided(proposal, outcome));
             }
-            Event::Decided(proposal, outcome) => self.decided(*proposal, outcome),
-            Event::Search(search) => self.search(search),
-            Event::Ask {
+            Event::Decided(proposal, outcome) => self.handle_proposal_result(*proposal, outcome),
+            Event::Search(search) => self.continue_search(search),
+            Event::AddressRequested {
                 search,
                 to,
                 request,
-            } => self.asked(search, to, request),
-            Event::Surrender(surrender) => self.surrender(surrender),
-            Event::Given { search, by, given } => self.given(search, by, given),
-            Event::Look(number, generation) => self.look_at_leases(number, generation),
-            Event::Ended(number, vni, name) => self.ended(number, vni, &name),
+            } => self.handle_address_request(search, to, request),
+            Event::Handover(handover) => self.continue_handover(handover),
+            Event::HandoverResponse { search, by, given } => {
+                self.handle_handover_response(search, by, given)
+            }
+            Event::PollLeases(number, generation) => self.poll_leases(number, generation),
+            Event::ContainerExited(number, vni, name) => {
+                self.handle_container_exit(number, vni, &name)
+            }
             Event::Tick => self.tick(),
             Event::CatchUp(number) => {
                 let host = &self.hosts[number];
-                if host.member.is_some() && host.side == 0 {
+                if host.machine.is_some() && host.partition == 0 {
                     self.managers.catch_up(&host.id);
                 }
             }
@@ -613,55 +627,57 @@ impl World {
     }
 
     /// Carries out what an agent wants, and lets it sleep until something is due.
-    pub fn act(&mut self, number: usize) {
+    pub fn process_actions(&mut self, number: usize) {
         loop {
-            let Some(member) = &mut self.hosts[number].member else {
+            let Some(machine) = &mut self.hosts[number].machine else {
                 return;
             };
-            let actions = member.take_actions();
+            let actions = machine.take_actions();
             if actions.is_empty() {
                 break;
             }
             for action in actions {
                 self.hosts[number].actions += 1;
-                self.carry_out(number, action);
-                if self.dies(number) {
+                self.execute_action(number, action);
+                if self.should_crash(number) {
                     return self.kill(number);
                 }
             }
         }
         let host = &mut self.hosts[number];
-        if let Some(member) = &host.member {
+        if let Some(machine) = &host.machine {
             // A moment later at the least, so that time passes.
-            let next = member.deadline().max(self.now + Duration::from_micros(100));
-            if host.wake.is_none_or(|wake| next < wake) {
-                host.wake = Some(next);
-                self.push(next.since(self.now), Event::Wake(number));
+            let next = machine
+                .deadline()
+                .max(self.now + Duration::from_micros(100));
+            if host.next_wakeup.is_none_or(|wake| next < wake) {
+                host.next_wakeup = Some(next);
+                self.schedule(next.since(self.now), Event::Wake(number));
             }
         }
     }
 
-    pub(crate) fn dies(&self, number: usize) -> bool {
+    pub(crate) fn should_crash(&self, number: usize) -> bool {
         let host = &self.hosts[number];
-        host.dies_after.is_some_and(|last| host.actions >= last)
+        host.crash_after.is_some_and(|last| host.actions >= last)
     }
 
-    fn carry_out(&mut self, number: usize, action: NodeAction) {
+    fn execute_action(&mut self, number: usize, action: NodeAction) {
         match action {
             NodeAction::Send { to, bytes } => {
                 assert!(bytes.len() <= 1232, "a datagram of {} bytes", bytes.len());
                 let host = &mut self.hosts[number];
                 host.traffic.datagrams += 1;
-                host.traffic.datagram_bytes += bytes.len() as u64 + UDP;
+                host.traffic.datagram_bytes += bytes.len() as u64 + UDP_IPV4_OVERHEAD;
                 let from = host.address;
                 self.transmit(from, to, bytes);
             }
-            NodeAction::Sync { peer, .. } => self.begin_sync(number, peer),
-            NodeAction::PullView => self.pull(number, Duration::ZERO),
+            NodeAction::Sync { peer, .. } => self.start_sync(number, peer),
+            NodeAction::PullView => self.schedule_pull(number, Duration::ZERO),
             NodeAction::PullSecrets(name) => {
-                if self.hosts[number].secrets.insert(name) {
-                    let delay = self.weather.carry(300, &mut self.rng) * 2;
-                    self.push(delay, Event::Secrets(number, name));
+                if self.hosts[number].pending_secrets.insert(name) {
+                    let delay = self.conditions.sample_tcp_delay(300, &mut self.rng) * 2;
+                    self.schedule(delay, Event::PullSecrets(number, name));
                 }
             }
             NodeAction::Acknowledge {
@@ -671,16 +687,16 @@ impl World {
                 let traffic = &mut self.hosts[number].traffic;
                 traffic.acknowledgements += 1;
                 traffic.acknowledgement_bytes += bytes;
-                let Some(to) = self.number_at(address) else {
+                let Some(to) = self.host_by_address(address) else {
                     return;
                 };
-                let copies = 1 + usize::from(self.chance(self.weather.duplicated));
+                let copies = 1 + usize::from(self.chance(self.conditions.duplicated));
                 for _ in 0..copies {
-                    if !self.chance(self.weather.loss) {
-                        let delay = self.weather.delay(&mut self.rng);
+                    if !self.chance(self.conditions.loss) {
+                        let delay = self.conditions.sample_delay(&mut self.rng);
                         let message = Box::new(message.clone());
                         let from = number;
-                        self.push(delay, Event::Acknowledge { from, to, message });
+                        self.schedule(delay, Event::Acknowledge { from, to, message });
                     }
                 }
             }
@@ -688,9 +704,9 @@ impl World {
                 let traffic = &mut self.hosts[number].traffic;
                 traffic.digests += 1;
                 traffic.digest_bytes += digest.to_bytes().len() as u64;
-                let delay = self.weather.carry(300, &mut self.rng);
+                let delay = self.conditions.sample_tcp_delay(300, &mut self.rng);
                 let digest = Box::new(digest);
-                self.push(
+                self.schedule(
                     delay,
                     Event::Report {
                         from: number,
@@ -707,8 +723,8 @@ impl World {
                 data_plane,
             } => {
                 let host = &mut self.hosts[number];
-                host.wanted = attempt;
-                host.next = Some((attempt, data_plane));
+                host.desired_attempt = attempt;
+                host.pending_plan = Some((attempt, data_plane));
                 self.apply_next(number);
             }
             NodeAction::Alarm(alarm) => self.alarms.push((number, alarm)),
