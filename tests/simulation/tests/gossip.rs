@@ -4,16 +4,16 @@ use overlay_simulation::{Host, NetworkConditions, Simulation, container_request,
 use rand::RngExt as _;
 
 /// A cluster with one plain network, in which all know all.
-pub fn plain(seed: u64, hosts: usize, weather: NetworkConditions) -> Simulation {
-    let mut world = Simulation::new(seed, hosts, 1, weather, "10.9.0.0/16", false);
-    world.start_all();
-    world.attach_everywhere();
-    world.wait_for_convergence(seconds(120));
-    world
+pub fn start_plain_cluster(seed: u64, hosts: usize, conditions: NetworkConditions) -> Simulation {
+    let mut sim = Simulation::new(seed, hosts, 1, conditions, "10.9.0.0/16", false);
+    sim.start_all();
+    sim.attach_everywhere();
+    sim.wait_for_convergence(seconds(120));
+    sim
 }
 
 #[test]
-fn a_small_cluster_keeps_the_promises_of_a_large_one() {
+fn small_clusters_meet_gossip_targets() {
     for hosts in [3, 25] {
         let report = overlay_simulation::measure_gossip(hosts, 1, 0.01);
         println!("{}", report.table_row());
@@ -25,22 +25,22 @@ fn a_small_cluster_keeps_the_promises_of_a_large_one() {
 }
 
 #[test]
-fn a_fifth_of_all_datagrams_may_be_lost() {
-    let mut world = plain(5, 25, NetworkConditions::lossy(0.2));
+fn gossip_tolerates_twenty_percent_loss() {
+    let mut sim = start_plain_cluster(5, 25, NetworkConditions::lossy(0.2));
     for round in 0..10 {
-        let host = world.rng.random_range(0..25);
-        world.attach(host, container_request(format!("more-{round}")));
-        world.run(ms(500));
-        world.wait_for_convergence(seconds(10));
+        let host = sim.rng.random_range(0..25);
+        sim.attach(host, container_request(format!("more-{round}")));
+        sim.run(ms(500));
+        sim.wait_for_convergence(seconds(10));
     }
     let mut wrong = 0;
     for _ in 0..120 {
-        world.run(seconds(1));
+        sim.run(seconds(1));
         let up = |host: &Host| {
-            let member = host.machine.as_ref().expect("runs");
-            member.gossip().membership().up().len()
+            let machine = host.machine.as_ref().expect("runs");
+            machine.gossip().membership().up().len()
         };
-        wrong += world.hosts.iter().filter(|host| up(host) < 24).count();
+        wrong += sim.hosts.iter().filter(|host| up(host) < 24).count();
     }
     assert!(
         wrong <= 120,
@@ -49,33 +49,33 @@ fn a_fifth_of_all_datagrams_may_be_lost() {
 }
 
 #[test]
-fn a_restarted_node_takes_back_what_it_no_longer_has() {
-    let mut world = plain(9, 5, NetworkConditions::default());
-    world.attach(4, container_request("lost"));
-    world.run(seconds(2));
-    world.kill(4);
+fn restarted_node_withdraws_stale_endpoints() {
+    let mut sim = start_plain_cluster(9, 5, NetworkConditions::default());
+    sim.attach(4, container_request("lost"));
+    sim.run(seconds(2));
+    sim.kill(4);
     // The container ended while the agent was down.
-    let vni = world.first_network();
-    world.stop_container(4, vni, "lost");
-    world.start(4);
-    world.wait_for_convergence(seconds(30));
-    assert_eq!(world.hosts[4].containers.len(), 1);
+    let vni = sim.first_network();
+    sim.stop_container(4, vni, "lost");
+    sim.start(4);
+    sim.wait_for_convergence(seconds(30));
+    assert_eq!(sim.hosts[4].containers.len(), 1);
 }
 
 #[test]
-fn deletions_without_end_leave_no_tombstones_without_end() {
-    let mut world = plain(10, 3, NetworkConditions::lossy(0.01));
-    let vni = world.first_network();
+fn tombstones_stay_bounded_under_churn() {
+    let mut sim = start_plain_cluster(10, 3, NetworkConditions::lossy(0.01));
+    let vni = sim.first_network();
     for round in 0..300 {
         let name = format!("web-{round}");
-        world.attach(0, container_request(&name));
-        world.run(ms(300));
-        world.stop_container(0, vni, &name);
+        sim.attach(0, container_request(&name));
+        sim.run(ms(300));
+        sim.stop_container(0, vni, &name);
     }
-    world.run(seconds(120));
-    assert_eq!(world.find_endpoint_mismatch(), None);
-    let owner = world.hosts[0].id;
-    for host in &world.hosts {
+    sim.run(seconds(120));
+    assert_eq!(sim.find_endpoint_mismatch(), None);
+    let owner = sim.hosts[0].id;
+    for host in &sim.hosts {
         let gossip = host.machine.as_ref().expect("runs").gossip();
         let tombstones = gossip.store().tombstone_count(owner);
         assert!(tombstones < 200, "{tombstones}");
@@ -84,9 +84,9 @@ fn deletions_without_end_leave_no_tombstones_without_end() {
 
 /// The managers' log and gossip at the size that a cluster may have.
 #[test]
-fn a_thousand_nodes_hear_of_a_container_within_seconds() {
+fn endpoint_reaches_thousand_nodes_within_seconds() {
     let hosts = 1000;
-    let mut world = Simulation::new(
+    let mut sim = Simulation::new(
         1,
         hosts,
         3,
@@ -94,26 +94,26 @@ fn a_thousand_nodes_hear_of_a_container_within_seconds() {
         "10.0.0.0/14",
         false,
     );
-    world.start_all();
+    sim.start_all();
     let up = |host: &Host| {
         host.machine
             .as_ref()
             .map_or(0, |it| it.gossip().membership().up().len())
     };
-    let whole = world.run_until(seconds(20), seconds(1), |world| {
-        world.hosts.iter().all(|host| up(host) == hosts - 1)
+    let converged = sim.run_until(seconds(20), seconds(1), |sim| {
+        sim.hosts.iter().all(|host| up(host) == hosts - 1)
     });
-    assert!(whole, "all know all");
+    assert!(converged, "all know all");
     for host in [0, 400, 999] {
-        world.attach(host, container_request("web"));
+        sim.attach(host, container_request("web"));
     }
     let known = |host: &Host| {
         host.machine
             .as_ref()
             .map_or(0, |it| it.accepted_endpoints().len())
     };
-    let told = world.run_until(seconds(3), ms(250), |world| {
-        world.hosts.iter().map(known).sum::<usize>() == 3 * (hosts - 1)
+    let propagated = sim.run_until(seconds(3), ms(250), |sim| {
+        sim.hosts.iter().map(known).sum::<usize>() == 3 * (hosts - 1)
     });
-    assert!(told, "each has heard of each container");
+    assert!(propagated, "each has heard of each container");
 }

@@ -12,47 +12,47 @@ use overlay_simulation::{
 use rand::RngExt as _;
 
 /// A cluster and what has happened to it.
-struct Life {
-    world: Simulation,
+struct ChurnScenario {
+    sim: Simulation,
     vni: Vni,
     /// Hosts that are members.
     members: BTreeSet<usize>,
-    started: u32,
-    hours: u64,
+    containers_started: u32,
+    hours_skipped: u64,
 }
 
-impl Life {
+impl ChurnScenario {
     /// Three managers and two workers, with a network that their containers nearly fill.
     fn new(seed: u64) -> Self {
-        let weather = NetworkConditions {
+        let conditions = NetworkConditions {
             loss: 0.02,
             duplicated: 0.02,
             replayed: 0.01,
             ..NetworkConditions::default()
         };
-        let mut world = Simulation::new(seed, 5, 3, weather, "10.9.0.0/26", true);
-        world.start_all();
-        world.run(seconds(5));
-        let vni = world.first_network();
+        let mut sim = Simulation::new(seed, 5, 3, conditions, "10.9.0.0/26", true);
+        sim.start_all();
+        sim.run(seconds(5));
+        let vni = sim.first_network();
         Self {
             vni,
-            world,
+            sim,
             members: (0..5).collect(),
-            started: 0,
-            hours: 0,
+            containers_started: 0,
+            hours_skipped: 0,
         }
     }
 
-    fn any(&mut self) -> usize {
+    fn random_member(&mut self) -> usize {
         let members: Vec<_> = self.members.iter().copied().collect();
-        members[self.world.rng.random_range(0..members.len())]
+        members[self.sim.rng.random_range(0..members.len())]
     }
 
     /// More than half of the managers run and reach each other.
-    fn can_decide(&self, without: usize) -> bool {
+    fn has_quorum_without(&self, without: usize) -> bool {
         let managers = (0..3).filter(|host| *host != without);
         let up = managers.filter(|host| {
-            let host = &self.world.hosts[*host];
+            let host = &self.sim.hosts[*host];
             host.machine.is_some() && host.partition == 0
         });
         up.count() >= 2
@@ -60,57 +60,58 @@ impl Life {
 
     /// Some containers at once, as a deployment has them.
     fn start_containers(&mut self, host: usize) {
-        for _ in 0..self.world.rng.random_range(1..8) {
-            self.started += 1;
-            let name = format!("c{}", self.started);
-            self.world.attach(host, container_request(name));
+        for _ in 0..self.sim.rng.random_range(1..8) {
+            self.containers_started += 1;
+            let name = format!("c{}", self.containers_started);
+            self.sim.attach(host, container_request(name));
         }
     }
 
-    fn end_container(&mut self, host: usize) {
-        let containers = &self.world.hosts[host].containers;
+    fn stop_random_container(&mut self, host: usize) {
+        let containers = &self.sim.hosts[host].containers;
         let nth = match containers.len() {
             0 => return,
-            all => self.world.rng.random_range(0..all),
+            all => self.sim.rng.random_range(0..all),
         };
         let (vni, name) = containers.iter().nth(nth).cloned().expect("so many");
-        self.world.stop_container(host, vni, &name);
+        self.sim.stop_container(host, vni, &name);
     }
 
-    fn happen(&mut self) {
-        let host = self.any();
-        let up = self.world.hosts[host].machine.is_some();
+    fn apply_random_event(&mut self) {
+        let host = self.random_member();
+        let up = self.sim.hosts[host].machine.is_some();
         let worker = host >= 3;
-        match self.world.rng.random_range(0..200) {
+        match self.sim.rng.random_range(0..200) {
             0..=59 if up => self.start_containers(host),
-            60..=174 => (0..4).for_each(|_| self.end_container(host)),
-            175..=181 if !up => self.world.start(host),
-            175..=178 if self.can_decide(host) => self.world.kill(host),
-            179..=181 if self.can_decide(host) => self.world.lose_power(host),
+            60..=174 => (0..4).for_each(|_| self.stop_random_container(host)),
+            175..=181 if !up => self.sim.start(host),
+            175..=178 if self.has_quorum_without(host) => self.sim.kill(host),
+            179..=181 if self.has_quorum_without(host) => self.sim.lose_power(host),
             182..=184 => {
-                let side = u8::from(self.world.hosts[host].partition == 0 && self.can_decide(host));
-                self.world.set_partition(host, side);
+                let partition =
+                    u8::from(self.sim.hosts[host].partition == 0 && self.has_quorum_without(host));
+                self.sim.set_partition(host, partition);
             }
-            185 if worker && up && self.can_decide(host) => self.leave(host),
-            186 if worker && self.can_decide(host) => {
+            185 if worker && up && self.has_quorum_without(host) => self.leave(host),
+            186 if worker && self.has_quorum_without(host) => {
                 self.members.remove(&host);
-                self.world.evict(host);
+                self.sim.evict(host);
             }
-            187 if worker && !up && self.can_decide(host) => {
+            187 if worker && !up && self.has_quorum_without(host) => {
                 self.members.remove(&host);
-                let node = self.world.hosts[host].id;
-                self.world.commit(Command::Remove { node, down: true });
+                let node = self.sim.hosts[host].id;
+                self.sim.commit(Command::Remove { node, down: true });
             }
-            188..=190 if self.members.len() < 8 && self.can_decide(host) => {
-                let new = self.world.join(false);
-                self.world.start(new);
+            188..=190 if self.members.len() < 8 && self.has_quorum_without(host) => {
+                let new = self.sim.join(false);
+                self.sim.start(new);
                 self.members.insert(new);
             }
-            191 => self.world.reserve(host, None, "somebody"),
+            191 => self.sim.reserve(host, None, "somebody"),
             192..=194 => {
-                let hours = self.world.rng.random_range(6..120);
-                self.world.skip_time(seconds(hours * 3600));
-                self.hours += hours;
+                let hours = self.sim.rng.random_range(6..120);
+                self.sim.skip_time(seconds(hours * 3600));
+                self.hours_skipped += hours;
             }
             _ => {}
         }
@@ -119,22 +120,22 @@ impl Life {
     /// A host leaves in order: its containers end, and its addresses are free at once.
     fn leave(&mut self, host: usize) {
         self.members.remove(&host);
-        self.world.leave(host);
+        self.sim.leave(host);
     }
 
     /// Whether containers reach the addresses of others: each frame arrives or is dropped, and none leaves in clear.
-    fn send(&self) -> (usize, usize) {
+    fn trace_all_frames(&self) -> (usize, usize) {
         let (mut arrived, mut dropped) = (0, 0);
-        let addresses: Vec<_> = self.world.addresses(self.vni).collect();
+        let addresses: Vec<_> = self.sim.addresses(self.vni).collect();
         let of_members = addresses
             .iter()
             .filter(|(host, _)| self.members.contains(host));
         for &(_, address) in of_members {
             for &from in &self.members {
-                if self.world.hosts[from].containers.is_empty() {
+                if self.sim.hosts[from].containers.is_empty() {
                     continue;
                 }
-                match self.world.trace_frame(from, self.vni, address) {
+                match self.sim.trace_frame(from, self.vni, address) {
                     FrameVerdict::Delivered => arrived += 1,
                     FrameVerdict::Dropped(_) => dropped += 1,
                 }
@@ -144,58 +145,58 @@ impl Life {
     }
 
     /// Everybody comes back, and all is as it should be.
-    fn rest(&mut self) {
+    fn heal_and_verify(&mut self) {
         for host in self.members.clone() {
-            self.world.set_partition(host, 0);
-            if self.world.hosts[host].machine.is_none() {
-                self.world.start(host);
+            self.sim.set_partition(host, 0);
+            if self.sim.hosts[host].machine.is_none() {
+                self.sim.start(host);
             }
         }
-        self.world.run(seconds(60));
-        self.world.wait_for_convergence(seconds(180));
-        let (arrived, dropped) = self.send();
+        self.sim.run(seconds(60));
+        self.sim.wait_for_convergence(seconds(180));
+        let (arrived, dropped) = self.trace_all_frames();
         assert_eq!(dropped, 0, "{arrived} frames arrive");
     }
 }
 
-fn live(seed: u64, events: u32) {
-    let mut life = Life::new(seed);
+fn run_scenario(seed: u64, events: u32) {
+    let mut scenario = ChurnScenario::new(seed);
     for event in 0..events {
-        life.happen();
-        let pause = life.world.rng.random_range(0..1500);
-        life.world.run(ms(pause));
+        scenario.apply_random_event();
+        let pause = scenario.sim.rng.random_range(0..1500);
+        scenario.sim.run(ms(pause));
         if event % 50 == 0 {
-            life.send();
+            scenario.trace_all_frames();
         }
         if event % 400 == 399 {
-            life.rest();
+            scenario.heal_and_verify();
         }
     }
-    life.rest();
-    for host in life.members.clone() {
-        life.world.release_reservations(host);
+    scenario.heal_and_verify();
+    for host in scenario.members.clone() {
+        scenario.sim.release_reservations(host);
     }
-    life.world.assert_no_address_leaks(life.vni);
+    scenario.sim.assert_no_address_leaks(scenario.vni);
     println!(
         "seed {seed}: {} days, {} containers, {} hosts, epoch {}, {} without an address",
-        life.hours / 24,
-        life.started,
-        life.world.hosts.len(),
-        life.world.cluster().epochs().current().number,
-        life.world.failed_allocations.len(),
+        scenario.hours_skipped / 24,
+        scenario.containers_started,
+        scenario.sim.hosts.len(),
+        scenario.sim.cluster().epochs().current().number,
+        scenario.sim.failed_allocations.len(),
     );
 }
 
 #[test]
-fn no_address_is_given_twice_or_lost_in_months() {
+fn no_address_is_duplicated_or_leaked_over_months() {
     let seeds = match std::env::var("OVERLAY_SEED") {
         Ok(seed) => vec![seed.parse().expect("a number")],
         Err(_) => (0..8).collect::<Vec<u64>>(),
     };
     for seed in seeds {
-        let lived = std::panic::catch_unwind(|| live(seed, 2000));
+        let result = std::panic::catch_unwind(|| run_scenario(seed, 2000));
         assert!(
-            lived.is_ok(),
+            result.is_ok(),
             "repeat it: OVERLAY_SEED={seed} cargo test -p overlay-simulation months"
         );
     }

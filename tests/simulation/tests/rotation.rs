@@ -1,0 +1,221 @@
+//! Agents that live, in good and bad weather.
+
+use std::time::Duration;
+
+use overlay_core::key::{
+    epochs::RotationPhase,
+    rotation::{SaUsage, SlotKey, schedule::RotationStep},
+};
+use overlay_simulation::{NetworkConditions, Simulation, ms, seconds};
+
+use crate::{assert_no_loss_or_alarms, start_encrypted_cluster};
+
+#[test]
+fn twenty_rotations_lose_no_packets() {
+    let mut sim = start_encrypted_cluster(1, 5, NetworkConditions::default());
+    for _ in 0..20 {
+        sim.rotate();
+        sim.wait_for_convergence(seconds(30));
+        sim.run(seconds(5));
+    }
+    assert_no_loss_or_alarms(&sim, "calm");
+}
+
+#[test]
+fn rotations_on_degraded_network_lose_no_packets() {
+    for seed in 0..6 {
+        let mut sim = start_encrypted_cluster(seed, 4, NetworkConditions::degraded());
+        for _ in 0..6 {
+            sim.rotate();
+        }
+        sim.wait_for_convergence(seconds(120));
+        assert_no_loss_or_alarms(&sim, &format!("seed {seed}"));
+    }
+}
+
+#[test]
+fn fifty_nodes_rotate_in_seconds() {
+    let mut sim = start_encrypted_cluster(1, 50, NetworkConditions::default());
+    let start = sim.clock();
+    sim.rotate();
+    let is_activated = |(at, step): &&(_, RotationStep)| {
+        *at >= start && matches!(step, RotationStep::Activate(..))
+    };
+    let (activated, _) = sim
+        .rotation_steps
+        .iter()
+        .find(is_activated)
+        .expect("activated");
+    assert!(
+        activated.since(start) <= seconds(5),
+        "{:?}",
+        activated.since(start)
+    );
+    assert_no_loss_or_alarms(&sim, "fifty");
+}
+
+#[test]
+fn rotation_starts_when_interval_elapses() {
+    let mut sim = start_encrypted_cluster(1, 3, NetworkConditions::default());
+    sim.skip_time(Duration::from_secs(12 * 3600));
+    sim.run(seconds(120));
+    assert_eq!(sim.cluster().epochs().current().number, 2);
+    sim.wait_for_convergence(seconds(10));
+    assert_no_loss_or_alarms(&sim, "twelve hours");
+}
+
+#[test]
+fn sa_near_its_limit_triggers_rotation() {
+    let mut sim = start_encrypted_cluster(1, 3, NetworkConditions::default());
+    let peer = sim.hosts[1].index.expect("joined");
+    let slot: SlotKey = sim.tx_slot(0, 1).expect("open");
+    let usage = SaUsage {
+        sequence: 1,
+        bytes: 1 << 45,
+    };
+    let machine = sim.hosts[0].machine.as_mut().expect("alive");
+    machine.handle_usage(peer, slot, usage);
+    sim.run(seconds(120));
+    let epochs = sim.cluster().epochs();
+    assert_eq!(
+        (epochs.current().number, epochs.phase()),
+        (2, RotationPhase::Stable),
+        "one is enough"
+    );
+    assert_no_loss_or_alarms(&sim, "volume");
+}
+
+#[test]
+fn rotation_survives_manager_outage_at_any_step() {
+    for after in (0..20_000).step_by(1000) {
+        let mut sim = start_encrypted_cluster(after, 3, NetworkConditions::default());
+        sim.request_rotation();
+        sim.run(ms(after));
+        (0..3).for_each(|host| sim.hosts[host].partition = 1);
+        sim.run(seconds(60));
+        (0..3).for_each(|host| sim.hosts[host].partition = 0);
+        sim.run(seconds(60));
+        sim.wait_for_convergence(seconds(60));
+        assert_no_loss_or_alarms(&sim, &format!("after {after} ms"));
+    }
+}
+
+#[test]
+fn node_with_lagging_log_loses_no_packets() {
+    for delay in [3, 9, 12, 20] {
+        let mut sim = start_encrypted_cluster(delay, 4, NetworkConditions::default());
+        sim.hosts[3].log_delay = seconds(delay);
+        for _ in 0..4 {
+            sim.rotate();
+        }
+        sim.wait_for_convergence(seconds(90));
+        assert_no_loss_or_alarms(&sim, &format!("{delay} s late"));
+    }
+}
+
+#[test]
+fn slow_kernels_lose_no_packets() {
+    for seed in 0..4 {
+        let conditions = NetworkConditions {
+            sa_install_time: ms(150),
+            ..NetworkConditions::default()
+        };
+        let mut sim = start_encrypted_cluster(seed, 5, conditions);
+        for _ in 0..4 {
+            sim.rotate();
+        }
+        sim.wait_for_convergence(seconds(60));
+        assert_no_loss_or_alarms(&sim, &format!("seed {seed}"));
+    }
+}
+
+#[test]
+fn intermittent_sa_install_failures_lose_no_packets() {
+    let mut sim = start_encrypted_cluster(9, 4, NetworkConditions::default());
+    sim.conditions.sa_failure_rate = 0.3;
+    for _ in 0..5 {
+        sim.rotate();
+        sim.wait_for_convergence(seconds(60));
+    }
+    assert_eq!(sim.lost, []);
+}
+
+#[test]
+fn a_rotation_costs_two_short_messages_per_peer() {
+    let mut sim = start_encrypted_cluster(1, 20, NetworkConditions::default());
+    sim.run(seconds(20));
+    sim.hosts
+        .iter_mut()
+        .for_each(|host| host.traffic = Default::default());
+    sim.rotate();
+    let sent = sim.traffic();
+    let pairs = 20 * 19;
+    assert!(sent.acknowledgements <= pairs * 5 / 2, "{sent:?}");
+    assert!(sent.acknowledgement_bytes <= pairs * 600, "{sent:?}");
+    assert!(
+        sent.digests <= 20 * 60 && sent.digest_bytes <= 20 * 4000,
+        "{sent:?}"
+    );
+}
+
+#[test]
+fn simulation_is_deterministic_per_seed() {
+    let run = |seed| {
+        let mut sim = start_encrypted_cluster(seed, 5, NetworkConditions::degraded());
+        sim.rotate();
+        (sim.traffic(), sim.rotation_steps.clone())
+    };
+    assert_eq!(run(3), run(3));
+    assert_ne!(run(3), run(4));
+}
+
+/// Names of endpoints that are not there lead nowhere on any host.
+#[test]
+fn convergence_checks_detect_inconsistent_state() {
+    let mut sim = start_encrypted_cluster(2, 3, NetworkConditions::default());
+    assert_eq!(sim.find_endpoint_mismatch(), None);
+    let vni = sim.first_network();
+    sim.hosts[1].containers.remove(&(vni, "web-1".into()));
+    assert!(sim.find_endpoint_mismatch().is_some());
+    let sim: &mut Simulation = &mut sim;
+    sim.hosts[2].kernel = Default::default();
+    assert!(!sim.broken_pairs().is_empty());
+}
+
+/// Traffic of a node in a rotation, and what it and the managers hold.
+#[test]
+fn per_node_traffic_and_state_grow_at_most_linearly() {
+    let sizes = |hosts: usize| {
+        let mut sim = start_encrypted_cluster(1, hosts, NetworkConditions::default());
+        let before = sim.traffic();
+        sim.rotate();
+        let (after, each) = (sim.traffic(), hosts as u64);
+        let host = &sim.hosts[hosts - 1];
+        let view = host.machine.as_ref().expect("it runs").view();
+        let snapshot = sim.managers.snapshot();
+        [
+            (
+                "datagrams",
+                (after.datagram_bytes - before.datagram_bytes) / each,
+            ),
+            (
+                "messages to peers",
+                (after.acknowledgement_bytes - before.acknowledgement_bytes) / each,
+            ),
+            ("reports", (after.digest_bytes - before.digest_bytes) / each),
+            (
+                "view",
+                postcard::to_stdvec(view).expect("encodes").len() as u64,
+            ),
+            ("snapshot", snapshot.len() as u64),
+            ("peers", host.kernel.peers.len() as u64),
+        ]
+    };
+    for ((name, small), (_, large)) in sizes(15).into_iter().zip(sizes(60)) {
+        println!("{name}: {small} at 15 nodes, {large} at 60");
+        assert!(
+            large <= 5 * small,
+            "{name}: {small} at 15 nodes, {large} at 60"
+        );
+    }
+}
