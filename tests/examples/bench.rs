@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use clap::Parser;
 use overlay_tests::{
     bench,
-    supervise::{self, Interrupt},
+    supervise::{self, OnInterrupt},
 };
 
 /// Runs benchmarks and prints one line of JSON per measurement.
@@ -23,7 +23,7 @@ enum Verb {
 
 fn main() -> ExitCode {
     let verb = Verb::parse();
-    supervise::in_child("bench", Interrupt::Ends, || {
+    supervise::run_in_child("bench", OnInterrupt::KillChild, || {
         match verb {
             Verb::Traffic(options) => bench::traffic(&options)?,
             Verb::Programs(options) => bench::programs(&options)?,

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use overlay_tests::{
     demo,
-    supervise::{self, Interrupt},
+    supervise::{self, OnInterrupt},
 };
 
 fn main() -> ExitCode {
@@ -21,11 +21,11 @@ fn main() -> ExitCode {
     }
     // In the shell of `--keep` Ctrl-C is the shell's affair.
     let interrupt = if keep {
-        Interrupt::IsTheChilds
+        OnInterrupt::Ignore
     } else {
-        Interrupt::Ends
+        OnInterrupt::KillChild
     };
-    supervise::in_child("demo", interrupt, || {
+    supervise::run_in_child("demo", interrupt, || {
         demo::run(keep, without_ipsec).map(|good| u8::from(!good))
     })
 }

@@ -12,20 +12,24 @@ use tokio::{
 use crate::lab;
 
 /// Set for the child that does the work.
-const WORKER: &str = "OVERLAY_LAB_WORKER";
+const WORKER_ENV: &str = "OVERLAY_LAB_WORKER";
 
 /// What the parent does at Ctrl-C.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Interrupt {
+pub enum OnInterrupt {
     /// Ends the child and removes what it had made.
-    Ends,
+    KillChild,
     /// Leaves it to the child, which has a shell.
-    IsTheChilds,
+    Ignore,
 }
 
 /// Runs `work` in a child with our arguments; SIGTERM ends it. `work` returns the exit status.
-pub fn in_child(name: &str, interrupt: Interrupt, work: impl FnOnce() -> Result<u8>) -> ExitCode {
-    let status = if std::env::var_os(WORKER).is_some() {
+pub fn run_in_child(
+    name: &str,
+    interrupt: OnInterrupt,
+    work: impl FnOnce() -> Result<u8>,
+) -> ExitCode {
+    let status = if std::env::var_os(WORKER_ENV).is_some() {
         work()
     } else {
         supervise(name, interrupt)
@@ -40,12 +44,14 @@ pub fn in_child(name: &str, interrupt: Interrupt, work: impl FnOnce() -> Result<
 }
 
 #[tokio::main(flavor = "current_thread")]
-async fn supervise(name: &str, interrupt: Interrupt) -> Result<u8> {
+async fn supervise(name: &str, interrupt: OnInterrupt) -> Result<u8> {
     let mut interrupted = signal(SignalKind::interrupt()).context("listen for SIGINT")?;
     let mut terminated = signal(SignalKind::terminate()).context("listen for SIGTERM")?;
     let own = std::env::current_exe().with_context(|| format!("find the file of {name}"))?;
     let mut command = Command::new(own);
-    command.args(std::env::args_os().skip(1)).env(WORKER, "1");
+    command
+        .args(std::env::args_os().skip(1))
+        .env(WORKER_ENV, "1");
     // SAFETY: a system call without pointers, after which the child only executes.
     unsafe {
         command.pre_exec(|| Ok(set_parent_process_death_signal(Some(Signal::KILL))?));
@@ -57,7 +63,7 @@ async fn supervise(name: &str, interrupt: Interrupt) -> Result<u8> {
                 let code = status.with_context(|| format!("wait for {name}"))?.code();
                 return Ok(code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1));
             }
-            _ = interrupted.recv() => if interrupt == Interrupt::Ends {
+            _ = interrupted.recv() => if interrupt == OnInterrupt::KillChild {
                 break SignalKind::interrupt()
             },
             _ = terminated.recv() => break SignalKind::terminate(),
