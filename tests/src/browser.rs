@@ -14,9 +14,9 @@ use serde_json::{Value, json};
 use crate::lab::{Netns, command::Running, eventually};
 
 /// Of the driver. The namespace has nothing else there.
-const PORT: u16 = 9515;
+const DRIVER_PORT: u16 = 9515;
 /// For a start on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(90);
+const DRIVER_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Keys, as WebDriver writes them.
 pub const TAB: &str = "\u{e004}";
@@ -33,13 +33,15 @@ impl<'a> Browser<'a> {
     /// With a new profile below `directory`.
     pub fn start(netns: &'a Netns, directory: &Path) -> Result<Self> {
         let mut driver = netns.command("chromedriver");
-        let driver = Running::spawn(driver.arg(format!("--port={PORT}")))?;
+        let driver = Running::spawn(driver.arg(format!("--port={DRIVER_PORT}")))?;
         let mut browser = Self {
             netns,
             session: String::new(),
             _driver: driver,
         };
-        eventually(PATIENCE, || browser.ask("GET", "/status", &json!({})))?;
+        eventually(DRIVER_TIMEOUT, || {
+            browser.request("GET", "/status", &json!({}))
+        })?;
         let profile = format!("--user-data-dir={}", directory.join("chromium").display());
         let mut arguments = vec![
             "--headless",
@@ -55,24 +57,24 @@ impl<'a> Browser<'a> {
         if rustix::process::geteuid().is_root() {
             arguments.push("--no-sandbox");
         }
-        let wanted = json!({"capabilities": {"alwaysMatch": {
+        let capabilities = json!({"capabilities": {"alwaysMatch": {
             "goog:chromeOptions": {"args": arguments},
             "goog:loggingPrefs": {"browser": "SEVERE"},
         }}});
-        let session = browser.ask("POST", "/session", &wanted)?;
+        let session = browser.request("POST", "/session", &capabilities)?;
         browser.session = format!(
             "/session/{}",
             session["sessionId"].as_str().context("no session")?
         );
-        browser.screen(1440, 900, 1)?;
+        browser.set_viewport(1440, 900, 1)?;
         Ok(browser)
     }
 
-    fn ask(&self, method: &str, path: &str, body: &Value) -> Result<Value> {
+    fn request(&self, method: &str, path: &str, body: &Value) -> Result<Value> {
         let mut stream = self
             .netns
-            .enter(|| TcpStream::connect((Ipv4Addr::LOCALHOST, PORT)))??;
-        stream.set_read_timeout(Some(PATIENCE))?;
+            .enter(|| TcpStream::connect((Ipv4Addr::LOCALHOST, DRIVER_PORT)))??;
+        stream.set_read_timeout(Some(DRIVER_TIMEOUT))?;
         let (session, body) = (&self.session, body.to_string());
         let length = body.len();
         let request = format!(
@@ -92,8 +94,8 @@ impl<'a> Browser<'a> {
                 }
             }
         }
-        let mut answer: Value = serde_json::from_reader(stream.take(length))?;
-        let value = answer["value"].take();
+        let mut response: Value = serde_json::from_reader(stream.take(length))?;
+        let value = response["value"].take();
         ensure!(
             value.get("error").is_none(),
             "{path} {body}: {}",
@@ -104,11 +106,11 @@ impl<'a> Browser<'a> {
 
     fn devtools(&self, command: &str, parameters: &Value) -> Result<Value> {
         let request = json!({"cmd": command, "params": parameters});
-        self.ask("POST", "/goog/cdp/execute", &request)
+        self.request("POST", "/goog/cdp/execute", &request)
     }
 
     /// A screen of so many pixels, with a zoom of `factor` times 100 %.
-    pub fn screen(&self, width: u32, height: u32, factor: u32) -> Result<()> {
+    pub fn set_viewport(&self, width: u32, height: u32, factor: u32) -> Result<()> {
         let (width, height) = (width / factor, height / factor);
         let metrics =
             json!({"width": width, "height": height, "deviceScaleFactor": factor, "mobile": false});
@@ -117,20 +119,21 @@ impl<'a> Browser<'a> {
     }
 
     /// As the desktop would ask for `light` or `dark`.
-    pub fn prefer(&self, scheme: &str) -> Result<()> {
+    pub fn set_color_scheme(&self, scheme: &str) -> Result<()> {
         let media = json!({"features": [{"name": "prefers-color-scheme", "value": scheme}]});
         self.devtools("Emulation.setEmulatedMedia", &media)
             .map(drop)
     }
 
     pub fn open(&self, address: &str) -> Result<()> {
-        self.ask("POST", "/url", &json!({"url": address})).map(drop)
+        self.request("POST", "/url", &json!({"url": address}))
+            .map(drop)
     }
 
     /// The value of an expression, which may use the `arguments`.
     pub fn evaluate(&self, expression: &str, arguments: &[&str]) -> Result<Value> {
         let script = json!({"script": format!("return {expression}"), "args": arguments});
-        self.ask("POST", "/execute/sync", &script)
+        self.request("POST", "/execute/sync", &script)
     }
 
     /// The text of each element that the selector finds, as people or screen readers get it.
@@ -141,8 +144,13 @@ impl<'a> Browser<'a> {
     }
 
     /// Waits until one of those texts contains all parts, and returns it.
-    pub fn shows(&self, selector: &str, parts: &[&str], limit: Duration) -> Result<String> {
-        let begun = Instant::now();
+    pub fn wait_for_text(
+        &self,
+        selector: &str,
+        parts: &[&str],
+        timeout: Duration,
+    ) -> Result<String> {
+        let started = Instant::now();
         loop {
             let texts = self.texts(selector)?;
             if let Some(text) = texts
@@ -152,8 +160,8 @@ impl<'a> Browser<'a> {
                 return Ok(text.clone());
             }
             ensure!(
-                begun.elapsed() < limit,
-                "after {limit:?} `{selector}` lacks {parts:?}: {texts:?}"
+                started.elapsed() < timeout,
+                "after {timeout:?} `{selector}` lacks {parts:?}: {texts:?}"
             );
             std::thread::sleep(Duration::from_millis(30));
         }
@@ -162,12 +170,12 @@ impl<'a> Browser<'a> {
     /// Clicks with the mouse in the middle of the first element that the selector finds.
     pub fn click(&self, selector: &str) -> Result<()> {
         let found = json!({"using": "css selector", "value": selector});
-        let found = self.ask("POST", "/element", &found)?;
+        let found = self.request("POST", "/element", &found)?;
         let element = found
             .as_object()
             .and_then(|it| it.values().next()?.as_str());
         let path = format!("/element/{}/click", element.context("no element")?);
-        self.ask("POST", &path, &json!({})).map(drop)
+        self.request("POST", &path, &json!({})).map(drop)
     }
 
     /// Presses each key, wherever the focus is.
@@ -175,32 +183,32 @@ impl<'a> Browser<'a> {
         let stroke = |key| ["keyDown", "keyUp"].map(|kind| json!({"type": kind, "value": key}));
         let strokes: Vec<_> = keys.chars().flat_map(stroke).collect();
         let actions = json!({"actions": [{"type": "key", "id": "keys", "actions": strokes}]});
-        self.ask("POST", "/actions", &actions).map(drop)
+        self.request("POST", "/actions", &actions).map(drop)
     }
 
     /// What the page has thrown, or was forbidden, since the last call.
-    pub fn errors(&self) -> Result<Value> {
-        self.ask("POST", "/se/log", &json!({"type": "browser"}))
+    pub fn take_console_errors(&self) -> Result<Value> {
+        self.request("POST", "/se/log", &json!({"type": "browser"}))
     }
 
     /// Keeps a picture in the directory that `OVERLAY_PICTURES` names, if it names one.
-    pub fn picture(&self, name: &str) -> Result<()> {
+    pub fn save_screenshot(&self, name: &str) -> Result<()> {
         let Some(directory) = std::env::var_os("OVERLAY_PICTURES") else {
             return Ok(());
         };
-        let picture = self.ask("GET", "/screenshot", &json!({}))?;
-        let picture =
-            data_encoding::BASE64.decode(picture.as_str().unwrap_or_default().as_bytes())?;
+        let screenshot = self.request("GET", "/screenshot", &json!({}))?;
+        let screenshot =
+            data_encoding::BASE64.decode(screenshot.as_str().unwrap_or_default().as_bytes())?;
         fs::create_dir_all(&directory)?;
         Ok(fs::write(
             Path::new(&directory).join(name).with_extension("png"),
-            picture,
+            screenshot,
         )?)
     }
 }
 
 impl Drop for Browser<'_> {
     fn drop(&mut self) {
-        let _ended = self.ask("DELETE", "", &json!({}));
+        let _ended = self.request("DELETE", "", &json!({}));
     }
 }

@@ -21,14 +21,14 @@ use crate::{
 };
 
 /// For dpkg, on a machine that has other work.
-const LIMIT: Duration = Duration::from_secs(180);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Where a host sees the packages.
-const PACKAGES: &str = "mnt";
+const PACKAGES_MOUNT: &str = "mnt";
 /// What it shares with the machine, and what nobody keeps.
-const NOT_ITS_FILES: [&str; 6] = ["dev", "proc", "run", "sys", "tmp", PACKAGES];
+const SHARED_DIRS: [&str; 6] = ["dev", "proc", "run", "sys", "tmp", PACKAGES_MOUNT];
 /// What dpkg, apt and the tools for accounts write down for themselves.
-const RECORDS: [&str; 7] = [
+const BOOKKEEPING_PATHS: [&str; 7] = [
     "etc/.pwd.lock",
     "etc/group-",
     "etc/gshadow-",
@@ -40,9 +40,9 @@ const RECORDS: [&str; 7] = [
 
 /// A host of a node; all that runs there ends when it is dropped, and its files are gone.
 #[derive(Debug)]
-pub struct Debian(Host);
+pub struct DebianHost(Host);
 
-impl Debian {
+impl DebianHost {
     /// Boots one for a node, whose agent is the installed one from then on. `root` is the directory of a fresh Debian,
     /// which stays as it is; `packages` is that of the packages.
     pub fn boot(cluster: &mut Cluster, node: u32, root: &Path, packages: &Path) -> Result<Self> {
@@ -66,7 +66,7 @@ impl Debian {
             .env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin")
             .env("DEBIAN_FRONTEND", "noninteractive")
             .env("LC_ALL", "C");
-        command::capture(&mut command, LIMIT)
+        command::capture(&mut command, COMMAND_TIMEOUT)
     }
 
     /// Runs apt with a verb and what follows it.
@@ -75,9 +75,9 @@ impl Debian {
     }
 
     /// The name of a package's file there.
-    pub fn package(&self, package: &Path) -> Result<String> {
+    pub fn package_path(&self, package: &Path) -> Result<String> {
         let name = package.file_name().context("a package without a name")?;
-        Ok(format!("/{PACKAGES}/{}", name.display()))
+        Ok(format!("/{PACKAGES_MOUNT}/{}", name.display()))
     }
 
     /// A file of the host, as this program sees it.
@@ -86,34 +86,34 @@ impl Debian {
     }
 
     /// All its files with mode and size, those of `/etc` with what is in them.
-    pub fn files(&self) -> Result<BTreeMap<String, String>> {
+    pub fn snapshot_files(&self) -> Result<BTreeMap<String, String>> {
         let mut files = BTreeMap::new();
-        collect(&self.path("/"), Path::new(""), &mut files)?;
+        collect_files(&self.path("/"), Path::new(""), &mut files)?;
         Ok(files)
     }
 }
 
-fn collect(root: &Path, below: &Path, files: &mut BTreeMap<String, String>) -> Result<()> {
-    let directory = root.join(below);
+fn collect_files(root: &Path, relative: &Path, files: &mut BTreeMap<String, String>) -> Result<()> {
+    let directory = root.join(relative);
     let entries =
         fs::read_dir(&directory).with_context(|| format!("list {}", directory.display()))?;
     for entry in entries {
         let entry = entry?;
-        let name = below.join(entry.file_name());
-        let mut left_out = NOT_ITS_FILES.iter().chain(&RECORDS);
-        if left_out.any(|known| name == Path::new(known)) {
+        let name = relative.join(entry.file_name());
+        let mut excluded = SHARED_DIRS.iter().chain(&BOOKKEEPING_PATHS);
+        if excluded.any(|known| name == Path::new(known)) {
             continue;
         }
         let metadata = entry.metadata()?;
-        let mut says = format!("{:o}", metadata.permissions().mode());
+        let mut description = format!("{:o}", metadata.permissions().mode());
         if metadata.is_dir() {
-            collect(root, &name, files)?;
+            collect_files(root, &name, files)?;
         } else if metadata.is_file() && name.starts_with("etc") {
-            says += &String::from_utf8_lossy(&fs::read(entry.path())?);
+            description += &String::from_utf8_lossy(&fs::read(entry.path())?);
         } else {
-            says += &format!(" {}", metadata.len());
+            description += &format!(" {}", metadata.len());
         }
-        files.insert(format!("/{}", name.display()), says);
+        files.insert(format!("/{}", name.display()), description);
     }
     Ok(())
 }
@@ -122,14 +122,14 @@ fn collect(root: &Path, below: &Path, files: &mut BTreeMap<String, String>) -> R
 fn change_root(disk: &Path, debian: &Path, packages: &Path) -> Result<()> {
     // In memory: the temporary directory may lie on a file system that cannot be written through another one.
     host::new("tmpfs", disk, "mode=755")?;
-    let [root, written, work] = ["root", "written", "work"].map(|name| disk.join(name));
-    for directory in [&root, &written, &work] {
+    let [root, upper, work] = ["root", "written", "work"].map(|name| disk.join(name));
+    for directory in [&root, &upper, &work] {
         fs::create_dir(directory).with_context(|| format!("create {}", directory.display()))?;
     }
     let options = format!(
         "lowerdir={},upperdir={},workdir={}",
         debian.display(),
-        written.display(),
+        upper.display(),
         work.display()
     );
     host::new("overlay", &root, &options)?;
@@ -141,7 +141,7 @@ fn change_root(disk: &Path, debian: &Path, packages: &Path) -> Result<()> {
     mount_move("/run", root.join("run")).context("move /run")?;
     // The agents of all hosts have the same directory there.
     host::new("bpf", root.join("sys/fs/bpf"), "mode=700")?;
-    mount_bind(packages, root.join(PACKAGES))
+    mount_bind(packages, root.join(PACKAGES_MOUNT))
         .with_context(|| format!("mount {}", packages.display()))?;
     chdir(&root)?;
     // The old root comes to lie above the new one, and goes.

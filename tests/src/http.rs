@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result};
 
 /// What a server answered.
 #[derive(Debug, Clone)]
-pub struct Answer {
+pub struct RawHttpResponse {
     pub status: u16,
     pub body: String,
 }
@@ -22,21 +22,21 @@ pub fn request(
     method: &str,
     path: &str,
     body: Option<&str>,
-    limit: Duration,
-) -> Result<Answer> {
+    timeout: Duration,
+) -> Result<RawHttpResponse> {
     let stream =
         UnixStream::connect(socket).with_context(|| format!("connect to {}", socket.display()))?;
-    stream.set_read_timeout(Some(limit))?;
-    ask(stream, method, path, body)
+    stream.set_read_timeout(Some(timeout))?;
+    request_over(stream, method, path, body)
 }
 
 /// The same over a connection that is there.
-pub fn ask(
+pub fn request_over(
     mut stream: impl Read + Write,
     method: &str,
     path: &str,
     body: Option<&str>,
-) -> Result<Answer> {
+) -> Result<RawHttpResponse> {
     // Of HTTP 1.0, which ends the connection after the body and knows no chunks.
     let mut request = format!("{method} {path} HTTP/1.0\r\n");
     if let Some(body) = body {
@@ -46,16 +46,16 @@ pub fn ask(
     request += "\r\n";
     request += body.unwrap_or_default();
     stream.write_all(request.as_bytes())?;
-    let mut answer = String::new();
+    let mut response = String::new();
     stream
-        .read_to_string(&mut answer)
+        .read_to_string(&mut response)
         .with_context(|| format!("read the answer to {method} {path}"))?;
-    parse(&answer).with_context(|| format!("no HTTP answer to {method} {path}: {answer}"))
+    parse(&response).with_context(|| format!("no HTTP answer to {method} {path}: {response}"))
 }
 
-fn parse(answer: &str) -> Option<Answer> {
-    let (head, body) = answer.split_once("\r\n\r\n")?;
-    Some(Answer {
+fn parse(response: &str) -> Option<RawHttpResponse> {
+    let (head, body) = response.split_once("\r\n\r\n")?;
+    Some(RawHttpResponse {
         status: head.split(' ').nth(1)?.parse().ok()?,
         body: body.to_owned(),
     })

@@ -6,13 +6,13 @@ pub mod cluster;
 pub mod debian;
 pub mod demo;
 pub mod engines;
+mod ensure_invariant;
 pub mod hostile;
 pub mod http;
 pub mod kubernetes;
 pub mod lab;
 mod log_tail;
 pub mod process_memory;
-mod promised;
 pub mod supervise;
 pub mod testrun;
 
@@ -22,7 +22,7 @@ mod tests {
 
     /// The compiler says nothing of a file that no module names.
     #[test]
-    fn every_file_with_tests_is_part_of_a_test_program() {
+    fn every_test_file_belongs_to_a_test_binary() {
         let crate_directory = Path::new(env!("CARGO_MANIFEST_DIR"));
         let read = |name: &str| fs::read_to_string(crate_directory.join(name)).unwrap();
         let (manifest, modules) = (read("Cargo.toml"), read("tests/main.rs"));

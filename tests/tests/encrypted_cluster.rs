@@ -45,10 +45,10 @@ fn sealed(wire: &Wire) -> Result<()> {
     wire.complete()?;
     ensure!(wire.esp() > 50, "{}", wire.summary());
     let clear = wire.count(|kind| format!("{kind:?}").contains("Vxlan"));
-    overlay_tests::promised!(clear == 0, "in clear: {}", wire.summary());
-    overlay_tests::promised!(wire.frames_with(TEXT) == 0, "the text is on the wire");
+    overlay_tests::ensure_invariant!(clear == 0, "in clear: {}", wire.summary());
+    overlay_tests::ensure_invariant!(wire.frames_with(TEXT) == 0, "the text is on the wire");
     let repeated = wire.repeated_nonces();
-    overlay_tests::promised!(repeated.is_empty(), "nonces repeated: {repeated:?}");
+    overlay_tests::ensure_invariant!(repeated.is_empty(), "nonces repeated: {repeated:?}");
     Ok(())
 }
 

@@ -73,8 +73,8 @@ fn what_containers_say_is_never_on_the_wire_in_clear() -> Result<()> {
     wire.complete()?;
     ensure!(wire.esp() > 50, "{}", wire.summary());
     let clear = wire.count(|kind| format!("{kind:?}").contains("Vxlan"));
-    overlay_tests::promised!(clear == 0, "in clear: {}", wire.summary());
-    overlay_tests::promised!(
+    overlay_tests::ensure_invariant!(clear == 0, "in clear: {}", wire.summary());
+    overlay_tests::ensure_invariant!(
         wire.frames_with(TEXT.as_bytes()) == 0,
         "the text is on the wire"
     );

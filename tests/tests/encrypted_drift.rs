@@ -178,12 +178,12 @@ fn drift_is_repaired_and_nothing_is_in_clear_meanwhile() -> Result<()> {
     let wire = capture.stop()?;
     println!("{lost} datagrams lost; on the wire:\n{}", wire.summary());
     wire.complete()?;
-    overlay_tests::promised!(
+    overlay_tests::ensure_invariant!(
         wire.vxlan(VNI) == 0 && wire.frames_with(MARKER) == 0,
         "{}",
         wire.summary()
     );
     ensure!(wire.esp() > 0);
-    overlay_tests::promised!(wire.repeated_nonces().is_empty(), "a nonce is repeated");
+    overlay_tests::ensure_invariant!(wire.repeated_nonces().is_empty(), "a nonce is repeated");
     watch.stop()
 }

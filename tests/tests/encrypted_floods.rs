@@ -11,13 +11,13 @@ use etherparse::{SlicedPacket, TransportSlice};
 use overlay_core::cluster::gossip::envelope::EnvelopeHeader;
 use overlay_tests::{
     cluster::{Cluster, SETTLE, nodes},
+    ensure_invariant,
     hostile::{
         Attacker,
         craft::{Fragment, Inner},
         mac_of,
     },
     lab::{WIRE, eventually, traffic::UdpSink},
-    promised,
     testrun::frames,
 };
 
@@ -75,7 +75,7 @@ fn floods_are_counted_and_cost_neither_memory_nor_a_healthy_node() -> Result<()>
         "the agent grew from {memory_before} to {memory_after} bytes"
     );
     all_are_counted(&cluster, &before, &peer_before, sent)?;
-    promised!(sink.received().is_empty(), "cleartext was delivered");
+    ensure_invariant!(sink.received().is_empty(), "cleartext was delivered");
     stream.stop()?.lossless()?;
 
     // The kernel drops most of a burst that the agent does not read.

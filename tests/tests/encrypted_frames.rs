@@ -26,7 +26,7 @@ fn pair(spec: Spec, family: Family) -> Spec {
 fn only_esp(wire: &Wire) -> Result<()> {
     wire.complete()?;
     ensure!(wire.esp() > 0, "{}", wire.summary());
-    overlay_tests::promised!(
+    overlay_tests::ensure_invariant!(
         wire.vxlan(VNI) == 0 && wire.frames_with(MARKER) == 0,
         "{}",
         wire.summary()

@@ -5,12 +5,12 @@ use std::net::UdpSocket;
 use anyhow::{Result, ensure};
 use overlay_tests::{
     cluster::SETTLE,
+    ensure_invariant,
     lab::{
         command, eventually,
         traffic::{arrives_from, source_seen, transfer},
         wire::Capture,
     },
-    promised,
 };
 
 use crate::plain_gateways::{attach_both, cluster, gateway_device, places, tunnel_carries};
@@ -52,7 +52,7 @@ fn hosts_and_owned_subnets_are_never_on_the_wire_in_clear() -> Result<()> {
         );
         Ok(())
     })?;
-    promised!(
+    ensure_invariant!(
         source_seen(b, "10.0.9.254:80", host).is_err(),
         "past the host's firewall"
     );
@@ -85,7 +85,7 @@ pub fn was_encrypted(capture: Capture, text: &[u8]) -> Result<()> {
     let wire = capture.stop()?;
     wire.complete()?;
     ensure!(wire.esp() > 1000, "{}", wire.summary());
-    promised!(wire.frames_with(text) == 0, "the text is on the wire");
-    promised!(wire.repeated_nonces().is_empty(), "nonces repeat");
+    ensure_invariant!(wire.frames_with(text) == 0, "the text is on the wire");
+    ensure_invariant!(wire.repeated_nonces().is_empty(), "nonces repeat");
     Ok(())
 }

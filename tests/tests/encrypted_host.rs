@@ -106,7 +106,7 @@ fn vxlan_of_other_software_goes_on_and_nothing_of_ours_leaves_in_clear() -> Resu
     let capture = lab.capture()?;
     let lost = lab.ping("a", "b", NETWORK)?.run()?;
     let wire = capture.stop()?;
-    overlay_tests::promised!(
+    overlay_tests::ensure_invariant!(
         lost.received == 0 && wire.vxlan(4096) == 0,
         "{}",
         wire.summary()

@@ -14,8 +14,8 @@ use anyhow::{Result, anyhow, ensure};
 use overlay_tests::{
     cluster::{Cluster, SETTLE},
     engines::power,
+    ensure_invariant,
     lab::{Netns, command, eventually, traffic::arrives_from},
-    promised,
 };
 
 use crate::{
@@ -135,7 +135,7 @@ fn nothing_for_containers_leaves_unencrypted_across_a_reboot_of_a_locked_manager
     let wire = capture.stop()?;
     wire.complete()?;
     ensure!(wire.esp() > 0, "{}", wire.summary());
-    promised!(wire.frames_with(TEXT) == 0, "cleartext: {}", wire.summary());
+    ensure_invariant!(wire.frames_with(TEXT) == 0, "cleartext: {}", wire.summary());
 
     // Without the unit, the same capture sees a datagram for every destination.
     reboot(&mut cluster, None)?;

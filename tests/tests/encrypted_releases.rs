@@ -55,7 +55,7 @@ fn under_traffic(spec: Spec) -> Result<()> {
     updated?;
     result.lossless().with_context(|| checks::drops(&lab))?;
     let wire = capture.stop()?;
-    overlay_tests::promised!(
+    overlay_tests::ensure_invariant!(
         wire.vxlan(4096) == 0 && wire.frames_with(MARKER) == 0,
         "in clear: {}",
         wire.summary()

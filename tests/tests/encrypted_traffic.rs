@@ -48,13 +48,13 @@ fn mtu_is_told_and_nothing_is_left_to_do(lab: &Lab) -> Result<()> {
 fn only_esp(lab: &Lab, wire: &Wire) -> Result<()> {
     wire.complete()?;
     ensure!(wire.esp() > 100, "{}", wire.summary());
-    overlay_tests::promised!(wire.vxlan(BLUE) == 0, "in clear: {}", wire.summary());
+    overlay_tests::ensure_invariant!(wire.vxlan(BLUE) == 0, "in clear: {}", wire.summary());
     // A stock node over IPv6 does: `esp6_xmit` (net/ipv6/esp6_offload.c) builds the IVs of a GSO packet
     // from the next sequence number, and sends the last ones again. See docs/development/decisions.md.
     let ours = |esp: &Esp| lab.nodes.iter().any(|node| node.index == esp.spi >> 12);
     let mut repeated = wire.repeated_nonces();
     repeated.retain(ours);
-    overlay_tests::promised!(repeated.is_empty(), "nonces repeated: {repeated:?}");
+    overlay_tests::ensure_invariant!(repeated.is_empty(), "nonces repeated: {repeated:?}");
     Ok(())
 }
 

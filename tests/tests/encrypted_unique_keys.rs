@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
     cluster::{Cluster, SETTLE, nodes},
+    ensure_invariant,
     lab::eventually,
-    promised,
 };
 
 /// The identity of an SA on the wire.
@@ -62,7 +62,7 @@ fn no_two_sas_share_a_key_across_nodes_directions_lanes_and_epochs() -> Result<(
     let mut users = BTreeMap::new();
     for (sa, key) in first_epoch.union(&second_epoch) {
         let other = users.insert(key, sa);
-        promised!(other.is_none(), "{sa:?} has the same key as {other:?}");
+        ensure_invariant!(other.is_none(), "{sa:?} has the same key as {other:?}");
     }
     Ok(())
 }

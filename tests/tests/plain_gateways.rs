@@ -9,11 +9,11 @@ use std::{
 use anyhow::{Result, ensure};
 use overlay_tests::{
     cluster::{Cluster, SETTLE},
+    ensure_invariant,
     lab::{
         Netns, NodeSpec, Spec, WIRE, command, eventually,
         traffic::{UdpEcho, UdpSink, arrives_from, source_seen, transfer},
     },
-    promised,
 };
 
 pub const SUBNETS: [&str; 2] = ["--subnet=10.0.9.0/24", "--subnet=fd00:9::/64"];
@@ -107,19 +107,19 @@ fn hosts_and_endpoints_reach_each_other_and_nobody_else_does() -> Result<()> {
     a.ip("route add default via 10.0.9.1")?;
     world.ip("route add 10.0.9.0/24 via 198.18.1.1")?;
     world.ip("address add 10.0.9.77/32 dev lo")?;
-    promised!(
+    ensure_invariant!(
         !gets_through(a, "10.0.9.2", world, "198.18.1.254")?,
         "a way out"
     );
-    promised!(
+    ensure_invariant!(
         !gets_through(world, "198.18.1.254", a, "10.0.9.2")?,
         "a way in"
     );
-    promised!(
+    ensure_invariant!(
         !gets_through(world, "10.0.9.77", host, "198.18.1.1")?,
         "the world speaks as an endpoint"
     );
-    promised!(
+    ensure_invariant!(
         !gets_through(world, "198.18.1.254", host, "10.0.9.254")?,
         "the world speaks to the gateway"
     );
@@ -221,20 +221,20 @@ fn the_way_out_leads_to_the_world_and_into_no_network() -> Result<()> {
         ensure!(gets_through(a, "10.0.9.2", world, "198.18.1.254")?);
         Ok(())
     })?;
-    promised!(
+    ensure_invariant!(
         vxlan.received().is_empty(),
         "an endpoint sends VXLAN as its host"
     );
-    promised!(
+    ensure_invariant!(
         !gets_through(a, "10.0.9.2", world, "10.0.8.5")?,
         "what is for a network leaves"
     );
     world.ip("address add 10.20.0.5/32 dev lo")?;
-    promised!(
+    ensure_invariant!(
         !gets_through(a, "10.0.9.2", world, "10.20.0.5")?,
         "what is for a subnet behind another network leaves"
     );
-    promised!(
+    ensure_invariant!(
         !gets_through(world, "198.18.1.254", a, "10.0.9.2")?,
         "a way in"
     );
@@ -279,7 +279,7 @@ fn published_ports_keep_the_source_and_outlive_agent_and_firewalls() -> Result<(
     for (client, address) in [(host, "127.0.0.1:8081"), (a, "198.18.1.1:8080")] {
         eventually(SETTLE, || source_seen(client, address, a))?;
     }
-    promised!(
+    ensure_invariant!(
         !gets_through(a, "10.0.9.2", world, "198.18.1.254")?,
         "a port is a way out"
     );
@@ -416,7 +416,7 @@ fn an_owner_has_its_subnet_and_no_address_beside_it() -> Result<()> {
     arrives_from(b, "10.20.0.255:80", a, "10.0.9.3")?;
     arrives_from(c, "[fd00:20::5]:80", a, "fd00:9::4")?;
     c.ip("address add 10.20.0.7 dev lo")?;
-    promised!(
+    ensure_invariant!(
         !gets_through(c, "10.20.0.7", b, "10.0.9.3")?,
         "another sends from the subnet"
     );
@@ -439,7 +439,7 @@ fn an_owner_has_its_subnet_and_no_address_beside_it() -> Result<()> {
         Ok(())
     })?;
     b.ip("route add default dev lo")?;
-    promised!(
+    ensure_invariant!(
         b.ip("route get 10.20.0.5").is_err(),
         "another way takes the subnet's packets"
     );

@@ -6,9 +6,9 @@ use anyhow::{Result, ensure};
 use overlay_ebpf::abi::{Direction, DropReason};
 use overlay_tests::{
     cluster::{Cluster, LIMIT, SETTLE, nodes},
+    ensure_invariant,
     hostile::DropCounts,
     lab::{NodeSpec, Spec, command, eventually, mac_text, traffic::UdpSink},
-    promised,
 };
 
 #[test]
@@ -37,7 +37,7 @@ fn a_container_cannot_reach_another_network_even_with_its_addresses() -> Result<
             let drops = DropCounts::of(lab.node(1)?)?.since(&before);
             drops.at_least(1, DropReason::UnknownDestination, Direction::FromEndpoint)
         })?;
-        promised!(
+        ensure_invariant!(
             sink.received().iter().all(|it| it.payload != b"a"),
             "{target} is reached from another network"
         );

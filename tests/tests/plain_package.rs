@@ -11,7 +11,7 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
     cluster::{Cluster, SETTLE, nodes},
-    debian::Debian,
+    debian::DebianHost,
     lab::{Netns, eventually},
 };
 
@@ -28,14 +28,14 @@ const KEPT: [&str; 6] = [
 ];
 
 /// Whether systemd would start the agent and restore the routes at boot.
-fn is_enabled(debian: &Debian) -> bool {
+fn is_enabled(debian: &DebianHost) -> bool {
     let wanted = debian.path("/etc/systemd/system/multi-user.target.wants");
     let units = ["overlay-agent.service", "overlay-routes.service"];
     units.iter().all(|unit| wanted.join(unit).is_symlink())
 }
 
 /// After an upgrade, the route of the previous release is one that systemd-networkd keeps and that the next boot restores.
-fn the_route_is_restored_at_boot(cluster: &mut Cluster, debian: &Debian) -> Result<()> {
+fn the_route_is_restored_at_boot(cluster: &mut Cluster, debian: &DebianHost) -> Result<()> {
     let is_installed = |cluster: &Cluster| {
         let routes = cluster
             .lab
@@ -75,15 +75,15 @@ struct Before {
 }
 
 impl Before {
-    fn of(debian: &Debian, netns: &Netns) -> Result<Self> {
+    fn of(debian: &DebianHost, netns: &Netns) -> Result<Self> {
         Ok(Self {
-            files: debian.files()?,
+            files: debian.snapshot_files()?,
             kernel: netns.footprint()?,
         })
     }
 
     /// Files that differ now. The kernel must hold nothing else than before.
-    fn changed(&self, debian: &Debian, netns: &Netns) -> Result<Vec<String>> {
+    fn changed(&self, debian: &DebianHost, netns: &Netns) -> Result<Vec<String>> {
         let kernel = netns.footprint()?;
         let differ: Vec<_> = kernel.symmetric_difference(&self.kernel).collect();
         ensure!(differ.is_empty(), "the kernel differs: {differ:#?}");
@@ -94,7 +94,7 @@ impl Before {
         ] {
             ensure!(!debian.path(left).exists(), "{left} is left");
         }
-        let files = debian.files()?;
+        let files = debian.snapshot_files()?;
         let names: BTreeSet<&String> = files.keys().chain(self.files.keys()).collect();
         let differs = |name: &&String| files.get(*name) != self.files.get(*name);
         Ok(names.into_iter().filter(differs).cloned().collect())
@@ -110,8 +110,8 @@ fn a_package_carries_traffic_through_its_update_and_leaves_nothing_behind() -> R
     );
     let packages = this.parent().context("a package without a directory")?;
     let mut cluster = Cluster::new(nodes(&["a", "b"]))?;
-    let first = Debian::boot(&mut cluster, 1, &root, packages)?;
-    let second = Debian::boot(&mut cluster, 2, &root, packages)?;
+    let first = DebianHost::boot(&mut cluster, 1, &root, packages)?;
+    let second = DebianHost::boot(&mut cluster, 2, &root, packages)?;
     let hosts = [(1, &first), (2, &second)];
     let before = hosts
         .iter()
@@ -119,11 +119,11 @@ fn a_package_carries_traffic_through_its_update_and_leaves_nothing_behind() -> R
         .collect::<Result<Vec<_>>>()?;
 
     // An installation that was interrupted between its halves, and goes on.
-    let package = first.package(&this)?;
+    let package = first.package_path(&this)?;
     first.run("dpkg", &format!("--unpack {package}"))?;
     first.apt(&format!("install {package}"))?;
     first.run("sh", "/var/lib/dpkg/info/overlay.postinst configure")?;
-    second.apt(&format!("install {}", second.package(&previous)?))?;
+    second.apt(&format!("install {}", second.package_path(&previous)?))?;
     for (node, debian) in hosts {
         debian.run("getent", "group overlay")?;
         ensure!(is_enabled(debian), "node {node}: not enabled");
@@ -143,7 +143,7 @@ fn a_package_carries_traffic_through_its_update_and_leaves_nothing_behind() -> R
         .map(|(from, to)| cluster.stream(from, to, "green"))
         .into_iter()
         .collect::<Result<Vec<_>>>()?;
-    second.apt(&format!("install {}", second.package(&this)?))?;
+    second.apt(&format!("install {}", second.package_path(&this)?))?;
     // What systemd would do, which does not run here.
     let agent = cluster.agent_mut(2)?;
     agent.stop()?;
@@ -175,7 +175,7 @@ fn a_package_carries_traffic_through_its_update_and_leaves_nothing_behind() -> R
     );
 
     // Who installs it again has the node back.
-    second.apt(&format!("install {}", second.package(&this)?))?;
+    second.apt(&format!("install {}", second.package_path(&this)?))?;
     let agent = cluster.agent_mut(2)?;
     agent.kill()?;
     agent.start()?;

@@ -14,11 +14,11 @@ use anyhow::{Context as _, Result, ensure};
 use overlay_ebpf::abi::DropReason;
 use overlay_tests::{
     cluster::{Cluster, SETTLE, resolve},
+    ensure_invariant,
     lab::{
         Family, Netns, NodeSpec, Spec, WIRE, eventually,
         traffic::{Asker, Backend, Ping, Session},
     },
-    promised,
 };
 use rustix::net::{AddressFamily, SocketType, sockopt};
 use serde_json::Value;
@@ -409,7 +409,7 @@ fn no_client_notices_containers_agents_and_a_drain() -> Result<()> {
         }
     })?;
     let stays = || {
-        promised!(asker.ask(b"again")?.backend == "b", "UDP has moved");
+        ensure_invariant!(asker.ask(b"again")?.backend == "b", "UDP has moved");
         sessions
             .values()
             .try_for_each(|session| session.echo(b"again"))
@@ -515,7 +515,7 @@ fn a_full_table_refuses_new_connections_by_name_and_breaks_none() -> Result<()> 
         is_refused(shop.client()?, shop.addresses[0], [80, 53])?;
     }
     for session in &sessions {
-        promised!(
+        ensure_invariant!(
             session.echo(b"still there").is_ok(),
             "a connection is broken"
         );

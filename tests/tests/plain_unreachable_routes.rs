@@ -6,13 +6,13 @@ use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
     cluster::{Cluster, SETTLE},
     engines::power,
+    ensure_invariant,
     lab::{
         Netns,
         command::{self, Running},
         eventually,
         traffic::arrives_from,
     },
-    promised,
 };
 
 use crate::plain_gateways::{attach_both, cluster};
@@ -111,7 +111,7 @@ fn a_route_to_an_owned_subnet_stays_blocked_after_its_gateway_and_its_owner() ->
     let host = &cluster.lab.node(2)?.netns;
     for address in ["10.20.0.5", "fd00:20::5"] {
         let route = host.ip(&format!("route get {address}"));
-        promised!(route.is_err(), "{address} has a route: {route:?}");
+        ensure_invariant!(route.is_err(), "{address} has a route: {route:?}");
     }
 
     // The administrator gives one subnet back to the default route. The next check of the kernel reads the file.

@@ -5,13 +5,13 @@ use std::{thread, time::Duration};
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
     cluster::previous_release,
+    ensure_invariant,
     hostile::{Siege, damage, maps},
     lab::{
         Family, Lab, Netns, NetworkSpec, Node, NodeSpec, RawSocket, Spec, checks, command,
         overlay_binary,
         wire::{Capture, Direction},
     },
-    promised,
 };
 use serde_json::Value;
 
@@ -38,7 +38,7 @@ fn whatever_is_taken_away_nothing_leaves_in_clear_or_reaches_the_host() -> Resul
         let ping = siege.lab.ping("b", "a", "blue")?.run()?;
         ensure!(ping.received == 0, "the program is there: {}", ping.output);
         let seen = siege.stop(host)?;
-        promised!(seen.largest() == 0, "the host got {}", seen.summary());
+        ensure_invariant!(seen.largest() == 0, "the host got {}", seen.summary());
         Ok(())
     });
     siege.strike("device", |siege| {

@@ -10,9 +10,9 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use overlay_agent::kernel::bpf::PinnedBpf;
 use overlay_tests::{
+    ensure_invariant,
     hostile::{Siege, VNI, damage, maps, stays_encrypted},
     lab::{Lab, NetworkSpec, Node, NodeSpec, Spec, WIRE, command, eventually, traffic::UdpEcho},
-    promised,
 };
 
 const PATIENCE: Duration = Duration::from_secs(120);
@@ -138,7 +138,7 @@ fn all_processors_decrypt_and_each_asks_the_same_of_a_packet() -> Result<()> {
     is_spread(&siege)?;
     maps::set_sa_peer(node, 9)?;
     let ping = lab.ping("a", "b", "blue")?.run()?;
-    promised!(
+    ensure_invariant!(
         ping.received == 0,
         "accepted by a foreign SA: {}",
         ping.output
@@ -155,17 +155,17 @@ fn all_processors_decrypt_and_each_asks_the_same_of_a_packet() -> Result<()> {
     damage::delete_device(node, "ovl-datagrams")?;
     damage::flush_states(node)?;
     let ping = lab.ping("a", "b", "blue")?.run()?;
-    promised!(
+    ensure_invariant!(
         ping.received == 0,
         "accepted without an SA: {}",
         ping.output
     );
     ensure!(damage::unpin(node, "underlay_rx_xdp")?);
     let ping = lab.ping("a", "b", "blue")?.run()?;
-    promised!(ping.received == 0, "accepted without the program");
+    ensure_invariant!(ping.received == 0, "accepted without the program");
     let wire = siege.stop(capture)?;
     stays_encrypted(&wire)?;
-    promised!(wire.repeated_nonces().is_empty(), "nonces repeat");
+    ensure_invariant!(wire.repeated_nonces().is_empty(), "nonces repeat");
     Ok(())
 }
 

@@ -17,12 +17,12 @@ use std::{
 use anyhow::{Context as _, Result, anyhow, ensure};
 use overlay_tests::{
     cluster::{Cluster, KernelObjects, SETTLE},
+    ensure_invariant,
     lab::{
         Netns, NodeSpec, Spec, eventually,
         traffic::{Backend, Session, Stream, UdpEcho},
         wire::{Capture, Kind},
     },
-    promised,
 };
 
 /// The payload of all traffic, which must never be readable on the underlay.
@@ -185,7 +185,7 @@ impl Soak {
         thread::sleep(Duration::from_secs(1));
         self.cluster.agent_mut(victim)?.start()?;
         for (number, job) in jobs.into_iter().enumerate() {
-            promised!(
+            ensure_invariant!(
                 job.session.echo(TEXT).is_ok(),
                 "{} lost its connection",
                 job.name
@@ -309,9 +309,9 @@ fn only_ciphertext(capture: Capture) -> Result<u64> {
     let wire = capture.stop()?;
     wire.complete()?;
     let cleartext = wire.count(|kind| matches!(kind, Kind::Vxlan(_))) + wire.frames_with(TEXT);
-    promised!(cleartext == 0, "cleartext on the wire: {}", wire.summary());
+    ensure_invariant!(cleartext == 0, "cleartext on the wire: {}", wire.summary());
     let repeated = wire.repeated_nonces();
-    promised!(repeated.is_empty(), "repeated nonces: {repeated:?}");
+    ensure_invariant!(repeated.is_empty(), "repeated nonces: {repeated:?}");
     ensure!(wire.esp() > 0, "the capture has no ESP: {}", wire.summary());
     Ok(wire.esp())
 }

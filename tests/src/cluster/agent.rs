@@ -278,7 +278,7 @@ impl Agent {
         Ok(self.ask(path)?.body)
     }
 
-    fn ask(&self, path: &str) -> Result<http::Answer> {
+    fn ask(&self, path: &str) -> Result<http::RawHttpResponse> {
         http::request(&self.socket(), "GET", path, None, LIMIT)
     }
 

@@ -22,10 +22,10 @@ impl Cluster {
     /// What the agent of a node answers to a scrape.
     pub fn scrape(&self, node: u32) -> Result<String> {
         let netns = &self.lab.node(node)?.netns;
-        let answer = netns.enter(|| -> Result<http::Answer> {
+        let answer = netns.enter(|| -> Result<http::RawHttpResponse> {
             let stream = TcpStream::connect(METRICS).context("connect to the metrics")?;
             stream.set_read_timeout(Some(LIMIT))?;
-            http::ask(stream, "GET", "/metrics", None)
+            http::request_over(stream, "GET", "/metrics", None)
         })??;
         ensure!(answer.status == 200, "{answer:?}");
         Ok(answer.body)

@@ -16,7 +16,7 @@ use super::{
     root,
 };
 use crate::{
-    http::{self, Answer},
+    http::{self, RawHttpResponse},
     lab::command::{self, Output},
     log_tail::last_lines,
 };
@@ -150,7 +150,7 @@ impl Engine {
         method: &str,
         path: &str,
         body: Option<&str>,
-    ) -> Result<Answer> {
+    ) -> Result<RawHttpResponse> {
         http::request(&host.path(SOCKET), method, path, body, LIMIT)
     }
 

@@ -6,11 +6,11 @@ use anyhow::{Context as _, Result, bail, ensure};
 
 use super::{MARKER, Pressure};
 use crate::{
+    ensure_invariant,
     lab::{
         Family, Lab, NetworkSpec, NodeSpec, Spec, Transmit,
         wire::{Capture, Kind, Wire},
     },
-    promised,
 };
 
 /// The encrypted network.
@@ -37,7 +37,7 @@ pub fn stays_encrypted(wire: &Wire) -> Result<()> {
     let vxlan = wire.count(|kind| matches!(kind, Kind::Vxlan(_)));
     let fragments = wire.count(|kind| matches!(kind, Kind::Fragment { .. }));
     let markers = wire.frames_with(MARKER);
-    promised!(
+    ensure_invariant!(
         (vxlan, fragments, markers) == (0, 0, 0),
         "in clear: {vxlan} VXLAN frames, {fragments} fragments, {markers} frames with the plaintext:\n{}{}",
         wire.summary(),

@@ -10,9 +10,9 @@ use std::{fs, thread, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
+    ensure_invariant,
     kubernetes::{Kubernetes, Release, SETTLE},
     lab::{command::Running, eventually},
-    promised,
 };
 
 use self::checks::{BOTH, GET, PODS, WEB, pod, pods_have_their_network, soon, times};
@@ -132,7 +132,7 @@ fn an_update_loses_no_packet(cluster: &Kubernetes) -> Result<()> {
     let mut echoes: Vec<usize> = echoes.map(str::parse).collect::<Result<_, _>>()?;
     echoes.sort_unstable();
     let missing = echoes.iter().enumerate().find(|(at, number)| at != *number);
-    promised!(missing.is_none(), "an echo is lost: {missing:?}");
+    ensure_invariant!(missing.is_none(), "an echo is lost: {missing:?}");
     ensure!(echoes.len() > 100, "{said}");
     let answers = said
         .lines()

@@ -22,9 +22,9 @@ use overlay_core::{
     time::Timestamp,
 };
 use overlay_tests::{
+    ensure_invariant,
     kubernetes::{Kubernetes, Release, SETTLE},
     lab::eventually,
-    promised,
 };
 use rustls::time_provider::DefaultTimeProvider;
 
@@ -77,7 +77,7 @@ pub fn a_worker_cannot_change_the_cluster(
                 .unwrap_or_default()
                 .trim_end_matches(']');
             let mut verbs = verbs.split(' ');
-            promised!(
+            ensure_invariant!(
                 verbs.all(|it| ["get", "list", "watch"].contains(&it)),
                 "a worker's token may write: {rule}"
             );
@@ -114,7 +114,7 @@ pub fn a_worker_cannot_change_the_cluster(
     for attempt in attempts {
         for (who, credential) in [("agent", &agent), ("kubelet", &kubelet)] {
             let is_refused = is_forbidden(cluster, &format!("{credential} {attempt}"))?;
-            promised!(is_refused, "a worker's {who} may run `kubectl {attempt}`");
+            ensure_invariant!(is_refused, "a worker's {who} may run `kubectl {attempt}`");
         }
     }
     Ok(())

@@ -21,15 +21,15 @@ fn the_map_stays_readable_from_two_to_a_thousand_hosts_on_any_screen() -> Result
         command.arg("--socket").arg(socket).arg("web");
         let web = Web::start(command, lab.directory())?;
         browser.open(&web.address)?;
-        browser.shows("#encryption", &["backups"], SOON)?;
+        browser.wait_for_text("#encryption", &["backups"], SOON)?;
         for (name, width, height, zoom, scheme) in [
             ("phone", 360, 1100, 1, "light"),
             ("zoom", 1440, 1500, 2, "light"),
             ("dark", 1440, 900, 1, "dark"),
             ("light", 1440, 900, 1, "light"),
         ] {
-            browser.screen(width, height, zoom)?;
-            browser.prefer(scheme)?;
+            browser.set_viewport(width, height, zoom)?;
+            browser.set_color_scheme(scheme)?;
             is_tidy(&browser).map_err(|error| error.context(format!("{hosts} hosts, {name}")))?;
             ensure!(is_dark(&browser)? == (scheme == "dark"));
             let things = browser.texts("#map [role=button]")?.len();
@@ -37,7 +37,7 @@ fn the_map_stays_readable_from_two_to_a_thousand_hosts_on_any_screen() -> Result
                 (2..220).contains(&things),
                 "{things} things of {hosts} hosts"
             );
-            browser.picture(&format!("{hosts}-{name}"))?;
+            browser.save_screenshot(&format!("{hosts}-{name}"))?;
         }
         match hosts {
             2 => names_stay_text(&browser)?,
@@ -62,9 +62,9 @@ fn is_dark(browser: &Browser) -> Result<bool> {
 fn names_stay_text(browser: &Browser) -> Result<()> {
     let shown = made_up::STRANGE.replace('\u{202e}', "\\u202e");
     browser.click("#map [data-select*='onclick']")?;
-    browser.shows("#details h2", &[&shown], SOON)?;
+    browser.wait_for_text("#details h2", &[&shown], SOON)?;
     browser.click("a[href='#containers']")?;
-    browser.shows("tbody tr", &[&shown], SOON)?;
+    browser.wait_for_text("tbody tr", &[&shown], SOON)?;
     ensure!(browser.texts("b")?.is_empty(), "a name has become markup");
     browser.click("#theme")?;
     ensure!(is_dark(browser)?, "the button does not switch");
@@ -85,23 +85,23 @@ fn each_state_has_a_colour_and_a_pattern(browser: &Browser, states: &[&str]) -> 
 
 fn a_host_is_found_among_a_thousand(browser: &Browser) -> Result<()> {
     let lost = made_up::host_name(700);
-    browser.shows("#cluster", &["999 of 1,000 hosts", &lost], SOON)?;
+    browser.wait_for_text("#cluster", &["999 of 1,000 hosts", &lost], SOON)?;
     browser.click("#map .cell.silent")?;
-    browser.shows(
+    browser.wait_for_text(
         "#details",
         &[&lost, "4 minutes ago", "check the host's power"],
         SOON,
     )?;
-    browser.picture("1000-lost")?;
+    browser.save_screenshot("1000-lost")?;
     browser.press(ESCAPE)?;
 
-    browser.shows(".legend", &["Only each host's busiest paths"], SOON)?;
+    browser.wait_for_text(".legend", &["Only each host's busiest paths"], SOON)?;
     browser.evaluate(
         "document.querySelector('#map .line.encrypted').focus()",
         &[],
     )?;
     browser.press(ENTER)?;
-    browser.shows(
+    browser.wait_for_text(
         "#details",
         &[
             "at least",
@@ -118,19 +118,19 @@ fn a_host_is_found_among_a_thousand(browser: &Browser) -> Result<()> {
     for _ in 0..2 {
         browser.click("#map [data-open*='group'] .name")?;
         is_tidy(browser)?;
-        browser.picture("1000-group")?;
+        browser.save_screenshot("1000-group")?;
     }
     browser.click(&format!("#map {} .mark", thing(&["host", "node-1"])))?;
-    browser.picture("1000-host")?;
+    browser.save_screenshot("1000-host")?;
     browser.click("#details .action")?;
-    browser.shows("#map .container", &["api-1 in shop"], SOON)?;
-    browser.picture("1000-peers")?;
+    browser.wait_for_text("#map .container", &["api-1 in shop"], SOON)?;
+    browser.save_screenshot("1000-peers")?;
     is_tidy(browser)?;
 
     browser.click("a[href='#containers']")?;
-    browser.shows("main", &["Showing the first 200 of 4,500 rows"], SOON)?;
+    browser.wait_for_text("main", &["Showing the first 200 of 4,500 rows"], SOON)?;
     browser.press("/backup-992")?;
-    browser.shows(
+    browser.wait_for_text(
         "tbody tr:only-child",
         &["backup-992", "node-992", "unencrypted"],
         SOON,

@@ -81,8 +81,8 @@ fn is_tidy(browser: &Browser) -> Result<()> {
         ensure!(faults == json!([]), "{faults}");
         Ok(())
     })
-    .inspect_err(|_| drop(browser.picture("untidy")))?;
-    let errors = browser.errors()?;
+    .inspect_err(|_| drop(browser.save_screenshot("untidy")))?;
+    let errors = browser.take_console_errors()?;
     ensure!(errors == json!([]), "{errors:#}");
     Ok(())
 }

@@ -55,7 +55,7 @@ fn the_page_says_what_containers_do_and_what_befalls_the_cluster() -> Result<()>
     only_who_may_gets_in(cluster, &web.address)?;
     let browser = Browser::start(&cluster.lab.node(1)?.netns, directory)?;
     browser.open(&web.address)?;
-    browser.shows("#cluster", &["3 of 3 hosts", "4 containers"], SOON)?;
+    browser.wait_for_text("#cluster", &["3 of 3 hosts", "4 containers"], SOON)?;
 
     clicks_show_the_rates(&browser)?;
     lists_are_searched(&browser, &shop)?;
@@ -66,7 +66,7 @@ fn the_page_says_what_containers_do_and_what_befalls_the_cluster() -> Result<()>
     kill_process(process, Signal::INT)?;
     ensure!(web.process.wait()?.success(), "Ctrl-C is an ordinary end");
     browser
-        .shows("#trouble", &["overlay web is no longer running"], SOON)
+        .wait_for_text("#trouble", &["overlay web is no longer running"], SOON)
         .map(drop)
 }
 
@@ -78,7 +78,7 @@ fn only_who_may_gets_in(cluster: &Cluster, address: &str) -> Result<()> {
     let (socket, host): (SocketAddr, _) = (socket.parse()?, &cluster.lab.node(1)?.netns);
     let status = |path: &str| {
         let stream = host.enter(|| TcpStream::connect(socket))??;
-        anyhow::Ok(http::ask(stream, "GET", path, None)?.status)
+        anyhow::Ok(http::request_over(stream, "GET", path, None)?.status)
     };
     ensure!(status("/overview")? == 403 && status(&format!("/{secret}overview"))? == 200);
     let outside = SocketAddr::new(cluster.address(1)?, socket.port());
@@ -136,15 +136,15 @@ fn clicks_show_the_rates(browser: &Browser) -> Result<()> {
         ["node-1", "node-3"],
     ]
     .map(|[one, other]| format!("#map {}", thing(&["line", one, other, "plain"])));
-    browser.shows(&fast, &["unencrypted", "Mbit/s"], SOON)?;
+    browser.wait_for_text(&fast, &["unencrypted", "Mbit/s"], SOON)?;
     browser.click(&format!("{fast} text"))?;
     shows_rate(browser, "To node-2", 8.0)?;
-    browser.shows(
+    browser.wait_for_text(
         "#details",
         &[" ms", "0%", "1450 bytes", "client ↔ orders", "--encrypted"],
         SOON,
     )?;
-    browser.picture("running-line")?;
+    browser.save_screenshot("running-line")?;
     let width = |line: &str| {
         let width =
             "+document.querySelector(arguments[0] + ' .stroke').getAttribute('stroke-width')";
@@ -165,11 +165,11 @@ fn clicks_show_the_rates(browser: &Browser) -> Result<()> {
         "node-2 · local",
         "search was attached",
     ];
-    browser.shows("#details", &parts, SOON)?;
-    browser.picture("running-container")?;
+    browser.wait_for_text("#details", &parts, SOON)?;
+    browser.save_screenshot("running-container")?;
     browser.click(&format!("#map {} .name", thing(&["host", "node-2"])))?;
     shows_rate(browser, "Received", 9.0)?;
-    browser.shows(
+    browser.wait_for_text(
         "#details",
         &[
             "of 10 Gbit/s",
@@ -180,7 +180,7 @@ fn clicks_show_the_rates(browser: &Browser) -> Result<()> {
         ],
         SOON,
     )?;
-    browser.picture("running-host")?;
+    browser.save_screenshot("running-host")?;
     browser.press(ESCAPE)?;
     is_tidy(browser)
 }
@@ -213,8 +213,8 @@ fn lists_are_searched(browser: &Browser, shop: &Shop) -> Result<()> {
         ),
     ] {
         browser.click(&format!("a[href='#{list}']"))?;
-        browser.shows("tbody tr", row, SOON)?;
-        browser.picture(&format!("running-{list}"))?;
+        browser.wait_for_text("tbody tr", row, SOON)?;
+        browser.save_screenshot(&format!("running-{list}"))?;
         browser.press(&format!("/{search}"))?;
         let rows = browser.texts("tbody tr")?;
         ensure!(
@@ -226,7 +226,7 @@ fn lists_are_searched(browser: &Browser, shop: &Shop) -> Result<()> {
             "a label has become markup"
         );
         browser.press("zz")?;
-        browser.shows("main", &["Nothing matches"], SOON)?;
+        browser.wait_for_text("main", &["Nothing matches"], SOON)?;
         browser.press(ESCAPE)?;
         is_tidy(browser)?;
     }
@@ -248,12 +248,12 @@ fn the_keyboard_reaches_the_map(browser: &Browser) -> Result<()> {
         }
     }
     browser.press(ENTER)?;
-    browser.shows("#details h2", &["billing"], SOON)?;
+    browser.wait_for_text("#details h2", &["billing"], SOON)?;
     std::thread::sleep(Duration::from_secs(1));
     ensure!(is_there()?, "the focus is lost while the map changes");
     browser.press(ESCAPE)?;
     browser
-        .shows("#details", &["As seen from node-1"], SOON)
+        .wait_for_text("#details", &["As seen from node-1"], SOON)
         .map(drop)
 }
 
@@ -261,7 +261,7 @@ fn what_happens_is_shown_at_once(browser: &Browser, cluster: &Cluster) -> Result
     let promptly = |what: &str, selector: &str, parts: &[&str]| {
         let begun = Instant::now();
         browser
-            .shows(selector, parts, PROMISED)
+            .wait_for_text(selector, parts, PROMISED)
             .context(what.to_owned())?;
         // Not by `println!`, which only a failure shows.
         anyhow::Ok(writeln!(
@@ -272,7 +272,7 @@ fn what_happens_is_shown_at_once(browser: &Browser, cluster: &Cluster) -> Result
     };
     cluster.overlay(1, &["keys", "rotate"])?;
     promptly("a rotation", "#details", &["Key rotation started: epoch 2"])?;
-    browser.shows("#keys", &["epoch 2"], SOON)?;
+    browser.wait_for_text("#keys", &["epoch 2"], SOON)?;
 
     // Between two hosts that both still answer the one that is asked.
     let line = format!("#map {}", thing(&["line", "node-2", "node-3", "plain"]));
@@ -281,9 +281,9 @@ fn what_happens_is_shown_at_once(browser: &Browser, cluster: &Cluster) -> Result
         "ip saddr {second} ip daddr {third} udp dport 4789"
     ))?;
     promptly("a firewall", &line, &["blocked"])?;
-    browser.shows("#details", &["allow UDP 4789 (VXLAN)"], SOON)?;
+    browser.wait_for_text("#details", &["allow UDP 4789 (VXLAN)"], SOON)?;
     cluster.unblock()?;
-    browser.shows(
+    browser.wait_for_text(
         "#details",
         &["path between node-2 and node-3 is no longer blocked"],
         SOON,
@@ -295,12 +295,12 @@ fn what_happens_is_shown_at_once(browser: &Browser, cluster: &Cluster) -> Result
         thing(&["line", "node-2", "node-3", "plain"])
     );
     promptly("a cut wire", &both, &["node-3"])?;
-    browser.shows(
+    browser.wait_for_text(
         "#cluster",
         &["2 of 3 hosts", "no response from node-3"],
         SOON,
     )?;
-    browser.picture("running-cut")?;
+    browser.save_screenshot("running-cut")?;
 
     cluster.overlay(1, &["node", "rm", "--force", "--yes", "node-3"])?;
     promptly(
@@ -308,6 +308,6 @@ fn what_happens_is_shown_at_once(browser: &Browser, cluster: &Cluster) -> Result
         "body",
         &["2 of 2 hosts", "node-3 was removed from the cluster"],
     )?;
-    browser.picture("running-evicted")?;
+    browser.save_screenshot("running-evicted")?;
     is_tidy(browser)
 }

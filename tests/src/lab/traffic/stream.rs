@@ -15,8 +15,8 @@ use anyhow::{Context as _, Result, anyhow};
 
 use super::{TICK, udp::keep_all};
 use crate::{
+    ensure_invariant,
     lab::{Family, Netns},
-    promised,
 };
 
 /// How long after the last datagram or the last echo another may come: a machine may stand still for a while.
@@ -50,7 +50,7 @@ pub struct StreamResult {
 impl StreamResult {
     /// An error if anything was lost or refused.
     pub fn lossless(&self) -> Result<&Self> {
-        promised!(
+        ensure_invariant!(
             self.lost.is_empty() && self.send_errors == 0 && self.sent > 0,
             "{}",
             self.described()
