@@ -12,9 +12,9 @@ use overlay_tests::{
 #[derive(Debug, Parser)]
 enum Verb {
     /// Run traffic loads over this project and the setups it is compared with
-    Traffic(bench::Traffic),
+    Traffic(bench::TrafficOptions),
     /// Measure the cost of each BPF program for one packet
-    Programs(bench::Programs),
+    Programs(bench::ProgramsOptions),
     /// Measure the cost per packet as the BPF maps grow
     Growth(bench::Growth),
     /// Measure the agent's speed and memory use
@@ -25,8 +25,8 @@ fn main() -> ExitCode {
     let verb = Verb::parse();
     supervise::run_in_child("bench", OnInterrupt::KillChild, || {
         match verb {
-            Verb::Traffic(options) => bench::traffic(&options)?,
-            Verb::Programs(options) => bench::programs(&options)?,
+            Verb::Traffic(options) => bench::run_traffic(&options)?,
+            Verb::Programs(options) => bench::run_programs(&options)?,
             Verb::Growth(options) => bench::growth(&options)?,
             Verb::Control(options) => bench::control(&options)?,
         }

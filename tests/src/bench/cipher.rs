@@ -37,7 +37,7 @@ impl Cipher {
     }
 
     /// Arguments of `ip xfrm state`; `seed` makes the key of AES. These keys protect nothing.
-    fn algorithms(self, seed: u32) -> Vec<String> {
+    fn algorithm_args(self, seed: u32) -> Vec<String> {
         match self {
             Self::Plain => Vec::new(),
             Self::AesGcm => {
@@ -53,11 +53,11 @@ impl Cipher {
     }
 
     /// Installs an SA with the replay protection that ours has, in a namespace.
-    pub(super) fn install(self, netns: &Netns, sa: &Sa) -> Result<()> {
+    pub(super) fn install_sa(self, netns: &Netns, sa: &Sa) -> Result<()> {
         let mut command = sa.command(netns, "add");
         command.args(["reqid", &sa.reqid.to_string(), "mode", &sa.mode]);
         command.args(["flag", "esn", "replay-window", "1024"]);
-        command.args(self.algorithms(sa.spi));
+        command.args(self.algorithm_args(sa.spi));
         if let Some(if_id) = &sa.if_id {
             command.args(["if_id", if_id]);
             command.args(["sel", "src", &sa.source, "dst", &sa.destination]);
@@ -76,24 +76,24 @@ impl Cipher {
 
 /// What a host with udev has loaded by the processor's features, and what lets ESP keep GSO, which
 /// nothing loads by itself for Docker and for `ip xfrm`: they get the kernel's best here too.
-const MODULES: [&str; 4] = ["aesni_intel", "esp4_offload", "wireguard", "vxlan"];
+const CRYPTO_MODULES: [&str; 4] = ["aesni_intel", "esp4_offload", "wireguard", "vxlan"];
 
 /// Loads what makes the ciphers fast; a kernel may have it built in, or lack it.
 pub(super) fn load_modules() {
-    for module in MODULES {
+    for module in CRYPTO_MODULES {
         let _absent = command::shell("modprobe", module);
     }
 }
 
 /// The driver that the kernel has chosen for AES-GCM in ESP, once an SA has used it.
 pub(super) fn aes_driver() -> Option<String> {
-    let known = std::fs::read_to_string("/proc/crypto").ok()?;
-    driver(&known).map(str::to_owned)
+    let proc_crypto = std::fs::read_to_string("/proc/crypto").ok()?;
+    parse_aes_driver(&proc_crypto).map(str::to_owned)
 }
 
 /// In the order of `/proc/crypto` the fields of an algorithm follow its name.
-fn driver(known: &str) -> Option<&str> {
-    let mut lines = known.lines().filter_map(|line| line.split_once(':'));
+fn parse_aes_driver(proc_crypto: &str) -> Option<&str> {
+    let mut lines = proc_crypto.lines().filter_map(|line| line.split_once(':'));
     lines.find(|(field, value)| field.trim() == "name" && value.trim() == "rfc4106(gcm(aes))")?;
     let (_, driver) = lines.find(|(field, _)| field.trim() == "driver")?;
     Some(driver.trim())
@@ -121,19 +121,19 @@ impl Sa {
 }
 
 /// Replaces the SAs that the agent made in a namespace by ones with this cipher, alike in all else.
-pub(super) fn replace(netns: &Netns, cipher: Cipher) -> Result<()> {
-    let listed = netns.ip("xfrm state list nokeys")?;
-    for sa in parse(&listed)? {
+pub(super) fn replace_sas(netns: &Netns, cipher: Cipher) -> Result<()> {
+    let output = netns.ip("xfrm state list nokeys")?;
+    for sa in parse_sas(&output)? {
         command::capture(&mut sa.command(netns, "delete"), QUICK)?;
-        cipher.install(netns, &sa)?;
+        cipher.install_sa(netns, &sa)?;
     }
     Ok(())
 }
 
 /// The SAs in the output of `ip xfrm state`.
-fn parse(listed: &str) -> Result<Vec<Sa>> {
+fn parse_sas(output: &str) -> Result<Vec<Sa>> {
     let mut found: Vec<Sa> = Vec::new();
-    for line in listed.lines() {
+    for line in output.lines() {
         let words: Vec<&str> = line.split_whitespace().collect();
         let after = |word: &str| {
             let at = words.iter().position(|found| *found == word)?;
@@ -157,7 +157,7 @@ fn parse(listed: &str) -> Result<Vec<Sa>> {
         {
             sa.spi = u32::from_str_radix(spi.trim_start_matches("0x"), 16)
                 .context("failed to parse an SPI")?;
-            sa.reqid = number(&reqid)?;
+            sa.reqid = parse_number(&reqid)?;
             sa.mode = mode;
         }
         if let Some(if_id) = after("if_id") {
@@ -168,7 +168,7 @@ fn parse(listed: &str) -> Result<Vec<Sa>> {
 }
 
 /// `7`, and `7(0x00000007)` as newer versions write it.
-fn number(text: &str) -> Result<u32> {
+fn parse_number(text: &str) -> Result<u32> {
     let digits = text.split('(').next().unwrap_or(text);
     digits
         .parse()
@@ -179,7 +179,7 @@ fn number(text: &str) -> Result<u32> {
 mod tests {
     use super::*;
 
-    const LISTED: &str = "\
+    const XFRM_STATE_OUTPUT: &str = "\
 src 192.0.2.1 dst 192.0.2.2
 \tproto esp spi 0x00001010 reqid 7304044 mode transport
 \treplay-window 0 flag esn
@@ -193,16 +193,16 @@ src 192.0.2.2 dst 192.0.2.1
 ";
 
     #[test]
-    fn the_driver_is_the_one_of_the_algorithm() {
-        let known = "name         : gcm(aes)\ndriver       : other\n\n\
+    fn aes_driver_is_parsed_from_proc_crypto() {
+        let proc_crypto = "name         : gcm(aes)\ndriver       : other\n\n\
                      name         : rfc4106(gcm(aes))\ndriver       : rfc4106-gcm-aesni\n";
-        assert_eq!(driver(known), Some("rfc4106-gcm-aesni"));
-        assert_eq!(driver("name         : gcm(aes)\n"), None);
+        assert_eq!(parse_aes_driver(proc_crypto), Some("rfc4106-gcm-aesni"));
+        assert_eq!(parse_aes_driver("name         : gcm(aes)\n"), None);
     }
 
     #[test]
-    fn sas_are_read_with_what_distinguishes_them() {
-        let found = parse(LISTED).unwrap();
+    fn sas_are_parsed_from_ip_xfrm_output() {
+        let found = parse_sas(XFRM_STATE_OUTPUT).unwrap();
         assert_eq!(found.len(), 2);
         assert_eq!(
             (found[0].spi, &*found[0].mode, &found[0].if_id),

@@ -49,7 +49,7 @@ impl Competitor {
     }
 
     /// First part of the names of its namespaces.
-    pub(super) fn short(self) -> &'static str {
+    pub(super) fn netns_prefix(self) -> &'static str {
         match self {
             Self::Ours => "o",
             Self::Docker => "d",
@@ -62,7 +62,7 @@ impl Competitor {
     }
 
     /// WireGuard has a cipher of its own and no null cipher; the wire itself has none.
-    pub fn runs_with(self, cipher: Cipher) -> bool {
+    pub fn supports(self, cipher: Cipher) -> bool {
         match self {
             Self::Ours | Self::Docker | Self::Kernel => true,
             Self::WireguardVxlan | Self::WireguardRouted => cipher == Cipher::AesGcm,

@@ -19,8 +19,8 @@ pub use self::{
     competitor::Competitor,
     control::{Control, control},
     load::{Ends, Load, Measured},
-    programs::{Growth, Programs, growth, path_costs, programs},
+    programs::{Growth, ProgramsOptions, growth, path_costs, run_programs},
     rig::{Rig, WIRE_MTU, balancer},
     sample::Sample,
-    traffic::{Traffic, traffic},
+    traffic::{TrafficOptions, run_traffic},
 };

@@ -20,14 +20,14 @@ use crate::testrun::{Harness, harness::Timed, place, row::Row};
 
 /// How often each path runs.
 #[derive(Debug, Clone, clap::Args)]
-pub struct Programs {
+pub struct ProgramsOptions {
     /// Number of runs for each packet path
     #[arg(long, default_value_t = 2000)]
     pub runs: u32,
 }
 
 /// Measures every path, and prints a line for each and for what the verifier counted.
-pub fn programs(options: &Programs) -> Result<()> {
+pub fn run_programs(options: &ProgramsOptions) -> Result<()> {
     let runs = options.runs;
     for verified in Bpf::verify().context("failed to verify the BPF programs")? {
         let report = verified.outcome?;
@@ -39,21 +39,21 @@ pub fn programs(options: &Programs) -> Result<()> {
         println!("{line}");
     }
     place::inside(move || {
-        let mut harness = harness(&paths::sizes())?;
+        let mut harness = load_harness(&paths::sizes())?;
         let shim = shim_cost(&mut harness, runs)?;
         for path in paths() {
-            let all = runs_of(
+            let times = fill_and_time(
                 &mut harness,
                 std::slice::from_ref(&path.row),
                 runs,
                 path.with_shim,
             )?;
-            let less = if path.with_shim { shim } else { 0 };
+            let overhead = if path.with_shim { shim } else { 0 };
             let line = json!({
                 "program": path.row.program,
                 "path": path.name,
-                "ns": median(&all).saturating_sub(less),
-                "p99_ns": quantile(&all, 0.99).saturating_sub(less),
+                "ns": median(&times).saturating_sub(overhead),
+                "p99_ns": quantile(&times, 0.99).saturating_sub(overhead),
             });
             println!("{line}");
         }
@@ -61,7 +61,7 @@ pub fn programs(options: &Programs) -> Result<()> {
     })
 }
 
-fn harness(sizes: &overlay_core::dataplane::desired::MapSizes) -> Result<Harness> {
+fn load_harness(sizes: &overlay_core::dataplane::desired::MapSizes) -> Result<Harness> {
     ensure!(
         Harness::missing().is_none(),
         "the BPF programs cannot be loaded on this host"
@@ -74,22 +74,27 @@ fn harness(sizes: &overlay_core::dataplane::desired::MapSizes) -> Result<Harness
 fn shim_cost(harness: &mut Harness, runs: u32) -> Result<u32> {
     let Path { row, .. } = paths::shortest();
     let rows = [row];
-    let with = median(&runs_of(harness, &rows, runs, true)?);
-    let without = median(&runs_of(harness, &rows, runs, false)?);
+    let with = median(&fill_and_time(harness, &rows, runs, true)?);
+    let without = median(&fill_and_time(harness, &rows, runs, false)?);
     Ok(with.saturating_sub(without))
 }
 
 /// The sorted times of runs that take the rows in turn. All rows have the world of the first.
-fn runs_of(harness: &mut Harness, rows: &[Row], runs: u32, with_shim: bool) -> Result<Vec<u32>> {
+fn fill_and_time(
+    harness: &mut Harness,
+    rows: &[Row],
+    runs: u32,
+    with_shim: bool,
+) -> Result<Vec<u32>> {
     let first = rows.first().context("there is no test packet to run")?;
     harness
         .fill(&first.world)
         .map_err(|error| anyhow!("failed to fill the BPF maps: {error}"))?;
-    timed(harness, rows, runs, with_shim)
+    time_runs(harness, rows, runs, with_shim)
 }
 
-/// As [`runs_of`], in the maps as they are.
-fn timed(harness: &mut Harness, rows: &[Row], runs: u32, with_shim: bool) -> Result<Vec<u32>> {
+/// As [`fill_and_time`], in the maps as they are.
+fn time_runs(harness: &mut Harness, rows: &[Row], runs: u32, with_shim: bool) -> Result<Vec<u32>> {
     let mut times = Vec::new();
     for row in rows.iter().cycle().take(runs as usize) {
         let Timed {
@@ -99,10 +104,10 @@ fn timed(harness: &mut Harness, rows: &[Row], runs: u32, with_shim: bool) -> Res
             .time(row, with_shim)
             .with_context(|| format!("failed to run {}: {}", row.program, row.name))?;
         // Another path would have another cost.
-        let wanted = row.verdict.of(row.program);
+        let expected = row.verdict.of(row.program);
         ensure!(
-            verdict == wanted,
-            "{}: {}: the verdict is {verdict:#x}, not {wanted:#x}",
+            verdict == expected,
+            "{}: {}: the verdict is {verdict:#x}, not {expected:#x}",
             row.program,
             row.name
         );
@@ -117,22 +122,22 @@ fn median(sorted: &[u32]) -> u32 {
 }
 
 /// 0 of nothing.
-fn quantile(sorted: &[u32], share: f64) -> u32 {
+fn quantile(sorted: &[u32], fraction: f64) -> u32 {
     let last = sorted.len().saturating_sub(1);
-    let at = (last as f64 * share).round() as usize;
+    let at = (last as f64 * fraction).round() as usize;
     sorted.get(at).copied().unwrap_or(0)
 }
 
 /// The median cost of every path by name, for the test that watches them.
 pub fn path_costs(runs: u32) -> Result<BTreeMap<String, u32>> {
     place::inside(move || {
-        let mut harness = harness(&paths::sizes())?;
+        let mut harness = load_harness(&paths::sizes())?;
         paths()
             .into_iter()
             .map(|path| {
                 let rows = [path.row];
-                let all = runs_of(&mut harness, &rows, runs, path.with_shim)?;
-                Ok((path.name.to_owned(), median(&all)))
+                let times = fill_and_time(&mut harness, &rows, runs, path.with_shim)?;
+                Ok((path.name.to_owned(), median(&times)))
             })
             .collect()
     })

@@ -7,11 +7,11 @@ use anyhow::{Context as _, Result, bail};
 use super::{Cipher, Competitor, Load, Rig, Sample, cipher};
 
 /// Begins a line on standard error that belongs to the result.
-const NOTE: &str = "note: ";
+const NOTE_PREFIX: &str = "note: ";
 
 /// What to run.
 #[derive(Debug, Clone, clap::Args)]
-pub struct Traffic {
+pub struct TrafficOptions {
     /// How the network is encrypted
     #[arg(long, value_enum)]
     pub cipher: Cipher,
@@ -33,8 +33,8 @@ pub struct Traffic {
 }
 
 /// Runs it and prints the samples; progress goes to standard error.
-pub fn traffic(options: &Traffic) -> Result<()> {
-    let Traffic {
+pub fn run_traffic(options: &TrafficOptions) -> Result<()> {
+    let TrafficOptions {
         cipher,
         competitors,
         loads,
@@ -42,7 +42,7 @@ pub fn traffic(options: &Traffic) -> Result<()> {
         wire_mtu,
         duration,
     } = options;
-    let wanted: &[Competitor] = if competitors.is_empty() {
+    let selected: &[Competitor] = if competitors.is_empty() {
         &Competitor::ALL
     } else {
         competitors
@@ -51,9 +51,9 @@ pub fn traffic(options: &Traffic) -> Result<()> {
     let duration = Duration::from_millis(*duration);
     cipher::load_modules();
     let mut rigs = Vec::new();
-    for &competitor in wanted.iter().filter(|c| c.runs_with(*cipher)) {
-        if let Some(lacking) = competitor.lacking(*cipher)? {
-            eprintln!("{NOTE}{} was skipped: {lacking}", competitor.name());
+    for &competitor in selected.iter().filter(|c| c.supports(*cipher)) {
+        if let Some(reason) = competitor.lacking(*cipher)? {
+            eprintln!("{NOTE_PREFIX}{} was skipped: {reason}", competitor.name());
             continue;
         }
         let rig = Rig::build(competitor, *cipher, *wire_mtu)
@@ -68,13 +68,13 @@ pub fn traffic(options: &Traffic) -> Result<()> {
     if *cipher == Cipher::AesGcm
         && let Some(driver) = cipher::aes_driver()
     {
-        eprintln!("{NOTE}AES-GCM by {driver}");
+        eprintln!("{NOTE_PREFIX}AES-GCM by {driver}");
     }
     for load in loads {
         for round in 0..*rounds {
             for rig in &rigs {
                 let competitor = rig.competitor();
-                let measured = load.run(&rig.ends()?, duration).with_context(|| {
+                let measurement = load.run(&rig.ends()?, duration).with_context(|| {
                     format!("the load {} failed on {}", load.name(), competitor.name())
                 })?;
                 eprintln!(
@@ -82,15 +82,15 @@ pub fn traffic(options: &Traffic) -> Result<()> {
                     cipher.name(),
                     load.name(),
                     competitor.name(),
-                    measured.value
+                    measurement.value
                 );
                 Sample {
                     cipher: cipher.name(),
                     competitor: competitor.name(),
                     load: load.name(),
                     round,
-                    value: measured.value,
-                    details: measured.details,
+                    value: measurement.value,
+                    details: measurement.details,
                 }
                 .print();
             }

@@ -8,7 +8,7 @@ use overlay_core::dataplane::desired::MapSizes;
 use overlay_ebpf::abi::{Network, NetworkKey, Peer, PeerKey, VtepRole, ids::mapped, program};
 use serde_json::json;
 
-use super::{harness, median, paths, runs_of};
+use super::{fill_and_time, load_harness, median, paths};
 use crate::testrun::{
     Row, World,
     frames::{Ip4, Mac},
@@ -68,14 +68,14 @@ impl Kind {
 pub fn growth(options: &Growth) -> Result<()> {
     let runs = options.runs;
     crate::testrun::place::inside(move || {
-        let mut harness = harness(&MapSizes::default())?;
+        let mut harness = load_harness(&MapSizes::default())?;
         for kind in Kind::ALL {
             for &size in kind.sizes() {
                 for (path, rows) in [
                     ("endpoint_tx encrypted", sending(kind, size)),
                     ("underlay_rx plain", receiving(kind, size)),
                 ] {
-                    let all = runs_of(&mut harness, &rows, runs, false)?;
+                    let all = fill_and_time(&mut harness, &rows, runs, false)?;
                     let line = json!({
                         "grows": kind.name(),
                         "size": size,

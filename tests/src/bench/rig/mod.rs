@@ -47,7 +47,7 @@ impl Rig {
         let held = match competitor {
             Competitor::Ours => Held::Lab(Box::new(ours::build(cipher, wire_mtu)?)),
             other => {
-                let pair = Pair::new(&unique_prefix(), other.short(), wire_mtu)?;
+                let pair = Pair::new(&unique_prefix(), other.netns_prefix(), wire_mtu)?;
                 match other {
                     Competitor::Ours | Competitor::Raw => {}
                     Competitor::Docker => stock::docker(&pair, cipher)?,
@@ -174,7 +174,7 @@ impl Competitor {
             mode: "transport".to_owned(),
             if_id: None,
         };
-        Ok(match cipher.install(&place, &sa) {
+        Ok(match cipher.install_sa(&place, &sa) {
             Ok(()) => None,
             Err(_) => Some("the running kernel does not support ESP with this cipher"),
         })

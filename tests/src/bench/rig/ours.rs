@@ -31,7 +31,7 @@ pub(super) fn build(cipher: Cipher, wire_mtu: u32) -> Result<Lab> {
     for node in lab.nodes.iter().filter(|_| cipher.is_encrypted()) {
         maps::set_flow_lease(node, u64::MAX)?;
         if cipher == Cipher::Null {
-            cipher::replace(&node.netns, cipher)?;
+            cipher::replace_sas(&node.netns, cipher)?;
         }
     }
     Ok(lab)

@@ -164,7 +164,7 @@ fn mtu(pair: &Pair, cipher: Cipher) -> u32 {
 /// Both directions of a host.
 fn states(host: &Netns, at: usize, cipher: Cipher) -> Result<()> {
     for sender in [at, 1 - at] {
-        cipher.install(
+        cipher.install_sa(
             host,
             &Sa {
                 source: HOST[sender].to_owned(),
