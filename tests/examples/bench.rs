@@ -18,7 +18,7 @@ enum Verb {
     /// Measure the cost per packet as the BPF maps grow
     Growth(bench::Growth),
     /// Measure the agent's speed and memory use
-    Control(bench::Control),
+    Control(bench::ControlOptions),
 }
 
 fn main() -> ExitCode {
@@ -28,7 +28,7 @@ fn main() -> ExitCode {
             Verb::Traffic(options) => bench::run_traffic(&options)?,
             Verb::Programs(options) => bench::run_programs(&options)?,
             Verb::Growth(options) => bench::growth(&options)?,
-            Verb::Control(options) => bench::control(&options)?,
+            Verb::Control(options) => bench::run_control(&options)?,
         }
         Ok(0)
     })

@@ -17,7 +17,7 @@ mod traffic;
 pub use self::{
     cipher::Cipher,
     competitor::Competitor,
-    control::{Control, control},
+    control::{ControlOptions, run_control},
     load::{Ends, Load, Measured},
     programs::{Growth, ProgramsOptions, growth, path_costs, run_programs},
     rig::{Rig, WIRE_MTU, balancer},

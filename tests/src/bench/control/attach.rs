@@ -12,7 +12,7 @@ use overlay_agent::api::{
 };
 use serde_json::{Map, Value, json};
 
-use super::times;
+use super::percentiles;
 use crate::{
     cluster::{Cluster, LIMIT},
     lab::{Netns, NodeSpec, Spec, command},
@@ -20,22 +20,22 @@ use crate::{
 };
 
 /// Networks, and with them the endpoints of a namespace.
-const NETWORKS: u32 = 4;
+const NETWORK_COUNT: u32 = 4;
 /// Attached and detached by the command.
-const BY_COMMAND: u32 = 20;
+const CLI_ATTACH_COUNT: u32 = 20;
 /// For the checks after the last attach to come to their end.
-const SETTLE: Duration = Duration::from_secs(5);
+const SETTLE_DELAY: Duration = Duration::from_secs(5);
 
 /// Attaches `count` endpoints, then `attaches` others, one after the other, each detached again at once.
 pub fn measure(count: u32, attaches: u32) -> Result<()> {
     let cluster = Cluster::up(Spec::new().node(NodeSpec::new()).node(NodeSpec::new()))?;
-    for number in 0..NETWORKS {
+    for number in 0..NETWORK_COUNT {
         let subnet = format!("10.{}.0.0/16", 64 + number);
-        cluster.create(&network(number), &["--subnet", &subnet])?;
-        cluster.sees(1, &network(number))?;
+        cluster.create(&network_name(number), &["--subnet", &subnet])?;
+        cluster.sees(1, &network_name(number))?;
     }
     let prefix = cluster.lab.node(1)?.netns.name().to_owned();
-    let namespaces = (0..count.div_ceil(NETWORKS) + 1)
+    let namespaces = (0..count.div_ceil(NETWORK_COUNT) + 1)
         .map(|number| Netns::new(&format!("{prefix}e{number}")))
         .collect::<Result<Vec<_>>>()?;
     let (last, filled) = namespaces
@@ -49,23 +49,23 @@ pub fn measure(count: u32, attaches: u32) -> Result<()> {
             .build()?,
         count,
     };
-    let empty = bench.resident()?;
+    let empty = bench.agent_rss_kib()?;
     let mut filling = Vec::new();
     for number in 0..count {
-        let netns = &filled[(number / NETWORKS) as usize];
-        let request = request(number % NETWORKS, &format!("e{number}"), netns);
-        filling.push(bench.timed(bench.client.attach(&request))?);
+        let netns = &filled[(number / NETWORK_COUNT) as usize];
+        let request = attach_request(number % NETWORK_COUNT, &format!("e{number}"), netns);
+        filling.push(bench.time_call(bench.client.attach(&request))?);
     }
     bench.print("attach, filling", &mut filling, &[]);
-    thread::sleep(SETTLE);
-    let resident = bench.resident()?;
+    thread::sleep(SETTLE_DELAY);
+    let resident = bench.agent_rss_kib()?;
 
     let (mut attached, mut detached) = (Vec::new(), Vec::new());
     for number in 0..attaches {
-        let (network, name) = (network(number % NETWORKS), format!("x{number}"));
-        let request = request(number % NETWORKS, &name, last);
-        attached.push(bench.timed(bench.client.attach(&request))?);
-        detached.push(bench.timed(bench.client.detach(&network, &name))?);
+        let (network, name) = (network_name(number % NETWORK_COUNT), format!("x{number}"));
+        let request = attach_request(number % NETWORK_COUNT, &name, last);
+        attached.push(bench.time_call(bench.client.attach(&request))?);
+        detached.push(bench.time_call(bench.client.detach(&network, &name))?);
     }
     let memory = [
         ("agent_rss_empty_kib", json!(empty)),
@@ -74,16 +74,16 @@ pub fn measure(count: u32, attaches: u32) -> Result<()> {
     bench.print("attach", &mut attached, &memory);
     bench.print("detach", &mut detached, &memory);
 
-    let mut by_command = Vec::new();
-    for _ in 0..BY_COMMAND {
-        let words = ["endpoint", "attach", "n0", "--name", "y"];
-        let words = [&words[..], &["--netns", last.name()]].concat();
-        let began = Instant::now();
-        command::capture(&mut bench.cluster.command(1, &words)?, LIMIT)?;
-        by_command.push(began.elapsed());
-        bench.timed(bench.client.detach("n0", "y"))?;
+    let mut cli_durations = Vec::new();
+    for _ in 0..CLI_ATTACH_COUNT {
+        let args = ["endpoint", "attach", "n0", "--name", "y"];
+        let args = [&args[..], &["--netns", last.name()]].concat();
+        let started = Instant::now();
+        command::capture(&mut bench.cluster.command(1, &args)?, LIMIT)?;
+        cli_durations.push(started.elapsed());
+        bench.time_call(bench.client.detach("n0", "y"))?;
     }
-    bench.print("attach, command", &mut by_command, &[]);
+    bench.print("attach, command", &mut cli_durations, &[]);
     Ok(())
 }
 
@@ -95,40 +95,47 @@ struct Bench<'a> {
 }
 
 impl Bench<'_> {
-    fn timed<T>(
+    fn time_call<T>(
         &self,
         call: impl Future<Output = Result<T, overlay_agent::api::client::ClientError>>,
     ) -> Result<Duration> {
-        let began = Instant::now();
+        let started = Instant::now();
         self.runtime
             .block_on(call)
             .with_context(|| self.cluster.explain())?;
-        Ok(began.elapsed())
+        Ok(started.elapsed())
     }
 
     /// What of the agent is in memory now, KiB.
-    fn resident(&self) -> Result<u64> {
+    fn agent_rss_kib(&self) -> Result<u64> {
         process_memory::kib(self.cluster.agent(1)?.pid()?, "VmRSS")
     }
 
-    fn print(&self, what: &str, of: &mut [Duration], more: &[(&'static str, Value)]) {
+    fn print(
+        &self,
+        operation: &str,
+        durations: &mut [Duration],
+        extra_columns: &[(&'static str, Value)],
+    ) {
         let mut line = Map::new();
-        line.insert("does".into(), json!(what));
+        line.insert("does".into(), json!(operation));
         line.insert("local_endpoints".into(), json!(self.count));
-        let columns = times::columns(of).into_iter().chain(more.iter().cloned());
+        let columns = percentiles::columns(durations)
+            .into_iter()
+            .chain(extra_columns.iter().cloned());
         line.extend(columns.map(|(name, value)| (name.to_owned(), value)));
         println!("{}", Value::Object(line));
     }
 }
 
-fn network(number: u32) -> String {
+fn network_name(number: u32) -> String {
     format!("n{number}")
 }
 
 /// Several networks have an interface each in a namespace.
-fn request(number: u32, name: &str, netns: &Netns) -> EndpointAttach {
+fn attach_request(number: u32, name: &str, netns: &Netns) -> EndpointAttach {
     EndpointAttach {
-        network: network(number),
+        network: network_name(number),
         name: Some(name.to_owned()),
         netns: Where::Name(netns.name().to_owned()),
         interface: Some(format!("eth{number}")),

@@ -1,4 +1,4 @@
-//! What memory an agent holds in a large cluster: a manager and a worker, both real, and [`super::crowd`].
+//! What memory an agent holds in a large cluster: a manager and a worker, both real, and [`super::fake_nodes`].
 
 use std::{
     fs, thread,
@@ -10,8 +10,8 @@ use overlay_core::key::rotation::RotationSettings;
 use serde_json::{Map, Value, json};
 
 use super::{
-    crowd::{Crowd, LANES, TOGETHER, network},
-    times,
+    fake_nodes::{FakeNodes, LANES, NODES_PER_NETWORK, network_name},
+    percentiles,
 };
 use crate::{
     cluster::Cluster,
@@ -20,13 +20,13 @@ use crate::{
 };
 
 /// Attached and detached beside them.
-const ATTACHES: u32 = 20;
+const ATTACH_COUNT: u32 = 20;
 /// Of each agent.
-const SCRAPES: u32 = 20;
+const SCRAPE_COUNT: u32 = 20;
 /// For the copies of planning, recording and checking to come and go.
-const SETTLE: Duration = Duration::from_secs(20);
+const SETTLE_DELAY: Duration = Duration::from_secs(20);
 /// The nodes with an agent.
-pub const AGENTS: [u32; 2] = [1, 2];
+pub const AGENT_NODES: [u32; 2] = [1, 2];
 
 /// Lets so many members come, and says what the agents hold then.
 pub fn measure(count: u32, encrypted: bool, pods: bool) -> Result<()> {
@@ -35,7 +35,7 @@ pub fn measure(count: u32, encrypted: bool, pods: bool) -> Result<()> {
         spec.node(NodeSpec::new().container("a", &[]))
             .node(NodeSpec::new().container("b", &[])),
     )?;
-    for node in AGENTS {
+    for node in AGENT_NODES {
         let agent = cluster.agent_mut(node)?;
         agent.stop()?;
         agent.serve_metrics()?;
@@ -46,35 +46,35 @@ pub fn measure(count: u32, encrypted: bool, pods: bool) -> Result<()> {
         encrypted,
         endpoints: 0,
     };
-    for node in AGENTS {
-        bench.print("no network", node, &cluster, &[])?;
+    for node in AGENT_NODES {
+        bench.print_memory("no network", node, &cluster, &[])?;
     }
-    for number in 1..=count.div_ceil(TOGETHER) {
+    for number in 1..=count.div_ceil(NODES_PER_NETWORK) {
         let subnet = format!("10.{}.0.0/16", 64 + number);
         let mut options = vec!["--subnet", &subnet];
         if encrypted {
             options.extend(["--opt", "encrypted"]);
         }
-        cluster.create(&network(number), &options)?;
+        cluster.create(&network_name(number), &options)?;
         for container in ["a", "b"] {
             // Encrypted networks are closed where the kernel has no ESP.
-            let attached = cluster.attach(container, &network(number), &[]);
+            let attached = cluster.attach(container, &network_name(number), &[]);
             ensure!(encrypted || attached.is_ok(), "{attached:?}");
         }
     }
     thread::sleep(Duration::from_secs(5));
-    for node in AGENTS {
-        bench.print("alone", node, &cluster, &[])?;
+    for node in AGENT_NODES {
+        bench.print_memory("alone", node, &cluster, &[])?;
     }
 
-    let began = Instant::now();
-    let mut crowd = Crowd::join(&cluster, count, pods)?;
-    bench.endpoints = crowd.endpoints();
-    bench.print_time("joins and leases", began.elapsed());
-    let began = Instant::now();
-    let records = crowd.records()?;
-    for node in AGENTS {
-        crowd.tell(node, &records)?;
+    let started = Instant::now();
+    let mut fake_nodes = FakeNodes::join(&cluster, count, pods)?;
+    bench.endpoints = fake_nodes.endpoint_count();
+    bench.print_time("joins and leases", started.elapsed());
+    let started = Instant::now();
+    let records = fake_nodes.records()?;
+    for node in AGENT_NODES {
+        fake_nodes.push_records(node, &records)?;
         eventually(crate::cluster::SETTLE, || {
             let endpoints = cluster.status(node)?["endpoints"].clone();
             let known = endpoints["remote"].as_u64().unwrap_or_default();
@@ -82,94 +82,94 @@ pub fn measure(count: u32, encrypted: bool, pods: bool) -> Result<()> {
             Ok(())
         })?;
     }
-    bench.print_time("records", began.elapsed());
-    thread::sleep(SETTLE);
-    for node in AGENTS {
-        bench.print("full", node, &cluster, &[])?;
+    bench.print_time("records", started.elapsed());
+    thread::sleep(SETTLE_DELAY);
+    for node in AGENT_NODES {
+        bench.print_memory("full", node, &cluster, &[])?;
     }
     if encrypted {
-        rotate(&bench, &cluster, &mut crowd)?;
-        return bench.scrape(&cluster);
+        rotate(&bench, &cluster, &mut fake_nodes)?;
+        return bench.measure_scrapes(&cluster);
     }
 
     let netns = cluster.lab.netns("b")?.name().to_owned();
     let (mut attached, mut detached) = (Vec::new(), Vec::new());
-    for _ in 0..ATTACHES {
-        let words = ["endpoint", "attach", "n1", "--name", "x"];
-        let words = [&words[..], &["--netns", &netns, "--interface", "x0"]].concat();
-        let began = Instant::now();
-        cluster.overlay(2, &words)?;
-        attached.push(began.elapsed());
-        let began = Instant::now();
+    for _ in 0..ATTACH_COUNT {
+        let args = ["endpoint", "attach", "n1", "--name", "x"];
+        let args = [&args[..], &["--netns", &netns, "--interface", "x0"]].concat();
+        let started = Instant::now();
+        cluster.overlay(2, &args)?;
+        attached.push(started.elapsed());
+        let started = Instant::now();
         cluster.overlay(2, &["endpoint", "detach", "n1", "x"])?;
-        detached.push(began.elapsed());
+        detached.push(started.elapsed());
     }
-    thread::sleep(SETTLE);
-    bench.print(
+    thread::sleep(SETTLE_DELAY);
+    bench.print_memory(
         "attach, command",
         2,
         &cluster,
-        &times::columns(&mut attached),
+        &percentiles::columns(&mut attached),
     )?;
-    bench.print(
+    bench.print_memory(
         "detach, command",
         2,
         &cluster,
-        &times::columns(&mut detached),
+        &percentiles::columns(&mut detached),
     )?;
-    bench.scrape(&cluster)
+    bench.measure_scrapes(&cluster)
 }
 
-fn scrapes(cluster: &Cluster, node: u32) -> Result<Vec<(&'static str, Value)>> {
-    let mut took = Vec::new();
+fn time_scrapes(cluster: &Cluster, node: u32) -> Result<Vec<(&'static str, Value)>> {
+    let mut durations = Vec::new();
     let mut bytes = 0;
-    for _ in 0..SCRAPES {
+    for _ in 0..SCRAPE_COUNT {
         // Those within a second get the same values.
         thread::sleep(Duration::from_millis(1100));
-        let began = Instant::now();
+        let started = Instant::now();
         bytes = cluster.scrape(node)?.len();
-        took.push(began.elapsed());
+        durations.push(started.elapsed());
     }
-    let mut columns = times::columns(&mut took).to_vec();
+    let mut columns = percentiles::columns(&mut durations).to_vec();
     columns.push(("bytes", json!(bytes)));
     Ok(columns)
 }
 
 /// All members acknowledge the SAs of the agents, and then those of the next epoch.
-fn rotate(bench: &Bench, cluster: &Cluster, crowd: &mut Crowd<'_>) -> Result<()> {
-    if sas(cluster, 1)? == 0 {
+fn rotate(bench: &Bench, cluster: &Cluster, fake_nodes: &mut FakeNodes<'_>) -> Result<()> {
+    if sa_count(cluster, 1)? == 0 {
         println!("{{\"members\":\"no SAs: this kernel has no ESP\"}}");
         return Ok(());
     }
     // Both epochs live until all have said so.
     let policy = ["keys", "policy", "--grace", "2h", "--deadline", "2h"];
     cluster.overlay(1, &policy)?;
-    let began = Instant::now();
-    crowd.acknowledge()?;
-    bench.print_time("acknowledgements", began.elapsed());
-    bench.settled("acknowledged", 1, cluster)?;
-    for node in AGENTS {
+    let started = Instant::now();
+    fake_nodes.acknowledge()?;
+    bench.print_time("acknowledgements", started.elapsed());
+    bench.print_when_settled("acknowledged", 1, cluster)?;
+    for node in AGENT_NODES {
         // What was held at the most is counted from now on (proc(5), `clear_refs`).
         let peak = format!("/proc/{}/clear_refs", cluster.agent(node)?.pid()?);
         fs::write(&peak, "5").with_context(|| peak)?;
     }
-    let began = Instant::now();
+    let started = Instant::now();
     cluster.overlay(1, &["keys", "rotate"])?;
-    let records = crowd.next_epoch()?;
-    for node in AGENTS {
-        crowd.tell(node, &records)?;
+    let records = fake_nodes.advance_epoch()?;
+    for node in AGENT_NODES {
+        fake_nodes.push_records(node, &records)?;
     }
-    crowd.acknowledge()?;
-    bench.print_time("rotation", began.elapsed());
-    bench.settled("rotating", 2, cluster)
+    fake_nodes.acknowledge()?;
+    bench.print_time("rotation", started.elapsed());
+    bench.print_when_settled("rotating", 2, cluster)
 }
 
 /// SAs in the kernel of a node.
-fn sas(cluster: &Cluster, node: u32) -> Result<u32> {
-    let counted = cluster.lab.node(node)?.netns.ip("xfrm state count")?;
-    let count = counted.split_whitespace().last();
+fn sa_count(cluster: &Cluster, node: u32) -> Result<u32> {
+    let output = cluster.lab.node(node)?.netns.ip("xfrm state count")?;
+    let count = output.split_whitespace().last();
     let count = count.and_then(|count| count.parse().ok());
-    count.with_context(|| format!("unexpected output from `ip xfrm state count`: {counted:?}"))
+    count.with_context(|| format!("unexpected output from `ip xfrm state count`: {output:?}"))
 }
 
 struct Bench {
@@ -179,9 +179,9 @@ struct Bench {
 }
 
 impl Bench {
-    fn line(&self, what: &str) -> Map<String, Value> {
+    fn base_line(&self, phase: &str) -> Map<String, Value> {
         let mut line = Map::new();
-        line.insert("members".into(), json!(what));
+        line.insert("members".into(), json!(phase));
         line.insert("count".into(), json!(self.count));
         line.insert("endpoints".into(), json!(self.endpoints));
         line.insert("encrypted".into(), json!(self.encrypted));
@@ -189,27 +189,28 @@ impl Bench {
     }
 
     /// What of a node's agent is in memory now, and was at the most.
-    fn print(
+    fn print_memory(
         &self,
-        what: &str,
+        phase: &str,
         node: u32,
         cluster: &Cluster,
-        more: &[(&'static str, Value)],
+        extra_columns: &[(&'static str, Value)],
     ) -> Result<()> {
-        let mut line = self.line(what);
+        let mut line = self.base_line(phase);
         let role = if node == 1 { "manager" } else { "worker" };
         line.insert("agent".into(), json!(role));
         let process = cluster.agent(node)?.pid()?;
-        for (name, of) in [
+        for (name, field) in [
             ("rss_kib", "VmRSS"),
             ("anon_kib", "RssAnon"),
             ("file_kib", "RssFile"),
             ("peak_kib", "VmHWM"),
         ] {
-            line.insert(name.into(), json!(process_memory::kib(process, of)?));
+            line.insert(name.into(), json!(process_memory::kib(process, field)?));
         }
         line.extend(
-            more.iter()
+            extra_columns
+                .iter()
                 .cloned()
                 .map(|(name, value)| (name.into(), value)),
         );
@@ -218,38 +219,38 @@ impl Bench {
     }
 
     /// How long scrapes of the metrics take, and what the agents hold then.
-    fn scrape(&self, cluster: &Cluster) -> Result<()> {
-        for node in AGENTS {
-            self.print("scraped", node, cluster, &scrapes(cluster, node)?)?;
+    fn measure_scrapes(&self, cluster: &Cluster) -> Result<()> {
+        for node in AGENT_NODES {
+            self.print_memory("scraped", node, cluster, &time_scrapes(cluster, node)?)?;
         }
         Ok(())
     }
 
     /// What all agents hold once their kernels hold the SAs of so many epochs with the whole crowd, and have settled.
-    fn settled(&self, what: &str, epochs: u32, cluster: &Cluster) -> Result<()> {
+    fn print_when_settled(&self, phase: &str, epochs: u32, cluster: &Cluster) -> Result<()> {
         let inbound = RotationSettings::default().inbound_lanes(self.count as usize + 1);
-        let wanted = self.count * u32::from(inbound + LANES) * epochs;
-        for node in AGENTS {
+        let expected = self.count * u32::from(inbound + LANES) * epochs;
+        for node in AGENT_NODES {
             eventually(crate::cluster::SETTLE, || {
-                let held = sas(cluster, node)?;
+                let installed = sa_count(cluster, node)?;
                 ensure!(
-                    held >= wanted,
-                    "node {node} has {held} SAs, expected {wanted}"
+                    installed >= expected,
+                    "node {node} has {installed} SAs, expected {expected}"
                 );
                 Ok(())
             })?;
         }
-        thread::sleep(SETTLE);
-        for node in AGENTS {
-            let held = sas(cluster, node)?;
-            self.print(what, node, cluster, &[("sas", json!(held))])?;
+        thread::sleep(SETTLE_DELAY);
+        for node in AGENT_NODES {
+            let installed = sa_count(cluster, node)?;
+            self.print_memory(phase, node, cluster, &[("sas", json!(installed))])?;
         }
         Ok(())
     }
 
-    fn print_time(&self, what: &str, took: Duration) {
-        let mut line = self.line(what);
-        line.insert("seconds".into(), json!(took.as_secs_f64()));
+    fn print_time(&self, phase: &str, elapsed: Duration) {
+        let mut line = self.base_line(phase);
+        line.insert("seconds".into(), json!(elapsed.as_secs_f64()));
         println!("{}", Value::Object(line));
     }
 }

@@ -2,14 +2,14 @@
 //! takes to take over, and what memory that holds.
 
 mod attach;
-mod crowd;
-mod kept;
+mod fake_nodes;
+mod initial_state;
 mod members;
+mod percentiles;
 mod remote;
 mod rotation;
 mod services;
 mod start;
-mod times;
 
 use std::{
     fs,
@@ -23,7 +23,7 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 
-pub(super) use self::remote::take_over;
+pub(super) use self::remote::start_reconciler;
 use crate::{
     lab::{
         Keyring, Lab, NetworkSpec, Node, NodeSpec, Peer, RemoteEndpoint, Spec, Transmit, WIRE,
@@ -33,11 +33,11 @@ use crate::{
 };
 
 /// One `apply` takes no longer, or something is wrong.
-const LIMIT: Duration = Duration::from_secs(300);
+const APPLY_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// What is filled in.
 #[derive(Debug, Clone, clap::Args)]
-pub struct Control {
+pub struct ControlOptions {
     /// Number of times to measure the time from agent start to first endpoint on a new host
     #[arg(long, default_value_t = 5)]
     pub starts: u32,
@@ -81,7 +81,7 @@ pub struct Control {
 }
 
 /// Measures each size in a lab of its own, and prints a line for each.
-pub fn control(options: &Control) -> Result<()> {
+pub fn run_control(options: &ControlOptions) -> Result<()> {
     if options.starts > 0 {
         start::measure(options.starts)?;
     }
@@ -101,12 +101,12 @@ pub fn control(options: &Control) -> Result<()> {
         members::measure(count, options.encrypted, options.pods)?;
     }
     for &count in &options.endpoints {
-        let mut lab = lab(false)?;
-        lab.node_mut(1)?.desired.remote_endpoints = (0..count).map(endpoint).collect();
-        measure(&lab, "endpoints", count, &lab.keyring)?;
+        let mut lab = build_lab(false)?;
+        lab.node_mut(1)?.desired.remote_endpoints = (0..count).map(remote_endpoint).collect();
+        measure_apply(&lab, "endpoints", count, &lab.keyring)?;
     }
     for &count in &options.peers {
-        let mut lab = lab(true)?;
+        let mut lab = build_lab(true)?;
         let indices: Vec<u32> = (2..count + 2).collect();
         let node = lab.node_mut(1)?;
         node.desired.remote_endpoints.clear();
@@ -115,13 +115,13 @@ pub fn control(options: &Control) -> Result<()> {
         for &index in &indices {
             keys.generate(&[1, index], 1, 1, 1)?;
         }
-        measure(&lab, "peers", count, &keys)?;
+        measure_apply(&lab, "peers", count, &keys)?;
     }
     Ok(())
 }
 
 /// A node with a container, and the wire to a second one that nobody applies.
-fn lab(encrypted: bool) -> Result<Lab> {
+fn build_lab(encrypted: bool) -> Result<Lab> {
     let network = if encrypted {
         NetworkSpec::encrypted("net", 4097).mtu(1400)
     } else {
@@ -141,43 +141,43 @@ fn lab(encrypted: bool) -> Result<Lab> {
     Ok(lab)
 }
 
-fn measure(lab: &Lab, what: &str, count: u32, keys: &Keyring) -> Result<()> {
+fn measure_apply(lab: &Lab, kind: &str, count: u32, keys: &Keyring) -> Result<()> {
     let node = lab.node(1)?;
     let first = apply(node, keys)?;
     // Another process, which finds everything in place.
-    let again = apply(node, keys)?;
+    let second = apply(node, keys)?;
     ensure!(
-        again.changes == 0,
+        second.changes == 0,
         "the second apply made {} changes, expected none",
-        again.changes
+        second.changes
     );
     let line = json!({
-        "fills": what,
+        "fills": kind,
         "count": count,
         "apply_ms": first.milliseconds,
         "per_second": f64::from(count) * 1000.0 / first.milliseconds.max(0.001),
-        "take_over_ms": again.milliseconds,
-        "agent_peak_kib": again.peak_kib.max(first.peak_kib),
+        "take_over_ms": second.milliseconds,
+        "agent_peak_kib": second.peak_kib.max(first.peak_kib),
         "maps_kib": maps_kib(node)?,
     });
     println!("{line}");
     Ok(())
 }
 
-struct Applied {
+struct ApplyStats {
     milliseconds: f64,
     peak_kib: u64,
     changes: u64,
 }
 
-fn apply(node: &Node, keys: &Keyring) -> Result<Applied> {
+fn apply(node: &Node, keys: &Keyring) -> Result<ApplyStats> {
     let mut command = node.apply_command(keys)?;
     command.arg("--quiet");
     let started = Instant::now();
     let mut running = Running::spawn(&mut command)?;
     // Gone with the process, so looked at while it runs: the last look may miss what came after.
     let mut peak_kib = 0;
-    while running.is_running()? && started.elapsed() < LIMIT {
+    while running.is_running()? && started.elapsed() < APPLY_TIMEOUT {
         peak_kib = peak_kib.max(process_memory::kib(running.pid(), "VmHWM").unwrap_or(0));
         thread::sleep(Duration::from_millis(1));
     }
@@ -196,7 +196,7 @@ fn apply(node: &Node, keys: &Keyring) -> Result<Applied> {
         .rev()
         .find_map(|line| line.split_once(" change")?.0.parse().ok())
         .context("apply did not print the number of changes")?;
-    Ok(Applied {
+    Ok(ApplyStats {
         milliseconds,
         peak_kib,
         changes,
@@ -218,13 +218,13 @@ fn maps_kib(node: &Node) -> Result<u64> {
 fn locked_bytes(map: &Path) -> Result<u64> {
     let mut bpftool = Command::new("bpftool");
     bpftool.args(["-j", "map", "show", "pinned"]).arg(map);
-    let shown: Value = serde_json::from_str(&command::capture(&mut bpftool, QUICK)?)
+    let map_info: Value = serde_json::from_str(&command::capture(&mut bpftool, QUICK)?)
         .context("failed to parse the output of `bpftool map show`")?;
-    Ok(shown["bytes_memlock"].as_u64().unwrap_or(0))
+    Ok(map_info["bytes_memlock"].as_u64().unwrap_or(0))
 }
 
 /// Of peer 2, on the plain network.
-fn endpoint(number: u32) -> RemoteEndpoint {
+fn remote_endpoint(number: u32) -> RemoteEndpoint {
     let [_, b, c, d] = (number + 0x0200).to_be_bytes();
     RemoteEndpoint {
         network: "net".to_owned(),

@@ -24,36 +24,36 @@ use overlay_core::dataplane::{
 use overlay_ebpf::abi::{MacAddr, PeerIndex, Vni};
 use serde_json::{Map, Value, json};
 
-use super::{kept, times};
+use super::{initial_state, percentiles};
 use crate::process_memory;
 
-pub const PEERS: u32 = 1000;
+pub const PEER_COUNT: u32 = 1000;
 
 /// Lets them come and go so many times.
 pub fn measure(count: u32, rounds: u32) -> Result<()> {
-    let lab = super::lab(false)?;
+    let lab = super::build_lab(false)?;
     let node = lab.node(1)?;
     let directories = node.directories();
     let rows = node.netns.block_on(async || {
         run(
             &directories,
-            &kept::base(&lab, PEERS, false)?,
+            &initial_state::data_plane(&lab, PEER_COUNT, false)?,
             count,
             rounds,
         )
         .await
     })?;
-    let (rows, grown) = rows;
+    let (rows, rss_growth) = rows;
     println!(
         "{}",
-        json!({"remote": "kept", "endpoints": count, "peers": PEERS, "rss_kib": grown})
+        json!({"remote": "kept", "endpoints": count, "peers": PEER_COUNT, "rss_kib": rss_growth})
     );
-    for (does, mut all) in rows {
+    for (phase, mut all) in rows {
         let mut line = Map::new();
-        line.insert("remote".into(), json!(does));
+        line.insert("remote".into(), json!(phase));
         line.insert("endpoints".into(), json!(count));
-        line.insert("peers".into(), json!(PEERS));
-        let columns = times::columns(&mut all);
+        line.insert("peers".into(), json!(PEER_COUNT));
+        let columns = percentiles::columns(&mut all);
         line.extend(columns.map(|(name, value)| (name.to_owned(), value)));
         println!("{}", Value::Object(line));
     }
@@ -61,28 +61,33 @@ pub fn measure(count: u32, rounds: u32) -> Result<()> {
 }
 
 /// What each took, and by how much this process has grown, KiB.
-type Rows = (Vec<(&'static str, Vec<Duration>)>, u64);
+type Measurements = (Vec<(&'static str, Vec<Duration>)>, u64);
 
-async fn run(directories: &Directories, base: &DataPlane, count: u32, rounds: u32) -> Result<Rows> {
+async fn run(
+    directories: &Directories,
+    base: &DataPlane,
+    count: u32,
+    rounds: u32,
+) -> Result<Measurements> {
     let resident = || process_memory::kib("self", "VmRSS");
     let before = resident()?;
-    let mut grown = 0;
+    let mut rss_growth = 0;
     let mut full = base.clone();
-    full.remote_endpoints = (0..count).map(endpoint).collect::<Result<_>>()?;
-    let mut reconciler = take_over(directories.clone(), base.clone()).await?;
+    full.remote_endpoints = (0..count).map(remote_endpoint).collect::<Result<_>>()?;
+    let mut reconciler = start_reconciler(directories.clone(), base.clone()).await?;
     // Looks on, beside the reconciler.
-    let mut beside = Host::open(directories.clone(), &base.settings, &[])?;
-    let facts = beside.underlay_state(&full).await?;
+    let mut observer = Host::open(directories.clone(), &base.settings, &[])?;
+    let host_info = observer.underlay_state(&full).await?;
 
     let mut rows: BTreeMap<&'static str, Vec<Duration>> = BTreeMap::new();
     for _ in 0..rounds {
-        let observed = beside.observe().await?;
-        let began = Instant::now();
-        let compiled = compile(&full, &facts).map_err(|all| anyhow!("{all:?}"))?;
-        rows.entry("compile").or_default().push(began.elapsed());
-        let began = Instant::now();
+        let observed = observer.observe().await?;
+        let started = Instant::now();
+        let compiled = compile(&full, &host_info).map_err(|all| anyhow!("{all:?}"))?;
+        rows.entry("compile").or_default().push(started.elapsed());
+        let started = Instant::now();
         let steps = diff(&compiled.objects, &observed);
-        rows.entry("diff").or_default().push(began.elapsed());
+        rows.entry("diff").or_default().push(started.elapsed());
         ensure!(
             steps.len() >= 2 * count as usize,
             "the plan has only {} steps",
@@ -90,9 +95,9 @@ async fn run(directories: &Directories, base: &DataPlane, count: u32, rounds: u3
         );
         drop((compiled, steps, observed));
 
-        let planned = follow(&mut reconciler, &full).await?;
+        let planned = time_incremental_apply(&mut reconciler, &full).await?;
         rows.entry("whole, coming").or_default().push(planned);
-        let maps = beside
+        let maps = observer
             .pinned()
             .context("the BPF maps are not pinned")?
             .observe_maps()?;
@@ -100,27 +105,27 @@ async fn run(directories: &Directories, base: &DataPlane, count: u32, rounds: u3
             maps.endpoints.len() == count as usize,
             "the endpoint map does not contain the expected number of endpoints"
         );
-        let began = Instant::now();
-        check(&mut reconciler).await?;
-        rows.entry("check").or_default().push(began.elapsed());
-        grown = resident()?.saturating_sub(before);
-        let gone = follow(&mut reconciler, base).await?;
-        rows.entry("whole, going").or_default().push(gone);
-        check(&mut reconciler).await?;
+        let started = Instant::now();
+        run_full_check(&mut reconciler).await?;
+        rows.entry("check").or_default().push(started.elapsed());
+        rss_growth = resident()?.saturating_sub(before);
+        let removal = time_incremental_apply(&mut reconciler, base).await?;
+        rows.entry("whole, going").or_default().push(removal);
+        run_full_check(&mut reconciler).await?;
     }
-    Ok((rows.into_iter().collect(), grown))
+    Ok((rows.into_iter().collect(), rss_growth))
 }
 
 /// A reconciler that has made the kernel as desired.
-pub async fn take_over(directories: Directories, desired: DataPlane) -> Result<Reconciler> {
+pub async fn start_reconciler(directories: Directories, desired: DataPlane) -> Result<Reconciler> {
     let mut host = Host::open(directories, &desired.settings, &[])?;
     host.take_over()?;
     let mut reconciler = Reconciler::new(host, desired);
-    check(&mut reconciler).await?;
+    run_full_check(&mut reconciler).await?;
     Ok(reconciler)
 }
 
-async fn check(reconciler: &mut Reconciler) -> Result<()> {
+async fn run_full_check(reconciler: &mut Reconciler) -> Result<()> {
     let report = reconciler
         .check(pending(), || false, |_| false, &mut |_| {})
         .await?;
@@ -129,27 +134,30 @@ async fn check(reconciler: &mut Reconciler) -> Result<()> {
 }
 
 /// From a data plane that is handed over to the kernel that has it.
-pub async fn follow(reconciler: &mut Reconciler, desired: &DataPlane) -> Result<Duration> {
+pub async fn time_incremental_apply(
+    reconciler: &mut Reconciler,
+    desired: &DataPlane,
+) -> Result<Duration> {
     let desired = desired.clone();
-    let began = Instant::now();
+    let started = Instant::now();
     reconciler.set_desired(desired);
     let report = reconciler.apply_incremental(|| false, &mut |_| {}).await?;
-    let took = began.elapsed();
+    let elapsed = started.elapsed();
     let report = report
         .context("the reconciler must read the kernel's state before it can apply changes")?;
     ensure!(report.is_complete(), "{:?}", report.failed);
-    Ok(took)
+    Ok(elapsed)
 }
 
 pub fn vni() -> Result<Vni> {
     Ok(Vni::new(4097)?)
 }
 
-pub fn endpoint(number: u32) -> Result<RemoteEndpoint> {
+pub fn remote_endpoint(number: u32) -> Result<RemoteEndpoint> {
     let [_, b, c, d] = (number + 0x0200).to_be_bytes();
     Ok(RemoteEndpoint {
         vni: vni()?,
-        peer: PeerIndex::new(number % PEERS + 2)?,
+        peer: PeerIndex::new(number % PEER_COUNT + 2)?,
         mac: MacAddr([2, 0x42, 0x0b, b, c, d]),
         addresses: [IpAddr::from([11, b, c, d])].into(),
     })

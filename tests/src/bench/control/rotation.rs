@@ -22,33 +22,33 @@ use overlay_core::dataplane::{
 use overlay_ebpf::abi::{Epoch, Lane, Slot};
 use serde_json::{Map, Value, json};
 
-use super::{kept, times};
+use super::{initial_state, percentiles};
 use crate::{
     lab::{Lab, keyring},
     process_memory,
 };
 
 /// Ticks of `/proc/PID/stat` in a second (`USER_HZ`).
-const TICK: Duration = Duration::from_millis(10);
+const CLOCK_TICK: Duration = Duration::from_millis(10);
 
 /// Lets `peers` peers have SAs for `lanes` lanes in both directions, and replaces them so many times.
 pub fn measure(peers: u32, lanes: u8, rounds: u32) -> Result<()> {
-    let lab = super::lab(true)?;
+    let lab = super::build_lab(true)?;
     let node = lab.node(1)?;
     let directories = node.directories();
     let rows = node
         .netns
         .block_on(async || run(&directories, &lab, peers, lanes, rounds).await)?;
-    for (does, all) in rows {
-        all.print(does, peers, lanes);
+    for (label, all) in rows {
+        all.print(label, peers, lanes);
     }
     Ok(())
 }
 
 /// What several times of one phase took.
 #[derive(Default)]
-struct Phase {
-    whole: Vec<Duration>,
+struct PhaseStats {
+    total: Vec<Duration>,
     /// Of it: what is wanted, what differs, and in which order.
     plan: Vec<Duration>,
     user: Duration,
@@ -56,20 +56,20 @@ struct Phase {
     /// SAs made or removed each time.
     sas: usize,
     /// Afterwards, the last time.
-    memory: Memory,
+    memory: MemoryUsage,
 }
 
 /// `/proc/self/status`, KiB.
 #[derive(Default, Clone, Copy)]
-struct Memory {
+struct MemoryUsage {
     anonymous: u64,
     file: u64,
     /// The most that was resident while the phase ran.
     peak: u64,
 }
 
-impl Memory {
-    fn now() -> Result<Self> {
+impl MemoryUsage {
+    fn read() -> Result<Self> {
         let kib = |name| process_memory::kib("self", name);
         Ok(Self {
             anonymous: kib("RssAnon")?,
@@ -80,26 +80,27 @@ impl Memory {
 }
 
 /// User and system time of this process.
-fn cpu() -> Result<(Duration, Duration)> {
+fn cpu_times() -> Result<(Duration, Duration)> {
     let stat = fs::read_to_string("/proc/self/stat").context("read /proc/self/stat")?;
     // The name before it may hold anything.
     let rest = stat.rsplit_once(") ").context("/proc/self/stat")?.1;
     let mut ticks = rest.split(' ').skip(11).map(str::parse::<u32>);
-    let mut next = || -> Result<Duration> { Ok(TICK * ticks.next().context("utime, stime")??) };
+    let mut next =
+        || -> Result<Duration> { Ok(CLOCK_TICK * ticks.next().context("utime, stime")??) };
     Ok((next()?, next()?))
 }
 
-impl Phase {
-    fn print(mut self, does: &str, peers: u32, lanes: u8) {
-        let times = self.whole.len().max(1) as u32;
-        let whole: Duration = self.whole.iter().sum();
-        let milliseconds = |of: Duration| json!((of / times).as_micros() as f64 / 1e3);
+impl PhaseStats {
+    fn print(mut self, label: &str, peers: u32, lanes: u8) {
+        let times = self.total.len().max(1) as u32;
+        let total: Duration = self.total.iter().sum();
+        let milliseconds = |duration: Duration| json!((duration / times).as_micros() as f64 / 1e3);
         let mut line = Map::new();
-        line.insert("rotation".into(), json!(does));
+        line.insert("rotation".into(), json!(label));
         line.insert("peers".into(), json!(peers));
         line.insert("lanes".into(), json!(lanes));
         line.insert("sas".into(), json!(self.sas));
-        let columns = times::columns(&mut self.whole);
+        let columns = percentiles::columns(&mut self.total);
         line.extend(columns.map(|(name, value)| (name.to_owned(), value)));
         self.plan.sort_unstable();
         let plan = self.plan.get(self.plan.len() / 2).copied();
@@ -109,7 +110,7 @@ impl Phase {
         );
         line.insert("user_ms".into(), milliseconds(self.user));
         line.insert("system_ms".into(), milliseconds(self.system));
-        let sas = self.sas as f64 * f64::from(times) / whole.as_secs_f64().max(1e-9);
+        let sas = self.sas as f64 * f64::from(times) / total.as_secs_f64().max(1e-9);
         line.insert("sas_per_s".into(), json!(sas.round() as u64));
         line.insert("rss_anon_kib".into(), json!(self.memory.anonymous));
         line.insert("rss_file_kib".into(), json!(self.memory.file));
@@ -122,8 +123,8 @@ impl Phase {
 struct Bench {
     reconciler: Reconciler,
     /// Looks on, beside the reconciler.
-    beside: Host,
-    phases: BTreeMap<&'static str, Phase>,
+    observer: Host,
+    phases: BTreeMap<&'static str, PhaseStats>,
 }
 
 async fn run(
@@ -132,48 +133,52 @@ async fn run(
     peers: u32,
     lanes: u8,
     rounds: u32,
-) -> Result<BTreeMap<&'static str, Phase>> {
-    let mut desired = kept::base(lab, peers, true)?;
+) -> Result<BTreeMap<&'static str, PhaseStats>> {
+    let mut desired = initial_state::data_plane(lab, peers, true)?;
     let mut host = Host::open(directories.clone(), &desired.settings, &[])?;
     host.take_over()?;
     let reconciler = Reconciler::new(host, desired.clone());
-    let beside = Host::open(directories.clone(), &desired.settings, &[])?;
+    let observer = Host::open(directories.clone(), &desired.settings, &[])?;
     let mut bench = Bench {
         reconciler,
-        beside,
+        observer,
         phases: BTreeMap::new(),
     };
     bench.check().await?;
     let sas = peers as usize * usize::from(lanes);
     let mut now = (Epoch::new(1), Slot::new(0));
-    add(&mut desired, Direction::In, now, lanes)?;
-    add(&mut desired, Direction::Out, now, lanes)?;
-    transmit(&mut desired, now, lanes);
-    bench.phase("0 from nothing", &mut desired, 2 * sas).await?;
+    add_sas(&mut desired, Direction::In, now, lanes)?;
+    add_sas(&mut desired, Direction::Out, now, lanes)?;
+    set_transmit(&mut desired, now, lanes);
+    bench
+        .measure_phase("0 from nothing", &mut desired, 2 * sas)
+        .await?;
     for _ in 0..rounds {
         let old = now;
         now = (
             Epoch::new(old.0.get() + 1),
             Slot::new(old.1.get().wrapping_add(1)),
         );
-        add(&mut desired, Direction::In, now, lanes)?;
-        bench.phase("1 stage", &mut desired, sas).await?;
-        add(&mut desired, Direction::Out, now, lanes)?;
-        transmit(&mut desired, now, lanes);
-        bench.phase("2 switch", &mut desired, sas).await?;
+        add_sas(&mut desired, Direction::In, now, lanes)?;
+        bench.measure_phase("1 stage", &mut desired, sas).await?;
+        add_sas(&mut desired, Direction::Out, now, lanes)?;
+        set_transmit(&mut desired, now, lanes);
+        bench.measure_phase("2 switch", &mut desired, sas).await?;
         for peer in desired.peers.values_mut() {
             peer.sas.retain(|sa| sa.slot != old.1);
         }
-        bench.phase("3 retire", &mut desired, 2 * sas).await?;
-        bench.phase("4 check", &mut desired, 0).await?;
-        let held = bench
+        bench
+            .measure_phase("3 retire", &mut desired, 2 * sas)
+            .await?;
+        bench.measure_phase("4 check", &mut desired, 0).await?;
+        let observed = bench
             .reconciler
             .known_objects()
             .context("the reconciler has not read the kernel's state")?;
         ensure!(
-            held.states.len() == 2 * sas,
+            observed.states.len() == 2 * sas,
             "unexpected number of SAs: {}",
-            held.states.len()
+            observed.states.len()
         );
     }
     Ok(bench.phases)
@@ -181,35 +186,35 @@ async fn run(
 
 impl Bench {
     /// From a data plane that is handed over to the kernel that has it; without SAs, a look at all.
-    async fn phase(
+    async fn measure_phase(
         &mut self,
-        does: &'static str,
+        label: &'static str,
         desired: &mut DataPlane,
         sas: usize,
     ) -> Result<()> {
-        let facts = self.beside.underlay_state(desired).await?;
-        let used = self.beside.used_keys()?;
-        let left = self
+        let host_info = self.observer.underlay_state(desired).await?;
+        let used = self.observer.used_keys()?;
+        let observed = self
             .reconciler
             .known_objects()
             .context("the reconciler has not read the kernel's state")?;
-        let began = Instant::now();
-        let plan =
-            reconcile::plan(desired, &facts, left, &used).map_err(|all| anyhow!("{all:?}"))?;
-        let planned = began.elapsed();
+        let started = Instant::now();
+        let plan = reconcile::plan(desired, &host_info, observed, &used)
+            .map_err(|all| anyhow!("{all:?}"))?;
+        let planned = started.elapsed();
         ensure!(
             plan.steps.len() >= sas,
             "the plan has only {} steps",
             plan.steps.len()
         );
-        drop((plan, facts, used));
-        let wanted = desired.clone();
+        drop((plan, host_info, used));
+        let next = desired.clone();
         // The peak is that of this phase.
         fs::write("/proc/self/clear_refs", "5").context("write /proc/self/clear_refs")?;
-        let (user, system) = cpu()?;
-        let began = Instant::now();
+        let (user, system) = cpu_times()?;
+        let started = Instant::now();
         if sas > 0 {
-            self.reconciler.set_desired(wanted);
+            self.reconciler.set_desired(next);
             let report = self
                 .reconciler
                 .apply_incremental(|| false, &mut |_| {})
@@ -220,7 +225,7 @@ impl Bench {
             let problem = report.problems.iter().find(|problem| problem.closes);
             ensure!(
                 report.is_complete(),
-                "{does}: {:?}, {problem:?}",
+                "{label}: {:?}, {problem:?}",
                 report.failed.first()
             );
             self.reconciler.erase_keys();
@@ -228,15 +233,15 @@ impl Bench {
             let done = self.check().await?;
             ensure!(done == 0, "the check ran {done} steps, expected none");
         }
-        let took = began.elapsed();
-        let after = cpu()?;
-        let phase = self.phases.entry(does).or_default();
-        phase.whole.push(took);
+        let elapsed = started.elapsed();
+        let after = cpu_times()?;
+        let phase = self.phases.entry(label).or_default();
+        phase.total.push(elapsed);
         phase.plan.push(planned);
         phase.user += after.0 - user;
         phase.system += after.1 - system;
         phase.sas = sas;
-        phase.memory = Memory::now()?;
+        phase.memory = MemoryUsage::read()?;
         for sa in desired.peers.values_mut().flat_map(|peer| &mut peer.sas) {
             sa.keying = Keying::Adopted;
         }
@@ -253,7 +258,7 @@ impl Bench {
     }
 }
 
-fn add(
+fn add_sas(
     desired: &mut DataPlane,
     direction: Direction,
     (epoch, slot): (Epoch, Slot),
@@ -275,7 +280,7 @@ fn add(
     Ok(())
 }
 
-fn transmit(desired: &mut DataPlane, (epoch, slot): (Epoch, Slot), lanes: u8) {
+fn set_transmit(desired: &mut DataPlane, (epoch, slot): (Epoch, Slot), lanes: u8) {
     for peer in desired.peers.values_mut() {
         peer.transmit = Some(Transmit { epoch, slot, lanes });
     }

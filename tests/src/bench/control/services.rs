@@ -8,16 +8,15 @@ use overlay_ebpf::abi::map;
 use serde_json::{Map, Value, json};
 
 use super::{
-    kept,
-    remote::{PEERS, endpoint, follow, take_over, vni},
-    times,
+    initial_state, percentiles,
+    remote::{PEER_COUNT, remote_endpoint, start_reconciler, time_incremental_apply, vni},
 };
 use crate::lab::Node;
 
-const BACKENDS: u32 = 10;
-const CHANGES: usize = 50;
+const BACKENDS_PER_SERVICE: u32 = 10;
+const MAX_CHANGES: usize = 50;
 
-const MAPS: [&str; 7] = [
+const SERVICE_MAPS: [&str; 7] = [
     map::SERVICES,
     map::BACKENDS,
     map::BACKEND_STATS,
@@ -28,14 +27,14 @@ const MAPS: [&str; 7] = [
 ];
 
 pub fn measure(count: u32) -> Result<()> {
-    let lab = super::lab(false)?;
+    let lab = super::build_lab(false)?;
     let node = lab.node(1)?;
-    let mut desired = kept::base(&lab, PEERS, false)?;
-    let endpoints = (0..count * BACKENDS).map(endpoint);
+    let mut desired = initial_state::data_plane(&lab, PEER_COUNT, false)?;
+    let endpoints = (0..count * BACKENDS_PER_SERVICE).map(remote_endpoint);
     desired.remote_endpoints = endpoints.collect::<Result<_>>()?;
     let services = desired
         .remote_endpoints
-        .chunks(BACKENDS as usize)
+        .chunks(BACKENDS_PER_SERVICE as usize)
         .zip(0_u32..);
     let services = services.map(|(backends, number)| {
         let [_, b, c, d] = number.to_be_bytes();
@@ -49,29 +48,31 @@ pub fn measure(count: u32) -> Result<()> {
         })
     });
     desired.routing.services = services.collect::<Result<Vec<_>>>()?.into();
-    let mut took = node.netns.block_on(async || change(node, desired).await)?;
-    let bytes = MAPS.map(|name| super::locked_bytes(&node.map(name)));
+    let mut durations = node
+        .netns
+        .block_on(async || time_backend_removals(node, desired).await)?;
+    let bytes = SERVICE_MAPS.map(|name| super::locked_bytes(&node.map(name)));
     let mut line = Map::new();
     line.insert("services".into(), json!(count));
-    line.insert("endpoints".into(), json!(count * BACKENDS));
+    line.insert("endpoints".into(), json!(count * BACKENDS_PER_SERVICE));
     line.insert(
         "maps_kib".into(),
         json!(bytes.into_iter().sum::<Result<u64>>()? / 1024),
     );
-    line.extend(times::columns(&mut took).map(|(name, value)| (name.to_owned(), value)));
+    line.extend(percentiles::columns(&mut durations).map(|(name, value)| (name.to_owned(), value)));
     println!("{}", Value::Object(line));
     Ok(())
 }
 
 /// One service after the other loses a backend.
-async fn change(node: &Node, mut desired: DataPlane) -> Result<Vec<Duration>> {
-    let mut reconciler = take_over(node.directories(), desired.clone()).await?;
-    let mut took = Vec::new();
-    for number in 0..CHANGES.min(desired.routing.services.len()) {
+async fn time_backend_removals(node: &Node, mut desired: DataPlane) -> Result<Vec<Duration>> {
+    let mut reconciler = start_reconciler(node.directories(), desired.clone()).await?;
+    let mut durations = Vec::new();
+    for number in 0..MAX_CHANGES.min(desired.routing.services.len()) {
         let mut services = desired.routing.services.to_vec();
         services[number].backends.pop();
         desired.routing.services = services.into();
-        took.push(follow(&mut reconciler, &desired).await?);
+        durations.push(time_incremental_apply(&mut reconciler, &desired).await?);
     }
-    Ok(took)
+    Ok(durations)
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use serde_json::{Map, Value, json};
 
-use super::times;
+use super::percentiles;
 use crate::{
     cluster::Cluster,
     lab::{NodeSpec, Spec},
@@ -20,15 +20,15 @@ pub fn measure(count: u32) -> Result<()> {
     for _ in 0..count {
         let node = NodeSpec::new().container("a", &[]).container("b", &[]);
         let mut cluster = Cluster::new(Spec::new().node(node))?;
-        let began = Instant::now();
+        let started = Instant::now();
         cluster.agent_mut(1)?.start()?;
         cluster.init(1, &[])?;
         cluster.create(NETWORK, &["--subnet", "10.7.0.0/24"])?;
         attach(&cluster, "a")?;
-        first.push(began.elapsed());
-        let began = Instant::now();
+        first.push(started.elapsed());
+        let started = Instant::now();
         attach(&cluster, "b")?;
-        next.push(began.elapsed());
+        next.push(started.elapsed());
     }
     print("start, cluster, network, first attach", &mut first);
     print("second attach", &mut next);
@@ -37,14 +37,14 @@ pub fn measure(count: u32) -> Result<()> {
 
 fn attach(cluster: &Cluster, container: &str) -> Result<()> {
     let netns = cluster.lab.netns(container)?.name();
-    let words = ["endpoint", "attach", NETWORK, "--name", container];
-    cluster.overlay(1, &[&words[..], &["--netns", netns]].concat())?;
+    let args = ["endpoint", "attach", NETWORK, "--name", container];
+    cluster.overlay(1, &[&args[..], &["--netns", netns]].concat())?;
     Ok(())
 }
 
-fn print(what: &str, of: &mut [Duration]) {
-    let mut line = Map::from_iter([("does".to_owned(), json!(what))]);
-    let columns = times::columns(of).into_iter();
+fn print(operation: &str, durations: &mut [Duration]) {
+    let mut line = Map::from_iter([("does".to_owned(), json!(operation))]);
+    let columns = percentiles::columns(durations).into_iter();
     line.extend(columns.map(|(name, value)| (name.to_owned(), value)));
     println!("{}", Value::Object(line));
 }

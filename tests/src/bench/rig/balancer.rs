@@ -14,7 +14,7 @@ use overlay_ebpf::abi::Vni;
 
 use super::VNI;
 use crate::{
-    bench::{Ends, control::take_over},
+    bench::{Ends, control::start_reconciler},
     lab::{Lab, command::feed},
 };
 
@@ -54,8 +54,11 @@ pub(super) fn ours(lab: &Lab, ends: &Ends<'_>) -> Result<()> {
     for node in &lab.nodes {
         let mut desired = node.data_plane(&lab.keyring)?;
         desired.routing.services = services.clone().into();
-        node.netns
-            .block_on(async || take_over(node.directories(), desired).await.map(drop))?;
+        node.netns.block_on(async || {
+            start_reconciler(node.directories(), desired)
+                .await
+                .map(drop)
+        })?;
     }
     Ok(())
 }

@@ -11,7 +11,7 @@ use overlay_ebpf::abi::{PeerIndex, Vni};
 use crate::lab::{Family, Lab};
 
 /// What the reconciler on node 1 begins with: so many peers, from 2 on, without an SA, on one network.
-pub fn base(lab: &Lab, peers: u32, encrypted: bool) -> Result<DataPlane> {
+pub fn data_plane(lab: &Lab, peers: u32, encrypted: bool) -> Result<DataPlane> {
     let vni = Vni::new(4097)?;
     let network = DesiredNetwork {
         name: "net".to_owned(),

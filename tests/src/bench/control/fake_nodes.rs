@@ -45,40 +45,40 @@ use overlay_core::{
 use overlay_ebpf::abi::{MacAddr, Slot, Vni};
 use rustls::time_provider::DefaultTimeProvider;
 
-use super::members::AGENTS;
+use super::members::AGENT_NODES;
 use crate::cluster::{
     self, Cluster,
     liar::{RECORDS, brought, ephemerals, lacking, say, signed},
 };
 
 /// Endpoints of each member, if its block has as many addresses.
-const EACH: usize = 50;
+const ENDPOINTS_PER_NODE: usize = 50;
 /// SAs of each pair, epoch and direction.
 pub const LANES: u8 = 4;
 /// Members in one network: a subnet has 256 blocks of addresses.
-pub const TOGETHER: u32 = 200;
+pub const NODES_PER_NETWORK: u32 = 200;
 /// Of each member's only start.
 const GENERATION: Generation = Generation(1);
 
-pub fn network(number: u32) -> String {
+pub fn network_name(number: u32) -> String {
     format!("n{number}")
 }
 
 /// All of them.
-pub struct Crowd<'a> {
+pub struct FakeNodes<'a> {
     cluster: &'a Cluster,
-    members: Vec<Member>,
+    members: Vec<FakeNode>,
 }
 
-impl<'a> Crowd<'a> {
+impl<'a> FakeNodes<'a> {
     /// All join, and have a block of addresses leased.
     pub fn join(cluster: &'a Cluster, count: u32, pods: bool) -> Result<Self> {
         let token = cluster.token(1, "worker")?;
         let manager = SocketAddr::new(cluster.address(1)?, DEFAULT_PORT);
-        let members = inside(cluster, async || {
+        let members = block_on_in_manager_netns(cluster, async || {
             let mut members = Vec::new();
             for number in 1..=count {
-                let member = Member::join(number, &token, manager, pods).await;
+                let member = FakeNode::join(number, &token, manager, pods).await;
                 members.push(member.with_context(|| format!("member {number}"))?);
             }
             Ok(members)
@@ -88,15 +88,15 @@ impl<'a> Crowd<'a> {
 
     /// All that they would tell of themselves.
     pub fn records(&self) -> Result<Vec<Vec<u8>>> {
-        self.of_all(Member::records)
+        self.collect_records(FakeNode::records)
     }
 
     /// They go on to the epoch that the manager has begun: the records of their keys in it.
-    pub fn next_epoch(&mut self) -> Result<Vec<Vec<u8>>> {
-        let known = self.bringer()?.ephemerals.last().map(|last| last.epoch);
+    pub fn advance_epoch(&mut self) -> Result<Vec<Vec<u8>>> {
+        let known = self.relay_node()?.ephemerals.last().map(|last| last.epoch);
         let mut next = None;
         crate::lab::eventually(cluster::SETTLE, || {
-            let live = self.told(1)?;
+            let live = self.fetch_ephemeral_keys(1)?;
             next = live
                 .last()
                 .map(|last| last.epoch)
@@ -109,27 +109,30 @@ impl<'a> Crowd<'a> {
         })?;
         let next = next.context("the epoch is missing")?;
         for member in &mut self.members {
-            member.ephemerals.push(ephemeral(next));
+            member.ephemerals.push(random_ephemeral_key(next));
         }
-        self.of_all(|member| Ok(vec![member.newest_key()?]))
+        self.collect_records(|member| Ok(vec![member.newest_key_record()?]))
     }
 
-    fn of_all(&self, of: impl Fn(&Member) -> Result<Vec<Vec<u8>>>) -> Result<Vec<Vec<u8>>> {
-        let all: Vec<_> = self.members.iter().map(of).collect::<Result<_>>()?;
+    fn collect_records(
+        &self,
+        records_of: impl Fn(&FakeNode) -> Result<Vec<Vec<u8>>>,
+    ) -> Result<Vec<Vec<u8>>> {
+        let all: Vec<_> = self.members.iter().map(records_of).collect::<Result<_>>()?;
         Ok(all.into_iter().flatten().collect())
     }
 
     /// How many endpoints they have together.
-    pub fn endpoints(&self) -> usize {
+    pub fn endpoint_count(&self) -> usize {
         let members = self.members.iter();
         members.map(|member| member.addresses().count()).sum()
     }
 
     /// One of them brings an agent everybody's records.
-    pub fn tell(&self, node: u32, records: &[Vec<u8>]) -> Result<()> {
-        let bringer = self.bringer()?;
-        inside(self.cluster, async || {
-            let mut connection = bringer.connect(node).await?;
+    pub fn push_records(&self, node: u32, records: &[Vec<u8>]) -> Result<()> {
+        let relay = self.relay_node()?;
+        block_on_in_manager_netns(self.cluster, async || {
+            let mut connection = relay.connect(node).await?;
             // Those with labels are longer.
             for records in records.chunks(RECORDS / 4) {
                 say(&mut connection, brought(records)).await?;
@@ -141,13 +144,13 @@ impl<'a> Crowd<'a> {
 
     /// Each tells each agent that it can receive in all epochs that it knows.
     pub fn acknowledge(&self) -> Result<()> {
-        for node in AGENTS {
-            let live = self.told(node)?;
-            inside(self.cluster, async || {
+        for node in AGENT_NODES {
+            let live = self.fetch_ephemeral_keys(node)?;
+            block_on_in_manager_netns(self.cluster, async || {
                 for member in &self.members {
                     let number = member.number;
-                    let said = member.acknowledge(node, &live).await;
-                    said.with_context(|| {
+                    let result = member.acknowledge(node, &live).await;
+                    result.with_context(|| {
                         format!("failed to send a message from member {number} to node {node}")
                     })?;
                 }
@@ -158,28 +161,28 @@ impl<'a> Crowd<'a> {
     }
 
     /// The ephemeral keys that an agent tells of itself, oldest epoch first.
-    fn told(&self, node: u32) -> Result<Vec<EphemeralRecord>> {
-        let bringer = self.bringer()?;
-        let (id, _) = bringer.agent(node)?;
-        let answer = inside(self.cluster, async || {
-            let mut connection = bringer.connect(node).await?;
-            let answer = say(&mut connection, lacking(id)).await?;
+    fn fetch_ephemeral_keys(&self, node: u32) -> Result<Vec<EphemeralRecord>> {
+        let relay = self.relay_node()?;
+        let (id, _) = relay.agent(node)?;
+        let response = block_on_in_manager_netns(self.cluster, async || {
+            let mut connection = relay.connect(node).await?;
+            let response = say(&mut connection, lacking(id)).await?;
             connection.close().await;
-            Ok(answer)
+            Ok(response)
         })?;
-        let mut told = ephemerals(&answer)?;
-        told.sort_by_key(|record| record.epoch);
-        Ok(told)
+        let mut keys = ephemerals(&response)?;
+        keys.sort_by_key(|record| record.epoch);
+        Ok(keys)
     }
 
     /// The last to join, whose view has all nodes.
-    fn bringer(&self) -> Result<&Member> {
+    fn relay_node(&self) -> Result<&FakeNode> {
         self.members.last().context("the member is missing")
     }
 }
 
 /// A member without an agent.
-struct Member {
+struct FakeNode {
     number: u32,
     has_pods: bool,
     key: NodeKey,
@@ -190,12 +193,12 @@ struct Member {
     ephemerals: Vec<EphemeralRecord>,
 }
 
-impl Member {
+impl FakeNode {
     async fn join(number: u32, token: &str, manager: SocketAddr, has_pods: bool) -> Result<Self> {
         let key = NodeKey::generate(&mut rand::rng());
         let contact = Contact {
-            vteps: [address(number).ip()].into_iter().collect(),
-            control: address(number),
+            vteps: [control_address(number).ip()].into_iter().collect(),
+            control: control_address(number),
             software: SoftwareVersion::new(env!("CARGO_PKG_VERSION"))?,
         };
         let joiner = JoiningNode {
@@ -211,14 +214,14 @@ impl Member {
         let (_, joined) = client::join(manager, join, None, clock, ClientLimits::default()).await?;
         let mut networks = joined.view.networks.values();
         let network = networks
-            .find(|known| known.name.as_str() == network(number.div_ceil(TOGETHER)))
+            .find(|known| known.name.as_str() == network_name(number.div_ceil(NODES_PER_NETWORK)))
             .context("the network is missing from the cluster state")?;
         let mut member = Self {
             number,
             has_pods,
             vni: network.vni,
             key,
-            ephemerals: vec![ephemeral(joined.view.epochs.current)],
+            ephemerals: vec![random_ephemeral_key(joined.view.epochs.current)],
             joined,
             block: IpNet::default(),
         };
@@ -241,14 +244,14 @@ impl Member {
     }
 
     fn addresses(&self) -> impl Iterator<Item = IpAddr> {
-        self.block.hosts().take(EACH)
+        self.block.hosts().take(ENDPOINTS_PER_NODE)
     }
 
     /// All that it would tell of itself.
     fn records(&self) -> Result<Vec<Vec<u8>>> {
         let node = RecordBody::Node(NodeRecord {
-            vteps: vec![address(self.number).ip()],
-            control: address(self.number),
+            vteps: vec![control_address(self.number).ip()],
+            control: control_address(self.number),
             software: env!("CARGO_PKG_VERSION").to_owned(),
             boot: BootNonce::from_bytes(rand::random()),
         });
@@ -257,7 +260,7 @@ impl Member {
         let endpoints = (0..).zip(addresses).map(|(number, address)| {
             RecordBody::Endpoint(EndpointRecord {
                 vni: self.vni,
-                mac: mac(address),
+                mac: default_mac(address),
                 ips: [address].into(),
                 name: format!("web-{}-{number}", self.number).into(),
             })
@@ -275,8 +278,8 @@ impl Member {
                 ("pod-template-hash", "7d4b9c8f6d"),
             ];
             let labels = Labels::new(labels.map(|(key, it)| (key.into(), it.into())).into())?;
-            let facts = EndpointAttributes::new(labels, Default::default());
-            let rows = facts.into_rows(self.vni, mac(address), "labels");
+            let attributes = EndpointAttributes::new(labels, Default::default());
+            let rows = attributes.into_rows(self.vni, default_mac(address), "labels");
             all.extend(rows.into_iter().map(RecordBody::Row));
         }
         (1..)
@@ -286,7 +289,7 @@ impl Member {
     }
 
     /// The record of its newest key, after all others.
-    fn newest_key(&self) -> Result<Vec<u8>> {
+    fn newest_key_record(&self) -> Result<Vec<u8>> {
         let newest = *self.ephemerals.last().context("the key is missing")?;
         let counter = u64::from(newest.epoch.number) << 32;
         self.sign(counter, RecordBody::Ephemeral(newest))
@@ -300,17 +303,17 @@ impl Member {
     async fn acknowledge(&self, node: u32, live: &[EphemeralRecord]) -> Result<()> {
         let generation = live.first().context("the agent has no key")?.generation;
         let (to, _) = self.agent(node)?;
-        let epochs = live.iter().filter_map(|theirs| {
+        let epochs = live.iter().filter_map(|peer_key| {
             let mut own = self.ephemerals.iter();
-            let own = own.find(|own| own.epoch == theirs.epoch)?;
+            let own = own.find(|own| own.epoch == peer_key.epoch)?;
             let number = own.epoch.number;
             Some(EpochState {
                 epoch: own.epoch,
                 public: own.public,
                 lanes: LANES,
                 staged: Some(StagedSas {
-                    sender_generation: theirs.generation,
-                    sender_public: theirs.public,
+                    sender_generation: peer_key.generation,
+                    sender_public: peer_key.public,
                     slot: Slot::new(number as u8),
                     lanes: LANES,
                     session: number.into(),
@@ -336,8 +339,8 @@ impl Member {
         };
         let mut connection = self.connect(node).await?;
         let request = MemberRequest::Acknowledge(message);
-        let answer = connection.request(&request).await?;
-        ensure!(matches!(answer, MemberResponse::Accepted), "{answer:?}");
+        let response = connection.request(&request).await?;
+        ensure!(matches!(response, MemberResponse::Accepted), "{response:?}");
         connection.close().await;
         Ok(())
     }
@@ -364,7 +367,7 @@ impl Member {
     }
 }
 
-fn ephemeral(epoch: EpochName) -> EphemeralRecord {
+fn random_ephemeral_key(epoch: EpochName) -> EphemeralRecord {
     EphemeralRecord {
         epoch,
         generation: GENERATION,
@@ -374,7 +377,7 @@ fn ephemeral(epoch: EpochName) -> EphemeralRecord {
 }
 
 /// The default MAC of an endpoint.
-fn mac(address: IpAddr) -> MacAddr {
+fn default_mac(address: IpAddr) -> MacAddr {
     match address {
         IpAddr::V4(v4) => MacAddr::from_ipv4(v4.octets()),
         IpAddr::V6(_) => MacAddr([2, 0, 0, 0, 0, 1]),
@@ -382,12 +385,15 @@ fn mac(address: IpAddr) -> MacAddr {
 }
 
 /// Beyond the router, which knows no way there.
-fn address(number: u32) -> SocketAddr {
+fn control_address(number: u32) -> SocketAddr {
     let [_, _, c, d] = number.to_be_bytes();
     SocketAddr::new(Ipv4Addr::new(10, 200, c, d).into(), DEFAULT_PORT)
 }
 
 /// In the namespace of the manager.
-fn inside<T: Send>(cluster: &Cluster, work: impl AsyncFnOnce() -> Result<T> + Send) -> Result<T> {
+fn block_on_in_manager_netns<T: Send>(
+    cluster: &Cluster,
+    work: impl AsyncFnOnce() -> Result<T> + Send,
+) -> Result<T> {
     cluster.lab.node(1)?.netns.block_on(work)
 }
