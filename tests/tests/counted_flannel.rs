@@ -19,7 +19,9 @@ fn pods_reach_each_other_for_less_than_by_flannel() -> Result<()> {
     rigs.iter().try_for_each(Rig::passes_traffic)?;
     let mut missed = Vec::new();
     for (load, milliseconds, least) in [(Load::Udp64, 50, 1.4), (Load::Tcp1, 1000, 1.1)] {
-        let cost = |rig: &Rig| load.cost(&rig.ends()?, 3, Duration::from_millis(milliseconds));
+        let cost = |rig: &Rig| {
+            load.min_instruction_cost(&rig.ends()?, 3, Duration::from_millis(milliseconds))
+        };
         let (ours, flannel) = (cost(&rigs[0])?, cost(&rigs[1])?);
         let (name, ratio) = (load.name(), flannel / ours);
         writeln!(

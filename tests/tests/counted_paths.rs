@@ -4,7 +4,9 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_tests::bench::{Cipher, Competitor, Ends, Load, Rig, WIRE_MTU, balancer, path_costs};
+use overlay_tests::bench::{
+    Cipher, Competitor, Load, LoadPath, Rig, WIRE_MTU, balancer, path_costs,
+};
 
 /// Growth that is refused, per cent.
 const ALLOWANCE: u64 = 3;
@@ -69,8 +71,8 @@ fn costs() -> Result<Costs> {
         .into_iter()
         .map(|(path, cost)| (path, u64::from(cost)))
         .collect();
-    let cost = |load: Load, ends: &Ends<'_>| {
-        anyhow::Ok(load.cost(ends, ROUNDS, Duration::from_millis(50))? as u64)
+    let cost = |load: Load, ends: &LoadPath<'_>| {
+        anyhow::Ok(load.min_instruction_cost(ends, ROUNDS, Duration::from_millis(50))? as u64)
     };
     for cipher in [Cipher::Plain, Cipher::Null] {
         let rig = Rig::build(Competitor::Ours, cipher, WIRE_MTU)?;

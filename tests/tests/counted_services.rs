@@ -6,11 +6,11 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
-use overlay_tests::bench::{Cipher, Competitor, Ends, Load, Rig, WIRE_MTU, balancer};
+use overlay_tests::bench::{Cipher, Competitor, Load, LoadPath, Rig, WIRE_MTU, balancer};
 
 /// Instructions of a connection and of a small datagram: the fewest of some rounds.
-fn costs(name: &str, ends: &Ends<'_>) -> Result<[f64; 2]> {
-    let cost = |load: Load| load.cost(ends, 5, Duration::from_millis(50));
+fn costs(name: &str, ends: &LoadPath<'_>) -> Result<[f64; 2]> {
+    let cost = |load: Load| load.min_instruction_cost(ends, 5, Duration::from_millis(50));
     let (connection, datagram) = (cost(Load::Connections)?, cost(Load::Udp64)?);
     // Not by `println!`, which only a failure shows.
     writeln!(
@@ -20,9 +20,9 @@ fn costs(name: &str, ends: &Ends<'_>) -> Result<[f64; 2]> {
     Ok([connection, datagram])
 }
 
-fn by_service(ends: Ends<'_>) -> Ends<'_> {
+fn by_service(ends: LoadPath<'_>) -> LoadPath<'_> {
     let service = Some(balancer::measured(&ends));
-    Ends { service, ..ends }
+    LoadPath { service, ..ends }
 }
 
 fn rig(competitor: Competitor) -> Result<Rig> {

@@ -18,7 +18,7 @@ pub use self::{
     cipher::Cipher,
     competitor::Competitor,
     control::{ControlOptions, run_control},
-    load::{Ends, Load, Measured},
+    load::{Load, LoadPath, Measurement},
     programs::{Growth, ProgramsOptions, growth, path_costs, run_programs},
     rig::{Rig, WIRE_MTU, balancer},
     sample::Sample,

@@ -14,42 +14,42 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use rustix::net::{Shutdown, shutdown};
 
-use super::{Ends, Measured, STALLED, latency::Latencies};
+use super::{LoadPath, Measurement, STALL_TIMEOUT, latency::Latencies};
 
 /// Bytes of a request and of its answer.
-const SIZE: usize = 64;
+const MESSAGE_SIZE: usize = 64;
 
-pub(super) fn run(ends: &Ends<'_>, duration: Duration) -> Result<Measured> {
-    let server = Server::start(ends)?;
+pub(super) fn run(path: &LoadPath<'_>, duration: Duration) -> Result<Measurement> {
+    let server = Server::start(path)?;
     let address = server.address;
     let mut latencies = Latencies::default();
-    let elapsed = ends.client.enter(|| {
+    let elapsed = path.client.enter(|| {
         let started = Instant::now();
         while started.elapsed() < duration {
             let opened = Instant::now();
-            once(address)?;
+            request_once(address)?;
             latencies.push(opened.elapsed());
         }
         Ok::<_, anyhow::Error>(started.elapsed())
     })??;
-    Ok(latencies.measured(elapsed))
+    Ok(latencies.into_measurement(elapsed))
 }
 
 /// The server closes first, so that no port of the client has to wait.
-pub(super) fn once(address: SocketAddr) -> Result<()> {
-    let mut stream = TcpStream::connect_timeout(&address, STALLED).context("connect")?;
-    stream.set_read_timeout(Some(STALLED))?;
+pub(super) fn request_once(address: SocketAddr) -> Result<()> {
+    let mut stream = TcpStream::connect_timeout(&address, STALL_TIMEOUT).context("connect")?;
+    stream.set_read_timeout(Some(STALL_TIMEOUT))?;
     stream
-        .write_all(&[7; SIZE])
+        .write_all(&[7; MESSAGE_SIZE])
         .context("failed to send a request")?;
-    let mut answer = Vec::with_capacity(SIZE);
+    let mut response = Vec::with_capacity(MESSAGE_SIZE);
     stream
-        .read_to_end(&mut answer)
+        .read_to_end(&mut response)
         .context("failed to read a response")?;
     ensure!(
-        answer.len() == SIZE,
+        response.len() == MESSAGE_SIZE,
         "unexpected response size: {} bytes",
-        answer.len()
+        response.len()
     );
     Ok(())
 }
@@ -57,49 +57,49 @@ pub(super) fn once(address: SocketAddr) -> Result<()> {
 /// Answers one request per connection, until it is dropped.
 pub(super) struct Server {
     pub(super) address: SocketAddr,
-    over: Arc<AtomicBool>,
+    stop: Arc<AtomicBool>,
     listener: TcpListener,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Server {
-    pub(super) fn start(ends: &Ends<'_>) -> Result<Self> {
-        let listener = ends
+    pub(super) fn start(path: &LoadPath<'_>) -> Result<Self> {
+        let listener = path
             .server
-            .enter(|| TcpListener::bind(ends.to_bind()))?
+            .enter(|| TcpListener::bind(path.bind_address()))?
             .context("listen")?;
-        let address = ends.service.unwrap_or(listener.local_addr()?);
-        let over = Arc::new(AtomicBool::new(false));
+        let address = path.service.unwrap_or(listener.local_addr()?);
+        let stop = Arc::new(AtomicBool::new(false));
         let thread = thread::spawn({
-            let (over, listener) = (Arc::clone(&over), listener.try_clone()?);
+            let (stop, listener) = (Arc::clone(&stop), listener.try_clone()?);
             move || {
-                while !over.load(Ordering::Relaxed) {
+                while !stop.load(Ordering::Relaxed) {
                     if let Ok((stream, _)) = listener.accept() {
                         // The client reports what fails.
-                        let _failed = answer(stream);
+                        let _failed = serve_connection(stream);
                     }
                 }
             }
         });
         Ok(Self {
             address,
-            over,
+            stop,
             listener,
             thread: Some(thread),
         })
     }
 }
 
-fn answer(mut stream: TcpStream) -> std::io::Result<()> {
-    let mut request = [0; SIZE];
-    stream.set_read_timeout(Some(STALLED))?;
+fn serve_connection(mut stream: TcpStream) -> std::io::Result<()> {
+    let mut request = [0; MESSAGE_SIZE];
+    stream.set_read_timeout(Some(STALL_TIMEOUT))?;
     stream.read_exact(&mut request)?;
     stream.write_all(&request)
 }
 
 impl Drop for Server {
     fn drop(&mut self) {
-        self.over.store(true, Ordering::Relaxed);
+        self.stop.store(true, Ordering::Relaxed);
         // It may wait in `accept`, which this ends.
         let _closed = shutdown(&self.listener, Shutdown::Both);
         if let Some(thread) = self.thread.take() {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::Measured;
+use super::Measurement;
 
 /// Times, in the order in which they were taken.
 #[derive(Debug, Default)]
@@ -14,24 +14,26 @@ impl Latencies {
     }
 
     /// Round trips per second, with the median and the 99th percentile of their times.
-    pub(super) fn measured(mut self, elapsed: Duration) -> Measured {
+    pub(super) fn into_measurement(mut self, elapsed: Duration) -> Measurement {
         self.0.sort_unstable();
-        let mut measured = Measured {
+        let mut measurement = Measurement {
             value: self.0.len() as f64 / elapsed.as_secs_f64(),
-            ..Measured::default()
+            ..Measurement::default()
         };
-        for (name, share) in [("p50_us", 0.5), ("p99_us", 0.99)] {
-            if let Some(time) = self.quantile(share) {
-                measured.details.insert(name, time.as_secs_f64() * 1e6);
+        for (name, fraction) in [("p50_us", 0.5), ("p99_us", 0.99)] {
+            if let Some(time) = self.quantile(fraction) {
+                measurement.details.insert(name, time.as_secs_f64() * 1e6);
             }
         }
-        measured
+        measurement
     }
 
     /// Of sorted times; `None` if there are none.
-    fn quantile(&self, share: f64) -> Option<Duration> {
+    fn quantile(&self, fraction: f64) -> Option<Duration> {
         let last = self.0.len().checked_sub(1)?;
-        self.0.get((last as f64 * share).round() as usize).copied()
+        self.0
+            .get((last as f64 * fraction).round() as usize)
+            .copied()
     }
 }
 
@@ -40,20 +42,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quantiles_are_of_the_sorted_times() {
+    fn quantiles_are_computed_from_sorted_latencies() {
         let mut latencies = Latencies::default();
         for time in (0..=100).rev() {
             latencies.push(Duration::from_micros(time));
         }
-        let measured = latencies.measured(Duration::from_secs(1));
-        assert_eq!(measured.value, 101.0);
-        assert!((measured.details["p50_us"] - 50.0).abs() < 1e-9);
-        assert!((measured.details["p99_us"] - 99.0).abs() < 1e-9);
+        let measurement = latencies.into_measurement(Duration::from_secs(1));
+        assert_eq!(measurement.value, 101.0);
+        assert!((measurement.details["p50_us"] - 50.0).abs() < 1e-9);
+        assert!((measurement.details["p99_us"] - 99.0).abs() < 1e-9);
     }
 
     #[test]
-    fn no_round_trip_is_no_panic() {
-        let measured = Latencies::default().measured(Duration::from_secs(1));
-        assert_eq!((measured.value, measured.details.len()), (0.0, 0));
+    fn empty_latencies_yield_zero_rate() {
+        let measurement = Latencies::default().into_measurement(Duration::from_secs(1));
+        assert_eq!((measurement.value, measurement.details.len()), (0.0, 0));
     }
 }

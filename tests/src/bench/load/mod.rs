@@ -18,13 +18,13 @@ use anyhow::Result;
 use crate::lab::{Netns, checks::allow_big_tcp};
 
 /// Whatever waits for a packet gives up after this: it was lost.
-const LOST: Duration = Duration::from_millis(200);
+const LOSS_TIMEOUT: Duration = Duration::from_millis(200);
 /// No step of a load takes longer, unless the path is broken.
-const STALLED: Duration = Duration::from_secs(15);
+const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Between whom.
 #[derive(Debug, Clone, Copy)]
-pub struct Ends<'a> {
+pub struct LoadPath<'a> {
     pub client: &'a Netns,
     pub server: &'a Netns,
     /// Of the server.
@@ -33,15 +33,15 @@ pub struct Ends<'a> {
     pub service: Option<SocketAddr>,
 }
 
-impl Ends<'_> {
-    fn to_bind(self) -> (IpAddr, u16) {
+impl LoadPath<'_> {
+    fn bind_address(self) -> (IpAddr, u16) {
         (self.address, self.service.map_or(0, |it| it.port()))
     }
 }
 
 /// What came out.
 #[derive(Debug, Clone, Default)]
-pub struct Measured {
+pub struct Measurement {
     /// In the unit of the load.
     pub value: f64,
     /// By name with its unit.
@@ -106,25 +106,30 @@ impl Load {
 
     /// Instructions for one of its units, where time counts them: the fewest of some rounds. What else the guest has to do
     /// now and then only adds to it.
-    pub fn cost(self, ends: &Ends<'_>, rounds: u32, duration: Duration) -> Result<f64> {
+    pub fn min_instruction_cost(
+        self,
+        path: &LoadPath<'_>,
+        rounds: u32,
+        duration: Duration,
+    ) -> Result<f64> {
         (0..rounds).try_fold(f64::MAX, |cost, _| {
-            Ok(cost.min(1e9 / self.run(ends, duration)?.value))
+            Ok(cost.min(1e9 / self.run(path, duration)?.value))
         })
     }
 
     /// Runs it for about this long.
-    pub fn run(self, ends: &Ends<'_>, duration: Duration) -> Result<Measured> {
+    pub fn run(self, path: &LoadPath<'_>, duration: Duration) -> Result<Measurement> {
         match self {
-            Self::Tcp1 => bulk::run(ends, 1, duration),
-            Self::Tcp8 => bulk::run(ends, 8, duration),
-            Self::BigTcp => allow_big_tcp(ends.client).and_then(|()| bulk::run(ends, 1, duration)),
-            Self::Udp64 => packets::run(ends, 64, duration),
+            Self::Tcp1 => bulk::run(path, 1, duration),
+            Self::Tcp8 => bulk::run(path, 8, duration),
+            Self::BigTcp => allow_big_tcp(path.client).and_then(|()| bulk::run(path, 1, duration)),
+            Self::Udp64 => packets::run(path, 64, duration),
             // The largest datagram of the smallest network here: 1384 bytes fit an encrypted one.
-            Self::Udp1400 => packets::run(ends, packets::LARGE, duration),
-            Self::TcpRoundTrip => round_trip::tcp(ends, duration),
-            Self::UdpRoundTrip => round_trip::udp(ends, duration),
-            Self::Connections => connections::run(ends, duration),
-            Self::Mix => mix::run(ends, duration),
+            Self::Udp1400 => packets::run(path, packets::LARGE_PAYLOAD, duration),
+            Self::TcpRoundTrip => round_trip::tcp(path, duration),
+            Self::UdpRoundTrip => round_trip::udp(path, duration),
+            Self::Connections => connections::run(path, duration),
+            Self::Mix => mix::run(path, duration),
         }
     }
 }

@@ -18,20 +18,20 @@ use std::{
 
 use anyhow::{Context as _, Result, anyhow};
 
-use super::{Ends, LOST, Measured};
+use super::{LOSS_TIMEOUT, LoadPath, Measurement};
 
 /// What fits every network here: 1416 bytes of MTU, the smallest, less the headers of IPv4 and UDP.
-pub(super) const LARGE: usize = 1388;
+pub(super) const LARGE_PAYLOAD: usize = 1388;
 /// Datagrams on their way at once on one CPU: few enough for a socket's default buffer, of which a
 /// decrypted packet of 1,388 bytes takes seven thousand.
-const BURST: u32 = 16;
+const BURST_SIZE: u32 = 16;
 
-pub(super) fn run(ends: &Ends<'_>, size: usize, duration: Duration) -> Result<Measured> {
-    let (sender, receiver) = sockets(ends)?;
+pub(super) fn run(path: &LoadPath<'_>, size: usize, duration: Duration) -> Result<Measurement> {
+    let (sender, receiver) = socket_pair(path)?;
     let counts = if thread::available_parallelism().map_or(1, usize::from) > 1 {
         flood(&sender, receiver, size, duration)?
     } else {
-        bursts(&sender, &receiver, size, duration)?
+        send_bursts(&sender, &receiver, size, duration)?
     };
     let Counts {
         sent,
@@ -39,7 +39,7 @@ pub(super) fn run(ends: &Ends<'_>, size: usize, duration: Duration) -> Result<Me
         elapsed,
     } = counts;
     let seconds = elapsed.as_secs_f64();
-    Ok(Measured {
+    Ok(Measurement {
         value: f64::from(received) / seconds,
         details: [
             ("sent_per_s", f64::from(sent) / seconds),
@@ -59,14 +59,14 @@ struct Counts {
 }
 
 /// A connected socket at the client and one that waits at the server.
-pub(super) fn sockets(ends: &Ends<'_>) -> Result<(UdpSocket, UdpSocket)> {
-    let receiver = ends
+pub(super) fn socket_pair(path: &LoadPath<'_>) -> Result<(UdpSocket, UdpSocket)> {
+    let receiver = path
         .server
-        .enter(|| UdpSocket::bind(ends.to_bind()))?
+        .enter(|| UdpSocket::bind(path.bind_address()))?
         .context("failed to open the receiving socket")?;
-    receiver.set_read_timeout(Some(LOST))?;
-    let address: SocketAddr = ends.service.unwrap_or(receiver.local_addr()?);
-    let sender = ends
+    receiver.set_read_timeout(Some(LOSS_TIMEOUT))?;
+    let address: SocketAddr = path.service.unwrap_or(receiver.local_addr()?);
+    let sender = path
         .client
         .enter(|| {
             let any = if address.is_ipv4() {
@@ -79,11 +79,11 @@ pub(super) fn sockets(ends: &Ends<'_>) -> Result<(UdpSocket, UdpSocket)> {
             Ok::<_, std::io::Error>(socket)
         })?
         .context("failed to open the sending socket")?;
-    sender.set_read_timeout(Some(LOST))?;
+    sender.set_read_timeout(Some(LOSS_TIMEOUT))?;
     Ok((sender, receiver))
 }
 
-fn bursts(
+fn send_bursts(
     sender: &UdpSocket,
     receiver: &UdpSocket,
     size: usize,
@@ -94,13 +94,13 @@ fn bursts(
     let (mut sent, mut received) = (0, 0);
     let started = Instant::now();
     while started.elapsed() < duration {
-        for _ in 0..BURST {
+        for _ in 0..BURST_SIZE {
             sender
                 .send(&datagram)
                 .context("failed to send a datagram")?;
         }
-        sent += BURST;
-        for _ in 0..BURST {
+        sent += BURST_SIZE;
+        for _ in 0..BURST_SIZE {
             match receiver.recv(&mut buffer) {
                 Ok(_) => received += 1,
                 // What is missing is lost.
@@ -122,13 +122,13 @@ fn flood(
     size: usize,
     duration: Duration,
 ) -> Result<Counts> {
-    let over = Arc::new(AtomicBool::new(false));
+    let stop = Arc::new(AtomicBool::new(false));
     let counter = thread::spawn({
-        let over = Arc::clone(&over);
+        let stop = Arc::clone(&stop);
         move || {
             let mut buffer = vec![0; size];
             let mut received = 0;
-            while !over.load(Ordering::Relaxed) {
+            while !stop.load(Ordering::Relaxed) {
                 match receiver.recv(&mut buffer) {
                     Ok(_) => received += 1,
                     Err(error) if is_timeout(&error) => {}
@@ -143,14 +143,14 @@ fn flood(
     let started = Instant::now();
     while started.elapsed() < duration {
         // The clock costs as much as a part of a packet.
-        for _ in 0..BURST {
+        for _ in 0..BURST_SIZE {
             // A full queue is the path's answer, and counts as lost.
             let _full = sender.send(&datagram);
         }
-        sent += BURST;
+        sent += BURST_SIZE;
     }
     let elapsed = started.elapsed();
-    over.store(true, Ordering::Relaxed);
+    stop.store(true, Ordering::Relaxed);
     let received = counter
         .join()
         .map_err(|_| anyhow!("the receiver panicked"))?

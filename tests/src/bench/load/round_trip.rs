@@ -14,56 +14,56 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 
 use super::{
-    Ends, Measured, STALLED,
+    LoadPath, Measurement, STALL_TIMEOUT,
     latency::Latencies,
-    packets::{is_timeout, sockets},
+    packets::{is_timeout, socket_pair},
 };
 
 /// Bytes of a request and of its answer.
-const SIZE: usize = 64;
+const MESSAGE_SIZE: usize = 64;
 
-pub(super) fn udp(ends: &Ends<'_>, duration: Duration) -> Result<Measured> {
-    let (client, server) = sockets(ends)?;
+pub(super) fn udp(path: &LoadPath<'_>, duration: Duration) -> Result<Measurement> {
+    let (client, server) = socket_pair(path)?;
     let _echo = Echo::start(server);
-    let request = [7; SIZE];
-    let mut answer = [0; SIZE];
+    let request = [7; MESSAGE_SIZE];
+    let mut response = [0; MESSAGE_SIZE];
     let (mut latencies, mut lost) = (Latencies::default(), 0.0);
     let started = Instant::now();
     while started.elapsed() < duration {
         let sent = Instant::now();
         client.send(&request).context("failed to send a request")?;
-        match client.recv(&mut answer) {
+        match client.recv(&mut response) {
             Ok(_) => latencies.push(sent.elapsed()),
             Err(error) if is_timeout(&error) => lost += 1.0,
             Err(error) => return Err(error).context("failed to receive a response"),
         }
     }
-    let mut measured = latencies.measured(started.elapsed());
-    measured.details.insert("lost", lost);
-    Ok(measured)
+    let mut measurement = latencies.into_measurement(started.elapsed());
+    measurement.details.insert("lost", lost);
+    Ok(measurement)
 }
 
-pub(super) fn tcp(ends: &Ends<'_>, duration: Duration) -> Result<Measured> {
-    let listener = ends
+pub(super) fn tcp(path: &LoadPath<'_>, duration: Duration) -> Result<Measurement> {
+    let listener = path
         .server
-        .enter(|| TcpListener::bind((ends.address, 0)))?
+        .enter(|| TcpListener::bind((path.address, 0)))?
         .context("listen")?;
     let address = listener.local_addr()?;
-    let mut client = ends
+    let mut client = path
         .client
-        .enter(|| TcpStream::connect_timeout(&address, STALLED))?
+        .enter(|| TcpStream::connect_timeout(&address, STALL_TIMEOUT))?
         .context("connect")?;
     let (mut server, _) = listener.accept().context("accept")?;
     for end in [&client, &server] {
         end.set_nodelay(true)?;
-        end.set_read_timeout(Some(STALLED))?;
+        end.set_read_timeout(Some(STALL_TIMEOUT))?;
     }
     // Ends when the client does.
     let echo = thread::spawn(move || {
-        let mut buffer = [0; SIZE];
+        let mut buffer = [0; MESSAGE_SIZE];
         while server.read_exact(&mut buffer).is_ok() && server.write_all(&buffer).is_ok() {}
     });
-    let mut buffer = [7; SIZE];
+    let mut buffer = [7; MESSAGE_SIZE];
     let mut latencies = Latencies::default();
     let started = Instant::now();
     while started.elapsed() < duration {
@@ -79,24 +79,24 @@ pub(super) fn tcp(ends: &Ends<'_>, duration: Duration) -> Result<Measured> {
     let elapsed = started.elapsed();
     drop(client);
     ensure!(echo.join().is_ok(), "the server panicked");
-    Ok(latencies.measured(elapsed))
+    Ok(latencies.into_measurement(elapsed))
 }
 
 /// Returns datagrams until it is dropped.
 pub(super) struct Echo {
-    over: Arc<AtomicBool>,
+    stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Echo {
     /// The socket has a read timeout.
     pub(super) fn start(socket: UdpSocket) -> Self {
-        let over = Arc::new(AtomicBool::new(false));
+        let stop = Arc::new(AtomicBool::new(false));
         let thread = thread::spawn({
-            let over = Arc::clone(&over);
+            let stop = Arc::clone(&stop);
             move || {
-                let mut buffer = [0; SIZE];
-                while !over.load(Ordering::Relaxed) {
+                let mut buffer = [0; MESSAGE_SIZE];
+                while !stop.load(Ordering::Relaxed) {
                     if let Ok((length, from)) = socket.recv_from(&mut buffer) {
                         // Lost, as any datagram may be; the client counts.
                         let _lost = socket.send_to(&buffer[..length], from);
@@ -105,7 +105,7 @@ impl Echo {
             }
         });
         Self {
-            over,
+            stop,
             thread: Some(thread),
         }
     }
@@ -113,7 +113,7 @@ impl Echo {
 
 impl Drop for Echo {
     fn drop(&mut self) {
-        self.over.store(true, Ordering::Relaxed);
+        self.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
             // Its panic has been printed.
             let _panicked = thread.join();

@@ -14,7 +14,7 @@ use overlay_ebpf::abi::Vni;
 
 use super::VNI;
 use crate::{
-    bench::{Ends, control::start_reconciler},
+    bench::{LoadPath, control::start_reconciler},
     lab::{Lab, command::feed},
 };
 
@@ -25,7 +25,7 @@ const PORT: u16 = 8080;
 const MASQUERADE: &str = "-A POSTROUTING -m mark --mark 0x4000/0x4000 -j MASQUERADE\n";
 
 /// In the subnet of the server.
-fn address(ends: &Ends<'_>, number: u32) -> Ipv4Addr {
+fn address(ends: &LoadPath<'_>, number: u32) -> Ipv4Addr {
     let server = match ends.address {
         IpAddr::V4(server) => server.to_bits(),
         IpAddr::V6(_) => 0,
@@ -34,12 +34,12 @@ fn address(ends: &Ends<'_>, number: u32) -> Ipv4Addr {
 }
 
 /// The one that is measured: in the middle of a list of rules.
-pub fn measured(ends: &Ends<'_>) -> SocketAddr {
+pub fn measured(ends: &LoadPath<'_>) -> SocketAddr {
     (address(ends, SERVICES / 2), PORT).into()
 }
 
 /// By the reconciler of an agent, on each node.
-pub(super) fn ours(lab: &Lab, ends: &Ends<'_>) -> Result<()> {
+pub(super) fn ours(lab: &Lab, ends: &LoadPath<'_>) -> Result<()> {
     let service = |number| {
         Ok(DesiredService {
             vni: Vni::new(VNI)?,
@@ -64,7 +64,7 @@ pub(super) fn ours(lab: &Lab, ends: &Ends<'_>) -> Result<()> {
 }
 
 /// In NAT mode, round robin, with the kernel's tracking as kube-proxy and swarm set it.
-pub fn ipvs(ends: &Ends<'_>) -> Result<()> {
+pub fn ipvs(ends: &LoadPath<'_>) -> Result<()> {
     let mut lines = String::new();
     for number in 0..SERVICES {
         for protocol in ["-t", "-u"] {
@@ -79,7 +79,7 @@ pub fn ipvs(ends: &Ends<'_>) -> Result<()> {
 }
 
 /// One chain that tries each service in turn, a chain for each service, and one for its backend.
-pub fn iptables(ends: &Ends<'_>) -> Result<()> {
+pub fn iptables(ends: &LoadPath<'_>) -> Result<()> {
     let (mut chains, mut rules) = (":SERVICES -\n".to_owned(), String::new());
     for n in 0..SERVICES {
         let (service, backend) = (address(ends, n), ends.address);
@@ -98,7 +98,7 @@ pub fn iptables(ends: &Ends<'_>) -> Result<()> {
     restore(ends, &format!("{chains}{rules}-A OUTPUT -j SERVICES\n"))
 }
 
-fn restore(ends: &Ends<'_>, rules: &str) -> Result<()> {
+fn restore(ends: &LoadPath<'_>, rules: &str) -> Result<()> {
     let table = format!("*nat\n{rules}{MASQUERADE}COMMIT\n");
     feed(&mut ends.client.command("iptables-restore"), &table).map(drop)
 }

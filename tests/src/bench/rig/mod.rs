@@ -16,7 +16,7 @@ use anyhow::{Result, bail};
 use overlay_agent::kernel::bpf::CountedFlows;
 
 use self::pair::Pair;
-use super::{Cipher, Competitor, Ends, cipher::Sa};
+use super::{Cipher, Competitor, LoadPath, cipher::Sa};
 use crate::lab::{Lab, Netns, WIRE, eventually, traffic::Ping, unique_prefix};
 
 /// Largest IP packet on the cable, bytes, where nothing else is asked for.
@@ -67,9 +67,9 @@ impl Rig {
     }
 
     /// Between whom the loads run: the containers, or the hosts where there is no overlay.
-    pub fn ends(&self) -> Result<Ends<'_>> {
+    pub fn ends(&self) -> Result<LoadPath<'_>> {
         Ok(match &self.held {
-            Held::Lab(lab) => Ends {
+            Held::Lab(lab) => LoadPath {
                 client: lab.netns("a")?,
                 server: lab.netns("b")?,
                 address: lab.ip("b", ours::NETWORK)?,
@@ -86,7 +86,7 @@ impl Rig {
                 } else {
                     pair::CONTAINER[1].parse()?
                 };
-                Ends {
+                LoadPath {
                     client,
                     server,
                     address,
