@@ -16,7 +16,7 @@ enum Verb {
     /// Measure the cost of each BPF program for one packet
     Programs(bench::ProgramsOptions),
     /// Measure the cost per packet as the BPF maps grow
-    Growth(bench::Growth),
+    Growth(bench::GrowthOptions),
     /// Measure the agent's speed and memory use
     Control(bench::ControlOptions),
 }
@@ -27,7 +27,7 @@ fn main() -> ExitCode {
         match verb {
             Verb::Traffic(options) => bench::run_traffic(&options)?,
             Verb::Programs(options) => bench::run_programs(&options)?,
-            Verb::Growth(options) => bench::growth(&options)?,
+            Verb::Growth(options) => bench::run_growth(&options)?,
             Verb::Control(options) => bench::run_control(&options)?,
         }
         Ok(0)

@@ -19,7 +19,7 @@ pub use self::{
     competitor::Competitor,
     control::{ControlOptions, run_control},
     load::{Load, LoadPath, Measurement},
-    programs::{Growth, ProgramsOptions, growth, path_costs, run_programs},
+    programs::{GrowthOptions, ProgramsOptions, path_costs, run_growth, run_programs},
     rig::{Rig, WIRE_MTU, balancer},
     sample::Sample,
     traffic::{TrafficOptions, run_traffic},

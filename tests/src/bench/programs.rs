@@ -7,7 +7,7 @@
 mod growth;
 mod paths;
 
-pub use self::growth::{Growth, growth};
+pub use self::growth::{GrowthOptions, run_growth};
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use overlay_agent::kernel::bpf::Bpf;
 use serde_json::json;
 
-use self::paths::{Path, paths};
+use self::paths::{PacketPath, paths};
 use crate::testrun::{Harness, harness::Timed, place, row::Row};
 
 /// How often each path runs.
@@ -72,7 +72,7 @@ fn load_harness(sizes: &overlay_core::dataplane::desired::MapSizes) -> Result<Ha
 /// What the shim, which sets what a test run cannot, adds: the difference it makes to the shortest
 /// program.
 fn shim_cost(harness: &mut Harness, runs: u32) -> Result<u32> {
-    let Path { row, .. } = paths::shortest();
+    let PacketPath { row, .. } = paths::sink_path();
     let rows = [row];
     let with = median(&fill_and_time(harness, &rows, runs, true)?);
     let without = median(&fill_and_time(harness, &rows, runs, false)?);

@@ -18,16 +18,16 @@ use crate::testrun::{
 };
 
 /// Packets that take turns: more than a first-level cache has lines for.
-const PACKETS: u32 = 1024;
+const MAX_PACKETS: u32 = 1024;
 
 /// First byte of the peers' VTEPs.
-const VTEPS: u8 = 198;
+const VTEP_FIRST_OCTET: u8 = 198;
 /// The first of many networks.
 const FIRST_VNI: u32 = 100_000;
 
 /// How often each size runs.
 #[derive(Debug, Clone, clap::Args)]
-pub struct Growth {
+pub struct GrowthOptions {
     /// Number of runs for each map size
     #[arg(long, default_value_t = 4096)]
     pub runs: u32,
@@ -35,14 +35,14 @@ pub struct Growth {
 
 /// What grows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum GrowthDimension {
     Endpoints,
     Peers,
     Networks,
     Flows,
 }
 
-impl Kind {
+impl GrowthDimension {
     const ALL: [Self; 4] = [Self::Endpoints, Self::Peers, Self::Networks, Self::Flows];
 
     fn name(self) -> &'static str {
@@ -65,22 +65,22 @@ impl Kind {
 }
 
 /// Measures every kind at every size, and prints a line for each.
-pub fn growth(options: &Growth) -> Result<()> {
+pub fn run_growth(options: &GrowthOptions) -> Result<()> {
     let runs = options.runs;
     crate::testrun::place::inside(move || {
         let mut harness = load_harness(&MapSizes::default())?;
-        for kind in Kind::ALL {
+        for kind in GrowthDimension::ALL {
             for &size in kind.sizes() {
                 for (path, rows) in [
-                    ("endpoint_tx encrypted", sending(kind, size)),
-                    ("underlay_rx plain", receiving(kind, size)),
+                    ("endpoint_tx encrypted", tx_rows(kind, size)),
+                    ("underlay_rx plain", rx_rows(kind, size)),
                 ] {
-                    let all = fill_and_time(&mut harness, &rows, runs, false)?;
+                    let times = fill_and_time(&mut harness, &rows, runs, false)?;
                     let line = json!({
                         "grows": kind.name(),
                         "size": size,
                         "path": path,
-                        "ns": median(&all),
+                        "ns": median(&times),
                     });
                     println!("{line}");
                 }
@@ -91,26 +91,30 @@ pub fn growth(options: &Growth) -> Result<()> {
 }
 
 /// Numbers below `size`, spread evenly.
-fn spread(size: u32) -> impl Iterator<Item = u32> {
-    let count = PACKETS.min(size);
+fn sample_indices(size: u32) -> impl Iterator<Item = u32> {
+    let count = MAX_PACKETS.min(size);
     (0..count).map(move |number| (u64::from(number) * u64::from(size) / u64::from(count)) as u32)
 }
 
 /// From the local endpoint A to what grows.
-fn sending(kind: Kind, size: u32) -> Vec<Row> {
+fn tx_rows(kind: GrowthDimension, size: u32) -> Vec<Row> {
     let row = |packet| Row {
         verdict: Verdict::Redirect,
         ..row("grown", program::ENDPOINT_TX)
             .packet(packet)
             .on(device::SECRET_A)
     };
-    in_world(
-        world(kind, size),
-        spread(size)
+    with_fixture(
+        build_fixture(kind, size),
+        sample_indices(size)
             .map(|number| match kind {
-                Kind::Endpoints | Kind::Peers => paths::datagram(A, host(number), 64),
-                Kind::Networks => paths::datagram(A, C, 64),
-                Kind::Flows => paths::flow(A, C, 10_000 + number as u16, 64),
+                GrowthDimension::Endpoints | GrowthDimension::Peers => {
+                    paths::udp_frame(A, host(number), 64)
+                }
+                GrowthDimension::Networks => paths::udp_frame(A, C, 64),
+                GrowthDimension::Flows => {
+                    paths::udp_frame_from_port(A, C, 10_000 + number as u16, 64)
+                }
             })
             .map(row)
             .collect(),
@@ -118,24 +122,29 @@ fn sending(kind: Kind, size: u32) -> Vec<Row> {
 }
 
 /// From what grows to the local endpoint A.
-fn receiving(kind: Kind, size: u32) -> Vec<Row> {
+fn rx_rows(kind: GrowthDimension, size: u32) -> Vec<Row> {
     let row = |packet| Row {
         verdict: Verdict::Redirect,
         ..row("grown", program::UNDERLAY_RX).packet(packet)
     };
-    in_world(
-        world(kind, size),
-        spread(size)
+    with_fixture(
+        build_fixture(kind, size),
+        sample_indices(size)
             .map(|number| match kind {
-                Kind::Endpoints => paths::arriving(PLAIN, &paths::datagram(host(number), A, 64)),
-                Kind::Peers => {
-                    let frame = paths::datagram(host(number), A, 64);
-                    paths::arriving_from(address(VTEPS, number), PLAIN, &frame)
+                GrowthDimension::Endpoints => {
+                    paths::vxlan_from_peer(PLAIN, &paths::udp_frame(host(number), A, 64))
                 }
-                Kind::Networks => paths::arriving(FIRST_VNI + number, &paths::datagram(C, A, 64)),
-                Kind::Flows => {
-                    paths::arriving(PLAIN, &paths::flow(C, A, 10_000 + number as u16, 64))
+                GrowthDimension::Peers => {
+                    let frame = paths::udp_frame(host(number), A, 64);
+                    paths::vxlan_from(address(VTEP_FIRST_OCTET, number), PLAIN, &frame)
                 }
+                GrowthDimension::Networks => {
+                    paths::vxlan_from_peer(FIRST_VNI + number, &paths::udp_frame(C, A, 64))
+                }
+                GrowthDimension::Flows => paths::vxlan_from_peer(
+                    PLAIN,
+                    &paths::udp_frame_from_port(C, A, 10_000 + number as u16, 64),
+                ),
             })
             .map(row)
             .collect(),
@@ -143,61 +152,61 @@ fn receiving(kind: Kind, size: u32) -> Vec<Row> {
 }
 
 /// The world is large, and only that of the first row is used.
-fn in_world(world: World, mut rows: Vec<Row>) -> Vec<Row> {
+fn with_fixture(fixture: World, mut rows: Vec<Row>) -> Vec<Row> {
     if let Some(first) = rows.first_mut() {
-        first.world = world;
+        first.world = fixture;
     }
     rows
 }
 
 /// The usual world and `size` of what grows.
-fn world(kind: Kind, size: u32) -> World {
-    let mut world = World::default();
+fn build_fixture(kind: GrowthDimension, size: u32) -> World {
+    let mut fixture = World::default();
     match kind {
-        Kind::Endpoints => {
+        GrowthDimension::Endpoints => {
             for number in 0..size {
                 // Half of the map each would not fit: the measured networks share them.
-                world.remote(
+                fixture.remote(
                     if number % 2 == 0 { PLAIN } else { SECRET },
                     host(number),
                     PEER4,
                 );
             }
             // Those that are measured are in both.
-            for number in spread(size) {
-                world.remote(PLAIN, host(number), PEER4);
-                world.remote(SECRET, host(number), PEER4);
+            for number in sample_indices(size) {
+                fixture.remote(PLAIN, host(number), PEER4);
+                fixture.remote(SECRET, host(number), PEER4);
             }
         }
-        Kind::Peers => {
-            let example = world.maps.peers[&PeerKey { peer: PEER4 }];
+        GrowthDimension::Peers => {
+            let example = fixture.maps.peers[&PeerKey { peer: PEER4 }];
             for number in 0..size {
-                let (peer, vtep) = (100 + number, mapped(address(VTEPS, number)));
-                world.vtep(vtep, VtepRole::Remote, peer);
+                let (peer, vtep) = (100 + number, mapped(address(VTEP_FIRST_OCTET, number)));
+                fixture.vtep(vtep, VtepRole::Remote, peer);
                 let entry = Peer {
                     vtep: mapped(REMOTE4),
                     ..example
                 };
-                world.maps.peers.insert(PeerKey { peer }, entry);
-                world.remote(PLAIN, host(number), peer);
-                world.remote(SECRET, host(number), peer);
+                fixture.maps.peers.insert(PeerKey { peer }, entry);
+                fixture.remote(PLAIN, host(number), peer);
+                fixture.remote(SECRET, host(number), peer);
             }
         }
-        Kind::Networks => {
-            let example = world.maps.networks[&NetworkKey { vni: PLAIN }];
+        GrowthDimension::Networks => {
+            let example = fixture.maps.networks[&NetworkKey { vni: PLAIN }];
             for number in 0..size {
                 let vni = FIRST_VNI + number;
-                world
+                fixture
                     .maps
                     .networks
                     .insert(NetworkKey { vni }, Network { ..example });
-                world.local(vni, A, device::A);
-                world.remote(vni, C, PEER4);
+                fixture.local(vni, A, device::A);
+                fixture.remote(vni, C, PEER4);
             }
         }
-        Kind::Flows => {}
+        GrowthDimension::Flows => {}
     }
-    world
+    fixture
 }
 
 fn host(number: u32) -> Host {

@@ -14,9 +14,9 @@ use crate::testrun::{
 };
 
 /// `skb->tc_index` of what `endpoint_tx` sent to XFRM (`programs::origin`).
-const ENCRYPT: u16 = 0x6f76;
+const ORIGIN_ENCRYPT: u16 = 0x6f76;
 /// And of what it sent straight to the NIC.
-const PLAINTEXT: u16 = 0x6f70;
+const ORIGIN_PLAINTEXT: u16 = 0x6f70;
 
 /// A mark of [`overlay_ebpf::abi::MarkLayout::DEFAULT`], slot 0x12, lane 0.
 const OUR_MARK: u32 = 0x6120_00a7;
@@ -24,7 +24,7 @@ const OUR_MARK: u32 = 0x6120_00a7;
 const OWN_SPI: u32 = 0x1010;
 
 /// A packet and where it goes.
-pub(super) struct Path {
+pub(super) struct PacketPath {
     pub(super) name: &'static str,
     pub(super) row: Row,
     pub(super) with_shim: bool,
@@ -35,9 +35,9 @@ pub(super) fn sizes() -> MapSizes {
 }
 
 /// A program that drops at once.
-pub(super) fn shortest() -> Path {
-    let row = row("sink", program::SINK).packet(datagram(A, C, 64));
-    Path {
+pub(super) fn sink_path() -> PacketPath {
+    let row = row("sink", program::SINK).packet(udp_frame(A, C, 64));
+    PacketPath {
         name: "sink",
         row: Row {
             verdict: Verdict::Drop,
@@ -47,13 +47,13 @@ pub(super) fn shortest() -> Path {
     }
 }
 
-pub(super) fn paths() -> Vec<Path> {
-    let direct = |name, row: Row, verdict| Path {
+pub(super) fn paths() -> Vec<PacketPath> {
+    let direct = |name, row: Row, verdict| PacketPath {
         name,
         row: Row { verdict, ..row },
         with_shim: false,
     };
-    let small = datagram(A, C, 64);
+    let small = udp_frame(A, C, 64);
     let tx = |packet: Vec<u8>, on| row("", program::ENDPOINT_TX).packet(packet).on(on);
     let esp = frames::ethernet(
         REMOTE4_MAC,
@@ -75,7 +75,7 @@ pub(super) fn paths() -> Vec<Path> {
         ),
         direct(
             "endpoint_tx plain, 1300 bytes",
-            tx(datagram(A, C, 1300), device::A),
+            tx(udp_frame(A, C, 1300), device::A),
             Verdict::Redirect,
         ),
         direct(
@@ -85,17 +85,17 @@ pub(super) fn paths() -> Vec<Path> {
         ),
         direct(
             "endpoint_tx encrypted, 1300 bytes",
-            tx(datagram(A, C, 1300), device::SECRET_A),
+            tx(udp_frame(A, C, 1300), device::SECRET_A),
             Verdict::Redirect,
         ),
         direct(
             "endpoint_tx local",
-            tx(datagram(A, B, 64), device::A),
+            tx(udp_frame(A, B, 64), device::A),
             Verdict::Redirect,
         ),
         direct(
             "underlay_rx plain",
-            row("", program::UNDERLAY_RX).packet(arriving(PLAIN, &datagram(C, A, 64))),
+            row("", program::UNDERLAY_RX).packet(vxlan_from_peer(PLAIN, &udp_frame(C, A, 64))),
             Verdict::Redirect,
         ),
         direct(
@@ -111,8 +111,8 @@ pub(super) fn paths() -> Vec<Path> {
         direct(
             "underlay_rx_xdp plain UDP",
             row("", program::UNDERLAY_RX_XDP)
-                .packet(arriving(PLAIN, &datagram(C, A, 64)))
-                .with(|world| world.set_flag(ConfigFlags::XDP_DECAP)),
+                .packet(vxlan_from_peer(PLAIN, &udp_frame(C, A, 64)))
+                .with(|fixture| fixture.set_flag(ConfigFlags::XDP_DECAP)),
             Verdict::Redirect,
         ),
     ];
@@ -136,22 +136,22 @@ pub(super) fn paths() -> Vec<Path> {
             "reentry",
             row("", program::REENTRY)
                 .packet(reentering)
-                .marked(OUR_MARK, ENCRYPT),
+                .marked(OUR_MARK, ORIGIN_ENCRYPT),
         ),
         (
             "underlay_audit ESP",
             row("", program::UNDERLAY_AUDIT)
                 .packet(esp)
-                .marked(0, ENCRYPT),
+                .marked(0, ORIGIN_ENCRYPT),
         ),
         (
             "underlay_audit plain",
             row("", program::UNDERLAY_AUDIT)
                 .packet(leaving)
-                .marked(0, PLAINTEXT),
+                .marked(0, ORIGIN_PLAINTEXT),
         ),
     ] {
-        paths.push(Path {
+        paths.push(PacketPath {
             name,
             row: Row {
                 verdict: Verdict::Pass,
@@ -164,24 +164,24 @@ pub(super) fn paths() -> Vec<Path> {
 }
 
 /// A frame with a UDP datagram of this payload.
-pub(super) fn datagram(from: Host, to: Host, length: usize) -> Vec<u8> {
-    flow(from, to, 40_000, length)
+pub(super) fn udp_frame(from: Host, to: Host, length: usize) -> Vec<u8> {
+    udp_frame_from_port(from, to, 40_000, length)
 }
 
 /// The same, of a flow that its source port names.
-pub(super) fn flow(from: Host, to: Host, port: u16, length: usize) -> Vec<u8> {
+pub(super) fn udp_frame_from_port(from: Host, to: Host, port: u16, length: usize) -> Vec<u8> {
     let datagram = frames::udp(port, 5001, &vec![0x5a; length]);
     let packet = V4::default().packet(from.ip4, to.ip4, UDP, &datagram);
     frames::ethernet(to.mac, from.mac, IPV4, &packet)
 }
 
 /// VXLAN from the peer over IPv4.
-pub(super) fn arriving(vni: u32, frame: &[u8]) -> Vec<u8> {
-    arriving_from(REMOTE4, vni, frame)
+pub(super) fn vxlan_from_peer(vni: u32, frame: &[u8]) -> Vec<u8> {
+    vxlan_from(REMOTE4, vni, frame)
 }
 
 /// VXLAN from a peer with this VTEP.
-pub(super) fn arriving_from(source: Ip4, vni: u32, frame: &[u8]) -> Vec<u8> {
+pub(super) fn vxlan_from(source: Ip4, vni: u32, frame: &[u8]) -> Vec<u8> {
     let datagram = frames::udp(50_000, PORT, &frames::vxlan(vni, frame));
     frames::ethernet(
         UNDERLAY_MAC,
