@@ -16,11 +16,11 @@ fn pods_reach_each_other_for_less_than_by_flannel() -> Result<()> {
     let rigs = [ours?, flannel?];
     // As each cluster has them.
     rigs[0].add_services()?;
-    rigs.iter().try_for_each(Rig::passes_traffic)?;
+    rigs.iter().try_for_each(Rig::wait_for_connectivity)?;
     let mut missed = Vec::new();
     for (load, milliseconds, least) in [(Load::Udp64, 50, 1.4), (Load::Tcp1, 1000, 1.1)] {
         let cost = |rig: &Rig| {
-            load.min_instruction_cost(&rig.ends()?, 3, Duration::from_millis(milliseconds))
+            load.min_instruction_cost(&rig.load_path()?, 3, Duration::from_millis(milliseconds))
         };
         let (ours, flannel) = (cost(&rigs[0])?, cost(&rigs[1])?);
         let (name, ratio) = (load.name(), flannel / ours);

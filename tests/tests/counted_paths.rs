@@ -76,17 +76,17 @@ fn costs() -> Result<Costs> {
     };
     for cipher in [Cipher::Plain, Cipher::Null] {
         let rig = Rig::build(Competitor::Ours, cipher, WIRE_MTU)?;
-        rig.passes_traffic()?;
+        rig.wait_for_connectivity()?;
         for load in [Load::Udp64, Load::Udp1400, Load::UdpRoundTrip] {
             let path = format!("{} {}", load.name(), cipher.name());
-            costs.insert(path, cost(load, &rig.ends()?)?);
+            costs.insert(path, cost(load, &rig.load_path()?)?);
         }
         if cipher == Cipher::Plain {
-            let counted = rig.counting(|| cost(Load::Udp64, &rig.ends()?))?;
+            let counted = rig.with_flow_monitoring(|| cost(Load::Udp64, &rig.load_path()?))?;
             costs.insert("udp-64 plain, while flows are counted".into(), counted);
             rig.add_services()?;
-            let mut ends = rig.ends()?;
-            ends.service = Some(balancer::measured(&ends));
+            let mut ends = rig.load_path()?;
+            ends.service = Some(balancer::measured_service(&ends));
             costs.insert("udp-64 by a service".into(), cost(Load::Udp64, &ends)?);
         }
     }

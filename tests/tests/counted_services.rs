@@ -21,13 +21,13 @@ fn costs(name: &str, ends: &LoadPath<'_>) -> Result<[f64; 2]> {
 }
 
 fn by_service(ends: LoadPath<'_>) -> LoadPath<'_> {
-    let service = Some(balancer::measured(&ends));
+    let service = Some(balancer::measured_service(&ends));
     LoadPath { service, ..ends }
 }
 
 fn rig(competitor: Competitor) -> Result<Rig> {
     let rig = Rig::build(competitor, Cipher::Plain, WIRE_MTU)?;
-    rig.passes_traffic()?;
+    rig.wait_for_connectivity()?;
     Ok(rig)
 }
 
@@ -38,15 +38,18 @@ fn a_service_costs_little_and_less_than_the_kernels() -> Result<()> {
         [Competitor::Ours, Competitor::Kernel, Competitor::Kernel].map(rig);
     let (ours, ipvs, iptables) = (ours?, ipvs?, iptables?);
     // First: what they switch on in the kernel is on for all.
-    balancer::ipvs(&ipvs.ends()?)?;
-    balancer::iptables(&iptables.ends()?)?;
-    costs("the kernel's path alone", &rig(Competitor::Kernel)?.ends()?)?;
-    let ipvs = costs("IPVS", &by_service(ipvs.ends()?))?;
-    let iptables = costs("iptables", &by_service(iptables.ends()?))?;
-    let without = costs("no service", &ours.ends()?)?;
+    balancer::install_ipvs(&ipvs.load_path()?)?;
+    balancer::install_iptables(&iptables.load_path()?)?;
+    costs(
+        "the kernel's path alone",
+        &rig(Competitor::Kernel)?.load_path()?,
+    )?;
+    let ipvs = costs("IPVS", &by_service(ipvs.load_path()?))?;
+    let iptables = costs("iptables", &by_service(iptables.load_path()?))?;
+    let without = costs("no service", &ours.load_path()?)?;
     ours.add_services()?;
-    costs("beside services", &ours.ends()?)?;
-    let with = costs("by a service", &by_service(ours.ends()?))?;
+    costs("beside services", &ours.load_path()?)?;
+    let with = costs("by a service", &by_service(ours.load_path()?))?;
     let mut missed = Vec::new();
     for (what, ratio, least) in [
         // Regression limits. The results are in docs/development/benchmarks/README.md ("Services").

@@ -52,13 +52,13 @@ pub fn run_traffic(options: &TrafficOptions) -> Result<()> {
     cipher::load_modules();
     let mut rigs = Vec::new();
     for &competitor in selected.iter().filter(|c| c.supports(*cipher)) {
-        if let Some(reason) = competitor.lacking(*cipher)? {
+        if let Some(reason) = competitor.unsupported_reason(*cipher)? {
             eprintln!("{NOTE_PREFIX}{} was skipped: {reason}", competitor.name());
             continue;
         }
         let rig = Rig::build(competitor, *cipher, *wire_mtu)
             .with_context(|| format!("failed to set up {}", competitor.name()))?;
-        rig.passes_traffic()
+        rig.wait_for_connectivity()
             .with_context(|| format!("the connectivity check failed for {}", competitor.name()))?;
         rigs.push(rig);
     }
@@ -74,7 +74,7 @@ pub fn run_traffic(options: &TrafficOptions) -> Result<()> {
         for round in 0..*rounds {
             for rig in &rigs {
                 let competitor = rig.competitor();
-                let measurement = load.run(&rig.ends()?, duration).with_context(|| {
+                let measurement = load.run(&rig.load_path()?, duration).with_context(|| {
                     format!("the load {} failed on {}", load.name(), competitor.name())
                 })?;
                 eprintln!(

@@ -18,15 +18,15 @@ use crate::{
     lab::{Lab, command::feed},
 };
 
-const SERVICES: u32 = 1000;
+const SERVICE_COUNT: u32 = 1000;
 /// Of each service, and of the server behind it.
 const PORT: u16 = 8080;
 /// As in every cluster of kube-proxy. It makes the kernel track connections.
 const MASQUERADE: &str = "-A POSTROUTING -m mark --mark 0x4000/0x4000 -j MASQUERADE\n";
 
 /// In the subnet of the server.
-fn address(ends: &LoadPath<'_>, number: u32) -> Ipv4Addr {
-    let server = match ends.address {
+fn service_address(path: &LoadPath<'_>, number: u32) -> Ipv4Addr {
+    let server = match path.address {
         IpAddr::V4(server) => server.to_bits(),
         IpAddr::V6(_) => 0,
     };
@@ -34,23 +34,23 @@ fn address(ends: &LoadPath<'_>, number: u32) -> Ipv4Addr {
 }
 
 /// The one that is measured: in the middle of a list of rules.
-pub fn measured(ends: &LoadPath<'_>) -> SocketAddr {
-    (address(ends, SERVICES / 2), PORT).into()
+pub fn measured_service(path: &LoadPath<'_>) -> SocketAddr {
+    (service_address(path, SERVICE_COUNT / 2), PORT).into()
 }
 
 /// By the reconciler of an agent, on each node.
-pub(super) fn ours(lab: &Lab, ends: &LoadPath<'_>) -> Result<()> {
+pub(super) fn install_overlay(lab: &Lab, path: &LoadPath<'_>) -> Result<()> {
     let service = |number| {
         Ok(DesiredService {
             vni: Vni::new(VNI)?,
             name: format!("s{number}"),
-            addresses: vec![address(ends, number).into()],
+            addresses: vec![service_address(path, number).into()],
             ports: vec![PORT.to_string().parse()?, format!("{PORT}/udp").parse()?],
             affinity_seconds: 0,
-            backends: vec![ends.address],
+            backends: vec![path.address],
         })
     };
-    let services: Vec<_> = (0..SERVICES).map(service).collect::<Result<_>>()?;
+    let services: Vec<_> = (0..SERVICE_COUNT).map(service).collect::<Result<_>>()?;
     for node in &lab.nodes {
         let mut desired = node.data_plane(&lab.keyring)?;
         desired.routing.services = services.clone().into();
@@ -64,29 +64,29 @@ pub(super) fn ours(lab: &Lab, ends: &LoadPath<'_>) -> Result<()> {
 }
 
 /// In NAT mode, round robin, with the kernel's tracking as kube-proxy and swarm set it.
-pub fn ipvs(ends: &LoadPath<'_>) -> Result<()> {
+pub fn install_ipvs(path: &LoadPath<'_>) -> Result<()> {
     let mut lines = String::new();
-    for number in 0..SERVICES {
+    for number in 0..SERVICE_COUNT {
         for protocol in ["-t", "-u"] {
-            let service = format!("{protocol} {}:{PORT}", address(ends, number));
+            let service = format!("{protocol} {}:{PORT}", service_address(path, number));
             writeln!(lines, "-A {service} -s rr")?;
-            writeln!(lines, "-a {service} -r {}:{PORT} -m", ends.address)?;
+            writeln!(lines, "-a {service} -r {}:{PORT} -m", path.address)?;
         }
     }
-    feed(ends.client.command("ipvsadm").arg("--restore"), &lines)?;
-    ends.client.set_sysctl("net/ipv4/vs/conntrack", "1")?;
-    restore(ends, "")
+    feed(path.client.command("ipvsadm").arg("--restore"), &lines)?;
+    path.client.set_sysctl("net/ipv4/vs/conntrack", "1")?;
+    restore_nat_rules(path, "")
 }
 
 /// One chain that tries each service in turn, a chain for each service, and one for its backend.
-pub fn iptables(ends: &LoadPath<'_>) -> Result<()> {
+pub fn install_iptables(path: &LoadPath<'_>) -> Result<()> {
     let (mut chains, mut rules) = (":SERVICES -\n".to_owned(), String::new());
-    for n in 0..SERVICES {
-        let (service, backend) = (address(ends, n), ends.address);
+    for n in 0..SERVICE_COUNT {
+        let (service, backend) = (service_address(path, n), path.address);
         writeln!(chains, ":SVC-{n} -\n:SEP-{n} -")?;
         for protocol in ["tcp", "udp"]
             .into_iter()
-            .take(1 + usize::from(n == SERVICES / 2))
+            .take(1 + usize::from(n == SERVICE_COUNT / 2))
         {
             let matches = format!("-d {service} -p {protocol} --dport {PORT}");
             writeln!(rules, "-A SERVICES {matches} -j SVC-{n}")?;
@@ -95,10 +95,10 @@ pub fn iptables(ends: &LoadPath<'_>) -> Result<()> {
         }
         writeln!(rules, "-A SVC-{n} -j SEP-{n}")?;
     }
-    restore(ends, &format!("{chains}{rules}-A OUTPUT -j SERVICES\n"))
+    restore_nat_rules(path, &format!("{chains}{rules}-A OUTPUT -j SERVICES\n"))
 }
 
-fn restore(ends: &LoadPath<'_>, rules: &str) -> Result<()> {
+fn restore_nat_rules(path: &LoadPath<'_>, rules: &str) -> Result<()> {
     let table = format!("*nat\n{rules}{MASQUERADE}COMMIT\n");
-    feed(&mut ends.client.command("iptables-restore"), &table).map(drop)
+    feed(&mut path.client.command("iptables-restore"), &table).map(drop)
 }

@@ -5,7 +5,7 @@
 //! of 1,514 bytes with checksums.
 
 pub mod balancer;
-mod ours;
+mod overlay;
 mod pair;
 mod stock;
 mod wireguard;
@@ -15,7 +15,7 @@ use std::{net::IpAddr, time::Duration};
 use anyhow::{Result, bail};
 use overlay_agent::kernel::bpf::CountedFlows;
 
-use self::pair::Pair;
+use self::pair::HostPair;
 use super::{Cipher, Competitor, LoadPath, cipher::Sa};
 use crate::lab::{Lab, Netns, WIRE, eventually, traffic::Ping, unique_prefix};
 
@@ -24,30 +24,30 @@ pub const WIRE_MTU: u32 = 1500;
 const VNI: u32 = 4097;
 const PORT: u16 = 4789;
 /// Outer Ethernet header excepted: IPv4, UDP, VXLAN, inner Ethernet.
-const VXLAN: u32 = 50;
+const VXLAN_OVERHEAD: u32 = 50;
 /// The same with ESP.
-const ENCRYPTED: u32 = 84;
+const ENCRYPTED_OVERHEAD: u32 = 84;
 
 /// A competitor, ready to be measured.
 #[derive(Debug)]
 pub struct Rig {
     competitor: Competitor,
-    held: Held,
+    setup: RigSetup,
 }
 
 #[derive(Debug)]
-enum Held {
+enum RigSetup {
     Lab(Box<Lab>),
-    Pair(Box<Pair>),
+    Pair(Box<HostPair>),
 }
 
 impl Rig {
     /// Builds it on a cable of this MTU; removed when dropped.
     pub fn build(competitor: Competitor, cipher: Cipher, wire_mtu: u32) -> Result<Self> {
-        let held = match competitor {
-            Competitor::Ours => Held::Lab(Box::new(ours::build(cipher, wire_mtu)?)),
+        let setup = match competitor {
+            Competitor::Ours => RigSetup::Lab(Box::new(overlay::build(cipher, wire_mtu)?)),
             other => {
-                let pair = Pair::new(&unique_prefix(), other.netns_prefix(), wire_mtu)?;
+                let pair = HostPair::new(&unique_prefix(), other.netns_prefix(), wire_mtu)?;
                 match other {
                     Competitor::Ours | Competitor::Raw => {}
                     Competitor::Docker => stock::docker(&pair, cipher)?,
@@ -56,10 +56,10 @@ impl Rig {
                     Competitor::WireguardVxlan => wireguard::vxlan(&pair)?,
                     Competitor::WireguardRouted => wireguard::routed(&pair)?,
                 }
-                Held::Pair(Box::new(pair))
+                RigSetup::Pair(Box::new(pair))
             }
         };
-        Ok(Self { competitor, held })
+        Ok(Self { competitor, setup })
     }
 
     pub fn competitor(&self) -> Competitor {
@@ -67,24 +67,24 @@ impl Rig {
     }
 
     /// Between whom the loads run: the containers, or the hosts where there is no overlay.
-    pub fn ends(&self) -> Result<LoadPath<'_>> {
-        Ok(match &self.held {
-            Held::Lab(lab) => LoadPath {
+    pub fn load_path(&self) -> Result<LoadPath<'_>> {
+        Ok(match &self.setup {
+            RigSetup::Lab(lab) => LoadPath {
                 client: lab.netns("a")?,
                 server: lab.netns("b")?,
-                address: lab.ip("b", ours::NETWORK)?,
+                address: lab.ip("b", overlay::NETWORK)?,
                 service: None,
             },
-            Held::Pair(pair) => {
+            RigSetup::Pair(pair) => {
                 let [client, server] = if self.competitor == Competitor::Raw {
                     [&pair.hosts[0], &pair.hosts[1]]
                 } else {
                     [&pair.containers[0], &pair.containers[1]]
                 };
                 let address: IpAddr = if self.competitor == Competitor::Raw {
-                    pair::HOST[1].parse()?
+                    pair::HOST_IPS[1].parse()?
                 } else {
-                    pair::CONTAINER[1].parse()?
+                    pair::CONTAINER_IPS[1].parse()?
                 };
                 LoadPath {
                     client,
@@ -96,11 +96,11 @@ impl Rig {
         })
     }
 
-    /// Puts our services in front of the server. See [`balancer::measured`].
+    /// Puts our services in front of the server. See [`balancer::measured_service`].
     pub fn add_services(&self) -> Result<()> {
-        match &self.held {
-            Held::Lab(lab) => balancer::ours(lab, &self.ends()?),
-            Held::Pair(_) => bail!(
+        match &self.setup {
+            RigSetup::Lab(lab) => balancer::install_overlay(lab, &self.load_path()?),
+            RigSetup::Pair(_) => bail!(
                 "{} does not support this project's services",
                 self.competitor.name()
             ),
@@ -108,32 +108,32 @@ impl Rig {
     }
 
     /// Does the work while all hosts count flows.
-    pub fn counting<T>(&self, work: impl FnOnce() -> Result<T>) -> Result<T> {
-        let Held::Lab(lab) = &self.held else {
+    pub fn with_flow_monitoring<T>(&self, work: impl FnOnce() -> Result<T>) -> Result<T> {
+        let RigSetup::Lab(lab) = &self.setup else {
             bail!(
                 "{} does not support flow monitoring",
                 self.competitor.name()
             );
         };
-        let mut all = Vec::new();
+        let mut monitors = Vec::new();
         for node in &lab.nodes {
-            all.extend(CountedFlows::open(node.pins())?);
+            monitors.extend(CountedFlows::open(node.pins())?);
         }
-        for counted in &mut all {
-            counted.enable_for(Duration::from_secs(3600))?;
+        for monitor in &mut monitors {
+            monitor.enable_for(Duration::from_secs(3600))?;
         }
-        let done = work();
-        all.iter_mut().try_for_each(CountedFlows::disable)?;
-        done
+        let result = work();
+        monitors.iter_mut().try_for_each(CountedFlows::disable)?;
+        result
     }
 
     /// Waits until packets get through.
-    pub fn passes_traffic(&self) -> Result<()> {
-        let ends = self.ends()?;
+    pub fn wait_for_connectivity(&self) -> Result<()> {
+        let path = self.load_path()?;
         eventually(Duration::from_secs(20), || {
-            Ping::new(ends.client, ends.address).count(1).lossless()
+            Ping::new(path.client, path.address).count(1).lossless()
         })?;
-        Ping::new(ends.client, ends.address)
+        Ping::new(path.client, path.address)
             .packet(self.mtu()?)
             .count(3)
             .lossless()
@@ -142,13 +142,13 @@ impl Rig {
 
     /// Largest packet of the client's device.
     pub fn mtu(&self) -> Result<u32> {
-        let ends = self.ends()?;
+        let path = self.load_path()?;
         let device = if self.competitor == Competitor::Raw {
             WIRE
         } else {
             "eth0"
         };
-        let mtu = ends.client.ip(&format!("-o link show dev {device}"))?;
+        let mtu = path.client.ip(&format!("-o link show dev {device}"))?;
         let mut words = mtu.split_whitespace().skip_while(|word| *word != "mtu");
         Ok(words.nth(1).unwrap_or_default().parse()?)
     }
@@ -156,25 +156,25 @@ impl Rig {
 
 impl Competitor {
     /// What the running kernel, or this machine, lacks for it.
-    pub fn lacking(self, cipher: Cipher) -> Result<Option<&'static str>> {
+    pub fn unsupported_reason(self, cipher: Cipher) -> Result<Option<&'static str>> {
         let wireguard = matches!(self, Self::WireguardVxlan | Self::WireguardRouted);
         if !wireguard && (!cipher.is_encrypted() || self == Self::Raw) {
             return Ok(None);
         }
-        let place = Netns::new(&format!("{}-probe", unique_prefix()))?;
+        let netns = Netns::new(&format!("{}-probe", unique_prefix()))?;
         if wireguard {
-            let made = place.ip("link add probe type wireguard").is_ok();
-            return Ok((!made).then_some("the running kernel does not support WireGuard"));
+            let created = netns.ip("link add probe type wireguard").is_ok();
+            return Ok((!created).then_some("the running kernel does not support WireGuard"));
         }
         let sa = Sa {
-            source: pair::HOST[0].to_owned(),
-            destination: pair::HOST[1].to_owned(),
+            source: pair::HOST_IPS[0].to_owned(),
+            destination: pair::HOST_IPS[1].to_owned(),
             spi: 0x1234,
             reqid: 1,
             mode: "transport".to_owned(),
             if_id: None,
         };
-        Ok(match cipher.install_sa(&place, &sa) {
+        Ok(match cipher.install_sa(&netns, &sa) {
             Ok(()) => None,
             Err(_) => Some("the running kernel does not support ESP with this cipher"),
         })

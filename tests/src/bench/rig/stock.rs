@@ -3,8 +3,8 @@
 use anyhow::{Context as _, Result, bail};
 
 use super::{
-    ENCRYPTED, PORT, VNI, VXLAN,
-    pair::{CONTAINER, HOST, Pair},
+    ENCRYPTED_OVERHEAD, PORT, VNI, VXLAN_OVERHEAD,
+    pair::{CONTAINER_IPS, HOST_IPS, HostPair},
 };
 use crate::{
     bench::{Cipher, cipher::Sa},
@@ -17,25 +17,25 @@ const DOCKER_MARK: u32 = 0x00d0_c4e3;
 /// As Docker's overlay driver sets it up: the vxlan device is made on the host, which is where its
 /// packets are sent from, and moved into the network's own namespace, with the flags of `createVxlan`
 /// (moby, `ov_utils.go`: learning, proxy, misses told).
-pub(super) fn docker(pair: &Pair, cipher: Cipher) -> Result<()> {
-    for at in [0, 1] {
-        let (host, sandbox) = (&pair.hosts[at], &pair.sandboxes[at]);
+pub(super) fn docker(pair: &HostPair, cipher: Cipher) -> Result<()> {
+    for side in [0, 1] {
+        let (host, sandbox) = (&pair.hosts[side], &pair.sandboxes[side]);
         let mtu = mtu(pair, cipher);
         host.ip(&format!(
             "link add vx0 mtu {mtu} type vxlan id {VNI} dstport {PORT} learning proxy l2miss l3miss"
         ))?;
         host.ip(&format!("link set vx0 netns {}", sandbox.name()))?;
-        pair.bridge(sandbox, at, mtu, HOST[1 - at])?;
+        pair.add_bridge(sandbox, side, mtu, HOST_IPS[1 - side])?;
         if cipher.is_encrypted() {
-            states(host, at, cipher)?;
-            let (own, other) = (HOST[at], HOST[1 - at]);
+            install_sas(host, side, cipher)?;
+            let (own, other) = (HOST_IPS[side], HOST_IPS[1 - side]);
             host.ip(&format!(
                 "xfrm policy add src {own} dst {other} proto udp dport {PORT} dir out mark \
                  {DOCKER_MARK:#x} mask 0xffffffff tmpl src {own} dst {other} proto esp spi {:#x} \
                  reqid {DOCKER_MARK} mode transport",
-                spi(at)
+                spi(side)
             ))?;
-            rules(host)?;
+            install_docker_rules(host)?;
         }
     }
     Ok(())
@@ -43,7 +43,7 @@ pub(super) fn docker(pair: &Pair, cipher: Cipher) -> Result<()> {
 
 /// The rules of `programMangle` and `programInput` (moby, `encryption.go`). The VNI is found by a
 /// classic BPF program where iptables has it, else by u32, as Docker does.
-fn rules(host: &Netns) -> Result<()> {
+fn install_docker_rules(host: &Netns) -> Result<()> {
     let vni = VNI << 8;
     let matches = [
         // X ← length of the IP header; A ← the VNI's word of the VXLAN header; compare.
@@ -52,14 +52,14 @@ fn rules(host: &Netns) -> Result<()> {
         ),
         format!("-m u32 --u32 0>>22&0x3C@12&0xFFFFFF00={vni}"),
     ];
-    let mut refused = String::new();
+    let mut last_error = String::new();
     for program in ["iptables", "iptables-legacy"] {
         for matching in &matches {
             let mangle = format!(
                 "-t mangle -A OUTPUT -p udp --dport {PORT} {matching} -j MARK --set-mark {DOCKER_MARK}"
             );
             if let Err(error) = iptables(host, program, &mangle) {
-                refused = format!("{error:#}");
+                last_error = format!("{error:#}");
                 continue;
             }
             for input in [
@@ -74,7 +74,7 @@ fn rules(host: &Netns) -> Result<()> {
             return Ok(());
         }
     }
-    bail!("no iptables variant on this host can match a VNI: {refused}")
+    bail!("no iptables variant on this host can match a VNI: {last_error}")
 }
 
 /// Bytecode is one argument, and has spaces.
@@ -95,22 +95,22 @@ fn iptables(host: &Netns, program: &str, arguments: &str) -> Result<()> {
 
 /// Bridge and vxlan on the host itself; without mark and rules the kernel keeps route and IPsec bundle
 /// per destination.
-pub(super) fn kernel(pair: &Pair, cipher: Cipher) -> Result<()> {
-    for at in [0, 1] {
-        let host = &pair.hosts[at];
-        let (own, other) = (HOST[at], HOST[1 - at]);
+pub(super) fn kernel(pair: &HostPair, cipher: Cipher) -> Result<()> {
+    for side in [0, 1] {
+        let host = &pair.hosts[side];
+        let (own, other) = (HOST_IPS[side], HOST_IPS[1 - side]);
         let mtu = mtu(pair, cipher);
         host.ip(&format!(
             "link add vx0 mtu {mtu} type vxlan id {VNI} local {own} dev {WIRE} dstport {PORT} \
              nolearning proxy"
         ))?;
-        pair.bridge(host, at, mtu, other)?;
+        pair.add_bridge(host, side, mtu, other)?;
         if cipher.is_encrypted() {
-            states(host, at, cipher)?;
+            install_sas(host, side, cipher)?;
             host.ip(&format!(
                 "xfrm policy add src {own} dst {other} proto udp dport {PORT} dir out tmpl src {own} \
                  dst {other} proto esp spi {:#x} reqid {DOCKER_MARK} mode transport",
-                spi(at)
+                spi(side)
             ))?;
         }
     }
@@ -119,16 +119,16 @@ pub(super) fn kernel(pair: &Pair, cipher: Cipher) -> Result<()> {
 
 /// Each host routes the subnet of its bridge. It has one rule, for the way out, and none of kube-proxy; what the bridge
 /// passes up meets the firewall once.
-pub(super) fn flannel(pair: &Pair) -> Result<()> {
+pub(super) fn flannel(pair: &HostPair) -> Result<()> {
     let mtu = mtu(pair, Cipher::Plain);
-    for (at, other) in [(0, 1), (1, 0)] {
-        let (host, [own, far]) = (&pair.hosts[at], [at + 1, other + 1]);
-        pair.plug(host, at, mtu, &format!("{}/24", CONTAINER[at]))?;
+    for (side, other) in [(0, 1), (1, 0)] {
+        let (host, [own, far]) = (&pair.hosts[side], [side + 1, other + 1]);
+        pair.attach_container(host, side, mtu, &format!("{}/24", CONTAINER_IPS[side]))?;
         for line in [
             format!(
                 "link add vx0 address 02:00:00:00:00:0{own} mtu {mtu} up type vxlan id {VNI} local {} dev {WIRE} \
                  dstport {PORT} nolearning",
-                HOST[at]
+                HOST_IPS[side]
             ),
             "link add br0 up type bridge".into(),
             "link set c0 master br0".into(),
@@ -139,36 +139,36 @@ pub(super) fn flannel(pair: &Pair) -> Result<()> {
         ] {
             host.ip(&line)?;
         }
-        let to = HOST[other];
+        let to = HOST_IPS[other];
         host.run(
             "bridge",
             &format!("fdb add 02:00:00:00:00:0{far} dev vx0 dst {to} self permanent"),
         )?;
         host.set_sysctl("net/ipv4/ip_forward", "1")?;
         let _not_loaded = host.set_sysctl("net/bridge/bridge-nf-call-iptables", "0");
-        let way_out = "-t nat -A POSTROUTING -s 10.64.0.0/16 ! -d 10.64.0.0/16 -j MASQUERADE";
-        iptables(host, "iptables", way_out)?;
-        pair.containers[at].ip(&format!("route add default via 10.64.{own}.254"))?;
+        let egress_rule = "-t nat -A POSTROUTING -s 10.64.0.0/16 ! -d 10.64.0.0/16 -j MASQUERADE";
+        iptables(host, "iptables", egress_rule)?;
+        pair.containers[side].ip(&format!("route add default via 10.64.{own}.254"))?;
     }
     Ok(())
 }
 
 /// The MTU that our network has on this wire (docs/reference/data-plane-file.md): nobody gains by smaller packets.
-fn mtu(pair: &Pair, cipher: Cipher) -> u32 {
+fn mtu(pair: &HostPair, cipher: Cipher) -> u32 {
     match cipher {
-        Cipher::Plain => pair.wire_mtu - VXLAN,
-        Cipher::AesGcm | Cipher::Null => pair.wire_mtu - ENCRYPTED,
+        Cipher::Plain => pair.wire_mtu - VXLAN_OVERHEAD,
+        Cipher::AesGcm | Cipher::Null => pair.wire_mtu - ENCRYPTED_OVERHEAD,
     }
 }
 
 /// Both directions of a host.
-fn states(host: &Netns, at: usize, cipher: Cipher) -> Result<()> {
-    for sender in [at, 1 - at] {
+fn install_sas(host: &Netns, side: usize, cipher: Cipher) -> Result<()> {
+    for sender in [side, 1 - side] {
         cipher.install_sa(
             host,
             &Sa {
-                source: HOST[sender].to_owned(),
-                destination: HOST[1 - sender].to_owned(),
+                source: HOST_IPS[sender].to_owned(),
+                destination: HOST_IPS[1 - sender].to_owned(),
                 spi: spi(sender),
                 reqid: DOCKER_MARK,
                 mode: "transport".to_owned(),

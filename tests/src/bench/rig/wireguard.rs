@@ -3,72 +3,75 @@
 use anyhow::Result;
 
 use super::{
-    PORT, VNI, VXLAN,
-    pair::{CONTAINER, HOST, Pair},
+    PORT, VNI, VXLAN_OVERHEAD,
+    pair::{CONTAINER_IPS, HOST_IPS, HostPair},
 };
 use crate::lab::command::{self, feed};
 
 /// IPv4, UDP, WireGuard's header and tag.
-const WIREGUARD: u32 = 60;
+const WIREGUARD_OVERHEAD: u32 = 60;
 /// Addresses of the devices, `/24`.
-const INSIDE: [&str; 2] = ["172.16.0.1", "172.16.0.2"];
-const LISTEN: u16 = 51820;
+const TUNNEL_IPS: [&str; 2] = ["172.16.0.1", "172.16.0.2"];
+const LISTEN_PORT: u16 = 51820;
 
-pub(super) fn vxlan(pair: &Pair) -> Result<()> {
-    tunnel(pair, |at| format!("{}/32", INSIDE[at]))?;
-    for at in [0, 1] {
-        let (host, mtu) = (&pair.hosts[at], pair.wire_mtu - WIREGUARD - VXLAN);
+pub(super) fn vxlan(pair: &HostPair) -> Result<()> {
+    create_tunnel(pair, |side| format!("{}/32", TUNNEL_IPS[side]))?;
+    for side in [0, 1] {
+        let (host, mtu) = (
+            &pair.hosts[side],
+            pair.wire_mtu - WIREGUARD_OVERHEAD - VXLAN_OVERHEAD,
+        );
         host.ip(&format!(
             "link add vx0 mtu {mtu} type vxlan id {VNI} local {} dev wg0 dstport {PORT} nolearning proxy",
-            INSIDE[at]
+            TUNNEL_IPS[side]
         ))?;
-        pair.bridge(host, at, mtu, INSIDE[1 - at])?;
+        pair.add_bridge(host, side, mtu, TUNNEL_IPS[1 - side])?;
     }
     Ok(())
 }
 
-pub(super) fn routed(pair: &Pair) -> Result<()> {
-    let subnet = |at: usize, host: u8| format!("10.64.{}.{host}", at + 1);
-    tunnel(pair, |at| format!("{}/24", subnet(at, 0)))?;
-    for at in [0, 1] {
-        let (host, container) = (&pair.hosts[at], &pair.containers[at]);
+pub(super) fn routed(pair: &HostPair) -> Result<()> {
+    let subnet = |side: usize, host: u8| format!("10.64.{}.{host}", side + 1);
+    create_tunnel(pair, |side| format!("{}/24", subnet(side, 0)))?;
+    for side in [0, 1] {
+        let (host, container) = (&pair.hosts[side], &pair.containers[side]);
         host.set_sysctl("net/ipv4/ip_forward", "1")?;
-        host.ip(&format!("route add {}/24 dev wg0", subnet(1 - at, 0)))?;
-        pair.plug(
+        host.ip(&format!("route add {}/24 dev wg0", subnet(1 - side, 0)))?;
+        pair.attach_container(
             host,
-            at,
-            pair.wire_mtu - WIREGUARD,
-            &format!("{}/24", CONTAINER[at]),
+            side,
+            pair.wire_mtu - WIREGUARD_OVERHEAD,
+            &format!("{}/24", CONTAINER_IPS[side]),
         )?;
-        host.ip(&format!("addr add {}/24 dev c0", subnet(at, 254)))?;
-        container.ip(&format!("route add default via {}", subnet(at, 254)))?;
+        host.ip(&format!("addr add {}/24 dev c0", subnet(side, 254)))?;
+        container.ip(&format!("route add default via {}", subnet(side, 254)))?;
     }
     Ok(())
 }
 
 /// A device on either host; `allowed` says what is behind the one on side `at`.
-fn tunnel(pair: &Pair, allowed: impl Fn(usize) -> String) -> Result<()> {
-    let private = [key()?, key()?];
-    for at in [0, 1] {
-        let (host, other) = (&pair.hosts[at], 1 - at);
+fn create_tunnel(pair: &HostPair, allowed: impl Fn(usize) -> String) -> Result<()> {
+    let private = [generate_key()?, generate_key()?];
+    for side in [0, 1] {
+        let (host, other) = (&pair.hosts[side], 1 - side);
         let mut public = std::process::Command::new("wg");
         let public = feed(public.arg("pubkey"), &private[other])?;
         host.ip(&format!(
             "link add wg0 mtu {} type wireguard",
-            pair.wire_mtu - WIREGUARD
+            pair.wire_mtu - WIREGUARD_OVERHEAD
         ))?;
         let mut set = host.command("wg");
-        set.args(["set", "wg0", "listen-port", &LISTEN.to_string()])
+        set.args(["set", "wg0", "listen-port", &LISTEN_PORT.to_string()])
             .args(["private-key", "/dev/stdin", "peer", public.trim()])
-            .args(["endpoint", &format!("{}:{LISTEN}", HOST[other])])
+            .args(["endpoint", &format!("{}:{LISTEN_PORT}", HOST_IPS[other])])
             .args(["allowed-ips", &allowed(other)]);
-        feed(&mut set, &private[at])?;
-        host.ip(&format!("addr add {}/24 dev wg0", INSIDE[at]))?;
+        feed(&mut set, &private[side])?;
+        host.ip(&format!("addr add {}/24 dev wg0", TUNNEL_IPS[side]))?;
         host.ip("link set wg0 up")?;
     }
     Ok(())
 }
 
-fn key() -> Result<String> {
+fn generate_key() -> Result<String> {
     command::shell("wg", "genkey")
 }
