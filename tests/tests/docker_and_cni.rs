@@ -4,7 +4,7 @@ use std::fs;
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
-    cluster::{Cluster, SETTLE},
+    cluster::{Cluster, SETTLE_TIMEOUT},
     engines::{Engines, Release},
     lab::eventually,
 };
@@ -18,7 +18,7 @@ const WORLD: &str = "198.18.1.254";
 
 /// Waits until a command that ends with `wget` gets the page.
 fn fetches(engines: &Engines, node: u32, inside: &str, server: &str) -> Result<()> {
-    eventually(SETTLE / 3, || {
+    eventually(SETTLE_TIMEOUT / 3, || {
         let said = engines.shell(node, &format!("{inside} wget -qO- http://{server}/"))?;
         ensure!(said == "served", "{said}");
         Ok(())
@@ -84,14 +84,14 @@ fn pods_and_containers_of_docker_share_a_host_and_its_gateway() -> Result<()> {
     engines.install_plugin(&cluster, 1, &["blue"])?;
     for node in [1, 2] {
         engines.start(node, &[])?;
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             engines.docker(node, &["network", "inspect", "blue"])
         })?;
         engines.shell(
             node,
             &format!("docker run -d --name db{node} --network blue box"),
         )?;
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             engines.shell(node, &format!("docker exec db{node} ping -c1 -W1 {WORLD}"))
         })?;
         let links = engines.shell(node, &format!("docker exec db{node} ip link"))?;

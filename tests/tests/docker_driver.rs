@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
-    cluster::{Cluster, SETTLE, nodes},
+    cluster::{Cluster, SETTLE_TIMEOUT, nodes},
     engines::{Engines, Release},
     lab::{command, eventually},
 };
@@ -37,7 +37,7 @@ fn create(engines: &Engines, options: &[&str], name: &str) -> Result<()> {
 }
 
 fn has_network(engines: &Engines, node: u32, name: &str) -> Result<()> {
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         engines
             .docker(node, &["network", "inspect", name])
             .map(drop)
@@ -108,7 +108,7 @@ fn one_command_makes_a_network_for_all_hosts() -> Result<()> {
     ensure!(web != db && web.starts_with("10.0.9."), "{web} and {db}");
     // The agent looks after the interfaces in the containers, also of one that got its name while it started.
     for node in [1, 2] {
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             let listed = cluster.json(node, &["endpoint", "ls"])?;
             ensure!(listed[0]["netns"]["path"].is_string(), "{listed}");
             Ok(())
@@ -149,7 +149,7 @@ fn one_command_makes_a_network_for_all_hosts() -> Result<()> {
     engines.docker(1, &["rename", "web", "old"])?;
     run(&engines, 1, "web", &["--network", "blue"])?;
     let new = address(&engines, 1, "web", "blue")?;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let said = engines.docker(2, &["exec", "db", "ping", "-c1", "-W2", "web"])?;
         ensure!(said.contains(&format!("({new})")), "{said}");
         ping(&engines, 2, "db", "old")
@@ -165,7 +165,7 @@ fn one_command_makes_a_network_for_all_hosts() -> Result<()> {
     has_network(&engines, 2, "green")?;
     cluster.overlay(1, &["network", "rm", "--yes", "green"])?;
     for node in [1, 2] {
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             let listed = engines.docker(node, &["network", "ls"])?;
             ensure!(!listed.contains("green"), "{listed}");
             Ok(())
@@ -243,7 +243,7 @@ fn what_cannot_be_is_refused_before_a_container_runs() -> Result<()> {
         1,
         &[&["network", "create", "-d", "ovl"], &twice[..]].concat(),
     )?;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let listed = engines.docker(1, &["network", "ls", "--format", "{{.Name}}"])?;
         ensure!(
             !listed.contains("twin") && listed.contains("blue"),
@@ -283,7 +283,7 @@ fn a_network_of_the_engine_with_the_same_name_is_reported() -> Result<()> {
     let (cluster, engines) = two_hosts()?;
     engines.docker(2, &["network", "create", "blue"])?;
     cluster.create("blue", &["--subnet", "10.0.9.0/24"])?;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let status = cluster.status(2)?.to_string();
         ensure!(status.contains("docker network rm blue"), "{status}");
         Ok(())
@@ -291,7 +291,7 @@ fn a_network_of_the_engine_with_the_same_name_is_reported() -> Result<()> {
     let listed = engines.docker(2, &["network", "ls", "--filter", "name=blue", "-q"])?;
     ensure!(listed.lines().count() == 1, "{listed}");
     engines.docker(2, &["network", "rm", "blue"])?;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let driver = ["network", "inspect", "-f", "{{.Driver}}", "blue"];
         ensure!(engines.docker(2, &driver)? == "ovl");
         cluster.good(2)
@@ -321,7 +321,7 @@ fn a_network_that_a_project_has_made_ends_with_it() -> Result<()> {
     ];
     let make = |subnet| create(&engines, &[&project[..], &[subnet]].concat(), "app_default");
     let ends = || {
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             engines.docker(1, &["network", "rm", "app_default"])?;
             let left = cluster.overlay(1, &["network", "ls", "-q"])?;
             ensure!(left.is_empty(), "{left}");
@@ -349,7 +349,7 @@ fn a_name_that_the_cluster_does_not_take_is_told() -> Result<()> {
             &["network", "create", "-d", "ovl", "--subnet", subnet, name],
         )?;
         let id = id.trim();
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             let status = cluster.status(1)?.to_string();
             let (said, remedy) = (
                 format!("cannot start in Docker network {name}"),
@@ -366,7 +366,7 @@ fn a_name_that_the_cluster_does_not_take_is_told() -> Result<()> {
         ensure!(said.contains("overlay status"), "{said}");
         engines.docker(1, &["network", "rm", id])?;
     }
-    eventually(SETTLE, || cluster.good(1))
+    eventually(SETTLE_TIMEOUT, || cluster.good(1))
 }
 
 #[test]
@@ -402,7 +402,7 @@ fn a_container_has_the_way_out_that_its_network_has() -> Result<()> {
     let mut curl = engines.command(2, "curl")?;
     curl.args(["-sS", "-m5", "--retry", "5", "--retry-all-errors"]);
     let out = cluster.address(1)?;
-    let said = command::capture(curl.arg(format!("http://{out}:8080/")), SETTLE)?;
+    let said = command::capture(curl.arg(format!("http://{out}:8080/")), SETTLE_TIMEOUT)?;
     ensure!(said.contains("hello"), "{said}");
     for network in ["inner", "shut"] {
         let option = format!("--network={network}");
@@ -514,7 +514,7 @@ fn containers_come_back_with_their_addresses_after_crashes() -> Result<()> {
     }
     // Nothing is left of containers that are not there.
     let wanted = BTreeSet::from(["always-1", "always-2"]);
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let listed = cluster.json(1, &["endpoint", "ls", "--all"])?;
         let names = listed.as_array().into_iter().flatten();
         let names: BTreeSet<_> = names.filter_map(|one| one["name"].as_str()).collect();
@@ -589,7 +589,7 @@ fn a_scaled_service_of_compose_has_one_address() -> Result<()> {
         ensure!(backends.len() == 3, "{said}");
         Ok(())
     };
-    eventually(SETTLE, || answers(2, "client", "web"))?;
+    eventually(SETTLE_TIMEOUT, || answers(2, "client", "web"))?;
     let pinged = engines.docker(2, &["exec", "client", "ping", "-c1", "web"])?;
     ensure!(pinged.contains(&format!("from {address}")), "{pinged}");
     // The next agent hears the containers' names from the engine, and they stay backends meanwhile.
@@ -693,15 +693,18 @@ fn services_of_a_swarm_reach_each_other() -> Result<()> {
         let run = cluster.agent(node)?.run();
         command::capture(
             engines.command(node, "mkdir")?.args(["-p", "/run/overlay"]),
-            SETTLE,
+            SETTLE_TIMEOUT,
         )?;
         let mut mount = engines.command(node, "mount")?;
-        command::capture(mount.arg("--bind").arg(run).arg("/run/overlay"), SETTLE)?;
+        command::capture(
+            mount.arg("--bind").arg(run).arg("/run/overlay"),
+            SETTLE_TIMEOUT,
+        )?;
         let overlay = cluster.agent(node)?.release().display().to_string();
         for _twice in 0..2 {
             let mut enable = engines.command(node, &overlay)?;
             enable.env("OVERLAY_RUN_DIR", "/run/overlay");
-            let said = command::capture(enable.args(["docker", "enable-swarm"]), SETTLE)?;
+            let said = command::capture(enable.args(["docker", "enable-swarm"]), SETTLE_TIMEOUT)?;
             ensure!(said.trim() == "ovl:latest", "{said}");
         }
     }
@@ -731,14 +734,14 @@ fn services_of_a_swarm_reach_each_other() -> Result<()> {
     ];
     engines.docker(1, &[&service[..], &of_blue].concat())?;
     let task = |node| -> Result<String> {
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             let found = engines.docker(node, &["ps", "-q", "--filter", "name=web."])?;
             ensure!(!found.is_empty(), "{}", engines.log_tail(node)?);
             Ok(found)
         })
     };
     let tasks = [task(1)?, task(2)?];
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let found = engines.docker(2, &["exec", &tasks[1], "nslookup", "tasks.web"])?;
         let addresses: BTreeSet<_> = found
             .split_whitespace()
@@ -752,7 +755,7 @@ fn services_of_a_swarm_reach_each_other() -> Result<()> {
     })?;
     let shown = cluster.json(1, &["service", "inspect", "web"])?;
     let address = shown[0]["addresses"][0].as_str().context("an address")?;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let listed = cluster.overlay(2, &["service", "ls"])?;
         let pinged = engines.docker(2, &["exec", &tasks[1], "ping", "-c1", "web"])?;
         ensure!(
@@ -764,7 +767,7 @@ fn services_of_a_swarm_reach_each_other() -> Result<()> {
     // The network outlives the last container of its service, and goes with `docker network rm`.
     engines.docker(1, &["service", "rm", "web"])?;
     for node in [1, 2] {
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             let left = engines.docker(node, &["ps", "-q"])?;
             ensure!(left.is_empty(), "{left}");
             Ok(())
@@ -776,7 +779,7 @@ fn services_of_a_swarm_reach_each_other() -> Result<()> {
     let (_, said) = engines.docker_refused(1, &["run", "--network=blue", "box", "true"])?;
     ensure!(said.contains("not manually attachable"), "{said}");
     engines.docker(1, &["network", "rm", "blue"])?;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let left = networks()?;
         ensure!(left.trim().is_empty(), "{left}");
         Ok(())
@@ -888,12 +891,14 @@ fn start_at_once(each: usize) -> Result<()> {
         }
         Ok(())
     })?;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         for node in [1, 2] {
             let left = cluster.overlay(node, &["endpoint", "ls", "-q"])?;
             let kept = cluster.overlay(node, &["address", "ls", "-q"])?;
-            let links =
-                command::capture(engines.command(node, "ip")?.args(["-br", "link"]), SETTLE)?;
+            let links = command::capture(
+                engines.command(node, "ip")?.args(["-br", "link"]),
+                SETTLE_TIMEOUT,
+            )?;
             ensure!(
                 left.trim().is_empty() && kept.trim().is_empty(),
                 "{left} {kept}"

@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 use overlay_tests::{
-    cluster::{Cluster, SETTLE, nodes, previous_release},
+    cluster::{Cluster, SETTLE_TIMEOUT, nodes, previous_release},
     lab::{
         Counters, eventually, overlay_binary,
         traffic::{Stream, Trickle, UdpEcho, transfers_while},
@@ -64,7 +64,7 @@ fn rotate(cluster: &Cluster, to: u64) -> Result<()> {
 fn at_rest(cluster: &Cluster, epoch: u64) -> Result<()> {
     // One after the other: an overloaded host does not answer for all in one go.
     for agent in &cluster.agents {
-        eventually(2 * SETTLE, || {
+        eventually(2 * SETTLE_TIMEOUT, || {
             cluster.stable(agent.node, epoch..=epoch)?;
             cluster.good(agent.node)
         })
@@ -77,7 +77,7 @@ fn at_rest(cluster: &Cluster, epoch: u64) -> Result<()> {
 fn lose_leader(cluster: &mut Cluster, leader: u32) -> Result<()> {
     cluster.agent_mut(leader)?.kill()?;
     let other = if leader == 1 { 2 } else { 1 };
-    let next = eventually(SETTLE, || {
+    let next = eventually(SETTLE_TIMEOUT, || {
         let now = cluster.leader(other)?;
         ensure!(now != leader, "node {leader} leads still");
         Ok(now)
@@ -143,7 +143,7 @@ fn a_cluster_without_its_manager_goes_on_under_another_host() -> Result<()> {
     cluster.connect("blue", &encrypted, &["a", "b", "c"])?;
     cluster.overlay(4, &["leave", "--yes"])?;
     for node in 1..=3 {
-        eventually(SETTLE, || cluster.good(node))?;
+        eventually(SETTLE_TIMEOUT, || cluster.good(node))?;
     }
     let file = |name| cluster.lab.directory().join(name).display().to_string();
     let (backup, key) = (file("backup"), file("key"));
@@ -168,7 +168,7 @@ fn a_cluster_without_its_manager_goes_on_under_another_host() -> Result<()> {
     let token = cluster.token(4, "worker")?;
     for node in [2, 3] {
         let before = cluster.json(node, &["endpoint", "ls"])?;
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             let status = cluster.status(node)?;
             ensure!(status["managers"]["quorum"] == false, "{status}");
             Ok(())
@@ -182,7 +182,7 @@ fn a_cluster_without_its_manager_goes_on_under_another_host() -> Result<()> {
     cluster.overlay(4, &["network", "create", "later"])?;
     for node in [2, 3] {
         cluster.sees(node, "later")?;
-        eventually(2 * SETTLE, || cluster.good(node)).with_context(|| cluster.explain())?;
+        eventually(2 * SETTLE_TIMEOUT, || cluster.good(node)).with_context(|| cluster.explain())?;
     }
     cluster.reaches("b", "c", "blue")?;
     stream
@@ -206,7 +206,7 @@ fn hosts_that_get_other_addresses_go_on_with_other_keys() -> Result<()> {
     for (node, address) in [(2, "192.0.2.52"), (1, "192.0.2.51")] {
         let begun = Instant::now();
         cluster.readdress(&[(node, address)])?;
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             let now = cluster.vtep_of(&format!("node-{node}"), 3 - node)?;
             ensure!(now == address, "node {node} is at {now}");
             Ok(())
@@ -308,7 +308,7 @@ fn agents_that_die_in_the_middle_of_a_rotation_lose_nothing() -> Result<()> {
         cluster.agent_mut(node)?.kill()?;
         thread::sleep(Duration::from_secs(1));
         cluster.agent_mut(node)?.start()?;
-        eventually(SETTLE, || cluster.good(node)).with_context(|| cluster.explain())?;
+        eventually(SETTLE_TIMEOUT, || cluster.good(node)).with_context(|| cluster.explain())?;
     }
     // In the middle of one, at a different step each time.
     for (node, after) in [(2, 200), (1, 1500), (2, 4000)] {
@@ -339,7 +339,7 @@ fn a_leader_that_dies_in_the_middle_of_a_rotation_is_followed_by_one_that_ends_i
     let capture = cluster.lab.capture()?;
     // While the epoch is staged, and when it is active.
     for after in [100, 5000] {
-        let leader = eventually(SETTLE, || cluster.leader(1))?;
+        let leader = eventually(SETTLE_TIMEOUT, || cluster.leader(1))?;
         let before = cluster.epoch(leader)?;
         cluster.overlay(leader, &["keys", "rotate"])?;
         thread::sleep(Duration::from_millis(after));
@@ -413,12 +413,12 @@ impl Event {
                 Ok(None)
             }
             Self::LeaderChanged => {
-                let leader = eventually(SETTLE, || cluster.leader(1))?;
+                let leader = eventually(SETTLE_TIMEOUT, || cluster.leader(1))?;
                 lose_leader(cluster, leader)?;
                 Ok(None)
             }
             Self::ManagerLost => {
-                let leader = eventually(SETTLE, || cluster.leader(1))?;
+                let leader = eventually(SETTLE_TIMEOUT, || cluster.leader(1))?;
                 let lost = if leader == 3 { 1 } else { 3 };
                 cluster.agent_mut(lost)?.kill()?;
                 Ok(Some(lost))
@@ -452,7 +452,7 @@ fn step(cluster: &Cluster) -> Result<(u64, String)> {
 
 /// Waits until a rotation is in a step.
 fn reached(cluster: &Cluster, epoch: u64, phases: &[&str]) -> Result<()> {
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let (number, phase) = step(cluster)?;
         ensure!(
             number == epoch && phases.contains(&phase.as_str()),
@@ -584,7 +584,7 @@ fn pairs_come_with_the_first_endpoint_and_go_with_the_last() -> Result<()> {
     }
     cluster.overlay(2, &["endpoint", "detach", "blue", "b"])?;
     for node in [1, 2] {
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             let left = states(&cluster, node)?;
             ensure!(left == 0, "node {node} keeps {left} SAs");
             Ok(())

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use overlay_tests::{
-    cluster::{Cluster, SETTLE, nodes},
+    cluster::{Cluster, SETTLE_TIMEOUT, nodes},
     engines::{Engines, Release},
     lab::eventually,
 };
@@ -21,7 +21,7 @@ fn what_containers_say_is_never_on_the_wire_in_clear() -> Result<()> {
     ]
     .concat();
     engines.docker(1, &create)?;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         engines.docker(2, &["network", "inspect", "blue"]).map(drop)
     })?;
     let capture = cluster.lab.capture()?;
@@ -44,7 +44,7 @@ fn what_containers_say_is_never_on_the_wire_in_clear() -> Result<()> {
         ensure!(said == TEXT, "{said}");
         Ok(())
     };
-    eventually(SETTLE, || fetch("web"))?;
+    eventually(SETTLE_TIMEOUT, || fetch("web"))?;
 
     // The keys change under it, and an agent is away for a moment, and with it the names of other hosts.
     cluster.overlay(1, &["keys", "rotate"])?;
@@ -54,7 +54,7 @@ fn what_containers_say_is_never_on_the_wire_in_clear() -> Result<()> {
     cluster.agent_mut(2)?.kill()?;
     fetch("10.0.9.2")?;
     cluster.agent_mut(2)?.start()?;
-    eventually(SETTLE, || fetch("web"))?;
+    eventually(SETTLE_TIMEOUT, || fetch("web"))?;
 
     // No way out that nobody asked for, neither with the interface nor without.
     let routes = engines.docker(2, &["exec", "db", "ip", "route"])?;
@@ -93,7 +93,7 @@ fn what_containers_say_is_never_on_the_wire_in_clear() -> Result<()> {
         1,
         &[&["network", "create", "-d", "ovl"], &open[..]].concat(),
     )?;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         // One that does not start leaves its name.
         let run = ["run", "--rm", "-d", "--name=out", "--network=open", "box"];
         engines.docker(1, &run).map(drop)

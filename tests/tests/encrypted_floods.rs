@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use etherparse::{SlicedPacket, TransportSlice};
 use overlay_core::cluster::gossip::envelope::EnvelopeHeader;
 use overlay_tests::{
-    cluster::{Cluster, SETTLE, nodes},
+    cluster::{Cluster, SETTLE_TIMEOUT, nodes},
     ensure_invariant,
     hostile::{
         Attacker,
@@ -49,7 +49,7 @@ fn floods_are_counted_and_cost_neither_memory_nor_a_healthy_node() -> Result<()>
     let peer_before = Metrics::of(&cluster, PEER)?;
     let memory_before = cluster.agent(TARGET)?.memory()?;
     // Scrapes are expensive in a guest, and can make a node miss probes before the flood has begun.
-    eventually(SETTLE, || both_are_ready(&cluster))?;
+    eventually(SETTLE_TIMEOUT, || both_are_ready(&cluster))?;
     let sent = thread::scope(|scope| {
         let flood = scope.spawn(|| flooder.flood(Duration::from_secs(seconds)));
         while !flood.is_finished() {
@@ -141,7 +141,7 @@ fn all_are_counted(
     peer_before: &Metrics,
     sent: Packets,
 ) -> Result<()> {
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let now = Metrics::of(cluster, TARGET)?.dropped;
         let counted = Packets {
             esp: now.esp - before.dropped.esp,
@@ -226,7 +226,7 @@ impl Flooder {
             port: SINK_PORT,
             payload: vec![7; 1000],
         };
-        let replayed = eventually(SETTLE, || overhear_gossip(cluster))?;
+        let replayed = eventually(SETTLE_TIMEOUT, || overhear_gossip(cluster))?;
         let header = EnvelopeHeader {
             counter: 1 << 40,
             ..EnvelopeHeader::split(&replayed)?.0

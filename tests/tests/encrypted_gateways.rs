@@ -4,7 +4,7 @@ use std::net::UdpSocket;
 
 use anyhow::{Result, ensure};
 use overlay_tests::{
-    cluster::SETTLE,
+    cluster::SETTLE_TIMEOUT,
     ensure_invariant,
     lab::{
         command, eventually,
@@ -45,7 +45,7 @@ fn hosts_and_owned_subnets_are_never_on_the_wire_in_clear() -> Result<()> {
     // The host's firewall lets ESP in, and still judges what was in it.
     let firewall = "table inet own { chain input { type filter hook input priority 0; tcp dport 80 drop; }; }\n";
     command::feed(host.command("nft").args(["-f", "-"]), firewall)?;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         ensure!(
             host.run("nft", "list table inet own")?
                 .contains("ESP from peers")

@@ -12,7 +12,7 @@ use std::{
 
 use anyhow::{Result, anyhow, ensure};
 use overlay_tests::{
-    cluster::{Cluster, SETTLE},
+    cluster::{Cluster, SETTLE_TIMEOUT},
     engines::power,
     ensure_invariant,
     lab::{Netns, command, eventually, traffic::arrives_from},
@@ -95,7 +95,7 @@ fn nothing_for_containers_leaves_unencrypted_across_a_reboot_of_a_locked_manager
 
     let capture = cluster.lab.capture()?;
     let stop = Arc::new(AtomicBool::new(false));
-    let (stopped, deadline) = (stop.clone(), Instant::now() + 10 * SETTLE);
+    let (stopped, deadline) = (stop.clone(), Instant::now() + 10 * SETTLE_TIMEOUT);
     let sender = cluster.lab.node(1)?.netns.spawn(move || {
         while !stopped.load(Ordering::Relaxed) && Instant::now() < deadline {
             send(TEXT);
@@ -122,7 +122,7 @@ fn nothing_for_containers_leaves_unencrypted_across_a_reboot_of_a_locked_manager
             &unlock_key,
         )?;
         let (host, b) = (&cluster.lab.node(1)?.netns, cluster.lab.netns("b")?);
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             arrives_from(host, "10.0.9.3:80", b, "10.0.9.254")
         })?;
         blocks(&cluster, 1, &ALL)
@@ -139,7 +139,7 @@ fn nothing_for_containers_leaves_unencrypted_across_a_reboot_of_a_locked_manager
 
     // Without the unit, the same capture sees a datagram for every destination.
     reboot(&mut cluster, None)?;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let capture = cluster.lab.capture()?;
         cluster.lab.node(1)?.netns.enter(|| send(TEXT))?;
         let seen = capture.stop()?.frames_with(TEXT);

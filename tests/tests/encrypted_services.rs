@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use overlay_agent::api::{flow::FlowEncryption, overview::Overview, status::NetworkKind};
 use overlay_tests::{
-    cluster::SETTLE,
+    cluster::SETTLE_TIMEOUT,
     lab::{eventually, traffic::Talk},
 };
 
@@ -30,7 +30,7 @@ fn what_is_for_a_service_is_never_on_the_wire_in_clear() -> Result<()> {
 
     // Counted frames take the long way, and are encrypted all the same.
     let _talk = Talk::start(shop.client()?, shop.at(80), 10_000)?;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let told = cluster.agent(2)?.get("/v1/overview?traffic=true")?;
         let overview: Overview = serde_json::from_str(&told)?;
         let traffic = overview.hosts[0]

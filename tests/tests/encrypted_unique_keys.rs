@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
-    cluster::{Cluster, SETTLE, nodes},
+    cluster::{Cluster, SETTLE_TIMEOUT, nodes},
     ensure_invariant,
     lab::eventually,
 };
@@ -52,7 +52,7 @@ fn no_two_sas_share_a_key_across_nodes_directions_lanes_and_epochs() -> Result<(
     cluster.reaches("a", "c", "blue")?;
     let first_epoch = installed(&cluster)?;
     cluster.overlay(1, &["keys", "rotate"])?;
-    let second_epoch = eventually(SETTLE, || {
+    let second_epoch = eventually(SETTLE_TIMEOUT, || {
         let now = installed(&cluster)?;
         let new = now.difference(&first_epoch);
         let pairs: BTreeSet<_> = new.map(|(sa, _)| (&sa.source, &sa.destination)).collect();

@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use overlay_tests::{
-    cluster::{Cluster, SETTLE, nodes, resolve},
+    cluster::{Cluster, SETTLE_TIMEOUT, nodes, resolve},
     lab::{NodeSpec, Spec, eventually},
 };
 use rustix::process::{Pid, Signal, kill_process};
@@ -123,9 +123,9 @@ fn a_container_that_ends_takes_name_and_address_along_and_not_when_its_launcher_
         ensure!(found.len() == count, "web is {found:?}");
         Ok(())
     };
-    eventually(SETTLE, || named(1))?;
+    eventually(SETTLE_TIMEOUT, || named(1))?;
     thread::sleep(Duration::from_secs(5));
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let listed = cluster.json(2, &["endpoint", "ls"])?;
         let all = listed.as_array().context("a list")?;
         let web = all
@@ -142,7 +142,7 @@ fn a_container_that_ends_takes_name_and_address_along_and_not_when_its_launcher_
 
     let begun = Instant::now();
     kill_process(container.inner, Signal::TERM)?;
-    eventually(SETTLE, || named(0))?;
+    eventually(SETTLE_TIMEOUT, || named(0))?;
     println!("its name is gone after {:?}", begun.elapsed());
     // The next one has its name, its address and the name of its device.
     let mut next = launch()?;
@@ -196,13 +196,13 @@ fn what_one_asks_wrongly_costs_the_others_nothing() -> Result<()> {
         "b",
         "--managed",
     ];
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let (_, said) = cluster.refused(2, &managed)?;
         ensure!(said.contains("drained"), "{said}");
         Ok(())
     })?;
     cluster.overlay(1, &["node", "update", "--availability", "active", "node-2"])?;
-    eventually(SETTLE, || cluster.overlay(2, &managed).map(drop))?;
+    eventually(SETTLE_TIMEOUT, || cluster.overlay(2, &managed).map(drop))?;
 
     // This kernel has no IPsec: an encrypted network is closed, and says so.
     cluster.create("blue", &["--opt", "encrypted", "--subnet", "10.9.0.0/24"])?;

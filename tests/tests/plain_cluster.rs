@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
-    cluster::{ASKED_OFTEN, Cluster, LIMIT, SETTLE, name, nodes},
+    cluster::{ASKED_OFTEN, Cluster, LIMIT, SETTLE_TIMEOUT, name, nodes},
     lab::{
         command, eventually,
         traffic::{Stream, UdpEcho},
@@ -62,7 +62,7 @@ fn four_commands_connect_containers_and_give_them_names() -> Result<()> {
         ("c.green", cluster.lab.ip("c", "green")?),
         ("b.red", cluster.lab.ip("b", "red")?),
     ] {
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             let found = overlay_tests::cluster::resolve(cluster.lab.netns("a")?, asked)?;
             ensure!(found == [answer], "{asked} is {found:?}, and not {answer}");
             Ok(())
@@ -70,7 +70,7 @@ fn four_commands_connect_containers_and_give_them_names() -> Result<()> {
     }
 
     cluster.overlay(3, &["endpoint", "detach", "green", "c"])?;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let all = cluster.json(1, &["endpoint", "ls", "--all"])?.to_string();
         ensure!(!all.contains("\"c\""), "{all}");
         Ok(())
@@ -91,7 +91,7 @@ fn an_agent_that_is_killed_stopped_and_replaced_interrupts_nothing() -> Result<(
         // An upgrade in place is the same with another program.
         cluster.agent_mut(node)?.stop()?;
         cluster.agent_mut(node)?.start()?;
-        eventually(SETTLE, || cluster.good(node))?;
+        eventually(SETTLE_TIMEOUT, || cluster.good(node))?;
     }
     // Gossip has caught up, and what the agents before believed is not needed any longer.
     thread::sleep(Duration::from_secs(5));
@@ -108,12 +108,12 @@ fn three_managers_survive_their_leader_and_take_it_back() -> Result<()> {
     connected(&mut cluster, &["a", "d"])?;
     let echo = UdpEcho::start(cluster.lab.netns("d")?, cluster.lab.ip("d", "green")?, 7)?;
     let stream = Stream::start(cluster.lab.netns("a")?, echo.address, 50, 200, TEXT)?;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let status = cluster.status(2)?;
         ensure!(status["managers"]["total"] == 3, "{status}");
         Ok(())
     })?;
-    let leader = eventually(SETTLE, || cluster.leader(2))?;
+    let leader = eventually(SETTLE_TIMEOUT, || cluster.leader(2))?;
     let other = if leader == 2 { 3 } else { 2 };
     cluster.agent_mut(leader)?.kill()?;
     let started = Instant::now();
@@ -137,7 +137,7 @@ fn three_managers_survive_their_leader_and_take_it_back() -> Result<()> {
     cluster.agent_mut(leader)?.kill()?;
     cluster.agent_mut(third)?.kill()?;
     // Before, what is asked may be in the log of a leader, and be decided when the others are back.
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let status = cluster.status(other)?;
         ensure!(status["managers"]["quorum"] == false, "{status}");
         Ok(())
@@ -162,7 +162,7 @@ fn three_managers_survive_their_leader_and_take_it_back() -> Result<()> {
 fn roles_change_and_a_manager_leaves_office() -> Result<()> {
     let cluster = Cluster::up(nodes(&["a", "b", "c"]))?;
     cluster.overlay(1, &["node", "promote", "node-2", "node-3"])?;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let all = cluster.json(3, &["node", "ls"])?;
         let managers = all.as_array().into_iter().flatten();
         let ready = managers.filter(|one| {
@@ -172,12 +172,14 @@ fn roles_change_and_a_manager_leaves_office() -> Result<()> {
         Ok(())
     })?;
     // The first one goes, whoever leads.
-    eventually(SETTLE, || cluster.overlay(2, &["node", "demote", "node-1"]))?;
+    eventually(SETTLE_TIMEOUT, || {
+        cluster.overlay(2, &["node", "demote", "node-1"])
+    })?;
     cluster.overlay(3, &["network", "create", "blue"])?;
     let (status, said) = cluster.refused(1, &["network", "create", "green"])?;
     ensure!(status == 1 && said.contains("manager"), "{status}: {said}");
     let secrets = cluster.agent(1)?.state().join("cluster/manager/store.redb");
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         ensure!(!secrets.exists(), "a worker keeps the managers' state");
         Ok(())
     })?;
@@ -414,7 +416,7 @@ fn an_agent_with_one_endpoint_holds_little() -> Result<()> {
     const BUDGET: u64 = 6800 << 10;
     let mut cluster = Cluster::up(nodes(&["a"]))?;
     connected(&mut cluster, &["a"])?;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let memory = cluster.agent(1)?.memory()?;
         ensure!(
             memory <= BUDGET,
@@ -448,7 +450,7 @@ fn a_storm_of_joins_is_answered() -> Result<()> {
         }
         anyhow::Ok(())
     })?;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         for node in 1..=NODES {
             let status = cluster.status(node)?;
             ensure!(status["nodes"]["ready"] == NODES, "node {node}: {status}");
@@ -503,7 +505,7 @@ fn a_locked_manager_is_unlocked_and_a_backup_is_restored() -> Result<()> {
     );
     let right = unlock(&key)?;
     ensure!(right.status.success(), "{right:?}");
-    eventually(SETTLE, || cluster.token(1, "worker"))?;
+    eventually(SETTLE_TIMEOUT, || cluster.token(1, "worker"))?;
     cluster.overlay(1, &["autolock", "off"])?;
 
     // What comes after the backup is lost with it, and nothing else.
@@ -525,7 +527,7 @@ fn a_locked_manager_is_unlocked_and_a_backup_is_restored() -> Result<()> {
         "{networks}"
     );
     // The worker follows the next incarnation.
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let networks = cluster.json(2, &["network", "ls"])?.to_string();
         ensure!(!networks.contains("late"), "{networks}");
         Ok(())
@@ -559,7 +561,7 @@ fn a_node_that_answers_on_tcp_alone_is_named_with_the_port_to_open() -> Result<(
     }
     let text = "on TCP 7790 but not on UDP 7790";
     for (node, other) in [(1, "node-2"), (2, "node-1")] {
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             let listed = cluster.json(node, &["node", "ls"])?;
             let mut all = listed.as_array().into_iter().flatten();
             let seen = all.find(|one| one["name"] == other);
@@ -602,16 +604,16 @@ fn a_healthy_cluster_reports_nothing() -> Result<()> {
         );
         Ok(())
     };
-    eventually(SETTLE, sampled)?;
+    eventually(SETTLE_TIMEOUT, sampled)?;
     cluster.overlay(3, &["endpoint", "detach", "green", "c"])?;
     cluster.overlay(3, &["leave", "--yes"])?;
     cluster.join(3, 1, "worker")?;
     // What was read again lasts.
-    eventually(SETTLE, sampled)?;
+    eventually(SETTLE_TIMEOUT, sampled)?;
     cluster.attach("b", "green", &[])?;
     cluster.reaches("a", "b", "green")?;
     for node in 1..=3 {
-        eventually(SETTLE, || cluster.good(node))?;
+        eventually(SETTLE_TIMEOUT, || cluster.good(node))?;
         let drops = cluster.status(node)?["drops"].to_string();
         let log = cluster.agent(node)?.log_text();
         for alarm in [
@@ -634,7 +636,7 @@ fn a_healthy_cluster_reports_nothing() -> Result<()> {
         ensure!(lost_route.is_none(), "node {node}: {lost_route:?}");
     }
     for (command, path) in ASKED_OFTEN {
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             let (printed, answered) = (cluster.printed(1, command)?, cluster.json(1, command)?);
             ensure!(
                 printed == answered,

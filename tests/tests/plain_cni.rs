@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::{Result, ensure};
 use overlay_tests::{
-    cluster::{Cluster, LIMIT, SETTLE, resolve},
+    cluster::{Cluster, LIMIT, SETTLE_TIMEOUT, resolve},
     lab::{Netns, command, eventually, overlay_binary, traffic::arrives_from},
 };
 use serde_json::{Value, json};
@@ -184,7 +184,7 @@ fn a_late_agent_and_a_forgetful_runtime_leave_nothing() -> Result<()> {
         &format!("netns delete {}", cluster.lab.netns("c")?.name()),
     )?;
     cluster.has_endpoints(1, &["host-node-1"])?;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         ensure!(
             !cluster
                 .lab

@@ -20,7 +20,7 @@ use overlay_agent::{
 };
 use overlay_ebpf::abi::{CountedFlowKey, map};
 use overlay_tests::{
-    cluster::{Cluster, LIMIT, SETTLE, name, nodes},
+    cluster::{Cluster, LIMIT, SETTLE_TIMEOUT, name, nodes},
     lab::{
         NodeSpec, Spec, WIRE,
         command::{self, Running},
@@ -335,7 +335,9 @@ fn top_and_status_show_all_hosts_from_a_worker() -> Result<()> {
         Ok(())
     })?;
     host.run("tc", &format!("qdisc del dev {WIRE} root"))?;
-    eventually(SETTLE, || cluster.overlay(3, &["status", "--cluster"]))?;
+    eventually(SETTLE_TIMEOUT, || {
+        cluster.overlay(3, &["status", "--cluster"])
+    })?;
 
     cluster.agent_mut(1)?.stop()?;
     cluster.lab.underlay.cut_off(&[2])?;

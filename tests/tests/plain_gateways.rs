@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{Result, ensure};
 use overlay_tests::{
-    cluster::{Cluster, SETTLE},
+    cluster::{Cluster, SETTLE_TIMEOUT},
     ensure_invariant,
     lab::{
         Netns, NodeSpec, Spec, WIRE, command, eventually,
@@ -82,7 +82,7 @@ fn has_no_route(netns: &Netns, to: &str) -> Result<()> {
 #[test]
 fn hosts_and_endpoints_reach_each_other_and_nobody_else_does() -> Result<()> {
     let mut cluster = cluster(&["--opt=gateway"])?;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         has_no_route(&cluster.lab.node(2)?.netns, "10.0.9.2")
     })?;
     attach_both(&mut cluster, &[])?;
@@ -99,7 +99,9 @@ fn hosts_and_endpoints_reach_each_other_and_nobody_else_does() -> Result<()> {
     arrives_from(b, "10.0.9.254:80", host, "10.0.9.3")?;
     ensure!(source_seen(cluster.lab.netns("c")?, "10.0.8.1:80", host).is_err());
     // The kernel is as the record of the data plane says.
-    eventually(SETTLE, || cluster.overlay(1, &["dataplane", "show"]))?;
+    eventually(SETTLE_TIMEOUT, || {
+        cluster.overlay(1, &["dataplane", "show"])
+    })?;
     let events = cluster.overlay(1, &["events", "--filter=type=alarm"])?;
     ensure!(events.trim().is_empty(), "{events}");
 
@@ -180,7 +182,7 @@ fn a_host_that_asks_keeps_its_gateway_and_nothing_stays_of_a_network() -> Result
     })?;
     for node in &cluster.lab.nodes {
         cluster.has_endpoints(node.index, &[])?;
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             let netns = &node.netns;
             let left = netns.ip("link")?
                 + &netns.ip("route show table all")?
@@ -217,7 +219,7 @@ fn the_way_out_leads_to_the_world_and_into_no_network() -> Result<()> {
     world.ip("route add 10.0.9.0/24 via 198.18.1.1")?;
     let vxlan = UdpSink::start(world, 4789, "port1", &[])?;
     a.enter(|| UdpSocket::bind("0.0.0.0:0")?.send_to(&[8; 60], "198.18.1.254:4789"))??;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         ensure!(gets_through(a, "10.0.9.2", world, "198.18.1.254")?);
         Ok(())
     })?;
@@ -277,7 +279,7 @@ fn published_ports_keep_the_source_and_outlive_agent_and_firewalls() -> Result<(
     arrives_from(host, "198.18.1.1:8080", a, "198.18.1.1")?;
     ensure!(source_seen(world, "198.18.1.1:8081", a).is_err());
     for (client, address) in [(host, "127.0.0.1:8081"), (a, "198.18.1.1:8080")] {
-        eventually(SETTLE, || source_seen(client, address, a))?;
+        eventually(SETTLE_TIMEOUT, || source_seen(client, address, a))?;
     }
     ensure_invariant!(
         !gets_through(a, "10.0.9.2", world, "198.18.1.254")?,
@@ -407,10 +409,17 @@ fn an_owner_has_its_subnet_and_no_address_beside_it() -> Result<()> {
         ("fd00:20:0:1::", "fd00:9::3", false),
     ] {
         a.ip(&format!("address add {source} dev lo nodad"))?;
-        eventually(if is_owned { SETTLE } else { Duration::ZERO }, || {
-            ensure!(gets_through(a, source, b, to)? == is_owned, "from {source}");
-            Ok(())
-        })?;
+        eventually(
+            if is_owned {
+                SETTLE_TIMEOUT
+            } else {
+                Duration::ZERO
+            },
+            || {
+                ensure!(gets_through(a, source, b, to)? == is_owned, "from {source}");
+                Ok(())
+            },
+        )?;
     }
     ensure!(cluster.overlay(1, &["status"])?.contains("SpoofedAddress"));
     arrives_from(b, "10.20.0.255:80", a, "10.0.9.3")?;
@@ -426,7 +435,7 @@ fn an_owner_has_its_subnet_and_no_address_beside_it() -> Result<()> {
             .contains("10.20.0.0/24")
     );
     cluster.create("later", &["--subnet=fd00:20::/48"])?;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         ensure!(
             !b.ip("-6 route")?.contains("fd00:20:"),
             "a route into another network"
@@ -434,7 +443,7 @@ fn an_owner_has_its_subnet_and_no_address_beside_it() -> Result<()> {
         Ok(())
     })?;
     cluster.overlay(1, &["endpoint", "detach", "blue", "a"])?;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         ensure!(!b.ip("route")?.contains("10.20."), "the route stays");
         Ok(())
     })?;

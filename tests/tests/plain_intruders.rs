@@ -38,7 +38,7 @@ use overlay_core::{
 use overlay_ebpf::abi::{MacAddr, Vni};
 use overlay_tests::{
     cluster::{
-        Agent, Cluster, SETTLE,
+        Agent, Cluster, SETTLE_TIMEOUT,
         liar::{Liar, Said, gossip},
         nodes,
         stranger::{ask, frame},
@@ -183,8 +183,8 @@ fn garbage() -> Vec<Vec<u8>> {
 
 /// Says something, and waits until the other side ends the connection; whether it said something itself.
 fn say(address: SocketAddr, bytes: &[u8]) -> Result<bool> {
-    let mut stream = TcpStream::connect_timeout(&address, SETTLE)?;
-    stream.set_read_timeout(Some(SETTLE))?;
+    let mut stream = TcpStream::connect_timeout(&address, SETTLE_TIMEOUT)?;
+    stream.set_read_timeout(Some(SETTLE_TIMEOUT))?;
     // It may be ended before everything is said.
     let _partly = stream.write_all(bytes);
     let mut answer = Vec::new();
@@ -279,7 +279,9 @@ fn strangers_get_nothing_and_hold_nobody_up() -> Result<()> {
     let silent: Vec<_> = wire.enter(|| {
         addresses
             .iter()
-            .flat_map(|address| (0..100).map(|_| TcpStream::connect_timeout(address, SETTLE)))
+            .flat_map(|address| {
+                (0..100).map(|_| TcpStream::connect_timeout(address, SETTLE_TIMEOUT))
+            })
             .collect::<Result<_, _>>()
     })??;
     cluster.join(LATE, 1, "worker")?;
@@ -310,7 +312,7 @@ fn strangers_get_nothing_and_hold_nobody_up() -> Result<()> {
         ensure!(sent > 10_000, "the flood has only {sent} datagrams");
     }
     for node in VICTIMS {
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             cluster.good(node)?;
             let status = cluster.status(node)?;
             ensure!(status["nodes"]["ready"] == 3, "{status}");
@@ -326,7 +328,7 @@ fn strangers_get_nothing_and_hold_nobody_up() -> Result<()> {
     bounded(&cluster, &VICTIMS, &held)?;
     // The late node and the network are there, and nothing else is new.
     cluster.overlay(1, &["network", "rm", "--yes", "red"])?;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let after = Believed::of(&cluster, &VICTIMS, Some(LATE))?;
         ensure!(after == before, "{before:?} has become {after:?}");
         Ok(())
@@ -387,8 +389,8 @@ fn pass(mut from: TcpStream, mut to: TcpStream, said: &Overheard, by: usize) -> 
 /// The bytes again, as fast as they go, or one part after the other as a client would that waits for
 /// answers. What the other side answers.
 fn replay(address: SocketAddr, parts: &[&[u8]]) -> Result<Vec<u8>> {
-    let mut stream = TcpStream::connect_timeout(&address, SETTLE)?;
-    stream.set_read_timeout(Some(SETTLE))?;
+    let mut stream = TcpStream::connect_timeout(&address, SETTLE_TIMEOUT)?;
+    stream.set_read_timeout(Some(SETTLE_TIMEOUT))?;
     let mut answer = Vec::new();
     for part in parts {
         if stream.write_all(part).is_err() {
@@ -443,7 +445,7 @@ fn a_join_that_was_overheard_lets_nobody_in() -> Result<()> {
     let token = cluster.token(1, "worker")?;
     // It goes by the address of who listens; a token names the root, and no address.
     cluster.join_with(JOINS, LISTENS, &token)?;
-    eventually(SETTLE, || cluster.good(JOINS))?;
+    eventually(SETTLE_TIMEOUT, || cluster.good(JOINS))?;
     let [said, answered] = said.lock().unwrap_or_else(PoisonError::into_inner).clone();
     let readable = String::from_utf8_lossy(&said);
     ensure!(!readable.contains(&token), "the token is on the wire");
@@ -539,7 +541,7 @@ fn a_member_that_lies_changes_nothing_but_its_own() -> Result<()> {
     let true_record = liar.own(0, endpoint(vni, mac_c, &ips_c, "renamed"))?;
     liar.bring(wire, "node-1", &[true_record])?;
     for node in VICTIMS {
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             let all = cluster
                 .json(node, &["endpoint", "ls", "--all"])?
                 .to_string();
@@ -710,7 +712,7 @@ fn a_member_that_lies_changes_nothing_but_its_own() -> Result<()> {
 
     // Each takes the other for down then, and nothing follows from it.
     for node in VICTIMS {
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             let status = cluster.status(node)?;
             ensure!(status["nodes"]["ready"] == 1, "{status}");
             Ok(())
@@ -723,7 +725,7 @@ fn a_member_that_lies_changes_nothing_but_its_own() -> Result<()> {
     };
     for node in VICTIMS {
         // A record may come before the lease that makes it true.
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             let log = cluster.agent(node)?.log_text();
             for doubted in [mac_b.to_string(), own_mac(0).to_string()] {
                 ensure!(
@@ -752,7 +754,7 @@ fn a_member_that_lies_changes_nothing_but_its_own() -> Result<()> {
     restarted.stop()?;
     restarted.start()?;
     for node in VICTIMS {
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             let status = cluster.status(node)?;
             ensure!(status["nodes"]["ready"] == 2, "{status}");
             Ok(())
@@ -764,7 +766,7 @@ fn a_member_that_lies_changes_nothing_but_its_own() -> Result<()> {
         .lossless()
         .with_context(|| cluster.explain())?;
     cluster.overlay(2, &["endpoint", "detach", "green", "b"])?;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let all = cluster.json(1, &["endpoint", "ls", "--all"])?;
         let has_b = lines(&all, &["name"], None)
             .iter()
@@ -776,7 +778,7 @@ fn a_member_that_lies_changes_nothing_but_its_own() -> Result<()> {
     // Put out, it has nothing left.
     cluster.overlay(1, &["node", "rm", "--force", "--yes", "node-3"])?;
     for node in VICTIMS {
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             let all = cluster
                 .json(node, &["endpoint", "ls", "--all"])?
                 .to_string();
@@ -809,7 +811,7 @@ fn a_release_too_far_away_is_refused_in_words_on_both_sides() -> Result<()> {
     let answer = wire.enter(|| ask(manager, b"overlay-member/9", None, b"hello"))?;
     let refused = answer.map_or_else(|error| format!("{error:#}"), |said| format!("{said:?}"));
     ensure!(refused.contains("NoApplicationProtocol"), "{refused}");
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let log = cluster.agent(1)?.log_text();
         let words = "uses protocol overlay-member/9 and this node uses overlay-member/1";
         ensure!(log.contains(words), "the manager does not say why: {log}");

@@ -5,7 +5,7 @@ use std::{net::UdpSocket, os::unix::process::CommandExt as _, process::Command};
 use anyhow::{Result, ensure};
 use overlay_ebpf::abi::{Direction, DropReason};
 use overlay_tests::{
-    cluster::{Cluster, LIMIT, SETTLE, nodes},
+    cluster::{Cluster, LIMIT, SETTLE_TIMEOUT, nodes},
     ensure_invariant,
     hostile::DropCounts,
     lab::{NodeSpec, Spec, command, eventually, mac_text, traffic::UdpSink},
@@ -32,7 +32,7 @@ fn a_container_cannot_reach_another_network_even_with_its_addresses() -> Result<
             let send = || UdpSocket::bind("0.0.0.0:0")?.send_to(sender.as_bytes(), (address, 9));
             lab.netns(sender)?.enter(send)??;
         }
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             ensure!(!sink.received().is_empty(), "{target} receives nothing");
             let drops = DropCounts::of(lab.node(1)?)?.since(&before);
             drops.at_least(1, DropReason::UnknownDestination, Direction::FromEndpoint)

@@ -17,7 +17,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
-    cluster::{Cluster, SETTLE, name, nodes},
+    cluster::{Cluster, SETTLE_TIMEOUT, name, nodes},
     lab::{command, eventually},
 };
 use serde_json::Value;
@@ -41,7 +41,7 @@ fn listed(cluster: &Cluster, asked: u32, of: u32) -> Result<Value> {
 }
 
 fn has_quorum(cluster: &Cluster, node: u32, expected: bool) -> Result<()> {
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let status = cluster.status(node)?;
         ensure!(status["managers"]["quorum"] == expected, "{status}");
         Ok(())
@@ -54,7 +54,7 @@ fn five_managers_decide_without_two_and_without_three_they_say_that_they_do_not(
     let mut cluster = Cluster::with_managers(nodes(&["a", "b", "c", "d", "e", "f"]), 5)?;
     cluster.connect("green", &["--subnet", "10.7.0.0/16"], &["a", "f"])?;
     let (_echo, stream) = cluster.stream("a", "f", "green")?;
-    let leader = eventually(SETTLE, || cluster.leader(1))?;
+    let leader = eventually(SETTLE_TIMEOUT, || cluster.leader(1))?;
     let others: Vec<u32> = (1..=5).filter(|node| *node != leader).collect();
     let (second, third, asked) = (others[0], others[1], others[2]);
 
@@ -66,7 +66,7 @@ fn five_managers_decide_without_two_and_without_three_they_say_that_they_do_not(
         .overlay(asked, &red)
         .with_context(|| cluster.explain())?;
     cluster.sees(WORKER, "red")?;
-    let next = eventually(SETTLE, || cluster.leader(asked))?;
+    let next = eventually(SETTLE_TIMEOUT, || cluster.leader(asked))?;
     ensure!(
         next != leader && next != second,
         "node {next} leads, which is dead"
@@ -128,13 +128,13 @@ fn a_leader_that_is_cut_off_decides_nothing_and_then_takes_what_the_others_decid
     for node in 1..=WORKER {
         cluster.sees(node, "old")?;
     }
-    let leader = eventually(SETTLE, || cluster.leader(1))?;
+    let leader = eventually(SETTLE_TIMEOUT, || cluster.leader(1))?;
     let majority: Vec<u32> = (1..=3).filter(|node| *node != leader).collect();
     let of = |node: u32| containers[node as usize - 1];
 
     cluster.lab.underlay.cut_off(&[leader])?;
     let (_echo, stream) = cluster.stream(of(majority[0]), of(WORKER), "green")?;
-    let next = eventually(SETTLE, || {
+    let next = eventually(SETTLE_TIMEOUT, || {
         let next = cluster.leader(majority[0])?;
         ensure!(next != leader, "node {next} still leads");
         Ok(next)
@@ -165,7 +165,7 @@ fn a_leader_that_is_cut_off_decides_nothing_and_then_takes_what_the_others_decid
 
     cluster.lab.underlay.heal()?;
     has_quorum(&cluster, leader, true)?;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let leaders: BTreeSet<u32> = (1..=3)
             .map(|node| cluster.leader(node))
             .collect::<Result<_>>()?;
@@ -201,7 +201,7 @@ fn a_node_that_leaves_comes_back_under_its_name() -> Result<()> {
     cluster.overlay(3, &["leave", "--yes"])?;
     let status = cluster.status(3)?;
     ensure!(status["state"] == "no_cluster", "{status}");
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let gone = listed(&cluster, 1, 3)?;
         ensure!(gone["status"] == "left", "{gone}");
         let endpoints = cluster.json(2, &["endpoint", "ls", "--all"])?;
@@ -229,7 +229,7 @@ fn an_evicted_node_is_told_so_and_comes_back_with_a_new_token_alone() -> Result<
     cluster.connect("green", &["--subnet", "10.7.0.0/16"], &["a", "b", "c"])?;
     let old = cluster.token(1, "worker")?;
     let told = |cluster: &Cluster| {
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             let status = cluster.status(3)?;
             let problems = status["problems"].to_string();
             ensure!(
@@ -243,7 +243,7 @@ fn an_evicted_node_is_told_so_and_comes_back_with_a_new_token_alone() -> Result<
 
     cluster.overlay(1, &["node", "rm", "--force", "--yes", "node-3"])?;
     told(&cluster)?;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let peers = cluster.json(2, &["peers"])?.to_string();
         let endpoints = cluster.json(2, &["endpoint", "ls", "--all"])?.to_string();
         ensure!(
@@ -297,14 +297,14 @@ fn an_agent_that_is_killed_before_it_wrote_down_what_it_did_interrupts_nothing()
     fs::remove_file(&record).with_context(|| format!("remove {}", record.display()))?;
     let before = cluster.agent(1)?.log_text().len();
     cluster.agent_mut(1)?.start()?;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let log = cluster.agent(1)?.log_text();
         let looked = log[before..].contains("checked=Complete");
         ensure!(looked, "the agent has not looked at the kernel yet: {log}");
         Ok(())
     })?;
     cluster.agent_mut(2)?.start()?;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let status = cluster.status(1)?;
         ensure!(status["nodes"]["ready"] == 2, "{status}");
         Ok(())
@@ -328,7 +328,7 @@ fn a_reload_takes_over_what_makes_sense_and_nothing_else() -> Result<()> {
         let before = agent.log_text().len();
         fs::write(&file, text)?;
         agent.reload()?;
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             let log = agent.log_text();
             let news = &log[before..];
             let line = news
@@ -348,7 +348,7 @@ fn a_reload_takes_over_what_makes_sense_and_nothing_else() -> Result<()> {
         cluster.sees(1, network)
     };
     let heard = |network: &str| {
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             ensure!(is_told(network)?, "network {network} is not in the log");
             Ok(())
         })
@@ -387,7 +387,7 @@ fn a_reload_takes_over_what_makes_sense_and_nothing_else() -> Result<()> {
     fs::write(&file, &loud)?;
     cluster.agent(1)?.reload()?;
     // Nothing of a reload is in the log at the level of before, so it is waited for through what follows.
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let network = format!("loud-{}", networks(&cluster, 1)?.len());
         created(&network)?;
         ensure!(is_told(&network)?, "network {network} is not in the log");
@@ -439,7 +439,7 @@ impl Notified {
 
     /// Waits until messages after the first `from` have these assignments, in this order; how many came.
     fn heard(&self, from: usize, assignments: &[&str]) -> Result<usize> {
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             let all = self.all();
             let mut wanted = assignments.iter();
             let mut next = wanted.next();
@@ -515,14 +515,14 @@ fn a_manager_whose_log_is_gone_or_older_does_not_vote_until_it_is_taken_out_and_
     let mut cluster = Cluster::with_managers(nodes(&["a", "b", "c"]), 3)?;
     let store = cluster.agent(3)?.state().join("cluster/manager/store.redb");
     let copy = store.with_file_name("copy");
-    let first = eventually(SETTLE, || marked(&cluster, 3))?;
+    let first = eventually(SETTLE_TIMEOUT, || marked(&cluster, 3))?;
     cluster.agent_mut(3)?.stop()?;
     fs::copy(&store, &copy)?;
     cluster.agent_mut(3)?.start()?;
     for network in ["one", "two", "three"] {
         cluster.create(network, &[])?;
     }
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let now = marked(&cluster, 3)?;
         ensure!(now >= first + 3, "{now} after {first}");
         Ok(())
@@ -537,7 +537,7 @@ fn a_manager_whose_log_is_gone_or_older_does_not_vote_until_it_is_taken_out_and_
             fs::rename(&copy, &store)?;
         }
         cluster.agent_mut(3)?.start()?;
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             let status = cluster.status(3)?;
             let problems = status["problems"].to_string();
             let says = problems.contains(why) && problems.contains("overlay node demote");
@@ -546,7 +546,7 @@ fn a_manager_whose_log_is_gone_or_older_does_not_vote_until_it_is_taken_out_and_
         })?;
         cluster.overlay(1, &["node", "demote", "node-3"])?;
         // It forgets its log when it sees that.
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             let status = cluster.status(3)?;
             let troubled = status["problems"].to_string().contains(why);
             ensure!(status["node"]["role"] == "worker" && !troubled, "{status}");
@@ -555,20 +555,20 @@ fn a_manager_whose_log_is_gone_or_older_does_not_vote_until_it_is_taken_out_and_
         cluster.overlay(1, &["node", "promote", "node-3"])?;
         cluster.voters(1, 3)?;
         cluster.voters(3, 3)?;
-        eventually(SETTLE, || marked(&cluster, 3))?;
+        eventually(SETTLE_TIMEOUT, || marked(&cluster, 3))?;
     }
     cluster.settled()?;
 
     // It knows the key of the root, which tokens name.
     let before = cluster.token(1, "worker")?;
     let evict = ["node", "rm", "--force", "--yes", "node-3"];
-    let output = command::run(&mut cluster.command(1, &evict)?, SETTLE)?;
+    let output = command::run(&mut cluster.command(1, &evict)?, SETTLE_TIMEOUT)?;
     ensure!(
         output.stderr.contains("Do not join any hosts before"),
         "{output:?}"
     );
     let root = |token: &str| token.split('-').nth(2).map(str::to_owned);
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let now = cluster.token(1, "worker")?;
         ensure!(
             root(&now) != root(&before),
@@ -593,7 +593,7 @@ impl SmallDisk {
             "tmpfs",
             &path_text,
         ];
-        command::capture(Command::new("mount").args(arguments), SETTLE)?;
+        command::capture(Command::new("mount").args(arguments), SETTLE_TIMEOUT)?;
         Ok(Self(path.to_owned()))
     }
 }
@@ -627,7 +627,7 @@ fn a_manager_that_met_a_full_disk_goes_on_when_there_is_room_again() -> Result<(
         made += 1;
         ensure!(made < 300, "the disk is not full after {made} networks");
     };
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let status = cluster.status(1)?;
         let told = status["problems"].to_string() + &said;
         ensure!(told.contains("No space left"), "{said}: {status}");

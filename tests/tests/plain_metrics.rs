@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
-    cluster::{Cluster, METRICS, SETTLE},
+    cluster::{Cluster, METRICS, SETTLE_TIMEOUT},
     lab::{NodeSpec, Spec, command, eventually},
 };
 use serde_json::{Value, json};
@@ -40,7 +40,7 @@ fn traffic_drops_and_paths_are_scraped_from_an_agent_that_was_told_where() -> Re
     let sent = of_network("sent_packets_total");
     let received = of_network("received_packets_total");
     let to_peer = "overlay_peer_sent_packets_total{peer=\"node-2\"}";
-    let before = eventually(SETTLE, || {
+    let before = eventually(SETTLE_TIMEOUT, || {
         let text = cluster.scrape(1)?;
         value(&text, &sent).and(value(&text, to_peer))?;
         Ok(text)
@@ -56,7 +56,7 @@ fn traffic_drops_and_paths_are_scraped_from_an_agent_that_was_told_where() -> Re
         Ok(())
     };
     let mut text = String::new();
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         text = cluster.scrape(1)?;
         rose(&text, &sent, 4.0)?;
         rose(&text, &received, 4.0)?;
@@ -88,7 +88,7 @@ fn traffic_drops_and_paths_are_scraped_from_an_agent_that_was_told_where() -> Re
     judge("check", "metrics", Some(&text))?;
 
     cluster.overlay(1, &["endpoint", "detach", NETWORK, "c"])?;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let now = cluster.scrape(1)?;
         ensure!(value(&now, &of_network("endpoints"))? == 1.0, "{now}");
         let (then, now) = (value(&text, &sent)?, value(&now, &sent)?);
@@ -111,13 +111,13 @@ fn served_once_the_port_is_free(cluster: &mut Cluster) -> Result<()> {
         let mut texts = problems.map(ToString::to_string);
         Ok(texts.find(|text| text.contains("cannot serve metrics at 127.0.0.1:7791")))
     };
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let said = problem(cluster)?.context("the status does not name the port")?;
         ensure!(said.contains("another program is using the port") && said.contains("`ss -ltnp`"));
         Ok(())
     })?;
     drop(other);
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         cluster.scrape(1)?;
         ensure!(problem(cluster)?.is_none(), "the problem is still named");
         Ok(())

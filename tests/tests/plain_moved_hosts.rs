@@ -4,7 +4,7 @@ use std::{fs, os::unix::fs::PermissionsExt as _, time::Instant};
 
 use anyhow::{Result, ensure};
 use overlay_tests::{
-    cluster::{Cluster, SETTLE, nodes},
+    cluster::{Cluster, SETTLE_TIMEOUT, nodes},
     lab::eventually,
 };
 
@@ -20,7 +20,7 @@ fn a_worker_and_the_only_manager_go_on_at_other_addresses() -> Result<()> {
     for (node, address) in [(2, "192.0.2.52"), (1, "192.0.2.51")] {
         let begun = Instant::now();
         cluster.readdress(&[(node, address)])?;
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             let name = format!("node-{node}");
             ensure!(
                 cluster.vtep_of(&name, 2)? == address,
@@ -46,7 +46,7 @@ fn a_worker_and_the_only_manager_go_on_at_other_addresses() -> Result<()> {
     let (_, said) = cluster.refused(1, &[&node[..], &["192.0.2.99", "self"]].concat())?;
     ensure!(said.contains("192.0.2.1, 192.0.2.51"), "{said}");
     cluster.overlay(1, &[&node[..], &["192.0.2.1", "self"]].concat())?;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         ensure!(
             cluster.vtep_of("node-1", 2)? == "192.0.2.1",
             "{}",
@@ -62,7 +62,7 @@ fn two_hosts_that_exchange_their_addresses_both_come_back() -> Result<()> {
     let cluster = green(&["a", "b", "c"])?;
     let begun = Instant::now();
     cluster.readdress(&[(2, "192.0.2.3"), (3, "192.0.2.2")])?;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let both = [cluster.vtep_of("node-2", 1)?, cluster.vtep_of("node-3", 1)?];
         ensure!(
             both == ["192.0.2.3", "192.0.2.2"],
@@ -83,7 +83,7 @@ fn an_agent_that_starts_before_its_host_has_an_address_takes_its_node_up() -> Re
     cluster.agent_mut(2)?.stop()?;
     cluster.lab.node(2)?.netns.ip("addr flush dev wire0")?;
     cluster.agent_mut(2)?.start()?;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let status = cluster.status(2)?;
         let problem = status["problems"][0]["message"]
             .as_str()
@@ -155,7 +155,7 @@ fn a_clock_that_is_days_wrong_is_named() -> Result<()> {
     cluster.agent_mut(2)?.stop()?;
     cluster.agent_mut(2)?.set_clock(400 * 24 * 3600);
     cluster.agent_mut(2)?.start()?;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let status = cluster.overlay_or_reported(2, &["status"])?;
         ensure!(
             status.contains("set the clock if it is wrong; otherwise the node renews"),

@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
-    cluster::{Cluster, SETTLE, nodes},
+    cluster::{Cluster, SETTLE_TIMEOUT, nodes},
     debian::DebianHost,
     lab::{Netns, eventually},
 };
@@ -46,7 +46,7 @@ fn the_route_is_restored_at_boot(cluster: &mut Cluster, debian: &DebianHost) -> 
         ensure!(routes.trim() == expected, "{routes}");
         Ok(())
     };
-    eventually(SETTLE, || is_installed(cluster))?;
+    eventually(SETTLE_TIMEOUT, || is_installed(cluster))?;
     cluster.agent_mut(2)?.stop()?;
     cluster
         .lab
@@ -149,7 +149,7 @@ fn a_package_carries_traffic_through_its_update_and_leaves_nothing_behind() -> R
     agent.stop()?;
     agent.start()?;
     cluster.settled()?;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         ensure!(cluster.release_of(2, 1)? == THIS, "{}", cluster.explain());
         Ok(())
     })?;

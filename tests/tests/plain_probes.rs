@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
-    cluster::{Cluster, SETTLE, resolve},
+    cluster::{Cluster, SETTLE_TIMEOUT, resolve},
     lab::{NodeSpec, Spec, WIRE, eventually},
 };
 
@@ -59,7 +59,7 @@ fn a_firewall_that_drops_vxlan_is_named_until_it_is_opened() -> Result<()> {
 /// Container `a` soon finds these addresses of `web`, in any order.
 fn finds(cluster: &Cluster, web: &[IpAddr]) -> Result<()> {
     let wanted = BTreeSet::from_iter(web);
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let found = resolve(cluster.lab.netns("a")?, "web")?;
         ensure!(
             BTreeSet::from_iter(&found) == wanted,
@@ -76,7 +76,7 @@ fn datagrams_reach_a_host_with_a_smaller_mtu(cluster: &Cluster) -> Result<()> {
         ping.size(1400).option("-M").option("dont").lossless()
     };
     ensure!(datagrams().is_err(), "the device takes them");
-    eventually(SETTLE, datagrams).with_context(|| cluster.explain())?;
+    eventually(SETTLE_TIMEOUT, datagrams).with_context(|| cluster.explain())?;
     // Nothing is wrong, and nothing differs from what is wanted.
     cluster.overlay(1, &["dataplane", "show"])?;
     cluster.good(1)

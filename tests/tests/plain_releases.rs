@@ -21,7 +21,7 @@ use overlay_core::{
 use overlay_ebpf::abi::{MacAddr, Vni};
 use overlay_tests::{
     cluster::{
-        Cluster, SETTLE,
+        Cluster, SETTLE_TIMEOUT,
         liar::{Liar, bodies, lacking},
         nodes, previous_release,
     },
@@ -40,7 +40,7 @@ fn previous() -> Result<PathBuf> {
 
 /// Waits until every node is at rest in the epoch, has nothing to report, and is known to run its release.
 fn at_rest(cluster: &Cluster, epoch: u64, releases: &[(u32, &str)]) -> Result<()> {
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         for &(node, release) in releases {
             cluster.stable(node, epoch..=epoch)?;
             cluster.good(node)?;
@@ -64,11 +64,11 @@ fn rotate(cluster: &Cluster, node: u32) -> Result<()> {
 
 /// If node 2 leads, lets another manager lead.
 fn take_the_lead_from_node_2(cluster: &mut Cluster) -> Result<()> {
-    if eventually(SETTLE, || cluster.leader(1))? != 2 {
+    if eventually(SETTLE_TIMEOUT, || cluster.leader(1))? != 2 {
         return Ok(());
     }
     cluster.agent_mut(2)?.stop()?;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         ensure!(cluster.leader(1)? != 2, "node 2 leads still");
         Ok(())
     })?;
@@ -104,7 +104,7 @@ fn a_cluster_is_updated_node_by_node_under_traffic() -> Result<()> {
         at_rest(&cluster, epoch, &releases)?;
         // Every node answers a cluster-wide query, whichever release asks.
         for asked in [2, 3] {
-            eventually(SETTLE, || {
+            eventually(SETTLE_TIMEOUT, || {
                 let overview = cluster.printed(asked, &["status", "--cluster"])?;
                 let hosts = overview["hosts"].as_array().into_iter().flatten();
                 let reports = hosts.filter(|host| host["report"].is_object()).count();
@@ -140,7 +140,7 @@ fn a_node_joins_managers_of_the_other_release() -> Result<()> {
         cluster.join(2, 1, "worker")?;
         cluster.connect("green", &[], &["a", "b"])?;
         for (node, other) in [(1, "node-2"), (2, "node-1")] {
-            eventually(SETTLE, || {
+            eventually(SETTLE_TIMEOUT, || {
                 cluster.overlay(node, &["ping", "--count", "1", other])
             })?;
         }
@@ -150,7 +150,7 @@ fn a_node_joins_managers_of_the_other_release() -> Result<()> {
         cluster.overlay(1, &["node", "demote", "node-2"])?;
         cluster.voters(1, 1)?;
         cluster.overlay(2, &["endpoint", "detach", "green", "b"])?;
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             cluster.overlay(2, &["leave", "--yes"])?;
             Ok(())
         })?;
@@ -247,12 +247,12 @@ fn three_generations_of_nodes_are_one_cluster() -> Result<()> {
         if upgrade {
             cluster.agent_mut(3)?.update(overlay_binary()?)?;
         }
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             cluster.good(3)?;
             cluster.reaches("c", "b", "green")?;
             cluster.overlay(3, &describe(text))
         })?;
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             for node in 1..=4 {
                 let found = labelled(&cluster, node, "tier=web")?;
                 ensure!(found == ["a"], "node {node} finds {found:?}");
@@ -286,7 +286,7 @@ fn three_generations_of_nodes_are_one_cluster() -> Result<()> {
         records.push(later.own(counter, RecordContent::Live(RecordBody::Row(row)))?);
     }
     later.bring(wire, "node-1", &records)?;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let found = labelled(&cluster, 2, "tier=db")?;
         ensure!(found == ["d"], "node 2 finds {found:?}");
         let ask = MemberRequest::Sync(lacking(later.id()));
@@ -342,7 +342,7 @@ fn three_generations_of_nodes_are_one_cluster() -> Result<()> {
     // This release writes the row again, and keeps what it does not know.
     cluster.overlay(1, &describe("the other shop"))?;
     for node in [1, 2, 3] {
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             let shown = cluster.json(node, &["network", "inspect", "green"])?;
             ensure!(shown[0]["description"] == "the other shop", "{shown}");
             Ok(())

@@ -13,7 +13,7 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use overlay_ebpf::abi::DropReason;
 use overlay_tests::{
-    cluster::{Cluster, SETTLE, resolve},
+    cluster::{Cluster, SETTLE_TIMEOUT, resolve},
     ensure_invariant,
     lab::{
         Family, Netns, NodeSpec, Spec, WIRE, eventually,
@@ -108,7 +108,7 @@ impl Shop {
 
     /// Waits until new connections go to these and no others.
     fn spreads_over(&self, backends: &[&str]) -> Result<()> {
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             let spread = self.spread(20 * backends.len())?;
             ensure!(
                 spread.keys().eq(backends),
@@ -129,7 +129,7 @@ impl Shop {
 
     /// A UDP client whose datagrams this backend gets.
     fn asker_of(&self, backend: &str) -> Result<Asker> {
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             let asker = Asker::new(self.client()?, 0, self.at(53))?;
             ensure!(asker.ask(b"who")?.backend == backend);
             Ok(asker)
@@ -276,7 +276,7 @@ fn ten_containers_have_one_address_and_each_its_share() -> Result<()> {
         );
     }
     let sessions = shop.sessions()?;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let backends = shop.inspect()?;
         ensure!(
             backends.values().all(|it| count(it, "open") == 1),
@@ -295,7 +295,7 @@ fn ten_containers_have_one_address_and_each_its_share() -> Result<()> {
     shop.cluster.agent(1)?.serve_metrics()?;
     shop.cluster.agent_mut(1)?.stop()?;
     shop.cluster.agent_mut(1)?.start()?;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let metrics = shop.cluster.scrape(1)?;
         let open = r#"overlay_service_open_connections{network="blue",service="web",endpoint="web-7",host="node-2"} 1"#;
         ensure!(metrics.contains(open), "{metrics}");
@@ -313,7 +313,7 @@ fn ten_containers_have_one_address_and_each_its_share() -> Result<()> {
         .try_for_each(|name| shop.detach(name))?;
     ensure!(shop.spread(50)? == together && shop.asker_of(chosen).is_ok());
     shop.detach(chosen)?;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let moved = shop.spread(50)?;
         ensure!(moved.len() == 1 && !moved.contains_key(chosen), "{moved:?}");
         let events = shop
@@ -400,7 +400,7 @@ fn no_client_notices_containers_agents_and_a_drain() -> Result<()> {
         let (over, web) = (over.clone(), shop.at(80));
         move || {
             let begun = Instant::now();
-            while !over.load(Ordering::Relaxed) && begun.elapsed() < 5 * SETTLE {
+            while !over.load(Ordering::Relaxed) && begun.elapsed() < 5 * SETTLE_TIMEOUT {
                 Session::open(web)?.echo(b"new")?;
                 Session::open(alone)?.echo(b"new")?;
                 thread::sleep(Duration::from_millis(20));
@@ -506,7 +506,7 @@ fn a_full_table_refuses_new_connections_by_name_and_breaks_none() -> Result<()> 
     let mut shop = Shop::of(cluster, &[])?;
     let open = || shop.client()?.enter(|| Session::open(shop.at(80)))?;
     let mut sessions = Vec::new();
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         sessions.extend((0..64).filter_map(|_| open().ok()));
         ensure!(sessions.len() == 64, "{} connections", sessions.len());
         Ok(())
@@ -526,7 +526,7 @@ fn a_full_table_refuses_new_connections_by_name_and_breaks_none() -> Result<()> 
     // Entries become free without an agent.
     shop.cluster.agent_mut(1)?.kill()?;
     drop(sessions);
-    eventually(SETTLE, || shop.spread(30)).map(drop)
+    eventually(SETTLE_TIMEOUT, || shop.spread(30)).map(drop)
 }
 
 #[test]
@@ -621,7 +621,9 @@ fn what_is_wrong_or_taken_is_refused_by_name() -> Result<()> {
     fails_with(ErrorKind::ConnectionReset, || {
         sessions["a"].echo(b"after the end")
     })?;
-    eventually(SETTLE, || shop.cluster.attach("b", "blue", &[&named]))?;
+    eventually(SETTLE_TIMEOUT, || {
+        shop.cluster.attach("b", "blue", &[&named])
+    })?;
     let reached = eventually(Duration::from_secs(10), || {
         spread(shop.client()?, shop.at(8080), 1)
     })?;

@@ -14,7 +14,7 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 use overlay_tests::{
-    cluster::{Agent, Cluster, SETTLE, nodes},
+    cluster::{Agent, Cluster, SETTLE_TIMEOUT, nodes},
     lab::{command, eventually, traffic::arrives_from},
 };
 use serde_json::{Value, json};
@@ -120,7 +120,7 @@ impl Stored {
     /// Waits until a command says what it said then; it may say more.
     fn same(&self, name: &str, node: u32, arguments: &[&str]) -> Result<()> {
         let then = self.said(name)?;
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             let now = self.cluster.json(node, arguments)?;
             ensure!(
                 covers(&now, &then),
@@ -133,7 +133,7 @@ impl Stored {
     /// Waits until a node is a member of the cluster that there was, whose managers decide.
     fn is_member(&self, node: u32) -> Result<()> {
         let then = self.said("status")?;
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             let status = self.cluster.status(node)?;
             ensure!(
                 status["state"] == "member"
@@ -246,7 +246,7 @@ fn a_stored_cluster_goes_on(release: &str) -> Result<()> {
     cluster.overlay(2, &["keys", "policy", "--grace", "1s"])?;
     cluster.overlay(2, &["keys", "rotate", "--wait"])?;
     for node in 1..=4 {
-        eventually(SETTLE, || cluster.stable(node, epoch..=epoch))?;
+        eventually(SETTLE_TIMEOUT, || cluster.stable(node, epoch..=epoch))?;
     }
     cluster.connect("later", &[], &["c", "d"])?;
     // Release 0.2 had no reservations.
@@ -261,7 +261,7 @@ fn a_stored_cluster_goes_on(release: &str) -> Result<()> {
     rows_services_and_gateways_still_work(&stored)?;
     let cluster = &stored.cluster;
     // Paths have their metrics from the first probe on.
-    eventually(SETTLE, || names_are_there(cluster))?;
+    eventually(SETTLE_TIMEOUT, || names_are_there(cluster))?;
     // Something has happened by now, of which there are events.
     fields_are_there(cluster)
 }
@@ -276,7 +276,7 @@ fn rows_services_and_gateways_still_work(stored: &Stored) -> Result<()> {
     // Port 80 of the service `web` is forwarded to port 8080 of container a.
     let _backend = a.enter(|| TcpListener::bind("[::]:8080"))??;
     let service = "10.7.7.128:80".parse()?;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         Ok(b.enter(|| TcpStream::connect_timeout(&service, Duration::from_secs(1)))??)
     })
     .context("connect to the stored service")?;

@@ -4,7 +4,7 @@ use std::fs;
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
-    cluster::{Cluster, SETTLE},
+    cluster::{Cluster, SETTLE_TIMEOUT},
     engines::power,
     ensure_invariant,
     lab::{
@@ -68,7 +68,7 @@ fn unreachable(host: &Netns) -> Result<Vec<String>> {
 /// Waits until a node has exactly these routes, both in the kernel and on disk.
 pub fn blocks(cluster: &Cluster, node: u32, subnets: &[&str]) -> Result<()> {
     let file = cluster.agent(node)?.state().join("unreachable-routes");
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let installed = unreachable(&cluster.lab.node(node)?.netns)?;
         ensure!(installed == subnets, "node {node} has {installed:?}");
         let text = fs::read_to_string(&file).unwrap_or_default();
@@ -85,8 +85,12 @@ pub fn blocks(cluster: &Cluster, node: u32, subnets: &[&str]) -> Result<()> {
 /// Routes the subnets of container `a` through a node's gateway, as its administrator would.
 pub fn route_owned_subnets(cluster: &Cluster, node: u32) -> Result<()> {
     let host = &cluster.lab.node(node)?.netns;
-    eventually(SETTLE, || host.ip("route add 10.20.0.0/24 via 10.0.9.2"))?;
-    eventually(SETTLE, || host.ip("route add fd00:20::/64 via fd00:9::2"))?;
+    eventually(SETTLE_TIMEOUT, || {
+        host.ip("route add 10.20.0.0/24 via 10.0.9.2")
+    })?;
+    eventually(SETTLE_TIMEOUT, || {
+        host.ip("route add fd00:20::/64 via fd00:9::2")
+    })?;
     blocks(cluster, node, &ALL)
 }
 
@@ -124,7 +128,7 @@ fn a_route_to_an_owned_subnet_stays_blocked_after_its_gateway_and_its_owner() ->
     let alarms = cluster.overlay(2, &["events", "--filter=type=alarm"])?;
     ensure!(alarms.trim().is_empty(), "{alarms}");
 
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         cluster.overlay(1, &["network", "rm", "--yes", "blue"])
     })?;
     blocks(&cluster, 2, &[])
@@ -136,7 +140,7 @@ fn routes_outlast_an_eviction_and_are_removed_by_leave_and_by_clear() -> Result<
     attach_both(&mut cluster, &[])?;
     cluster.overlay(1, &["node", "rm", "--force", "--yes", "node-2"])?;
     let host = &cluster.lab.node(2)?.netns;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         ensure!(
             !host.ip("link")?.contains("ovlg"),
             "the gateway is still there"
@@ -185,14 +189,14 @@ fn restored_routes_survive_a_damaged_line_and_the_start_of_systemd_networkd() ->
     let networkd = Running::spawn(networkd.args(["--mount", "sh", "-ec", script]))?;
     // Without udev, networkd configures the links that it finds at its start before it has read the routes.
     let state = format!("/proc/{}/root/run/systemd/netif/state", networkd.pid());
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let name = fs::read_to_string(format!("/proc/{}/comm", networkd.pid()))?;
         ensure!(name.starts_with("systemd-network"), "{name}");
         Ok(fs::metadata(&state)?)
     })?;
     host.ip("link add lan up type veth peer name lan-peer")?;
     host.ip("link set lan-peer up")?;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         ensure!(host.ip("address show lan")?.contains("203.0.113.1"));
         let routes = unreachable(host)?;
         ensure!(routes == NETWORK, "{routes:?}");

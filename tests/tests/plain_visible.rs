@@ -11,7 +11,7 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use overlay_ebpf::abi::DropReason;
 use overlay_tests::{
-    cluster::{Cluster, SETTLE, nodes},
+    cluster::{Cluster, SETTLE_TIMEOUT, nodes},
     lab::{
         command::{QUICK, Running},
         eventually,
@@ -64,7 +64,7 @@ fn drops_are_events_with_names_and_following_outlives_the_agent() -> Result<()> 
         Ok(events)
     };
     ask_for_nobody(&cluster)?;
-    let before = eventually(SETTLE, || told(1))?;
+    let before = eventually(SETTLE_TIMEOUT, || told(1))?;
     let event = &before[0];
     let attributes = &event["attributes"];
     ensure!(
@@ -84,7 +84,7 @@ fn drops_are_events_with_names_and_following_outlives_the_agent() -> Result<()> 
     let agent = cluster.agent_mut(1)?;
     agent.kill()?;
     agent.start()?;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         ask_for_nobody(&cluster)?;
         told(before.len() + 1).map(drop)
     })?;
@@ -119,14 +119,14 @@ fn a_capture_has_what_containers_send_and_get_and_why_something_was_dropped() ->
     let out = file.to_str().context("a path")?;
     let mut capture =
         Running::spawn(&mut cluster.command(1, &["capture", "green", "--out", out])?)?;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         ensure!(file.exists(), "the capture has not begun");
         Ok(())
     })?;
     let mode = fs::metadata(&file)?.permissions().mode();
     ensure!(mode & 0o7777 == 0o600, "{mode:o}");
     let payload = [0x5a; 16];
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let mut ping = cluster.lab.netns("a")?.command("ping");
         let address = cluster.lab.ip("b", "green")?.to_string();
         let answered = ping.args(["-c1", "-W1", "-p5a", &address]).output()?;
@@ -175,8 +175,8 @@ fn a_capture_has_what_containers_send_and_get_and_why_something_was_dropped() ->
         "{status}: {why}"
     );
     let counted = Running::spawn(&mut cluster.command(1, &["capture", "green", "-c1", "-o-"])?)?;
-    eventually(SETTLE, || ask_for_nobody(&cluster))?;
-    let counted = counted.wait(SETTLE)?;
+    eventually(SETTLE_TIMEOUT, || ask_for_nobody(&cluster))?;
+    let counted = counted.wait(SETTLE_TIMEOUT)?;
     ensure!(
         counted.stderr.starts_with("overlay: captured 1 packet in"),
         "{}",

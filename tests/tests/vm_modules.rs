@@ -5,7 +5,7 @@ use std::{fs, os::unix::fs::PermissionsExt as _, process::Command, time::Duratio
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
-    cluster::{Cluster, SETTLE},
+    cluster::{Cluster, SETTLE_TIMEOUT},
     hostile::{Siege, damage, stays_encrypted},
     lab::{Applied, Family, NodeSpec, Spec, command, eventually, in_test_vm, overlay_binary},
 };
@@ -192,7 +192,7 @@ fn start_pod() -> Result<command::Running> {
     let mut command = Command::new("unshare");
     command.args(["--mount", "--propagation=slave", "sh", "-c", script]);
     let pod = command::Running::spawn(&mut command)?;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let program = fs::read_to_string(format!("/proc/{}/comm", pod.pid()))?;
         ensure!(program.trim() == "sleep", "the pod runs {program}");
         Ok(())
@@ -226,7 +226,7 @@ fn pod_loads_esp_only_for_an_encrypted_network_and_only_if_the_host_allows_it() 
     cluster.create("secret", &options)?;
     cluster.attach("b", "secret", &[])?;
     for command in ["status", "doctor"] {
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             let output = cluster.overlay_or_reported(1, &[command])?;
             ensure!(output.contains(&reason), "{output}");
             Ok(())

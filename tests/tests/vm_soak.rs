@@ -16,7 +16,7 @@ use std::{
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use overlay_tests::{
-    cluster::{Cluster, KernelObjects, SETTLE},
+    cluster::{Cluster, KernelObjects, SETTLE_TIMEOUT},
     ensure_invariant,
     lab::{
         Netns, NodeSpec, Spec, eventually,
@@ -79,7 +79,7 @@ fn report(line: &str) {
 
 /// Waits for a condition that takes many seconds to hold.
 fn poll(condition: impl Fn() -> Result<()>) -> Result<()> {
-    eventually(2 * SETTLE, || {
+    eventually(2 * SETTLE_TIMEOUT, || {
         condition().inspect_err(|_| thread::sleep(POLL_INTERVAL))
     })
 }
@@ -334,7 +334,7 @@ struct Client {
 impl Client {
     fn start(netns: &Netns, service: SocketAddr) -> Result<Self> {
         let mut lasting: Vec<Session> = Vec::new();
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             let session = netns.enter(|| Session::open(service))??;
             if lasting.iter().all(|it| it.greeting != session.greeting) {
                 lasting.push(session);

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
-use super::{Cluster, LIMIT, SETTLE, name};
+use super::{Cluster, LIMIT, SETTLE_TIMEOUT, name};
 use crate::lab::{command, eventually};
 
 /// How soon an operator hears of a blocked path, on a busy machine: the probes themselves take less than half a minute.
@@ -64,7 +64,7 @@ impl Cluster {
             }
             Ok(())
         };
-        eventually(SETTLE, open).with_context(|| self.explain())?;
+        eventually(SETTLE_TIMEOUT, open).with_context(|| self.explain())?;
         let pinged = self.json(1, &["ping", "--count", "2", "node-2"])?;
         ensure!(pinged["paths"][0]["answered"] == 2, "{pinged}");
 
@@ -80,7 +80,7 @@ impl Cluster {
             said.stderr
         );
         for node in [1, 2] {
-            eventually(SETTLE, || {
+            eventually(SETTLE_TIMEOUT, || {
                 let status = self.status(node)?;
                 let problems = status["problems"].to_string();
                 ensure!(problems.contains(protocol), "node {node}: {status}");
@@ -95,6 +95,6 @@ impl Cluster {
         meanwhile()?;
 
         self.unblock()?;
-        eventually(SETTLE, open).with_context(|| self.explain())
+        eventually(SETTLE_TIMEOUT, open).with_context(|| self.explain())
     }
 }

@@ -43,7 +43,7 @@ use crate::lab::{
 /// How long a command may take, on an emulated machine that has other work.
 pub const LIMIT: Duration = Duration::from_secs(180);
 /// For agents to hear of each other, and for SAs to be made.
-pub const SETTLE: Duration = Duration::from_secs(120);
+pub const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Commands that print an answer of the API as it is, and where the agent gives it. A program takes a tenth of a second
 /// to start in user-mode Linux.
@@ -250,7 +250,7 @@ impl Cluster {
     /// Makes a network on a node as soon as the managers decide again. A try whose answer was lost may have made it.
     pub fn create_soon(&self, node: u32, network: &str, more: &[&str]) -> Result<()> {
         let arguments = [&["network", "create"], more, &[network]].concat();
-        eventually(SETTLE, || match self.overlay(node, &arguments) {
+        eventually(SETTLE_TIMEOUT, || match self.overlay(node, &arguments) {
             Ok(_) => Ok(()),
             Err(error) => self.knows(node, network).map_err(|_| error),
         })
@@ -320,7 +320,7 @@ impl Cluster {
 
     /// Waits until a node has these endpoints and no others.
     pub fn has_endpoints(&self, node: u32, names: &[&str]) -> Result<()> {
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             let found = self.endpoint_names(node)?;
             ensure!(found == names, "node {node} has {found:?}");
             Ok(())
@@ -354,7 +354,7 @@ impl Cluster {
 
     /// Waits until so many managers have a vote, as a manager sees them.
     pub fn voters(&self, asked: u32, count: u32) -> Result<()> {
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             let status = self.status(asked)?;
             ensure!(status["managers"]["voters"] == count, "{status}");
             Ok(())
@@ -363,7 +363,7 @@ impl Cluster {
 
     /// Waits until a node knows a network.
     pub fn sees(&self, node: u32, network: &str) -> Result<()> {
-        eventually(SETTLE, || self.knows(node, network))
+        eventually(SETTLE_TIMEOUT, || self.knows(node, network))
     }
 
     fn knows(&self, node: u32, network: &str) -> Result<()> {
@@ -380,7 +380,7 @@ impl Cluster {
     pub fn settled(&self) -> Result<()> {
         for agent in &self.agents {
             if agent.is_running() {
-                eventually(SETTLE, || self.good(agent.node))?;
+                eventually(SETTLE_TIMEOUT, || self.good(agent.node))?;
             }
         }
         Ok(())
@@ -426,7 +426,7 @@ impl Cluster {
 
     /// Waits until pings of a container reach another: gossip has told of both.
     pub fn reaches(&self, from: &str, to: &str, network: &str) -> Result<()> {
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             let ping = self.lab.ping(from, to, network)?.count(1).run()?;
             ensure!(ping.received > 0, "{from} does not reach {to} in {network}");
             Ok(())

@@ -16,7 +16,7 @@ use anyhow::{Context as _, Result, ensure};
 
 use self::{report::Report, timeline::Timeline};
 use crate::{
-    cluster::{Cluster, SETTLE, nodes},
+    cluster::{Cluster, SETTLE_TIMEOUT, nodes},
     lab::{
         Counters, eventually,
         traffic::{Iperf, Stream, StreamResult, Trickle, UdpEcho, transfer},
@@ -53,7 +53,7 @@ pub fn run(keep: bool, without_ipsec: bool) -> Result<bool> {
         for node in 1..=3 {
             report.check_result(
                 &format!("node {node} is healthy and has keys for all peers"),
-                eventually(SETTLE, || cluster.good(node)),
+                eventually(SETTLE_TIMEOUT, || cluster.good(node)),
             );
         }
         pings(&cluster, &mut report, &networks)?;
@@ -117,7 +117,7 @@ fn make(cluster: &mut Cluster, report: &mut Report) -> Result<()> {
     report.say(&cluster.overlay(1, &["node", "ls"])?);
     report.command(1, "overlay network ls");
     report.say(&cluster.overlay(1, &["network", "ls"])?);
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let all = cluster.json(1, &["endpoint", "ls", "--all"])?;
         let known = all.as_array().map_or(0, Vec::len);
         ensure!(known == 6, "node 1 lists only {known} of 6 endpoints");
@@ -388,7 +388,7 @@ fn eviction(cluster: &mut Cluster, report: &mut Report) -> Result<()> {
     let (cut, traffic) = under_traffic(cluster, || {
         let started = Instant::now();
         cluster.overlay(1, &["node", "rm", "--force", "--yes", "node-3"])?;
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             for to in ["a", "b"] {
                 let ping = cluster.lab.ping("c", to, "blue")?.count(1).run()?;
                 ensure!(
@@ -399,7 +399,7 @@ fn eviction(cluster: &mut Cluster, report: &mut Report) -> Result<()> {
             Ok(())
         })?;
         let cut = started.elapsed();
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             for node in [1, 2] {
                 cluster.stable(node, before + 1..)?;
             }
@@ -428,7 +428,7 @@ fn eviction(cluster: &mut Cluster, report: &mut Report) -> Result<()> {
     report.say(&cluster.overlay(1, &["node", "ls"])?);
     report.say("The demo restarts the agent on node 3.");
     cluster.agent_mut(3)?.start()?;
-    let refused = eventually(SETTLE, || {
+    let refused = eventually(SETTLE_TIMEOUT, || {
         let status = cluster.status(3)?;
         ensure!(status["state"] == "evicted", "{status}");
         Ok(())
@@ -440,7 +440,7 @@ fn eviction(cluster: &mut Cluster, report: &mut Report) -> Result<()> {
         "",
     );
     for node in [1, 2] {
-        let forgotten = eventually(SETTLE, || {
+        let forgotten = eventually(SETTLE_TIMEOUT, || {
             cluster.good(node)?;
             let peers = cluster.json(node, &["peers"])?.to_string();
             ensure!(!peers.contains("node-3"), "{peers}");

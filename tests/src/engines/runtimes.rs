@@ -10,7 +10,7 @@ use super::{
     host::{self, Process},
 };
 use crate::{
-    cluster::{Cluster, LIMIT, SETTLE},
+    cluster::{Cluster, LIMIT, SETTLE_TIMEOUT},
     lab::{command, eventually},
 };
 
@@ -98,7 +98,7 @@ impl Engines {
             _containerd: containerd,
         };
         // Else it would ask a registry.
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             ensure!(
                 pods.call("ImageService/ListImages", &[])?
                     .contains("box:latest"),

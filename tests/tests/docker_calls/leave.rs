@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use overlay_agent::kernel::endpoint_link;
 use overlay_core::dataplane::{desired::NetnsRef, endpoint_name};
 use overlay_tests::{
-    cluster::SETTLE,
+    cluster::SETTLE_TIMEOUT,
     lab::{Netns, eventually},
 };
 use serde_json::{Value, json};
@@ -31,7 +31,7 @@ impl Container {
             "NetworkDriver.CreateNetwork",
             r#"{"NetworkID":"0a","Options":{},"IPv4Data":[{"AddressSpace":"ovl","Pool":"10.0.9.0/24","Gateway":"10.0.9.1/24"}],"IPv6Data":[]}"#,
         )?;
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             let networks = host.cluster.overlay(1, &["network", "ls", "-q"])?;
             ensure!(networks.contains("net-0a"), "{networks}");
             Ok(())
@@ -102,7 +102,7 @@ fn the_agent_releases_an_interface_before_it_answers_leave() -> Result<()> {
     for round in 0..10 {
         container.join()?;
         container.set(container.inside()?, "up")?;
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             ensure!(container.is_managed()?, "round {round}: not taken over");
             Ok(())
         })?;

@@ -24,7 +24,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
-    cluster::{Cluster, SETTLE, nodes},
+    cluster::{Cluster, SETTLE_TIMEOUT, nodes},
     http,
     lab::eventually,
 };
@@ -80,7 +80,7 @@ impl Host {
         )?;
         agent.start()?;
         let driver = directory.join("plugins/ovl.sock");
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             ensure!(driver.exists());
             Ok(())
         })?;
@@ -128,7 +128,7 @@ impl Host {
                 self.call(&ends, content)?;
             }
         }
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             let left = self.cluster.overlay(1, &["endpoint", "ls", "-q"])?;
             ensure!(left.trim().is_empty(), "endpoints are left: {left}");
             Ok(())
@@ -276,7 +276,7 @@ fn an_address_that_somebody_has_is_not_given_though_the_engine_releases_it() -> 
         "NetworkDriver.CreateNetwork",
         r#"{"NetworkID":"0a","Options":{},"IPv4Data":[{"AddressSpace":"ovl","Pool":"10.0.9.0/24","Gateway":"10.0.9.1/24"}],"IPv6Data":[]}"#,
     )?;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let networks = host.cluster.overlay(1, &["network", "ls", "-q"])?;
         ensure!(networks.contains("net-0a"), "{networks}");
         Ok(())

@@ -95,7 +95,7 @@ impl<'a> FakeNodes<'a> {
     pub fn advance_epoch(&mut self) -> Result<Vec<Vec<u8>>> {
         let known = self.relay_node()?.ephemerals.last().map(|last| last.epoch);
         let mut next = None;
-        crate::lab::eventually(cluster::SETTLE, || {
+        crate::lab::eventually(cluster::SETTLE_TIMEOUT, || {
             let live = self.fetch_ephemeral_keys(1)?;
             next = live
                 .last()

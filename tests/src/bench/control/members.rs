@@ -75,7 +75,7 @@ pub fn measure(count: u32, encrypted: bool, pods: bool) -> Result<()> {
     let records = fake_nodes.records()?;
     for node in AGENT_NODES {
         fake_nodes.push_records(node, &records)?;
-        eventually(crate::cluster::SETTLE, || {
+        eventually(crate::cluster::SETTLE_TIMEOUT, || {
             let endpoints = cluster.status(node)?["endpoints"].clone();
             let known = endpoints["remote"].as_u64().unwrap_or_default();
             ensure!(known >= bench.endpoints as u64, "{endpoints}");
@@ -231,7 +231,7 @@ impl Bench {
         let inbound = RotationSettings::default().inbound_lanes(self.count as usize + 1);
         let expected = self.count * u32::from(inbound + LANES) * epochs;
         for node in AGENT_NODES {
-            eventually(crate::cluster::SETTLE, || {
+            eventually(crate::cluster::SETTLE_TIMEOUT, || {
                 let installed = sa_count(cluster, node)?;
                 ensure!(
                     installed >= expected,
