@@ -47,7 +47,7 @@ impl DebianHost {
     /// which stays as it is; `packages` is that of the packages.
     pub fn boot(cluster: &mut Cluster, node: u32, root: &Path, packages: &Path) -> Result<Self> {
         let netns = &cluster.lab.node(node)?.netns;
-        let host = Host::new(netns.name(), &cluster::name(node), netns)?;
+        let host = Host::new(netns.name(), &cluster::node_name(node), netns)?;
         let disk = cluster.lab.directory().join(format!("debian{node}"));
         fs::create_dir(&disk).with_context(|| format!("create {}", disk.display()))?;
         host.enter(|| change_root(&disk, root, packages))

@@ -231,7 +231,8 @@ fn what_cannot_be_is_refused_before_a_container_runs() -> Result<()> {
         said.contains("choose an address in 10.0.9.128/25"),
         "{said}"
     );
-    let (_, kept) = cluster.refused(1, &["address", "reserve", "--ip", "10.0.9.5", "blue"])?;
+    let (_, kept) =
+        cluster.expect_failure(1, &["address", "reserve", "--ip", "10.0.9.5", "blue"])?;
     ensure!(
         kept.contains("choose an address in 10.0.9.128/25"),
         "{kept}"

@@ -36,7 +36,7 @@ fn connected(mut cluster: Cluster, containers: &[&str]) -> Result<Cluster> {
     cluster.overlay(1, &["keys", "policy", "--grace", "3s"])?;
     let encrypted = ["--opt", "encrypted", "--subnet", "10.0.9.0/24"];
     cluster.connect("blue", &encrypted, containers)?;
-    cluster.settled()?;
+    cluster.wait_until_healthy()?;
     Ok(cluster)
 }
 
@@ -65,7 +65,7 @@ fn at_rest(cluster: &Cluster, epoch: u64) -> Result<()> {
     // One after the other: an overloaded host does not answer for all in one go.
     for agent in &cluster.agents {
         eventually(2 * SETTLE_TIMEOUT, || {
-            cluster.stable(agent.node, epoch..=epoch)?;
+            cluster.check_stable_epoch(agent.node, epoch..=epoch)?;
             cluster.good(agent.node)
         })
         .with_context(|| cluster.explain())?;
@@ -154,11 +154,11 @@ fn a_cluster_without_its_manager_goes_on_under_another_host() -> Result<()> {
         &["--advertise", "192.0.2.4", "--name", "node-1"],
     ]
     .concat();
-    let (_, said) = cluster.refused(4, &restore)?;
+    let (_, said) = cluster.expect_failure(4, &restore)?;
     ensure!(said.contains("node-1 at 192.0.2.1"), "{said}");
 
     let capture = cluster.lab.capture()?;
-    let (_echo, stream) = cluster.stream("b", "c", "blue")?;
+    let (_echo, stream) = cluster.start_stream("b", "c", "blue")?;
     cluster.agent_mut(1)?.kill()?;
     let said = cluster.overlay(4, &restore)?;
     ensure!(
@@ -181,7 +181,7 @@ fn a_cluster_without_its_manager_goes_on_under_another_host() -> Result<()> {
     }
     cluster.overlay(4, &["network", "create", "later"])?;
     for node in [2, 3] {
-        cluster.sees(node, "later")?;
+        cluster.wait_for_network(node, "later")?;
         eventually(2 * SETTLE_TIMEOUT, || cluster.good(node)).with_context(|| cluster.explain())?;
     }
     cluster.reaches("b", "c", "blue")?;
@@ -202,7 +202,7 @@ fn a_firewall_that_drops_esp_is_named_until_it_is_opened() -> Result<()> {
 fn hosts_that_get_other_addresses_go_on_with_other_keys() -> Result<()> {
     let cluster = cluster(&["a", "b"])?;
     let capture = cluster.lab.capture()?;
-    let (_echo, stream) = cluster.stream("a", "b", "blue")?;
+    let (_echo, stream) = cluster.start_stream("a", "b", "blue")?;
     for (node, address) in [(2, "192.0.2.52"), (1, "192.0.2.51")] {
         let begun = Instant::now();
         cluster.readdress(&[(node, address)])?;
@@ -215,7 +215,9 @@ fn hosts_that_get_other_addresses_go_on_with_other_keys() -> Result<()> {
         cluster.reaches("a", "b", "blue")?;
         println!("node {node} goes on after {:?}", begun.elapsed());
     }
-    cluster.settled().with_context(|| cluster.explain())?;
+    cluster
+        .wait_until_healthy()
+        .with_context(|| cluster.explain())?;
     stream.stop()?;
     let wire = capture.stop()?;
     sealed(&wire)?;

@@ -42,7 +42,7 @@ fn floods_are_counted_and_cost_neither_memory_nor_a_healthy_node() -> Result<()>
     let cluster = cluster()?;
     let flooder = Flooder::new(&cluster)?;
     let sink = UdpSink::start(cluster.lab.netns("a")?, SINK_PORT, "eth0", &[])?;
-    let (_echo, stream) = cluster.stream("b", "a", "blue")?;
+    let (_echo, stream) = cluster.start_stream("b", "a", "blue")?;
 
     // The order of the four scrapes makes the target's interval contain the peer's.
     let before = Metrics::of(&cluster, TARGET)?;
@@ -114,7 +114,7 @@ fn cluster() -> Result<Cluster> {
     cluster.join(PEER, TARGET, "worker")?;
     let options = ["--opt=encrypted", "--subnet=10.0.9.0/24"];
     cluster.connect("blue", &options, &["a", "b"])?;
-    cluster.settled()?;
+    cluster.wait_until_healthy()?;
     // The target has no route to the made-up sources, so reverse path filtering would drop their packets first.
     let target = &cluster.lab.node(TARGET)?.netns;
     for device in ["all", WIRE] {

@@ -43,7 +43,7 @@ fn a_default_network_takes_250_containers_of_twenty_nodes_and_the_last_go_anywhe
     let cluster = Cluster::up(spec)?;
     cluster.create("full", &[])?;
     for node in 1..=20 {
-        cluster.sees(node, "full")?;
+        cluster.wait_for_network(node, "full")?;
     }
     let begun = Instant::now();
     thread::scope(|scope| {
@@ -74,7 +74,7 @@ fn a_default_network_takes_250_containers_of_twenty_nodes_and_the_last_go_anywhe
     let one_more = [
         "endpoint", "attach", "full", "--netns", &netns, "--name", &late,
     ];
-    let (_, said) = cluster.refused(2, &one_more)?;
+    let (_, said) = cluster.expect_failure(2, &one_more)?;
     ensure!(said.contains("no address is free"), "{said}");
     // One that ends on another node makes room here, within seconds.
     cluster.overlay(3, &["endpoint", "detach", "full", &container(3, 0)])?;
@@ -174,11 +174,11 @@ fn what_one_asks_wrongly_costs_the_others_nothing() -> Result<()> {
         ("a/b", "is not a valid interface name"),
         ("much-too-long-a-name", "is not a valid interface name"),
     ] {
-        let (_, said) = cluster.refused(1, &attach("green", bad))?;
+        let (_, said) = cluster.expect_failure(1, &attach("green", bad))?;
         ensure!(said.contains(why), "{bad}: {said}");
     }
     cluster.overlay(1, &attach("green", "eth0"))?;
-    let (_, said) = cluster.refused(1, &attach("red", "eth0"))?;
+    let (_, said) = cluster.expect_failure(1, &attach("red", "eth0"))?;
     ensure!(said.contains("both use the interface name eth0"), "{said}");
     cluster.overlay(1, &attach("red", "eth1"))?;
     cluster.good(1)?;
@@ -197,7 +197,7 @@ fn what_one_asks_wrongly_costs_the_others_nothing() -> Result<()> {
         "--managed",
     ];
     eventually(SETTLE_TIMEOUT, || {
-        let (_, said) = cluster.refused(2, &managed)?;
+        let (_, said) = cluster.expect_failure(2, &managed)?;
         ensure!(said.contains("drained"), "{said}");
         Ok(())
     })?;
@@ -207,7 +207,7 @@ fn what_one_asks_wrongly_costs_the_others_nothing() -> Result<()> {
     // This kernel has no IPsec: an encrypted network is closed, and says so.
     cluster.create("blue", &["--opt", "encrypted", "--subnet", "10.9.0.0/24"])?;
     let status = cluster.overlay_or_reported(1, &["doctor"])?;
-    let (code, said) = match cluster.refused(1, &attach("blue", "eth2")) {
+    let (code, said) = match cluster.expect_failure(1, &attach("blue", "eth2")) {
         Ok(refused) => refused,
         Err(_) if !status.contains("ESP") => return Ok(()),
         Err(error) => return Err(error),
@@ -245,7 +245,7 @@ fn networks_that_are_made_at_once_each_get_a_subnet_and_no_two_names_are_alike()
         listed.as_array().is_some_and(|all| all.len() == 30),
         "{listed}"
     );
-    let (_, said) = cluster.refused(3, &["network", "create", "NET-7"])?;
+    let (_, said) = cluster.expect_failure(3, &["network", "create", "NET-7"])?;
     ensure!(said.contains("network net-7 already exists"), "{said}");
     Ok(())
 }

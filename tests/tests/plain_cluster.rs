@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
-    cluster::{ASKED_OFTEN, Cluster, LIMIT, SETTLE_TIMEOUT, name, nodes},
+    cluster::{ASKED_OFTEN, Cluster, LIMIT, SETTLE_TIMEOUT, node_name, nodes},
     lab::{
         command, eventually,
         traffic::{Stream, UdpEcho},
@@ -126,9 +126,9 @@ fn three_managers_survive_their_leader_and_take_it_back() -> Result<()> {
         started.elapsed()
     );
     // Workers hear of it from whoever answers.
-    cluster.sees(4, "red")?;
+    cluster.wait_for_network(4, "red")?;
     cluster.agent_mut(leader)?.start()?;
-    cluster.sees(leader, "red")?;
+    cluster.wait_for_network(leader, "red")?;
 
     // Two of three: traffic goes on, nothing can be changed, and that is said.
     let third = (1..=3)
@@ -142,7 +142,7 @@ fn three_managers_survive_their_leader_and_take_it_back() -> Result<()> {
         ensure!(status["managers"]["quorum"] == false, "{status}");
         Ok(())
     })?;
-    let (status, said) = cluster.refused(other, &["network", "create", "late"])?;
+    let (status, said) = cluster.expect_failure(other, &["network", "create", "late"])?;
     ensure!(status == 1, "{status}: {said}");
     ensure!(
         said.contains("manager"),
@@ -176,14 +176,14 @@ fn roles_change_and_a_manager_leaves_office() -> Result<()> {
         cluster.overlay(2, &["node", "demote", "node-1"])
     })?;
     cluster.overlay(3, &["network", "create", "blue"])?;
-    let (status, said) = cluster.refused(1, &["network", "create", "green"])?;
+    let (status, said) = cluster.expect_failure(1, &["network", "create", "green"])?;
     ensure!(status == 1 && said.contains("manager"), "{status}: {said}");
     let secrets = cluster.agent(1)?.state().join("cluster/manager/store.redb");
     eventually(SETTLE_TIMEOUT, || {
         ensure!(!secrets.exists(), "a worker keeps the managers' state");
         Ok(())
     })?;
-    let (_, said) = cluster.refused(2, &["leave", "--yes"])?;
+    let (_, said) = cluster.expect_failure(2, &["leave", "--yes"])?;
     ensure!(said.contains("demote"), "{said}");
     cluster.overlay(1, &["leave", "--yes"])?;
     let status = cluster.status(1)?;
@@ -242,13 +242,13 @@ fn who_may_not_join_is_told_why_on_both_sides() -> Result<()> {
             "--token-file",
             "-",
             "--name",
-            &name(1),
+            &node_name(1),
             &cluster.address(1)?.to_string(),
         ],
     )?;
     let output = command::run_with_input(&mut taken, Some(&new), LIMIT)?;
     ensure!(
-        !output.status.success() && output.stderr.contains(&name(1)),
+        !output.status.success() && output.stderr.contains(&node_name(1)),
         "{output:?}"
     );
     // An address that is another node's.
@@ -289,7 +289,7 @@ fn networks_and_endpoints_are_refused_with_the_clash_named() -> Result<()> {
     let mut cluster = Cluster::up(nodes(&["a", "b"]))?;
     cluster.create("green", &["--subnet", "10.7.0.0/24"])?;
     let refused = |cluster: &Cluster, arguments: &[&str], parts: &[&str]| -> Result<()> {
-        let (status, said) = cluster.refused(1, arguments)?;
+        let (status, said) = cluster.expect_failure(1, arguments)?;
         ensure!(matches!(status, 1 | 2), "{arguments:?}: {status}");
         for part in parts {
             ensure!(said.contains(part), "{arguments:?}: no `{part}` in: {said}");
@@ -490,9 +490,9 @@ fn a_locked_manager_is_unlocked_and_a_backup_is_restored() -> Result<()> {
     let status = cluster.status(1)?;
     ensure!(status["state"] == "locked", "{status}");
     ensure!(!status["problems"].to_string().contains("join"), "{status}");
-    let (_, said) = cluster.refused(1, &["unlock-key"])?;
+    let (_, said) = cluster.expect_failure(1, &["unlock-key"])?;
     ensure!(said.contains("autolock is on"), "{said}");
-    let (_, said) = cluster.refused(1, &["token", "show", "worker"])?;
+    let (_, said) = cluster.expect_failure(1, &["token", "show", "worker"])?;
     ensure!(said.contains("unlock"), "{said}");
     let unlock = |key: &str| -> Result<command::Output> {
         let mut unlock = cluster.command(1, &["unlock"])?;
@@ -517,7 +517,8 @@ fn a_locked_manager_is_unlocked_and_a_backup_is_restored() -> Result<()> {
         let mode = std::fs::metadata(path)?.permissions().mode() & 0o777;
         ensure!(mode == 0o600, "{path} has mode {mode:o}");
     }
-    let (_, said) = cluster.refused(1, &["backup", "--out", &backup, "--key-out", &its_key])?;
+    let (_, said) =
+        cluster.expect_failure(1, &["backup", "--out", &backup, "--key-out", &its_key])?;
     ensure!(said.contains("exists"), "{said}");
     cluster.create("late", &["--subnet", "10.8.0.0/24"])?;
     cluster.overlay(1, &["restore", "--key-file", &its_key, "--yes", &backup])?;
@@ -533,16 +534,17 @@ fn a_locked_manager_is_unlocked_and_a_backup_is_restored() -> Result<()> {
         Ok(())
     })?;
     cluster.create("after", &["--subnet", "10.8.0.0/24"])?;
-    cluster.sees(2, "after")?;
+    cluster.wait_for_network(2, "after")?;
 
     // A backup that does not open changes nothing, and none at all is what the manager knows.
     fs::write(&its_key, key)?;
-    let (_, said) = cluster.refused(1, &["restore", "--key-file", &its_key, "--yes", &backup])?;
+    let (_, said) =
+        cluster.expect_failure(1, &["restore", "--key-file", &its_key, "--yes", &backup])?;
     ensure!(said.contains("key"), "{said}");
     ensure!(cluster.status(1)?["state"] == "member", "{said}");
     cluster.overlay(1, &["restore", "--yes"])?;
     cluster.create_soon(1, "on", &["--subnet", "10.9.0.0/24"])?;
-    cluster.sees(2, "on")
+    cluster.wait_for_network(2, "on")
 }
 
 /// A firewall that lets TCP through is the commonest cause of a node that seems down.
@@ -550,7 +552,7 @@ fn a_locked_manager_is_unlocked_and_a_backup_is_restored() -> Result<()> {
 fn a_node_that_answers_on_tcp_alone_is_named_with_the_port_to_open() -> Result<()> {
     let mut cluster = Cluster::up(nodes(&["a", "b"]))?;
     cluster.connect("green", &[], &["a", "b"])?;
-    cluster.settled()?;
+    cluster.wait_until_healthy()?;
     let nft = |rules: &str| cluster.lab.node(2)?.netns.run("nft", rules);
     nft("add table inet blocked")?;
     for hook in ["input", "output"] {
@@ -581,7 +583,7 @@ fn a_node_that_answers_on_tcp_alone_is_named_with_the_port_to_open() -> Result<(
         ensure!(peers[0]["reason"].to_string().contains(text), "{peers}");
     }
     nft("delete table inet blocked")?;
-    cluster.settled()
+    cluster.wait_until_healthy()
 }
 
 /// Endpoints come and go, a node leaves, settings are read again: that is no reason for an alarm.

@@ -210,7 +210,8 @@ fn install_keeps_what_somebody_has_changed() -> Result<()> {
     let list = format!("{root}/etc/cni/net.d/99-ovl.conflist");
     fs::write(&list, "mine")?;
     ensure!(
-        cluster.refused(1, &install)?.1.contains("--force") && fs::read_to_string(&list)? == "mine"
+        cluster.expect_failure(1, &install)?.1.contains("--force")
+            && fs::read_to_string(&list)? == "mine"
     );
     cluster.overlay(1, &[&install[..], &["--force"]].concat())?;
     ensure!(fs::read_to_string(&list)?.contains("portMappings"));
@@ -231,7 +232,7 @@ fn how_long_an_add_takes() -> Result<()> {
 /// Containers that run one after the other on a worker, with a manager and without.
 fn adds(count: usize) -> Result<()> {
     let mut cluster = cluster(&["--opt=egress"])?;
-    cluster.sees(2, "blue")?;
+    cluster.wait_for_network(2, "blue")?;
     let port =
         json!({"runtimeConfig": {"portMappings": [{"hostPort": 8080, "containerPort": 80}]}});
     for (case, wishes, has_manager) in [

@@ -104,7 +104,7 @@ impl Fixture {
     }
 
     fn has_no_problem_and_raised_no_alarm(&self) -> Result<()> {
-        self.0.settled()?;
+        self.0.wait_until_healthy()?;
         let alarms = self.0.overlay(1, &["events", "--filter=type=alarm"])?;
         ensure!(alarms.trim().is_empty(), "{alarms}");
         Ok(())
@@ -196,7 +196,7 @@ fn rules_of_nftables_hold_and_its_default_policy_does_not() -> Result<()> {
         ))?;
         fixture.egress_is_blocked(metadata)?;
         fixture.egress_passes(family, family.client)?;
-        fixture.0.settled()?;
+        fixture.0.wait_until_healthy()?;
 
         nft(&format!(
             "add rule inet admin pods {header} saddr {subnet} ct state new reject\n"

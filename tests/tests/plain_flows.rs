@@ -20,7 +20,7 @@ use overlay_agent::{
 };
 use overlay_ebpf::abi::{CountedFlowKey, map};
 use overlay_tests::{
-    cluster::{Cluster, LIMIT, SETTLE_TIMEOUT, name, nodes},
+    cluster::{Cluster, LIMIT, SETTLE_TIMEOUT, node_name, nodes},
     lab::{
         NodeSpec, Spec, WIRE,
         command::{self, Running},
@@ -120,7 +120,8 @@ fn connections_have_names_verdicts_and_the_numbers_of_the_containers() -> Result
         let found = flow(cluster, 1, &[&filter], |it| it.server.bytes > 300_000)?;
         let service = found.service.as_ref().context("no service")?;
         ensure!(
-            (found.client.title(), found.client.node.clone()) == ("client".into(), Some(name(2)))
+            (found.client.title(), found.client.node.clone())
+                == ("client".into(), Some(node_name(2)))
                 && (found.server.title(), found.server.port) == ("far".into(), 8080)
                 && (service.name.as_deref(), service.port) == (Some("web"), 80)
                 && (300_000..330_000).contains(&found.client.bytes)
@@ -137,7 +138,7 @@ fn connections_have_names_verdicts_and_the_numbers_of_the_containers() -> Result
     let found = flow(cluster, 3, &["verdict=dropped"], |_| true)?;
     let drop = found.drop.as_ref().context("no reason")?;
     ensure!(
-        (&*drop.reason, &drop.node) == ("ServiceNoPort", &name(2)),
+        (&*drop.reason, &drop.node) == ("ServiceNoPort", &node_name(2)),
         "{found:?}"
     );
     let table = cluster.overlay(1, &["flows", "-d0s", "--filter", "destination=web"])?;
@@ -157,7 +158,7 @@ fn connections_have_names_verdicts_and_the_numbers_of_the_containers() -> Result
         ("verdict=lost", "dropped"),
         ("port=web", "number"),
     ] {
-        let (status, error) = cluster.refused(1, &["flows", "--filter", filter])?;
+        let (status, error) = cluster.expect_failure(1, &["flows", "--filter", filter])?;
         ensure!(status == 2 && error.contains(said), "{status}: {error}");
     }
 
@@ -420,7 +421,7 @@ fn a_worker_sees_nothing_of_networks_that_are_not_for_it(cluster: &mut Cluster) 
 
 /// The message of a repair has the endpoint's device, but not the name of its network.
 fn a_worker_sees_no_repairs_in_a_hidden_network(cluster: &Cluster) -> Result<()> {
-    let host = name(cluster.lab.container("vault")?.node);
+    let host = node_name(cluster.lab.container("vault")?.node);
     let events = |asked| -> Result<Vec<Event>> {
         let overview: Overview =
             serde_json::from_value(cluster.printed(asked, &["status", "--cluster"])?)?;

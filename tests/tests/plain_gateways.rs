@@ -173,7 +173,7 @@ fn a_host_that_asks_keeps_its_gateway_and_nothing_stays_of_a_network() -> Result
     let [_, b, host, _] = places(&cluster)?;
     arrives_from(host, "10.0.9.3:80", b, "10.0.9.254")?;
     cluster.overlay(1, &["endpoint", "detach", "blue", "host-node-1"])?;
-    let (_, said) = cluster.refused(2, &["endpoint", "detach", "blue", "host-node-2"])?;
+    let (_, said) = cluster.expect_failure(2, &["endpoint", "detach", "blue", "host-node-2"])?;
     ensure!(said.contains("detach those endpoints first"), "{said}");
     cluster.overlay(2, &["endpoint", "detach", "blue", "b"])?;
     cluster.has_endpoints(1, &[])?;
@@ -298,7 +298,7 @@ fn published_ports_keep_the_source_and_outlive_agent_and_firewalls() -> Result<(
     cluster.agent_mut(1)?.kill()?;
     reached(&cluster)?;
     cluster.agent_mut(1)?.start()?;
-    cluster.settled()?;
+    cluster.wait_until_healthy()?;
     reached(&cluster)
 }
 
@@ -386,7 +386,7 @@ fn what_is_taken_is_refused_by_name_and_leaves_nothing() -> Result<()> {
     cluster.overlay(1, &["endpoint", "detach", "blue", "a"])?;
     cluster.attach("b", "blue", &["--owns=10.20.0.0/16"])?;
     cluster.attach("c", "blue", &["-p8080:80"])?;
-    cluster.settled()
+    cluster.wait_until_healthy()
 }
 
 #[test]

@@ -62,7 +62,7 @@ struct Believed(BTreeMap<u32, [Vec<String>; 5]>);
 impl Believed {
     fn of(cluster: &Cluster, asked: &[u32], but: Option<u32>) -> Result<Self> {
         let elsewhere = format!("peer {}", but.unwrap_or(0));
-        let but = but.map(overlay_tests::cluster::name);
+        let but = but.map(overlay_tests::cluster::node_name);
         let list = |node: u32, what: &[&str], fields: &[&str]| -> Result<Vec<String>> {
             let all = cluster.json(node, what)?;
             Ok(lines(&all, fields, but.as_deref()))
@@ -233,7 +233,7 @@ fn strangers_get_nothing_and_hold_nobody_up() -> Result<()> {
     let before = Believed::of(&cluster, &VICTIMS, None)?;
     before.is_full()?;
     let held = memory(&cluster, &VICTIMS)?;
-    let (_echo, stream) = cluster.stream("a", "b", "green")?;
+    let (_echo, stream) = cluster.start_stream("a", "b", "green")?;
     let wire = &cluster.lab.node(INTRUDER)?.netns;
     let addresses: Vec<_> = VICTIMS
         .iter()
@@ -286,7 +286,7 @@ fn strangers_get_nothing_and_hold_nobody_up() -> Result<()> {
     })??;
     cluster.join(LATE, 1, "worker")?;
     cluster.create("red", &["--subnet", "10.8.0.0/24"])?;
-    cluster.sees(2, "red")?;
+    cluster.wait_for_network(2, "red")?;
     drop(silent);
     wire.enter(|| {
         thread::scope(|scope| {
@@ -535,7 +535,7 @@ fn a_member_that_lies_changes_nothing_but_its_own() -> Result<()> {
     let before = Believed::of(&cluster, &VICTIMS, Some(LIAR))?;
     before.is_full()?;
     let held = memory(&cluster, &VICTIMS)?;
-    let (_echo, stream) = cluster.stream("a", "b", "green")?;
+    let (_echo, stream) = cluster.start_stream("a", "b", "green")?;
 
     // Of its own endpoint it is believed: what follows is refused for what it says.
     let true_record = liar.own(0, endpoint(vni, mac_c, &ips_c, "renamed"))?;

@@ -17,7 +17,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
-    cluster::{Cluster, SETTLE_TIMEOUT, name, nodes},
+    cluster::{Cluster, SETTLE_TIMEOUT, node_name, nodes},
     lab::{command, eventually},
 };
 use serde_json::Value;
@@ -35,7 +35,7 @@ fn networks(cluster: &Cluster, node: u32) -> Result<BTreeSet<String>> {
 fn listed(cluster: &Cluster, asked: u32, of: u32) -> Result<Value> {
     let all = cluster.json(asked, &["node", "ls"])?;
     let nodes = all.as_array().into_iter().flatten();
-    let found: Vec<_> = nodes.filter(|node| node["name"] == name(of)).collect();
+    let found: Vec<_> = nodes.filter(|node| node["name"] == node_name(of)).collect();
     ensure!(found.len() == 1, "node {of} is not listed once: {all}");
     Ok(found[0].clone())
 }
@@ -53,7 +53,7 @@ fn five_managers_decide_without_two_and_without_three_they_say_that_they_do_not(
     const WORKER: u32 = 6;
     let mut cluster = Cluster::with_managers(nodes(&["a", "b", "c", "d", "e", "f"]), 5)?;
     cluster.connect("green", &["--subnet", "10.7.0.0/16"], &["a", "f"])?;
-    let (_echo, stream) = cluster.stream("a", "f", "green")?;
+    let (_echo, stream) = cluster.start_stream("a", "f", "green")?;
     let leader = eventually(SETTLE_TIMEOUT, || cluster.leader(1))?;
     let others: Vec<u32> = (1..=5).filter(|node| *node != leader).collect();
     let (second, third, asked) = (others[0], others[1], others[2]);
@@ -65,14 +65,14 @@ fn five_managers_decide_without_two_and_without_three_they_say_that_they_do_not(
     cluster
         .overlay(asked, &red)
         .with_context(|| cluster.explain())?;
-    cluster.sees(WORKER, "red")?;
+    cluster.wait_for_network(WORKER, "red")?;
     let next = eventually(SETTLE_TIMEOUT, || cluster.leader(asked))?;
     ensure!(
         next != leader && next != second,
         "node {next} leads, which is dead"
     );
     // A worker decides nothing, and says who does.
-    let (status, said) = cluster.refused(WORKER, &["network", "create", "blue"])?;
+    let (status, said) = cluster.expect_failure(WORKER, &["network", "create", "blue"])?;
     ensure!(status == 1 && said.contains("manager"), "{status}: {said}");
 
     cluster.agent_mut(third)?.kill()?;
@@ -80,16 +80,16 @@ fn five_managers_decide_without_two_and_without_three_they_say_that_they_do_not(
     for node in [asked, WORKER] {
         has_quorum(&cluster, node, false)?;
     }
-    let (status, said) = cluster.refused(asked, &["network", "create", "late"])?;
+    let (status, said) = cluster.expect_failure(asked, &["network", "create", "late"])?;
     ensure!(
         status == 1 && said.contains("3 of 5 managers are needed"),
         "{status}: {said}"
     );
     for node in [leader, second, third] {
         ensure!(
-            said.contains(&name(node)),
+            said.contains(&node_name(node)),
             "{} is not named: {said}",
-            name(node)
+            node_name(node)
         );
     }
     let status = command::run(
@@ -110,8 +110,8 @@ fn five_managers_decide_without_two_and_without_three_they_say_that_they_do_not(
         .overlay(asked, &late)
         .with_context(|| cluster.explain())?;
     for node in 1..=WORKER {
-        cluster.sees(node, "red")?;
-        cluster.sees(node, "late")?;
+        cluster.wait_for_network(node, "red")?;
+        cluster.wait_for_network(node, "late")?;
     }
     let result = stream.stop()?;
     result.lossless().with_context(|| cluster.explain())?;
@@ -126,14 +126,14 @@ fn a_leader_that_is_cut_off_decides_nothing_and_then_takes_what_the_others_decid
     cluster.connect("green", &["--subnet", "10.7.0.0/16"], &containers)?;
     cluster.create("old", &["--subnet", "10.8.0.0/24"])?;
     for node in 1..=WORKER {
-        cluster.sees(node, "old")?;
+        cluster.wait_for_network(node, "old")?;
     }
     let leader = eventually(SETTLE_TIMEOUT, || cluster.leader(1))?;
     let majority: Vec<u32> = (1..=3).filter(|node| *node != leader).collect();
     let of = |node: u32| containers[node as usize - 1];
 
     cluster.lab.underlay.cut_off(&[leader])?;
-    let (_echo, stream) = cluster.stream(of(majority[0]), of(WORKER), "green")?;
+    let (_echo, stream) = cluster.start_stream(of(majority[0]), of(WORKER), "green")?;
     let next = eventually(SETTLE_TIMEOUT, || {
         let next = cluster.leader(majority[0])?;
         ensure!(next != leader, "node {next} still leads");
@@ -145,10 +145,10 @@ fn a_leader_that_is_cut_off_decides_nothing_and_then_takes_what_the_others_decid
         .overlay(majority[1], &red)
         .with_context(|| cluster.explain())?;
     cluster.overlay(majority[0], &["network", "rm", "--yes", "old"])?;
-    cluster.sees(WORKER, "red")?;
+    cluster.wait_for_network(WORKER, "red")?;
 
     has_quorum(&cluster, leader, false)?;
-    let (status, said) = cluster.refused(leader, &["network", "create", "lost"])?;
+    let (status, said) = cluster.expect_failure(leader, &["network", "create", "lost"])?;
     ensure!(
         status == 1 && said.contains("2 of 3 managers are needed"),
         "{status}: {said}"
@@ -179,7 +179,7 @@ fn a_leader_that_is_cut_off_decides_nothing_and_then_takes_what_the_others_decid
         .with_context(|| cluster.explain())?;
     let wanted = ["after", "green", "red"].map(str::to_owned);
     for node in 1..=WORKER {
-        cluster.sees(node, "after")?;
+        cluster.wait_for_network(node, "after")?;
         let known = networks(&cluster, node)?;
         ensure!(
             known == BTreeSet::from(wanted.clone()),
@@ -195,7 +195,7 @@ fn a_node_that_leaves_comes_back_under_its_name() -> Result<()> {
     let mut cluster = Cluster::up(nodes(&["a", "b", "c"]))?;
     cluster.connect("green", &["--subnet", "10.7.0.0/16"], &["a", "b", "c"])?;
     let before = listed(&cluster, 1, 3)?;
-    let (status, said) = cluster.refused(3, &["leave", "--yes"])?;
+    let (status, said) = cluster.expect_failure(3, &["leave", "--yes"])?;
     ensure!(status == 1 && said.contains("endpoint"), "{status}: {said}");
     cluster.overlay(3, &["endpoint", "detach", "green", "c"])?;
     cluster.overlay(3, &["leave", "--yes"])?;
@@ -288,7 +288,7 @@ fn an_evicted_node_is_told_so_and_comes_back_with_a_new_token_alone() -> Result<
 fn an_agent_that_is_killed_before_it_wrote_down_what_it_did_interrupts_nothing() -> Result<()> {
     let mut cluster = Cluster::up(nodes(&["a", "b"]))?;
     cluster.connect("green", &["--subnet", "10.7.0.0/16"], &["a", "b"])?;
-    let (_echo, stream) = cluster.stream("a", "b", "green")?;
+    let (_echo, stream) = cluster.start_stream("a", "b", "green")?;
     // Nobody tells it of b for a while: it goes by what is in the kernel.
     for node in [2, 1] {
         cluster.agent_mut(node)?.kill()?;
@@ -345,7 +345,7 @@ fn a_reload_takes_over_what_makes_sense_and_nothing_else() -> Result<()> {
     };
     let created = |network: &str| -> Result<()> {
         cluster.create(network, &[])?;
-        cluster.sees(1, network)
+        cluster.wait_for_network(1, network)
     };
     let heard = |network: &str| {
         eventually(SETTLE_TIMEOUT, || {
@@ -553,11 +553,11 @@ fn a_manager_whose_log_is_gone_or_older_does_not_vote_until_it_is_taken_out_and_
             Ok(())
         })?;
         cluster.overlay(1, &["node", "promote", "node-3"])?;
-        cluster.voters(1, 3)?;
-        cluster.voters(3, 3)?;
+        cluster.wait_for_voters(1, 3)?;
+        cluster.wait_for_voters(3, 3)?;
         eventually(SETTLE_TIMEOUT, || marked(&cluster, 3))?;
     }
-    cluster.settled()?;
+    cluster.wait_until_healthy()?;
 
     // It knows the key of the root, which tokens name.
     let before = cluster.token(1, "worker")?;
@@ -638,5 +638,5 @@ fn a_manager_that_met_a_full_disk_goes_on_when_there_is_room_again() -> Result<(
     cluster
         .create_soon(1, "later", &[])
         .with_context(|| cluster.explain())?;
-    cluster.settled()
+    cluster.wait_until_healthy()
 }

@@ -33,8 +33,8 @@ fn a_worker_and_the_only_manager_go_on_at_other_addresses() -> Result<()> {
         println!("node {node} goes on after {:?}", begun.elapsed());
     }
     cluster.create("later", &[])?;
-    cluster.sees(2, "later")?;
-    cluster.settled()?;
+    cluster.wait_for_network(2, "later")?;
+    cluster.wait_until_healthy()?;
 
     // By hand, back to where it was.
     cluster
@@ -43,7 +43,7 @@ fn a_worker_and_the_only_manager_go_on_at_other_addresses() -> Result<()> {
         .netns
         .ip("addr add 192.0.2.1/24 dev wire0")?;
     let node = ["node", "update", "--advertise"];
-    let (_, said) = cluster.refused(1, &[&node[..], &["192.0.2.99", "self"]].concat())?;
+    let (_, said) = cluster.expect_failure(1, &[&node[..], &["192.0.2.99", "self"]].concat())?;
     ensure!(said.contains("192.0.2.1, 192.0.2.51"), "{said}");
     cluster.overlay(1, &[&node[..], &["192.0.2.1", "self"]].concat())?;
     eventually(SETTLE_TIMEOUT, || {
@@ -97,7 +97,7 @@ fn an_agent_that_starts_before_its_host_has_an_address_takes_its_node_up() -> Re
         .netns
         .ip("addr add 192.0.2.2/24 dev wire0")?;
     cluster.reaches("a", "b", "green")?;
-    cluster.settled()
+    cluster.wait_until_healthy()
 }
 
 #[test]
@@ -112,7 +112,7 @@ fn a_mistyped_address_leaves_no_node_behind() -> Result<()> {
     let token = file.display().to_string();
     let join = ["join", "--token-file", &token, "--name", "node-2"];
     let typo = ["--advertise", "192.0.2.22", "192.0.2.1"];
-    let (_, said) = cluster.refused(2, &[&join[..], &typo].concat())?;
+    let (_, said) = cluster.expect_failure(2, &[&join[..], &typo].concat())?;
     ensure!(
         said.contains("advertise one of this host's addresses: 192.0.2.2"),
         "{said}"
@@ -151,7 +151,7 @@ fn a_clock_that_is_days_wrong_is_named() -> Result<()> {
     cluster.agent_mut(2)?.set_clock(0);
     cluster.agent_mut(2)?.start()?;
     cluster.join(2, 1, "manager")?;
-    cluster.voters(1, 2)?;
+    cluster.wait_for_voters(1, 2)?;
     cluster.agent_mut(2)?.stop()?;
     cluster.agent_mut(2)?.set_clock(400 * 24 * 3600);
     cluster.agent_mut(2)?.start()?;

@@ -140,7 +140,7 @@ fn a_package_carries_traffic_through_its_update_and_leaves_nothing_behind() -> R
     ensure!(released != THIS, "both packages have release {THIS}");
 
     let streams = [("a", "b"), ("b", "a")]
-        .map(|(from, to)| cluster.stream(from, to, "green"))
+        .map(|(from, to)| cluster.start_stream(from, to, "green"))
         .into_iter()
         .collect::<Result<Vec<_>>>()?;
     second.apt(&format!("install {}", second.package_path(&this)?))?;
@@ -148,7 +148,7 @@ fn a_package_carries_traffic_through_its_update_and_leaves_nothing_behind() -> R
     let agent = cluster.agent_mut(2)?;
     agent.stop()?;
     agent.start()?;
-    cluster.settled()?;
+    cluster.wait_until_healthy()?;
     eventually(SETTLE_TIMEOUT, || {
         ensure!(cluster.release_of(2, 1)? == THIS, "{}", cluster.explain());
         Ok(())
@@ -179,7 +179,7 @@ fn a_package_carries_traffic_through_its_update_and_leaves_nothing_behind() -> R
     let agent = cluster.agent_mut(2)?;
     agent.kill()?;
     agent.start()?;
-    cluster.settled()?;
+    cluster.wait_until_healthy()?;
     ensure!(is_enabled(&second), "not enabled again");
 
     for ((node, debian), before) in hosts.into_iter().zip(before) {

@@ -50,7 +50,7 @@ fn a_firewall_that_drops_vxlan_is_named_until_it_is_opened() -> Result<()> {
         ("nobody", "node nobody does not exist"),
         ("node-1", "is the local node"),
     ] {
-        let (status, error) = cluster.refused(1, &["ping", node])?;
+        let (status, error) = cluster.expect_failure(1, &["ping", node])?;
         ensure!(status == 1 && error.contains(said), "{status}: {error}");
     }
     Ok(())

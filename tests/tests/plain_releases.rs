@@ -42,7 +42,7 @@ fn previous() -> Result<PathBuf> {
 fn at_rest(cluster: &Cluster, epoch: u64, releases: &[(u32, &str)]) -> Result<()> {
     eventually(SETTLE_TIMEOUT, || {
         for &(node, release) in releases {
-            cluster.stable(node, epoch..=epoch)?;
+            cluster.check_stable_epoch(node, epoch..=epoch)?;
             cluster.good(node)?;
             for &(asked, _) in releases {
                 let known = cluster.release_of(node, asked)?;
@@ -88,7 +88,7 @@ fn a_cluster_is_updated_node_by_node_under_traffic() -> Result<()> {
     cluster.connect("green", &[], &["a", "b", "c"])?;
     let mut epoch = cluster.epoch(1)?;
     let streams = [("a", "b"), ("c", "a"), ("b", "c")]
-        .map(|(from, to)| cluster.stream(from, to, "green"))
+        .map(|(from, to)| cluster.start_stream(from, to, "green"))
         .into_iter()
         .collect::<Result<Vec<_>>>()?;
 
@@ -145,10 +145,10 @@ fn a_node_joins_managers_of_the_other_release() -> Result<()> {
             })?;
         }
         cluster.overlay(1, &["node", "promote", "node-2"])?;
-        cluster.voters(1, 2)?;
+        cluster.wait_for_voters(1, 2)?;
         cluster.overlay(2, &["node", "update", "--availability", "drain", "node-1"])?;
         cluster.overlay(1, &["node", "demote", "node-2"])?;
-        cluster.voters(1, 1)?;
+        cluster.wait_for_voters(1, 1)?;
         cluster.overlay(2, &["endpoint", "detach", "green", "b"])?;
         eventually(SETTLE_TIMEOUT, || {
             cluster.overlay(2, &["leave", "--yes"])?;
@@ -234,7 +234,7 @@ fn three_generations_of_nodes_are_one_cluster() -> Result<()> {
     for (node, role) in [(2, "worker"), (3, "manager"), (4, "manager")] {
         cluster.join(node, 1, role)?;
     }
-    cluster.voters(1, 3)?;
+    cluster.wait_for_voters(1, 3)?;
     cluster.create("green", &[])?;
     cluster.attach("a", "green", &["--label", "tier=web"])?;
     for container in ["b", "c", "d"] {

@@ -573,7 +573,7 @@ fn what_is_wrong_or_taken_is_refused_by_name() -> Result<()> {
         (1, "rm --yes nobody", 1, "service nobody does not exist"),
     ] {
         let words_of_line: Vec<_> = ["service"].into_iter().chain(line.split(' ')).collect();
-        let (found, said) = cluster.refused(node, &words_of_line)?;
+        let (found, said) = cluster.expect_failure(node, &words_of_line)?;
         ensure!(
             found == status && said.contains(words),
             "{line}: {found}, {said}"
@@ -584,7 +584,7 @@ fn what_is_wrong_or_taken_is_refused_by_name() -> Result<()> {
     cluster.create("red", &["--subnet=10.0.8.0/24", "--opt=service=web"])?;
     ensure!(
         cluster
-            .refused(1, &["service", "inspect", "web"])?
+            .expect_failure(1, &["service", "inspect", "web"])?
             .1
             .contains("select one with --network")
     );
@@ -600,7 +600,7 @@ fn what_is_wrong_or_taken_is_refused_by_name() -> Result<()> {
         all.len() == 12 && !all.contains(one.as_str().unwrap_or_default()),
         "{one} and {all:?}"
     );
-    let (_, said) = cluster.refused(1, &["service", "create", "two", "--network=small"])?;
+    let (_, said) = cluster.expect_failure(1, &["service", "create", "two", "--network=small"])?;
     ensure!(said.contains("no address in 10.0.7.0/28 is free"), "{said}");
     shop.detach("b")?;
     let named = format!("--ip={web}");

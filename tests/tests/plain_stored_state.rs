@@ -216,7 +216,7 @@ fn a_stored_cluster_goes_on(release: &str) -> Result<()> {
     for node in 1..=3 {
         stored.is_member(node)?;
     }
-    stored.cluster.voters(1, 2)?;
+    stored.cluster.wait_for_voters(1, 2)?;
     stored.same("nodes", 1, &["node", "ls"])?;
     stored.same("blocks", 2, &["network", "inspect", "green", "red", "blue"])?;
     for node in [1, 3] {
@@ -246,7 +246,9 @@ fn a_stored_cluster_goes_on(release: &str) -> Result<()> {
     cluster.overlay(2, &["keys", "policy", "--grace", "1s"])?;
     cluster.overlay(2, &["keys", "rotate", "--wait"])?;
     for node in 1..=4 {
-        eventually(SETTLE_TIMEOUT, || cluster.stable(node, epoch..=epoch))?;
+        eventually(SETTLE_TIMEOUT, || {
+            cluster.check_stable_epoch(node, epoch..=epoch)
+        })?;
     }
     cluster.connect("later", &[], &["c", "d"])?;
     // Release 0.2 had no reservations.

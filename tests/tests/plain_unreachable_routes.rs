@@ -111,7 +111,7 @@ fn a_route_to_an_owned_subnet_stays_blocked_after_its_gateway_and_its_owner() ->
     cluster.has_endpoints(2, &[])?;
     cluster.agent_mut(2)?.stop()?;
     cluster.agent_mut(2)?.start()?;
-    cluster.settled()?;
+    cluster.wait_until_healthy()?;
     let host = &cluster.lab.node(2)?.netns;
     for address in ["10.20.0.5", "fd00:20::5"] {
         let route = host.ip(&format!("route get {address}"));

@@ -88,7 +88,7 @@ fn drops_are_events_with_names_and_following_outlives_the_agent() -> Result<()> 
         ask_for_nobody(&cluster)?;
         told(before.len() + 1).map(drop)
     })?;
-    let unknown = cluster.refused(1, &["events", "--filter", "colour=red"])?;
+    let unknown = cluster.expect_failure(1, &["events", "--filter", "colour=red"])?;
     ensure!(
         unknown.0 == 2 && unknown.1.contains("network"),
         "{unknown:?}"
@@ -150,7 +150,7 @@ fn a_capture_has_what_containers_send_and_get_and_why_something_was_dropped() ->
     })?;
     ensure!(capture.is_running()?, "the capture has ended");
 
-    let (status, why) = cluster.refused(1, &["capture", "green", "--out", "-"])?;
+    let (status, why) = cluster.expect_failure(1, &["capture", "green", "--out", "-"])?;
     ensure!(status == 1 && why.contains("another"), "{status}: {why}");
     rustix::process::kill_process(
         rustix::process::Pid::from_raw(capture.pid() as i32).context("no process")?,
@@ -164,12 +164,12 @@ fn a_capture_has_what_containers_send_and_get_and_why_something_was_dropped() ->
         ended.stderr
     );
 
-    let (status, why) = cluster.refused(1, &["capture", "green", "--out", out])?;
+    let (status, why) = cluster.expect_failure(1, &["capture", "green", "--out", out])?;
     ensure!(
         status == 2 && why.contains("not overwritten"),
         "{status}: {why}"
     );
-    let (status, why) = cluster.refused(1, &["capture", "red", "--out", "-"])?;
+    let (status, why) = cluster.expect_failure(1, &["capture", "red", "--out", "-"])?;
     ensure!(
         status == 1 && why.contains("network red does not exist"),
         "{status}: {why}"

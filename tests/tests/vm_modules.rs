@@ -236,7 +236,7 @@ fn pod_loads_esp_only_for_an_encrypted_network_and_only_if_the_host_allows_it() 
     ensure!(loaded.is_empty(), "the host forbids {loaded:?}");
 
     drop(withheld);
-    cluster.settled()?;
+    cluster.wait_until_healthy()?;
     let loaded = loaded_esp_modules();
     ensure!(loaded == ["esp4_offload", "esp4"], "loaded: {loaded:?}");
     Ok(())

@@ -140,7 +140,7 @@ impl Soak {
             cluster.attach(&name, "blue", &["--label=app=web"])?;
             cluster.attach(&format!("client-{index}"), "blue", &[])?;
         }
-        cluster.settled()?;
+        cluster.wait_until_healthy()?;
         let mut clients = Vec::new();
         for index in NODES {
             let name = format!("client-{index}");
@@ -257,7 +257,7 @@ impl Soak {
     fn wait_for_rest(&self, epoch: u64) -> Result<()> {
         for (node, baseline) in self.cluster.lab.nodes.iter().zip(&self.baseline) {
             let is_at_rest = || {
-                self.cluster.stable(node.index, epoch..=epoch)?;
+                self.cluster.check_stable_epoch(node.index, epoch..=epoch)?;
                 self.cluster.good(node.index)?;
                 KernelObjects::of(node)?.at_most(baseline)
             };

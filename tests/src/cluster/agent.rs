@@ -85,7 +85,7 @@ impl Agent {
              [api]\nsocket = \"{}\"\n\
              [log]\nformat = \"text\"\nlevel = \"overlay_agent=debug,warn\"\n\
              [data_plane]\nxdp = \"off\"\nevent_sample = 1\n",
-            super::name(self.node),
+            super::node_name(self.node),
             self.state().display(),
             self.files.join("run").display(),
             self.pins.display(),

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
-use super::{Cluster, LIMIT, SETTLE_TIMEOUT, name};
+use super::{Cluster, LIMIT, SETTLE_TIMEOUT, node_name};
 use crate::lab::{command, eventually};
 
 /// How soon an operator hears of a blocked path, on a busy machine: the probes themselves take less than half a minute.
@@ -16,7 +16,7 @@ impl Cluster {
     pub fn path(&self, from: u32, to: u32, kind: &str) -> Result<Value> {
         let peers = self.json(from, &["peers"])?;
         let mut all = peers.as_array().into_iter().flatten();
-        let peer = all.find(|peer| peer["name"] == name(to).as_str());
+        let peer = all.find(|peer| peer["name"] == node_name(to).as_str());
         let paths = peer.and_then(|peer| peer["paths"].as_array());
         let path = paths
             .into_iter()

@@ -104,7 +104,7 @@ impl Cluster {
             cluster.join(node, 1, role)?;
         }
         if managers > 1 {
-            cluster.voters(1, managers)?;
+            cluster.wait_for_voters(1, managers)?;
         }
         Ok(cluster)
     }
@@ -165,7 +165,7 @@ impl Cluster {
     }
 
     /// Runs it, and expects it to fail: exit status and what it says on standard error.
-    pub fn refused(&self, node: u32, arguments: &[&str]) -> Result<(i32, String)> {
+    pub fn expect_failure(&self, node: u32, arguments: &[&str]) -> Result<(i32, String)> {
         let output = command::run(&mut self.command(node, arguments)?, LIMIT)?;
         ensure!(
             !output.status.success(),
@@ -193,7 +193,7 @@ impl Cluster {
 
     /// Makes the cluster of a node.
     pub fn init(&self, node: u32, more: &[&str]) -> Result<String> {
-        let (addresses, name) = (self.addresses(node)?, name(node));
+        let (addresses, name) = (self.addresses(node)?, node_name(node));
         let mut arguments = vec!["init", "--advertise", &addresses, "--name", &name];
         arguments.extend(more);
         self.overlay(node, &arguments)
@@ -218,7 +218,7 @@ impl Cluster {
 
     /// The same at whatever address.
     pub fn join_at(&self, node: u32, at: &str, token: &str) -> Result<String> {
-        let (addresses, name) = (self.addresses(node)?, name(node));
+        let (addresses, name) = (self.addresses(node)?, node_name(node));
         let arguments = [
             "join",
             "--token-file",
@@ -275,7 +275,7 @@ impl Cluster {
             &interface,
         ];
         arguments.extend(more);
-        self.sees(node, network)?;
+        self.wait_for_network(node, network)?;
         let answer = self.json(node, &arguments)?;
         let attachment = attachment(&answer, interface.clone())
             .with_context(|| format!("read the answer to an attach: {answer}"))?;
@@ -353,7 +353,7 @@ impl Cluster {
     }
 
     /// Waits until so many managers have a vote, as a manager sees them.
-    pub fn voters(&self, asked: u32, count: u32) -> Result<()> {
+    pub fn wait_for_voters(&self, asked: u32, count: u32) -> Result<()> {
         eventually(SETTLE_TIMEOUT, || {
             let status = self.status(asked)?;
             ensure!(status["managers"]["voters"] == count, "{status}");
@@ -362,7 +362,7 @@ impl Cluster {
     }
 
     /// Waits until a node knows a network.
-    pub fn sees(&self, node: u32, network: &str) -> Result<()> {
+    pub fn wait_for_network(&self, node: u32, network: &str) -> Result<()> {
         eventually(SETTLE_TIMEOUT, || self.knows(node, network))
     }
 
@@ -377,7 +377,7 @@ impl Cluster {
     }
 
     /// Waits until no node has anything to report: all encrypted, every peer open.
-    pub fn settled(&self) -> Result<()> {
+    pub fn wait_until_healthy(&self) -> Result<()> {
         for agent in &self.agents {
             if agent.is_running() {
                 eventually(SETTLE_TIMEOUT, || self.good(agent.node))?;
@@ -405,7 +405,7 @@ impl Cluster {
     }
 
     /// Whether a node is at rest in one of these epochs.
-    pub fn stable(&self, node: u32, epochs: impl RangeBounds<u64>) -> Result<()> {
+    pub fn check_stable_epoch(&self, node: u32, epochs: impl RangeBounds<u64>) -> Result<()> {
         let status = self.status(node)?;
         let epoch = &status["epoch"];
         let number = epoch["number"].as_u64();
@@ -435,7 +435,7 @@ impl Cluster {
     }
 
     /// Fifty numbered datagrams a second from a container to another, and back.
-    pub fn stream(&self, from: &str, to: &str, network: &str) -> Result<(UdpEcho, Stream)> {
+    pub fn start_stream(&self, from: &str, to: &str, network: &str) -> Result<(UdpEcho, Stream)> {
         let echo = UdpEcho::start(self.lab.netns(to)?, self.lab.ip(to, network)?, 7)?;
         let stream = Stream::start(self.lab.netns(from)?, echo.address, 50, 200, b"numbered")?;
         Ok((echo, stream))
@@ -467,7 +467,7 @@ impl Cluster {
     /// The release that a node runs, as another is told.
     pub fn release_of(&self, node: u32, asked: u32) -> Result<String> {
         let nodes = self.json(asked, &["node", "ls"])?;
-        let wanted = name(node);
+        let wanted = node_name(node);
         let mut all = nodes.as_array().into_iter().flatten();
         let release = all
             .find(|one| one["name"] == wanted.as_str())
@@ -531,7 +531,7 @@ pub fn nodes(containers: &[&str]) -> Spec {
 }
 
 /// Name of a node in the cluster.
-pub fn name(node: u32) -> String {
+pub fn node_name(node: u32) -> String {
     format!("node-{node}")
 }
 

@@ -401,7 +401,7 @@ fn eviction(cluster: &mut Cluster, report: &mut Report) -> Result<()> {
         let cut = started.elapsed();
         eventually(SETTLE_TIMEOUT, || {
             for node in [1, 2] {
-                cluster.stable(node, before + 1..)?;
+                cluster.check_stable_epoch(node, before + 1..)?;
             }
             Ok(())
         })?;

@@ -219,7 +219,7 @@ impl Engines {
 impl Machine {
     fn boot(cluster: &mut Cluster, node: u32, release: Release) -> Result<Self> {
         let netns = &cluster.lab.node(node)?.netns;
-        let host = Host::new(netns.name(), &cluster::name(node), netns)?;
+        let host = Host::new(netns.name(), &cluster::node_name(node), netns)?;
         let engine = Engine::new(&host, &release.packages()?, &disk(cluster, node))?;
         let agent = cluster.agent_mut(node)?;
         agent.set_host(host.pid());

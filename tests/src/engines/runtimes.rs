@@ -64,7 +64,7 @@ impl Engines {
             host::new("tmpfs", "/run/netns", "mode=755")
         })?;
         for network in networks {
-            cluster.sees(node, network)?;
+            cluster.wait_for_network(node, network)?;
             cluster.overlay(
                 node,
                 &[

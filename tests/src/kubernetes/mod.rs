@@ -107,7 +107,7 @@ impl Kubernetes {
     }
 
     fn boot(&self, host: u32) -> Result<Machine> {
-        let (netns, name) = (&self.lab.node(host)?.netns, cluster::name(host));
+        let (netns, name) = (&self.lab.node(host)?.netns, cluster::node_name(host));
         Machine::boot(
             netns,
             &name,

@@ -87,7 +87,8 @@ fn only_who_may_gets_in(cluster: &Cluster, address: &str) -> Result<()> {
         "not on loopback alone"
     );
 
-    let (status, error) = cluster.refused(1, &["web", "--port", &socket.port().to_string()])?;
+    let (status, error) =
+        cluster.expect_failure(1, &["web", "--port", &socket.port().to_string()])?;
     ensure!(
         status == 1 && error.contains("the port is already in use"),
         "{error}"

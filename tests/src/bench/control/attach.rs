@@ -32,7 +32,7 @@ pub fn measure(count: u32, attaches: u32) -> Result<()> {
     for number in 0..NETWORK_COUNT {
         let subnet = format!("10.{}.0.0/16", 64 + number);
         cluster.create(&network_name(number), &["--subnet", &subnet])?;
-        cluster.sees(1, &network_name(number))?;
+        cluster.wait_for_network(1, &network_name(number))?;
     }
     let prefix = cluster.lab.node(1)?.netns.name().to_owned();
     let namespaces = (0..count.div_ceil(NETWORK_COUNT) + 1)

@@ -361,7 +361,7 @@ impl FakeNode {
     fn agent(&self, node: u32) -> Result<(NodeId, SocketAddr)> {
         let mut peers = self.joined.view.peers.iter();
         let (id, peer) = peers
-            .find(|(_, peer)| peer.name.as_str() == cluster::name(node))
+            .find(|(_, peer)| peer.name.as_str() == cluster::node_name(node))
             .context("the agent is missing from the cluster state")?;
         Ok((*id, peer.contact.control))
     }
