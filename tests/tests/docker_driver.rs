@@ -156,7 +156,7 @@ fn one_command_makes_a_network_for_all_hosts() -> Result<()> {
     })?;
 
     // A network that the overlay's own command made is there, too.
-    cluster.create("green", &["--subnet", "10.0.8.0/24"])?;
+    cluster.create_network("green", &["--subnet", "10.0.8.0/24"])?;
     for node in [1, 2] {
         has_network(&engines, node, "green")?;
     }
@@ -259,7 +259,7 @@ fn what_cannot_be_is_refused_before_a_container_runs() -> Result<()> {
         &["--opt=encrypted", "--subnet", "10.0.6.0/24"],
         "secret",
     )?;
-    let doctor = cluster.overlay_or_reported(2, &["doctor"])?;
+    let doctor = cluster.overlay_allowing_problems(2, &["doctor"])?;
     let fails = |line: &str| line.contains("FAIL") && line.contains("IPsec");
     if doctor.lines().any(fails) {
         let (_, said) = engines.docker_refused(2, &["run", "--network=secret", "box", "true"])?;
@@ -270,7 +270,7 @@ fn what_cannot_be_is_refused_before_a_container_runs() -> Result<()> {
     }
 
     // A network to which only orchestrators attach.
-    cluster.create("shut", &["--attachable=false", "--subnet", "10.0.7.0/24"])?;
+    cluster.create_network("shut", &["--attachable=false", "--subnet", "10.0.7.0/24"])?;
     has_network(&engines, 2, "shut")?;
     let (_, said) = engines.docker_refused(2, &["run", "--network=shut", "box", "true"])?;
     ensure!(said.contains("attachable"), "{said}");
@@ -283,7 +283,7 @@ fn what_cannot_be_is_refused_before_a_container_runs() -> Result<()> {
 fn a_network_of_the_engine_with_the_same_name_is_reported() -> Result<()> {
     let (cluster, engines) = two_hosts()?;
     engines.docker(2, &["network", "create", "blue"])?;
-    cluster.create("blue", &["--subnet", "10.0.9.0/24"])?;
+    cluster.create_network("blue", &["--subnet", "10.0.9.0/24"])?;
     eventually(SETTLE_TIMEOUT, || {
         let status = cluster.status(2)?.to_string();
         ensure!(status.contains("docker network rm blue"), "{status}");
@@ -295,7 +295,7 @@ fn a_network_of_the_engine_with_the_same_name_is_reported() -> Result<()> {
     eventually(SETTLE_TIMEOUT, || {
         let driver = ["network", "inspect", "-f", "{{.Driver}}", "blue"];
         ensure!(engines.docker(2, &driver)? == "ovl");
-        cluster.good(2)
+        cluster.check_healthy(2)
     })
 }
 
@@ -309,7 +309,7 @@ fn a_network_that_one_engine_removes_is_made_again() -> Result<()> {
         engines.docker(1, &["rm", "-f", "web"])?;
         engines.docker(1, &["network", "rm", "app_default"])?;
     }
-    cluster.good(1)
+    cluster.check_healthy(1)
 }
 
 /// The next `up` may want another subnet.
@@ -367,7 +367,7 @@ fn a_name_that_the_cluster_does_not_take_is_told() -> Result<()> {
         ensure!(said.contains("overlay status"), "{said}");
         engines.docker(1, &["network", "rm", id])?;
     }
-    eventually(SETTLE_TIMEOUT, || cluster.good(1))
+    eventually(SETTLE_TIMEOUT, || cluster.check_healthy(1))
 }
 
 #[test]
@@ -485,7 +485,7 @@ fn containers_come_back_with_their_addresses_after_crashes() -> Result<()> {
             cluster.agent_mut(node)?.start()?;
             late.join().ok().context("a thread")?
         });
-        late.with_context(|| cluster.explain())?;
+        late.with_context(|| cluster.diagnostics())?;
         // One ends while no agent runs.
         let once = format!("once-{node}");
         cluster.agent_mut(node)?.kill()?;
@@ -497,7 +497,7 @@ fn containers_come_back_with_their_addresses_after_crashes() -> Result<()> {
         })?;
         engines.crash(node)?;
         engines.start(node, &[])?;
-        back(&engines, node, &before).with_context(|| cluster.explain())?;
+        back(&engines, node, &before).with_context(|| cluster.diagnostics())?;
         // The agent starts first on one host, the engine on the other.
         engines.power_cycle(&mut cluster, node)?;
         if node == 1 {
@@ -511,7 +511,7 @@ fn containers_come_back_with_their_addresses_after_crashes() -> Result<()> {
                 engine.join().ok().context("a thread")?
             })?;
         }
-        back(&engines, node, &before).with_context(|| cluster.explain())?;
+        back(&engines, node, &before).with_context(|| cluster.diagnostics())?;
     }
     // Nothing is left of containers that are not there.
     let wanted = BTreeSet::from(["always-1", "always-2"]);
@@ -603,7 +603,7 @@ fn a_scaled_service_of_compose_has_one_address() -> Result<()> {
 #[test]
 fn a_host_that_has_left_the_cluster_has_no_network_of_it_in_docker() -> Result<()> {
     let (mut cluster, engines) = two_hosts()?;
-    cluster.create("blue", &["--subnet", "10.0.9.0/24"])?;
+    cluster.create_network("blue", &["--subnet", "10.0.9.0/24"])?;
     has_network(&engines, 2, "blue")?;
     cluster.overlay(2, &["leave", "--yes"])?;
     cluster.agent_mut(2)?.stop()?;
@@ -637,7 +637,7 @@ fn a_container_that_the_overlay_let_down_is_started_again_or_named() -> Result<(
     cluster.overlay(2, &["leave", "--force", "--yes"])?;
     cluster.join(2, 1, "worker")?;
     eventually(Duration::from_secs(60), || {
-        let status = cluster.overlay_or_reported(2, &["status"])?;
+        let status = cluster.overlay_allowing_problems(2, &["status"])?;
         let named =
             status.contains("container web is running without its interface in network blue");
         ensure!(named, "{status}");
@@ -670,7 +670,7 @@ fn ordinary_containers_leave_nothing_in_the_log() -> Result<()> {
 #[test]
 fn leaving_a_swarm_takes_no_network_from_containers() -> Result<()> {
     let (cluster, engines) = two_hosts()?;
-    cluster.create("blue", &["--subnet", "10.0.9.0/24"])?;
+    cluster.create_network("blue", &["--subnet", "10.0.9.0/24"])?;
     for (node, name) in [(1, "one"), (2, "other")] {
         has_network(&engines, node, "blue")?;
         let address = cluster.address(node)?.to_string();

@@ -65,7 +65,7 @@ fn containers_outlive_a_crash_of_the_engine_and_come_back_after_one_of_the_host(
 #[test]
 fn the_agent_sees_the_namespaces_of_containers() -> Result<()> {
     let mut cluster = Cluster::up(nodes(&["a"]))?;
-    cluster.create("blue", &[])?;
+    cluster.create_network("blue", &[])?;
     let engines = Engines::up(&mut cluster, Release::Newest)?;
     engines.docker(1, &["run", "-d", "--name=one", "--network=none", "box"])?;
     let path = ["inspect", "-f", "{{.NetworkSettings.SandboxKey}}", "one"];

@@ -35,7 +35,7 @@ fn cluster_with_managers(containers: &[&str], managers: u32) -> Result<Cluster> 
 fn connected(mut cluster: Cluster, containers: &[&str]) -> Result<Cluster> {
     cluster.overlay(1, &["keys", "policy", "--grace", "3s"])?;
     let encrypted = ["--opt", "encrypted", "--subnet", "10.0.9.0/24"];
-    cluster.connect("blue", &encrypted, containers)?;
+    cluster.create_connected_network("blue", &encrypted, containers)?;
     cluster.wait_until_healthy()?;
     Ok(cluster)
 }
@@ -66,9 +66,9 @@ fn at_rest(cluster: &Cluster, epoch: u64) -> Result<()> {
     for agent in &cluster.agents {
         eventually(2 * SETTLE_TIMEOUT, || {
             cluster.check_stable_epoch(agent.node, epoch..=epoch)?;
-            cluster.good(agent.node)
+            cluster.check_healthy(agent.node)
         })
-        .with_context(|| cluster.explain())?;
+        .with_context(|| cluster.diagnostics())?;
     }
     Ok(())
 }
@@ -82,7 +82,7 @@ fn lose_leader(cluster: &mut Cluster, leader: u32) -> Result<()> {
         ensure!(now != leader, "node {leader} leads still");
         Ok(now)
     })
-    .with_context(|| cluster.explain())?;
+    .with_context(|| cluster.diagnostics())?;
     println!("node {next} leads after node {leader}");
     cluster.agent_mut(leader)?.start()
 }
@@ -140,10 +140,10 @@ fn under_load(cluster: &Cluster, meanwhile: impl FnOnce() -> Result<()>) -> Resu
 fn a_cluster_without_its_manager_goes_on_under_another_host() -> Result<()> {
     let mut cluster = Cluster::up(nodes(&["a", "b", "c", "d"]))?;
     let encrypted = ["--opt", "encrypted", "--subnet", "10.0.9.0/24"];
-    cluster.connect("blue", &encrypted, &["a", "b", "c"])?;
+    cluster.create_connected_network("blue", &encrypted, &["a", "b", "c"])?;
     cluster.overlay(4, &["leave", "--yes"])?;
     for node in 1..=3 {
-        eventually(SETTLE_TIMEOUT, || cluster.good(node))?;
+        eventually(SETTLE_TIMEOUT, || cluster.check_healthy(node))?;
     }
     let file = |name| cluster.lab.directory().join(name).display().to_string();
     let (backup, key) = (file("backup"), file("key"));
@@ -175,20 +175,21 @@ fn a_cluster_without_its_manager_goes_on_under_another_host() -> Result<()> {
         })?;
         cluster
             .join_at(node, "192.0.2.4", &token)
-            .with_context(|| cluster.explain())?;
+            .with_context(|| cluster.diagnostics())?;
         let after = cluster.json(node, &["endpoint", "ls"])?;
         ensure!(before == after, "{before} {after}");
     }
     cluster.overlay(4, &["network", "create", "later"])?;
     for node in [2, 3] {
         cluster.wait_for_network(node, "later")?;
-        eventually(2 * SETTLE_TIMEOUT, || cluster.good(node)).with_context(|| cluster.explain())?;
+        eventually(2 * SETTLE_TIMEOUT, || cluster.check_healthy(node))
+            .with_context(|| cluster.diagnostics())?;
     }
-    cluster.reaches("b", "c", "blue")?;
+    cluster.wait_for_ping("b", "c", "blue")?;
     stream
         .stop()?
         .lossless()
-        .with_context(|| cluster.explain())?;
+        .with_context(|| cluster.diagnostics())?;
     sealed(&capture.stop()?)
 }
 
@@ -211,13 +212,13 @@ fn hosts_that_get_other_addresses_go_on_with_other_keys() -> Result<()> {
             ensure!(now == address, "node {node} is at {now}");
             Ok(())
         })
-        .with_context(|| cluster.explain())?;
-        cluster.reaches("a", "b", "blue")?;
+        .with_context(|| cluster.diagnostics())?;
+        cluster.wait_for_ping("a", "b", "blue")?;
         println!("node {node} goes on after {:?}", begun.elapsed());
     }
     cluster
         .wait_until_healthy()
-        .with_context(|| cluster.explain())?;
+        .with_context(|| cluster.diagnostics())?;
     stream.stop()?;
     let wire = capture.stop()?;
     sealed(&wire)?;
@@ -276,7 +277,7 @@ fn rotations_under_load_lose_and_repeat_nothing() -> Result<()> {
     };
     let result = stream.stop()?;
     let wire = capture.stop()?;
-    result.lossless().with_context(|| cluster.explain())?;
+    result.lossless().with_context(|| cluster.diagnostics())?;
     ensure!(result.duplicates == 0, "{result:?}");
     ensure!(
         lost <= calm + 1,
@@ -310,7 +311,8 @@ fn agents_that_die_in_the_middle_of_a_rotation_lose_nothing() -> Result<()> {
         cluster.agent_mut(node)?.kill()?;
         thread::sleep(Duration::from_secs(1));
         cluster.agent_mut(node)?.start()?;
-        eventually(SETTLE_TIMEOUT, || cluster.good(node)).with_context(|| cluster.explain())?;
+        eventually(SETTLE_TIMEOUT, || cluster.check_healthy(node))
+            .with_context(|| cluster.diagnostics())?;
     }
     // In the middle of one, at a different step each time.
     for (node, after) in [(2, 200), (1, 1500), (2, 4000)] {
@@ -324,7 +326,7 @@ fn agents_that_die_in_the_middle_of_a_rotation_lose_nothing() -> Result<()> {
     }
     let result = stream.stop()?;
     let wire = capture.stop()?;
-    result.lossless().with_context(|| cluster.explain())?;
+    result.lossless().with_context(|| cluster.diagnostics())?;
     sealed(&wire)
 }
 
@@ -350,7 +352,7 @@ fn a_leader_that_dies_in_the_middle_of_a_rotation_is_followed_by_one_that_ends_i
     }
     for stream in streams {
         let result = stream.stop()?;
-        result.lossless().with_context(|| cluster.explain())?;
+        result.lossless().with_context(|| cluster.diagnostics())?;
         ensure!(result.duplicates == 0, "{result:?}");
     }
     sealed(&capture.stop()?)
@@ -462,7 +464,7 @@ fn reached(cluster: &Cluster, epoch: u64, phases: &[&str]) -> Result<()> {
         );
         Ok(())
     })
-    .with_context(|| cluster.explain())
+    .with_context(|| cluster.diagnostics())
 }
 
 /// Keeps a node from its managers, of which it gets the secrets of an epoch; gossip still finds it alive.
@@ -487,7 +489,7 @@ fn cut_off(cluster: &Cluster, node: u32, off: bool) -> Result<()> {
 fn whatever_happens_in_whichever_step_of_a_rotation_nothing_is_lost() -> Result<()> {
     let containers = ["a", "b", "c", "d"];
     let release = previous_release().map_or_else(overlay_binary, Ok)?;
-    let cluster = Cluster::of_release(nodes(&containers), 3, &release)?;
+    let cluster = Cluster::with_release(nodes(&containers), 3, &release)?;
     let mut cluster = connected(cluster, &containers)?;
     // Longer than an emulated host takes to start an agent, to elect a leader, or to answer how far it is.
     cluster.overlay(1, &["keys", "policy", "--grace", "1m", "--deadline", "3m"])?;
@@ -551,7 +553,7 @@ fn whatever_happens_in_whichever_step_of_a_rotation_nothing_is_lost() -> Result<
     for stream in streams {
         let result = stream.stop()?;
         println!("UDP: {}", result.described());
-        result.lossless().with_context(|| cluster.explain())?;
+        result.lossless().with_context(|| cluster.diagnostics())?;
         ensure!(result.duplicates == 0, "{result:?}");
     }
     let again = SentAgain::by(&cluster, &["a", "b", "c"])?;
@@ -563,14 +565,14 @@ fn whatever_happens_in_whichever_step_of_a_rotation_nothing_is_lost() -> Result<
     ensure!(
         lost == 0,
         "{lost} TCP segments were lost: {}",
-        cluster.explain()
+        cluster.diagnostics()
     );
     for (node, before) in (1..=4).zip(errors) {
         let now = xfrm_errors(&cluster, node)?;
         let more = now.since(&before);
         ensure!(more.is_empty(), "node {node}: {more}");
     }
-    cluster.reaches("d", "b", "blue")?;
+    cluster.wait_for_ping("d", "b", "blue")?;
     sealed(&capture.stop()?)
 }
 
@@ -591,9 +593,9 @@ fn pairs_come_with_the_first_endpoint_and_go_with_the_last() -> Result<()> {
             ensure!(left == 0, "node {node} keeps {left} SAs");
             Ok(())
         })
-        .with_context(|| cluster.explain())?;
+        .with_context(|| cluster.diagnostics())?;
     }
     cluster.attach("b", "blue", &[])?;
-    cluster.reaches("a", "b", "blue")?;
+    cluster.wait_for_ping("a", "b", "blue")?;
     Ok(())
 }

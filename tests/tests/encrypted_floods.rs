@@ -90,7 +90,7 @@ fn floods_are_counted_and_cost_neither_memory_nor_a_healthy_node() -> Result<()>
         ..Packets::default()
     };
     all_are_counted(&cluster, &before, &peer_before, sent)?;
-    let status = cluster.overlay_or_reported(TARGET, &["status"])?;
+    let status = cluster.overlay_allowing_problems(TARGET, &["status"])?;
     for reason in [
         "XfrmInNoStates",
         "CleartextEncryptedVni",
@@ -113,7 +113,7 @@ fn cluster() -> Result<Cluster> {
     cluster.init(TARGET, &[])?;
     cluster.join(PEER, TARGET, "worker")?;
     let options = ["--opt=encrypted", "--subnet=10.0.9.0/24"];
-    cluster.connect("blue", &options, &["a", "b"])?;
+    cluster.create_connected_network("blue", &options, &["a", "b"])?;
     cluster.wait_until_healthy()?;
     // The target has no route to the made-up sources, so reverse path filtering would drop their packets first.
     let target = &cluster.lab.node(TARGET)?.netns;

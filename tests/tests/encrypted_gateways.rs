@@ -21,7 +21,7 @@ const TEXT: &[u8] = b"for the network alone";
 fn hosts_and_owned_subnets_are_never_on_the_wire_in_clear() -> Result<()> {
     let mut cluster = cluster(&["--opt=encrypted", "--opt=egress"])?;
     attach_both(&mut cluster, &["--owns=10.20.0.0/24", "--publish=8080:80"])?;
-    let status = cluster.overlay_or_reported(1, &["status"])?;
+    let status = cluster.overlay_allowing_problems(1, &["status"])?;
     ensure!(
         status.contains("configured with unencrypted egress: blue"),
         "{status}"

@@ -114,7 +114,7 @@ fn nothing_for_containers_leaves_unencrypted_across_a_reboot_of_a_locked_manager
         ensure!(
             cluster.status(1)?["state"] == "locked",
             "{}",
-            cluster.explain()
+            cluster.diagnostics()
         );
         blocks(&cluster, 1, &ALL)?;
         command::feed(

@@ -48,8 +48,8 @@ fn no_two_sas_share_a_key_across_nodes_directions_lanes_and_epochs() -> Result<(
     let containers = ["a", "b", "c"];
     let mut cluster = Cluster::up(nodes(&containers))?;
     let options = ["--opt=encrypted", "--subnet=10.0.9.0/24"];
-    cluster.connect("blue", &options, &containers)?;
-    cluster.reaches("a", "c", "blue")?;
+    cluster.create_connected_network("blue", &options, &containers)?;
+    cluster.wait_for_ping("a", "c", "blue")?;
     let first_epoch = installed(&cluster)?;
     cluster.overlay(1, &["keys", "rotate"])?;
     let second_epoch = eventually(SETTLE_TIMEOUT, || {

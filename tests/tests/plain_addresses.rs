@@ -41,7 +41,7 @@ fn a_default_network_takes_250_containers_of_twenty_nodes_and_the_last_go_anywhe
         spec = spec.node(of_node);
     }
     let cluster = Cluster::up(spec)?;
-    cluster.create("full", &[])?;
+    cluster.create_network("full", &[])?;
     for node in 1..=20 {
         cluster.wait_for_network(node, "full")?;
     }
@@ -108,7 +108,7 @@ fn launch() -> Result<Container> {
 fn a_container_that_ends_takes_name_and_address_along_and_not_when_its_launcher_does() -> Result<()>
 {
     let mut cluster = Cluster::up(nodes(&["a", "b"]))?;
-    cluster.connect("green", &["--subnet", "10.7.0.0/24"], &["a", "b"])?;
+    cluster.create_connected_network("green", &["--subnet", "10.7.0.0/24"], &["a", "b"])?;
     let mut container = launch()?;
     let launcher = container.launcher.id().to_string();
     let web = [
@@ -161,8 +161,8 @@ fn a_container_that_ends_takes_name_and_address_along_and_not_when_its_launcher_
 #[test]
 fn what_one_asks_wrongly_costs_the_others_nothing() -> Result<()> {
     let cluster = Cluster::up(nodes(&["a", "b"]))?;
-    cluster.create("green", &["--subnet", "10.7.0.0/24"])?;
-    cluster.create("red", &["--subnet", "10.8.0.0/24"])?;
+    cluster.create_network("green", &["--subnet", "10.7.0.0/24"])?;
+    cluster.create_network("red", &["--subnet", "10.8.0.0/24"])?;
     let netns = cluster.lab.netns("a")?.name().to_owned();
     let attach = |network, interface| {
         let place = [
@@ -181,7 +181,7 @@ fn what_one_asks_wrongly_costs_the_others_nothing() -> Result<()> {
     let (_, said) = cluster.expect_failure(1, &attach("red", "eth0"))?;
     ensure!(said.contains("both use the interface name eth0"), "{said}");
     cluster.overlay(1, &attach("red", "eth1"))?;
-    cluster.good(1)?;
+    cluster.check_healthy(1)?;
 
     // A drained node takes no endpoint, whoever asks; Docker's word for it is another.
     cluster.overlay(1, &["node", "update", "--availability", "pause", "node-2"])?;
@@ -205,8 +205,8 @@ fn what_one_asks_wrongly_costs_the_others_nothing() -> Result<()> {
     eventually(SETTLE_TIMEOUT, || cluster.overlay(2, &managed).map(drop))?;
 
     // This kernel has no IPsec: an encrypted network is closed, and says so.
-    cluster.create("blue", &["--opt", "encrypted", "--subnet", "10.9.0.0/24"])?;
-    let status = cluster.overlay_or_reported(1, &["doctor"])?;
+    cluster.create_network("blue", &["--opt", "encrypted", "--subnet", "10.9.0.0/24"])?;
+    let status = cluster.overlay_allowing_problems(1, &["doctor"])?;
     let (code, said) = match cluster.expect_failure(1, &attach("blue", "eth2")) {
         Ok(refused) => refused,
         Err(_) if !status.contains("ESP") => return Ok(()),
@@ -216,7 +216,7 @@ fn what_one_asks_wrongly_costs_the_others_nothing() -> Result<()> {
         code == 1 && said.contains("network blue") && said.contains("closed"),
         "{said}"
     );
-    let listed = cluster.overlay_or_reported(1, &["endpoint", "ls", "blue"])?;
+    let listed = cluster.overlay_allowing_problems(1, &["endpoint", "ls", "blue"])?;
     ensure!(listed.contains("closed"), "{listed}");
     Ok(())
 }

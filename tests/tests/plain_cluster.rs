@@ -24,7 +24,7 @@ const TEXT: &[u8] = b"said between containers";
 
 /// A plain network with the containers in it, which reach each other.
 fn connected(cluster: &mut Cluster, containers: &[&str]) -> Result<()> {
-    cluster.connect("green", &["--subnet", "10.7.0.0/16"], containers)
+    cluster.create_connected_network("green", &["--subnet", "10.7.0.0/16"], containers)
 }
 
 #[test]
@@ -35,10 +35,10 @@ fn four_commands_connect_containers_and_give_them_names() -> Result<()> {
     ensure!(ping.lost() == 0, "{ping:?}");
 
     // The same names in another network are other endpoints.
-    cluster.create("red", &["--subnet", "10.8.0.0/24"])?;
+    cluster.create_network("red", &["--subnet", "10.8.0.0/24"])?;
     cluster.attach("a", "red", &[])?;
     cluster.attach("b", "red", &[])?;
-    cluster.reaches("a", "b", "red")?;
+    cluster.wait_for_ping("a", "b", "red")?;
     ensure!(cluster.lab.ip("a", "green")? != cluster.lab.ip("a", "red")?);
 
     let all = cluster.json(2, &["endpoint", "ls", "--all"])?;
@@ -91,12 +91,12 @@ fn an_agent_that_is_killed_stopped_and_replaced_interrupts_nothing() -> Result<(
         // An upgrade in place is the same with another program.
         cluster.agent_mut(node)?.stop()?;
         cluster.agent_mut(node)?.start()?;
-        eventually(SETTLE_TIMEOUT, || cluster.good(node))?;
+        eventually(SETTLE_TIMEOUT, || cluster.check_healthy(node))?;
     }
     // Gossip has caught up, and what the agents before believed is not needed any longer.
     thread::sleep(Duration::from_secs(5));
     let result = stream.stop()?;
-    result.lossless().with_context(|| cluster.explain())?;
+    result.lossless().with_context(|| cluster.diagnostics())?;
     let ls = cluster.overlay(1, &["endpoint", "ls", "-q"])?;
     ensure!(ls.contains('a'), "the endpoint is forgotten: {ls}");
     Ok(())
@@ -150,11 +150,11 @@ fn three_managers_survive_their_leader_and_take_it_back() -> Result<()> {
     );
     cluster.agent_mut(leader)?.start()?;
     cluster.agent_mut(third)?.start()?;
-    cluster.create_soon(other, "late", &[])?;
+    cluster.create_network_with_retry(other, "late", &[])?;
     stream
         .stop()?
         .lossless()
-        .with_context(|| cluster.explain())?;
+        .with_context(|| cluster.diagnostics())?;
     Ok(())
 }
 
@@ -201,7 +201,7 @@ fn who_may_not_join_is_told_why_on_both_sides() -> Result<()> {
     let token = cluster.token(1, "worker")?;
     let refused = |node, at, token: &str, why: &str| -> Result<()> {
         let error = cluster
-            .join_with(node, at, token)
+            .join_with_token(node, at, token)
             .err()
             .with_context(|| format!("node {node} joined with a token that should not let it"))?;
         ensure!(format!("{error:#}").contains(why), "{error:#}");
@@ -217,7 +217,7 @@ fn who_may_not_join_is_told_why_on_both_sides() -> Result<()> {
     // A token of another cluster.
     cluster.init(3, &[])?;
     let foreign = cluster.token(3, "worker")?;
-    let error = cluster.join_with(2, 1, &foreign);
+    let error = cluster.join_with_token(2, 1, &foreign);
     ensure!(error.is_err(), "a foreign token lets a node in");
     // One that was rotated away.
     cluster.overlay(1, &["token", "rotate", "worker"])?;
@@ -261,7 +261,7 @@ fn who_may_not_join_is_told_why_on_both_sides() -> Result<()> {
         "{output:?}"
     );
     // And then it joins, and is a member: a second join is refused.
-    cluster.join_with(2, 1, &new)?;
+    cluster.join_with_token(2, 1, &new)?;
     refused(2, 1, &new, "already")?;
     // Neither a log nor a listing of processes has a token.
     for node in 1..=3 {
@@ -287,7 +287,7 @@ fn flip(token: &str) -> String {
 #[test]
 fn networks_and_endpoints_are_refused_with_the_clash_named() -> Result<()> {
     let mut cluster = Cluster::up(nodes(&["a", "b"]))?;
-    cluster.create("green", &["--subnet", "10.7.0.0/24"])?;
+    cluster.create_network("green", &["--subnet", "10.7.0.0/24"])?;
     let refused = |cluster: &Cluster, arguments: &[&str], parts: &[&str]| -> Result<()> {
         let (status, said) = cluster.expect_failure(1, arguments)?;
         ensure!(matches!(status, 1 | 2), "{arguments:?}: {status}");
@@ -330,7 +330,7 @@ fn networks_and_endpoints_are_refused_with_the_clash_named() -> Result<()> {
     )?;
     refused(&cluster, &["network", "rm", "green"], &["--yes"])?;
 
-    cluster.create(
+    cluster.create_network(
         "managed",
         &["--attachable=false", "--subnet", "10.9.0.0/24"],
     )?;
@@ -441,7 +441,7 @@ fn a_storm_of_joins_is_answered() -> Result<()> {
         let joins: Vec<_> = (2..=NODES)
             .map(|node| {
                 let (cluster, token) = (&cluster, &token);
-                scope.spawn(move || cluster.join_with(node, 1, token))
+                scope.spawn(move || cluster.join_with_token(node, 1, token))
             })
             .collect();
         for join in joins {
@@ -484,7 +484,7 @@ fn a_locked_manager_is_unlocked_and_a_backup_is_restored() -> Result<()> {
         .context("an unlock key")?
         .to_owned();
     cluster.join(2, 1, "worker")?;
-    cluster.create("green", &["--subnet", "10.7.0.0/24"])?;
+    cluster.create_network("green", &["--subnet", "10.7.0.0/24"])?;
     cluster.agent_mut(1)?.stop()?;
     cluster.agent_mut(1)?.start()?;
     let status = cluster.status(1)?;
@@ -520,7 +520,7 @@ fn a_locked_manager_is_unlocked_and_a_backup_is_restored() -> Result<()> {
     let (_, said) =
         cluster.expect_failure(1, &["backup", "--out", &backup, "--key-out", &its_key])?;
     ensure!(said.contains("exists"), "{said}");
-    cluster.create("late", &["--subnet", "10.8.0.0/24"])?;
+    cluster.create_network("late", &["--subnet", "10.8.0.0/24"])?;
     cluster.overlay(1, &["restore", "--key-file", &its_key, "--yes", &backup])?;
     let networks = cluster.json(1, &["network", "ls"])?.to_string();
     ensure!(
@@ -533,7 +533,7 @@ fn a_locked_manager_is_unlocked_and_a_backup_is_restored() -> Result<()> {
         ensure!(!networks.contains("late"), "{networks}");
         Ok(())
     })?;
-    cluster.create("after", &["--subnet", "10.8.0.0/24"])?;
+    cluster.create_network("after", &["--subnet", "10.8.0.0/24"])?;
     cluster.wait_for_network(2, "after")?;
 
     // A backup that does not open changes nothing, and none at all is what the manager knows.
@@ -543,7 +543,7 @@ fn a_locked_manager_is_unlocked_and_a_backup_is_restored() -> Result<()> {
     ensure!(said.contains("key"), "{said}");
     ensure!(cluster.status(1)?["state"] == "member", "{said}");
     cluster.overlay(1, &["restore", "--yes"])?;
-    cluster.create_soon(1, "on", &["--subnet", "10.9.0.0/24"])?;
+    cluster.create_network_with_retry(1, "on", &["--subnet", "10.9.0.0/24"])?;
     cluster.wait_for_network(2, "on")
 }
 
@@ -551,7 +551,7 @@ fn a_locked_manager_is_unlocked_and_a_backup_is_restored() -> Result<()> {
 #[test]
 fn a_node_that_answers_on_tcp_alone_is_named_with_the_port_to_open() -> Result<()> {
     let mut cluster = Cluster::up(nodes(&["a", "b"]))?;
-    cluster.connect("green", &[], &["a", "b"])?;
+    cluster.create_connected_network("green", &[], &["a", "b"])?;
     cluster.wait_until_healthy()?;
     let nft = |rules: &str| cluster.lab.node(2)?.netns.run("nft", rules);
     nft("add table inet blocked")?;
@@ -574,7 +574,7 @@ fn a_node_that_answers_on_tcp_alone_is_named_with_the_port_to_open() -> Result<(
             );
             Ok(())
         })?;
-        let status = cluster.overlay_or_reported(node, &["status"])?;
+        let status = cluster.overlay_allowing_problems(node, &["status"])?;
         ensure!(
             status.contains(&format!("{other} responds {text}")),
             "{status}"
@@ -590,7 +590,7 @@ fn a_node_that_answers_on_tcp_alone_is_named_with_the_port_to_open() -> Result<(
 #[test]
 fn a_healthy_cluster_reports_nothing() -> Result<()> {
     let mut cluster = Cluster::up(nodes(&["a", "b", "c"]))?;
-    cluster.connect("green", &["--subnet", "10.7.0.0/24"], &["a", "b", "c"])?;
+    cluster.create_connected_network("green", &["--subnet", "10.7.0.0/24"], &["a", "b", "c"])?;
     cluster.overlay(2, &["endpoint", "detach", "green", "b"])?;
     let file = cluster.agent(3)?.config();
     let changed = fs::read_to_string(&file)?.replace("event_sample = 1", "event_sample = 7");
@@ -613,9 +613,9 @@ fn a_healthy_cluster_reports_nothing() -> Result<()> {
     // What was read again lasts.
     eventually(SETTLE_TIMEOUT, sampled)?;
     cluster.attach("b", "green", &[])?;
-    cluster.reaches("a", "b", "green")?;
+    cluster.wait_for_ping("a", "b", "green")?;
     for node in 1..=3 {
-        eventually(SETTLE_TIMEOUT, || cluster.good(node))?;
+        eventually(SETTLE_TIMEOUT, || cluster.check_healthy(node))?;
         let drops = cluster.status(node)?["drops"].to_string();
         let log = cluster.agent(node)?.log_text();
         for alarm in [
@@ -639,7 +639,7 @@ fn a_healthy_cluster_reports_nothing() -> Result<()> {
     }
     for (command, path) in ASKED_OFTEN {
         eventually(SETTLE_TIMEOUT, || {
-            let (printed, answered) = (cluster.printed(1, command)?, cluster.json(1, command)?);
+            let (printed, answered) = (cluster.cli_json(1, command)?, cluster.json(1, command)?);
             ensure!(
                 printed == answered,
                 "{command:?} prints {printed}, and {path} answers {answered}"

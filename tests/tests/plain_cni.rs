@@ -144,12 +144,12 @@ fn each_command_of_the_specification_is_answered() -> Result<()> {
         "GC",
         &json!({"name": "others", "cni.dev/valid-attachments": []}),
     )?;
-    cluster.has_endpoints(1, &["host-node-1", "web", "web-c"])?;
+    cluster.wait_for_endpoints(1, &["host-node-1", "web", "web-c"])?;
     a.succeeds(
         "GC",
         &json!({"cni.dev/valid-attachments": [{"containerID": "a", "ifname": "eth0"}]}),
     )?;
-    cluster.has_endpoints(1, &["host-node-1", "web"])?;
+    cluster.wait_for_endpoints(1, &["host-node-1", "web"])?;
     for _twice in 0..2 {
         a.succeeds("DEL", NOTHING)?;
         ensure!(!inside.ip("link")?.contains("eth0"));
@@ -183,7 +183,7 @@ fn a_late_agent_and_a_forgetful_runtime_leave_nothing() -> Result<()> {
         "ip",
         &format!("netns delete {}", cluster.lab.netns("c")?.name()),
     )?;
-    cluster.has_endpoints(1, &["host-node-1"])?;
+    cluster.wait_for_endpoints(1, &["host-node-1"])?;
     eventually(SETTLE_TIMEOUT, || {
         ensure!(
             !cluster

@@ -55,7 +55,7 @@ impl Fixture {
     fn new() -> Result<Self> {
         let node = NodeSpec::new().dual().container("a", &[]);
         let mut cluster = Cluster::up(Spec::new().routed().node(node))?;
-        cluster.create("blue", &[&SUBNETS[..], &["--opt=egress"]].concat())?;
+        cluster.create_network("blue", &[&SUBNETS[..], &["--opt=egress"]].concat())?;
         cluster.attach("a", "blue", &["--publish=8080:80"])?;
         let fixture = Self(cluster);
         for family in &FAMILIES {
@@ -96,7 +96,7 @@ impl Fixture {
     /// Waits until `overlay status` reports that `chain` blocks the subnet.
     fn status_names(&self, chain: &str, family: &Addresses) -> Result<()> {
         eventually(TIMEOUT, || {
-            let status = self.0.overlay_or_reported(1, &["status"])?;
+            let status = self.0.overlay_allowing_problems(1, &["status"])?;
             let expected = format!("{chain} blocks egress from {}", family.subnet);
             ensure!(status.contains(&expected), "{status}");
             Ok(())

@@ -50,7 +50,7 @@ fn flows(cluster: &Cluster, node: u32, filters: &[&str]) -> Result<Vec<Flow>> {
         .into_iter()
         .chain(filters)
         .collect();
-    Ok(serde_json::from_value(cluster.printed(node, &arguments)?)?)
+    Ok(serde_json::from_value(cluster.cli_json(node, &arguments)?)?)
 }
 
 /// Waits for the only flow that the filters take, until it is as `check` wants it.
@@ -242,7 +242,7 @@ fn retransmits_are_those_of_the_kernel(shop: &Shop) -> Result<()> {
 #[test]
 fn more_connections_than_the_map_holds_are_counted_by_pair() -> Result<()> {
     let mut cluster = Cluster::up(nodes(&["a", "b"]))?;
-    cluster.connect("green", &[], &["a", "b"])?;
+    cluster.create_connected_network("green", &[], &["a", "b"])?;
     let to = cluster.lab.ip("b", "green")?;
     let _watching = watch(&cluster, 1)?;
     let socket = cluster
@@ -292,7 +292,7 @@ fn top_and_status_show_all_hosts_from_a_worker() -> Result<()> {
         .node(second)
         .node(NodeSpec::new().container("report", &[]));
     let mut cluster = Cluster::up(spec)?;
-    cluster.connect("green", &[], &["shop", "db", "cache", "report"])?;
+    cluster.create_connected_network("green", &[], &["shop", "db", "cache", "report"])?;
     let _db = Backend::start(cluster.lab.netns("db")?, "db")?;
     let db = SocketAddr::new(cluster.lab.ip("db", "green")?, 8080);
     let _talks = [
@@ -330,7 +330,7 @@ fn top_and_status_show_all_hosts_from_a_worker() -> Result<()> {
         &format!("qdisc add dev {WIRE} root tbf rate 2mbit burst 5000 limit 5000"),
     )?;
     eventually(BEGINNING, || {
-        let status = cluster.overlay_or_reported(3, &["status", "--cluster"])?;
+        let status = cluster.overlay_allowing_problems(3, &["status", "--cluster"])?;
         let is_named = status.contains(&format!("Bottleneck:  node-1: the queues of {WIRE} drop"));
         ensure!(is_named && status.contains("% of 10Gbit/s"), "{status}");
         Ok(())
@@ -391,7 +391,7 @@ fn top_draws_on_a_terminal(cluster: &Cluster) -> Result<()> {
 
 fn a_worker_sees_nothing_of_networks_that_are_not_for_it(cluster: &mut Cluster) -> Result<()> {
     cluster.overlay(1, &["node", "update", "node-3", "--label-add", "zone=far"])?;
-    cluster.connect(
+    cluster.create_connected_network(
         "guarded",
         &["--constraint", "node.zone!=far"],
         &["shop", "vault"],
@@ -410,7 +410,7 @@ fn a_worker_sees_nothing_of_networks_that_are_not_for_it(cluster: &mut Cluster) 
         &["top", "--once"],
         &["status", "--cluster"],
     ] {
-        let told = cluster.printed(3, command)?.to_string();
+        let told = cluster.cli_json(3, command)?.to_string();
         ensure!(
             !told.contains("guarded") && !told.contains("vault"),
             "{told}"
@@ -424,7 +424,7 @@ fn a_worker_sees_no_repairs_in_a_hidden_network(cluster: &Cluster) -> Result<()>
     let host = node_name(cluster.lab.container("vault")?.node);
     let events = |asked| -> Result<Vec<Event>> {
         let overview: Overview =
-            serde_json::from_value(cluster.printed(asked, &["status", "--cluster"])?)?;
+            serde_json::from_value(cluster.cli_json(asked, &["status", "--cluster"])?)?;
         let found = overview.hosts.into_iter().find(|it| it.name == host);
         Ok(found
             .and_then(|it| it.report)
@@ -464,7 +464,7 @@ fn a_hundred_hosts_answer_within_two_seconds() -> Result<()> {
         // Connections and measurements of the question before have ended.
         thread::sleep(Duration::from_secs(12));
         let begun = Instant::now();
-        let overview = cluster.printed(node, &["status", "--cluster"])?;
+        let overview = cluster.cli_json(node, &["status", "--cluster"])?;
         let time = begun.elapsed();
         let overview: Overview = serde_json::from_value(overview)?;
         let answers = overview

@@ -36,7 +36,7 @@ pub fn cluster(options: &[&str]) -> Result<Cluster> {
         // A new namespace has what this machine has.
         node.netns.set_sysctl("net/ipv4/ip_forward", "0")?;
     }
-    cluster.create("blue", &[&SUBNETS, options].concat())?;
+    cluster.create_network("blue", &[&SUBNETS, options].concat())?;
     Ok(cluster)
 }
 
@@ -48,7 +48,7 @@ pub fn attach_both(cluster: &mut Cluster, of_a: &[&str]) -> Result<()> {
         &[&["--ip=10.0.9.2", "--ip=fd00:9::2"], of_a].concat(),
     )?;
     cluster.attach("b", "blue", &["--ip=10.0.9.3", "--ip=fd00:9::3"])?;
-    cluster.reaches("a", "b", "blue")
+    cluster.wait_for_ping("a", "b", "blue")
 }
 
 /// `a`, `b`, node 1, the world.
@@ -86,9 +86,9 @@ fn hosts_and_endpoints_reach_each_other_and_nobody_else_does() -> Result<()> {
         has_no_route(&cluster.lab.node(2)?.netns, "10.0.9.2")
     })?;
     attach_both(&mut cluster, &[])?;
-    cluster.create("closed", &["--subnet=10.0.8.0/24"])?;
+    cluster.create_network("closed", &["--subnet=10.0.8.0/24"])?;
     cluster.attach("c", "closed", &[])?;
-    cluster.has_endpoints(1, &["a", "host-node-1", "c"])?;
+    cluster.wait_for_endpoints(1, &["a", "host-node-1", "c"])?;
     let [a, b, host, world] = places(&cluster)?;
     arrives_from(host, "10.0.9.2:80", a, "10.0.9.254")?;
     arrives_from(host, "10.0.9.3:80", b, "10.0.9.254")?;
@@ -176,12 +176,12 @@ fn a_host_that_asks_keeps_its_gateway_and_nothing_stays_of_a_network() -> Result
     let (_, said) = cluster.expect_failure(2, &["endpoint", "detach", "blue", "host-node-2"])?;
     ensure!(said.contains("detach those endpoints first"), "{said}");
     cluster.overlay(2, &["endpoint", "detach", "blue", "b"])?;
-    cluster.has_endpoints(1, &[])?;
+    cluster.wait_for_endpoints(1, &[])?;
     eventually(Duration::from_secs(40), || {
         cluster.overlay(1, &["network", "rm", "--yes", "blue"])
     })?;
     for node in &cluster.lab.nodes {
-        cluster.has_endpoints(node.index, &[])?;
+        cluster.wait_for_endpoints(node.index, &[])?;
         eventually(SETTLE_TIMEOUT, || {
             let netns = &node.netns;
             let left = netns.ip("link")?
@@ -206,7 +206,7 @@ fn a_host_that_asks_keeps_its_gateway_and_nothing_stays_of_a_network() -> Result
 #[test]
 fn the_way_out_leads_to_the_world_and_into_no_network() -> Result<()> {
     let mut cluster = cluster(&["--opt=egress"])?;
-    cluster.create("closed", &["--subnet=10.0.8.0/24"])?;
+    cluster.create_network("closed", &["--subnet=10.0.8.0/24"])?;
     cluster.attach("d", "closed", &["--owns=10.20.0.0/24"])?;
     attach_both(&mut cluster, &[])?;
     let [a, b, host, world] = places(&cluster)?;
@@ -286,7 +286,7 @@ fn published_ports_keep_the_source_and_outlive_agent_and_firewalls() -> Result<(
         "a port is a way out"
     );
     for listing in [&["endpoint", "ls"][..], &["status"]] {
-        let said = cluster.overlay_or_reported(1, listing)?;
+        let said = cluster.overlay_allowing_problems(1, listing)?;
         ensure!(said.contains("127.0.0.1:8081:80/tcp"), "{said}");
     }
     // As firewalld reloads, and as ufw and Docker do.
@@ -334,7 +334,7 @@ fn a_udp_client_that_never_pauses_follows_its_port() -> Result<()> {
 #[test]
 fn what_is_taken_is_refused_by_name_and_leaves_nothing() -> Result<()> {
     let mut cluster = cluster(&["--opt=gateway"])?;
-    cluster.create("closed", &["--subnet=10.0.8.0/24"])?;
+    cluster.create_network("closed", &["--subnet=10.0.8.0/24"])?;
     cluster.attach("a", "blue", &["-p8080:80", "--owns=10.20.0.0/24"])?;
     let _program = cluster
         .lab
@@ -434,7 +434,7 @@ fn an_owner_has_its_subnet_and_no_address_beside_it() -> Result<()> {
             .overlay(2, &["endpoint", "ls", "--all"])?
             .contains("10.20.0.0/24")
     );
-    cluster.create("later", &["--subnet=fd00:20::/48"])?;
+    cluster.create_network("later", &["--subnet=fd00:20::/48"])?;
     eventually(SETTLE_TIMEOUT, || {
         ensure!(
             !b.ip("-6 route")?.contains("fd00:20:"),

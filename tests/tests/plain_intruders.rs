@@ -229,7 +229,7 @@ fn strangers_get_nothing_and_hold_nobody_up() -> Result<()> {
     cluster.init(1, &[])?;
     cluster.join(2, 1, "worker")?;
     cluster.init(INTRUDER, &[])?;
-    cluster.connect("green", &["--subnet", "10.7.0.0/16"], &["a", "b"])?;
+    cluster.create_connected_network("green", &["--subnet", "10.7.0.0/16"], &["a", "b"])?;
     let before = Believed::of(&cluster, &VICTIMS, None)?;
     before.is_full()?;
     let held = memory(&cluster, &VICTIMS)?;
@@ -285,7 +285,7 @@ fn strangers_get_nothing_and_hold_nobody_up() -> Result<()> {
             .collect::<Result<_, _>>()
     })??;
     cluster.join(LATE, 1, "worker")?;
-    cluster.create("red", &["--subnet", "10.8.0.0/24"])?;
+    cluster.create_network("red", &["--subnet", "10.8.0.0/24"])?;
     cluster.wait_for_network(2, "red")?;
     drop(silent);
     wire.enter(|| {
@@ -313,7 +313,7 @@ fn strangers_get_nothing_and_hold_nobody_up() -> Result<()> {
     }
     for node in VICTIMS {
         eventually(SETTLE_TIMEOUT, || {
-            cluster.good(node)?;
+            cluster.check_healthy(node)?;
             let status = cluster.status(node)?;
             ensure!(status["nodes"]["ready"] == 3, "{status}");
             let drops = status["drops"].as_array().into_iter().flatten();
@@ -336,7 +336,7 @@ fn strangers_get_nothing_and_hold_nobody_up() -> Result<()> {
     stream
         .stop()?
         .lossless()
-        .with_context(|| cluster.explain())?;
+        .with_context(|| cluster.diagnostics())?;
 
     let log = cluster.agent(1)?.log_text();
     let from = format!("from={}", cluster.address(INTRUDER)?);
@@ -444,8 +444,8 @@ fn a_join_that_was_overheard_lets_nobody_in() -> Result<()> {
     let said = proxy(wire, between, manager)?;
     let token = cluster.token(1, "worker")?;
     // It goes by the address of who listens; a token names the root, and no address.
-    cluster.join_with(JOINS, LISTENS, &token)?;
-    eventually(SETTLE_TIMEOUT, || cluster.good(JOINS))?;
+    cluster.join_with_token(JOINS, LISTENS, &token)?;
+    eventually(SETTLE_TIMEOUT, || cluster.check_healthy(JOINS))?;
     let [said, answered] = said.lock().unwrap_or_else(PoisonError::into_inner).clone();
     let readable = String::from_utf8_lossy(&said);
     ensure!(!readable.contains(&token), "the token is on the wire");
@@ -495,7 +495,7 @@ fn a_join_that_was_overheard_lets_nobody_in() -> Result<()> {
         "{nodes}"
     );
     ensure!(token == cluster.token(1, "worker")?);
-    cluster.good(1)
+    cluster.check_healthy(1)
 }
 
 /// An endpoint's record.
@@ -519,7 +519,7 @@ fn a_member_that_lies_changes_nothing_but_its_own() -> Result<()> {
     const VICTIMS: [u32; 2] = [1, 2];
     const LIAR: u32 = 3;
     let mut cluster = Cluster::up(nodes(&["a", "b", "c"]))?;
-    cluster.connect("green", &["--subnet", "10.7.0.0/16"], &["a", "b", "c"])?;
+    cluster.create_connected_network("green", &["--subnet", "10.7.0.0/16"], &["a", "b", "c"])?;
     let green = cluster.json(1, &["network", "ls"])?;
     let vni = green[0]["vni"].as_u64().context("a VNI")?;
     let vni = Vni::new(u32::try_from(vni)?).context("a VNI")?;
@@ -759,12 +759,12 @@ fn a_member_that_lies_changes_nothing_but_its_own() -> Result<()> {
             ensure!(status["nodes"]["ready"] == 2, "{status}");
             Ok(())
         })
-        .with_context(|| cluster.explain())?;
+        .with_context(|| cluster.diagnostics())?;
     }
     stream
         .stop()?
         .lossless()
-        .with_context(|| cluster.explain())?;
+        .with_context(|| cluster.diagnostics())?;
     cluster.overlay(2, &["endpoint", "detach", "green", "b"])?;
     eventually(SETTLE_TIMEOUT, || {
         let all = cluster.json(1, &["endpoint", "ls", "--all"])?;

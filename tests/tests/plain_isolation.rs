@@ -18,8 +18,8 @@ fn a_container_cannot_reach_another_network_even_with_its_addresses() -> Result<
         .node(node)
         .node(NodeSpec::new().container("far", &[]));
     let mut cluster = Cluster::up(spec)?;
-    cluster.connect("red", &["--subnet=10.0.8.0/24"], &["near", "far"])?;
-    cluster.connect("green", &["--subnet=10.0.7.0/24"], &["a"])?;
+    cluster.create_connected_network("red", &["--subnet=10.0.8.0/24"], &["near", "far"])?;
+    cluster.create_connected_network("green", &["--subnet=10.0.7.0/24"], &["a"])?;
     let (lab, a) = (&cluster.lab, cluster.lab.netns("a")?);
     for (target, neighbour) in [("near", "far"), ("far", "near")] {
         let address = lab.ip(target, "red")?;
@@ -49,7 +49,7 @@ fn a_container_cannot_reach_another_network_even_with_its_addresses() -> Result<
 fn a_user_without_root_can_neither_read_nor_write_a_managers_state_or_maps() -> Result<()> {
     const NOBODY: u32 = 65534;
     let mut cluster = Cluster::up(nodes(&["a"]))?;
-    cluster.connect("green", &[], &["a"])?;
+    cluster.create_connected_network("green", &[], &["a"])?;
     let state = cluster.agent(1)?.state();
     // The lab's own directory would keep the user out, whatever modes the agent sets.
     command::capture(Command::new("chmod").arg("755").args(state.parent()), LIMIT)?;

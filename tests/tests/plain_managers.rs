@@ -52,7 +52,7 @@ fn has_quorum(cluster: &Cluster, node: u32, expected: bool) -> Result<()> {
 fn five_managers_decide_without_two_and_without_three_they_say_that_they_do_not() -> Result<()> {
     const WORKER: u32 = 6;
     let mut cluster = Cluster::with_managers(nodes(&["a", "b", "c", "d", "e", "f"]), 5)?;
-    cluster.connect("green", &["--subnet", "10.7.0.0/16"], &["a", "f"])?;
+    cluster.create_connected_network("green", &["--subnet", "10.7.0.0/16"], &["a", "f"])?;
     let (_echo, stream) = cluster.start_stream("a", "f", "green")?;
     let leader = eventually(SETTLE_TIMEOUT, || cluster.leader(1))?;
     let others: Vec<u32> = (1..=5).filter(|node| *node != leader).collect();
@@ -64,7 +64,7 @@ fn five_managers_decide_without_two_and_without_three_they_say_that_they_do_not(
     let red = ["network", "create", "--subnet", "10.8.0.0/24", "red"];
     cluster
         .overlay(asked, &red)
-        .with_context(|| cluster.explain())?;
+        .with_context(|| cluster.diagnostics())?;
     cluster.wait_for_network(WORKER, "red")?;
     let next = eventually(SETTLE_TIMEOUT, || cluster.leader(asked))?;
     ensure!(
@@ -108,13 +108,13 @@ fn five_managers_decide_without_two_and_without_three_they_say_that_they_do_not(
     let late = ["network", "create", "--subnet", "10.9.0.0/24", "late"];
     cluster
         .overlay(asked, &late)
-        .with_context(|| cluster.explain())?;
+        .with_context(|| cluster.diagnostics())?;
     for node in 1..=WORKER {
         cluster.wait_for_network(node, "red")?;
         cluster.wait_for_network(node, "late")?;
     }
     let result = stream.stop()?;
-    result.lossless().with_context(|| cluster.explain())?;
+    result.lossless().with_context(|| cluster.diagnostics())?;
     Ok(())
 }
 
@@ -123,8 +123,8 @@ fn a_leader_that_is_cut_off_decides_nothing_and_then_takes_what_the_others_decid
     const WORKER: u32 = 4;
     let containers = ["a", "b", "c", "d"];
     let mut cluster = Cluster::with_managers(nodes(&containers), 3)?;
-    cluster.connect("green", &["--subnet", "10.7.0.0/16"], &containers)?;
-    cluster.create("old", &["--subnet", "10.8.0.0/24"])?;
+    cluster.create_connected_network("green", &["--subnet", "10.7.0.0/16"], &containers)?;
+    cluster.create_network("old", &["--subnet", "10.8.0.0/24"])?;
     for node in 1..=WORKER {
         cluster.wait_for_network(node, "old")?;
     }
@@ -143,7 +143,7 @@ fn a_leader_that_is_cut_off_decides_nothing_and_then_takes_what_the_others_decid
     let red = ["network", "create", "--subnet", "10.9.0.0/24", "red"];
     cluster
         .overlay(majority[1], &red)
-        .with_context(|| cluster.explain())?;
+        .with_context(|| cluster.diagnostics())?;
     cluster.overlay(majority[0], &["network", "rm", "--yes", "old"])?;
     cluster.wait_for_network(WORKER, "red")?;
 
@@ -161,7 +161,7 @@ fn a_leader_that_is_cut_off_decides_nothing_and_then_takes_what_the_others_decid
     stream
         .stop()?
         .lossless()
-        .with_context(|| cluster.explain())?;
+        .with_context(|| cluster.diagnostics())?;
 
     cluster.lab.underlay.heal()?;
     has_quorum(&cluster, leader, true)?;
@@ -176,7 +176,7 @@ fn a_leader_that_is_cut_off_decides_nothing_and_then_takes_what_the_others_decid
     let after = ["network", "create", "--subnet", "10.10.0.0/24", "after"];
     cluster
         .overlay(leader, &after)
-        .with_context(|| cluster.explain())?;
+        .with_context(|| cluster.diagnostics())?;
     let wanted = ["after", "green", "red"].map(str::to_owned);
     for node in 1..=WORKER {
         cluster.wait_for_network(node, "after")?;
@@ -186,14 +186,14 @@ fn a_leader_that_is_cut_off_decides_nothing_and_then_takes_what_the_others_decid
             "node {node} knows {known:?}"
         );
     }
-    cluster.reaches(of(leader), of(WORKER), "green")?;
-    cluster.reaches(of(WORKER), of(leader), "green")
+    cluster.wait_for_ping(of(leader), of(WORKER), "green")?;
+    cluster.wait_for_ping(of(WORKER), of(leader), "green")
 }
 
 #[test]
 fn a_node_that_leaves_comes_back_under_its_name() -> Result<()> {
     let mut cluster = Cluster::up(nodes(&["a", "b", "c"]))?;
-    cluster.connect("green", &["--subnet", "10.7.0.0/16"], &["a", "b", "c"])?;
+    cluster.create_connected_network("green", &["--subnet", "10.7.0.0/16"], &["a", "b", "c"])?;
     let before = listed(&cluster, 1, 3)?;
     let (status, said) = cluster.expect_failure(3, &["leave", "--yes"])?;
     ensure!(status == 1 && said.contains("endpoint"), "{status}: {said}");
@@ -218,7 +218,7 @@ fn a_node_that_leaves_comes_back_under_its_name() -> Result<()> {
     );
     cluster.attach("c", "green", &[])?;
     for (from, to) in [("c", "a"), ("a", "c"), ("b", "c")] {
-        cluster.reaches(from, to, "green")?;
+        cluster.wait_for_ping(from, to, "green")?;
     }
     Ok(())
 }
@@ -226,7 +226,7 @@ fn a_node_that_leaves_comes_back_under_its_name() -> Result<()> {
 #[test]
 fn an_evicted_node_is_told_so_and_comes_back_with_a_new_token_alone() -> Result<()> {
     let mut cluster = Cluster::up(nodes(&["a", "b", "c"]))?;
-    cluster.connect("green", &["--subnet", "10.7.0.0/16"], &["a", "b", "c"])?;
+    cluster.create_connected_network("green", &["--subnet", "10.7.0.0/16"], &["a", "b", "c"])?;
     let old = cluster.token(1, "worker")?;
     let told = |cluster: &Cluster| {
         eventually(SETTLE_TIMEOUT, || {
@@ -238,7 +238,7 @@ fn an_evicted_node_is_told_so_and_comes_back_with_a_new_token_alone() -> Result<
             );
             Ok(())
         })
-        .with_context(|| cluster.explain())
+        .with_context(|| cluster.diagnostics())
     };
 
     cluster.overlay(1, &["node", "rm", "--force", "--yes", "node-3"])?;
@@ -264,7 +264,7 @@ fn an_evicted_node_is_told_so_and_comes_back_with_a_new_token_alone() -> Result<
     told(&cluster)?;
     let join = |token: &str| {
         cluster
-            .join_with(3, 1, token)
+            .join_with_token(3, 1, token)
             .map_err(|error| format!("{error:#}"))
     };
     let said = join(&old).err().context("a member joined again")?;
@@ -280,14 +280,14 @@ fn an_evicted_node_is_told_so_and_comes_back_with_a_new_token_alone() -> Result<
     let back = listed(&cluster, 1, 3)?;
     ensure!(back["status"] != "left", "{back}");
     cluster.attach("c", "green", &[])?;
-    cluster.reaches("a", "c", "green")?;
-    cluster.reaches("c", "b", "green")
+    cluster.wait_for_ping("a", "c", "green")?;
+    cluster.wait_for_ping("c", "b", "green")
 }
 
 #[test]
 fn an_agent_that_is_killed_before_it_wrote_down_what_it_did_interrupts_nothing() -> Result<()> {
     let mut cluster = Cluster::up(nodes(&["a", "b"]))?;
-    cluster.connect("green", &["--subnet", "10.7.0.0/16"], &["a", "b"])?;
+    cluster.create_connected_network("green", &["--subnet", "10.7.0.0/16"], &["a", "b"])?;
     let (_echo, stream) = cluster.start_stream("a", "b", "green")?;
     // Nobody tells it of b for a while: it goes by what is in the kernel.
     for node in [2, 1] {
@@ -312,7 +312,7 @@ fn an_agent_that_is_killed_before_it_wrote_down_what_it_did_interrupts_nothing()
     stream
         .stop()?
         .lossless()
-        .with_context(|| cluster.explain())?;
+        .with_context(|| cluster.diagnostics())?;
     Ok(())
 }
 
@@ -344,7 +344,7 @@ fn a_reload_takes_over_what_makes_sense_and_nothing_else() -> Result<()> {
         Ok(log.contains(&format!("network {network} created")))
     };
     let created = |network: &str| -> Result<()> {
-        cluster.create(network, &[])?;
+        cluster.create_network(network, &[])?;
         cluster.wait_for_network(1, network)
     };
     let heard = |network: &str| {
@@ -400,7 +400,7 @@ fn a_reload_takes_over_what_makes_sense_and_nothing_else() -> Result<()> {
     for network in ["silent", "still-silent"] {
         ensure!(!is_told(network)?, "network {network} is in the log");
     }
-    cluster.good(1)?;
+    cluster.check_healthy(1)?;
     // SIGTERM ends it with status 0.
     cluster.agent_mut(1)?.stop()
 }
@@ -520,7 +520,7 @@ fn a_manager_whose_log_is_gone_or_older_does_not_vote_until_it_is_taken_out_and_
     fs::copy(&store, &copy)?;
     cluster.agent_mut(3)?.start()?;
     for network in ["one", "two", "three"] {
-        cluster.create(network, &[])?;
+        cluster.create_network(network, &[])?;
     }
     eventually(SETTLE_TIMEOUT, || {
         let now = marked(&cluster, 3)?;
@@ -636,7 +636,7 @@ fn a_manager_that_met_a_full_disk_goes_on_when_there_is_room_again() -> Result<(
     drop(file);
     fs::remove_file(&ballast)?;
     cluster
-        .create_soon(1, "later", &[])
-        .with_context(|| cluster.explain())?;
+        .create_network_with_retry(1, "later", &[])
+        .with_context(|| cluster.diagnostics())?;
     cluster.wait_until_healthy()
 }

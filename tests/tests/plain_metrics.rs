@@ -34,7 +34,7 @@ fn traffic_drops_and_paths_are_scraped_from_an_agent_that_was_told_where() -> Re
     let mut cluster = Cluster::up(Spec::new().node(first).node(second))?;
     ensure!(cluster.scrape(1).is_err(), "nobody asked for metrics");
     served_once_the_port_is_free(&mut cluster)?;
-    cluster.connect(NETWORK, &["--subnet", "10.7.0.0/24"], &["a", "b", "c"])?;
+    cluster.create_connected_network(NETWORK, &["--subnet", "10.7.0.0/24"], &["a", "b", "c"])?;
 
     let of_network = |what: &str| format!("overlay_network_{what}{{network=\"{NETWORK}\"}}");
     let sent = of_network("sent_packets_total");

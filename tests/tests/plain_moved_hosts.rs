@@ -10,7 +10,7 @@ use overlay_tests::{
 
 fn green(containers: &[&str]) -> Result<Cluster> {
     let mut cluster = Cluster::up(nodes(containers))?;
-    cluster.connect("green", &["--subnet", "10.7.0.0/24"], containers)?;
+    cluster.create_connected_network("green", &["--subnet", "10.7.0.0/24"], containers)?;
     Ok(cluster)
 }
 
@@ -25,14 +25,14 @@ fn a_worker_and_the_only_manager_go_on_at_other_addresses() -> Result<()> {
             ensure!(
                 cluster.vtep_of(&name, 2)? == address,
                 "{}",
-                cluster.explain()
+                cluster.diagnostics()
             );
             Ok(())
         })?;
-        cluster.reaches("a", "b", "green")?;
+        cluster.wait_for_ping("a", "b", "green")?;
         println!("node {node} goes on after {:?}", begun.elapsed());
     }
-    cluster.create("later", &[])?;
+    cluster.create_network("later", &[])?;
     cluster.wait_for_network(2, "later")?;
     cluster.wait_until_healthy()?;
 
@@ -50,11 +50,11 @@ fn a_worker_and_the_only_manager_go_on_at_other_addresses() -> Result<()> {
         ensure!(
             cluster.vtep_of("node-1", 2)? == "192.0.2.1",
             "{}",
-            cluster.explain()
+            cluster.diagnostics()
         );
         Ok(())
     })?;
-    cluster.reaches("b", "a", "green")
+    cluster.wait_for_ping("b", "a", "green")
 }
 
 #[test]
@@ -67,12 +67,12 @@ fn two_hosts_that_exchange_their_addresses_both_come_back() -> Result<()> {
         ensure!(
             both == ["192.0.2.3", "192.0.2.2"],
             "{both:?}: {}",
-            cluster.explain()
+            cluster.diagnostics()
         );
         Ok(())
     })?;
-    cluster.reaches("b", "c", "green")?;
-    cluster.reaches("c", "a", "green")?;
+    cluster.wait_for_ping("b", "c", "green")?;
+    cluster.wait_for_ping("c", "a", "green")?;
     println!("both are back after {:?}", begun.elapsed());
     Ok(())
 }
@@ -96,7 +96,7 @@ fn an_agent_that_starts_before_its_host_has_an_address_takes_its_node_up() -> Re
         .node(2)?
         .netns
         .ip("addr add 192.0.2.2/24 dev wire0")?;
-    cluster.reaches("a", "b", "green")?;
+    cluster.wait_for_ping("a", "b", "green")?;
     cluster.wait_until_healthy()
 }
 
@@ -156,7 +156,7 @@ fn a_clock_that_is_days_wrong_is_named() -> Result<()> {
     cluster.agent_mut(2)?.set_clock(400 * 24 * 3600);
     cluster.agent_mut(2)?.start()?;
     eventually(SETTLE_TIMEOUT, || {
-        let status = cluster.overlay_or_reported(2, &["status"])?;
+        let status = cluster.overlay_allowing_problems(2, &["status"])?;
         ensure!(
             status.contains("set the clock if it is wrong; otherwise the node renews"),
             "{status}"

@@ -134,8 +134,8 @@ fn a_package_carries_traffic_through_its_update_and_leaves_nothing_behind() -> R
     }
     cluster.init(1, &[])?;
     cluster.join(2, 1, "worker")?;
-    cluster.connect("green", &[], &["a", "b"])?;
-    cluster.create("hosts", &["--opt=gateway", "--subnet=10.77.0.0/24"])?;
+    cluster.create_connected_network("green", &[], &["a", "b"])?;
+    cluster.create_network("hosts", &["--opt=gateway", "--subnet=10.77.0.0/24"])?;
     let released = cluster.release_of(2, 1)?;
     ensure!(released != THIS, "both packages have release {THIS}");
 
@@ -150,7 +150,11 @@ fn a_package_carries_traffic_through_its_update_and_leaves_nothing_behind() -> R
     agent.start()?;
     cluster.wait_until_healthy()?;
     eventually(SETTLE_TIMEOUT, || {
-        ensure!(cluster.release_of(2, 1)? == THIS, "{}", cluster.explain());
+        ensure!(
+            cluster.release_of(2, 1)? == THIS,
+            "{}",
+            cluster.diagnostics()
+        );
         Ok(())
     })?;
     the_route_is_restored_at_boot(&mut cluster, &second)?;
@@ -158,7 +162,7 @@ fn a_package_carries_traffic_through_its_update_and_leaves_nothing_behind() -> R
         stream
             .stop()?
             .lossless()
-            .with_context(|| cluster.explain())?;
+            .with_context(|| cluster.diagnostics())?;
     }
 
     let netns = &cluster.lab.node(2)?.netns;

@@ -15,7 +15,7 @@ fn a_firewall_that_drops_vxlan_is_named_until_it_is_opened() -> Result<()> {
     let mut cluster = Cluster::up(Spec::new().node(first).node(second))?;
     let narrow = format!("link set {WIRE} mtu 1400");
     cluster.lab.node(2)?.netns.ip(&narrow)?;
-    cluster.connect("green", &["--subnet", "10.7.0.0/24"], &["a", "b"])?;
+    cluster.create_connected_network("green", &["--subnet", "10.7.0.0/24"], &["a", "b"])?;
     let mut web: Vec<IpAddr> = Vec::new();
     for node in [1, 2] {
         let netns = cluster.lab.netns(&format!("web-{node}"))?.name().to_owned();
@@ -76,8 +76,8 @@ fn datagrams_reach_a_host_with_a_smaller_mtu(cluster: &Cluster) -> Result<()> {
         ping.size(1400).option("-M").option("dont").lossless()
     };
     ensure!(datagrams().is_err(), "the device takes them");
-    eventually(SETTLE_TIMEOUT, datagrams).with_context(|| cluster.explain())?;
+    eventually(SETTLE_TIMEOUT, datagrams).with_context(|| cluster.diagnostics())?;
     // Nothing is wrong, and nothing differs from what is wanted.
     cluster.overlay(1, &["dataplane", "show"])?;
-    cluster.good(1)
+    cluster.check_healthy(1)
 }

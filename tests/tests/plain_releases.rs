@@ -43,7 +43,7 @@ fn at_rest(cluster: &Cluster, epoch: u64, releases: &[(u32, &str)]) -> Result<()
     eventually(SETTLE_TIMEOUT, || {
         for &(node, release) in releases {
             cluster.check_stable_epoch(node, epoch..=epoch)?;
-            cluster.good(node)?;
+            cluster.check_healthy(node)?;
             for &(asked, _) in releases {
                 let known = cluster.release_of(node, asked)?;
                 ensure!(
@@ -54,7 +54,7 @@ fn at_rest(cluster: &Cluster, epoch: u64, releases: &[(u32, &str)]) -> Result<()
         }
         Ok(())
     })
-    .with_context(|| cluster.explain())
+    .with_context(|| cluster.diagnostics())
 }
 
 fn rotate(cluster: &Cluster, node: u32) -> Result<()> {
@@ -78,14 +78,14 @@ fn take_the_lead_from_node_2(cluster: &mut Cluster) -> Result<()> {
 #[test]
 fn a_cluster_is_updated_node_by_node_under_traffic() -> Result<()> {
     let old = previous()?;
-    let mut cluster = Cluster::of_release(nodes(&["a", "b", "c"]), 3, &old)?;
+    let mut cluster = Cluster::with_release(nodes(&["a", "b", "c"]), 3, &old)?;
     let before = cluster.release_of(1, 1)?;
     ensure!(
         before != THIS,
         "both releases are {THIS}: raise the version"
     );
     cluster.overlay(1, &["keys", "policy", "--grace", "1s"])?;
-    cluster.connect("green", &[], &["a", "b", "c"])?;
+    cluster.create_connected_network("green", &[], &["a", "b", "c"])?;
     let mut epoch = cluster.epoch(1)?;
     let streams = [("a", "b"), ("c", "a"), ("b", "c")]
         .map(|(from, to)| cluster.start_stream(from, to, "green"))
@@ -105,7 +105,7 @@ fn a_cluster_is_updated_node_by_node_under_traffic() -> Result<()> {
         // Every node answers a cluster-wide query, whichever release asks.
         for asked in [2, 3] {
             eventually(SETTLE_TIMEOUT, || {
-                let overview = cluster.printed(asked, &["status", "--cluster"])?;
+                let overview = cluster.cli_json(asked, &["status", "--cluster"])?;
                 let hosts = overview["hosts"].as_array().into_iter().flatten();
                 let reports = hosts.filter(|host| host["report"].is_object()).count();
                 ensure!(reports == 3, "node {asked} reports {overview:#}");
@@ -116,11 +116,11 @@ fn a_cluster_is_updated_node_by_node_under_traffic() -> Result<()> {
         rotate(&cluster, node)?;
         epoch += 1;
         at_rest(&cluster, epoch, &releases)?;
-        cluster.connect(&format!("net-{node}"), &[], &["a", "b", "c"])?;
+        cluster.create_connected_network(&format!("net-{node}"), &[], &["a", "b", "c"])?;
     }
     for (_echo, stream) in streams {
         let result = stream.stop()?;
-        result.lossless().with_context(|| cluster.explain())?;
+        result.lossless().with_context(|| cluster.diagnostics())?;
         ensure!(result.duplicates == 0, "{result:?}");
     }
     Ok(())
@@ -138,7 +138,7 @@ fn a_node_joins_managers_of_the_other_release() -> Result<()> {
         }
         cluster.init(1, &[])?;
         cluster.join(2, 1, "worker")?;
-        cluster.connect("green", &[], &["a", "b"])?;
+        cluster.create_connected_network("green", &[], &["a", "b"])?;
         for (node, other) in [(1, "node-2"), (2, "node-1")] {
             eventually(SETTLE_TIMEOUT, || {
                 cluster.overlay(node, &["ping", "--count", "1", other])
@@ -235,7 +235,7 @@ fn three_generations_of_nodes_are_one_cluster() -> Result<()> {
         cluster.join(node, 1, role)?;
     }
     cluster.wait_for_voters(1, 3)?;
-    cluster.create("green", &[])?;
+    cluster.create_network("green", &[])?;
     cluster.attach("a", "green", &["--label", "tier=web"])?;
     for container in ["b", "c", "d"] {
         cluster.attach(container, "green", &[])?;
@@ -248,8 +248,8 @@ fn three_generations_of_nodes_are_one_cluster() -> Result<()> {
             cluster.agent_mut(3)?.update(overlay_binary()?)?;
         }
         eventually(SETTLE_TIMEOUT, || {
-            cluster.good(3)?;
-            cluster.reaches("c", "b", "green")?;
+            cluster.check_healthy(3)?;
+            cluster.wait_for_ping("c", "b", "green")?;
             cluster.overlay(3, &describe(text))
         })?;
         eventually(SETTLE_TIMEOUT, || {

@@ -48,7 +48,7 @@ impl Shop {
     }
 
     fn of(cluster: Cluster, network: &[&str]) -> Result<Self> {
-        cluster.create("blue", &[&SUBNETS, network].concat())?;
+        cluster.create_network("blue", &[&SUBNETS, network].concat())?;
         let addresses = create(
             &cluster,
             "web",
@@ -69,7 +69,7 @@ impl Shop {
         }
         let all: Vec<&str> = shop.backends.keys().map(String::as_str).collect();
         for backend in &all {
-            shop.cluster.reaches("client", backend, "blue")?;
+            shop.cluster.wait_for_ping("client", backend, "blue")?;
         }
         shop.spreads_over(&all)?;
         Ok(shop)
@@ -137,7 +137,7 @@ impl Shop {
     }
 
     fn has_counted(&self, reason: DropReason) -> Result<()> {
-        let shown = self.cluster.overlay_or_reported(1, &["status"])?;
+        let shown = self.cluster.overlay_allowing_problems(1, &["status"])?;
         ensure!(shown.contains(reason.name()), "{reason:?}: {shown}");
         Ok(())
     }
@@ -520,7 +520,7 @@ fn a_full_table_refuses_new_connections_by_name_and_breaks_none() -> Result<()> 
             "a connection is broken"
         );
     }
-    let status = shop.cluster.overlay_or_reported(1, &["status"])?;
+    let status = shop.cluster.overlay_allowing_problems(1, &["status"])?;
     ensure!(status.contains("map `connections` was full"), "{status}");
     shop.has_counted(DropReason::ServiceTableFull)?;
     // Entries become free without an agent.
@@ -581,7 +581,7 @@ fn what_is_wrong_or_taken_is_refused_by_name() -> Result<()> {
     }
     let listed = cluster.overlay(2, &["service", "ls", "-q"])?;
     ensure!(listed.lines().eq(["cache", "db", "web"]), "{listed}");
-    cluster.create("red", &["--subnet=10.0.8.0/24", "--opt=service=web"])?;
+    cluster.create_network("red", &["--subnet=10.0.8.0/24", "--opt=service=web"])?;
     ensure!(
         cluster
             .expect_failure(1, &["service", "inspect", "web"])?
@@ -592,7 +592,7 @@ fn what_is_wrong_or_taken_is_refused_by_name() -> Result<()> {
 
     // No node gets the address of a service, however many it leases.
     let reserve = ["address", "reserve", "blue"];
-    cluster.create("small", &["--subnet=10.0.7.0/28", "--opt=service=one"])?;
+    cluster.create_network("small", &["--subnet=10.0.7.0/28", "--opt=service=one"])?;
     let one = cluster.json(1, &["service", "inspect", "one"])?[0]["addresses"][0].clone();
     let all = (0..16).map_while(|_| cluster.overlay(1, &[reserve[0], reserve[1], "small"]).ok());
     let all: BTreeSet<String> = all.map(|it| it.trim().to_owned()).collect();

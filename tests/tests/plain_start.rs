@@ -92,7 +92,7 @@ fn a_start_runs_nft_four_times_and_an_attach_runs_nothing() -> Result<()> {
     agent.set_environment("PATH", recorder.path());
     agent.start()?;
     cluster.init(1, &[])?;
-    cluster.create("green", &["--subnet", "10.7.0.0/24"])?;
+    cluster.create_network("green", &["--subnet", "10.7.0.0/24"])?;
     let [first, others @ ..] = containers;
     cluster.attach(first, "green", &[])?;
     let runs = recorder.take()?;

@@ -144,7 +144,7 @@ impl Stored {
             );
             Ok(())
         })
-        .with_context(|| self.cluster.explain())
+        .with_context(|| self.cluster.diagnostics())
     }
 }
 
@@ -223,17 +223,17 @@ fn a_stored_cluster_goes_on(release: &str) -> Result<()> {
         stored.same("networks", node, &["network", "ls"])?;
         stored.same("endpoints", node, &["endpoint", "ls", "--all"])?;
     }
-    stored.cluster.know_endpoints(1)?;
+    stored.cluster.import_endpoints(1)?;
     for (from, to, network) in [("a", "b", "green"), ("a", "c", "green"), ("c", "a", "red")] {
-        stored.cluster.reaches(from, to, network)?;
+        stored.cluster.wait_for_ping(from, to, network)?;
     }
     policy_and_tokens_are_as_they_were(&stored)?;
 
     stored.start(&[4])?;
     let token = stored.text("files/worker.token")?;
-    stored.cluster.join_with(4, 2, &token)?;
+    stored.cluster.join_with_token(4, 2, &token)?;
     stored.cluster.attach("d", "green", &[])?;
-    stored.cluster.reaches("d", "a", "green")?;
+    stored.cluster.wait_for_ping("d", "a", "green")?;
     let address = stored.cluster.lab.ip("d", "green")?.to_string();
     let taken = stored.text("expect/endpoints.json")?;
     ensure!(
@@ -250,7 +250,7 @@ fn a_stored_cluster_goes_on(release: &str) -> Result<()> {
             cluster.check_stable_epoch(node, epoch..=epoch)
         })?;
     }
-    cluster.connect("later", &[], &["c", "d"])?;
+    cluster.create_connected_network("later", &[], &["c", "d"])?;
     // Release 0.2 had no reservations.
     if release != RELEASES[0] {
         let kept = cluster.json(1, &["address", "ls"])?;
@@ -348,7 +348,7 @@ fn fields_are_there(cluster: &Cluster) -> Result<()> {
             let answer = if line.starts_with("GET ") {
                 cluster.agent(1)?.get(words[0])?
             } else {
-                cluster.overlay_or_reported(1, &words)?
+                cluster.overlay_allowing_problems(1, &words)?
             };
             // Events are a value each.
             let first = serde_json::Deserializer::from_str(&answer)
@@ -404,7 +404,7 @@ fn files_that_users_wrote_are_read() -> Result<()> {
     let file = stored.files.join("files/node.toml");
     fs::copy(fixture(first, "node.toml"), &file)?;
     stored.name_containers(&file)?;
-    let steps = stored.cluster.overlay_or_reported(
+    let steps = stored.cluster.overlay_allowing_problems(
         1,
         &[
             "dataplane",

@@ -79,7 +79,7 @@ pub fn blocks(cluster: &Cluster, node: u32, subnets: &[&str]) -> Result<()> {
         );
         Ok(())
     })
-    .with_context(|| cluster.explain())
+    .with_context(|| cluster.diagnostics())
 }
 
 /// Routes the subnets of container `a` through a node's gateway, as its administrator would.
@@ -108,7 +108,7 @@ fn a_route_to_an_owned_subnet_stays_blocked_after_its_gateway_and_its_owner() ->
     for (node, endpoint) in [(1, "a"), (2, "b"), (1, "host-node-1"), (2, "host-node-2")] {
         cluster.overlay(node, &["endpoint", "detach", "blue", endpoint])?;
     }
-    cluster.has_endpoints(2, &[])?;
+    cluster.wait_for_endpoints(2, &[])?;
     cluster.agent_mut(2)?.stop()?;
     cluster.agent_mut(2)?.start()?;
     cluster.wait_until_healthy()?;

@@ -25,8 +25,8 @@ const NOBODY: &str = "10.0.9.99";
 
 fn cluster() -> Result<Cluster> {
     let mut cluster = Cluster::up(nodes(&["a", "b"]))?;
-    cluster.connect("green", &SUBNET, &["a", "b"])?;
-    cluster.reaches("a", "b", "green")?;
+    cluster.create_connected_network("green", &SUBNET, &["a", "b"])?;
+    cluster.wait_for_ping("a", "b", "green")?;
     Ok(cluster)
 }
 

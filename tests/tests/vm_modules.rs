@@ -212,9 +212,9 @@ fn pod_loads_esp_only_for_an_encrypted_network_and_only_if_the_host_allows_it() 
     agent.set_host(pod.pid());
     agent.start()?;
     cluster.init(1, &[])?;
-    cluster.create("plain", &["--subnet=10.7.0.0/24"])?;
+    cluster.create_network("plain", &["--subnet=10.7.0.0/24"])?;
     cluster.attach("a", "plain", &[])?;
-    cluster.overlay_or_reported(1, &["doctor"])?;
+    cluster.overlay_allowing_problems(1, &["doctor"])?;
     let loaded = loaded_esp_modules();
     ensure!(loaded.is_empty(), "no network needs {loaded:?}");
 
@@ -223,11 +223,11 @@ fn pod_loads_esp_only_for_an_encrypted_network_and_only_if_the_host_allows_it() 
     fs::write(WITHHELD, "blacklist esp4\n")?;
     let reason = format!("esp4 is forbidden by `blacklist esp4` in {WITHHELD}");
     let options = ["--opt=encrypted", "--subnet=10.8.0.0/24"];
-    cluster.create("secret", &options)?;
+    cluster.create_network("secret", &options)?;
     cluster.attach("b", "secret", &[])?;
     for command in ["status", "doctor"] {
         eventually(SETTLE_TIMEOUT, || {
-            let output = cluster.overlay_or_reported(1, &[command])?;
+            let output = cluster.overlay_allowing_problems(1, &[command])?;
             ensure!(output.contains(&reason), "{output}");
             Ok(())
         })?;

@@ -57,7 +57,7 @@ fn rotations_churn_and_killed_agents_leak_nothing_and_lose_no_connection() -> Re
     while rounds < 3 || started.elapsed().as_secs() < 60 * minutes {
         rounds += 1;
         soak.round(rounds)
-            .with_context(|| format!("round {rounds} failed\n{}", soak.cluster.explain()))?;
+            .with_context(|| format!("round {rounds} failed\n{}", soak.cluster.diagnostics()))?;
         let (bytes, open) = soak.survivor_resources()?;
         report(&format!(
             "round {rounds} ended after {} s: node {SURVIVOR} has {} KiB of memory and {open} descriptors",
@@ -131,7 +131,7 @@ impl Soak {
         let spec = NODES.map(node).into_iter().fold(Spec::new(), Spec::node);
         let mut cluster = Cluster::with_managers(spec, 3)?;
         let capture = cluster.lab.capture()?;
-        cluster.create("blue", &["--opt=encrypted", "--subnet=10.0.9.0/24"])?;
+        cluster.create_network("blue", &["--opt=encrypted", "--subnet=10.0.9.0/24"])?;
         let (web, jobs) = (service(&cluster, "web")?, service(&cluster, "jobs")?);
         let mut backends = Vec::new();
         for index in NODES {
@@ -145,7 +145,7 @@ impl Soak {
         for index in NODES {
             let name = format!("client-{index}");
             for other in NODES {
-                cluster.reaches(&name, &format!("web-{other}"), "blue")?;
+                cluster.wait_for_ping(&name, &format!("web-{other}"), "blue")?;
             }
             clients.push(Client::start(cluster.lab.netns(&name)?, web)?);
         }
@@ -258,7 +258,7 @@ impl Soak {
         for (node, baseline) in self.cluster.lab.nodes.iter().zip(&self.baseline) {
             let is_at_rest = || {
                 self.cluster.check_stable_epoch(node.index, epoch..=epoch)?;
-                self.cluster.good(node.index)?;
+                self.cluster.check_healthy(node.index)?;
                 KernelObjects::of(node)?.at_most(baseline)
             };
             poll(is_at_rest)
@@ -291,7 +291,7 @@ impl Soak {
         ));
         datagrams
             .lossless()
-            .with_context(|| self.cluster.explain())?;
+            .with_context(|| self.cluster.diagnostics())?;
         Ok(())
     }
 }

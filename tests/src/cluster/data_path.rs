@@ -60,11 +60,11 @@ impl Cluster {
             for (from, to) in [(1, 2), (2, 1)] {
                 let path = self.path(from, to, kind)?;
                 ensure!(path["answers"] == true && path["mtu"].is_u64(), "{path}");
-                self.good(from)?;
+                self.check_healthy(from)?;
             }
             Ok(())
         };
-        eventually(SETTLE_TIMEOUT, open).with_context(|| self.explain())?;
+        eventually(SETTLE_TIMEOUT, open).with_context(|| self.diagnostics())?;
         let pinged = self.json(1, &["ping", "--count", "2", "node-2"])?;
         ensure!(pinged["paths"][0]["answered"] == 2, "{pinged}");
 
@@ -84,10 +84,10 @@ impl Cluster {
                 let status = self.status(node)?;
                 let problems = status["problems"].to_string();
                 ensure!(problems.contains(protocol), "node {node}: {status}");
-                ensure!(self.good(node).is_err(), "the exit status is 0");
+                ensure!(self.check_healthy(node).is_err(), "the exit status is 0");
                 Ok(())
             })
-            .with_context(|| self.explain())?;
+            .with_context(|| self.diagnostics())?;
         }
         println!("{protocol} is named after {:?}", begun.elapsed());
         ensure!(begun.elapsed() < NAMED, "after {:?}", begun.elapsed());
@@ -95,6 +95,6 @@ impl Cluster {
         meanwhile()?;
 
         self.unblock()?;
-        eventually(SETTLE_TIMEOUT, open).with_context(|| self.explain())
+        eventually(SETTLE_TIMEOUT, open).with_context(|| self.diagnostics())
     }
 }

@@ -82,11 +82,11 @@ impl Cluster {
 
     /// The first so many nodes are managers.
     pub fn with_managers(spec: Spec, managers: u32) -> Result<Self> {
-        Self::of_release(spec, managers, &overlay_binary()?)
+        Self::with_release(spec, managers, &overlay_binary()?)
     }
 
     /// The same, of the release whose `overlay` this is.
-    pub fn of_release(spec: Spec, managers: u32, overlay: &Path) -> Result<Self> {
+    pub fn with_release(spec: Spec, managers: u32, overlay: &Path) -> Result<Self> {
         let mut cluster = Self::new(spec)?;
         for agent in &mut cluster.agents {
             agent.set_release(overlay.to_owned());
@@ -135,7 +135,7 @@ impl Cluster {
     }
 
     /// Runs it; its standard output. A status of 1 is that something is reported.
-    pub fn overlay_or_reported(&self, node: u32, arguments: &[&str]) -> Result<String> {
+    pub fn overlay_allowing_problems(&self, node: u32, arguments: &[&str]) -> Result<String> {
         let mut command = self.command(node, arguments)?;
         let output = command::run(&mut command, LIMIT)?;
         ensure!(
@@ -151,16 +151,16 @@ impl Cluster {
     /// What it says with `--format json`. Tests ask some things hundreds of times: then the agent is asked without it.
     pub fn json(&self, node: u32, arguments: &[&str]) -> Result<Value> {
         let Some((_, path)) = ASKED_OFTEN.iter().find(|(same, _)| *same == arguments) else {
-            return self.printed(node, arguments);
+            return self.cli_json(node, arguments);
         };
         let text = self.agent(node)?.answer(path)?;
         serde_json::from_str(&text).with_context(|| format!("read what {path} says: {text}"))
     }
 
     /// Runs it with `--format json`. A status of 1 is that something is reported.
-    pub fn printed(&self, node: u32, arguments: &[&str]) -> Result<Value> {
+    pub fn cli_json(&self, node: u32, arguments: &[&str]) -> Result<Value> {
         let arguments = [arguments, &["--format", "json"]].concat();
-        let text = self.overlay_or_reported(node, &arguments)?;
+        let text = self.overlay_allowing_problems(node, &arguments)?;
         serde_json::from_str(&text).with_context(|| format!("read what {arguments:?} says: {text}"))
     }
 
@@ -208,11 +208,11 @@ impl Cluster {
     /// Lets a node join at a manager, with the token on its standard input.
     pub fn join(&self, node: u32, manager: u32, role: &str) -> Result<String> {
         let token = self.token(manager, role)?;
-        self.join_with(node, manager, &token)
+        self.join_with_token(node, manager, &token)
     }
 
     /// The same with any token.
-    pub fn join_with(&self, node: u32, manager: u32, token: &str) -> Result<String> {
+    pub fn join_with_token(&self, node: u32, manager: u32, token: &str) -> Result<String> {
         self.join_at(node, &self.address(manager)?.to_string(), token)
     }
 
@@ -240,7 +240,7 @@ impl Cluster {
     }
 
     /// Makes a network, on node 1.
-    pub fn create(&self, network: &str, more: &[&str]) -> Result<String> {
+    pub fn create_network(&self, network: &str, more: &[&str]) -> Result<String> {
         let mut arguments = vec!["network", "create", "--driver", "overlay"];
         arguments.extend(more);
         arguments.push(network);
@@ -248,11 +248,11 @@ impl Cluster {
     }
 
     /// Makes a network on a node as soon as the managers decide again. A try whose answer was lost may have made it.
-    pub fn create_soon(&self, node: u32, network: &str, more: &[&str]) -> Result<()> {
+    pub fn create_network_with_retry(&self, node: u32, network: &str, more: &[&str]) -> Result<()> {
         let arguments = [&["network", "create"], more, &[network]].concat();
         eventually(SETTLE_TIMEOUT, || match self.overlay(node, &arguments) {
             Ok(_) => Ok(()),
-            Err(error) => self.knows(node, network).map_err(|_| error),
+            Err(error) => self.check_network_listed(node, network).map_err(|_| error),
         })
     }
 
@@ -319,7 +319,7 @@ impl Cluster {
     }
 
     /// Waits until a node has these endpoints and no others.
-    pub fn has_endpoints(&self, node: u32, names: &[&str]) -> Result<()> {
+    pub fn wait_for_endpoints(&self, node: u32, names: &[&str]) -> Result<()> {
         eventually(SETTLE_TIMEOUT, || {
             let found = self.endpoint_names(node)?;
             ensure!(found == names, "node {node} has {found:?}");
@@ -328,7 +328,7 @@ impl Cluster {
     }
 
     /// Lets the lab know the endpoints that a node lists, each named as its container.
-    pub fn know_endpoints(&mut self, node: u32) -> Result<()> {
+    pub fn import_endpoints(&mut self, node: u32) -> Result<()> {
         let listed = self.json(node, &["endpoint", "ls", "--all"])?;
         let all = listed.as_array().into_iter().flatten();
         for endpoint in all.filter(|endpoint| endpoint["gateway"] != true) {
@@ -341,13 +341,18 @@ impl Cluster {
     }
 
     /// Makes a network with these containers in it, and waits until each reaches the next.
-    pub fn connect(&mut self, network: &str, options: &[&str], containers: &[&str]) -> Result<()> {
-        self.create(network, options)?;
+    pub fn create_connected_network(
+        &mut self,
+        network: &str,
+        options: &[&str],
+        containers: &[&str],
+    ) -> Result<()> {
+        self.create_network(network, options)?;
         for container in containers {
             self.attach(container, network, &[])?;
         }
         for pair in containers.windows(2) {
-            self.reaches(pair[0], pair[1], network)?;
+            self.wait_for_ping(pair[0], pair[1], network)?;
         }
         Ok(())
     }
@@ -363,10 +368,10 @@ impl Cluster {
 
     /// Waits until a node knows a network.
     pub fn wait_for_network(&self, node: u32, network: &str) -> Result<()> {
-        eventually(SETTLE_TIMEOUT, || self.knows(node, network))
+        eventually(SETTLE_TIMEOUT, || self.check_network_listed(node, network))
     }
 
-    fn knows(&self, node: u32, network: &str) -> Result<()> {
+    fn check_network_listed(&self, node: u32, network: &str) -> Result<()> {
         let known = self.json(node, &["network", "ls"])?;
         let mut all = known.as_array().into_iter().flatten();
         ensure!(
@@ -380,14 +385,14 @@ impl Cluster {
     pub fn wait_until_healthy(&self) -> Result<()> {
         for agent in &self.agents {
             if agent.is_running() {
-                eventually(SETTLE_TIMEOUT, || self.good(agent.node))?;
+                eventually(SETTLE_TIMEOUT, || self.check_healthy(agent.node))?;
             }
         }
         Ok(())
     }
 
     /// Whether a node has nothing to report.
-    pub fn good(&self, node: u32) -> Result<()> {
+    pub fn check_healthy(&self, node: u32) -> Result<()> {
         let status = self.status(node)?;
         let closed = &status["encryption"]["closed"];
         ensure!(
@@ -425,13 +430,13 @@ impl Cluster {
     }
 
     /// Waits until pings of a container reach another: gossip has told of both.
-    pub fn reaches(&self, from: &str, to: &str, network: &str) -> Result<()> {
+    pub fn wait_for_ping(&self, from: &str, to: &str, network: &str) -> Result<()> {
         eventually(SETTLE_TIMEOUT, || {
             let ping = self.lab.ping(from, to, network)?.count(1).run()?;
             ensure!(ping.received > 0, "{from} does not reach {to} in {network}");
             Ok(())
         })
-        .with_context(|| self.explain())
+        .with_context(|| self.diagnostics())
     }
 
     /// Fifty numbered datagrams a second from a container to another, and back.
@@ -442,7 +447,7 @@ impl Cluster {
     }
 
     /// What all agents say, for messages.
-    pub fn explain(&self) -> String {
+    pub fn diagnostics(&self) -> String {
         let mut text = String::new();
         for agent in &self.agents {
             text += &format!("--- node {}: ", agent.node);

@@ -44,7 +44,7 @@ pub fn run(keep: bool, without_ipsec: bool) -> Result<bool> {
     );
     let mut cluster = Cluster::new(nodes(&["a", "b", "c"]))?;
     make(&mut cluster, &mut report)?;
-    let status = cluster.overlay_or_reported(1, &["status"])?;
+    let status = cluster.overlay_allowing_problems(1, &["status"])?;
     if without_ipsec && status.contains(NO_IPSEC) {
         report.say(&status);
         plain_only(&cluster, &mut report)?;
@@ -53,7 +53,7 @@ pub fn run(keep: bool, without_ipsec: bool) -> Result<bool> {
         for node in 1..=3 {
             report.check_result(
                 &format!("node {node} is healthy and has keys for all peers"),
-                eventually(SETTLE_TIMEOUT, || cluster.good(node)),
+                eventually(SETTLE_TIMEOUT, || cluster.check_healthy(node)),
             );
         }
         pings(&cluster, &mut report, &networks)?;
@@ -96,7 +96,7 @@ fn make(cluster: &mut Cluster, report: &mut Report) -> Result<()> {
                 options.join(" ")
             ),
         );
-        cluster.create(network, options)?;
+        cluster.create_network(network, options)?;
     }
     cluster.overlay(1, &["keys", "policy", "--grace", GRACE])?;
     for (node, container) in [(1, "a"), (2, "b"), (3, "c")] {
@@ -133,7 +133,7 @@ fn plain_only(cluster: &Cluster, report: &mut Report) -> Result<()> {
     report.title(
         "This kernel has no IPsec, so the encrypted network blue is closed (traffic is dropped)",
     );
-    cluster.reaches("a", "b", "green")?;
+    cluster.wait_for_ping("a", "b", "green")?;
     let blue = vni(cluster, "blue")?;
     let capture = cluster.lab.capture()?;
     let ping = cluster.lab.ping("a", "b", "blue")?.run()?;
@@ -167,7 +167,7 @@ fn pings(cluster: &Cluster, report: &mut Report, networks: &[&str]) -> Result<()
     report.title("Ping between containers on different nodes");
     for network in networks {
         for (from, to) in [("a", "b"), ("a", "c"), ("b", "c")] {
-            cluster.reaches(from, to, network)?;
+            cluster.wait_for_ping(from, to, network)?;
             let ping = cluster.lab.ping(from, to, network)?.run()?;
             let time = ping
                 .average
@@ -441,7 +441,7 @@ fn eviction(cluster: &mut Cluster, report: &mut Report) -> Result<()> {
     );
     for node in [1, 2] {
         let forgotten = eventually(SETTLE_TIMEOUT, || {
-            cluster.good(node)?;
+            cluster.check_healthy(node)?;
             let peers = cluster.json(node, &["peers"])?.to_string();
             ensure!(!peers.contains("node-3"), "{peers}");
             Ok(())

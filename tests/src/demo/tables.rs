@@ -15,7 +15,7 @@ pub fn show(cluster: &Cluster, report: &mut Report) -> Result<()> {
     let node = cluster.lab.node(1)?;
     for arguments in [&["status"][..], &["peers"], &["keys", "status"]] {
         report.title(&format!("overlay {} (node 1)", arguments.join(" ")));
-        report.say(&cluster.overlay_or_reported(1, arguments)?);
+        report.say(&cluster.overlay_allowing_problems(1, arguments)?);
     }
 
     report.title("ip xfrm policy (node 1)");

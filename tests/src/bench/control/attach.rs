@@ -31,7 +31,7 @@ pub fn measure(count: u32, attaches: u32) -> Result<()> {
     let cluster = Cluster::up(Spec::new().node(NodeSpec::new()).node(NodeSpec::new()))?;
     for number in 0..NETWORK_COUNT {
         let subnet = format!("10.{}.0.0/16", 64 + number);
-        cluster.create(&network_name(number), &["--subnet", &subnet])?;
+        cluster.create_network(&network_name(number), &["--subnet", &subnet])?;
         cluster.wait_for_network(1, &network_name(number))?;
     }
     let prefix = cluster.lab.node(1)?.netns.name().to_owned();
@@ -102,7 +102,7 @@ impl Bench<'_> {
         let started = Instant::now();
         self.runtime
             .block_on(call)
-            .with_context(|| self.cluster.explain())?;
+            .with_context(|| self.cluster.diagnostics())?;
         Ok(started.elapsed())
     }
 

@@ -55,7 +55,7 @@ pub fn measure(count: u32, encrypted: bool, pods: bool) -> Result<()> {
         if encrypted {
             options.extend(["--opt", "encrypted"]);
         }
-        cluster.create(&network_name(number), &options)?;
+        cluster.create_network(&network_name(number), &options)?;
         for container in ["a", "b"] {
             // Encrypted networks are closed where the kernel has no ESP.
             let attached = cluster.attach(container, &network_name(number), &[]);

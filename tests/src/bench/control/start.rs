@@ -23,7 +23,7 @@ pub fn measure(count: u32) -> Result<()> {
         let started = Instant::now();
         cluster.agent_mut(1)?.start()?;
         cluster.init(1, &[])?;
-        cluster.create(NETWORK, &["--subnet", "10.7.0.0/24"])?;
+        cluster.create_network(NETWORK, &["--subnet", "10.7.0.0/24"])?;
         attach(&cluster, "a")?;
         first.push(started.elapsed());
         let started = Instant::now();
