@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
-    cluster::{Cluster, SETTLE_TIMEOUT, nodes},
+    cluster::{Cluster, SETTLE_TIMEOUT, spec_with_containers},
     engines::{Engines, Release},
     lab::{command, eventually},
 };
@@ -21,7 +21,7 @@ fn two_hosts() -> Result<(Cluster, Engines)> {
 }
 
 fn two_hosts_with(releases: [Release; 2]) -> Result<(Cluster, Engines)> {
-    let mut cluster = Cluster::up(nodes(&["a", "b"]))?;
+    let mut cluster = Cluster::up(spec_with_containers(&["a", "b"]))?;
     let mut engines = Engines::new(&mut cluster, &releases)?;
     for node in [1, 2] {
         engines.start(node, &[])?;
@@ -804,7 +804,7 @@ fn a_hundred_containers_start_and_end_at_once_on_each_of_two_hosts() -> Result<(
 fn how_long_a_start_takes_beside_docker_s_bridge_networks() -> Result<()> {
     const TIMES: usize = 21;
     for release in [Release::Debian12, Release::Newest] {
-        let mut cluster = Cluster::up(nodes(&["a"]))?;
+        let mut cluster = Cluster::up(spec_with_containers(&["a"]))?;
         let engines = Engines::up(&mut cluster, release)?;
         engines.docker(1, &["network", "create", "own"])?;
         for (name, subnet, egress) in [

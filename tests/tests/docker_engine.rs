@@ -12,14 +12,14 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
-    cluster::{Cluster, nodes},
+    cluster::{Cluster, spec_with_containers},
     engines::{Engines, Release},
     lab::eventually,
 };
 
 #[test]
 fn engines_of_both_releases_run_side_by_side() -> Result<()> {
-    let mut cluster = Cluster::new(nodes(&["a", "b"]))?;
+    let mut cluster = Cluster::new(spec_with_containers(&["a", "b"]))?;
     let mut engines = Engines::new(&mut cluster, &[Release::Debian12, Release::Newest])?;
     for node in [1, 2] {
         engines.start(node, &[])?;
@@ -38,7 +38,7 @@ fn engines_of_both_releases_run_side_by_side() -> Result<()> {
 
 #[test]
 fn containers_outlive_a_crash_of_the_engine_and_come_back_after_one_of_the_host() -> Result<()> {
-    let mut cluster = Cluster::new(nodes(&["a"]))?;
+    let mut cluster = Cluster::new(spec_with_containers(&["a"]))?;
     for release in [Release::Debian12, Release::Newest] {
         let mut engines = Engines::new(&mut cluster, &[release])?;
         engines.start(1, &["--live-restore"])?;
@@ -64,7 +64,7 @@ fn containers_outlive_a_crash_of_the_engine_and_come_back_after_one_of_the_host(
 
 #[test]
 fn the_agent_sees_the_namespaces_of_containers() -> Result<()> {
-    let mut cluster = Cluster::up(nodes(&["a"]))?;
+    let mut cluster = Cluster::up(spec_with_containers(&["a"]))?;
     cluster.create_network("blue", &[])?;
     let engines = Engines::up(&mut cluster, Release::Newest)?;
     engines.docker(1, &["run", "-d", "--name=one", "--network=none", "box"])?;
@@ -83,7 +83,7 @@ fn the_agent_sees_the_namespaces_of_containers() -> Result<()> {
 
 #[test]
 fn nothing_is_left_after_a_panic() -> Result<()> {
-    let mut cluster = Cluster::new(nodes(&["a"]))?;
+    let mut cluster = Cluster::new(spec_with_containers(&["a"]))?;
     let mut container = String::new();
     let test = AssertUnwindSafe(|| -> Result<()> {
         let engines = Engines::up(&mut cluster, Release::Newest)?;
@@ -111,7 +111,7 @@ fn nothing_is_left_after_a_panic() -> Result<()> {
 /// A driver that knows no request but the first one of every engine.
 #[test]
 fn a_driver_is_asked_at_the_socket_of_its_name() -> Result<()> {
-    let mut cluster = Cluster::new(nodes(&["a"]))?;
+    let mut cluster = Cluster::new(spec_with_containers(&["a"]))?;
     for release in [Release::Debian12, Release::Newest] {
         let mut engines = Engines::new(&mut cluster, &[release])?;
         engines.start(1, &[])?;

@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 use overlay_tests::{
-    cluster::{Cluster, SETTLE_TIMEOUT, nodes, previous_release},
+    cluster::{Cluster, SETTLE_TIMEOUT, previous_release, spec_with_containers},
     lab::{
         Counters, eventually, overlay_binary,
         traffic::{Stream, Trickle, UdpEcho, transfers_while},
@@ -26,7 +26,7 @@ fn cluster(containers: &[&str]) -> Result<Cluster> {
 /// The first so many nodes are managers.
 fn cluster_with_managers(containers: &[&str], managers: u32) -> Result<Cluster> {
     connected(
-        Cluster::with_managers(nodes(containers), managers)?,
+        Cluster::with_managers(spec_with_containers(containers), managers)?,
         containers,
     )
 }
@@ -138,7 +138,7 @@ fn under_load(cluster: &Cluster, meanwhile: impl FnOnce() -> Result<()>) -> Resu
 
 #[test]
 fn a_cluster_without_its_manager_goes_on_under_another_host() -> Result<()> {
-    let mut cluster = Cluster::up(nodes(&["a", "b", "c", "d"]))?;
+    let mut cluster = Cluster::up(spec_with_containers(&["a", "b", "c", "d"]))?;
     let encrypted = ["--opt", "encrypted", "--subnet", "10.0.9.0/24"];
     cluster.create_connected_network("blue", &encrypted, &["a", "b", "c"])?;
     cluster.overlay(4, &["leave", "--yes"])?;
@@ -489,7 +489,7 @@ fn cut_off(cluster: &Cluster, node: u32, off: bool) -> Result<()> {
 fn whatever_happens_in_whichever_step_of_a_rotation_nothing_is_lost() -> Result<()> {
     let containers = ["a", "b", "c", "d"];
     let release = previous_release().map_or_else(overlay_binary, Ok)?;
-    let cluster = Cluster::with_release(nodes(&containers), 3, &release)?;
+    let cluster = Cluster::with_release(spec_with_containers(&containers), 3, &release)?;
     let mut cluster = connected(cluster, &containers)?;
     // Longer than an emulated host takes to start an agent, to elect a leader, or to answer how far it is.
     cluster.overlay(1, &["keys", "policy", "--grace", "1m", "--deadline", "3m"])?;

@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use etherparse::{SlicedPacket, TransportSlice};
 use overlay_core::cluster::gossip::envelope::EnvelopeHeader;
 use overlay_tests::{
-    cluster::{Cluster, SETTLE_TIMEOUT, nodes},
+    cluster::{Cluster, SETTLE_TIMEOUT, spec_with_containers},
     ensure_invariant,
     hostile::{
         Attacker,
@@ -105,9 +105,9 @@ fn floods_are_counted_and_cost_neither_memory_nor_a_healthy_node() -> Result<()>
 
 /// Two nodes that serve metrics, with the containers `a` and `b` in the encrypted network `blue`.
 fn cluster() -> Result<Cluster> {
-    let mut cluster = Cluster::new(nodes(&["a", "b"]))?;
+    let mut cluster = Cluster::new(spec_with_containers(&["a", "b"]))?;
     for node in [TARGET, PEER] {
-        cluster.agent(node)?.serve_metrics()?;
+        cluster.agent(node)?.enable_metrics()?;
         cluster.agent_mut(node)?.start()?;
     }
     cluster.init(TARGET, &[])?;

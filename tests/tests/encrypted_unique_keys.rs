@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
-    cluster::{Cluster, SETTLE_TIMEOUT, nodes},
+    cluster::{Cluster, SETTLE_TIMEOUT, spec_with_containers},
     ensure_invariant,
     lab::eventually,
 };
@@ -46,7 +46,7 @@ fn installed(cluster: &Cluster) -> Result<BTreeSet<(Sa, String)>> {
 #[test]
 fn no_two_sas_share_a_key_across_nodes_directions_lanes_and_epochs() -> Result<()> {
     let containers = ["a", "b", "c"];
-    let mut cluster = Cluster::up(nodes(&containers))?;
+    let mut cluster = Cluster::up(spec_with_containers(&containers))?;
     let options = ["--opt=encrypted", "--subnet=10.0.9.0/24"];
     cluster.create_connected_network("blue", &options, &containers)?;
     cluster.wait_for_ping("a", "c", "blue")?;

@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use overlay_tests::{
-    cluster::{Cluster, SETTLE_TIMEOUT, nodes, resolve},
+    cluster::{Cluster, SETTLE_TIMEOUT, resolve, spec_with_containers},
     lab::{NodeSpec, Spec, eventually},
 };
 use rustix::process::{Pid, Signal, kill_process};
@@ -107,7 +107,7 @@ fn launch() -> Result<Container> {
 #[test]
 fn a_container_that_ends_takes_name_and_address_along_and_not_when_its_launcher_does() -> Result<()>
 {
-    let mut cluster = Cluster::up(nodes(&["a", "b"]))?;
+    let mut cluster = Cluster::up(spec_with_containers(&["a", "b"]))?;
     cluster.create_connected_network("green", &["--subnet", "10.7.0.0/24"], &["a", "b"])?;
     let mut container = launch()?;
     let launcher = container.launcher.id().to_string();
@@ -160,7 +160,7 @@ fn a_container_that_ends_takes_name_and_address_along_and_not_when_its_launcher_
 
 #[test]
 fn what_one_asks_wrongly_costs_the_others_nothing() -> Result<()> {
-    let cluster = Cluster::up(nodes(&["a", "b"]))?;
+    let cluster = Cluster::up(spec_with_containers(&["a", "b"]))?;
     cluster.create_network("green", &["--subnet", "10.7.0.0/24"])?;
     cluster.create_network("red", &["--subnet", "10.8.0.0/24"])?;
     let netns = cluster.lab.netns("a")?.name().to_owned();
@@ -223,7 +223,7 @@ fn what_one_asks_wrongly_costs_the_others_nothing() -> Result<()> {
 
 #[test]
 fn networks_that_are_made_at_once_each_get_a_subnet_and_no_two_names_are_alike() -> Result<()> {
-    let cluster = Cluster::with_managers(nodes(&["a", "b", "c"]), 3)?;
+    let cluster = Cluster::with_managers(spec_with_containers(&["a", "b", "c"]), 3)?;
     let made = thread::scope(|scope| {
         let making: Vec<_> = (0..30)
             .map(|number: u32| {

@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
-    cluster::{ASKED_OFTEN, Cluster, LIMIT, SETTLE_TIMEOUT, node_name, nodes},
+    cluster::{ASKED_OFTEN, Cluster, LIMIT, SETTLE_TIMEOUT, node_name, spec_with_containers},
     lab::{
         command, eventually,
         traffic::{Stream, UdpEcho},
@@ -29,7 +29,7 @@ fn connected(cluster: &mut Cluster, containers: &[&str]) -> Result<()> {
 
 #[test]
 fn four_commands_connect_containers_and_give_them_names() -> Result<()> {
-    let mut cluster = Cluster::up(nodes(&["a", "b", "c"]))?;
+    let mut cluster = Cluster::up(spec_with_containers(&["a", "b", "c"]))?;
     connected(&mut cluster, &["a", "b", "c"])?;
     let ping = cluster.lab.ping("a", "c", "green")?.run()?;
     ensure!(ping.lost() == 0, "{ping:?}");
@@ -80,7 +80,7 @@ fn four_commands_connect_containers_and_give_them_names() -> Result<()> {
 
 #[test]
 fn an_agent_that_is_killed_stopped_and_replaced_interrupts_nothing() -> Result<()> {
-    let mut cluster = Cluster::up(nodes(&["a", "b"]))?;
+    let mut cluster = Cluster::up(spec_with_containers(&["a", "b"]))?;
     connected(&mut cluster, &["a", "b"])?;
     let echo = UdpEcho::start(cluster.lab.netns("b")?, cluster.lab.ip("b", "green")?, 7)?;
     let stream = Stream::start(cluster.lab.netns("a")?, echo.address, 100, 200, TEXT)?;
@@ -104,7 +104,7 @@ fn an_agent_that_is_killed_stopped_and_replaced_interrupts_nothing() -> Result<(
 
 #[test]
 fn three_managers_survive_their_leader_and_take_it_back() -> Result<()> {
-    let mut cluster = Cluster::with_managers(nodes(&["a", "b", "c", "d"]), 3)?;
+    let mut cluster = Cluster::with_managers(spec_with_containers(&["a", "b", "c", "d"]), 3)?;
     connected(&mut cluster, &["a", "d"])?;
     let echo = UdpEcho::start(cluster.lab.netns("d")?, cluster.lab.ip("d", "green")?, 7)?;
     let stream = Stream::start(cluster.lab.netns("a")?, echo.address, 50, 200, TEXT)?;
@@ -160,7 +160,7 @@ fn three_managers_survive_their_leader_and_take_it_back() -> Result<()> {
 
 #[test]
 fn roles_change_and_a_manager_leaves_office() -> Result<()> {
-    let cluster = Cluster::up(nodes(&["a", "b", "c"]))?;
+    let cluster = Cluster::up(spec_with_containers(&["a", "b", "c"]))?;
     cluster.overlay(1, &["node", "promote", "node-2", "node-3"])?;
     eventually(SETTLE_TIMEOUT, || {
         let all = cluster.json(3, &["node", "ls"])?;
@@ -193,7 +193,7 @@ fn roles_change_and_a_manager_leaves_office() -> Result<()> {
 
 #[test]
 fn who_may_not_join_is_told_why_on_both_sides() -> Result<()> {
-    let mut cluster = Cluster::new(nodes(&["a", "b", "c"]))?;
+    let mut cluster = Cluster::new(spec_with_containers(&["a", "b", "c"]))?;
     for node in 1..=3 {
         cluster.agent_mut(node)?.start()?;
     }
@@ -286,7 +286,7 @@ fn flip(token: &str) -> String {
 
 #[test]
 fn networks_and_endpoints_are_refused_with_the_clash_named() -> Result<()> {
-    let mut cluster = Cluster::up(nodes(&["a", "b"]))?;
+    let mut cluster = Cluster::up(spec_with_containers(&["a", "b"]))?;
     cluster.create_network("green", &["--subnet", "10.7.0.0/24"])?;
     let refused = |cluster: &Cluster, arguments: &[&str], parts: &[&str]| -> Result<()> {
         let (status, said) = cluster.expect_failure(1, arguments)?;
@@ -369,7 +369,7 @@ fn networks_and_endpoints_are_refused_with_the_clash_named() -> Result<()> {
 
 #[test]
 fn nobody_but_root_and_the_group_asks_the_agent() -> Result<()> {
-    let cluster = Cluster::up(nodes(&["a"]))?;
+    let cluster = Cluster::up(spec_with_containers(&["a"]))?;
     let agent = cluster.agent(1)?;
     let mode = std::fs::metadata(agent.socket())?.permissions().mode() & 0o777;
     ensure!(
@@ -414,7 +414,7 @@ fn nobody_but_root_and_the_group_asks_the_agent() -> Result<()> {
 #[test]
 fn an_agent_with_one_endpoint_holds_little() -> Result<()> {
     const BUDGET: u64 = 6800 << 10;
-    let mut cluster = Cluster::up(nodes(&["a"]))?;
+    let mut cluster = Cluster::up(spec_with_containers(&["a"]))?;
     connected(&mut cluster, &["a"])?;
     eventually(SETTLE_TIMEOUT, || {
         let memory = cluster.agent(1)?.memory()?;
@@ -431,7 +431,7 @@ fn a_storm_of_joins_is_answered() -> Result<()> {
     const NODES: u32 = 6;
     let containers: Vec<String> = (1..=NODES).map(|node| format!("c{node}")).collect();
     let containers: Vec<&str> = containers.iter().map(String::as_str).collect();
-    let mut cluster = Cluster::new(nodes(&containers))?;
+    let mut cluster = Cluster::new(spec_with_containers(&containers))?;
     for node in 1..=NODES {
         cluster.agent_mut(node)?.start()?;
     }
@@ -473,7 +473,7 @@ fn a_storm_of_joins_is_answered() -> Result<()> {
 
 #[test]
 fn a_locked_manager_is_unlocked_and_a_backup_is_restored() -> Result<()> {
-    let mut cluster = Cluster::new(nodes(&["a", "b"]))?;
+    let mut cluster = Cluster::new(spec_with_containers(&["a", "b"]))?;
     for node in [1, 2] {
         cluster.agent_mut(node)?.start()?;
     }
@@ -550,7 +550,7 @@ fn a_locked_manager_is_unlocked_and_a_backup_is_restored() -> Result<()> {
 /// A firewall that lets TCP through is the commonest cause of a node that seems down.
 #[test]
 fn a_node_that_answers_on_tcp_alone_is_named_with_the_port_to_open() -> Result<()> {
-    let mut cluster = Cluster::up(nodes(&["a", "b"]))?;
+    let mut cluster = Cluster::up(spec_with_containers(&["a", "b"]))?;
     cluster.create_connected_network("green", &[], &["a", "b"])?;
     cluster.wait_until_healthy()?;
     let nft = |rules: &str| cluster.lab.node(2)?.netns.run("nft", rules);
@@ -589,7 +589,7 @@ fn a_node_that_answers_on_tcp_alone_is_named_with_the_port_to_open() -> Result<(
 /// Endpoints come and go, a node leaves, settings are read again: that is no reason for an alarm.
 #[test]
 fn a_healthy_cluster_reports_nothing() -> Result<()> {
-    let mut cluster = Cluster::up(nodes(&["a", "b", "c"]))?;
+    let mut cluster = Cluster::up(spec_with_containers(&["a", "b", "c"]))?;
     cluster.create_connected_network("green", &["--subnet", "10.7.0.0/24"], &["a", "b", "c"])?;
     cluster.overlay(2, &["endpoint", "detach", "green", "b"])?;
     let file = cluster.agent(3)?.config();

@@ -199,7 +199,7 @@ fn a_late_agent_and_a_forgetful_runtime_leave_nothing() -> Result<()> {
 
 #[test]
 fn install_keeps_what_somebody_has_changed() -> Result<()> {
-    let cluster = Cluster::new(overlay_tests::cluster::nodes(&["a"]))?;
+    let cluster = Cluster::new(overlay_tests::cluster::spec_with_containers(&["a"]))?;
     let root = cluster.lab.directory().display();
     let install = ["cni", "install", "--root", &root.to_string()];
     ensure!(cluster.overlay(1, &install)? == cluster.overlay(1, &install)?);

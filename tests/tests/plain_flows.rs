@@ -20,7 +20,7 @@ use overlay_agent::{
 };
 use overlay_ebpf::abi::{CountedFlowKey, map};
 use overlay_tests::{
-    cluster::{Cluster, LIMIT, SETTLE_TIMEOUT, node_name, nodes},
+    cluster::{Cluster, LIMIT, SETTLE_TIMEOUT, node_name, spec_with_containers},
     lab::{
         NodeSpec, Spec, WIRE,
         command::{self, Running},
@@ -241,7 +241,7 @@ fn retransmits_are_those_of_the_kernel(shop: &Shop) -> Result<()> {
 
 #[test]
 fn more_connections_than_the_map_holds_are_counted_by_pair() -> Result<()> {
-    let mut cluster = Cluster::up(nodes(&["a", "b"]))?;
+    let mut cluster = Cluster::up(spec_with_containers(&["a", "b"]))?;
     cluster.create_connected_network("green", &[], &["a", "b"])?;
     let to = cluster.lab.ip("b", "green")?;
     let _watching = watch(&cluster, 1)?;
@@ -288,7 +288,7 @@ fn top_and_status_show_all_hosts_from_a_worker() -> Result<()> {
         .container("db", &[])
         .container("cache", &[])
         .container("vault", &[]);
-    let spec = nodes(&["shop"])
+    let spec = spec_with_containers(&["shop"])
         .node(second)
         .node(NodeSpec::new().container("report", &[]));
     let mut cluster = Cluster::up(spec)?;

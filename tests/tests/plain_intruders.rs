@@ -40,8 +40,8 @@ use overlay_tests::{
     cluster::{
         Agent, Cluster, SETTLE_TIMEOUT,
         liar::{Liar, Said, gossip},
-        nodes,
-        stranger::{ask, frame},
+        spec_with_containers,
+        unauthenticated_peer::{encode_frame, request},
     },
     lab::{Family, Netns, eventually},
 };
@@ -222,7 +222,7 @@ fn strangers_get_nothing_and_hold_nobody_up() -> Result<()> {
     const VICTIMS: [u32; 2] = [1, 2];
     const INTRUDER: u32 = 3;
     const LATE: u32 = 4;
-    let mut cluster = Cluster::new(nodes(&["a", "b", "c", "d"]))?;
+    let mut cluster = Cluster::new(spec_with_containers(&["a", "b", "c", "d"]))?;
     for node in 1..=4 {
         cluster.agent_mut(node)?.start()?;
     }
@@ -241,12 +241,12 @@ fn strangers_get_nothing_and_hold_nobody_up() -> Result<()> {
         .collect::<Result<_>>()?;
 
     // Who is a member is answered: what follows is refused for who asks.
-    let view = frame(&MemberRequest::PullView { have: None })?;
+    let view = encode_frame(&MemberRequest::PullView { have: None })?;
     let (member, member_shows) = shown_by(cluster.agent(2)?)?;
     let (foreign, foreign_shows) = shown_by(cluster.agent(INTRUDER)?)?;
     let manager = addresses[0];
     let answer = wire.enter(|| {
-        ask(
+        request(
             manager,
             AlpnService::Member.alpn(),
             Some(member_shows),
@@ -256,7 +256,7 @@ fn strangers_get_nothing_and_hold_nobody_up() -> Result<()> {
     ensure!(!answer.is_empty(), "a member is not answered");
     let renew = |key: &NodeKey| -> Result<Vec<u8>> {
         let request = CertificateRequest::sign(key)?;
-        frame(&RenewRequest::Renew { request })
+        encode_frame(&RenewRequest::Renew { request })
     };
     for service in AlpnService::ALL {
         for shown in [None, Some(foreign_shows.clone())] {
@@ -267,7 +267,7 @@ fn strangers_get_nothing_and_hold_nobody_up() -> Result<()> {
                 AlpnService::Join | AlpnService::Raft => Noise(3).bytes(200),
             };
             let with = if shown.is_some() { "a foreign" } else { "no" };
-            let answer = wire.enter(|| ask(manager, service.alpn(), shown, &said))?;
+            let answer = wire.enter(|| request(manager, service.alpn(), shown, &said))?;
             ensure!(
                 answer.as_ref().map_or(true, Vec::is_empty),
                 "{service:?} answers who shows {with} certificate: {answer:?}"
@@ -433,7 +433,7 @@ fn records(mut said: &[u8]) -> Result<Vec<&[u8]>> {
 fn a_join_that_was_overheard_lets_nobody_in() -> Result<()> {
     const JOINS: u32 = 2;
     const LISTENS: u32 = 3;
-    let mut cluster = Cluster::new(nodes(&["a", "b", "c"]))?;
+    let mut cluster = Cluster::new(spec_with_containers(&["a", "b", "c"]))?;
     for node in [1, JOINS] {
         cluster.agent_mut(node)?.start()?;
     }
@@ -518,7 +518,7 @@ fn of_container(cluster: &Cluster, container: &str) -> Result<(MacAddr, Vec<IpAd
 fn a_member_that_lies_changes_nothing_but_its_own() -> Result<()> {
     const VICTIMS: [u32; 2] = [1, 2];
     const LIAR: u32 = 3;
-    let mut cluster = Cluster::up(nodes(&["a", "b", "c"]))?;
+    let mut cluster = Cluster::up(spec_with_containers(&["a", "b", "c"]))?;
     cluster.create_connected_network("green", &["--subnet", "10.7.0.0/16"], &["a", "b", "c"])?;
     let green = cluster.json(1, &["network", "ls"])?;
     let vni = green[0]["vni"].as_u64().context("a VNI")?;
@@ -635,7 +635,7 @@ fn a_member_that_lies_changes_nothing_but_its_own() -> Result<()> {
     let too_long = [&[0, 8, 0, 0, 1, 5][..], &vec![7; 1 << 19]].concat();
     let shown = liar.shown()?;
     let (_, at) = liar.member("node-1")?;
-    let answer = wire.enter(|| ask(at, AlpnService::Member.alpn(), Some(shown), &too_long))?;
+    let answer = wire.enter(|| request(at, AlpnService::Member.alpn(), Some(shown), &too_long))?;
     ensure!(
         answer.as_ref().map_or(true, Vec::is_empty),
         "a message beyond its limit is answered: {answer:?}"
@@ -800,7 +800,7 @@ fn a_member_that_lies_changes_nothing_but_its_own() -> Result<()> {
 
 #[test]
 fn a_release_too_far_away_is_refused_in_words_on_both_sides() -> Result<()> {
-    let mut cluster = Cluster::new(nodes(&["a", "b"]))?;
+    let mut cluster = Cluster::new(spec_with_containers(&["a", "b"]))?;
     for node in [1, 2] {
         cluster.agent_mut(node)?.start()?;
     }
@@ -808,7 +808,7 @@ fn a_release_too_far_away_is_refused_in_words_on_both_sides() -> Result<()> {
     // A node of a release to come calls a manager.
     let wire = &cluster.lab.node(2)?.netns;
     let manager = SocketAddr::new(cluster.address(1)?, PORT);
-    let answer = wire.enter(|| ask(manager, b"overlay-member/9", None, b"hello"))?;
+    let answer = wire.enter(|| request(manager, b"overlay-member/9", None, b"hello"))?;
     let refused = answer.map_or_else(|error| format!("{error:#}"), |said| format!("{said:?}"));
     ensure!(refused.contains("NoApplicationProtocol"), "{refused}");
     eventually(SETTLE_TIMEOUT, || {

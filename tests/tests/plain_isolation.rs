@@ -5,7 +5,7 @@ use std::{net::UdpSocket, os::unix::process::CommandExt as _, process::Command};
 use anyhow::{Result, ensure};
 use overlay_ebpf::abi::{Direction, DropReason};
 use overlay_tests::{
-    cluster::{Cluster, LIMIT, SETTLE_TIMEOUT, nodes},
+    cluster::{Cluster, LIMIT, SETTLE_TIMEOUT, spec_with_containers},
     ensure_invariant,
     hostile::DropCounts,
     lab::{NodeSpec, Spec, command, eventually, mac_text, traffic::UdpSink},
@@ -48,7 +48,7 @@ fn a_container_cannot_reach_another_network_even_with_its_addresses() -> Result<
 #[test]
 fn a_user_without_root_can_neither_read_nor_write_a_managers_state_or_maps() -> Result<()> {
     const NOBODY: u32 = 65534;
-    let mut cluster = Cluster::up(nodes(&["a"]))?;
+    let mut cluster = Cluster::up(spec_with_containers(&["a"]))?;
     cluster.create_connected_network("green", &[], &["a"])?;
     let state = cluster.agent(1)?.state();
     // The lab's own directory would keep the user out, whatever modes the agent sets.

@@ -17,7 +17,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
-    cluster::{Cluster, SETTLE_TIMEOUT, node_name, nodes},
+    cluster::{Cluster, SETTLE_TIMEOUT, node_name, spec_with_containers},
     lab::{command, eventually},
 };
 use serde_json::Value;
@@ -51,7 +51,8 @@ fn has_quorum(cluster: &Cluster, node: u32, expected: bool) -> Result<()> {
 #[test]
 fn five_managers_decide_without_two_and_without_three_they_say_that_they_do_not() -> Result<()> {
     const WORKER: u32 = 6;
-    let mut cluster = Cluster::with_managers(nodes(&["a", "b", "c", "d", "e", "f"]), 5)?;
+    let mut cluster =
+        Cluster::with_managers(spec_with_containers(&["a", "b", "c", "d", "e", "f"]), 5)?;
     cluster.create_connected_network("green", &["--subnet", "10.7.0.0/16"], &["a", "f"])?;
     let (_echo, stream) = cluster.start_stream("a", "f", "green")?;
     let leader = eventually(SETTLE_TIMEOUT, || cluster.leader(1))?;
@@ -122,7 +123,7 @@ fn five_managers_decide_without_two_and_without_three_they_say_that_they_do_not(
 fn a_leader_that_is_cut_off_decides_nothing_and_then_takes_what_the_others_decided() -> Result<()> {
     const WORKER: u32 = 4;
     let containers = ["a", "b", "c", "d"];
-    let mut cluster = Cluster::with_managers(nodes(&containers), 3)?;
+    let mut cluster = Cluster::with_managers(spec_with_containers(&containers), 3)?;
     cluster.create_connected_network("green", &["--subnet", "10.7.0.0/16"], &containers)?;
     cluster.create_network("old", &["--subnet", "10.8.0.0/24"])?;
     for node in 1..=WORKER {
@@ -192,7 +193,7 @@ fn a_leader_that_is_cut_off_decides_nothing_and_then_takes_what_the_others_decid
 
 #[test]
 fn a_node_that_leaves_comes_back_under_its_name() -> Result<()> {
-    let mut cluster = Cluster::up(nodes(&["a", "b", "c"]))?;
+    let mut cluster = Cluster::up(spec_with_containers(&["a", "b", "c"]))?;
     cluster.create_connected_network("green", &["--subnet", "10.7.0.0/16"], &["a", "b", "c"])?;
     let before = listed(&cluster, 1, 3)?;
     let (status, said) = cluster.expect_failure(3, &["leave", "--yes"])?;
@@ -225,7 +226,7 @@ fn a_node_that_leaves_comes_back_under_its_name() -> Result<()> {
 
 #[test]
 fn an_evicted_node_is_told_so_and_comes_back_with_a_new_token_alone() -> Result<()> {
-    let mut cluster = Cluster::up(nodes(&["a", "b", "c"]))?;
+    let mut cluster = Cluster::up(spec_with_containers(&["a", "b", "c"]))?;
     cluster.create_connected_network("green", &["--subnet", "10.7.0.0/16"], &["a", "b", "c"])?;
     let old = cluster.token(1, "worker")?;
     let told = |cluster: &Cluster| {
@@ -286,7 +287,7 @@ fn an_evicted_node_is_told_so_and_comes_back_with_a_new_token_alone() -> Result<
 
 #[test]
 fn an_agent_that_is_killed_before_it_wrote_down_what_it_did_interrupts_nothing() -> Result<()> {
-    let mut cluster = Cluster::up(nodes(&["a", "b"]))?;
+    let mut cluster = Cluster::up(spec_with_containers(&["a", "b"]))?;
     cluster.create_connected_network("green", &["--subnet", "10.7.0.0/16"], &["a", "b"])?;
     let (_echo, stream) = cluster.start_stream("a", "b", "green")?;
     // Nobody tells it of b for a while: it goes by what is in the kernel.
@@ -318,7 +319,7 @@ fn an_agent_that_is_killed_before_it_wrote_down_what_it_did_interrupts_nothing()
 
 #[test]
 fn a_reload_takes_over_what_makes_sense_and_nothing_else() -> Result<()> {
-    let mut cluster = Cluster::up(nodes(&["a"]))?;
+    let mut cluster = Cluster::up(spec_with_containers(&["a"]))?;
     let file = cluster.agent(1)?.config();
     let loud = fs::read_to_string(&file)?;
     let level = "level = \"overlay_agent=debug,warn\"";
@@ -465,7 +466,7 @@ impl Drop for Notified {
 
 #[test]
 fn the_service_manager_hears_of_start_life_reload_and_stop() -> Result<()> {
-    let mut cluster = Cluster::new(nodes(&["a"]))?;
+    let mut cluster = Cluster::new(spec_with_containers(&["a"]))?;
     let path = cluster.lab.directory().join("notify");
     let notified = Notified::at(&path)?;
     let agent = cluster.agent_mut(1)?;
@@ -512,7 +513,7 @@ fn marked(cluster: &Cluster, node: u32) -> Result<u64> {
 
 #[test]
 fn a_manager_whose_log_is_gone_or_older_does_not_vote_until_it_is_taken_out_and_in() -> Result<()> {
-    let mut cluster = Cluster::with_managers(nodes(&["a", "b", "c"]), 3)?;
+    let mut cluster = Cluster::with_managers(spec_with_containers(&["a", "b", "c"]), 3)?;
     let store = cluster.agent(3)?.state().join("cluster/manager/store.redb");
     let copy = store.with_file_name("copy");
     let first = eventually(SETTLE_TIMEOUT, || marked(&cluster, 3))?;
@@ -606,7 +607,7 @@ impl Drop for SmallDisk {
 
 #[test]
 fn a_manager_that_met_a_full_disk_goes_on_when_there_is_room_again() -> Result<()> {
-    let mut cluster = Cluster::new(nodes(&["a"]))?;
+    let mut cluster = Cluster::new(spec_with_containers(&["a"]))?;
     let state = cluster.agent(1)?.state();
     let _disk = SmallDisk::at(&state)?;
     cluster.agent_mut(1)?.start()?;

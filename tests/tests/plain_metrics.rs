@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
-    cluster::{Cluster, METRICS, SETTLE_TIMEOUT},
+    cluster::{Cluster, METRICS_ADDRESS, SETTLE_TIMEOUT},
     lab::{NodeSpec, Spec, command, eventually},
 };
 use serde_json::{Value, json};
@@ -100,10 +100,10 @@ fn traffic_drops_and_paths_are_scraped_from_an_agent_that_was_told_where() -> Re
 /// An agent whose port somebody else has says so, and serves as soon as it can.
 fn served_once_the_port_is_free(cluster: &mut Cluster) -> Result<()> {
     let netns = &cluster.lab.node(1)?.netns;
-    let other = netns.enter(|| TcpListener::bind(METRICS))??;
+    let other = netns.enter(|| TcpListener::bind(METRICS_ADDRESS))??;
     let agent = cluster.agent_mut(1)?;
     agent.stop()?;
-    agent.serve_metrics()?;
+    agent.enable_metrics()?;
     agent.start()?;
     let problem = |cluster: &Cluster| -> Result<Option<String>> {
         let status = cluster.status(1)?;

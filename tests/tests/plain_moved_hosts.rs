@@ -4,12 +4,12 @@ use std::{fs, os::unix::fs::PermissionsExt as _, time::Instant};
 
 use anyhow::{Result, ensure};
 use overlay_tests::{
-    cluster::{Cluster, SETTLE_TIMEOUT, nodes},
+    cluster::{Cluster, SETTLE_TIMEOUT, spec_with_containers},
     lab::eventually,
 };
 
 fn green(containers: &[&str]) -> Result<Cluster> {
-    let mut cluster = Cluster::up(nodes(containers))?;
+    let mut cluster = Cluster::up(spec_with_containers(containers))?;
     cluster.create_connected_network("green", &["--subnet", "10.7.0.0/24"], containers)?;
     Ok(cluster)
 }
@@ -102,7 +102,7 @@ fn an_agent_that_starts_before_its_host_has_an_address_takes_its_node_up() -> Re
 
 #[test]
 fn a_mistyped_address_leaves_no_node_behind() -> Result<()> {
-    let mut cluster = Cluster::new(nodes(&["a", "b"]))?;
+    let mut cluster = Cluster::new(spec_with_containers(&["a", "b"]))?;
     cluster.agent_mut(1)?.start()?;
     cluster.agent_mut(2)?.start()?;
     cluster.init(1, &[])?;
@@ -128,7 +128,7 @@ fn a_mistyped_address_leaves_no_node_behind() -> Result<()> {
 
 #[test]
 fn a_clock_that_is_days_wrong_is_named() -> Result<()> {
-    let mut cluster = Cluster::new(nodes(&["a", "b"]))?;
+    let mut cluster = Cluster::new(spec_with_containers(&["a", "b"]))?;
     cluster.agent_mut(1)?.start()?;
     cluster.init(1, &[])?;
     for days in [-30, 30, 1000] {

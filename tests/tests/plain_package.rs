@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
-    cluster::{Cluster, SETTLE_TIMEOUT, nodes},
+    cluster::{Cluster, SETTLE_TIMEOUT, spec_with_containers},
     debian::DebianHost,
     lab::{Netns, eventually},
 };
@@ -109,7 +109,7 @@ fn a_package_carries_traffic_through_its_update_and_leaves_nothing_behind() -> R
         fetched("OVERLAY_PREVIOUS_PACKAGE")?,
     );
     let packages = this.parent().context("a package without a directory")?;
-    let mut cluster = Cluster::new(nodes(&["a", "b"]))?;
+    let mut cluster = Cluster::new(spec_with_containers(&["a", "b"]))?;
     let first = DebianHost::boot(&mut cluster, 1, &root, packages)?;
     let second = DebianHost::boot(&mut cluster, 2, &root, packages)?;
     let hosts = [(1, &first), (2, &second)];

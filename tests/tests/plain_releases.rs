@@ -23,7 +23,7 @@ use overlay_tests::{
     cluster::{
         Cluster, SETTLE_TIMEOUT,
         liar::{Liar, bodies, lacking},
-        nodes, previous_release,
+        previous_release, spec_with_containers,
     },
     lab::{eventually, overlay_binary},
 };
@@ -78,7 +78,7 @@ fn take_the_lead_from_node_2(cluster: &mut Cluster) -> Result<()> {
 #[test]
 fn a_cluster_is_updated_node_by_node_under_traffic() -> Result<()> {
     let old = previous()?;
-    let mut cluster = Cluster::with_release(nodes(&["a", "b", "c"]), 3, &old)?;
+    let mut cluster = Cluster::with_release(spec_with_containers(&["a", "b", "c"]), 3, &old)?;
     let before = cluster.release_of(1, 1)?;
     ensure!(
         before != THIS,
@@ -130,7 +130,7 @@ fn a_cluster_is_updated_node_by_node_under_traffic() -> Result<()> {
 fn a_node_joins_managers_of_the_other_release() -> Result<()> {
     let (old, new) = (previous()?, overlay_binary()?);
     for (managers, joins) in [(&old, &new), (&new, &old)] {
-        let mut cluster = Cluster::new(nodes(&["a", "b"]))?;
+        let mut cluster = Cluster::new(spec_with_containers(&["a", "b"]))?;
         cluster.agent_mut(1)?.set_release(managers.clone());
         cluster.agent_mut(2)?.set_release(joins.clone());
         for node in [1, 2] {
@@ -223,7 +223,7 @@ fn labelled(cluster: &Cluster, node: u32, label: &str) -> Result<Vec<String>> {
 /// Node 2 runs the previous release, as does manager 3 until its upgrade. Node 4 acts as a later release.
 #[test]
 fn three_generations_of_nodes_are_one_cluster() -> Result<()> {
-    let mut cluster = Cluster::new(nodes(&["a", "b", "c", "d"]))?;
+    let mut cluster = Cluster::new(spec_with_containers(&["a", "b", "c", "d"]))?;
     for node in [2, 3] {
         cluster.agent_mut(node)?.set_release(previous()?);
     }

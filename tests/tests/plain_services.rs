@@ -292,7 +292,7 @@ fn ten_containers_have_one_address_and_each_its_share() -> Result<()> {
         listed.contains("53:8080/udp,80:8080/tcp") && listed.contains("10/10"),
         "{listed}"
     );
-    shop.cluster.agent(1)?.serve_metrics()?;
+    shop.cluster.agent(1)?.enable_metrics()?;
     shop.cluster.agent_mut(1)?.stop()?;
     shop.cluster.agent_mut(1)?.start()?;
     eventually(SETTLE_TIMEOUT, || {

@@ -14,7 +14,7 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 use overlay_tests::{
-    cluster::{Agent, Cluster, SETTLE_TIMEOUT, nodes},
+    cluster::{Agent, Cluster, SETTLE_TIMEOUT, spec_with_containers},
     lab::{command, eventually, traffic::arrives_from},
 };
 use serde_json::{Value, json};
@@ -46,7 +46,7 @@ struct Stored {
 
 impl Stored {
     fn unpack(release: &str, containers: &[&str]) -> Result<Self> {
-        let cluster = Cluster::new(nodes(containers))?;
+        let cluster = Cluster::new(spec_with_containers(containers))?;
         let files = cluster.lab.directory().join("stored");
         fs::create_dir(&files)?;
         command::capture(
@@ -211,7 +211,7 @@ fn a_stored_cluster_goes_on(release: &str) -> Result<()> {
     for node in 1..=3 {
         stored.hand_over(node)?;
     }
-    stored.cluster.agent(1)?.serve_metrics()?;
+    stored.cluster.agent(1)?.enable_metrics()?;
     stored.start(&[1, 2, 3])?;
     for node in 1..=3 {
         stored.is_member(node)?;

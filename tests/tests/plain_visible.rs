@@ -11,7 +11,7 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use overlay_ebpf::abi::DropReason;
 use overlay_tests::{
-    cluster::{Cluster, SETTLE_TIMEOUT, nodes},
+    cluster::{Cluster, SETTLE_TIMEOUT, spec_with_containers},
     lab::{
         command::{QUICK, Running},
         eventually,
@@ -24,7 +24,7 @@ const SUBNET: [&str; 2] = ["--subnet", "10.0.9.0/24"];
 const NOBODY: &str = "10.0.9.99";
 
 fn cluster() -> Result<Cluster> {
-    let mut cluster = Cluster::up(nodes(&["a", "b"]))?;
+    let mut cluster = Cluster::up(spec_with_containers(&["a", "b"]))?;
     cluster.create_connected_network("green", &SUBNET, &["a", "b"])?;
     cluster.wait_for_ping("a", "b", "green")?;
     Ok(cluster)

@@ -152,7 +152,7 @@ impl Soak {
         let lab = &cluster.lab;
         let echo = UdpEcho::start(lab.netns("web-3")?, lab.ip("web-3", "blue")?, 7)?;
         let stream = Stream::start(lab.netns("client-2")?, echo.address, 10, 200, TEXT)?;
-        let baseline = lab.nodes.iter().map(KernelObjects::of);
+        let baseline = lab.nodes.iter().map(KernelObjects::read);
         let baseline = baseline.collect::<Result<Vec<_>>>()?;
         report(&format!("node 1 starts with {:?}", baseline[0].0));
         Ok(Self {
@@ -259,7 +259,7 @@ impl Soak {
             let is_at_rest = || {
                 self.cluster.check_stable_epoch(node.index, epoch..=epoch)?;
                 self.cluster.check_healthy(node.index)?;
-                KernelObjects::of(node)?.at_most(baseline)
+                KernelObjects::read(node)?.check_no_growth(baseline)
             };
             poll(is_at_rest)
                 .with_context(|| format!("node {} does not come to rest", node.index))?;
@@ -274,7 +274,7 @@ impl Soak {
         let (mut memory, mut descriptors) = (u64::MAX, u64::MAX);
         for _ in 0..10 {
             memory = memory.min(agent.memory()?);
-            descriptors = descriptors.min(agent.descriptors()? as u64);
+            descriptors = descriptors.min(agent.open_fd_count()? as u64);
             thread::sleep(Duration::from_millis(200));
         }
         Ok((memory, descriptors))

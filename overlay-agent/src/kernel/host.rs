@@ -285,7 +285,7 @@ impl Host {
         &self.rtnl
     }
 
-    /// Observes the namespaces of at most `at_most` endpoints, for the next observation. Returns
+    /// Observes the namespaces of at most `check_no_growth` endpoints, for the next observation. Returns
     /// whether it has observed all.
     pub async fn scan_namespaces(&mut self, limit: usize) -> Result<bool, HostError> {
         Ok(endpoint_link::scan_namespaces(&self.rtnl, &mut self.namespace_scan, limit).await?)

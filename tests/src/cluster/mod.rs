@@ -21,7 +21,7 @@ mod data_path;
 pub mod liar;
 mod resources;
 mod scrape;
-pub mod stranger;
+pub mod unauthenticated_peer;
 
 use std::{
     net::IpAddr,
@@ -34,7 +34,7 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::Value;
 
-pub use self::{agent::Agent, resources::KernelObjects, scrape::METRICS};
+pub use self::{agent::Agent, resources::KernelObjects, scrape::METRICS_ADDRESS};
 use crate::lab::{
     Attachment, Family, Lab, NodeSpec, Spec, WIRE, command, eventually, overlay_binary,
     traffic::{Stream, UdpEcho},
@@ -529,7 +529,7 @@ pub fn previous_release() -> Option<PathBuf> {
 }
 
 /// A node for each container.
-pub fn nodes(containers: &[&str]) -> Spec {
+pub fn spec_with_containers(containers: &[&str]) -> Spec {
     containers.iter().fold(Spec::new(), |spec, container| {
         spec.node(NodeSpec::new().container(container, &[]))
     })

@@ -15,8 +15,8 @@ use crate::lab::{Node, command};
 pub struct KernelObjects(pub BTreeMap<String, usize>);
 
 impl KernelObjects {
-    pub fn of(node: &Node) -> Result<Self> {
-        let mut counts = map_entries(node)?;
+    pub fn read(node: &Node) -> Result<Self> {
+        let mut counts = count_map_entries(node)?;
         for (kind, arguments) in [
             ("SAs", "-o xfrm state"),
             ("XFRM policies", "-o xfrm policy"),
@@ -25,12 +25,12 @@ impl KernelObjects {
             counts.insert(kind.to_owned(), node.netns.ip(arguments)?.lines().count());
         }
         let links = node.map(map::CONFIG).with_file_name("../links");
-        counts.insert("BPF links".to_owned(), directory_entries(&links)?);
+        counts.insert("BPF links".to_owned(), count_directory_entries(&links)?);
         Ok(Self(counts))
     }
 
     /// Fails if there are more objects of any kind than in `baseline`.
-    pub fn at_most(&self, baseline: &Self) -> Result<()> {
+    pub fn check_no_growth(&self, baseline: &Self) -> Result<()> {
         let grown = self.0.iter().filter_map(|(kind, count)| {
             let before = baseline.0.get(kind).copied().unwrap_or(0);
             (*count > before).then(|| format!("{kind} grew from {before} to {count}"))
@@ -42,7 +42,7 @@ impl KernelObjects {
 }
 
 /// Counts the entries of every pinned map that can grow. `drops` is left out: it has one counter per drop reason.
-fn map_entries(node: &Node) -> Result<BTreeMap<String, usize>> {
+fn count_map_entries(node: &Node) -> Result<BTreeMap<String, usize>> {
     let (mut names, mut batch) = (Vec::new(), String::new());
     for pin in fs::read_dir(node.map(""))? {
         let pin = pin?;
@@ -67,14 +67,14 @@ fn map_entries(node: &Node) -> Result<BTreeMap<String, usize>> {
     names.into_iter().zip(&dumps).map(count).collect()
 }
 
-fn directory_entries(path: &Path) -> Result<usize> {
+fn count_directory_entries(path: &Path) -> Result<usize> {
     let entries = fs::read_dir(path).with_context(|| format!("list {}", path.display()))?;
     Ok(entries.count())
 }
 
 impl Agent {
     /// Number of open file descriptors.
-    pub fn descriptors(&self) -> Result<usize> {
-        directory_entries(Path::new(&format!("/proc/{}/fd", self.pid()?)))
+    pub fn open_fd_count(&self) -> Result<usize> {
+        count_directory_entries(Path::new(&format!("/proc/{}/fd", self.pid()?)))
     }
 }

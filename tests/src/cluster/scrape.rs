@@ -8,13 +8,14 @@ use super::{Agent, Cluster, LIMIT};
 use crate::http;
 
 /// Where an agent serves them.
-pub const METRICS: &str = "127.0.0.1:7791";
+pub const METRICS_ADDRESS: &str = "127.0.0.1:7791";
 
 impl Agent {
     /// Lets its next starts serve metrics.
-    pub fn serve_metrics(&self) -> Result<()> {
+    pub fn enable_metrics(&self) -> Result<()> {
         let mut config = OpenOptions::new().append(true).open(self.config())?;
-        writeln!(config, "[metrics]\nlisten = \"{METRICS}\"").context("write a configuration")
+        writeln!(config, "[metrics]\nlisten = \"{METRICS_ADDRESS}\"")
+            .context("write a configuration")
     }
 }
 
@@ -22,12 +23,12 @@ impl Cluster {
     /// What the agent of a node answers to a scrape.
     pub fn scrape(&self, node: u32) -> Result<String> {
         let netns = &self.lab.node(node)?.netns;
-        let answer = netns.enter(|| -> Result<http::RawHttpResponse> {
-            let stream = TcpStream::connect(METRICS).context("connect to the metrics")?;
+        let response = netns.enter(|| -> Result<http::RawHttpResponse> {
+            let stream = TcpStream::connect(METRICS_ADDRESS).context("connect to the metrics")?;
             stream.set_read_timeout(Some(LIMIT))?;
             http::request_over(stream, "GET", "/metrics", None)
         })??;
-        ensure!(answer.status == 200, "{answer:?}");
-        Ok(answer.body)
+        ensure!(response.status == 200, "{response:?}");
+        Ok(response.body)
     }
 }

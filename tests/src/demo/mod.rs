@@ -16,7 +16,7 @@ use anyhow::{Context as _, Result, ensure};
 
 use self::{report::Report, timeline::Timeline};
 use crate::{
-    cluster::{Cluster, SETTLE_TIMEOUT, nodes},
+    cluster::{Cluster, SETTLE_TIMEOUT, spec_with_containers},
     lab::{
         Counters, eventually,
         traffic::{Iperf, Stream, StreamResult, Trickle, UdpEcho, transfer},
@@ -42,7 +42,7 @@ pub fn run(keep: bool, without_ipsec: bool) -> Result<bool> {
          Containers a, b and c run on nodes 1, 2 and 3. Each is attached to two networks:\n\
          blue is encrypted, and green is unencrypted for comparison.",
     );
-    let mut cluster = Cluster::new(nodes(&["a", "b", "c"]))?;
+    let mut cluster = Cluster::new(spec_with_containers(&["a", "b", "c"]))?;
     make(&mut cluster, &mut report)?;
     let status = cluster.overlay_allowing_problems(1, &["status"])?;
     if without_ipsec && status.contains(NO_IPSEC) {

@@ -24,7 +24,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
-    cluster::{Cluster, SETTLE_TIMEOUT, nodes},
+    cluster::{Cluster, SETTLE_TIMEOUT, spec_with_containers},
     http,
     lab::eventually,
 };
@@ -66,7 +66,7 @@ struct Host {
 
 impl Host {
     fn new() -> Result<Self> {
-        let mut cluster = Cluster::up(nodes(&["a"]))?;
+        let mut cluster = Cluster::up(spec_with_containers(&["a"]))?;
         let directory = cluster.lab.directory().join("docker");
         fs::create_dir_all(directory.join("plugins"))?;
         let engine = StandIn::listen(&directory.join("docker.sock"))?;
@@ -228,7 +228,7 @@ fn calls_in_any_order_leave_nothing_behind() -> Result<()> {
 
 #[test]
 fn an_engine_hears_that_the_driver_is_turned_off() -> Result<()> {
-    let mut cluster = Cluster::up(nodes(&["a"]))?;
+    let mut cluster = Cluster::up(spec_with_containers(&["a"]))?;
     let directory = cluster.lab.directory().join("turned-off");
     fs::create_dir(&directory)?;
     let driver = directory.join("ovl.sock");

@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use overlay_tests::{
     browser::{Browser, ENTER, ESCAPE},
-    cluster::nodes,
+    cluster::spec_with_containers,
     lab::{Lab, overlay_binary},
 };
 
@@ -11,7 +11,7 @@ use super::{SOON, Web, is_tidy, made_up, thing};
 
 #[test]
 fn the_map_stays_readable_from_two_to_a_thousand_hosts_on_any_screen() -> Result<()> {
-    let lab = Lab::new(nodes(&["unused"]))?;
+    let lab = Lab::new(spec_with_containers(&["unused"]))?;
     let netns = &lab.node(1)?.netns;
     let browser = Browser::start(netns, lab.directory())?;
     for hosts in [2, 3, 7, 30, 64, 1000] {

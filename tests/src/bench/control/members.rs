@@ -38,7 +38,7 @@ pub fn measure(count: u32, encrypted: bool, pods: bool) -> Result<()> {
     for node in AGENT_NODES {
         let agent = cluster.agent_mut(node)?;
         agent.stop()?;
-        agent.serve_metrics()?;
+        agent.enable_metrics()?;
         agent.start()?;
     }
     let mut bench = Bench {
