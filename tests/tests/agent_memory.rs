@@ -54,7 +54,7 @@ use overlay_core::{
     time::{Instant, Timestamp},
 };
 use overlay_ebpf::abi::{MacAddr, Vni};
-use overlay_tests::cluster::liar::{RECORDS, brought, signed};
+use overlay_tests::cluster::malicious_member::{MAX_RECORDS_PER_MESSAGE, encode_push, sign_record};
 use rand::{SeedableRng as _, rngs::StdRng};
 
 /// Other nodes, and the endpoints of each.
@@ -175,8 +175,8 @@ fn learn(member: &mut NodeMachine, records: &[Vec<u8>]) -> Result<Held> {
     };
     member.attach(request, false, now, &mut rng)?;
     let bringer = key(2).node_id();
-    for records in records.chunks(RECORDS) {
-        member.respond_to_sync(bringer, &brought(records), now, &mut rng)?;
+    for records in records.chunks(MAX_RECORDS_PER_MESSAGE) {
+        member.respond_to_sync(bringer, &encode_push(records), now, &mut rng)?;
         now = now + Duration::from_secs(1);
         member.advance(now, &mut rng);
     }
@@ -257,7 +257,7 @@ impl Other {
     fn sign(&mut self, record: EphemeralRecord) -> Result<Vec<u8>> {
         self.signed += 1;
         let body = RecordBody::Ephemeral(record);
-        signed(&self.key, self.cluster, self.signed, body)
+        sign_record(&self.key, self.cluster, self.signed, body)
     }
 }
 
@@ -308,7 +308,7 @@ fn exchange(
             match action {
                 rotation::RotationAction::Publish(record) => {
                     let record = other.sign(record)?;
-                    member.respond_to_sync(node, &brought(&[record]), now, rng)?;
+                    member.respond_to_sync(node, &encode_push(&[record]), now, rng)?;
                 }
                 rotation::RotationAction::Apply { sas, .. } => {
                     let new = |sa: &&Sa| sa.keying != Keying::Adopted && sa.lane.get() == 0;
@@ -420,7 +420,7 @@ impl Cluster {
         (2..=MEMBERS + 1)
             .zip(&blocks[1..])
             .flat_map(|(number, block)| bodies(number, self.vni, *block, endpoints))
-            .map(|(number, counter, body)| signed(&key(number), id, counter, body))
+            .map(|(number, counter, body)| sign_record(&key(number), id, counter, body))
             .collect()
     }
 

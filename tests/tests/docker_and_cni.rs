@@ -105,7 +105,7 @@ fn pods_and_containers_of_docker_share_a_host_and_its_gateway() -> Result<()> {
     let pods = engines.pods(1)?;
     let pod = pods.start("shop", "web", 8080)?;
     let endpoint: Value =
-        serde_json::from_str(&cluster.agent(1)?.answer("/v1/endpoints/blue/web")?)?;
+        serde_json::from_str(&cluster.agent(1)?.get_ok("/v1/endpoints/blue/web")?)?;
     ensure!(
         pods.status(&pod)?
             .contains(endpoint["addresses"][0].as_str().context("no address")?)

@@ -691,7 +691,7 @@ fn services_of_a_swarm_reach_each_other() -> Result<()> {
     engines.docker(2, &["swarm", "join", "--token", &token, &manager])?;
     for node in [1, 2] {
         // Engines see the same /run as the agent, and not the folder of this test.
-        let run = cluster.agent(node)?.run();
+        let run = cluster.agent(node)?.run_dir();
         command::capture(
             engines.command(node, "mkdir")?.args(["-p", "/run/overlay"]),
             SETTLE_TIMEOUT,

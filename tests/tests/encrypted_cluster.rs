@@ -196,7 +196,12 @@ fn a_cluster_without_its_manager_goes_on_under_another_host() -> Result<()> {
 #[test]
 fn a_firewall_that_drops_esp_is_named_until_it_is_opened() -> Result<()> {
     let cluster = cluster(&["a", "b"])?;
-    cluster.blocked_path_is_named("encrypted", "ip protocol esp", "IP protocol 50", || Ok(()))
+    cluster.assert_blocked_path_is_reported(
+        "encrypted",
+        "ip protocol esp",
+        "IP protocol 50",
+        || Ok(()),
+    )
 }
 
 #[test]
@@ -436,7 +441,7 @@ fn update_next(cluster: &mut Cluster) -> Result<bool> {
     let this = overlay_binary()?;
     let mut agents = cluster.agents.iter_mut();
     match agents.find(|agent| agent.release() != this) {
-        Some(agent) => agent.update(this).map(|()| true),
+        Some(agent) => agent.restart_with_release(this).map(|()| true),
         None => Ok(false),
     }
 }

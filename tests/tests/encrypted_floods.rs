@@ -47,7 +47,7 @@ fn floods_are_counted_and_cost_neither_memory_nor_a_healthy_node() -> Result<()>
     // The order of the four scrapes makes the target's interval contain the peer's.
     let before = Metrics::of(&cluster, TARGET)?;
     let peer_before = Metrics::of(&cluster, PEER)?;
-    let memory_before = cluster.agent(TARGET)?.memory()?;
+    let memory_before = cluster.agent(TARGET)?.anon_rss_bytes()?;
     // Scrapes are expensive in a guest, and can make a node miss probes before the flood has begun.
     eventually(SETTLE_TIMEOUT, || both_are_ready(&cluster))?;
     let sent = thread::scope(|scope| {
@@ -58,7 +58,7 @@ fn floods_are_counted_and_cost_neither_memory_nor_a_healthy_node() -> Result<()>
         }
         flood.join().map_err(|_| anyhow!("the flood panicked"))?
     })?;
-    let memory_after = cluster.agent(TARGET)?.memory()?;
+    let memory_after = cluster.agent(TARGET)?.anon_rss_bytes()?;
     let peer_sent = Metrics::of(&cluster, PEER)?.gossip_sent - peer_before.gossip_sent;
     let accepted = Metrics::of(&cluster, TARGET)?.gossip_received - before.gossip_received;
     println!(
@@ -81,9 +81,9 @@ fn floods_are_counted_and_cost_neither_memory_nor_a_healthy_node() -> Result<()>
     // The kernel drops most of a burst that the agent does not read.
     let before = Metrics::of(&cluster, TARGET)?;
     let peer_before = Metrics::of(&cluster, PEER)?;
-    cluster.agent(TARGET)?.pause(true)?;
+    cluster.agent(TARGET)?.set_paused(true)?;
     let burst = (0..BURST).try_for_each(|_| flooder.gossip(flooder.peer, &flooder.forged));
-    cluster.agent(TARGET)?.pause(false)?;
+    cluster.agent(TARGET)?.set_paused(false)?;
     burst?;
     let sent = Packets {
         gossip: BURST,

@@ -11,7 +11,9 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
-    cluster::{ASKED_OFTEN, Cluster, LIMIT, SETTLE_TIMEOUT, node_name, spec_with_containers},
+    cluster::{
+        API_SHORTCUTS, COMMAND_TIMEOUT, Cluster, SETTLE_TIMEOUT, node_name, spec_with_containers,
+    },
     lab::{
         command, eventually,
         traffic::{Stream, UdpEcho},
@@ -178,7 +180,10 @@ fn roles_change_and_a_manager_leaves_office() -> Result<()> {
     cluster.overlay(3, &["network", "create", "blue"])?;
     let (status, said) = cluster.expect_failure(1, &["network", "create", "green"])?;
     ensure!(status == 1 && said.contains("manager"), "{status}: {said}");
-    let secrets = cluster.agent(1)?.state().join("cluster/manager/store.redb");
+    let secrets = cluster
+        .agent(1)?
+        .state_dir()
+        .join("cluster/manager/store.redb");
     eventually(SETTLE_TIMEOUT, || {
         ensure!(!secrets.exists(), "a worker keeps the managers' state");
         Ok(())
@@ -246,7 +251,7 @@ fn who_may_not_join_is_told_why_on_both_sides() -> Result<()> {
             &cluster.address(1)?.to_string(),
         ],
     )?;
-    let output = command::run_with_input(&mut taken, Some(&new), LIMIT)?;
+    let output = command::run_with_input(&mut taken, Some(&new), COMMAND_TIMEOUT)?;
     ensure!(
         !output.status.success() && output.stderr.contains(&node_name(1)),
         "{output:?}"
@@ -255,7 +260,7 @@ fn who_may_not_join_is_told_why_on_both_sides() -> Result<()> {
     let own = cluster.address(1)?.to_string();
     let arguments = ["join", "--token-file", "-", "--advertise", &own, &own];
     let mut doubled = cluster.command(2, &arguments)?;
-    let output = command::run_with_input(&mut doubled, Some(&new), LIMIT)?;
+    let output = command::run_with_input(&mut doubled, Some(&new), COMMAND_TIMEOUT)?;
     ensure!(
         !output.status.success() && output.stderr.contains(&own),
         "{output:?}"
@@ -376,7 +381,7 @@ fn nobody_but_root_and_the_group_asks_the_agent() -> Result<()> {
         matches!(mode, 0o600 | 0o660),
         "the socket has mode {mode:o}"
     );
-    for path in [agent.state(), agent.run()] {
+    for path in [agent.state_dir(), agent.run_dir()] {
         let mode = std::fs::metadata(&path)?.permissions().mode() & 0o077;
         ensure!(
             mode & 0o022 == 0,
@@ -393,7 +398,7 @@ fn nobody_but_root_and_the_group_asks_the_agent() -> Result<()> {
     let mut status = agent.command(&["status"])?;
     let nobody = 65534;
     status.uid(0).gid(0);
-    ensure!(command::run(&mut status, LIMIT)?.status.code() == Some(0));
+    ensure!(command::run(&mut status, COMMAND_TIMEOUT)?.status.code() == Some(0));
     // `nsenter` needs root, and the socket is in the file system: no namespace is entered.
     let mut status = std::process::Command::new(overlay_tests::lab::overlay_binary()?);
     status
@@ -402,7 +407,7 @@ fn nobody_but_root_and_the_group_asks_the_agent() -> Result<()> {
         .arg("status")
         .uid(nobody)
         .gid(nobody);
-    let output = command::run(&mut status, LIMIT)?;
+    let output = command::run(&mut status, COMMAND_TIMEOUT)?;
     ensure!(
         output.status.code() == Some(1) && output.stderr.contains("root"),
         "{output:?}"
@@ -417,7 +422,7 @@ fn an_agent_with_one_endpoint_holds_little() -> Result<()> {
     let mut cluster = Cluster::up(spec_with_containers(&["a"]))?;
     connected(&mut cluster, &["a"])?;
     eventually(SETTLE_TIMEOUT, || {
-        let memory = cluster.agent(1)?.memory()?;
+        let memory = cluster.agent(1)?.anon_rss_bytes()?;
         ensure!(
             memory <= BUDGET,
             "the agent holds {memory} bytes: find what grew, or raise the budget and docs/development/benchmarks/control.md"
@@ -496,7 +501,7 @@ fn a_locked_manager_is_unlocked_and_a_backup_is_restored() -> Result<()> {
     ensure!(said.contains("unlock"), "{said}");
     let unlock = |key: &str| -> Result<command::Output> {
         let mut unlock = cluster.command(1, &["unlock"])?;
-        command::run_with_input(&mut unlock, Some(key), LIMIT)
+        command::run_with_input(&mut unlock, Some(key), COMMAND_TIMEOUT)
     };
     let wrong = unlock(&flip(&key))?;
     ensure!(
@@ -592,12 +597,12 @@ fn a_healthy_cluster_reports_nothing() -> Result<()> {
     let mut cluster = Cluster::up(spec_with_containers(&["a", "b", "c"]))?;
     cluster.create_connected_network("green", &["--subnet", "10.7.0.0/24"], &["a", "b", "c"])?;
     cluster.overlay(2, &["endpoint", "detach", "green", "b"])?;
-    let file = cluster.agent(3)?.config();
+    let file = cluster.agent(3)?.config_path();
     let changed = fs::read_to_string(&file)?.replace("event_sample = 1", "event_sample = 7");
     fs::write(&file, changed)?;
     cluster.agent(3)?.reload()?;
     let sampled = || {
-        let record = cluster.agent(3)?.run().join("desired.json");
+        let record = cluster.agent(3)?.run_dir().join("desired.json");
         let record = fs::read_to_string(&record)?;
         let record: Value = serde_json::from_str(&record)?;
         ensure!(
@@ -637,7 +642,7 @@ fn a_healthy_cluster_reports_nothing() -> Result<()> {
             .find(|line| line.contains("the route to ") && line.contains(" was removed"));
         ensure!(lost_route.is_none(), "node {node}: {lost_route:?}");
     }
-    for (command, path) in ASKED_OFTEN {
+    for (command, path) in API_SHORTCUTS {
         eventually(SETTLE_TIMEOUT, || {
             let (printed, answered) = (cluster.cli_json(1, command)?, cluster.json(1, command)?);
             ensure!(

@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::{Result, ensure};
 use overlay_tests::{
-    cluster::{Cluster, LIMIT, SETTLE_TIMEOUT, resolve},
+    cluster::{COMMAND_TIMEOUT, Cluster, SETTLE_TIMEOUT, resolve},
     lab::{Netns, command, eventually, overlay_binary, traffic::arrives_from},
 };
 use serde_json::{Value, json};
@@ -61,7 +61,8 @@ impl Container {
                 "IgnoreUnknown=1;K8S_POD_NAMESPACE=shop;K8S_POD_NAME=web",
             ),
         ]);
-        let output = command::run_with_input(&mut plugin, Some(&input.to_string()), LIMIT)?;
+        let output =
+            command::run_with_input(&mut plugin, Some(&input.to_string()), COMMAND_TIMEOUT)?;
         let said: Value = serde_json::from_str(&output.stdout).unwrap_or_default();
         ensure!(
             output.status.success() == said["code"].is_null()
@@ -177,7 +178,7 @@ fn a_late_agent_and_a_forgetful_runtime_leave_nothing() -> Result<()> {
     cluster.agent_mut(1)?.start()?;
     waiting.join().expect("no panic")?;
     ensure!(!cluster.lab.netns("a")?.ip("link")?.contains("eth0"));
-    ensure!(fs::read_dir(cluster.agent(1)?.run().join("gone"))?.count() == 0);
+    ensure!(fs::read_dir(cluster.agent(1)?.run_dir().join("gone"))?.count() == 0);
 
     command::shell(
         "ip",

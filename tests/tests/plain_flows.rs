@@ -20,7 +20,7 @@ use overlay_agent::{
 };
 use overlay_ebpf::abi::{CountedFlowKey, map};
 use overlay_tests::{
-    cluster::{Cluster, LIMIT, SETTLE_TIMEOUT, node_name, spec_with_containers},
+    cluster::{COMMAND_TIMEOUT, Cluster, SETTLE_TIMEOUT, node_name, spec_with_containers},
     lab::{
         NodeSpec, Spec, WIRE,
         command::{self, Running},
@@ -70,13 +70,16 @@ fn entries(cluster: &Cluster, node: u32, map: &str) -> Result<Vec<Value>> {
     let mut dump = Command::new("bpftool");
     dump.args(["--json", "map", "dump", "pinned"])
         .arg(cluster.lab.node(node)?.map(map));
-    Ok(serde_json::from_str(&command::capture(&mut dump, LIMIT)?)?)
+    Ok(serde_json::from_str(&command::capture(
+        &mut dump,
+        COMMAND_TIMEOUT,
+    )?)?)
 }
 
 fn interrupt(running: Running) -> Result<command::Output> {
     let process = Pid::from_raw(running.pid().try_into()?).context("no process")?;
     kill_process(process, Signal::INT)?;
-    running.wait(LIMIT)
+    running.wait(COMMAND_TIMEOUT)
 }
 
 #[test]
@@ -224,11 +227,11 @@ fn retransmits_are_those_of_the_kernel(shop: &Shop) -> Result<()> {
         .context("no round trip")?;
     ensure!((25_000..150_000).contains(&round_trip), "{slow:#?}");
 
-    cluster.block("udp dport 4789 meta length > 1000 numgen inc mod 10 0")?;
+    cluster.block_traffic("udp dport 4789 meta length > 1000 numgen inc mod 10 0")?;
     for _ in 0..10 {
         session.echo(&[3; 8000])?;
     }
-    cluster.unblock()?;
+    cluster.unblock_traffic()?;
     eventually(BEGINNING, || {
         let (counted, resent) = (own()?.client.retransmits, resent()? - before);
         ensure!(
@@ -250,15 +253,15 @@ fn more_connections_than_the_map_holds_are_counted_by_pair() -> Result<()> {
         .netns("a")?
         .enter(|| UdpSocket::bind("0.0.0.0:61000"))??;
     // The agent would make room meanwhile.
-    cluster.agent(1)?.pause(true)?;
+    cluster.agent(1)?.set_paused(true)?;
     let counted = CountedFlows::open(cluster.lab.node(1)?.pins())?;
-    counted.context("no maps")?.enable_for(LIMIT)?;
+    counted.context("no maps")?.enable_for(COMMAND_TIMEOUT)?;
     let more = 500;
     for port in 1..=CountedFlowKey::MOST + more {
         socket.send_to(b"x", (to, port as u16))?;
     }
     let pairs = entries(&cluster, 1, map::COUNTED_PAIRS);
-    cluster.agent(1)?.pause(false)?;
+    cluster.agent(1)?.set_paused(false)?;
     let pairs = pairs?;
     let is_udp = |entry: &&Value| entry["formatted"]["key"]["protocol"] == 17;
     let ends = &pairs.iter().find(is_udp).context("no pair")?["formatted"]["value"]["ends"];
@@ -343,7 +346,10 @@ fn top_and_status_show_all_hosts_from_a_worker() -> Result<()> {
     cluster.agent_mut(1)?.stop()?;
     cluster.lab.underlay.cut_off(&[2])?;
     let begun = Instant::now();
-    let output = command::run(&mut cluster.command(3, &["status", "--cluster"])?, LIMIT)?;
+    let output = command::run(
+        &mut cluster.command(3, &["status", "--cluster"])?,
+        COMMAND_TIMEOUT,
+    )?;
     ensure!(
         begun.elapsed() < Duration::from_secs(2),
         "{:?}",
@@ -373,7 +379,7 @@ fn top_draws_on_a_terminal(cluster: &Cluster) -> Result<()> {
         top.get_envs()
             .filter_map(|(name, value)| Some((name, value?))),
     );
-    let drawn = command::capture(script.args(["-qec", &line, "/dev/null"]), LIMIT)?;
+    let drawn = command::capture(script.args(["-qec", &line, "/dev/null"]), COMMAND_TIMEOUT)?;
     let pictures: Vec<_> = drawn.split("\x1b[H").skip(1).collect();
     ensure!(
         pictures.len() >= 2 && pictures[0].contains("\ndb "),

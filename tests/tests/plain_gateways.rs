@@ -150,7 +150,7 @@ fn a_host_that_asks_keeps_its_gateway_and_nothing_stays_of_a_network() -> Result
     let mut cluster = cluster(&["--opt=egress"])?;
     let host = &cluster.lab.node(1)?.netns;
     host.ip(&format!("address add 10.0.9.1/32 dev {WIRE}"))?;
-    cluster.attach_refused(
+    cluster.expect_attach_failure(
         "a",
         "blue",
         &[],
@@ -166,7 +166,7 @@ fn a_host_that_asks_keeps_its_gateway_and_nothing_stays_of_a_network() -> Result
     }
     // As a reboot does.
     cluster.agent_mut(1)?.stop()?;
-    std::fs::remove_file(cluster.agent(1)?.run().join("endpoints.json"))?;
+    std::fs::remove_file(cluster.agent(1)?.run_dir().join("endpoints.json"))?;
     cluster.overlay(1, &["dataplane", "clear", "--yes"])?;
     cluster.agent_mut(1)?.start()?;
     cluster.attach("b", "blue", &["--ip=10.0.9.3"])?;
@@ -374,15 +374,15 @@ fn what_is_taken_is_refused_by_name_and_leaves_nothing() -> Result<()> {
         ("c", "--owns=10.0.8.0/25", "of network closed"),
         ("c", "--owns=0.0.0.0/0", "special-purpose addresses"),
     ] {
-        cluster.attach_refused(
+        cluster.expect_attach_failure(
             container,
             "blue",
             &options.split(' ').collect::<Vec<_>>(),
             words,
         )?;
     }
-    cluster.attach_refused("b", "closed", &["--owns=10.20.0.0/25"], "of endpoint a")?;
-    cluster.attach_refused("c", "closed", &["-p81:80"], "--opt gateway")?;
+    cluster.expect_attach_failure("b", "closed", &["--owns=10.20.0.0/25"], "of endpoint a")?;
+    cluster.expect_attach_failure("c", "closed", &["-p81:80"], "--opt gateway")?;
     cluster.overlay(1, &["endpoint", "detach", "blue", "a"])?;
     cluster.attach("b", "blue", &["--owns=10.20.0.0/16"])?;
     cluster.attach("c", "blue", &["-p8080:80"])?;

@@ -39,7 +39,7 @@ use overlay_ebpf::abi::{MacAddr, Vni};
 use overlay_tests::{
     cluster::{
         Agent, Cluster, SETTLE_TIMEOUT,
-        liar::{Liar, Said, gossip},
+        malicious_member::{MaliciousMember, MemberClaim, encode_gossip},
         spec_with_containers,
         unauthenticated_peer::{encode_frame, request},
     },
@@ -119,7 +119,7 @@ fn lines(all: &Value, fields: &[&str], but: Option<&str>) -> Vec<String> {
 
 /// The certificate and key that an agent has.
 fn shown_by(agent: &Agent) -> Result<(NodeKey, Arc<TlsIdentity>)> {
-    let stored = MembershipFiles::new(&agent.state()).load()?;
+    let stored = MembershipFiles::new(&agent.state_dir()).load()?;
     let stored = stored.context("the agent is no member")?;
     let own = TlsIdentity::new(stored.key.clone(), &stored.certificate)?;
     Ok((stored.key, Arc::new(own)))
@@ -128,7 +128,7 @@ fn shown_by(agent: &Agent) -> Result<(NodeKey, Arc<TlsIdentity>)> {
 fn memory(cluster: &Cluster, nodes: &[u32]) -> Result<Vec<u64>> {
     nodes
         .iter()
-        .map(|node| cluster.agent(*node)?.memory())
+        .map(|node| cluster.agent(*node)?.anon_rss_bytes())
         .collect()
 }
 
@@ -527,7 +527,7 @@ fn a_member_that_lies_changes_nothing_but_its_own() -> Result<()> {
     let (mac_c, ips_c) = of_container(&cluster, "c")?;
 
     cluster.agent_mut(LIAR)?.kill()?;
-    let liar = Liar::of(&cluster.agent(LIAR)?.state())?;
+    let liar = MaliciousMember::from_state_dir(&cluster.agent(LIAR)?.state_dir())?;
     let wire = &cluster.lab.node(LIAR)?.netns;
     let me = liar.id();
     let (boss, _) = liar.member("node-1")?;
@@ -538,8 +538,8 @@ fn a_member_that_lies_changes_nothing_but_its_own() -> Result<()> {
     let (_echo, stream) = cluster.start_stream("a", "b", "green")?;
 
     // Of its own endpoint it is believed: what follows is refused for what it says.
-    let true_record = liar.own(0, endpoint(vni, mac_c, &ips_c, "renamed"))?;
-    liar.bring(wire, "node-1", &[true_record])?;
+    let true_record = liar.sign_own_record(0, endpoint(vni, mac_c, &ips_c, "renamed"))?;
+    liar.push_records(wire, "node-1", &[true_record])?;
     for node in VICTIMS {
         eventually(SETTLE_TIMEOUT, || {
             let all = cluster
@@ -604,26 +604,26 @@ fn a_member_that_lies_changes_nothing_but_its_own() -> Result<()> {
     .collect::<Result<_>>()?;
     let lies = [forged, of_nobody].concat();
     for whom in ["node-1", "node-2"] {
-        liar.bring(wire, whom, &lies)?;
+        liar.push_records(wire, whom, &lies)?;
     }
     // In its own name, and not true: addresses and MACs of others, and more records than it may have.
     let own_mac = |n: u16| MacAddr([2, 0, 0, 9, (n >> 8) as u8, n as u8]);
     let mut own = vec![
-        liar.own(1, endpoint(vni, mac_b, &ips_c, "their-mac"))?,
-        liar.own(2, endpoint(vni, own_mac(0), &ips_b, "their-address"))?,
-        liar.own(3, node_at(victim_at))?,
+        liar.sign_own_record(1, endpoint(vni, mac_b, &ips_c, "their-mac"))?,
+        liar.sign_own_record(2, endpoint(vni, own_mac(0), &ips_b, "their-address"))?,
+        liar.sign_own_record(3, node_at(victim_at))?,
     ];
     for n in 1..=u16::try_from(MAX_RECORDS_PER_OWNER + 500)? {
         let ips = [IpAddr::from([10, 7, 200 + (n >> 8) as u8 % 50, n as u8])];
-        own.push(liar.own(3 + u64::from(n), endpoint(vni, own_mac(n), &ips, "many"))?);
+        own.push(liar.sign_own_record(3 + u64::from(n), endpoint(vni, own_mac(n), &ips, "many"))?);
     }
     for whom in ["node-1", "node-2"] {
-        liar.bring(wire, whom, &own)?;
+        liar.push_records(wire, whom, &own)?;
     }
     // What no message may be.
     let malformed = [vec![], vec![1], vec![9; 1000], vec![1; MAX_MESSAGE_LEN]];
     let requests: Vec<_> = malformed.into_iter().map(MemberRequest::Sync).collect();
-    for answer in liar.ask(wire, "node-1", &requests)? {
+    for answer in liar.request(wire, "node-1", &requests)? {
         let MemberResponse::Rejected(refused) = &answer else {
             bail!("a malformed message is answered with {answer:?}");
         };
@@ -633,7 +633,7 @@ fn a_member_that_lies_changes_nothing_but_its_own() -> Result<()> {
         );
     }
     let too_long = [&[0, 8, 0, 0, 1, 5][..], &vec![7; 1 << 19]].concat();
-    let shown = liar.shown()?;
+    let shown = liar.tls_identity()?;
     let (_, at) = liar.member("node-1")?;
     let answer = wire.enter(|| request(at, AlpnService::Member.alpn(), Some(shown), &too_long))?;
     ensure!(
@@ -656,7 +656,7 @@ fn a_member_that_lies_changes_nothing_but_its_own() -> Result<()> {
             command: Box::new(command.clone()),
             forwarded: true,
         };
-        let answer = liar.ask(wire, "node-1", &[request])?.pop();
+        let answer = liar.request(wire, "node-1", &[request])?.pop();
         let Some(MemberResponse::Rejected(refused)) = &answer else {
             bail!("{command:?} is answered with {answer:?}");
         };
@@ -670,8 +670,8 @@ fn a_member_that_lies_changes_nothing_but_its_own() -> Result<()> {
     }
 
     // Datagrams in the others' names: everybody has the group's key. Who is up is all that they say.
-    let secrets = liar.secrets(wire, "node-1")?;
-    let starts = liar.learn(wire, "node-1", |store| {
+    let secrets = liar.pull_secrets(wire, "node-1")?;
+    let starts = liar.pull_records(wire, "node-1", |store| {
         [boss, victim].map(|node| {
             let (version, of) = store.node_record(node)?;
             Some((version.generation, of.boot))
@@ -686,7 +686,7 @@ fn a_member_that_lies_changes_nothing_but_its_own() -> Result<()> {
     ];
     for (source, (generation, boot), to, (of, _), whom) in told {
         let mut sealer = liar.sealer(source, boot, &secrets);
-        let down = |node, generation| Said {
+        let down = |node, generation| MemberClaim {
             node,
             generation,
             up: false,
@@ -696,7 +696,7 @@ fn a_member_that_lies_changes_nothing_but_its_own() -> Result<()> {
             down(to, of),
             down(to, Generation(u64::MAX)),
         ];
-        let payload = gossip((source, generation), (to, of), &said, &lies[..2]);
+        let payload = encode_gossip((source, generation), (to, of), &said, &lies[..2]);
         // Far ahead of what the member itself has sent, so that its own datagrams count as old.
         let mut datagram = Vec::new();
         for _ in 0..20_000 {
@@ -792,7 +792,7 @@ fn a_member_that_lies_changes_nothing_but_its_own() -> Result<()> {
     }
     let request = MemberRequest::PullView { have: None };
     ensure!(
-        liar.ask(wire, "node-1", &[request]).is_err(),
+        liar.request(wire, "node-1", &[request]).is_err(),
         "it is still answered"
     );
     Ok(())

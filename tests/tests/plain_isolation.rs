@@ -5,7 +5,7 @@ use std::{net::UdpSocket, os::unix::process::CommandExt as _, process::Command};
 use anyhow::{Result, ensure};
 use overlay_ebpf::abi::{Direction, DropReason};
 use overlay_tests::{
-    cluster::{Cluster, LIMIT, SETTLE_TIMEOUT, spec_with_containers},
+    cluster::{COMMAND_TIMEOUT, Cluster, SETTLE_TIMEOUT, spec_with_containers},
     ensure_invariant,
     hostile::DropCounts,
     lab::{NodeSpec, Spec, command, eventually, mac_text, traffic::UdpSink},
@@ -50,15 +50,18 @@ fn a_user_without_root_can_neither_read_nor_write_a_managers_state_or_maps() -> 
     const NOBODY: u32 = 65534;
     let mut cluster = Cluster::up(spec_with_containers(&["a"]))?;
     cluster.create_connected_network("green", &[], &["a"])?;
-    let state = cluster.agent(1)?.state();
+    let state = cluster.agent(1)?.state_dir();
     // The lab's own directory would keep the user out, whatever modes the agent sets.
-    command::capture(Command::new("chmod").arg("755").args(state.parent()), LIMIT)?;
+    command::capture(
+        Command::new("chmod").arg("755").args(state.parent()),
+        COMMAND_TIMEOUT,
+    )?;
     for directory in [&state, cluster.lab.node(1)?.pins()] {
         let accessible = |user| -> Result<String> {
             let mut find = Command::new("find");
             find.arg(directory).uid(user).gid(user).current_dir("/");
             find.args("( -writable -o -type f -readable )".split(' '));
-            Ok(command::run(&mut find, LIMIT)?.stdout)
+            Ok(command::run(&mut find, COMMAND_TIMEOUT)?.stdout)
         };
         ensure!(accessible(0)?.lines().count() > 3, "root finds no files");
         let files = accessible(NOBODY)?;

@@ -95,7 +95,7 @@ fn five_managers_decide_without_two_and_without_three_they_say_that_they_do_not(
     }
     let status = command::run(
         &mut cluster.command(asked, &["status"])?,
-        overlay_tests::cluster::LIMIT,
+        overlay_tests::cluster::COMMAND_TIMEOUT,
     )?;
     ensure!(
         status.status.code() == Some(1) && status.stdout.contains("NO QUORUM"),
@@ -294,7 +294,7 @@ fn an_agent_that_is_killed_before_it_wrote_down_what_it_did_interrupts_nothing()
     for node in [2, 1] {
         cluster.agent_mut(node)?.kill()?;
     }
-    let record = cluster.agent(1)?.run().join("desired.json");
+    let record = cluster.agent(1)?.run_dir().join("desired.json");
     fs::remove_file(&record).with_context(|| format!("remove {}", record.display()))?;
     let before = cluster.agent(1)?.log_text().len();
     cluster.agent_mut(1)?.start()?;
@@ -320,7 +320,7 @@ fn an_agent_that_is_killed_before_it_wrote_down_what_it_did_interrupts_nothing()
 #[test]
 fn a_reload_takes_over_what_makes_sense_and_nothing_else() -> Result<()> {
     let mut cluster = Cluster::up(spec_with_containers(&["a"]))?;
-    let file = cluster.agent(1)?.config();
+    let file = cluster.agent(1)?.config_path();
     let loud = fs::read_to_string(&file)?;
     let level = "level = \"overlay_agent=debug,warn\"";
     ensure!(loud.contains(level), "{loud}");
@@ -483,11 +483,11 @@ fn the_service_manager_hears_of_start_life_reload_and_stop() -> Result<()> {
     agent.reload()?;
     let count = notified.heard(count, &["RELOADING=1", "MONOTONIC_USEC=", "READY=1"])?;
     // A file that makes no sense is over, too.
-    fs::write(agent.config(), "[log")?;
+    fs::write(agent.config_path(), "[log")?;
     agent.reload()?;
     let count = notified.heard(count, &["RELOADING=1", "READY=1", "WATCHDOG=1"])?;
     // One that hangs does not live.
-    agent.pause(true)?;
+    agent.set_paused(true)?;
     // What it said before is heard first.
     thread::sleep(Duration::from_millis(500));
     let silent = notified.all().len();
@@ -497,7 +497,7 @@ fn the_service_manager_hears_of_start_life_reload_and_stop() -> Result<()> {
         "a frozen agent says that it lives: {:?}",
         notified.all()
     );
-    agent.pause(false)?;
+    agent.set_paused(false)?;
     notified.heard(count, &["WATCHDOG=1"])?;
     agent.stop()?;
     notified.heard(count, &["STOPPING=1"]).map(drop)
@@ -505,7 +505,10 @@ fn the_service_manager_hears_of_start_life_reload_and_stop() -> Result<()> {
 
 /// How far the managers' log of a node was, as the file beside it says.
 fn marked(cluster: &Cluster, node: u32) -> Result<u64> {
-    let path = cluster.agent(node)?.state().join("cluster/manager.mark");
+    let path = cluster
+        .agent(node)?
+        .state_dir()
+        .join("cluster/manager.mark");
     let text = fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))?;
     let (_, index) = text.trim_end().split_once(' ').context("a mark")?;
     Ok(index.parse()?)
@@ -514,7 +517,10 @@ fn marked(cluster: &Cluster, node: u32) -> Result<u64> {
 #[test]
 fn a_manager_whose_log_is_gone_or_older_does_not_vote_until_it_is_taken_out_and_in() -> Result<()> {
     let mut cluster = Cluster::with_managers(spec_with_containers(&["a", "b", "c"]), 3)?;
-    let store = cluster.agent(3)?.state().join("cluster/manager/store.redb");
+    let store = cluster
+        .agent(3)?
+        .state_dir()
+        .join("cluster/manager/store.redb");
     let copy = store.with_file_name("copy");
     let first = eventually(SETTLE_TIMEOUT, || marked(&cluster, 3))?;
     cluster.agent_mut(3)?.stop()?;
@@ -608,7 +614,7 @@ impl Drop for SmallDisk {
 #[test]
 fn a_manager_that_met_a_full_disk_goes_on_when_there_is_room_again() -> Result<()> {
     let mut cluster = Cluster::new(spec_with_containers(&["a"]))?;
-    let state = cluster.agent(1)?.state();
+    let state = cluster.agent(1)?.state_dir();
     let _disk = SmallDisk::at(&state)?;
     cluster.agent_mut(1)?.start()?;
     cluster.init(1, &[])?;

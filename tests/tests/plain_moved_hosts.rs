@@ -106,7 +106,7 @@ fn a_mistyped_address_leaves_no_node_behind() -> Result<()> {
     cluster.agent_mut(1)?.start()?;
     cluster.agent_mut(2)?.start()?;
     cluster.init(1, &[])?;
-    let file = cluster.agent(2)?.config().with_file_name("token");
+    let file = cluster.agent(2)?.config_path().with_file_name("token");
     fs::write(&file, cluster.token(1, "worker")?)?;
     fs::set_permissions(&file, fs::Permissions::from_mode(0o600))?;
     let token = file.display().to_string();
@@ -132,7 +132,7 @@ fn a_clock_that_is_days_wrong_is_named() -> Result<()> {
     cluster.agent_mut(1)?.start()?;
     cluster.init(1, &[])?;
     for days in [-30, 30, 1000] {
-        cluster.agent_mut(2)?.set_clock(days * 24 * 3600);
+        cluster.agent_mut(2)?.set_clock_offset(days * 24 * 3600);
         cluster.agent_mut(2)?.start()?;
         let said = cluster
             .join(2, 1, "worker")
@@ -148,12 +148,12 @@ fn a_clock_that_is_days_wrong_is_named() -> Result<()> {
         cluster.agent_mut(2)?.stop()?;
     }
     // The same for a manager: the others are up, and to bring them back would not help.
-    cluster.agent_mut(2)?.set_clock(0);
+    cluster.agent_mut(2)?.set_clock_offset(0);
     cluster.agent_mut(2)?.start()?;
     cluster.join(2, 1, "manager")?;
     cluster.wait_for_voters(1, 2)?;
     cluster.agent_mut(2)?.stop()?;
-    cluster.agent_mut(2)?.set_clock(400 * 24 * 3600);
+    cluster.agent_mut(2)?.set_clock_offset(400 * 24 * 3600);
     cluster.agent_mut(2)?.start()?;
     eventually(SETTLE_TIMEOUT, || {
         let status = cluster.overlay_allowing_problems(2, &["status"])?;

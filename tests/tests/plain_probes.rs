@@ -31,7 +31,7 @@ fn a_firewall_that_drops_vxlan_is_named_until_it_is_opened() -> Result<()> {
         );
     }
     datagrams_reach_a_host_with_a_smaller_mtu(&cluster)?;
-    cluster.blocked_path_is_named("plain", "udp dport 4789", "UDP 4789", || {
+    cluster.assert_blocked_path_is_reported("plain", "udp dport 4789", "UDP 4789", || {
         // Who asks gets the one that can be reached.
         finds(&cluster, &web[..1])
     })?;

@@ -22,7 +22,7 @@ use overlay_ebpf::abi::{MacAddr, Vni};
 use overlay_tests::{
     cluster::{
         Cluster, SETTLE_TIMEOUT,
-        liar::{Liar, bodies, lacking},
+        malicious_member::{MaliciousMember, decode_bodies, encode_pull},
         previous_release, spec_with_containers,
     },
     lab::{eventually, overlay_binary},
@@ -95,7 +95,9 @@ fn a_cluster_is_updated_node_by_node_under_traffic() -> Result<()> {
     let mut releases = [1, 2, 3].map(|node| (node, before.as_str()));
     for node in [3, 1, 2] {
         println!("node {node} to {THIS}");
-        cluster.agent_mut(node)?.update(overlay_binary()?)?;
+        cluster
+            .agent_mut(node)?
+            .restart_with_release(overlay_binary()?)?;
         releases[node as usize - 1].1 = THIS;
         if node == 1 {
             // The release before has led this one. Now this one leads the release before.
@@ -245,7 +247,9 @@ fn three_generations_of_nodes_are_one_cluster() -> Result<()> {
     let describe = |text| ["network", "update", "--description", text, "green"];
     for (upgrade, text) in [(false, "the stall"), (true, "the shop")] {
         if upgrade {
-            cluster.agent_mut(3)?.update(overlay_binary()?)?;
+            cluster
+                .agent_mut(3)?
+                .restart_with_release(overlay_binary()?)?;
         }
         eventually(SETTLE_TIMEOUT, || {
             cluster.check_healthy(3)?;
@@ -267,7 +271,7 @@ fn three_generations_of_nodes_are_one_cluster() -> Result<()> {
 
     println!("a kind and a field that nobody else knows");
     cluster.agent_mut(4)?.stop()?;
-    let later = Liar::of(&cluster.agent(4)?.state())?;
+    let later = MaliciousMember::from_state_dir(&cluster.agent(4)?.state_dir())?;
     let wire = &cluster.lab.node(4)?.netns;
     let vni = cluster.json(1, &["network", "inspect", "green"])?[0]["vni"].clone();
     let vni = Vni::new(serde_json::from_value(vni)?)?;
@@ -283,21 +287,25 @@ fn three_generations_of_nodes_are_one_cluster() -> Result<()> {
     ];
     let mut records = Vec::new();
     for (counter, row) in (0..).zip(rows) {
-        records.push(later.own(counter, RecordContent::Live(RecordBody::Row(row)))?);
+        records.push(later.sign_own_record(counter, RecordContent::Live(RecordBody::Row(row)))?);
     }
-    later.bring(wire, "node-1", &records)?;
+    later.push_records(wire, "node-1", &records)?;
     eventually(SETTLE_TIMEOUT, || {
         let found = labelled(&cluster, 2, "tier=db")?;
         ensure!(found == ["d"], "node 2 finds {found:?}");
-        let ask = MemberRequest::Sync(lacking(later.id()));
-        let Some(MemberResponse::Sync(answer)) = later.ask(wire, "node-2", &[ask])?.pop() else {
+        let ask = MemberRequest::Sync(encode_pull(later.id()));
+        let Some(MemberResponse::Sync(answer)) = later.request(wire, "node-2", &[ask])?.pop()
+        else {
             bail!("node 2 does not answer");
         };
         let row = |body| match body {
             RecordBody::Row(row) => Some(row),
             _ => None,
         };
-        let passed_on: Vec<NodeRow> = bodies(&answer)?.into_iter().filter_map(row).collect();
+        let passed_on: Vec<NodeRow> = decode_bodies(&answer)?
+            .into_iter()
+            .filter_map(row)
+            .collect();
         let skies = passed_on.iter().filter_map(NodeRow::read::<Weather>);
         ensure!(skies.map(|it| it.sky).collect::<Vec<_>>() == [&*sky]);
         let moods = passed_on.iter().filter_map(NodeRow::read::<Endpoint>);
@@ -308,7 +316,7 @@ fn three_generations_of_nodes_are_one_cluster() -> Result<()> {
     println!("the same in the managers' log");
     let pulled = || -> Result<Rows> {
         let pull = MemberRequest::PullView { have: None };
-        match later.ask(wire, "node-3", &[pull])?.pop() {
+        match later.request(wire, "node-3", &[pull])?.pop() {
             Some(MemberResponse::View(ViewUpdate::Full(view))) => Ok(view.rows),
             other => bail!("no view, but {other:?}"),
         }
@@ -331,7 +339,7 @@ fn three_generations_of_nodes_are_one_cluster() -> Result<()> {
         command: Box::new(Command::WriteRows(write.clone())),
         forwarded: false,
     };
-    let answers = later.ask(wire, "node-1", &[propose(&write), propose(&write)])?;
+    let answers = later.request(wire, "node-1", &[propose(&write), propose(&write)])?;
     ensure!(
         matches!(
             &answers[..],

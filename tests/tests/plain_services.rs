@@ -457,7 +457,7 @@ fn what_is_lost_gets_no_connection_and_with_all_gone_nobody_waits() -> Result<()
         (2000..2100).filter_map(|port| Some((port, session_from(client, port, shop.at(80)).ok()?)));
     let to_b = to_b.find(|(_, session)| session.greeting.backend == "b");
     let (port, lost) = to_b.context("no connection to b")?;
-    cluster.block(&format!("ip saddr {} udp dport 4789", cluster.address(2)?))?;
+    cluster.block_traffic(&format!("ip saddr {} udp dport 4789", cluster.address(2)?))?;
     is_left_out("b", Instant::now())?;
     ensure!(shop.inspect()?["b"]["state"] == "unreachable" && asker.ask(b"moved")?.backend != "b");
     // The table still has the old connection of this port, which nobody has ended.
@@ -468,7 +468,7 @@ fn what_is_lost_gets_no_connection_and_with_all_gone_nobody_waits() -> Result<()
     )?;
     drop(lost);
     ensure!(session_from(client, port, shop.at(80))?.greeting.backend != "b");
-    cluster.unblock()?;
+    cluster.unblock_traffic()?;
     shop.spreads_over(&["a", "b", "c"])?;
     sessions["b"].echo(b"the path is back")?;
 
@@ -498,7 +498,7 @@ fn what_is_lost_gets_no_connection_and_with_all_gone_nobody_waits() -> Result<()
 fn a_full_table_refuses_new_connections_by_name_and_breaks_none() -> Result<()> {
     let node = NodeSpec::new().container("client", &[]).container("a", &[]);
     let mut cluster = Cluster::new(Spec::new().node(node))?;
-    let config = cluster.agent(1)?.config();
+    let config = cluster.agent(1)?.config_path();
     let small = "\n[data_plane.map_sizes]\nconnections = 64\n";
     fs::write(&config, fs::read_to_string(&config)? + small)?;
     cluster.agent_mut(1)?.start()?;
@@ -605,9 +605,13 @@ fn what_is_wrong_or_taken_is_refused_by_name() -> Result<()> {
     shop.detach("b")?;
     let named = format!("--ip={web}");
     shop.cluster
-        .attach_refused("b", "blue", &[&named], "the address of service web")?;
-    shop.cluster
-        .attach_refused("b", "blue", &["--mac=02:73:76:63:00:00"], "choose another")?;
+        .expect_attach_failure("b", "blue", &[&named], "the address of service web")?;
+    shop.cluster.expect_attach_failure(
+        "b",
+        "blue",
+        &["--mac=02:73:76:63:00:00"],
+        "choose another",
+    )?;
 
     // A running connection outlives a change, and the address is an endpoint's at once after the removal.
     shop.spreads_over(&["a"])?;

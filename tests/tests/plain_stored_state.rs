@@ -63,7 +63,7 @@ impl Stored {
         let made: i64 = stored.text("expect/made")?.trim().parse()?;
         let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
         for agent in &mut stored.cluster.agents {
-            agent.set_clock(made + 3600 - i64::try_from(now)?);
+            agent.set_clock_offset(made + 3600 - i64::try_from(now)?);
         }
         Ok(stored)
     }
@@ -84,10 +84,10 @@ impl Stored {
     fn hand_over(&self, node: u32) -> Result<()> {
         let agent = self.cluster.agent(node)?;
         let from = self.files.join(format!("n{node}"));
-        fs::rename(from.join("state"), agent.state())?;
-        fs::rename(from.join("run"), agent.run())?;
+        fs::rename(from.join("state"), agent.state_dir())?;
+        fs::rename(from.join("run"), agent.run_dir())?;
         for name in ["desired.json", "endpoints.json"] {
-            self.name_containers(&agent.run().join(name))?;
+            self.name_containers(&agent.run_dir().join(name))?;
         }
         Ok(())
     }
@@ -322,8 +322,8 @@ fn names_are_there(cluster: &Cluster) -> Result<()> {
                 ensure!(is_there, "{metric} is gone: {metrics}");
                 continue;
             }
-            Some(("state", rest)) => agent.state().join(rest),
-            Some(("run", rest)) => agent.run().join(rest),
+            Some(("state", rest)) => agent.state_dir().join(rest),
+            Some(("run", rest)) => agent.run_dir().join(rest),
             Some(("pins", rest)) => cluster.lab.node(1)?.pins().join(rest),
             _ => bail!("{name} is in no known directory"),
         };
@@ -371,7 +371,7 @@ fn a_manager_without_its_log_restores_the_backup(release: &str) -> Result<()> {
     fs::remove_dir_all(stored.files.join("n1/state/cluster/manager"))?;
     fs::rename(
         stored.files.join("n1/state"),
-        stored.cluster.agent(1)?.state(),
+        stored.cluster.agent(1)?.state_dir(),
     )?;
     stored.start(&[1])?;
     let file = |name: &str| stored.files.join("files").join(name).display().to_string();

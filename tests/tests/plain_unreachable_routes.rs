@@ -47,8 +47,8 @@ impl Unit {
                 "/usr/bin/overlay-agent",
                 agent.release().with_file_name("overlay-agent"),
             ),
-            ("/etc/overlay/overlay-agent.toml", agent.config()),
-            ("/var/lib/overlay", agent.state()),
+            ("/etc/overlay/overlay-agent.toml", agent.config_path()),
+            ("/var/lib/overlay", agent.state_dir()),
         ] {
             line = line.replace(installed, &here.display().to_string());
         }
@@ -67,7 +67,7 @@ fn unreachable(host: &Netns) -> Result<Vec<String>> {
 
 /// Waits until a node has exactly these routes, both in the kernel and on disk.
 pub fn blocks(cluster: &Cluster, node: u32, subnets: &[&str]) -> Result<()> {
-    let file = cluster.agent(node)?.state().join("unreachable-routes");
+    let file = cluster.agent(node)?.state_dir().join("unreachable-routes");
     eventually(SETTLE_TIMEOUT, || {
         let installed = unreachable(&cluster.lab.node(node)?.netns)?;
         ensure!(installed == subnets, "node {node} has {installed:?}");
@@ -119,7 +119,7 @@ fn a_route_to_an_owned_subnet_stays_blocked_after_its_gateway_and_its_owner() ->
     }
 
     // The administrator gives one subnet back to the default route. The next check of the kernel reads the file.
-    let file = cluster.agent(2)?.state().join("unreachable-routes");
+    let file = cluster.agent(2)?.state_dir().join("unreachable-routes");
     let text = fs::read_to_string(&file)?;
     let others = text.lines().filter(|line| !line.starts_with("10.20."));
     fs::write(&file, Vec::from_iter(others).join("\n"))?;
@@ -171,7 +171,7 @@ fn restored_routes_survive_a_damaged_line_and_the_start_of_systemd_networkd() ->
     blocks(&cluster, 2, &NETWORK)?;
     cluster.agent_mut(2)?.kill()?;
     power::forget(&cluster, 2)?;
-    let file = cluster.agent(2)?.state().join("unreachable-routes");
+    let file = cluster.agent(2)?.state_dir().join("unreachable-routes");
     fs::write(&file, format!("damaged\n{}", fs::read_to_string(&file)?))?;
     let error = Unit::Packaged.run(&cluster, 2).err().context("no error")?;
     ensure!(format!("{error:#}").contains("line 1 of"), "{error:#}");

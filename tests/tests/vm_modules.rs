@@ -207,8 +207,11 @@ fn pod_loads_esp_only_for_an_encrypted_network_and_only_if_the_host_allows_it() 
     let mut cluster = Cluster::new(Spec::new().node(node))?;
     let pod = start_pod()?;
     let agent = cluster.agent_mut(1)?;
-    let config = fs::read_to_string(agent.config())?;
-    fs::write(agent.config(), format!("docker.enabled = false\n{config}"))?;
+    let config = fs::read_to_string(agent.config_path())?;
+    fs::write(
+        agent.config_path(),
+        format!("docker.enabled = false\n{config}"),
+    )?;
     agent.set_host(pod.pid());
     agent.start()?;
     cluster.init(1, &[])?;

@@ -273,7 +273,7 @@ impl Soak {
         let agent = self.cluster.agent(SURVIVOR)?;
         let (mut memory, mut descriptors) = (u64::MAX, u64::MAX);
         for _ in 0..10 {
-            memory = memory.min(agent.memory()?);
+            memory = memory.min(agent.anon_rss_bytes()?);
             descriptors = descriptors.min(agent.open_fd_count()? as u64);
             thread::sleep(Duration::from_millis(200));
         }

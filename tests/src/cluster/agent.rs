@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// For an agent to answer, and to end.
-const LIMIT: Duration = Duration::from_secs(60);
+const AGENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An agent of a node, whether it runs or not.
 #[derive(Debug)]
@@ -32,17 +32,17 @@ pub struct Agent {
     release: PathBuf,
     netns: PathBuf,
     /// A process whose mounts and host name it has.
-    host: Option<u32>,
+    host_pid: Option<u32>,
     /// Whether it is the one that a package has installed there.
     installed: bool,
-    files: PathBuf,
+    directory: PathBuf,
     pins: PathBuf,
     environment: Vec<(String, OsString)>,
     process: Option<Process>,
 }
 
 /// For agents that are not on a host of their own: an engine of this machine is none of theirs.
-const NO_ENGINE: &str = "[docker]\nenabled = false\n";
+const DOCKER_DISABLED_CONFIG: &str = "[docker]\nenabled = false\n";
 
 /// A running agent; killed when dropped.
 #[derive(Debug)]
@@ -60,25 +60,25 @@ impl Drop for Process {
 
 impl Agent {
     pub(super) fn new(lab: &Lab, node: &Node) -> Result<Self> {
-        let files = lab.directory().join(format!("agent{}", node.index));
-        fs::create_dir(&files).with_context(|| format!("create {}", files.display()))?;
-        fs::set_permissions(&files, fs::Permissions::from_mode(0o700))?;
+        let directory = lab.directory().join(format!("agent{}", node.index));
+        fs::create_dir(&directory).with_context(|| format!("create {}", directory.display()))?;
+        fs::set_permissions(&directory, fs::Permissions::from_mode(0o700))?;
         let agent = Self {
             node: node.index,
             release: overlay_binary()?,
             netns: node.netns.path(),
-            host: None,
+            host_pid: None,
             installed: false,
-            files,
+            directory,
             pins: node.pins().to_owned(),
             environment: Vec::new(),
             process: None,
         };
-        fs::write(agent.config(), agent.configuration()).context("write a configuration")?;
+        fs::write(agent.config_path(), agent.default_config()).context("write a configuration")?;
         Ok(agent)
     }
 
-    fn configuration(&self) -> String {
+    fn default_config(&self) -> String {
         format!(
             "name = \"{}\"\n\
              [directories]\nstate = \"{}\"\nrun = \"{}\"\npins = \"{}\"\n\
@@ -86,58 +86,58 @@ impl Agent {
              [log]\nformat = \"text\"\nlevel = \"overlay_agent=debug,warn\"\n\
              [data_plane]\nxdp = \"off\"\nevent_sample = 1\n",
             super::node_name(self.node),
-            self.state().display(),
-            self.files.join("run").display(),
+            self.state_dir().display(),
+            self.directory.join("run").display(),
             self.pins.display(),
             self.socket().display(),
         )
     }
 
     /// Keeps it from an engine of this machine, unless it has got a host of its own.
-    fn keep_to_its_host(&self) -> Result<()> {
+    fn isolate_from_host_docker(&self) -> Result<()> {
         if self.installed {
             return Ok(());
         }
-        let before = fs::read_to_string(self.config()).context("read a configuration")?;
-        let mut text = before.replace(NO_ENGINE, "");
-        if self.host.is_none() && !text.contains("[docker]") {
-            text += NO_ENGINE;
+        let before = fs::read_to_string(self.config_path()).context("read a configuration")?;
+        let mut text = before.replace(DOCKER_DISABLED_CONFIG, "");
+        if self.host_pid.is_none() && !text.contains("[docker]") {
+            text += DOCKER_DISABLED_CONFIG;
         }
         if text != before {
-            fs::write(self.config(), text).context("write a configuration")?;
+            fs::write(self.config_path(), text).context("write a configuration")?;
         }
         Ok(())
     }
 
     /// Its configuration file.
-    pub fn config(&self) -> PathBuf {
-        self.files.join("overlay-agent.toml")
+    pub fn config_path(&self) -> PathBuf {
+        self.directory.join("overlay-agent.toml")
     }
 
     /// What survives a reboot.
-    pub fn state(&self) -> PathBuf {
-        self.files.join("state")
+    pub fn state_dir(&self) -> PathBuf {
+        self.directory.join("state")
     }
 
     /// What does not.
-    pub fn run(&self) -> PathBuf {
-        self.files.join("run")
+    pub fn run_dir(&self) -> PathBuf {
+        self.directory.join("run")
     }
 
     pub fn socket(&self) -> PathBuf {
-        match self.host.filter(|_| self.installed) {
+        match self.host_pid.filter(|_| self.installed) {
             Some(process) => format!("/proc/{process}/root/run/overlay/agent.sock").into(),
-            None => self.files.join("run/agent.sock"),
+            None => self.directory.join("run/agent.sock"),
         }
     }
 
-    fn log(&self) -> PathBuf {
-        self.files.join("log")
+    fn log_path(&self) -> PathBuf {
+        self.directory.join("log")
     }
 
     /// Lets its next starts, and the commands for it, run in the mounts of this process and under its host name.
     pub fn set_host(&mut self, process: u32) {
-        self.host = Some(process);
+        self.host_pid = Some(process);
     }
 
     /// Lets it be the one that a package has installed in the root directory of this process: with the files that it
@@ -149,9 +149,9 @@ impl Agent {
     }
 
     /// A program on its host.
-    fn inside(&self, program: &Path) -> Command {
+    fn host_command(&self, program: &Path) -> Command {
         let mut command = Command::new("nsenter");
-        if let Some(host) = self.host {
+        if let Some(host) = self.host_pid {
             command.args([&format!("--target={host}"), "--mount", "--uts"]);
         }
         command.arg(format!("--net={}", self.netns.display()));
@@ -161,13 +161,13 @@ impl Agent {
 
     /// The `overlay` command of its host.
     pub fn command(&self, arguments: &[&str]) -> Result<Command> {
-        let mut command = self.inside(&self.release);
+        let mut command = self.host_command(&self.release);
         if !self.installed {
             command
                 .env("OVERLAY_SOCKET", self.socket())
                 .env("OVERLAY_PIN_DIR", &self.pins)
-                .env("OVERLAY_STATE_DIR", self.state())
-                .env("OVERLAY_RUN_DIR", self.run());
+                .env("OVERLAY_STATE_DIR", self.state_dir())
+                .env("OVERLAY_RUN_DIR", self.run_dir());
         }
         command.args(arguments);
         Ok(command)
@@ -175,9 +175,9 @@ impl Agent {
 
     /// What starts the agent.
     fn start_command(&self) -> Result<Command> {
-        let Some(process) = self.host.filter(|_| self.installed) else {
-            let mut command = self.inside(&self.program()?);
-            command.args(["run", "--config"]).arg(self.config());
+        let Some(process) = self.host_pid.filter(|_| self.installed) else {
+            let mut command = self.host_command(&self.agent_binary()?);
+            command.args(["run", "--config"]).arg(self.config_path());
             return Ok(command);
         };
         let unit = format!("/proc/{process}/root/usr/lib/systemd/system/overlay-agent.service");
@@ -187,13 +187,13 @@ impl Agent {
             .find_map(|line| line.strip_prefix("ExecStart="));
         let mut words = start.into_iter().flat_map(str::split_whitespace);
         let program = words.next().context("the unit starts nothing")?;
-        let mut command = self.inside(Path::new(program));
+        let mut command = self.host_command(Path::new(program));
         command.args(words);
         Ok(command)
     }
 
     /// The agent of its release.
-    fn program(&self) -> Result<PathBuf> {
+    fn agent_binary(&self) -> Result<PathBuf> {
         let path = self.release.with_file_name("overlay-agent");
         ensure!(
             path.is_file(),
@@ -214,7 +214,7 @@ impl Agent {
     }
 
     /// Ends it and starts it as another release.
-    pub fn update(&mut self, overlay: PathBuf) -> Result<()> {
+    pub fn restart_with_release(&mut self, overlay: PathBuf) -> Result<()> {
         self.stop()?;
         self.set_release(overlay);
         self.start()
@@ -226,12 +226,12 @@ impl Agent {
     }
 
     /// Lets its next starts run under a clock that is so many seconds ahead of the host's.
-    pub fn set_clock(&mut self, ahead: i64) {
+    pub fn set_clock_offset(&mut self, offset_seconds: i64) {
         // Timers go by the monotonic clock, which stays as it is. The loader knows what `$LIB` is.
         for (name, value) in [
             ("LD_PRELOAD", "/usr/$LIB/faketime/libfaketimeMT.so.1"),
             ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
-            ("FAKETIME", &format!("{ahead:+}")),
+            ("FAKETIME", &format!("{offset_seconds:+}")),
         ] {
             self.set_environment(name, value);
         }
@@ -240,11 +240,11 @@ impl Agent {
     /// Starts it; returns when it answers.
     pub fn start(&mut self) -> Result<()> {
         ensure!(self.process.is_none(), "agent {} runs already", self.node);
-        self.keep_to_its_host()?;
+        self.isolate_from_host_docker()?;
         let log = File::options()
             .create(true)
             .append(true)
-            .open(self.log())
+            .open(self.log_path())
             .context("open a log")?;
         let child = self
             .start_command()?
@@ -256,9 +256,9 @@ impl Agent {
             .context("start an agent")?;
         self.process = Some(Process(child));
         let started = Instant::now();
-        while !self.answers() {
+        while !self.is_responding() {
             ensure!(
-                started.elapsed() < LIMIT && self.is_alive()?,
+                started.elapsed() < AGENT_TIMEOUT && self.is_alive()?,
                 "agent {} does not answer: {}",
                 self.node,
                 self.log_tail()
@@ -269,30 +269,30 @@ impl Agent {
     }
 
     /// Whether it answers: its socket is there some time before.
-    fn answers(&self) -> bool {
+    fn is_responding(&self) -> bool {
         self.get("/v1/version").is_ok_and(|body| !body.is_empty())
     }
 
     /// The body of what it answers to a request, whatever its status.
     pub fn get(&self, path: &str) -> Result<String> {
-        Ok(self.ask(path)?.body)
+        Ok(self.request(path)?.body)
     }
 
-    fn ask(&self, path: &str) -> Result<http::RawHttpResponse> {
-        http::request(&self.socket(), "GET", path, None, LIMIT)
+    fn request(&self, path: &str) -> Result<http::RawHttpResponse> {
+        http::request(&self.socket(), "GET", path, None, AGENT_TIMEOUT)
     }
 
     /// The same; an error unless it succeeds.
-    pub fn answer(&self, path: &str) -> Result<String> {
-        let answer = self.ask(path)?;
+    pub fn get_ok(&self, path: &str) -> Result<String> {
+        let response = self.request(path)?;
         ensure!(
-            answer.status == 200,
+            response.status == 200,
             "agent {} answers {} to {path}: {}",
             self.node,
-            answer.status,
-            answer.body
+            response.status,
+            response.body
         );
-        Ok(answer.body)
+        Ok(response.body)
     }
 
     pub const fn is_running(&self) -> bool {
@@ -312,7 +312,7 @@ impl Agent {
     }
 
     /// Bytes of memory that it holds, without the pages of its program: how many those are is up to the build.
-    pub fn memory(&self) -> Result<u64> {
+    pub fn anon_rss_bytes(&self) -> Result<u64> {
         Ok(process_memory::kib(self.pid()?, "RssAnon")? * 1024)
     }
 
@@ -344,7 +344,7 @@ impl Agent {
                 return Ok(());
             }
             ensure!(
-                started.elapsed() < LIMIT,
+                started.elapsed() < AGENT_TIMEOUT,
                 "agent {} does not end: {}",
                 self.node,
                 self.log_tail()
@@ -354,7 +354,7 @@ impl Agent {
     }
 
     /// Freezes it, as a host that does not schedule it would.
-    pub fn pause(&self, paused: bool) -> Result<()> {
+    pub fn set_paused(&self, paused: bool) -> Result<()> {
         self.signal(if paused { Signal::STOP } else { Signal::CONT })
     }
 
@@ -371,7 +371,7 @@ impl Agent {
     /// The whole log of all its starts.
     pub fn log_text(&self) -> String {
         let mut text = String::new();
-        if let Ok(mut log) = File::open(self.log()) {
+        if let Ok(mut log) = File::open(self.log_path()) {
             let _partly = log.read_to_string(&mut text);
         }
         text

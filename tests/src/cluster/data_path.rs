@@ -5,15 +5,15 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
-use super::{Cluster, LIMIT, SETTLE_TIMEOUT, node_name};
+use super::{COMMAND_TIMEOUT, Cluster, SETTLE_TIMEOUT, node_name};
 use crate::lab::{command, eventually};
 
 /// How soon an operator hears of a blocked path, on a busy machine: the probes themselves take less than half a minute.
-const NAMED: Duration = Duration::from_secs(60);
+const REPORT_DEADLINE: Duration = Duration::from_secs(60);
 
 impl Cluster {
     /// What the probes of a node have shown of its path to another, for one kind of networks.
-    pub fn path(&self, from: u32, to: u32, kind: &str) -> Result<Value> {
+    pub fn probed_path(&self, from: u32, to: u32, kind: &str) -> Result<Value> {
         let peers = self.json(from, &["peers"])?;
         let mut all = peers.as_array().into_iter().flatten();
         let peer = all.find(|peer| peer["name"] == node_name(to).as_str());
@@ -26,8 +26,8 @@ impl Cluster {
             .with_context(|| format!("node {from} has no {kind} path to node {to}: {peers}"))
     }
 
-    /// Drops what the rule of nftables matches between all nodes, until [`Self::unblock`].
-    pub fn block(&self, rule: &str) -> Result<()> {
+    /// Drops what the rule of nftables matches between all nodes, until [`Self::unblock_traffic`].
+    pub fn block_traffic(&self, rule: &str) -> Result<()> {
         let mut nft = self.lab.underlay.netns.command("nft");
         nft.args(["-f", "-"]);
         let chain = |node: &crate::lab::Node| {
@@ -41,7 +41,7 @@ impl Cluster {
         Ok(())
     }
 
-    pub fn unblock(&self) -> Result<()> {
+    pub fn unblock_traffic(&self) -> Result<()> {
         let netns = &self.lab.underlay.netns;
         netns.run("nft", "delete table netdev blocked")?;
         Ok(())
@@ -49,16 +49,16 @@ impl Cluster {
 
     /// Blocks an open path between nodes 1 and 2. Expects that both name what is blocked, and that all is well again
     /// when it is open; `meanwhile` runs while it is blocked.
-    pub fn blocked_path_is_named(
+    pub fn assert_blocked_path_is_reported(
         &self,
         kind: &str,
         rule: &str,
         protocol: &str,
-        meanwhile: impl FnOnce() -> Result<()>,
+        while_blocked: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
         let open = || {
             for (from, to) in [(1, 2), (2, 1)] {
-                let path = self.path(from, to, kind)?;
+                let path = self.probed_path(from, to, kind)?;
                 ensure!(path["answers"] == true && path["mtu"].is_u64(), "{path}");
                 self.check_healthy(from)?;
             }
@@ -68,16 +68,16 @@ impl Cluster {
         let pinged = self.json(1, &["ping", "--count", "2", "node-2"])?;
         ensure!(pinged["paths"][0]["answered"] == 2, "{pinged}");
 
-        self.block(rule)?;
-        let begun = Instant::now();
+        self.block_traffic(rule)?;
+        let started = Instant::now();
         let mut ping = self.command(1, &["ping", "--count", "1", "node-2"])?;
-        let said = command::run(&mut ping, LIMIT)?;
+        let output = command::run(&mut ping, COMMAND_TIMEOUT)?;
         ensure!(
-            said.status.code() == Some(1) && said.stdout.contains(protocol),
+            output.status.code() == Some(1) && output.stdout.contains(protocol),
             "a ping ends with {}: {}{}",
-            said.status,
-            said.stdout,
-            said.stderr
+            output.status,
+            output.stdout,
+            output.stderr
         );
         for node in [1, 2] {
             eventually(SETTLE_TIMEOUT, || {
@@ -89,12 +89,16 @@ impl Cluster {
             })
             .with_context(|| self.diagnostics())?;
         }
-        println!("{protocol} is named after {:?}", begun.elapsed());
-        ensure!(begun.elapsed() < NAMED, "after {:?}", begun.elapsed());
-        ensure!(self.path(1, 2, kind)?["answers"] == false);
-        meanwhile()?;
+        println!("{protocol} is named after {:?}", started.elapsed());
+        ensure!(
+            started.elapsed() < REPORT_DEADLINE,
+            "after {:?}",
+            started.elapsed()
+        );
+        ensure!(self.probed_path(1, 2, kind)?["answers"] == false);
+        while_blocked()?;
 
-        self.unblock()?;
+        self.unblock_traffic()?;
         eventually(SETTLE_TIMEOUT, open).with_context(|| self.diagnostics())
     }
 }

@@ -18,7 +18,7 @@
 
 mod agent;
 mod data_path;
-pub mod liar;
+pub mod malicious_member;
 mod resources;
 mod scrape;
 pub mod unauthenticated_peer;
@@ -41,13 +41,13 @@ use crate::lab::{
 };
 
 /// How long a command may take, on an emulated machine that has other work.
-pub const LIMIT: Duration = Duration::from_secs(180);
+pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
 /// For agents to hear of each other, and for SAs to be made.
 pub const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Commands that print an answer of the API as it is, and where the agent gives it. A program takes a tenth of a second
 /// to start in user-mode Linux.
-pub const ASKED_OFTEN: [(&[&str], &str); 5] = [
+pub const API_SHORTCUTS: [(&[&str], &str); 5] = [
     (&["status"], "/v1/status"),
     (&["node", "ls"], "/v1/nodes"),
     (&["network", "ls"], "/v1/networks"),
@@ -131,13 +131,13 @@ impl Cluster {
 
     /// Runs it; its standard output. An error unless it succeeds.
     pub fn overlay(&self, node: u32, arguments: &[&str]) -> Result<String> {
-        command::capture(&mut self.command(node, arguments)?, LIMIT)
+        command::capture(&mut self.command(node, arguments)?, COMMAND_TIMEOUT)
     }
 
     /// Runs it; its standard output. A status of 1 is that something is reported.
     pub fn overlay_allowing_problems(&self, node: u32, arguments: &[&str]) -> Result<String> {
         let mut command = self.command(node, arguments)?;
-        let output = command::run(&mut command, LIMIT)?;
+        let output = command::run(&mut command, COMMAND_TIMEOUT)?;
         ensure!(
             matches!(output.status.code(), Some(0 | 1)) && !output.stdout.is_empty(),
             "`{}` ended with {}: {}",
@@ -150,10 +150,10 @@ impl Cluster {
 
     /// What it says with `--format json`. Tests ask some things hundreds of times: then the agent is asked without it.
     pub fn json(&self, node: u32, arguments: &[&str]) -> Result<Value> {
-        let Some((_, path)) = ASKED_OFTEN.iter().find(|(same, _)| *same == arguments) else {
+        let Some((_, path)) = API_SHORTCUTS.iter().find(|(same, _)| *same == arguments) else {
             return self.cli_json(node, arguments);
         };
-        let text = self.agent(node)?.answer(path)?;
+        let text = self.agent(node)?.get_ok(path)?;
         serde_json::from_str(&text).with_context(|| format!("read what {path} says: {text}"))
     }
 
@@ -166,7 +166,7 @@ impl Cluster {
 
     /// Runs it, and expects it to fail: exit status and what it says on standard error.
     pub fn expect_failure(&self, node: u32, arguments: &[&str]) -> Result<(i32, String)> {
-        let output = command::run(&mut self.command(node, arguments)?, LIMIT)?;
+        let output = command::run(&mut self.command(node, arguments)?, COMMAND_TIMEOUT)?;
         ensure!(
             !output.status.success(),
             "{arguments:?} on node {node} succeeded: {}",
@@ -182,7 +182,7 @@ impl Cluster {
         self.lab.underlay.vtep(node, family)
     }
 
-    fn addresses(&self, node: u32) -> Result<String> {
+    fn advertise_addresses(&self, node: u32) -> Result<String> {
         let spec = &self.lab.spec.nodes[usize::try_from(node)? - 1];
         let all = spec
             .families()
@@ -192,10 +192,10 @@ impl Cluster {
     }
 
     /// Makes the cluster of a node.
-    pub fn init(&self, node: u32, more: &[&str]) -> Result<String> {
-        let (addresses, name) = (self.addresses(node)?, node_name(node));
+    pub fn init(&self, node: u32, extra_args: &[&str]) -> Result<String> {
+        let (addresses, name) = (self.advertise_addresses(node)?, node_name(node));
         let mut arguments = vec!["init", "--advertise", &addresses, "--name", &name];
-        arguments.extend(more);
+        arguments.extend(extra_args);
         self.overlay(node, &arguments)
     }
 
@@ -218,7 +218,7 @@ impl Cluster {
 
     /// The same at whatever address.
     pub fn join_at(&self, node: u32, at: &str, token: &str) -> Result<String> {
-        let (addresses, name) = (self.addresses(node)?, node_name(node));
+        let (addresses, name) = (self.advertise_addresses(node)?, node_name(node));
         let arguments = [
             "join",
             "--token-file",
@@ -230,7 +230,7 @@ impl Cluster {
             at,
         ];
         let mut command = self.command(node, &arguments)?;
-        let output = command::run_with_input(&mut command, Some(token), LIMIT)?;
+        let output = command::run_with_input(&mut command, Some(token), COMMAND_TIMEOUT)?;
         ensure!(
             output.status.success(),
             "node {node} does not join: {}",
@@ -240,16 +240,21 @@ impl Cluster {
     }
 
     /// Makes a network, on node 1.
-    pub fn create_network(&self, network: &str, more: &[&str]) -> Result<String> {
+    pub fn create_network(&self, network: &str, extra_args: &[&str]) -> Result<String> {
         let mut arguments = vec!["network", "create", "--driver", "overlay"];
-        arguments.extend(more);
+        arguments.extend(extra_args);
         arguments.push(network);
         self.overlay(1, &arguments)
     }
 
     /// Makes a network on a node as soon as the managers decide again. A try whose answer was lost may have made it.
-    pub fn create_network_with_retry(&self, node: u32, network: &str, more: &[&str]) -> Result<()> {
-        let arguments = [&["network", "create"], more, &[network]].concat();
+    pub fn create_network_with_retry(
+        &self,
+        node: u32,
+        network: &str,
+        extra_args: &[&str],
+    ) -> Result<()> {
+        let arguments = [&["network", "create"], extra_args, &[network]].concat();
         eventually(SETTLE_TIMEOUT, || match self.overlay(node, &arguments) {
             Ok(_) => Ok(()),
             Err(error) => self.check_network_listed(node, network).map_err(|_| error),
@@ -257,7 +262,7 @@ impl Cluster {
     }
 
     /// Attaches a container to a network: the lab knows its addresses then.
-    pub fn attach(&mut self, container: &str, network: &str, more: &[&str]) -> Result<Value> {
+    pub fn attach(&mut self, container: &str, network: &str, extra_args: &[&str]) -> Result<Value> {
         let netns = self.lab.netns(container)?.name().to_owned();
         let node = self.lab.container(container)?.node;
         let number = self.lab.container(container)?.attachments().count();
@@ -274,44 +279,47 @@ impl Cluster {
             "--interface",
             &interface,
         ];
-        arguments.extend(more);
+        arguments.extend(extra_args);
         self.wait_for_network(node, network)?;
-        let answer = self.json(node, &arguments)?;
-        let attachment = attachment(&answer, interface.clone())
-            .with_context(|| format!("read the answer to an attach: {answer}"))?;
+        let response = self.json(node, &arguments)?;
+        let attachment = parse_attachment(&response, interface.clone())
+            .with_context(|| format!("read the answer to an attach: {response}"))?;
         self.lab.set_attachment(container, network, attachment)?;
-        Ok(answer)
+        Ok(response)
     }
 
     /// Expects that a container is refused with these words, and that its node has the endpoints that it had.
-    pub fn attach_refused(
+    pub fn expect_attach_failure(
         &mut self,
         container: &str,
         network: &str,
-        more: &[&str],
-        words: &str,
+        extra_args: &[&str],
+        message: &str,
     ) -> Result<()> {
         let node = self.lab.container(container)?.node;
         let before = self.endpoint_names(node)?;
         let error = self
-            .attach(container, network, more)
+            .attach(container, network, extra_args)
             .err()
-            .with_context(|| format!("{more:?} is taken"))?;
-        ensure!(format!("{error:#}").contains(words), "{more:?}: {error:#}");
+            .with_context(|| format!("{extra_args:?} is taken"))?;
+        ensure!(
+            format!("{error:#}").contains(message),
+            "{extra_args:?}: {error:#}"
+        );
         ensure!(
             self.endpoint_names(node)? == before,
-            "{more:?} leaves an endpoint"
+            "{extra_args:?} leaves an endpoint"
         );
         ensure!(
             !self.lab.netns(container)?.ip("link")?.contains("eth0"),
-            "{more:?} leaves an interface"
+            "{extra_args:?} leaves an interface"
         );
         Ok(())
     }
 
     /// Those of a node, in order.
     pub fn endpoint_names(&self, node: u32) -> Result<Vec<String>> {
-        let all: Vec<Value> = serde_json::from_str(&self.agent(node)?.answer("/v1/endpoints")?)?;
+        let all: Vec<Value> = serde_json::from_str(&self.agent(node)?.get_ok("/v1/endpoints")?)?;
         Ok(all
             .iter()
             .filter_map(|it| it["name"].as_str().map(str::to_owned))
@@ -333,7 +341,7 @@ impl Cluster {
         let all = listed.as_array().into_iter().flatten();
         for endpoint in all.filter(|endpoint| endpoint["gateway"] != true) {
             let text = |field: &str| endpoint[field].as_str().unwrap_or_default();
-            let attachment = attachment(endpoint, text("interface").to_owned())?;
+            let attachment = parse_attachment(endpoint, text("interface").to_owned())?;
             self.lab
                 .set_attachment(text("name"), text("network"), attachment)?;
         }
@@ -358,9 +366,9 @@ impl Cluster {
     }
 
     /// Waits until so many managers have a vote, as a manager sees them.
-    pub fn wait_for_voters(&self, asked: u32, count: u32) -> Result<()> {
+    pub fn wait_for_voters(&self, via_node: u32, count: u32) -> Result<()> {
         eventually(SETTLE_TIMEOUT, || {
-            let status = self.status(asked)?;
+            let status = self.status(via_node)?;
             ensure!(status["managers"]["voters"] == count, "{status}");
             Ok(())
         })
@@ -372,11 +380,11 @@ impl Cluster {
     }
 
     fn check_network_listed(&self, node: u32, network: &str) -> Result<()> {
-        let known = self.json(node, &["network", "ls"])?;
-        let mut all = known.as_array().into_iter().flatten();
+        let networks = self.json(node, &["network", "ls"])?;
+        let mut all = networks.as_array().into_iter().flatten();
         ensure!(
             all.any(|one| one["name"] == network),
-            "node {node} does not know network {network}: {known}"
+            "node {node} does not know network {network}: {networks}"
         );
         Ok(())
     }
@@ -470,16 +478,16 @@ impl Cluster {
     }
 
     /// The release that a node runs, as another is told.
-    pub fn release_of(&self, node: u32, asked: u32) -> Result<String> {
-        let nodes = self.json(asked, &["node", "ls"])?;
-        let wanted = node_name(node);
+    pub fn release_of(&self, node: u32, via_node: u32) -> Result<String> {
+        let nodes = self.json(via_node, &["node", "ls"])?;
+        let target_name = node_name(node);
         let mut all = nodes.as_array().into_iter().flatten();
         let release = all
-            .find(|one| one["name"] == wanted.as_str())
+            .find(|one| one["name"] == target_name.as_str())
             .and_then(|one| one["software"].as_str());
         release
             .map(str::to_owned)
-            .with_context(|| format!("node {asked} knows no release of {wanted}: {nodes}"))
+            .with_context(|| format!("node {via_node} knows no release of {target_name}: {nodes}"))
     }
 
     /// Gives hosts other addresses than they have. The other hosts ask anew who has one, as if it were announced.
@@ -499,8 +507,8 @@ impl Cluster {
     }
 
     /// The address of a node's tunnels, as another node knows it.
-    pub fn vtep_of(&self, name: &str, asked: u32) -> Result<String> {
-        let nodes = self.json(asked, &["node", "ls"])?;
+    pub fn vtep_of(&self, name: &str, via_node: u32) -> Result<String> {
+        let nodes = self.json(via_node, &["node", "ls"])?;
         let mut all = nodes.as_array().into_iter().flatten();
         let found = all.find(|one| one["name"] == name);
         let address = found.and_then(|one| one["vteps"][0].as_str());
@@ -509,11 +517,11 @@ impl Cluster {
     }
 
     /// The node that leads, as node 1's listing, or another's, says.
-    pub fn leader(&self, asked: u32) -> Result<u32> {
-        let nodes = self.json(asked, &["node", "ls"])?;
-        let leads = |node: &&Value| node["manager_status"] == "leader";
+    pub fn leader(&self, via_node: u32) -> Result<u32> {
+        let nodes = self.json(via_node, &["node", "ls"])?;
+        let is_leader = |node: &&Value| node["manager_status"] == "leader";
         let all = nodes.as_array().map_or(&[][..], Vec::as_slice);
-        let Some(leader) = all.iter().find(leads) else {
+        let Some(leader) = all.iter().find(is_leader) else {
             bail!("no node leads: {nodes}");
         };
         let name = leader["name"].as_str().unwrap_or_default();
@@ -540,13 +548,13 @@ pub fn node_name(node: u32) -> String {
     format!("node-{node}")
 }
 
-fn attachment(answer: &Value, interface: String) -> Result<Attachment> {
-    let mac = answer["mac"].as_str().context("no MAC address")?;
+fn parse_attachment(response: &Value, interface: String) -> Result<Attachment> {
+    let mac = response["mac"].as_str().context("no MAC address")?;
     let bytes = mac
         .split(':')
         .map(|byte| Ok(u8::from_str_radix(byte, 16)?))
         .collect::<Result<Vec<_>>>()?;
-    let addresses = answer["addresses"].as_array().context("no addresses")?;
+    let addresses = response["addresses"].as_array().context("no addresses")?;
     Ok(Attachment {
         interface,
         mac: bytes.try_into().ok().context("a MAC address of 6 bytes")?,
@@ -566,23 +574,23 @@ pub fn resolve(netns: &crate::lab::Netns, name: &str) -> Result<Vec<IpAddr>> {
         rr::{Name, RData, RecordType},
     };
 
-    let mut question = Message::new(7, MessageType::Query, OpCode::Query);
-    question.metadata.recursion_desired = true;
-    question.add_query(Query::query(Name::from_ascii(name)?, RecordType::A));
-    let question = question.to_vec()?;
-    let answer = netns.enter(|| -> Result<Vec<u8>> {
+    let mut query = Message::new(7, MessageType::Query, OpCode::Query);
+    query.metadata.recursion_desired = true;
+    query.add_query(Query::query(Name::from_ascii(name)?, RecordType::A));
+    let query = query.to_vec()?;
+    let response = netns.enter(|| -> Result<Vec<u8>> {
         let socket = UdpSocket::bind("127.0.0.1:0")?;
         socket.set_read_timeout(Some(Duration::from_secs(10)))?;
-        socket.send_to(&question, "127.0.0.11:53")?;
-        let mut answer = vec![0; 2048];
+        socket.send_to(&query, "127.0.0.11:53")?;
+        let mut response = vec![0; 2048];
         let len = socket
-            .recv(&mut answer)
+            .recv(&mut response)
             .context("no answer of the resolver")?;
-        answer.truncate(len);
-        Ok(answer)
+        response.truncate(len);
+        Ok(response)
     })??;
-    let answer = Message::from_vec(&answer)?;
-    Ok(answer
+    let response = Message::from_vec(&response)?;
+    Ok(response
         .answers
         .iter()
         .filter_map(|record| match record.data {

@@ -12,7 +12,7 @@ use crate::{
 
 /// Everything in the kernel but the wire with its addresses, and the agent's files that go with `/run`.
 pub fn forget(cluster: &Cluster, node: u32) -> Result<()> {
-    let run = cluster.agent(node)?.run();
+    let run = cluster.agent(node)?.run_dir();
     let node = cluster.lab.node(node)?;
     for directory in [&run, node.pins()] {
         let _none = fs::remove_dir_all(directory);

@@ -10,7 +10,7 @@ use super::{
     host::{self, Process},
 };
 use crate::{
-    cluster::{Cluster, LIMIT, SETTLE_TIMEOUT},
+    cluster::{COMMAND_TIMEOUT, Cluster, SETTLE_TIMEOUT},
     lab::{command, eventually},
 };
 
@@ -49,13 +49,15 @@ impl Engines {
             .env("CONTAINERS_CONF", "/run/podman.conf")
             .env("STORAGE_DRIVER", "vfs");
         host.adopt(&mut shell)?;
-        Ok(command::capture(&mut shell, LIMIT)?.trim().to_owned())
+        Ok(command::capture(&mut shell, COMMAND_TIMEOUT)?
+            .trim()
+            .to_owned())
     }
 
     /// Gives the runtimes of a node what `overlay cni install` writes, the agent's socket at its usual place, and podman
     /// the image.
     pub fn install_plugin(&self, cluster: &Cluster, node: u32, networks: &[&str]) -> Result<()> {
-        let run = cluster.agent(node)?.run();
+        let run = cluster.agent(node)?.run_dir();
         self.machine(node)?.host.enter(|| {
             fs::create_dir_all("/run/overlay")?;
             mount_bind(&run, "/run/overlay")?;

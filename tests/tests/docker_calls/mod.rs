@@ -72,7 +72,7 @@ impl Host {
         let engine = StandIn::listen(&directory.join("docker.sock"))?;
         let agent = cluster.agent_mut(1)?;
         agent.stop()?;
-        let mut config = fs::File::options().append(true).open(agent.config())?;
+        let mut config = fs::File::options().append(true).open(agent.config_path())?;
         let path = directory.display();
         write!(
             config,
@@ -237,7 +237,7 @@ fn an_engine_hears_that_the_driver_is_turned_off() -> Result<()> {
     rustix::io::fcntl_setfd(&socket, rustix::io::FdFlags::empty())?;
     let agent = cluster.agent_mut(1)?;
     agent.stop()?;
-    let mut config = fs::File::options().append(true).open(agent.config())?;
+    let mut config = fs::File::options().append(true).open(agent.config_path())?;
     write!(config, "[docker]\nengine = \"/none\"\nenabled = false\n")?;
     let (overlay, starter) = (agent.release().to_owned(), directory.join("overlay-agent"));
     let start = format!(

@@ -16,7 +16,7 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
     browser::Browser,
-    cluster::LIMIT,
+    cluster::COMMAND_TIMEOUT,
     lab::{command, eventually},
 };
 use serde_json::json;
@@ -96,7 +96,7 @@ fn the_scripts_have_their_format_and_pass_lints_and_type_checks() -> Result<()> 
         let mut check = Command::new(&deno);
         check.args(arguments).current_dir(&page);
         check.env("DENO_NO_UPDATE_CHECK", "1").env("NO_COLOR", "1");
-        command::capture(&mut check, LIMIT)?;
+        command::capture(&mut check, COMMAND_TIMEOUT)?;
     }
     Ok(())
 }

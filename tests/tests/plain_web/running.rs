@@ -12,7 +12,7 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
     browser::{Browser, ENTER, ESCAPE, TAB},
-    cluster::{Cluster, LIMIT},
+    cluster::{COMMAND_TIMEOUT, Cluster},
     http,
     lab::{
         command, eventually, overlay_binary,
@@ -100,7 +100,7 @@ fn only_who_may_gets_in(cluster: &Cluster, address: &str) -> Result<()> {
         .arg("--socket")
         .arg(cluster.agent(1)?.socket())
         .arg("web");
-    let output = command::run(stranger.uid(65_534).gid(65_534), LIMIT)?;
+    let output = command::run(stranger.uid(65_534).gid(65_534), COMMAND_TIMEOUT)?;
     // Either the mode of the socket or the agent denies access.
     let is_denied = output.stderr.contains("is not allowed to access the agent")
         || output.stderr.contains("is not allowed to use the agent");
@@ -278,12 +278,12 @@ fn what_happens_is_shown_at_once(browser: &Browser, cluster: &Cluster) -> Result
     // Between two hosts that both still answer the one that is asked.
     let line = format!("#map {}", thing(&["line", "node-2", "node-3", "plain"]));
     let [second, third] = [cluster.address(2)?, cluster.address(3)?];
-    cluster.block(&format!(
+    cluster.block_traffic(&format!(
         "ip saddr {second} ip daddr {third} udp dport 4789"
     ))?;
     promptly("a firewall", &line, &["blocked"])?;
     browser.wait_for_text("#details", &["allow UDP 4789 (VXLAN)"], SOON)?;
-    cluster.unblock()?;
+    cluster.unblock_traffic()?;
     browser.wait_for_text(
         "#details",
         &["path between node-2 and node-3 is no longer blocked"],

@@ -14,7 +14,7 @@ use serde_json::{Map, Value, json};
 
 use super::percentiles;
 use crate::{
-    cluster::{Cluster, LIMIT},
+    cluster::{COMMAND_TIMEOUT, Cluster},
     lab::{Netns, NodeSpec, Spec, command},
     process_memory,
 };
@@ -79,7 +79,7 @@ pub fn measure(count: u32, attaches: u32) -> Result<()> {
         let args = ["endpoint", "attach", "n0", "--name", "y"];
         let args = [&args[..], &["--netns", last.name()]].concat();
         let started = Instant::now();
-        command::capture(&mut bench.cluster.command(1, &args)?, LIMIT)?;
+        command::capture(&mut bench.cluster.command(1, &args)?, COMMAND_TIMEOUT)?;
         cli_durations.push(started.elapsed());
         bench.time_call(bench.client.detach("n0", "y"))?;
     }

@@ -48,7 +48,10 @@ use rustls::time_provider::DefaultTimeProvider;
 use super::members::AGENT_NODES;
 use crate::cluster::{
     self, Cluster,
-    liar::{RECORDS, brought, ephemerals, lacking, say, signed},
+    malicious_member::{
+        MAX_RECORDS_PER_MESSAGE, decode_ephemerals, encode_pull, encode_push, exchange_sync,
+        sign_record,
+    },
 };
 
 /// Endpoints of each member, if its block has as many addresses.
@@ -134,8 +137,8 @@ impl<'a> FakeNodes<'a> {
         block_on_in_manager_netns(self.cluster, async || {
             let mut connection = relay.connect(node).await?;
             // Those with labels are longer.
-            for records in records.chunks(RECORDS / 4) {
-                say(&mut connection, brought(records)).await?;
+            for records in records.chunks(MAX_RECORDS_PER_MESSAGE / 4) {
+                exchange_sync(&mut connection, encode_push(records)).await?;
             }
             connection.close().await;
             Ok(())
@@ -166,11 +169,11 @@ impl<'a> FakeNodes<'a> {
         let (id, _) = relay.agent(node)?;
         let response = block_on_in_manager_netns(self.cluster, async || {
             let mut connection = relay.connect(node).await?;
-            let response = say(&mut connection, lacking(id)).await?;
+            let response = exchange_sync(&mut connection, encode_pull(id)).await?;
             connection.close().await;
             Ok(response)
         })?;
-        let mut keys = ephemerals(&response)?;
+        let mut keys = decode_ephemerals(&response)?;
         keys.sort_by_key(|record| record.epoch);
         Ok(keys)
     }
@@ -296,7 +299,7 @@ impl FakeNode {
     }
 
     fn sign(&self, counter: u64, body: RecordBody) -> Result<Vec<u8>> {
-        signed(&self.key, self.joined.cluster, counter, body)
+        sign_record(&self.key, self.joined.cluster, counter, body)
     }
 
     /// Tells the agent whose keys these are that it has staged SAs for it in each of their epochs.

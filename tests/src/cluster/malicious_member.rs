@@ -37,7 +37,7 @@ use tokio::runtime::{Builder, Runtime};
 use crate::lab::Netns;
 
 /// A member without an agent. Its agent has ended, and others still believe it to be there.
-pub struct Liar {
+pub struct MaliciousMember {
     stored: StoredMembership,
     /// Larger than that of every start of its agent.
     generation: Generation,
@@ -46,9 +46,9 @@ pub struct Liar {
     runtime: Runtime,
 }
 
-impl Liar {
+impl MaliciousMember {
     /// Takes the place of the agent that kept its state in this directory.
-    pub fn of(state: &Path) -> Result<Self> {
+    pub fn from_state_dir(state: &Path) -> Result<Self> {
         let files = MembershipFiles::new(state);
         let stored = files.load()?.context("no member's state")?;
         let own = Arc::new(TlsIdentity::new(stored.key.clone(), &stored.certificate)?);
@@ -86,7 +86,7 @@ impl Liar {
     }
 
     /// The certificate that it shows.
-    pub fn shown(&self) -> Result<Arc<TlsIdentity>> {
+    pub fn tls_identity(&self) -> Result<Arc<TlsIdentity>> {
         Ok(Arc::new(TlsIdentity::new(
             self.stored.key.clone(),
             &self.stored.certificate,
@@ -103,35 +103,35 @@ impl Liar {
     }
 
     /// What a member answers to requests on one connection from this namespace.
-    pub fn ask(
+    pub fn request(
         &self,
         from: &Netns,
-        whom: &str,
+        target: &str,
         requests: &[MemberRequest],
     ) -> Result<Vec<MemberResponse>> {
-        let (node, address) = self.member(whom)?;
+        let (node, address) = self.member(target)?;
         from.enter(|| {
             self.runtime.block_on(async {
                 let mut connection = self.client.connect(address, node).await?;
-                let mut answers = Vec::new();
+                let mut responses = Vec::new();
                 for request in requests {
-                    answers.push(match connection.request(request).await {
-                        Err(ClientError::Rejected(refused)) => MemberResponse::Rejected(refused),
-                        answer => answer?,
+                    responses.push(match connection.request(request).await {
+                        Err(ClientError::Rejected(error)) => MemberResponse::Rejected(error),
+                        response => response?,
                     });
                 }
-                Ok(answers)
+                Ok(responses)
             })
         })?
     }
 
     /// The secrets of the epoch that all send in.
-    pub fn secrets(&self, from: &Netns, manager: &str) -> Result<EpochSecrets> {
+    pub fn pull_secrets(&self, from: &Netns, manager: &str) -> Result<EpochSecrets> {
         let epochs = vec![self.stored.view.epochs.current];
         let request = MemberRequest::PullSecrets {
             epochs: epochs.clone(),
         };
-        match self.ask(from, manager, &[request])?.pop() {
+        match self.request(from, manager, &[request])?.pop() {
             Some(MemberResponse::Secrets(handout)) => {
                 let secrets = handout.into_verified(&epochs)?.pop();
                 Ok(secrets.context("no secrets")?.1)
@@ -141,17 +141,17 @@ impl Liar {
     }
 
     /// Every record that a member has, by an honest exchange; `look` is shown them.
-    pub fn learn<T>(
+    pub fn pull_records<T>(
         &self,
         from: &Netns,
-        whom: &str,
-        look: impl FnOnce(&RecordStore) -> T + Send,
+        target: &str,
+        inspect: impl FnOnce(&RecordStore) -> T + Send,
     ) -> Result<T>
     where
         T: Send,
     {
-        let (node, address) = self.member(whom)?;
-        let roster: BTreeMap<_, _> = self
+        let (node, address) = self.member(target)?;
+        let member_list: BTreeMap<_, _> = self
             .stored
             .view
             .peers
@@ -169,14 +169,14 @@ impl Liar {
         let now = Instant::from_start(Duration::ZERO);
         from.enter(|| {
             self.runtime.block_on(async {
-                let mut gossip = Gossip::new(now, settings, roster);
+                let mut gossip = Gossip::new(now, settings, member_list);
                 let mut connection = self.client.connect(address, node).await?;
                 let (mut sync, mut message) = gossip.start_sync(node);
                 loop {
-                    let answer = say(&mut connection, message).await?;
-                    match gossip.continue_sync(now, &mut sync, &answer)? {
+                    let response = exchange_sync(&mut connection, message).await?;
+                    match gossip.continue_sync(now, &mut sync, &response)? {
                         (Some(next), _) => message = next,
-                        (None, _) => return Ok(look(gossip.store())),
+                        (None, _) => return Ok(inspect(gossip.store())),
                     }
                 }
             })
@@ -184,15 +184,15 @@ impl Liar {
     }
 
     /// Brings a member these records, in messages of anti-entropy that are as long as they may be.
-    pub fn bring(&self, from: &Netns, whom: &str, records: &[Vec<u8>]) -> Result<()> {
-        let chunks = records.chunks(RECORDS);
+    pub fn push_records(&self, from: &Netns, target: &str, records: &[Vec<u8>]) -> Result<()> {
+        let chunks = records.chunks(MAX_RECORDS_PER_MESSAGE);
         let requests: Vec<_> = chunks
-            .map(|records| MemberRequest::Sync(brought(records)))
+            .map(|records| MemberRequest::Sync(encode_push(records)))
             .collect();
-        for answer in self.ask(from, whom, &requests)? {
+        for response in self.request(from, target, &requests)? {
             ensure!(
-                matches!(answer, MemberResponse::Sync(_)),
-                "records are answered with {answer:?}"
+                matches!(response, MemberResponse::Sync(_)),
+                "records are answered with {response:?}"
             );
         }
         Ok(())
@@ -208,7 +208,7 @@ impl Liar {
     }
 
     /// A record of its own, with the n-th version of this start.
-    pub fn own(&self, counter: u64, content: RecordContent) -> Result<Vec<u8>> {
+    pub fn sign_own_record(&self, counter: u64, content: RecordContent) -> Result<Vec<u8>> {
         let version = RecordVersion {
             generation: self.generation,
             counter,
@@ -235,18 +235,21 @@ impl Liar {
 }
 
 /// Records in one message: with 200 bytes each they fill it.
-pub const RECORDS: usize = (48 << 10) / 200;
+pub const MAX_RECORDS_PER_MESSAGE: usize = (48 << 10) / 200;
 
 /// One message of anti-entropy, and what is answered.
-pub async fn say(connection: &mut ControlConnection, message: Vec<u8>) -> Result<Vec<u8>> {
+pub async fn exchange_sync(
+    connection: &mut ControlConnection,
+    message: Vec<u8>,
+) -> Result<Vec<u8>> {
     match connection.request(&MemberRequest::Sync(message)).await? {
-        MemberResponse::Sync(answer) => Ok(answer),
+        MemberResponse::Sync(response) => Ok(response),
         other => bail!("no answer to anti-entropy, but {other:?}"),
     }
 }
 
 /// Bytes of a record of a node's first start, as the node itself signs it.
-pub fn signed(
+pub fn sign_record(
     key: &NodeKey,
     cluster: ClusterId,
     counter: u64,
@@ -266,25 +269,25 @@ pub fn signed(
 
 /// The third kind of question of anti-entropy, as it is on the wire.
 #[derive(Serialize)]
-struct Versions<'a> {
+struct VersionsMessage<'a> {
     version: u8,
     kind: u8,
     records: &'a [Vec<u8>],
-    listings: &'a [Listing],
+    listings: &'a [OwnerListing],
 }
 
 /// That one has no record of an owner between two places.
 #[derive(Serialize)]
-struct Listing {
+struct OwnerListing {
     owner: NodeId,
     from: u64,
     to: u64,
     entries: Vec<()>,
 }
 
-impl Versions<'_> {
-    fn bytes(records: &[Vec<u8>], listings: &[Listing]) -> Vec<u8> {
-        let message = Versions {
+impl VersionsMessage<'_> {
+    fn encode(records: &[Vec<u8>], listings: &[OwnerListing]) -> Vec<u8> {
+        let message = VersionsMessage {
             version: 1,
             kind: 2,
             records,
@@ -295,34 +298,37 @@ impl Versions<'_> {
 }
 
 /// A message of anti-entropy that brings records, as it is on the wire.
-pub fn brought(records: &[Vec<u8>]) -> Vec<u8> {
-    Versions::bytes(records, &[])
+pub fn encode_push(records: &[Vec<u8>]) -> Vec<u8> {
+    VersionsMessage::encode(records, &[])
 }
 
 /// A message of anti-entropy that asks for all records of an owner, as it is on the wire.
-pub fn lacking(owner: NodeId) -> Vec<u8> {
-    let everywhere = Listing {
+pub fn encode_pull(owner: NodeId) -> Vec<u8> {
+    let full_range = OwnerListing {
         owner,
         from: 0,
         to: u64::MAX,
         entries: Vec::new(),
     };
-    Versions::bytes(&[], &[everywhere])
+    VersionsMessage::encode(&[], &[full_range])
 }
 
-/// The ephemeral keys among the records of an answer to [`lacking`].
-pub fn ephemerals(answer: &[u8]) -> Result<Vec<EphemeralRecord>> {
+/// The ephemeral keys among the records of an answer to [`encode_pull`].
+pub fn decode_ephemerals(response: &[u8]) -> Result<Vec<EphemeralRecord>> {
     let ephemeral = |body| match body {
         RecordBody::Ephemeral(record) => Some(record),
         _ => None,
     };
-    Ok(bodies(answer)?.into_iter().filter_map(ephemeral).collect())
+    Ok(decode_bodies(response)?
+        .into_iter()
+        .filter_map(ephemeral)
+        .collect())
 }
 
-/// What is told in the records of an answer to [`lacking`].
-pub fn bodies(answer: &[u8]) -> Result<Vec<RecordBody>> {
+/// What is told in the records of an answer to [`encode_pull`].
+pub fn decode_bodies(response: &[u8]) -> Result<Vec<RecordBody>> {
     const DELTA: u8 = 3;
-    let (head, _): ((u8, u8, Vec<Vec<u8>>), _) = postcard::take_from_bytes(answer)?;
+    let (head, _): ((u8, u8, Vec<Vec<u8>>), _) = postcard::take_from_bytes(response)?;
     let (version, kind, records) = head;
     ensure!((version, kind) == (1, DELTA), "no records, but kind {kind}");
     let mut found = Vec::new();
@@ -334,7 +340,7 @@ pub fn bodies(answer: &[u8]) -> Result<Vec<RecordBody>> {
 
 /// What one member says of another in a datagram.
 #[derive(Debug, Clone, Copy)]
-pub struct Said {
+pub struct MemberClaim {
     pub node: NodeId,
     pub generation: Generation,
     /// Up, or down.
@@ -343,10 +349,10 @@ pub struct Said {
 
 /// The payload of a datagram by which `source` tells `to` of members, and of records: foca's gossip as
 /// it is on the wire.
-pub fn gossip(
+pub fn encode_gossip(
     source: (NodeId, Generation),
     to: (NodeId, Generation),
-    members: &[Said],
+    members: &[MemberClaim],
     records: &[Vec<u8>],
 ) -> Vec<u8> {
     const GOSSIP: u8 = 8;
@@ -362,10 +368,10 @@ pub fn gossip(
     payload.extend(identity(to));
     payload.push(GOSSIP);
     payload.extend((members.len() as u16).to_be_bytes());
-    for said in members {
-        payload.extend(identity((said.node, said.generation)));
+    for claim in members {
+        payload.extend(identity((claim.node, claim.generation)));
         payload.extend(incarnation.to_be_bytes());
-        payload.push(if said.up { 0 } else { 2 });
+        payload.push(if claim.up { 0 } else { 2 });
     }
     for record in records {
         payload.extend((record.len() as u16).to_be_bytes());
