@@ -9,7 +9,7 @@ use crate::{cluster::Cluster, lab::WIRE};
 
 /// Prints the commands; with a terminal, gives a shell, without one waits for the end of the standard
 /// input. Everything is removed then: agents belong to the process that started them.
-pub fn stay(cluster: &Cluster, report: &mut Report) -> Result<()> {
+pub fn keep_running(cluster: &Cluster, report: &mut Report) -> Result<()> {
     let lab = &cluster.lab;
     let node = lab.node(1)?;
     let (netns, pins) = (
@@ -19,30 +19,30 @@ pub fn stay(cluster: &Cluster, report: &mut Report) -> Result<()> {
     let a = lab.netns("a")?.name().to_owned();
     let ip = lab.ip("b", "blue")?;
     report.title("Commands to explore the cluster");
-    report.say(&format!(
+    report.print(&format!(
         "nsenter --net=/run/netns/{netns} tcpdump -ni {WIRE} 'esp or udp port 4789'"
     ));
-    report.say(&format!("nsenter --net=/run/netns/{a} ping {ip}"));
-    report.say(&format!(
+    report.print(&format!("nsenter --net=/run/netns/{a} ping {ip}"));
+    report.print(&format!(
         "nsenter --net=/run/netns/{netns} ip -s xfrm policy"
     ));
-    report.say(&format!(
+    report.print(&format!(
         "nsenter --net=/run/netns/{netns} bpftool net show"
     ));
-    report.say(&format!("bpftool map dump pinned {pins}/v1/maps/endpoints"));
-    report.say(&format!(
+    report.print(&format!("bpftool map dump pinned {pins}/v1/maps/endpoints"));
+    report.print(&format!(
         "OVERLAY_SOCKET={} {} status",
         cluster.agent(1)?.socket().display(),
         crate::lab::overlay_binary()?.display()
     ));
     if std::io::stdin().is_terminal() {
-        report.say("\nStarting a shell. The demo cluster is deleted when you exit the shell.");
+        report.print("\nStarting a shell. The demo cluster is deleted when you exit the shell.");
         Command::new("bash")
             .status()
             .context("failed to start bash")?;
         return Ok(());
     }
-    report.say(
+    report.print(
         "\nStandard input is not a terminal, so no shell is started. The demo cluster is deleted \
          when standard input is closed.",
     );

@@ -27,27 +27,27 @@ use crate::{
 /// What `overlay status` says of an encrypted network where the kernel cannot encrypt.
 const NO_IPSEC: &str = "IPsec is unavailable in this kernel";
 /// What containers say; it must be found in clear on the plain network only.
-const SECRET: &[u8] = b"the launch code is 0451";
-const PUBLIC: &[u8] = b"nothing to hide over here";
+const SECRET_MESSAGE: &[u8] = b"the launch code is 0451";
+const PUBLIC_MESSAGE: &[u8] = b"nothing to hide over here";
 /// How long old keys are kept in the rotations that are shown; the default is a minute.
-const GRACE: &str = "5s";
+const KEY_GRACE_PERIOD: &str = "5s";
 
 /// Runs it; whether every check held. `without_ipsec` allows a kernel that cannot encrypt: then the
 /// encrypted network must stay closed.
 pub fn run(keep: bool, without_ipsec: bool) -> Result<bool> {
     let mut report = Report::new();
     report.title("Create a cluster of three nodes");
-    report.say(
+    report.print(
         "The nodes and containers are network namespaces on this machine.\n\
          Containers a, b and c run on nodes 1, 2 and 3. Each is attached to two networks:\n\
          blue is encrypted, and green is unencrypted for comparison.",
     );
     let mut cluster = Cluster::new(spec_with_containers(&["a", "b", "c"]))?;
-    make(&mut cluster, &mut report)?;
+    create_cluster(&mut cluster, &mut report)?;
     let status = cluster.overlay_allowing_problems(1, &["status"])?;
     if without_ipsec && status.contains(NO_IPSEC) {
-        report.say(&status);
-        plain_only(&cluster, &mut report)?;
+        report.print(&status);
+        show_without_ipsec(&cluster, &mut report)?;
     } else {
         let networks = ["blue", "green"];
         for node in 1..=3 {
@@ -56,24 +56,24 @@ pub fn run(keep: bool, without_ipsec: bool) -> Result<bool> {
                 eventually(SETTLE_TIMEOUT, || cluster.check_healthy(node)),
             );
         }
-        pings(&cluster, &mut report, &networks)?;
-        throughput(&cluster, &mut report, &networks)?;
-        wire(&cluster, &mut report)?;
+        show_pings(&cluster, &mut report, &networks)?;
+        show_throughput(&cluster, &mut report, &networks)?;
+        show_capture(&cluster, &mut report)?;
         tables::show(&cluster, &mut report)?;
-        rotation(&cluster, &mut report)?;
+        show_rotation(&cluster, &mut report)?;
         if !keep {
-            eviction(&mut cluster, &mut report)?;
+            show_eviction(&mut cluster, &mut report)?;
         }
     }
-    let good = report.verdict();
+    let passed = report.print_summary();
     if keep {
-        explore::stay(&cluster, &mut report)?;
+        explore::keep_running(&cluster, &mut report)?;
     }
-    Ok(good)
+    Ok(passed)
 }
 
 /// The commands that make the cluster, as a user types them.
-fn make(cluster: &mut Cluster, report: &mut Report) -> Result<()> {
+fn create_cluster(cluster: &mut Cluster, report: &mut Report) -> Result<()> {
     for node in 1..=3 {
         cluster.agent_mut(node)?.start()?;
     }
@@ -98,7 +98,7 @@ fn make(cluster: &mut Cluster, report: &mut Report) -> Result<()> {
         );
         cluster.create_network(network, options)?;
     }
-    cluster.overlay(1, &["keys", "policy", "--grace", GRACE])?;
+    cluster.overlay(1, &["keys", "policy", "--grace", KEY_GRACE_PERIOD])?;
     for (node, container) in [(1, "a"), (2, "b"), (3, "c")] {
         for network in ["blue", "green"] {
             report.command(
@@ -114,9 +114,9 @@ fn make(cluster: &mut Cluster, report: &mut Report) -> Result<()> {
         &format!("in {:.1} s", started.elapsed().as_secs_f64()),
     );
     report.command(1, "overlay node ls");
-    report.say(&cluster.overlay(1, &["node", "ls"])?);
+    report.print(&cluster.overlay(1, &["node", "ls"])?);
     report.command(1, "overlay network ls");
-    report.say(&cluster.overlay(1, &["network", "ls"])?);
+    report.print(&cluster.overlay(1, &["network", "ls"])?);
     eventually(SETTLE_TIMEOUT, || {
         let all = cluster.json(1, &["endpoint", "ls", "--all"])?;
         let known = all.as_array().map_or(0, Vec::len);
@@ -124,12 +124,12 @@ fn make(cluster: &mut Cluster, report: &mut Report) -> Result<()> {
         Ok(())
     })?;
     report.command(1, "overlay endpoint ls --all");
-    report.say(&cluster.overlay(1, &["endpoint", "ls", "--all"])?);
+    report.print(&cluster.overlay(1, &["endpoint", "ls", "--all"])?);
     Ok(())
 }
 
 /// A kernel without IPsec: the encrypted network must be closed, not open in clear.
-fn plain_only(cluster: &Cluster, report: &mut Report) -> Result<()> {
+fn show_without_ipsec(cluster: &Cluster, report: &mut Report) -> Result<()> {
     report.title(
         "This kernel has no IPsec, so the encrypted network blue is closed (traffic is dropped)",
     );
@@ -148,8 +148,8 @@ fn plain_only(cluster: &Cluster, report: &mut Report) -> Result<()> {
         wire.vxlan(blue) == 0,
         &format!("{} VXLAN frames", wire.vxlan(blue)),
     );
-    pings(cluster, report, &["green"])?;
-    throughput(cluster, report, &["green"])
+    show_pings(cluster, report, &["green"])?;
+    show_throughput(cluster, report, &["green"])
 }
 
 /// The VXLAN network identifier of a network.
@@ -163,7 +163,7 @@ fn vni(cluster: &Cluster, network: &str) -> Result<u32> {
     Ok(u32::try_from(vni)?)
 }
 
-fn pings(cluster: &Cluster, report: &mut Report, networks: &[&str]) -> Result<()> {
+fn show_pings(cluster: &Cluster, report: &mut Report, networks: &[&str]) -> Result<()> {
     report.title("Ping between containers on different nodes");
     for network in networks {
         for (from, to) in [("a", "b"), ("a", "c"), ("b", "c")] {
@@ -182,7 +182,7 @@ fn pings(cluster: &Cluster, report: &mut Report, networks: &[&str]) -> Result<()
     Ok(())
 }
 
-fn throughput(cluster: &Cluster, report: &mut Report, networks: &[&str]) -> Result<()> {
+fn show_throughput(cluster: &Cluster, report: &mut Report, networks: &[&str]) -> Result<()> {
     let lab = &cluster.lab;
     report.title("Measure TCP throughput from a to b (one stream, one second)");
     for network in networks {
@@ -201,19 +201,19 @@ fn throughput(cluster: &Cluster, report: &mut Report, networks: &[&str]) -> Resu
     Ok(())
 }
 
-fn wire(cluster: &Cluster, report: &mut Report) -> Result<()> {
+fn show_capture(cluster: &Cluster, report: &mut Report) -> Result<()> {
     report.title("Capture the traffic between the nodes");
-    report.say("Container a sends a known message to b on each network. The capture contains:");
+    report.print("Container a sends a known message to b on each network. The capture contains:");
     let lab = &cluster.lab;
     let (blue, green) = (vni(cluster, "blue")?, vni(cluster, "green")?);
     let capture = lab.capture()?;
     let (a, b) = (lab.netns("a")?, lab.netns("b")?);
-    transfer(a, b, lab.ip("b", "blue")?, 512 << 10, SECRET)
+    transfer(a, b, lab.ip("b", "blue")?, 512 << 10, SECRET_MESSAGE)
         .context("failed to send the test message over network blue")?;
-    transfer(a, b, lab.ip("b", "green")?, 512 << 10, PUBLIC)
+    transfer(a, b, lab.ip("b", "green")?, 512 << 10, PUBLIC_MESSAGE)
         .context("failed to send the test message over network green")?;
     let wire = capture.stop()?;
-    picture(&wire, report);
+    print_protocol_bars(&wire, report);
     report.check("the capture is complete", wire.complete().is_ok(), "");
     report.check(
         "blue traffic is encrypted (IPsec ESP)",
@@ -230,7 +230,10 @@ fn wire(cluster: &Cluster, report: &mut Report) -> Result<()> {
         wire.vxlan(green) > 0,
         &format!("{} frames", wire.vxlan(green)),
     );
-    let (public, secret) = (wire.frames_with(PUBLIC), wire.frames_with(SECRET));
+    let (public, secret) = (
+        wire.frames_with(PUBLIC_MESSAGE),
+        wire.frames_with(SECRET_MESSAGE),
+    );
     report.check(
         "the message on green is readable, as expected",
         public > 0,
@@ -251,14 +254,14 @@ fn wire(cluster: &Cluster, report: &mut Report) -> Result<()> {
 }
 
 /// Shares of the captured bytes, as bars.
-fn picture(wire: &Wire, report: &mut Report) {
+fn print_protocol_bars(wire: &Wire, report: &mut Report) {
     const WIDTH: f64 = 40.0;
     let summary = wire.summary();
     let total = summary.total().bytes.max(1) as f64;
     for (name, share) in &summary.0 {
         let part = share.bytes as f64 / total;
         let bar = "█".repeat(((part * WIDTH).round() as usize).max(1));
-        report.say(&format!(
+        report.print(&format!(
             "{name:16} {:5.1} %  {:6} frames  {bar}",
             part * 100.0,
             share.frames
@@ -267,21 +270,21 @@ fn picture(wire: &Wire, report: &mut Report) {
 }
 
 /// What became of traffic from a to b.
-struct Traffic {
+struct TrafficOutcome {
     datagrams: StreamResult,
     /// Of TCP, checked.
-    bytes: u64,
+    tcp_bytes: u64,
     wire: Wire,
     /// By namespace, what its kernel says of losses.
     losses: BTreeMap<String, Counters>,
 }
 
-impl Traffic {
+impl TrafficOutcome {
     fn check(&self, cluster: &Cluster, report: &mut Report) -> Result<()> {
         let blue = vni(cluster, "blue")?;
         let Self {
             datagrams: sent,
-            bytes,
+            tcp_bytes,
             wire,
             losses,
         } = self;
@@ -293,17 +296,17 @@ impl Traffic {
         );
         if !complete {
             for (name, counters) in losses {
-                report.say(&format!("drop counters of {name}: {counters}"));
+                report.print(&format!("drop counters of {name}: {counters}"));
             }
         }
         report.check(
             "all TCP data arrived intact",
-            *bytes > 0,
-            &format!("{} KiB", bytes >> 10),
+            *tcp_bytes > 0,
+            &format!("{} KiB", tcp_bytes >> 10),
         );
         report.check(
             "no blue traffic was sent unencrypted",
-            wire.vxlan(blue) == 0 && wire.frames_with(SECRET) == 0,
+            wire.vxlan(blue) == 0 && wire.frames_with(SECRET_MESSAGE) == 0,
             &format!("{} ESP packets", wire.esp()),
         );
         let repeated = wire.repeated_nonces().len();
@@ -313,46 +316,46 @@ impl Traffic {
 }
 
 /// Numbered datagrams and a TCP connection from a to b while `meanwhile` runs.
-fn under_traffic<T>(
+fn run_under_traffic<T>(
     cluster: &Cluster,
-    meanwhile: impl FnOnce() -> Result<T>,
-) -> Result<(T, Traffic)> {
+    action: impl FnOnce() -> Result<T>,
+) -> Result<(T, TrafficOutcome)> {
     let lab = &cluster.lab;
     let address = lab.ip("b", "blue")?;
     let (from, to) = (lab.netns("a")?, lab.netns("b")?);
     let echo = UdpEcho::start(to, address, 7)?;
-    let stream = Stream::start(from, echo.address, 50, 200, SECRET)?;
+    let stream = Stream::start(from, echo.address, 50, 200, SECRET_MESSAGE)?;
     let before = lab.counters()?;
     let capture = lab.capture()?;
     let path = (from, to, address);
     // A low rate, because an emulated guest needs most of its CPU for the agents.
-    let connection = Trickle::start(path, 4 << 10, Duration::from_millis(100), SECRET)?;
-    let result = meanwhile();
-    let bytes = connection.stop();
-    let (result, bytes) = (result?, bytes? as u64);
+    let connection = Trickle::start(path, 4 << 10, Duration::from_millis(100), SECRET_MESSAGE)?;
+    let result = action();
+    let tcp_bytes = connection.stop();
+    let (result, tcp_bytes) = (result?, tcp_bytes? as u64);
     let datagrams = stream.stop()?;
     let losses = lab.counters()?.into_iter().map(|(name, after)| {
         let before = before.get(&name).cloned().unwrap_or_default();
         let losses = after.since(&before).losses();
         (name, losses)
     });
-    let traffic = Traffic {
+    let traffic = TrafficOutcome {
         datagrams,
-        bytes,
+        tcp_bytes,
         wire: capture.stop()?,
         losses: losses.collect(),
     };
     Ok((result, traffic))
 }
 
-fn rotation(cluster: &Cluster, report: &mut Report) -> Result<()> {
+fn show_rotation(cluster: &Cluster, report: &mut Report) -> Result<()> {
     report.title("Rotate all keys while a sends UDP and TCP traffic to b");
     report.command(1, "overlay keys rotate --wait");
-    let timeline = Timeline::begin(cluster)?;
-    let (said, traffic) = under_traffic(cluster, || {
+    let timeline = Timeline::start(cluster)?;
+    let (output, traffic) = run_under_traffic(cluster, || {
         cluster.overlay(1, &["keys", "rotate", "--wait"])
     })?;
-    report.say(&said);
+    report.print(&output);
     timeline.show(cluster, report)?;
     traffic.check(cluster, report)?;
     // Number of the slot, SPI bits 4 to 11.
@@ -369,9 +372,9 @@ fn rotation(cluster: &Cluster, report: &mut Report) -> Result<()> {
     Ok(())
 }
 
-fn eviction(cluster: &mut Cluster, report: &mut Report) -> Result<()> {
+fn show_eviction(cluster: &mut Cluster, report: &mut Report) -> Result<()> {
     report.title("Evict node 3 while a sends UDP and TCP traffic to b");
-    report.say(
+    report.print(
         "The demo first kills the agent on node 3, so that node's kernel keeps all of its keys.",
     );
     let before = cluster.epoch(1)?;
@@ -384,8 +387,8 @@ fn eviction(cluster: &mut Cluster, report: &mut Report) -> Result<()> {
         &format!("{} of {} ping replies", open.received, open.sent),
     );
     report.command(1, "overlay node rm --force --yes node-3");
-    let timeline = Timeline::begin(cluster)?;
-    let (cut, traffic) = under_traffic(cluster, || {
+    let timeline = Timeline::start(cluster)?;
+    let (cut, traffic) = run_under_traffic(cluster, || {
         let started = Instant::now();
         cluster.overlay(1, &["node", "rm", "--force", "--yes", "node-3"])?;
         eventually(SETTLE_TIMEOUT, || {
@@ -425,29 +428,29 @@ fn eviction(cluster: &mut Cluster, report: &mut Report) -> Result<()> {
         &format!("{} of {} ping replies", ping.received, ping.sent),
     );
     report.command(1, "overlay node ls");
-    report.say(&cluster.overlay(1, &["node", "ls"])?);
-    report.say("The demo restarts the agent on node 3.");
+    report.print(&cluster.overlay(1, &["node", "ls"])?);
+    report.print("The demo restarts the agent on node 3.");
     cluster.agent_mut(3)?.start()?;
-    let refused = eventually(SETTLE_TIMEOUT, || {
+    let rejected = eventually(SETTLE_TIMEOUT, || {
         let status = cluster.status(3)?;
         ensure!(status["state"] == "evicted", "{status}");
         Ok(())
     });
-    report.check_result("node 3 cannot rejoin with its old certificate", refused);
+    report.check_result("node 3 cannot rejoin with its old certificate", rejected);
     report.check(
         "the join token that node 3 knew was replaced",
         cluster.token(1, "worker")? != token,
         "",
     );
     for node in [1, 2] {
-        let forgotten = eventually(SETTLE_TIMEOUT, || {
+        let removed = eventually(SETTLE_TIMEOUT, || {
             cluster.check_healthy(node)?;
             let peers = cluster.json(node, &["peers"])?.to_string();
             ensure!(!peers.contains("node-3"), "{peers}");
             Ok(())
         });
-        let what = format!("node {node} is healthy and has removed peer node-3");
-        report.check_result(&what, forgotten);
+        let label = format!("node {node} is healthy and has removed peer node-3");
+        report.check_result(&label, removed);
     }
     Ok(())
 }

@@ -6,7 +6,7 @@ use std::io::IsTerminal as _;
 #[derive(Debug)]
 pub struct Report {
     colour: bool,
-    held: u32,
+    passed: u32,
     failed: Vec<String>,
 }
 
@@ -18,7 +18,7 @@ impl Report {
             std::env::var_os("NO_COLOR").is_none() && (forced || std::io::stdout().is_terminal());
         Self {
             colour,
-            held: 0,
+            passed: 0,
             failed: Vec::new(),
         }
     }
@@ -40,47 +40,47 @@ impl Report {
         println!("  {}", self.paint("1", &format!("node-{node}$ {line}")));
     }
 
-    pub fn say(&self, text: &str) {
+    pub fn print(&self, text: &str) {
         for line in text.lines() {
             println!("  {line}");
         }
     }
 
-    pub fn check(&mut self, what: &str, held: bool, detail: &str) {
-        let mark = if held {
-            self.held += 1;
+    pub fn check(&mut self, label: &str, passed: bool, detail: &str) {
+        let mark = if passed {
+            self.passed += 1;
             self.paint("32", "ok  ")
         } else {
-            self.failed.push(format!("{} {detail}", what.trim()));
+            self.failed.push(format!("{} {detail}", label.trim()));
             self.paint("1;31", "FAIL")
         };
-        println!("  {mark} {what:48} {detail}");
+        println!("  {mark} {label:48} {detail}");
     }
 
     /// A line for what may have failed, with the reason.
-    pub fn check_result(&mut self, what: &str, result: anyhow::Result<()>) {
+    pub fn check_result(&mut self, label: &str, result: anyhow::Result<()>) {
         let reason = result
             .err()
             .map_or(String::new(), |error| format!("{error:#}"));
-        self.check(what, reason.is_empty(), &reason);
+        self.check(label, reason.is_empty(), &reason);
     }
 
     /// Prints the sum; whether every check held.
-    pub fn verdict(&self) -> bool {
+    pub fn print_summary(&self) -> bool {
         println!();
         if self.failed.is_empty() {
-            let text = format!("All {} checks passed.", self.held);
+            let text = format!("All {} checks passed.", self.passed);
             println!("{}", self.paint("1;32", &text));
             return true;
         }
         let text = format!(
             "{} of {} checks failed:",
             self.failed.len(),
-            self.failed.len() as u32 + self.held
+            self.failed.len() as u32 + self.passed
         );
         println!("{}", self.paint("1;31", &text));
-        for what in &self.failed {
-            println!("  {what}");
+        for label in &self.failed {
+            println!("  {label}");
         }
         false
     }

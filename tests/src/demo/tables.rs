@@ -7,24 +7,24 @@ use anyhow::Result;
 use super::report::Report;
 use crate::{cluster::Cluster, lab::command};
 
-const LIMIT: Duration = Duration::from_secs(30);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 /// Lines of a map that make the point.
-const LINES: usize = 24;
+const MAX_DUMP_LINES: usize = 24;
 
 pub fn show(cluster: &Cluster, report: &mut Report) -> Result<()> {
     let node = cluster.lab.node(1)?;
     for arguments in [&["status"][..], &["peers"], &["keys", "status"]] {
         report.title(&format!("overlay {} (node 1)", arguments.join(" ")));
-        report.say(&cluster.overlay_allowing_problems(1, arguments)?);
+        report.print(&cluster.overlay_allowing_problems(1, arguments)?);
     }
 
     report.title("ip xfrm policy (node 1)");
-    report.say(
+    report.print(
         "There is one IPsec policy per peer, slot (set of keys) and lane (parallel SA).\n\
          The block policies come last and drop tunnel traffic that no other policy encrypts.",
     );
     let policies = node.netns.run("ip", "xfrm policy")?;
-    report.say(&policies);
+    report.print(&policies);
     report.check(
         "a block policy drops unencrypted tunnel traffic",
         policies.contains("action block"),
@@ -36,14 +36,18 @@ pub fn show(cluster: &Cluster, report: &mut Report) -> Result<()> {
         report.title(&format!("bpftool map dump pinned {}", path.display()));
         let mut dump = Command::new("bpftool");
         dump.args(["map", "dump", "pinned"]).arg(path);
-        let text = command::capture(&mut dump, LIMIT)?;
+        let text = command::capture(&mut dump, COMMAND_TIMEOUT)?;
         let lines: Vec<&str> = text.lines().collect();
-        report.say(&lines[..lines.len().min(LINES)].join("\n"));
-        if lines.len() > LINES {
-            report.say("…");
+        report.print(&lines[..lines.len().min(MAX_DUMP_LINES)].join("\n"));
+        if lines.len() > MAX_DUMP_LINES {
+            report.print("…");
         }
-        let named = text.contains("\"peer\"") || text.contains("\"reason\"");
-        report.check("bpftool shows the map's fields by name", named, "");
+        let has_field_names = text.contains("\"peer\"") || text.contains("\"reason\"");
+        report.check(
+            "bpftool shows the map's fields by name",
+            has_field_names,
+            "",
+        );
     }
     Ok(())
 }

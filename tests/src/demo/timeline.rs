@@ -8,26 +8,26 @@ use crate::cluster::Cluster;
 
 /// The last event of each node at the beginning.
 pub struct Timeline {
-    seen: Vec<(u32, u64)>,
+    last_sequences: Vec<(u32, u64)>,
 }
 
 impl Timeline {
-    pub fn begin(cluster: &Cluster) -> Result<Self> {
-        let mut seen = Vec::new();
+    pub fn start(cluster: &Cluster) -> Result<Self> {
+        let mut last_sequences = Vec::new();
         for agent in cluster.agents.iter().filter(|agent| agent.is_running()) {
-            let last = events(cluster, agent.node, 0)?
+            let last = events_after(cluster, agent.node, 0)?
                 .last()
                 .and_then(|event| event["sequence"].as_u64());
-            seen.push((agent.node, last.unwrap_or(0)));
+            last_sequences.push((agent.node, last.unwrap_or(0)));
         }
-        Ok(Self { seen })
+        Ok(Self { last_sequences })
     }
 
     /// Prints the steps since then, with seconds from the first: events have no finer time.
     pub fn show(&self, cluster: &Cluster, report: &mut Report) -> Result<()> {
         let mut steps = Vec::new();
-        for (node, seen) in &self.seen {
-            for event in events(cluster, *node, *seen)? {
+        for (node, seen) in &self.last_sequences {
+            for event in events_after(cluster, *node, *seen)? {
                 if !matches!(event["kind"].as_str(), Some("keys" | "node")) {
                     continue;
                 }
@@ -45,10 +45,10 @@ impl Timeline {
             return Ok(());
         };
         let first = *first;
-        report.say("Events reported by the agents:");
+        report.print("Events reported by the agents:");
         for (at, node, kind, action, name) in &steps {
             let after = at.duration_since(first).unwrap_or_default();
-            report.say(&format!(
+            report.print(&format!(
                 "{:>4} s  node-{node}  {kind} {action} {name}",
                 after.as_secs()
             ));
@@ -57,7 +57,7 @@ impl Timeline {
     }
 }
 
-fn events(cluster: &Cluster, node: u32, after: u64) -> Result<Vec<Value>> {
+fn events_after(cluster: &Cluster, node: u32, after: u64) -> Result<Vec<Value>> {
     let after = after.to_string();
     let text = cluster.overlay(node, &["events", "--after", &after, "--format", "json"])?;
     text.lines()
