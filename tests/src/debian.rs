@@ -16,7 +16,7 @@ use rustix::{
 
 use crate::{
     cluster::{self, Cluster},
-    engines::host::{self, Host},
+    container_hosts::host::{self, Host},
     lab::command,
 };
 
@@ -121,7 +121,7 @@ fn collect_files(root: &Path, relative: &Path, files: &mut BTreeMap<String, Stri
 /// Gives the host that this thread is on a root directory that nobody else has.
 fn change_root(disk: &Path, debian: &Path, packages: &Path) -> Result<()> {
     // In memory: the temporary directory may lie on a file system that cannot be written through another one.
-    host::new("tmpfs", disk, "mode=755")?;
+    host::mount_fs("tmpfs", disk, "mode=755")?;
     let [root, upper, work] = ["root", "written", "work"].map(|name| disk.join(name));
     for directory in [&root, &upper, &work] {
         fs::create_dir(directory).with_context(|| format!("create {}", directory.display()))?;
@@ -132,7 +132,7 @@ fn change_root(disk: &Path, debian: &Path, packages: &Path) -> Result<()> {
         upper.display(),
         work.display()
     );
-    host::new("overlay", &root, &options)?;
+    host::mount_fs("overlay", &root, &options)?;
     for name in ["dev", "proc", "sys"] {
         mount_bind_recursive(Path::new("/").join(name), root.join(name))
             .with_context(|| format!("mount /{name}"))?;
@@ -140,7 +140,7 @@ fn change_root(disk: &Path, debian: &Path, packages: &Path) -> Result<()> {
     // It is shared: what goes with the old root would go from a copy, too.
     mount_move("/run", root.join("run")).context("move /run")?;
     // The agents of all hosts have the same directory there.
-    host::new("bpf", root.join("sys/fs/bpf"), "mode=700")?;
+    host::mount_fs("bpf", root.join("sys/fs/bpf"), "mode=700")?;
     mount_bind(packages, root.join(PACKAGES_MOUNT))
         .with_context(|| format!("mount {}", packages.display()))?;
     chdir(&root)?;

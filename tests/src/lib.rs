@@ -3,9 +3,9 @@
 pub mod bench;
 pub mod browser;
 pub mod cluster;
+pub mod container_hosts;
 pub mod debian;
 pub mod demo;
-pub mod engines;
 mod ensure_invariant;
 pub mod hostile;
 pub mod http;

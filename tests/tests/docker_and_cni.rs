@@ -5,7 +5,7 @@ use std::fs;
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
     cluster::{Cluster, SETTLE_TIMEOUT},
-    engines::{Engines, Release},
+    container_hosts::{DockerHosts, DockerRelease},
     lab::eventually,
 };
 use serde_json::{Value, json};
@@ -17,7 +17,7 @@ const SERVE: &str = "sh -c 'mkdir /w; echo served >/w/index.html; exec httpd -f 
 const WORLD: &str = "198.18.1.254";
 
 /// Waits until a command that ends with `wget` gets the page.
-fn fetches(engines: &Engines, node: u32, inside: &str, server: &str) -> Result<()> {
+fn fetches(engines: &DockerHosts, node: u32, inside: &str, server: &str) -> Result<()> {
     eventually(SETTLE_TIMEOUT / 3, || {
         let said = engines.shell(node, &format!("{inside} wget -qO- http://{server}/"))?;
         ensure!(said == "served", "{said}");
@@ -25,9 +25,12 @@ fn fetches(engines: &Engines, node: u32, inside: &str, server: &str) -> Result<(
     })
 }
 
-fn hosts() -> Result<(Cluster, Engines)> {
+fn hosts() -> Result<(Cluster, DockerHosts)> {
     let mut cluster = cluster(&["--opt=egress"])?;
-    let engines = Engines::new(&mut cluster, &[Release::Debian12, Release::Newest])?;
+    let engines = DockerHosts::new(
+        &mut cluster,
+        &[DockerRelease::Debian12, DockerRelease::Newest],
+    )?;
     Ok((cluster, engines))
 }
 
@@ -102,7 +105,7 @@ fn pods_and_containers_of_docker_share_a_host_and_its_gateway() -> Result<()> {
         )?;
         fetches(&engines, 3 - node, "", &format!("198.18.{node}.1:8090"))?;
     }
-    let pods = engines.pods(1)?;
+    let pods = engines.start_cri_runtime(1)?;
     let pod = pods.start("shop", "web", 8080)?;
     let endpoint: Value =
         serde_json::from_str(&cluster.agent(1)?.get_ok("/v1/endpoints/blue/web")?)?;

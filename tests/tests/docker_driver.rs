@@ -11,18 +11,18 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
     cluster::{Cluster, SETTLE_TIMEOUT, spec_with_containers},
-    engines::{Engines, Release},
+    container_hosts::{DockerHosts, DockerRelease},
     lab::{command, eventually},
 };
 
 /// Node 1 is a manager with the oldest engine, node 2 a worker with the newest.
-fn two_hosts() -> Result<(Cluster, Engines)> {
-    two_hosts_with([Release::Debian12, Release::Newest])
+fn two_hosts() -> Result<(Cluster, DockerHosts)> {
+    two_hosts_with([DockerRelease::Debian12, DockerRelease::Newest])
 }
 
-fn two_hosts_with(releases: [Release; 2]) -> Result<(Cluster, Engines)> {
+fn two_hosts_with(releases: [DockerRelease; 2]) -> Result<(Cluster, DockerHosts)> {
     let mut cluster = Cluster::up(spec_with_containers(&["a", "b"]))?;
-    let mut engines = Engines::new(&mut cluster, &releases)?;
+    let mut engines = DockerHosts::new(&mut cluster, &releases)?;
     for node in [1, 2] {
         engines.start(node, &[])?;
     }
@@ -30,13 +30,13 @@ fn two_hosts_with(releases: [Release; 2]) -> Result<(Cluster, Engines)> {
 }
 
 /// Makes a network on node 1, and waits until node 2 has it.
-fn create(engines: &Engines, options: &[&str], name: &str) -> Result<()> {
+fn create(engines: &DockerHosts, options: &[&str], name: &str) -> Result<()> {
     let arguments = [&["network", "create", "-d", "ovl"], options, &[name]].concat();
     engines.docker(1, &arguments)?;
     has_network(engines, 2, name)
 }
 
-fn has_network(engines: &Engines, node: u32, name: &str) -> Result<()> {
+fn has_network(engines: &DockerHosts, node: u32, name: &str) -> Result<()> {
     eventually(SETTLE_TIMEOUT, || {
         engines
             .docker(node, &["network", "inspect", name])
@@ -44,7 +44,7 @@ fn has_network(engines: &Engines, node: u32, name: &str) -> Result<()> {
     })
 }
 
-fn run(engines: &Engines, node: u32, name: &str, options: &[&str]) -> Result<()> {
+fn run(engines: &DockerHosts, node: u32, name: &str, options: &[&str]) -> Result<()> {
     let arguments = [
         &["run", "-d", "--name", name],
         options,
@@ -55,12 +55,12 @@ fn run(engines: &Engines, node: u32, name: &str, options: &[&str]) -> Result<()>
 }
 
 /// The address of a container in a network.
-fn address(engines: &Engines, node: u32, container: &str, network: &str) -> Result<String> {
+fn address(engines: &DockerHosts, node: u32, container: &str, network: &str) -> Result<String> {
     let format = format!("{{{{(index .NetworkSettings.Networks \"{network}\").IPAddress}}}}");
     engines.docker(node, &["inspect", "-f", &format, container])
 }
 
-fn ping(engines: &Engines, node: u32, container: &str, target: &str) -> Result<()> {
+fn ping(engines: &DockerHosts, node: u32, container: &str, target: &str) -> Result<()> {
     engines
         .docker(node, &["exec", container, "ping", "-c1", "-W2", target])
         .map(drop)
@@ -71,7 +71,7 @@ fn once_in_three(mut check: impl FnMut() -> Result<()>) -> Result<()> {
     check().or_else(|_| check()).or_else(|_| check())
 }
 
-fn reaches(engines: &Engines, node: u32, container: &str, target: &str) -> Result<()> {
+fn reaches(engines: &DockerHosts, node: u32, container: &str, target: &str) -> Result<()> {
     eventually(Duration::from_secs(20), || {
         ping(engines, node, container, target)
     })
@@ -179,7 +179,7 @@ fn what_cannot_be_is_refused_before_a_container_runs() -> Result<()> {
     let (cluster, engines) = two_hosts()?;
     let network = |node, options: &[&str]| {
         let arguments = [&["network", "create", "-d", "ovl"], options, &["x"]].concat();
-        engines.docker_refused(node, &arguments)
+        engines.docker_expect_failure(node, &arguments)
     };
     let (_, said) = network(2, &["--subnet", "10.0.8.0/24"])?;
     ensure!(said.contains("manager node-1"), "{said}");
@@ -212,7 +212,7 @@ fn what_cannot_be_is_refused_before_a_container_runs() -> Result<()> {
     );
     for node in [1, 2] {
         let again = ["run", "--network=blue", "--ip=10.0.9.200", "box", "true"];
-        let (_, said) = engines.docker_refused(node, &again)?;
+        let (_, said) = engines.docker_expect_failure(node, &again)?;
         ensure!(said.contains("10.0.9.200"), "{said}");
     }
 
@@ -226,7 +226,7 @@ fn what_cannot_be_is_refused_before_a_container_runs() -> Result<()> {
 
     // What the engine of node 1 gives by itself, other hosts don't.
     let low = ["run", "--network=blue", "--ip=10.0.9.5", "box", "true"];
-    let (_, said) = engines.docker_refused(2, &low)?;
+    let (_, said) = engines.docker_expect_failure(2, &low)?;
     ensure!(
         said.contains("choose an address in 10.0.9.128/25"),
         "{said}"
@@ -262,7 +262,8 @@ fn what_cannot_be_is_refused_before_a_container_runs() -> Result<()> {
     let doctor = cluster.overlay_allowing_problems(2, &["doctor"])?;
     let fails = |line: &str| line.contains("FAIL") && line.contains("IPsec");
     if doctor.lines().any(fails) {
-        let (_, said) = engines.docker_refused(2, &["run", "--network=secret", "box", "true"])?;
+        let (_, said) =
+            engines.docker_expect_failure(2, &["run", "--network=secret", "box", "true"])?;
         ensure!(
             said.contains("IPsec is unavailable in this kernel"),
             "{said}"
@@ -272,7 +273,7 @@ fn what_cannot_be_is_refused_before_a_container_runs() -> Result<()> {
     // A network to which only orchestrators attach.
     cluster.create_network("shut", &["--attachable=false", "--subnet", "10.0.7.0/24"])?;
     has_network(&engines, 2, "shut")?;
-    let (_, said) = engines.docker_refused(2, &["run", "--network=shut", "box", "true"])?;
+    let (_, said) = engines.docker_expect_failure(2, &["run", "--network=shut", "box", "true"])?;
     ensure!(said.contains("attachable"), "{said}");
     let left = cluster.overlay(2, &["endpoint", "ls", "-q"])?;
     ensure!(left.trim() == "fixed", "{left}");
@@ -363,7 +364,7 @@ fn a_name_that_the_cluster_does_not_take_is_told() -> Result<()> {
             Ok(())
         })?;
         let option = format!("--network={id}");
-        let (_, said) = engines.docker_refused(1, &["run", &option, "box", "true"])?;
+        let (_, said) = engines.docker_expect_failure(1, &["run", &option, "box", "true"])?;
         ensure!(said.contains("overlay status"), "{said}");
         engines.docker(1, &["network", "rm", id])?;
     }
@@ -411,7 +412,7 @@ fn a_container_has_the_way_out_that_its_network_has() -> Result<()> {
         ensure!(!routes.contains("default"), "{routes}");
     }
     let publish = ["run", "--network=shut", "-p", "81:80", "box", "true"];
-    let (_, said) = engines.docker_refused(2, &publish)?;
+    let (_, said) = engines.docker_expect_failure(2, &publish)?;
     ensure!(said.contains("--opt egress"), "{said}");
     // Docker connects the networks in any order, and publishes where it can.
     for node in [1, 2] {
@@ -465,7 +466,7 @@ fn containers_come_back_with_their_addresses_after_crashes() -> Result<()> {
     }
     // What the engine tells of a container comes a moment after its start.
     thread::sleep(Duration::from_secs(2));
-    let back = |engines: &Engines, node: u32, before: &str| -> Result<()> {
+    let back = |engines: &DockerHosts, node: u32, before: &str| -> Result<()> {
         let always = format!("always-{node}");
         let is_back = eventually(Duration::from_secs(60), || {
             let now = address(engines, node, &always, "blue")?;
@@ -567,7 +568,7 @@ fn a_compose_project_joins_in_both_families() -> Result<()> {
 #[test]
 fn a_scaled_service_of_compose_has_one_address() -> Result<()> {
     // The newest has compose, and a manager makes the network.
-    let (mut cluster, engines) = two_hosts_with([Release::Newest, Release::Debian12])?;
+    let (mut cluster, engines) = two_hosts_with([DockerRelease::Newest, DockerRelease::Debian12])?;
     let project = r#"
         services:
           web: { image: box, networks: [blue], command: [sh, -c, "hostname > /index.html; exec httpd -f -h /"] }
@@ -618,7 +619,7 @@ fn a_container_that_the_overlay_let_down_is_started_again_or_named() -> Result<(
     create(&engines, &["--subnet=10.0.9.0/24"], "blue")?;
     run(&engines, 1, "db", &["--network=blue"])?;
     run(&engines, 2, "web", &["--network=blue", "--restart=always"])?;
-    let runs = |engines: &Engines, wanted: &str| {
+    let runs = |engines: &DockerHosts, wanted: &str| {
         eventually(Duration::from_secs(60), || {
             let runs = engines.docker(2, &["inspect", "-f", "{{.State.Running}}", "web"])?;
             ensure!(runs == wanted, "{runs}");
@@ -777,7 +778,7 @@ fn services_of_a_swarm_reach_each_other() -> Result<()> {
     let networks = || cluster.overlay(1, &["network", "ls", "-q"]);
     ensure!(networks()?.trim() == "blue", "{}", networks()?);
     // Without `--attachable` services alone are let in.
-    let (_, said) = engines.docker_refused(1, &["run", "--network=blue", "box", "true"])?;
+    let (_, said) = engines.docker_expect_failure(1, &["run", "--network=blue", "box", "true"])?;
     ensure!(said.contains("not manually attachable"), "{said}");
     engines.docker(1, &["network", "rm", "blue"])?;
     eventually(SETTLE_TIMEOUT, || {
@@ -803,9 +804,9 @@ fn a_hundred_containers_start_and_end_at_once_on_each_of_two_hosts() -> Result<(
 #[ignore = "measures: cargo xtask test how_long_a_start_takes --long --quick"]
 fn how_long_a_start_takes_beside_docker_s_bridge_networks() -> Result<()> {
     const TIMES: usize = 21;
-    for release in [Release::Debian12, Release::Newest] {
+    for release in [DockerRelease::Debian12, DockerRelease::Newest] {
         let mut cluster = Cluster::up(spec_with_containers(&["a"]))?;
-        let engines = Engines::up(&mut cluster, release)?;
+        let engines = DockerHosts::up(&mut cluster, release)?;
         engines.docker(1, &["network", "create", "own"])?;
         for (name, subnet, egress) in [
             ("plain", "10.0.9.0/24", "gateway=false"),

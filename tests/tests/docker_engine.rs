@@ -13,14 +13,17 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
     cluster::{Cluster, spec_with_containers},
-    engines::{Engines, Release},
+    container_hosts::{DockerHosts, DockerRelease},
     lab::eventually,
 };
 
 #[test]
 fn engines_of_both_releases_run_side_by_side() -> Result<()> {
     let mut cluster = Cluster::new(spec_with_containers(&["a", "b"]))?;
-    let mut engines = Engines::new(&mut cluster, &[Release::Debian12, Release::Newest])?;
+    let mut engines = DockerHosts::new(
+        &mut cluster,
+        &[DockerRelease::Debian12, DockerRelease::Newest],
+    )?;
     for node in [1, 2] {
         engines.start(node, &[])?;
         // Both choose the same address.
@@ -39,12 +42,12 @@ fn engines_of_both_releases_run_side_by_side() -> Result<()> {
 #[test]
 fn containers_outlive_a_crash_of_the_engine_and_come_back_after_one_of_the_host() -> Result<()> {
     let mut cluster = Cluster::new(spec_with_containers(&["a"]))?;
-    for release in [Release::Debian12, Release::Newest] {
-        let mut engines = Engines::new(&mut cluster, &[release])?;
+    for release in [DockerRelease::Debian12, DockerRelease::Newest] {
+        let mut engines = DockerHosts::new(&mut cluster, &[release])?;
         engines.start(1, &["--live-restore"])?;
         engines.docker(1, &["run", "-d", "--name=one", "--restart=always", "box"])?;
         let process =
-            |engines: &Engines| engines.docker(1, &["inspect", "-f", "{{.State.Pid}}", "one"]);
+            |engines: &DockerHosts| engines.docker(1, &["inspect", "-f", "{{.State.Pid}}", "one"]);
         let first = process(&engines)?;
         engines.crash(1)?;
         engines.start(1, &["--live-restore"])?;
@@ -66,7 +69,7 @@ fn containers_outlive_a_crash_of_the_engine_and_come_back_after_one_of_the_host(
 fn the_agent_sees_the_namespaces_of_containers() -> Result<()> {
     let mut cluster = Cluster::up(spec_with_containers(&["a"]))?;
     cluster.create_network("blue", &[])?;
-    let engines = Engines::up(&mut cluster, Release::Newest)?;
+    let engines = DockerHosts::up(&mut cluster, DockerRelease::Newest)?;
     engines.docker(1, &["run", "-d", "--name=one", "--network=none", "box"])?;
     let path = ["inspect", "-f", "{{.NetworkSettings.SandboxKey}}", "one"];
     let netns = engines.docker(1, &path)?;
@@ -86,7 +89,7 @@ fn nothing_is_left_after_a_panic() -> Result<()> {
     let mut cluster = Cluster::new(spec_with_containers(&["a"]))?;
     let mut container = String::new();
     let test = AssertUnwindSafe(|| -> Result<()> {
-        let engines = Engines::up(&mut cluster, Release::Newest)?;
+        let engines = DockerHosts::up(&mut cluster, DockerRelease::Newest)?;
         engines.docker(1, &["run", "-d", "--name=one", "box"])?;
         container = engines.docker(1, &["inspect", "-f", "{{.State.Pid}}", "one"])?;
         panic!("expected");
@@ -112,8 +115,8 @@ fn nothing_is_left_after_a_panic() -> Result<()> {
 #[test]
 fn a_driver_is_asked_at_the_socket_of_its_name() -> Result<()> {
     let mut cluster = Cluster::new(spec_with_containers(&["a"]))?;
-    for release in [Release::Debian12, Release::Newest] {
-        let mut engines = Engines::new(&mut cluster, &[release])?;
+    for release in [DockerRelease::Debian12, DockerRelease::Newest] {
+        let mut engines = DockerHosts::new(&mut cluster, &[release])?;
         engines.start(1, &[])?;
         let socket = UnixListener::bind(engines.path(1, "/run/docker/plugins/ovl.sock")?)?;
         let driver = thread::spawn(move || -> Result<String> {
@@ -128,7 +131,8 @@ fn a_driver_is_asked_at_the_socket_of_its_name() -> Result<()> {
             )?;
             Ok(request)
         });
-        let (_, said) = engines.docker_refused(1, &["network", "create", "-d", "ovl", "x"])?;
+        let (_, said) =
+            engines.docker_expect_failure(1, &["network", "create", "-d", "ovl", "x"])?;
         let request = driver.join().ok().context("the driver panicked")??;
         assert!(
             request.starts_with("POST /Plugin.Activate "),

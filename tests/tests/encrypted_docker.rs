@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use overlay_tests::{
     cluster::{Cluster, SETTLE_TIMEOUT, spec_with_containers},
-    engines::{Engines, Release},
+    container_hosts::{DockerHosts, DockerRelease},
     lab::eventually,
 };
 
@@ -12,7 +12,7 @@ const TEXT: &str = "the launch code is 0451";
 #[test]
 fn what_containers_say_is_never_on_the_wire_in_clear() -> Result<()> {
     let mut cluster = Cluster::up(spec_with_containers(&["a", "b"]))?;
-    let engines = Engines::up(&mut cluster, Release::Newest)?;
+    let engines = DockerHosts::up(&mut cluster, DockerRelease::Newest)?;
     let encrypted = ["--opt", "encrypted", "--subnet", "10.0.9.0/24"];
     let create = [
         &["network", "create", "-d", "ovl"],

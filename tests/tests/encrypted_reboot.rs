@@ -13,7 +13,7 @@ use std::{
 use anyhow::{Result, anyhow, ensure};
 use overlay_tests::{
     cluster::{Cluster, SETTLE_TIMEOUT},
-    engines::power,
+    container_hosts::power,
     ensure_invariant,
     lab::{Netns, command, eventually, traffic::arrives_from},
 };
@@ -51,7 +51,7 @@ fn reboot(cluster: &mut Cluster, unit: Option<Unit>) -> Result<()> {
     for router in routers {
         host.ip(&format!("route delete default via {router}"))?;
     }
-    power::forget(cluster, 1)?;
+    power::clear_volatile_state(cluster, 1)?;
     if let Some(unit) = unit {
         unit.run(cluster, 1)?;
     }

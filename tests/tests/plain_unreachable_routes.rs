@@ -5,7 +5,7 @@ use std::fs;
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
     cluster::{Cluster, SETTLE_TIMEOUT},
-    engines::power,
+    container_hosts::power,
     ensure_invariant,
     lab::{
         Netns,
@@ -157,7 +157,7 @@ fn routes_outlast_an_eviction_and_are_removed_by_leave_and_by_clear() -> Result<
 
     // After this reboot, only the unit has run.
     cluster.agent_mut(1)?.kill()?;
-    power::forget(&cluster, 1)?;
+    power::clear_volatile_state(&cluster, 1)?;
     Unit::Kubernetes.run(&cluster, 1)?;
     blocks(&cluster, 1, &NETWORK)?;
     cluster.overlay(1, &["dataplane", "clear", "--yes"])?;
@@ -170,7 +170,7 @@ fn restored_routes_survive_a_damaged_line_and_the_start_of_systemd_networkd() ->
     let mut cluster = cluster(&["--opt=gateway"])?;
     blocks(&cluster, 2, &NETWORK)?;
     cluster.agent_mut(2)?.kill()?;
-    power::forget(&cluster, 2)?;
+    power::clear_volatile_state(&cluster, 2)?;
     let file = cluster.agent(2)?.state_dir().join("unreachable-routes");
     fs::write(&file, format!("damaged\n{}", fs::read_to_string(&file)?))?;
     let error = Unit::Packaged.run(&cluster, 2).err().context("no error")?;

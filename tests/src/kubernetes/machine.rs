@@ -18,7 +18,7 @@ use rustix::{
 
 use super::{Release, given};
 use crate::{
-    engines::host::{self, Host, Process},
+    container_hosts::host::{self, Host, Process},
     lab::{Netns, command},
     log_tail::last_lines,
 };
@@ -84,7 +84,7 @@ impl Machine {
             .env("PATH", "/usr/sbin:/usr/bin:/opt/kubernetes:/opt/suite")
             .env("HOME", "/root")
             .env("KUBECONFIG", "/etc/kubernetes/admin");
-        self.host.adopt(&mut shell)?;
+        self.host.add_to_cgroups(&mut shell)?;
         Ok(shell)
     }
 
@@ -133,12 +133,12 @@ impl Machine {
 }
 
 fn mount(packages: &Path, shared: &[(PathBuf, &str)], directory: &Path) -> Result<()> {
-    host::new("tmpfs", directory, "mode=755")?;
+    host::mount_fs("tmpfs", directory, "mode=755")?;
     let made = |path: PathBuf| fs::create_dir_all(&path).map(|()| path);
     let [upper, work, root] = ["upper", "work", "root"].map(|name| made(directory.join(name)));
     let (upper, work, root) = (upper?, work?, root?);
     let [lower, upper, work] = [packages, &upper, &work].map(Path::display);
-    host::new(
+    host::mount_fs(
         "overlay",
         &root,
         &format!("lowerdir={lower},upperdir={upper},workdir={work}"),
@@ -146,10 +146,10 @@ fn mount(packages: &Path, shared: &[(PathBuf, &str)], directory: &Path) -> Resul
     for name in ["dev", "proc", "sys"] {
         mount_bind_recursive(Path::new("/").join(name), root.join(name))?;
     }
-    host::new("bpf", root.join("sys/fs/bpf"), "mode=700")?;
+    host::mount_fs("bpf", root.join("sys/fs/bpf"), "mode=700")?;
     // containerd's snapshots can't be on an overlay.
     for name in ["run", "tmp", "var/lib/containerd", "var/lib/kubelet"] {
-        host::new("tmpfs", made(root.join(name))?, "mode=755")?;
+        host::mount_fs("tmpfs", made(root.join(name))?, "mode=755")?;
     }
     let modules = Some(PathBuf::from("/lib/modules")).filter(|it| it.exists());
     let modules = modules.map(|modules| (modules, "usr/lib/modules"));

@@ -141,7 +141,7 @@ impl Kubernetes {
     /// Ends all that runs on a host. Nothing is left of its disk or of the overlay in its kernel.
     pub fn destroy(&mut self, host: u32) -> Result<()> {
         self.machines.remove(&host);
-        crate::engines::power::clear(&self.lab.node(host)?.netns)
+        crate::container_hosts::power::clear_kernel_state(&self.lab.node(host)?.netns)
     }
 
     /// The same, and returns what it had stored of the overlay.

@@ -3,7 +3,7 @@
 use std::{fs, path::Path};
 
 use super::netns;
-use crate::engines::cgroups::{self, Hierarchy};
+use crate::container_hosts::cgroups::{self, Hierarchy};
 
 /// First part of every name of a lab; the process id follows.
 pub(super) const MARK: &str = "ovlab";
@@ -19,8 +19,8 @@ const LOCK: &str = "bpf-sys-fs-bpf-";
 pub fn remove_leftovers() {
     // What runs on hosts holds their namespaces and files.
     for hierarchy in Hierarchy::all().unwrap_or_default() {
-        for name in leftovers(&hierarchy.at, "") {
-            cgroups::end(&[hierarchy.at.join(name)]);
+        for name in leftovers(&hierarchy.mount_point, "") {
+            cgroups::destroy(&[hierarchy.mount_point.join(name)]);
         }
     }
     for name in leftovers(Path::new("/run/netns"), "") {

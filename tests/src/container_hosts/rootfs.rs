@@ -17,10 +17,10 @@ use rustix::{
 use super::host::{self, Host};
 
 /// What it shares with its host. `/run` is shared both ways.
-const OF_THE_HOST: [&str; 4] = ["dev", "proc", "run", "sys"];
+const HOST_MOUNTS: [&str; 4] = ["dev", "proc", "run", "sys"];
 /// What survives a reboot, and the names of the directories where it does.
-const KEPT: [(&str, &str); 2] = [("etc/docker", "settings"), ("var/lib/docker", "data")];
-const FORGOTTEN: [&str; 10] = [
+const PERSISTENT_DIRS: [(&str, &str); 2] = [("etc/docker", "settings"), ("var/lib/docker", "data")];
+const TMPFS_DIRS: [&str; 10] = [
     "etc/cni/net.d",
     "etc/containers/networks",
     "opt",
@@ -43,18 +43,18 @@ pub fn mount(host: &Host, packages: &Path, disk: &Path) -> Result<File> {
         mount_bind(packages, &root).with_context(|| format!("mount {}", packages.display()))?;
         mount_remount(&root, MountFlags::BIND | MountFlags::RDONLY, c"")
             .context("protect the packages of an engine")?;
-        for name in OF_THE_HOST {
+        for name in HOST_MOUNTS {
             mount_bind_recursive(Path::new("/").join(name), root.join(name))
                 .with_context(|| format!("mount /{name} for an engine"))?;
         }
-        for (name, at) in KEPT {
+        for (name, at) in PERSISTENT_DIRS {
             let directory = disk.join(at);
             fs::create_dir_all(&directory)?;
             mount_bind(&directory, root.join(name))
                 .with_context(|| format!("mount /{name} for an engine"))?;
         }
-        for name in FORGOTTEN {
-            host::new("tmpfs", root.join(name), "mode=755")?;
+        for name in TMPFS_DIRS {
+            host::mount_fs("tmpfs", root.join(name), "mode=755")?;
         }
         chdir(&root)?;
         // The old root comes to lie above the new one, and goes.

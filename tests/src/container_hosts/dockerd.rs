@@ -13,7 +13,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::{
     host::{Host, Process},
-    root,
+    rootfs,
 };
 use crate::{
     http::{self, RawHttpResponse},
@@ -22,10 +22,10 @@ use crate::{
 };
 
 /// For an engine to start, to end and to answer: it waits for drivers that do not.
-const LIMIT: Duration = Duration::from_secs(180);
+const DAEMON_TIMEOUT: Duration = Duration::from_secs(180);
 
-const SOCKET: &str = "/run/docker.sock";
-const CONTAINERD: &str = "/run/containerd/containerd.sock";
+const DOCKER_SOCKET: &str = "/run/docker.sock";
+const CONTAINERD_SOCKET: &str = "/run/containerd/containerd.sock";
 
 /// The image that every engine has, and where its packages have it.
 const IMAGE: [&str; 2] = ["box", "/box.tar"];
@@ -33,22 +33,22 @@ const IMAGE: [&str; 2] = ["box", "/box.tar"];
 /// Not there in user-mode Linux, whose kernels have neither System V's IPC nor message queues.
 const IPC_NAMESPACE: &str = "/proc/self/ns/ipc";
 /// Options of containers there.
-const WITHOUT_IPC: [&str; 2] = ["--ipc=host", "--tmpfs=/dev/mqueue"];
+const NO_IPC_OPTIONS: [&str; 2] = ["--ipc=host", "--tmpfs=/dev/mqueue"];
 
 /// An engine and its containerd, on a host that has power.
 #[derive(Debug)]
-pub struct Engine {
-    mounts: File,
+pub struct Dockerd {
+    mount_ns: File,
     log: PathBuf,
     containerd: Option<Process>,
     dockerd: Option<Process>,
 }
 
-impl Engine {
+impl Dockerd {
     /// One that does not run yet. `packages` is its root directory; `disk` has what survives a reboot.
     pub fn new(host: &Host, packages: &Path, disk: &Path) -> Result<Self> {
         Ok(Self {
-            mounts: root::mount(host, packages, disk)?,
+            mount_ns: rootfs::mount(host, packages, disk)?,
             log: disk.join("log"),
             containerd: None,
             dockerd: None,
@@ -64,18 +64,18 @@ impl Engine {
                 "--root=/var/lib/docker/containerd",
                 "--state=/run/containerd",
                 "--address",
-                CONTAINERD,
+                CONTAINERD_SOCKET,
             ];
             let mut containerd = self.spawn(host, "containerd", &arguments)?;
-            self.until(&mut containerd, || host.path(CONTAINERD).exists())?;
+            self.wait_until_ready(&mut containerd, || host.path(CONTAINERD_SOCKET).exists())?;
             self.containerd = Some(containerd);
         }
-        let arguments = ["--userland-proxy=false", "--containerd", CONTAINERD];
+        let arguments = ["--userland-proxy=false", "--containerd", CONTAINERD_SOCKET];
         let arguments = [&arguments, options].concat();
         let mut dockerd = self.spawn(host, "dockerd", &arguments)?;
-        self.until(&mut dockerd, || {
-            let answer = self.request(host, "GET", "/_ping", None);
-            answer.is_ok_and(|answer| answer.status == 200)
+        self.wait_until_ready(&mut dockerd, || {
+            let response = self.request(host, "GET", "/_ping", None);
+            response.is_ok_and(|response| response.status == 200)
         })?;
         self.dockerd = Some(dockerd);
         self.load_image(host)
@@ -101,7 +101,7 @@ impl Engine {
     pub fn stop(&mut self) -> Result<()> {
         let mut dockerd = self.dockerd.take().context("the engine does not run")?;
         kill_process(Pid::from_child(&dockerd.0), Signal::TERM)?;
-        let deadline = Instant::now() + LIMIT;
+        let deadline = Instant::now() + DAEMON_TIMEOUT;
         while dockerd.0.try_wait()?.is_none() {
             ensure!(
                 Instant::now() < deadline,
@@ -123,7 +123,7 @@ impl Engine {
 
     /// A program of its packages, on its host.
     pub fn command(&self, host: &Host, program: &str) -> Command {
-        let mut command = host.command(Some(&self.mounts), program);
+        let mut command = host.command(Some(&self.mount_ns), program);
         command
             .env_clear()
             .env("PATH", "/usr/sbin:/usr/bin")
@@ -136,11 +136,11 @@ impl Engine {
         let mut docker = self.command(host, "docker");
         match arguments {
             [verb @ ("create" | "run"), rest @ ..] if !Path::new(IPC_NAMESPACE).exists() => {
-                docker.arg(verb).args(WITHOUT_IPC).args(rest)
+                docker.arg(verb).args(NO_IPC_OPTIONS).args(rest)
             }
             _ => docker.args(arguments),
         };
-        command::run(&mut docker, LIMIT)
+        command::run(&mut docker, DAEMON_TIMEOUT)
     }
 
     /// Asks its API.
@@ -151,7 +151,13 @@ impl Engine {
         path: &str,
         body: Option<&str>,
     ) -> Result<RawHttpResponse> {
-        http::request(&host.path(SOCKET), method, path, body, LIMIT)
+        http::request(
+            &host.path(DOCKER_SOCKET),
+            method,
+            path,
+            body,
+            DAEMON_TIMEOUT,
+        )
     }
 
     /// The last lines that it and its containerd have said.
@@ -168,7 +174,7 @@ impl Engine {
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log);
-        host.adopt(&mut command)?;
+        host.add_to_cgroups(&mut command)?;
         let child = command
             .spawn()
             .with_context(|| format!("start {program}"))?;
@@ -176,8 +182,12 @@ impl Engine {
     }
 
     /// Waits until a process that was started is ready.
-    pub(super) fn until(&self, process: &mut Process, ready: impl Fn() -> bool) -> Result<()> {
-        let deadline = Instant::now() + LIMIT;
+    pub(super) fn wait_until_ready(
+        &self,
+        process: &mut Process,
+        ready: impl Fn() -> bool,
+    ) -> Result<()> {
+        let deadline = Instant::now() + DAEMON_TIMEOUT;
         while !ready() {
             if let Some(status) = process.0.try_wait()? {
                 bail!("the engine ended with {status}: {}", self.log_tail());

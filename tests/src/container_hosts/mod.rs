@@ -14,14 +14,14 @@
 //!
 //! Each node becomes a host with mounts, a name and control groups beside its network namespace; its agent runs there
 //! from then on. `cargo xtask test` brings the packages of the engines. Everything that runs on the hosts ends when
-//! [`Engines`] is dropped, also in a panic; what a killed test left is removed by the next lab. Agents and their
+//! [`DockerHosts`] is dropped, also in a panic; what a killed test left is removed by the next lab. Agents and their
 //! commands cannot be started after that: let the engines go just before the cluster.
 
 pub(crate) mod cgroups;
-mod engine;
+mod dockerd;
 pub(crate) mod host;
 pub mod power;
-mod root;
+mod rootfs;
 mod runtimes;
 
 use std::{fs, iter, path::PathBuf, process::Command};
@@ -29,8 +29,8 @@ use std::{fs, iter, path::PathBuf, process::Command};
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
-pub use self::runtimes::Pods;
-use self::{engine::Engine, host::Host};
+pub use self::runtimes::CriRuntime;
+use self::{dockerd::Dockerd, host::Host};
 use crate::{
     cluster::{self, Cluster},
     lab::command::Output,
@@ -38,16 +38,16 @@ use crate::{
 
 /// An engine that tests run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Release {
+pub enum DockerRelease {
     /// The oldest one that is supported.
     Debian12,
     /// The newest that Debian has.
     Newest,
 }
 
-impl Release {
+impl DockerRelease {
     /// Its root directory.
-    fn packages(self) -> Result<PathBuf> {
+    fn root_dir(self) -> Result<PathBuf> {
         let variable = match self {
             Self::Debian12 => "OVERLAY_ENGINE_DEBIAN12",
             Self::Newest => "OVERLAY_ENGINE_NEWEST",
@@ -62,53 +62,53 @@ impl Release {
 
 /// The hosts and their engines.
 #[derive(Debug)]
-pub struct Engines(Vec<Machine>);
+pub struct DockerHosts(Vec<DockerHost>);
 
 /// A host with an engine.
 #[derive(Debug)]
-struct Machine {
+struct DockerHost {
     node: u32,
-    release: Release,
+    release: DockerRelease,
     // Reaped before the host ends all that is left.
-    engine: Engine,
+    daemon: Dockerd,
     host: Host,
 }
 
-impl Engines {
+impl DockerHosts {
     /// Runs engines of one release on all nodes.
-    pub fn up(cluster: &mut Cluster, release: Release) -> Result<Self> {
-        let mut engines = Self::new(cluster, &[release])?;
+    pub fn up(cluster: &mut Cluster, release: DockerRelease) -> Result<Self> {
+        let mut hosts = Self::new(cluster, &[release])?;
         for node in &cluster.lab.nodes {
-            engines.start(node.index, &[])?;
+            hosts.start(node.index, &[])?;
         }
-        Ok(engines)
+        Ok(hosts)
     }
 
     /// Makes the hosts; no engine runs. The nodes have these releases in turn, all further ones the last.
     ///
     /// Agents that run are started anew on their hosts.
-    pub fn new(cluster: &mut Cluster, releases: &[Release]) -> Result<Self> {
+    pub fn new(cluster: &mut Cluster, releases: &[DockerRelease]) -> Result<Self> {
         for node in &cluster.lab.nodes {
             // Of other engines that were there.
-            let _none = fs::remove_dir_all(disk(cluster, node.index));
+            let _none = fs::remove_dir_all(data_dir(cluster, node.index));
         }
         let last = releases.last().context("no release")?;
         let releases = releases.iter().chain(iter::repeat(last));
         let nodes: Vec<u32> = cluster.lab.nodes.iter().map(|node| node.index).collect();
         let machines = nodes.into_iter().zip(releases);
         machines
-            .map(|(node, release)| Machine::boot(cluster, node, *release))
+            .map(|(node, release)| DockerHost::boot(cluster, node, *release))
             .collect::<Result<_>>()
             .map(Self)
     }
 
-    fn machine(&self, node: u32) -> Result<&Machine> {
+    fn host(&self, node: u32) -> Result<&DockerHost> {
         let mut all = self.0.iter();
         all.find(|machine| machine.node == node)
             .with_context(|| format!("node {node} has no engine"))
     }
 
-    fn machine_mut(&mut self, node: u32) -> Result<&mut Machine> {
+    fn host_mut(&mut self, node: u32) -> Result<&mut DockerHost> {
         let mut all = self.0.iter_mut();
         all.find(|machine| machine.node == node)
             .with_context(|| format!("node {node} has no engine"))
@@ -116,20 +116,20 @@ impl Engines {
 
     /// Starts the engine of a node, with options of `dockerd`; returns when it answers.
     pub fn start(&mut self, node: u32, options: &[&str]) -> Result<()> {
-        let Machine { engine, host, .. } = self.machine_mut(node)?;
-        engine
+        let DockerHost { daemon, host, .. } = self.host_mut(node)?;
+        daemon
             .start(host, options)
             .with_context(|| format!("start the engine of node {node}"))
     }
 
     /// Ends it as systemd would, and its containers with it.
     pub fn stop(&mut self, node: u32) -> Result<()> {
-        self.machine_mut(node)?.engine.stop()
+        self.host_mut(node)?.daemon.stop()
     }
 
     /// Kills it alone: containerd and the containers run on.
     pub fn crash(&mut self, node: u32) -> Result<()> {
-        self.machine_mut(node)?.engine.crash()
+        self.host_mut(node)?.daemon.crash()
     }
 
     /// Takes the power from a host for a moment: nothing runs there afterwards, and all that is kept is on disk. The
@@ -143,8 +143,8 @@ impl Engines {
             agent.kill()?;
         }
         drop(self.0.remove(at));
-        power::forget(cluster, node)?;
-        self.0.push(Machine::boot(cluster, node, release)?);
+        power::clear_volatile_state(cluster, node)?;
+        self.0.push(DockerHost::boot(cluster, node, release)?);
         Ok(())
     }
 
@@ -164,7 +164,7 @@ impl Engines {
     }
 
     /// Runs it, and expects it to fail: exit status and what it says on standard error.
-    pub fn docker_refused(&self, node: u32, arguments: &[&str]) -> Result<(i32, String)> {
+    pub fn docker_expect_failure(&self, node: u32, arguments: &[&str]) -> Result<(i32, String)> {
         let output = self.docker_output(node, arguments)?;
         ensure!(
             !output.status.success(),
@@ -177,50 +177,50 @@ impl Engines {
 
     /// Runs it; what it said, whatever its status.
     pub fn docker_output(&self, node: u32, arguments: &[&str]) -> Result<Output> {
-        let Machine { engine, host, .. } = self.machine(node)?;
-        engine.docker(host, arguments)
+        let DockerHost { daemon, host, .. } = self.host(node)?;
+        daemon.docker(host, arguments)
     }
 
     /// Asks the API of an engine. An error if it answers with one; `null` if it answers nothing.
     pub fn api(&self, node: u32, method: &str, path: &str, body: Option<&Value>) -> Result<Value> {
-        let Machine { engine, host, .. } = self.machine(node)?;
+        let DockerHost { daemon, host, .. } = self.host(node)?;
         let body = body.map(Value::to_string);
-        let answer = engine.request(host, method, path, body.as_deref())?;
+        let response = daemon.request(host, method, path, body.as_deref())?;
         ensure!(
-            answer.status < 400,
+            response.status < 400,
             "node {node} answers {} to {method} {path}: {}",
-            answer.status,
-            answer.body
+            response.status,
+            response.body
         );
-        if answer.body.trim().is_empty() {
+        if response.body.trim().is_empty() {
             return Ok(Value::Null);
         }
-        serde_json::from_str(&answer.body)
-            .with_context(|| format!("read the answer to {method} {path}: {}", answer.body))
+        serde_json::from_str(&response.body)
+            .with_context(|| format!("read the answer to {method} {path}: {}", response.body))
     }
 
     /// The last lines that an engine and its containerd have said.
     pub fn log_tail(&self, node: u32) -> Result<String> {
-        let tail = self.machine(node)?.engine.log_tail();
+        let tail = self.host(node)?.daemon.log_tail();
         Ok(format!("log of the engine of node {node}:\n{tail}\n"))
     }
 
     /// A file of a host, such as a socket in its `/run`, as the test finds it until the host loses power.
     pub fn path(&self, node: u32, path: &str) -> Result<PathBuf> {
-        Ok(self.machine(node)?.host.path(path))
+        Ok(self.host(node)?.host.path(path))
     }
 
     /// A program of this machine, to be run on a host.
     pub fn command(&self, node: u32, program: &str) -> Result<Command> {
-        Ok(self.machine(node)?.host.command(None, program))
+        Ok(self.host(node)?.host.command(None, program))
     }
 }
 
-impl Machine {
-    fn boot(cluster: &mut Cluster, node: u32, release: Release) -> Result<Self> {
+impl DockerHost {
+    fn boot(cluster: &mut Cluster, node: u32, release: DockerRelease) -> Result<Self> {
         let netns = &cluster.lab.node(node)?.netns;
         let host = Host::new(netns.name(), &cluster::node_name(node), netns)?;
-        let engine = Engine::new(&host, &release.packages()?, &disk(cluster, node))?;
+        let daemon = Dockerd::new(&host, &release.root_dir()?, &data_dir(cluster, node))?;
         let agent = cluster.agent_mut(node)?;
         agent.set_host(host.pid());
         if agent.is_running() {
@@ -230,13 +230,13 @@ impl Machine {
         Ok(Self {
             node,
             release,
-            engine,
+            daemon,
             host,
         })
     }
 }
 
 /// Where an engine keeps what survives a reboot.
-fn disk(cluster: &Cluster, node: u32) -> PathBuf {
+fn data_dir(cluster: &Cluster, node: u32) -> PathBuf {
     cluster.lab.directory().join(format!("engine{node}"))
 }

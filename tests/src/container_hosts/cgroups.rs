@@ -14,16 +14,16 @@ use anyhow::{Context as _, Result};
 use rustix::process::{Pid, Signal, kill_process};
 
 /// Lists the processes of a group, and takes more.
-const PROCESSES: &str = "cgroup.procs";
+const PROCS_FILE: &str = "cgroup.procs";
 /// Where processes are below a host's group of version 2, which can have either processes or groups with controllers.
-const LEAF: &str = "host";
+const LEAF_GROUP: &str = "host";
 
 /// A hierarchy of this machine: version 2, or one of some controllers of version 1.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hierarchy {
-    pub at: PathBuf,
+    pub mount_point: PathBuf,
     /// `cgroup` or `cgroup2`.
-    pub kind: String,
+    pub fs_type: String,
     /// What to mount it with.
     pub options: String,
 }
@@ -39,28 +39,28 @@ impl Hierarchy {
         let line = |line: &str| {
             let mut fields = line.split(' ').skip(1);
             let (at, kind, options) = (fields.next()?, fields.next()?, fields.next()?);
-            let of_the_mount = |option: &&str| {
+            let is_controller = |option: &&str| {
                 let names = [
                     "rw", "ro", "relatime", "nosuid", "nodev", "noexec", "seclabel",
                 ];
                 !names.contains(option)
             };
             let options = match kind {
-                "cgroup" => options.split(',').filter(of_the_mount).collect(),
+                "cgroup" => options.split(',').filter(is_controller).collect(),
                 "cgroup2" => Vec::new(),
                 _ => return None,
             };
             Some(Self {
-                at: at.into(),
-                kind: kind.to_owned(),
+                mount_point: at.into(),
+                fs_type: kind.to_owned(),
                 options: options.join(","),
             })
         };
         mounts.lines().filter_map(line).collect()
     }
 
-    fn is_second_version(&self) -> bool {
-        self.kind == "cgroup2"
+    fn is_v2(&self) -> bool {
+        self.fs_type == "cgroup2"
     }
 }
 
@@ -69,52 +69,52 @@ impl Hierarchy {
 pub struct Cgroups {
     groups: Vec<PathBuf>,
     /// Where the processes are.
-    members: Vec<PathBuf>,
+    leaves: Vec<PathBuf>,
 }
 
 impl Cgroups {
     pub fn new(name: &str) -> Result<Self> {
         let mut cgroups = Self {
             groups: Vec::new(),
-            members: Vec::new(),
+            leaves: Vec::new(),
         };
         for hierarchy in Hierarchy::all()? {
-            let group = hierarchy.at.join(name);
+            let group = hierarchy.mount_point.join(name);
             cgroups.groups.push(group.clone());
-            let members = match hierarchy.is_second_version() {
-                true => group.join(LEAF),
+            let members = match hierarchy.is_v2() {
+                true => group.join(LEAF_GROUP),
                 false => group.clone(),
             };
             fs::create_dir_all(&members)
                 .with_context(|| format!("create {}", members.display()))?;
             // Without processors or memory a group takes no process.
             for name in ["cpuset.cpus", "cpuset.mems"] {
-                let (from, to) = (hierarchy.at.join(name), group.join(name));
-                if !hierarchy.is_second_version() && from.exists() && to.exists() {
+                let (from, to) = (hierarchy.mount_point.join(name), group.join(name));
+                if !hierarchy.is_v2() && from.exists() && to.exists() {
                     fs::write(&to, fs::read(&from)?)
                         .with_context(|| format!("write {}", to.display()))?;
                 }
             }
-            cgroups.members.push(members);
+            cgroups.leaves.push(members);
         }
         Ok(cgroups)
     }
 
     /// Lets the process of a command begin in the groups themselves, which a namespace made there takes for the roots
-    /// of the hierarchies. [`Self::settle`] must follow.
-    pub fn begin_at_the_root(&self, command: &mut Command) -> Result<()> {
-        begin_in(&self.groups, command)
+    /// of the hierarchies. [`Self::move_to_leaves`] must follow.
+    pub fn join_root_on_exec(&self, command: &mut Command) -> Result<()> {
+        join_groups_on_exec(&self.groups, command)
     }
 
     /// Lets the process of a command begin in them.
-    pub fn begin(&self, command: &mut Command) -> Result<()> {
-        begin_in(&self.members, command)
+    pub fn join_on_exec(&self, command: &mut Command) -> Result<()> {
+        join_groups_on_exec(&self.leaves, command)
     }
 
     /// Moves a process that began at the root to the others.
-    pub fn settle(&self, process: u32) -> Result<()> {
-        for group in &self.members {
-            fs::write(group.join(PROCESSES), process.to_string())
+    pub fn move_to_leaves(&self, process: u32) -> Result<()> {
+        for group in &self.leaves {
+            fs::write(group.join(PROCS_FILE), process.to_string())
                 .with_context(|| format!("move a process into {}", group.display()))?;
         }
         Ok(())
@@ -123,13 +123,13 @@ impl Cgroups {
 
 impl Drop for Cgroups {
     fn drop(&mut self) {
-        end(&self.groups);
+        destroy(&self.groups);
     }
 }
 
-fn begin_in(groups: &[PathBuf], command: &mut Command) -> Result<()> {
+fn join_groups_on_exec(groups: &[PathBuf], command: &mut Command) -> Result<()> {
     let open = |group: &PathBuf| {
-        let path = group.join(PROCESSES);
+        let path = group.join(PROCS_FILE);
         File::options()
             .write(true)
             .open(&path)
@@ -151,7 +151,7 @@ fn begin_in(groups: &[PathBuf], command: &mut Command) -> Result<()> {
 }
 
 /// Kills what is in these groups and below, and removes them.
-pub fn end(groups: &[PathBuf]) {
+pub fn destroy(groups: &[PathBuf]) {
     // Until nothing is left: whoever is about to die may still start a process, or wait for a lock of the kernel.
     for _ in 0..3000 {
         let processes: Vec<Pid> = groups.iter().flat_map(|group| processes(group)).collect();
@@ -172,22 +172,26 @@ pub fn end(groups: &[PathBuf]) {
 fn processes(group: &Path) -> Vec<Pid> {
     // What is frozen does not die.
     let _not_frozen = fs::write(group.join("freezer.state"), "THAWED");
-    let text = fs::read_to_string(group.join(PROCESSES)).unwrap_or_default();
+    let text = fs::read_to_string(group.join(PROCS_FILE)).unwrap_or_default();
     let own = text
         .lines()
         .filter_map(|line| Pid::from_raw(line.parse().ok()?));
-    own.chain(below(group).iter().flat_map(|group| processes(group)))
-        .collect()
+    own.chain(
+        child_groups(group)
+            .iter()
+            .flat_map(|group| processes(group)),
+    )
+    .collect()
 }
 
 fn remove(group: &Path) {
-    for group in below(group) {
+    for group in child_groups(group) {
         remove(&group);
     }
     let _kept = fs::remove_dir(group);
 }
 
-fn below(group: &Path) -> Vec<PathBuf> {
+fn child_groups(group: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(group).into_iter().flatten().flatten();
     entries
         .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()))
@@ -200,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hierarchies_are_mounted_with_their_controllers_alone() {
+    fn hierarchy_parser_keeps_only_controller_options() {
         let mounts = "tmpfs /sys/fs/cgroup tmpfs rw,mode=755 0 0\n\
                       cgroup /sys/fs/cgroup/cpu cgroup rw,nosuid,relatime,cpu,cpuacct 0 0\n\
                       cgroup /sys/fs/cgroup/systemd cgroup rw,relatime,name=systemd 0 0\n\
@@ -208,7 +212,7 @@ mod tests {
         let all = Hierarchy::parse(mounts);
         let options: Vec<(&str, &str)> = all
             .iter()
-            .map(|one| (one.kind.as_str(), one.options.as_str()))
+            .map(|one| (one.fs_type.as_str(), one.options.as_str()))
             .collect();
         assert_eq!(
             options,

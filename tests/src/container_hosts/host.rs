@@ -50,7 +50,7 @@ impl Host {
             .args(["sleep", "infinity"])
             .stdin(Stdio::null())
             .stdout(Stdio::null());
-        cgroups.begin_at_the_root(&mut command)?;
+        cgroups.join_root_on_exec(&mut command)?;
         let sleeper = Process(command.spawn().context("start a host")?);
         let host = Self { cgroups, sleeper };
         let pid = host.pid();
@@ -60,7 +60,7 @@ impl Host {
             Ok(())
         })
         .context("start a host")?;
-        host.cgroups.settle(pid)?;
+        host.cgroups.move_to_leaves(pid)?;
         host.enter(|| {
             sethostname(name.as_bytes()).context("name a host")?;
             mount_all()
@@ -95,8 +95,8 @@ impl Host {
     }
 
     /// Lets a command's process, and those that it starts, end with the host.
-    pub fn adopt(&self, command: &mut Command) -> Result<()> {
-        self.cgroups.begin(command)
+    pub fn add_to_cgroups(&self, command: &mut Command) -> Result<()> {
+        self.cgroups.join_on_exec(command)
     }
 
     /// Does something there, on a thread of its own.
@@ -120,45 +120,51 @@ impl Host {
 /// Gives a host its own `/run`, and `/sys` as its namespaces have it.
 fn mount_all() -> Result<()> {
     let netns = File::open("/run/netns").context("open the network namespaces")?;
-    new("tmpfs", "/run", "mode=755")?;
+    mount_fs("tmpfs", "/run", "mode=755")?;
     // What an engine mounts there, the namespaces of its containers, is seen by the agent too.
     mount_change("/run", MountPropagationFlags::SHARED).context("share /run")?;
     fs::create_dir_all("/run/docker/plugins")?;
-    bind(&netns, "/run/netns")?;
+    bind_mount(&netns, "/run/netns")?;
 
     let hierarchies = Hierarchy::all()?;
     // The pins of the agent, which the test looks at.
     let pins = File::open("/sys/fs/bpf").context("open the BPF file system")?;
-    new("sysfs", "/sys", "")?;
-    bind(&pins, "/sys/fs/bpf")?;
+    mount_fs("sysfs", "/sys", "")?;
+    bind_mount(&pins, "/sys/fs/bpf")?;
     let cgroups = Path::new("/sys/fs/cgroup");
-    if hierarchies.iter().all(|one| one.at != cgroups) {
-        new("tmpfs", cgroups, "mode=755")?;
+    if hierarchies.iter().all(|one| one.mount_point != cgroups) {
+        mount_fs("tmpfs", cgroups, "mode=755")?;
     }
-    for Hierarchy { at, kind, options } in hierarchies {
-        fs::create_dir_all(&at).with_context(|| format!("create {}", at.display()))?;
-        new(&kind, &at, &options)?;
+    for Hierarchy {
+        mount_point,
+        fs_type,
+        options,
+    } in hierarchies
+    {
+        fs::create_dir_all(&mount_point)
+            .with_context(|| format!("create {}", mount_point.display()))?;
+        mount_fs(&fs_type, &mount_point, &options)?;
     }
     Ok(())
 }
 
 /// Mounts a file system that has no device.
-pub fn new(kind: &str, at: impl AsRef<Path>, options: &str) -> Result<()> {
-    let at = at.as_ref();
+pub fn mount_fs(fs_type: &str, target: impl AsRef<Path>, options: &str) -> Result<()> {
+    let target = target.as_ref();
     let options = std::ffi::CString::new(options)?;
     mount(
-        kind,
-        at,
-        kind,
+        fs_type,
+        target,
+        fs_type,
         MountFlags::empty(),
         Some(options.as_c_str()),
     )
-    .with_context(|| format!("mount {kind} at {}", at.display()))
+    .with_context(|| format!("mount {fs_type} at {}", target.display()))
 }
 
 /// Mounts a directory, whatever lies above it by now.
-fn bind(directory: &File, at: &str) -> Result<()> {
-    fs::create_dir_all(at).with_context(|| format!("create {at}"))?;
-    mount_bind_recursive(format!("/proc/self/fd/{}", directory.as_raw_fd()), at)
-        .with_context(|| format!("mount at {at}"))
+fn bind_mount(directory: &File, target: &str) -> Result<()> {
+    fs::create_dir_all(target).with_context(|| format!("create {target}"))?;
+    mount_bind_recursive(format!("/proc/self/fd/{}", directory.as_raw_fd()), target)
+        .with_context(|| format!("mount at {target}"))
 }

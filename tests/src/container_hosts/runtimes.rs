@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use rustix::mount::mount_bind;
 
 use super::{
-    Engines, Machine,
+    DockerHost, DockerHosts,
     host::{self, Process},
 };
 use crate::{
@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Without systemd, and with the limits of this machine.
-const PODMAN: &str = r#"
+const PODMAN_CONFIG: &str = r#"
 [containers]
 default_ulimits = []
 log_driver = "k8s-file"
@@ -26,7 +26,7 @@ lock_type = "file"
 runtime = "runc"
 "#;
 
-const CONTAINERD: &str = r#"
+const CONTAINERD_CONFIG: &str = r#"
 version = 2
 root = "/tmp/pods"
 state = "/run/pods"
@@ -39,16 +39,16 @@ containerd.snapshotter = "native"
 cni.bin_dir = "/opt/cni/bin"
 "#;
 
-impl Engines {
+impl DockerHosts {
     /// Runs a line of shell among the packages of a node; what it prints. An error unless it succeeds.
     pub fn shell(&self, node: u32, line: &str) -> Result<String> {
-        let Machine { engine, host, .. } = self.machine(node)?;
-        let mut shell = engine.command(host, "busybox");
+        let DockerHost { daemon, host, .. } = self.host(node)?;
+        let mut shell = daemon.command(host, "busybox");
         shell
             .args(["sh", "-ec", line])
             .env("CONTAINERS_CONF", "/run/podman.conf")
             .env("STORAGE_DRIVER", "vfs");
-        host.adopt(&mut shell)?;
+        host.add_to_cgroups(&mut shell)?;
         Ok(command::capture(&mut shell, COMMAND_TIMEOUT)?
             .trim()
             .to_owned())
@@ -58,12 +58,12 @@ impl Engines {
     /// the image.
     pub fn install_plugin(&self, cluster: &Cluster, node: u32, networks: &[&str]) -> Result<()> {
         let run = cluster.agent(node)?.run_dir();
-        self.machine(node)?.host.enter(|| {
+        self.host(node)?.host.enter(|| {
             fs::create_dir_all("/run/overlay")?;
             mount_bind(&run, "/run/overlay")?;
-            fs::write("/run/podman.conf", PODMAN)?;
+            fs::write("/run/podman.conf", PODMAN_CONFIG)?;
             // Names of containers' namespaces end with the host.
-            host::new("tmpfs", "/run/netns", "mode=755")
+            host::mount_fs("tmpfs", "/run/netns", "mode=755")
         })?;
         for network in networks {
             cluster.wait_for_network(node, network)?;
@@ -84,18 +84,18 @@ impl Engines {
     }
 
     /// Starts a containerd that is asked as kubelet does.
-    pub fn pods(&self, node: u32) -> Result<Pods<'_>> {
-        let Machine { engine, host, .. } = self.machine(node)?;
-        fs::write(host.path("/run/pods.toml"), CONTAINERD)?;
+    pub fn start_cri_runtime(&self, node: u32) -> Result<CriRuntime<'_>> {
+        let DockerHost { daemon, host, .. } = self.host(node)?;
+        fs::write(host.path("/run/pods.toml"), CONTAINERD_CONFIG)?;
         self.shell(node, "cp /usr/lib/cni/loopback /opt/cni/bin")?;
-        let mut containerd = engine.spawn(host, "containerd", &["--config=/run/pods.toml"])?;
-        engine.until(&mut containerd, || host.path("/run/pods.sock").exists())?;
+        let mut containerd = daemon.spawn(host, "containerd", &["--config=/run/pods.toml"])?;
+        daemon.wait_until_ready(&mut containerd, || host.path("/run/pods.sock").exists())?;
         self.shell(
             node,
             "ctr -a /run/pods.sock -n k8s.io images import --snapshotter native /box.tar",
         )?;
-        let pods = Pods {
-            engines: self,
+        let pods = CriRuntime {
+            hosts: self,
             node,
             _containerd: containerd,
         };
@@ -114,39 +114,52 @@ impl Engines {
 
 /// The Container Runtime Interface of a containerd.
 #[derive(Debug)]
-pub struct Pods<'a> {
-    engines: &'a Engines,
+pub struct CriRuntime<'a> {
+    hosts: &'a DockerHosts,
     node: u32,
     _containerd: Process,
 }
 
-impl Pods<'_> {
+impl CriRuntime<'_> {
     /// Starts a pod whose TCP port 80 is this one of the host; its id.
     pub fn start(&self, namespace: &str, name: &str, host_port: usize) -> Result<String> {
         let (name, namespace) = (name.as_bytes(), namespace.as_bytes());
         let metadata = [
-            field(1, name),
-            field(2, &[name, namespace].concat()),
-            field(3, namespace),
+            protobuf_field(1, name),
+            protobuf_field(2, &[name, namespace].concat()),
+            protobuf_field(3, namespace),
         ];
         let port = [2 << 3, 80, 3 << 3, host_port].map(varint).concat();
-        let config = [field(1, &metadata.concat()), field(5, &port), field(8, &[])];
-        let answer = self.call("RuntimeService/RunPodSandbox", &field(1, &config.concat()))?;
-        Ok(answer[answer.len() - 64..].to_owned())
+        let config = [
+            protobuf_field(1, &metadata.concat()),
+            protobuf_field(5, &port),
+            protobuf_field(8, &[]),
+        ];
+        let response = self.call(
+            "RuntimeService/RunPodSandbox",
+            &protobuf_field(1, &config.concat()),
+        )?;
+        Ok(response[response.len() - 64..].to_owned())
     }
 
     pub fn stop(&self, id: &str) -> Result<()> {
-        self.call("RuntimeService/StopPodSandbox", &field(1, id.as_bytes()))
-            .map(drop)
+        self.call(
+            "RuntimeService/StopPodSandbox",
+            &protobuf_field(1, id.as_bytes()),
+        )
+        .map(drop)
     }
 
     /// The texts in its status, such as its addresses.
     pub fn status(&self, id: &str) -> Result<String> {
-        self.call("RuntimeService/PodSandboxStatus", &field(1, id.as_bytes()))
+        self.call(
+            "RuntimeService/PodSandboxStatus",
+            &protobuf_field(1, id.as_bytes()),
+        )
     }
 
     fn call(&self, method: &str, message: &[u8]) -> Result<String> {
-        let file = |name| self.engines.path(self.node, name);
+        let file = |name| self.hosts.path(self.node, name);
         fs::write(
             file("/run/request")?,
             [
@@ -156,7 +169,7 @@ impl Pods<'_> {
             ]
             .concat(),
         )?;
-        let headers = self.engines.shell(self.node, &format!(
+        let headers = self.hosts.shell(self.node, &format!(
             "curl -sS --http2-prior-knowledge --unix-socket /run/pods.sock -H content-type:application/grpc \
              --data-binary @/run/request -D - -o /run/answer http://localhost/runtime.v1.{method}"
         ))?;
@@ -166,7 +179,7 @@ impl Pods<'_> {
 }
 
 /// A text or a message in protocol buffers.
-fn field(number: usize, bytes: &[u8]) -> Vec<u8> {
+fn protobuf_field(number: usize, bytes: &[u8]) -> Vec<u8> {
     [varint(number << 3 | 2), varint(bytes.len()), bytes.to_vec()].concat()
 }
 

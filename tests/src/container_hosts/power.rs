@@ -11,18 +11,18 @@ use crate::{
 };
 
 /// Everything in the kernel but the wire with its addresses, and the agent's files that go with `/run`.
-pub fn forget(cluster: &Cluster, node: u32) -> Result<()> {
+pub fn clear_volatile_state(cluster: &Cluster, node: u32) -> Result<()> {
     let run = cluster.agent(node)?.run_dir();
     let node = cluster.lab.node(node)?;
     for directory in [&run, node.pins()] {
         let _none = fs::remove_dir_all(directory);
     }
-    clear(&node.netns)
+    clear_kernel_state(&node.netns)
 }
 
 /// The kernel's part of that.
-pub fn clear(netns: &Netns) -> Result<()> {
-    devices(netns)?;
+pub fn clear_kernel_state(netns: &Netns) -> Result<()> {
+    delete_devices(netns)?;
     // Some kernels have no IPsec, and some hosts no programs at the wire.
     for arguments in ["xfrm state flush", "xfrm policy flush"] {
         let _none = netns.ip(arguments);
@@ -34,7 +34,7 @@ pub fn clear(netns: &Netns) -> Result<()> {
     netns.run("nft", "flush ruleset").map(drop)
 }
 
-fn devices(netns: &Netns) -> Result<()> {
+fn delete_devices(netns: &Netns) -> Result<()> {
     let links: Value = serde_json::from_str(&netns.ip("-json link")?).context("list the links")?;
     let names = links.as_array().into_iter().flatten();
     for name in names.filter_map(|link| link["ifname"].as_str()) {
