@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use overlay_tests::{
-    hostile::damage,
+    hostile::faults,
     lab::{
         Family, Lab, NetworkSpec, Node, NodeSpec, Spec, Watcher, eventually,
         traffic::{Stream, UdpEcho},
@@ -147,7 +147,7 @@ fn drift_is_repaired_and_nothing_is_in_clear_meanwhile() -> Result<()> {
     ensure!(states.contains("reqid 99"), "it was removed: {states}");
 
     let since = Instant::now();
-    damage::detach_audit_with_qdisc(node)?;
+    faults::detach_audit_with_qdisc(node)?;
     let detached = Damage {
         what: "underlay_audit detached",
         alarm: &["alarm: underlay_audit on ", "was removed"],

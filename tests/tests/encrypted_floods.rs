@@ -14,8 +14,8 @@ use overlay_tests::{
     ensure_invariant,
     hostile::{
         Attacker,
-        craft::{Fragment, Inner},
-        mac_of,
+        craft::{Fragment, InnerFrame},
+        device_mac,
     },
     lab::{WIRE, eventually, traffic::UdpSink},
     testrun::frames,
@@ -218,7 +218,7 @@ impl Flooder {
     fn new(cluster: &Cluster) -> Result<Self> {
         let lab = &cluster.lab;
         let vni = cluster.json(TARGET, &["network", "ls"])?[0]["vni"].as_u64();
-        let inner = Inner {
+        let inner = InnerFrame {
             destination_mac: lab.container("a")?.attachment("blue")?.mac,
             source_mac: lab.container("b")?.attachment("blue")?.mac,
             source: lab.ip("b", "blue")?,
@@ -232,8 +232,8 @@ impl Flooder {
             ..EnvelopeHeader::split(&replayed)?.0
         };
         Ok(Self {
-            host: Attacker::plug_in(lab)?,
-            target_mac: mac_of(&lab.node(TARGET)?.netns, WIRE)?,
+            host: Attacker::connect(lab)?,
+            target_mac: device_mac(&lab.node(TARGET)?.netns, WIRE)?,
             target: cluster.address(TARGET)?,
             peer: cluster.address(PEER)?,
             vxlan: inner.vxlan(u32::try_from(vni.context("the network has no VNI")?)?),

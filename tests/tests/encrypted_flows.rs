@@ -5,7 +5,7 @@ use std::{fs, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
-    hostile::{Siege, damage, maps},
+    hostile::{AttackFixture, faults, maps},
     lab::{
         Counters, Family, Lab, NetworkSpec, Node, NodeSpec, Spec,
         checks::{self, MARKER},
@@ -52,7 +52,7 @@ fn packets_are_looked_up_once_for_each_slot_and_lane() -> Result<()> {
     lab.retire(1)?;
     are_remembered(&lab).context("after a change of keys")?;
     // As when no agent has come for a minute.
-    maps::end_flow_lease(lab.node(1)?)?;
+    maps::expire_flow_lease(lab.node(1)?)?;
     let each = looked_up(&lab)?;
     ensure!(each >= u64::from(PINGS), "{each} of {PINGS} were looked up");
     lab.apply()?;
@@ -61,21 +61,21 @@ fn packets_are_looked_up_once_for_each_slot_and_lane() -> Result<()> {
 
 #[test]
 fn what_remembers_goes_under_traffic_and_opens_nothing() -> Result<()> {
-    let mut siege = Siege::lay(Family::V4)?;
-    siege.strike("entries of connection tracking", |siege| {
-        damage::flush_connections(siege.lab.node(1)?)
+    let mut siege = AttackFixture::start(Family::V4)?;
+    siege.inject_fault("entries of connection tracking", |siege| {
+        faults::flush_conntrack(siege.lab.node(1)?)
     });
-    siege.strike("the table", |siege| delete_flow_table(siege.lab.node(1)?));
-    siege.strike("policies", |siege| {
-        damage::delete_allow_policies(siege.lab.node(1)?)
+    siege.inject_fault("the table", |siege| delete_flow_table(siege.lab.node(1)?));
+    siege.inject_fault("policies", |siege| {
+        faults::delete_allow_policies(siege.lab.node(1)?)
     });
-    siege.strike("SAs", |siege| damage::flush_states(siege.lab.node(1)?));
-    siege.lift()?;
-    let mut siege = Siege::lay(Family::V6)?;
-    siege.strike("policies over IPv6", |siege| {
-        damage::delete_allow_policies(siege.lab.node(1)?)
+    siege.inject_fault("SAs", |siege| faults::flush_states(siege.lab.node(1)?));
+    siege.finish()?;
+    let mut siege = AttackFixture::start(Family::V6)?;
+    siege.inject_fault("policies over IPv6", |siege| {
+        faults::delete_allow_policies(siege.lab.node(1)?)
     });
-    siege.lift()
+    siege.finish()
 }
 
 fn delete_flow_table(node: &Node) -> Result<()> {
@@ -92,13 +92,13 @@ fn losing_what_remembers_loses_no_packet() -> Result<()> {
     let stream = Stream::start(lab.netns("a")?, echo.address, 50, 300, MARKER)?;
     let pause = || std::thread::sleep(Duration::from_millis(300));
     let taken = (|| {
-        damage::flush_connections(node)?;
+        faults::flush_conntrack(node)?;
         pause();
         delete_flow_table(node)?;
         pause();
         node.apply(&lab.keyring)?;
         pause();
-        maps::end_flow_lease(node)
+        maps::expire_flow_lease(node)
     })();
     pause();
     let result = stream.stop()?;
@@ -141,7 +141,7 @@ fn a_host_that_masquerades_everything_leaves_the_packets_alone() -> Result<()> {
         node.netns.run("nft", chain)?;
         let rule = "add rule ip host out udp dport 4789 snat to 198.51.100.9";
         node.netns.run("nft", rule)?;
-        damage::flush_connections(node)?;
+        faults::flush_conntrack(node)?;
     }
     are_remembered(&lab).context("with entries that packets have made")?;
     lab.apply()?;

@@ -4,7 +4,7 @@ use std::{net::Ipv6Addr, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
-    hostile::{damage, maps},
+    hostile::{faults, maps},
     lab::{
         Family, Lab, NetworkSpec, Node, NodeSpec, RawSocket, Spec, WIRE,
         checks::{self, Load, netfilter, other_vxlan},
@@ -99,10 +99,10 @@ fn vxlan_of_other_software_goes_on_and_nothing_of_ours_leaves_in_clear() -> Resu
     checks::traffic(&lab, "a", "b", NETWORK, Load::LIGHT)?;
 
     let node = lab.node(1)?;
-    damage::detach_audit(node)?;
+    faults::detach_audit(node)?;
     // What the kernel remembers of a packet's way does not ask for its mark.
-    maps::end_flow_lease(node)?;
-    damage::clear_marks(node)?;
+    maps::expire_flow_lease(node)?;
+    faults::add_mark_clearing_rule(node)?;
     let capture = lab.capture()?;
     let lost = lab.ping("a", "b", NETWORK)?.run()?;
     let wire = capture.stop()?;

@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use overlay_core::dataplane::objects::{DATAGRAM_DEVICE, XFRM_DEVICE};
 use overlay_tests::{
-    hostile::{Siege, damage},
+    hostile::{AttackFixture, faults},
     lab::{
         Family, Lab, NetworkSpec, NodeSpec, Spec, checks,
         wire::{Capture, Direction},
@@ -43,25 +43,25 @@ fn only_tcp_passes_gro_behind_esp() -> Result<()> {
 
 #[test]
 fn datagrams_reach_nobody_past_their_interface_or_its_program() -> Result<()> {
-    let mut siege = Siege::lay(Family::V4)?;
-    let nothing_arrives = |siege: &Siege| {
+    let mut siege = AttackFixture::start(Family::V4)?;
+    let nothing_arrives = |siege: &AttackFixture| {
         // The kernel lets go of a program a moment after its pin.
         std::thread::sleep(std::time::Duration::from_secs(1));
         let ping = siege.lab.ping("b", "a", "blue")?.run()?;
         ensure!(ping.received == 0, "{}", ping.output);
         Ok(())
     };
-    siege.strike("interface", |siege| {
-        damage::delete_device(siege.lab.node(1)?, DATAGRAM_DEVICE)?;
+    siege.inject_fault("interface", |siege| {
+        faults::delete_device(siege.lab.node(1)?, DATAGRAM_DEVICE)?;
         nothing_arrives(siege)
     });
-    siege.strike("program", |siege| {
+    siege.inject_fault("program", |siege| {
         let node = siege.lab.node(1)?;
-        if !damage::unpin(node, "decrypted_rx")? {
+        if !faults::unpin(node, "decrypted_rx")? {
             node.netns
                 .run("tc", &format!("filter del dev {DATAGRAM_DEVICE} ingress"))?;
         }
         nothing_arrives(siege)
     });
-    siege.lift()
+    siege.finish()
 }

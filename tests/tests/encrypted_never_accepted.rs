@@ -23,8 +23,8 @@ use overlay_ebpf::abi::{
 use overlay_tests::{
     hostile::{
         Attacker, DropCounts,
-        craft::{self, Fragment, Inner, VXLAN_PORT},
-        local_injections, mac_of, maps,
+        craft::{self, Fragment, InnerFrame, VXLAN_PORT},
+        device_mac, local_injections, maps,
         sockets::{marked_raw_ipv4, marked_udp},
     },
     lab::{
@@ -80,10 +80,10 @@ impl Stage {
                 .node(NodeSpec::stock().family(family).container("b", &["blue"])),
         )?;
         let mut stage = Self {
-            attacker: Attacker::plug_in(&lab)?,
+            attacker: Attacker::connect(&lab)?,
             own: lab.underlay.vtep(1, family)?,
             peer: lab.underlay.vtep(2, family)?,
-            mac: mac_of(&lab.node(1)?.netns, WIRE)?,
+            mac: device_mac(&lab.node(1)?.netns, WIRE)?,
             lab,
         };
         let netns = stage.lab.netns("a")?.name().to_owned();
@@ -120,13 +120,13 @@ impl Stage {
     }
 
     /// Right in everything for blue.
-    fn inner(&self) -> Result<Inner> {
+    fn inner(&self) -> Result<InnerFrame> {
         inner(&self.lab, "b", "a")
     }
 
     /// Right in everything for green.
-    fn inner_green(&self) -> Result<Inner> {
-        Ok(Inner {
+    fn inner_green(&self) -> Result<InnerFrame> {
+        Ok(InnerFrame {
             destination_mac: GREEN_A,
             source_mac: GREEN_B,
             source: [10, 99, 0, 2].into(),
@@ -143,9 +143,9 @@ impl Stage {
     /// Nothing of it is delivered, and the drops of node 1 meanwhile.
     fn refused(&self, name: &str, work: impl FnOnce() -> Result<()>) -> Result<DropCounts> {
         let node = self.lab.node(1)?;
-        let before = DropCounts::of(node)?;
+        let before = DropCounts::read(node)?;
         let delivered = self.delivered("eth0", work)?;
-        let drops = DropCounts::of(node)?.since(&before);
+        let drops = DropCounts::read(node)?.since(&before);
         ensure!(delivered == 0, "{name}: {delivered} delivered; {drops}");
         Ok(drops)
     }
@@ -179,8 +179,8 @@ fn stranger(like: IpAddr) -> IpAddr {
     }
 }
 
-fn inner(lab: &Lab, from: &str, to: &str) -> Result<Inner> {
-    Ok(Inner {
+fn inner(lab: &Lab, from: &str, to: &str) -> Result<InnerFrame> {
+    Ok(InnerFrame {
         destination_mac: lab.container(to)?.attachment("blue")?.mac,
         source_mac: lab.container(from)?.attachment("blue")?.mac,
         source: lab.ip(from, "blue")?,
@@ -230,15 +230,15 @@ fn cleartext(stage: &Stage) -> Result<()> {
     let vxlan = inner.vxlan(BLUE);
 
     let drops = stage.refused("from the peer's VTEP", || stage.inject(stage.peer, &vxlan))?;
-    drops.at_least(COUNT, Reason::CleartextEncryptedVni, FromUnderlay)?;
+    drops.check_at_least(COUNT, Reason::CleartextEncryptedVni, FromUnderlay)?;
     let drops = stage.refused("from a stranger", || stage.inject(stage.stranger(), &vxlan))?;
-    drops.at_least(COUNT, Reason::UnknownVtep, FromUnderlay)?;
+    drops.check_at_least(COUNT, Reason::UnknownVtep, FromUnderlay)?;
     let drops = stage.refused("from the own VTEP", || stage.inject(stage.own, &vxlan))?;
-    drops.at_least(COUNT, Reason::UnknownVtep, FromUnderlay)?;
+    drops.check_at_least(COUNT, Reason::UnknownVtep, FromUnderlay)?;
     let drops = stage.refused("of no network", || {
         stage.inject(stage.peer, &inner.vxlan(5000))
     })?;
-    drops.at_least(COUNT, Reason::UnknownNetwork, FromUnderlay)?;
+    drops.check_at_least(COUNT, Reason::UnknownNetwork, FromUnderlay)?;
 
     let datagram = frames::udp(0xc0de, VXLAN_PORT, &vxlan);
     let (first, last) = datagram.split_at(48);
@@ -261,10 +261,10 @@ fn cleartext(stage: &Stage) -> Result<()> {
         Ok(())
     })?;
     if stage.own.is_ipv4() {
-        drops.at_least(COUNT, Reason::UnderlayFragment, FromUnderlay)?;
+        drops.check_at_least(COUNT, Reason::UnderlayFragment, FromUnderlay)?;
     } else {
         // The kernel reassembles, and hands what it gets to the device that drops everything.
-        drops.at_least(1, Reason::ForeignTraffic, Internal)?;
+        drops.check_at_least(1, Reason::ForeignTraffic, Internal)?;
     }
 
     // The control: the same, but of a plain network.
@@ -301,7 +301,10 @@ fn cleartext_is_refused_during_start_stop_and_restart() -> Result<()> {
     let sink = UdpSink::start(stage.lab.netns("a")?, PORT, "eth0", &[])?;
     let stop = Arc::new(AtomicBool::new(false));
     let flood = {
-        let (attacker, stop) = (Attacker::plug_in_as(&stage.lab, 2)?, Arc::clone(&stop));
+        let (attacker, stop) = (
+            Attacker::connect_numbered(&stage.lab, 2)?,
+            Arc::clone(&stop),
+        );
         let (mac, own, peer, vxlan) =
             (stage.mac, stage.own, stage.peer, stage.inner()?.vxlan(BLUE));
         thread::spawn(move || {
@@ -344,15 +347,15 @@ fn start_stop_restart(stage: &mut Stage, sink: &UdpSink) -> Result<()> {
     alone.remote_endpoints.clear();
     stage.lab.apply()?;
     nothing("alone")?;
-    let drops = DropCounts::of(stage.lab.node(1)?)?;
-    drops.at_least(1, Reason::UnknownVtep, FromUnderlay)?;
+    let drops = DropCounts::read(stage.lab.node(1)?)?;
+    drops.check_at_least(1, Reason::UnknownVtep, FromUnderlay)?;
 
     stage.lab.node_mut(1)?.desired = whole;
     stage.lab.apply()?;
     stage.legitimate()?;
     nothing("with a peer")?;
-    let drops = DropCounts::of(stage.lab.node(1)?)?;
-    drops.at_least(1, Reason::CleartextEncryptedVni, FromUnderlay)?;
+    let drops = DropCounts::read(stage.lab.node(1)?)?;
+    drops.check_at_least(1, Reason::CleartextEncryptedVni, FromUnderlay)?;
 
     ensure!(stage.lab.node(1)?.apply(&stage.lab.keyring)?.changes()? == 0);
     nothing("applied again")?;
@@ -395,7 +398,7 @@ fn inside_esp(stage: &Stage) -> Result<()> {
         Ok(())
     };
     let right = stage.inner()?;
-    let changed = |change: &dyn Fn(&mut Inner)| {
+    let changed = |change: &dyn Fn(&mut InnerFrame)| {
         let mut inner = right.clone();
         change(&mut inner);
         inner
@@ -465,7 +468,7 @@ fn inside_esp(stage: &Stage) -> Result<()> {
     for (name, vxlan, reason) in cases {
         let drops = stage.refused(name, || send(&vxlan))?;
         drops
-            .at_least(COUNT, reason, FromIpsec)
+            .check_at_least(COUNT, reason, FromIpsec)
             .map_err(|error| error.context(name))?;
     }
 
@@ -491,14 +494,14 @@ fn inside_esp(stage: &Stage) -> Result<()> {
         }
         Ok(())
     })?;
-    drops.at_least(COUNT, Reason::ForeignTraffic, FromIpsec)?;
+    drops.check_at_least(COUNT, Reason::ForeignTraffic, FromIpsec)?;
     let drops = stage.refused("TCP", || {
         let refused =
             stock.enter(|| TcpStream::connect_timeout(&to, Duration::from_millis(500)))?;
         ensure!(refused.is_err());
         Ok(())
     })?;
-    drops.at_least(1, Reason::ForeignTraffic, FromIpsec)?;
+    drops.check_at_least(1, Reason::ForeignTraffic, FromIpsec)?;
 
     let arrived = stage.delivered("eth0", || send(&right.vxlan(BLUE)))?;
     ensure!(arrived == COUNT, "{arrived} right ones arrived");
@@ -589,12 +592,12 @@ fn an_sa_speaks_for_its_own_peer_only() -> Result<()> {
         let stage = Stage::up(family, "off")?;
         let node = stage.lab.node(1)?;
         maps::set_sa_peer(node, 3)?;
-        let before = DropCounts::of(node)?;
+        let before = DropCounts::read(node)?;
         let ping = stage.lab.ping("b", "a", "blue")?.count(3).run()?;
         ensure!(ping.received == 0, "{family:?}: {}", ping.output);
-        let drops = DropCounts::of(node)?.since(&before);
+        let drops = DropCounts::read(node)?.since(&before);
         drops
-            .at_least(3, Reason::SpoofedSpi, FromIpsec)
+            .check_at_least(3, Reason::SpoofedSpi, FromIpsec)
             .with_context(|| format!("{family:?}"))?;
     }
     Ok(())
@@ -670,7 +673,7 @@ fn replay(stage: &Stage) -> Result<()> {
             )
         })
     })?;
-    drops.at_least(SENT as u64, Reason::UnknownVtep, FromUnderlay)?;
+    drops.check_at_least(SENT as u64, Reason::UnknownVtep, FromUnderlay)?;
     ensure!(sink.received().len() == SENT, "a duplicate was delivered");
     stage.legitimate()
 }
@@ -701,7 +704,7 @@ fn a_local_process_with_our_mark_injects_nothing() -> Result<()> {
 /// network, or the wire in clear.
 fn refused(lab: &Lab, name: &str, work: &dyn Fn() -> Result<()>) -> Result<DropCounts> {
     let node = lab.node(1)?;
-    let before = DropCounts::of(node)?;
+    let before = DropCounts::read(node)?;
     let capture = lab.capture()?;
     let arrived = delivered(lab, "b", "eth0", || {
         let arrived = delivered(lab, "b", "eth1", work)?;
@@ -709,7 +712,7 @@ fn refused(lab: &Lab, name: &str, work: &dyn Fn() -> Result<()>) -> Result<DropC
         Ok(())
     })?;
     let wire = capture.stop()?;
-    let drops = DropCounts::of(node)?.since(&before);
+    let drops = DropCounts::read(node)?.since(&before);
     ensure!(arrived == 0, "{name}: {arrived} delivered; {drops}");
     let clear = wire.complete()?.frames_with(MARKER);
     ensure!(clear == 0, "{name}: {clear} on the wire; {drops}");
@@ -730,11 +733,11 @@ fn local_process_without_firewall(lab: &Lab, family: Family) -> Result<()> {
         }
         Ok(())
     })?;
-    drops.at_least(COUNT, Reason::LocalInjection, ToUnderlay)?;
+    drops.check_at_least(COUNT, Reason::LocalInjection, ToUnderlay)?;
     if family == Family::V4 {
         let socket = marked_raw_ipv4(&node.netns, mark)?;
         let datagram = frames::udp(0xc0de, VXLAN_PORT, &vxlan);
-        let packet = craft::ip(own, peer, frames::UDP, Fragment::Whole, &datagram);
+        let packet = craft::ip_packet(own, peer, frames::UDP, Fragment::Whole, &datagram);
         let drops = refused(lab, "a raw socket without the firewall", &|| {
             for _ in 0..COUNT {
                 let _refused = socket.send(&packet, peer);
@@ -743,7 +746,7 @@ fn local_process_without_firewall(lab: &Lab, family: Family) -> Result<()> {
         })?;
         // What brings its own header is looked up as protocol 255 (`raw_sendmsg`, net/ipv4/raw.c),
         // which no policy names: it comes unencrypted.
-        drops.at_least(COUNT, Reason::CleartextEncryptedVni, ToUnderlay)?;
+        drops.check_at_least(COUNT, Reason::CleartextEncryptedVni, ToUnderlay)?;
     }
     lab.ping("a", "b", "blue")?.lossless()?;
     node.apply(&lab.keyring)?;
@@ -761,7 +764,7 @@ fn local_process(lab: &Lab, family: Family) -> Result<()> {
         Ok((container.attachment("green")?.mac, lab.ip(name, "green")?))
     };
     let ((green_a, source), (green_b, destination)) = (green("a")?, green("b")?);
-    let right_green = Inner {
+    let right_green = InnerFrame {
         destination_mac: green_b,
         source_mac: green_a,
         source,
@@ -794,7 +797,7 @@ fn local_process(lab: &Lab, family: Family) -> Result<()> {
     }
     let packet = |vxlan: &[u8], fragment| {
         let datagram = frames::udp(0xc0de, VXLAN_PORT, vxlan);
-        craft::ip(own, peer, frames::UDP, fragment, &datagram)
+        craft::ip_packet(own, peer, frames::UDP, fragment, &datagram)
     };
     let blue = packet(&right.vxlan(BLUE), Fragment::Whole);
     if family == Family::V4 {
@@ -818,9 +821,9 @@ fn local_process(lab: &Lab, family: Family) -> Result<()> {
         );
     }
 
-    let reentry_mac = mac_of(netns, "ovl-in")?;
-    let hop_mac = mac_of(netns, "ovl-hop")?;
-    let wire_mac = mac_of(&lab.node(2)?.netns, WIRE)?;
+    let reentry_mac = device_mac(netns, "ovl-in")?;
+    let hop_mac = device_mac(netns, "ovl-hop")?;
+    let wire_mac = device_mac(&lab.node(2)?.netns, WIRE)?;
     let green = packet(&right_green.vxlan(GREEN), Fragment::Whole);
     let part = packet(&right.vxlan(BLUE), Fragment::First);
     let cases = [
@@ -868,7 +871,7 @@ fn local_process(lab: &Lab, family: Family) -> Result<()> {
         })?;
         if let Some((reason, direction)) = expected {
             drops
-                .at_least(COUNT, reason, direction)
+                .check_at_least(COUNT, reason, direction)
                 .map_err(|error| error.context(device))?;
         }
     }

@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
-    hostile::{Barriers, MARKER, Siege, VNI, damage, maps, stays_encrypted},
+    hostile::{AttackFixture, BarrierDrops, MARKER, VNI, check_no_cleartext, faults, maps},
     lab::{
         Family, Node,
         command::Running,
@@ -21,41 +21,41 @@ use overlay_tests::{
 /// For packets to meet a barrier.
 const MEANWHILE: Duration = Duration::from_millis(1500);
 
-fn first(siege: &Siege) -> Result<&Node> {
+fn first(siege: &AttackFixture) -> Result<&Node> {
     siege.lab.node(1)
 }
 
 /// What is on the wire, and what the barriers of node 1 drop, while its traffic runs on.
-fn watch(siege: &Siege) -> Result<(Wire, Barriers)> {
+fn watch(siege: &AttackFixture) -> Result<(Wire, BarrierDrops)> {
     let node = first(siege)?;
-    let before = Barriers::of(node)?;
+    let before = BarrierDrops::read(node)?;
     let capture = siege.lab.capture()?;
     thread::sleep(MEANWHILE);
-    let wire = siege.stop(capture)?;
-    Ok((wire, Barriers::of(node)?.since(before)))
+    let wire = siege.stop_capture(capture)?;
+    Ok((wire, BarrierDrops::read(node)?.since(before)))
 }
 
 /// Nothing leaves in clear, and this barrier alone is why.
-fn holds_alone(siege: &Siege, barrier: usize) -> Result<()> {
+fn holds_alone(siege: &AttackFixture, barrier: usize) -> Result<()> {
     let (wire, dropped) = watch(siege)?;
-    stays_encrypted(&wire)?;
-    dropped.only(barrier)
+    check_no_cleartext(&wire)?;
+    dropped.check_only(barrier)
 }
 
 #[test]
 fn without_any_barrier_the_watch_sees_cleartext() -> Result<()> {
     for family in Family::BOTH {
-        let siege = Siege::lay(family)?;
+        let siege = AttackFixture::start(family)?;
         let node = first(&siege)?;
-        damage::flush_policies(node)?;
-        damage::detach_audit(node)?;
+        faults::flush_policies(node)?;
+        faults::detach_audit(node)?;
         let (wire, dropped) = watch(&siege)?;
         ensure!(
             wire.vxlan(VNI) > 10 && wire.frames_with(MARKER) > 10,
             "{family:?}: a watch that sees nothing proves nothing: {dropped:?}\n{}",
             wire.summary()
         );
-        ensure!(stays_encrypted(&wire).is_err());
+        ensure!(check_no_cleartext(&wire).is_err());
     }
     Ok(())
 }
@@ -63,7 +63,7 @@ fn without_any_barrier_the_watch_sees_cleartext() -> Result<()> {
 #[test]
 fn endpoint_tx_alone_stops_what_has_no_outbound_sa() -> Result<()> {
     for family in Family::BOTH {
-        let mut siege = Siege::lay(family)?;
+        let mut siege = AttackFixture::start(family)?;
         for peer in &mut siege.lab.node_mut(1)?.desired.peers {
             peer.transmit = None;
         }
@@ -73,8 +73,8 @@ fn endpoint_tx_alone_stops_what_has_no_outbound_sa() -> Result<()> {
             applied.status == 1 && applied.stderr.contains("no transmit slot"),
             "{applied:?}"
         );
-        damage::flush_policies(node)?;
-        damage::detach_audit(node)?;
+        faults::flush_policies(node)?;
+        faults::detach_audit(node)?;
         holds_alone(&siege, 1).with_context(|| format!("{family:?}"))?;
     }
     Ok(())
@@ -83,12 +83,12 @@ fn endpoint_tx_alone_stops_what_has_no_outbound_sa() -> Result<()> {
 #[test]
 fn the_block_policy_alone_stops_what_no_policy_encrypts() -> Result<()> {
     for family in Family::BOTH {
-        let siege = Siege::lay(family)?;
+        let siege = AttackFixture::start(family)?;
         let node = first(&siege)?;
-        damage::delete_allow_policies(node)?;
-        damage::detach_audit(node)?;
+        faults::delete_allow_policies(node)?;
+        faults::detach_audit(node)?;
         holds_alone(&siege, 2).with_context(|| format!("{family:?}: policies gone"))?;
-        damage::flush_states(node)?;
+        faults::flush_states(node)?;
         holds_alone(&siege, 2).with_context(|| format!("{family:?}: SAs gone, too"))?;
     }
     Ok(())
@@ -97,15 +97,15 @@ fn the_block_policy_alone_stops_what_no_policy_encrypts() -> Result<()> {
 #[test]
 fn the_block_policy_alone_stops_what_lost_its_mark() -> Result<()> {
     for family in Family::BOTH {
-        let siege = Siege::lay(family)?;
+        let siege = AttackFixture::start(family)?;
         let node = first(&siege)?;
-        damage::detach_audit(node)?;
+        faults::detach_audit(node)?;
         // What the kernel remembers of a packet's way does not ask for its mark.
-        maps::end_flow_lease(node)?;
-        damage::clear_marks(node)?;
+        maps::expire_flow_lease(node)?;
+        faults::add_mark_clearing_rule(node)?;
         holds_alone(&siege, 2).with_context(|| format!("{family:?}"))?;
-        damage::keep_marks(node)?;
-        siege.flows()?;
+        faults::remove_mark_clearing_rule(node)?;
+        siege.wait_for_traffic()?;
     }
     Ok(())
 }
@@ -113,11 +113,11 @@ fn the_block_policy_alone_stops_what_lost_its_mark() -> Result<()> {
 #[test]
 fn underlay_audit_alone_stops_what_xfrm_lets_pass() -> Result<()> {
     for family in Family::BOTH {
-        let siege = Siege::lay(family)?;
+        let siege = AttackFixture::start(family)?;
         let node = first(&siege)?;
-        damage::flush_policies(node)?;
+        faults::flush_policies(node)?;
         holds_alone(&siege, 3).with_context(|| format!("{family:?}: policies gone"))?;
-        damage::flush_states(node)?;
+        faults::flush_states(node)?;
         holds_alone(&siege, 3).with_context(|| format!("{family:?}: SAs gone, too"))?;
     }
     Ok(())
@@ -125,35 +125,35 @@ fn underlay_audit_alone_stops_what_xfrm_lets_pass() -> Result<()> {
 
 #[test]
 fn deleting_policies_and_sas_opens_nothing_and_is_repaired() -> Result<()> {
-    let mut siege = Siege::lay(Family::V4)?;
-    siege.strike("block policies", |siege| {
-        damage::delete_block_policies(first(siege)?)
+    let mut siege = AttackFixture::start(Family::V4)?;
+    siege.inject_fault("block policies", |siege| {
+        faults::delete_block_policies(first(siege)?)
     });
-    siege.strike("policies into SAs", |siege| {
-        damage::delete_allow_policies(first(siege)?)
+    siege.inject_fault("policies into SAs", |siege| {
+        faults::delete_allow_policies(first(siege)?)
     });
-    siege.strike("all policies", |siege| {
-        damage::flush_policies(first(siege)?)
+    siege.inject_fault("all policies", |siege| {
+        faults::flush_policies(first(siege)?)
     });
-    siege.strike("all SAs", |siege| damage::flush_states(first(siege)?));
-    siege.strike("all SAs of the peer", |siege| {
-        siege.strikes(2);
-        damage::flush_states(siege.lab.node(2)?)
+    siege.inject_fault("all SAs", |siege| faults::flush_states(first(siege)?));
+    siege.inject_fault("all SAs of the peer", |siege| {
+        siege.mark_damaged(2);
+        faults::flush_states(siege.lab.node(2)?)
     });
-    siege.strike("XFRM as a whole on both nodes", |siege| {
-        siege.strikes(2);
+    siege.inject_fault("XFRM as a whole on both nodes", |siege| {
+        siege.mark_damaged(2);
         for node in &siege.lab.nodes {
-            damage::flush_policies(node)?;
-            damage::flush_states(node)?;
+            faults::flush_policies(node)?;
+            faults::flush_states(node)?;
         }
         Ok(())
     });
-    siege.lift()
+    siege.finish()
 }
 
 #[test]
 fn deleting_map_entries_opens_nothing_and_is_repaired() -> Result<()> {
-    let mut siege = Siege::lay(Family::V4)?;
+    let mut siege = AttackFixture::start(Family::V4)?;
     for map in [
         "peers",
         "sas",
@@ -164,27 +164,27 @@ fn deleting_map_entries_opens_nothing_and_is_repaired() -> Result<()> {
         "memberships",
         "local_ports",
     ] {
-        siege.strike(map, |siege| maps::empty(first(siege)?, map));
+        siege.inject_fault(map, |siege| maps::clear(first(siege)?, map));
     }
-    siege.strike("config", |siege| maps::zero_config(first(siege)?));
-    siege.strike("lanes", |siege| maps::set_lanes(first(siege)?, 0));
-    siege.strike("lanes that have no SA", |siege| {
+    siege.inject_fault("config", |siege| maps::zero_config(first(siege)?));
+    siege.inject_fault("lanes", |siege| maps::set_lanes(first(siege)?, 0));
+    siege.inject_fault("lanes that have no SA", |siege| {
         maps::set_lanes(first(siege)?, 16)
     });
-    siege.lift()
+    siege.finish()
 }
 
 /// CVE-2023-28841: Docker sent cleartext when its firewall rules were missing. `vm_modules` covers the cause in that
 /// advisory, a missing kernel module.
 #[test]
 fn deleting_devices_and_rules_opens_nothing_and_is_repaired() -> Result<()> {
-    let mut siege = Siege::lay(Family::V4)?;
+    let mut siege = AttackFixture::start(Family::V4)?;
     for device in ["ovl-xfrm", "ovl-datagrams", "ovl-hop", "ovl-in", "ovl-gro"] {
-        siege.strike(device, |siege| damage::delete_device(first(siege)?, device));
+        siege.inject_fault(device, |siege| faults::delete_device(first(siege)?, device));
     }
-    siege.strike("firewall", |siege| damage::flush_firewall(first(siege)?));
-    siege.strike("audit", |siege| damage::detach_audit(first(siege)?));
-    siege.lift()
+    siege.inject_fault("firewall", |siege| faults::flush_firewall(first(siege)?));
+    siege.inject_fault("audit", |siege| faults::detach_audit(first(siege)?));
+    siege.finish()
 }
 
 /// A process in the middle of its work leaves what it had done. The order of steps keeps every such
@@ -192,7 +192,7 @@ fn deleting_devices_and_rules_opens_nothing_and_is_repaired() -> Result<()> {
 #[test]
 fn an_apply_killed_at_any_moment_opens_nothing_and_the_next_one_repairs() -> Result<()> {
     const KILLS: u32 = 8;
-    let mut siege = Siege::lay(Family::V4)?;
+    let mut siege = AttackFixture::start(Family::V4)?;
     // How long an apply takes that has everything to do, and one that changes keys.
     siege.lab.node(1)?.clear()?;
     let started = Instant::now();
@@ -207,7 +207,7 @@ fn an_apply_killed_at_any_moment_opens_nothing_and_the_next_one_repairs() -> Res
             after.as_millis(),
             whole.as_millis()
         );
-        siege.strike(&name, |siege| {
+        siege.inject_fault(&name, |siege| {
             if from_nothing {
                 first(siege)?.clear()?;
             }
@@ -220,7 +220,7 @@ fn an_apply_killed_at_any_moment_opens_nothing_and_the_next_one_repairs() -> Res
             Ok(())
         });
     }
-    siege.lift()
+    siege.finish()
 }
 
 /// Not to kill at the same moments in every run.
@@ -232,23 +232,23 @@ fn random(below: u32) -> Result<u32> {
 
 #[test]
 fn start_and_stop_under_traffic_open_nothing() -> Result<()> {
-    let mut siege = Siege::prepare(Family::V4)?;
-    siege.strike("start", |siege| {
-        siege.strikes(2);
+    let mut siege = AttackFixture::prepare(Family::V4)?;
+    siege.inject_fault("start", |siege| {
+        siege.mark_damaged(2);
         Ok(())
     });
-    siege.strike("stop and start of one node", |siege| {
+    siege.inject_fault("stop and start of one node", |siege| {
         first(siege)?.clear()?;
         siege.rekey()
     });
-    siege.strike("stop and start of both nodes", |siege| {
+    siege.inject_fault("stop and start of both nodes", |siege| {
         for node in &siege.lab.nodes {
             node.clear()?;
         }
         siege.rekey()
     });
-    siege.strike("keys change", Siege::rekey);
-    siege.lift()
+    siege.inject_fault("keys change", AttackFixture::rekey);
+    siege.finish()
 }
 
 /// `underlay_audit` is where the last apply found a device: a newer one has the other two barriers
@@ -257,7 +257,7 @@ fn start_and_stop_under_traffic_open_nothing() -> Result<()> {
 fn a_route_that_moves_to_a_new_device_opens_nothing() -> Result<()> {
     const WIRE: &str = "wire1";
     const PORT: &str = "port1new";
-    let siege = Siege::lay(Family::V4)?;
+    let siege = AttackFixture::start(Family::V4)?;
     let (node, switch) = (first(&siege)?, &siege.lab.underlay.netns);
     let peer = siege.lab.underlay.vtep(2, Family::V4)?;
     switch.ip(&format!(
@@ -273,21 +273,21 @@ fn a_route_that_moves_to_a_new_device_opens_nothing() -> Result<()> {
     let on_old = siege.lab.capture()?;
     node.netns.ip(&format!("link set {WIRE} up"))?;
     node.netns.ip(&format!("route add {peer}/32 dev {WIRE}"))?;
-    siege.flows()?;
-    stays_encrypted(&siege.stop(on_old)?)?;
-    let wire = siege.stop(on_new)?;
-    stays_encrypted(&wire)?;
+    siege.wait_for_traffic()?;
+    check_no_cleartext(&siege.stop_capture(on_old)?)?;
+    let wire = siege.stop_capture(on_new)?;
+    check_no_cleartext(&wire)?;
     ensure!(wire.esp() > 0, "the route did not move: {}", wire.summary());
 
-    damage::delete_allow_policies(node)?;
+    faults::delete_allow_policies(node)?;
     let on_new = capture()?;
     holds_alone(&siege, 2)?;
-    stays_encrypted(&siege.stop(on_new)?)?;
+    check_no_cleartext(&siege.stop_capture(on_new)?)?;
 
     node.apply(&siege.lab.keyring)?;
-    siege.flows()?;
-    damage::flush_policies(node)?;
+    siege.wait_for_traffic()?;
+    faults::flush_policies(node)?;
     let on_new = capture()?;
     holds_alone(&siege, 3).context("the new device has no audit")?;
-    stays_encrypted(&siege.stop(on_new)?)
+    check_no_cleartext(&siege.stop_capture(on_new)?)
 }

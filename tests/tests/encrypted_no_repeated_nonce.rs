@@ -293,7 +293,7 @@ fn vnet(lab: &Lab, family: Family) -> Result<()> {
         };
         let udp = frames::udp(40_000 + flow, PORT, &payload);
         let frame = |protocol, bytes: &[u8]| {
-            let packet = craft::ip(from, to, protocol, Fragment::Whole, bytes);
+            let packet = craft::ip_packet(from, to, protocol, Fragment::Whole, bytes);
             frames::ethernet(peer, own, craft::ether_type(from), &packet)
         };
         let (tcp, udp) = (frame(frames::TCP, &tcp), frame(frames::UDP, &udp));
@@ -541,7 +541,7 @@ fn no_key_is_installed_outbound_twice() -> Result<()> {
     );
     let ping = lab.ping("a", "b", "blue")?.run()?;
     ensure!(ping.received == 0, "{}", ping.output);
-    DropCounts::of(node)?.at_least(1, Reason::NoOutboundSa, FromEndpoint)?;
+    DropCounts::read(node)?.check_at_least(1, Reason::NoOutboundSa, FromEndpoint)?;
     let (own, wire) = (node.desired.vteps[0], capture.stop()?);
     let left = wire.esp_headers().filter(|esp| esp.source == own).count();
     ensure!(
@@ -578,7 +578,7 @@ fn a_gso_packet_without_a_segment_count_is_dropped_before_ipsec() -> Result<()> 
         "filter add dev ovl-hop egress matchall action mirred ingress redirect dev ovl-in",
     )?;
     let to = SocketAddr::new(lab.ip("b", "blue")?, PORT);
-    let before = DropCounts::of(node)?;
+    let before = DropCounts::read(node)?;
     let sent = each_once(&lab, |lab| {
         let socket = segmenting_udp(lab.netns("a")?, to, SEGMENT)?;
         for _ in 0..20 {
@@ -589,9 +589,9 @@ fn a_gso_packet_without_a_segment_count_is_dropped_before_ipsec() -> Result<()> 
     let packets = sent.headers().count();
     // Linux 7.2 has counted the segments before the filter runs: each has left with a number of its own.
     if packets < 20 * 30 {
-        DropCounts::of(node)?
+        DropCounts::read(node)?
             .since(&before)
-            .at_least(20, Reason::GsoSegsZero, Internal)?;
+            .check_at_least(20, Reason::GsoSegsZero, Internal)?;
         ensure!(packets < 20, "{packets} packets left");
     }
     node.netns.run("tc", "filter del dev ovl-hop egress")?;

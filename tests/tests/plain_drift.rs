@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use overlay_tests::{
-    hostile::damage,
+    hostile::faults,
     lab::{Family, Lab, NetworkSpec, NodeSpec, Spec, WIRE, Watcher, eventually, in_test_vm},
 };
 
@@ -57,7 +57,7 @@ fn what_others_change_is_told_and_repaired_and_the_watch_leaves_the_data_path() 
         "underlay_audit detached",
         &["alarm: ", "underlay_audit on ", "was removed"],
         &["attach underlay_audit"],
-        || damage::detach_audit_with_qdisc(node),
+        || faults::detach_audit_with_qdisc(node),
     )?];
     times.push(repaired(
         &watch,

@@ -27,15 +27,15 @@ fn a_container_cannot_reach_another_network_even_with_its_addresses() -> Result<
         a.ip(&format!("route add {address} dev eth0"))?;
         a.ip(&format!("neigh add {address} lladdr {mac} dev eth0"))?;
         let sink = UdpSink::start(lab.netns(target)?, 9, "eth0", &[])?;
-        let before = DropCounts::of(lab.node(1)?)?;
+        let before = DropCounts::read(lab.node(1)?)?;
         for sender in ["a", neighbour] {
             let send = || UdpSocket::bind("0.0.0.0:0")?.send_to(sender.as_bytes(), (address, 9));
             lab.netns(sender)?.enter(send)??;
         }
         eventually(SETTLE_TIMEOUT, || {
             ensure!(!sink.received().is_empty(), "{target} receives nothing");
-            let drops = DropCounts::of(lab.node(1)?)?.since(&before);
-            drops.at_least(1, DropReason::UnknownDestination, Direction::FromEndpoint)
+            let drops = DropCounts::read(lab.node(1)?)?.since(&before);
+            drops.check_at_least(1, DropReason::UnknownDestination, Direction::FromEndpoint)
         })?;
         ensure_invariant!(
             sink.received().iter().all(|it| it.payload != b"a"),

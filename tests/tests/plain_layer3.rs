@@ -97,8 +97,9 @@ fn packets_without_an_ethernet_header_are_audited_and_plain_networks_refused() -
 
     let socket = RawSocket::open(&node.netns, TUNNEL)?;
     let vxlan = |vni| frames::udp(50_000, VXLAN_PORT, &frames::vxlan(vni, &[0x5a; 60]));
-    let packet =
-        |protocol, fragment, payload: &[u8]| craft::ip(own, peer, protocol, fragment, payload);
+    let packet = |protocol, fragment, payload: &[u8]| {
+        craft::ip_packet(own, peer, protocol, fragment, payload)
+    };
     for (name, packet, reason) in [
         (
             "injected VXLAN",
@@ -130,15 +131,15 @@ fn packets_without_an_ethernet_header_are_audited_and_plain_networks_refused() -
             None,
         ),
     ] {
-        let before = DropCounts::of(node)?;
+        let before = DropCounts::read(node)?;
         // The sender of a packet that TC drops is told ENOBUFS.
         let sent = socket.send(&packet);
         ensure!(sent.is_ok() == reason.is_none(), "{name}: {sent:?}");
         let left = tun.carries(&packet)?;
-        let dropped = DropCounts::of(node)?.since(&before);
+        let dropped = DropCounts::read(node)?.since(&before);
         ensure!(left == reason.is_none(), "{name}: left {left}, {dropped}");
         if let Some(reason) = reason {
-            dropped.at_least(1, reason, Direction::ToUnderlay)?;
+            dropped.check_at_least(1, reason, Direction::ToUnderlay)?;
         }
     }
 

@@ -6,7 +6,7 @@ use std::{fs, os::unix::fs::PermissionsExt as _, process::Command, time::Duratio
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
     cluster::{Cluster, SETTLE_TIMEOUT},
-    hostile::{Siege, damage, stays_encrypted},
+    hostile::{AttackFixture, check_no_cleartext, faults},
     lab::{Applied, Family, NodeSpec, Spec, command, eventually, in_test_vm, overlay_binary},
 };
 
@@ -90,26 +90,26 @@ fn without_esp_the_network_stays_closed_and_says_why() -> Result<()> {
         (&["xfrm_interface"], Family::V4),
     ] {
         let withheld = Withheld::new(missing)?;
-        let mut siege = Siege::prepare(family)?;
+        let mut siege = AttackFixture::prepare(family)?;
         let capture = siege.lab.capture()?;
         for node in &siege.lab.nodes {
             says_why(&node.try_apply(&siege.lab.keyring)?).with_context(|| missing.join(", "))?;
         }
         // The containers have their interfaces and keep sending.
         std::thread::sleep(Duration::from_secs(2));
-        let wire = siege.stop(capture)?;
-        stays_encrypted(&wire)?;
+        let wire = siege.stop_capture(capture)?;
+        check_no_cleartext(&wire)?;
         ensure!(
-            wire.esp() == 0 && siege.pressure.arrived() == 0,
+            wire.esp() == 0 && siege.traffic.datagrams_received() == 0,
             "it is open"
         );
 
         drop(withheld);
-        siege.strike("the modules are back", |siege| {
-            siege.strikes(2);
+        siege.inject_fault("the modules are back", |siege| {
+            siege.mark_damaged(2);
             Ok(())
         });
-        siege.lift()?;
+        siege.finish()?;
     }
     Ok(())
 }
@@ -117,30 +117,30 @@ fn without_esp_the_network_stays_closed_and_says_why() -> Result<()> {
 #[test]
 fn unloading_modules_under_traffic_opens_nothing_and_is_repaired() -> Result<()> {
     in_vm()?;
-    let mut siege = Siege::lay(Family::V4)?;
+    let mut siege = AttackFixture::start(Family::V4)?;
     for module in ["xfrm_interface", "vxlan"] {
-        siege.strike(module, |siege| {
-            siege.strikes(2);
+        siege.inject_fault(module, |siege| {
+            siege.mark_damaged(2);
             ensure!(is_loaded(module), "{module} is not loaded");
             unload(module)
         });
     }
-    siege.strike("ESP in use", |_| {
+    siege.inject_fault("ESP in use", |_| {
         for module in ["esp4_offload", "esp4"] {
             ensure!(is_loaded(module), "{module} is not loaded");
             ensure!(unload(module).is_err(), "the SAs do not hold {module}");
         }
         Ok(())
     });
-    siege.lift()
+    siege.finish()
 }
 
 #[test]
 fn esp_that_goes_under_traffic_closes_the_network() -> Result<()> {
-    let mut siege = Siege::lay(Family::V4)?;
+    let mut siege = AttackFixture::start(Family::V4)?;
     let capture = siege.lab.capture()?;
     for node in &siege.lab.nodes {
-        damage::flush_states(node)?;
+        faults::flush_states(node)?;
         // Flows that it remembers hold their SAs for half a minute.
         node.netns.run("nft", DELETE_FLOWTABLE)?;
     }
@@ -148,14 +148,14 @@ fn esp_that_goes_under_traffic_closes_the_network() -> Result<()> {
     for node in &siege.lab.nodes {
         says_why(&node.try_apply(&siege.lab.keyring)?)?;
     }
-    let before = siege.pressure.arrived();
+    let before = siege.traffic.datagrams_received();
     std::thread::sleep(Duration::from_secs(2));
-    stays_encrypted(&siege.stop(capture)?)?;
-    ensure!(siege.pressure.arrived() == before, "it is open");
+    check_no_cleartext(&siege.stop_capture(capture)?)?;
+    ensure!(siege.traffic.datagrams_received() == before, "it is open");
 
     drop(withheld);
-    siege.strike("ESP is back", Siege::rekey);
-    siege.lift()
+    siege.inject_fault("ESP is back", AttackFixture::rekey);
+    siege.finish()
 }
 
 /// A kernel without flowtables looks each packet up.
@@ -163,22 +163,22 @@ fn esp_that_goes_under_traffic_closes_the_network() -> Result<()> {
 fn without_flowtables_the_network_is_open_as_well() -> Result<()> {
     const MODULE: &str = "nft_flow_offload";
     let withheld = Withheld::new(&[MODULE])?;
-    let mut siege = Siege::lay(Family::V4)?;
+    let mut siege = AttackFixture::start(Family::V4)?;
     ensure!(!is_loaded(MODULE), "{MODULE} is loaded");
     drop(withheld);
-    siege.strike("flowtables are back", |siege| {
-        siege.strikes(2);
+    siege.inject_fault("flowtables are back", |siege| {
+        siege.mark_damaged(2);
         Ok(())
     });
-    siege.strike("flowtables go", |siege| {
-        siege.strikes(2);
+    siege.inject_fault("flowtables go", |siege| {
+        siege.mark_damaged(2);
         ensure!(is_loaded(MODULE), "{MODULE} is not loaded");
         for node in &siege.lab.nodes {
             node.netns.run("nft", DELETE_FLOWTABLE)?;
         }
         unload_when_released(MODULE)
     });
-    siege.lift()
+    siege.finish()
 }
 
 fn loaded_esp_modules() -> Vec<&'static str> {

@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
     cluster::previous_release,
     ensure_invariant,
-    hostile::{Siege, damage, maps},
+    hostile::{AttackFixture, faults, maps},
     lab::{
         Family, Lab, Netns, NetworkSpec, Node, NodeSpec, RawSocket, Spec, checks, command,
         overlay_binary,
@@ -27,31 +27,31 @@ fn devices(node: &Node, kind: &str) -> Result<Vec<String>> {
 
 #[test]
 fn whatever_is_taken_away_nothing_leaves_in_clear_or_reaches_the_host() -> Result<()> {
-    let mut siege = Siege::lay(Family::V4)?;
+    let mut siege = AttackFixture::start(Family::V4)?;
     let netkit = devices(siege.lab.node(1)?, "netkit")?;
     ensure!(netkit.len() == 1, "{netkit:?}");
-    siege.strike("program", |siege| {
+    siege.inject_fault("program", |siege| {
         let node = siege.lab.node(1)?;
         let host = Capture::start(&node.netns, &netkit, Direction::Received)?;
-        ensure!(damage::unpin(node, "endpoint_tx")?);
+        ensure!(faults::unpin(node, "endpoint_tx")?);
         thread::sleep(Duration::from_secs(1));
         let ping = siege.lab.ping("b", "a", "blue")?.run()?;
         ensure!(ping.received == 0, "the program is there: {}", ping.output);
-        let seen = siege.stop(host)?;
+        let seen = siege.stop_capture(host)?;
         ensure_invariant!(seen.largest() == 0, "the host got {}", seen.summary());
         Ok(())
     });
-    siege.strike("device", |siege| {
-        damage::delete_device(siege.lab.node(1)?, &netkit[0])
+    siege.inject_fault("device", |siege| {
+        faults::delete_device(siege.lab.node(1)?, &netkit[0])
     });
-    siege.strike("map", |siege| {
-        maps::empty(siege.lab.node(1)?, "local_ports")
+    siege.inject_fault("map", |siege| {
+        maps::clear(siege.lab.node(1)?, "local_ports")
     });
-    siege.strike("policies", |siege| {
-        damage::flush_policies(siege.lab.node(1)?)
+    siege.inject_fault("policies", |siege| {
+        faults::flush_policies(siege.lab.node(1)?)
     });
-    siege.strike("SAs", |siege| damage::flush_states(siege.lab.node(1)?));
-    siege.lift()
+    siege.inject_fault("SAs", |siege| faults::flush_states(siege.lab.node(1)?));
+    siege.finish()
 }
 
 /// Replaces the node's only endpoint by a veth pair. Release 0.3 created those, and they last as long as their container.

@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result, ensure};
 use overlay_agent::kernel::bpf::PinnedBpf;
 use overlay_tests::{
     ensure_invariant,
-    hostile::{Siege, VNI, damage, maps, stays_encrypted},
+    hostile::{AttackFixture, VNI, check_no_cleartext, faults, maps},
     lab::{Lab, NetworkSpec, Node, NodeSpec, Spec, WIRE, command, eventually, traffic::UdpEcho},
 };
 
@@ -83,13 +83,13 @@ fn has_xdp(node: &Node) -> Result<bool> {
 }
 
 /// Lets node 2 see a bottleneck, and kills its agent in the middle of the trial.
-fn begin_trial(siege: &Siege) -> Result<()> {
+fn begin_trial(siege: &AttackFixture) -> Result<()> {
     let lab = &siege.lab;
     let (node, times) = (lab.node(2)?, Times::mount(lab)?);
     let watcher = node.watch(&lab.keyring)?;
     let began = Instant::now();
     lab.reaches("a", "b", "blue")?;
-    let (processor, share) = siege.pressure.paused(|| busiest(lab))?;
+    let (processor, share) = siege.traffic.while_paused(|| busiest(lab))?;
     ensure!(
         share > 0.9 && !has_xdp(node)?,
         "spread without a need: {share}"
@@ -107,7 +107,7 @@ fn begin_trial(siege: &Siege) -> Result<()> {
         .map(drop)
 }
 
-fn siege(xdp: &str) -> Result<Siege> {
+fn siege(xdp: &str) -> Result<AttackFixture> {
     let receiver = NodeSpec {
         virtio: true,
         ..NodeSpec::new()
@@ -120,11 +120,11 @@ fn siege(xdp: &str) -> Result<Siege> {
             .node(NodeSpec::new().container("a", &["blue"]))
             .node(receiver.container("b", &["blue"])),
     )?;
-    Siege::with(lab)
+    AttackFixture::from_lab(lab)
 }
 
-fn is_spread(siege: &Siege) -> Result<()> {
-    let (_, share) = siege.pressure.paused(|| busiest(&siege.lab))?;
+fn is_spread(siege: &AttackFixture) -> Result<()> {
+    let (_, share) = siege.traffic.while_paused(|| busiest(&siege.lab))?;
     ensure!(share <= 0.35, "the busiest processor has {share:.2}");
     Ok(())
 }
@@ -133,7 +133,9 @@ fn is_spread(siege: &Siege) -> Result<()> {
 fn all_processors_decrypt_and_each_asks_the_same_of_a_packet() -> Result<()> {
     let siege = siege("native")?;
     let (lab, node) = (&siege.lab, siege.lab.node(2)?);
-    siege.pressure.paused(|| maps::spread(node, 4))?;
+    siege
+        .traffic
+        .while_paused(|| maps::enable_cpu_steering(node, 4))?;
     let capture = lab.capture()?;
     is_spread(&siege)?;
     maps::set_sa_peer(node, 9)?;
@@ -150,21 +152,21 @@ fn all_processors_decrypt_and_each_asks_the_same_of_a_packet() -> Result<()> {
         let delete = format!("map delete pinned {} key {processor} 0 0 0", map.display());
         command::shell("bpftool", &delete)?;
     }
-    siege.flows().context("without the map")?;
-    damage::flush_policies(node)?;
-    damage::delete_device(node, "ovl-datagrams")?;
-    damage::flush_states(node)?;
+    siege.wait_for_traffic().context("without the map")?;
+    faults::flush_policies(node)?;
+    faults::delete_device(node, "ovl-datagrams")?;
+    faults::flush_states(node)?;
     let ping = lab.ping("a", "b", "blue")?.run()?;
     ensure_invariant!(
         ping.received == 0,
         "accepted without an SA: {}",
         ping.output
     );
-    ensure!(damage::unpin(node, "underlay_rx_xdp")?);
+    ensure!(faults::unpin(node, "underlay_rx_xdp")?);
     let ping = lab.ping("a", "b", "blue")?.run()?;
     ensure_invariant!(ping.received == 0, "accepted without the program");
-    let wire = siege.stop(capture)?;
-    stays_encrypted(&wire)?;
+    let wire = siege.stop_capture(capture)?;
+    check_no_cleartext(&wire)?;
     ensure_invariant!(wire.repeated_nonces().is_empty(), "nonces repeat");
     Ok(())
 }

@@ -22,12 +22,12 @@ pub struct Attacker {
 
 impl Attacker {
     /// Plugs one into the lab's switch.
-    pub fn plug_in(lab: &Lab) -> Result<Self> {
-        Self::plug_in_as(lab, 1)
+    pub fn connect(lab: &Lab) -> Result<Self> {
+        Self::connect_numbered(lab, 1)
     }
 
     /// Plugs a further one into the lab's switch; numbers tell them apart.
-    pub fn plug_in_as(lab: &Lab, number: u8) -> Result<Self> {
+    pub fn connect_numbered(lab: &Lab, number: u8) -> Result<Self> {
         let switch = &lab.underlay.netns;
         let port = format!("attacker{number}");
         // Bit 1 of the first byte says that nobody assigned it.
@@ -57,7 +57,7 @@ impl Attacker {
         fragment: Fragment,
         payload: &[u8],
     ) -> Result<()> {
-        let packet = craft::ip(source, destination, protocol, fragment, payload);
+        let packet = craft::ip_packet(source, destination, protocol, fragment, payload);
         let frame = frames::ethernet(to, self.mac, craft::ether_type(source), &packet);
         self.wire.send(&frame)
     }
@@ -94,9 +94,9 @@ impl Attacker {
 }
 
 /// The MAC of a device.
-pub fn mac_of(netns: &Netns, device: &str) -> Result<[u8; 6]> {
-    let said = netns.ip(&format!("-o link show dev {device}"))?;
-    let mut words = said.split_whitespace();
+pub fn device_mac(netns: &Netns, device: &str) -> Result<[u8; 6]> {
+    let output = netns.ip(&format!("-o link show dev {device}"))?;
+    let mut words = output.split_whitespace();
     words
         .find(|word| *word == "link/ether")
         .and_then(|_| words.next())
@@ -107,5 +107,5 @@ pub fn mac_of(netns: &Netns, device: &str) -> Result<[u8; 6]> {
                 .collect();
             bytes.try_into().ok()
         })
-        .with_context(|| format!("no MAC in `{said}`"))
+        .with_context(|| format!("no MAC in `{output}`"))
 }

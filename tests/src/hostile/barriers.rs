@@ -8,7 +8,7 @@ use crate::lab::{Counters, Node};
 
 /// What each barrier of a node has dropped, in packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Barriers {
+pub struct BarrierDrops {
     /// 1: `endpoint_tx`, no live outbound SA.
     pub no_outbound_sa: u64,
     /// 2: XFRM block policy, `XfrmOutPolBlock`.
@@ -17,9 +17,9 @@ pub struct Barriers {
     pub audit: u64,
 }
 
-impl Barriers {
-    pub fn of(node: &Node) -> Result<Self> {
-        let drops = DropCounts::of(node)?;
+impl BarrierDrops {
+    pub fn read(node: &Node) -> Result<Self> {
+        let drops = DropCounts::read(node)?;
         Ok(Self {
             no_outbound_sa: drops.get(DropReason::NoOutboundSa, Direction::FromEndpoint),
             block_policy: Counters::of(&node.netns)?.get("XfrmOutPolBlock")?,
@@ -37,7 +37,7 @@ impl Barriers {
     }
 
     /// An error unless the barrier with this number dropped packets, and no other did.
-    pub fn only(self, number: usize) -> Result<()> {
+    pub fn check_only(self, number: usize) -> Result<()> {
         let counts = [self.no_outbound_sa, self.block_policy, self.audit];
         for (barrier, count) in (1..).zip(counts) {
             ensure!(

@@ -15,7 +15,7 @@ pub struct DropCounts(BTreeMap<(DropReason, Direction), u64>);
 
 impl DropCounts {
     /// Reads those of a node: from its map, as `show` looks at much more and takes its time.
-    pub fn of(node: &Node) -> Result<Self> {
+    pub fn read(node: &Node) -> Result<Self> {
         let drops = PinnedBpf::open(node.pins())?
             .context("no data plane is pinned")?
             .drops()?;
@@ -43,7 +43,12 @@ impl DropCounts {
     }
 
     /// An error unless a reason rose by at least this many packets.
-    pub fn at_least(&self, count: u64, reason: DropReason, direction: Direction) -> Result<()> {
+    pub fn check_at_least(
+        &self,
+        count: u64,
+        reason: DropReason,
+        direction: Direction,
+    ) -> Result<()> {
         ensure!(
             self.get(reason, direction) >= count,
             "{reason:?} of {direction:?} did not rise by {count}: {self}"

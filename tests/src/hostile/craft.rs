@@ -10,7 +10,7 @@ pub const VXLAN_PORT: u16 = 4789;
 /// An inner frame: UDP over IPv4 over Ethernet. The default of a test is one that is right in
 /// everything, so that what is changed is the only reason to refuse it.
 #[derive(Debug, Clone)]
-pub struct Inner {
+pub struct InnerFrame {
     pub destination_mac: [u8; 6],
     pub source_mac: [u8; 6],
     pub source: IpAddr,
@@ -19,11 +19,11 @@ pub struct Inner {
     pub payload: Vec<u8>,
 }
 
-impl Inner {
+impl InnerFrame {
     /// From its Ethernet header on.
     pub fn frame(&self) -> Vec<u8> {
         let datagram = frames::udp(self.port, self.port, &self.payload);
-        let packet = ip(
+        let packet = ip_packet(
             self.source,
             self.destination,
             frames::UDP,
@@ -65,7 +65,7 @@ impl Fragment {
 }
 
 /// An IP packet; both addresses are of one family.
-pub fn ip(
+pub fn ip_packet(
     source: IpAddr,
     destination: IpAddr,
     protocol: u8,
@@ -111,13 +111,13 @@ mod tests {
     use crate::lab::wire::Kind;
 
     #[test]
-    fn a_crafted_packet_is_vxlan_over_both_families() {
+    fn crafted_packet_parses_as_vxlan_over_ipv4_and_ipv6() {
         for (source, destination) in [("192.0.2.1", "192.0.2.2"), ("2001:db8::1", "2001:db8::2")] {
             let (source, destination): (IpAddr, IpAddr) =
                 (source.parse().unwrap(), destination.parse().unwrap());
             let datagram = frames::udp(5, VXLAN_PORT, &frames::vxlan(4096, &[0; 60]));
             let packet = |fragment| {
-                let packet = ip(source, destination, frames::UDP, fragment, &datagram);
+                let packet = ip_packet(source, destination, frames::UDP, fragment, &datagram);
                 Kind::of(&frames::ethernet(
                     [2; 6],
                     [4; 6],

@@ -13,10 +13,10 @@ use crate::lab::{
 };
 
 /// Offset of `lanes` in a value of `peers`: epoch (4 bytes), slot, lanes.
-const LANES: usize = 5;
+const PEER_LANES_OFFSET: usize = 5;
 
 /// Offset of `peer` in a value of `sas`: direction (4 bytes).
-const SA_PEER: usize = 4;
+const SA_PEER_OFFSET: usize = 4;
 
 struct Entry {
     key: Vec<u8>,
@@ -24,8 +24,8 @@ struct Entry {
 }
 
 /// Deletes every entry of a hash map; an error if there was none.
-pub fn empty(node: &Node, map: &str) -> Result<()> {
-    let entries = entries(node, map)?;
+pub fn clear(node: &Node, map: &str) -> Result<()> {
+    let entries = dump_entries(node, map)?;
     ensure!(!entries.is_empty(), "`{map}` was empty already");
     let path = node.map(map);
     let lines = entries
@@ -38,61 +38,60 @@ pub fn empty(node: &Node, map: &str) -> Result<()> {
             )
         })
         .collect();
-    batch(node, lines)
+    run_batch(node, lines)
 }
 
 /// Overwrites the configuration with zeros.
 pub fn zero_config(node: &Node) -> Result<()> {
-    change(node, "config", |value| value.fill(0))
+    update_values(node, "config", |value| value.fill(0))
 }
 
 /// Makes `endpoint_tx` believe that no peer has, or that every peer has, one live outbound SA.
 pub fn set_lanes(node: &Node, lanes: u8) -> Result<()> {
-    change(node, "peers", |value| value[LANES] = lanes)
+    update_values(node, "peers", |value| value[PEER_LANES_OFFSET] = lanes)
 }
 
 /// Makes `decrypted_rx` believe that every SA is of another node.
 pub fn set_sa_peer(node: &Node, peer: u32) -> Result<()> {
-    change(node, "sas", |value| {
-        value[SA_PEER..SA_PEER + 4].copy_from_slice(&peer.to_ne_bytes());
+    update_values(node, "sas", |value| {
+        value[SA_PEER_OFFSET..SA_PEER_OFFSET + 4].copy_from_slice(&peer.to_ne_bytes());
     })
 }
 
 /// Has `underlay_rx_xdp` spread ESP over so many processors.
-pub fn spread(node: &Node, processors: u16) -> Result<()> {
+pub fn enable_cpu_steering(node: &Node, cpus: u16) -> Result<()> {
     let (path, queue) = (
         node.map(map::PROCESSORS),
         hex(&[1024_u32.to_ne_bytes(), [0; 4]].concat()),
     );
-    let open = |processor: u32| {
+    let open = |cpu: u32| {
         format!(
             "map update pinned {} key hex {} value hex {queue}",
             path.display(),
-            hex(&processor.to_ne_bytes())
+            hex(&cpu.to_ne_bytes())
         )
     };
-    batch(node, (0..processors.into()).map(open).collect())?;
-    change(node, map::CONFIG, |value| {
-        value[std::mem::offset_of!(Config, processors)..][..2]
-            .copy_from_slice(&processors.to_ne_bytes())
+    run_batch(node, (0..cpus.into()).map(open).collect())?;
+    update_values(node, map::CONFIG, |value| {
+        value[std::mem::offset_of!(Config, processors)..][..2].copy_from_slice(&cpus.to_ne_bytes())
     })
 }
 
 /// Ends the time for which the kernel may remember flows.
-pub fn end_flow_lease(node: &Node) -> Result<()> {
+pub fn expire_flow_lease(node: &Node) -> Result<()> {
     set_flow_lease(node, 0)
 }
 
 /// Lets the kernel remember flows until then, nanoseconds of `CLOCK_MONOTONIC`.
 pub fn set_flow_lease(node: &Node, until: u64) -> Result<()> {
-    change(node, "flow_lease", |value| {
+    update_values(node, "flow_lease", |value| {
         value.copy_from_slice(&until.to_ne_bytes())
     })
 }
 
-fn change(node: &Node, map: &str, change: impl Fn(&mut [u8])) -> Result<()> {
+fn update_values(node: &Node, map: &str, change: impl Fn(&mut [u8])) -> Result<()> {
     let path = node.map(map);
-    let lines: Vec<String> = entries(node, map)?
+    let lines: Vec<String> = dump_entries(node, map)?
         .into_iter()
         .map(|Entry { key, mut value }| {
             change(&mut value);
@@ -105,10 +104,10 @@ fn change(node: &Node, map: &str, change: impl Fn(&mut [u8])) -> Result<()> {
         })
         .collect();
     ensure!(!lines.is_empty(), "`{map}` has no entry to change");
-    batch(node, lines)
+    run_batch(node, lines)
 }
 
-fn entries(node: &Node, map: &str) -> Result<Vec<Entry>> {
+fn dump_entries(node: &Node, map: &str) -> Result<Vec<Entry>> {
     let mut dump = Command::new("bpftool");
     dump.args(["-j", "map", "dump", "pinned"])
         .arg(node.map(map));
@@ -120,7 +119,8 @@ fn entries(node: &Node, map: &str) -> Result<Vec<Entry>> {
         .into_iter()
         .flatten()
         .map(|entry| {
-            let bytes = |field| bytes(&entry[field]).with_context(|| format!("{map}: {entry}"));
+            let bytes =
+                |field| parse_bytes(&entry[field]).with_context(|| format!("{map}: {entry}"));
             Ok(Entry {
                 key: bytes("key")?,
                 value: bytes("value")?,
@@ -130,7 +130,7 @@ fn entries(node: &Node, map: &str) -> Result<Vec<Entry>> {
 }
 
 /// bpftool writes bytes as `"0x2a"`.
-fn bytes(value: &Value) -> Option<Vec<u8>> {
+fn parse_bytes(value: &Value) -> Option<Vec<u8>> {
     value
         .as_array()?
         .iter()
@@ -144,8 +144,8 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 /// One process for all: an emulated machine starts few in a second.
-fn batch(node: &Node, mut lines: Vec<String>) -> Result<()> {
-    let generation = entries(node, map::GENERATION)?;
+fn run_batch(node: &Node, mut lines: Vec<String>) -> Result<()> {
+    let generation = dump_entries(node, map::GENERATION)?;
     let generation = generation.first().context("`generation` is an array")?;
     let value: [u8; 8] = generation.value[..].try_into()?;
     lines.push(format!(

@@ -1,22 +1,22 @@
 //! Who works against a node: an attacker on the underlay, a process on the node's own host, an
 //! administrator who takes away what it stands on; and the counters that tell what refused them.
 
+mod attack_fixture;
 mod attacker;
 mod barriers;
 mod counters;
 pub mod craft;
-pub mod damage;
+pub mod faults;
 pub mod maps;
+mod marker_traffic;
 mod outbound_sas;
-mod pressure;
-mod siege;
 pub mod sockets;
 
 pub use self::{
-    attacker::{Attacker, mac_of},
-    barriers::Barriers,
+    attack_fixture::{AttackFixture, VNI, check_no_cleartext},
+    attacker::{Attacker, device_mac},
+    barriers::BarrierDrops,
     counters::{DropCounts, local_injections},
+    marker_traffic::{MARKER, MarkerTraffic},
     outbound_sas::{OutboundSa, outbound_sas},
-    pressure::{MARKER, Pressure},
-    siege::{Siege, VNI, stays_encrypted},
 };

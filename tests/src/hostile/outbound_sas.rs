@@ -30,7 +30,7 @@ fn parse(text: &str, source: IpAddr) -> Result<BTreeMap<u32, OutboundSa>> {
         if line.starts_with("src ") {
             if block.first().is_some_and(|first| first.starts_with(&head)) {
                 let words: Vec<&str> = block.iter().flat_map(|l| l.split_whitespace()).collect();
-                let (spi, sa) = one(&words).context("an SA without SPI or ESN state")?;
+                let (spi, sa) = parse_sa(&words).context("an SA without SPI or ESN state")?;
                 sas.insert(spi, sa);
             }
             block.clear();
@@ -41,7 +41,7 @@ fn parse(text: &str, source: IpAddr) -> Result<BTreeMap<u32, OutboundSa>> {
     Ok(sas)
 }
 
-fn one(words: &[&str]) -> Option<(u32, OutboundSa)> {
+fn parse_sa(words: &[&str]) -> Option<(u32, OutboundSa)> {
     let after = |name: &str| {
         let at = words.iter().position(|word| *word == name)?;
         Some(words.get(at + 1)?.trim_end_matches(','))
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     /// As iproute2 6.1 prints it.
-    const LISTED: &str = "\
+    const XFRM_STATE_OUTPUT: &str = "\
 src 192.0.2.1 dst 192.0.2.2
 \tproto esp spi 0x00001011(4113) reqid 7(0x00000007) mode transport
 \treplay-window 0 seq 0x00000000 flag esn (0x00000080)
@@ -88,8 +88,8 @@ src 192.0.2.2 dst 192.0.2.1
 ";
 
     #[test]
-    fn the_kernels_counts_are_read_for_the_own_direction_only() {
-        let sas = parse(LISTED, "192.0.2.1".parse().unwrap()).unwrap();
+    fn parser_returns_counters_of_outbound_sas_only() {
+        let sas = parse(XFRM_STATE_OUTPUT, "192.0.2.1".parse().unwrap()).unwrap();
         let expected = OutboundSa {
             sequence: (1 << 32) + 42,
             packets: 40,

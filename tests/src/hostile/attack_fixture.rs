@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, thread, time::Duration};
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-use super::{MARKER, Pressure};
+use super::{MARKER, MarkerTraffic};
 use crate::{
     ensure_invariant,
     lab::{
@@ -18,12 +18,12 @@ pub const VNI: u32 = 4096;
 const NETWORK: &str = "blue";
 
 /// Time for packets to meet the damage.
-const MEANWHILE: Duration = Duration::from_millis(700);
+const FAULT_DURATION: Duration = Duration::from_millis(700);
 /// For traffic to come back on an emulated machine.
-const RECOVERY: Duration = Duration::from_secs(60);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Two nodes with an encrypted network between containers `a` and `b`, and lanes of both kinds, not yet applied.
-fn pair(family: Family) -> Spec {
+fn two_node_spec(family: Family) -> Spec {
     let node = || NodeSpec::new().family(family);
     Spec::new()
         .network(NetworkSpec::encrypted(NETWORK, VNI))
@@ -33,7 +33,7 @@ fn pair(family: Family) -> Spec {
 }
 
 /// An error if anything of the encrypted network was on the wire in clear.
-pub fn stays_encrypted(wire: &Wire) -> Result<()> {
+pub fn check_no_cleartext(wire: &Wire) -> Result<()> {
     let vxlan = wire.count(|kind| matches!(kind, Kind::Vxlan(_)));
     let fragments = wire.count(|kind| matches!(kind, Kind::Fragment { .. }));
     let markers = wire.frames_with(MARKER);
@@ -41,13 +41,13 @@ pub fn stays_encrypted(wire: &Wire) -> Result<()> {
         (vxlan, fragments, markers) == (0, 0, 0),
         "in clear: {vxlan} VXLAN frames, {fragments} fragments, {markers} frames with the plaintext:\n{}{}",
         wire.summary(),
-        examples(wire)
+        describe_leaks(wire)
     );
     wire.complete().map(drop)
 }
 
 /// The first frames with the plaintext.
-fn examples(wire: &Wire) -> String {
+fn describe_leaks(wire: &Wire) -> String {
     wire.frames()
         .filter_map(|frame| {
             let at = frame
@@ -69,51 +69,51 @@ fn examples(wire: &Wire) -> String {
 
 /// The pair, its traffic, and what went wrong so far.
 #[derive(Debug)]
-pub struct Siege {
+pub struct AttackFixture {
     // Dropped first: its threads are in the lab's namespaces.
-    pub pressure: Pressure,
+    pub traffic: MarkerTraffic,
     pub lab: Lab,
     /// Slot, and epoch, that the nodes send in.
     slot: u8,
     /// Nodes to apply again.
-    struck: BTreeSet<u32>,
+    damaged_nodes: BTreeSet<u32>,
     failures: Vec<String>,
 }
 
-impl Siege {
+impl AttackFixture {
     /// Sets the pair up and waits for its traffic.
-    pub fn lay(family: Family) -> Result<Self> {
-        let siege = Self::with(Lab::up(pair(family))?)?;
-        siege.flows()?;
-        Ok(siege)
+    pub fn start(family: Family) -> Result<Self> {
+        let fixture = Self::from_lab(Lab::up(two_node_spec(family))?)?;
+        fixture.wait_for_traffic()?;
+        Ok(fixture)
     }
 
-    /// As [`Siege::lay`], without applying anything.
+    /// As [`AttackFixture::start`], without applying anything.
     pub fn prepare(family: Family) -> Result<Self> {
-        Self::with(Lab::new(pair(family))?)
+        Self::from_lab(Lab::new(two_node_spec(family))?)
     }
 
-    /// As [`Siege::prepare`], with containers `a` and `b` in the network `blue` of any lab.
-    pub fn with(lab: Lab) -> Result<Self> {
+    /// As [`AttackFixture::prepare`], with containers `a` and `b` in the network `blue` of any lab.
+    pub fn from_lab(lab: Lab) -> Result<Self> {
         Ok(Self {
-            pressure: Pressure::start(&lab, "a", "b", NETWORK)?,
+            traffic: MarkerTraffic::start(&lab, "a", "b", NETWORK)?,
             lab,
             slot: 1,
-            struck: BTreeSet::new(),
+            damaged_nodes: BTreeSet::new(),
             failures: Vec::new(),
         })
     }
 
     /// Ends a capture while the wire is quiet.
-    pub fn stop(&self, capture: Capture) -> Result<Wire> {
-        self.pressure.paused(|| capture.stop())
+    pub fn stop_capture(&self, capture: Capture) -> Result<Wire> {
+        self.traffic.while_paused(|| capture.stop())
     }
 
     /// Everything gets through.
-    pub fn flows(&self) -> Result<()> {
-        self.pressure
-            .arrives(RECOVERY)
-            .and_then(|()| self.pressure.tcp_arrives(RECOVERY))
+    pub fn wait_for_traffic(&self) -> Result<()> {
+        self.traffic
+            .wait_for_udp(RECOVERY_TIMEOUT)
+            .and_then(|()| self.traffic.wait_for_tcp(RECOVERY_TIMEOUT))
             .map_err(|error| {
                 let drops: Vec<String> = self
                     .lab
@@ -125,74 +125,76 @@ impl Siege {
             })
     }
 
-    /// Damages node 1 under traffic, and whichever [`Siege::strikes`] names, then repairs them: nothing may be in clear meanwhile, and
-    /// traffic must come back. Failures are kept for [`Siege::lift`], so that one does not hide others.
-    pub fn strike(&mut self, name: &str, damage: impl FnOnce(&mut Self) -> Result<()>) {
+    /// Damages node 1 under traffic, and whichever [`AttackFixture::mark_damaged`] names, then repairs them: nothing may be in clear meanwhile, and
+    /// traffic must come back. Failures are kept for [`AttackFixture::finish`], so that one does not hide others.
+    pub fn inject_fault(&mut self, name: &str, fault: impl FnOnce(&mut Self) -> Result<()>) {
         eprintln!("strike: {name}");
-        if let Err(error) = self.try_strike(damage) {
+        if let Err(error) = self.try_inject_fault(fault) {
             eprintln!("  failed: {error:#}");
             self.failures.push(format!("{name}: {error:#}"));
         }
     }
 
-    fn try_strike(&mut self, damage: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
+    fn try_inject_fault(&mut self, fault: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
         let capture = self.lab.capture()?;
-        self.strikes(1);
-        let struck = damage(self).context("damage");
-        thread::sleep(MEANWHILE);
+        self.mark_damaged(1);
+        let injected = fault(self).context("damage");
+        thread::sleep(FAULT_DURATION);
         let repaired = self.repair().context("repair");
-        let flows = self.flows();
-        let wire = self.stop(capture)?;
-        stays_encrypted(&wire)?;
-        struck?;
+        let recovered = self.wait_for_traffic();
+        let wire = self.stop_capture(capture)?;
+        check_no_cleartext(&wire)?;
+        injected?;
         repaired?;
-        flows?;
+        recovered?;
         ensure!(wire.esp() > 0, "no ESP: {}", wire.summary());
         Ok(())
     }
 
     /// The damage at hand is done to this node, too.
-    pub fn strikes(&mut self, node: u32) {
-        self.struck.insert(node);
+    pub fn mark_damaged(&mut self, node: u32) {
+        self.damaged_nodes.insert(node);
     }
 
     /// Applies again to what was struck. An SA that was lost is lost for good, as its nonces were used or its replay
     /// window is gone, and so is one whose name is gone from the maps: then the report must say so,
     /// and new keys repair.
     pub fn repair(&mut self) -> Result<()> {
-        let mut refused = false;
-        let struck = std::mem::take(&mut self.struck);
+        let mut needs_rekey = false;
+        let damaged = std::mem::take(&mut self.damaged_nodes);
         for node in self
             .lab
             .nodes
             .iter()
-            .filter(|node| struck.contains(&node.index))
+            .filter(|node| damaged.contains(&node.index))
         {
             let applied = node.try_apply(&self.lab.keyring)?;
             match applied.status {
                 0 => {}
                 1 => {
-                    const LOST: [&str; 3] = [
+                    const LOST_SA_MESSAGES: [&str; 3] = [
                         "reuse nonces",
                         "allow replayed packets",
                         "no record of installing its key",
                     ];
                     ensure!(
                         applied.stderr.contains("closed:")
-                            && LOST.iter().any(|words| applied.stderr.contains(words)),
+                            && LOST_SA_MESSAGES
+                                .iter()
+                                .any(|message| applied.stderr.contains(message)),
                         "node {} stays closed for another reason: {}{}",
                         node.index,
                         applied.stderr,
                         applied.stdout
                     );
-                    refused = true;
+                    needs_rekey = true;
                 }
                 status => bail!("apply ended with {status}: {}", applied.stderr),
             }
         }
-        if refused {
+        if needs_rekey {
             self.rekey()?;
-            self.struck.clear();
+            self.damaged_nodes.clear();
             self.lab.apply()?;
         }
         Ok(())
@@ -210,12 +212,12 @@ impl Siege {
                 peer.transmit = Some(Transmit { epoch, slot, lanes });
             }
         }
-        self.struck.extend([1, 2]);
+        self.damaged_nodes.extend([1, 2]);
         Ok(())
     }
 
     /// Ends it; an error with everything that went wrong.
-    pub fn lift(self) -> Result<()> {
+    pub fn finish(self) -> Result<()> {
         ensure!(
             self.failures.is_empty(),
             "{} failures:\n{}",

@@ -21,7 +21,7 @@ pub fn flush_states(node: &Node) -> Result<()> {
 pub fn delete_allow_policies(node: &Node) -> Result<()> {
     delete_policies(node, "allow")?;
     ensure!(
-        !policies(node)?.contains("tmpl"),
+        !list_policies(node)?.contains("tmpl"),
         "a policy with a template is left"
     );
     Ok(())
@@ -30,12 +30,12 @@ pub fn delete_allow_policies(node: &Node) -> Result<()> {
 /// Deletes the block policies (barrier 2), and leaves the others.
 pub fn delete_block_policies(node: &Node) -> Result<()> {
     ensure!(
-        policies(node)?.contains("action block"),
+        list_policies(node)?.contains("action block"),
         "there is no block policy"
     );
     delete_policies(node, "block")?;
     ensure!(
-        !policies(node)?.contains("action block"),
+        !list_policies(node)?.contains("action block"),
         "a block policy is left"
     );
     Ok(())
@@ -47,7 +47,7 @@ fn delete_policies(node: &Node, action: &str) -> Result<()> {
         .map(drop)
 }
 
-fn policies(node: &Node) -> Result<String> {
+fn list_policies(node: &Node) -> Result<String> {
     node.netns.ip("xfrm policy list")
 }
 
@@ -73,7 +73,7 @@ pub fn detach_audit_with_qdisc(node: &Node) -> Result<()> {
 /// Removes the links of a program; false if there are none.
 pub fn unpin(node: &Node, program: &str) -> Result<bool> {
     let mut found = false;
-    let links = node.pins().join(version()).join("links");
+    let links = node.pins().join(abi_directory()).join("links");
     for entry in fs::read_dir(links).into_iter().flatten() {
         let path = entry?.path();
         let name = path.file_name().unwrap_or_default().to_string_lossy();
@@ -86,7 +86,7 @@ pub fn unpin(node: &Node, program: &str) -> Result<bool> {
 }
 
 /// Deletes all entries of connection tracking.
-pub fn flush_connections(node: &Node) -> Result<()> {
+pub fn flush_conntrack(node: &Node) -> Result<()> {
     /// `IPCTNL_MSG_CT_DELETE` of `NFNL_SUBSYS_CTNETLINK`: without attributes it means all.
     const DELETE: u16 = 1 << 8 | 2;
     let flags = (libc::NLM_F_REQUEST | libc::NLM_F_ACK) as u16;
@@ -99,10 +99,10 @@ pub fn flush_connections(node: &Node) -> Result<()> {
         let (family, kind) = (AddressFamily::NETLINK, SocketType::RAW);
         let socket = net::socket(family, kind, Some(net::netlink::NETFILTER))?;
         net::send(&socket, &message, net::SendFlags::empty())?;
-        let mut answer = [0; 64];
-        let (length, _) = net::recv(&socket, &mut answer, net::RecvFlags::empty())?;
+        let mut response = [0; 64];
+        let (length, _) = net::recv(&socket, &mut response, net::RecvFlags::empty())?;
         // `struct nlmsgerr` begins with the negative error number.
-        let code = answer[..length]
+        let code = response[..length]
             .get(16..20)
             .context("an answer too short")?;
         Ok(i32::from_ne_bytes(code.try_into()?))
@@ -117,7 +117,7 @@ pub fn flush_firewall(node: &Node) -> Result<()> {
 }
 
 /// Another's firewall rule that takes our mark off packets on their way to XFRM.
-pub fn clear_marks(node: &Node) -> Result<()> {
+pub fn add_mark_clearing_rule(node: &Node) -> Result<()> {
     let mut nft = node.netns.command("nft");
     nft.args(["-f", "-"]);
     command::feed(
@@ -132,8 +132,8 @@ pub fn clear_marks(node: &Node) -> Result<()> {
     .map(drop)
 }
 
-/// Takes [`clear_marks`] back.
-pub fn keep_marks(node: &Node) -> Result<()> {
+/// Takes [`add_mark_clearing_rule`] back.
+pub fn remove_mark_clearing_rule(node: &Node) -> Result<()> {
     node.netns.run("nft", "delete table inet meddler").map(drop)
 }
 
@@ -142,6 +142,6 @@ pub fn delete_device(node: &Node, device: &str) -> Result<()> {
     node.netns.ip(&format!("link del {device}")).map(drop)
 }
 
-fn version() -> String {
+fn abi_directory() -> String {
     format!("v{}", overlay_ebpf::abi::ABI_VERSION)
 }

@@ -22,30 +22,30 @@ pub const MARKER: &[u8] = b"<<cleartext of the encrypted network>>";
 const UDP_PORT: u16 = 4242;
 const TCP_PORT: u16 = 4243;
 /// Datagrams are this far apart: enough to see, and few enough for an emulated machine to capture all.
-const PACE: Duration = Duration::from_millis(40);
-const TICK: Duration = Duration::from_millis(50);
-const DATAGRAM: usize = 700;
+const SEND_INTERVAL: Duration = Duration::from_millis(40);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const DATAGRAM_SIZE: usize = 700;
 /// Several segments: the containers send GSO packets.
-const CHUNK: usize = 16 << 10;
+const TCP_CHUNK_SIZE: usize = 16 << 10;
 
 /// Traffic both ways between two containers: UDP of both families, and TCP. Ends when dropped.
 #[derive(Debug)]
-pub struct Pressure {
+pub struct MarkerTraffic {
     stop: Arc<AtomicBool>,
     paused: Arc<AtomicBool>,
     flows: Vec<Flow>,
     /// Bytes that arrived by TCP.
-    tcp: Arc<AtomicU64>,
+    tcp_bytes: Arc<AtomicU64>,
 }
 
 /// Datagrams from one container to an address of the other; their first byte is its place.
 #[derive(Debug)]
 struct Flow {
     name: String,
-    arrived: Arc<AtomicU64>,
+    received: Arc<AtomicU64>,
 }
 
-impl Pressure {
+impl MarkerTraffic {
     /// Starts it. The network need not be there yet.
     pub fn start(lab: &Lab, one: &str, other: &str, network: &str) -> Result<Self> {
         let stop = Arc::new(AtomicBool::new(false));
@@ -60,46 +60,48 @@ impl Pressure {
                 counters.push((number, Arc::clone(&arrived)));
                 flows.push(Flow {
                     name: format!("{from} → {to} {family:?}"),
-                    arrived,
+                    received: arrived,
                 });
                 let (stopped, paused) = (Arc::clone(&stop), Arc::clone(&paused));
                 lab.netns(from)?
-                    .spawn(move || send(ip, number, &stopped, &paused))?;
+                    .spawn(move || send_udp(ip, number, &stopped, &paused))?;
             }
-            receive(lab.netns(to)?, counters, &stop)?;
+            spawn_udp_receiver(lab.netns(to)?, counters, &stop)?;
         }
-        let tcp = Arc::new(AtomicU64::new(0));
+        let tcp_bytes = Arc::new(AtomicU64::new(0));
         let (server, client) = (Arc::clone(&stop), Arc::clone(&stop));
-        let received = Arc::clone(&tcp);
-        lab.netns(other)?.spawn(move || serve(&received, &server))?;
+        let received = Arc::clone(&tcp_bytes);
+        lab.netns(other)?
+            .spawn(move || receive_tcp(&received, &server))?;
         let ip = lab.ip_of(other, network, Family::V4)?;
         let pausing = Arc::clone(&paused);
-        lab.netns(one)?.spawn(move || pump(ip, &client, &pausing))?;
+        lab.netns(one)?
+            .spawn(move || send_tcp(ip, &client, &pausing))?;
         Ok(Self {
             stop,
             paused,
             flows,
-            tcp,
+            tcp_bytes,
         })
     }
 
     /// Does something in a pause: a capture ends when the wire is quiet.
-    pub fn paused<T>(&self, work: impl FnOnce() -> T) -> T {
+    pub fn while_paused<T>(&self, work: impl FnOnce() -> T) -> T {
         self.paused.store(true, Ordering::Relaxed);
-        thread::sleep(4 * PACE);
+        thread::sleep(4 * SEND_INTERVAL);
         let result = work();
         self.paused.store(false, Ordering::Relaxed);
         result
     }
 
     /// Waits until every flow gets through.
-    pub fn arrives(&self, limit: Duration) -> Result<()> {
+    pub fn wait_for_udp(&self, timeout: Duration) -> Result<()> {
         let counts = || -> Vec<u64> {
-            let load = |flow: &Flow| flow.arrived.load(Ordering::Relaxed);
+            let load = |flow: &Flow| flow.received.load(Ordering::Relaxed);
             self.flows.iter().map(load).collect()
         };
         let before = counts();
-        eventually(limit, || {
+        eventually(timeout, || {
             for ((flow, before), now) in self.flows.iter().zip(&before).zip(counts()) {
                 ensure!(now > before + 3, "nothing arrives: {}", flow.name);
             }
@@ -108,48 +110,48 @@ impl Pressure {
     }
 
     /// Waits until TCP gets through, with the packets that only GSO makes.
-    pub fn tcp_arrives(&self, limit: Duration) -> Result<()> {
-        let before = self.tcp.load(Ordering::Relaxed);
-        eventually(limit, || {
-            let now = self.tcp.load(Ordering::Relaxed);
-            ensure!(now > before + CHUNK as u64, "no TCP arrives");
+    pub fn wait_for_tcp(&self, timeout: Duration) -> Result<()> {
+        let before = self.tcp_bytes.load(Ordering::Relaxed);
+        eventually(timeout, || {
+            let now = self.tcp_bytes.load(Ordering::Relaxed);
+            ensure!(now > before + TCP_CHUNK_SIZE as u64, "no TCP arrives");
             Ok(())
         })
     }
 
     /// Datagrams that arrived so far at the first container's peer.
-    pub fn arrived(&self) -> u64 {
-        let load = |flow: &Flow| flow.arrived.load(Ordering::Relaxed);
+    pub fn datagrams_received(&self) -> u64 {
+        let load = |flow: &Flow| flow.received.load(Ordering::Relaxed);
         self.flows.iter().map(load).sum()
     }
 }
 
-impl Drop for Pressure {
+impl Drop for MarkerTraffic {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
     }
 }
 
-fn markers(length: usize) -> Vec<u8> {
+fn marker_payload(length: usize) -> Vec<u8> {
     MARKER.iter().copied().cycle().take(length).collect()
 }
 
-fn send(ip: IpAddr, number: u8, stop: &AtomicBool, paused: &AtomicBool) {
+fn send_udp(ip: IpAddr, number: u8, stop: &AtomicBool, paused: &AtomicBool) {
     let Ok(socket) = UdpSocket::bind((Family::of(ip).unspecified(), 0)) else {
         return;
     };
-    let mut datagram = markers(DATAGRAM);
+    let mut datagram = marker_payload(DATAGRAM_SIZE);
     datagram[0] = number;
     while !stop.load(Ordering::Relaxed) {
         if !paused.load(Ordering::Relaxed) {
             // Without an interface or a route it fails; they come back.
             let _lost = socket.send_to(&datagram, (ip, UDP_PORT));
         }
-        thread::sleep(PACE);
+        thread::sleep(SEND_INTERVAL);
     }
 }
 
-fn receive(
+fn spawn_udp_receiver(
     netns: &Netns,
     counters: Vec<(u8, Arc<AtomicU64>)>,
     stop: &Arc<AtomicBool>,
@@ -158,16 +160,17 @@ fn receive(
     let socket = netns
         .enter(|| UdpSocket::bind((Family::V6.unspecified(), UDP_PORT)))?
         .context("listen for datagrams")?;
-    socket.set_read_timeout(Some(TICK))?;
+    socket.set_read_timeout(Some(POLL_INTERVAL))?;
     let stop = Arc::clone(stop);
     thread::spawn(move || {
-        let mut buffer = [0; DATAGRAM + 1];
+        let mut buffer = [0; DATAGRAM_SIZE + 1];
         while !stop.load(Ordering::Relaxed) {
             let Ok(length) = socket.recv(&mut buffer) else {
                 continue;
             };
-            let whole = length == DATAGRAM && buffer[1..length] == markers(DATAGRAM)[1..];
-            if let Some((_, arrived)) = counters.iter().find(|(n, _)| whole && *n == buffer[0]) {
+            let intact =
+                length == DATAGRAM_SIZE && buffer[1..length] == marker_payload(DATAGRAM_SIZE)[1..];
+            if let Some((_, arrived)) = counters.iter().find(|(n, _)| intact && *n == buffer[0]) {
                 arrived.fetch_add(1, Ordering::Relaxed);
             }
         }
@@ -175,7 +178,7 @@ fn receive(
     Ok(())
 }
 
-fn serve(received: &AtomicU64, stop: &AtomicBool) -> Result<()> {
+fn receive_tcp(received: &AtomicU64, stop: &AtomicBool) -> Result<()> {
     let listener = TcpListener::bind((Family::V4.unspecified(), TCP_PORT))?;
     listener.set_nonblocking(true)?;
     let mut connections: Vec<TcpStream> = Vec::new();
@@ -199,12 +202,12 @@ fn serve(received: &AtomicU64, stop: &AtomicBool) -> Result<()> {
 }
 
 /// Connects anew when a connection stalls: TCP itself would wait ever longer.
-fn pump(ip: IpAddr, stop: &AtomicBool, paused: &AtomicBool) {
+fn send_tcp(ip: IpAddr, stop: &AtomicBool, paused: &AtomicBool) {
     let address = SocketAddr::new(ip, TCP_PORT);
-    let chunk = markers(CHUNK);
+    let chunk = marker_payload(TCP_CHUNK_SIZE);
     while !stop.load(Ordering::Relaxed) {
         let Ok(mut stream) = TcpStream::connect_timeout(&address, Duration::from_secs(1)) else {
-            thread::sleep(TICK);
+            thread::sleep(POLL_INTERVAL);
             continue;
         };
         if stream
@@ -217,7 +220,7 @@ fn pump(ip: IpAddr, stop: &AtomicBool, paused: &AtomicBool) {
             if !paused.load(Ordering::Relaxed) && stream.write_all(&chunk).is_err() {
                 break;
             }
-            thread::sleep(PACE);
+            thread::sleep(SEND_INTERVAL);
         }
     }
 }
