@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::{Result, ensure};
 use overlay_tests::{
-    kubernetes::{Kubernetes, Release},
+    kubernetes::{Kubernetes, KubernetesRelease},
     lab::command,
 };
 
@@ -15,7 +15,7 @@ use crate::plain_kubernetes::{PLAIN, checks::DNS, cluster_ips, security};
 
 /// Runs the specs that match, of which there must be so many.
 fn specs_pass(focus: &str, count: u32) -> Result<()> {
-    Kubernetes::run(Release::Oldest, 1, |cluster| {
+    Kubernetes::run(KubernetesRelease::Oldest, 1, |cluster| {
         cluster.run_pods_on_the_control_plane()?;
         for node in [1, 2] {
             cluster.host(node)?.shell(
@@ -71,5 +71,5 @@ fn all_specs_of_conformance_pass() -> Result<()> {
 #[test]
 #[ignore = "it runs four Nodes for two minutes"]
 fn an_old_managed_cluster_keeps_the_managers_token_from_its_workers() -> Result<()> {
-    security::managers_follow_the_nodes_of_a_managed_cluster(Release::Oldest)
+    security::managers_follow_the_nodes_of_a_managed_cluster(KubernetesRelease::Oldest)
 }

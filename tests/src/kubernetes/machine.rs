@@ -16,7 +16,7 @@ use rustix::{
     process::{chdir, pivot_root},
 };
 
-use super::{Release, given};
+use super::{KubernetesRelease, dir_from_env};
 use crate::{
     container_hosts::host::{self, Host, Process},
     lab::{Netns, command},
@@ -35,21 +35,26 @@ const SYSCTLS: [(&str, &str); 6] = [
 
 /// Everything on it ends when it is dropped.
 #[derive(Debug)]
-pub struct Machine {
+pub struct KubernetesHost {
     /// Reaped before the host ends all that is left.
     daemons: Vec<(String, Process)>,
     host: Host,
 }
 
-impl Machine {
+impl KubernetesHost {
     /// `directory` is an empty one of this machine, on which it mounts.
-    pub fn boot(netns: &Netns, name: &str, release: Release, directory: &Path) -> Result<Self> {
-        let packages = given("ROOT")?;
+    pub fn boot(
+        netns: &Netns,
+        name: &str,
+        release: KubernetesRelease,
+        directory: &Path,
+    ) -> Result<Self> {
+        let packages = dir_from_env("ROOT")?;
         let mut shared = vec![
-            (release.programs()?, "opt/kubernetes"),
-            (given("DIST")?, "opt/dist"),
+            (release.binaries_dir()?, "opt/kubernetes"),
+            (dir_from_env("DIST")?, "opt/dist"),
         ];
-        shared.extend(given("SUITE").map(|suite| (suite, "opt/suite")));
+        shared.extend(dir_from_env("SUITE").map(|suite| (suite, "opt/suite")));
         fs::create_dir_all(directory)?;
         let host = Host::new(netns.name(), name, netns)?;
         host.enter(|| mount(&packages, &shared, directory))?;
@@ -90,8 +95,8 @@ impl Machine {
 
     /// Runs it; what it prints. An error unless it succeeds.
     pub fn shell(&self, line: &str) -> Result<String> {
-        let said = command::capture(&mut self.command(line)?, Duration::from_secs(300))?;
-        Ok(said.trim().to_owned())
+        let stdout = command::capture(&mut self.command(line)?, Duration::from_secs(300))?;
+        Ok(stdout.trim().to_owned())
     }
 
     /// Starts a program that goes on; its name is the line's first word.
@@ -108,7 +113,7 @@ impl Machine {
         Ok(())
     }
 
-    pub fn runs(&self, name: &str) -> bool {
+    pub fn is_running(&self, name: &str) -> bool {
         self.daemons.iter().any(|(line, _)| line.starts_with(name))
     }
 
@@ -134,8 +139,9 @@ impl Machine {
 
 fn mount(packages: &Path, shared: &[(PathBuf, &str)], directory: &Path) -> Result<()> {
     host::mount_fs("tmpfs", directory, "mode=755")?;
-    let made = |path: PathBuf| fs::create_dir_all(&path).map(|()| path);
-    let [upper, work, root] = ["upper", "work", "root"].map(|name| made(directory.join(name)));
+    let create_dir = |path: PathBuf| fs::create_dir_all(&path).map(|()| path);
+    let [upper, work, root] =
+        ["upper", "work", "root"].map(|name| create_dir(directory.join(name)));
     let (upper, work, root) = (upper?, work?, root?);
     let [lower, upper, work] = [packages, &upper, &work].map(Path::display);
     host::mount_fs(
@@ -149,13 +155,13 @@ fn mount(packages: &Path, shared: &[(PathBuf, &str)], directory: &Path) -> Resul
     host::mount_fs("bpf", root.join("sys/fs/bpf"), "mode=700")?;
     // containerd's snapshots can't be on an overlay.
     for name in ["run", "tmp", "var/lib/containerd", "var/lib/kubelet"] {
-        host::mount_fs("tmpfs", made(root.join(name))?, "mode=755")?;
+        host::mount_fs("tmpfs", create_dir(root.join(name))?, "mode=755")?;
     }
     let modules = Some(PathBuf::from("/lib/modules")).filter(|it| it.exists());
     let modules = modules.map(|modules| (modules, "usr/lib/modules"));
-    made(root.join("usr/lib/modules"))?;
+    create_dir(root.join("usr/lib/modules"))?;
     for (from, at) in shared.iter().chain(&modules) {
-        mount_bind_recursive(from, made(root.join(at))?)?;
+        mount_bind_recursive(from, create_dir(root.join(at))?)?;
     }
     for (name, value) in SYSCTLS {
         let (file, at) = (

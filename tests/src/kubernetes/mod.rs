@@ -3,68 +3,68 @@
 //!
 //! `cargo xtask test kubernetes` brings the programs, and image and manifest of this release.
 
+mod components;
 mod machine;
-mod programs;
 
 use std::{collections::BTreeMap, fs, path::PathBuf, thread, time::Duration};
 
 use anyhow::{Context as _, Result, anyhow};
 use serde_json::Value;
 
-pub use self::machine::Machine;
+pub use self::machine::KubernetesHost;
 use crate::{
     cluster,
     lab::{Family, Lab, NodeSpec, Spec, eventually},
 };
 
 /// For anything to come about, also in a guest.
-pub const SETTLE: Duration = Duration::from_secs(280);
+pub const SETTLE_TIMEOUT: Duration = Duration::from_secs(280);
 /// An address outside the cluster, at which host 1 answers.
-pub const WORLD: &str = "198.51.100.1";
+pub const EXTERNAL_IP: &str = "198.51.100.1";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Release {
+pub enum KubernetesRelease {
     /// With IPv4 alone, as it was usual.
     Oldest,
     /// With both families.
     Newest,
 }
 
-impl Release {
-    fn programs(self) -> Result<PathBuf> {
-        given(match self {
+impl KubernetesRelease {
+    fn binaries_dir(self) -> Result<PathBuf> {
+        dir_from_env(match self {
             Self::Oldest => "OLDEST",
             Self::Newest => "NEWEST",
         })
     }
 
-    fn of_families(self, [four, six]: [impl std::fmt::Display; 2]) -> String {
+    fn join_families(self, [v4, v6]: [impl std::fmt::Display; 2]) -> String {
         match self {
-            Self::Oldest => four.to_string(),
-            Self::Newest => format!("{four},{six}"),
+            Self::Oldest => v4.to_string(),
+            Self::Newest => format!("{v4},{v6}"),
         }
     }
 }
 
 /// A directory that xtask has filled.
-fn given(what: &str) -> Result<PathBuf> {
-    let variable = format!("OVERLAY_KUBERNETES_{what}");
-    let given = std::env::var_os(&variable).map(PathBuf::from);
-    given.with_context(|| format!("{variable} is not set: `cargo xtask test kubernetes` does that"))
+fn dir_from_env(suffix: &str) -> Result<PathBuf> {
+    let variable = format!("OVERLAY_KUBERNETES_{suffix}");
+    let path = std::env::var_os(&variable).map(PathBuf::from);
+    path.with_context(|| format!("{variable} is not set: `cargo xtask test kubernetes` does that"))
 }
 
 #[derive(Debug)]
 pub struct Kubernetes {
     // They end before their network namespaces.
-    machines: BTreeMap<u32, Machine>,
+    machines: BTreeMap<u32, KubernetesHost>,
     pub lab: Lab,
-    release: Release,
+    release: KubernetesRelease,
 }
 
 impl Kubernetes {
     /// Runs a test on a cluster of so many Nodes, which has no pod network yet. Its error comes with the logs.
     pub fn run(
-        release: Release,
+        release: KubernetesRelease,
         nodes: u32,
         test: impl FnOnce(&mut Self) -> Result<()>,
     ) -> Result<()> {
@@ -74,8 +74,8 @@ impl Kubernetes {
             lab: Lab::new(spec)?,
             release,
         };
-        let done = cluster.start(nodes).and_then(|()| test(&mut cluster));
-        done.map_err(|error| {
+        let result = cluster.start(nodes).and_then(|()| test(&mut cluster));
+        result.map_err(|error| {
             let pods = cluster.kubectl("get pods,nodes -A -o wide --request-timeout=9s");
             let machines = cluster.machines.iter();
             let logs = machines.map(|(host, it)| format!("=== host {host}\n{}", it.logs()));
@@ -89,26 +89,29 @@ impl Kubernetes {
 
     fn start(&mut self, nodes: u32) -> Result<()> {
         let mut first = self.boot(1)?;
-        first.shell(&format!("ip address add {WORLD}/32 dev lo"))?;
+        first.shell(&format!("ip address add {EXTERNAL_IP}/32 dev lo"))?;
         let (this, release) = (&*self, self.release);
         let (started, others) = thread::scope(|scope| {
             let others = scope.spawn(|| {
-                let others = (2..=nodes + 1).map(|host| Ok((host, this.with_runtime(host)?)));
+                let others = (2..=nodes + 1).map(|host| Ok((host, this.boot_with_runtime(host)?)));
                 others.collect::<Result<Vec<_>>>()
             });
-            (programs::control_plane(&mut first, release), others.join())
+            (
+                components::start_control_plane(&mut first, release),
+                others.join(),
+            )
         });
         self.machines.insert(1, first);
         started?;
         for (host, machine) in others.map_err(|_| anyhow!("a host has not started"))?? {
-            self.register(host, machine)?;
+            self.register_node(host, machine)?;
         }
         Ok(())
     }
 
-    fn boot(&self, host: u32) -> Result<Machine> {
+    fn boot(&self, host: u32) -> Result<KubernetesHost> {
         let (netns, name) = (&self.lab.node(host)?.netns, cluster::node_name(host));
-        Machine::boot(
+        KubernetesHost::boot(
             netns,
             &name,
             self.release,
@@ -116,24 +119,24 @@ impl Kubernetes {
         )
     }
 
-    fn with_runtime(&self, host: u32) -> Result<Machine> {
+    fn boot_with_runtime(&self, host: u32) -> Result<KubernetesHost> {
         let mut machine = self.boot(host)?;
-        prepare(&mut machine)?;
+        prepare_node(&mut machine)?;
         Ok(machine)
     }
 
     /// Makes host 1 a Node, too: the API server then reaches pods.
     pub fn run_pods_on_the_control_plane(&mut self) -> Result<()> {
         let mut machine = self.machines.remove(&1).context("no host 1")?;
-        prepare(&mut machine)?;
-        self.register(1, machine)
+        prepare_node(&mut machine)?;
+        self.register_node(1, machine)
     }
 
-    fn register(&mut self, host: u32, mut machine: Machine) -> Result<()> {
+    fn register_node(&mut self, host: u32, mut machine: KubernetesHost) -> Result<()> {
         let first = self.host(1).unwrap_or(&machine);
-        let authority = fs::read_to_string(first.path("/etc/kubernetes/ca.crt"))?;
-        let [four, six] = [Family::V4, Family::V6].map(|it| self.lab.underlay.vtep(host, it));
-        programs::node(&mut machine, self.release, [four?, six?], &authority)?;
+        let ca_cert = fs::read_to_string(first.path("/etc/kubernetes/ca.crt"))?;
+        let [v4, v6] = [Family::V4, Family::V6].map(|it| self.lab.underlay.vtep(host, it));
+        components::start_node(&mut machine, self.release, [v4?, v6?], &ca_cert)?;
         self.machines.insert(host, machine);
         Ok(())
     }
@@ -145,9 +148,9 @@ impl Kubernetes {
     }
 
     /// The same, and returns what it had stored of the overlay.
-    pub fn switch_off(&mut self, host: u32) -> Result<Vec<u8>> {
+    pub fn power_off(&mut self, host: u32) -> Result<Vec<u8>> {
         let machine = self.host(host)?;
-        let agent = self.agent(host)?;
+        let agent = self.agent_pid(host)?;
         machine.shell(&format!(
             "kill -STOP {agent}; busybox tar -cf /tmp/disk -C / var/lib/overlay"
         ))?;
@@ -156,37 +159,34 @@ impl Kubernetes {
     }
 
     /// Gives a host a new life, with such a `disk` or without.
-    pub fn switch_on(&mut self, host: u32, disk: Option<&[u8]>) -> Result<()> {
-        let machine = self.with_runtime(host)?;
+    pub fn power_on(&mut self, host: u32, disk: Option<&[u8]>) -> Result<()> {
+        let machine = self.boot_with_runtime(host)?;
         if let Some(disk) = disk {
             fs::write(machine.path("/tmp/disk"), disk)?;
             machine.shell("busybox tar -xf /tmp/disk -C /")?;
         }
-        self.register(host, machine)
+        self.register_node(host, machine)
     }
 
     /// Kills the API server, does something, and starts it again.
-    pub fn without_api_server(
-        &mut self,
-        meanwhile: impl FnOnce(&Self) -> Result<()>,
-    ) -> Result<()> {
+    pub fn without_api_server(&mut self, action: impl FnOnce(&Self) -> Result<()>) -> Result<()> {
         let release = self.release;
         self.host_mut(1)?.kill("kube-apiserver")?;
-        let done = meanwhile(self);
-        programs::api_server(self.host_mut(1)?, release).and(done)
+        let result = action(self);
+        components::start_api_server(self.host_mut(1)?, release).and(result)
     }
 
-    pub const fn release(&self) -> Release {
+    pub const fn release(&self) -> KubernetesRelease {
         self.release
     }
 
-    pub fn host(&self, host: u32) -> Result<&Machine> {
+    pub fn host(&self, host: u32) -> Result<&KubernetesHost> {
         self.machines
             .get(&host)
             .with_context(|| format!("host {host} does not run"))
     }
 
-    pub fn host_mut(&mut self, host: u32) -> Result<&mut Machine> {
+    pub fn host_mut(&mut self, host: u32) -> Result<&mut KubernetesHost> {
         self.machines
             .get_mut(&host)
             .with_context(|| format!("host {host} does not run"))
@@ -197,34 +197,37 @@ impl Kubernetes {
         self.host(1)?.shell(&format!("kubectl {arguments}"))
     }
 
-    pub fn get(&self, what: &str) -> Result<Value> {
+    pub fn get(&self, resource: &str) -> Result<Value> {
         Ok(serde_json::from_str(
-            &self.kubectl(&format!("get {what} -o json"))?,
+            &self.kubectl(&format!("get {resource} -o json"))?,
         )?)
     }
 
     pub fn apply(&self, manifest: &str) -> Result<()> {
         self.host(1)?.write("/tmp/manifest.yaml", manifest)?;
         // Pods are refused until their namespace has its account.
-        eventually(SETTLE, || self.kubectl("apply -f /tmp/manifest.yaml")).map(drop)
+        eventually(SETTLE_TIMEOUT, || {
+            self.kubectl("apply -f /tmp/manifest.yaml")
+        })
+        .map(drop)
     }
 
     /// Applies the manifest of this release, with these texts replaced, and waits for its pods.
     pub fn install(&self, changes: &[(&str, &str)]) -> Result<()> {
-        let manifest = fs::read_to_string(given("DIST")?.join("overlay.yaml"))?;
+        let manifest = fs::read_to_string(dir_from_env("DIST")?.join("overlay.yaml"))?;
         let change = |text: String, &(old, new): &(&str, &str)| text.replace(old, new);
         self.apply(&changes.iter().fold(manifest, change))?;
-        self.rolled_out("-n overlay-system daemonset/overlay")
+        self.wait_for_rollout("-n overlay-system daemonset/overlay")
     }
 
     /// Waits until each Node has a ready pod of the newest template of a DaemonSet.
-    pub fn rolled_out(&self, set: &str) -> Result<()> {
+    pub fn wait_for_rollout(&self, set: &str) -> Result<()> {
         let nodes = self
             .machines
             .values()
-            .filter(|it| it.runs("kubelet"))
+            .filter(|it| it.is_running("kubelet"))
             .count();
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             // Asking again and again would take a guest's only processor.
             self.kubectl(&format!("rollout status {set} --timeout=280s"))?;
             let set = self.get(set)?;
@@ -242,7 +245,7 @@ impl Kubernetes {
     }
 
     /// The process of a Node's agent.
-    pub fn agent(&self, host: u32) -> Result<u32> {
+    pub fn agent_pid(&self, host: u32) -> Result<u32> {
         let pid = self.host(host)?.shell(
             "ctr='ctr -n k8s.io'
              $ctr containers ls -q 'labels.\"io.kubernetes.container.name\"==agent' >/tmp/agents
@@ -254,18 +257,19 @@ impl Kubernetes {
 
     /// What `overlay` of the image says on a Node, as JSON, whatever its exit status.
     pub fn overlay(&self, host: u32, arguments: &str) -> Result<Value> {
-        let inside = format!("busybox nsenter -t {} -m -r", self.agent(host)?);
+        let inside = format!("busybox nsenter -t {} -m -r", self.agent_pid(host)?);
         let line = format!("{inside} overlay {arguments} --format json || true");
-        let said = self.host(host)?.shell(&line)?;
-        serde_json::from_str(&said).with_context(|| format!("`overlay {arguments}` says {said:?}"))
+        let output = self.host(host)?.shell(&line)?;
+        serde_json::from_str(&output)
+            .with_context(|| format!("`overlay {arguments}` says {output:?}"))
     }
 }
 
 /// As kubeadm asks for. Without a default route not even a ClusterIP can be asked for.
-fn prepare(machine: &mut Machine) -> Result<()> {
+fn prepare_node(machine: &mut KubernetesHost) -> Result<()> {
     machine.shell(
         "ip route replace default via 192.0.2.1; ip -6 route replace default via 2001:db8::1 || true
          cd /proc/sys/net; echo 1 >ipv4/ip_forward; echo 1 >ipv6/conf/all/forwarding",
     )?;
-    programs::runtime(machine)
+    components::start_containerd(machine)
 }

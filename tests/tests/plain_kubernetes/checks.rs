@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
-    kubernetes::{Kubernetes, SETTLE, WORLD},
+    kubernetes::{EXTERNAL_IP, Kubernetes, SETTLE_TIMEOUT},
     lab::eventually,
 };
 
@@ -22,7 +22,7 @@ pub struct Pod {
 
 /// The one of a DaemonSet on a Node, when it is ready.
 pub fn pod(cluster: &Kubernetes, app: &str, node: u32) -> Result<Pod> {
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let all = cluster.get(&format!(
             "pods -l app={app} --field-selector spec.nodeName=node-{node}"
         ))?;
@@ -77,7 +77,7 @@ pub const BOTH: &str = "pod of node-2, pod of node-3";
 pub fn pods_have_their_network(cluster: &Kubernetes) -> Result<()> {
     cluster.apply(&[DNS, PODS, include_str!("services.yaml")].join("---\n"))?;
     cluster.kubectl("-n kube-system rollout status deployment/dns --timeout=200s")?;
-    cluster.rolled_out("daemonset/web")?;
+    cluster.wait_for_rollout("daemonset/web")?;
     let [near, far] = [2, 3].map(|node| pod(cluster, "web", node));
     let (near, far, client) = (near?, far?, pod(cluster, "client", 2)?);
     let ingress = r#"{"status":{"loadBalancer":{"ingress":[{"ip":"203.0.113.1"}]}}}"#;
@@ -110,7 +110,7 @@ pub fn pods_have_their_network(cluster: &Kubernetes) -> Result<()> {
         ("another host", format!("{GET} 192.0.2.3:8090"), "a host"),
         (
             "the way out",
-            format!("ping -c1 -W9 {WORLD} >/dev/null; echo ok"),
+            format!("ping -c1 -W9 {EXTERNAL_IP} >/dev/null; echo ok"),
             "ok",
         ),
         // Small answers arrive with a wrong MTU, too.

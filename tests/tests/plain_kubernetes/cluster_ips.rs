@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use overlay_tests::{
-    kubernetes::{Kubernetes, SETTLE},
+    kubernetes::{Kubernetes, SETTLE_TIMEOUT},
     lab::eventually,
 };
 
@@ -17,7 +17,7 @@ const OUTSIDE: &str = "10.112.9.9";
 fn is_dropped(cluster: &Kubernetes, run: impl Fn(&str) -> Result<String>) -> Result<()> {
     let query =
         |name, to| format!("busybox nslookup -timeout=1 -retry=1 for-{name}.test {to} || true");
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let capture = cluster.lab.capture()?;
         run(&[query("unassigned", UNASSIGNED), query("outside", OUTSIDE)].join(";"))?;
         let wire = capture.stop()?;

@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::{Result, ensure};
 use overlay_tests::{
-    kubernetes::{Kubernetes, Release, SETTLE},
+    kubernetes::{Kubernetes, KubernetesRelease, SETTLE_TIMEOUT},
     lab::eventually,
     process_memory::kib,
 };
@@ -23,7 +23,7 @@ use super::{PLAIN, bridge};
 #[ignore = "a measurement"]
 fn a_pod_starts_about_as_fast_as_with_the_stock_bridge() -> Result<()> {
     const PODS: usize = 200;
-    Kubernetes::run(Release::Newest, 2, |cluster| {
+    Kubernetes::run(KubernetesRelease::Newest, 2, |cluster| {
         cluster.install(&[PLAIN])?;
         cluster.kubectl("wait --for=condition=Ready nodes --all --timeout=200s")?;
         let node = cluster.host(3)?;
@@ -69,14 +69,14 @@ fn a_pod_starts_about_as_fast_as_with_the_stock_bridge() -> Result<()> {
 #[test]
 #[ignore = "a measurement"]
 fn an_agent_is_small_beside_1000_nodes_and_30000_pods() -> Result<()> {
-    Kubernetes::run(Release::Newest, 1, |cluster| {
+    Kubernetes::run(KubernetesRelease::Newest, 1, |cluster| {
         cluster.install(&[PLAIN])?;
         cluster.kubectl("wait --for=condition=Ready nodes --all --timeout=200s")?;
         // They would clear away what does not run.
         cluster.host_mut(1)?.kill("kube-controller-manager")?;
         cluster.host_mut(1)?.kill("kube-scheduler")?;
         let report = |when: &str| {
-            let agent = cluster.agent(2)?;
+            let agent = cluster.agent_pid(2)?;
             let [now, most] =
                 ["VmRSS", "VmHWM"].map(|line| kib(agent, line).map(|it| it * 1024 / 1_000_000));
             let (now, most) = (now?, most?);
@@ -102,7 +102,7 @@ fn an_agent_is_small_beside_1000_nodes_and_30000_pods() -> Result<()> {
                 .shell("curl -sSZ --parallel-max 16 --fail-early -K /tmp/requests")?;
         }
         let has_all = || {
-            eventually(SETTLE, || {
+            eventually(SETTLE_TIMEOUT, || {
                 let desired = cluster
                     .host(2)?
                     .shell("grep -cE '10.244.(1[0-9]|2[01])[0-9][.]' /run/overlay/desired.json")?;
@@ -112,10 +112,10 @@ fn an_agent_is_small_beside_1000_nodes_and_30000_pods() -> Result<()> {
         };
         has_all()?;
         report("as they came")?;
-        let first = cluster.agent(2)?;
+        let first = cluster.agent_pid(2)?;
         cluster.host(2)?.shell(&format!("kill {first}"))?;
-        eventually(SETTLE, || {
-            ensure!(cluster.agent(2)? != first);
+        eventually(SETTLE_TIMEOUT, || {
+            ensure!(cluster.agent_pid(2)? != first);
             Ok(())
         })?;
         thread::sleep(Duration::from_secs(30));

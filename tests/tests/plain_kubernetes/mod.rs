@@ -11,7 +11,7 @@ use std::{fs, thread, time::Duration};
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
     ensure_invariant,
-    kubernetes::{Kubernetes, Release, SETTLE},
+    kubernetes::{Kubernetes, KubernetesRelease, SETTLE_TIMEOUT},
     lab::{command::Running, eventually},
 };
 
@@ -35,8 +35,8 @@ fn signal(cluster: &Kubernetes, node: u32, signal: &str, agent: u32) -> Result<(
 
 #[test]
 fn one_command_makes_a_pod_network_that_goes_on_whoever_is_away() -> Result<()> {
-    Kubernetes::run(Release::Newest, 2, |cluster| {
-        eventually(SETTLE, || {
+    Kubernetes::run(KubernetesRelease::Newest, 2, |cluster| {
+        eventually(SETTLE_TIMEOUT, || {
             cluster.kubectl("label node node-3 node-role.kubernetes.io/control-plane=")
         })?;
         cluster.install(&[PLAIN])?;
@@ -57,7 +57,7 @@ fn one_command_makes_a_pod_network_that_goes_on_whoever_is_away() -> Result<()> 
             "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: deny}, spec: {podSelector: {}}}",
         )?;
         let named = "these NetworkPolicies are not enforced: default/deny";
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             let said = problems(cluster, 2)?;
             ensure!(said.contains(named), "{said}");
             Ok(())
@@ -67,7 +67,7 @@ fn one_command_makes_a_pod_network_that_goes_on_whoever_is_away() -> Result<()> 
 
 fn a_first_pod_starts_without_a_manager(cluster: &Kubernetes) -> Result<()> {
     cluster.kubectl("wait --for=condition=Ready nodes --all --timeout=200s")?;
-    let manager = cluster.agent(3)?;
+    let manager = cluster.agent_pid(3)?;
     ensure!(cluster.overlay(3, "status")?["node"]["role"] == "manager");
     signal(cluster, 3, "STOP", manager)?;
     cluster.apply(
@@ -118,14 +118,14 @@ fn an_update_loses_no_packet(cluster: &Kubernetes) -> Result<()> {
     );
     let exec = format!("kubectl exec {} -- sh -c '{line}'", client.name);
     let traffic = Running::spawn(&mut cluster.host(1)?.command(&exec)?)?;
-    let before = [cluster.agent(2)?, cluster.agent(3)?];
-    eventually(SETTLE, || client.shell(cluster, "test -s /answers"))?;
+    let before = [cluster.agent_pid(2)?, cluster.agent_pid(3)?];
+    eventually(SETTLE_TIMEOUT, || client.shell(cluster, "test -s /answers"))?;
     cluster.kubectl("-n overlay-system rollout restart daemonset/overlay")?;
-    cluster.rolled_out("-n overlay-system daemonset/overlay")?;
-    ensure!(before[0] != cluster.agent(2)? && before[1] != cluster.agent(3)?);
+    cluster.wait_for_rollout("-n overlay-system daemonset/overlay")?;
+    ensure!(before[0] != cluster.agent_pid(2)? && before[1] != cluster.agent_pid(3)?);
     thread::sleep(Duration::from_secs(2));
     client.shell(cluster, "touch /done")?;
-    let said = traffic.wait(SETTLE)?.stdout;
+    let said = traffic.wait(SETTLE_TIMEOUT)?.stdout;
     let echoes = said
         .lines()
         .filter_map(|line| line.split_once("seq=")?.1.split(' ').next());
@@ -146,7 +146,7 @@ fn an_update_loses_no_packet(cluster: &Kubernetes) -> Result<()> {
 
 /// Not even the agent that starts meanwhile forgets a service. kubelet starts a static pod while it is away.
 fn pods_go_on_without_the_api_server(cluster: &mut Kubernetes) -> Result<()> {
-    let agent = cluster.agent(2)?;
+    let agent = cluster.agent_pid(2)?;
     cluster.without_api_server(|cluster| {
         let node = cluster.host(2)?;
         signal(cluster, 2, "KILL", agent)?;
@@ -174,7 +174,9 @@ fn pods_go_on_without_the_api_server(cluster: &mut Kubernetes) -> Result<()> {
             "/etc/kubernetes/manifests/static.json",
             &static_pod.to_string(),
         )?;
-        let said = eventually(SETTLE, || Ok(fs::read_to_string(node.path("/tmp/said"))?))?;
+        let said = eventually(SETTLE_TIMEOUT, || {
+            Ok(fs::read_to_string(node.path("/tmp/said"))?)
+        })?;
         let (answers, own) = said.trim().rsplit_once('\n').context(said.clone())?;
         let own = own
             .split(' ')
@@ -196,7 +198,7 @@ fn pods_go_on_without_the_api_server(cluster: &mut Kubernetes) -> Result<()> {
 /// The former network is the stock bridge, with routes between the hosts.
 #[test]
 fn a_running_cluster_moves_over_node_by_node() -> Result<()> {
-    Kubernetes::run(Release::Newest, 2, |cluster| {
+    Kubernetes::run(KubernetesRelease::Newest, 2, |cluster| {
         for (node, other) in [(2, 3), (3, 2)] {
             let host = cluster.host(node)?;
             host.shell(&format!(
@@ -241,7 +243,7 @@ fn a_running_cluster_moves_over_node_by_node() -> Result<()> {
         all_meet(["10.244.", "10.244."])?;
         for (node, subnets) in [(2, ["10.42.", "10.244."]), (3, ["10.42.", "10.42."])] {
             cluster.kubectl(&format!("label node node-{node} overlay/moved=true"))?;
-            eventually(SETTLE, || {
+            eventually(SETTLE_TIMEOUT, || {
                 cluster
                     .host(node)?
                     .shell("test -e /etc/cni/net.d/00-ovl.conflist")

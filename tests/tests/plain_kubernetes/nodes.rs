@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
-    kubernetes::{Kubernetes, Release, SETTLE},
+    kubernetes::{Kubernetes, KubernetesRelease, SETTLE_TIMEOUT},
     lab::eventually,
 };
 
@@ -14,7 +14,7 @@ use super::{
 
 /// Waits until a Node's agent lists these members, by number, with `m` for a manager and `?` for one that is not ready.
 pub fn members(cluster: &Kubernetes, asked: u32, wanted: &str) -> Result<()> {
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let all = cluster.overlay(asked, "node ls")?;
         let each = all.as_array().context("no list")?.iter().map(|it| {
             let number = it["name"].as_str().unwrap_or_default().replace("node-", "");
@@ -39,14 +39,14 @@ pub fn voters(cluster: &Kubernetes, asked: u32, wanted: u32) -> Result<()> {
 
 pub fn to_control_plane(cluster: &Kubernetes, node: u32) -> Result<()> {
     let label = format!("label node node-{node} node-role.kubernetes.io/control-plane=");
-    eventually(SETTLE, || cluster.kubectl(&label)).map(drop)
+    eventually(SETTLE_TIMEOUT, || cluster.kubectl(&label)).map(drop)
 }
 
 /// A pod of one Node and the host reach one of another; its address.
 fn pods_meet(cluster: &Kubernetes, from: u32, to: u32) -> Result<String> {
     cluster.apply(PODS)?;
     let wanted = format!("pod of node-{to}");
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let (client, web) = (
             pod(cluster, "client", from)?,
             pod(cluster, "web", to)?.web(),
@@ -59,12 +59,12 @@ fn pods_meet(cluster: &Kubernetes, from: u32, to: u32) -> Result<String> {
 
 #[test]
 fn the_cluster_outlives_its_control_plane_and_follows_the_nodes() -> Result<()> {
-    Kubernetes::run(Release::Newest, 3, |cluster| {
+    Kubernetes::run(KubernetesRelease::Newest, 3, |cluster| {
         to_control_plane(cluster, 2)?;
         // As a cloud has it until there is a network, and kubeadm's choice of subnets.
         let unavailable =
             r#"{"status":{"conditions":[{"type":"NetworkUnavailable","status":"True"}]}}"#;
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             cluster.kubectl(&format!(
                 "patch node node-4 --subresource=status -p '{unavailable}'"
             ))
@@ -95,23 +95,23 @@ fn the_cluster_outlives_its_control_plane_and_follows_the_nodes() -> Result<()> 
         members(cluster, 3, "3m 4")?;
 
         // The autoscaler brings a new one with the same address.
-        cluster.switch_on(2, None)?;
+        cluster.power_on(2, None)?;
         members(cluster, 3, "2 3m 4")?;
         // One is away, and comes back without its disk.
         cluster.destroy(4)?;
         members(cluster, 3, "2 3m 4?")?;
-        cluster.switch_on(4, None)?;
+        cluster.power_on(4, None)?;
         members(cluster, 3, "2 3m 4")?;
 
         security::the_root_is_replaced(cluster, 3, &known_to_manager)?;
 
         // One is deleted while it is off, and comes back with its disk.
         let known_to_worker = security::join_token(cluster, 3, "worker")?;
-        let disk = cluster.switch_off(2)?;
+        let disk = cluster.power_off(2)?;
         cluster.kubectl("delete node node-2")?;
         members(cluster, 3, "3m 4")?;
         ensure!(security::join_token(cluster, 3, "worker")? != known_to_worker);
-        cluster.switch_on(2, Some(&disk))?;
+        cluster.power_on(2, Some(&disk))?;
         members(cluster, 3, "2 3m 4")?;
 
         ensure!(pods_meet(cluster, 2, 4)?.starts_with("10.77."));
@@ -123,7 +123,7 @@ fn the_cluster_outlives_its_control_plane_and_follows_the_nodes() -> Result<()> 
 #[test]
 #[ignore = "it waits for a minute"]
 fn a_node_that_is_deleted_and_runs_on_is_evicted_and_joins_when_it_is_back() -> Result<()> {
-    Kubernetes::run(Release::Newest, 2, |cluster| {
+    Kubernetes::run(KubernetesRelease::Newest, 2, |cluster| {
         to_control_plane(cluster, 2)?;
         cluster.install(&[PLAIN])?;
         members(cluster, 2, "2m 3")?;
@@ -143,12 +143,12 @@ fn a_node_that_is_deleted_and_runs_on_is_evicted_and_joins_when_it_is_back() -> 
 #[ignore = "it waits for the Lease"]
 fn one_that_was_away_finds_the_new_managers_and_after_the_last_node_all_begins_anew() -> Result<()>
 {
-    Kubernetes::run(Release::Newest, 3, |cluster| {
+    Kubernetes::run(KubernetesRelease::Newest, 3, |cluster| {
         to_control_plane(cluster, 2)?;
         cluster.install(&[PLAIN])?;
         members(cluster, 2, "2m 3 4")?;
         let before = cluster.overlay(4, "status")?;
-        let disk = cluster.switch_off(4)?;
+        let disk = cluster.power_off(4)?;
         members(cluster, 2, "2m 3 4?")?;
         to_control_plane(cluster, 3)?;
         cluster.kubectl("cordon node-2")?;
@@ -157,14 +157,14 @@ fn one_that_was_away_finds_the_new_managers_and_after_the_last_node_all_begins_a
         cluster.destroy(2)?;
         cluster.kubectl("delete node node-2")?;
         members(cluster, 3, "3m 4?")?;
-        cluster.switch_on(4, Some(&disk))?;
+        cluster.power_on(4, Some(&disk))?;
         members(cluster, 4, "3m 4")?;
         pods_meet(cluster, 4, 3)?;
         ensure!(cluster.overlay(4, "status")?["node"] == before["node"]);
 
         cluster.destroy(3).and(cluster.destroy(4))?;
         cluster.kubectl("delete nodes --all")?;
-        cluster.switch_on(2, None)?;
+        cluster.power_on(2, None)?;
         members(cluster, 2, "2m")?;
         ensure!(cluster.overlay(2, "status")?["cluster"] != before["cluster"]);
         Ok(())
@@ -174,13 +174,13 @@ fn one_that_was_away_finds_the_new_managers_and_after_the_last_node_all_begins_a
 #[test]
 #[ignore = "it waits for the Lease"]
 fn with_its_only_manager_lost_a_cluster_says_so_and_begins_anew_when_told() -> Result<()> {
-    Kubernetes::run(Release::Newest, 2, |cluster| {
+    Kubernetes::run(KubernetesRelease::Newest, 2, |cluster| {
         to_control_plane(cluster, 2)?;
         cluster.install(&[PLAIN])?;
         members(cluster, 2, "2m 3")?;
         cluster.destroy(2)?;
-        cluster.switch_on(2, None)?;
-        eventually(SETTLE, || {
+        cluster.power_on(2, None)?;
+        eventually(SETTLE_TIMEOUT, || {
             let said = [problems(cluster, 2)?, problems(cluster, 3)?];
             ensure!(
                 said.iter()

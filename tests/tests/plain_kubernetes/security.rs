@@ -23,7 +23,7 @@ use overlay_core::{
 };
 use overlay_tests::{
     ensure_invariant,
-    kubernetes::{Kubernetes, Release, SETTLE},
+    kubernetes::{Kubernetes, KubernetesRelease, SETTLE_TIMEOUT},
     lab::eventually,
 };
 use rustls::time_provider::DefaultTimeProvider;
@@ -56,7 +56,7 @@ pub fn a_worker_cannot_change_the_cluster(
     worker: u32,
     manager: u32,
 ) -> Result<()> {
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let node = cluster.get(&format!("node node-{worker}"))?;
         ensure!(node["metadata"]["labels"][ROLE] == "worker");
         let tokens = tokens_on(cluster, worker)?.len();
@@ -99,7 +99,7 @@ pub fn a_worker_cannot_change_the_cluster(
         patch(&manager.to_string(), r#"{"spec":{"unschedulable":true}}"#),
         patch(&manager.to_string(), r#"{"status":{"conditions":[]}}"#),
     ];
-    if cluster.release() == Release::Newest {
+    if cluster.release() == KubernetesRelease::Newest {
         let through_status = attempts
             .iter()
             .map(|it| format!("{it} --subresource=status"));
@@ -121,7 +121,7 @@ pub fn a_worker_cannot_change_the_cluster(
 }
 
 pub fn join_token(cluster: &Kubernetes, manager: u32, role: &str) -> Result<String> {
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let shown = cluster.overlay(manager, &format!("token show {role}"))?;
         Ok(shown["token"].as_str().context("no token")?.to_owned())
     })
@@ -130,7 +130,7 @@ pub fn join_token(cluster: &Kubernetes, manager: u32, role: &str) -> Result<Stri
 /// Waits until the cluster has another CA root than the one that `token` names.
 pub fn the_root_is_replaced(cluster: &Kubernetes, manager: u32, token: &str) -> Result<()> {
     let old = token.parse::<JoinToken>()?.root;
-    eventually(SETTLE, || {
+    eventually(SETTLE_TIMEOUT, || {
         let current = join_token(cluster, manager, "worker")?;
         ensure!(
             current.parse::<JoinToken>()?.root != old,
@@ -195,7 +195,7 @@ pub fn a_token_alone_does_not_admit_a_host(
 }
 
 /// A managed cluster has no control-plane Nodes.
-pub fn managers_follow_the_nodes_of_a_managed_cluster(release: Release) -> Result<()> {
+pub fn managers_follow_the_nodes_of_a_managed_cluster(release: KubernetesRelease) -> Result<()> {
     Kubernetes::run(release, 4, |cluster| {
         cluster.install(&[PLAIN])?;
         let with_role = |role: &str| {
@@ -207,7 +207,7 @@ pub fn managers_follow_the_nodes_of_a_managed_cluster(release: Release) -> Resul
             let numbers = names.map(|it| it.replace("node-", "").parse::<u32>());
             anyhow::Ok(numbers.collect::<Result<Vec<_>, _>>()?)
         };
-        let (managers, worker) = eventually(SETTLE, || {
+        let (managers, worker) = eventually(SETTLE_TIMEOUT, || {
             let (managers, workers) = (with_role("manager")?, with_role("worker")?);
             ensure!(
                 (managers.len(), workers.len()) == (3, 1),
@@ -226,13 +226,13 @@ pub fn managers_follow_the_nodes_of_a_managed_cluster(release: Release) -> Resul
 
         // An autoscaler cordons a manager, which is demoted, and then deletes it.
         let (leaving, staying) = (managers[0], managers[1]);
-        let held = eventually(SETTLE, || {
+        let held = eventually(SETTLE_TIMEOUT, || {
             let file = "cat /run/overlay/kubernetes/manager-token";
             cluster.host(leaving)?.shell(file)
         })?;
         let token = join_token(cluster, staying, "worker")?;
         cluster.kubectl(&format!("cordon node-{leaving}"))?;
-        eventually(SETTLE, || {
+        eventually(SETTLE_TIMEOUT, || {
             ensure!(with_role("worker")? == [leaving]);
             let read = format!("--token={held} get nodes 2>&1 || true");
             ensure!(cluster.kubectl(&read)?.contains("Unauthorized"));
@@ -248,13 +248,13 @@ pub fn managers_follow_the_nodes_of_a_managed_cluster(release: Release) -> Resul
 #[test]
 #[ignore = "it runs four Nodes for two minutes"]
 fn a_managed_cluster_keeps_the_managers_token_from_its_workers() -> Result<()> {
-    managers_follow_the_nodes_of_a_managed_cluster(Release::Newest)
+    managers_follow_the_nodes_of_a_managed_cluster(KubernetesRelease::Newest)
 }
 
 #[test]
 #[ignore = "it waits for the grace period"]
 fn deleting_a_hundred_nodes_evicts_them_with_few_key_rotations() -> Result<()> {
-    Kubernetes::run(Release::Newest, 1, |cluster| {
+    Kubernetes::run(KubernetesRelease::Newest, 1, |cluster| {
         to_control_plane(cluster, 2)?;
         let external = (
             "# external_members = []",
@@ -279,7 +279,9 @@ fn deleting_a_hundred_nodes_evicts_them_with_few_key_rotations() -> Result<()> {
         let token = join_token(cluster, 2, "worker")?;
         for number in 1..=100 {
             let name = format!("spot-{number}");
-            eventually(SETTLE, || join(cluster, 1, 2, &token, (&name, number)))?;
+            eventually(SETTLE_TIMEOUT, || {
+                join(cluster, 1, 2, &token, (&name, number))
+            })?;
         }
         join(cluster, 1, 2, &token, ("outside", 101))?;
         let epoch = || {
@@ -287,10 +289,10 @@ fn deleting_a_hundred_nodes_evicts_them_with_few_key_rotations() -> Result<()> {
             ensure!(status["epoch"]["phase"] == "stable");
             status["epoch"]["number"].as_u64().context("no epoch")
         };
-        let before = eventually(SETTLE, epoch)?;
+        let before = eventually(SETTLE_TIMEOUT, epoch)?;
         cluster.kubectl("delete nodes -l pool=spot --wait=false")?;
         members(cluster, 2, "2m outside?")?;
-        let rotations = eventually(SETTLE, || {
+        let rotations = eventually(SETTLE_TIMEOUT, || {
             let rotations = epoch()? - before;
             ensure!(rotations > 0, "the keys were not rotated");
             Ok(rotations)

@@ -4,10 +4,10 @@ use std::{fs, net::IpAddr, path::Path};
 
 use anyhow::Result;
 
-use super::{Release, SETTLE, machine::Machine};
+use super::{KubernetesRelease, SETTLE_TIMEOUT, machine::KubernetesHost};
 use crate::lab::eventually;
 
-const CERTIFICATES: &str = "mkdir -p /etc/kubernetes; cd /etc/kubernetes
+const CERTIFICATES_SCRIPT: &str = "mkdir -p /etc/kubernetes; cd /etc/kubernetes
 new='openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2 -config /dev/null'
 $new -subj /CN=ca -keyout ca.key -out ca.crt -addext basicConstraints=CA:TRUE
 $new -subj /CN=api -keyout api.key -out api.crt -CA ca.crt -CAkey ca.key \
@@ -15,7 +15,7 @@ $new -subj /CN=api -keyout api.key -out api.crt -CA ca.crt -CAkey ca.key \
 openssl pkey -in api.key -pubout -out api.pub
 echo admin,admin,admin,system:masters >tokens";
 
-const ADMIN: &str = "
+const ADMIN_KUBECONFIG: &str = "
 apiVersion: v1
 kind: Config
 clusters: [{name: test, cluster: {server: 'https://192.0.2.1:6443', certificate-authority: /etc/kubernetes/ca.crt}}]
@@ -24,7 +24,7 @@ contexts: [{name: test, context: {cluster: test, user: admin}}]
 current-context: test";
 
 /// Root may lack `CAP_SYS_RESOURCE`, and a guest's kernel lacks most control groups.
-const CONTAINERD: &str = r#"
+const CONTAINERD_CONFIG: &str = r#"
 version = 2
 [plugins."io.containerd.grpc.v1.cri"]
 sandbox_image = "box:latest"
@@ -43,12 +43,12 @@ exec /usr/sbin/runc.real "$@"
 "#;
 
 /// Nor does it tell a clock speed, or have settings of keys.
-const AS_KUBELET_EXPECTS: &str = "
+const UML_KUBELET_WORKAROUNDS: &str = "
 printf 'processor : 0\ncpu MHz : 1000.0\n' >/etc/cpuinfo; mount --bind /etc/cpuinfo /proc/cpuinfo
 cp -r /proc/sys/kernel /etc/sysctls || true; mount --bind /etc/sysctls /proc/sys/kernel
 mkdir /etc/sysctls/keys; cd /etc/sysctls/keys; echo 1000000 >root_maxkeys; echo 25000000 >root_maxbytes";
 
-const KUBELET: &str = "
+const KUBELET_CONFIG: &str = "
 apiVersion: kubelet.config.k8s.io/v1beta1
 kind: KubeletConfiguration
 authentication: {anonymous: {enabled: true}, webhook: {enabled: false}}
@@ -62,34 +62,34 @@ evictionHard: {memory.available: 10Mi}
 imageGCHighThresholdPercent: 100
 staticPodPath: /etc/kubernetes/manifests";
 
-const PROXY: &str = "
+const KUBE_PROXY_CONFIG: &str = "
 apiVersion: kubeproxy.config.k8s.io/v1alpha1
 kind: KubeProxyConfiguration
 clientConnection: {kubeconfig: /etc/kubernetes/admin}
 conntrack: {maxPerCore: 0, min: 0, tcpEstablishedTimeout: 0s, tcpCloseWaitTimeout: 0s}";
 
-fn is_user_mode() -> bool {
+fn is_user_mode_linux() -> bool {
     !Path::new("/proc/self/ns/ipc").exists()
 }
 
-pub fn control_plane(machine: &mut Machine, release: Release) -> Result<()> {
-    machine.shell(CERTIFICATES)?;
-    machine.write("/etc/kubernetes/admin", ADMIN)?;
+pub fn start_control_plane(machine: &mut KubernetesHost, release: KubernetesRelease) -> Result<()> {
+    machine.shell(CERTIFICATES_SCRIPT)?;
+    machine.write("/etc/kubernetes/admin", ADMIN_KUBECONFIG)?;
     machine.start("etcd --data-dir /run/etcd --log-level warn --logger zap")?;
-    api_server(machine, release)?;
-    let usual = "--kubeconfig=$KUBECONFIG --leader-elect=false --secure-port=0 --kube-api-qps=200 --kube-api-burst=200";
+    start_api_server(machine, release)?;
+    let common_flags = "--kubeconfig=$KUBECONFIG --leader-elect=false --secure-port=0 --kube-api-qps=200 --kube-api-burst=200";
     let controllers = "daemonset,deployment,endpoint,endpointslice,endpointslicemirroring,garbagecollector,job,namespace,\
         nodelifecycle,podgc,replicaset,replicationcontroller,root-ca-cert-publisher,serviceaccount,serviceaccount-token";
     machine.start(&format!(
-        "kube-controller-manager {usual} --controllers={controllers} --root-ca-file=/etc/kubernetes/ca.crt \
+        "kube-controller-manager {common_flags} --controllers={controllers} --root-ca-file=/etc/kubernetes/ca.crt \
          --service-account-private-key-file=/etc/kubernetes/api.key"
     ))?;
-    machine.start(&format!("kube-scheduler {usual}"))
+    machine.start(&format!("kube-scheduler {common_flags}"))
 }
 
 /// Returns when it is ready.
-pub fn api_server(machine: &mut Machine, release: Release) -> Result<()> {
-    let subnets = release.of_families(["10.96.0.0/16", "fd00:96::/112"]);
+pub fn start_api_server(machine: &mut KubernetesHost, release: KubernetesRelease) -> Result<()> {
+    let subnets = release.join_families(["10.96.0.0/16", "fd00:96::/112"]);
     let at = "/etc/kubernetes";
     machine.start(&format!(
         "kube-apiserver --etcd-servers=http://127.0.0.1:2379 --advertise-address=192.0.2.1 --allow-privileged \
@@ -103,9 +103,9 @@ pub fn api_server(machine: &mut Machine, release: Release) -> Result<()> {
     machine.shell(ready).map(drop)
 }
 
-pub fn runtime(machine: &mut Machine) -> Result<()> {
-    machine.write("/etc/containerd/config.toml", CONTAINERD)?;
-    if is_user_mode() {
+pub fn start_containerd(machine: &mut KubernetesHost) -> Result<()> {
+    machine.write("/etc/containerd/config.toml", CONTAINERD_CONFIG)?;
+    if is_user_mode_linux() {
         machine.shell("mv /usr/sbin/runc /usr/sbin/runc.real")?;
         machine.write("/usr/sbin/runc", RUNC_WITHOUT_IPC)?;
     }
@@ -113,45 +113,45 @@ pub fn runtime(machine: &mut Machine) -> Result<()> {
         "chmod +x /usr/sbin/runc; mkdir -p /opt/cni/bin; cp /usr/lib/cni/loopback /opt/cni/bin",
     )?;
     machine.start("containerd")?;
-    eventually(SETTLE, || machine.shell("ctr version"))?;
+    eventually(SETTLE_TIMEOUT, || machine.shell("ctr version"))?;
     let import =
         "for image in /box.tar /opt/dist/*.tar; do ctr -n k8s.io images import $image; done";
     machine.shell(import).map(drop)
 }
 
 /// `authority` is the control plane's certificate.
-pub fn node(
-    machine: &mut Machine,
-    release: Release,
+pub fn start_node(
+    machine: &mut KubernetesHost,
+    release: KubernetesRelease,
     addresses: [IpAddr; 2],
-    authority: &str,
+    ca_cert: &str,
 ) -> Result<()> {
     // The kernels of guests have few matches of iptables.
-    let mode = if is_user_mode() {
+    let mode = if is_user_mode_linux() {
         "nftables"
     } else {
         "iptables"
     };
-    let pods = release.of_families(["10.244.0.0/16", "fd00:10:244::/64"]);
-    machine.write("/etc/kubernetes/ca.crt", authority)?;
-    machine.write("/etc/kubernetes/admin", ADMIN)?;
-    machine.write("/etc/kubernetes/kubelet", KUBELET)?;
+    let pods = release.join_families(["10.244.0.0/16", "fd00:10:244::/64"]);
+    machine.write("/etc/kubernetes/ca.crt", ca_cert)?;
+    machine.write("/etc/kubernetes/admin", ADMIN_KUBECONFIG)?;
+    machine.write("/etc/kubernetes/kubelet", KUBELET_CONFIG)?;
     fs::create_dir_all(machine.path("/etc/kubernetes/manifests"))?;
     machine.write(
         "/etc/kubernetes/proxy",
-        &format!("{PROXY}\nmode: {mode}\nclusterCIDR: {pods}"),
+        &format!("{KUBE_PROXY_CONFIG}\nmode: {mode}\nclusterCIDR: {pods}"),
     )?;
-    if is_user_mode() {
-        machine.shell(AS_KUBELET_EXPECTS)?;
+    if is_user_mode_linux() {
+        machine.shell(UML_KUBELET_WORKAROUNDS)?;
     }
     let remote = match release {
-        Release::Oldest => "--container-runtime=remote",
-        Release::Newest => "",
+        KubernetesRelease::Oldest => "--container-runtime=remote",
+        KubernetesRelease::Newest => "",
     };
     machine.start(&format!(
         "kubelet --kubeconfig=$KUBECONFIG --config=/etc/kubernetes/kubelet {remote} --node-ip={} \
          --container-runtime-endpoint=unix:///run/containerd/containerd.sock",
-        release.of_families(addresses)
+        release.join_families(addresses)
     ))?;
     machine.start("kube-proxy --config=/etc/kubernetes/proxy")
 }
