@@ -11,7 +11,7 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 
-use crate::lab::{Netns, command::Running, eventually};
+use crate::lab::{Netns, command::BackgroundProcess, eventually};
 
 /// Of the driver. The namespace has nothing else there.
 const DRIVER_PORT: u16 = 9515;
@@ -26,14 +26,14 @@ pub const ESCAPE: &str = "\u{e00c}";
 pub struct Browser<'a> {
     netns: &'a Netns,
     session: String,
-    _driver: Running,
+    _driver: BackgroundProcess,
 }
 
 impl<'a> Browser<'a> {
     /// With a new profile below `directory`.
     pub fn start(netns: &'a Netns, directory: &Path) -> Result<Self> {
         let mut driver = netns.command("chromedriver");
-        let driver = Running::spawn(driver.arg(format!("--port={DRIVER_PORT}")))?;
+        let driver = BackgroundProcess::spawn(driver.arg(format!("--port={DRIVER_PORT}")))?;
         let mut browser = Self {
             netns,
             session: String::new(),

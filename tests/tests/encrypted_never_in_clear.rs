@@ -13,7 +13,7 @@ use overlay_tests::{
     hostile::{AttackFixture, BarrierDrops, MARKER, VNI, check_no_cleartext, faults, maps},
     lab::{
         Family, Node,
-        command::Running,
+        command::BackgroundProcess,
         wire::{Capture, Direction, Wire},
     },
 };
@@ -213,7 +213,7 @@ fn an_apply_killed_at_any_moment_opens_nothing_and_the_next_one_repairs() -> Res
             }
             siege.rekey()?;
             let mut apply = first(siege)?.apply_command(&siege.lab.keyring)?;
-            let running = Running::spawn(&mut apply)?;
+            let running = BackgroundProcess::spawn(&mut apply)?;
             thread::sleep(after);
             let said = running.kill();
             eprintln!("  {} lines done", said.stdout.lines().count());

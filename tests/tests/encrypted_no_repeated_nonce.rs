@@ -92,7 +92,9 @@ impl Sent {
 /// Captures what node 1 sends on its own device: behind segmentation, before any queue that drops.
 fn watch<T>(lab: &Lab, work: impl FnOnce(&Lab) -> Result<T>) -> Result<(Sent, T)> {
     let node = lab.node(1)?;
-    let own = lab.underlay.vtep(1, Family::of(node.desired.vteps[0]))?;
+    let own = lab
+        .underlay
+        .vtep(1, Family::from_ip(node.desired.vteps[0]))?;
     let capture = Capture::start(&node.netns, &[WIRE.to_owned()], Direction::Both)?;
     let result = work(lab)?;
     thread::sleep(Duration::from_millis(500));
@@ -229,7 +231,7 @@ fn sent_or_refused(socket: &UdpSocket, bytes: &[u8]) -> Result<()> {
 /// Single packets of many lengths and flows.
 fn small(from: &Netns, to: IpAddr) -> Result<()> {
     from.enter(|| {
-        let any = Family::of(to).unspecified();
+        let any = Family::from_ip(to).unspecified();
         for flow in 0..16_usize {
             let socket = UdpSocket::bind((any, 0))?;
             socket.connect((to, PORT))?;
@@ -475,7 +477,7 @@ fn no_nonce_repeats_across_applies_and_a_change_of_slot() -> Result<()> {
     let mut iperf = Command::new("nsenter");
     iperf.arg(format!("--net={}", b.display()));
     iperf.args(["iperf3", "-s", "-1", "-B", &to.to_string()]);
-    let server = command::Running::spawn(&mut iperf)?;
+    let server = command::BackgroundProcess::spawn(&mut iperf)?;
     let client = eventually(PATIENCE, || {
         thread::sleep(Duration::from_millis(500));
         let mut iperf = Command::new("nsenter");
@@ -494,7 +496,7 @@ fn no_nonce_repeats_across_applies_and_a_change_of_slot() -> Result<()> {
             "-t",
             "120",
         ]);
-        let mut client = command::Running::spawn(&mut iperf)?;
+        let mut client = command::BackgroundProcess::spawn(&mut iperf)?;
         thread::sleep(Duration::from_millis(700));
         ensure!(client.is_running()?, "{:?}", client.kill());
         Ok(client)

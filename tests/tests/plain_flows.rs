@@ -23,7 +23,7 @@ use overlay_tests::{
     cluster::{COMMAND_TIMEOUT, Cluster, SETTLE_TIMEOUT, node_name, spec_with_containers},
     lab::{
         NodeSpec, Spec, WIRE,
-        command::{self, Running},
+        command::{self, BackgroundProcess},
         eventually,
         traffic::{Asker, Backend, Session, Talk, UdpSink},
     },
@@ -38,8 +38,8 @@ const BEGINNING: Duration = Duration::from_secs(20);
 const MEGABYTE: u32 = 1_000_000;
 
 /// `overlay flows`, which keeps the hosts counting until it is dropped.
-fn watch(cluster: &Cluster, node: u32) -> Result<Running> {
-    let watching = Running::spawn(&mut cluster.command(node, &["flows", "--follow"])?)?;
+fn watch(cluster: &Cluster, node: u32) -> Result<BackgroundProcess> {
+    let watching = BackgroundProcess::spawn(&mut cluster.command(node, &["flows", "--follow"])?)?;
     flows(cluster, node, &[])?;
     Ok(watching)
 }
@@ -76,7 +76,7 @@ fn entries(cluster: &Cluster, node: u32, map: &str) -> Result<Vec<Value>> {
     )?)?)
 }
 
-fn interrupt(running: Running) -> Result<command::Output> {
+fn interrupt(running: BackgroundProcess) -> Result<command::Output> {
     let process = Pid::from_raw(running.pid().try_into()?).context("no process")?;
     kill_process(process, Signal::INT)?;
     running.wait(COMMAND_TIMEOUT)

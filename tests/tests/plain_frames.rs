@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_tests::lab::{Family, Lab, NetworkSpec, NodeSpec, Spec, checks, eventually, mac_text};
+use overlay_tests::lab::{
+    Family, Lab, NetworkSpec, NodeSpec, Spec, checks, eventually, format_mac,
+};
 
 const VNI: u32 = 4097;
 #[test]
@@ -99,7 +101,7 @@ fn arp_and_neighbour_discovery_are_answered_without_the_wire() -> Result<()> {
     lab.ping("a", "b", "green")?.lossless()?;
     let (a, to) = (lab.container("a")?, lab.ip_of("b", "green", Family::V6)?);
     overlay_tests::lab::traffic::Ping::new(&a.netns, to).lossless()?;
-    let mac = mac_text(lab.container("b")?.attachment("green")?.mac);
+    let mac = format_mac(lab.container("b")?.attachment("green")?.mac);
     for ip in &lab.container("b")?.attachment("green")?.addresses {
         let neighbour = a.netns.ip(&format!("neigh show {ip}"))?;
         ensure!(neighbour.contains(&mac), "{ip}: {neighbour}");

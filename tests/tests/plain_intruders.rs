@@ -200,7 +200,7 @@ fn say(address: SocketAddr, bytes: &[u8]) -> Result<bool> {
 /// Datagrams of every length, some with a header that names a member.
 fn flood(from: &Netns, to: IpAddr, members: &[NodeId], count: usize) -> Result<usize> {
     from.enter(|| {
-        let socket = UdpSocket::bind((Family::of(to).unspecified(), 0))?;
+        let socket = UdpSocket::bind((Family::from_ip(to).unspecified(), 0))?;
         let mut noise = Noise(11);
         let mut sent = 0;
         for number in 0..count {

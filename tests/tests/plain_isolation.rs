@@ -8,7 +8,7 @@ use overlay_tests::{
     cluster::{COMMAND_TIMEOUT, Cluster, SETTLE_TIMEOUT, spec_with_containers},
     ensure_invariant,
     hostile::DropCounts,
-    lab::{NodeSpec, Spec, command, eventually, mac_text, traffic::UdpSink},
+    lab::{NodeSpec, Spec, command, eventually, format_mac, traffic::UdpSink},
 };
 
 #[test]
@@ -23,7 +23,7 @@ fn a_container_cannot_reach_another_network_even_with_its_addresses() -> Result<
     let (lab, a) = (&cluster.lab, cluster.lab.netns("a")?);
     for (target, neighbour) in [("near", "far"), ("far", "near")] {
         let address = lab.ip(target, "red")?;
-        let mac = mac_text(lab.container(target)?.attachment("red")?.mac);
+        let mac = format_mac(lab.container(target)?.attachment("red")?.mac);
         a.ip(&format!("route add {address} dev eth0"))?;
         a.ip(&format!("neigh add {address} lladdr {mac} dev eth0"))?;
         let sink = UdpSink::start(lab.netns(target)?, 9, "eth0", &[])?;

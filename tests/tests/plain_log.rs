@@ -12,7 +12,7 @@ use overlay_agent::kernel::bpf::Loader;
 use overlay_ebpf::abi::{Direction, DropReason, program};
 use overlay_tests::lab::{
     Lab, NetworkSpec, Node, NodeSpec, Spec, Watcher,
-    command::{QUICK, run},
+    command::{DEFAULT_TIMEOUT, run},
 };
 
 const VNI: u32 = 4097;
@@ -33,7 +33,7 @@ fn ask_for_nobody(lab: &Lab) -> Result<()> {
         ip => bail!("{ip} is not IPv4"),
     };
     let mut ping = lab.netns("a")?.command("ping");
-    let said = run(ping.args(["-c1", "-W1", &nobody]), QUICK)?;
+    let said = run(ping.args(["-c1", "-W1", &nobody]), DEFAULT_TIMEOUT)?;
     ensure!(!said.status.success(), "{nobody} answers: {}", said.stdout);
     Ok(())
 }
@@ -62,7 +62,7 @@ fn a_drop_is_told_as_an_event_in_names() -> Result<()> {
     ask_for_nobody(&lab)?;
     let mut events = lab.node(1)?.overlay()?;
     events.args(["dataplane", "events", "--format", "json"]);
-    let said = run(&mut events, QUICK)?;
+    let said = run(&mut events, DEFAULT_TIMEOUT)?;
     ensure!(said.status.success(), "{}", said.stderr);
     // The container's own IPv6 asks for neighbours, too.
     let event = said
@@ -87,7 +87,7 @@ fn a_drop_is_told_as_an_event_in_names() -> Result<()> {
 fn programs_with_logging_log_every_drop_and_one_reader_goes_on_across_loads() -> Result<()> {
     let lab = pair()?;
     let node = lab.node(1)?;
-    let refused = run(&mut log_command(node)?, QUICK)?;
+    let refused = run(&mut log_command(node)?, DEFAULT_TIMEOUT)?;
     ensure!(
         refused.status.code() == Some(1) && refused.stderr.contains("cargo xtask build --log"),
         "{refused:?}"
@@ -106,10 +106,10 @@ fn programs_with_logging_log_every_drop_and_one_reader_goes_on_across_loads() ->
     ensure!(load_with_logging(node)? == first, "the same was replaced");
     let since = Instant::now();
     ask_for_nobody(&lab)?;
-    log.heard(since, &[&line], QUICK)?;
+    log.heard(since, &[&line], DEFAULT_TIMEOUT)?;
 
     // Programs without logging end it, and it says why.
     node.apply(&lab.keyring)?;
-    log.heard(since, &["cargo xtask build --log"], QUICK)?;
+    log.heard(since, &["cargo xtask build --log"], DEFAULT_TIMEOUT)?;
     Ok(())
 }

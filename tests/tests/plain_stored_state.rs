@@ -55,7 +55,7 @@ impl Stored {
                 .arg(fixture(release, "state.tar.gz"))
                 .arg("-C")
                 .arg(&files),
-            command::QUICK,
+            command::DEFAULT_TIMEOUT,
         )?;
         // An agent takes no clock that is days ahead of its log, and the certificates end after 90 days: it is an hour
         // later for them, whenever this test runs.
@@ -398,7 +398,7 @@ fn files_that_users_wrote_are_read() -> Result<()> {
         let mut check = Command::new(agent.release().with_file_name("overlay-agent"));
         check.args(["check-config", "--config"]);
         check.arg(fixture(release, "agent.toml"));
-        command::capture(&mut check, command::QUICK)?;
+        command::capture(&mut check, command::DEFAULT_TIMEOUT)?;
     }
     // It names its file of keys.
     let file = stored.files.join("files/node.toml");

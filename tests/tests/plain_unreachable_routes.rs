@@ -9,7 +9,7 @@ use overlay_tests::{
     ensure_invariant,
     lab::{
         Netns,
-        command::{self, Running},
+        command::{self, BackgroundProcess},
         eventually,
         traffic::arrives_from,
     },
@@ -53,7 +53,7 @@ impl Unit {
             line = line.replace(installed, &here.display().to_string());
         }
         let mut shell = cluster.lab.node(node)?.netns.command("sh");
-        command::capture(shell.args(["-c", &line]), command::QUICK).map(drop)
+        command::capture(shell.args(["-c", &line]), command::DEFAULT_TIMEOUT).map(drop)
     }
 }
 
@@ -186,7 +186,7 @@ fn restored_routes_survive_a_damaged_line_and_the_start_of_systemd_networkd() ->
         printf '[Match]\nName=lan\n[Network]\nAddress=203.0.113.1/24\n' >/run/systemd/network/lan.network
         exec /lib/systemd/systemd-networkd";
     let mut networkd = host.command("unshare");
-    let networkd = Running::spawn(networkd.args(["--mount", "sh", "-ec", script]))?;
+    let networkd = BackgroundProcess::spawn(networkd.args(["--mount", "sh", "-ec", script]))?;
     // Without udev, networkd configures the links that it finds at its start before it has read the routes.
     let state = format!("/proc/{}/root/run/systemd/netif/state", networkd.pid());
     eventually(SETTLE_TIMEOUT, || {

@@ -13,7 +13,7 @@ use overlay_ebpf::abi::DropReason;
 use overlay_tests::{
     cluster::{Cluster, SETTLE_TIMEOUT, spec_with_containers},
     lab::{
-        command::{QUICK, Running},
+        command::{BackgroundProcess, DEFAULT_TIMEOUT},
         eventually,
     },
 };
@@ -118,7 +118,7 @@ fn a_capture_has_what_containers_send_and_get_and_why_something_was_dropped() ->
     let file = cluster.lab.directory().join("green.pcapng");
     let out = file.to_str().context("a path")?;
     let mut capture =
-        Running::spawn(&mut cluster.command(1, &["capture", "green", "--out", out])?)?;
+        BackgroundProcess::spawn(&mut cluster.command(1, &["capture", "green", "--out", out])?)?;
     eventually(SETTLE_TIMEOUT, || {
         ensure!(file.exists(), "the capture has not begun");
         Ok(())
@@ -156,7 +156,7 @@ fn a_capture_has_what_containers_send_and_get_and_why_something_was_dropped() ->
         rustix::process::Pid::from_raw(capture.pid() as i32).context("no process")?,
         rustix::process::Signal::INT,
     )?;
-    let ended = capture.wait(QUICK)?;
+    let ended = capture.wait(DEFAULT_TIMEOUT)?;
     ensure!(ended.status.success(), "{}", ended.stderr);
     ensure!(
         ended.stderr.contains("packets in network green"),
@@ -174,7 +174,8 @@ fn a_capture_has_what_containers_send_and_get_and_why_something_was_dropped() ->
         status == 1 && why.contains("network red does not exist"),
         "{status}: {why}"
     );
-    let counted = Running::spawn(&mut cluster.command(1, &["capture", "green", "-c1", "-o-"])?)?;
+    let counted =
+        BackgroundProcess::spawn(&mut cluster.command(1, &["capture", "green", "-c1", "-o-"])?)?;
     eventually(SETTLE_TIMEOUT, || ask_for_nobody(&cluster))?;
     let counted = counted.wait(SETTLE_TIMEOUT)?;
     ensure!(

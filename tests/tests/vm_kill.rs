@@ -3,7 +3,7 @@
 use std::{os::unix::process::ExitStatusExt as _, process::Command, thread, time::Duration};
 
 use anyhow::{Result, ensure};
-use overlay_tests::lab::command::Running;
+use overlay_tests::lab::command::BackgroundProcess;
 
 /// Forks for at most a minute.
 const FORKS: &str = "while ((SECONDS < 60)); do (:); done";
@@ -12,7 +12,7 @@ const FORKS: &str = "while ((SECONDS < 60)); do (:); done";
 #[test]
 fn killing_a_process_that_forks_does_not_crash_the_guest() -> Result<()> {
     for round in 0..40 {
-        let running = Running::spawn(Command::new("bash").args(["-c", FORKS]))?;
+        let running = BackgroundProcess::spawn(Command::new("bash").args(["-c", FORKS]))?;
         thread::sleep(Duration::from_millis(60 + round));
         let status = running.kill().status;
         ensure!(status.signal() == Some(9), "round {round}: {status}");

@@ -186,12 +186,12 @@ fn loaded_esp_modules() -> Vec<&'static str> {
 }
 
 /// Starts a process whose mount namespace hides the host's `/etc/modprobe.d`, as that of a pod does.
-fn start_pod() -> Result<command::Running> {
+fn start_pod() -> Result<command::BackgroundProcess> {
     fs::create_dir_all("/etc/modprobe.d")?;
     let script = "mount -t tmpfs tmpfs /etc/modprobe.d && exec sleep infinity";
     let mut command = Command::new("unshare");
     command.args(["--mount", "--propagation=slave", "sh", "-c", script]);
-    let pod = command::Running::spawn(&mut command)?;
+    let pod = command::BackgroundProcess::spawn(&mut command)?;
     eventually(SETTLE_TIMEOUT, || {
         let program = fs::read_to_string(format!("/proc/{}/comm", pod.pid()))?;
         ensure!(program.trim() == "sleep", "the pod runs {program}");
@@ -262,7 +262,7 @@ fn offload_module_is_loaded_through_systemd_and_never_pulls_in_esp() -> Result<(
         .env("PATH", &directory)
         .env("INVOCATION_ID", "0");
     command::shell("modprobe", "esp4")?;
-    command::capture(&mut load, command::QUICK)?;
+    command::capture(&mut load, command::DEFAULT_TIMEOUT)?;
     let loaded = loaded_esp_modules();
     ensure!(loaded == ["esp4_offload", "esp4"], "loaded: {loaded:?}");
     Ok(())

@@ -78,7 +78,7 @@ fn replace_by_veth(lab: &Lab, container: &str) -> Result<()> {
     let mut ip = node.netns.command("ip");
     command::capture(
         ip.args(["link", "set", &name, "alias", alias]),
-        command::QUICK,
+        command::DEFAULT_TIMEOUT,
     )
     .map(drop)
 }

@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result};
 
 use crate::lab::{
     Netns,
-    command::{self, QUICK},
+    command::{self, DEFAULT_TIMEOUT},
 };
 
 /// Encryption of the overlay network.
@@ -62,7 +62,7 @@ impl Cipher {
             command.args(["if_id", if_id]);
             command.args(["sel", "src", &sa.source, "dst", &sa.destination]);
         }
-        command::capture(&mut command, QUICK)
+        command::capture(&mut command, DEFAULT_TIMEOUT)
             .with_context(|| {
                 format!(
                     "failed to install an SA with the cipher {} in {}",
@@ -124,7 +124,7 @@ impl Sa {
 pub(super) fn replace_sas(netns: &Netns, cipher: Cipher) -> Result<()> {
     let output = netns.ip("xfrm state list nokeys")?;
     for sa in parse_sas(&output)? {
-        command::capture(&mut sa.command(netns, "delete"), QUICK)?;
+        command::capture(&mut sa.command(netns, "delete"), DEFAULT_TIMEOUT)?;
         cipher.install_sa(netns, &sa)?;
     }
     Ok(())

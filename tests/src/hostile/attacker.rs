@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result};
 
 use super::craft::{self, Fragment};
 use crate::{
-    lab::{Lab, Netns, RawSocket, WIRE, mac_text},
+    lab::{Lab, Netns, RawSocket, WIRE, format_mac},
     testrun::frames,
 };
 
@@ -42,7 +42,7 @@ impl Attacker {
         switch.set_sysctl(&format!("net/ipv6/conf/{port}/disable_ipv6"), "1")?;
         switch.ip(&format!("link set {port} master br0 up"))?;
         netns.run("ethtool", &format!("-K {WIRE} tx off tso off gso off"))?;
-        netns.ip(&format!("link set {WIRE} address {} up", mac_text(mac)))?;
+        netns.ip(&format!("link set {WIRE} address {} up", format_mac(mac)))?;
         let wire = RawSocket::open(&netns, WIRE)?;
         Ok(Self { netns, wire, mac })
     }

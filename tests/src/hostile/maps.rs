@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::lab::{
     Node,
-    command::{self, QUICK},
+    command::{self, DEFAULT_TIMEOUT},
 };
 
 /// Offset of `lanes` in a value of `peers`: epoch (4 bytes), slot, lanes.
@@ -111,7 +111,7 @@ fn dump_entries(node: &Node, map: &str) -> Result<Vec<Entry>> {
     let mut dump = Command::new("bpftool");
     dump.args(["-j", "map", "dump", "pinned"])
         .arg(node.map(map));
-    let text = command::capture(&mut dump, QUICK)?;
+    let text = command::capture(&mut dump, DEFAULT_TIMEOUT)?;
     let dumped: Value =
         serde_json::from_str(&text).with_context(|| format!("read the dump of {map}: {text}"))?;
     dumped

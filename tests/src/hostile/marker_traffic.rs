@@ -137,7 +137,7 @@ fn marker_payload(length: usize) -> Vec<u8> {
 }
 
 fn send_udp(ip: IpAddr, number: u8, stop: &AtomicBool, paused: &AtomicBool) {
-    let Ok(socket) = UdpSocket::bind((Family::of(ip).unspecified(), 0)) else {
+    let Ok(socket) = UdpSocket::bind((Family::from_ip(ip).unspecified(), 0)) else {
         return;
     };
     let mut datagram = marker_payload(DATAGRAM_SIZE);

@@ -29,7 +29,7 @@ pub fn marked_udp(netns: &Netns, own: IpAddr, mark: u32) -> Result<UdpSocket> {
 pub fn segmenting_udp(netns: &Netns, to: SocketAddr, size: u16) -> Result<UdpSocket> {
     netns
         .enter(|| {
-            let socket = UdpSocket::bind((Family::of(to.ip()).unspecified(), 0))?;
+            let socket = UdpSocket::bind((Family::from_ip(to.ip()).unspecified(), 0))?;
             socket.connect(to)?;
             set_option(&socket, libc::SOL_UDP, UDP_SEGMENT, libc::c_int::from(size))?;
             Ok::<_, io::Error>(socket)

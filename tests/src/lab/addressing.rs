@@ -12,7 +12,7 @@ pub enum Family {
 impl Family {
     pub const BOTH: [Self; 2] = [Self::V4, Self::V6];
 
-    pub fn of(ip: IpAddr) -> Self {
+    pub fn from_ip(ip: IpAddr) -> Self {
         match ip {
             IpAddr::V4(_) => Self::V4,
             IpAddr::V6(_) => Self::V6,
@@ -27,7 +27,7 @@ impl Family {
         }
     }
 
-    pub(super) fn chosen(ipv4: bool, ipv6: bool) -> impl Iterator<Item = Self> {
+    pub(super) fn enabled(ipv4: bool, ipv6: bool) -> impl Iterator<Item = Self> {
         [ipv4.then_some(Self::V4), ipv6.then_some(Self::V6)]
             .into_iter()
             .flatten()
@@ -44,13 +44,13 @@ pub(super) fn prefix_length(ip: IpAddr) -> u8 {
 
 /// Where an endpoint is. Numbers from 1, but the network's from 0.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Place {
+pub(super) struct EndpointPosition {
     pub network: u8,
     pub node: u8,
     pub container: u8,
 }
 
-impl Place {
+impl EndpointPosition {
     fn ipv4(self) -> [u8; 4] {
         [10, 64 + self.network, self.node, self.container]
     }
@@ -101,7 +101,7 @@ pub(super) fn routed_vtep(family: Family, node: u8) -> (IpAddr, IpAddr, u8) {
 }
 
 /// As the `overlay` command and `ip` write it.
-pub fn mac_text(mac: [u8; 6]) -> String {
+pub fn format_mac(mac: [u8; 6]) -> String {
     mac.map(|byte| format!("{byte:02x}")).join(":")
 }
 
@@ -110,14 +110,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_tell_their_place() {
-        let place = Place {
+    fn addresses_encode_network_node_and_container() {
+        let position = EndpointPosition {
             network: 1,
             node: 2,
             container: 3,
         };
-        assert_eq!(place.ip(Family::V4).to_string(), "10.65.2.3");
-        assert_eq!(place.ip(Family::V6).to_string(), "fd00::1:0:0:2:3");
-        assert_eq!(mac_text(place.mac()), "02:42:0a:41:02:03");
+        assert_eq!(position.ip(Family::V4).to_string(), "10.65.2.3");
+        assert_eq!(position.ip(Family::V6).to_string(), "fd00::1:0:0:2:3");
+        assert_eq!(format_mac(position.mac()), "02:42:0a:41:02:03");
     }
 }

@@ -13,7 +13,7 @@ use anyhow::{Context as _, Result, bail};
 use super::kill::kill;
 
 /// For what only asks or changes the kernel; generous, for emulated machines.
-pub const QUICK: Duration = Duration::from_secs(30);
+pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What a program said.
 #[derive(Debug, Clone)]
@@ -24,27 +24,27 @@ pub struct Output {
 }
 
 /// Runs it to its end, whatever its status. It is killed at the limit, which is an error.
-pub fn run(command: &mut Command, limit: Duration) -> Result<Output> {
-    run_with_input(command, None, limit)
+pub fn run(command: &mut Command, timeout: Duration) -> Result<Output> {
+    run_with_input(command, None, timeout)
 }
 
 /// As [`run`]; an error unless it succeeded. Returns its standard output.
-pub fn capture(command: &mut Command, limit: Duration) -> Result<String> {
-    let output = run(command, limit)?;
+pub fn capture(command: &mut Command, timeout: Duration) -> Result<String> {
+    let output = run(command, timeout)?;
     success(command, output)
 }
 
-/// As [`capture`] with a limit of [`QUICK`] and arguments as one string.
+/// As [`capture`] with a limit of [`DEFAULT_TIMEOUT`] and arguments as one string.
 pub fn shell(program: &str, arguments: &str) -> Result<String> {
     capture(
         Command::new(program).args(arguments.split_whitespace()),
-        QUICK,
+        DEFAULT_TIMEOUT,
     )
 }
 
 /// As [`capture`], with this on its standard input.
 pub fn feed(command: &mut Command, input: &str) -> Result<String> {
-    let output = run_with_input(command, Some(input), QUICK)?;
+    let output = run_with_input(command, Some(input), DEFAULT_TIMEOUT)?;
     success(command, output)
 }
 
@@ -65,27 +65,27 @@ fn success(command: &Command, output: Output) -> Result<String> {
 pub fn run_with_input(
     command: &mut Command,
     input: Option<&str>,
-    limit: Duration,
+    timeout: Duration,
 ) -> Result<Output> {
-    let mut running = Running::start(command, input.is_some())?;
+    let mut running = BackgroundProcess::start(command, input.is_some())?;
     if let (Some(text), Some(mut stdin)) = (input, running.child.stdin.take()) {
         stdin
             .write_all(text.as_bytes())
             .with_context(|| format!("write to `{}`", display(command)))?;
     }
-    running.wait(limit)
+    running.wait(timeout)
 }
 
 /// A program in the background; dropping it kills it.
 #[derive(Debug)]
-pub struct Running {
+pub struct BackgroundProcess {
     child: Child,
     name: String,
     stdout: Option<JoinHandle<String>>,
     stderr: Option<JoinHandle<String>>,
 }
 
-impl Running {
+impl BackgroundProcess {
     /// Starts it without input.
     pub fn spawn(command: &mut Command) -> Result<Self> {
         Self::start(command, false)
@@ -99,8 +99,8 @@ impl Running {
             .stderr(Stdio::piped())
             .spawn()
             .with_context(|| format!("start `{name}`"))?;
-        let stdout = child.stdout.take().map(collect);
-        let stderr = child.stderr.take().map(collect);
+        let stdout = child.stdout.take().map(spawn_reader);
+        let stderr = child.stderr.take().map(spawn_reader);
         Ok(Self {
             child,
             name,
@@ -120,12 +120,12 @@ impl Running {
     }
 
     /// Waits for its end; kills it at the limit, which is an error.
-    pub fn wait(mut self, limit: Duration) -> Result<Output> {
+    pub fn wait(mut self, timeout: Duration) -> Result<Output> {
         let started = Instant::now();
         let status = loop {
             match self.child.try_wait() {
                 Ok(Some(status)) => break status,
-                Ok(None) if started.elapsed() < limit => {
+                Ok(None) if started.elapsed() < timeout => {
                     // Frequent wake-ups take a large share of an emulated CPU, so slow programs are polled less often.
                     let (shortest, longest) =
                         (Duration::from_millis(2), Duration::from_millis(100));
@@ -133,12 +133,12 @@ impl Running {
                 }
                 Ok(None) => {
                     let _gone = kill(&mut self.child);
-                    let said = join(self.stderr.take());
+                    let stderr = join(self.stderr.take());
                     bail!(
                         "`{}` not done after {} s, killed: {}",
                         self.name,
-                        limit.as_secs(),
-                        said.trim()
+                        timeout.as_secs(),
+                        stderr.trim()
                     );
                 }
                 Err(error) => bail!("wait for `{}`: {error}", self.name),
@@ -162,7 +162,7 @@ impl Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for BackgroundProcess {
     fn drop(&mut self) {
         if let Ok(None) = self.child.try_wait() {
             let _gone = kill(&mut self.child);
@@ -170,7 +170,7 @@ impl Drop for Running {
     }
 }
 
-fn collect(mut from: impl Read + Send + 'static) -> JoinHandle<String> {
+fn spawn_reader(mut from: impl Read + Send + 'static) -> JoinHandle<String> {
     thread::spawn(move || {
         let mut bytes = Vec::new();
         let _closed = from.read_to_end(&mut bytes);

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use serde_json::{Map, Value, json};
 
-use super::addressing::mac_text;
+use super::addressing::format_mac;
 
 /// The desired data plane of a node, without keys.
 #[derive(Debug, Clone)]
@@ -129,7 +129,7 @@ impl Endpoint {
             "name": self.name,
             "netns": self.netns,
             "interface": self.interface,
-            "mac": mac_text(self.mac),
+            "mac": format_mac(self.mac),
             "addresses": addresses,
         })
     }
@@ -140,7 +140,7 @@ impl RemoteEndpoint {
         json!({
             "network": self.network,
             "peer": self.peer,
-            "mac": mac_text(self.mac),
+            "mac": format_mac(self.mac),
             "addresses": self.addresses,
         })
     }

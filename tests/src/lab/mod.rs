@@ -58,7 +58,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 pub(crate) use self::raw_socket::{bind_packet_socket, packet_socket, set_mark, set_option};
 pub(crate) use self::underlay::like_a_nic;
 pub use self::{
-    addressing::{Family, mac_text},
+    addressing::{Family, format_mac},
     counters::Counters,
     desired::{Desired, Endpoint, Network, Peer, RemoteEndpoint, Transmit},
     keyring::{Keyring, SaKey},
@@ -177,7 +177,7 @@ impl Lab {
                         .enumerate()
                         .find(|(_, network)| network.name == *name)
                         .with_context(|| format!("the spec has no network {name}"))?;
-                    let place = addressing::Place {
+                    let place = addressing::EndpointPosition {
                         network: u8::try_from(at)?,
                         node: u8::try_from(index)?,
                         container: position,
@@ -267,7 +267,7 @@ impl Lab {
             .addresses
             .iter()
             .copied()
-            .find(|ip| Family::of(*ip) == family)
+            .find(|ip| Family::from_ip(*ip) == family)
             .with_context(|| format!("{container} has no {family:?} address in {network}"))
     }
 

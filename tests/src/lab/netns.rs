@@ -14,7 +14,7 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use super::{
     WIRE,
-    command::{self, QUICK},
+    command::{self, DEFAULT_TIMEOUT},
 };
 
 /// A named network namespace with `lo` up.
@@ -56,7 +56,7 @@ impl Netns {
     pub fn run(&self, program: &str, arguments: &str) -> Result<String> {
         command::capture(
             self.command(program).args(arguments.split_whitespace()),
-            QUICK,
+            DEFAULT_TIMEOUT,
         )
     }
 

@@ -239,9 +239,10 @@ fn desired(lab: &Lab, index: u32) -> Result<Desired> {
     for other in (1..).take(spec.nodes.len()).filter(|&other| other != index) {
         // The first family that both have; without one they cannot be peers.
         let theirs = vteps(other)?;
-        let common = theirs
-            .into_iter()
-            .find(|vtep| own.iter().any(|o| Family::of(*o) == Family::of(*vtep)));
+        let common = theirs.into_iter().find(|vtep| {
+            own.iter()
+                .any(|o| Family::from_ip(*o) == Family::from_ip(*vtep))
+        });
         if let Some(vtep) = common {
             peers.push(Peer {
                 index: other,

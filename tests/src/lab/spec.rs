@@ -172,7 +172,7 @@ impl NetworkSpec {
     }
 
     pub(super) fn families(&self) -> impl Iterator<Item = Family> {
-        Family::chosen(self.ipv4, self.ipv6)
+        Family::enabled(self.ipv4, self.ipv6)
     }
 }
 
@@ -233,6 +233,6 @@ impl NodeSpec {
     }
 
     pub(crate) fn families(&self) -> impl Iterator<Item = Family> {
-        Family::chosen(self.ipv4, self.ipv6)
+        Family::enabled(self.ipv4, self.ipv6)
     }
 }

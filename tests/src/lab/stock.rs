@@ -13,7 +13,7 @@ use anyhow::{Context as _, Result, ensure};
 
 use super::{
     Family, Keyring, Lab, Netns, SaKey,
-    addressing::{mac_text, prefix_length},
+    addressing::{format_mac, prefix_length},
     command,
     keyring::{push_hex, zeroizing_text},
     set_option,
@@ -118,7 +118,7 @@ impl StockNode {
             let Ok(attachment) = container.attachment(&network.name) else {
                 continue;
             };
-            let mac = mac_text(attachment.mac);
+            let mac = format_mac(attachment.mac);
             if container.node != self.index {
                 let Some((_, vtep, _)) = self.pairs.iter().find(|p| p.2 == container.node) else {
                     continue;

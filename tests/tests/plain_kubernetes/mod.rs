@@ -12,7 +12,7 @@ use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
     ensure_invariant,
     kubernetes::{Kubernetes, KubernetesRelease, SETTLE_TIMEOUT},
-    lab::{command::Running, eventually},
+    lab::{command::BackgroundProcess, eventually},
 };
 
 use self::checks::{BOTH, GET, PODS, WEB, pod, pods_have_their_network, soon, times};
@@ -117,7 +117,7 @@ fn an_update_loses_no_packet(cluster: &Kubernetes) -> Result<()> {
         far.addresses[0]
     );
     let exec = format!("kubectl exec {} -- sh -c '{line}'", client.name);
-    let traffic = Running::spawn(&mut cluster.host(1)?.command(&exec)?)?;
+    let traffic = BackgroundProcess::spawn(&mut cluster.host(1)?.command(&exec)?)?;
     let before = [cluster.agent_pid(2)?, cluster.agent_pid(3)?];
     eventually(SETTLE_TIMEOUT, || client.shell(cluster, "test -s /answers"))?;
     cluster.kubectl("-n overlay-system rollout restart daemonset/overlay")?;

@@ -27,7 +27,7 @@ pub(super) use self::remote::start_reconciler;
 use crate::{
     lab::{
         Keyring, Lab, NetworkSpec, Node, NodeSpec, Peer, RemoteEndpoint, Spec, Transmit, WIRE,
-        command::{self, QUICK, Running},
+        command::{self, BackgroundProcess, DEFAULT_TIMEOUT},
     },
     process_memory,
 };
@@ -174,7 +174,7 @@ fn apply(node: &Node, keys: &Keyring) -> Result<ApplyStats> {
     let mut command = node.apply_command(keys)?;
     command.arg("--quiet");
     let started = Instant::now();
-    let mut running = Running::spawn(&mut command)?;
+    let mut running = BackgroundProcess::spawn(&mut command)?;
     // Gone with the process, so looked at while it runs: the last look may miss what came after.
     let mut peak_kib = 0;
     while running.is_running()? && started.elapsed() < APPLY_TIMEOUT {
@@ -182,7 +182,7 @@ fn apply(node: &Node, keys: &Keyring) -> Result<ApplyStats> {
         thread::sleep(Duration::from_millis(1));
     }
     let milliseconds = started.elapsed().as_secs_f64() * 1e3;
-    let output = running.wait(QUICK)?;
+    let output = running.wait(DEFAULT_TIMEOUT)?;
     ensure!(
         output.status.success(),
         "apply failed with {}: {}{}",
@@ -218,7 +218,7 @@ fn maps_kib(node: &Node) -> Result<u64> {
 fn locked_bytes(map: &Path) -> Result<u64> {
     let mut bpftool = Command::new("bpftool");
     bpftool.args(["-j", "map", "show", "pinned"]).arg(map);
-    let map_info: Value = serde_json::from_str(&command::capture(&mut bpftool, QUICK)?)
+    let map_info: Value = serde_json::from_str(&command::capture(&mut bpftool, DEFAULT_TIMEOUT)?)
         .context("failed to parse the output of `bpftool map show`")?;
     Ok(map_info["bytes_memlock"].as_u64().unwrap_or(0))
 }

@@ -90,7 +90,7 @@ fn iptables(host: &Netns, program: &str, arguments: &str) -> Result<()> {
     } else {
         command.args(arguments.split_whitespace());
     }
-    crate::lab::command::capture(&mut command, crate::lab::command::QUICK).map(drop)
+    crate::lab::command::capture(&mut command, crate::lab::command::DEFAULT_TIMEOUT).map(drop)
 }
 
 /// Bridge and vxlan on the host itself; without mark and rules the kernel keeps route and IPsec bundle

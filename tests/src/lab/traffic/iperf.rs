@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::lab::{
     Netns,
-    command::{self, Running},
+    command::{self, BackgroundProcess},
     eventually,
 };
 
@@ -74,7 +74,7 @@ impl<'a> Iperf<'a> {
             .arg(limit.as_secs().to_string())
             .args(["iperf3", "--server", "--one-off", "--bind"])
             .arg(self.address.to_string());
-        let _server = Running::spawn(&mut server)?;
+        let _server = BackgroundProcess::spawn(&mut server)?;
         self.listening()?;
         let mut client = self.from.command("timeout");
         client

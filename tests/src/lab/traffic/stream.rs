@@ -147,7 +147,7 @@ fn run(
     stop: &Arc<AtomicBool>,
     ready: &std::sync::mpsc::Sender<()>,
 ) -> Result<StreamResult> {
-    let any = Family::of(to.ip()).unspecified();
+    let any = Family::from_ip(to.ip()).unspecified();
     let socket = UdpSocket::bind((any, 0)).context("open a UDP socket")?;
     socket
         .connect(to)
