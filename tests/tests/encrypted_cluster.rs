@@ -90,7 +90,7 @@ fn lose_leader(cluster: &mut Cluster, leader: u32) -> Result<()> {
 /// XFRM errors of a node: they say that something was lost.
 fn xfrm_errors(cluster: &Cluster, node: u32) -> Result<Counters> {
     let netns = &cluster.lab.node(node)?.netns;
-    Ok(Counters::of(netns)?.xfrm_errors())
+    Ok(Counters::read(netns)?.xfrm_errors())
 }
 
 /// TCP segments that were sent again.
@@ -110,7 +110,7 @@ impl SentAgain {
             needless: 0,
         };
         for container in containers {
-            let counters = Counters::of(cluster.lab.netns(container)?)?;
+            let counters = Counters::read(cluster.lab.netns(container)?)?;
             sum.all += counters.get("Tcp RetransSegs")?;
             sum.needless += counters.get("TcpExt TCPDSACKOldSent")?;
             sum.needless += counters.get("TcpExt TCPDSACKOfoSent")?;

@@ -30,7 +30,7 @@ fn pair() -> Result<Lab> {
 
 /// Packets that node 1 looks up one by one while pings pass.
 fn looked_up(lab: &Lab) -> Result<u64> {
-    let forwarded = || Counters::of(&lab.node(1)?.netns)?.get("Ip ForwDatagrams");
+    let forwarded = || Counters::read(&lab.node(1)?.netns)?.get("Ip ForwDatagrams");
     let before = forwarded()?;
     let ping = lab.ping("a", "b", NETWORK)?.count(PINGS);
     ping.interval(Duration::from_millis(10)).lossless()?;

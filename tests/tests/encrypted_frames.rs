@@ -120,7 +120,7 @@ fn congestion_on_the_way_is_told_inside() -> Result<()> {
              }}
              }}\n"
         );
-        command::feed(&mut nft, &table)?;
+        command::capture_with_input(&mut nft, &table)?;
 
         let inside = RawSocket::open_receiver(lab.netns("b")?, "eth0")?;
         Ping::new(a, ip).option("-Q").option(CAPABLE).lossless()?;

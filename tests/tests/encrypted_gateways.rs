@@ -44,7 +44,7 @@ fn hosts_and_owned_subnets_are_never_on_the_wire_in_clear() -> Result<()> {
     tunnel_carries(&cluster, TEXT)?;
     // The host's firewall lets ESP in, and still judges what was in it.
     let firewall = "table inet own { chain input { type filter hook input priority 0; tcp dport 80 drop; }; }\n";
-    command::feed(host.command("nft").args(["-f", "-"]), firewall)?;
+    command::capture_with_input(host.command("nft").args(["-f", "-"]), firewall)?;
     eventually(SETTLE_TIMEOUT, || {
         ensure!(
             host.run("nft", "list table inet own")?

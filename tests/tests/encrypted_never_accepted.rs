@@ -222,7 +222,7 @@ fn administrator_accepts_everything(netns: &overlay_tests::lab::Netns) -> Result
     rules.push('}');
     let mut nft = netns.command("nft");
     nft.args(["-f", "-"]);
-    overlay_tests::lab::command::feed(&mut nft, &rules).map(drop)
+    overlay_tests::lab::command::capture_with_input(&mut nft, &rules).map(drop)
 }
 
 fn cleartext(stage: &Stage) -> Result<()> {
@@ -636,11 +636,11 @@ fn replay(stage: &Stage) -> Result<()> {
 
     let netns = &stage.lab.node(1)?.netns;
     let rises = |name: &str, work: &dyn Fn(&[u8]) -> Result<()>| -> Result<u64> {
-        let before = Counters::of(netns)?.get(name)?;
+        let before = Counters::read(netns)?.get(name)?;
         let arrived =
             stage.delivered("eth0", || frames.iter().try_for_each(|frame| work(frame)))?;
         ensure!(arrived == 0, "{name}: {arrived} delivered again");
-        Ok(Counters::of(netns)?.get(name)? - before)
+        Ok(Counters::read(netns)?.get(name)? - before)
     };
     let replayed = rises("XfrmInStateSeqError", &|frame| stage.attacker.replay(frame))?;
     ensure!(replayed >= SENT as u64, "{replayed} seen as replayed");
@@ -775,7 +775,7 @@ fn local_process(lab: &Lab, family: Family) -> Result<()> {
 
     for mark in [mark, 0] {
         let firewall = local_injections(netns)?;
-        let blocked = Counters::of(netns)?.get("XfrmOutPolBlock")?;
+        let blocked = Counters::read(netns)?.get("XfrmOutPolBlock")?;
         let socket = marked_udp(netns, own, mark)?;
         refused("a UDP socket", &|| {
             for _ in 0..COUNT {
@@ -788,7 +788,7 @@ fn local_process(lab: &Lab, family: Family) -> Result<()> {
         // With the mark of an SA the firewall is what refuses; without it the block policy comes
         // first, when the socket asks for its route.
         let firewall = local_injections(netns)? - firewall;
-        let blocked = Counters::of(netns)?.get("XfrmOutPolBlock")? - blocked;
+        let blocked = Counters::read(netns)?.get("XfrmOutPolBlock")? - blocked;
         let counted = if mark == 0 { blocked } else { firewall };
         ensure!(
             counted >= COUNT,

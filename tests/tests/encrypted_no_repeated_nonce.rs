@@ -176,7 +176,7 @@ fn no_nonce_repeats_under_gso_load_on_several_lanes() -> Result<()> {
     for outer in Family::BOTH {
         let lab = lab(outer)?;
         for inner in Family::BOTH {
-            let to = lab.ip_of("b", "blue", inner)?;
+            let to = lab.ip_for_family("b", "blue", inner)?;
             gso(&lab, to).map_err(|error| error.context(format!("{inner:?} in {outer:?}")))?;
         }
     }
@@ -258,7 +258,7 @@ fn no_nonce_repeats_with_packet_sockets_and_vnet_headers() -> Result<()> {
         let packets = sent.headers().count();
         ensure!(packets > 500, "{packets} packets only");
         for inner in Family::BOTH {
-            let to = lab.ip_of("b", "blue", inner)?;
+            let to = lab.ip_for_family("b", "blue", inner)?;
             bulk(&lab, to, 1, 1 << 18)?;
         }
     }
@@ -269,8 +269,8 @@ fn no_nonce_repeats_with_packet_sockets_and_vnet_headers() -> Result<()> {
 /// segmentation.
 fn vnet(lab: &Lab, family: Family) -> Result<()> {
     let (from, to) = (
-        lab.ip_of("a", "blue", family)?,
-        lab.ip_of("b", "blue", family)?,
+        lab.ip_for_family("a", "blue", family)?,
+        lab.ip_for_family("b", "blue", family)?,
     );
     let (own, peer) = (
         lab.container("a")?.attachment("blue")?.mac,
@@ -637,7 +637,7 @@ fn no_nonce_repeats_where_the_low_sequence_number_wraps() -> Result<()> {
                  xfrm state add {id} reqid {reqid} {mode} flag esn replay-window 1024 {state} \
                  aead rfc4106(gcm(aes)) 0x{digits} 128 {selector}\n"
             );
-            command::feed(netns.command("ip").args(["-batch", "-"]), &batch)?;
+            command::capture_with_input(netns.command("ip").args(["-batch", "-"]), &batch)?;
         }
     }
     let before = outbound_sas(&lab.node(1)?.netns, source)?;

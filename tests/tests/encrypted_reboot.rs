@@ -117,7 +117,7 @@ fn nothing_for_containers_leaves_unencrypted_across_a_reboot_of_a_locked_manager
             cluster.diagnostics()
         );
         blocks(&cluster, 1, &ALL)?;
-        command::feed(
+        command::capture_with_input(
             &mut cluster.command(1, &["unlock", "--key-file=-"])?,
             &unlock_key,
         )?;

@@ -98,7 +98,7 @@ fn a_configuration_from_a_pipe_reaches_the_kubernetes_agent() -> Result<()> {
         .args(["run", "--config", "/dev/stdin"])
         .current_dir(&installation.0);
     let config = fs::read_to_string(installation.0.join("agent.toml"))?;
-    let from_pipe = command::feed(&mut agent, &config)?;
+    let from_pipe = command::capture_with_input(&mut agent, &config)?;
     let from_file = installation.run(COMMANDS[0])?.stdout;
     ensure!(
         from_pipe == from_file && from_pipe.contains("/proc/overlay/agent.sock"),

@@ -226,8 +226,8 @@ fn accept_rules_that_release_0_4_left_at_the_head_are_removed() -> Result<()> {
         )
     };
     let host = fixture.host();
-    command::feed(&mut host.command("iptables-nft-restore"), &saved(v4))?;
-    command::feed(&mut host.command("ip6tables-legacy-restore"), &saved(v6))?;
+    command::capture_with_input(&mut host.command("iptables-nft-restore"), &saved(v4))?;
+    command::capture_with_input(&mut host.command("ip6tables-legacy-restore"), &saved(v6))?;
     nft(
         host,
         "table inet admin { chain forward { type filter hook forward priority 0;

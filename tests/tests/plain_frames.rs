@@ -99,7 +99,10 @@ fn arp_and_neighbour_discovery_are_answered_without_the_wire() -> Result<()> {
     )?;
     let capture = lab.capture()?;
     lab.ping("a", "b", "green")?.lossless()?;
-    let (a, to) = (lab.container("a")?, lab.ip_of("b", "green", Family::V6)?);
+    let (a, to) = (
+        lab.container("a")?,
+        lab.ip_for_family("b", "green", Family::V6)?,
+    );
     overlay_tests::lab::traffic::Ping::new(&a.netns, to).lossless()?;
     let mac = format_mac(lab.container("b")?.attachment("green")?.mac);
     for ip in &lab.container("b")?.attachment("green")?.addresses {

@@ -293,7 +293,7 @@ fn published_ports_keep_the_source_and_outlive_agent_and_firewalls() -> Result<(
     let firewall = "flush ruleset
         table inet firewalld { chain forward { type filter hook forward priority 10; reject; }; }
         table ip filter { chain FORWARD { type filter hook forward priority 0; policy drop; }; }\n";
-    command::feed(host.command("nft").args(["-f", "-"]), firewall)?;
+    command::capture_with_input(host.command("nft").args(["-f", "-"]), firewall)?;
     reached(&cluster)?;
     cluster.agent_mut(1)?.kill()?;
     reached(&cluster)?;

@@ -24,7 +24,7 @@ fn stock_nodes_reach_each_other_over_every_underlay() -> Result<()> {
         for spec in [Spec::new(), Spec::new().routed(), Spec::new().mtu(9000)] {
             let lab = Lab::up(pair(spec, family))?;
             for inner in Family::BOTH {
-                let to = lab.ip_of("b", "green", inner)?;
+                let to = lab.ip_for_family("b", "green", inner)?;
                 Ping::new(lab.netns("a")?, to).lossless()?;
             }
         }

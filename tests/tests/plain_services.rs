@@ -249,7 +249,7 @@ pub fn carries_all(
 }
 
 pub fn addresses_of(cluster: &Cluster, container: &str) -> Result<[IpAddr; 2]> {
-    let of = |family| cluster.lab.ip_of(container, "blue", family);
+    let of = |family| cluster.lab.ip_for_family(container, "blue", family);
     Ok([of(Family::V4)?, of(Family::V6)?])
 }
 

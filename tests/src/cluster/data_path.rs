@@ -37,7 +37,7 @@ impl Cluster {
             )
         };
         let chains: String = self.lab.nodes.iter().map(chain).collect();
-        command::feed(&mut nft, &format!("table netdev blocked {{\n{chains}}}\n"))?;
+        command::capture_with_input(&mut nft, &format!("table netdev blocked {{\n{chains}}}\n"))?;
         Ok(())
     }
 

@@ -56,7 +56,7 @@ fn count_map_entries(node: &Node) -> Result<BTreeMap<String, usize>> {
         }
     }
     let mut bpftool = Command::new("bpftool");
-    let output = command::feed(bpftool.args(["-j", "batch", "file", "-"]), &batch)?;
+    let output = command::capture_with_input(bpftool.args(["-j", "batch", "file", "-"]), &batch)?;
     let dumps: Vec<Value> = serde_json::from_str(&output).context("parse bpftool's output")?;
     ensure!(dumps.len() == names.len(), "bpftool printed {output}");
     let count = |(name, dump): (String, &Value)| {

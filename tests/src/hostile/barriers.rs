@@ -22,7 +22,7 @@ impl BarrierDrops {
         let drops = DropCounts::read(node)?;
         Ok(Self {
             no_outbound_sa: drops.get(DropReason::NoOutboundSa, Direction::FromEndpoint),
-            block_policy: Counters::of(&node.netns)?.get("XfrmOutPolBlock")?,
+            block_policy: Counters::read(&node.netns)?.get("XfrmOutPolBlock")?,
             audit: drops.get(DropReason::CleartextEncryptedVni, Direction::ToUnderlay),
         })
     }

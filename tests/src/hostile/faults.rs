@@ -120,7 +120,7 @@ pub fn flush_firewall(node: &Node) -> Result<()> {
 pub fn add_mark_clearing_rule(node: &Node) -> Result<()> {
     let mut nft = node.netns.command("nft");
     nft.args(["-f", "-"]);
-    command::feed(
+    command::capture_with_input(
         &mut nft,
         "table inet meddler {
            chain pre {

@@ -156,5 +156,5 @@ fn run_batch(node: &Node, mut lines: Vec<String>) -> Result<()> {
     ));
     let mut bpftool = Command::new("bpftool");
     bpftool.args(["batch", "file", "-"]);
-    command::feed(&mut bpftool, &format!("{}\n", lines.join("\n"))).map(drop)
+    command::capture_with_input(&mut bpftool, &format!("{}\n", lines.join("\n"))).map(drop)
 }

@@ -54,7 +54,7 @@ impl MarkerTraffic {
         for (from, to) in [(one, other), (other, one)] {
             let mut counters = Vec::new();
             for family in Family::BOTH {
-                let ip = lab.ip_of(to, network, family)?;
+                let ip = lab.ip_for_family(to, network, family)?;
                 let number = u8::try_from(flows.len())?;
                 let arrived = Arc::new(AtomicU64::new(0));
                 counters.push((number, Arc::clone(&arrived)));
@@ -73,7 +73,7 @@ impl MarkerTraffic {
         let received = Arc::clone(&tcp_bytes);
         lab.netns(other)?
             .spawn(move || receive_tcp(&received, &server))?;
-        let ip = lab.ip_of(other, network, Family::V4)?;
+        let ip = lab.ip_for_family(other, network, Family::V4)?;
         let pausing = Arc::clone(&paused);
         lab.netns(one)?
             .spawn(move || send_tcp(ip, &client, &pausing))?;

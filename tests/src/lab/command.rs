@@ -31,7 +31,7 @@ pub fn run(command: &mut Command, timeout: Duration) -> Result<Output> {
 /// As [`run`]; an error unless it succeeded. Returns its standard output.
 pub fn capture(command: &mut Command, timeout: Duration) -> Result<String> {
     let output = run(command, timeout)?;
-    success(command, output)
+    stdout_if_success(command, output)
 }
 
 /// As [`capture`] with a limit of [`DEFAULT_TIMEOUT`] and arguments as one string.
@@ -43,12 +43,12 @@ pub fn shell(program: &str, arguments: &str) -> Result<String> {
 }
 
 /// As [`capture`], with this on its standard input.
-pub fn feed(command: &mut Command, input: &str) -> Result<String> {
+pub fn capture_with_input(command: &mut Command, input: &str) -> Result<String> {
     let output = run_with_input(command, Some(input), DEFAULT_TIMEOUT)?;
-    success(command, output)
+    stdout_if_success(command, output)
 }
 
-fn success(command: &Command, output: Output) -> Result<String> {
+fn stdout_if_success(command: &Command, output: Output) -> Result<String> {
     if !output.status.success() {
         bail!(
             "`{}` ended with {}: {}{}",
@@ -198,7 +198,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_that_does_not_end_is_killed_at_the_limit() {
+    fn command_is_killed_on_timeout() {
         let started = Instant::now();
         let error = run(Command::new("sleep").arg("60"), Duration::from_millis(50)).unwrap_err();
         assert!(error.to_string().contains("sleep 60"), "{error}");
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_says_what_the_program_said() {
+    fn error_includes_command_line_and_stderr() {
         let error = shell("cat", "/nonexistent").unwrap_err().to_string();
         assert!(error.contains("cat /nonexistent") && error.contains("No such file"));
     }

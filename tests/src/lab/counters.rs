@@ -14,14 +14,14 @@ use super::Netns;
 pub struct Counters(BTreeMap<String, u64>);
 
 /// What has these in its name tells of a loss.
-const LOSSES: [&str; 9] = [
+const LOSS_NAME_PATTERNS: [&str; 9] = [
     "Xfrm", "Retrans", "drop", "Drop", "Discard", "errs", "Errors", "fifo", "Overflow",
 ];
 
 impl Counters {
     /// Those of a namespace: of XFRM where the kernel has it (Documentation/networking/xfrm_proc.rst), of its
     /// protocols, its devices, and of the queues of the processors.
-    pub fn of(netns: &Netns) -> Result<Self> {
+    pub fn read(netns: &Netns) -> Result<Self> {
         let read = |file: &str| fs::read_to_string(format!("/proc/thread-self/net/{file}"));
         let texts = netns.enter(|| {
             let xfrm = read("xfrm_stat").unwrap_or_default();
@@ -34,11 +34,11 @@ impl Counters {
         let (xfrm, texts) = texts.with_context(|| format!("counters of {}", netns.name()))?;
         let mut counters = Self::default();
         counters.add_xfrm(&xfrm);
-        if let [snmp, netstat, devices, processors] = &texts[..] {
+        if let [snmp, netstat, devices, softnet] = &texts[..] {
             counters.add_protocols(snmp);
             counters.add_protocols(netstat);
             counters.add_devices(devices);
-            counters.add_processors(processors);
+            counters.add_softnet(softnet);
         }
         Ok(counters)
     }
@@ -59,8 +59,8 @@ impl Counters {
 
     /// Those that tell that something was lost, sent again or refused.
     pub fn losses(&self) -> Self {
-        let tells = |name: &str| LOSSES.iter().any(|part| name.contains(part));
-        let losses = self.0.iter().filter(|(name, _)| tells(name));
+        let is_loss = |name: &str| LOSS_NAME_PATTERNS.iter().any(|part| name.contains(part));
+        let losses = self.0.iter().filter(|(name, _)| is_loss(name));
         Self(losses.map(|(name, value)| (name.clone(), *value)).collect())
     }
 
@@ -139,10 +139,10 @@ impl Counters {
     }
 
     /// `softnet_seq_show` (net/core/net-procfs.c): hexadecimal, packets and drops first.
-    fn add_processors(&mut self, text: &str) {
-        for (processor, line) in text.lines().enumerate() {
+    fn add_softnet(&mut self, text: &str) {
+        for (cpu, line) in text.lines().enumerate() {
             if let Some(dropped) = line.split_whitespace().nth(1) {
-                self.add(format!("cpu{processor} softnet_dropped"), dropped, 16);
+                self.add(format!("cpu{cpu} softnet_dropped"), dropped, 16);
             }
         }
     }
@@ -163,14 +163,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_file_is_read_by_its_columns() {
+    fn proc_net_files_are_parsed_by_column() {
         let mut counters = Counters::default();
         counters.add_xfrm("XfrmInError             \t0\nXfrmOutPolBlock         \t7\n");
         counters.add_protocols(
             "Udp: InDatagrams InErrors\nUdp: 30 4\nTcp: RtoMin RetransSegs\nTcp: 200 5\n",
         );
         counters.add_devices("Inter-|\n face |\nwire0: 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16\n");
-        counters.add_processors("0000000a 0000001f 00000000\n");
+        counters.add_softnet("0000000a 0000001f 00000000\n");
         assert_eq!(counters.get("XfrmOutPolBlock").unwrap(), 7);
         assert_eq!(counters.get("Tcp RetransSegs").unwrap(), 5);
         assert_eq!(counters.get("wire0 tx_dropped").unwrap(), 12);

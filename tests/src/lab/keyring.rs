@@ -46,7 +46,7 @@ impl Keyring {
                         slot,
                         lane,
                     };
-                    self.keys.insert(key, (epoch, random()?));
+                    self.keys.insert(key, (epoch, random_key()?));
                 }
             }
         }
@@ -129,7 +129,7 @@ pub(super) fn push_hex(text: &mut String, material: &KeyMaterial) {
     }
 }
 
-pub(crate) fn random() -> Result<KeyMaterial> {
+pub(crate) fn random_key() -> Result<KeyMaterial> {
     let mut bytes = [0; KeyMaterial::LEN];
     fs::File::open("/dev/urandom")
         .and_then(|mut file| file.read_exact(&mut bytes))
@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_ordered_pair_has_a_key_of_its_own() {
+    fn keyring_has_one_key_per_ordered_pair_and_lane() {
         let mut ring = Keyring::default();
         ring.generate(&[1, 2, 3], 1, 1, 2).unwrap();
         assert_eq!(ring.keys.len(), 12);

@@ -88,7 +88,7 @@ pub struct Lab {
     pub underlay: Underlay,
     pub keyring: Keyring,
     pub spec: Spec,
-    directory: Directory,
+    directory: LabDirectory,
 }
 
 /// A network namespace with endpoints.
@@ -111,7 +111,7 @@ pub struct Attachment {
 
 /// Removed when dropped.
 #[derive(Debug)]
-struct Directory(PathBuf);
+struct LabDirectory(PathBuf);
 
 impl Lab {
     /// Builds everything but the data planes of our nodes: call [`Lab::apply`], or use
@@ -119,7 +119,7 @@ impl Lab {
     pub fn new(spec: Spec) -> Result<Self> {
         sweep::remove_leftovers();
         let prefix = unique_prefix();
-        let directory = Directory(std::env::temp_dir().join(&prefix));
+        let directory = LabDirectory(std::env::temp_dir().join(&prefix));
         fs::create_dir(&directory.0)
             .with_context(|| format!("create {}", directory.0.display()))?;
 
@@ -137,7 +137,7 @@ impl Lab {
             spec,
             directory,
         };
-        lab.containers(&prefix)?;
+        lab.create_containers(&prefix)?;
         for (index, node) in (1..).zip(lab.spec.nodes.clone()) {
             let netns = lab.underlay.attach(&prefix, index, &node, &lab.spec)?;
             if node.stock {
@@ -164,7 +164,7 @@ impl Lab {
         Ok(())
     }
 
-    fn containers(&mut self, prefix: &str) -> Result<()> {
+    fn create_containers(&mut self, prefix: &str) -> Result<()> {
         for (index, node) in (1..).zip(&self.spec.nodes) {
             for (position, spec) in (1..).zip(&node.containers) {
                 let netns = Netns::new(&format!("{prefix}-{}", spec.name))?;
@@ -177,15 +177,18 @@ impl Lab {
                         .enumerate()
                         .find(|(_, network)| network.name == *name)
                         .with_context(|| format!("the spec has no network {name}"))?;
-                    let place = addressing::EndpointPosition {
+                    let endpoint = addressing::EndpointPosition {
                         network: u8::try_from(at)?,
                         node: u8::try_from(index)?,
                         container: position,
                     };
                     let attachment = Attachment {
                         interface: format!("eth{number}"),
-                        mac: place.mac(),
-                        addresses: network.families().map(|family| place.ip(family)).collect(),
+                        mac: endpoint.mac(),
+                        addresses: network
+                            .families()
+                            .map(|family| endpoint.ip(family))
+                            .collect(),
                     };
                     attachments.insert(name.clone(), attachment);
                 }
@@ -242,11 +245,11 @@ impl Lab {
     pub fn counters(&self) -> Result<BTreeMap<String, Counters>> {
         let nodes = self.nodes.iter().map(|node| {
             let name = format!("node-{}", node.index);
-            Ok((name, Counters::of(&node.netns)?))
+            Ok((name, Counters::read(&node.netns)?))
         });
         let containers = self
             .all_containers()
-            .map(|(name, container)| Ok((name.to_owned(), Counters::of(&container.netns)?)));
+            .map(|(name, container)| Ok((name.to_owned(), Counters::read(&container.netns)?)));
         nodes.chain(containers).collect()
     }
 
@@ -261,7 +264,7 @@ impl Lab {
     }
 
     /// The address of this family of a container in a network.
-    pub fn ip_of(&self, container: &str, network: &str, family: Family) -> Result<IpAddr> {
+    pub fn ip_for_family(&self, container: &str, network: &str, family: Family) -> Result<IpAddr> {
         self.container(container)?
             .attachment(network)?
             .addresses
@@ -359,7 +362,7 @@ impl Container {
     }
 }
 
-impl Drop for Directory {
+impl Drop for LabDirectory {
     fn drop(&mut self) {
         let _gone = fs::remove_dir_all(&self.0);
     }
@@ -380,16 +383,16 @@ pub fn in_test_vm() -> Result<bool> {
 
 /// Tries until it holds, at most this long; the last error otherwise. Takes no more than half of the time, which what it
 /// waits for may need.
-pub fn eventually<T>(limit: Duration, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
-    let deadline = std::time::Instant::now() + limit;
+pub fn eventually<T>(timeout: Duration, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
+    let deadline = std::time::Instant::now() + timeout;
     loop {
-        let began = std::time::Instant::now();
+        let started = std::time::Instant::now();
         match attempt() {
             Ok(value) => return Ok(value),
             Err(error) if std::time::Instant::now() >= deadline => {
-                bail!("not within {} ms: {error:#}", limit.as_millis())
+                bail!("not within {} ms: {error:#}", timeout.as_millis())
             }
-            Err(_) => std::thread::sleep(began.elapsed().max(Duration::from_millis(50))),
+            Err(_) => std::thread::sleep(started.elapsed().max(Duration::from_millis(50))),
         }
     }
 }

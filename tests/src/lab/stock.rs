@@ -222,7 +222,7 @@ impl StockNode {
                 text.0.push('\n');
             }
         }
-        command::feed(self.netns.command("ip").args(["-batch", "-"]), &text.0)
+        command::capture_with_input(self.netns.command("ip").args(["-batch", "-"]), &text.0)
             .with_context(|| format!("SAs of stock node {}", self.index))
             .map(drop)
     }

@@ -273,7 +273,7 @@ fn add_sas(
                 lane: Lane::new(lane)?,
                 sender_generation: 1,
                 receiver_generation: 1,
-                keying: Keying::Keyed(keyring::random()?),
+                keying: Keying::Keyed(keyring::random_key()?),
             });
         }
     }

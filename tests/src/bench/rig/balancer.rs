@@ -15,7 +15,7 @@ use overlay_ebpf::abi::Vni;
 use super::VNI;
 use crate::{
     bench::{LoadPath, control::start_reconciler},
-    lab::{Lab, command::feed},
+    lab::{Lab, command::capture_with_input},
 };
 
 const SERVICE_COUNT: u32 = 1000;
@@ -73,7 +73,7 @@ pub fn install_ipvs(path: &LoadPath<'_>) -> Result<()> {
             writeln!(lines, "-a {service} -r {}:{PORT} -m", path.address)?;
         }
     }
-    feed(path.client.command("ipvsadm").arg("--restore"), &lines)?;
+    capture_with_input(path.client.command("ipvsadm").arg("--restore"), &lines)?;
     path.client.set_sysctl("net/ipv4/vs/conntrack", "1")?;
     restore_nat_rules(path, "")
 }
@@ -100,5 +100,5 @@ pub fn install_iptables(path: &LoadPath<'_>) -> Result<()> {
 
 fn restore_nat_rules(path: &LoadPath<'_>, rules: &str) -> Result<()> {
     let table = format!("*nat\n{rules}{MASQUERADE}COMMIT\n");
-    feed(&mut path.client.command("iptables-restore"), &table).map(drop)
+    capture_with_input(&mut path.client.command("iptables-restore"), &table).map(drop)
 }

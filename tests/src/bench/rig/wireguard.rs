@@ -6,7 +6,7 @@ use super::{
     PORT, VNI, VXLAN_OVERHEAD,
     pair::{CONTAINER_IPS, HOST_IPS, HostPair},
 };
-use crate::lab::command::{self, feed};
+use crate::lab::command::{self, capture_with_input};
 
 /// IPv4, UDP, WireGuard's header and tag.
 const WIREGUARD_OVERHEAD: u32 = 60;
@@ -55,7 +55,7 @@ fn create_tunnel(pair: &HostPair, allowed: impl Fn(usize) -> String) -> Result<(
     for side in [0, 1] {
         let (host, other) = (&pair.hosts[side], 1 - side);
         let mut public = std::process::Command::new("wg");
-        let public = feed(public.arg("pubkey"), &private[other])?;
+        let public = capture_with_input(public.arg("pubkey"), &private[other])?;
         host.ip(&format!(
             "link add wg0 mtu {} type wireguard",
             pair.wire_mtu - WIREGUARD_OVERHEAD
@@ -65,7 +65,7 @@ fn create_tunnel(pair: &HostPair, allowed: impl Fn(usize) -> String) -> Result<(
             .args(["private-key", "/dev/stdin", "peer", public.trim()])
             .args(["endpoint", &format!("{}:{LISTEN_PORT}", HOST_IPS[other])])
             .args(["allowed-ips", &allowed(other)]);
-        feed(&mut set, &private[side])?;
+        capture_with_input(&mut set, &private[side])?;
         host.ip(&format!("addr add {}/24 dev wg0", TUNNEL_IPS[side]))?;
         host.ip("link set wg0 up")?;
     }

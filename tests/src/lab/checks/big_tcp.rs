@@ -47,13 +47,13 @@ pub fn big_tcp_passes(lab: &Lab, from: &str, to: &str, network: &str) -> Result<
         counter sent {}
         chain out { type filter hook postrouting priority 0; meta length > 65536 counter name sent; }
     }\n";
-    command::feed(a.command("nft").args(["-f", "-"]), table)?;
+    command::capture_with_input(a.command("nft").args(["-f", "-"]), table)?;
     for family in Family::BOTH {
         // IPv4 has none before Linux 6.3.
         if family == Family::V4 && KernelVersion::current()? < KernelVersion::new(6, 3, 0) {
             continue;
         }
-        let to = lab.ip_of(to, network, family)?;
+        let to = lab.ip_for_family(to, network, family)?;
         // A pause of the machine closes TCP's window.
         let passes = || passes(a, b, to);
         passes()
@@ -65,11 +65,11 @@ pub fn big_tcp_passes(lab: &Lab, from: &str, to: &str, network: &str) -> Result<
 }
 
 fn passes(a: &Netns, b: &Netns, to: IpAddr) -> Result<()> {
-    let before = Counters::of(a)?.get("Tcp RetransSegs")?;
+    let before = Counters::read(a)?.get("Tcp RetransSegs")?;
     transfer(a, b, to, 2 << 20, MARKER)?;
     let sent = a.run("nft", "reset counter inet big sent")?;
     ensure!(!sent.contains("packets 0 "), "none was sent");
-    let again = Counters::of(a)?.get("Tcp RetransSegs")? - before;
+    let again = Counters::read(a)?.get("Tcp RetransSegs")? - before;
     // One such packet has more segments.
     ensure!(again < 45, "{again} segments were sent again");
     Ok(())

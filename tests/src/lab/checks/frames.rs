@@ -69,7 +69,7 @@ pub fn send_to_group(
     payload: &[u8],
 ) -> Result<()> {
     let container = lab.container(from)?;
-    let own = lab.ip_of(from, network, Family::from_ip(to))?;
+    let own = lab.ip_for_family(from, network, Family::from_ip(to))?;
     if to.is_multicast() {
         let family = if to.is_ipv6() { "-6" } else { "-4" };
         let interface = &container.attachment(network)?.interface;
@@ -127,7 +127,10 @@ pub fn replicated(lab: &Lab, network: &str, from: &str, others: &[&str]) -> Resu
             let received = sink.received();
             ensure!(received.len() == 1, "{name} got {received:?} for {group}");
             ensure!(received[0].payload == b"to all");
-            ensure!(received[0].from.ip() == lab.ip_of(from, network, Family::from_ip(group))?);
+            ensure!(
+                received[0].from.ip()
+                    == lab.ip_for_family(from, network, Family::from_ip(group))?
+            );
         }
     }
     Ok(())

@@ -69,10 +69,10 @@ pub fn segments_are_joined(lab: &Lab, from: &str, to: &str, network: &str) -> Re
 /// have.
 pub fn traffic(lab: &Lab, from: &str, to: &str, network: &str, load: Load) -> Result<()> {
     for family in Family::BOTH {
-        let Ok(there) = lab.ip_of(to, network, family) else {
+        let Ok(there) = lab.ip_for_family(to, network, family) else {
             continue;
         };
-        let here = lab.ip_of(from, network, family)?;
+        let here = lab.ip_for_family(from, network, family)?;
         traffic_between(lab, (from, here), (to, there), network, load)
             .with_context(|| format!("{from} → {to} in {network}, {family:?} inside"))
             .with_context(|| drops(lab))?;
@@ -138,7 +138,7 @@ pub fn too_big_is_answered(lab: &Lab, from: &str, to: &str, network: &str) -> Re
         netns.ip(&format!("link set {device} mtu {}", mtu + 300))?;
     }
     for family in Family::BOTH {
-        let Ok(there) = lab.ip_of(to, network, family) else {
+        let Ok(there) = lab.ip_for_family(to, network, family) else {
             continue;
         };
         let result = Ping::new(&container.netns, there)

@@ -46,7 +46,7 @@ table ip6 admin {
 
 /// Feeds rules to nft in a namespace.
 pub fn nft(netns: &Netns, rules: &str) -> Result<()> {
-    command::feed(netns.command("nft").args(["-f", "-"]), rules).map(drop)
+    command::capture_with_input(netns.command("nft").args(["-f", "-"]), rules).map(drop)
 }
 
 /// Has every node NAT what leaves it.

@@ -20,7 +20,7 @@ const PATIENCE: Duration = Duration::from_secs(20);
 /// its network has IPv4 inside.
 pub fn narrowing_is_told(lab: &Lab, network: &str, outside: u32, inside: u32) -> Result<()> {
     let (a, b) = (lab.netns("a")?, lab.netns("b")?);
-    let there = lab.ip_of("b", network, Family::V4)?;
+    let there = lab.ip_for_family("b", network, Family::V4)?;
     let before = mtu(lab.container("a")?, network)?;
     ensure!(before > inside, "the MTU is {before} from the start");
     let ping = |bytes| Ping::new(a, there).packet(bytes);
@@ -62,7 +62,7 @@ pub fn a_false_mtu_closes_nothing(lab: &Lab, network: &str) -> Result<()> {
     let (a, b) = (lab.netns("a")?, lab.netns("b")?);
     let node = &lab.node(1)?.netns;
     let vtep = lab.underlay.vtep(2, Family::V4)?;
-    let there = |family| lab.ip_of("b", network, family);
+    let there = |family| lab.ip_for_family("b", network, family);
     let (v4, v6) = (there(Family::V4)?, there(Family::V6)?);
     eventually(PATIENCE, || Ping::new(a, v4).count(1).lossless())?;
     lab.underlay.set_mtu(2, FALSE)?;
