@@ -96,14 +96,14 @@ fn damage(lab: &Lab, node: &Node, command: &str) -> Result<()> {
 }
 
 fn follow(watch: &Watcher, since: Instant, damage: &Damage) -> Result<()> {
-    let seen = watch.heard(since, damage.alarm, LIMIT)?;
+    let seen = watch.wait_for_line(since, damage.alarm, LIMIT)?;
     let mut closed = String::new();
     if damage.closes {
-        let at = watch.heard(since, &["repaired: write peers", "no encrypted"], LIMIT)?;
-        watch.heard(since, &["repaired: write peers", "send in slot"], LIMIT)?;
+        let at = watch.wait_for_line(since, &["repaired: write peers", "no encrypted"], LIMIT)?;
+        watch.wait_for_line(since, &["repaired: write peers", "send in slot"], LIMIT)?;
         closed = format!("closed after {} ms, ", at.as_millis());
     }
-    let repaired = watch.heard(since, &["repaired: ", damage.repair], LIMIT)?;
+    let repaired = watch.wait_for_line(since, &["repaired: ", damage.repair], LIMIT)?;
     println!(
         "{}: seen after {} ms, {closed}repaired after {} ms",
         damage.what,
@@ -141,7 +141,7 @@ fn drift_is_repaired_and_nothing_is_in_clear_meanwhile() -> Result<()> {
     // Not ours to remove.
     let since = Instant::now();
     damage(&lab, node, FOREIGN_SA)?;
-    watch.heard(since, &["alarm: state ", "reqid 99"], LIMIT)?;
+    watch.wait_for_line(since, &["alarm: state ", "reqid 99"], LIMIT)?;
     works()?;
     let states = node.netns.ip("xfrm state")?;
     ensure!(states.contains("reqid 99"), "it was removed: {states}");
@@ -161,15 +161,15 @@ fn drift_is_repaired_and_nothing_is_in_clear_meanwhile() -> Result<()> {
     // Its replay window is lost with it: it does not come back with the same key.
     let since = Instant::now();
     damage(&lab, node, "ip xfrm state deleteall src PEER dst SELF")?;
-    watch.heard(since, &["alarm: inbound SA ", "was removed"], LIMIT)?;
-    watch.heard(since, &["could allow replayed packets", "closed"], LIMIT)?;
+    watch.wait_for_line(since, &["alarm: inbound SA ", "was removed"], LIMIT)?;
+    watch.wait_for_line(since, &["could allow replayed packets", "closed"], LIMIT)?;
     ensure!(lab.ping("a", "b", "red")?.run()?.received == 0);
 
     // Nor does this one, and the peer stays closed with the reason.
     let since = Instant::now();
     damage(&lab, node, "ip xfrm state deleteall src SELF dst PEER")?;
-    watch.heard(since, &["alarm: outbound SA ", "was removed"], LIMIT)?;
-    watch.heard(since, &["would reuse nonces", "closed"], LIMIT)?;
+    watch.wait_for_line(since, &["alarm: outbound SA ", "was removed"], LIMIT)?;
+    watch.wait_for_line(since, &["would reuse nonces", "closed"], LIMIT)?;
     let shown = node.show()?;
     ensure!(shown["peers"][0]["lanes"] == 0, "{}", shown["peers"]);
     ensure!(lab.ping("a", "b", "red")?.run()?.received == 0);

@@ -89,7 +89,7 @@ fn jumbo_frames_pass_as_esp_in_one_piece() -> Result<()> {
 fn segments_are_joined_again_behind_esp() -> Result<()> {
     for family in Family::BOTH {
         let lab = Lab::up(pair(Spec::new(), family))?;
-        lab.reaches("a", "b", NETWORK)?;
+        lab.wait_for_ping("a", "b", NETWORK)?;
         checks::segments_are_joined(&lab, "a", "b", NETWORK)
             .with_context(|| format!("{family:?} underlay"))?;
     }

@@ -36,7 +36,7 @@ fn only_tcp_passes_gro_behind_esp() -> Result<()> {
         features.contains("generic-receive-offload: off"),
         "{features}"
     );
-    ensure!(used(&lab, || lab.reaches("a", "b", "blue"))? == (false, true));
+    ensure!(used(&lab, || lab.wait_for_ping("a", "b", "blue"))? == (false, true));
     ensure!(used(&lab, || checks::segments_are_joined(&lab, "a", "b", "blue"))? == (true, false));
     Ok(())
 }

@@ -213,7 +213,7 @@ fn a_stock_node_with_transport_mode_and_ours_exchange_all_traffic() -> Result<()
 #[test]
 fn keys_are_replaced_under_traffic_without_loss() -> Result<()> {
     let mut lab = Lab::up(pair(Family::V4))?;
-    lab.reaches("a", "b", "blue")?;
+    lab.wait_for_ping("a", "b", "blue")?;
     let echo = UdpEcho::start(lab.netns("b")?, lab.ip("b", "blue")?, 7)?;
     let capture = lab.capture()?;
     // Few enough for an emulated CPU to apply beside it.

@@ -34,8 +34,8 @@ fn repaired(
 ) -> Result<Duration> {
     let since = Instant::now();
     damage()?;
-    let seen = watch.heard(since, alarm, LIMIT)?;
-    let repaired = watch.heard(since, &[&["repaired: "], repair].concat(), LIMIT)?;
+    let seen = watch.wait_for_line(since, alarm, LIMIT)?;
+    let repaired = watch.wait_for_line(since, &[&["repaired: "], repair].concat(), LIMIT)?;
     println!(
         "{what}: seen after {} ms, repaired after {} ms",
         seen.as_millis(),
@@ -143,7 +143,7 @@ fn what_others_change_is_told_and_repaired_and_the_watch_leaves_the_data_path() 
         "network green",
         "warning: the network's subnet 10.64.0.0/16 overlaps",
     ];
-    watch.heard(since, &overlaps, LIMIT)?;
+    watch.wait_for_line(since, &overlaps, LIMIT)?;
     lab.ping("a", "b", "green")?.lossless()?;
     // It ends and leaves everything in place.
     watch.stop()?;
@@ -160,7 +160,7 @@ fn endpoint_goes_with_its_namespace_and_comes_back_with_it() -> Result<()> {
     let name = lab.netns("a")?.name().to_owned();
     let since = Instant::now();
     overlay_tests::lab::command::shell("ip", &format!("netns del {name}"))?;
-    watch.heard(since, &["its network namespace no longer exists"], LIMIT)?;
+    watch.wait_for_line(since, &["its network namespace no longer exists"], LIMIT)?;
     eventually(LIMIT, || {
         let shown = node.show()?;
         let local = shown["endpoints"].to_string();
@@ -169,6 +169,6 @@ fn endpoint_goes_with_its_namespace_and_comes_back_with_it() -> Result<()> {
     })?;
     let since = Instant::now();
     overlay_tests::lab::command::shell("ip", &format!("netns add {name}"))?;
-    watch.heard(since, &["repaired: create endpoint"], LIMIT)?;
+    watch.wait_for_line(since, &["repaired: create endpoint"], LIMIT)?;
     watch.stop()
 }

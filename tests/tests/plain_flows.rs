@@ -69,7 +69,7 @@ fn flow(
 fn entries(cluster: &Cluster, node: u32, map: &str) -> Result<Vec<Value>> {
     let mut dump = Command::new("bpftool");
     dump.args(["--json", "map", "dump", "pinned"])
-        .arg(cluster.lab.node(node)?.map(map));
+        .arg(cluster.lab.node(node)?.map_path(map));
     Ok(serde_json::from_str(&command::capture(
         &mut dump,
         COMMAND_TIMEOUT,
@@ -344,7 +344,7 @@ fn top_and_status_show_all_hosts_from_a_worker() -> Result<()> {
     })?;
 
     cluster.agent_mut(1)?.stop()?;
-    cluster.lab.underlay.cut_off(&[2])?;
+    cluster.lab.underlay.partition(&[2])?;
     let begun = Instant::now();
     let output = command::run(
         &mut cluster.command(3, &["status", "--cluster"])?,
@@ -486,7 +486,7 @@ fn a_hundred_hosts_answer_within_two_seconds() -> Result<()> {
         Ok((time, answers))
     };
     let mut results = vec![(ask(1)?, 100), (ask(77)?, 100)];
-    cluster.lab.underlay.cut_off(&[5, 50])?;
+    cluster.lab.underlay.partition(&[5, 50])?;
     // The news of it would keep a hundred agents busy, which have only this machine.
     thread::sleep(Duration::from_secs(20));
     results.push((ask(100)?, 98));

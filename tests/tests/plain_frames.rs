@@ -19,7 +19,7 @@ fn frames_of_any_ethertype_and_length_pass_over_ipv4_and_ipv6() -> Result<()> {
                 .node(node().container("b", &["green"])),
         )?;
         // Raw frames make no node resolve its peer.
-        lab.reaches("a", "b", "green")?;
+        lab.wait_for_ping("a", "b", "green")?;
         checks::frames_of_every_length(&lab, "green", &[("a", "b"), ("b", "a")])
             .with_context(|| format!("{family:?} underlay"))?;
     }
@@ -38,7 +38,7 @@ fn without_replication_broadcast_and_multicast_stay_on_the_node_and_are_counted(
             )
             .node(NodeSpec::new().container("b", &["green"])),
     )?;
-    lab.reaches("a", "b", "green")?;
+    lab.wait_for_ping("a", "b", "green")?;
     let reason = "MulticastNotReplicated";
     let before = lab.nodes[0].drops(reason)?;
     let capture = lab.capture()?;
@@ -134,7 +134,7 @@ fn packets_beyond_64_kib_pass_until_the_interface_is_told_its_limit() -> Result<
                 .node(node().container("b", &["green"])),
         )?;
         for (from, to) in [("a", "b"), ("c", "a")] {
-            lab.reaches(from, to, "green")?;
+            lab.wait_for_ping(from, to, "green")?;
             checks::big_tcp_passes(&lab, from, to, "green")
                 .with_context(|| format!("{from} to {to}, {family:?} outside"))?;
         }

@@ -114,7 +114,7 @@ fn xdp_passes_jumbo_frames() -> Result<()> {
 fn segments_are_joined_again_before_decapsulation() -> Result<()> {
     for family in Family::BOTH {
         let lab = Lab::up(pair(Spec::new(), family))?;
-        lab.reaches("a", "b", NETWORK)?;
+        lab.wait_for_ping("a", "b", NETWORK)?;
         checks::segments_are_joined(&lab, "a", "b", NETWORK)
             .with_context(|| format!("{family:?} underlay"))?;
     }

@@ -102,7 +102,7 @@ fn show_names_what_is_gone_and_says_so_by_its_exit_status() -> Result<()> {
 fn a_take_over_under_traffic_loses_nothing() -> Result<()> {
     let lab = lab()?;
     lab.apply()?;
-    lab.reaches("a", "b", "green")?;
+    lab.wait_for_ping("a", "b", "green")?;
     let echo = UdpEcho::start(lab.netns("b")?, lab.ip("b", "green")?, 7)?;
     let stream = Stream::start(lab.netns("a")?, echo.address, 1000, 200, b"x")?;
     for _ in 0..3 {
@@ -147,7 +147,7 @@ fn a_network_and_an_endpoint_come_and_go_beside_running_traffic() -> Result<()> 
     }
     let reduced: Vec<_> = lab.nodes.iter().map(|node| node.desired.clone()).collect();
     lab.apply()?;
-    lab.reaches("a", "b", "green")?;
+    lab.wait_for_ping("a", "b", "green")?;
     let echo = UdpEcho::start(lab.netns("b")?, lab.ip("b", "green")?, 7)?;
     let stream = Stream::start(lab.netns("a")?, echo.address, 500, 200, b"x")?;
     for (node, desired) in lab.nodes.iter_mut().zip(whole) {
@@ -209,13 +209,13 @@ fn clear_leaves_nothing_behind() -> Result<()> {
                 .node(node().container("a", &["green", "amber"]))
                 .node(node().container("b", &["green", "amber"])),
         )?;
-        let before = lab.nodes[0].netns.footprint()?;
+        let before = lab.nodes[0].netns.snapshot_state()?;
         lab.apply()?;
-        lab.reaches("a", "b", "green")?;
-        let during = lab.nodes[0].netns.footprint()?;
+        lab.wait_for_ping("a", "b", "green")?;
+        let during = lab.nodes[0].netns.snapshot_state()?;
         ensure!(during.len() > before.len(), "apply changed nothing");
         lab.nodes[0].clear()?;
-        let after = lab.nodes[0].netns.footprint()?;
+        let after = lab.nodes[0].netns.snapshot_state()?;
         let added: Vec<_> = after.difference(&before).collect();
         let removed: Vec<_> = before.difference(&after).collect();
         ensure!(

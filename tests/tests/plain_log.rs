@@ -106,10 +106,10 @@ fn programs_with_logging_log_every_drop_and_one_reader_goes_on_across_loads() ->
     ensure!(load_with_logging(node)? == first, "the same was replaced");
     let since = Instant::now();
     ask_for_nobody(&lab)?;
-    log.heard(since, &[&line], DEFAULT_TIMEOUT)?;
+    log.wait_for_line(since, &[&line], DEFAULT_TIMEOUT)?;
 
     // Programs without logging end it, and it says why.
     node.apply(&lab.keyring)?;
-    log.heard(since, &["cargo xtask build --log"], DEFAULT_TIMEOUT)?;
+    log.wait_for_line(since, &["cargo xtask build --log"], DEFAULT_TIMEOUT)?;
     Ok(())
 }

@@ -133,7 +133,7 @@ fn a_leader_that_is_cut_off_decides_nothing_and_then_takes_what_the_others_decid
     let majority: Vec<u32> = (1..=3).filter(|node| *node != leader).collect();
     let of = |node: u32| containers[node as usize - 1];
 
-    cluster.lab.underlay.cut_off(&[leader])?;
+    cluster.lab.underlay.partition(&[leader])?;
     let (_echo, stream) = cluster.start_stream(of(majority[0]), of(WORKER), "green")?;
     let next = eventually(SETTLE_TIMEOUT, || {
         let next = cluster.leader(majority[0])?;
@@ -271,7 +271,7 @@ fn an_evicted_node_is_told_so_and_comes_back_with_a_new_token_alone() -> Result<
     let said = join(&old).err().context("a member joined again")?;
     ensure!(said.contains("already") && said.contains("leave"), "{said}");
     // No manager in reach hears that it goes, and it keeps nothing all the same.
-    cluster.lab.underlay.cut_off(&[3])?;
+    cluster.lab.underlay.partition(&[3])?;
     cluster.overlay(3, &["leave", "--force", "--yes"])?;
     cluster.lab.underlay.heal()?;
     let said = join(&old).err().context("the token of before lets it in")?;

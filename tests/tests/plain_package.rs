@@ -78,13 +78,13 @@ impl Before {
     fn of(debian: &DebianHost, netns: &Netns) -> Result<Self> {
         Ok(Self {
             files: debian.snapshot_files()?,
-            kernel: netns.footprint()?,
+            kernel: netns.snapshot_state()?,
         })
     }
 
     /// Files that differ now. The kernel must hold nothing else than before.
     fn changed(&self, debian: &DebianHost, netns: &Netns) -> Result<Vec<String>> {
-        let kernel = netns.footprint()?;
+        let kernel = netns.snapshot_state()?;
         let differ: Vec<_> = kernel.symmetric_difference(&self.kernel).collect();
         ensure!(differ.is_empty(), "the kernel differs: {differ:#?}");
         for left in [

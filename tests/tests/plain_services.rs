@@ -472,7 +472,7 @@ fn what_is_lost_gets_no_connection_and_with_all_gone_nobody_waits() -> Result<()
     shop.spreads_over(&["a", "b", "c"])?;
     sessions["b"].echo(b"the path is back")?;
 
-    cluster.lab.underlay.cut_off(&[3])?;
+    cluster.lab.underlay.partition(&[3])?;
     let cut = Instant::now();
     // Until that is known, the second SYN goes to another.
     shop.spread(6)?;

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
     cluster::{Cluster, SETTLE_TIMEOUT},
     hostile::{AttackFixture, check_no_cleartext, faults},
-    lab::{Applied, Family, NodeSpec, Spec, command, eventually, in_test_vm, overlay_binary},
+    lab::{ApplyOutput, Family, NodeSpec, Spec, command, eventually, in_test_vm, overlay_binary},
 };
 
 const WITHHELD: &str = "/etc/modprobe.d/overlay-test-withheld.conf";
@@ -65,7 +65,7 @@ fn unload_when_released(module: &str) -> Result<()> {
     eventually(Duration::from_secs(30), || unload(module))
 }
 
-fn says_why(applied: &Applied) -> Result<()> {
+fn says_why(applied: &ApplyOutput) -> Result<()> {
     ensure!(
         applied.status == 1
             && applied.stderr.contains(

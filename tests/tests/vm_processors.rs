@@ -88,7 +88,7 @@ fn begin_trial(siege: &AttackFixture) -> Result<()> {
     let (node, times) = (lab.node(2)?, Times::mount(lab)?);
     let watcher = node.watch(&lab.keyring)?;
     let began = Instant::now();
-    lab.reaches("a", "b", "blue")?;
+    lab.wait_for_ping("a", "b", "blue")?;
     let (processor, share) = siege.traffic.while_paused(|| busiest(lab))?;
     ensure!(
         share > 0.9 && !has_xdp(node)?,
@@ -98,12 +98,12 @@ fn begin_trial(siege: &AttackFixture) -> Result<()> {
     eventually(PATIENCE, || {
         times.set(processor, 2 * began.elapsed())?;
         let config = pinned.maps().config.get()?.context("no configuration")?;
-        ensure!(config.processors == 4, "{}", watcher.said(began));
+        ensure!(config.processors == 4, "{}", watcher.output_since(began));
         Ok(())
     })?;
     let named = format!("CPU {processor} is the bottleneck");
     watcher
-        .heard(began, &[&named, "testing whether it helps"], 2 * PATIENCE)
+        .wait_for_line(began, &[&named, "testing whether it helps"], 2 * PATIENCE)
         .map(drop)
 }
 
@@ -147,7 +147,7 @@ fn all_processors_decrypt_and_each_asks_the_same_of_a_packet() -> Result<()> {
     );
     maps::set_sa_peer(node, 1)?;
     // Packets for a processor that is gone stay where they arrive.
-    let map = node.map("processors");
+    let map = node.map_path("processors");
     for processor in 0..3 {
         let delete = format!("map delete pinned {} key {processor} 0 0 0", map.display());
         command::shell("bpftool", &delete)?;
@@ -180,7 +180,7 @@ fn the_agent_spreads_while_one_processor_is_the_bottleneck() -> Result<()> {
     is_spread(&siege)?;
     let began = Instant::now();
     let watcher = node.watch(&lab.keyring)?;
-    watcher.heard(began, &["XDP stopped spreading"], PATIENCE)?;
+    watcher.wait_for_line(began, &["XDP stopped spreading"], PATIENCE)?;
     eventually(PATIENCE, || {
         ensure!(!has_xdp(node)?, "the program stays");
         Ok(())

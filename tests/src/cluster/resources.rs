@@ -24,7 +24,7 @@ impl KernelObjects {
         ] {
             counts.insert(kind.to_owned(), node.netns.ip(arguments)?.lines().count());
         }
-        let links = node.map(map::CONFIG).with_file_name("../links");
+        let links = node.map_path(map::CONFIG).with_file_name("../links");
         counts.insert("BPF links".to_owned(), count_directory_entries(&links)?);
         Ok(Self(counts))
     }
@@ -44,7 +44,7 @@ impl KernelObjects {
 /// Counts the entries of every pinned map that can grow. `drops` is left out: it has one counter per drop reason.
 fn count_map_entries(node: &Node) -> Result<BTreeMap<String, usize>> {
     let (mut names, mut batch) = (Vec::new(), String::new());
-    for pin in fs::read_dir(node.map(""))? {
+    for pin in fs::read_dir(node.map_path(""))? {
         let pin = pin?;
         let can_grow = matches!(
             MapInfo::from_pin(pin.path())?.map_type()?,

@@ -32,7 +32,7 @@ pub fn show(cluster: &Cluster, report: &mut Report) -> Result<()> {
     );
 
     for map in ["peers", "drops"] {
-        let path = node.map(map);
+        let path = node.map_path(map);
         report.title(&format!("bpftool map dump pinned {}", path.display()));
         let mut dump = Command::new("bpftool");
         dump.args(["map", "dump", "pinned"]).arg(path);

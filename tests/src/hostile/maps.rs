@@ -27,7 +27,7 @@ struct Entry {
 pub fn clear(node: &Node, map: &str) -> Result<()> {
     let entries = dump_entries(node, map)?;
     ensure!(!entries.is_empty(), "`{map}` was empty already");
-    let path = node.map(map);
+    let path = node.map_path(map);
     let lines = entries
         .iter()
         .map(|entry| {
@@ -61,7 +61,7 @@ pub fn set_sa_peer(node: &Node, peer: u32) -> Result<()> {
 /// Has `underlay_rx_xdp` spread ESP over so many processors.
 pub fn enable_cpu_steering(node: &Node, cpus: u16) -> Result<()> {
     let (path, queue) = (
-        node.map(map::PROCESSORS),
+        node.map_path(map::PROCESSORS),
         hex(&[1024_u32.to_ne_bytes(), [0; 4]].concat()),
     );
     let open = |cpu: u32| {
@@ -90,7 +90,7 @@ pub fn set_flow_lease(node: &Node, until: u64) -> Result<()> {
 }
 
 fn update_values(node: &Node, map: &str, change: impl Fn(&mut [u8])) -> Result<()> {
-    let path = node.map(map);
+    let path = node.map_path(map);
     let lines: Vec<String> = dump_entries(node, map)?
         .into_iter()
         .map(|Entry { key, mut value }| {
@@ -110,7 +110,7 @@ fn update_values(node: &Node, map: &str, change: impl Fn(&mut [u8])) -> Result<(
 fn dump_entries(node: &Node, map: &str) -> Result<Vec<Entry>> {
     let mut dump = Command::new("bpftool");
     dump.args(["-j", "map", "dump", "pinned"])
-        .arg(node.map(map));
+        .arg(node.map_path(map));
     let text = command::capture(&mut dump, DEFAULT_TIMEOUT)?;
     let dumped: Value =
         serde_json::from_str(&text).with_context(|| format!("read the dump of {map}: {text}"))?;
@@ -150,7 +150,7 @@ fn run_batch(node: &Node, mut lines: Vec<String>) -> Result<()> {
     let value: [u8; 8] = generation.value[..].try_into()?;
     lines.push(format!(
         "map update pinned {} key hex {} value hex {}",
-        node.map(map::GENERATION).display(),
+        node.map_path(map::GENERATION).display(),
         hex(&generation.key),
         hex(&(u64::from_ne_bytes(value) + 1).to_ne_bytes())
     ));

@@ -28,6 +28,7 @@
 
 mod addressing;
 pub mod checks;
+mod cleanup;
 pub mod command;
 mod counters;
 mod desired;
@@ -38,7 +39,6 @@ mod node;
 mod raw_socket;
 mod spec;
 mod stock;
-mod sweep;
 pub mod traffic;
 mod underlay;
 mod watcher;
@@ -56,18 +56,18 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 
 pub(crate) use self::raw_socket::{bind_packet_socket, packet_socket, set_mark, set_option};
-pub(crate) use self::underlay::like_a_nic;
+pub(crate) use self::underlay::emulate_nic_offloads;
 pub use self::{
     addressing::{Family, format_mac},
+    cleanup::remove_leftovers,
     counters::Counters,
     desired::{Desired, Endpoint, Network, Peer, RemoteEndpoint, Transmit},
     keyring::{Keyring, SaKey},
     netns::Netns,
-    node::{Applied, Node, overlay_binary},
+    node::{ApplyOutput, Node, overlay_binary},
     raw_socket::{RawSocket, VnetHeader},
     spec::{ContainerSpec, NetworkSpec, NodeSpec, Spec, Topology},
     stock::StockNode,
-    sweep::remove_leftovers,
     underlay::Underlay,
     watcher::Watcher,
 };
@@ -117,7 +117,7 @@ impl Lab {
     /// Builds everything but the data planes of our nodes: call [`Lab::apply`], or use
     /// [`Lab::up`].
     pub fn new(spec: Spec) -> Result<Self> {
-        sweep::remove_leftovers();
+        cleanup::remove_leftovers();
         let prefix = unique_prefix();
         let directory = LabDirectory(std::env::temp_dir().join(&prefix));
         fs::create_dir(&directory.0)
@@ -280,7 +280,7 @@ impl Lab {
     }
 
     /// Waits until a container reaches another, whose neighbours nobody has resolved yet.
-    pub fn reaches(&self, from: &str, to: &str, network: &str) -> Result<()> {
+    pub fn wait_for_ping(&self, from: &str, to: &str, network: &str) -> Result<()> {
         eventually(Duration::from_secs(30), || {
             self.ping(from, to, network)?.count(1).lossless()
         })
@@ -368,11 +368,11 @@ impl Drop for LabDirectory {
     }
 }
 
-/// No two labs of any processes share it. The process id lets [`sweep`] find whose owner is gone.
+/// No two labs of any processes share it. The process id lets [`cleanup`] find whose owner is gone.
 pub(crate) fn unique_prefix() -> String {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let number = NEXT.fetch_add(1, Ordering::Relaxed);
-    format!("{}{}-{number}", sweep::MARK, std::process::id())
+    format!("{}{}-{number}", cleanup::NAME_PREFIX, std::process::id())
 }
 
 /// Whether this is the VM that `cargo xtask` boots: mostly emulated, and nobody else's machine.

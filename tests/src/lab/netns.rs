@@ -84,10 +84,10 @@ impl Netns {
     }
 
     /// What the kernel of a node holds that an agent could have changed.
-    pub fn footprint(&self) -> Result<BTreeSet<String>> {
+    pub fn snapshot_state(&self) -> Result<BTreeSet<String>> {
         let mut lines = BTreeSet::new();
-        let mut add = |what: &str, text: String| {
-            lines.extend(text.lines().map(|line| format!("{what}: {}", line.trim())));
+        let mut add = |kind: &str, text: String| {
+            lines.extend(text.lines().map(|line| format!("{kind}: {}", line.trim())));
         };
         add("link", self.ip("-o link")?);
         add("address", self.ip("-o addr")?);

@@ -17,11 +17,11 @@ use serde_json::Value;
 
 use super::{
     Desired, Endpoint, Family, Keyring, Lab, Netns, Network, Peer, RemoteEndpoint, Transmit,
-    Watcher, addressing::prefix_length, command, sweep,
+    Watcher, addressing::prefix_length, cleanup, command,
 };
 
 /// How long the `overlay` command may take, on an emulated machine that has other work.
-const LIMIT: Duration = Duration::from_secs(240);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// A namespace with VTEPs and our data plane.
 #[derive(Debug)]
@@ -33,20 +33,20 @@ pub struct Node {
     pub desired: Desired,
     /// Its `overlay` command.
     pub release: PathBuf,
-    files: PathBuf,
+    directory: PathBuf,
     pins: PathBuf,
 }
 
 /// What `overlay dataplane apply` said.
 #[derive(Debug, Clone)]
-pub struct Applied {
+pub struct ApplyOutput {
     /// 0: as asked for; 1: something stays closed; 2: the input makes no sense.
     pub status: i32,
     pub stdout: String,
     pub stderr: String,
 }
 
-impl Applied {
+impl ApplyOutput {
     /// The number of changes it reports.
     pub fn changes(&self) -> Result<usize> {
         self.stdout
@@ -62,15 +62,15 @@ impl Applied {
 
 impl Node {
     pub(super) fn new(lab: &Lab, prefix: &str, index: u32, netns: Netns) -> Result<Self> {
-        let files = lab.directory().join(format!("n{index}"));
-        fs::create_dir(&files).with_context(|| format!("create {}", files.display()))?;
+        let directory = lab.directory().join(format!("n{index}"));
+        fs::create_dir(&directory).with_context(|| format!("create {}", directory.display()))?;
         Ok(Self {
             index,
-            desired: desired(lab, index)?,
+            desired: desired_from_spec(lab, index)?,
             release: overlay_binary()?,
             netns,
-            files,
-            pins: Path::new(sweep::PINS).join(format!("{prefix}-n{index}")),
+            directory,
+            pins: Path::new(cleanup::PIN_ROOT).join(format!("{prefix}-n{index}")),
         })
     }
 
@@ -80,7 +80,7 @@ impl Node {
     }
 
     /// A pinned map.
-    pub fn map(&self, name: &str) -> PathBuf {
+    pub fn map_path(&self, name: &str) -> PathBuf {
         self.pins
             .join(format!("v{}", overlay_ebpf::abi::ABI_VERSION))
             .join("maps")
@@ -91,14 +91,14 @@ impl Node {
     pub fn directories(&self) -> Directories {
         Directories {
             pins: self.pins.clone(),
-            state: self.files.join("state"),
-            run: self.files.join("run"),
+            state: self.directory.join("state"),
+            run: self.directory.join("run"),
         }
     }
 
     /// What is desired, as a reconciler takes it.
     pub fn data_plane(&self, keyring: &Keyring) -> Result<DataPlane> {
-        let path = self.files.join("keys.toml");
+        let path = self.directory.join("keys.toml");
         keyring.write(self.index, &path)?;
         let keys = keys::parse(&fs::read_to_string(path)?)?;
         let file = self.desired.to_json("keys.toml").to_string();
@@ -109,13 +109,13 @@ impl Node {
     pub fn overlay(&self) -> Result<Command> {
         let mut command = self.netns.command(&self.release);
         command.arg("--pin-dir").arg(&self.pins);
-        command.arg("--state-dir").arg(self.files.join("state"));
-        command.arg("--run-dir").arg(self.files.join("run"));
+        command.arg("--state-dir").arg(self.directory.join("state"));
+        command.arg("--run-dir").arg(self.directory.join("run"));
         Ok(command)
     }
 
     /// Applies what is desired, with these keys; an error if it is not as asked for.
-    pub fn apply(&self, keys: &Keyring) -> Result<Applied> {
+    pub fn apply(&self, keys: &Keyring) -> Result<ApplyOutput> {
         let applied = self.try_apply(keys)?;
         ensure!(
             applied.status == 0,
@@ -129,9 +129,9 @@ impl Node {
     }
 
     /// Applies what is desired, with these keys.
-    pub fn try_apply(&self, keys: &Keyring) -> Result<Applied> {
-        let output = command::run(&mut self.apply_command(keys)?, LIMIT)?;
-        Ok(Applied {
+    pub fn try_apply(&self, keys: &Keyring) -> Result<ApplyOutput> {
+        let output = command::run(&mut self.apply_command(keys)?, COMMAND_TIMEOUT)?;
+        Ok(ApplyOutput {
             status: output.status.code().unwrap_or(-1),
             stdout: output.stdout,
             stderr: output.stderr,
@@ -149,8 +149,8 @@ impl Node {
     }
 
     fn file_command(&self, verb: &str, keys: &Keyring) -> Result<Command> {
-        keys.write(self.index, &self.files.join("keys.toml"))?;
-        let file = self.files.join("node.json");
+        keys.write(self.index, &self.directory.join("keys.toml"))?;
+        let file = self.directory.join("node.json");
         fs::write(&file, format!("{:#}", self.desired.to_json("keys.toml")))
             .with_context(|| format!("write {}", file.display()))?;
         let mut command = self.overlay()?;
@@ -162,7 +162,7 @@ impl Node {
     pub fn show(&self) -> Result<Value> {
         let mut command = self.overlay()?;
         command.args(["dataplane", "show", "--format", "json"]);
-        let output = command::run(&mut command, LIMIT)?;
+        let output = command::run(&mut command, COMMAND_TIMEOUT)?;
         // Status 1 says that there are differences, which are part of the output.
         if !matches!(output.status.code(), Some(0 | 1)) {
             bail!("show ended with {}: {}", output.status, output.stderr);
@@ -173,8 +173,8 @@ impl Node {
 
     /// Drops of a reason in all directions, in packets.
     pub fn drops(&self, reason: &str) -> Result<u64> {
-        let shown = self.show()?;
-        Ok(shown["drops"]
+        let state = self.show()?;
+        Ok(state["drops"]
             .as_array()
             .into_iter()
             .flatten()
@@ -186,7 +186,7 @@ impl Node {
     /// Reasons and packets of all that was dropped, for messages.
     pub fn drop_summary(&self) -> String {
         match self.show() {
-            Ok(shown) => format!("drops of node {}: {}", self.index, shown["drops"]),
+            Ok(state) => format!("drops of node {}: {}", self.index, state["drops"]),
             Err(error) => format!("drops of node {}: {error:#}", self.index),
         }
     }
@@ -195,14 +195,14 @@ impl Node {
     pub fn clear(&self) -> Result<String> {
         let mut command = self.overlay()?;
         command.args(["dataplane", "clear", "--yes"]);
-        command::capture(&mut command, LIMIT)
+        command::capture(&mut command, COMMAND_TIMEOUT)
     }
 }
 
 impl Drop for Node {
     fn drop(&mut self) {
-        sweep::remove_pins(&self.pins);
-        sweep::remove_lock(&self.pins);
+        cleanup::remove_pins(&self.pins);
+        cleanup::remove_lock(&self.pins);
     }
 }
 
@@ -226,7 +226,7 @@ pub fn overlay_binary() -> Result<PathBuf> {
 }
 
 /// The data plane of a node that follows from the spec.
-fn desired(lab: &Lab, index: u32) -> Result<Desired> {
+fn desired_from_spec(lab: &Lab, index: u32) -> Result<Desired> {
     let spec = &lab.spec;
     let vteps = |index: u32| -> Result<Vec<_>> {
         let node = &spec.nodes[index as usize - 1];
@@ -238,8 +238,8 @@ fn desired(lab: &Lab, index: u32) -> Result<Desired> {
     let mut peers = Vec::new();
     for other in (1..).take(spec.nodes.len()).filter(|&other| other != index) {
         // The first family that both have; without one they cannot be peers.
-        let theirs = vteps(other)?;
-        let common = theirs.into_iter().find(|vtep| {
+        let peer_vteps = vteps(other)?;
+        let common = peer_vteps.into_iter().find(|vtep| {
             own.iter()
                 .any(|o| Family::from_ip(*o) == Family::from_ip(*vtep))
         });

@@ -16,7 +16,7 @@ use super::Netns;
 pub(super) const PACKET_IGNORE_OUTGOING: libc::c_int = 23;
 
 /// Large enough for a frame of a GSO packet.
-const LARGEST: usize = 256 * 1024;
+const MAX_FRAME_SIZE: usize = 256 * 1024;
 
 /// A packet socket bound to a device.
 #[derive(Debug)]
@@ -54,8 +54,8 @@ impl VnetHeader {
             self.checksum_start,
             self.checksum_offset,
         ];
-        for (place, word) in bytes[2..].chunks_exact_mut(2).zip(words) {
-            place.copy_from_slice(&word.to_ne_bytes());
+        for (chunk, word) in bytes[2..].chunks_exact_mut(2).zip(words) {
+            chunk.copy_from_slice(&word.to_ne_bytes());
         }
         bytes
     }
@@ -126,8 +126,8 @@ impl RawSocket {
     /// The next frame, or none within 50 ms. It stands in the buffer, which grows to any frame's size
     /// once.
     pub fn receive<'a>(&self, buffer: &'a mut Vec<u8>) -> Result<Option<&'a [u8]>> {
-        if buffer.len() < LARGEST {
-            *buffer = vec![0; LARGEST];
+        if buffer.len() < MAX_FRAME_SIZE {
+            *buffer = vec![0; MAX_FRAME_SIZE];
         }
         match self.socket.recv(buffer) {
             Ok(length) => Ok(Some(&buffer[..length])),
@@ -150,14 +150,14 @@ impl RawSocket {
     /// The first frame that this says yes to, within the limit.
     pub fn wait_for(
         &self,
-        limit: Duration,
-        mut wanted: impl FnMut(&[u8]) -> bool,
+        timeout: Duration,
+        mut predicate: impl FnMut(&[u8]) -> bool,
     ) -> Result<Option<Vec<u8>>> {
-        let deadline = Instant::now() + limit;
+        let deadline = Instant::now() + timeout;
         let mut buffer = Vec::new();
         while Instant::now() < deadline {
             if let Some(frame) = self.receive(&mut buffer)?
-                && wanted(frame)
+                && predicate(frame)
             {
                 return Ok(Some(frame.to_vec()));
             }

@@ -73,17 +73,17 @@ impl StockNode {
             esp_in_udp,
         };
         for number in 0..spec.networks.len() {
-            node.network(lab, number)?;
+            node.create_network(lab, number)?;
         }
         if encrypted {
-            node.states(&lab.keyring, 1, "add")?;
-            node.policies(None, 1)?;
+            node.apply_sas(&lab.keyring, 1, "add")?;
+            node.apply_policies(None, 1)?;
         }
         Ok(node)
     }
 
     /// Bridge, vxlan device and containers of a network.
-    fn network(&self, lab: &Lab, number: usize) -> Result<()> {
+    fn create_network(&self, lab: &Lab, number: usize) -> Result<()> {
         let network = &lab.spec.networks[number];
         let (bridge, vxlan) = (format!("br{number}"), format!("vx{number}"));
         let families: Vec<Family> = lab.spec.nodes[self.index as usize - 1].families().collect();
@@ -162,14 +162,14 @@ impl StockNode {
     }
 
     /// Sends in clear whatever its networks say: for tests of what must be refused.
-    pub fn send_in_clear(&self) -> Result<()> {
+    pub fn disable_encryption(&self) -> Result<()> {
         self.netns.ip("xfrm policy flush").map(drop)
     }
 
     /// Installs the SAs of a further slot.
     pub(super) fn stage(&mut self, keys: &Keyring, slot: u8) -> Result<()> {
         if self.encrypted {
-            self.states(keys, slot, "add")?;
+            self.apply_sas(keys, slot, "add")?;
         }
         Ok(())
     }
@@ -177,7 +177,7 @@ impl StockNode {
     /// Sends in another slot from now on.
     pub(super) fn activate(&mut self, slot: u8) -> Result<()> {
         if self.encrypted {
-            self.policies(Some(self.slot), slot)?;
+            self.apply_policies(Some(self.slot), slot)?;
             self.slot = slot;
         }
         Ok(())
@@ -186,13 +186,13 @@ impl StockNode {
     /// Removes the SAs of a slot.
     pub(super) fn retire(&mut self, keys: &Keyring, slot: u8) -> Result<()> {
         if self.encrypted {
-            self.states(keys, slot, "del")?;
+            self.apply_sas(keys, slot, "del")?;
         }
         Ok(())
     }
 
     /// Adds or deletes the SAs of a slot. Keys go by standard input: others can read arguments.
-    fn states(&self, keys: &Keyring, slot: u8, verb: &str) -> Result<()> {
+    fn apply_sas(&self, keys: &Keyring, slot: u8, verb: &str) -> Result<()> {
         let mut text = zeroizing_text(65536);
         for (key, material) in keys.iter().filter(|(key, _)| key.slot == slot) {
             for (own, other, peer) in &self.pairs {
@@ -228,7 +228,7 @@ impl StockNode {
     }
 
     /// Encrypts VXLAN to every peer with lane 0 of a slot, and requires it of what comes in.
-    fn policies(&self, before: Option<u8>, slot: u8) -> Result<()> {
+    fn apply_policies(&self, previous_slot: Option<u8>, slot: u8) -> Result<()> {
         for (own, other, peer) in &self.pairs {
             let selector = format!("src {own} dst {other} proto udp dport {PORT}");
             let spi = SaKey {
@@ -238,12 +238,16 @@ impl StockNode {
                 lane: 0,
             }
             .spi();
-            let verb = if before.is_none() { "add" } else { "update" };
+            let verb = if previous_slot.is_none() {
+                "add"
+            } else {
+                "update"
+            };
             self.netns.ip(&format!(
                 "xfrm policy {verb} {selector} dir out tmpl src {own} dst {other} proto esp \
                  spi {spi:#x} reqid 7 mode transport"
             ))?;
-            if before.is_none() {
+            if previous_slot.is_none() {
                 self.netns.ip(&format!(
                     "xfrm policy add src {other} dst {own} proto udp dport {PORT} dir in tmpl \
                      src {other} dst {own} proto esp reqid 7 mode transport"

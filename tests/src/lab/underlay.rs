@@ -14,7 +14,7 @@ use super::{
 
 const BRIDGE: &str = "br0";
 /// The other switch of a wire that is cut.
-const ISLAND: &str = "br1";
+const PARTITION_BRIDGE: &str = "br1";
 
 /// The namespace between the nodes. Node 1 is at its device `port1`, and so on.
 #[derive(Debug)]
@@ -28,9 +28,9 @@ pub struct Underlay {
 impl Underlay {
     pub(super) fn new(prefix: &str, spec: &Spec) -> Result<Self> {
         let netns = Netns::new(&format!("{prefix}-wire"))?;
-        no_duplicate_detection(&netns)?;
+        disable_dad(&netns)?;
         match spec.topology {
-            Topology::Switch => switch(&netns, BRIDGE, spec.mtu)?,
+            Topology::Switch => create_bridge(&netns, BRIDGE, spec.mtu)?,
             Topology::Router => {
                 netns.set_sysctl("net/ipv4/ip_forward", "1")?;
                 netns.set_sysctl("net/ipv6/conf/all/forwarding", "1")?;
@@ -54,15 +54,15 @@ impl Underlay {
         spec: &Spec,
     ) -> Result<Netns> {
         let netns = Netns::new(&format!("{prefix}-n{index}"))?;
-        no_duplicate_detection(&netns)?;
+        disable_dad(&netns)?;
         if self.topology == Topology::Cable {
-            return self.plug_in(netns, index, node, spec);
+            return self.attach_to_cable(netns, index, node, spec);
         }
-        let port = port(index);
+        let port = port_name(index);
         let mtu = spec.mtu;
         let ends = [(&self.netns, port.as_str()), (&netns, WIRE)];
         if node.virtio {
-            take_nics(ends)?;
+            move_virtio_nics(ends)?;
         } else {
             // A first name that both namespaces have free.
             self.netns.ip(&format!(
@@ -71,7 +71,7 @@ impl Underlay {
             ))?;
         }
         for (netns, device) in ends {
-            like_a_nic(netns, device, spec.offloads)?;
+            emulate_nic_offloads(netns, device, spec.offloads)?;
         }
         match self.topology {
             Topology::Switch => {
@@ -105,9 +105,15 @@ impl Underlay {
     }
 
     /// Gives the node its end of the cable. It hangs out of the first one until the second has its own.
-    fn plug_in(&mut self, netns: Netns, index: u32, node: &NodeSpec, spec: &Spec) -> Result<Netns> {
+    fn attach_to_cable(
+        &mut self,
+        netns: Netns,
+        index: u32,
+        node: &NodeSpec,
+        spec: &Spec,
+    ) -> Result<Netns> {
         ensure!(index <= 2, "a cable has two ends");
-        let loose = port(2);
+        let loose = port_name(2);
         if index == 1 {
             let mtu = spec.mtu;
             self.netns.ip(&format!(
@@ -120,7 +126,7 @@ impl Underlay {
                 netns.name()
             ))?;
         }
-        like_a_nic(&netns, WIRE, spec.offloads)?;
+        emulate_nic_offloads(&netns, WIRE, spec.offloads)?;
         netns.ip(&format!("link set {WIRE} up"))?;
         for family in node.families() {
             let (ip, length) = switched_vtep(family, u8::try_from(index)?);
@@ -140,20 +146,22 @@ impl Underlay {
 
     /// Captures what every node sends, each frame once.
     pub fn capture(&self) -> Result<Capture> {
-        let ports: Vec<String> = self.nodes.iter().map(|&index| port(index)).collect();
+        let ports: Vec<String> = self.nodes.iter().map(|&index| port_name(index)).collect();
         Capture::start(&self.netns, &ports, super::wire::Direction::Received)
     }
 
     /// Cuts a switched wire: these nodes hear each other and nobody else, until [`Self::heal`].
-    pub fn cut_off(&self, nodes: &[u32]) -> Result<()> {
+    pub fn partition(&self, nodes: &[u32]) -> Result<()> {
         ensure!(
             self.topology == Topology::Switch,
             "only a switched wire is cut"
         );
-        switch(&self.netns, ISLAND, self.mtu)?;
+        create_bridge(&self.netns, PARTITION_BRIDGE, self.mtu)?;
         for node in nodes {
-            self.netns
-                .ip(&format!("link set {} master {ISLAND}", port(*node)))?;
+            self.netns.ip(&format!(
+                "link set {} master {PARTITION_BRIDGE}",
+                port_name(*node)
+            ))?;
         }
         Ok(())
     }
@@ -162,21 +170,23 @@ impl Underlay {
     pub fn heal(&self) -> Result<()> {
         for node in &self.nodes {
             self.netns
-                .ip(&format!("link set {} master {BRIDGE}", port(*node)))?;
+                .ip(&format!("link set {} master {BRIDGE}", port_name(*node)))?;
         }
-        self.netns.ip(&format!("link del {ISLAND}")).map(drop)
+        self.netns
+            .ip(&format!("link del {PARTITION_BRIDGE}"))
+            .map(drop)
     }
 
     /// Sets the MTU of a node's link at the side of the switch or router.
     pub fn set_mtu(&self, index: u32, mtu: u32) -> Result<()> {
         self.netns
-            .ip(&format!("link set {} mtu {mtu}", port(index)))
+            .ip(&format!("link set {} mtu {mtu}", port_name(index)))
             .map(drop)
     }
 }
 
 /// Moves the two NICs of a guest into these namespaces, under these names.
-fn take_nics(ends: [(&Netns, &str); 2]) -> Result<()> {
+fn move_virtio_nics(ends: [(&Netns, &str); 2]) -> Result<()> {
     ensure!(in_test_vm()?, "the NICs of this machine are not for tests");
     // Those of an earlier lab get their first names back.
     command::shell("modprobe", "--remove virtio_net")?;
@@ -191,7 +201,7 @@ fn take_nics(ends: [(&Netns, &str); 2]) -> Result<()> {
 }
 
 /// Makes a switch of this name.
-fn switch(netns: &Netns, name: &str, mtu: u32) -> Result<()> {
+fn create_bridge(netns: &Netns, name: &str, mtu: u32) -> Result<()> {
     netns.ip(&format!(
         "link add {name} mtu {mtu} type bridge stp_state 0 mcast_snooping 0"
     ))?;
@@ -200,7 +210,7 @@ fn switch(netns: &Netns, name: &str, mtu: u32) -> Result<()> {
 }
 
 /// Makes an end of a veth pair send what a real wire would carry.
-pub(crate) fn like_a_nic(netns: &Netns, device: &str, offloads: bool) -> Result<()> {
+pub(crate) fn emulate_nic_offloads(netns: &Netns, device: &str, offloads: bool) -> Result<()> {
     if !offloads {
         netns.run("ethtool", &format!("-K {device} tx off tso off gso off"))?;
     }
@@ -211,14 +221,14 @@ pub(crate) fn like_a_nic(netns: &Netns, device: &str, offloads: bool) -> Result<
 
 /// A router sends no neighbour solicitation while its link-local address is tentative
 /// (`ndisc_send_ns`, net/ipv6/ndisc.c): seconds in which nothing passes.
-fn no_duplicate_detection(netns: &Netns) -> Result<()> {
+fn disable_dad(netns: &Netns) -> Result<()> {
     for conf in ["all", "default"] {
         netns.set_sysctl(&format!("net/ipv6/conf/{conf}/accept_dad"), "0")?;
     }
     Ok(())
 }
 
-fn port(index: u32) -> String {
+fn port_name(index: u32) -> String {
     format!("port{index}")
 }
 

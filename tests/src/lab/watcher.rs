@@ -15,7 +15,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::command::display;
 
 /// To apply the data plane at first, and to end: an emulated host that shares its processor takes minutes.
-const LIMIT: Duration = Duration::from_secs(240);
+const PROCESS_TIMEOUT: Duration = Duration::from_secs(240);
 
 type Lines = Arc<Mutex<Vec<(Instant, String)>>>;
 
@@ -38,18 +38,23 @@ impl Watcher {
             .with_context(|| format!("start `{}`", display(command)))?;
         let lines = Lines::default();
         if let Some(from) = child.stdout.take() {
-            collect(from, &lines);
+            spawn_reader(from, &lines);
         }
         if let Some(from) = child.stderr.take() {
-            collect(from, &lines);
+            spawn_reader(from, &lines);
         }
         let watcher = Self { child, lines };
-        watcher.heard(started, &[ready], LIMIT)?;
+        watcher.wait_for_line(started, &[ready], PROCESS_TIMEOUT)?;
         Ok(watcher)
     }
 
     /// The time from `since` to the first line with all these parts.
-    pub fn heard(&self, since: Instant, parts: &[&str], limit: Duration) -> Result<Duration> {
+    pub fn wait_for_line(
+        &self,
+        since: Instant,
+        parts: &[&str],
+        timeout: Duration,
+    ) -> Result<Duration> {
         loop {
             let found = self
                 .lines()
@@ -58,8 +63,8 @@ impl Watcher {
                 .map(|(at, _)| *at - since);
             match found {
                 Some(time) => return Ok(time),
-                None if since.elapsed() > limit => {
-                    bail!("did not say {parts:?}, but:\n{}", self.said(since))
+                None if since.elapsed() > timeout => {
+                    bail!("did not say {parts:?}, but:\n{}", self.output_since(since))
                 }
                 None => thread::sleep(Duration::from_millis(5)),
             }
@@ -67,7 +72,7 @@ impl Watcher {
     }
 
     /// What it said since then.
-    pub fn said(&self, since: Instant) -> String {
+    pub fn output_since(&self, since: Instant) -> String {
         let lines = self.lines();
         let since = lines.iter().filter(|(at, _)| *at >= since);
         since.map(|(_, line)| format!("{line}\n")).collect()
@@ -88,7 +93,10 @@ impl Watcher {
                 ensure!(status.success(), "the watch ended with {status}");
                 return Ok(());
             }
-            ensure!(started.elapsed() < LIMIT, "the watch does not end");
+            ensure!(
+                started.elapsed() < PROCESS_TIMEOUT,
+                "the watch does not end"
+            );
             thread::sleep(Duration::from_millis(10));
         }
     }
@@ -106,7 +114,7 @@ impl Drop for Watcher {
     }
 }
 
-fn collect(from: impl Read + Send + 'static, lines: &Lines) {
+fn spawn_reader(from: impl Read + Send + 'static, lines: &Lines) {
     let lines = Arc::clone(lines);
     thread::spawn(move || {
         for line in BufReader::new(from).lines().map_while(Result::ok) {

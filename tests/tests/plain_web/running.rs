@@ -290,7 +290,7 @@ fn what_happens_is_shown_at_once(browser: &Browser, cluster: &Cluster) -> Result
         SOON,
     )?;
 
-    cluster.lab.underlay.cut_off(&[3])?;
+    cluster.lab.underlay.partition(&[3])?;
     let both = format!(
         "#map:has({}.blocked) .card.silent .name",
         thing(&["line", "node-2", "node-3", "plain"])

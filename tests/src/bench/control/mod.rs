@@ -205,7 +205,7 @@ fn apply(node: &Node, keys: &Keyring) -> Result<ApplyStats> {
 
 /// What the pinned maps hold of the kernel's memory.
 fn maps_kib(node: &Node) -> Result<u64> {
-    let directory = node.map("");
+    let directory = node.map_path("");
     let mut bytes = 0;
     for entry in fs::read_dir(&directory)
         .with_context(|| format!("failed to list the maps in {}", directory.display()))?

@@ -51,7 +51,7 @@ pub fn measure(count: u32) -> Result<()> {
     let mut durations = node
         .netns
         .block_on(async || time_backend_removals(node, desired).await)?;
-    let bytes = SERVICE_MAPS.map(|name| super::locked_bytes(&node.map(name)));
+    let bytes = SERVICE_MAPS.map(|name| super::locked_bytes(&node.map_path(name)));
     let mut line = Map::new();
     line.insert("services".into(), json!(count));
     line.insert("endpoints".into(), json!(count * BACKENDS_PER_SERVICE));

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 
-use crate::lab::{Netns, WIRE, like_a_nic};
+use crate::lab::{Netns, WIRE, emulate_nic_offloads};
 
 /// Addresses of the hosts on the cable, `/24`.
 pub(super) const HOST_IPS: [&str; 2] = ["192.0.2.1", "192.0.2.2"];
@@ -43,7 +43,7 @@ impl HostPair {
             second.name()
         ))?;
         for (host, address) in pair.hosts.iter().zip(HOST_IPS) {
-            like_a_nic(host, WIRE, false)?;
+            emulate_nic_offloads(host, WIRE, false)?;
             host.ip(&format!("addr add {address}/24 dev {WIRE}"))?;
             host.ip(&format!("link set {WIRE} up"))?;
         }

@@ -95,7 +95,7 @@ pub const GROUPS: [IpAddr; 3] = [
 /// What a container sends to all, or to a group, arrives once at every other container.
 pub fn replicated(lab: &Lab, network: &str, from: &str, others: &[&str]) -> Result<()> {
     for to in others {
-        lab.reaches(from, to, network)?;
+        lab.wait_for_ping(from, to, network)?;
     }
     for (port, group) in (9001..).zip(GROUPS) {
         let groups: &[IpAddr] = if group.is_multicast() { &[group] } else { &[] };
