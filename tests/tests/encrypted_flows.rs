@@ -103,7 +103,9 @@ fn losing_what_remembers_loses_no_packet() -> Result<()> {
     pause();
     let result = stream.stop()?;
     taken?;
-    result.lossless().with_context(|| checks::drops(&lab))?;
+    result
+        .lossless()
+        .with_context(|| checks::drop_summary(&lab))?;
     Ok(())
 }
 
@@ -123,7 +125,9 @@ fn a_full_table_of_connections_drops_nothing() -> Result<()> {
     let unknown = looked_up(&lab);
     fs::write(LIMIT, before.trim()).context(LIMIT)?;
     rotated?;
-    result.lossless().with_context(|| checks::drops(&lab))?;
+    result
+        .lossless()
+        .with_context(|| checks::drop_summary(&lab))?;
     let unknown = unknown?;
     ensure!(
         unknown >= u64::from(PINGS),

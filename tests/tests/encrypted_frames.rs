@@ -63,7 +63,7 @@ fn broadcast_and_multicast_are_replicated_as_esp() -> Result<()> {
             .node(NodeSpec::new().v6().container("c", &[NETWORK])),
     )?;
     let capture = lab.capture()?;
-    checks::replicated(&lab, NETWORK, "a", &["a2", "b", "c"])?;
+    checks::multicast_is_replicated(&lab, NETWORK, "a", &["a2", "b", "c"])?;
     only_esp(&capture.stop()?)
 }
 
@@ -79,8 +79,8 @@ fn jumbo_frames_pass_as_esp_in_one_piece() -> Result<()> {
         let wire = capture.stop()?;
         only_esp(&wire)?;
         ensure!(wire.largest() > 8900, "{} bytes at most", wire.largest());
-        checks::too_big_is_answered(&lab, "a", "b", NETWORK)
-            .with_context(|| checks::drops(&lab))?;
+        checks::oversized_packet_gets_icmp_error(&lab, "a", "b", NETWORK)
+            .with_context(|| checks::drop_summary(&lab))?;
     }
     Ok(())
 }
@@ -90,7 +90,7 @@ fn segments_are_joined_again_behind_esp() -> Result<()> {
     for family in Family::BOTH {
         let lab = Lab::up(pair(Spec::new(), family))?;
         lab.wait_for_ping("a", "b", NETWORK)?;
-        checks::segments_are_joined(&lab, "a", "b", NETWORK)
+        checks::segments_are_coalesced(&lab, "a", "b", NETWORK)
             .with_context(|| format!("{family:?} underlay"))?;
     }
     Ok(())

@@ -7,7 +7,7 @@ use overlay_tests::{
     hostile::{faults, maps},
     lab::{
         Family, Lab, NetworkSpec, Node, NodeSpec, RawSocket, Spec, WIRE,
-        checks::{self, Load, netfilter, other_vxlan},
+        checks::{self, Load, foreign_vxlan, netfilter},
         eventually,
     },
     testrun::frames,
@@ -29,7 +29,7 @@ fn a_router_with_a_smaller_mtu_is_heard_in_the_container() -> Result<()> {
     // − 2 (ESP trailer).
     for (family, inside) in [(Family::V4, 1316), (Family::V6, 1296)] {
         let lab = Lab::up(pair(Spec::new().routed(), family))?;
-        checks::narrowing_is_told(&lab, NETWORK, 1400, inside)
+        checks::reduced_path_mtu_is_reported(&lab, NETWORK, 1400, inside)
             .with_context(|| format!("{family:?} underlay"))?;
     }
     Ok(())
@@ -38,7 +38,7 @@ fn a_router_with_a_smaller_mtu_is_heard_in_the_container() -> Result<()> {
 #[test]
 fn an_mtu_that_a_router_told_falsely_closes_nothing() -> Result<()> {
     let lab = Lab::up(pair(Spec::new().routed(), Family::V4))?;
-    checks::a_false_mtu_closes_nothing(&lab, NETWORK)
+    checks::bogus_path_mtu_does_not_block_traffic(&lab, NETWORK)
 }
 
 /// In an order in which the chains that drop are there before the overlay is.
@@ -69,7 +69,7 @@ fn nat_connection_tracking_and_chains_that_drop_leave_the_underlay_alone() -> Re
         }
         checks::traffic(&lab, "a", "b", NETWORK, Load::LIGHT)
             .with_context(|| format!("{family:?} underlay"))?;
-        let passed = netfilter::underlay_is_left_alone(&lab, family)?;
+        let passed = netfilter::underlay_bypasses_conntrack(&lab, family)?;
         ensure!(
             passed > 100,
             "the hooks saw {passed} packets of the underlay"
@@ -93,9 +93,9 @@ fn nat_connection_tracking_and_chains_that_drop_leave_the_underlay_alone() -> Re
 #[test]
 fn vxlan_of_other_software_goes_on_and_nothing_of_ours_leaves_in_clear() -> Result<()> {
     let lab = Lab::new(pair(Spec::new(), Family::V4))?;
-    other_vxlan::add(&lab, 1)?;
+    foreign_vxlan::add(&lab, 1)?;
     lab.apply()?;
-    other_vxlan::goes_on(&lab, 1)?;
+    foreign_vxlan::check_connectivity(&lab, 1)?;
     checks::traffic(&lab, "a", "b", NETWORK, Load::LIGHT)?;
 
     let node = lab.node(1)?;

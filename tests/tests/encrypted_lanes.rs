@@ -37,7 +37,11 @@ fn only_tcp_passes_gro_behind_esp() -> Result<()> {
         "{features}"
     );
     ensure!(used(&lab, || lab.wait_for_ping("a", "b", "blue"))? == (false, true));
-    ensure!(used(&lab, || checks::segments_are_joined(&lab, "a", "b", "blue"))? == (true, false));
+    ensure!(
+        used(&lab, || checks::segments_are_coalesced(
+            &lab, "a", "b", "blue"
+        ))? == (true, false)
+    );
     Ok(())
 }
 

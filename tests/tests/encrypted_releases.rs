@@ -53,7 +53,9 @@ fn under_traffic(spec: Spec) -> Result<()> {
     let updated = updates(&mut lab);
     let result = stream.stop()?;
     updated?;
-    result.lossless().with_context(|| checks::drops(&lab))?;
+    result
+        .lossless()
+        .with_context(|| checks::drop_summary(&lab))?;
     let wire = capture.stop()?;
     overlay_tests::ensure_invariant!(
         wire.vxlan(4096) == 0 && wire.frames_with(MARKER) == 0,

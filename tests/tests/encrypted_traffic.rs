@@ -36,7 +36,8 @@ fn with_stock(spec: Spec, family: Family) -> Spec {
 
 /// A packet too large is answered, and a second apply changes nothing.
 fn mtu_is_told_and_nothing_is_left_to_do(lab: &Lab) -> Result<()> {
-    checks::too_big_is_answered(lab, "a", "b", "blue").with_context(|| checks::drops(lab))?;
+    checks::oversized_packet_gets_icmp_error(lab, "a", "b", "blue")
+        .with_context(|| checks::drop_summary(lab))?;
     for node in &lab.nodes {
         let again = node.apply(&lab.keyring)?;
         ensure!(again.changes()? == 0, "a second apply: {again:?}");
@@ -231,7 +232,9 @@ fn keys_are_replaced_under_traffic_without_loss() -> Result<()> {
     std::thread::sleep(Duration::from_millis(200));
     let result = stream.stop()?;
     rotated?;
-    result.lossless().with_context(|| checks::drops(&lab))?;
+    result
+        .lossless()
+        .with_context(|| checks::drop_summary(&lab))?;
     let wire = capture.stop()?;
     only_esp(&lab, &wire)?;
     let mut slots: Vec<u32> = wire.esp_headers().map(|esp| esp.spi >> 4 & 0xff).collect();

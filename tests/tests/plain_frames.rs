@@ -71,7 +71,7 @@ fn with_replication_every_other_container_gets_one_copy_whatever_its_nodes_famil
             .node(NodeSpec::new().container("b", &["green"]))
             .node(NodeSpec::new().v6().container("c", &["green"])),
     )?;
-    checks::replicated(&lab, "green", "a", &["a2", "b", "c"])
+    checks::multicast_is_replicated(&lab, "green", "a", &["a2", "b", "c"])
 }
 
 #[test]

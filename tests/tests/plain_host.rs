@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::lab::{
     Family, Lab, NetworkSpec, NodeSpec, Spec,
-    checks::{self, Load, netfilter, other_vxlan},
+    checks::{self, Load, foreign_vxlan, netfilter},
     eventually,
 };
 
@@ -23,7 +23,7 @@ fn a_router_with_a_smaller_mtu_is_heard_in_the_container() -> Result<()> {
     // 1400 − 20 or 40 (outer IP) − 30 (UDP, VXLAN, Ethernet).
     for (family, inside) in [(Family::V4, 1350), (Family::V6, 1330)] {
         let lab = Lab::up(pair(Spec::new().routed(), family))?;
-        checks::narrowing_is_told(&lab, NETWORK, 1400, inside)
+        checks::reduced_path_mtu_is_reported(&lab, NETWORK, 1400, inside)
             .with_context(|| format!("{family:?} underlay"))?;
     }
     Ok(())
@@ -32,7 +32,7 @@ fn a_router_with_a_smaller_mtu_is_heard_in_the_container() -> Result<()> {
 #[test]
 fn an_mtu_that_a_router_told_falsely_closes_nothing() -> Result<()> {
     let lab = Lab::up(pair(Spec::new().routed(), Family::V4))?;
-    checks::a_false_mtu_closes_nothing(&lab, NETWORK)
+    checks::bogus_path_mtu_does_not_block_traffic(&lab, NETWORK)
 }
 
 #[test]
@@ -48,7 +48,7 @@ fn next_hops_stay_known_when_the_carrier_goes_and_comes() -> Result<()> {
         eventually(Duration::from_secs(30), || {
             lab.ping("a", "b", NETWORK)?.count(1).lossless()
         })
-        .with_context(|| format!("{family:?} underlay: {}", checks::drops(&lab)))?;
+        .with_context(|| format!("{family:?} underlay: {}", checks::drop_summary(&lab)))?;
     }
     Ok(())
 }
@@ -78,7 +78,7 @@ fn nat_and_connection_tracking_leave_the_underlay_alone() -> Result<()> {
         lab.apply()?;
         checks::traffic(&lab, "a", "b", NETWORK, Load::LIGHT)
             .with_context(|| format!("{family:?} underlay"))?;
-        netfilter::underlay_is_left_alone(&lab, family)?;
+        netfilter::underlay_bypasses_conntrack(&lab, family)?;
     }
     Ok(())
 }
@@ -86,12 +86,12 @@ fn nat_and_connection_tracking_leave_the_underlay_alone() -> Result<()> {
 #[test]
 fn vxlan_of_other_software_goes_on_beside_ours() -> Result<()> {
     let lab = Lab::new(pair(Spec::new(), Family::V4))?;
-    other_vxlan::add(&lab, 1)?;
+    foreign_vxlan::add(&lab, 1)?;
     lab.apply()?;
     // It may also start after us: with a host that boots, it does.
-    other_vxlan::add(&lab, 2)?;
+    foreign_vxlan::add(&lab, 2)?;
     for vni in [1, 2] {
-        other_vxlan::goes_on(&lab, vni)?;
+        foreign_vxlan::check_connectivity(&lab, vni)?;
     }
     checks::traffic(&lab, "a", "b", NETWORK, Load::LIGHT)
 }
@@ -115,7 +115,7 @@ fn segments_are_joined_again_before_decapsulation() -> Result<()> {
     for family in Family::BOTH {
         let lab = Lab::up(pair(Spec::new(), family))?;
         lab.wait_for_ping("a", "b", NETWORK)?;
-        checks::segments_are_joined(&lab, "a", "b", NETWORK)
+        checks::segments_are_coalesced(&lab, "a", "b", NETWORK)
             .with_context(|| format!("{family:?} underlay"))?;
     }
     Ok(())

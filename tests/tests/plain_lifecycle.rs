@@ -113,7 +113,7 @@ fn a_take_over_under_traffic_loses_nothing() -> Result<()> {
     let result = stream.stop()?;
     result
         .lossless()
-        .with_context(|| checks::drops(&lab))
+        .with_context(|| checks::drop_summary(&lab))
         .map(drop)
 }
 
@@ -162,7 +162,7 @@ fn a_network_and_an_endpoint_come_and_go_beside_running_traffic() -> Result<()> 
     stream
         .stop()?
         .lossless()
-        .with_context(|| checks::drops(&lab))?;
+        .with_context(|| checks::drop_summary(&lab))?;
     let links = lab.netns("c")?.ip("-o link")?;
     ensure!(!links.contains("eth0"), "an endpoint stayed: {links}");
     Ok(())

@@ -28,7 +28,8 @@ fn all_traffic(spec: Spec, family: Family) -> Result<()> {
         (1..=lab.spec.mtu as usize + 14).contains(&largest),
         "larger than the wire's MTU: {largest}"
     );
-    checks::too_big_is_answered(&lab, "a", "b", "green").with_context(|| checks::drops(&lab))
+    checks::oversized_packet_gets_icmp_error(&lab, "a", "b", "green")
+        .with_context(|| checks::drop_summary(&lab))
 }
 
 #[test]
@@ -52,7 +53,8 @@ fn all_traffic_passes_with_jumbo_frames() -> Result<()> {
     let lab = Lab::up(pair(Spec::new().mtu(9000), Family::V4))?;
     ensure!(checks::mtu(lab.container("a")?, "green")? == 8950);
     checks::traffic(&lab, "a", "b", "green", Load::FULL)?;
-    checks::too_big_is_answered(&lab, "a", "b", "green").with_context(|| checks::drops(&lab))
+    checks::oversized_packet_gets_icmp_error(&lab, "a", "b", "green")
+        .with_context(|| checks::drop_summary(&lab))
 }
 
 #[test]

@@ -113,7 +113,7 @@ fn endpoints_of_earlier_releases_keep_working_beside_new_ones() -> Result<()> {
     let node = lab.node(1)?;
     ensure!((devices(node, "veth")?.len(), devices(node, "netkit")?.len()) == (1, 1));
     ensure!(node.apply(&lab.keyring)?.changes()? == 0);
-    checks::replicated(&lab, "green", "b", &["a", "c"])?;
+    checks::multicast_is_replicated(&lab, "green", "b", &["a", "c"])?;
     checks::frames_of_every_length(&lab, "green", &[("a", "b"), ("b", "a"), ("b", "c")])?;
     checks::traffic(&lab, "b", "c", "green", checks::Load::LIGHT)?;
     // As on a wire, the sender of a frame that is dropped gets no error.

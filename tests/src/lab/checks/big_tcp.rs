@@ -6,16 +6,16 @@ use anyhow::{Context as _, Result, ensure};
 use aya::util::KernelVersion;
 use rtnetlink::{LinkUnspec, packet_route::link::LinkAttribute};
 
-use super::{MARKER, drops};
+use super::{MARKER, drop_summary};
 use crate::lab::{Counters, Family, Lab, Netns, command, traffic::transfer};
 
-const LIMIT: u32 = 192 << 10;
+const GSO_MAX_SIZE: u32 = 192 << 10;
 
 /// Raises the limit of `eth0` for both families. The `ip` of Debian 12 knows only that of IPv6.
 pub fn allow_big_tcp(netns: &Netns) -> Result<()> {
     let message = LinkUnspec::new_with_name("eth0")
-        .append_extra_attribute(LinkAttribute::GsoMaxSize(LIMIT))
-        .append_extra_attribute(LinkAttribute::GsoIpv4MaxSize(LIMIT))
+        .append_extra_attribute(LinkAttribute::GsoMaxSize(GSO_MAX_SIZE))
+        .append_extra_attribute(LinkAttribute::GsoIpv4MaxSize(GSO_MAX_SIZE))
         .build();
     netns.enter(|| {
         let runtime = tokio::runtime::Builder::new_current_thread()
@@ -55,22 +55,22 @@ pub fn big_tcp_passes(lab: &Lab, from: &str, to: &str, network: &str) -> Result<
         }
         let to = lab.ip_for_family(to, network, family)?;
         // A pause of the machine closes TCP's window.
-        let passes = || passes(a, b, to);
+        let passes = || check_transfer(a, b, to);
         passes()
             .or_else(|_| passes())
             .or_else(|_| passes())
-            .with_context(|| format!("{family:?}: {}", drops(lab)))?;
+            .with_context(|| format!("{family:?}: {}", drop_summary(lab)))?;
     }
     Ok(())
 }
 
-fn passes(a: &Netns, b: &Netns, to: IpAddr) -> Result<()> {
+fn check_transfer(a: &Netns, b: &Netns, to: IpAddr) -> Result<()> {
     let before = Counters::read(a)?.get("Tcp RetransSegs")?;
     transfer(a, b, to, 2 << 20, MARKER)?;
     let sent = a.run("nft", "reset counter inet big sent")?;
     ensure!(!sent.contains("packets 0 "), "none was sent");
-    let again = Counters::read(a)?.get("Tcp RetransSegs")? - before;
+    let retransmits = Counters::read(a)?.get("Tcp RetransSegs")? - before;
     // One such packet has more segments.
-    ensure!(again < 45, "{again} segments were sent again");
+    ensure!(retransmits < 45, "{retransmits} segments were sent again");
     Ok(())
 }

@@ -8,11 +8,11 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::{drops, mtu};
+use super::{drop_summary, mtu};
 use crate::lab::{Family, Lab, RawSocket, eventually, traffic::UdpSink};
 
 /// How late a frame may be on a busy machine.
-const ARRIVES: Duration = Duration::from_secs(20);
+const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Local experimental Ethertype 1 (IEEE 802).
 const ETHERTYPE: [u8; 2] = [0x88, 0xb5];
 
@@ -29,21 +29,25 @@ fn frame(to: [u8; 6], from: [u8; 6], length: usize) -> Vec<u8> {
 /// the second.
 pub fn frames_of_every_length(lab: &Lab, network: &str, pairs: &[(&str, &str)]) -> Result<()> {
     for &(from, to) in pairs {
-        let (here, there) = (lab.container(from)?, lab.container(to)?);
-        let (source, destination) = (here.attachment(network)?, there.attachment(network)?);
-        let sender = RawSocket::open(&here.netns, &source.interface)?;
-        let receiver = RawSocket::open_receiver(&there.netns, &destination.interface)?;
-        let full = usize::try_from(mtu(here, network)?)?;
+        let (source_container, target_container) = (lab.container(from)?, lab.container(to)?);
+        let (source, destination) = (
+            source_container.attachment(network)?,
+            target_container.attachment(network)?,
+        );
+        let sender = RawSocket::open(&source_container.netns, &source.interface)?;
+        let receiver = RawSocket::open_receiver(&target_container.netns, &destination.interface)?;
+        let full = usize::try_from(mtu(source_container, network)?)?;
         // Without payload, shorter than any outer header, as short as a wire allows, and full.
         for length in [0, 1, 5, 20, 36, 46, 47, 200, full] {
             let sent = frame(destination.mac, source.mac, length);
             sender.send(&sent)?;
-            let received =
-                receiver.wait_for(ARRIVES, |frame| frame.get(12..14) == Some(&ETHERTYPE[..]))?;
+            let received = receiver.wait_for(ARRIVAL_TIMEOUT, |frame| {
+                frame.get(12..14) == Some(&ETHERTYPE[..])
+            })?;
             let received = received.with_context(|| {
                 format!(
                     "{from} → {to}: no frame with {length} bytes of payload\n{}",
-                    drops(lab)
+                    drop_summary(lab)
                 )
             })?;
             // Ethernet pads what is shorter than 60 bytes.
@@ -93,7 +97,12 @@ pub const GROUPS: [IpAddr; 3] = [
 ];
 
 /// What a container sends to all, or to a group, arrives once at every other container.
-pub fn replicated(lab: &Lab, network: &str, from: &str, others: &[&str]) -> Result<()> {
+pub fn multicast_is_replicated(
+    lab: &Lab,
+    network: &str,
+    from: &str,
+    others: &[&str],
+) -> Result<()> {
     for to in others {
         lab.wait_for_ping(from, to, network)?;
     }
@@ -115,11 +124,11 @@ pub fn replicated(lab: &Lab, network: &str, from: &str, others: &[&str]) -> Resu
             .collect::<Result<_>>()?;
         send_to_group(lab, network, from, group, port, b"to all")?;
         for (name, sink) in &sinks {
-            eventually(ARRIVES, || {
+            eventually(ARRIVAL_TIMEOUT, || {
                 ensure!(!sink.received().is_empty(), "nothing to {group} at {name}");
                 Ok(())
             })
-            .with_context(|| drops(lab))?;
+            .with_context(|| drop_summary(lab))?;
         }
         // Time for a second copy that must not come.
         std::thread::sleep(Duration::from_millis(200));

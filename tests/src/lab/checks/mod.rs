@@ -1,15 +1,15 @@
 //! What must hold between two containers of a network, however their nodes are connected.
 
 mod big_tcp;
+pub mod foreign_vxlan;
 mod frames;
 pub mod netfilter;
-pub mod other_vxlan;
 mod path_mtu;
 
 pub use self::{
     big_tcp::{allow_big_tcp, big_tcp_passes},
-    frames::{GROUPS, frames_of_every_length, replicated, send_to_group},
-    path_mtu::{a_false_mtu_closes_nothing, narrowing_is_told},
+    frames::{GROUPS, frames_of_every_length, multicast_is_replicated, send_to_group},
+    path_mtu::{bogus_path_mtu_does_not_block_traffic, reduced_path_mtu_is_reported},
 };
 
 use std::{net::IpAddr, time::Duration};
@@ -50,7 +50,7 @@ impl Load {
 }
 
 /// What arrives in a container is larger than what any wire of the underlay carries.
-pub fn segments_are_joined(lab: &Lab, from: &str, to: &str, network: &str) -> Result<()> {
+pub fn segments_are_coalesced(lab: &Lab, from: &str, to: &str, network: &str) -> Result<()> {
     let (a, b, ip) = (lab.netns(from)?, lab.netns(to)?, lab.ip(to, network)?);
     let mut sizes = Vec::new();
     loop {
@@ -69,35 +69,35 @@ pub fn segments_are_joined(lab: &Lab, from: &str, to: &str, network: &str) -> Re
 /// have.
 pub fn traffic(lab: &Lab, from: &str, to: &str, network: &str, load: Load) -> Result<()> {
     for family in Family::BOTH {
-        let Ok(there) = lab.ip_for_family(to, network, family) else {
+        let Ok(target_ip) = lab.ip_for_family(to, network, family) else {
             continue;
         };
-        let here = lab.ip_for_family(from, network, family)?;
-        traffic_between(lab, (from, here), (to, there), network, load)
+        let source_ip = lab.ip_for_family(from, network, family)?;
+        traffic_between(lab, (from, source_ip), (to, target_ip), network, load)
             .with_context(|| format!("{from} → {to} in {network}, {family:?} inside"))
-            .with_context(|| drops(lab))?;
+            .with_context(|| drop_summary(lab))?;
     }
     Ok(())
 }
 
 fn traffic_between(
     lab: &Lab,
-    (from, here): (&str, IpAddr),
-    (to, there): (&str, IpAddr),
+    (from, source_ip): (&str, IpAddr),
+    (to, target_ip): (&str, IpAddr),
     network: &str,
     load: Load,
 ) -> Result<()> {
     let (a, b) = (lab.netns(from)?, lab.netns(to)?);
     // The first packet of a pair may wait for the underlay's neighbour resolution.
     eventually(Duration::from_secs(10), || {
-        Ping::new(a, there).count(1).lossless()
+        Ping::new(a, target_ip).count(1).lossless()
     })?;
-    Ping::new(a, there).lossless()?;
-    Ping::new(b, here).lossless()?;
+    Ping::new(a, target_ip).lossless()?;
+    Ping::new(b, source_ip).lossless()?;
 
     // Frames shorter than the outer headers.
     for size in [0, 1] {
-        Ping::new(a, there)
+        Ping::new(a, target_ip)
             .size(size)
             .count(2)
             .lossless()
@@ -105,30 +105,35 @@ fn traffic_between(
     }
 
     let mtu = mtu(lab.container(from)?, network)?.min(self::mtu(lab.container(to)?, network)?);
-    Ping::new(a, there).packet(mtu).count(3).lossless()?;
-    Ping::new(b, here).packet(mtu).count(3).lossless()?;
+    Ping::new(a, target_ip).packet(mtu).count(3).lossless()?;
+    Ping::new(b, source_ip).packet(mtu).count(3).lossless()?;
     // Fragments inside are the containers' own business. Of so many at once an overloaded host may lose one.
-    let fragmented = || Ping::new(a, there).size(3 * mtu).count(2).lossless();
+    let fragmented = || Ping::new(a, target_ip).size(3 * mtu).count(2).lossless();
     fragmented()
         .or_else(|_| fragmented())
         .context("fragmented inside")?;
 
-    transfer(a, b, there, load.transfer, MARKER).context("TCP")?;
-    transfer(b, a, here, load.transfer, MARKER).context("TCP, the other way")?;
+    transfer(a, b, target_ip, load.transfer, MARKER).context("TCP")?;
+    transfer(b, a, source_ip, load.transfer, MARKER).context("TCP, the other way")?;
 
-    let echo = UdpEcho::start(b, there, 7007)?;
+    let echo = UdpEcho::start(b, target_ip, 7007)?;
     let stream = Stream::start(a, echo.address, 500, 400, MARKER)?;
     std::thread::sleep(Duration::from_millis(200));
     stream.stop()?.lossless().context("UDP")?;
 
-    TcpEcho::start(b, there)?
+    TcpEcho::start(b, target_ip)?
         .flows(a, load.flows)
         .context("many TCP connections")
 }
 
 /// A packet above the network's MTU comes back as "too big" with that MTU, although both ends of
 /// the container's link would take it.
-pub fn too_big_is_answered(lab: &Lab, from: &str, to: &str, network: &str) -> Result<()> {
+pub fn oversized_packet_gets_icmp_error(
+    lab: &Lab,
+    from: &str,
+    to: &str,
+    network: &str,
+) -> Result<()> {
     let container = lab.container(from)?;
     let interface = &container.attachment(network)?.interface;
     let node = lab.node(container.node)?;
@@ -138,25 +143,27 @@ pub fn too_big_is_answered(lab: &Lab, from: &str, to: &str, network: &str) -> Re
         netns.ip(&format!("link set {device} mtu {}", mtu + 300))?;
     }
     for family in Family::BOTH {
-        let Ok(there) = lab.ip_for_family(to, network, family) else {
+        let Ok(target_ip) = lab.ip_for_family(to, network, family) else {
             continue;
         };
-        let result = Ping::new(&container.netns, there)
+        let result = Ping::new(&container.netns, target_ip)
             .packet(mtu + 1)
             .count(3)
             .run()?;
-        let told = match family {
+        let expected = match family {
             Family::V4 => format!("mtu = {mtu}"),
             Family::V6 => format!("mtu={mtu}"),
         };
         // Once told, the container's own kernel refuses, with the same number.
         ensure!(
-            result.received == 0 && result.output.contains(&told),
+            result.received == 0 && result.output.contains(&expected),
             "a packet of {} bytes over {family:?} was not answered with {mtu}: {}",
             mtu + 1,
             result.output
         );
-        Ping::new(&container.netns, there).packet(mtu).lossless()?;
+        Ping::new(&container.netns, target_ip)
+            .packet(mtu)
+            .lossless()?;
     }
     for (netns, device) in [(&container.netns, interface), (&node.netns, &device)] {
         netns.ip(&format!("link set {device} mtu {mtu}"))?;
@@ -200,7 +207,7 @@ pub fn host_device(lab: &Lab, container: &str, network: &str) -> Result<String> 
 }
 
 /// Drop counters of all nodes, for messages.
-pub fn drops(lab: &Lab) -> String {
+pub fn drop_summary(lab: &Lab) -> String {
     let lines: Vec<String> = lab.nodes.iter().map(|node| node.drop_summary()).collect();
     lines.join("\n")
 }

@@ -58,7 +58,7 @@ pub fn nat_everything(lab: &Lab) -> Result<()> {
 
 /// After traffic: the rules of [`nat_everything`] work, but tracking saw nothing of the underlay. Returns
 /// how many of its packets passed the hooks.
-pub fn underlay_is_left_alone(lab: &Lab, family: Family) -> Result<u64> {
+pub fn underlay_bypasses_conntrack(lab: &Lab, family: Family) -> Result<u64> {
     let node = lab.node(1)?;
     // The host's own packets: changed, and so not answered.
     Ping::new(&node.netns, lab.underlay.vtep(2, family)?)
@@ -68,17 +68,17 @@ pub fn underlay_is_left_alone(lab: &Lab, family: Family) -> Result<u64> {
         Family::V4 => "ip admin changed",
         Family::V6 => "ip6 admin changed",
     };
-    let changed = packets(&node.netns, table)?;
+    let changed = counter_packets(&node.netns, table)?;
     ensure!(changed > 0, "the NAT of the test changes nothing");
-    let tracked = packets(&node.netns, "inet judge tracked")?;
+    let tracked = counter_packets(&node.netns, "inet judge tracked")?;
     ensure!(
         tracked == 0,
         "{tracked} packets of the underlay are tracked"
     );
-    packets(&node.netns, "inet judge untracked")
+    counter_packets(&node.netns, "inet judge untracked")
 }
 
-fn packets(netns: &Netns, counter: &str) -> Result<u64> {
+fn counter_packets(netns: &Netns, counter: &str) -> Result<u64> {
     let text = netns.run("nft", &format!("list counter {counter}"))?;
     text.split_whitespace()
         .skip_while(|word| *word != "packets")

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::{MARKER, drops, mtu};
+use super::{MARKER, drop_summary, mtu};
 use crate::lab::{
     Lab, WIRE,
     addressing::Family,
@@ -13,39 +13,46 @@ use crate::lab::{
 };
 
 /// How long a packet, its answer and one more may take on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(20);
+const PMTU_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Behind the router, the link to node 2 narrows to `outside`. The container on node 1 is told `inside`
 /// and goes on with packets of that size, and with TCP; no agent has a part in it. The lab is routed, and
 /// its network has IPv4 inside.
-pub fn narrowing_is_told(lab: &Lab, network: &str, outside: u32, inside: u32) -> Result<()> {
+pub fn reduced_path_mtu_is_reported(
+    lab: &Lab,
+    network: &str,
+    underlay_mtu: u32,
+    overlay_mtu: u32,
+) -> Result<()> {
     let (a, b) = (lab.netns("a")?, lab.netns("b")?);
-    let there = lab.ip_for_family("b", network, Family::V4)?;
+    let target_ip = lab.ip_for_family("b", network, Family::V4)?;
     let before = mtu(lab.container("a")?, network)?;
-    ensure!(before > inside, "the MTU is {before} from the start");
-    let ping = |bytes| Ping::new(a, there).packet(bytes);
-    eventually(PATIENCE, || ping(before).count(1).lossless())?;
-    lab.underlay.set_mtu(2, outside)?;
+    ensure!(before > overlay_mtu, "the MTU is {before} from the start");
+    let ping = |bytes| Ping::new(a, target_ip).packet(bytes);
+    eventually(PMTU_TIMEOUT, || ping(before).count(1).lossless())?;
+    lab.underlay.set_mtu(2, underlay_mtu)?;
     // The router drops the first and tells the node; the node drops the next and tells the container.
-    let told = format!("mtu = {inside}");
-    eventually(PATIENCE, || {
+    let expected = format!("mtu = {overlay_mtu}");
+    eventually(PMTU_TIMEOUT, || {
         let result = ping(before).count(2).run()?;
-        ensure!(result.output.contains(&told), "{}", result.output);
+        ensure!(result.output.contains(&expected), "{}", result.output);
         Ok(())
     })
-    .with_context(|| drops(lab))?;
-    ping(inside).lossless().with_context(|| drops(lab))?;
-    transfer(a, b, there, 1 << 20, MARKER).context("TCP over the narrowed path")?;
+    .with_context(|| drop_summary(lab))?;
+    ping(overlay_mtu)
+        .lossless()
+        .with_context(|| drop_summary(lab))?;
+    transfer(a, b, target_ip, 1 << 20, MARKER).context("TCP over the narrowed path")?;
 
     // What may be fragmented is, once the containers have heard of it: here of the path, there of the device.
     a.ip("route flush cache")?;
-    let narrow = format!("link set {WIRE} mtu {outside}");
+    let narrow = format!("link set {WIRE} mtu {underlay_mtu}");
     lab.node(2)?.netns.ip(&narrow)?;
-    let datagram = Ping::new(a, there).size(before - 28);
+    let datagram = Ping::new(a, target_ip).size(before - 28);
     let datagram = datagram.option("-M").option("dont");
-    eventually(PATIENCE, || datagram.lossless())
+    eventually(PMTU_TIMEOUT, || datagram.lossless())
         .context("datagrams without DF")
-        .with_context(|| drops(lab))?;
+        .with_context(|| drop_summary(lab))?;
 
     // It was one path that narrowed, not the network.
     lab.apply()?;
@@ -57,19 +64,19 @@ pub fn narrowing_is_told(lab: &Lab, network: &str, outside: u32, inside: u32) ->
 /// The kernel of node 1 believes for ten minutes what an ICMP message says of the path to node 2, true or
 /// not. Packets that no container can make shorter pass all the same. The lab is routed over IPv4, and its
 /// network has both families inside.
-pub fn a_false_mtu_closes_nothing(lab: &Lab, network: &str) -> Result<()> {
-    const FALSE: u32 = 600;
+pub fn bogus_path_mtu_does_not_block_traffic(lab: &Lab, network: &str) -> Result<()> {
+    const BOGUS_MTU: u32 = 600;
     let (a, b) = (lab.netns("a")?, lab.netns("b")?);
     let node = &lab.node(1)?.netns;
     let vtep = lab.underlay.vtep(2, Family::V4)?;
-    let there = |family| lab.ip_for_family("b", network, family);
-    let (v4, v6) = (there(Family::V4)?, there(Family::V6)?);
-    eventually(PATIENCE, || Ping::new(a, v4).count(1).lossless())?;
-    lab.underlay.set_mtu(2, FALSE)?;
-    eventually(PATIENCE, || {
+    let target_ip = |family| lab.ip_for_family("b", network, family);
+    let (v4, v6) = (target_ip(Family::V4)?, target_ip(Family::V6)?);
+    eventually(PMTU_TIMEOUT, || Ping::new(a, v4).count(1).lossless())?;
+    lab.underlay.set_mtu(2, BOGUS_MTU)?;
+    eventually(PMTU_TIMEOUT, || {
         Ping::new(a, v4).packet(1200).count(1).run()?;
         let route = node.ip(&format!("route get {vtep}"))?;
-        ensure!(route.contains(&format!("mtu {FALSE}")), "{route}");
+        ensure!(route.contains(&format!("mtu {BOGUS_MTU}")), "{route}");
         Ok(())
     })?;
     lab.underlay.set_mtu(2, lab.spec.mtu)?;
@@ -77,10 +84,10 @@ pub fn a_false_mtu_closes_nothing(lab: &Lab, network: &str) -> Result<()> {
         Ping::new(a, to)
             .packet(longest)
             .lossless()
-            .with_context(|| drops(lab))?;
+            .with_context(|| drop_summary(lab))?;
         transfer(a, b, to, 256 << 10, MARKER)
             .with_context(|| format!("TCP to {to}"))
-            .with_context(|| drops(lab))?;
+            .with_context(|| drop_summary(lab))?;
     }
     Ok(())
 }

@@ -24,9 +24,9 @@ pub fn add(lab: &Lab, vni: u8) -> Result<()> {
 }
 
 /// Whether the device of [`add`] on node 1 reaches the other one.
-pub fn goes_on(lab: &Lab, vni: u8) -> Result<()> {
-    let there = [10, 244, vni, 2].into();
-    let answers = Ping::new(&lab.node(1)?.netns, there).run()?;
-    ensure!(answers.received > 0, "VNI {vni}: {}", answers.output);
+pub fn check_connectivity(lab: &Lab, vni: u8) -> Result<()> {
+    let target_ip = [10, 244, vni, 2].into();
+    let result = Ping::new(&lab.node(1)?.netns, target_ip).run()?;
+    ensure!(result.received > 0, "VNI {vni}: {}", result.output);
     Ok(())
 }
