@@ -124,14 +124,14 @@ fn drift_is_repaired_and_nothing_is_in_clear_meanwhile() -> Result<()> {
     lab.nodes[1].apply(&lab.keyring)?;
     let node = &lab.nodes[0];
     let watch = node.watch(&lab.keyring)?;
-    lab.ping("a", "b", "red")?.lossless()?;
+    lab.ping("a", "b", "red")?.expect_no_loss()?;
 
     let capture = lab.capture()?;
     let (a, b) = (lab.netns("a")?, lab.netns("b")?);
     let echo = UdpEcho::start(b, lab.ip("b", "red")?, 7)?;
     let stream = Stream::start(a, echo.address, 50, 200, MARKER)?;
 
-    let works = || eventually(LIMIT, || lab.ping("a", "b", "red")?.lossless());
+    let works = || eventually(LIMIT, || lab.ping("a", "b", "red")?.expect_no_loss());
     for case in &DAMAGE {
         let since = Instant::now();
         damage(&lab, node, case.command)?;

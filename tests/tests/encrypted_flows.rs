@@ -33,7 +33,7 @@ fn looked_up(lab: &Lab) -> Result<u64> {
     let forwarded = || Counters::read(&lab.node(1)?.netns)?.get("Ip ForwDatagrams");
     let before = forwarded()?;
     let ping = lab.ping("a", "b", NETWORK)?.count(PINGS);
-    ping.interval(Duration::from_millis(10)).lossless()?;
+    ping.interval(Duration::from_millis(10)).expect_no_loss()?;
     Ok(forwarded()? - before)
 }
 

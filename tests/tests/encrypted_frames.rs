@@ -39,7 +39,7 @@ fn frames_of_any_ethertype_and_length_pass_over_ipv4_and_ipv6() -> Result<()> {
     for family in Family::BOTH {
         let lab = Lab::up(pair(Spec::new(), family))?;
         // Raw frames make no node resolve its peer.
-        eventually(PATIENCE, || lab.ping("a", "b", NETWORK)?.lossless())?;
+        eventually(PATIENCE, || lab.ping("a", "b", NETWORK)?.expect_no_loss())?;
         let capture = lab.capture()?;
         checks::frames_of_every_length(&lab, NETWORK, &[("a", "b"), ("b", "a")])
             .with_context(|| format!("{family:?} underlay"))?;
@@ -108,7 +108,7 @@ fn congestion_on_the_way_is_told_inside() -> Result<()> {
     ] {
         let lab = Lab::up(pair(Spec::new(), family))?;
         let (a, ip) = (lab.netns("a")?, lab.ip("b", NETWORK)?);
-        eventually(PATIENCE, || lab.ping("a", "b", NETWORK)?.lossless())?;
+        eventually(PATIENCE, || lab.ping("a", "b", NETWORK)?.expect_no_loss())?;
         let node = lab.node(2)?;
         // In the switch: on the receiver's own device, GRO decrypts before any rule sees ESP.
         let mut nft = lab.underlay.netns.command("nft");
@@ -123,7 +123,10 @@ fn congestion_on_the_way_is_told_inside() -> Result<()> {
         command::capture_with_input(&mut nft, &table)?;
 
         let inside = RawSocket::open_receiver(lab.netns("b")?, "eth0")?;
-        Ping::new(a, ip).option("-Q").option(CAPABLE).lossless()?;
+        Ping::new(a, ip)
+            .option("-Q")
+            .option(CAPABLE)
+            .expect_no_loss()?;
         let request = inside.wait_for(PATIENCE, |frame| {
             frame.get(12..14) == Some(&[0x08, 0x00]) && frame.get(23) == Some(&1)
         })?;

@@ -152,7 +152,7 @@ impl Stage {
 
     fn legitimate(&self) -> Result<()> {
         eventually(PATIENCE, || {
-            self.lab.ping("b", "a", "blue")?.count(3).lossless()
+            self.lab.ping("b", "a", "blue")?.count(3).expect_no_loss()
         })?;
         Ok(())
     }
@@ -689,7 +689,7 @@ fn a_local_process_with_our_mark_injects_nothing() -> Result<()> {
                 .node(node().container("a", &["blue", "green"]))
                 .node(node().container("b", &["blue", "green"])),
         )?;
-        lab.ping("a", "b", "blue")?.lossless()?;
+        lab.ping("a", "b", "blue")?.expect_no_loss()?;
         local_process(&lab, family).map_err(|error| error.context(format!("{family:?}")))?;
         local_process_without_firewall(&lab, family)
             .map_err(|error| error.context(format!("{family:?}, no firewall")))?;
@@ -748,7 +748,7 @@ fn local_process_without_firewall(lab: &Lab, family: Family) -> Result<()> {
         // which no policy names: it comes unencrypted.
         drops.check_at_least(COUNT, Reason::CleartextEncryptedVni, ToUnderlay)?;
     }
-    lab.ping("a", "b", "blue")?.lossless()?;
+    lab.ping("a", "b", "blue")?.expect_no_loss()?;
     node.apply(&lab.keyring)?;
     Ok(())
 }
@@ -885,7 +885,7 @@ fn local_process(lab: &Lab, family: Family) -> Result<()> {
         Ok(())
     })?;
     for network in ["blue", "green"] {
-        lab.ping("a", "b", network)?.lossless()?;
+        lab.ping("a", "b", network)?.expect_no_loss()?;
     }
     Ok(())
 }

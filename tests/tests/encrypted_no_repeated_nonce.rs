@@ -50,7 +50,7 @@ fn lab(family: Family) -> Result<Lab> {
             .node(node().container("a", &["blue"]))
             .node(node().container("b", &["blue"])),
     )?;
-    eventually(PATIENCE, || lab.ping("a", "b", "blue")?.lossless())?;
+    eventually(PATIENCE, || lab.ping("a", "b", "blue")?.expect_no_loss())?;
     Ok(lab)
 }
 
@@ -511,7 +511,7 @@ fn no_nonce_repeats_across_applies_and_a_change_of_slot() -> Result<()> {
     thread::sleep(Duration::from_millis(500));
     client.kill();
     drop(server);
-    lab.ping("a", "b", "blue")?.lossless()?;
+    lab.ping("a", "b", "blue")?.expect_no_loss()?;
     let sent = Sent {
         wire: capture.stop()?,
         own,
@@ -564,7 +564,7 @@ fn no_key_is_installed_outbound_twice() -> Result<()> {
         }
     }
     lab.apply()?;
-    eventually(PATIENCE, || lab.ping("a", "b", "blue")?.lossless())?;
+    eventually(PATIENCE, || lab.ping("a", "b", "blue")?.expect_no_loss())?;
     Ok(())
 }
 

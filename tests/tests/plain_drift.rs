@@ -50,7 +50,7 @@ fn what_others_change_is_told_and_repaired_and_the_watch_leaves_the_data_path() 
     lab.nodes[1].apply(&lab.keyring)?;
     let node = &lab.nodes[0];
     let watch = node.watch(&lab.keyring)?;
-    lab.ping("a", "b", "green")?.lossless()?;
+    lab.ping("a", "b", "green")?.expect_no_loss()?;
 
     let mut times = vec![repaired(
         &watch,
@@ -135,7 +135,7 @@ fn what_others_change_is_told_and_repaired_and_the_watch_leaves_the_data_path() 
         median <= SECOND.max(busy) || in_test_vm()?,
         "half took {median:?} or more"
     );
-    lab.ping("a", "b", "green")?.lossless()?;
+    lab.ping("a", "b", "green")?.expect_no_loss()?;
 
     let since = Instant::now();
     node.netns.ip("route add 10.64.0.0/24 dev wire0")?;
@@ -144,10 +144,10 @@ fn what_others_change_is_told_and_repaired_and_the_watch_leaves_the_data_path() 
         "warning: the network's subnet 10.64.0.0/16 overlaps",
     ];
     watch.wait_for_line(since, &overlaps, LIMIT)?;
-    lab.ping("a", "b", "green")?.lossless()?;
+    lab.ping("a", "b", "green")?.expect_no_loss()?;
     // It ends and leaves everything in place.
     watch.stop()?;
-    lab.ping("a", "b", "green")?.lossless()?;
+    lab.ping("a", "b", "green")?.expect_no_loss()?;
     Ok(())
 }
 

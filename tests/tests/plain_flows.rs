@@ -25,7 +25,7 @@ use overlay_tests::{
         NodeSpec, Spec, WIRE,
         command::{self, BackgroundProcess},
         eventually,
-        traffic::{Asker, Backend, Session, Talk, UdpSink},
+        traffic::{Backend, Session, Talk, UdpClient, UdpSink},
     },
 };
 use rustix::process::{Pid, Signal, kill_process};
@@ -88,8 +88,8 @@ fn connections_have_names_verdicts_and_the_numbers_of_the_containers() -> Result
     let (cluster, client) = (&shop.cluster, shop.client()?);
     let far = cluster.lab.ip("far", "blue")?;
     // The programs remember these frames from before anybody looks.
-    let early = Asker::new(client, 4000, (far, 8080).into())?;
-    early.ask(b"early")?;
+    let early = UdpClient::new(client, 4000, (far, 8080).into())?;
+    early.request(b"early")?;
     ensure!(
         entries(cluster, 2, map::COUNTED_FLOWS)?.is_empty(),
         "counted at rest"
@@ -97,7 +97,7 @@ fn connections_have_names_verdicts_and_the_numbers_of_the_containers() -> Result
     let watching = watch(cluster, 1)?;
 
     for _ in 0..10 {
-        early.ask(&[0; 100])?;
+        early.request(&[0; 100])?;
     }
     let datagrams = flow(cluster, 1, &["port=4000"], |it| it.server.packets == 10)?;
     let sent = &datagrams.client;
@@ -110,7 +110,7 @@ fn connections_have_names_verdicts_and_the_numbers_of_the_containers() -> Result
         .lab
         .ping("client", "far", "blue")?
         .count(3)
-        .lossless()?;
+        .expect_no_loss()?;
     flow(cluster, 3, &["protocol=icmp", "source=client"], |it| {
         it.server.packets == 3
     })?;
@@ -181,7 +181,7 @@ fn connections_have_names_verdicts_and_the_numbers_of_the_containers() -> Result
         "{followed:?}"
     );
     eventually(BEGINNING, || {
-        early.ask(b"late")?;
+        early.request(b"late")?;
         ensure!(
             entries(cluster, 2, map::COUNTED_FLOWS)?.is_empty(),
             "nobody looks"

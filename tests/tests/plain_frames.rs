@@ -98,12 +98,12 @@ fn arp_and_neighbour_discovery_are_answered_without_the_wire() -> Result<()> {
             .node(NodeSpec::new().container("b", &["green"])),
     )?;
     let capture = lab.capture()?;
-    lab.ping("a", "b", "green")?.lossless()?;
+    lab.ping("a", "b", "green")?.expect_no_loss()?;
     let (a, to) = (
         lab.container("a")?,
         lab.ip_for_family("b", "green", Family::V6)?,
     );
-    overlay_tests::lab::traffic::Ping::new(&a.netns, to).lossless()?;
+    overlay_tests::lab::traffic::Ping::new(&a.netns, to).expect_no_loss()?;
     let mac = format_mac(lab.container("b")?.attachment("green")?.mac);
     for ip in &lab.container("b")?.attachment("green")?.addresses {
         let neighbour = a.netns.ip(&format!("neigh show {ip}"))?;

@@ -39,14 +39,14 @@ fn an_mtu_that_a_router_told_falsely_closes_nothing() -> Result<()> {
 fn next_hops_stay_known_when_the_carrier_goes_and_comes() -> Result<()> {
     for family in Family::BOTH {
         let lab = Lab::up(pair(Spec::new(), family))?;
-        lab.ping("a", "b", NETWORK)?.lossless()?;
+        lab.ping("a", "b", NETWORK)?.expect_no_loss()?;
         // No agent runs that could bring them back.
         for state in ["down", "up"] {
             lab.underlay.netns.ip(&format!("link set port1 {state}"))?;
             std::thread::sleep(Duration::from_millis(200));
         }
         eventually(Duration::from_secs(30), || {
-            lab.ping("a", "b", NETWORK)?.count(1).lossless()
+            lab.ping("a", "b", NETWORK)?.count(1).expect_no_loss()
         })
         .with_context(|| format!("{family:?} underlay: {}", checks::drop_summary(&lab)))?;
     }

@@ -25,7 +25,7 @@ fn stock_nodes_reach_each_other_over_every_underlay() -> Result<()> {
             let lab = Lab::up(pair(spec, family))?;
             for inner in Family::BOTH {
                 let to = lab.ip_for_family("b", "green", inner)?;
-                Ping::new(lab.netns("a")?, to).lossless()?;
+                Ping::new(lab.netns("a")?, to).expect_no_loss()?;
             }
         }
     }
@@ -35,9 +35,9 @@ fn stock_nodes_reach_each_other_over_every_underlay() -> Result<()> {
 #[test]
 fn a_capture_sees_every_frame_once_and_finds_what_was_sent() -> Result<()> {
     let lab = Lab::up(pair(Spec::new(), Family::V4))?;
-    lab.ping("a", "b", "green")?.lossless()?;
+    lab.ping("a", "b", "green")?.expect_no_loss()?;
     let capture = lab.capture()?;
-    lab.ping("a", "b", "green")?.count(7).lossless()?;
+    lab.ping("a", "b", "green")?.count(7).expect_no_loss()?;
     let marker = b"find-this-in-the-capture";
     let (a, b) = (lab.netns("a")?, lab.netns("b")?);
     transfer(a, b, lab.ip("b", "green")?, 1 << 20, marker)?;

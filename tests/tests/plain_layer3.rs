@@ -143,7 +143,7 @@ fn packets_without_an_ethernet_header_are_audited_and_plain_networks_refused() -
         }
     }
 
-    lab.ping("a", "b", "green")?.lossless()?;
+    lab.ping("a", "b", "green")?.expect_no_loss()?;
     node.netns
         .ip(&format!("route add {peer}/32 dev {TUNNEL}"))?;
     let applied = node.try_apply(&lab.keyring)?;
@@ -159,6 +159,6 @@ fn packets_without_an_ethernet_header_are_audited_and_plain_networks_refused() -
     node.netns
         .ip(&format!("route del {peer}/32 dev {TUNNEL}"))?;
     node.apply(&lab.keyring)?;
-    lab.ping("a", "b", "green")?.lossless()?;
+    lab.ping("a", "b", "green")?.expect_no_loss()?;
     Ok(())
 }

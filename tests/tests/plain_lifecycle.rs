@@ -193,7 +193,7 @@ fn the_next_apply_takes_out_an_endpoint_whose_namespace_is_gone() -> Result<()> 
     command::shell("ip", &format!("netns add {name}"))?;
     lab.apply()?;
     eventually(Duration::from_secs(20), || {
-        lab.ping("a", "b", "green")?.lossless()
+        lab.ping("a", "b", "green")?.expect_no_loss()
     })?;
     Ok(())
 }

@@ -94,7 +94,7 @@ fn programs_with_logging_log_every_drop_and_one_reader_goes_on_across_loads() ->
     );
 
     let first = load_with_logging(node)?;
-    lab.ping("a", "b", "green")?.lossless()?;
+    lab.ping("a", "b", "green")?.expect_no_loss()?;
     let line = format!(
         "drop reason={} direction={} vni={VNI}",
         DropReason::UnknownNeighbour as u32,

@@ -45,8 +45,8 @@ fn traffic_drops_and_paths_are_scraped_from_an_agent_that_was_told_where() -> Re
         value(&text, &sent).and(value(&text, to_peer))?;
         Ok(text)
     })?;
-    cluster.lab.ping("a", "b", NETWORK)?.lossless()?;
-    cluster.lab.ping("c", "b", NETWORK)?.lossless()?;
+    cluster.lab.ping("a", "b", NETWORK)?.expect_no_loss()?;
+    cluster.lab.ping("c", "b", NETWORK)?.expect_no_loss()?;
     // Nobody has this address.
     let unknown = cluster.lab.netns("a")?.run("ping", "-c 1 -W 1 10.7.0.200");
     ensure!(unknown.is_err(), "somebody answers");

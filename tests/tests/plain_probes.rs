@@ -73,7 +73,7 @@ fn finds(cluster: &Cluster, web: &[IpAddr]) -> Result<()> {
 fn datagrams_reach_a_host_with_a_smaller_mtu(cluster: &Cluster) -> Result<()> {
     let datagrams = || {
         let ping = cluster.lab.ping("a", "b", "green")?;
-        ping.size(1400).option("-M").option("dont").lossless()
+        ping.size(1400).option("-M").option("dont").expect_no_loss()
     };
     ensure!(datagrams().is_err(), "the device takes them");
     eventually(SETTLE_TIMEOUT, datagrams).with_context(|| cluster.diagnostics())?;

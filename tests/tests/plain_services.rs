@@ -17,7 +17,7 @@ use overlay_tests::{
     ensure_invariant,
     lab::{
         Family, Netns, NodeSpec, Spec, WIRE, eventually,
-        traffic::{Asker, Backend, Ping, Session},
+        traffic::{Backend, Ping, Session, UdpClient},
     },
 };
 use rustix::net::{AddressFamily, SocketType, sockopt};
@@ -128,10 +128,10 @@ impl Shop {
     }
 
     /// A UDP client whose datagrams this backend gets.
-    fn asker_of(&self, backend: &str) -> Result<Asker> {
+    fn asker_of(&self, backend: &str) -> Result<UdpClient> {
         eventually(SETTLE_TIMEOUT, || {
-            let asker = Asker::new(self.client()?, 0, self.at(53))?;
-            ensure!(asker.ask(b"who")?.backend == backend);
+            let asker = UdpClient::new(self.client()?, 0, self.at(53))?;
+            ensure!(asker.request(b"who")?.backend == backend);
             Ok(asker)
         })
     }
@@ -186,7 +186,7 @@ fn session_from(client: &Netns, port: u16, to: SocketAddr) -> Result<Session> {
     sockopt::set_socket_timeout(&socket, sockopt::Timeout::Send, Some(LOST))?;
     rustix::net::bind(&socket, &SocketAddr::from(([0; 4], port)))?;
     rustix::net::connect(&socket, &to)?;
-    Session::of(socket.into())
+    Session::from_stream(socket.into())
 }
 
 /// Expects this answer, and sooner than TCP would try again.
@@ -209,7 +209,7 @@ fn is_refused(client: &Netns, address: IpAddr, [tcp, udp]: [u16; 2]) -> Result<(
         client.enter(|| Session::open((address, tcp).into()))?
     })?;
     fails_with(refused, || {
-        Asker::new(client, 0, (address, udp).into())?.ask(b"anybody")
+        UdpClient::new(client, 0, (address, udp).into())?.request(b"anybody")
     })
 }
 
@@ -224,12 +224,12 @@ pub fn carries_all(
     for (address, source) in service.into_iter().zip(source) {
         let session = client.enter(|| Session::open((address, 80).into()))??;
         session.echo(&text.repeat((1 << 20) / text.len()))?;
-        let asker = Asker::new(client, 0, (address, 53).into())?;
+        let asker = UdpClient::new(client, 0, (address, 53).into())?;
         let in_fragments = text.repeat(5000 / text.len());
         for greeting in [
             session.greeting,
-            asker.ask(text)?,
-            asker.ask(&in_fragments)?,
+            asker.request(text)?,
+            asker.request(&in_fragments)?,
         ] {
             ensure!(
                 (&*greeting.backend, greeting.client) == (backend, source),
@@ -242,7 +242,7 @@ pub fn carries_all(
                 .option("-M")
                 .option("dont")
                 .count(2)
-                .lossless()?;
+                .expect_no_loss()?;
         }
     }
     Ok(())
@@ -409,7 +409,7 @@ fn no_client_notices_containers_agents_and_a_drain() -> Result<()> {
         }
     })?;
     let stays = || {
-        ensure_invariant!(asker.ask(b"again")?.backend == "b", "UDP has moved");
+        ensure_invariant!(asker.request(b"again")?.backend == "b", "UDP has moved");
         sessions
             .values()
             .try_for_each(|session| session.echo(b"again"))
@@ -428,7 +428,7 @@ fn no_client_notices_containers_agents_and_a_drain() -> Result<()> {
         shop.cluster.overlay(1, &["node", "drain", "node-2"])?;
         shop.spreads_over(&["a"])?;
         ensure!(shop.inspect()?["b"]["state"] == "drained");
-        ensure!(asker.ask(b"moved")?.backend == "a");
+        ensure!(asker.request(b"moved")?.backend == "a");
         sessions["b"].echo(b"to its end")
     })();
     over.store(true, Ordering::Relaxed);
@@ -459,7 +459,9 @@ fn what_is_lost_gets_no_connection_and_with_all_gone_nobody_waits() -> Result<()
     let (port, lost) = to_b.context("no connection to b")?;
     cluster.block_traffic(&format!("ip saddr {} udp dport 4789", cluster.address(2)?))?;
     is_left_out("b", Instant::now())?;
-    ensure!(shop.inspect()?["b"]["state"] == "unreachable" && asker.ask(b"moved")?.backend != "b");
+    ensure!(
+        shop.inspect()?["b"]["state"] == "unreachable" && asker.request(b"moved")?.backend != "b"
+    );
     // The table still has the old connection of this port, which nobody has ended.
     let rule = format!("type filter hook output priority 0; tcp sport {port} tcp flags rst drop;");
     client.run(
@@ -481,7 +483,7 @@ fn what_is_lost_gets_no_connection_and_with_all_gone_nobody_waits() -> Result<()
     let asker = shop.asker_of("b")?;
     shop.detach("b")?;
     is_left_out("b", Instant::now())?;
-    ensure!(asker.ask(b"moved")?.backend == "a");
+    ensure!(asker.request(b"moved")?.backend == "a");
     fails_with(ErrorKind::ConnectionReset, || {
         sessions["b"].echo(b"anybody")
     })?;
@@ -489,7 +491,7 @@ fn what_is_lost_gets_no_connection_and_with_all_gone_nobody_waits() -> Result<()
     for address in shop.addresses {
         is_refused(client, address, [80, 53])?;
     }
-    fails_with(ErrorKind::ConnectionRefused, || asker.ask(b"anybody"))?;
+    fails_with(ErrorKind::ConnectionRefused, || asker.request(b"anybody"))?;
     shop.has_counted(DropReason::ServiceNoConnection)?;
     shop.has_counted(DropReason::ServiceNoBackend)
 }

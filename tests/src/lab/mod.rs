@@ -282,7 +282,7 @@ impl Lab {
     /// Waits until a container reaches another, whose neighbours nobody has resolved yet.
     pub fn wait_for_ping(&self, from: &str, to: &str, network: &str) -> Result<()> {
         eventually(Duration::from_secs(30), || {
-            self.ping(from, to, network)?.count(1).lossless()
+            self.ping(from, to, network)?.count(1).expect_no_loss()
         })
         .map(drop)
     }

@@ -131,12 +131,14 @@ impl Rig {
     pub fn wait_for_connectivity(&self) -> Result<()> {
         let path = self.load_path()?;
         eventually(Duration::from_secs(20), || {
-            Ping::new(path.client, path.address).count(1).lossless()
+            Ping::new(path.client, path.address)
+                .count(1)
+                .expect_no_loss()
         })?;
         Ping::new(path.client, path.address)
-            .packet(self.mtu()?)
+            .packet_size(self.mtu()?)
             .count(3)
-            .lossless()
+            .expect_no_loss()
             .map(drop)
     }
 

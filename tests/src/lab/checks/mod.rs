@@ -90,25 +90,36 @@ fn traffic_between(
     let (a, b) = (lab.netns(from)?, lab.netns(to)?);
     // The first packet of a pair may wait for the underlay's neighbour resolution.
     eventually(Duration::from_secs(10), || {
-        Ping::new(a, target_ip).count(1).lossless()
+        Ping::new(a, target_ip).count(1).expect_no_loss()
     })?;
-    Ping::new(a, target_ip).lossless()?;
-    Ping::new(b, source_ip).lossless()?;
+    Ping::new(a, target_ip).expect_no_loss()?;
+    Ping::new(b, source_ip).expect_no_loss()?;
 
     // Frames shorter than the outer headers.
     for size in [0, 1] {
         Ping::new(a, target_ip)
             .size(size)
             .count(2)
-            .lossless()
+            .expect_no_loss()
             .with_context(|| format!("{size} bytes of payload"))?;
     }
 
     let mtu = mtu(lab.container(from)?, network)?.min(self::mtu(lab.container(to)?, network)?);
-    Ping::new(a, target_ip).packet(mtu).count(3).lossless()?;
-    Ping::new(b, source_ip).packet(mtu).count(3).lossless()?;
+    Ping::new(a, target_ip)
+        .packet_size(mtu)
+        .count(3)
+        .expect_no_loss()?;
+    Ping::new(b, source_ip)
+        .packet_size(mtu)
+        .count(3)
+        .expect_no_loss()?;
     // Fragments inside are the containers' own business. Of so many at once an overloaded host may lose one.
-    let fragmented = || Ping::new(a, target_ip).size(3 * mtu).count(2).lossless();
+    let fragmented = || {
+        Ping::new(a, target_ip)
+            .size(3 * mtu)
+            .count(2)
+            .expect_no_loss()
+    };
     fragmented()
         .or_else(|_| fragmented())
         .context("fragmented inside")?;
@@ -147,7 +158,7 @@ pub fn oversized_packet_gets_icmp_error(
             continue;
         };
         let result = Ping::new(&container.netns, target_ip)
-            .packet(mtu + 1)
+            .packet_size(mtu + 1)
             .count(3)
             .run()?;
         let expected = match family {
@@ -162,8 +173,8 @@ pub fn oversized_packet_gets_icmp_error(
             result.output
         );
         Ping::new(&container.netns, target_ip)
-            .packet(mtu)
-            .lossless()?;
+            .packet_size(mtu)
+            .expect_no_loss()?;
     }
     for (netns, device) in [(&container.netns, interface), (&node.netns, &device)] {
         netns.ip(&format!("link set {device} mtu {mtu}"))?;

@@ -28,8 +28,8 @@ pub fn reduced_path_mtu_is_reported(
     let target_ip = lab.ip_for_family("b", network, Family::V4)?;
     let before = mtu(lab.container("a")?, network)?;
     ensure!(before > overlay_mtu, "the MTU is {before} from the start");
-    let ping = |bytes| Ping::new(a, target_ip).packet(bytes);
-    eventually(PMTU_TIMEOUT, || ping(before).count(1).lossless())?;
+    let ping = |bytes| Ping::new(a, target_ip).packet_size(bytes);
+    eventually(PMTU_TIMEOUT, || ping(before).count(1).expect_no_loss())?;
     lab.underlay.set_mtu(2, underlay_mtu)?;
     // The router drops the first and tells the node; the node drops the next and tells the container.
     let expected = format!("mtu = {overlay_mtu}");
@@ -40,7 +40,7 @@ pub fn reduced_path_mtu_is_reported(
     })
     .with_context(|| drop_summary(lab))?;
     ping(overlay_mtu)
-        .lossless()
+        .expect_no_loss()
         .with_context(|| drop_summary(lab))?;
     transfer(a, b, target_ip, 1 << 20, MARKER).context("TCP over the narrowed path")?;
 
@@ -50,7 +50,7 @@ pub fn reduced_path_mtu_is_reported(
     lab.node(2)?.netns.ip(&narrow)?;
     let datagram = Ping::new(a, target_ip).size(before - 28);
     let datagram = datagram.option("-M").option("dont");
-    eventually(PMTU_TIMEOUT, || datagram.lossless())
+    eventually(PMTU_TIMEOUT, || datagram.expect_no_loss())
         .context("datagrams without DF")
         .with_context(|| drop_summary(lab))?;
 
@@ -71,10 +71,10 @@ pub fn bogus_path_mtu_does_not_block_traffic(lab: &Lab, network: &str) -> Result
     let vtep = lab.underlay.vtep(2, Family::V4)?;
     let target_ip = |family| lab.ip_for_family("b", network, family);
     let (v4, v6) = (target_ip(Family::V4)?, target_ip(Family::V6)?);
-    eventually(PMTU_TIMEOUT, || Ping::new(a, v4).count(1).lossless())?;
+    eventually(PMTU_TIMEOUT, || Ping::new(a, v4).count(1).expect_no_loss())?;
     lab.underlay.set_mtu(2, BOGUS_MTU)?;
     eventually(PMTU_TIMEOUT, || {
-        Ping::new(a, v4).packet(1200).count(1).run()?;
+        Ping::new(a, v4).packet_size(1200).count(1).run()?;
         let route = node.ip(&format!("route get {vtep}"))?;
         ensure!(route.contains(&format!("mtu {BOGUS_MTU}")), "{route}");
         Ok(())
@@ -82,8 +82,8 @@ pub fn bogus_path_mtu_does_not_block_traffic(lab: &Lab, network: &str) -> Result
     lab.underlay.set_mtu(2, lab.spec.mtu)?;
     for (to, longest) in [(v4, 576), (v6, 1280)] {
         Ping::new(a, to)
-            .packet(longest)
-            .lossless()
+            .packet_size(longest)
+            .expect_no_loss()
             .with_context(|| drop_summary(lab))?;
         transfer(a, b, to, 256 << 10, MARKER)
             .with_context(|| format!("TCP to {to}"))

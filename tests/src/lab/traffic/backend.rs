@@ -17,12 +17,12 @@ use rustix::net::{Shutdown, shutdown};
 use crate::lab::Netns;
 
 /// For an answer on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(20);
+const IO_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Answers on port 8080 of TCP and UDP until it is dropped: a line with its name and the client's address, and then what it got.
 #[derive(Debug)]
 pub struct Backend {
-    over: Arc<AtomicBool>,
+    stop: Arc<AtomicBool>,
     listener: TcpListener,
     threads: Vec<JoinHandle<()>>,
 }
@@ -37,7 +37,7 @@ impl Backend {
         };
         let (listener, socket) = netns.enter(bound)??;
         socket.set_read_timeout(Some(Duration::from_millis(200)))?;
-        let over = Arc::new(AtomicBool::new(false));
+        let stop = Arc::new(AtomicBool::new(false));
         let greeting = {
             let name = name.to_owned();
             move |client: SocketAddr| format!("{name} {}\n", client.ip().to_canonical())
@@ -48,7 +48,7 @@ impl Backend {
                 while let Ok((mut stream, client)) = listener.accept() {
                     let greeting = greeting(client);
                     thread::spawn(move || {
-                        stream.set_read_timeout(Some(10 * PATIENCE))?;
+                        stream.set_read_timeout(Some(10 * IO_TIMEOUT))?;
                         stream.write_all(greeting.as_bytes())?;
                         io::copy(&mut &stream, &mut &stream)
                     });
@@ -56,19 +56,19 @@ impl Backend {
             }
         });
         let udp = thread::spawn({
-            let over = over.clone();
+            let stop = stop.clone();
             move || {
                 let mut datagram = vec![0; 1 << 16];
-                while !over.load(Ordering::Relaxed) {
+                while !stop.load(Ordering::Relaxed) {
                     if let Ok((length, client)) = socket.recv_from(&mut datagram) {
-                        let answer = [greeting(client).as_bytes(), &datagram[..length]].concat();
-                        let _lost = socket.send_to(&answer, client);
+                        let response = [greeting(client).as_bytes(), &datagram[..length]].concat();
+                        let _lost = socket.send_to(&response, client);
                     }
                 }
             }
         });
         Ok(Self {
-            over,
+            stop,
             listener,
             threads: vec![tcp, udp],
         })
@@ -77,7 +77,7 @@ impl Backend {
 
 impl Drop for Backend {
     fn drop(&mut self) {
-        self.over.store(true, Ordering::Relaxed);
+        self.stop.store(true, Ordering::Relaxed);
         let _closed = shutdown(&self.listener, Shutdown::Both);
         for thread in self.threads.drain(..) {
             // Its panic has been printed.
@@ -94,7 +94,7 @@ pub struct Greeting {
 }
 
 impl Greeting {
-    fn of(line: &[u8]) -> Result<Self> {
+    fn parse(line: &[u8]) -> Result<Self> {
         let line = String::from_utf8_lossy(line);
         let (backend, client) = line.trim().split_once(' ').context("no greeting")?;
         Ok(Self {
@@ -114,36 +114,36 @@ pub struct Session {
 impl Session {
     /// From the network namespace of the calling thread.
     pub fn open(to: SocketAddr) -> Result<Self> {
-        Self::of(TcpStream::connect_timeout(&to, PATIENCE)?)
+        Self::from_stream(TcpStream::connect_timeout(&to, IO_TIMEOUT)?)
     }
 
-    pub fn of(stream: TcpStream) -> Result<Self> {
-        stream.set_read_timeout(Some(PATIENCE))?;
-        stream.set_write_timeout(Some(PATIENCE))?;
+    pub fn from_stream(stream: TcpStream) -> Result<Self> {
+        stream.set_read_timeout(Some(IO_TIMEOUT))?;
+        stream.set_write_timeout(Some(IO_TIMEOUT))?;
         let mut line = Vec::new();
         BufReader::new(&stream).read_until(b'\n', &mut line)?;
-        let greeting = Greeting::of(&line)?;
+        let greeting = Greeting::parse(&line)?;
         Ok(Self { greeting, stream })
     }
 
     /// Sends the bytes, and expects them back.
     pub fn echo(&self, bytes: &[u8]) -> Result<()> {
-        let mut back = vec![0; bytes.len()];
+        let mut echoed = vec![0; bytes.len()];
         thread::scope(|scope| {
             let sent = scope.spawn(|| (&self.stream).write_all(bytes));
-            let read = (&self.stream).read_exact(&mut back);
+            let read = (&self.stream).read_exact(&mut echoed);
             sent.join().expect("no panic").and(read)
         })?;
-        ensure!(back == bytes, "other bytes came back");
+        ensure!(echoed == bytes, "other bytes came back");
         Ok(())
     }
 }
 
 /// A UDP socket that takes answers from one address alone.
 #[derive(Debug)]
-pub struct Asker(UdpSocket);
+pub struct UdpClient(UdpSocket);
 
-impl Asker {
+impl UdpClient {
     pub fn new(netns: &Netns, port: u16, to: SocketAddr) -> Result<Self> {
         let any: IpAddr = if to.is_ipv4() {
             [0; 4].into()
@@ -157,14 +157,14 @@ impl Asker {
     }
 
     /// Sends a datagram, and expects it back within a second.
-    pub fn ask(&self, bytes: &[u8]) -> Result<Greeting> {
+    pub fn request(&self, bytes: &[u8]) -> Result<Greeting> {
         self.0.send(bytes)?;
-        let mut answer = vec![0; 1 << 16];
+        let mut response = vec![0; 1 << 16];
         loop {
-            let length = self.0.recv(&mut answer)?;
+            let length = self.0.recv(&mut response)?;
             // Else it is a late answer to an earlier one.
-            if let Some(line) = answer[..length].strip_suffix(bytes) {
-                return Greeting::of(line);
+            if let Some(line) = response[..length].strip_suffix(bytes) {
+                return Greeting::parse(line);
             }
         }
     }

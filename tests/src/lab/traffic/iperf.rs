@@ -67,18 +67,18 @@ impl<'a> Iperf<'a> {
 
     /// Runs server and client.
     pub fn run(&self) -> Result<IperfResult> {
-        let limit = Duration::from_secs(self.seconds + 30);
+        let timeout = Duration::from_secs(self.seconds + 30);
         let mut server = self.to.command("timeout");
         // Bound: a container's other networks are nobody's business.
         server
-            .arg(limit.as_secs().to_string())
+            .arg(timeout.as_secs().to_string())
             .args(["iperf3", "--server", "--one-off", "--bind"])
             .arg(self.address.to_string());
         let _server = BackgroundProcess::spawn(&mut server)?;
-        self.listening()?;
+        self.wait_for_server()?;
         let mut client = self.from.command("timeout");
         client
-            .arg(limit.as_secs().to_string())
+            .arg(timeout.as_secs().to_string())
             .args(["iperf3", "--json", "--client"])
             .arg(self.address.to_string())
             .args(&self.options);
@@ -86,7 +86,7 @@ impl<'a> Iperf<'a> {
             Some(bytes) => client.args(["--bytes", &bytes.to_string()]),
             None => client.args(["--time", &self.seconds.to_string()]),
         };
-        let output = command::run(&mut client, limit)?;
+        let output = command::run(&mut client, timeout)?;
         let json: Value = serde_json::from_str(&output.stdout)
             .with_context(|| format!("iperf3 said: {}{}", output.stdout, output.stderr))?;
         if let Some(error) = json["error"].as_str() {
@@ -107,7 +107,7 @@ impl<'a> Iperf<'a> {
         })
     }
 
-    fn listening(&self) -> Result<()> {
+    fn wait_for_server(&self) -> Result<()> {
         eventually(Duration::from_secs(10), || {
             let listening = self.to.run("ss", "-Hltn sport = :5201")?;
             if listening.trim().is_empty() {

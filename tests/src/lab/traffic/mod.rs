@@ -11,7 +11,7 @@ mod udp;
 
 pub use self::source::{arrives_from, source_seen};
 pub use self::{
-    backend::{Asker, Backend, Greeting, Session},
+    backend::{Backend, Greeting, Session, UdpClient},
     iperf::{Iperf, IperfResult},
     ping::{Ping, PingResult},
     stream::{Stream, StreamResult},
@@ -23,4 +23,4 @@ pub use self::{
 use std::time::Duration;
 
 /// How long servers look away before they see that they shall stop.
-const TICK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -33,7 +33,7 @@ impl PingResult {
         self.sent - self.received
     }
 
-    fn lacks_the_last_alone(&self) -> bool {
+    fn lost_only_last_reply(&self) -> bool {
         let last = format!("icmp_seq={} ", self.sent);
         self.sent > 1 && self.lost() == 1 && !self.output.contains(&last)
     }
@@ -69,14 +69,14 @@ impl<'a> Ping<'a> {
     }
 
     /// Forbids fragments, also by the sender (`-M do`).
-    pub fn whole(self) -> Self {
+    pub fn dont_fragment(self) -> Self {
         self.option("-M").option("do")
     }
 
     /// The whole IP packet has this size and may not be fragmented.
-    pub fn packet(self, bytes: u32) -> Self {
+    pub fn packet_size(self, bytes: u32) -> Self {
         let headers = if self.to.is_ipv4() { 28 } else { 48 };
-        self.size(bytes - headers).whole()
+        self.size(bytes - headers).dont_fragment()
     }
 
     pub fn option(mut self, word: &str) -> Self {
@@ -86,20 +86,20 @@ impl<'a> Ping<'a> {
 
     /// Runs it. Loss is no error.
     pub fn run(&self) -> Result<PingResult> {
-        self.run_waiting(1)
+        self.run_with_timeout(1)
     }
 
     /// Waits some seconds for answers if none comes. For the last one ping waits only as long as the others took, so that
     /// a busy machine can be too late with it, and is asked once more.
-    fn run_waiting(&self, seconds: u32) -> Result<PingResult> {
-        let result = self.once(seconds)?;
-        match result.lacks_the_last_alone() {
-            true => self.once(seconds),
+    fn run_with_timeout(&self, seconds: u32) -> Result<PingResult> {
+        let result = self.run_once(seconds)?;
+        match result.lost_only_last_reply() {
+            true => self.run_once(seconds),
             false => Ok(result),
         }
     }
 
-    fn once(&self, seconds: u32) -> Result<PingResult> {
+    fn run_once(&self, seconds: u32) -> Result<PingResult> {
         let interval = self.interval.as_secs_f64();
         let mut ping = self.from.command("ping");
         let (wait, count) = (seconds.to_string(), self.count.to_string());
@@ -109,15 +109,15 @@ impl<'a> Ping<'a> {
             ping.args(["-s", &size.to_string()]);
         }
         ping.args(&self.extra).arg(self.to.to_string());
-        let limit = self.interval * self.count * 3 + Duration::from_secs(20);
-        let output = command::run(&mut ping, limit)?;
-        let said = format!("{}{}", output.stdout, output.stderr);
-        parse(&said).with_context(|| format!("`{}` said: {said}", command::display(&ping)))
+        let timeout = self.interval * self.count * 3 + Duration::from_secs(20);
+        let output = command::run(&mut ping, timeout)?;
+        let text = format!("{}{}", output.stdout, output.stderr);
+        parse(&text).with_context(|| format!("`{}` said: {text}", command::display(&ping)))
     }
 
     /// Runs it; an error if a packet was lost.
-    pub fn lossless(&self) -> Result<PingResult> {
-        let result = self.run_waiting(5)?;
+    pub fn expect_no_loss(&self) -> Result<PingResult> {
+        let result = self.run_with_timeout(5)?;
         if result.lost() > 0 {
             bail!(
                 "{} → {}: {} of {} lost: {}",
@@ -137,8 +137,8 @@ fn parse(text: &str) -> Option<PingResult> {
         .lines()
         .find(|line| line.contains("packets transmitted"))?;
     let mut fields = line.split(", ");
-    let sent = number(fields.next()?)?;
-    let received = number(fields.next()?)?;
+    let sent = leading_number(fields.next()?)?;
+    let received = leading_number(fields.next()?)?;
     let average = text
         .lines()
         .find(|line| line.starts_with("rtt "))
@@ -151,7 +151,7 @@ fn parse(text: &str) -> Option<PingResult> {
     })
 }
 
-fn number(field: &str) -> Option<u32> {
+fn leading_number(field: &str) -> Option<u32> {
     field.split_whitespace().next()?.parse().ok()
 }
 
@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn losses_and_errors_are_counted() {
+    fn parser_counts_lost_packets() {
         let text = "PING 10.0.0.1\n\n--- 10.0.0.1 ping statistics ---\n\
             3 packets transmitted, 1 received, +2 errors, 66% packet loss, time 40ms\n\
             rtt min/avg/max/mdev = 0.030/0.041/0.060/0.010 ms\n";
@@ -174,7 +174,7 @@ mod tests {
                 2 packets transmitted, 1 received, 50% packet loss, time 20ms\n"
             )
         };
-        assert!(parse(&text(1)).unwrap().lacks_the_last_alone());
-        assert!(!parse(&text(2)).unwrap().lacks_the_last_alone());
+        assert!(parse(&text(1)).unwrap().lost_only_last_reply());
+        assert!(!parse(&text(2)).unwrap().lost_only_last_reply());
     }
 }

@@ -13,7 +13,7 @@ use std::{
 
 use anyhow::{Context as _, Result, anyhow};
 
-use super::{TICK, udp::keep_all};
+use super::{POLL_INTERVAL, udp::keep_all};
 use crate::{
     ensure_invariant,
     lab::{Family, Netns},
@@ -152,7 +152,7 @@ fn run(
     socket
         .connect(to)
         .with_context(|| format!("connect to {to}"))?;
-    socket.set_read_timeout(Some(TICK))?;
+    socket.set_read_timeout(Some(POLL_INTERVAL))?;
     keep_all(&socket).context("enlarge a receive buffer")?;
     let done = Arc::new(AtomicBool::new(false));
     let echoed = Arc::new(AtomicU32::new(0));
@@ -181,7 +181,7 @@ fn run(
     // What is not echoed by then is lost; the rest of the time is for duplicates.
     let mut late = (echoed.load(Ordering::Relaxed), Instant::now());
     while late.0 < result.sent && late.1.elapsed() < LATE {
-        thread::sleep(TICK);
+        thread::sleep(POLL_INTERVAL);
         let now = echoed.load(Ordering::Relaxed);
         if now > late.0 {
             late = (now, Instant::now());

@@ -12,7 +12,7 @@ use std::{
 
 use anyhow::Result;
 
-use super::{Session, TICK};
+use super::{POLL_INTERVAL, Session};
 use crate::lab::Netns;
 
 /// Sends to a [`Backend`](super::Backend), which sends as much back, until it is dropped.
@@ -24,12 +24,12 @@ impl Talk {
         let session = from.enter(|| Session::open(to))??;
         let over = Arc::new(AtomicBool::new(false));
         let talk = Self(over.clone());
-        let piece = vec![7; (f64::from(bytes_per_second) * TICK.as_secs_f64()) as usize];
+        let piece = vec![7; (f64::from(bytes_per_second) * POLL_INTERVAL.as_secs_f64()) as usize];
         // Nobody waits for it: across a cut wire it ends with the session's patience.
         thread::spawn(move || {
             let mut next = Instant::now();
             while !over.load(Ordering::Relaxed) && session.echo(&piece).is_ok() {
-                next = (next + TICK).max(Instant::now());
+                next = (next + POLL_INTERVAL).max(Instant::now());
                 thread::sleep(next.saturating_duration_since(Instant::now()));
             }
         });

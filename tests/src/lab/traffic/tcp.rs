@@ -13,7 +13,7 @@ use std::{
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 
-use super::TICK;
+use super::POLL_INTERVAL;
 use crate::lab::Netns;
 
 /// No single read or write takes longer, unless the path is broken.
@@ -246,7 +246,7 @@ impl TcpEcho {
         let stopped = Arc::clone(&stop);
         thread::spawn(move || {
             while !stopped.load(Ordering::Relaxed) {
-                if let Ok(stream) = accept(&listener, TICK) {
+                if let Ok(stream) = accept(&listener, POLL_INTERVAL) {
                     thread::spawn(move || echo(&stream));
                 }
             }

@@ -14,7 +14,7 @@ use std::{
 use anyhow::{Context as _, Result};
 use rustix::net::sockopt;
 
-use super::TICK;
+use super::POLL_INTERVAL;
 use crate::lab::Netns;
 
 /// Returns every datagram to its sender; ends when dropped.
@@ -118,7 +118,7 @@ fn bind(netns: &Netns, address: SocketAddr) -> Result<UdpSocket> {
     netns
         .enter(|| {
             let socket = UdpSocket::bind(address)?;
-            socket.set_read_timeout(Some(TICK))?;
+            socket.set_read_timeout(Some(POLL_INTERVAL))?;
             keep_all(&socket)?;
             Ok::<_, io::Error>(socket)
         })?
