@@ -188,7 +188,7 @@ fn a_cluster_without_its_manager_goes_on_under_another_host() -> Result<()> {
     cluster.wait_for_ping("b", "c", "blue")?;
     stream
         .stop()?
-        .lossless()
+        .expect_no_loss()
         .with_context(|| cluster.diagnostics())?;
     sealed(&capture.stop()?)
 }
@@ -282,7 +282,9 @@ fn rotations_under_load_lose_and_repeat_nothing() -> Result<()> {
     };
     let result = stream.stop()?;
     let wire = capture.stop()?;
-    result.lossless().with_context(|| cluster.diagnostics())?;
+    result
+        .expect_no_loss()
+        .with_context(|| cluster.diagnostics())?;
     ensure!(result.duplicates == 0, "{result:?}");
     ensure!(
         lost <= calm + 1,
@@ -331,7 +333,9 @@ fn agents_that_die_in_the_middle_of_a_rotation_lose_nothing() -> Result<()> {
     }
     let result = stream.stop()?;
     let wire = capture.stop()?;
-    result.lossless().with_context(|| cluster.diagnostics())?;
+    result
+        .expect_no_loss()
+        .with_context(|| cluster.diagnostics())?;
     sealed(&wire)
 }
 
@@ -357,7 +361,9 @@ fn a_leader_that_dies_in_the_middle_of_a_rotation_is_followed_by_one_that_ends_i
     }
     for stream in streams {
         let result = stream.stop()?;
-        result.lossless().with_context(|| cluster.diagnostics())?;
+        result
+            .expect_no_loss()
+            .with_context(|| cluster.diagnostics())?;
         ensure!(result.duplicates == 0, "{result:?}");
     }
     sealed(&capture.stop()?)
@@ -557,8 +563,10 @@ fn whatever_happens_in_whichever_step_of_a_rotation_nothing_is_lost() -> Result<
     }
     for stream in streams {
         let result = stream.stop()?;
-        println!("UDP: {}", result.described());
-        result.lossless().with_context(|| cluster.diagnostics())?;
+        println!("UDP: {}", result.summary());
+        result
+            .expect_no_loss()
+            .with_context(|| cluster.diagnostics())?;
         ensure!(result.duplicates == 0, "{result:?}");
     }
     let again = SentAgain::by(&cluster, &["a", "b", "c"])?;

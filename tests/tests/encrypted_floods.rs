@@ -76,7 +76,7 @@ fn floods_are_counted_and_cost_neither_memory_nor_a_healthy_node() -> Result<()>
     );
     all_are_counted(&cluster, &before, &peer_before, sent)?;
     ensure_invariant!(sink.received().is_empty(), "cleartext was delivered");
-    stream.stop()?.lossless()?;
+    stream.stop()?.expect_no_loss()?;
 
     // The kernel drops most of a burst that the agent does not read.
     let before = Metrics::of(&cluster, TARGET)?;

@@ -104,7 +104,7 @@ fn losing_what_remembers_loses_no_packet() -> Result<()> {
     let result = stream.stop()?;
     taken?;
     result
-        .lossless()
+        .expect_no_loss()
         .with_context(|| checks::drop_summary(&lab))?;
     Ok(())
 }
@@ -126,7 +126,7 @@ fn a_full_table_of_connections_drops_nothing() -> Result<()> {
     fs::write(LIMIT, before.trim()).context(LIMIT)?;
     rotated?;
     result
-        .lossless()
+        .expect_no_loss()
         .with_context(|| checks::drop_summary(&lab))?;
     let unknown = unknown?;
     ensure!(

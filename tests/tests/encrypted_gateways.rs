@@ -8,7 +8,7 @@ use overlay_tests::{
     ensure_invariant,
     lab::{
         command, eventually,
-        traffic::{arrives_from, source_seen, transfer},
+        traffic::{observed_source, transfer, wait_for_source},
         wire::Capture,
     },
 };
@@ -29,9 +29,9 @@ fn hosts_and_owned_subnets_are_never_on_the_wire_in_clear() -> Result<()> {
     let capture = cluster.lab.capture()?;
     let [a, b, host, world] = places(&cluster)?;
     a.ip("address add 10.20.0.5 dev lo")?;
-    arrives_from(b, "10.20.0.5:80", a, "10.0.9.3")?;
-    arrives_from(a, "198.18.1.254:80", world, "198.18.1.1")?;
-    arrives_from(world, "[2001:db8:0:1::1]:8080", a, "2001:db8:0:1::ffff")?;
+    wait_for_source(b, "10.20.0.5:80", a, "10.0.9.3")?;
+    wait_for_source(a, "198.18.1.254:80", world, "198.18.1.1")?;
+    wait_for_source(world, "[2001:db8:0:1::1]:8080", a, "2001:db8:0:1::ffff")?;
     for (from, to, address) in [
         (host, b, "10.0.9.3"),
         (host, b, "fd00:9::3"),
@@ -53,7 +53,7 @@ fn hosts_and_owned_subnets_are_never_on_the_wire_in_clear() -> Result<()> {
         Ok(())
     })?;
     ensure_invariant!(
-        source_seen(b, "10.0.9.254:80", host).is_err(),
+        observed_source(b, "10.0.9.254:80", host).is_err(),
         "past the host's firewall"
     );
 

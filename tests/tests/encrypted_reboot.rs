@@ -15,7 +15,7 @@ use overlay_tests::{
     cluster::{Cluster, SETTLE_TIMEOUT},
     container_hosts::power,
     ensure_invariant,
-    lab::{Netns, command, eventually, traffic::arrives_from},
+    lab::{Netns, command, eventually, traffic::wait_for_source},
 };
 
 use crate::{
@@ -123,7 +123,7 @@ fn nothing_for_containers_leaves_unencrypted_across_a_reboot_of_a_locked_manager
         )?;
         let (host, b) = (&cluster.lab.node(1)?.netns, cluster.lab.netns("b")?);
         eventually(SETTLE_TIMEOUT, || {
-            arrives_from(host, "10.0.9.3:80", b, "10.0.9.254")
+            wait_for_source(host, "10.0.9.3:80", b, "10.0.9.254")
         })?;
         blocks(&cluster, 1, &ALL)
     })();

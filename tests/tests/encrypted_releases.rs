@@ -54,7 +54,7 @@ fn under_traffic(spec: Spec) -> Result<()> {
     let result = stream.stop()?;
     updated?;
     result
-        .lossless()
+        .expect_no_loss()
         .with_context(|| checks::drop_summary(&lab))?;
     let wire = capture.stop()?;
     overlay_tests::ensure_invariant!(

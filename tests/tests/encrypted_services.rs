@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use overlay_agent::api::{flow::FlowEncryption, overview::Overview, status::NetworkKind};
 use overlay_tests::{
     cluster::SETTLE_TIMEOUT,
-    lab::{eventually, traffic::Talk},
+    lab::{eventually, traffic::PacedFlow},
 };
 
 use crate::{
@@ -29,7 +29,7 @@ fn what_is_for_a_service_is_never_on_the_wire_in_clear() -> Result<()> {
     carries_all(cluster.lab.netns("far")?, service, "far", service, TEXT)?;
 
     // Counted frames take the long way, and are encrypted all the same.
-    let _talk = Talk::start(shop.client()?, shop.at(80), 10_000)?;
+    let _talk = PacedFlow::start(shop.client()?, shop.at(80), 10_000)?;
     eventually(SETTLE_TIMEOUT, || {
         let told = cluster.agent(2)?.get("/v1/overview?traffic=true")?;
         let overview: Overview = serde_json::from_str(&told)?;

@@ -233,7 +233,7 @@ fn keys_are_replaced_under_traffic_without_loss() -> Result<()> {
     let result = stream.stop()?;
     rotated?;
     result
-        .lossless()
+        .expect_no_loss()
         .with_context(|| checks::drop_summary(&lab))?;
     let wire = capture.stop()?;
     only_esp(&lab, &wire)?;

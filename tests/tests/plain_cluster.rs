@@ -98,7 +98,9 @@ fn an_agent_that_is_killed_stopped_and_replaced_interrupts_nothing() -> Result<(
     // Gossip has caught up, and what the agents before believed is not needed any longer.
     thread::sleep(Duration::from_secs(5));
     let result = stream.stop()?;
-    result.lossless().with_context(|| cluster.diagnostics())?;
+    result
+        .expect_no_loss()
+        .with_context(|| cluster.diagnostics())?;
     let ls = cluster.overlay(1, &["endpoint", "ls", "-q"])?;
     ensure!(ls.contains('a'), "the endpoint is forgotten: {ls}");
     Ok(())
@@ -155,7 +157,7 @@ fn three_managers_survive_their_leader_and_take_it_back() -> Result<()> {
     cluster.create_network_with_retry(other, "late", &[])?;
     stream
         .stop()?
-        .lossless()
+        .expect_no_loss()
         .with_context(|| cluster.diagnostics())?;
     Ok(())
 }

@@ -12,7 +12,7 @@ use std::{
 use anyhow::{Result, ensure};
 use overlay_tests::{
     cluster::{COMMAND_TIMEOUT, Cluster, SETTLE_TIMEOUT, resolve},
-    lab::{Netns, command, eventually, overlay_binary, traffic::arrives_from},
+    lab::{Netns, command, eventually, overlay_binary, traffic::wait_for_source},
 };
 use serde_json::{Value, json};
 
@@ -126,7 +126,7 @@ fn each_command_of_the_specification_is_answered() -> Result<()> {
         "{result}"
     );
     let [inside, _, _, world] = places(&cluster)?;
-    arrives_from(world, "198.18.1.1:8080", inside, "198.18.1.254")?;
+    wait_for_source(world, "198.18.1.1:8080", inside, "198.18.1.254")?;
     let known = json!({"prevResult": result});
     a.succeeds("CHECK", &known)?;
     c.fails("CHECK", &known, 100, "not attached")?;

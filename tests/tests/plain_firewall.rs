@@ -9,7 +9,7 @@ use overlay_tests::{
         Netns, NodeSpec, Spec, WIRE,
         checks::netfilter::nft,
         command, eventually,
-        traffic::{arrives_from, source_seen},
+        traffic::{observed_source, wait_for_source},
     },
 };
 
@@ -76,7 +76,7 @@ impl Fixture {
 
     fn egress_passes(&self, family: &Addresses, to: &str) -> Result<()> {
         let container = self.0.lab.netns("a")?;
-        arrives_from(container, &socket(to, 80)?, self.world(), family.host)
+        wait_for_source(container, &socket(to, 80)?, self.world(), family.host)
     }
 
     fn egress_is_blocked(&self, to: &str) -> Result<()> {
@@ -85,7 +85,7 @@ impl Fixture {
 
     fn port_is_open(&self, family: &Addresses) -> Result<()> {
         let (port, container) = (socket(family.host, 8080)?, self.0.lab.netns("a")?);
-        arrives_from(self.world(), &port, container, family.client)
+        wait_for_source(self.world(), &port, container, family.client)
     }
 
     fn port_is_blocked(&self, family: &Addresses) -> Result<()> {
@@ -113,7 +113,7 @@ impl Fixture {
 
 fn is_blocked(client: &Netns, address: &str, server: &Netns) -> Result<()> {
     eventually(TIMEOUT, || {
-        let connected = source_seen(client, address, server);
+        let connected = observed_source(client, address, server);
         ensure!(connected.is_err(), "{address} is reachable");
         Ok(())
     })

@@ -25,7 +25,7 @@ use overlay_tests::{
         NodeSpec, Spec, WIRE,
         command::{self, BackgroundProcess},
         eventually,
-        traffic::{Backend, Session, Talk, UdpClient, UdpSink},
+        traffic::{Backend, PacedFlow, Session, UdpClient, UdpSink},
     },
 };
 use rustix::process::{Pid, Signal, kill_process};
@@ -299,8 +299,8 @@ fn top_and_status_show_all_hosts_from_a_worker() -> Result<()> {
     let _db = Backend::start(cluster.lab.netns("db")?, "db")?;
     let db = SocketAddr::new(cluster.lab.ip("db", "green")?, 8080);
     let _talks = [
-        Talk::start(cluster.lab.netns("shop")?, db, MEGABYTE)?,
-        Talk::start(cluster.lab.netns("cache")?, db, MEGABYTE / 10)?,
+        PacedFlow::start(cluster.lab.netns("shop")?, db, MEGABYTE)?,
+        PacedFlow::start(cluster.lab.netns("cache")?, db, MEGABYTE / 10)?,
     ];
     eventually(BEGINNING, || {
         let top = cluster.json(3, &["top", "--once"])?;
@@ -405,7 +405,7 @@ fn a_worker_sees_nothing_of_networks_that_are_not_for_it(cluster: &mut Cluster) 
     let _watching = watch(cluster, 1)?;
     let _vault = Backend::start(cluster.lab.netns("vault")?, "vault")?;
     let vault = SocketAddr::new(cluster.lab.ip("vault", "guarded")?, 8080);
-    let _talk = Talk::start(cluster.lab.netns("shop")?, vault, 1000)?;
+    let _talk = PacedFlow::start(cluster.lab.netns("shop")?, vault, 1000)?;
     for asked in [1, 2] {
         flow(cluster, asked, &["network=guarded", "protocol=tcp"], |it| {
             it.server.title() == "vault"

@@ -12,7 +12,7 @@ use overlay_tests::{
     ensure_invariant,
     lab::{
         Netns, NodeSpec, Spec, WIRE, command, eventually,
-        traffic::{UdpEcho, UdpSink, arrives_from, source_seen, transfer},
+        traffic::{UdpEcho, UdpSink, observed_source, transfer, wait_for_source},
     },
 };
 
@@ -90,14 +90,14 @@ fn hosts_and_endpoints_reach_each_other_and_nobody_else_does() -> Result<()> {
     cluster.attach("c", "closed", &[])?;
     cluster.wait_for_endpoints(1, &["a", "host-node-1", "c"])?;
     let [a, b, host, world] = places(&cluster)?;
-    arrives_from(host, "10.0.9.2:80", a, "10.0.9.254")?;
-    arrives_from(host, "10.0.9.3:80", b, "10.0.9.254")?;
-    arrives_from(host, "[fd00:9::3]:80", b, "fd00:9::ffff:ffff:ffff:fffe")?;
-    arrives_from(a, "10.0.9.1:80", host, "10.0.9.2")?;
-    arrives_from(a, "[fd00:9::1]:80", host, "fd00:9::2")?;
-    arrives_from(b, "10.0.9.1:80", &cluster.lab.node(2)?.netns, "10.0.9.3")?;
-    arrives_from(b, "10.0.9.254:80", host, "10.0.9.3")?;
-    ensure!(source_seen(cluster.lab.netns("c")?, "10.0.8.1:80", host).is_err());
+    wait_for_source(host, "10.0.9.2:80", a, "10.0.9.254")?;
+    wait_for_source(host, "10.0.9.3:80", b, "10.0.9.254")?;
+    wait_for_source(host, "[fd00:9::3]:80", b, "fd00:9::ffff:ffff:ffff:fffe")?;
+    wait_for_source(a, "10.0.9.1:80", host, "10.0.9.2")?;
+    wait_for_source(a, "[fd00:9::1]:80", host, "fd00:9::2")?;
+    wait_for_source(b, "10.0.9.1:80", &cluster.lab.node(2)?.netns, "10.0.9.3")?;
+    wait_for_source(b, "10.0.9.254:80", host, "10.0.9.3")?;
+    ensure!(observed_source(cluster.lab.netns("c")?, "10.0.8.1:80", host).is_err());
     // The kernel is as the record of the data plane says.
     eventually(SETTLE_TIMEOUT, || {
         cluster.overlay(1, &["dataplane", "show"])
@@ -128,13 +128,13 @@ fn hosts_and_endpoints_reach_each_other_and_nobody_else_does() -> Result<()> {
 
     cluster.agent_mut(1)?.kill()?;
     let [_, b, host, _] = places(&cluster)?;
-    arrives_from(host, "10.0.9.3:80", b, "10.0.9.254")?;
+    wait_for_source(host, "10.0.9.3:80", b, "10.0.9.254")?;
     host.ip(&format!("link delete {}", gateway_device(host)?))?;
     has_no_route(host, "10.0.9.3")?;
     has_no_route(host, "fd00:9::3")?;
     cluster.agent_mut(1)?.start()?;
     let [_, b, host, _] = places(&cluster)?;
-    arrives_from(host, "10.0.9.3:80", b, "10.0.9.254")
+    wait_for_source(host, "10.0.9.3:80", b, "10.0.9.254")
 }
 
 pub fn gateway_device(host: &Netns) -> Result<String> {
@@ -171,7 +171,7 @@ fn a_host_that_asks_keeps_its_gateway_and_nothing_stays_of_a_network() -> Result
     cluster.agent_mut(1)?.start()?;
     cluster.attach("b", "blue", &["--ip=10.0.9.3"])?;
     let [_, b, host, _] = places(&cluster)?;
-    arrives_from(host, "10.0.9.3:80", b, "10.0.9.254")?;
+    wait_for_source(host, "10.0.9.3:80", b, "10.0.9.254")?;
     cluster.overlay(1, &["endpoint", "detach", "blue", "host-node-1"])?;
     let (_, said) = cluster.expect_failure(2, &["endpoint", "detach", "blue", "host-node-2"])?;
     ensure!(said.contains("detach those endpoints first"), "{said}");
@@ -210,10 +210,10 @@ fn the_way_out_leads_to_the_world_and_into_no_network() -> Result<()> {
     cluster.attach("d", "closed", &["--owns=10.20.0.0/24"])?;
     attach_both(&mut cluster, &[])?;
     let [a, b, host, world] = places(&cluster)?;
-    arrives_from(a, "198.18.2.254:80", world, "198.18.1.1")?;
-    arrives_from(a, "[2001:db8:0:2::ffff]:80", world, "2001:db8:0:1::1")?;
-    arrives_from(a, "198.18.1.1:80", host, "10.0.9.2")?;
-    arrives_from(a, "10.0.9.3:80", b, "10.0.9.2")?;
+    wait_for_source(a, "198.18.2.254:80", world, "198.18.1.1")?;
+    wait_for_source(a, "[2001:db8:0:2::ffff]:80", world, "2001:db8:0:1::1")?;
+    wait_for_source(a, "198.18.1.1:80", host, "10.0.9.2")?;
+    wait_for_source(a, "10.0.9.3:80", b, "10.0.9.2")?;
     transfer(a, world, "198.18.2.254".parse()?, 1 << 20, b"out")?;
     world.ip("address add 10.0.8.5/32 dev lo")?;
     world.ip("route add 10.0.9.0/24 via 198.18.1.1")?;
@@ -256,10 +256,10 @@ fn the_way_out_leads_to_the_world_and_into_no_network() -> Result<()> {
         lan.ip(line)?;
     }
     world.ip("route add 203.0.113.0/24 via 198.18.1.1")?;
-    arrives_from(a, "203.0.113.2:80", lan, "203.0.113.1")?;
+    wait_for_source(a, "203.0.113.2:80", lan, "203.0.113.1")?;
     ensure!(!gets_through(world, "198.18.1.254", lan, "203.0.113.2")?);
     host.set_sysctl("net/ipv4/ip_forward", "1")?;
-    arrives_from(world, "203.0.113.2:80", lan, "198.18.1.254")
+    wait_for_source(world, "203.0.113.2:80", lan, "198.18.1.254")
 }
 
 #[test]
@@ -271,15 +271,15 @@ fn published_ports_keep_the_source_and_outlive_agent_and_firewalls() -> Result<(
     )?;
     let reached = |cluster: &Cluster| {
         let [a, _, _, world] = places(cluster)?;
-        arrives_from(world, "198.18.1.1:8080", a, "198.18.1.254")?;
-        arrives_from(world, "[2001:db8:0:1::1]:8080", a, "2001:db8:0:1::ffff")
+        wait_for_source(world, "198.18.1.1:8080", a, "198.18.1.254")?;
+        wait_for_source(world, "[2001:db8:0:1::1]:8080", a, "2001:db8:0:1::ffff")
     };
     reached(&cluster)?;
     let [a, _, host, world] = places(&cluster)?;
-    arrives_from(host, "198.18.1.1:8080", a, "198.18.1.1")?;
-    ensure!(source_seen(world, "198.18.1.1:8081", a).is_err());
+    wait_for_source(host, "198.18.1.1:8080", a, "198.18.1.1")?;
+    ensure!(observed_source(world, "198.18.1.1:8081", a).is_err());
     for (client, address) in [(host, "127.0.0.1:8081"), (a, "198.18.1.1:8080")] {
-        eventually(SETTLE_TIMEOUT, || source_seen(client, address, a))?;
+        eventually(SETTLE_TIMEOUT, || observed_source(client, address, a))?;
     }
     ensure_invariant!(
         !gets_through(a, "10.0.9.2", world, "198.18.1.254")?,
@@ -422,8 +422,8 @@ fn an_owner_has_its_subnet_and_no_address_beside_it() -> Result<()> {
         )?;
     }
     ensure!(cluster.overlay(1, &["status"])?.contains("SpoofedAddress"));
-    arrives_from(b, "10.20.0.255:80", a, "10.0.9.3")?;
-    arrives_from(c, "[fd00:20::5]:80", a, "fd00:9::4")?;
+    wait_for_source(b, "10.20.0.255:80", a, "10.0.9.3")?;
+    wait_for_source(c, "[fd00:20::5]:80", a, "fd00:9::4")?;
     c.ip("address add 10.20.0.7 dev lo")?;
     ensure_invariant!(
         !gets_through(c, "10.20.0.7", b, "10.0.9.3")?,

@@ -335,7 +335,7 @@ fn strangers_get_nothing_and_hold_nobody_up() -> Result<()> {
     })?;
     stream
         .stop()?
-        .lossless()
+        .expect_no_loss()
         .with_context(|| cluster.diagnostics())?;
 
     let log = cluster.agent(1)?.log_text();
@@ -763,7 +763,7 @@ fn a_member_that_lies_changes_nothing_but_its_own() -> Result<()> {
     }
     stream
         .stop()?
-        .lossless()
+        .expect_no_loss()
         .with_context(|| cluster.diagnostics())?;
     cluster.overlay(2, &["endpoint", "detach", "green", "b"])?;
     eventually(SETTLE_TIMEOUT, || {

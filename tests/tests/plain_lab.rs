@@ -67,7 +67,7 @@ fn a_capture_sees_every_frame_once_and_finds_what_was_sent() -> Result<()> {
 fn traffic_helpers_agree_on_a_good_path_and_notice_a_bad_one() -> Result<()> {
     let lab = Lab::up(pair(Spec::new(), Family::V4))?;
     let (a, b, ip) = (lab.netns("a")?, lab.netns("b")?, lab.ip("b", "green")?);
-    TcpEcho::start(b, ip)?.flows(a, 20)?;
+    TcpEcho::start(b, ip)?.check_connections(a, 20)?;
     let result = Iperf::new(a, b, ip).options("-b 50M").run()?;
     ensure!(result.bits_per_second > 1e6, "{result:?}");
     let result = Iperf::new(a, b, ip).options("-u -b 5M").run()?;
@@ -76,12 +76,12 @@ fn traffic_helpers_agree_on_a_good_path_and_notice_a_bad_one() -> Result<()> {
     let echo = UdpEcho::start(b, ip, 7)?;
     let stream = Stream::start(a, echo.address, 200, 100, b"x")?;
     std::thread::sleep(Duration::from_millis(300));
-    stream.stop()?.lossless()?;
+    stream.stop()?.expect_no_loss()?;
     let stream = Stream::start(a, echo.address, 200, 100, b"x")?;
     b.ip("link set eth0 down")?;
     std::thread::sleep(Duration::from_secs(2));
     let result = stream.stop()?;
-    ensure!(result.lossless().is_err() && result.lost.len() > 10);
+    ensure!(result.expect_no_loss().is_err() && result.lost.len() > 10);
     Ok(())
 }
 

@@ -112,7 +112,7 @@ fn a_take_over_under_traffic_loses_nothing() -> Result<()> {
     std::thread::sleep(Duration::from_millis(500));
     let result = stream.stop()?;
     result
-        .lossless()
+        .expect_no_loss()
         .with_context(|| checks::drop_summary(&lab))
         .map(drop)
 }
@@ -161,7 +161,7 @@ fn a_network_and_an_endpoint_come_and_go_beside_running_traffic() -> Result<()> 
     lab.apply()?;
     stream
         .stop()?
-        .lossless()
+        .expect_no_loss()
         .with_context(|| checks::drop_summary(&lab))?;
     let links = lab.netns("c")?.ip("-o link")?;
     ensure!(!links.contains("eth0"), "an endpoint stayed: {links}");

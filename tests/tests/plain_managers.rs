@@ -115,7 +115,9 @@ fn five_managers_decide_without_two_and_without_three_they_say_that_they_do_not(
         cluster.wait_for_network(node, "late")?;
     }
     let result = stream.stop()?;
-    result.lossless().with_context(|| cluster.diagnostics())?;
+    result
+        .expect_no_loss()
+        .with_context(|| cluster.diagnostics())?;
     Ok(())
 }
 
@@ -161,7 +163,7 @@ fn a_leader_that_is_cut_off_decides_nothing_and_then_takes_what_the_others_decid
     );
     stream
         .stop()?
-        .lossless()
+        .expect_no_loss()
         .with_context(|| cluster.diagnostics())?;
 
     cluster.lab.underlay.heal()?;
@@ -312,7 +314,7 @@ fn an_agent_that_is_killed_before_it_wrote_down_what_it_did_interrupts_nothing()
     })?;
     stream
         .stop()?
-        .lossless()
+        .expect_no_loss()
         .with_context(|| cluster.diagnostics())?;
     Ok(())
 }

@@ -161,7 +161,7 @@ fn a_package_carries_traffic_through_its_update_and_leaves_nothing_behind() -> R
     for (_echo, stream) in streams {
         stream
             .stop()?
-            .lossless()
+            .expect_no_loss()
             .with_context(|| cluster.diagnostics())?;
     }
 

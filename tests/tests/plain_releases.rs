@@ -122,7 +122,9 @@ fn a_cluster_is_updated_node_by_node_under_traffic() -> Result<()> {
     }
     for (_echo, stream) in streams {
         let result = stream.stop()?;
-        result.lossless().with_context(|| cluster.diagnostics())?;
+        result
+            .expect_no_loss()
+            .with_context(|| cluster.diagnostics())?;
         ensure!(result.duplicates == 0, "{result:?}");
     }
     Ok(())

@@ -15,7 +15,7 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use overlay_tests::{
     cluster::{Agent, Cluster, SETTLE_TIMEOUT, spec_with_containers},
-    lab::{command, eventually, traffic::arrives_from},
+    lab::{command, eventually, traffic::wait_for_source},
 };
 use serde_json::{Value, json};
 
@@ -283,10 +283,10 @@ fn rows_services_and_gateways_still_work(stored: &Stored) -> Result<()> {
     })
     .context("connect to the stored service")?;
     // The gateway, the published port, and the subnet that container a owns.
-    arrives_from(host, "10.8.0.16:80", b, "10.8.0.254")?;
-    arrives_from(host, "192.0.2.2:8080", b, "192.0.2.1")?;
+    wait_for_source(host, "10.8.0.16:80", b, "10.8.0.254")?;
+    wait_for_source(host, "192.0.2.2:8080", b, "192.0.2.1")?;
     a.ip("address add 10.20.0.5 dev lo")?;
-    arrives_from(b, "10.20.0.5:80", a, "10.8.0.16")
+    wait_for_source(b, "10.20.0.5:80", a, "10.8.0.16")
 }
 
 fn policy_and_tokens_are_as_they_were(stored: &Stored) -> Result<()> {

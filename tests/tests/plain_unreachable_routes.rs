@@ -11,7 +11,7 @@ use overlay_tests::{
         Netns,
         command::{self, BackgroundProcess},
         eventually,
-        traffic::arrives_from,
+        traffic::wait_for_source,
     },
 };
 
@@ -103,7 +103,7 @@ fn a_route_to_an_owned_subnet_stays_blocked_after_its_gateway_and_its_owner() ->
     blocks(&cluster, 1, &NETWORK)?;
     let (a, host) = (cluster.lab.netns("a")?, &cluster.lab.node(2)?.netns);
     a.ip("address add 10.20.0.5 dev lo")?;
-    arrives_from(host, "10.20.0.5:80", a, "10.0.9.253")?;
+    wait_for_source(host, "10.20.0.5:80", a, "10.0.9.253")?;
 
     for (node, endpoint) in [(1, "a"), (2, "b"), (1, "host-node-1"), (2, "host-node-2")] {
         cluster.overlay(node, &["endpoint", "detach", "blue", endpoint])?;

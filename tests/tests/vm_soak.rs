@@ -287,10 +287,10 @@ impl Soak {
         let esp_packets = self.esp_packets + only_ciphertext(self.capture)?;
         report(&format!(
             "{connections} connections, {esp_packets} ESP packets, datagrams: {}",
-            datagrams.described()
+            datagrams.summary()
         ));
         datagrams
-            .lossless()
+            .expect_no_loss()
             .with_context(|| self.cluster.diagnostics())?;
         Ok(())
     }

@@ -288,11 +288,11 @@ impl TrafficOutcome {
             wire,
             losses,
         } = self;
-        let complete = sent.lossless().is_ok() && sent.duplicates == 0;
+        let complete = sent.expect_no_loss().is_ok() && sent.duplicates == 0;
         report.check(
             "no UDP datagram was lost or duplicated",
             complete,
-            &sent.described(),
+            &sent.summary(),
         );
         if !complete {
             for (name, counters) in losses {

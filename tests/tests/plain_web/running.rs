@@ -16,7 +16,7 @@ use overlay_tests::{
     http,
     lab::{
         command, eventually, overlay_binary,
-        traffic::{Session, Talk},
+        traffic::{PacedFlow, Session},
     },
 };
 use rustix::process::{Pid, Signal, kill_process};
@@ -44,7 +44,7 @@ fn the_page_says_what_containers_do_and_what_befalls_the_cluster() -> Result<()>
     )?;
     let talk = |from, to, rate| {
         let to = SocketAddr::new(cluster.lab.ip(to, "blue")?, 8080);
-        Talk::start(cluster.lab.netns(from)?, to, rate)
+        PacedFlow::start(cluster.lab.netns(from)?, to, rate)
     };
     let _talks = [
         talk("client", "orders", 1_000_000)?,

@@ -130,10 +130,10 @@ fn traffic_between(
     let echo = UdpEcho::start(b, target_ip, 7007)?;
     let stream = Stream::start(a, echo.address, 500, 400, MARKER)?;
     std::thread::sleep(Duration::from_millis(200));
-    stream.stop()?.lossless().context("UDP")?;
+    stream.stop()?.expect_no_loss().context("UDP")?;
 
     TcpEcho::start(b, target_ip)?
-        .flows(a, load.flows)
+        .check_connections(a, load.flows)
         .context("many TCP connections")
 }
 

@@ -2,20 +2,20 @@
 
 mod backend;
 mod iperf;
+mod paced_flow;
 mod ping;
 mod source;
 mod stream;
-mod talk;
 mod tcp;
 mod udp;
 
-pub use self::source::{arrives_from, source_seen};
+pub use self::source::{observed_source, wait_for_source};
 pub use self::{
     backend::{Backend, Greeting, Session, UdpClient},
     iperf::{Iperf, IperfResult},
+    paced_flow::PacedFlow,
     ping::{Ping, PingResult},
     stream::{Stream, StreamResult},
-    talk::Talk,
     tcp::{TcpEcho, Trickle, transfer, transfers_while},
     udp::{Datagram, UdpEcho, UdpSink},
 };

@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, ensure};
 use crate::lab::{Netns, eventually};
 
 /// The source of a connection to `address`, as port 80 of `server` sees it.
-pub fn source_seen(client: &Netns, address: &str, server: &Netns) -> Result<IpAddr> {
+pub fn observed_source(client: &Netns, address: &str, server: &Netns) -> Result<IpAddr> {
     let to: SocketAddr = address.parse()?;
     let listener = server.enter(|| TcpListener::bind("[::]:80"))??;
     listener.set_nonblocking(true)?;
@@ -22,9 +22,9 @@ pub fn source_seen(client: &Netns, address: &str, server: &Netns) -> Result<IpAd
 }
 
 /// Waits until such a connection is made, which must be from `source`.
-pub fn arrives_from(client: &Netns, address: &str, server: &Netns, source: &str) -> Result<()> {
+pub fn wait_for_source(client: &Netns, address: &str, server: &Netns, source: &str) -> Result<()> {
     let seen = eventually(Duration::from_secs(40), || {
-        source_seen(client, address, server)
+        observed_source(client, address, server)
     })?;
     ensure!(
         seen == source.parse::<IpAddr>()?,

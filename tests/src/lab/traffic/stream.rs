@@ -13,14 +13,14 @@ use std::{
 
 use anyhow::{Context as _, Result, anyhow};
 
-use super::{POLL_INTERVAL, udp::keep_all};
+use super::{POLL_INTERVAL, udp::enlarge_receive_buffer};
 use crate::{
     ensure_invariant,
     lab::{Family, Netns},
 };
 
 /// How long after the last datagram or the last echo another may come: a machine may stand still for a while.
-const LATE: Duration = Duration::from_secs(10);
+const LATE_ECHO_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A running stream. Its server is a [`super::UdpEcho`].
 #[derive(Debug)]
@@ -49,22 +49,22 @@ pub struct StreamResult {
 
 impl StreamResult {
     /// An error if anything was lost or refused.
-    pub fn lossless(&self) -> Result<&Self> {
+    pub fn expect_no_loss(&self) -> Result<&Self> {
         ensure_invariant!(
             self.lost.is_empty() && self.send_errors == 0 && self.sent > 0,
             "{}",
-            self.described()
+            self.summary()
         );
         Ok(self)
     }
 
     /// What was sent, and if anything was lost, which and since when.
-    pub fn described(&self) -> String {
+    pub fn summary(&self) -> String {
         let mut text = format!("{} sent, {} lost", self.sent, self.lost.len());
         if let Some(at) = self.first_lost {
             // As in the agents' logs.
             let at = humantime::format_rfc3339_millis(at);
-            text += &format!(" (since {at}: {})", runs(&self.lost));
+            text += &format!(" (since {at}: {})", format_ranges(&self.lost));
         }
         if self.send_errors > 0 {
             text += &format!(", {} refused", self.send_errors);
@@ -74,8 +74,8 @@ impl StreamResult {
 }
 
 /// Ascending numbers as runs, `3-7, 9`; of many, the first.
-fn runs(numbers: &[u32]) -> String {
-    const SHOWN: usize = 10;
+fn format_ranges(numbers: &[u32]) -> String {
+    const MAX_RANGES: usize = 10;
     let mut runs: Vec<String> = numbers
         .chunk_by(|one, next| one + 1 == *next)
         .map(|run| match run {
@@ -83,8 +83,8 @@ fn runs(numbers: &[u32]) -> String {
             run => run.iter().map(u32::to_string).collect(),
         })
         .collect();
-    if runs.len() > SHOWN {
-        runs.truncate(SHOWN);
+    if runs.len() > MAX_RANGES {
+        runs.truncate(MAX_RANGES);
         runs.push("…".to_owned());
     }
     runs.join(", ")
@@ -102,14 +102,14 @@ impl Stream {
     ) -> Result<Self> {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
-        let filling: Vec<u8> = payload
+        let padding: Vec<u8> = payload
             .iter()
             .copied()
             .cycle()
             .take(size.saturating_sub(4))
             .collect();
         let (ready, wait) = std::sync::mpsc::channel();
-        let thread = from.spawn(move || run(to, rate, &filling, &stopped, &ready))?;
+        let thread = from.spawn(move || run(to, rate, &padding, &stopped, &ready))?;
         let stream = Self {
             stop,
             thread: Some(thread),
@@ -143,7 +143,7 @@ impl Drop for Stream {
 fn run(
     to: SocketAddr,
     rate: u32,
-    filling: &[u8],
+    padding: &[u8],
     stop: &Arc<AtomicBool>,
     ready: &std::sync::mpsc::Sender<()>,
 ) -> Result<StreamResult> {
@@ -153,7 +153,7 @@ fn run(
         .connect(to)
         .with_context(|| format!("connect to {to}"))?;
     socket.set_read_timeout(Some(POLL_INTERVAL))?;
-    keep_all(&socket).context("enlarge a receive buffer")?;
+    enlarge_receive_buffer(&socket).context("enlarge a receive buffer")?;
     let done = Arc::new(AtomicBool::new(false));
     let echoed = Arc::new(AtomicU32::new(0));
     let receiver = thread::spawn({
@@ -165,22 +165,22 @@ fn run(
     let started = Instant::now();
     let mut sent_at = Vec::new();
     let mut result = StreamResult::default();
-    let mut datagram = Vec::with_capacity(filling.len() + 4);
+    let mut datagram = Vec::with_capacity(padding.len() + 4);
     while !stop.load(Ordering::Relaxed) {
         datagram.clear();
         datagram.extend(result.sent.to_be_bytes());
-        datagram.extend(filling);
+        datagram.extend(padding);
         sent_at.push(SystemTime::now());
         if socket.send(&datagram).is_err() {
             result.send_errors += 1;
         }
         result.sent += 1;
-        let due = started + Duration::from_secs(1) * result.sent / rate;
-        thread::sleep(due.saturating_duration_since(Instant::now()));
+        let next_send = started + Duration::from_secs(1) * result.sent / rate;
+        thread::sleep(next_send.saturating_duration_since(Instant::now()));
     }
     // What is not echoed by then is lost; the rest of the time is for duplicates.
     let mut late = (echoed.load(Ordering::Relaxed), Instant::now());
-    while late.0 < result.sent && late.1.elapsed() < LATE {
+    while late.0 < result.sent && late.1.elapsed() < LATE_ECHO_TIMEOUT {
         thread::sleep(POLL_INTERVAL);
         let now = echoed.load(Ordering::Relaxed);
         if now > late.0 {
@@ -222,12 +222,12 @@ fn receive(
         match socket.recv(&mut buffer) {
             Ok(length) if length >= 4 => {
                 let number = u32::from_be_bytes([buffer[0], buffer[1], buffer[2], buffer[3]]);
-                let place = number as usize;
-                if seen.len() <= place {
-                    seen.resize(place + 1, 0);
+                let index = number as usize;
+                if seen.len() <= index {
+                    seen.resize(index + 1, 0);
                 }
-                seen[place] = seen[place].saturating_add(1);
-                if seen[place] == 1 {
+                seen[index] = seen[index].saturating_add(1);
+                if seen[index] == 1 {
                     echoed.fetch_add(1, Ordering::Relaxed);
                 }
                 let now = Instant::now();
@@ -259,9 +259,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_lost_is_told_in_runs() {
-        assert_eq!(runs(&[3, 4, 5, 9, 11, 12]), "3-5, 9, 11-12");
+    fn lost_sequence_numbers_are_formatted_as_ranges() {
+        assert_eq!(format_ranges(&[3, 4, 5, 9, 11, 12]), "3-5, 9, 11-12");
         let scattered: Vec<u32> = (0..40).step_by(2).collect();
-        assert_eq!(runs(&scattered), "0, 2, 4, 6, 8, 10, 12, 14, 16, 18, …");
+        assert_eq!(
+            format_ranges(&scattered),
+            "0, 2, 4, 6, 8, 10, 12, 14, 16, 18, …"
+        );
     }
 }

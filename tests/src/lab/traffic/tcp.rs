@@ -17,14 +17,14 @@ use super::POLL_INTERVAL;
 use crate::lab::Netns;
 
 /// No single read or write takes longer, unless the path is broken.
-const STALLED: Duration = Duration::from_secs(15);
+const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Bytes a second of each flow of [`transfers_while`]. Any machine carries that without a loss of its own, and a
 /// capture keeps up.
-const RATE: f64 = 1e6;
+const PACED_BYTES_PER_SECOND: f64 = 1e6;
 
 /// Bytes in one write of a flow that has a rate.
-const PIECE: usize = 16 << 10;
+const PACED_WRITE_SIZE: usize = 16 << 10;
 
 /// Sends `length` bytes of this pattern repeated from one namespace to another and checks each that
 /// arrives; how long it took.
@@ -35,11 +35,11 @@ pub fn transfer(
     length: usize,
     pattern: &[u8],
 ) -> Result<Duration> {
-    transfer_at(None, (from, to, ip), length, pattern)
+    transfer_at_rate(None, (from, to, ip), length, pattern)
 }
 
 /// The same, at most at this rate.
-fn transfer_at(
+fn transfer_at_rate(
     rate: Option<f64>,
     (from, to, ip): (&Netns, &Netns, IpAddr),
     length: usize,
@@ -66,20 +66,25 @@ pub fn transfers_while<T>(
     length: usize,
     pattern: &[u8],
     flows: usize,
-    meanwhile: impl FnOnce() -> Result<T>,
+    action: impl FnOnce() -> Result<T>,
 ) -> Result<(T, u64)> {
     let done = AtomicBool::new(false);
     let flow = || -> Result<u64> {
         let mut bytes = 0;
         while !done.load(Ordering::Relaxed) {
-            transfer_at(Some(RATE), (from, to, ip), length, pattern)?;
+            transfer_at_rate(
+                Some(PACED_BYTES_PER_SECOND),
+                (from, to, ip),
+                length,
+                pattern,
+            )?;
             bytes += length as u64;
         }
         Ok(bytes)
     };
     thread::scope(|scope| {
         let flows: Vec<_> = (0..flows).map(|_| scope.spawn(flow)).collect();
-        let result = meanwhile();
+        let result = action();
         done.store(true, Ordering::Relaxed);
         let mut bytes = 0;
         for flow in flows {
@@ -90,12 +95,16 @@ pub fn transfers_while<T>(
 }
 
 fn send(address: SocketAddr, length: usize, pattern: &[u8], rate: Option<f64>) -> Result<()> {
-    let mut stream = TcpStream::connect_timeout(&address, STALLED).context("connect")?;
-    stream.set_write_timeout(Some(STALLED))?;
-    stream.set_read_timeout(Some(STALLED))?;
+    let mut stream = TcpStream::connect_timeout(&address, STALL_TIMEOUT).context("connect")?;
+    stream.set_write_timeout(Some(STALL_TIMEOUT))?;
+    stream.set_read_timeout(Some(STALL_TIMEOUT))?;
     // Whole patterns, so that each write starts with one.
-    let piece = if rate.is_some() { PIECE } else { 65536 };
-    let chunk: Vec<u8> = pattern.repeat(piece.div_ceil(pattern.len()));
+    let write_size = if rate.is_some() {
+        PACED_WRITE_SIZE
+    } else {
+        65536
+    };
+    let chunk: Vec<u8> = pattern.repeat(write_size.div_ceil(pattern.len()));
     let (started, mut left) = (Instant::now(), length);
     while left > 0 {
         let size = left.min(chunk.len());
@@ -116,14 +125,14 @@ fn send(address: SocketAddr, length: usize, pattern: &[u8], rate: Option<f64>) -
 }
 
 fn receive(listener: &TcpListener, length: usize, pattern: &[u8]) -> Result<()> {
-    let received = receive_all(accept(listener, STALLED)?, pattern)?;
+    let received = receive_all(accept(listener, STALL_TIMEOUT)?, pattern)?;
     ensure!(received == length, "{received} of {length} bytes arrived");
     Ok(())
 }
 
 /// Checks every byte until the sender ends; how many they were.
 fn receive_all(mut stream: TcpStream, pattern: &[u8]) -> Result<usize> {
-    stream.set_read_timeout(Some(STALLED))?;
+    stream.set_read_timeout(Some(STALL_TIMEOUT))?;
     let chunk: Vec<u8> = pattern.repeat(131_072_usize.div_ceil(pattern.len()) + 1);
     let (mut received, mut buffer) = (0, vec![0; 65536]);
     loop {
@@ -160,11 +169,12 @@ impl Trickle {
     ) -> Result<Self> {
         let (listener, address) = listen(to, ip)?;
         let stream = from
-            .enter(|| TcpStream::connect_timeout(&address, STALLED))?
+            .enter(|| TcpStream::connect_timeout(&address, STALL_TIMEOUT))?
             .with_context(|| format!("connect from {} to {address}", from.name()))?;
-        stream.set_write_timeout(Some(STALLED))?;
+        stream.set_write_timeout(Some(STALL_TIMEOUT))?;
         let expected = pattern.to_vec();
-        let receiver = thread::spawn(move || receive_all(accept(&listener, STALLED)?, &expected));
+        let receiver =
+            thread::spawn(move || receive_all(accept(&listener, STALL_TIMEOUT)?, &expected));
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
         let chunk = pattern.repeat(size.div_ceil(pattern.len()));
@@ -211,9 +221,9 @@ fn listen(netns: &Netns, ip: IpAddr) -> Result<(TcpListener, SocketAddr)> {
     Ok((listener, address))
 }
 
-fn accept(listener: &TcpListener, limit: Duration) -> Result<TcpStream> {
+fn accept(listener: &TcpListener, timeout: Duration) -> Result<TcpStream> {
     listener.set_nonblocking(true)?;
-    let deadline = Instant::now() + limit;
+    let deadline = Instant::now() + timeout;
     loop {
         match listener.accept() {
             Ok((stream, _)) => {
@@ -224,7 +234,7 @@ fn accept(listener: &TcpListener, limit: Duration) -> Result<TcpStream> {
                 return Err(error).context("accept");
             }
             Err(_) if Instant::now() > deadline => {
-                return Err(anyhow!("no connection within {} s", limit.as_secs()));
+                return Err(anyhow!("no connection within {} s", timeout.as_secs()));
             }
             Err(_) => thread::sleep(Duration::from_millis(1)),
         }
@@ -255,27 +265,27 @@ impl TcpEcho {
     }
 
     /// Opens this many connections at once, sends a line of its own on each, and checks the answers.
-    pub fn flows(&self, from: &Netns, count: usize) -> Result<()> {
+    pub fn check_connections(&self, from: &Netns, count: usize) -> Result<()> {
         let address = self.address;
         from.enter(|| {
             let mut streams = Vec::new();
             for number in 0..count {
-                let stream = TcpStream::connect_timeout(&address, STALLED)
+                let stream = TcpStream::connect_timeout(&address, STALL_TIMEOUT)
                     .with_context(|| format!("open connection {number} to {address}"))?;
-                stream.set_read_timeout(Some(STALLED))?;
-                stream.set_write_timeout(Some(STALLED))?;
+                stream.set_read_timeout(Some(STALL_TIMEOUT))?;
+                stream.set_write_timeout(Some(STALL_TIMEOUT))?;
                 streams.push(stream);
             }
             for (number, stream) in streams.iter_mut().enumerate() {
-                stream.write_all(&line(number))?;
+                stream.write_all(&flow_message(number))?;
             }
             for (number, stream) in streams.iter_mut().enumerate() {
-                let mut answer = vec![0; line(number).len()];
+                let mut response = vec![0; flow_message(number).len()];
                 stream
-                    .read_exact(&mut answer)
+                    .read_exact(&mut response)
                     .with_context(|| format!("answer on connection {number}"))?;
                 ensure!(
-                    answer == line(number),
+                    response == flow_message(number),
                     "connection {number} got another's answer"
                 );
             }
@@ -284,14 +294,14 @@ impl TcpEcho {
     }
 }
 
-fn line(number: usize) -> Vec<u8> {
+fn flow_message(number: usize) -> Vec<u8> {
     format!("flow {number:06}\n").into_bytes()
 }
 
 fn echo(mut stream: &TcpStream) {
     let mut buffer = vec![0; 16384];
     // The client may open all its connections before it uses the first.
-    if stream.set_read_timeout(Some(8 * STALLED)).is_err() {
+    if stream.set_read_timeout(Some(8 * STALL_TIMEOUT)).is_err() {
         return;
     }
     while let Ok(size) = stream.read(&mut buffer) {

@@ -74,14 +74,17 @@ impl UdpSink {
                     let own = first_ipv4(netns, interface)?;
                     socket.join_multicast_v4(group, &own)
                 }
-                IpAddr::V6(group) => socket.join_multicast_v6(group, index(netns, interface)?),
+                IpAddr::V6(group) => {
+                    socket.join_multicast_v6(group, interface_index(netns, interface)?)
+                }
             };
             joined.with_context(|| format!("join {group} on {interface} in {}", netns.name()))?;
         }
         let datagrams = Arc::new(Mutex::new(Vec::new()));
-        let kept = Arc::clone(&datagrams);
+        let received = Arc::clone(&datagrams);
         let stop = serve(socket, move |_, datagram, from| {
-            kept.lock()
+            received
+                .lock()
                 .unwrap_or_else(PoisonError::into_inner)
                 .push(Datagram {
                     from,
@@ -108,9 +111,9 @@ impl Drop for UdpSink {
 
 /// Room for all that a test sends: what the network delivers is not lost where a reader waits for a processor.
 /// The default is that of a hundred encrypted datagrams, two seconds of a [`super::Stream`].
-pub(super) fn keep_all(socket: &UdpSocket) -> io::Result<()> {
-    const ROOM: usize = 8 << 20;
-    sockopt::set_socket_recv_buffer_size_force(socket, ROOM)?;
+pub(super) fn enlarge_receive_buffer(socket: &UdpSocket) -> io::Result<()> {
+    const BUFFER_SIZE: usize = 8 << 20;
+    sockopt::set_socket_recv_buffer_size_force(socket, BUFFER_SIZE)?;
     Ok(())
 }
 
@@ -119,7 +122,7 @@ fn bind(netns: &Netns, address: SocketAddr) -> Result<UdpSocket> {
         .enter(|| {
             let socket = UdpSocket::bind(address)?;
             socket.set_read_timeout(Some(POLL_INTERVAL))?;
-            keep_all(&socket)?;
+            enlarge_receive_buffer(&socket)?;
             Ok::<_, io::Error>(socket)
         })?
         .with_context(|| format!("listen on {address} in {}", netns.name()))
@@ -158,7 +161,7 @@ fn first_ipv4(netns: &Netns, interface: &str) -> Result<Ipv4Addr> {
         .with_context(|| format!("no IPv4 address in `{text}`"))
 }
 
-fn index(netns: &Netns, interface: &str) -> Result<u32> {
+fn interface_index(netns: &Netns, interface: &str) -> Result<u32> {
     let text = netns.ip(&format!("-o link show dev {interface}"))?;
     text.split(':')
         .next()

@@ -17,27 +17,27 @@ use crate::lab::Netns;
 
 /// Sends to a [`Backend`](super::Backend), which sends as much back, until it is dropped.
 #[derive(Debug)]
-pub struct Talk(Arc<AtomicBool>);
+pub struct PacedFlow(Arc<AtomicBool>);
 
-impl Talk {
+impl PacedFlow {
     pub fn start(from: &Netns, to: SocketAddr, bytes_per_second: u32) -> Result<Self> {
         let session = from.enter(|| Session::open(to))??;
-        let over = Arc::new(AtomicBool::new(false));
-        let talk = Self(over.clone());
-        let piece = vec![7; (f64::from(bytes_per_second) * POLL_INTERVAL.as_secs_f64()) as usize];
+        let stop = Arc::new(AtomicBool::new(false));
+        let flow = Self(stop.clone());
+        let chunk = vec![7; (f64::from(bytes_per_second) * POLL_INTERVAL.as_secs_f64()) as usize];
         // Nobody waits for it: across a cut wire it ends with the session's patience.
         thread::spawn(move || {
             let mut next = Instant::now();
-            while !over.load(Ordering::Relaxed) && session.echo(&piece).is_ok() {
+            while !stop.load(Ordering::Relaxed) && session.echo(&chunk).is_ok() {
                 next = (next + POLL_INTERVAL).max(Instant::now());
                 thread::sleep(next.saturating_duration_since(Instant::now()));
             }
         });
-        Ok(talk)
+        Ok(flow)
     }
 }
 
-impl Drop for Talk {
+impl Drop for PacedFlow {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
