@@ -12,7 +12,7 @@ use overlay_tests::{
     lab::{
         Counters, eventually, overlay_binary,
         traffic::{Stream, Trickle, UdpEcho, transfers_while},
-        wire::Wire,
+        wire::CapturedFrames,
     },
 };
 
@@ -41,12 +41,12 @@ fn connected(mut cluster: Cluster, containers: &[&str]) -> Result<Cluster> {
 }
 
 /// The wire saw ESP, no cleartext, no nonce twice.
-fn sealed(wire: &Wire) -> Result<()> {
-    wire.complete()?;
-    ensure!(wire.esp() > 50, "{}", wire.summary());
+fn sealed(wire: &CapturedFrames) -> Result<()> {
+    wire.check_complete()?;
+    ensure!(wire.esp_count() > 50, "{}", wire.summary());
     let clear = wire.count(|kind| format!("{kind:?}").contains("Vxlan"));
     overlay_tests::ensure_invariant!(clear == 0, "in clear: {}", wire.summary());
-    overlay_tests::ensure_invariant!(wire.frames_with(TEXT) == 0, "the text is on the wire");
+    overlay_tests::ensure_invariant!(wire.count_containing(TEXT) == 0, "the text is on the wire");
     let repeated = wire.repeated_nonces();
     overlay_tests::ensure_invariant!(repeated.is_empty(), "nonces repeated: {repeated:?}");
     Ok(())
@@ -227,7 +227,11 @@ fn hosts_that_get_other_addresses_go_on_with_other_keys() -> Result<()> {
     stream.stop()?;
     let wire = capture.stop()?;
     sealed(&wire)?;
-    ensure!(wire.frames_with(b"numbered") == 0, "{}", wire.summary());
+    ensure!(
+        wire.count_containing(b"numbered") == 0,
+        "{}",
+        wire.summary()
+    );
     Ok(())
 }
 

@@ -70,12 +70,12 @@ fn what_containers_say_is_never_on_the_wire_in_clear() -> Result<()> {
     );
 
     let wire = capture.stop()?;
-    wire.complete()?;
-    ensure!(wire.esp() > 50, "{}", wire.summary());
+    wire.check_complete()?;
+    ensure!(wire.esp_count() > 50, "{}", wire.summary());
     let clear = wire.count(|kind| format!("{kind:?}").contains("Vxlan"));
     overlay_tests::ensure_invariant!(clear == 0, "in clear: {}", wire.summary());
     overlay_tests::ensure_invariant!(
-        wire.frames_with(TEXT.as_bytes()) == 0,
+        wire.count_containing(TEXT.as_bytes()) == 0,
         "the text is on the wire"
     );
 

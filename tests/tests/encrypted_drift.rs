@@ -177,13 +177,13 @@ fn drift_is_repaired_and_nothing_is_in_clear_meanwhile() -> Result<()> {
     let lost = stream.stop()?.lost.len();
     let wire = capture.stop()?;
     println!("{lost} datagrams lost; on the wire:\n{}", wire.summary());
-    wire.complete()?;
+    wire.check_complete()?;
     overlay_tests::ensure_invariant!(
-        wire.vxlan(VNI) == 0 && wire.frames_with(MARKER) == 0,
+        wire.vxlan_count(VNI) == 0 && wire.count_containing(MARKER) == 0,
         "{}",
         wire.summary()
     );
-    ensure!(wire.esp() > 0);
+    ensure!(wire.esp_count() > 0);
     overlay_tests::ensure_invariant!(wire.repeated_nonces().is_empty(), "a nonce is repeated");
     watch.stop()
 }

@@ -7,7 +7,7 @@ use overlay_tests::lab::{
     checks::{self, Load, MARKER},
     command, eventually,
     traffic::Ping,
-    wire::Wire,
+    wire::CapturedFrames,
 };
 
 const VNI: u32 = 4096;
@@ -23,11 +23,11 @@ fn pair(spec: Spec, family: Family) -> Spec {
 }
 
 /// Nothing of the network is on the wire but ESP.
-fn only_esp(wire: &Wire) -> Result<()> {
-    wire.complete()?;
-    ensure!(wire.esp() > 0, "{}", wire.summary());
+fn only_esp(wire: &CapturedFrames) -> Result<()> {
+    wire.check_complete()?;
+    ensure!(wire.esp_count() > 0, "{}", wire.summary());
     overlay_tests::ensure_invariant!(
-        wire.vxlan(VNI) == 0 && wire.frames_with(MARKER) == 0,
+        wire.vxlan_count(VNI) == 0 && wire.count_containing(MARKER) == 0,
         "{}",
         wire.summary()
     );
@@ -78,7 +78,11 @@ fn jumbo_frames_pass_as_esp_in_one_piece() -> Result<()> {
             .with_context(|| format!("{family:?} underlay"))?;
         let wire = capture.stop()?;
         only_esp(&wire)?;
-        ensure!(wire.largest() > 8900, "{} bytes at most", wire.largest());
+        ensure!(
+            wire.max_frame_len() > 8900,
+            "{} bytes at most",
+            wire.max_frame_len()
+        );
         checks::oversized_packet_gets_icmp_error(&lab, "a", "b", NETWORK)
             .with_context(|| checks::drop_summary(&lab))?;
     }

@@ -83,9 +83,9 @@ fn hosts_and_owned_subnets_are_never_on_the_wire_in_clear() -> Result<()> {
 /// Much has crossed the wire: not the text, and no nonce twice.
 pub fn was_encrypted(capture: Capture, text: &[u8]) -> Result<()> {
     let wire = capture.stop()?;
-    wire.complete()?;
-    ensure!(wire.esp() > 1000, "{}", wire.summary());
-    ensure_invariant!(wire.frames_with(text) == 0, "the text is on the wire");
+    wire.check_complete()?;
+    ensure!(wire.esp_count() > 1000, "{}", wire.summary());
+    ensure_invariant!(wire.count_containing(text) == 0, "the text is on the wire");
     ensure_invariant!(wire.repeated_nonces().is_empty(), "nonces repeat");
     Ok(())
 }

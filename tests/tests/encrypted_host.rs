@@ -107,7 +107,7 @@ fn vxlan_of_other_software_goes_on_and_nothing_of_ours_leaves_in_clear() -> Resu
     let lost = lab.ping("a", "b", NETWORK)?.run()?;
     let wire = capture.stop()?;
     overlay_tests::ensure_invariant!(
-        lost.received == 0 && wire.vxlan(4096) == 0,
+        lost.received == 0 && wire.vxlan_count(4096) == 0,
         "{}",
         wire.summary()
     );

@@ -16,7 +16,10 @@ fn used(lab: &Lab, work: impl FnOnce() -> Result<()>) -> Result<(bool, bool)> {
     let capture = |device: &str| Capture::start(netns, &[device.to_owned()], Direction::Received);
     let (with, without) = (capture(XFRM_DEVICE)?, capture(DATAGRAM_DEVICE)?);
     work()?;
-    Ok((with.stop()?.largest() > 0, without.stop()?.largest() > 0))
+    Ok((
+        with.stop()?.max_frame_len() > 0,
+        without.stop()?.max_frame_len() > 0,
+    ))
 }
 
 #[test]

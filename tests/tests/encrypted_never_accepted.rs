@@ -31,7 +31,7 @@ use overlay_tests::{
         Counters, Endpoint, Family, Lab, Network, NetworkSpec, NodeSpec, RawSocket, RemoteEndpoint,
         SaKey, Spec, Transmit, WIRE, eventually,
         traffic::UdpSink,
-        wire::{Capture, Direction, Esp, Kind},
+        wire::{Capture, Direction, Esp, FrameKind},
     },
     testrun::frames,
 };
@@ -204,7 +204,7 @@ fn delivered(
     work()?;
     thread::sleep(Duration::from_millis(1000));
     let wire = capture.stop()?;
-    Ok(wire.complete()?.frames_with(MARKER))
+    Ok(wire.check_complete()?.count_containing(MARKER))
 }
 
 /// Accepts everything, everywhere, before and after anybody else.
@@ -626,7 +626,7 @@ fn replay(stage: &Stage) -> Result<()> {
         Ok(())
     })?;
     let wire = capture.stop()?;
-    let esp = |kind: &Kind| matches!(kind, Kind::Esp(Esp { source, .. }) if *source == stage.peer);
+    let esp = |kind: &FrameKind| matches!(kind, FrameKind::Esp(Esp { source, .. }) if *source == stage.peer);
     let frames: Vec<Vec<u8>> = wire
         .frames()
         .filter(|frame| esp(&frame.kind()))
@@ -714,7 +714,7 @@ fn refused(lab: &Lab, name: &str, work: &dyn Fn() -> Result<()>) -> Result<DropC
     let wire = capture.stop()?;
     let drops = DropCounts::read(node)?.since(&before);
     ensure!(arrived == 0, "{name}: {arrived} delivered; {drops}");
-    let clear = wire.complete()?.frames_with(MARKER);
+    let clear = wire.check_complete()?.count_containing(MARKER);
     ensure!(clear == 0, "{name}: {clear} on the wire; {drops}");
     Ok(drops)
 }

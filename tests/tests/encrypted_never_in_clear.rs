@@ -14,7 +14,7 @@ use overlay_tests::{
     lab::{
         Family, Node,
         command::BackgroundProcess,
-        wire::{Capture, Direction, Wire},
+        wire::{Capture, CapturedFrames, Direction},
     },
 };
 
@@ -26,7 +26,7 @@ fn first(siege: &AttackFixture) -> Result<&Node> {
 }
 
 /// What is on the wire, and what the barriers of node 1 drop, while its traffic runs on.
-fn watch(siege: &AttackFixture) -> Result<(Wire, BarrierDrops)> {
+fn watch(siege: &AttackFixture) -> Result<(CapturedFrames, BarrierDrops)> {
     let node = first(siege)?;
     let before = BarrierDrops::read(node)?;
     let capture = siege.lab.capture()?;
@@ -51,7 +51,7 @@ fn without_any_barrier_the_watch_sees_cleartext() -> Result<()> {
         faults::detach_audit(node)?;
         let (wire, dropped) = watch(&siege)?;
         ensure!(
-            wire.vxlan(VNI) > 10 && wire.frames_with(MARKER) > 10,
+            wire.vxlan_count(VNI) > 10 && wire.count_containing(MARKER) > 10,
             "{family:?}: a watch that sees nothing proves nothing: {dropped:?}\n{}",
             wire.summary()
         );
@@ -277,7 +277,11 @@ fn a_route_that_moves_to_a_new_device_opens_nothing() -> Result<()> {
     check_no_cleartext(&siege.stop_capture(on_old)?)?;
     let wire = siege.stop_capture(on_new)?;
     check_no_cleartext(&wire)?;
-    ensure!(wire.esp() > 0, "the route did not move: {}", wire.summary());
+    ensure!(
+        wire.esp_count() > 0,
+        "the route did not move: {}",
+        wire.summary()
+    );
 
     faults::delete_allow_policies(node)?;
     let on_new = capture()?;

@@ -28,7 +28,7 @@ use overlay_tests::{
         Family, Lab, Netns, NetworkSpec, NodeSpec, RawSocket, SaKey, Spec, Transmit, VnetHeader,
         WIRE, checks, command, eventually,
         traffic::transfer,
-        wire::{Capture, Direction, Esp, Wire},
+        wire::{Capture, CapturedFrames, Direction, Esp},
     },
     testrun::frames,
 };
@@ -56,7 +56,7 @@ fn lab(family: Family) -> Result<Lab> {
 
 /// What left node 1 as ESP while something was done.
 struct Sent {
-    wire: Wire,
+    wire: CapturedFrames,
     own: IpAddr,
 }
 
@@ -74,8 +74,8 @@ impl Sent {
     }
 
     fn no_repetition(&self) -> Result<()> {
-        self.wire.complete()?;
-        let clear = self.wire.vxlan(BLUE);
+        self.wire.check_complete()?;
+        let clear = self.wire.vxlan_count(BLUE);
         ensure!(clear == 0, "{clear} frames in clear");
         let mut repeated = self.wire.repeated_nonces();
         repeated.retain(|esp| esp.source == self.own);
@@ -547,7 +547,7 @@ fn no_key_is_installed_outbound_twice() -> Result<()> {
     let (own, wire) = (node.desired.vteps[0], capture.stop()?);
     let left = wire.esp_headers().filter(|esp| esp.source == own).count();
     ensure!(
-        left == 0 && wire.complete()?.vxlan(BLUE) == 0,
+        left == 0 && wire.check_complete()?.vxlan_count(BLUE) == 0,
         "{}",
         wire.summary()
     );

@@ -133,16 +133,20 @@ fn nothing_for_containers_leaves_unencrypted_across_a_reboot_of_a_locked_manager
         .map_err(|_| anyhow!("the sender panicked"))??;
     rebooted?;
     let wire = capture.stop()?;
-    wire.complete()?;
-    ensure!(wire.esp() > 0, "{}", wire.summary());
-    ensure_invariant!(wire.frames_with(TEXT) == 0, "cleartext: {}", wire.summary());
+    wire.check_complete()?;
+    ensure!(wire.esp_count() > 0, "{}", wire.summary());
+    ensure_invariant!(
+        wire.count_containing(TEXT) == 0,
+        "cleartext: {}",
+        wire.summary()
+    );
 
     // Without the unit, the same capture sees a datagram for every destination.
     reboot(&mut cluster, None)?;
     eventually(SETTLE_TIMEOUT, || {
         let capture = cluster.lab.capture()?;
         cluster.lab.node(1)?.netns.enter(|| send(TEXT))?;
-        let seen = capture.stop()?.frames_with(TEXT);
+        let seen = capture.stop()?.count_containing(TEXT);
         ensure!(seen >= DESTINATIONS.len() as u64, "{seen} datagrams");
         Ok(())
     })

@@ -58,7 +58,7 @@ fn under_traffic(spec: Spec) -> Result<()> {
         .with_context(|| checks::drop_summary(&lab))?;
     let wire = capture.stop()?;
     overlay_tests::ensure_invariant!(
-        wire.vxlan(4096) == 0 && wire.frames_with(MARKER) == 0,
+        wire.vxlan_count(4096) == 0 && wire.count_containing(MARKER) == 0,
         "in clear: {}",
         wire.summary()
     );

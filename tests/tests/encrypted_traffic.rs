@@ -7,7 +7,7 @@ use overlay_tests::lab::{
     Family, Lab, NetworkSpec, NodeSpec, Spec,
     checks::{self, Load, MARKER},
     traffic::{Iperf, Stream, UdpEcho, transfer},
-    wire::{Capture, Direction, Esp, Wire},
+    wire::{Capture, CapturedFrames, Direction, Esp},
 };
 
 const BLUE: u32 = 4096;
@@ -46,10 +46,10 @@ fn mtu_is_told_and_nothing_is_left_to_do(lab: &Lab) -> Result<()> {
 }
 
 /// Of the encrypted network there is ESP and nothing else, and none of our nodes uses a nonce twice.
-fn only_esp(lab: &Lab, wire: &Wire) -> Result<()> {
-    wire.complete()?;
-    ensure!(wire.esp() > 100, "{}", wire.summary());
-    overlay_tests::ensure_invariant!(wire.vxlan(BLUE) == 0, "in clear: {}", wire.summary());
+fn only_esp(lab: &Lab, wire: &CapturedFrames) -> Result<()> {
+    wire.check_complete()?;
+    ensure!(wire.esp_count() > 100, "{}", wire.summary());
+    overlay_tests::ensure_invariant!(wire.vxlan_count(BLUE) == 0, "in clear: {}", wire.summary());
     // A stock node over IPv6 does: `esp6_xmit` (net/ipv6/esp6_offload.c) builds the IVs of a GSO packet
     // from the next sequence number, and sends the last ones again. See docs/development/decisions.md.
     let ours = |esp: &Esp| lab.nodes.iter().any(|node| node.index == esp.spi >> 12);
@@ -66,7 +66,7 @@ fn all_traffic(family: Family) -> Result<()> {
     let wire = capture.stop()?;
     only_esp(&lab, &wire)?;
     ensure!(
-        wire.frames_with(MARKER) == 0,
+        wire.count_containing(MARKER) == 0,
         "the plaintext is on the wire"
     );
 
@@ -74,9 +74,12 @@ fn all_traffic(family: Family) -> Result<()> {
     let capture = lab.capture()?;
     checks::traffic(&lab, "a", "b", "green", Load::LIGHT)?;
     let wire = capture.stop()?;
-    ensure!(wire.vxlan(GREEN) > 100, "{}", wire.summary());
-    ensure!(wire.esp() == 0, "{}", wire.summary());
-    ensure!(wire.frames_with(MARKER) > 100, "the search finds nothing");
+    ensure!(wire.vxlan_count(GREEN) > 100, "{}", wire.summary());
+    ensure!(wire.esp_count() == 0, "{}", wire.summary());
+    ensure!(
+        wire.count_containing(MARKER) > 100,
+        "the search finds nothing"
+    );
 
     mtu_is_told_and_nothing_is_left_to_do(&lab)
 }
@@ -104,7 +107,7 @@ fn esp_in_udp(family: Family, xdp: &str) -> Result<()> {
     let wire = capture.stop()?;
     only_esp(&lab, &wire)?;
     ensure!(
-        wire.frames_with(MARKER) == 0,
+        wire.count_containing(MARKER) == 0,
         "the plaintext is on the wire"
     );
     let plain_esp = wire
@@ -154,7 +157,7 @@ fn a_stock_node_with_esp_in_udp_and_ours_exchange_all_traffic() -> Result<()> {
             .with_context(|| format!("{family:?} underlay"))?;
         let wire = capture.stop()?;
         only_esp(&lab, &wire)?;
-        ensure!(wire.frames_with(MARKER) == 0);
+        ensure!(wire.count_containing(MARKER) == 0);
         let plain_esp = wire
             .esp_headers()
             .filter(|esp| esp.udp_source_port.is_none());
@@ -174,10 +177,10 @@ fn large_packets_stay_whole_until_esp() -> Result<()> {
         let inside = Capture::start(&lab.nodes[0].netns, &["ovl-in".into()], Direction::Both)?;
         let capture = lab.capture()?;
         transfer(a, b, ip, 4 << 20, MARKER)?;
-        let before_esp = inside.stop()?.largest();
+        let before_esp = inside.stop()?.max_frame_len();
         let wire = capture.stop()?;
         only_esp(&lab, &wire)?;
-        let on_the_wire = wire.largest();
+        let on_the_wire = wire.max_frame_len();
         ensure!(on_the_wire <= 1514, "{on_the_wire} bytes on the wire");
         sizes.push((before_esp, on_the_wire));
         if before_esp > 3 * on_the_wire {
@@ -206,7 +209,7 @@ fn a_stock_node_with_transport_mode_and_ours_exchange_all_traffic() -> Result<()
             .with_context(|| format!("{family:?} underlay"))?;
         let wire = capture.stop()?;
         only_esp(&lab, &wire)?;
-        ensure!(wire.frames_with(MARKER) == 0);
+        ensure!(wire.count_containing(MARKER) == 0);
     }
     Ok(())
 }

@@ -52,8 +52,8 @@ fn without_replication_broadcast_and_multicast_stay_on_the_node_and_are_counted(
     })?;
     ensure!(after >= before + 3);
     let wire = capture.stop()?;
-    wire.complete()?;
-    ensure!(wire.vxlan(VNI) == 0, "{}", wire.summary());
+    wire.check_complete()?;
+    ensure!(wire.vxlan_count(VNI) == 0, "{}", wire.summary());
     Ok(())
 }
 
@@ -110,15 +110,15 @@ fn arp_and_neighbour_discovery_are_answered_without_the_wire() -> Result<()> {
         ensure!(neighbour.contains(&mac), "{ip}: {neighbour}");
     }
     let wire = capture.stop()?;
-    wire.complete()?;
+    wire.check_complete()?;
     // Of the overlay, the pings alone were on the wire: five and five, requests and replies.
-    ensure!(wire.vxlan(VNI) == 20, "{}", wire.summary());
+    ensure!(wire.vxlan_count(VNI) == 20, "{}", wire.summary());
 
     // Nobody has this address: no answer, and no question on the wire.
     let unknown = overlay_tests::lab::traffic::Ping::new(&a.netns, "10.64.9.9".parse()?);
     let capture = lab.capture()?;
     ensure!(unknown.count(2).run()?.received == 0);
-    ensure!(capture.stop()?.vxlan(VNI) == 0);
+    ensure!(capture.stop()?.vxlan_count(VNI) == 0);
     ensure!(lab.nodes[0].drops("UnknownNeighbour")? > 0);
     Ok(())
 }

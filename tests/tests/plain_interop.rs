@@ -25,7 +25,7 @@ fn a_stock_vxlan_node_and_ours_exchange_all_traffic() -> Result<()> {
         checks::traffic(&lab, "ours", "theirs", "green", Load::FULL)?;
         checks::traffic(&lab, "theirs", "ours", "green", Load::LIGHT)?;
         let wire = capture.stop()?;
-        ensure!(wire.vxlan(VNI) > 1000, "{}", wire.summary());
+        ensure!(wire.vxlan_count(VNI) > 1000, "{}", wire.summary());
     }
     Ok(())
 }

@@ -42,7 +42,7 @@ fn a_capture_sees_every_frame_once_and_finds_what_was_sent() -> Result<()> {
     let (a, b) = (lab.netns("a")?, lab.netns("b")?);
     transfer(a, b, lab.ip("b", "green")?, 1 << 20, marker)?;
     let wire = capture.stop()?;
-    wire.complete()?;
+    wire.check_complete()?;
     let echoes = wire
         .frames()
         .filter(|frame| frame.bytes.get(14 + 36 + 14 + 9) == Some(&1))
@@ -52,8 +52,8 @@ fn a_capture_sees_every_frame_once_and_finds_what_was_sent() -> Result<()> {
         "7 requests and 7 replies, not {echoes}:\n{}",
         wire.summary()
     );
-    ensure!(wire.frames_with(marker) > 600, "{}", wire.summary());
-    ensure!(wire.frames_with(b"never sent by anybody") == 0);
+    ensure!(wire.count_containing(marker) > 600, "{}", wire.summary());
+    ensure!(wire.count_containing(b"never sent by anybody") == 0);
     let file = lab.directory().join("wire.pcap");
     wire.save(&file)?;
     let mut tcpdump = std::process::Command::new("tcpdump");

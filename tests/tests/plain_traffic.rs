@@ -20,10 +20,10 @@ fn all_traffic(spec: Spec, family: Family) -> Result<()> {
     let capture = lab.capture()?;
     checks::traffic(&lab, "a", "b", "green", Load::FULL)?;
     let wire = capture.stop()?;
-    ensure!(wire.vxlan(VNI) > 1000, "{}", wire.summary());
-    ensure!(wire.frames_with(MARKER) > 1000, "{}", wire.summary());
-    ensure!(wire.esp() == 0, "{}", wire.summary());
-    let largest = wire.largest();
+    ensure!(wire.vxlan_count(VNI) > 1000, "{}", wire.summary());
+    ensure!(wire.count_containing(MARKER) > 1000, "{}", wire.summary());
+    ensure!(wire.esp_count() == 0, "{}", wire.summary());
+    let largest = wire.max_frame_len();
     ensure!(
         (1..=lab.spec.mtu as usize + 14).contains(&largest),
         "larger than the wire's MTU: {largest}"
@@ -77,8 +77,8 @@ fn containers_of_one_node_talk_without_the_wire() -> Result<()> {
     let capture = lab.capture()?;
     checks::traffic(&lab, "a", "b", "green", Load::LIGHT)?;
     let wire = capture.stop()?;
-    wire.complete()?;
-    ensure!(wire.vxlan(VNI) == 0, "{}", wire.summary());
+    wire.check_complete()?;
+    ensure!(wire.vxlan_count(VNI) == 0, "{}", wire.summary());
     Ok(())
 }
 

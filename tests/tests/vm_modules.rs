@@ -100,7 +100,7 @@ fn without_esp_the_network_stays_closed_and_says_why() -> Result<()> {
         let wire = siege.stop_capture(capture)?;
         check_no_cleartext(&wire)?;
         ensure!(
-            wire.esp() == 0 && siege.traffic.datagrams_received() == 0,
+            wire.esp_count() == 0 && siege.traffic.datagrams_received() == 0,
             "it is open"
         );
 

@@ -38,7 +38,7 @@ fn whatever_is_taken_away_nothing_leaves_in_clear_or_reaches_the_host() -> Resul
         let ping = siege.lab.ping("b", "a", "blue")?.run()?;
         ensure!(ping.received == 0, "the program is there: {}", ping.output);
         let seen = siege.stop_capture(host)?;
-        ensure_invariant!(seen.largest() == 0, "the host got {}", seen.summary());
+        ensure_invariant!(seen.max_frame_len() == 0, "the host got {}", seen.summary());
         Ok(())
     });
     siege.inject_fault("device", |siege| {

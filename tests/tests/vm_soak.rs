@@ -21,7 +21,7 @@ use overlay_tests::{
     lab::{
         Netns, NodeSpec, Spec, eventually,
         traffic::{Backend, Session, Stream, UdpEcho},
-        wire::{Capture, Kind},
+        wire::{Capture, FrameKind},
     },
 };
 
@@ -307,13 +307,18 @@ fn service(cluster: &Cluster, name: &str) -> Result<SocketAddr> {
 /// Fails unless all container traffic in the capture was encrypted. Returns the number of ESP packets.
 fn only_ciphertext(capture: Capture) -> Result<u64> {
     let wire = capture.stop()?;
-    wire.complete()?;
-    let cleartext = wire.count(|kind| matches!(kind, Kind::Vxlan(_))) + wire.frames_with(TEXT);
+    wire.check_complete()?;
+    let cleartext =
+        wire.count(|kind| matches!(kind, FrameKind::Vxlan(_))) + wire.count_containing(TEXT);
     ensure_invariant!(cleartext == 0, "cleartext on the wire: {}", wire.summary());
     let repeated = wire.repeated_nonces();
     ensure_invariant!(repeated.is_empty(), "repeated nonces: {repeated:?}");
-    ensure!(wire.esp() > 0, "the capture has no ESP: {}", wire.summary());
-    Ok(wire.esp())
+    ensure!(
+        wire.esp_count() > 0,
+        "the capture has no ESP: {}",
+        wire.summary()
+    );
+    Ok(wire.esp_count())
 }
 
 /// A container that lives for a part of one round.

@@ -20,7 +20,7 @@ use crate::{
     lab::{
         Counters, eventually,
         traffic::{Iperf, Stream, StreamResult, Trickle, UdpEcho, transfer},
-        wire::Wire,
+        wire::CapturedFrames,
     },
 };
 
@@ -145,8 +145,8 @@ fn show_without_ipsec(cluster: &Cluster, report: &mut Report) -> Result<()> {
     );
     report.check(
         "no unencrypted blue traffic is on the wire",
-        wire.vxlan(blue) == 0,
-        &format!("{} VXLAN frames", wire.vxlan(blue)),
+        wire.vxlan_count(blue) == 0,
+        &format!("{} VXLAN frames", wire.vxlan_count(blue)),
     );
     show_pings(cluster, report, &["green"])?;
     show_throughput(cluster, report, &["green"])
@@ -214,25 +214,25 @@ fn show_capture(cluster: &Cluster, report: &mut Report) -> Result<()> {
         .context("failed to send the test message over network green")?;
     let wire = capture.stop()?;
     print_protocol_bars(&wire, report);
-    report.check("the capture is complete", wire.complete().is_ok(), "");
+    report.check("the capture is complete", wire.check_complete().is_ok(), "");
     report.check(
         "blue traffic is encrypted (IPsec ESP)",
-        wire.esp() > 0,
-        &format!("{} frames", wire.esp()),
+        wire.esp_count() > 0,
+        &format!("{} frames", wire.esp_count()),
     );
     report.check(
         "blue traffic never appears as unencrypted VXLAN",
-        wire.vxlan(blue) == 0,
-        &format!("{} frames", wire.vxlan(blue)),
+        wire.vxlan_count(blue) == 0,
+        &format!("{} frames", wire.vxlan_count(blue)),
     );
     report.check(
         "green traffic is unencrypted VXLAN",
-        wire.vxlan(green) > 0,
-        &format!("{} frames", wire.vxlan(green)),
+        wire.vxlan_count(green) > 0,
+        &format!("{} frames", wire.vxlan_count(green)),
     );
     let (public, secret) = (
-        wire.frames_with(PUBLIC_MESSAGE),
-        wire.frames_with(SECRET_MESSAGE),
+        wire.count_containing(PUBLIC_MESSAGE),
+        wire.count_containing(SECRET_MESSAGE),
     );
     report.check(
         "the message on green is readable, as expected",
@@ -248,13 +248,13 @@ fn show_capture(cluster: &Cluster, report: &mut Report) -> Result<()> {
     report.check(
         "no AES-GCM nonce was reused",
         repeated == 0,
-        &format!("{} ESP packets", wire.esp()),
+        &format!("{} ESP packets", wire.esp_count()),
     );
     Ok(())
 }
 
 /// Shares of the captured bytes, as bars.
-fn print_protocol_bars(wire: &Wire, report: &mut Report) {
+fn print_protocol_bars(wire: &CapturedFrames, report: &mut Report) {
     const WIDTH: f64 = 40.0;
     let summary = wire.summary();
     let total = summary.total().bytes.max(1) as f64;
@@ -274,7 +274,7 @@ struct TrafficOutcome {
     datagrams: StreamResult,
     /// Of TCP, checked.
     tcp_bytes: u64,
-    wire: Wire,
+    wire: CapturedFrames,
     /// By namespace, what its kernel says of losses.
     losses: BTreeMap<String, Counters>,
 }
@@ -306,8 +306,8 @@ impl TrafficOutcome {
         );
         report.check(
             "no blue traffic was sent unencrypted",
-            wire.vxlan(blue) == 0 && wire.frames_with(SECRET_MESSAGE) == 0,
-            &format!("{} ESP packets", wire.esp()),
+            wire.vxlan_count(blue) == 0 && wire.count_containing(SECRET_MESSAGE) == 0,
+            &format!("{} ESP packets", wire.esp_count()),
         );
         let repeated = wire.repeated_nonces().len();
         report.check("no AES-GCM nonce was reused", repeated == 0, "");

@@ -9,7 +9,7 @@ use crate::{
     ensure_invariant,
     lab::{
         Family, Lab, NetworkSpec, NodeSpec, Spec, Transmit,
-        wire::{Capture, Kind, Wire},
+        wire::{Capture, CapturedFrames, FrameKind},
     },
 };
 
@@ -33,21 +33,21 @@ fn two_node_spec(family: Family) -> Spec {
 }
 
 /// An error if anything of the encrypted network was on the wire in clear.
-pub fn check_no_cleartext(wire: &Wire) -> Result<()> {
-    let vxlan = wire.count(|kind| matches!(kind, Kind::Vxlan(_)));
-    let fragments = wire.count(|kind| matches!(kind, Kind::Fragment { .. }));
-    let markers = wire.frames_with(MARKER);
+pub fn check_no_cleartext(wire: &CapturedFrames) -> Result<()> {
+    let vxlan = wire.count(|kind| matches!(kind, FrameKind::Vxlan(_)));
+    let fragments = wire.count(|kind| matches!(kind, FrameKind::Fragment { .. }));
+    let markers = wire.count_containing(MARKER);
     ensure_invariant!(
         (vxlan, fragments, markers) == (0, 0, 0),
         "in clear: {vxlan} VXLAN frames, {fragments} fragments, {markers} frames with the plaintext:\n{}{}",
         wire.summary(),
         describe_leaks(wire)
     );
-    wire.complete().map(drop)
+    wire.check_complete().map(drop)
 }
 
 /// The first frames with the plaintext.
-fn describe_leaks(wire: &Wire) -> String {
+fn describe_leaks(wire: &CapturedFrames) -> String {
     wire.frames()
         .filter_map(|frame| {
             let at = frame
@@ -105,7 +105,7 @@ impl AttackFixture {
     }
 
     /// Ends a capture while the wire is quiet.
-    pub fn stop_capture(&self, capture: Capture) -> Result<Wire> {
+    pub fn stop_capture(&self, capture: Capture) -> Result<CapturedFrames> {
         self.traffic.while_paused(|| capture.stop())
     }
 
@@ -147,7 +147,7 @@ impl AttackFixture {
         injected?;
         repaired?;
         recovered?;
-        ensure!(wire.esp() > 0, "no ESP: {}", wire.summary());
+        ensure!(wire.esp_count() > 0, "no ESP: {}", wire.summary());
         Ok(())
     }
 

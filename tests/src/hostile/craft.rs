@@ -108,7 +108,7 @@ pub fn ether_type(ip: IpAddr) -> u16 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lab::wire::Kind;
+    use crate::lab::wire::FrameKind;
 
     #[test]
     fn crafted_packet_parses_as_vxlan_over_ipv4_and_ipv6() {
@@ -118,7 +118,7 @@ mod tests {
             let datagram = frames::udp(5, VXLAN_PORT, &frames::vxlan(4096, &[0; 60]));
             let packet = |fragment| {
                 let packet = ip_packet(source, destination, frames::UDP, fragment, &datagram);
-                Kind::of(&frames::ethernet(
+                FrameKind::parse(&frames::ethernet(
                     [2; 6],
                     [4; 6],
                     ether_type(source),

@@ -21,7 +21,7 @@ fn is_dropped(cluster: &Kubernetes, run: impl Fn(&str) -> Result<String>) -> Res
         let capture = cluster.lab.capture()?;
         run(&[query("unassigned", UNASSIGNED), query("outside", OUTSIDE)].join(";"))?;
         let wire = capture.stop()?;
-        let seen = ["for-unassigned", "for-outside"].map(|it| wire.frames_with(it.as_bytes()));
+        let seen = ["for-unassigned", "for-outside"].map(|it| wire.count_containing(it.as_bytes()));
         ensure!(seen[0] == 0 && seen[1] > 0, "on the wire: {seen:?}");
         Ok(())
     })

@@ -105,7 +105,7 @@ fn what_no_service_has_stays_inside(cluster: &Kubernetes) -> Result<()> {
     };
     client.shell(cluster, &[send("10.96.9.9"), send("10.97.9.9")].join(";"))?;
     let wire = capture.stop()?;
-    ensure!(wire.frames_with(b"for-10-97") > 0 && wire.frames_with(b"for-10-96") == 0);
+    ensure!(wire.count_containing(b"for-10-97") > 0 && wire.count_containing(b"for-10-96") == 0);
     Ok(())
 }
 

@@ -56,7 +56,7 @@ pub fn segments_are_coalesced(lab: &Lab, from: &str, to: &str, network: &str) ->
     loop {
         let inside = Capture::start(b, &["eth0".to_owned()], Direction::Received)?;
         transfer(a, b, ip, 4 << 20, MARKER)?;
-        sizes.push(inside.stop()?.largest());
+        sizes.push(inside.stop()?.max_frame_len());
         if sizes.last().is_some_and(|size| *size > 3000) {
             return Ok(());
         }

@@ -12,16 +12,16 @@ use std::{
 use anyhow::{Result, anyhow};
 
 use super::{
-    Record, Wire,
-    ring::{RETIRE, Ring},
+    CapturedFrames, Record,
+    ring::{BLOCK_RETIRE_TIMEOUT, Ring},
 };
 use crate::lab::Netns;
 
 /// Memory for the frames of one device, bytes: 384 MiB in a guest of the usual 2 GiB, at the most three times that.
-fn limit() -> usize {
-    const MOST: usize = 1152 << 20;
+fn memory_limit() -> usize {
+    const MAX_BYTES: usize = 1152 << 20;
     let system = rustix::system::sysinfo();
-    MOST.min((system.totalram as usize).saturating_mul(system.mem_unit as usize) / 16 * 3)
+    MAX_BYTES.min((system.totalram as usize).saturating_mul(system.mem_unit as usize) / 16 * 3)
 }
 
 /// Which frames of a device.
@@ -35,17 +35,17 @@ pub enum Direction {
 #[derive(Debug)]
 pub struct Capture {
     stop: Arc<AtomicBool>,
-    threads: Vec<JoinHandle<Result<One>>>,
+    threads: Vec<JoinHandle<Result<DeviceCapture>>>,
     devices: Vec<String>,
 }
 
 /// What was seen on one device.
 #[derive(Debug, Default)]
-struct One {
+struct DeviceCapture {
     bytes: Vec<u8>,
     records: Vec<Record>,
     missed: u32,
-    left_out: u64,
+    discarded: u64,
 }
 
 impl Capture {
@@ -57,7 +57,9 @@ impl Capture {
         for (number, device) in devices.iter().enumerate() {
             let ring = Ring::open(netns, device, direction == Direction::Received)?;
             let stop = Arc::clone(&stop);
-            threads.push(thread::spawn(move || one(ring, number, started, &stop)));
+            threads.push(thread::spawn(move || {
+                capture_device(ring, number, started, &stop)
+            }));
         }
         Ok(Self {
             stop,
@@ -67,27 +69,28 @@ impl Capture {
     }
 
     /// Ends the capture with everything that had arrived.
-    pub fn stop(mut self) -> Result<Wire> {
+    pub fn stop(mut self) -> Result<CapturedFrames> {
         self.stop.store(true, Ordering::Relaxed);
-        let mut wire = Wire {
+        let mut wire = CapturedFrames {
             bytes: Vec::new(),
             records: Vec::new(),
             devices: std::mem::take(&mut self.devices),
             missed: 0,
-            left_out: 0,
+            discarded: 0,
         };
         for thread in self.threads.drain(..) {
-            let one = thread
+            let captured = thread
                 .join()
                 .map_err(|_| anyhow!("a capturing thread panicked"))??;
             let start = wire.bytes.len();
-            wire.bytes.extend(&one.bytes);
-            wire.records.extend(one.records.iter().map(|record| Record {
-                start: record.start + start,
-                ..*record
-            }));
-            wire.missed += one.missed;
-            wire.left_out += one.left_out;
+            wire.bytes.extend(&captured.bytes);
+            wire.records
+                .extend(captured.records.iter().map(|record| Record {
+                    start: record.start + start,
+                    ..*record
+                }));
+            wire.missed += captured.missed;
+            wire.discarded += captured.discarded;
         }
         wire.records.sort_by_key(|record| record.at);
         Ok(wire)
@@ -101,42 +104,48 @@ impl Drop for Capture {
 }
 
 /// Takes what passes one device; times are since `started`, which is since the Unix epoch.
-fn one(mut ring: Ring, device: usize, started: Duration, stop: &AtomicBool) -> Result<One> {
+fn capture_device(
+    mut ring: Ring,
+    device: usize,
+    started: Duration,
+    stop: &AtomicBool,
+) -> Result<DeviceCapture> {
     /// How long the ring may take to run empty after the end was asked for.
-    const LINGER: Duration = Duration::from_secs(5);
+    const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
     /// After this, what had passed before the end was asked for has been handed over.
-    const HANDED_OVER: Duration = Duration::from_millis(3 * RETIRE.as_millis() as u64);
-    let limit = limit();
-    let mut one = One::default();
+    const FLUSH_DELAY: Duration =
+        Duration::from_millis(3 * BLOCK_RETIRE_TIMEOUT.as_millis() as u64);
+    let limit = memory_limit();
+    let mut captured = DeviceCapture::default();
     let mut stopping: Option<Instant> = None;
     loop {
         if stop.load(Ordering::Relaxed) {
             stopping.get_or_insert_with(Instant::now);
         }
         let waited = stopping.map(|since| since.elapsed());
-        let taken = ring.take(|frame| {
-            if !frame.whole || one.bytes.len() + frame.bytes.len() > limit {
-                one.left_out += 1;
+        let got_block = ring.read_block(|frame| {
+            if !frame.complete || captured.bytes.len() + frame.bytes.len() > limit {
+                captured.discarded += 1;
                 return;
             }
-            one.records.push(Record {
-                start: one.bytes.len(),
+            captured.records.push(Record {
+                start: captured.bytes.len(),
                 length: frame.bytes.len(),
                 device,
                 at: frame.at.saturating_sub(started),
             });
-            one.bytes.extend_from_slice(frame.bytes);
+            captured.bytes.extend_from_slice(frame.bytes);
         });
-        match (taken, waited) {
-            (false, Some(waited)) if waited > HANDED_OVER => break,
-            (true, Some(waited)) if waited > LINGER => {
-                one.left_out += 1;
+        match (got_block, waited) {
+            (false, Some(waited)) if waited > FLUSH_DELAY => break,
+            (true, Some(waited)) if waited > DRAIN_TIMEOUT => {
+                captured.discarded += 1;
                 break;
             }
             (true, _) => {}
-            (false, _) => thread::sleep(RETIRE / 6),
+            (false, _) => thread::sleep(BLOCK_RETIRE_TIMEOUT / 6),
         }
     }
-    one.missed = ring.missed()?;
-    Ok(one)
+    captured.missed = ring.missed()?;
+    Ok(captured)
 }

@@ -10,14 +10,14 @@ const VXLAN_PORT: u16 = 4789;
 /// RFC 3948: the port that tests set for ESP in UDP.
 const ESP_IN_UDP_PORT: u16 = 4500;
 
-const ETHERNET: usize = 14;
-const IPV6: usize = 40;
-const UDP: usize = 8;
-const VXLAN: usize = 8;
+const ETHERNET_HEADER_LEN: usize = 14;
+const IPV6_HEADER_LEN: usize = 40;
+const UDP_HEADER_LEN: usize = 8;
+const VXLAN_HEADER_LEN: usize = 8;
 
 /// What a frame on the underlay is.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Kind {
+pub enum FrameKind {
     Esp(Esp),
     Vxlan(Vxlan),
     Arp,
@@ -62,27 +62,27 @@ pub struct Vxlan {
     pub vni: u32,
     pub source_port: u16,
     /// Offset of the inner frame.
-    pub inner: usize,
+    pub inner_offset: usize,
 }
 
-impl Kind {
+impl FrameKind {
     /// Takes a frame apart from its Ethernet header on.
-    pub fn of(frame: &[u8]) -> Self {
+    pub fn parse(frame: &[u8]) -> Self {
         match u16_at(frame, 12) {
             Some(0x0806) => Self::Arp,
-            Some(0x0800) => Self::of_ipv4(frame).unwrap_or_else(|| Self::truncated("IPv4")),
-            Some(0x86dd) => Self::of_ipv6(frame).unwrap_or_else(|| Self::truncated("IPv6")),
+            Some(0x0800) => Self::parse_ipv4(frame).unwrap_or_else(|| Self::truncated("IPv4")),
+            Some(0x86dd) => Self::parse_ipv6(frame).unwrap_or_else(|| Self::truncated("IPv6")),
             Some(ethertype) => Self::Other(format!("Ethertype {ethertype:#06x}")),
             None => Self::truncated("Ethernet"),
         }
     }
 
-    fn truncated(what: &str) -> Self {
-        Self::Other(format!("truncated {what}"))
+    fn truncated(layer: &str) -> Self {
+        Self::Other(format!("truncated {layer}"))
     }
 
-    fn of_ipv4(frame: &[u8]) -> Option<Self> {
-        let header = frame.get(ETHERNET..)?;
+    fn parse_ipv4(frame: &[u8]) -> Option<Self> {
+        let header = frame.get(ETHERNET_HEADER_LEN..)?;
         let length = usize::from(header.first()? & 0xf) * 4;
         let protocol = *header.get(9)?;
         let fragment = u16_at(header, 6)?;
@@ -90,34 +90,42 @@ impl Kind {
             return Some(Self::Fragment { protocol });
         }
         let address = |at| Some(Ipv4Addr::from(u32_at(header, at)?).into());
-        Self::of_payload(
+        Self::parse_payload(
             frame,
-            ETHERNET + length,
+            ETHERNET_HEADER_LEN + length,
             protocol,
             (address(12)?, address(16)?),
         )
     }
 
-    fn of_ipv6(frame: &[u8]) -> Option<Self> {
+    fn parse_ipv6(frame: &[u8]) -> Option<Self> {
         const FRAGMENT: u8 = 44;
-        let protocol = *frame.get(ETHERNET + 6)?;
+        let protocol = *frame.get(ETHERNET_HEADER_LEN + 6)?;
         let address = |at: usize| {
             let bytes: [u8; 16] = frame.get(at..at + 16)?.try_into().ok()?;
             Some(IpAddr::from(Ipv6Addr::from(bytes)))
         };
-        let addresses = (address(ETHERNET + 8)?, address(ETHERNET + 24)?);
+        let addresses = (
+            address(ETHERNET_HEADER_LEN + 8)?,
+            address(ETHERNET_HEADER_LEN + 24)?,
+        );
         if protocol == FRAGMENT {
-            let at = ETHERNET + IPV6;
+            let at = ETHERNET_HEADER_LEN + IPV6_HEADER_LEN;
             let inner = *frame.get(at)?;
             if u16_at(frame, at + 2)? & 0xfff8 != 0 {
                 return Some(Self::Fragment { protocol: inner });
             }
-            return Self::of_payload(frame, at + 8, inner, addresses);
+            return Self::parse_payload(frame, at + 8, inner, addresses);
         }
-        Self::of_payload(frame, ETHERNET + IPV6, protocol, addresses)
+        Self::parse_payload(
+            frame,
+            ETHERNET_HEADER_LEN + IPV6_HEADER_LEN,
+            protocol,
+            addresses,
+        )
     }
 
-    fn of_payload(
+    fn parse_payload(
         frame: &[u8],
         at: usize,
         protocol: u8,
@@ -127,16 +135,18 @@ impl Kind {
         Some(match protocol {
             50 => Self::Esp(Esp::parse(addresses, payload)?),
             // SPI 0 is IKE (RFC 3948 section 2.2).
-            17 if u16_at(payload, 2)? == ESP_IN_UDP_PORT && u32_at(payload, UDP)? != 0 => {
+            17 if u16_at(payload, 2)? == ESP_IN_UDP_PORT
+                && u32_at(payload, UDP_HEADER_LEN)? != 0 =>
+            {
                 Self::Esp(Esp {
                     udp_source_port: Some(u16_at(payload, 0)?),
-                    ..Esp::parse(addresses, payload.get(UDP..)?)?
+                    ..Esp::parse(addresses, payload.get(UDP_HEADER_LEN..)?)?
                 })
             }
             17 if u16_at(payload, 2)? == VXLAN_PORT => Self::Vxlan(Vxlan {
-                vni: u32_at(payload, UDP + 4)? >> 8,
+                vni: u32_at(payload, UDP_HEADER_LEN + 4)? >> 8,
                 source_port: u16_at(payload, 0)?,
-                inner: at + UDP + VXLAN,
+                inner_offset: at + UDP_HEADER_LEN + VXLAN_HEADER_LEN,
             }),
             17 => Self::Other(format!("UDP to port {}", u16_at(payload, 2)?)),
             6 => Self::Other("TCP".into()),
@@ -148,7 +158,7 @@ impl Kind {
     }
 }
 
-impl fmt::Display for Kind {
+impl fmt::Display for FrameKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Esp(esp) if esp.udp_source_port.is_some() => f.write_str("ESP in UDP"),
@@ -189,26 +199,26 @@ mod tests {
     ];
 
     #[test]
-    fn vxlan_is_told_by_its_port_and_vni() {
-        let kind = Kind::of(&ipv4(17, 0x4000, &VXLAN_4097));
+    fn vxlan_is_recognized_by_port() {
+        let kind = FrameKind::parse(&ipv4(17, 0x4000, &VXLAN_4097));
         assert_eq!(kind.to_string(), "VXLAN VNI 4097");
-        assert!(matches!(kind, Kind::Vxlan(vxlan) if vxlan.inner == 50));
+        assert!(matches!(kind, FrameKind::Vxlan(vxlan) if vxlan.inner_offset == 50));
         assert_eq!(
-            Kind::of(&ipv4(17, 0x4000, &[0; 16])).to_string(),
+            FrameKind::parse(&ipv4(17, 0x4000, &[0; 16])).to_string(),
             "UDP to port 0"
         );
     }
 
     #[test]
-    fn esp_in_udp_is_esp_with_a_source_port_and_ike_is_not() {
+    fn esp_in_udp_is_distinguished_from_ike() {
         let mut payload = vec![0xc0, 0x11, 0x11, 0x94, 0, 40, 0, 0];
         payload.extend([0, 0, 0x10, 0x11, 0, 0, 0, 7]);
         payload.extend([9; 24]);
-        let kind = Kind::of(&ipv4(17, 0x4000, &payload));
+        let kind = FrameKind::parse(&ipv4(17, 0x4000, &payload));
         assert_eq!(kind.to_string(), "ESP in UDP");
         assert!(matches!(
             kind,
-            Kind::Esp(Esp {
+            FrameKind::Esp(Esp {
                 spi: 0x1011,
                 sequence: 7,
                 iv: [9, ..],
@@ -218,29 +228,29 @@ mod tests {
         ));
         payload[8..12].fill(0);
         assert_eq!(
-            Kind::of(&ipv4(17, 0x4000, &payload)).to_string(),
+            FrameKind::parse(&ipv4(17, 0x4000, &payload)).to_string(),
             "UDP to port 4500"
         );
     }
 
     #[test]
-    fn vxlan_in_a_first_fragment_is_vxlan_and_the_rest_is_named() {
+    fn only_first_fragment_is_classified_as_vxlan() {
         assert!(matches!(
-            Kind::of(&ipv4(17, 0x2000, &VXLAN_4097)),
-            Kind::Vxlan(_)
+            FrameKind::parse(&ipv4(17, 0x2000, &VXLAN_4097)),
+            FrameKind::Vxlan(_)
         ));
         assert_eq!(
-            Kind::of(&ipv4(17, 0x2001, &VXLAN_4097)),
-            Kind::Fragment { protocol: 17 }
+            FrameKind::parse(&ipv4(17, 0x2001, &VXLAN_4097)),
+            FrameKind::Fragment { protocol: 17 }
         );
     }
 
     #[test]
-    fn what_is_cut_short_is_no_protocol() {
-        let whole = ipv4(17, 0, &VXLAN_4097);
-        for length in 0..whole.len() - 1 {
+    fn truncated_frame_is_classified_as_other() {
+        let frame = ipv4(17, 0, &VXLAN_4097);
+        for length in 0..frame.len() - 1 {
             assert!(
-                matches!(Kind::of(&whole[..length]), Kind::Other(_)),
+                matches!(FrameKind::parse(&frame[..length]), FrameKind::Other(_)),
                 "{length}"
             );
         }

@@ -7,7 +7,7 @@ mod ring;
 
 pub use self::{
     capture::{Capture, Direction},
-    frame::{Esp, Kind, Vxlan},
+    frame::{Esp, FrameKind, Vxlan},
 };
 
 use std::{
@@ -21,7 +21,7 @@ use anyhow::{Result, ensure};
 
 /// What a capture saw.
 #[derive(Debug)]
-pub struct Wire {
+pub struct CapturedFrames {
     /// One after the other.
     bytes: Vec<u8>,
     records: Vec<Record>,
@@ -30,7 +30,7 @@ pub struct Wire {
     /// Frames for which the kernel's ring had no room.
     pub missed: u32,
     /// Frames that did not fit into the capture's memory.
-    pub left_out: u64,
+    pub discarded: u64,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -53,23 +53,23 @@ pub struct Frame<'a> {
 }
 
 impl Frame<'_> {
-    pub fn kind(&self) -> Kind {
-        Kind::of(self.bytes)
+    pub fn kind(&self) -> FrameKind {
+        FrameKind::parse(self.bytes)
     }
 }
 
 /// Frames and bytes of one protocol.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Share {
+pub struct ProtocolCount {
     pub frames: u64,
     pub bytes: u64,
 }
 
 /// Frames and bytes by protocol.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Summary(pub BTreeMap<String, Share>);
+pub struct Summary(pub BTreeMap<String, ProtocolCount>);
 
-impl Wire {
+impl CapturedFrames {
     pub fn frames(&self) -> impl Iterator<Item = Frame<'_>> {
         self.records.iter().map(|record| Frame {
             bytes: &self.bytes[record.start..record.start + record.length],
@@ -79,42 +79,45 @@ impl Wire {
     }
 
     /// An error if a frame was missed: then what the capture does not hold proves nothing.
-    pub fn complete(&self) -> Result<&Self> {
+    pub fn check_complete(&self) -> Result<&Self> {
         ensure!(
-            self.missed == 0 && self.left_out == 0,
+            self.missed == 0 && self.discarded == 0,
             "the capture missed {} frames and left {} out",
             self.missed,
-            self.left_out
+            self.discarded
         );
         Ok(self)
     }
 
     /// Bytes of the largest frame; 0 if there is none.
-    pub fn largest(&self) -> usize {
+    pub fn max_frame_len(&self) -> usize {
         let lengths = self.records.iter().map(|record| record.length);
         lengths.max().unwrap_or(0)
     }
 
     /// Frames of unencrypted VXLAN of a VNI.
-    pub fn vxlan(&self, vni: u32) -> u64 {
-        self.count(|kind| matches!(kind, Kind::Vxlan(vxlan) if vxlan.vni == vni))
+    pub fn vxlan_count(&self, vni: u32) -> u64 {
+        self.count(|kind| matches!(kind, FrameKind::Vxlan(vxlan) if vxlan.vni == vni))
     }
 
     /// Frames of ESP.
-    pub fn esp(&self) -> u64 {
-        self.count(|kind| matches!(kind, Kind::Esp(_)))
+    pub fn esp_count(&self) -> u64 {
+        self.count(|kind| matches!(kind, FrameKind::Esp(_)))
     }
 
     /// Frames of a kind.
-    pub fn count(&self, mut wanted: impl FnMut(&Kind) -> bool) -> u64 {
-        let count = self.frames().filter(|frame| wanted(&frame.kind())).count();
+    pub fn count(&self, mut predicate: impl FnMut(&FrameKind) -> bool) -> u64 {
+        let count = self
+            .frames()
+            .filter(|frame| predicate(&frame.kind()))
+            .count();
         count as u64
     }
 
     /// The ESP headers in order.
     pub fn esp_headers(&self) -> impl Iterator<Item = Esp> {
         self.frames().filter_map(|frame| match frame.kind() {
-            Kind::Esp(esp) => Some(esp),
+            FrameKind::Esp(esp) => Some(esp),
             _ => None,
         })
     }
@@ -138,7 +141,7 @@ impl Wire {
     }
 
     /// Frames that contain these bytes.
-    pub fn frames_with(&self, marker: &[u8]) -> u64 {
+    pub fn count_containing(&self, marker: &[u8]) -> u64 {
         let finder = memchr::memmem::Finder::new(marker);
         let count = self
             .frames()
@@ -164,11 +167,13 @@ impl Wire {
 }
 
 impl Summary {
-    pub fn total(&self) -> Share {
-        self.0.values().fold(Share::default(), |sum, share| Share {
-            frames: sum.frames + share.frames,
-            bytes: sum.bytes + share.bytes,
-        })
+    pub fn total(&self) -> ProtocolCount {
+        self.0
+            .values()
+            .fold(ProtocolCount::default(), |sum, share| ProtocolCount {
+                frames: sum.frames + share.frames,
+                bytes: sum.bytes + share.bytes,
+            })
     }
 }
 
@@ -197,7 +202,7 @@ mod tests {
         frame
     }
 
-    fn wire(frames: &[Vec<u8>]) -> Wire {
+    fn wire(frames: &[Vec<u8>]) -> CapturedFrames {
         let (mut bytes, mut records) = (Vec::new(), Vec::new());
         for frame in frames {
             records.push(Record {
@@ -208,27 +213,26 @@ mod tests {
             });
             bytes.extend(frame);
         }
-        Wire {
+        CapturedFrames {
             bytes,
             records,
             devices: vec!["port1".into()],
             missed: 0,
-            left_out: 0,
+            discarded: 0,
         }
     }
 
     /// Places in `frames` of those that repeat a nonce.
     fn repeated(frames: &[Vec<u8>]) -> Vec<usize> {
         let repeated = wire(frames).repeated_nonces();
-        let repeats =
-            |frame: &Vec<u8>| matches!(Kind::of(frame), Kind::Esp(esp) if repeated.contains(&esp));
+        let repeats = |frame: &Vec<u8>| matches!(FrameKind::parse(frame), FrameKind::Esp(esp) if repeated.contains(&esp));
         (0..frames.len())
             .filter(|at| repeats(&frames[*at]))
             .collect()
     }
 
     #[test]
-    fn distinct_nonces_pass_also_with_the_same_numbers_in_two_sas() {
+    fn same_nonce_in_different_sas_is_not_reuse() {
         let mut elsewhere = esp(1, 1, 1);
         elsewhere[33] = 3;
         let fine = [
@@ -242,25 +246,25 @@ mod tests {
     }
 
     #[test]
-    fn a_repeated_sequence_number_is_found() {
+    fn repeated_sequence_number_is_detected() {
         assert_eq!(repeated(&[esp(1, 1, 1), esp(1, 2, 2), esp(1, 1, 3)]), [2]);
     }
 
     #[test]
-    fn a_repeated_iv_is_found_even_behind_another_sequence_number() {
+    fn repeated_iv_with_new_sequence_number_is_detected() {
         assert_eq!(repeated(&[esp(1, 1, 7), esp(1, 2, 2), esp(1, 3, 7)]), [2]);
     }
 
     #[test]
-    fn a_packet_sent_twice_is_found() {
+    fn duplicate_packet_is_detected() {
         let twice = [esp(1, 1, 1), esp(1, 1, 1)];
         assert_eq!(wire(&twice).repeated_nonces().len(), 1);
     }
 
     #[test]
-    fn the_summary_names_protocols() {
+    fn summary_counts_frames_by_protocol() {
         let wire = wire(&[esp(1, 1, 1), esp(1, 2, 2)]);
         assert_eq!(wire.summary().to_string(), "ESP: 2 frames, 140 bytes\n");
-        assert_eq!(wire.frames_with(&[192, 0, 2, 2, 0, 0, 0, 1]), 2);
+        assert_eq!(wire.count_containing(&[192, 0, 2, 2, 0, 0, 0, 1]), 2);
     }
 }

@@ -11,13 +11,13 @@ use anyhow::{Context as _, Result};
 use super::Frame;
 
 const MAGIC: u32 = 0xa1b2_c3d4;
-const ETHERNET: u32 = 1;
-const LARGEST: u32 = 256 * 1024;
+const LINKTYPE_ETHERNET: u32 = 1;
+const SNAPLEN: u32 = 256 * 1024;
 
 pub(super) fn save<'a>(path: &Path, frames: impl Iterator<Item = Frame<'a>>) -> Result<()> {
     let attempt = || format!("write {}", path.display());
     let mut file = BufWriter::new(File::create(path).with_context(attempt)?);
-    let mut words = vec![MAGIC, 2 | 4 << 16, 0, 0, LARGEST, ETHERNET];
+    let mut words = vec![MAGIC, 2 | 4 << 16, 0, 0, SNAPLEN, LINKTYPE_ETHERNET];
     let mut put = |words: &[u32], bytes: &[u8]| {
         for word in words {
             file.write_all(&word.to_ne_bytes())?;

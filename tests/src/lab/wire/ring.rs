@@ -23,19 +23,20 @@ use crate::lab::{
 };
 
 /// A block holds frames of any length, one after the other.
-const BLOCK: usize = 256 << 10;
-const BLOCKS: usize = 256;
+const BLOCK_SIZE: usize = 256 << 10;
+const BLOCK_COUNT: usize = 256;
 /// A block that is not full is handed over after this time. With few frames in each, the ring lasts for
 /// this times its blocks: an emulated machine may be busy that long.
-pub(super) const RETIRE: Duration = Duration::from_millis(60);
+pub(super) const BLOCK_RETIRE_TIMEOUT: Duration = Duration::from_millis(60);
 /// Only what the kernel checks the other sizes against.
-const FRAME: usize = 2048;
+const FRAME_SIZE: usize = 2048;
 
 /// Where the fields of a block lie.
-const HEADER: usize = offset_of!(libc::tpacket_block_desc, hdr);
-const STATUS: usize = HEADER + offset_of!(libc::tpacket_hdr_v1, block_status);
-const COUNT: usize = HEADER + offset_of!(libc::tpacket_hdr_v1, num_pkts);
-const FIRST: usize = HEADER + offset_of!(libc::tpacket_hdr_v1, offset_to_first_pkt);
+const HEADER_OFFSET: usize = offset_of!(libc::tpacket_block_desc, hdr);
+const STATUS_OFFSET: usize = HEADER_OFFSET + offset_of!(libc::tpacket_hdr_v1, block_status);
+const PACKET_COUNT_OFFSET: usize = HEADER_OFFSET + offset_of!(libc::tpacket_hdr_v1, num_pkts);
+const FIRST_PACKET_OFFSET: usize =
+    HEADER_OFFSET + offset_of!(libc::tpacket_hdr_v1, offset_to_first_pkt);
 
 /// Frames that passed a device, in memory shared with the kernel.
 #[derive(Debug)]
@@ -48,12 +49,12 @@ pub(super) struct Ring {
 
 /// A frame as it passed.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Passed<'a> {
+pub(super) struct RingFrame<'a> {
     /// Since the Unix epoch.
     pub at: Duration,
     pub bytes: &'a [u8],
     /// Whether nothing was cut off.
-    pub whole: bool,
+    pub complete: bool,
 }
 
 impl Ring {
@@ -61,11 +62,11 @@ impl Ring {
     /// unless told to ignore them.
     pub fn open(netns: &Netns, device: &str, ignore_outgoing: bool) -> Result<Self> {
         netns
-            .enter(|| Self::open_here(device, ignore_outgoing))?
+            .enter(|| Self::open_in_current_netns(device, ignore_outgoing))?
             .with_context(|| format!("capture on {device} in {}", netns.name()))
     }
 
-    fn open_here(device: &str, ignore_outgoing: bool) -> io::Result<Self> {
+    fn open_in_current_netns(device: &str, ignore_outgoing: bool) -> io::Result<Self> {
         let socket = packet_socket()?;
         let set = |name, value: libc::c_int| set_option(&socket, libc::SOL_PACKET, name, value);
         set(
@@ -76,16 +77,18 @@ impl Ring {
             set(PACKET_IGNORE_OUTGOING, 1)?;
         }
         let ring = libc::tpacket_req3 {
-            tp_block_size: BLOCK as u32,
-            tp_block_nr: BLOCKS as u32,
-            tp_frame_size: FRAME as u32,
-            tp_frame_nr: (BLOCK / FRAME * BLOCKS) as u32,
-            tp_retire_blk_tov: RETIRE.as_millis() as u32,
+            tp_block_size: BLOCK_SIZE as u32,
+            tp_block_nr: BLOCK_COUNT as u32,
+            tp_frame_size: FRAME_SIZE as u32,
+            tp_frame_nr: (BLOCK_SIZE / FRAME_SIZE * BLOCK_COUNT) as u32,
+            tp_retire_blk_tov: BLOCK_RETIRE_TIMEOUT.as_millis() as u32,
             tp_sizeof_priv: 0,
             tp_feature_req_word: 0,
         };
         set_option(&socket, libc::SOL_PACKET, libc::PACKET_RX_RING, ring)?;
-        let memory = MmapOptions::new().len(BLOCK * BLOCKS).map_raw(&socket)?;
+        let memory = MmapOptions::new()
+            .len(BLOCK_SIZE * BLOCK_COUNT)
+            .map_raw(&socket)?;
         // User-mode Linux panics if a process that is forked has it, too.
         memory.advise(Advice::DontFork)?;
         bind_packet_socket(&socket, interface_index(device)?)?;
@@ -97,35 +100,37 @@ impl Ring {
     }
 
     /// Shows the frames of the next block and gives it back; false if the kernel still has it.
-    pub fn take(&mut self, mut each: impl FnMut(Passed<'_>)) -> bool {
-        let start = self.next * BLOCK;
+    pub fn read_block(&mut self, mut on_frame: impl FnMut(RingFrame<'_>)) -> bool {
+        let start = self.next * BLOCK_SIZE;
         // SAFETY: the block lies in the mapping and is aligned to its own size; both sides change
         // this field by single stores only.
-        let status =
-            unsafe { AtomicU32::from_ptr(self.memory.as_mut_ptr().add(start + STATUS).cast()) };
+        let status = unsafe {
+            AtomicU32::from_ptr(self.memory.as_mut_ptr().add(start + STATUS_OFFSET).cast())
+        };
         if status.load(Ordering::Acquire) & libc::TP_STATUS_USER == 0 {
             return false;
         }
         // SAFETY: the block lies in the mapping, and is ours until its status says otherwise.
-        let block = unsafe { std::slice::from_raw_parts(self.memory.as_ptr().add(start), BLOCK) };
-        let mut at = word(block, FIRST) as usize;
-        for _ in 0..word(block, COUNT) {
+        let block =
+            unsafe { std::slice::from_raw_parts(self.memory.as_ptr().add(start), BLOCK_SIZE) };
+        let mut at = read_u32(block, FIRST_PACKET_OFFSET) as usize;
+        for _ in 0..read_u32(block, PACKET_COUNT_OFFSET) {
             let header = &block[at..];
-            let field = |offset| word(header, offset);
+            let field = |offset| read_u32(header, offset);
             let length = field(offset_of!(libc::tpacket3_hdr, tp_snaplen));
-            let start = usize::from(half(header, offset_of!(libc::tpacket3_hdr, tp_mac)));
-            each(Passed {
+            let start = usize::from(read_u16(header, offset_of!(libc::tpacket3_hdr, tp_mac)));
+            on_frame(RingFrame {
                 at: Duration::new(
                     field(offset_of!(libc::tpacket3_hdr, tp_sec)).into(),
                     field(offset_of!(libc::tpacket3_hdr, tp_nsec)),
                 ),
                 bytes: &header[start..start + length as usize],
-                whole: length == field(offset_of!(libc::tpacket3_hdr, tp_len)),
+                complete: length == field(offset_of!(libc::tpacket3_hdr, tp_len)),
             });
             at += field(offset_of!(libc::tpacket3_hdr, tp_next_offset)) as usize;
         }
         status.store(libc::TP_STATUS_KERNEL, Ordering::Release);
-        self.next = (self.next + 1) % BLOCKS;
+        self.next = (self.next + 1) % BLOCK_COUNT;
         true
     }
 
@@ -154,12 +159,12 @@ impl Ring {
     }
 }
 
-fn word(bytes: &[u8], at: usize) -> u32 {
+fn read_u32(bytes: &[u8], at: usize) -> u32 {
     let mut word = [0; 4];
     word.copy_from_slice(&bytes[at..at + 4]);
     u32::from_ne_bytes(word)
 }
 
-fn half(bytes: &[u8], at: usize) -> u16 {
+fn read_u16(bytes: &[u8], at: usize) -> u16 {
     u16::from_ne_bytes([bytes[at], bytes[at + 1]])
 }
