@@ -140,9 +140,9 @@ fn router_advertisement(prefix: Ipv6Addr) -> Vec<u8> {
     let rest = [&[0; 8][..], &option].concat();
     // Hop limit 64, no flags, no default router.
     let message = frames::icmpv6(source, group, (134, 0), [64, 0, 0, 0], &rest);
-    let header = frames::V6 {
+    let header = frames::Ipv6Fields {
         hop_limit: 255,
-        ..frames::V6::default()
+        ..frames::Ipv6Fields::default()
     };
     let packet = header.packet(source, group, 58, &message);
     let mac = [0x02, 0, 0, 0, 0, 0xfe];

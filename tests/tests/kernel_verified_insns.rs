@@ -18,7 +18,7 @@ fn budget() -> Budget {
 
 #[test]
 fn no_program_has_become_much_harder_to_verify() {
-    if Harness::missing().is_some() {
+    if Harness::skip_reason().is_some() {
         return;
     }
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").expect("a release");

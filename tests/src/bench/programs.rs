@@ -16,7 +16,7 @@ use overlay_agent::kernel::bpf::Bpf;
 use serde_json::json;
 
 use self::paths::{PacketPath, paths};
-use crate::testrun::{Harness, harness::Timed, place, row::Row};
+use crate::testrun::{Harness, harness::TimedRun, row::Row, sandbox};
 
 /// How often each path runs.
 #[derive(Debug, Clone, clap::Args)]
@@ -38,7 +38,7 @@ pub fn run_programs(options: &ProgramsOptions) -> Result<()> {
         });
         println!("{line}");
     }
-    place::inside(move || {
+    sandbox::run(move || {
         let mut harness = load_harness(&paths::sizes())?;
         let shim = shim_cost(&mut harness, runs)?;
         for path in paths() {
@@ -63,7 +63,7 @@ pub fn run_programs(options: &ProgramsOptions) -> Result<()> {
 
 fn load_harness(sizes: &overlay_core::dataplane::desired::MapSizes) -> Result<Harness> {
     ensure!(
-        Harness::missing().is_none(),
+        Harness::skip_reason().is_none(),
         "the BPF programs cannot be loaded on this host"
     );
     Harness::load(sizes).map_err(|error| anyhow!("failed to load the BPF programs: {error}"))
@@ -88,7 +88,7 @@ fn fill_and_time(
 ) -> Result<Vec<u32>> {
     let first = rows.first().context("there is no test packet to run")?;
     harness
-        .fill(&first.world)
+        .fill(&first.fixture)
         .map_err(|error| anyhow!("failed to fill the BPF maps: {error}"))?;
     time_runs(harness, rows, runs, with_shim)
 }
@@ -97,14 +97,14 @@ fn fill_and_time(
 fn time_runs(harness: &mut Harness, rows: &[Row], runs: u32, with_shim: bool) -> Result<Vec<u32>> {
     let mut times = Vec::new();
     for row in rows.iter().cycle().take(runs as usize) {
-        let Timed {
+        let TimedRun {
             verdict,
             nanoseconds,
         } = harness
             .time(row, with_shim)
             .with_context(|| format!("failed to run {}: {}", row.program, row.name))?;
         // Another path would have another cost.
-        let expected = row.verdict.of(row.program);
+        let expected = row.verdict.return_code(row.program);
         ensure!(
             verdict == expected,
             "{}: {}: the verdict is {verdict:#x}, not {expected:#x}",
@@ -130,7 +130,7 @@ fn quantile(sorted: &[u32], fraction: f64) -> u32 {
 
 /// The median cost of every path by name, for the test that watches them.
 pub fn path_costs(runs: u32) -> Result<BTreeMap<String, u32>> {
-    place::inside(move || {
+    sandbox::run(move || {
         let mut harness = load_harness(&paths::sizes())?;
         paths()
             .into_iter()

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use crate::testrun::frames::{self, V4};
+use crate::testrun::frames::{self, Ipv4Fields};
 
 /// RFC 7348 section 5.
 pub const VXLAN_PORT: u16 = 4789;
@@ -74,11 +74,11 @@ pub fn ip_packet(
 ) -> Vec<u8> {
     match (source, destination) {
         (IpAddr::V4(source), IpAddr::V4(destination)) => {
-            let header = V4 {
+            let header = Ipv4Fields {
                 dont_fragment: fragment == Fragment::Whole,
                 more_fragments: fragment == Fragment::First,
                 offset: fragment.offset(),
-                ..V4::default()
+                ..Ipv4Fields::default()
             };
             header.packet(source.octets(), destination.octets(), protocol, payload)
         }

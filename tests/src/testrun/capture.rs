@@ -28,8 +28,8 @@ impl Capture {
     /// The frames of each device in order. Waits for as many as are expected, and a moment more for
     /// those that are not.
     pub fn frames(&self, expected: usize) -> io::Result<Vec<(u32, Vec<u8>)>> {
-        const PATIENCE: Duration = Duration::from_secs(2);
-        const MOMENT: Duration = Duration::from_millis(50);
+        const CAPTURE_TIMEOUT: Duration = Duration::from_secs(2);
+        const QUIET_PERIOD: Duration = Duration::from_millis(50);
         let start = Instant::now();
         let mut last = start;
         let mut frames: BTreeMap<u32, Vec<Vec<u8>>> = BTreeMap::new();
@@ -38,7 +38,7 @@ impl Capture {
             let mut idle = true;
             for (device, socket) in &self.sockets {
                 while let Some(frame) = receive(socket)? {
-                    if is_the_kernels(&frame) {
+                    if is_kernel_generated(&frame) {
                         continue;
                     }
                     frames.entry(*device).or_default().push(frame);
@@ -47,7 +47,9 @@ impl Capture {
                     last = Instant::now();
                 }
             }
-            if idle && (count >= expected && last.elapsed() > MOMENT || start.elapsed() > PATIENCE)
+            if idle
+                && (count >= expected && last.elapsed() > QUIET_PERIOD
+                    || start.elapsed() > CAPTURE_TIMEOUT)
             {
                 break;
             }
@@ -61,7 +63,7 @@ impl Capture {
 }
 
 /// Whether the kernel has sent it of its own accord: IPv6 from `::` or a link-local address.
-fn is_the_kernels(frame: &[u8]) -> bool {
+fn is_kernel_generated(frame: &[u8]) -> bool {
     frame.len() >= 14 + 40
         && frame[12..14] == [0x86, 0xdd]
         && (frame[22..38] == [0; 16] || frame[22] == 0xfe && frame[23] & 0xc0 == 0x80)

@@ -48,7 +48,7 @@ pub fn tagged(frame: &[u8], tpid: u16) -> Vec<u8> {
 
 /// What an IPv4 header says beyond addresses and protocol.
 #[derive(Debug, Clone)]
-pub struct V4 {
+pub struct Ipv4Fields {
     pub tos: u8,
     pub dont_fragment: bool,
     pub more_fragments: bool,
@@ -58,7 +58,7 @@ pub struct V4 {
     pub options: Vec<u8>,
 }
 
-impl Default for V4 {
+impl Default for Ipv4Fields {
     fn default() -> Self {
         Self {
             tos: 0,
@@ -70,7 +70,7 @@ impl Default for V4 {
     }
 }
 
-impl V4 {
+impl Ipv4Fields {
     pub fn packet(&self, source: Ip4, destination: Ip4, protocol: u8, payload: &[u8]) -> Vec<u8> {
         let mut header = Ipv4Header::new(
             payload.len() as u16,
@@ -93,18 +93,18 @@ impl V4 {
 }
 
 pub fn ipv4(source: Ip4, destination: Ip4, protocol: u8, payload: &[u8]) -> Vec<u8> {
-    V4::default().packet(source, destination, protocol, payload)
+    Ipv4Fields::default().packet(source, destination, protocol, payload)
 }
 
 /// What an IPv6 header says beyond addresses and protocol.
 #[derive(Debug, Clone)]
-pub struct V6 {
+pub struct Ipv6Fields {
     pub traffic_class: u8,
     pub flow_label: u32,
     pub hop_limit: u8,
 }
 
-impl Default for V6 {
+impl Default for Ipv6Fields {
     fn default() -> Self {
         Self {
             traffic_class: 0,
@@ -114,7 +114,7 @@ impl Default for V6 {
     }
 }
 
-impl V6 {
+impl Ipv6Fields {
     pub fn packet(&self, source: Ip6, destination: Ip6, next: u8, payload: &[u8]) -> Vec<u8> {
         let header = Ipv6Header {
             traffic_class: self.traffic_class,
@@ -130,7 +130,7 @@ impl V6 {
 }
 
 pub fn ipv6(source: Ip6, destination: Ip6, next: u8, payload: &[u8]) -> Vec<u8> {
-    V6::default().packet(source, destination, next, payload)
+    Ipv6Fields::default().packet(source, destination, next, payload)
 }
 
 /// A UDP datagram without a checksum.
@@ -212,16 +212,16 @@ pub fn group_mac(group: Ip6) -> Mac {
 }
 
 /// An ICMP echo request of `length` bytes: an inner payload that is easy to recognise.
-pub fn echo(length: usize) -> Vec<u8> {
+pub fn icmp_echo_request(length: usize) -> Vec<u8> {
     let mut message: Vec<u8> = (0..length.max(8)).map(|i| i as u8).collect();
     message[..8].copy_from_slice(&[8, 0, 0, 0, 0x12, 0x34, 0, 1]);
-    let sum = ones_complement(&message);
+    let sum = internet_checksum(&message);
     message[2..4].copy_from_slice(&sum.to_be_bytes());
     message
 }
 
 /// The internet checksum (RFC 1071), for messages that etherparse does not build.
-pub fn ones_complement(bytes: &[u8]) -> u16 {
+pub fn internet_checksum(bytes: &[u8]) -> u16 {
     let mut sum: u32 = bytes
         .chunks(2)
         .map(|pair| u32::from(pair[0]) << 8 | u32::from(pair.get(1).copied().unwrap_or(0)))
@@ -245,7 +245,7 @@ pub fn patch8(mut packet: Vec<u8>, offset: usize, value: u8) -> Vec<u8> {
 }
 
 /// The first `length` bytes.
-pub fn cut(mut packet: Vec<u8>, length: usize) -> Vec<u8> {
+pub fn truncate(mut packet: Vec<u8>, length: usize) -> Vec<u8> {
     packet.truncate(length);
     packet
 }

@@ -24,17 +24,17 @@ use overlay_ebpf::abi::{
 
 use super::{
     capture::Capture,
-    row::{Row, Traffic},
+    fixture::{MapFixture, device},
+    row::{PeerTraffic, Row},
     shim::{self, Shim, SkBuff},
     sys,
-    world::{World, device},
 };
 
 const CONFIG_SIZE: usize = size_of::<Config>();
 const PIN_ROOT: &str = "/sys/fs/bpf/overlay-testrun";
 
 /// Enough for every row.
-const SIZES: MapSizes = MapSizes {
+const MAP_SIZES: MapSizes = MapSizes {
     networks: 16,
     local_ports: 16,
     endpoints: 64,
@@ -48,11 +48,11 @@ const SIZES: MapSizes = MapSizes {
 };
 
 /// Ends that listen where a row says what clones must arrive.
-const LISTENING: [u32; 6] = [
+const CAPTURE_DEVICES: [u32; 6] = [
     device::A + 100,
     device::B + 100,
-    device::SECRET_A + 100,
-    device::SECRET_B + 100,
+    device::ENCRYPTED_A + 100,
+    device::ENCRYPTED_B + 100,
     device::REENTRY,
     device::WIRE,
 ];
@@ -60,7 +60,7 @@ const LISTENING: [u32; 6] = [
 /// The programs, loaded once per test process.
 pub struct Harness {
     bpf: Bpf,
-    counted: CountedFlows,
+    flow_counters: CountedFlows,
     /// Written bare: `ConfigMap` does not unconfigure.
     config: Array<MapData, [u8; CONFIG_SIZE]>,
     /// Written bare, to be as it would be if nobody had advanced it.
@@ -72,7 +72,7 @@ pub struct Harness {
     captured: RingBuf<MapData>,
     watch: Array<MapData, [u8; size_of::<Watch>()]>,
     /// The network of the last drop that was told, and whether it is watched now.
-    network: Option<u32>,
+    last_drop_vni: Option<u32>,
     watched: bool,
     shim: Shim,
     decap_l3: bool,
@@ -91,7 +91,7 @@ struct XdpMd {
 }
 
 /// What a program did, whatever its kind.
-struct Ran {
+struct RunResult {
     verdict: u32,
     data: Vec<u8>,
     mark: u32,
@@ -101,7 +101,7 @@ struct Ran {
 
 /// How one run for [`Harness::time`] went.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Timed {
+pub struct TimedRun {
     pub verdict: u32,
     /// Of the program alone, as the kernel measures it.
     pub nanoseconds: u32,
@@ -111,18 +111,20 @@ pub struct Timed {
 const NEXT_HOP_CACHE_EXPIRY: Duration = Duration::from_millis(30);
 
 /// Counters and records at one moment.
-struct Counts {
+struct CounterSnapshot {
     drops: BTreeMap<(DropReason, Direction), PacketCount>,
     peers: BTreeMap<PeerKey, PeerStats>,
 }
 
 impl Harness {
-    /// The loaded programs; `None` where they cannot be loaded, see [`Self::missing`].
-    pub fn ready() -> Option<MutexGuard<'static, Self>> {
+    /// The loaded programs; `None` where they cannot be loaded, see [`Self::skip_reason`].
+    pub fn shared() -> Option<MutexGuard<'static, Self>> {
         static HARNESS: OnceLock<Option<Mutex<Harness>>> = OnceLock::new();
-        let harness = HARNESS.get_or_init(|| match Self::missing() {
+        let harness = HARNESS.get_or_init(|| match Self::skip_reason() {
             Some(_) => None,
-            None => Some(Mutex::new(Self::load(&SIZES).expect("the programs load"))),
+            None => Some(Mutex::new(
+                Self::load(&MAP_SIZES).expect("the programs load"),
+            )),
         });
         harness
             .as_ref()
@@ -131,7 +133,7 @@ impl Harness {
 
     /// What loading the programs lacks here. It is said aloud; and under `cargo xtask test`, which
     /// promises to run the test, it is a panic.
-    pub fn missing() -> Option<&'static str> {
+    pub fn skip_reason() -> Option<&'static str> {
         if rustix::process::geteuid().is_root() {
             return None;
         }
@@ -144,7 +146,7 @@ impl Harness {
         Some(missing)
     }
 
-    /// The programs with maps of these sizes, in a place of [`super::place::inside`].
+    /// The programs with maps of these sizes, in a place of [`super::place::run`].
     pub fn load(sizes: &MapSizes) -> Result<Self, Box<dyn std::error::Error>> {
         // The thread has a mount namespace of its own: the pins end with it, the programs stay as
         // long as their descriptors.
@@ -154,14 +156,14 @@ impl Harness {
             Ok(Map::from_map_data(MapData::from_pin(path)?)?)
         };
         Ok(Self {
-            counted: CountedFlows::open(bpf.root())?.ok_or("no maps for flows")?,
+            flow_counters: CountedFlows::open(bpf.root())?.ok_or("no maps for flows")?,
             config: Array::try_from(open(map::CONFIG)?)?,
             generation: Array::try_from(open(map::GENERATION)?)?,
             events: RingBuf::try_from(open(map::EVENTS)?)?,
             samples: RingBuf::try_from(open(map::SAMPLES)?)?,
             captured: RingBuf::try_from(open(map::CAPTURED)?)?,
             watch: Array::try_from(open(map::WATCH)?)?,
-            network: None,
+            last_drop_vni: None,
             watched: false,
             bpf,
             shim: Shim::load()?,
@@ -177,44 +179,49 @@ impl Harness {
     /// Runs the row twice while flows are counted, and twice more, asking the maps and remembering what they said, and the second time somebody watches the
     /// network. An error lists all that does not hold.
     pub fn check(&mut self, row: &Row) -> Result<(), String> {
-        self.fill(&row.world).map_err(|error| error.to_string())?;
+        self.fill(&row.fixture).map_err(|error| error.to_string())?;
         if matches!(row.drop, Some((DropReason::NoRoute, _))) {
             // The route that an earlier row looked up must not be served from the cache.
             std::thread::sleep(NEXT_HOP_CACHE_EXPIRY);
         }
         let checked = self
-            .check_counted(row)
-            .and_then(|()| self.check_unfilled(row))
-            .and_then(|()| self.watch(self.network))
-            .and_then(|()| self.check_unfilled(row));
-        self.watch(None)?;
+            .check_with_flow_monitoring(row)
+            .and_then(|()| self.check_with_current_maps(row))
+            .and_then(|()| self.set_watched_network(self.last_drop_vni))
+            .and_then(|()| self.check_with_current_maps(row));
+        self.set_watched_network(None)?;
 
-        checked.map_err(|wrong| format!("{}: {}\n{wrong}", row.program, row.name))
+        checked.map_err(|mismatches| format!("{}: {}\n{mismatches}", row.program, row.name))
     }
 
     /// Counting changes nothing, except that XDP leaves frames to `underlay_rx`; and no frame counts twice, or as
     /// forwarded if it is dropped for want of a way.
-    fn check_counted(&mut self, row: &Row) -> Result<(), String> {
+    fn check_with_flow_monitoring(&mut self, row: &Row) -> Result<(), String> {
         let passed = super::row(&row.name, row.program).packet(row.packet.clone());
         let row = match row.program {
             program::UNDERLAY_RX_XDP if row.traffic.is_empty() => return Ok(()),
             program::UNDERLAY_RX_XDP => &passed,
             _ => row,
         };
-        self.counted
+        self.flow_counters
             .enable_for(Duration::from_secs(60))
             .map_err(|error| error.to_string())?;
         let checked = self
-            .check_unfilled(row)
-            .and_then(|()| self.check_unfilled(row));
-        let flows = self.counted.read().map_err(|error| error.to_string())?;
-        self.counted.disable().map_err(|error| error.to_string())?;
+            .check_with_current_maps(row)
+            .and_then(|()| self.check_with_current_maps(row));
+        let flows = self
+            .flow_counters
+            .read()
+            .map_err(|error| error.to_string())?;
+        self.flow_counters
+            .disable()
+            .map_err(|error| error.to_string())?;
         let ends = flows.values().flat_map(|flow| flow.ends);
         let sums = ends.fold((0, 0), |sums, end| {
             (sums.0 + end.packets, sums.1 + end.dropped)
         });
         let both = 2 * u64::from(row.gso_segs.max(1));
-        let is_right = match row.drop {
+        let ok = match row.drop {
             Some((DropReason::FrameTooBig | DropReason::NoOutboundSa | DropReason::NoRoute, _)) => {
                 let is_ip = matches!(row.packet.get(12..14), Some([0x08, 0x00] | [0x86, 0xdd]));
                 sums == (0, both) || !is_ip || row.program != program::ENDPOINT_TX
@@ -222,14 +229,14 @@ impl Harness {
             Some(_) => sums.0 + sums.1 <= both,
             None => sums.0 <= both && sums.1 == 0,
         };
-        if !is_right {
+        if !ok {
             return Err(format!("    forwarded and dropped are {sums:?}\n"));
         }
-        checked.map_err(|wrong| format!("    while flows are counted:\n{wrong}"))
+        checked.map_err(|mismatches| format!("    while flows are counted:\n{mismatches}"))
     }
 
     /// Watches the drops of a network, or of none.
-    fn watch(&mut self, network: Option<u32>) -> Result<(), String> {
+    fn set_watched_network(&mut self, network: Option<u32>) -> Result<(), String> {
         let watch = Watch {
             until: network.map_or(0, |_| u64::MAX),
             vni: network.unwrap_or_default(),
@@ -242,18 +249,25 @@ impl Harness {
     }
 
     /// Runs the row once, whatever its world, with the maps as they are.
-    pub fn check_unfilled(&mut self, row: &Row) -> Result<(), String> {
-        let mut wrong = String::new();
-        if let Err(error) = self.hold(row, &mut wrong) {
-            let _ = writeln!(wrong, "    {error}");
+    pub fn check_with_current_maps(&mut self, row: &Row) -> Result<(), String> {
+        let mut mismatches = String::new();
+        if let Err(error) = self.run_and_compare(row, &mut mismatches) {
+            let _ = writeln!(mismatches, "    {error}");
         }
-        if wrong.is_empty() { Ok(()) } else { Err(wrong) }
+        if mismatches.is_empty() {
+            Ok(())
+        } else {
+            Err(mismatches)
+        }
     }
 
     /// Fills the maps as [`Self::fill`], and lets no program notice that they have changed.
-    pub fn fill_in_silence(&mut self, world: &World) -> Result<(), Box<dyn std::error::Error>> {
+    pub fn fill_without_generation_bump(
+        &mut self,
+        fixture: &MapFixture,
+    ) -> Result<(), Box<dyn std::error::Error>> {
         let generation = self.generation.get(&0, 0)?;
-        self.fill(world)?;
+        self.fill(fixture)?;
         Ok(self.set_generation(generation)?)
     }
 
@@ -261,51 +275,57 @@ impl Harness {
         self.generation.set(0, generation, 0)
     }
 
-    fn hold(&mut self, row: &Row, wrong: &mut String) -> Result<(), Box<dyn std::error::Error>> {
+    fn run_and_compare(
+        &mut self,
+        row: &Row,
+        mismatches: &mut String,
+    ) -> Result<(), Box<dyn std::error::Error>> {
         self.drain_events()?;
         let capture = match row.captured {
-            Some(_) => Some(Capture::start(&LISTENING)?),
+            Some(_) => Some(Capture::start(&CAPTURE_DEVICES)?),
             None => None,
         };
-        let before = self.counts()?;
+        let before = self.read_counters()?;
         let after_run = match self.run(row) {
-            Ok(ran) => ran,
+            Ok(result) => result,
             // Since about 6.15 a test run refuses to make an skb without a whole IP header; the
             // older kernels, and XDP, hold the row.
-            Err(error) if error.kind() == io::ErrorKind::InvalidInput && is_headless(row) => {
+            Err(error)
+                if error.kind() == io::ErrorKind::InvalidInput && has_truncated_ip_header(row) =>
+            {
                 return Ok(());
             }
             Err(error) => return Err(error.into()),
         };
-        let after = self.counts()?;
+        let after = self.read_counters()?;
 
-        let mut expect = |what: &str, holds: bool, found: String, wanted: String| {
-            if !holds {
+        let mut expect = |label: &str, ok: bool, actual: String, expected: String| {
+            if !ok {
                 // Writing to a String cannot fail.
                 let _ = writeln!(
-                    wrong,
-                    "    {what}: {found}\n    {:1$}  {wanted}",
+                    mismatches,
+                    "    {label}: {actual}\n    {:1$}  {expected}",
                     "",
-                    what.len()
+                    label.len()
                 );
             }
         };
-        let Ran {
+        let RunResult {
             verdict,
             data,
             mark,
             origin,
             nanoseconds: _,
         } = &after_run;
-        let wanted = row.verdict.of(row.program);
+        let expected = row.verdict.return_code(row.program);
         expect(
             "verdict",
-            *verdict == wanted,
+            *verdict == expected,
             format!("{verdict:#x}"),
-            format!("{wanted:#x}"),
+            format!("{expected:#x}"),
         );
-        let wanted = row.bytes.as_ref().unwrap_or(&row.packet);
-        expect("bytes", data == wanted, hex(data), hex(wanted));
+        let expected = row.bytes.as_ref().unwrap_or(&row.packet);
+        expect("bytes", data == expected, hex(data), hex(expected));
         expect(
             "mark",
             *mark == row.mark_out,
@@ -320,7 +340,7 @@ impl Harness {
         );
 
         let drops = after.drops_since(&before);
-        let wanted: Vec<_> = row
+        let expected: Vec<_> = row
             .drop
             .map(|(reason, direction)| {
                 let bytes = row.dropped.as_ref().unwrap_or(&row.packet).len() as u64;
@@ -330,9 +350,9 @@ impl Harness {
             .collect();
         expect(
             "drops",
-            drops == wanted,
+            drops == expected,
             format!("{drops:?}"),
-            format!("{wanted:?}"),
+            format!("{expected:?}"),
         );
         let traffic = after.traffic_since(&before);
         expect(
@@ -343,46 +363,46 @@ impl Harness {
         );
 
         let events = self.drain_events()?;
-        self.network = events.first().map(|event| event.vni);
-        let wanted = row.drop.filter(|_| row.event);
-        let shown = [
-            ("samples", records(&mut self.samples)?, wanted),
+        self.last_drop_vni = events.first().map(|event| event.vni);
+        let expected = row.drop.filter(|_| row.event);
+        let rings = [
+            ("samples", drain_ring(&mut self.samples)?, expected),
             (
                 "captured",
-                records(&mut self.captured)?,
+                drain_ring(&mut self.captured)?,
                 row.drop.filter(|_| self.watched),
             ),
         ];
-        for (map, packets, wanted) in shown {
-            let holds = match (&packets[..], wanted) {
+        for (map, packets, expected) in rings {
+            let ok = match (&packets[..], expected) {
                 ([], None) => true,
-                ([packet], Some(drop)) => shows(packet, row, drop),
+                ([packet], Some(drop)) => sample_matches(packet, row, drop),
                 _ => false,
             };
             expect(
                 map,
-                holds,
+                ok,
                 format!("{packets:?}"),
-                format!("{wanted:?} of {}", hex(&row.packet)),
+                format!("{expected:?} of {}", hex(&row.packet)),
             );
         }
-        let holds = match (&events[..], wanted) {
+        let ok = match (&events[..], expected) {
             ([], None) => true,
-            ([event], Some(drop)) => describes(event, row, drop),
+            ([event], Some(drop)) => event_matches(event, row, drop),
             _ => false,
         };
         expect(
             "events",
-            holds,
+            ok,
             format!("{events:?}"),
             format!(
-                "{wanted:?} on device {} of {} bytes",
+                "{expected:?} on device {} of {} bytes",
                 row.ifindex,
                 row.packet.len()
             ),
         );
 
-        if let (Some(capture), Some(wanted)) = (capture, &row.captured) {
+        if let (Some(capture), Some(expected)) = (capture, &row.captured) {
             let show = |frames: &[(u32, Vec<u8>)]| {
                 frames
                     .iter()
@@ -391,13 +411,18 @@ impl Harness {
                         text
                     })
             };
-            let frames = capture.frames(wanted.len())?;
-            expect("captured", frames == *wanted, show(&frames), show(wanted));
+            let frames = capture.frames(expected.len())?;
+            expect(
+                "captured",
+                frames == *expected,
+                show(&frames),
+                show(expected),
+            );
         }
         Ok(())
     }
 
-    fn run(&mut self, row: &Row) -> io::Result<Ran> {
+    fn run(&mut self, row: &Row) -> io::Result<RunResult> {
         let Self { bpf, shim, .. } = self;
         let program = bpf
             .program_mut(row.program)
@@ -408,8 +433,8 @@ impl Harness {
                 ingress_ifindex: row.ifindex,
                 ..XdpMd::zeroed()
             };
-            let outcome = sys::test_run(descriptor(program)?, &row.packet, &context)?;
-            return Ok(Ran {
+            let outcome = sys::test_run(program_fd(program)?, &row.packet, &context)?;
+            return Ok(RunResult {
                 verdict: outcome.verdict,
                 data: outcome.data,
                 mark: row.mark_out,
@@ -428,8 +453,8 @@ impl Harness {
         context.cb[shim::VLAN_IN] = row
             .vlan
             .map_or(0, |tci| shim::VLAN_PRESENT | u32::from(tci));
-        let outcome = shim.run(descriptor(program)?, &row.packet, &context)?;
-        Ok(Ran {
+        let outcome = shim.run(program_fd(program)?, &row.packet, &context)?;
+        Ok(RunResult {
             verdict: outcome.verdict,
             data: outcome.data,
             mark: outcome.context.mark,
@@ -440,14 +465,14 @@ impl Harness {
 
     /// Runs the row's packet once, in maps that hold what [`Self::fill`] put there. Without the shim,
     /// which costs something, a row can have neither origin nor tag.
-    pub fn time(&mut self, row: &Row, with_shim: bool) -> io::Result<Timed> {
+    pub fn time(&mut self, row: &Row, with_shim: bool) -> io::Result<TimedRun> {
         if with_shim || row.program == program::UNDERLAY_RX_XDP {
-            let Ran {
+            let RunResult {
                 verdict,
                 nanoseconds,
                 ..
             } = self.run(row)?;
-            return Ok(Timed {
+            return Ok(TimedRun {
                 verdict,
                 nanoseconds,
             });
@@ -460,41 +485,41 @@ impl Harness {
             mark: row.mark,
             ..SkBuff::zeroed()
         };
-        let outcome = sys::test_run(descriptor(program)?, &row.packet, &context)?;
-        Ok(Timed {
+        let outcome = sys::test_run(program_fd(program)?, &row.packet, &context)?;
+        Ok(TimedRun {
             verdict: outcome.verdict,
             nanoseconds: outcome.nanoseconds,
         })
     }
 
     fn drain_events(&mut self) -> Result<Vec<DropEvent>, String> {
-        records(&mut self.events)
+        drain_ring(&mut self.events)
     }
 
-    fn counts(&self) -> Result<Counts, Box<dyn std::error::Error>> {
-        Ok(Counts {
+    fn read_counters(&self) -> Result<CounterSnapshot, Box<dyn std::error::Error>> {
+        Ok(CounterSnapshot {
             drops: self.bpf.drops()?,
             peers: self.bpf.peer_stats()?,
         })
     }
 
     /// Makes the maps equal to the world.
-    pub fn fill(&mut self, world: &World) -> Result<(), Box<dyn std::error::Error>> {
-        let wanted = &world.maps;
-        let found = self.bpf.observe_maps()?;
+    pub fn fill(&mut self, fixture: &MapFixture) -> Result<(), Box<dyn std::error::Error>> {
+        let expected = &fixture.maps;
+        let actual = self.bpf.observe_maps()?;
         let Self { bpf, config, .. } = self;
         bpf.change_maps(|maps| {
-            let bytes = wanted.config.map_or([0; CONFIG_SIZE], bytemuck::cast);
+            let bytes = expected.config.map_or([0; CONFIG_SIZE], bytemuck::cast);
             config.set(0, bytes, 0)?;
             macro_rules! make_equal {
                 ($($map:ident)+) => {$(
-                    for key in found.$map.keys() {
-                        if !wanted.$map.contains_key(key) {
+                    for key in actual.$map.keys() {
+                        if !expected.$map.contains_key(key) {
                             maps.$map.delete(key)?;
                         }
                     }
-                    for (key, value) in &wanted.$map {
-                        if found.$map.get(key) != Some(value) {
+                    for (key, value) in &expected.$map {
+                        if actual.$map.get(key) != Some(value) {
                             maps.$map.put(key, value)?;
                         }
                     }
@@ -506,7 +531,7 @@ impl Harness {
     }
 }
 
-impl Counts {
+impl CounterSnapshot {
     fn drops_since(&self, before: &Self) -> Vec<((DropReason, Direction), PacketCount)> {
         self.drops
             .iter()
@@ -521,7 +546,7 @@ impl Counts {
             .collect()
     }
 
-    fn traffic_since(&self, before: &Self) -> Vec<Traffic> {
+    fn traffic_since(&self, before: &Self) -> Vec<PeerTraffic> {
         let mut traffic = Vec::new();
         for (key, stats) in &self.peers {
             let old = before.peers.get(key).copied().unwrap_or_default();
@@ -529,11 +554,11 @@ impl Counts {
             // More than one frame would show as too many bytes.
             if stats.tx_packets != old.tx_packets {
                 let bytes = stats.tx_bytes - old.tx_bytes;
-                traffic.push(Traffic::Sent { peer, bytes });
+                traffic.push(PeerTraffic::Sent { peer, bytes });
             }
             if stats.rx_packets != old.rx_packets {
                 let bytes = stats.rx_bytes - old.rx_bytes;
-                traffic.push(Traffic::Received { peer, bytes });
+                traffic.push(PeerTraffic::Received { peer, bytes });
             }
         }
         traffic
@@ -541,7 +566,7 @@ impl Counts {
 }
 
 /// All records that are in a ring buffer.
-fn records<T: CheckedBitPattern>(ring: &mut RingBuf<MapData>) -> Result<Vec<T>, String> {
+fn drain_ring<T: CheckedBitPattern>(ring: &mut RingBuf<MapData>) -> Result<Vec<T>, String> {
     let mut records = Vec::new();
     while let Some(record) = ring.next() {
         let record = bytemuck::checked::try_pod_read_unaligned(&record)
@@ -552,21 +577,29 @@ fn records<T: CheckedBitPattern>(ring: &mut RingBuf<MapData>) -> Result<Vec<T>, 
 }
 
 /// Whether a record has the packet of the row's drop.
-fn shows(shown: &DroppedPacket, row: &Row, (reason, direction): (DropReason, Direction)) -> bool {
+fn sample_matches(
+    sample: &DroppedPacket,
+    row: &Row,
+    (reason, direction): (DropReason, Direction),
+) -> bool {
     let packet = row.dropped.as_ref().unwrap_or(&row.packet);
     let bare = row.program == program::UNDERLAY_AUDIT_L3;
-    let beginning = &packet[..packet.len().min(SNAP_LEN)];
-    (shown.reason, shown.direction) == (reason, direction)
-        && shown.ifindex == row.ifindex
-        && shown.length as usize == packet.len()
-        && (shown.bare != 0) == bare
-        && dropped::captured_bytes(shown).len() == beginning.len()
-        && (row.dropped.is_some() || dropped::captured_bytes(shown) == beginning)
-        && shown.time != 0
+    let prefix = &packet[..packet.len().min(SNAP_LEN)];
+    (sample.reason, sample.direction) == (reason, direction)
+        && sample.ifindex == row.ifindex
+        && sample.length as usize == packet.len()
+        && (sample.bare != 0) == bare
+        && dropped::captured_bytes(sample).len() == prefix.len()
+        && (row.dropped.is_some() || dropped::captured_bytes(sample) == prefix)
+        && sample.time != 0
 }
 
 /// Whether an event is the record of the row's drop.
-fn describes(event: &DropEvent, row: &Row, (reason, direction): (DropReason, Direction)) -> bool {
+fn event_matches(
+    event: &DropEvent,
+    row: &Row,
+    (reason, direction): (DropReason, Direction),
+) -> bool {
     let packet = row.dropped.as_ref().unwrap_or(&row.packet);
     let ethernet = if row.program == program::UNDERLAY_AUDIT_L3 {
         &[0; 14]
@@ -581,7 +614,7 @@ fn describes(event: &DropEvent, row: &Row, (reason, direction): (DropReason, Dir
 }
 
 /// Whether the packet's IP header is cut short.
-fn is_headless(row: &Row) -> bool {
+fn has_truncated_ip_header(row: &Row) -> bool {
     let needed = match row.packet[12..14] {
         [0x08, 0x00] => 14 + 20,
         [0x86, 0xdd] => 14 + 40,
@@ -590,7 +623,7 @@ fn is_headless(row: &Row) -> bool {
     row.program != program::UNDERLAY_RX_XDP && row.packet.len() < needed
 }
 
-fn descriptor(program: &Program) -> io::Result<BorrowedFd<'_>> {
+fn program_fd(program: &Program) -> io::Result<BorrowedFd<'_>> {
     match program {
         Program::SchedClassifier(program) => program.fd(),
         Program::Xdp(program) => program.fd(),

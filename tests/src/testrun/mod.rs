@@ -1,28 +1,28 @@
 //! Tables for `BPF_PROG_TEST_RUN`: a packet and the maps in; verdict, bytes, mark, origin, counters
 //! and events out.
 //!
-//! [`frames`] builds packets with an implementation that is not ours, [`world`] fills the maps,
-//! [`row`] is one line of a table, [`harness`] runs it, [`place`] is the network namespace in which
+//! [`frames`] builds packets with an implementation that is not ours, [`fixture`] fills the maps,
+//! [`row`] is one line of a table, [`harness`] runs it, [`sandbox`] is the network namespace in which
 //! the programs find their devices, routes and neighbours.
 
 pub mod capture;
+pub mod fixture;
 pub mod frames;
 pub mod harness;
-pub mod place;
 pub mod row;
+pub mod sandbox;
 mod shim;
 mod sys;
-pub mod world;
 
+pub use fixture::MapFixture;
 pub use harness::Harness;
 pub use row::{Row, row};
-pub use world::World;
 
 /// Runs a table on the running kernel, in a network namespace of its own, and reports every row
 /// that does not hold.
 pub fn run(rows: Vec<Row>) {
-    place::inside(move || {
-        let Some(mut harness) = Harness::ready() else {
+    sandbox::run(move || {
+        let Some(mut harness) = Harness::shared() else {
             return;
         };
         let all = rows.len();

@@ -2,7 +2,7 @@
 
 use overlay_ebpf::abi::{Direction, DropReason, program};
 
-use super::world::{World, device};
+use super::fixture::{MapFixture, device};
 
 /// What becomes of the packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -16,7 +16,7 @@ pub enum Verdict {
 
 impl Verdict {
     /// The number that the kernel reports for it.
-    pub fn of(self, name: &str) -> u32 {
+    pub fn return_code(self, name: &str) -> u32 {
         let is_xdp = name == program::UNDERLAY_RX_XDP;
         match (self, is_xdp) {
             (Self::Pass, false) => u32::MAX,
@@ -30,7 +30,7 @@ impl Verdict {
 
 /// Frames and bytes that `peer_stats` must count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Traffic {
+pub enum PeerTraffic {
     Sent { peer: u32, bytes: u64 },
     Received { peer: u32, bytes: u64 },
 }
@@ -40,7 +40,7 @@ pub struct Row {
     /// A sentence.
     pub name: String,
     pub program: &'static str,
-    pub world: World,
+    pub fixture: MapFixture,
 
     pub packet: Vec<u8>,
     /// Device that the packet is on.
@@ -64,7 +64,7 @@ pub struct Row {
     pub dropped: Option<Vec<u8>>,
     /// Whether the drop leaves a record in `events`: all but those answered by a message do.
     pub event: bool,
-    pub traffic: Vec<Traffic>,
+    pub traffic: Vec<PeerTraffic>,
     /// Kernels without `BPF_F_ADJ_ROOM_DECAP_L3_*` (before 6.3) cannot hold the row.
     pub needs_decap_l3: bool,
     /// Every frame that must be seen on the listening ends, in order; `None` if nobody listens.
@@ -83,7 +83,7 @@ pub fn row(name: impl Into<String>, program: &'static str) -> Row {
     Row {
         name: name.into(),
         program,
-        world: World::default(),
+        fixture: MapFixture::default(),
         packet: Vec::new(),
         ifindex,
         mark: 0,
@@ -122,12 +122,12 @@ impl Row {
     }
 
     /// Changes the maps.
-    pub fn with(mut self, change: impl FnOnce(&mut World)) -> Self {
-        change(&mut self.world);
+    pub fn with_maps(mut self, change: impl FnOnce(&mut MapFixture)) -> Self {
+        change(&mut self.fixture);
         self
     }
 
-    pub fn on(mut self, ifindex: u32) -> Self {
+    pub fn on_device(mut self, ifindex: u32) -> Self {
         self.ifindex = ifindex;
         self
     }
@@ -139,7 +139,7 @@ impl Row {
         self
     }
 
-    pub fn vlan_beside(mut self, tci: u16) -> Self {
+    pub fn vlan_metadata(mut self, tci: u16) -> Self {
         self.vlan = Some(tci);
         self
     }
@@ -161,14 +161,14 @@ impl Row {
     }
 
     /// Is dropped as these bytes.
-    pub fn as_bytes(mut self, bytes: impl Into<Vec<u8>>) -> Self {
+    pub fn dropped_as(mut self, bytes: impl Into<Vec<u8>>) -> Self {
         let bytes = bytes.into();
         self.dropped = Some(bytes.clone());
         self.bytes(bytes)
     }
 
     /// Its drop leaves no event.
-    pub fn silent(mut self) -> Self {
+    pub fn without_event(mut self) -> Self {
         self.event = false;
         self
     }
@@ -179,7 +179,7 @@ impl Row {
     }
 
     /// Ends here, but as no drop: clones are on their way.
-    pub fn ends(mut self) -> Self {
+    pub fn consumed(mut self) -> Self {
         self.verdict = Verdict::Drop;
         self
     }
@@ -192,8 +192,8 @@ impl Row {
     }
 
     /// Counted as dropped, and replaced by an answer: no event.
-    pub fn answers(self, reason: DropReason, bytes: impl Into<Vec<u8>>) -> Self {
-        self.drops(reason).redirects(bytes).silent()
+    pub fn replies(self, reason: DropReason, bytes: impl Into<Vec<u8>>) -> Self {
+        self.drops(reason).redirects(bytes).without_event()
     }
 
     /// Ends with these bytes, whatever the verdict.
@@ -210,13 +210,13 @@ impl Row {
 
     pub fn sent(mut self, peer: u32, bytes: usize) -> Self {
         let bytes = bytes as u64;
-        self.traffic.push(Traffic::Sent { peer, bytes });
+        self.traffic.push(PeerTraffic::Sent { peer, bytes });
         self
     }
 
     pub fn received(mut self, peer: u32, bytes: usize) -> Self {
         let bytes = bytes as u64;
-        self.traffic.push(Traffic::Received { peer, bytes });
+        self.traffic.push(PeerTraffic::Received { peer, bytes });
         self
     }
 

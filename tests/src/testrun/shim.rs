@@ -72,10 +72,11 @@ impl Shim {
     pub(super) fn load() -> io::Result<Self> {
         let array = sys::program_array()?;
         let btf = sys::load_btf(&btf())?;
-        let functions = [(0, 3), (TAIL as u32, 4)].map(|(instruction, type_id)| FunctionInfo {
-            instruction,
-            type_id,
-        });
+        let functions =
+            [(0, 3), (TAIL_FUNCTION_INDEX as u32, 4)].map(|(instruction, type_id)| FunctionInfo {
+                instruction,
+                type_id,
+            });
         let program =
             sys::load_classifier(&instructions(array.as_raw_fd()), btf.as_fd(), &functions)?;
         Ok(Self { program, array })
@@ -98,7 +99,7 @@ impl Shim {
 }
 
 /// Position of the function with the tail call.
-const TAIL: i32 = 16;
+const TAIL_FUNCTION_INDEX: i32 = 16;
 
 fn instructions(array: i32) -> [u64; 22] {
     const LOAD: u8 = 0x61; // BPF_LDX | BPF_MEM | BPF_W
@@ -133,7 +134,7 @@ fn instructions(array: i32) -> [u64; 22] {
         i(CALL, 0, 0, 0, VLAN_PUSH),
         i(MOVE, 1, 6, 0, 0),
         // Counted from the instruction after this.
-        i(CALL, 0, PSEUDO_CALL, 0, TAIL - 11),
+        i(CALL, 0, PSEUDO_CALL, 0, TAIL_FUNCTION_INDEX - 11),
         i(MOVE, 8, 0, 0, 0),
         i(LOAD, 7, 6, TC_INDEX, 0),
         i(STORE, 6, 7, cb(TC_INDEX_OUT), 0),
@@ -202,7 +203,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_context_has_the_kernels_layout() {
+    fn sk_buff_layout_matches_uapi() {
         assert_eq!(std::mem::offset_of!(SkBuff, tc_index), 44);
         assert_eq!(std::mem::offset_of!(SkBuff, cb), 48);
         assert_eq!(std::mem::offset_of!(SkBuff, data_meta), 140);

@@ -40,7 +40,7 @@ unsafe fn bpf<A: Pod>(command: libc::c_long, attr: &mut A) -> io::Result<libc::c
     }
 }
 
-fn number(fd: BorrowedFd<'_>) -> u32 {
+fn raw_fd(fd: BorrowedFd<'_>) -> u32 {
     // Descriptors are not negative.
     fd.as_raw_fd().unsigned_abs()
 }
@@ -76,9 +76,9 @@ pub(super) fn set_program(array: BorrowedFd<'_>, program: BorrowedFd<'_>) -> io:
         value: u64,
         flags: u64,
     }
-    let (key, value) = (0u32, number(program));
+    let (key, value) = (0u32, raw_fd(program));
     let mut attr = Attr {
-        map_fd: number(array),
+        map_fd: raw_fd(array),
         reserved: 0,
         key: (&raw const key) as u64,
         value: (&raw const value) as u64,
@@ -153,7 +153,7 @@ pub(super) fn load_classifier(
         log_level: 1,
         log_size: log.len() as u32,
         log_buf: log.as_mut_ptr() as u64,
-        prog_btf_fd: number(btf),
+        prog_btf_fd: raw_fd(btf),
         func_info_rec_size: size_of::<FunctionInfo>() as u32,
         func_info: functions.as_ptr() as u64,
         func_info_cnt: functions.len() as u32,
@@ -207,7 +207,7 @@ pub(super) fn test_run<C: Pod>(
     let mut after = *context;
     let size = size_of::<C>() as u32;
     let mut attr = Attr {
-        prog_fd: number(program),
+        prog_fd: raw_fd(program),
         data_size_in: packet.len() as u32,
         data_size_out: data.len() as u32,
         data_in: packet.as_ptr() as u64,

@@ -3,9 +3,9 @@
 use overlay_ebpf::abi::ids::mapped;
 use overlay_tests::testrun::{
     Row,
+    fixture::{A, B, C, PEER4, PLAIN, UNKNOWN_HOST, UNKNOWN_VNI, device},
     frames::{self, BROADCAST, ICMP, ICMPV6, IPV4, IPV6, Ip4, Ip6, QINQ, VLAN},
     row,
-    world::{A, B, C, NOBODY, NOWHERE, PEER4, PLAIN, device},
 };
 
 use super::common::*;
@@ -15,7 +15,7 @@ fn tx(name: &str, packet: Vec<u8>) -> Row {
 }
 
 fn from4(source: Ip4) -> Vec<u8> {
-    let packet = frames::ipv4(source, C.ip4, ICMP, &frames::echo(40));
+    let packet = frames::ipv4(source, C.ip4, ICMP, &frames::icmp_echo_request(40));
     frames::ethernet(C.mac, A.mac, IPV4, &packet)
 }
 
@@ -37,13 +37,13 @@ pub fn rows() -> Vec<Row> {
     group_source[6] |= 1;
     vec![
         tx("a device that is no endpoint's sends nothing", good.clone())
-            .on(device::UNDERLAY)
+            .on_device(device::UNDERLAY)
             .drops(Reason::UnknownPort),
         tx(
             "an endpoint of a closed network sends nothing",
             good.clone(),
         )
-        .with(|world| {
+        .with_maps(|world| {
             world.maps.networks.clear();
         })
         .drops(Reason::UnknownNetwork),
@@ -51,10 +51,14 @@ pub fn rows() -> Vec<Row> {
             "an endpoint moved to a network that is not there sends nothing",
             good.clone(),
         )
-        .with(|world| world.local(NOWHERE, A, device::A))
+        .with_maps(|world| world.add_local(UNKNOWN_VNI, A, device::A))
         .drops(Reason::UnknownNetwork),
         tx("another endpoint's MAC is spoofed", ping4(B, C).frame).drops(Reason::SpoofedMac),
-        tx("a MAC that nobody has is spoofed", ping4(NOBODY, C).frame).drops(Reason::SpoofedMac),
+        tx(
+            "a MAC that nobody has is spoofed",
+            ping4(UNKNOWN_HOST, C).frame,
+        )
+        .drops(Reason::SpoofedMac),
         tx(
             "a spoofed MAC is refused whatever the Ethertype",
             other(B.mac, C.mac, 46).frame,
@@ -65,7 +69,7 @@ pub fn rows() -> Vec<Row> {
             .drops(Reason::SpoofedAddress),
         tx(
             "an IPv4 address that nobody has is spoofed",
-            from4(NOBODY.ip4),
+            from4(UNKNOWN_HOST.ip4),
         )
         .drops(Reason::SpoofedAddress),
         tx(
@@ -79,7 +83,7 @@ pub fn rows() -> Vec<Row> {
             "the own address on another network is spoofed",
             good.clone(),
         )
-        .with(|world| {
+        .with_maps(|world| {
             world
                 .maps
                 .addresses
@@ -90,7 +94,7 @@ pub fn rows() -> Vec<Row> {
             .drops(Reason::SpoofedAddress),
         tx(
             "an IPv6 address that nobody has is spoofed",
-            from6(NOBODY.ip6),
+            from6(UNKNOWN_HOST.ip6),
         )
         .drops(Reason::SpoofedAddress),
         tx(
@@ -133,13 +137,13 @@ pub fn rows() -> Vec<Row> {
         )
         .drops(Reason::VlanTag),
         tx("a tag beside the frame is refused", good.clone())
-            .vlan_beside(0x2007)
+            .vlan_metadata(0x2007)
             .drops(Reason::VlanTag),
         tx(
             "a priority tag beside the frame is refused too",
             good.clone(),
         )
-        .vlan_beside(0x2000)
+        .vlan_metadata(0x2000)
         .drops(Reason::VlanTag),
         tx(
             "a tag on a broadcast is refused before anything is replicated",
@@ -149,18 +153,20 @@ pub fn rows() -> Vec<Row> {
                 frame
             },
         )
-        .with(|world| world.flood(PLAIN, &[]))
+        .with_maps(|world| world.set_flood_list(PLAIN, &[]))
         .drops(Reason::VlanTag),
         tx(
             "an unknown unicast address is dropped, not flooded",
-            ping4(A, NOBODY).frame,
+            ping4(A, UNKNOWN_HOST).frame,
         )
         .drops(Reason::UnknownDestination),
         tx(
             "it is not flooded where the network replicates, either",
-            ping4(A, NOBODY).frame,
+            ping4(A, UNKNOWN_HOST).frame,
         )
-        .with(|world| world.flood(PLAIN, &[overlay_tests::testrun::world::to_peer(PEER4)]))
+        .with_maps(|world| {
+            world.set_flood_list(PLAIN, &[overlay_tests::testrun::fixture::to_peer(PEER4)])
+        })
         .drops(Reason::UnknownDestination),
     ]
 }

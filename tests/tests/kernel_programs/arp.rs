@@ -2,9 +2,9 @@
 
 use overlay_tests::testrun::{
     Row,
+    fixture::{A, B, C, D, ENCRYPTED, PEER4, PLAIN, UNKNOWN_HOST, device},
     frames::{self, ARP, BROADCAST, Ip4, Mac},
     row,
-    world::{A, B, C, D, NOBODY, PEER4, PLAIN, SECRET, device},
 };
 
 use super::common::*;
@@ -67,13 +67,13 @@ pub fn rows() -> Vec<Row> {
             "a request on the encrypted network is answered there",
             asks(own, C.ip4),
         )
-        .on(device::SECRET_A)
+        .on_device(device::ENCRYPTED_A)
         .redirects(reply((C.mac, C.ip4), A.ip4)),
         tx(
             "a request is answered whether or not the peer can be reached",
             asks(own, C.ip4),
         )
-        .with(|world| world.maps.peers.clear())
+        .with_maps(|world| world.maps.peers.clear())
         .redirects(reply((C.mac, C.ip4), A.ip4)),
         tx("padding of a request stays behind the answer", padded).redirects(padded_reply),
         tx(
@@ -96,13 +96,17 @@ pub fn rows() -> Vec<Row> {
             asks(own, A.ip4),
         )
         .drops(Reason::UnknownNeighbour),
-        tx("an unknown address is nobody's", asks(own, NOBODY.ip4)).drops(Reason::UnknownNeighbour),
+        tx(
+            "an unknown address is nobody's",
+            asks(own, UNKNOWN_HOST.ip4),
+        )
+        .drops(Reason::UnknownNeighbour),
         tx("an address of another network is unknown", asks(own, C.ip4))
-            .with(|world| {
+            .with_maps(|world| {
                 world
                     .maps
                     .addresses
-                    .retain(|key, _| key.vni == SECRET || key.address[15] == A.ip4[3])
+                    .retain(|key, _| key.vni == ENCRYPTED || key.address[15] == A.ip4[3])
             })
             .drops(Reason::UnknownNeighbour),
         tx(
@@ -112,7 +116,7 @@ pub fn rows() -> Vec<Row> {
         .drops(Reason::SpoofedAddress),
         tx(
             "the sender's IP must be an endpoint's",
-            asks((A.mac, NOBODY.ip4), B.ip4),
+            asks((A.mac, UNKNOWN_HOST.ip4), B.ip4),
         )
         .drops(Reason::SpoofedAddress),
         tx(
@@ -181,7 +185,7 @@ pub fn rows() -> Vec<Row> {
         rows.push(
             tx(
                 &format!("ARP of {length} bytes is too short"),
-                frames::cut(asks(own, C.ip4), length),
+                frames::truncate(asks(own, C.ip4), length),
             )
             .drops(Reason::TooShort),
         );

@@ -2,13 +2,13 @@
 
 use overlay_ebpf::abi::{ConfigFlags, VtepRole, ids::mapped};
 use overlay_tests::testrun::{
-    Row, World,
-    frames::{self, ARP, ESP, ICMP, IPV4, IPV6, IPV6_FRAGMENT, Ip4, Ip6, TCP, UDP, V4},
-    row,
-    world::{
-        A, C, LOCAL4, LOCAL6, NOWHERE, PLAIN, PORT, REMOTE4, REMOTE4_MAC, REMOTE6, SECRET,
-        STRANGER4, STRANGER6, UNDERLAY_MAC,
+    MapFixture, Row,
+    fixture::{
+        A, C, ENCRYPTED, LOCAL4, LOCAL6, NON_PEER4, NON_PEER6, PLAIN, PORT, REMOTE4, REMOTE4_MAC,
+        REMOTE6, UNDERLAY_MAC, UNKNOWN_VNI,
     },
+    frames::{self, ARP, ESP, ICMP, IPV4, IPV6, IPV6_FRAGMENT, Ip4, Ip6, Ipv4Fields, TCP, UDP},
+    row,
 };
 
 use super::common::*;
@@ -16,13 +16,13 @@ use super::common::*;
 const OTHER4: Ip4 = [192, 0, 2, 98];
 const OTHER6: Ip6 = [0x20, 1, 0xd, 0xb8, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x98];
 
-type Change = fn(&mut World);
+type Change = fn(&mut MapFixture);
 
 fn audit(name: impl Into<String>, packet: Vec<u8>) -> Row {
     row(name, program::UNDERLAY_AUDIT).packet(packet)
 }
 
-fn out4(source: Ip4, destination: Ip4, ip: &V4, protocol: u8, payload: &[u8]) -> Vec<u8> {
+fn out4(source: Ip4, destination: Ip4, ip: &Ipv4Fields, protocol: u8, payload: &[u8]) -> Vec<u8> {
     let packet = ip.packet(source, destination, protocol, payload);
     frames::ethernet(REMOTE4_MAC, UNDERLAY_MAC, IPV4, &packet)
 }
@@ -41,7 +41,7 @@ fn both(vni: u32) -> [(&'static str, Vec<u8>); 2] {
     [
         (
             "IPv4",
-            out4(LOCAL4, REMOTE4, &V4::default(), UDP, &datagram(vni)),
+            out4(LOCAL4, REMOTE4, &Ipv4Fields::default(), UDP, &datagram(vni)),
         ),
         ("IPv6", out6(LOCAL6, REMOTE6, UDP, &datagram(vni))),
     ]
@@ -87,8 +87,8 @@ fn ethernet() -> Vec<Row> {
         }
     }
     for (name, vni) in [
-        ("an encrypted", SECRET),
-        ("an unknown", NOWHERE),
+        ("an encrypted", ENCRYPTED),
+        ("an unknown", UNKNOWN_VNI),
         ("the highest", 0xff_ffff),
     ] {
         for (family, packet) in both(vni) {
@@ -120,7 +120,7 @@ fn ethernet() -> Vec<Row> {
             rows.push(
                 audit(
                     format!("{missing} bytes short of a VXLAN header over {family}"),
-                    frames::cut(packet.clone(), vxlan + 8 - missing),
+                    frames::truncate(packet.clone(), vxlan + 8 - missing),
                 )
                 .marked(0, PLAINTEXT)
                 .drops(Reason::TooShort),
@@ -130,7 +130,7 @@ fn ethernet() -> Vec<Row> {
             rows.push(
                 audit(
                     format!("{length} bytes over {family} have no port to judge by"),
-                    frames::cut(packet.clone(), length),
+                    frames::truncate(packet.clone(), length),
                 )
                 .passes(),
             );
@@ -149,14 +149,20 @@ fn ethernet() -> Vec<Row> {
 
 /// Other software has VXLAN on the port, too: its VNIs are those of no network here.
 fn shared_port() -> Vec<Row> {
-    let forged = out4(STRANGER4, REMOTE4, &V4::default(), UDP, &datagram(NOWHERE));
+    let forged = out4(
+        NON_PEER4,
+        REMOTE4,
+        &Ipv4Fields::default(),
+        UDP,
+        &datagram(UNKNOWN_VNI),
+    );
     let mut rows = vec![
         audit("VXLAN of others to a peer's host leaves", forged.clone()),
         audit("VXLAN of others with a peer's address does not", forged)
-            .with(|world| world.vtep(mapped(STRANGER4), VtepRole::Remote, 9))
+            .with_maps(|world| world.add_vtep(mapped(NON_PEER4), VtepRole::Remote, 9))
             .drops(Reason::CleartextEncryptedVni),
     ];
-    for (family, packet) in both(NOWHERE) {
+    for (family, packet) in both(UNKNOWN_VNI) {
         rows.extend([
             audit(
                 format!("VXLAN of others over {family} leaves"),
@@ -178,7 +184,7 @@ fn shared_port() -> Vec<Row> {
     }
     for (vni, reason) in [
         (PLAIN, Reason::LocalInjection),
-        (SECRET, Reason::CleartextEncryptedVni),
+        (ENCRYPTED, Reason::CleartextEncryptedVni),
     ] {
         rows.extend(both(vni).map(|(family, packet)| {
             audit(
@@ -189,27 +195,27 @@ fn shared_port() -> Vec<Row> {
         }));
     }
     rows.into_iter()
-        .map(|row| row.with(|world| world.set_flag(ConfigFlags::SHARED_PORT)))
+        .map(|row| row.with_maps(|world| world.set_flag(ConfigFlags::SHARED_PORT)))
         .collect()
 }
 
 /// ESP that XFRM made of what a local process sent. A test run's packet has a socket.
 fn encrypted_for_a_socket() -> Vec<Row> {
-    let v4 = V4::default();
+    let v4 = Ipv4Fields::default();
     let esp = |spi: u32| [&spi.to_be_bytes()[..], &[0, 0, 0, 9], &[0x5a; 60]].concat();
-    let first = V4 {
+    let first = Ipv4Fields {
         dont_fragment: false,
         more_fragments: true,
-        ..V4::default()
+        ..Ipv4Fields::default()
     };
-    let options = V4 {
+    let options = Ipv4Fields {
         options: vec![0x94, 4, 0, 0],
-        ..V4::default()
+        ..Ipv4Fields::default()
     };
     let behind = |header: [u8; 8], spi: u32| [&header[..], &esp(spi)].concat();
     let fragment = behind([ESP, 0, 0, 1, 0, 0, 0, 7], OUT6);
     let extended = behind([ESP, 0, 1, 4, 0, 0, 0, 0], OUT6);
-    let from4 = |ip: &V4, spi| out4(LOCAL4, REMOTE4, ip, ESP, &esp(spi));
+    let from4 = |ip: &Ipv4Fields, spi| out4(LOCAL4, REMOTE4, ip, ESP, &esp(spi));
     let from6 = |spi| out6(LOCAL6, REMOTE6, ESP, &esp(spi));
     let mut rows = vec![
         audit("a first fragment of ESP", from4(&first, OUT4)).drops(Reason::LocalInjection),
@@ -221,7 +227,7 @@ fn encrypted_for_a_socket() -> Vec<Row> {
         audit("ESP behind IPv4 options", from4(&options, OUT4)).drops(Reason::OuterIpOptions),
         audit(
             "ESP behind IPv4 options to others passes",
-            out4(LOCAL4, STRANGER4, &options, ESP, &esp(OUT4)),
+            out4(LOCAL4, NON_PEER4, &options, ESP, &esp(OUT4)),
         ),
     ];
     for header in [0, 43, 60] {
@@ -233,7 +239,7 @@ fn encrypted_for_a_socket() -> Vec<Row> {
             .drops(Reason::OuterIpOptions),
             audit(
                 format!("ESP behind IPv6 header {header} to others passes"),
-                out6(LOCAL6, STRANGER6, header, &extended),
+                out6(LOCAL6, NON_PEER6, header, &extended),
             ),
         ]);
     }
@@ -241,16 +247,16 @@ fn encrypted_for_a_socket() -> Vec<Row> {
         (
             "IPv4",
             from4(&v4, OUT4),
-            out4(LOCAL4, STRANGER4, &v4, ESP, &esp(OUT4)),
+            out4(LOCAL4, NON_PEER4, &v4, ESP, &esp(OUT4)),
             from4(&v4, OUT4 ^ 0xf),
-            frames::cut(from4(&v4, OUT4), 37),
+            frames::truncate(from4(&v4, OUT4), 37),
         ),
         (
             "IPv6",
             from6(OUT6),
-            out6(LOCAL6, STRANGER6, ESP, &esp(OUT6)),
+            out6(LOCAL6, NON_PEER6, ESP, &esp(OUT6)),
             from6(OUT6 ^ 0xf),
-            frames::cut(from6(OUT6), 57),
+            frames::truncate(from6(OUT6), 57),
         ),
     ] {
         for origin in [0, PLAINTEXT, ESP_IN_UDP, DELIVER] {
@@ -281,7 +287,9 @@ fn encrypted_for_a_socket() -> Vec<Row> {
             audit(format!("ESP over {family} without an SPI passes"), short),
         ]);
     }
-    rows.into_iter().map(|row| row.with(outbound)).collect()
+    rows.into_iter()
+        .map(|row| row.with_maps(outbound))
+        .collect()
 }
 
 /// What `endpoint_tx` sent to XFRM is ESP or is dropped, whatever the maps hold and however it looks.
@@ -291,25 +299,25 @@ fn sent_to_xfrm() -> Vec<Row> {
         ("with all maps whole", |_| {}),
         ("without `config`", |world| world.maps.config = None),
         ("with `config` of another version", |world| {
-            world.config(|config| config.abi_version = 0);
+            world.update_config(|config| config.abi_version = 0);
         }),
         ("on another port", |world| {
-            world.config(|config| config.port = PORT + 1)
+            world.update_config(|config| config.port = PORT + 1)
         }),
         ("without `vteps`", |world| world.maps.vteps.clear()),
         ("without `networks`", |world| world.maps.networks.clear()),
     ];
-    let v4 = V4::default();
-    let fragment = V4 {
+    let v4 = Ipv4Fields::default();
+    let fragment = Ipv4Fields {
         dont_fragment: false,
         offset: 20,
-        ..V4::default()
+        ..Ipv4Fields::default()
     };
-    let options = V4 {
+    let options = Ipv4Fields {
         options: vec![0x94, 4, 0, 0],
-        ..V4::default()
+        ..Ipv4Fields::default()
     };
-    let secret = datagram(SECRET);
+    let secret = datagram(ENCRYPTED);
     let (whole4, whole6) = (
         out4(LOCAL4, REMOTE4, &v4, UDP, &secret),
         out6(LOCAL6, REMOTE6, UDP, &secret),
@@ -333,11 +341,11 @@ fn sent_to_xfrm() -> Vec<Row> {
         ("VXLAN of a plain VNI over IPv6", plain6),
         (
             "VXLAN between addresses of nobody",
-            out4(STRANGER4, OTHER4, &v4, UDP, &secret),
+            out4(NON_PEER4, OTHER4, &v4, UDP, &secret),
         ),
         (
             "VXLAN over IPv6 between addresses of nobody",
-            out6(STRANGER6, OTHER6, UDP, &secret),
+            out6(NON_PEER6, OTHER6, UDP, &secret),
         ),
         (
             "a fragment of UDP",
@@ -362,8 +370,8 @@ fn sent_to_xfrm() -> Vec<Row> {
             "another Ethertype",
             other(UNDERLAY_MAC, REMOTE4_MAC, 46).frame,
         ),
-        ("a cut IPv4 header", frames::cut(whole4, 33)),
-        ("a cut IPv6 header", frames::cut(whole6, 53)),
+        ("a cut IPv4 header", frames::truncate(whole4, 33)),
+        ("a cut IPv6 header", frames::truncate(whole6, 53)),
         ("an Ethernet header alone", vec![0; 14]),
     ];
     let esp = [
@@ -384,9 +392,9 @@ fn sent_to_xfrm() -> Vec<Row> {
                 packet.clone(),
             )
             .marked(MARK, ENCRYPT)
-            .with(state)
+            .with_maps(state)
             .drops(Reason::CleartextEncryptedVni);
-            rows.push(if configured { row } else { row.silent() });
+            rows.push(if configured { row } else { row.without_event() });
         }
         for (what, packet) in &esp {
             rows.push(
@@ -395,7 +403,7 @@ fn sent_to_xfrm() -> Vec<Row> {
                     packet.clone(),
                 )
                 .marked(MARK, ENCRYPT)
-                .with(state)
+                .with_maps(state)
                 .passes()
                 .leaves_marked(MARK, 0),
             );
@@ -406,33 +414,33 @@ fn sent_to_xfrm() -> Vec<Row> {
 
 /// Traffic that is not ours.
 fn bystanders() -> Vec<Row> {
-    let v4 = V4::default();
-    let secret = datagram(SECRET);
-    let elsewhere = frames::udp(50_000, PORT + 1, &frames::vxlan(SECRET, &[0; 60]));
+    let v4 = Ipv4Fields::default();
+    let secret = datagram(ENCRYPTED);
+    let elsewhere = frames::udp(50_000, PORT + 1, &frames::vxlan(ENCRYPTED, &[0; 60]));
     vec![
         audit(
             "VXLAN between other hosts is in transit",
-            out4(STRANGER4, OTHER4, &v4, UDP, &secret),
+            out4(NON_PEER4, OTHER4, &v4, UDP, &secret),
         )
         .passes(),
         audit(
             "VXLAN between other hosts over IPv6 is in transit",
-            out6(STRANGER6, OTHER6, UDP, &secret),
+            out6(NON_PEER6, OTHER6, UDP, &secret),
         )
         .passes(),
         audit(
             "our VTEP sends cleartext to nobody",
-            out4(LOCAL4, STRANGER4, &v4, UDP, &secret),
+            out4(LOCAL4, NON_PEER4, &v4, UDP, &secret),
         )
         .drops(Reason::CleartextEncryptedVni),
         audit(
             "nobody sends cleartext to a peer",
-            out4(STRANGER4, REMOTE4, &v4, UDP, &secret),
+            out4(NON_PEER4, REMOTE4, &v4, UDP, &secret),
         )
         .drops(Reason::CleartextEncryptedVni),
         audit(
             "nobody sends cleartext to a peer over IPv6",
-            out6(STRANGER6, REMOTE6, UDP, &secret),
+            out6(NON_PEER6, REMOTE6, UDP, &secret),
         )
         .drops(Reason::CleartextEncryptedVni),
         audit(
@@ -468,7 +476,7 @@ fn bystanders() -> Vec<Row> {
         .passes(),
         audit(
             "ICMP passes",
-            out4(LOCAL4, REMOTE4, &v4, ICMP, &frames::echo(40)),
+            out4(LOCAL4, REMOTE4, &v4, ICMP, &frames::icmp_echo_request(40)),
         )
         .passes(),
         audit(
@@ -496,20 +504,20 @@ fn bystanders() -> Vec<Row> {
 
 /// What would hide the port.
 fn hidden() -> Vec<Row> {
-    let secret = datagram(SECRET);
-    let first = V4 {
+    let secret = datagram(ENCRYPTED);
+    let first = Ipv4Fields {
         dont_fragment: false,
         more_fragments: true,
-        ..V4::default()
+        ..Ipv4Fields::default()
     };
-    let later = V4 {
+    let later = Ipv4Fields {
         dont_fragment: false,
         offset: 20,
-        ..V4::default()
+        ..Ipv4Fields::default()
     };
-    let options = V4 {
+    let options = Ipv4Fields {
         options: vec![0x94, 4, 0, 0],
-        ..V4::default()
+        ..Ipv4Fields::default()
     };
     let fragment6 = |protocol: u8, offset: u16| {
         let [high, low] = (offset << 3 | 1).to_be_bytes();
@@ -527,12 +535,12 @@ fn hidden() -> Vec<Row> {
             .drops(Reason::UnderlayFragment),
             audit(
                 format!("{name} of UDP from our VTEP to others passes"),
-                out4(LOCAL4, STRANGER4, ip, UDP, &secret),
+                out4(LOCAL4, NON_PEER4, ip, UDP, &secret),
             )
             .passes(),
             audit(
                 format!("{name} of UDP from others to a peer passes"),
-                out4(STRANGER4, REMOTE4, ip, UDP, &secret),
+                out4(NON_PEER4, REMOTE4, ip, UDP, &secret),
             )
             .passes(),
             audit(
@@ -557,7 +565,7 @@ fn hidden() -> Vec<Row> {
             .drops(Reason::UnderlayFragment),
             audit(
                 format!("an IPv6 fragment of UDP to others at {offset} passes"),
-                out6(LOCAL6, STRANGER6, IPV6_FRAGMENT, &fragment6(UDP, offset)),
+                out6(LOCAL6, NON_PEER6, IPV6_FRAGMENT, &fragment6(UDP, offset)),
             )
             .passes(),
             audit(
@@ -576,7 +584,7 @@ fn hidden() -> Vec<Row> {
         .drops(Reason::OuterIpOptions),
         audit(
             "UDP with IPv4 options to others passes",
-            out4(LOCAL4, STRANGER4, &options, UDP, &secret),
+            out4(LOCAL4, NON_PEER4, &options, UDP, &secret),
         )
         .passes(),
         audit(
@@ -614,7 +622,7 @@ fn hidden() -> Vec<Row> {
             .passes(),
             audit(
                 format!("UDP behind {name} to others passes"),
-                out6(LOCAL6, STRANGER6, header, &extended(UDP)),
+                out6(LOCAL6, NON_PEER6, header, &extended(UDP)),
             )
             .passes(),
         ]);

@@ -2,12 +2,12 @@
 
 use overlay_ebpf::{abi::SaDirection, packet::flow};
 use overlay_tests::testrun::{
-    World,
-    frames::{self, ICMP, ICMPV6, IPV4, IPV6, LLDP, Mac, TCP, UDP, V4, V6},
-    world::{
-        Host, LOCAL4, LOCAL6, NODE, PEER4, PEER6, PORT, REENTRY_MAC, REMOTE4, REMOTE4_MAC, REMOTE6,
-        REMOTE6_MAC, SLOT4, SLOT6, UNDERLAY_MAC,
+    MapFixture,
+    fixture::{
+        LOCAL4, LOCAL6, NODE, PEER4, PEER6, PORT, REENTRY_MAC, REMOTE4, REMOTE4_MAC, REMOTE6,
+        REMOTE6_MAC, SLOT4, SLOT6, TestEndpoint, UNDERLAY_MAC,
     },
+    frames::{self, ICMP, ICMPV6, IPV4, IPV6, Ipv4Fields, Ipv6Fields, LLDP, Mac, TCP, UDP},
 };
 
 pub use overlay_ebpf::abi::{DropReason as Reason, program};
@@ -25,9 +25,9 @@ pub const OUT4: u32 = NODE << 12 | (SLOT4 as u32) << 4;
 pub const OUT6: u32 = NODE << 12 | (SLOT6 as u32) << 4;
 
 /// The SAs of [`OUT4`] and [`OUT6`].
-pub fn outbound(world: &mut World) {
-    world.sa(OUT4, PEER4, PEER4, SaDirection::Out);
-    world.sa(OUT6, PEER6, PEER6, SaDirection::Out);
+pub fn outbound(world: &mut MapFixture) {
+    world.add_sa(OUT4, PEER4, PEER4, SaDirection::Out);
+    world.add_sa(OUT6, PEER6, PEER6, SaDirection::Out);
 }
 
 /// A frame, what the outer header must copy of it, and the hash that must choose its path.
@@ -41,16 +41,22 @@ pub struct Inner {
     pub hash: u32,
 }
 
-fn hash4(from: Host, to: Host, protocol: u8, ports: u32) -> u32 {
+fn hash4(from: TestEndpoint, to: TestEndpoint, protocol: u8, ports: u32) -> u32 {
     flow::hash_v4(from.ip4, to.ip4, protocol, ports)
 }
 
-fn hash6(from: Host, to: Host, protocol: u8, ports: u32) -> u32 {
+fn hash6(from: TestEndpoint, to: TestEndpoint, protocol: u8, ports: u32) -> u32 {
     flow::hash_v6(from.ip6, to.ip6, protocol, ports)
 }
 
 /// An IPv4 packet in a frame.
-pub fn packet4(from: Host, to: Host, ip: &V4, protocol: u8, payload: &[u8]) -> Vec<u8> {
+pub fn packet4(
+    from: TestEndpoint,
+    to: TestEndpoint,
+    ip: &Ipv4Fields,
+    protocol: u8,
+    payload: &[u8],
+) -> Vec<u8> {
     frames::ethernet(
         to.mac,
         from.mac,
@@ -60,7 +66,13 @@ pub fn packet4(from: Host, to: Host, ip: &V4, protocol: u8, payload: &[u8]) -> V
 }
 
 /// An IPv6 packet in a frame.
-pub fn packet6(from: Host, to: Host, ip: &V6, next: u8, payload: &[u8]) -> Vec<u8> {
+pub fn packet6(
+    from: TestEndpoint,
+    to: TestEndpoint,
+    ip: &Ipv6Fields,
+    next: u8,
+    payload: &[u8],
+) -> Vec<u8> {
     frames::ethernet(
         to.mac,
         from.mac,
@@ -69,26 +81,39 @@ pub fn packet6(from: Host, to: Host, ip: &V6, next: u8, payload: &[u8]) -> Vec<u
     )
 }
 
-pub fn ping4(from: Host, to: Host) -> Inner {
+pub fn ping4(from: TestEndpoint, to: TestEndpoint) -> Inner {
     Inner {
         name: "an IPv4 packet",
-        frame: packet4(from, to, &V4::default(), ICMP, &frames::echo(64)),
+        frame: packet4(
+            from,
+            to,
+            &Ipv4Fields::default(),
+            ICMP,
+            &frames::icmp_echo_request(64),
+        ),
         tos: 0,
         hash: hash4(from, to, ICMP, 0),
     }
 }
 
-pub fn ping6(from: Host, to: Host) -> Inner {
+pub fn ping6(from: TestEndpoint, to: TestEndpoint) -> Inner {
     let message = frames::icmpv6(from.ip6, to.ip6, (128, 0), [1, 2, 0, 1], &[0x5a; 56]);
     Inner {
         name: "an IPv6 packet",
-        frame: packet6(from, to, &V6::default(), ICMPV6, &message),
+        frame: packet6(from, to, &Ipv6Fields::default(), ICMPV6, &message),
         tos: 0,
         hash: hash6(from, to, ICMPV6, 0),
     }
 }
 
-pub fn udp4(from: Host, to: Host, ip: &V4, source: u16, destination: u16, length: usize) -> Inner {
+pub fn udp4(
+    from: TestEndpoint,
+    to: TestEndpoint,
+    ip: &Ipv4Fields,
+    source: u16,
+    destination: u16,
+    length: usize,
+) -> Inner {
     let datagram = frames::udp(source, destination, &vec![0x5a; length]);
     Inner {
         name: "a UDP datagram over IPv4",
@@ -103,7 +128,14 @@ pub fn udp4(from: Host, to: Host, ip: &V4, source: u16, destination: u16, length
     }
 }
 
-pub fn udp6(from: Host, to: Host, ip: &V6, source: u16, destination: u16, length: usize) -> Inner {
+pub fn udp6(
+    from: TestEndpoint,
+    to: TestEndpoint,
+    ip: &Ipv6Fields,
+    source: u16,
+    destination: u16,
+    length: usize,
+) -> Inner {
     let datagram = frames::udp(source, destination, &vec![0x5a; length]);
     Inner {
         name: "a UDP datagram over IPv6",
@@ -127,11 +159,17 @@ pub fn tcp_segment(source: u16, destination: u16, payload: usize) -> Vec<u8> {
     segment
 }
 
-pub fn tcp4(from: Host, to: Host, source: u16, destination: u16, payload: usize) -> Inner {
+pub fn tcp4(
+    from: TestEndpoint,
+    to: TestEndpoint,
+    source: u16,
+    destination: u16,
+    payload: usize,
+) -> Inner {
     let segment = tcp_segment(source, destination, payload);
     Inner {
         name: "a TCP segment over IPv4",
-        frame: packet4(from, to, &V4::default(), TCP, &segment),
+        frame: packet4(from, to, &Ipv4Fields::default(), TCP, &segment),
         tos: 0,
         hash: hash4(
             from,
@@ -142,11 +180,17 @@ pub fn tcp4(from: Host, to: Host, source: u16, destination: u16, payload: usize)
     }
 }
 
-pub fn tcp6(from: Host, to: Host, source: u16, destination: u16, payload: usize) -> Inner {
+pub fn tcp6(
+    from: TestEndpoint,
+    to: TestEndpoint,
+    source: u16,
+    destination: u16,
+    payload: usize,
+) -> Inner {
     let segment = tcp_segment(source, destination, payload);
     Inner {
         name: "a TCP segment over IPv6",
-        frame: packet6(from, to, &V6::default(), TCP, &segment),
+        frame: packet6(from, to, &Ipv6Fields::default(), TCP, &segment),
         tos: 0,
         hash: hash6(
             from,
@@ -179,9 +223,9 @@ pub fn outer4((destination, source): (Mac, Mac), vni: u32, inner: &Inner) -> Vec
         PORT,
         &frames::vxlan(vni, &inner.frame),
     );
-    let ip = V4 {
+    let ip = Ipv4Fields {
         tos: inner.tos,
-        ..V4::default()
+        ..Ipv4Fields::default()
     };
     frames::ethernet(
         destination,
@@ -198,7 +242,7 @@ pub fn outer6((destination, source): (Mac, Mac), vni: u32, inner: &Inner) -> Vec
         PORT,
         &frames::vxlan(vni, &inner.frame),
     );
-    let ip = V6 {
+    let ip = Ipv6Fields {
         traffic_class: inner.tos,
         flow_label: inner.hash & 0xf_ffff,
         hop_limit: 64,
@@ -218,7 +262,7 @@ pub const TO_NIC6: (Mac, Mac) = (REMOTE6_MAC, UNDERLAY_MAC);
 pub const TO_STACK: (Mac, Mac) = (REENTRY_MAC, REENTRY_MAC);
 
 /// An underlay packet from the peer over IPv4, with the whole UDP payload.
-pub fn from_peer4(ip: &V4, port: u16, payload: &[u8]) -> Vec<u8> {
+pub fn from_peer4(ip: &Ipv4Fields, port: u16, payload: &[u8]) -> Vec<u8> {
     let datagram = frames::udp(50_000, port, payload);
     frames::ethernet(
         UNDERLAY_MAC,
@@ -229,7 +273,7 @@ pub fn from_peer4(ip: &V4, port: u16, payload: &[u8]) -> Vec<u8> {
 }
 
 /// An underlay packet from the peer over IPv6, with the whole UDP payload.
-pub fn from_peer6(ip: &V6, port: u16, payload: &[u8]) -> Vec<u8> {
+pub fn from_peer6(ip: &Ipv6Fields, port: u16, payload: &[u8]) -> Vec<u8> {
     let datagram = frames::udp(50_000, port, payload);
     frames::ethernet(
         UNDERLAY_MAC,
@@ -241,10 +285,10 @@ pub fn from_peer6(ip: &V6, port: u16, payload: &[u8]) -> Vec<u8> {
 
 /// A frame that the peer over IPv4 delivers.
 pub fn arriving4(vni: u32, frame: &[u8]) -> Vec<u8> {
-    from_peer4(&V4::default(), PORT, &frames::vxlan(vni, frame))
+    from_peer4(&Ipv4Fields::default(), PORT, &frames::vxlan(vni, frame))
 }
 
 /// A frame that the peer over IPv6 delivers.
 pub fn arriving6(vni: u32, frame: &[u8]) -> Vec<u8> {
-    from_peer6(&V6::default(), PORT, &frames::vxlan(vni, frame))
+    from_peer6(&Ipv6Fields::default(), PORT, &frames::vxlan(vni, frame))
 }

@@ -3,9 +3,9 @@
 use overlay_ebpf::abi::ConfigFlags;
 use overlay_tests::testrun::{
     Row,
-    frames::{self, ICMPV6, IPV6, Ip6, V4, V6},
+    fixture::{A, C, D, PEER4, PEER6, PLAIN, PORT, TestEndpoint},
+    frames::{self, ICMPV6, IPV6, Ip6, Ipv4Fields, Ipv6Fields},
     row,
-    world::{A, C, D, Host, PEER4, PEER6, PLAIN, PORT},
 };
 
 use super::common::*;
@@ -30,7 +30,7 @@ fn packet6_between(source: Ip6, destination: Ip6) -> Vec<u8> {
     frames::ethernet(A.mac, C.mac, IPV6, &packet)
 }
 
-fn arriving(from: Host, frame: &[u8]) -> (Vec<u8>, u32, &'static str) {
+fn arriving(from: TestEndpoint, frame: &[u8]) -> (Vec<u8>, u32, &'static str) {
     if from.mac == C.mac {
         (arriving4(PLAIN, frame), PEER4, "IPv4")
     } else {
@@ -46,8 +46,8 @@ pub fn rows() -> Vec<Row> {
             ping6(from, A),
             tcp4(from, A, 1, 2, 1300),
             tcp6(from, A, 1, 2, 1300),
-            udp4(from, A, &V4::default(), 1, 2, 0),
-            udp6(from, A, &V6::default(), 1, 2, 0),
+            udp4(from, A, &Ipv4Fields::default(), 1, 2, 0),
+            udp6(from, A, &Ipv6Fields::default(), 1, 2, 0),
             other(from.mac, A.mac, 46),
             other(from.mac, A.mac, 1),
             other(from.mac, A.mac, 0),
@@ -74,7 +74,7 @@ pub fn rows() -> Vec<Row> {
                         format!("{} of {length} bytes over {family}, {how}", inner.name),
                         packet.clone(),
                     )
-                    .with(|world| world.set_flag(flags))
+                    .with_maps(|world| world.set_flag(flags))
                     .redirects(padded(&inner.frame))
                     .received(peer, length),
                 );
@@ -87,7 +87,9 @@ pub fn rows() -> Vec<Row> {
                     ),
                     packet,
                 )
-                .with(|world| world.set_flag(ConfigFlags::DECAP_L3 | ConfigFlags::REDIRECT_PEER))
+                .with_maps(|world| {
+                    world.set_flag(ConfigFlags::DECAP_L3 | ConfigFlags::REDIRECT_PEER)
+                })
                 .redirects(padded(&inner.frame))
                 .received(peer, length)
                 .needs_decap_l3(),
@@ -144,7 +146,7 @@ fn reserved_bits() -> Vec<Row> {
                 rows.push(
                     row(format!("{what} in VXLAN over {family} is ignored"), program)
                         .packet(packet.clone())
-                        .with(|world| world.set_flag(ConfigFlags::XDP_DECAP))
+                        .with_maps(|world| world.set_flag(ConfigFlags::XDP_DECAP))
                         .redirects(inner.frame.clone())
                         .received(peer, inner.frame.len()),
                 );
@@ -170,11 +172,11 @@ fn congestion() -> Vec<Row> {
             let combined = FIGURE_4[usize::from(inner_ecn)][usize::from(outer_ecn)];
             // DSCPs differ: the outer one stays outside.
             let (inner_dscp, outer_dscp) = (0x2e << 2, 0x0a << 2);
-            let v4 = |ecn| V4 {
+            let v4 = |ecn| Ipv4Fields {
                 tos: inner_dscp | ecn,
-                ..V4::default()
+                ..Ipv4Fields::default()
             };
-            let v6 = |ecn| V6 {
+            let v6 = |ecn| Ipv6Fields {
                 traffic_class: inner_dscp | ecn,
                 flow_label: 0x12345,
                 hop_limit: 9,
@@ -196,15 +198,15 @@ fn congestion() -> Vec<Row> {
                     let payload = frames::vxlan(PLAIN, &before);
                     let tos = outer_dscp | outer_ecn;
                     let (packet, peer, outside) = if from.mac == C.mac {
-                        let ip = V4 {
+                        let ip = Ipv4Fields {
                             tos,
-                            ..V4::default()
+                            ..Ipv4Fields::default()
                         };
                         (from_peer4(&ip, PORT, &payload), PEER4, "IPv4")
                     } else {
-                        let ip = V6 {
+                        let ip = Ipv6Fields {
                             traffic_class: tos,
-                            ..V6::default()
+                            ..Ipv6Fields::default()
                         };
                         (from_peer6(&ip, PORT, &payload), PEER6, "IPv6")
                     };
@@ -223,9 +225,9 @@ fn congestion() -> Vec<Row> {
         }
     }
     let frame = other(C.mac, A.mac, 46).frame;
-    let ip = V4 {
+    let ip = Ipv4Fields {
         tos: 3,
-        ..V4::default()
+        ..Ipv4Fields::default()
     };
     rows.push(
         rx(
@@ -254,7 +256,7 @@ fn gso() -> Vec<Row> {
             )
             .gso(1360, 3)
             .drops(Reason::DecapFailed)
-            .as_bytes(touched)
+            .dropped_as(touched)
         })
         .collect()
 }

@@ -3,9 +3,11 @@
 
 use overlay_tests::testrun::{
     Row,
-    frames::{self, IPV4, TCP, V4, V6},
+    fixture::{
+        A, C, D, ENCRYPTED, LOCAL4, NON_PEER4, PLAIN, PORT, REMOTE4, REMOTE4_MAC, UNDERLAY_MAC,
+    },
+    frames::{self, IPV4, Ipv4Fields, Ipv6Fields, TCP},
     row,
-    world::{A, C, D, LOCAL4, PLAIN, PORT, REMOTE4, REMOTE4_MAC, SECRET, STRANGER4, UNDERLAY_MAC},
 };
 
 use super::common::*;
@@ -15,26 +17,26 @@ fn rx(name: &str, packet: Vec<u8>) -> Row {
 }
 
 pub fn rows() -> Vec<Row> {
-    let good4 = arriving4(SECRET, &ping4(C, A).frame);
-    let good6 = arriving6(SECRET, &ping6(D, A).frame);
+    let good4 = arriving4(ENCRYPTED, &ping4(C, A).frame);
+    let good6 = arriving6(ENCRYPTED, &ping6(D, A).frame);
     let tcp = frames::ethernet(
         UNDERLAY_MAC,
         REMOTE4_MAC,
         IPV4,
         &frames::ipv4(REMOTE4, LOCAL4, TCP, &tcp_segment(1, 2, 30)),
     );
-    let fragment = V4 {
+    let fragment = Ipv4Fields {
         dont_fragment: false,
         more_fragments: true,
-        ..V4::default()
+        ..Ipv4Fields::default()
     };
     let stranger = {
-        let datagram = frames::udp(50_000, PORT, &frames::vxlan(SECRET, &ping4(C, A).frame));
+        let datagram = frames::udp(50_000, PORT, &frames::vxlan(ENCRYPTED, &ping4(C, A).frame));
         frames::ethernet(
             UNDERLAY_MAC,
             REMOTE4_MAC,
             IPV4,
-            &frames::ipv4(STRANGER4, LOCAL4, frames::UDP, &datagram),
+            &frames::ipv4(NON_PEER4, LOCAL4, frames::UDP, &datagram),
         )
     };
     vec![
@@ -52,32 +54,35 @@ pub fn rows() -> Vec<Row> {
         rx("anything but VXLAN is foreign", tcp).drops(Reason::ForeignTraffic),
         rx(
             "another port is foreign",
-            from_peer4(&V4::default(), PORT + 1, &[0; 30]),
+            from_peer4(&Ipv4Fields::default(), PORT + 1, &[0; 30]),
         )
         .drops(Reason::ForeignTraffic),
         rx("a bare frame is foreign", ping4(C, A).frame).drops(Reason::ForeignTraffic),
-        rx("fourteen bytes are foreign", frames::cut(good4.clone(), 14))
-            .drops(Reason::ForeignTraffic),
+        rx(
+            "fourteen bytes are foreign",
+            frames::truncate(good4.clone(), 14),
+        )
+        .drops(Reason::ForeignTraffic),
         rx("IP options are foreign", {
-            let ip = V4 {
+            let ip = Ipv4Fields {
                 options: vec![0x94, 4, 0, 0],
-                ..V4::default()
+                ..Ipv4Fields::default()
             };
-            from_peer4(&ip, PORT, &frames::vxlan(SECRET, &ping4(C, A).frame))
+            from_peer4(&ip, PORT, &frames::vxlan(ENCRYPTED, &ping4(C, A).frame))
         })
         .drops(Reason::ForeignTraffic),
         rx("a later fragment is foreign", {
-            let ip = V4 {
+            let ip = Ipv4Fields {
                 dont_fragment: false,
                 offset: 10,
-                ..V4::default()
+                ..Ipv4Fields::default()
             };
-            from_peer4(&ip, PORT, &frames::vxlan(SECRET, &ping4(C, A).frame))
+            from_peer4(&ip, PORT, &frames::vxlan(ENCRYPTED, &ping4(C, A).frame))
         })
         .drops(Reason::ForeignTraffic),
         rx(
             "a first fragment is a fragment",
-            from_peer4(&fragment, PORT, &frames::vxlan(SECRET, &[0; 60])),
+            from_peer4(&fragment, PORT, &frames::vxlan(ENCRYPTED, &[0; 60])),
         )
         .drops(Reason::UnderlayFragment),
         rx("a source that is no peer's", stranger).drops(Reason::UnknownVtep),
@@ -94,12 +99,12 @@ pub fn rows() -> Vec<Row> {
         .drops(Reason::BadUdpLength),
         rx(
             "an IP length beyond the packet",
-            frames::cut(good4.clone(), good4.len() - 1),
+            frames::truncate(good4.clone(), good4.len() - 1),
         )
         .drops(Reason::TooShort),
         rx(
             "no VXLAN header",
-            from_peer6(&V6::default(), PORT, &[8, 0, 0]),
+            from_peer6(&Ipv6Fields::default(), PORT, &[8, 0, 0]),
         )
         .drops(Reason::TooShort),
     ]

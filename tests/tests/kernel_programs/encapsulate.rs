@@ -6,12 +6,12 @@ use overlay_ebpf::{
 };
 use overlay_tests::testrun::{
     Row,
-    frames::{V4, V6},
-    row,
-    world::{
-        A, B, C, D, Host, LANES4, LANES6, NOBODY, PEER4, PEER6, PLAIN, SECRET, SLOT4, SLOT6,
-        STRANGER4, STRANGER6, device,
+    fixture::{
+        A, B, C, D, ENCRYPTED, LANES4, LANES6, NON_PEER4, NON_PEER6, PEER4, PEER6, PLAIN, SLOT4,
+        SLOT6, TestEndpoint, UNKNOWN_HOST, device,
     },
+    frames::{Ipv4Fields, Ipv6Fields},
+    row,
 };
 
 use super::common::*;
@@ -27,7 +27,7 @@ pub fn mark(slot: u8, lanes: u8, hash: u32) -> u32 {
 }
 
 /// The frame must leave for the node of `to`, plain and encrypted.
-fn leaves(name: &str, to: Host, inner: &Inner) -> [Row; 2] {
+fn leaves(name: &str, to: TestEndpoint, inner: &Inner) -> [Row; 2] {
     let over6 = to.mac == D.mac;
     let family = if over6 { "IPv6" } else { "IPv4" };
     let outer = |macs, vni| {
@@ -52,8 +52,8 @@ fn leaves(name: &str, to: Host, inner: &Inner) -> [Row; 2] {
             format!("{name} goes to be encrypted over {family}"),
             &inner.frame,
         )
-        .on(device::SECRET_A)
-        .redirects(outer(TO_STACK, SECRET))
+        .on_device(device::ENCRYPTED_A)
+        .redirects(outer(TO_STACK, ENCRYPTED))
         .leaves_marked(mark, ENCRYPT)
         .sent(peer, length),
     ]
@@ -68,20 +68,20 @@ pub fn rows() -> Vec<Row> {
             other(A.mac, to.mac, 46),
             tcp4(A, to, 40_000, 443, 100),
             tcp6(A, to, 40_000, 443, 100),
-            udp4(A, to, &V4::default(), 53, 53, 0),
-            udp6(A, to, &V6::default(), 53, 53, 0),
+            udp4(A, to, &Ipv4Fields::default(), 53, 53, 0),
+            udp6(A, to, &Ipv6Fields::default(), 53, 53, 0),
         ] {
             rows.extend(leaves(inner.name, to, &inner));
         }
         // Every ECN, and DSCPs with all bits among them: RFC 6040 section 4.1, RFC 2983.
         for tos in [0x01, 0x02, 0x03, 0xb8, 0xfe, 0x2b, 0x55] {
-            let ip = V4 {
+            let ip = Ipv4Fields {
                 tos,
-                ..V4::default()
+                ..Ipv4Fields::default()
             };
             let inner = udp4(A, to, &ip, 7, 9, 30);
             rows.extend(leaves(&format!("IPv4 with TOS {tos:#04x}"), to, &inner));
-            let ip = V6 {
+            let ip = Ipv6Fields {
                 traffic_class: tos,
                 flow_label: 0xabcde,
                 hop_limit: 3,
@@ -94,7 +94,7 @@ pub fn rows() -> Vec<Row> {
             ));
         }
         for port in 1000..1016 {
-            let inner = udp4(A, to, &V4::default(), port, 5001, 8);
+            let inner = udp4(A, to, &Ipv4Fields::default(), port, 5001, 8);
             rows.extend(leaves(&format!("the flow from port {port}"), to, &inner));
         }
     }
@@ -110,14 +110,14 @@ fn lanes() -> Vec<Row> {
     let inner = ping4(A, C);
     let with = |slot: u8, lanes: u8| {
         tx(format!("slot {slot} with {lanes} lanes"), &inner.frame)
-            .on(device::SECRET_A)
-            .with(|world| {
-                world.peer(PEER4, |peer| {
+            .on_device(device::ENCRYPTED_A)
+            .with_maps(|world| {
+                world.update_peer(PEER4, |peer| {
                     peer.tx.slot = slot;
                     peer.tx.lanes = lanes;
                 });
             })
-            .redirects(outer4(TO_STACK, SECRET, &inner))
+            .redirects(outer4(TO_STACK, ENCRYPTED, &inner))
             .leaves_marked(mark(slot, lanes, inner.hash), ENCRYPT)
             .sent(PEER4, inner.frame.len())
     };
@@ -127,27 +127,27 @@ fn lanes() -> Vec<Row> {
         .collect();
     rows.push(
         tx("one lane and slot 0x12 make this very mark", &inner.frame)
-            .on(device::SECRET_A)
-            .with(|world| world.peer(PEER4, |peer| peer.tx.lanes = 1))
-            .redirects(outer4(TO_STACK, SECRET, &inner))
+            .on_device(device::ENCRYPTED_A)
+            .with_maps(|world| world.update_peer(PEER4, |peer| peer.tx.lanes = 1))
+            .redirects(outer4(TO_STACK, ENCRYPTED, &inner))
             .leaves_marked(0x6120_00a7, ENCRYPT)
             .sent(PEER4, inner.frame.len()),
     );
     rows.push(
         tx("another layout of the mark is followed", &inner.frame)
-            .on(device::SECRET_A)
-            .with(|world| {
-                world.peer(PEER4, |peer| {
+            .on_device(device::ENCRYPTED_A)
+            .with_maps(|world| {
+                world.update_peer(PEER4, |peer| {
                     peer.tx.slot = 0xab;
                     peer.tx.lanes = 1;
                 });
-                world.config(|config| {
+                world.update_config(|config| {
                     config.mark.value = 0x8000_0000;
                     config.mark.mask = 0x8000_0fff;
                     config.mark.shift = 0;
                 });
             })
-            .redirects(outer4(TO_STACK, SECRET, &inner))
+            .redirects(outer4(TO_STACK, ENCRYPTED, &inner))
             .leaves_marked(0x8000_0ab0, ENCRYPT)
             .sent(PEER4, inner.frame.len()),
     );
@@ -162,7 +162,7 @@ fn local() -> Vec<Row> {
         other(A.mac, B.mac, 1),
         tcp4(A, B, 1, 2, 3),
     ] {
-        for ifindex in [device::A, device::SECRET_A] {
+        for ifindex in [device::A, device::ENCRYPTED_A] {
             rows.push(
                 tx(
                     format!(
@@ -171,7 +171,7 @@ fn local() -> Vec<Row> {
                     ),
                     &inner.frame,
                 )
-                .on(ifindex)
+                .on_device(ifindex)
                 .redirects(inner.frame.clone()),
             );
         }
@@ -200,7 +200,7 @@ fn local() -> Vec<Row> {
 fn renewed() -> Vec<Row> {
     let stale = |inner: &Inner| {
         let mut frame = inner.frame.clone();
-        frame[..6].copy_from_slice(&NOBODY.mac);
+        frame[..6].copy_from_slice(&UNKNOWN_HOST.mac);
         frame
     };
     let mut rows = Vec::new();
@@ -243,7 +243,7 @@ fn unreachable() -> Vec<Row> {
     };
     vec![
         tx("a peer without an entry is not reached", &to4)
-            .with(|world| {
+            .with_maps(|world| {
                 world.maps.peers.remove(&PeerKey { peer: PEER4 });
             })
             .drops(Reason::NoPeer),
@@ -251,8 +251,8 @@ fn unreachable() -> Vec<Row> {
             "a peer without an entry is not reached in secret either",
             &to4,
         )
-        .on(device::SECRET_A)
-        .with(|world| {
+        .on_device(device::ENCRYPTED_A)
+        .with_maps(|world| {
             world.maps.peers.remove(&PeerKey { peer: PEER4 });
         })
         .drops(Reason::NoPeer),
@@ -260,50 +260,50 @@ fn unreachable() -> Vec<Row> {
             "barrier 1: without a live SA nothing secret leaves over IPv4",
             &to4,
         )
-        .on(device::SECRET_A)
-        .with(|world| world.peer(PEER4, |peer| peer.tx.lanes = 0))
+        .on_device(device::ENCRYPTED_A)
+        .with_maps(|world| world.update_peer(PEER4, |peer| peer.tx.lanes = 0))
         .drops(Reason::NoOutboundSa),
         tx(
             "barrier 1: without a live SA nothing secret leaves over IPv6",
             &to6,
         )
-        .on(device::SECRET_A)
-        .with(|world| world.peer(PEER6, |peer| peer.tx.lanes = 0))
+        .on_device(device::ENCRYPTED_A)
+        .with_maps(|world| world.update_peer(PEER6, |peer| peer.tx.lanes = 0))
         .drops(Reason::NoOutboundSa),
         tx(
             "barrier 1 holds for frames that are not IP",
             &other(A.mac, C.mac, 46).frame,
         )
-        .on(device::SECRET_A)
-        .with(|world| world.peer(PEER4, |peer| peer.tx.lanes = 0))
+        .on_device(device::ENCRYPTED_A)
+        .with_maps(|world| world.update_peer(PEER4, |peer| peer.tx.lanes = 0))
         .drops(Reason::NoOutboundSa),
         tx("a plain network needs no SA", &to4)
-            .with(|world| world.peer(PEER4, |peer| peer.tx.lanes = 0))
+            .with_maps(|world| world.update_peer(PEER4, |peer| peer.tx.lanes = 0))
             .redirects(outer4(TO_NIC4, PLAIN, &ping4(A, C)))
             .leaves_marked(0, PLAINTEXT)
             .sent(PEER4, to4.len()),
         tx("a network that becomes encrypted closes at once", &to4)
-            .with(|world| {
-                world.network(PLAIN, |network| network.flags = NetworkFlags::ENCRYPTED);
-                world.peer(PEER4, |peer| peer.tx.lanes = 0);
+            .with_maps(|world| {
+                world.update_network(PLAIN, |network| network.flags = NetworkFlags::ENCRYPTED);
+                world.update_peer(PEER4, |peer| peer.tx.lanes = 0);
             })
             .drops(Reason::NoOutboundSa),
-        strange4(PEER4, "no neighbour over IPv4").with(|world| {
-            world.peer(PEER4, |peer| peer.vtep = mapped(STRANGER4));
+        strange4(PEER4, "no neighbour over IPv4").with_maps(|world| {
+            world.update_peer(PEER4, |peer| peer.vtep = mapped(NON_PEER4));
         }),
-        strange4(PEER6, "no neighbour over IPv6").with(|world| {
-            world.peer(PEER6, |peer| peer.vtep = STRANGER6);
+        strange4(PEER6, "no neighbour over IPv6").with_maps(|world| {
+            world.update_peer(PEER6, |peer| peer.vtep = NON_PEER6);
         }),
-        strange4(PEER4, "no route over IPv4").with(|world| {
-            world.peer(PEER4, |peer| peer.vtep = mapped([203, 0, 113, 1]));
+        strange4(PEER4, "no route over IPv4").with_maps(|world| {
+            world.update_peer(PEER4, |peer| peer.vtep = mapped([203, 0, 113, 1]));
         }),
-        strange4(PEER6, "no route over IPv6").with(|world| {
-            world.peer(PEER6, |peer| {
+        strange4(PEER6, "no route over IPv6").with_maps(|world| {
+            world.update_peer(PEER6, |peer| {
                 peer.vtep = [0x20, 1, 0xd, 0xb8, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1];
             });
         }),
-        strange4(PEER4, "no device to look up the route for").with(|world| {
-            world.config(|config| config.reentry_ifindex = device::NONE);
+        strange4(PEER4, "no device to look up the route for").with_maps(|world| {
+            world.update_config(|config| config.reentry_ifindex = device::NONE);
         }),
     ]
 }

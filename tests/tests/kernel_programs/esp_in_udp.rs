@@ -2,13 +2,13 @@
 
 use overlay_ebpf::abi::SaDirection;
 use overlay_tests::testrun::{
-    Row, World,
-    frames::{self, ESP, IPV4, IPV6, IPV6_FRAGMENT, Ip4, Ip6, UDP, V4},
-    row,
-    world::{
-        A, C, LOCAL4, LOCAL6, NODE, PEER4, PEER6, PORT, REMOTE4, REMOTE4_MAC, REMOTE6, REMOTE6_MAC,
-        SECRET, SPI4, STRANGER4, STRANGER6, UNDERLAY_MAC,
+    MapFixture, Row,
+    fixture::{
+        A, C, ENCRYPTED, LOCAL4, LOCAL6, NODE, NON_PEER4, NON_PEER6, PEER4, PEER6, PORT, REMOTE4,
+        REMOTE4_MAC, REMOTE6, REMOTE6_MAC, SPI4, UNDERLAY_MAC,
     },
+    frames::{self, ESP, IPV4, IPV6, IPV6_FRAGMENT, Ip4, Ip6, Ipv4Fields, UDP},
+    row,
 };
 
 use super::common::*;
@@ -17,9 +17,9 @@ const ESP_PORT: u16 = 4500;
 const SPI6: u32 = PEER6 << 12 | 0x34 << 4 | 2;
 const RECEIVERS: [&str; 2] = [program::UNDERLAY_RX_XDP, program::UNDERLAY_RX];
 
-fn on(world: &mut World) {
-    world.config(|config| config.esp_in_udp_port = ESP_PORT);
-    world.sa(SPI6, NODE, PEER6, SaDirection::In);
+fn on(world: &mut MapFixture) {
+    world.update_config(|config| config.esp_in_udp_port = ESP_PORT);
+    world.add_sa(SPI6, NODE, PEER6, SaDirection::In);
     outbound(world);
 }
 
@@ -31,7 +31,7 @@ fn in_udp(payload: &[u8]) -> Vec<u8> {
     frames::udp(0xc341, ESP_PORT, payload)
 }
 
-fn from4(source: Ip4, destination: Ip4, ip: &V4, protocol: u8, payload: &[u8]) -> Vec<u8> {
+fn from4(source: Ip4, destination: Ip4, ip: &Ipv4Fields, protocol: u8, payload: &[u8]) -> Vec<u8> {
     let packet = ip.packet(source, destination, protocol, payload);
     frames::ethernet(UNDERLAY_MAC, REMOTE4_MAC, IPV4, &packet)
 }
@@ -41,7 +41,7 @@ fn from6(source: Ip6, destination: Ip6, next: u8, payload: &[u8]) -> Vec<u8> {
     frames::ethernet(UNDERLAY_MAC, REMOTE6_MAC, IPV6, &packet)
 }
 
-fn peer4(ip: &V4, payload: &[u8]) -> Vec<u8> {
+fn peer4(ip: &Ipv4Fields, payload: &[u8]) -> Vec<u8> {
     from4(REMOTE4, LOCAL4, ip, UDP, payload)
 }
 
@@ -54,14 +54,14 @@ pub fn rows() -> Vec<Row> {
 }
 
 fn receive(name: impl Into<String>, program: &'static str, packet: Vec<u8>) -> Row {
-    row(name, program).packet(packet).with(on)
+    row(name, program).packet(packet).with_maps(on)
 }
 
 fn stripped() -> Vec<Row> {
-    let v4 = V4::default();
-    let marked = V4 {
+    let v4 = Ipv4Fields::default();
+    let marked = Ipv4Fields {
         tos: 0x2f,
-        ..V4::default()
+        ..Ipv4Fields::default()
     };
     let mut rows = Vec::new();
     for (name, packet, bare) in [
@@ -109,9 +109,9 @@ fn stripped() -> Vec<Row> {
                 program::UNDERLAY_RX,
             )
             .packet(packet)
-            .with(|world| {
+            .with_maps(|world| {
                 on(world);
-                world.config(|config| config.esp_in_udp_port = 0);
+                world.update_config(|config| config.esp_in_udp_port = 0);
             }),
         ]);
     }
@@ -128,26 +128,26 @@ fn stripped() -> Vec<Row> {
     rows
 }
 
-fn peer4_esp(ip: &V4, payload: &[u8]) -> Vec<u8> {
+fn peer4_esp(ip: &Ipv4Fields, payload: &[u8]) -> Vec<u8> {
     from4(REMOTE4, LOCAL4, ip, ESP, payload)
 }
 
 /// What shares the port.
 fn passing() -> Vec<Row> {
-    let v4 = V4::default();
-    let options = V4 {
+    let v4 = Ipv4Fields::default();
+    let options = Ipv4Fields {
         options: vec![0x94, 4, 0, 0],
-        ..V4::default()
+        ..Ipv4Fields::default()
     };
-    let first = V4 {
+    let first = Ipv4Fields {
         dont_fragment: false,
         more_fragments: true,
-        ..V4::default()
+        ..Ipv4Fields::default()
     };
-    let later = V4 {
+    let later = Ipv4Fields {
         dont_fragment: false,
         offset: 20,
-        ..V4::default()
+        ..Ipv4Fields::default()
     };
     let ike = in_udp(&[&[0; 4][..], &[0x11; 60]].concat());
     let ours = in_udp(&esp(SPI4));
@@ -157,8 +157,8 @@ fn passing() -> Vec<Row> {
     let mut rows = Vec::new();
     for program in RECEIVERS {
         let pass = |name: &str, packet: Vec<u8>| {
-            receive(name, program, packet).with(|world| {
-                world.sa(0xff00_0000, NODE, PEER4, SaDirection::In);
+            receive(name, program, packet).with_maps(|world| {
+                world.add_sa(0xff00_0000, NODE, PEER4, SaDirection::In);
             })
         };
         rows.extend([
@@ -181,16 +181,16 @@ fn passing() -> Vec<Row> {
             pass("an SPI of others", peer4(&v4, &in_udp(&esp(0xdead_beef)))),
             pass(
                 "an SPI of others from a stranger over IPv6",
-                from6(STRANGER6, LOCAL6, UDP, &in_udp(&esp(0xdead_beef))),
+                from6(NON_PEER6, LOCAL6, UDP, &in_udp(&esp(0xdead_beef))),
             ),
             pass("an SPI that we send with", peer4(&v4, &in_udp(&esp(OUT4)))),
             pass(
                 "our SPI to another host",
-                from4(STRANGER4, REMOTE4, &v4, UDP, &ours),
+                from4(NON_PEER4, REMOTE4, &v4, UDP, &ours),
             ),
             pass(
                 "our SPI to another host over IPv6",
-                from6(STRANGER6, REMOTE6, UDP, &in_udp(&esp(SPI6))),
+                from6(NON_PEER6, REMOTE6, UDP, &in_udp(&esp(SPI6))),
             ),
             pass("our SPI behind IPv4 options", peer4(&options, &ours)),
             pass(
@@ -207,11 +207,11 @@ fn passing() -> Vec<Row> {
 }
 
 fn refused() -> Vec<Row> {
-    let v4 = V4::default();
-    let first = V4 {
+    let v4 = Ipv4Fields::default();
+    let first = Ipv4Fields {
         dont_fragment: false,
         more_fragments: true,
-        ..V4::default()
+        ..Ipv4Fields::default()
     };
     let (whole4, whole6) = (peer4(&v4, &in_udp(&esp(SPI4))), peer6(&in_udp(&esp(SPI6))));
     let mapped = overlay_ebpf::abi::ids::mapped(REMOTE4);
@@ -222,12 +222,12 @@ fn refused() -> Vec<Row> {
         rows.extend([
             drop(
                 "an SPI of ours in UDP from a stranger",
-                from4(STRANGER4, LOCAL4, &v4, UDP, &in_udp(&esp(SPI4))),
+                from4(NON_PEER4, LOCAL4, &v4, UDP, &in_udp(&esp(SPI4))),
                 Reason::UnknownVtep,
             ),
             drop(
                 "an SPI of ours in UDP from a stranger over IPv6",
-                from6(STRANGER6, LOCAL6, UDP, &in_udp(&esp(SPI6))),
+                from6(NON_PEER6, LOCAL6, UDP, &in_udp(&esp(SPI6))),
                 Reason::UnknownVtep,
             ),
             drop(
@@ -264,7 +264,7 @@ fn refused() -> Vec<Row> {
         for (family, whole, spi_end) in [("IPv4", &whole4, 46), ("IPv6", &whole6, 66)] {
             for length in 14..whole.len() {
                 let name = format!("ESP in UDP over {family} cut to {length} bytes");
-                let row = receive(name, program, frames::cut(whole.clone(), length));
+                let row = receive(name, program, frames::truncate(whole.clone(), length));
                 rows.push(if length < spi_end {
                     row.passes()
                 } else {
@@ -278,13 +278,13 @@ fn refused() -> Vec<Row> {
 
 fn leaving() -> Vec<Row> {
     const MARK: u32 = 0x6120_00a7;
-    let v4 = V4::default();
-    let first = V4 {
+    let v4 = Ipv4Fields::default();
+    let first = Ipv4Fields {
         dont_fragment: false,
         more_fragments: true,
-        ..V4::default()
+        ..Ipv4Fields::default()
     };
-    let out4 = |ip: &V4, payload: &[u8]| {
+    let out4 = |ip: &Ipv4Fields, payload: &[u8]| {
         let packet = ip.packet(LOCAL4, REMOTE4, UDP, payload);
         frames::ethernet(REMOTE4_MAC, UNDERLAY_MAC, IPV4, &packet)
     };
@@ -292,9 +292,12 @@ fn leaving() -> Vec<Row> {
         let packet = frames::ipv6(LOCAL6, REMOTE6, UDP, payload);
         frames::ethernet(REMOTE6_MAC, UNDERLAY_MAC, IPV6, &packet)
     };
-    let audit =
-        |name: String, packet: Vec<u8>| row(name, program::UNDERLAY_AUDIT).packet(packet).with(on);
-    let clear = frames::vxlan(SECRET, &ping4(A, C).frame);
+    let audit = |name: String, packet: Vec<u8>| {
+        row(name, program::UNDERLAY_AUDIT)
+            .packet(packet)
+            .with_maps(on)
+    };
+    let clear = frames::vxlan(ENCRYPTED, &ping4(A, C).frame);
     let mut rows = Vec::new();
     for (family, packet, ike, injected_vxlan) in [
         (
@@ -329,14 +332,14 @@ fn leaving() -> Vec<Row> {
                 format!("ESP in UDP over {family} does not leave while the setting is off"),
                 packet.clone(),
             )
-            .with(|world| world.config(|config| config.esp_in_udp_port = 0))
+            .with_maps(|world| world.update_config(|config| config.esp_in_udp_port = 0))
             .marked(MARK, ENCRYPT)
             .drops(Reason::CleartextEncryptedVni),
             audit(
                 format!("barrier 3: ESP in UDP over {family} of another sender is none of ours"),
                 packet.clone(),
             )
-            .with(|world| world.config(|config| config.node = PEER4))
+            .with_maps(|world| world.update_config(|config| config.node = PEER4))
             .marked(MARK, ENCRYPT)
             .drops(Reason::CleartextEncryptedVni),
             audit(format!("IKE over {family} leaves"), ike.clone()),
@@ -348,7 +351,7 @@ fn leaving() -> Vec<Row> {
                 injected_vxlan,
             )
             // The node whose SPIs look like VXLAN.
-            .with(|world| world.config(|config| config.node = 0x0800_0000 >> 12))
+            .with_maps(|world| world.update_config(|config| config.node = 0x0800_0000 >> 12))
             .marked(MARK, ENCRYPT)
             .drops(Reason::CleartextEncryptedVni),
         ]);
@@ -364,8 +367,8 @@ fn leaving() -> Vec<Row> {
             "barrier 3: an altered configuration makes no ESP of VXLAN".into(),
             out4(&v4, &frames::udp(50_000, PORT, &clear)),
         )
-        .with(|world| {
-            world.config(|config| {
+        .with_maps(|world| {
+            world.update_config(|config| {
                 config.esp_in_udp_port = PORT;
                 config.port = 1;
                 config.node = 0x0800_0000 >> 12;

@@ -2,9 +2,12 @@
 
 use overlay_tests::testrun::{
     Row,
-    frames::{self, ARP, BROADCAST, ICMPV6, IPV6, V4},
+    fixture::{
+        A, C, D, ENCRYPTED, PEER4, PEER6, PLAIN, TestEndpoint, UNKNOWN_HOST, device, to_device,
+        to_peer,
+    },
+    frames::{self, ARP, BROADCAST, ICMPV6, IPV6, Ipv4Fields},
     row,
-    world::{A, C, D, Host, NOBODY, PEER4, PEER6, PLAIN, SECRET, device, to_device, to_peer},
 };
 
 use super::common::*;
@@ -12,7 +15,7 @@ use super::common::*;
 /// The other ends, on which the captures listen.
 const AT_A: u32 = device::A + 100;
 const AT_B: u32 = device::B + 100;
-const AT_SECRET_B: u32 = device::SECRET_B + 100;
+const AT_SECRET_B: u32 = device::ENCRYPTED_B + 100;
 
 fn tx(name: &str, inner: &Inner) -> Row {
     row(name, program::ENDPOINT_TX).packet(inner.frame.clone())
@@ -40,19 +43,19 @@ fn leaving() -> Vec<Row> {
         to_peer(PEER6),
     ];
     let secret = [
-        to_device(device::SECRET_A),
-        to_device(device::SECRET_B),
+        to_device(device::ENCRYPTED_A),
+        to_device(device::ENCRYPTED_B),
         to_peer(PEER4),
         to_peer(PEER6),
     ];
     let mut rows = Vec::new();
-    let everybody = Host {
+    let everybody = TestEndpoint {
         mac: BROADCAST,
         ip4: [255; 4],
-        ..NOBODY
+        ..UNKNOWN_HOST
     };
     for inner in [
-        udp4(A, everybody, &V4::default(), 67, 68, 40),
+        udp4(A, everybody, &Ipv4Fields::default(), 67, 68, 40),
         to_all(ping6(A, C)),
         to_all(other(A.mac, C.mac, 46)),
         to_all(other(A.mac, C.mac, 1)),
@@ -63,8 +66,8 @@ fn leaving() -> Vec<Row> {
                 &format!("{} to all of the plain network", inner.name),
                 &inner,
             )
-            .with(|world| world.flood(PLAIN, &plain))
-            .ends()
+            .with_maps(|world| world.set_flood_list(PLAIN, &plain))
+            .consumed()
             .bytes(outer6(TO_NIC6, PLAIN, &inner))
             .leaves_marked(0, PLAINTEXT)
             .sent(PEER4, length)
@@ -80,21 +83,21 @@ fn leaving() -> Vec<Row> {
                 &format!("{} to all of the encrypted network", inner.name),
                 &inner,
             )
-            .on(device::SECRET_A)
-            .with(|world| {
-                world.flood(SECRET, &secret);
+            .on_device(device::ENCRYPTED_A)
+            .with_maps(|world| {
+                world.set_flood_list(ENCRYPTED, &secret);
                 for peer in [PEER4, PEER6] {
-                    world.peer(peer, |peer| peer.tx.lanes = 1);
+                    world.update_peer(peer, |peer| peer.tx.lanes = 1);
                 }
             })
-            .ends()
-            .bytes(outer6(TO_STACK, SECRET, &inner))
+            .consumed()
+            .bytes(outer6(TO_STACK, ENCRYPTED, &inner))
             .leaves_marked(0x6fe0_00a7, ENCRYPT)
             .sent(PEER4, length)
             .sent(PEER6, length)
             .captured(vec![
-                (device::REENTRY, outer4(TO_STACK, SECRET, &inner)),
-                (device::REENTRY, outer6(TO_STACK, SECRET, &inner)),
+                (device::REENTRY, outer4(TO_STACK, ENCRYPTED, &inner)),
+                (device::REENTRY, outer6(TO_STACK, ENCRYPTED, &inner)),
                 (AT_SECRET_B, inner.frame.clone()),
             ]),
         );
@@ -104,19 +107,19 @@ fn leaving() -> Vec<Row> {
     let length = inner.frame.len();
     rows.extend([
         tx("nobody to replicate to", &inner)
-            .with(|world| world.flood(PLAIN, &[]))
-            .ends()
+            .with_maps(|world| world.set_flood_list(PLAIN, &[]))
+            .consumed()
             .captured(Vec::new()),
         tx("a list of the sender alone", &inner)
-            .with(|world| world.flood(PLAIN, &[to_device(device::A)]))
-            .ends()
+            .with_maps(|world| world.set_flood_list(PLAIN, &[to_device(device::A)]))
+            .consumed()
             .captured(Vec::new()),
         tx(
             "a local target that is gone is counted, and the others get the frame",
             &inner,
         )
-        .with(|world| {
-            world.flood(
+        .with_maps(|world| {
+            world.set_flood_list(
                 PLAIN,
                 &[
                     to_device(device::NONE),
@@ -126,7 +129,7 @@ fn leaving() -> Vec<Row> {
             );
         })
         .drops(Reason::MulticastReplicationFailed)
-        .as_bytes(outer4(TO_NIC4, PLAIN, &inner))
+        .dropped_as(outer4(TO_NIC4, PLAIN, &inner))
         .leaves_marked(0, PLAINTEXT)
         .sent(PEER4, length)
         .captured(vec![
@@ -137,32 +140,40 @@ fn leaving() -> Vec<Row> {
             "barrier 1 holds for each target of a replicated frame",
             &inner,
         )
-        .on(device::SECRET_A)
-        .with(|world| {
-            world.flood(
-                SECRET,
-                &[to_device(device::SECRET_B), to_peer(PEER4), to_peer(PEER6)],
+        .on_device(device::ENCRYPTED_A)
+        .with_maps(|world| {
+            world.set_flood_list(
+                ENCRYPTED,
+                &[
+                    to_device(device::ENCRYPTED_B),
+                    to_peer(PEER4),
+                    to_peer(PEER6),
+                ],
             );
-            world.peer(PEER4, |peer| peer.tx.lanes = 0);
-            world.peer(PEER6, |peer| peer.tx.lanes = 1);
+            world.update_peer(PEER4, |peer| peer.tx.lanes = 0);
+            world.update_peer(PEER6, |peer| peer.tx.lanes = 1);
         })
         .drops(Reason::MulticastReplicationFailed)
-        .as_bytes(outer6(TO_STACK, SECRET, &inner))
+        .dropped_as(outer6(TO_STACK, ENCRYPTED, &inner))
         .leaves_marked(0x6fe0_00a7, ENCRYPT)
         .sent(PEER6, length)
         .captured(vec![
-            (device::REENTRY, outer6(TO_STACK, SECRET, &inner)),
+            (device::REENTRY, outer6(TO_STACK, ENCRYPTED, &inner)),
             (AT_SECRET_B, inner.frame.clone()),
         ]),
         tx("no live SA at all: local endpoints only", &inner)
-            .on(device::SECRET_A)
-            .with(|world| {
-                world.flood(
-                    SECRET,
-                    &[to_device(device::SECRET_B), to_peer(PEER4), to_peer(PEER6)],
+            .on_device(device::ENCRYPTED_A)
+            .with_maps(|world| {
+                world.set_flood_list(
+                    ENCRYPTED,
+                    &[
+                        to_device(device::ENCRYPTED_B),
+                        to_peer(PEER4),
+                        to_peer(PEER6),
+                    ],
                 );
                 for peer in [PEER4, PEER6] {
-                    world.peer(peer, |peer| peer.tx.lanes = 0);
+                    world.update_peer(peer, |peer| peer.tx.lanes = 0);
                 }
             })
             .drops(Reason::MulticastReplicationFailed)
@@ -174,7 +185,7 @@ fn leaving() -> Vec<Row> {
                     BROADCAST,
                     A.mac,
                     ARP,
-                    &frames::arp(1, (A.mac, A.ip4), ([0; 6], NOBODY.ip4)),
+                    &frames::arp(1, (A.mac, A.ip4), ([0; 6], UNKNOWN_HOST.ip4)),
                 );
                 Inner {
                     name: "",
@@ -184,19 +195,19 @@ fn leaving() -> Vec<Row> {
                 }
             },
         )
-        .with(|world| world.flood(PLAIN, &[to_device(device::B)]))
-        .ends()
+        .with_maps(|world| world.set_flood_list(PLAIN, &[to_device(device::B)]))
+        .consumed()
         .captured(vec![(
             AT_B,
             frames::ethernet(
                 BROADCAST,
                 A.mac,
                 ARP,
-                &frames::arp(1, (A.mac, A.ip4), ([0; 6], NOBODY.ip4)),
+                &frames::arp(1, (A.mac, A.ip4), ([0; 6], UNKNOWN_HOST.ip4)),
             ),
         )]),
         tx("unicast goes to one", &ping4(A, C))
-            .with(|world| world.flood(PLAIN, &plain))
+            .with_maps(|world| world.set_flood_list(PLAIN, &plain))
             .redirects(outer4(TO_NIC4, PLAIN, &ping4(A, C)))
             .leaves_marked(0, PLAINTEXT)
             .sent(PEER4, length)
@@ -230,8 +241,8 @@ fn arriving() -> Vec<Row> {
             "a broadcast from a peer over IPv4 reaches local endpoints alone",
             arriving4(PLAIN, &broadcast4),
         )
-        .with(|world| world.flood(PLAIN, &targets))
-        .ends()
+        .with_maps(|world| world.set_flood_list(PLAIN, &targets))
+        .consumed()
         .bytes(broadcast4.clone())
         .received(PEER4, broadcast4.len())
         .captured(to_everyone(&broadcast4)),
@@ -239,8 +250,8 @@ fn arriving() -> Vec<Row> {
             "multicast from a peer over IPv6 reaches local endpoints alone",
             arriving6(PLAIN, &group6),
         )
-        .with(|world| world.flood(PLAIN, &targets))
-        .ends()
+        .with_maps(|world| world.set_flood_list(PLAIN, &targets))
+        .consumed()
         .bytes(group6.clone())
         .received(PEER6, group6.len())
         .captured(to_everyone(&group6)),
@@ -248,15 +259,17 @@ fn arriving() -> Vec<Row> {
             "an endpoint that is gone is counted, and the others get the frame",
             arriving4(PLAIN, &broadcast4),
         )
-        .with(|world| world.flood(PLAIN, &[to_device(device::NONE), to_device(device::B)]))
+        .with_maps(|world| {
+            world.set_flood_list(PLAIN, &[to_device(device::NONE), to_device(device::B)])
+        })
         .drops(Reason::MulticastReplicationFailed)
-        .as_bytes(broadcast4.clone())
+        .dropped_as(broadcast4.clone())
         .received(PEER4, broadcast4.len())
         .captured(vec![(AT_B, broadcast4.clone())]),
         row("XDP leaves replication to TC", program::UNDERLAY_RX_XDP)
             .packet(arriving4(PLAIN, &broadcast4))
-            .with(|world| {
-                world.flood(PLAIN, &targets);
+            .with_maps(|world| {
+                world.set_flood_list(PLAIN, &targets);
                 world.set_flag(overlay_ebpf::abi::ConfigFlags::XDP_DECAP);
             })
             .passes(),

@@ -7,12 +7,13 @@ use overlay_ebpf::{
     packet::flow_key::FlowKey,
 };
 use overlay_tests::testrun::{
-    Harness, Row, World,
-    frames::{V4, V6},
-    place, row,
-    world::{
-        A, B, C, D, Host, LANES4, NOBODY, PEER4, PEER6, PLAIN, REMOTE4, SECRET, SLOT4, device,
+    Harness, MapFixture, Row,
+    fixture::{
+        A, B, C, D, ENCRYPTED, LANES4, PEER4, PEER6, PLAIN, REMOTE4, SLOT4, TestEndpoint,
+        UNKNOWN_HOST, device,
     },
+    frames::{Ipv4Fields, Ipv6Fields},
+    row, sandbox,
 };
 use rustix::thread::{CpuSet, sched_setaffinity};
 
@@ -20,8 +21,8 @@ use super::{common::*, encapsulate::mark};
 
 /// The entries are each CPU's own, so the test stays on one.
 fn on_one_cpu(test: impl FnOnce(&mut Harness) + Send) {
-    place::inside(|| {
-        let Some(mut harness) = Harness::ready() else {
+    sandbox::run(|| {
+        let Some(mut harness) = Harness::shared() else {
             return;
         };
         let mut first = CpuSet::new();
@@ -31,7 +32,7 @@ fn on_one_cpu(test: impl FnOnce(&mut Harness) + Send) {
     });
 }
 
-fn endpoint(vni: u32, host: Host) -> EndpointKey {
+fn endpoint(vni: u32, host: TestEndpoint) -> EndpointKey {
     EndpointKey {
         vni,
         mac: host.mac,
@@ -43,8 +44,8 @@ fn endpoint(vni: u32, host: Host) -> EndpointKey {
 fn secret(inner: &Inner) -> Row {
     row("a frame for a peer", program::ENDPOINT_TX)
         .packet(inner.frame.clone())
-        .on(device::SECRET_A)
-        .redirects(outer4(TO_STACK, SECRET, inner))
+        .on_device(device::ENCRYPTED_A)
+        .redirects(outer4(TO_STACK, ENCRYPTED, inner))
         .leaves_marked(mark(SLOT4, LANES4, inner.hash), ENCRYPT)
         .sent(PEER4, inner.frame.len())
 }
@@ -67,11 +68,11 @@ fn received(inner: &Inner) -> Row {
 }
 
 /// The same packet, with nothing yet said of what becomes of it.
-fn again(before: &Row, name: &str, change: impl FnOnce(&mut World)) -> Row {
+fn again(before: &Row, name: &str, change: impl FnOnce(&mut MapFixture)) -> Row {
     row(name, before.program)
         .packet(before.packet.clone())
-        .on(before.ifindex)
-        .with(change)
+        .on_device(before.ifindex)
+        .with_maps(change)
 }
 
 /// Each change of the maps, and what it makes of a frame that went another way before.
@@ -79,26 +80,26 @@ fn changes() -> Vec<(Row, Row)> {
     let mut changes = Vec::new();
     for (to_c, from_c) in [
         (
-            udp4(A, C, &V4::default(), 1, 2, 60),
-            udp4(C, A, &V4::default(), 1, 2, 60),
+            udp4(A, C, &Ipv4Fields::default(), 1, 2, 60),
+            udp4(C, A, &Ipv4Fields::default(), 1, 2, 60),
         ),
         (
-            udp6(A, C, &V6::default(), 1, 2, 60),
-            udp6(C, A, &V6::default(), 1, 2, 60),
+            udp6(A, C, &Ipv6Fields::default(), 1, 2, 60),
+            udp6(C, A, &Ipv6Fields::default(), 1, 2, 60),
         ),
     ] {
         let length = to_c.frame.len();
         let before = secret(&to_c);
-        let sent = |name, change: fn(&mut World)| again(&before, name, change);
+        let sent = |name, change: fn(&mut MapFixture)| again(&before, name, change);
         let after = [
             sent("no live SA is left", |world| {
-                world.peer(PEER4, |peer| peer.tx.lanes = 0);
+                world.update_peer(PEER4, |peer| peer.tx.lanes = 0);
             })
             .drops(Reason::NoOutboundSa),
             sent("another epoch", |world| {
-                world.peer(PEER4, |peer| peer.tx.slot = 7);
+                world.update_peer(PEER4, |peer| peer.tx.slot = 7);
             })
-            .redirects(outer4(TO_STACK, SECRET, &to_c))
+            .redirects(outer4(TO_STACK, ENCRYPTED, &to_c))
             .leaves_marked(mark(7, LANES4, to_c.hash), ENCRYPT)
             .sent(PEER4, length),
             sent("the peer has left", |world| {
@@ -106,25 +107,25 @@ fn changes() -> Vec<(Row, Row)> {
             })
             .drops(Reason::NoPeer),
             sent("the destination is another peer's", |world| {
-                world.remote(SECRET, C, PEER6);
-                world.peer(PEER6, |peer| peer.tx.lanes = 0);
+                world.add_remote(ENCRYPTED, C, PEER6);
+                world.update_peer(PEER6, |peer| peer.tx.lanes = 0);
             })
             .drops(Reason::NoOutboundSa),
             sent("the destination is on this node", |world| {
-                world.local(SECRET, C, device::SECRET_B);
+                world.add_local(ENCRYPTED, C, device::ENCRYPTED_B);
             })
             .redirects(to_c.frame.clone()),
             sent("the network has gone", |world| {
-                world.maps.networks.remove(&NetworkKey { vni: SECRET });
+                world.maps.networks.remove(&NetworkKey { vni: ENCRYPTED });
             })
             .drops(Reason::UnknownNetwork),
             sent("the sender has gone", |world| {
-                let ifindex = device::SECRET_A;
+                let ifindex = device::ENCRYPTED_A;
                 world.maps.local_ports.remove(&LocalPortKey { ifindex });
             })
             .drops(Reason::UnknownPort),
             sent("the sender has another MAC", |world| {
-                world.local(SECRET, NOBODY, device::SECRET_A);
+                world.add_local(ENCRYPTED, UNKNOWN_HOST, device::ENCRYPTED_A);
             })
             .drops(Reason::SpoofedMac),
             sent("the sender has lost its addresses", |world| {
@@ -138,7 +139,7 @@ fn changes() -> Vec<(Row, Row)> {
         changes.push((
             before.clone(),
             again(&before, "the network becomes encrypted", |world| {
-                world.network(PLAIN, |network| network.flags = NetworkFlags::ENCRYPTED);
+                world.update_network(PLAIN, |network| network.flags = NetworkFlags::ENCRYPTED);
             })
             .redirects(outer4(TO_STACK, PLAIN, &to_c))
             .leaves_marked(mark(SLOT4, LANES4, to_c.hash), ENCRYPT)
@@ -146,10 +147,10 @@ fn changes() -> Vec<(Row, Row)> {
         ));
 
         let before = received(&from_c);
-        let arrives = |name, change: fn(&mut World)| again(&before, name, change);
+        let arrives = |name, change: fn(&mut MapFixture)| again(&before, name, change);
         let after = [
             arrives("the network becomes encrypted", |world| {
-                world.network(PLAIN, |network| network.flags = NetworkFlags::ENCRYPTED);
+                world.update_network(PLAIN, |network| network.flags = NetworkFlags::ENCRYPTED);
             })
             .drops(Reason::CleartextEncryptedVni),
             arrives("the network has gone", |world| {
@@ -162,7 +163,7 @@ fn changes() -> Vec<(Row, Row)> {
             })
             .drops(Reason::UnknownVtep),
             arrives("the sender has moved to another peer", |world| {
-                world.remote(PLAIN, C, PEER6);
+                world.add_remote(PLAIN, C, PEER6);
             })
             .drops(Reason::SourceNotOwned),
             arrives("the sender has lost its addresses", |world| {
@@ -186,10 +187,12 @@ fn no_answer_outlives_a_change_of_the_maps() {
             let name = &after.name;
             harness.check(&before).unwrap();
             // After a write that nobody tells of the old answer still serves: that is what the generation is for.
-            harness.fill_in_silence(&after.world).unwrap();
+            harness
+                .fill_without_generation_bump(&after.fixture)
+                .unwrap();
             let mut as_before = before.clone();
             if !after
-                .world
+                .fixture
                 .maps
                 .peers
                 .contains_key(&PeerKey { peer: PEER4 })
@@ -197,10 +200,10 @@ fn no_answer_outlives_a_change_of_the_maps() {
                 // Its counters go with a peer.
                 as_before.traffic.clear();
             }
-            let remembered = harness.check_unfilled(&as_before);
+            let remembered = harness.check_with_current_maps(&as_before);
             assert!(remembered.is_ok(), "{name}: not remembered: {remembered:?}");
-            harness.fill(&after.world).unwrap();
-            let asked = harness.check_unfilled(&after);
+            harness.fill(&after.fixture).unwrap();
+            let asked = harness.check_with_current_maps(&after);
             assert!(asked.is_ok(), "{name}: {}", asked.unwrap_err());
         }
     });
@@ -210,29 +213,29 @@ fn no_answer_outlives_a_change_of_the_maps() {
 fn nothing_is_remembered_before_an_agent_has_set_the_generation() {
     on_one_cpu(|harness| {
         let (before, after) = changes().swap_remove(0);
-        harness.fill(&before.world).unwrap();
+        harness.fill(&before.fixture).unwrap();
         harness.set_generation(0).unwrap();
-        harness.check_unfilled(&before).unwrap();
-        harness.fill(&after.world).unwrap();
+        harness.check_with_current_maps(&before).unwrap();
+        harness.fill(&after.fixture).unwrap();
         harness.set_generation(0).unwrap();
-        harness.check_unfilled(&after).unwrap();
+        harness.check_with_current_maps(&after).unwrap();
     });
 }
 
 /// A refused frame differs in one thing from one that has just passed.
 #[test]
 fn a_frame_does_not_pass_for_one_of_another_flow() {
-    let good = udp4(A, C, &V4::default(), 1, 2, 60);
-    let reply = udp4(C, A, &V4::default(), 1, 2, 60);
+    let good = udp4(A, C, &Ipv4Fields::default(), 1, 2, 60);
+    let reply = udp4(C, A, &Ipv4Fields::default(), 1, 2, 60);
     let tx = |name, frame: &Inner| row(name, program::ENDPOINT_TX).packet(frame.frame.clone());
     let rx = |name, vni, frame: &Inner| {
         row(name, program::UNDERLAY_RX).packet(arriving4(vni, &frame.frame))
     };
-    let other_ip = Host { ip4: B.ip4, ..A };
-    let other_mac = Host { mac: B.mac, ..A };
-    let not_its_ip = Host { ip4: D.ip4, ..C };
-    let not_its_mac = Host { mac: D.mac, ..C };
-    let udp = |from, to| udp4(from, to, &V4::default(), 1, 2, 60);
+    let other_ip = TestEndpoint { ip4: B.ip4, ..A };
+    let other_mac = TestEndpoint { mac: B.mac, ..A };
+    let not_its_ip = TestEndpoint { ip4: D.ip4, ..C };
+    let not_its_mac = TestEndpoint { mac: D.mac, ..C };
+    let udp = |from, to| udp4(from, to, &Ipv4Fields::default(), 1, 2, 60);
     let mut cut = good.clone();
     cut.frame.truncate(40);
     let rows = [
@@ -247,13 +250,13 @@ fn a_frame_does_not_pass_for_one_of_another_flow() {
         (
             plain(&good),
             tx("another container's device", &good)
-                .on(device::B)
+                .on_device(device::B)
                 .drops(Reason::SpoofedMac),
         ),
         (
             plain(&good),
             tx("a VLAN tag", &good)
-                .vlan_beside(5)
+                .vlan_metadata(5)
                 .drops(Reason::VlanTag),
         ),
         (
@@ -270,7 +273,7 @@ fn a_frame_does_not_pass_for_one_of_another_flow() {
         ),
         (
             received(&reply),
-            rx("an encrypted network in clear", SECRET, &reply)
+            rx("an encrypted network in clear", ENCRYPTED, &reply)
                 .drops(Reason::CleartextEncryptedVni),
         ),
         (
@@ -286,9 +289,9 @@ fn a_frame_does_not_pass_for_one_of_another_flow() {
     on_one_cpu(|harness| {
         for (passes, refused) in &rows {
             harness.check(passes).unwrap();
-            let held = harness.check_unfilled(refused);
+            let held = harness.check_with_current_maps(refused);
             assert!(held.is_ok(), "{}: {}", refused.name, held.unwrap_err());
-            let held = harness.check_unfilled(passes);
+            let held = harness.check_with_current_maps(passes);
             assert!(held.is_ok(), "after {}: {held:?}", refused.name);
         }
     });
@@ -299,32 +302,33 @@ fn flows_that_share_a_place_each_get_their_own_answers() {
     let slot = |inner: &Inner| {
         let headers = inner.frame[..34].try_into().expect("34 bytes");
         let headers: [u8; 34] = headers;
-        let key = FlowKey::ipv4(&bytemuck::cast(headers), device::SECRET_A);
+        let key = FlowKey::ipv4(&bytemuck::cast(headers), device::ENCRYPTED_A);
         key.expect("an IPv4 packet").slot(FLOWS)
     };
-    let to = |host| udp4(A, host, &V4::default(), 1, 2, 60);
+    let to = |host| udp4(A, host, &Ipv4Fields::default(), 1, 2, 60);
     let neighbour = (0..=u16::MAX)
         .map(|number| {
             let [high, low] = number.to_be_bytes();
-            Host {
+            TestEndpoint {
                 mac: [2, 0x42, 10, 1, high, low],
                 ip4: [10, 1, high, low],
-                ..NOBODY
+                ..UNKNOWN_HOST
             }
         })
         .find(|host| slot(&to(*host)) == slot(&to(C)))
         .expect("one of 65,536 has one of 1,024 places");
     let local = to(neighbour);
-    let with_neighbour = |world: &mut World| world.local(SECRET, neighbour, device::SECRET_B);
-    let far = secret(&to(C)).with(with_neighbour);
+    let with_neighbour =
+        |world: &mut MapFixture| world.add_local(ENCRYPTED, neighbour, device::ENCRYPTED_B);
+    let far = secret(&to(C)).with_maps(with_neighbour);
     let near = row("a frame for a neighbour", program::ENDPOINT_TX)
         .packet(local.frame.clone())
-        .on(device::SECRET_A)
+        .on_device(device::ENCRYPTED_A)
         .redirects(local.frame.clone());
     on_one_cpu(|harness| {
-        harness.fill(&far.world).unwrap();
+        harness.fill(&far.fixture).unwrap();
         for row in [&far, &near, &near, &far, &far, &near] {
-            harness.check_unfilled(row).unwrap();
+            harness.check_with_current_maps(row).unwrap();
         }
     });
 }

@@ -5,9 +5,9 @@ use std::net::Ipv6Addr;
 use overlay_ebpf::abi::Config;
 use overlay_tests::testrun::{
     Row,
+    fixture::{A, B, C, ENCRYPTED, device},
     frames::{self, IPV6},
     row,
-    world::{A, B, C, SECRET, device},
 };
 
 use super::common::*;
@@ -15,9 +15,9 @@ use super::common::*;
 const OURS: u32 = 0x6120_00a7;
 
 pub fn rows() -> Vec<Row> {
-    let packet = outer4(TO_STACK, SECRET, &ping4(A, C));
-    let over6 = outer6(TO_STACK, SECRET, &ping6(A, C));
-    let large = outer4(TO_STACK, SECRET, &tcp4(A, C, 1, 2, 2800));
+    let packet = outer4(TO_STACK, ENCRYPTED, &ping4(A, C));
+    let over6 = outer6(TO_STACK, ENCRYPTED, &ping6(A, C));
+    let large = outer4(TO_STACK, ENCRYPTED, &tcp4(A, C, 1, 2, 2800));
     let reentry = |name: &str, packet: &[u8]| row(name, program::REENTRY).packet(packet);
     let sink = |name: &str, packet: &[u8]| row(name, program::SINK).packet(packet);
     let mut rows = vec![
@@ -92,7 +92,7 @@ pub fn rows() -> Vec<Row> {
             "the kernel's report of its multicast groups is nobody's",
             &multicast_report(),
         )
-        .ends(),
+        .consumed(),
         sink(
             "fourteen bytes do not arrive at a sink",
             &frames::ethernet([2; 6], [4; 6], IPV6, &[]),
@@ -102,9 +102,9 @@ pub fn rows() -> Vec<Row> {
     let unset: fn(&mut Config) = |config| config.abi_version = 0;
     rows.push(
         sink("a sink needs no configuration", &packet)
-            .with(|world| world.config(unset))
+            .with_maps(|world| world.update_config(unset))
             .drops(Reason::ForeignTraffic)
-            .silent(),
+            .without_event(),
     );
     rows
 }

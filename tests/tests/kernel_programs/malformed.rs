@@ -2,9 +2,9 @@
 
 use overlay_tests::testrun::{
     Row,
-    frames::{self, BROADCAST, ICMP, V4, V6},
+    fixture::{A, C, PEER4, PLAIN},
+    frames::{self, BROADCAST, ICMP, Ipv4Fields, Ipv6Fields},
     row,
-    world::{A, C, PEER4, PLAIN},
 };
 
 use super::common::*;
@@ -22,14 +22,14 @@ fn leaves(name: &str, inner: &Inner) -> Row {
 }
 
 pub fn rows() -> Vec<Row> {
-    let v4 = udp4(A, C, &V4::default(), 1000, 2000, 20);
-    let v6 = udp6(A, C, &V6::default(), 1000, 2000, 20);
+    let v4 = udp4(A, C, &Ipv4Fields::default(), 1000, 2000, 20);
+    let v6 = udp6(A, C, &Ipv6Fields::default(), 1000, 2000, 20);
     let mut rows = Vec::new();
     for length in 14..v4.frame.len() {
         rows.push(
             tx(
                 format!("IPv4 of {length} bytes is shorter than its headers say"),
-                frames::cut(v4.frame.clone(), length),
+                frames::truncate(v4.frame.clone(), length),
             )
             .drops(Reason::TooShort),
         );
@@ -38,7 +38,7 @@ pub fn rows() -> Vec<Row> {
         rows.push(
             tx(
                 format!("IPv6 of {length} bytes is shorter than its headers say"),
-                frames::cut(v6.frame.clone(), length),
+                frames::truncate(v6.frame.clone(), length),
             )
             .drops(Reason::TooShort),
         );
@@ -107,35 +107,35 @@ pub fn rows() -> Vec<Row> {
 
     // What is odd, but right.
     let padded = {
-        let mut inner = udp4(A, C, &V4::default(), 1000, 2000, 3);
+        let mut inner = udp4(A, C, &Ipv4Fields::default(), 1000, 2000, 3);
         inner.frame.resize(60, 0);
         inner
     };
     let first = {
-        let ip = V4 {
+        let ip = Ipv4Fields {
             dont_fragment: false,
             more_fragments: true,
-            ..V4::default()
+            ..Ipv4Fields::default()
         };
         let mut inner = udp4(A, C, &ip, 1000, 2000, 32);
         inner.hash = ping4_hash(frames::UDP);
         inner
     };
     let second = {
-        let ip = V4 {
+        let ip = Ipv4Fields {
             dont_fragment: false,
             offset: 5,
-            ..V4::default()
+            ..Ipv4Fields::default()
         };
         let mut inner = udp4(A, C, &ip, 1000, 2000, 32);
         inner.hash = ping4_hash(frames::UDP);
         inner
     };
     let optioned = {
-        let ip = V4 {
+        let ip = Ipv4Fields {
             // Router alert (RFC 2113).
             options: vec![0x94, 4, 0, 0],
-            ..V4::default()
+            ..Ipv4Fields::default()
         };
         let mut inner = udp4(A, C, &ip, 1000, 2000, 32);
         inner.hash = ping4_hash(frames::UDP);
@@ -147,7 +147,7 @@ pub fn rows() -> Vec<Row> {
         let hidden = [&[frames::UDP, 0, 1, 4, 0, 0, 0, 0][..], &datagram].concat();
         Inner {
             name: "",
-            frame: packet6(A, C, &V6::default(), 60, &hidden),
+            frame: packet6(A, C, &Ipv6Fields::default(), 60, &hidden),
             tos: 0,
             hash: overlay_ebpf::packet::flow::hash_v6(A.ip6, C.ip6, 60, 0),
         }
@@ -157,14 +157,14 @@ pub fn rows() -> Vec<Row> {
         let hidden = [&[frames::UDP, 0, 0, 1, 0, 0, 0, 9][..], &datagram].concat();
         Inner {
             name: "",
-            frame: packet6(A, C, &V6::default(), frames::IPV6_FRAGMENT, &hidden),
+            frame: packet6(A, C, &Ipv6Fields::default(), frames::IPV6_FRAGMENT, &hidden),
             tos: 0,
             hash: overlay_ebpf::packet::flow::hash_v6(A.ip6, C.ip6, frames::IPV6_FRAGMENT, 0),
         }
     };
     let truncated_tcp = Inner {
         name: "",
-        frame: packet4(A, C, &V4::default(), frames::TCP, &[1, 2]),
+        frame: packet4(A, C, &Ipv4Fields::default(), frames::TCP, &[1, 2]),
         tos: 0,
         hash: ping4_hash(frames::TCP),
     };

@@ -2,9 +2,9 @@
 
 use overlay_tests::testrun::{
     Row,
-    frames::{self, ICMPV6, IPV6, Ip6, Mac, V6},
+    fixture::{A, B, C, D, ENCRYPTED, PEER4, PLAIN, UNKNOWN_HOST, device},
+    frames::{self, ICMPV6, IPV6, Ip6, Ipv6Fields, Mac},
     row,
-    world::{A, B, C, D, NOBODY, PEER4, PLAIN, SECRET, device},
 };
 
 use super::common::*;
@@ -16,7 +16,7 @@ const ALL_ROUTERS: Ip6 = [0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2];
 const SOLICITED: u8 = 0x40;
 const OVERRIDE: u8 = 0x20;
 
-const ND: V6 = V6 {
+const ND: Ipv6Fields = Ipv6Fields {
     traffic_class: 0,
     flow_label: 0,
     hop_limit: 255,
@@ -97,7 +97,7 @@ pub fn rows() -> Vec<Row> {
     let far = {
         let group = frames::solicited_node(C.ip6);
         let message = frames::solicitation(A.ip6, group, C.ip6, &mac(1));
-        let packet = V6::default().packet(A.ip6, group, ICMPV6, &message);
+        let packet = Ipv6Fields::default().packet(A.ip6, group, ICMPV6, &message);
         frames::ethernet(frames::group_mac(group), A.mac, IPV6, &packet)
     };
     let report = {
@@ -126,7 +126,7 @@ pub fn rows() -> Vec<Row> {
             "a solicitation on the encrypted network is answered there",
             asks(A.ip6, C.ip6),
         )
-        .on(device::SECRET_A)
+        .on_device(device::ENCRYPTED_A)
         .redirects(answer(C.mac, C.ip6, A.ip6, BOTH)),
         tx(
             "a solicitation from the own link-local address is answered to it",
@@ -150,7 +150,7 @@ pub fn rows() -> Vec<Row> {
         .redirects(answer(C.mac, C.link_local(), ALL_NODES, OVERRIDE)),
         tx(
             "a link-local address of no endpoint is nobody's",
-            asks(A.link_local(), NOBODY.link_local()),
+            asks(A.link_local(), UNKNOWN_HOST.link_local()),
         )
         .drops(Reason::UnknownNeighbour),
         tx(
@@ -196,17 +196,20 @@ pub fn rows() -> Vec<Row> {
             asks(A.ip6, A.ip6),
         )
         .drops(Reason::UnknownNeighbour),
-        tx("an unknown address is nobody's", asks(A.ip6, NOBODY.ip6))
-            .drops(Reason::UnknownNeighbour),
+        tx(
+            "an unknown address is nobody's",
+            asks(A.ip6, UNKNOWN_HOST.ip6),
+        )
+        .drops(Reason::UnknownNeighbour),
         tx(
             "an address of another network is unknown",
             asks(A.ip6, C.ip6),
         )
-        .with(|world| {
+        .with_maps(|world| {
             world
                 .maps
                 .addresses
-                .retain(|key, _| key.vni == SECRET || key.address[15] == A.ip6[15])
+                .retain(|key, _| key.vni == ENCRYPTED || key.address[15] == A.ip6[15])
         })
         .drops(Reason::UnknownNeighbour),
         tx("the source must be the endpoint's", asks(C.ip6, B.ip6)).drops(Reason::SpoofedAddress),
@@ -255,7 +258,7 @@ pub fn rows() -> Vec<Row> {
         .drops(Reason::SpoofedAddress),
         tx(
             "an advertisement of nobody's address is spoofed",
-            claims(A.ip6, NOBODY.ip6),
+            claims(A.ip6, UNKNOWN_HOST.ip6),
         )
         .drops(Reason::SpoofedAddress),
         tx(
@@ -281,7 +284,7 @@ pub fn rows() -> Vec<Row> {
             )
             .drops(Reason::SpoofedAddress),
         );
-        let packet = V6::default().packet(A.ip6, C.ip6, header, &hidden);
+        let packet = Ipv6Fields::default().packet(A.ip6, C.ip6, header, &hidden);
         rows.push(leaves(
             &format!("{name} with an ordinary hop limit hide no ND and leave"),
             frames::ethernet(C.mac, A.mac, IPV6, &packet),
@@ -293,7 +296,7 @@ pub fn rows() -> Vec<Row> {
         rows.push(
             tx(
                 &format!("a solicitation of {length} bytes is too short"),
-                frames::cut(asks(A.ip6, C.ip6), length),
+                frames::truncate(asks(A.ip6, C.ip6), length),
             )
             .drops(Reason::TooShort),
         );

@@ -3,17 +3,17 @@
 
 use overlay_ebpf::abi::{ConfigFlags, EndpointKey, MembershipKey, VtepRole, ids::mapped};
 use overlay_tests::testrun::{
-    Row, World,
+    MapFixture, Row,
+    fixture::{
+        A, B, C, D, ENCRYPTED, LOCAL4, LOCAL6, NODE, NON_PEER4, NON_PEER6, PEER4, PEER6, PLAIN,
+        PORT, REMOTE4, REMOTE4_MAC, REMOTE6, REMOTE6_MAC, SPI4, TestEndpoint, UNDERLAY_MAC,
+        UNKNOWN_HOST, UNKNOWN_VNI,
+    },
     frames::{
-        self, ARP, BROADCAST, ESP, ICMP, IPV4, IPV6, IPV6_FRAGMENT, Ip4, Ip6, QINQ, TCP, UDP, V4,
-        V6, VLAN,
+        self, ARP, BROADCAST, ESP, ICMP, IPV4, IPV6, IPV6_FRAGMENT, Ip4, Ip6, Ipv4Fields,
+        Ipv6Fields, QINQ, TCP, UDP, VLAN,
     },
     row,
-    world::{
-        A, B, C, D, Host, LOCAL4, LOCAL6, NOBODY, NODE, NOWHERE, PEER4, PEER6, PLAIN, PORT,
-        REMOTE4, REMOTE4_MAC, REMOTE6, REMOTE6_MAC, SECRET, SPI4, STRANGER4, STRANGER6,
-        UNDERLAY_MAC,
-    },
 };
 
 use super::common::*;
@@ -24,7 +24,7 @@ struct Case {
     packet: Vec<u8>,
     /// `None`: the packet is the host's.
     reason: Option<Reason>,
-    change: fn(&mut World),
+    change: fn(&mut MapFixture),
 }
 
 fn refused(name: impl Into<String>, packet: Vec<u8>, reason: Reason) -> Case {
@@ -46,7 +46,7 @@ fn passes(name: impl Into<String>, packet: Vec<u8>) -> Case {
 }
 
 impl Case {
-    fn with(mut self, change: fn(&mut World)) -> Self {
+    fn with(mut self, change: fn(&mut MapFixture)) -> Self {
         self.change = change;
         self
     }
@@ -59,7 +59,7 @@ pub fn rows() -> Vec<Row> {
         for program in [program::UNDERLAY_RX_XDP, program::UNDERLAY_RX] {
             let row = row(case.name.clone(), program)
                 .packet(case.packet.clone())
-                .with(|world| {
+                .with_maps(|world| {
                     world.set_flag(ConfigFlags::XDP_DECAP);
                     (case.change)(world);
                 });
@@ -81,12 +81,12 @@ fn tag_beside() -> Row {
         "a tag of the underlay beside the packet: it is the VLAN device's",
         program::UNDERLAY_RX,
     )
-    .packet(from4(REMOTE4, LOCAL4, &V4::default(), UDP, &good))
-    .vlan_beside(0x2007)
+    .packet(from4(REMOTE4, LOCAL4, &Ipv4Fields::default(), UDP, &good))
+    .vlan_metadata(0x2007)
     .passes()
 }
 
-fn from4(source: Ip4, destination: Ip4, ip: &V4, protocol: u8, payload: &[u8]) -> Vec<u8> {
+fn from4(source: Ip4, destination: Ip4, ip: &Ipv4Fields, protocol: u8, payload: &[u8]) -> Vec<u8> {
     let packet = ip.packet(source, destination, protocol, payload);
     frames::ethernet(UNDERLAY_MAC, REMOTE4_MAC, IPV4, &packet)
 }
@@ -98,23 +98,27 @@ fn from6(source: Ip6, destination: Ip6, next: u8, payload: &[u8]) -> Vec<u8> {
 
 /// Whose packet is it?
 fn outer() -> Vec<Case> {
-    let v4 = V4::default();
+    let v4 = Ipv4Fields::default();
     let good = frames::udp(50_000, PORT, &frames::vxlan(PLAIN, &ping4(C, A).frame));
     let good6 = frames::udp(50_000, PORT, &frames::vxlan(PLAIN, &ping4(D, A).frame));
-    let elsewhere = frames::udp(50_000, PORT + 1, &frames::vxlan(SECRET, &ping4(C, A).frame));
-    let options = V4 {
+    let elsewhere = frames::udp(
+        50_000,
+        PORT + 1,
+        &frames::vxlan(ENCRYPTED, &ping4(C, A).frame),
+    );
+    let options = Ipv4Fields {
         options: vec![0x94, 4, 0, 0],
-        ..V4::default()
+        ..Ipv4Fields::default()
     };
-    let first = V4 {
+    let first = Ipv4Fields {
         dont_fragment: false,
         more_fragments: true,
-        ..V4::default()
+        ..Ipv4Fields::default()
     };
-    let later = V4 {
+    let later = Ipv4Fields {
         dont_fragment: false,
         offset: 9,
-        ..V4::default()
+        ..Ipv4Fields::default()
     };
     let extended = |next: u8| [&[next, 0, 1, 4, 0, 0, 0, 0][..], &good6].concat();
     let fragment6 = [&[UDP, 0, 0, 1, 0, 0, 0, 9][..], &good6].concat();
@@ -129,7 +133,7 @@ fn outer() -> Vec<Case> {
         ),
         passes(
             "ICMP to our VTEP",
-            from4(REMOTE4, LOCAL4, &v4, ICMP, &frames::echo(40)),
+            from4(REMOTE4, LOCAL4, &v4, ICMP, &frames::icmp_echo_request(40)),
         ),
         passes("another port", from4(REMOTE4, LOCAL4, &v4, UDP, &elsewhere)),
         passes(
@@ -138,15 +142,15 @@ fn outer() -> Vec<Case> {
         ),
         passes(
             "our port to an address that is no VTEP",
-            from4(REMOTE4, STRANGER4, &v4, UDP, &good),
+            from4(REMOTE4, NON_PEER4, &v4, UDP, &good),
         ),
         passes(
             "our port to an IPv6 address that is no VTEP",
-            from6(REMOTE6, STRANGER6, UDP, &good6),
+            from6(REMOTE6, NON_PEER6, UDP, &good6),
         ),
         passes(
             "our port to a VTEP of another node, routed through us",
-            from4(STRANGER4, REMOTE4, &v4, UDP, &good),
+            from4(NON_PEER4, REMOTE4, &v4, UDP, &good),
         ),
         passes(
             "our port to a group",
@@ -160,7 +164,7 @@ fn outer() -> Vec<Case> {
             "another configured port",
             from4(REMOTE4, LOCAL4, &v4, UDP, &good),
         )
-        .with(|world| world.config(|config| config.port = 8472)),
+        .with(|world| world.update_config(|config| config.port = 8472)),
         passes(
             "IPv4 options: the stack hands it to the sink",
             from4(REMOTE4, LOCAL4, &options, UDP, &good),
@@ -176,7 +180,7 @@ fn outer() -> Vec<Case> {
         ),
         refused(
             "a first fragment to our port from a stranger",
-            from4(STRANGER4, LOCAL4, &first, UDP, &good),
+            from4(NON_PEER4, LOCAL4, &first, UDP, &good),
             Reason::UnderlayFragment,
         ),
         passes(
@@ -230,12 +234,12 @@ fn outer() -> Vec<Case> {
         ),
         refused(
             "a stranger",
-            from4(STRANGER4, LOCAL4, &v4, UDP, &good),
+            from4(NON_PEER4, LOCAL4, &v4, UDP, &good),
             Reason::UnknownVtep,
         ),
         refused(
             "a stranger over IPv6",
-            from6(STRANGER6, LOCAL6, UDP, &good6),
+            from6(NON_PEER6, LOCAL6, UDP, &good6),
             Reason::UnknownVtep,
         ),
         refused(
@@ -250,10 +254,10 @@ fn outer() -> Vec<Case> {
         ),
         refused(
             "another VTEP of ours as the source",
-            from4(STRANGER4, LOCAL4, &v4, UDP, &good),
+            from4(NON_PEER4, LOCAL4, &v4, UDP, &good),
             Reason::UnknownVtep,
         )
-        .with(|world| world.vtep(mapped(STRANGER4), VtepRole::Local, 1)),
+        .with(|world| world.add_vtep(mapped(NON_PEER4), VtepRole::Local, 1)),
         refused(
             "an IPv4 VTEP written as an IPv6 address",
             from6(mapped(REMOTE4), LOCAL6, UDP, &good),
@@ -268,33 +272,33 @@ fn shared_port() -> Vec<Case> {
     let cases = [
         passes(
             "VXLAN of others from a peer's host",
-            arriving4(NOWHERE, &ping),
+            arriving4(UNKNOWN_VNI, &ping),
         ),
         passes(
             "VXLAN of others from a peer's host over IPv6",
-            arriving6(NOWHERE, &ping),
+            arriving6(UNKNOWN_VNI, &ping),
         ),
         passes(
             "VXLAN of others from a host of nobody",
             from4(
-                STRANGER4,
+                NON_PEER4,
                 LOCAL4,
-                &V4::default(),
+                &Ipv4Fields::default(),
                 UDP,
                 &frames::udp(50_000, PORT, &frames::vxlan(1, &ping)),
             ),
         ),
         refused(
             "cleartext of an encrypted network on a shared port",
-            arriving4(SECRET, &ping),
+            arriving4(ENCRYPTED, &ping),
             Reason::CleartextEncryptedVni,
         ),
         refused(
             "a stranger in a plain network on a shared port",
             from4(
-                STRANGER4,
+                NON_PEER4,
                 LOCAL4,
-                &V4::default(),
+                &Ipv4Fields::default(),
                 UDP,
                 &frames::udp(50_000, PORT, &frames::vxlan(PLAIN, &ping)),
             ),
@@ -342,7 +346,7 @@ fn headers() -> Vec<Case> {
             Reason::TooShort,
         ));
         for length in 14..packet.len() {
-            let cut = frames::cut(packet.clone(), length);
+            let cut = frames::truncate(packet.clone(), length);
             cases.push(if length < l4 + 8 {
                 passes(
                     format!("{length} bytes over {family}: no port is in sight"),
@@ -361,9 +365,9 @@ fn headers() -> Vec<Case> {
         for length in 0..22 {
             let payload = &payload[..length];
             let packet = if l4 == 34 {
-                from_peer4(&V4::default(), PORT, payload)
+                from_peer4(&Ipv4Fields::default(), PORT, payload)
             } else {
-                from_peer6(&V6::default(), PORT, payload)
+                from_peer6(&Ipv6Fields::default(), PORT, payload)
             };
             cases.push(refused(
                 format!("{length} bytes in a datagram over {family}"),
@@ -381,10 +385,10 @@ fn headers() -> Vec<Case> {
     }
     for (vni, reason) in [
         (0, Reason::VniZero),
-        (NOWHERE, Reason::UnknownNetwork),
+        (UNKNOWN_VNI, Reason::UnknownNetwork),
         (1, Reason::UnknownNetwork),
         (0xff_ffff, Reason::UnknownNetwork),
-        (SECRET, Reason::CleartextEncryptedVni),
+        (ENCRYPTED, Reason::CleartextEncryptedVni),
     ] {
         cases.push(refused(
             format!("VNI {vni} over IPv4"),
@@ -400,7 +404,7 @@ fn headers() -> Vec<Case> {
     cases.push(
         refused(
             "cleartext of an encrypted VNI on a node alone",
-            arriving4(SECRET, &inner4),
+            arriving4(ENCRYPTED, &inner4),
             Reason::UnknownVtep,
         )
         .with(|world| {
@@ -419,7 +423,7 @@ fn headers() -> Vec<Case> {
             Reason::CleartextEncryptedVni,
         )
         .with(|world| {
-            world.network(PLAIN, |network| {
+            world.update_network(PLAIN, |network| {
                 network.flags |= overlay_ebpf::abi::NetworkFlags::ENCRYPTED
             })
         }),
@@ -434,11 +438,11 @@ fn inner() -> Vec<Case> {
         cases.push(refused(name, arriving4(PLAIN, &frame), reason));
     };
     let good = ping4(C, A).frame;
-    let sends = |from: Host, source: Ip4| {
-        let packet = frames::ipv4(source, A.ip4, ICMP, &frames::echo(40));
+    let sends = |from: TestEndpoint, source: Ip4| {
+        let packet = frames::ipv4(source, A.ip4, ICMP, &frames::icmp_echo_request(40));
         frames::ethernet(A.mac, from.mac, IPV4, &packet)
     };
-    let sends6 = |from: Host, source: Ip6| {
+    let sends6 = |from: TestEndpoint, source: Ip6| {
         let packet = frames::ipv6(source, A.ip6, UDP, &frames::udp(1, 2, &[0; 30]));
         frames::ethernet(A.mac, from.mac, IPV6, &packet)
     };
@@ -470,7 +474,7 @@ fn inner() -> Vec<Case> {
     );
     refuse(
         "a MAC that nobody has",
-        ping4(NOBODY, A).frame,
+        ping4(UNKNOWN_HOST, A).frame,
         Reason::SourceNotOwned,
     );
     refuse(
@@ -485,7 +489,7 @@ fn inner() -> Vec<Case> {
     );
     refuse(
         "an IPv4 address that nobody has",
-        sends(C, NOBODY.ip4),
+        sends(C, UNKNOWN_HOST.ip4),
         Reason::SpoofedAddress,
     );
     refuse(
@@ -533,9 +537,9 @@ fn inner() -> Vec<Case> {
         {
             let option = frames::link_layer_option(2, C.mac);
             let message = frames::advertisement(C.ip6, A.ip6, B.ip6, 0x60, &option);
-            let ip = V6 {
+            let ip = Ipv6Fields {
                 hop_limit: 255,
-                ..V6::default()
+                ..Ipv6Fields::default()
             };
             frames::ethernet(
                 A.mac,
@@ -548,12 +552,12 @@ fn inner() -> Vec<Case> {
     );
     refuse(
         "an inner IPv4 header cut short",
-        frames::cut(good.clone(), 14 + 19),
+        frames::truncate(good.clone(), 14 + 19),
         Reason::TooShort,
     );
     refuse(
         "an inner IPv6 header cut short",
-        frames::cut(ping6(C, A).frame, 14 + 39),
+        frames::truncate(ping6(C, A).frame, 14 + 39),
         Reason::TooShort,
     );
     refuse(
@@ -573,7 +577,7 @@ fn inner() -> Vec<Case> {
     );
     refuse(
         "a destination that nobody has",
-        ping4(C, NOBODY).frame,
+        ping4(C, UNKNOWN_HOST).frame,
         Reason::DestinationNotLocal,
     );
     refuse(
@@ -611,7 +615,7 @@ fn inner() -> Vec<Case> {
             arriving4(PLAIN, &good),
             Reason::SourceNotOwned,
         )
-        .with(|world| world.remote(PLAIN, C, PEER6)),
+        .with(|world| world.add_remote(PLAIN, C, PEER6)),
     );
     cases.push(
         refused(
@@ -636,20 +640,20 @@ fn inner() -> Vec<Case> {
 fn esp() -> Vec<Row> {
     let packet = |spi: u32| [&spi.to_be_bytes()[..], &[0, 0, 0, 1], &[0x5a; 60]].concat();
     let ours = packet(SPI4);
-    let v4 = V4::default();
-    let first = V4 {
+    let v4 = Ipv4Fields::default();
+    let first = Ipv4Fields {
         dont_fragment: false,
         more_fragments: true,
-        ..V4::default()
+        ..Ipv4Fields::default()
     };
-    let later = V4 {
+    let later = Ipv4Fields {
         dont_fragment: false,
         offset: 4,
-        ..V4::default()
+        ..Ipv4Fields::default()
     };
-    let options = V4 {
+    let options = Ipv4Fields {
         options: vec![0x94, 4, 0, 0],
-        ..V4::default()
+        ..Ipv4Fields::default()
     };
     let behind = |next: u8| [&[next, 0, 0, 1, 0, 0, 0, 9][..], &ours].concat();
     let refused = Some(Reason::UnknownVtep);
@@ -661,12 +665,12 @@ fn esp() -> Vec<Row> {
         ),
         (
             "ESP with an SPI of ours from a stranger",
-            from4(STRANGER4, LOCAL4, &v4, ESP, &ours),
+            from4(NON_PEER4, LOCAL4, &v4, ESP, &ours),
             refused,
         ),
         (
             "ESP with an SPI of ours from a stranger over IPv6",
-            from6(STRANGER6, LOCAL6, ESP, &ours),
+            from6(NON_PEER6, LOCAL6, ESP, &ours),
             refused,
         ),
         (
@@ -691,47 +695,47 @@ fn esp() -> Vec<Row> {
         ),
         (
             "ESP of others",
-            from4(STRANGER4, LOCAL4, &v4, ESP, &packet(0xdead_beef)),
+            from4(NON_PEER4, LOCAL4, &v4, ESP, &packet(0xdead_beef)),
             None,
         ),
         (
             "ESP of others over IPv6",
-            from6(STRANGER6, LOCAL6, ESP, &packet(0xdead_beef)),
+            from6(NON_PEER6, LOCAL6, ESP, &packet(0xdead_beef)),
             None,
         ),
         (
             "ESP to another host",
-            from4(STRANGER4, REMOTE4, &v4, ESP, &ours),
+            from4(NON_PEER4, REMOTE4, &v4, ESP, &ours),
             None,
         ),
         (
             "ESP to another host over IPv6",
-            from6(STRANGER6, REMOTE6, ESP, &ours),
+            from6(NON_PEER6, REMOTE6, ESP, &ours),
             None,
         ),
         (
             "a first fragment of ESP",
-            from4(STRANGER4, LOCAL4, &first, ESP, &ours),
+            from4(NON_PEER4, LOCAL4, &first, ESP, &ours),
             None,
         ),
         (
             "a later fragment of ESP",
-            from4(STRANGER4, LOCAL4, &later, ESP, &ours),
+            from4(NON_PEER4, LOCAL4, &later, ESP, &ours),
             None,
         ),
         (
             "a fragment of ESP over IPv6",
-            from6(STRANGER6, LOCAL6, IPV6_FRAGMENT, &behind(ESP)),
+            from6(NON_PEER6, LOCAL6, IPV6_FRAGMENT, &behind(ESP)),
             None,
         ),
         (
             "ESP with IP options",
-            from4(STRANGER4, LOCAL4, &options, ESP, &ours),
+            from4(NON_PEER4, LOCAL4, &options, ESP, &ours),
             None,
         ),
         (
             "ESP behind destination options",
-            from6(STRANGER6, LOCAL6, 60, &behind(ESP)),
+            from6(NON_PEER6, LOCAL6, 60, &behind(ESP)),
             None,
         ),
         (

@@ -2,13 +2,13 @@
 
 use overlay_ebpf::packet::flow::source_port;
 use overlay_tests::testrun::{
-    Row, World,
-    frames::{self, BROADCAST, ICMP, ICMPV6, IPV4, IPV6, UDP, V4, V6, udp, vxlan},
-    row,
-    world::{
-        A, B, C, D, Host, LOCAL4, LOCAL6, MTU, NARROW4, NARROW6, PEER4, PEER6, PLAIN, PORT,
-        REMOTE4_MAC, REMOTE6_MAC, UNDERLAY_MAC, device,
+    MapFixture, Row,
+    fixture::{
+        A, B, C, D, LOCAL4, LOCAL6, LOW_MTU4, LOW_MTU6, MTU, PEER4, PEER6, PLAIN, PORT,
+        REMOTE4_MAC, REMOTE6_MAC, TestEndpoint, UNDERLAY_MAC, device,
     },
+    frames::{self, BROADCAST, ICMP, ICMPV6, IPV4, IPV6, Ipv4Fields, Ipv6Fields, UDP, udp, vxlan},
+    row,
 };
 
 use super::common::*;
@@ -28,11 +28,11 @@ fn needs_fragmentation_to(mtu: u32, original: &[u8]) -> Vec<u8> {
     // The message has 576 bytes; where the path takes less, it quotes the IP and TCP header.
     let quoted = if mtu < 576 { 40 } else { 548 };
     message.extend(&original[14..14 + quoted]);
-    let sum = frames::ones_complement(&message);
+    let sum = frames::internet_checksum(&message);
     message[2..4].copy_from_slice(&sum.to_be_bytes());
-    let ip = V4 {
+    let ip = Ipv4Fields {
         tos: 0xc0,
-        ..V4::default()
+        ..Ipv4Fields::default()
     };
     let packet = ip.packet(C.ip4, A.ip4, ICMP, &message);
     frames::ethernet(A.mac, C.mac, IPV4, &packet)
@@ -43,7 +43,7 @@ fn packet_too_big(original: &[u8]) -> Vec<u8> {
     packet_too_big_to(MTU, C, original)
 }
 
-fn packet_too_big_to(mtu: u32, to: Host, original: &[u8]) -> Vec<u8> {
+fn packet_too_big_to(mtu: u32, to: TestEndpoint, original: &[u8]) -> Vec<u8> {
     // The message has 1280 bytes; where the path takes less, it quotes the IP and TCP header.
     let quoted = if mtu < 1280 { 60 } else { 1232 };
     let quoted = &original[14..14 + quoted];
@@ -62,38 +62,38 @@ pub fn rows() -> Vec<Row> {
 }
 
 fn of_the_network() -> Vec<Row> {
-    let fits4 = udp4(A, C, &V4::default(), 7, 9, FITS4);
-    let fits6 = udp6(A, C, &V6::default(), 7, 9, FITS6);
+    let fits4 = udp4(A, C, &Ipv4Fields::default(), 7, 9, FITS4);
+    let fits6 = udp6(A, C, &Ipv6Fields::default(), 7, 9, FITS6);
     let fits_other = other(A.mac, C.mac, MTU as usize);
-    let large4 = udp4(A, C, &V4::default(), 7, 9, FITS4 + 1).frame;
-    let large6 = udp6(A, C, &V6::default(), 7, 9, FITS6 + 1).frame;
-    let just4 = udp4(A, C, &V4::default(), 7, 9, 576 - 28).frame;
-    let just6 = udp6(A, C, &V6::default(), 7, 9, 1280 - 48).frame;
-    let may_fragment = V4 {
+    let large4 = udp4(A, C, &Ipv4Fields::default(), 7, 9, FITS4 + 1).frame;
+    let large6 = udp6(A, C, &Ipv6Fields::default(), 7, 9, FITS6 + 1).frame;
+    let just4 = udp4(A, C, &Ipv4Fields::default(), 7, 9, 576 - 28).frame;
+    let just6 = udp6(A, C, &Ipv6Fields::default(), 7, 9, 1280 - 48).frame;
+    let may_fragment = Ipv4Fields {
         dont_fragment: false,
-        ..V4::default()
+        ..Ipv4Fields::default()
     };
     let large_fragmentable = udp4(A, C, &may_fragment, 7, 9, FITS4 + 1).frame;
-    let later = V4 {
+    let later = Ipv4Fields {
         offset: 100,
-        ..V4::default()
+        ..Ipv4Fields::default()
     };
-    let optioned = V4 {
+    let optioned = Ipv4Fields {
         options: vec![0x94, 4, 0, 0],
-        ..V4::default()
+        ..Ipv4Fields::default()
     };
     let error4 = {
         let mut message = vec![3, 3, 0, 0, 0, 0, 0, 0];
         message.resize(1500, 0);
-        packet4(A, C, &V4::default(), ICMP, &message)
+        packet4(A, C, &Ipv4Fields::default(), ICMP, &message)
     };
     let error6 = {
         let message = frames::icmpv6(A.ip6, C.ip6, (1, 4), [0; 4], &[0; 1500]);
-        packet6(A, C, &V6::default(), ICMPV6, &message)
+        packet6(A, C, &Ipv6Fields::default(), ICMPV6, &message)
     };
     let echo6 = {
         let message = frames::icmpv6(A.ip6, C.ip6, (128, 0), [0; 4], &[0; 1500]);
-        packet6(A, C, &V6::default(), ICMPV6, &message)
+        packet6(A, C, &Ipv6Fields::default(), ICMPV6, &message)
     };
     let to_all = |frame: &[u8]| {
         let mut frame = frame.to_vec();
@@ -114,7 +114,7 @@ fn of_the_network() -> Vec<Row> {
     };
     let small = |name: &str, mtu: u32, packet: &[u8]| {
         tx(name, packet.to_vec())
-            .with(move |world| world.network(PLAIN, |network| network.mtu = mtu))
+            .with_maps(move |world| world.update_network(PLAIN, |network| network.mtu = mtu))
     };
     let tcp_large4 = tcp4(A, C, 1000, 2000, 2800).frame;
     let tcp_large6 = tcp6(A, C, 1000, 2000, 2800).frame;
@@ -126,32 +126,32 @@ fn of_the_network() -> Vec<Row> {
             "one byte more over IPv4: fragmentation needed",
             large4.clone(),
         )
-        .answers(Reason::FrameTooBig, needs_fragmentation(&large4)),
+        .replies(Reason::FrameTooBig, needs_fragmentation(&large4)),
         tx("one byte more over IPv6: packet too big", large6.clone())
-            .answers(Reason::FrameTooBig, packet_too_big(&large6)),
+            .replies(Reason::FrameTooBig, packet_too_big(&large6)),
         tx(
             "the same on the encrypted network over IPv4",
             large4.clone(),
         )
-        .on(device::SECRET_A)
-        .answers(Reason::FrameTooBig, needs_fragmentation(&large4)),
+        .on_device(device::ENCRYPTED_A)
+        .replies(Reason::FrameTooBig, needs_fragmentation(&large4)),
         tx(
             "the same on the encrypted network over IPv6",
             large6.clone(),
         )
-        .on(device::SECRET_A)
-        .answers(Reason::FrameTooBig, packet_too_big(&large6)),
+        .on_device(device::ENCRYPTED_A)
+        .replies(Reason::FrameTooBig, packet_too_big(&large6)),
         tx(
             "an echo request too large for the path is answered",
             echo6.clone(),
         )
-        .answers(Reason::FrameTooBig, packet_too_big(&echo6)),
+        .replies(Reason::FrameTooBig, packet_too_big(&echo6)),
         tx(
             "the MTU is the network's, also to a local endpoint",
-            udp4(A, B, &V4::default(), 7, 9, FITS4 + 1).frame,
+            udp4(A, B, &Ipv4Fields::default(), 7, 9, FITS4 + 1).frame,
         )
-        .answers(Reason::FrameTooBig, {
-            let original = udp4(A, B, &V4::default(), 7, 9, FITS4 + 1).frame;
+        .replies(Reason::FrameTooBig, {
+            let original = udp4(A, B, &Ipv4Fields::default(), 7, 9, FITS4 + 1).frame;
             let mut answer = needs_fragmentation(&original);
             answer[11] = B.mac[5];
             answer[14 + 15] = B.ip4[3];
@@ -163,7 +163,7 @@ fn of_the_network() -> Vec<Row> {
             "the sender of a packet that may be fragmented is told, and makes the fragments",
             large_fragmentable.clone(),
         )
-        .answers(
+        .replies(
             Reason::FrameTooBig,
             needs_fragmentation(&large_fragmentable),
         ),
@@ -194,36 +194,36 @@ fn of_the_network() -> Vec<Row> {
             "segments of TCP over IPv4 beyond the MTU are too big",
             MTU - 40 + 1,
         )
-        .answers(Reason::FrameTooBig, needs_fragmentation(&tcp_large4)),
+        .replies(Reason::FrameTooBig, needs_fragmentation(&tcp_large4)),
         segments6(
             "segments of TCP over IPv6 beyond the MTU are too big",
             MTU - 60 + 1,
         )
-        .answers(Reason::FrameTooBig, packet_too_big(&tcp_large6)),
+        .replies(Reason::FrameTooBig, packet_too_big(&tcp_large6)),
         small(
             "a network that just takes the largest message over IPv4",
             576,
             &large4,
         )
-        .answers(Reason::FrameTooBig, needs_fragmentation_to(576, &large4)),
+        .replies(Reason::FrameTooBig, needs_fragmentation_to(576, &large4)),
         small(
             "a network that takes only a short message over IPv4",
             575,
             &just4,
         )
-        .answers(Reason::FrameTooBig, needs_fragmentation_to(575, &just4)),
+        .replies(Reason::FrameTooBig, needs_fragmentation_to(575, &just4)),
         small(
             "a network that just takes the largest message over IPv6",
             1280,
             &large6,
         )
-        .answers(Reason::FrameTooBig, packet_too_big_to(1280, C, &large6)),
+        .replies(Reason::FrameTooBig, packet_too_big_to(1280, C, &large6)),
         small(
             "a network that takes only a short message over IPv6",
             1279,
             &just6,
         )
-        .answers(Reason::FrameTooBig, packet_too_big_to(1279, C, &just6)),
+        .replies(Reason::FrameTooBig, packet_too_big_to(1279, C, &just6)),
         // A test run makes GSO packets without a GSO type, which the kernel refuses to encapsulate:
         // so far they came, and no further.
         segments("segments of TCP over IPv4 of exactly the MTU fit", MTU - 40)
@@ -240,29 +240,35 @@ fn of_the_network() -> Vec<Row> {
 /// 1248 and a multiple of four, and of that 30 go to the inner headers and 2 to the trailer. Over
 /// IPv6, of 1400, everything is 20 more.
 fn of_the_path() -> Vec<Row> {
-    let narrow = |name: &str, packet: &[u8]| tx(name, packet.to_vec()).with(World::narrow);
-    let of4 = |to: Host, length: u32| udp4(A, to, &V4::default(), 7, 9, length as usize - 28);
-    let of6 = |to: Host, length: u32| udp6(A, to, &V6::default(), 7, 9, length as usize - 48);
-    let may_fragment = V4 {
+    let narrow = |name: &str, packet: &[u8]| {
+        tx(name, packet.to_vec()).with_maps(MapFixture::reduce_path_mtu)
+    };
+    let of4 = |to: TestEndpoint, length: u32| {
+        udp4(A, to, &Ipv4Fields::default(), 7, 9, length as usize - 28)
+    };
+    let of6 = |to: TestEndpoint, length: u32| {
+        udp6(A, to, &Ipv6Fields::default(), 7, 9, length as usize - 48)
+    };
+    let may_fragment = Ipv4Fields {
         dont_fragment: false,
-        ..V4::default()
+        ..Ipv4Fields::default()
     };
     let fits4 = of4(C, 1250);
     let fits6 = of6(D, 1330);
     let over4 = |inner: &Inner| {
         let datagram = udp(source_port(inner.hash), PORT, &vxlan(PLAIN, &inner.frame));
-        let packet = frames::ipv4(LOCAL4, NARROW4, UDP, &datagram);
+        let packet = frames::ipv4(LOCAL4, LOW_MTU4, UDP, &datagram);
         frames::ethernet(REMOTE4_MAC, UNDERLAY_MAC, IPV4, &packet)
     };
     let fragmentable = udp4(A, C, &may_fragment, 7, 9, 1251 - 28).frame;
     let (least6, above_least6) = (of6(C, 1280), of6(C, 1281).frame);
     let over6 = {
         let datagram = udp(source_port(fits6.hash), PORT, &vxlan(PLAIN, &fits6.frame));
-        let ip = V6 {
+        let ip = Ipv6Fields {
             flow_label: fits6.hash & 0xf_ffff,
-            ..V6::default()
+            ..Ipv6Fields::default()
         };
-        let packet = ip.packet(LOCAL6, NARROW6, UDP, &datagram);
+        let packet = ip.packet(LOCAL6, LOW_MTU6, UDP, &datagram);
         frames::ethernet(REMOTE6_MAC, UNDERLAY_MAC, IPV6, &packet)
     };
     let (plain4, plain6) = (of4(C, 1251).frame, of6(D, 1331).frame);
@@ -284,26 +290,26 @@ fn of_the_path() -> Vec<Row> {
         .leaves_marked(0, PLAINTEXT)
         .sent(PEER6, fits6.frame.len()),
         narrow("one byte more over IPv4: the path's MTU is told", &plain4)
-            .answers(Reason::FrameTooBig, needs_fragmentation_to(1250, &plain4)),
+            .replies(Reason::FrameTooBig, needs_fragmentation_to(1250, &plain4)),
         narrow("one byte more over IPv6: the path's MTU is told", &plain6)
-            .answers(Reason::FrameTooBig, packet_too_big_to(1330, D, &plain6)),
+            .replies(Reason::FrameTooBig, packet_too_big_to(1330, D, &plain6)),
         narrow(
             "encrypted over IPv4, less of a narrow path is left",
             &secret4,
         )
-        .on(device::SECRET_A)
-        .answers(Reason::FrameTooBig, needs_fragmentation_to(1216, &secret4)),
+        .on_device(device::ENCRYPTED_A)
+        .replies(Reason::FrameTooBig, needs_fragmentation_to(1216, &secret4)),
         narrow(
             "encrypted over IPv6, less of a narrow path is left",
             &secret6,
         )
-        .on(device::SECRET_A)
-        .answers(Reason::FrameTooBig, packet_too_big_to(1296, D, &secret6)),
+        .on_device(device::ENCRYPTED_A)
+        .replies(Reason::FrameTooBig, packet_too_big_to(1296, D, &secret6)),
         narrow(
             "a packet that may be fragmented does not fit a narrow path either",
             &fragmentable,
         )
-        .answers(
+        .replies(
             Reason::FrameTooBig,
             needs_fragmentation_to(1250, &fragmentable),
         ),
@@ -314,13 +320,13 @@ fn of_the_path() -> Vec<Row> {
         .redirects(over4(&least6))
         .leaves_marked(0, PLAINTEXT)
         .sent(PEER4, least6.frame.len()),
-        narrow("one byte more, and the least is told", &above_least6).answers(
+        narrow("one byte more, and the least is told", &above_least6).replies(
             Reason::FrameTooBig,
             packet_too_big_to(1280, C, &above_least6),
         ),
         narrow("segments are measured against the narrow path", &segments)
             .gso(1211, 3)
-            .answers(Reason::FrameTooBig, needs_fragmentation_to(1250, &segments)),
+            .replies(Reason::FrameTooBig, needs_fragmentation_to(1250, &segments)),
         narrow(
             "a local endpoint is not behind the narrow path",
             &of4(B, 1400).frame,

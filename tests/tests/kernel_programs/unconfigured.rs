@@ -3,15 +3,16 @@
 
 use overlay_ebpf::abi::ABI_VERSION;
 use overlay_tests::testrun::{
-    Row, World, frames,
+    MapFixture, Row,
+    fixture::{A, B, C, ENCRYPTED, LOCAL4, PLAIN, REMOTE4, REMOTE4_MAC, UNDERLAY_MAC},
+    frames,
     frames::{IPV4, TCP},
     row,
-    world::{A, B, C, LOCAL4, PLAIN, REMOTE4, REMOTE4_MAC, SECRET, UNDERLAY_MAC},
 };
 
 use super::common::*;
 
-type Change = fn(&mut World);
+type Change = fn(&mut MapFixture);
 
 pub fn rows() -> Vec<Row> {
     let host = frames::ethernet(
@@ -23,10 +24,10 @@ pub fn rows() -> Vec<Row> {
     let states: [(&str, Change); 3] = [
         ("before the first apply", |world| world.maps.config = None),
         ("while a change is written", |world| {
-            world.config(|config| config.abi_version = 0)
+            world.update_config(|config| config.abi_version = 0)
         }),
         ("with the maps of another version", |world| {
-            world.config(|config| config.abi_version = ABI_VERSION + 1);
+            world.update_config(|config| config.abi_version = ABI_VERSION + 1);
         }),
     ];
     let mut rows = Vec::new();
@@ -34,9 +35,9 @@ pub fn rows() -> Vec<Row> {
         let mut add = |what: &str, program, packet: &[u8], reason: Option<Reason>| {
             let row = row(format!("{when}, {what}"), program)
                 .packet(packet)
-                .with(state);
+                .with_maps(state);
             rows.push(match reason {
-                Some(reason) => row.drops(reason).silent(),
+                Some(reason) => row.drops(reason).without_event(),
                 None => row.passes(),
             });
         };
@@ -56,7 +57,7 @@ pub fn rows() -> Vec<Row> {
         add(
             "nothing re-enters",
             program::REENTRY,
-            &outer4(TO_STACK, SECRET, &ping4(A, C)),
+            &outer4(TO_STACK, ENCRYPTED, &ping4(A, C)),
             closed,
         );
         let arriving = arriving4(PLAIN, &ping4(C, A).frame);

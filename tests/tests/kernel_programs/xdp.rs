@@ -3,9 +3,9 @@
 use overlay_ebpf::abi::{ConfigFlags, DropReason};
 use overlay_tests::testrun::{
     Row,
-    frames::{V4, V6},
+    fixture::{A, C, D, PEER4, PEER6, PLAIN, PORT, UNKNOWN_VNI},
+    frames::{Ipv4Fields, Ipv6Fields},
     row,
-    world::{A, C, D, NOWHERE, PEER4, PEER6, PLAIN, PORT},
 };
 
 use super::common::*;
@@ -14,22 +14,22 @@ use overlay_tests::testrun::frames;
 fn xdp(name: impl Into<String>, packet: Vec<u8>) -> Row {
     row(name, program::UNDERLAY_RX_XDP)
         .packet(packet)
-        .with(|world| world.set_flag(ConfigFlags::XDP_DECAP))
+        .with_maps(|world| world.set_flag(ConfigFlags::XDP_DECAP))
 }
 
 pub fn rows() -> Vec<Row> {
     let mut rows = Vec::new();
     let small = [
-        udp4(C, A, &V4::default(), 1, 2, 0),
-        udp4(C, A, &V4::default(), 1, 2, 1350),
-        udp6(C, A, &V6::default(), 1, 2, 0),
-        udp6(C, A, &V6::default(), 1, 2, 1350),
+        udp4(C, A, &Ipv4Fields::default(), 1, 2, 0),
+        udp4(C, A, &Ipv4Fields::default(), 1, 2, 1350),
+        udp6(C, A, &Ipv6Fields::default(), 1, 2, 0),
+        udp6(C, A, &Ipv6Fields::default(), 1, 2, 1350),
         tcp4(C, A, 1, 2, 0),
         tcp6(C, A, 1, 2, 0),
         ping4(C, A),
         ping6(C, A),
         // More than a page: a packet of several buffers.
-        udp4(C, A, &V4::default(), 1, 2, 8000),
+        udp4(C, A, &Ipv4Fields::default(), 1, 2, 8000),
     ];
     for inner in small {
         let length = inner.frame.len();
@@ -49,12 +49,12 @@ pub fn rows() -> Vec<Row> {
                 ),
                 arriving4(PLAIN, &inner.frame),
             )
-            .with(|world| world.config(|config| config.flags = 0)),
+            .with_maps(|world| world.update_config(|config| config.flags = 0)),
         );
     }
     for inner in [
-        udp4(D, A, &V4::default(), 1, 2, 1350),
-        udp6(D, A, &V6::default(), 1, 2, 0),
+        udp4(D, A, &Ipv4Fields::default(), 1, 2, 1350),
+        udp6(D, A, &Ipv6Fields::default(), 1, 2, 0),
         tcp4(D, A, 1, 2, 0),
         ping6(D, A),
     ] {
@@ -98,25 +98,28 @@ pub fn rows() -> Vec<Row> {
         arriving4(PLAIN, &bulk(257).frame),
     ));
     for ecn in 1..=3 {
-        let inner = udp4(C, A, &V4::default(), 1, 2, 30).frame;
-        let ip = V4 {
+        let inner = udp4(C, A, &Ipv4Fields::default(), 1, 2, 30).frame;
+        let ip = Ipv4Fields {
             tos: ecn,
-            ..V4::default()
+            ..Ipv4Fields::default()
         };
         rows.push(xdp(
             format!("outer ECN {ecn:02b} is for TC to combine"),
             from_peer4(&ip, PORT, &frames::vxlan(PLAIN, &inner)),
         ));
     }
-    let ip = V4 {
+    let ip = Ipv4Fields {
         tos: 0xb8,
-        ..V4::default()
+        ..Ipv4Fields::default()
     };
-    let inner = udp4(C, A, &V4::default(), 1, 2, 30).frame;
+    let inner = udp4(C, A, &Ipv4Fields::default(), 1, 2, 30).frame;
     rows.push(
         xdp(
             "a packet of several buffers is counted with all its bytes",
-            arriving4(NOWHERE, &udp4(C, A, &V4::default(), 1, 2, 8000).frame),
+            arriving4(
+                UNKNOWN_VNI,
+                &udp4(C, A, &Ipv4Fields::default(), 1, 2, 8000).frame,
+            ),
         )
         .drops(DropReason::UnknownNetwork),
     );

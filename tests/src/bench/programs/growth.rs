@@ -10,11 +10,11 @@ use serde_json::json;
 
 use super::{fill_and_time, load_harness, median, paths};
 use crate::testrun::{
-    Row, World,
+    MapFixture, Row,
+    fixture::{A, C, ENCRYPTED, PEER4, PLAIN, REMOTE4, TestEndpoint, device},
     frames::{Ip4, Mac},
     row,
     row::Verdict,
-    world::{A, C, Host, PEER4, PLAIN, REMOTE4, SECRET, device},
 };
 
 /// Packets that take turns: more than a first-level cache has lines for.
@@ -67,7 +67,7 @@ impl GrowthDimension {
 /// Measures every kind at every size, and prints a line for each.
 pub fn run_growth(options: &GrowthOptions) -> Result<()> {
     let runs = options.runs;
-    crate::testrun::place::inside(move || {
+    crate::testrun::sandbox::run(move || {
         let mut harness = load_harness(&MapSizes::default())?;
         for kind in GrowthDimension::ALL {
             for &size in kind.sizes() {
@@ -102,7 +102,7 @@ fn tx_rows(kind: GrowthDimension, size: u32) -> Vec<Row> {
         verdict: Verdict::Redirect,
         ..row("grown", program::ENDPOINT_TX)
             .packet(packet)
-            .on(device::SECRET_A)
+            .on_device(device::ENCRYPTED_A)
     };
     with_fixture(
         build_fixture(kind, size),
@@ -152,44 +152,44 @@ fn rx_rows(kind: GrowthDimension, size: u32) -> Vec<Row> {
 }
 
 /// The world is large, and only that of the first row is used.
-fn with_fixture(fixture: World, mut rows: Vec<Row>) -> Vec<Row> {
+fn with_fixture(fixture: MapFixture, mut rows: Vec<Row>) -> Vec<Row> {
     if let Some(first) = rows.first_mut() {
-        first.world = fixture;
+        first.fixture = fixture;
     }
     rows
 }
 
 /// The usual world and `size` of what grows.
-fn build_fixture(kind: GrowthDimension, size: u32) -> World {
-    let mut fixture = World::default();
+fn build_fixture(kind: GrowthDimension, size: u32) -> MapFixture {
+    let mut fixture = MapFixture::default();
     match kind {
         GrowthDimension::Endpoints => {
             for number in 0..size {
                 // Half of the map each would not fit: the measured networks share them.
-                fixture.remote(
-                    if number % 2 == 0 { PLAIN } else { SECRET },
+                fixture.add_remote(
+                    if number % 2 == 0 { PLAIN } else { ENCRYPTED },
                     host(number),
                     PEER4,
                 );
             }
             // Those that are measured are in both.
             for number in sample_indices(size) {
-                fixture.remote(PLAIN, host(number), PEER4);
-                fixture.remote(SECRET, host(number), PEER4);
+                fixture.add_remote(PLAIN, host(number), PEER4);
+                fixture.add_remote(ENCRYPTED, host(number), PEER4);
             }
         }
         GrowthDimension::Peers => {
             let example = fixture.maps.peers[&PeerKey { peer: PEER4 }];
             for number in 0..size {
                 let (peer, vtep) = (100 + number, mapped(address(VTEP_FIRST_OCTET, number)));
-                fixture.vtep(vtep, VtepRole::Remote, peer);
+                fixture.add_vtep(vtep, VtepRole::Remote, peer);
                 let entry = Peer {
                     vtep: mapped(REMOTE4),
                     ..example
                 };
                 fixture.maps.peers.insert(PeerKey { peer }, entry);
-                fixture.remote(PLAIN, host(number), peer);
-                fixture.remote(SECRET, host(number), peer);
+                fixture.add_remote(PLAIN, host(number), peer);
+                fixture.add_remote(ENCRYPTED, host(number), peer);
             }
         }
         GrowthDimension::Networks => {
@@ -200,8 +200,8 @@ fn build_fixture(kind: GrowthDimension, size: u32) -> World {
                     .maps
                     .networks
                     .insert(NetworkKey { vni }, Network { ..example });
-                fixture.local(vni, A, device::A);
-                fixture.remote(vni, C, PEER4);
+                fixture.add_local(vni, A, device::A);
+                fixture.add_remote(vni, C, PEER4);
             }
         }
         GrowthDimension::Flows => {}
@@ -209,12 +209,12 @@ fn build_fixture(kind: GrowthDimension, size: u32) -> World {
     fixture
 }
 
-fn host(number: u32) -> Host {
+fn host(number: u32) -> TestEndpoint {
     let [_, b, c, d] = number.to_be_bytes();
     let mac: Mac = [2, 0x42, 0x0b, b, c, d];
     let mut ip6 = A.ip6;
     ip6[12..].copy_from_slice(&[1, b, c, d]);
-    Host {
+    TestEndpoint {
         mac,
         ip4: address(11, number),
         ip6,

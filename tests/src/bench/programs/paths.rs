@@ -4,13 +4,13 @@ use overlay_core::dataplane::desired::MapSizes;
 use overlay_ebpf::abi::{ConfigFlags, program};
 
 use crate::testrun::{
-    frames::{self, IPV4, Ip4, UDP, V4},
+    fixture::{
+        A, B, C, ENCRYPTED, LOCAL4, PLAIN, PORT, REENTRY_MAC, REMOTE4, REMOTE4_MAC, SPI4,
+        TestEndpoint, UNDERLAY_MAC, device,
+    },
+    frames::{self, IPV4, Ip4, Ipv4Fields, UDP},
     row,
     row::{Row, Verdict},
-    world::{
-        A, B, C, Host, LOCAL4, PLAIN, PORT, REENTRY_MAC, REMOTE4, REMOTE4_MAC, SECRET, SPI4,
-        UNDERLAY_MAC, device,
-    },
 };
 
 /// `skb->tc_index` of what `endpoint_tx` sent to XFRM (`programs::origin`).
@@ -54,7 +54,7 @@ pub(super) fn paths() -> Vec<PacketPath> {
         with_shim: false,
     };
     let small = udp_frame(A, C, 64);
-    let tx = |packet: Vec<u8>, on| row("", program::ENDPOINT_TX).packet(packet).on(on);
+    let tx = |packet: Vec<u8>, on| row("", program::ENDPOINT_TX).packet(packet).on_device(on);
     let esp = frames::ethernet(
         REMOTE4_MAC,
         UNDERLAY_MAC,
@@ -80,12 +80,12 @@ pub(super) fn paths() -> Vec<PacketPath> {
         ),
         direct(
             "endpoint_tx encrypted, 64 bytes",
-            tx(small.clone(), device::SECRET_A),
+            tx(small.clone(), device::ENCRYPTED_A),
             Verdict::Redirect,
         ),
         direct(
             "endpoint_tx encrypted, 1300 bytes",
-            tx(udp_frame(A, C, 1300), device::SECRET_A),
+            tx(udp_frame(A, C, 1300), device::ENCRYPTED_A),
             Verdict::Redirect,
         ),
         direct(
@@ -112,12 +112,12 @@ pub(super) fn paths() -> Vec<PacketPath> {
             "underlay_rx_xdp plain UDP",
             row("", program::UNDERLAY_RX_XDP)
                 .packet(vxlan_from_peer(PLAIN, &udp_frame(C, A, 64)))
-                .with(|fixture| fixture.set_flag(ConfigFlags::XDP_DECAP)),
+                .with_maps(|fixture| fixture.set_flag(ConfigFlags::XDP_DECAP)),
             Verdict::Redirect,
         ),
     ];
     // What these see, a test run cannot make.
-    let inside = frames::udp(50_000, PORT, &frames::vxlan(SECRET, &small));
+    let inside = frames::udp(50_000, PORT, &frames::vxlan(ENCRYPTED, &small));
     let reentering = frames::ethernet(
         REENTRY_MAC,
         REENTRY_MAC,
@@ -164,14 +164,19 @@ pub(super) fn paths() -> Vec<PacketPath> {
 }
 
 /// A frame with a UDP datagram of this payload.
-pub(super) fn udp_frame(from: Host, to: Host, length: usize) -> Vec<u8> {
+pub(super) fn udp_frame(from: TestEndpoint, to: TestEndpoint, length: usize) -> Vec<u8> {
     udp_frame_from_port(from, to, 40_000, length)
 }
 
 /// The same, of a flow that its source port names.
-pub(super) fn udp_frame_from_port(from: Host, to: Host, port: u16, length: usize) -> Vec<u8> {
+pub(super) fn udp_frame_from_port(
+    from: TestEndpoint,
+    to: TestEndpoint,
+    port: u16,
+    length: usize,
+) -> Vec<u8> {
     let datagram = frames::udp(port, 5001, &vec![0x5a; length]);
-    let packet = V4::default().packet(from.ip4, to.ip4, UDP, &datagram);
+    let packet = Ipv4Fields::default().packet(from.ip4, to.ip4, UDP, &datagram);
     frames::ethernet(to.mac, from.mac, IPV4, &packet)
 }
 

@@ -16,7 +16,7 @@ use rustix::{
 };
 
 /// Device indices are those of [`super::world::device`]; an endpoint's end has 100 more.
-const DEVICES: &str = "\
+const DEVICE_COMMANDS: &str = "\
 link set lo up
 link add name plain-a index 11 type veth peer name plain-a-in index 111
 link add name plain-b index 12 type veth peer name plain-b-in index 112
@@ -44,7 +44,7 @@ link set wire up
 
 /// The MTUs are locked: forwarding, and so the lookup of the programs, overlooks others that a
 /// discovery has not learnt (`ip_mtu_from_fib_result`).
-const ADDRESSES: &str = "\
+const ADDRESS_COMMANDS: &str = "\
 addr add 192.0.2.1/24 dev underlay
 addr add 2001:db8::1/64 dev underlay nodad
 neigh replace 192.0.2.2 lladdr 02:00:00:00:00:02 dev underlay nud permanent
@@ -56,7 +56,7 @@ neigh replace 2001:db8::50 lladdr 02:00:00:00:00:03 dev underlay nud permanent
 ";
 
 /// Runs `work` in a new network namespace.
-pub fn inside<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+pub fn run<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     thread::scope(|scope| {
         let thread = scope.spawn(|| {
             if rustix::process::geteuid().is_root() {
@@ -91,13 +91,13 @@ fn build() {
     .expect("a BPF file system of our own");
     // Neighbour discovery by the kernel would mix with what is captured.
     sysctl("ipv6/conf/default/disable_ipv6", "1");
-    ip(DEVICES);
+    ip_batch(DEVICE_COMMANDS);
     sysctl("ipv6/conf/underlay/disable_ipv6", "0");
     sysctl("ipv6/conf/ovl-in/disable_ipv6", "0");
     // A lookup of the FIB is one for forwarding.
     sysctl("ipv4/conf/ovl-in/forwarding", "1");
     sysctl("ipv6/conf/ovl-in/forwarding", "1");
-    ip(ADDRESSES);
+    ip_batch(ADDRESS_COMMANDS);
 }
 
 fn sysctl(name: &str, value: &str) {
@@ -106,7 +106,7 @@ fn sysctl(name: &str, value: &str) {
 }
 
 /// Runs lines of `ip` in the namespace of the calling thread.
-pub fn ip(lines: &str) {
+pub fn ip_batch(lines: &str) {
     let mut child = Command::new("ip")
         .args(["-batch", "-"])
         .stdin(Stdio::piped())

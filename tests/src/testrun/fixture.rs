@@ -16,9 +16,9 @@ use super::frames::{Ip4, Ip6, Mac};
 /// VNI of the plain network.
 pub const PLAIN: u32 = 5000;
 /// VNI of the encrypted network.
-pub const SECRET: u32 = 0x00ab_cdef;
+pub const ENCRYPTED: u32 = 0x00ab_cdef;
 /// A VNI that no network has.
-pub const NOWHERE: u32 = 7000;
+pub const UNKNOWN_VNI: u32 = 7000;
 
 /// Largest inner IP packet of both networks.
 pub const MTU: u32 = 1400;
@@ -35,12 +35,12 @@ pub const LOCAL6: Ip6 = [0x20, 1, 0xd, 0xb8, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1]
 pub const REMOTE4: Ip4 = [192, 0, 2, 2];
 pub const REMOTE6: Ip6 = [0x20, 1, 0xd, 0xb8, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 3];
 /// Addresses on the underlay that are nobody's VTEP.
-pub const STRANGER4: Ip4 = [192, 0, 2, 99];
-pub const STRANGER6: Ip6 = [0x20, 1, 0xd, 0xb8, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x99];
+pub const NON_PEER4: Ip4 = [192, 0, 2, 99];
+pub const NON_PEER6: Ip6 = [0x20, 1, 0xd, 0xb8, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x99];
 
 /// Addresses behind a path of 1300 bytes over IPv4, and of 1400 over IPv6.
-pub const NARROW4: Ip4 = [192, 0, 2, 50];
-pub const NARROW6: Ip6 = [0x20, 1, 0xd, 0xb8, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x50];
+pub const LOW_MTU4: Ip4 = [192, 0, 2, 50];
+pub const LOW_MTU6: Ip6 = [0x20, 1, 0xd, 0xb8, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x50];
 
 /// MACs on the underlay; see [`super::place`].
 pub const UNDERLAY_MAC: Mac = [2, 0, 0, 0, 0, 1];
@@ -55,9 +55,9 @@ pub mod device {
     /// Host side of B on the plain network.
     pub const B: u32 = 12;
     /// Host side of A on the encrypted network.
-    pub const SECRET_A: u32 = 13;
+    pub const ENCRYPTED_A: u32 = 13;
     /// Host side of B on the encrypted network.
-    pub const SECRET_B: u32 = 14;
+    pub const ENCRYPTED_B: u32 = 14;
     pub const HOP: u32 = 31;
     pub const REENTRY: u32 = 32;
     pub const XFRM: u32 = 33;
@@ -70,21 +70,21 @@ pub mod device {
 
 /// An endpoint; the same addresses on both networks.
 #[derive(Debug, Clone, Copy)]
-pub struct Host {
+pub struct TestEndpoint {
     pub mac: Mac,
     pub ip4: Ip4,
     pub ip6: Ip6,
 }
 
-const fn host(last: u8) -> Host {
-    Host {
+const fn host(last: u8) -> TestEndpoint {
+    TestEndpoint {
         mac: [2, 0x42, 10, 0, 9, last],
         ip4: [10, 0, 9, last],
         ip6: [0xfd, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, last],
     }
 }
 
-impl Host {
+impl TestEndpoint {
     /// The link-local address that Linux forms from the MAC (RFC 4291 appendix A), by hand.
     pub fn link_local(self) -> Ip6 {
         let [a, b, c, d, e, f] = self.mac;
@@ -110,15 +110,15 @@ impl Host {
 }
 
 /// Local.
-pub const A: Host = host(2);
+pub const A: TestEndpoint = host(2);
 /// Local.
-pub const B: Host = host(3);
+pub const B: TestEndpoint = host(3);
 /// On [`PEER4`].
-pub const C: Host = host(4);
+pub const C: TestEndpoint = host(4);
 /// On [`PEER6`].
-pub const D: Host = host(6);
+pub const D: TestEndpoint = host(6);
 /// Addresses that no endpoint has.
-pub const NOBODY: Host = host(99);
+pub const UNKNOWN_HOST: TestEndpoint = host(99);
 
 /// Slot and lanes in which frames to the peers are sent.
 pub const SLOT4: u8 = 0x12;
@@ -130,13 +130,13 @@ pub const SPI4: u32 = PEER4 << 12 | 0x34 << 4 | 1;
 
 /// What the maps hold.
 #[derive(Debug, Clone)]
-pub struct World {
+pub struct MapFixture {
     pub maps: ObservedMaps,
 }
 
-impl Default for World {
+impl Default for MapFixture {
     fn default() -> Self {
-        let mut world = Self {
+        let mut fixture = Self {
             maps: ObservedMaps {
                 config: Some(config()),
                 ..ObservedMaps::default()
@@ -145,47 +145,47 @@ impl Default for World {
         for (vni, flags, port_a, port_b) in [
             (PLAIN, 0, device::A, device::B),
             (
-                SECRET,
+                ENCRYPTED,
                 NetworkFlags::ENCRYPTED,
-                device::SECRET_A,
-                device::SECRET_B,
+                device::ENCRYPTED_A,
+                device::ENCRYPTED_B,
             ),
         ] {
-            world
+            fixture
                 .maps
                 .networks
                 .insert(NetworkKey { vni }, Network { flags, mtu: MTU });
-            world.local(vni, A, port_a);
-            world.local(vni, B, port_b);
-            world.remote(vni, C, PEER4);
-            world.remote(vni, D, PEER6);
+            fixture.add_local(vni, A, port_a);
+            fixture.add_local(vni, B, port_b);
+            fixture.add_remote(vni, C, PEER4);
+            fixture.add_remote(vni, D, PEER6);
         }
-        world.vtep(mapped(LOCAL4), VtepRole::Local, NODE);
-        world.vtep(LOCAL6, VtepRole::Local, NODE);
-        world.vtep(mapped(REMOTE4), VtepRole::Remote, PEER4);
-        world.vtep(REMOTE6, VtepRole::Remote, PEER6);
-        world.maps.peers.insert(
+        fixture.add_vtep(mapped(LOCAL4), VtepRole::Local, NODE);
+        fixture.add_vtep(LOCAL6, VtepRole::Local, NODE);
+        fixture.add_vtep(mapped(REMOTE4), VtepRole::Remote, PEER4);
+        fixture.add_vtep(REMOTE6, VtepRole::Remote, PEER6);
+        fixture.maps.peers.insert(
             PeerKey { peer: PEER4 },
             Peer {
-                tx: tx(SLOT4, LANES4),
+                tx: tx_state(SLOT4, LANES4),
                 vtep: mapped(REMOTE4),
                 local_vtep: mapped(LOCAL4),
                 underlay_ifindex: device::UNDERLAY,
                 underlay_mtu: 1500,
             },
         );
-        world.maps.peers.insert(
+        fixture.maps.peers.insert(
             PeerKey { peer: PEER6 },
             Peer {
-                tx: tx(SLOT6, LANES6),
+                tx: tx_state(SLOT6, LANES6),
                 vtep: REMOTE6,
                 local_vtep: LOCAL6,
                 underlay_ifindex: device::UNDERLAY,
                 underlay_mtu: 1500,
             },
         );
-        world.sa(SPI4, NODE, PEER4, SaDirection::In);
-        world
+        fixture.add_sa(SPI4, NODE, PEER4, SaDirection::In);
+        fixture
     }
 }
 
@@ -204,7 +204,7 @@ fn config() -> Config {
     }
 }
 
-fn tx(slot: u8, lanes: u8) -> TxState {
+fn tx_state(slot: u8, lanes: u8) -> TxState {
     TxState {
         epoch: 9,
         slot,
@@ -213,17 +213,17 @@ fn tx(slot: u8, lanes: u8) -> TxState {
     }
 }
 
-impl World {
+impl MapFixture {
     /// Changes the configuration.
-    pub fn config(&mut self, change: impl FnOnce(&mut Config)) {
+    pub fn update_config(&mut self, change: impl FnOnce(&mut Config)) {
         change(self.maps.config.as_mut().expect("the world is configured"));
     }
 
     pub fn set_flag(&mut self, flag: u32) {
-        self.config(|config| config.flags |= flag);
+        self.update_config(|config| config.flags |= flag);
     }
 
-    pub fn network(&mut self, vni: u32, change: impl FnOnce(&mut Network)) {
+    pub fn update_network(&mut self, vni: u32, change: impl FnOnce(&mut Network)) {
         change(
             self.maps
                 .networks
@@ -232,7 +232,7 @@ impl World {
         );
     }
 
-    pub fn peer(&mut self, peer: u32, change: impl FnOnce(&mut Peer)) {
+    pub fn update_peer(&mut self, peer: u32, change: impl FnOnce(&mut Peer)) {
         change(
             self.maps
                 .peers
@@ -242,19 +242,19 @@ impl World {
     }
 
     /// Moves both peers to where the path is narrower than the networks' MTU.
-    pub fn narrow(&mut self) {
-        self.peer(PEER4, |peer| peer.vtep = mapped(NARROW4));
-        self.peer(PEER6, |peer| peer.vtep = NARROW6);
+    pub fn reduce_path_mtu(&mut self) {
+        self.update_peer(PEER4, |peer| peer.vtep = mapped(LOW_MTU4));
+        self.update_peer(PEER6, |peer| peer.vtep = LOW_MTU6);
     }
 
-    pub fn vtep(&mut self, address: Ip6, role: VtepRole, peer: u32) {
+    pub fn add_vtep(&mut self, address: Ip6, role: VtepRole, peer: u32) {
         self.maps
             .vteps
             .insert(VtepKey { address }, Vtep { role, peer });
     }
 
     /// Adds an entry of `sas`.
-    pub fn sa(&mut self, spi: u32, receiver: u32, peer: u32, direction: SaDirection) {
+    pub fn add_sa(&mut self, spi: u32, receiver: u32, peer: u32, direction: SaDirection) {
         self.maps.sas.insert(
             SecurityAssociationKey { spi, receiver },
             SecurityAssociation {
@@ -272,7 +272,7 @@ impl World {
     }
 
     /// Adds a local endpoint.
-    pub fn local(&mut self, vni: u32, host: Host, ifindex: u32) {
+    pub fn add_local(&mut self, vni: u32, host: TestEndpoint, ifindex: u32) {
         self.maps.local_ports.insert(
             LocalPortKey { ifindex },
             LocalPort {
@@ -281,19 +281,26 @@ impl World {
                 reserved: [0; 2],
             },
         );
-        self.endpoint(vni, host, Location::Local, ifindex, 0);
+        self.add_endpoint(vni, host, Location::Local, ifindex, 0);
     }
 
     /// Adds an endpoint of a peer, and its membership.
-    pub fn remote(&mut self, vni: u32, host: Host, peer: u32) {
-        self.endpoint(vni, host, Location::Remote, 0, peer);
+    pub fn add_remote(&mut self, vni: u32, host: TestEndpoint, peer: u32) {
+        self.add_endpoint(vni, host, Location::Remote, 0, peer);
         self.maps
             .memberships
             .insert(MembershipKey { vni, peer }, Membership { endpoints: 1 });
     }
 
-    fn endpoint(&mut self, vni: u32, host: Host, location: Location, ifindex: u32, peer: u32) {
-        let Host { mac, ip4, ip6 } = host;
+    fn add_endpoint(
+        &mut self,
+        vni: u32,
+        host: TestEndpoint,
+        location: Location,
+        ifindex: u32,
+        peer: u32,
+    ) {
+        let TestEndpoint { mac, ip4, ip6 } = host;
         self.maps.endpoints.insert(
             EndpointKey {
                 vni,
@@ -318,8 +325,8 @@ impl World {
     }
 
     /// Turns replication on, to these targets in this order.
-    pub fn flood(&mut self, vni: u32, targets: &[FloodTarget]) {
-        self.network(vni, |network| network.flags |= NetworkFlags::REPLICATE);
+    pub fn set_flood_list(&mut self, vni: u32, targets: &[FloodTarget]) {
+        self.update_network(vni, |network| network.flags |= NetworkFlags::REPLICATE);
         for (position, target) in targets.iter().enumerate() {
             let position = position as u32;
             self.maps
