@@ -6,13 +6,13 @@ use anyhow::{Result, ensure};
 use overlay_tests::lab::command::BackgroundProcess;
 
 /// Forks for at most a minute.
-const FORKS: &str = "while ((SECONDS < 60)); do (:); done";
+const FORK_LOOP: &str = "while ((SECONDS < 60)); do (:); done";
 
 /// With SIGKILL alone, user-mode Linux 6.12 panics in this test.
 #[test]
 fn killing_a_process_that_forks_does_not_crash_the_guest() -> Result<()> {
     for round in 0..40 {
-        let running = BackgroundProcess::spawn(Command::new("bash").args(["-c", FORKS]))?;
+        let running = BackgroundProcess::spawn(Command::new("bash").args(["-c", FORK_LOOP]))?;
         thread::sleep(Duration::from_millis(60 + round));
         let status = running.kill().status;
         ensure!(status.signal() == Some(9), "round {round}: {status}");

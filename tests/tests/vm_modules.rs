@@ -10,37 +10,38 @@ use overlay_tests::{
     lab::{ApplyOutput, Family, NodeSpec, Spec, command, eventually, in_test_vm, overlay_binary},
 };
 
-const WITHHELD: &str = "/etc/modprobe.d/overlay-test-withheld.conf";
+const MODPROBE_CONF: &str = "/etc/modprobe.d/overlay-test-withheld.conf";
 const ESP_MODULES: [&str; 4] = ["esp4_offload", "esp4", "esp6_offload", "esp6"];
 const DELETE_FLOWTABLE: &str = "delete table inet overlay_flows";
 
 /// Modules that the kernel does not get, by name or by alias, until dropped.
-struct Withheld;
+struct BlockedModules;
 
-impl Withheld {
+impl BlockedModules {
     fn new(modules: &[&str]) -> Result<Self> {
-        in_vm()?;
+        require_vm()?;
         let lines: Vec<String> = modules
             .iter()
             .map(|module| format!("install {module} /bin/false\n"))
             .collect();
         fs::create_dir_all("/etc/modprobe.d")?;
-        fs::write(WITHHELD, lines.concat()).with_context(|| format!("write {WITHHELD}"))?;
-        let withheld = Self;
+        fs::write(MODPROBE_CONF, lines.concat())
+            .with_context(|| format!("write {MODPROBE_CONF}"))?;
+        let blocked = Self;
         for module in modules {
             unload_when_released(module)?;
         }
-        Ok(withheld)
+        Ok(blocked)
     }
 }
 
-impl Drop for Withheld {
+impl Drop for BlockedModules {
     fn drop(&mut self) {
-        let _gone = fs::remove_file(WITHHELD);
+        let _ignored = fs::remove_file(MODPROBE_CONF);
     }
 }
 
-fn in_vm() -> Result<()> {
+fn require_vm() -> Result<()> {
     ensure!(
         in_test_vm()?,
         "this test unloads kernel modules: run it by `cargo xtask test vm_modules`, in the VM"
@@ -65,7 +66,7 @@ fn unload_when_released(module: &str) -> Result<()> {
     eventually(Duration::from_secs(30), || unload(module))
 }
 
-fn says_why(applied: &ApplyOutput) -> Result<()> {
+fn assert_reports_missing_ipsec(applied: &ApplyOutput) -> Result<()> {
     ensure!(
         applied.status == 1
             && applied.stderr.contains(
@@ -73,7 +74,7 @@ fn says_why(applied: &ApplyOutput) -> Result<()> {
                  unavailable in this kernel"
             )
             && applied.stderr.contains("remedy: ")
-            && applied.stderr.contains(WITHHELD),
+            && applied.stderr.contains(MODPROBE_CONF),
         "{applied:?}"
     );
     Ok(())
@@ -82,103 +83,104 @@ fn says_why(applied: &ApplyOutput) -> Result<()> {
 /// CVE-2023-28841: on kernels without the module `xt_u32`, Docker silently sent the traffic of an encrypted network in
 /// cleartext.
 #[test]
-fn without_esp_the_network_stays_closed_and_says_why() -> Result<()> {
-    in_vm()?;
+fn network_stays_closed_and_reports_missing_esp_module() -> Result<()> {
+    require_vm()?;
     for (missing, family) in [
         (&["esp4_offload", "esp4"][..], Family::V4),
         (&["esp6_offload", "esp6"], Family::V6),
         (&["xfrm_interface"], Family::V4),
     ] {
-        let withheld = Withheld::new(missing)?;
-        let mut siege = AttackFixture::prepare(family)?;
-        let capture = siege.lab.capture()?;
-        for node in &siege.lab.nodes {
-            says_why(&node.try_apply(&siege.lab.keyring)?).with_context(|| missing.join(", "))?;
+        let blocked = BlockedModules::new(missing)?;
+        let mut fixture = AttackFixture::prepare(family)?;
+        let capture = fixture.lab.capture()?;
+        for node in &fixture.lab.nodes {
+            assert_reports_missing_ipsec(&node.try_apply(&fixture.lab.keyring)?)
+                .with_context(|| missing.join(", "))?;
         }
         // The containers have their interfaces and keep sending.
         std::thread::sleep(Duration::from_secs(2));
-        let wire = siege.stop_capture(capture)?;
+        let wire = fixture.stop_capture(capture)?;
         check_no_cleartext(&wire)?;
         ensure!(
-            wire.esp_count() == 0 && siege.traffic.datagrams_received() == 0,
+            wire.esp_count() == 0 && fixture.traffic.datagrams_received() == 0,
             "it is open"
         );
 
-        drop(withheld);
-        siege.inject_fault("the modules are back", |siege| {
-            siege.mark_damaged(2);
+        drop(blocked);
+        fixture.inject_fault("the modules are back", |fixture| {
+            fixture.mark_damaged(2);
             Ok(())
         });
-        siege.finish()?;
+        fixture.finish()?;
     }
     Ok(())
 }
 
 #[test]
-fn unloading_modules_under_traffic_opens_nothing_and_is_repaired() -> Result<()> {
-    in_vm()?;
-    let mut siege = AttackFixture::start(Family::V4)?;
+fn unloading_modules_under_traffic_leaks_nothing_and_is_repaired() -> Result<()> {
+    require_vm()?;
+    let mut fixture = AttackFixture::start(Family::V4)?;
     for module in ["xfrm_interface", "vxlan"] {
-        siege.inject_fault(module, |siege| {
-            siege.mark_damaged(2);
+        fixture.inject_fault(module, |fixture| {
+            fixture.mark_damaged(2);
             ensure!(is_loaded(module), "{module} is not loaded");
             unload(module)
         });
     }
-    siege.inject_fault("ESP in use", |_| {
+    fixture.inject_fault("ESP in use", |_| {
         for module in ["esp4_offload", "esp4"] {
             ensure!(is_loaded(module), "{module} is not loaded");
             ensure!(unload(module).is_err(), "the SAs do not hold {module}");
         }
         Ok(())
     });
-    siege.finish()
+    fixture.finish()
 }
 
 #[test]
-fn esp_that_goes_under_traffic_closes_the_network() -> Result<()> {
-    let mut siege = AttackFixture::start(Family::V4)?;
-    let capture = siege.lab.capture()?;
-    for node in &siege.lab.nodes {
+fn unloading_esp_under_traffic_closes_the_network() -> Result<()> {
+    let mut fixture = AttackFixture::start(Family::V4)?;
+    let capture = fixture.lab.capture()?;
+    for node in &fixture.lab.nodes {
         faults::flush_states(node)?;
         // Flows that it remembers hold their SAs for half a minute.
         node.netns.run("nft", DELETE_FLOWTABLE)?;
     }
-    let withheld = Withheld::new(&["esp4_offload", "esp4"])?;
-    for node in &siege.lab.nodes {
-        says_why(&node.try_apply(&siege.lab.keyring)?)?;
+    let blocked = BlockedModules::new(&["esp4_offload", "esp4"])?;
+    for node in &fixture.lab.nodes {
+        assert_reports_missing_ipsec(&node.try_apply(&fixture.lab.keyring)?)?;
     }
-    let before = siege.traffic.datagrams_received();
+    let before = fixture.traffic.datagrams_received();
     std::thread::sleep(Duration::from_secs(2));
-    check_no_cleartext(&siege.stop_capture(capture)?)?;
-    ensure!(siege.traffic.datagrams_received() == before, "it is open");
+    check_no_cleartext(&fixture.stop_capture(capture)?)?;
+    ensure!(fixture.traffic.datagrams_received() == before, "it is open");
 
-    drop(withheld);
-    siege.inject_fault("ESP is back", AttackFixture::rekey);
-    siege.finish()
+    drop(blocked);
+    fixture.inject_fault("ESP is back", AttackFixture::rekey);
+    fixture.finish()
 }
 
 /// A kernel without flowtables looks each packet up.
 #[test]
-fn without_flowtables_the_network_is_open_as_well() -> Result<()> {
+fn network_works_without_flowtables() -> Result<()> {
     const MODULE: &str = "nft_flow_offload";
-    let withheld = Withheld::new(&[MODULE])?;
-    let mut siege = AttackFixture::start(Family::V4)?;
+    let blocked = BlockedModules::new(&[MODULE])?;
+    let mut fixture = AttackFixture::start(Family::V4)?;
     ensure!(!is_loaded(MODULE), "{MODULE} is loaded");
-    drop(withheld);
-    siege.inject_fault("flowtables are back", |siege| {
-        siege.mark_damaged(2);
+    drop(blocked);
+    fixture.inject_fault("flowtables are back", |fixture| {
+        fixture.mark_damaged(2);
         Ok(())
     });
-    siege.inject_fault("flowtables go", |siege| {
-        siege.mark_damaged(2);
+    fixture.inject_fault("flowtables go", |fixture| {
+        fixture.mark_damaged(2);
         ensure!(is_loaded(MODULE), "{MODULE} is not loaded");
-        for node in &siege.lab.nodes {
+        for node in &fixture.lab.nodes {
             node.netns.run("nft", DELETE_FLOWTABLE)?;
         }
         unload_when_released(MODULE)
     });
-    siege.finish()
+    fixture.finish()
 }
 
 fn loaded_esp_modules() -> Vec<&'static str> {
@@ -202,7 +204,7 @@ fn start_pod() -> Result<command::BackgroundProcess> {
 
 #[test]
 fn pod_loads_esp_only_for_an_encrypted_network_and_only_if_the_host_allows_it() -> Result<()> {
-    drop(Withheld::new(&ESP_MODULES)?);
+    drop(BlockedModules::new(&ESP_MODULES)?);
     let node = NodeSpec::new().container("a", &[]).container("b", &[]);
     let mut cluster = Cluster::new(Spec::new().node(node))?;
     let pod = start_pod()?;
@@ -222,9 +224,9 @@ fn pod_loads_esp_only_for_an_encrypted_network_and_only_if_the_host_allows_it() 
     ensure!(loaded.is_empty(), "no network needs {loaded:?}");
 
     // modprobe alone would still load `esp4` by name, and as a dependency of `esp4_offload`.
-    let withheld = Withheld;
-    fs::write(WITHHELD, "blacklist esp4\n")?;
-    let reason = format!("esp4 is forbidden by `blacklist esp4` in {WITHHELD}");
+    let blocked = BlockedModules;
+    fs::write(MODPROBE_CONF, "blacklist esp4\n")?;
+    let reason = format!("esp4 is forbidden by `blacklist esp4` in {MODPROBE_CONF}");
     let options = ["--opt=encrypted", "--subnet=10.8.0.0/24"];
     cluster.create_network("secret", &options)?;
     cluster.attach("b", "secret", &[])?;
@@ -238,7 +240,7 @@ fn pod_loads_esp_only_for_an_encrypted_network_and_only_if_the_host_allows_it() 
     let loaded = loaded_esp_modules();
     ensure!(loaded.is_empty(), "the host forbids {loaded:?}");
 
-    drop(withheld);
+    drop(blocked);
     cluster.wait_until_healthy()?;
     let loaded = loaded_esp_modules();
     ensure!(loaded == ["esp4_offload", "esp4"], "loaded: {loaded:?}");
@@ -248,7 +250,7 @@ fn pod_loads_esp_only_for_an_encrypted_network_and_only_if_the_host_allows_it() 
 /// The agent's unit cannot load modules. Scripts stand in for its sandbox and for systemd.
 #[test]
 fn offload_module_is_loaded_through_systemd_and_never_pulls_in_esp() -> Result<()> {
-    drop(Withheld::new(&ESP_MODULES)?);
+    drop(BlockedModules::new(&ESP_MODULES)?);
     let directory = std::env::temp_dir().join("overlay-test-programs");
     fs::create_dir_all(&directory)?;
     let systemctl = r#"unit=${3#modprobe@}; exec /sbin/modprobe -abq "${unit%.service}""#;

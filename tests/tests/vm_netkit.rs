@@ -16,7 +16,7 @@ use overlay_tests::{
 use serde_json::Value;
 
 /// The host's ends of the endpoints of a kind.
-fn devices(node: &Node, kind: &str) -> Result<Vec<String>> {
+fn endpoint_devices(node: &Node, kind: &str) -> Result<Vec<String>> {
     let listed = node.netns.ip(&format!("-brief link show type {kind}"))?;
     let names = listed.lines().filter_map(|line| line.split('@').next());
     Ok(names
@@ -26,32 +26,32 @@ fn devices(node: &Node, kind: &str) -> Result<Vec<String>> {
 }
 
 #[test]
-fn whatever_is_taken_away_nothing_leaves_in_clear_or_reaches_the_host() -> Result<()> {
-    let mut siege = AttackFixture::start(Family::V4)?;
-    let netkit = devices(siege.lab.node(1)?, "netkit")?;
+fn deleting_kernel_state_leaks_nothing_to_the_wire_or_the_host() -> Result<()> {
+    let mut fixture = AttackFixture::start(Family::V4)?;
+    let netkit = endpoint_devices(fixture.lab.node(1)?, "netkit")?;
     ensure!(netkit.len() == 1, "{netkit:?}");
-    siege.inject_fault("program", |siege| {
-        let node = siege.lab.node(1)?;
+    fixture.inject_fault("program", |fixture| {
+        let node = fixture.lab.node(1)?;
         let host = Capture::start(&node.netns, &netkit, Direction::Received)?;
         ensure!(faults::unpin(node, "endpoint_tx")?);
         thread::sleep(Duration::from_secs(1));
-        let ping = siege.lab.ping("b", "a", "blue")?.run()?;
+        let ping = fixture.lab.ping("b", "a", "blue")?.run()?;
         ensure!(ping.received == 0, "the program is there: {}", ping.output);
-        let seen = siege.stop_capture(host)?;
+        let seen = fixture.stop_capture(host)?;
         ensure_invariant!(seen.max_frame_len() == 0, "the host got {}", seen.summary());
         Ok(())
     });
-    siege.inject_fault("device", |siege| {
-        faults::delete_device(siege.lab.node(1)?, &netkit[0])
+    fixture.inject_fault("device", |fixture| {
+        faults::delete_device(fixture.lab.node(1)?, &netkit[0])
     });
-    siege.inject_fault("map", |siege| {
-        maps::clear(siege.lab.node(1)?, "local_ports")
+    fixture.inject_fault("map", |fixture| {
+        maps::clear(fixture.lab.node(1)?, "local_ports")
     });
-    siege.inject_fault("policies", |siege| {
-        faults::flush_policies(siege.lab.node(1)?)
+    fixture.inject_fault("policies", |fixture| {
+        faults::flush_policies(fixture.lab.node(1)?)
     });
-    siege.inject_fault("SAs", |siege| faults::flush_states(siege.lab.node(1)?));
-    siege.finish()
+    fixture.inject_fault("SAs", |fixture| faults::flush_states(fixture.lab.node(1)?));
+    fixture.finish()
 }
 
 /// Replaces the node's only endpoint by a veth pair. Release 0.3 created those, and they last as long as their container.
@@ -61,7 +61,9 @@ fn replace_by_veth(lab: &Lab, container: &str) -> Result<()> {
         let listed: Value = serde_json::from_str(&netns.ip(&format!("-json link show {name}"))?)?;
         Ok(listed[0].clone())
     };
-    let name = devices(node, "netkit")?.pop().context("no endpoint")?;
+    let name = endpoint_devices(node, "netkit")?
+        .pop()
+        .context("no endpoint")?;
     let (outer, inner) = (link(&node.netns, &name)?, link(inside, "eth0")?);
     let settings = |link: &Value| {
         let mac = link["address"].as_str().unwrap_or_default();
@@ -84,7 +86,7 @@ fn replace_by_veth(lab: &Lab, container: &str) -> Result<()> {
 }
 
 #[test]
-fn endpoints_of_earlier_releases_keep_working_beside_new_ones() -> Result<()> {
+fn veth_endpoints_of_earlier_releases_coexist_with_netkit() -> Result<()> {
     let mut lab = Lab::new(
         Spec::new()
             .network(NetworkSpec::plain("green", 4097).replicate())
@@ -111,7 +113,12 @@ fn endpoints_of_earlier_releases_keep_working_beside_new_ones() -> Result<()> {
     ensure!(now == links, "the upgrade replaced {links} by {now}");
 
     let node = lab.node(1)?;
-    ensure!((devices(node, "veth")?.len(), devices(node, "netkit")?.len()) == (1, 1));
+    ensure!(
+        (
+            endpoint_devices(node, "veth")?.len(),
+            endpoint_devices(node, "netkit")?.len()
+        ) == (1, 1)
+    );
     ensure!(node.apply(&lab.keyring)?.changes()? == 0);
     checks::multicast_is_replicated(&lab, "green", "b", &["a", "c"])?;
     checks::frames_of_every_length(&lab, "green", &[("a", "b"), ("b", "a"), ("b", "c")])?;

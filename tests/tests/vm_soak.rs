@@ -26,7 +26,7 @@ use overlay_tests::{
 };
 
 /// The payload of all traffic, which must never be readable on the underlay.
-const TEXT: &[u8] = b"soak test payload";
+const PAYLOAD: &[u8] = b"soak test payload";
 const NODES: [u32; 3] = [1, 2, 3];
 /// The node whose agent runs from the start of the test to its end.
 const SURVIVOR: u32 = 1;
@@ -68,8 +68,8 @@ fn rotations_churn_and_killed_agents_leak_nothing_and_lose_no_connection() -> Re
         descriptors.push(open);
     }
     soak.finish()?;
-    does_not_grow("bytes of memory", &memory, MEMORY_TOLERANCE)?;
-    does_not_grow("descriptors", &descriptors, DESCRIPTOR_TOLERANCE)
+    assert_no_growth("bytes of memory", &memory, MEMORY_TOLERANCE)?;
+    assert_no_growth("descriptors", &descriptors, DESCRIPTOR_TOLERANCE)
 }
 
 /// Prints a line immediately. The test harness would hold back the output of `println!`, and discard it on success.
@@ -85,7 +85,7 @@ fn poll(condition: impl Fn() -> Result<()>) -> Result<()> {
 }
 
 /// Compares the median of the last third of the samples with the median of the third before it.
-fn does_not_grow(what: &str, samples: &[u64], tolerance: u64) -> Result<()> {
+fn assert_no_growth(metric: &str, samples: &[u64], tolerance: u64) -> Result<()> {
     let third = samples.len() / 3;
     let median = |end: usize| {
         let mut part = samples[end - third..end].to_vec();
@@ -94,11 +94,11 @@ fn does_not_grow(what: &str, samples: &[u64], tolerance: u64) -> Result<()> {
     };
     let (middle, last) = (median(samples.len() - third), median(samples.len()));
     report(&format!(
-        "{what}: {middle} in the second third, {last} in the last third"
+        "{metric}: {middle} in the second third, {last} in the last third"
     ));
     ensure!(
         last <= middle + tolerance,
-        "the agent of node {SURVIVOR} grew from {middle} to {last} {what}: {samples:?}"
+        "the agent of node {SURVIVOR} grew from {middle} to {last} {metric}: {samples:?}"
     );
     Ok(())
 }
@@ -132,7 +132,10 @@ impl Soak {
         let mut cluster = Cluster::with_managers(spec, 3)?;
         let capture = cluster.lab.capture()?;
         cluster.create_network("blue", &["--opt=encrypted", "--subnet=10.0.9.0/24"])?;
-        let (web, jobs) = (service(&cluster, "web")?, service(&cluster, "jobs")?);
+        let (web, jobs) = (
+            create_service(&cluster, "web")?,
+            create_service(&cluster, "jobs")?,
+        );
         let mut backends = Vec::new();
         for index in NODES {
             let name = format!("web-{index}");
@@ -151,7 +154,7 @@ impl Soak {
         }
         let lab = &cluster.lab;
         let echo = UdpEcho::start(lab.netns("web-3")?, lab.ip("web-3", "blue")?, 7)?;
-        let stream = Stream::start(lab.netns("client-2")?, echo.address, 10, 200, TEXT)?;
+        let stream = Stream::start(lab.netns("client-2")?, echo.address, 10, 200, PAYLOAD)?;
         let baseline = lab.nodes.iter().map(KernelObjects::read);
         let baseline = baseline.collect::<Result<Vec<_>>>()?;
         report(&format!("node 1 starts with {:?}", baseline[0].0));
@@ -186,7 +189,7 @@ impl Soak {
         self.cluster.agent_mut(victim)?.start()?;
         for (number, job) in jobs.into_iter().enumerate() {
             ensure_invariant!(
-                job.session.echo(TEXT).is_ok(),
+                job.session.echo(PAYLOAD).is_ok(),
                 "{} lost its connection",
                 job.name
             );
@@ -198,13 +201,13 @@ impl Soak {
         }
         self.wait_for_switch(epoch)?;
         self.set_grace("3s")?;
-        self.wait_for_rest(epoch)?;
+        self.wait_until_settled(epoch)?;
         if let Some(failed) = self.clients.iter().position(Client::has_failed) {
             self.clients.remove(failed).stop()?;
         }
         // The captures overlap, so no frame passes unseen, and memory holds the frames of one round only.
         let next = self.cluster.lab.capture()?;
-        self.esp_packets += only_ciphertext(std::mem::replace(&mut self.capture, next))?;
+        self.esp_packets += assert_only_ciphertext(std::mem::replace(&mut self.capture, next))?;
         Ok(())
     }
 
@@ -230,7 +233,7 @@ impl Soak {
                     node,
                 });
             }
-            client.enter(|| Session::open(self.jobs)?.echo(TEXT))??;
+            client.enter(|| Session::open(self.jobs)?.echo(PAYLOAD))??;
         }
         Ok(jobs)
     }
@@ -254,14 +257,14 @@ impl Soak {
     }
 
     /// Waits until the rotation has ended, and until no node has more kernel objects than before the first round.
-    fn wait_for_rest(&self, epoch: u64) -> Result<()> {
+    fn wait_until_settled(&self, epoch: u64) -> Result<()> {
         for (node, baseline) in self.cluster.lab.nodes.iter().zip(&self.baseline) {
-            let is_at_rest = || {
+            let is_settled = || {
                 self.cluster.check_stable_epoch(node.index, epoch..=epoch)?;
                 self.cluster.check_healthy(node.index)?;
                 KernelObjects::read(node)?.check_no_growth(baseline)
             };
-            poll(is_at_rest)
+            poll(is_settled)
                 .with_context(|| format!("node {} does not come to rest", node.index))?;
         }
         Ok(())
@@ -284,7 +287,7 @@ impl Soak {
         let connections = self.clients.into_iter().map(Client::stop);
         let connections = connections.sum::<Result<u64>>()?;
         let datagrams = self.stream.stop()?;
-        let esp_packets = self.esp_packets + only_ciphertext(self.capture)?;
+        let esp_packets = self.esp_packets + assert_only_ciphertext(self.capture)?;
         report(&format!(
             "{connections} connections, {esp_packets} ESP packets, datagrams: {}",
             datagrams.summary()
@@ -297,7 +300,7 @@ impl Soak {
 }
 
 /// Creates a service whose backends have the label `app=NAME`, and returns its address.
-fn service(cluster: &Cluster, name: &str) -> Result<SocketAddr> {
+fn create_service(cluster: &Cluster, name: &str) -> Result<SocketAddr> {
     let selector = format!("--selector=app={name}");
     let options = ["--network=blue", "--port=80:8080", &selector];
     let output = cluster.overlay(1, &[["service", "create", name], options].concat())?;
@@ -305,11 +308,11 @@ fn service(cluster: &Cluster, name: &str) -> Result<SocketAddr> {
 }
 
 /// Fails unless all container traffic in the capture was encrypted. Returns the number of ESP packets.
-fn only_ciphertext(capture: Capture) -> Result<u64> {
+fn assert_only_ciphertext(capture: Capture) -> Result<u64> {
     let wire = capture.stop()?;
     wire.check_complete()?;
     let cleartext =
-        wire.count(|kind| matches!(kind, FrameKind::Vxlan(_))) + wire.count_containing(TEXT);
+        wire.count(|kind| matches!(kind, FrameKind::Vxlan(_))) + wire.count_containing(PAYLOAD);
     ensure_invariant!(cleartext == 0, "cleartext on the wire: {}", wire.summary());
     let repeated = wire.repeated_nonces();
     ensure_invariant!(repeated.is_empty(), "repeated nonces: {repeated:?}");
@@ -338,21 +341,24 @@ struct Client {
 
 impl Client {
     fn start(netns: &Netns, service: SocketAddr) -> Result<Self> {
-        let mut lasting: Vec<Session> = Vec::new();
+        let mut long_lived: Vec<Session> = Vec::new();
         eventually(SETTLE_TIMEOUT, || {
             let session = netns.enter(|| Session::open(service))??;
-            if lasting.iter().all(|it| it.greeting != session.greeting) {
-                lasting.push(session);
+            if long_lived.iter().all(|it| it.greeting != session.greeting) {
+                long_lived.push(session);
             }
-            ensure!(lasting.len() == NODES.len(), "only {lasting:?} answer");
+            ensure!(
+                long_lived.len() == NODES.len(),
+                "only {long_lived:?} answer"
+            );
             Ok(())
         })?;
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
         let thread = netns.spawn(move || {
-            let payload = TEXT.repeat(200);
+            let payload = PAYLOAD.repeat(200);
             let mut opened = 0;
-            for session in lasting.iter().cycle() {
+            for session in long_lived.iter().cycle() {
                 if stopped.load(Ordering::Relaxed) {
                     break;
                 }

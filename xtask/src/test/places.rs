@@ -105,7 +105,7 @@ const ON_THE_NEWEST: [(&str, &str); 6] = [
 
 /// The processors of its guest.
 pub fn cpus(name: &str) -> u32 {
-    if name == "vm_processors" { 4 } else { 1 }
+    if name == "vm_cpu_steering" { 4 } else { 1 }
 }
 
 /// Whether it runs in a guest whose time counts instructions.
@@ -165,7 +165,7 @@ fn preferred(name: &str, machine: &Machine, breadth: Breadth<'_>) -> Vec<Place> 
         // Only there are system calls fast enough for Kubernetes.
         "vm_netkit" | "encrypted_kubernetes" => return vec![Place::Guest(flavour, Kernel::Newest)],
         // User-mode Linux has one processor, and no NIC.
-        "vm_processors" => return Vec::from_iter(newest.map(guest(Flavour::Debian))),
+        "vm_cpu_steering" => return Vec::from_iter(newest.map(guest(Flavour::Debian))),
         _ => {}
     }
     let here = match prefix {

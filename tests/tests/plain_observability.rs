@@ -21,7 +21,7 @@ use pcap_file::pcapng::{Block, PcapNgReader};
 use serde_json::Value;
 
 const SUBNET: [&str; 2] = ["--subnet", "10.0.9.0/24"];
-const NOBODY: &str = "10.0.9.99";
+const UNUSED_IP: &str = "10.0.9.99";
 
 fn cluster() -> Result<Cluster> {
     let mut cluster = Cluster::up(spec_with_containers(&["a", "b"]))?;
@@ -31,40 +31,40 @@ fn cluster() -> Result<Cluster> {
 }
 
 /// Asks for a neighbour that no endpoint is.
-fn ask_for_nobody(cluster: &Cluster) -> Result<()> {
+fn ping_unknown_address(cluster: &Cluster) -> Result<()> {
     let mut ping = cluster.lab.netns("a")?.command("ping");
-    let asked = ping.args(["-c1", "-W1", NOBODY]).output()?;
-    ensure!(!asked.status.success(), "{NOBODY} answers");
+    let output = ping.args(["-c1", "-W1", UNUSED_IP]).output()?;
+    ensure!(!output.status.success(), "{UNUSED_IP} answers");
     Ok(())
 }
 
-struct Follower(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Follower {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
-        let _gone = self.0.kill();
+        let _killed = self.0.kill();
         let _reaped = self.0.wait();
     }
 }
 
 #[test]
-fn drops_are_events_with_names_and_following_outlives_the_agent() -> Result<()> {
+fn drop_events_have_names_and_follow_survives_agent_restart() -> Result<()> {
     let mut cluster = cluster()?;
     let lines = cluster.lab.directory().join("events");
     let filters = "--filter type=drop --filter network=green --filter protocol=arp --format json";
     let filters: Vec<&str> = filters.split(' ').collect();
     let mut follow: Command =
         cluster.command(1, &[&["events", "--follow"], &filters[..]].concat())?;
-    let _follower = Follower(follow.stdout(File::create(&lines)?).spawn()?);
-    let told = |count: usize| -> Result<Vec<Value>> {
+    let _follower = KillOnDrop(follow.stdout(File::create(&lines)?).spawn()?);
+    let read_events = |count: usize| -> Result<Vec<Value>> {
         let text = fs::read_to_string(&lines)?;
         let events = text.lines().map(serde_json::from_str);
         let events = events.collect::<Result<Vec<Value>, _>>()?;
         ensure!(events.len() >= count, "{count} events are not in {text}");
         Ok(events)
     };
-    ask_for_nobody(&cluster)?;
-    let before = eventually(SETTLE_TIMEOUT, || told(1))?;
+    ping_unknown_address(&cluster)?;
+    let before = eventually(SETTLE_TIMEOUT, || read_events(1))?;
     let event = &before[0];
     let attributes = &event["attributes"];
     ensure!(
@@ -85,8 +85,8 @@ fn drops_are_events_with_names_and_following_outlives_the_agent() -> Result<()> 
     agent.kill()?;
     agent.start()?;
     eventually(SETTLE_TIMEOUT, || {
-        ask_for_nobody(&cluster)?;
-        told(before.len() + 1).map(drop)
+        ping_unknown_address(&cluster)?;
+        read_events(before.len() + 1).map(drop)
     })?;
     let unknown = cluster.expect_failure(1, &["events", "--filter", "colour=red"])?;
     ensure!(
@@ -97,7 +97,7 @@ fn drops_are_events_with_names_and_following_outlives_the_agent() -> Result<()> 
 }
 
 /// The time, the bytes and the comment of each packet.
-fn packets(file: &std::path::Path) -> Result<Vec<(Duration, Vec<u8>, String)>> {
+fn read_packets(file: &std::path::Path) -> Result<Vec<(Duration, Vec<u8>, String)>> {
     let mut bytes = Vec::new();
     File::open(file)?.read_to_end(&mut bytes)?;
     let mut reader = PcapNgReader::new(&bytes[..])?;
@@ -113,7 +113,7 @@ fn packets(file: &std::path::Path) -> Result<Vec<(Duration, Vec<u8>, String)>> {
 }
 
 #[test]
-fn a_capture_has_what_containers_send_and_get_and_why_something_was_dropped() -> Result<()> {
+fn capture_contains_both_directions_and_drop_reasons() -> Result<()> {
     let cluster = cluster()?;
     let file = cluster.lab.directory().join("green.pcapng");
     let out = file.to_str().context("a path")?;
@@ -129,54 +129,57 @@ fn a_capture_has_what_containers_send_and_get_and_why_something_was_dropped() ->
     eventually(SETTLE_TIMEOUT, || {
         let mut ping = cluster.lab.netns("a")?.command("ping");
         let address = cluster.lab.ip("b", "green")?.to_string();
-        let answered = ping.args(["-c1", "-W1", "-p5a", &address]).output()?;
-        ensure!(answered.status.success(), "no answer");
-        ask_for_nobody(&cluster)?;
-        let packets = packets(&file)?;
+        let output = ping.args(["-c1", "-W1", "-p5a", &address]).output()?;
+        ensure!(output.status.success(), "no answer");
+        ping_unknown_address(&cluster)?;
+        let packets = read_packets(&file)?;
         let pings = packets
             .iter()
             .filter(|(_, bytes, _)| bytes.ends_with(&payload));
         // The request and its answer, which the overlay hands over behind the host's interface.
         ensure!(pings.count() >= 2, "{} packets", packets.len());
-        let nobody = packets.iter().filter(|(_, bytes, _)| {
+        let unanswered = packets.iter().filter(|(_, bytes, _)| {
             bytes.get(12..14) == Some(&[8, 6]) && bytes.get(38..42) == Some(&[10, 0, 9, 99])
         });
-        let comments: Vec<_> = nobody.map(|(_, _, comment)| comment).collect();
-        let why = |comment: &&String| comment.contains("UnknownNeighbour");
-        ensure!(comments.iter().any(why), "{comments:?}");
+        let comments: Vec<_> = unanswered.map(|(_, _, comment)| comment).collect();
+        let reason = |comment: &&String| comment.contains("UnknownNeighbour");
+        ensure!(comments.iter().any(reason), "{comments:?}");
         let times: Vec<_> = packets.iter().map(|(time, ..)| *time).collect();
         ensure!(times.is_sorted(), "{times:?}");
         Ok(())
     })?;
     ensure!(capture.is_running()?, "the capture has ended");
 
-    let (status, why) = cluster.expect_failure(1, &["capture", "green", "--out", "-"])?;
-    ensure!(status == 1 && why.contains("another"), "{status}: {why}");
+    let (status, reason) = cluster.expect_failure(1, &["capture", "green", "--out", "-"])?;
+    ensure!(
+        status == 1 && reason.contains("another"),
+        "{status}: {reason}"
+    );
     rustix::process::kill_process(
         rustix::process::Pid::from_raw(capture.pid() as i32).context("no process")?,
         rustix::process::Signal::INT,
     )?;
-    let ended = capture.wait(DEFAULT_TIMEOUT)?;
-    ensure!(ended.status.success(), "{}", ended.stderr);
+    let finished = capture.wait(DEFAULT_TIMEOUT)?;
+    ensure!(finished.status.success(), "{}", finished.stderr);
     ensure!(
-        ended.stderr.contains("packets in network green"),
+        finished.stderr.contains("packets in network green"),
         "{}",
-        ended.stderr
+        finished.stderr
     );
 
-    let (status, why) = cluster.expect_failure(1, &["capture", "green", "--out", out])?;
+    let (status, reason) = cluster.expect_failure(1, &["capture", "green", "--out", out])?;
     ensure!(
-        status == 2 && why.contains("not overwritten"),
-        "{status}: {why}"
+        status == 2 && reason.contains("not overwritten"),
+        "{status}: {reason}"
     );
-    let (status, why) = cluster.expect_failure(1, &["capture", "red", "--out", "-"])?;
+    let (status, reason) = cluster.expect_failure(1, &["capture", "red", "--out", "-"])?;
     ensure!(
-        status == 1 && why.contains("network red does not exist"),
-        "{status}: {why}"
+        status == 1 && reason.contains("network red does not exist"),
+        "{status}: {reason}"
     );
     let counted =
         BackgroundProcess::spawn(&mut cluster.command(1, &["capture", "green", "-c1", "-o-"])?)?;
-    eventually(SETTLE_TIMEOUT, || ask_for_nobody(&cluster))?;
+    eventually(SETTLE_TIMEOUT, || ping_unknown_address(&cluster))?;
     let counted = counted.wait(SETTLE_TIMEOUT)?;
     ensure!(
         counted.stderr.starts_with("overlay: captured 1 packet in"),

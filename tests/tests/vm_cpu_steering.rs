@@ -15,10 +15,10 @@ use overlay_tests::{
     lab::{Lab, NetworkSpec, Node, NodeSpec, Spec, WIRE, command, eventually, traffic::UdpEcho},
 };
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The processor that decrypts most of 256 equal flows, and its share of their bytes.
-fn busiest(lab: &Lab) -> Result<(usize, f64)> {
+fn busiest_cpu(lab: &Lab) -> Result<(usize, f64)> {
     let pinned = PinnedBpf::open(lab.node(2)?.pins())?.context("no data plane")?;
     let before = pinned.maps().cpus.decrypted_per_cpu()?;
     let echo = UdpEcho::start(lab.netns("b")?, lab.ip("b", "blue")?, 7000)?;
@@ -27,7 +27,7 @@ fn busiest(lab: &Lab) -> Result<(usize, f64)> {
         (20_000..20_256).try_for_each(|port| {
             let socket = UdpSocket::bind(("0.0.0.0", port))?;
             socket.set_read_timeout(Some(Duration::from_secs(5)))?;
-            eventually(PATIENCE, || {
+            eventually(TIMEOUT, || {
                 socket.send_to(&[0; 1200], echo.address)?;
                 Ok(socket.recv(&mut [0]).map(drop)?)
             })
@@ -39,39 +39,39 @@ fn busiest(lab: &Lab) -> Result<(usize, f64)> {
         .zip(before)
         .map(|(after, before)| after.bytes - before.bytes);
     let bytes: Vec<u64> = bytes.collect();
-    let most = (0..bytes.len())
+    let busiest = (0..bytes.len())
         .max_by_key(|at| bytes[*at])
         .context("no processor")?;
-    let share = bytes[most] as f64 / bytes.iter().sum::<u64>() as f64;
+    let share = bytes[busiest] as f64 / bytes.iter().sum::<u64>() as f64;
     // Not by `println!`, which only a failure shows.
     writeln!(stdout(), "bytes by processor: {bytes:?}, {share:.2}")?;
-    Ok((most, share))
+    Ok((busiest, share))
 }
 
 /// Stands in the place of /proc/stat: emulated processors take turns, and none is ever the bottleneck.
-struct Times(String);
+struct FakeProcStat(String);
 
-impl Times {
+impl FakeProcStat {
     fn mount(lab: &Lab) -> Result<Self> {
-        let times = Self(lab.directory().join("stat").display().to_string());
-        times.set(0, Duration::ZERO)?;
-        command::shell("mount", &format!("--bind {} /proc/stat", times.0))?;
-        Ok(times)
+        let proc_stat = Self(lab.directory().join("stat").display().to_string());
+        proc_stat.set(0, Duration::ZERO)?;
+        command::shell("mount", &format!("--bind {} /proc/stat", proc_stat.0))?;
+        Ok(proc_stat)
     }
 
-    fn set(&self, processor: usize, soft_interrupts: Duration) -> Result<()> {
+    fn set(&self, cpu: usize, soft_interrupts: Duration) -> Result<()> {
         let mut text = "cpu  0 0 0 0\n".to_owned();
         for number in 0..4 {
-            let ticks = u128::from(number == processor) * soft_interrupts.as_millis() / 10;
+            let ticks = u128::from(number == cpu) * soft_interrupts.as_millis() / 10;
             text += &format!("cpu{number} 0 0 0 0 0 0 {ticks}\n");
         }
         Ok(fs::write(&self.0, text + "ctxt 0\nbtime 0\nprocesses 0\n")?)
     }
 }
 
-impl Drop for Times {
+impl Drop for FakeProcStat {
     fn drop(&mut self) {
-        let _gone = command::shell("umount", "/proc/stat");
+        let _ignored = command::shell("umount", "/proc/stat");
     }
 }
 
@@ -83,31 +83,35 @@ fn has_xdp(node: &Node) -> Result<bool> {
 }
 
 /// Lets node 2 see a bottleneck, and kills its agent in the middle of the trial.
-fn begin_trial(siege: &AttackFixture) -> Result<()> {
-    let lab = &siege.lab;
-    let (node, times) = (lab.node(2)?, Times::mount(lab)?);
+fn start_trial(fixture: &AttackFixture) -> Result<()> {
+    let lab = &fixture.lab;
+    let (node, proc_stat) = (lab.node(2)?, FakeProcStat::mount(lab)?);
     let watcher = node.watch(&lab.keyring)?;
-    let began = Instant::now();
+    let started = Instant::now();
     lab.wait_for_ping("a", "b", "blue")?;
-    let (processor, share) = siege.traffic.while_paused(|| busiest(lab))?;
+    let (cpu, share) = fixture.traffic.while_paused(|| busiest_cpu(lab))?;
     ensure!(
         share > 0.9 && !has_xdp(node)?,
         "spread without a need: {share}"
     );
     let pinned = PinnedBpf::open(node.pins())?.context("no data plane")?;
-    eventually(PATIENCE, || {
-        times.set(processor, 2 * began.elapsed())?;
+    eventually(TIMEOUT, || {
+        proc_stat.set(cpu, 2 * started.elapsed())?;
         let config = pinned.maps().config.get()?.context("no configuration")?;
-        ensure!(config.processors == 4, "{}", watcher.output_since(began));
+        ensure!(config.processors == 4, "{}", watcher.output_since(started));
         Ok(())
     })?;
-    let named = format!("CPU {processor} is the bottleneck");
+    let message = format!("CPU {cpu} is the bottleneck");
     watcher
-        .wait_for_line(began, &[&named, "testing whether it helps"], 2 * PATIENCE)
+        .wait_for_line(
+            started,
+            &[&message, "testing whether it helps"],
+            2 * TIMEOUT,
+        )
         .map(drop)
 }
 
-fn siege(xdp: &str) -> Result<AttackFixture> {
+fn build_fixture(xdp: &str) -> Result<AttackFixture> {
     let receiver = NodeSpec {
         virtio: true,
         ..NodeSpec::new()
@@ -123,21 +127,21 @@ fn siege(xdp: &str) -> Result<AttackFixture> {
     AttackFixture::from_lab(lab)
 }
 
-fn is_spread(siege: &AttackFixture) -> Result<()> {
-    let (_, share) = siege.traffic.while_paused(|| busiest(&siege.lab))?;
+fn assert_load_balanced(fixture: &AttackFixture) -> Result<()> {
+    let (_, share) = fixture.traffic.while_paused(|| busiest_cpu(&fixture.lab))?;
     ensure!(share <= 0.35, "the busiest processor has {share:.2}");
     Ok(())
 }
 
 #[test]
-fn all_processors_decrypt_and_each_asks_the_same_of_a_packet() -> Result<()> {
-    let siege = siege("native")?;
-    let (lab, node) = (&siege.lab, siege.lab.node(2)?);
-    siege
+fn all_cpus_decrypt_and_apply_the_same_checks() -> Result<()> {
+    let fixture = build_fixture("native")?;
+    let (lab, node) = (&fixture.lab, fixture.lab.node(2)?);
+    fixture
         .traffic
         .while_paused(|| maps::enable_cpu_steering(node, 4))?;
     let capture = lab.capture()?;
-    is_spread(&siege)?;
+    assert_load_balanced(&fixture)?;
     maps::set_sa_peer(node, 9)?;
     let ping = lab.ping("a", "b", "blue")?.run()?;
     ensure_invariant!(
@@ -148,11 +152,11 @@ fn all_processors_decrypt_and_each_asks_the_same_of_a_packet() -> Result<()> {
     maps::set_sa_peer(node, 1)?;
     // Packets for a processor that is gone stay where they arrive.
     let map = node.map_path("processors");
-    for processor in 0..3 {
-        let delete = format!("map delete pinned {} key {processor} 0 0 0", map.display());
+    for cpu in 0..3 {
+        let delete = format!("map delete pinned {} key {cpu} 0 0 0", map.display());
         command::shell("bpftool", &delete)?;
     }
-    siege.wait_for_traffic().context("without the map")?;
+    fixture.wait_for_traffic().context("without the map")?;
     faults::flush_policies(node)?;
     faults::delete_device(node, "ovl-datagrams")?;
     faults::flush_states(node)?;
@@ -165,7 +169,7 @@ fn all_processors_decrypt_and_each_asks_the_same_of_a_packet() -> Result<()> {
     ensure!(faults::unpin(node, "underlay_rx_xdp")?);
     let ping = lab.ping("a", "b", "blue")?.run()?;
     ensure_invariant!(ping.received == 0, "accepted without the program");
-    let wire = siege.stop_capture(capture)?;
+    let wire = fixture.stop_capture(capture)?;
     check_no_cleartext(&wire)?;
     ensure_invariant!(wire.repeated_nonces().is_empty(), "nonces repeat");
     Ok(())
@@ -173,15 +177,15 @@ fn all_processors_decrypt_and_each_asks_the_same_of_a_packet() -> Result<()> {
 
 #[test]
 #[ignore = "takes minutes, and a guest that is fast enough for a bottleneck"]
-fn the_agent_spreads_while_one_processor_is_the_bottleneck() -> Result<()> {
-    let siege = siege("auto")?;
-    let (lab, node) = (&siege.lab, siege.lab.node(2)?);
-    begin_trial(&siege)?;
-    is_spread(&siege)?;
-    let began = Instant::now();
+fn agent_steers_esp_while_one_cpu_is_the_bottleneck() -> Result<()> {
+    let fixture = build_fixture("auto")?;
+    let (lab, node) = (&fixture.lab, fixture.lab.node(2)?);
+    start_trial(&fixture)?;
+    assert_load_balanced(&fixture)?;
+    let started = Instant::now();
     let watcher = node.watch(&lab.keyring)?;
-    watcher.wait_for_line(began, &["XDP stopped spreading"], PATIENCE)?;
-    eventually(PATIENCE, || {
+    watcher.wait_for_line(started, &["XDP stopped spreading"], TIMEOUT)?;
+    eventually(TIMEOUT, || {
         ensure!(!has_xdp(node)?, "the program stays");
         Ok(())
     })
