@@ -13,7 +13,9 @@ use overlay_tests::{
     },
 };
 
-use crate::plain_gateways::{attach_both, cluster, gateway_device, places, tunnel_carries};
+use crate::plain_gateways::{
+    attach_both, check_nested_tunnel, cluster, gateway_device, namespaces,
+};
 
 const TEXT: &[u8] = b"for the network alone";
 
@@ -27,7 +29,7 @@ fn hosts_and_owned_subnets_are_never_on_the_wire_in_clear() -> Result<()> {
         "{status}"
     );
     let capture = cluster.lab.capture()?;
-    let [a, b, host, world] = places(&cluster)?;
+    let [a, b, host, world] = namespaces(&cluster)?;
     a.ip("address add 10.20.0.5 dev lo")?;
     wait_for_source(b, "10.20.0.5:80", a, "10.0.9.3")?;
     wait_for_source(a, "198.18.1.254:80", world, "198.18.1.1")?;
@@ -41,7 +43,7 @@ fn hosts_and_owned_subnets_are_never_on_the_wire_in_clear() -> Result<()> {
     ] {
         transfer(from, to, address.parse()?, 512 << 10, TEXT)?;
     }
-    tunnel_carries(&cluster, TEXT)?;
+    check_nested_tunnel(&cluster, TEXT)?;
     // The host's firewall lets ESP in, and still judges what was in it.
     let firewall = "table inet own { chain input { type filter hook input priority 0; tcp dport 80 drop; }; }\n";
     command::capture_with_input(host.command("nft").args(["-f", "-"]), firewall)?;
@@ -60,7 +62,7 @@ fn hosts_and_owned_subnets_are_never_on_the_wire_in_clear() -> Result<()> {
     for agent in &mut cluster.agents {
         agent.kill()?;
     }
-    let [a, b, host, _] = places(&cluster)?;
+    let [a, b, host, _] = namespaces(&cluster)?;
     b.ip("route delete 10.20.0.0/24")?;
     a.ip("route add 10.0.9.3 via 10.0.9.1")?;
     for damage in [

@@ -20,7 +20,9 @@ use overlay_tests::{
 
 use crate::{
     plain_gateways::{attach_both, cluster},
-    plain_unreachable_routes::{ALL, OWNS, Unit, blocks, route_owned_subnets},
+    plain_unreachable_routes::{
+        ALL_SUBNETS, OWNS_OPTIONS, RoutesUnit, route_owned_subnets, wait_for_unreachable_routes,
+    },
 };
 
 const TEXT: &[u8] = b"sent across a reboot";
@@ -42,7 +44,7 @@ fn send(text: &[u8]) {
 }
 
 /// Power-cycles node 1 without starting its agent. `unit` runs before the default routes return.
-fn reboot(cluster: &mut Cluster, unit: Option<Unit>) -> Result<()> {
+fn reboot(cluster: &mut Cluster, unit: Option<RoutesUnit>) -> Result<()> {
     if cluster.agent(1)?.is_running() {
         cluster.agent_mut(1)?.kill()?;
     }
@@ -78,7 +80,7 @@ fn forward_for(host: &Netns, client: &Netns) -> Result<()> {
 #[test]
 fn nothing_for_containers_leaves_unencrypted_across_a_reboot_of_a_locked_manager() -> Result<()> {
     let mut cluster = cluster(&["--opt=encrypted", "--opt=gateway"])?;
-    attach_both(&mut cluster, &OWNS)?;
+    attach_both(&mut cluster, &OWNS_OPTIONS)?;
     cluster.overlay(
         1,
         &[
@@ -103,7 +105,7 @@ fn nothing_for_containers_leaves_unencrypted_across_a_reboot_of_a_locked_manager
         }
     })?;
     let rebooted = (|| {
-        for unit in [Unit::Kubernetes, Unit::Packaged] {
+        for unit in [RoutesUnit::Kubernetes, RoutesUnit::Packaged] {
             reboot(&mut cluster, Some(unit))?;
             let (host, client) = (&cluster.lab.node(1)?.netns, cluster.lab.netns("c")?);
             forward_for(host, client)?;
@@ -116,7 +118,7 @@ fn nothing_for_containers_leaves_unencrypted_across_a_reboot_of_a_locked_manager
             "{}",
             cluster.diagnostics()
         );
-        blocks(&cluster, 1, &ALL)?;
+        wait_for_unreachable_routes(&cluster, 1, &ALL_SUBNETS)?;
         command::capture_with_input(
             &mut cluster.command(1, &["unlock", "--key-file=-"])?,
             &unlock_key,
@@ -125,7 +127,7 @@ fn nothing_for_containers_leaves_unencrypted_across_a_reboot_of_a_locked_manager
         eventually(SETTLE_TIMEOUT, || {
             wait_for_source(host, "10.0.9.3:80", b, "10.0.9.254")
         })?;
-        blocks(&cluster, 1, &ALL)
+        wait_for_unreachable_routes(&cluster, 1, &ALL_SUBNETS)
     })();
     stop.store(true, Ordering::Relaxed);
     sender

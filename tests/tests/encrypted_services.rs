@@ -9,27 +9,27 @@ use overlay_tests::{
 
 use crate::{
     encrypted_gateways::was_encrypted,
-    plain_services::{Shop, addresses_of, carries_all},
+    plain_services::{ServiceFixture, check_service_traffic, container_addresses},
 };
 
 const TEXT: &[u8] = b"for the service alone";
 
 #[test]
 fn what_is_for_a_service_is_never_on_the_wire_in_clear() -> Result<()> {
-    let shop = Shop::open(&[&["client"], &["far"]], &["--opt=encrypted"])?;
+    let shop = ServiceFixture::start(&[&["client"], &["far"]], &["--opt=encrypted"])?;
     let (cluster, service) = (&shop.cluster, shop.addresses);
     let capture = cluster.lab.capture()?;
-    carries_all(
+    check_service_traffic(
         shop.client()?,
         service,
         "far",
-        addresses_of(cluster, "client")?,
+        container_addresses(cluster, "client")?,
         TEXT,
     )?;
-    carries_all(cluster.lab.netns("far")?, service, "far", service, TEXT)?;
+    check_service_traffic(cluster.lab.netns("far")?, service, "far", service, TEXT)?;
 
     // Counted frames take the long way, and are encrypted all the same.
-    let _talk = PacedFlow::start(shop.client()?, shop.at(80), 10_000)?;
+    let _talk = PacedFlow::start(shop.client()?, shop.service_address(80), 10_000)?;
     eventually(SETTLE_TIMEOUT, || {
         let told = cluster.agent(2)?.get("/v1/overview?traffic=true")?;
         let overview: Overview = serde_json::from_str(&told)?;

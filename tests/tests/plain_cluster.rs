@@ -22,17 +22,17 @@ use overlay_tests::{
 use serde_json::Value;
 
 /// What datagrams carry.
-const TEXT: &[u8] = b"said between containers";
+const PAYLOAD: &[u8] = b"said between containers";
 
 /// A plain network with the containers in it, which reach each other.
-fn connected(cluster: &mut Cluster, containers: &[&str]) -> Result<()> {
+fn connect_plain(cluster: &mut Cluster, containers: &[&str]) -> Result<()> {
     cluster.create_connected_network("green", &["--subnet", "10.7.0.0/16"], containers)
 }
 
 #[test]
-fn four_commands_connect_containers_and_give_them_names() -> Result<()> {
+fn attached_containers_reach_and_resolve_each_other() -> Result<()> {
     let mut cluster = Cluster::up(spec_with_containers(&["a", "b", "c"]))?;
-    connected(&mut cluster, &["a", "b", "c"])?;
+    connect_plain(&mut cluster, &["a", "b", "c"])?;
     let ping = cluster.lab.ping("a", "c", "green")?.run()?;
     ensure!(ping.lost() == 0, "{ping:?}");
 
@@ -50,23 +50,26 @@ fn four_commands_connect_containers_and_give_them_names() -> Result<()> {
         .flatten()
         .filter_map(|one| Some((one["network"].as_str()?, one["name"].as_str()?)))
         .collect();
-    let wanted = [
+    let expected = [
         ("green", "a"),
         ("green", "b"),
         ("green", "c"),
         ("red", "a"),
         ("red", "b"),
     ];
-    ensure!(names == BTreeSet::from(wanted), "{all}");
+    ensure!(names == BTreeSet::from(expected), "{all}");
 
-    for (asked, answer) in [
+    for (query, address) in [
         ("b", cluster.lab.ip("b", "green")?),
         ("c.green", cluster.lab.ip("c", "green")?),
         ("b.red", cluster.lab.ip("b", "red")?),
     ] {
         eventually(SETTLE_TIMEOUT, || {
-            let found = overlay_tests::cluster::resolve(cluster.lab.netns("a")?, asked)?;
-            ensure!(found == [answer], "{asked} is {found:?}, and not {answer}");
+            let found = overlay_tests::cluster::resolve(cluster.lab.netns("a")?, query)?;
+            ensure!(
+                found == [address],
+                "{query} is {found:?}, and not {address}"
+            );
             Ok(())
         })?;
     }
@@ -81,11 +84,11 @@ fn four_commands_connect_containers_and_give_them_names() -> Result<()> {
 }
 
 #[test]
-fn an_agent_that_is_killed_stopped_and_replaced_interrupts_nothing() -> Result<()> {
+fn agent_kill_and_restart_do_not_interrupt_traffic() -> Result<()> {
     let mut cluster = Cluster::up(spec_with_containers(&["a", "b"]))?;
-    connected(&mut cluster, &["a", "b"])?;
+    connect_plain(&mut cluster, &["a", "b"])?;
     let echo = UdpEcho::start(cluster.lab.netns("b")?, cluster.lab.ip("b", "green")?, 7)?;
-    let stream = Stream::start(cluster.lab.netns("a")?, echo.address, 100, 200, TEXT)?;
+    let stream = Stream::start(cluster.lab.netns("a")?, echo.address, 100, 200, PAYLOAD)?;
     for node in [1, 2] {
         cluster.agent_mut(node)?.kill()?;
         thread::sleep(Duration::from_millis(500));
@@ -107,11 +110,11 @@ fn an_agent_that_is_killed_stopped_and_replaced_interrupts_nothing() -> Result<(
 }
 
 #[test]
-fn three_managers_survive_their_leader_and_take_it_back() -> Result<()> {
+fn three_managers_survive_leader_failure_and_recover_quorum() -> Result<()> {
     let mut cluster = Cluster::with_managers(spec_with_containers(&["a", "b", "c", "d"]), 3)?;
-    connected(&mut cluster, &["a", "d"])?;
+    connect_plain(&mut cluster, &["a", "d"])?;
     let echo = UdpEcho::start(cluster.lab.netns("d")?, cluster.lab.ip("d", "green")?, 7)?;
-    let stream = Stream::start(cluster.lab.netns("a")?, echo.address, 50, 200, TEXT)?;
+    let stream = Stream::start(cluster.lab.netns("a")?, echo.address, 50, 200, PAYLOAD)?;
     eventually(SETTLE_TIMEOUT, || {
         let status = cluster.status(2)?;
         ensure!(status["managers"]["total"] == 3, "{status}");
@@ -146,11 +149,11 @@ fn three_managers_survive_their_leader_and_take_it_back() -> Result<()> {
         ensure!(status["managers"]["quorum"] == false, "{status}");
         Ok(())
     })?;
-    let (status, said) = cluster.expect_failure(other, &["network", "create", "late"])?;
-    ensure!(status == 1, "{status}: {said}");
+    let (status, message) = cluster.expect_failure(other, &["network", "create", "late"])?;
+    ensure!(status == 1, "{status}: {message}");
     ensure!(
-        said.contains("manager"),
-        "the loss of quorum is not named: {said}"
+        message.contains("manager"),
+        "the loss of quorum is not named: {message}"
     );
     cluster.agent_mut(leader)?.start()?;
     cluster.agent_mut(third)?.start()?;
@@ -163,7 +166,7 @@ fn three_managers_survive_their_leader_and_take_it_back() -> Result<()> {
 }
 
 #[test]
-fn roles_change_and_a_manager_leaves_office() -> Result<()> {
+fn nodes_are_promoted_and_demoted() -> Result<()> {
     let cluster = Cluster::up(spec_with_containers(&["a", "b", "c"]))?;
     cluster.overlay(1, &["node", "promote", "node-2", "node-3"])?;
     eventually(SETTLE_TIMEOUT, || {
@@ -180,8 +183,11 @@ fn roles_change_and_a_manager_leaves_office() -> Result<()> {
         cluster.overlay(2, &["node", "demote", "node-1"])
     })?;
     cluster.overlay(3, &["network", "create", "blue"])?;
-    let (status, said) = cluster.expect_failure(1, &["network", "create", "green"])?;
-    ensure!(status == 1 && said.contains("manager"), "{status}: {said}");
+    let (status, message) = cluster.expect_failure(1, &["network", "create", "green"])?;
+    ensure!(
+        status == 1 && message.contains("manager"),
+        "{status}: {message}"
+    );
     let secrets = cluster
         .agent(1)?
         .state_dir()
@@ -190,8 +196,8 @@ fn roles_change_and_a_manager_leaves_office() -> Result<()> {
         ensure!(!secrets.exists(), "a worker keeps the managers' state");
         Ok(())
     })?;
-    let (_, said) = cluster.expect_failure(2, &["leave", "--yes"])?;
-    ensure!(said.contains("demote"), "{said}");
+    let (_, message) = cluster.expect_failure(2, &["leave", "--yes"])?;
+    ensure!(message.contains("demote"), "{message}");
     cluster.overlay(1, &["leave", "--yes"])?;
     let status = cluster.status(1)?;
     ensure!(status["state"] == "no_cluster", "{status}");
@@ -199,28 +205,28 @@ fn roles_change_and_a_manager_leaves_office() -> Result<()> {
 }
 
 #[test]
-fn who_may_not_join_is_told_why_on_both_sides() -> Result<()> {
+fn rejected_join_is_explained_on_both_sides() -> Result<()> {
     let mut cluster = Cluster::new(spec_with_containers(&["a", "b", "c"]))?;
     for node in 1..=3 {
         cluster.agent_mut(node)?.start()?;
     }
     cluster.init(1, &[])?;
     let token = cluster.token(1, "worker")?;
-    let refused = |node, at, token: &str, why: &str| -> Result<()> {
+    let assert_rejected = |node, at, token: &str, reason: &str| -> Result<()> {
         let error = cluster
             .join_with_token(node, at, token)
             .err()
             .with_context(|| format!("node {node} joined with a token that should not let it"))?;
-        ensure!(format!("{error:#}").contains(why), "{error:#}");
+        ensure!(format!("{error:#}").contains(reason), "{error:#}");
         ensure!(
             !format!("{error:#}").contains(token),
             "the token is in the error: {error:#}"
         );
         Ok(())
     };
-    refused(2, 1, "OVL1-W-nonsense", "token")?;
-    let flipped = flip(&token);
-    refused(2, 1, &flipped, "checksum")?;
+    assert_rejected(2, 1, "OVL1-W-nonsense", "token")?;
+    let flipped = corrupt_token(&token);
+    assert_rejected(2, 1, &flipped, "checksum")?;
     // A token of another cluster.
     cluster.init(3, &[])?;
     let foreign = cluster.token(3, "worker")?;
@@ -228,12 +234,12 @@ fn who_may_not_join_is_told_why_on_both_sides() -> Result<()> {
     ensure!(error.is_err(), "a foreign token lets a node in");
     // One that was rotated away.
     cluster.overlay(1, &["token", "rotate", "worker"])?;
-    refused(2, 1, &token, "rotated")?;
+    assert_rejected(2, 1, &token, "rotated")?;
     // One whose time is over.
     cluster.overlay(1, &["token", "rotate", "worker", "--expires", "1s"])?;
     let short = cluster.token(1, "worker")?;
     thread::sleep(Duration::from_secs(2));
-    refused(2, 1, &short, "expired")?;
+    assert_rejected(2, 1, &short, "expired")?;
     cluster.overlay(1, &["token", "rotate", "worker"])?;
     let log = cluster.agent(1)?.log_text();
     ensure!(
@@ -269,7 +275,7 @@ fn who_may_not_join_is_told_why_on_both_sides() -> Result<()> {
     );
     // And then it joins, and is a member: a second join is refused.
     cluster.join_with_token(2, 1, &new)?;
-    refused(2, 1, &new, "already")?;
+    assert_rejected(2, 1, &new, "already")?;
     // Neither a log nor a listing of processes has a token.
     for node in 1..=3 {
         let log = cluster.agent(node)?.log_text();
@@ -281,7 +287,7 @@ fn who_may_not_join_is_told_why_on_both_sides() -> Result<()> {
 }
 
 /// The token with one character of its secret changed.
-fn flip(token: &str) -> String {
+fn corrupt_token(token: &str) -> String {
     let at = token.len() / 2;
     let other = if token.as_bytes()[at] == b'A' {
         'B'
@@ -292,14 +298,17 @@ fn flip(token: &str) -> String {
 }
 
 #[test]
-fn networks_and_endpoints_are_refused_with_the_clash_named() -> Result<()> {
+fn network_and_endpoint_errors_identify_the_conflict() -> Result<()> {
     let mut cluster = Cluster::up(spec_with_containers(&["a", "b"]))?;
     cluster.create_network("green", &["--subnet", "10.7.0.0/24"])?;
-    let refused = |cluster: &Cluster, arguments: &[&str], parts: &[&str]| -> Result<()> {
-        let (status, said) = cluster.expect_failure(1, arguments)?;
+    let assert_rejected = |cluster: &Cluster, arguments: &[&str], parts: &[&str]| -> Result<()> {
+        let (status, message) = cluster.expect_failure(1, arguments)?;
         ensure!(matches!(status, 1 | 2), "{arguments:?}: {status}");
         for part in parts {
-            ensure!(said.contains(part), "{arguments:?}: no `{part}` in: {said}");
+            ensure!(
+                message.contains(part),
+                "{arguments:?}: no `{part}` in: {message}"
+            );
         }
         Ok(())
     };
@@ -307,42 +316,42 @@ fn networks_and_endpoints_are_refused_with_the_clash_named() -> Result<()> {
     let with = |more: &[&'static str]| -> Vec<&str> {
         create.iter().copied().chain(more.iter().copied()).collect()
     };
-    refused(
+    assert_rejected(
         &cluster,
         &with(&["--subnet", "10.7.0.128/25", "x"]),
         &["10.7.0.128/25", "green"],
     )?;
-    refused(&cluster, &with(&["green"]), &["green"])?;
+    assert_rejected(&cluster, &with(&["green"]), &["green"])?;
     // The wire's own subnet: this host would lose it.
     let wire = format!("{}/24", cluster.address(1)?);
     let net: String = wire
         .rsplit_once('.')
         .map_or(String::new(), |(net, _)| format!("{net}.0/24"));
-    refused(
+    assert_rejected(
         &cluster,
         &["network", "create", "--subnet", &net, "x"],
         &[&net, "overlaps this host's route to"],
     )?;
-    refused(
+    assert_rejected(
         &cluster,
         &with(&["--subnet", "10.9.0.1/24", "x"]),
         &["10.9.0.0/24"],
     )?;
-    refused(&cluster, &with(&["--driver", "bridge", "x"]), &["bridge"])?;
-    refused(&cluster, &with(&["--opt", "unknown=1", "x"]), &["unknown"])?;
-    refused(
+    assert_rejected(&cluster, &with(&["--driver", "bridge", "x"]), &["bridge"])?;
+    assert_rejected(&cluster, &with(&["--opt", "unknown=1", "x"]), &["unknown"])?;
+    assert_rejected(
         &cluster,
         &["network", "rm", "--yes", "nothing"],
         &["nothing"],
     )?;
-    refused(&cluster, &["network", "rm", "green"], &["--yes"])?;
+    assert_rejected(&cluster, &["network", "rm", "green"], &["--yes"])?;
 
     cluster.create_network(
         "managed",
         &["--attachable=false", "--subnet", "10.9.0.0/24"],
     )?;
     let netns = cluster.lab.netns("a")?.name().to_owned();
-    refused(
+    assert_rejected(
         &cluster,
         &[
             "endpoint", "attach", "managed", "--netns", &netns, "--name", "a",
@@ -350,19 +359,19 @@ fn networks_and_endpoints_are_refused_with_the_clash_named() -> Result<()> {
         &["managed"],
     )?;
     cluster.attach("a", "managed", &["--managed"])?;
-    refused(
+    assert_rejected(
         &cluster,
         &["network", "rm", "--yes", "managed"],
         &["endpoint"],
     )?;
-    refused(
+    assert_rejected(
         &cluster,
         &[
             "endpoint", "attach", "green", "--netns", "nowhere", "--name", "x",
         ],
         &["nowhere"],
     )?;
-    refused(
+    assert_rejected(
         &cluster,
         &[
             "endpoint", "attach", "green", "--netns", &netns, "--name", "x", "--ip", "10.7.0.1",
@@ -375,7 +384,7 @@ fn networks_and_endpoints_are_refused_with_the_clash_named() -> Result<()> {
 }
 
 #[test]
-fn nobody_but_root_and_the_group_asks_the_agent() -> Result<()> {
+fn api_socket_is_restricted_to_root_and_the_group() -> Result<()> {
     let cluster = Cluster::up(spec_with_containers(&["a"]))?;
     let agent = cluster.agent(1)?;
     let mode = std::fs::metadata(agent.socket())?.permissions().mode() & 0o777;
@@ -419,14 +428,14 @@ fn nobody_but_root_and_the_group_asks_the_agent() -> Result<()> {
 
 /// What `agent_memory` is for many endpoints, for none: 10 % more than was measured with this line.
 #[test]
-fn an_agent_with_one_endpoint_holds_little() -> Result<()> {
-    const BUDGET: u64 = 6800 << 10;
+fn agent_memory_with_one_endpoint_is_within_budget() -> Result<()> {
+    const MEMORY_BUDGET: u64 = 6800 << 10;
     let mut cluster = Cluster::up(spec_with_containers(&["a"]))?;
-    connected(&mut cluster, &["a"])?;
+    connect_plain(&mut cluster, &["a"])?;
     eventually(SETTLE_TIMEOUT, || {
         let memory = cluster.agent(1)?.anon_rss_bytes()?;
         ensure!(
-            memory <= BUDGET,
+            memory <= MEMORY_BUDGET,
             "the agent holds {memory} bytes: find what grew, or raise the budget and docs/development/benchmarks/control.md"
         );
         Ok(())
@@ -434,7 +443,7 @@ fn an_agent_with_one_endpoint_holds_little() -> Result<()> {
 }
 
 #[test]
-fn a_storm_of_joins_is_answered() -> Result<()> {
+fn concurrent_joins_succeed_with_unique_indices() -> Result<()> {
     const NODES: u32 = 6;
     let containers: Vec<String> = (1..=NODES).map(|node| format!("c{node}")).collect();
     let containers: Vec<&str> = containers.iter().map(String::as_str).collect();
@@ -484,8 +493,8 @@ fn a_locked_manager_is_unlocked_and_a_backup_is_restored() -> Result<()> {
     for node in [1, 2] {
         cluster.agent_mut(node)?.start()?;
     }
-    let said = cluster.init(1, &["--autolock"])?;
-    let key = said
+    let message = cluster.init(1, &["--autolock"])?;
+    let key = message
         .split_whitespace()
         .find(|word| word.starts_with("OVLKEY-1-"))
         .context("an unlock key")?
@@ -497,15 +506,15 @@ fn a_locked_manager_is_unlocked_and_a_backup_is_restored() -> Result<()> {
     let status = cluster.status(1)?;
     ensure!(status["state"] == "locked", "{status}");
     ensure!(!status["problems"].to_string().contains("join"), "{status}");
-    let (_, said) = cluster.expect_failure(1, &["unlock-key"])?;
-    ensure!(said.contains("autolock is on"), "{said}");
-    let (_, said) = cluster.expect_failure(1, &["token", "show", "worker"])?;
-    ensure!(said.contains("unlock"), "{said}");
+    let (_, message) = cluster.expect_failure(1, &["unlock-key"])?;
+    ensure!(message.contains("autolock is on"), "{message}");
+    let (_, message) = cluster.expect_failure(1, &["token", "show", "worker"])?;
+    ensure!(message.contains("unlock"), "{message}");
     let unlock = |key: &str| -> Result<command::Output> {
         let mut unlock = cluster.command(1, &["unlock"])?;
         command::run_with_input(&mut unlock, Some(key), COMMAND_TIMEOUT)
     };
-    let wrong = unlock(&flip(&key))?;
+    let wrong = unlock(&corrupt_token(&key))?;
     ensure!(
         !wrong.status.success() && !wrong.stderr.contains(&key),
         "{wrong:?}"
@@ -517,18 +526,18 @@ fn a_locked_manager_is_unlocked_and_a_backup_is_restored() -> Result<()> {
 
     // What comes after the backup is lost with it, and nothing else.
     let files = cluster.lab.directory().to_owned();
-    let (backup, its_key) = (files.join("backup"), files.join("backup.key"));
-    let (backup, its_key) = (backup.display().to_string(), its_key.display().to_string());
-    cluster.overlay(1, &["backup", "--out", &backup, "--key-out", &its_key])?;
-    for path in [&backup, &its_key] {
+    let (backup, key_file) = (files.join("backup"), files.join("backup.key"));
+    let (backup, key_file) = (backup.display().to_string(), key_file.display().to_string());
+    cluster.overlay(1, &["backup", "--out", &backup, "--key-out", &key_file])?;
+    for path in [&backup, &key_file] {
         let mode = std::fs::metadata(path)?.permissions().mode() & 0o777;
         ensure!(mode == 0o600, "{path} has mode {mode:o}");
     }
-    let (_, said) =
-        cluster.expect_failure(1, &["backup", "--out", &backup, "--key-out", &its_key])?;
-    ensure!(said.contains("exists"), "{said}");
+    let (_, message) =
+        cluster.expect_failure(1, &["backup", "--out", &backup, "--key-out", &key_file])?;
+    ensure!(message.contains("exists"), "{message}");
     cluster.create_network("late", &["--subnet", "10.8.0.0/24"])?;
-    cluster.overlay(1, &["restore", "--key-file", &its_key, "--yes", &backup])?;
+    cluster.overlay(1, &["restore", "--key-file", &key_file, "--yes", &backup])?;
     let networks = cluster.json(1, &["network", "ls"])?.to_string();
     ensure!(
         networks.contains("green") && !networks.contains("late"),
@@ -544,11 +553,11 @@ fn a_locked_manager_is_unlocked_and_a_backup_is_restored() -> Result<()> {
     cluster.wait_for_network(2, "after")?;
 
     // A backup that does not open changes nothing, and none at all is what the manager knows.
-    fs::write(&its_key, key)?;
-    let (_, said) =
-        cluster.expect_failure(1, &["restore", "--key-file", &its_key, "--yes", &backup])?;
-    ensure!(said.contains("key"), "{said}");
-    ensure!(cluster.status(1)?["state"] == "member", "{said}");
+    fs::write(&key_file, key)?;
+    let (_, message) =
+        cluster.expect_failure(1, &["restore", "--key-file", &key_file, "--yes", &backup])?;
+    ensure!(message.contains("key"), "{message}");
+    ensure!(cluster.status(1)?["state"] == "member", "{message}");
     cluster.overlay(1, &["restore", "--yes"])?;
     cluster.create_network_with_retry(1, "on", &["--subnet", "10.9.0.0/24"])?;
     cluster.wait_for_network(2, "on")
@@ -556,7 +565,7 @@ fn a_locked_manager_is_unlocked_and_a_backup_is_restored() -> Result<()> {
 
 /// A firewall that lets TCP through is the commonest cause of a node that seems down.
 #[test]
-fn a_node_that_answers_on_tcp_alone_is_named_with_the_port_to_open() -> Result<()> {
+fn blocked_gossip_udp_is_reported_with_the_port_to_open() -> Result<()> {
     let mut cluster = Cluster::up(spec_with_containers(&["a", "b"]))?;
     cluster.create_connected_network("green", &[], &["a", "b"])?;
     cluster.wait_until_healthy()?;
@@ -595,7 +604,7 @@ fn a_node_that_answers_on_tcp_alone_is_named_with_the_port_to_open() -> Result<(
 
 /// Endpoints come and go, a node leaves, settings are read again: that is no reason for an alarm.
 #[test]
-fn a_healthy_cluster_reports_nothing() -> Result<()> {
+fn healthy_cluster_raises_no_alarms() -> Result<()> {
     let mut cluster = Cluster::up(spec_with_containers(&["a", "b", "c"]))?;
     cluster.create_connected_network("green", &["--subnet", "10.7.0.0/24"], &["a", "b", "c"])?;
     cluster.overlay(2, &["endpoint", "detach", "green", "b"])?;
@@ -646,10 +655,10 @@ fn a_healthy_cluster_reports_nothing() -> Result<()> {
     }
     for (command, path) in API_SHORTCUTS {
         eventually(SETTLE_TIMEOUT, || {
-            let (printed, answered) = (cluster.cli_json(1, command)?, cluster.json(1, command)?);
+            let (printed, response) = (cluster.cli_json(1, command)?, cluster.json(1, command)?);
             ensure!(
-                printed == answered,
-                "{command:?} prints {printed}, and {path} answers {answered}"
+                printed == response,
+                "{command:?} prints {printed}, and {path} answers {response}"
             );
             Ok(())
         })?;

@@ -16,7 +16,7 @@ use overlay_tests::{
 };
 use serde_json::{Value, json};
 
-use crate::plain_gateways::{cluster, places};
+use crate::plain_gateways::{cluster, namespaces};
 
 /// A container of a runtime.
 struct Container {
@@ -36,7 +36,7 @@ impl Container {
         })
     }
 
-    fn of(cluster: &Cluster, name: &str) -> Result<Self> {
+    fn from_lab(cluster: &Cluster, name: &str) -> Result<Self> {
         Self::new(
             cluster,
             cluster.lab.container(name)?.node,
@@ -46,9 +46,9 @@ impl Container {
     }
 
     /// What the plugin prints, with `more` in its configuration.
-    fn call(&self, verb: &str, more: &Value) -> Result<Value> {
+    fn call(&self, verb: &str, extra: &Value) -> Result<Value> {
         let mut input = self.configuration.clone();
-        for (name, value) in more.as_object().into_iter().flatten() {
+        for (name, value) in extra.as_object().into_iter().flatten() {
             input[name] = value.clone();
         }
         let mut plugin = Command::new(overlay_binary()?.with_file_name("ovl"));
@@ -63,59 +63,62 @@ impl Container {
         ]);
         let output =
             command::run_with_input(&mut plugin, Some(&input.to_string()), COMMAND_TIMEOUT)?;
-        let said: Value = serde_json::from_str(&output.stdout).unwrap_or_default();
+        let response: Value = serde_json::from_str(&output.stdout).unwrap_or_default();
         ensure!(
-            output.status.success() == said["code"].is_null()
+            output.status.success() == response["code"].is_null()
                 && !output.stdout.contains("not found"),
             "{output:?}"
         );
-        Ok(said)
+        Ok(response)
     }
 
-    fn succeeds(&self, verb: &str, more: &Value) -> Result<Value> {
-        let said = self.call(verb, more)?;
-        ensure!(said["code"].is_null(), "{verb}: {said}");
-        Ok(said)
+    fn call_ok(&self, verb: &str, extra: &Value) -> Result<Value> {
+        let response = self.call(verb, extra)?;
+        ensure!(response["code"].is_null(), "{verb}: {response}");
+        Ok(response)
     }
 
-    fn fails(&self, verb: &str, more: &Value, code: u32, words: &str) -> Result<()> {
-        let said = self.call(verb, more)?;
+    fn assert_fails(&self, verb: &str, extra: &Value, code: u32, message: &str) -> Result<()> {
+        let response = self.call(verb, extra)?;
         ensure!(
-            said["code"] == code && said["msg"].to_string().contains(words),
-            "{verb} {more}: {said}"
+            response["code"] == code && response["msg"].to_string().contains(message),
+            "{verb} {extra}: {response}"
         );
         Ok(())
     }
 }
 
-const NOTHING: &Value = &Value::Null;
+const NO_CONFIG: &Value = &Value::Null;
 
 #[test]
-fn each_command_of_the_specification_is_answered() -> Result<()> {
+fn every_cni_command_is_handled() -> Result<()> {
     let cluster = cluster(&["--opt=egress"])?;
-    let (a, c) = (Container::of(&cluster, "a")?, Container::of(&cluster, "c")?);
-    ensure!(a.succeeds("VERSION", NOTHING)?["supportedVersions"][4] == "1.1.0");
-    a.succeeds("STATUS", NOTHING)?;
-    a.fails(
+    let (a, c) = (
+        Container::from_lab(&cluster, "a")?,
+        Container::from_lab(&cluster, "c")?,
+    );
+    ensure!(a.call_ok("VERSION", NO_CONFIG)?["supportedVersions"][4] == "1.1.0");
+    a.call_ok("STATUS", NO_CONFIG)?;
+    a.assert_fails(
         "STATUS",
         &json!({"network": "red"}),
         50,
         "network red does not exist",
     )?;
-    a.fails("ADD", &json!({"network": "red"}), 7, "overlay network ls")?;
-    a.fails("ADD", &json!({"cniVersion": "0.1.0"}), 1, "1.1.0")?;
-    a.fails(
+    a.assert_fails("ADD", &json!({"network": "red"}), 7, "overlay network ls")?;
+    a.assert_fails("ADD", &json!({"cniVersion": "0.1.0"}), 1, "1.1.0")?;
+    a.assert_fails(
         "ADD",
         &json!({"runtimeConfig": {"mac": 7}}),
         7,
         "runtimeConfig.mac",
     )?;
-    a.fails("JUMP", NOTHING, 4, "CNI_COMMAND")?;
+    a.assert_fails("JUMP", NO_CONFIG, 4, "CNI_COMMAND")?;
 
     let ports = json!([{"hostPort": 8080, "containerPort": 80, "protocol": "tcp"}]);
-    let wishes = json!({"runtimeConfig": {"ips": ["10.0.9.2/24"], "portMappings": ports}, "prevResult": {"interfaces": [{"name": "before"}]}});
-    a.succeeds("ADD", &wishes)?;
-    let result = a.succeeds("ADD", &wishes)?;
+    let config = json!({"runtimeConfig": {"ips": ["10.0.9.2/24"], "portMappings": ports}, "prevResult": {"interfaces": [{"name": "before"}]}});
+    a.call_ok("ADD", &config)?;
+    let result = a.call_ok("ADD", &config)?;
     ensure!(
         result["ips"][0]
             == json!({"address": "10.0.9.2/24", "gateway": "10.0.9.1", "interface": 2}),
@@ -125,55 +128,58 @@ fn each_command_of_the_specification_is_answered() -> Result<()> {
         result["interfaces"][2]["mtu"] == 1430 && result["routes"][1]["dst"] == "::/0",
         "{result}"
     );
-    let [inside, _, _, world] = places(&cluster)?;
-    wait_for_source(world, "198.18.1.1:8080", inside, "198.18.1.254")?;
-    let known = json!({"prevResult": result});
-    a.succeeds("CHECK", &known)?;
-    c.fails("CHECK", &known, 100, "not attached")?;
-    c.fails(
+    let [inside, _, _, outside] = namespaces(&cluster)?;
+    wait_for_source(outside, "198.18.1.1:8080", inside, "198.18.1.254")?;
+    let prev_result = json!({"prevResult": result});
+    a.call_ok("CHECK", &prev_result)?;
+    c.assert_fails("CHECK", &prev_result, 100, "not attached")?;
+    c.assert_fails(
         "ADD",
         &json!({"runtimeConfig": {"portMappings": ports}}),
         100,
         "of endpoint web",
     )?;
-    c.succeeds("ADD", NOTHING)?;
-    c.fails("CHECK", &known, 100, "unexpected addresses")?;
+    c.call_ok("ADD", NO_CONFIG)?;
+    c.assert_fails("CHECK", &prev_result, 100, "unexpected addresses")?;
     ensure!(resolve(inside, "web.")?.len() == 2);
 
-    a.fails("GC", NOTHING, 7, "valid-attachments")?;
-    a.succeeds(
+    a.assert_fails("GC", NO_CONFIG, 7, "valid-attachments")?;
+    a.call_ok(
         "GC",
         &json!({"name": "others", "cni.dev/valid-attachments": []}),
     )?;
     cluster.wait_for_endpoints(1, &["host-node-1", "web", "web-c"])?;
-    a.succeeds(
+    a.call_ok(
         "GC",
         &json!({"cni.dev/valid-attachments": [{"containerID": "a", "ifname": "eth0"}]}),
     )?;
     cluster.wait_for_endpoints(1, &["host-node-1", "web"])?;
     for _twice in 0..2 {
-        a.succeeds("DEL", NOTHING)?;
+        a.call_ok("DEL", NO_CONFIG)?;
         ensure!(!inside.ip("link")?.contains("eth0"));
     }
     Ok(())
 }
 
 #[test]
-fn a_late_agent_and_a_forgetful_runtime_leave_nothing() -> Result<()> {
+fn agent_downtime_and_missing_del_leak_no_endpoints() -> Result<()> {
     let mut cluster = cluster(&["--opt=gateway", "--opt=dns=false"])?;
-    let (a, c) = (Container::of(&cluster, "a")?, Container::of(&cluster, "c")?);
+    let (a, c) = (
+        Container::from_lab(&cluster, "a")?,
+        Container::from_lab(&cluster, "c")?,
+    );
     let port =
         json!({"runtimeConfig": {"portMappings": [{"HostPort": 8080, "ContainerPort": 80}]}});
-    ensure!(a.succeeds("ADD", &port)?["dns"] == json!({}));
+    ensure!(a.call_ok("ADD", &port)?["dns"] == json!({}));
     cluster
         .lab
         .netns("a")?
         .enter(|| std::net::UdpSocket::bind("0.0.0.0:53"))??;
     cluster.agent_mut(1)?.stop()?;
-    a.fails("STATUS", NOTHING, 50, "systemctl start")?;
-    a.fails("CHECK", NOTHING, 11, "agent is not responding")?;
-    a.succeeds("DEL", NOTHING)?;
-    let waiting = thread::spawn(move || c.succeeds("ADD", &port));
+    a.assert_fails("STATUS", NO_CONFIG, 50, "systemctl start")?;
+    a.assert_fails("CHECK", NO_CONFIG, 11, "agent is not responding")?;
+    a.call_ok("DEL", NO_CONFIG)?;
+    let waiting = thread::spawn(move || c.call_ok("ADD", &port));
     thread::sleep(Duration::from_millis(500));
     cluster.agent_mut(1)?.start()?;
     waiting.join().expect("no panic")?;
@@ -199,7 +205,7 @@ fn a_late_agent_and_a_forgetful_runtime_leave_nothing() -> Result<()> {
 }
 
 #[test]
-fn install_keeps_what_somebody_has_changed() -> Result<()> {
+fn install_keeps_modified_config_unless_forced() -> Result<()> {
     let cluster = Cluster::new(overlay_tests::cluster::spec_with_containers(&["a"]))?;
     let root = cluster.lab.directory().display();
     let install = ["cni", "install", "--root", &root.to_string()];
@@ -221,25 +227,25 @@ fn install_keeps_what_somebody_has_changed() -> Result<()> {
 
 #[test]
 fn containers_start_without_a_manager() -> Result<()> {
-    adds(5)
+    measure_adds(5)
 }
 
 #[test]
 #[ignore = "a measurement"]
-fn how_long_an_add_takes() -> Result<()> {
-    adds(200)
+fn measure_add_latency() -> Result<()> {
+    measure_adds(200)
 }
 
 /// Containers that run one after the other on a worker, with a manager and without.
-fn adds(count: usize) -> Result<()> {
+fn measure_adds(count: usize) -> Result<()> {
     let mut cluster = cluster(&["--opt=egress"])?;
     cluster.wait_for_network(2, "blue")?;
     let port =
         json!({"runtimeConfig": {"portMappings": [{"hostPort": 8080, "containerPort": 80}]}});
-    for (case, wishes, has_manager) in [
-        ("with a manager", NOTHING, true),
+    for (case, config, has_manager) in [
+        ("with a manager", NO_CONFIG, true),
         ("with a port", &port, true),
-        ("without a manager", NOTHING, false),
+        ("without a manager", NO_CONFIG, false),
     ] {
         if !has_manager {
             cluster.agent_mut(1)?.kill()?;
@@ -248,10 +254,10 @@ fn adds(count: usize) -> Result<()> {
         for number in 0..count {
             let netns = Netns::new(&format!("{}-{number}", cluster.lab.netns("b")?.name()))?;
             let container = Container::new(&cluster, 2, &number.to_string(), &netns)?;
-            let begun = Instant::now();
-            container.succeeds("ADD", wishes)?;
-            times.push(begun.elapsed());
-            container.succeeds("DEL", NOTHING)?;
+            let started = Instant::now();
+            container.call_ok("ADD", config)?;
+            times.push(started.elapsed());
+            container.call_ok("DEL", NO_CONFIG)?;
         }
         times.sort();
         let [median, p99, longest] =

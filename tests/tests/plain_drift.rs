@@ -9,11 +9,11 @@ use overlay_tests::{
 };
 
 /// For each, on a machine that may be emulated and busy.
-const LIMIT: Duration = Duration::from_secs(20);
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(20);
 /// What half of the repairs must keep on the running kernel.
-const SECOND: Duration = Duration::from_secs(1);
+const MAX_MEDIAN_REPAIR_TIME: Duration = Duration::from_secs(1);
 /// What the watch waits for more news, and rests after a check.
-const PAUSES: Duration = Duration::from_millis(500);
+const WATCH_DELAYS: Duration = Duration::from_millis(500);
 
 fn pair() -> Result<Lab> {
     Lab::new(
@@ -25,19 +25,20 @@ fn pair() -> Result<Lab> {
 }
 
 /// Does damage, and waits for the alarm and the repair.
-fn repaired(
+fn measure_repair(
     watch: &Watcher,
-    what: &str,
+    name: &str,
     alarm: &[&str],
     repair: &[&str],
     damage: impl FnOnce() -> Result<()>,
 ) -> Result<Duration> {
     let since = Instant::now();
     damage()?;
-    let seen = watch.wait_for_line(since, alarm, LIMIT)?;
-    let repaired = watch.wait_for_line(since, &[&["repaired: "], repair].concat(), LIMIT)?;
+    let seen = watch.wait_for_line(since, alarm, REPAIR_TIMEOUT)?;
+    let repaired =
+        watch.wait_for_line(since, &[&["repaired: "], repair].concat(), REPAIR_TIMEOUT)?;
     println!(
-        "{what}: seen after {} ms, repaired after {} ms",
+        "{name}: seen after {} ms, repaired after {} ms",
         seen.as_millis(),
         repaired.as_millis()
     );
@@ -45,21 +46,21 @@ fn repaired(
 }
 
 #[test]
-fn what_others_change_is_told_and_repaired_and_the_watch_leaves_the_data_path() -> Result<()> {
+fn drift_is_reported_and_repaired_and_data_path_outlives_the_watcher() -> Result<()> {
     let lab = pair()?;
     lab.nodes[1].apply(&lab.keyring)?;
     let node = &lab.nodes[0];
     let watch = node.watch(&lab.keyring)?;
     lab.ping("a", "b", "green")?.expect_no_loss()?;
 
-    let mut times = vec![repaired(
+    let mut times = vec![measure_repair(
         &watch,
         "underlay_audit detached",
         &["alarm: ", "underlay_audit on ", "was removed"],
         &["attach underlay_audit"],
         || faults::detach_audit_with_qdisc(node),
     )?];
-    times.push(repaired(
+    times.push(measure_repair(
         &watch,
         "new underlay device",
         &["underlay: ", "extra0 appeared"],
@@ -70,7 +71,7 @@ fn what_others_change_is_told_and_repaired_and_the_watch_leaves_the_data_path() 
             Ok(())
         },
     )?);
-    times.push(repaired(
+    times.push(measure_repair(
         &watch,
         "MTU of the wire lowered",
         &["underlay: ", "MTU 1400"],
@@ -81,7 +82,7 @@ fn what_others_change_is_told_and_repaired_and_the_watch_leaves_the_data_path() 
         },
     )?);
     let peer = lab.underlay.vtep(2, Family::V4)?;
-    times.push(repaired(
+    times.push(measure_repair(
         &watch,
         "route with a smaller MTU",
         &["underlay: ", &format!("the route to {peer} "), "MTU 1300"],
@@ -92,7 +93,7 @@ fn what_others_change_is_told_and_repaired_and_the_watch_leaves_the_data_path() 
             Ok(())
         },
     )?);
-    times.push(repaired(
+    times.push(measure_repair(
         &watch,
         "neighbour of the next hop deleted",
         &[
@@ -105,7 +106,7 @@ fn what_others_change_is_told_and_repaired_and_the_watch_leaves_the_data_path() 
             Ok(())
         },
     )?);
-    times.push(repaired(
+    times.push(measure_repair(
         &watch,
         "firewall table deleted",
         &["alarm: ", "the firewall table inet overlay was removed"],
@@ -115,7 +116,7 @@ fn what_others_change_is_told_and_repaired_and_the_watch_leaves_the_data_path() 
             Ok(())
         },
     )?);
-    times.push(repaired(
+    times.push(measure_repair(
         &watch,
         "device of ours set down",
         &["alarm: ", "device ovl-hop was changed"],
@@ -128,11 +129,11 @@ fn what_others_change_is_told_and_repaired_and_the_watch_leaves_the_data_path() 
     times.sort_unstable();
     let median = times[times.len() / 2];
     // Each repair looks at the whole data plane, as this does.
-    let begun = Instant::now();
+    let started = Instant::now();
     node.show()?;
-    let busy = PAUSES + 2 * begun.elapsed();
+    let busy = WATCH_DELAYS + 2 * started.elapsed();
     ensure!(
-        median <= SECOND.max(busy) || in_test_vm()?,
+        median <= MAX_MEDIAN_REPAIR_TIME.max(busy) || in_test_vm()?,
         "half took {median:?} or more"
     );
     lab.ping("a", "b", "green")?.expect_no_loss()?;
@@ -143,7 +144,7 @@ fn what_others_change_is_told_and_repaired_and_the_watch_leaves_the_data_path() 
         "network green",
         "warning: the network's subnet 10.64.0.0/16 overlaps",
     ];
-    watch.wait_for_line(since, &overlaps, LIMIT)?;
+    watch.wait_for_line(since, &overlaps, REPAIR_TIMEOUT)?;
     lab.ping("a", "b", "green")?.expect_no_loss()?;
     // It ends and leaves everything in place.
     watch.stop()?;
@@ -152,7 +153,7 @@ fn what_others_change_is_told_and_repaired_and_the_watch_leaves_the_data_path() 
 }
 
 #[test]
-fn endpoint_goes_with_its_namespace_and_comes_back_with_it() -> Result<()> {
+fn endpoint_is_removed_and_recreated_with_its_namespace() -> Result<()> {
     let lab = pair()?;
     lab.nodes[1].apply(&lab.keyring)?;
     let node = &lab.nodes[0];
@@ -160,8 +161,12 @@ fn endpoint_goes_with_its_namespace_and_comes_back_with_it() -> Result<()> {
     let name = lab.netns("a")?.name().to_owned();
     let since = Instant::now();
     overlay_tests::lab::command::shell("ip", &format!("netns del {name}"))?;
-    watch.wait_for_line(since, &["its network namespace no longer exists"], LIMIT)?;
-    eventually(LIMIT, || {
+    watch.wait_for_line(
+        since,
+        &["its network namespace no longer exists"],
+        REPAIR_TIMEOUT,
+    )?;
+    eventually(REPAIR_TIMEOUT, || {
         let shown = node.show()?;
         let local = shown["endpoints"].to_string();
         ensure!(!local.contains("local"), "{local}");
@@ -169,6 +174,6 @@ fn endpoint_goes_with_its_namespace_and_comes_back_with_it() -> Result<()> {
     })?;
     let since = Instant::now();
     overlay_tests::lab::command::shell("ip", &format!("netns add {name}"))?;
-    watch.wait_for_line(since, &["repaired: create endpoint"], LIMIT)?;
+    watch.wait_for_line(since, &["repaired: create endpoint"], REPAIR_TIMEOUT)?;
     watch.stop()
 }

@@ -44,7 +44,7 @@ const FAMILIES: [Addresses; 2] = [
     },
 ];
 
-fn socket(address: &str, port: u16) -> Result<String> {
+fn socket_address(address: &str, port: u16) -> Result<String> {
     Ok(std::net::SocketAddr::new(address.parse()?, port).to_string())
 }
 
@@ -60,8 +60,8 @@ impl Fixture {
         let fixture = Self(cluster);
         for family in &FAMILIES {
             let line = format!("address add {} dev lo nodad", family.metadata);
-            fixture.world().ip(&line)?;
-            fixture.egress_passes(family, family.metadata)?;
+            fixture.outside().ip(&line)?;
+            fixture.assert_egress_allowed(family, family.metadata)?;
         }
         Ok(fixture)
     }
@@ -70,31 +70,40 @@ impl Fixture {
         &self.0.lab.nodes[0].netns
     }
 
-    fn world(&self) -> &Netns {
+    fn outside(&self) -> &Netns {
         &self.0.lab.underlay.netns
     }
 
-    fn egress_passes(&self, family: &Addresses, to: &str) -> Result<()> {
+    fn assert_egress_allowed(&self, family: &Addresses, to: &str) -> Result<()> {
         let container = self.0.lab.netns("a")?;
-        wait_for_source(container, &socket(to, 80)?, self.world(), family.host)
+        wait_for_source(
+            container,
+            &socket_address(to, 80)?,
+            self.outside(),
+            family.host,
+        )
     }
 
-    fn egress_is_blocked(&self, to: &str) -> Result<()> {
-        is_blocked(self.0.lab.netns("a")?, &socket(to, 80)?, self.world())
+    fn assert_egress_blocked(&self, to: &str) -> Result<()> {
+        assert_blocked(
+            self.0.lab.netns("a")?,
+            &socket_address(to, 80)?,
+            self.outside(),
+        )
     }
 
-    fn port_is_open(&self, family: &Addresses) -> Result<()> {
-        let (port, container) = (socket(family.host, 8080)?, self.0.lab.netns("a")?);
-        wait_for_source(self.world(), &port, container, family.client)
+    fn assert_port_open(&self, family: &Addresses) -> Result<()> {
+        let (port, container) = (socket_address(family.host, 8080)?, self.0.lab.netns("a")?);
+        wait_for_source(self.outside(), &port, container, family.client)
     }
 
-    fn port_is_blocked(&self, family: &Addresses) -> Result<()> {
-        let (port, container) = (socket(family.host, 8080)?, self.0.lab.netns("a")?);
-        is_blocked(self.world(), &port, container)
+    fn assert_port_blocked(&self, family: &Addresses) -> Result<()> {
+        let (port, container) = (socket_address(family.host, 8080)?, self.0.lab.netns("a")?);
+        assert_blocked(self.outside(), &port, container)
     }
 
     /// Waits until `overlay status` reports that `chain` blocks the subnet.
-    fn status_names(&self, chain: &str, family: &Addresses) -> Result<()> {
+    fn assert_chain_reported(&self, chain: &str, family: &Addresses) -> Result<()> {
         eventually(TIMEOUT, || {
             let status = self.0.overlay_allowing_problems(1, &["status"])?;
             let expected = format!("{chain} blocks egress from {}", family.subnet);
@@ -103,7 +112,7 @@ impl Fixture {
         })
     }
 
-    fn has_no_problem_and_raised_no_alarm(&self) -> Result<()> {
+    fn assert_healthy(&self) -> Result<()> {
         self.0.wait_until_healthy()?;
         let alarms = self.0.overlay(1, &["events", "--filter=type=alarm"])?;
         ensure!(alarms.trim().is_empty(), "{alarms}");
@@ -111,7 +120,7 @@ impl Fixture {
     }
 }
 
-fn is_blocked(client: &Netns, address: &str, server: &Netns) -> Result<()> {
+fn assert_blocked(client: &Netns, address: &str, server: &Netns) -> Result<()> {
     eventually(TIMEOUT, || {
         let connected = observed_source(client, address, server);
         ensure!(connected.is_err(), "{address} is reachable");
@@ -134,53 +143,53 @@ fn check_iptables(variant: &str) -> Result<()> {
         iptables("-P FORWARD DROP")?;
         iptables("-N DOCKER-USER")?;
         iptables("-I FORWARD -j DOCKER-USER")?;
-        fixture.egress_passes(family, family.metadata)?;
-        fixture.port_is_open(family)?;
+        fixture.assert_egress_allowed(family, family.metadata)?;
+        fixture.assert_port_open(family)?;
 
         // The rule is appended behind the agent's accept rules.
         iptables(&format!("-A FORWARD -d {} -j REJECT", family.metadata))?;
-        fixture.egress_is_blocked(family.metadata)?;
-        fixture.egress_passes(family, family.client)?;
+        fixture.assert_egress_blocked(family.metadata)?;
+        fixture.assert_egress_allowed(family, family.client)?;
 
         let whole_network = format!(
             "DOCKER-USER -s {} -o {WIRE} -m conntrack --ctstate NEW -j REJECT",
             family.subnet
         );
         iptables(&format!("-A {whole_network}"))?;
-        fixture.egress_is_blocked(family.client)?;
-        fixture.status_names(&format!("chain DOCKER-USER of {table}"), family)?;
+        fixture.assert_egress_blocked(family.client)?;
+        fixture.assert_chain_reported(&format!("chain DOCKER-USER of {table}"), family)?;
         iptables(&format!("-D {whole_network}"))?;
 
         // The last rule of RHEL's default firewall.
         iptables("-A FORWARD -j REJECT")?;
-        fixture.egress_is_blocked(family.client)?;
-        fixture.status_names(&format!("chain FORWARD of {table}"), family)?;
-        fixture.port_is_open(family)?;
+        fixture.assert_egress_blocked(family.client)?;
+        fixture.assert_chain_reported(&format!("chain FORWARD of {table}"), family)?;
+        fixture.assert_port_open(family)?;
         iptables(&format!("-A DOCKER-USER -s {} -j REJECT", family.client))?;
-        fixture.port_is_blocked(family)?;
+        fixture.assert_port_blocked(family)?;
 
         iptables("-F DOCKER-USER")?;
         iptables("-D FORWARD -j REJECT")?;
-        fixture.egress_passes(family, family.client)?;
-        fixture.port_is_open(family)?;
+        fixture.assert_egress_allowed(family, family.client)?;
+        fixture.assert_port_open(family)?;
         // iptables can still print the table.
         iptables("-S")?;
     }
-    fixture.has_no_problem_and_raised_no_alarm()
+    fixture.assert_healthy()
 }
 
 #[test]
-fn rules_of_iptables_nft_hold_and_its_default_policy_does_not() -> Result<()> {
+fn iptables_nft_rules_apply_but_default_policy_does_not() -> Result<()> {
     check_iptables("nft")
 }
 
 #[test]
-fn rules_of_legacy_iptables_hold_and_its_default_policy_does_not() -> Result<()> {
+fn iptables_legacy_rules_apply_but_default_policy_does_not() -> Result<()> {
     check_iptables("legacy")
 }
 
 #[test]
-fn rules_of_nftables_hold_and_its_default_policy_does_not() -> Result<()> {
+fn nftables_rules_apply_but_default_policy_does_not() -> Result<()> {
     let fixture = Fixture::new()?;
     let nft = |rules: &str| nft(fixture.host(), rules);
     nft("table inet admin {
@@ -189,24 +198,24 @@ fn rules_of_nftables_hold_and_its_default_policy_does_not() -> Result<()> {
     }\n")?;
     for (family, header) in FAMILIES.iter().zip(["ip", "ip6"]) {
         let (metadata, subnet) = (family.metadata, family.subnet);
-        fixture.egress_passes(family, metadata)?;
-        fixture.port_is_open(family)?;
+        fixture.assert_egress_allowed(family, metadata)?;
+        fixture.assert_port_open(family)?;
         nft(&format!(
             "add rule inet admin forward {header} daddr {metadata} drop\n"
         ))?;
-        fixture.egress_is_blocked(metadata)?;
-        fixture.egress_passes(family, family.client)?;
+        fixture.assert_egress_blocked(metadata)?;
+        fixture.assert_egress_allowed(family, family.client)?;
         fixture.0.wait_until_healthy()?;
 
         nft(&format!(
             "add rule inet admin pods {header} saddr {subnet} ct state new reject\n"
         ))?;
-        fixture.egress_is_blocked(family.client)?;
-        fixture.status_names("chain pods of table inet admin", family)?;
-        fixture.port_is_open(family)?;
+        fixture.assert_egress_blocked(family.client)?;
+        fixture.assert_chain_reported("chain pods of table inet admin", family)?;
+        fixture.assert_port_open(family)?;
         nft("flush chain inet admin pods\n")?;
     }
-    fixture.has_no_problem_and_raised_no_alarm()
+    fixture.assert_healthy()
 }
 
 #[test]
@@ -235,13 +244,13 @@ fn accept_rules_that_release_0_4_left_at_the_head_are_removed() -> Result<()> {
             ip daddr 192.0.2.170 drop; }; }\n",
     )?;
     for family in &FAMILIES {
-        fixture.egress_passes(family, family.metadata)?;
+        fixture.assert_egress_allowed(family, family.metadata)?;
     }
 
     fixture.0.agent_mut(1)?.start()?;
     for family in &FAMILIES {
-        fixture.egress_is_blocked(family.metadata)?;
-        fixture.egress_passes(family, family.client)?;
+        fixture.assert_egress_blocked(family.metadata)?;
+        fixture.assert_egress_allowed(family, family.client)?;
     }
     let host = fixture.host();
     eventually(TIMEOUT, || {

@@ -31,20 +31,20 @@ use overlay_tests::{
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::plain_services::Shop;
+use crate::plain_services::ServiceFixture;
 
 /// Within which a command has made all hosts count.
-const BEGINNING: Duration = Duration::from_secs(20);
+const FLOW_TIMEOUT: Duration = Duration::from_secs(20);
 const MEGABYTE: u32 = 1_000_000;
 
 /// `overlay flows`, which keeps the hosts counting until it is dropped.
-fn watch(cluster: &Cluster, node: u32) -> Result<BackgroundProcess> {
-    let watching = BackgroundProcess::spawn(&mut cluster.command(node, &["flows", "--follow"])?)?;
-    flows(cluster, node, &[])?;
-    Ok(watching)
+fn start_flow_monitor(cluster: &Cluster, node: u32) -> Result<BackgroundProcess> {
+    let monitor = BackgroundProcess::spawn(&mut cluster.command(node, &["flows", "--follow"])?)?;
+    list_flows(cluster, node, &[])?;
+    Ok(monitor)
 }
 
-fn flows(cluster: &Cluster, node: u32, filters: &[&str]) -> Result<Vec<Flow>> {
+fn list_flows(cluster: &Cluster, node: u32, filters: &[&str]) -> Result<Vec<Flow>> {
     let filters = filters.iter().flat_map(|filter| ["--filter", filter]);
     let arguments: Vec<_> = ["flows", "--duration=0s"]
         .into_iter()
@@ -54,19 +54,21 @@ fn flows(cluster: &Cluster, node: u32, filters: &[&str]) -> Result<Vec<Flow>> {
 }
 
 /// Waits for the only flow that the filters take, until it is as `check` wants it.
-fn flow(
+fn wait_for_flow(
     cluster: &Cluster,
     node: u32,
     filters: &[&str],
     check: impl Fn(&Flow) -> bool,
 ) -> Result<Flow> {
-    eventually(BEGINNING, || match &flows(cluster, node, filters)?[..] {
-        [flow] if check(flow) => Ok(flow.clone()),
-        found => anyhow::bail!("{filters:?}: {found:#?}"),
+    eventually(FLOW_TIMEOUT, || {
+        match &list_flows(cluster, node, filters)?[..] {
+            [flow] if check(flow) => Ok(flow.clone()),
+            found => anyhow::bail!("{filters:?}: {found:#?}"),
+        }
     })
 }
 
-fn entries(cluster: &Cluster, node: u32, map: &str) -> Result<Vec<Value>> {
+fn dump_map(cluster: &Cluster, node: u32, map: &str) -> Result<Vec<Value>> {
     let mut dump = Command::new("bpftool");
     dump.args(["--json", "map", "dump", "pinned"])
         .arg(cluster.lab.node(node)?.map_path(map));
@@ -83,23 +85,23 @@ fn interrupt(running: BackgroundProcess) -> Result<command::Output> {
 }
 
 #[test]
-fn connections_have_names_verdicts_and_the_numbers_of_the_containers() -> Result<()> {
-    let shop = Shop::open(&[&[], &["client"], &["far"]], &[])?;
-    let (cluster, client) = (&shop.cluster, shop.client()?);
+fn flows_report_names_verdicts_and_accurate_counters() -> Result<()> {
+    let fixture = ServiceFixture::start(&[&[], &["client"], &["far"]], &[])?;
+    let (cluster, client) = (&fixture.cluster, fixture.client()?);
     let far = cluster.lab.ip("far", "blue")?;
     // The programs remember these frames from before anybody looks.
     let early = UdpClient::new(client, 4000, (far, 8080).into())?;
     early.request(b"early")?;
     ensure!(
-        entries(cluster, 2, map::COUNTED_FLOWS)?.is_empty(),
+        dump_map(cluster, 2, map::COUNTED_FLOWS)?.is_empty(),
         "counted at rest"
     );
-    let watching = watch(cluster, 1)?;
+    let monitor = start_flow_monitor(cluster, 1)?;
 
     for _ in 0..10 {
         early.request(&[0; 100])?;
     }
-    let datagrams = flow(cluster, 1, &["port=4000"], |it| it.server.packets == 10)?;
+    let datagrams = wait_for_flow(cluster, 1, &["port=4000"], |it| it.server.packets == 10)?;
     let sent = &datagrams.client;
     ensure!(
         sent.packets == 10 && sent.bytes == 10 * (14 + 20 + 8 + 100),
@@ -111,16 +113,16 @@ fn connections_have_names_verdicts_and_the_numbers_of_the_containers() -> Result
         .ping("client", "far", "blue")?
         .count(3)
         .expect_no_loss()?;
-    flow(cluster, 3, &["protocol=icmp", "source=client"], |it| {
+    wait_for_flow(cluster, 3, &["protocol=icmp", "source=client"], |it| {
         it.server.packets == 3
     })?;
 
     // In each family, asked of a host that has neither end.
-    for address in shop.addresses {
+    for address in fixture.addresses {
         let session = client.enter(|| Session::open((address, 80).into()))??;
         session.echo(&[1; 300_000])?;
         let filter = format!("service={address}");
-        let found = flow(cluster, 1, &[&filter], |it| it.server.bytes > 300_000)?;
+        let found = wait_for_flow(cluster, 1, &[&filter], |it| it.server.bytes > 300_000)?;
         let service = found.service.as_ref().context("no service")?;
         ensure!(
             (found.client.title(), found.client.node.clone())
@@ -133,46 +135,46 @@ fn connections_have_names_verdicts_and_the_numbers_of_the_containers() -> Result
             "{found:#?}"
         );
         drop(session);
-        flow(cluster, 2, &[&filter], |it| it.closed)?;
+        wait_for_flow(cluster, 2, &[&filter], |it| it.closed)?;
     }
 
-    let refused = client.enter(|| Session::open(shop.at(81)))?;
+    let refused = client.enter(|| Session::open(fixture.service_address(81)))?;
     ensure!(refused.is_err(), "port 81 answers");
-    let found = flow(cluster, 3, &["verdict=dropped"], |_| true)?;
+    let found = wait_for_flow(cluster, 3, &["verdict=dropped"], |_| true)?;
     let drop = found.drop.as_ref().context("no reason")?;
     ensure!(
         (&*drop.reason, &drop.node) == ("ServiceNoPort", &node_name(2)),
         "{found:?}"
     );
     let table = cluster.overlay(1, &["flows", "-d0s", "--filter", "destination=web"])?;
-    for said in [
+    for expected in [
         "web:80",
         "far:8080",
         "forwarded, closed",
         "on node-2, service has no such port",
     ] {
         ensure!(
-            table.contains(said) && !table.contains(":4000"),
-            "{said}: {table}"
+            table.contains(expected) && !table.contains(":4000"),
+            "{expected}: {table}"
         );
     }
-    for (filter, said) in [
+    for (filter, expected) in [
         ("colour=red", "verdict"),
         ("verdict=lost", "dropped"),
         ("port=web", "number"),
     ] {
         let (status, error) = cluster.expect_failure(1, &["flows", "--filter", filter])?;
-        ensure!(status == 2 && error.contains(said), "{status}: {error}");
+        ensure!(status == 2 && error.contains(expected), "{status}: {error}");
     }
 
     // Whom a forged source names is not shown as its sender.
     client.ip("address add 10.0.9.77/32 dev eth0")?;
     let forged = client.enter(|| UdpSocket::bind("10.0.9.77:77"))??;
     forged.send_to(b"x", (far, 8080))?;
-    ensure!(flows(cluster, 1, &["port=77"])?.is_empty());
+    ensure!(list_flows(cluster, 1, &["port=77"])?.is_empty());
 
-    retransmits_are_those_of_the_kernel(&shop)?;
-    let followed = interrupt(watching)?;
+    check_retransmits_match_kernel(&fixture)?;
+    let followed = interrupt(monitor)?;
     ensure!(followed.status.success(), "{followed:?}");
     ensure!(
         followed
@@ -180,10 +182,10 @@ fn connections_have_names_verdicts_and_the_numbers_of_the_containers() -> Result
             .contains("udp client:4000 > far:8080 forwarded"),
         "{followed:?}"
     );
-    eventually(BEGINNING, || {
+    eventually(FLOW_TIMEOUT, || {
         early.request(b"late")?;
         ensure!(
-            entries(cluster, 2, map::COUNTED_FLOWS)?.is_empty(),
+            dump_map(cluster, 2, map::COUNTED_FLOWS)?.is_empty(),
             "nobody looks"
         );
         Ok(())
@@ -191,12 +193,12 @@ fn connections_have_names_verdicts_and_the_numbers_of_the_containers() -> Result
 }
 
 /// A queue at the client's host delays, and then the wire loses.
-fn retransmits_are_those_of_the_kernel(shop: &Shop) -> Result<()> {
-    let (cluster, client) = (&shop.cluster, shop.client()?);
+fn check_retransmits_match_kernel(fixture: &ServiceFixture) -> Result<()> {
+    let (cluster, client) = (&fixture.cluster, fixture.client()?);
     let far = SocketAddr::new(cluster.lab.ip("far", "blue")?, 8080);
     let filters = ["protocol=tcp 8080", "destination=far"];
     let own = || -> Result<Flow> {
-        let all = flows(cluster, 1, &filters)?.into_iter();
+        let all = list_flows(cluster, 1, &filters)?.into_iter();
         let direct = all.filter(|flow| flow.service.is_none());
         direct.into_iter().next().context("no flow")
     };
@@ -232,7 +234,7 @@ fn retransmits_are_those_of_the_kernel(shop: &Shop) -> Result<()> {
         session.echo(&[3; 8000])?;
     }
     cluster.unblock_traffic()?;
-    eventually(BEGINNING, || {
+    eventually(FLOW_TIMEOUT, || {
         let (counted, resent) = (own()?.client.retransmits, resent()? - before);
         ensure!(
             resent > 0 && counted == Some(resent),
@@ -243,11 +245,11 @@ fn retransmits_are_those_of_the_kernel(shop: &Shop) -> Result<()> {
 }
 
 #[test]
-fn more_connections_than_the_map_holds_are_counted_by_pair() -> Result<()> {
+fn flows_beyond_map_capacity_are_counted_per_endpoint_pair() -> Result<()> {
     let mut cluster = Cluster::up(spec_with_containers(&["a", "b"]))?;
     cluster.create_connected_network("green", &[], &["a", "b"])?;
     let to = cluster.lab.ip("b", "green")?;
-    let _watching = watch(&cluster, 1)?;
+    let _monitor = start_flow_monitor(&cluster, 1)?;
     let socket = cluster
         .lab
         .netns("a")?
@@ -260,7 +262,7 @@ fn more_connections_than_the_map_holds_are_counted_by_pair() -> Result<()> {
     for port in 1..=CountedFlowKey::MOST + more {
         socket.send_to(b"x", (to, port as u16))?;
     }
-    let pairs = entries(&cluster, 1, map::COUNTED_PAIRS);
+    let pairs = dump_map(&cluster, 1, map::COUNTED_PAIRS);
     cluster.agent(1)?.set_paused(false)?;
     let pairs = pairs?;
     let is_udp = |entry: &&Value| entry["formatted"]["key"]["protocol"] == 17;
@@ -275,10 +277,10 @@ fn more_connections_than_the_map_holds_are_counted_by_pair() -> Result<()> {
     );
 
     let _sink = UdpSink::start(cluster.lab.netns("b")?, 60_000, "eth0", &[])?;
-    eventually(BEGINNING, || {
+    eventually(FLOW_TIMEOUT, || {
         socket.send_to(b"x", (to, 60_000))?;
         ensure!(
-            flows(&cluster, 1, &["port=60000"])?.len() == 1,
+            list_flows(&cluster, 1, &["port=60000"])?.len() == 1,
             "there is no room again"
         );
         Ok(())
@@ -298,11 +300,11 @@ fn top_and_status_show_all_hosts_from_a_worker() -> Result<()> {
     cluster.create_connected_network("green", &[], &["shop", "db", "cache", "report"])?;
     let _db = Backend::start(cluster.lab.netns("db")?, "db")?;
     let db = SocketAddr::new(cluster.lab.ip("db", "green")?, 8080);
-    let _talks = [
+    let _traffic = [
         PacedFlow::start(cluster.lab.netns("shop")?, db, MEGABYTE)?,
         PacedFlow::start(cluster.lab.netns("cache")?, db, MEGABYTE / 10)?,
     ];
-    eventually(BEGINNING, || {
+    eventually(FLOW_TIMEOUT, || {
         let top = cluster.json(3, &["top", "--once"])?;
         let of = |number: usize| &top["containers"][number];
         let sends = |number: usize, share: f64| {
@@ -324,18 +326,19 @@ fn top_and_status_show_all_hosts_from_a_worker() -> Result<()> {
         );
         Ok(())
     })?;
-    top_draws_on_a_terminal(&cluster)?;
-    a_worker_sees_nothing_of_networks_that_are_not_for_it(&mut cluster)?;
+    check_top_on_terminal(&cluster)?;
+    check_worker_cannot_see_hidden_network(&mut cluster)?;
 
     let host = &cluster.lab.node(1)?.netns;
     host.run(
         "tc",
         &format!("qdisc add dev {WIRE} root tbf rate 2mbit burst 5000 limit 5000"),
     )?;
-    eventually(BEGINNING, || {
+    eventually(FLOW_TIMEOUT, || {
         let status = cluster.overlay_allowing_problems(3, &["status", "--cluster"])?;
-        let is_named = status.contains(&format!("Bottleneck:  node-1: the queues of {WIRE} drop"));
-        ensure!(is_named && status.contains("% of 10Gbit/s"), "{status}");
+        let is_reported =
+            status.contains(&format!("Bottleneck:  node-1: the queues of {WIRE} drop"));
+        ensure!(is_reported && status.contains("% of 10Gbit/s"), "{status}");
         Ok(())
     })?;
     host.run("tc", &format!("qdisc del dev {WIRE} root"))?;
@@ -345,30 +348,30 @@ fn top_and_status_show_all_hosts_from_a_worker() -> Result<()> {
 
     cluster.agent_mut(1)?.stop()?;
     cluster.lab.underlay.partition(&[2])?;
-    let begun = Instant::now();
+    let started = Instant::now();
     let output = command::run(
         &mut cluster.command(3, &["status", "--cluster"])?,
         COMMAND_TIMEOUT,
     )?;
     ensure!(
-        begun.elapsed() < Duration::from_secs(2),
+        started.elapsed() < Duration::from_secs(2),
         "{:?}",
-        begun.elapsed()
+        started.elapsed()
     );
-    for said in [
+    for expected in [
         "1 of 3 responding; NO RESPONSE from node-1, node-2",
         "cannot reach the agent on node-1",
         "node-2 does not respond at",
     ] {
         ensure!(
-            output.status.code() == Some(1) && output.stdout.contains(said),
+            output.status.code() == Some(1) && output.stdout.contains(expected),
             "{output:?}"
         );
     }
     Ok(())
 }
 
-fn top_draws_on_a_terminal(cluster: &Cluster) -> Result<()> {
+fn check_top_on_terminal(cluster: &Cluster) -> Result<()> {
     let top = cluster.command(3, &["top"])?;
     let mut script = Command::new("script");
     let line = format!(
@@ -380,34 +383,34 @@ fn top_draws_on_a_terminal(cluster: &Cluster) -> Result<()> {
             .filter_map(|(name, value)| Some((name, value?))),
     );
     let drawn = command::capture(script.args(["-qec", &line, "/dev/null"]), COMMAND_TIMEOUT)?;
-    let pictures: Vec<_> = drawn.split("\x1b[H").skip(1).collect();
+    let screens: Vec<_> = drawn.split("\x1b[H").skip(1).collect();
     ensure!(
-        pictures.len() >= 2 && pictures[0].contains("\ndb "),
+        screens.len() >= 2 && screens[0].contains("\ndb "),
         "{drawn:?}"
     );
-    let lines: Vec<_> = pictures[0].split("\x1b[K\r\n").collect();
+    let lines: Vec<_> = screens[0].split("\x1b[K\r\n").collect();
     ensure!(
         lines.len() <= 16
             && lines.iter().all(|line| line.chars().count() < 80)
-            && pictures[0].contains("shop,"),
+            && screens[0].contains("shop,"),
         "{lines:#?}"
     );
     Ok(())
 }
 
-fn a_worker_sees_nothing_of_networks_that_are_not_for_it(cluster: &mut Cluster) -> Result<()> {
+fn check_worker_cannot_see_hidden_network(cluster: &mut Cluster) -> Result<()> {
     cluster.overlay(1, &["node", "update", "node-3", "--label-add", "zone=far"])?;
     cluster.create_connected_network(
         "guarded",
         &["--constraint", "node.zone!=far"],
         &["shop", "vault"],
     )?;
-    let _watching = watch(cluster, 1)?;
+    let _monitor = start_flow_monitor(cluster, 1)?;
     let _vault = Backend::start(cluster.lab.netns("vault")?, "vault")?;
     let vault = SocketAddr::new(cluster.lab.ip("vault", "guarded")?, 8080);
-    let _talk = PacedFlow::start(cluster.lab.netns("shop")?, vault, 1000)?;
-    for asked in [1, 2] {
-        flow(cluster, asked, &["network=guarded", "protocol=tcp"], |it| {
+    let _traffic = PacedFlow::start(cluster.lab.netns("shop")?, vault, 1000)?;
+    for node in [1, 2] {
+        wait_for_flow(cluster, node, &["network=guarded", "protocol=tcp"], |it| {
             it.server.title() == "vault"
         })?;
     }
@@ -416,21 +419,21 @@ fn a_worker_sees_nothing_of_networks_that_are_not_for_it(cluster: &mut Cluster) 
         &["top", "--once"],
         &["status", "--cluster"],
     ] {
-        let told = cluster.cli_json(3, command)?.to_string();
+        let output = cluster.cli_json(3, command)?.to_string();
         ensure!(
-            !told.contains("guarded") && !told.contains("vault"),
-            "{told}"
+            !output.contains("guarded") && !output.contains("vault"),
+            "{output}"
         );
     }
-    a_worker_sees_no_repairs_in_a_hidden_network(cluster)
+    check_worker_cannot_see_hidden_repairs(cluster)
 }
 
 /// The message of a repair has the endpoint's device, but not the name of its network.
-fn a_worker_sees_no_repairs_in_a_hidden_network(cluster: &Cluster) -> Result<()> {
+fn check_worker_cannot_see_hidden_repairs(cluster: &Cluster) -> Result<()> {
     let host = node_name(cluster.lab.container("vault")?.node);
-    let events = |asked| -> Result<Vec<Event>> {
+    let events = |node| -> Result<Vec<Event>> {
         let overview: Overview =
-            serde_json::from_value(cluster.cli_json(asked, &["status", "--cluster"])?)?;
+            serde_json::from_value(cluster.cli_json(node, &["status", "--cluster"])?)?;
         let found = overview.hosts.into_iter().find(|it| it.name == host);
         Ok(found
             .and_then(|it| it.report)
@@ -442,38 +445,41 @@ fn a_worker_sees_no_repairs_in_a_hidden_network(cluster: &Cluster) -> Result<()>
         .lab
         .netns("vault")?
         .ip("address flush scope global")?;
-    let of_manager = eventually(Duration::from_secs(60), || {
+    let manager_events = eventually(Duration::from_secs(60), || {
         let events = events(1)?;
         ensure!(events.iter().any(is_repair), "{events:#?}");
         Ok(events)
     })?;
     let vault = Subject::endpoint("guarded", "vault");
     let is_about_vault = |event: &Event| event.subjects.contains(&vault);
-    ensure!(of_manager.iter().any(is_about_vault), "{of_manager:#?}");
-    let of_worker = eventually(BEGINNING, || events(3))?;
     ensure!(
-        !of_worker.is_empty()
-            && !of_worker
+        manager_events.iter().any(is_about_vault),
+        "{manager_events:#?}"
+    );
+    let worker_events = eventually(FLOW_TIMEOUT, || events(3))?;
+    ensure!(
+        !worker_events.is_empty()
+            && !worker_events
                 .iter()
                 .any(|it| is_repair(it) || is_about_vault(it)),
-        "{of_worker:#?}"
+        "{worker_events:#?}"
     );
     Ok(())
 }
 
 #[test]
 #[ignore = "a hundred agents: `cargo xtask test plain_flows --long`"]
-fn a_hundred_hosts_answer_within_two_seconds() -> Result<()> {
+fn overview_of_a_hundred_hosts_takes_under_two_seconds() -> Result<()> {
     let spec = (0..100).fold(Spec::new(), |spec, _| spec.node(NodeSpec::new()));
     let cluster = Cluster::up(spec)?;
-    let ask = |node| -> Result<(Duration, usize)> {
+    let query = |node| -> Result<(Duration, usize)> {
         // Connections and measurements of the question before have ended.
         thread::sleep(Duration::from_secs(12));
-        let begun = Instant::now();
+        let started = Instant::now();
         let overview = cluster.cli_json(node, &["status", "--cluster"])?;
-        let time = begun.elapsed();
+        let time = started.elapsed();
         let overview: Overview = serde_json::from_value(overview)?;
-        let answers = overview
+        let responses = overview
             .hosts
             .iter()
             .filter_map(|host| host.report.as_ref())
@@ -481,19 +487,19 @@ fn a_hundred_hosts_answer_within_two_seconds() -> Result<()> {
         // Not by `println!`, which only a failure shows.
         writeln!(
             std::io::stdout(),
-            "node {node}: {answers} answers in {time:?}"
+            "node {node}: {responses} answers in {time:?}"
         )?;
-        Ok((time, answers))
+        Ok((time, responses))
     };
-    let mut results = vec![(ask(1)?, 100), (ask(77)?, 100)];
+    let mut results = vec![(query(1)?, 100), (query(77)?, 100)];
     cluster.lab.underlay.partition(&[5, 50])?;
     // The news of it would keep a hundred agents busy, which have only this machine.
     thread::sleep(Duration::from_secs(20));
-    results.push((ask(100)?, 98));
-    for ((time, answers), expected) in results {
+    results.push((query(100)?, 98));
+    for ((time, responses), expected) in results {
         ensure!(
-            time < Duration::from_secs(2) && answers == expected,
-            "{answers} in {time:?}"
+            time < Duration::from_secs(2) && responses == expected,
+            "{responses} in {time:?}"
         );
     }
     Ok(())

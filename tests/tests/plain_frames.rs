@@ -58,7 +58,7 @@ fn without_replication_broadcast_and_multicast_stay_on_the_node_and_are_counted(
 }
 
 #[test]
-fn with_replication_every_other_container_gets_one_copy_whatever_its_nodes_family() -> Result<()> {
+fn replication_delivers_one_copy_per_container_across_underlay_families() -> Result<()> {
     let lab = Lab::up(
         Spec::new()
             .network(NetworkSpec::plain("green", VNI).replicate())
@@ -75,7 +75,7 @@ fn with_replication_every_other_container_gets_one_copy_whatever_its_nodes_famil
 }
 
 #[test]
-fn nodes_of_both_families_connect_those_of_either() -> Result<()> {
+fn dual_stack_node_reaches_ipv4_and_ipv6_nodes() -> Result<()> {
     // Each node derives the MTU from its own paths, and a veth takes no packet above its MTU: nodes whose
     // paths differ need one value for all.
     let lab = Lab::up(
@@ -90,7 +90,7 @@ fn nodes_of_both_families_connect_those_of_either() -> Result<()> {
 }
 
 #[test]
-fn arp_and_neighbour_discovery_are_answered_without_the_wire() -> Result<()> {
+fn arp_and_neighbour_discovery_are_answered_locally() -> Result<()> {
     let lab = Lab::up(
         Spec::new()
             .network(NetworkSpec::plain("green", VNI))
@@ -124,7 +124,7 @@ fn arp_and_neighbour_discovery_are_answered_without_the_wire() -> Result<()> {
 }
 
 #[test]
-fn packets_beyond_64_kib_pass_until_the_interface_is_told_its_limit() -> Result<()> {
+fn big_tcp_passes_and_apply_restores_gso_max_size() -> Result<()> {
     for family in Family::BOTH {
         let node = || NodeSpec::new().family(family);
         let lab = Lab::up(

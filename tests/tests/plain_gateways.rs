@@ -41,18 +41,18 @@ pub fn cluster(options: &[&str]) -> Result<Cluster> {
 }
 
 /// Attaches `a` as 10.0.9.2 with these options, and `b` as 10.0.9.3.
-pub fn attach_both(cluster: &mut Cluster, of_a: &[&str]) -> Result<()> {
+pub fn attach_both(cluster: &mut Cluster, options: &[&str]) -> Result<()> {
     cluster.attach(
         "a",
         "blue",
-        &[&["--ip=10.0.9.2", "--ip=fd00:9::2"], of_a].concat(),
+        &[&["--ip=10.0.9.2", "--ip=fd00:9::2"], options].concat(),
     )?;
     cluster.attach("b", "blue", &["--ip=10.0.9.3", "--ip=fd00:9::3"])?;
     cluster.wait_for_ping("a", "b", "blue")
 }
 
 /// `a`, `b`, node 1, the world.
-pub fn places(cluster: &Cluster) -> Result<[&Netns; 4]> {
+pub fn namespaces(cluster: &Cluster) -> Result<[&Netns; 4]> {
     let lab = &cluster.lab;
     Ok([
         lab.netns("a")?,
@@ -63,14 +63,14 @@ pub fn places(cluster: &Cluster) -> Result<[&Netns; 4]> {
 }
 
 /// Whether a datagram from an address gets to port 9 of another, whatever would become of an answer.
-pub fn gets_through(client: &Netns, from: &str, server: &Netns, to: &str) -> Result<bool> {
+pub fn datagram_arrives(client: &Netns, from: &str, server: &Netns, to: &str) -> Result<bool> {
     let sink = server.enter(|| UdpSocket::bind("[::]:9"))??;
     sink.set_read_timeout(Some(Duration::from_millis(500)))?;
     client.enter(|| UdpSocket::bind((from, 0))?.send_to(b"through", (to, 9)))??;
     Ok(sink.recv(&mut [0]).is_ok())
 }
 
-fn has_no_route(netns: &Netns, to: &str) -> Result<()> {
+fn assert_no_route(netns: &Netns, to: &str) -> Result<()> {
     let routed = netns.enter(|| UdpSocket::bind("[::]:0")?.connect((to, 9)))?;
     ensure!(
         routed.is_err_and(|error| error.kind() == ErrorKind::HostUnreachable),
@@ -80,16 +80,16 @@ fn has_no_route(netns: &Netns, to: &str) -> Result<()> {
 }
 
 #[test]
-fn hosts_and_endpoints_reach_each_other_and_nobody_else_does() -> Result<()> {
+fn gateway_connects_only_hosts_and_endpoints() -> Result<()> {
     let mut cluster = cluster(&["--opt=gateway"])?;
     eventually(SETTLE_TIMEOUT, || {
-        has_no_route(&cluster.lab.node(2)?.netns, "10.0.9.2")
+        assert_no_route(&cluster.lab.node(2)?.netns, "10.0.9.2")
     })?;
     attach_both(&mut cluster, &[])?;
     cluster.create_network("closed", &["--subnet=10.0.8.0/24"])?;
     cluster.attach("c", "closed", &[])?;
     cluster.wait_for_endpoints(1, &["a", "host-node-1", "c"])?;
-    let [a, b, host, world] = places(&cluster)?;
+    let [a, b, host, outside] = namespaces(&cluster)?;
     wait_for_source(host, "10.0.9.2:80", a, "10.0.9.254")?;
     wait_for_source(host, "10.0.9.3:80", b, "10.0.9.254")?;
     wait_for_source(host, "[fd00:9::3]:80", b, "fd00:9::ffff:ffff:ffff:fffe")?;
@@ -107,33 +107,33 @@ fn hosts_and_endpoints_reach_each_other_and_nobody_else_does() -> Result<()> {
 
     host.set_sysctl("net/ipv4/ip_forward", "1")?;
     a.ip("route add default via 10.0.9.1")?;
-    world.ip("route add 10.0.9.0/24 via 198.18.1.1")?;
-    world.ip("address add 10.0.9.77/32 dev lo")?;
+    outside.ip("route add 10.0.9.0/24 via 198.18.1.1")?;
+    outside.ip("address add 10.0.9.77/32 dev lo")?;
     ensure_invariant!(
-        !gets_through(a, "10.0.9.2", world, "198.18.1.254")?,
+        !datagram_arrives(a, "10.0.9.2", outside, "198.18.1.254")?,
         "a way out"
     );
     ensure_invariant!(
-        !gets_through(world, "198.18.1.254", a, "10.0.9.2")?,
+        !datagram_arrives(outside, "198.18.1.254", a, "10.0.9.2")?,
         "a way in"
     );
     ensure_invariant!(
-        !gets_through(world, "10.0.9.77", host, "198.18.1.1")?,
+        !datagram_arrives(outside, "10.0.9.77", host, "198.18.1.1")?,
         "the world speaks as an endpoint"
     );
     ensure_invariant!(
-        !gets_through(world, "198.18.1.254", host, "10.0.9.254")?,
+        !datagram_arrives(outside, "198.18.1.254", host, "10.0.9.254")?,
         "the world speaks to the gateway"
     );
 
     cluster.agent_mut(1)?.kill()?;
-    let [_, b, host, _] = places(&cluster)?;
+    let [_, b, host, _] = namespaces(&cluster)?;
     wait_for_source(host, "10.0.9.3:80", b, "10.0.9.254")?;
     host.ip(&format!("link delete {}", gateway_device(host)?))?;
-    has_no_route(host, "10.0.9.3")?;
-    has_no_route(host, "fd00:9::3")?;
+    assert_no_route(host, "10.0.9.3")?;
+    assert_no_route(host, "fd00:9::3")?;
     cluster.agent_mut(1)?.start()?;
-    let [_, b, host, _] = places(&cluster)?;
+    let [_, b, host, _] = namespaces(&cluster)?;
     wait_for_source(host, "10.0.9.3:80", b, "10.0.9.254")
 }
 
@@ -146,7 +146,7 @@ pub fn gateway_device(host: &Netns) -> Result<String> {
 }
 
 #[test]
-fn a_host_that_asks_keeps_its_gateway_and_nothing_stays_of_a_network() -> Result<()> {
+fn host_attachment_survives_reboot_and_network_removal_cleans_up() -> Result<()> {
     let mut cluster = cluster(&["--opt=egress"])?;
     let host = &cluster.lab.node(1)?.netns;
     host.ip(&format!("address add 10.0.9.1/32 dev {WIRE}"))?;
@@ -170,11 +170,11 @@ fn a_host_that_asks_keeps_its_gateway_and_nothing_stays_of_a_network() -> Result
     cluster.overlay(1, &["dataplane", "clear", "--yes"])?;
     cluster.agent_mut(1)?.start()?;
     cluster.attach("b", "blue", &["--ip=10.0.9.3"])?;
-    let [_, b, host, _] = places(&cluster)?;
+    let [_, b, host, _] = namespaces(&cluster)?;
     wait_for_source(host, "10.0.9.3:80", b, "10.0.9.254")?;
     cluster.overlay(1, &["endpoint", "detach", "blue", "host-node-1"])?;
-    let (_, said) = cluster.expect_failure(2, &["endpoint", "detach", "blue", "host-node-2"])?;
-    ensure!(said.contains("detach those endpoints first"), "{said}");
+    let (_, output) = cluster.expect_failure(2, &["endpoint", "detach", "blue", "host-node-2"])?;
+    ensure!(output.contains("detach those endpoints first"), "{output}");
     cluster.overlay(2, &["endpoint", "detach", "blue", "b"])?;
     cluster.wait_for_endpoints(1, &[])?;
     eventually(Duration::from_secs(40), || {
@@ -204,23 +204,23 @@ fn a_host_that_asks_keeps_its_gateway_and_nothing_stays_of_a_network() -> Result
 }
 
 #[test]
-fn the_way_out_leads_to_the_world_and_into_no_network() -> Result<()> {
+fn egress_reaches_outside_hosts_but_no_other_network() -> Result<()> {
     let mut cluster = cluster(&["--opt=egress"])?;
     cluster.create_network("closed", &["--subnet=10.0.8.0/24"])?;
     cluster.attach("d", "closed", &["--owns=10.20.0.0/24"])?;
     attach_both(&mut cluster, &[])?;
-    let [a, b, host, world] = places(&cluster)?;
-    wait_for_source(a, "198.18.2.254:80", world, "198.18.1.1")?;
-    wait_for_source(a, "[2001:db8:0:2::ffff]:80", world, "2001:db8:0:1::1")?;
+    let [a, b, host, outside] = namespaces(&cluster)?;
+    wait_for_source(a, "198.18.2.254:80", outside, "198.18.1.1")?;
+    wait_for_source(a, "[2001:db8:0:2::ffff]:80", outside, "2001:db8:0:1::1")?;
     wait_for_source(a, "198.18.1.1:80", host, "10.0.9.2")?;
     wait_for_source(a, "10.0.9.3:80", b, "10.0.9.2")?;
-    transfer(a, world, "198.18.2.254".parse()?, 1 << 20, b"out")?;
-    world.ip("address add 10.0.8.5/32 dev lo")?;
-    world.ip("route add 10.0.9.0/24 via 198.18.1.1")?;
-    let vxlan = UdpSink::start(world, 4789, "port1", &[])?;
+    transfer(a, outside, "198.18.2.254".parse()?, 1 << 20, b"out")?;
+    outside.ip("address add 10.0.8.5/32 dev lo")?;
+    outside.ip("route add 10.0.9.0/24 via 198.18.1.1")?;
+    let vxlan = UdpSink::start(outside, 4789, "port1", &[])?;
     a.enter(|| UdpSocket::bind("0.0.0.0:0")?.send_to(&[8; 60], "198.18.1.254:4789"))??;
     eventually(SETTLE_TIMEOUT, || {
-        ensure!(gets_through(a, "10.0.9.2", world, "198.18.1.254")?);
+        ensure!(datagram_arrives(a, "10.0.9.2", outside, "198.18.1.254")?);
         Ok(())
     })?;
     ensure_invariant!(
@@ -228,16 +228,16 @@ fn the_way_out_leads_to_the_world_and_into_no_network() -> Result<()> {
         "an endpoint sends VXLAN as its host"
     );
     ensure_invariant!(
-        !gets_through(a, "10.0.9.2", world, "10.0.8.5")?,
+        !datagram_arrives(a, "10.0.9.2", outside, "10.0.8.5")?,
         "what is for a network leaves"
     );
-    world.ip("address add 10.20.0.5/32 dev lo")?;
+    outside.ip("address add 10.20.0.5/32 dev lo")?;
     ensure_invariant!(
-        !gets_through(a, "10.0.9.2", world, "10.20.0.5")?,
+        !datagram_arrives(a, "10.0.9.2", outside, "10.20.0.5")?,
         "what is for a subnet behind another network leaves"
     );
     ensure_invariant!(
-        !gets_through(world, "198.18.1.254", a, "10.0.9.2")?,
+        !datagram_arrives(outside, "198.18.1.254", a, "10.0.9.2")?,
         "a way in"
     );
 
@@ -255,55 +255,60 @@ fn the_way_out_leads_to_the_world_and_into_no_network() -> Result<()> {
     ] {
         lan.ip(line)?;
     }
-    world.ip("route add 203.0.113.0/24 via 198.18.1.1")?;
+    outside.ip("route add 203.0.113.0/24 via 198.18.1.1")?;
     wait_for_source(a, "203.0.113.2:80", lan, "203.0.113.1")?;
-    ensure!(!gets_through(world, "198.18.1.254", lan, "203.0.113.2")?);
+    ensure!(!datagram_arrives(
+        outside,
+        "198.18.1.254",
+        lan,
+        "203.0.113.2"
+    )?);
     host.set_sysctl("net/ipv4/ip_forward", "1")?;
-    wait_for_source(world, "203.0.113.2:80", lan, "198.18.1.254")
+    wait_for_source(outside, "203.0.113.2:80", lan, "198.18.1.254")
 }
 
 #[test]
-fn published_ports_keep_the_source_and_outlive_agent_and_firewalls() -> Result<()> {
+fn published_ports_keep_source_ip_and_survive_restarts_and_firewall_reloads() -> Result<()> {
     let mut cluster = cluster(&["--opt=gateway"])?;
     attach_both(
         &mut cluster,
         &["--publish=8080:80", "--publish=127.0.0.1:8081:80"],
     )?;
-    let reached = |cluster: &Cluster| {
-        let [a, _, _, world] = places(cluster)?;
-        wait_for_source(world, "198.18.1.1:8080", a, "198.18.1.254")?;
-        wait_for_source(world, "[2001:db8:0:1::1]:8080", a, "2001:db8:0:1::ffff")
+    let assert_reachable = |cluster: &Cluster| {
+        let [a, _, _, outside] = namespaces(cluster)?;
+        wait_for_source(outside, "198.18.1.1:8080", a, "198.18.1.254")?;
+        wait_for_source(outside, "[2001:db8:0:1::1]:8080", a, "2001:db8:0:1::ffff")
     };
-    reached(&cluster)?;
-    let [a, _, host, world] = places(&cluster)?;
+    assert_reachable(&cluster)?;
+    let [a, _, host, outside] = namespaces(&cluster)?;
     wait_for_source(host, "198.18.1.1:8080", a, "198.18.1.1")?;
-    ensure!(observed_source(world, "198.18.1.1:8081", a).is_err());
+    ensure!(observed_source(outside, "198.18.1.1:8081", a).is_err());
     for (client, address) in [(host, "127.0.0.1:8081"), (a, "198.18.1.1:8080")] {
         eventually(SETTLE_TIMEOUT, || observed_source(client, address, a))?;
     }
     ensure_invariant!(
-        !gets_through(a, "10.0.9.2", world, "198.18.1.254")?,
+        !datagram_arrives(a, "10.0.9.2", outside, "198.18.1.254")?,
         "a port is a way out"
     );
     for listing in [&["endpoint", "ls"][..], &["status"]] {
-        let said = cluster.overlay_allowing_problems(1, listing)?;
-        ensure!(said.contains("127.0.0.1:8081:80/tcp"), "{said}");
+        let output = cluster.overlay_allowing_problems(1, listing)?;
+        ensure!(output.contains("127.0.0.1:8081:80/tcp"), "{output}");
     }
     // As firewalld reloads, and as ufw and Docker do.
     let firewall = "flush ruleset
         table inet firewalld { chain forward { type filter hook forward priority 10; reject; }; }
         table ip filter { chain FORWARD { type filter hook forward priority 0; policy drop; }; }\n";
     command::capture_with_input(host.command("nft").args(["-f", "-"]), firewall)?;
-    reached(&cluster)?;
+    assert_reachable(&cluster)?;
     cluster.agent_mut(1)?.kill()?;
-    reached(&cluster)?;
+    assert_reachable(&cluster)?;
     cluster.agent_mut(1)?.start()?;
     cluster.wait_until_healthy()?;
-    reached(&cluster)
+    assert_reachable(&cluster)
 }
 
 #[test]
-fn a_udp_client_that_never_pauses_follows_its_port() -> Result<()> {
+fn active_udp_flow_follows_a_republished_port() -> Result<()> {
     let mut cluster = cluster(&["--opt=egress"])?;
     let client = cluster
         .lab
@@ -320,9 +325,9 @@ fn a_udp_client_that_never_pauses_follows_its_port() -> Result<()> {
         )?;
         eventually(Duration::from_secs(20), || {
             client.send_to(container.as_bytes(), "198.18.1.1:5353")?;
-            let mut answer = [0];
-            client.recv(&mut answer)?;
-            ensure!(answer == container.as_bytes());
+            let mut reply = [0];
+            client.recv(&mut reply)?;
+            ensure!(reply == container.as_bytes());
             Ok(())
         })?;
         cluster.overlay(1, &["endpoint", "detach", "blue", container])?;
@@ -332,7 +337,7 @@ fn a_udp_client_that_never_pauses_follows_its_port() -> Result<()> {
 }
 
 #[test]
-fn what_is_taken_is_refused_by_name_and_leaves_nothing() -> Result<()> {
+fn conflicting_ports_and_subnets_are_rejected_without_leaks() -> Result<()> {
     let mut cluster = cluster(&["--opt=gateway"])?;
     cluster.create_network("closed", &["--subnet=10.0.8.0/24"])?;
     cluster.attach("a", "blue", &["-p8080:80", "--owns=10.20.0.0/24"])?;
@@ -341,7 +346,7 @@ fn what_is_taken_is_refused_by_name_and_leaves_nothing() -> Result<()> {
         .node(1)?
         .netns
         .enter(|| TcpListener::bind("127.0.0.1:2222"))??;
-    for (container, options, words) in [
+    for (container, options, message) in [
         (
             "c",
             "-p198.18.1.1:8080:81",
@@ -378,7 +383,7 @@ fn what_is_taken_is_refused_by_name_and_leaves_nothing() -> Result<()> {
             container,
             "blue",
             &options.split(' ').collect::<Vec<_>>(),
-            words,
+            message,
         )?;
     }
     cluster.expect_attach_failure("b", "closed", &["--owns=10.20.0.0/25"], "of endpoint a")?;
@@ -390,7 +395,7 @@ fn what_is_taken_is_refused_by_name_and_leaves_nothing() -> Result<()> {
 }
 
 #[test]
-fn an_owner_has_its_subnet_and_no_address_beside_it() -> Result<()> {
+fn endpoint_may_use_only_addresses_in_its_owned_subnet() -> Result<()> {
     let mut cluster = cluster(&[])?;
     attach_both(
         &mut cluster,
@@ -399,7 +404,7 @@ fn an_owner_has_its_subnet_and_no_address_beside_it() -> Result<()> {
     cluster.attach("c", "blue", &["--ip=10.0.9.4", "--ip=fd00:9::4"])?;
     cluster.agent_mut(1)?.stop()?;
     cluster.agent_mut(1)?.start()?;
-    let ([a, b, ..], c) = (places(&cluster)?, cluster.lab.netns("c")?);
+    let ([a, b, ..], c) = (namespaces(&cluster)?, cluster.lab.netns("c")?);
     for (source, to, is_owned) in [
         ("10.20.0.0", "10.0.9.3", true),
         ("10.20.0.255", "10.0.9.3", true),
@@ -416,7 +421,10 @@ fn an_owner_has_its_subnet_and_no_address_beside_it() -> Result<()> {
                 Duration::ZERO
             },
             || {
-                ensure!(gets_through(a, source, b, to)? == is_owned, "from {source}");
+                ensure!(
+                    datagram_arrives(a, source, b, to)? == is_owned,
+                    "from {source}"
+                );
                 Ok(())
             },
         )?;
@@ -426,7 +434,7 @@ fn an_owner_has_its_subnet_and_no_address_beside_it() -> Result<()> {
     wait_for_source(c, "[fd00:20::5]:80", a, "fd00:9::4")?;
     c.ip("address add 10.20.0.7 dev lo")?;
     ensure_invariant!(
-        !gets_through(c, "10.20.0.7", b, "10.0.9.3")?,
+        !datagram_arrives(c, "10.20.0.7", b, "10.0.9.3")?,
         "another sends from the subnet"
     );
     ensure!(
@@ -459,11 +467,11 @@ fn an_owner_has_its_subnet_and_no_address_beside_it() -> Result<()> {
 fn a_tunnel_between_containers_carries_large_packets() -> Result<()> {
     let mut cluster = cluster(&[])?;
     attach_both(&mut cluster, &[])?;
-    tunnel_carries(&cluster, b"in two tunnels")
+    check_nested_tunnel(&cluster, b"in two tunnels")
 }
 
-pub fn tunnel_carries(cluster: &Cluster, text: &'static [u8]) -> Result<()> {
-    let [a, b, ..] = places(cluster)?;
+pub fn check_nested_tunnel(cluster: &Cluster, text: &'static [u8]) -> Result<()> {
+    let [a, b, ..] = namespaces(cluster)?;
     for (netns, own, other) in [(a, 2, 3), (b, 3, 2)] {
         netns.ip(&format!(
             "link add inner up type vxlan id 7 remote 10.0.9.{other} dstport 4789 dev eth0"

@@ -19,24 +19,24 @@ fn pair(spec: Spec, family: Family) -> Spec {
 }
 
 #[test]
-fn a_router_with_a_smaller_mtu_is_heard_in_the_container() -> Result<()> {
+fn smaller_router_mtu_is_propagated_to_the_container() -> Result<()> {
     // 1400 − 20 or 40 (outer IP) − 30 (UDP, VXLAN, Ethernet).
-    for (family, inside) in [(Family::V4, 1350), (Family::V6, 1330)] {
+    for (family, inner_mtu) in [(Family::V4, 1350), (Family::V6, 1330)] {
         let lab = Lab::up(pair(Spec::new().routed(), family))?;
-        checks::reduced_path_mtu_is_reported(&lab, NETWORK, 1400, inside)
+        checks::reduced_path_mtu_is_reported(&lab, NETWORK, 1400, inner_mtu)
             .with_context(|| format!("{family:?} underlay"))?;
     }
     Ok(())
 }
 
 #[test]
-fn an_mtu_that_a_router_told_falsely_closes_nothing() -> Result<()> {
+fn bogus_path_mtu_does_not_close_the_network() -> Result<()> {
     let lab = Lab::up(pair(Spec::new().routed(), Family::V4))?;
     checks::bogus_path_mtu_does_not_block_traffic(&lab, NETWORK)
 }
 
 #[test]
-fn next_hops_stay_known_when_the_carrier_goes_and_comes() -> Result<()> {
+fn next_hops_survive_a_carrier_flap() -> Result<()> {
     for family in Family::BOTH {
         let lab = Lab::up(pair(Spec::new(), family))?;
         lab.ping("a", "b", NETWORK)?.expect_no_loss()?;
@@ -55,7 +55,7 @@ fn next_hops_stay_known_when_the_carrier_goes_and_comes() -> Result<()> {
 
 /// A veth takes no native XDP program while its other end has more queues.
 #[test]
-fn a_driver_that_refuses_xdp_is_named_and_the_network_works() -> Result<()> {
+fn xdp_attach_failure_warns_and_the_network_works() -> Result<()> {
     let lab = Lab::new(pair(Spec::new().setting("xdp", "native"), Family::V4))?;
     if lab.underlay.netns.run("ethtool", "-L port1 tx 2").is_err() {
         println!("skipped: one processor makes one queue");
@@ -71,7 +71,7 @@ fn a_driver_that_refuses_xdp_is_named_and_the_network_works() -> Result<()> {
 }
 
 #[test]
-fn nat_and_connection_tracking_leave_the_underlay_alone() -> Result<()> {
+fn host_nat_and_conntrack_do_not_affect_the_underlay() -> Result<()> {
     for family in Family::BOTH {
         let lab = Lab::new(pair(Spec::new(), family))?;
         netfilter::nat_everything(&lab)?;
@@ -84,7 +84,7 @@ fn nat_and_connection_tracking_leave_the_underlay_alone() -> Result<()> {
 }
 
 #[test]
-fn vxlan_of_other_software_goes_on_beside_ours() -> Result<()> {
+fn foreign_vxlan_coexists_with_the_overlay() -> Result<()> {
     let lab = Lab::new(pair(Spec::new(), Family::V4))?;
     foreign_vxlan::add(&lab, 1)?;
     lab.apply()?;
@@ -111,7 +111,7 @@ fn xdp_passes_jumbo_frames() -> Result<()> {
 }
 
 #[test]
-fn segments_are_joined_again_before_decapsulation() -> Result<()> {
+fn gro_merges_segments_before_decapsulation() -> Result<()> {
     for family in Family::BOTH {
         let lab = Lab::up(pair(Spec::new(), family))?;
         lab.wait_for_ping("a", "b", NETWORK)?;

@@ -9,7 +9,7 @@ use overlay_tests::lab::{
 const VNI: u32 = 4097;
 
 #[test]
-fn a_stock_vxlan_node_and_ours_exchange_all_traffic() -> Result<()> {
+fn interoperates_with_stock_kernel_vxlan() -> Result<()> {
     for family in Family::BOTH {
         let lab = Lab::up(
             Spec::new()

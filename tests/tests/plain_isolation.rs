@@ -46,7 +46,7 @@ fn a_container_cannot_reach_another_network_even_with_its_addresses() -> Result<
 }
 
 #[test]
-fn a_user_without_root_can_neither_read_nor_write_a_managers_state_or_maps() -> Result<()> {
+fn unprivileged_user_cannot_access_manager_state_or_maps() -> Result<()> {
     const NOBODY: u32 = 65534;
     let mut cluster = Cluster::up(spec_with_containers(&["a"]))?;
     cluster.create_connected_network("green", &[], &["a"])?;

@@ -14,7 +14,7 @@ use overlay_tests::{
 use crate::plain_kubernetes::{PLAIN, checks::DNS, cluster_ips, security};
 
 /// Runs the specs that match, of which there must be so many.
-fn specs_pass(focus: &str, count: u32) -> Result<()> {
+fn run_specs(focus: &str, count: u32) -> Result<()> {
     Kubernetes::run(KubernetesRelease::Oldest, 1, |cluster| {
         cluster.run_pods_on_the_control_plane()?;
         for node in [1, 2] {
@@ -42,9 +42,9 @@ fn specs_pass(focus: &str, count: u32) -> Result<()> {
             "KUBE_TEST_REPO_LIST=/tmp/registries e2e.test --provider=skeleton --kubeconfig=$KUBECONFIG \
              --kubectl-path=/opt/kubernetes/kubectl --ginkgo.noColor --ginkgo.focus='{focus}'"
         ))?;
-        let said = command::run(&mut suite, Duration::from_secs(2000))?.stdout;
+        let output = command::run(&mut suite, Duration::from_secs(2000))?.stdout;
         let passed = format!("SUCCESS! -- {count} Passed | 0 Failed");
-        ensure!(said.contains(&passed), "{said}");
+        ensure!(output.contains(&passed), "{output}");
         // This is the only cluster of the tests that is older than the ServiceCIDR API.
         cluster_ips::pods_do_not_send_to_unassigned_cluster_ips(cluster)?;
         Ok(writeln!(stdout(), "{passed}")?)
@@ -52,24 +52,24 @@ fn specs_pass(focus: &str, count: u32) -> Result<()> {
 }
 
 #[test]
-fn the_specs_that_cost_least_pass() -> Result<()> {
+fn quick_e2e_specs_pass() -> Result<()> {
     let specs = [
         "should preserve source pod IP",
         "should provide DNS for the cluster",
         "should be able to create a functioning NodePort service",
     ];
-    specs_pass(&specs.join("|"), 3)
+    run_specs(&specs.join("|"), 3)
 }
 
 #[test]
 #[ignore = "ten minutes"]
-fn all_specs_of_conformance_pass() -> Result<()> {
-    specs_pass(r"\[sig-network\].*\[Conformance\]", 32)
+fn network_conformance_specs_pass() -> Result<()> {
+    run_specs(r"\[sig-network\].*\[Conformance\]", 32)
 }
 
 /// This release of Kubernetes has no ValidatingAdmissionPolicy, and no bound service account tokens by default.
 #[test]
 #[ignore = "it runs four Nodes for two minutes"]
-fn an_old_managed_cluster_keeps_the_managers_token_from_its_workers() -> Result<()> {
+fn old_managed_cluster_withholds_manager_token_from_workers() -> Result<()> {
     security::managers_follow_the_nodes_of_a_managed_cluster(KubernetesRelease::Oldest)
 }

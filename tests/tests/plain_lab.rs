@@ -33,7 +33,7 @@ fn stock_nodes_reach_each_other_over_every_underlay() -> Result<()> {
 }
 
 #[test]
-fn a_capture_sees_every_frame_once_and_finds_what_was_sent() -> Result<()> {
+fn capture_sees_every_frame_once_and_finds_payloads() -> Result<()> {
     let lab = Lab::up(pair(Spec::new(), Family::V4))?;
     lab.ping("a", "b", "green")?.expect_no_loss()?;
     let capture = lab.capture()?;
@@ -58,13 +58,16 @@ fn a_capture_sees_every_frame_once_and_finds_what_was_sent() -> Result<()> {
     wire.save(&file)?;
     let mut tcpdump = std::process::Command::new("tcpdump");
     tcpdump.args(["-nn", "-c", "3", "-r"]).arg(&file);
-    let said = overlay_tests::lab::command::capture(&mut tcpdump, Duration::from_secs(10))?;
-    ensure!(said.contains("VXLAN") && said.contains("4097"), "{said}");
+    let output = overlay_tests::lab::command::capture(&mut tcpdump, Duration::from_secs(10))?;
+    ensure!(
+        output.contains("VXLAN") && output.contains("4097"),
+        "{output}"
+    );
     Ok(())
 }
 
 #[test]
-fn traffic_helpers_agree_on_a_good_path_and_notice_a_bad_one() -> Result<()> {
+fn traffic_helpers_pass_on_a_working_path_and_detect_loss() -> Result<()> {
     let lab = Lab::up(pair(Spec::new(), Family::V4))?;
     let (a, b, ip) = (lab.netns("a")?, lab.netns("b")?, lab.ip("b", "green")?);
     TcpEcho::start(b, ip)?.check_connections(a, 20)?;
@@ -86,7 +89,7 @@ fn traffic_helpers_agree_on_a_good_path_and_notice_a_bad_one() -> Result<()> {
 }
 
 #[test]
-fn nothing_is_left_when_a_lab_is_dropped_in_a_panic() -> Result<()> {
+fn lab_is_cleaned_up_after_a_panic() -> Result<()> {
     let mut names = Vec::new();
     let panicked = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
         let lab = Lab::up(pair(Spec::new(), Family::V4)).expect("a lab");

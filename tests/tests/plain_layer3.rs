@@ -42,8 +42,8 @@ impl Tun {
                 .open("/dev/net/tun")?;
             // SAFETY: an all-zero `ifreq` is valid.
             let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
-            for (place, byte) in request.ifr_name.iter_mut().zip(TUNNEL.bytes()) {
-                *place = byte as libc::c_char;
+            for (slot, byte) in request.ifr_name.iter_mut().zip(TUNNEL.bytes()) {
+                *slot = byte as libc::c_char;
             }
             request.ifr_ifru.ifru_flags = (libc::IFF_TUN | libc::IFF_NO_PI) as libc::c_short;
             // SAFETY: the request takes a pointer to an `ifreq`, which outlives the call.
@@ -56,7 +56,7 @@ impl Tun {
     }
 
     /// Whether this packet left, within a moment. The kernel's own packets are none of it.
-    fn carries(&mut self, packet: &[u8]) -> Result<bool> {
+    fn has_transmitted(&mut self, packet: &[u8]) -> Result<bool> {
         let mut buffer = [0; 2048];
         for _ in 0..20 {
             match self.0.read(&mut buffer) {
@@ -73,7 +73,7 @@ impl Tun {
 }
 
 #[test]
-fn packets_without_an_ethernet_header_are_audited_and_plain_networks_refused() -> Result<()> {
+fn l3_devices_are_audited_and_rejected_for_plain_networks() -> Result<()> {
     let lab = Lab::up(
         Spec::new()
             .network(NetworkSpec::plain("green", VNI))
@@ -135,9 +135,12 @@ fn packets_without_an_ethernet_header_are_audited_and_plain_networks_refused() -
         // The sender of a packet that TC drops is told ENOBUFS.
         let sent = socket.send(&packet);
         ensure!(sent.is_ok() == reason.is_none(), "{name}: {sent:?}");
-        let left = tun.carries(&packet)?;
+        let transmitted = tun.has_transmitted(&packet)?;
         let dropped = DropCounts::read(node)?.since(&before);
-        ensure!(left == reason.is_none(), "{name}: left {left}, {dropped}");
+        ensure!(
+            transmitted == reason.is_none(),
+            "{name}: left {transmitted}, {dropped}"
+        );
         if let Some(reason) = reason {
             dropped.check_at_least(1, reason, Direction::ToUnderlay)?;
         }

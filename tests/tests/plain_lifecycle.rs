@@ -23,7 +23,7 @@ fn lab() -> Result<Lab> {
 }
 
 #[test]
-fn a_second_apply_changes_nothing_and_show_agrees() -> Result<()> {
+fn apply_is_idempotent_and_show_reports_no_differences() -> Result<()> {
     let lab = lab()?;
     lab.apply()?;
     for node in &lab.nodes {
@@ -45,7 +45,7 @@ fn a_second_apply_changes_nothing_and_show_agrees() -> Result<()> {
 }
 
 #[test]
-fn show_counts_what_the_firewall_keeps_a_local_process_from_sending() -> Result<()> {
+fn show_counts_local_injections_dropped_by_the_firewall() -> Result<()> {
     let lab = lab()?;
     let node = &lab.nodes[0];
     node.apply(&lab.keyring)?;
@@ -66,7 +66,7 @@ fn show_counts_what_the_firewall_keeps_a_local_process_from_sending() -> Result<
 }
 
 #[test]
-fn show_names_what_is_gone_and_says_so_by_its_exit_status() -> Result<()> {
+fn show_lists_missing_state_and_exits_with_status_1() -> Result<()> {
     let lab = lab()?;
     let node = &lab.nodes[0];
     node.apply(&lab.keyring)?;
@@ -99,7 +99,7 @@ fn show_names_what_is_gone_and_says_so_by_its_exit_status() -> Result<()> {
 }
 
 #[test]
-fn a_take_over_under_traffic_loses_nothing() -> Result<()> {
+fn takeover_under_traffic_loses_no_packets() -> Result<()> {
     let lab = lab()?;
     lab.apply()?;
     lab.wait_for_ping("a", "b", "green")?;
@@ -118,7 +118,7 @@ fn a_take_over_under_traffic_loses_nothing() -> Result<()> {
 }
 
 #[test]
-fn a_network_and_an_endpoint_come_and_go_beside_running_traffic() -> Result<()> {
+fn adding_and_removing_a_network_does_not_disturb_other_traffic() -> Result<()> {
     let spec = Spec::new()
         .network(NetworkSpec::plain("green", VNI))
         .network(NetworkSpec::plain("amber", VNI + 1))
@@ -133,7 +133,7 @@ fn a_network_and_an_endpoint_come_and_go_beside_running_traffic() -> Result<()> 
                 .container("d", &["amber"]),
         );
     let mut lab = Lab::new(spec)?;
-    let whole: Vec<_> = lab.nodes.iter().map(|node| node.desired.clone()).collect();
+    let full: Vec<_> = lab.nodes.iter().map(|node| node.desired.clone()).collect();
     for node in &mut lab.nodes {
         node.desired
             .networks
@@ -150,7 +150,7 @@ fn a_network_and_an_endpoint_come_and_go_beside_running_traffic() -> Result<()> 
     lab.wait_for_ping("a", "b", "green")?;
     let echo = UdpEcho::start(lab.netns("b")?, lab.ip("b", "green")?, 7)?;
     let stream = Stream::start(lab.netns("a")?, echo.address, 500, 200, b"x")?;
-    for (node, desired) in lab.nodes.iter_mut().zip(whole) {
+    for (node, desired) in lab.nodes.iter_mut().zip(full) {
         node.desired = desired;
     }
     lab.apply()?;
@@ -169,7 +169,7 @@ fn a_network_and_an_endpoint_come_and_go_beside_running_traffic() -> Result<()> 
 }
 
 #[test]
-fn the_next_apply_takes_out_an_endpoint_whose_namespace_is_gone() -> Result<()> {
+fn apply_removes_an_endpoint_whose_namespace_was_deleted() -> Result<()> {
     let lab = lab()?;
     lab.apply()?;
     let node = &lab.nodes[0];
@@ -178,10 +178,10 @@ fn the_next_apply_takes_out_an_endpoint_whose_namespace_is_gone() -> Result<()> 
     // The kernel takes the devices away in its own time.
     let applied = eventually(Duration::from_secs(20), || {
         let applied = node.try_apply(&lab.keyring)?;
-        let named = applied
+        let is_reported = applied
             .stderr
             .contains("endpoint a-green: closed: its network namespace");
-        ensure!(named, "{applied:?}");
+        ensure!(is_reported, "{applied:?}");
         Ok(applied)
     })?;
     ensure!(
@@ -223,7 +223,7 @@ fn clear_leaves_nothing_behind() -> Result<()> {
             "left behind: {added:#?}\ntaken away: {removed:#?}"
         );
         let pins = lab.nodes[0].pins();
-        let left: Vec<_> = walk(pins);
+        let left: Vec<_> = list_files(pins);
         ensure!(left.is_empty(), "pins left: {left:?}");
         let links = lab.netns("a")?.ip("-o link")?;
         ensure!(!links.contains("eth"), "the container keeps {links}");
@@ -235,7 +235,7 @@ fn clear_leaves_nothing_behind() -> Result<()> {
 }
 
 /// Files below a directory.
-fn walk(directory: &std::path::Path) -> Vec<std::path::PathBuf> {
+fn list_files(directory: &std::path::Path) -> Vec<std::path::PathBuf> {
     let Ok(entries) = std::fs::read_dir(directory) else {
         return Vec::new();
     };
@@ -243,7 +243,7 @@ fn walk(directory: &std::path::Path) -> Vec<std::path::PathBuf> {
         .filter_map(|entry| Some(entry.ok()?.path()))
         .flat_map(|path| {
             if path.is_dir() {
-                walk(&path)
+                list_files(&path)
             } else {
                 vec![path]
             }

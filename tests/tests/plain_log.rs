@@ -27,14 +27,18 @@ fn pair() -> Result<Lab> {
 }
 
 /// Asks for a neighbour that no endpoint is.
-fn ask_for_nobody(lab: &Lab) -> Result<()> {
-    let nobody = match lab.ip("b", "green")? {
+fn ping_unknown_address(lab: &Lab) -> Result<()> {
+    let unknown = match lab.ip("b", "green")? {
         IpAddr::V4(ip) => Ipv4Addr::from(u32::from(ip) + 77).to_string(),
         ip => bail!("{ip} is not IPv4"),
     };
     let mut ping = lab.netns("a")?.command("ping");
-    let said = run(ping.args(["-c1", "-W1", &nobody]), DEFAULT_TIMEOUT)?;
-    ensure!(!said.status.success(), "{nobody} answers: {}", said.stdout);
+    let output = run(ping.args(["-c1", "-W1", &unknown]), DEFAULT_TIMEOUT)?;
+    ensure!(
+        !output.status.success(),
+        "{unknown} answers: {}",
+        output.stdout
+    );
     Ok(())
 }
 
@@ -57,15 +61,15 @@ fn log_command(node: &Node) -> Result<Command> {
 }
 
 #[test]
-fn a_drop_is_told_as_an_event_in_names() -> Result<()> {
+fn drop_event_has_symbolic_names() -> Result<()> {
     let lab = pair()?;
-    ask_for_nobody(&lab)?;
+    ping_unknown_address(&lab)?;
     let mut events = lab.node(1)?.overlay()?;
     events.args(["dataplane", "events", "--format", "json"]);
-    let said = run(&mut events, DEFAULT_TIMEOUT)?;
-    ensure!(said.status.success(), "{}", said.stderr);
+    let output = run(&mut events, DEFAULT_TIMEOUT)?;
+    ensure!(output.status.success(), "{}", output.stderr);
     // The container's own IPv6 asks for neighbours, too.
-    let event = said
+    let event = output
         .stdout
         .lines()
         .filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok())
@@ -73,7 +77,7 @@ fn a_drop_is_told_as_an_event_in_names() -> Result<()> {
             event["reason"] == DropReason::UnknownNeighbour.name()
                 && event["ether_type"] == "0x0806"
         })
-        .with_context(|| format!("no such event in {}", said.stdout))?;
+        .with_context(|| format!("no such event in {}", output.stdout))?;
     ensure!(
         event["network"] == "green"
             && event["vni"] == VNI
@@ -84,13 +88,13 @@ fn a_drop_is_told_as_an_event_in_names() -> Result<()> {
 }
 
 #[test]
-fn programs_with_logging_log_every_drop_and_one_reader_goes_on_across_loads() -> Result<()> {
+fn logging_programs_log_drops_and_the_reader_survives_reloads() -> Result<()> {
     let lab = pair()?;
     let node = lab.node(1)?;
-    let refused = run(&mut log_command(node)?, DEFAULT_TIMEOUT)?;
+    let failed = run(&mut log_command(node)?, DEFAULT_TIMEOUT)?;
     ensure!(
-        refused.status.code() == Some(1) && refused.stderr.contains("cargo xtask build --log"),
-        "{refused:?}"
+        failed.status.code() == Some(1) && failed.stderr.contains("cargo xtask build --log"),
+        "{failed:?}"
     );
 
     let first = load_with_logging(node)?;
@@ -100,12 +104,12 @@ fn programs_with_logging_log_every_drop_and_one_reader_goes_on_across_loads() ->
         DropReason::UnknownNeighbour as u32,
         Direction::FromEndpoint as u32
     );
-    ask_for_nobody(&lab)?;
+    ping_unknown_address(&lab)?;
     // What nobody has read yet comes first.
     let log = Watcher::start(&mut log_command(node)?, &line)?;
     ensure!(load_with_logging(node)? == first, "the same was replaced");
     let since = Instant::now();
-    ask_for_nobody(&lab)?;
+    ping_unknown_address(&lab)?;
     log.wait_for_line(since, &[&line], DEFAULT_TIMEOUT)?;
 
     // Programs without logging end it, and it says why.

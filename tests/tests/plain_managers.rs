@@ -23,7 +23,7 @@ use overlay_tests::{
 use serde_json::Value;
 
 /// The networks that a node knows, by name.
-fn networks(cluster: &Cluster, node: u32) -> Result<BTreeSet<String>> {
+fn network_names(cluster: &Cluster, node: u32) -> Result<BTreeSet<String>> {
     let all = cluster.json(node, &["network", "ls"])?;
     let names = all.as_array().into_iter().flatten();
     Ok(names
@@ -32,15 +32,15 @@ fn networks(cluster: &Cluster, node: u32) -> Result<BTreeSet<String>> {
 }
 
 /// A node of this name in the listing of another, if there is exactly one.
-fn listed(cluster: &Cluster, asked: u32, of: u32) -> Result<Value> {
-    let all = cluster.json(asked, &["node", "ls"])?;
+fn find_node(cluster: &Cluster, queried: u32, of: u32) -> Result<Value> {
+    let all = cluster.json(queried, &["node", "ls"])?;
     let nodes = all.as_array().into_iter().flatten();
     let found: Vec<_> = nodes.filter(|node| node["name"] == node_name(of)).collect();
     ensure!(found.len() == 1, "node {of} is not listed once: {all}");
     Ok(found[0].clone())
 }
 
-fn has_quorum(cluster: &Cluster, node: u32, expected: bool) -> Result<()> {
+fn wait_for_quorum_state(cluster: &Cluster, node: u32, expected: bool) -> Result<()> {
     eventually(SETTLE_TIMEOUT, || {
         let status = cluster.status(node)?;
         ensure!(status["managers"]["quorum"] == expected, "{status}");
@@ -49,7 +49,7 @@ fn has_quorum(cluster: &Cluster, node: u32, expected: bool) -> Result<()> {
 }
 
 #[test]
-fn five_managers_decide_without_two_and_without_three_they_say_that_they_do_not() -> Result<()> {
+fn five_managers_tolerate_two_failures_and_report_quorum_loss_at_three() -> Result<()> {
     const WORKER: u32 = 6;
     let mut cluster =
         Cluster::with_managers(spec_with_containers(&["a", "b", "c", "d", "e", "f"]), 5)?;
@@ -57,44 +57,47 @@ fn five_managers_decide_without_two_and_without_three_they_say_that_they_do_not(
     let (_echo, stream) = cluster.start_stream("a", "f", "green")?;
     let leader = eventually(SETTLE_TIMEOUT, || cluster.leader(1))?;
     let others: Vec<u32> = (1..=5).filter(|node| *node != leader).collect();
-    let (second, third, asked) = (others[0], others[1], others[2]);
+    let (second, third, queried) = (others[0], others[1], others[2]);
 
     for node in [leader, second] {
         cluster.agent_mut(node)?.kill()?;
     }
     let red = ["network", "create", "--subnet", "10.8.0.0/24", "red"];
     cluster
-        .overlay(asked, &red)
+        .overlay(queried, &red)
         .with_context(|| cluster.diagnostics())?;
     cluster.wait_for_network(WORKER, "red")?;
-    let next = eventually(SETTLE_TIMEOUT, || cluster.leader(asked))?;
+    let next = eventually(SETTLE_TIMEOUT, || cluster.leader(queried))?;
     ensure!(
         next != leader && next != second,
         "node {next} leads, which is dead"
     );
     // A worker decides nothing, and says who does.
-    let (status, said) = cluster.expect_failure(WORKER, &["network", "create", "blue"])?;
-    ensure!(status == 1 && said.contains("manager"), "{status}: {said}");
+    let (status, stderr) = cluster.expect_failure(WORKER, &["network", "create", "blue"])?;
+    ensure!(
+        status == 1 && stderr.contains("manager"),
+        "{status}: {stderr}"
+    );
 
     cluster.agent_mut(third)?.kill()?;
     // What is asked of a leader that still believes in its majority is decided later, or never.
-    for node in [asked, WORKER] {
-        has_quorum(&cluster, node, false)?;
+    for node in [queried, WORKER] {
+        wait_for_quorum_state(&cluster, node, false)?;
     }
-    let (status, said) = cluster.expect_failure(asked, &["network", "create", "late"])?;
+    let (status, stderr) = cluster.expect_failure(queried, &["network", "create", "late"])?;
     ensure!(
-        status == 1 && said.contains("3 of 5 managers are needed"),
-        "{status}: {said}"
+        status == 1 && stderr.contains("3 of 5 managers are needed"),
+        "{status}: {stderr}"
     );
     for node in [leader, second, third] {
         ensure!(
-            said.contains(&node_name(node)),
-            "{} is not named: {said}",
+            stderr.contains(&node_name(node)),
+            "{} is not named: {stderr}",
             node_name(node)
         );
     }
     let status = command::run(
-        &mut cluster.command(asked, &["status"])?,
+        &mut cluster.command(queried, &["status"])?,
         overlay_tests::cluster::COMMAND_TIMEOUT,
     )?;
     ensure!(
@@ -105,10 +108,10 @@ fn five_managers_decide_without_two_and_without_three_they_say_that_they_do_not(
     for node in [leader, second, third] {
         cluster.agent_mut(node)?.start()?;
     }
-    has_quorum(&cluster, asked, true)?;
+    wait_for_quorum_state(&cluster, queried, true)?;
     let late = ["network", "create", "--subnet", "10.9.0.0/24", "late"];
     cluster
-        .overlay(asked, &late)
+        .overlay(queried, &late)
         .with_context(|| cluster.diagnostics())?;
     for node in 1..=WORKER {
         cluster.wait_for_network(node, "red")?;
@@ -122,7 +125,7 @@ fn five_managers_decide_without_two_and_without_three_they_say_that_they_do_not(
 }
 
 #[test]
-fn a_leader_that_is_cut_off_decides_nothing_and_then_takes_what_the_others_decided() -> Result<()> {
+fn partitioned_leader_commits_nothing_and_catches_up_after_healing() -> Result<()> {
     const WORKER: u32 = 4;
     let containers = ["a", "b", "c", "d"];
     let mut cluster = Cluster::with_managers(spec_with_containers(&containers), 3)?;
@@ -150,13 +153,13 @@ fn a_leader_that_is_cut_off_decides_nothing_and_then_takes_what_the_others_decid
     cluster.overlay(majority[0], &["network", "rm", "--yes", "old"])?;
     cluster.wait_for_network(WORKER, "red")?;
 
-    has_quorum(&cluster, leader, false)?;
-    let (status, said) = cluster.expect_failure(leader, &["network", "create", "lost"])?;
+    wait_for_quorum_state(&cluster, leader, false)?;
+    let (status, stderr) = cluster.expect_failure(leader, &["network", "create", "lost"])?;
     ensure!(
-        status == 1 && said.contains("2 of 3 managers are needed"),
-        "{status}: {said}"
+        status == 1 && stderr.contains("2 of 3 managers are needed"),
+        "{status}: {stderr}"
     );
-    let known = networks(&cluster, leader)?;
+    let known = network_names(&cluster, leader)?;
     ensure!(
         known.contains("old") && !known.contains("red"),
         "node {leader} is not cut off: {known:?}"
@@ -167,7 +170,7 @@ fn a_leader_that_is_cut_off_decides_nothing_and_then_takes_what_the_others_decid
         .with_context(|| cluster.diagnostics())?;
 
     cluster.lab.underlay.heal()?;
-    has_quorum(&cluster, leader, true)?;
+    wait_for_quorum_state(&cluster, leader, true)?;
     eventually(SETTLE_TIMEOUT, || {
         let leaders: BTreeSet<u32> = (1..=3)
             .map(|node| cluster.leader(node))
@@ -180,12 +183,12 @@ fn a_leader_that_is_cut_off_decides_nothing_and_then_takes_what_the_others_decid
     cluster
         .overlay(leader, &after)
         .with_context(|| cluster.diagnostics())?;
-    let wanted = ["after", "green", "red"].map(str::to_owned);
+    let expected = ["after", "green", "red"].map(str::to_owned);
     for node in 1..=WORKER {
         cluster.wait_for_network(node, "after")?;
-        let known = networks(&cluster, node)?;
+        let known = network_names(&cluster, node)?;
         ensure!(
-            known == BTreeSet::from(wanted.clone()),
+            known == BTreeSet::from(expected.clone()),
             "node {node} knows {known:?}"
         );
     }
@@ -194,18 +197,21 @@ fn a_leader_that_is_cut_off_decides_nothing_and_then_takes_what_the_others_decid
 }
 
 #[test]
-fn a_node_that_leaves_comes_back_under_its_name() -> Result<()> {
+fn node_that_left_can_rejoin_with_the_same_name() -> Result<()> {
     let mut cluster = Cluster::up(spec_with_containers(&["a", "b", "c"]))?;
     cluster.create_connected_network("green", &["--subnet", "10.7.0.0/16"], &["a", "b", "c"])?;
-    let before = listed(&cluster, 1, 3)?;
-    let (status, said) = cluster.expect_failure(3, &["leave", "--yes"])?;
-    ensure!(status == 1 && said.contains("endpoint"), "{status}: {said}");
+    let before = find_node(&cluster, 1, 3)?;
+    let (status, stderr) = cluster.expect_failure(3, &["leave", "--yes"])?;
+    ensure!(
+        status == 1 && stderr.contains("endpoint"),
+        "{status}: {stderr}"
+    );
     cluster.overlay(3, &["endpoint", "detach", "green", "c"])?;
     cluster.overlay(3, &["leave", "--yes"])?;
     let status = cluster.status(3)?;
     ensure!(status["state"] == "no_cluster", "{status}");
     eventually(SETTLE_TIMEOUT, || {
-        let gone = listed(&cluster, 1, 3)?;
+        let gone = find_node(&cluster, 1, 3)?;
         ensure!(gone["status"] == "left", "{gone}");
         let endpoints = cluster.json(2, &["endpoint", "ls", "--all"])?;
         ensure!(!endpoints.to_string().contains("\"c\""), "{endpoints}");
@@ -213,7 +219,7 @@ fn a_node_that_leaves_comes_back_under_its_name() -> Result<()> {
     })?;
 
     cluster.join(3, 1, "worker")?;
-    let back = listed(&cluster, 1, 3)?;
+    let back = find_node(&cluster, 1, 3)?;
     // It made itself a new key, and an index is never given twice.
     ensure!(
         back["status"] != "left" && back["id"] != before["id"] && back["index"] != before["index"],
@@ -227,11 +233,11 @@ fn a_node_that_leaves_comes_back_under_its_name() -> Result<()> {
 }
 
 #[test]
-fn an_evicted_node_is_told_so_and_comes_back_with_a_new_token_alone() -> Result<()> {
+fn evicted_node_is_notified_and_rejoins_only_with_a_new_token() -> Result<()> {
     let mut cluster = Cluster::up(spec_with_containers(&["a", "b", "c"]))?;
     cluster.create_connected_network("green", &["--subnet", "10.7.0.0/16"], &["a", "b", "c"])?;
     let old = cluster.token(1, "worker")?;
-    let told = |cluster: &Cluster| {
+    let wait_for_eviction = |cluster: &Cluster| {
         eventually(SETTLE_TIMEOUT, || {
             let status = cluster.status(3)?;
             let problems = status["problems"].to_string();
@@ -245,7 +251,7 @@ fn an_evicted_node_is_told_so_and_comes_back_with_a_new_token_alone() -> Result<
     };
 
     cluster.overlay(1, &["node", "rm", "--force", "--yes", "node-3"])?;
-    told(&cluster)?;
+    wait_for_eviction(&cluster)?;
     eventually(SETTLE_TIMEOUT, || {
         let peers = cluster.json(2, &["peers"])?.to_string();
         let endpoints = cluster.json(2, &["endpoint", "ls", "--all"])?.to_string();
@@ -264,23 +270,26 @@ fn an_evicted_node_is_told_so_and_comes_back_with_a_new_token_alone() -> Result<
     // Nor does a new start bring it back.
     cluster.agent_mut(3)?.stop()?;
     cluster.agent_mut(3)?.start()?;
-    told(&cluster)?;
+    wait_for_eviction(&cluster)?;
     let join = |token: &str| {
         cluster
             .join_with_token(3, 1, token)
             .map_err(|error| format!("{error:#}"))
     };
-    let said = join(&old).err().context("a member joined again")?;
-    ensure!(said.contains("already") && said.contains("leave"), "{said}");
+    let stderr = join(&old).err().context("a member joined again")?;
+    ensure!(
+        stderr.contains("already") && stderr.contains("leave"),
+        "{stderr}"
+    );
     // No manager in reach hears that it goes, and it keeps nothing all the same.
     cluster.lab.underlay.partition(&[3])?;
     cluster.overlay(3, &["leave", "--force", "--yes"])?;
     cluster.lab.underlay.heal()?;
-    let said = join(&old).err().context("the token of before lets it in")?;
-    ensure!(said.contains("rotated"), "{said}");
+    let stderr = join(&old).err().context("the token of before lets it in")?;
+    ensure!(stderr.contains("rotated"), "{stderr}");
 
     cluster.join(3, 1, "worker")?;
-    let back = listed(&cluster, 1, 3)?;
+    let back = find_node(&cluster, 1, 3)?;
     ensure!(back["status"] != "left", "{back}");
     cluster.attach("c", "green", &[])?;
     cluster.wait_for_ping("a", "c", "green")?;
@@ -288,7 +297,7 @@ fn an_evicted_node_is_told_so_and_comes_back_with_a_new_token_alone() -> Result<
 }
 
 #[test]
-fn an_agent_that_is_killed_before_it_wrote_down_what_it_did_interrupts_nothing() -> Result<()> {
+fn restart_without_saved_desired_state_does_not_interrupt_traffic() -> Result<()> {
     let mut cluster = Cluster::up(spec_with_containers(&["a", "b"]))?;
     cluster.create_connected_network("green", &["--subnet", "10.7.0.0/16"], &["a", "b"])?;
     let (_echo, stream) = cluster.start_stream("a", "b", "green")?;
@@ -302,8 +311,11 @@ fn an_agent_that_is_killed_before_it_wrote_down_what_it_did_interrupts_nothing()
     cluster.agent_mut(1)?.start()?;
     eventually(SETTLE_TIMEOUT, || {
         let log = cluster.agent(1)?.log_text();
-        let looked = log[before..].contains("checked=Complete");
-        ensure!(looked, "the agent has not looked at the kernel yet: {log}");
+        let has_scanned = log[before..].contains("checked=Complete");
+        ensure!(
+            has_scanned,
+            "the agent has not looked at the kernel yet: {log}"
+        );
         Ok(())
     })?;
     cluster.agent_mut(2)?.start()?;
@@ -320,12 +332,12 @@ fn an_agent_that_is_killed_before_it_wrote_down_what_it_did_interrupts_nothing()
 }
 
 #[test]
-fn a_reload_takes_over_what_makes_sense_and_nothing_else() -> Result<()> {
+fn reload_applies_only_valid_reloadable_settings() -> Result<()> {
     let mut cluster = Cluster::up(spec_with_containers(&["a"]))?;
     let file = cluster.agent(1)?.config_path();
-    let loud = fs::read_to_string(&file)?;
+    let verbose = fs::read_to_string(&file)?;
     let level = "level = \"overlay_agent=debug,warn\"";
-    ensure!(loud.contains(level), "{loud}");
+    ensure!(verbose.contains(level), "{verbose}");
     let reload = |text: &str, expected: &[&str]| -> Result<()> {
         let agent = cluster.agent(1)?;
         let before = agent.log_text().len();
@@ -333,16 +345,16 @@ fn a_reload_takes_over_what_makes_sense_and_nothing_else() -> Result<()> {
         agent.reload()?;
         eventually(SETTLE_TIMEOUT, || {
             let log = agent.log_text();
-            let news = &log[before..];
-            let line = news
+            let new_lines = &log[before..];
+            let line = new_lines
                 .lines()
                 .find(|line| expected.iter().all(|part| line.contains(part)));
-            ensure!(line.is_some(), "no line with {expected:?}: {news}");
+            ensure!(line.is_some(), "no line with {expected:?}: {new_lines}");
             Ok(())
         })
     };
     let path = file.display().to_string();
-    let is_told = |network: &str| -> Result<bool> {
+    let is_logged = |network: &str| -> Result<bool> {
         let log = cluster.agent(1)?.log_text();
         Ok(log.contains(&format!("network {network} created")))
     };
@@ -350,23 +362,23 @@ fn a_reload_takes_over_what_makes_sense_and_nothing_else() -> Result<()> {
         cluster.create_network(network, &[])?;
         cluster.wait_for_network(1, network)
     };
-    let heard = |network: &str| {
+    let wait_for_log = |network: &str| {
         eventually(SETTLE_TIMEOUT, || {
-            ensure!(is_told(network)?, "network {network} is not in the log");
+            ensure!(is_logged(network)?, "network {network} is not in the log");
             Ok(())
         })
     };
 
     created("first")?;
-    heard("first")?;
-    let quiet = loud.replace(level, "level = \"error\"");
+    wait_for_log("first")?;
+    let quiet = verbose.replace(level, "level = \"error\"");
     reload(
         &quiet,
         &["INFO", "applied the new value of `log.level`", &path],
     )?;
     created("silent")?;
     // An error is said at any level: where it stands, and what is wrong.
-    let broken = format!("{loud}[dns]\nenabled = perhaps\n");
+    let broken = format!("{verbose}[dns]\nenabled = perhaps\n");
     let line = broken.lines().count().to_string();
     reload(
         &broken,
@@ -378,7 +390,7 @@ fn a_reload_takes_over_what_makes_sense_and_nothing_else() -> Result<()> {
             "enabled",
         ],
     )?;
-    let unknown = format!("unknown = 1\n{loud}");
+    let unknown = format!("unknown = 1\n{verbose}");
     reload(
         &unknown,
         &["ERROR", "keeping the current settings", &path, "unknown"],
@@ -386,14 +398,14 @@ fn a_reload_takes_over_what_makes_sense_and_nothing_else() -> Result<()> {
     created("still-silent")?;
 
     // What only a start takes over is named; the rest of the file is taken over.
-    let file_and_port = format!("{loud}[control]\nport = 7999\n");
-    fs::write(&file, &loud)?;
+    let file_and_port = format!("{verbose}[control]\nport = 7999\n");
+    fs::write(&file, &verbose)?;
     cluster.agent(1)?.reload()?;
     // Nothing of a reload is in the log at the level of before, so it is waited for through what follows.
     eventually(SETTLE_TIMEOUT, || {
-        let network = format!("loud-{}", networks(&cluster, 1)?.len());
+        let network = format!("loud-{}", network_names(&cluster, 1)?.len());
         created(&network)?;
-        ensure!(is_told(&network)?, "network {network} is not in the log");
+        ensure!(is_logged(&network)?, "network {network} is not in the log");
         Ok(())
     })?;
     reload(
@@ -401,7 +413,7 @@ fn a_reload_takes_over_what_makes_sense_and_nothing_else() -> Result<()> {
         &["WARN", "`control.port` has changed", "restart"],
     )?;
     for network in ["silent", "still-silent"] {
-        ensure!(!is_told(network)?, "network {network} is in the log");
+        ensure!(!is_logged(network)?, "network {network} is in the log");
     }
     cluster.check_healthy(1)?;
     // SIGTERM ends it with status 0.
@@ -409,13 +421,13 @@ fn a_reload_takes_over_what_makes_sense_and_nothing_else() -> Result<()> {
 }
 
 /// What a service manager would hear.
-struct Notified {
+struct NotifyListener {
     messages: Arc<Mutex<Vec<String>>>,
     stop: Arc<AtomicBool>,
 }
 
-impl Notified {
-    fn at(path: &Path) -> Result<Self> {
+impl NotifyListener {
+    fn bind(path: &Path) -> Result<Self> {
         let socket = UnixDatagram::bind(path).context("make a socket for notifications")?;
         socket.set_read_timeout(Some(Duration::from_millis(50)))?;
         let (messages, stop) = (Arc::<Mutex<Vec<String>>>::default(), Arc::default());
@@ -435,20 +447,20 @@ impl Notified {
     }
 
     /// All that came, in order.
-    fn all(&self) -> Vec<String> {
+    fn received(&self) -> Vec<String> {
         let messages = self.messages.lock();
         messages.unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Waits until messages after the first `from` have these assignments, in this order; how many came.
-    fn heard(&self, from: usize, assignments: &[&str]) -> Result<usize> {
+    fn wait_for(&self, from: usize, assignments: &[&str]) -> Result<usize> {
         eventually(SETTLE_TIMEOUT, || {
-            let all = self.all();
-            let mut wanted = assignments.iter();
-            let mut next = wanted.next();
+            let all = self.received();
+            let mut expected = assignments.iter();
+            let mut next = expected.next();
             for message in &all[from..] {
                 while next.is_some_and(|next| message.lines().any(|line| line.starts_with(next))) {
-                    next = wanted.next();
+                    next = expected.next();
                 }
             }
             ensure!(
@@ -460,53 +472,53 @@ impl Notified {
     }
 }
 
-impl Drop for Notified {
+impl Drop for NotifyListener {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
     }
 }
 
 #[test]
-fn the_service_manager_hears_of_start_life_reload_and_stop() -> Result<()> {
+fn sd_notify_reports_ready_watchdog_reload_and_stop() -> Result<()> {
     let mut cluster = Cluster::new(spec_with_containers(&["a"]))?;
     let path = cluster.lab.directory().join("notify");
-    let notified = Notified::at(&path)?;
+    let listener = NotifyListener::bind(&path)?;
     let agent = cluster.agent_mut(1)?;
     agent.set_environment("NOTIFY_SOCKET", &path);
     agent.set_environment("WATCHDOG_USEC", "300000");
     agent.start()?;
-    let count = notified.heard(0, &["READY=1", "STATUS=", "WATCHDOG=1", "WATCHDOG=1"])?;
-    let all = notified.all();
+    let count = listener.wait_for(0, &["READY=1", "STATUS=", "WATCHDOG=1", "WATCHDOG=1"])?;
+    let all = listener.received();
     ensure!(
         all[0].contains("READY=1") && !all.iter().any(|message| message.contains("STOPPING")),
         "{all:?}"
     );
 
     agent.reload()?;
-    let count = notified.heard(count, &["RELOADING=1", "MONOTONIC_USEC=", "READY=1"])?;
+    let count = listener.wait_for(count, &["RELOADING=1", "MONOTONIC_USEC=", "READY=1"])?;
     // A file that makes no sense is over, too.
     fs::write(agent.config_path(), "[log")?;
     agent.reload()?;
-    let count = notified.heard(count, &["RELOADING=1", "READY=1", "WATCHDOG=1"])?;
+    let count = listener.wait_for(count, &["RELOADING=1", "READY=1", "WATCHDOG=1"])?;
     // One that hangs does not live.
     agent.set_paused(true)?;
     // What it said before is heard first.
     thread::sleep(Duration::from_millis(500));
-    let silent = notified.all().len();
+    let silent = listener.received().len();
     thread::sleep(Duration::from_secs(1));
     ensure!(
-        notified.all().len() == silent,
+        listener.received().len() == silent,
         "a frozen agent says that it lives: {:?}",
-        notified.all()
+        listener.received()
     );
     agent.set_paused(false)?;
-    notified.heard(count, &["WATCHDOG=1"])?;
+    listener.wait_for(count, &["WATCHDOG=1"])?;
     agent.stop()?;
-    notified.heard(count, &["STOPPING=1"]).map(drop)
+    listener.wait_for(count, &["STOPPING=1"]).map(drop)
 }
 
 /// How far the managers' log of a node was, as the file beside it says.
-fn marked(cluster: &Cluster, node: u32) -> Result<u64> {
+fn marked_log_index(cluster: &Cluster, node: u32) -> Result<u64> {
     let path = cluster
         .agent(node)?
         .state_dir()
@@ -517,14 +529,14 @@ fn marked(cluster: &Cluster, node: u32) -> Result<u64> {
 }
 
 #[test]
-fn a_manager_whose_log_is_gone_or_older_does_not_vote_until_it_is_taken_out_and_in() -> Result<()> {
+fn manager_with_missing_or_stale_log_does_not_vote_until_promoted_again() -> Result<()> {
     let mut cluster = Cluster::with_managers(spec_with_containers(&["a", "b", "c"]), 3)?;
     let store = cluster
         .agent(3)?
         .state_dir()
         .join("cluster/manager/store.redb");
     let copy = store.with_file_name("copy");
-    let first = eventually(SETTLE_TIMEOUT, || marked(&cluster, 3))?;
+    let first = eventually(SETTLE_TIMEOUT, || marked_log_index(&cluster, 3))?;
     cluster.agent_mut(3)?.stop()?;
     fs::copy(&store, &copy)?;
     cluster.agent_mut(3)?.start()?;
@@ -532,11 +544,11 @@ fn a_manager_whose_log_is_gone_or_older_does_not_vote_until_it_is_taken_out_and_
         cluster.create_network(network, &[])?;
     }
     eventually(SETTLE_TIMEOUT, || {
-        let now = marked(&cluster, 3)?;
+        let now = marked_log_index(&cluster, 3)?;
         ensure!(now >= first + 3, "{now} after {first}");
         Ok(())
     })?;
-    for (why, is_older) in [
+    for (reason, is_older) in [
         ("is an outdated copy", true),
         ("is missing, so this manager does not vote", false),
     ] {
@@ -549,22 +561,25 @@ fn a_manager_whose_log_is_gone_or_older_does_not_vote_until_it_is_taken_out_and_
         eventually(SETTLE_TIMEOUT, || {
             let status = cluster.status(3)?;
             let problems = status["problems"].to_string();
-            let says = problems.contains(why) && problems.contains("overlay node demote");
-            ensure!(says, "{status}");
+            let is_reported = problems.contains(reason) && problems.contains("overlay node demote");
+            ensure!(is_reported, "{status}");
             Ok(())
         })?;
         cluster.overlay(1, &["node", "demote", "node-3"])?;
         // It forgets its log when it sees that.
         eventually(SETTLE_TIMEOUT, || {
             let status = cluster.status(3)?;
-            let troubled = status["problems"].to_string().contains(why);
-            ensure!(status["node"]["role"] == "worker" && !troubled, "{status}");
+            let has_problem = status["problems"].to_string().contains(reason);
+            ensure!(
+                status["node"]["role"] == "worker" && !has_problem,
+                "{status}"
+            );
             Ok(())
         })?;
         cluster.overlay(1, &["node", "promote", "node-3"])?;
         cluster.wait_for_voters(1, 3)?;
         cluster.wait_for_voters(3, 3)?;
-        eventually(SETTLE_TIMEOUT, || marked(&cluster, 3))?;
+        eventually(SETTLE_TIMEOUT, || marked_log_index(&cluster, 3))?;
     }
     cluster.wait_until_healthy()?;
 
@@ -591,7 +606,7 @@ fn a_manager_whose_log_is_gone_or_older_does_not_vote_until_it_is_taken_out_and_
 struct SmallDisk(PathBuf);
 
 impl SmallDisk {
-    fn at(path: &Path) -> Result<Self> {
+    fn mount(path: &Path) -> Result<Self> {
         fs::create_dir(path)?;
         let path_text = path.display().to_string();
         let arguments = [
@@ -614,32 +629,35 @@ impl Drop for SmallDisk {
 }
 
 #[test]
-fn a_manager_that_met_a_full_disk_goes_on_when_there_is_room_again() -> Result<()> {
+fn manager_recovers_from_a_full_disk() -> Result<()> {
     let mut cluster = Cluster::new(spec_with_containers(&["a"]))?;
     let state = cluster.agent(1)?.state_dir();
-    let _disk = SmallDisk::at(&state)?;
+    let _disk = SmallDisk::mount(&state)?;
     cluster.agent_mut(1)?.start()?;
     cluster.init(1, &[])?;
     let ballast = state.join("ballast");
     // Until there is no room at all.
     let mut file = fs::File::create(&ballast)?;
     while file.write_all(&[0; 4096]).is_ok() {}
-    let mut made = 0;
-    let said = loop {
-        let name = format!("n{made}");
+    let mut created = 0;
+    let stderr = loop {
+        let name = format!("n{created}");
         let output = cluster
             .command(1, &["network", "create", &name])?
             .output()?;
         if !output.status.success() {
             break String::from_utf8(output.stderr)?;
         }
-        made += 1;
-        ensure!(made < 300, "the disk is not full after {made} networks");
+        created += 1;
+        ensure!(
+            created < 300,
+            "the disk is not full after {created} networks"
+        );
     };
     eventually(SETTLE_TIMEOUT, || {
         let status = cluster.status(1)?;
-        let told = status["problems"].to_string() + &said;
-        ensure!(told.contains("No space left"), "{said}: {status}");
+        let reported = status["problems"].to_string() + &stderr;
+        ensure!(reported.contains("No space left"), "{stderr}: {status}");
         Ok(())
     })?;
     drop(file);

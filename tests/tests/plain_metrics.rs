@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 const NETWORK: &str = "Odd.name_-1";
 
 /// The value of a metric with its labels.
-fn value(text: &str, metric: &str) -> Result<f64> {
+fn metric_value(text: &str, metric: &str) -> Result<f64> {
     let mut lines = text.lines();
     let value = lines.find_map(|line| line.strip_prefix(metric)?.strip_prefix(' '));
     let value = value.with_context(|| format!("there is no {metric}: {text}"))?;
@@ -28,21 +28,22 @@ fn value(text: &str, metric: &str) -> Result<f64> {
 }
 
 #[test]
-fn traffic_drops_and_paths_are_scraped_from_an_agent_that_was_told_where() -> Result<()> {
+fn configured_agent_exports_traffic_drop_and_path_metrics() -> Result<()> {
     let first = NodeSpec::new().container("a", &[]).container("c", &[]);
     let second = NodeSpec::new().container("b", &[]);
     let mut cluster = Cluster::up(Spec::new().node(first).node(second))?;
     ensure!(cluster.scrape(1).is_err(), "nobody asked for metrics");
-    served_once_the_port_is_free(&mut cluster)?;
+    check_serves_once_port_is_free(&mut cluster)?;
     cluster.create_connected_network(NETWORK, &["--subnet", "10.7.0.0/24"], &["a", "b", "c"])?;
 
-    let of_network = |what: &str| format!("overlay_network_{what}{{network=\"{NETWORK}\"}}");
-    let sent = of_network("sent_packets_total");
-    let received = of_network("received_packets_total");
+    let network_metric =
+        |suffix: &str| format!("overlay_network_{suffix}{{network=\"{NETWORK}\"}}");
+    let sent = network_metric("sent_packets_total");
+    let received = network_metric("received_packets_total");
     let to_peer = "overlay_peer_sent_packets_total{peer=\"node-2\"}";
     let before = eventually(SETTLE_TIMEOUT, || {
         let text = cluster.scrape(1)?;
-        value(&text, &sent).and(value(&text, to_peer))?;
+        metric_value(&text, &sent).and(metric_value(&text, to_peer))?;
         Ok(text)
     })?;
     cluster.lab.ping("a", "b", NETWORK)?.expect_no_loss()?;
@@ -50,20 +51,20 @@ fn traffic_drops_and_paths_are_scraped_from_an_agent_that_was_told_where() -> Re
     // Nobody has this address.
     let unknown = cluster.lab.netns("a")?.run("ping", "-c 1 -W 1 10.7.0.200");
     ensure!(unknown.is_err(), "somebody answers");
-    let rose = |text: &str, metric: &str, least: f64| -> Result<()> {
-        let (then, now) = (value(&before, metric)?, value(text, metric)?);
-        ensure!(now >= then + least, "{metric}: {then}, then {now}");
+    let assert_increased = |text: &str, metric: &str, min_increase: f64| -> Result<()> {
+        let (then, now) = (metric_value(&before, metric)?, metric_value(text, metric)?);
+        ensure!(now >= then + min_increase, "{metric}: {then}, then {now}");
         Ok(())
     };
     let mut text = String::new();
     eventually(SETTLE_TIMEOUT, || {
         text = cluster.scrape(1)?;
-        rose(&text, &sent, 4.0)?;
-        rose(&text, &received, 4.0)?;
-        rose(&text, to_peer, 4.0)?;
+        assert_increased(&text, &sent, 4.0)?;
+        assert_increased(&text, &received, 4.0)?;
+        assert_increased(&text, to_peer, 4.0)?;
         let dropped = "overlay_dropped_packets_total{layer=\"program\",reason=\"UnknownNeighbour\",direction=\"FromEndpoint\"}";
-        rose(&text, dropped, 1.0)?;
-        let up = value(&text, "overlay_path_up{peer=\"node-2\",network=\"plain\"}")?;
+        assert_increased(&text, dropped, 1.0)?;
+        let up = metric_value(&text, "overlay_path_up{peer=\"node-2\",network=\"plain\"}")?;
         ensure!(up == 1.0, "the path is not up");
         Ok(())
     })?;
@@ -74,31 +75,34 @@ fn traffic_drops_and_paths_are_scraped_from_an_agent_that_was_told_where() -> Re
         ("overlay_manager_leads", 1.0),
         ("overlay_nodes{state=\"ready\"}", 2.0),
         ("overlay_map_entries{map=\"peers\"}", 1.0),
-        (&of_network("endpoints"), 2.0),
-        (&of_network("encrypted"), 0.0),
+        (&network_metric("endpoints"), 2.0),
+        (&network_metric("encrypted"), 0.0),
     ] {
-        ensure!(value(&text, metric)? == expected, "{metric}: {text}");
+        ensure!(metric_value(&text, metric)? == expected, "{metric}: {text}");
     }
     ensure!(
-        value(
+        metric_value(
             &text,
             "overlay_reconciler_pass_seconds_count{pass=\"check\"}"
         )? > 0.0
     );
-    judge("check", "metrics", Some(&text))?;
+    run_promtool("check", "metrics", Some(&text))?;
 
     cluster.overlay(1, &["endpoint", "detach", NETWORK, "c"])?;
     eventually(SETTLE_TIMEOUT, || {
         let now = cluster.scrape(1)?;
-        ensure!(value(&now, &of_network("endpoints"))? == 1.0, "{now}");
-        let (then, now) = (value(&text, &sent)?, value(&now, &sent)?);
+        ensure!(
+            metric_value(&now, &network_metric("endpoints"))? == 1.0,
+            "{now}"
+        );
+        let (then, now) = (metric_value(&text, &sent)?, metric_value(&now, &sent)?);
         ensure!(now >= then, "the total fell from {then} to {now}");
         Ok(())
     })
 }
 
 /// An agent whose port somebody else has says so, and serves as soon as it can.
-fn served_once_the_port_is_free(cluster: &mut Cluster) -> Result<()> {
+fn check_serves_once_port_is_free(cluster: &mut Cluster) -> Result<()> {
     let netns = &cluster.lab.node(1)?.netns;
     let other = netns.enter(|| TcpListener::bind(METRICS_ADDRESS))??;
     let agent = cluster.agent_mut(1)?;
@@ -112,8 +116,10 @@ fn served_once_the_port_is_free(cluster: &mut Cluster) -> Result<()> {
         Ok(texts.find(|text| text.contains("cannot serve metrics at 127.0.0.1:7791")))
     };
     eventually(SETTLE_TIMEOUT, || {
-        let said = problem(cluster)?.context("the status does not name the port")?;
-        ensure!(said.contains("another program is using the port") && said.contains("`ss -ltnp`"));
+        let message = problem(cluster)?.context("the status does not name the port")?;
+        ensure!(
+            message.contains("another program is using the port") && message.contains("`ss -ltnp`")
+        );
         Ok(())
     })?;
     drop(other);
@@ -125,29 +131,29 @@ fn served_once_the_port_is_free(cluster: &mut Cluster) -> Result<()> {
 }
 
 /// Lets Prometheus' own tool read something.
-fn judge(verb: &str, what: &str, input: Option<&str>) -> Result<()> {
+fn run_promtool(verb: &str, target: &str, input: Option<&str>) -> Result<()> {
     let tool: OsString = std::env::var_os("OVERLAY_PROMTOOL")
         .context("there is no promtool: run this by `cargo xtask test plain_metrics`")?;
     let mut tool = Command::new(tool);
     tool.arg(verb);
-    if what == "metrics" {
-        tool.arg(what);
+    if target == "metrics" {
+        tool.arg(target);
     } else {
-        tool.arg("rules").arg(what);
+        tool.arg("rules").arg(target);
     }
     let output = command::run_with_input(&mut tool, input, Duration::from_secs(60))?;
     // What its linter says of metrics comes with success, too.
-    let said = output.stderr.trim();
+    let message = output.stderr.trim();
     ensure!(
-        output.status.success() && said.is_empty(),
-        "{}{said}",
+        output.status.success() && message.is_empty(),
+        "{}{message}",
         output.stdout
     );
     Ok(())
 }
 
 #[test]
-fn prometheus_takes_the_alerts_and_each_fires_for_what_it_names() -> Result<()> {
+fn alert_rules_are_valid_and_each_has_a_passing_test() -> Result<()> {
     let tests = PathBuf::from(std::env::var_os("CARGO_MANIFEST_DIR").context("no directory")?);
     let file = |path: &str| -> Result<String> {
         let path = tests.join(path);
@@ -157,8 +163,8 @@ fn prometheus_takes_the_alerts_and_each_fires_for_what_it_names() -> Result<()> 
         "../docs/monitoring/rules.yml",
         "fixtures/monitoring/rules-test.yml",
     );
-    judge("check", &file(rules)?, None)?;
-    judge("test", &file(fixture)?, None)?;
+    run_promtool("check", &file(rules)?, None)?;
+    run_promtool("test", &file(fixture)?, None)?;
     let read = |path: &str| fs::read_to_string(Path::new(&tests).join(path));
     let (rules, fixture) = (read(rules)?, read(fixture)?);
     let alerts = rules
@@ -174,7 +180,7 @@ fn prometheus_takes_the_alerts_and_each_fires_for_what_it_names() -> Result<()> 
 }
 
 #[test]
-fn prometheus_understands_every_query_of_the_dashboard() -> Result<()> {
+fn dashboard_queries_are_valid_promql() -> Result<()> {
     let tests = PathBuf::from(std::env::var_os("CARGO_MANIFEST_DIR").context("no directory")?);
     let dashboard = fs::read(tests.join("../docs/monitoring/dashboard.json"))?;
     let dashboard: Value = serde_json::from_slice(&dashboard)?;
@@ -193,5 +199,5 @@ fn prometheus_understands_every_query_of_the_dashboard() -> Result<()> {
         .collect();
     ensure!(rules.len() > 20, "only {} queries", rules.len());
     let rules = json!({ "groups": [{ "name": "dashboard", "rules": rules }] });
-    judge("check", "/dev/stdin", Some(&rules.to_string()))
+    run_promtool("check", "/dev/stdin", Some(&rules.to_string()))
 }

@@ -15,10 +15,10 @@ use overlay_tests::{
     lab::{Netns, eventually},
 };
 
-const THIS: &str = env!("CARGO_PKG_VERSION");
+const CURRENT_VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// Files that a removal leaves: configuration, and what the node must not forget.
-const KEPT: [&str; 6] = [
+const PRESERVED_PATHS: [&str; 6] = [
     "/etc/cni",
     "/etc/containers",
     "/etc/group",
@@ -29,13 +29,13 @@ const KEPT: [&str; 6] = [
 
 /// Whether systemd would start the agent and restore the routes at boot.
 fn is_enabled(debian: &DebianHost) -> bool {
-    let wanted = debian.path("/etc/systemd/system/multi-user.target.wants");
+    let wants_dir = debian.path("/etc/systemd/system/multi-user.target.wants");
     let units = ["overlay-agent.service", "overlay-routes.service"];
-    units.iter().all(|unit| wanted.join(unit).is_symlink())
+    units.iter().all(|unit| wants_dir.join(unit).is_symlink())
 }
 
 /// After an upgrade, the route of the previous release is one that systemd-networkd keeps and that the next boot restores.
-fn the_route_is_restored_at_boot(cluster: &mut Cluster, debian: &DebianHost) -> Result<()> {
+fn check_route_restored_at_boot(cluster: &mut Cluster, debian: &DebianHost) -> Result<()> {
     let is_installed = |cluster: &Cluster| {
         let routes = cluster
             .lab
@@ -63,19 +63,19 @@ fn the_route_is_restored_at_boot(cluster: &mut Cluster, debian: &DebianHost) -> 
     cluster.agent_mut(2)?.start()
 }
 
-fn fetched(variable: &str) -> Result<PathBuf> {
+fn path_from_env(variable: &str) -> Result<PathBuf> {
     let path = std::env::var_os(variable).map(PathBuf::from);
     path.with_context(|| format!("{variable} is not set: run `cargo xtask test plain_package`"))
 }
 
 /// What a host was before anything was installed.
-struct Before {
+struct HostSnapshot {
     files: BTreeMap<String, String>,
     kernel: BTreeSet<String>,
 }
 
-impl Before {
-    fn of(debian: &DebianHost, netns: &Netns) -> Result<Self> {
+impl HostSnapshot {
+    fn capture(debian: &DebianHost, netns: &Netns) -> Result<Self> {
         Ok(Self {
             files: debian.snapshot_files()?,
             kernel: netns.snapshot_state()?,
@@ -83,7 +83,7 @@ impl Before {
     }
 
     /// Files that differ now. The kernel must hold nothing else than before.
-    fn changed(&self, debian: &DebianHost, netns: &Netns) -> Result<Vec<String>> {
+    fn changed_files(&self, debian: &DebianHost, netns: &Netns) -> Result<Vec<String>> {
         let kernel = netns.snapshot_state()?;
         let differ: Vec<_> = kernel.symmetric_difference(&self.kernel).collect();
         ensure!(differ.is_empty(), "the kernel differs: {differ:#?}");
@@ -102,24 +102,24 @@ impl Before {
 }
 
 #[test]
-fn a_package_carries_traffic_through_its_update_and_leaves_nothing_behind() -> Result<()> {
-    let root = fetched("OVERLAY_DEBIAN")?;
-    let (this, previous) = (
-        fetched("OVERLAY_PACKAGE")?,
-        fetched("OVERLAY_PREVIOUS_PACKAGE")?,
+fn package_upgrade_is_lossless_and_purge_removes_everything() -> Result<()> {
+    let root = path_from_env("OVERLAY_DEBIAN")?;
+    let (current, previous) = (
+        path_from_env("OVERLAY_PACKAGE")?,
+        path_from_env("OVERLAY_PREVIOUS_PACKAGE")?,
     );
-    let packages = this.parent().context("a package without a directory")?;
+    let packages = current.parent().context("a package without a directory")?;
     let mut cluster = Cluster::new(spec_with_containers(&["a", "b"]))?;
     let first = DebianHost::boot(&mut cluster, 1, &root, packages)?;
     let second = DebianHost::boot(&mut cluster, 2, &root, packages)?;
     let hosts = [(1, &first), (2, &second)];
     let before = hosts
         .iter()
-        .map(|(node, debian)| Before::of(debian, &cluster.lab.node(*node)?.netns))
+        .map(|(node, debian)| HostSnapshot::capture(debian, &cluster.lab.node(*node)?.netns))
         .collect::<Result<Vec<_>>>()?;
 
     // An installation that was interrupted between its halves, and goes on.
-    let package = first.package_path(&this)?;
+    let package = first.package_path(&current)?;
     first.run("dpkg", &format!("--unpack {package}"))?;
     first.apt(&format!("install {package}"))?;
     first.run("sh", "/var/lib/dpkg/info/overlay.postinst configure")?;
@@ -137,13 +137,16 @@ fn a_package_carries_traffic_through_its_update_and_leaves_nothing_behind() -> R
     cluster.create_connected_network("green", &[], &["a", "b"])?;
     cluster.create_network("hosts", &["--opt=gateway", "--subnet=10.77.0.0/24"])?;
     let released = cluster.release_of(2, 1)?;
-    ensure!(released != THIS, "both packages have release {THIS}");
+    ensure!(
+        released != CURRENT_VERSION,
+        "both packages have release {CURRENT_VERSION}"
+    );
 
     let streams = [("a", "b"), ("b", "a")]
         .map(|(from, to)| cluster.start_stream(from, to, "green"))
         .into_iter()
         .collect::<Result<Vec<_>>>()?;
-    second.apt(&format!("install {}", second.package_path(&this)?))?;
+    second.apt(&format!("install {}", second.package_path(&current)?))?;
     // What systemd would do, which does not run here.
     let agent = cluster.agent_mut(2)?;
     agent.stop()?;
@@ -151,13 +154,13 @@ fn a_package_carries_traffic_through_its_update_and_leaves_nothing_behind() -> R
     cluster.wait_until_healthy()?;
     eventually(SETTLE_TIMEOUT, || {
         ensure!(
-            cluster.release_of(2, 1)? == THIS,
+            cluster.release_of(2, 1)? == CURRENT_VERSION,
             "{}",
             cluster.diagnostics()
         );
         Ok(())
     })?;
-    the_route_is_restored_at_boot(&mut cluster, &second)?;
+    check_route_restored_at_boot(&mut cluster, &second)?;
     for (_echo, stream) in streams {
         stream
             .stop()?
@@ -169,9 +172,13 @@ fn a_package_carries_traffic_through_its_update_and_leaves_nothing_behind() -> R
     // The first half alone, as if the removal had been interrupted, and then all of it.
     second.run("sh", "/var/lib/dpkg/info/overlay.prerm remove")?;
     second.apt("remove overlay")?;
-    let left = before[1].changed(&second, netns)?;
-    let is_kept = |name: &&String| KEPT.iter().any(|kept| name.starts_with(kept));
-    let others: Vec<_> = left.iter().filter(|name| !is_kept(name)).collect();
+    let left = before[1].changed_files(&second, netns)?;
+    let is_preserved = |name: &&String| {
+        PRESERVED_PATHS
+            .iter()
+            .any(|prefix| name.starts_with(prefix))
+    };
+    let others: Vec<_> = left.iter().filter(|name| !is_preserved(name)).collect();
     ensure!(others.is_empty(), "a removal leaves {others:#?}");
     ensure!(
         left.iter()
@@ -179,7 +186,7 @@ fn a_package_carries_traffic_through_its_update_and_leaves_nothing_behind() -> R
     );
 
     // Who installs it again has the node back.
-    second.apt(&format!("install {}", second.package_path(&this)?))?;
+    second.apt(&format!("install {}", second.package_path(&current)?))?;
     let agent = cluster.agent_mut(2)?;
     agent.kill()?;
     agent.start()?;
@@ -188,7 +195,7 @@ fn a_package_carries_traffic_through_its_update_and_leaves_nothing_behind() -> R
 
     for ((node, debian), before) in hosts.into_iter().zip(before) {
         debian.apt("purge overlay")?;
-        let left = before.changed(debian, &cluster.lab.node(node)?.netns)?;
+        let left = before.changed_files(debian, &cluster.lab.node(node)?.netns)?;
         ensure!(left.is_empty(), "a purge leaves {left:#?}");
     }
     Ok(())

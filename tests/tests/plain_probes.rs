@@ -9,7 +9,7 @@ use overlay_tests::{
 };
 
 #[test]
-fn a_firewall_that_drops_vxlan_is_named_until_it_is_opened() -> Result<()> {
+fn blocked_vxlan_is_reported_until_unblocked() -> Result<()> {
     let first = NodeSpec::new().container("a", &[]).container("web-1", &[]);
     let second = NodeSpec::new().container("b", &[]).container("web-2", &[]);
     let mut cluster = Cluster::up(Spec::new().node(first).node(second))?;
@@ -22,20 +22,20 @@ fn a_firewall_that_drops_vxlan_is_named_until_it_is_opened() -> Result<()> {
         let attach = [
             "endpoint", "attach", "green", "--name", "web", "--netns", &netns,
         ];
-        let answer = cluster.json(node, &attach)?;
+        let response = cluster.json(node, &attach)?;
         web.push(
-            answer["addresses"][0]
+            response["addresses"][0]
                 .as_str()
                 .unwrap_or_default()
                 .parse()?,
         );
     }
-    datagrams_reach_a_host_with_a_smaller_mtu(&cluster)?;
+    check_path_mtu_discovery(&cluster)?;
     cluster.assert_blocked_path_is_reported("plain", "udp dport 4789", "UDP 4789", || {
         // Who asks gets the one that can be reached.
-        finds(&cluster, &web[..1])
+        wait_for_dns(&cluster, &web[..1])
     })?;
-    finds(&cluster, &web)?;
+    wait_for_dns(&cluster, &web)?;
 
     // The endpoints of the probes are nobody's business.
     let networks = cluster.json(1, &["network", "ls"])?;
@@ -46,23 +46,23 @@ fn a_firewall_that_drops_vxlan_is_named_until_it_is_opened() -> Result<()> {
     let shown = cluster.overlay(1, &["dataplane", "show"])?;
     ensure!(!shown.contains("100.80."), "{shown}");
 
-    for (node, said) in [
+    for (node, expected) in [
         ("nobody", "node nobody does not exist"),
         ("node-1", "is the local node"),
     ] {
         let (status, error) = cluster.expect_failure(1, &["ping", node])?;
-        ensure!(status == 1 && error.contains(said), "{status}: {error}");
+        ensure!(status == 1 && error.contains(expected), "{status}: {error}");
     }
     Ok(())
 }
 
 /// Container `a` soon finds these addresses of `web`, in any order.
-fn finds(cluster: &Cluster, web: &[IpAddr]) -> Result<()> {
-    let wanted = BTreeSet::from_iter(web);
+fn wait_for_dns(cluster: &Cluster, web: &[IpAddr]) -> Result<()> {
+    let expected = BTreeSet::from_iter(web);
     eventually(SETTLE_TIMEOUT, || {
         let found = resolve(cluster.lab.netns("a")?, "web")?;
         ensure!(
-            BTreeSet::from_iter(&found) == wanted,
+            BTreeSet::from_iter(&found) == expected,
             "{found:?}, and not {web:?}"
         );
         Ok(())
@@ -70,7 +70,7 @@ fn finds(cluster: &Cluster, web: &[IpAddr]) -> Result<()> {
 }
 
 /// On a switch nobody tells the sender that the device of node 2 takes no frame of this size.
-fn datagrams_reach_a_host_with_a_smaller_mtu(cluster: &Cluster) -> Result<()> {
+fn check_path_mtu_discovery(cluster: &Cluster) -> Result<()> {
     let datagrams = || {
         let ping = cluster.lab.ping("a", "b", "green")?;
         ping.size(1400).option("-M").option("dont").expect_no_loss()

@@ -29,9 +29,9 @@ use overlay_tests::{
 };
 use serde::{Deserialize, Serialize};
 
-const THIS: &str = env!("CARGO_PKG_VERSION");
+const CURRENT_VERSION: &str = env!("CARGO_PKG_VERSION");
 
-fn previous() -> Result<PathBuf> {
+fn previous_binary() -> Result<PathBuf> {
     previous_release().context(
         "OVERLAY_PREVIOUS_BIN does not name the `overlay` of the release before this one: run `cargo \
          xtask test plain_releases`, which builds it",
@@ -39,16 +39,16 @@ fn previous() -> Result<PathBuf> {
 }
 
 /// Waits until every node is at rest in the epoch, has nothing to report, and is known to run its release.
-fn at_rest(cluster: &Cluster, epoch: u64, releases: &[(u32, &str)]) -> Result<()> {
+fn wait_for_stable_epoch(cluster: &Cluster, epoch: u64, releases: &[(u32, &str)]) -> Result<()> {
     eventually(SETTLE_TIMEOUT, || {
         for &(node, release) in releases {
             cluster.check_stable_epoch(node, epoch..=epoch)?;
             cluster.check_healthy(node)?;
-            for &(asked, _) in releases {
-                let known = cluster.release_of(node, asked)?;
+            for &(queried, _) in releases {
+                let known = cluster.release_of(node, queried)?;
                 ensure!(
                     known == release,
-                    "node {asked} believes that node {node} runs {known}, not {release}"
+                    "node {queried} believes that node {node} runs {known}, not {release}"
                 );
             }
         }
@@ -63,7 +63,7 @@ fn rotate(cluster: &Cluster, node: u32) -> Result<()> {
 }
 
 /// If node 2 leads, lets another manager lead.
-fn take_the_lead_from_node_2(cluster: &mut Cluster) -> Result<()> {
+fn move_leadership_from_node_2(cluster: &mut Cluster) -> Result<()> {
     if eventually(SETTLE_TIMEOUT, || cluster.leader(1))? != 2 {
         return Ok(());
     }
@@ -76,13 +76,13 @@ fn take_the_lead_from_node_2(cluster: &mut Cluster) -> Result<()> {
 }
 
 #[test]
-fn a_cluster_is_updated_node_by_node_under_traffic() -> Result<()> {
-    let old = previous()?;
+fn rolling_upgrade_under_traffic_loses_no_packets() -> Result<()> {
+    let old = previous_binary()?;
     let mut cluster = Cluster::with_release(spec_with_containers(&["a", "b", "c"]), 3, &old)?;
     let before = cluster.release_of(1, 1)?;
     ensure!(
-        before != THIS,
-        "both releases are {THIS}: raise the version"
+        before != CURRENT_VERSION,
+        "both releases are {CURRENT_VERSION}: raise the version"
     );
     cluster.overlay(1, &["keys", "policy", "--grace", "1s"])?;
     cluster.create_connected_network("green", &[], &["a", "b", "c"])?;
@@ -94,30 +94,30 @@ fn a_cluster_is_updated_node_by_node_under_traffic() -> Result<()> {
 
     let mut releases = [1, 2, 3].map(|node| (node, before.as_str()));
     for node in [3, 1, 2] {
-        println!("node {node} to {THIS}");
+        println!("node {node} to {CURRENT_VERSION}");
         cluster
             .agent_mut(node)?
             .restart_with_release(overlay_binary()?)?;
-        releases[node as usize - 1].1 = THIS;
+        releases[node as usize - 1].1 = CURRENT_VERSION;
         if node == 1 {
             // The release before has led this one. Now this one leads the release before.
-            take_the_lead_from_node_2(&mut cluster)?;
+            move_leadership_from_node_2(&mut cluster)?;
         }
-        at_rest(&cluster, epoch, &releases)?;
+        wait_for_stable_epoch(&cluster, epoch, &releases)?;
         // Every node answers a cluster-wide query, whichever release asks.
-        for asked in [2, 3] {
+        for queried in [2, 3] {
             eventually(SETTLE_TIMEOUT, || {
-                let overview = cluster.cli_json(asked, &["status", "--cluster"])?;
+                let overview = cluster.cli_json(queried, &["status", "--cluster"])?;
                 let hosts = overview["hosts"].as_array().into_iter().flatten();
                 let reports = hosts.filter(|host| host["report"].is_object()).count();
-                ensure!(reports == 3, "node {asked} reports {overview:#}");
+                ensure!(reports == 3, "node {queried} reports {overview:#}");
                 Ok(())
             })?;
         }
         // What managers decide and what nodes tell each other, from either side.
         rotate(&cluster, node)?;
         epoch += 1;
-        at_rest(&cluster, epoch, &releases)?;
+        wait_for_stable_epoch(&cluster, epoch, &releases)?;
         cluster.create_connected_network(&format!("net-{node}"), &[], &["a", "b", "c"])?;
     }
     for (_echo, stream) in streams {
@@ -132,11 +132,11 @@ fn a_cluster_is_updated_node_by_node_under_traffic() -> Result<()> {
 
 #[test]
 fn a_node_joins_managers_of_the_other_release() -> Result<()> {
-    let (old, new) = (previous()?, overlay_binary()?);
-    for (managers, joins) in [(&old, &new), (&new, &old)] {
+    let (old, new) = (previous_binary()?, overlay_binary()?);
+    for (managers, joiner) in [(&old, &new), (&new, &old)] {
         let mut cluster = Cluster::new(spec_with_containers(&["a", "b"]))?;
         cluster.agent_mut(1)?.set_release(managers.clone());
-        cluster.agent_mut(2)?.set_release(joins.clone());
+        cluster.agent_mut(2)?.set_release(joiner.clone());
         for node in [1, 2] {
             cluster.agent_mut(node)?.start()?;
         }
@@ -165,17 +165,17 @@ fn a_node_joins_managers_of_the_other_release() -> Result<()> {
 /// A kind of rows of a later release.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-struct Weather {
+struct FutureRowKind {
     sky: String,
 }
 
-impl RowValue for Weather {
+impl RowValue for FutureRowKind {
     const KIND: &'static str = "weather";
 }
 
-impl NodeRowValue for Weather {}
+impl NodeRowValue for FutureRowKind {}
 
-impl ManagerRowValue for Weather {
+impl ManagerRowValue for FutureRowKind {
     const READERS: RowReaders = RowReaders::Nodes;
 }
 
@@ -208,15 +208,15 @@ impl ManagerRowValue for Network {
     const READERS: RowReaders = RowReaders::Nodes;
 }
 
-fn row<T: NodeRowValue>(of: RowSubject, facts: &T) -> NodeRow {
+fn row<T: NodeRowValue>(of: RowSubject, attributes: &T) -> NodeRow {
     NodeRow {
         key: RowKey::new::<T>(of, ""),
-        fields: RowFields::from_value(facts),
+        fields: RowFields::from_value(attributes),
     }
 }
 
 /// The names of a node's endpoints with a label, on all nodes.
-fn labelled(cluster: &Cluster, node: u32, label: &str) -> Result<Vec<String>> {
+fn endpoints_with_label(cluster: &Cluster, node: u32, label: &str) -> Result<Vec<String>> {
     let filter = format!("label={label}");
     let found = cluster.json(node, &["endpoint", "ls", "--all", "--filter", &filter])?;
     let names = found.as_array().into_iter().flatten();
@@ -226,10 +226,10 @@ fn labelled(cluster: &Cluster, node: u32, label: &str) -> Result<Vec<String>> {
 
 /// Node 2 runs the previous release, as does manager 3 until its upgrade. Node 4 acts as a later release.
 #[test]
-fn three_generations_of_nodes_are_one_cluster() -> Result<()> {
+fn previous_current_and_future_releases_interoperate() -> Result<()> {
     let mut cluster = Cluster::new(spec_with_containers(&["a", "b", "c", "d"]))?;
     for node in [2, 3] {
-        cluster.agent_mut(node)?.set_release(previous()?);
+        cluster.agent_mut(node)?.set_release(previous_binary()?);
     }
     for node in 1..=4 {
         cluster.agent_mut(node)?.start()?;
@@ -260,7 +260,7 @@ fn three_generations_of_nodes_are_one_cluster() -> Result<()> {
         })?;
         eventually(SETTLE_TIMEOUT, || {
             for node in 1..=4 {
-                let found = labelled(&cluster, node, "tier=web")?;
+                let found = endpoints_with_label(&cluster, node, "tier=web")?;
                 ensure!(found == ["a"], "node {node} finds {found:?}");
                 let shown = cluster.json(node, &["network", "inspect", "green"])?;
                 ensure!(shown[0]["description"] == text, "node {node}: {shown}");
@@ -273,7 +273,7 @@ fn three_generations_of_nodes_are_one_cluster() -> Result<()> {
 
     println!("a kind and a field that nobody else knows");
     cluster.agent_mut(4)?.stop()?;
-    let later = MaliciousMember::from_state_dir(&cluster.agent(4)?.state_dir())?;
+    let future_node = MaliciousMember::from_state_dir(&cluster.agent(4)?.state_dir())?;
     let wire = &cluster.lab.node(4)?.netns;
     let vni = cluster.json(1, &["network", "inspect", "green"])?[0]["vni"].clone();
     let vni = Vni::new(serde_json::from_value(vni)?)?;
@@ -284,19 +284,21 @@ fn three_generations_of_nodes_are_one_cluster() -> Result<()> {
         mood: mood.clone(),
     };
     let rows = [
-        row(RowSubject::Cluster, &Weather { sky: sky.clone() }),
+        row(RowSubject::Cluster, &FutureRowKind { sky: sky.clone() }),
         row(RowSubject::Endpoint { vni, mac }, &endpoint),
     ];
     let mut records = Vec::new();
     for (counter, row) in (0..).zip(rows) {
-        records.push(later.sign_own_record(counter, RecordContent::Live(RecordBody::Row(row)))?);
+        records
+            .push(future_node.sign_own_record(counter, RecordContent::Live(RecordBody::Row(row)))?);
     }
-    later.push_records(wire, "node-1", &records)?;
+    future_node.push_records(wire, "node-1", &records)?;
     eventually(SETTLE_TIMEOUT, || {
-        let found = labelled(&cluster, 2, "tier=db")?;
+        let found = endpoints_with_label(&cluster, 2, "tier=db")?;
         ensure!(found == ["d"], "node 2 finds {found:?}");
-        let ask = MemberRequest::Sync(encode_pull(later.id()));
-        let Some(MemberResponse::Sync(answer)) = later.request(wire, "node-2", &[ask])?.pop()
+        let request = MemberRequest::Sync(encode_pull(future_node.id()));
+        let Some(MemberResponse::Sync(response)) =
+            future_node.request(wire, "node-2", &[request])?.pop()
         else {
             bail!("node 2 does not answer");
         };
@@ -304,13 +306,13 @@ fn three_generations_of_nodes_are_one_cluster() -> Result<()> {
             RecordBody::Row(row) => Some(row),
             _ => None,
         };
-        let passed_on: Vec<NodeRow> = decode_bodies(&answer)?
+        let relayed: Vec<NodeRow> = decode_bodies(&response)?
             .into_iter()
             .filter_map(row)
             .collect();
-        let skies = passed_on.iter().filter_map(NodeRow::read::<Weather>);
+        let skies = relayed.iter().filter_map(NodeRow::read::<FutureRowKind>);
         ensure!(skies.map(|it| it.sky).collect::<Vec<_>>() == [&*sky]);
-        let moods = passed_on.iter().filter_map(NodeRow::read::<Endpoint>);
+        let moods = relayed.iter().filter_map(NodeRow::read::<Endpoint>);
         ensure!(moods.map(|it| it.mood).any(|known| known == mood));
         Ok(())
     })?;
@@ -318,7 +320,7 @@ fn three_generations_of_nodes_are_one_cluster() -> Result<()> {
     println!("the same in the managers' log");
     let pulled = || -> Result<Rows> {
         let pull = MemberRequest::PullView { have: None };
-        match later.request(wire, "node-3", &[pull])?.pop() {
+        match future_node.request(wire, "node-3", &[pull])?.pop() {
             Some(MemberResponse::View(ViewUpdate::Full(view))) => Ok(view.rows),
             other => bail!("no view, but {other:?}"),
         }
@@ -333,7 +335,7 @@ fn three_generations_of_nodes_are_one_cluster() -> Result<()> {
         &rows,
         RowSubject::Cluster,
         "",
-        &Weather { sky: sky.clone() },
+        &FutureRowKind { sky: sky.clone() },
     );
     write.expected_versions.extend(weather.expected_versions);
     write.rows.extend(weather.rows);
@@ -341,13 +343,13 @@ fn three_generations_of_nodes_are_one_cluster() -> Result<()> {
         command: Box::new(Command::WriteRows(write.clone())),
         forwarded: false,
     };
-    let answers = later.request(wire, "node-1", &[propose(&write), propose(&write)])?;
+    let responses = future_node.request(wire, "node-1", &[propose(&write), propose(&write)])?;
     ensure!(
         matches!(
-            &answers[..],
+            &responses[..],
             [MemberResponse::Outcome(_), MemberResponse::Rejected(_)]
         ),
-        "the second one was decided on what has changed: {answers:?}"
+        "the second one was decided on what has changed: {responses:?}"
     );
     // This release writes the row again, and keeps what it does not know.
     cluster.overlay(1, &describe("the other shop"))?;
@@ -361,6 +363,6 @@ fn three_generations_of_nodes_are_one_cluster() -> Result<()> {
     let rows = pulled()?;
     let green: Network = read(&rows, network, "");
     ensure!((&*green.description, green.mood) == ("the other shop", mood));
-    ensure!(read::<Weather>(&rows, RowSubject::Cluster, "") == Weather { sky });
+    ensure!(read::<FutureRowKind>(&rows, RowSubject::Cluster, "") == FutureRowKind { sky });
     Ok(())
 }

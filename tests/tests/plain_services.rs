@@ -27,52 +27,52 @@ use crate::plain_gateways::SUBNETS;
 
 const PORTS: [&str; 2] = ["--port=80:8080", "--port=53:8080/udp"];
 /// Within which a backend that is lost gets no connection.
-const LOST: Duration = Duration::from_secs(5);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A cluster with the network `blue` and the service `web`. All containers but `client` are its backends.
-pub struct Shop {
+pub struct ServiceFixture {
     backends: BTreeMap<String, Backend>,
     /// Of IPv4 and of IPv6.
     pub addresses: [IpAddr; 2],
     pub cluster: Cluster,
 }
 
-impl Shop {
-    pub fn open(nodes: &[&[&str]], network: &[&str]) -> Result<Self> {
+impl ServiceFixture {
+    pub fn start(nodes: &[&[&str]], network: &[&str]) -> Result<Self> {
         let node = |names: &[&str]| {
             let with = |node: NodeSpec, name: &&str| node.container(name, &[]);
             names.iter().fold(NodeSpec::new(), with)
         };
         let spec = nodes.iter().map(|names| node(names));
-        Self::of(Cluster::up(spec.fold(Spec::new(), Spec::node))?, network)
+        Self::from_cluster(Cluster::up(spec.fold(Spec::new(), Spec::node))?, network)
     }
 
-    fn of(cluster: Cluster, network: &[&str]) -> Result<Self> {
+    fn from_cluster(cluster: Cluster, network: &[&str]) -> Result<Self> {
         cluster.create_network("blue", &[&SUBNETS, network].concat())?;
-        let addresses = create(
+        let addresses = create_service(
             &cluster,
             "web",
             &[&PORTS[..], &["--selector=app=web"]].concat(),
         )?;
-        let mut shop = Self {
+        let mut fixture = Self {
             backends: BTreeMap::new(),
             addresses,
             cluster,
         };
-        let names = shop
+        let names = fixture
             .cluster
             .lab
             .all_containers()
             .map(|(name, _)| name.to_owned());
         for name in names.collect::<Vec<_>>() {
-            shop.attach(&name)?;
+            fixture.attach(&name)?;
         }
-        let all: Vec<&str> = shop.backends.keys().map(String::as_str).collect();
+        let all: Vec<&str> = fixture.backends.keys().map(String::as_str).collect();
         for backend in &all {
-            shop.cluster.wait_for_ping("client", backend, "blue")?;
+            fixture.cluster.wait_for_ping("client", backend, "blue")?;
         }
-        shop.spreads_over(&all)?;
-        Ok(shop)
+        fixture.wait_for_backends(&all)?;
+        Ok(fixture)
     }
 
     fn attach(&mut self, name: &str) -> Result<()> {
@@ -97,22 +97,22 @@ impl Shop {
         self.cluster.lab.netns("client")
     }
 
-    pub fn at(&self, port: u16) -> SocketAddr {
+    pub fn service_address(&self, port: u16) -> SocketAddr {
         (self.addresses[0], port).into()
     }
 
     /// Which backends so many new connections have, and how often.
-    fn spread(&self, connections: usize) -> Result<BTreeMap<String, usize>> {
-        spread(self.client()?, self.at(80), connections)
+    fn distribution(&self, connections: usize) -> Result<BTreeMap<String, usize>> {
+        count_by_backend(self.client()?, self.service_address(80), connections)
     }
 
     /// Waits until new connections go to these and no others.
-    fn spreads_over(&self, backends: &[&str]) -> Result<()> {
+    fn wait_for_backends(&self, backends: &[&str]) -> Result<()> {
         eventually(SETTLE_TIMEOUT, || {
-            let spread = self.spread(20 * backends.len())?;
+            let distribution = self.distribution(20 * backends.len())?;
             ensure!(
-                spread.keys().eq(backends),
-                "{spread:?}, and not {backends:?}"
+                distribution.keys().eq(backends),
+                "{distribution:?}, and not {backends:?}"
             );
             Ok(())
         })
@@ -121,29 +121,31 @@ impl Shop {
     /// A connection to each backend.
     fn sessions(&self) -> Result<BTreeMap<String, Session>> {
         let sessions = (0..20 * self.backends.len()).map(|_| {
-            let session = self.client()?.enter(|| Session::open(self.at(80)))??;
+            let session = self
+                .client()?
+                .enter(|| Session::open(self.service_address(80)))??;
             Ok((session.greeting.backend.clone(), session))
         });
         sessions.collect()
     }
 
     /// A UDP client whose datagrams this backend gets.
-    fn asker_of(&self, backend: &str) -> Result<UdpClient> {
+    fn udp_client_for(&self, backend: &str) -> Result<UdpClient> {
         eventually(SETTLE_TIMEOUT, || {
-            let asker = UdpClient::new(self.client()?, 0, self.at(53))?;
-            ensure!(asker.request(b"who")?.backend == backend);
-            Ok(asker)
+            let udp_client = UdpClient::new(self.client()?, 0, self.service_address(53))?;
+            ensure!(udp_client.request(b"who")?.backend == backend);
+            Ok(udp_client)
         })
     }
 
-    fn has_counted(&self, reason: DropReason) -> Result<()> {
+    fn assert_drop_counted(&self, reason: DropReason) -> Result<()> {
         let shown = self.cluster.overlay_allowing_problems(1, &["status"])?;
         ensure!(shown.contains(reason.name()), "{reason:?}: {shown}");
         Ok(())
     }
 
     /// As the client's node sees them, by name.
-    fn inspect(&self) -> Result<BTreeMap<String, Value>> {
+    fn inspect_backends(&self) -> Result<BTreeMap<String, Value>> {
         let shown = self.cluster.json(1, &["service", "inspect", "web"])?;
         let backends = shown[0]["backends"].as_array().into_iter().flatten();
         let named = |it: &Value| {
@@ -156,24 +158,28 @@ impl Shop {
     }
 }
 
-fn create(cluster: &Cluster, name: &str, more: &[&str]) -> Result<[IpAddr; 2]> {
-    let said = cluster.overlay(
+fn create_service(cluster: &Cluster, name: &str, more: &[&str]) -> Result<[IpAddr; 2]> {
+    let output = cluster.overlay(
         1,
         &[&["service", "create", name, "--network=blue"], more].concat(),
     )?;
-    let addresses: Vec<IpAddr> = said.lines().map(str::parse).collect::<Result<_, _>>()?;
-    addresses.try_into().ok().context(said)
+    let addresses: Vec<IpAddr> = output.lines().map(str::parse).collect::<Result<_, _>>()?;
+    addresses.try_into().ok().context(output)
 }
 
-fn spread(client: &Netns, to: SocketAddr, connections: usize) -> Result<BTreeMap<String, usize>> {
+fn count_by_backend(
+    client: &Netns,
+    to: SocketAddr,
+    connections: usize,
+) -> Result<BTreeMap<String, usize>> {
     client.enter(|| {
-        let mut spread = BTreeMap::new();
+        let mut distribution = BTreeMap::new();
         for _ in 0..connections {
-            *spread
+            *distribution
                 .entry(Session::open(to)?.greeting.backend)
                 .or_default() += 1;
         }
-        Ok(spread)
+        Ok(distribution)
     })?
 }
 
@@ -183,38 +189,38 @@ fn session_from(client: &Netns, port: u16, to: SocketAddr) -> Result<Session> {
         client.enter(|| rustix::net::socket(AddressFamily::INET, SocketType::STREAM, None))??;
     sockopt::set_socket_reuseaddr(&socket, true)?;
     sockopt::set_socket_linger(&socket, Some(Duration::ZERO))?;
-    sockopt::set_socket_timeout(&socket, sockopt::Timeout::Send, Some(LOST))?;
+    sockopt::set_socket_timeout(&socket, sockopt::Timeout::Send, Some(FAILOVER_TIMEOUT))?;
     rustix::net::bind(&socket, &SocketAddr::from(([0; 4], port)))?;
     rustix::net::connect(&socket, &to)?;
     Session::from_stream(socket.into())
 }
 
 /// Expects this answer, and sooner than TCP would try again.
-fn fails_with<T>(kind: ErrorKind, attempt: impl FnOnce() -> Result<T>) -> Result<()> {
-    let begun = Instant::now();
+fn assert_fails_fast<T>(kind: ErrorKind, attempt: impl FnOnce() -> Result<T>) -> Result<()> {
+    let started = Instant::now();
     let error = attempt().err().context("it is answered")?;
     let found = error.downcast_ref::<io::Error>().map(io::Error::kind);
     ensure!(found == Some(kind), "{error:#}");
     ensure!(
-        begun.elapsed() < Duration::from_secs(1),
+        started.elapsed() < Duration::from_secs(1),
         "after {:?}",
-        begun.elapsed()
+        started.elapsed()
     );
     Ok(())
 }
 
-fn is_refused(client: &Netns, address: IpAddr, [tcp, udp]: [u16; 2]) -> Result<()> {
+fn assert_connection_refused(client: &Netns, address: IpAddr, [tcp, udp]: [u16; 2]) -> Result<()> {
     let refused = ErrorKind::ConnectionRefused;
-    fails_with(refused, || {
+    assert_fails_fast(refused, || {
         client.enter(|| Session::open((address, tcp).into()))?
     })?;
-    fails_with(refused, || {
+    assert_fails_fast(refused, || {
         UdpClient::new(client, 0, (address, udp).into())?.request(b"anybody")
     })
 }
 
 /// Small and large packets of each protocol and family reach this backend, which takes the client for `source`.
-pub fn carries_all(
+pub fn check_service_traffic(
     client: &Netns,
     service: [IpAddr; 2],
     backend: &str,
@@ -224,12 +230,12 @@ pub fn carries_all(
     for (address, source) in service.into_iter().zip(source) {
         let session = client.enter(|| Session::open((address, 80).into()))??;
         session.echo(&text.repeat((1 << 20) / text.len()))?;
-        let asker = UdpClient::new(client, 0, (address, 53).into())?;
+        let udp_client = UdpClient::new(client, 0, (address, 53).into())?;
         let in_fragments = text.repeat(5000 / text.len());
         for greeting in [
             session.greeting,
-            asker.request(text)?,
-            asker.request(&in_fragments)?,
+            udp_client.request(text)?,
+            udp_client.request(&in_fragments)?,
         ] {
             ensure!(
                 (&*greeting.backend, greeting.client) == (backend, source),
@@ -248,36 +254,36 @@ pub fn carries_all(
     Ok(())
 }
 
-pub fn addresses_of(cluster: &Cluster, container: &str) -> Result<[IpAddr; 2]> {
+pub fn container_addresses(cluster: &Cluster, container: &str) -> Result<[IpAddr; 2]> {
     let of = |family| cluster.lab.ip_for_family(container, "blue", family);
     Ok([of(Family::V4)?, of(Family::V6)?])
 }
 
 #[test]
-fn ten_containers_have_one_address_and_each_its_share() -> Result<()> {
+fn service_balances_evenly_over_ten_backends() -> Result<()> {
     let names: Vec<String> = (0..10).map(|number| format!("web-{number}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     let here = [&["client"], &names[..4]].concat();
-    let mut shop = Shop::open(&[&here, &names[4..]], &[])?;
-    let before = shop.inspect()?;
-    let spread = shop.spread(10_000)?;
-    println!("{spread:?}");
-    let shares = spread
+    let mut fixture = ServiceFixture::start(&[&here, &names[4..]], &[])?;
+    let before = fixture.inspect_backends()?;
+    let distribution = fixture.distribution(10_000)?;
+    println!("{distribution:?}");
+    let shares = distribution
         .values()
         .filter(|count| (850..=1150).contains(*count));
-    ensure!(shares.count() == 10, "{spread:?}");
+    ensure!(shares.count() == 10, "{distribution:?}");
     let count =
-        |backend: &Value, what: &str| backend["connections"][what].as_u64().unwrap_or(u64::MAX);
-    for (name, now) in shop.inspect()? {
+        |backend: &Value, field: &str| backend["connections"][field].as_u64().unwrap_or(u64::MAX);
+    for (name, now) in fixture.inspect_backends()? {
         let opened = count(&now, "total") - count(&before[&name], "total");
         ensure!(
-            opened == spread[&name] as u64,
-            "{name}: {opened}, and not {spread:?}"
+            opened == distribution[&name] as u64,
+            "{name}: {opened}, and not {distribution:?}"
         );
     }
-    let sessions = shop.sessions()?;
+    let sessions = fixture.sessions()?;
     eventually(SETTLE_TIMEOUT, || {
-        let backends = shop.inspect()?;
+        let backends = fixture.inspect_backends()?;
         ensure!(
             backends.values().all(|it| count(it, "open") == 1),
             "{backends:?}"
@@ -285,47 +291,48 @@ fn ten_containers_have_one_address_and_each_its_share() -> Result<()> {
         Ok(())
     })?;
 
-    ensure!(resolve(shop.client()?, "web")? == [shop.addresses[0]]);
-    ensure!(resolve(shop.client()?, "tasks.web")?.len() == 10);
-    let listed = shop.cluster.overlay(2, &["service", "ls"])?;
+    ensure!(resolve(fixture.client()?, "web")? == [fixture.addresses[0]]);
+    ensure!(resolve(fixture.client()?, "tasks.web")?.len() == 10);
+    let listed = fixture.cluster.overlay(2, &["service", "ls"])?;
     ensure!(
         listed.contains("53:8080/udp,80:8080/tcp") && listed.contains("10/10"),
         "{listed}"
     );
-    shop.cluster.agent(1)?.enable_metrics()?;
-    shop.cluster.agent_mut(1)?.stop()?;
-    shop.cluster.agent_mut(1)?.start()?;
+    fixture.cluster.agent(1)?.enable_metrics()?;
+    fixture.cluster.agent_mut(1)?.stop()?;
+    fixture.cluster.agent_mut(1)?.start()?;
     eventually(SETTLE_TIMEOUT, || {
-        let metrics = shop.cluster.scrape(1)?;
+        let metrics = fixture.cluster.scrape(1)?;
         let open = r#"overlay_service_open_connections{network="blue",service="web",endpoint="web-7",host="node-2"} 1"#;
         ensure!(metrics.contains(open), "{metrics}");
-        shop.cluster.overlay(1, &["dataplane", "show"])
+        fixture.cluster.overlay(1, &["dataplane", "show"])
     })?;
-    shop.cluster
+    fixture
+        .cluster
         .overlay(1, &["service", "update", "web", "--affinity=client"])?;
-    let together = shop.spread(50)?;
-    ensure!(together.len() == 1, "{together:?}");
-    let chosen = together.keys().next().context("a backend")?;
+    let sticky = fixture.distribution(50)?;
+    ensure!(sticky.len() == 1, "{sticky:?}");
+    let chosen = sticky.keys().next().context("a backend")?;
     let mut others = names.iter().filter(|name| *name != chosen);
     others
         .by_ref()
         .take(5)
-        .try_for_each(|name| shop.detach(name))?;
-    ensure!(shop.spread(50)? == together && shop.asker_of(chosen).is_ok());
-    shop.detach(chosen)?;
+        .try_for_each(|name| fixture.detach(name))?;
+    ensure!(fixture.distribution(50)? == sticky && fixture.udp_client_for(chosen).is_ok());
+    fixture.detach(chosen)?;
     eventually(SETTLE_TIMEOUT, || {
-        let moved = shop.spread(50)?;
+        let moved = fixture.distribution(50)?;
         ensure!(moved.len() == 1 && !moved.contains_key(chosen), "{moved:?}");
-        let events = shop
+        let events = fixture
             .cluster
             .overlay(1, &["events", "--filter=type=service"])?;
-        let is_told = |line: &str| {
+        let is_reported = |line: &str| {
             ["state=gone", "total=", &format!("endpoint={chosen}")]
                 .iter()
                 .all(|it| line.contains(it))
         };
         ensure!(
-            events.lines().any(is_told) && events.contains("update"),
+            events.lines().any(is_reported) && events.contains("update"),
             "{events}"
         );
         Ok(())
@@ -334,43 +341,43 @@ fn ten_containers_have_one_address_and_each_its_share() -> Result<()> {
 }
 
 #[test]
-fn each_kind_of_packet_reaches_a_backend_anywhere_and_comes_back() -> Result<()> {
-    let mut shop = Shop::open(&[&["client", "near"], &["far"]], &["--opt=gateway"])?;
-    let (cluster, client) = (&shop.cluster, shop.client()?);
-    let source = addresses_of(cluster, "client")?;
-    let near = create(cluster, "near", &PORTS)?;
-    let far = create(cluster, "Far", &[PORTS[0], PORTS[1], "--port=9/udp"])?;
-    carries_all(client, near, "near", source, b"on one host")?;
-    carries_all(client, far, "far", source, b"on another")?;
-    carries_all(cluster.lab.netns("near")?, near, "near", near, b"to itself")?;
+fn all_packet_types_reach_local_and_remote_backends() -> Result<()> {
+    let mut fixture = ServiceFixture::start(&[&["client", "near"], &["far"]], &["--opt=gateway"])?;
+    let (cluster, client) = (&fixture.cluster, fixture.client()?);
+    let source = container_addresses(cluster, "client")?;
+    let near = create_service(cluster, "near", &PORTS)?;
+    let far = create_service(cluster, "Far", &[PORTS[0], PORTS[1], "--port=9/udp"])?;
+    check_service_traffic(client, near, "near", source, b"on one host")?;
+    check_service_traffic(client, far, "far", source, b"on another")?;
+    check_service_traffic(cluster.lab.netns("near")?, near, "near", near, b"to itself")?;
     let host = &cluster.lab.node(1)?.netns;
-    carries_all(host, far, "far", addresses_of_host()?, b"from a host")?;
-    for (address, own) in far.into_iter().zip(addresses_of(cluster, "far")?) {
+    check_service_traffic(host, far, "far", host_addresses()?, b"from a host")?;
+    for (address, own) in far.into_iter().zip(container_addresses(cluster, "far")?) {
         // The backend's own "port unreachable" comes back, and the service's for a port that it lacks.
-        is_refused(client, address, [81, 9])?;
-        is_refused(client, address, [53, 80])?;
+        assert_connection_refused(client, address, [81, 9])?;
+        assert_connection_refused(client, address, [53, 80])?;
         // Its own address works beside that of the service.
         client
             .enter(|| Session::open((own, 8080).into()))??
             .echo(b"directly")?;
     }
 
-    shop.has_counted(DropReason::ServiceNoPort)?;
+    fixture.assert_drop_counted(DropReason::ServiceNoPort)?;
 
     // One port of a client, two services, one backend.
-    let twin = create(cluster, "twin", &[PORTS[0], "--selector=app=web"])?[0];
-    shop.detach("near")?;
+    let twin = create_service(cluster, "twin", &[PORTS[0], "--selector=app=web"])?[0];
+    fixture.detach("near")?;
     let from_one_port = |address: IpAddr| session_from(client, 40_000, (address, 80).into());
     let both = [from_one_port(far[0])?, from_one_port(twin)?];
     both.iter().try_for_each(|session| session.echo(b"apart"))?;
 
     // The path is narrower than the network says, and the client hears that of the service's address.
-    shop.cluster.agent_mut(1)?.kill()?;
-    let host = &shop.cluster.lab.node(1)?.netns;
-    let peer = shop.cluster.address(2)?;
+    fixture.cluster.agent_mut(1)?.kill()?;
+    let host = &fixture.cluster.lab.node(1)?.netns;
+    let peer = fixture.cluster.address(2)?;
     host.ip(&format!("route add {peer} dev {WIRE} mtu lock 1400"))?;
     for address in far {
-        let client = shop.client()?;
+        let client = fixture.client()?;
         client
             .enter(|| Session::open((address, 80).into()))??
             .echo(&[7; 100_000])?;
@@ -380,7 +387,7 @@ fn each_kind_of_packet_reaches_a_backend_anywhere_and_comes_back() -> Result<()>
     Ok(())
 }
 
-fn addresses_of_host() -> Result<[IpAddr; 2]> {
+fn host_addresses() -> Result<[IpAddr; 2]> {
     Ok([
         "10.0.9.254".parse()?,
         "fd00:9::ffff:ffff:ffff:fffe".parse()?,
@@ -388,19 +395,19 @@ fn addresses_of_host() -> Result<[IpAddr; 2]> {
 }
 
 #[test]
-fn no_client_notices_containers_agents_and_a_drain() -> Result<()> {
-    let mut shop = Shop::open(&[&["client", "a"], &["b", "late"]], &[])?;
-    shop.detach("late")?;
-    shop.spreads_over(&["a", "b"])?;
-    let (sessions, asker) = (shop.sessions()?, shop.asker_of("b")?);
+fn connections_survive_backend_changes_agent_restarts_and_drain() -> Result<()> {
+    let mut fixture = ServiceFixture::start(&[&["client", "a"], &["b", "late"]], &[])?;
+    fixture.detach("late")?;
+    fixture.wait_for_backends(&["a", "b"])?;
+    let (sessions, udp_client) = (fixture.sessions()?, fixture.udp_client_for("b")?);
     // Its only backend is known by its name, which the maps do not have.
-    let alone = SocketAddr::new(create(&shop.cluster, "b", &[])?[0], 8080);
-    let over = std::sync::Arc::new(AtomicBool::new(false));
-    let clients = shop.client()?.spawn({
-        let (over, web) = (over.clone(), shop.at(80));
+    let alone = SocketAddr::new(create_service(&fixture.cluster, "b", &[])?[0], 8080);
+    let stop = std::sync::Arc::new(AtomicBool::new(false));
+    let clients = fixture.client()?.spawn({
+        let (stop, web) = (stop.clone(), fixture.service_address(80));
         move || {
-            let begun = Instant::now();
-            while !over.load(Ordering::Relaxed) && begun.elapsed() < 5 * SETTLE_TIMEOUT {
+            let started = Instant::now();
+            while !stop.load(Ordering::Relaxed) && started.elapsed() < 5 * SETTLE_TIMEOUT {
                 Session::open(web)?.echo(b"new")?;
                 Session::open(alone)?.echo(b"new")?;
                 thread::sleep(Duration::from_millis(20));
@@ -408,59 +415,69 @@ fn no_client_notices_containers_agents_and_a_drain() -> Result<()> {
             anyhow::Ok(())
         }
     })?;
-    let stays = || {
-        ensure_invariant!(asker.request(b"again")?.backend == "b", "UDP has moved");
+    let assert_sticky = || {
+        ensure_invariant!(
+            udp_client.request(b"again")?.backend == "b",
+            "UDP has moved"
+        );
         sessions
             .values()
             .try_for_each(|session| session.echo(b"again"))
     };
     let done = (|| {
-        shop.cluster.agent_mut(2)?.kill()?;
-        thread::sleep(LOST + Duration::from_secs(1));
-        stays()?;
-        shop.cluster.agent_mut(2)?.start()?;
-        shop.cluster.agent_mut(1)?.stop()?;
-        shop.cluster.agent_mut(1)?.start()?;
-        stays()?;
-        shop.cluster.attach("late", "blue", &["--label=app=web"])?;
-        shop.spreads_over(&["a", "b", "late"])?;
-        stays()?;
-        shop.cluster.overlay(1, &["node", "drain", "node-2"])?;
-        shop.spreads_over(&["a"])?;
-        ensure!(shop.inspect()?["b"]["state"] == "drained");
-        ensure!(asker.request(b"moved")?.backend == "a");
+        fixture.cluster.agent_mut(2)?.kill()?;
+        thread::sleep(FAILOVER_TIMEOUT + Duration::from_secs(1));
+        assert_sticky()?;
+        fixture.cluster.agent_mut(2)?.start()?;
+        fixture.cluster.agent_mut(1)?.stop()?;
+        fixture.cluster.agent_mut(1)?.start()?;
+        assert_sticky()?;
+        fixture
+            .cluster
+            .attach("late", "blue", &["--label=app=web"])?;
+        fixture.wait_for_backends(&["a", "b", "late"])?;
+        assert_sticky()?;
+        fixture.cluster.overlay(1, &["node", "drain", "node-2"])?;
+        fixture.wait_for_backends(&["a"])?;
+        ensure!(fixture.inspect_backends()?["b"]["state"] == "drained");
+        ensure!(udp_client.request(b"moved")?.backend == "a");
         sessions["b"].echo(b"to its end")
     })();
-    over.store(true, Ordering::Relaxed);
+    stop.store(true, Ordering::Relaxed);
     let clients = clients.join().expect("no panic");
     done.and(clients?.context("a client has noticed"))
 }
 
 #[test]
-fn what_is_lost_gets_no_connection_and_with_all_gone_nobody_waits() -> Result<()> {
-    let shop = Shop::open(&[&["client", "a"], &["b"], &["c"]], &[])?;
-    let (cluster, client) = (&shop.cluster, shop.client()?);
-    let is_left_out = |lost: &str, since: Instant| {
-        thread::sleep(LOST.saturating_sub(since.elapsed()));
-        let before = shop.inspect()?;
-        let spread = shop.spread(40)?;
+fn lost_backends_are_skipped_and_empty_service_fails_fast() -> Result<()> {
+    let fixture = ServiceFixture::start(&[&["client", "a"], &["b"], &["c"]], &[])?;
+    let (cluster, client) = (&fixture.cluster, fixture.client()?);
+    let assert_excluded = |lost: &str, since: Instant| {
+        thread::sleep(FAILOVER_TIMEOUT.saturating_sub(since.elapsed()));
+        let before = fixture.inspect_backends()?;
+        let distribution = fixture.distribution(40)?;
         // A SYN that gets no answer would try another backend, and be counted.
         ensure!(
-            before.get(lost) == shop.inspect()?.get(lost),
+            before.get(lost) == fixture.inspect_backends()?.get(lost),
             "{lost} is tried: {before:?}"
         );
-        ensure!(!spread.contains_key(lost), "{spread:?}");
+        ensure!(!distribution.contains_key(lost), "{distribution:?}");
         Ok(())
     };
-    let (asker, sessions) = (shop.asker_of("b")?, shop.sessions()?);
-    let mut to_b =
-        (2000..2100).filter_map(|port| Some((port, session_from(client, port, shop.at(80)).ok()?)));
+    let (udp_client, sessions) = (fixture.udp_client_for("b")?, fixture.sessions()?);
+    let mut to_b = (2000..2100).filter_map(|port| {
+        Some((
+            port,
+            session_from(client, port, fixture.service_address(80)).ok()?,
+        ))
+    });
     let to_b = to_b.find(|(_, session)| session.greeting.backend == "b");
     let (port, lost) = to_b.context("no connection to b")?;
     cluster.block_traffic(&format!("ip saddr {} udp dport 4789", cluster.address(2)?))?;
-    is_left_out("b", Instant::now())?;
+    assert_excluded("b", Instant::now())?;
     ensure!(
-        shop.inspect()?["b"]["state"] == "unreachable" && asker.request(b"moved")?.backend != "b"
+        fixture.inspect_backends()?["b"]["state"] == "unreachable"
+            && udp_client.request(b"moved")?.backend != "b"
     );
     // The table still has the old connection of this port, which nobody has ended.
     let rule = format!("type filter hook output priority 0; tcp sport {port} tcp flags rst drop;");
@@ -469,35 +486,42 @@ fn what_is_lost_gets_no_connection_and_with_all_gone_nobody_waits() -> Result<()
         &format!("table ip quiet {{ chain output {{ {rule} }}; }}"),
     )?;
     drop(lost);
-    ensure!(session_from(client, port, shop.at(80))?.greeting.backend != "b");
+    ensure!(
+        session_from(client, port, fixture.service_address(80))?
+            .greeting
+            .backend
+            != "b"
+    );
     cluster.unblock_traffic()?;
-    shop.spreads_over(&["a", "b", "c"])?;
+    fixture.wait_for_backends(&["a", "b", "c"])?;
     sessions["b"].echo(b"the path is back")?;
 
     cluster.lab.underlay.partition(&[3])?;
     let cut = Instant::now();
     // Until that is known, the second SYN goes to another.
-    shop.spread(6)?;
-    is_left_out("c", cut)?;
+    fixture.distribution(6)?;
+    assert_excluded("c", cut)?;
 
-    let asker = shop.asker_of("b")?;
-    shop.detach("b")?;
-    is_left_out("b", Instant::now())?;
-    ensure!(asker.request(b"moved")?.backend == "a");
-    fails_with(ErrorKind::ConnectionReset, || {
+    let udp_client = fixture.udp_client_for("b")?;
+    fixture.detach("b")?;
+    assert_excluded("b", Instant::now())?;
+    ensure!(udp_client.request(b"moved")?.backend == "a");
+    assert_fails_fast(ErrorKind::ConnectionReset, || {
         sessions["b"].echo(b"anybody")
     })?;
-    shop.detach("a")?;
-    for address in shop.addresses {
-        is_refused(client, address, [80, 53])?;
+    fixture.detach("a")?;
+    for address in fixture.addresses {
+        assert_connection_refused(client, address, [80, 53])?;
     }
-    fails_with(ErrorKind::ConnectionRefused, || asker.request(b"anybody"))?;
-    shop.has_counted(DropReason::ServiceNoConnection)?;
-    shop.has_counted(DropReason::ServiceNoBackend)
+    assert_fails_fast(ErrorKind::ConnectionRefused, || {
+        udp_client.request(b"anybody")
+    })?;
+    fixture.assert_drop_counted(DropReason::ServiceNoConnection)?;
+    fixture.assert_drop_counted(DropReason::ServiceNoBackend)
 }
 
 #[test]
-fn a_full_table_refuses_new_connections_by_name_and_breaks_none() -> Result<()> {
+fn full_connection_table_rejects_new_connections_and_keeps_existing_ones() -> Result<()> {
     let node = NodeSpec::new().container("client", &[]).container("a", &[]);
     let mut cluster = Cluster::new(Spec::new().node(node))?;
     let config = cluster.agent(1)?.config_path();
@@ -505,8 +529,12 @@ fn a_full_table_refuses_new_connections_by_name_and_breaks_none() -> Result<()> 
     fs::write(&config, fs::read_to_string(&config)? + small)?;
     cluster.agent_mut(1)?.start()?;
     cluster.init(1, &[])?;
-    let mut shop = Shop::of(cluster, &[])?;
-    let open = || shop.client()?.enter(|| Session::open(shop.at(80)))?;
+    let mut fixture = ServiceFixture::from_cluster(cluster, &[])?;
+    let open = || {
+        fixture
+            .client()?
+            .enter(|| Session::open(fixture.service_address(80)))?
+    };
     let mut sessions = Vec::new();
     eventually(SETTLE_TIMEOUT, || {
         sessions.extend((0..64).filter_map(|_| open().ok()));
@@ -514,7 +542,7 @@ fn a_full_table_refuses_new_connections_by_name_and_breaks_none() -> Result<()> 
         Ok(())
     })?;
     for _ in 0..100 {
-        is_refused(shop.client()?, shop.addresses[0], [80, 53])?;
+        assert_connection_refused(fixture.client()?, fixture.addresses[0], [80, 53])?;
     }
     for session in &sessions {
         ensure_invariant!(
@@ -522,21 +550,22 @@ fn a_full_table_refuses_new_connections_by_name_and_breaks_none() -> Result<()> 
             "a connection is broken"
         );
     }
-    let status = shop.cluster.overlay_allowing_problems(1, &["status"])?;
+    let status = fixture.cluster.overlay_allowing_problems(1, &["status"])?;
     ensure!(status.contains("map `connections` was full"), "{status}");
-    shop.has_counted(DropReason::ServiceTableFull)?;
+    fixture.assert_drop_counted(DropReason::ServiceTableFull)?;
     // Entries become free without an agent.
-    shop.cluster.agent_mut(1)?.kill()?;
+    fixture.cluster.agent_mut(1)?.kill()?;
     drop(sessions);
-    eventually(SETTLE_TIMEOUT, || shop.spread(30)).map(drop)
+    eventually(SETTLE_TIMEOUT, || fixture.distribution(30)).map(drop)
 }
 
 #[test]
-fn what_is_wrong_or_taken_is_refused_by_name() -> Result<()> {
-    let mut shop = Shop::open(&[&["client", "a"], &["b"]], &["--opt=service=db,Cache"])?;
-    let cluster = &shop.cluster;
-    let (web, own) = (shop.addresses[0], cluster.lab.ip("b", "blue")?);
-    for (node, line, status, words) in [
+fn invalid_or_conflicting_services_are_rejected_with_a_reason() -> Result<()> {
+    let mut fixture =
+        ServiceFixture::start(&[&["client", "a"], &["b"]], &["--opt=service=db,Cache"])?;
+    let cluster = &fixture.cluster;
+    let (web, own) = (fixture.addresses[0], cluster.lab.ip("b", "blue")?);
+    for (node, line, status, message) in [
         (1, "create web --network blue", 1, "has a service named web"),
         (
             1,
@@ -574,11 +603,11 @@ fn what_is_wrong_or_taken_is_refused_by_name() -> Result<()> {
         (1, "update web", 2, "--affinity"),
         (1, "rm --yes nobody", 1, "service nobody does not exist"),
     ] {
-        let words_of_line: Vec<_> = ["service"].into_iter().chain(line.split(' ')).collect();
-        let (found, said) = cluster.expect_failure(node, &words_of_line)?;
+        let arguments: Vec<_> = ["service"].into_iter().chain(line.split(' ')).collect();
+        let (found, output) = cluster.expect_failure(node, &arguments)?;
         ensure!(
-            found == status && said.contains(words),
-            "{line}: {found}, {said}"
+            found == status && output.contains(message),
+            "{line}: {found}, {output}"
         );
     }
     let listed = cluster.overlay(2, &["service", "ls", "-q"])?;
@@ -602,13 +631,18 @@ fn what_is_wrong_or_taken_is_refused_by_name() -> Result<()> {
         all.len() == 12 && !all.contains(one.as_str().unwrap_or_default()),
         "{one} and {all:?}"
     );
-    let (_, said) = cluster.expect_failure(1, &["service", "create", "two", "--network=small"])?;
-    ensure!(said.contains("no address in 10.0.7.0/28 is free"), "{said}");
-    shop.detach("b")?;
+    let (_, output) =
+        cluster.expect_failure(1, &["service", "create", "two", "--network=small"])?;
+    ensure!(
+        output.contains("no address in 10.0.7.0/28 is free"),
+        "{output}"
+    );
+    fixture.detach("b")?;
     let named = format!("--ip={web}");
-    shop.cluster
+    fixture
+        .cluster
         .expect_attach_failure("b", "blue", &[&named], "the address of service web")?;
-    shop.cluster.expect_attach_failure(
+    fixture.cluster.expect_attach_failure(
         "b",
         "blue",
         &["--mac=02:73:76:63:00:00"],
@@ -616,22 +650,26 @@ fn what_is_wrong_or_taken_is_refused_by_name() -> Result<()> {
     )?;
 
     // A running connection outlives a change, and the address is an endpoint's at once after the removal.
-    shop.spreads_over(&["a"])?;
-    let sessions = shop.sessions()?;
-    shop.cluster
+    fixture.wait_for_backends(&["a"])?;
+    let sessions = fixture.sessions()?;
+    fixture
+        .cluster
         .overlay(1, &["service", "update", "web", "--all-ports"])?;
     sessions["a"].echo(b"after a change")?;
-    ensure!(spread(shop.client()?, shop.at(8080), 1)?.contains_key("a"));
-    shop.cluster
+    ensure!(
+        count_by_backend(fixture.client()?, fixture.service_address(8080), 1)?.contains_key("a")
+    );
+    fixture
+        .cluster
         .overlay(1, &["service", "rm", "--yes", "web"])?;
-    fails_with(ErrorKind::ConnectionReset, || {
+    assert_fails_fast(ErrorKind::ConnectionReset, || {
         sessions["a"].echo(b"after the end")
     })?;
     eventually(SETTLE_TIMEOUT, || {
-        shop.cluster.attach("b", "blue", &[&named])
+        fixture.cluster.attach("b", "blue", &[&named])
     })?;
     let reached = eventually(Duration::from_secs(10), || {
-        spread(shop.client()?, shop.at(8080), 1)
+        count_by_backend(fixture.client()?, fixture.service_address(8080), 1)
     })?;
     ensure!(reached.contains_key("b"), "{reached:?}");
     Ok(())

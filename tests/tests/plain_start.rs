@@ -15,9 +15,9 @@ use overlay_tests::{
 
 /// Whatever the data path may run.
 const PROGRAMS: [&str; 4] = ["nft", "modprobe", "iptables-legacy", "ip6tables-legacy"];
-const LOOK: &str = "nft -j list tables; list chains";
-const LOOK_AT_OURS: &str = "nft -j list table inet overlay";
-const CHANGE: &str = "nft -j -f -";
+const NFT_LIST_ALL: &str = "nft -j list tables; list chains";
+const NFT_LIST_OVERLAY: &str = "nft -j list table inet overlay";
+const NFT_APPLY: &str = "nft -j -f -";
 
 /// Stands in front of the programs and writes down each run.
 struct Recorder {
@@ -29,7 +29,7 @@ impl Recorder {
         let directory = parent.join("recorded");
         fs::create_dir(&directory)?;
         for program in PROGRAMS {
-            let Some(real) = find(program) else {
+            let Some(real) = find_program(program) else {
                 continue;
             };
             let (runs, real) = (directory.join("runs"), real.display());
@@ -50,7 +50,7 @@ impl Recorder {
     }
 
     /// The runs since the last call.
-    fn take(&self) -> Result<Vec<String>> {
+    fn take_runs(&self) -> Result<Vec<String>> {
         let runs = self.directory.join("runs");
         let text = fs::read_to_string(&runs).unwrap_or_default();
         fs::write(&runs, "")?;
@@ -59,10 +59,10 @@ impl Recorder {
 }
 
 /// Whether these are the runs of nft, but for one that samples its counters a second after an agent's start.
-fn are(runs: &[&String], expected: &[&str]) -> bool {
+fn runs_match(runs: &[&String], expected: &[&str]) -> bool {
     let without = |sample| {
         let (before, after) = (&runs[..sample], &runs[sample + 1..]);
-        runs[sample] == LOOK_AT_OURS && [before, after].concat() == expected
+        runs[sample] == NFT_LIST_OVERLAY && [before, after].concat() == expected
     };
     runs == expected || (0..runs.len()).any(without)
 }
@@ -72,7 +72,7 @@ fn search_path() -> String {
     format!("{path}:/usr/sbin:/sbin")
 }
 
-fn find(program: &str) -> Option<PathBuf> {
+fn find_program(program: &str) -> Option<PathBuf> {
     let search_path = search_path();
     let mut paths = search_path
         .split(':')
@@ -95,27 +95,33 @@ fn a_start_runs_nft_four_times_and_an_attach_runs_nothing() -> Result<()> {
     cluster.create_network("green", &["--subnet", "10.7.0.0/24"])?;
     let [first, others @ ..] = containers;
     cluster.attach(first, "green", &[])?;
-    let runs = recorder.take()?;
+    let runs = recorder.take_runs()?;
     let (modprobe, nft): (Vec<_>, Vec<_>) =
         runs.iter().partition(|run| run.starts_with("modprobe"));
-    ensure!(are(&nft, &[LOOK, CHANGE, LOOK, LOOK_AT_OURS]), "{runs:#?}");
+    ensure!(
+        runs_match(
+            &nft,
+            &[NFT_LIST_ALL, NFT_APPLY, NFT_LIST_ALL, NFT_LIST_OVERLAY]
+        ),
+        "{runs:#?}"
+    );
     ensure!(modprobe.len() <= 1, "{runs:#?}");
 
     for container in others {
         cluster.attach(container, "green", &[])?;
     }
-    let runs = recorder.take()?;
-    ensure!(are(&Vec::from_iter(&runs), &[]), "{runs:#?}");
+    let runs = recorder.take_runs()?;
+    ensure!(runs_match(&Vec::from_iter(&runs), &[]), "{runs:#?}");
 
     let agent = cluster.agent_mut(1)?;
     agent.stop()?;
     agent.start()?;
     cluster.overlay(1, &["endpoint", "detach", "green", first])?;
-    let runs = recorder.take()?;
+    let runs = recorder.take_runs()?;
     let nft = runs.iter().filter(|run| !run.starts_with("modprobe"));
     let nft: Vec<_> = nft.collect();
     ensure!(
-        are(&nft, &[LOOK, LOOK_AT_OURS]),
+        runs_match(&nft, &[NFT_LIST_ALL, NFT_LIST_OVERLAY]),
         "of the next agent: {runs:#?}"
     );
     Ok(())

@@ -20,14 +20,14 @@ use overlay_tests::{
 use serde_json::{Value, json};
 
 /// Of the later ones, `fields.txt` and `names.txt` have what they added.
-const RELEASES: [&str; 3] = ["0.2.0", "0.3.0", LAST];
-const LAST: &str = "0.4.0";
+const RELEASES: [&str; 3] = ["0.2.0", "0.3.0", LATEST_RELEASE];
+const LATEST_RELEASE: &str = "0.4.0";
 
 /// What the names of the containers' network namespaces began with.
-const PREFIX: &str = "r97ed-";
+const NETNS_PREFIX: &str = "r97ed-";
 
 /// Tests the state of all releases at once: most of the time each waits for an election.
-fn of_each_release(test: impl Fn(&str) -> Result<()> + Sync) -> Result<()> {
+fn for_each_release(test: impl Fn(&str) -> Result<()> + Sync) -> Result<()> {
     let test = &test;
     thread::scope(|scope| {
         let tests = RELEASES.map(|release| (release, scope.spawn(move || test(release))));
@@ -39,12 +39,12 @@ fn of_each_release(test: impl Fn(&str) -> Result<()> + Sync) -> Result<()> {
 }
 
 /// Agents that do not run yet, and what the release has left for them.
-struct Stored {
+struct StoredCluster {
     cluster: Cluster,
     files: PathBuf,
 }
 
-impl Stored {
+impl StoredCluster {
     fn unpack(release: &str, containers: &[&str]) -> Result<Self> {
         let cluster = Cluster::new(spec_with_containers(containers))?;
         let files = cluster.lab.directory().join("stored");
@@ -52,7 +52,7 @@ impl Stored {
         command::capture(
             Command::new("tar")
                 .arg("-xzf")
-                .arg(fixture(release, "state.tar.gz"))
+                .arg(fixture_path(release, "state.tar.gz"))
                 .arg("-C")
                 .arg(&files),
             command::DEFAULT_TIMEOUT,
@@ -60,46 +60,46 @@ impl Stored {
         // An agent takes no clock that is days ahead of its log, and the certificates end after 90 days: it is an hour
         // later for them, whenever this test runs.
         let mut stored = Self { cluster, files };
-        let made: i64 = stored.text("expect/made")?.trim().parse()?;
+        let created_at: i64 = stored.read_text("expect/made")?.trim().parse()?;
         let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
         for agent in &mut stored.cluster.agents {
-            agent.set_clock_offset(made + 3600 - i64::try_from(now)?);
+            agent.set_clock_offset(created_at + 3600 - i64::try_from(now)?);
         }
         Ok(stored)
     }
 
-    fn text(&self, name: &str) -> Result<String> {
+    fn read_text(&self, name: &str) -> Result<String> {
         let path = self.files.join(name);
         fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))
     }
 
     /// What a command said then.
-    fn said(&self, name: &str) -> Result<Value> {
+    fn recorded_output(&self, name: &str) -> Result<Value> {
         Ok(serde_json::from_str(
-            &self.text(&format!("expect/{name}.json"))?,
+            &self.read_text(&format!("expect/{name}.json"))?,
         )?)
     }
 
     /// Gives a node what it had.
-    fn hand_over(&self, node: u32) -> Result<()> {
+    fn install_state(&self, node: u32) -> Result<()> {
         let agent = self.cluster.agent(node)?;
         let from = self.files.join(format!("n{node}"));
         fs::rename(from.join("state"), agent.state_dir())?;
         fs::rename(from.join("run"), agent.run_dir())?;
         for name in ["desired.json", "endpoints.json"] {
-            self.name_containers(&agent.run_dir().join(name))?;
+            self.rewrite_netns_names(&agent.run_dir().join(name))?;
         }
         Ok(())
     }
 
     /// Puts the network namespaces of this lab's containers in the place of those that a file names.
-    fn name_containers(&self, path: &Path) -> Result<()> {
+    fn rewrite_netns_names(&self, path: &Path) -> Result<()> {
         let mut text = fs::read_to_string(path)?;
         for (name, container) in self.cluster.lab.all_containers() {
-            let stored = format!("\"{PREFIX}{name}\"");
+            let stored = format!("\"{NETNS_PREFIX}{name}\"");
             text = text.replace(&stored, &format!("\"{}\"", container.netns.name()));
         }
-        ensure!(!text.contains(PREFIX), "other names are in {text}");
+        ensure!(!text.contains(NETNS_PREFIX), "other names are in {text}");
         fs::write(path, text).with_context(|| format!("write {}", path.display()))
     }
 
@@ -109,7 +109,7 @@ impl Stored {
         let agents = agents.filter(|agent| nodes.contains(&agent.node));
         thread::scope(|scope| {
             let starts: Vec<_> = agents
-                .map(|agent| scope.spawn(|| start_under_its_clock(agent)))
+                .map(|agent| scope.spawn(|| start_with_fake_clock(agent)))
                 .collect();
             starts
                 .into_iter()
@@ -118,29 +118,29 @@ impl Stored {
     }
 
     /// Waits until a command says what it said then; it may say more.
-    fn same(&self, name: &str, node: u32, arguments: &[&str]) -> Result<()> {
-        let then = self.said(name)?;
+    fn wait_for_same_output(&self, name: &str, node: u32, arguments: &[&str]) -> Result<()> {
+        let recorded = self.recorded_output(name)?;
         eventually(SETTLE_TIMEOUT, || {
             let now = self.cluster.json(node, arguments)?;
             ensure!(
-                covers(&now, &then),
-                "on node {node} {arguments:?} says {now:#}, and said {then:#}"
+                is_superset(&now, &recorded),
+                "on node {node} {arguments:?} says {now:#}, and said {recorded:#}"
             );
             Ok(())
         })
     }
 
     /// Waits until a node is a member of the cluster that there was, whose managers decide.
-    fn is_member(&self, node: u32) -> Result<()> {
-        let then = self.said("status")?;
+    fn wait_for_membership(&self, node: u32) -> Result<()> {
+        let recorded = self.recorded_output("status")?;
         eventually(SETTLE_TIMEOUT, || {
             let status = self.cluster.status(node)?;
             ensure!(
                 status["state"] == "member"
-                    && status["cluster"] == then["cluster"]
-                    && status["epoch"]["number"].as_u64() >= then["epoch"].as_u64()
+                    && status["cluster"] == recorded["cluster"]
+                    && status["epoch"]["number"].as_u64() >= recorded["epoch"].as_u64()
                     && status["managers"]["quorum"] == true,
-                "node {node} was in {then}, and now: {status}"
+                "node {node} was in {recorded}, and now: {status}"
             );
             Ok(())
         })
@@ -148,7 +148,7 @@ impl Stored {
     }
 }
 
-fn start_under_its_clock(agent: &mut Agent) -> Result<()> {
+fn start_with_fake_clock(agent: &mut Agent) -> Result<()> {
     agent.start()?;
     let maps = fs::read_to_string(format!("/proc/{}/maps", agent.pid()?))?;
     ensure!(
@@ -158,84 +158,86 @@ fn start_under_its_clock(agent: &mut Agent) -> Result<()> {
     Ok(())
 }
 
-fn fixture(release: &str, name: &str) -> PathBuf {
+fn fixture_path(release: &str, name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .join(format!("fixtures/release-{release}"))
         .join(name)
 }
 
 /// The lines of such a file of all releases, without its title.
-fn lines(name: &str) -> Result<Vec<String>> {
+fn fixture_lines(name: &str) -> Result<Vec<String>> {
     let mut lines = Vec::new();
     for release in RELEASES {
-        let text = fs::read_to_string(fixture(release, name))?;
+        let text = fs::read_to_string(fixture_path(release, name))?;
         lines.extend(text.lines().skip(1).map(str::to_owned));
     }
     Ok(lines)
 }
 
 /// Whether all that there was is there, as it was, in whatever order.
-fn covers(now: &Value, then: &Value) -> bool {
-    match (now, then) {
-        (Value::Object(now), Value::Object(then)) => then
+fn is_superset(now: &Value, recorded: &Value) -> bool {
+    match (now, recorded) {
+        (Value::Object(now), Value::Object(recorded)) => recorded
             .iter()
-            .all(|(name, then)| now.get(name).is_some_and(|now| covers(now, then))),
-        (Value::Array(now), Value::Array(then)) => {
-            now.len() == then.len()
-                && then
+            .all(|(name, recorded)| now.get(name).is_some_and(|now| is_superset(now, recorded))),
+        (Value::Array(now), Value::Array(recorded)) => {
+            now.len() == recorded.len()
+                && recorded
                     .iter()
-                    .all(|then| now.iter().any(|now| covers(now, then)))
+                    .all(|recorded| now.iter().any(|now| is_superset(now, recorded)))
         }
-        _ => now == then,
+        _ => now == recorded,
     }
 }
 
 /// Whether an answer has a field. What is empty now does not show the fields below it.
-fn has(answer: &Value, path: &[&str]) -> bool {
-    match (answer, path) {
+fn has_field(response: &Value, path: &[&str]) -> bool {
+    match (response, path) {
         (_, []) | (Value::Null, _) => true,
         (Value::Array(all), ["[]", rest @ ..]) => {
-            all.is_empty() || all.iter().any(|one| has(one, rest))
+            all.is_empty() || all.iter().any(|one| has_field(one, rest))
         }
-        (_, [name, rest @ ..]) => answer.get(name).is_some_and(|field| has(field, rest)),
+        (_, [name, rest @ ..]) => response
+            .get(name)
+            .is_some_and(|field| has_field(field, rest)),
     }
 }
 
 #[test]
-fn stored_clusters_go_on() -> Result<()> {
-    of_each_release(a_stored_cluster_goes_on)
+fn clusters_resume_from_state_of_earlier_releases() -> Result<()> {
+    for_each_release(check_cluster_resumes)
 }
 
-fn a_stored_cluster_goes_on(release: &str) -> Result<()> {
-    let mut stored = Stored::unpack(release, &["a", "b", "c", "d"])?;
+fn check_cluster_resumes(release: &str) -> Result<()> {
+    let mut stored = StoredCluster::unpack(release, &["a", "b", "c", "d"])?;
     for node in 1..=3 {
-        stored.hand_over(node)?;
+        stored.install_state(node)?;
     }
     stored.cluster.agent(1)?.enable_metrics()?;
     stored.start(&[1, 2, 3])?;
     for node in 1..=3 {
-        stored.is_member(node)?;
+        stored.wait_for_membership(node)?;
     }
     stored.cluster.wait_for_voters(1, 2)?;
-    stored.same("nodes", 1, &["node", "ls"])?;
-    stored.same("blocks", 2, &["network", "inspect", "green", "red", "blue"])?;
+    stored.wait_for_same_output("nodes", 1, &["node", "ls"])?;
+    stored.wait_for_same_output("blocks", 2, &["network", "inspect", "green", "red", "blue"])?;
     for node in [1, 3] {
-        stored.same("networks", node, &["network", "ls"])?;
-        stored.same("endpoints", node, &["endpoint", "ls", "--all"])?;
+        stored.wait_for_same_output("networks", node, &["network", "ls"])?;
+        stored.wait_for_same_output("endpoints", node, &["endpoint", "ls", "--all"])?;
     }
     stored.cluster.import_endpoints(1)?;
     for (from, to, network) in [("a", "b", "green"), ("a", "c", "green"), ("c", "a", "red")] {
         stored.cluster.wait_for_ping(from, to, network)?;
     }
-    policy_and_tokens_are_as_they_were(&stored)?;
+    check_policy_and_tokens(&stored)?;
 
     stored.start(&[4])?;
-    let token = stored.text("files/worker.token")?;
+    let token = stored.read_text("files/worker.token")?;
     stored.cluster.join_with_token(4, 2, &token)?;
     stored.cluster.attach("d", "green", &[])?;
     stored.cluster.wait_for_ping("d", "a", "green")?;
     let address = stored.cluster.lab.ip("d", "green")?.to_string();
-    let taken = stored.text("expect/endpoints.json")?;
+    let taken = stored.read_text("expect/endpoints.json")?;
     ensure!(
         !taken.contains(&format!("\"{address}\"")),
         "{address} was another's"
@@ -253,27 +255,31 @@ fn a_stored_cluster_goes_on(release: &str) -> Result<()> {
     cluster.create_connected_network("later", &[], &["c", "d"])?;
     // Release 0.2 had no reservations.
     if release != RELEASES[0] {
-        let kept = cluster.json(1, &["address", "ls"])?;
-        let then = json!([{ "network": "green", "address": "10.7.4.77", "owner": "the database" }]);
-        ensure!(covers(&kept, &then), "{kept} was {then}");
+        let reserved = cluster.json(1, &["address", "ls"])?;
+        let recorded =
+            json!([{ "network": "green", "address": "10.7.4.77", "owner": "the database" }]);
+        ensure!(
+            is_superset(&reserved, &recorded),
+            "{reserved} was {recorded}"
+        );
     }
-    if release != LAST {
+    if release != LATEST_RELEASE {
         return Ok(());
     }
-    rows_services_and_gateways_still_work(&stored)?;
+    check_rows_services_and_gateways(&stored)?;
     let cluster = &stored.cluster;
     // Paths have their metrics from the first probe on.
-    eventually(SETTLE_TIMEOUT, || names_are_there(cluster))?;
+    eventually(SETTLE_TIMEOUT, || check_names_exist(cluster))?;
     // Something has happened by now, of which there are events.
-    fields_are_there(cluster)
+    check_fields_exist(cluster)
 }
 
 /// Checks the features that release 0.4 was the first to store.
-fn rows_services_and_gateways_still_work(stored: &Stored) -> Result<()> {
+fn check_rows_services_and_gateways(stored: &StoredCluster) -> Result<()> {
     let (cluster, lab) = (&stored.cluster, &stored.cluster.lab);
     let open = cluster.json(2, &["network", "inspect", "open"])?;
     ensure!(open[0]["description"] == "with gateways", "{open}");
-    stored.same("services", 1, &["service", "ls"])?;
+    stored.wait_for_same_output("services", 1, &["service", "ls"])?;
     let (a, b, host) = (lab.netns("a")?, lab.netns("b")?, &lab.node(1)?.netns);
     // Port 80 of the service `web` is forwarded to port 8080 of container a.
     let _backend = a.enter(|| TcpListener::bind("[::]:8080"))??;
@@ -289,13 +295,16 @@ fn rows_services_and_gateways_still_work(stored: &Stored) -> Result<()> {
     wait_for_source(b, "10.20.0.5:80", a, "10.8.0.16")
 }
 
-fn policy_and_tokens_are_as_they_were(stored: &Stored) -> Result<()> {
-    let (then, now) = (
-        stored.said("keys")?,
+fn check_policy_and_tokens(stored: &StoredCluster) -> Result<()> {
+    let (recorded, now) = (
+        stored.recorded_output("keys")?,
         stored.cluster.json(1, &["keys", "status"])?,
     );
     let interval = &now["cluster"]["interval_seconds"];
-    ensure!(*interval == then["cluster"]["interval_seconds"], "{now}");
+    ensure!(
+        *interval == recorded["cluster"]["interval_seconds"],
+        "{now}"
+    );
     // Who sets a part of the policy is told all of it.
     let policy = ["keys", "policy", "--interval", "7d"];
     let policy = stored.cluster.overlay(1, &policy)?;
@@ -304,18 +313,18 @@ fn policy_and_tokens_are_as_they_were(stored: &Stored) -> Result<()> {
         "{policy}"
     );
     for role in ["worker", "manager"] {
-        let then = stored.text(&format!("files/{role}.token"))?;
+        let recorded = stored.read_text(&format!("files/{role}.token"))?;
         let now = stored.cluster.token(1, role)?;
-        ensure!(now == then.trim(), "{role}: {now}, and not {then}");
+        ensure!(now == recorded.trim(), "{role}: {now}, and not {recorded}");
     }
     Ok(())
 }
 
 /// Files, pins and metrics of a manager have the names that they had.
-fn names_are_there(cluster: &Cluster) -> Result<()> {
+fn check_names_exist(cluster: &Cluster) -> Result<()> {
     let agent = cluster.agent(1)?;
     let metrics = cluster.scrape(1)?;
-    for name in lines("names.txt")? {
+    for name in fixture_lines("names.txt")? {
         let path = match name.split_once('/') {
             Some(("metrics", metric)) => {
                 let is_there = metrics.contains(&format!("# TYPE {metric}\n"));
@@ -333,41 +342,44 @@ fn names_are_there(cluster: &Cluster) -> Result<()> {
 }
 
 /// Commands and requests answer with the fields that they had.
-fn fields_are_there(cluster: &Cluster) -> Result<()> {
-    let mut answers = Vec::new();
-    for line in lines("fields.txt")? {
+fn check_fields_exist(cluster: &Cluster) -> Result<()> {
+    let mut responses = Vec::new();
+    for line in fixture_lines("fields.txt")? {
         if let Some(field) = line.strip_prefix("    ") {
             let path: Vec<&str> = field.split('.').collect();
-            for (asked, answer) in &answers {
-                ensure!(has(answer, &path), "`{asked}` has no {field}: {answer:#}");
+            for (request, response) in &responses {
+                ensure!(
+                    has_field(response, &path),
+                    "`{request}` has no {field}: {response:#}"
+                );
             }
         } else if line.is_empty() {
-            answers.clear();
+            responses.clear();
         } else {
             let words: Vec<&str> = line.split(' ').skip(1).collect();
-            let answer = if line.starts_with("GET ") {
+            let response = if line.starts_with("GET ") {
                 cluster.agent(1)?.get(words[0])?
             } else {
                 cluster.overlay_allowing_problems(1, &words)?
             };
             // Events are a value each.
-            let first = serde_json::Deserializer::from_str(&answer)
+            let first = serde_json::Deserializer::from_str(&response)
                 .into_iter()
                 .next();
             let first: Value = first.with_context(|| format!("no answer to `{line}`"))??;
-            answers.push((line, first));
+            responses.push((line, first));
         }
     }
     Ok(())
 }
 
 #[test]
-fn managers_without_their_logs_restore_the_backups() -> Result<()> {
-    of_each_release(a_manager_without_its_log_restores_the_backup)
+fn backups_of_earlier_releases_are_restored() -> Result<()> {
+    for_each_release(check_backup_restores)
 }
 
-fn a_manager_without_its_log_restores_the_backup(release: &str) -> Result<()> {
-    let mut stored = Stored::unpack(release, &["a"])?;
+fn check_backup_restores(release: &str) -> Result<()> {
+    let mut stored = StoredCluster::unpack(release, &["a"])?;
     fs::remove_dir_all(stored.files.join("n1/state/cluster/manager"))?;
     fs::rename(
         stored.files.join("n1/state"),
@@ -385,25 +397,25 @@ fn a_manager_without_its_log_restores_the_backup(release: &str) -> Result<()> {
             &file("backup.ovl"),
         ],
     )?;
-    stored.is_member(1)?;
-    stored.same("networks", 1, &["network", "ls"])
+    stored.wait_for_membership(1)?;
+    stored.wait_for_same_output("networks", 1, &["network", "ls"])
 }
 
 #[test]
-fn files_that_users_wrote_are_read() -> Result<()> {
+fn config_files_of_earlier_releases_are_accepted() -> Result<()> {
     let first = RELEASES[0];
-    let stored = Stored::unpack(first, &["a"])?;
+    let stored = StoredCluster::unpack(first, &["a"])?;
     let agent = stored.cluster.agent(1)?;
     for release in RELEASES {
         let mut check = Command::new(agent.release().with_file_name("overlay-agent"));
         check.args(["check-config", "--config"]);
-        check.arg(fixture(release, "agent.toml"));
+        check.arg(fixture_path(release, "agent.toml"));
         command::capture(&mut check, command::DEFAULT_TIMEOUT)?;
     }
     // It names its file of keys.
     let file = stored.files.join("files/node.toml");
-    fs::copy(fixture(first, "node.toml"), &file)?;
-    stored.name_containers(&file)?;
+    fs::copy(fixture_path(first, "node.toml"), &file)?;
+    stored.rewrite_netns_names(&file)?;
     let steps = stored.cluster.overlay_allowing_problems(
         1,
         &[

@@ -15,7 +15,7 @@ fn pair(spec: Spec, family: Family) -> Spec {
         .node(node().container("b", &["green"]))
 }
 
-fn all_traffic(spec: Spec, family: Family) -> Result<()> {
+fn check_all_traffic(spec: Spec, family: Family) -> Result<()> {
     let lab = Lab::up(pair(spec, family))?;
     let capture = lab.capture()?;
     checks::traffic(&lab, "a", "b", "green", Load::FULL)?;
@@ -34,18 +34,18 @@ fn all_traffic(spec: Spec, family: Family) -> Result<()> {
 
 #[test]
 fn all_traffic_passes_over_ipv4() -> Result<()> {
-    all_traffic(Spec::new(), Family::V4)
+    check_all_traffic(Spec::new(), Family::V4)
 }
 
 #[test]
 fn all_traffic_passes_over_ipv6() -> Result<()> {
-    all_traffic(Spec::new(), Family::V6)
+    check_all_traffic(Spec::new(), Family::V6)
 }
 
 #[test]
 fn all_traffic_passes_through_a_router() -> Result<()> {
-    all_traffic(Spec::new().routed(), Family::V4)?;
-    all_traffic(Spec::new().routed(), Family::V6)
+    check_all_traffic(Spec::new().routed(), Family::V4)?;
+    check_all_traffic(Spec::new().routed(), Family::V6)
 }
 
 #[test]
@@ -64,7 +64,7 @@ fn all_traffic_passes_with_offloads_on_the_wire() -> Result<()> {
 }
 
 #[test]
-fn containers_of_one_node_talk_without_the_wire() -> Result<()> {
+fn same_node_traffic_bypasses_the_underlay() -> Result<()> {
     let spec = Spec::new()
         .network(NetworkSpec::plain("green", VNI))
         .node(
@@ -83,7 +83,7 @@ fn containers_of_one_node_talk_without_the_wire() -> Result<()> {
 }
 
 #[test]
-fn xdp_changes_nothing_but_the_path() -> Result<()> {
+fn all_traffic_passes_with_generic_and_native_xdp() -> Result<()> {
     for mode in ["generic", "native"] {
         let spec = pair(Spec::new().setting("xdp", mode), Family::V4);
         let lab = Lab::up(spec).with_context(|| format!("xdp = {mode}"))?;

@@ -20,19 +20,24 @@ use crate::plain_gateways::{attach_both, cluster};
 const PACKAGED_UNIT: &str = include_str!("../../docs/systemd/overlay-routes.service");
 const KUBERNETES_UNIT: &str = include_str!("../../docs/examples/overlay-routes.service");
 
-const NETWORK: [&str; 2] = ["10.0.9.0/24", "fd00:9::/64"];
-pub const OWNS: [&str; 2] = ["--owns=10.20.0.0/24", "--owns=fd00:20::/64"];
+const NETWORK_SUBNETS: [&str; 2] = ["10.0.9.0/24", "fd00:9::/64"];
+pub const OWNS_OPTIONS: [&str; 2] = ["--owns=10.20.0.0/24", "--owns=fd00:20::/64"];
 /// The subnets of the network, and those that container `a` owns.
-pub const ALL: [&str; 4] = [NETWORK[0], "10.20.0.0/24", NETWORK[1], "fd00:20::/64"];
+pub const ALL_SUBNETS: [&str; 4] = [
+    NETWORK_SUBNETS[0],
+    "10.20.0.0/24",
+    NETWORK_SUBNETS[1],
+    "fd00:20::/64",
+];
 
 /// The unit that restores the routes at boot.
 #[derive(Debug, Clone, Copy)]
-pub enum Unit {
+pub enum RoutesUnit {
     Packaged,
     Kubernetes,
 }
 
-impl Unit {
+impl RoutesUnit {
     /// Runs the unit's `ExecStart` on a node, with the paths of that node.
     pub fn run(self, cluster: &Cluster, node: u32) -> Result<()> {
         let agent = cluster.agent(node)?;
@@ -58,7 +63,7 @@ impl Unit {
 }
 
 /// The destinations of a host's `unreachable` routes, IPv4 first.
-fn unreachable(host: &Netns) -> Result<Vec<String>> {
+fn unreachable_routes(host: &Netns) -> Result<Vec<String>> {
     let listed =
         host.ip("route show type unreachable")? + &host.ip("-6 route show type unreachable")?;
     let destinations = listed.lines().filter_map(|line| line.split(' ').nth(1));
@@ -66,10 +71,10 @@ fn unreachable(host: &Netns) -> Result<Vec<String>> {
 }
 
 /// Waits until a node has exactly these routes, both in the kernel and on disk.
-pub fn blocks(cluster: &Cluster, node: u32, subnets: &[&str]) -> Result<()> {
+pub fn wait_for_unreachable_routes(cluster: &Cluster, node: u32, subnets: &[&str]) -> Result<()> {
     let file = cluster.agent(node)?.state_dir().join("unreachable-routes");
     eventually(SETTLE_TIMEOUT, || {
-        let installed = unreachable(&cluster.lab.node(node)?.netns)?;
+        let installed = unreachable_routes(&cluster.lab.node(node)?.netns)?;
         ensure!(installed == subnets, "node {node} has {installed:?}");
         let text = fs::read_to_string(&file).unwrap_or_default();
         let stored = text.lines().filter_map(|line| line.split(' ').next());
@@ -91,16 +96,16 @@ pub fn route_owned_subnets(cluster: &Cluster, node: u32) -> Result<()> {
     eventually(SETTLE_TIMEOUT, || {
         host.ip("route add fd00:20::/64 via fd00:9::2")
     })?;
-    blocks(cluster, node, &ALL)
+    wait_for_unreachable_routes(cluster, node, &ALL_SUBNETS)
 }
 
 #[test]
-fn a_route_to_an_owned_subnet_stays_blocked_after_its_gateway_and_its_owner() -> Result<()> {
+fn owned_subnet_stays_blocked_after_gateway_and_owner_are_removed() -> Result<()> {
     let mut cluster = cluster(&["--opt=gateway"])?;
-    attach_both(&mut cluster, &OWNS)?;
+    attach_both(&mut cluster, &OWNS_OPTIONS)?;
     route_owned_subnets(&cluster, 2)?;
     // Ownership alone takes no addresses from a host.
-    blocks(&cluster, 1, &NETWORK)?;
+    wait_for_unreachable_routes(&cluster, 1, &NETWORK_SUBNETS)?;
     let (a, host) = (cluster.lab.netns("a")?, &cluster.lab.node(2)?.netns);
     a.ip("address add 10.20.0.5 dev lo")?;
     wait_for_source(host, "10.20.0.5:80", a, "10.0.9.253")?;
@@ -124,14 +129,18 @@ fn a_route_to_an_owned_subnet_stays_blocked_after_its_gateway_and_its_owner() ->
     let others = text.lines().filter(|line| !line.starts_with("10.20."));
     fs::write(&file, Vec::from_iter(others).join("\n"))?;
     host.ip("route add 203.0.113.0/24 dev lo")?;
-    blocks(&cluster, 2, &[ALL[0], ALL[2], ALL[3]])?;
+    wait_for_unreachable_routes(
+        &cluster,
+        2,
+        &[ALL_SUBNETS[0], ALL_SUBNETS[2], ALL_SUBNETS[3]],
+    )?;
     let alarms = cluster.overlay(2, &["events", "--filter=type=alarm"])?;
     ensure!(alarms.trim().is_empty(), "{alarms}");
 
     eventually(SETTLE_TIMEOUT, || {
         cluster.overlay(1, &["network", "rm", "--yes", "blue"])
     })?;
-    blocks(&cluster, 2, &[])
+    wait_for_unreachable_routes(&cluster, 2, &[])
 }
 
 #[test]
@@ -149,31 +158,34 @@ fn routes_outlast_an_eviction_and_are_removed_by_leave_and_by_clear() -> Result<
     })?;
     // The agent finishes its pass before it exits.
     cluster.agent_mut(2)?.stop()?;
-    blocks(&cluster, 2, &NETWORK)?;
+    wait_for_unreachable_routes(&cluster, 2, &NETWORK_SUBNETS)?;
     cluster.agent_mut(2)?.start()?;
-    blocks(&cluster, 2, &NETWORK)?;
+    wait_for_unreachable_routes(&cluster, 2, &NETWORK_SUBNETS)?;
     cluster.overlay(2, &["leave", "--force", "--yes"])?;
-    blocks(&cluster, 2, &[])?;
+    wait_for_unreachable_routes(&cluster, 2, &[])?;
 
     // After this reboot, only the unit has run.
     cluster.agent_mut(1)?.kill()?;
     power::clear_volatile_state(&cluster, 1)?;
-    Unit::Kubernetes.run(&cluster, 1)?;
-    blocks(&cluster, 1, &NETWORK)?;
+    RoutesUnit::Kubernetes.run(&cluster, 1)?;
+    wait_for_unreachable_routes(&cluster, 1, &NETWORK_SUBNETS)?;
     cluster.overlay(1, &["dataplane", "clear", "--yes"])?;
-    Unit::Packaged.run(&cluster, 1)?;
-    blocks(&cluster, 1, &[])
+    RoutesUnit::Packaged.run(&cluster, 1)?;
+    wait_for_unreachable_routes(&cluster, 1, &[])
 }
 
 #[test]
 fn restored_routes_survive_a_damaged_line_and_the_start_of_systemd_networkd() -> Result<()> {
     let mut cluster = cluster(&["--opt=gateway"])?;
-    blocks(&cluster, 2, &NETWORK)?;
+    wait_for_unreachable_routes(&cluster, 2, &NETWORK_SUBNETS)?;
     cluster.agent_mut(2)?.kill()?;
     power::clear_volatile_state(&cluster, 2)?;
     let file = cluster.agent(2)?.state_dir().join("unreachable-routes");
     fs::write(&file, format!("damaged\n{}", fs::read_to_string(&file)?))?;
-    let error = Unit::Packaged.run(&cluster, 2).err().context("no error")?;
+    let error = RoutesUnit::Packaged
+        .run(&cluster, 2)
+        .err()
+        .context("no error")?;
     ensure!(format!("{error:#}").contains("line 1 of"), "{error:#}");
 
     // Release 0.4 used this protocol. The removal of these routes shows that networkd has done its work.
@@ -198,8 +210,8 @@ fn restored_routes_survive_a_damaged_line_and_the_start_of_systemd_networkd() ->
     host.ip("link set lan-peer up")?;
     eventually(SETTLE_TIMEOUT, || {
         ensure!(host.ip("address show lan")?.contains("203.0.113.1"));
-        let routes = unreachable(host)?;
-        ensure!(routes == NETWORK, "{routes:?}");
+        let routes = unreachable_routes(host)?;
+        ensure!(routes == NETWORK_SUBNETS, "{routes:?}");
         Ok(())
     })
 }

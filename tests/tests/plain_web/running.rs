@@ -22,7 +22,7 @@ use overlay_tests::{
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{SOON, Web, is_tidy, thing};
-use crate::plain_services::Shop;
+use crate::plain_services::ServiceFixture;
 
 /// Within which the page shows what happens.
 const PROMISED: Duration = Duration::from_secs(2);
@@ -30,7 +30,7 @@ const MARKUP: &str = "<img src=x onerror=alert(1)>";
 
 #[test]
 fn the_page_says_what_containers_do_and_what_befalls_the_cluster() -> Result<()> {
-    let shop = Shop::open(&[&["client"], &["orders", "search"], &["billing"]], &[])?;
+    let shop = ServiceFixture::start(&[&["client"], &["orders", "search"], &["billing"]], &[])?;
     let (cluster, directory) = (&shop.cluster, shop.cluster.lab.directory());
     cluster.overlay(
         1,
@@ -186,10 +186,10 @@ fn clicks_show_the_rates(browser: &Browser) -> Result<()> {
     is_tidy(browser)
 }
 
-fn lists_are_searched(browser: &Browser, shop: &Shop) -> Result<()> {
+fn lists_are_searched(browser: &Browser, shop: &ServiceFixture) -> Result<()> {
     ensure!(
         shop.client()?
-            .enter(|| Session::open(shop.at(81)))?
+            .enter(|| Session::open(shop.service_address(81)))?
             .is_err()
     );
     let orders = shop.cluster.lab.ip("orders", "blue")?.to_string();

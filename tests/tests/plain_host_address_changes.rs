@@ -8,17 +8,17 @@ use overlay_tests::{
     lab::eventually,
 };
 
-fn green(containers: &[&str]) -> Result<Cluster> {
+fn connected_cluster(containers: &[&str]) -> Result<Cluster> {
     let mut cluster = Cluster::up(spec_with_containers(containers))?;
     cluster.create_connected_network("green", &["--subnet", "10.7.0.0/24"], containers)?;
     Ok(cluster)
 }
 
 #[test]
-fn a_worker_and_the_only_manager_go_on_at_other_addresses() -> Result<()> {
-    let cluster = green(&["a", "b"])?;
+fn worker_and_only_manager_survive_an_address_change() -> Result<()> {
+    let cluster = connected_cluster(&["a", "b"])?;
     for (node, address) in [(2, "192.0.2.52"), (1, "192.0.2.51")] {
-        let begun = Instant::now();
+        let started = Instant::now();
         cluster.readdress(&[(node, address)])?;
         eventually(SETTLE_TIMEOUT, || {
             let name = format!("node-{node}");
@@ -30,7 +30,7 @@ fn a_worker_and_the_only_manager_go_on_at_other_addresses() -> Result<()> {
             Ok(())
         })?;
         cluster.wait_for_ping("a", "b", "green")?;
-        println!("node {node} goes on after {:?}", begun.elapsed());
+        println!("node {node} goes on after {:?}", started.elapsed());
     }
     cluster.create_network("later", &[])?;
     cluster.wait_for_network(2, "later")?;
@@ -43,8 +43,8 @@ fn a_worker_and_the_only_manager_go_on_at_other_addresses() -> Result<()> {
         .netns
         .ip("addr add 192.0.2.1/24 dev wire0")?;
     let node = ["node", "update", "--advertise"];
-    let (_, said) = cluster.expect_failure(1, &[&node[..], &["192.0.2.99", "self"]].concat())?;
-    ensure!(said.contains("192.0.2.1, 192.0.2.51"), "{said}");
+    let (_, message) = cluster.expect_failure(1, &[&node[..], &["192.0.2.99", "self"]].concat())?;
+    ensure!(message.contains("192.0.2.1, 192.0.2.51"), "{message}");
     cluster.overlay(1, &[&node[..], &["192.0.2.1", "self"]].concat())?;
     eventually(SETTLE_TIMEOUT, || {
         ensure!(
@@ -58,9 +58,9 @@ fn a_worker_and_the_only_manager_go_on_at_other_addresses() -> Result<()> {
 }
 
 #[test]
-fn two_hosts_that_exchange_their_addresses_both_come_back() -> Result<()> {
-    let cluster = green(&["a", "b", "c"])?;
-    let begun = Instant::now();
+fn two_hosts_recover_after_swapping_addresses() -> Result<()> {
+    let cluster = connected_cluster(&["a", "b", "c"])?;
+    let started = Instant::now();
     cluster.readdress(&[(2, "192.0.2.3"), (3, "192.0.2.2")])?;
     eventually(SETTLE_TIMEOUT, || {
         let both = [cluster.vtep_of("node-2", 1)?, cluster.vtep_of("node-3", 1)?];
@@ -73,13 +73,13 @@ fn two_hosts_that_exchange_their_addresses_both_come_back() -> Result<()> {
     })?;
     cluster.wait_for_ping("b", "c", "green")?;
     cluster.wait_for_ping("c", "a", "green")?;
-    println!("both are back after {:?}", begun.elapsed());
+    println!("both are back after {:?}", started.elapsed());
     Ok(())
 }
 
 #[test]
-fn an_agent_that_starts_before_its_host_has_an_address_takes_its_node_up() -> Result<()> {
-    let mut cluster = green(&["a", "b"])?;
+fn agent_started_before_its_host_has_an_address_recovers() -> Result<()> {
+    let mut cluster = connected_cluster(&["a", "b"])?;
     cluster.agent_mut(2)?.stop()?;
     cluster.lab.node(2)?.netns.ip("addr flush dev wire0")?;
     cluster.agent_mut(2)?.start()?;
@@ -101,7 +101,7 @@ fn an_agent_that_starts_before_its_host_has_an_address_takes_its_node_up() -> Re
 }
 
 #[test]
-fn a_mistyped_address_leaves_no_node_behind() -> Result<()> {
+fn join_with_wrong_advertise_address_adds_no_node() -> Result<()> {
     let mut cluster = Cluster::new(spec_with_containers(&["a", "b"]))?;
     cluster.agent_mut(1)?.start()?;
     cluster.agent_mut(2)?.start()?;
@@ -112,10 +112,10 @@ fn a_mistyped_address_leaves_no_node_behind() -> Result<()> {
     let token = file.display().to_string();
     let join = ["join", "--token-file", &token, "--name", "node-2"];
     let typo = ["--advertise", "192.0.2.22", "192.0.2.1"];
-    let (_, said) = cluster.expect_failure(2, &[&join[..], &typo].concat())?;
+    let (_, message) = cluster.expect_failure(2, &[&join[..], &typo].concat())?;
     ensure!(
-        said.contains("advertise one of this host's addresses: 192.0.2.2"),
-        "{said}"
+        message.contains("advertise one of this host's addresses: 192.0.2.2"),
+        "{message}"
     );
     let nodes = cluster.json(1, &["node", "ls"])?;
     ensure!(
@@ -127,23 +127,23 @@ fn a_mistyped_address_leaves_no_node_behind() -> Result<()> {
 }
 
 #[test]
-fn a_clock_that_is_days_wrong_is_named() -> Result<()> {
+fn large_clock_skew_is_reported() -> Result<()> {
     let mut cluster = Cluster::new(spec_with_containers(&["a", "b"]))?;
     cluster.agent_mut(1)?.start()?;
     cluster.init(1, &[])?;
     for days in [-30, 30, 1000] {
         cluster.agent_mut(2)?.set_clock_offset(days * 24 * 3600);
         cluster.agent_mut(2)?.start()?;
-        let said = cluster
+        let message = cluster
             .join(2, 1, "worker")
             .expect_err("its clock is wrong");
-        let said = format!("{said:#}");
+        let message = format!("{message:#}");
         // Either this host rejects the manager's certificate, or the manager rejects the request.
-        let names_the_clock =
-            said.contains("clock of this host") || said.contains("clocks of the joining host");
+        let mentions_clock = message.contains("clock of this host")
+            || message.contains("clocks of the joining host");
         ensure!(
-            names_the_clock && !said.contains("Other("),
-            "{days}: {said}"
+            mentions_clock && !message.contains("Other("),
+            "{days}: {message}"
         );
         cluster.agent_mut(2)?.stop()?;
     }
