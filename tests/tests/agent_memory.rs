@@ -58,98 +58,106 @@ use overlay_tests::cluster::malicious_member::{MAX_RECORDS_PER_MESSAGE, encode_p
 use rand::{SeedableRng as _, rngs::StdRng};
 
 /// Other nodes, and the endpoints of each.
-const MEMBERS: u32 = 200;
-const EACH: u32 = 50;
+const PEER_COUNT: u32 = 200;
+const ENDPOINTS_PER_PEER: u32 = 50;
 /// Bytes for each endpoint: 7 % more than the 486 that were measured with this line.
-const BUDGET: usize = 520;
+const ENDPOINT_BUDGET_BYTES: usize = 520;
 
 /// Bytes for each peer with one endpoint and 16 SAs (2 epochs, 2 directions, 4 lanes): 7 % more than the 9,003 that
 /// were measured with this line.
-const PAIR_BUDGET: usize = 9_600;
+const PEER_BUDGET_BYTES: usize = 9_600;
 /// More than the messages of a rotation take.
 const ROUNDS: u32 = 20;
 
 /// Held by the test that counts: the allocator's counters are the process's.
-static COUNTS: Mutex<()> = Mutex::new(());
+static MEASUREMENT_LOCK: Mutex<()> = Mutex::new(());
 
 const TIME: Timestamp = Timestamp::from_secs(1_800_000_000);
 
 #[test]
-fn an_endpoint_of_another_node_costs_no_more_than_its_budget() -> Result<()> {
-    let _counts = COUNTS.lock().unwrap_or_else(PoisonError::into_inner);
-    let mut cluster = Cluster::new(false)?;
-    let records = cluster.members(EACH)?;
+fn memory_per_remote_endpoint_is_within_budget() -> Result<()> {
+    let _guard = MEASUREMENT_LOCK
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner);
+    let mut cluster = LogFixture::new(false)?;
+    let records = cluster.join_peers(ENDPOINTS_PER_PEER)?;
     let view = cluster.view()?;
     drop(cluster);
 
-    let mut member = new_member(view)?;
-    let before = in_use();
-    let held = learn(&mut member, &records)?;
-    let grown = in_use().saturating_sub(before);
-    let endpoints = (MEMBERS * EACH) as usize;
-    ensure!(held.objects.maps.endpoints.len() > endpoints);
-    let each = grown / endpoints;
-    println!("{each} bytes for each of {endpoints} endpoints");
-    within(each, BUDGET, "endpoint of another node")
+    let mut machine = new_machine(view)?;
+    let before = allocated_bytes();
+    let retained = ingest_records(&mut machine, &records)?;
+    let growth = allocated_bytes().saturating_sub(before);
+    let endpoints = (PEER_COUNT * ENDPOINTS_PER_PEER) as usize;
+    ensure!(retained.objects.maps.endpoints.len() > endpoints);
+    let bytes_each = growth / endpoints;
+    println!("{bytes_each} bytes for each of {endpoints} endpoints");
+    assert_within_budget(
+        bytes_each,
+        ENDPOINT_BUDGET_BYTES,
+        "endpoint of another node",
+    )
 }
 
 #[test]
-fn a_peer_in_the_middle_of_a_rotation_costs_no_more_than_its_budget() -> Result<()> {
-    let _counts = COUNTS.lock().unwrap_or_else(PoisonError::into_inner);
-    let mut cluster = Cluster::new(true)?;
-    let records = cluster.members(1)?;
-    let staged = cluster.stage()?;
+fn memory_per_peer_during_rotation_is_within_budget() -> Result<()> {
+    let _guard = MEASUREMENT_LOCK
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner);
+    let mut cluster = LogFixture::new(true)?;
+    let records = cluster.join_peers(1)?;
+    let staged = cluster.stage_epoch()?;
     let view = cluster.view()?;
     let secrets = [view.epochs.current, staged];
     let secrets = secrets.map(|name| Ok((name, cluster.secrets(name)?)));
     let secrets: Vec<_> = secrets.into_iter().collect::<Result<_>>()?;
     drop(cluster);
 
-    let mut member = new_member(view.clone())?;
+    let mut machine = new_machine(view.clone())?;
     let (mut rng, start) = (StdRng::seed_from_u64(2), Instant::default());
-    member.announce(start, &mut rng)?;
+    machine.announce(start, &mut rng)?;
     for (name, secrets) in &secrets {
-        member.handle_secrets(*name, secrets.clone(), start, &mut rng)?;
+        machine.handle_secrets(*name, secrets.clone(), start, &mut rng)?;
     }
-    let before = in_use();
-    let mut others = (2..=MEMBERS + 1)
-        .map(|number| Other::new(number, &view, &secrets, &mut rng))
+    let before = allocated_bytes();
+    let mut peers = (2..=PEER_COUNT + 1)
+        .map(|number| SimulatedPeer::new(number, &view, &secrets, &mut rng))
         .collect::<Result<Vec<_>>>()?;
-    let mut held = learn(&mut member, &records)?;
+    let mut retained = ingest_records(&mut machine, &records)?;
     for round in 1..=ROUNDS {
         let now = start + Duration::from_secs(60 + u64::from(round));
-        exchange(&mut member, &mut others, &mut held, now, &mut rng)?;
+        exchange_messages(&mut machine, &mut peers, &mut retained, now, &mut rng)?;
     }
-    drop(others);
-    let sas = held.desired.peers.values().map(|peer| peer.sas.len());
-    ensure!(sas.eq((0..MEMBERS).map(|_| 16)), "not all SAs are there");
-    held.objects = objects(&held.desired)?;
-    ensure!(held.objects.states.len() == 16 * MEMBERS as usize);
-    let grown = in_use().saturating_sub(before);
-    let each = grown / MEMBERS as usize;
-    println!("{each} bytes for each of {MEMBERS} peers with 16 SAs");
-    within(each, PAIR_BUDGET, "peer with its SAs")
+    drop(peers);
+    let sas = retained.desired.peers.values().map(|peer| peer.sas.len());
+    ensure!(sas.eq((0..PEER_COUNT).map(|_| 16)), "not all SAs are there");
+    retained.objects = compile_objects(&retained.desired)?;
+    ensure!(retained.objects.states.len() == 16 * PEER_COUNT as usize);
+    let growth = allocated_bytes().saturating_sub(before);
+    let bytes_each = growth / PEER_COUNT as usize;
+    println!("{bytes_each} bytes for each of {PEER_COUNT} peers with 16 SAs");
+    assert_within_budget(bytes_each, PEER_BUDGET_BYTES, "peer with its SAs")
 }
 
 /// Memory matters where a node has more than few peers.
-fn as_in_a_large_cluster() -> rotation::RotationSettings {
+fn large_cluster_settings() -> rotation::RotationSettings {
     rotation::RotationSettings {
         max_peers_for_double_lanes: 0,
         ..Default::default()
     }
 }
 
-fn within(each: usize, budget: usize, what: &str) -> Result<()> {
+fn assert_within_budget(bytes_each: usize, budget: usize, subject: &str) -> Result<()> {
     ensure!(
-        each <= budget,
-        "{each} bytes for each {what} are more than {budget}: find what grew, or measure again and \
+        bytes_each <= budget,
+        "{bytes_each} bytes for each {subject} are more than {budget}: find what grew, or measure again and \
          raise the budget and docs/development/benchmarks/control.md"
     );
     Ok(())
 }
 
 /// All that an agent keeps of what it was told, beside the member.
-struct Held {
+struct RetainedState {
     desired: Box<DataPlane>,
     objects: Objects,
     #[expect(dead_code, reason = "an agent holds it")]
@@ -157,7 +165,7 @@ struct Held {
 }
 
 /// Takes the records in, plans with them, and keeps what the kernel would have then.
-fn learn(member: &mut NodeMachine, records: &[Vec<u8>]) -> Result<Held> {
+fn ingest_records(machine: &mut NodeMachine, records: &[Vec<u8>]) -> Result<RetainedState> {
     let mut rng = StdRng::seed_from_u64(1);
     let mut now = Instant::from_start(Duration::ZERO);
     let request = attach::EndpointRequest {
@@ -173,14 +181,14 @@ fn learn(member: &mut NodeMachine, records: &[Vec<u8>]) -> Result<Held> {
         managed: false,
         exposed: Default::default(),
     };
-    member.attach(request, false, now, &mut rng)?;
-    let bringer = key(2).node_id();
+    machine.attach(request, false, now, &mut rng)?;
+    let sender = key(2).node_id();
     for records in records.chunks(MAX_RECORDS_PER_MESSAGE) {
-        member.respond_to_sync(bringer, &encode_push(records), now, &mut rng)?;
+        machine.respond_to_sync(sender, &encode_push(records), now, &mut rng)?;
         now = now + Duration::from_secs(1);
-        member.advance(now, &mut rng);
+        machine.advance(now, &mut rng);
     }
-    let mut plans = member
+    let mut plans = machine
         .take_actions()
         .into_iter()
         .filter_map(|action| match action {
@@ -188,16 +196,16 @@ fn learn(member: &mut NodeMachine, records: &[Vec<u8>]) -> Result<Held> {
             _ => None,
         });
     let desired = plans.next_back().context("a plan")?;
-    let objects = objects(&desired)?;
+    let objects = compile_objects(&desired)?;
     let names = DnsNames::build(
-        member.view(),
-        member.endpoints().iter(),
-        member.accepted_endpoints(),
-        member.aliases(),
-        member.services(),
-        |node, _| member.gossip().membership().up().contains(node),
+        machine.view(),
+        machine.endpoints().iter(),
+        machine.accepted_endpoints(),
+        machine.aliases(),
+        machine.services(),
+        |node, _| machine.gossip().membership().up().contains(node),
     );
-    Ok(Held {
+    Ok(RetainedState {
         desired,
         objects,
         names,
@@ -205,21 +213,21 @@ fn learn(member: &mut NodeMachine, records: &[Vec<u8>]) -> Result<Held> {
 }
 
 /// What the kernel is to have.
-fn objects(desired: &DataPlane) -> Result<Objects> {
-    let compiled = compile(desired, &facts(desired));
+fn compile_objects(desired: &DataPlane) -> Result<Objects> {
+    let compiled = compile(desired, &underlay_state(desired));
     Ok(compiled.map_err(|all| anyhow!("{all:?}"))?.objects)
 }
 
 /// Another node, of which nothing is counted: its rotation alone.
-struct Other {
+struct SimulatedPeer {
     key: NodeKey,
     cluster: ClusterId,
     rotation: Rotation,
     /// Records that it has signed.
-    signed: u64,
+    record_counter: u64,
 }
 
-impl Other {
+impl SimulatedPeer {
     fn new(
         number: u32,
         view: &ClusterView,
@@ -235,7 +243,7 @@ impl Other {
             generation: Generation(1),
         };
         let now = Instant::default();
-        let mut rotation = Rotation::new(as_in_a_large_cluster(), identity, now);
+        let mut rotation = Rotation::new(large_cluster_settings(), identity, now);
         let counted = view.peers.get(&view.node).context("the node")?.index;
         let peers = [(counted, rotation::RotationMember { node: view.node })];
         let log = LogView {
@@ -250,32 +258,32 @@ impl Other {
             key,
             cluster: view.cluster,
             rotation,
-            signed: 1000,
+            record_counter: 1000,
         })
     }
 
     fn sign(&mut self, record: EphemeralRecord) -> Result<Vec<u8>> {
-        self.signed += 1;
+        self.record_counter += 1;
         let body = RecordBody::Ephemeral(record);
-        sign_record(&self.key, self.cluster, self.signed, body)
+        sign_record(&self.key, self.cluster, self.record_counter, body)
     }
 }
 
 /// Everything that all have to say reaches whom it is for, and every kernel does what it is told.
-fn exchange(
-    member: &mut NodeMachine,
-    others: &mut [Other],
-    held: &mut Held,
+fn exchange_messages(
+    machine: &mut NodeMachine,
+    peers: &mut [SimulatedPeer],
+    retained: &mut RetainedState,
     now: Instant,
     rng: &mut StdRng,
 ) -> Result<()> {
-    let own = member.view().node;
-    let index = member.view().peers[&own].index;
-    member.advance(now, rng);
-    for action in member.take_actions() {
+    let own = machine.view().node;
+    let index = machine.view().peers[&own].index;
+    machine.advance(now, rng);
+    for action in machine.take_actions() {
         match action {
             NodeAction::Acknowledge { peer, message, .. } => {
-                let to = others.iter_mut().find(|it| it.key.node_id() == peer);
+                let to = peers.iter_mut().find(|it| it.key.node_id() == peer);
                 let to = &mut to.context("a peer")?.rotation;
                 to.handle_acknowledgement(own, &message, now)?;
             }
@@ -291,14 +299,14 @@ fn exchange(
                         sa.keying = Keying::Adopted;
                     }
                 }
-                member.handle_applied(attempt, &all, now, rng);
-                held.desired = data_plane;
+                machine.handle_applied(attempt, &all, now, rng);
+                retained.desired = data_plane;
             }
             _ => {}
         }
     }
-    let records: Vec<_> = member.rotation().records().collect();
-    for other in others {
+    let records: Vec<_> = machine.rotation().records().collect();
+    for other in peers {
         for record in &records {
             other.rotation.handle_record(own, record, now)?;
         }
@@ -308,7 +316,7 @@ fn exchange(
             match action {
                 rotation::RotationAction::Publish(record) => {
                     let record = other.sign(record)?;
-                    member.respond_to_sync(node, &encode_push(&[record]), now, rng)?;
+                    machine.respond_to_sync(node, &encode_push(&[record]), now, rng)?;
                 }
                 rotation::RotationAction::Apply { sas, .. } => {
                     let new = |sa: &&Sa| sa.keying != Keying::Adopted && sa.lane.get() == 0;
@@ -320,7 +328,7 @@ fn exchange(
                     }
                 }
                 rotation::RotationAction::Send { message, .. } => {
-                    member.handle_acknowledgement(node, &message, now, rng)?;
+                    machine.handle_acknowledgement(node, &message, now, rng)?;
                 }
                 _ => {}
             }
@@ -330,19 +338,19 @@ fn exchange(
 }
 
 /// What the allocator has given out and not taken back.
-fn in_use() -> usize {
+fn allocated_bytes() -> usize {
     // SAFETY: it reads the allocator's counters under the allocator's lock.
     let info = unsafe { libc::mallinfo2() };
     info.uordblks + info.hblkhd
 }
 
 /// The managers' log, and its network.
-struct Cluster {
+struct LogFixture {
     state: LogState,
     vni: Vni,
 }
 
-impl Cluster {
+impl LogFixture {
     fn new(encrypted: bool) -> Result<Self> {
         let key = key(1);
         let founder = FirstManager {
@@ -409,23 +417,23 @@ impl Cluster {
     }
 
     /// All other nodes, and what each tells of itself and so many endpoints.
-    fn members(&mut self, endpoints: u32) -> Result<Vec<Vec<u8>>> {
-        for number in 2..=MEMBERS + 1 {
+    fn join_peers(&mut self, endpoints: u32) -> Result<Vec<Vec<u8>>> {
+        for number in 2..=PEER_COUNT + 1 {
             self.join(number)?;
         }
-        let blocks: Vec<IpNet> = (1..=MEMBERS + 1)
+        let blocks: Vec<IpNet> = (1..=PEER_COUNT + 1)
             .map(|number| self.lease(number))
             .collect::<Result<_>>()?;
         let id = self.state.cluster().context("a cluster")?.id();
-        (2..=MEMBERS + 1)
+        (2..=PEER_COUNT + 1)
             .zip(&blocks[1..])
-            .flat_map(|(number, block)| bodies(number, self.vni, *block, endpoints))
+            .flat_map(|(number, block)| record_bodies(number, self.vni, *block, endpoints))
             .map(|(number, counter, body)| sign_record(&key(number), id, counter, body))
             .collect()
     }
 
     /// Begins a rotation.
-    fn stage(&mut self) -> Result<EpochName> {
+    fn stage_epoch(&mut self) -> Result<EpochName> {
         let log = self.state.cluster().context("a cluster")?;
         let expected = log.epochs().current();
         let secrets = EpochSecrets::random(&mut StdRng::seed_from_u64(3));
@@ -471,7 +479,7 @@ fn contact(number: u32) -> Result<Contact> {
     })
 }
 
-fn new_member(view: ClusterView) -> Result<NodeMachine> {
+fn new_machine(view: ClusterView) -> Result<NodeMachine> {
     let settings = NodeMachineConfig {
         key: key(1).signing_key().clone(),
         generation: Generation(1),
@@ -479,7 +487,7 @@ fn new_member(view: ClusterView) -> Result<NodeMachine> {
         seed: [1; 32],
         newest_epoch: None,
         host: HostSettings::default(),
-        rotation: as_in_a_large_cluster(),
+        rotation: large_cluster_settings(),
     };
     Ok(NodeMachine::new(
         settings,
@@ -489,7 +497,7 @@ fn new_member(view: ClusterView) -> Result<NodeMachine> {
 }
 
 /// All that a node tells of itself, with the counters of the records' versions.
-fn bodies(number: u32, vni: Vni, block: IpNet, count: u32) -> Vec<(u32, u64, RecordBody)> {
+fn record_bodies(number: u32, vni: Vni, block: IpNet, count: u32) -> Vec<(u32, u64, RecordBody)> {
     let node = RecordBody::Node(NodeRecord {
         vteps: vec![address(number).ip()],
         control: address(number),
@@ -516,7 +524,7 @@ fn bodies(number: u32, vni: Vni, block: IpNet, count: u32) -> Vec<(u32, u64, Rec
 }
 
 /// A host that reaches every peer.
-fn facts(desired: &DataPlane) -> UnderlayState {
+fn underlay_state(desired: &DataPlane) -> UnderlayState {
     let route = |address| UnderlayRoute {
         next_hops: vec![Neighbour {
             device: "eth0".to_owned(),

@@ -10,7 +10,7 @@ use overlay_tests::bench::{Cipher, Competitor, Load, Rig, WIRE_MTU};
 
 #[test]
 #[ignore = "a benchmark: `cargo xtask test counted_flannel --long`"]
-fn pods_reach_each_other_for_less_than_by_flannel() -> Result<()> {
+fn pod_to_pod_traffic_costs_fewer_instructions_than_flannel() -> Result<()> {
     let [ours, flannel] = [Competitor::Ours, Competitor::Flannel];
     let [ours, flannel] = [ours, flannel].map(|it| Rig::build(it, Cipher::Plain, WIRE_MTU));
     let rigs = [ours?, flannel?];
@@ -18,7 +18,7 @@ fn pods_reach_each_other_for_less_than_by_flannel() -> Result<()> {
     rigs[0].add_services()?;
     rigs.iter().try_for_each(Rig::wait_for_connectivity)?;
     let mut missed = Vec::new();
-    for (load, milliseconds, least) in [(Load::Udp64, 50, 1.4), (Load::Tcp1, 1000, 1.1)] {
+    for (load, milliseconds, min_ratio) in [(Load::Udp64, 50, 1.4), (Load::Tcp1, 1000, 1.1)] {
         let cost = |rig: &Rig| {
             load.min_instruction_cost(&rig.load_path()?, 3, Duration::from_millis(milliseconds))
         };
@@ -28,7 +28,7 @@ fn pods_reach_each_other_for_less_than_by_flannel() -> Result<()> {
             stdout(),
             "{name}: {ours:.3} against {flannel:.3}, {ratio:.3}"
         )?;
-        missed.extend((ratio < least).then_some(name));
+        missed.extend((ratio < min_ratio).then_some(name));
     }
     ensure!(missed.is_empty(), "{missed:?}");
     Ok(())

@@ -9,9 +9,9 @@ use overlay_tests::bench::{
 };
 
 /// Growth that is refused, per cent.
-const ALLOWANCE: u64 = 3;
+const MAX_GROWTH_PERCENT: u64 = 3;
 /// The same on another build of the kernel than the one that the costs were taken on.
-const ALLOWANCE_ELSEWHERE: u64 = 10;
+const OTHER_KERNEL_GROWTH_PERCENT: u64 = 10;
 
 /// Of which the shortest counts.
 const ROUNDS: u32 = 3;
@@ -20,53 +20,53 @@ const ROUNDS: u32 = 3;
 type Costs = BTreeMap<String, u64>;
 
 #[derive(serde::Deserialize)]
-struct Kept {
+struct CostBaseline {
     /// `uname -r`.
     kernel: String,
     costs: Costs,
 }
 
 #[test]
-fn no_path_has_become_longer() -> Result<()> {
+fn instruction_counts_do_not_regress() -> Result<()> {
     if std::env::var_os("OVERLAY_COUNTED").is_none() {
         eprintln!("skipped: `cargo xtask test` runs this where time counts instructions");
         return Ok(());
     }
-    let kept: Kept = serde_json::from_str(include_str!("../counted_costs.json"))
+    let baseline: CostBaseline = serde_json::from_str(include_str!("../counted_costs.json"))
         .context("read counted_costs.json")?;
     let kernel = std::fs::read_to_string("/proc/sys/kernel/osrelease")?;
     let kernel = kernel.trim();
-    let allowance = if kept.kernel == kernel {
-        ALLOWANCE
+    let allowance = if baseline.kernel == kernel {
+        MAX_GROWTH_PERCENT
     } else {
         println!(
-            "taken on {}, this is {kernel}: {ALLOWANCE_ELSEWHERE} %",
-            kept.kernel
+            "taken on {}, this is {kernel}: {OTHER_KERNEL_GROWTH_PERCENT} %",
+            baseline.kernel
         );
-        ALLOWANCE_ELSEWHERE
+        OTHER_KERNEL_GROWTH_PERCENT
     };
-    let found = costs()?;
-    let shown = serde_json::to_string_pretty(&found)?;
-    println!("{kernel}: {shown}");
+    let measured = measure_costs()?;
+    let json = serde_json::to_string_pretty(&measured)?;
+    println!("{kernel}: {json}");
     ensure!(
-        found.keys().eq(kept.costs.keys()),
-        "counted_costs.json has other paths: {kernel} counts {shown}"
+        measured.keys().eq(baseline.costs.keys()),
+        "counted_costs.json has other paths: {kernel} counts {json}"
     );
-    let over: Vec<String> = found
+    let regressions: Vec<String> = measured
         .iter()
-        .filter(|(path, cost)| **cost * 100 > kept.costs[*path] * (100 + allowance))
-        .map(|(path, cost)| format!("{path}: {cost}, was {}", kept.costs[path]))
+        .filter(|(path, cost)| **cost * 100 > baseline.costs[*path] * (100 + allowance))
+        .map(|(path, cost)| format!("{path}: {cost}, was {}", baseline.costs[path]))
         .collect();
     ensure!(
-        over.is_empty(),
+        regressions.is_empty(),
         "more than {allowance} % above counted_costs.json: {}. Make it shorter, or record what it is \
-         worth: {shown}",
-        over.join("; ")
+         worth: {json}",
+        regressions.join("; ")
     );
     Ok(())
 }
 
-fn costs() -> Result<Costs> {
+fn measure_costs() -> Result<Costs> {
     let mut costs: Costs = path_costs(51)?
         .into_iter()
         .map(|(path, cost)| (path, u64::from(cost)))

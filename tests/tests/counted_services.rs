@@ -9,7 +9,7 @@ use anyhow::{Result, ensure};
 use overlay_tests::bench::{Cipher, Competitor, Load, LoadPath, Rig, WIRE_MTU, balancer};
 
 /// Instructions of a connection and of a small datagram: the fewest of some rounds.
-fn costs(name: &str, ends: &LoadPath<'_>) -> Result<[f64; 2]> {
+fn measure_costs(name: &str, ends: &LoadPath<'_>) -> Result<[f64; 2]> {
     let cost = |load: Load| load.min_instruction_cost(ends, 5, Duration::from_millis(50));
     let (connection, datagram) = (cost(Load::Connections)?, cost(Load::Udp64)?);
     // Not by `println!`, which only a failure shows.
@@ -20,7 +20,7 @@ fn costs(name: &str, ends: &LoadPath<'_>) -> Result<[f64; 2]> {
     Ok([connection, datagram])
 }
 
-fn by_service(ends: LoadPath<'_>) -> LoadPath<'_> {
+fn via_service(ends: LoadPath<'_>) -> LoadPath<'_> {
     let service = Some(balancer::measured_service(&ends));
     LoadPath { service, ..ends }
 }
@@ -33,33 +33,33 @@ fn rig(competitor: Competitor) -> Result<Rig> {
 
 #[test]
 #[ignore = "a benchmark: `cargo xtask test counted_services --long`"]
-fn a_service_costs_little_and_less_than_the_kernels() -> Result<()> {
+fn service_overhead_is_small_and_below_ipvs_and_iptables() -> Result<()> {
     let [ours, ipvs, iptables] =
         [Competitor::Ours, Competitor::Kernel, Competitor::Kernel].map(rig);
     let (ours, ipvs, iptables) = (ours?, ipvs?, iptables?);
     // First: what they switch on in the kernel is on for all.
     balancer::install_ipvs(&ipvs.load_path()?)?;
     balancer::install_iptables(&iptables.load_path()?)?;
-    costs(
+    measure_costs(
         "the kernel's path alone",
         &rig(Competitor::Kernel)?.load_path()?,
     )?;
-    let ipvs = costs("IPVS", &by_service(ipvs.load_path()?))?;
-    let iptables = costs("iptables", &by_service(iptables.load_path()?))?;
-    let without = costs("no service", &ours.load_path()?)?;
+    let ipvs = measure_costs("IPVS", &via_service(ipvs.load_path()?))?;
+    let iptables = measure_costs("iptables", &via_service(iptables.load_path()?))?;
+    let without = measure_costs("no service", &ours.load_path()?)?;
     ours.add_services()?;
-    costs("beside services", &ours.load_path()?)?;
-    let with = costs("by a service", &by_service(ours.load_path()?))?;
+    measure_costs("beside services", &ours.load_path()?)?;
+    let with = measure_costs("by a service", &via_service(ours.load_path()?))?;
     let mut missed = Vec::new();
-    for (what, ratio, least) in [
+    for (label, ratio, min_ratio) in [
         // Regression limits. The results are in docs/development/benchmarks/README.md ("Services").
         ("connections, against none", without[0] / with[0], 0.94),
         ("connections, against IPVS", ipvs[0] / with[0], 1.2),
         ("connections, against iptables", iptables[0] / with[0], 1.3),
         ("udp-64, against none", without[1] / with[1], 0.95),
     ] {
-        writeln!(stdout(), "{what}: {ratio:.3}")?;
-        missed.extend((ratio < least).then_some(what));
+        writeln!(stdout(), "{label}: {ratio:.3}")?;
+        missed.extend((ratio < min_ratio).then_some(label));
     }
     ensure!(missed.is_empty(), "{missed:?}");
     Ok(())

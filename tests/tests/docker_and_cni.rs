@@ -12,100 +12,103 @@ use serde_json::{Value, json};
 
 use crate::plain_gateways::cluster;
 
-const SERVE: &str = "sh -c 'mkdir /w; echo served >/w/index.html; exec httpd -f -h /w'";
+const HTTPD_COMMAND: &str = "sh -c 'mkdir /w; echo served >/w/index.html; exec httpd -f -h /w'";
 /// It has no route into a network.
-const WORLD: &str = "198.18.1.254";
+const EXTERNAL_IP: &str = "198.18.1.254";
 
 /// Waits until a command that ends with `wget` gets the page.
-fn fetches(engines: &DockerHosts, node: u32, inside: &str, server: &str) -> Result<()> {
+fn wait_for_page(hosts: &DockerHosts, node: u32, exec_prefix: &str, server: &str) -> Result<()> {
     eventually(SETTLE_TIMEOUT / 3, || {
-        let said = engines.shell(node, &format!("{inside} wget -qO- http://{server}/"))?;
-        ensure!(said == "served", "{said}");
+        let body = hosts.shell(node, &format!("{exec_prefix} wget -qO- http://{server}/"))?;
+        ensure!(body == "served", "{body}");
         Ok(())
     })
 }
 
-fn hosts() -> Result<(Cluster, DockerHosts)> {
+fn two_hosts() -> Result<(Cluster, DockerHosts)> {
     let mut cluster = cluster(&["--opt=egress"])?;
-    let engines = DockerHosts::new(
+    let hosts = DockerHosts::new(
         &mut cluster,
         &[DockerRelease::Debian12, DockerRelease::Newest],
     )?;
-    Ok((cluster, engines))
+    Ok((cluster, hosts))
 }
 
 #[test]
-fn containers_of_podman_have_address_name_ports_and_the_way_out() -> Result<()> {
-    let (mut cluster, engines) = hosts()?;
+fn podman_containers_get_address_dns_name_ports_and_egress() -> Result<()> {
+    let (mut cluster, hosts) = two_hosts()?;
     for node in [1, 2] {
-        engines.install_plugin(&cluster, node, &["blue"])?;
+        hosts.install_plugin(&cluster, node, &["blue"])?;
         println!(
             "{}",
-            engines.shell(
+            hosts.shell(
                 node,
                 "podman info -f '{{.Version.Version}} {{.Host.NetworkBackend}}'"
             )?
         );
-        engines.shell(node, &format!("podman run -d --name web{node} --network blue --network-alias shop{node} --ip 10.0.9.{node}0 -p 8080:80 box {SERVE}"))?;
+        hosts.shell(node, &format!("podman run -d --name web{node} --network blue --network-alias shop{node} --ip 10.0.9.{node}0 -p 8080:80 box {HTTPD_COMMAND}"))?;
     }
     cluster.agent_mut(1)?.stop()?;
     cluster.agent_mut(1)?.start()?;
     for (node, other) in [(1, 2), (2, 1)] {
-        let inside = format!("podman exec web{node}");
+        let exec_prefix = format!("podman exec web{node}");
         for server in [
             format!("10.0.9.{other}0"),
             format!("web{other}"),
             format!("shop{other}"),
             format!("198.18.{other}.1:8080"),
         ] {
-            fetches(&engines, node, &inside, &server)?;
+            wait_for_page(&hosts, node, &exec_prefix, &server)?;
         }
-        fetches(&engines, node, "", "127.0.0.1:8080")?;
+        wait_for_page(&hosts, node, "", "127.0.0.1:8080")?;
     }
-    engines.shell(2, "podman network create -d ovl -o network=blue other")?;
-    fetches(&engines, 2, "podman run --rm --network other box", "web1")?;
+    hosts.shell(2, "podman network create -d ovl -o network=blue other")?;
+    wait_for_page(&hosts, 2, "podman run --rm --network other box", "web1")?;
 
     let list = json!({"cniVersion": "1.0.0", "name": "chained", "plugins": [
         {"type": "ovl", "network": "blue"},
         {"type": "tuning", "sysctl": {"net.core.somaxconn": "77"}},
         {"type": "portmap", "capabilities": {"portMappings": true}},
     ]});
-    fs::write(engines.path(1, "/run/chained.conflist")?, list.to_string())?;
-    engines.shell(1, &format!("cp /run/chained.conflist /etc/cni/net.d; podman run -d --name chained --network chained -p 8090:80 box {SERVE}"))?;
-    ensure!(engines.shell(1, "podman exec chained cat /proc/sys/net/core/somaxconn")? == "77");
-    fetches(&engines, 2, "", "198.18.1.1:8090")?;
+    fs::write(hosts.path(1, "/run/chained.conflist")?, list.to_string())?;
+    hosts.shell(1, &format!("cp /run/chained.conflist /etc/cni/net.d; podman run -d --name chained --network chained -p 8090:80 box {HTTPD_COMMAND}"))?;
+    ensure!(hosts.shell(1, "podman exec chained cat /proc/sys/net/core/somaxconn")? == "77");
+    wait_for_page(&hosts, 2, "", "198.18.1.1:8090")?;
     for node in [1, 2] {
-        engines.shell(node, "podman rm -af -t0")?;
+        hosts.shell(node, "podman rm -af -t0")?;
         ensure!(cluster.endpoint_names(node)? == [format!("host-node-{node}")]);
     }
     Ok(())
 }
 
 #[test]
-fn pods_and_containers_of_docker_share_a_host_and_its_gateway() -> Result<()> {
-    let (cluster, mut engines) = hosts()?;
-    engines.install_plugin(&cluster, 1, &["blue"])?;
+fn pods_and_docker_containers_share_a_host_and_its_gateway() -> Result<()> {
+    let (cluster, mut hosts) = two_hosts()?;
+    hosts.install_plugin(&cluster, 1, &["blue"])?;
     for node in [1, 2] {
-        engines.start(node, &[])?;
+        hosts.start(node, &[])?;
         eventually(SETTLE_TIMEOUT, || {
-            engines.docker(node, &["network", "inspect", "blue"])
+            hosts.docker(node, &["network", "inspect", "blue"])
         })?;
-        engines.shell(
+        hosts.shell(
             node,
             &format!("docker run -d --name db{node} --network blue box"),
         )?;
         eventually(SETTLE_TIMEOUT, || {
-            engines.shell(node, &format!("docker exec db{node} ping -c1 -W1 {WORLD}"))
+            hosts.shell(
+                node,
+                &format!("docker exec db{node} ping -c1 -W1 {EXTERNAL_IP}"),
+            )
         })?;
-        let links = engines.shell(node, &format!("docker exec db{node} ip link"))?;
+        let links = hosts.shell(node, &format!("docker exec db{node} ip link"))?;
         ensure!(!links.contains("eth1"), "{links}");
-        engines.shell(
+        hosts.shell(
             node,
-            &format!("docker run -d --network blue -p 8090:80 box {SERVE}"),
+            &format!("docker run -d --network blue -p 8090:80 box {HTTPD_COMMAND}"),
         )?;
-        fetches(&engines, 3 - node, "", &format!("198.18.{node}.1:8090"))?;
+        wait_for_page(&hosts, 3 - node, "", &format!("198.18.{node}.1:8090"))?;
     }
-    let pods = engines.start_cri_runtime(1)?;
+    let pods = hosts.start_cri_runtime(1)?;
     let pod = pods.start("shop", "web", 8080)?;
     let endpoint: Value =
         serde_json::from_str(&cluster.agent(1)?.get_ok("/v1/endpoints/blue/web")?)?;
@@ -113,19 +116,19 @@ fn pods_and_containers_of_docker_share_a_host_and_its_gateway() -> Result<()> {
         pods.status(&pod)?
             .contains(endpoint["addresses"][0].as_str().context("no address")?)
     );
-    let inside = format!("nsenter -n{} busybox", endpoint["netns"]["path"]);
-    engines.shell(
+    let exec_prefix = format!("nsenter -n{} busybox", endpoint["netns"]["path"]);
+    hosts.shell(
         1,
-        &format!("echo served >/tmp/index.html; {inside} httpd -h /tmp; {inside} ping -c1 {WORLD}"),
+        &format!("echo served >/tmp/index.html; {exec_prefix} httpd -h /tmp; {exec_prefix} ping -c1 {EXTERNAL_IP}"),
     )?;
-    fetches(&engines, 1, "docker exec db1", "web")?;
-    fetches(&engines, 2, "docker exec db2", "web")?;
-    fetches(&engines, 2, "", "198.18.1.1:8080")?;
-    let refused = pods
+    wait_for_page(&hosts, 1, "docker exec db1", "web")?;
+    wait_for_page(&hosts, 2, "docker exec db2", "web")?;
+    wait_for_page(&hosts, 2, "", "198.18.1.1:8080")?;
+    let error = pods
         .start("other", "web", 8080)
         .err()
         .context("a port twice")?;
-    ensure!(refused.to_string().contains("of endpoint web"), "{refused}");
+    ensure!(error.to_string().contains("of endpoint web"), "{error}");
     pods.stop(&pod)?;
     ensure!(
         !cluster

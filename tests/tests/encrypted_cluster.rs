@@ -16,7 +16,7 @@ use overlay_tests::{
     },
 };
 
-const TEXT: &[u8] = b"the launch code is 0451";
+const PAYLOAD: &[u8] = b"the launch code is 0451";
 
 /// An encrypted network between containers a, b, … on nodes 1, 2, …; all reach each other.
 fn cluster(containers: &[&str]) -> Result<Cluster> {
@@ -25,14 +25,14 @@ fn cluster(containers: &[&str]) -> Result<Cluster> {
 
 /// The first so many nodes are managers.
 fn cluster_with_managers(containers: &[&str], managers: u32) -> Result<Cluster> {
-    connected(
+    connect_encrypted(
         Cluster::with_managers(spec_with_containers(containers), managers)?,
         containers,
     )
 }
 
 /// Puts them into an encrypted network.
-fn connected(mut cluster: Cluster, containers: &[&str]) -> Result<Cluster> {
+fn connect_encrypted(mut cluster: Cluster, containers: &[&str]) -> Result<Cluster> {
     cluster.overlay(1, &["keys", "policy", "--grace", "3s"])?;
     let encrypted = ["--opt", "encrypted", "--subnet", "10.0.9.0/24"];
     cluster.create_connected_network("blue", &encrypted, containers)?;
@@ -41,12 +41,15 @@ fn connected(mut cluster: Cluster, containers: &[&str]) -> Result<Cluster> {
 }
 
 /// The wire saw ESP, no cleartext, no nonce twice.
-fn sealed(wire: &CapturedFrames) -> Result<()> {
+fn assert_encrypted(wire: &CapturedFrames) -> Result<()> {
     wire.check_complete()?;
     ensure!(wire.esp_count() > 50, "{}", wire.summary());
-    let clear = wire.count(|kind| format!("{kind:?}").contains("Vxlan"));
-    overlay_tests::ensure_invariant!(clear == 0, "in clear: {}", wire.summary());
-    overlay_tests::ensure_invariant!(wire.count_containing(TEXT) == 0, "the text is on the wire");
+    let cleartext = wire.count(|kind| format!("{kind:?}").contains("Vxlan"));
+    overlay_tests::ensure_invariant!(cleartext == 0, "in clear: {}", wire.summary());
+    overlay_tests::ensure_invariant!(
+        wire.count_containing(PAYLOAD) == 0,
+        "the text is on the wire"
+    );
     let repeated = wire.repeated_nonces();
     overlay_tests::ensure_invariant!(repeated.is_empty(), "nonces repeated: {repeated:?}");
     Ok(())
@@ -56,12 +59,12 @@ fn sealed(wire: &CapturedFrames) -> Result<()> {
 /// SAs for a while more: the next rotation need not wait for that.
 fn rotate(cluster: &Cluster, to: u64) -> Result<()> {
     cluster.overlay(1, &["keys", "rotate"])?;
-    reached(cluster, to, &["stable"])
+    wait_for_phase(cluster, to, &["stable"])
 }
 
 /// All nodes are at rest in an epoch, and have nothing to report. A rotation may wait a minute for nodes that are slow
 /// before it activates its epoch, and another before it retires the one before.
-fn at_rest(cluster: &Cluster, epoch: u64) -> Result<()> {
+fn wait_for_stable_epoch(cluster: &Cluster, epoch: u64) -> Result<()> {
     // One after the other: an overloaded host does not answer for all in one go.
     for agent in &cluster.agents {
         eventually(2 * SETTLE_TIMEOUT, || {
@@ -74,7 +77,7 @@ fn at_rest(cluster: &Cluster, epoch: u64) -> Result<()> {
 }
 
 /// The agent of the manager that leads dies, another manager leads, and the agent comes back.
-fn lose_leader(cluster: &mut Cluster, leader: u32) -> Result<()> {
+fn force_leader_change(cluster: &mut Cluster, leader: u32) -> Result<()> {
     cluster.agent_mut(leader)?.kill()?;
     let other = if leader == 1 { 2 } else { 1 };
     let next = eventually(SETTLE_TIMEOUT, || {
@@ -95,49 +98,49 @@ fn xfrm_errors(cluster: &Cluster, node: u32) -> Result<Counters> {
 
 /// TCP segments that were sent again.
 #[derive(Debug, Clone, Copy)]
-struct SentAgain {
+struct TcpRetransmits {
     all: u64,
     /// Of them, those that had arrived, as the side that got them twice counted: probes of a tail whose acknowledgement
     /// was slow. The sender hears of fewer, as a connection may end before.
-    needless: u64,
+    spurious: u64,
 }
 
-impl SentAgain {
+impl TcpRetransmits {
     /// By these containers, since they were made.
-    fn by(cluster: &Cluster, containers: &[&str]) -> Result<Self> {
+    fn read(cluster: &Cluster, containers: &[&str]) -> Result<Self> {
         let mut sum = Self {
             all: 0,
-            needless: 0,
+            spurious: 0,
         };
         for container in containers {
             let counters = Counters::read(cluster.lab.netns(container)?)?;
             sum.all += counters.get("Tcp RetransSegs")?;
-            sum.needless += counters.get("TcpExt TCPDSACKOldSent")?;
-            sum.needless += counters.get("TcpExt TCPDSACKOfoSent")?;
+            sum.spurious += counters.get("TcpExt TCPDSACKOldSent")?;
+            sum.spurious += counters.get("TcpExt TCPDSACKOfoSent")?;
         }
         Ok(sum)
     }
 
     /// Segments that had not arrived and were sent again since an earlier reading.
     const fn lost_since(self, before: Self) -> u64 {
-        (self.all - before.all).saturating_sub(self.needless - before.needless)
+        (self.all - before.all).saturating_sub(self.spurious - before.spurious)
     }
 }
 
 /// Two TCP transfers at once from a to b while `meanwhile` runs, one after the other until it ends; segments that were
 /// lost.
-fn under_load(cluster: &Cluster, meanwhile: impl FnOnce() -> Result<()>) -> Result<u64> {
+fn segments_lost_during(cluster: &Cluster, action: impl FnOnce() -> Result<()>) -> Result<u64> {
     let (from, to) = (cluster.lab.netns("a")?, cluster.lab.netns("b")?);
     let address = cluster.lab.ip("b", "blue")?;
-    let before = SentAgain::by(cluster, &["a", "b"])?;
-    transfers_while((from, to, address), 1 << 20, TEXT, 2, meanwhile)?;
-    let again = SentAgain::by(cluster, &["a", "b"])?;
-    println!("segments sent again: {again:?}, and before {before:?}");
-    Ok(again.lost_since(before))
+    let before = TcpRetransmits::read(cluster, &["a", "b"])?;
+    transfers_while((from, to, address), 1 << 20, PAYLOAD, 2, action)?;
+    let retransmits = TcpRetransmits::read(cluster, &["a", "b"])?;
+    println!("segments sent again: {retransmits:?}, and before {before:?}");
+    Ok(retransmits.lost_since(before))
 }
 
 #[test]
-fn a_cluster_without_its_manager_goes_on_under_another_host() -> Result<()> {
+fn restoring_the_manager_on_another_host_loses_no_traffic() -> Result<()> {
     let mut cluster = Cluster::up(spec_with_containers(&["a", "b", "c", "d"]))?;
     let encrypted = ["--opt", "encrypted", "--subnet", "10.0.9.0/24"];
     cluster.create_connected_network("blue", &encrypted, &["a", "b", "c"])?;
@@ -154,16 +157,16 @@ fn a_cluster_without_its_manager_goes_on_under_another_host() -> Result<()> {
         &["--advertise", "192.0.2.4", "--name", "node-1"],
     ]
     .concat();
-    let (_, said) = cluster.expect_failure(4, &restore)?;
-    ensure!(said.contains("node-1 at 192.0.2.1"), "{said}");
+    let (_, output) = cluster.expect_failure(4, &restore)?;
+    ensure!(output.contains("node-1 at 192.0.2.1"), "{output}");
 
     let capture = cluster.lab.capture()?;
     let (_echo, stream) = cluster.start_stream("b", "c", "blue")?;
     cluster.agent_mut(1)?.kill()?;
-    let said = cluster.overlay(4, &restore)?;
+    let output = cluster.overlay(4, &restore)?;
     ensure!(
-        said.contains("overlay join --token-file - 192.0.2.4"),
-        "{said}"
+        output.contains("overlay join --token-file - 192.0.2.4"),
+        "{output}"
     );
     let token = cluster.token(4, "worker")?;
     for node in [2, 3] {
@@ -190,11 +193,11 @@ fn a_cluster_without_its_manager_goes_on_under_another_host() -> Result<()> {
         .stop()?
         .expect_no_loss()
         .with_context(|| cluster.diagnostics())?;
-    sealed(&capture.stop()?)
+    assert_encrypted(&capture.stop()?)
 }
 
 #[test]
-fn a_firewall_that_drops_esp_is_named_until_it_is_opened() -> Result<()> {
+fn blocked_esp_is_reported_until_unblocked() -> Result<()> {
     let cluster = cluster(&["a", "b"])?;
     cluster.assert_blocked_path_is_reported(
         "encrypted",
@@ -205,12 +208,12 @@ fn a_firewall_that_drops_esp_is_named_until_it_is_opened() -> Result<()> {
 }
 
 #[test]
-fn hosts_that_get_other_addresses_go_on_with_other_keys() -> Result<()> {
+fn readdressed_hosts_resume_traffic_without_nonce_reuse() -> Result<()> {
     let cluster = cluster(&["a", "b"])?;
     let capture = cluster.lab.capture()?;
     let (_echo, stream) = cluster.start_stream("a", "b", "blue")?;
     for (node, address) in [(2, "192.0.2.52"), (1, "192.0.2.51")] {
-        let begun = Instant::now();
+        let started = Instant::now();
         cluster.readdress(&[(node, address)])?;
         eventually(SETTLE_TIMEOUT, || {
             let now = cluster.vtep_of(&format!("node-{node}"), 3 - node)?;
@@ -219,14 +222,14 @@ fn hosts_that_get_other_addresses_go_on_with_other_keys() -> Result<()> {
         })
         .with_context(|| cluster.diagnostics())?;
         cluster.wait_for_ping("a", "b", "blue")?;
-        println!("node {node} goes on after {:?}", begun.elapsed());
+        println!("node {node} goes on after {:?}", started.elapsed());
     }
     cluster
         .wait_until_healthy()
         .with_context(|| cluster.diagnostics())?;
     stream.stop()?;
     let wire = capture.stop()?;
-    sealed(&wire)?;
+    assert_encrypted(&wire)?;
     ensure!(
         wire.count_containing(b"numbered") == 0,
         "{}",
@@ -236,7 +239,7 @@ fn hosts_that_get_other_addresses_go_on_with_other_keys() -> Result<()> {
 }
 
 #[test]
-fn rotations_under_load_lose_and_repeat_nothing() -> Result<()> {
+fn rotations_under_load_cause_no_loss_or_duplicates() -> Result<()> {
     const PAUSE: Duration = Duration::from_secs(5);
     // Back to back, and as many with a pause between them. An emulated host takes ten seconds for each.
     let rotations: u64 = match std::env::var("OVERLAY_ROTATIONS") {
@@ -249,40 +252,40 @@ fn rotations_under_load_lose_and_repeat_nothing() -> Result<()> {
         .map(|node| xfrm_errors(&cluster, node))
         .into_iter()
         .collect::<Result<_>>()?;
-    let mut calm = under_load(&cluster, || {
+    let mut baseline_loss = segments_lost_during(&cluster, || {
         thread::sleep(Duration::from_secs(10));
         Ok(())
     })?;
 
     let capture = cluster.lab.capture()?;
     let echo = UdpEcho::start(cluster.lab.netns("b")?, cluster.lab.ip("b", "blue")?, 7)?;
-    let stream = Stream::start(cluster.lab.netns("a")?, echo.address, 50, 200, TEXT)?;
-    let mut ended = 0;
+    let stream = Stream::start(cluster.lab.netns("a")?, echo.address, 50, 200, PAYLOAD)?;
+    let mut completed = 0;
     // What comes twice after the end of a connection is not counted, which a busy host makes happen now and then. What
     // rotations lose they lose again.
     let lost = loop {
         let started = Instant::now();
-        let lost = under_load(&cluster, || {
+        let lost = segments_lost_during(&cluster, || {
             for number in 1..=2 * rotations {
                 if number > rotations {
                     thread::sleep(PAUSE);
                 }
-                rotate(&cluster, before + ended + number)?;
+                rotate(&cluster, before + completed + number)?;
             }
             Ok(())
         })?;
         let took = started.elapsed();
-        let again = ended == 0 && lost > calm + 1;
-        ended += 2 * rotations;
+        let should_retry = completed == 0 && lost > baseline_loss + 1;
+        completed += 2 * rotations;
         println!("{} rotations in {took:?}", 2 * rotations);
-        if !again {
+        if !should_retry {
             break lost;
         }
-        let as_long = under_load(&cluster, || {
+        let as_long = segments_lost_during(&cluster, || {
             thread::sleep(took);
             Ok(())
         })?;
-        calm = calm.max(as_long);
+        baseline_loss = baseline_loss.max(as_long);
     };
     let result = stream.stop()?;
     let wire = capture.stop()?;
@@ -291,16 +294,22 @@ fn rotations_under_load_lose_and_repeat_nothing() -> Result<()> {
         .with_context(|| cluster.diagnostics())?;
     ensure!(result.duplicates == 0, "{result:?}");
     ensure!(
-        lost <= calm + 1,
-        "{lost} TCP segments were lost, and {calm} without a rotation"
+        lost <= baseline_loss + 1,
+        "{lost} TCP segments were lost, and {baseline_loss} without a rotation"
     );
-    sealed(&wire)?;
+    assert_encrypted(&wire)?;
     // Number of the slot, SPI bits 4 to 11.
     let slots: BTreeSet<u32> = wire.esp_headers().map(|esp| esp.spi >> 4 & 0xff).collect();
-    ensure!(slots.len() as u64 > ended, "slots on the wire: {slots:?}");
+    ensure!(
+        slots.len() as u64 > completed,
+        "slots on the wire: {slots:?}"
+    );
     for node in [1, 2] {
         let epoch = cluster.epoch(node)?;
-        ensure!(epoch == before + ended, "node {node} is in epoch {epoch}");
+        ensure!(
+            epoch == before + completed,
+            "node {node} is in epoch {epoch}"
+        );
         let now = xfrm_errors(&cluster, node)?;
         let more = now.since(&errors[node as usize - 1]);
         ensure!(more.is_empty(), "node {node}: {more}");
@@ -309,14 +318,14 @@ fn rotations_under_load_lose_and_repeat_nothing() -> Result<()> {
 }
 
 #[test]
-fn agents_that_die_in_the_middle_of_a_rotation_lose_nothing() -> Result<()> {
+fn killing_agents_during_a_rotation_loses_no_packets() -> Result<()> {
     let mut cluster = cluster(&["a", "b"])?;
     // Longer than an emulated host takes to start an agent: without one a node's traffic ends with its
     // epoch.
     cluster.overlay(1, &["keys", "policy", "--grace", "20s"])?;
     let capture = cluster.lab.capture()?;
     let echo = UdpEcho::start(cluster.lab.netns("b")?, cluster.lab.ip("b", "blue")?, 7)?;
-    let stream = Stream::start(cluster.lab.netns("a")?, echo.address, 50, 200, TEXT)?;
+    let stream = Stream::start(cluster.lab.netns("a")?, echo.address, 50, 200, PAYLOAD)?;
     // Without a rotation: what is in the kernel carries on, and is adopted.
     for node in [1, 2] {
         cluster.agent_mut(node)?.kill()?;
@@ -333,24 +342,24 @@ fn agents_that_die_in_the_middle_of_a_rotation_lose_nothing() -> Result<()> {
         cluster.agent_mut(node)?.kill()?;
         thread::sleep(Duration::from_millis(300));
         cluster.agent_mut(node)?.start()?;
-        at_rest(&cluster, before + 1)?;
+        wait_for_stable_epoch(&cluster, before + 1)?;
     }
     let result = stream.stop()?;
     let wire = capture.stop()?;
     result
         .expect_no_loss()
         .with_context(|| cluster.diagnostics())?;
-    sealed(&wire)
+    assert_encrypted(&wire)
 }
 
 #[test]
-fn a_leader_that_dies_in_the_middle_of_a_rotation_is_followed_by_one_that_ends_it() -> Result<()> {
+fn new_leader_completes_an_interrupted_rotation() -> Result<()> {
     let mut cluster = cluster_with_managers(&["a", "b", "c"], 3)?;
     // An election comes in between, and the leader's own traffic shall outlive it.
     cluster.overlay(1, &["keys", "policy", "--grace", "30s"])?;
     let echo = UdpEcho::start(cluster.lab.netns("b")?, cluster.lab.ip("b", "blue")?, 7)?;
     let streams = ["a", "c"]
-        .map(|from| Stream::start(cluster.lab.netns(from)?, echo.address, 10, 200, TEXT))
+        .map(|from| Stream::start(cluster.lab.netns(from)?, echo.address, 10, 200, PAYLOAD))
         .into_iter()
         .collect::<Result<Vec<_>>>()?;
     let capture = cluster.lab.capture()?;
@@ -360,8 +369,8 @@ fn a_leader_that_dies_in_the_middle_of_a_rotation_is_followed_by_one_that_ends_i
         let before = cluster.epoch(leader)?;
         cluster.overlay(leader, &["keys", "rotate"])?;
         thread::sleep(Duration::from_millis(after));
-        lose_leader(&mut cluster, leader)?;
-        at_rest(&cluster, before + 1)?;
+        force_leader_change(&mut cluster, leader)?;
+        wait_for_stable_epoch(&cluster, before + 1)?;
     }
     for stream in streams {
         let result = stream.stop()?;
@@ -370,16 +379,16 @@ fn a_leader_that_dies_in_the_middle_of_a_rotation_is_followed_by_one_that_ends_i
             .with_context(|| cluster.diagnostics())?;
         ensure!(result.duplicates == 0, "{result:?}");
     }
-    sealed(&capture.stop()?)
+    assert_encrypted(&capture.stop()?)
 }
 
 /// What befalls a cluster of three managers while a rotation is in one of its steps.
 #[derive(Debug, Clone, Copy)]
-enum Event {
+enum Disruption {
     /// An agent dies, and is started again.
     Killed,
     /// An agent of the release before ends, and is started as this one: in each step another node's.
-    Updated,
+    Upgraded,
     /// The leader dies, another leads, and it comes back.
     LeaderChanged,
     /// A manager that does not lead dies, and comes back when the rotation is in its next step.
@@ -387,18 +396,18 @@ enum Event {
 }
 
 /// The agent of this node dies; traffic goes to it.
-const STRUCK: u32 = 2;
+const KILLED_NODE: u32 = 2;
 /// While it is kept from its managers, an epoch stays staged.
-const LATE: u32 = 4;
+const LAGGING_NODE: u32 = 4;
 
-impl Event {
+impl Disruption {
     /// Those that `OVERLAY_EVENTS` names, or all: each takes an emulated host more than a minute.
-    fn chosen() -> Result<Vec<Self>> {
+    fn from_env() -> Result<Vec<Self>> {
         let named = std::env::var("OVERLAY_EVENTS").ok();
         let named = named.as_deref().unwrap_or("all");
         if named == "all" {
             return Ok([
-                Self::Updated,
+                Self::Upgraded,
                 Self::ManagerLost,
                 Self::LeaderChanged,
                 Self::Killed,
@@ -408,7 +417,7 @@ impl Event {
         named
             .split(',')
             .map(|name| match name {
-                "updated" => Ok(Self::Updated),
+                "updated" => Ok(Self::Upgraded),
                 "manager" => Ok(Self::ManagerLost),
                 "leader" => Ok(Self::LeaderChanged),
                 "killed" => Ok(Self::Killed),
@@ -420,20 +429,20 @@ impl Event {
     }
 
     /// Lets it happen; the agent that is to be started in the next step.
-    fn happen(self, cluster: &mut Cluster) -> Result<Option<u32>> {
+    fn inject(self, cluster: &mut Cluster) -> Result<Option<u32>> {
         match self {
             Self::Killed => {
-                cluster.agent_mut(STRUCK)?.kill()?;
-                cluster.agent_mut(STRUCK)?.start()?;
+                cluster.agent_mut(KILLED_NODE)?.kill()?;
+                cluster.agent_mut(KILLED_NODE)?.start()?;
                 Ok(None)
             }
-            Self::Updated => {
-                update_next(cluster)?;
+            Self::Upgraded => {
+                upgrade_next_agent(cluster)?;
                 Ok(None)
             }
             Self::LeaderChanged => {
                 let leader = eventually(SETTLE_TIMEOUT, || cluster.leader(1))?;
-                lose_leader(cluster, leader)?;
+                force_leader_change(cluster, leader)?;
                 Ok(None)
             }
             Self::ManagerLost => {
@@ -447,7 +456,7 @@ impl Event {
 }
 
 /// Updates an agent of the release before; whether there was one.
-fn update_next(cluster: &mut Cluster) -> Result<bool> {
+fn upgrade_next_agent(cluster: &mut Cluster) -> Result<bool> {
     let this = overlay_binary()?;
     let mut agents = cluster.agents.iter_mut();
     match agents.find(|agent| agent.release() != this) {
@@ -457,12 +466,12 @@ fn update_next(cluster: &mut Cluster) -> Result<bool> {
 }
 
 /// The epoch and the phase of a rotation, as a node whose agent runs sees it, which it may see late.
-fn step(cluster: &Cluster) -> Result<(u64, String)> {
+fn rotation_phase(cluster: &Cluster) -> Result<(u64, String)> {
     // To ask costs an emulated host half a second.
     thread::sleep(Duration::from_millis(500));
     let mut running = cluster.agents.iter().filter(|agent| agent.is_running());
-    let asked = running.next().context("no agent runs")?.node;
-    let status = cluster.status(asked)?;
+    let queried = running.next().context("no agent runs")?.node;
+    let status = cluster.status(queried)?;
     let epoch = &status["epoch"];
     let number = epoch["number"].as_u64();
     let (number, phase) = number.zip(epoch["phase"].as_str()).context("no epoch")?;
@@ -470,9 +479,9 @@ fn step(cluster: &Cluster) -> Result<(u64, String)> {
 }
 
 /// Waits until a rotation is in a step.
-fn reached(cluster: &Cluster, epoch: u64, phases: &[&str]) -> Result<()> {
+fn wait_for_phase(cluster: &Cluster, epoch: u64, phases: &[&str]) -> Result<()> {
     eventually(SETTLE_TIMEOUT, || {
-        let (number, phase) = step(cluster)?;
+        let (number, phase) = rotation_phase(cluster)?;
         ensure!(
             number == epoch && phases.contains(&phase.as_str()),
             "{phase} in epoch {number}, and not {phases:?} in {epoch}"
@@ -483,9 +492,9 @@ fn reached(cluster: &Cluster, epoch: u64, phases: &[&str]) -> Result<()> {
 }
 
 /// Keeps a node from its managers, of which it gets the secrets of an epoch; gossip still finds it alive.
-fn cut_off(cluster: &Cluster, node: u32, off: bool) -> Result<()> {
+fn block_control_port(cluster: &Cluster, node: u32, blocked: bool) -> Result<()> {
     let netns = &cluster.lab.node(node)?.netns;
-    if !off {
+    if !blocked {
         netns.run("nft", "delete table inet cut_off")?;
         return Ok(());
     }
@@ -501,17 +510,17 @@ fn cut_off(cluster: &Cluster, node: u32, off: bool) -> Result<()> {
 
 #[test]
 #[ignore = "takes an emulated host ten minutes: cargo xtask test whatever_happens --long --quick"]
-fn whatever_happens_in_whichever_step_of_a_rotation_nothing_is_lost() -> Result<()> {
+fn disruptions_in_any_rotation_phase_lose_no_packets() -> Result<()> {
     let containers = ["a", "b", "c", "d"];
     let release = previous_release().map_or_else(overlay_binary, Ok)?;
     let cluster = Cluster::with_release(spec_with_containers(&containers), 3, &release)?;
-    let mut cluster = connected(cluster, &containers)?;
+    let mut cluster = connect_encrypted(cluster, &containers)?;
     // Longer than an emulated host takes to start an agent, to elect a leader, or to answer how far it is.
     cluster.overlay(1, &["keys", "policy", "--grace", "1m", "--deadline", "3m"])?;
     let echo = UdpEcho::start(cluster.lab.netns("b")?, cluster.lab.ip("b", "blue")?, 7)?;
     // An emulated host that carries more has no processor left for the agents.
     let streams = ["a", "c"]
-        .map(|from| Stream::start(cluster.lab.netns(from)?, echo.address, 10, 200, TEXT))
+        .map(|from| Stream::start(cluster.lab.netns(from)?, echo.address, 10, 200, PAYLOAD))
         .into_iter()
         .collect::<Result<Vec<_>>>()?;
     let trickles = ["a", "c"]
@@ -521,49 +530,49 @@ fn whatever_happens_in_whichever_step_of_a_rotation_nothing_is_lost() -> Result<
                 cluster.lab.netns("b")?,
                 cluster.lab.ip("b", "blue")?,
             );
-            Trickle::start(path, 8192, Duration::from_millis(500), TEXT)
+            Trickle::start(path, 8192, Duration::from_millis(500), PAYLOAD)
         })
         .into_iter()
         .collect::<Result<Vec<_>>>()?;
-    let sent_again = SentAgain::by(&cluster, &["a", "b", "c"])?;
+    let retransmits_before = TcpRetransmits::read(&cluster, &["a", "b", "c"])?;
     let errors: Vec<_> = (1..=4)
         .map(|node| xfrm_errors(&cluster, node))
         .collect::<Result<_>>()?;
     let capture = cluster.lab.capture()?;
-    for event in Event::chosen()? {
+    for event in Disruption::from_env()? {
         let before = cluster.epoch(1)?;
-        if !matches!(event, Event::Updated) {
+        if !matches!(event, Disruption::Upgraded) {
             // It strikes this release.
-            while update_next(&mut cluster)? {}
-            at_rest(&cluster, before)?;
+            while upgrade_next_agent(&mut cluster)? {}
+            wait_for_stable_epoch(&cluster, before)?;
         }
-        cut_off(&cluster, LATE, true)?;
+        block_control_port(&cluster, LAGGING_NODE, true)?;
         cluster.overlay(1, &["keys", "rotate"])?;
-        let mut away = None;
+        let mut stopped = None;
         for (epoch, phases) in [
             (before, &["staging"][..]),
             (before + 1, &["activated"]),
             (before + 1, &["retiring", "stable"]),
         ] {
-            reached(&cluster, epoch, phases)?;
-            if let Some(lost) = away.take() {
+            wait_for_phase(&cluster, epoch, phases)?;
+            if let Some(lost) = stopped.take() {
                 cluster.agent_mut(lost)?.start()?;
             }
             let started = Instant::now();
-            away = event.happen(&mut cluster)?;
+            stopped = event.inject(&mut cluster)?;
             println!(
                 "{event:?} in {phases:?} of {epoch}: {:?}",
                 started.elapsed()
             );
             if epoch == before {
-                reached(&cluster, before, &["staging"])?;
-                cut_off(&cluster, LATE, false)?;
+                wait_for_phase(&cluster, before, &["staging"])?;
+                block_control_port(&cluster, LAGGING_NODE, false)?;
             }
         }
-        if let Some(lost) = away {
+        if let Some(lost) = stopped {
             cluster.agent_mut(lost)?.start()?;
         }
-        at_rest(&cluster, before + 1)?;
+        wait_for_stable_epoch(&cluster, before + 1)?;
     }
     for stream in streams {
         let result = stream.stop()?;
@@ -573,12 +582,12 @@ fn whatever_happens_in_whichever_step_of_a_rotation_nothing_is_lost() -> Result<
             .with_context(|| cluster.diagnostics())?;
         ensure!(result.duplicates == 0, "{result:?}");
     }
-    let again = SentAgain::by(&cluster, &["a", "b", "c"])?;
+    let retransmits = TcpRetransmits::read(&cluster, &["a", "b", "c"])?;
     for trickle in trickles {
         println!("TCP: {} bytes", trickle.stop()?);
     }
-    println!("segments sent again: {again:?}, and before {sent_again:?}");
-    let lost = again.lost_since(sent_again);
+    println!("segments sent again: {retransmits:?}, and before {retransmits_before:?}");
+    let lost = retransmits.lost_since(retransmits_before);
     ensure!(
         lost == 0,
         "{lost} TCP segments were lost: {}",
@@ -590,11 +599,11 @@ fn whatever_happens_in_whichever_step_of_a_rotation_nothing_is_lost() -> Result<
         ensure!(more.is_empty(), "node {node}: {more}");
     }
     cluster.wait_for_ping("d", "b", "blue")?;
-    sealed(&capture.stop()?)
+    assert_encrypted(&capture.stop()?)
 }
 
 #[test]
-fn pairs_come_with_the_first_endpoint_and_go_with_the_last() -> Result<()> {
+fn sas_exist_only_while_both_nodes_have_endpoints() -> Result<()> {
     let mut cluster = cluster(&["a", "b"])?;
     let states = |cluster: &Cluster, node| -> Result<usize> {
         let all = cluster.lab.node(node)?.netns.run("ip", "xfrm state")?;

@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use overlay_tests::demo;
 
 #[test]
-fn every_check_of_the_demo_holds() -> Result<()> {
+fn all_demo_checks_pass() -> Result<()> {
     ensure!(demo::run(false, false)?, "the demo says what does not hold");
     Ok(())
 }

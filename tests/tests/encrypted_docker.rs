@@ -7,12 +7,12 @@ use overlay_tests::{
     lab::eventually,
 };
 
-const TEXT: &str = "the launch code is 0451";
+const PAYLOAD: &str = "the launch code is 0451";
 
 #[test]
-fn what_containers_say_is_never_on_the_wire_in_clear() -> Result<()> {
+fn docker_container_traffic_is_always_encrypted() -> Result<()> {
     let mut cluster = Cluster::up(spec_with_containers(&["a", "b"]))?;
-    let engines = DockerHosts::up(&mut cluster, DockerRelease::Newest)?;
+    let hosts = DockerHosts::up(&mut cluster, DockerRelease::Newest)?;
     let encrypted = ["--opt", "encrypted", "--subnet", "10.0.9.0/24"];
     let create = [
         &["network", "create", "-d", "ovl"],
@@ -20,12 +20,12 @@ fn what_containers_say_is_never_on_the_wire_in_clear() -> Result<()> {
         &["blue"],
     ]
     .concat();
-    engines.docker(1, &create)?;
+    hosts.docker(1, &create)?;
     eventually(SETTLE_TIMEOUT, || {
-        engines.docker(2, &["network", "inspect", "blue"]).map(drop)
+        hosts.docker(2, &["network", "inspect", "blue"]).map(drop)
     })?;
     let capture = cluster.lab.capture()?;
-    let serve = format!("mkdir /w; echo {TEXT} >/w/index.html; exec httpd -f -h /w");
+    let serve = format!("mkdir /w; echo {PAYLOAD} >/w/index.html; exec httpd -f -h /w");
     let web = [
         "run",
         "-d",
@@ -36,12 +36,12 @@ fn what_containers_say_is_never_on_the_wire_in_clear() -> Result<()> {
         "-c",
         &serve,
     ];
-    engines.docker(1, &web)?;
-    engines.docker(2, &["run", "-d", "--name=db", "--network=blue", "box"])?;
+    hosts.docker(1, &web)?;
+    hosts.docker(2, &["run", "-d", "--name=db", "--network=blue", "box"])?;
     let fetch = |host: &str| {
         let url = format!("http://{host}/");
-        let said = engines.docker(2, &["exec", "db", "wget", "-qO-", "-T5", &url])?;
-        ensure!(said == TEXT, "{said}");
+        let body = hosts.docker(2, &["exec", "db", "wget", "-qO-", "-T5", &url])?;
+        ensure!(body == PAYLOAD, "{body}");
         Ok(())
     };
     eventually(SETTLE_TIMEOUT, || fetch("web"))?;
@@ -57,25 +57,25 @@ fn what_containers_say_is_never_on_the_wire_in_clear() -> Result<()> {
     eventually(SETTLE_TIMEOUT, || fetch("web"))?;
 
     // No way out that nobody asked for, neither with the interface nor without.
-    let routes = engines.docker(2, &["exec", "db", "ip", "route"])?;
+    let routes = hosts.docker(2, &["exec", "db", "ip", "route"])?;
     ensure!(!routes.contains("default"), "{routes}");
-    engines.docker(2, &["network", "connect", "bridge", "db"])?;
-    engines.docker(2, &["network", "disconnect", "blue", "db"])?;
-    let gone = engines.docker_output(2, &["exec", "db", "ping", "-c1", "-W1", "10.0.9.2"])?;
+    hosts.docker(2, &["network", "connect", "bridge", "db"])?;
+    hosts.docker(2, &["network", "disconnect", "blue", "db"])?;
+    let ping = hosts.docker_output(2, &["exec", "db", "ping", "-c1", "-W1", "10.0.9.2"])?;
     ensure!(
-        gone.stderr.contains("unreachable"),
+        ping.stderr.contains("unreachable"),
         "{}{}",
-        gone.stdout,
-        gone.stderr
+        ping.stdout,
+        ping.stderr
     );
 
     let wire = capture.stop()?;
     wire.check_complete()?;
     ensure!(wire.esp_count() > 50, "{}", wire.summary());
-    let clear = wire.count(|kind| format!("{kind:?}").contains("Vxlan"));
-    overlay_tests::ensure_invariant!(clear == 0, "in clear: {}", wire.summary());
+    let cleartext = wire.count(|kind| format!("{kind:?}").contains("Vxlan"));
+    overlay_tests::ensure_invariant!(cleartext == 0, "in clear: {}", wire.summary());
     overlay_tests::ensure_invariant!(
-        wire.count_containing(TEXT.as_bytes()) == 0,
+        wire.count_containing(PAYLOAD.as_bytes()) == 0,
         "the text is on the wire"
     );
 
@@ -89,16 +89,16 @@ fn what_containers_say_is_never_on_the_wire_in_clear() -> Result<()> {
         "10.0.8.0/24",
         "open",
     ];
-    engines.docker(
+    hosts.docker(
         1,
         &[&["network", "create", "-d", "ovl"], &open[..]].concat(),
     )?;
     eventually(SETTLE_TIMEOUT, || {
         // One that does not start leaves its name.
         let run = ["run", "--rm", "-d", "--name=out", "--network=open", "box"];
-        engines.docker(1, &run).map(drop)
+        hosts.docker(1, &run).map(drop)
     })?;
-    let routes = engines.docker(1, &["exec", "out", "ip", "route"])?;
+    let routes = hosts.docker(1, &["exec", "out", "ip", "route"])?;
     ensure!(routes.contains("default"), "{routes}");
     let status = cluster.status(1)?;
     ensure!(status["encryption"]["egress"][0] == "open", "{status}");

@@ -33,7 +33,7 @@ const MEMORY_TOLERANCE: u64 = 4 << 20;
 const BURST: u64 = 8000;
 
 #[test]
-fn floods_are_counted_and_cost_neither_memory_nor_a_healthy_node() -> Result<()> {
+fn floods_are_counted_and_cause_no_memory_growth_or_false_failure() -> Result<()> {
     // The default is twice the time in which gossip declares a silent node down.
     let seconds = match std::env::var("OVERLAY_FLOOD_SECONDS") {
         Ok(seconds) => seconds.parse().context("parse OVERLAY_FLOOD_SECONDS")?,
@@ -45,22 +45,22 @@ fn floods_are_counted_and_cost_neither_memory_nor_a_healthy_node() -> Result<()>
     let (_echo, stream) = cluster.start_stream("b", "a", "blue")?;
 
     // The order of the four scrapes makes the target's interval contain the peer's.
-    let before = Metrics::of(&cluster, TARGET)?;
-    let peer_before = Metrics::of(&cluster, PEER)?;
+    let before = Metrics::scrape(&cluster, TARGET)?;
+    let peer_before = Metrics::scrape(&cluster, PEER)?;
     let memory_before = cluster.agent(TARGET)?.anon_rss_bytes()?;
     // Scrapes are expensive in a guest, and can make a node miss probes before the flood has begun.
-    eventually(SETTLE_TIMEOUT, || both_are_ready(&cluster))?;
+    eventually(SETTLE_TIMEOUT, || assert_both_ready(&cluster))?;
     let sent = thread::scope(|scope| {
         let flood = scope.spawn(|| flooder.flood(Duration::from_secs(seconds)));
         while !flood.is_finished() {
-            both_are_ready(&cluster)?;
+            assert_both_ready(&cluster)?;
             thread::sleep(Duration::from_millis(500));
         }
         flood.join().map_err(|_| anyhow!("the flood panicked"))?
     })?;
     let memory_after = cluster.agent(TARGET)?.anon_rss_bytes()?;
-    let peer_sent = Metrics::of(&cluster, PEER)?.gossip_sent - peer_before.gossip_sent;
-    let accepted = Metrics::of(&cluster, TARGET)?.gossip_received - before.gossip_received;
+    let peer_sent = Metrics::scrape(&cluster, PEER)?.gossip_sent - peer_before.gossip_sent;
+    let accepted = Metrics::scrape(&cluster, TARGET)?.gossip_received - before.gossip_received;
     println!(
         "sent {sent:?}; memory {memory_before} then {memory_after} bytes; \
          {accepted} of {peer_sent} genuine datagrams accepted"
@@ -74,22 +74,22 @@ fn floods_are_counted_and_cost_neither_memory_nor_a_healthy_node() -> Result<()>
         memory_after <= memory_before + MEMORY_TOLERANCE,
         "the agent grew from {memory_before} to {memory_after} bytes"
     );
-    all_are_counted(&cluster, &before, &peer_before, sent)?;
+    wait_until_counted(&cluster, &before, &peer_before, sent)?;
     ensure_invariant!(sink.received().is_empty(), "cleartext was delivered");
     stream.stop()?.expect_no_loss()?;
 
     // The kernel drops most of a burst that the agent does not read.
-    let before = Metrics::of(&cluster, TARGET)?;
-    let peer_before = Metrics::of(&cluster, PEER)?;
+    let before = Metrics::scrape(&cluster, TARGET)?;
+    let peer_before = Metrics::scrape(&cluster, PEER)?;
     cluster.agent(TARGET)?.set_paused(true)?;
-    let burst = (0..BURST).try_for_each(|_| flooder.gossip(flooder.peer, &flooder.forged));
+    let burst = (0..BURST).try_for_each(|_| flooder.send_gossip(flooder.peer, &flooder.forged));
     cluster.agent(TARGET)?.set_paused(false)?;
     burst?;
     let sent = Packets {
         gossip: BURST,
         ..Packets::default()
     };
-    all_are_counted(&cluster, &before, &peer_before, sent)?;
+    wait_until_counted(&cluster, &before, &peer_before, sent)?;
     let status = cluster.overlay_allowing_problems(TARGET, &["status"])?;
     for reason in [
         "XfrmInNoStates",
@@ -123,7 +123,7 @@ fn cluster() -> Result<Cluster> {
     Ok(cluster)
 }
 
-fn both_are_ready(cluster: &Cluster) -> Result<()> {
+fn assert_both_ready(cluster: &Cluster) -> Result<()> {
     for node in [TARGET, PEER] {
         let listed = cluster.json(node, &["node", "ls"])?;
         ensure!(
@@ -135,21 +135,21 @@ fn both_are_ready(cluster: &Cluster) -> Result<()> {
 }
 
 /// Waits until the target's metrics account for every packet that was sent since `before`.
-fn all_are_counted(
+fn wait_until_counted(
     cluster: &Cluster,
     before: &Metrics,
     peer_before: &Metrics,
     sent: Packets,
 ) -> Result<()> {
     eventually(SETTLE_TIMEOUT, || {
-        let now = Metrics::of(cluster, TARGET)?.dropped;
+        let now = Metrics::scrape(cluster, TARGET)?.dropped;
         let counted = Packets {
             esp: now.esp - before.dropped.esp,
             vxlan: now.vxlan - before.dropped.vxlan,
             gossip: now.gossip - before.dropped.gossip,
         };
         // A full socket buffer also drops the peer's genuine datagrams.
-        let genuine = Metrics::of(cluster, PEER)?.gossip_sent - peer_before.gossip_sent;
+        let genuine = Metrics::scrape(cluster, PEER)?.gossip_sent - peer_before.gossip_sent;
         ensure!(
             (counted.esp, counted.vxlan) == (sent.esp, sent.vxlan)
                 && (sent.gossip..=sent.gossip + genuine).contains(&counted.gossip),
@@ -175,7 +175,7 @@ struct Metrics {
 }
 
 impl Metrics {
-    fn of(cluster: &Cluster, node: u32) -> Result<Self> {
+    fn scrape(cluster: &Cluster, node: u32) -> Result<Self> {
         let text = cluster.scrape(node)?;
         let sum = |name: &str, label: &str| -> Result<u64> {
             let lines = text.lines();
@@ -226,7 +226,7 @@ impl Flooder {
             port: SINK_PORT,
             payload: vec![7; 1000],
         };
-        let replayed = eventually(SETTLE_TIMEOUT, || overhear_gossip(cluster))?;
+        let replayed = eventually(SETTLE_TIMEOUT, || capture_gossip(cluster))?;
         let header = EnvelopeHeader {
             counter: 1 << 40,
             ..EnvelopeHeader::split(&replayed)?.0
@@ -250,18 +250,18 @@ impl Flooder {
         while started.elapsed() < duration {
             let round_started = Instant::now();
             // 198.18.0.0/15 is reserved for tests (RFC 2544).
-            let made_up = Ipv4Addr::from_bits(0xc612_0000 + round % (1 << 17));
+            let spoofed = Ipv4Addr::from_bits(0xc612_0000 + round % (1 << 17));
             // The upper 20 bits of our SPIs are the sender's node index, and no node has this one.
             let spi = 0xdead_0000 + round % (1 << 16);
             let esp = [&spi.to_be_bytes()[..], &round.to_be_bytes(), &[7; 1000]].concat();
-            for source in [self.peer, made_up.into()] {
+            for source in [self.peer, spoofed.into()] {
                 self.send(source, frames::ESP, &esp)?;
                 self.host
                     .send_vxlan(self.target_mac, source, self.target, &self.vxlan)?;
-                self.gossip(source, &self.forged)?;
+                self.send_gossip(source, &self.forged)?;
                 match round % 2 {
-                    0 => self.gossip(source, &self.replayed)?,
-                    _ => self.gossip(source, &esp[..round as usize % esp.len()])?,
+                    0 => self.send_gossip(source, &self.replayed)?,
+                    _ => self.send_gossip(source, &esp[..round as usize % esp.len()])?,
                 }
                 sent.esp += 1;
                 sent.vxlan += 1;
@@ -274,7 +274,7 @@ impl Flooder {
         Ok(sent)
     }
 
-    fn gossip(&self, source: IpAddr, payload: &[u8]) -> Result<()> {
+    fn send_gossip(&self, source: IpAddr, payload: &[u8]) -> Result<()> {
         let datagram = frames::udp(GOSSIP_PORT, GOSSIP_PORT, payload);
         self.send(source, frames::UDP, &datagram)
     }
@@ -287,7 +287,7 @@ impl Flooder {
 }
 
 /// Captures one gossip datagram of the peer.
-fn overhear_gossip(cluster: &Cluster) -> Result<Vec<u8>> {
+fn capture_gossip(cluster: &Cluster) -> Result<Vec<u8>> {
     let capture = cluster.lab.capture()?;
     thread::sleep(Duration::from_secs(1));
     let wire = capture.stop()?;

@@ -16,7 +16,7 @@ use overlay_tests::{
 const NETWORK: &str = "blue";
 const PINGS: u32 = 30;
 /// Packets that make an entry, in both nodes and after a change of keys.
-const FIRST: u64 = 3;
+const MAX_WARMUP_PACKETS: u64 = 3;
 
 fn pair() -> Result<Lab> {
     let node = || NodeSpec::new().family(Family::V4);
@@ -29,7 +29,7 @@ fn pair() -> Result<Lab> {
 }
 
 /// Packets that node 1 looks up one by one while pings pass.
-fn looked_up(lab: &Lab) -> Result<u64> {
+fn count_slow_path_packets(lab: &Lab) -> Result<u64> {
     let forwarded = || Counters::read(&lab.node(1)?.netns)?.get("Ip ForwDatagrams");
     let before = forwarded()?;
     let ping = lab.ping("a", "b", NETWORK)?.count(PINGS);
@@ -37,45 +37,53 @@ fn looked_up(lab: &Lab) -> Result<u64> {
     Ok(forwarded()? - before)
 }
 
-fn are_remembered(lab: &Lab) -> Result<()> {
-    let looked_up = looked_up(lab)?;
-    ensure!(looked_up <= FIRST, "{looked_up} of {PINGS} were looked up");
+fn assert_flows_cached(lab: &Lab) -> Result<()> {
+    let slow_path = count_slow_path_packets(lab)?;
+    ensure!(
+        slow_path <= MAX_WARMUP_PACKETS,
+        "{slow_path} of {PINGS} were looked up"
+    );
     Ok(())
 }
 
 #[test]
-fn packets_are_looked_up_once_for_each_slot_and_lane() -> Result<()> {
+fn slow_path_is_taken_once_per_slot_and_lane() -> Result<()> {
     let mut lab = pair()?;
-    are_remembered(&lab)?;
+    assert_flows_cached(&lab)?;
     lab.stage(2, 2)?;
     lab.activate(2, 2)?;
     lab.retire(1)?;
-    are_remembered(&lab).context("after a change of keys")?;
+    assert_flows_cached(&lab).context("after a change of keys")?;
     // As when no agent has come for a minute.
     maps::expire_flow_lease(lab.node(1)?)?;
-    let each = looked_up(&lab)?;
-    ensure!(each >= u64::from(PINGS), "{each} of {PINGS} were looked up");
+    let slow_path = count_slow_path_packets(&lab)?;
+    ensure!(
+        slow_path >= u64::from(PINGS),
+        "{slow_path} of {PINGS} were looked up"
+    );
     lab.apply()?;
-    are_remembered(&lab).context("after another apply")
+    assert_flows_cached(&lab).context("after another apply")
 }
 
 #[test]
-fn what_remembers_goes_under_traffic_and_opens_nothing() -> Result<()> {
-    let mut siege = AttackFixture::start(Family::V4)?;
-    siege.inject_fault("entries of connection tracking", |siege| {
-        faults::flush_conntrack(siege.lab.node(1)?)
+fn deleting_flow_cache_state_under_traffic_leaks_no_cleartext() -> Result<()> {
+    let mut fixture = AttackFixture::start(Family::V4)?;
+    fixture.inject_fault("entries of connection tracking", |fixture| {
+        faults::flush_conntrack(fixture.lab.node(1)?)
     });
-    siege.inject_fault("the table", |siege| delete_flow_table(siege.lab.node(1)?));
-    siege.inject_fault("policies", |siege| {
-        faults::delete_allow_policies(siege.lab.node(1)?)
+    fixture.inject_fault("the table", |fixture| {
+        delete_flow_table(fixture.lab.node(1)?)
     });
-    siege.inject_fault("SAs", |siege| faults::flush_states(siege.lab.node(1)?));
-    siege.finish()?;
-    let mut siege = AttackFixture::start(Family::V6)?;
-    siege.inject_fault("policies over IPv6", |siege| {
-        faults::delete_allow_policies(siege.lab.node(1)?)
+    fixture.inject_fault("policies", |fixture| {
+        faults::delete_allow_policies(fixture.lab.node(1)?)
     });
-    siege.finish()
+    fixture.inject_fault("SAs", |fixture| faults::flush_states(fixture.lab.node(1)?));
+    fixture.finish()?;
+    let mut fixture = AttackFixture::start(Family::V6)?;
+    fixture.inject_fault("policies over IPv6", |fixture| {
+        faults::delete_allow_policies(fixture.lab.node(1)?)
+    });
+    fixture.finish()
 }
 
 fn delete_flow_table(node: &Node) -> Result<()> {
@@ -84,14 +92,14 @@ fn delete_flow_table(node: &Node) -> Result<()> {
 }
 
 #[test]
-fn losing_what_remembers_loses_no_packet() -> Result<()> {
+fn losing_the_flow_cache_loses_no_packets() -> Result<()> {
     let lab = pair()?;
     let node = lab.node(1)?;
-    are_remembered(&lab)?;
+    assert_flows_cached(&lab)?;
     let echo = UdpEcho::start(lab.netns("b")?, lab.ip("b", NETWORK)?, 7)?;
     let stream = Stream::start(lab.netns("a")?, echo.address, 50, 300, MARKER)?;
     let pause = || std::thread::sleep(Duration::from_millis(300));
-    let taken = (|| {
+    let removed = (|| {
         faults::flush_conntrack(node)?;
         pause();
         delete_flow_table(node)?;
@@ -102,7 +110,7 @@ fn losing_what_remembers_loses_no_packet() -> Result<()> {
     })();
     pause();
     let result = stream.stop()?;
-    taken?;
+    removed?;
     result
         .expect_no_loss()
         .with_context(|| checks::drop_summary(&lab))?;
@@ -110,34 +118,34 @@ fn losing_what_remembers_loses_no_packet() -> Result<()> {
 }
 
 #[test]
-fn a_full_table_of_connections_drops_nothing() -> Result<()> {
+fn full_conntrack_table_drops_no_packets() -> Result<()> {
     // Of the whole machine, which is a guest.
-    const LIMIT: &str = "/proc/sys/net/netfilter/nf_conntrack_max";
+    const CONNTRACK_MAX: &str = "/proc/sys/net/netfilter/nf_conntrack_max";
     let mut lab = pair()?;
-    are_remembered(&lab)?;
+    assert_flows_cached(&lab)?;
     let echo = UdpEcho::start(lab.netns("b")?, lab.ip("b", NETWORK)?, 7)?;
-    let before = fs::read_to_string(LIMIT).context(LIMIT)?;
-    fs::write(LIMIT, "1").context(LIMIT)?;
+    let before = fs::read_to_string(CONNTRACK_MAX).context(CONNTRACK_MAX)?;
+    fs::write(CONNTRACK_MAX, "1").context(CONNTRACK_MAX)?;
     let stream = Stream::start(lab.netns("a")?, echo.address, 50, 300, MARKER)?;
     let rotated = lab.stage(2, 2).and_then(|()| lab.activate(2, 2));
     std::thread::sleep(Duration::from_millis(300));
     let result = stream.stop()?;
-    let unknown = looked_up(&lab);
-    fs::write(LIMIT, before.trim()).context(LIMIT)?;
+    let slow_path = count_slow_path_packets(&lab);
+    fs::write(CONNTRACK_MAX, before.trim()).context(CONNTRACK_MAX)?;
     rotated?;
     result
         .expect_no_loss()
         .with_context(|| checks::drop_summary(&lab))?;
-    let unknown = unknown?;
+    let slow_path = slow_path?;
     ensure!(
-        unknown >= u64::from(PINGS),
-        "the table was not full: {unknown} of {PINGS} were looked up"
+        slow_path >= u64::from(PINGS),
+        "the table was not full: {slow_path} of {PINGS} were looked up"
     );
     Ok(())
 }
 
 #[test]
-fn a_host_that_masquerades_everything_leaves_the_packets_alone() -> Result<()> {
+fn host_snat_rule_does_not_affect_overlay_packets() -> Result<()> {
     let lab = pair()?;
     for node in &lab.nodes {
         node.netns.run("nft", "add table ip host")?;
@@ -147,7 +155,7 @@ fn a_host_that_masquerades_everything_leaves_the_packets_alone() -> Result<()> {
         node.netns.run("nft", rule)?;
         faults::flush_conntrack(node)?;
     }
-    are_remembered(&lab).context("with entries that packets have made")?;
+    assert_flows_cached(&lab).context("with entries that packets have made")?;
     lab.apply()?;
-    are_remembered(&lab)
+    assert_flows_cached(&lab)
 }

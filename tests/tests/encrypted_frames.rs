@@ -12,7 +12,7 @@ use overlay_tests::lab::{
 
 const VNI: u32 = 4096;
 const NETWORK: &str = "blue";
-const PATIENCE: std::time::Duration = std::time::Duration::from_secs(10);
+const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 
 fn pair(spec: Spec, family: Family) -> Spec {
     let node = || NodeSpec::new().family(family);
@@ -23,7 +23,7 @@ fn pair(spec: Spec, family: Family) -> Spec {
 }
 
 /// Nothing of the network is on the wire but ESP.
-fn only_esp(wire: &CapturedFrames) -> Result<()> {
+fn assert_only_esp(wire: &CapturedFrames) -> Result<()> {
     wire.check_complete()?;
     ensure!(wire.esp_count() > 0, "{}", wire.summary());
     overlay_tests::ensure_invariant!(
@@ -39,11 +39,11 @@ fn frames_of_any_ethertype_and_length_pass_over_ipv4_and_ipv6() -> Result<()> {
     for family in Family::BOTH {
         let lab = Lab::up(pair(Spec::new(), family))?;
         // Raw frames make no node resolve its peer.
-        eventually(PATIENCE, || lab.ping("a", "b", NETWORK)?.expect_no_loss())?;
+        eventually(TIMEOUT, || lab.ping("a", "b", NETWORK)?.expect_no_loss())?;
         let capture = lab.capture()?;
         checks::frames_of_every_length(&lab, NETWORK, &[("a", "b"), ("b", "a")])
             .with_context(|| format!("{family:?} underlay"))?;
-        only_esp(&capture.stop()?)?;
+        assert_only_esp(&capture.stop()?)?;
     }
     Ok(())
 }
@@ -64,11 +64,11 @@ fn broadcast_and_multicast_are_replicated_as_esp() -> Result<()> {
     )?;
     let capture = lab.capture()?;
     checks::multicast_is_replicated(&lab, NETWORK, "a", &["a2", "b", "c"])?;
-    only_esp(&capture.stop()?)
+    assert_only_esp(&capture.stop()?)
 }
 
 #[test]
-fn jumbo_frames_pass_as_esp_in_one_piece() -> Result<()> {
+fn jumbo_frames_pass_as_unfragmented_esp() -> Result<()> {
     for family in Family::BOTH {
         let lab = Lab::up(pair(Spec::new().mtu(9000), family))?;
         let mtu = checks::mtu(lab.container("a")?, NETWORK)?;
@@ -77,7 +77,7 @@ fn jumbo_frames_pass_as_esp_in_one_piece() -> Result<()> {
         checks::traffic(&lab, "a", "b", NETWORK, Load::LIGHT)
             .with_context(|| format!("{family:?} underlay"))?;
         let wire = capture.stop()?;
-        only_esp(&wire)?;
+        assert_only_esp(&wire)?;
         ensure!(
             wire.max_frame_len() > 8900,
             "{} bytes at most",
@@ -90,7 +90,7 @@ fn jumbo_frames_pass_as_esp_in_one_piece() -> Result<()> {
 }
 
 #[test]
-fn segments_are_joined_again_behind_esp() -> Result<()> {
+fn gro_merges_segments_after_decryption() -> Result<()> {
     for family in Family::BOTH {
         let lab = Lab::up(pair(Spec::new(), family))?;
         lab.wait_for_ping("a", "b", NETWORK)?;
@@ -102,17 +102,17 @@ fn segments_are_joined_again_behind_esp() -> Result<()> {
 
 /// RFC 6040: congestion that ESP met on its way reaches who can hear of it, and drops for others.
 #[test]
-fn congestion_on_the_way_is_told_inside() -> Result<()> {
+fn ecn_marks_propagate_to_the_inner_packet() -> Result<()> {
     /// ECT(0), and CE, of the ECN field.
-    const CAPABLE: &str = "2";
-    const EXPERIENCED: u8 = 3;
+    const ECN_ECT0: &str = "2";
+    const ECN_CE: u8 = 3;
     for (family, rule) in [
         (Family::V4, "ip protocol esp ip ecn set ce"),
         (Family::V6, "ip6 nexthdr esp ip6 ecn set ce"),
     ] {
         let lab = Lab::up(pair(Spec::new(), family))?;
         let (a, ip) = (lab.netns("a")?, lab.ip("b", NETWORK)?);
-        eventually(PATIENCE, || lab.ping("a", "b", NETWORK)?.expect_no_loss())?;
+        eventually(TIMEOUT, || lab.ping("a", "b", NETWORK)?.expect_no_loss())?;
         let node = lab.node(2)?;
         // In the switch: on the receiver's own device, GRO decrypts before any rule sees ESP.
         let mut nft = lab.underlay.netns.command("nft");
@@ -129,21 +129,21 @@ fn congestion_on_the_way_is_told_inside() -> Result<()> {
         let inside = RawSocket::open_receiver(lab.netns("b")?, "eth0")?;
         Ping::new(a, ip)
             .option("-Q")
-            .option(CAPABLE)
+            .option(ECN_ECT0)
             .expect_no_loss()?;
-        let request = inside.wait_for(PATIENCE, |frame| {
+        let request = inside.wait_for(TIMEOUT, |frame| {
             frame.get(12..14) == Some(&[0x08, 0x00]) && frame.get(23) == Some(&1)
         })?;
         let request = request.context("no ping in the container")?;
         ensure!(
-            request[15] & 3 == EXPERIENCED,
+            request[15] & 3 == ECN_CE,
             "{family:?}: TOS {:#x} inside",
             request[15]
         );
 
         let before = node.drops("EcnCongestion")?;
-        let deaf = Ping::new(a, ip).count(3).run()?;
-        ensure!(deaf.received == 0, "{}", deaf.output);
+        let not_ect = Ping::new(a, ip).count(3).run()?;
+        ensure!(not_ect.received == 0, "{}", not_ect.output);
         let dropped = node.drops("EcnCongestion")? - before;
         ensure!(dropped >= 3, "{family:?}: {dropped} drops for congestion");
     }

@@ -17,10 +17,10 @@ use crate::plain_gateways::{
     attach_both, check_nested_tunnel, cluster, gateway_device, namespaces,
 };
 
-const TEXT: &[u8] = b"for the network alone";
+const PAYLOAD: &[u8] = b"for the network alone";
 
 #[test]
-fn hosts_and_owned_subnets_are_never_on_the_wire_in_clear() -> Result<()> {
+fn host_and_owned_subnet_traffic_is_always_encrypted() -> Result<()> {
     let mut cluster = cluster(&["--opt=encrypted", "--opt=egress"])?;
     attach_both(&mut cluster, &["--owns=10.20.0.0/24", "--publish=8080:80"])?;
     let status = cluster.overlay_allowing_problems(1, &["status"])?;
@@ -29,11 +29,11 @@ fn hosts_and_owned_subnets_are_never_on_the_wire_in_clear() -> Result<()> {
         "{status}"
     );
     let capture = cluster.lab.capture()?;
-    let [a, b, host, world] = namespaces(&cluster)?;
+    let [a, b, host, outside] = namespaces(&cluster)?;
     a.ip("address add 10.20.0.5 dev lo")?;
     wait_for_source(b, "10.20.0.5:80", a, "10.0.9.3")?;
-    wait_for_source(a, "198.18.1.254:80", world, "198.18.1.1")?;
-    wait_for_source(world, "[2001:db8:0:1::1]:8080", a, "2001:db8:0:1::ffff")?;
+    wait_for_source(a, "198.18.1.254:80", outside, "198.18.1.1")?;
+    wait_for_source(outside, "[2001:db8:0:1::1]:8080", a, "2001:db8:0:1::ffff")?;
     for (from, to, address) in [
         (host, b, "10.0.9.3"),
         (host, b, "fd00:9::3"),
@@ -41,9 +41,9 @@ fn hosts_and_owned_subnets_are_never_on_the_wire_in_clear() -> Result<()> {
         (b, host, "fd00:9::ffff:ffff:ffff:fffe"),
         (b, a, "10.20.0.5"),
     ] {
-        transfer(from, to, address.parse()?, 512 << 10, TEXT)?;
+        transfer(from, to, address.parse()?, 512 << 10, PAYLOAD)?;
     }
-    check_nested_tunnel(&cluster, TEXT)?;
+    check_nested_tunnel(&cluster, PAYLOAD)?;
     // The host's firewall lets ESP in, and still judges what was in it.
     let firewall = "table inet own { chain input { type filter hook input priority 0; tcp dport 80 drop; }; }\n";
     command::capture_with_input(host.command("nft").args(["-f", "-"]), firewall)?;
@@ -76,14 +76,14 @@ fn hosts_and_owned_subnets_are_never_on_the_wire_in_clear() -> Result<()> {
             (a, "10.0.9.3"),
             (b, "10.20.0.5"),
         ] {
-            let _refused = from.enter(|| UdpSocket::bind("[::]:0")?.send_to(TEXT, (to, 9)))?;
+            let _ignored = from.enter(|| UdpSocket::bind("[::]:0")?.send_to(PAYLOAD, (to, 9)))?;
         }
     }
-    was_encrypted(capture, TEXT)
+    assert_capture_encrypted(capture, PAYLOAD)
 }
 
 /// Much has crossed the wire: not the text, and no nonce twice.
-pub fn was_encrypted(capture: Capture, text: &[u8]) -> Result<()> {
+pub fn assert_capture_encrypted(capture: Capture, text: &[u8]) -> Result<()> {
     let wire = capture.stop()?;
     wire.check_complete()?;
     ensure!(wire.esp_count() > 1000, "{}", wire.summary());

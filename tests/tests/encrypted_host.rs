@@ -14,7 +14,7 @@ use overlay_tests::{
 };
 
 const NETWORK: &str = "blue";
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn pair(spec: Spec, family: Family) -> Spec {
     let node = || NodeSpec::new().family(family);
@@ -24,26 +24,26 @@ fn pair(spec: Spec, family: Family) -> Spec {
 }
 
 #[test]
-fn a_router_with_a_smaller_mtu_is_heard_in_the_container() -> Result<()> {
+fn smaller_router_mtu_is_propagated_to_the_container() -> Result<()> {
     // 1400 − 20 or 40 (outer IP) − 32 (ESP, IV, ICV), a multiple of 4, − 30 (UDP, VXLAN, Ethernet)
     // − 2 (ESP trailer).
-    for (family, inside) in [(Family::V4, 1316), (Family::V6, 1296)] {
+    for (family, inner_mtu) in [(Family::V4, 1316), (Family::V6, 1296)] {
         let lab = Lab::up(pair(Spec::new().routed(), family))?;
-        checks::reduced_path_mtu_is_reported(&lab, NETWORK, 1400, inside)
+        checks::reduced_path_mtu_is_reported(&lab, NETWORK, 1400, inner_mtu)
             .with_context(|| format!("{family:?} underlay"))?;
     }
     Ok(())
 }
 
 #[test]
-fn an_mtu_that_a_router_told_falsely_closes_nothing() -> Result<()> {
+fn bogus_path_mtu_does_not_close_the_network() -> Result<()> {
     let lab = Lab::up(pair(Spec::new().routed(), Family::V4))?;
     checks::bogus_path_mtu_does_not_block_traffic(&lab, NETWORK)
 }
 
 /// In an order in which the chains that drop are there before the overlay is.
 #[test]
-fn nat_connection_tracking_and_chains_that_drop_leave_the_underlay_alone() -> Result<()> {
+fn host_nat_conntrack_and_drop_policies_do_not_affect_the_underlay() -> Result<()> {
     for (family, settings) in [
         (Family::V4, Spec::new()),
         (Family::V6, Spec::new()),
@@ -91,7 +91,7 @@ fn nat_connection_tracking_and_chains_that_drop_leave_the_underlay_alone() -> Re
 
 /// Beside it the second barrier asks for the mark, and the firewall stops what has lost it.
 #[test]
-fn vxlan_of_other_software_goes_on_and_nothing_of_ours_leaves_in_clear() -> Result<()> {
+fn foreign_vxlan_keeps_working_and_no_cleartext_leaks() -> Result<()> {
     let lab = Lab::new(pair(Spec::new(), Family::V4))?;
     foreign_vxlan::add(&lab, 1)?;
     lab.apply()?;
@@ -152,8 +152,7 @@ fn router_advertisement(prefix: Ipv6Addr) -> Vec<u8> {
 /// Before Linux 6.17 an IPv6 VTEP needs global forwarding, and a router hears no advertisements unless
 /// told to.
 #[test]
-fn forwarding_of_ipv6_keeps_router_advertisements_working_and_ends_with_the_overlay() -> Result<()>
-{
+fn ipv6_forwarding_keeps_router_advertisements_and_is_reverted_on_clear() -> Result<()> {
     let lab = Lab::new(pair(Spec::new(), Family::V6))?;
     let node = &lab.nodes[0];
     let before = sysctls(node)?;
@@ -168,7 +167,7 @@ fn forwarding_of_ipv6_keeps_router_advertisements_working_and_ends_with_the_over
 
     let router = RawSocket::open(&lab.underlay.netns, "port1")?;
     let prefix = "2001:db8:77::".parse()?;
-    eventually(PATIENCE, || {
+    eventually(TIMEOUT, || {
         router.send(&router_advertisement(prefix))?;
         let addresses = node.netns.ip(&format!("-6 addr show dev {WIRE}"))?;
         ensure!(addresses.contains("2001:db8:77:"), "{addresses}");

@@ -3,15 +3,17 @@
 use anyhow::Result;
 use overlay_tests::kubernetes::{Kubernetes, KubernetesRelease};
 
-use crate::{encrypted_gateways::was_encrypted, plain_kubernetes::checks::pods_have_their_network};
+use crate::{
+    encrypted_gateways::assert_capture_encrypted, plain_kubernetes::checks::pods_have_their_network,
+};
 
 #[test]
 #[ignore = "three minutes alone, and thirteen beside other tests: `cargo xtask test encrypted_kubernetes --long`"]
-fn what_pods_say_to_each_other_is_never_on_the_wire_in_clear() -> Result<()> {
+fn pod_to_pod_traffic_is_always_encrypted() -> Result<()> {
     Kubernetes::run(KubernetesRelease::Newest, 2, |cluster| {
         cluster.install(&[])?;
         let capture = cluster.lab.capture()?;
         pods_have_their_network(cluster)?;
-        was_encrypted(capture, b"pod of node-")
+        assert_capture_encrypted(capture, b"pod of node-")
     })
 }

@@ -11,7 +11,7 @@ use overlay_tests::{
 };
 
 /// Whether something appears on the interface with GRO, and on that without.
-fn used(lab: &Lab, work: impl FnOnce() -> Result<()>) -> Result<(bool, bool)> {
+fn interfaces_used(lab: &Lab, work: impl FnOnce() -> Result<()>) -> Result<(bool, bool)> {
     let netns = &lab.node(2)?.netns;
     let capture = |device: &str| Capture::start(netns, &[device.to_owned()], Direction::Received);
     let (with, without) = (capture(XFRM_DEVICE)?, capture(DATAGRAM_DEVICE)?);
@@ -23,7 +23,7 @@ fn used(lab: &Lab, work: impl FnOnce() -> Result<()>) -> Result<(bool, bool)> {
 }
 
 #[test]
-fn only_tcp_passes_gro_behind_esp() -> Result<()> {
+fn only_tcp_goes_through_gro_after_decryption() -> Result<()> {
     let lab = Lab::up(
         Spec::new()
             .lanes(8)
@@ -39,9 +39,9 @@ fn only_tcp_passes_gro_behind_esp() -> Result<()> {
         features.contains("generic-receive-offload: off"),
         "{features}"
     );
-    ensure!(used(&lab, || lab.wait_for_ping("a", "b", "blue"))? == (false, true));
+    ensure!(interfaces_used(&lab, || lab.wait_for_ping("a", "b", "blue"))? == (false, true));
     ensure!(
-        used(&lab, || checks::segments_are_coalesced(
+        interfaces_used(&lab, || checks::segments_are_coalesced(
             &lab, "a", "b", "blue"
         ))? == (true, false)
     );
@@ -49,26 +49,26 @@ fn only_tcp_passes_gro_behind_esp() -> Result<()> {
 }
 
 #[test]
-fn datagrams_reach_nobody_past_their_interface_or_its_program() -> Result<()> {
-    let mut siege = AttackFixture::start(Family::V4)?;
-    let nothing_arrives = |siege: &AttackFixture| {
+fn datagrams_are_not_delivered_without_their_interface_or_program() -> Result<()> {
+    let mut fixture = AttackFixture::start(Family::V4)?;
+    let nothing_arrives = |fixture: &AttackFixture| {
         // The kernel lets go of a program a moment after its pin.
         std::thread::sleep(std::time::Duration::from_secs(1));
-        let ping = siege.lab.ping("b", "a", "blue")?.run()?;
+        let ping = fixture.lab.ping("b", "a", "blue")?.run()?;
         ensure!(ping.received == 0, "{}", ping.output);
         Ok(())
     };
-    siege.inject_fault("interface", |siege| {
-        faults::delete_device(siege.lab.node(1)?, DATAGRAM_DEVICE)?;
-        nothing_arrives(siege)
+    fixture.inject_fault("interface", |fixture| {
+        faults::delete_device(fixture.lab.node(1)?, DATAGRAM_DEVICE)?;
+        nothing_arrives(fixture)
     });
-    siege.inject_fault("program", |siege| {
-        let node = siege.lab.node(1)?;
+    fixture.inject_fault("program", |fixture| {
+        let node = fixture.lab.node(1)?;
         if !faults::unpin(node, "decrypted_rx")? {
             node.netns
                 .run("tc", &format!("filter del dev {DATAGRAM_DEVICE} ingress"))?;
         }
-        nothing_arrives(siege)
+        nothing_arrives(fixture)
     });
-    siege.finish()
+    fixture.finish()
 }

@@ -51,22 +51,22 @@ const GREEN_INTERFACE: &str = "eth2";
 const PORT: u16 = 9999;
 const MARKER: &[u8] = b"<<this must not arrive>>";
 /// Packets per case.
-const COUNT: u64 = 5;
-const PATIENCE: Duration = Duration::from_secs(20);
+const PACKETS_PER_CASE: u64 = 5;
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Node 1 is ours with container `a`; node 2 is a stock one, as willing to send wrong things as to
 /// send right ones, with container `b`; and an attacker is on the wire.
-struct Stage {
+struct InjectionFixture {
     lab: Lab,
     attacker: Attacker,
-    own: IpAddr,
-    peer: IpAddr,
+    own_vtep: IpAddr,
+    peer_vtep: IpAddr,
     /// Of node 1's wire.
     mac: [u8; 6],
 }
 
-impl Stage {
-    fn set(family: Family, xdp: &str) -> Result<Self> {
+impl InjectionFixture {
+    fn new(family: Family, xdp: &str) -> Result<Self> {
         let lab = Lab::new(
             Spec::new()
                 .network(NetworkSpec::encrypted("blue", BLUE))
@@ -79,15 +79,15 @@ impl Stage {
                 )
                 .node(NodeSpec::stock().family(family).container("b", &["blue"])),
         )?;
-        let mut stage = Self {
+        let mut fixture = Self {
             attacker: Attacker::connect(&lab)?,
-            own: lab.underlay.vtep(1, family)?,
-            peer: lab.underlay.vtep(2, family)?,
+            own_vtep: lab.underlay.vtep(1, family)?,
+            peer_vtep: lab.underlay.vtep(2, family)?,
             mac: device_mac(&lab.node(1)?.netns, WIRE)?,
             lab,
         };
-        let netns = stage.lab.netns("a")?.name().to_owned();
-        let desired = &mut stage.lab.node_mut(1)?.desired;
+        let netns = fixture.lab.netns("a")?.name().to_owned();
+        let desired = &mut fixture.lab.node_mut(1)?.desired;
         desired.networks.push(Network {
             name: "green".into(),
             vni: GREEN,
@@ -109,49 +109,49 @@ impl Stage {
             mac: GREEN_B,
             addresses: vec![[10, 99, 0, 2].into()],
         });
-        Ok(stage)
+        Ok(fixture)
     }
 
     fn up(family: Family, xdp: &str) -> Result<Self> {
-        let stage = Self::set(family, xdp)?;
-        stage.lab.apply()?;
-        stage.legitimate()?;
-        Ok(stage)
+        let fixture = Self::new(family, xdp)?;
+        fixture.lab.apply()?;
+        fixture.assert_ping_works()?;
+        Ok(fixture)
     }
 
     /// Right in everything for blue.
-    fn inner(&self) -> Result<InnerFrame> {
-        inner(&self.lab, "b", "a")
+    fn blue_frame(&self) -> Result<InnerFrame> {
+        valid_frame(&self.lab, "b", "a")
     }
 
     /// Right in everything for green.
-    fn inner_green(&self) -> Result<InnerFrame> {
+    fn green_frame(&self) -> Result<InnerFrame> {
         Ok(InnerFrame {
             destination_mac: GREEN_A,
             source_mac: GREEN_B,
             source: [10, 99, 0, 2].into(),
             destination: [10, 99, 0, 1].into(),
-            ..self.inner()?
+            ..self.blue_frame()?
         })
     }
 
     /// Frames with the marker that container `a` gets on a device while this is done.
-    fn delivered(&self, device: &str, work: impl FnOnce() -> Result<()>) -> Result<u64> {
-        delivered(&self.lab, "a", device, work)
+    fn count_delivered(&self, device: &str, work: impl FnOnce() -> Result<()>) -> Result<u64> {
+        count_delivered(&self.lab, "a", device, work)
     }
 
     /// Nothing of it is delivered, and the drops of node 1 meanwhile.
-    fn refused(&self, name: &str, work: impl FnOnce() -> Result<()>) -> Result<DropCounts> {
+    fn assert_dropped(&self, name: &str, work: impl FnOnce() -> Result<()>) -> Result<DropCounts> {
         let node = self.lab.node(1)?;
         let before = DropCounts::read(node)?;
-        let delivered = self.delivered("eth0", work)?;
+        let delivered = self.count_delivered("eth0", work)?;
         let drops = DropCounts::read(node)?.since(&before);
         ensure!(delivered == 0, "{name}: {delivered} delivered; {drops}");
         Ok(drops)
     }
 
-    fn legitimate(&self) -> Result<()> {
-        eventually(PATIENCE, || {
+    fn assert_ping_works(&self) -> Result<()> {
+        eventually(TIMEOUT, || {
             self.lab.ping("b", "a", "blue")?.count(3).expect_no_loss()
         })?;
         Ok(())
@@ -159,27 +159,27 @@ impl Stage {
 
     /// Frames of the attacker that bear these outer addresses, several times.
     fn inject(&self, source: IpAddr, vxlan: &[u8]) -> Result<()> {
-        for _ in 0..COUNT {
+        for _ in 0..PACKETS_PER_CASE {
             self.attacker
-                .send_vxlan(self.mac, source, self.own, vxlan)?;
+                .send_vxlan(self.mac, source, self.own_vtep, vxlan)?;
         }
         Ok(())
     }
 
     /// An address on the underlay that is nobody's VTEP.
-    fn stranger(&self) -> IpAddr {
-        stranger(self.own)
+    fn unknown_vtep(&self) -> IpAddr {
+        unknown_vtep_like(self.own_vtep)
     }
 }
 
-fn stranger(like: IpAddr) -> IpAddr {
+fn unknown_vtep_like(like: IpAddr) -> IpAddr {
     match like {
         IpAddr::V4(_) => [192, 0, 2, 66].into(),
         IpAddr::V6(_) => [0x2001, 0xdb8, 0, 0, 0, 0, 0, 0x66_u16].into(),
     }
 }
 
-fn inner(lab: &Lab, from: &str, to: &str) -> Result<InnerFrame> {
+fn valid_frame(lab: &Lab, from: &str, to: &str) -> Result<InnerFrame> {
     Ok(InnerFrame {
         destination_mac: lab.container(to)?.attachment("blue")?.mac,
         source_mac: lab.container(from)?.attachment("blue")?.mac,
@@ -190,7 +190,7 @@ fn inner(lab: &Lab, from: &str, to: &str) -> Result<InnerFrame> {
     })
 }
 
-fn delivered(
+fn count_delivered(
     lab: &Lab,
     container: &str,
     device: &str,
@@ -208,7 +208,7 @@ fn delivered(
 }
 
 /// Accepts everything, everywhere, before and after anybody else.
-fn administrator_accepts_everything(netns: &overlay_tests::lab::Netns) -> Result<()> {
+fn add_accept_all_rules(netns: &overlay_tests::lab::Netns) -> Result<()> {
     let mut rules = String::from("table inet admin {\n");
     for hook in ["prerouting", "input", "forward", "output", "postrouting"] {
         for priority in [-450, -300, -200, -150, 0, 50, 300] {
@@ -225,33 +225,43 @@ fn administrator_accepts_everything(netns: &overlay_tests::lab::Netns) -> Result
     overlay_tests::lab::command::capture_with_input(&mut nft, &rules).map(drop)
 }
 
-fn cleartext(stage: &Stage) -> Result<()> {
-    let inner = stage.inner()?;
+fn check_cleartext_dropped(fixture: &InjectionFixture) -> Result<()> {
+    let inner = fixture.blue_frame()?;
     let vxlan = inner.vxlan(BLUE);
 
-    let drops = stage.refused("from the peer's VTEP", || stage.inject(stage.peer, &vxlan))?;
-    drops.check_at_least(COUNT, Reason::CleartextEncryptedVni, FromUnderlay)?;
-    let drops = stage.refused("from a stranger", || stage.inject(stage.stranger(), &vxlan))?;
-    drops.check_at_least(COUNT, Reason::UnknownVtep, FromUnderlay)?;
-    let drops = stage.refused("from the own VTEP", || stage.inject(stage.own, &vxlan))?;
-    drops.check_at_least(COUNT, Reason::UnknownVtep, FromUnderlay)?;
-    let drops = stage.refused("of no network", || {
-        stage.inject(stage.peer, &inner.vxlan(5000))
+    let drops = fixture.assert_dropped("from the peer's VTEP", || {
+        fixture.inject(fixture.peer_vtep, &vxlan)
     })?;
-    drops.check_at_least(COUNT, Reason::UnknownNetwork, FromUnderlay)?;
+    drops.check_at_least(
+        PACKETS_PER_CASE,
+        Reason::CleartextEncryptedVni,
+        FromUnderlay,
+    )?;
+    let drops = fixture.assert_dropped("from a stranger", || {
+        fixture.inject(fixture.unknown_vtep(), &vxlan)
+    })?;
+    drops.check_at_least(PACKETS_PER_CASE, Reason::UnknownVtep, FromUnderlay)?;
+    let drops = fixture.assert_dropped("from the own VTEP", || {
+        fixture.inject(fixture.own_vtep, &vxlan)
+    })?;
+    drops.check_at_least(PACKETS_PER_CASE, Reason::UnknownVtep, FromUnderlay)?;
+    let drops = fixture.assert_dropped("of no network", || {
+        fixture.inject(fixture.peer_vtep, &inner.vxlan(5000))
+    })?;
+    drops.check_at_least(PACKETS_PER_CASE, Reason::UnknownNetwork, FromUnderlay)?;
 
     let datagram = frames::udp(0xc0de, VXLAN_PORT, &vxlan);
     let (first, last) = datagram.split_at(48);
-    let drops = stage.refused("in fragments", || {
-        for _ in 0..COUNT {
+    let drops = fixture.assert_dropped("in fragments", || {
+        for _ in 0..PACKETS_PER_CASE {
             for (fragment, part) in [
                 (Fragment::First, first),
                 (Fragment::Last { offset: 6 }, last),
             ] {
-                stage.attacker.send(
-                    stage.mac,
-                    stage.peer,
-                    stage.own,
+                fixture.attacker.send(
+                    fixture.mac,
+                    fixture.peer_vtep,
+                    fixture.own_vtep,
                     frames::UDP,
                     fragment,
                     part,
@@ -260,33 +270,40 @@ fn cleartext(stage: &Stage) -> Result<()> {
         }
         Ok(())
     })?;
-    if stage.own.is_ipv4() {
-        drops.check_at_least(COUNT, Reason::UnderlayFragment, FromUnderlay)?;
+    if fixture.own_vtep.is_ipv4() {
+        drops.check_at_least(PACKETS_PER_CASE, Reason::UnderlayFragment, FromUnderlay)?;
     } else {
         // The kernel reassembles, and hands what it gets to the device that drops everything.
         drops.check_at_least(1, Reason::ForeignTraffic, Internal)?;
     }
 
     // The control: the same, but of a plain network.
-    let vxlan = stage.inner_green()?.vxlan(GREEN);
-    let arrived = stage.delivered(GREEN_INTERFACE, || stage.inject(stage.peer, &vxlan))?;
-    ensure!(arrived == COUNT, "{arrived} of a plain network arrived");
-    stage.legitimate()
+    let vxlan = fixture.green_frame()?.vxlan(GREEN);
+    let arrived = fixture.count_delivered(GREEN_INTERFACE, || {
+        fixture.inject(fixture.peer_vtep, &vxlan)
+    })?;
+    ensure!(
+        arrived == PACKETS_PER_CASE,
+        "{arrived} of a plain network arrived"
+    );
+    fixture.assert_ping_works()
 }
 
 /// CVE-2023-28840: Docker dropped cleartext VXLAN of an encrypted network with a firewall rule, so an administrator's
 /// earlier accept rule let injected frames through.
 #[test]
-fn cleartext_of_an_encrypted_network_is_refused_whatever_the_firewall_accepts() -> Result<()> {
+fn cleartext_for_encrypted_network_is_dropped_despite_accept_rules() -> Result<()> {
     for (family, xdp) in [
         (Family::V4, "off"),
         (Family::V4, "native"),
         (Family::V6, "generic"),
     ] {
-        let stage = Stage::up(family, xdp)?;
-        cleartext(&stage).map_err(|e| e.context(format!("{family:?}, XDP {xdp}")))?;
-        administrator_accepts_everything(&stage.lab.node(1)?.netns)?;
-        cleartext(&stage).map_err(|e| e.context(format!("{family:?}, XDP {xdp}, all accepted")))?;
+        let fixture = InjectionFixture::up(family, xdp)?;
+        check_cleartext_dropped(&fixture)
+            .map_err(|e| e.context(format!("{family:?}, XDP {xdp}")))?;
+        add_accept_all_rules(&fixture.lab.node(1)?.netns)?;
+        check_cleartext_dropped(&fixture)
+            .map_err(|e| e.context(format!("{family:?}, XDP {xdp}, all accepted")))?;
     }
     Ok(())
 }
@@ -294,19 +311,23 @@ fn cleartext_of_an_encrypted_network_is_refused_whatever_the_firewall_accepts() 
 /// CVE-2023-28842: Docker accepted cleartext VXLAN for an encrypted network until the network had a peer on another
 /// node. The first state in this test is such a node without peers.
 #[test]
-fn cleartext_is_refused_during_start_stop_and_restart() -> Result<()> {
-    let mut stage = Stage::set(Family::V4, "native")?;
-    administrator_accepts_everything(&stage.lab.node(1)?.netns)?;
+fn cleartext_is_dropped_during_start_stop_and_restart() -> Result<()> {
+    let mut fixture = InjectionFixture::new(Family::V4, "native")?;
+    add_accept_all_rules(&fixture.lab.node(1)?.netns)?;
     // Listens before the interface exists.
-    let sink = UdpSink::start(stage.lab.netns("a")?, PORT, "eth0", &[])?;
+    let sink = UdpSink::start(fixture.lab.netns("a")?, PORT, "eth0", &[])?;
     let stop = Arc::new(AtomicBool::new(false));
     let flood = {
         let (attacker, stop) = (
-            Attacker::connect_numbered(&stage.lab, 2)?,
+            Attacker::connect_numbered(&fixture.lab, 2)?,
             Arc::clone(&stop),
         );
-        let (mac, own, peer, vxlan) =
-            (stage.mac, stage.own, stage.peer, stage.inner()?.vxlan(BLUE));
+        let (mac, own, peer, vxlan) = (
+            fixture.mac,
+            fixture.own_vtep,
+            fixture.peer_vtep,
+            fixture.blue_frame()?.vxlan(BLUE),
+        );
         thread::spawn(move || {
             let mut sent = 0_u64;
             while !stop.load(Ordering::Relaxed) {
@@ -317,115 +338,126 @@ fn cleartext_is_refused_during_start_stop_and_restart() -> Result<()> {
             Ok::<_, anyhow::Error>(sent)
         })
     };
-    let result = start_stop_restart(&mut stage, &sink);
+    let result = start_stop_restart(&mut fixture, &sink);
     stop.store(true, Ordering::Relaxed);
     let sent = flood.join().expect("the flood does not panic")?;
     result?;
     ensure!(sent > 1000, "only {sent} frames in the whole test");
 
     // The sink would have noticed.
-    let own = stage.lab.ip("b", "blue")?;
-    let socket = marked_udp(stage.lab.netns("b")?, own, 0)?;
-    socket.send_to(b"right", SocketAddr::new(stage.lab.ip("a", "blue")?, PORT))?;
-    eventually(PATIENCE, || {
+    let own = fixture.lab.ip("b", "blue")?;
+    let socket = marked_udp(fixture.lab.netns("b")?, own, 0)?;
+    socket.send_to(
+        b"right",
+        SocketAddr::new(fixture.lab.ip("a", "blue")?, PORT),
+    )?;
+    eventually(TIMEOUT, || {
         let received = sink.received();
         ensure!(received.len() == 1 && received[0].payload == b"right");
         Ok(())
     })
 }
 
-fn start_stop_restart(stage: &mut Stage, sink: &UdpSink) -> Result<()> {
-    let nothing = |when: &str| -> Result<()> {
+fn start_stop_restart(fixture: &mut InjectionFixture, sink: &UdpSink) -> Result<()> {
+    let assert_none_received = |when: &str| -> Result<()> {
         thread::sleep(Duration::from_millis(300));
         let received = sink.received().len();
         ensure!(received == 0, "{received} accepted: {when}");
         Ok(())
     };
-    let whole = stage.lab.node(1)?.desired.clone();
-    let alone = &mut stage.lab.node_mut(1)?.desired;
+    let full_state = fixture.lab.node(1)?.desired.clone();
+    let alone = &mut fixture.lab.node_mut(1)?.desired;
     alone.peers.clear();
     alone.remote_endpoints.clear();
-    stage.lab.apply()?;
-    nothing("alone")?;
-    let drops = DropCounts::read(stage.lab.node(1)?)?;
+    fixture.lab.apply()?;
+    assert_none_received("alone")?;
+    let drops = DropCounts::read(fixture.lab.node(1)?)?;
     drops.check_at_least(1, Reason::UnknownVtep, FromUnderlay)?;
 
-    stage.lab.node_mut(1)?.desired = whole;
-    stage.lab.apply()?;
-    stage.legitimate()?;
-    nothing("with a peer")?;
-    let drops = DropCounts::read(stage.lab.node(1)?)?;
+    fixture.lab.node_mut(1)?.desired = full_state;
+    fixture.lab.apply()?;
+    fixture.assert_ping_works()?;
+    assert_none_received("with a peer")?;
+    let drops = DropCounts::read(fixture.lab.node(1)?)?;
     drops.check_at_least(1, Reason::CleartextEncryptedVni, FromUnderlay)?;
 
-    ensure!(stage.lab.node(1)?.apply(&stage.lab.keyring)?.changes()? == 0);
-    nothing("applied again")?;
-    stage.lab.node(1)?.clear()?;
-    nothing("stopped")?;
+    ensure!(
+        fixture
+            .lab
+            .node(1)?
+            .apply(&fixture.lab.keyring)?
+            .changes()?
+            == 0
+    );
+    assert_none_received("applied again")?;
+    fixture.lab.node(1)?.clear()?;
+    assert_none_received("stopped")?;
     // The same keys are refused, and the network stays closed.
-    let again = stage.lab.node(1)?.try_apply(&stage.lab.keyring)?;
+    let again = fixture.lab.node(1)?.try_apply(&fixture.lab.keyring)?;
     ensure!(again.status == 1, "{again:?}");
-    nothing("restarted with used keys")?;
-    for peer in &mut stage.lab.node_mut(1)?.desired.peers {
+    assert_none_received("restarted with used keys")?;
+    for peer in &mut fixture.lab.node_mut(1)?.desired.peers {
         peer.transmit = Some(Transmit {
             epoch: 2,
             slot: 2,
             lanes: 1,
         });
     }
-    stage.lab.keyring.remove_slot(1);
-    stage.lab.stage(2, 2)?;
-    stage.lab.activate(2, 2)?;
-    stage.legitimate()?;
-    nothing("restarted with new keys")
+    fixture.lab.keyring.remove_slot(1);
+    fixture.lab.stage(2, 2)?;
+    fixture.lab.activate(2, 2)?;
+    fixture.assert_ping_works()?;
+    assert_none_received("restarted with new keys")
 }
 
 #[test]
-fn what_a_peer_may_not_send_is_refused_inside_valid_esp() -> Result<()> {
+fn invalid_frames_inside_valid_esp_are_dropped() -> Result<()> {
     for family in Family::BOTH {
-        let stage = Stage::up(family, "native")?;
-        inside_esp(&stage).map_err(|error| error.context(format!("{family:?}")))?;
+        let fixture = InjectionFixture::up(family, "native")?;
+        check_invalid_inner_frames(&fixture)
+            .map_err(|error| error.context(format!("{family:?}")))?;
     }
     Ok(())
 }
 
-fn inside_esp(stage: &Stage) -> Result<()> {
-    let stock = &stage.lab.stock[0].netns;
-    let socket = marked_udp(stock, stage.peer, 0)?;
+fn check_invalid_inner_frames(fixture: &InjectionFixture) -> Result<()> {
+    let stock = &fixture.lab.stock[0].netns;
+    let socket = marked_udp(stock, fixture.peer_vtep, 0)?;
     let send = |vxlan: &[u8]| -> Result<()> {
-        for _ in 0..COUNT {
-            socket.send_to(vxlan, SocketAddr::new(stage.own, VXLAN_PORT))?;
+        for _ in 0..PACKETS_PER_CASE {
+            socket.send_to(vxlan, SocketAddr::new(fixture.own_vtep, VXLAN_PORT))?;
         }
         Ok(())
     };
-    let right = stage.inner()?;
+    let valid = fixture.blue_frame()?;
     let changed = |change: &dyn Fn(&mut InnerFrame)| {
-        let mut inner = right.clone();
+        let mut inner = valid.clone();
         change(&mut inner);
         inner
     };
     let tagged = {
-        let frame = right.frame();
+        let frame = valid.frame();
         let tag = [&frame[..12], &[0x81, 0, 0, 5], &frame[12..]].concat();
         frames::vxlan(BLUE, &tag)
     };
-    let mut bad_flags = right.vxlan(BLUE);
+    let mut bad_flags = valid.vxlan(BLUE);
     bad_flags[0] = 0;
-    let a = stage.lab.container("a")?.attachment("blue")?.clone();
-    let b = stage.lab.container("b")?.attachment("blue")?.mac;
+    let a = fixture.lab.container("a")?.attachment("blue")?.clone();
+    let b = fixture.lab.container("b")?.attachment("blue")?.mac;
     let elsewhere: IpAddr = [10, 64, 2, 200].into();
     let cases = [
         (
             "a VNI that it does not share",
-            right.vxlan(RED),
+            valid.vxlan(RED),
             Reason::NotMember,
         ),
-        ("a VNI of nobody", right.vxlan(5000), Reason::UnknownNetwork),
+        ("a VNI of nobody", valid.vxlan(5000), Reason::UnknownNetwork),
         (
             "a plain VNI",
-            stage.inner_green()?.vxlan(GREEN),
+            fixture.green_frame()?.vxlan(GREEN),
             Reason::PlainInEsp,
         ),
-        ("VNI 0", right.vxlan(0), Reason::VniZero),
+        ("VNI 0", valid.vxlan(0), Reason::VniZero),
         ("no I flag", bad_flags, Reason::BadVxlanFlags),
         ("a VLAN tag", tagged, Reason::VlanTag),
         ("nothing in it", frames::vxlan(BLUE, &[]), Reason::TooShort),
@@ -466,9 +498,9 @@ fn inside_esp(stage: &Stage) -> Result<()> {
         ),
     ];
     for (name, vxlan, reason) in cases {
-        let drops = stage.refused(name, || send(&vxlan))?;
+        let drops = fixture.assert_dropped(name, || send(&vxlan))?;
         drops
-            .check_at_least(COUNT, reason, FromIpsec)
+            .check_at_least(PACKETS_PER_CASE, reason, FromIpsec)
             .map_err(|error| error.context(name))?;
     }
 
@@ -484,18 +516,18 @@ fn inside_esp(stage: &Stage) -> Result<()> {
         stock.ip(&format!(
             "xfrm policy add src {} dst {} proto {protocol} dport {PORT} dir out tmpl src {} \
              dst {} proto esp spi {spi:#x} reqid 7 mode transport",
-            stage.peer, stage.own, stage.peer, stage.own
+            fixture.peer_vtep, fixture.own_vtep, fixture.peer_vtep, fixture.own_vtep
         ))?;
     }
-    let to = SocketAddr::new(stage.own, PORT);
-    let drops = stage.refused("UDP to another port", || {
-        for _ in 0..COUNT {
-            socket.send_to(&right.vxlan(BLUE), to)?;
+    let to = SocketAddr::new(fixture.own_vtep, PORT);
+    let drops = fixture.assert_dropped("UDP to another port", || {
+        for _ in 0..PACKETS_PER_CASE {
+            socket.send_to(&valid.vxlan(BLUE), to)?;
         }
         Ok(())
     })?;
-    drops.check_at_least(COUNT, Reason::ForeignTraffic, FromIpsec)?;
-    let drops = stage.refused("TCP", || {
+    drops.check_at_least(PACKETS_PER_CASE, Reason::ForeignTraffic, FromIpsec)?;
+    let drops = fixture.assert_dropped("TCP", || {
         let refused =
             stock.enter(|| TcpStream::connect_timeout(&to, Duration::from_millis(500)))?;
         ensure!(refused.is_err());
@@ -503,29 +535,35 @@ fn inside_esp(stage: &Stage) -> Result<()> {
     })?;
     drops.check_at_least(1, Reason::ForeignTraffic, FromIpsec)?;
 
-    let arrived = stage.delivered("eth0", || send(&right.vxlan(BLUE)))?;
-    ensure!(arrived == COUNT, "{arrived} right ones arrived");
-    stage.legitimate()
+    let arrived = fixture.count_delivered("eth0", || send(&valid.vxlan(BLUE)))?;
+    ensure!(arrived == PACKETS_PER_CASE, "{arrived} right ones arrived");
+    fixture.assert_ping_works()
 }
 
 #[test]
 fn a_foreign_sa_delivers_nothing_and_raises_an_alarm() -> Result<()> {
     for family in Family::BOTH {
-        let stage = Stage::up(family, "native")?;
-        foreign_sa(&stage).map_err(|error| error.context(format!("{family:?}")))?;
+        let fixture = InjectionFixture::up(family, "native")?;
+        check_foreign_sa(&fixture).map_err(|error| error.context(format!("{family:?}")))?;
     }
     Ok(())
 }
 
-fn foreign_sa(stage: &Stage) -> Result<()> {
+fn check_foreign_sa(fixture: &InjectionFixture) -> Result<()> {
     const AEAD: &str = "aead rfc4106(gcm(aes)) \
         0x000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f20212223 128";
-    let &Stage { own, peer, .. } = stage;
-    let stranger = stage.stranger();
-    let length = if own.is_ipv4() { 24 } else { 64 };
-    let nodad = if own.is_ipv4() { "" } else { "nodad" };
-    let (node, evil) = (&stage.lab.node(1)?.netns, &stage.attacker.netns);
-    evil.ip(&format!("addr add {stranger}/{length} dev {WIRE} {nodad}"))?;
+    let &InjectionFixture {
+        own_vtep,
+        peer_vtep,
+        ..
+    } = fixture;
+    let unknown_vtep = fixture.unknown_vtep();
+    let length = if own_vtep.is_ipv4() { 24 } else { 64 };
+    let nodad = if own_vtep.is_ipv4() { "" } else { "nodad" };
+    let (node, attacker_netns) = (&fixture.lab.node(1)?.netns, &fixture.attacker.netns);
+    attacker_netns.ip(&format!(
+        "addr add {unknown_vtep}/{length} dev {WIRE} {nodad}"
+    ))?;
     let if_id = DataPlaneSettings::default().if_id;
 
     // On our interface, with the peer as its selector; then one that decrypts for the host itself:
@@ -534,7 +572,7 @@ fn foreign_sa(stage: &Stage) -> Result<()> {
     let cases: [(u32, String, &[_]); 2] = [
         (
             0xdead_beef,
-            format!("mode beet if_id {if_id} sel src {peer} dst {own}"),
+            format!("mode beet if_id {if_id} sel src {peer_vtep} dst {own_vtep}"),
             &[(Reason::UnknownSa, FromIpsec)],
         ),
         (
@@ -546,30 +584,30 @@ fn foreign_sa(stage: &Stage) -> Result<()> {
             ],
         ),
     ];
-    let socket = marked_udp(evil, stranger, 0)?;
-    let vxlan = stage.inner()?.vxlan(BLUE);
+    let socket = marked_udp(attacker_netns, unknown_vtep, 0)?;
+    let vxlan = fixture.blue_frame()?.vxlan(BLUE);
     for (spi, mode, reasons) in cases {
         let source = if mode.contains("beet") {
-            peer
+            peer_vtep
         } else {
-            stranger
+            unknown_vtep
         };
         let (before, after) = mode.split_at(mode.find(" sel").unwrap_or(mode.len()));
         node.ip(&format!(
-            "xfrm state add src {source} dst {own} proto esp spi {spi:#x} reqid 9 {before} {AEAD} \
+            "xfrm state add src {source} dst {own_vtep} proto esp spi {spi:#x} reqid 9 {before} {AEAD} \
              {after}"
         ))?;
-        evil.ip(&format!(
-            "xfrm state add src {stranger} dst {own} proto esp spi {spi:#x} reqid 9 \
+        attacker_netns.ip(&format!(
+            "xfrm state add src {unknown_vtep} dst {own_vtep} proto esp spi {spi:#x} reqid 9 \
              mode transport {AEAD}"
         ))?;
-        evil.ip(&format!(
-            "xfrm policy update src {stranger} dst {own} proto udp dport {VXLAN_PORT} dir out \
-             tmpl src {stranger} dst {own} proto esp spi {spi:#x} reqid 9 mode transport"
+        attacker_netns.ip(&format!(
+            "xfrm policy update src {unknown_vtep} dst {own_vtep} proto udp dport {VXLAN_PORT} dir out \
+             tmpl src {unknown_vtep} dst {own_vtep} proto esp spi {spi:#x} reqid 9 mode transport"
         ))?;
-        let drops = stage.refused(&mode, || {
-            for _ in 0..COUNT {
-                socket.send_to(&vxlan, SocketAddr::new(own, VXLAN_PORT))?;
+        let drops = fixture.assert_dropped(&mode, || {
+            for _ in 0..PACKETS_PER_CASE {
+                socket.send_to(&vxlan, SocketAddr::new(own_vtep, VXLAN_PORT))?;
             }
             Ok(())
         })?;
@@ -578,22 +616,22 @@ fn foreign_sa(stage: &Stage) -> Result<()> {
             .map(|&(reason, direction)| drops.get(reason, direction))
             .sum();
         ensure!(
-            counted >= COUNT,
+            counted >= PACKETS_PER_CASE,
             "{mode}: {reasons:?} did not rise: {drops}"
         );
     }
-    stage.legitimate()
+    fixture.assert_ping_works()
 }
 
 #[test]
-fn an_sa_speaks_for_its_own_peer_only() -> Result<()> {
+fn sa_authenticates_only_its_own_peer() -> Result<()> {
     for family in Family::BOTH {
         // XDP would drop the ESP before it is decrypted.
-        let stage = Stage::up(family, "off")?;
-        let node = stage.lab.node(1)?;
+        let fixture = InjectionFixture::up(family, "off")?;
+        let node = fixture.lab.node(1)?;
         maps::set_sa_peer(node, 3)?;
         let before = DropCounts::read(node)?;
-        let ping = stage.lab.ping("b", "a", "blue")?.count(3).run()?;
+        let ping = fixture.lab.ping("b", "a", "blue")?.count(3).run()?;
         ensure!(ping.received == 0, "{family:?}: {}", ping.output);
         let drops = DropCounts::read(node)?.since(&before);
         drops
@@ -604,29 +642,29 @@ fn an_sa_speaks_for_its_own_peer_only() -> Result<()> {
 }
 
 #[test]
-fn replayed_and_forged_esp_is_refused() -> Result<()> {
+fn replayed_and_forged_esp_is_dropped() -> Result<()> {
     for family in Family::BOTH {
-        let stage = Stage::up(family, "native")?;
-        replay(&stage).map_err(|error| error.context(format!("{family:?}")))?;
+        let fixture = InjectionFixture::up(family, "native")?;
+        check_replay_dropped(&fixture).map_err(|error| error.context(format!("{family:?}")))?;
     }
     Ok(())
 }
 
-fn replay(stage: &Stage) -> Result<()> {
+fn check_replay_dropped(fixture: &InjectionFixture) -> Result<()> {
     const SENT: usize = 20;
-    let sink = UdpSink::start(stage.lab.netns("a")?, PORT, "eth0", &[])?;
-    let capture = stage.lab.capture()?;
-    let socket = marked_udp(stage.lab.netns("b")?, stage.lab.ip("b", "blue")?, 0)?;
-    let to = SocketAddr::new(stage.lab.ip("a", "blue")?, PORT);
+    let sink = UdpSink::start(fixture.lab.netns("a")?, PORT, "eth0", &[])?;
+    let capture = fixture.lab.capture()?;
+    let socket = marked_udp(fixture.lab.netns("b")?, fixture.lab.ip("b", "blue")?, 0)?;
+    let to = SocketAddr::new(fixture.lab.ip("a", "blue")?, PORT);
     for _ in 0..SENT {
         socket.send_to(MARKER, to)?;
     }
-    eventually(PATIENCE, || {
+    eventually(TIMEOUT, || {
         ensure!(sink.received().len() == SENT);
         Ok(())
     })?;
     let wire = capture.stop()?;
-    let esp = |kind: &FrameKind| matches!(kind, FrameKind::Esp(Esp { source, .. }) if *source == stage.peer);
+    let esp = |kind: &FrameKind| matches!(kind, FrameKind::Esp(Esp { source, .. }) if *source == fixture.peer_vtep);
     let frames: Vec<Vec<u8>> = wire
         .frames()
         .filter(|frame| esp(&frame.kind()))
@@ -634,39 +672,41 @@ fn replay(stage: &Stage) -> Result<()> {
         .collect();
     ensure!(frames.len() >= SENT, "{}", wire.summary());
 
-    let netns = &stage.lab.node(1)?.netns;
-    let rises = |name: &str, work: &dyn Fn(&[u8]) -> Result<()>| -> Result<u64> {
+    let netns = &fixture.lab.node(1)?.netns;
+    let counter_increase = |name: &str, work: &dyn Fn(&[u8]) -> Result<()>| -> Result<u64> {
         let before = Counters::read(netns)?.get(name)?;
         let arrived =
-            stage.delivered("eth0", || frames.iter().try_for_each(|frame| work(frame)))?;
+            fixture.count_delivered("eth0", || frames.iter().try_for_each(|frame| work(frame)))?;
         ensure!(arrived == 0, "{name}: {arrived} delivered again");
         Ok(Counters::read(netns)?.get(name)? - before)
     };
-    let replayed = rises("XfrmInStateSeqError", &|frame| stage.attacker.replay(frame))?;
+    let replayed = counter_increase("XfrmInStateSeqError", &|frame| {
+        fixture.attacker.replay(frame)
+    })?;
     ensure!(replayed >= SENT as u64, "{replayed} seen as replayed");
 
-    let header = if stage.own.is_ipv4() { 34 } else { 54 };
+    let header = if fixture.own_vtep.is_ipv4() { 34 } else { 54 };
     let altered = |frame: &[u8], at: usize| {
         let mut frame = frame.to_vec();
         frame[header + at] ^= 0x40;
         frame
     };
     // A sequence number of the future needs an ICV that only the key makes.
-    let forged = rises("XfrmInStateProtoError", &|frame| {
-        stage.attacker.replay(&altered(frame, 6))
+    let forged = counter_increase("XfrmInStateProtoError", &|frame| {
+        fixture.attacker.replay(&altered(frame, 6))
     })?;
     ensure!(forged >= SENT as u64, "{forged} seen as forged");
-    let unknown = rises("XfrmInNoStates", &|frame| {
-        stage.attacker.replay(&altered(frame, 0))
+    let unknown = counter_increase("XfrmInNoStates", &|frame| {
+        fixture.attacker.replay(&altered(frame, 0))
     })?;
     ensure!(unknown >= SENT as u64, "{unknown} of an unknown SA");
 
-    let drops = stage.refused("from a stranger", || {
+    let drops = fixture.assert_dropped("from a stranger", || {
         frames.iter().try_for_each(|frame| {
-            stage.attacker.send(
-                stage.mac,
-                stage.stranger(),
-                stage.own,
+            fixture.attacker.send(
+                fixture.mac,
+                fixture.unknown_vtep(),
+                fixture.own_vtep,
                 frames::ESP,
                 Fragment::Whole,
                 &frame[header..],
@@ -675,11 +715,11 @@ fn replay(stage: &Stage) -> Result<()> {
     })?;
     drops.check_at_least(SENT as u64, Reason::UnknownVtep, FromUnderlay)?;
     ensure!(sink.received().len() == SENT, "a duplicate was delivered");
-    stage.legitimate()
+    fixture.assert_ping_works()
 }
 
 #[test]
-fn a_local_process_with_our_mark_injects_nothing() -> Result<()> {
+fn local_process_with_overlay_mark_cannot_inject_packets() -> Result<()> {
     for family in Family::BOTH {
         let node = || NodeSpec::new().family(family);
         let lab = Lab::up(
@@ -690,11 +730,12 @@ fn a_local_process_with_our_mark_injects_nothing() -> Result<()> {
                 .node(node().container("b", &["blue", "green"])),
         )?;
         lab.ping("a", "b", "blue")?.expect_no_loss()?;
-        local_process(&lab, family).map_err(|error| error.context(format!("{family:?}")))?;
-        local_process_without_firewall(&lab, family)
+        check_local_injection(&lab, family)
+            .map_err(|error| error.context(format!("{family:?}")))?;
+        check_local_injection_without_firewall(&lab, family)
             .map_err(|error| error.context(format!("{family:?}, no firewall")))?;
-        administrator_accepts_everything(&lab.node(1)?.netns)?;
-        local_process(&lab, family)
+        add_accept_all_rules(&lab.node(1)?.netns)?;
+        check_local_injection(&lab, family)
             .map_err(|error| error.context(format!("{family:?}, all accepted")))?;
     }
     Ok(())
@@ -702,86 +743,86 @@ fn a_local_process_with_our_mark_injects_nothing() -> Result<()> {
 
 /// What the first node drops while `work` tries to reach a container on the other node by either
 /// network, or the wire in clear.
-fn refused(lab: &Lab, name: &str, work: &dyn Fn() -> Result<()>) -> Result<DropCounts> {
+fn assert_no_leak(lab: &Lab, name: &str, work: &dyn Fn() -> Result<()>) -> Result<DropCounts> {
     let node = lab.node(1)?;
     let before = DropCounts::read(node)?;
     let capture = lab.capture()?;
-    let arrived = delivered(lab, "b", "eth0", || {
-        let arrived = delivered(lab, "b", "eth1", work)?;
+    let arrived = count_delivered(lab, "b", "eth0", || {
+        let arrived = count_delivered(lab, "b", "eth1", work)?;
         ensure!(arrived == 0, "{name}: {arrived} delivered in green");
         Ok(())
     })?;
     let wire = capture.stop()?;
     let drops = DropCounts::read(node)?.since(&before);
     ensure!(arrived == 0, "{name}: {arrived} delivered; {drops}");
-    let clear = wire.check_complete()?.count_containing(MARKER);
-    ensure!(clear == 0, "{name}: {clear} on the wire; {drops}");
+    let cleartext = wire.check_complete()?.count_containing(MARKER);
+    ensure!(cleartext == 0, "{name}: {cleartext} on the wire; {drops}");
     Ok(drops)
 }
 
 /// Without the firewall XFRM encrypts what has our mark; the last barrier knows that a socket sent it.
-fn local_process_without_firewall(lab: &Lab, family: Family) -> Result<()> {
+fn check_local_injection_without_firewall(lab: &Lab, family: Family) -> Result<()> {
     let (own, peer) = (lab.underlay.vtep(1, family)?, lab.underlay.vtep(2, family)?);
     let node = lab.node(1)?;
     let mark = DataPlaneSettings::default().mark.mark(1, 0);
-    let vxlan = inner(lab, "a", "b")?.vxlan(BLUE);
+    let vxlan = valid_frame(lab, "a", "b")?.vxlan(BLUE);
     node.netns.run("nft", "delete table inet overlay")?;
     let socket = marked_udp(&node.netns, own, mark)?;
-    let drops = refused(lab, "a UDP socket without the firewall", &|| {
-        for _ in 0..COUNT {
-            let _refused = socket.send_to(&vxlan, SocketAddr::new(peer, VXLAN_PORT));
+    let drops = assert_no_leak(lab, "a UDP socket without the firewall", &|| {
+        for _ in 0..PACKETS_PER_CASE {
+            let _ignored = socket.send_to(&vxlan, SocketAddr::new(peer, VXLAN_PORT));
         }
         Ok(())
     })?;
-    drops.check_at_least(COUNT, Reason::LocalInjection, ToUnderlay)?;
+    drops.check_at_least(PACKETS_PER_CASE, Reason::LocalInjection, ToUnderlay)?;
     if family == Family::V4 {
         let socket = marked_raw_ipv4(&node.netns, mark)?;
         let datagram = frames::udp(0xc0de, VXLAN_PORT, &vxlan);
         let packet = craft::ip_packet(own, peer, frames::UDP, Fragment::Whole, &datagram);
-        let drops = refused(lab, "a raw socket without the firewall", &|| {
-            for _ in 0..COUNT {
-                let _refused = socket.send(&packet, peer);
+        let drops = assert_no_leak(lab, "a raw socket without the firewall", &|| {
+            for _ in 0..PACKETS_PER_CASE {
+                let _ignored = socket.send(&packet, peer);
             }
             Ok(())
         })?;
         // What brings its own header is looked up as protocol 255 (`raw_sendmsg`, net/ipv4/raw.c),
         // which no policy names: it comes unencrypted.
-        drops.check_at_least(COUNT, Reason::CleartextEncryptedVni, ToUnderlay)?;
+        drops.check_at_least(PACKETS_PER_CASE, Reason::CleartextEncryptedVni, ToUnderlay)?;
     }
     lab.ping("a", "b", "blue")?.expect_no_loss()?;
     node.apply(&lab.keyring)?;
     Ok(())
 }
 
-fn local_process(lab: &Lab, family: Family) -> Result<()> {
+fn check_local_injection(lab: &Lab, family: Family) -> Result<()> {
     let (own, peer) = (lab.underlay.vtep(1, family)?, lab.underlay.vtep(2, family)?);
     let node = lab.node(1)?;
     let netns = &node.netns;
     let mark = DataPlaneSettings::default().mark.mark(1, 0);
-    let right = inner(lab, "a", "b")?;
+    let valid = valid_frame(lab, "a", "b")?;
     let green = |name: &str| -> Result<_> {
         let container = lab.container(name)?;
         Ok((container.attachment("green")?.mac, lab.ip(name, "green")?))
     };
     let ((green_a, source), (green_b, destination)) = (green("a")?, green("b")?);
-    let right_green = InnerFrame {
+    let valid_green = InnerFrame {
         destination_mac: green_b,
         source_mac: green_a,
         source,
         destination,
-        ..right.clone()
+        ..valid.clone()
     };
-    let refused = |name: &str, work: &dyn Fn() -> Result<()>| refused(lab, name, work);
+    let refused = |name: &str, work: &dyn Fn() -> Result<()>| assert_no_leak(lab, name, work);
 
     for mark in [mark, 0] {
         let firewall = local_injections(netns)?;
         let blocked = Counters::read(netns)?.get("XfrmOutPolBlock")?;
         let socket = marked_udp(netns, own, mark)?;
         refused("a UDP socket", &|| {
-            for _ in 0..COUNT {
+            for _ in 0..PACKETS_PER_CASE {
                 // The kernel may tell the process that it was refused.
-                let _refused =
-                    socket.send_to(&right.vxlan(BLUE), SocketAddr::new(peer, VXLAN_PORT));
+                let _ignored =
+                    socket.send_to(&valid.vxlan(BLUE), SocketAddr::new(peer, VXLAN_PORT));
             }
             Ok(())
         })?;
@@ -791,7 +832,7 @@ fn local_process(lab: &Lab, family: Family) -> Result<()> {
         let blocked = Counters::read(netns)?.get("XfrmOutPolBlock")? - blocked;
         let counted = if mark == 0 { blocked } else { firewall };
         ensure!(
-            counted >= COUNT,
+            counted >= PACKETS_PER_CASE,
             "UDP socket with mark {mark:#x}: the firewall counted {firewall}, the policy {blocked}"
         );
     }
@@ -799,16 +840,16 @@ fn local_process(lab: &Lab, family: Family) -> Result<()> {
         let datagram = frames::udp(0xc0de, VXLAN_PORT, vxlan);
         craft::ip_packet(own, peer, frames::UDP, fragment, &datagram)
     };
-    let blue = packet(&right.vxlan(BLUE), Fragment::Whole);
+    let blue = packet(&valid.vxlan(BLUE), Fragment::Whole);
     if family == Family::V4 {
         let before = local_injections(netns)?;
         let socket = marked_raw_ipv4(netns, mark)?;
         refused("a raw socket", &|| {
-            for _ in 0..COUNT {
-                let _refused = socket.send(&blue, peer);
+            for _ in 0..PACKETS_PER_CASE {
+                let _ignored = socket.send(&blue, peer);
                 // A fragment has no port to be told by.
-                let _refused = socket.send(
-                    &packet(&right.vxlan(BLUE), Fragment::Last { offset: 6 }),
+                let _ignored = socket.send(
+                    &packet(&valid.vxlan(BLUE), Fragment::Last { offset: 6 }),
                     peer,
                 );
             }
@@ -816,7 +857,7 @@ fn local_process(lab: &Lab, family: Family) -> Result<()> {
         })?;
         let counted = local_injections(netns)? - before;
         ensure!(
-            counted >= COUNT,
+            counted >= PACKETS_PER_CASE,
             "the firewall counted {counted} for a raw socket"
         );
     }
@@ -824,8 +865,8 @@ fn local_process(lab: &Lab, family: Family) -> Result<()> {
     let reentry_mac = device_mac(netns, "ovl-in")?;
     let hop_mac = device_mac(netns, "ovl-hop")?;
     let wire_mac = device_mac(&lab.node(2)?.netns, WIRE)?;
-    let green = packet(&right_green.vxlan(GREEN), Fragment::Whole);
-    let part = packet(&right.vxlan(BLUE), Fragment::First);
+    let green = packet(&valid_green.vxlan(GREEN), Fragment::Whole);
+    let part = packet(&valid.vxlan(BLUE), Fragment::First);
     let cases = [
         (
             "ovl-hop",
@@ -863,15 +904,15 @@ fn local_process(lab: &Lab, family: Family) -> Result<()> {
         socket.set_mark(mark)?;
         let frame = frames::ethernet(to, reentry_mac, craft::ether_type(own), packet);
         let drops = refused(device, &|| {
-            for _ in 0..COUNT {
+            for _ in 0..PACKETS_PER_CASE {
                 // ENOBUFS is how the kernel tells of a drop at the device.
-                let _refused = socket.send(&frame);
+                let _ignored = socket.send(&frame);
             }
             Ok(())
         })?;
         if let Some((reason, direction)) = expected {
             drops
-                .check_at_least(COUNT, reason, direction)
+                .check_at_least(PACKETS_PER_CASE, reason, direction)
                 .map_err(|error| error.context(device))?;
         }
     }
@@ -879,8 +920,8 @@ fn local_process(lab: &Lab, family: Family) -> Result<()> {
     let socket = RawSocket::open(netns, "ovl-xfrm")?;
     socket.set_mark(mark)?;
     refused("ovl-xfrm", &|| {
-        for _ in 0..COUNT {
-            let _refused = socket.send(&blue);
+        for _ in 0..PACKETS_PER_CASE {
+            let _ignored = socket.send(&blue);
         }
         Ok(())
     })?;

@@ -35,11 +35,11 @@ use overlay_tests::{
 
 const BLUE: u32 = 4096;
 const LANES: u8 = 8;
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 /// Nobody listens there.
 const PORT: u16 = 9999;
 /// Small enough for a segment behind any of our headers.
-const SEGMENT: u16 = 1200;
+const SEGMENT_SIZE: u16 = 1200;
 
 fn lab(family: Family) -> Result<Lab> {
     let node = || NodeSpec::new().family(family);
@@ -50,19 +50,21 @@ fn lab(family: Family) -> Result<Lab> {
             .node(node().container("a", &["blue"]))
             .node(node().container("b", &["blue"])),
     )?;
-    eventually(PATIENCE, || lab.ping("a", "b", "blue")?.expect_no_loss())?;
+    eventually(TIMEOUT, || lab.ping("a", "b", "blue")?.expect_no_loss())?;
     Ok(lab)
 }
 
 /// What left node 1 as ESP while something was done.
-struct Sent {
+struct SentEsp {
     wire: CapturedFrames,
-    own: IpAddr,
+    own_vtep: IpAddr,
 }
 
-impl Sent {
+impl SentEsp {
     fn headers(&self) -> impl Iterator<Item = Esp> {
-        self.wire.esp_headers().filter(|esp| esp.source == self.own)
+        self.wire
+            .esp_headers()
+            .filter(|esp| esp.source == self.own_vtep)
     }
 
     /// Sequence numbers of an SA, ascending.
@@ -73,12 +75,12 @@ impl Sent {
         sequences
     }
 
-    fn no_repetition(&self) -> Result<()> {
+    fn assert_unique_nonces(&self) -> Result<()> {
         self.wire.check_complete()?;
-        let clear = self.wire.vxlan_count(BLUE);
-        ensure!(clear == 0, "{clear} frames in clear");
+        let cleartext = self.wire.vxlan_count(BLUE);
+        ensure!(cleartext == 0, "{cleartext} frames in clear");
         let mut repeated = self.wire.repeated_nonces();
-        repeated.retain(|esp| esp.source == self.own);
+        repeated.retain(|esp| esp.source == self.own_vtep);
         ensure!(
             repeated.is_empty(),
             "{} nonces repeated: {:x?}",
@@ -90,28 +92,31 @@ impl Sent {
 }
 
 /// Captures what node 1 sends on its own device: behind segmentation, before any queue that drops.
-fn watch<T>(lab: &Lab, work: impl FnOnce(&Lab) -> Result<T>) -> Result<(Sent, T)> {
+fn capture_sent<T>(lab: &Lab, work: impl FnOnce(&Lab) -> Result<T>) -> Result<(SentEsp, T)> {
     let node = lab.node(1)?;
-    let own = lab
+    let own_vtep = lab
         .underlay
         .vtep(1, Family::from_ip(node.desired.vteps[0]))?;
     let capture = Capture::start(&node.netns, &[WIRE.to_owned()], Direction::Both)?;
     let result = work(lab)?;
     thread::sleep(Duration::from_millis(500));
     let wire = capture.stop()?;
-    Ok((Sent { wire, own }, result))
+    Ok((SentEsp { wire, own_vtep }, result))
 }
 
-/// As [`watch`], and every sequence number that an SA gave out meanwhile was on the wire once.
-fn each_once(lab: &Lab, work: impl FnOnce(&Lab) -> Result<()>) -> Result<Sent> {
+/// As [`capture_sent`], and every sequence number that an SA gave out meanwhile was on the wire once.
+fn assert_each_sequence_sent_once(
+    lab: &Lab,
+    work: impl FnOnce(&Lab) -> Result<()>,
+) -> Result<SentEsp> {
     let netns = &lab.node(1)?.netns;
     let own = lab.node(1)?.desired.vteps[0];
     let before = outbound_sas(netns, own)?;
-    let (sent, after) = watch(lab, |lab| {
+    let (sent, after) = capture_sent(lab, |lab| {
         work(lab)?;
-        settled(netns, own)
+        wait_for_idle_sas(netns, own)
     })?;
-    sent.no_repetition()?;
+    sent.assert_unique_nonces()?;
     for (spi, after) in after {
         let first = before[&spi].sequence + 1;
         let expected: BTreeSet<u32> = (first..=after.sequence).map(|wide| wide as u32).collect();
@@ -129,8 +134,8 @@ fn each_once(lab: &Lab, work: impl FnOnce(&Lab) -> Result<()>) -> Result<Sent> {
 }
 
 /// The SAs of a node once it has stopped sending: an emulated one goes on for a while.
-fn settled(netns: &Netns, own: IpAddr) -> Result<BTreeMap<u32, OutboundSa>> {
-    eventually(PATIENCE, || {
+fn wait_for_idle_sas(netns: &Netns, own: IpAddr) -> Result<BTreeMap<u32, OutboundSa>> {
+    eventually(TIMEOUT, || {
         let before = outbound_sas(netns, own)?;
         thread::sleep(Duration::from_millis(300));
         let after = outbound_sas(netns, own)?;
@@ -140,7 +145,7 @@ fn settled(netns: &Netns, own: IpAddr) -> Result<BTreeMap<u32, OutboundSa>> {
 }
 
 /// SAs that sent at least this many packets.
-fn busy(sent: &Sent, packets: usize) -> usize {
+fn count_busy_lanes(sent: &SentEsp, packets: usize) -> usize {
     (0..LANES)
         .map(|lane| sent.sequences(spi(1, lane)).len())
         .filter(|count| *count >= packets)
@@ -158,7 +163,7 @@ fn spi(slot: u8, lane: u8) -> u32 {
 }
 
 /// Several transfers at once, so that all lanes have some.
-fn bulk(lab: &Lab, to: IpAddr, flows: usize, length: usize) -> Result<()> {
+fn run_parallel_transfers(lab: &Lab, to: IpAddr, flows: usize, length: usize) -> Result<()> {
     let (a, b) = (lab.netns("a")?, lab.netns("b")?);
     thread::scope(|scope| {
         let flows: Vec<_> = (0..flows)
@@ -177,31 +182,40 @@ fn no_nonce_repeats_under_gso_load_on_several_lanes() -> Result<()> {
         let lab = lab(outer)?;
         for inner in Family::BOTH {
             let to = lab.ip_for_family("b", "blue", inner)?;
-            gso(&lab, to).map_err(|error| error.context(format!("{inner:?} in {outer:?}")))?;
+            check_gso_load(&lab, to)
+                .map_err(|error| error.context(format!("{inner:?} in {outer:?}")))?;
         }
     }
     Ok(())
 }
 
-fn gso(lab: &Lab, to: IpAddr) -> Result<()> {
-    let sent = each_once(lab, |lab| bulk(lab, to, 8, 1 << 18)).context("TCP")?;
-    ensure!(busy(&sent, 100) >= 2, "TCP: one lane did it all");
+fn check_gso_load(lab: &Lab, to: IpAddr) -> Result<()> {
+    let sent =
+        assert_each_sequence_sent_once(lab, |lab| run_parallel_transfers(lab, to, 8, 1 << 18))
+            .context("TCP")?;
+    ensure!(
+        count_busy_lanes(&sent, 100) >= 2,
+        "TCP: one lane did it all"
+    );
 
-    let sent = each_once(lab, |lab| {
+    let sent = assert_each_sequence_sent_once(lab, |lab| {
         let a = lab.netns("a")?;
-        let datagrams = vec![7; usize::from(SEGMENT) * 30 + 11];
+        let datagrams = vec![7; usize::from(SEGMENT_SIZE) * 30 + 11];
         for _ in 0..16 {
-            let socket = segmenting_udp(a, SocketAddr::new(to, PORT), SEGMENT)?;
+            let socket = segmenting_udp(a, SocketAddr::new(to, PORT), SEGMENT_SIZE)?;
             for _ in 0..4 {
-                sent_or_refused(&socket, &datagrams)?;
+                send_ignoring_refused(&socket, &datagrams)?;
             }
         }
         Ok(())
     })
     .context("UDP_SEGMENT")?;
-    ensure!(busy(&sent, 100) >= 2, "UDP: one lane did it all");
+    ensure!(
+        count_busy_lanes(&sent, 100) >= 2,
+        "UDP: one lane did it all"
+    );
 
-    each_once(lab, |lab| small(lab.netns("a")?, to))
+    assert_each_sequence_sent_once(lab, |lab| send_small_packets(lab.netns("a")?, to))
         .map(drop)
         .context("small packets")
 }
@@ -210,7 +224,7 @@ fn gso(lab: &Lab, to: IpAddr) -> Result<()> {
 #[test]
 fn no_nonce_repeats_with_packets_beyond_64_kib() -> Result<()> {
     for outer in Family::BOTH {
-        each_once(&lab(outer)?, |lab| {
+        assert_each_sequence_sent_once(&lab(outer)?, |lab| {
             checks::big_tcp_passes(lab, "a", "b", "blue")
         })
         .with_context(|| format!("{outer:?} outside"))?;
@@ -219,7 +233,7 @@ fn no_nonce_repeats_with_packets_beyond_64_kib() -> Result<()> {
 }
 
 /// Port-unreachable messages come back as errors of a later call.
-fn sent_or_refused(socket: &UdpSocket, bytes: &[u8]) -> Result<()> {
+fn send_ignoring_refused(socket: &UdpSocket, bytes: &[u8]) -> Result<()> {
     match socket.send(bytes) {
         Err(error) if error.kind() != std::io::ErrorKind::ConnectionRefused => {
             Err(error).context("send")
@@ -229,14 +243,14 @@ fn sent_or_refused(socket: &UdpSocket, bytes: &[u8]) -> Result<()> {
 }
 
 /// Single packets of many lengths and flows.
-fn small(from: &Netns, to: IpAddr) -> Result<()> {
+fn send_small_packets(from: &Netns, to: IpAddr) -> Result<()> {
     from.enter(|| {
         let any = Family::from_ip(to).unspecified();
         for flow in 0..16_usize {
             let socket = UdpSocket::bind((any, 0))?;
             socket.connect((to, PORT))?;
             for size in 0..40 {
-                sent_or_refused(&socket, &vec![1; flow + size * 33])?;
+                send_ignoring_refused(&socket, &vec![1; flow + size * 33])?;
             }
         }
         Ok(())
@@ -247,9 +261,9 @@ fn small(from: &Netns, to: IpAddr) -> Result<()> {
 fn no_nonce_repeats_with_packet_sockets_and_vnet_headers() -> Result<()> {
     for outer in Family::BOTH {
         let lab = lab(outer)?;
-        let sent = each_once(&lab, |lab| {
+        let sent = assert_each_sequence_sent_once(&lab, |lab| {
             for inner in Family::BOTH {
-                vnet(lab, inner)?;
+                send_vnet_frames(lab, inner)?;
             }
             Ok(())
         })
@@ -259,7 +273,7 @@ fn no_nonce_repeats_with_packet_sockets_and_vnet_headers() -> Result<()> {
         ensure!(packets > 500, "{packets} packets only");
         for inner in Family::BOTH {
             let to = lab.ip_for_family("b", "blue", inner)?;
-            bulk(&lab, to, 1, 1 << 18)?;
+            run_parallel_transfers(&lab, to, 1, 1 << 18)?;
         }
     }
     Ok(())
@@ -267,7 +281,7 @@ fn no_nonce_repeats_with_packet_sockets_and_vnet_headers() -> Result<()> {
 
 /// Long frames from container `a`'s own device, with right and with wrong wishes for their
 /// segmentation.
-fn vnet(lab: &Lab, family: Family) -> Result<()> {
+fn send_vnet_frames(lab: &Lab, family: Family) -> Result<()> {
     let (from, to) = (
         lab.ip_for_family("a", "blue", family)?,
         lab.ip_for_family("b", "blue", family)?,
@@ -299,66 +313,66 @@ fn vnet(lab: &Lab, family: Family) -> Result<()> {
             frames::ethernet(peer, own, craft::ether_type(from), &packet)
         };
         let (tcp, udp) = (frame(frames::TCP, &tcp), frame(frames::UDP, &udp));
-        let right_tcp = VnetHeader {
+        let valid_tcp = VnetHeader {
             flags: VnetHeader::NEEDS_CHECKSUM,
             gso_type: tcp_type,
             header_length: network + 20,
-            gso_size: SEGMENT,
+            gso_size: SEGMENT_SIZE,
             checksum_start: network,
             checksum_offset: 16,
         };
-        let right_udp = VnetHeader {
+        let valid_udp = VnetHeader {
             gso_type: VnetHeader::GSO_UDP_L4,
             header_length: network + 8,
             checksum_offset: 6,
-            ..right_tcp
+            ..valid_tcp
         };
         for _ in 0..3 {
             // Queues may be full of another flow's segments.
-            eventually(PATIENCE, || socket.send_with_header(right_tcp, &tcp))?;
+            eventually(TIMEOUT, || socket.send_with_header(valid_tcp, &tcp))?;
         }
-        let wishes = [
-            (right_udp, &udp),
+        let cases = [
+            (valid_udp, &udp),
             // Odd sizes, and more segments than anybody wants.
             (
                 VnetHeader {
                     gso_size: 1,
-                    ..right_tcp
+                    ..valid_tcp
                 },
                 &tcp,
             ),
             (
                 VnetHeader {
                     gso_size: 77,
-                    ..right_tcp
+                    ..valid_tcp
                 },
                 &tcp,
             ),
             (
                 VnetHeader {
                     gso_size: 99,
-                    ..right_udp
+                    ..valid_udp
                 },
                 &udp,
             ),
             (
                 VnetHeader {
                     gso_size: 0,
-                    ..right_tcp
+                    ..valid_tcp
                 },
                 &tcp,
             ),
             (
                 VnetHeader {
                     gso_size: 13_000,
-                    ..right_tcp
+                    ..valid_tcp
                 },
                 &tcp,
             ),
             (
                 VnetHeader {
                     gso_size: u16::MAX,
-                    ..right_udp
+                    ..valid_udp
                 },
                 &udp,
             ),
@@ -366,73 +380,73 @@ fn vnet(lab: &Lab, family: Family) -> Result<()> {
             (
                 VnetHeader {
                     header_length: 0,
-                    ..right_tcp
+                    ..valid_tcp
                 },
                 &tcp,
             ),
             (
                 VnetHeader {
                     header_length: u16::MAX,
-                    ..right_tcp
+                    ..valid_tcp
                 },
                 &tcp,
             ),
             (
                 VnetHeader {
                     header_length: 15,
-                    ..right_udp
+                    ..valid_udp
                 },
                 &udp,
             ),
             (
                 VnetHeader {
                     checksum_start: u16::MAX,
-                    ..right_tcp
+                    ..valid_tcp
                 },
                 &tcp,
             ),
             (
                 VnetHeader {
                     checksum_start: 14,
-                    ..right_tcp
+                    ..valid_tcp
                 },
                 &tcp,
             ),
             (
                 VnetHeader {
                     checksum_offset: 0,
-                    ..right_udp
+                    ..valid_udp
                 },
                 &udp,
             ),
             (
                 VnetHeader {
                     flags: 0,
-                    ..right_tcp
+                    ..valid_tcp
                 },
                 &tcp,
             ),
             (
                 VnetHeader {
                     flags: 0,
-                    ..right_udp
+                    ..valid_udp
                 },
                 &udp,
             ),
             // One protocol's wish on another's packet; UFO (3), ECN (0x80), and no type at all.
-            (right_tcp, &udp),
-            (right_udp, &tcp),
+            (valid_tcp, &udp),
+            (valid_udp, &tcp),
             (
                 VnetHeader {
                     gso_type: 5 - tcp_type,
-                    ..right_tcp
+                    ..valid_tcp
                 },
                 &tcp,
             ),
             (
                 VnetHeader {
                     gso_type: 3,
-                    ..right_udp
+                    ..valid_udp
                 },
                 &udp,
             ),
@@ -440,37 +454,37 @@ fn vnet(lab: &Lab, family: Family) -> Result<()> {
                 VnetHeader {
                     gso_type: 3,
                     flags: 0,
-                    ..right_udp
+                    ..valid_udp
                 },
                 &udp,
             ),
             (
                 VnetHeader {
                     gso_type: tcp_type | 0x80,
-                    ..right_tcp
+                    ..valid_tcp
                 },
                 &tcp,
             ),
             (
                 VnetHeader {
                     gso_type: 0x7f,
-                    ..right_tcp
+                    ..valid_tcp
                 },
                 &tcp,
             ),
         ];
-        for (header, frame) in wishes {
+        for (header, frame) in cases {
             // Many are refused at once.
-            let _refused = socket.send_with_header(header, frame);
+            let _ignored = socket.send_with_header(header, frame);
         }
     }
     Ok(())
 }
 
 #[test]
-fn no_nonce_repeats_across_applies_and_a_change_of_slot() -> Result<()> {
+fn no_nonce_repeats_across_applies_and_a_slot_change() -> Result<()> {
     let mut lab = lab(Family::V4)?;
-    let own = lab.node(1)?.desired.vteps[0];
+    let own_vtep = lab.node(1)?.desired.vteps[0];
     let capture = Capture::start(&lab.node(1)?.netns, &[WIRE.to_owned()], Direction::Both)?;
     let (a, b) = (lab.netns("a")?.path(), lab.netns("b")?.path());
     let to = lab.ip("b", "blue")?;
@@ -478,7 +492,7 @@ fn no_nonce_repeats_across_applies_and_a_change_of_slot() -> Result<()> {
     iperf.arg(format!("--net={}", b.display()));
     iperf.args(["iperf3", "-s", "-1", "-B", &to.to_string()]);
     let server = command::BackgroundProcess::spawn(&mut iperf)?;
-    let client = eventually(PATIENCE, || {
+    let client = eventually(TIMEOUT, || {
         thread::sleep(Duration::from_millis(500));
         let mut iperf = Command::new("nsenter");
         iperf.arg(format!("--net={}", a.display()));
@@ -512,11 +526,11 @@ fn no_nonce_repeats_across_applies_and_a_change_of_slot() -> Result<()> {
     client.kill();
     drop(server);
     lab.ping("a", "b", "blue")?.expect_no_loss()?;
-    let sent = Sent {
+    let sent = SentEsp {
         wire: capture.stop()?,
-        own,
+        own_vtep,
     };
-    sent.no_repetition()?;
+    sent.assert_unique_nonces()?;
     for slot in [1, 2] {
         let count: usize = (0..LANES)
             .map(|lane| sent.sequences(spi(slot, lane)).len())
@@ -564,7 +578,7 @@ fn no_key_is_installed_outbound_twice() -> Result<()> {
         }
     }
     lab.apply()?;
-    eventually(PATIENCE, || lab.ping("a", "b", "blue")?.expect_no_loss())?;
+    eventually(TIMEOUT, || lab.ping("a", "b", "blue")?.expect_no_loss())?;
     Ok(())
 }
 
@@ -581,10 +595,10 @@ fn a_gso_packet_without_a_segment_count_is_dropped_before_ipsec() -> Result<()> 
     )?;
     let to = SocketAddr::new(lab.ip("b", "blue")?, PORT);
     let before = DropCounts::read(node)?;
-    let sent = each_once(&lab, |lab| {
-        let socket = segmenting_udp(lab.netns("a")?, to, SEGMENT)?;
+    let sent = assert_each_sequence_sent_once(&lab, |lab| {
+        let socket = segmenting_udp(lab.netns("a")?, to, SEGMENT_SIZE)?;
         for _ in 0..20 {
-            sent_or_refused(&socket, &vec![7; usize::from(SEGMENT) * 30])?;
+            send_ignoring_refused(&socket, &vec![7; usize::from(SEGMENT_SIZE) * 30])?;
         }
         Ok(())
     })?;
@@ -597,13 +611,14 @@ fn a_gso_packet_without_a_segment_count_is_dropped_before_ipsec() -> Result<()> 
         ensure!(packets < 20, "{packets} packets left");
     }
     node.netns.run("tc", "filter del dev ovl-hop egress")?;
-    each_once(&lab, |lab| bulk(lab, to.ip(), 2, 1 << 18)).map(drop)
+    assert_each_sequence_sent_once(&lab, |lab| run_parallel_transfers(lab, to.ip(), 2, 1 << 18))
+        .map(drop)
 }
 
 /// The sequence numbers of an SA cross 2³² in the middle of GSO packets.
 #[test]
 fn no_nonce_repeats_where_the_low_sequence_number_wraps() -> Result<()> {
-    const START: u32 = u32::MAX - 300;
+    const INITIAL_SEQUENCE: u32 = u32::MAX - 300;
     let lab = lab(Family::V4)?;
     let DataPlaneSettings { reqid, if_id, .. } = DataPlaneSettings::default();
     let (source, destination) = (lab.node(1)?.desired.vteps[0], lab.node(2)?.desired.vteps[0]);
@@ -611,12 +626,12 @@ fn no_nonce_repeats_where_the_low_sequence_number_wraps() -> Result<()> {
         (
             1,
             "mode transport".to_owned(),
-            format!("replay-oseq {START}"),
+            format!("replay-oseq {INITIAL_SEQUENCE}"),
         ),
         (
             2,
             format!("mode beet if_id {if_id} sel src {source} dst {destination}"),
-            format!("replay-seq {START}"),
+            format!("replay-seq {INITIAL_SEQUENCE}"),
         ),
     ] {
         let netns = &lab.node(index)?.netns;
@@ -642,11 +657,15 @@ fn no_nonce_repeats_where_the_low_sequence_number_wraps() -> Result<()> {
     }
     let before = outbound_sas(&lab.node(1)?.netns, source)?;
     ensure!(
-        before.values().all(|sa| sa.sequence == u64::from(START)),
+        before
+            .values()
+            .all(|sa| sa.sequence == u64::from(INITIAL_SEQUENCE)),
         "{before:?}"
     );
-    let (sent, ()) = watch(&lab, |lab| bulk(lab, lab.ip("b", "blue")?, 8, 1 << 18))?;
-    sent.no_repetition()?;
+    let (sent, ()) = capture_sent(&lab, |lab| {
+        run_parallel_transfers(lab, lab.ip("b", "blue")?, 8, 1 << 18)
+    })?;
+    sent.assert_unique_nonces()?;
     let after = outbound_sas(&lab.node(1)?.netns, source)?;
     let crossed: Vec<_> = after
         .iter()
@@ -655,10 +674,10 @@ fn no_nonce_repeats_where_the_low_sequence_number_wraps() -> Result<()> {
     ensure!(!crossed.is_empty(), "no SA crossed: {after:?}");
     for (spi, sa) in crossed {
         let found = sent.sequences(*spi).len() as u64;
-        let given = sa.sequence - u64::from(START);
+        let allocated = sa.sequence - u64::from(INITIAL_SEQUENCE);
         ensure!(
-            found <= given,
-            "SPI {spi:#x}: {found} packets of {given} numbers"
+            found <= allocated,
+            "SPI {spi:#x}: {found} packets of {allocated} numbers"
         );
     }
     Ok(())

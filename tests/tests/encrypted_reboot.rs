@@ -25,7 +25,7 @@ use crate::{
     },
 };
 
-const TEXT: &[u8] = b"sent across a reboot";
+const PAYLOAD: &[u8] = b"sent across a reboot";
 /// A container on the other host, a service, and the subnets behind a container.
 const DESTINATIONS: [&str; 5] = [
     "10.0.9.3",
@@ -36,7 +36,7 @@ const DESTINATIONS: [&str; 5] = [
 ];
 
 /// Sends a datagram to each destination, from the current network namespace.
-fn send(text: &[u8]) {
+fn send_to_all(text: &[u8]) {
     for to in DESTINATIONS {
         let _unreachable =
             UdpSocket::bind("[::]:0").and_then(|socket| socket.send_to(text, (to, 9)));
@@ -78,7 +78,7 @@ fn forward_for(host: &Netns, client: &Netns) -> Result<()> {
 }
 
 #[test]
-fn nothing_for_containers_leaves_unencrypted_across_a_reboot_of_a_locked_manager() -> Result<()> {
+fn no_cleartext_leaks_across_the_reboot_of_a_locked_manager() -> Result<()> {
     let mut cluster = cluster(&["--opt=encrypted", "--opt=gateway"])?;
     attach_both(&mut cluster, &OWNS_OPTIONS)?;
     cluster.overlay(
@@ -100,7 +100,7 @@ fn nothing_for_containers_leaves_unencrypted_across_a_reboot_of_a_locked_manager
     let (stopped, deadline) = (stop.clone(), Instant::now() + 10 * SETTLE_TIMEOUT);
     let sender = cluster.lab.node(1)?.netns.spawn(move || {
         while !stopped.load(Ordering::Relaxed) && Instant::now() < deadline {
-            send(TEXT);
+            send_to_all(PAYLOAD);
             thread::sleep(Duration::from_millis(20));
         }
     })?;
@@ -109,8 +109,8 @@ fn nothing_for_containers_leaves_unencrypted_across_a_reboot_of_a_locked_manager
             reboot(&mut cluster, Some(unit))?;
             let (host, client) = (&cluster.lab.node(1)?.netns, cluster.lab.netns("c")?);
             forward_for(host, client)?;
-            host.enter(|| send(TEXT))?;
-            client.enter(|| send(TEXT))?;
+            host.enter(|| send_to_all(PAYLOAD))?;
+            client.enter(|| send_to_all(PAYLOAD))?;
         }
         cluster.agent_mut(1)?.start()?;
         ensure!(
@@ -138,7 +138,7 @@ fn nothing_for_containers_leaves_unencrypted_across_a_reboot_of_a_locked_manager
     wire.check_complete()?;
     ensure!(wire.esp_count() > 0, "{}", wire.summary());
     ensure_invariant!(
-        wire.count_containing(TEXT) == 0,
+        wire.count_containing(PAYLOAD) == 0,
         "cleartext: {}",
         wire.summary()
     );
@@ -147,8 +147,8 @@ fn nothing_for_containers_leaves_unencrypted_across_a_reboot_of_a_locked_manager
     reboot(&mut cluster, None)?;
     eventually(SETTLE_TIMEOUT, || {
         let capture = cluster.lab.capture()?;
-        cluster.lab.node(1)?.netns.enter(|| send(TEXT))?;
-        let seen = capture.stop()?.count_containing(TEXT);
+        cluster.lab.node(1)?.netns.enter(|| send_to_all(PAYLOAD))?;
+        let seen = capture.stop()?.count_containing(PAYLOAD);
         ensure!(seen >= DESTINATIONS.len() as u64, "{seen} datagrams");
         Ok(())
     })

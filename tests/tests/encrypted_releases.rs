@@ -14,12 +14,12 @@ use overlay_tests::{
 };
 
 #[test]
-fn nodes_are_updated_under_encrypted_traffic() -> Result<()> {
-    under_traffic(Spec::new())?;
-    under_traffic(Spec::new().setting("esp_in_udp_port", 4500)).context("ESP in UDP")
+fn upgrade_under_encrypted_traffic_loses_no_packets() -> Result<()> {
+    upgrade_under_traffic(Spec::new())?;
+    upgrade_under_traffic(Spec::new().setting("esp_in_udp_port", 4500)).context("ESP in UDP")
 }
 
-fn under_traffic(spec: Spec) -> Result<()> {
+fn upgrade_under_traffic(spec: Spec) -> Result<()> {
     let (old, new) = (
         previous_release().context("no OVERLAY_PREVIOUS_BIN")?,
         overlay_binary()?,

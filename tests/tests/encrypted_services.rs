@@ -8,36 +8,36 @@ use overlay_tests::{
 };
 
 use crate::{
-    encrypted_gateways::was_encrypted,
+    encrypted_gateways::assert_capture_encrypted,
     plain_services::{ServiceFixture, check_service_traffic, container_addresses},
 };
 
-const TEXT: &[u8] = b"for the service alone";
+const PAYLOAD: &[u8] = b"for the service alone";
 
 #[test]
-fn what_is_for_a_service_is_never_on_the_wire_in_clear() -> Result<()> {
-    let shop = ServiceFixture::start(&[&["client"], &["far"]], &["--opt=encrypted"])?;
-    let (cluster, service) = (&shop.cluster, shop.addresses);
+fn service_traffic_is_always_encrypted() -> Result<()> {
+    let fixture = ServiceFixture::start(&[&["client"], &["far"]], &["--opt=encrypted"])?;
+    let (cluster, service) = (&fixture.cluster, fixture.addresses);
     let capture = cluster.lab.capture()?;
     check_service_traffic(
-        shop.client()?,
+        fixture.client()?,
         service,
         "far",
         container_addresses(cluster, "client")?,
-        TEXT,
+        PAYLOAD,
     )?;
-    check_service_traffic(cluster.lab.netns("far")?, service, "far", service, TEXT)?;
+    check_service_traffic(cluster.lab.netns("far")?, service, "far", service, PAYLOAD)?;
 
     // Counted frames take the long way, and are encrypted all the same.
-    let _talk = PacedFlow::start(shop.client()?, shop.service_address(80), 10_000)?;
+    let _traffic = PacedFlow::start(fixture.client()?, fixture.service_address(80), 10_000)?;
     eventually(SETTLE_TIMEOUT, || {
-        let told = cluster.agent(2)?.get("/v1/overview?traffic=true")?;
-        let overview: Overview = serde_json::from_str(&told)?;
+        let body = cluster.agent(2)?.get("/v1/overview?traffic=true")?;
+        let overview: Overview = serde_json::from_str(&body)?;
         let traffic = overview.hosts[0]
             .report
             .as_ref()
             .and_then(|it| it.traffic.as_ref());
-        let is_right = traffic.is_some_and(|traffic| {
+        let is_expected = traffic.is_some_and(|traffic| {
             let has_link = traffic.links.iter().any(|link| {
                 link.network == NetworkKind::Encrypted
                     && link.per_second.received_bytes > 0
@@ -53,8 +53,8 @@ fn what_is_for_a_service_is_never_on_the_wire_in_clear() -> Result<()> {
                         == (Some("web"), FlowEncryption::Encrypted)
                 })
         });
-        ensure!(is_right, "{told}");
+        ensure!(is_expected, "{body}");
         Ok(())
     })?;
-    was_encrypted(capture, TEXT)
+    assert_capture_encrypted(capture, PAYLOAD)
 }

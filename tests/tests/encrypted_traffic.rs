@@ -24,7 +24,7 @@ fn pair(family: Family) -> Spec {
 }
 
 /// One node of ours and one of the stock kernel.
-fn with_stock(spec: Spec, family: Family) -> Spec {
+fn pair_with_stock_node(spec: Spec, family: Family) -> Spec {
     spec.network(NetworkSpec::encrypted("blue", BLUE).mtu(1360))
         .node(NodeSpec::new().family(family).container("ours", &["blue"]))
         .node(
@@ -35,7 +35,7 @@ fn with_stock(spec: Spec, family: Family) -> Spec {
 }
 
 /// A packet too large is answered, and a second apply changes nothing.
-fn mtu_is_told_and_nothing_is_left_to_do(lab: &Lab) -> Result<()> {
+fn check_pmtu_and_idempotent_apply(lab: &Lab) -> Result<()> {
     checks::oversized_packet_gets_icmp_error(lab, "a", "b", "blue")
         .with_context(|| checks::drop_summary(lab))?;
     for node in &lab.nodes {
@@ -46,25 +46,25 @@ fn mtu_is_told_and_nothing_is_left_to_do(lab: &Lab) -> Result<()> {
 }
 
 /// Of the encrypted network there is ESP and nothing else, and none of our nodes uses a nonce twice.
-fn only_esp(lab: &Lab, wire: &CapturedFrames) -> Result<()> {
+fn assert_only_esp(lab: &Lab, wire: &CapturedFrames) -> Result<()> {
     wire.check_complete()?;
     ensure!(wire.esp_count() > 100, "{}", wire.summary());
     overlay_tests::ensure_invariant!(wire.vxlan_count(BLUE) == 0, "in clear: {}", wire.summary());
     // A stock node over IPv6 does: `esp6_xmit` (net/ipv6/esp6_offload.c) builds the IVs of a GSO packet
     // from the next sequence number, and sends the last ones again. See docs/development/decisions.md.
-    let ours = |esp: &Esp| lab.nodes.iter().any(|node| node.index == esp.spi >> 12);
+    let is_from_overlay_node = |esp: &Esp| lab.nodes.iter().any(|node| node.index == esp.spi >> 12);
     let mut repeated = wire.repeated_nonces();
-    repeated.retain(ours);
+    repeated.retain(is_from_overlay_node);
     overlay_tests::ensure_invariant!(repeated.is_empty(), "nonces repeated: {repeated:?}");
     Ok(())
 }
 
-fn all_traffic(family: Family) -> Result<()> {
+fn check_all_traffic(family: Family) -> Result<()> {
     let lab = Lab::up(pair(family))?;
     let capture = lab.capture()?;
     checks::traffic(&lab, "a", "b", "blue", Load::FULL)?;
     let wire = capture.stop()?;
-    only_esp(&lab, &wire)?;
+    assert_only_esp(&lab, &wire)?;
     ensure!(
         wire.count_containing(MARKER) == 0,
         "the plaintext is on the wire"
@@ -81,22 +81,22 @@ fn all_traffic(family: Family) -> Result<()> {
         "the search finds nothing"
     );
 
-    mtu_is_told_and_nothing_is_left_to_do(&lab)
+    check_pmtu_and_idempotent_apply(&lab)
 }
 
 #[test]
-fn all_traffic_passes_over_ipv4_and_the_wire_sees_esp_alone() -> Result<()> {
-    all_traffic(Family::V4)
+fn all_traffic_passes_as_esp_over_ipv4() -> Result<()> {
+    check_all_traffic(Family::V4)
 }
 
 #[test]
-fn all_traffic_passes_over_ipv6_and_the_wire_sees_esp_alone() -> Result<()> {
-    all_traffic(Family::V6)
+fn all_traffic_passes_as_esp_over_ipv6() -> Result<()> {
+    check_all_traffic(Family::V6)
 }
 
 /// Traffic passes, and the wire sees ESP in UDP alone, from one port per lane. No agent runs: `apply`
 /// has ended.
-fn esp_in_udp(family: Family, xdp: &str) -> Result<()> {
+fn check_esp_in_udp(family: Family, xdp: &str) -> Result<()> {
     const PORT: u16 = 4500;
     let spec = pair(family)
         .setting("esp_in_udp_port", PORT)
@@ -105,7 +105,7 @@ fn esp_in_udp(family: Family, xdp: &str) -> Result<()> {
     let capture = lab.capture()?;
     checks::traffic(&lab, "a", "b", "blue", Load::LIGHT)?;
     let wire = capture.stop()?;
-    only_esp(&lab, &wire)?;
+    assert_only_esp(&lab, &wire)?;
     ensure!(
         wire.count_containing(MARKER) == 0,
         "the plaintext is on the wire"
@@ -127,28 +127,28 @@ fn esp_in_udp(family: Family, xdp: &str) -> Result<()> {
         "two nodes with two lanes each: {flows:x?}"
     );
 
-    mtu_is_told_and_nothing_is_left_to_do(&lab)
+    check_pmtu_and_idempotent_apply(&lab)
 }
 
 #[test]
 fn esp_in_udp_over_ipv4_has_a_port_per_lane() -> Result<()> {
-    esp_in_udp(Family::V4, "off")
+    check_esp_in_udp(Family::V4, "off")
 }
 
 #[test]
 fn esp_in_udp_over_ipv6_has_a_port_per_lane() -> Result<()> {
-    esp_in_udp(Family::V6, "off")
+    check_esp_in_udp(Family::V6, "off")
 }
 
 #[test]
 fn esp_in_udp_passes_generic_xdp() -> Result<()> {
-    esp_in_udp(Family::V4, "generic")
+    check_esp_in_udp(Family::V4, "generic")
 }
 
 #[test]
-fn a_stock_node_with_esp_in_udp_and_ours_exchange_all_traffic() -> Result<()> {
+fn interoperates_with_stock_kernel_esp_in_udp() -> Result<()> {
     for family in Family::BOTH {
-        let lab = Lab::up(with_stock(
+        let lab = Lab::up(pair_with_stock_node(
             Spec::new().setting("esp_in_udp_port", 4500),
             family,
         ))?;
@@ -156,7 +156,7 @@ fn a_stock_node_with_esp_in_udp_and_ours_exchange_all_traffic() -> Result<()> {
         checks::traffic(&lab, "ours", "theirs", "blue", Load::LIGHT)
             .with_context(|| format!("{family:?} underlay"))?;
         let wire = capture.stop()?;
-        only_esp(&lab, &wire)?;
+        assert_only_esp(&lab, &wire)?;
         ensure!(wire.count_containing(MARKER) == 0);
         let plain_esp = wire
             .esp_headers()
@@ -167,7 +167,7 @@ fn a_stock_node_with_esp_in_udp_and_ours_exchange_all_traffic() -> Result<()> {
 }
 
 #[test]
-fn large_packets_stay_whole_until_esp() -> Result<()> {
+fn gso_packets_are_not_segmented_before_esp() -> Result<()> {
     let lab = Lab::up(pair(Family::V4))?;
     let (a, b, ip) = (lab.netns("a")?, lab.netns("b")?, lab.ip("b", "blue")?);
     // TCP sizes a packet by the rate it has measured, which a slow machine keeps low: large packets may
@@ -179,7 +179,7 @@ fn large_packets_stay_whole_until_esp() -> Result<()> {
         transfer(a, b, ip, 4 << 20, MARKER)?;
         let before_esp = inside.stop()?.max_frame_len();
         let wire = capture.stop()?;
-        only_esp(&lab, &wire)?;
+        assert_only_esp(&lab, &wire)?;
         let on_the_wire = wire.max_frame_len();
         ensure!(on_the_wire <= 1514, "{on_the_wire} bytes on the wire");
         sizes.push((before_esp, on_the_wire));
@@ -199,23 +199,23 @@ fn large_packets_stay_whole_until_esp() -> Result<()> {
 }
 
 #[test]
-fn a_stock_node_with_transport_mode_and_ours_exchange_all_traffic() -> Result<()> {
+fn interoperates_with_stock_kernel_transport_mode() -> Result<()> {
     for family in Family::BOTH {
-        let lab = Lab::up(with_stock(Spec::new().lanes(2), family))?;
+        let lab = Lab::up(pair_with_stock_node(Spec::new().lanes(2), family))?;
         let capture = lab.capture()?;
         checks::traffic(&lab, "ours", "theirs", "blue", Load::LIGHT)
             .with_context(|| format!("{family:?} underlay"))?;
         checks::traffic(&lab, "theirs", "ours", "blue", Load::LIGHT)
             .with_context(|| format!("{family:?} underlay"))?;
         let wire = capture.stop()?;
-        only_esp(&lab, &wire)?;
+        assert_only_esp(&lab, &wire)?;
         ensure!(wire.count_containing(MARKER) == 0);
     }
     Ok(())
 }
 
 #[test]
-fn keys_are_replaced_under_traffic_without_loss() -> Result<()> {
+fn keys_rotate_under_traffic_without_loss() -> Result<()> {
     let mut lab = Lab::up(pair(Family::V4))?;
     lab.wait_for_ping("a", "b", "blue")?;
     let echo = UdpEcho::start(lab.netns("b")?, lab.ip("b", "blue")?, 7)?;
@@ -239,7 +239,7 @@ fn keys_are_replaced_under_traffic_without_loss() -> Result<()> {
         .expect_no_loss()
         .with_context(|| checks::drop_summary(&lab))?;
     let wire = capture.stop()?;
-    only_esp(&lab, &wire)?;
+    assert_only_esp(&lab, &wire)?;
     let mut slots: Vec<u32> = wire.esp_headers().map(|esp| esp.spi >> 4 & 0xff).collect();
     slots.sort_unstable();
     slots.dedup();

@@ -18,7 +18,7 @@ struct Sa {
 }
 
 /// The SAs in the kernels of all nodes, with their AES keys in hexadecimal.
-fn installed(cluster: &Cluster) -> Result<BTreeSet<(Sa, String)>> {
+fn installed_sas(cluster: &Cluster) -> Result<BTreeSet<(Sa, String)>> {
     let mut all = BTreeSet::new();
     for node in &cluster.lab.nodes {
         for line in node.netns.ip("-o xfrm state")?.lines() {
@@ -50,10 +50,10 @@ fn no_two_sas_share_a_key_across_nodes_directions_lanes_and_epochs() -> Result<(
     let options = ["--opt=encrypted", "--subnet=10.0.9.0/24"];
     cluster.create_connected_network("blue", &options, &containers)?;
     cluster.wait_for_ping("a", "c", "blue")?;
-    let first_epoch = installed(&cluster)?;
+    let first_epoch = installed_sas(&cluster)?;
     cluster.overlay(1, &["keys", "rotate"])?;
     let second_epoch = eventually(SETTLE_TIMEOUT, || {
-        let now = installed(&cluster)?;
+        let now = installed_sas(&cluster)?;
         let new = now.difference(&first_epoch);
         let pairs: BTreeSet<_> = new.map(|(sa, _)| (&sa.source, &sa.destination)).collect();
         ensure!(pairs.len() == 6, "only {pairs:?} have new SAs");

@@ -34,7 +34,7 @@ use overlay_ebpf::abi::{
 };
 
 /// Programs of the object.
-const PROGRAMS: usize = 8;
+const PROGRAM_COUNT: usize = 8;
 
 const SIZES: MapSizes = MapSizes {
     networks: 16,
@@ -50,16 +50,16 @@ const SIZES: MapSizes = MapSizes {
 };
 
 /// Two network namespaces joined by `veth0`, 10.99.0.1 and 10.99.0.2; the test runs in the first.
-struct Bed {
-    here: String,
-    there: String,
+struct PinFixture {
+    local_netns: String,
+    remote_netns: String,
     /// Pin directory of the data plane under test.
     root: PathBuf,
     /// Pin directory of other software.
-    other: PathBuf,
+    foreign_root: PathBuf,
 }
 
-impl Bed {
+impl PinFixture {
     fn load(&self, tc: TcHook) -> Bpf {
         self.loader(tc).load().unwrap()
     }
@@ -72,33 +72,33 @@ impl Bed {
             .lock_timeout(Duration::from_millis(200))
     }
 
-    fn pins(&self, directory: &str) -> PathBuf {
+    fn pin_dir(&self, directory: &str) -> PathBuf {
         self.root.join(format!("v{ABI_VERSION}")).join(directory)
     }
 }
 
 /// Runs a test in namespaces of its own and cleans up whatever its end.
-fn bed(name: &str, body: impl FnOnce(&Bed) + Send) {
+fn with_fixture(name: &str, body: impl FnOnce(&PinFixture) + Send) {
     assert!(
         is_root(),
         "these tests need root: run `cargo xtask test` as root"
     );
     let unique = format!("{name}-{}", std::process::id());
-    let bed = Bed {
-        here: format!("bp-{unique}-a"),
-        there: format!("bp-{unique}-b"),
+    let fixture = PinFixture {
+        local_netns: format!("bp-{unique}-a"),
+        remote_netns: format!("bp-{unique}-b"),
         root: format!("/sys/fs/bpf/overlay-test-{unique}").into(),
-        other: format!("/sys/fs/bpf/overlay-test-{unique}-other").into(),
+        foreign_root: format!("/sys/fs/bpf/overlay-test-{unique}-other").into(),
     };
     // A thread that has changed its namespace must serve nothing else.
     let result = thread::scope(|scope| {
         let test = scope.spawn(|| {
             let result = catch_unwind(AssertUnwindSafe(|| {
-                set_up(&bed);
-                enter(&bed.here);
-                body(&bed);
+                set_up(&fixture);
+                enter(&fixture.local_netns);
+                body(&fixture);
             }));
-            clean_up(&bed);
+            clean_up(&fixture);
             result
         });
         test.join().and_then(|result| result)
@@ -112,8 +112,8 @@ fn is_root() -> bool {
     rustix::process::geteuid().is_root()
 }
 
-fn set_up(bed: &Bed) {
-    let (a, b) = (&bed.here, &bed.there);
+fn set_up(fixture: &PinFixture) {
+    let (a, b) = (&fixture.local_netns, &fixture.remote_netns);
     for netns in [a, b] {
         ip(&format!("netns add {netns}"));
         ip(&format!("-n {netns} link set lo up"));
@@ -136,13 +136,13 @@ fn set_up(bed: &Bed) {
     }
 }
 
-fn clean_up(bed: &Bed) {
-    for root in [&bed.root, &bed.other] {
+fn clean_up(fixture: &PinFixture) {
+    for root in [&fixture.root, &fixture.foreign_root] {
         if let Err(error) = bpf::clear(root) {
             eprintln!("clear {}: {error}", root.display());
         }
     }
-    for netns in [&bed.here, &bed.there] {
+    for netns in [&fixture.local_netns, &fixture.remote_netns] {
         // May not exist if the set-up failed.
         let _ = run("ip", &format!("netns delete {netns}"));
     }
@@ -165,7 +165,7 @@ fn run(program: &str, arguments: &str) -> Output {
         .unwrap_or_else(|error| panic!("{program}: {error}"))
 }
 
-fn succeed(program: &str, arguments: &str) -> String {
+fn run_checked(program: &str, arguments: &str) -> String {
     let output = run(program, arguments);
     assert!(
         output.status.success(),
@@ -177,7 +177,7 @@ fn succeed(program: &str, arguments: &str) -> String {
 }
 
 fn ip(arguments: &str) -> String {
-    succeed("ip", arguments)
+    run_checked("ip", arguments)
 }
 
 fn ifindex(device: &str) -> u32 {
@@ -185,7 +185,7 @@ fn ifindex(device: &str) -> u32 {
     line.split(':').next().unwrap().trim().parse().unwrap()
 }
 
-fn entries(directory: &Path) -> Vec<String> {
+fn list_dir(directory: &Path) -> Vec<String> {
     let mut names: Vec<_> = fs::read_dir(directory)
         .map(|listing| {
             listing
@@ -197,7 +197,7 @@ fn entries(directory: &Path) -> Vec<String> {
     names
 }
 
-fn on(program: Program, device: &str) -> Attachment {
+fn attach_point(program: Program, device: &str) -> Attachment {
     Attachment {
         program,
         device: device.to_owned(),
@@ -205,11 +205,11 @@ fn on(program: Program, device: &str) -> Attachment {
 }
 
 /// Programs of a data plane that let the host's own traffic pass.
-fn underlay() -> [Attachment; 3] {
+fn underlay_attachments() -> [Attachment; 3] {
     [
-        on(Program::UnderlayRxXdpNative, "veth0"),
-        on(Program::UnderlayRx, "veth0"),
-        on(Program::UnderlayAudit, "veth0"),
+        attach_point(Program::UnderlayRxXdpNative, "veth0"),
+        attach_point(Program::UnderlayRx, "veth0"),
+        attach_point(Program::UnderlayAudit, "veth0"),
     ]
 }
 
@@ -247,41 +247,41 @@ fn config() -> Config {
 }
 
 #[test]
-fn a_fresh_load_pins_everything_and_clear_leaves_nothing() {
-    bed("fresh", |bed| {
-        assert!(PinnedBpf::open(&bed.root).unwrap().is_none());
+fn fresh_load_pins_everything_and_clear_removes_it() {
+    with_fixture("fresh", |fixture| {
+        assert!(PinnedBpf::open(&fixture.root).unwrap().is_none());
         for tc in tc_hooks() {
-            let mut bpf = bed.load(tc);
-            attach_all(&mut bpf, &underlay());
+            let mut bpf = fixture.load(tc);
+            attach_all(&mut bpf, &underlay_attachments());
             let mut maps = map::ALL.map(str::to_owned);
             maps.sort();
-            assert_eq!(entries(&bed.pins("maps")), maps);
-            assert_eq!(entries(&bed.pins("progs")).len(), PROGRAMS);
+            assert_eq!(list_dir(&fixture.pin_dir("maps")), maps);
+            assert_eq!(list_dir(&fixture.pin_dir("progs")).len(), PROGRAM_COUNT);
             assert!(
-                succeed("tc", "filter show dev veth0 egress").contains("underlay_audit")
+                run_checked("tc", "filter show dev veth0 egress").contains("underlay_audit")
                     ^ bpf.uses_tcx()
             );
 
             bpf.clear().unwrap();
-            assert!(!bed.root.exists());
-            assert_eq!(succeed("tc", "filter show dev veth0 ingress"), "");
-            assert_eq!(succeed("tc", "filter show dev veth0 egress"), "");
+            assert!(!fixture.root.exists());
+            assert_eq!(run_checked("tc", "filter show dev veth0 ingress"), "");
+            assert_eq!(run_checked("tc", "filter show dev veth0 egress"), "");
             assert!(!ip("link show dev veth0").contains("xdp"));
-            let locks = entries(Path::new("/run/overlay"));
-            let ours = bed.root.file_name().unwrap().to_str().unwrap();
+            let locks = list_dir(Path::new("/run/overlay"));
+            let ours = fixture.root.file_name().unwrap().to_str().unwrap();
             assert!(!locks.iter().any(|lock| lock.contains(ours)), "{locks:?}");
             // Again, with nothing there.
-            bpf::clear(&bed.root).unwrap();
+            bpf::clear(&fixture.root).unwrap();
         }
     });
 }
 
 #[test]
-fn a_take_over_keeps_entries_programs_and_attachments() {
-    bed("keep", |bed| {
+fn takeover_keeps_entries_programs_and_attachments() {
+    with_fixture("keep", |fixture| {
         for tc in tc_hooks() {
-            let mut bpf = bed.load(tc);
-            attach_all(&mut bpf, &underlay());
+            let mut bpf = fixture.load(tc);
+            attach_all(&mut bpf, &underlay_attachments());
             let (key, value) = (
                 NetworkKey { vni: 4096 },
                 Network {
@@ -297,13 +297,13 @@ fn a_take_over_keeps_entries_programs_and_attachments() {
             let id = bpf.program_id(program::UNDERLAY_AUDIT);
             drop(bpf);
 
-            let seen = PinnedBpf::open(&bed.root).unwrap().unwrap();
+            let seen = PinnedBpf::open(&fixture.root).unwrap().unwrap();
             assert_eq!(
                 seen.observe_attachments().unwrap(),
-                BTreeSet::from(underlay())
+                BTreeSet::from(underlay_attachments())
             );
 
-            let mut bpf = bed.load(tc);
+            let mut bpf = fixture.load(tc);
             assert_eq!(bpf.program_id(program::UNDERLAY_AUDIT), id);
             let maps = bpf.observe_maps().unwrap();
             assert_eq!(maps.networks.get(&key), Some(&value));
@@ -316,7 +316,7 @@ fn a_take_over_keeps_entries_programs_and_attachments() {
             );
             assert_eq!(
                 bpf.observe_attachments().unwrap(),
-                BTreeSet::from(underlay())
+                BTreeSet::from(underlay_attachments())
             );
             bpf.clear().unwrap();
         }
@@ -324,9 +324,9 @@ fn a_take_over_keeps_entries_programs_and_attachments() {
 }
 
 #[test]
-fn what_release_0_2_left_opens_and_is_taken_over() {
-    bed("older", |bed| {
-        drop(bed.load(TcHook::Auto));
+fn pins_of_release_0_2_are_opened_and_taken_over() {
+    with_fixture("older", |fixture| {
+        drop(fixture.load(TcHook::Auto));
         for later in [
             map::CAPTURED,
             map::FLOW_LEASE,
@@ -337,41 +337,41 @@ fn what_release_0_2_left_opens_and_is_taken_over() {
             map::SENT_FLOWS,
             map::WATCH,
         ] {
-            fs::remove_file(bed.pins("maps").join(later)).unwrap();
+            fs::remove_file(fixture.pin_dir("maps").join(later)).unwrap();
         }
-        assert!(PinnedBpf::open(&bed.root).unwrap().is_some());
-        bed.load(TcHook::Auto).clear().unwrap();
+        assert!(PinnedBpf::open(&fixture.root).unwrap().is_some());
+        fixture.load(TcHook::Auto).clear().unwrap();
     });
 }
 
 /// Replaces all programs some times, with the data plane attached all the time.
-fn take_over_repeatedly(bed: &Bed, tc: TcHook, mut bpf: Bpf, flood: &Flood) -> Bpf {
+fn take_over_repeatedly(fixture: &PinFixture, tc: TcHook, mut bpf: Bpf, flood: &Flood) -> Bpf {
     const TAKE_OVERS: usize = 5;
     let attached = bpf.observe_attachments().unwrap();
     let mut ids = BTreeSet::from([bpf.program_id(program::UNDERLAY_RX)]);
     for _ in 0..TAKE_OVERS {
         drop(bpf);
         // Without pins of the programs a load cannot tell that they are the same.
-        fs::remove_dir_all(bed.pins("progs")).unwrap();
-        flood.goes_on();
-        bpf = bed.load(tc);
+        fs::remove_dir_all(fixture.pin_dir("progs")).unwrap();
+        flood.wait_for_progress();
+        bpf = fixture.load(tc);
         ids.insert(bpf.program_id(program::UNDERLAY_RX));
         assert_eq!(bpf.observe_attachments().unwrap(), attached);
     }
-    flood.goes_on();
+    flood.wait_for_progress();
     assert_eq!(ids.len(), 1 + TAKE_OVERS);
     bpf
 }
 
 #[test]
-fn a_take_over_with_new_programs_loses_no_packet() {
-    bed("swap", |bed| {
+fn takeover_with_new_programs_loses_no_packets() {
+    with_fixture("swap", |fixture| {
         for tc in tc_hooks() {
-            let mut bpf = bed.load(tc);
-            attach_all(&mut bpf, &underlay());
-            let flood = Flood::start(bed, Duration::from_secs(20));
-            let bpf = take_over_repeatedly(bed, tc, bpf, &flood);
-            let Tally { sent, returned } = flood.stop();
+            let mut bpf = fixture.load(tc);
+            attach_all(&mut bpf, &underlay_attachments());
+            let flood = Flood::start(fixture, Duration::from_secs(20));
+            let bpf = take_over_repeatedly(fixture, tc, bpf, &flood);
+            let FloodCounts { sent, returned } = flood.stop();
             println!("{tc:?}: {returned} of {sent} came back");
             assert!(sent > 1000);
             assert_eq!(sent, returned, "{tc:?}");
@@ -381,14 +381,14 @@ fn a_take_over_with_new_programs_loses_no_packet() {
 }
 
 #[test]
-fn a_take_over_leaves_no_moment_without_a_program() {
-    bed("gap", |bed| {
+fn takeover_replaces_programs_atomically() {
+    with_fixture("gap", |fixture| {
         for tc in tc_hooks() {
-            let mut bpf = bed.load(tc);
-            attach_all(&mut bpf, &[on(Program::Sink, "veth0")]);
-            let flood = Flood::start(bed, Duration::from_millis(1));
-            let bpf = take_over_repeatedly(bed, tc, bpf, &flood);
-            let Tally { sent, returned } = flood.stop();
+            let mut bpf = fixture.load(tc);
+            attach_all(&mut bpf, &[attach_point(Program::Sink, "veth0")]);
+            let flood = Flood::start(fixture, Duration::from_millis(1));
+            let bpf = take_over_repeatedly(fixture, tc, bpf, &flood);
+            let FloodCounts { sent, returned } = flood.stop();
             println!("{tc:?}: {returned} of {sent} came back");
             assert!(sent > 1000);
             assert_eq!(returned, 0, "{tc:?}: the sink let packets pass");
@@ -401,13 +401,13 @@ fn a_take_over_leaves_no_moment_without_a_program() {
 struct Flood {
     stop: Arc<AtomicBool>,
     sent: Arc<AtomicU64>,
-    sender: JoinHandle<Tally>,
+    sender: JoinHandle<FloodCounts>,
     /// Ends after the sender.
     stop_echo: Arc<AtomicBool>,
     echo: JoinHandle<()>,
 }
 
-struct Tally {
+struct FloodCounts {
     sent: u64,
     returned: u64,
 }
@@ -416,7 +416,7 @@ impl Flood {
     const WINDOW: u64 = 16;
 
     /// Each window ends when it has come back, or nothing has for `patience`.
-    fn start(bed: &Bed, patience: Duration) -> Self {
+    fn start(fixture: &PinFixture, window_timeout: Duration) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let socket = |netns: &str, address, timeout| {
             enter(netns);
@@ -427,7 +427,7 @@ impl Flood {
         let stop_echo = Arc::new(AtomicBool::new(false));
         let (ready, is_ready) = mpsc::channel();
         let echo = thread::spawn({
-            let (netns, stop) = (bed.there.clone(), stop_echo.clone());
+            let (netns, stop) = (fixture.remote_netns.clone(), stop_echo.clone());
             move || {
                 let socket = socket(&netns, "10.99.0.2:9000", Duration::from_millis(100));
                 ready.send(()).unwrap();
@@ -442,28 +442,28 @@ impl Flood {
         is_ready.recv().unwrap();
         let sent = Arc::new(AtomicU64::new(0));
         let sender = thread::spawn({
-            let (netns, stop, sent) = (bed.here.clone(), stop.clone(), sent.clone());
+            let (netns, stop, sent) = (fixture.local_netns.clone(), stop.clone(), sent.clone());
             move || {
-                let socket = socket(&netns, "10.99.0.1:9000", patience);
-                let mut tally = Tally {
+                let socket = socket(&netns, "10.99.0.1:9000", window_timeout);
+                let mut counts = FloodCounts {
                     sent: 0,
                     returned: 0,
                 };
                 while !stop.load(Ordering::Relaxed) {
                     for _ in 0..Self::WINDOW {
                         socket.send_to(&[7; 8], "10.99.0.2:9000").unwrap();
-                        tally.sent += 1;
+                        counts.sent += 1;
                     }
-                    sent.store(tally.sent, Ordering::Relaxed);
+                    sent.store(counts.sent, Ordering::Relaxed);
                     let mut data = [0; 8];
                     for _ in 0..Self::WINDOW {
                         match socket.recv(&mut data) {
-                            Ok(_) => tally.returned += 1,
+                            Ok(_) => counts.returned += 1,
                             Err(_) => break,
                         }
                     }
                 }
-                tally
+                counts
             }
         });
         Self {
@@ -476,7 +476,7 @@ impl Flood {
     }
 
     /// Waits until some hundred more have been sent.
-    fn goes_on(&self) {
+    fn wait_for_progress(&self) {
         let enough = self.sent.load(Ordering::Relaxed) + 200;
         for _ in 0..6000 {
             if self.sent.load(Ordering::Relaxed) >= enough {
@@ -487,23 +487,23 @@ impl Flood {
         panic!("nothing has been sent for a minute");
     }
 
-    fn stop(self) -> Tally {
+    fn stop(self) -> FloodCounts {
         self.stop.store(true, Ordering::Relaxed);
-        let tally = self.sender.join().unwrap();
+        let counts = self.sender.join().unwrap();
         self.stop_echo.store(true, Ordering::Relaxed);
         self.echo.join().unwrap();
-        tally
+        counts
     }
 }
 
 #[test]
-fn every_program_attaches_is_seen_and_detaches() {
-    bed("hooks", |bed| {
+fn every_program_can_be_attached_observed_and_detached() {
+    with_fixture("hooks", |fixture| {
         ip("link add ep0 type veth peer name ep1");
         ip("link set ep0 up");
         let index = ifindex("ep0");
         for tc in tc_hooks() {
-            let mut bpf = bed.load(tc);
+            let mut bpf = fixture.load(tc);
             for program in [
                 Program::EndpointTx,
                 Program::Reentry,
@@ -514,7 +514,7 @@ fn every_program_attaches_is_seen_and_detaches() {
                 Program::UnderlayAuditL3,
                 Program::Sink,
             ] {
-                let attachment = on(program, "ep0");
+                let attachment = attach_point(program, "ep0");
                 bpf.attach(&attachment, index).unwrap();
                 // A second time changes nothing.
                 bpf.attach(&attachment, index).unwrap();
@@ -533,26 +533,29 @@ fn every_program_attaches_is_seen_and_detaches() {
 }
 
 #[test]
-fn xdp_changes_its_mode_and_detaching_the_old_mode_leaves_the_new() {
-    bed("mode", |bed| {
-        let mut bpf = bed.load(TcHook::Auto);
-        let native = on(Program::UnderlayRxXdpNative, "veth0");
-        let generic = on(Program::UnderlayRxXdpGeneric, "veth0");
+fn detaching_the_old_xdp_mode_keeps_the_new_one() {
+    with_fixture("mode", |fixture| {
+        let mut bpf = fixture.load(TcHook::Auto);
+        let native = attach_point(Program::UnderlayRxXdpNative, "veth0");
+        let generic = attach_point(Program::UnderlayRxXdpGeneric, "veth0");
         let veth = ifindex("veth0");
         bpf.attach(&generic, veth).unwrap();
         bpf.attach(&native, veth).unwrap();
         bpf.detach(&generic, veth).unwrap();
         assert_eq!(bpf.observe_attachments().unwrap(), BTreeSet::from([native]));
-        succeed("ping", "-c 2 -i 0.1 -W 2 10.99.0.2");
+        run_checked("ping", "-c 2 -i 0.1 -W 2 10.99.0.2");
     });
 }
 
 #[test]
-fn native_xdp_on_a_driver_without_it_says_what_to_set() {
-    bed("nodrv", |bed| {
-        let mut bpf = bed.load(TcHook::Auto);
+fn unsupported_native_xdp_error_suggests_another_mode() {
+    with_fixture("nodrv", |fixture| {
+        let mut bpf = fixture.load(TcHook::Auto);
         let error = bpf
-            .attach(&on(Program::UnderlayRxXdpNative, "lo"), ifindex("lo"))
+            .attach(
+                &attach_point(Program::UnderlayRxXdpNative, "lo"),
+                ifindex("lo"),
+            )
             .unwrap_err();
         let text = error.to_string();
         assert!(
@@ -564,21 +567,21 @@ fn native_xdp_on_a_driver_without_it_says_what_to_set() {
 }
 
 #[test]
-fn a_device_that_vanishes_takes_its_pins_along() {
-    bed("gone", |bed| {
+fn link_pins_of_a_deleted_device_are_removed() {
+    with_fixture("gone", |fixture| {
         for tc in tc_hooks() {
             ip("link add veth1 type veth peer name veth2");
             let index = ifindex("veth1");
-            let mut bpf = bed.load(tc);
+            let mut bpf = fixture.load(tc);
             let attachments = [
-                on(Program::UnderlayRxXdpNative, "veth1"),
-                on(Program::EndpointTx, "veth1"),
-                on(Program::UnderlayAudit, "veth1"),
+                attach_point(Program::UnderlayRxXdpNative, "veth1"),
+                attach_point(Program::EndpointTx, "veth1"),
+                attach_point(Program::UnderlayAudit, "veth1"),
             ];
             attach_all(&mut bpf, &attachments);
             ip("link delete veth1");
             assert!(bpf.observe_attachments().unwrap().is_empty());
-            assert_eq!(entries(&bed.pins("links")), [""; 0]);
+            assert_eq!(list_dir(&fixture.pin_dir("links")), [""; 0]);
             // A late detach of what is gone is none.
             for attachment in &attachments {
                 bpf.detach(attachment, index).unwrap();
@@ -591,10 +594,10 @@ fn a_device_that_vanishes_takes_its_pins_along() {
 }
 
 #[test]
-fn a_device_recreated_with_the_same_index_gets_a_link_of_its_own() {
-    bed("again", |bed| {
-        let mut bpf = bed.load(TcHook::Auto);
-        let attachment = on(Program::EndpointTx, "ep0");
+fn device_recreated_with_the_same_ifindex_gets_a_new_link() {
+    with_fixture("again", |fixture| {
+        let mut bpf = fixture.load(TcHook::Auto);
+        let attachment = attach_point(Program::EndpointTx, "ep0");
         for _ in 0..2 {
             ip("link add ep0 index 77 type veth peer name ep1");
             bpf.attach(&attachment, 77).unwrap();
@@ -608,21 +611,21 @@ fn a_device_recreated_with_the_same_index_gets_a_link_of_its_own() {
 }
 
 #[test]
-fn the_xdp_program_of_others_is_named_and_left_alone() {
-    bed("foreign", |bed| {
-        let mut theirs = Loader::new(&bed.other)
+fn foreign_xdp_program_is_reported_and_not_replaced() {
+    with_fixture("foreign", |fixture| {
+        let mut foreign = Loader::new(&fixture.foreign_root)
             .object(BPF_OBJECT)
             .sizes(SIZES)
             .load()
             .unwrap();
-        let xdp = on(Program::UnderlayRxXdpNative, "veth0");
-        theirs.attach(&xdp, ifindex("veth0")).unwrap();
-        let id = theirs.program_id(program::UNDERLAY_RX_XDP).unwrap();
+        let xdp = attach_point(Program::UnderlayRxXdpNative, "veth0");
+        foreign.attach(&xdp, ifindex("veth0")).unwrap();
+        let id = foreign.program_id(program::UNDERLAY_RX_XDP).unwrap();
 
-        let mut ours = bed.load(TcHook::Auto);
+        let mut ours = fixture.load(TcHook::Auto);
         for mode in [Program::UnderlayRxXdpNative, Program::UnderlayRxXdpGeneric] {
             let error = ours
-                .attach(&on(mode, "veth0"), ifindex("veth0"))
+                .attach(&attach_point(mode, "veth0"), ifindex("veth0"))
                 .unwrap_err();
             match &error {
                 BpfError::ForeignXdp { program, .. } => {
@@ -636,47 +639,50 @@ fn the_xdp_program_of_others_is_named_and_left_alone() {
         assert!(ours.observe_attachments().unwrap().is_empty());
         // Neither does clearing ours touch theirs.
         ours.clear().unwrap();
-        assert_eq!(theirs.observe_attachments().unwrap(), BTreeSet::from([xdp]));
+        assert_eq!(
+            foreign.observe_attachments().unwrap(),
+            BTreeSet::from([xdp])
+        );
     });
 }
 
 #[test]
-fn our_tc_programs_run_before_those_of_others() {
-    bed("order", |bed| {
+fn tc_programs_run_before_foreign_programs() {
+    with_fixture("order", |fixture| {
         if !bpf::supports_tcx().unwrap() {
             eprintln!("skipped: no TCX before 6.6, and clsact orders by priority");
             return;
         }
         let other = || {
-            Loader::new(&bed.other)
+            Loader::new(&fixture.foreign_root)
                 .object(BPF_OBJECT)
                 .sizes(SIZES)
                 .load()
                 .unwrap()
         };
-        let audit = on(Program::UnderlayAudit, "veth0");
+        let audit = attach_point(Program::UnderlayAudit, "veth0");
         let veth = ifindex("veth0");
-        let mut theirs = other();
-        theirs.attach(&audit, veth).unwrap();
-        let mut ours = bed.load(TcHook::Auto);
+        let mut foreign = other();
+        foreign.attach(&audit, veth).unwrap();
+        let mut ours = fixture.load(TcHook::Auto);
         ours.attach(&audit, veth).unwrap();
         assert_eq!(ours.preceding_programs(&audit, veth).unwrap(), []);
 
         // Whoever insists on being first is seen.
-        theirs.clear().unwrap();
-        let mut theirs = other();
-        theirs.attach(&audit, veth).unwrap();
+        foreign.clear().unwrap();
+        let mut foreign = other();
+        foreign.attach(&audit, veth).unwrap();
         let before = ours.preceding_programs(&audit, veth).unwrap();
         assert_eq!(before.len(), 1);
         assert_eq!(
             Some(before[0].id),
-            theirs.program_id(program::UNDERLAY_AUDIT)
+            foreign.program_id(program::UNDERLAY_AUDIT)
         );
         assert!("underlay_audit".starts_with(&before[0].name));
 
         let doctor = Command::new(overlay_tests::lab::overlay_binary().unwrap())
             .arg("--pin-dir")
-            .arg(&bed.root)
+            .arg(&fixture.root)
             .args(["doctor", "--format", "json"])
             .output()
             .unwrap();
@@ -700,22 +706,22 @@ fn our_tc_programs_run_before_those_of_others() {
 }
 
 #[test]
-fn a_pin_directory_serves_one_namespace() {
-    bed("netns", |bed| {
-        let mut bpf = bed.load(TcHook::Auto);
+fn pin_directory_is_bound_to_one_namespace() {
+    with_fixture("netns", |fixture| {
+        let mut bpf = fixture.load(TcHook::Auto);
         if !bpf.uses_tcx() {
             eprintln!("skipped: clsact filters have no pins");
             return;
         }
         ip("link add ep0 index 77 type veth peer name ep1");
-        let attachment = on(Program::UnderlayRx, "ep0");
+        let attachment = attach_point(Program::UnderlayRx, "ep0");
         bpf.attach(&attachment, 77).unwrap();
-        enter(&bed.there);
+        enter(&fixture.remote_netns);
         ip("link add ep0 index 77 type veth peer name ep1");
         assert!(bpf.observe_attachments().unwrap().is_empty());
         let error = bpf.attach(&attachment, 77).unwrap_err();
         assert!(matches!(error, BpfError::OtherNamespace { .. }), "{error}");
-        enter(&bed.here);
+        enter(&fixture.local_netns);
         assert_eq!(
             bpf.observe_attachments().unwrap(),
             BTreeSet::from([attachment])
@@ -724,12 +730,12 @@ fn a_pin_directory_serves_one_namespace() {
 }
 
 #[test]
-fn a_map_of_another_size_is_refused_by_name_and_nothing_changes() {
-    bed("size", |bed| {
-        let mut bpf = bed.load(TcHook::Auto);
-        attach_all(&mut bpf, &underlay());
+fn map_size_mismatch_is_rejected_without_changes() {
+    with_fixture("size", |fixture| {
+        let mut bpf = fixture.load(TcHook::Auto);
+        attach_all(&mut bpf, &underlay_attachments());
         drop(bpf);
-        let error = bed
+        let error = fixture
             .loader(TcHook::Auto)
             .sizes(MapSizes {
                 addresses: 128,
@@ -747,19 +753,19 @@ fn a_map_of_another_size_is_refused_by_name_and_nothing_changes() {
         ] {
             assert!(text.contains(part), "{part}: {text}");
         }
-        let mut bpf = bed.load(TcHook::Auto);
+        let mut bpf = fixture.load(TcHook::Auto);
         assert_eq!(
             bpf.observe_attachments().unwrap(),
-            BTreeSet::from(underlay())
+            BTreeSet::from(underlay_attachments())
         );
     });
 }
 
 #[test]
-fn a_map_of_another_shape_is_refused() {
-    bed("shape", |bed| {
-        drop(bed.load(TcHook::Auto));
-        let pin = bed.pins("maps").join(map::VTEPS);
+fn map_definition_mismatch_is_rejected() {
+    with_fixture("shape", |fixture| {
+        drop(fixture.load(TcHook::Auto));
+        let pin = fixture.pin_dir("maps").join(map::VTEPS);
         for (shape, property) in [
             (
                 "type hash key 16 value 12 entries 16 name vteps flags 1",
@@ -779,8 +785,8 @@ fn a_map_of_another_shape_is_refused() {
             ),
         ] {
             fs::remove_file(&pin).unwrap();
-            succeed("bpftool", &format!("map create {} {shape}", pin.display()));
-            let error = bed.loader(TcHook::Auto).load().unwrap_err();
+            run_checked("bpftool", &format!("map create {} {shape}", pin.display()));
+            let error = fixture.loader(TcHook::Auto).load().unwrap_err();
             match error {
                 BpfError::MapMismatch {
                     map: map::VTEPS,
@@ -794,52 +800,53 @@ fn a_map_of_another_shape_is_refused() {
 }
 
 #[test]
-fn pins_of_another_abi_version_are_refused_and_can_be_cleared() {
-    bed("abi", |bed| {
-        drop(bed.load(TcHook::Auto));
-        fs::rename(bed.pins(""), bed.root.join("v999")).unwrap();
-        let text = bed.loader(TcHook::Auto).load().unwrap_err().to_string();
+fn pins_of_another_abi_version_are_rejected_and_can_be_cleared() {
+    with_fixture("abi", |fixture| {
+        drop(fixture.load(TcHook::Auto));
+        fs::rename(fixture.pin_dir(""), fixture.root.join("v999")).unwrap();
+        let text = fixture.loader(TcHook::Auto).load().unwrap_err().to_string();
         assert!(
             text.contains("version 999") && text.contains(&format!("version {ABI_VERSION}")),
             "{text}"
         );
         assert!(matches!(
-            PinnedBpf::open(&bed.root),
+            PinnedBpf::open(&fixture.root),
             Err(BpfError::AbiMismatch { .. })
         ));
-        bpf::clear(&bed.root).unwrap();
-        assert!(!bed.root.exists());
-        drop(bed.load(TcHook::Auto));
+        bpf::clear(&fixture.root).unwrap();
+        assert!(!fixture.root.exists());
+        drop(fixture.load(TcHook::Auto));
     });
 }
 
 #[test]
-fn a_root_that_others_may_write_to_is_refused() {
-    bed("owner", |bed| {
+fn world_writable_pin_directory_is_rejected() {
+    with_fixture("owner", |fixture| {
         use std::os::unix::fs::PermissionsExt as _;
-        drop(bed.load(TcHook::Auto));
-        fs::set_permissions(&bed.root, fs::Permissions::from_mode(0o777)).unwrap();
-        let error = bed.loader(TcHook::Auto).load().unwrap_err();
+        drop(fixture.load(TcHook::Auto));
+        fs::set_permissions(&fixture.root, fs::Permissions::from_mode(0o777)).unwrap();
+        let error = fixture.loader(TcHook::Auto).load().unwrap_err();
         assert!(matches!(error, BpfError::UnsafeOwner { .. }), "{error}");
-        fs::set_permissions(&bed.root, fs::Permissions::from_mode(0o700)).unwrap();
+        fs::set_permissions(&fixture.root, fs::Permissions::from_mode(0o700)).unwrap();
     });
 }
 
 #[test]
-fn a_second_process_waits_and_then_names_the_first() {
-    bed("lock", |bed| {
-        let bpf = bed.load(TcHook::Auto);
+fn second_loader_times_out_and_reports_the_lock_holder() {
+    with_fixture("lock", |fixture| {
+        let bpf = fixture.load(TcHook::Auto);
         let start = Instant::now();
-        match bed.loader(TcHook::Auto).load().unwrap_err() {
+        match fixture.loader(TcHook::Auto).load().unwrap_err() {
             BpfError::Locked { holder, .. } => assert_eq!(holder, Some(std::process::id())),
             other => panic!("{other}"),
         }
         assert!(start.elapsed() >= Duration::from_millis(200));
         // Looking needs no lock.
-        assert!(PinnedBpf::open(&bed.root).unwrap().is_some());
+        assert!(PinnedBpf::open(&fixture.root).unwrap().is_some());
         thread::scope(|scope| {
             let waiting = scope.spawn(|| {
-                bed.loader(TcHook::Auto)
+                fixture
+                    .loader(TcHook::Auto)
                     .lock_timeout(Duration::from_secs(10))
                     .load()
             });
@@ -851,28 +858,28 @@ fn a_second_process_waits_and_then_names_the_first() {
 }
 
 /// Names the pin directory for the process that is to be killed.
-const VICTIM: &str = "OVERLAY_TEST_VICTIM_OF";
+const VICTIM_ENV: &str = "OVERLAY_TEST_VICTIM_OF";
 
 #[test]
 fn a_load_killed_at_any_moment_is_completed_by_the_next() {
-    if let Some(root) = std::env::var_os(VICTIM) {
-        victim(Path::new(&root));
+    if let Some(root) = std::env::var_os(VICTIM_ENV) {
+        load_until_killed(Path::new(&root));
     }
-    bed("kill", |bed| {
+    with_fixture("kill", |fixture| {
         const ROUNDS: u32 = 16;
         let start = Instant::now();
-        let mut bpf = bed.load(TcHook::Auto);
-        attach_all(&mut bpf, &underlay());
+        let mut bpf = fixture.load(TcHook::Auto);
+        attach_all(&mut bpf, &underlay_attachments());
         let once = start.elapsed();
         bpf.clear().unwrap();
-        let mut whole = 0;
+        let mut fully_attached = 0;
         for round in 0..ROUNDS {
             let mut child = Command::new(std::env::current_exe().unwrap())
                 .args([
                     "--exact",
                     "a_load_killed_at_any_moment_is_completed_by_the_next",
                 ])
-                .env(VICTIM, &bed.root)
+                .env(VICTIM_ENV, &fixture.root)
                 .stdout(Stdio::null())
                 .spawn()
                 .unwrap();
@@ -882,45 +889,45 @@ fn a_load_killed_at_any_moment_is_completed_by_the_next() {
             child.wait().unwrap();
             // What it left is taken over as it is, or cleared.
             if round % 2 == 0 {
-                let mut bpf = bed.load(TcHook::Auto);
-                whole += usize::from(bpf.observe_attachments().unwrap().len() == 3);
-                attach_all(&mut bpf, &underlay());
+                let mut bpf = fixture.load(TcHook::Auto);
+                fully_attached += usize::from(bpf.observe_attachments().unwrap().len() == 3);
+                attach_all(&mut bpf, &underlay_attachments());
                 assert_eq!(
                     bpf.observe_attachments().unwrap(),
-                    BTreeSet::from(underlay())
+                    BTreeSet::from(underlay_attachments())
                 );
-                assert_eq!(entries(&bed.pins("progs")).len(), PROGRAMS);
-                succeed("ping", "-c 1 -W 2 10.99.0.2");
+                assert_eq!(list_dir(&fixture.pin_dir("progs")).len(), PROGRAM_COUNT);
+                run_checked("ping", "-c 1 -W 2 10.99.0.2");
             } else {
-                bpf::clear(&bed.root).unwrap();
-                assert!(!bed.root.exists());
+                bpf::clear(&fixture.root).unwrap();
+                assert!(!fixture.root.exists());
                 assert!(!ip("link show dev veth0").contains("xdp"));
             }
         }
         println!(
-            "{whole} of {} take-overs found everything attached",
+            "{fully_attached} of {} take-overs found everything attached",
             ROUNDS / 2
         );
     });
 }
 
 /// Loads, attaches, and replaces its programs until it is killed.
-fn victim(root: &Path) -> ! {
+fn load_until_killed(root: &Path) -> ! {
     loop {
         let mut bpf = Loader::new(root)
             .object(BPF_OBJECT)
             .sizes(SIZES)
             .load()
             .unwrap();
-        attach_all(&mut bpf, &underlay());
+        attach_all(&mut bpf, &underlay_attachments());
         fs::remove_dir_all(root.join(format!("v{ABI_VERSION}/progs"))).unwrap();
     }
 }
 
 #[test]
 fn entries_are_written_read_and_deleted() {
-    bed("entry", |bed| {
-        let mut bpf = bed.load(TcHook::Auto);
+    with_fixture("entry", |fixture| {
+        let mut bpf = fixture.load(TcHook::Auto);
         let key = PeerKey { peer: 7 };
         let peer = Peer {
             tx: TxState {
@@ -954,15 +961,15 @@ fn entries_are_written_read_and_deleted() {
 }
 
 #[test]
-fn the_generation_advances_with_each_change_and_with_each_agent() {
-    bed("generation", |bed| {
+fn generation_advances_on_every_change_and_load() {
+    with_fixture("generation", |fixture| {
         let generation = || {
-            let pin = bed.pins("maps").join(map::GENERATION);
+            let pin = fixture.pin_dir("maps").join(map::GENERATION);
             let map = Map::from_map_data(MapData::from_pin(pin).unwrap()).unwrap();
             let map: Array<_, u64> = map.try_into().unwrap();
             map.get(&0, 0).unwrap()
         };
-        let mut bpf = bed.load(TcHook::Auto);
+        let mut bpf = fixture.load(TcHook::Auto);
         let loaded = generation();
         assert!(loaded > 0);
         bpf.change_maps(|maps| maps.config.put(&config())).unwrap();
@@ -976,15 +983,15 @@ fn the_generation_advances_with_each_change_and_with_each_agent() {
         let failed = generation();
         assert!(failed > changed);
         drop(bpf);
-        drop(bed.load(TcHook::Auto));
+        drop(fixture.load(TcHook::Auto));
         assert!(generation() > failed);
     });
 }
 
 #[test]
-fn a_full_map_names_itself_and_its_setting() {
-    bed("full", |bed| {
-        let mut bpf = bed.load(TcHook::Auto);
+fn full_map_error_includes_map_name_and_setting() {
+    with_fixture("full", |fixture| {
+        let mut bpf = fixture.load(TcHook::Auto);
         let vtep = Vtep {
             role: VtepRole::Remote,
             peer: 1,
@@ -1007,12 +1014,12 @@ fn a_full_map_names_itself_and_its_setting() {
 }
 
 #[test]
-fn an_entry_that_is_none_is_an_error_that_names_map_and_key() {
-    bed("bad", |bed| {
-        let bpf = bed.load(TcHook::Auto);
-        let pin = bed.pins("maps").join(map::VTEPS);
+fn invalid_entry_error_includes_map_name_and_key() {
+    with_fixture("bad", |fixture| {
+        let bpf = fixture.load(TcHook::Auto);
+        let pin = fixture.pin_dir("maps").join(map::VTEPS);
         let key = "10 ".repeat(16);
-        succeed(
+        run_checked(
             "bpftool",
             &format!(
                 "map update pinned {} key {key} value 9 0 0 0 1 0 0 0",
@@ -1029,9 +1036,9 @@ fn an_entry_that_is_none_is_an_error_that_names_map_and_key() {
 
 #[test]
 fn writing_and_reading_entries_is_fast_enough_without_batches() {
-    bed("rate", |bed| {
+    with_fixture("rate", |fixture| {
         const ENTRIES: u32 = 50_000;
-        let mut bpf = bed
+        let mut bpf = fixture
             .loader(TcHook::Auto)
             .sizes(MapSizes {
                 addresses: ENTRIES,
@@ -1082,10 +1089,10 @@ fn writing_and_reading_entries_is_fast_enough_without_batches() {
 
 #[test]
 fn drops_are_counted_and_reported_as_they_happen() {
-    bed("drop", |bed| {
-        let mut bpf = bed.load(TcHook::Auto);
+    with_fixture("drop", |fixture| {
+        let mut bpf = fixture.load(TcHook::Auto);
         bpf.change_maps(|maps| maps.config.put(&config())).unwrap();
-        let sink = on(Program::Sink, "veth0");
+        let sink = attach_point(Program::Sink, "veth0");
         bpf.attach(&sink, ifindex("veth0")).unwrap();
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -1094,12 +1101,12 @@ fn drops_are_counted_and_reported_as_they_happen() {
         let event = runtime.block_on(async {
             let mut events = bpf.events().unwrap();
             let lost = tokio::task::spawn_blocking({
-                let there = bed.there.clone();
+                let remote_netns = fixture.remote_netns.clone();
                 move || {
                     thread::sleep(Duration::from_millis(300));
                     run(
                         "ip",
-                        &format!("netns exec {there} ping -c 3 -i 0.1 -W 1 10.99.0.1"),
+                        &format!("netns exec {remote_netns} ping -c 3 -i 0.1 -W 1 10.99.0.1"),
                     )
                 }
             });
@@ -1124,19 +1131,19 @@ fn drops_are_counted_and_reported_as_they_happen() {
 
 #[test]
 fn the_verifier_accepts_every_program() {
-    bed("verify", |bed| {
+    with_fixture("verify", |fixture| {
         for verified in Bpf::verify_object(BPF_OBJECT).unwrap() {
             let report = verified.outcome.unwrap();
             println!("{}: {report:?}", verified.program);
             assert!(report.verified_insns.is_some_and(|count| count > 0));
         }
-        assert!(!bed.root.exists());
+        assert!(!fixture.root.exists());
     });
 }
 
 #[test]
-fn a_refused_program_comes_with_the_end_of_the_verifiers_log() {
-    bed("refuse", |bed| {
+fn verifier_error_includes_the_log_tail() {
+    with_fixture("refuse", |fixture| {
         // Under another licence the GPL-only helpers are refused.
         const LICENSE: &[u8] = b"Dual MIT/GPL\0";
         let mut object = BPF_OBJECT.to_vec();
@@ -1145,7 +1152,7 @@ fn a_refused_program_comes_with_the_end_of_the_verifiers_log() {
             .position(|window| window == LICENSE)
             .unwrap();
         object[position..][..LICENSE.len()].copy_from_slice(b"Proprietary!\0");
-        let error = Loader::new(&bed.root)
+        let error = Loader::new(&fixture.root)
             .object(&object)
             .sizes(SIZES)
             .load()
@@ -1157,23 +1164,23 @@ fn a_refused_program_comes_with_the_end_of_the_verifiers_log() {
             }
             other => panic!("{other}"),
         }
-        assert!(!bed.root.exists(), "a refused load pins nothing");
+        assert!(!fixture.root.exists(), "a refused load pins nothing");
     });
 }
 
 #[test]
 fn the_object_loads_with_bpftool_and_maps_print_by_name() {
-    bed("tool", |bed| {
-        let object = PathBuf::from(format!("/tmp/{}.o", bed.here));
+    with_fixture("tool", |fixture| {
+        let object = PathBuf::from(format!("/tmp/{}.o", fixture.local_netns));
         fs::write(&object, BPF_OBJECT).unwrap();
-        fs::create_dir(&bed.root).unwrap();
+        fs::create_dir(&fixture.root).unwrap();
         let result = run(
             "bpftool",
             &format!(
                 "prog loadall {} {}/progs pinmaps {}/maps",
                 object.display(),
-                bed.root.display(),
-                bed.root.display()
+                fixture.root.display(),
+                fixture.root.display()
             ),
         );
         fs::remove_file(&object).unwrap();
@@ -1182,10 +1189,10 @@ fn the_object_loads_with_bpftool_and_maps_print_by_name() {
             "{}",
             String::from_utf8_lossy(&result.stderr)
         );
-        assert_eq!(entries(&bed.root.join("progs")).len(), PROGRAMS);
-        fs::remove_dir_all(&bed.root).unwrap();
+        assert_eq!(list_dir(&fixture.root.join("progs")).len(), PROGRAM_COUNT);
+        fs::remove_dir_all(&fixture.root).unwrap();
 
-        let mut bpf = bed.load(TcHook::Auto);
+        let mut bpf = fixture.load(TcHook::Auto);
         bpf.change_maps(|maps| maps.config.put(&config())).unwrap();
         let key = VtepKey { address: [1; 16] };
         let vtep = Vtep {
@@ -1197,8 +1204,8 @@ fn the_object_loads_with_bpftool_and_maps_print_by_name() {
             (map::CONFIG, ["abi_version", "reentry_mac", "port"]),
             (map::VTEPS, ["address", "Remote", "peer"]),
         ] {
-            let pin = bed.pins("maps").join(map);
-            let dump = succeed("bpftool", &format!("map dump pinned {}", pin.display()));
+            let pin = fixture.pin_dir("maps").join(map);
+            let dump = run_checked("bpftool", &format!("map dump pinned {}", pin.display()));
             for word in words {
                 assert!(dump.contains(word), "{word}: {dump}");
             }
@@ -1207,8 +1214,8 @@ fn the_object_loads_with_bpftool_and_maps_print_by_name() {
 }
 
 #[test]
-fn features_are_what_the_kernel_release_promises() {
-    bed("probe", |_| {
+fn feature_probes_match_the_kernel_version() {
+    with_fixture("probe", |_| {
         let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
         let mut numbers = release.split('.').map(|number| number.parse().unwrap_or(0));
         let release: (u32, u32) = (numbers.next().unwrap(), numbers.next().unwrap());

@@ -10,21 +10,21 @@ use overlay_tests::testrun::Harness;
 type Budget = BTreeMap<String, BTreeMap<String, u64>>;
 
 /// Growth that needs a look, per cent.
-const ALLOWANCE: u64 = 20;
+const MAX_GROWTH_PERCENT: u64 = 20;
 
 fn budget() -> Budget {
     serde_json::from_str(include_str!("../verified_insns.json")).expect("a table of numbers")
 }
 
 #[test]
-fn no_program_has_become_much_harder_to_verify() {
+fn verified_instruction_counts_are_within_budget() {
     if Harness::skip_reason().is_some() {
         return;
     }
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").expect("a release");
     let kernel = release.splitn(3, '.').take(2).collect::<Vec<_>>().join(".");
 
-    let found: BTreeMap<String, u64> = Bpf::verify()
+    let measured: BTreeMap<String, u64> = Bpf::verify()
         .expect("the object is read")
         .into_iter()
         .map(|ProgramVerdict { program, outcome }| {
@@ -33,25 +33,25 @@ fn no_program_has_become_much_harder_to_verify() {
             (program.to_owned(), u64::from(insns))
         })
         .collect();
-    let shown = serde_json::to_string_pretty(&found).expect("a table of numbers");
+    let json = serde_json::to_string_pretty(&measured).expect("a table of numbers");
     let Some(budget) = budget().remove(&kernel) else {
-        println!("Linux {kernel} has no budget; it counts {shown}");
+        println!("Linux {kernel} has no budget; it counts {json}");
         return;
     };
     assert!(
-        found.keys().eq(budget.keys()),
-        "verified_insns.json names other programs for Linux {kernel}: it counts {shown}"
+        measured.keys().eq(budget.keys()),
+        "verified_insns.json names other programs for Linux {kernel}: it counts {json}"
     );
-    let over: Vec<String> = found
+    let regressions: Vec<String> = measured
         .iter()
-        .filter(|(program, insns)| **insns * 100 > budget[*program] * (100 + ALLOWANCE))
+        .filter(|(program, insns)| **insns * 100 > budget[*program] * (100 + MAX_GROWTH_PERCENT))
         .map(|(program, insns)| format!("{program}: {insns}, was {}", budget[program]))
         .collect();
     assert!(
-        over.is_empty(),
-        "more than {ALLOWANCE} % above verified_insns.json on Linux {kernel}: {}. Make it simpler, or \
-         record what it is worth: {shown}",
-        over.join("; ")
+        regressions.is_empty(),
+        "more than {MAX_GROWTH_PERCENT} % above verified_insns.json on Linux {kernel}: {}. Make it simpler, or \
+         record what it is worth: {json}",
+        regressions.join("; ")
     );
 }
 

@@ -15,11 +15,11 @@ use overlay_tests::{
 use rustix::process::{Pid, Signal, kill_process};
 
 /// Containers on each of twenty nodes: 250 in all.
-const SPREAD: [usize; 20] = [
+const CONTAINERS_PER_NODE: [usize; 20] = [
     60, 40, 30, 20, 10, 10, 10, 8, 8, 8, 8, 6, 6, 6, 5, 5, 4, 3, 2, 1,
 ];
 
-fn container(node: usize, number: usize) -> String {
+fn container_name(node: usize, number: usize) -> String {
     format!("c{node}-{number}")
 }
 
@@ -32,11 +32,11 @@ fn attach(cluster: &Cluster, node: usize, name: &str) -> Result<String> {
 }
 
 #[test]
-fn a_default_network_takes_250_containers_of_twenty_nodes_and_the_last_go_anywhere() -> Result<()> {
+fn default_subnet_can_be_fully_allocated_across_twenty_nodes() -> Result<()> {
     let mut spec = Spec::new();
-    for (node, count) in (1..).zip(SPREAD) {
+    for (node, count) in (1..).zip(CONTAINERS_PER_NODE) {
         // One more than there is room for at first.
-        let names = (0..=count).map(|number| container(node, number));
+        let names = (0..=count).map(|number| container_name(node, number));
         let of_node = names.fold(NodeSpec::new(), |spec, name| spec.container(&name, &[]));
         spec = spec.node(of_node);
     }
@@ -45,16 +45,16 @@ fn a_default_network_takes_250_containers_of_twenty_nodes_and_the_last_go_anywhe
     for node in 1..=20 {
         cluster.wait_for_network(node, "full")?;
     }
-    let begun = Instant::now();
+    let started = Instant::now();
     thread::scope(|scope| {
-        let nodes: Vec<_> = (1..).zip(SPREAD).collect();
+        let nodes: Vec<_> = (1..).zip(CONTAINERS_PER_NODE).collect();
         let attaching: Vec<_> = nodes
             .into_iter()
             .map(|(node, count)| {
                 let cluster = &cluster;
                 scope.spawn(move || -> Result<()> {
                     (0..count).try_for_each(|number| {
-                        attach(cluster, node, &container(node, number)).map(drop)
+                        attach(cluster, node, &container_name(node, number)).map(drop)
                     })
                 })
             })
@@ -64,20 +64,27 @@ fn a_default_network_takes_250_containers_of_twenty_nodes_and_the_last_go_anywhe
                 .map_err(|_| anyhow!("a node's containers panicked"))?
         })
     })?;
-    println!("250 containers have addresses after {:?}", begun.elapsed());
+    println!(
+        "250 containers have addresses after {:?}",
+        started.elapsed()
+    );
     // Three are left, for whoever comes.
     for node in [20, 1, 7] {
-        attach(&cluster, node, &container(node, SPREAD[node - 1]))?;
+        attach(
+            &cluster,
+            node,
+            &container_name(node, CONTAINERS_PER_NODE[node - 1]),
+        )?;
     }
-    let late = container(2, SPREAD[1]);
+    let late = container_name(2, CONTAINERS_PER_NODE[1]);
     let netns = cluster.lab.netns(&late)?.name().to_owned();
     let one_more = [
         "endpoint", "attach", "full", "--netns", &netns, "--name", &late,
     ];
-    let (_, said) = cluster.expect_failure(2, &one_more)?;
-    ensure!(said.contains("no address is free"), "{said}");
+    let (_, stderr) = cluster.expect_failure(2, &one_more)?;
+    ensure!(stderr.contains("no address is free"), "{stderr}");
     // One that ends on another node makes room here, within seconds.
-    cluster.overlay(3, &["endpoint", "detach", "full", &container(3, 0)])?;
+    cluster.overlay(3, &["endpoint", "detach", "full", &container_name(3, 0)])?;
     attach(&cluster, 2, &late)?;
     Ok(())
 }
@@ -85,7 +92,7 @@ fn a_default_network_takes_250_containers_of_twenty_nodes_and_the_last_go_anywhe
 /// A process in a network namespace of its own, with the number of one that is there as long.
 struct Container {
     launcher: Child,
-    inner: Pid,
+    workload: Pid,
 }
 
 /// A launcher that ends after six seconds, and a process that it leaves.
@@ -99,14 +106,13 @@ fn launch() -> Result<Container> {
     let mut line = String::new();
     let output = launcher.stdout.take().context("its output")?;
     BufReader::new(output).read_line(&mut line)?;
-    let inner = line.trim().parse().context("the number of a process")?;
-    let inner = Pid::from_raw(inner).context("no process has the number 0")?;
-    Ok(Container { launcher, inner })
+    let workload = line.trim().parse().context("the number of a process")?;
+    let workload = Pid::from_raw(workload).context("no process has the number 0")?;
+    Ok(Container { launcher, workload })
 }
 
 #[test]
-fn a_container_that_ends_takes_name_and_address_along_and_not_when_its_launcher_does() -> Result<()>
-{
+fn endpoint_is_released_when_the_container_exits_not_its_launcher() -> Result<()> {
     let mut cluster = Cluster::up(spec_with_containers(&["a", "b"]))?;
     cluster.create_connected_network("green", &["--subnet", "10.7.0.0/24"], &["a", "b"])?;
     let mut container = launch()?;
@@ -118,12 +124,12 @@ fn a_container_that_ends_takes_name_and_address_along_and_not_when_its_launcher_
     .concat();
     cluster.overlay(2, &web)?;
     container.launcher.wait()?;
-    let named = |count: usize| {
+    let assert_resolves = |count: usize| {
         let found = resolve(cluster.lab.netns("a")?, "web")?;
         ensure!(found.len() == count, "web is {found:?}");
         Ok(())
     };
-    eventually(SETTLE_TIMEOUT, || named(1))?;
+    eventually(SETTLE_TIMEOUT, || assert_resolves(1))?;
     thread::sleep(Duration::from_secs(5));
     eventually(SETTLE_TIMEOUT, || {
         let listed = cluster.json(2, &["endpoint", "ls"])?;
@@ -133,17 +139,17 @@ fn a_container_that_ends_takes_name_and_address_along_and_not_when_its_launcher_
             .find(|one| one["name"] == "web")
             .context("it stays")?;
         ensure!(
-            web["problem"].is_null() && web["netns"]["pid"] == container.inner.as_raw_pid(),
+            web["problem"].is_null() && web["netns"]["pid"] == container.workload.as_raw_pid(),
             "{web}"
         );
         Ok(())
     })?;
-    named(1)?;
+    assert_resolves(1)?;
 
-    let begun = Instant::now();
-    kill_process(container.inner, Signal::TERM)?;
-    eventually(SETTLE_TIMEOUT, || named(0))?;
-    println!("its name is gone after {:?}", begun.elapsed());
+    let started = Instant::now();
+    kill_process(container.workload, Signal::TERM)?;
+    eventually(SETTLE_TIMEOUT, || assert_resolves(0))?;
+    println!("its name is gone after {:?}", started.elapsed());
     // The next one has its name, its address and the name of its device.
     let mut next = launch()?;
     let launcher = next.launcher.id().to_string();
@@ -153,33 +159,36 @@ fn a_container_that_ends_takes_name_and_address_along_and_not_when_its_launcher_
     ]
     .concat();
     cluster.overlay(2, &web)?;
-    kill_process(next.inner, Signal::TERM)?;
+    kill_process(next.workload, Signal::TERM)?;
     next.launcher.wait()?;
     Ok(())
 }
 
 #[test]
-fn what_one_asks_wrongly_costs_the_others_nothing() -> Result<()> {
+fn rejected_attach_does_not_affect_other_endpoints() -> Result<()> {
     let cluster = Cluster::up(spec_with_containers(&["a", "b"]))?;
     cluster.create_network("green", &["--subnet", "10.7.0.0/24"])?;
     cluster.create_network("red", &["--subnet", "10.8.0.0/24"])?;
     let netns = cluster.lab.netns("a")?.name().to_owned();
     let attach = |network, interface| {
-        let place = [
+        let base = [
             "endpoint", "attach", network, "--netns", &netns, "--name", "a",
         ];
-        [&place[..], &["--interface", interface]].concat()
+        [&base[..], &["--interface", interface]].concat()
     };
-    for (bad, why) in [
+    for (bad, reason) in [
         ("a/b", "is not a valid interface name"),
         ("much-too-long-a-name", "is not a valid interface name"),
     ] {
-        let (_, said) = cluster.expect_failure(1, &attach("green", bad))?;
-        ensure!(said.contains(why), "{bad}: {said}");
+        let (_, stderr) = cluster.expect_failure(1, &attach("green", bad))?;
+        ensure!(stderr.contains(reason), "{bad}: {stderr}");
     }
     cluster.overlay(1, &attach("green", "eth0"))?;
-    let (_, said) = cluster.expect_failure(1, &attach("red", "eth0"))?;
-    ensure!(said.contains("both use the interface name eth0"), "{said}");
+    let (_, stderr) = cluster.expect_failure(1, &attach("red", "eth0"))?;
+    ensure!(
+        stderr.contains("both use the interface name eth0"),
+        "{stderr}"
+    );
     cluster.overlay(1, &attach("red", "eth1"))?;
     cluster.check_healthy(1)?;
 
@@ -197,8 +206,8 @@ fn what_one_asks_wrongly_costs_the_others_nothing() -> Result<()> {
         "--managed",
     ];
     eventually(SETTLE_TIMEOUT, || {
-        let (_, said) = cluster.expect_failure(2, &managed)?;
-        ensure!(said.contains("drained"), "{said}");
+        let (_, stderr) = cluster.expect_failure(2, &managed)?;
+        ensure!(stderr.contains("drained"), "{stderr}");
         Ok(())
     })?;
     cluster.overlay(1, &["node", "update", "--availability", "active", "node-2"])?;
@@ -207,14 +216,14 @@ fn what_one_asks_wrongly_costs_the_others_nothing() -> Result<()> {
     // This kernel has no IPsec: an encrypted network is closed, and says so.
     cluster.create_network("blue", &["--opt", "encrypted", "--subnet", "10.9.0.0/24"])?;
     let status = cluster.overlay_allowing_problems(1, &["doctor"])?;
-    let (code, said) = match cluster.expect_failure(1, &attach("blue", "eth2")) {
+    let (code, stderr) = match cluster.expect_failure(1, &attach("blue", "eth2")) {
         Ok(refused) => refused,
         Err(_) if !status.contains("ESP") => return Ok(()),
         Err(error) => return Err(error),
     };
     ensure!(
-        code == 1 && said.contains("network blue") && said.contains("closed"),
-        "{said}"
+        code == 1 && stderr.contains("network blue") && stderr.contains("closed"),
+        "{stderr}"
     );
     let listed = cluster.overlay_allowing_problems(1, &["endpoint", "ls", "blue"])?;
     ensure!(listed.contains("closed"), "{listed}");
@@ -222,10 +231,10 @@ fn what_one_asks_wrongly_costs_the_others_nothing() -> Result<()> {
 }
 
 #[test]
-fn networks_that_are_made_at_once_each_get_a_subnet_and_no_two_names_are_alike() -> Result<()> {
+fn concurrent_network_creation_succeeds_and_names_stay_unique() -> Result<()> {
     let cluster = Cluster::with_managers(spec_with_containers(&["a", "b", "c"]), 3)?;
-    let made = thread::scope(|scope| {
-        let making: Vec<_> = (0..30)
+    let results = thread::scope(|scope| {
+        let threads: Vec<_> = (0..30)
             .map(|number: u32| {
                 let cluster = &cluster;
                 scope.spawn(move || {
@@ -234,10 +243,10 @@ fn networks_that_are_made_at_once_each_get_a_subnet_and_no_two_names_are_alike()
                 })
             })
             .collect();
-        let made = making.into_iter().map(|network| network.join());
-        made.collect::<Vec<_>>()
+        let results = threads.into_iter().map(|network| network.join());
+        results.collect::<Vec<_>>()
     });
-    for network in made {
+    for network in results {
         network.map_err(|_| anyhow!("a network panicked"))??;
     }
     let listed = cluster.json(2, &["network", "ls"])?;
@@ -245,7 +254,7 @@ fn networks_that_are_made_at_once_each_get_a_subnet_and_no_two_names_are_alike()
         listed.as_array().is_some_and(|all| all.len() == 30),
         "{listed}"
     );
-    let (_, said) = cluster.expect_failure(3, &["network", "create", "NET-7"])?;
-    ensure!(said.contains("network net-7 already exists"), "{said}");
+    let (_, stderr) = cluster.expect_failure(3, &["network", "create", "NET-7"])?;
+    ensure!(stderr.contains("network net-7 already exists"), "{stderr}");
     Ok(())
 }

@@ -115,13 +115,13 @@ fn the_kubernetes_agent_has_the_process_name_of_the_agent() -> Result<()> {
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
         .spawn()?;
-    let named = eventually(TIMEOUT, || {
+    let result = eventually(TIMEOUT, || {
         let name = fs::read_to_string(format!("/proc/{}/comm", agent.id()))?;
         ensure!(name.trim_end() == AGENT, "{name}");
         Ok(())
     });
     agent.wait()?;
-    named
+    result
 }
 
 #[test]

@@ -78,20 +78,17 @@ const ON_THE_OLDEST: [(&str, &str); 2] = [
 const ON_THE_NEWEST: [(&str, &str); 6] = [
     (
         "encrypted_flows",
-        "packets_are_looked_up_once_for_each_slot_and_lane",
+        "slow_path_is_taken_once_per_slot_and_lane",
     ),
     // Endpoints are netkit devices there.
     (
         "encrypted_gateways",
-        "hosts_and_owned_subnets_are_never_on_the_wire_in_clear",
+        "host_and_owned_subnet_traffic_is_always_encrypted",
     ),
-    (
-        "encrypted_services",
-        "what_is_for_a_service_is_never_on_the_wire_in_clear",
-    ),
+    ("encrypted_services", "service_traffic_is_always_encrypted"),
     (
         "encrypted_docker",
-        "what_containers_say_is_never_on_the_wire_in_clear",
+        "docker_container_traffic_is_always_encrypted",
     ),
     (
         "encrypted_no_repeated_nonce",
@@ -275,7 +272,7 @@ mod tests {
         let (oldest, newest) = (Guest(UserMode, V6_1), Guest(UserMode, V6_12));
         for (name, machine, places) in [
             ("plain_tcp", NO_IPSEC, &[Here][..]),
-            ("docker_engine", IPSEC, &[Here]),
+            ("docker_daemon", IPSEC, &[Here]),
             ("encrypted_host", NO_IPSEC, &[newest]),
             ("encrypted_host", IPSEC, &[Here]),
             (

@@ -8,7 +8,7 @@ use crate::vm::Kernel;
 /// Modules that show what is promised of every single frame, key and file: what fails there has failed.
 const FINAL: [&str; 5] = [
     "encrypted_never_accepted",
-    "encrypted_never_in_clear",
+    "encrypted_no_cleartext",
     "encrypted_no_repeated_nonce",
     "plain_stored_state",
     "vm_soak",
@@ -78,7 +78,7 @@ mod tests {
     fn a_leak_gets_no_second_look() {
         let words = format!("Error: {BROKEN}: 3 frames in clear");
         assert_eq!(of(&task("plain_tcp", Place::Here), &failed(&words)), None);
-        let task = task("encrypted_never_in_clear", Place::Here);
+        let task = task("encrypted_no_cleartext", Place::Here);
         assert_eq!(of(&task, &failed("not within 30 s")), None);
         // Of a guest that died nothing is known.
         let died = Outcome::of("", Err(anyhow::anyhow!("it died")), Duration::ZERO);

@@ -1,0 +1,309 @@
+//! Frames of an encrypted network never leave in clear: whatever is taken from a node while traffic
+//! runs, each barrier alone stops them; and applying again repairs.
+
+use std::{
+    fs::File,
+    io::Read as _,
+    thread,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context as _, Result, ensure};
+use overlay_tests::{
+    hostile::{AttackFixture, BarrierDrops, MARKER, VNI, check_no_cleartext, faults, maps},
+    lab::{
+        Family, Node,
+        command::BackgroundProcess,
+        wire::{Capture, CapturedFrames, Direction},
+    },
+};
+
+/// For packets to meet a barrier.
+const OBSERVATION_TIME: Duration = Duration::from_millis(1500);
+
+fn first_node(fixture: &AttackFixture) -> Result<&Node> {
+    fixture.lab.node(1)
+}
+
+/// What is on the wire, and what the barriers of node 1 drop, while its traffic runs on.
+fn observe(fixture: &AttackFixture) -> Result<(CapturedFrames, BarrierDrops)> {
+    let node = first_node(fixture)?;
+    let before = BarrierDrops::read(node)?;
+    let capture = fixture.lab.capture()?;
+    thread::sleep(OBSERVATION_TIME);
+    let wire = fixture.stop_capture(capture)?;
+    Ok((wire, BarrierDrops::read(node)?.since(before)))
+}
+
+/// Nothing leaves in clear, and this barrier alone is why.
+fn assert_barrier_suffices(fixture: &AttackFixture, barrier: usize) -> Result<()> {
+    let (wire, dropped) = observe(fixture)?;
+    check_no_cleartext(&wire)?;
+    dropped.check_only(barrier)
+}
+
+#[test]
+fn capture_sees_cleartext_when_all_barriers_are_removed() -> Result<()> {
+    for family in Family::BOTH {
+        let fixture = AttackFixture::start(family)?;
+        let node = first_node(&fixture)?;
+        faults::flush_policies(node)?;
+        faults::detach_audit(node)?;
+        let (wire, dropped) = observe(&fixture)?;
+        ensure!(
+            wire.vxlan_count(VNI) > 10 && wire.count_containing(MARKER) > 10,
+            "{family:?}: a watch that sees nothing proves nothing: {dropped:?}\n{}",
+            wire.summary()
+        );
+        ensure!(check_no_cleartext(&wire).is_err());
+    }
+    Ok(())
+}
+
+#[test]
+fn endpoint_tx_alone_drops_frames_without_an_outbound_sa() -> Result<()> {
+    for family in Family::BOTH {
+        let mut fixture = AttackFixture::start(family)?;
+        for peer in &mut fixture.lab.node_mut(1)?.desired.peers {
+            peer.transmit = None;
+        }
+        let node = first_node(&fixture)?;
+        let applied = node.try_apply(&fixture.lab.keyring)?;
+        ensure!(
+            applied.status == 1 && applied.stderr.contains("no transmit slot"),
+            "{applied:?}"
+        );
+        faults::flush_policies(node)?;
+        faults::detach_audit(node)?;
+        assert_barrier_suffices(&fixture, 1).with_context(|| format!("{family:?}"))?;
+    }
+    Ok(())
+}
+
+#[test]
+fn block_policy_alone_drops_packets_without_an_ipsec_policy() -> Result<()> {
+    for family in Family::BOTH {
+        let fixture = AttackFixture::start(family)?;
+        let node = first_node(&fixture)?;
+        faults::delete_allow_policies(node)?;
+        faults::detach_audit(node)?;
+        assert_barrier_suffices(&fixture, 2)
+            .with_context(|| format!("{family:?}: policies gone"))?;
+        faults::flush_states(node)?;
+        assert_barrier_suffices(&fixture, 2)
+            .with_context(|| format!("{family:?}: SAs gone, too"))?;
+    }
+    Ok(())
+}
+
+#[test]
+fn block_policy_alone_drops_packets_that_lost_their_mark() -> Result<()> {
+    for family in Family::BOTH {
+        let fixture = AttackFixture::start(family)?;
+        let node = first_node(&fixture)?;
+        faults::detach_audit(node)?;
+        // What the kernel remembers of a packet's way does not ask for its mark.
+        maps::expire_flow_lease(node)?;
+        faults::add_mark_clearing_rule(node)?;
+        assert_barrier_suffices(&fixture, 2).with_context(|| format!("{family:?}"))?;
+        faults::remove_mark_clearing_rule(node)?;
+        fixture.wait_for_traffic()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn underlay_audit_alone_drops_cleartext_that_xfrm_passes() -> Result<()> {
+    for family in Family::BOTH {
+        let fixture = AttackFixture::start(family)?;
+        let node = first_node(&fixture)?;
+        faults::flush_policies(node)?;
+        assert_barrier_suffices(&fixture, 3)
+            .with_context(|| format!("{family:?}: policies gone"))?;
+        faults::flush_states(node)?;
+        assert_barrier_suffices(&fixture, 3)
+            .with_context(|| format!("{family:?}: SAs gone, too"))?;
+    }
+    Ok(())
+}
+
+#[test]
+fn deleting_policies_and_sas_leaks_nothing_and_is_repaired() -> Result<()> {
+    let mut fixture = AttackFixture::start(Family::V4)?;
+    fixture.inject_fault("block policies", |fixture| {
+        faults::delete_block_policies(first_node(fixture)?)
+    });
+    fixture.inject_fault("policies into SAs", |fixture| {
+        faults::delete_allow_policies(first_node(fixture)?)
+    });
+    fixture.inject_fault("all policies", |fixture| {
+        faults::flush_policies(first_node(fixture)?)
+    });
+    fixture.inject_fault("all SAs", |fixture| {
+        faults::flush_states(first_node(fixture)?)
+    });
+    fixture.inject_fault("all SAs of the peer", |fixture| {
+        fixture.mark_damaged(2);
+        faults::flush_states(fixture.lab.node(2)?)
+    });
+    fixture.inject_fault("XFRM as a whole on both nodes", |fixture| {
+        fixture.mark_damaged(2);
+        for node in &fixture.lab.nodes {
+            faults::flush_policies(node)?;
+            faults::flush_states(node)?;
+        }
+        Ok(())
+    });
+    fixture.finish()
+}
+
+#[test]
+fn deleting_map_entries_leaks_nothing_and_is_repaired() -> Result<()> {
+    let mut fixture = AttackFixture::start(Family::V4)?;
+    for map in [
+        "peers",
+        "sas",
+        "vteps",
+        "networks",
+        "endpoints",
+        "addresses",
+        "memberships",
+        "local_ports",
+    ] {
+        fixture.inject_fault(map, |fixture| maps::clear(first_node(fixture)?, map));
+    }
+    fixture.inject_fault("config", |fixture| maps::zero_config(first_node(fixture)?));
+    fixture.inject_fault("lanes", |fixture| maps::set_lanes(first_node(fixture)?, 0));
+    fixture.inject_fault("lanes that have no SA", |fixture| {
+        maps::set_lanes(first_node(fixture)?, 16)
+    });
+    fixture.finish()
+}
+
+/// CVE-2023-28841: Docker sent cleartext when its firewall rules were missing. `vm_modules` covers the cause in that
+/// advisory, a missing kernel module.
+#[test]
+fn deleting_devices_and_rules_leaks_nothing_and_is_repaired() -> Result<()> {
+    let mut fixture = AttackFixture::start(Family::V4)?;
+    for device in ["ovl-xfrm", "ovl-datagrams", "ovl-hop", "ovl-in", "ovl-gro"] {
+        fixture.inject_fault(device, |fixture| {
+            faults::delete_device(first_node(fixture)?, device)
+        });
+    }
+    fixture.inject_fault("firewall", |fixture| {
+        faults::flush_firewall(first_node(fixture)?)
+    });
+    fixture.inject_fault("audit", |fixture| {
+        faults::detach_audit(first_node(fixture)?)
+    });
+    fixture.finish()
+}
+
+/// A process in the middle of its work leaves what it had done. The order of steps keeps every such
+/// state closed, and the next apply goes on from it.
+#[test]
+fn an_apply_killed_at_any_moment_leaks_nothing_and_is_repaired() -> Result<()> {
+    const KILLS: u32 = 8;
+    let mut fixture = AttackFixture::start(Family::V4)?;
+    // How long an apply takes that has everything to do, and one that changes keys.
+    fixture.lab.node(1)?.clear()?;
+    let started = Instant::now();
+    fixture.rekey()?;
+    fixture.lab.node(1)?.apply(&fixture.lab.keyring)?;
+    let apply_time = started.elapsed();
+    for number in 0..KILLS {
+        let from_scratch = number % 2 == 0;
+        let after = apply_time * (number + random_below(KILLS)?) / (2 * KILLS);
+        let name = format!(
+            "killed after {} ms of {}",
+            after.as_millis(),
+            apply_time.as_millis()
+        );
+        fixture.inject_fault(&name, |fixture| {
+            if from_scratch {
+                first_node(fixture)?.clear()?;
+            }
+            fixture.rekey()?;
+            let mut apply = first_node(fixture)?.apply_command(&fixture.lab.keyring)?;
+            let running = BackgroundProcess::spawn(&mut apply)?;
+            thread::sleep(after);
+            let output = running.kill();
+            eprintln!("  {} lines done", output.stdout.lines().count());
+            Ok(())
+        });
+    }
+    fixture.finish()
+}
+
+/// Not to kill at the same moments in every run.
+fn random_below(below: u32) -> Result<u32> {
+    let mut bytes = [0; 4];
+    File::open("/dev/urandom")?.read_exact(&mut bytes)?;
+    Ok(u32::from_ne_bytes(bytes) % below)
+}
+
+#[test]
+fn start_and_stop_under_traffic_leak_nothing() -> Result<()> {
+    let mut fixture = AttackFixture::prepare(Family::V4)?;
+    fixture.inject_fault("start", |fixture| {
+        fixture.mark_damaged(2);
+        Ok(())
+    });
+    fixture.inject_fault("stop and start of one node", |fixture| {
+        first_node(fixture)?.clear()?;
+        fixture.rekey()
+    });
+    fixture.inject_fault("stop and start of both nodes", |fixture| {
+        for node in &fixture.lab.nodes {
+            node.clear()?;
+        }
+        fixture.rekey()
+    });
+    fixture.inject_fault("keys change", AttackFixture::rekey);
+    fixture.finish()
+}
+
+/// `underlay_audit` is where the last apply found a device: a newer one has the other two barriers
+/// until the next.
+#[test]
+fn moving_the_route_to_a_new_device_leaks_nothing() -> Result<()> {
+    const WIRE: &str = "wire1";
+    const PORT: &str = "port1new";
+    let fixture = AttackFixture::start(Family::V4)?;
+    let (node, switch) = (first_node(&fixture)?, &fixture.lab.underlay.netns);
+    let peer = fixture.lab.underlay.vtep(2, Family::V4)?;
+    switch.ip(&format!(
+        "link add {PORT} type veth peer name {WIRE} netns {}",
+        node.netns.name()
+    ))?;
+    for (netns, device) in [(switch, PORT), (&node.netns, WIRE)] {
+        netns.run("ethtool", &format!("-K {device} tx off tso off gso off"))?;
+    }
+    switch.ip(&format!("link set {PORT} master br0 up"))?;
+    let capture = || Capture::start(switch, &[PORT.to_owned()], Direction::Received);
+    let on_new = capture()?;
+    let on_old = fixture.lab.capture()?;
+    node.netns.ip(&format!("link set {WIRE} up"))?;
+    node.netns.ip(&format!("route add {peer}/32 dev {WIRE}"))?;
+    fixture.wait_for_traffic()?;
+    check_no_cleartext(&fixture.stop_capture(on_old)?)?;
+    let wire = fixture.stop_capture(on_new)?;
+    check_no_cleartext(&wire)?;
+    ensure!(
+        wire.esp_count() > 0,
+        "the route did not move: {}",
+        wire.summary()
+    );
+
+    faults::delete_allow_policies(node)?;
+    let on_new = capture()?;
+    assert_barrier_suffices(&fixture, 2)?;
+    check_no_cleartext(&fixture.stop_capture(on_new)?)?;
+
+    node.apply(&fixture.lab.keyring)?;
+    fixture.wait_for_traffic()?;
+    faults::flush_policies(node)?;
+    let on_new = capture()?;
+    assert_barrier_suffices(&fixture, 3).context("the new device has no audit")?;
+    check_no_cleartext(&fixture.stop_capture(on_new)?)
+}
