@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use super::Host;
 
 /// Ten times the longest interval at which the agent polls for a starting container's interface.
-const POLLS: Duration = Duration::from_millis(500);
+const TAKEOVER_WAIT: Duration = Duration::from_millis(500);
 
 /// An endpoint and a container, for which the test acts as the engine.
 struct Container {
@@ -48,37 +48,40 @@ impl Container {
     }
 
     /// Makes a call about the endpoint, which must succeed.
-    fn call(&self, name: &str, mut content: Value) -> Result<Value> {
-        content["NetworkID"] = "0a".into();
-        content["EndpointID"] = "0e".into();
-        content["Options"] = json!({});
-        let answer = self.host.call(name, &content.to_string())?;
-        ensure!(answer.get("Err").is_none(), "{name}: {answer}");
-        Ok(answer)
+    fn call(&self, name: &str, mut body: Value) -> Result<Value> {
+        body["NetworkID"] = "0a".into();
+        body["EndpointID"] = "0e".into();
+        body["Options"] = json!({});
+        let response = self.host.call(name, &body.to_string())?;
+        ensure!(response.get("Err").is_none(), "{name}: {response}");
+        Ok(response)
     }
 
-    fn inside(&self) -> Result<&Netns> {
+    fn container_netns(&self) -> Result<&Netns> {
         self.host.cluster.lab.netns("a")
     }
 
-    fn node(&self) -> Result<&Netns> {
+    fn host_netns(&self) -> Result<&Netns> {
         Ok(&self.host.cluster.lab.node(1)?.netns)
     }
 
     /// Calls `Join` and moves the interface into the container, where it is down.
     fn join(&mut self) -> Result<()> {
-        let sandbox = json!({"SandboxKey": self.inside()?.path()});
+        let sandbox = json!({"SandboxKey": self.container_netns()?.path()});
         let joined = self.call("NetworkDriver.Join", sandbox)?;
         let interface = joined["InterfaceName"]["SrcName"].as_str();
         self.interface = interface.context("Join names no interface")?.to_owned();
-        self.set(self.node()?, &format!("netns {}", self.inside()?.name()))
+        self.set_link(
+            self.host_netns()?,
+            &format!("netns {}", self.container_netns()?.name()),
+        )
     }
 
     fn leave(&self) -> Result<()> {
         self.call("NetworkDriver.Leave", json!({})).map(drop)
     }
 
-    fn set(&self, netns: &Netns, setting: &str) -> Result<()> {
+    fn set_link(&self, netns: &Netns, setting: &str) -> Result<()> {
         let command = format!("link set {} {setting}", self.interface);
         netns.ip(&command).map(drop)
     }
@@ -91,37 +94,40 @@ impl Container {
             1,
         );
         let observe = async || Ok(endpoint_link::observe_one(&device).await?);
-        let link = self.node()?.block_on(observe)?.context("no endpoint")?;
+        let link = self
+            .host_netns()?
+            .block_on(observe)?
+            .context("no endpoint")?;
         Ok(!matches!(link.netns, NetnsRef::Runtime(_)))
     }
 }
 
 #[test]
-fn the_agent_releases_an_interface_before_it_answers_leave() -> Result<()> {
+fn agent_releases_interface_before_responding_to_leave() -> Result<()> {
     let mut container = Container::create()?;
     for round in 0..10 {
         container.join()?;
-        container.set(container.inside()?, "up")?;
+        container.set_link(container.container_netns()?, "up")?;
         eventually(SETTLE_TIMEOUT, || {
             ensure!(container.is_managed()?, "round {round}: not taken over");
             Ok(())
         })?;
         container.leave()?;
         ensure!(!container.is_managed()?, "round {round}: not released");
-        let node = container.node()?.name();
-        container.set(container.inside()?, &format!("netns {node}"))?;
+        let node = container.host_netns()?.name();
+        container.set_link(container.container_netns()?, &format!("netns {node}"))?;
     }
     Ok(())
 }
 
 #[test]
-fn the_agent_does_not_take_over_an_interface_that_it_first_finds_after_leave() -> Result<()> {
+fn agent_ignores_interface_first_seen_after_leave() -> Result<()> {
     let mut container = Container::create()?;
     container.join()?;
     // The agent ignores an interface that is down, like one that it has had no time to find.
     container.leave()?;
-    container.set(container.inside()?, "up")?;
-    thread::sleep(POLLS);
+    container.set_link(container.container_netns()?, "up")?;
+    thread::sleep(TAKEOVER_WAIT);
     ensure!(!container.is_managed()?, "taken over after Leave");
     Ok(())
 }

@@ -4,8 +4,8 @@
 //! line, with the engine's release, the name and the content. Identifiers are cut to their first digits, and no network is
 //! encrypted, so that every kernel can carry it.
 
-mod engine;
 mod leave;
+mod mock_daemon;
 
 use std::{
     collections::BTreeSet,
@@ -31,26 +31,26 @@ use overlay_tests::{
 use rand::{SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
 use serde_json::Value;
 
-use self::engine::StandIn;
+use self::mock_daemon::MockDockerDaemon;
 
 const CALLS: &str = include_str!("calls.txt");
 /// No engine waits longer.
-const LIMIT: Duration = Duration::from_secs(10);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A call as an engine made it.
 struct Call {
     release: &'static str,
     name: &'static str,
-    content: &'static str,
+    body: &'static str,
 }
 
-fn calls() -> Result<Vec<Call>> {
+fn recorded_calls() -> Result<Vec<Call>> {
     let parts = |line: &'static str| {
         let mut parts = line.splitn(3, ' ');
         Some(Call {
             release: parts.next()?,
             name: parts.next()?,
-            content: parts.next()?,
+            body: parts.next()?,
         })
     };
     let all = CALLS.lines().map(|line| parts(line).context("a call"));
@@ -60,8 +60,8 @@ fn calls() -> Result<Vec<Call>> {
 /// One node with a driver, and a stand-in for its engine.
 struct Host {
     cluster: Cluster,
-    engine: StandIn,
-    driver: PathBuf,
+    docker: MockDockerDaemon,
+    driver_socket: PathBuf,
 }
 
 impl Host {
@@ -69,7 +69,7 @@ impl Host {
         let mut cluster = Cluster::up(spec_with_containers(&["a"]))?;
         let directory = cluster.lab.directory().join("docker");
         fs::create_dir_all(directory.join("plugins"))?;
-        let engine = StandIn::listen(&directory.join("docker.sock"))?;
+        let docker = MockDockerDaemon::listen(&directory.join("docker.sock"))?;
         let agent = cluster.agent_mut(1)?;
         agent.stop()?;
         let mut config = fs::File::options().append(true).open(agent.config_path())?;
@@ -79,53 +79,59 @@ impl Host {
             "[docker]\nengine = \"{path}/docker.sock\"\nplugins = \"{path}/plugins\"\n"
         )?;
         agent.start()?;
-        let driver = directory.join("plugins/ovl.sock");
+        let driver_socket = directory.join("plugins/ovl.sock");
         eventually(SETTLE_TIMEOUT, || {
-            ensure!(driver.exists());
+            ensure!(driver_socket.exists());
             Ok(())
         })?;
         Ok(Self {
             cluster,
-            engine,
-            driver,
+            docker,
+            driver_socket,
         })
     }
 
     /// Makes a call; the answer is JSON, and comes in time.
     fn call(&self, name: &str, content: &str) -> Result<Value> {
-        let begun = Instant::now();
+        let started = Instant::now();
         let body = (content != "null").then_some(content);
-        let answer = http::request(&self.driver, "POST", &format!("/{name}"), body, LIMIT)
-            .with_context(|| format!("{name} {content}"))?;
+        let response = http::request(
+            &self.driver_socket,
+            "POST",
+            &format!("/{name}"),
+            body,
+            CALL_TIMEOUT,
+        )
+        .with_context(|| format!("{name} {content}"))?;
         ensure!(
-            begun.elapsed() < LIMIT,
+            started.elapsed() < CALL_TIMEOUT,
             "{name} {content} took {:?}",
-            begun.elapsed()
+            started.elapsed()
         );
-        ensure!(answer.status == 200, "{name} {content}: {answer:?}");
-        let answer: Value = serde_json::from_str(&answer.body)?;
-        if answer.get("Err").is_none() {
+        ensure!(response.status == 200, "{name} {content}: {response:?}");
+        let response: Value = serde_json::from_str(&response.body)?;
+        if response.get("Err").is_none() {
             let content: Value = serde_json::from_str(content)?;
             match name {
-                "NetworkDriver.CreateNetwork" => self.engine.add(&content),
-                "NetworkDriver.DeleteNetwork" => self.engine.remove(&content),
+                "NetworkDriver.CreateNetwork" => self.docker.add_network(&content),
+                "NetworkDriver.DeleteNetwork" => self.docker.remove_network(&content),
                 _ => {}
             }
         }
-        Ok(answer)
+        Ok(response)
     }
 
     /// Ends what the calls have left, and sees that nothing stays.
-    fn clean(&self, calls: &[Call]) -> Result<()> {
-        for what in ["Endpoint", "Network"] {
-            let (made, ends) = (
-                format!("NetworkDriver.Create{what}"),
-                format!("NetworkDriver.Delete{what}"),
+    fn clean_up(&self, calls: &[Call]) -> Result<()> {
+        for kind in ["Endpoint", "Network"] {
+            let (create_call, delete_call) = (
+                format!("NetworkDriver.Create{kind}"),
+                format!("NetworkDriver.Delete{kind}"),
             );
-            let all = calls.iter().filter(|call| call.name == made);
-            let contents: BTreeSet<_> = all.map(|call| call.content).collect();
+            let all = calls.iter().filter(|call| call.name == create_call);
+            let contents: BTreeSet<_> = all.map(|call| call.body).collect();
             for content in contents.into_iter().filter(|content| *content != "null") {
-                self.call(&ends, content)?;
+                self.call(&delete_call, content)?;
             }
         }
         eventually(SETTLE_TIMEOUT, || {
@@ -142,16 +148,16 @@ impl Host {
 }
 
 #[test]
-fn every_call_of_every_engine_is_answered() -> Result<()> {
+fn recorded_calls_of_every_docker_release_are_handled() -> Result<()> {
     let host = Host::new()?;
-    let calls = calls()?;
+    let calls = recorded_calls()?;
     for release in ["20.10.24", "26.1.5", "28.5.2"] {
         let of_release = calls.iter().filter(|call| call.release == release);
-        let mut refused = Vec::new();
+        let mut errors = Vec::new();
         for call in of_release {
-            let answer = host.call(call.name, call.content)?;
-            if let Some(error) = answer.get("Err") {
-                refused.push(format!("{} {}: {error}", call.name, call.content));
+            let response = host.call(call.name, call.body)?;
+            if let Some(error) = response.get("Err") {
+                errors.push(format!("{} {}: {error}", call.name, call.body));
             }
         }
         let expected = |error: &&String| {
@@ -164,70 +170,70 @@ fn every_call_of_every_engine_is_answered() -> Result<()> {
             .iter()
             .any(|reason| error.contains(reason))
         };
-        let others: Vec<_> = refused.iter().filter(|error| !expected(error)).collect();
+        let others: Vec<_> = errors.iter().filter(|error| !expected(error)).collect();
         ensure!(others.is_empty(), "{release}: {others:#?}");
-        host.clean(&calls)?;
+        host.clean_up(&calls)?;
     }
     Ok(())
 }
 
 #[test]
-fn a_call_without_its_content_or_made_twice_is_answered() -> Result<()> {
+fn malformed_and_repeated_calls_get_a_response() -> Result<()> {
     let host = Host::new()?;
-    let calls = calls()?;
+    let calls = recorded_calls()?;
     let names: BTreeSet<_> = calls.iter().map(|call| call.name).collect();
     for name in names {
-        let takes_content = calls
+        let needs_body = calls
             .iter()
-            .any(|call| call.name == name && call.content != "null");
+            .any(|call| call.name == name && call.body != "null");
         for content in ["", "null", "{", "[]"] {
-            let answer = http::request(
-                &host.driver,
+            let response = http::request(
+                &host.driver_socket,
                 "POST",
                 &format!("/{name}"),
                 Some(content),
-                LIMIT,
+                CALL_TIMEOUT,
             )?;
-            let answer: Value = serde_json::from_str(&answer.body)?;
-            let is_refused = answer.get("Err").is_some();
+            let response: Value = serde_json::from_str(&response.body)?;
+            let is_rejected = response.get("Err").is_some();
             // Nobody needs to know which pool ends.
-            let expected = takes_content && name != "IpamDriver.ReleasePool";
-            ensure!(is_refused == expected, "{name} {content:?}: {answer}");
+            let expected = needs_body && name != "IpamDriver.ReleasePool";
+            ensure!(is_rejected == expected, "{name} {content:?}: {response}");
         }
     }
     for call in calls.iter().filter(|call| call.release == "28.5.2") {
-        let first = host.call(call.name, call.content)?;
-        let second = host.call(call.name, call.content)?;
-        let gives_anew =
+        let first = host.call(call.name, call.body)?;
+        let second = host.call(call.name, call.body)?;
+        let allocates =
             call.name == "IpamDriver.RequestAddress" || call.name == "IpamDriver.RequestPool";
         let is_same = first.get("Err").is_some() == second.get("Err").is_some();
         ensure!(
-            is_same || gives_anew,
+            is_same || allocates,
             "{} {}: {first}, then {second}",
             call.name,
-            call.content
+            call.body
         );
     }
-    host.clean(&calls)
+    host.clean_up(&calls)
 }
 
 #[test]
-fn calls_in_any_order_leave_nothing_behind() -> Result<()> {
+fn shuffled_calls_leak_no_endpoints() -> Result<()> {
     let host = Host::new()?;
-    let mut calls = calls()?;
+    let mut calls = recorded_calls()?;
     calls.retain(|call| call.release == "26.1.5");
     calls.shuffle(&mut StdRng::seed_from_u64(20));
     for call in &calls {
-        host.call(call.name, call.content)?;
+        host.call(call.name, call.body)?;
     }
-    host.clean(&calls)?;
+    host.clean_up(&calls)?;
     let status = host.cluster.status(1)?;
     ensure!(status["state"] == "member", "{status}");
     Ok(())
 }
 
 #[test]
-fn an_engine_hears_that_the_driver_is_turned_off() -> Result<()> {
+fn disabled_driver_returns_an_error_to_docker() -> Result<()> {
     let mut cluster = Cluster::up(spec_with_containers(&["a"]))?;
     let directory = cluster.lab.directory().join("turned-off");
     fs::create_dir(&directory)?;
@@ -250,23 +256,23 @@ fn an_engine_hears_that_the_driver_is_turned_off() -> Result<()> {
     symlink(&overlay, directory.join("overlay"))?;
     agent.set_release(directory.join("overlay"));
     agent.start()?;
-    let ask = |call: &str, content: &str| -> Result<String> {
+    let post = |call: &str, content: &str| -> Result<String> {
         let path = format!("/{call}");
-        Ok(http::request(&driver, "POST", &path, Some(content), LIMIT)?.body)
+        Ok(http::request(&driver, "POST", &path, Some(content), CALL_TIMEOUT)?.body)
     };
-    let said = ask("Plugin.Activate", "{}")?;
-    ensure!(said.contains("NetworkDriver"), "{said}");
-    let said = ask(
+    let response = post("Plugin.Activate", "{}")?;
+    ensure!(response.contains("NetworkDriver"), "{response}");
+    let response = post(
         "IpamDriver.RequestPool",
         r#"{"AddressSpace":"ovl","Pool":"10.0.9.0/24","SubPool":"","Options":{},"V6":false}"#,
     )?;
-    ensure!(said.contains("docker.enabled = true"), "{said}");
+    ensure!(response.contains("docker.enabled = true"), "{response}");
     Ok(())
 }
 
 /// Engines release addresses of containers that run on, and ask again for those of devices that are no containers.
 #[test]
-fn an_address_that_somebody_has_is_not_given_though_the_engine_releases_it() -> Result<()> {
+fn address_in_use_is_not_reallocated_after_docker_releases_it() -> Result<()> {
     let host = Host::new()?;
     let pool = r#""PoolID":"10.0.9.0/24""#;
     let request_pool =
@@ -283,8 +289,8 @@ fn an_address_that_somebody_has_is_not_given_though_the_engine_releases_it() -> 
     })?;
     let request = |address: &str| -> Result<String> {
         let content = format!(r#"{{{pool},"Address":"{address}","Options":{{}}}}"#);
-        let answer = host.call("IpamDriver.RequestAddress", &content)?;
-        let given = answer["Address"].as_str();
+        let response = host.call("IpamDriver.RequestAddress", &content)?;
+        let given = response["Address"].as_str();
         Ok(given.unwrap_or_default().trim_end_matches("/24").to_owned())
     };
     let release = |address: &str| {
@@ -296,8 +302,8 @@ fn an_address_that_somebody_has_is_not_given_though_the_engine_releases_it() -> 
     let endpoint = format!(
         r#"{{"NetworkID":"0a","EndpointID":"0e","Interface":{{"Address":"{running}/24"}},"Options":{{}}}}"#
     );
-    let made = host.call("NetworkDriver.CreateEndpoint", &endpoint)?;
-    ensure!(made.get("Err").is_none(), "{made}");
+    let created = host.call("NetworkDriver.CreateEndpoint", &endpoint)?;
+    ensure!(created.get("Err").is_none(), "{created}");
     release(&running)?;
     let next = request("")?;
     ensure!(!next.is_empty() && next != running, "{next} is in use");
@@ -311,8 +317,8 @@ fn an_address_that_somebody_has_is_not_given_though_the_engine_releases_it() -> 
     host.call("IpamDriver.RequestPool", request_pool)?;
     ensure!(request(router)? == router, "the engine has it already");
     release(router)?;
-    let kept = host.cluster.overlay(1, &["address", "ls"])?;
-    ensure!(kept.contains(router), "{kept}");
+    let reserved = host.cluster.overlay(1, &["address", "ls"])?;
+    ensure!(reserved.contains(router), "{reserved}");
     ensure!(request(router)?.is_empty(), "a container gets the router's");
     Ok(())
 }

@@ -15,9 +15,9 @@ use serde_json::{Value, json};
 type Networks = Arc<Mutex<BTreeSet<String>>>;
 
 /// Answers until the test ends.
-pub struct StandIn(Networks);
+pub struct MockDockerDaemon(Networks);
 
-impl StandIn {
+impl MockDockerDaemon {
     pub fn listen(socket: &Path) -> Result<Self> {
         let listener = UnixListener::bind(socket).context("listen in the place of an engine")?;
         let networks = Networks::default();
@@ -28,10 +28,10 @@ impl StandIn {
                 if BufReader::new(&stream).read_line(&mut request).is_err() {
                     continue;
                 }
-                let (status, body) = answer(&known, &request);
+                let (status, body) = respond(&known, &request);
                 let length = body.len();
                 // Who asked may have given up.
-                let _gone = write!(
+                let _ignored = write!(
                     &stream,
                     "HTTP/1.1 {status}\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{body}"
                 );
@@ -41,19 +41,19 @@ impl StandIn {
     }
 
     /// The engine has created the network of this call.
-    pub fn add(&self, call: &Value) {
+    pub fn add_network(&self, call: &Value) {
         let mut networks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         networks.extend(call["NetworkID"].as_str().map(str::to_owned));
     }
 
     /// It has removed it.
-    pub fn remove(&self, call: &Value) {
+    pub fn remove_network(&self, call: &Value) {
         let mut networks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         networks.remove(call["NetworkID"].as_str().unwrap_or_default());
     }
 }
 
-fn answer(networks: &Networks, request: &str) -> (&'static str, String) {
+fn respond(networks: &Networks, request: &str) -> (&'static str, String) {
     let path = request.split(' ').nth(1).unwrap_or_default();
     let networks = networks.lock().unwrap_or_else(PoisonError::into_inner);
     let network = |id: &str| json!({"Name": format!("net-{id}"), "Id": id, "Driver": "ovl", "Scope": "local", "IPAM": {"Driver": "ovl"}});
