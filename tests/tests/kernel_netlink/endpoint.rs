@@ -17,11 +17,11 @@ use overlay_core::dataplane::{
 };
 use overlay_ebpf::abi::{MacAddr, Vni};
 
-use super::namespace::{Namespace, attempt, command, inside, is_up, json};
+use super::namespace::{Namespace, command, in_new_netns, is_up, json, try_command};
 
 const MAC: MacAddr = MacAddr([2, 0x42, 10, 0, 9, 2]);
 
-fn device() -> String {
+fn device_name() -> String {
     host_device_name(Vni::new(4097).unwrap(), MAC)
 }
 
@@ -39,50 +39,53 @@ fn endpoint(netns: NetnsRef) -> EndpointLink {
     }
 }
 
-async fn create(handle: &Handle, wanted: &EndpointLink) {
-    endpoint_link::create(handle, &device(), wanted)
+async fn create(handle: &Handle, desired: &EndpointLink) {
+    endpoint_link::create(handle, &device_name(), desired)
         .await
         .unwrap();
 }
 
-async fn refusal(handle: &Handle, wanted: &EndpointLink) -> EndpointLinkError {
-    endpoint_link::create(handle, &device(), wanted)
+async fn create_error(handle: &Handle, desired: &EndpointLink) -> EndpointLinkError {
+    endpoint_link::create(handle, &device_name(), desired)
         .await
         .unwrap_err()
 }
 
 async fn observed(handle: &Handle) -> EndpointLink {
-    endpoint_link::observe(handle).await.unwrap()[&device()].clone()
+    endpoint_link::observe(handle).await.unwrap()[&device_name()].clone()
 }
 
 #[test]
-fn pair_is_created_observed_and_detached() {
-    inside(|| async {
+fn veth_pair_is_created_observed_and_detached() {
+    in_new_netns(|| async {
         let handle = Handle::open().unwrap();
         let container = Namespace::new();
-        let wanted = endpoint(container.reference());
-        let device = device();
+        let desired = endpoint(container.netns_ref());
+        let device = device_name();
         for _ in 0..2 {
-            create(&handle, &wanted).await;
+            create(&handle, &desired).await;
             let observed = endpoint_link::observe(&handle).await.unwrap();
-            assert_eq!(observed, [(device.clone(), wanted.clone())].into());
+            assert_eq!(observed, [(device.clone(), desired.clone())].into());
         }
         let eth0 = &container.json("ip -j -d addr show eth0")[0];
         assert_eq!(eth0["address"], "02:42:0a:00:09:02");
         assert_eq!(eth0["mtu"], 1420);
         assert!(is_up(eth0), "{eth0}");
-        let shown = container.command("ip -o addr show eth0");
+        let output = container.command("ip -o addr show eth0");
         assert!(
-            shown.contains("10.0.9.2/24 brd 10.0.9.255 scope global"),
-            "{shown}"
+            output.contains("10.0.9.2/24 brd 10.0.9.255 scope global"),
+            "{output}"
         );
-        assert!(shown.contains("fd00:9::2/64 scope global nodad"), "{shown}");
+        assert!(
+            output.contains("fd00:9::2/64 scope global nodad"),
+            "{output}"
+        );
         assert!(
             container
                 .command("ip -o addr show lo")
                 .contains("127.0.0.1")
         );
-        if attempt("ethtool --version").status.success() {
+        if try_command("ethtool --version").status.success() {
             let features = container.command("ethtool -k eth0");
             assert!(
                 features.contains("generic-receive-offload: on"),
@@ -120,31 +123,31 @@ fn pair_is_created_observed_and_detached() {
 }
 
 #[test]
-fn container_cannot_reach_the_host_without_a_program() {
-    inside(|| async {
+fn container_cannot_reach_the_host_without_a_bpf_program() {
+    in_new_netns(|| async {
         let handle = Handle::open().unwrap();
         let container = Namespace::new();
         command("ip link set lo up");
         command("ip link add up0 type veth peer name up1");
         command("ip addr add 10.0.9.1/24 dev up0");
         command("ip link set up0 up");
-        create(&handle, &endpoint(container.reference())).await;
-        let path = container.reference();
+        create(&handle, &endpoint(container.netns_ref())).await;
+        let path = container.netns_ref();
         let NetnsRef::Path(path) = path else {
             unreachable!()
         };
-        let ping = attempt(&format!(
+        let ping = try_command(&format!(
             "nsenter --net={} ping -c 1 -W 1 10.0.9.1",
             path.display()
         ));
         assert!(!ping.status.success());
         // With the host side's own MAC, which the container cannot learn.
-        let mac = json(&format!("ip -j link show {}", device()))[0]["address"].clone();
+        let mac = json(&format!("ip -j link show {}", device_name()))[0]["address"].clone();
         container.command(&format!(
             "ip neigh replace 10.0.9.1 lladdr {} dev eth0 nud permanent",
             mac.as_str().unwrap()
         ));
-        let ping = attempt(&format!(
+        let ping = try_command(&format!(
             "nsenter --net={} ping -c 1 -W 1 10.0.9.1",
             path.display()
         ));
@@ -153,30 +156,32 @@ fn container_cannot_reach_the_host_without_a_program() {
 }
 
 #[test]
-fn changes_inside_and_outside_are_seen_and_repaired() {
-    inside(|| async {
+fn drift_on_either_veth_end_is_detected_and_repaired() {
+    in_new_netns(|| async {
         let handle = Handle::open().unwrap();
         let container = Namespace::new();
-        let wanted = endpoint(container.reference());
-        let device = device();
-        create(&handle, &wanted).await;
+        let desired = endpoint(container.netns_ref());
+        let device = device_name();
+        create(&handle, &desired).await;
         let index = json(&format!("ip -j link show {device}"))[0]["ifindex"].clone();
-        let within = |line: &str| {
+        let run_inside = |line: &str| {
             container.command(line);
         };
         let changes: [(&str, &dyn Fn()); 9] = [
-            ("down inside", &|| within("ip link set eth0 down")),
-            ("MTU inside", &|| within("ip link set eth0 mtu 1300")),
+            ("down inside", &|| run_inside("ip link set eth0 down")),
+            ("MTU inside", &|| run_inside("ip link set eth0 mtu 1300")),
             ("MAC inside", &|| {
-                within("ip link set eth0 address 02:00:00:00:00:01")
+                run_inside("ip link set eth0 address 02:00:00:00:00:01")
             }),
             ("address gone", &|| {
-                within("ip addr del 10.0.9.2/24 dev eth0")
+                run_inside("ip addr del 10.0.9.2/24 dev eth0")
             }),
-            ("addresses flushed", &|| within("ip addr flush dev eth0")),
+            ("addresses flushed", &|| {
+                run_inside("ip addr flush dev eth0")
+            }),
             ("replaced by an equal address", &|| {
-                within("ip addr flush dev eth0");
-                within("ip addr add 10.0.9.2/24 dev eth0");
+                run_inside("ip addr flush dev eth0");
+                run_inside("ip addr add 10.0.9.2/24 dev eth0");
             }),
             ("down outside", &|| {
                 command(&format!("ip link set {device} down"));
@@ -190,18 +195,18 @@ fn changes_inside_and_outside_are_seen_and_repaired() {
         ];
         for (name, change) in changes {
             change();
-            assert_ne!(observed(&handle).await, wanted, "{name}");
-            create(&handle, &wanted).await;
-            assert_eq!(observed(&handle).await, wanted, "{name}");
+            assert_ne!(observed(&handle).await, desired, "{name}");
+            create(&handle, &desired).await;
+            assert_eq!(observed(&handle).await, desired, "{name}");
         }
         assert_eq!(
             json(&format!("ip -j link show {device}"))[0]["ifindex"],
             index
         );
-        within("ip addr add 192.168.5.5/24 dev eth0");
+        run_inside("ip addr add 192.168.5.5/24 dev eth0");
         assert_eq!(
             observed(&handle).await,
-            wanted,
+            desired,
             "an address of the container's own is no drift"
         );
     });
@@ -215,12 +220,12 @@ fn route(to: &str, length: u8, via: Option<&str>) -> Route {
 }
 
 #[test]
-fn routes_are_set_repaired_and_removed_and_those_of_others_stay() {
-    inside(|| async {
+fn routes_are_reconciled_and_foreign_routes_are_preserved() {
+    in_new_netns(|| async {
         let handle = Handle::open().unwrap();
         let container = Namespace::new();
-        let mut wanted = endpoint(container.reference());
-        wanted.routes = [
+        let mut desired = endpoint(container.netns_ref());
+        desired.routes = [
             route("10.9.0.0", 16, Some("10.0.9.254")),
             route("10.8.0.0", 16, None),
             route("0.0.0.0", 0, Some("10.0.9.254")),
@@ -229,8 +234,8 @@ fn routes_are_set_repaired_and_removed_and_those_of_others_stay() {
             route("::", 0, Some("fd00:9::fe")),
         ]
         .into();
-        let device = device();
-        let shown = || {
+        let device = device_name();
+        let output = || {
             let [v4, v6] = ["-4", "-6"].map(|family| {
                 let routes = container.command(&format!("ip {family} route show dev eth0"));
                 let routes = routes.lines().filter(|line| !line.contains("proto kernel"));
@@ -247,13 +252,13 @@ fn routes_are_set_repaired_and_removed_and_those_of_others_stay() {
             [v4, v6].concat()
         };
         let (create, observe) = (
-            async |wanted: &EndpointLink| endpoint_link::create(&handle, &device, wanted).await,
+            async |desired: &EndpointLink| endpoint_link::create(&handle, &device, desired).await,
             async || endpoint_link::observe(&handle).await.unwrap()[&device].clone(),
         );
-        create(&wanted).await.unwrap();
-        assert_eq!(observe().await, wanted);
+        create(&desired).await.unwrap();
+        assert_eq!(observe().await, desired);
         assert_eq!(
-            shown(),
+            output(),
             [
                 "default via 10.0.9.254 proto 111",
                 "10.8.0.0/16 proto 111 scope link",
@@ -272,9 +277,9 @@ fn routes_are_set_repaired_and_removed_and_those_of_others_stay() {
             "ip link set eth0 down",
         ] {
             container.command(change);
-            assert_ne!(observe().await, wanted, "{change}");
-            create(&wanted).await.unwrap();
-            assert_eq!(observe().await, wanted, "{change}");
+            assert_ne!(observe().await, desired, "{change}");
+            create(&desired).await.unwrap();
+            assert_eq!(observe().await, desired, "{change}");
         }
 
         let foreign = [
@@ -287,17 +292,17 @@ fn routes_are_set_repaired_and_removed_and_those_of_others_stay() {
                 route.split(" pref").next().unwrap()
             ));
         }
-        assert_eq!(observe().await, wanted, "a container's own is no drift");
-        wanted.routes = [
+        assert_eq!(observe().await, desired, "a container's own is no drift");
+        desired.routes = [
             route("10.9.0.0", 16, Some("10.0.9.253")),
             route("fd00:98::", 32, None),
         ]
         .into();
-        assert_ne!(observe().await, wanted);
-        create(&wanted).await.unwrap();
-        assert_eq!(observe().await, wanted);
+        assert_ne!(observe().await, desired);
+        create(&desired).await.unwrap();
+        assert_eq!(observe().await, desired);
         assert_eq!(
-            shown(),
+            output(),
             [
                 foreign[0],
                 "10.9.0.0/16 via 10.0.9.253 proto 111",
@@ -306,78 +311,78 @@ fn routes_are_set_repaired_and_removed_and_those_of_others_stay() {
             ]
         );
 
-        let before = shown();
+        let before = output();
         for taken in [
             route("10.7.0.0", 16, None),
             route("fd00:97::", 32, Some("fd00:9::fe")),
         ] {
-            let mut wanted = wanted.clone();
-            wanted.routes.insert(taken);
-            let refused = create(&wanted).await.unwrap_err();
+            let mut desired = desired.clone();
+            desired.routes.insert(taken);
+            let error = create(&desired).await.unwrap_err();
             assert!(
-                matches!(refused, EndpointLinkError::RouteExists { route, .. } if route == taken),
-                "{refused}"
+                matches!(error, EndpointLinkError::RouteExists { route, .. } if route == taken),
+                "{error}"
             );
-            assert_eq!(shown(), before);
+            assert_eq!(output(), before);
         }
     });
 }
 
 #[test]
 fn renamed_or_moved_interface_is_replaced() {
-    inside(|| async {
+    in_new_netns(|| async {
         let handle = Handle::open().unwrap();
         let (container, elsewhere) = (Namespace::new(), Namespace::new());
-        let wanted = endpoint(container.reference());
-        create(&handle, &wanted).await;
+        let desired = endpoint(container.netns_ref());
+        create(&handle, &desired).await;
         container.command("ip link set eth0 down");
         container.command("ip link set eth0 name eth7");
-        assert_ne!(observed(&handle).await, wanted);
-        create(&handle, &wanted).await;
-        assert_eq!(observed(&handle).await, wanted);
+        assert_ne!(observed(&handle).await, desired);
+        create(&handle, &desired).await;
+        assert_eq!(observed(&handle).await, desired);
 
-        let NetnsRef::Path(path) = elsewhere.reference() else {
+        let NetnsRef::Path(path) = elsewhere.netns_ref() else {
             unreachable!()
         };
         container.command(&format!("ip link set eth0 netns {}", path.display()));
         assert!(observed(&handle).await.altered.is_some());
-        create(&handle, &wanted).await;
-        assert_eq!(observed(&handle).await, wanted);
+        create(&handle, &desired).await;
+        assert_eq!(observed(&handle).await, desired);
         assert!(!elsewhere.command("ip -o link").contains("eth0"));
     });
 }
 
 /// Hosts can be containers themselves. Their devices have numbers of their own, which repeat.
 #[test]
-fn pair_of_a_nested_host_with_the_same_numbers_is_another() {
-    inside(|| async {
+fn nested_host_veth_with_same_ifindexes_is_not_matched() {
+    in_new_netns(|| async {
         let handle = Handle::open().unwrap();
-        let (container, nested, stranger) = (Namespace::new(), Namespace::new(), Namespace::new());
-        create(&handle, &endpoint(container.reference())).await;
-        let outside = &json(&format!("ip -j link show {}", device()))[0]["ifindex"];
+        let (container, nested, unrelated) = (Namespace::new(), Namespace::new(), Namespace::new());
+        create(&handle, &endpoint(container.netns_ref())).await;
+        let outside = &json(&format!("ip -j link show {}", device_name()))[0]["ifindex"];
         let inside = &container.json("ip -j link show eth0")[0]["ifindex"];
         nested.command(&format!(
             "ip link add veth0 index {outside} type veth peer name eth0 index {inside} netns {}",
-            stranger.path()
+            unrelated.path()
         ));
-        stranger.command("ip link set eth0 up");
+        unrelated.command("ip link set eth0 up");
         let taken = async |netns: &Namespace| {
-            let (device, netns) = (device(), netns.reference());
+            let (device, netns) = (device_name(), netns.netns_ref());
             let taken = endpoint_link::secure_moved_interface(&device, &netns, Vec::new());
             taken.await.unwrap()
         };
         assert_eq!(taken(&container).await.as_deref(), Some("eth0"));
-        assert_eq!(taken(&stranger).await, None);
+        assert_eq!(taken(&unrelated).await, None);
     });
 }
 
 #[test]
-fn end_of_the_namespace_ends_the_pair() {
-    inside(|| async {
+fn deleting_the_namespace_removes_the_veth_pair() {
+    in_new_netns(|| async {
         let handle = Handle::open().unwrap();
         let container = Namespace::new();
-        let wanted = endpoint(container.reference());
-        create(&handle, &wanted).await;
+        let desired = endpoint(container.netns_ref());
+        create(&handle, &desired).await;
         drop(container);
         for attempt in 0.. {
             if endpoint_link::observe(&handle).await.unwrap().is_empty() {
@@ -387,53 +392,53 @@ fn end_of_the_namespace_ends_the_pair() {
             assert!(attempt < 300, "the host side is still there");
             tokio::time::sleep(std::time::Duration::from_millis(100)).await;
         }
-        let refused = refusal(&handle, &wanted).await;
-        assert!(matches!(refused, EndpointLinkError::Netns(_)), "{refused}");
+        let error = create_error(&handle, &desired).await;
+        assert!(matches!(error, EndpointLinkError::Netns(_)), "{error}");
         assert!(!command("ip -o link").contains("ovle"));
     });
 }
 
 #[test]
-fn taken_names_are_refused_and_nothing_is_left() {
-    inside(|| async {
+fn name_conflict_fails_without_leaving_devices() {
+    in_new_netns(|| async {
         let handle = Handle::open().unwrap();
         let container = Namespace::new();
-        let wanted = endpoint(container.reference());
+        let desired = endpoint(container.netns_ref());
         container.command("ip link add eth0 type bridge");
-        let refused = refusal(&handle, &wanted).await;
+        let error = create_error(&handle, &desired).await;
         assert!(
-            matches!(&refused, EndpointLinkError::InterfaceExists { interface, .. } if interface == "eth0"),
-            "{refused}"
+            matches!(&error, EndpointLinkError::InterfaceExists { interface, .. } if interface == "eth0"),
+            "{error}"
         );
         assert!(!command("ip -o link").contains("ovle"));
         container.command("ip link del eth0");
 
-        command(&format!("ip link add {} type bridge", device()));
-        let refused = refusal(&handle, &wanted).await;
+        command(&format!("ip link add {} type bridge", device_name()));
+        let error = create_error(&handle, &desired).await;
         assert!(
-            matches!(refused, EndpointLinkError::DeviceNameInUse { .. }),
-            "{refused}"
+            matches!(error, EndpointLinkError::DeviceNameInUse { .. }),
+            "{error}"
         );
         assert!(!container.command("ip -o link").contains("eth0"));
-        command(&format!("ip link del {}", device()));
+        command(&format!("ip link del {}", device_name()));
 
-        let mut bad = wanted;
+        let mut bad = desired;
         bad.addresses.insert(("0.0.0.0".parse().unwrap(), 99));
-        refusal(&handle, &bad).await;
+        create_error(&handle, &bad).await;
         assert!(!command("ip -o link").contains("ovle"));
         assert!(!container.command("ip -o link").contains("eth0"));
     });
 }
 
 #[test]
-fn hosts_own_namespace_is_refused() {
-    inside(|| async {
+fn host_namespace_is_rejected() {
+    in_new_netns(|| async {
         let handle = Handle::open().unwrap();
         let own = NetnsRef::Path("/proc/thread-self/ns/net".into());
-        let refused = refusal(&handle, &endpoint(own)).await;
+        let error = create_error(&handle, &endpoint(own)).await;
         assert!(
-            matches!(refused, EndpointLinkError::HostNetns { .. }),
-            "{refused}"
+            matches!(error, EndpointLinkError::HostNetns { .. }),
+            "{error}"
         );
     });
 }
@@ -449,17 +454,17 @@ impl Drop for Sleeper {
 }
 
 /// A namespace with a name, removed on drop.
-struct Named(String);
+struct NamedNetns(String);
 
-impl Drop for Named {
+impl Drop for NamedNetns {
     fn drop(&mut self) {
-        let _ = attempt(&format!("ip netns del {}", self.0));
+        let _ = try_command(&format!("ip netns del {}", self.0));
     }
 }
 
 #[test]
 fn namespaces_are_found_by_pid_and_by_name() {
-    inside(|| async {
+    in_new_netns(|| async {
         let handle = Handle::open().unwrap();
         let host = std::fs::read_link("/proc/thread-self/ns/net").unwrap();
         let sleeper = Sleeper(
@@ -479,12 +484,14 @@ fn namespaces_are_found_by_pid_and_by_name() {
         assert!(elsewhere(), "unshare is not done after 30 s");
         let name = format!("ovl-test-{}", std::process::id());
         command(&format!("ip netns add {name}"));
-        let named = Named(name.clone());
+        let named = NamedNetns(name.clone());
         for netns in [NetnsRef::Pid(pid), NetnsRef::Name(name)] {
-            let wanted = endpoint(netns);
-            create(&handle, &wanted).await;
-            assert_eq!(observed(&handle).await, wanted);
-            endpoint_link::detach(&handle, &device()).await.unwrap();
+            let desired = endpoint(netns);
+            create(&handle, &desired).await;
+            assert_eq!(observed(&handle).await, desired);
+            endpoint_link::detach(&handle, &device_name())
+                .await
+                .unwrap();
         }
         drop((sleeper, named));
     });

@@ -18,7 +18,7 @@ use overlay_core::dataplane::objects::{
     SharedFirewall,
 };
 
-use super::namespace::{Namespace, attempt, command, inside};
+use super::namespace::{Namespace, command, in_new_netns, try_command};
 
 fn nft(script: &str) {
     let mut child = Command::new("nft")
@@ -35,7 +35,7 @@ fn nft(script: &str) {
     assert!(child.wait().unwrap().success(), "{script}");
 }
 
-fn wanted(vteps: &[&str]) -> Firewall {
+fn desired_firewall(vteps: &[&str]) -> Firewall {
     Firewall {
         port: 4789,
         local_vteps: vteps.iter().map(|vtep| vtep.parse().unwrap()).collect(),
@@ -45,7 +45,7 @@ fn wanted(vteps: &[&str]) -> Firewall {
 
 #[test]
 fn firewall_is_set_observed_and_removed() {
-    inside(|| async {
+    in_new_netns(|| async {
         // One that is kept: what others change is seen by it.
         let view = firewall::FirewallView::default();
         assert_eq!(view.observe().await.unwrap(), None);
@@ -57,11 +57,11 @@ fn firewall_is_set_observed_and_removed() {
             &["2001:db8:0:0:1::1"],
             &[],
         ] {
-            let wanted = wanted(vteps);
-            firewall::apply(&wanted).await.unwrap();
-            assert_eq!(view.observe().await.unwrap(), Some(wanted.clone()));
+            let desired = desired_firewall(vteps);
+            firewall::apply(&desired).await.unwrap();
+            assert_eq!(view.observe().await.unwrap(), Some(desired.clone()));
             let before = command("nft -a list table inet overlay");
-            firewall::apply(&wanted).await.unwrap();
+            firewall::apply(&desired).await.unwrap();
             assert_eq!(
                 command("nft -a list table inet overlay"),
                 before,
@@ -76,8 +76,8 @@ fn firewall_is_set_observed_and_removed() {
 }
 
 #[test]
-fn local_process_cannot_send_to_the_port() {
-    inside(|| async {
+fn local_process_cannot_send_to_the_vxlan_port() {
+    in_new_netns(|| async {
         command("ip link set lo up");
         command("ip link add up0 type veth peer name up1");
         command("ip addr add 10.0.0.1/24 dev up0");
@@ -85,7 +85,7 @@ fn local_process_cannot_send_to_the_port() {
         command("ip addr add 2001:db8::1/64 dev up0 nodad");
         command("ip link set up0 up");
         command("ip link set up1 up");
-        firewall::apply(&wanted(&["10.0.0.1", "2001:db8::1"]))
+        firewall::apply(&desired_firewall(&["10.0.0.1", "2001:db8::1"]))
             .await
             .unwrap();
         assert_eq!(
@@ -99,12 +99,12 @@ fn local_process_cannot_send_to_the_port() {
         ] {
             let socket = UdpSocket::bind(from).unwrap();
             socket.set_broadcast(true).unwrap();
-            let refused = socket.send_to(b"inject", to).unwrap_err();
-            assert_eq!(refused.raw_os_error(), Some(libc::EPERM), "{to}");
+            let error = socket.send_to(b"inject", to).unwrap_err();
+            assert_eq!(error.raw_os_error(), Some(libc::EPERM), "{to}");
         }
-        let counted = firewall::counters().await.unwrap().unwrap().local_injection;
-        assert_eq!(counted.packets, 3);
-        assert_eq!(counted.bytes, 34 + 54 + 34);
+        let counter = firewall::counters().await.unwrap().unwrap().local_injection;
+        assert_eq!(counter.packets, 3);
+        assert_eq!(counter.bytes, 34 + 54 + 34);
         let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
         socket.send_to(b"other port", "10.0.0.2:4790").unwrap();
         // VXLAN of other software, which has the port, too.
@@ -117,7 +117,7 @@ fn local_process_cannot_send_to_the_port() {
                 mark,
                 encrypted: true,
             }),
-            ..wanted(&["10.0.0.1", "2001:db8::1"])
+            ..desired_firewall(&["10.0.0.1", "2001:db8::1"])
         };
         firewall::apply(&shared).await.unwrap();
         for to in ["10.0.0.2:4789", "10.0.5.2:4789"] {
@@ -127,7 +127,7 @@ fn local_process_cannot_send_to_the_port() {
 }
 
 /// Echo requests that the IP stack of this namespace has received.
-fn echoes() -> u64 {
+fn icmp_echo_count() -> u64 {
     let text = command("cat /proc/self/net/snmp");
     let mut icmp = text.lines().filter(|line| line.starts_with("Icmp:"));
     let (names, values) = (icmp.next().unwrap(), icmp.next().unwrap());
@@ -140,14 +140,14 @@ fn echoes() -> u64 {
 }
 
 #[test]
-fn a_device_of_ours_without_its_program_hands_nothing_to_the_host() {
-    inside(|| async {
+fn overlay_device_without_bpf_program_delivers_nothing_to_host() {
+    in_new_netns(|| async {
         let handle = Handle::open().unwrap();
-        let stranger = Namespace::new();
+        let remote = Namespace::new();
         command("ip link set lo up");
         command("ip addr add 10.9.9.9/32 dev lo");
         command("ip link add up0 type veth peer name up1");
-        let netns = stranger.path();
+        let netns = remote.path();
         command(&format!("ip link set up1 netns {netns}"));
         command("ip addr add 10.0.0.1/24 dev up0");
         command("ip link set up0 up");
@@ -164,27 +164,29 @@ fn a_device_of_ours_without_its_program_hands_nothing_to_the_host() {
             "ip route add 10.9.9.9 dev vx0",
             &format!("ip neigh add 10.9.9.9 lladdr {mac} dev vx0"),
         ] {
-            stranger.command(line);
+            remote.command(line);
         }
         // No answer comes: the host has no route back.
-        let ask = || attempt(&format!("nsenter --net={netns} ping -c 1 -W 1 10.9.9.9"));
-        ask();
-        let without = echoes();
+        let ping = || try_command(&format!("nsenter --net={netns} ping -c 1 -W 1 10.9.9.9"));
+        ping();
+        let without = icmp_echo_count();
         assert!(without > 0, "without a firewall it reaches the host");
-        firewall::apply(&wanted(&["10.0.0.1"])).await.unwrap();
-        ask();
-        assert_eq!(echoes(), without);
-        let counted = firewall::counters().await.unwrap().unwrap().stray;
-        assert!(counted.packets > 0);
+        firewall::apply(&desired_firewall(&["10.0.0.1"]))
+            .await
+            .unwrap();
+        ping();
+        assert_eq!(icmp_echo_count(), without);
+        let counter = firewall::counters().await.unwrap().unwrap().stray;
+        assert!(counter.packets > 0);
     });
 }
 
 #[test]
-fn every_change_to_the_table_is_seen_and_repaired() {
-    inside(|| async {
+fn table_drift_is_detected_and_repaired() {
+    in_new_netns(|| async {
         // One that is kept: what others change is seen by it.
         let view = firewall::FirewallView::default();
-        let wanted = wanted(&["10.0.0.1", "2001:db8::1"]);
+        let desired = desired_firewall(&["10.0.0.1", "2001:db8::1"]);
         for change in [
             "delete table inet overlay; add table inet overlay",
             "flush chain inet overlay output",
@@ -196,19 +198,19 @@ fn every_change_to_the_table_is_seen_and_repaired() {
             "add chain inet overlay mine",
             "add counter inet overlay mine",
         ] {
-            firewall::apply(&wanted).await.unwrap();
+            firewall::apply(&desired).await.unwrap();
             nft(change);
             let observed = view.observe().await.unwrap().unwrap();
-            assert_ne!(observed, wanted, "{change}");
-            firewall::apply(&wanted).await.unwrap();
-            assert_eq!(view.observe().await.unwrap().unwrap(), wanted, "{change}");
+            assert_ne!(observed, desired, "{change}");
+            firewall::apply(&desired).await.unwrap();
+            assert_eq!(view.observe().await.unwrap().unwrap(), desired, "{change}");
         }
         nft("delete table inet overlay");
         assert_eq!(view.observe().await.unwrap(), None);
     });
 }
 
-const FOREIGN: &str = "
+const FOREIGN_RULESET: &str = "
     table ip filter {
         chain FORWARD { type filter hook forward priority 0; policy drop; counter drop; }
         chain DOCKER { counter drop; }
@@ -223,18 +225,18 @@ const FOREIGN: &str = "
 ";
 
 #[test]
-fn foreign_chains_accept_packets_of_the_overlay_at_their_head() {
-    inside(|| async {
+fn accept_rules_are_inserted_first_in_foreign_chains() {
+    in_new_netns(|| async {
         // One that is kept: what others change is seen by it.
         let view = firewall::FirewallView::default();
-        nft(FOREIGN);
+        nft(FOREIGN_RULESET);
         let before = command("nft -s list ruleset");
         let chains = view.foreign_chains().await.unwrap();
-        let chain = |family, table: &str, chain: &str, passing| ForeignChain {
+        let chain = |family, table: &str, chain: &str, traffic| ForeignChain {
             family,
             table: table.into(),
             chain: chain.into(),
-            traffic: passing,
+            traffic,
         };
         let expected = BTreeSet::from([
             chain(
@@ -258,37 +260,37 @@ fn foreign_chains_accept_packets_of_the_overlay_at_their_head() {
         ]);
         assert_eq!(chains, expected);
 
-        let mut wanted = wanted(&["10.0.0.1"]);
-        wanted.accepts = chains;
-        firewall::apply(&wanted).await.unwrap();
-        assert_eq!(view.observe().await.unwrap().unwrap(), wanted);
-        let shown = command("nft list chain ip filter FORWARD");
-        let accept = shown.find("iifname \"ovl-in\" counter packets 0 bytes 0 accept");
-        assert!(accept.unwrap() < shown.rfind("drop").unwrap(), "{shown}");
+        let mut desired = desired_firewall(&["10.0.0.1"]);
+        desired.accepts = chains;
+        firewall::apply(&desired).await.unwrap();
+        assert_eq!(view.observe().await.unwrap().unwrap(), desired);
+        let output = command("nft list chain ip filter FORWARD");
+        let accept = output.find("iifname \"ovl-in\" counter packets 0 bytes 0 accept");
+        assert!(accept.unwrap() < output.rfind("drop").unwrap(), "{output}");
 
         for change in [
             "insert rule ip filter FORWARD counter drop",
             "flush chain ip filter FORWARD",
         ] {
             nft(change);
-            assert_ne!(view.observe().await.unwrap().unwrap(), wanted, "{change}");
-            firewall::apply(&wanted).await.unwrap();
-            assert_eq!(view.observe().await.unwrap().unwrap(), wanted, "{change}");
-            let shown = command("nft list chain ip filter FORWARD");
-            assert_eq!(shown.matches("ovl-in").count(), 1, "{shown}");
+            assert_ne!(view.observe().await.unwrap().unwrap(), desired, "{change}");
+            firewall::apply(&desired).await.unwrap();
+            assert_eq!(view.observe().await.unwrap().unwrap(), desired, "{change}");
+            let output = command("nft list chain ip filter FORWARD");
+            assert_eq!(output.matches("ovl-in").count(), 1, "{output}");
         }
 
         nft("flush chain ip filter FORWARD; add rule ip filter FORWARD counter drop");
-        wanted.accepts.clear();
-        firewall::apply(&wanted).await.unwrap();
+        desired.accepts.clear();
+        firewall::apply(&desired).await.unwrap();
         firewall::remove().await.unwrap();
         assert_eq!(command("nft -s list ruleset"), before);
     });
 }
 
 #[test]
-fn a_table_that_only_its_owner_changes_is_named_and_ours_stands() {
-    inside(|| async {
+fn owned_table_is_reported_and_overlay_table_is_still_installed() {
+    in_new_netns(|| async {
         let view = firewall::FirewallView::default();
         // Its owner is the socket of this process, as firewalld's is that of firewalld.
         let mut owner = Command::new("nft")
@@ -305,10 +307,10 @@ fn a_table_that_only_its_owner_changes_is_named_and_ours_stands() {
                 add rule inet firewalld passing reject\n",
             )
             .unwrap();
-        let mut patience = 500;
+        let mut retries_left = 500;
         while !command("nft list ruleset").contains("reject") {
-            patience -= 1;
-            assert!(patience > 0, "the owner's table is not there");
+            retries_left -= 1;
+            assert!(retries_left > 0, "the owner's table is not there");
             tokio::time::sleep(std::time::Duration::from_millis(20)).await;
         }
         assert_eq!(view.foreign_chains().await.unwrap(), BTreeSet::new());
@@ -320,29 +322,29 @@ fn a_table_that_only_its_owner_changes_is_named_and_ours_stands() {
                 .all(|table| table.remedy().contains("firewall-cmd"))
         );
 
-        let mut wanted = wanted(&["10.0.0.1"]);
-        firewall::apply(&wanted).await.unwrap();
-        assert_eq!(view.observe().await.unwrap(), Some(wanted.clone()));
+        let mut desired = desired_firewall(&["10.0.0.1"]);
+        firewall::apply(&desired).await.unwrap();
+        assert_eq!(view.observe().await.unwrap(), Some(desired.clone()));
         // Who tries all the same is refused, and ours stands.
-        wanted.accepts = BTreeSet::from([ForeignChain {
+        desired.accepts = BTreeSet::from([ForeignChain {
             family: ChainFamily::Inet,
             table: "firewalld".into(),
             chain: "passing".into(),
             traffic: AcceptedTraffic::Reentered,
         }]);
         nft("delete table inet overlay");
-        let refused = firewall::apply(&wanted).await.unwrap_err().to_string();
-        assert!(refused.contains("Operation not permitted"), "{refused}");
-        wanted.accepts.clear();
-        assert_eq!(view.observe().await.unwrap(), Some(wanted));
+        let error = firewall::apply(&desired).await.unwrap_err().to_string();
+        assert!(error.contains("Operation not permitted"), "{error}");
+        desired.accepts.clear();
+        assert_eq!(view.observe().await.unwrap(), Some(desired));
         drop(input);
         owner.wait().unwrap();
     });
 }
 
 #[test]
-fn only_esp_from_peers_passes_an_input_chain_that_drops() {
-    inside(|| async {
+fn only_esp_from_peers_passes_a_default_drop_input_chain() {
+    in_new_netns(|| async {
         let view = firewall::FirewallView::default();
         let peer = Namespace::new();
         command("ip link add up0 type veth peer name up1");
@@ -355,11 +357,11 @@ fn only_esp_from_peers_passes_an_input_chain_that_drops() {
         nft("table ip filter {
             chain INPUT { type filter hook input priority 0; policy drop; }
         }");
-        let mut wanted = wanted(&["10.0.0.1"]);
-        wanted.accepts = view.foreign_chains().await.unwrap();
-        wanted.esp_from = BTreeSet::from(["10.0.0.2".parse().unwrap()]);
-        firewall::apply(&wanted).await.unwrap();
-        assert_eq!(view.observe().await.unwrap(), Some(wanted));
+        let mut desired = desired_firewall(&["10.0.0.1"]);
+        desired.accepts = view.foreign_chains().await.unwrap();
+        desired.esp_from = BTreeSet::from(["10.0.0.2".parse().unwrap()]);
+        firewall::apply(&desired).await.unwrap();
+        assert_eq!(view.observe().await.unwrap(), Some(desired));
         let accepted = || {
             let chain = command("nft list chain ip filter INPUT");
             let packets = chain.split("counter packets ").nth(1).unwrap();
@@ -389,34 +391,37 @@ fn only_esp_from_peers_passes_an_input_chain_that_drops() {
 }
 
 #[test]
-fn legacy_iptables_accepts_too_where_it_is_in_use() {
-    inside(|| async {
+fn legacy_iptables_gets_accept_rules_when_in_use() {
+    in_new_netns(|| async {
         // One that is kept: what others change is seen by it.
         let view = firewall::FirewallView::default();
-        if !attempt("which iptables-legacy").status.success() {
+        if !try_command("which iptables-legacy").status.success() {
             println!("iptables-legacy is missing: only that it is not needed is tested");
             assert!(view.foreign_chains().await.unwrap().is_empty());
             return;
         }
-        if !attempt("iptables-legacy -P FORWARD DROP").status.success() {
+        if !try_command("iptables-legacy -P FORWARD DROP")
+            .status
+            .success()
+        {
             println!("this kernel has no legacy iptables: only that it is not needed is tested");
             assert!(view.foreign_chains().await.unwrap().is_empty());
             return;
         }
-        let mut wanted = wanted(&["10.0.0.1"]);
-        wanted.accepts = view.foreign_chains().await.unwrap();
+        let mut desired = desired_firewall(&["10.0.0.1"]);
+        desired.accepts = view.foreign_chains().await.unwrap();
         assert!(
-            wanted
+            desired
                 .accepts
                 .iter()
                 .any(|chain| chain.family == ChainFamily::LegacyIp)
         );
-        firewall::apply(&wanted).await.unwrap();
-        assert_eq!(view.observe().await.unwrap().unwrap(), wanted);
+        firewall::apply(&desired).await.unwrap();
+        assert_eq!(view.observe().await.unwrap().unwrap(), desired);
         command("iptables-legacy -I FORWARD -j DROP");
-        assert_ne!(view.observe().await.unwrap().unwrap(), wanted);
-        firewall::apply(&wanted).await.unwrap();
-        assert_eq!(view.observe().await.unwrap().unwrap(), wanted);
+        assert_ne!(view.observe().await.unwrap().unwrap(), desired);
+        firewall::apply(&desired).await.unwrap();
+        assert_eq!(view.observe().await.unwrap().unwrap(), desired);
         firewall::remove().await.unwrap();
         let left = command("iptables-legacy -S FORWARD");
         assert!(!left.contains("ovl-in"), "{left}");

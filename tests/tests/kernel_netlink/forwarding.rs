@@ -14,14 +14,14 @@ use overlay_core::dataplane::{
 };
 use overlay_ebpf::abi::PeerIndex;
 
-use super::namespace::{command, inside};
+use super::namespace::{command, in_new_netns};
 
-const ALL: &str = "net/ipv6/conf/all/forwarding";
+const GLOBAL_FORWARDING: &str = "net/ipv6/conf/all/forwarding";
 
 /// A directory for the state of a node, removed on drop.
-struct State(PathBuf);
+struct StateDir(PathBuf);
 
-impl State {
+impl StateDir {
     fn new(test: &str) -> Self {
         let name = format!("ovl-{test}-{}", std::process::id());
         let path = std::env::temp_dir().join(name);
@@ -39,72 +39,78 @@ impl State {
     }
 }
 
-impl Drop for State {
+impl Drop for StateDir {
     fn drop(&mut self) {
         let _ = std::fs::remove_dir_all(&self.0);
     }
 }
 
-fn forwarding() -> BTreeMap<String, String> {
-    let mut values = sysctl::overwritten_by(ALL).unwrap();
-    values.insert(ALL.into(), sysctl::read(ALL).unwrap().unwrap());
+fn forwarding_sysctls() -> BTreeMap<String, String> {
+    let mut values = sysctl::overwritten_by(GLOBAL_FORWARDING).unwrap();
+    values.insert(
+        GLOBAL_FORWARDING.into(),
+        sysctl::read(GLOBAL_FORWARDING).unwrap().unwrap(),
+    );
     values
 }
 
-fn device(name: &str, forwarding: &str) {
+fn create_device(name: &str, forwarding: &str) {
     command(&format!("ip link add {name} type bridge"));
     command(&format!("ip link set {name} up"));
     sysctl::write(&format!("net/ipv6/conf/{name}/forwarding"), forwarding).unwrap();
 }
 
 #[test]
-fn devices_forward_again_as_before_the_global_switch() {
-    inside(|| async {
-        let state = State::new("forwarding");
-        sysctl::write(ALL, "0").unwrap();
+fn per_device_forwarding_is_restored_with_the_global_sysctl() {
+    in_new_netns(|| async {
+        let state = StateDir::new("forwarding");
+        sysctl::write(GLOBAL_FORWARDING, "0").unwrap();
         sysctl::write("net/ipv6/conf/default/forwarding", "1").unwrap();
-        device("router0", "1");
-        device("host0", "0");
-        device("gone0", "1");
-        let mut before = forwarding();
+        create_device("router0", "1");
+        create_device("host0", "0");
+        create_device("gone0", "1");
+        let mut before = forwarding_sysctls();
         assert_eq!(before["net/ipv6/conf/router0/forwarding"], "1");
 
         let mut host = state.host();
-        let set = Step::Sysctl(Change::Set(ALL.into(), "1".into()));
+        let set = Step::Sysctl(Change::Set(GLOBAL_FORWARDING.into(), "1".into()));
         host.execute(&set).await.unwrap();
-        assert!(forwarding().values().all(|value| value == "1"));
+        assert!(forwarding_sysctls().values().all(|value| value == "1"));
         // What others undid and we repaired is not what was before.
-        sysctl::write(ALL, "0").unwrap();
+        sysctl::write(GLOBAL_FORWARDING, "0").unwrap();
         host.execute(&set).await.unwrap();
-        assert!(forwarding().values().all(|value| value == "1"));
+        assert!(forwarding_sysctls().values().all(|value| value == "1"));
         // Only the switch is ours: the next apply would restore what else it saw.
         let observed = host.observe().await.unwrap();
-        assert_eq!(observed.sysctls, [(ALL.into(), "1".into())].into());
+        assert_eq!(
+            observed.sysctls,
+            [(GLOBAL_FORWARDING.into(), "1".into())].into()
+        );
 
         command("ip link del gone0");
         before.remove("net/ipv6/conf/gone0/forwarding");
         // Another process clears.
         let mut host = state.host();
-        host.execute(&Step::Sysctl(Change::Remove(ALL.into())))
+        host.execute(&Step::Sysctl(Change::Remove(GLOBAL_FORWARDING.into())))
             .await
             .unwrap();
-        assert_eq!(forwarding(), before);
+        assert_eq!(forwarding_sysctls(), before);
         assert!(host.observe().await.unwrap().sysctls.is_empty());
     });
 }
 
 #[test]
-fn a_device_that_forwarded_before_is_not_made_to_accept_router_advertisements() {
-    inside(|| async {
-        let state = State::new("accept-ra");
-        sysctl::write(ALL, "0").unwrap();
+fn accept_ra_is_not_forced_on_devices_that_already_forwarded() {
+    in_new_netns(|| async {
+        let state = StateDir::new("accept-ra");
+        sysctl::write(GLOBAL_FORWARDING, "0").unwrap();
         for (name, forwarding, accept_ra) in [
             ("host0", "0", "1"),
             ("deaf0", "0", "0"),
             ("router0", "1", "1"),
             ("asked0", "1", "2"),
         ] {
-            device(name, forwarding);
+            create_device(name, forwarding);
             sysctl::write(&format!("net/ipv6/conf/{name}/accept_ra"), accept_ra).unwrap();
         }
         let desired = DataPlane {
@@ -128,9 +134,12 @@ fn a_device_that_forwarded_before_is_not_made_to_accept_router_advertisements() 
             host.underlay_state(&desired).await.unwrap().accept_ra,
             accepting
         );
-        host.execute(&Step::Sysctl(Change::Set(ALL.into(), "1".into())))
-            .await
-            .unwrap();
+        host.execute(&Step::Sysctl(Change::Set(
+            GLOBAL_FORWARDING.into(),
+            "1".into(),
+        )))
+        .await
+        .unwrap();
         assert_eq!(
             host.underlay_state(&desired).await.unwrap().accept_ra,
             accepting

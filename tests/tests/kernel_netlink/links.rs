@@ -12,7 +12,7 @@ use overlay_core::dataplane::objects::{
     DeviceAddress, GRO_DEVICE, HOP_DEVICE, Link, REENTRY_DEVICE, XFRM_DEVICE,
 };
 
-use super::namespace::{attempt, command, inside, is_up, json};
+use super::namespace::{command, in_new_netns, is_up, json, try_command};
 
 fn hop() -> Link {
     Link::Veth {
@@ -23,8 +23,8 @@ fn hop() -> Link {
 }
 
 #[test]
-fn hop_segments_ipv6_where_asked_and_is_changed_in_place() {
-    inside(|| async {
+fn hop_ipv6_segmentation_is_toggled_in_place() {
+    in_new_netns(|| async {
         let handle = Handle::open().unwrap();
         links::create(&handle, HOP_DEVICE, &hop()).await.unwrap();
         let index = links::index(&handle, HOP_DEVICE).await.unwrap();
@@ -46,7 +46,7 @@ fn hop_segments_ipv6_where_asked_and_is_changed_in_place() {
 
 /// `addr_assign_type` of devices: 3 is a MAC that was given when the device was made
 /// (Documentation/ABI/testing/sysfs-class-net). sysfs shows the namespace in which it was mounted.
-fn address_origins(devices: &[&str]) -> String {
+fn addr_assign_types(devices: &[&str]) -> String {
     let files = devices
         .iter()
         .map(|device| format!(" /sys/class/net/{device}/addr_assign_type"));
@@ -62,7 +62,7 @@ fn address_origins(devices: &[&str]) -> String {
 
 #[test]
 fn hop_pair_is_up_without_addresses_and_created_once() {
-    inside(|| async {
+    in_new_netns(|| async {
         let handle = Handle::open().unwrap();
         assert!(links::observe(&handle).await.unwrap().is_empty());
         links::create(&handle, HOP_DEVICE, &hop()).await.unwrap();
@@ -83,7 +83,7 @@ fn hop_pair_is_up_without_addresses_and_created_once() {
             assert_eq!(command(&format!("ip -o addr show {name}")), "");
         }
         assert_eq!(
-            address_origins(&[HOP_DEVICE, REENTRY_DEVICE]),
+            addr_assign_types(&[HOP_DEVICE, REENTRY_DEVICE]),
             "3\n3\n",
             "udev would change it"
         );
@@ -112,8 +112,8 @@ fn hop_pair_is_up_without_addresses_and_created_once() {
 }
 
 #[test]
-fn changed_hop_pair_is_seen_and_repaired_in_place() {
-    inside(|| async {
+fn hop_pair_drift_is_detected_and_repaired_in_place() {
+    in_new_netns(|| async {
         let handle = Handle::open().unwrap();
         links::create(&handle, HOP_DEVICE, &hop()).await.unwrap();
         let index = links::index(&handle, HOP_DEVICE).await.unwrap();
@@ -141,10 +141,10 @@ fn changed_hop_pair_is_seen_and_repaired_in_place() {
 
 #[test]
 fn hop_pair_keeps_tunnel_segmentation() {
-    inside(|| async {
+    in_new_netns(|| async {
         let handle = Handle::open().unwrap();
         links::create(&handle, HOP_DEVICE, &hop()).await.unwrap();
-        if attempt("ethtool --version").status.success() {
+        if try_command("ethtool --version").status.success() {
             let features = command("ethtool -k ovl-hop");
             assert!(
                 features.contains("tx-udp_tnl-segmentation: on"),
@@ -158,15 +158,15 @@ fn hop_pair_keeps_tunnel_segmentation() {
 }
 
 #[test]
-fn device_of_another_with_our_name_is_refused_by_name() {
-    inside(|| async {
+fn foreign_device_with_a_reserved_name_is_reported() {
+    in_new_netns(|| async {
         let handle = Handle::open().unwrap();
         command("ip link add ovl-hop type bridge");
-        let refused = links::create(&handle, HOP_DEVICE, &hop())
+        let error = links::create(&handle, HOP_DEVICE, &hop())
             .await
             .unwrap_err();
-        assert!(matches!(&refused, LinkError::Foreign { name, .. } if name == HOP_DEVICE));
-        assert!(refused.to_string().contains("a bridge device"), "{refused}");
+        assert!(matches!(&error, LinkError::Foreign { name, .. } if name == HOP_DEVICE));
+        assert!(error.to_string().contains("a bridge device"), "{error}");
         command("ip link del ovl-hop");
         command("ip link add ovl-in type veth peer name other");
         assert!(matches!(
@@ -177,19 +177,19 @@ fn device_of_another_with_our_name_is_refused_by_name() {
 }
 
 #[test]
-fn gro_device_takes_the_port_for_both_families() {
-    inside(|| async {
+fn gro_device_binds_the_port_for_both_families() {
+    in_new_netns(|| async {
         let handle = Handle::open().unwrap();
-        let wanted = Link::VxlanExternal { port: 4790 };
-        links::create(&handle, GRO_DEVICE, &wanted).await.unwrap();
-        assert_eq!(links::observe(&handle).await.unwrap()[GRO_DEVICE], wanted);
+        let desired = Link::VxlanExternal { port: 4790 };
+        links::create(&handle, GRO_DEVICE, &desired).await.unwrap();
+        assert_eq!(links::observe(&handle).await.unwrap()[GRO_DEVICE], desired);
         let device = &json("ip -j -d link show ovl-gro")[0];
         let data = &device["linkinfo"]["info_data"];
         assert_eq!(data["port"], 4790);
         assert_eq!(data["external"], true);
         assert_eq!(data["udp_zero_csum6_rx"], true);
         assert_eq!(data["learning"], false);
-        assert_eq!(address_origins(&[GRO_DEVICE]), "3\n");
+        assert_eq!(addr_assign_types(&[GRO_DEVICE]), "3\n");
         assert_eq!(device["inet6_addr_gen_mode"], "none");
         for socket in ["0.0.0.0:4790", "[::]:4790"] {
             assert!(UdpSocket::bind(socket).is_err(), "{socket} is free");
@@ -207,40 +207,40 @@ fn gro_device_takes_the_port_for_both_families() {
 }
 
 #[test]
-fn other_user_of_the_port_is_named() {
-    inside(|| async {
+fn port_conflict_error_identifies_the_other_user() {
+    in_new_netns(|| async {
         let handle = Handle::open().unwrap();
-        let wanted = Link::VxlanExternal { port: 4789 };
+        let desired = Link::VxlanExternal { port: 4789 };
         command("ip link add flannel.1 type vxlan id 1 dstport 4789");
-        let refused = links::create(&handle, GRO_DEVICE, &wanted)
+        let error = links::create(&handle, GRO_DEVICE, &desired)
             .await
             .unwrap_err();
-        assert!(refused.to_string().contains("flannel.1"), "{refused}");
-        assert!(matches!(refused, LinkError::PortUsedByDevice { .. }));
+        assert!(error.to_string().contains("flannel.1"), "{error}");
+        assert!(matches!(error, LinkError::PortUsedByDevice { .. }));
         command("ip link del flannel.1");
         let socket = UdpSocket::bind("0.0.0.0:4789").unwrap();
-        let refused = links::create(&handle, GRO_DEVICE, &wanted)
+        let error = links::create(&handle, GRO_DEVICE, &desired)
             .await
             .unwrap_err();
         assert!(
-            matches!(refused, LinkError::PortUsedBySocket { port: 4789 }),
-            "{refused}"
+            matches!(error, LinkError::PortUsedBySocket { port: 4789 }),
+            "{error}"
         );
         drop(socket);
-        links::create(&handle, GRO_DEVICE, &wanted).await.unwrap();
-        assert_eq!(links::observe(&handle).await.unwrap()[GRO_DEVICE], wanted);
+        links::create(&handle, GRO_DEVICE, &desired).await.unwrap();
+        assert_eq!(links::observe(&handle).await.unwrap()[GRO_DEVICE], desired);
     });
 }
 
 #[test]
 fn xfrm_interface_has_the_if_id() {
-    inside(|| async {
+    in_new_netns(|| async {
         let handle = Handle::open().unwrap();
-        let wanted = Link::Xfrm {
+        let desired = Link::Xfrm {
             if_id: 0x6f766c,
             mtu: 65535,
         };
-        match links::create(&handle, XFRM_DEVICE, &wanted).await {
+        match links::create(&handle, XFRM_DEVICE, &desired).await {
             Err(LinkError::Netlink(error)) if error.errno() == Some(libc::EOPNOTSUPP) => {
                 println!("this kernel has no xfrm interfaces: only the refusal is tested: {error}");
                 assert!(error.to_string().contains("lacks"), "{error}");
@@ -248,7 +248,7 @@ fn xfrm_interface_has_the_if_id() {
             }
             created => created.unwrap(),
         }
-        assert_eq!(links::observe(&handle).await.unwrap()[XFRM_DEVICE], wanted);
+        assert_eq!(links::observe(&handle).await.unwrap()[XFRM_DEVICE], desired);
         let device = &json("ip -j -d link show ovl-xfrm")[0];
         assert_eq!(device["linkinfo"]["info_data"]["if_id"], "0x6f766c");
         assert_eq!(device["mtu"], 65535);
@@ -265,8 +265,8 @@ fn xfrm_interface_has_the_if_id() {
 }
 
 #[test]
-fn underlay_candidates_are_all_but_loopback_and_ours() {
-    inside(|| async {
+fn underlay_candidates_exclude_loopback_and_overlay_devices() {
+    in_new_netns(|| async {
         let handle = Handle::open().unwrap();
         links::create(&handle, HOP_DEVICE, &hop()).await.unwrap();
         command("ip link add up0 type veth peer name up1");
@@ -281,7 +281,7 @@ fn underlay_candidates_are_all_but_loopback_and_ours() {
 
 #[test]
 fn host_address_is_added_observed_and_removed() {
-    inside(|| async {
+    in_new_netns(|| async {
         let handle = Handle::open().unwrap();
         links::create(&handle, HOP_DEVICE, &hop()).await.unwrap();
         let address = DeviceAddress {
@@ -297,12 +297,12 @@ fn host_address_is_added_observed_and_removed() {
             .await
             .unwrap();
         assert_eq!(observed, [address.clone()].into());
-        let shown = command("ip -o addr show ovl-in to 192.0.0.8");
-        assert!(shown.contains("192.0.0.8/32 scope host"), "{shown}");
+        let output = command("ip -o addr show ovl-in to 192.0.0.8");
+        assert!(output.contains("192.0.0.8/32 scope host"), "{output}");
         let holders = async || {
             let devices = links::list(&handle).await.unwrap();
-            let asked = [address.address];
-            let holders = addresses::vtep_devices(&handle, &devices, &asked);
+            let queried = [address.address];
+            let holders = addresses::vtep_devices(&handle, &devices, &queried);
             holders.await.unwrap()
         };
         assert_eq!(holders().await[&address.address].device, REENTRY_DEVICE);
@@ -322,8 +322,8 @@ fn host_address_is_added_observed_and_removed() {
 }
 
 #[test]
-fn sysctls_are_of_the_calling_threads_namespace() {
-    inside(|| async {
+fn sysctls_use_the_calling_threads_namespace() {
+    in_new_netns(|| async {
         let handle = Handle::open().unwrap();
         links::create(&handle, HOP_DEVICE, &hop()).await.unwrap();
         let name = "net/ipv4/conf/ovl-in/accept_local";

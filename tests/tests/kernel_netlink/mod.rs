@@ -8,6 +8,6 @@ mod forwarding;
 mod links;
 mod namespace;
 mod resolver;
-mod resolver_beside_engine;
+mod resolver_with_embedded_dns;
 mod routes;
 mod xfrm;

@@ -24,7 +24,7 @@ impl Namespace {
         Self(opened.join().expect("make a network namespace"))
     }
 
-    pub fn reference(&self) -> NetnsRef {
+    pub fn netns_ref(&self) -> NetnsRef {
         NetnsRef::Path(self.path().into())
     }
 
@@ -43,12 +43,12 @@ impl Namespace {
 }
 
 /// Runs a test in a namespace of its own, in which only a loopback device is, down.
-pub fn inside<F, Fut>(test: F)
+pub fn in_new_netns<F, Fut>(test: F)
 where
     F: FnOnce() -> Fut + Send + 'static,
     Fut: Future<Output = ()>,
 {
-    let done = thread::spawn(|| {
+    let thread = thread::spawn(|| {
         unshare_network();
         tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -56,16 +56,16 @@ where
             .expect("build a runtime")
             .block_on(test());
     });
-    if let Err(panic) = done.join() {
+    if let Err(panic) = thread.join() {
         std::panic::resume_unwind(panic);
     }
 }
 
 fn unshare_network() {
     // SAFETY: it changes the namespace of this thread alone and touches no memory.
-    let done = unsafe { libc::unshare(libc::CLONE_NEWNET) };
+    let result = unsafe { libc::unshare(libc::CLONE_NEWNET) };
     assert_eq!(
-        done,
+        result,
         0,
         "these tests need root: unshare: {}",
         io::Error::last_os_error()
@@ -74,7 +74,7 @@ fn unshare_network() {
 
 /// Runs a command, words separated by blanks, in the calling thread's namespace; panics if it fails.
 pub fn command(line: &str) -> String {
-    let output = attempt(line);
+    let output = try_command(line);
     assert!(
         output.status.success(),
         "`{line}` ended with {}: {}",
@@ -84,7 +84,7 @@ pub fn command(line: &str) -> String {
     String::from_utf8(output.stdout).expect("text")
 }
 
-pub fn attempt(line: &str) -> Output {
+pub fn try_command(line: &str) -> Output {
     let mut words = line.split_whitespace();
     let program = words.next().expect("a program");
     Command::new(program)

@@ -29,10 +29,10 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::namespace::{Namespace, attempt, command, inside};
+use super::namespace::{Namespace, command, in_new_netns, try_command};
 
-const ALONE: ResolverMode = ResolverMode::Standalone;
-pub const PATIENCE: Duration = Duration::from_secs(5);
+const STANDALONE: ResolverMode = ResolverMode::Standalone;
+pub const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub fn vni(number: u32) -> Vni {
     Vni::new(number).unwrap()
@@ -76,48 +76,52 @@ fn start(upstream: Option<SocketAddr>) -> Dns {
     dns
 }
 
-pub fn query(name: &str, asked: RecordType) -> Vec<u8> {
+pub fn query(name: &str, record_type: RecordType) -> Vec<u8> {
     let mut message = Message::new(4711, MessageType::Query, OpCode::Query);
     message.metadata.recursion_desired = true;
-    message.add_query(Query::query(Name::from_str(name).unwrap(), asked));
+    message.add_query(Query::query(Name::from_str(name).unwrap(), record_type));
     message.to_vec().unwrap()
 }
 
 #[derive(Debug, Clone, Copy)]
-pub enum Over {
+pub enum DnsTransport {
     Udp,
     Tcp,
 }
 
 /// Sends bytes from inside a namespace, and returns what comes back.
-async fn send(netns: &NetnsRef, over: Over, bytes: Vec<u8>) -> std::io::Result<Vec<u8>> {
+async fn send(
+    netns: &NetnsRef,
+    transport: DnsTransport,
+    bytes: Vec<u8>,
+) -> std::io::Result<Vec<u8>> {
     let exchange = async move || {
-        let mut answer = vec![0; 4096];
-        match over {
-            Over::Udp => {
+        let mut response = vec![0; 4096];
+        match transport {
+            DnsTransport::Udp => {
                 let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?;
                 socket.connect(ADDRESS).await?;
                 socket.send(&bytes).await?;
-                let len = socket.recv(&mut answer).await?;
-                answer.truncate(len);
+                let len = socket.recv(&mut response).await?;
+                response.truncate(len);
             }
-            Over::Tcp => {
+            DnsTransport::Tcp => {
                 let mut stream = TcpStream::connect(ADDRESS).await?;
                 stream
                     .write_all(&(bytes.len() as u16).to_be_bytes())
                     .await?;
                 stream.write_all(&bytes).await?;
                 let len = stream.read_u16().await?;
-                answer.truncate(len.into());
-                stream.read_exact(&mut answer).await?;
+                response.truncate(len.into());
+                stream.read_exact(&mut response).await?;
             }
         }
-        Ok(answer)
+        Ok(response)
     };
     Netns::open(netns)
         .unwrap()
         .run(async move || {
-            timeout(PATIENCE, exchange())
+            timeout(QUERY_TIMEOUT, exchange())
                 .await
                 .unwrap_or(Err(std::io::ErrorKind::TimedOut.into()))
         })
@@ -125,28 +129,37 @@ async fn send(netns: &NetnsRef, over: Over, bytes: Vec<u8>) -> std::io::Result<V
         .unwrap()
 }
 
-pub async fn ask(netns: &NetnsRef, over: Over, name: &str) -> (ResponseCode, Vec<String>) {
-    let asked = match name.ends_with("arpa.") {
+pub async fn resolve(
+    netns: &NetnsRef,
+    transport: DnsTransport,
+    name: &str,
+) -> (ResponseCode, Vec<String>) {
+    let record_type = match name.ends_with("arpa.") {
         true => RecordType::PTR,
         false => RecordType::A,
     };
-    let answer = send(netns, over, query(name, asked)).await.unwrap();
-    let answer = Message::from_vec(&answer).unwrap();
-    assert_eq!(answer.id, 4711);
-    let data = answer.answers.iter().map(|record| record.data.to_string());
-    (answer.response_code, data.collect())
+    let response = send(netns, transport, query(name, record_type))
+        .await
+        .unwrap();
+    let response = Message::from_vec(&response).unwrap();
+    assert_eq!(response.id, 4711);
+    let data = response
+        .answers
+        .iter()
+        .map(|record| record.data.to_string());
+    (response.response_code, data.collect())
 }
 
-pub fn found(data: &str) -> (ResponseCode, Vec<String>) {
+pub fn answer_with(data: &str) -> (ResponseCode, Vec<String>) {
     (ResponseCode::NoError, vec![data.to_owned()])
 }
 
-pub fn nothing(code: ResponseCode) -> (ResponseCode, Vec<String>) {
+pub fn empty_answer(code: ResponseCode) -> (ResponseCode, Vec<String>) {
     (code, vec![])
 }
 
 /// A resolver of the host, which knows one address for everything.
-async fn upstream() -> SocketAddr {
+async fn start_upstream() -> SocketAddr {
     command("ip link set lo up");
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let address = socket.local_addr().unwrap();
@@ -154,15 +167,15 @@ async fn upstream() -> SocketAddr {
         let mut buffer = [0; 2048];
         loop {
             let (len, from) = socket.recv_from(&mut buffer).await.unwrap();
-            let mut answer = Message::from_vec(&buffer[..len]).unwrap().into_response();
-            let name = answer.queries[0].name().clone();
-            answer.add_answer(Record::from_rdata(
+            let mut response = Message::from_vec(&buffer[..len]).unwrap().into_response();
+            let name = response.queries[0].name().clone();
+            response.add_answer(Record::from_rdata(
                 name,
                 60,
                 RData::A(rdata::A::new(203, 0, 113, 1)),
             ));
             socket
-                .send_to(&answer.to_vec().unwrap(), from)
+                .send_to(&response.to_vec().unwrap(), from)
                 .await
                 .unwrap();
         }
@@ -171,44 +184,64 @@ async fn upstream() -> SocketAddr {
 }
 
 #[test]
-fn container_finds_the_names_of_its_networks_and_all_others() {
-    inside(|| async {
-        let dns = start(Some(upstream().await));
+fn resolver_answers_overlay_names_and_forwards_the_rest() {
+    in_new_netns(|| async {
+        let dns = start(Some(start_upstream().await));
         let (blue, green, both) = (container(), container(), container());
-        let [blue, green, both] = [&blue, &green, &both].map(Namespace::reference);
-        dns.attach(&blue, vni(4096), "a", ALONE).await.unwrap();
-        dns.attach(&green, vni(4097), "b", ALONE).await.unwrap();
-        dns.attach(&both, vni(4097), "c", ALONE).await.unwrap();
-        dns.attach(&both, vni(4096), "c", ALONE).await.unwrap();
-        for over in [Over::Udp, Over::Tcp] {
-            assert_eq!(ask(&blue, over, "web.").await, found("10.0.9.2"));
-            assert_eq!(ask(&green, over, "WEB.").await, found("10.0.10.2"));
-            assert_eq!(ask(&both, over, "web.").await, found("10.0.10.2"));
-            assert_eq!(ask(&both, over, "web.blue.").await, found("10.0.9.2"));
+        let [blue, green, both] = [&blue, &green, &both].map(Namespace::netns_ref);
+        dns.attach(&blue, vni(4096), "a", STANDALONE).await.unwrap();
+        dns.attach(&green, vni(4097), "b", STANDALONE)
+            .await
+            .unwrap();
+        dns.attach(&both, vni(4097), "c", STANDALONE).await.unwrap();
+        dns.attach(&both, vni(4096), "c", STANDALONE).await.unwrap();
+        for transport in [DnsTransport::Udp, DnsTransport::Tcp] {
             assert_eq!(
-                ask(&both, over, "2.9.0.10.in-addr.arpa.").await,
-                found("web.blue.")
+                resolve(&blue, transport, "web.").await,
+                answer_with("10.0.9.2")
             );
-            let missing = nothing(ResponseCode::NXDomain);
-            assert_eq!(ask(&blue, over, "db.").await, missing);
+            assert_eq!(
+                resolve(&green, transport, "WEB.").await,
+                answer_with("10.0.10.2")
+            );
+            assert_eq!(
+                resolve(&both, transport, "web.").await,
+                answer_with("10.0.10.2")
+            );
+            assert_eq!(
+                resolve(&both, transport, "web.blue.").await,
+                answer_with("10.0.9.2")
+            );
+            assert_eq!(
+                resolve(&both, transport, "2.9.0.10.in-addr.arpa.").await,
+                answer_with("web.blue.")
+            );
+            let missing = empty_answer(ResponseCode::NXDomain);
+            assert_eq!(resolve(&blue, transport, "db.").await, missing);
         }
         assert_eq!(
-            ask(&blue, Over::Udp, "example.com.").await,
-            found("203.0.113.1")
+            resolve(&blue, DnsTransport::Udp, "example.com.").await,
+            answer_with("203.0.113.1")
         );
         // The network goes with its endpoint, the resolver with the last.
         dns.detach(vni(4097), "c").await;
-        assert_eq!(ask(&both, Over::Udp, "web.").await, found("10.0.9.2"));
+        assert_eq!(
+            resolve(&both, DnsTransport::Udp, "web.").await,
+            answer_with("10.0.9.2")
+        );
         let mut names = names();
         names.add_addresses(vni(4096), "late", false, [[10, 0, 9, 9].into()]);
         dns.update(names.build());
-        assert_eq!(ask(&both, Over::Udp, "late.").await, found("10.0.9.9"));
+        assert_eq!(
+            resolve(&both, DnsTransport::Udp, "late.").await,
+            answer_with("10.0.9.9")
+        );
         assert_eq!(dns.resolver_count().await, 3);
         dns.stop().await;
         for netns in [blue, green, both] {
-            let refused = send(&netns, Over::Udp, query("web.", RecordType::A)).await;
+            let error = send(&netns, DnsTransport::Udp, query("web.", RecordType::A)).await;
             assert_eq!(
-                refused.unwrap_err().kind(),
+                error.unwrap_err().kind(),
                 std::io::ErrorKind::ConnectionRefused
             );
         }
@@ -217,8 +250,8 @@ fn container_finds_the_names_of_its_networks_and_all_others() {
 
 /// libc completes `web` by the search domain before it asks for `web`, and outside there is such a host.
 #[test]
-fn endpoint_is_found_by_its_short_name_whatever_the_hosts_search_domain_has() {
-    inside(|| async {
+fn short_name_resolves_to_endpoint_despite_host_search_domain() {
+    in_new_netns(|| async {
         // Of this thread alone, as are the files in it.
         // SAFETY: it changes the namespace of this thread alone and touches no memory.
         let done = unsafe { libc::unshare(libc::CLONE_NEWNS) };
@@ -228,11 +261,11 @@ fn endpoint_is_found_by_its_short_name_whatever_the_hosts_search_domain_has() {
         std::fs::write(&file, "nameserver 127.0.0.11\nsearch corp.example\n").unwrap();
         command(&format!("mount --bind {} /etc/resolv.conf", file.display()));
         std::fs::remove_file(file).unwrap();
-        let dns = start(Some(upstream().await));
+        let dns = start(Some(start_upstream().await));
         let container = container();
         // libc asks for no addresses of a family that the host has none of.
         container.command("ip address add 10.0.9.1/32 dev lo");
-        dns.attach(&container.reference(), vni(4096), "a", ALONE)
+        dns.attach(&container.netns_ref(), vni(4096), "a", STANDALONE)
             .await
             .unwrap();
         let look_up = |name: &str| {
@@ -251,34 +284,49 @@ fn endpoint_is_found_by_its_short_name_whatever_the_hosts_search_domain_has() {
 
 #[test]
 #[ignore = "known: it times out, the cause is not found; the agent brings loopback up first"]
-fn resolver_is_there_once_loopback_is_up() {
-    inside(|| async {
+fn resolver_responds_once_loopback_is_up() {
+    in_new_netns(|| async {
         let dns = start(None);
         let container = Namespace::new();
-        let netns = container.reference();
-        dns.attach(&netns, vni(4096), "a", ALONE).await.unwrap();
+        let netns = container.netns_ref();
+        dns.attach(&netns, vni(4096), "a", STANDALONE)
+            .await
+            .unwrap();
         container.command("ip link set lo up");
-        assert_eq!(ask(&netns, Over::Udp, "web.").await, found("10.0.9.2"));
+        assert_eq!(
+            resolve(&netns, DnsTransport::Udp, "web.").await,
+            answer_with("10.0.9.2")
+        );
         // And whatever has been done to it since.
         container.command("ip link set lo down");
         container.command("ip link set lo up");
-        assert_eq!(ask(&netns, Over::Tcp, "web.").await, found("10.0.9.2"));
+        assert_eq!(
+            resolve(&netns, DnsTransport::Tcp, "web.").await,
+            answer_with("10.0.9.2")
+        );
     });
 }
 
 #[test]
 #[ignore = "known: now and then the port is taken for a moment longer"]
-fn detached_container_has_its_port_back_at_once() {
-    inside(|| async {
+fn detach_releases_port_53_immediately() {
+    in_new_netns(|| async {
         let dns = start(None);
         let container = container();
-        let netns = container.reference();
+        let netns = container.netns_ref();
         let opened = Netns::open(&netns).unwrap();
         for _ in 0..20 {
-            dns.attach(&netns, vni(4096), "a", ALONE).await.unwrap();
+            dns.attach(&netns, vni(4096), "a", STANDALONE)
+                .await
+                .unwrap();
             // Again changes nothing.
-            dns.attach(&netns, vni(4096), "a", ALONE).await.unwrap();
-            assert_eq!(ask(&netns, Over::Tcp, "web.").await, found("10.0.9.2"));
+            dns.attach(&netns, vni(4096), "a", STANDALONE)
+                .await
+                .unwrap();
+            assert_eq!(
+                resolve(&netns, DnsTransport::Tcp, "web.").await,
+                answer_with("10.0.9.2")
+            );
             dns.detach(vni(4096), "a").await;
             let bound = opened.run(async || UdpSocket::bind(("0.0.0.0", 53)).await.map(drop));
             bound.await.unwrap().unwrap();
@@ -287,48 +335,59 @@ fn detached_container_has_its_port_back_at_once() {
 }
 
 #[test]
-fn servers_of_the_container_keep_their_port() {
-    inside(|| async {
+fn attach_fails_while_container_listens_on_port_53() {
+    in_new_netns(|| async {
         let dns = start(None);
         let container = container();
-        let netns = container.reference();
+        let netns = container.netns_ref();
         let opened = Netns::open(&netns).unwrap();
         let bind = async || std::net::UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 53));
         let own = opened.run(bind).await.unwrap().unwrap();
-        let refused = dns.attach(&netns, vni(4096), "a", ALONE).await.unwrap_err();
-        assert!(matches!(refused, DnsError::Sockets { .. }), "{refused}");
+        let error = dns
+            .attach(&netns, vni(4096), "a", STANDALONE)
+            .await
+            .unwrap_err();
+        assert!(matches!(error, DnsError::Sockets { .. }), "{error}");
         assert!(
-            refused
+            error
                 .to_string()
                 .contains("is listening on UDP 127.0.0.11:53"),
-            "{refused}"
+            "{error}"
         );
         assert_eq!(dns.resolver_count().await, 0);
         drop(own);
-        dns.attach(&netns, vni(4096), "a", ALONE).await.unwrap();
-        assert_eq!(ask(&netns, Over::Udp, "web.").await, found("10.0.9.2"));
+        dns.attach(&netns, vni(4096), "a", STANDALONE)
+            .await
+            .unwrap();
+        assert_eq!(
+            resolve(&netns, DnsTransport::Udp, "web.").await,
+            answer_with("10.0.9.2")
+        );
     });
 }
 
 #[test]
-fn namespace_of_the_agent_gets_no_resolver() {
-    inside(|| async {
+fn attach_rejects_the_agents_own_namespace() {
+    in_new_netns(|| async {
         let dns = start(None);
         let own = NetnsRef::Path("/proc/thread-self/ns/net".into());
-        let refused = dns.attach(&own, vni(4096), "a", ALONE).await.unwrap_err();
-        assert!(matches!(refused, DnsError::HostNetns(_)), "{refused}");
+        let error = dns
+            .attach(&own, vni(4096), "a", STANDALONE)
+            .await
+            .unwrap_err();
+        assert!(matches!(error, DnsError::HostNetns(_)), "{error}");
     });
 }
 
 #[test]
-fn switched_off_it_opens_nothing() {
-    inside(|| async {
+fn disabled_resolver_opens_no_sockets() {
+    in_new_netns(|| async {
         let dns = Dns::start(&config::Dns {
             enabled: false,
             ..config::Dns::default()
         });
         let container = container();
-        dns.attach(&container.reference(), vni(4096), "a", ALONE)
+        dns.attach(&container.netns_ref(), vni(4096), "a", STANDALONE)
             .await
             .unwrap();
         assert_eq!(container.command("ss -Htuln").trim(), "");
@@ -336,12 +395,12 @@ fn switched_off_it_opens_nothing() {
 }
 
 /// Waits until the namespace is gone in which the other end of `ovl-dns` was, and with it the resolver.
-pub async fn namespace_has_ended(dns: &Dns) {
-    let began = Instant::now();
-    while attempt("ip link show ovl-dns").status.success() {
+pub async fn wait_for_namespace_removal(dns: &Dns) {
+    let started = Instant::now();
+    while try_command("ip link show ovl-dns").status.success() {
         // The kernel removes those of all that end at the time one after the other.
         assert!(
-            began.elapsed() < 6 * PATIENCE,
+            started.elapsed() < 6 * QUERY_TIMEOUT,
             "the namespace is still there"
         );
         sleep(Duration::from_millis(50)).await;
@@ -350,8 +409,8 @@ pub async fn namespace_has_ended(dns: &Dns) {
 }
 
 #[test]
-fn namespace_ends_as_it_would_without_the_resolver() {
-    inside(|| async {
+fn resolver_does_not_keep_a_deleted_namespace_alive() {
+    in_new_netns(|| async {
         let dns = start(None);
         let name = format!("ovl-dns-{}", std::process::id());
         command(&format!("ip netns add {name}"));
@@ -359,12 +418,16 @@ fn namespace_ends_as_it_would_without_the_resolver() {
             "ip link add ovl-dns type veth peer name eth0 netns {name}"
         ));
         let netns = NetnsRef::Name(name.clone());
-        dns.attach(&netns, vni(4096), "a", ALONE).await.unwrap();
+        dns.attach(&netns, vni(4096), "a", STANDALONE)
+            .await
+            .unwrap();
         command(&format!("ip netns del {name}"));
-        namespace_has_ended(&dns).await;
+        wait_for_namespace_removal(&dns).await;
         // Another of that name is another.
         command(&format!("ip netns add {name}"));
-        dns.attach(&netns, vni(4096), "a", ALONE).await.unwrap();
+        dns.attach(&netns, vni(4096), "a", STANDALONE)
+            .await
+            .unwrap();
         assert_eq!(dns.resolver_count().await, 1);
         dns.stop().await;
         command(&format!("ip netns del {name}"));
@@ -372,13 +435,17 @@ fn namespace_ends_as_it_would_without_the_resolver() {
 }
 
 #[test]
-fn flood_of_one_container_leaves_the_others_their_answers() {
-    inside(|| async {
+fn query_flood_from_one_container_does_not_starve_others() {
+    in_new_netns(|| async {
         let dns = start(None);
         let (hostile, other) = (container(), container());
-        let (hostile, other) = (hostile.reference(), other.reference());
-        dns.attach(&hostile, vni(4096), "a", ALONE).await.unwrap();
-        dns.attach(&other, vni(4096), "b", ALONE).await.unwrap();
+        let (hostile, other) = (hostile.netns_ref(), other.netns_ref());
+        dns.attach(&hostile, vni(4096), "a", STANDALONE)
+            .await
+            .unwrap();
+        dns.attach(&other, vni(4096), "b", STANDALONE)
+            .await
+            .unwrap();
         let answered = Arc::new(AtomicBool::new(false));
         let flood = std::thread::spawn({
             let answered = answered.clone();
@@ -404,9 +471,12 @@ fn flood_of_one_container_leaves_the_others_their_answers() {
         });
         let mut times = Vec::new();
         for _ in 0..20 {
-            let began = Instant::now();
-            assert_eq!(ask(&other, Over::Udp, "web.").await, found("10.0.9.2"));
-            times.push(began.elapsed());
+            let started = Instant::now();
+            assert_eq!(
+                resolve(&other, DnsTransport::Udp, "web.").await,
+                answer_with("10.0.9.2")
+            );
+            times.push(started.elapsed());
             sleep(Duration::from_millis(100)).await;
         }
         answered.store(true, Ordering::Relaxed);
@@ -415,6 +485,9 @@ fn flood_of_one_container_leaves_the_others_their_answers() {
         // Whom the flood holds up waits each time.
         times.sort_unstable();
         assert!(times[10] < Duration::from_secs(1), "{times:?}");
-        assert_eq!(ask(&hostile, Over::Tcp, "web.").await, found("10.0.9.2"));
+        assert_eq!(
+            resolve(&hostile, DnsTransport::Tcp, "web.").await,
+            answer_with("10.0.9.2")
+        );
     });
 }

@@ -9,18 +9,18 @@ use overlay_agent::kernel::{
 };
 use overlay_core::dataplane::{objects::Neighbour, underlay::UnderlayRoute};
 
-use super::namespace::{Namespace, attempt, command, inside, json};
+use super::namespace::{Namespace, command, in_new_netns, json, try_command};
 
 fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 
 /// `up0` with two addresses; its other end stands in the namespace that is returned.
-fn underlay() -> Namespace {
+fn create_underlay() -> Namespace {
     let other = Namespace::new();
     command("ip link set lo up");
     command("ip link add up0 mtu 9000 type veth peer name up1");
-    let overlay_core::dataplane::desired::NetnsRef::Path(path) = other.reference() else {
+    let overlay_core::dataplane::desired::NetnsRef::Path(path) = other.netns_ref() else {
         unreachable!("namespaces of tests have paths");
     };
     command(&format!("ip link set up1 netns {}", path.display()));
@@ -60,8 +60,8 @@ fn route(next_hops: &[&str], mtu: u32) -> UnderlayRoute {
 
 #[test]
 fn connected_and_routed_vteps_resolve_with_next_hop_and_mtu() {
-    inside(|| async {
-        let _other = underlay();
+    in_new_netns(|| async {
+        let _other = create_underlay();
         command("ip route add 192.0.2.0/24 via 10.0.0.254 mtu 1400");
         command("ip route add 198.51.100.0/24 via inet6 2001:db8::ff dev up0");
         command("ip -6 route add 2001:db8:1::/64 via 2001:db8::ff mtu lock 1380");
@@ -83,9 +83,9 @@ fn connected_and_routed_vteps_resolve_with_next_hop_and_mtu() {
 }
 
 #[test]
-fn mtu_that_routers_told_of_is_not_that_of_the_route() {
-    inside(|| async {
-        let other = underlay();
+fn route_mtu_ignores_learned_path_mtu() {
+    in_new_netns(|| async {
+        let other = create_underlay();
         // A router whose next network is narrower.
         other.command("ip link add far0 mtu 1400 type veth peer name far1");
         other.command("ip addr add 192.0.2.254/24 dev far0");
@@ -100,7 +100,7 @@ fn mtu_that_routers_told_of_is_not_that_of_the_route() {
             ("2001:db8:1::7", "2001:db8::1", "2001:db8::2"),
         ] {
             for attempt in 0.. {
-                let _lost = attempt_ping(vtep);
+                let _lost = try_ping(vtep);
                 if command(&format!("ip route get {vtep}")).contains("mtu 1400") {
                     break;
                 }
@@ -112,14 +112,14 @@ fn mtu_that_routers_told_of_is_not_that_of_the_route() {
     });
 }
 
-fn attempt_ping(to: &str) -> std::process::Output {
-    attempt(&format!("ping -M do -s 1420 -c 1 -W 1 {to}"))
+fn try_ping(to: &str) -> std::process::Output {
+    try_command(&format!("ping -M do -s 1420 -c 1 -W 1 {to}"))
 }
 
 #[test]
-fn equal_cost_routes_have_all_next_hops_and_marks_their_own_routes() {
-    inside(|| async {
-        let _other = underlay();
+fn route_lookup_handles_ecmp_and_fwmark_rules() {
+    in_new_netns(|| async {
+        let _other = create_underlay();
         command("ip route add 192.0.2.0/24 nexthop via 10.0.0.253 nexthop via 10.0.0.254");
         command(
             "ip -6 route add 2001:db8:1::/64 nexthop via 2001:db8::fd nexthop via 2001:db8::fe",
@@ -159,9 +159,9 @@ fn equal_cost_routes_have_all_next_hops_and_marks_their_own_routes() {
 }
 
 #[test]
-fn vtep_without_a_usable_route_is_named() {
-    inside(|| async {
-        let _other = underlay();
+fn unroutable_vtep_is_included_in_the_error() {
+    in_new_netns(|| async {
+        let _other = create_underlay();
         command("ip route add prohibit 192.0.2.0/24");
         command("ip route add blackhole 198.51.100.0/24");
         command("ip -6 route add unreachable 2001:db8:2::/64");
@@ -175,34 +175,34 @@ fn vtep_without_a_usable_route_is_named() {
             ("10.0.0.2", "10.9.9.9"),
             ("10.0.0.2", "2001:db8::1"),
         ] {
-            let refused = resolve(vtep, source, None).await.unwrap_err();
-            assert!(refused.to_string().contains(vtep), "{refused}");
+            let error = resolve(vtep, source, None).await.unwrap_err();
+            assert!(error.to_string().contains(vtep), "{error}");
         }
     });
 }
 
 #[test]
-fn neighbours_are_kept_resolved_and_those_of_others_left_alone() {
-    inside(|| async {
-        let other = underlay();
+fn managed_neighbours_resolve_and_foreign_entries_are_preserved() {
+    in_new_netns(|| async {
+        let other = create_underlay();
         let handle = Handle::open().unwrap();
-        let wanted = ["10.0.0.2", "2001:db8::2"].map(|address| Neighbour {
+        let desired = ["10.0.0.2", "2001:db8::2"].map(|address| Neighbour {
             device: "up0".into(),
             address: ip(address),
         });
-        let managed = attempt("ip neigh add 10.0.0.77 dev up0 managed")
+        let managed = try_command("ip neigh add 10.0.0.77 dev up0 managed")
             .status
             .success();
         assert!(managed, "this kernel has no managed neighbours");
         // Entries that traffic has made before.
-        let _ = attempt("ping -c 1 -W 1 10.0.0.2");
-        for neighbour in &wanted {
+        let _ = try_command("ping -c 1 -W 1 10.0.0.2");
+        for neighbour in &desired {
             neighbours::add(&handle, neighbour).await.unwrap();
             neighbours::add(&handle, neighbour).await.unwrap();
         }
         let devices = links::list(&handle).await.unwrap();
         let observed = neighbours::observe(&handle, &devices).await.unwrap();
-        assert_eq!(observed.into_iter().collect::<Vec<_>>(), wanted);
+        assert_eq!(observed.into_iter().collect::<Vec<_>>(), desired);
 
         let mac = other.json("ip -j link show up1")[0]["address"].clone();
         for attempt in 0.. {
@@ -216,10 +216,10 @@ fn neighbours_are_kept_resolved_and_those_of_others_left_alone() {
             assert!(attempt < 300, "{resolutions:?}");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        let shown = json("ip -j neigh show 10.0.0.2 dev up0");
-        assert!(shown[0].get("managed").is_some(), "{shown}");
+        let output = json("ip -j neigh show 10.0.0.2 dev up0");
+        assert!(output[0].get("managed").is_some(), "{output}");
 
-        for neighbour in &wanted {
+        for neighbour in &desired {
             neighbours::remove(&handle, neighbour).await.unwrap();
             neighbours::remove(&handle, neighbour).await.unwrap();
         }
@@ -230,6 +230,6 @@ fn neighbours_are_kept_resolved_and_those_of_others_left_alone() {
             serde_json::json!([])
         );
         command("ip link del up0");
-        neighbours::remove(&handle, &wanted[0]).await.unwrap();
+        neighbours::remove(&handle, &desired[0]).await.unwrap();
     });
 }

@@ -13,12 +13,12 @@ use overlay_core::{
 };
 use overlay_ebpf::abi::Spi;
 
-use super::namespace::{attempt, command, inside};
+use super::namespace::{command, in_new_netns, try_command};
 
 const KEY: u8 = 0xa7;
 const REQID: u32 = 0x6f766c;
 
-fn ours() -> Ownership {
+fn default_ownership() -> Ownership {
     Ownership::from_settings(&DataPlaneSettings::default())
 }
 
@@ -26,7 +26,7 @@ fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 
-fn families() -> [(IpAddr, IpAddr); 2] {
+fn address_pairs() -> [(IpAddr, IpAddr); 2] {
     [
         (ip("10.0.0.1"), ip("10.0.0.2")),
         (ip("2001:db8::1"), ip("2001:db8::2")),
@@ -59,7 +59,7 @@ fn adopted(state: &XfrmState) -> XfrmState {
     }
 }
 
-fn encrypt((source, destination): (IpAddr, IpAddr), spi: u32) -> (PolicyKey, Policy) {
+fn encrypt_policy((source, destination): (IpAddr, IpAddr), spi: u32) -> (PolicyKey, Policy) {
     (
         PolicyKey {
             source,
@@ -78,7 +78,7 @@ fn encrypt((source, destination): (IpAddr, IpAddr), spi: u32) -> (PolicyKey, Pol
     )
 }
 
-fn block(source: IpAddr) -> (PolicyKey, Policy) {
+fn block_policy(source: IpAddr) -> (PolicyKey, Policy) {
     (
         PolicyKey {
             source,
@@ -88,14 +88,14 @@ fn block(source: IpAddr) -> (PolicyKey, Policy) {
             mark_mask: 0,
         },
         Policy {
-            priority: ours().block_priority,
+            priority: default_ownership().block_priority,
             action: PolicyAction::Block,
         },
     )
 }
 
 /// Whether this kernel takes ESP SAs; says so if not.
-async fn esp(handle: &Handle) -> bool {
+async fn supports_esp(handle: &Handle) -> bool {
     let key = state_key((ip("192.0.2.1"), ip("192.0.2.2")), 0xfff);
     match handle.add_state(key, &state(StateMode::Transport)).await {
         Ok(()) => {
@@ -103,10 +103,10 @@ async fn esp(handle: &Handle) -> bool {
             true
         }
         Err(error) => {
-            let words = error.to_string();
-            assert!(words.contains("the kernel does not support"), "{words}");
-            assert!(!words.contains("a7a7"), "{words}");
-            println!("no SAs on this kernel, so they are left to the VM: {words}");
+            let message = error.to_string();
+            assert!(message.contains("the kernel does not support"), "{message}");
+            assert!(!message.contains("a7a7"), "{message}");
+            println!("no SAs on this kernel, so they are left to the VM: {message}");
             false
         }
     }
@@ -114,33 +114,44 @@ async fn esp(handle: &Handle) -> bool {
 
 #[test]
 fn policies_are_added_observed_and_deleted() {
-    inside(|| async {
-        let handle = Handle::open(ours()).unwrap();
-        let mut wanted = BTreeMap::new();
-        for pair in families() {
-            wanted.extend([block(pair.0), encrypt(pair, 0x1001), encrypt(pair, 0x1002)]);
+    in_new_netns(|| async {
+        let handle = Handle::open(default_ownership()).unwrap();
+        let mut desired = BTreeMap::new();
+        for pair in address_pairs() {
+            desired.extend([
+                block_policy(pair.0),
+                encrypt_policy(pair, 0x1001),
+                encrypt_policy(pair, 0x1002),
+            ]);
         }
-        let list: Vec<_> = wanted.iter().map(|(key, policy)| (*key, *policy)).collect();
+        let list: Vec<_> = desired
+            .iter()
+            .map(|(key, policy)| (*key, *policy))
+            .collect();
         for _ in 0..2 {
             for added in handle.add_policies(&list).await {
                 added.unwrap();
             }
-            assert_eq!(handle.observe_policies().await.unwrap(), wanted);
+            assert_eq!(handle.observe_policies().await.unwrap(), desired);
         }
-        let shown = command("ip xfrm policy");
-        assert_eq!(shown.matches("dir out action block").count(), 2, "{shown}");
-        assert!(
-            shown.contains("src 10.0.0.1/32 dst 0.0.0.0/0 proto udp dport 4789"),
-            "{shown}"
+        let output = command("ip xfrm policy");
+        assert_eq!(
+            output.matches("dir out action block").count(),
+            2,
+            "{output}"
         );
         assert!(
-            shown.contains("src 2001:db8::1/128 dst ::/0 proto udp dport 4789"),
-            "{shown}"
+            output.contains("src 10.0.0.1/32 dst 0.0.0.0/0 proto udp dport 4789"),
+            "{output}"
         );
-        assert!(shown.contains("mark 0x1000001/0xff000fff"), "{shown}");
         assert!(
-            shown.contains("proto esp spi 0x00001001 reqid 7304812 mode transport"),
-            "{shown}"
+            output.contains("src 2001:db8::1/128 dst ::/0 proto udp dport 4789"),
+            "{output}"
+        );
+        assert!(output.contains("mark 0x1000001/0xff000fff"), "{output}");
+        assert!(
+            output.contains("proto esp spi 0x00001001 reqid 7304812 mode transport"),
+            "{output}"
         );
         assert!(
             handle
@@ -150,7 +161,7 @@ fn policies_are_added_observed_and_deleted() {
                 .is_empty()
         );
 
-        let keys: Vec<_> = wanted.keys().copied().collect();
+        let keys: Vec<_> = desired.keys().copied().collect();
         for _ in 0..2 {
             for deleted in handle.delete_policies(&keys).await {
                 deleted.unwrap();
@@ -162,11 +173,11 @@ fn policies_are_added_observed_and_deleted() {
 }
 
 #[test]
-fn policy_of_ours_is_replaced_and_one_of_others_refused() {
-    inside(|| async {
-        let handle = Handle::open(ours()).unwrap();
-        let (key, old) = encrypt(families()[0], 0x1001);
-        let (_, new) = encrypt(families()[0], 0x2001);
+fn own_policy_is_replaced_and_foreign_policy_conflicts() {
+    in_new_netns(|| async {
+        let handle = Handle::open(default_ownership()).unwrap();
+        let (key, old) = encrypt_policy(address_pairs()[0], 0x1001);
+        let (_, new) = encrypt_policy(address_pairs()[0], 0x2001);
         handle.add_policy(key, old).await.unwrap();
         handle.add_policy(key, new).await.unwrap();
         assert_eq!(
@@ -178,18 +189,18 @@ fn policy_of_ours_is_replaced_and_one_of_others_refused() {
         command(
             "ip xfrm policy add src 10.0.0.1/32 dst 0.0.0.0/0 proto udp dport 4789 dir out priority 5 action block",
         );
-        let (key, policy) = block(ip("10.0.0.1"));
-        let refused = handle.add_policy(key, policy).await.unwrap_err();
-        assert!(matches!(refused, XfrmError::PolicyExists(_)), "{refused}");
+        let (key, policy) = block_policy(ip("10.0.0.1"));
+        let error = handle.add_policy(key, policy).await.unwrap_err();
+        assert!(matches!(error, XfrmError::PolicyExists(_)), "{error}");
         assert!(handle.observe_policies().await.unwrap().is_empty());
     });
 }
 
 #[test]
-fn altered_policy_is_seen() {
-    inside(|| async {
-        let handle = Handle::open(ours()).unwrap();
-        let (key, policy) = encrypt(families()[0], 0x1001);
+fn altered_policy_is_detected() {
+    in_new_netns(|| async {
+        let handle = Handle::open(default_ownership()).unwrap();
+        let (key, policy) = encrypt_policy(address_pairs()[0], 0x1001);
         for template in [
             "tmpl src 10.0.0.1 dst 10.0.0.2 proto esp spi 0x1001 reqid 7304812 mode transport level use",
             "tmpl src 10.0.0.1 dst 10.0.0.2 proto esp spi 0x1001 reqid 7304812 mode tunnel",
@@ -213,9 +224,9 @@ fn altered_policy_is_seen() {
 }
 
 #[test]
-fn foreign_policies_that_meet_our_traffic_are_named() {
-    inside(|| async {
-        let handle = Handle::open(ours()).unwrap();
+fn foreign_policies_matching_overlay_traffic_are_reported() {
+    in_new_netns(|| async {
+        let handle = Handle::open(default_ownership()).unwrap();
         command(
             "ip xfrm policy add src 10.0.0.0/8 dst 0.0.0.0/0 dir out priority 100 action allow",
         );
@@ -245,9 +256,9 @@ fn foreign_policies_that_meet_our_traffic_are_named() {
 }
 
 #[test]
-fn what_drops_forwarded_packets_is_named() {
-    inside(|| async {
-        let handle = Handle::open(ours()).unwrap();
+fn policies_that_drop_forwarded_packets_are_reported() {
+    in_new_netns(|| async {
+        let handle = Handle::open(default_ownership()).unwrap();
         let objects = async || {
             let found = handle.find_conflicts(&[ip("10.0.0.1")]).await.unwrap();
             assert!(
@@ -274,22 +285,22 @@ fn what_drops_forwarded_packets_is_named() {
 
 #[test]
 fn larval_state_is_not_observed_and_is_resolved_by_installing() {
-    inside(|| async {
-        let handle = Handle::open(ours()).unwrap();
-        let key = state_key(families()[0], 0x1001);
+    in_new_netns(|| async {
+        let handle = Handle::open(default_ownership()).unwrap();
+        let key = state_key(address_pairs()[0], 0x1001);
         command(
             "ip xfrm state allocspi src 10.0.0.1 dst 10.0.0.2 proto esp reqid 7304812 mode transport min 0x1001 max 0x1001",
         );
         assert!(command("ip xfrm state").contains("0x00001001"));
         assert!(handle.observe_states().await.unwrap().is_empty());
-        if !esp(&handle).await {
+        if !supports_esp(&handle).await {
             return;
         }
-        let wanted = state(StateMode::Transport);
-        handle.add_state(key, &wanted).await.unwrap();
+        let desired = state(StateMode::Transport);
+        handle.add_state(key, &desired).await.unwrap();
         assert_eq!(
             handle.observe_states().await.unwrap(),
-            [(key, adopted(&wanted))].into()
+            [(key, adopted(&desired))].into()
         );
         assert_eq!(command("ip xfrm state").matches("proto esp spi").count(), 1);
     });
@@ -297,24 +308,24 @@ fn larval_state_is_not_observed_and_is_resolved_by_installing() {
 
 #[test]
 fn states_are_added_observed_and_deleted() {
-    inside(|| async {
-        let handle = Handle::open(ours()).unwrap();
-        if !esp(&handle).await {
+    in_new_netns(|| async {
+        let handle = Handle::open(default_ownership()).unwrap();
+        if !supports_esp(&handle).await {
             return;
         }
-        let mut wanted = BTreeMap::new();
-        for pair in families() {
-            wanted.insert(state_key(pair, 0x1001), state(StateMode::Transport));
+        let mut desired = BTreeMap::new();
+        for pair in address_pairs() {
+            desired.insert(state_key(pair, 0x1001), state(StateMode::Transport));
             let back = (pair.1, pair.0);
             let beet = StateMode::Beet { if_id: 0x6f766c };
-            wanted.insert(state_key(back, 0x2001), state(beet));
+            desired.insert(state_key(back, 0x2001), state(beet));
             let mut unlimited = state(beet);
             unlimited.hard_byte_limit = None;
             unlimited.replay_window = 33;
-            wanted.insert(state_key(back, 0x2002), unlimited);
+            desired.insert(state_key(back, 0x2002), unlimited);
         }
-        let list: Vec<_> = wanted.iter().map(|(key, state)| (*key, state)).collect();
-        let observed: BTreeMap<_, _> = wanted
+        let list: Vec<_> = desired.iter().map(|(key, state)| (*key, state)).collect();
+        let observed: BTreeMap<_, _> = desired
             .iter()
             .map(|(key, state)| (*key, adopted(state)))
             .collect();
@@ -324,23 +335,26 @@ fn states_are_added_observed_and_deleted() {
             }
             assert_eq!(handle.observe_states().await.unwrap(), observed);
         }
-        let shown = command("ip -s xfrm state");
-        assert!(shown.contains("aead rfc4106(gcm(aes)) 0xa7a7a7"), "{shown}");
-        assert!(shown.contains("(288 bits) 128"), "{shown}");
-        assert_eq!(shown.matches("replay_window 1024").count(), 4, "{shown}");
-        assert_eq!(shown.matches("flag esn").count(), 6, "{shown}");
+        let output = command("ip -s xfrm state");
         assert!(
-            shown.contains("sel src 10.0.0.2/32 dst 10.0.0.1/32"),
-            "{shown}"
+            output.contains("aead rfc4106(gcm(aes)) 0xa7a7a7"),
+            "{output}"
+        );
+        assert!(output.contains("(288 bits) 128"), "{output}");
+        assert_eq!(output.matches("replay_window 1024").count(), 4, "{output}");
+        assert_eq!(output.matches("flag esn").count(), 6, "{output}");
+        assert!(
+            output.contains("sel src 10.0.0.2/32 dst 10.0.0.1/32"),
+            "{output}"
         );
         assert!(
-            shown.contains("sel src 2001:db8::2/128 dst 2001:db8::1/128"),
-            "{shown}"
+            output.contains("sel src 2001:db8::2/128 dst 2001:db8::1/128"),
+            "{output}"
         );
-        assert_eq!(shown.matches("if_id 0x6f766c").count(), 4, "{shown}");
+        assert_eq!(output.matches("if_id 0x6f766c").count(), 4, "{output}");
         assert!(
-            shown.contains("limit: soft (INF)(bytes), hard 70368744177664(bytes)"),
-            "{shown}"
+            output.contains("limit: soft (INF)(bytes), hard 70368744177664(bytes)"),
+            "{output}"
         );
 
         let usage = handle.state_usage().await.unwrap();
@@ -351,7 +365,7 @@ fn states_are_added_observed_and_deleted() {
                 .all(|usage| usage.packets == 0 && usage.installed_at > 0)
         );
 
-        let keys: Vec<_> = wanted.keys().copied().collect();
+        let keys: Vec<_> = desired.keys().copied().collect();
         for _ in 0..2 {
             for deleted in handle.delete_states(&keys).await {
                 deleted.unwrap();
@@ -363,38 +377,38 @@ fn states_are_added_observed_and_deleted() {
 }
 
 #[test]
-fn existing_state_with_another_key_is_refused_without_telling_keys() {
-    inside(|| async {
-        let handle = Handle::open(ours()).unwrap();
-        if !esp(&handle).await {
+fn state_with_conflicting_key_is_rejected_without_leaking_keys() {
+    in_new_netns(|| async {
+        let handle = Handle::open(default_ownership()).unwrap();
+        if !supports_esp(&handle).await {
             return;
         }
-        let key = state_key(families()[0], 0x1001);
+        let key = state_key(address_pairs()[0], 0x1001);
         handle
             .add_state(key, &state(StateMode::Transport))
             .await
             .unwrap();
         let mut other = state(StateMode::Transport);
         other.keying = Keying::Keyed(KeyMaterial::new([0x5b; KeyMaterial::LEN]));
-        let refused = handle.add_state(key, &other).await.unwrap_err();
-        assert!(matches!(refused, XfrmError::StateExists(_)));
-        for words in [refused.to_string(), format!("{refused:?}")] {
+        let error = handle.add_state(key, &other).await.unwrap_err();
+        assert!(matches!(error, XfrmError::StateExists(_)));
+        for message in [error.to_string(), format!("{error:?}")] {
             for secret in ["a7a7", "5b5b", "167", "91, 91"] {
-                assert!(!words.contains(secret), "{words}");
+                assert!(!message.contains(secret), "{message}");
             }
         }
         let unknown = handle.add_state(key, &adopted(&other)).await.unwrap_err();
         assert!(matches!(unknown, XfrmError::KeyUnknown(_)));
-        let shown = command("ip xfrm state");
-        assert!(shown.contains("0xa7a7"), "the key was replaced");
+        let output = command("ip xfrm state");
+        assert!(output.contains("0xa7a7"), "the key was replaced");
     });
 }
 
 #[test]
-fn altered_and_foreign_states_are_told_apart() {
-    inside(|| async {
-        let handle = Handle::open(ours()).unwrap();
-        if !esp(&handle).await {
+fn altered_and_foreign_states_are_distinguished() {
+    in_new_netns(|| async {
+        let handle = Handle::open(default_ownership()).unwrap();
+        if !supports_esp(&handle).await {
             return;
         }
         let key = "0x00000000000000000000000000000000000000000000000000000000000000000000000a";
@@ -442,16 +456,16 @@ fn altered_and_foreign_states_are_told_apart() {
 
 #[test]
 fn thousands_of_states_are_installed_in_batches() {
-    inside(|| async {
-        let handle = Handle::open(ours()).unwrap();
-        if !esp(&handle).await {
+    in_new_netns(|| async {
+        let handle = Handle::open(default_ownership()).unwrap();
+        if !supports_esp(&handle).await {
             return;
         }
-        let wanted = state(StateMode::Transport);
+        let desired = state(StateMode::Transport);
         let keys: Vec<_> = (0..4000)
-            .map(|n| state_key(families()[0], 0x10_0000 + n))
+            .map(|n| state_key(address_pairs()[0], 0x10_0000 + n))
             .collect();
-        let list: Vec<_> = keys.iter().map(|key| (*key, &wanted)).collect();
+        let list: Vec<_> = keys.iter().map(|key| (*key, &desired)).collect();
         let start = Instant::now();
         for added in handle.add_states(&list).await {
             added.unwrap();
@@ -468,28 +482,28 @@ fn thousands_of_states_are_installed_in_batches() {
 }
 
 #[test]
-fn one_refused_state_of_several_batches_is_named_and_leaves_the_others() {
-    inside(|| async {
-        let handle = Handle::open(ours()).unwrap();
-        if !esp(&handle).await {
+fn rejected_state_is_reported_and_does_not_fail_its_batch() {
+    in_new_netns(|| async {
+        let handle = Handle::open(default_ownership()).unwrap();
+        if !supports_esp(&handle).await {
             return;
         }
-        const REFUSED: usize = 100;
+        const CONFLICTING: usize = 100;
         const UNKNOWN: usize = 101;
-        let wanted = state(StateMode::Transport);
+        let desired = state(StateMode::Transport);
         let keys: Vec<_> = (0..200)
-            .map(|n| state_key(families()[0], 0x10_0000 + n))
+            .map(|n| state_key(address_pairs()[0], 0x10_0000 + n))
             .collect();
-        let mut other = wanted.clone();
+        let mut other = desired.clone();
         other.keying = Keying::Keyed(KeyMaterial::new([0x5b; KeyMaterial::LEN]));
-        handle.add_state(keys[REFUSED], &other).await.unwrap();
-        let mut list: Vec<_> = keys.iter().map(|key| (*key, &wanted)).collect();
-        let unknown = adopted(&wanted);
+        handle.add_state(keys[CONFLICTING], &other).await.unwrap();
+        let mut list: Vec<_> = keys.iter().map(|key| (*key, &desired)).collect();
+        let unknown = adopted(&desired);
         list[UNKNOWN].1 = &unknown;
         for (number, added) in handle.add_states(&list).await.into_iter().enumerate() {
             let key = keys[number];
             match (number, added) {
-                (REFUSED, Err(XfrmError::StateExists(named)))
+                (CONFLICTING, Err(XfrmError::StateExists(named)))
                 | (UNKNOWN, Err(XfrmError::KeyUnknown(named))) => assert_eq!(named, key),
                 (_, added) => added.unwrap(),
             }
@@ -503,15 +517,15 @@ fn one_refused_state_of_several_batches_is_named_and_leaves_the_others() {
 }
 
 #[test]
-fn one_refused_policy_of_a_batch_leaves_the_others() {
-    inside(|| async {
-        let handle = Handle::open(ours()).unwrap();
-        let pair = families()[0];
-        let good = encrypt(pair, 0x1001);
-        let (mut bad_key, bad) = encrypt(pair, 0x1002);
+fn rejected_policy_does_not_fail_its_batch() {
+    in_new_netns(|| async {
+        let handle = Handle::open(default_ownership()).unwrap();
+        let pair = address_pairs()[0];
+        let good = encrypt_policy(pair, 0x1001);
+        let (mut bad_key, bad) = encrypt_policy(pair, 0x1002);
         bad_key.destination = None;
         let results = handle
-            .add_policies(&[good, (bad_key, bad), encrypt(pair, 0x1003)])
+            .add_policies(&[good, (bad_key, bad), encrypt_policy(pair, 0x1003)])
             .await;
         let succeeded: Vec<_> = results.iter().map(Result::is_ok).collect();
         assert_eq!(succeeded, [true, false, true]);
@@ -520,13 +534,13 @@ fn one_refused_policy_of_a_batch_leaves_the_others() {
 }
 
 #[test]
-fn error_counters_are_of_the_calling_threads_namespace() {
-    inside(|| async {
+fn error_counters_use_the_calling_threads_namespace() {
+    in_new_netns(|| async {
         let counters = match xfrm::error_counters() {
             Ok(counters) => counters,
             Err(error) => {
                 assert!(
-                    !attempt("ls /proc/self/net/xfrm_stat").status.success(),
+                    !try_command("ls /proc/self/net/xfrm_stat").status.success(),
                     "{error}"
                 );
                 println!("this kernel has no XFRM statistics: {error}");
@@ -534,12 +548,12 @@ fn error_counters_are_of_the_calling_threads_namespace() {
             }
         };
         assert_eq!(counters["XfrmOutPolBlock"], 0);
-        let handle = Handle::open(ours()).unwrap();
+        let handle = Handle::open(default_ownership()).unwrap();
         command("ip link set lo up");
         command("ip link add up0 type veth peer name up1");
         command("ip addr add 10.0.0.1/24 dev up0");
         command("ip link set up0 up");
-        let (key, policy) = block(ip("10.0.0.1"));
+        let (key, policy) = block_policy(ip("10.0.0.1"));
         handle.add_policy(key, policy).await.unwrap();
         let socket = std::net::UdpSocket::bind("10.0.0.1:0").unwrap();
         assert!(socket.send_to(b"blocked", "10.0.0.2:4789").is_err());

@@ -21,29 +21,29 @@ use tokio::{
 };
 
 use super::{
-    namespace::{Namespace, attempt, command, inside},
+    namespace::{Namespace, command, in_new_netns, try_command},
     resolver::{
-        Over, PATIENCE, ask, config, container, found, names, namespace_has_ended, nothing, query,
-        vni,
+        DnsTransport, QUERY_TIMEOUT, answer_with, config, container, empty_answer, names, query,
+        resolve, vni, wait_for_namespace_removal,
     },
 };
 
-const BESIDE: ResolverMode = ResolverMode::WithDocker;
+const WITH_EMBEDDED_DNS: ResolverMode = ResolverMode::WithDocker;
 
 /// How an engine leads port 53 to its server: its settings decide.
 #[derive(Debug, Clone, Copy)]
-enum Rules {
+enum NatBackend {
     Iptables,
     Nftables,
 }
 
-impl Rules {
+impl NatBackend {
     /// As the engine sets them, at first and whenever the container joins another network.
-    fn set(self, container: &Namespace, [udp, tcp]: [SocketAddr; 2]) {
+    fn install_rules(self, container: &Namespace, [udp, tcp]: [SocketAddr; 2]) {
         let [udp_port, tcp_port] = [udp, tcp].map(|address| address.port());
         match self {
             Self::Iptables => {
-                let flushed = attempt(&format!(
+                let flushed = try_command(&format!(
                     "nsenter --net={} iptables -t nat -F DOCKER_OUTPUT",
                     container.path()
                 ));
@@ -94,11 +94,11 @@ impl Rules {
 }
 
 /// The server of an engine, which ends with this. Its rules stay.
-struct Engine([JoinHandle<()>; 2]);
+struct FakeDockerDns([JoinHandle<()>; 2]);
 
-impl Engine {
-    async fn start(container: &Namespace, rules: Rules) -> Self {
-        let opened = Netns::open(&container.reference()).unwrap();
+impl FakeDockerDns {
+    async fn start(container: &Namespace, backend: NatBackend) -> Self {
+        let opened = Netns::open(&container.netns_ref()).unwrap();
         let open = async || {
             let any = (Ipv4Addr::new(127, 0, 0, 11), 0);
             (
@@ -107,7 +107,7 @@ impl Engine {
             )
         };
         let (udp, tcp) = opened.run(open).await.unwrap();
-        rules.set(
+        backend.install_rules(
             container,
             [udp.local_addr().unwrap(), tcp.local_addr().unwrap()],
         );
@@ -119,8 +119,8 @@ impl Engine {
             let mut buffer = [0; 2048];
             loop {
                 let (len, from) = udp.recv_from(&mut buffer).await.unwrap();
-                if let Some(answer) = answer(&buffer[..len]) {
-                    udp.send_to(&answer, from).await.unwrap();
+                if let Some(response) = fake_response(&buffer[..len]) {
+                    udp.send_to(&response, from).await.unwrap();
                 }
             }
         };
@@ -129,9 +129,9 @@ impl Engine {
                 let (mut stream, _) = tcp.accept().await.unwrap();
                 let mut query = vec![0; stream.read_u16().await.unwrap().into()];
                 stream.read_exact(&mut query).await.unwrap();
-                if let Some(answer) = answer(&query) {
-                    stream.write_u16(answer.len() as u16).await.unwrap();
-                    stream.write_all(&answer).await.unwrap();
+                if let Some(response) = fake_response(&query) {
+                    stream.write_u16(response.len() as u16).await.unwrap();
+                    stream.write_all(&response).await.unwrap();
                 }
             }
         };
@@ -139,7 +139,7 @@ impl Engine {
     }
 }
 
-impl Drop for Engine {
+impl Drop for FakeDockerDns {
     fn drop(&mut self) {
         for task in &self.0 {
             task.abort();
@@ -148,9 +148,9 @@ impl Drop for Engine {
 }
 
 /// The engine knows its containers and one name outside; to `slow` it says nothing.
-fn answer(query: &[u8]) -> Option<Vec<u8>> {
-    let mut answer = Message::from_vec(query).unwrap().into_response();
-    let name = answer.queries[0].name().clone();
+fn fake_response(query: &[u8]) -> Option<Vec<u8>> {
+    let mut response = Message::from_vec(query).unwrap().into_response();
+    let name = response.queries[0].name().clone();
     let data = match name.to_string().as_str() {
         "slow." => return None,
         "web." => RData::A(rdata::A::new(172, 18, 0, 9)),
@@ -160,17 +160,17 @@ fn answer(query: &[u8]) -> Option<Vec<u8>> {
             RData::PTR(rdata::PTR(Name::from_ascii("redis.bridge.").unwrap()))
         }
         _ => {
-            answer.metadata.response_code = ResponseCode::NXDomain;
-            return Some(answer.to_vec().unwrap());
+            response.metadata.response_code = ResponseCode::NXDomain;
+            return Some(response.to_vec().unwrap());
         }
     };
-    answer.add_answer(Record::from_rdata(name, 60, data));
-    Some(answer.to_vec().unwrap())
+    response.add_answer(Record::from_rdata(name, 60, data));
+    Some(response.to_vec().unwrap())
 }
 
-fn start(total: Duration) -> Dns {
+fn start(total_timeout: Duration) -> Dns {
     let limits = ForwardLimits {
-        total_timeout: total,
+        total_timeout,
         ..ForwardLimits::default()
     };
     let dns = Dns::with_limits(&config(None), limits, DnsLimits::default());
@@ -181,9 +181,12 @@ fn start(total: Duration) -> Dns {
 /// All that it had is closed.
 async fn crash(dns: Dns, container: &Namespace) {
     drop(dns);
-    let began = Instant::now();
+    let started = Instant::now();
     while container.command("nft list tables").contains("overlay_dns") {
-        assert!(began.elapsed() < PATIENCE, "the table is still there");
+        assert!(
+            started.elapsed() < QUERY_TIMEOUT,
+            "the table is still there"
+        );
         sleep(Duration::from_millis(5)).await;
     }
 }
@@ -199,16 +202,16 @@ async fn client(netns: &Netns, port: u16) -> tokio::net::UdpSocket {
     tokio::net::UdpSocket::from_std(netns.run(open).await.unwrap()).unwrap()
 }
 
-async fn ask_for_web(socket: &tokio::net::UdpSocket) -> String {
+async fn resolve_web(socket: &tokio::net::UdpSocket) -> String {
     socket.send(&query("web.", RecordType::A)).await.unwrap();
-    let mut answer = [0; 512];
-    let len = socket.recv(&mut answer).await.unwrap();
-    let answer = Message::from_vec(&answer[..len]).unwrap();
-    answer.answers[0].data.to_string()
+    let mut response = [0; 512];
+    let len = socket.recv(&mut response).await.unwrap();
+    let response = Message::from_vec(&response[..len]).unwrap();
+    response.answers[0].data.to_string()
 }
 
-async fn finds_endpoints_and_what_the_engine_knows(netns: &NetnsRef) {
-    for over in [Over::Udp, Over::Tcp] {
+async fn assert_resolves_overlay_and_docker_names(netns: &NetnsRef) {
+    for transport in [DnsTransport::Udp, DnsTransport::Tcp] {
         for (name, data) in [
             ("web.", "10.0.9.2"),
             ("web.blue.", "10.0.9.2"),
@@ -217,39 +220,51 @@ async fn finds_endpoints_and_what_the_engine_knows(netns: &NetnsRef) {
             ("2.9.0.10.in-addr.arpa.", "web.blue."),
             ("77.9.0.10.in-addr.arpa.", "redis.bridge."),
         ] {
-            assert_eq!(ask(netns, over, name).await, found(data), "{name}");
+            assert_eq!(
+                resolve(netns, transport, name).await,
+                answer_with(data),
+                "{name}"
+            );
         }
-        let missing = nothing(ResponseCode::NXDomain);
-        assert_eq!(ask(netns, over, "printer.").await, missing);
+        let missing = empty_answer(ResponseCode::NXDomain);
+        assert_eq!(resolve(netns, transport, "printer.").await, missing);
     }
 }
 
 #[test]
-fn container_of_docker_finds_endpoints_and_what_its_engine_knows() {
-    inside(|| async {
-        let dns = start(PATIENCE);
-        for rules in [Rules::Iptables, Rules::Nftables] {
+fn docker_container_resolves_overlay_and_embedded_dns_names() {
+    in_new_netns(|| async {
+        let dns = start(QUERY_TIMEOUT);
+        for rules in [NatBackend::Iptables, NatBackend::Nftables] {
             let container = container();
-            let netns = container.reference();
-            let engine = Engine::start(&container, rules).await;
+            let netns = container.netns_ref();
+            let docker_dns = FakeDockerDns::start(&container, rules).await;
             let before = container.command("nft list ruleset");
             // Again changes nothing.
             for _ in 0..2 {
-                dns.attach(&netns, vni(4096), "a", BESIDE).await.unwrap();
-                finds_endpoints_and_what_the_engine_knows(&netns).await;
+                dns.attach(&netns, vni(4096), "a", WITH_EMBEDDED_DNS)
+                    .await
+                    .unwrap();
+                assert_resolves_overlay_and_docker_names(&netns).await;
             }
             // The container joins another network, and the engine has started anew.
-            drop(engine);
-            let _engine = Engine::start(&container, rules).await;
-            finds_endpoints_and_what_the_engine_knows(&netns).await;
+            drop(docker_dns);
+            let _docker_dns = FakeDockerDns::start(&container, rules).await;
+            assert_resolves_overlay_and_docker_names(&netns).await;
             // A DNS server in the container has its port.
             let opened = Netns::open(&netns).unwrap();
             let bound = opened.run(async || UdpSocket::bind(("0.0.0.0", 53)).map(drop));
             bound.await.unwrap().unwrap();
             // It goes on without endpoints.
             dns.detach(vni(4096), "a").await;
-            assert_eq!(ask(&netns, Over::Udp, "web.").await, found("172.18.0.9"));
-            assert_eq!(ask(&netns, Over::Tcp, "redis.").await, found("172.18.0.2"));
+            assert_eq!(
+                resolve(&netns, DnsTransport::Udp, "web.").await,
+                answer_with("172.18.0.9")
+            );
+            assert_eq!(
+                resolve(&netns, DnsTransport::Tcp, "redis.").await,
+                answer_with("172.18.0.2")
+            );
             let tables = |rules: &str| rules.matches("table").count();
             let after = container.command("nft list ruleset");
             assert_eq!(tables(&after), tables(&before), "{after}");
@@ -258,128 +273,152 @@ fn container_of_docker_finds_endpoints_and_what_its_engine_knows() {
 }
 
 #[test]
-fn endpoints_are_found_while_the_engine_is_slow_or_away() {
-    inside(|| async {
+fn endpoints_resolve_while_embedded_dns_is_slow_or_down() {
+    in_new_netns(|| async {
         let dns = start(Duration::from_millis(300));
         let container = container();
-        let netns = container.reference();
-        let engine = Engine::start(&container, Rules::Iptables).await;
-        dns.attach(&netns, vni(4096), "a", BESIDE).await.unwrap();
-        let failure = nothing(ResponseCode::ServFail);
+        let netns = container.netns_ref();
+        let docker_dns = FakeDockerDns::start(&container, NatBackend::Iptables).await;
+        dns.attach(&netns, vni(4096), "a", WITH_EMBEDDED_DNS)
+            .await
+            .unwrap();
+        let failure = empty_answer(ResponseCode::ServFail);
         let fails = async |name| {
-            for over in [Over::Udp, Over::Tcp] {
-                let began = Instant::now();
-                assert_eq!(ask(&netns, over, name).await, failure, "{name}");
+            for transport in [DnsTransport::Udp, DnsTransport::Tcp] {
+                let started = Instant::now();
+                assert_eq!(resolve(&netns, transport, name).await, failure, "{name}");
                 // Without the setting it would be 4.5.
-                assert!(began.elapsed() < Duration::from_secs(4), "{name}");
-                assert_eq!(ask(&netns, over, "web.").await, found("10.0.9.2"));
+                assert!(started.elapsed() < Duration::from_secs(4), "{name}");
+                assert_eq!(
+                    resolve(&netns, transport, "web.").await,
+                    answer_with("10.0.9.2")
+                );
             }
         };
         fails("slow.").await;
-        drop(engine);
+        drop(docker_dns);
         fails("redis.").await;
     });
 }
 
 #[test]
-fn docker_answers_alone_when_the_agent_is_gone() {
-    inside(|| async {
+fn docker_dns_takes_over_when_the_agent_is_down() {
+    in_new_netns(|| async {
         let container = container();
-        let netns = container.reference();
-        let _engine = Engine::start(&container, Rules::Nftables).await;
-        let dns = start(PATIENCE);
-        dns.attach(&netns, vni(4096), "a", BESIDE).await.unwrap();
+        let netns = container.netns_ref();
+        let _docker_dns = FakeDockerDns::start(&container, NatBackend::Nftables).await;
+        let dns = start(QUERY_TIMEOUT);
+        dns.attach(&netns, vni(4096), "a", WITH_EMBEDDED_DNS)
+            .await
+            .unwrap();
         // What a program in the container removes is not our table.
         container.command("nft flush ruleset");
-        assert_eq!(ask(&netns, Over::Udp, "web.").await, found("10.0.9.2"));
-        let _engine = Engine::start(&container, Rules::Nftables).await;
+        assert_eq!(
+            resolve(&netns, DnsTransport::Udp, "web.").await,
+            answer_with("10.0.9.2")
+        );
+        let _docker_dns = FakeDockerDns::start(&container, NatBackend::Nftables).await;
         crash(dns, &container).await;
-        assert_eq!(ask(&netns, Over::Udp, "web.").await, found("172.18.0.9"));
+        assert_eq!(
+            resolve(&netns, DnsTransport::Udp, "web.").await,
+            answer_with("172.18.0.9")
+        );
     });
 }
 
 /// Docker's server knows the names of one host alone, and programs do not ask again for what does not exist.
 #[test]
-fn no_name_is_missing_while_the_agent_is_gone() {
-    inside(|| async {
-        for rules in [Rules::Iptables, Rules::Nftables] {
+fn nxdomain_is_suppressed_while_the_agent_is_down() {
+    in_new_netns(|| async {
+        for rules in [NatBackend::Iptables, NatBackend::Nftables] {
             let container = container();
-            let netns = container.reference();
-            let _engine = Engine::start(&container, rules).await;
-            let missing = async || ask(&netns, Over::Udp, "printer.").await;
+            let netns = container.netns_ref();
+            let _docker_dns = FakeDockerDns::start(&container, rules).await;
+            let missing = async || resolve(&netns, DnsTransport::Udp, "printer.").await;
             for _agent in 0..2 {
-                let dns = start(PATIENCE);
-                dns.attach(&netns, vni(4096), "a", BESIDE).await.unwrap();
-                assert_eq!(missing().await, nothing(ResponseCode::NXDomain));
+                let dns = start(QUERY_TIMEOUT);
+                dns.attach(&netns, vni(4096), "a", WITH_EMBEDDED_DNS)
+                    .await
+                    .unwrap();
+                assert_eq!(missing().await, empty_answer(ResponseCode::NXDomain));
                 crash(dns, &container).await;
                 let unanswered = timeout(Duration::from_millis(500), missing()).await;
                 assert!(unanswered.is_err(), "{unanswered:?}");
-                assert_eq!(ask(&netns, Over::Udp, "redis.").await, found("172.18.0.2"));
+                assert_eq!(
+                    resolve(&netns, DnsTransport::Udp, "redis.").await,
+                    answer_with("172.18.0.2")
+                );
             }
             // The container goes on without endpoints.
-            let dns = start(PATIENCE);
-            dns.attach(&netns, vni(4096), "a", BESIDE).await.unwrap();
+            let dns = start(QUERY_TIMEOUT);
+            dns.attach(&netns, vni(4096), "a", WITH_EMBEDDED_DNS)
+                .await
+                .unwrap();
             dns.detach(vni(4096), "a").await;
-            assert_eq!(missing().await, nothing(ResponseCode::NXDomain));
+            assert_eq!(missing().await, empty_answer(ResponseCode::NXDomain));
         }
     });
 }
 
 /// nginx, for one, has one socket for all its queries.
 #[test]
-fn program_that_keeps_its_socket_hears_of_endpoints_as_they_come_and_go() {
-    inside(|| async {
-        if !has_filter() {
+fn long_lived_socket_sees_attach_and_detach() {
+    in_new_netns(|| async {
+        if !supports_conntrack_filter() {
             println!(
                 "skipped: connection tracking forgets no flows by destination before Linux 6.9"
             );
             return;
         }
-        let dns = start(PATIENCE);
+        let dns = start(QUERY_TIMEOUT);
         let container = container();
-        let netns = container.reference();
-        let _engine = Engine::start(&container, Rules::Iptables).await;
+        let netns = container.netns_ref();
+        let _docker_dns = FakeDockerDns::start(&container, NatBackend::Iptables).await;
         let opened = Netns::open(&netns).unwrap();
         let socket = client(&opened, 0).await;
-        let ask = async || ask_for_web(&socket).await;
-        assert_eq!(ask().await, "172.18.0.9");
+        let resolve_web_name = async || resolve_web(&socket).await;
+        assert_eq!(resolve_web_name().await, "172.18.0.9");
         // From then on connection tracking takes the flow for a lasting one.
         sleep(Duration::from_millis(2100)).await;
-        assert_eq!(ask().await, "172.18.0.9");
-        dns.attach(&netns, vni(4096), "a", BESIDE).await.unwrap();
-        assert_eq!(ask().await, "10.0.9.2");
+        assert_eq!(resolve_web_name().await, "172.18.0.9");
+        dns.attach(&netns, vni(4096), "a", WITH_EMBEDDED_DNS)
+            .await
+            .unwrap();
+        assert_eq!(resolve_web_name().await, "10.0.9.2");
         sleep(Duration::from_millis(2100)).await;
-        assert_eq!(ask().await, "10.0.9.2");
+        assert_eq!(resolve_web_name().await, "10.0.9.2");
         dns.detach(vni(4096), "a").await;
-        assert_eq!(ask().await, "172.18.0.9");
+        assert_eq!(resolve_web_name().await, "172.18.0.9");
     });
 }
 
 /// A busy program comes round to its ports before connection tracking has forgotten them.
 #[test]
-fn program_that_asks_from_the_same_ports_is_answered_by_the_next_agent() {
-    inside(|| async {
+fn reused_source_ports_are_answered_after_agent_restart() {
+    in_new_netns(|| async {
         let container = container();
-        let netns = container.reference();
-        let _engine = Engine::start(&container, Rules::Iptables).await;
+        let netns = container.netns_ref();
+        let _docker_dns = FakeDockerDns::start(&container, NatBackend::Iptables).await;
         let opened = Netns::open(&netns).unwrap();
-        let ask_from = async |port: u16| {
+        let resolve_from = async |port: u16| {
             let socket = client(&opened, port).await;
-            let answer = timeout(Duration::from_secs(2), ask_for_web(&socket)).await;
-            answer.expect("an answer in time")
+            let response = timeout(Duration::from_secs(2), resolve_web(&socket)).await;
+            response.expect("an answer in time")
         };
         for _agent in 0..3 {
-            let dns = start(PATIENCE);
-            dns.attach(&netns, vni(4096), "a", BESIDE).await.unwrap();
+            let dns = start(QUERY_TIMEOUT);
+            dns.attach(&netns, vni(4096), "a", WITH_EMBEDDED_DNS)
+                .await
+                .unwrap();
             for port in 40_000..40_003 {
-                assert_eq!(ask_from(port).await, "10.0.9.2");
+                assert_eq!(resolve_from(port).await, "10.0.9.2");
             }
             crash(dns, &container).await;
         }
     });
 }
 
-fn has_filter() -> bool {
+fn supports_conntrack_filter() -> bool {
     let release = command("uname -r");
     let mut numbers = release
         .split(['.', '-'])
@@ -388,8 +427,8 @@ fn has_filter() -> bool {
 }
 
 #[test]
-fn ended_container_of_docker_ends_whatever_the_engine_still_owes() {
-    inside(|| async {
+fn pending_docker_dns_query_does_not_keep_the_namespace_alive() {
+    in_new_netns(|| async {
         let dns = start(Duration::from_secs(60));
         let name = format!("ovl-dns-docker-{}", std::process::id());
         command(&format!("ip netns add {name}"));
@@ -398,24 +437,26 @@ fn ended_container_of_docker_ends_whatever_the_engine_still_owes() {
         ));
         command(&format!("ip -n {name} link set lo up"));
         let netns = NetnsRef::Name(name.clone());
-        dns.attach(&netns, vni(4096), "a", BESIDE).await.unwrap();
+        dns.attach(&netns, vni(4096), "a", WITH_EMBEDDED_DNS)
+            .await
+            .unwrap();
         // Nobody answers, and nobody refuses.
         let silent = async || UdpSocket::bind(ADDRESS).unwrap();
         let opened = Netns::open(&netns).unwrap();
         let server = opened.run(silent).await.unwrap();
-        let question = query("redis.", RecordType::A);
-        let asking = opened.run(async move || {
+        let request = query("redis.", RecordType::A);
+        let sending = opened.run(async move || {
             let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
-            socket.send_to(&question, ADDRESS).unwrap();
+            socket.send_to(&request, ADDRESS).unwrap();
         });
-        asking.await.unwrap();
-        let mut asked = [0; 512];
+        sending.await.unwrap();
+        let mut buffer = [0; 512];
         server.set_nonblocking(true).unwrap();
-        while server.recv(&mut asked).is_err() {
+        while server.recv(&mut buffer).is_err() {
             sleep(Duration::from_millis(5)).await;
         }
         drop((server, opened));
         command(&format!("ip netns del {name}"));
-        namespace_has_ended(&dns).await;
+        wait_for_namespace_removal(&dns).await;
     });
 }
