@@ -43,15 +43,15 @@ pub fn rows() -> Vec<Row> {
             "an endpoint of a closed network sends nothing",
             good.clone(),
         )
-        .with_maps(|world| {
-            world.maps.networks.clear();
+        .with_maps(|fixture| {
+            fixture.maps.networks.clear();
         })
         .drops(Reason::UnknownNetwork),
         tx(
             "an endpoint moved to a network that is not there sends nothing",
             good.clone(),
         )
-        .with_maps(|world| world.add_local(UNKNOWN_VNI, A, device::A))
+        .with_maps(|fixture| fixture.add_local(UNKNOWN_VNI, A, device::A))
         .drops(Reason::UnknownNetwork),
         tx("another endpoint's MAC is spoofed", ping4(B, C).frame).drops(Reason::SpoofedMac),
         tx(
@@ -61,7 +61,7 @@ pub fn rows() -> Vec<Row> {
         .drops(Reason::SpoofedMac),
         tx(
             "a spoofed MAC is refused whatever the Ethertype",
-            other(B.mac, C.mac, 46).frame,
+            non_ip(B.mac, C.mac, 46).frame,
         )
         .drops(Reason::SpoofedMac),
         tx("a group is no source", group_source).drops(Reason::SourceMacMulticast),
@@ -83,8 +83,8 @@ pub fn rows() -> Vec<Row> {
             "the own address on another network is spoofed",
             good.clone(),
         )
-        .with_maps(|world| {
-            world
+        .with_maps(|fixture| {
+            fixture
                 .maps
                 .addresses
                 .retain(|key, _| key.vni != PLAIN || key.address[15] != A.ip4[3]);
@@ -123,7 +123,7 @@ pub fn rows() -> Vec<Row> {
             own_link_local.frame.clone(),
         )
         .redirects(outer4(TO_NIC4, PLAIN, &own_link_local))
-        .leaves_marked(0, PLAINTEXT)
+        .leaves_marked(0, ORIGIN_PLAINTEXT)
         .sent(PEER4, own_link_local.frame.len()),
         tx("a tag in the frame is refused", frames::tagged(&good, VLAN)).drops(Reason::VlanTag),
         tx(
@@ -153,7 +153,7 @@ pub fn rows() -> Vec<Row> {
                 frame
             },
         )
-        .with_maps(|world| world.set_flood_list(PLAIN, &[]))
+        .with_maps(|fixture| fixture.set_flood_list(PLAIN, &[]))
         .drops(Reason::VlanTag),
         tx(
             "an unknown unicast address is dropped, not flooded",
@@ -164,8 +164,8 @@ pub fn rows() -> Vec<Row> {
             "it is not flooded where the network replicates, either",
             ping4(A, UNKNOWN_HOST).frame,
         )
-        .with_maps(|world| {
-            world.set_flood_list(PLAIN, &[overlay_tests::testrun::fixture::to_peer(PEER4)])
+        .with_maps(|fixture| {
+            fixture.set_flood_list(PLAIN, &[overlay_tests::testrun::fixture::to_peer(PEER4)])
         })
         .drops(Reason::UnknownDestination),
     ]

@@ -14,13 +14,13 @@ const REPLY: u16 = 2;
 const NO_MAC: Mac = [0; 6];
 const NO_IP: Ip4 = [0; 4];
 
-fn asks(sender: (Mac, Ip4), target: Ip4) -> Vec<u8> {
+fn request(sender: (Mac, Ip4), target: Ip4) -> Vec<u8> {
     let body = frames::arp(REQUEST, sender, (NO_MAC, target));
     frames::ethernet(BROADCAST, A.mac, ARP, &body)
 }
 
-fn reply(owner: (Mac, Ip4), asker: Ip4) -> Vec<u8> {
-    let body = frames::arp(REPLY, owner, (A.mac, asker));
+fn reply(owner: (Mac, Ip4), requester: Ip4) -> Vec<u8> {
+    let body = frames::arp(REPLY, owner, (A.mac, requester));
     frames::ethernet(A.mac, owner.0, ARP, &body)
 }
 
@@ -30,7 +30,7 @@ fn tx(name: &str, packet: Vec<u8>) -> Row {
 
 pub fn rows() -> Vec<Row> {
     let own = (A.mac, A.ip4);
-    let mut padded = asks(own, C.ip4);
+    let mut padded = request(own, C.ip4);
     padded.resize(60, 0);
     let mut padded_reply = reply((C.mac, C.ip4), A.ip4);
     padded_reply.resize(60, 0);
@@ -43,37 +43,37 @@ pub fn rows() -> Vec<Row> {
     let answer_to_c = frames::ethernet(C.mac, A.mac, ARP, &frames::arp(REPLY, own, (C.mac, C.ip4)));
     let answer_inner = Inner {
         name: "an ARP reply",
-        hash: hash_other(&answer_to_c),
+        hash: hash_non_ip(&answer_to_c),
         frame: answer_to_c.clone(),
         tos: 0,
     };
     let mut rows = vec![
         tx(
             "a request for an endpoint of the peer over IPv4 is answered",
-            asks(own, C.ip4),
+            request(own, C.ip4),
         )
         .redirects(reply((C.mac, C.ip4), A.ip4)),
         tx(
             "a request for an endpoint of the peer over IPv6 is answered",
-            asks(own, D.ip4),
+            request(own, D.ip4),
         )
         .redirects(reply((D.mac, D.ip4), A.ip4)),
         tx(
             "a request for a local endpoint is answered",
-            asks(own, B.ip4),
+            request(own, B.ip4),
         )
         .redirects(reply((B.mac, B.ip4), A.ip4)),
         tx(
             "a request on the encrypted network is answered there",
-            asks(own, C.ip4),
+            request(own, C.ip4),
         )
         .on_device(device::ENCRYPTED_A)
         .redirects(reply((C.mac, C.ip4), A.ip4)),
         tx(
             "a request is answered whether or not the peer can be reached",
-            asks(own, C.ip4),
+            request(own, C.ip4),
         )
-        .with_maps(|world| world.maps.peers.clear())
+        .with_maps(|fixture| fixture.maps.peers.clear())
         .redirects(reply((C.mac, C.ip4), A.ip4)),
         tx("padding of a request stays behind the answer", padded).redirects(padded_reply),
         tx(
@@ -83,50 +83,53 @@ pub fn rows() -> Vec<Row> {
         .redirects(reply((C.mac, C.ip4), A.ip4)),
         tx(
             "a probe for an address in use is told so",
-            asks((A.mac, NO_IP), C.ip4),
+            request((A.mac, NO_IP), C.ip4),
         )
         .redirects(reply((C.mac, C.ip4), NO_IP)),
         tx(
             "a probe for the asker's own address hears nothing",
-            asks((A.mac, NO_IP), A.ip4),
+            request((A.mac, NO_IP), A.ip4),
         )
         .drops(Reason::UnknownNeighbour),
         tx(
             "an announcement of the own address is not answered",
-            asks(own, A.ip4),
+            request(own, A.ip4),
         )
         .drops(Reason::UnknownNeighbour),
         tx(
             "an unknown address is nobody's",
-            asks(own, UNKNOWN_HOST.ip4),
+            request(own, UNKNOWN_HOST.ip4),
         )
         .drops(Reason::UnknownNeighbour),
-        tx("an address of another network is unknown", asks(own, C.ip4))
-            .with_maps(|world| {
-                world
-                    .maps
-                    .addresses
-                    .retain(|key, _| key.vni == ENCRYPTED || key.address[15] == A.ip4[3])
-            })
-            .drops(Reason::UnknownNeighbour),
+        tx(
+            "an address of another network is unknown",
+            request(own, C.ip4),
+        )
+        .with_maps(|fixture| {
+            fixture
+                .maps
+                .addresses
+                .retain(|key, _| key.vni == ENCRYPTED || key.address[15] == A.ip4[3])
+        })
+        .drops(Reason::UnknownNeighbour),
         tx(
             "the sender's IP must be the endpoint's",
-            asks((A.mac, C.ip4), B.ip4),
+            request((A.mac, C.ip4), B.ip4),
         )
         .drops(Reason::SpoofedAddress),
         tx(
             "the sender's IP must be an endpoint's",
-            asks((A.mac, UNKNOWN_HOST.ip4), B.ip4),
+            request((A.mac, UNKNOWN_HOST.ip4), B.ip4),
         )
         .drops(Reason::SpoofedAddress),
         tx(
             "the sender's MAC must be the frame's",
-            asks((C.mac, A.ip4), B.ip4),
+            request((C.mac, A.ip4), B.ip4),
         )
         .drops(Reason::SpoofedAddress),
         tx(
             "the address of another may not be announced",
-            asks((A.mac, C.ip4), C.ip4),
+            request((A.mac, C.ip4), C.ip4),
         )
         .drops(Reason::SpoofedAddress),
         tx(
@@ -154,7 +157,7 @@ pub fn rows() -> Vec<Row> {
             answer_to_c.clone(),
         )
         .redirects(outer4(TO_NIC4, PLAIN, &answer_inner))
-        .leaves_marked(0, PLAINTEXT)
+        .leaves_marked(0, ORIGIN_PLAINTEXT)
         .sent(PEER4, answer_to_c.len()),
         tx(
             "a broadcast reply is multicast, which this network does not replicate",
@@ -167,7 +170,7 @@ pub fn rows() -> Vec<Row> {
         )
         .drops(Reason::MulticastNotReplicated),
     ];
-    for (what, offset, value) in [
+    for (description, offset, value) in [
         ("a hardware type other than Ethernet", 15, 6),
         ("a protocol other than IPv4", 16, 0x86),
         ("a hardware address of another length", 18, 8),
@@ -175,8 +178,8 @@ pub fn rows() -> Vec<Row> {
     ] {
         rows.push(
             tx(
-                &format!("{what} is refused"),
-                frames::patch8(asks(own, C.ip4), offset, value),
+                &format!("{description} is refused"),
+                frames::patch8(request(own, C.ip4), offset, value),
             )
             .drops(Reason::SpoofedAddress),
         );
@@ -185,7 +188,7 @@ pub fn rows() -> Vec<Row> {
         rows.push(
             tx(
                 &format!("ARP of {length} bytes is too short"),
-                frames::truncate(asks(own, C.ip4), length),
+                frames::truncate(request(own, C.ip4), length),
             )
             .drops(Reason::TooShort),
         );

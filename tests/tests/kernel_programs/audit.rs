@@ -37,7 +37,7 @@ fn datagram(vni: u32) -> Vec<u8> {
 }
 
 /// VXLAN from our VTEP to the peer's.
-fn both(vni: u32) -> [(&'static str, Vec<u8>); 2] {
+fn vxlan_in_both_families(vni: u32) -> [(&'static str, Vec<u8>); 2] {
     [
         (
             "IPv4",
@@ -48,7 +48,7 @@ fn both(vni: u32) -> [(&'static str, Vec<u8>); 2] {
 }
 
 pub fn rows() -> Vec<Row> {
-    let rows = ethernet();
+    let rows = ethernet_rows();
     let layer3 = rows.iter().filter_map(without_ethernet).collect();
     [rows, layer3].concat()
 }
@@ -64,18 +64,18 @@ fn without_ethernet(row: &Row) -> Option<Row> {
     })
 }
 
-fn ethernet() -> Vec<Row> {
+fn ethernet_rows() -> Vec<Row> {
     let mut rows = Vec::new();
-    for (family, packet) in both(PLAIN) {
+    for (family, packet) in vxlan_in_both_families(PLAIN) {
         rows.push(
             audit(
                 format!("a plain frame of ours over {family} passes"),
                 packet.clone(),
             )
-            .marked(0, PLAINTEXT)
+            .marked(0, ORIGIN_PLAINTEXT)
             .passes(),
         );
-        for origin in [0, DELIVER] {
+        for origin in [0, ORIGIN_DELIVER] {
             rows.push(
                 audit(
                     format!("a plain frame over {family} of origin {origin:#x} is injected"),
@@ -91,8 +91,8 @@ fn ethernet() -> Vec<Row> {
         ("an unknown", UNKNOWN_VNI),
         ("the highest", 0xff_ffff),
     ] {
-        for (family, packet) in both(vni) {
-            for origin in [0, PLAINTEXT, ENCRYPT] {
+        for (family, packet) in vxlan_in_both_families(vni) {
+            for origin in [0, ORIGIN_PLAINTEXT, ORIGIN_ENCRYPT] {
                 rows.push(
                     audit(
                         format!("barrier 3: {name} VNI over {family} of origin {origin:#x} does not leave in clear"),
@@ -104,7 +104,7 @@ fn ethernet() -> Vec<Row> {
             }
         }
     }
-    for (family, packet) in both(PLAIN) {
+    for (family, packet) in vxlan_in_both_families(PLAIN) {
         let vxlan = if family == "IPv4" { 42 } else { 62 };
         for offset in [0, 1, 2, 3, 7] {
             rows.push(
@@ -112,7 +112,7 @@ fn ethernet() -> Vec<Row> {
                     format!("VXLAN over {family} with byte {offset} wrong is nobody's"),
                     frames::patch8(packet.clone(), vxlan + offset, 0x41),
                 )
-                .marked(0, PLAINTEXT)
+                .marked(0, ORIGIN_PLAINTEXT)
                 .drops(Reason::BadVxlanFlags),
             );
         }
@@ -122,7 +122,7 @@ fn ethernet() -> Vec<Row> {
                     format!("{missing} bytes short of a VXLAN header over {family}"),
                     frames::truncate(packet.clone(), vxlan + 8 - missing),
                 )
-                .marked(0, PLAINTEXT)
+                .marked(0, ORIGIN_PLAINTEXT)
                 .drops(Reason::TooShort),
             );
         }
@@ -136,19 +136,19 @@ fn ethernet() -> Vec<Row> {
             );
         }
     }
-    for (_, packet) in both(0) {
+    for (_, packet) in vxlan_in_both_families(0) {
         rows.push(audit("VNI 0 is no network", packet).drops(Reason::VniZero));
     }
-    rows.extend(sent_to_xfrm());
-    rows.extend(shared_port());
-    rows.extend(bystanders());
-    rows.extend(hidden());
-    rows.extend(encrypted_for_a_socket());
+    rows.extend(xfrm_bound_rows());
+    rows.extend(shared_port_rows());
+    rows.extend(unrelated_traffic_rows());
+    rows.extend(obscured_port_rows());
+    rows.extend(local_socket_esp_rows());
     rows
 }
 
 /// Other software has VXLAN on the port, too: its VNIs are those of no network here.
-fn shared_port() -> Vec<Row> {
+fn shared_port_rows() -> Vec<Row> {
     let forged = out4(
         NON_PEER4,
         REMOTE4,
@@ -159,10 +159,10 @@ fn shared_port() -> Vec<Row> {
     let mut rows = vec![
         audit("VXLAN of others to a peer's host leaves", forged.clone()),
         audit("VXLAN of others with a peer's address does not", forged)
-            .with_maps(|world| world.add_vtep(mapped(NON_PEER4), VtepRole::Remote, 9))
+            .with_maps(|fixture| fixture.add_vtep(mapped(NON_PEER4), VtepRole::Remote, 9))
             .drops(Reason::CleartextEncryptedVni),
     ];
-    for (family, packet) in both(UNKNOWN_VNI) {
+    for (family, packet) in vxlan_in_both_families(UNKNOWN_VNI) {
         rows.extend([
             audit(
                 format!("VXLAN of others over {family} leaves"),
@@ -172,13 +172,13 @@ fn shared_port() -> Vec<Row> {
                 format!("a frame of ours over {family} whose network has closed does not"),
                 packet.clone(),
             )
-            .marked(0, PLAINTEXT)
+            .marked(0, ORIGIN_PLAINTEXT)
             .drops(Reason::CleartextEncryptedVni),
             audit(
                 format!("what was sent to XFRM over {family} does not leave in clear"),
                 packet,
             )
-            .marked(0, ENCRYPT)
+            .marked(0, ORIGIN_ENCRYPT)
             .drops(Reason::CleartextEncryptedVni),
         ]);
     }
@@ -186,7 +186,7 @@ fn shared_port() -> Vec<Row> {
         (PLAIN, Reason::LocalInjection),
         (ENCRYPTED, Reason::CleartextEncryptedVni),
     ] {
-        rows.extend(both(vni).map(|(family, packet)| {
+        rows.extend(vxlan_in_both_families(vni).map(|(family, packet)| {
             audit(
                 format!("VNI {vni} of ours over {family} is injected on a shared port, too"),
                 packet,
@@ -195,12 +195,12 @@ fn shared_port() -> Vec<Row> {
         }));
     }
     rows.into_iter()
-        .map(|row| row.with_maps(|world| world.set_flag(ConfigFlags::SHARED_PORT)))
+        .map(|row| row.with_maps(|fixture| fixture.set_flag(ConfigFlags::SHARED_PORT)))
         .collect()
 }
 
 /// ESP that XFRM made of what a local process sent. A test run's packet has a socket.
-fn encrypted_for_a_socket() -> Vec<Row> {
+fn local_socket_esp_rows() -> Vec<Row> {
     let v4 = Ipv4Fields::default();
     let esp = |spi: u32| [&spi.to_be_bytes()[..], &[0, 0, 0, 9], &[0x5a; 60]].concat();
     let first = Ipv4Fields {
@@ -213,21 +213,21 @@ fn encrypted_for_a_socket() -> Vec<Row> {
         ..Ipv4Fields::default()
     };
     let behind = |header: [u8; 8], spi: u32| [&header[..], &esp(spi)].concat();
-    let fragment = behind([ESP, 0, 0, 1, 0, 0, 0, 7], OUT6);
-    let extended = behind([ESP, 0, 1, 4, 0, 0, 0, 0], OUT6);
+    let fragment = behind([ESP, 0, 0, 1, 0, 0, 0, 7], OUT_SPI6);
+    let extended = behind([ESP, 0, 1, 4, 0, 0, 0, 0], OUT_SPI6);
     let from4 = |ip: &Ipv4Fields, spi| out4(LOCAL4, REMOTE4, ip, ESP, &esp(spi));
     let from6 = |spi| out6(LOCAL6, REMOTE6, ESP, &esp(spi));
     let mut rows = vec![
-        audit("a first fragment of ESP", from4(&first, OUT4)).drops(Reason::LocalInjection),
+        audit("a first fragment of ESP", from4(&first, OUT_SPI4)).drops(Reason::LocalInjection),
         audit(
             "a first fragment of ESP over IPv6",
             out6(LOCAL6, REMOTE6, IPV6_FRAGMENT, &fragment),
         )
         .drops(Reason::LocalInjection),
-        audit("ESP behind IPv4 options", from4(&options, OUT4)).drops(Reason::OuterIpOptions),
+        audit("ESP behind IPv4 options", from4(&options, OUT_SPI4)).drops(Reason::OuterIpOptions),
         audit(
             "ESP behind IPv4 options to others passes",
-            out4(LOCAL4, NON_PEER4, &options, ESP, &esp(OUT4)),
+            out4(LOCAL4, NON_PEER4, &options, ESP, &esp(OUT_SPI4)),
         ),
     ];
     for header in [0, 43, 60] {
@@ -243,27 +243,27 @@ fn encrypted_for_a_socket() -> Vec<Row> {
             ),
         ]);
     }
-    for (family, ours, to_others, theirs, short) in [
+    for (family, own_esp, to_others, foreign_esp, short) in [
         (
             "IPv4",
-            from4(&v4, OUT4),
-            out4(LOCAL4, NON_PEER4, &v4, ESP, &esp(OUT4)),
-            from4(&v4, OUT4 ^ 0xf),
-            frames::truncate(from4(&v4, OUT4), 37),
+            from4(&v4, OUT_SPI4),
+            out4(LOCAL4, NON_PEER4, &v4, ESP, &esp(OUT_SPI4)),
+            from4(&v4, OUT_SPI4 ^ 0xf),
+            frames::truncate(from4(&v4, OUT_SPI4), 37),
         ),
         (
             "IPv6",
-            from6(OUT6),
-            out6(LOCAL6, NON_PEER6, ESP, &esp(OUT6)),
-            from6(OUT6 ^ 0xf),
-            frames::truncate(from6(OUT6), 57),
+            from6(OUT_SPI6),
+            out6(LOCAL6, NON_PEER6, ESP, &esp(OUT_SPI6)),
+            from6(OUT_SPI6 ^ 0xf),
+            frames::truncate(from6(OUT_SPI6), 57),
         ),
     ] {
-        for origin in [0, PLAINTEXT, ESP_IN_UDP, DELIVER] {
+        for origin in [0, ORIGIN_PLAINTEXT, ORIGIN_ESP_IN_UDP, ORIGIN_DELIVER] {
             rows.push(
                 audit(
                     format!("ESP over {family} of origin {origin:#x} was made for a local process"),
-                    ours.clone(),
+                    own_esp.clone(),
                 )
                 .marked(0x6120_00a7, origin)
                 .drops(Reason::LocalInjection),
@@ -272,9 +272,9 @@ fn encrypted_for_a_socket() -> Vec<Row> {
         rows.extend([
             audit(
                 format!("ESP over {family} of a frame from `endpoint_tx` passes"),
-                ours,
+                own_esp,
             )
-            .marked(0x6120_00a7, ENCRYPT)
+            .marked(0x6120_00a7, ORIGIN_ENCRYPT)
             .leaves_marked(0x6120_00a7, 0),
             audit(
                 format!("ESP over {family} to others passes, whatever its SPI"),
@@ -282,30 +282,32 @@ fn encrypted_for_a_socket() -> Vec<Row> {
             ),
             audit(
                 format!("ESP over {family} of an IKE daemon's SA passes"),
-                theirs,
+                foreign_esp,
             ),
             audit(format!("ESP over {family} without an SPI passes"), short),
         ]);
     }
     rows.into_iter()
-        .map(|row| row.with_maps(outbound))
+        .map(|row| row.with_maps(add_outbound_sas))
         .collect()
 }
 
 /// What `endpoint_tx` sent to XFRM is ESP or is dropped, whatever the maps hold and however it looks.
-fn sent_to_xfrm() -> Vec<Row> {
+fn xfrm_bound_rows() -> Vec<Row> {
     const MARK: u32 = 0x6120_00a7;
     let states: [(&str, Change); 6] = [
         ("with all maps whole", |_| {}),
-        ("without `config`", |world| world.maps.config = None),
-        ("with `config` of another version", |world| {
-            world.update_config(|config| config.abi_version = 0);
+        ("without `config`", |fixture| fixture.maps.config = None),
+        ("with `config` of another version", |fixture| {
+            fixture.update_config(|config| config.abi_version = 0);
         }),
-        ("on another port", |world| {
-            world.update_config(|config| config.port = PORT + 1)
+        ("on another port", |fixture| {
+            fixture.update_config(|config| config.port = PORT + 1)
         }),
-        ("without `vteps`", |world| world.maps.vteps.clear()),
-        ("without `networks`", |world| world.maps.networks.clear()),
+        ("without `vteps`", |fixture| fixture.maps.vteps.clear()),
+        ("without `networks`", |fixture| {
+            fixture.maps.networks.clear()
+        }),
     ];
     let v4 = Ipv4Fields::default();
     let fragment = Ipv4Fields {
@@ -317,13 +319,13 @@ fn sent_to_xfrm() -> Vec<Row> {
         options: vec![0x94, 4, 0, 0],
         ..Ipv4Fields::default()
     };
-    let secret = datagram(ENCRYPTED);
+    let encrypted = datagram(ENCRYPTED);
     let (whole4, whole6) = (
-        out4(LOCAL4, REMOTE4, &v4, UDP, &secret),
-        out6(LOCAL6, REMOTE6, UDP, &secret),
+        out4(LOCAL4, REMOTE4, &v4, UDP, &encrypted),
+        out6(LOCAL6, REMOTE6, UDP, &encrypted),
     );
     let behind = |first: u8, next: u8| {
-        let payload = [&[next, 0, 0, 0, 0, 0, 0, 7][..], &secret].concat();
+        let payload = [&[next, 0, 0, 0, 0, 0, 0, 7][..], &encrypted].concat();
         out6(LOCAL6, REMOTE6, first, &payload)
     };
     let tagged = [
@@ -333,33 +335,33 @@ fn sent_to_xfrm() -> Vec<Row> {
         &whole4[12..],
     ]
     .concat();
-    let [plain4, plain6] = both(PLAIN).map(|(_, packet)| packet);
-    let clear = [
+    let [plain4, plain6] = vxlan_in_both_families(PLAIN).map(|(_, packet)| packet);
+    let cleartext = [
         ("VXLAN", whole4.clone()),
         ("VXLAN over IPv6", whole6.clone()),
         ("VXLAN of a plain VNI", plain4),
         ("VXLAN of a plain VNI over IPv6", plain6),
         (
             "VXLAN between addresses of nobody",
-            out4(NON_PEER4, OTHER4, &v4, UDP, &secret),
+            out4(NON_PEER4, OTHER4, &v4, UDP, &encrypted),
         ),
         (
             "VXLAN over IPv6 between addresses of nobody",
-            out6(NON_PEER6, OTHER6, UDP, &secret),
+            out6(NON_PEER6, OTHER6, UDP, &encrypted),
         ),
         (
             "a fragment of UDP",
-            out4(LOCAL4, REMOTE4, &fragment, UDP, &secret),
+            out4(LOCAL4, REMOTE4, &fragment, UDP, &encrypted),
         ),
         (
             "UDP with options",
-            out4(LOCAL4, REMOTE4, &options, UDP, &secret),
+            out4(LOCAL4, REMOTE4, &options, UDP, &encrypted),
         ),
         ("a fragment of UDP over IPv6", behind(IPV6_FRAGMENT, UDP)),
         ("ESP behind destination options", behind(60, ESP)),
         (
             "another protocol",
-            out4(LOCAL4, REMOTE4, &v4, ICMP, &secret),
+            out4(LOCAL4, REMOTE4, &v4, ICMP, &encrypted),
         ),
         (
             "VXLAN in a tunnel",
@@ -368,7 +370,7 @@ fn sent_to_xfrm() -> Vec<Row> {
         ("VXLAN behind a VLAN tag", tagged),
         (
             "another Ethertype",
-            other(UNDERLAY_MAC, REMOTE4_MAC, 46).frame,
+            non_ip(UNDERLAY_MAC, REMOTE4_MAC, 46).frame,
         ),
         ("a cut IPv4 header", frames::truncate(whole4, 33)),
         ("a cut IPv6 header", frames::truncate(whole6, 53)),
@@ -386,23 +388,23 @@ fn sent_to_xfrm() -> Vec<Row> {
     let mut rows = Vec::new();
     for (when, state) in states {
         let configured = when != "without `config`" && when != "with `config` of another version";
-        for (what, packet) in &clear {
+        for (description, packet) in &cleartext {
             let row = audit(
-                format!("barrier 3 {when}: {what} that was sent to XFRM does not leave"),
+                format!("barrier 3 {when}: {description} that was sent to XFRM does not leave"),
                 packet.clone(),
             )
-            .marked(MARK, ENCRYPT)
+            .marked(MARK, ORIGIN_ENCRYPT)
             .with_maps(state)
             .drops(Reason::CleartextEncryptedVni);
             rows.push(if configured { row } else { row.without_event() });
         }
-        for (what, packet) in &esp {
+        for (description, packet) in &esp {
             rows.push(
                 audit(
-                    format!("{when}, {what} leaves, for tunnels to carry as they like"),
+                    format!("{when}, {description} leaves, for tunnels to carry as they like"),
                     packet.clone(),
                 )
-                .marked(MARK, ENCRYPT)
+                .marked(MARK, ORIGIN_ENCRYPT)
                 .with_maps(state)
                 .passes()
                 .leaves_marked(MARK, 0),
@@ -413,34 +415,34 @@ fn sent_to_xfrm() -> Vec<Row> {
 }
 
 /// Traffic that is not ours.
-fn bystanders() -> Vec<Row> {
+fn unrelated_traffic_rows() -> Vec<Row> {
     let v4 = Ipv4Fields::default();
-    let secret = datagram(ENCRYPTED);
+    let encrypted = datagram(ENCRYPTED);
     let elsewhere = frames::udp(50_000, PORT + 1, &frames::vxlan(ENCRYPTED, &[0; 60]));
     vec![
         audit(
             "VXLAN between other hosts is in transit",
-            out4(NON_PEER4, OTHER4, &v4, UDP, &secret),
+            out4(NON_PEER4, OTHER4, &v4, UDP, &encrypted),
         )
         .passes(),
         audit(
             "VXLAN between other hosts over IPv6 is in transit",
-            out6(NON_PEER6, OTHER6, UDP, &secret),
+            out6(NON_PEER6, OTHER6, UDP, &encrypted),
         )
         .passes(),
         audit(
             "our VTEP sends cleartext to nobody",
-            out4(LOCAL4, NON_PEER4, &v4, UDP, &secret),
+            out4(LOCAL4, NON_PEER4, &v4, UDP, &encrypted),
         )
         .drops(Reason::CleartextEncryptedVni),
         audit(
             "nobody sends cleartext to a peer",
-            out4(NON_PEER4, REMOTE4, &v4, UDP, &secret),
+            out4(NON_PEER4, REMOTE4, &v4, UDP, &encrypted),
         )
         .drops(Reason::CleartextEncryptedVni),
         audit(
             "nobody sends cleartext to a peer over IPv6",
-            out6(NON_PEER6, REMOTE6, UDP, &secret),
+            out6(NON_PEER6, REMOTE6, UDP, &encrypted),
         )
         .drops(Reason::CleartextEncryptedVni),
         audit(
@@ -491,20 +493,20 @@ fn bystanders() -> Vec<Row> {
         .passes(),
         audit(
             "other Ethertypes pass",
-            other(UNDERLAY_MAC, REMOTE4_MAC, 46).frame,
+            non_ip(UNDERLAY_MAC, REMOTE4_MAC, 46).frame,
         )
         .passes(),
         audit(
             "a wrong IP version passes",
-            frames::patch8(out4(LOCAL4, REMOTE4, &v4, UDP, &secret), 14, 0x25),
+            frames::patch8(out4(LOCAL4, REMOTE4, &v4, UDP, &encrypted), 14, 0x25),
         )
         .passes(),
     ]
 }
 
 /// What would hide the port.
-fn hidden() -> Vec<Row> {
-    let secret = datagram(ENCRYPTED);
+fn obscured_port_rows() -> Vec<Row> {
+    let encrypted = datagram(ENCRYPTED);
     let first = Ipv4Fields {
         dont_fragment: false,
         more_fragments: true,
@@ -521,36 +523,36 @@ fn hidden() -> Vec<Row> {
     };
     let fragment6 = |protocol: u8, offset: u16| {
         let [high, low] = (offset << 3 | 1).to_be_bytes();
-        [&[protocol, 0, high, low, 0, 0, 0, 7][..], &secret].concat()
+        [&[protocol, 0, high, low, 0, 0, 0, 7][..], &encrypted].concat()
     };
-    let extended = |next: u8| [&[next, 0, 1, 4, 0, 0, 0, 0][..], &secret].concat();
+    let extended = |next: u8| [&[next, 0, 1, 4, 0, 0, 0, 0][..], &encrypted].concat();
     let mut rows = Vec::new();
     for (name, ip) in [("a first fragment", &first), ("a later fragment", &later)] {
         rows.extend([
             audit(
                 format!("{name} of UDP between VTEPs does not leave"),
-                out4(LOCAL4, REMOTE4, ip, UDP, &secret),
+                out4(LOCAL4, REMOTE4, ip, UDP, &encrypted),
             )
-            .marked(0, PLAINTEXT)
+            .marked(0, ORIGIN_PLAINTEXT)
             .drops(Reason::UnderlayFragment),
             audit(
                 format!("{name} of UDP from our VTEP to others passes"),
-                out4(LOCAL4, NON_PEER4, ip, UDP, &secret),
+                out4(LOCAL4, NON_PEER4, ip, UDP, &encrypted),
             )
             .passes(),
             audit(
                 format!("{name} of UDP from others to a peer passes"),
-                out4(NON_PEER4, REMOTE4, ip, UDP, &secret),
+                out4(NON_PEER4, REMOTE4, ip, UDP, &encrypted),
             )
             .passes(),
             audit(
                 format!("{name} of TCP between VTEPs passes"),
-                out4(LOCAL4, REMOTE4, ip, TCP, &secret),
+                out4(LOCAL4, REMOTE4, ip, TCP, &encrypted),
             )
             .passes(),
             audit(
                 format!("{name} of ESP between VTEPs passes"),
-                out4(LOCAL4, REMOTE4, ip, ESP, &secret),
+                out4(LOCAL4, REMOTE4, ip, ESP, &encrypted),
             )
             .passes(),
         ]);
@@ -561,7 +563,7 @@ fn hidden() -> Vec<Row> {
                 format!("an IPv6 fragment of UDP between VTEPs at {offset} does not leave"),
                 out6(LOCAL6, REMOTE6, IPV6_FRAGMENT, &fragment6(UDP, offset)),
             )
-            .marked(0, PLAINTEXT)
+            .marked(0, ORIGIN_PLAINTEXT)
             .drops(Reason::UnderlayFragment),
             audit(
                 format!("an IPv6 fragment of UDP to others at {offset} passes"),
@@ -578,18 +580,18 @@ fn hidden() -> Vec<Row> {
     rows.extend([
         audit(
             "UDP with IPv4 options between VTEPs does not leave",
-            out4(LOCAL4, REMOTE4, &options, UDP, &secret),
+            out4(LOCAL4, REMOTE4, &options, UDP, &encrypted),
         )
-        .marked(0, PLAINTEXT)
+        .marked(0, ORIGIN_PLAINTEXT)
         .drops(Reason::OuterIpOptions),
         audit(
             "UDP with IPv4 options to others passes",
-            out4(LOCAL4, NON_PEER4, &options, UDP, &secret),
+            out4(LOCAL4, NON_PEER4, &options, UDP, &encrypted),
         )
         .passes(),
         audit(
             "TCP with IPv4 options between VTEPs passes",
-            out4(LOCAL4, REMOTE4, &options, TCP, &secret),
+            out4(LOCAL4, REMOTE4, &options, TCP, &encrypted),
         )
         .passes(),
     ]);
@@ -603,7 +605,7 @@ fn hidden() -> Vec<Row> {
                 format!("UDP behind {name} between VTEPs does not leave"),
                 out6(LOCAL6, REMOTE6, header, &extended(UDP)),
             )
-            .marked(0, PLAINTEXT)
+            .marked(0, ORIGIN_PLAINTEXT)
             .drops(Reason::OuterIpOptions),
             audit(
                 format!("more headers behind {name} between VTEPs do not leave"),

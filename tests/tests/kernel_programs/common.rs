@@ -14,20 +14,20 @@ pub use overlay_ebpf::abi::{DropReason as Reason, program};
 
 /// `skb->tc_index` of packets that `endpoint_tx` made: "ov" for encrypted, "op" for plain, and of
 /// decapsulated frames on a second way, "od" (`programs::origin`).
-pub const ENCRYPT: u16 = 0x6f76;
-pub const PLAINTEXT: u16 = 0x6f70;
+pub const ORIGIN_ENCRYPT: u16 = 0x6f76;
+pub const ORIGIN_PLAINTEXT: u16 = 0x6f70;
 /// Of ESP in UDP that `underlay_audit` has seen, "ou".
-pub const ESP_IN_UDP: u16 = 0x6f75;
-pub const DELIVER: u16 = 0x6f64;
+pub const ORIGIN_ESP_IN_UDP: u16 = 0x6f75;
+pub const ORIGIN_DELIVER: u16 = 0x6f64;
 
 /// SPIs that this node sends with.
-pub const OUT4: u32 = NODE << 12 | (SLOT4 as u32) << 4;
-pub const OUT6: u32 = NODE << 12 | (SLOT6 as u32) << 4;
+pub const OUT_SPI4: u32 = NODE << 12 | (SLOT4 as u32) << 4;
+pub const OUT_SPI6: u32 = NODE << 12 | (SLOT6 as u32) << 4;
 
-/// The SAs of [`OUT4`] and [`OUT6`].
-pub fn outbound(world: &mut MapFixture) {
-    world.add_sa(OUT4, PEER4, PEER4, SaDirection::Out);
-    world.add_sa(OUT6, PEER6, PEER6, SaDirection::Out);
+/// The SAs of [`OUT_SPI4`] and [`OUT_SPI6`].
+pub fn add_outbound_sas(fixture: &mut MapFixture) {
+    fixture.add_sa(OUT_SPI4, PEER4, PEER4, SaDirection::Out);
+    fixture.add_sa(OUT_SPI6, PEER6, PEER6, SaDirection::Out);
 }
 
 /// A frame, what the outer header must copy of it, and the hash that must choose its path.
@@ -202,17 +202,17 @@ pub fn tcp6(
 }
 
 /// A frame that is neither IP nor ARP, with this many bytes of payload.
-pub fn other(from: Mac, to: Mac, payload: usize) -> Inner {
+pub fn non_ip(from: Mac, to: Mac, payload: usize) -> Inner {
     let frame = frames::ethernet(to, from, LLDP, &vec![0xa5; payload]);
     Inner {
         name: "a frame that is not IP",
-        hash: hash_other(&frame),
+        hash: hash_non_ip(&frame),
         frame,
         tos: 0,
     }
 }
 
-pub fn hash_other(frame: &[u8]) -> u32 {
+pub fn hash_non_ip(frame: &[u8]) -> u32 {
     flow::hash_ethernet(frame.first_chunk().expect("an Ethernet header"))
 }
 
@@ -284,11 +284,11 @@ pub fn from_peer6(ip: &Ipv6Fields, port: u16, payload: &[u8]) -> Vec<u8> {
 }
 
 /// A frame that the peer over IPv4 delivers.
-pub fn arriving4(vni: u32, frame: &[u8]) -> Vec<u8> {
+pub fn vxlan_from_peer4(vni: u32, frame: &[u8]) -> Vec<u8> {
     from_peer4(&Ipv4Fields::default(), PORT, &frames::vxlan(vni, frame))
 }
 
 /// A frame that the peer over IPv6 delivers.
-pub fn arriving6(vni: u32, frame: &[u8]) -> Vec<u8> {
+pub fn vxlan_from_peer6(vni: u32, frame: &[u8]) -> Vec<u8> {
     from_peer6(&Ipv6Fields::default(), PORT, &frames::vxlan(vni, frame))
 }

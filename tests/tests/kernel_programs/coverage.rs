@@ -5,43 +5,47 @@ use std::collections::BTreeSet;
 use overlay_ebpf::abi::{DropReason, program};
 
 /// Where a packet has a security path, which a test run does not make.
-const NEVER_ACCEPTED: &str = include_str!("../encrypted_never_accepted.rs");
+const NEVER_ACCEPTED_SOURCE: &str = include_str!("../encrypted_never_accepted.rs");
 
 /// Where the maps of services have entries, and connections have a history.
-const SERVICES: &str = include_str!("../plain_services.rs");
+const SERVICES_SOURCE: &str = include_str!("../plain_services.rs");
 
 /// Reasons out of reach of a test run: why, and the test that names them, if there is one.
-const ELSEWHERE: [(DropReason, &str, Option<&str>); 8] = [
-    (DropReason::ServiceNoPort, "needs a service", Some(SERVICES)),
+const TESTED_ELSEWHERE: [(DropReason, &str, Option<&str>); 8] = [
+    (
+        DropReason::ServiceNoPort,
+        "needs a service",
+        Some(SERVICES_SOURCE),
+    ),
     (
         DropReason::ServiceNoBackend,
         "needs a service",
-        Some(SERVICES),
+        Some(SERVICES_SOURCE),
     ),
     (
         DropReason::ServiceNoConnection,
         "needs a service",
-        Some(SERVICES),
+        Some(SERVICES_SOURCE),
     ),
     (
         DropReason::ServiceTableFull,
         "needs a service",
-        Some(SERVICES),
+        Some(SERVICES_SOURCE),
     ),
     (
         DropReason::PlainInEsp,
         "needs a security path",
-        Some(NEVER_ACCEPTED),
+        Some(NEVER_ACCEPTED_SOURCE),
     ),
     (
         DropReason::UnknownSa,
         "needs a security path",
-        Some(NEVER_ACCEPTED),
+        Some(NEVER_ACCEPTED_SOURCE),
     ),
     (
         DropReason::SpoofedSpi,
         "needs a security path",
-        Some(NEVER_ACCEPTED),
+        Some(NEVER_ACCEPTED_SOURCE),
     ),
     (
         DropReason::GsoOverIpv6,
@@ -51,17 +55,19 @@ const ELSEWHERE: [(DropReason, &str, Option<&str>); 8] = [
 ];
 
 #[test]
-fn every_drop_reason_has_a_row_or_a_place_elsewhere() {
+fn every_drop_reason_is_covered_here_or_elsewhere() {
     let rows: BTreeSet<DropReason> = super::all_rows()
         .iter()
         .filter_map(|row| row.drop.map(|(reason, _)| reason))
         .collect();
     for reason in DropReason::ALL {
         let name = reason.name();
-        let elsewhere = ELSEWHERE.iter().find(|(known, ..)| known == reason);
+        let elsewhere = TESTED_ELSEWHERE.iter().find(|(known, ..)| known == reason);
         match (rows.contains(reason), elsewhere) {
             (false, None) => panic!("{name} has neither"),
-            (true, Some((_, why, _))) => panic!("{name} has a row: \"{why}\" is wrong"),
+            (true, Some((_, explanation, _))) => {
+                panic!("{name} has a row: \"{explanation}\" is wrong")
+            }
             (false, Some((_, _, Some(test)))) => {
                 let is_named = |end| test.contains(&format!("Reason::{name}{end}"));
                 assert!(is_named(',') || is_named(')'), "{name} is not there");
@@ -98,7 +104,7 @@ fn every_program_has_rows_for_each_of_its_verdicts() {
 }
 
 #[test]
-fn no_two_rows_are_the_same() {
+fn rows_are_unique() {
     let mut names = BTreeSet::new();
     for row in super::all_rows() {
         assert!(

@@ -30,11 +30,11 @@ fn packet6_between(source: Ip6, destination: Ip6) -> Vec<u8> {
     frames::ethernet(A.mac, C.mac, IPV6, &packet)
 }
 
-fn arriving(from: TestEndpoint, frame: &[u8]) -> (Vec<u8>, u32, &'static str) {
+fn vxlan_from(from: TestEndpoint, frame: &[u8]) -> (Vec<u8>, u32, &'static str) {
     if from.mac == C.mac {
-        (arriving4(PLAIN, frame), PEER4, "IPv4")
+        (vxlan_from_peer4(PLAIN, frame), PEER4, "IPv4")
     } else {
-        (arriving6(PLAIN, frame), PEER6, "IPv6")
+        (vxlan_from_peer6(PLAIN, frame), PEER6, "IPv6")
     }
 }
 
@@ -48,19 +48,19 @@ pub fn rows() -> Vec<Row> {
             tcp6(from, A, 1, 2, 1300),
             udp4(from, A, &Ipv4Fields::default(), 1, 2, 0),
             udp6(from, A, &Ipv6Fields::default(), 1, 2, 0),
-            other(from.mac, A.mac, 46),
-            other(from.mac, A.mac, 1),
-            other(from.mac, A.mac, 0),
-            other(from.mac, A.mac, 19),
-            other(from.mac, A.mac, 20),
-            other(from.mac, A.mac, 39),
-            other(from.mac, A.mac, 40),
-            other(from.mac, A.mac, 41),
-            other(from.mac, A.mac, 1400),
+            non_ip(from.mac, A.mac, 46),
+            non_ip(from.mac, A.mac, 1),
+            non_ip(from.mac, A.mac, 0),
+            non_ip(from.mac, A.mac, 19),
+            non_ip(from.mac, A.mac, 20),
+            non_ip(from.mac, A.mac, 39),
+            non_ip(from.mac, A.mac, 40),
+            non_ip(from.mac, A.mac, 41),
+            non_ip(from.mac, A.mac, 1400),
         ];
         for inner in frames {
             let length = inner.frame.len();
-            let (packet, peer, family) = arriving(from, &inner.frame);
+            let (packet, peer, family) = vxlan_from(from, &inner.frame);
             for (flags, how) in [
                 (0, "to the veth"),
                 (
@@ -74,7 +74,7 @@ pub fn rows() -> Vec<Row> {
                         format!("{} of {length} bytes over {family}, {how}", inner.name),
                         packet.clone(),
                     )
-                    .with_maps(|world| world.set_flag(flags))
+                    .with_maps(|fixture| fixture.set_flag(flags))
                     .redirects(padded(&inner.frame))
                     .received(peer, length),
                 );
@@ -87,8 +87,8 @@ pub fn rows() -> Vec<Row> {
                     ),
                     packet,
                 )
-                .with_maps(|world| {
-                    world.set_flag(ConfigFlags::DECAP_L3 | ConfigFlags::REDIRECT_PEER)
+                .with_maps(|fixture| {
+                    fixture.set_flag(ConfigFlags::DECAP_L3 | ConfigFlags::REDIRECT_PEER)
                 })
                 .redirects(padded(&inner.frame))
                 .received(peer, length)
@@ -96,19 +96,19 @@ pub fn rows() -> Vec<Row> {
             );
         }
     }
-    rows.extend(congestion());
-    rows.extend(gso());
-    rows.extend(reserved_bits());
+    rows.extend(ecn_rows());
+    rows.extend(gso_rows());
+    rows.extend(reserved_bit_rows());
     let link_local = packet6_between(C.link_local(), A.link_local());
     rows.extend([
         rx(
             "a frame between link-local addresses is the endpoint's",
-            arriving4(PLAIN, &link_local),
+            vxlan_from_peer4(PLAIN, &link_local),
         )
         .redirects(link_local.clone())
         .received(PEER4, link_local.len()),
         rx("padding behind the outer packet goes with the frame", {
-            let mut packet = arriving4(PLAIN, &ping4(C, A).frame);
+            let mut packet = vxlan_from_peer4(PLAIN, &ping4(C, A).frame);
             packet.extend([0; 7]);
             packet
         })
@@ -116,7 +116,7 @@ pub fn rows() -> Vec<Row> {
         .received(PEER4, ping4(C, A).frame.len() + 7),
         rx(
             "a mark from outside stays with the packet",
-            arriving4(PLAIN, &ping4(C, A).frame),
+            vxlan_from_peer4(PLAIN, &ping4(C, A).frame),
         )
         .marked(0x4000, 0)
         .redirects(ping4(C, A).frame)
@@ -126,13 +126,13 @@ pub fn rows() -> Vec<Row> {
 }
 
 /// RFC 7348 section 5: ignored on receipt.
-fn reserved_bits() -> Vec<Row> {
+fn reserved_bit_rows() -> Vec<Row> {
     let mut rows = Vec::new();
     for from in [C, D] {
         let inner = ping4(from, A);
-        let (packet, peer, family) = arriving(from, &inner.frame);
+        let (packet, peer, family) = vxlan_from(from, &inner.frame);
         let vxlan = packet.len() - inner.frame.len() - 8;
-        for (what, offset, value) in [
+        for (description, offset, value) in [
             ("the P flag of GPE", 0, 0x0c),
             ("the G flag of GBP", 0, 0x88),
             ("every flag", 0, 0xff),
@@ -144,11 +144,14 @@ fn reserved_bits() -> Vec<Row> {
             let packet = frames::patch8(packet.clone(), vxlan + offset, value);
             for program in [program::UNDERLAY_RX, program::UNDERLAY_RX_XDP] {
                 rows.push(
-                    row(format!("{what} in VXLAN over {family} is ignored"), program)
-                        .packet(packet.clone())
-                        .with_maps(|world| world.set_flag(ConfigFlags::XDP_DECAP))
-                        .redirects(inner.frame.clone())
-                        .received(peer, inner.frame.len()),
+                    row(
+                        format!("{description} in VXLAN over {family} is ignored"),
+                        program,
+                    )
+                    .packet(packet.clone())
+                    .with_maps(|fixture| fixture.set_flag(ConfigFlags::XDP_DECAP))
+                    .redirects(inner.frame.clone())
+                    .received(peer, inner.frame.len()),
                 );
             }
         }
@@ -158,18 +161,18 @@ fn reserved_bits() -> Vec<Row> {
 
 /// RFC 6040 section 4.2, figure 4. Rows: inner Not-ECT, ECT(1), ECT(0), CE; columns: outer the same.
 /// `None`: dropped.
-const FIGURE_4: [[Option<u8>; 4]; 4] = [
+const ECN_DECAP_TABLE: [[Option<u8>; 4]; 4] = [
     [Some(0), Some(0), Some(0), None],
     [Some(1), Some(1), Some(1), Some(3)],
     [Some(2), Some(1), Some(2), Some(3)],
     [Some(3), Some(3), Some(3), Some(3)],
 ];
 
-fn congestion() -> Vec<Row> {
+fn ecn_rows() -> Vec<Row> {
     let mut rows = Vec::new();
     for inner_ecn in 0..4u8 {
         for outer_ecn in 0..4u8 {
-            let combined = FIGURE_4[usize::from(inner_ecn)][usize::from(outer_ecn)];
+            let combined = ECN_DECAP_TABLE[usize::from(inner_ecn)][usize::from(outer_ecn)];
             // DSCPs differ: the outer one stays outside.
             let (inner_dscp, outer_dscp) = (0x2e << 2, 0x0a << 2);
             let v4 = |ecn| Ipv4Fields {
@@ -224,7 +227,7 @@ fn congestion() -> Vec<Row> {
             }
         }
     }
-    let frame = other(C.mac, A.mac, 46).frame;
+    let frame = non_ip(C.mac, A.mac, 46).frame;
     let ip = Ipv4Fields {
         tos: 3,
         ..Ipv4Fields::default()
@@ -242,12 +245,12 @@ fn congestion() -> Vec<Row> {
 
 /// A test run makes GSO packets without a GSO type, which the kernel refuses to change: what became
 /// of the first header is seen, and that nothing is delivered.
-fn gso() -> Vec<Row> {
+fn gso_rows() -> Vec<Row> {
     [C, D]
         .into_iter()
         .map(|from| {
             let inner = tcp4(from, A, 1, 2, 2800).frame;
-            let (packet, _, family) = arriving(from, &inner);
+            let (packet, _, family) = vxlan_from(from, &inner);
             let mut touched = packet.clone();
             touched[..14].copy_from_slice(&inner[..14]);
             rx(

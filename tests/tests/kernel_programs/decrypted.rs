@@ -17,8 +17,8 @@ fn rx(name: &str, packet: Vec<u8>) -> Row {
 }
 
 pub fn rows() -> Vec<Row> {
-    let good4 = arriving4(ENCRYPTED, &ping4(C, A).frame);
-    let good6 = arriving6(ENCRYPTED, &ping6(D, A).frame);
+    let good4 = vxlan_from_peer4(ENCRYPTED, &ping4(C, A).frame);
+    let good6 = vxlan_from_peer6(ENCRYPTED, &ping6(D, A).frame);
     let tcp = frames::ethernet(
         UNDERLAY_MAC,
         REMOTE4_MAC,
@@ -30,7 +30,7 @@ pub fn rows() -> Vec<Row> {
         more_fragments: true,
         ..Ipv4Fields::default()
     };
-    let stranger = {
+    let from_non_peer = {
         let datagram = frames::udp(50_000, PORT, &frames::vxlan(ENCRYPTED, &ping4(C, A).frame));
         frames::ethernet(
             UNDERLAY_MAC,
@@ -48,7 +48,7 @@ pub fn rows() -> Vec<Row> {
         rx("VXLAN over IPv6 that no SA decrypted is foreign", good6).drops(Reason::ForeignTraffic),
         rx(
             "VXLAN of a plain network that no SA decrypted is foreign",
-            arriving4(PLAIN, &ping4(C, A).frame),
+            vxlan_from_peer4(PLAIN, &ping4(C, A).frame),
         )
         .drops(Reason::ForeignTraffic),
         rx("anything but VXLAN is foreign", tcp).drops(Reason::ForeignTraffic),
@@ -85,13 +85,13 @@ pub fn rows() -> Vec<Row> {
             from_peer4(&fragment, PORT, &frames::vxlan(ENCRYPTED, &[0; 60])),
         )
         .drops(Reason::UnderlayFragment),
-        rx("a source that is no peer's", stranger).drops(Reason::UnknownVtep),
+        rx("a source that is no peer's", from_non_peer).drops(Reason::UnknownVtep),
         rx(
             "wrong flags over IPv4",
             frames::patch8(good4.clone(), 42, 0xf7),
         )
         .drops(Reason::BadVxlanFlags),
-        rx("VNI 0", arriving4(0, &ping4(C, A).frame)).drops(Reason::VniZero),
+        rx("VNI 0", vxlan_from_peer4(0, &ping4(C, A).frame)).drops(Reason::VniZero),
         rx(
             "a UDP length that disagrees",
             frames::patch16(good4.clone(), 38, 8),

@@ -22,12 +22,12 @@ fn tx(name: impl Into<String>, packet: &[u8]) -> Row {
 
 /// The mark by which XFRM finds the policy: fixed bits, and from bit 16 eight bits of slot and four
 /// of lane. By hand, for the layout that is the default.
-pub fn mark(slot: u8, lanes: u8, hash: u32) -> u32 {
+pub fn xfrm_mark(slot: u8, lanes: u8, hash: u32) -> u32 {
     0x6000_00a7 | (u32::from(slot) << 4 | u32::from(flow::lane(hash, lanes))) << 16
 }
 
 /// The frame must leave for the node of `to`, plain and encrypted.
-fn leaves(name: &str, to: TestEndpoint, inner: &Inner) -> [Row; 2] {
+fn expect_encapsulated(name: &str, to: TestEndpoint, inner: &Inner) -> [Row; 2] {
     let over6 = to.mac == D.mac;
     let family = if over6 { "IPv6" } else { "IPv4" };
     let outer = |macs, vni| {
@@ -38,15 +38,15 @@ fn leaves(name: &str, to: TestEndpoint, inner: &Inner) -> [Row; 2] {
         }
     };
     let (peer, to_nic, mark) = if over6 {
-        (PEER6, TO_NIC6, mark(SLOT6, LANES6, inner.hash))
+        (PEER6, TO_NIC6, xfrm_mark(SLOT6, LANES6, inner.hash))
     } else {
-        (PEER4, TO_NIC4, mark(SLOT4, LANES4, inner.hash))
+        (PEER4, TO_NIC4, xfrm_mark(SLOT4, LANES4, inner.hash))
     };
     let length = inner.frame.len();
     [
         tx(format!("{name} leaves plain over {family}"), &inner.frame)
             .redirects(outer(to_nic, PLAIN))
-            .leaves_marked(0, PLAINTEXT)
+            .leaves_marked(0, ORIGIN_PLAINTEXT)
             .sent(peer, length),
         tx(
             format!("{name} goes to be encrypted over {family}"),
@@ -54,7 +54,7 @@ fn leaves(name: &str, to: TestEndpoint, inner: &Inner) -> [Row; 2] {
         )
         .on_device(device::ENCRYPTED_A)
         .redirects(outer(TO_STACK, ENCRYPTED))
-        .leaves_marked(mark, ENCRYPT)
+        .leaves_marked(mark, ORIGIN_ENCRYPT)
         .sent(peer, length),
     ]
 }
@@ -65,13 +65,13 @@ pub fn rows() -> Vec<Row> {
         for inner in [
             ping4(A, to),
             ping6(A, to),
-            other(A.mac, to.mac, 46),
+            non_ip(A.mac, to.mac, 46),
             tcp4(A, to, 40_000, 443, 100),
             tcp6(A, to, 40_000, 443, 100),
             udp4(A, to, &Ipv4Fields::default(), 53, 53, 0),
             udp6(A, to, &Ipv6Fields::default(), 53, 53, 0),
         ] {
-            rows.extend(leaves(inner.name, to, &inner));
+            rows.extend(expect_encapsulated(inner.name, to, &inner));
         }
         // Every ECN, and DSCPs with all bits among them: RFC 6040 section 4.1, RFC 2983.
         for tos in [0x01, 0x02, 0x03, 0xb8, 0xfe, 0x2b, 0x55] {
@@ -80,14 +80,18 @@ pub fn rows() -> Vec<Row> {
                 ..Ipv4Fields::default()
             };
             let inner = udp4(A, to, &ip, 7, 9, 30);
-            rows.extend(leaves(&format!("IPv4 with TOS {tos:#04x}"), to, &inner));
+            rows.extend(expect_encapsulated(
+                &format!("IPv4 with TOS {tos:#04x}"),
+                to,
+                &inner,
+            ));
             let ip = Ipv6Fields {
                 traffic_class: tos,
                 flow_label: 0xabcde,
                 hop_limit: 3,
             };
             let inner = udp6(A, to, &ip, 7, 9, 30);
-            rows.extend(leaves(
+            rows.extend(expect_encapsulated(
                 &format!("IPv6 with traffic class {tos:#04x}"),
                 to,
                 &inner,
@@ -95,30 +99,34 @@ pub fn rows() -> Vec<Row> {
         }
         for port in 1000..1016 {
             let inner = udp4(A, to, &Ipv4Fields::default(), port, 5001, 8);
-            rows.extend(leaves(&format!("the flow from port {port}"), to, &inner));
+            rows.extend(expect_encapsulated(
+                &format!("the flow from port {port}"),
+                to,
+                &inner,
+            ));
         }
     }
-    rows.extend(lanes());
-    rows.extend(local());
-    rows.extend(renewed());
-    rows.extend(unreachable());
-    rows.extend(literal());
+    rows.extend(lane_rows());
+    rows.extend(local_delivery_rows());
+    rows.extend(stale_mac_rows());
+    rows.extend(unreachable_peer_rows());
+    rows.extend(literal_byte_rows());
     rows
 }
 
-fn lanes() -> Vec<Row> {
+fn lane_rows() -> Vec<Row> {
     let inner = ping4(A, C);
     let with = |slot: u8, lanes: u8| {
         tx(format!("slot {slot} with {lanes} lanes"), &inner.frame)
             .on_device(device::ENCRYPTED_A)
-            .with_maps(|world| {
-                world.update_peer(PEER4, |peer| {
+            .with_maps(|fixture| {
+                fixture.update_peer(PEER4, |peer| {
                     peer.tx.slot = slot;
                     peer.tx.lanes = lanes;
                 });
             })
             .redirects(outer4(TO_STACK, ENCRYPTED, &inner))
-            .leaves_marked(mark(slot, lanes, inner.hash), ENCRYPT)
+            .leaves_marked(xfrm_mark(slot, lanes, inner.hash), ORIGIN_ENCRYPT)
             .sent(PEER4, inner.frame.len())
     };
     let mut rows: Vec<Row> = [0, 1, 127, 128, 255]
@@ -128,38 +136,38 @@ fn lanes() -> Vec<Row> {
     rows.push(
         tx("one lane and slot 0x12 make this very mark", &inner.frame)
             .on_device(device::ENCRYPTED_A)
-            .with_maps(|world| world.update_peer(PEER4, |peer| peer.tx.lanes = 1))
+            .with_maps(|fixture| fixture.update_peer(PEER4, |peer| peer.tx.lanes = 1))
             .redirects(outer4(TO_STACK, ENCRYPTED, &inner))
-            .leaves_marked(0x6120_00a7, ENCRYPT)
+            .leaves_marked(0x6120_00a7, ORIGIN_ENCRYPT)
             .sent(PEER4, inner.frame.len()),
     );
     rows.push(
         tx("another layout of the mark is followed", &inner.frame)
             .on_device(device::ENCRYPTED_A)
-            .with_maps(|world| {
-                world.update_peer(PEER4, |peer| {
+            .with_maps(|fixture| {
+                fixture.update_peer(PEER4, |peer| {
                     peer.tx.slot = 0xab;
                     peer.tx.lanes = 1;
                 });
-                world.update_config(|config| {
+                fixture.update_config(|config| {
                     config.mark.value = 0x8000_0000;
                     config.mark.mask = 0x8000_0fff;
                     config.mark.shift = 0;
                 });
             })
             .redirects(outer4(TO_STACK, ENCRYPTED, &inner))
-            .leaves_marked(0x8000_0ab0, ENCRYPT)
+            .leaves_marked(0x8000_0ab0, ORIGIN_ENCRYPT)
             .sent(PEER4, inner.frame.len()),
     );
     rows
 }
 
-fn local() -> Vec<Row> {
+fn local_delivery_rows() -> Vec<Row> {
     let mut rows = Vec::new();
     for inner in [
         ping4(A, B),
         ping6(A, B),
-        other(A.mac, B.mac, 1),
+        non_ip(A.mac, B.mac, 1),
         tcp4(A, B, 1, 2, 3),
     ] {
         for ifindex in [device::A, device::ENCRYPTED_A] {
@@ -187,17 +195,17 @@ fn local() -> Vec<Row> {
     rows.push(
         tx(
             "GSO under another Ethertype: nothing knows how to segment it behind outer headers",
-            &other(A.mac, C.mac, 1000).frame,
+            &non_ip(A.mac, C.mac, 1000).frame,
         )
         .gso(500, 2)
         .drops(Reason::EncapFailed)
-        .leaves_marked(0, PLAINTEXT),
+        .leaves_marked(0, ORIGIN_PLAINTEXT),
     );
     rows
 }
 
 /// A container was made anew with another MAC, and its neighbour still sends to the old one.
-fn renewed() -> Vec<Row> {
+fn stale_mac_rows() -> Vec<Row> {
     let stale = |inner: &Inner| {
         let mut frame = inner.frame.clone();
         frame[..6].copy_from_slice(&UNKNOWN_HOST.mac);
@@ -209,7 +217,7 @@ fn renewed() -> Vec<Row> {
         rows.push(
             tx(name, &stale(&inner))
                 .redirects(outer4(TO_NIC4, PLAIN, &inner))
-                .leaves_marked(0, PLAINTEXT)
+                .leaves_marked(0, ORIGIN_PLAINTEXT)
                 .sent(PEER4, inner.frame.len()),
         );
     }
@@ -220,7 +228,7 @@ fn renewed() -> Vec<Row> {
     rows.push(
         tx(
             "a frame without an address stays with its MAC",
-            &stale(&other(A.mac, C.mac, 46)),
+            &stale(&non_ip(A.mac, C.mac, 46)),
         )
         .drops(Reason::UnknownDestination),
     );
@@ -235,16 +243,16 @@ fn renewed() -> Vec<Row> {
     rows
 }
 
-fn unreachable() -> Vec<Row> {
+fn unreachable_peer_rows() -> Vec<Row> {
     let to4 = ping4(A, C).frame;
     let to6 = ping4(A, D).frame;
-    let strange4 = |peer: u32, name: &str| {
+    let no_route = |peer: u32, name: &str| {
         tx(name, if peer == PEER4 { &to4 } else { &to6 }).drops(Reason::NoRoute)
     };
     vec![
         tx("a peer without an entry is not reached", &to4)
-            .with_maps(|world| {
-                world.maps.peers.remove(&PeerKey { peer: PEER4 });
+            .with_maps(|fixture| {
+                fixture.maps.peers.remove(&PeerKey { peer: PEER4 });
             })
             .drops(Reason::NoPeer),
         tx(
@@ -252,8 +260,8 @@ fn unreachable() -> Vec<Row> {
             &to4,
         )
         .on_device(device::ENCRYPTED_A)
-        .with_maps(|world| {
-            world.maps.peers.remove(&PeerKey { peer: PEER4 });
+        .with_maps(|fixture| {
+            fixture.maps.peers.remove(&PeerKey { peer: PEER4 });
         })
         .drops(Reason::NoPeer),
         tx(
@@ -261,61 +269,61 @@ fn unreachable() -> Vec<Row> {
             &to4,
         )
         .on_device(device::ENCRYPTED_A)
-        .with_maps(|world| world.update_peer(PEER4, |peer| peer.tx.lanes = 0))
+        .with_maps(|fixture| fixture.update_peer(PEER4, |peer| peer.tx.lanes = 0))
         .drops(Reason::NoOutboundSa),
         tx(
             "barrier 1: without a live SA nothing secret leaves over IPv6",
             &to6,
         )
         .on_device(device::ENCRYPTED_A)
-        .with_maps(|world| world.update_peer(PEER6, |peer| peer.tx.lanes = 0))
+        .with_maps(|fixture| fixture.update_peer(PEER6, |peer| peer.tx.lanes = 0))
         .drops(Reason::NoOutboundSa),
         tx(
             "barrier 1 holds for frames that are not IP",
-            &other(A.mac, C.mac, 46).frame,
+            &non_ip(A.mac, C.mac, 46).frame,
         )
         .on_device(device::ENCRYPTED_A)
-        .with_maps(|world| world.update_peer(PEER4, |peer| peer.tx.lanes = 0))
+        .with_maps(|fixture| fixture.update_peer(PEER4, |peer| peer.tx.lanes = 0))
         .drops(Reason::NoOutboundSa),
         tx("a plain network needs no SA", &to4)
-            .with_maps(|world| world.update_peer(PEER4, |peer| peer.tx.lanes = 0))
+            .with_maps(|fixture| fixture.update_peer(PEER4, |peer| peer.tx.lanes = 0))
             .redirects(outer4(TO_NIC4, PLAIN, &ping4(A, C)))
-            .leaves_marked(0, PLAINTEXT)
+            .leaves_marked(0, ORIGIN_PLAINTEXT)
             .sent(PEER4, to4.len()),
         tx("a network that becomes encrypted closes at once", &to4)
-            .with_maps(|world| {
-                world.update_network(PLAIN, |network| network.flags = NetworkFlags::ENCRYPTED);
-                world.update_peer(PEER4, |peer| peer.tx.lanes = 0);
+            .with_maps(|fixture| {
+                fixture.update_network(PLAIN, |network| network.flags = NetworkFlags::ENCRYPTED);
+                fixture.update_peer(PEER4, |peer| peer.tx.lanes = 0);
             })
             .drops(Reason::NoOutboundSa),
-        strange4(PEER4, "no neighbour over IPv4").with_maps(|world| {
-            world.update_peer(PEER4, |peer| peer.vtep = mapped(NON_PEER4));
+        no_route(PEER4, "no neighbour over IPv4").with_maps(|fixture| {
+            fixture.update_peer(PEER4, |peer| peer.vtep = mapped(NON_PEER4));
         }),
-        strange4(PEER6, "no neighbour over IPv6").with_maps(|world| {
-            world.update_peer(PEER6, |peer| peer.vtep = NON_PEER6);
+        no_route(PEER6, "no neighbour over IPv6").with_maps(|fixture| {
+            fixture.update_peer(PEER6, |peer| peer.vtep = NON_PEER6);
         }),
-        strange4(PEER4, "no route over IPv4").with_maps(|world| {
-            world.update_peer(PEER4, |peer| peer.vtep = mapped([203, 0, 113, 1]));
+        no_route(PEER4, "no route over IPv4").with_maps(|fixture| {
+            fixture.update_peer(PEER4, |peer| peer.vtep = mapped([203, 0, 113, 1]));
         }),
-        strange4(PEER6, "no route over IPv6").with_maps(|world| {
-            world.update_peer(PEER6, |peer| {
+        no_route(PEER6, "no route over IPv6").with_maps(|fixture| {
+            fixture.update_peer(PEER6, |peer| {
                 peer.vtep = [0x20, 1, 0xd, 0xb8, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1];
             });
         }),
-        strange4(PEER4, "no device to look up the route for").with_maps(|world| {
-            world.update_config(|config| config.reentry_ifindex = device::NONE);
+        no_route(PEER4, "no device to look up the route for").with_maps(|fixture| {
+            fixture.update_config(|config| config.reentry_ifindex = device::NONE);
         }),
     ]
 }
 
 /// Two frames written out, so that no builder stands between the table and the wire.
-fn literal() -> Vec<Row> {
+fn literal_byte_rows() -> Vec<Row> {
     let lldp = [
         0x02, 0x42, 0x0a, 0x00, 0x09, 0x04, // destination: C
         0x02, 0x42, 0x0a, 0x00, 0x09, 0x02, // source: A
         0x88, 0xcc, 0xde, 0xad,
     ];
-    let [port_high, port_low] = flow::source_port(hash_other(&lldp)).to_be_bytes();
+    let [port_high, port_low] = flow::source_port(hash_non_ip(&lldp)).to_be_bytes();
     let over4 = [
         0x02, 0x00, 0x00, 0x00, 0x00, 0x02, // destination: the peer
         0x02, 0x00, 0x00, 0x00, 0x00, 0x01, // source: the underlay device
@@ -333,7 +341,7 @@ fn literal() -> Vec<Row> {
     vec![
         tx("sixteen bytes of LLDP over IPv4, written out", &lldp)
             .redirects([&over4[..], &lldp].concat())
-            .leaves_marked(0, PLAINTEXT)
+            .leaves_marked(0, ORIGIN_PLAINTEXT)
             .sent(PEER4, lldp.len()),
     ]
 }

@@ -15,12 +15,12 @@ use super::common::*;
 
 const ESP_PORT: u16 = 4500;
 const SPI6: u32 = PEER6 << 12 | 0x34 << 4 | 2;
-const RECEIVERS: [&str; 2] = [program::UNDERLAY_RX_XDP, program::UNDERLAY_RX];
+const RX_PROGRAMS: [&str; 2] = [program::UNDERLAY_RX_XDP, program::UNDERLAY_RX];
 
-fn on(world: &mut MapFixture) {
-    world.update_config(|config| config.esp_in_udp_port = ESP_PORT);
-    world.add_sa(SPI6, NODE, PEER6, SaDirection::In);
-    outbound(world);
+fn enable_esp_in_udp(fixture: &mut MapFixture) {
+    fixture.update_config(|config| config.esp_in_udp_port = ESP_PORT);
+    fixture.add_sa(SPI6, NODE, PEER6, SaDirection::In);
+    add_outbound_sas(fixture);
 }
 
 fn esp(spi: u32) -> Vec<u8> {
@@ -50,14 +50,22 @@ fn peer6(payload: &[u8]) -> Vec<u8> {
 }
 
 pub fn rows() -> Vec<Row> {
-    [stripped(), passing(), refused(), leaving()].concat()
+    [
+        decapsulation_rows(),
+        pass_rows(),
+        drop_rows(),
+        egress_rows(),
+    ]
+    .concat()
 }
 
 fn receive(name: impl Into<String>, program: &'static str, packet: Vec<u8>) -> Row {
-    row(name, program).packet(packet).with_maps(on)
+    row(name, program)
+        .packet(packet)
+        .with_maps(enable_esp_in_udp)
 }
 
-fn stripped() -> Vec<Row> {
+fn decapsulation_rows() -> Vec<Row> {
     let v4 = Ipv4Fields::default();
     let marked = Ipv4Fields {
         tos: 0x2f,
@@ -109,9 +117,9 @@ fn stripped() -> Vec<Row> {
                 program::UNDERLAY_RX,
             )
             .packet(packet)
-            .with_maps(|world| {
-                on(world);
-                world.update_config(|config| config.esp_in_udp_port = 0);
+            .with_maps(|fixture| {
+                enable_esp_in_udp(fixture);
+                fixture.update_config(|config| config.esp_in_udp_port = 0);
             }),
         ]);
     }
@@ -133,7 +141,7 @@ fn peer4_esp(ip: &Ipv4Fields, payload: &[u8]) -> Vec<u8> {
 }
 
 /// What shares the port.
-fn passing() -> Vec<Row> {
+fn pass_rows() -> Vec<Row> {
     let v4 = Ipv4Fields::default();
     let options = Ipv4Fields {
         options: vec![0x94, 4, 0, 0],
@@ -150,15 +158,15 @@ fn passing() -> Vec<Row> {
         ..Ipv4Fields::default()
     };
     let ike = in_udp(&[&[0; 4][..], &[0x11; 60]].concat());
-    let ours = in_udp(&esp(SPI4));
+    let own_esp = in_udp(&esp(SPI4));
     let keep_alive = in_udp(&[0xff]);
     // On Ethernet, a keep-alive is padded, and read with its padding it would have an SPI.
     let padded = [peer4(&v4, &keep_alive), vec![0; 17]].concat();
     let mut rows = Vec::new();
-    for program in RECEIVERS {
+    for program in RX_PROGRAMS {
         let pass = |name: &str, packet: Vec<u8>| {
-            receive(name, program, packet).with_maps(|world| {
-                world.add_sa(0xff00_0000, NODE, PEER4, SaDirection::In);
+            receive(name, program, packet).with_maps(|fixture| {
+                fixture.add_sa(0xff00_0000, NODE, PEER4, SaDirection::In);
             })
         };
         rows.extend([
@@ -183,16 +191,19 @@ fn passing() -> Vec<Row> {
                 "an SPI of others from a stranger over IPv6",
                 from6(NON_PEER6, LOCAL6, UDP, &in_udp(&esp(0xdead_beef))),
             ),
-            pass("an SPI that we send with", peer4(&v4, &in_udp(&esp(OUT4)))),
+            pass(
+                "an SPI that we send with",
+                peer4(&v4, &in_udp(&esp(OUT_SPI4))),
+            ),
             pass(
                 "our SPI to another host",
-                from4(NON_PEER4, REMOTE4, &v4, UDP, &ours),
+                from4(NON_PEER4, REMOTE4, &v4, UDP, &own_esp),
             ),
             pass(
                 "our SPI to another host over IPv6",
                 from6(NON_PEER6, REMOTE6, UDP, &in_udp(&esp(SPI6))),
             ),
-            pass("our SPI behind IPv4 options", peer4(&options, &ours)),
+            pass("our SPI behind IPv4 options", peer4(&options, &own_esp)),
             pass(
                 "our SPI to another port",
                 peer4(&v4, &frames::udp(ESP_PORT, ESP_PORT + 1, &esp(SPI4))),
@@ -206,7 +217,7 @@ fn passing() -> Vec<Row> {
     rows
 }
 
-fn refused() -> Vec<Row> {
+fn drop_rows() -> Vec<Row> {
     let v4 = Ipv4Fields::default();
     let first = Ipv4Fields {
         dont_fragment: false,
@@ -216,7 +227,7 @@ fn refused() -> Vec<Row> {
     let (whole4, whole6) = (peer4(&v4, &in_udp(&esp(SPI4))), peer6(&in_udp(&esp(SPI6))));
     let mapped = overlay_ebpf::abi::ids::mapped(REMOTE4);
     let mut rows = Vec::new();
-    for program in RECEIVERS {
+    for program in RX_PROGRAMS {
         let drop =
             |name: &str, packet: Vec<u8>, reason| receive(name, program, packet).drops(reason);
         rows.extend([
@@ -276,7 +287,7 @@ fn refused() -> Vec<Row> {
     rows
 }
 
-fn leaving() -> Vec<Row> {
+fn egress_rows() -> Vec<Row> {
     const MARK: u32 = 0x6120_00a7;
     let v4 = Ipv4Fields::default();
     let first = Ipv4Fields {
@@ -295,33 +306,33 @@ fn leaving() -> Vec<Row> {
     let audit = |name: String, packet: Vec<u8>| {
         row(name, program::UNDERLAY_AUDIT)
             .packet(packet)
-            .with_maps(on)
+            .with_maps(enable_esp_in_udp)
     };
-    let clear = frames::vxlan(ENCRYPTED, &ping4(A, C).frame);
+    let cleartext = frames::vxlan(ENCRYPTED, &ping4(A, C).frame);
     let mut rows = Vec::new();
     for (family, packet, ike, injected_vxlan) in [
         (
             "IPv4",
-            out4(&v4, &in_udp(&esp(OUT4))),
+            out4(&v4, &in_udp(&esp(OUT_SPI4))),
             out4(&v4, &in_udp(&[0; 64])),
-            out4(&v4, &in_udp(&clear)),
+            out4(&v4, &in_udp(&cleartext)),
         ),
         (
             "IPv6",
-            out6(&in_udp(&esp(OUT6))),
+            out6(&in_udp(&esp(OUT_SPI6))),
             out6(&in_udp(&[0; 64])),
-            out6(&in_udp(&clear)),
+            out6(&in_udp(&cleartext)),
         ),
     ] {
         rows.extend([
             audit(format!("ESP in UDP over {family} leaves"), packet.clone())
-                .marked(MARK, ENCRYPT)
-                .leaves_marked(MARK, ESP_IN_UDP),
+                .marked(MARK, ORIGIN_ENCRYPT)
+                .leaves_marked(MARK, ORIGIN_ESP_IN_UDP),
             audit(
                 format!("ESP in UDP over {family} leaves by a second device"),
                 packet.clone(),
             )
-            .marked(MARK, ESP_IN_UDP),
+            .marked(MARK, ORIGIN_ESP_IN_UDP),
             audit(
                 format!("ESP in UDP over {family} that XFRM did not make is injected"),
                 packet.clone(),
@@ -332,49 +343,49 @@ fn leaving() -> Vec<Row> {
                 format!("ESP in UDP over {family} does not leave while the setting is off"),
                 packet.clone(),
             )
-            .with_maps(|world| world.update_config(|config| config.esp_in_udp_port = 0))
-            .marked(MARK, ENCRYPT)
+            .with_maps(|fixture| fixture.update_config(|config| config.esp_in_udp_port = 0))
+            .marked(MARK, ORIGIN_ENCRYPT)
             .drops(Reason::CleartextEncryptedVni),
             audit(
                 format!("barrier 3: ESP in UDP over {family} of another sender is none of ours"),
                 packet.clone(),
             )
-            .with_maps(|world| world.update_config(|config| config.node = PEER4))
-            .marked(MARK, ENCRYPT)
+            .with_maps(|fixture| fixture.update_config(|config| config.node = PEER4))
+            .marked(MARK, ORIGIN_ENCRYPT)
             .drops(Reason::CleartextEncryptedVni),
             audit(format!("IKE over {family} leaves"), ike.clone()),
             audit(format!("barrier 3: IKE over {family} is no ESP"), ike)
-                .marked(MARK, ENCRYPT)
+                .marked(MARK, ORIGIN_ENCRYPT)
                 .drops(Reason::CleartextEncryptedVni),
             audit(
                 format!("barrier 3: VXLAN over {family} to the port of ESP in UDP is cleartext"),
                 injected_vxlan,
             )
             // The node whose SPIs look like VXLAN.
-            .with_maps(|world| world.update_config(|config| config.node = 0x0800_0000 >> 12))
-            .marked(MARK, ENCRYPT)
+            .with_maps(|fixture| fixture.update_config(|config| config.node = 0x0800_0000 >> 12))
+            .marked(MARK, ORIGIN_ENCRYPT)
             .drops(Reason::CleartextEncryptedVni),
         ]);
     }
     rows.extend([
         audit(
             "barrier 3: a fragment of ESP in UDP is not seen to be ESP".into(),
-            out4(&first, &in_udp(&esp(OUT4))),
+            out4(&first, &in_udp(&esp(OUT_SPI4))),
         )
-        .marked(MARK, ENCRYPT)
+        .marked(MARK, ORIGIN_ENCRYPT)
         .drops(Reason::CleartextEncryptedVni),
         audit(
             "barrier 3: an altered configuration makes no ESP of VXLAN".into(),
-            out4(&v4, &frames::udp(50_000, PORT, &clear)),
+            out4(&v4, &frames::udp(50_000, PORT, &cleartext)),
         )
-        .with_maps(|world| {
-            world.update_config(|config| {
+        .with_maps(|fixture| {
+            fixture.update_config(|config| {
                 config.esp_in_udp_port = PORT;
                 config.port = 1;
                 config.node = 0x0800_0000 >> 12;
             });
         })
-        .marked(MARK, ENCRYPT)
+        .marked(MARK, ORIGIN_ENCRYPT)
         .drops(Reason::CleartextEncryptedVni),
     ]);
     rows

@@ -15,50 +15,50 @@ use super::common::*;
 /// The other ends, on which the captures listen.
 const AT_A: u32 = device::A + 100;
 const AT_B: u32 = device::B + 100;
-const AT_SECRET_B: u32 = device::ENCRYPTED_B + 100;
+const AT_ENCRYPTED_B: u32 = device::ENCRYPTED_B + 100;
 
 fn tx(name: &str, inner: &Inner) -> Row {
     row(name, program::ENDPOINT_TX).packet(inner.frame.clone())
 }
 
-fn to_all(mut inner: Inner) -> Inner {
+fn as_broadcast(mut inner: Inner) -> Inner {
     inner.frame[..6].copy_from_slice(&BROADCAST);
     if inner.frame[12..14] == [0x88, 0xcc] {
-        inner.hash = hash_other(&inner.frame);
+        inner.hash = hash_non_ip(&inner.frame);
     }
     inner
 }
 
 pub fn rows() -> Vec<Row> {
-    let mut rows = leaving();
-    rows.extend(arriving());
+    let mut rows = egress_rows();
+    rows.extend(ingress_rows());
     rows
 }
 
-fn leaving() -> Vec<Row> {
+fn egress_rows() -> Vec<Row> {
     let plain = [
         to_device(device::A),
         to_device(device::B),
         to_peer(PEER4),
         to_peer(PEER6),
     ];
-    let secret = [
+    let encrypted = [
         to_device(device::ENCRYPTED_A),
         to_device(device::ENCRYPTED_B),
         to_peer(PEER4),
         to_peer(PEER6),
     ];
     let mut rows = Vec::new();
-    let everybody = TestEndpoint {
+    let broadcast = TestEndpoint {
         mac: BROADCAST,
         ip4: [255; 4],
         ..UNKNOWN_HOST
     };
     for inner in [
-        udp4(A, everybody, &Ipv4Fields::default(), 67, 68, 40),
-        to_all(ping6(A, C)),
-        to_all(other(A.mac, C.mac, 46)),
-        to_all(other(A.mac, C.mac, 1)),
+        udp4(A, broadcast, &Ipv4Fields::default(), 67, 68, 40),
+        as_broadcast(ping6(A, C)),
+        as_broadcast(non_ip(A.mac, C.mac, 46)),
+        as_broadcast(non_ip(A.mac, C.mac, 1)),
     ] {
         let length = inner.frame.len();
         rows.push(
@@ -66,10 +66,10 @@ fn leaving() -> Vec<Row> {
                 &format!("{} to all of the plain network", inner.name),
                 &inner,
             )
-            .with_maps(|world| world.set_flood_list(PLAIN, &plain))
+            .with_maps(|fixture| fixture.set_flood_list(PLAIN, &plain))
             .consumed()
             .bytes(outer6(TO_NIC6, PLAIN, &inner))
-            .leaves_marked(0, PLAINTEXT)
+            .leaves_marked(0, ORIGIN_PLAINTEXT)
             .sent(PEER4, length)
             .sent(PEER6, length)
             .captured(vec![
@@ -84,42 +84,42 @@ fn leaving() -> Vec<Row> {
                 &inner,
             )
             .on_device(device::ENCRYPTED_A)
-            .with_maps(|world| {
-                world.set_flood_list(ENCRYPTED, &secret);
+            .with_maps(|fixture| {
+                fixture.set_flood_list(ENCRYPTED, &encrypted);
                 for peer in [PEER4, PEER6] {
-                    world.update_peer(peer, |peer| peer.tx.lanes = 1);
+                    fixture.update_peer(peer, |peer| peer.tx.lanes = 1);
                 }
             })
             .consumed()
             .bytes(outer6(TO_STACK, ENCRYPTED, &inner))
-            .leaves_marked(0x6fe0_00a7, ENCRYPT)
+            .leaves_marked(0x6fe0_00a7, ORIGIN_ENCRYPT)
             .sent(PEER4, length)
             .sent(PEER6, length)
             .captured(vec![
                 (device::REENTRY, outer4(TO_STACK, ENCRYPTED, &inner)),
                 (device::REENTRY, outer6(TO_STACK, ENCRYPTED, &inner)),
-                (AT_SECRET_B, inner.frame.clone()),
+                (AT_ENCRYPTED_B, inner.frame.clone()),
             ]),
         );
     }
 
-    let inner = to_all(ping4(A, C));
+    let inner = as_broadcast(ping4(A, C));
     let length = inner.frame.len();
     rows.extend([
         tx("nobody to replicate to", &inner)
-            .with_maps(|world| world.set_flood_list(PLAIN, &[]))
+            .with_maps(|fixture| fixture.set_flood_list(PLAIN, &[]))
             .consumed()
             .captured(Vec::new()),
         tx("a list of the sender alone", &inner)
-            .with_maps(|world| world.set_flood_list(PLAIN, &[to_device(device::A)]))
+            .with_maps(|fixture| fixture.set_flood_list(PLAIN, &[to_device(device::A)]))
             .consumed()
             .captured(Vec::new()),
         tx(
             "a local target that is gone is counted, and the others get the frame",
             &inner,
         )
-        .with_maps(|world| {
-            world.set_flood_list(
+        .with_maps(|fixture| {
+            fixture.set_flood_list(
                 PLAIN,
                 &[
                     to_device(device::NONE),
@@ -130,7 +130,7 @@ fn leaving() -> Vec<Row> {
         })
         .drops(Reason::MulticastReplicationFailed)
         .dropped_as(outer4(TO_NIC4, PLAIN, &inner))
-        .leaves_marked(0, PLAINTEXT)
+        .leaves_marked(0, ORIGIN_PLAINTEXT)
         .sent(PEER4, length)
         .captured(vec![
             (device::WIRE, outer4(TO_NIC4, PLAIN, &inner)),
@@ -141,8 +141,8 @@ fn leaving() -> Vec<Row> {
             &inner,
         )
         .on_device(device::ENCRYPTED_A)
-        .with_maps(|world| {
-            world.set_flood_list(
+        .with_maps(|fixture| {
+            fixture.set_flood_list(
                 ENCRYPTED,
                 &[
                     to_device(device::ENCRYPTED_B),
@@ -150,21 +150,21 @@ fn leaving() -> Vec<Row> {
                     to_peer(PEER6),
                 ],
             );
-            world.update_peer(PEER4, |peer| peer.tx.lanes = 0);
-            world.update_peer(PEER6, |peer| peer.tx.lanes = 1);
+            fixture.update_peer(PEER4, |peer| peer.tx.lanes = 0);
+            fixture.update_peer(PEER6, |peer| peer.tx.lanes = 1);
         })
         .drops(Reason::MulticastReplicationFailed)
         .dropped_as(outer6(TO_STACK, ENCRYPTED, &inner))
-        .leaves_marked(0x6fe0_00a7, ENCRYPT)
+        .leaves_marked(0x6fe0_00a7, ORIGIN_ENCRYPT)
         .sent(PEER6, length)
         .captured(vec![
             (device::REENTRY, outer6(TO_STACK, ENCRYPTED, &inner)),
-            (AT_SECRET_B, inner.frame.clone()),
+            (AT_ENCRYPTED_B, inner.frame.clone()),
         ]),
         tx("no live SA at all: local endpoints only", &inner)
             .on_device(device::ENCRYPTED_A)
-            .with_maps(|world| {
-                world.set_flood_list(
+            .with_maps(|fixture| {
+                fixture.set_flood_list(
                     ENCRYPTED,
                     &[
                         to_device(device::ENCRYPTED_B),
@@ -173,11 +173,11 @@ fn leaving() -> Vec<Row> {
                     ],
                 );
                 for peer in [PEER4, PEER6] {
-                    world.update_peer(peer, |peer| peer.tx.lanes = 0);
+                    fixture.update_peer(peer, |peer| peer.tx.lanes = 0);
                 }
             })
             .drops(Reason::MulticastReplicationFailed)
-            .captured(vec![(AT_SECRET_B, inner.frame.clone())]),
+            .captured(vec![(AT_ENCRYPTED_B, inner.frame.clone())]),
         tx(
             "a question for a neighbour that nobody knows goes to all",
             &{
@@ -189,13 +189,13 @@ fn leaving() -> Vec<Row> {
                 );
                 Inner {
                     name: "",
-                    hash: hash_other(&frame),
+                    hash: hash_non_ip(&frame),
                     frame,
                     tos: 0,
                 }
             },
         )
-        .with_maps(|world| world.set_flood_list(PLAIN, &[to_device(device::B)]))
+        .with_maps(|fixture| fixture.set_flood_list(PLAIN, &[to_device(device::B)]))
         .consumed()
         .captured(vec![(
             AT_B,
@@ -207,16 +207,16 @@ fn leaving() -> Vec<Row> {
             ),
         )]),
         tx("unicast goes to one", &ping4(A, C))
-            .with_maps(|world| world.set_flood_list(PLAIN, &plain))
+            .with_maps(|fixture| fixture.set_flood_list(PLAIN, &plain))
             .redirects(outer4(TO_NIC4, PLAIN, &ping4(A, C)))
-            .leaves_marked(0, PLAINTEXT)
+            .leaves_marked(0, ORIGIN_PLAINTEXT)
             .sent(PEER4, length)
             .captured(Vec::new()),
     ]);
     rows
 }
 
-fn arriving() -> Vec<Row> {
+fn ingress_rows() -> Vec<Row> {
     let rx = |name: &str, packet: Vec<u8>| row(name, program::UNDERLAY_RX).packet(packet);
     let targets = [
         to_device(device::A),
@@ -224,7 +224,7 @@ fn arriving() -> Vec<Row> {
         to_peer(PEER4),
         to_peer(PEER6),
     ];
-    let broadcast4 = to_all(ping4(C, A)).frame;
+    let broadcast4 = as_broadcast(ping4(C, A)).frame;
     let group6 = {
         let group = [0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xfb];
         let message = frames::icmpv6(D.ip6, group, (128, 0), [0; 4], &[5; 24]);
@@ -239,38 +239,38 @@ fn arriving() -> Vec<Row> {
     vec![
         rx(
             "a broadcast from a peer over IPv4 reaches local endpoints alone",
-            arriving4(PLAIN, &broadcast4),
+            vxlan_from_peer4(PLAIN, &broadcast4),
         )
-        .with_maps(|world| world.set_flood_list(PLAIN, &targets))
+        .with_maps(|fixture| fixture.set_flood_list(PLAIN, &targets))
         .consumed()
         .bytes(broadcast4.clone())
         .received(PEER4, broadcast4.len())
         .captured(to_everyone(&broadcast4)),
         rx(
             "multicast from a peer over IPv6 reaches local endpoints alone",
-            arriving6(PLAIN, &group6),
+            vxlan_from_peer6(PLAIN, &group6),
         )
-        .with_maps(|world| world.set_flood_list(PLAIN, &targets))
+        .with_maps(|fixture| fixture.set_flood_list(PLAIN, &targets))
         .consumed()
         .bytes(group6.clone())
         .received(PEER6, group6.len())
         .captured(to_everyone(&group6)),
         rx(
             "an endpoint that is gone is counted, and the others get the frame",
-            arriving4(PLAIN, &broadcast4),
+            vxlan_from_peer4(PLAIN, &broadcast4),
         )
-        .with_maps(|world| {
-            world.set_flood_list(PLAIN, &[to_device(device::NONE), to_device(device::B)])
+        .with_maps(|fixture| {
+            fixture.set_flood_list(PLAIN, &[to_device(device::NONE), to_device(device::B)])
         })
         .drops(Reason::MulticastReplicationFailed)
         .dropped_as(broadcast4.clone())
         .received(PEER4, broadcast4.len())
         .captured(vec![(AT_B, broadcast4.clone())]),
         row("XDP leaves replication to TC", program::UNDERLAY_RX_XDP)
-            .packet(arriving4(PLAIN, &broadcast4))
-            .with_maps(|world| {
-                world.set_flood_list(PLAIN, &targets);
-                world.set_flag(overlay_ebpf::abi::ConfigFlags::XDP_DECAP);
+            .packet(vxlan_from_peer4(PLAIN, &broadcast4))
+            .with_maps(|fixture| {
+                fixture.set_flood_list(PLAIN, &targets);
+                fixture.set_flag(overlay_ebpf::abi::ConfigFlags::XDP_DECAP);
             })
             .passes(),
     ]

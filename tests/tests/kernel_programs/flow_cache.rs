@@ -17,7 +17,7 @@ use overlay_tests::testrun::{
 };
 use rustix::thread::{CpuSet, sched_setaffinity};
 
-use super::{common::*, encapsulate::mark};
+use super::{common::*, encapsulate::xfrm_mark};
 
 /// The entries are each CPU's own, so the test stays on one.
 fn on_one_cpu(test: impl FnOnce(&mut Harness) + Send) {
@@ -32,7 +32,7 @@ fn on_one_cpu(test: impl FnOnce(&mut Harness) + Send) {
     });
 }
 
-fn endpoint(vni: u32, host: TestEndpoint) -> EndpointKey {
+fn endpoint_key(vni: u32, host: TestEndpoint) -> EndpointKey {
     EndpointKey {
         vni,
         mac: host.mac,
@@ -41,34 +41,34 @@ fn endpoint(vni: u32, host: TestEndpoint) -> EndpointKey {
 }
 
 /// From A to C, on the encrypted network.
-fn secret(inner: &Inner) -> Row {
+fn encrypted_tx_row(inner: &Inner) -> Row {
     row("a frame for a peer", program::ENDPOINT_TX)
         .packet(inner.frame.clone())
         .on_device(device::ENCRYPTED_A)
         .redirects(outer4(TO_STACK, ENCRYPTED, inner))
-        .leaves_marked(mark(SLOT4, LANES4, inner.hash), ENCRYPT)
+        .leaves_marked(xfrm_mark(SLOT4, LANES4, inner.hash), ORIGIN_ENCRYPT)
         .sent(PEER4, inner.frame.len())
 }
 
 /// From A to C, on the plain network.
-fn plain(inner: &Inner) -> Row {
+fn plain_tx_row(inner: &Inner) -> Row {
     row("a plain frame for a peer", program::ENDPOINT_TX)
         .packet(inner.frame.clone())
         .redirects(outer4(TO_NIC4, PLAIN, inner))
-        .leaves_marked(0, PLAINTEXT)
+        .leaves_marked(0, ORIGIN_PLAINTEXT)
         .sent(PEER4, inner.frame.len())
 }
 
 /// From C to A, on the plain network.
-fn received(inner: &Inner) -> Row {
+fn plain_rx_row(inner: &Inner) -> Row {
     row("a frame from a peer", program::UNDERLAY_RX)
-        .packet(arriving4(PLAIN, &inner.frame))
+        .packet(vxlan_from_peer4(PLAIN, &inner.frame))
         .redirects(inner.frame.clone())
         .received(PEER4, inner.frame.len())
 }
 
 /// The same packet, with nothing yet said of what becomes of it.
-fn again(before: &Row, name: &str, change: impl FnOnce(&mut MapFixture)) -> Row {
+fn same_packet_after(before: &Row, name: &str, change: impl FnOnce(&mut MapFixture)) -> Row {
     row(name, before.program)
         .packet(before.packet.clone())
         .on_device(before.ifindex)
@@ -76,7 +76,7 @@ fn again(before: &Row, name: &str, change: impl FnOnce(&mut MapFixture)) -> Row 
 }
 
 /// Each change of the maps, and what it makes of a frame that went another way before.
-fn changes() -> Vec<(Row, Row)> {
+fn map_change_cases() -> Vec<(Row, Row)> {
     let mut changes = Vec::new();
     for (to_c, from_c) in [
         (
@@ -89,89 +89,89 @@ fn changes() -> Vec<(Row, Row)> {
         ),
     ] {
         let length = to_c.frame.len();
-        let before = secret(&to_c);
-        let sent = |name, change: fn(&mut MapFixture)| again(&before, name, change);
+        let before = encrypted_tx_row(&to_c);
+        let sent = |name, change: fn(&mut MapFixture)| same_packet_after(&before, name, change);
         let after = [
-            sent("no live SA is left", |world| {
-                world.update_peer(PEER4, |peer| peer.tx.lanes = 0);
+            sent("no live SA is left", |fixture| {
+                fixture.update_peer(PEER4, |peer| peer.tx.lanes = 0);
             })
             .drops(Reason::NoOutboundSa),
-            sent("another epoch", |world| {
-                world.update_peer(PEER4, |peer| peer.tx.slot = 7);
+            sent("another epoch", |fixture| {
+                fixture.update_peer(PEER4, |peer| peer.tx.slot = 7);
             })
             .redirects(outer4(TO_STACK, ENCRYPTED, &to_c))
-            .leaves_marked(mark(7, LANES4, to_c.hash), ENCRYPT)
+            .leaves_marked(xfrm_mark(7, LANES4, to_c.hash), ORIGIN_ENCRYPT)
             .sent(PEER4, length),
-            sent("the peer has left", |world| {
-                world.maps.peers.remove(&PeerKey { peer: PEER4 });
+            sent("the peer has left", |fixture| {
+                fixture.maps.peers.remove(&PeerKey { peer: PEER4 });
             })
             .drops(Reason::NoPeer),
-            sent("the destination is another peer's", |world| {
-                world.add_remote(ENCRYPTED, C, PEER6);
-                world.update_peer(PEER6, |peer| peer.tx.lanes = 0);
+            sent("the destination is another peer's", |fixture| {
+                fixture.add_remote(ENCRYPTED, C, PEER6);
+                fixture.update_peer(PEER6, |peer| peer.tx.lanes = 0);
             })
             .drops(Reason::NoOutboundSa),
-            sent("the destination is on this node", |world| {
-                world.add_local(ENCRYPTED, C, device::ENCRYPTED_B);
+            sent("the destination is on this node", |fixture| {
+                fixture.add_local(ENCRYPTED, C, device::ENCRYPTED_B);
             })
             .redirects(to_c.frame.clone()),
-            sent("the network has gone", |world| {
-                world.maps.networks.remove(&NetworkKey { vni: ENCRYPTED });
+            sent("the network has gone", |fixture| {
+                fixture.maps.networks.remove(&NetworkKey { vni: ENCRYPTED });
             })
             .drops(Reason::UnknownNetwork),
-            sent("the sender has gone", |world| {
+            sent("the sender has gone", |fixture| {
                 let ifindex = device::ENCRYPTED_A;
-                world.maps.local_ports.remove(&LocalPortKey { ifindex });
+                fixture.maps.local_ports.remove(&LocalPortKey { ifindex });
             })
             .drops(Reason::UnknownPort),
-            sent("the sender has another MAC", |world| {
-                world.add_local(ENCRYPTED, UNKNOWN_HOST, device::ENCRYPTED_A);
+            sent("the sender has another MAC", |fixture| {
+                fixture.add_local(ENCRYPTED, UNKNOWN_HOST, device::ENCRYPTED_A);
             })
             .drops(Reason::SpoofedMac),
-            sent("the sender has lost its addresses", |world| {
-                world.maps.addresses.retain(|_, owner| owner.mac != A.mac);
+            sent("the sender has lost its addresses", |fixture| {
+                fixture.maps.addresses.retain(|_, owner| owner.mac != A.mac);
             })
             .drops(Reason::SpoofedAddress),
         ];
         changes.extend(after.map(|after| (before.clone(), after)));
 
-        let before = plain(&to_c);
+        let before = plain_tx_row(&to_c);
         changes.push((
             before.clone(),
-            again(&before, "the network becomes encrypted", |world| {
-                world.update_network(PLAIN, |network| network.flags = NetworkFlags::ENCRYPTED);
+            same_packet_after(&before, "the network becomes encrypted", |fixture| {
+                fixture.update_network(PLAIN, |network| network.flags = NetworkFlags::ENCRYPTED);
             })
             .redirects(outer4(TO_STACK, PLAIN, &to_c))
-            .leaves_marked(mark(SLOT4, LANES4, to_c.hash), ENCRYPT)
+            .leaves_marked(xfrm_mark(SLOT4, LANES4, to_c.hash), ORIGIN_ENCRYPT)
             .sent(PEER4, length),
         ));
 
-        let before = received(&from_c);
-        let arrives = |name, change: fn(&mut MapFixture)| again(&before, name, change);
+        let before = plain_rx_row(&from_c);
+        let arrives = |name, change: fn(&mut MapFixture)| same_packet_after(&before, name, change);
         let after = [
-            arrives("the network becomes encrypted", |world| {
-                world.update_network(PLAIN, |network| network.flags = NetworkFlags::ENCRYPTED);
+            arrives("the network becomes encrypted", |fixture| {
+                fixture.update_network(PLAIN, |network| network.flags = NetworkFlags::ENCRYPTED);
             })
             .drops(Reason::CleartextEncryptedVni),
-            arrives("the network has gone", |world| {
-                world.maps.networks.remove(&NetworkKey { vni: PLAIN });
+            arrives("the network has gone", |fixture| {
+                fixture.maps.networks.remove(&NetworkKey { vni: PLAIN });
             })
             .drops(Reason::UnknownNetwork),
-            arrives("the peer has been put out", |world| {
+            arrives("the peer has been put out", |fixture| {
                 let address = mapped(REMOTE4);
-                world.maps.vteps.remove(&VtepKey { address });
+                fixture.maps.vteps.remove(&VtepKey { address });
             })
             .drops(Reason::UnknownVtep),
-            arrives("the sender has moved to another peer", |world| {
-                world.add_remote(PLAIN, C, PEER6);
+            arrives("the sender has moved to another peer", |fixture| {
+                fixture.add_remote(PLAIN, C, PEER6);
             })
             .drops(Reason::SourceNotOwned),
-            arrives("the sender has lost its addresses", |world| {
-                world.maps.addresses.retain(|_, owner| owner.mac != C.mac);
+            arrives("the sender has lost its addresses", |fixture| {
+                fixture.maps.addresses.retain(|_, owner| owner.mac != C.mac);
             })
             .drops(Reason::SpoofedAddress),
-            arrives("the destination has gone", |world| {
-                world.maps.endpoints.remove(&endpoint(PLAIN, A));
+            arrives("the destination has gone", |fixture| {
+                fixture.maps.endpoints.remove(&endpoint_key(PLAIN, A));
             })
             .drops(Reason::DestinationNotLocal),
         ];
@@ -181,9 +181,9 @@ fn changes() -> Vec<(Row, Row)> {
 }
 
 #[test]
-fn no_answer_outlives_a_change_of_the_maps() {
+fn map_changes_invalidate_cached_flows() {
     on_one_cpu(|harness| {
-        for (before, after) in changes() {
+        for (before, after) in map_change_cases() {
             let name = &after.name;
             harness.check(&before).unwrap();
             // After a write that nobody tells of the old answer still serves: that is what the generation is for.
@@ -200,19 +200,19 @@ fn no_answer_outlives_a_change_of_the_maps() {
                 // Its counters go with a peer.
                 as_before.traffic.clear();
             }
-            let remembered = harness.check_with_current_maps(&as_before);
-            assert!(remembered.is_ok(), "{name}: not remembered: {remembered:?}");
+            let cached = harness.check_with_current_maps(&as_before);
+            assert!(cached.is_ok(), "{name}: not remembered: {cached:?}");
             harness.fill(&after.fixture).unwrap();
-            let asked = harness.check_with_current_maps(&after);
-            assert!(asked.is_ok(), "{name}: {}", asked.unwrap_err());
+            let fresh = harness.check_with_current_maps(&after);
+            assert!(fresh.is_ok(), "{name}: {}", fresh.unwrap_err());
         }
     });
 }
 
 #[test]
-fn nothing_is_remembered_before_an_agent_has_set_the_generation() {
+fn nothing_is_cached_at_generation_zero() {
     on_one_cpu(|harness| {
-        let (before, after) = changes().swap_remove(0);
+        let (before, after) = map_change_cases().swap_remove(0);
         harness.fill(&before.fixture).unwrap();
         harness.set_generation(0).unwrap();
         harness.check_with_current_maps(&before).unwrap();
@@ -224,12 +224,12 @@ fn nothing_is_remembered_before_an_agent_has_set_the_generation() {
 
 /// A refused frame differs in one thing from one that has just passed.
 #[test]
-fn a_frame_does_not_pass_for_one_of_another_flow() {
+fn frame_does_not_match_another_flows_cache_entry() {
     let good = udp4(A, C, &Ipv4Fields::default(), 1, 2, 60);
     let reply = udp4(C, A, &Ipv4Fields::default(), 1, 2, 60);
     let tx = |name, frame: &Inner| row(name, program::ENDPOINT_TX).packet(frame.frame.clone());
     let rx = |name, vni, frame: &Inner| {
-        row(name, program::UNDERLAY_RX).packet(arriving4(vni, &frame.frame))
+        row(name, program::UNDERLAY_RX).packet(vxlan_from_peer4(vni, &frame.frame))
     };
     let other_ip = TestEndpoint { ip4: B.ip4, ..A };
     let other_mac = TestEndpoint { mac: B.mac, ..A };
@@ -240,65 +240,65 @@ fn a_frame_does_not_pass_for_one_of_another_flow() {
     cut.frame.truncate(40);
     let rows = [
         (
-            plain(&good),
+            plain_tx_row(&good),
             tx("another address", &udp(other_ip, C)).drops(Reason::SpoofedAddress),
         ),
         (
-            plain(&good),
+            plain_tx_row(&good),
             tx("another MAC", &udp(other_mac, C)).drops(Reason::SpoofedMac),
         ),
         (
-            plain(&good),
+            plain_tx_row(&good),
             tx("another container's device", &good)
                 .on_device(device::B)
                 .drops(Reason::SpoofedMac),
         ),
         (
-            plain(&good),
+            plain_tx_row(&good),
             tx("a VLAN tag", &good)
                 .vlan_metadata(5)
                 .drops(Reason::VlanTag),
         ),
         (
-            plain(&good),
+            plain_tx_row(&good),
             tx("less than its header says", &cut).drops(Reason::TooShort),
         ),
         (
-            received(&reply),
+            plain_rx_row(&reply),
             rx("another address", PLAIN, &udp(not_its_ip, A)).drops(Reason::SpoofedAddress),
         ),
         (
-            received(&reply),
+            plain_rx_row(&reply),
             rx("another peer's MAC", PLAIN, &udp(not_its_mac, A)).drops(Reason::SourceNotOwned),
         ),
         (
-            received(&reply),
+            plain_rx_row(&reply),
             rx("an encrypted network in clear", ENCRYPTED, &reply)
                 .drops(Reason::CleartextEncryptedVni),
         ),
         (
-            received(&reply),
+            plain_rx_row(&reply),
             row(
                 "on the xfrm interface, without an SA",
                 program::DECRYPTED_RX,
             )
-            .packet(arriving4(PLAIN, &reply.frame))
+            .packet(vxlan_from_peer4(PLAIN, &reply.frame))
             .drops(Reason::ForeignTraffic),
         ),
     ];
     on_one_cpu(|harness| {
-        for (passes, refused) in &rows {
+        for (passes, dropped) in &rows {
             harness.check(passes).unwrap();
-            let held = harness.check_with_current_maps(refused);
-            assert!(held.is_ok(), "{}: {}", refused.name, held.unwrap_err());
-            let held = harness.check_with_current_maps(passes);
-            assert!(held.is_ok(), "after {}: {held:?}", refused.name);
+            let result = harness.check_with_current_maps(dropped);
+            assert!(result.is_ok(), "{}: {}", dropped.name, result.unwrap_err());
+            let result = harness.check_with_current_maps(passes);
+            assert!(result.is_ok(), "after {}: {result:?}", dropped.name);
         }
     });
 }
 
 #[test]
-fn flows_that_share_a_place_each_get_their_own_answers() {
+fn flows_colliding_in_a_cache_slot_are_forwarded_correctly() {
     let slot = |inner: &Inner| {
         let headers = inner.frame[..34].try_into().expect("34 bytes");
         let headers: [u8; 34] = headers;
@@ -319,8 +319,8 @@ fn flows_that_share_a_place_each_get_their_own_answers() {
         .expect("one of 65,536 has one of 1,024 places");
     let local = to(neighbour);
     let with_neighbour =
-        |world: &mut MapFixture| world.add_local(ENCRYPTED, neighbour, device::ENCRYPTED_B);
-    let far = secret(&to(C)).with_maps(with_neighbour);
+        |fixture: &mut MapFixture| fixture.add_local(ENCRYPTED, neighbour, device::ENCRYPTED_B);
+    let far = encrypted_tx_row(&to(C)).with_maps(with_neighbour);
     let near = row("a frame for a neighbour", program::ENDPOINT_TX)
         .packet(local.frame.clone())
         .on_device(device::ENCRYPTED_A)

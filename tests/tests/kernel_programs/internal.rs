@@ -12,7 +12,7 @@ use overlay_tests::testrun::{
 
 use super::common::*;
 
-const OURS: u32 = 0x6120_00a7;
+const OVERLAY_MARK: u32 = 0x6120_00a7;
 
 pub fn rows() -> Vec<Row> {
     let packet = outer4(TO_STACK, ENCRYPTED, &ping4(A, C));
@@ -25,43 +25,43 @@ pub fn rows() -> Vec<Row> {
             "a packet of `endpoint_tx` over IPv4 goes on to XFRM",
             &packet,
         )
-        .marked(OURS, ENCRYPT)
+        .marked(OVERLAY_MARK, ORIGIN_ENCRYPT)
         .passes(),
         reentry(
             "a packet of `endpoint_tx` over IPv6 goes on to XFRM",
             &over6,
         )
-        .marked(OURS, ENCRYPT)
+        .marked(OVERLAY_MARK, ORIGIN_ENCRYPT)
         .passes(),
         reentry("our mark alone opens nothing", &packet)
-            .marked(OURS, 0)
+            .marked(OVERLAY_MARK, 0)
             .drops(Reason::LocalInjection),
         reentry("a packet without anything of ours is injected", &packet)
             .drops(Reason::LocalInjection),
         reentry("plain packets have no business here", &packet)
-            .marked(OURS, PLAINTEXT)
+            .marked(OVERLAY_MARK, ORIGIN_PLAINTEXT)
             .drops(Reason::LocalInjection),
         reentry(
             "a mark that other software cleared leads to no policy",
             &packet,
         )
-        .marked(0, ENCRYPT)
+        .marked(0, ORIGIN_ENCRYPT)
         .drops(Reason::LocalInjection),
         reentry(
             "a mark that other software changed leads to no policy",
             &packet,
         )
-        .marked(OURS ^ 1, ENCRYPT)
+        .marked(OVERLAY_MARK ^ 1, ORIGIN_ENCRYPT)
         .drops(Reason::LocalInjection),
         reentry("kube-proxy's bits do not spoil ours", &packet)
-            .marked(OURS | 0x4000, ENCRYPT)
+            .marked(OVERLAY_MARK | 0x4000, ORIGIN_ENCRYPT)
             .passes(),
         reentry("a GSO packet with its segments counted goes on", &large)
-            .marked(OURS, ENCRYPT)
+            .marked(OVERLAY_MARK, ORIGIN_ENCRYPT)
             .gso(1360, 3)
             .passes(),
         reentry("a GSO packet without a count would repeat a nonce", &large)
-            .marked(OURS, ENCRYPT)
+            .marked(OVERLAY_MARK, ORIGIN_ENCRYPT)
             .gso(1360, 0)
             .drops(Reason::GsoSegsZero),
         reentry("an injected GSO packet is first of all injected", &large)
@@ -71,7 +71,7 @@ pub fn rows() -> Vec<Row> {
             "a frame on its second way is delivered to the device in its mark",
             &ping4(C, A).frame,
         )
-        .marked(device::A, DELIVER)
+        .marked(device::A, ORIGIN_DELIVER)
         .redirects(ping4(C, A).frame)
         .leaves_marked(0, 0),
         reentry("an ordinary frame is injected", &ping4(A, B).frame).drops(Reason::LocalInjection),
@@ -81,7 +81,7 @@ pub fn rows() -> Vec<Row> {
         )
         .drops(Reason::LocalInjection),
         sink("nothing of ours arrives at a sink", &packet)
-            .marked(OURS, ENCRYPT)
+            .marked(OVERLAY_MARK, ORIGIN_ENCRYPT)
             .drops(Reason::ForeignTraffic),
         sink(
             "a plain frame does not arrive at a sink",
@@ -102,7 +102,7 @@ pub fn rows() -> Vec<Row> {
     let unset: fn(&mut Config) = |config| config.abi_version = 0;
     rows.push(
         sink("a sink needs no configuration", &packet)
-            .with_maps(|world| world.update_config(unset))
+            .with_maps(|fixture| fixture.update_config(unset))
             .drops(Reason::ForeignTraffic)
             .without_event(),
     );

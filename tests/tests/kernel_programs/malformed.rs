@@ -14,10 +14,10 @@ fn tx(name: impl Into<String>, packet: Vec<u8>) -> Row {
 }
 
 /// The frame leaves as it is.
-fn leaves(name: &str, inner: &Inner) -> Row {
+fn expect_encapsulated(name: &str, inner: &Inner) -> Row {
     tx(name, inner.frame.clone())
         .redirects(outer4(TO_NIC4, PLAIN, inner))
-        .leaves_marked(0, PLAINTEXT)
+        .leaves_marked(0, ORIGIN_PLAINTEXT)
         .sent(PEER4, inner.frame.len())
 }
 
@@ -118,7 +118,7 @@ pub fn rows() -> Vec<Row> {
             ..Ipv4Fields::default()
         };
         let mut inner = udp4(A, C, &ip, 1000, 2000, 32);
-        inner.hash = ping4_hash(frames::UDP);
+        inner.hash = portless_hash4(frames::UDP);
         inner
     };
     let second = {
@@ -128,7 +128,7 @@ pub fn rows() -> Vec<Row> {
             ..Ipv4Fields::default()
         };
         let mut inner = udp4(A, C, &ip, 1000, 2000, 32);
-        inner.hash = ping4_hash(frames::UDP);
+        inner.hash = portless_hash4(frames::UDP);
         inner
     };
     let optioned = {
@@ -138,7 +138,7 @@ pub fn rows() -> Vec<Row> {
             ..Ipv4Fields::default()
         };
         let mut inner = udp4(A, C, &ip, 1000, 2000, 32);
-        inner.hash = ping4_hash(frames::UDP);
+        inner.hash = portless_hash4(frames::UDP);
         inner
     };
     let headed = {
@@ -166,32 +166,32 @@ pub fn rows() -> Vec<Row> {
         name: "",
         frame: packet4(A, C, &Ipv4Fields::default(), frames::TCP, &[1, 2]),
         tos: 0,
-        hash: ping4_hash(frames::TCP),
+        hash: portless_hash4(frames::TCP),
     };
     rows.extend([
-        leaves("padding behind a short packet goes with it", &padded),
-        leaves("a first fragment takes the way of the others", &first),
-        leaves("a later fragment has no ports to hash", &second),
-        leaves("IPv4 options are the endpoints' business", &optioned),
-        leaves(
+        expect_encapsulated("padding behind a short packet goes with it", &padded),
+        expect_encapsulated("a first fragment takes the way of the others", &first),
+        expect_encapsulated("a later fragment has no ports to hash", &second),
+        expect_encapsulated("IPv4 options are the endpoints' business", &optioned),
+        expect_encapsulated(
             "IPv6 extension headers are the endpoints' business",
             &headed,
         ),
-        leaves("IPv6 fragments are the endpoints' business", &fragment6),
-        leaves(
+        expect_encapsulated("IPv6 fragments are the endpoints' business", &fragment6),
+        expect_encapsulated(
             "a transport header that is cut short has no ports to hash",
             &truncated_tcp,
         ),
-        leaves(
+        expect_encapsulated(
             "an empty frame of another Ethertype",
-            &other(A.mac, C.mac, 0),
+            &non_ip(A.mac, C.mac, 0),
         ),
-        leaves("one byte of another Ethertype", &other(A.mac, C.mac, 1)),
-        leaves("an 802.3 frame with a length for a type", &{
+        expect_encapsulated("one byte of another Ethertype", &non_ip(A.mac, C.mac, 1)),
+        expect_encapsulated("an 802.3 frame with a length for a type", &{
             let frame = frames::ethernet(C.mac, A.mac, 3, &[0x42, 0x42, 3]);
             Inner {
                 name: "",
-                hash: hash_other(&frame),
+                hash: hash_non_ip(&frame),
                 frame,
                 tos: 0,
             }
@@ -201,7 +201,7 @@ pub fn rows() -> Vec<Row> {
 }
 
 /// The hash of a packet from A to C without ports.
-fn ping4_hash(protocol: u8) -> u32 {
+fn portless_hash4(protocol: u8) -> u32 {
     debug_assert_ne!(protocol, ICMP);
     overlay_ebpf::packet::flow::hash_v4(A.ip4, C.ip4, protocol, 0)
 }

@@ -43,29 +43,29 @@ tables! {
     /// `endpoint_tx`: neighbour discovery.
     nd_is_answered_for_other_endpoints_only: nd;
     /// `endpoint_tx`: sources.
-    containers_send_only_as_themselves: anti_spoofing;
+    spoofed_sources_are_dropped: anti_spoofing;
     /// `endpoint_tx`: frames that are none.
-    malformed_frames_do_not_leave: malformed;
+    malformed_frames_are_dropped: malformed;
     /// `endpoint_tx`: path MTU.
-    containers_are_told_of_the_mtu: too_big;
+    oversized_packets_get_icmp_errors: too_big;
     /// `endpoint_tx`: to a local endpoint or a peer.
     frames_are_encapsulated_for_their_peer: encapsulate;
     /// `endpoint_tx` and `underlay_rx`: broadcast and multicast.
-    frames_are_replicated_where_the_network_does: flood;
+    multicast_is_replicated_when_enabled: flood;
     /// `reentry`, `sink`.
-    devices_of_the_overlay_carry_its_packets_only: internal;
+    internal_devices_carry_only_overlay_packets: internal;
     /// `underlay_audit`.
-    cleartext_does_not_leave: audit;
+    audit_drops_cleartext_on_egress: audit;
     /// `underlay_rx_xdp`, `underlay_rx`: what both refuse, and what is not theirs.
-    what_peers_may_not_deliver_is_refused: receive;
+    invalid_underlay_packets_are_dropped: receive;
     /// `underlay_rx_xdp`, `underlay_rx`, `underlay_audit`: ESP in UDP.
-    esp_in_udp_of_peers_becomes_esp: esp_in_udp;
+    esp_in_udp_from_peers_is_decapsulated: esp_in_udp;
     /// `underlay_rx_xdp`: what it decapsulates itself.
-    xdp_takes_what_gains_nothing_from_gro: xdp;
+    xdp_decapsulates_only_frames_that_do_not_benefit_from_gro: xdp;
     /// `underlay_rx`.
     plain_frames_are_decapsulated: decapsulate;
     /// `decrypted_rx`.
     only_ipsec_delivers_on_the_xfrm_interface: decrypted;
     /// Every program before the first apply.
-    an_unconfigured_node_leaves_the_host_alone: unconfigured;
+    unconfigured_node_passes_only_host_traffic: unconfigured;
 }

@@ -28,19 +28,19 @@ fn frame(to: Mac, source: Ip6, destination: Ip6, message: &[u8]) -> Vec<u8> {
 }
 
 /// A solicitation from A with its MAC as option.
-fn asks(source: Ip6, target: Ip6) -> Vec<u8> {
+fn solicit(source: Ip6, target: Ip6) -> Vec<u8> {
     let option = frames::link_layer_option(1, A.mac);
-    asks_with(source, target, &option)
+    solicit_with(source, target, &option)
 }
 
-fn asks_with(source: Ip6, target: Ip6, options: &[u8]) -> Vec<u8> {
+fn solicit_with(source: Ip6, target: Ip6, options: &[u8]) -> Vec<u8> {
     let group = frames::solicited_node(target);
     let message = frames::solicitation(source, group, target, options);
     frame(frames::group_mac(group), source, group, &message)
 }
 
 /// The answer to A.
-fn answer(owner: Mac, target: Ip6, destination: Ip6, flags: u8) -> Vec<u8> {
+fn advertisement_to_a(owner: Mac, target: Ip6, destination: Ip6, flags: u8) -> Vec<u8> {
     let option = frames::link_layer_option(2, owner);
     let message = frames::advertisement(target, destination, target, flags, &option);
     let packet = ND.packet(target, destination, ICMPV6, &message);
@@ -48,7 +48,7 @@ fn answer(owner: Mac, target: Ip6, destination: Ip6, flags: u8) -> Vec<u8> {
 }
 
 /// An advertisement that A sends to C.
-fn claims(source: Ip6, target: Ip6) -> Vec<u8> {
+fn advertise(source: Ip6, target: Ip6) -> Vec<u8> {
     let option = frames::link_layer_option(2, A.mac);
     let message = frames::advertisement(source, C.ip6, target, SOLICITED | OVERRIDE, &option);
     frame(C.mac, source, C.ip6, &message)
@@ -59,7 +59,7 @@ fn tx(name: &str, packet: Vec<u8>) -> Row {
 }
 
 /// The frame leaves for C, whose node is reached over IPv4.
-fn leaves(name: &str, packet: Vec<u8>, source: Ip6, next: u8) -> Row {
+fn expect_encapsulated(name: &str, packet: Vec<u8>, source: Ip6, next: u8) -> Row {
     let inner = Inner {
         name: "",
         hash: overlay_ebpf::packet::flow::hash_v6(source, C.ip6, next, 0),
@@ -68,7 +68,7 @@ fn leaves(name: &str, packet: Vec<u8>, source: Ip6, next: u8) -> Row {
     };
     tx(name, packet)
         .redirects(outer4(TO_NIC4, PLAIN, &inner))
-        .leaves_marked(0, PLAINTEXT)
+        .leaves_marked(0, ORIGIN_PLAINTEXT)
         .sent(PEER4, inner.frame.len())
 }
 
@@ -109,53 +109,63 @@ pub fn rows() -> Vec<Row> {
     let mut rows = vec![
         tx(
             "a solicitation for an endpoint of the peer over IPv4 is answered",
-            asks(A.ip6, C.ip6),
+            solicit(A.ip6, C.ip6),
         )
-        .redirects(answer(C.mac, C.ip6, A.ip6, BOTH)),
+        .redirects(advertisement_to_a(C.mac, C.ip6, A.ip6, BOTH)),
         tx(
             "a solicitation for an endpoint of the peer over IPv6 is answered",
-            asks(A.ip6, D.ip6),
+            solicit(A.ip6, D.ip6),
         )
-        .redirects(answer(D.mac, D.ip6, A.ip6, BOTH)),
+        .redirects(advertisement_to_a(D.mac, D.ip6, A.ip6, BOTH)),
         tx(
             "a solicitation for a local endpoint is answered",
-            asks(A.ip6, B.ip6),
+            solicit(A.ip6, B.ip6),
         )
-        .redirects(answer(B.mac, B.ip6, A.ip6, BOTH)),
+        .redirects(advertisement_to_a(B.mac, B.ip6, A.ip6, BOTH)),
         tx(
             "a solicitation on the encrypted network is answered there",
-            asks(A.ip6, C.ip6),
+            solicit(A.ip6, C.ip6),
         )
         .on_device(device::ENCRYPTED_A)
-        .redirects(answer(C.mac, C.ip6, A.ip6, BOTH)),
+        .redirects(advertisement_to_a(C.mac, C.ip6, A.ip6, BOTH)),
         tx(
             "a solicitation from the own link-local address is answered to it",
-            asks(A.link_local(), C.ip6),
+            solicit(A.link_local(), C.ip6),
         )
-        .redirects(answer(C.mac, C.ip6, A.link_local(), BOTH)),
+        .redirects(advertisement_to_a(C.mac, C.ip6, A.link_local(), BOTH)),
         tx(
             "a solicitation for the link-local address of an endpoint of the peer is answered",
-            asks(A.link_local(), C.link_local()),
+            solicit(A.link_local(), C.link_local()),
         )
-        .redirects(answer(C.mac, C.link_local(), A.link_local(), BOTH)),
+        .redirects(advertisement_to_a(
+            C.mac,
+            C.link_local(),
+            A.link_local(),
+            BOTH,
+        )),
         tx(
             "a solicitation for the link-local address of a local endpoint is answered",
-            asks(A.ip6, B.link_local()),
+            solicit(A.ip6, B.link_local()),
         )
-        .redirects(answer(B.mac, B.link_local(), A.ip6, BOTH)),
+        .redirects(advertisement_to_a(B.mac, B.link_local(), A.ip6, BOTH)),
         tx(
             "a probe for a link-local address in use is told so, to all nodes",
-            asks_with(UNSPECIFIED, C.link_local(), &[]),
+            solicit_with(UNSPECIFIED, C.link_local(), &[]),
         )
-        .redirects(answer(C.mac, C.link_local(), ALL_NODES, OVERRIDE)),
+        .redirects(advertisement_to_a(
+            C.mac,
+            C.link_local(),
+            ALL_NODES,
+            OVERRIDE,
+        )),
         tx(
             "a link-local address of no endpoint is nobody's",
-            asks(A.link_local(), UNKNOWN_HOST.link_local()),
+            solicit(A.link_local(), UNKNOWN_HOST.link_local()),
         )
         .drops(Reason::UnknownNeighbour),
         tx(
             "a link-local address that is formed from no MAC is nobody's",
-            asks(
+            solicit(
                 A.link_local(),
                 [0xfe, 0x80, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1],
             ),
@@ -163,59 +173,60 @@ pub fn rows() -> Vec<Row> {
         .drops(Reason::UnknownNeighbour),
         tx(
             "a solicitation without an option gets a longer answer",
-            asks_with(A.ip6, C.ip6, &[]),
+            solicit_with(A.ip6, C.ip6, &[]),
         )
-        .redirects(answer(C.mac, C.ip6, A.ip6, BOTH)),
+        .redirects(advertisement_to_a(C.mac, C.ip6, A.ip6, BOTH)),
         tx(
             "a solicitation with a nonce gets a shorter answer",
-            asks_with(A.ip6, C.ip6, &nonce),
+            solicit_with(A.ip6, C.ip6, &nonce),
         )
-        .redirects(answer(C.mac, C.ip6, A.ip6, BOTH)),
+        .redirects(advertisement_to_a(C.mac, C.ip6, A.ip6, BOTH)),
         tx(
             "a unicast solicitation, as the kernel sends to confirm, is answered",
             unicast,
         )
-        .redirects(answer(C.mac, C.ip6, A.ip6, BOTH)),
+        .redirects(advertisement_to_a(C.mac, C.ip6, A.ip6, BOTH)),
         tx(
             "a probe for an address in use is told so, to all nodes",
-            asks_with(UNSPECIFIED, C.ip6, &[]),
+            solicit_with(UNSPECIFIED, C.ip6, &[]),
         )
-        .redirects(answer(C.mac, C.ip6, ALL_NODES, OVERRIDE)),
+        .redirects(advertisement_to_a(C.mac, C.ip6, ALL_NODES, OVERRIDE)),
         tx(
             "a probe for the asker's own address hears nothing",
-            asks_with(UNSPECIFIED, A.ip6, &[]),
+            solicit_with(UNSPECIFIED, A.ip6, &[]),
         )
         .drops(Reason::UnknownNeighbour),
         tx(
             "a probe for the own link-local address hears nothing",
-            asks_with(UNSPECIFIED, A.link_local(), &[]),
+            solicit_with(UNSPECIFIED, A.link_local(), &[]),
         )
         .drops(Reason::UnknownNeighbour),
         tx(
             "a solicitation for the own address hears nothing",
-            asks(A.ip6, A.ip6),
+            solicit(A.ip6, A.ip6),
         )
         .drops(Reason::UnknownNeighbour),
         tx(
             "an unknown address is nobody's",
-            asks(A.ip6, UNKNOWN_HOST.ip6),
+            solicit(A.ip6, UNKNOWN_HOST.ip6),
         )
         .drops(Reason::UnknownNeighbour),
         tx(
             "an address of another network is unknown",
-            asks(A.ip6, C.ip6),
+            solicit(A.ip6, C.ip6),
         )
-        .with_maps(|world| {
-            world
+        .with_maps(|fixture| {
+            fixture
                 .maps
                 .addresses
                 .retain(|key, _| key.vni == ENCRYPTED || key.address[15] == A.ip6[15])
         })
         .drops(Reason::UnknownNeighbour),
-        tx("the source must be the endpoint's", asks(C.ip6, B.ip6)).drops(Reason::SpoofedAddress),
+        tx("the source must be the endpoint's", solicit(C.ip6, B.ip6))
+            .drops(Reason::SpoofedAddress),
         tx(
             "a foreign link-local source is spoofed",
-            asks(C.link_local(), B.ip6),
+            solicit(C.link_local(), B.ip6),
         )
         .drops(Reason::SpoofedAddress),
         tx("a solicitation that a router has forwarded is refused", far)
@@ -239,31 +250,31 @@ pub fn rows() -> Vec<Row> {
             ),
         )
         .drops(Reason::SpoofedAddress),
-        leaves(
+        expect_encapsulated(
             "an advertisement of the own address leaves",
-            claims(A.ip6, A.ip6),
+            advertise(A.ip6, A.ip6),
             A.ip6,
             ICMPV6,
         ),
-        leaves(
+        expect_encapsulated(
             "an advertisement of the own link-local address leaves",
-            claims(A.link_local(), A.link_local()),
+            advertise(A.link_local(), A.link_local()),
             A.link_local(),
             ICMPV6,
         ),
         tx(
             "an advertisement of another's address is spoofed",
-            claims(A.ip6, B.ip6),
+            advertise(A.ip6, B.ip6),
         )
         .drops(Reason::SpoofedAddress),
         tx(
             "an advertisement of nobody's address is spoofed",
-            claims(A.ip6, UNKNOWN_HOST.ip6),
+            advertise(A.ip6, UNKNOWN_HOST.ip6),
         )
         .drops(Reason::SpoofedAddress),
         tx(
             "an advertisement of a foreign link-local address is spoofed",
-            claims(A.ip6, B.link_local()),
+            advertise(A.ip6, B.link_local()),
         )
         .drops(Reason::SpoofedAddress),
     ];
@@ -285,7 +296,7 @@ pub fn rows() -> Vec<Row> {
             .drops(Reason::SpoofedAddress),
         );
         let packet = Ipv6Fields::default().packet(A.ip6, C.ip6, header, &hidden);
-        rows.push(leaves(
+        rows.push(expect_encapsulated(
             &format!("{name} with an ordinary hop limit hide no ND and leave"),
             frames::ethernet(C.mac, A.mac, IPV6, &packet),
             A.ip6,
@@ -296,7 +307,7 @@ pub fn rows() -> Vec<Row> {
         rows.push(
             tx(
                 &format!("a solicitation of {length} bytes is too short"),
-                frames::truncate(asks(A.ip6, C.ip6), length),
+                frames::truncate(solicit(A.ip6, C.ip6), length),
             )
             .drops(Reason::TooShort),
         );

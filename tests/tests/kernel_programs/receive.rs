@@ -27,7 +27,7 @@ struct Case {
     change: fn(&mut MapFixture),
 }
 
-fn refused(name: impl Into<String>, packet: Vec<u8>, reason: Reason) -> Case {
+fn dropped(name: impl Into<String>, packet: Vec<u8>, reason: Reason) -> Case {
     Case {
         name: name.into(),
         packet,
@@ -53,15 +53,21 @@ impl Case {
 }
 
 pub fn rows() -> Vec<Row> {
-    let cases = [outer(), headers(), inner(), shared_port()].concat();
+    let cases = [
+        outer_ip_cases(),
+        udp_vxlan_header_cases(),
+        inner_frame_cases(),
+        shared_port_cases(),
+    ]
+    .concat();
     let mut rows = Vec::new();
     for case in &cases {
         for program in [program::UNDERLAY_RX_XDP, program::UNDERLAY_RX] {
             let row = row(case.name.clone(), program)
                 .packet(case.packet.clone())
-                .with_maps(|world| {
-                    world.set_flag(ConfigFlags::XDP_DECAP);
-                    (case.change)(world);
+                .with_maps(|fixture| {
+                    fixture.set_flag(ConfigFlags::XDP_DECAP);
+                    (case.change)(fixture);
                 });
             rows.push(match case.reason {
                 Some(reason) => row.drops(reason),
@@ -69,13 +75,13 @@ pub fn rows() -> Vec<Row> {
             });
         }
     }
-    rows.extend(esp());
-    rows.push(tag_beside());
+    rows.extend(esp_rows());
+    rows.push(vlan_metadata_row());
     rows
 }
 
 /// XDP sees a tag in the packet, or none: where the NIC takes it off, it is for XDP's metadata.
-fn tag_beside() -> Row {
+fn vlan_metadata_row() -> Row {
     let good = frames::udp(50_000, PORT, &frames::vxlan(PLAIN, &ping4(C, A).frame));
     row(
         "a tag of the underlay beside the packet: it is the VLAN device's",
@@ -97,7 +103,7 @@ fn from6(source: Ip6, destination: Ip6, next: u8, payload: &[u8]) -> Vec<u8> {
 }
 
 /// Whose packet is it?
-fn outer() -> Vec<Case> {
+fn outer_ip_cases() -> Vec<Case> {
     let v4 = Ipv4Fields::default();
     let good = frames::udp(50_000, PORT, &frames::vxlan(PLAIN, &ping4(C, A).frame));
     let good6 = frames::udp(50_000, PORT, &frames::vxlan(PLAIN, &ping4(D, A).frame));
@@ -164,7 +170,7 @@ fn outer() -> Vec<Case> {
             "another configured port",
             from4(REMOTE4, LOCAL4, &v4, UDP, &good),
         )
-        .with(|world| world.update_config(|config| config.port = 8472)),
+        .with(|fixture| fixture.update_config(|config| config.port = 8472)),
         passes(
             "IPv4 options: the stack hands it to the sink",
             from4(REMOTE4, LOCAL4, &options, UDP, &good),
@@ -173,12 +179,12 @@ fn outer() -> Vec<Case> {
             "a later fragment, which nothing will complete",
             from4(REMOTE4, LOCAL4, &later, UDP, &good),
         ),
-        refused(
+        dropped(
             "a first fragment to our port",
             from4(REMOTE4, LOCAL4, &first, UDP, &good),
             Reason::UnderlayFragment,
         ),
-        refused(
+        dropped(
             "a first fragment to our port from a stranger",
             from4(NON_PEER4, LOCAL4, &first, UDP, &good),
             Reason::UnderlayFragment,
@@ -214,7 +220,7 @@ fn outer() -> Vec<Case> {
         ),
         passes(
             "another Ethertype",
-            other(REMOTE4_MAC, UNDERLAY_MAC, 46).frame,
+            non_ip(REMOTE4_MAC, UNDERLAY_MAC, 46).frame,
         ),
         passes(
             "a tag of the underlay in the packet",
@@ -232,33 +238,33 @@ fn outer() -> Vec<Case> {
             "version 4 under IPv6's Ethertype",
             frames::patch8(from6(REMOTE6, LOCAL6, UDP, &good6), 14, 0x45),
         ),
-        refused(
+        dropped(
             "a stranger",
             from4(NON_PEER4, LOCAL4, &v4, UDP, &good),
             Reason::UnknownVtep,
         ),
-        refused(
+        dropped(
             "a stranger over IPv6",
             from6(NON_PEER6, LOCAL6, UDP, &good6),
             Reason::UnknownVtep,
         ),
-        refused(
+        dropped(
             "our own VTEP as the source",
             from4(LOCAL4, LOCAL4, &v4, UDP, &good),
             Reason::UnknownVtep,
         ),
-        refused(
+        dropped(
             "our own VTEP as the source over IPv6",
             from6(LOCAL6, LOCAL6, UDP, &good6),
             Reason::UnknownVtep,
         ),
-        refused(
+        dropped(
             "another VTEP of ours as the source",
             from4(NON_PEER4, LOCAL4, &v4, UDP, &good),
             Reason::UnknownVtep,
         )
-        .with(|world| world.add_vtep(mapped(NON_PEER4), VtepRole::Local, 1)),
-        refused(
+        .with(|fixture| fixture.add_vtep(mapped(NON_PEER4), VtepRole::Local, 1)),
+        dropped(
             "an IPv4 VTEP written as an IPv6 address",
             from6(mapped(REMOTE4), LOCAL6, UDP, &good),
             Reason::UnknownVtep,
@@ -267,16 +273,16 @@ fn outer() -> Vec<Case> {
 }
 
 /// Other software has VXLAN on the port, too: its VNIs are those of no network here.
-fn shared_port() -> Vec<Case> {
+fn shared_port_cases() -> Vec<Case> {
     let ping = ping4(C, A).frame;
     let cases = [
         passes(
             "VXLAN of others from a peer's host",
-            arriving4(UNKNOWN_VNI, &ping),
+            vxlan_from_peer4(UNKNOWN_VNI, &ping),
         ),
         passes(
             "VXLAN of others from a peer's host over IPv6",
-            arriving6(UNKNOWN_VNI, &ping),
+            vxlan_from_peer6(UNKNOWN_VNI, &ping),
         ),
         passes(
             "VXLAN of others from a host of nobody",
@@ -288,12 +294,12 @@ fn shared_port() -> Vec<Case> {
                 &frames::udp(50_000, PORT, &frames::vxlan(1, &ping)),
             ),
         ),
-        refused(
+        dropped(
             "cleartext of an encrypted network on a shared port",
-            arriving4(ENCRYPTED, &ping),
+            vxlan_from_peer4(ENCRYPTED, &ping),
             Reason::CleartextEncryptedVni,
         ),
-        refused(
+        dropped(
             "a stranger in a plain network on a shared port",
             from4(
                 NON_PEER4,
@@ -306,41 +312,41 @@ fn shared_port() -> Vec<Case> {
         ),
     ];
     cases
-        .map(|case| case.with(|world| world.set_flag(ConfigFlags::SHARED_PORT)))
+        .map(|case| case.with(|fixture| fixture.set_flag(ConfigFlags::SHARED_PORT)))
         .into()
 }
 
 /// UDP and VXLAN headers.
-fn headers() -> Vec<Case> {
+fn udp_vxlan_header_cases() -> Vec<Case> {
     let inner4 = ping4(C, A).frame;
     let inner6 = ping4(D, A).frame;
     let mut cases = Vec::new();
     for (family, packet, l4) in [
-        ("IPv4", arriving4(PLAIN, &inner4), 34),
-        ("IPv6", arriving6(PLAIN, &inner6), 54),
+        ("IPv4", vxlan_from_peer4(PLAIN, &inner4), 34),
+        ("IPv6", vxlan_from_peer6(PLAIN, &inner6), 54),
     ] {
         let udp_length = (packet.len() - l4) as u16;
-        for (what, wrong) in [
+        for (description, wrong) in [
             ("one more", udp_length + 1),
             ("one less", udp_length - 1),
             ("0", 0),
             ("7", 7),
             ("65535", 0xffff),
         ] {
-            cases.push(refused(
-                format!("a UDP length of {what} over {family}"),
+            cases.push(dropped(
+                format!("a UDP length of {description} over {family}"),
                 frames::patch16(packet.clone(), l4 + 4, wrong),
                 Reason::BadUdpLength,
             ));
         }
         let ip_length = if l4 == 34 { 16 } else { 18 };
         let ip_value = u16::from_be_bytes([packet[ip_length], packet[ip_length + 1]]);
-        cases.push(refused(
+        cases.push(dropped(
             format!("an IP length one beyond the packet over {family}"),
             frames::patch16(packet.clone(), ip_length, ip_value + 1),
             Reason::TooShort,
         ));
-        cases.push(refused(
+        cases.push(dropped(
             format!("the greatest IP length over {family}"),
             frames::patch16(packet.clone(), ip_length, 0xffff),
             Reason::TooShort,
@@ -353,7 +359,7 @@ fn headers() -> Vec<Case> {
                     cut,
                 )
             } else {
-                refused(
+                dropped(
                     format!("{length} bytes over {family}"),
                     cut,
                     Reason::TooShort,
@@ -369,15 +375,17 @@ fn headers() -> Vec<Case> {
             } else {
                 from_peer6(&Ipv6Fields::default(), PORT, payload)
             };
-            cases.push(refused(
+            cases.push(dropped(
                 format!("{length} bytes in a datagram over {family}"),
                 packet,
                 Reason::TooShort,
             ));
         }
-        for (what, offset, value) in [("no flag", 0, 0), ("the I flag alone missing", 0, 0xf7)] {
-            cases.push(refused(
-                format!("{what} in VXLAN over {family}"),
+        for (description, offset, value) in
+            [("no flag", 0, 0), ("the I flag alone missing", 0, 0xf7)]
+        {
+            cases.push(dropped(
+                format!("{description} in VXLAN over {family}"),
                 frames::patch8(packet.clone(), l4 + 8 + offset, value),
                 Reason::BadVxlanFlags,
             ));
@@ -390,40 +398,40 @@ fn headers() -> Vec<Case> {
         (0xff_ffff, Reason::UnknownNetwork),
         (ENCRYPTED, Reason::CleartextEncryptedVni),
     ] {
-        cases.push(refused(
+        cases.push(dropped(
             format!("VNI {vni} over IPv4"),
-            arriving4(vni, &inner4),
+            vxlan_from_peer4(vni, &inner4),
             reason,
         ));
-        cases.push(refused(
+        cases.push(dropped(
             format!("VNI {vni} over IPv6"),
-            arriving6(vni, &inner6),
+            vxlan_from_peer6(vni, &inner6),
             reason,
         ));
     }
     cases.push(
-        refused(
+        dropped(
             "cleartext of an encrypted VNI on a node alone",
-            arriving4(ENCRYPTED, &inner4),
+            vxlan_from_peer4(ENCRYPTED, &inner4),
             Reason::UnknownVtep,
         )
-        .with(|world| {
-            world.maps.peers.clear();
-            world.maps.memberships.clear();
-            world
+        .with(|fixture| {
+            fixture.maps.peers.clear();
+            fixture.maps.memberships.clear();
+            fixture
                 .maps
                 .vteps
                 .retain(|_, vtep| vtep.role == VtepRole::Local);
         }),
     );
     cases.push(
-        refused(
+        dropped(
             "cleartext of a network that has just become encrypted",
-            arriving4(PLAIN, &inner4),
+            vxlan_from_peer4(PLAIN, &inner4),
             Reason::CleartextEncryptedVni,
         )
-        .with(|world| {
-            world.update_network(PLAIN, |network| {
+        .with(|fixture| {
+            fixture.update_network(PLAIN, |network| {
                 network.flags |= overlay_ebpf::abi::NetworkFlags::ENCRYPTED
             })
         }),
@@ -432,10 +440,10 @@ fn headers() -> Vec<Case> {
 }
 
 /// The frame inside.
-fn inner() -> Vec<Case> {
+fn inner_frame_cases() -> Vec<Case> {
     let mut cases = Vec::new();
-    let mut refuse = |name: &str, frame: Vec<u8>, reason: Reason| {
-        cases.push(refused(name, arriving4(PLAIN, &frame), reason));
+    let mut expect_drop = |name: &str, frame: Vec<u8>, reason: Reason| {
+        cases.push(dropped(name, vxlan_from_peer4(PLAIN, &frame), reason));
     };
     let good = ping4(C, A).frame;
     let sends = |from: TestEndpoint, source: Ip4| {
@@ -446,68 +454,68 @@ fn inner() -> Vec<Case> {
         let packet = frames::ipv6(source, A.ip6, UDP, &frames::udp(1, 2, &[0; 30]));
         frames::ethernet(A.mac, from.mac, IPV6, &packet)
     };
-    refuse("a tag inside", frames::tagged(&good, VLAN), Reason::VlanTag);
-    refuse(
+    expect_drop("a tag inside", frames::tagged(&good, VLAN), Reason::VlanTag);
+    expect_drop(
         "a service tag inside",
         frames::tagged(&good, QINQ),
         Reason::VlanTag,
     );
-    refuse(
+    expect_drop(
         "a group as the inner source",
         frames::patch8(good.clone(), 6, 3),
         Reason::SourceMacMulticast,
     );
-    refuse(
+    expect_drop(
         "an endpoint of another peer",
         ping4(D, A).frame,
         Reason::SourceNotOwned,
     );
-    refuse(
+    expect_drop(
         "a local endpoint's MAC from outside",
         ping4(B, A).frame,
         Reason::SourceNotOwned,
     );
-    refuse(
+    expect_drop(
         "the destination's own MAC as the source",
         ping4(A, A).frame,
         Reason::SourceNotOwned,
     );
-    refuse(
+    expect_drop(
         "a MAC that nobody has",
         ping4(UNKNOWN_HOST, A).frame,
         Reason::SourceNotOwned,
     );
-    refuse(
+    expect_drop(
         "another endpoint's IPv4 address",
         sends(C, D.ip4),
         Reason::SpoofedAddress,
     );
-    refuse(
+    expect_drop(
         "a local endpoint's IPv4 address",
         sends(C, B.ip4),
         Reason::SpoofedAddress,
     );
-    refuse(
+    expect_drop(
         "an IPv4 address that nobody has",
         sends(C, UNKNOWN_HOST.ip4),
         Reason::SpoofedAddress,
     );
-    refuse(
+    expect_drop(
         "another endpoint's IPv6 address",
         sends6(C, D.ip6),
         Reason::SpoofedAddress,
     );
-    refuse(
+    expect_drop(
         "a foreign link-local address",
         sends6(C, D.link_local()),
         Reason::SpoofedAddress,
     );
-    refuse(
+    expect_drop(
         "`::` to a single node",
         sends6(C, [0; 16]),
         Reason::SpoofedAddress,
     );
-    refuse(
+    expect_drop(
         "ARP that claims another's address",
         frames::ethernet(
             A.mac,
@@ -517,7 +525,7 @@ fn inner() -> Vec<Case> {
         ),
         Reason::SpoofedAddress,
     );
-    refuse(
+    expect_drop(
         "ARP that claims for another's MAC",
         frames::ethernet(
             A.mac,
@@ -527,12 +535,12 @@ fn inner() -> Vec<Case> {
         ),
         Reason::SpoofedAddress,
     );
-    refuse(
+    expect_drop(
         "ARP cut short",
         frames::ethernet(A.mac, C.mac, ARP, &[0, 1, 8, 0]),
         Reason::TooShort,
     );
-    refuse(
+    expect_drop(
         "an advertisement of another's address",
         {
             let option = frames::link_layer_option(2, C.mac);
@@ -550,37 +558,37 @@ fn inner() -> Vec<Case> {
         },
         Reason::SpoofedAddress,
     );
-    refuse(
+    expect_drop(
         "an inner IPv4 header cut short",
         frames::truncate(good.clone(), 14 + 19),
         Reason::TooShort,
     );
-    refuse(
+    expect_drop(
         "an inner IPv6 header cut short",
         frames::truncate(ping6(C, A).frame, 14 + 39),
         Reason::TooShort,
     );
-    refuse(
+    expect_drop(
         "a wrong inner version",
         frames::patch8(good.clone(), 14, 0x65),
         Reason::TooShort,
     );
-    refuse(
+    expect_drop(
         "an endpoint on another peer",
         ping4(C, D).frame,
         Reason::DestinationNotLocal,
     );
-    refuse(
+    expect_drop(
         "an endpoint on the sender itself",
         ping4(C, C).frame,
         Reason::DestinationNotLocal,
     );
-    refuse(
+    expect_drop(
         "a destination that nobody has",
         ping4(C, UNKNOWN_HOST).frame,
         Reason::DestinationNotLocal,
     );
-    refuse(
+    expect_drop(
         "a broadcast where the network does not replicate",
         {
             let mut frame = good.clone();
@@ -590,46 +598,46 @@ fn inner() -> Vec<Case> {
         Reason::MulticastNotReplicated,
     );
     cases.push(
-        refused(
+        dropped(
             "a peer that hosts nothing there",
-            arriving4(PLAIN, &good),
+            vxlan_from_peer4(PLAIN, &good),
             Reason::NotMember,
         )
-        .with(|world| {
+        .with(|fixture| {
             let key = MembershipKey {
                 vni: PLAIN,
                 peer: PEER4,
             };
-            world.maps.memberships.remove(&key);
+            fixture.maps.memberships.remove(&key);
             let key = EndpointKey {
                 vni: PLAIN,
                 mac: C.mac,
                 reserved: [0; 2],
             };
-            world.maps.endpoints.remove(&key);
+            fixture.maps.endpoints.remove(&key);
         }),
     );
     cases.push(
-        refused(
+        dropped(
             "an endpoint that has moved to another peer",
-            arriving4(PLAIN, &good),
+            vxlan_from_peer4(PLAIN, &good),
             Reason::SourceNotOwned,
         )
-        .with(|world| world.add_remote(PLAIN, C, PEER6)),
+        .with(|fixture| fixture.add_remote(PLAIN, C, PEER6)),
     );
     cases.push(
-        refused(
+        dropped(
             "an endpoint of the other network",
-            arriving4(PLAIN, &good),
+            vxlan_from_peer4(PLAIN, &good),
             Reason::SourceNotOwned,
         )
-        .with(|world| {
+        .with(|fixture| {
             let key = EndpointKey {
                 vni: PLAIN,
                 mac: C.mac,
                 reserved: [0; 2],
             };
-            world.maps.endpoints.remove(&key);
+            fixture.maps.endpoints.remove(&key);
         }),
     );
     cases
@@ -637,9 +645,9 @@ fn inner() -> Vec<Case> {
 
 /// ESP is judged by XDP alone, by the SPIs that are ours; TC leaves all of it to the stack. What is
 /// not ours, or cannot be told to be, is the host's and ends at XFRM if it has no SA.
-fn esp() -> Vec<Row> {
+fn esp_rows() -> Vec<Row> {
     let packet = |spi: u32| [&spi.to_be_bytes()[..], &[0, 0, 0, 1], &[0x5a; 60]].concat();
-    let ours = packet(SPI4);
+    let own_esp = packet(SPI4);
     let v4 = Ipv4Fields::default();
     let first = Ipv4Fields {
         dont_fragment: false,
@@ -655,33 +663,33 @@ fn esp() -> Vec<Row> {
         options: vec![0x94, 4, 0, 0],
         ..Ipv4Fields::default()
     };
-    let behind = |next: u8| [&[next, 0, 0, 1, 0, 0, 0, 9][..], &ours].concat();
-    let refused = Some(Reason::UnknownVtep);
+    let behind = |next: u8| [&[next, 0, 0, 1, 0, 0, 0, 9][..], &own_esp].concat();
+    let unknown_vtep = Some(Reason::UnknownVtep);
     let cases = [
         (
             "ESP with an SPI of ours from its peer",
-            from4(REMOTE4, LOCAL4, &v4, ESP, &ours),
+            from4(REMOTE4, LOCAL4, &v4, ESP, &own_esp),
             None,
         ),
         (
             "ESP with an SPI of ours from a stranger",
-            from4(NON_PEER4, LOCAL4, &v4, ESP, &ours),
-            refused,
+            from4(NON_PEER4, LOCAL4, &v4, ESP, &own_esp),
+            unknown_vtep,
         ),
         (
             "ESP with an SPI of ours from a stranger over IPv6",
-            from6(NON_PEER6, LOCAL6, ESP, &ours),
-            refused,
+            from6(NON_PEER6, LOCAL6, ESP, &own_esp),
+            unknown_vtep,
         ),
         (
             "ESP with an SPI of ours from another peer",
-            from6(REMOTE6, LOCAL6, ESP, &ours),
-            refused,
+            from6(REMOTE6, LOCAL6, ESP, &own_esp),
+            unknown_vtep,
         ),
         (
             "ESP with an SPI of ours from ourselves",
-            from4(LOCAL4, LOCAL4, &v4, ESP, &ours),
-            refused,
+            from4(LOCAL4, LOCAL4, &v4, ESP, &own_esp),
+            unknown_vtep,
         ),
         (
             "ESP with another lane of a slot of ours",
@@ -705,22 +713,22 @@ fn esp() -> Vec<Row> {
         ),
         (
             "ESP to another host",
-            from4(NON_PEER4, REMOTE4, &v4, ESP, &ours),
+            from4(NON_PEER4, REMOTE4, &v4, ESP, &own_esp),
             None,
         ),
         (
             "ESP to another host over IPv6",
-            from6(NON_PEER6, REMOTE6, ESP, &ours),
+            from6(NON_PEER6, REMOTE6, ESP, &own_esp),
             None,
         ),
         (
             "a first fragment of ESP",
-            from4(NON_PEER4, LOCAL4, &first, ESP, &ours),
+            from4(NON_PEER4, LOCAL4, &first, ESP, &own_esp),
             None,
         ),
         (
             "a later fragment of ESP",
-            from4(NON_PEER4, LOCAL4, &later, ESP, &ours),
+            from4(NON_PEER4, LOCAL4, &later, ESP, &own_esp),
             None,
         ),
         (
@@ -730,7 +738,7 @@ fn esp() -> Vec<Row> {
         ),
         (
             "ESP with IP options",
-            from4(NON_PEER4, LOCAL4, &options, ESP, &ours),
+            from4(NON_PEER4, LOCAL4, &options, ESP, &own_esp),
             None,
         ),
         (

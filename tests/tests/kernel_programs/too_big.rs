@@ -19,10 +19,10 @@ fn tx(name: &str, packet: Vec<u8>) -> Row {
 
 /// The message to A about its packet: fragmentation needed, by hand.
 fn needs_fragmentation(original: &[u8]) -> Vec<u8> {
-    needs_fragmentation_to(MTU, original)
+    needs_fragmentation_with_mtu(MTU, original)
 }
 
-fn needs_fragmentation_to(mtu: u32, original: &[u8]) -> Vec<u8> {
+fn needs_fragmentation_with_mtu(mtu: u32, original: &[u8]) -> Vec<u8> {
     let [high, low] = (mtu as u16).to_be_bytes();
     let mut message = vec![3, 4, 0, 0, 0, 0, high, low];
     // The message has 576 bytes; where the path takes less, it quotes the IP and TCP header.
@@ -40,10 +40,10 @@ fn needs_fragmentation_to(mtu: u32, original: &[u8]) -> Vec<u8> {
 
 /// The message to A about its packet: packet too big.
 fn packet_too_big(original: &[u8]) -> Vec<u8> {
-    packet_too_big_to(MTU, C, original)
+    packet_too_big_with_mtu(MTU, C, original)
 }
 
-fn packet_too_big_to(mtu: u32, to: TestEndpoint, original: &[u8]) -> Vec<u8> {
+fn packet_too_big_with_mtu(mtu: u32, to: TestEndpoint, original: &[u8]) -> Vec<u8> {
     // The message has 1280 bytes; where the path takes less, it quotes the IP and TCP header.
     let quoted = if mtu < 1280 { 60 } else { 1232 };
     let quoted = &original[14..14 + quoted];
@@ -52,28 +52,28 @@ fn packet_too_big_to(mtu: u32, to: TestEndpoint, original: &[u8]) -> Vec<u8> {
     frames::ethernet(A.mac, to.mac, IPV6, &packet)
 }
 
-const FITS4: usize = MTU as usize - 28;
-const FITS6: usize = MTU as usize - 48;
+const MAX_UDP_PAYLOAD4: usize = MTU as usize - 28;
+const MAX_UDP_PAYLOAD6: usize = MTU as usize - 48;
 
 pub fn rows() -> Vec<Row> {
-    let mut rows = of_the_network();
-    rows.extend(of_the_path());
+    let mut rows = network_mtu_rows();
+    rows.extend(path_mtu_rows());
     rows
 }
 
-fn of_the_network() -> Vec<Row> {
-    let fits4 = udp4(A, C, &Ipv4Fields::default(), 7, 9, FITS4);
-    let fits6 = udp6(A, C, &Ipv6Fields::default(), 7, 9, FITS6);
-    let fits_other = other(A.mac, C.mac, MTU as usize);
-    let large4 = udp4(A, C, &Ipv4Fields::default(), 7, 9, FITS4 + 1).frame;
-    let large6 = udp6(A, C, &Ipv6Fields::default(), 7, 9, FITS6 + 1).frame;
+fn network_mtu_rows() -> Vec<Row> {
+    let fits4 = udp4(A, C, &Ipv4Fields::default(), 7, 9, MAX_UDP_PAYLOAD4);
+    let fits6 = udp6(A, C, &Ipv6Fields::default(), 7, 9, MAX_UDP_PAYLOAD6);
+    let fits_other = non_ip(A.mac, C.mac, MTU as usize);
+    let large4 = udp4(A, C, &Ipv4Fields::default(), 7, 9, MAX_UDP_PAYLOAD4 + 1).frame;
+    let large6 = udp6(A, C, &Ipv6Fields::default(), 7, 9, MAX_UDP_PAYLOAD6 + 1).frame;
     let just4 = udp4(A, C, &Ipv4Fields::default(), 7, 9, 576 - 28).frame;
     let just6 = udp6(A, C, &Ipv6Fields::default(), 7, 9, 1280 - 48).frame;
     let may_fragment = Ipv4Fields {
         dont_fragment: false,
         ..Ipv4Fields::default()
     };
-    let large_fragmentable = udp4(A, C, &may_fragment, 7, 9, FITS4 + 1).frame;
+    let large_fragmentable = udp4(A, C, &may_fragment, 7, 9, MAX_UDP_PAYLOAD4 + 1).frame;
     let later = Ipv4Fields {
         offset: 100,
         ..Ipv4Fields::default()
@@ -103,7 +103,7 @@ fn of_the_network() -> Vec<Row> {
     let leaves = |name: &str, inner: &Inner| {
         tx(name, inner.frame.clone())
             .redirects(outer4(TO_NIC4, PLAIN, inner))
-            .leaves_marked(0, PLAINTEXT)
+            .leaves_marked(0, ORIGIN_PLAINTEXT)
             .sent(PEER4, inner.frame.len())
     };
     let segments = |name: &str, mss: u32| {
@@ -114,7 +114,7 @@ fn of_the_network() -> Vec<Row> {
     };
     let small = |name: &str, mtu: u32, packet: &[u8]| {
         tx(name, packet.to_vec())
-            .with_maps(move |world| world.update_network(PLAIN, |network| network.mtu = mtu))
+            .with_maps(move |fixture| fixture.update_network(PLAIN, |network| network.mtu = mtu))
     };
     let tcp_large4 = tcp4(A, C, 1000, 2000, 2800).frame;
     let tcp_large6 = tcp6(A, C, 1000, 2000, 2800).frame;
@@ -148,16 +148,16 @@ fn of_the_network() -> Vec<Row> {
         .replies(Reason::FrameTooBig, packet_too_big(&echo6)),
         tx(
             "the MTU is the network's, also to a local endpoint",
-            udp4(A, B, &Ipv4Fields::default(), 7, 9, FITS4 + 1).frame,
+            udp4(A, B, &Ipv4Fields::default(), 7, 9, MAX_UDP_PAYLOAD4 + 1).frame,
         )
         .replies(Reason::FrameTooBig, {
-            let original = udp4(A, B, &Ipv4Fields::default(), 7, 9, FITS4 + 1).frame;
-            let mut answer = needs_fragmentation(&original);
-            answer[11] = B.mac[5];
-            answer[14 + 15] = B.ip4[3];
+            let original = udp4(A, B, &Ipv4Fields::default(), 7, 9, MAX_UDP_PAYLOAD4 + 1).frame;
+            let mut response = needs_fragmentation(&original);
+            response[11] = B.mac[5];
+            response[14 + 15] = B.ip4[3];
             // C is .4, B is .3: one less in the source is one more in the complement.
-            let sum = u16::from_be_bytes([answer[24], answer[25]]) + 1;
-            frames::patch16(answer, 24, sum)
+            let sum = u16::from_be_bytes([response[24], response[25]]) + 1;
+            frames::patch16(response, 24, sum)
         }),
         tx(
             "the sender of a packet that may be fragmented is told, and makes the fragments",
@@ -169,12 +169,12 @@ fn of_the_network() -> Vec<Row> {
         ),
         tx(
             "nothing is said about a later fragment",
-            udp4(A, C, &later, 7, 9, FITS4 + 1).frame,
+            udp4(A, C, &later, 7, 9, MAX_UDP_PAYLOAD4 + 1).frame,
         )
         .drops(Reason::FrameTooBig),
         tx(
             "nothing is said about a packet with options",
-            udp4(A, C, &optioned, 7, 9, FITS4).frame,
+            udp4(A, C, &optioned, 7, 9, MAX_UDP_PAYLOAD4).frame,
         )
         .drops(Reason::FrameTooBig),
         tx("nothing is said about an ICMP error", error4).drops(Reason::FrameTooBig),
@@ -187,7 +187,7 @@ fn of_the_network() -> Vec<Row> {
         .drops(Reason::FrameTooBig),
         tx(
             "nobody could be told of another Ethertype",
-            other(A.mac, D.mac, MTU as usize + 1).frame,
+            non_ip(A.mac, D.mac, MTU as usize + 1).frame,
         )
         .drops(Reason::FrameTooBig),
         segments(
@@ -205,32 +205,44 @@ fn of_the_network() -> Vec<Row> {
             576,
             &large4,
         )
-        .replies(Reason::FrameTooBig, needs_fragmentation_to(576, &large4)),
+        .replies(
+            Reason::FrameTooBig,
+            needs_fragmentation_with_mtu(576, &large4),
+        ),
         small(
             "a network that takes only a short message over IPv4",
             575,
             &just4,
         )
-        .replies(Reason::FrameTooBig, needs_fragmentation_to(575, &just4)),
+        .replies(
+            Reason::FrameTooBig,
+            needs_fragmentation_with_mtu(575, &just4),
+        ),
         small(
             "a network that just takes the largest message over IPv6",
             1280,
             &large6,
         )
-        .replies(Reason::FrameTooBig, packet_too_big_to(1280, C, &large6)),
+        .replies(
+            Reason::FrameTooBig,
+            packet_too_big_with_mtu(1280, C, &large6),
+        ),
         small(
             "a network that takes only a short message over IPv6",
             1279,
             &just6,
         )
-        .replies(Reason::FrameTooBig, packet_too_big_to(1279, C, &just6)),
+        .replies(
+            Reason::FrameTooBig,
+            packet_too_big_with_mtu(1279, C, &just6),
+        ),
         // A test run makes GSO packets without a GSO type, which the kernel refuses to encapsulate:
         // so far they came, and no further.
         segments("segments of TCP over IPv4 of exactly the MTU fit", MTU - 40)
-            .leaves_marked(0, PLAINTEXT)
+            .leaves_marked(0, ORIGIN_PLAINTEXT)
             .drops(Reason::EncapFailed),
         segments6("segments of TCP over IPv6 of exactly the MTU fit", MTU - 60)
-            .leaves_marked(0, PLAINTEXT)
+            .leaves_marked(0, ORIGIN_PLAINTEXT)
             .drops(Reason::EncapFailed),
     ]
 }
@@ -239,7 +251,7 @@ fn of_the_network() -> Vec<Row> {
 /// bytes over IPv4, 50 go to the plain headers; encrypted, 52 go outside the ciphertext, the rest is
 /// 1248 and a multiple of four, and of that 30 go to the inner headers and 2 to the trailer. Over
 /// IPv6, of 1400, everything is 20 more.
-fn of_the_path() -> Vec<Row> {
+fn path_mtu_rows() -> Vec<Row> {
     let narrow = |name: &str, packet: &[u8]| {
         tx(name, packet.to_vec()).with_maps(MapFixture::reduce_path_mtu)
     };
@@ -261,7 +273,7 @@ fn of_the_path() -> Vec<Row> {
         frames::ethernet(REMOTE4_MAC, UNDERLAY_MAC, IPV4, &packet)
     };
     let fragmentable = udp4(A, C, &may_fragment, 7, 9, 1251 - 28).frame;
-    let (least6, above_least6) = (of6(C, 1280), of6(C, 1281).frame);
+    let (minimum6, above_minimum6) = (of6(C, 1280), of6(C, 1281).frame);
     let over6 = {
         let datagram = udp(source_port(fits6.hash), PORT, &vxlan(PLAIN, &fits6.frame));
         let ip = Ipv6Fields {
@@ -280,53 +292,66 @@ fn of_the_path() -> Vec<Row> {
             &fits4.frame,
         )
         .redirects(over4(&fits4))
-        .leaves_marked(0, PLAINTEXT)
+        .leaves_marked(0, ORIGIN_PLAINTEXT)
         .sent(PEER4, fits4.frame.len()),
         narrow(
             "a packet that just fits a narrow path over IPv6 leaves",
             &fits6.frame,
         )
         .redirects(over6)
-        .leaves_marked(0, PLAINTEXT)
+        .leaves_marked(0, ORIGIN_PLAINTEXT)
         .sent(PEER6, fits6.frame.len()),
-        narrow("one byte more over IPv4: the path's MTU is told", &plain4)
-            .replies(Reason::FrameTooBig, needs_fragmentation_to(1250, &plain4)),
-        narrow("one byte more over IPv6: the path's MTU is told", &plain6)
-            .replies(Reason::FrameTooBig, packet_too_big_to(1330, D, &plain6)),
+        narrow("one byte more over IPv4: the path's MTU is told", &plain4).replies(
+            Reason::FrameTooBig,
+            needs_fragmentation_with_mtu(1250, &plain4),
+        ),
+        narrow("one byte more over IPv6: the path's MTU is told", &plain6).replies(
+            Reason::FrameTooBig,
+            packet_too_big_with_mtu(1330, D, &plain6),
+        ),
         narrow(
             "encrypted over IPv4, less of a narrow path is left",
             &secret4,
         )
         .on_device(device::ENCRYPTED_A)
-        .replies(Reason::FrameTooBig, needs_fragmentation_to(1216, &secret4)),
+        .replies(
+            Reason::FrameTooBig,
+            needs_fragmentation_with_mtu(1216, &secret4),
+        ),
         narrow(
             "encrypted over IPv6, less of a narrow path is left",
             &secret6,
         )
         .on_device(device::ENCRYPTED_A)
-        .replies(Reason::FrameTooBig, packet_too_big_to(1296, D, &secret6)),
+        .replies(
+            Reason::FrameTooBig,
+            packet_too_big_with_mtu(1296, D, &secret6),
+        ),
         narrow(
             "a packet that may be fragmented does not fit a narrow path either",
             &fragmentable,
         )
         .replies(
             Reason::FrameTooBig,
-            needs_fragmentation_to(1250, &fragmentable),
+            needs_fragmentation_with_mtu(1250, &fragmentable),
         ),
         narrow(
             "an IPv6 packet that nobody makes shorter leaves whatever the path takes",
-            &least6.frame,
+            &minimum6.frame,
         )
-        .redirects(over4(&least6))
-        .leaves_marked(0, PLAINTEXT)
-        .sent(PEER4, least6.frame.len()),
-        narrow("one byte more, and the least is told", &above_least6).replies(
+        .redirects(over4(&minimum6))
+        .leaves_marked(0, ORIGIN_PLAINTEXT)
+        .sent(PEER4, minimum6.frame.len()),
+        narrow("one byte more, and the least is told", &above_minimum6).replies(
             Reason::FrameTooBig,
-            packet_too_big_to(1280, C, &above_least6),
+            packet_too_big_with_mtu(1280, C, &above_minimum6),
         ),
         narrow("segments are measured against the narrow path", &segments)
             .gso(1211, 3)
-            .replies(Reason::FrameTooBig, needs_fragmentation_to(1250, &segments)),
+            .replies(
+                Reason::FrameTooBig,
+                needs_fragmentation_with_mtu(1250, &segments),
+            ),
         narrow(
             "a local endpoint is not behind the narrow path",
             &of4(B, 1400).frame,

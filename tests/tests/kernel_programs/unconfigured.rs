@@ -22,18 +22,20 @@ pub fn rows() -> Vec<Row> {
         &frames::ipv4(REMOTE4, LOCAL4, TCP, &tcp_segment(1, 2, 30)),
     );
     let states: [(&str, Change); 3] = [
-        ("before the first apply", |world| world.maps.config = None),
-        ("while a change is written", |world| {
-            world.update_config(|config| config.abi_version = 0)
+        ("before the first apply", |fixture| {
+            fixture.maps.config = None
         }),
-        ("with the maps of another version", |world| {
-            world.update_config(|config| config.abi_version = ABI_VERSION + 1);
+        ("while a change is written", |fixture| {
+            fixture.update_config(|config| config.abi_version = 0)
+        }),
+        ("with the maps of another version", |fixture| {
+            fixture.update_config(|config| config.abi_version = ABI_VERSION + 1);
         }),
     ];
     let mut rows = Vec::new();
     for (when, state) in states {
-        let mut add = |what: &str, program, packet: &[u8], reason: Option<Reason>| {
-            let row = row(format!("{when}, {what}"), program)
+        let mut add = |description: &str, program, packet: &[u8], reason: Option<Reason>| {
+            let row = row(format!("{when}, {description}"), program)
                 .packet(packet)
                 .with_maps(state);
             rows.push(match reason {
@@ -60,7 +62,7 @@ pub fn rows() -> Vec<Row> {
             &outer4(TO_STACK, ENCRYPTED, &ping4(A, C)),
             closed,
         );
-        let arriving = arriving4(PLAIN, &ping4(C, A).frame);
+        let arriving = vxlan_from_peer4(PLAIN, &ping4(C, A).frame);
         add(
             "nothing decrypted comes in",
             program::DECRYPTED_RX,

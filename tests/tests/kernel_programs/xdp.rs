@@ -14,7 +14,7 @@ use overlay_tests::testrun::frames;
 fn xdp(name: impl Into<String>, packet: Vec<u8>) -> Row {
     row(name, program::UNDERLAY_RX_XDP)
         .packet(packet)
-        .with_maps(|world| world.set_flag(ConfigFlags::XDP_DECAP))
+        .with_maps(|fixture| fixture.set_flag(ConfigFlags::XDP_DECAP))
 }
 
 pub fn rows() -> Vec<Row> {
@@ -36,7 +36,7 @@ pub fn rows() -> Vec<Row> {
         rows.push(
             xdp(
                 format!("{} of {length} bytes is taken over IPv4", inner.name),
-                arriving4(PLAIN, &inner.frame),
+                vxlan_from_peer4(PLAIN, &inner.frame),
             )
             .redirects(inner.frame.clone())
             .received(PEER4, length),
@@ -47,9 +47,9 @@ pub fn rows() -> Vec<Row> {
                     "{} of {length} bytes is left alone when XDP is not to decapsulate",
                     inner.name
                 ),
-                arriving4(PLAIN, &inner.frame),
+                vxlan_from_peer4(PLAIN, &inner.frame),
             )
-            .with_maps(|world| world.update_config(|config| config.flags = 0)),
+            .with_maps(|fixture| fixture.update_config(|config| config.flags = 0)),
         );
     }
     for inner in [
@@ -62,7 +62,7 @@ pub fn rows() -> Vec<Row> {
         rows.push(
             xdp(
                 format!("{} of {length} bytes is taken over IPv6", inner.name),
-                arriving6(PLAIN, &inner.frame),
+                vxlan_from_peer6(PLAIN, &inner.frame),
             )
             .redirects(inner.frame.clone())
             .received(PEER6, length),
@@ -72,7 +72,7 @@ pub fn rows() -> Vec<Row> {
         tcp4(C, A, 1, 2, 1300),
         tcp6(C, A, 1, 2, 1300),
         tcp4(C, A, 1, 2, 8000),
-        other(C.mac, A.mac, 46),
+        non_ip(C.mac, A.mac, 46),
     ] {
         rows.push(xdp(
             format!(
@@ -80,7 +80,7 @@ pub fn rows() -> Vec<Row> {
                 inner.name,
                 inner.frame.len()
             ),
-            arriving4(PLAIN, &inner.frame),
+            vxlan_from_peer4(PLAIN, &inner.frame),
         ));
     }
     // The longest small packet, and one byte more.
@@ -88,14 +88,14 @@ pub fn rows() -> Vec<Row> {
     rows.push(
         xdp(
             "TCP of 256 bytes with outer headers carries no bulk",
-            arriving4(PLAIN, &bulk(256).frame),
+            vxlan_from_peer4(PLAIN, &bulk(256).frame),
         )
         .redirects(bulk(256).frame)
         .received(PEER4, 206),
     );
     rows.push(xdp(
         "TCP of 257 bytes may",
-        arriving4(PLAIN, &bulk(257).frame),
+        vxlan_from_peer4(PLAIN, &bulk(257).frame),
     ));
     for ecn in 1..=3 {
         let inner = udp4(C, A, &Ipv4Fields::default(), 1, 2, 30).frame;
@@ -116,7 +116,7 @@ pub fn rows() -> Vec<Row> {
     rows.push(
         xdp(
             "a packet of several buffers is counted with all its bytes",
-            arriving4(
+            vxlan_from_peer4(
                 UNKNOWN_VNI,
                 &udp4(C, A, &Ipv4Fields::default(), 1, 2, 8000).frame,
             ),

@@ -237,7 +237,10 @@ mod tests {
             selected("targets::tests::a_test_is_found_by_its_name").0,
             ["xtask"]
         );
-        assert_eq!(selected("cleartext_does_not_leave").0, ["kernel_programs"]);
+        assert_eq!(
+            selected("audit_drops_cleartext_on_egress").0,
+            ["kernel_programs"]
+        );
         assert_eq!(
             selected("there_is_no_such_test_".repeat(2).as_str()).0,
             [""; 0]
