@@ -4,7 +4,7 @@ use anyhow::Result;
 use overlay_tests::kubernetes::{Kubernetes, KubernetesRelease};
 
 use crate::{
-    encrypted_gateways::assert_capture_encrypted, plain_kubernetes::checks::pods_have_their_network,
+    encrypted_gateways::assert_capture_encrypted, plain_kubernetes::checks::check_pod_network,
 };
 
 #[test]
@@ -13,7 +13,7 @@ fn pod_to_pod_traffic_is_always_encrypted() -> Result<()> {
     Kubernetes::run(KubernetesRelease::Newest, 2, |cluster| {
         cluster.install(&[])?;
         let capture = cluster.lab.capture()?;
-        pods_have_their_network(cluster)?;
+        check_pod_network(cluster)?;
         assert_capture_encrypted(capture, b"pod of node-")
     })
 }

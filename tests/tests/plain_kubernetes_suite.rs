@@ -11,7 +11,7 @@ use overlay_tests::{
     lab::command,
 };
 
-use crate::plain_kubernetes::{PLAIN, checks::DNS, cluster_ips, security};
+use crate::plain_kubernetes::{DISABLE_ENCRYPTION, checks::DNS_MANIFEST, cluster_ips, security};
 
 /// Runs the specs that match, of which there must be so many.
 fn run_specs(focus: &str, count: u32) -> Result<()> {
@@ -24,8 +24,8 @@ fn run_specs(focus: &str, count: u32) -> Result<()> {
                  $images tag docker.io/library/box:latest localhost/busybox:1.29 localhost/pause:3.2",
             )?;
         }
-        cluster.install(&[PLAIN])?;
-        cluster.apply(DNS)?;
+        cluster.install(&[DISABLE_ENCRYPTION])?;
+        cluster.apply(DNS_MANIFEST)?;
         cluster.kubectl("-n kube-system rollout status deployment/dns --timeout=200s")?;
         let registries = [
             "dockerLibraryRegistry",
@@ -46,7 +46,7 @@ fn run_specs(focus: &str, count: u32) -> Result<()> {
         let passed = format!("SUCCESS! -- {count} Passed | 0 Failed");
         ensure!(output.contains(&passed), "{output}");
         // This is the only cluster of the tests that is older than the ServiceCIDR API.
-        cluster_ips::pods_do_not_send_to_unassigned_cluster_ips(cluster)?;
+        cluster_ips::check_dropped_from_pod(cluster)?;
         Ok(writeln!(stdout(), "{passed}")?)
     })
 }
@@ -71,5 +71,5 @@ fn network_conformance_specs_pass() -> Result<()> {
 #[test]
 #[ignore = "it runs four Nodes for two minutes"]
 fn old_managed_cluster_withholds_manager_token_from_workers() -> Result<()> {
-    security::managers_follow_the_nodes_of_a_managed_cluster(KubernetesRelease::Oldest)
+    security::check_managed_cluster_roles(KubernetesRelease::Oldest)
 }

@@ -8,12 +8,12 @@ use overlay_tests::{
     lab::eventually,
 };
 
-pub const DNS: &str = include_str!("dns.yaml");
-pub const PODS: &str = include_str!("pods.yaml");
+pub const DNS_MANIFEST: &str = include_str!("dns.yaml");
+pub const PODS_MANIFEST: &str = include_str!("pods.yaml");
 /// The ClusterIP of their service.
-pub const WEB: &str = "10.96.1.1";
+pub const WEB_CLUSTER_IP: &str = "10.96.1.1";
 /// For busybox, whose `wget` has no time limit that works.
-pub const GET: &str = "timeout 60 wget -qO-";
+pub const WGET: &str = "timeout 60 wget -qO-";
 
 pub struct Pod {
     pub name: String,
@@ -21,7 +21,7 @@ pub struct Pod {
 }
 
 /// The one of a DaemonSet on a Node, when it is ready.
-pub fn pod(cluster: &Kubernetes, app: &str, node: u32) -> Result<Pod> {
+pub fn wait_for_pod(cluster: &Kubernetes, app: &str, node: u32) -> Result<Pod> {
     eventually(SETTLE_TIMEOUT, || {
         let all = cluster.get(&format!(
             "pods -l app={app} --field-selector spec.nodeName=node-{node}"
@@ -48,123 +48,135 @@ impl Pod {
         cluster.kubectl(&format!("exec {} -- sh -ec '{line}'", self.name))
     }
 
-    pub fn web(&self) -> String {
+    pub fn web_address(&self) -> String {
         format!("{}:8080", self.addresses[0])
     }
 }
 
-pub fn times(count: u32, line: &str) -> String {
+pub fn shell_loop(count: u32, line: &str) -> String {
     format!("for _ in $(seq {count}); do {line}; done")
 }
 
 /// The lines that differ, in one.
-pub fn distinct(text: &str) -> String {
+pub fn distinct_lines(text: &str) -> String {
     Vec::from_iter(BTreeSet::from_iter(text.lines())).join(", ")
 }
 
 /// Agents and kube-proxy hear of a change a moment later.
-pub fn soon(what: &str, wanted: &str, ask: impl Fn() -> Result<String>) -> Result<()> {
-    let says = || {
-        let said = distinct(&ask()?);
-        ensure!(said == wanted, "{said:?}, not {wanted:?}");
+pub fn wait_for_output(
+    label: &str,
+    expected: &str,
+    query: impl Fn() -> Result<String>,
+) -> Result<()> {
+    let check = || {
+        let output = distinct_lines(&query()?);
+        ensure!(output == expected, "{output:?}, not {expected:?}");
         Ok(())
     };
-    eventually(Duration::from_secs(40), says).context(what.to_owned())
+    eventually(Duration::from_secs(40), check).context(label.to_owned())
 }
 
-pub const BOTH: &str = "pod of node-2, pod of node-3";
+pub const BOTH_BACKENDS: &str = "pod of node-2, pod of node-3";
 
-pub fn pods_have_their_network(cluster: &Kubernetes) -> Result<()> {
-    cluster.apply(&[DNS, PODS, include_str!("services.yaml")].join("---\n"))?;
+pub fn check_pod_network(cluster: &Kubernetes) -> Result<()> {
+    cluster.apply(&[DNS_MANIFEST, PODS_MANIFEST, include_str!("services.yaml")].join("---\n"))?;
     cluster.kubectl("-n kube-system rollout status deployment/dns --timeout=200s")?;
     cluster.wait_for_rollout("daemonset/web")?;
-    let [near, far] = [2, 3].map(|node| pod(cluster, "web", node));
-    let (near, far, client) = (near?, far?, pod(cluster, "client", 2)?);
+    let [near, far] = [2, 3].map(|node| wait_for_pod(cluster, "web", node));
+    let (near, far, client) = (near?, far?, wait_for_pod(cluster, "client", 2)?);
     let ingress = r#"{"status":{"loadBalancer":{"ingress":[{"ip":"203.0.113.1"}]}}}"#;
     cluster.kubectl(&format!(
         "patch service balanced --subresource=status -p '{ingress}'"
     ))?;
-    soon("logs", "pod of node-3", || {
+    wait_for_output("logs", "pod of node-3", || {
         cluster.kubectl(&format!("logs {}", far.name))
     })?;
 
     let [here, there] = ["pod of node-2", "pod of node-3"];
-    let (near_web, far_web, far_six) = (near.web(), far.web(), &far.addresses[1]);
+    let (near_web, far_web, far_six) = (near.web_address(), far.web_address(), &far.addresses[1]);
     let web_six = cluster.kubectl("get service web -o jsonpath='{.spec.clusterIPs[1]}'")?;
     let own = format!("[::ffff:{}]", client.addresses[0]);
     let own_six = format!("[{}]", client.addresses[1]);
-    let all = distinct(&[&*near.addresses[0], &far.addresses[0]].join("\n"));
-    for (what, line, wanted) in [
-        ("same host", format!("{GET} {near_web}"), here),
-        ("other host", format!("{GET} {far_web}"), there),
+    let all = distinct_lines(&[&*near.addresses[0], &far.addresses[0]].join("\n"));
+    for (label, line, expected) in [
+        ("same host", format!("{WGET} {near_web}"), here),
+        ("other host", format!("{WGET} {far_web}"), there),
         (
             "other host, IPv6",
-            format!("{GET} http://[{far_six}]:8080"),
+            format!("{WGET} http://[{far_six}]:8080"),
             there,
         ),
         (
             "its host",
-            format!("{GET} 192.0.2.2:10256/healthz >/dev/null; echo ok"),
+            format!("{WGET} 192.0.2.2:10256/healthz >/dev/null; echo ok"),
             "ok",
         ),
-        ("another host", format!("{GET} 192.0.2.3:8090"), "a host"),
+        ("another host", format!("{WGET} 192.0.2.3:8090"), "a host"),
         (
             "the way out",
             format!("ping -c1 -W9 {EXTERNAL_IP} >/dev/null; echo ok"),
             "ok",
         ),
         // Small answers arrive with a wrong MTU, too.
-        ("20 MB", format!("{GET} {far_web}/big | wc -c"), "20000000"),
+        ("20 MB", format!("{WGET} {far_web}/big | wc -c"), "20000000"),
         (
             "20 MB by ClusterIP",
-            times(4, &format!("{GET} {WEB}/big | wc -c")),
+            shell_loop(4, &format!("{WGET} {WEB_CLUSTER_IP}/big | wc -c")),
             "20000000",
         ),
-        ("ClusterIP", times(12, &format!("{GET} {WEB}")), BOTH),
+        (
+            "ClusterIP",
+            shell_loop(12, &format!("{WGET} {WEB_CLUSTER_IP}")),
+            BOTH_BACKENDS,
+        ),
         (
             "ClusterIP, IPv6",
-            times(12, &format!("{GET} http://[{web_six}]")),
-            BOTH,
+            shell_loop(12, &format!("{WGET} http://[{web_six}]")),
+            BOTH_BACKENDS,
         ),
         (
             "own address",
-            times(12, &format!("{GET} {WEB}/cgi-bin/who")),
+            shell_loop(12, &format!("{WGET} {WEB_CLUSTER_IP}/cgi-bin/who")),
             &own,
         ),
         (
             "own address, IPv6",
-            times(12, &format!("{GET} http://[{web_six}]/cgi-bin/who")),
+            shell_loop(12, &format!("{WGET} http://[{web_six}]/cgi-bin/who")),
             &own_six,
         ),
         (
             "affinity",
             format!(
                 "{} | sort -u | wc -l",
-                times(12, &format!("{GET} 10.96.1.2"))
+                shell_loop(12, &format!("{WGET} 10.96.1.2"))
             ),
             "1",
         ),
         (
             "internalTrafficPolicy",
-            times(12, &format!("{GET} 10.96.1.3")),
+            shell_loop(12, &format!("{WGET} 10.96.1.3")),
             here,
         ),
         (
             "no backend",
-            format!("{GET} 10.96.1.4 2>&1 | grep -o refused"),
+            format!("{WGET} 10.96.1.4 2>&1 | grep -o refused"),
             "refused",
         ),
         (
             "a backend in its host's network",
-            format!("{GET} 10.96.1.5"),
+            format!("{WGET} 10.96.1.5"),
             "a host",
         ),
         (
             "NodePort",
-            times(12, &format!("{GET} 192.0.2.2:30080")),
-            BOTH,
+            shell_loop(12, &format!("{WGET} 192.0.2.2:30080")),
+            BOTH_BACKENDS,
         ),
-        ("by name", times(12, &format!("{GET} web")), BOTH),
+        (
+            "by name",
+            shell_loop(12, &format!("{WGET} web")),
+            BOTH_BACKENDS,
+        ),
         (
             "headless",
             "nslookup -type=a headless.default.svc.cluster.local | grep -o \"10.244.*\"".into(),
@@ -172,16 +184,19 @@ pub fn pods_have_their_network(cluster: &Kubernetes) -> Result<()> {
         ),
         (
             "the API",
-            format!("{GET} kubernetes.default:443 2>&1 | grep -o 400"),
+            format!("{WGET} kubernetes.default:443 2>&1 | grep -o 400"),
             "400",
         ),
     ] {
-        soon(&format!("from a pod: {what}"), wanted, || {
+        wait_for_output(&format!("from a pod: {label}"), expected, || {
             client.shell(cluster, &line)
         })?;
     }
-    soon("a pod and itself", BOTH, || {
-        near.shell(cluster, &times(12, &format!("{GET} {WEB}")))
+    wait_for_output("a pod and itself", BOTH_BACKENDS, || {
+        near.shell(
+            cluster,
+            &shell_loop(12, &format!("{WGET} {WEB_CLUSTER_IP}")),
+        )
     })?;
 
     let curl = "curl -sSfm60";
@@ -193,7 +208,7 @@ pub fn pods_have_their_network(cluster: &Kubernetes) -> Result<()> {
          {curl} --retry 9 --retry-delay 1 --retry-connrefused 127.0.0.1:18080",
         near.name
     );
-    for (what, host, line, wanted) in [
+    for (label, host, line, expected) in [
         ("its pod", 2, format!("{curl} {near_web}"), here),
         ("a pod elsewhere", 2, format!("{curl} {far_web}"), there),
         (
@@ -208,24 +223,29 @@ pub fn pods_have_their_network(cluster: &Kubernetes) -> Result<()> {
             format!("{curl} {far_web}/big | wc -c"),
             "20000000",
         ),
-        ("ClusterIP", 2, times(12, &format!("{curl} {WEB}")), BOTH),
+        (
+            "ClusterIP",
+            2,
+            shell_loop(12, &format!("{curl} {WEB_CLUSTER_IP}")),
+            BOTH_BACKENDS,
+        ),
         (
             "ClusterIP, IPv6",
             2,
-            times(12, &format!("{curl} -g [{web_six}]")),
-            BOTH,
+            shell_loop(12, &format!("{curl} -g [{web_six}]")),
+            BOTH_BACKENDS,
         ),
         (
             "its NodePort",
             2,
-            times(12, &format!("{curl} 192.0.2.2:30080")),
-            BOTH,
+            shell_loop(12, &format!("{curl} 192.0.2.2:30080")),
+            BOTH_BACKENDS,
         ),
         // Between the nodes' own addresses, and so in clear: not the text that the capture is searched for.
         (
             "another's NodePort",
             2,
-            times(
+            shell_loop(
                 12,
                 &format!("{curl} 192.0.2.3:30080/cgi-bin/who >/dev/null; echo ok"),
             ),
@@ -241,16 +261,16 @@ pub fn pods_have_their_network(cluster: &Kubernetes) -> Result<()> {
         (
             "LoadBalancer",
             1,
-            times(4, &format!("{curl} 203.0.113.1/cgi-bin/who")),
+            shell_loop(4, &format!("{curl} 203.0.113.1/cgi-bin/who")),
             "[::ffff:192.0.2.1]",
         ),
         ("port-forward", 1, forward, here),
     ] {
-        soon(&format!("from host {host}: {what}"), wanted, || {
+        wait_for_output(&format!("from host {host}: {label}"), expected, || {
             cluster.host(host)?.shell(&line)
         })?;
     }
     let restarts =
         "get pods -l app=web -o jsonpath='{.items[*].status.containerStatuses[*].restartCount}'";
-    soon("probes", "0 0", || cluster.kubectl(restarts))
+    wait_for_output("probes", "0 0", || cluster.kubectl(restarts))
 }

@@ -6,7 +6,7 @@ use overlay_tests::{
     lab::eventually,
 };
 
-use super::checks::{PODS, pod};
+use super::checks::{PODS_MANIFEST, wait_for_pod};
 
 /// An address of the Service CIDR that no Service has.
 const UNASSIGNED: &str = "10.96.9.9";
@@ -14,7 +14,10 @@ const UNASSIGNED: &str = "10.96.9.9";
 const OUTSIDE: &str = "10.112.9.9";
 
 /// Waits until a query from `run` reaches the wire for [`OUTSIDE`], and none does for [`UNASSIGNED`].
-fn is_dropped(cluster: &Kubernetes, run: impl Fn(&str) -> Result<String>) -> Result<()> {
+fn assert_unassigned_dropped(
+    cluster: &Kubernetes,
+    run: impl Fn(&str) -> Result<String>,
+) -> Result<()> {
     let query =
         |name, to| format!("busybox nslookup -timeout=1 -retry=1 for-{name}.test {to} || true");
     eventually(SETTLE_TIMEOUT, || {
@@ -28,13 +31,13 @@ fn is_dropped(cluster: &Kubernetes, run: impl Fn(&str) -> Result<String>) -> Res
 }
 
 /// For a cluster that reports its Service CIDR.
-pub fn a_node_does_not_send_to_unassigned_cluster_ips(cluster: &Kubernetes) -> Result<()> {
-    is_dropped(cluster, |line| cluster.host(2)?.shell(line))
+pub fn check_dropped_from_node(cluster: &Kubernetes) -> Result<()> {
+    assert_unassigned_dropped(cluster, |line| cluster.host(2)?.shell(line))
 }
 
 /// For a cluster without the ServiceCIDR API, and without `service_subnets`.
-pub fn pods_do_not_send_to_unassigned_cluster_ips(cluster: &Kubernetes) -> Result<()> {
-    cluster.apply(&PODS.replace("10.96.1.1", "10.96.200.1"))?;
-    let client = pod(cluster, "client", 2)?;
-    is_dropped(cluster, |line| client.shell(cluster, line))
+pub fn check_dropped_from_pod(cluster: &Kubernetes) -> Result<()> {
+    cluster.apply(&PODS_MANIFEST.replace("10.96.1.1", "10.96.200.1"))?;
+    let client = wait_for_pod(cluster, "client", 2)?;
+    assert_unassigned_dropped(cluster, |line| client.shell(cluster, line))
 }

@@ -16,7 +16,7 @@ use overlay_tests::{
 };
 use serde_json::{Value, json};
 
-use super::{PLAIN, bridge};
+use super::{DISABLE_ENCRYPTION, bridge_config};
 
 /// The rest of a pod's start is the same with each plugin, and varies by more than this takes.
 #[test]
@@ -24,10 +24,10 @@ use super::{PLAIN, bridge};
 fn a_pod_starts_about_as_fast_as_with_the_stock_bridge() -> Result<()> {
     const PODS: usize = 200;
     Kubernetes::run(KubernetesRelease::Newest, 2, |cluster| {
-        cluster.install(&[PLAIN])?;
+        cluster.install(&[DISABLE_ENCRYPTION])?;
         cluster.kubectl("wait --for=condition=Ready nodes --all --timeout=200s")?;
         let node = cluster.host(3)?;
-        let mut stock = bridge(3);
+        let mut stock = bridge_config(3);
         stock["ipam"]["subnet"] = "10.45.0.0/16".into();
         let mut plugins = [
             ("/usr/lib/cni/bridge", "stock", stock, Vec::new()),
@@ -47,18 +47,18 @@ fn a_pod_starts_about_as_fast_as_with_the_stock_bridge() -> Result<()> {
                     "echo '{input}' | CNI_COMMAND=ADD CNI_CONTAINERID={pod} CNI_IFNAME=eth0 CNI_NETNS=/run/netns/{pod} \
                      CNI_PATH=/usr/lib/cni CNI_ARGS='IgnoreUnknown=1;K8S_POD_NAMESPACE=default;K8S_POD_NAME={pod}' {program}"
                 );
-                let (mut add, begun) = (node.command(&add)?, Instant::now());
-                let said = add.output()?;
-                times.push(begun.elapsed());
-                ensure!(said.status.success(), "{said:?}");
+                let (mut add, started) = (node.command(&add)?, Instant::now());
+                let output = add.output()?;
+                times.push(started.elapsed());
+                ensure!(output.status.success(), "{output:?}");
             }
         }
         let mut p99 = Vec::new();
         for (program, _, _, mut times) in plugins {
             times.sort();
-            let [median, most] = [50, 99].map(|percent| times[PODS * percent / 100 - 1]);
-            writeln!(stdout(), "{program}: median {median:?}, p99 {most:?}")?;
-            p99.push(most);
+            let [median, tail] = [50, 99].map(|percent| times[PODS * percent / 100 - 1]);
+            writeln!(stdout(), "{program}: median {median:?}, p99 {tail:?}")?;
+            p99.push(tail);
         }
         ensure!(p99[1] <= p99[0] + Duration::from_millis(50));
         Ok(())
@@ -68,26 +68,26 @@ fn a_pod_starts_about_as_fast_as_with_the_stock_bridge() -> Result<()> {
 /// Each pod is behind one of 1,000 services. The agent is the leader, which watches all Nodes.
 #[test]
 #[ignore = "a measurement"]
-fn an_agent_is_small_beside_1000_nodes_and_30000_pods() -> Result<()> {
+fn an_agent_is_small_with_1000_nodes_and_30000_pods() -> Result<()> {
     Kubernetes::run(KubernetesRelease::Newest, 1, |cluster| {
-        cluster.install(&[PLAIN])?;
+        cluster.install(&[DISABLE_ENCRYPTION])?;
         cluster.kubectl("wait --for=condition=Ready nodes --all --timeout=200s")?;
         // They would clear away what does not run.
         cluster.host_mut(1)?.kill("kube-controller-manager")?;
         cluster.host_mut(1)?.kill("kube-scheduler")?;
         let report = |when: &str| {
             let agent = cluster.agent_pid(2)?;
-            let [now, most] =
+            let [now, peak] =
                 ["VmRSS", "VmHWM"].map(|line| kib(agent, line).map(|it| it * 1024 / 1_000_000));
-            let (now, most) = (now?, most?);
-            writeln!(stdout(), "{when}: {now} MB, {most} MB at the most")?;
-            ensure!(most <= 120);
+            let (now, peak) = (now?, peak?);
+            writeln!(stdout(), "{when}: {now} MB, {peak} MB at the most")?;
+            ensure!(peak <= 120);
             Ok(())
         };
         report("before")?;
         for hundred in 0..10 {
             let mut requests = String::new();
-            for (path, object) in (hundred * 100..hundred * 100 + 100).flat_map(objects) {
+            for (path, object) in (hundred * 100..hundred * 100 + 100).flat_map(api_objects) {
                 writeln!(
                     requests,
                     "next\nurl = https://192.0.2.1:6443/{path}\ninsecure\nfail\noutput = /dev/null\n\
@@ -125,7 +125,7 @@ fn an_agent_is_small_beside_1000_nodes_and_30000_pods() -> Result<()> {
 }
 
 /// A Node, 30 pods, and their service; each with the path where it is made.
-fn objects(number: u32) -> Vec<(&'static str, Value)> {
+fn api_objects(number: u32) -> Vec<(&'static str, Value)> {
     let name = format!("n{number}");
     let images = (0..50).map(
         |it| json!({"names": [format!("registry.example/team/image-{it}@sha256:{:064}", it)]}),

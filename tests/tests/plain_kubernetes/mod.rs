@@ -15,9 +15,12 @@ use overlay_tests::{
     lab::{command::BackgroundProcess, eventually},
 };
 
-use self::checks::{BOTH, GET, PODS, WEB, pod, pods_have_their_network, soon, times};
+use self::checks::{
+    BOTH_BACKENDS, PODS_MANIFEST, WEB_CLUSTER_IP, WGET, check_pod_network, shell_loop,
+    wait_for_output, wait_for_pod,
+};
 
-pub const PLAIN: (&str, &str) = ("encrypted = true", "encrypted = false");
+pub const DISABLE_ENCRYPTION: (&str, &str) = ("encrypted = true", "encrypted = false");
 
 /// What `overlay status` finds wrong on a Node.
 fn problems(cluster: &Kubernetes, node: u32) -> Result<String> {
@@ -26,7 +29,7 @@ fn problems(cluster: &Kubernetes, node: u32) -> Result<String> {
     Ok(Vec::from_iter(all.filter_map(|it| it["message"].as_str())).join("\n"))
 }
 
-fn signal(cluster: &Kubernetes, node: u32, signal: &str, agent: u32) -> Result<()> {
+fn signal_agent(cluster: &Kubernetes, node: u32, signal: &str, agent: u32) -> Result<()> {
     cluster
         .host(node)?
         .shell(&format!("kill -{signal} {agent}"))
@@ -34,68 +37,68 @@ fn signal(cluster: &Kubernetes, node: u32, signal: &str, agent: u32) -> Result<(
 }
 
 #[test]
-fn one_command_makes_a_pod_network_that_goes_on_whoever_is_away() -> Result<()> {
+fn pod_network_installs_and_survives_component_outages() -> Result<()> {
     Kubernetes::run(KubernetesRelease::Newest, 2, |cluster| {
         eventually(SETTLE_TIMEOUT, || {
             cluster.kubectl("label node node-3 node-role.kubernetes.io/control-plane=")
         })?;
-        cluster.install(&[PLAIN])?;
-        a_first_pod_starts_without_a_manager(cluster)?;
-        pods_have_their_network(cluster)?;
+        cluster.install(&[DISABLE_ENCRYPTION])?;
+        check_pod_starts_without_manager(cluster)?;
+        check_pod_network(cluster)?;
         // A second time changes nothing.
-        cluster.install(&[PLAIN])?;
-        soon("status", "", || {
+        cluster.install(&[DISABLE_ENCRYPTION])?;
+        wait_for_output("status", "", || {
             Ok(problems(cluster, 2)? + &problems(cluster, 3)?)
         })?;
-        endpoints_have_labels(cluster)?;
-        what_no_service_has_stays_inside(cluster)?;
-        cluster_ips::a_node_does_not_send_to_unassigned_cluster_ips(cluster)?;
-        an_update_loses_no_packet(cluster)?;
-        pods_go_on_without_the_api_server(cluster)?;
+        check_endpoint_labels(cluster)?;
+        check_unassigned_cluster_ip_dropped(cluster)?;
+        cluster_ips::check_dropped_from_node(cluster)?;
+        check_rolling_restart_is_lossless(cluster)?;
+        check_api_server_outage(cluster)?;
 
         cluster.apply(
             "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: deny}, spec: {podSelector: {}}}",
         )?;
-        let named = "these NetworkPolicies are not enforced: default/deny";
+        let expected = "these NetworkPolicies are not enforced: default/deny";
         eventually(SETTLE_TIMEOUT, || {
-            let said = problems(cluster, 2)?;
-            ensure!(said.contains(named), "{said}");
+            let output = problems(cluster, 2)?;
+            ensure!(output.contains(expected), "{output}");
             Ok(())
         })
     })
 }
 
-fn a_first_pod_starts_without_a_manager(cluster: &Kubernetes) -> Result<()> {
+fn check_pod_starts_without_manager(cluster: &Kubernetes) -> Result<()> {
     cluster.kubectl("wait --for=condition=Ready nodes --all --timeout=200s")?;
     let manager = cluster.agent_pid(3)?;
     ensure!(cluster.overlay(3, "status")?["node"]["role"] == "manager");
-    signal(cluster, 3, "STOP", manager)?;
+    signal_agent(cluster, 3, "STOP", manager)?;
     cluster.apply(
         "{apiVersion: v1, kind: Pod, metadata: {name: first, labels: {app: first}}, spec: {nodeName: node-2, \
          containers: [{name: box, image: 'box:latest', imagePullPolicy: Never}]}}",
     )?;
-    pod(cluster, "first", 2)?;
-    signal(cluster, 3, "CONT", manager)
+    wait_for_pod(cluster, "first", 2)?;
+    signal_agent(cluster, 3, "CONT", manager)
 }
 
-fn endpoints_have_labels(cluster: &Kubernetes) -> Result<()> {
-    let named = |label: &str| {
+fn check_endpoint_labels(cluster: &Kubernetes) -> Result<()> {
+    let names_with = |label: &str| {
         let all = cluster.overlay(3, &format!("endpoint ls --all --filter label={label}"))?;
         let all = all.as_array().context("no list")?.iter();
         Ok(Vec::from_iter(all.filter_map(|it| it["name"].as_str())).join("\n"))
     };
-    soon("of a pod", "first", || named("app=first"))?;
+    wait_for_output("of a pod", "first", || names_with("app=first"))?;
     cluster.kubectl("label --overwrite pod first app=second")?;
-    soon("a changed one", "first", || named("app=second"))?;
+    wait_for_output("a changed one", "first", || names_with("app=second"))?;
     cluster.kubectl("label namespace kube-system team=core")?;
     let dns = cluster.kubectl("get pods -n kube-system -o jsonpath='{.items[0].metadata.name}'")?;
-    soon("of a namespace", &dns, || named("namespace:team=core"))?;
+    wait_for_output("of a namespace", &dns, || names_with("namespace:team=core"))?;
     cluster.kubectl("delete pod first")?;
-    soon("a pod that has ended", "", || named("app=second"))
+    wait_for_output("a pod that has ended", "", || names_with("app=second"))
 }
 
-fn what_no_service_has_stays_inside(cluster: &Kubernetes) -> Result<()> {
-    let client = pod(cluster, "client", 2)?;
+fn check_unassigned_cluster_ip_dropped(cluster: &Kubernetes) -> Result<()> {
+    let client = wait_for_pod(cluster, "client", 2)?;
     let capture = cluster.lab.capture()?;
     let send = |to: &str| {
         format!(
@@ -109,10 +112,13 @@ fn what_no_service_has_stays_inside(cluster: &Kubernetes) -> Result<()> {
     Ok(())
 }
 
-fn an_update_loses_no_packet(cluster: &Kubernetes) -> Result<()> {
-    let (client, far) = (pod(cluster, "client", 2)?, pod(cluster, "web", 3)?);
+fn check_rolling_restart_is_lossless(cluster: &Kubernetes) -> Result<()> {
+    let (client, far) = (
+        wait_for_pod(cluster, "client", 2)?,
+        wait_for_pod(cluster, "web", 3)?,
+    );
     let line = format!(
-        "ping -i 0.01 {} & while [ ! -e /done ]; do {GET} {WEB}/cgi-bin/who || echo lost; done >/answers
+        "ping -i 0.01 {} & while [ ! -e /done ]; do {WGET} {WEB_CLUSTER_IP}/cgi-bin/who || echo lost; done >/answers
          kill -INT $!; wait; sort -u /answers",
         far.addresses[0]
     );
@@ -125,35 +131,35 @@ fn an_update_loses_no_packet(cluster: &Kubernetes) -> Result<()> {
     ensure!(before[0] != cluster.agent_pid(2)? && before[1] != cluster.agent_pid(3)?);
     thread::sleep(Duration::from_secs(2));
     client.shell(cluster, "touch /done")?;
-    let said = traffic.wait(SETTLE_TIMEOUT)?.stdout;
-    let echoes = said
+    let output = traffic.wait(SETTLE_TIMEOUT)?.stdout;
+    let echoes = output
         .lines()
         .filter_map(|line| line.split_once("seq=")?.1.split(' ').next());
     let mut echoes: Vec<usize> = echoes.map(str::parse).collect::<Result<_, _>>()?;
     echoes.sort_unstable();
     let missing = echoes.iter().enumerate().find(|(at, number)| at != *number);
     ensure_invariant!(missing.is_none(), "an echo is lost: {missing:?}");
-    ensure!(echoes.len() > 100, "{said}");
-    let answers = said
+    ensure!(echoes.len() > 100, "{output}");
+    let responses = output
         .lines()
         .filter(|line| line.starts_with('[') || *line == "lost");
     ensure!(
-        answers.eq([format!("[::ffff:{}]", client.addresses[0])]),
-        "{said}"
+        responses.eq([format!("[::ffff:{}]", client.addresses[0])]),
+        "{output}"
     );
     Ok(())
 }
 
 /// Not even the agent that starts meanwhile forgets a service. kubelet starts a static pod while it is away.
-fn pods_go_on_without_the_api_server(cluster: &mut Kubernetes) -> Result<()> {
+fn check_api_server_outage(cluster: &mut Kubernetes) -> Result<()> {
     let agent = cluster.agent_pid(2)?;
     cluster.without_api_server(|cluster| {
         let node = cluster.host(2)?;
-        signal(cluster, 2, "KILL", agent)?;
+        signal_agent(cluster, 2, "KILL", agent)?;
         let script = format!(
             "{} >/tmp/new; {} >>/tmp/new; hostname -i >>/tmp/new; mv /tmp/new /tmp/said; sleep 999",
-            times(12, &format!("{GET} {WEB}")),
-            times(12, &format!("{GET} {WEB}/cgi-bin/who"))
+            shell_loop(12, &format!("{WGET} {WEB_CLUSTER_IP}")),
+            shell_loop(12, &format!("{WGET} {WEB_CLUSTER_IP}/cgi-bin/who"))
         );
         let static_pod = serde_json::json!({
             "apiVersion": "v1",
@@ -174,22 +180,22 @@ fn pods_go_on_without_the_api_server(cluster: &mut Kubernetes) -> Result<()> {
             "/etc/kubernetes/manifests/static.json",
             &static_pod.to_string(),
         )?;
-        let said = eventually(SETTLE_TIMEOUT, || {
+        let output = eventually(SETTLE_TIMEOUT, || {
             Ok(fs::read_to_string(node.path("/tmp/said"))?)
         })?;
-        let (answers, own) = said.trim().rsplit_once('\n').context(said.clone())?;
+        let (responses, own) = output.trim().rsplit_once('\n').context(output.clone())?;
         let own = own
             .split(' ')
             .find(|it| it.contains('.'))
             .unwrap_or_default();
         ensure!(
-            checks::distinct(answers) == format!("[::ffff:{own}], {BOTH}"),
-            "{said}"
+            checks::distinct_lines(responses) == format!("[::ffff:{own}], {BOTH_BACKENDS}"),
+            "{output}"
         );
-        let said = problems(cluster, 2)?;
+        let output = problems(cluster, 2)?;
         ensure!(
-            said.contains("a request to the Kubernetes API server failed"),
-            "{said}"
+            output.contains("a request to the Kubernetes API server failed"),
+            "{output}"
         );
         Ok(())
     })
@@ -197,7 +203,7 @@ fn pods_go_on_without_the_api_server(cluster: &mut Kubernetes) -> Result<()> {
 
 /// The former network is the stock bridge, with routes between the hosts.
 #[test]
-fn a_running_cluster_moves_over_node_by_node() -> Result<()> {
+fn running_cluster_migrates_node_by_node() -> Result<()> {
     Kubernetes::run(KubernetesRelease::Newest, 2, |cluster| {
         for (node, other) in [(2, 3), (3, 2)] {
             let host = cluster.host(node)?;
@@ -205,14 +211,17 @@ fn a_running_cluster_moves_over_node_by_node() -> Result<()> {
                 "cp /usr/lib/cni/bridge /usr/lib/cni/host-local /opt/cni/bin
                  ip route add 10.244.{other}.0/24 via 192.0.2.{other}"
             ))?;
-            let list = serde_json::json!({"cniVersion": "1.0.0", "name": "former", "plugins": [bridge(node)]});
+            let list = serde_json::json!({"cniVersion": "1.0.0", "name": "former", "plugins": [bridge_config(node)]});
             host.write("/etc/cni/net.d/10-former.conflist", &list.to_string())?;
         }
-        cluster.apply(PODS)?;
-        let all_meet = |subnets: [&str; 2]| {
-            let webs = [pod(cluster, "web", 2)?, pod(cluster, "web", 3)?];
+        cluster.apply(PODS_MANIFEST)?;
+        let check_connectivity = |subnets: [&str; 2]| {
+            let webs = [
+                wait_for_pod(cluster, "web", 2)?,
+                wait_for_pod(cluster, "web", 3)?,
+            ];
             for (node, subnet) in (2..).zip(subnets) {
-                let client = pod(cluster, "client", node)?;
+                let client = wait_for_pod(cluster, "client", node)?;
                 ensure!(
                     client.addresses[0].starts_with(subnet),
                     "{:?}",
@@ -220,27 +229,30 @@ fn a_running_cluster_moves_over_node_by_node() -> Result<()> {
                 );
                 let direct = webs
                     .each_ref()
-                    .map(|web| format!("{GET} {}/big >/dev/null; {GET} {0}", web.web()));
-                soon("directly", BOTH, || {
+                    .map(|web| format!("{WGET} {}/big >/dev/null; {WGET} {0}", web.web_address()));
+                wait_for_output("directly", BOTH_BACKENDS, || {
                     client.shell(cluster, &direct.join(";"))
                 })?;
-                soon("by ClusterIP", BOTH, || {
-                    client.shell(cluster, &times(12, &format!("{GET} {WEB}")))
+                wait_for_output("by ClusterIP", BOTH_BACKENDS, || {
+                    client.shell(
+                        cluster,
+                        &shell_loop(12, &format!("{WGET} {WEB_CLUSTER_IP}")),
+                    )
                 })?;
             }
             anyhow::Ok(())
         };
-        pod(cluster, "web", 2).and(pod(cluster, "web", 3))?;
+        wait_for_pod(cluster, "web", 2).and(wait_for_pod(cluster, "web", 3))?;
         let former = (
             "former_subnets = []",
             r#"former_subnets = ["10.244.0.0/16"]"#,
         );
         cluster.install(&[
-            PLAIN,
+            DISABLE_ENCRYPTION,
             former,
             (" subnets = []", r#" subnets = ["10.42.0.0/16"]"#),
         ])?;
-        all_meet(["10.244.", "10.244."])?;
+        check_connectivity(["10.244.", "10.244."])?;
         for (node, subnets) in [(2, ["10.42.", "10.244."]), (3, ["10.42.", "10.42."])] {
             cluster.kubectl(&format!("label node node-{node} overlay/moved=true"))?;
             eventually(SETTLE_TIMEOUT, || {
@@ -251,13 +263,13 @@ fn a_running_cluster_moves_over_node_by_node() -> Result<()> {
             cluster.kubectl(&format!(
                 "delete pods --field-selector spec.nodeName=node-{node}"
             ))?;
-            all_meet(subnets)?;
+            check_connectivity(subnets)?;
         }
         Ok(())
     })
 }
 
-fn bridge(node: u32) -> serde_json::Value {
+fn bridge_config(node: u32) -> serde_json::Value {
     let ipam = serde_json::json!({"type": "host-local", "subnet": format!("10.244.{node}.0/24")});
     serde_json::json!({"type": "bridge", "isDefaultGateway": true, "hairpinMode": true, "ipam": ipam})
 }

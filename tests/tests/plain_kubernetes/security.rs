@@ -29,11 +29,11 @@ use overlay_tests::{
 use rustls::time_provider::DefaultTimeProvider;
 
 use super::{
-    PLAIN,
-    nodes::{members, to_control_plane, voters},
+    DISABLE_ENCRYPTION,
+    nodes::{label_as_control_plane, wait_for_members, wait_for_voters},
 };
 
-const ROLE: &str = "node-restriction.kubernetes.io/overlay-role";
+const ROLE_LABEL: &str = "node-restriction.kubernetes.io/overlay-role";
 
 /// The service account tokens of all pods on a Node.
 fn tokens_on(cluster: &Kubernetes, node: u32) -> Result<Vec<String>> {
@@ -51,14 +51,14 @@ fn is_forbidden(cluster: &Kubernetes, arguments: &str) -> Result<bool> {
 }
 
 /// Tries every credential that root on `worker` finds: the tokens of its pods, and that of its kubelet.
-pub fn a_worker_cannot_change_the_cluster(
+pub fn check_worker_cannot_change_cluster(
     cluster: &Kubernetes,
     worker: u32,
     manager: u32,
 ) -> Result<()> {
     eventually(SETTLE_TIMEOUT, || {
         let node = cluster.get(&format!("node node-{worker}"))?;
-        ensure!(node["metadata"]["labels"][ROLE] == "worker");
+        ensure!(node["metadata"]["labels"][ROLE_LABEL] == "worker");
         let tokens = tokens_on(cluster, worker)?.len();
         ensure!(tokens == 1, "the worker has {tokens} tokens");
         Ok(())
@@ -94,8 +94,8 @@ pub fn a_worker_cannot_change_the_cluster(
             &label("node-role.kubernetes.io/control-plane", r#""""#),
         ),
         patch(&own, &label("node-role.kubernetes.io/master", r#""""#)),
-        patch(&own, &label(ROLE, r#""manager""#)),
-        patch(&own, &label(ROLE, "null")),
+        patch(&own, &label(ROLE_LABEL, r#""manager""#)),
+        patch(&own, &label(ROLE_LABEL, "null")),
         patch(&manager.to_string(), r#"{"spec":{"unschedulable":true}}"#),
         patch(&manager.to_string(), r#"{"status":{"conditions":[]}}"#),
     ];
@@ -113,8 +113,8 @@ pub fn a_worker_cannot_change_the_cluster(
     ]);
     for attempt in attempts {
         for (who, credential) in [("agent", &agent), ("kubelet", &kubelet)] {
-            let is_refused = is_forbidden(cluster, &format!("{credential} {attempt}"))?;
-            ensure_invariant!(is_refused, "a worker's {who} may run `kubectl {attempt}`");
+            let is_denied = is_forbidden(cluster, &format!("{credential} {attempt}"))?;
+            ensure_invariant!(is_denied, "a worker's {who} may run `kubectl {attempt}`");
         }
     }
     Ok(())
@@ -128,7 +128,7 @@ pub fn join_token(cluster: &Kubernetes, manager: u32, role: &str) -> Result<Stri
 }
 
 /// Waits until the cluster has another CA root than the one that `token` names.
-pub fn the_root_is_replaced(cluster: &Kubernetes, manager: u32, token: &str) -> Result<()> {
+pub fn wait_for_new_ca_root(cluster: &Kubernetes, manager: u32, token: &str) -> Result<()> {
     let old = token.parse::<JoinToken>()?.root;
     eventually(SETTLE_TIMEOUT, || {
         let current = join_token(cluster, manager, "worker")?;
@@ -172,7 +172,7 @@ fn join(
 }
 
 /// A worker can read the join token. That does not let it join under another name, or as a manager.
-pub fn a_token_alone_does_not_admit_a_host(
+pub fn check_token_alone_is_insufficient(
     cluster: &Kubernetes,
     worker: u32,
     manager: u8,
@@ -184,20 +184,17 @@ pub fn a_token_alone_does_not_admit_a_host(
         ("manager", &own, "cannot join as a manager"),
     ] {
         let token = join_token(cluster, manager.into(), role)?;
-        let refusal = join(cluster, worker, manager, &token, (name, 1)).err();
-        let refusal = format!(
-            "{:#}",
-            refusal.with_context(|| format!("{name} has joined"))?
-        );
-        ensure!(refusal.contains(reason), "{refusal}");
+        let error = join(cluster, worker, manager, &token, (name, 1)).err();
+        let error = format!("{:#}", error.with_context(|| format!("{name} has joined"))?);
+        ensure!(error.contains(reason), "{error}");
     }
     Ok(())
 }
 
 /// A managed cluster has no control-plane Nodes.
-pub fn managers_follow_the_nodes_of_a_managed_cluster(release: KubernetesRelease) -> Result<()> {
+pub fn check_managed_cluster_roles(release: KubernetesRelease) -> Result<()> {
     Kubernetes::run(release, 4, |cluster| {
-        cluster.install(&[PLAIN])?;
+        cluster.install(&[DISABLE_ENCRYPTION])?;
         let with_role = |role: &str| {
             let all = cluster.overlay(2, "node ls")?;
             let all = all.as_array().context("no list")?.iter();
@@ -215,18 +212,18 @@ pub fn managers_follow_the_nodes_of_a_managed_cluster(release: KubernetesRelease
             );
             Ok((managers, workers[0]))
         })?;
-        voters(cluster, managers[0], 3)?;
-        a_worker_cannot_change_the_cluster(cluster, worker, managers[0])?;
+        wait_for_voters(cluster, managers[0], 3)?;
+        check_worker_cannot_change_cluster(cluster, worker, managers[0])?;
 
         // After an upgrade from 0.4, no Node has the label. The managers stay the same.
-        cluster.kubectl(&format!("label nodes --all {ROLE}-"))?;
+        cluster.kubectl(&format!("label nodes --all {ROLE_LABEL}-"))?;
         cluster.kubectl("-n overlay-system rollout restart deployment/ovl-bootstrap")?;
-        a_worker_cannot_change_the_cluster(cluster, worker, managers[0])?;
+        check_worker_cannot_change_cluster(cluster, worker, managers[0])?;
         ensure!(with_role("manager")? == managers);
 
         // An autoscaler cordons a manager, which is demoted, and then deletes it.
         let (leaving, staying) = (managers[0], managers[1]);
-        let held = eventually(SETTLE_TIMEOUT, || {
+        let manager_token = eventually(SETTLE_TIMEOUT, || {
             let file = "cat /run/overlay/kubernetes/manager-token";
             cluster.host(leaving)?.shell(file)
         })?;
@@ -234,34 +231,34 @@ pub fn managers_follow_the_nodes_of_a_managed_cluster(release: KubernetesRelease
         cluster.kubectl(&format!("cordon node-{leaving}"))?;
         eventually(SETTLE_TIMEOUT, || {
             ensure!(with_role("worker")? == [leaving]);
-            let read = format!("--token={held} get nodes 2>&1 || true");
+            let read = format!("--token={manager_token} get nodes 2>&1 || true");
             ensure!(cluster.kubectl(&read)?.contains("Unauthorized"));
             Ok(())
         })?;
-        a_worker_cannot_change_the_cluster(cluster, leaving, staying)?;
+        check_worker_cannot_change_cluster(cluster, leaving, staying)?;
         cluster.destroy(leaving)?;
         cluster.kubectl(&format!("delete node node-{leaving}"))?;
-        the_root_is_replaced(cluster, staying, &token)
+        wait_for_new_ca_root(cluster, staying, &token)
     })
 }
 
 #[test]
 #[ignore = "it runs four Nodes for two minutes"]
-fn a_managed_cluster_keeps_the_managers_token_from_its_workers() -> Result<()> {
-    managers_follow_the_nodes_of_a_managed_cluster(KubernetesRelease::Newest)
+fn managed_cluster_withholds_manager_token_from_workers() -> Result<()> {
+    check_managed_cluster_roles(KubernetesRelease::Newest)
 }
 
 #[test]
 #[ignore = "it waits for the grace period"]
 fn deleting_a_hundred_nodes_evicts_them_with_few_key_rotations() -> Result<()> {
     Kubernetes::run(KubernetesRelease::Newest, 1, |cluster| {
-        to_control_plane(cluster, 2)?;
+        label_as_control_plane(cluster, 2)?;
         let external = (
             "# external_members = []",
             r#"external_members = ["outside"]"#,
         );
-        cluster.install(&[PLAIN, external])?;
-        members(cluster, 2, "2m")?;
+        cluster.install(&[DISABLE_ENCRYPTION, external])?;
+        wait_for_members(cluster, 2, "2m")?;
         // It would create an agent pod for each of the Nodes.
         cluster.host_mut(1)?.kill("kube-controller-manager")?;
         let node = |number| {
@@ -291,7 +288,7 @@ fn deleting_a_hundred_nodes_evicts_them_with_few_key_rotations() -> Result<()> {
         };
         let before = eventually(SETTLE_TIMEOUT, epoch)?;
         cluster.kubectl("delete nodes -l pool=spot --wait=false")?;
-        members(cluster, 2, "2m outside?")?;
+        wait_for_members(cluster, 2, "2m outside?")?;
         let rotations = eventually(SETTLE_TIMEOUT, || {
             let rotations = epoch()? - before;
             ensure!(rotations > 0, "the keys were not rotated");
@@ -299,9 +296,9 @@ fn deleting_a_hundred_nodes_evicts_them_with_few_key_rotations() -> Result<()> {
         })?;
         writeln!(stdout(), "100 evictions, {rotations} rotations")?;
         ensure!(rotations <= 4, "{rotations} rotations");
-        let refusal = join(cluster, 1, 2, &token, ("outside", 102)).err();
-        let refusal = format!("{:#}", refusal.context("the old token is still valid")?);
-        ensure!(refusal.contains("token"), "{refusal}");
+        let error = join(cluster, 1, 2, &token, ("outside", 102)).err();
+        let error = format!("{:#}", error.context("the old token is still valid")?);
+        ensure!(error.contains("token"), "{error}");
         Ok(())
     })
 }
