@@ -7,21 +7,21 @@ use overlay_tests::{
     lab::{Lab, overlay_binary},
 };
 
-use super::{SOON, Web, is_tidy, made_up, thing};
+use super::{UI_TIMEOUT, WebProcess, assert_layout_ok, mock_agent, selector_for};
 
 #[test]
-fn the_map_stays_readable_from_two_to_a_thousand_hosts_on_any_screen() -> Result<()> {
+fn map_is_readable_from_two_to_a_thousand_hosts_on_any_screen() -> Result<()> {
     let lab = Lab::new(spec_with_containers(&["unused"]))?;
     let netns = &lab.node(1)?.netns;
     let browser = Browser::start(netns, lab.directory())?;
     for hosts in [2, 3, 7, 30, 64, 1000] {
         let socket = lab.directory().join(format!("{hosts}.sock"));
-        made_up::serve(&socket, hosts)?;
+        mock_agent::serve(&socket, hosts)?;
         let mut command = netns.command(overlay_binary()?);
         command.arg("--socket").arg(socket).arg("web");
-        let web = Web::start(command, lab.directory())?;
+        let web = WebProcess::start(command, lab.directory())?;
         browser.open(&web.address)?;
-        browser.wait_for_text("#encryption", &["backups"], SOON)?;
+        browser.wait_for_text("#encryption", &["backups"], UI_TIMEOUT)?;
         for (name, width, height, zoom, scheme) in [
             ("phone", 360, 1100, 1, "light"),
             ("zoom", 1440, 1500, 2, "light"),
@@ -30,22 +30,21 @@ fn the_map_stays_readable_from_two_to_a_thousand_hosts_on_any_screen() -> Result
         ] {
             browser.set_viewport(width, height, zoom)?;
             browser.set_color_scheme(scheme)?;
-            is_tidy(&browser).map_err(|error| error.context(format!("{hosts} hosts, {name}")))?;
+            assert_layout_ok(&browser)
+                .map_err(|error| error.context(format!("{hosts} hosts, {name}")))?;
             ensure!(is_dark(&browser)? == (scheme == "dark"));
-            let things = browser.texts("#map [role=button]")?.len();
+            let elements = browser.texts("#map [role=button]")?.len();
             ensure!(
-                (2..220).contains(&things),
-                "{things} things of {hosts} hosts"
+                (2..220).contains(&elements),
+                "{elements} things of {hosts} hosts"
             );
             browser.save_screenshot(&format!("{hosts}-{name}"))?;
         }
         match hosts {
-            2 => names_stay_text(&browser)?,
-            3 => each_state_has_a_colour_and_a_pattern(&browser, &["encrypted", "plain"])?,
-            30 => {
-                each_state_has_a_colour_and_a_pattern(&browser, &["encrypted", "plain", "blocked"])?
-            }
-            1000 => a_host_is_found_among_a_thousand(&browser)?,
+            2 => check_names_are_escaped(&browser)?,
+            3 => check_states_have_distinct_styles(&browser, &["encrypted", "plain"])?,
+            30 => check_states_have_distinct_styles(&browser, &["encrypted", "plain", "blocked"])?,
+            1000 => check_navigation_with_a_thousand_hosts(&browser)?,
             _ => {}
         }
         // The page would say that `overlay web` has ended.
@@ -59,43 +58,43 @@ fn is_dark(browser: &Browser) -> Result<bool> {
     Ok(browser.evaluate(red, &[])?.as_u64() < Some(128))
 }
 
-fn names_stay_text(browser: &Browser) -> Result<()> {
-    let shown = made_up::STRANGE.replace('\u{202e}', "\\u202e");
+fn check_names_are_escaped(browser: &Browser) -> Result<()> {
+    let shown = mock_agent::MALICIOUS_NAME.replace('\u{202e}', "\\u202e");
     browser.click("#map [data-select*='onclick']")?;
-    browser.wait_for_text("#details h2", &[&shown], SOON)?;
+    browser.wait_for_text("#details h2", &[&shown], UI_TIMEOUT)?;
     browser.click("a[href='#containers']")?;
-    browser.wait_for_text("tbody tr", &[&shown], SOON)?;
+    browser.wait_for_text("tbody tr", &[&shown], UI_TIMEOUT)?;
     ensure!(browser.texts("b")?.is_empty(), "a name has become markup");
     browser.click("#theme")?;
     ensure!(is_dark(browser)?, "the button does not switch");
     Ok(())
 }
 
-fn each_state_has_a_colour_and_a_pattern(browser: &Browser, states: &[&str]) -> Result<()> {
+fn check_states_have_distinct_styles(browser: &Browser, states: &[&str]) -> Result<()> {
     for property in ["stroke", "strokeDasharray"] {
-        let look = "getComputedStyle(document.querySelector(`#map .${arguments[0]} .stroke`))[arguments[1]]";
-        let looks = states
+        let script = "getComputedStyle(document.querySelector(`#map .${arguments[0]} .stroke`))[arguments[1]]";
+        let styles = states
             .iter()
-            .map(|state| Ok(browser.evaluate(look, &[state, property])?.to_string()));
-        let looks = looks.collect::<Result<std::collections::BTreeSet<_>>>()?;
-        ensure!(looks.len() == states.len(), "{looks:?}");
+            .map(|state| Ok(browser.evaluate(script, &[state, property])?.to_string()));
+        let styles = styles.collect::<Result<std::collections::BTreeSet<_>>>()?;
+        ensure!(styles.len() == states.len(), "{styles:?}");
     }
     Ok(())
 }
 
-fn a_host_is_found_among_a_thousand(browser: &Browser) -> Result<()> {
-    let lost = made_up::host_name(700);
-    browser.wait_for_text("#cluster", &["999 of 1,000 hosts", &lost], SOON)?;
+fn check_navigation_with_a_thousand_hosts(browser: &Browser) -> Result<()> {
+    let lost = mock_agent::host_name(700);
+    browser.wait_for_text("#cluster", &["999 of 1,000 hosts", &lost], UI_TIMEOUT)?;
     browser.click("#map .cell.silent")?;
     browser.wait_for_text(
         "#details",
         &[&lost, "4 minutes ago", "check the host's power"],
-        SOON,
+        UI_TIMEOUT,
     )?;
     browser.save_screenshot("1000-lost")?;
     browser.press(ESCAPE)?;
 
-    browser.wait_for_text(".legend", &["Only each host's busiest paths"], SOON)?;
+    browser.wait_for_text(".legend", &["Only each host's busiest paths"], UI_TIMEOUT)?;
     browser.evaluate(
         "document.querySelector('#map .line.encrypted').focus()",
         &[],
@@ -110,30 +109,30 @@ fn a_host_is_found_among_a_thousand(browser: &Browser) -> Result<()> {
             "epoch 42, 3 hours old",
             "DROPS",
         ],
-        SOON,
+        UI_TIMEOUT,
     )?;
     browser.press(ESCAPE)?;
 
     // Groups open until there are hosts, and a host until there are containers.
     for _ in 0..2 {
         browser.click("#map [data-open*='group'] .name")?;
-        is_tidy(browser)?;
+        assert_layout_ok(browser)?;
         browser.save_screenshot("1000-group")?;
     }
-    browser.click(&format!("#map {} .mark", thing(&["host", "node-1"])))?;
+    browser.click(&format!("#map {} .mark", selector_for(&["host", "node-1"])))?;
     browser.save_screenshot("1000-host")?;
     browser.click("#details .action")?;
-    browser.wait_for_text("#map .container", &["api-1 in shop"], SOON)?;
+    browser.wait_for_text("#map .container", &["api-1 in shop"], UI_TIMEOUT)?;
     browser.save_screenshot("1000-peers")?;
-    is_tidy(browser)?;
+    assert_layout_ok(browser)?;
 
     browser.click("a[href='#containers']")?;
-    browser.wait_for_text("main", &["Showing the first 200 of 4,500 rows"], SOON)?;
+    browser.wait_for_text("main", &["Showing the first 200 of 4,500 rows"], UI_TIMEOUT)?;
     browser.press("/backup-992")?;
     browser.wait_for_text(
         "tbody tr:only-child",
         &["backup-992", "node-992", "unencrypted"],
-        SOON,
+        UI_TIMEOUT,
     )?;
-    is_tidy(browser)
+    assert_layout_ok(browser)
 }

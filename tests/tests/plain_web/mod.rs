@@ -3,8 +3,8 @@
 //! With `OVERLAY_PICTURES=DIRECTORY` the tests keep pictures of it there.
 
 mod large;
-mod made_up;
-mod running;
+mod live_cluster;
+mod mock_agent;
 
 use std::{
     fs::{self, File},
@@ -22,15 +22,15 @@ use overlay_tests::{
 use serde_json::json;
 
 /// For what has no promised time, on a busy machine.
-const SOON: Duration = Duration::from_secs(30);
+const UI_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A running `overlay web`.
-struct Web {
+struct WebProcess {
     process: Child,
     address: String,
 }
 
-impl Web {
+impl WebProcess {
     fn start(mut command: Command, directory: &Path) -> Result<Self> {
         let printed = directory.join("web.address");
         command
@@ -40,7 +40,7 @@ impl Web {
             process: command.spawn()?,
             address: String::new(),
         };
-        web.address = eventually(SOON, || {
+        web.address = eventually(UI_TIMEOUT, || {
             let line = fs::read_to_string(&printed)?;
             Ok(line.strip_suffix('\n').context("no address")?.to_owned())
         })?;
@@ -48,21 +48,21 @@ impl Web {
     }
 }
 
-impl Drop for Web {
+impl Drop for WebProcess {
     fn drop(&mut self) {
-        let _gone = self.process.kill();
+        let _killed = self.process.kill();
         let _reaped = self.process.wait();
     }
 }
 
 /// The selector of what a click selects by these names, its kind first.
-fn thing(names: &[&str]) -> String {
+fn selector_for(names: &[&str]) -> String {
     format!("[data-select='{}']", json!(names))
 }
 
 /// Nothing has failed or was fetched from elsewhere, the page is no wider than the screen, and on the map no card or rate covers
 /// another and no name leaves the map.
-fn is_tidy(browser: &Browser) -> Result<()> {
+fn assert_layout_ok(browser: &Browser) -> Result<()> {
     let faults = "(() => {
         const boxes = (selector) => [...document.querySelectorAll(selector)].map((it) => it.getBoundingClientRect());
         const touch = (a, b) => a !== b && a.left < b.right && b.left < a.right && a.top < b.bottom && b.top < a.bottom;
@@ -88,7 +88,7 @@ fn is_tidy(browser: &Browser) -> Result<()> {
 }
 
 #[test]
-fn the_scripts_have_their_format_and_pass_lints_and_type_checks() -> Result<()> {
+fn scripts_pass_format_lint_and_type_checks() -> Result<()> {
     let deno = std::env::var_os("OVERLAY_DENO")
         .context("there is no deno: run this by `cargo xtask test plain_web`")?;
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../overlay-agent/src/cli/web/page");

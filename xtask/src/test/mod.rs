@@ -77,7 +77,7 @@ const METRICS_TESTS: &str = "plain_metrics";
 const PAGE_TESTS: &str = "plain_web";
 
 /// The one test of that module that needs `deno` from conda-forge.
-const DENO_TEST: &str = "plain_web::the_scripts_have_their_format_and_pass_lints_and_type_checks";
+const DENO_TEST: &str = "plain_web::scripts_pass_format_lint_and_type_checks";
 
 /// Part of the names of test modules that run Docker engines.
 const WITH_ENGINES: &str = "docker";

@@ -23,12 +23,12 @@ const ZONES: [&str; 8] = [
     "ams-1", "ams-2", "fra-1", "fra-2", "fra-3", "lon-1", "par-1", "par-2",
 ];
 /// Of the second host, as `docker` or a member that lies could give it.
-pub const STRANGE: &str = "<b onclick=alert(1)>\u{202e}gpj";
+pub const MALICIOUS_NAME: &str = "<b onclick=alert(1)>\u{202e}gpj";
 
 /// Two containers, each by its host and its place there, and the bytes that each sends in a second.
 struct Conversation([(usize, usize); 2], [u64; 2]);
 
-struct Shop {
+struct MockCluster {
     hosts: usize,
     /// By host.
     conversations: Vec<Vec<Conversation>>,
@@ -38,14 +38,14 @@ pub fn host_name(host: usize) -> String {
     format!("node-{}", host + 1)
 }
 
-fn containers(host: usize) -> usize {
+fn container_count(host: usize) -> usize {
     3 + host * 7 % 4
 }
 
-fn kind((host, place): (usize, usize)) -> &'static str {
-    match place {
+fn kind((host, index): (usize, usize)) -> &'static str {
+    match index {
         0 if host % 10 < 2 => KINDS[7],
-        _ => KINDS[(host * 3 + place) % 7],
+        _ => KINDS[(host * 3 + index) % 7],
     }
 }
 
@@ -68,24 +68,24 @@ fn rates(sent: u64, received: u64) -> Value {
     json!({"sent_bytes": sent, "received_bytes": received, "retransmits": sent / 40_000_000, "dropped": 0})
 }
 
-impl Shop {
+impl MockCluster {
     fn new(hosts: usize) -> Self {
         let mut rng = StdRng::seed_from_u64(7);
         let mut conversations: Vec<Vec<_>> = (0..hosts).map(|_| Vec::new()).collect();
         for host in 0..hosts {
-            for place in 0..containers(host) - 1 {
+            for index in 0..container_count(host) - 1 {
                 // Most hosts talk to a few that many talk to.
-                let other = match kind((host, place)) {
+                let other = match kind((host, index)) {
                     "backup" => host / 20 * 20 + usize::from(host % 20 == 0),
                     _ => (rng.random::<f64>().powi(2) * hosts as f64) as usize * 7 % hosts,
                 };
-                let there = if kind((host, place)) == "backup" {
+                let there = if kind((host, index)) == "backup" {
                     0
                 } else {
-                    1 + place % 2
+                    1 + index % 2
                 };
                 let sent = 10_f64.powf(rng.random_range(5.0..8.0)) as u64;
-                let (ends, bytes) = ([(host, place), (other, there)], [sent, sent / 5]);
+                let (ends, bytes) = ([(host, index), (other, there)], [sent, sent / 5]);
                 if ends[0] != ends[1] {
                     conversations[host].push(Conversation(ends, bytes));
                     conversations[other]
@@ -100,7 +100,7 @@ impl Shop {
     }
 
     /// In all but the smallest clusters one host is lost, and one has a full link.
-    fn is_lost(&self, host: usize) -> bool {
+    fn is_unreachable(&self, host: usize) -> bool {
         self.hosts > 3 && host == self.hosts * 7 / 10
     }
 
@@ -109,50 +109,57 @@ impl Shop {
         let mut links = BTreeMap::<_, [u64; 2]>::new();
         for Conversation([here, there], bytes) in own.iter().filter(|it| it.0[1].0 != host) {
             let link = links.entry((there.0, network(*here).1)).or_default();
-            *link =
-                [0, 1].map(|way| link[way] + if self.is_lost(there.0) { 0 } else { bytes[way] });
+            *link = [0, 1].map(|direction| {
+                link[direction]
+                    + if self.is_unreachable(there.0) {
+                        0
+                    } else {
+                        bytes[direction]
+                    }
+            });
         }
-        let total: [u64; 2] = [0, 1].map(|way| links.values().map(|link| link[way]).sum());
+        let total: [u64; 2] =
+            [0, 1].map(|direction| links.values().map(|link| link[direction]).sum());
         let encrypted = links
             .iter()
             .filter(|((_, network), _)| *network == "encrypted");
         let encrypted: u64 = encrypted.map(|(_, link)| link[0]).sum();
         let links = links.iter().map(|((peer, network), [sent, received])| {
             let message = format!("{} does not respond to {} over IP protocol 50 (ESP)", host_name(*peer), host_name(host));
-            let blocked = self.is_lost(*peer).then(|| problem("error", &message, "check the network links of both hosts"));
+            let blocked = self.is_unreachable(*peer).then(|| problem("error", &message, "check the network links of both hosts"));
             json!({
                 "peer": host_name(*peer), "network": network, "per_second": rates(*sent, *received), "closed": false,
                 "latency_microseconds": 180 + (host + peer) * 37 % 400, "loss_percent": 0, "mtu": 1422, "blocked": blocked,
             })
         });
-        let containers = (0..containers(host)).map(|place| {
-            let its: Vec<_> = own.iter().filter(|it| it.0[0].1 == place).collect();
+        let containers = (0..container_count(host)).map(|index| {
+            let its: Vec<_> = own.iter().filter(|it| it.0[0].1 == index).collect();
             let partners = its.iter().take(8).map(|Conversation([here, there], [sent, received])| {
                 json!({
                     "name": container_name(*there), "node": host_name(there.0), "per_second": rates(*sent, *received),
                     "encryption": if there.0 == host { "local" } else { network(*here).1 }, "round_trip_microseconds": 410,
                 })
             });
-            let [sent, received] = [0, 1].map(|way| its.iter().map(|it| it.1[way]).sum());
+            let [sent, received] = [0, 1].map(|direction| its.iter().map(|it| it.1[direction]).sum());
             json!({
-                "name": container_name((host, place)), "network": network((host, place)).0, "per_second": rates(sent, received),
+                "name": container_name((host, index)), "network": network((host, index)).0, "per_second": rates(sent, received),
                 "encryption": [], "partners": partners.collect::<Vec<_>>(), "other_partners": its.len().saturating_sub(8),
             })
         });
         let (mut links, containers): (Vec<_>, Vec<_>) = (links.collect(), containers.collect());
         // As an agent lists them. The first host is the one that is asked.
-        let most = if host == 0 {
+        let max_links = if host == 0 {
             200
         } else {
             (8000 / self.hosts).min(200)
         };
-        let other_links = links.len().saturating_sub(most);
+        let other_links = links.len().saturating_sub(max_links);
         links.sort_by_key(|link| {
             let bytes = ["sent_bytes", "received_bytes"]
-                .map(|way| link["per_second"][way].as_u64().unwrap_or(0));
+                .map(|direction| link["per_second"][direction].as_u64().unwrap_or(0));
             (link["blocked"].is_null(), u64::MAX - bytes[0] - bytes[1])
         });
-        links.truncate(most);
+        links.truncate(max_links);
         (
             json!({"links": links, "containers": containers, "drops": [], "dropped": [], "missed_per_second": 0, "other_links": other_links, "other_containers": 0,
 "encrypted_bytes_per_second": encrypted, "plain_bytes_per_second": total[0] - encrypted}),
@@ -166,7 +173,7 @@ impl Shop {
         let is_full = self.hosts > 3 && host == 0;
         let event = |sequence, time, kind, action, name| json!({"sequence": sequence, "time": time, "kind": kind, "action": action, "name": name});
         let report = json!({
-            "state": "member", "epoch": 42, "endpoints": containers(host), "plain_networks": 0, "peers": 2, "open": 2, "problems": [],
+            "state": "member", "epoch": 42, "endpoints": container_count(host), "plain_networks": 0, "peers": 2, "open": 2, "problems": [],
             "events": [
                 event(3, "2026-03-02T06:11:39Z", "keys", "retire", "41"),
                 event(2, "2026-03-02T06:11:08Z", "keys", "activate", "42"),
@@ -193,23 +200,23 @@ impl Shop {
             "name": name, "role": if host < 3 { "manager" } else { "worker" }, "availability": "active", "status": "ready",
             "software": env!("CARGO_PKG_VERSION"), "address": address, "last_seen": "2026-03-02T09:26:00Z",
             "labels": {"zone": ZONES[host * ZONES.len() / self.hosts]},
-            "report": (!self.is_lost(host)).then_some(report), "silence": self.is_lost(host).then_some(lost),
+            "report": (!self.is_unreachable(host)).then_some(report), "silence": self.is_unreachable(host).then_some(lost),
         })
     }
 
-    fn answers(&self) -> Result<[(&'static str, String); 5]> {
+    fn responses(&self) -> Result<[(&'static str, String); 5]> {
         let overview = json!({
             "node": "node-1", "time": TIME, "networks": {"plain": ["backups"], "egress": [], "hidden": []},
             "bottleneck": (self.hosts > 3).then_some("node-1"),
             "epoch": {"number": 42, "phase": "stable", "age_seconds": 11_932, "next_rotation": "2026-03-02T18:11:08Z"},
             "hosts": (0..self.hosts).map(|host| self.host(host)).collect::<Vec<_>>(),
         });
-        let all =
-            (0..self.hosts).flat_map(|host| (0..containers(host)).map(move |place| (host, place)));
+        let all = (0..self.hosts)
+            .flat_map(|host| (0..container_count(host)).map(move |index| (host, index)));
         let endpoints = all.map(|it| {
             json!({
                 "network": network(it).0, "vni": 4096, "node": host_name(it.0), "local": false, "mac": "02:00:00:00:00:01",
-                "name": if (self.hosts, it) == (2, (1, 1)) { STRANGE.into() } else { container_name(it) },
+                "name": if (self.hosts, it) == (2, (1, 1)) { MALICIOUS_NAME.into() } else { container_name(it) },
                 "addresses": [format!("10.0.{}.{}", it.0 / 16, it.0 % 16 * 16 + it.1 + 2)],
             })
         });
@@ -224,36 +231,42 @@ impl Shop {
             "availability": "active", "vteps": [], "control": "198.18.0.1:7790", "software": "0", "labels": {},
         });
         Ok([
-            ("/v1/overview", checked::<Overview>(overview)?),
+            ("/v1/overview", to_api_json::<Overview>(overview)?),
             (
                 "/v1/endpoints",
-                checked::<Vec<Endpoint>>(endpoints.collect())?,
+                to_api_json::<Vec<Endpoint>>(endpoints.collect())?,
             ),
-            ("/v1/networks", checked::<Vec<Network>>(json!(networks))?),
-            ("/v1/services", checked::<Vec<Service>>(json!([]))?),
-            ("/v1/nodes/self", checked::<Node>(own)?),
+            (
+                "/v1/networks",
+                to_api_json::<Vec<Network>>(json!(networks))?,
+            ),
+            ("/v1/services", to_api_json::<Vec<Service>>(json!([]))?),
+            ("/v1/nodes/self", to_api_json::<Node>(own)?),
         ])
     }
 }
 
 /// As the agent would write it.
-fn checked<T: Serialize + DeserializeOwned>(value: Value) -> Result<String> {
+fn to_api_json<T: Serialize + DeserializeOwned>(value: Value) -> Result<String> {
     Ok(serde_json::to_string(&serde_json::from_value::<T>(value)?)?)
 }
 
 /// Answers at this socket for as long as the test runs.
 pub fn serve(socket: &Path, hosts: usize) -> Result<()> {
-    let (answers, listener) = (Shop::new(hosts).answers()?, UnixListener::bind(socket)?);
+    let (responses, listener) = (
+        MockCluster::new(hosts).responses()?,
+        UnixListener::bind(socket)?,
+    );
     thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
             let lines = BufReader::new(&stream).lines().map_while(Result::ok);
             let head: String = lines.take_while(|line| !line.is_empty()).collect();
-            if let Some((_, body)) = answers.iter().find(|(path, _)| head.contains(path)) {
-                let answer = format!(
+            if let Some((_, body)) = responses.iter().find(|(path, _)| head.contains(path)) {
+                let response = format!(
                     "HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}",
                     body.len()
                 );
-                let _gone = stream.write_all(answer.as_bytes());
+                let _ignored = stream.write_all(response.as_bytes());
             }
         }
     });

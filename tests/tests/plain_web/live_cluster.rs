@@ -21,17 +21,17 @@ use overlay_tests::{
 };
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::{SOON, Web, is_tidy, thing};
+use super::{UI_TIMEOUT, WebProcess, assert_layout_ok, selector_for};
 use crate::plain_services::ServiceFixture;
 
 /// Within which the page shows what happens.
-const PROMISED: Duration = Duration::from_secs(2);
+const MAX_UPDATE_DELAY: Duration = Duration::from_secs(2);
 const MARKUP: &str = "<img src=x onerror=alert(1)>";
 
 #[test]
-fn the_page_says_what_containers_do_and_what_befalls_the_cluster() -> Result<()> {
-    let shop = ServiceFixture::start(&[&["client"], &["orders", "search"], &["billing"]], &[])?;
-    let (cluster, directory) = (&shop.cluster, shop.cluster.lab.directory());
+fn web_ui_shows_container_traffic_and_cluster_events() -> Result<()> {
+    let fixture = ServiceFixture::start(&[&["client"], &["orders", "search"], &["billing"]], &[])?;
+    let (cluster, directory) = (&fixture.cluster, fixture.cluster.lab.directory());
     cluster.overlay(
         1,
         &[
@@ -42,35 +42,39 @@ fn the_page_says_what_containers_do_and_what_befalls_the_cluster() -> Result<()>
             &format!("note={MARKUP}"),
         ],
     )?;
-    let talk = |from, to, rate| {
+    let start_traffic = |from, to, rate| {
         let to = SocketAddr::new(cluster.lab.ip(to, "blue")?, 8080);
         PacedFlow::start(cluster.lab.netns(from)?, to, rate)
     };
-    let _talks = [
-        talk("client", "orders", 1_000_000)?,
-        talk("search", "billing", 100_000)?,
-        talk("orders", "search", 20_000)?,
+    let _traffic = [
+        start_traffic("client", "orders", 1_000_000)?,
+        start_traffic("search", "billing", 100_000)?,
+        start_traffic("orders", "search", 20_000)?,
     ];
-    let mut web = Web::start(cluster.command(1, &["web"])?, directory)?;
-    only_who_may_gets_in(cluster, &web.address)?;
+    let mut web = WebProcess::start(cluster.command(1, &["web"])?, directory)?;
+    check_access_control(cluster, &web.address)?;
     let browser = Browser::start(&cluster.lab.node(1)?.netns, directory)?;
     browser.open(&web.address)?;
-    browser.wait_for_text("#cluster", &["3 of 3 hosts", "4 containers"], SOON)?;
+    browser.wait_for_text("#cluster", &["3 of 3 hosts", "4 containers"], UI_TIMEOUT)?;
 
-    clicks_show_the_rates(&browser)?;
-    lists_are_searched(&browser, &shop)?;
-    the_keyboard_reaches_the_map(&browser)?;
-    what_happens_is_shown_at_once(&browser, cluster)?;
+    check_rates_on_click(&browser)?;
+    check_list_search(&browser, &fixture)?;
+    check_keyboard_navigation(&browser)?;
+    check_live_updates(&browser, cluster)?;
 
     let process = Pid::from_raw(web.process.id().try_into()?).context("no process")?;
     kill_process(process, Signal::INT)?;
     ensure!(web.process.wait()?.success(), "Ctrl-C is an ordinary end");
     browser
-        .wait_for_text("#trouble", &["overlay web is no longer running"], SOON)
+        .wait_for_text(
+            "#trouble",
+            &["overlay web is no longer running"],
+            UI_TIMEOUT,
+        )
         .map(drop)
 }
 
-fn only_who_may_gets_in(cluster: &Cluster, address: &str) -> Result<()> {
+fn check_access_control(cluster: &Cluster, address: &str) -> Result<()> {
     let (socket, secret) = address
         .trim_start_matches("http://")
         .split_once('/')
@@ -95,12 +99,12 @@ fn only_who_may_gets_in(cluster: &Cluster, address: &str) -> Result<()> {
     );
     // By its descriptor, because the directories above it may be closed to others.
     let program = File::open(overlay_binary()?)?;
-    let mut stranger = Command::new(format!("/proc/self/fd/{}", program.as_raw_fd()));
-    stranger
+    let mut unprivileged = Command::new(format!("/proc/self/fd/{}", program.as_raw_fd()));
+    unprivileged
         .arg("--socket")
         .arg(cluster.agent(1)?.socket())
         .arg("web");
-    let output = command::run(stranger.uid(65_534).gid(65_534), COMMAND_TIMEOUT)?;
+    let output = command::run(unprivileged.uid(65_534).gid(65_534), COMMAND_TIMEOUT)?;
     // Either the mode of the socket or the agent denies access.
     let is_denied = output.stderr.contains("is not allowed to access the agent")
         || output.stderr.contains("is not allowed to use the agent");
@@ -109,8 +113,8 @@ fn only_who_may_gets_in(cluster: &Cluster, address: &str) -> Result<()> {
 }
 
 /// Waits until the panel has a rate under this name that is about so many Mbit/s, with the headers.
-fn shows_rate(browser: &Browser, name: &str, megabits: f64) -> Result<()> {
-    eventually(SOON, || {
+fn wait_for_rate(browser: &Browser, name: &str, megabits: f64) -> Result<()> {
+    eventually(UI_TIMEOUT, || {
         let (names, values) = (browser.texts("#details dt")?, browser.texts("#details dd")?);
         let (_, value) = names
             .iter()
@@ -130,20 +134,20 @@ fn shows_rate(browser: &Browser, name: &str, megabits: f64) -> Result<()> {
     })
 }
 
-fn clicks_show_the_rates(browser: &Browser) -> Result<()> {
+fn check_rates_on_click(browser: &Browser) -> Result<()> {
     let [fast, slow, idle] = [
         ["node-1", "node-2"],
         ["node-2", "node-3"],
         ["node-1", "node-3"],
     ]
-    .map(|[one, other]| format!("#map {}", thing(&["line", one, other, "plain"])));
-    browser.wait_for_text(&fast, &["unencrypted", "Mbit/s"], SOON)?;
+    .map(|[one, other]| format!("#map {}", selector_for(&["line", one, other, "plain"])));
+    browser.wait_for_text(&fast, &["unencrypted", "Mbit/s"], UI_TIMEOUT)?;
     browser.click(&format!("{fast} text"))?;
-    shows_rate(browser, "To node-2", 8.0)?;
+    wait_for_rate(browser, "To node-2", 8.0)?;
     browser.wait_for_text(
         "#details",
         &[" ms", "0%", "1450 bytes", "client ↔ orders", "--encrypted"],
-        SOON,
+        UI_TIMEOUT,
     )?;
     browser.save_screenshot("running-line")?;
     let width = |line: &str| {
@@ -156,8 +160,8 @@ fn clicks_show_the_rates(browser: &Browser) -> Result<()> {
     };
     ensure!(width(&fast)? > 2.0 * width(&slow)? && width(&slow)? > 2.0 * width(&idle)?);
 
-    browser.click(&thing(&["container", "node-2", "blue", "search"]))?;
-    shows_rate(browser, "Sent", 0.96)?;
+    browser.click(&selector_for(&["container", "node-2", "blue", "search"]))?;
+    wait_for_rate(browser, "Sent", 0.96)?;
     let parts = [
         "billing",
         "node-3 · unencrypted",
@@ -166,10 +170,10 @@ fn clicks_show_the_rates(browser: &Browser) -> Result<()> {
         "node-2 · local",
         "search was attached",
     ];
-    browser.wait_for_text("#details", &parts, SOON)?;
+    browser.wait_for_text("#details", &parts, UI_TIMEOUT)?;
     browser.save_screenshot("running-container")?;
-    browser.click(&format!("#map {} .name", thing(&["host", "node-2"])))?;
-    shows_rate(browser, "Received", 9.0)?;
+    browser.click(&format!("#map {} .name", selector_for(&["host", "node-2"])))?;
+    wait_for_rate(browser, "Received", 9.0)?;
     browser.wait_for_text(
         "#details",
         &[
@@ -179,20 +183,21 @@ fn clicks_show_the_rates(browser: &Browser) -> Result<()> {
             "epoch 1, ",
             MARKUP,
         ],
-        SOON,
+        UI_TIMEOUT,
     )?;
     browser.save_screenshot("running-host")?;
     browser.press(ESCAPE)?;
-    is_tidy(browser)
+    assert_layout_ok(browser)
 }
 
-fn lists_are_searched(browser: &Browser, shop: &ServiceFixture) -> Result<()> {
+fn check_list_search(browser: &Browser, fixture: &ServiceFixture) -> Result<()> {
     ensure!(
-        shop.client()?
-            .enter(|| Session::open(shop.service_address(81)))?
+        fixture
+            .client()?
+            .enter(|| Session::open(fixture.service_address(81)))?
             .is_err()
     );
-    let orders = shop.cluster.lab.ip("orders", "blue")?.to_string();
+    let orders = fixture.cluster.lab.ip("orders", "blue")?.to_string();
     let version = env!("CARGO_PKG_VERSION");
     for (list, search, row) in [
         (
@@ -214,7 +219,7 @@ fn lists_are_searched(browser: &Browser, shop: &ServiceFixture) -> Result<()> {
         ),
     ] {
         browser.click(&format!("a[href='#{list}']"))?;
-        browser.wait_for_text("tbody tr", row, SOON)?;
+        browser.wait_for_text("tbody tr", row, UI_TIMEOUT)?;
         browser.save_screenshot(&format!("running-{list}"))?;
         browser.press(&format!("/{search}"))?;
         let rows = browser.texts("tbody tr")?;
@@ -227,15 +232,15 @@ fn lists_are_searched(browser: &Browser, shop: &ServiceFixture) -> Result<()> {
             "a label has become markup"
         );
         browser.press("zz")?;
-        browser.wait_for_text("main", &["Nothing matches"], SOON)?;
+        browser.wait_for_text("main", &["Nothing matches"], UI_TIMEOUT)?;
         browser.press(ESCAPE)?;
-        is_tidy(browser)?;
+        assert_layout_ok(browser)?;
     }
     browser.click("a[href='#map']")
 }
 
-fn the_keyboard_reaches_the_map(browser: &Browser) -> Result<()> {
-    let is_there = || {
+fn check_keyboard_navigation(browser: &Browser) -> Result<()> {
+    let has_focus = || {
         anyhow::Ok(
             browser
                 .texts("#map :focus")?
@@ -244,62 +249,65 @@ fn the_keyboard_reaches_the_map(browser: &Browser) -> Result<()> {
         )
     };
     for _ in 0..30 {
-        if !is_there()? {
+        if !has_focus()? {
             browser.press(TAB)?;
         }
     }
     browser.press(ENTER)?;
-    browser.wait_for_text("#details h2", &["billing"], SOON)?;
+    browser.wait_for_text("#details h2", &["billing"], UI_TIMEOUT)?;
     std::thread::sleep(Duration::from_secs(1));
-    ensure!(is_there()?, "the focus is lost while the map changes");
+    ensure!(has_focus()?, "the focus is lost while the map changes");
     browser.press(ESCAPE)?;
     browser
-        .wait_for_text("#details", &["As seen from node-1"], SOON)
+        .wait_for_text("#details", &["As seen from node-1"], UI_TIMEOUT)
         .map(drop)
 }
 
-fn what_happens_is_shown_at_once(browser: &Browser, cluster: &Cluster) -> Result<()> {
-    let promptly = |what: &str, selector: &str, parts: &[&str]| {
-        let begun = Instant::now();
+fn check_live_updates(browser: &Browser, cluster: &Cluster) -> Result<()> {
+    let promptly = |label: &str, selector: &str, parts: &[&str]| {
+        let started = Instant::now();
         browser
-            .wait_for_text(selector, parts, PROMISED)
-            .context(what.to_owned())?;
+            .wait_for_text(selector, parts, MAX_UPDATE_DELAY)
+            .context(label.to_owned())?;
         // Not by `println!`, which only a failure shows.
         anyhow::Ok(writeln!(
             std::io::stdout(),
-            "{what}: {:?}",
-            begun.elapsed()
+            "{label}: {:?}",
+            started.elapsed()
         )?)
     };
     cluster.overlay(1, &["keys", "rotate"])?;
     promptly("a rotation", "#details", &["Key rotation started: epoch 2"])?;
-    browser.wait_for_text("#keys", &["epoch 2"], SOON)?;
+    browser.wait_for_text("#keys", &["epoch 2"], UI_TIMEOUT)?;
 
     // Between two hosts that both still answer the one that is asked.
-    let line = format!("#map {}", thing(&["line", "node-2", "node-3", "plain"]));
+    let line = format!(
+        "#map {}",
+        selector_for(&["line", "node-2", "node-3", "plain"])
+    );
     let [second, third] = [cluster.address(2)?, cluster.address(3)?];
     cluster.block_traffic(&format!(
         "ip saddr {second} ip daddr {third} udp dport 4789"
     ))?;
     promptly("a firewall", &line, &["blocked"])?;
-    browser.wait_for_text("#details", &["allow UDP 4789 (VXLAN)"], SOON)?;
+    browser.wait_for_text("#details", &["allow UDP 4789 (VXLAN)"], UI_TIMEOUT)?;
     cluster.unblock_traffic()?;
     browser.wait_for_text(
         "#details",
         &["path between node-2 and node-3 is no longer blocked"],
-        SOON,
+        UI_TIMEOUT,
     )?;
 
     cluster.lab.underlay.partition(&[3])?;
     let both = format!(
         "#map:has({}.blocked) .card.silent .name",
-        thing(&["line", "node-2", "node-3", "plain"])
+        selector_for(&["line", "node-2", "node-3", "plain"])
     );
     promptly("a cut wire", &both, &["node-3"])?;
     browser.wait_for_text(
         "#cluster",
         &["2 of 3 hosts", "no response from node-3"],
-        SOON,
+        UI_TIMEOUT,
     )?;
     browser.save_screenshot("running-cut")?;
 
@@ -310,5 +318,5 @@ fn what_happens_is_shown_at_once(browser: &Browser, cluster: &Cluster) -> Result
         &["2 of 2 hosts", "node-3 was removed from the cluster"],
     )?;
     browser.save_screenshot("running-evicted")?;
-    is_tidy(browser)
+    assert_layout_ok(browser)
 }
