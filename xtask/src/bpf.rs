@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result};
 use crate::kept::{self, MadeOf};
 use crate::toolchain::Rust;
 use crate::workspace::{Workspace, write_if_changed};
-use crate::{bpf_linker, command, say, toolchain};
+use crate::{bpf_linker, command, toolchain, ui};
 
 /// Builds the programs and puts the object where the agent's build finds it.
 /// With `log`, they tell what they do to each packet (and the object is then
@@ -41,7 +41,7 @@ pub fn current(workspace: &Workspace) -> Result<PathBuf> {
     if let Some(object) = kept::current(workspace)? {
         return Ok(object);
     }
-    say::note(
+    ui::note(
         "the sources of `overlay-ebpf` have changed since the checked-in BPF object was built",
     );
     build(workspace, false)?;
@@ -68,7 +68,7 @@ pub fn build_log_object(workspace: &Workspace) -> Result<()> {
 fn build_source(workspace: &Workspace, log: bool, object: &Path) -> Result<(Rust, PathBuf)> {
     let rust = toolchain::ensure(workspace)?;
     let linker = bpf_linker::ensure(workspace, &rust)?;
-    say::step(format_args!(
+    ui::step(format_args!(
         "building the BPF programs{} with {} ({}, LLVM {})",
         if log { " (logging enabled)" } else { "" },
         rust.rustc.display(),
@@ -117,7 +117,7 @@ fn build_source(workspace: &Workspace, log: bool, object: &Path) -> Result<(Rust
     let bytes = without_debug_information(&bytes)
         .with_context(|| format!("failed to strip {}", built.display()))?;
     if write_if_changed(object, &bytes)? {
-        say::note(format_args!(
+        ui::note(format_args!(
             "{} ({} KiB)",
             object.display(),
             bytes.len() / 1024

@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, bail};
 
 use crate::toolchain::Rust;
 use crate::workspace::Workspace;
-use crate::{command, say, setup};
+use crate::{command, setup, ui};
 
 /// The release that is known to work, and the LLVMs it can be built with. A
 /// compiler with another LLVM gets the newest release instead.
@@ -66,7 +66,7 @@ pub fn check_obtainable(workspace: &Workspace, llvm: u32) -> Result<()> {
 }
 
 fn build(workspace: &Workspace, llvm: u32, prefix: &Path, root: &Path) -> Result<()> {
-    let _timed = say::timed(format_args!(
+    let _timed = ui::timed(format_args!(
         "building bpf-linker for LLVM {llvm} (first run only, about two minutes)"
     ));
     let scratch = workspace.cache().join("bpf-linker-build");

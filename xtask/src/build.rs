@@ -6,7 +6,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result};
 
 use crate::workspace::Workspace;
-use crate::{bpf, command, kept, say};
+use crate::{bpf, command, kept, ui};
 
 /// Arguments of `build`.
 #[derive(Debug, Clone, Copy, clap::Args)]
@@ -63,7 +63,7 @@ pub fn plugin(workspace: &Workspace, release: bool) -> Result<()> {
 
 /// Builds a program of the crate `tests` and returns its path.
 pub fn example(workspace: &Workspace, name: &str, release: bool) -> Result<PathBuf> {
-    say::step(format_args!("building {name}"));
+    ui::step(format_args!("building {name}"));
     let mut cargo = command::cargo();
     cargo
         .current_dir(&workspace.root)
@@ -80,7 +80,7 @@ pub fn example(workspace: &Workspace, name: &str, release: bool) -> Result<PathB
 
 /// Builds the agent alone, with whatever BPF object there is.
 fn agent(workspace: &Workspace, options: Options) -> Result<PathBuf> {
-    say::step("building the agent");
+    ui::step("building the agent");
     let mut cargo = command::cargo();
     cargo
         .current_dir(&workspace.root)
@@ -90,6 +90,6 @@ fn agent(workspace: &Workspace, options: Options) -> Result<PathBuf> {
     }
     command::run(&mut cargo).context("failed to build the agent")?;
     let overlay = workspace.overlay(options.release);
-    say::note(overlay.display());
+    ui::note(overlay.display());
     Ok(overlay)
 }

@@ -7,7 +7,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result};
 
 use crate::workspace::Workspace;
-use crate::{command, say};
+use crate::{command, ui};
 
 /// How to get `micromamba`, for the end of a message.
 pub const REMEDY: &str =
@@ -34,7 +34,7 @@ pub fn install<'a>(arguments: impl IntoIterator<Item = &'a str>, prefix: &Path) 
 /// Returns the self-contained executable `name` of `package`, which is downloaded into the cache on first use.
 pub fn program(workspace: &Workspace, name: &str, package: &str) -> Result<PathBuf> {
     let entry = workspace.store.get_or_make(name, &[package], |entry| {
-        let _timed = say::timed(format_args!("fetching {package}"));
+        let _timed = ui::timed(format_args!("fetching {package}"));
         let scratch = entry.join("conda");
         install(["--no-deps", package], &scratch)?;
         fs::rename(scratch.join("bin").join(name), entry.join(name))

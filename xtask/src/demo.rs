@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, bail};
 
 use crate::vm::{self, Guest, Job};
 use crate::workspace::Workspace;
-use crate::{bpf, build, command, ipsec, say, setup};
+use crate::{bpf, build, command, ipsec, setup, ui};
 
 /// The example of the crate `tests` that is the demo.
 const DEMO: &str = "overlay-demo";
@@ -64,7 +64,7 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
         words.push("--without-ipsec".to_owned());
     }
     let Some(options) = guest else {
-        say::step("running the demo on this kernel");
+        ui::step("running the demo on this kernel");
         let [program, rest @ ..] = words.as_slice() else {
             bail!("the demo command line is empty");
         };
@@ -97,14 +97,14 @@ fn prepare_guest(workspace: &Workspace, arguments: &Arguments) -> Result<Option<
         return Ok(None);
     }
     if !arguments.qemu {
-        say::note("the running kernel does not support IPsec, so the demo runs in a VM");
+        ui::note("the running kernel does not support IPsec, so the demo runs in a VM");
         if vm::has_user_mode_kernel(workspace, kernel)? {
             vm::user_mode_kernel(workspace, kernel)?;
             return Ok(Some(vm::Options::user_mode(kernel)));
         }
     }
     vm::fetch(workspace, kernel)?;
-    say::note(
+    ui::note(
         "the guest runs in QEMU, which needs a slower, optimized build and takes several minutes without KVM; \
          a kernel from `cargo xtask kernel --kernel 6.12` or OVERLAY_KERNELS avoids both",
     );
@@ -135,7 +135,7 @@ fn compile(
     } else {
         ("quick", "quick")
     };
-    let _timed = say::timed("building the agent and the demo");
+    let _timed = ui::timed("building the agent and the demo");
     let mut cargo = command::cargo();
     cargo
         .current_dir(&workspace.root)

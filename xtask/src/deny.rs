@@ -5,7 +5,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result};
 
 use crate::workspace::Workspace;
-use crate::{command, conda, say};
+use crate::{command, conda, ui};
 
 const PROGRAM: &str = "cargo-deny";
 const PACKAGE: &str = "cargo-deny=0.19.0";
@@ -16,7 +16,7 @@ pub fn run(workspace: &Workspace) -> Result<()> {
         Some(program) => program,
         None => conda::program(workspace, PROGRAM, PACKAGE)?,
     };
-    say::step("checking the licences, sources and duplicate versions of dependencies");
+    ui::step("checking the licences, sources and duplicate versions of dependencies");
     // The check is offline, and reads the licence of every crate in `Cargo.lock`.
     let mut fetch = command::plain_cargo();
     fetch.args(["fetch", "--locked", "--quiet"]);

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use anyhow::Result;
 
 use crate::workspace::Workspace;
-use crate::{say, unpacked};
+use crate::{ui, unpacked};
 
 /// An engine that tests run.
 #[derive(Debug, Clone, Copy)]
@@ -72,7 +72,7 @@ fn fetch_one(workspace: &Workspace, release: Release) -> Result<PathBuf> {
     let mut got = unpacked::host(workspace, first, release.packages());
     for suite in others {
         got = got.or_else(|error| {
-            say::warn(format_args!(
+            ui::warn(format_args!(
                 "falling back to the Docker daemon from Debian {suite}: {error:#}"
             ));
             unpacked::host(workspace, suite, release.packages())

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde::{Deserialize, Serialize};
 
 use crate::workspace::{Workspace, write_if_changed};
-use crate::{say, store};
+use crate::{store, ui};
 
 /// What an object was made of. Whoever has the same gets the same bytes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,7 +46,7 @@ pub fn keep(workspace: &Workspace) -> Result<()> {
     );
     let object = object(&workspace.root);
     write(&object, &built, &made_of)?;
-    say::note(format_args!(
+    ui::note(format_args!(
         "wrote {}: commit it together with the source change",
         object.display()
     ));

@@ -11,7 +11,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context as _, Result};
 
 use crate::workspace::{Workspace, make_dir_atomically};
-use crate::{command, kept, say};
+use crate::{command, kept, ui};
 
 /// Its programs.
 const PROGRAMS: [&str; 2] = ["overlay", "overlay-agent"];
@@ -21,7 +21,7 @@ const PROGRAMS: [&str; 2] = ["overlay", "overlay-agent"];
 pub fn build(workspace: &Workspace) -> Result<Option<PathBuf>> {
     let commit = &workspace.previous_release;
     if !has(workspace, commit) {
-        say::warn(format_args!(
+        ui::warn(format_args!(
             "skipping the upgrade tests because this clone does not contain the previous release \
              ({commit}): run `git fetch --unshallow` to fetch it"
         ));
@@ -30,7 +30,7 @@ pub fn build(workspace: &Workspace) -> Result<Option<PathBuf>> {
     let entry = workspace
         .store
         .get_or_make("previous-release", &[commit], |entry| {
-            let _timed = say::timed(format_args!("building the previous release ({commit})"));
+            let _timed = ui::timed(format_args!("building the previous release ({commit})"));
             compile(workspace, commit, entry)
         })?;
     Ok(Some(entry.join("overlay")))

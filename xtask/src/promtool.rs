@@ -8,7 +8,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result};
 
 use crate::workspace::Workspace;
-use crate::{command, mirror, say};
+use crate::{command, mirror, ui};
 
 /// Names the program to tests.
 pub const VARIABLE: &str = "OVERLAY_PROMTOOL";
@@ -20,7 +20,7 @@ const SUITE: &str = "bookworm";
 /// The program, fetched once for all clones of this machine.
 pub fn fetch(workspace: &Workspace) -> Result<PathBuf> {
     let entry = workspace.store.get_or_make(PROGRAM, &[SUITE], |entry| {
-        let _timed = say::timed(format_args!("fetching {PROGRAM} from Debian {SUITE}"));
+        let _timed = ui::timed(format_args!("fetching {PROGRAM} from Debian {SUITE}"));
         let download = entry.join("apt");
         let deb = mirror::download_package(SUITE, PACKAGE, &download)?;
         let root = download.join("root");

@@ -10,8 +10,8 @@ use anyhow::{Context as _, Result, bail};
 
 use crate::workspace::Workspace;
 use crate::{
-    bpf_linker, command, conda, deno, dist, engines, fuzz, kubernetes, promtool, say, test,
-    toolchain, vm,
+    bpf_linker, command, conda, deno, dist, engines, fuzz, kubernetes, promtool, test, toolchain,
+    ui, vm,
 };
 
 /// Something a verb needs on this machine.
@@ -328,12 +328,12 @@ pub fn run(workspace: &Workspace) -> Result<()> {
         vm::user_mode_kernel(workspace, kernel)?;
     }
     if !conda::is_available() {
-        say::warn(format_args!(
+        ui::warn(format_args!(
             "the Kubernetes tests and the web UI's lint test will be skipped. To include them, {}",
             conda::REMEDY
         ));
     }
-    say::step("setup is complete");
+    ui::step("setup is complete");
     Ok(())
 }
 
@@ -421,7 +421,7 @@ pub fn install(choices: &[&[&str]]) -> Result<()> {
             })?
         }
     };
-    say::step(format_args!(
+    ui::step(format_args!(
         "apt-get install {}",
         Vec::from_iter(packages.iter().map(String::as_str)).join(" ")
     ));
@@ -450,7 +450,7 @@ pub fn upgrade(choices: &[&[&str]]) -> Result<()> {
 
 /// Refreshes apt's lists.
 pub fn apt_update() -> Result<()> {
-    say::step("apt-get update");
+    ui::step("apt-get update");
     command::run(apt_get().args(["-qq", "update"]))
         .context("failed to update apt's package lists (check the network connection)")
 }

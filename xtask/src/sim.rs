@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result};
 use clap::Args;
 use serde::Deserialize;
 
-use crate::{command, say, workspace::Workspace};
+use crate::{command, ui, workspace::Workspace};
 
 #[derive(Debug, Args)]
 pub struct Arguments {
@@ -92,7 +92,7 @@ const MARGIN: f64 = 36.0;
 const COLOURS: [&str; 2] = ["#1f5fa8", "#c2571a"];
 
 pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
-    say::step("simulating gossip");
+    ui::step("simulating gossip");
     let sizes: Vec<_> = arguments.sizes.iter().map(usize::to_string).collect();
     let mut simulation = Command::new("cargo");
     simulation
@@ -121,7 +121,7 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
     };
     fs::write(&path, plot(&reports))
         .with_context(|| format!("failed to write `{}`", path.display()))?;
-    say::note(format!("plot: {}", path.display()));
+    ui::note(format!("plot: {}", path.display()));
     Ok(())
 }
 

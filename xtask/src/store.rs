@@ -12,7 +12,7 @@ use anyhow::{Context as _, Result};
 use data_encoding::HEXLOWER;
 use sha2::{Digest as _, Sha256};
 
-use crate::say;
+use crate::ui;
 use crate::workspace::make_dir_atomically;
 
 /// Entries that nobody has used for so long are removed when another one of their kind is made.
@@ -98,7 +98,7 @@ impl Store {
         let file =
             File::create(&path).with_context(|| format!("failed to create {}", path.display()))?;
         if file.try_lock().is_err() {
-            say::note(format_args!(
+            ui::note(format_args!(
                 "waiting for another xtask process to finish preparing {kind}"
             ));
             file.lock()

@@ -8,7 +8,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result, bail};
 
 use crate::workspace::Workspace;
-use crate::{bpf_linker, command, say, setup};
+use crate::{bpf_linker, command, setup, ui};
 
 /// The oldest compiler the workspace builds with (`rust-version`).
 const OLDEST: (u32, u32) = (1, 95);
@@ -73,9 +73,9 @@ pub fn ensure(workspace: &Workspace) -> Result<Rust> {
         return Ok(rust);
     }
     let lock = workspace.lock()?;
-    say::step("no installed Rust toolchain can build BPF programs; installing Debian's toolchain");
+    ui::step("no installed Rust toolchain can build BPF programs; installing Debian's toolchain");
     for reason in &rejected {
-        say::note(reason);
+        ui::note(reason);
     }
     let remedy = "install one of the following:\n  - the rust-src component (`rustup component add \
          rust-src`) and a bpf-linker that uses the same LLVM version as that toolchain\n  - the \
@@ -93,7 +93,7 @@ pub fn ensure(workspace: &Workspace) -> Result<Rust> {
     let mut found = debian(&mut rejected);
     if found.is_none() {
         // Lists as old as the machine's image offer the release's compiler, not the one of its updates.
-        say::note(format_args!(
+        ui::note(format_args!(
             "{}; checking for a newer toolchain",
             rejected.join("; ")
         ));

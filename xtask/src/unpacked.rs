@@ -12,7 +12,7 @@ use serde_json::json;
 use crate::dist::Target;
 use crate::image::Image;
 use crate::workspace::Workspace;
-use crate::{command, mirror, say};
+use crate::{command, mirror, ui};
 
 /// Changes whenever this module makes something else of the same packages.
 const RECIPE: &str = "2";
@@ -76,7 +76,7 @@ fn fetch(
     let what = format!("{} from Debian {suite}", packages[0]);
     let parts = [&[RECIPE, suite, target.debian()], packages].concat();
     let root = workspace.store.get_or_make(kind, &parts, |root| {
-        let _timed = say::timed(format_args!("fetching {what}"));
+        let _timed = ui::timed(format_args!("fetching {what}"));
         let download = root.join("apt");
         for merged in ["bin", "lib", "lib64", "sbin"] {
             fs::create_dir_all(root.join("usr").join(merged))?;

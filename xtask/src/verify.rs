@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, bail};
 
 use crate::vm::{self, Guest, Job, Stream};
 use crate::workspace::Workspace;
-use crate::{build, command, say, setup, table};
+use crate::{build, command, setup, table, ui};
 
 /// Arguments of `verify`.
 #[derive(Debug, clap::Args)]
@@ -65,13 +65,13 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
     if setup::is_root() && !vm_only {
         let [program, arguments @ ..] = words(&overlay);
         let release = command::capture(Command::new("uname").arg("-r"))?;
-        say::step(format_args!("verifying on Linux {}", release.trim()));
+        ui::step(format_args!("verifying on Linux {}", release.trim()));
         columns.push(Column {
             kernel: short_release(&release),
             result: here(Command::new(program).args(arguments)),
         });
     } else if !vm_only {
-        say::warn("not running as root: skipping the running kernel");
+        ui::warn("not running as root: skipping the running kernel");
     }
     for &kernel in kernel.kernels() {
         let result = Guest::boot(workspace, &vm::Options::new(kernel))

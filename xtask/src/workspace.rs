@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 
 use crate::store::Store;
-use crate::{command, say};
+use crate::{command, ui};
 
 /// The directories xtask works with.
 #[derive(Debug, Clone)]
@@ -100,7 +100,7 @@ impl Workspace {
         let file =
             File::create(&path).with_context(|| format!("failed to create {}", path.display()))?;
         if file.try_lock().is_err() {
-            say::note("waiting for another xtask process to finish setting up this workspace");
+            ui::note("waiting for another xtask process to finish setting up this workspace");
             file.lock()
                 .with_context(|| format!("failed to lock {}", path.display()))?;
         }

@@ -13,7 +13,7 @@ use super::record::{Record, Run};
 use super::setting::Setting;
 use crate::vm::{self, Guest, Job, Stream};
 use crate::workspace::Workspace;
-use crate::{command, say};
+use crate::{command, ui};
 
 /// A setting takes minutes; this is far above that, and ends what hangs.
 const LIMIT: Duration = Duration::from_secs(3600);
@@ -71,7 +71,7 @@ impl Collector<'_> {
     }
 
     fn setting_here(&self, setting: Setting, record: &mut Record) -> Result<()> {
-        say::step(format_args!("{} ({setting})", setting.title()));
+        ui::step(format_args!("{} ({setting})", setting.title()));
         let words = self.words(setting);
         let said = self.here(&words)?;
         keep_notes(&said.err, setting, record);
@@ -85,7 +85,7 @@ impl Collector<'_> {
     }
 
     fn detail_here(&self, detail: Detail, record: &mut Record) -> Result<()> {
-        say::step(format_args!("{}, host kernel", detail.title()));
+        ui::step(format_args!("{}, host kernel", detail.title()));
         let words = [self.program(), detail.name().to_owned()];
         let said = self.here(&words)?;
         record.reports.push(Report {
@@ -147,7 +147,7 @@ impl Collector<'_> {
             let Some(arguments) = detail.counted() else {
                 continue;
             };
-            let _timed = say::timed(format_args!("{}, counted instructions", detail.title()));
+            let _timed = ui::timed(format_args!("{}, counted instructions", detail.title()));
             let mut words = vec![self.program()];
             words.extend(arguments.iter().map(|&word| word.to_owned()));
             match self.ask(&mut guest, &words).and_then(|said| {
@@ -165,7 +165,7 @@ impl Collector<'_> {
             }
         }
         for &setting in settings {
-            let _timed = say::timed(format_args!("{} ({setting})", setting.title()));
+            let _timed = ui::timed(format_args!("{} ({setting})", setting.title()));
             let words = self.words(setting);
             match self.ask(&mut guest, &words) {
                 Ok(said) => {
@@ -246,7 +246,7 @@ impl Collector<'_> {
 
 /// The other settings go on; the verb fails at its end.
 fn failed(record: &mut Record, what: &dyn Display, error: &Error) {
-    say::warn(format_args!("{what}: {error:#}"));
+    ui::warn(format_args!("{what}: {error:#}"));
     record.failures.push(format!("{what}: {error:#}"));
 }
 

@@ -25,7 +25,7 @@ use self::detail::Detail;
 use self::record::Record;
 use self::setting::Setting;
 use crate::workspace::{Workspace, write_if_changed};
-use crate::{build, command, say, setup, vm};
+use crate::{build, command, setup, ui, vm};
 
 /// Arguments of `bench`.
 #[derive(Debug, clap::Args)]
@@ -193,9 +193,9 @@ fn save(record: &Record, directory: &std::path::Path, name: &str) -> Result<()> 
         .with_context(|| format!("failed to create {}", directory.display()))?;
     let write = |file: String, text: String| {
         let path = directory.join(file);
-        write_if_changed(&path, text.as_bytes()).map(|_| say::note(path.display()))
+        write_if_changed(&path, text.as_bytes()).map(|_| ui::note(path.display()))
     };
-    say::step("writing the results");
+    ui::step("writing the results");
     let mut json =
         serde_json::to_string_pretty(record).context("failed to serialize the results as JSON")?;
     json.push('\n');

@@ -21,7 +21,7 @@ pub use self::release::Release;
 pub use self::target::Target;
 use self::tree::{Files, Sources};
 use crate::workspace::{Workspace, make_dir_atomically};
-use crate::{command, say, setup};
+use crate::{command, setup, ui};
 
 /// What packing needs besides cargo.
 pub const TOOLS: &[setup::Tool] = &[
@@ -91,7 +91,7 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
         pages_of: &pages_of,
         configuration: None,
     };
-    let _timed = say::timed("packing");
+    let _timed = ui::timed("packing");
     let files = tree::collect(workspace, target, &release, sources)?;
     let out = workspace.target.join("dist");
     fs::create_dir_all(&out).with_context(|| format!("failed to create {}", out.display()))?;
@@ -103,13 +103,13 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
         Ok(both) => made.extend(both),
         // It is made of Debian's packages, and the others are made on Ubuntu, too.
         Err(error) if name.is_none() => {
-            say::warn(format_args!("skipping the Kubernetes image: {error:#}"))
+            ui::warn(format_args!("skipping the Kubernetes image: {error:#}"))
         }
         Err(error) => return Err(error),
     }
     for file in made {
         let size = fs::metadata(&file)?.len() as f64 / 1e6;
-        say::note(format_args!("{} ({size:.1} MB)", file.display()));
+        ui::note(format_args!("{} ({size:.1} MB)", file.display()));
     }
     write_sums(&out)
 }

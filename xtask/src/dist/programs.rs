@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result};
 use super::target::Target;
 use super::tree::{KUBERNETES_AGENT, PLUGIN, PROGRAMS};
 use crate::workspace::{Workspace, make_dir_atomically};
-use crate::{bpf, build, command, say};
+use crate::{bpf, build, command, ui};
 
 /// In the root `Cargo.toml`.
 const PROFILE: &str = "packed";
@@ -16,7 +16,7 @@ const PROFILE: &str = "packed";
 /// Builds them small and without debug information; the directory that they are in.
 pub fn optimised(workspace: &Workspace, target: Target) -> Result<PathBuf> {
     let bpf_object = bpf::current(workspace)?;
-    let _timed = say::timed(format_args!(
+    let _timed = ui::timed(format_args!(
         "building optimised binaries for {}",
         target.machine()
     ));

@@ -6,7 +6,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result, bail};
 
 use crate::workspace::Workspace;
-use crate::{command, say, setup};
+use crate::{command, setup, ui};
 
 /// A kind of machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -115,7 +115,7 @@ impl Target {
             "the Rust standard library for {triple} is not installed: run `rustup target add \
              {triple}`, or install your distribution's package for that target"
         );
-        say::step(format_args!("rustup target add {triple}"));
+        ui::step(format_args!("rustup target add {triple}"));
         let mut rustup = Command::new("rustup");
         command::run(rustup.args(["target", "add", triple])).context(remedy.clone())?;
         match there()? {

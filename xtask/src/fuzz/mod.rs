@@ -18,7 +18,7 @@ use self::list::Target;
 use self::log::Report;
 use crate::setup::{self, Tool};
 use crate::workspace::Workspace;
-use crate::{command, say, table};
+use crate::{command, table, ui};
 
 /// The tools, other than Rust, that are needed to build and run the fuzzer.
 pub const TOOLS: &[Tool] = &[
@@ -71,7 +71,7 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
     let time = Duration::from_secs_f64(arguments.minutes * 60.0);
     let workers = thread::available_parallelism().map_or(1, usize::from);
     let workers = workers.min(targets.len());
-    say::step(format_args!(
+    ui::step(format_args!(
         "fuzzing {} for {} s each, {workers} at a time: about {:.0} min",
         match targets.as_slice() {
             [target] => target.name.to_owned(),
@@ -111,8 +111,8 @@ fn run_targets(
                 ..
             } = &run.report;
             match failure {
-                None => say::note(format_args!("{}: {executions} executions", target.name)),
-                Some(failure) => say::warn(format_args!("{}: {failure}", target.name)),
+                None => ui::note(format_args!("{}: {executions} executions", target.name)),
+                Some(failure) => ui::warn(format_args!("{}: {failure}", target.name)),
             }
             runs.push(run);
         }

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result};
 
 use super::list::Target;
 use crate::workspace::Workspace;
-use crate::{command, say};
+use crate::{command, ui};
 
 /// The coverage instrumentation that libFuzzer needs, equivalent to clang's `-fsanitize=fuzzer`.
 ///
@@ -30,7 +30,7 @@ const MEMORY_LIMIT_KIB: u32 = 2 << 20;
 
 /// Builds the fuzzer with the installed compiler. `RUSTC_BOOTSTRAP` lets a stable compiler accept the flags.
 pub fn build(workspace: &Workspace) -> Result<PathBuf> {
-    let _timed = say::timed("building the fuzz targets (the first build takes a few minutes)");
+    let _timed = ui::timed("building the fuzz targets (the first build takes a few minutes)");
     let version = command::capture(Command::new("rustc").arg("-vV"))?;
     let host = version
         .lines()

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result};
 
 use crate::workspace::{Workspace, make_dir_atomically};
-use crate::{build, conda, dist, say, unpacked};
+use crate::{build, conda, dist, ui, unpacked};
 
 const NEWEST: &str = "1.34.3";
 /// That of [`suite`]. It has no EndpointSlice of version 1.
@@ -64,7 +64,7 @@ pub fn fetch(workspace: &Workspace, with_suite: bool) -> Result<Vec<(&'static st
 pub fn equip(workspace: &Workspace, with_suite: bool) -> Result<Vec<(&'static str, PathBuf)>> {
     let mut all = fetch(workspace, with_suite)?;
     build::plugin(workspace, false)?;
-    let _timed = say::timed("building the container image");
+    let _timed = ui::timed("building the container image");
     let (overlay, out) = (
         workspace.overlay(false),
         workspace.cache().join("kubernetes"),
@@ -83,7 +83,7 @@ fn programs(workspace: &Workspace, version: &str) -> Result<PathBuf> {
     workspace
         .store
         .get_or_make("kubernetes", &[version], |entry| {
-            let _timed = say::timed(format_args!("fetching Kubernetes {version}"));
+            let _timed = ui::timed(format_args!("fetching Kubernetes {version}"));
             let parts = ["server", "node", "client"].map(|it| format!("kubernetes-{it}={version}"));
             let packages = parts.iter().map(String::as_str).chain(["coredns=1.8.4"]);
             let scratch = entry.join("conda");

@@ -11,7 +11,7 @@ use serde_json::json;
 use crate::dist::Target;
 use crate::image::Image;
 use crate::workspace::Workspace;
-use crate::{command, mirror, say, setup, unpacked};
+use crate::{command, mirror, setup, ui, unpacked};
 
 const DEBIAN: &str = "bookworm";
 /// Changes whenever [`build`] makes something else.
@@ -46,7 +46,7 @@ pub fn build(workspace: &Workspace) -> Result<PathBuf> {
         .store
         .get_or_make("kubernetes-suite", &[RECIPE], |entry| {
             setup::ensure(workspace, TOOLS)?;
-            let _timed = say::timed("building the Kubernetes test suite (first run only)");
+            let _timed = ui::timed("building the Kubernetes test suite (first run only)");
             let scratch = entry.join("scratch");
             let source = scratch.join("src/k8s.io/kubernetes");
             fs::create_dir_all(scratch.join("src/k8s.io"))?;

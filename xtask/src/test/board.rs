@@ -11,7 +11,7 @@ use super::outcome::{Counts, Log};
 use super::pool::Attempt;
 use super::queue::Queue;
 use super::task::Task;
-use crate::say;
+use crate::ui;
 use crate::vm::{self, Stream};
 
 /// What a worker tells of a task.
@@ -118,7 +118,7 @@ impl Board {
             (Event::Begun, _) => {
                 if self.is_live() {
                     let name = self.name(task);
-                    say::step(name);
+                    ui::step(name);
                 }
                 self.running.push(Running {
                     task,
@@ -140,7 +140,7 @@ impl Board {
                 self.running[at].again = true;
                 self.show(&first);
                 let name = self.name(task);
-                say::warn(format_args!(
+                ui::warn(format_args!(
                     "{name} failed; retrying with no other tests running"
                 ));
             }
@@ -172,7 +172,7 @@ impl Board {
         );
         let logs = match failed.then(|| self.keep(task, &ended)) {
             Some(Err(error)) => {
-                say::warn(format_args!("{error:#}"));
+                ui::warn(format_args!("{error:#}"));
                 Vec::new()
             }
             Some(Ok(logs)) => logs,
@@ -194,7 +194,7 @@ impl Board {
         }
         if !attempt.outcome.is_complete {
             for failure in &attempt.outcome.failures {
-                say::warn(&failure.words);
+                ui::warn(&failure.words);
             }
         }
     }
@@ -238,7 +238,7 @@ impl Board {
                 format!("{line}, {} s", running.since.elapsed().as_secs())
             })
             .collect();
-        say::note(format_args!(
+        ui::note(format_args!(
             "{} of {} done; running {}",
             self.done.len(),
             self.tasks().len(),

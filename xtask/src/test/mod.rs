@@ -44,7 +44,7 @@ use self::summary::Summary;
 use self::targets::{Selection, TESTS, Target};
 use self::task::Task;
 use crate::workspace::Workspace;
-use crate::{bpf, command, conda, deno, engines, kubernetes, previous, promtool, say, setup, vm};
+use crate::{bpf, command, conda, deno, engines, kubernetes, previous, promtool, setup, ui, vm};
 
 /// The test module that loads the programs with logging.
 const LOG_TESTS: &str = "plain_log";
@@ -288,7 +288,7 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
     clock.lap("tests");
     remember(&mut history, &board);
     if let Err(error) = history.save(&memory) {
-        say::warn(format_args!("{error:#}"));
+        ui::warn(format_args!("{error:#}"));
     }
     Ok(summary::print(
         &board,
@@ -435,10 +435,10 @@ fn announce(targets: &[Target], places: impl Fn(&Target) -> Vec<Place>) {
             None => lines.push((places, vec![name])),
         }
     }
-    say::step("test plan");
+    ui::step("test plan");
     for (places, names) in lines {
         let places: Vec<String> = places.iter().map(Place::to_string).collect();
-        say::note(format_args!(
+        ui::note(format_args!(
             "{}: {}",
             places.join(" and "),
             names.join(", ")
@@ -453,7 +453,7 @@ fn prepare(workspace: &Workspace, targets: &[Target], root: bool) -> Result<()> 
     }
     if !root {
         // What needs the programs needs root too.
-        say::warn("not running as root: skipping the tests that need kernel privileges or a VM");
+        ui::warn("not running as root: skipping the tests that need kernel privileges or a VM");
         return Ok(());
     }
     bpf::build(workspace, false)

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result};
 
 use crate::dist::{self, Release};
 use crate::workspace::{Workspace, make_dir_atomically};
-use crate::{command, mirror, previous, say, setup};
+use crate::{command, mirror, previous, setup, ui};
 
 const SUITE: &str = "bookworm";
 
@@ -28,7 +28,7 @@ pub fn make(
     before: &Path,
 ) -> Result<Vec<(&'static str, PathBuf)>> {
     let debian = debian(workspace)?;
-    let _timed = say::timed("packaging this release and the previous release");
+    let _timed = ui::timed("packaging this release and the previous release");
     let release = Release::find(workspace)?;
     let earlier = Release {
         version: "0".to_owned(),
@@ -59,7 +59,7 @@ pub fn debian(workspace: &Workspace) -> Result<PathBuf> {
     workspace
         .store
         .get_or_make("debian", &[RECIPE, SUITE], |entry| {
-            let _timed = say::timed(format_args!("installing Debian {SUITE} into a directory"));
+            let _timed = ui::timed(format_args!("installing Debian {SUITE} into a directory"));
             let sources = entry.with_extension("list");
             fs::write(&sources, mirror::sources_list(SUITE)?)
                 .context("failed to write a sources list")?;

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use crate::vm::{Flavour, Kernel};
-use crate::{ipsec, say};
+use crate::{ipsec, ui};
 
 /// A place where tests run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,7 +38,7 @@ impl Machine {
     pub fn look(root: bool) -> Self {
         let ipsec = root && ipsec::is_supported();
         if root && !ipsec {
-            say::note(
+            ui::note(
                 "the running kernel does not support IPsec (ESP), so the encryption tests run in \
                  VMs",
             );

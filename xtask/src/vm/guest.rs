@@ -18,7 +18,7 @@ use super::stream::{Piece, Scanner};
 use super::{Flavour, Options, user_mode};
 use crate::command::quote;
 use crate::workspace::Workspace;
-use crate::{say, setup};
+use crate::{setup, ui};
 
 /// How long a boot may take; emulated on a busy machine, it is a tenth of this.
 const BOOT_LIMIT: Duration = Duration::from_secs(120);
@@ -125,7 +125,7 @@ impl Guest {
             servers,
         } = start(workspace, options, &marker, channels, display)?;
         drop(preparing);
-        say::step(format_args!("booting {what}"));
+        ui::step(format_args!("booting {what}"));
         forward(Stream::Out, out, &marker, sender.clone());
         forward(Stream::Err, err, &marker, sender);
         let mut guest = Self {
@@ -141,7 +141,7 @@ impl Guest {
             .with_context(|| format!("failed to boot {what}"))?;
         guest.mount(workspace, mounts)?;
         guest.directory = workspace.root.clone();
-        say::note(format_args!(
+        ui::note(format_args!(
             "{what} booted in {:.1} s",
             started.elapsed().as_secs_f32()
         ));

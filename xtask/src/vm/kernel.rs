@@ -9,7 +9,7 @@ use std::sync::OnceLock;
 use anyhow::{Context as _, Result, bail};
 
 use crate::workspace::{Workspace, write_if_changed};
-use crate::{command, mirror, say, setup};
+use crate::{command, mirror, setup, ui};
 
 /// A kernel that a guest can run: the oldest supported one, the one that Debian's stable releases run today, and the one that
 /// they run next.
@@ -101,7 +101,7 @@ pub fn fetch(workspace: &Workspace, kernel: Kernel) -> Result<Image> {
     made_of.extend((!newest.is_empty()).then_some(newest.as_str()));
     let kind = format!("linux-{kernel}");
     let dir = workspace.store.get_or_make(&kind, &made_of, |dir| {
-        let _timed = say::timed(format_args!(
+        let _timed = ui::timed(format_args!(
             "fetching Linux {kernel} for the test VM (Debian {})",
             kernel.suites().join(" or ")
         ));
@@ -112,7 +112,7 @@ pub fn fetch(workspace: &Workspace, kernel: Kernel) -> Result<Image> {
             &format!("linux-image-{}", kernel.package()),
             &download,
         )?;
-        say::note(format_args!("{} {}", found.package, found.version));
+        ui::note(format_args!("{} {}", found.package, found.version));
         for deb in found.parts.iter().chain([&found.deb]) {
             command::run(Command::new("dpkg-deb").arg("-x").arg(deb).arg(dir))
                 .with_context(|| format!("failed to unpack {}", deb.display()))?;
@@ -161,7 +161,7 @@ fn newest_version(workspace: &Workspace, package: &str) -> Result<String> {
             let Ok(version) = fs::read_to_string(&last) else {
                 return Err(error);
             };
-            say::warn(format_args!(
+            ui::warn(format_args!(
                 "using {version}, because the check for a newer kernel failed: {error:#}"
             ));
             version

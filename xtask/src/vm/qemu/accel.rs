@@ -13,7 +13,7 @@ use crate::vm::Options;
 use crate::vm::kernel::Image;
 use crate::vm::machine::Display;
 use crate::workspace::Workspace;
-use crate::{command, say};
+use crate::{command, ui};
 
 /// How long a guest on KVM may take to say that it runs; it takes about one
 /// second where KVM works.
@@ -55,12 +55,12 @@ impl Accel {
         let trial = workspace
             .store
             .get_or_make("kvm-trial", &[&boot, &qemu], |dir| {
-                say::note("checking whether KVM (/dev/kvm) can run a guest");
+                ui::note("checking whether KVM (/dev/kvm) can run a guest");
                 if probe(options, image, initramfs)? {
                     fs::write(dir.join(WORKS), "")
                         .context("failed to cache the result of the KVM check")?;
                 } else {
-                    say::note("KVM does not work on this machine, so guests will be emulated");
+                    ui::note("KVM does not work on this machine, so guests will be emulated");
                 }
                 Ok(())
             })?;

@@ -12,7 +12,7 @@ use super::prebuilt::Prebuilt;
 use super::recipe::Recipe;
 use crate::vm::{Choice, Kernel};
 use crate::workspace::{Workspace, make_dir_atomically};
-use crate::{command, mirror, say, setup};
+use crate::{command, mirror, setup, ui};
 
 /// Arguments of `kernel`.
 #[derive(Debug, clap::Args)]
@@ -39,9 +39,9 @@ pub fn build(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
             true => cache::update(workspace, kernel)?,
             false => cache::ensure(workspace, kernel)?,
         };
-        say::note(entry.display());
+        ui::note(entry.display());
         if let Some(out) = &arguments.out {
-            say::note(Prebuilt(out.clone()).pack(kernel, &entry)?.display());
+            ui::note(Prebuilt(out.clone()).pack(kernel, &entry)?.display());
         }
     }
     Ok(())
@@ -55,7 +55,7 @@ pub fn compile(
     entry: &Path,
 ) -> Result<String> {
     setup::ensure(workspace, setup::KERNEL_BUILD)?;
-    let _timed = say::timed(format_args!(
+    let _timed = ui::timed(format_args!(
         "building user-mode Linux {kernel} into the cache (about seven minutes on two cores, twice that with KASAN)"
     ));
     // Not in the clone, whose path may contain a space: the kernel's build system rejects such paths.
@@ -69,7 +69,7 @@ pub fn compile(
             &dir.join("apt"),
         )?;
         package = format!("{} {}", found.package, found.version);
-        say::note(&package);
+        ui::note(&package);
         command::run(Command::new("dpkg-deb").arg("-x").arg(&found.deb).arg(dir))?;
         let archive = dir.join(format!("usr/src/{}.tar.xz", found.package));
         let mut tar = Command::new("tar");

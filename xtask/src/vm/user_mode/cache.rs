@@ -12,7 +12,7 @@ use super::prebuilt::{Prebuilt, Unusable, VARIABLE};
 use super::recipe::Recipe;
 use crate::vm::Kernel;
 use crate::workspace::Workspace;
-use crate::{mirror, say, setup};
+use crate::{mirror, setup, ui};
 
 /// Name of the kernel's executable in a cache entry and in an archive.
 pub const PROGRAM: &str = "linux";
@@ -44,7 +44,7 @@ fn prebuilt(kernel: Kernel, recipe: &Recipe) -> Result<Option<Prebuilt>> {
         .unwrap_or_else(PoisonError::into_inner)
         .insert(kernel)
     {
-        say::warn(format_args!(
+        ui::warn(format_args!(
             "no prebuilt Linux {kernel}: {VARIABLE} ({}) {reason}. `cargo xtask kernel --out DIR` updates such a directory",
             prebuilt.0.display()
         ));
@@ -85,7 +85,7 @@ pub fn update(workspace: &Workspace, kernel: Kernel) -> Result<PathBuf> {
     if fs::read_to_string(entry.join(ORIGIN)).is_ok_and(|it| it == recipe.origin(&newest)) {
         return Ok(entry);
     }
-    say::note(format_args!("Debian has a newer kernel: {newest}"));
+    ui::note(format_args!("Debian has a newer kernel: {newest}"));
     let fill = |entry: &Path| compile(workspace, kernel, &recipe, entry);
     workspace
         .store
