@@ -8,7 +8,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result};
 
 use crate::kept::{self, MadeOf};
-use crate::toolchain::Rust;
+use crate::toolchain::Toolchain;
 use crate::workspace::{Workspace, write_if_changed};
 use crate::{bpf_linker, command, toolchain, ui};
 
@@ -33,7 +33,7 @@ pub fn build(workspace: &Workspace, log: bool) -> Result<()> {
     };
     let bytes =
         fs::read(&object).with_context(|| format!("failed to read {}", object.display()))?;
-    kept::write(&workspace.described_object(), &bytes, &made_of)
+    kept::write(&workspace.last_built_object(), &bytes, &made_of)
 }
 
 /// Returns a BPF object that matches the sources. The BPF toolchain is needed only if the checked-in object does not.
@@ -49,7 +49,7 @@ pub fn current(workspace: &Workspace) -> Result<PathBuf> {
 }
 
 /// Such as `rustc 1.96.0 (ac68faa20 2026-05-25), host: x86_64-unknown-linux-gnu, LLVM version: 22.1.8`.
-fn compiler(rust: &Rust) -> Result<String> {
+fn compiler(rust: &Toolchain) -> Result<String> {
     let said = command::capture(Command::new(&rust.rustc).arg("-vV"))?;
     let decides = |line: &&str| {
         ["rustc ", "host: ", "LLVM version: "]
@@ -65,7 +65,7 @@ pub fn build_log_object(workspace: &Workspace) -> Result<()> {
 }
 
 /// Builds the programs, and returns the compiler and the linker.
-fn build_source(workspace: &Workspace, log: bool, object: &Path) -> Result<(Rust, PathBuf)> {
+fn build_source(workspace: &Workspace, log: bool, object: &Path) -> Result<(Toolchain, PathBuf)> {
     let rust = toolchain::ensure(workspace)?;
     let linker = bpf_linker::ensure(workspace, &rust)?;
     ui::step(format_args!(
@@ -77,7 +77,7 @@ fn build_source(workspace: &Workspace, log: bool, object: &Path) -> Result<(Rust
     ));
     // A directory of its own: this compiler is not the one that builds the
     // agent, and cargo would rebuild the shared build-time crates each time.
-    let scratch = workspace.cache().join("bpf-build");
+    let scratch = workspace.cache_dir().join("bpf-build");
     let mut cargo = command::plain_cargo();
     cargo
         .current_dir(&workspace.root)

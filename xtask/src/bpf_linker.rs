@@ -8,7 +8,7 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, bail};
 
-use crate::toolchain::Rust;
+use crate::toolchain::Toolchain;
 use crate::workspace::Workspace;
 use crate::{command, setup, ui};
 
@@ -21,7 +21,7 @@ const RELEASE_LLVMS: std::ops::RangeInclusive<u32> = 21..=23;
 const KIND: &str = "bpf-linker";
 
 /// Returns a linker that fits `rust`, building it if need be.
-pub fn ensure(workspace: &Workspace, rust: &Rust) -> Result<PathBuf> {
+pub fn ensure(workspace: &Workspace, rust: &Toolchain) -> Result<PathBuf> {
     let llvm = rust.version.llvm;
     if let Some(linker) = existing(workspace, llvm) {
         return Ok(linker);
@@ -36,9 +36,11 @@ pub fn ensure(workspace: &Workspace, rust: &Rust) -> Result<PathBuf> {
             )
         })?;
     }
-    let made = workspace.store.get_or_make(KIND, &made_of(llvm), |root| {
-        build(workspace, llvm, &prefix, root)
-    })?;
+    let made = workspace
+        .store
+        .get_or_create(KIND, &made_of(llvm), |root| {
+            build(workspace, llvm, &prefix, root)
+        })?;
     existing(workspace, llvm).with_context(|| {
         format!(
             "the bpf-linker in {} does not run or does not use LLVM {llvm}: remove that \
@@ -69,7 +71,7 @@ fn build(workspace: &Workspace, llvm: u32, prefix: &Path, root: &Path) -> Result
     let _timed = ui::timed(format_args!(
         "building bpf-linker for LLVM {llvm} (first run only, about two minutes)"
     ));
-    let scratch = workspace.cache().join("bpf-linker-build");
+    let scratch = workspace.cache_dir().join("bpf-linker-build");
     let mut cargo = command::plain_cargo();
     // LLVM does the work: to optimise the linker itself takes longer than that ever saves.
     cargo.args([

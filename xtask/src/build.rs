@@ -74,7 +74,7 @@ pub fn example(workspace: &Workspace, name: &str, release: bool) -> Result<PathB
         cargo.arg("--release");
     }
     command::run(&mut cargo)?;
-    let overlay = workspace.overlay(release);
+    let overlay = workspace.overlay_binary(release);
     Ok(overlay.with_file_name("examples").join(name))
 }
 
@@ -89,7 +89,7 @@ fn agent(workspace: &Workspace, options: Options) -> Result<PathBuf> {
         cargo.arg("--release");
     }
     command::run(&mut cargo).context("failed to build the agent")?;
-    let overlay = workspace.overlay(options.release);
+    let overlay = workspace.overlay_binary(options.release);
     ui::note(overlay.display());
     Ok(overlay)
 }

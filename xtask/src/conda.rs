@@ -33,7 +33,7 @@ pub fn install<'a>(arguments: impl IntoIterator<Item = &'a str>, prefix: &Path) 
 
 /// Returns the self-contained executable `name` of `package`, which is downloaded into the cache on first use.
 pub fn program(workspace: &Workspace, name: &str, package: &str) -> Result<PathBuf> {
-    let entry = workspace.store.get_or_make(name, &[package], |entry| {
+    let entry = workspace.store.get_or_create(name, &[package], |entry| {
         let _timed = ui::timed(format_args!("fetching {package}"));
         let scratch = entry.join("conda");
         install(["--no-deps", package], &scratch)?;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use anyhow::Result;
 
 use crate::workspace::Workspace;
-use crate::{ui, unpacked};
+use crate::{rootfs, ui};
 
 /// An engine that tests run.
 #[derive(Debug, Clone, Copy)]
@@ -69,13 +69,13 @@ pub fn fetch(workspace: &Workspace) -> Result<Vec<(&'static str, PathBuf)>> {
 
 fn fetch_one(workspace: &Workspace, release: Release) -> Result<PathBuf> {
     let (first, others) = release.suites();
-    let mut got = unpacked::host(workspace, first, release.packages());
+    let mut got = rootfs::fetch_test_host(workspace, first, release.packages());
     for suite in others {
         got = got.or_else(|error| {
             ui::warn(format_args!(
                 "falling back to the Docker daemon from Debian {suite}: {error:#}"
             ));
-            unpacked::host(workspace, suite, release.packages())
+            rootfs::fetch_test_host(workspace, suite, release.packages())
         });
     }
     got

@@ -39,7 +39,7 @@ pub fn write(object: &Path, bytes: &[u8], made_of: &MadeOf) -> Result<()> {
 
 /// Puts the object that was built last into the repository.
 pub fn keep(workspace: &Workspace) -> Result<()> {
-    let (built, made_of) = read(&workspace.described_object())?;
+    let (built, made_of) = read(&workspace.last_built_object())?;
     ensure!(
         made_of.sources == hash(&workspace.root)?,
         "the sources of `overlay-ebpf` changed during the build: run the command again"
@@ -135,7 +135,7 @@ mod tests {
     fn the_same_tools_make_the_kept_object_again() {
         let workspace = Workspace::find().expect("a workspace");
         let (kept, kept_of) = read(&object(&workspace.root)).expect(REMEDY);
-        match read(&workspace.described_object()) {
+        match read(&workspace.last_built_object()) {
             Ok((built, built_of)) if built_of == kept_of => {
                 assert!(
                     built == kept,

@@ -54,7 +54,7 @@ pub fn unload(workspace: &Workspace) -> Result<()> {
     need_root("unloading BPF programs")?;
     // Whatever profile loaded it: the newest binary knows its own pins.
     let newest = [true, false]
-        .map(|release| workspace.overlay(release))
+        .map(|release| workspace.overlay_binary(release))
         .into_iter()
         .filter_map(|path| Some((path.metadata().ok()?.modified().ok()?, path)))
         .max();

@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result};
 
-use crate::workspace::{Workspace, make_dir_atomically};
+use crate::workspace::{Workspace, create_dir_atomically};
 use crate::{command, kept, ui};
 
 /// Its programs.
@@ -29,7 +29,7 @@ pub fn build(workspace: &Workspace) -> Result<Option<PathBuf>> {
     }
     let entry = workspace
         .store
-        .get_or_make("previous-release", &[commit], |entry| {
+        .get_or_create("previous-release", &[commit], |entry| {
             let _timed = ui::timed(format_args!("building the previous release ({commit})"));
             compile(workspace, commit, entry)
         })?;
@@ -45,9 +45,9 @@ pub fn file(workspace: &Workspace, path: &str) -> Result<Vec<u8>> {
 
 /// Puts its programs into `directory`.
 fn compile(workspace: &Workspace, commit: &str, directory: &Path) -> Result<()> {
-    let root = workspace.cache().join("previous-release");
+    let root = workspace.cache_dir().join("previous-release");
     let source = root.join("source");
-    make_dir_atomically(&source, |partial| extract(workspace, commit, partial))?;
+    create_dir_atomically(&source, |partial| extract(workspace, commit, partial))?;
     let mut cargo = command::plain_cargo();
     cargo
         .current_dir(&source)

@@ -19,7 +19,7 @@ const SUITE: &str = "bookworm";
 
 /// The program, fetched once for all clones of this machine.
 pub fn fetch(workspace: &Workspace) -> Result<PathBuf> {
-    let entry = workspace.store.get_or_make(PROGRAM, &[SUITE], |entry| {
+    let entry = workspace.store.get_or_create(PROGRAM, &[SUITE], |entry| {
         let _timed = ui::timed(format_args!("fetching {PROGRAM} from Debian {SUITE}"));
         let download = entry.join("apt");
         let deb = mirror::download_package(SUITE, PACKAGE, &download)?;

@@ -13,7 +13,7 @@ use data_encoding::HEXLOWER;
 use sha2::{Digest as _, Sha256};
 
 use crate::ui;
-use crate::workspace::make_dir_atomically;
+use crate::workspace::create_dir_atomically;
 
 /// Entries that nobody has used for so long are removed when another one of their kind is made.
 const UNUSED: Duration = Duration::from_secs(30 * 24 * 3600);
@@ -53,7 +53,7 @@ impl Store {
 
     /// The same; where it is not there, `fill` makes it in an empty directory. Another process that makes
     /// it at the same time is waited for.
-    pub fn get_or_make(
+    pub fn get_or_create(
         &self,
         kind: &str,
         parts: &[impl AsRef<str>],
@@ -67,7 +67,7 @@ impl Store {
             return Ok(entry);
         }
         let entry = self.entry(kind, parts);
-        make_dir_atomically(&entry, fill)?;
+        create_dir_atomically(&entry, fill)?;
         self.remove_unused(kind);
         Ok(entry)
     }
@@ -81,7 +81,7 @@ impl Store {
     ) -> Result<PathBuf> {
         let _lock = self.lock(kind)?;
         let entry = self.entry(kind, parts);
-        make_dir_atomically(&entry, fill)?;
+        create_dir_atomically(&entry, fill)?;
         Ok(entry)
     }
 
@@ -144,9 +144,9 @@ mod tests {
     use super::*;
 
     /// A store of a test, removed at its end.
-    struct Scratch(Store);
+    struct TempStore(Store);
 
-    impl Scratch {
+    impl TempStore {
         fn new(name: &str) -> Self {
             let name = format!("overlay-store-{name}-{}", std::process::id());
             Self(Store {
@@ -155,7 +155,7 @@ mod tests {
         }
     }
 
-    impl Drop for Scratch {
+    impl Drop for TempStore {
         fn drop(&mut self) {
             let _ignored = fs::remove_dir_all(&self.0.root);
         }
@@ -170,17 +170,17 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_is_made_once_and_again_for_other_parts() {
-        let Scratch(store) = &Scratch::new("once");
+    fn entry_is_created_once_per_key() {
+        let TempStore(store) = &TempStore::new("once");
         let first = store
-            .get_or_make("tool", &["1"], write("one"))
+            .get_or_create("tool", &["1"], write("one"))
             .expect("made");
         let again = store
-            .get_or_make("tool", &["1"], |_| anyhow::bail!("made twice"))
+            .get_or_create("tool", &["1"], |_| anyhow::bail!("made twice"))
             .expect("found");
         assert_eq!((read(&first), &again), ("one".to_owned(), &first));
         let other = store
-            .get_or_make("tool", &["2"], write("two"))
+            .get_or_create("tool", &["2"], write("two"))
             .expect("made");
         assert_eq!(read(&other), "two");
         assert_ne!(
@@ -190,15 +190,15 @@ mod tests {
     }
 
     #[test]
-    fn a_half_written_entry_is_made_anew() {
-        let Scratch(store) = &Scratch::new("half");
-        let interrupted = store.get_or_make("tool", &["1"], |dir| {
+    fn partial_entry_is_recreated() {
+        let TempStore(store) = &TempStore::new("half");
+        let interrupted = store.get_or_create("tool", &["1"], |dir| {
             write("half")(dir)?;
             anyhow::bail!("interrupted")
         });
         assert!(interrupted.is_err());
         assert_eq!(store.get("tool", &["1"]), None);
-        let whole = store.get_or_make("tool", &["1"], |dir| {
+        let whole = store.get_or_create("tool", &["1"], |dir| {
             assert_eq!(fs::read_dir(dir)?.count(), 0, "left from before");
             write("whole")(dir)
         });
@@ -206,10 +206,13 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_used_for_a_month_goes_when_its_successor_is_made() {
-        let Scratch(store) = &Scratch::new("unused");
-        let make =
-            |kind: &str, part: &str| store.get_or_make(kind, &[part], write(part)).expect("made");
+    fn stale_entry_is_removed_when_same_kind_is_created() {
+        let TempStore(store) = &TempStore::new("unused");
+        let make = |kind: &str, part: &str| {
+            store
+                .get_or_create(kind, &[part], write(part))
+                .expect("made")
+        };
         let (old, other_kind) = (make("tool", "old"), make("tool-box", "old"));
         let recent = make("tool", "recent");
         for entry in [&old, &other_kind] {

@@ -11,7 +11,7 @@ use crate::workspace::Workspace;
 use crate::{bpf_linker, command, setup, ui};
 
 /// The oldest compiler the workspace builds with (`rust-version`).
-const OLDEST: (u32, u32) = (1, 95);
+const MIN_RUST_VERSION: (u32, u32) = (1, 95);
 
 /// Debian's compiler and the source of its library.
 const DEBIAN_RUSTC: &str = "/usr/bin/rustc";
@@ -19,23 +19,23 @@ const DEBIAN_PACKAGES: &[&[&str]] = &[&["rustc-web"], &["rust-web-src"]];
 
 /// A compiler that can build the BPF programs.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Rust {
+pub struct Toolchain {
     /// The compiler itself, not rustup's proxy.
     pub rustc: PathBuf,
     /// What `rustc -vV` says of it.
-    pub version: Version,
+    pub version: RustcVersion,
 }
 
 /// The parts of `rustc -vV` that decide.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Version {
+pub struct RustcVersion {
     /// Release, e.g. `1.96.0`.
     pub release: String,
     /// Major version of its LLVM.
     pub llvm: u32,
 }
 
-impl Version {
+impl RustcVersion {
     /// Reads the output of `rustc -vV`.
     pub fn parse(verbose: &str) -> Result<Self> {
         let field = |name: &str| {
@@ -57,20 +57,20 @@ impl Version {
         })
     }
 
-    fn is_old(&self) -> bool {
+    fn is_too_old(&self) -> bool {
         let mut numbers = self.release.split('.').map(|n| n.parse::<u32>().ok());
         match (numbers.next().flatten(), numbers.next().flatten()) {
-            (Some(major), Some(minor)) => (major, minor) < OLDEST,
+            (Some(major), Some(minor)) => (major, minor) < MIN_RUST_VERSION,
             _ => true,
         }
     }
 }
 
 /// Finds a compiler, installing Debian's when nothing else fits.
-pub fn ensure(workspace: &Workspace) -> Result<Rust> {
+pub fn ensure(workspace: &Workspace) -> Result<Toolchain> {
     let mut rejected = Vec::new();
-    if let Some(rust) = first_fit(candidates(), workspace, &mut rejected) {
-        return Ok(rust);
+    if let Some(toolchain) = find_usable(candidates(), workspace, &mut rejected) {
+        return Ok(toolchain);
     }
     let lock = workspace.lock()?;
     ui::step("no installed Rust toolchain can build BPF programs; installing Debian's toolchain");
@@ -88,7 +88,7 @@ pub fn ensure(workspace: &Workspace) -> Result<Rust> {
     })?;
     let debian = |rejected: &mut Vec<String>| {
         rejected.clear();
-        first_fit(vec![DEBIAN_RUSTC.into()], workspace, rejected)
+        find_usable(vec![DEBIAN_RUSTC.into()], workspace, rejected)
     };
     let mut found = debian(&mut rejected);
     if found.is_none() {
@@ -109,15 +109,15 @@ pub fn ensure(workspace: &Workspace) -> Result<Rust> {
     })
 }
 
-fn first_fit(
+fn find_usable(
     candidates: Vec<PathBuf>,
     workspace: &Workspace,
     rejected: &mut Vec<String>,
-) -> Option<Rust> {
+) -> Option<Toolchain> {
     candidates
         .into_iter()
-        .find_map(|rustc| match examine(&rustc, workspace) {
-            Ok(rust) => Some(rust),
+        .find_map(|rustc| match check_compiler(&rustc, workspace) {
+            Ok(toolchain) => Some(toolchain),
             Err(reason) => {
                 rejected.push(format!("{}: {reason:#}", rustc.display()));
                 None
@@ -149,10 +149,10 @@ fn candidates() -> Vec<PathBuf> {
 }
 
 /// Whether this compiler will do; the error is the reason why not.
-fn examine(rustc: &Path, workspace: &Workspace) -> Result<Rust> {
-    let version = Version::parse(&command::capture(Command::new(rustc).arg("-vV"))?)?;
-    if version.is_old() {
-        let (major, minor) = OLDEST;
+fn check_compiler(rustc: &Path, workspace: &Workspace) -> Result<Toolchain> {
+    let version = RustcVersion::parse(&command::capture(Command::new(rustc).arg("-vV"))?)?;
+    if version.is_too_old() {
+        let (major, minor) = MIN_RUST_VERSION;
         bail!(
             "Rust {} is older than {major}.{minor}, the minimum version for this workspace",
             version.release
@@ -167,7 +167,7 @@ fn examine(rustc: &Path, workspace: &Workspace) -> Result<Rust> {
         );
     }
     bpf_linker::check_obtainable(workspace, version.llvm)?;
-    Ok(Rust {
+    Ok(Toolchain {
         rustc: rustc.to_owned(),
         version,
     })
@@ -177,7 +177,8 @@ fn examine(rustc: &Path, workspace: &Workspace) -> Result<Rust> {
 mod tests {
     use super::*;
 
-    const DEBIAN: &str = "rustc 1.96.0 (ac68faa20 2026-05-25) (built from a source tarball)
+    const DEBIAN_VERSION_OUTPUT: &str =
+        "rustc 1.96.0 (ac68faa20 2026-05-25) (built from a source tarball)
 binary: rustc
 commit-hash: ac68faa20c58cbccd01ee7208bf3b6e93a7d7f96
 commit-date: 2026-05-25
@@ -187,28 +188,28 @@ LLVM version: 22.1.8
 ";
 
     #[test]
-    fn the_llvm_number_comes_from_the_compiler() {
-        let version = Version::parse(DEBIAN).expect("parses");
+    fn parses_release_and_llvm_version() {
+        let version = RustcVersion::parse(DEBIAN_VERSION_OUTPUT).expect("parses");
         assert_eq!((version.release.as_str(), version.llvm), ("1.96.0", 22));
-        assert!(!version.is_old());
+        assert!(!version.is_too_old());
     }
 
     #[test]
-    fn a_compiler_without_an_llvm_line_is_named_as_such() {
-        let error = Version::parse("release: 1.96.0\n").expect_err("no LLVM");
+    fn missing_llvm_version_is_an_error() {
+        let error = RustcVersion::parse("release: 1.96.0\n").expect_err("no LLVM");
         assert!(error.to_string().contains("LLVM version"), "{error}");
     }
 
     #[test]
-    fn releases_before_the_stated_minimum_are_old_and_nightlies_are_not() {
-        let of = |release: &str| Version {
+    fn releases_below_minimum_are_too_old() {
+        let version = |release: &str| RustcVersion {
             release: release.to_owned(),
             llvm: 22,
         };
-        assert!(of("1.94.1").is_old());
-        assert!(!of("1.95.0").is_old());
-        assert!(!of("1.98.0-nightly").is_old());
-        assert!(!of("2.0.0").is_old());
-        assert!(of("unknown").is_old());
+        assert!(version("1.94.1").is_too_old());
+        assert!(!version("1.95.0").is_too_old());
+        assert!(!version("1.98.0-nightly").is_too_old());
+        assert!(!version("2.0.0").is_too_old());
+        assert!(version("unknown").is_too_old());
     }
 }

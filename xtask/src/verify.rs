@@ -26,7 +26,7 @@ pub struct Arguments {
 
 /// A line of `overlay dataplane verify --json`.
 #[derive(Debug, PartialEq, Eq, serde::Deserialize)]
-struct Report {
+struct VerifierResult {
     program: String,
     /// Instructions the verifier looked at, `None` if it refused.
     verified_insns: Option<u64>,
@@ -39,9 +39,9 @@ struct Report {
 }
 
 /// What one kernel said.
-struct Column {
+struct KernelResult {
     kernel: String,
-    result: Result<Vec<Report>>,
+    result: Result<Vec<VerifierResult>>,
 }
 
 /// Prints the table; fails if any kernel refused a program.
@@ -52,7 +52,7 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
         build,
     } = arguments;
     let overlay = build::run(workspace, *build)?;
-    let words = |overlay: &Path| {
+    let argv = |overlay: &Path| {
         let overlay = overlay.to_string_lossy().into_owned();
         [
             overlay,
@@ -63,58 +63,58 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
     };
     let mut columns = Vec::new();
     if setup::is_root() && !vm_only {
-        let [program, arguments @ ..] = words(&overlay);
+        let [program, arguments @ ..] = argv(&overlay);
         let release = command::capture(Command::new("uname").arg("-r"))?;
         ui::step(format_args!("verifying on Linux {}", release.trim()));
-        columns.push(Column {
+        columns.push(KernelResult {
             kernel: short_release(&release),
-            result: here(Command::new(program).args(arguments)),
+            result: verify_on_host(Command::new(program).args(arguments)),
         });
     } else if !vm_only {
         ui::warn("not running as root: skipping the running kernel");
     }
     for &kernel in kernel.kernels() {
         let result = Guest::boot(workspace, &vm::Options::new(kernel))
-            .and_then(|mut guest| in_guest(&mut guest, &Job::new(words(&overlay))));
-        columns.push(Column {
+            .and_then(|mut guest| verify_in_guest(&mut guest, &Job::new(argv(&overlay))));
+        columns.push(KernelResult {
             kernel: kernel.to_string(),
             result,
         });
     }
-    print!("{}", table::render(&rows(&columns)));
-    let refused = refusals(&columns);
-    if !refused.is_empty() {
+    print!("{}", table::render(&table_rows(&columns)));
+    let failures = failure_messages(&columns);
+    if !failures.is_empty() {
         bail!(
             "verification failed on at least one kernel:\n{}",
-            refused.join("\n")
+            failures.join("\n")
         );
     }
     Ok(())
 }
 
-fn here(command: &mut Command) -> Result<Vec<Report>> {
+fn verify_on_host(command: &mut Command) -> Result<Vec<VerifierResult>> {
     let output = command
         .stdin(Stdio::null())
         .output()
         .with_context(|| format!("failed to start `{}`", command::display(command)))?;
-    judge(output.status.success(), &output.stdout, &output.stderr)
+    interpret_output(output.status.success(), &output.stdout, &output.stderr)
 }
 
-fn in_guest(guest: &mut Guest, job: &Job) -> Result<Vec<Report>> {
+fn verify_in_guest(guest: &mut Guest, job: &Job) -> Result<Vec<VerifierResult>> {
     let (mut out, mut err) = (Vec::new(), Vec::new());
     let status = guest.run(job, &mut |stream, bytes| match stream {
         Stream::Out => out.extend_from_slice(bytes),
         Stream::Err => err.extend_from_slice(bytes),
     })?;
-    judge(status == 0, &out, &err)
+    interpret_output(status == 0, &out, &err)
 }
 
 /// A command that fails because a kernel refused a program still reports on the
 /// others; one that fails without naming a refusal has failed itself.
-fn judge(succeeded: bool, out: &[u8], err: &[u8]) -> Result<Vec<Report>> {
-    let reports = parse(&String::from_utf8_lossy(out));
-    let refused = |reports: &Vec<Report>| reports.iter().any(|r| r.error.is_some());
-    if succeeded || reports.as_ref().is_ok_and(refused) {
+fn interpret_output(succeeded: bool, out: &[u8], err: &[u8]) -> Result<Vec<VerifierResult>> {
+    let reports = parse_reports(&String::from_utf8_lossy(out));
+    let has_rejection = |reports: &Vec<VerifierResult>| reports.iter().any(|r| r.error.is_some());
+    if succeeded || reports.as_ref().is_ok_and(has_rejection) {
         return reports;
     }
     bail!(
@@ -123,8 +123,8 @@ fn judge(succeeded: bool, out: &[u8], err: &[u8]) -> Result<Vec<Report>> {
     )
 }
 
-fn parse(json: &str) -> Result<Vec<Report>> {
-    let reports: Vec<Report> = json
+fn parse_reports(json: &str) -> Result<Vec<VerifierResult>> {
+    let reports: Vec<VerifierResult> = json
         .lines()
         .filter(|line| !line.trim().is_empty())
         .map(|line| {
@@ -149,12 +149,12 @@ fn short_release(release: &str) -> String {
 }
 
 /// One row per program; per kernel the instructions, the machine code, the time.
-fn rows(columns: &[Column]) -> Vec<Vec<String>> {
-    let mut head = vec!["program".to_owned()];
+fn table_rows(columns: &[KernelResult]) -> Vec<Vec<String>> {
+    let mut header = vec!["program".to_owned()];
     let mut programs: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     for (index, column) in columns.iter().enumerate() {
         let kernel = &column.kernel;
-        head.extend([
+        header.extend([
             format!("{kernel} insns"),
             "JIT bytes".to_owned(),
             "ms".to_owned(),
@@ -178,22 +178,22 @@ fn rows(columns: &[Column]) -> Vec<Vec<String>> {
         row.resize(1 + columns.len() * 3, "–".to_owned());
         row
     });
-    std::iter::once(head).chain(rows).collect()
+    std::iter::once(header).chain(rows).collect()
 }
 
 /// A line for each kernel or program that failed.
-fn refusals(columns: &[Column]) -> Vec<String> {
-    let mut refused = Vec::new();
-    for Column { kernel, result } in columns {
+fn failure_messages(columns: &[KernelResult]) -> Vec<String> {
+    let mut failures = Vec::new();
+    for KernelResult { kernel, result } in columns {
         match result {
-            Err(error) => refused.push(format!("Linux {kernel}: {error:#}")),
-            Ok(reports) => refused.extend(reports.iter().filter_map(|report| {
+            Err(error) => failures.push(format!("Linux {kernel}: {error:#}")),
+            Ok(reports) => failures.extend(reports.iter().filter_map(|report| {
                 let error = report.error.as_ref()?;
                 Some(format!("Linux {kernel}: {}: {error}", report.program))
             })),
         }
     }
-    refused
+    failures
 }
 
 #[cfg(test)]
@@ -204,17 +204,17 @@ mod tests {
 {"program":"underlay_rx","verified_insns":null,"error":"invalid access"}
 "#;
 
-    fn column(kernel: &str, json: &str) -> Column {
-        Column {
+    fn column(kernel: &str, json: &str) -> KernelResult {
+        KernelResult {
             kernel: kernel.to_owned(),
-            result: parse(json),
+            result: parse_reports(json),
         }
     }
 
     #[test]
-    fn a_program_that_one_kernel_does_not_name_has_dashes_there() {
+    fn program_missing_on_a_kernel_shows_dashes() {
         let only = r#"{"program":"new","verified_insns":7,"jited_bytes":8,"verify_us":1}"#;
-        let rows = rows(&[column("6.1", LINES), column("6.12", only)]);
+        let rows = table_rows(&[column("6.1", LINES), column("6.12", only)]);
         let row = |name: &str| rows.iter().find(|row| row[0] == name).expect("present");
         assert_eq!(
             row("endpoint_tx")[1..],
@@ -225,29 +225,31 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_program_fails_the_verb() {
-        let refused = refusals(&[column("6.1", LINES)]);
-        assert_eq!(refused, ["Linux 6.1: underlay_rx: invalid access"]);
+    fn rejected_program_is_reported_as_failure() {
+        let failures = failure_messages(&[column("6.1", LINES)]);
+        assert_eq!(failures, ["Linux 6.1: underlay_rx: invalid access"]);
     }
 
     #[test]
-    fn a_failure_that_names_no_program_is_the_commands_own() {
+    fn failure_without_rejected_program_is_a_command_error() {
         assert_eq!(
-            judge(false, LINES.as_bytes(), b"").expect("reports").len(),
+            interpret_output(false, LINES.as_bytes(), b"")
+                .expect("reports")
+                .len(),
             2
         );
         let line = LINES.lines().next().expect("a line");
-        let error = judge(false, line.as_bytes(), b"no BTF").expect_err("failed");
+        let error = interpret_output(false, line.as_bytes(), b"no BTF").expect_err("failed");
         assert!(error.to_string().contains("no BTF"), "{error}");
     }
 
     #[test]
-    fn silence_is_no_success() {
-        assert_eq!(refusals(&[column("6.1", "\n")]).len(), 1);
+    fn empty_output_is_a_failure() {
+        assert_eq!(failure_messages(&[column("6.1", "\n")]).len(), 1);
     }
 
     #[test]
-    fn releases_are_shortened_to_what_tells_verifiers_apart() {
+    fn kernel_release_is_shortened_to_major_minor() {
         assert_eq!(short_release("6.18.44-fc\n"), "6.18");
         assert_eq!(short_release("odd"), "odd");
     }

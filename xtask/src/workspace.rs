@@ -64,7 +64,7 @@ impl Workspace {
     }
 
     /// What xtask itself makes and keeps for this clone. Removing it is always safe.
-    pub fn cache(&self) -> PathBuf {
+    pub fn cache_dir(&self) -> PathBuf {
         self.target.join("xtask")
     }
 
@@ -75,18 +75,18 @@ impl Workspace {
     }
 
     /// The object without logging that was built last, with a note of what it is made of.
-    pub fn described_object(&self) -> PathBuf {
-        self.cache().join("overlay.o")
+    pub fn last_built_object(&self) -> PathBuf {
+        self.cache_dir().join("overlay.o")
     }
 
     /// The object with logging that tests load, beside the one above: a change
     /// of it must not rebuild the agent.
     pub fn log_object(&self) -> PathBuf {
-        self.cache().join("overlay-log.o")
+        self.cache_dir().join("overlay-log.o")
     }
 
     /// The `overlay` command of this profile.
-    pub fn overlay(&self, release: bool) -> PathBuf {
+    pub fn overlay_binary(&self, release: bool) -> PathBuf {
         let profile = if release { "release" } else { "debug" };
         self.target.join(profile).join("overlay")
     }
@@ -94,9 +94,9 @@ impl Workspace {
     /// Held while shared state (packages, toolchain, kernels) is made, so that
     /// two xtasks do not make it twice. The kernel releases it however we end.
     pub fn lock(&self) -> Result<File> {
-        let path = self.cache().join("lock");
-        fs::create_dir_all(self.cache())
-            .with_context(|| format!("failed to create {}", self.cache().display()))?;
+        let path = self.cache_dir().join("lock");
+        fs::create_dir_all(self.cache_dir())
+            .with_context(|| format!("failed to create {}", self.cache_dir().display()))?;
         let file =
             File::create(&path).with_context(|| format!("failed to create {}", path.display()))?;
         if file.try_lock().is_err() {
@@ -110,13 +110,13 @@ impl Workspace {
 
 /// Makes the directory `to` by filling a temporary one beside it and renaming,
 /// so that an interrupted run leaves nothing that looks finished.
-pub fn make_dir_atomically(to: &Path, fill: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
-    let partial = beside(to, "partial");
-    remove_dir(&partial)?;
+pub fn create_dir_atomically(to: &Path, fill: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
+    let partial = append_suffix(to, "partial");
+    remove_dir_if_exists(&partial)?;
     fs::create_dir_all(&partial)
         .with_context(|| format!("failed to create {}", partial.display()))?;
     fill(&partial)?;
-    remove_dir(to)?;
+    remove_dir_if_exists(to)?;
     fs::rename(&partial, to)
         .with_context(|| format!("failed to rename {} to {}", partial.display(), to.display()))
 }
@@ -130,7 +130,7 @@ pub fn write_if_changed(to: &Path, bytes: &[u8]) -> Result<bool> {
     if let Some(dir) = to.parent() {
         fs::create_dir_all(dir).with_context(|| format!("failed to create {}", dir.display()))?;
     }
-    let partial = beside(to, &format!("partial.{}", std::process::id()));
+    let partial = append_suffix(to, &format!("partial.{}", std::process::id()));
     fs::write(&partial, bytes).with_context(|| format!("failed to write {}", partial.display()))?;
     fs::rename(&partial, to)
         .with_context(|| format!("failed to rename {} to {}", partial.display(), to.display()))?;
@@ -138,14 +138,14 @@ pub fn write_if_changed(to: &Path, bytes: &[u8]) -> Result<bool> {
 }
 
 /// `6.1` → `6.1.partial`; `Path::with_extension` would take `.1` away.
-fn beside(path: &Path, suffix: &str) -> PathBuf {
+fn append_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".");
     name.push(suffix);
     name.into()
 }
 
-fn remove_dir(dir: &Path) -> Result<()> {
+fn remove_dir_if_exists(dir: &Path) -> Result<()> {
     match fs::remove_dir_all(dir) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
             Err(error).with_context(|| format!("failed to remove {}", dir.display()))

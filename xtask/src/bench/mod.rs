@@ -102,7 +102,7 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
             workspace.root.join("docs/development/benchmarks"),
             name.as_str(),
         ),
-        None => (workspace.cache().join("bench"), "latest"),
+        None => (workspace.cache_dir().join("bench"), "latest"),
     };
     if !record.runs.is_empty() || !record.reports.is_empty() {
         save(&record, &directory, name)?;

@@ -9,8 +9,8 @@ use serde_json::json;
 use super::tree::{Files, KUBERNETES_AGENT, PROGRAMS};
 use super::{Release, Target, libraries};
 use crate::image::Image;
-use crate::unpacked;
-use crate::workspace::{Workspace, make_dir_atomically};
+use crate::rootfs;
+use crate::workspace::{Workspace, create_dir_atomically};
 
 const MANIFEST: &str = include_str!("overlay.yaml");
 /// Debian's suites, each with its C library.
@@ -36,8 +36,8 @@ pub fn build(
         config: json!({"Entrypoint": ["overlay-agent"], "Cmd": ["run"], "Env": ["PATH=/usr/sbin:/usr/bin"]}),
         epoch: release.epoch,
     };
-    let root = workspace.cache().join("image");
-    make_dir_atomically(&root, |root| {
+    let root = workspace.cache_dir().join("image");
+    create_dir_atomically(&root, |root| {
         files.write(root)?;
         // Every agent in a pod needs the Kubernetes client, so the image contains only that build.
         let bin = root.join("usr/bin");
@@ -51,7 +51,10 @@ pub fn build(
         let (suite, _) = suite.context(
             "no supported Debian release has a C library as new as the one on this machine",
         )?;
-        unpacked::copy(&unpacked::bare(workspace, suite, target, &PACKAGES)?, root)
+        rootfs::copy_tree(
+            &rootfs::fetch_minimal(workspace, suite, target, &PACKAGES)?,
+            root,
+        )
     })?;
     let archive = out.join(format!(
         "overlay-{}-{}.oci.tar",

@@ -20,7 +20,7 @@ use anyhow::{Context as _, Result};
 pub use self::release::Release;
 pub use self::target::Target;
 use self::tree::{Files, Sources};
-use crate::workspace::{Workspace, make_dir_atomically};
+use crate::workspace::{Workspace, create_dir_atomically};
 use crate::{command, setup, ui};
 
 /// What packing needs besides cargo.
@@ -96,7 +96,7 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
     let out = workspace.target.join("dist");
     fs::create_dir_all(&out).with_context(|| format!("failed to create {}", out.display()))?;
     remove_earlier(&out, target)?;
-    let stage = workspace.cache().join("dist");
+    let stage = workspace.cache_dir().join("dist");
     let mut made = pack(&files, target, &release, packing, &stage, &out)?.to_vec();
     let name = arguments.image.as_deref();
     match kubernetes::build(workspace, &files, target, &release, name, &out) {
@@ -130,8 +130,8 @@ pub fn deb_for_tests(
     out: &Path,
 ) -> Result<PathBuf> {
     let files = files_for_tests(workspace, release, programs, configuration)?;
-    let stage = workspace.cache().join("dist-for-tests");
-    make_dir_atomically(&stage, |stage| files.write(stage))?;
+    let stage = workspace.cache_dir().join("dist-for-tests");
+    create_dir_atomically(&stage, |stage| files.write(stage))?;
     let deb = deb::build(&stage, Target::here()?, release, Packing::Fast, out)?;
     fs::remove_dir_all(&stage).with_context(|| format!("failed to remove {}", stage.display()))?;
     Ok(deb)
@@ -164,7 +164,7 @@ fn pack(
 ) -> Result<[PathBuf; 2]> {
     let name = format!("overlay-{}-{}-linux", release.version, target.machine());
     let root = stage.join(name);
-    make_dir_atomically(&root, |root| files.write(root))?;
+    create_dir_atomically(&root, |root| files.write(root))?;
     let archive = archive::build(&root, release, packing, out)?;
     let deb = deb::build(&root, target, release, packing, out)?;
     fs::remove_dir_all(stage).with_context(|| format!("failed to remove {}", stage.display()))?;

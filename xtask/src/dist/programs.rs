@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result};
 
 use super::target::Target;
 use super::tree::{KUBERNETES_AGENT, PLUGIN, PROGRAMS};
-use crate::workspace::{Workspace, make_dir_atomically};
+use crate::workspace::{Workspace, create_dir_atomically};
 use crate::{bpf, build, command, ui};
 
 /// In the root `Cargo.toml`.
@@ -55,8 +55,8 @@ pub fn unoptimised(workspace: &Workspace) -> Result<PathBuf> {
 
 /// Copies of programs for this machine without debug information, in a directory of xtask's.
 pub fn stripped(workspace: &Workspace, programs: &Path) -> Result<PathBuf> {
-    let directory = workspace.cache().join("stripped");
-    make_dir_atomically(&directory, |directory| {
+    let directory = workspace.cache_dir().join("stripped");
+    create_dir_atomically(&directory, |directory| {
         // The previous release is built without these.
         let optional = [PLUGIN, KUBERNETES_AGENT].into_iter();
         let optional = optional.filter(|name| programs.join(name).exists());

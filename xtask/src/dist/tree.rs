@@ -12,7 +12,7 @@ use super::release::Release;
 use super::target::Target;
 use super::{crates, licences, parts};
 use crate::command;
-use crate::workspace::{Workspace, make_dir_atomically};
+use crate::workspace::{Workspace, create_dir_atomically};
 
 /// The agent's configuration, which whoever runs the host may change.
 pub const CONFIGURATION: &str = "etc/overlay/overlay-agent.toml";
@@ -192,8 +192,8 @@ impl Files {
     }
 
     fn manual(&mut self, workspace: &Workspace, programs: &Path) -> Result<()> {
-        let pages = workspace.cache().join("manual");
-        make_dir_atomically(&pages, |pages| {
+        let pages = workspace.cache_dir().join("manual");
+        create_dir_atomically(&pages, |pages| {
             let mut command = Command::new(programs.join(PROGRAMS[0]));
             command::capture(command.args(["man", "--out"]).arg(pages)).map(drop)
         })?;

@@ -7,8 +7,8 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
 
-use crate::workspace::{Workspace, make_dir_atomically};
-use crate::{build, conda, dist, ui, unpacked};
+use crate::workspace::{Workspace, create_dir_atomically};
+use crate::{build, conda, dist, rootfs, ui};
 
 const NEWEST: &str = "1.34.3";
 /// That of [`suite`]. It has no EndpointSlice of version 1.
@@ -49,7 +49,7 @@ pub fn fetch(workspace: &Workspace, with_suite: bool) -> Result<Vec<(&'static st
     let mut all = vec![
         (
             "OVERLAY_KUBERNETES_ROOT",
-            unpacked::host(workspace, "bookworm", &NODE)?,
+            rootfs::fetch_test_host(workspace, "bookworm", &NODE)?,
         ),
         ("OVERLAY_KUBERNETES_NEWEST", programs(workspace, NEWEST)?),
     ];
@@ -66,13 +66,13 @@ pub fn equip(workspace: &Workspace, with_suite: bool) -> Result<Vec<(&'static st
     build::plugin(workspace, false)?;
     let _timed = ui::timed("building the container image");
     let (overlay, out) = (
-        workspace.overlay(false),
-        workspace.cache().join("kubernetes"),
+        workspace.overlay_binary(false),
+        workspace.cache_dir().join("kubernetes"),
     );
     let programs = overlay
         .parent()
         .context("the path of the binary has no parent directory")?;
-    make_dir_atomically(&out, |out| {
+    create_dir_atomically(&out, |out| {
         dist::kubernetes_for_tests(workspace, programs, out)
     })?;
     all.push(("OVERLAY_KUBERNETES_DIST", out));
@@ -82,7 +82,7 @@ pub fn equip(workspace: &Workspace, with_suite: bool) -> Result<Vec<(&'static st
 fn programs(workspace: &Workspace, version: &str) -> Result<PathBuf> {
     workspace
         .store
-        .get_or_make("kubernetes", &[version], |entry| {
+        .get_or_create("kubernetes", &[version], |entry| {
             let _timed = ui::timed(format_args!("fetching Kubernetes {version}"));
             let parts = ["server", "node", "client"].map(|it| format!("kubernetes-{it}={version}"));
             let packages = parts.iter().map(String::as_str).chain(["coredns=1.8.4"]);

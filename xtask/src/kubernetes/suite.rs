@@ -11,7 +11,7 @@ use serde_json::json;
 use crate::dist::Target;
 use crate::image::Image;
 use crate::workspace::Workspace;
-use crate::{command, mirror, setup, ui, unpacked};
+use crate::{command, mirror, rootfs, setup, ui};
 
 const DEBIAN: &str = "bookworm";
 /// Changes whenever [`build`] makes something else.
@@ -44,7 +44,7 @@ const IN_PODS: [&str; 13] = [
 pub fn build(workspace: &Workspace) -> Result<PathBuf> {
     workspace
         .store
-        .get_or_make("kubernetes-suite", &[RECIPE], |entry| {
+        .get_or_create("kubernetes-suite", &[RECIPE], |entry| {
             setup::ensure(workspace, TOOLS)?;
             let _timed = ui::timed("building the Kubernetes test suite (first run only)");
             let scratch = entry.join("scratch");
@@ -58,8 +58,8 @@ pub fn build(workspace: &Workspace) -> Result<PathBuf> {
                     .args([&description, &source]),
             )?;
             let files = scratch.join("image");
-            unpacked::copy(
-                &unpacked::bare(workspace, DEBIAN, Target::here()?, &IN_PODS)?,
+            rootfs::copy_tree(
+                &rootfs::fetch_minimal(workspace, DEBIAN, Target::here()?, &IN_PODS)?,
                 &files,
             )?;
             compile(workspace, &scratch, &source, [&files, entry])?;
@@ -75,7 +75,7 @@ fn compile(
     source: &Path,
     [for_agnhost, for_suite]: [&Path; 2],
 ) -> Result<()> {
-    let root = unpacked::bare(workspace, DEBIAN, Target::here()?, &["golang-1.19-go"])?;
+    let root = rootfs::fetch_minimal(workspace, DEBIAN, Target::here()?, &["golang-1.19-go"])?;
     let root = root.join("usr/lib/go-1.19");
     let cache = std::env::var_os("GOCACHE").map_or_else(|| scratch.join("cache"), PathBuf::from);
     let go = |verb: &[&str], package: &str, out: PathBuf| {

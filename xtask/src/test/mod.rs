@@ -160,7 +160,7 @@ impl Run {
         let workspace = &self.workspace;
         let mut environment: Vec<(&str, OsString)> = vec![
             ("CARGO_MANIFEST_DIR", task.binary.directory.clone().into()),
-            ("OVERLAY_BIN", workspace.overlay(false).into()),
+            ("OVERLAY_BIN", workspace.overlay_binary(false).into()),
             ("OVERLAY_LOG_OBJECT", workspace.log_object().into()),
             ("RUST_BACKTRACE", "1".into()),
             (SEED, self.seed.clone().into()),
@@ -178,7 +178,7 @@ impl Run {
 
     /// Where logs of failed tests are kept.
     fn logs(&self) -> PathBuf {
-        self.workspace.cache().join("logs")
+        self.workspace.cache_dir().join("logs")
     }
 }
 
@@ -345,7 +345,7 @@ fn equip(workspace: &Workspace, arguments: &Arguments, targets: &[Target]) -> Re
         false => Vec::new(),
     };
     if let Some(previous) = previous.as_deref().filter(|_| named(&[WITH_PACKAGES])) {
-        let overlay = workspace.overlay(false);
+        let overlay = workspace.overlay_binary(false);
         fetched.extend(packages::make(workspace, &overlay, previous)?);
     }
     if targets.iter().any(|t| t.name.contains(WITH_KUBERNETES)) {

@@ -7,7 +7,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result};
 
 use crate::dist::{self, Release};
-use crate::workspace::{Workspace, make_dir_atomically};
+use crate::workspace::{Workspace, create_dir_atomically};
 use crate::{command, mirror, previous, setup, ui};
 
 const SUITE: &str = "bookworm";
@@ -35,8 +35,8 @@ pub fn make(
         epoch: release.epoch,
     };
     let configuration = previous::file(workspace, "docs/overlay-agent.toml")?;
-    let out = workspace.cache().join("packages");
-    make_dir_atomically(&out, |_| Ok(()))?;
+    let out = workspace.cache_dir().join("packages");
+    create_dir_atomically(&out, |_| Ok(()))?;
     let pack = |release: &Release, overlay: &Path, configuration| {
         let programs = overlay
             .parent()
@@ -58,7 +58,7 @@ pub fn debian(workspace: &Workspace) -> Result<PathBuf> {
     setup::ensure(workspace, TOOLS)?;
     workspace
         .store
-        .get_or_make("debian", &[RECIPE, SUITE], |entry| {
+        .get_or_create("debian", &[RECIPE, SUITE], |entry| {
             let _timed = ui::timed(format_args!("installing Debian {SUITE} into a directory"));
             let sources = entry.with_extension("list");
             fs::write(&sources, mirror::sources_list(SUITE)?)

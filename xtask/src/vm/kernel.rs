@@ -100,7 +100,7 @@ pub fn fetch(workspace: &Workspace, kernel: Kernel) -> Result<Image> {
     let mut made_of = [&[PACKAGE], kernel.suites()].concat();
     made_of.extend((!newest.is_empty()).then_some(newest.as_str()));
     let kind = format!("linux-{kernel}");
-    let dir = workspace.store.get_or_make(&kind, &made_of, |dir| {
+    let dir = workspace.store.get_or_create(&kind, &made_of, |dir| {
         let _timed = ui::timed(format_args!(
             "fetching Linux {kernel} for the test VM (Debian {})",
             kernel.suites().join(" or ")
@@ -152,7 +152,7 @@ fn newest_version(workspace: &Workspace, package: &str) -> Result<String> {
         return Ok(version.clone());
     }
     let last = workspace.store.root().join("linux-newest.version");
-    let version = match mirror::newest(Kernel::Newest.suites(), package, &workspace.cache()) {
+    let version = match mirror::newest(Kernel::Newest.suites(), package, &workspace.cache_dir()) {
         Ok(version) => {
             write_if_changed(&last, version.as_bytes())?;
             version

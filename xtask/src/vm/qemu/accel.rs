@@ -54,7 +54,7 @@ impl Accel {
             .context("failed to get the QEMU version")?;
         let trial = workspace
             .store
-            .get_or_make("kvm-trial", &[&boot, &qemu], |dir| {
+            .get_or_create("kvm-trial", &[&boot, &qemu], |dir| {
                 ui::note("checking whether KVM (/dev/kvm) can run a guest");
                 if probe(options, image, initramfs)? {
                     fs::write(dir.join(WORKS), "")

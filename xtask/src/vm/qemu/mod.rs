@@ -50,7 +50,7 @@ pub fn start(
         );
     }
     let image = kernel::fetch(workspace, options.kernel)?;
-    let initramfs = initramfs::ensure(&image, &workspace.cache().join("vm"))?;
+    let initramfs = initramfs::ensure(&image, &workspace.cache_dir().join("vm"))?;
     let accel = Accel::choose(workspace, options, &image, &initramfs)?;
 
     let mut shares = vec![

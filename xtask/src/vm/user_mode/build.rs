@@ -11,7 +11,7 @@ use super::cache::{self, MODULES, PROGRAM};
 use super::prebuilt::Prebuilt;
 use super::recipe::Recipe;
 use crate::vm::{Choice, Kernel};
-use crate::workspace::{Workspace, make_dir_atomically};
+use crate::workspace::{Workspace, create_dir_atomically};
 use crate::{command, mirror, setup, ui};
 
 /// Arguments of `kernel`.
@@ -61,7 +61,7 @@ pub fn compile(
     // Not in the clone, whose path may contain a space: the kernel's build system rejects such paths.
     let scratch = entry.join("build");
     let mut package = String::new();
-    make_dir_atomically(&scratch, |dir| {
+    create_dir_atomically(&scratch, |dir| {
         let found = mirror::download(
             kernel.suites(),
             "linux-source",

@@ -70,7 +70,7 @@ pub fn ensure(workspace: &Workspace, kernel: Kernel) -> Result<PathBuf> {
     };
     workspace
         .store
-        .get_or_make(&kind(kernel), &[&recipe.digest], fill)
+        .get_or_create(&kind(kernel), &[&recipe.digest], fill)
 }
 
 /// Like [`ensure`], but rebuilds the kernel if Debian has published a newer source package.
@@ -80,7 +80,7 @@ pub fn update(workspace: &Workspace, kernel: Kernel) -> Result<PathBuf> {
     if !was_available {
         return Ok(entry);
     }
-    let newest = mirror::newest(kernel.suites(), "linux-source", &workspace.cache())?;
+    let newest = mirror::newest(kernel.suites(), "linux-source", &workspace.cache_dir())?;
     let recipe = Recipe::read(&workspace.root, kernel)?;
     if fs::read_to_string(entry.join(ORIGIN)).is_ok_and(|it| it == recipe.origin(&newest)) {
         return Ok(entry);

@@ -110,7 +110,7 @@ fn host_directory(directory: &Path) -> Mount {
 /// have left goes.
 fn identity(workspace: &Workspace) -> Result<(PathBuf, String)> {
     static COUNT: AtomicU32 = AtomicU32::new(0);
-    let directory = workspace.cache().join("user-mode");
+    let directory = workspace.cache_dir().join("user-mode");
     fs::create_dir_all(&directory)
         .with_context(|| format!("failed to create {}", directory.display()))?;
     for left in fs::read_dir(&directory).into_iter().flatten().flatten() {

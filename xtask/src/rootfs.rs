@@ -15,13 +15,13 @@ use crate::workspace::Workspace;
 use crate::{command, mirror, ui};
 
 /// Changes whenever this module makes something else of the same packages.
-const RECIPE: &str = "2";
+const RECIPE_VERSION: &str = "2";
 
 /// What no program reads. The licences stay.
-const LEFT_OUT: [&str; 5] = ["doc/*/*.gz", "doc/*/examples", "locale", "man", "perl"];
+const EXCLUDED_PATHS: [&str; 5] = ["doc/*/*.gz", "doc/*/examples", "locale", "man", "perl"];
 
 /// Where an engine mounts or writes something.
-const DIRECTORIES: [&str; 16] = [
+const HOST_DIRECTORIES: [&str; 16] = [
     "dev",
     "etc/cni/net.d",
     "etc/containers/networks",
@@ -41,7 +41,7 @@ const DIRECTORIES: [&str; 16] = [
 ];
 
 /// What an installation would have made.
-const FILES: [(&str, &str); 5] = [
+const HOST_FILES: [(&str, &str); 5] = [
     ("etc/passwd", "root:x:0:0:root:/root:/bin/sh\n"),
     ("etc/group", "root:x:0:\ndocker:x:999:\n"),
     ("etc/hosts", "127.0.0.1 localhost\n"),
@@ -51,7 +51,7 @@ const FILES: [(&str, &str); 5] = [
 ];
 
 /// The packages alone, as an image needs them.
-pub fn bare(
+pub fn fetch_minimal(
     workspace: &Workspace,
     suite: &str,
     target: Target,
@@ -61,8 +61,15 @@ pub fn bare(
 }
 
 /// With what a host of tests needs beside them. One of them must be `busybox-static`.
-pub fn host(workspace: &Workspace, suite: &str, packages: &[&str]) -> Result<PathBuf> {
-    fetch(workspace, "host", suite, Target::here()?, packages, furnish)
+pub fn fetch_test_host(workspace: &Workspace, suite: &str, packages: &[&str]) -> Result<PathBuf> {
+    fetch(
+        workspace,
+        "host",
+        suite,
+        Target::here()?,
+        packages,
+        prepare_test_host,
+    )
 }
 
 fn fetch(
@@ -73,31 +80,31 @@ fn fetch(
     packages: &[&str],
     finish: impl FnOnce(&Path) -> Result<()>,
 ) -> Result<PathBuf> {
-    let what = format!("{} from Debian {suite}", packages[0]);
-    let parts = [&[RECIPE, suite, target.debian()], packages].concat();
-    let root = workspace.store.get_or_make(kind, &parts, |root| {
-        let _timed = ui::timed(format_args!("fetching {what}"));
+    let description = format!("{} from Debian {suite}", packages[0]);
+    let cache_key = [&[RECIPE_VERSION, suite, target.debian()], packages].concat();
+    let root = workspace.store.get_or_create(kind, &cache_key, |root| {
+        let _timed = ui::timed(format_args!("fetching {description}"));
         let download = root.join("apt");
         for merged in ["bin", "lib", "lib64", "sbin"] {
             fs::create_dir_all(root.join("usr").join(merged))?;
             symlink(Path::new("usr").join(merged), root.join(merged))?;
         }
         for deb in mirror::download_all(suite, target.debian(), packages, &download)? {
-            unpack_one(&deb, root)
+            unpack_deb(&deb, root)
                 .with_context(|| format!("failed to unpack {}", deb.display()))?;
         }
         fs::remove_dir_all(&download)
             .with_context(|| format!("failed to remove {}", download.display()))?;
         fs::create_dir_all(root.join("var"))?;
-        let _none = fs::remove_dir(root.join("var/run"));
+        let _ignored = fs::remove_dir(root.join("var/run"));
         symlink("/run", root.join("var/run"))?;
         finish(root)
     });
-    root.with_context(|| format!("failed to fetch {what}"))
+    root.with_context(|| format!("failed to fetch {description}"))
 }
 
 /// Copies all that is in a directory into another.
-pub fn copy(from: &Path, to: &Path) -> Result<()> {
+pub fn copy_tree(from: &Path, to: &Path) -> Result<()> {
     let mut cp = Command::new("cp");
     command::run(
         cp.args(["--archive", "--no-target-directory"])
@@ -105,30 +112,30 @@ pub fn copy(from: &Path, to: &Path) -> Result<()> {
     )
 }
 
-fn furnish(root: &Path) -> Result<()> {
-    for directory in DIRECTORIES {
+fn prepare_test_host(root: &Path) -> Result<()> {
+    for directory in HOST_DIRECTORIES {
         let directory = root.join(directory);
         fs::create_dir_all(&directory)
             .with_context(|| format!("failed to create {}", directory.display()))?;
     }
-    for (name, text) in FILES {
+    for (name, text) in HOST_FILES {
         let file = root.join(name);
         // Some are links that lead out of here.
-        let _none = fs::remove_file(&file);
+        let _ignored = fs::remove_file(&file);
         fs::write(&file, text).with_context(|| format!("failed to write {}", file.display()))?;
     }
-    let verbs = ["", "-save", "-restore"];
-    for name in verbs
+    let suffixes = ["", "-save", "-restore"];
+    for name in suffixes
         .iter()
         .flat_map(|it| [format!("iptables{it}"), format!("ip6tables{it}")])
     {
         symlink("xtables-nft-multi", root.join("usr/sbin").join(&name))
             .with_context(|| format!("failed to link {name}"))?;
     }
-    image(root).context("failed to build the container image for the tests")
+    build_busybox_image(root).context("failed to build the container image for the tests")
 }
 
-fn unpack_one(deb: &Path, root: &Path) -> Result<()> {
+fn unpack_deb(deb: &Path, root: &Path) -> Result<()> {
     let mut archive = Command::new("dpkg-deb")
         .arg("--fsys-tarfile")
         .arg(deb)
@@ -137,7 +144,7 @@ fn unpack_one(deb: &Path, root: &Path) -> Result<()> {
         .context("failed to start dpkg-deb")?;
     let mut tar = Command::new("tar");
     tar.args(["-x", "--keep-directory-symlink"])
-        .args(LEFT_OUT.map(|name| format!("--exclude=./usr/share/{name}")))
+        .args(EXCLUDED_PATHS.map(|name| format!("--exclude=./usr/share/{name}")))
         .arg("-C")
         .arg(root)
         .stdin(
@@ -154,7 +161,7 @@ fn unpack_one(deb: &Path, root: &Path) -> Result<()> {
 }
 
 /// Puts `box.tar` into the root directory: an image that has busybox and its commands.
-fn image(root: &Path) -> Result<()> {
+fn build_busybox_image(root: &Path) -> Result<()> {
     let files = root.join("box");
     let bin = files.join("bin");
     fs::create_dir_all(&bin)?;
