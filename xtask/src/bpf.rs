@@ -7,7 +7,7 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result};
 
-use crate::kept::{self, MadeOf};
+use crate::bpf_object::{self, Provenance};
 use crate::toolchain::Toolchain;
 use crate::workspace::{Workspace, write_if_changed};
 use crate::{bpf_linker, command, toolchain, ui};
@@ -16,16 +16,16 @@ use crate::{bpf_linker, command, toolchain, ui};
 /// With `log`, they tell what they do to each packet (and the object is then
 /// loadable by aya only).
 pub fn build(workspace: &Workspace, log: bool) -> Result<()> {
-    let sources = kept::hash(&workspace.root)?;
+    let sources = bpf_object::hash_sources(&workspace.root)?;
     let object = workspace.bpf_object();
-    let (rust, linker) = build_source(workspace, log, &object)?;
-    kept::prefer(workspace, &object)
+    let (rust, linker) = compile(workspace, log, &object)?;
+    bpf_object::touch_if_shadowed(workspace, &object)
         .with_context(|| format!("failed to read the metadata of {}", object.display()))?;
     if log {
         return Ok(());
     }
-    let made_of = MadeOf {
-        compiler: compiler(&rust)?,
+    let provenance = Provenance {
+        compiler: describe_compiler(&rust)?,
         linker: command::capture(Command::new(&linker).arg("--version"))?
             .trim()
             .to_owned(),
@@ -33,12 +33,12 @@ pub fn build(workspace: &Workspace, log: bool) -> Result<()> {
     };
     let bytes =
         fs::read(&object).with_context(|| format!("failed to read {}", object.display()))?;
-    kept::write(&workspace.last_built_object(), &bytes, &made_of)
+    bpf_object::write(&workspace.last_built_object(), &bytes, &provenance)
 }
 
 /// Returns a BPF object that matches the sources. The BPF toolchain is needed only if the checked-in object does not.
-pub fn current(workspace: &Workspace) -> Result<PathBuf> {
-    if let Some(object) = kept::current(workspace)? {
+pub fn ensure_current(workspace: &Workspace) -> Result<PathBuf> {
+    if let Some(object) = bpf_object::checked_in_if_current(workspace)? {
         return Ok(object);
     }
     ui::note(
@@ -49,23 +49,27 @@ pub fn current(workspace: &Workspace) -> Result<PathBuf> {
 }
 
 /// Such as `rustc 1.96.0 (ac68faa20 2026-05-25), host: x86_64-unknown-linux-gnu, LLVM version: 22.1.8`.
-fn compiler(rust: &Toolchain) -> Result<String> {
-    let said = command::capture(Command::new(&rust.rustc).arg("-vV"))?;
-    let decides = |line: &&str| {
+fn describe_compiler(rust: &Toolchain) -> Result<String> {
+    let output = command::capture(Command::new(&rust.rustc).arg("-vV"))?;
+    let is_relevant = |line: &&str| {
         ["rustc ", "host: ", "LLVM version: "]
             .iter()
             .any(|start| line.starts_with(start))
     };
-    Ok(said.lines().filter(decides).collect::<Vec<_>>().join(", "))
+    Ok(output
+        .lines()
+        .filter(is_relevant)
+        .collect::<Vec<_>>()
+        .join(", "))
 }
 
 /// Builds the programs that log, for the tests: no agent embeds them.
 pub fn build_log_object(workspace: &Workspace) -> Result<()> {
-    build_source(workspace, true, &workspace.log_object()).map(drop)
+    compile(workspace, true, &workspace.log_object()).map(drop)
 }
 
 /// Builds the programs, and returns the compiler and the linker.
-fn build_source(workspace: &Workspace, log: bool, object: &Path) -> Result<(Toolchain, PathBuf)> {
+fn compile(workspace: &Workspace, log: bool, object: &Path) -> Result<(Toolchain, PathBuf)> {
     let rust = toolchain::ensure(workspace)?;
     let linker = bpf_linker::ensure(workspace, &rust)?;
     ui::step(format_args!(
@@ -78,7 +82,7 @@ fn build_source(workspace: &Workspace, log: bool, object: &Path) -> Result<(Tool
     // A directory of its own: this compiler is not the one that builds the
     // agent, and cargo would rebuild the shared build-time crates each time.
     let scratch = workspace.cache_dir().join("bpf-build");
-    let mut cargo = command::plain_cargo();
+    let mut cargo = command::cargo_without_wrapper();
     cargo
         .current_dir(&workspace.root)
         .args(["build", "--package=overlay-ebpf", "--bin=overlay-ebpf"])
@@ -97,7 +101,7 @@ fn build_source(workspace: &Workspace, log: bool, object: &Path) -> Result<(Tool
         .env("RUSTC_BOOTSTRAP", "1")
         .env(
             "CARGO_ENCODED_RUSTFLAGS",
-            rustflags(&crates(&workspace.root)?).join("\x1f"),
+            rustflags(&registry_source_dir(&workspace.root)?).join("\x1f"),
         )
         .env_remove("RUSTFLAGS");
     if log {
@@ -105,7 +109,7 @@ fn build_source(workspace: &Workspace, log: bool, object: &Path) -> Result<(Tool
     }
     // rustc looks `bpf-linker` up in PATH.
     if let Some(dir) = linker.parent() {
-        cargo.env("PATH", command::path_with(dir)?);
+        cargo.env("PATH", command::prepend_to_path(dir)?);
     }
     command::run(&mut cargo).context("failed to build the BPF programs")?;
 
@@ -114,8 +118,8 @@ fn build_source(workspace: &Workspace, log: bool, object: &Path) -> Result<(Tool
         .join("bpf")
         .join("overlay-ebpf");
     let bytes = fs::read(&built).with_context(|| format!("failed to read {}", built.display()))?;
-    let bytes = without_debug_information(&bytes)
-        .with_context(|| format!("failed to strip {}", built.display()))?;
+    let bytes =
+        strip_debug_info(&bytes).with_context(|| format!("failed to strip {}", built.display()))?;
     if write_if_changed(object, &bytes)? {
         ui::note(format_args!(
             "{} ({} KiB)",
@@ -127,7 +131,7 @@ fn build_source(workspace: &Workspace, log: bool, object: &Path) -> Result<(Tool
 }
 
 /// Where cargo keeps the sources of the crates that come from a registry.
-pub fn crates(root: &Path) -> Result<PathBuf> {
+pub fn registry_source_dir(root: &Path) -> Result<PathBuf> {
     #[derive(serde::Deserialize)]
     struct Metadata {
         packages: Vec<Package>,
@@ -137,7 +141,7 @@ pub fn crates(root: &Path) -> Result<PathBuf> {
         name: String,
         manifest_path: PathBuf,
     }
-    let mut cargo = command::plain_cargo();
+    let mut cargo = command::cargo_without_wrapper();
     cargo
         .current_dir(root)
         .args(["metadata", "--format-version=1"]);
@@ -153,7 +157,7 @@ pub fn crates(root: &Path) -> Result<PathBuf> {
 }
 
 /// The kernel and `bpftool` read BTF, which stays; the rest is four fifths of the object.
-fn without_debug_information(object: &[u8]) -> Result<Vec<u8>> {
+fn strip_debug_info(object: &[u8]) -> Result<Vec<u8>> {
     let mut elf = object::build::elf::Builder::read(object)?;
     for section in &mut elf.sections {
         let name = section.name.as_slice();

@@ -14,16 +14,16 @@ use crate::{command, setup, ui};
 
 /// The release that is known to work, and the LLVMs it can be built with. A
 /// compiler with another LLVM gets the newest release instead.
-const RELEASE: &str = "0.13.0";
-const RELEASE_LLVMS: std::ops::RangeInclusive<u32> = 21..=23;
+const PINNED_VERSION: &str = "0.13.0";
+const SUPPORTED_LLVM_VERSIONS: std::ops::RangeInclusive<u32> = 21..=23;
 
 /// What the store calls it.
-const KIND: &str = "bpf-linker";
+const STORE_KIND: &str = "bpf-linker";
 
 /// Returns a linker that fits `rust`, building it if need be.
 pub fn ensure(workspace: &Workspace, rust: &Toolchain) -> Result<PathBuf> {
     let llvm = rust.version.llvm;
-    if let Some(linker) = existing(workspace, llvm) {
+    if let Some(linker) = find_existing(workspace, llvm) {
         return Ok(linker);
     }
     let prefix = llvm_prefix(llvm);
@@ -36,16 +36,16 @@ pub fn ensure(workspace: &Workspace, rust: &Toolchain) -> Result<PathBuf> {
             )
         })?;
     }
-    let made = workspace
+    let entry = workspace
         .store
-        .get_or_create(KIND, &made_of(llvm), |root| {
+        .get_or_create(STORE_KIND, &cache_key(llvm), |root| {
             build(workspace, llvm, &prefix, root)
         })?;
-    existing(workspace, llvm).with_context(|| {
+    find_existing(workspace, llvm).with_context(|| {
         format!(
             "the bpf-linker in {} does not run or does not use LLVM {llvm}: remove that \
              directory and run the command again to rebuild it",
-            made.display()
+            entry.display()
         )
     })
 }
@@ -54,7 +54,7 @@ pub fn ensure(workspace: &Workspace, rust: &Toolchain) -> Result<PathBuf> {
 /// not.
 pub fn check_obtainable(workspace: &Workspace, llvm: u32) -> Result<()> {
     let package = format!("llvm-{llvm}-dev");
-    if existing(workspace, llvm).is_some()
+    if find_existing(workspace, llvm).is_some()
         || has_llvm(llvm)
         || (setup::is_root() && setup::has_candidate(&package))
     {
@@ -72,7 +72,7 @@ fn build(workspace: &Workspace, llvm: u32, prefix: &Path, root: &Path) -> Result
         "building bpf-linker for LLVM {llvm} (first run only, about two minutes)"
     ));
     let scratch = workspace.cache_dir().join("bpf-linker-build");
-    let mut cargo = command::plain_cargo();
+    let mut cargo = command::cargo_without_wrapper();
     // LLVM does the work: to optimise the linker itself takes longer than that ever saves.
     cargo.args([
         "install",
@@ -82,8 +82,8 @@ fn build(workspace: &Workspace, llvm: u32, prefix: &Path, root: &Path) -> Result
         "--no-default-features",
     ]);
     cargo.arg(format!("--features=llvm-{llvm}"));
-    if RELEASE_LLVMS.contains(&llvm) {
-        cargo.args(["--locked", "--version", RELEASE]);
+    if SUPPORTED_LLVM_VERSIONS.contains(&llvm) {
+        cargo.args(["--locked", "--version", PINNED_VERSION]);
     }
     cargo
         .arg("--root")
@@ -106,19 +106,19 @@ fn build(workspace: &Workspace, llvm: u32, prefix: &Path, root: &Path) -> Result
     Ok(())
 }
 
-fn existing(workspace: &Workspace, llvm: u32) -> Option<PathBuf> {
-    let ours = workspace.store.get(KIND, &made_of(llvm));
+fn find_existing(workspace: &Workspace, llvm: u32) -> Option<PathBuf> {
+    let cached = workspace.store.get(STORE_KIND, &cache_key(llvm));
     command::find_program("bpf-linker")
         .into_iter()
-        .chain(ours.map(|root| root.join("bin/bpf-linker")))
+        .chain(cached.map(|root| root.join("bin/bpf-linker")))
         .find(|linker| {
             command::succeeds(Command::new(linker).arg("--version"))
-                && llvm_of(linker) == Some(llvm)
+                && llvm_version(linker) == Some(llvm)
         })
 }
 
-fn made_of(llvm: u32) -> [String; 2] {
-    [RELEASE.to_owned(), format!("llvm-{llvm}")]
+fn cache_key(llvm: u32) -> [String; 2] {
+    [PINNED_VERSION.to_owned(), format!("llvm-{llvm}")]
 }
 
 fn llvm_prefix(llvm: u32) -> PathBuf {
@@ -133,13 +133,14 @@ fn has_llvm(llvm: u32) -> bool {
 
 /// The major version of the LLVM that a `bpf-linker` uses: of the library it
 /// loads, or of the one linked into it.
-fn llvm_of(linker: &Path) -> Option<u32> {
+fn llvm_version(linker: &Path) -> Option<u32> {
     let shared = command::capture(Command::new("ldd").arg(linker)).unwrap_or_default();
-    shared_llvm(&shared).or_else(|| embedded_llvm(&fs::read(linker).ok()?))
+    parse_shared_llvm_version(&shared)
+        .or_else(|| find_embedded_llvm_version(&fs::read(linker).ok()?))
 }
 
 /// Finds `libLLVM.so.22.1` or `libLLVM-22.so` in the output of `ldd`.
-fn shared_llvm(ldd: &str) -> Option<u32> {
+fn parse_shared_llvm_version(ldd: &str) -> Option<u32> {
     ldd.split_whitespace().find_map(|word| {
         let rest = word.strip_prefix("libLLVM")?;
         leading_number(
@@ -150,7 +151,7 @@ fn shared_llvm(ldd: &str) -> Option<u32> {
 }
 
 /// Finds the identification `LLVM22.1.8` that LLVM's bitcode writer carries.
-fn embedded_llvm(binary: &[u8]) -> Option<u32> {
+fn find_embedded_llvm_version(binary: &[u8]) -> Option<u32> {
     binary.windows(7).enumerate().find_map(|(at, window)| {
         if !window.starts_with(b"LLVM") {
             return None;
@@ -179,17 +180,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_llvm_of_a_linker_is_read_from_its_shared_library() {
+    fn llvm_version_is_parsed_from_ldd_output() {
         let ldd = "\tlinux-vdso.so.1 (0x0)\n\tlibLLVM.so.22.1 => /usr/lib/x (0x0)\n";
-        assert_eq!(shared_llvm(ldd), Some(22));
-        assert_eq!(shared_llvm("\tlibLLVM-21.so => /x (0x0)"), Some(21));
-        assert_eq!(shared_llvm("\tlibc.so.6 => /x (0x0)"), None);
+        assert_eq!(parse_shared_llvm_version(ldd), Some(22));
+        assert_eq!(
+            parse_shared_llvm_version("\tlibLLVM-21.so => /x (0x0)"),
+            Some(21)
+        );
+        assert_eq!(parse_shared_llvm_version("\tlibc.so.6 => /x (0x0)"), None);
     }
 
     #[test]
-    fn the_llvm_of_a_static_linker_is_read_from_its_bytes() {
+    fn llvm_version_is_found_in_static_binary() {
         let binary = b"\0LLVM2\0LLVM IR\0xLLVM23.1.0-rust-1.98\0";
-        assert_eq!(embedded_llvm(binary), Some(23));
-        assert_eq!(embedded_llvm(b"nothing of LLVM"), None);
+        assert_eq!(find_embedded_llvm_version(binary), Some(23));
+        assert_eq!(find_embedded_llvm_version(b"nothing of LLVM"), None);
     }
 }

@@ -6,7 +6,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result};
 
 use crate::workspace::Workspace;
-use crate::{bpf, command, kept, ui};
+use crate::{bpf, bpf_object, command, ui};
 
 /// Arguments of `build`.
 #[derive(Debug, Clone, Copy, clap::Args)]
@@ -34,7 +34,7 @@ pub struct Options {
 pub fn build(workspace: &Workspace, arguments: Arguments) -> Result<()> {
     run(workspace, arguments.options)?;
     if arguments.keep {
-        kept::keep(workspace)?;
+        bpf_object::update_checked_in(workspace)?;
     }
     Ok(())
 }
@@ -47,7 +47,7 @@ pub fn run(workspace: &Workspace, options: Options) -> Result<PathBuf> {
 }
 
 /// Makes a command of cargo build the plugin `ovl`. It is static: runtimes may have other libraries than the host.
-pub fn as_plugin<'a>(cargo: &'a mut Command, options: &[&str]) -> &'a mut Command {
+pub fn add_plugin_args<'a>(cargo: &'a mut Command, options: &[&str]) -> &'a mut Command {
     cargo
         .args(["rustc", "--package=overlay-cni", "--bin=ovl"])
         .args(options)
@@ -57,7 +57,7 @@ pub fn as_plugin<'a>(cargo: &'a mut Command, options: &[&str]) -> &'a mut Comman
 /// Builds the plugin, beside the agent.
 pub fn plugin(workspace: &Workspace, release: bool) -> Result<()> {
     let mut cargo = command::cargo();
-    as_plugin(&mut cargo, release.then_some("--release").as_slice());
+    add_plugin_args(&mut cargo, release.then_some("--release").as_slice());
     command::run(cargo.current_dir(&workspace.root)).context("failed to build the CNI plugin")
 }
 

@@ -24,11 +24,15 @@ pub fn run(command: &mut Command) -> Result<()> {
 pub fn capture(command: &mut Command) -> Result<String> {
     let output = output(command)?;
     if !output.status.success() {
-        let mut said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-        if said.is_empty() {
-            said = String::from_utf8_lossy(&output.stdout).trim().to_owned();
+        let mut message = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+        if message.is_empty() {
+            message = String::from_utf8_lossy(&output.stdout).trim().to_owned();
         }
-        bail!("`{}` failed ({}): {said}", display(command), output.status);
+        bail!(
+            "`{}` failed ({}): {message}",
+            display(command),
+            output.status
+        );
     }
     String::from_utf8(output.stdout)
         .with_context(|| format!("the output of `{}` is not valid UTF-8", display(command)))
@@ -101,7 +105,7 @@ fn is_executable(file: &Path) -> bool {
 }
 
 /// `PATH` with `dir` in front.
-pub fn path_with(dir: &Path) -> Result<std::ffi::OsString> {
+pub fn prepend_to_path(dir: &Path) -> Result<std::ffi::OsString> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::join_paths(std::iter::once(dir.to_owned()).chain(std::env::split_paths(&path)))
         .with_context(|| format!("failed to add {} to PATH", dir.display()))
@@ -115,8 +119,8 @@ pub fn cargo() -> Command {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| OsStr::new("cargo").to_owned());
     let mut command = Command::new(cargo);
     for (name, _) in std::env::vars_os() {
-        let told = ["CARGO_PKG_", "CARGO_MANIFEST_"];
-        if told
+        let prefixes = ["CARGO_PKG_", "CARGO_MANIFEST_"];
+        if prefixes
             .iter()
             .any(|prefix| name.to_string_lossy().starts_with(prefix))
         {
@@ -128,7 +132,7 @@ pub fn cargo() -> Command {
 
 /// The same for what is not this workspace's code, or has another compiler: without the lints that a pipeline puts in
 /// front of the compiler.
-pub fn plain_cargo() -> Command {
+pub fn cargo_without_wrapper() -> Command {
     let mut command = cargo();
     command.env_remove("RUSTC_WORKSPACE_WRAPPER");
     command
@@ -139,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_are_quoted_only_where_the_shell_needs_it() {
+    fn quotes_only_when_needed() {
         assert_eq!(quote("--test-threads=1"), "--test-threads=1");
         assert_eq!(quote(""), "''");
         assert_eq!(quote("a b"), "'a b'");
@@ -147,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn control_characters_stay_on_one_line_and_survive_bash() {
+    fn quoted_control_characters_round_trip_through_bash() {
         let word = "a\nb\t'c'\\ \u{1}é";
         let quoted = quote(word);
         assert!(!quoted.contains('\n'));

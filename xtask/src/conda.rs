@@ -10,7 +10,7 @@ use crate::workspace::Workspace;
 use crate::{command, ui};
 
 /// How to get `micromamba`, for the end of a message.
-pub const REMEDY: &str =
+pub const INSTALL_HINT: &str =
     "install micromamba, the package manager for conda-forge, in a directory on PATH";
 
 /// Whether packages can be installed.
@@ -21,7 +21,7 @@ pub fn is_available() -> bool {
 /// Makes an environment at `prefix` with these packages and options.
 pub fn install<'a>(arguments: impl IntoIterator<Item = &'a str>, prefix: &Path) -> Result<()> {
     let micromamba = command::find_program("micromamba")
-        .with_context(|| format!("cannot install programs from conda-forge: {REMEDY}"))?;
+        .with_context(|| format!("cannot install programs from conda-forge: {INSTALL_HINT}"))?;
     let mut create = Command::new(micromamba);
     create
         .args(["create", "--quiet", "--yes", "--channel=conda-forge"])
@@ -32,7 +32,7 @@ pub fn install<'a>(arguments: impl IntoIterator<Item = &'a str>, prefix: &Path) 
 }
 
 /// Returns the self-contained executable `name` of `package`, which is downloaded into the cache on first use.
-pub fn program(workspace: &Workspace, name: &str, package: &str) -> Result<PathBuf> {
+pub fn fetch_program(workspace: &Workspace, name: &str, package: &str) -> Result<PathBuf> {
     let entry = workspace.store.get_or_create(name, &[package], |entry| {
         let _timed = ui::timed(format_args!("fetching {package}"));
         let scratch = entry.join("conda");

@@ -11,7 +11,7 @@ use crate::workspace::Workspace;
 use crate::{bpf, build, command, ipsec, setup, ui};
 
 /// The example of the crate `tests` that is the demo.
-const DEMO: &str = "overlay-demo";
+const DEMO_EXAMPLE: &str = "overlay-demo";
 /// The agents are slow on an emulated CPU.
 const QEMU_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
@@ -54,18 +54,18 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
     let directory = compile(workspace, arguments.build, guest.as_ref())?;
     let (overlay, demo) = (
         directory.join("overlay"),
-        directory.join("examples").join(DEMO),
+        directory.join("examples").join(DEMO_EXAMPLE),
     );
-    let mut words = vec![demo.to_string_lossy().into_owned()];
+    let mut argv = vec![demo.to_string_lossy().into_owned()];
     if arguments.keep {
-        words.push("--keep".to_owned());
+        argv.push("--keep".to_owned());
     }
     if arguments.host {
-        words.push("--without-ipsec".to_owned());
+        argv.push("--without-ipsec".to_owned());
     }
     let Some(options) = guest else {
         ui::step("running the demo on this kernel");
-        let [program, rest @ ..] = words.as_slice() else {
+        let [program, rest @ ..] = argv.as_slice() else {
             bail!("the demo command line is empty");
         };
         // It removes what it has made when it is told to end, and so when we end.
@@ -78,12 +78,12 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
         return Ok(status.code().unwrap_or(1));
     };
     if arguments.keep {
-        let line: Vec<String> = words.iter().map(|word| command::quote(word)).collect();
+        let line: Vec<String> = argv.iter().map(|word| command::quote(word)).collect();
         let overlay = command::quote(&overlay.to_string_lossy());
         let line = format!("OVERLAY_BIN={overlay} {}", line.join(" "));
         return vm::interactive(workspace, &options, &line);
     }
-    let mut job = Job::new(&words).env("OVERLAY_BIN", &overlay);
+    let mut job = Job::new(&argv).env("OVERLAY_BIN", &overlay);
     if std::io::IsTerminal::is_terminal(&std::io::stdout()) {
         job = job.env("CLICOLOR_FORCE", "1");
     }
@@ -124,7 +124,7 @@ fn compile(
         bpf::build(workspace, true)?;
         workspace.bpf_object()
     } else {
-        bpf::current(workspace)?
+        bpf::ensure_current(workspace)?
     };
     let in_qemu = guest.is_some_and(|guest| guest.flavour == vm::Flavour::Debian);
     let (profile, directory) = if options.release {
@@ -144,7 +144,7 @@ fn compile(
             "--package=overlay-agent",
             "--package=overlay-tests",
         ])
-        .args(["--bins", "--example", DEMO, "--profile", profile])
+        .args(["--bins", "--example", DEMO_EXAMPLE, "--profile", profile])
         // Leaves out the Kubernetes client.
         .args(["--no-default-features", "--features=overlay-agent/aya-log"])
         .env("OVERLAY_BPF_OBJECT", bpf_object);

@@ -8,11 +8,11 @@ use crate::conda;
 use crate::workspace::Workspace;
 
 /// Names the program to tests.
-pub const VARIABLE: &str = "OVERLAY_DENO";
+pub const PATH_ENV: &str = "OVERLAY_DENO";
 
 const PACKAGE: &str = "deno=2.8.0";
 
 /// The program, fetched once for all clones of this machine.
 pub fn fetch(workspace: &Workspace) -> Result<PathBuf> {
-    conda::program(workspace, "deno", PACKAGE)
+    conda::fetch_program(workspace, "deno", PACKAGE)
 }

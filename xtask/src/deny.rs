@@ -14,11 +14,11 @@ const PACKAGE: &str = "cargo-deny=0.19.0";
 pub fn run(workspace: &Workspace) -> Result<()> {
     let program = match command::find_program(PROGRAM) {
         Some(program) => program,
-        None => conda::program(workspace, PROGRAM, PACKAGE)?,
+        None => conda::fetch_program(workspace, PROGRAM, PACKAGE)?,
     };
     ui::step("checking the licences, sources and duplicate versions of dependencies");
     // The check is offline, and reads the licence of every crate in `Cargo.lock`.
-    let mut fetch = command::plain_cargo();
+    let mut fetch = command::cargo_without_wrapper();
     fetch.args(["fetch", "--locked", "--quiet"]);
     command::run(fetch.current_dir(&workspace.root))?;
     let mut deny = Command::new(program);

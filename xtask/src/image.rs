@@ -9,11 +9,11 @@ use serde_json::{Value, json};
 
 use crate::command;
 
-const TYPE: &str = "application/vnd.oci.image";
+const MEDIA_TYPE_PREFIX: &str = "application/vnd.oci.image";
 
 /// An image of one layer.
 #[derive(Debug)]
-pub struct Image<'a> {
+pub struct OciImage<'a> {
     /// With registry and tag.
     pub name: &'a str,
     /// As Debian names it.
@@ -24,7 +24,7 @@ pub struct Image<'a> {
     pub epoch: u64,
 }
 
-impl Image<'_> {
+impl OciImage<'_> {
     /// The same files make the same archive.
     pub fn pack(&self, files: &Path, archive: &Path) -> Result<()> {
         let layout = archive.with_extension("layout");
@@ -39,7 +39,10 @@ impl Image<'_> {
                 .context("failed to parse the output of `sha256sum`")?;
             let (path, size) = (format!("blobs/sha256/{sum}"), fs::metadata(&new)?.len());
             fs::rename(&new, layout.join(&path))?;
-            let (kind, digest) = (format!("{TYPE}.{kind}"), format!("sha256:{sum}"));
+            let (kind, digest) = (
+                format!("{MEDIA_TYPE_PREFIX}.{kind}"),
+                format!("sha256:{sum}"),
+            );
             Ok((
                 json!({"mediaType": kind, "digest": digest, "size": size}),
                 path,
@@ -55,7 +58,7 @@ impl Image<'_> {
         });
         fs::write(&new, config.to_string())?;
         let (config, config_path) = blob("config.v1+json")?;
-        let kind = format!("{TYPE}.manifest.v1+json");
+        let kind = format!("{MEDIA_TYPE_PREFIX}.manifest.v1+json");
         let manifest =
             json!({"schemaVersion": 2, "mediaType": kind, "config": config, "layers": [layer]});
         fs::write(&new, manifest.to_string())?;

@@ -29,7 +29,7 @@ enum Mode {
 }
 
 impl Mode {
-    fn word(self) -> &'static str {
+    fn as_str(self) -> &'static str {
         match self {
             Self::Native => "native",
             Self::Generic => "generic",
@@ -41,17 +41,17 @@ impl Mode {
 /// Builds, then loads, attaches and pins.
 pub fn load(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
     let Arguments { iface, mode, build } = arguments;
-    need_root("loading BPF programs")?;
+    require_root("loading BPF programs")?;
     let overlay = build::run(workspace, *build)?;
     let mut load = Command::new(overlay);
     load.args(["dataplane", "load", "--iface", iface])
-        .args(["--mode", mode.word()]);
+        .args(["--mode", mode.as_str()]);
     command::run(&mut load).with_context(|| format!("failed to load the data plane on {iface}"))
 }
 
 /// Detaches and unpins what `load` left.
 pub fn unload(workspace: &Workspace) -> Result<()> {
-    need_root("unloading BPF programs")?;
+    require_root("unloading BPF programs")?;
     // Whatever profile loaded it: the newest binary knows its own pins.
     let newest = [true, false]
         .map(|release| workspace.overlay_binary(release))
@@ -66,10 +66,10 @@ pub fn unload(workspace: &Workspace) -> Result<()> {
         .context("failed to unload the data plane")
 }
 
-fn need_root(what: &str) -> Result<()> {
+fn require_root(action: &str) -> Result<()> {
     if !setup::is_root() {
         bail!(
-            "{what} requires root: run this command as root, or try it in a VM with `cargo xtask \
+            "{action} requires root: run this command as root, or try it in a VM with `cargo xtask \
              vm`"
         );
     }

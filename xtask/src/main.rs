@@ -3,6 +3,7 @@
 mod bench;
 mod bpf;
 mod bpf_linker;
+mod bpf_object;
 mod build;
 mod command;
 mod conda;
@@ -10,15 +11,14 @@ mod demo;
 mod deno;
 mod deny;
 mod dist;
-mod engines;
+mod docker;
 mod fuzz;
 mod image;
 mod ipsec;
-mod kept;
 mod kubernetes;
 mod load;
 mod mirror;
-mod previous;
+mod previous_release;
 mod promtool;
 mod rootfs;
 mod setup;
@@ -45,11 +45,11 @@ use crate::workspace::Workspace;
 #[command(name = "cargo xtask", bin_name = "cargo xtask")]
 struct Cli {
     #[command(subcommand)]
-    verb: Verb,
+    verb: XtaskCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum XtaskCommand {
     /// Install the dependencies of all commands: packages, the BPF toolchain and VM kernels
     Setup,
     /// Build the BPF programs and the agent that embeds them
@@ -93,22 +93,22 @@ fn main() -> ExitCode {
     }
 }
 
-fn run(verb: Verb) -> Result<i32> {
+fn run(subcommand: XtaskCommand) -> Result<i32> {
     let workspace = Workspace::find()?;
-    match verb {
-        Verb::Setup => setup::run(&workspace).map(|()| 0),
-        Verb::Build(arguments) => build::build(&workspace, arguments).map(|()| 0),
-        Verb::Load(arguments) => load::load(&workspace, &arguments).map(|()| 0),
-        Verb::Unload => load::unload(&workspace).map(|()| 0),
-        Verb::Dist(arguments) => dist::run(&workspace, &arguments).map(|()| 0),
-        Verb::Verify(arguments) => verify::run(&workspace, &arguments).map(|()| 0),
-        Verb::Demo(arguments) => demo::run(&workspace, &arguments),
-        Verb::Bench(arguments) => bench::run(&workspace, &arguments).map(|()| 0),
-        Verb::Test(arguments) => test::run(&workspace, &arguments),
-        Verb::Fuzz(arguments) => fuzz::run(&workspace, &arguments),
-        Verb::Sim(arguments) => sim::run(&workspace, &arguments).map(|()| 0),
-        Verb::Vm(arguments) => vm::run(&workspace, arguments),
-        Verb::Deny => deny::run(&workspace).map(|()| 0),
-        Verb::Kernel(arguments) => vm::build(&workspace, &arguments).map(|()| 0),
+    match subcommand {
+        XtaskCommand::Setup => setup::run(&workspace).map(|()| 0),
+        XtaskCommand::Build(arguments) => build::build(&workspace, arguments).map(|()| 0),
+        XtaskCommand::Load(arguments) => load::load(&workspace, &arguments).map(|()| 0),
+        XtaskCommand::Unload => load::unload(&workspace).map(|()| 0),
+        XtaskCommand::Dist(arguments) => dist::run(&workspace, &arguments).map(|()| 0),
+        XtaskCommand::Verify(arguments) => verify::run(&workspace, &arguments).map(|()| 0),
+        XtaskCommand::Demo(arguments) => demo::run(&workspace, &arguments),
+        XtaskCommand::Bench(arguments) => bench::run(&workspace, &arguments).map(|()| 0),
+        XtaskCommand::Test(arguments) => test::run(&workspace, &arguments),
+        XtaskCommand::Fuzz(arguments) => fuzz::run(&workspace, &arguments),
+        XtaskCommand::Sim(arguments) => sim::run(&workspace, &arguments).map(|()| 0),
+        XtaskCommand::Vm(arguments) => vm::run(&workspace, arguments),
+        XtaskCommand::Deny => deny::run(&workspace).map(|()| 0),
+        XtaskCommand::Kernel(arguments) => vm::build(&workspace, &arguments).map(|()| 0),
     }
 }

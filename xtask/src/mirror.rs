@@ -21,15 +21,15 @@ pub struct Download {
     pub version: String,
     pub deb: PathBuf,
     /// The packages that it depends on in exactly one version: newer kernels come in several.
-    pub parts: Vec<PathBuf>,
+    pub dependencies: Vec<PathBuf>,
 }
 
 /// Downloads into `dir` the package that `metapackage` of one of the `suites`
 /// depends on and whose name starts with `prefix`.
 pub fn download(suites: &[&str], metapackage: &str, prefix: &str, dir: &Path) -> Result<Download> {
-    let wanted = format!("package {prefix}…");
-    from_first_suite(suites, &wanted, dir, |apt| {
-        apt.download_one(metapackage, prefix)
+    let description = format!("package {prefix}…");
+    from_first_suite(suites, &description, dir, |apt| {
+        apt.download_metapackage_target(metapackage, prefix)
     })
 }
 
@@ -60,10 +60,10 @@ pub fn download_source(suite: &str, package: &str, dir: &Path) -> Result<PathBuf
 }
 
 /// The package that `metapackage` of one of the `suites` depends on today, with its version; nothing is downloaded.
-pub fn newest(suites: &[&str], metapackage: &str, scratch: &Path) -> Result<String> {
+pub fn newest_version(suites: &[&str], metapackage: &str, scratch: &Path) -> Result<String> {
     let dir = scratch.join("newest");
     let found = from_first_suite(suites, metapackage, &dir, |apt| {
-        let (package, version) = apt.dependency(metapackage, "linux-")?;
+        let (package, version) = apt.resolve_metapackage(metapackage, "linux-")?;
         Ok(format!("{package} {version}"))
     });
     // Lists of packages are large.
@@ -74,25 +74,25 @@ pub fn newest(suites: &[&str], metapackage: &str, scratch: &Path) -> Result<Stri
 /// A sources list of a suite, at the mirror of this machine.
 pub fn sources_list(suite: &str) -> Result<String> {
     let (source, key) = source_and_key()?;
-    Ok(source.list(suite, key.as_deref()))
+    Ok(source.to_sources_list(suite, key.as_deref()))
 }
 
-fn source_and_key() -> Result<(Source, Option<String>)> {
+fn source_and_key() -> Result<(AptSource, Option<String>)> {
     if command::find_program("apt-get").is_none() || command::find_program("dpkg-deb").is_none() {
         bail!(
             "this command downloads Debian packages, but apt-get or dpkg-deb is not installed: \
              run it on Debian or in a Debian container"
         );
     }
-    let source = match Source::of_this_machine() {
+    let source = match AptSource::detect() {
         // Container images come without lists.
         Err(_) if setup::is_root() => {
             setup::apt_update()?;
-            Source::of_this_machine()?
+            AptSource::detect()?
         }
         source => source?,
     };
-    let key = source.entry().and_then(|(file, line)| {
+    let key = source.location().and_then(|(file, line)| {
         let text = fs::read_to_string(&file).ok()?;
         signed_by(&text, line)
     });
@@ -107,37 +107,37 @@ pub fn download_package(suite: &str, package: &str, dir: &Path) -> Result<PathBu
 /// What `get` gets from the first suite that has it.
 fn from_first_suite<T>(
     suites: &[&str],
-    wanted: &str,
+    description: &str,
     dir: &Path,
     get: impl Fn(&PrivateApt) -> Result<T>,
 ) -> Result<T> {
     let (source, key) = source_and_key()?;
-    let mut refused = Vec::new();
+    let mut errors = Vec::new();
     for suite in suites {
         let apt = PrivateApt::new(&dir.join(suite))?;
-        let got = apt
-            .update(&source.list(suite, key.as_deref()))
+        let result = apt
+            .update(&source.to_sources_list(suite, key.as_deref()))
             .and_then(|()| get(&apt));
-        match got {
-            Ok(got) => return Ok(got),
-            Err(error) => refused.push(format!("suite {suite}: {error:#}")),
+        match result {
+            Ok(result) => return Ok(result),
+            Err(error) => errors.push(format!("suite {suite}: {error:#}")),
         }
     }
     bail!(
-        "cannot get {wanted} from this machine's apt mirror; check the network connection\n{}",
-        refused.join("\n")
+        "cannot get {description} from this machine's apt mirror; check the network connection\n{}",
+        errors.join("\n")
     )
 }
 
 /// The machine's own source of Debian's main archive.
 #[derive(Debug, PartialEq, Eq)]
-struct Source {
+struct AptSource {
     uri: String,
     entry: String,
 }
 
-impl Source {
-    fn of_this_machine() -> Result<Self> {
+impl AptSource {
+    fn detect() -> Result<Self> {
         let targets = command::capture(Command::new("apt-get").args([
             "indextargets",
             "--format",
@@ -145,12 +145,12 @@ impl Source {
             "Created-By: Packages",
         ]))
         .context("failed to query apt for its sources")?;
-        Self::pick(&targets)
+        Self::from_index_targets(&targets)
     }
 
     /// Picks from the lines of `apt-get indextargets`. The security archive has
     /// the same origin but other suites, the plain release has the plain name.
-    fn pick(targets: &str) -> Result<Self> {
+    fn from_index_targets(targets: &str) -> Result<Self> {
         targets
             .lines()
             .filter_map(|line| {
@@ -172,13 +172,13 @@ impl Source {
     }
 
     /// File and line (or number of the stanza) that the source was read from.
-    fn entry(&self) -> Option<(PathBuf, usize)> {
+    fn location(&self) -> Option<(PathBuf, usize)> {
         let (file, number) = self.entry.rsplit_once(':')?;
         Some((file.into(), number.parse().ok()?))
     }
 
     /// A sources list of one suite of this mirror.
-    fn list(&self, suite: &str, key: Option<&str>) -> String {
+    fn to_sources_list(&self, suite: &str, key: Option<&str>) -> String {
         let key = key.or_else(|| Path::new(DEBIAN_KEYRING).exists().then_some(DEBIAN_KEYRING));
         let option = key.map_or(String::new(), |key| format!("[signed-by={key}] "));
         format!("deb {option}{} {suite} main\n", self.uri)
@@ -288,34 +288,34 @@ impl PrivateApt {
         self.run("apt-get", &["-qq", "update"]).map(drop)
     }
 
-    fn dependency(&self, metapackage: &str, prefix: &str) -> Result<(String, String)> {
+    fn resolve_metapackage(&self, metapackage: &str, prefix: &str) -> Result<(String, String)> {
         let depends = self.run("apt-cache", &["show", metapackage])?;
-        real_package(&depends, prefix).with_context(|| {
+        find_exact_dependency(&depends, prefix).with_context(|| {
             format!("{metapackage} does not depend on any {prefix}… package in this suite")
         })
     }
 
-    fn download_one(&self, metapackage: &str, prefix: &str) -> Result<Download> {
-        let (package, version) = self.dependency(metapackage, prefix)?;
+    fn download_metapackage_target(&self, metapackage: &str, prefix: &str) -> Result<Download> {
+        let (package, version) = self.resolve_metapackage(metapackage, prefix)?;
         let exact = format!("{package}={version}");
         let deb = self.download_package(&exact)?;
         let shown = self.run("apt-cache", &["show", &exact])?;
         for (part, version) in exact_dependencies(&shown) {
             self.download_package(&format!("{part}={version}"))?;
         }
-        let mut parts = debs(&self.dir.join("debs"))?;
-        parts.retain(|part| *part != deb);
+        let mut dependencies = list_debs(&self.dir.join("debs"))?;
+        dependencies.retain(|part| *part != deb);
         Ok(Download {
             package,
             version,
             deb,
-            parts,
+            dependencies,
         })
     }
 
     fn download_package(&self, package: &str) -> Result<PathBuf> {
         self.run("apt-get", &["-qq", "download", package])?;
-        let mut debs = debs(&self.dir.join("debs"))?;
+        let mut debs = list_debs(&self.dir.join("debs"))?;
         debs.pop()
             .with_context(|| format!("apt-get did not download {package}"))
     }
@@ -326,12 +326,12 @@ impl PrivateApt {
         install.push("install");
         install.extend(packages);
         self.run("apt-get", &install)?;
-        debs(&self.dir.join("cache/archives"))
+        list_debs(&self.dir.join("cache/archives"))
     }
 }
 
 /// The packages in a directory, by name.
-fn debs(directory: &Path) -> Result<Vec<PathBuf>> {
+fn list_debs(directory: &Path) -> Result<Vec<PathBuf>> {
     let mut debs: Vec<PathBuf> = fs::read_dir(directory)
         .with_context(|| format!("failed to list {}", directory.display()))?
         .filter_map(|entry| Some(entry.ok()?.path()))
@@ -343,7 +343,7 @@ fn debs(directory: &Path) -> Result<Vec<PathBuf>> {
 
 /// Of `apt-cache show METAPACKAGE`: the first dependency `NAME (= VERSION)`
 /// whose name starts with `prefix`.
-fn real_package(show: &str, prefix: &str) -> Option<(String, String)> {
+fn find_exact_dependency(show: &str, prefix: &str) -> Option<(String, String)> {
     let (name, version) = exact_dependencies(show).find(|(name, _)| name.starts_with(prefix))?;
     Some((name.to_owned(), version.to_owned()))
 }
@@ -367,27 +367,28 @@ Debian|main|bookworm|http://m.invalid/debian/|/etc/apt/sources.list.d/debian.sou
 ";
 
     #[test]
-    fn the_source_of_the_plain_release_is_picked() {
-        let source = Source::pick(TARGETS).expect("found");
+    fn picks_main_release_source() {
+        let source = AptSource::from_index_targets(TARGETS).expect("found");
         assert_eq!(source.uri, "http://m.invalid/debian/");
         assert_eq!(
-            source.entry(),
+            source.location(),
             Some((PathBuf::from("/etc/apt/sources.list.d/debian.sources"), 1))
         );
         assert_eq!(
-            source.list("bookworm-backports", Some("/k.gpg")),
+            source.to_sources_list("bookworm-backports", Some("/k.gpg")),
             "deb [signed-by=/k.gpg] http://m.invalid/debian/ bookworm-backports main\n"
         );
     }
 
     #[test]
-    fn a_machine_without_debian_sources_is_told_what_to_do() {
-        let error = Source::pick("Ubuntu|main|noble|http://u.invalid/|/x:1\n").expect_err("none");
+    fn missing_debian_source_error_has_remedy() {
+        let error = AptSource::from_index_targets("Ubuntu|main|noble|http://u.invalid/|/x:1\n")
+            .expect_err("none");
         assert!(error.to_string().contains("container"), "{error}");
     }
 
     #[test]
-    fn the_key_of_a_deb822_stanza_is_found_by_its_number() {
+    fn finds_signing_key_in_deb822_stanza() {
         let text = "Types: deb\n# note\nURIs: http://m.invalid/debian\nSuites: bookworm\n\
                     Signed-By: /a.gpg\n\nTypes: deb\nURIs: http://m.invalid/s\nSigned-By: /b.gpg\n";
         assert_eq!(signed_by(text, 1).as_deref(), Some("/a.gpg"));
@@ -396,7 +397,7 @@ Debian|main|bookworm|http://m.invalid/debian/|/etc/apt/sources.list.d/debian.sou
     }
 
     #[test]
-    fn the_key_of_a_one_line_source_is_found_by_its_line() {
+    fn finds_signing_key_in_one_line_source() {
         let text = "# main\ndeb [arch=amd64 signed-by=/k.gpg] http://m.invalid/d bookworm main\n\
                     deb http://m.invalid/d bookworm main\n";
         assert_eq!(signed_by(text, 2).as_deref(), Some("/k.gpg"));
@@ -404,22 +405,22 @@ Debian|main|bookworm|http://m.invalid/debian/|/etc/apt/sources.list.d/debian.sou
     }
 
     #[test]
-    fn a_key_inside_the_sources_file_is_not_taken_for_a_file() {
+    fn inline_signing_key_is_ignored() {
         let text = "URIs: http://m.invalid/debian\nSigned-By:\n -----BEGIN PGP\n .\n";
         assert_eq!(signed_by(text, 1), None);
     }
 
     #[test]
-    fn a_metapackage_leads_to_the_kernel_it_depends_on() {
+    fn metapackage_resolves_to_kernel_package() {
         let show = "Package: linux-image-cloud-amd64\n\
                     Depends: linux-image-6.12.95+deb12-cloud-amd64 (= 6.12.95-1~bpo12+1)\n";
         assert_eq!(
-            real_package(show, "linux-image-6.12."),
+            find_exact_dependency(show, "linux-image-6.12."),
             Some((
                 "linux-image-6.12.95+deb12-cloud-amd64".to_owned(),
                 "6.12.95-1~bpo12+1".to_owned()
             ))
         );
-        assert_eq!(real_package(show, "linux-image-6.1."), None);
+        assert_eq!(find_exact_dependency(show, "linux-image-6.1."), None);
     }
 }

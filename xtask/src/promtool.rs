@@ -11,7 +11,7 @@ use crate::workspace::Workspace;
 use crate::{command, mirror, ui};
 
 /// Names the program to tests.
-pub const VARIABLE: &str = "OVERLAY_PROMTOOL";
+pub const PATH_ENV: &str = "OVERLAY_PROMTOOL";
 
 const PROGRAM: &str = "promtool";
 const PACKAGE: &str = "prometheus";

@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 
 use crate::dist::Target;
-use crate::image::Image;
+use crate::image::OciImage;
 use crate::workspace::Workspace;
 use crate::{command, mirror, ui};
 
@@ -171,7 +171,7 @@ fn build_busybox_image(root: &Path) -> Result<()> {
     for name in commands.lines().filter(|name| *name != "busybox") {
         symlink("busybox", bin.join(name))?;
     }
-    let image = Image {
+    let image = OciImage {
         name: "docker.io/library/box:latest",
         architecture: Target::here()?.debian(),
         config: json!({

@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, bail};
 
 use crate::workspace::Workspace;
 use crate::{
-    bpf_linker, command, conda, deno, dist, engines, fuzz, kubernetes, promtool, test, toolchain,
+    bpf_linker, command, conda, deno, dist, docker, fuzz, kubernetes, promtool, test, toolchain,
     ui, vm,
 };
 
@@ -26,7 +26,7 @@ pub struct Tool {
 }
 
 /// What booting the test VM needs.
-pub const VM: &[Tool] = &[
+pub const QEMU_TOOLS: &[Tool] = &[
     Tool {
         probe: &["qemu-system-x86_64"],
         packages: &["qemu-system-x86"],
@@ -55,7 +55,7 @@ pub const VM: &[Tool] = &[
 ];
 
 /// What guests in user-mode Linux need.
-pub const USER_MODE: &[Tool] = &[
+pub const USER_MODE_TOOLS: &[Tool] = &[
     Tool {
         probe: &["xz"],
         packages: &["xz-utils"],
@@ -79,7 +79,7 @@ pub const USER_MODE: &[Tool] = &[
 ];
 
 /// What building a user-mode kernel takes.
-pub const KERNEL_BUILD: &[Tool] = &[
+pub const KERNEL_BUILD_TOOLS: &[Tool] = &[
     Tool {
         probe: &["gcc"],
         packages: &["gcc"],
@@ -133,7 +133,7 @@ pub const KERNEL_BUILD: &[Tool] = &[
 ];
 
 /// What the kernel tests, the demo and the benchmarks run.
-pub const NETWORK: &[Tool] = &[
+pub const NETWORK_TOOLS: &[Tool] = &[
     Tool {
         probe: &["mount", "umount"],
         packages: &["mount"],
@@ -263,7 +263,7 @@ pub const NETWORK: &[Tool] = &[
 ];
 
 /// What the tests of the page need.
-pub const BROWSER: &[Tool] = &[
+pub const BROWSER_TOOLS: &[Tool] = &[
     Tool {
         probe: &["chromium", "chromium-browser"],
         packages: &["chromium"],
@@ -277,7 +277,7 @@ pub const BROWSER: &[Tool] = &[
 ];
 
 /// What the benchmark's competitors need besides.
-pub const BENCH: &[Tool] = &[
+pub const BENCH_TOOLS: &[Tool] = &[
     Tool {
         probe: &["iptables"],
         packages: &["iptables"],
@@ -290,10 +290,10 @@ pub const BENCH: &[Tool] = &[
     },
 ];
 
-/// The part of [`NETWORK`] that the demo needs.
+/// The part of [`NETWORK_TOOLS`] that the demo needs.
 pub fn demo_tools() -> Vec<Tool> {
     const ONLY_FOR_TESTS: [&str; 4] = ["faketime", "iptables", "ipvsadm", "systemd"];
-    let tools = NETWORK.iter().copied();
+    let tools = NETWORK_TOOLS.iter().copied();
     tools
         .filter(|tool| !ONLY_FOR_TESTS.contains(&tool.packages[0]))
         .collect()
@@ -301,7 +301,7 @@ pub fn demo_tools() -> Vec<Tool> {
 
 impl Tool {
     /// Whether this machine has it.
-    pub fn present(&self) -> bool {
+    pub fn is_installed(&self) -> bool {
         self.probe.iter().any(|probe| {
             if probe.starts_with('/') {
                 Path::new(probe).exists()
@@ -314,11 +314,11 @@ impl Tool {
 
 /// The verb `setup`: everything that any verb would do by itself.
 pub fn run(workspace: &Workspace) -> Result<()> {
-    ensure(workspace, VM)?;
-    ensure(workspace, USER_MODE)?;
-    ensure(workspace, NETWORK)?;
-    ensure(workspace, BROWSER)?;
-    ensure(workspace, BENCH)?;
+    ensure(workspace, QEMU_TOOLS)?;
+    ensure(workspace, USER_MODE_TOOLS)?;
+    ensure(workspace, NETWORK_TOOLS)?;
+    ensure(workspace, BROWSER_TOOLS)?;
+    ensure(workspace, BENCH_TOOLS)?;
     ensure(workspace, fuzz::TOOLS)?;
     let rust = toolchain::ensure(workspace)?;
     bpf_linker::ensure(workspace, &rust)?;
@@ -330,7 +330,7 @@ pub fn run(workspace: &Workspace) -> Result<()> {
     if !conda::is_available() {
         ui::warn(format_args!(
             "the Kubernetes tests and the web UI's lint test will be skipped. To include them, {}",
-            conda::REMEDY
+            conda::INSTALL_HINT
         ));
     }
     ui::step("setup is complete");
@@ -342,7 +342,7 @@ pub fn fetch_for_tests(workspace: &Workspace) -> Result<()> {
     for kernel in vm::Kernel::ALL {
         vm::fetch(workspace, kernel)?;
     }
-    engines::fetch(workspace)?;
+    docker::fetch(workspace)?;
     test::debian(workspace)?;
     promtool::fetch(workspace)?;
     if conda::is_available() {
@@ -354,20 +354,25 @@ pub fn fetch_for_tests(workspace: &Workspace) -> Result<()> {
 
 /// Gets the tools that are missing, or says what is missing and how to get it.
 pub fn ensure(workspace: &Workspace, tools: &[Tool]) -> Result<()> {
-    let missing =
-        |tools: &[Tool]| -> Vec<Tool> { tools.iter().copied().filter(|t| !t.present()).collect() };
+    let missing = |tools: &[Tool]| -> Vec<Tool> {
+        tools
+            .iter()
+            .copied()
+            .filter(|t| !t.is_installed())
+            .collect()
+    };
     if missing(tools).is_empty() {
         return Ok(());
     }
     let _lock = workspace.lock()?;
     // Another xtask may have installed them while we waited for the lock.
-    let wanted = missing(tools);
-    if wanted.is_empty() {
+    let to_install = missing(tools);
+    if to_install.is_empty() {
         return Ok(());
     }
-    let choices: Vec<&[&str]> = wanted.iter().map(|tool| tool.packages).collect();
-    install(&choices).with_context(|| {
-        let list: Vec<String> = wanted
+    let alternatives: Vec<&[&str]> = to_install.iter().map(|tool| tool.packages).collect();
+    install(&alternatives).with_context(|| {
+        let list: Vec<String> = to_install
             .iter()
             .map(|tool| {
                 format!(
@@ -383,7 +388,7 @@ pub fn ensure(workspace: &Workspace, tools: &[Tool]) -> Result<()> {
             list.join("\n")
         )
     })?;
-    if let Some(tool) = missing(&wanted).first() {
+    if let Some(tool) = missing(&to_install).first() {
         bail!(
             "installed the package {}, but still cannot find {}",
             tool.packages.join(" or "),
@@ -395,11 +400,14 @@ pub fn ensure(workspace: &Workspace, tools: &[Tool]) -> Result<()> {
 
 /// Installs Debian packages: of each group of alternatives the first that apt
 /// knows.
-pub fn install(choices: &[&[&str]]) -> Result<()> {
+pub fn install(alternatives: &[&[&str]]) -> Result<()> {
     // One package may have several of the tools.
-    let first: BTreeSet<&str> = choices.iter().filter_map(|c| c.first().copied()).collect();
+    let first: BTreeSet<&str> = alternatives
+        .iter()
+        .filter_map(|c| c.first().copied())
+        .collect();
     let first = Vec::from_iter(first);
-    let by_hand = format!("sudo apt-get install {}", first.join(" "));
+    let manual_command = format!("sudo apt-get install {}", first.join(" "));
     if command::find_program("apt-get").is_none() {
         bail!(
             "apt-get is not available: install the packages with your distribution's package \
@@ -407,16 +415,16 @@ pub fn install(choices: &[&[&str]]) -> Result<()> {
         );
     }
     if !is_root() {
-        bail!("installing packages requires root; run:\n  {by_hand}");
+        bail!("installing packages requires root; run:\n  {manual_command}");
     }
-    let packages = match known(choices) {
+    let packages = match resolve_alternatives(alternatives) {
         Some(packages) => packages,
         None => {
             apt_update()?;
-            known(choices).with_context(|| {
+            resolve_alternatives(alternatives).with_context(|| {
                 format!(
                     "apt cannot find all of the packages, even after `apt-get update`; check \
-                     your apt sources, then run:\n  {by_hand}"
+                     your apt sources, then run:\n  {manual_command}"
                 )
             })?
         }
@@ -438,14 +446,15 @@ pub fn install(choices: &[&[&str]]) -> Result<()> {
     command::run(Command::new("dpkg").args(["--configure", "-a"]))
         .context("failed to complete an interrupted package installation")?;
     apt_update()?;
-    command::run(&mut install)
-        .with_context(|| format!("failed to install packages (to try manually, run `{by_hand}`)"))
+    command::run(&mut install).with_context(|| {
+        format!("failed to install packages (to try manually, run `{manual_command}`)")
+    })
 }
 
 /// Installs the newest that the mirrors offer, whatever version is here and whatever the lists said.
-pub fn upgrade(choices: &[&[&str]]) -> Result<()> {
+pub fn upgrade(alternatives: &[&[&str]]) -> Result<()> {
     apt_update()?;
-    install(choices)
+    install(alternatives)
 }
 
 /// Refreshes apt's lists.
@@ -457,8 +466,8 @@ pub fn apt_update() -> Result<()> {
 
 /// Of each group the first package with an installation candidate; `None` when
 /// a group has none.
-fn known(choices: &[&[&str]]) -> Option<BTreeSet<String>> {
-    choices
+fn resolve_alternatives(alternatives: &[&[&str]]) -> Option<BTreeSet<String>> {
+    alternatives
         .iter()
         .map(|group| {
             group
@@ -507,7 +516,7 @@ mod tests {
 
     /// Parts of every Debian (coreutils, bash, dpkg, grep, tar and gzip are essential packages), and subcommands of
     /// `overlay` that tests run by a method of the same name. `systemd-analyze` and `systemctl` are used only where they exist.
-    const NO_TOOLS: &[&str] = &[
+    const IGNORED_PROGRAMS: &[&str] = &[
         "apt-get",
         "bash",
         "cat",
@@ -528,13 +537,13 @@ mod tests {
     ];
 
     /// How the tests, the demo and the agent name a program that they run.
-    const CALLS: &[&str] = &["Command::new(", "run(", "shell(", "command(", "succeed("];
+    const CALL_PATTERNS: &[&str] = &["Command::new(", "run(", "shell(", "command(", "succeed("];
 
-    fn sources(directory: &Path, found: &mut Vec<PathBuf>) {
+    fn collect_sources(directory: &Path, found: &mut Vec<PathBuf>) {
         for entry in fs::read_dir(directory).expect("the directory is there") {
             let path = entry.expect("an entry").path();
             if path.is_dir() {
-                sources(&path, found);
+                collect_sources(&path, found);
             } else if path.extension().is_some_and(|e| e == "rs") {
                 found.push(path);
             }
@@ -542,8 +551,8 @@ mod tests {
     }
 
     /// The literal words that follow a call.
-    fn programs(text: &str) -> impl Iterator<Item = &str> {
-        CALLS
+    fn invoked_programs(text: &str) -> impl Iterator<Item = &str> {
+        CALL_PATTERNS
             .iter()
             .flat_map(|call| text.split(call).skip(1))
             .filter_map(|rest| rest.trim_start().strip_prefix('"')?.split('"').next())
@@ -552,19 +561,19 @@ mod tests {
     }
 
     #[test]
-    fn every_program_that_tests_and_agent_run_is_installed() {
+    fn tool_lists_cover_every_invoked_program() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
         let mut files = Vec::new();
         for directory in ["tests/src", "tests/tests", "overlay-agent/src"] {
-            sources(&root.join(directory), &mut files);
+            collect_sources(&root.join(directory), &mut files);
         }
         let mut seen = 0;
         for file in files {
             let text = fs::read_to_string(&file).expect("UTF-8");
-            for program in programs(&text) {
-                let mut tools = NETWORK.iter().chain(BENCH).chain(BROWSER);
-                let known =
-                    tools.any(|tool| tool.probe.contains(&program)) || NO_TOOLS.contains(&program);
+            for program in invoked_programs(&text) {
+                let mut tools = NETWORK_TOOLS.iter().chain(BENCH_TOOLS).chain(BROWSER_TOOLS);
+                let known = tools.any(|tool| tool.probe.contains(&program))
+                    || IGNORED_PROGRAMS.contains(&program);
                 assert!(
                     known,
                     "{} runs `{program}`, which is missing in setup::NETWORK, BENCH and BROWSER",
@@ -577,8 +586,8 @@ mod tests {
     }
 
     #[test]
-    fn calls_are_found_across_lines_and_paths_are_none() {
+    fn call_scan_spans_lines_and_skips_paths() {
         let text = "succeed(\n    \"ping\", \"-c 1\"); Command::new(\"/bin/x\"); x.run(name)";
-        assert_eq!(programs(text).collect::<Vec<_>>(), ["ping"]);
+        assert_eq!(invoked_programs(text).collect::<Vec<_>>(), ["ping"]);
     }
 }

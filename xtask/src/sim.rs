@@ -26,7 +26,7 @@ pub struct Arguments {
 
 /// What the simulation prints of one size.
 #[derive(Debug, Deserialize)]
-struct Report {
+struct GossipResult {
     nodes: f64,
     cold_start: f64,
     idle_datagram_bytes: f64,
@@ -41,18 +41,18 @@ struct Report {
 /// One panel of the plot.
 struct Panel {
     title: &'static str,
-    goal: Option<f64>,
-    lines: &'static [Line],
+    limit: Option<f64>,
+    series: &'static [Series],
 }
 
 /// A name and what it plots.
-type Line = (&'static str, fn(&Report) -> f64);
+type Series = (&'static str, fn(&GossipResult) -> f64);
 
 const PANELS: [Panel; 4] = [
     Panel {
         title: "idle traffic per node, bytes/s",
-        goal: None,
-        lines: &[
+        limit: None,
+        series: &[
             ("total", |report| {
                 report.idle_datagram_bytes + report.idle_sync_bytes
             }),
@@ -61,24 +61,24 @@ const PANELS: [Panel; 4] = [
     },
     Panel {
         title: "time for a change to reach all nodes, s",
-        goal: Some(3.0),
-        lines: &[
+        limit: Some(3.0),
+        series: &[
             ("worst", |report| report.change_worst),
             ("median", |report| report.change_median),
         ],
     },
     Panel {
         title: "cold start and crash detection by all nodes, s",
-        goal: None,
-        lines: &[
+        limit: None,
+        series: &[
             ("cold start", |report| report.cold_start),
             ("crash", |report| report.crash_all),
         ],
     },
     Panel {
         title: "recovery after a 120 s partition, s",
-        goal: None,
-        lines: &[
+        limit: None,
+        series: &[
             ("membership", |report| report.heal_members),
             ("records", |report| report.heal_records),
         ],
@@ -87,7 +87,7 @@ const PANELS: [Panel; 4] = [
 
 const WIDTH: f64 = 420.0;
 const HEIGHT: f64 = 240.0;
-const LEFT: f64 = 56.0;
+const LEFT_MARGIN: f64 = 56.0;
 const MARGIN: f64 = 36.0;
 const COLOURS: [&str; 2] = ["#1f5fa8", "#c2571a"];
 
@@ -112,25 +112,25 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
         .args(["--loss", &arguments.loss.to_string()])
         .args(["--format", "json"]);
     let printed = command::capture(&mut simulation)?;
-    let reports: Vec<Report> =
+    let reports: Vec<GossipResult> =
         serde_json::from_str(&printed).context("failed to parse the simulation's output")?;
-    print!("{}", table(&reports));
+    print!("{}", render_table(&reports));
     let path = match &arguments.plot {
         Some(path) => path.clone(),
         None => workspace.target.join("gossip.svg"),
     };
-    fs::write(&path, plot(&reports))
+    fs::write(&path, render_plot(&reports))
         .with_context(|| format!("failed to write `{}`", path.display()))?;
     ui::note(format!("plot: {}", path.display()));
     Ok(())
 }
 
-fn table(reports: &[Report]) -> String {
+fn render_table(reports: &[GossipResult]) -> String {
     let mut text = format!("{:<60}", "nodes");
     let lines = || {
         PANELS
             .iter()
-            .flat_map(|panel| panel.lines.iter().map(move |line| (panel, line)))
+            .flat_map(|panel| panel.series.iter().map(move |line| (panel, line)))
     };
     for report in reports {
         let _infallible = write!(text, "{:>10.0}", report.nodes);
@@ -147,7 +147,7 @@ fn table(reports: &[Report]) -> String {
 }
 
 /// Four panels, the number of nodes on a logarithmic axis.
-fn plot(reports: &[Report]) -> String {
+fn render_plot(reports: &[GossipResult]) -> String {
     let mut svg = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {} {}\" \
          font-family=\"sans-serif\" font-size=\"11\">\n\
@@ -158,41 +158,42 @@ fn plot(reports: &[Report]) -> String {
     for (index, panel) in PANELS.iter().enumerate() {
         let (x, y) = ((index % 2) as f64 * WIDTH, (index / 2) as f64 * HEIGHT);
         let _infallible = writeln!(svg, "<g transform=\"translate({x} {y})\">");
-        draw(&mut svg, panel, reports);
+        draw_panel(&mut svg, panel, reports);
         svg.push_str("</g>\n");
     }
     svg.push_str("</svg>\n");
     svg
 }
 
-fn draw(svg: &mut String, panel: &Panel, reports: &[Report]) {
+fn draw_panel(svg: &mut String, panel: &Panel, reports: &[GossipResult]) {
     let values = || {
         panel
-            .lines
+            .series
             .iter()
             .flat_map(|(_, value)| reports.iter().map(value))
     };
-    let top = values().chain(panel.goal).fold(1e-9, f64::max) * 1.1;
+    let top = values().chain(panel.limit).fold(1e-9, f64::max) * 1.1;
     let logs = || reports.iter().map(|report| report.nodes.log10());
     let (first, last) = (logs().fold(9.0, f64::min), logs().fold(0.0, f64::max));
     let span = (last - first).max(0.1);
-    let across = |nodes: f64| LEFT + (nodes.log10() - first) / span * (WIDTH - LEFT - MARGIN);
-    let up = |value: f64| HEIGHT - MARGIN - value / top * (HEIGHT - 2.0 * MARGIN);
+    let to_x =
+        |nodes: f64| LEFT_MARGIN + (nodes.log10() - first) / span * (WIDTH - LEFT_MARGIN - MARGIN);
+    let to_y = |value: f64| HEIGHT - MARGIN - value / top * (HEIGHT - 2.0 * MARGIN);
     let mut out = |line: String| {
         svg.push_str(&line);
         svg.push('\n');
     };
     let (right, bottom) = (WIDTH - MARGIN, HEIGHT - MARGIN);
     out(format!(
-        "<text x=\"{LEFT}\" y=\"20\" font-weight=\"bold\">{}</text>",
+        "<text x=\"{LEFT_MARGIN}\" y=\"20\" font-weight=\"bold\">{}</text>",
         panel.title
     ));
     out(format!(
-        "<path d=\"M{LEFT} {MARGIN}V{bottom}H{right}\" fill=\"none\" stroke=\"#888\"/>"
+        "<path d=\"M{LEFT_MARGIN} {MARGIN}V{bottom}H{right}\" fill=\"none\" stroke=\"#888\"/>"
     ));
     for share in [0.0, 0.5, 1.0] {
         let value = top / 1.1 * share;
-        let y = up(value) + 4.0;
+        let y = to_y(value) + 4.0;
         let label = if top < 20.0 {
             format!("{value:.2}")
         } else {
@@ -200,35 +201,35 @@ fn draw(svg: &mut String, panel: &Panel, reports: &[Report]) {
         };
         out(format!(
             "<text x=\"{}\" y=\"{y:.1}\" text-anchor=\"end\">{label}</text>",
-            LEFT - 6.0
+            LEFT_MARGIN - 6.0
         ));
     }
     for report in reports {
-        let x = across(report.nodes);
+        let x = to_x(report.nodes);
         let y = bottom + 16.0;
         out(format!(
             "<text x=\"{x:.1}\" y=\"{y}\" text-anchor=\"middle\">{}</text>",
             report.nodes
         ));
     }
-    if let Some(goal) = panel.goal {
-        let y = up(goal);
+    if let Some(limit) = panel.limit {
+        let y = to_y(limit);
         out(format!(
-            "<path d=\"M{LEFT} {y:.1}H{right}\" stroke=\"#a00\" stroke-dasharray=\"4 4\"/>\
+            "<path d=\"M{LEFT_MARGIN} {y:.1}H{right}\" stroke=\"#a00\" stroke-dasharray=\"4 4\"/>\
              <text x=\"{right}\" y=\"{:.1}\" text-anchor=\"end\" fill=\"#a00\">regression limit</text>",
             y - 4.0
         ));
     }
-    for ((name, value), colour) in panel.lines.iter().zip(COLOURS) {
+    for ((name, value), colour) in panel.series.iter().zip(COLOURS) {
         let point =
-            |report: &Report| format!("{:.1},{:.1}", across(report.nodes), up(value(report)));
+            |report: &GossipResult| format!("{:.1},{:.1}", to_x(report.nodes), to_y(value(report)));
         let points: Vec<_> = reports.iter().map(point).collect();
         out(format!(
             "<polyline points=\"{}\" fill=\"none\" stroke=\"{colour}\" stroke-width=\"2\"/>",
             points.join(" ")
         ));
         if let Some(report) = reports.last() {
-            let y = up(value(report)) - 5.0;
+            let y = to_y(value(report)) - 5.0;
             out(format!(
                 "<text x=\"{right}\" y=\"{y:.1}\" text-anchor=\"end\" fill=\"{colour}\">{name}</text>"
             ));

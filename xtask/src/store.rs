@@ -16,7 +16,7 @@ use crate::ui;
 use crate::workspace::create_dir_atomically;
 
 /// Entries that nobody has used for so long are removed when another one of their kind is made.
-const UNUSED: Duration = Duration::from_secs(30 * 24 * 3600);
+const MAX_UNUSED_AGE: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// The directory of all entries.
 #[derive(Debug, Clone)]
@@ -26,7 +26,7 @@ pub struct Store {
 
 impl Store {
     /// The one in the user's cache directory; without a home it is in `fallback`.
-    pub fn find(fallback: &Path) -> Self {
+    pub fn locate(fallback: &Path) -> Self {
         let absolute = |name| {
             let path = PathBuf::from(std::env::var_os(name)?);
             path.is_absolute().then_some(path)
@@ -43,8 +43,8 @@ impl Store {
     }
 
     /// The entry that is made of `parts`, if it is there.
-    pub fn get(&self, kind: &str, parts: &[impl AsRef<str>]) -> Option<PathBuf> {
-        let entry = self.entry(kind, parts);
+    pub fn get(&self, kind: &str, key: &[impl AsRef<str>]) -> Option<PathBuf> {
+        let entry = self.entry_path(kind, key);
         let used = File::open(&entry).ok()?;
         // Only the removal of what is unused goes by it.
         let _ignored = used.set_modified(SystemTime::now());
@@ -56,17 +56,17 @@ impl Store {
     pub fn get_or_create(
         &self,
         kind: &str,
-        parts: &[impl AsRef<str>],
+        key: &[impl AsRef<str>],
         fill: impl FnOnce(&Path) -> Result<()>,
     ) -> Result<PathBuf> {
-        if let Some(entry) = self.get(kind, parts) {
+        if let Some(entry) = self.get(kind, key) {
             return Ok(entry);
         }
         let _lock = self.lock(kind)?;
-        if let Some(entry) = self.get(kind, parts) {
+        if let Some(entry) = self.get(kind, key) {
             return Ok(entry);
         }
-        let entry = self.entry(kind, parts);
+        let entry = self.entry_path(kind, key);
         create_dir_atomically(&entry, fill)?;
         self.remove_unused(kind);
         Ok(entry)
@@ -76,17 +76,17 @@ impl Store {
     pub fn replace(
         &self,
         kind: &str,
-        parts: &[impl AsRef<str>],
+        key: &[impl AsRef<str>],
         fill: impl FnOnce(&Path) -> Result<()>,
     ) -> Result<PathBuf> {
         let _lock = self.lock(kind)?;
-        let entry = self.entry(kind, parts);
+        let entry = self.entry_path(kind, key);
         create_dir_atomically(&entry, fill)?;
         Ok(entry)
     }
 
-    fn entry(&self, kind: &str, parts: &[impl AsRef<str>]) -> PathBuf {
-        let hash = hash(parts.iter().map(|part| part.as_ref().as_bytes()));
+    fn entry_path(&self, kind: &str, key: &[impl AsRef<str>]) -> PathBuf {
+        let hash = hash(key.iter().map(|part| part.as_ref().as_bytes()));
         self.root.join(format!("{kind}-{}", &hash[..16]))
     }
 
@@ -119,7 +119,7 @@ impl Store {
             let unused = entry
                 .metadata()
                 .and_then(|meta| meta.modified())
-                .is_ok_and(|used| used.elapsed().is_ok_and(|age| age > UNUSED));
+                .is_ok_and(|used| used.elapsed().is_ok_and(|age| age > MAX_UNUSED_AGE));
             if of_this_kind && unused {
                 let _ignored = fs::remove_dir_all(entry.path());
             }
@@ -184,8 +184,8 @@ mod tests {
             .expect("made");
         assert_eq!(read(&other), "two");
         assert_ne!(
-            store.entry("tool", &["ab", "c"]),
-            store.entry("tool", &["a", "bc"])
+            store.entry_path("tool", &["ab", "c"]),
+            store.entry_path("tool", &["a", "bc"])
         );
     }
 
@@ -198,11 +198,11 @@ mod tests {
         });
         assert!(interrupted.is_err());
         assert_eq!(store.get("tool", &["1"]), None);
-        let whole = store.get_or_create("tool", &["1"], |dir| {
+        let complete = store.get_or_create("tool", &["1"], |dir| {
             assert_eq!(fs::read_dir(dir)?.count(), 0, "left from before");
             write("whole")(dir)
         });
-        assert_eq!(read(&whole.expect("made")), "whole");
+        assert_eq!(read(&complete.expect("made")), "whole");
     }
 
     #[test]
@@ -216,7 +216,7 @@ mod tests {
         let (old, other_kind) = (make("tool", "old"), make("tool-box", "old"));
         let recent = make("tool", "recent");
         for entry in [&old, &other_kind] {
-            let long_ago = SystemTime::now() - 2 * UNUSED;
+            let long_ago = SystemTime::now() - 2 * MAX_UNUSED_AGE;
             let dir = File::open(entry).expect("there");
             dir.set_modified(long_ago).expect("our own file");
         }

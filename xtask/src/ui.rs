@@ -6,30 +6,30 @@ use std::io::{IsTerminal as _, Write as _};
 use std::time::Instant;
 
 /// A step that may take a while, announced before it starts.
-pub fn step(what: impl Display) {
-    line("==>", "1;34", what);
+pub fn step(message: impl Display) {
+    print_line("==>", "1;34", message);
 }
 
 /// What came out of a step, or a fact the user should know.
-pub fn note(what: impl Display) {
-    line("   ", "0", what);
+pub fn note(message: impl Display) {
+    print_line("   ", "0", message);
 }
 
 /// Something left out or degraded; the work goes on.
-pub fn warn(what: impl Display) {
-    line("warning:", "1;33", what);
+pub fn warn(message: impl Display) {
+    print_line("warning:", "1;33", message);
 }
 
 /// Announces a step and, when dropped, how long it took.
-pub fn timed(what: impl Display) -> Timed {
-    step(&what);
-    Timed(Instant::now())
+pub fn timed(message: impl Display) -> StepTimer {
+    step(&message);
+    StepTimer(Instant::now())
 }
 
 /// See [`timed`].
-pub struct Timed(Instant);
+pub struct StepTimer(Instant);
 
-impl Drop for Timed {
+impl Drop for StepTimer {
     fn drop(&mut self) {
         let seconds = self.0.elapsed().as_secs_f32();
         if seconds >= 2.0 {
@@ -38,12 +38,12 @@ impl Drop for Timed {
     }
 }
 
-fn line(head: &str, color: &str, what: impl Display) {
+fn print_line(prefix: &str, color: &str, message: impl Display) {
     let mut err = std::io::stderr().lock();
     // A closed standard error is no reason to stop the work.
     let _ignored = if err.is_terminal() {
-        writeln!(err, "\x1b[{color}m{head}\x1b[0m {what}")
+        writeln!(err, "\x1b[{color}m{prefix}\x1b[0m {message}")
     } else {
-        writeln!(err, "{head} {what}")
+        writeln!(err, "{prefix} {message}")
     };
 }

@@ -55,7 +55,7 @@ impl Workspace {
         } = serde_json::from_str(&json)
             .context("failed to parse the output of `cargo metadata`")?;
         Ok(Self {
-            store: Store::find(&target_directory.join("xtask/store")),
+            store: Store::locate(&target_directory.join("xtask/store")),
             root: workspace_root,
             target: target_directory,
             build: build_directory,

@@ -80,8 +80,8 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
              PATH=\"$PATH\" cargo xtask bench`"
         );
     }
-    setup::ensure(workspace, setup::NETWORK)?;
-    setup::ensure(workspace, setup::BENCH)?;
+    setup::ensure(workspace, setup::NETWORK_TOOLS)?;
+    setup::ensure(workspace, setup::BENCH_TOOLS)?;
     let overlay = build::run(workspace, arguments.build)?;
     let bench = build::example(workspace, "overlay-bench", arguments.build.release)?;
 

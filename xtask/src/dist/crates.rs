@@ -37,7 +37,7 @@ pub fn of(workspace: &Workspace, target: Target) -> Result<Crates> {
         ("overlay-agent", target.triple()),
         ("overlay-ebpf", bpf::target_triple()),
     ] {
-        let mut cargo = command::plain_cargo();
+        let mut cargo = command::cargo_without_wrapper();
         cargo
             .current_dir(&workspace.root)
             .args(["tree", "--locked", "--package", package])
@@ -88,7 +88,7 @@ fn describe(workspace: &Workspace, needs: BTreeMap<Id, BTreeSet<Id>>) -> Result<
         description: Option<String>,
         manifest_path: PathBuf,
     }
-    let mut cargo = command::plain_cargo();
+    let mut cargo = command::cargo_without_wrapper();
     cargo
         .current_dir(&workspace.root)
         .args(["metadata", "--locked", "--format-version=1"]);

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::tree::{Files, KUBERNETES_AGENT, PROGRAMS};
 use super::{Release, Target, libraries};
-use crate::image::Image;
+use crate::image::OciImage;
 use crate::rootfs;
 use crate::workspace::{Workspace, create_dir_atomically};
 
@@ -30,7 +30,7 @@ pub fn build(
         "localhost/overlay:{}",
         release.version.replace(['+', '~'], "-")
     );
-    let image = Image {
+    let image = OciImage {
         name: name.unwrap_or(&usual),
         architecture: target.debian(),
         config: json!({"Entrypoint": ["overlay-agent"], "Cmd": ["run"], "Env": ["PATH=/usr/sbin:/usr/bin"]}),

@@ -15,7 +15,7 @@ const PROFILE: &str = "packed";
 
 /// Builds them small and without debug information; the directory that they are in.
 pub fn optimised(workspace: &Workspace, target: Target) -> Result<PathBuf> {
-    let bpf_object = bpf::current(workspace)?;
+    let bpf_object = bpf::ensure_current(workspace)?;
     let _timed = ui::timed(format_args!(
         "building optimised binaries for {}",
         target.machine()
@@ -27,13 +27,16 @@ pub fn optimised(workspace: &Workspace, target: Target) -> Result<PathBuf> {
         "--target",
         target.triple(),
     ];
-    let (mut agent, mut plugin) = (command::plain_cargo(), command::plain_cargo());
+    let (mut agent, mut plugin) = (
+        command::cargo_without_wrapper(),
+        command::cargo_without_wrapper(),
+    );
     target.prepare(workspace, &mut agent)?;
     target.prepare(workspace, &mut plugin)?;
     agent
         .args(["build", "--package=overlay-agent", "--bins"])
         .args(options);
-    build::as_plugin(&mut plugin, &options);
+    build::add_plugin_args(&mut plugin, &options);
     for mut cargo in [agent, plugin] {
         cargo
             .current_dir(&workspace.root)
@@ -75,7 +78,7 @@ pub fn stripped(workspace: &Workspace, programs: &Path) -> Result<PathBuf> {
 
 /// Keeps the directories of this machine out of the programs: the same bytes wherever the clone and cargo's files are.
 fn nameless(workspace: &Workspace) -> Result<Vec<String>> {
-    let crates = bpf::crates(&workspace.root)?;
+    let crates = bpf::registry_source_dir(&workspace.root)?;
     // Of those that fit the compiler takes the last one.
     let names = [
         (&workspace.root, "/overlay"),

@@ -37,7 +37,7 @@ pub fn build(workspace: &Workspace) -> Result<PathBuf> {
         .find_map(|line| line.strip_prefix("host: "))
         .context("`rustc -vV` did not report a host triple")?;
     let target = workspace.target.join("fuzz");
-    let mut cargo = command::plain_cargo();
+    let mut cargo = command::cargo_without_wrapper();
     cargo
         .args(["build", "--release", "--target", host])
         .arg("--manifest-path")

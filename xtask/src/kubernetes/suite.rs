@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result};
 use serde_json::json;
 
 use crate::dist::Target;
-use crate::image::Image;
+use crate::image::OciImage;
 use crate::workspace::Workspace;
 use crate::{command, mirror, rootfs, setup, ui};
 
@@ -126,7 +126,7 @@ fn image(source: &Path, files: &Path, archive: &Path) -> Result<()> {
             files.join(name),
         )?;
     }
-    let image = Image {
+    let image = OciImage {
         name: "localhost/agnhost:2.21",
         architecture: Target::here()?.debian(),
         config: json!({"Entrypoint": ["/agnhost"], "Cmd": ["pause"], "Env": ["PATH=/usr/sbin:/usr/bin:/"]}),

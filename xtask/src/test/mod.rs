@@ -44,7 +44,9 @@ use self::summary::Summary;
 use self::targets::{Selection, TESTS, Target};
 use self::task::Task;
 use crate::workspace::Workspace;
-use crate::{bpf, command, conda, deno, engines, kubernetes, previous, promtool, setup, ui, vm};
+use crate::{
+    bpf, command, conda, deno, docker, kubernetes, previous_release, promtool, setup, ui, vm,
+};
 
 /// The test module that loads the programs with logging.
 const LOG_TESTS: &str = "plain_log";
@@ -193,7 +195,7 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
     let root = setup::is_root();
     if root && targets.iter().any(|target| target.package == TESTS) {
         // Before the IPsec check, which runs `ip`.
-        setup::ensure(workspace, setup::NETWORK)?;
+        setup::ensure(workspace, setup::NETWORK_TOOLS)?;
     }
     let machine = Machine::look(root);
     let unbuilt = unbuilt_kernels(workspace)?;
@@ -337,11 +339,11 @@ fn equip(workspace: &Workspace, arguments: &Arguments, targets: &[Target]) -> Re
         crate::build::plugin(workspace, false)?;
     }
     let previous = match named(&WITH_PREVIOUS) {
-        true => previous::build(workspace)?,
+        true => previous_release::build(workspace)?,
         false => None,
     };
     let mut fetched = match targets.iter().any(|t| t.name.contains(WITH_ENGINES)) {
-        true => engines::fetch(workspace)?,
+        true => docker::fetch(workspace)?,
         false => Vec::new(),
     };
     if let Some(previous) = previous.as_deref().filter(|_| named(&[WITH_PACKAGES])) {
@@ -352,12 +354,12 @@ fn equip(workspace: &Workspace, arguments: &Arguments, targets: &[Target]) -> Re
         fetched.extend(kubernetes::equip(workspace, named(&[WITH_SUITE]))?);
     }
     if named(&[METRICS_TESTS]) {
-        fetched.push((promtool::VARIABLE, promtool::fetch(workspace)?));
+        fetched.push((promtool::PATH_ENV, promtool::fetch(workspace)?));
     }
     if named(&[PAGE_TESTS]) {
-        setup::ensure(workspace, setup::BROWSER)?;
+        setup::ensure(workspace, setup::BROWSER_TOOLS)?;
         if conda::is_available() {
-            fetched.push((deno::VARIABLE, deno::fetch(workspace)?));
+            fetched.push((deno::PATH_ENV, deno::fetch(workspace)?));
         }
     }
     let lengths = LENGTHS.into_iter().filter_map(|(name, length)| {

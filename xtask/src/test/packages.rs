@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result};
 
 use crate::dist::{self, Release};
 use crate::workspace::{Workspace, create_dir_atomically};
-use crate::{command, mirror, previous, setup, ui};
+use crate::{command, mirror, previous_release, setup, ui};
 
 const SUITE: &str = "bookworm";
 
@@ -34,7 +34,7 @@ pub fn make(
         version: "0".to_owned(),
         epoch: release.epoch,
     };
-    let configuration = previous::file(workspace, "docs/overlay-agent.toml")?;
+    let configuration = previous_release::read_file(workspace, "docs/overlay-agent.toml")?;
     let out = workspace.cache_dir().join("packages");
     create_dir_atomically(&out, |_| Ok(()))?;
     let pack = |release: &Release, overlay: &Path, configuration| {

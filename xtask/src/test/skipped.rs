@@ -30,7 +30,7 @@ impl Skipped {
         self.0.iter().map(|(reason, names)| {
             let (requirement, remedy) = match reason {
                 Reason::Root => ("root", "run `sudo -E env PATH=\"$PATH\" cargo xtask test`"),
-                Reason::Micromamba => ("micromamba", conda::REMEDY),
+                Reason::Micromamba => ("micromamba", conda::INSTALL_HINT),
                 Reason::PreviousRelease => (
                     "the previous release in the Git history",
                     "run the tests in a complete clone (`git fetch --unshallow`)",

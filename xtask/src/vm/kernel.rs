@@ -92,7 +92,7 @@ pub fn fetch(workspace: &Workspace, kernel: Kernel) -> Result<Image> {
              `cargo xtask vm --user-mode`, or select only tests that run in user-mode Linux"
         );
     }
-    setup::ensure(workspace, setup::VM)?;
+    setup::ensure(workspace, setup::QEMU_TOOLS)?;
     let newest = match kernel {
         Kernel::Newest => newest_version(workspace, PACKAGE)?,
         _ => String::new(),
@@ -113,7 +113,7 @@ pub fn fetch(workspace: &Workspace, kernel: Kernel) -> Result<Image> {
             &download,
         )?;
         ui::note(format_args!("{} {}", found.package, found.version));
-        for deb in found.parts.iter().chain([&found.deb]) {
+        for deb in found.dependencies.iter().chain([&found.deb]) {
             command::run(Command::new("dpkg-deb").arg("-x").arg(deb).arg(dir))
                 .with_context(|| format!("failed to unpack {}", deb.display()))?;
         }
@@ -152,21 +152,22 @@ fn newest_version(workspace: &Workspace, package: &str) -> Result<String> {
         return Ok(version.clone());
     }
     let last = workspace.store.root().join("linux-newest.version");
-    let version = match mirror::newest(Kernel::Newest.suites(), package, &workspace.cache_dir()) {
-        Ok(version) => {
-            write_if_changed(&last, version.as_bytes())?;
-            version
-        }
-        Err(error) => {
-            let Ok(version) = fs::read_to_string(&last) else {
-                return Err(error);
-            };
-            ui::warn(format_args!(
-                "using {version}, because the check for a newer kernel failed: {error:#}"
-            ));
-            version
-        }
-    };
+    let version =
+        match mirror::newest_version(Kernel::Newest.suites(), package, &workspace.cache_dir()) {
+            Ok(version) => {
+                write_if_changed(&last, version.as_bytes())?;
+                version
+            }
+            Err(error) => {
+                let Ok(version) = fs::read_to_string(&last) else {
+                    return Err(error);
+                };
+                ui::warn(format_args!(
+                    "using {version}, because the check for a newer kernel failed: {error:#}"
+                ));
+                version
+            }
+        };
     Ok(VERSION.get_or_init(|| version).clone())
 }
 
@@ -199,8 +200,8 @@ impl Flavour {
     /// What its guests need on this machine.
     pub fn tools(self) -> &'static [setup::Tool] {
         match self {
-            Self::Debian => setup::VM,
-            Self::UserMode => setup::USER_MODE,
+            Self::Debian => setup::QEMU_TOOLS,
+            Self::UserMode => setup::USER_MODE_TOOLS,
         }
     }
 }

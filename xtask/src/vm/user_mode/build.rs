@@ -54,7 +54,7 @@ pub fn compile(
     recipe: &Recipe,
     entry: &Path,
 ) -> Result<String> {
-    setup::ensure(workspace, setup::KERNEL_BUILD)?;
+    setup::ensure(workspace, setup::KERNEL_BUILD_TOOLS)?;
     let _timed = ui::timed(format_args!(
         "building user-mode Linux {kernel} into the cache (about seven minutes on two cores, twice that with KASAN)"
     ));

@@ -63,7 +63,7 @@ pub fn ensure(workspace: &Workspace, kernel: Kernel) -> Result<PathBuf> {
     let recipe = Recipe::read(&workspace.root, kernel)?;
     let fill = |entry: &Path| match prebuilt(kernel, &recipe)? {
         Some(prebuilt) => {
-            setup::ensure(workspace, setup::USER_MODE)?;
+            setup::ensure(workspace, setup::USER_MODE_TOOLS)?;
             prebuilt.unpack(kernel, entry)
         }
         None => compile(workspace, kernel, &recipe, entry),
@@ -80,7 +80,7 @@ pub fn update(workspace: &Workspace, kernel: Kernel) -> Result<PathBuf> {
     if !was_available {
         return Ok(entry);
     }
-    let newest = mirror::newest(kernel.suites(), "linux-source", &workspace.cache_dir())?;
+    let newest = mirror::newest_version(kernel.suites(), "linux-source", &workspace.cache_dir())?;
     let recipe = Recipe::read(&workspace.root, kernel)?;
     if fs::read_to_string(entry.join(ORIGIN)).is_ok_and(|it| it == recipe.origin(&newest)) {
         return Ok(entry);

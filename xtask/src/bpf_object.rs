@@ -12,7 +12,7 @@ use crate::{store, ui};
 
 /// What an object was made of. Whoever has the same gets the same bytes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MadeOf {
+pub struct Provenance {
     /// Its release, its LLVM and the machine it runs on.
     pub compiler: String,
     pub linker: String,
@@ -21,31 +21,31 @@ pub struct MadeOf {
 }
 
 /// The object in the sources below `root`. `overlay-agent/build.rs` knows this path, too.
-pub fn object(root: &Path) -> PathBuf {
+pub fn checked_in_path(root: &Path) -> PathBuf {
     root.join("overlay-agent/bpf/overlay.o")
 }
 
-fn note(object: &Path) -> PathBuf {
+fn provenance_path(object: &Path) -> PathBuf {
     object.with_extension("json")
 }
 
 /// Writes an object, and beside it what it is made of.
-pub fn write(object: &Path, bytes: &[u8], made_of: &MadeOf) -> Result<()> {
+pub fn write(object: &Path, bytes: &[u8], provenance: &Provenance) -> Result<()> {
     write_if_changed(object, bytes)?;
-    let mut json = serde_json::to_string_pretty(made_of)?;
+    let mut json = serde_json::to_string_pretty(provenance)?;
     json.push('\n');
-    write_if_changed(&note(object), json.as_bytes()).map(drop)
+    write_if_changed(&provenance_path(object), json.as_bytes()).map(drop)
 }
 
 /// Puts the object that was built last into the repository.
-pub fn keep(workspace: &Workspace) -> Result<()> {
-    let (built, made_of) = read(&workspace.last_built_object())?;
+pub fn update_checked_in(workspace: &Workspace) -> Result<()> {
+    let (built, provenance) = read(&workspace.last_built_object())?;
     ensure!(
-        made_of.sources == hash(&workspace.root)?,
+        provenance.sources == hash_sources(&workspace.root)?,
         "the sources of `overlay-ebpf` changed during the build: run the command again"
     );
-    let object = object(&workspace.root);
-    write(&object, &built, &made_of)?;
+    let object = checked_in_path(&workspace.root);
+    write(&object, &built, &provenance)?;
     ui::note(format_args!(
         "wrote {}: commit it together with the source change",
         object.display()
@@ -54,41 +54,41 @@ pub fn keep(workspace: &Workspace) -> Result<()> {
 }
 
 /// The object in the repository, if it was made of the present sources.
-pub fn current(workspace: &Workspace) -> Result<Option<PathBuf>> {
-    let object = object(&workspace.root);
-    let Ok((_, made_of)) = read(&object) else {
+pub fn checked_in_if_current(workspace: &Workspace) -> Result<Option<PathBuf>> {
+    let object = checked_in_path(&workspace.root);
+    let Ok((_, provenance)) = read(&object) else {
         return Ok(None);
     };
-    Ok((made_of.sources == hash(&workspace.root)?).then_some(object))
+    Ok((provenance.sources == hash_sources(&workspace.root)?).then_some(object))
 }
 
 /// Has the agent's build take `built`. It takes the newer one, and an object that did not change is not written anew.
-pub fn prefer(workspace: &Workspace, built: &Path) -> Result<()> {
-    let kept = object(&workspace.root);
+pub fn touch_if_shadowed(workspace: &Workspace, built: &Path) -> Result<()> {
+    let checked_in = checked_in_path(&workspace.root);
     let modified = |path: &Path| fs::metadata(path).and_then(|file| file.modified());
-    let Ok(kept_at) = modified(&kept) else {
+    let Ok(checked_in_mtime) = modified(&checked_in) else {
         return Ok(());
     };
-    if modified(built)? <= kept_at && fs::read(built)? != fs::read(&kept)? {
+    if modified(built)? <= checked_in_mtime && fs::read(built)? != fs::read(&checked_in)? {
         File::open(built)?.set_modified(SystemTime::now())?;
     }
     Ok(())
 }
 
-fn read(object: &Path) -> Result<(Vec<u8>, MadeOf)> {
+fn read(object: &Path) -> Result<(Vec<u8>, Provenance)> {
     let read =
         |path: &Path| fs::read(path).with_context(|| format!("failed to read {}", path.display()));
-    let note = note(object);
-    let made_of = serde_json::from_slice(&read(&note)?)
-        .with_context(|| format!("failed to read {}", note.display()))?;
-    Ok((read(object)?, made_of))
+    let provenance_file = provenance_path(object);
+    let provenance = serde_json::from_slice(&read(&provenance_file)?)
+        .with_context(|| format!("failed to read {}", provenance_file.display()))?;
+    Ok((read(object)?, provenance))
 }
 
 /// The hash of the sources below `root`.
-pub fn hash(root: &Path) -> Result<String> {
+pub fn hash_sources(root: &Path) -> Result<String> {
     let package = root.join("overlay-ebpf");
     let mut files = vec![package.join("Cargo.toml")];
-    collect(&package.join("src"), &mut files)?;
+    collect_rust_files(&package.join("src"), &mut files)?;
     files.sort();
     let mut parts = Vec::new();
     for file in files {
@@ -103,13 +103,13 @@ pub fn hash(root: &Path) -> Result<String> {
     Ok(store::hash(parts))
 }
 
-fn collect(directory: &Path, files: &mut Vec<PathBuf>) -> Result<()> {
+fn collect_rust_files(directory: &Path, files: &mut Vec<PathBuf>) -> Result<()> {
     let entries = fs::read_dir(directory)
         .with_context(|| format!("failed to read {}", directory.display()))?;
     for entry in entries {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
-            collect(&entry.path(), files)?;
+            collect_rust_files(&entry.path(), files)?;
         } else if entry.path().extension().is_some_and(|kind| kind == "rs") {
             files.push(entry.path());
         }
@@ -124,25 +124,28 @@ mod tests {
     const REMEDY: &str = "`cargo xtask build --keep` rebuilds it";
 
     #[test]
-    fn the_kept_object_is_of_these_sources() {
+    fn checked_in_object_matches_sources() {
         let workspace = Workspace::find().expect("a workspace");
-        let (_, kept) = read(&object(&workspace.root)).expect(REMEDY);
-        let sources = hash(&workspace.root).expect("sources");
-        assert_eq!(kept.sources, sources, "{REMEDY}");
+        let (_, checked_in) = read(&checked_in_path(&workspace.root)).expect(REMEDY);
+        let sources = hash_sources(&workspace.root).expect("sources");
+        assert_eq!(checked_in.sources, sources, "{REMEDY}");
     }
 
     #[test]
-    fn the_same_tools_make_the_kept_object_again() {
+    fn checked_in_object_is_reproducible() {
         let workspace = Workspace::find().expect("a workspace");
-        let (kept, kept_of) = read(&object(&workspace.root)).expect(REMEDY);
+        let (checked_in, checked_in_provenance) =
+            read(&checked_in_path(&workspace.root)).expect(REMEDY);
         match read(&workspace.last_built_object()) {
-            Ok((built, built_of)) if built_of == kept_of => {
+            Ok((built, built_provenance)) if built_provenance == checked_in_provenance => {
                 assert!(
-                    built == kept,
+                    built == checked_in,
                     "the rebuilt object differs from the checked-in one; {REMEDY}"
                 );
             }
-            Ok((_, built_of)) => eprintln!("skipped: {built_of:?} differs from {kept_of:?}"),
+            Ok((_, built_provenance)) => {
+                eprintln!("skipped: {built_provenance:?} differs from {checked_in_provenance:?}")
+            }
             Err(error) => eprintln!("skipped: {error:#}; `cargo xtask build` builds it"),
         }
     }

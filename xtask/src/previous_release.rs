@@ -11,7 +11,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context as _, Result};
 
 use crate::workspace::{Workspace, create_dir_atomically};
-use crate::{command, kept, ui};
+use crate::{bpf_object, command, ui};
 
 /// Its programs.
 const PROGRAMS: [&str; 2] = ["overlay", "overlay-agent"];
@@ -20,7 +20,7 @@ const PROGRAMS: [&str; 2] = ["overlay", "overlay-agent"];
 /// not have the commit.
 pub fn build(workspace: &Workspace) -> Result<Option<PathBuf>> {
     let commit = &workspace.previous_release;
-    if !has(workspace, commit) {
+    if !has_commit(workspace, commit) {
         ui::warn(format_args!(
             "skipping the upgrade tests because this clone does not contain the previous release \
              ({commit}): run `git fetch --unshallow` to fetch it"
@@ -37,7 +37,7 @@ pub fn build(workspace: &Workspace) -> Result<Option<PathBuf>> {
 }
 
 /// A file of its sources.
-pub fn file(workspace: &Workspace, path: &str) -> Result<Vec<u8>> {
+pub fn read_file(workspace: &Workspace, path: &str) -> Result<Vec<u8>> {
     let mut git = git(workspace);
     git.args(["show", &format!("{}:{path}", workspace.previous_release)]);
     Ok(command::capture(&mut git)?.into_bytes())
@@ -48,7 +48,7 @@ fn compile(workspace: &Workspace, commit: &str, directory: &Path) -> Result<()> 
     let root = workspace.cache_dir().join("previous-release");
     let source = root.join("source");
     create_dir_atomically(&source, |partial| extract(workspace, commit, partial))?;
-    let mut cargo = command::plain_cargo();
+    let mut cargo = command::cargo_without_wrapper();
     cargo
         .current_dir(&source)
         .args(["build", "--package=overlay-agent", "--bins", "--locked"])
@@ -57,7 +57,7 @@ fn compile(workspace: &Workspace, commit: &str, directory: &Path) -> Result<()> 
         .env("CARGO_TARGET_DIR", root.join("target"))
         .env("CARGO_BUILD_BUILD_DIR", &workspace.build)
         // Else it would take the newest, which is of this release.
-        .env("OVERLAY_BPF_OBJECT", kept::object(&source));
+        .env("OVERLAY_BPF_OBJECT", bpf_object::checked_in_path(&source));
     command::run(&mut cargo).context("failed to build the previous release")?;
     for program in PROGRAMS {
         let built = root.join("target/debug").join(program);
@@ -73,7 +73,7 @@ fn git(workspace: &Workspace) -> Command {
     git
 }
 
-fn has(workspace: &Workspace, commit: &str) -> bool {
+fn has_commit(workspace: &Workspace, commit: &str) -> bool {
     let mut git = git(workspace);
     git.args(["cat-file", "-e", &format!("{commit}^{{commit}}")])
         .stdout(Stdio::null())

@@ -9,18 +9,18 @@ use crate::{rootfs, ui};
 
 /// An engine that tests run.
 #[derive(Debug, Clone, Copy)]
-pub enum Release {
+pub enum DockerRelease {
     /// The oldest one that is supported.
     Debian12,
     /// The newest that Debian has.
     Newest,
 }
 
-impl Release {
+impl DockerRelease {
     pub const ALL: [Self; 2] = [Self::Debian12, Self::Newest];
 
     /// Names its directory to tests.
-    pub const fn variable(self) -> &'static str {
+    pub const fn env_var(self) -> &'static str {
         match self {
             Self::Debian12 => "OVERLAY_ENGINE_DEBIAN12",
             Self::Newest => "OVERLAY_ENGINE_NEWEST",
@@ -61,22 +61,22 @@ impl Release {
 /// The directories of all engines, each by the variable that names it to tests. They are fetched once for all clones
 /// of this machine.
 pub fn fetch(workspace: &Workspace) -> Result<Vec<(&'static str, PathBuf)>> {
-    Release::ALL
+    DockerRelease::ALL
         .into_iter()
-        .map(|release| Ok((release.variable(), fetch_one(workspace, release)?)))
+        .map(|release| Ok((release.env_var(), fetch_release(workspace, release)?)))
         .collect()
 }
 
-fn fetch_one(workspace: &Workspace, release: Release) -> Result<PathBuf> {
-    let (first, others) = release.suites();
-    let mut got = rootfs::fetch_test_host(workspace, first, release.packages());
-    for suite in others {
-        got = got.or_else(|error| {
+fn fetch_release(workspace: &Workspace, release: DockerRelease) -> Result<PathBuf> {
+    let (first, fallbacks) = release.suites();
+    let mut result = rootfs::fetch_test_host(workspace, first, release.packages());
+    for suite in fallbacks {
+        result = result.or_else(|error| {
             ui::warn(format_args!(
                 "falling back to the Docker daemon from Debian {suite}: {error:#}"
             ));
             rootfs::fetch_test_host(workspace, suite, release.packages())
         });
     }
-    got
+    result
 }
