@@ -7,104 +7,110 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Error, Result, bail};
 
-use super::Plan;
-use super::detail::{Detail, Report};
-use super::record::{Record, Run};
+use super::BenchPlan;
+use super::detail::{Detail, DetailReport};
+use super::results::{BenchResults, BenchRun};
 use super::setting::Setting;
 use crate::vm::{self, Guest, Job, Stream};
 use crate::workspace::Workspace;
 use crate::{command, ui};
 
 /// A setting takes minutes; this is far above that, and ends what hangs.
-const LIMIT: Duration = Duration::from_secs(3600);
+const RUN_TIMEOUT: Duration = Duration::from_secs(3600);
 /// A load prints when it is done, and none takes longer than this, emulated on a busy machine.
-const SILENCE: Duration = Duration::from_secs(240);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// Runs the plan.
 pub struct Collector<'a> {
     pub workspace: &'a Workspace,
     pub bench: &'a Path,
     pub overlay: &'a Path,
-    pub plan: &'a Plan,
+    pub plan: &'a BenchPlan,
 }
 
 impl Collector<'_> {
     /// Adds the runs to the record, those that count instructions twice.
-    pub fn run(&self, record: &mut Record) {
-        let (here, elsewhere): (Vec<Setting>, Vec<Setting>) =
-            self.plan.settings.iter().partition(|s| s.is_here());
-        for setting in here {
-            if let Err(error) = self.setting_here(setting, record) {
-                failed(record, &setting, &error);
+    pub fn run(&self, results: &mut BenchResults) {
+        let (on_host, in_vm): (Vec<Setting>, Vec<Setting>) =
+            self.plan.settings.iter().partition(|s| s.runs_on_host());
+        for setting in on_host {
+            if let Err(error) = self.measure_setting_on_host(setting, results) {
+                record_failure(results, &setting, &error);
             }
         }
         for &detail in &self.plan.details {
-            if let Err(error) = self.detail_here(detail, record) {
-                failed(record, &detail.name(), &error);
+            if let Err(error) = self.measure_detail_on_host(detail, results) {
+                record_failure(results, &detail.name(), &error);
             }
         }
         let (counted, wall): (Vec<Setting>, Vec<Setting>) =
-            elsewhere.into_iter().partition(|s| s.is_counted());
-        let (newest, counted): (Vec<Setting>, Vec<Setting>) =
-            counted.into_iter().partition(|s| s.on_stable().is_some());
-        let (again, usual) = (self.plan.repeat, self.plan.kernel);
+            in_vm.into_iter().partition(|s| s.is_counted());
+        let (newest, counted): (Vec<Setting>, Vec<Setting>) = counted
+            .into_iter()
+            .partition(|s| s.stable_counterpart().is_some());
+        let (repeat, default_kernel) = (self.plan.repeat, self.plan.kernel);
         let passes: [(&[Setting], &[Detail], vm::Kernel, bool); 5] = [
-            (&counted, &self.plan.details, usual, true),
+            (&counted, &self.plan.details, default_kernel, true),
             (&newest, &[], vm::Kernel::Newest, true),
-            (if again { &counted } else { &[] }, &[], usual, true),
             (
-                if again { &newest } else { &[] },
+                if repeat { &counted } else { &[] },
+                &[],
+                default_kernel,
+                true,
+            ),
+            (
+                if repeat { &newest } else { &[] },
                 &[],
                 vm::Kernel::Newest,
                 true,
             ),
-            (&wall, &[], usual, false),
+            (&wall, &[], default_kernel, false),
         ];
         for (settings, details, kernel, icount) in passes {
             if settings.is_empty() && details.is_empty() {
                 continue;
             }
-            if let Err(error) = self.in_guest(settings, details, kernel, icount, record) {
-                failed(record, &"the VM", &error);
+            if let Err(error) = self.measure_in_guest(settings, details, kernel, icount, results) {
+                record_failure(results, &"the VM", &error);
             }
         }
     }
 
-    fn setting_here(&self, setting: Setting, record: &mut Record) -> Result<()> {
+    fn measure_setting_on_host(&self, setting: Setting, results: &mut BenchResults) -> Result<()> {
         ui::step(format_args!("{} ({setting})", setting.title()));
-        let words = self.words(setting);
-        let said = self.here(&words)?;
-        keep_notes(&said.err, setting, record);
-        record.runs.push(Run {
+        let argv = self.traffic_argv(setting);
+        let output = self.run_on_host(&argv)?;
+        record_notes(&output.stderr, setting, results);
+        results.runs.push(BenchRun {
             setting,
-            kernel: said.kernel,
-            command: shown(&words),
-            samples: parse(&said.out)?,
+            kernel: output.kernel,
+            command: display_command(&argv),
+            samples: parse_json_lines(&output.stdout)?,
         });
         Ok(())
     }
 
-    fn detail_here(&self, detail: Detail, record: &mut Record) -> Result<()> {
+    fn measure_detail_on_host(&self, detail: Detail, results: &mut BenchResults) -> Result<()> {
         ui::step(format_args!("{}, host kernel", detail.title()));
-        let words = [self.program(), detail.name().to_owned()];
-        let said = self.here(&words)?;
-        record.reports.push(Report {
+        let argv = [self.program(), detail.name().to_owned()];
+        let output = self.run_on_host(&argv)?;
+        results.reports.push(DetailReport {
             detail,
             counted: false,
-            kernel: said.kernel,
-            command: shown(&words),
-            rows: parse(&said.out)?,
+            kernel: output.kernel,
+            command: display_command(&argv),
+            rows: parse_json_lines(&output.stdout)?,
         });
         Ok(())
     }
 
-    fn here(&self, words: &[String]) -> Result<Said> {
+    fn run_on_host(&self, argv: &[String]) -> Result<BenchOutput> {
         // It removes what it has made when it is told to end, and so when we end.
         let mut command = Command::new("setpriv");
         command
             .args(["--pdeathsig", "TERM", "timeout", "--kill-after=10"])
-            .arg(LIMIT.as_secs().to_string())
-            .args(words)
+            .arg(RUN_TIMEOUT.as_secs().to_string())
+            .args(argv)
             .env("OVERLAY_BIN", self.overlay)
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
@@ -115,79 +121,79 @@ impl Collector<'_> {
         let output = child
             .wait_with_output()
             .context("failed to wait for the benchmark")?;
-        let err = String::from_utf8_lossy(&output.stderr).into_owned();
-        eprint!("{err}");
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        eprint!("{stderr}");
         if !output.status.success() {
-            bail!("`{}` failed with {}", shown(words), output.status);
+            bail!("`{}` failed with {}", display_command(argv), output.status);
         }
         let kernel = command::capture(Command::new("uname").arg("-r"))?;
-        Ok(Said {
+        Ok(BenchOutput {
             kernel: kernel.trim().to_owned(),
-            out: String::from_utf8_lossy(&output.stdout).into_owned(),
-            err,
+            stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
+            stderr,
         })
     }
 
     /// All in one guest.
-    fn in_guest(
+    fn measure_in_guest(
         &self,
         settings: &[Setting],
         details: &[Detail],
         kernel: vm::Kernel,
         icount: bool,
-        record: &mut Record,
+        results: &mut BenchResults,
     ) -> Result<()> {
         let options = vm::Options {
             icount,
-            timeout: LIMIT,
+            timeout: RUN_TIMEOUT,
             ..vm::Options::new(kernel)
         };
         let mut guest = Guest::boot(self.workspace, &options)?;
         for &detail in details {
-            let Some(arguments) = detail.counted() else {
+            let Some(arguments) = detail.counted_arguments() else {
                 continue;
             };
             let _timed = ui::timed(format_args!("{}, counted instructions", detail.title()));
-            let mut words = vec![self.program()];
-            words.extend(arguments.iter().map(|&word| word.to_owned()));
-            match self.ask(&mut guest, &words).and_then(|said| {
-                let rows = parse(&said.out)?;
-                Ok((said.kernel, rows))
+            let mut argv = vec![self.program()];
+            argv.extend(arguments.iter().map(|&word| word.to_owned()));
+            match self.run_in_guest(&mut guest, &argv).and_then(|output| {
+                let rows = parse_json_lines(&output.stdout)?;
+                Ok((output.kernel, rows))
             }) {
-                Ok((kernel, rows)) => record.reports.push(Report {
+                Ok((kernel, rows)) => results.reports.push(DetailReport {
                     detail,
                     counted: true,
                     kernel,
-                    command: shown(&words),
+                    command: display_command(&argv),
                     rows,
                 }),
-                Err(error) => failed(record, &detail.name(), &error),
+                Err(error) => record_failure(results, &detail.name(), &error),
             }
         }
         for &setting in settings {
             let _timed = ui::timed(format_args!("{} ({setting})", setting.title()));
-            let words = self.words(setting);
-            match self.ask(&mut guest, &words) {
-                Ok(said) => {
-                    keep_notes(&said.err, setting, record);
-                    record.runs.push(Run {
+            let argv = self.traffic_argv(setting);
+            match self.run_in_guest(&mut guest, &argv) {
+                Ok(output) => {
+                    record_notes(&output.stderr, setting, results);
+                    results.runs.push(BenchRun {
                         setting,
-                        kernel: said.kernel,
-                        command: shown(&words),
-                        samples: parse(&said.out)?,
+                        kernel: output.kernel,
+                        command: display_command(&argv),
+                        samples: parse_json_lines(&output.stdout)?,
                     });
                 }
-                Err(error) => failed(record, &setting, &error),
+                Err(error) => record_failure(results, &setting, &error),
             }
         }
         Ok(())
     }
 
-    fn ask(&self, guest: &mut Guest, words: &[String]) -> Result<Said> {
+    fn run_in_guest(&self, guest: &mut Guest, argv: &[String]) -> Result<BenchOutput> {
         let kernel = guest.capture(&Job::new(["uname", "-r"]))?;
-        let job = Job::new(words)
+        let job = Job::new(argv)
             .env("OVERLAY_BIN", self.overlay)
-            .silence(SILENCE);
+            .silence(IDLE_TIMEOUT);
         let (mut out, mut err) = (Vec::new(), Vec::new());
         let status = guest.run(&job, &mut |stream, bytes| match stream {
             Stream::Out => out.extend_from_slice(bytes),
@@ -197,12 +203,15 @@ impl Collector<'_> {
             }
         })?;
         if status != 0 {
-            bail!("`{}` exited with status {status} in the VM", shown(words));
+            bail!(
+                "`{}` exited with status {status} in the VM",
+                display_command(argv)
+            );
         }
-        Ok(Said {
+        Ok(BenchOutput {
             kernel: kernel.trim().to_owned(),
-            out: String::from_utf8_lossy(&out).into_owned(),
-            err: String::from_utf8_lossy(&err).into_owned(),
+            stdout: String::from_utf8_lossy(&out).into_owned(),
+            stderr: String::from_utf8_lossy(&err).into_owned(),
         })
     }
 
@@ -210,8 +219,8 @@ impl Collector<'_> {
         self.bench.to_string_lossy().into_owned()
     }
 
-    fn words(&self, setting: Setting) -> Vec<String> {
-        let Plan {
+    fn traffic_argv(&self, setting: Setting) -> Vec<String> {
+        let BenchPlan {
             loads,
             competitors,
             rounds,
@@ -225,7 +234,7 @@ impl Collector<'_> {
         } else {
             (rounds, duration)
         };
-        let mut words = vec![
+        let mut argv = vec![
             self.program(),
             "traffic".to_owned(),
             format!("--cipher={}", setting.cipher()),
@@ -233,48 +242,51 @@ impl Collector<'_> {
             format!("--duration={duration}"),
         ];
         if setting.wire_mtu() != 1500 {
-            words.push(format!("--wire-mtu={}", setting.wire_mtu()));
+            argv.push(format!("--wire-mtu={}", setting.wire_mtu()));
         }
         for (option, names) in [("loads", loads), ("competitors", competitors)] {
             if !names.is_empty() {
-                words.push(format!("--{option}={}", names.join(",")));
+                argv.push(format!("--{option}={}", names.join(",")));
             }
         }
-        words
+        argv
     }
 }
 
 /// The other settings go on; the verb fails at its end.
-fn failed(record: &mut Record, what: &dyn Display, error: &Error) {
-    ui::warn(format_args!("{what}: {error:#}"));
-    record.failures.push(format!("{what}: {error:#}"));
+fn record_failure(results: &mut BenchResults, label: &dyn Display, error: &Error) {
+    ui::warn(format_args!("{label}: {error:#}"));
+    results.failures.push(format!("{label}: {error:#}"));
 }
 
 /// Who could not take part, and which driver encrypted, is part of the result.
-fn keep_notes(said: &str, setting: Setting, record: &mut Record) {
-    for note in said.lines().filter_map(|line| line.strip_prefix("note: ")) {
+fn record_notes(stderr: &str, setting: Setting, results: &mut BenchResults) {
+    for note in stderr
+        .lines()
+        .filter_map(|line| line.strip_prefix("note: "))
+    {
         let note = format!("{setting}: {note}");
-        if !record.notes.contains(&note) {
-            record.notes.push(note);
+        if !results.notes.contains(&note) {
+            results.notes.push(note);
         }
     }
 }
 
 /// What a verb said, and on which kernel.
-struct Said {
+struct BenchOutput {
     kernel: String,
-    out: String,
-    err: String,
+    stdout: String,
+    stderr: String,
 }
 
 /// The path of the program is this machine's own.
-fn shown(words: &[String]) -> String {
-    let arguments = words.get(1..).unwrap_or_default();
+fn display_command(argv: &[String]) -> String {
+    let arguments = argv.get(1..).unwrap_or_default();
     format!("overlay-bench {}", arguments.join(" "))
 }
 
 /// A line of JSON each; an error if there is none.
-fn parse<T: serde::de::DeserializeOwned>(out: &str) -> Result<Vec<T>> {
+fn parse_json_lines<T: serde::de::DeserializeOwned>(out: &str) -> Result<Vec<T>> {
     let rows: Vec<T> = out
         .lines()
         .map(|line| {

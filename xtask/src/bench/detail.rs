@@ -40,7 +40,7 @@ impl Detail {
 
     /// Arguments where instructions are counted: they hardly vary, and nothing is cached or missed. `None` where that
     /// says nothing.
-    pub fn counted(self) -> Option<&'static [&'static str]> {
+    pub fn counted_arguments(self) -> Option<&'static [&'static str]> {
         match self {
             Self::Programs => Some(&["programs", "--runs=51"]),
             Self::Growth => Some(&["growth", "--runs=256"]),
@@ -65,7 +65,7 @@ pub type Row = BTreeMap<String, serde_json::Value>;
 
 /// What one verb printed in one place.
 #[derive(Debug, serde::Serialize, serde::Deserialize)]
-pub struct Report {
+pub struct DetailReport {
     pub detail: Detail,
     /// Whether times count instructions.
     pub counted: bool,
@@ -75,26 +75,29 @@ pub struct Report {
     pub rows: Vec<Row>,
 }
 
-impl Report {
+impl DetailReport {
     /// Tables of the rows: one for each set of columns, in the order in which they came.
     pub fn tables(&self) -> Vec<Vec<Vec<String>>> {
         let mut tables: Vec<(Vec<&str>, Vec<Vec<String>>)> = Vec::new();
         for row in &self.rows {
             let mut columns: Vec<&str> = row.keys().map(String::as_str).collect();
             columns.sort_by_key(|column| (row[*column].is_number(), *column == "ns"));
-            let cells = columns.iter().map(|column| cell(&row[*column])).collect();
+            let cells = columns
+                .iter()
+                .map(|column| format_cell(&row[*column]))
+                .collect();
             match tables.iter_mut().find(|(known, _)| *known == columns) {
                 Some((_, rows)) => rows.push(cells),
                 None => {
-                    let head = columns.iter().map(|name| self.head(name)).collect();
-                    tables.push((columns, vec![head, cells]));
+                    let header = columns.iter().map(|name| self.column_title(name)).collect();
+                    tables.push((columns, vec![header, cells]));
                 }
             }
         }
         tables.into_iter().map(|(_, rows)| rows).collect()
     }
 
-    fn head(&self, column: &str) -> String {
+    fn column_title(&self, column: &str) -> String {
         match column {
             "ns" if self.counted => "instructions".to_owned(),
             "p99_ns" if self.counted => "p99 instructions".to_owned(),
@@ -103,7 +106,7 @@ impl Report {
     }
 }
 
-fn cell(value: &serde_json::Value) -> String {
+fn format_cell(value: &serde_json::Value) -> String {
     match (value.as_str(), value.as_u64(), value.as_f64()) {
         (Some(text), ..) => text.to_owned(),
         (_, Some(number), _) => number.to_string(),
@@ -117,9 +120,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_of_the_same_columns_are_one_table_with_names_first() {
+    fn rows_are_grouped_by_columns_with_text_columns_first() {
         let row = |text: &str| serde_json::from_str(text).unwrap();
-        let report = Report {
+        let report = DetailReport {
             detail: Detail::Programs,
             counted: true,
             kernel: "6.12".to_owned(),

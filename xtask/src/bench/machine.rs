@@ -10,8 +10,9 @@ use crate::workspace::Workspace;
 
 /// The machine and the sources.
 #[derive(Debug, serde::Serialize, serde::Deserialize)]
-pub struct Machine {
-    pub processor: String,
+pub struct MachineInfo {
+    #[serde(rename = "processor")]
+    pub cpu_model: String,
     pub cpus: usize,
     pub memory_gib: u64,
     /// `uname -r`.
@@ -26,9 +27,9 @@ pub struct Machine {
 }
 
 /// Asks the system; what it does not say stays empty.
-pub fn describe(workspace: &Workspace) -> Result<Machine> {
+pub fn describe(workspace: &Workspace) -> Result<MachineInfo> {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
-    let said = |program: &str, arguments: &[&str]| {
+    let first_line = |program: &str, arguments: &[&str]| {
         let mut command = Command::new(program);
         command.args(arguments).current_dir(&workspace.root);
         let text = command::capture(&mut command).unwrap_or_default();
@@ -45,26 +46,26 @@ pub fn describe(workspace: &Workspace) -> Result<Machine> {
         .next()
         .and_then(|number| number.parse().ok())
         .unwrap_or(0);
-    let changed = if said("git", &["status", "--porcelain"]).is_empty() {
+    let changed = if first_line("git", &["status", "--porcelain"]).is_empty() {
         ""
     } else {
         "+"
     };
-    Ok(Machine {
-        processor: field(&read("/proc/cpuinfo"), "model name"),
+    Ok(MachineInfo {
+        cpu_model: field(&read("/proc/cpuinfo"), "model name"),
         cpus: std::thread::available_parallelism().map_or(1, usize::from),
         memory_gib: kib.div_ceil(1 << 20),
-        kernel: said("uname", &["-r"]),
-        qemu: said("qemu-system-x86_64", &["--version"]),
+        kernel: first_line("uname", &["-r"]),
+        qemu: first_line("qemu-system-x86_64", &["--version"]),
         commit: format!(
             "{}{changed}",
-            said("git", &["rev-parse", "--short=12", "HEAD"])
+            first_line("git", &["rev-parse", "--short=12", "HEAD"])
         ),
         load_average: read("/proc/loadavg")
             .split_whitespace()
             .next()
             .and_then(|number| number.parse().ok())
             .unwrap_or(0.0),
-        date: said("date", &["--utc", "+%Y-%m-%d %H:%M"]),
+        date: first_line("date", &["--utc", "+%Y-%m-%d %H:%M"]),
     })
 }

@@ -10,10 +10,10 @@ mod detail;
 mod machine;
 mod markdown;
 mod plot;
-mod record;
+mod ratios;
+mod results;
 mod setting;
 mod statistics;
-mod targets;
 mod terminal;
 
 use std::fs;
@@ -22,7 +22,7 @@ use anyhow::{Context as _, Result, bail};
 
 use self::collect::Collector;
 use self::detail::Detail;
-use self::record::Record;
+use self::results::BenchResults;
 use self::setting::Setting;
 use crate::workspace::{Workspace, write_if_changed};
 use crate::{build, command, setup, ui, vm};
@@ -68,7 +68,7 @@ pub struct Arguments {
 }
 
 /// Loads of `--quick`.
-const QUICK: [&str; 3] = ["tcp-1", "udp-64", "udp-round-trip"];
+const QUICK_LOADS: [&str; 3] = ["tcp-1", "udp-64", "udp-round-trip"];
 /// Competitors of `--quick`.
 const QUICK_COMPETITORS: [&str; 3] = ["ours", "docker", "kernel"];
 
@@ -85,18 +85,18 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
     let overlay = build::run(workspace, arguments.build)?;
     let bench = build::example(workspace, "overlay-bench", arguments.build.release)?;
 
-    let plan = Plan::of(arguments);
+    let plan = BenchPlan::from_arguments(arguments);
     let machine = machine::describe(workspace)?;
-    let mut record = Record::new(machine, this_command());
+    let mut results = BenchResults::new(machine, command_line());
     let collector = Collector {
         workspace,
         bench: &bench,
         overlay: &overlay,
         plan: &plan,
     };
-    collector.run(&mut record);
+    collector.run(&mut results);
 
-    print!("{}", terminal::render(&record));
+    print!("{}", terminal::render(&results));
     let (directory, name) = match &arguments.name {
         Some(name) => (
             workspace.root.join("docs/development/benchmarks"),
@@ -104,18 +104,18 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
         ),
         None => (workspace.cache_dir().join("bench"), "latest"),
     };
-    if !record.runs.is_empty() || !record.reports.is_empty() {
-        save(&record, &directory, name)?;
+    if !results.runs.is_empty() || !results.reports.is_empty() {
+        save(&results, &directory, name)?;
     }
-    if !record.failures.is_empty() {
-        bail!("some measurements failed:\n{}", record.failures.join("\n"));
+    if !results.failures.is_empty() {
+        bail!("some measurements failed:\n{}", results.failures.join("\n"));
     }
     Ok(())
 }
 
 /// What is run of what could be.
 #[derive(Debug)]
-pub struct Plan {
+pub struct BenchPlan {
     settings: Vec<Setting>,
     details: Vec<Detail>,
     loads: Vec<String>,
@@ -129,8 +129,8 @@ pub struct Plan {
     kernel: vm::Kernel,
 }
 
-impl Plan {
-    fn of(arguments: &Arguments) -> Self {
+impl BenchPlan {
+    fn from_arguments(arguments: &Arguments) -> Self {
         let Arguments {
             quick,
             name: _,
@@ -146,7 +146,7 @@ impl Plan {
         } = arguments;
         let mut loads = loads.clone();
         if *quick && loads.is_empty() {
-            loads = QUICK.map(str::to_owned).into();
+            loads = QUICK_LOADS.map(str::to_owned).into();
         }
         Self {
             details: if details.is_empty() && only.is_empty() && !quick {
@@ -158,7 +158,8 @@ impl Plan {
                 Vec::new()
             } else if only.is_empty() {
                 let all = Setting::ALL.into_iter();
-                let is_slow = |it: &Setting| *it == Setting::AesGcmWall || it.on_stable().is_some();
+                let is_slow =
+                    |it: &Setting| *it == Setting::AesGcmWall || it.stable_counterpart().is_some();
                 all.filter(|setting| !(*quick && is_slow(setting)))
                     .collect()
             } else {
@@ -181,14 +182,14 @@ impl Plan {
 }
 
 /// As it was typed, for the page.
-fn this_command() -> String {
-    let words = std::env::args().skip(1);
-    let words: Vec<String> = words.map(|word| command::quote(&word)).collect();
-    format!("cargo xtask {}", words.join(" "))
+fn command_line() -> String {
+    let argv = std::env::args().skip(1);
+    let argv: Vec<String> = argv.map(|word| command::quote(&word)).collect();
+    format!("cargo xtask {}", argv.join(" "))
 }
 
 /// Writes JSON, page and plots.
-fn save(record: &Record, directory: &std::path::Path, name: &str) -> Result<()> {
+fn save(results: &BenchResults, directory: &std::path::Path, name: &str) -> Result<()> {
     fs::create_dir_all(directory)
         .with_context(|| format!("failed to create {}", directory.display()))?;
     let write = |file: String, text: String| {
@@ -197,16 +198,19 @@ fn save(record: &Record, directory: &std::path::Path, name: &str) -> Result<()> 
     };
     ui::step("writing the results");
     let mut json =
-        serde_json::to_string_pretty(record).context("failed to serialize the results as JSON")?;
+        serde_json::to_string_pretty(results).context("failed to serialize the results as JSON")?;
     json.push('\n');
     write(format!("{name}.json"), json)?;
     let mut plots = Vec::new();
-    for setting in record.settings() {
-        if let Some(svg) = plot::ratios(record, setting) {
+    for setting in results.settings() {
+        if let Some(svg) = plot::render_ratios(results, setting) {
             let file = format!("{name}-{}.svg", setting.name());
             write(file.clone(), svg)?;
             plots.push((setting, file));
         }
     }
-    write(format!("{name}.md"), markdown::page(record, name, &plots))
+    write(
+        format!("{name}.md"),
+        markdown::render(results, name, &plots),
+    )
 }

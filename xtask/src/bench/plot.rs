@@ -2,33 +2,33 @@
 
 use std::fmt::Write as _;
 
-use super::record::Record;
+use super::results::BenchResults;
 use super::setting::Setting;
 
 /// What the bars are compared with.
-const BASE: &str = "kernel";
+const BASELINE: &str = "kernel";
 const COLORS: [&str; 6] = [
     "#2f6fab", "#c2632c", "#8a8f98", "#4f9152", "#9b6bb0", "#c9a227",
 ];
-const BAR: f64 = 14.0;
-const GAP: f64 = 22.0;
+const BAR_WIDTH: f64 = 14.0;
+const GROUP_GAP: f64 = 22.0;
 /// A letter of a name is at most this wide, on average.
-const LETTER: f64 = 7.0;
+const CHAR_WIDTH: f64 = 7.0;
 /// Width of an entry of the legend.
-const LEGEND: f64 = 125.0;
-const LEFT: f64 = 46.0;
-const TOP: f64 = 44.0;
+const LEGEND_ENTRY_WIDTH: f64 = 125.0;
+const LEFT_MARGIN: f64 = 46.0;
+const TOP_MARGIN: f64 = 44.0;
 const HEIGHT: f64 = 220.0;
 
 /// A group of bars per load, a bar per competitor: its rate as a multiple of the kernel's best case.
-pub fn ratios(record: &Record, setting: Setting) -> Option<String> {
-    let run = record.first(setting)?;
+pub fn render_ratios(results: &BenchResults, setting: Setting) -> Option<String> {
+    let run = results.first_run(setting)?;
     let competitors = run.competitors();
     let groups: Vec<(&str, Vec<Option<f64>>)> = run
         .loads()
         .into_iter()
         .filter_map(|load| {
-            let base = run.summary(load, BASE)?.median;
+            let base = run.summary(load, BASELINE)?.median;
             let ratio = |competitor: &&str| {
                 let median = run.summary(load, competitor)?.median;
                 (base > 0.0).then_some(median / base)
@@ -43,13 +43,15 @@ pub fn ratios(record: &Record, setting: Setting) -> Option<String> {
     let largest = largest.copied().fold(1.0, f64::max);
     let step = if largest > 4.0 { 1.0 } else { 0.5 };
     let top = (largest / step).ceil() * step;
-    let all_bars = BAR * competitors.len() as f64;
-    let names = groups.iter().map(|(load, _)| LETTER * load.len() as f64);
-    let group = names.fold(all_bars + GAP, f64::max);
+    let all_bars = BAR_WIDTH * competitors.len() as f64;
+    let names = groups
+        .iter()
+        .map(|(load, _)| CHAR_WIDTH * load.len() as f64);
+    let group = names.fold(all_bars + GROUP_GAP, f64::max);
     // Wide enough for the legend too.
-    let width =
-        (LEFT + group * groups.len() as f64 + 10.0).max(LEFT + LEGEND * competitors.len() as f64);
-    let y = |ratio: f64| TOP + HEIGHT * (1.0 - ratio / top);
+    let width = (LEFT_MARGIN + group * groups.len() as f64 + 10.0)
+        .max(LEFT_MARGIN + LEGEND_ENTRY_WIDTH * competitors.len() as f64);
+    let y = |ratio: f64| TOP_MARGIN + HEIGHT * (1.0 - ratio / top);
 
     let mut svg = String::new();
     let mut line = |text: String| {
@@ -59,15 +61,18 @@ pub fn ratios(record: &Record, setting: Setting) -> Option<String> {
     line(format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{width:.0}\" height=\"{:.0}\" \
          font-family=\"sans-serif\" font-size=\"11\">",
-        TOP + HEIGHT + 30.0
+        TOP_MARGIN + HEIGHT + 30.0
     ));
     line("<rect width=\"100%\" height=\"100%\" fill=\"white\"/>".to_owned());
     line(format!(
-        "<text x=\"{LEFT}\" y=\"16\" font-size=\"13\">{}: relative rate ({BASE} = 1)</text>",
+        "<text x=\"{LEFT_MARGIN}\" y=\"16\" font-size=\"13\">{}: relative rate ({BASELINE} = 1)</text>",
         setting.title()
     ));
     for (number, competitor) in competitors.iter().enumerate() {
-        let (x, color) = (LEFT + LEGEND * number as f64, color(number));
+        let (x, color) = (
+            LEFT_MARGIN + LEGEND_ENTRY_WIDTH * number as f64,
+            color(number),
+        );
         line(format!(
             "<rect x=\"{x:.0}\" y=\"24\" width=\"10\" height=\"10\" fill=\"{color}\"/>\
              <text x=\"{:.0}\" y=\"33\">{competitor}</text>",
@@ -78,22 +83,22 @@ pub fn ratios(record: &Record, setting: Setting) -> Option<String> {
         let ratio = f64::from(tick) * step;
         let (y, stroke) = (y(ratio), if ratio == 1.0 { "#333" } else { "#ddd" });
         line(format!(
-            "<line x1=\"{LEFT}\" x2=\"{width:.0}\" y1=\"{y:.1}\" y2=\"{y:.1}\" stroke=\"{stroke}\"/>\
+            "<line x1=\"{LEFT_MARGIN}\" x2=\"{width:.0}\" y1=\"{y:.1}\" y2=\"{y:.1}\" stroke=\"{stroke}\"/>\
              <text x=\"{:.0}\" y=\"{:.1}\" text-anchor=\"end\">{ratio:.1}</text>",
-            LEFT - 6.0,
+            LEFT_MARGIN - 6.0,
             y + 4.0
         ));
     }
-    for (place, (load, bars)) in groups.iter().enumerate() {
-        let left = LEFT + (group - all_bars) / 2.0 + group * place as f64;
+    for (group_index, (load, bars)) in groups.iter().enumerate() {
+        let left = LEFT_MARGIN + (group - all_bars) / 2.0 + group * group_index as f64;
         for (number, ratio) in bars.iter().enumerate() {
             let Some(ratio) = ratio else { continue };
-            let (x, y) = (left + BAR * number as f64, y(*ratio));
+            let (x, y) = (left + BAR_WIDTH * number as f64, y(*ratio));
             line(format!(
                 "<rect x=\"{x:.1}\" y=\"{y:.1}\" width=\"{:.0}\" height=\"{:.1}\" fill=\"{}\">\
                  <title>{} {load}: {ratio:.2}</title></rect>",
-                BAR - 2.0,
-                TOP + HEIGHT - y,
+                BAR_WIDTH - 2.0,
+                TOP_MARGIN + HEIGHT - y,
                 color(number),
                 competitors[number],
             ));
@@ -101,7 +106,7 @@ pub fn ratios(record: &Record, setting: Setting) -> Option<String> {
         line(format!(
             "<text x=\"{:.1}\" y=\"{:.0}\" text-anchor=\"middle\">{load}</text>",
             left + all_bars / 2.0,
-            TOP + HEIGHT + 16.0
+            TOP_MARGIN + HEIGHT + 16.0
         ));
     }
     line("</svg>".to_owned());

@@ -95,7 +95,7 @@ impl Setting {
     }
 
     /// Of one on the newest kernel, the same on the usual kernel of the VM.
-    pub fn on_stable(self) -> Option<Self> {
+    pub fn stable_counterpart(self) -> Option<Self> {
         match self {
             Self::PlainNewest => Some(Self::PlainCounted),
             Self::NullNewest => Some(Self::NullCounted),
@@ -111,7 +111,7 @@ impl Setting {
         }
     }
 
-    pub fn is_here(self) -> bool {
+    pub fn runs_on_host(self) -> bool {
         self == Self::PlainHere
     }
 }

@@ -1,21 +1,21 @@
 //! The result as text.
 
-use super::compare::{self, ALLOWED};
-use super::record::{Record, Run};
-use super::targets::{self, Verdict};
+use super::compare::{self, TOLERANCE};
+use super::ratios::{self, LabelledRatio};
+use super::results::{BenchResults, BenchRun};
 use crate::table;
 
 /// Tables of all settings, repeats, and ratios.
-pub fn render(record: &Record) -> String {
+pub fn render(results: &BenchResults) -> String {
     let mut text = String::new();
-    for setting in record.settings() {
-        let Some(run) = record.first(setting) else {
+    for setting in results.settings() {
+        let Some(run) = results.first_run(setting) else {
             continue;
         };
         text.push_str(&format!("\n{} (Linux {})\n", setting.title(), run.kernel));
         text.push_str(&table::render(&rows(run)));
     }
-    for report in &record.reports {
+    for report in &results.reports {
         text.push_str(&format!(
             "\n{} (Linux {})\n",
             report.detail.title(),
@@ -25,22 +25,22 @@ pub fn render(record: &Record) -> String {
             text.push_str(&table::render(&rows));
         }
     }
-    for line in record.notes.iter().chain(&record.failures) {
+    for line in results.notes.iter().chain(&results.failures) {
         text.push_str(&format!("\n{line}"));
     }
-    if let Some(line) = repeat_line(record) {
+    if let Some(line) = repeatability_summary(results) {
         text.push_str(&format!("\n{line}\n"));
     }
-    let verdicts = targets::verdicts(record);
-    if !verdicts.is_empty() {
+    let selected = ratios::compute(results);
+    if !selected.is_empty() {
         text.push_str("\nSelected ratios (ours divided by the other setup)\n");
-        text.push_str(&table::render(&verdict_rows(&verdicts)));
+        text.push_str(&table::render(&ratio_rows(&selected)));
     }
     text
 }
 
 /// A row per load and unit, a column per competitor: median, and spread where there is one.
-pub fn rows(run: &Run) -> Vec<Vec<String>> {
+pub fn rows(run: &BenchRun) -> Vec<Vec<String>> {
     let competitors = run.competitors();
     let mut rows = vec![
         std::iter::once("load")
@@ -59,7 +59,7 @@ pub fn rows(run: &Run) -> Vec<Vec<String>> {
         let (unit, scale) = unit(load);
         rows.extend(row(format!("{load}, {unit}"), &|competitor| {
             let summary = run.summary(load, competitor)?;
-            let median = number(summary.median / scale);
+            let median = format_number(summary.median / scale);
             Some(if summary.spread >= 0.001 {
                 format!("{median} ±{:.1}%", summary.spread * 50.0)
             } else {
@@ -74,8 +74,8 @@ pub fn rows(run: &Run) -> Vec<Vec<String>> {
             ("connections_per_s", "connections/s", 1.0),
         ] {
             rows.extend(row(format!("  {title}"), &|competitor| {
-                let summary = run.detail(load, competitor, name)?;
-                Some(number(summary.median / scale))
+                let summary = run.detail_summary(load, competitor, name)?;
+                Some(format_number(summary.median / scale))
             }));
         }
     }
@@ -93,7 +93,7 @@ pub fn unit(load: &str) -> (&'static str, f64) {
 }
 
 /// Three digits that matter, or all before the point.
-fn number(value: f64) -> String {
+fn format_number(value: f64) -> String {
     match value.abs() {
         value if value >= 100.0 || value == 0.0 => format!("{:.0}", value),
         value if value >= 10.0 => format!("{value:.1}"),
@@ -102,18 +102,18 @@ fn number(value: f64) -> String {
 }
 
 /// How well the second run repeats the first.
-pub fn repeat_line(record: &Record) -> Option<String> {
-    let repeats = compare::repeats(record);
+pub fn repeatability_summary(results: &BenchResults) -> Option<String> {
+    let repeats = compare::repeated_ratios(results);
     let worst = repeats.first()?;
     let within = repeats
         .iter()
-        .filter(|repeat| repeat.difference() <= ALLOWED)
+        .filter(|repeat| repeat.difference() <= TOLERANCE)
         .count();
     Some(format!(
         "In a second run, {within} of {} instruction-counted ratios were within {:.0} % of the first \
          run. The largest difference was {:.2} % ({} {} against {}: {:.3}, then {:.3})",
         repeats.len(),
-        ALLOWED * 100.0,
+        TOLERANCE * 100.0,
         worst.difference() * 100.0,
         worst.setting,
         worst.load,
@@ -124,10 +124,10 @@ pub fn repeat_line(record: &Record) -> Option<String> {
 }
 
 /// A row per ratio.
-pub fn verdict_rows(verdicts: &[Verdict]) -> Vec<Vec<String>> {
-    let head = ["setting · load · comparison", "ratio"].map(str::to_owned);
-    let rows = verdicts
+pub fn ratio_rows(selected: &[LabelledRatio]) -> Vec<Vec<String>> {
+    let header = ["setting · load · comparison", "ratio"].map(str::to_owned);
+    let rows = selected
         .iter()
-        .map(|verdict| vec![verdict.what.clone(), format!("{:.2}", verdict.ratio)]);
-    std::iter::once(head.into()).chain(rows).collect()
+        .map(|entry| vec![entry.label.clone(), format!("{:.2}", entry.ratio)]);
+    std::iter::once(header.into()).chain(rows).collect()
 }

@@ -2,19 +2,19 @@
 
 use std::collections::BTreeMap;
 
-use super::detail::Report;
-use super::machine::Machine;
+use super::detail::DetailReport;
+use super::machine::MachineInfo;
 use super::setting::Setting;
-use super::statistics::{self, Summary};
+use super::statistics::{self, SampleSummary};
 
 /// The record of a benchmark.
 #[derive(Debug, serde::Serialize, serde::Deserialize)]
-pub struct Record {
-    pub machine: Machine,
+pub struct BenchResults {
+    pub machine: MachineInfo,
     /// The command that made it.
     pub command: String,
-    pub runs: Vec<Run>,
-    pub reports: Vec<Report>,
+    pub runs: Vec<BenchRun>,
+    pub reports: Vec<DetailReport>,
     /// Who could not take part, which driver encrypted.
     pub notes: Vec<String>,
     /// What did not run to its end.
@@ -23,7 +23,7 @@ pub struct Record {
 
 /// One pass of a setting.
 #[derive(Debug, serde::Serialize, serde::Deserialize)]
-pub struct Run {
+pub struct BenchRun {
     pub setting: Setting,
     /// `uname -r` of the kernel.
     pub kernel: String,
@@ -44,8 +44,8 @@ pub struct Sample {
     pub details: BTreeMap<String, f64>,
 }
 
-impl Record {
-    pub fn new(machine: Machine, command: String) -> Self {
+impl BenchResults {
+    pub fn new(machine: MachineInfo, command: String) -> Self {
         Self {
             machine,
             command,
@@ -58,52 +58,60 @@ impl Record {
 
     /// The settings of which there are runs.
     pub fn settings(&self) -> impl Iterator<Item = Setting> {
-        let has = |setting: &Setting| self.runs.iter().any(|run| run.setting == *setting);
-        Setting::ALL.into_iter().filter(has)
+        let has_run = |setting: &Setting| self.runs.iter().any(|run| run.setting == *setting);
+        Setting::ALL.into_iter().filter(has_run)
     }
 
     /// The first run of a setting; a second one only shows how well it repeats.
-    pub fn first(&self, setting: Setting) -> Option<&Run> {
+    pub fn first_run(&self, setting: Setting) -> Option<&BenchRun> {
         self.runs.iter().find(|run| run.setting == setting)
     }
 
     /// The second run.
-    pub fn second(&self, setting: Setting) -> Option<&Run> {
+    pub fn second_run(&self, setting: Setting) -> Option<&BenchRun> {
         let mut runs = self.runs.iter().filter(|run| run.setting == setting);
         runs.nth(1)
     }
 }
 
-impl Run {
+impl BenchRun {
     /// The loads, in the order in which they ran.
     pub fn loads(&self) -> Vec<&str> {
-        in_order(self.samples.iter().map(|sample| sample.load.as_str()))
+        unique_in_order(self.samples.iter().map(|sample| sample.load.as_str()))
     }
 
     /// The competitors, in the order in which they took turns.
     pub fn competitors(&self) -> Vec<&str> {
-        in_order(self.samples.iter().map(|sample| sample.competitor.as_str()))
+        unique_in_order(self.samples.iter().map(|sample| sample.competitor.as_str()))
     }
 
     /// Of what is compared.
-    pub fn summary(&self, load: &str, competitor: &str) -> Option<Summary> {
-        statistics::summarize(self.of(load, competitor).map(|sample| sample.value))
+    pub fn summary(&self, load: &str, competitor: &str) -> Option<SampleSummary> {
+        statistics::summarize(
+            self.samples_for(load, competitor)
+                .map(|sample| sample.value),
+        )
     }
 
     /// Of what came along.
-    pub fn detail(&self, load: &str, competitor: &str, name: &str) -> Option<Summary> {
-        let values = self.of(load, competitor);
+    pub fn detail_summary(
+        &self,
+        load: &str,
+        competitor: &str,
+        name: &str,
+    ) -> Option<SampleSummary> {
+        let values = self.samples_for(load, competitor);
         statistics::summarize(values.filter_map(|sample| sample.details.get(name).copied()))
     }
 
-    fn of(&self, load: &str, competitor: &str) -> impl Iterator<Item = &Sample> {
+    fn samples_for(&self, load: &str, competitor: &str) -> impl Iterator<Item = &Sample> {
         self.samples
             .iter()
             .filter(move |sample| sample.load == load && sample.competitor == competitor)
     }
 }
 
-fn in_order<'a>(names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
+fn unique_in_order<'a>(names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
     let mut seen = Vec::new();
     for name in names {
         if !seen.contains(&name) {

@@ -1,0 +1,149 @@
+//! The ratios of medians that the report lists.
+
+use super::results::{BenchResults, BenchRun};
+use super::setting::Setting;
+
+/// What is compared of a load.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Metric {
+    /// The rate.
+    Rate,
+    /// The median time of a round trip.
+    Time,
+}
+
+/// One ratio of ours to another.
+#[derive(Debug)]
+struct Comparison {
+    setting: Setting,
+    load: &'static str,
+    metric: Metric,
+    against: &'static str,
+    /// Where the other is measured.
+    against_setting: Setting,
+}
+
+impl Comparison {
+    /// The same against the other's unencrypted network.
+    const fn against_cleartext(self) -> Self {
+        Self {
+            against_setting: PlainNewest,
+            ..self
+        }
+    }
+}
+
+/// A target held against a record.
+#[derive(Debug, PartialEq)]
+pub struct LabelledRatio {
+    pub label: String,
+    /// Ours divided by the other.
+    pub ratio: f64,
+}
+
+const fn comparison(
+    setting: Setting,
+    load: &'static str,
+    metric: Metric,
+    against: &'static str,
+) -> Comparison {
+    Comparison {
+        setting,
+        load,
+        metric,
+        against,
+        against_setting: setting,
+    }
+}
+
+use Metric::{Rate, Time};
+use Setting::{NullNewest, PlainNewest};
+
+const COMPARISONS: &[Comparison] = &[
+    comparison(NullNewest, "udp-64", Rate, "docker"),
+    comparison(NullNewest, "udp-64", Rate, "kernel"),
+    comparison(NullNewest, "udp-64", Rate, "docker").against_cleartext(),
+    comparison(NullNewest, "udp-round-trip", Time, "docker"),
+    comparison(NullNewest, "udp-round-trip", Time, "kernel"),
+    comparison(NullNewest, "tcp-1", Rate, "docker"),
+    comparison(NullNewest, "tcp-1", Rate, "kernel"),
+    comparison(NullNewest, "connections", Rate, "docker"),
+    comparison(NullNewest, "connections", Rate, "kernel"),
+    comparison(PlainNewest, "udp-64", Rate, "docker"),
+    comparison(PlainNewest, "udp-64", Rate, "kernel"),
+    comparison(PlainNewest, "udp-round-trip", Time, "docker"),
+    comparison(PlainNewest, "udp-round-trip", Time, "kernel"),
+];
+
+/// The targets of which the record has both sides.
+pub fn compute(results: &BenchResults) -> Vec<LabelledRatio> {
+    COMPARISONS
+        .iter()
+        .filter_map(|comparison| {
+            let runs = [comparison.setting, comparison.against_setting]
+                .map(|setting| results.first_run(setting));
+            let ratio = ratio(runs, comparison.load, comparison.metric, comparison.against)?;
+            let time = match comparison.metric {
+                Metric::Rate => "",
+                Metric::Time => " (time)",
+            };
+            let suffix = match comparison.against_setting == comparison.setting {
+                true => "",
+                false => ", unencrypted",
+            };
+            Some(LabelledRatio {
+                label: format!(
+                    "{} · {}{time} · against {}{suffix}",
+                    comparison.setting, comparison.load, comparison.against
+                ),
+                ratio,
+            })
+        })
+        .chain(
+            results
+                .settings()
+                .flat_map(|setting| compare_with_stable_kernel(results, setting)),
+        )
+        .collect()
+}
+
+/// Each load that has a target on the newest kernel, against itself on the usual one.
+fn compare_with_stable_kernel(results: &BenchResults, setting: Setting) -> Vec<LabelledRatio> {
+    let comparisons = COMPARISONS
+        .iter()
+        .filter(|comparison| comparison.setting == setting);
+    let mut loads: Vec<&str> = comparisons.map(|comparison| comparison.load).collect();
+    loads.dedup();
+    let ratio_for = |load| {
+        let stable = setting.stable_counterpart()?;
+        let ratio = ratio(
+            [setting, stable].map(|it| results.first_run(it)),
+            load,
+            Rate,
+            "ours",
+        )?;
+        Some(LabelledRatio {
+            label: format!("{setting} · {load} · against ours in {stable}"),
+            ratio,
+        })
+    };
+    loads.into_iter().filter_map(ratio_for).collect()
+}
+
+/// `runs`: ours, and that of the other.
+fn ratio(
+    [ours, theirs]: [Option<&BenchRun>; 2],
+    load: &str,
+    metric: Metric,
+    against: &str,
+) -> Option<f64> {
+    let median = |run: &BenchRun, competitor: &str| {
+        let summary = match metric {
+            Metric::Rate => run.summary(load, competitor),
+            Metric::Time => run.detail_summary(load, competitor, "p50_us"),
+        };
+        summary.map(|summary| summary.median)
+    };
+    let (ours, theirs) = (median(ours?, "ours")?, median(theirs?, against)?);
+    (theirs > 0.0).then_some(ours / theirs)
+}
