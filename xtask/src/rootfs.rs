@@ -66,7 +66,7 @@ pub fn fetch_test_host(workspace: &Workspace, suite: &str, packages: &[&str]) ->
         workspace,
         "host",
         suite,
-        Target::here()?,
+        Target::native()?,
         packages,
         prepare_test_host,
     )
@@ -81,7 +81,7 @@ fn fetch(
     finish: impl FnOnce(&Path) -> Result<()>,
 ) -> Result<PathBuf> {
     let description = format!("{} from Debian {suite}", packages[0]);
-    let cache_key = [&[RECIPE_VERSION, suite, target.debian()], packages].concat();
+    let cache_key = [&[RECIPE_VERSION, suite, target.debian_arch()], packages].concat();
     let root = workspace.store.get_or_create(kind, &cache_key, |root| {
         let _timed = ui::timed(format_args!("fetching {description}"));
         let download = root.join("apt");
@@ -89,7 +89,7 @@ fn fetch(
             fs::create_dir_all(root.join("usr").join(merged))?;
             symlink(Path::new("usr").join(merged), root.join(merged))?;
         }
-        for deb in mirror::download_all(suite, target.debian(), packages, &download)? {
+        for deb in mirror::download_all(suite, target.debian_arch(), packages, &download)? {
             unpack_deb(&deb, root)
                 .with_context(|| format!("failed to unpack {}", deb.display()))?;
         }
@@ -173,7 +173,7 @@ fn build_busybox_image(root: &Path) -> Result<()> {
     }
     let image = OciImage {
         name: "docker.io/library/box:latest",
-        architecture: Target::here()?.debian(),
+        architecture: Target::native()?.debian_arch(),
         config: json!({
             "Cmd": ["sleep", "1000000000"],
             "Env": ["PATH=/bin"],

@@ -5,19 +5,24 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result};
 
-use super::Packing;
+use super::Compression;
 use super::release::Release;
 use crate::command;
 
 /// Packs a directory under its own name.
-pub fn build(stage: &Path, release: &Release, packing: Packing, out: &Path) -> Result<PathBuf> {
+pub fn build(
+    stage: &Path,
+    release: &Release,
+    compression: Compression,
+    out: &Path,
+) -> Result<PathBuf> {
     let name = stage
         .file_name()
         .context("the path of the directory to archive has no final component")?;
     let archive = out.join(format!("{}.tar.gz", name.display()));
-    let gzip = match packing {
-        Packing::Small => "gzip --no-name",
-        Packing::Fast => "gzip --no-name --fast",
+    let gzip = match compression {
+        Compression::Small => "gzip --no-name",
+        Compression::Fast => "gzip --no-name --fast",
     };
     let mut tar = Command::new("tar");
     tar.args(["--create", "--format=gnu", "--sort=name"])

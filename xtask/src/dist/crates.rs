@@ -13,7 +13,7 @@ use crate::workspace::Workspace;
 use crate::{bpf, command};
 
 /// Name and version, which are unique in a lock file unless two sources have the same.
-pub type Id = (String, String);
+pub type CrateId = (String, String);
 
 /// One crate.
 #[derive(Debug)]
@@ -25,14 +25,14 @@ pub struct Crate {
     pub checksum: Option<String>,
     /// Where its sources are.
     pub directory: PathBuf,
-    pub needs: BTreeSet<Id>,
+    pub dependencies: BTreeSet<CrateId>,
 }
 
-pub type Crates = BTreeMap<Id, Crate>;
+pub type Crates = BTreeMap<CrateId, Crate>;
 
 /// All of them, by what cargo builds and what `Cargo.lock` has of each.
-pub fn of(workspace: &Workspace, target: Target) -> Result<Crates> {
-    let mut needs = BTreeMap::new();
+pub fn collect(workspace: &Workspace, target: Target) -> Result<Crates> {
+    let mut dependencies = BTreeMap::new();
     for (package, triple) in [
         ("overlay-agent", target.triple()),
         ("overlay-ebpf", bpf::target_triple()),
@@ -43,14 +43,17 @@ pub fn of(workspace: &Workspace, target: Target) -> Result<Crates> {
             .args(["tree", "--locked", "--package", package])
             .args(["--target", triple, "--edges=normal,no-proc-macro"])
             .args(["--prefix=depth", "--format={p}"]);
-        read_tree(&command::capture(&mut cargo)?, &mut needs)?;
+        parse_cargo_tree(&command::capture(&mut cargo)?, &mut dependencies)?;
     }
-    describe(workspace, needs)
+    load_metadata(workspace, dependencies)
 }
 
 /// Reads lines such as `2bytes v1.12.2 (*)`, each of which is needed by the last one above that has a smaller number.
-fn read_tree(text: &str, needs: &mut BTreeMap<Id, BTreeSet<Id>>) -> Result<()> {
-    let mut above: Vec<Id> = Vec::new();
+fn parse_cargo_tree(
+    text: &str,
+    dependencies: &mut BTreeMap<CrateId, BTreeSet<CrateId>>,
+) -> Result<()> {
+    let mut ancestors: Vec<CrateId> = Vec::new();
     for line in text.lines() {
         let depth = line.trim_start_matches(|c: char| c.is_ascii_digit());
         let (depth, rest) = line.split_at(line.len() - depth.len());
@@ -61,21 +64,27 @@ fn read_tree(text: &str, needs: &mut BTreeMap<Id, BTreeSet<Id>>) -> Result<()> {
             .zip(version)
             .map(|(name, version)| (name.to_owned(), version.to_owned()))
             .with_context(|| format!("failed to parse the line `{line}` from `cargo tree`"))?;
-        above.truncate(
+        ancestors.truncate(
             depth
                 .parse()
                 .with_context(|| format!("failed to parse the line `{line}` from `cargo tree`"))?,
         );
-        if let Some(parent) = above.last() {
-            needs.entry(parent.clone()).or_default().insert(id.clone());
+        if let Some(parent) = ancestors.last() {
+            dependencies
+                .entry(parent.clone())
+                .or_default()
+                .insert(id.clone());
         }
-        needs.entry(id.clone()).or_default();
-        above.push(id);
+        dependencies.entry(id.clone()).or_default();
+        ancestors.push(id);
     }
     Ok(())
 }
 
-fn describe(workspace: &Workspace, needs: BTreeMap<Id, BTreeSet<Id>>) -> Result<Crates> {
+fn load_metadata(
+    workspace: &Workspace,
+    dependencies: BTreeMap<CrateId, BTreeSet<CrateId>>,
+) -> Result<Crates> {
     #[derive(Deserialize)]
     struct Metadata {
         packages: Vec<Package>,
@@ -94,14 +103,14 @@ fn describe(workspace: &Workspace, needs: BTreeMap<Id, BTreeSet<Id>>) -> Result<
         .args(["metadata", "--locked", "--format-version=1"]);
     let metadata: Metadata = serde_json::from_str(&command::capture(&mut cargo)?)
         .context("failed to parse the output of `cargo metadata`")?;
-    let mut checksums = checksums(workspace)?;
-    let mut packages: BTreeMap<Id, Package> = metadata
+    let mut checksums = read_checksums(workspace)?;
+    let mut packages: BTreeMap<CrateId, Package> = metadata
         .packages
         .into_iter()
         .map(|package| ((package.name.clone(), package.version.clone()), package))
         .collect();
     let mut crates = Crates::new();
-    for (id, needs) in needs {
+    for (id, dependencies) in dependencies {
         let (name, version) = &id;
         let package = packages
             .remove(&id)
@@ -109,7 +118,7 @@ fn describe(workspace: &Workspace, needs: BTreeMap<Id, BTreeSet<Id>>) -> Result<
         let licence = package
             .license
             .with_context(|| format!("{name} {version} does not declare a licence"))?;
-        let one = Crate {
+        let krate = Crate {
             // The notation of old manifests.
             licence: licence.replace(" / ", "/").replace('/', " OR "),
             description: package.description,
@@ -119,22 +128,22 @@ fn describe(workspace: &Workspace, needs: BTreeMap<Id, BTreeSet<Id>>) -> Result<
                 .parent()
                 .context("the manifest path has no parent directory")?
                 .to_owned(),
-            needs,
+            dependencies,
         };
-        crates.insert(id, one);
+        crates.insert(id, krate);
     }
     ensure!(!crates.is_empty(), "`cargo tree` listed no crates");
     Ok(crates)
 }
 
 /// Those of `Cargo.lock`.
-fn checksums(workspace: &Workspace) -> Result<BTreeMap<Id, String>> {
+fn read_checksums(workspace: &Workspace) -> Result<BTreeMap<CrateId, String>> {
     #[derive(Deserialize)]
-    struct Lock {
-        package: Vec<Locked>,
+    struct Lockfile {
+        package: Vec<LockedPackage>,
     }
     #[derive(Deserialize)]
-    struct Locked {
+    struct LockedPackage {
         name: String,
         version: String,
         checksum: Option<String>,
@@ -142,12 +151,12 @@ fn checksums(workspace: &Workspace) -> Result<BTreeMap<Id, String>> {
     let path = workspace.root.join("Cargo.lock");
     let text =
         fs::read_to_string(&path).with_context(|| format!("failed to read {}", path.display()))?;
-    let lock: Lock =
+    let lock: Lockfile =
         toml::from_str(&text).with_context(|| format!("failed to read {}", path.display()))?;
     let known = lock
         .package
         .into_iter()
-        .filter_map(|one| Some(((one.name, one.version), one.checksum?)));
+        .filter_map(|krate| Some(((krate.name, krate.version), krate.checksum?)));
     Ok(known.collect())
 }
 
@@ -156,17 +165,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_line_is_needed_by_the_last_one_that_is_less_deep() {
+    fn cargo_tree_depth_determines_parent() {
         let text = "0a v1.0.0 (/src/a)\n1b v2.0.0\n2c v3.0.0\n1c v3.0.0 (*)\n1d v4.0.0\n";
-        let mut needs = BTreeMap::new();
-        read_tree(text, &mut needs).expect("reads");
+        let mut dependencies = BTreeMap::new();
+        parse_cargo_tree(text, &mut dependencies).expect("reads");
         let id = |name: &str, version: &str| (name.to_owned(), version.to_owned());
-        let of = |name, version| Vec::from_iter(&needs[&id(name, version)]);
+        let dependencies_of = |name, version| Vec::from_iter(&dependencies[&id(name, version)]);
         assert_eq!(
-            of("a", "1.0.0"),
+            dependencies_of("a", "1.0.0"),
             [&id("b", "2.0.0"), &id("c", "3.0.0"), &id("d", "4.0.0")]
         );
-        assert_eq!(of("b", "2.0.0"), [&id("c", "3.0.0")]);
-        assert!(of("c", "3.0.0").is_empty() && needs.len() == 4);
+        assert_eq!(dependencies_of("b", "2.0.0"), [&id("c", "3.0.0")]);
+        assert!(dependencies_of("c", "3.0.0").is_empty() && dependencies.len() == 4);
     }
 }

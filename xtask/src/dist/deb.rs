@@ -7,20 +7,20 @@ use anyhow::{Context as _, Result};
 
 use super::release::Release;
 use super::target::Target;
-use super::tree::{self, CONFIGURATION, PLUGIN_FILES, PROGRAMS};
-use super::{Packing, libraries};
+use super::tree::{self, CONFIG_PATH, PLUGIN_FILES, PROGRAMS};
+use super::{Compression, libraries};
 use crate::command;
 
 const MAINTAINER: &str = "overlay developers <overlay@overlay.invalid>";
 
-const SCRIPTS: [(&str, &str); 3] = [
+const MAINTAINER_SCRIPTS: [(&str, &str); 3] = [
     ("postinst", include_str!("debian/postinst")),
     ("prerm", include_str!("debian/prerm")),
     ("postrm", include_str!("debian/postrm")),
 ];
 
 /// Beside the libraries: `nft` for encrypted networks, `groupadd` for the scripts.
-const NEEDS: [&str; 2] = ["nftables", "passwd"];
+const EXTRA_DEPENDS: [&str; 2] = ["nftables", "passwd"];
 
 const DESCRIPTION: &str = "encrypted overlay network for containers
  Connects containers on different hosts to a shared layer-2 network. An eBPF
@@ -34,7 +34,7 @@ pub fn build(
     stage: &Path,
     target: Target,
     release: &Release,
-    packing: Packing,
+    compression: Compression,
     out: &Path,
 ) -> Result<PathBuf> {
     let changes = "usr/share/doc/overlay/changelog.gz";
@@ -42,30 +42,30 @@ pub fn build(
         &stage.join(changes),
         &tree::gzip(changelog(release)?.as_bytes())?,
     )?;
-    tree::allow(&stage.join(changes), 0o644)?;
-    let own = stage.join("DEBIAN");
+    tree::set_mode(&stage.join(changes), 0o644)?;
+    let control_dir = stage.join("DEBIAN");
     let files = [
         ("control", control(stage, target, release)?),
         ("conffiles", conffiles(stage)),
-        ("md5sums", sums(stage)?),
+        ("md5sums", md5sums(stage)?),
     ];
     for (name, text) in &files {
-        tree::write(&own.join(name), text.as_bytes())?;
-        tree::allow(&own.join(name), 0o644)?;
+        tree::write(&control_dir.join(name), text.as_bytes())?;
+        tree::set_mode(&control_dir.join(name), 0o644)?;
     }
-    for (name, text) in SCRIPTS {
-        tree::write(&own.join(name), text.as_bytes())?;
-        tree::allow(&own.join(name), 0o755)?;
+    for (name, text) in MAINTAINER_SCRIPTS {
+        tree::write(&control_dir.join(name), text.as_bytes())?;
+        tree::set_mode(&control_dir.join(name), 0o755)?;
     }
-    tree::allow(&own, 0o755)?;
-    let name = format!("overlay_{}_{}.deb", release.version, target.debian());
+    tree::set_mode(&control_dir, 0o755)?;
+    let name = format!("overlay_{}_{}.deb", release.version, target.debian_arch());
     let deb = out.join(name);
     let mut dpkg_deb = Command::new("dpkg-deb");
     dpkg_deb
         .args(["--root-owner-group", "--threads-max=1"])
-        .args(match packing {
-            Packing::Small => ["-Zxz", "-z2"],
-            Packing::Fast => ["-Znone", "-z0"],
+        .args(match compression {
+            Compression::Small => ["-Zxz", "-z2"],
+            Compression::Fast => ["-Znone", "-z0"],
         })
         .arg("--build")
         .arg(stage)
@@ -78,18 +78,18 @@ pub fn build(
 }
 
 fn conffiles(stage: &Path) -> String {
-    let all = [CONFIGURATION]
+    let all = [CONFIG_PATH]
         .into_iter()
-        .chain(PLUGIN_FILES.map(|(_, at)| at));
-    all.filter(|at| stage.join(at).exists())
-        .map(|at| format!("/{at}\n"))
+        .chain(PLUGIN_FILES.map(|(_, path)| path));
+    all.filter(|path| stage.join(path).exists())
+        .map(|path| format!("/{path}\n"))
         .collect()
 }
 
 fn control(stage: &Path, target: Target, release: &Release) -> Result<String> {
     let programs = PROGRAMS.map(|name| stage.join("usr/bin").join(name));
-    let mut needs = libraries::packages(&programs)?;
-    needs.extend(NEEDS.map(str::to_owned));
+    let mut depends = libraries::debian_dependencies(&programs)?;
+    depends.extend(EXTRA_DEPENDS.map(str::to_owned));
     let mut du = Command::new("du");
     du.args(["--summarize", "--apparent-size", "--block-size=1024"])
         .arg(stage);
@@ -102,8 +102,8 @@ fn control(stage: &Path, target: Target, release: &Release) -> Result<String> {
         "Package: overlay\nVersion: {}\nArchitecture: {}\nMaintainer: {MAINTAINER}\nInstalled-Size: {size}\n\
          Depends: {}\nSection: net\nPriority: optional\nDescription: {DESCRIPTION}\n",
         release.version,
-        target.debian(),
-        needs.join(", "),
+        target.debian_arch(),
+        depends.join(", "),
     ))
 }
 
@@ -113,12 +113,12 @@ fn changelog(release: &Release) -> Result<String> {
         "overlay ({}) unstable; urgency=medium\n\n  * See CHANGELOG.md in the source repository \
          for the list of changes.\n\n -- {MAINTAINER}  {}\n",
         release.version,
-        release.date("+%a, %d %b %Y %H:%M:%S %z")?
+        release.format_date("+%a, %d %b %Y %H:%M:%S %z")?
     ))
 }
 
 /// By which `dpkg --verify` finds what was changed.
-fn sums(stage: &Path) -> Result<String> {
+fn md5sums(stage: &Path) -> Result<String> {
     let mut md5sum = Command::new("sh");
     md5sum
         .args([

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 
-use super::tree::{Files, KUBERNETES_AGENT, PROGRAMS};
+use super::tree::{InstallTree, KUBERNETES_AGENT, PROGRAMS};
 use super::{Release, Target, libraries};
 use crate::image::OciImage;
 use crate::rootfs;
@@ -20,19 +20,19 @@ const PACKAGES: [&str; 5] = ["nftables", "iptables", "kmod", "ethtool", "libgcc-
 /// Writes both into `out`.
 pub fn build(
     workspace: &Workspace,
-    files: &Files,
+    files: &InstallTree,
     target: Target,
     release: &Release,
     name: Option<&str>,
     out: &Path,
 ) -> Result<[PathBuf; 2]> {
-    let usual = format!(
+    let default_name = format!(
         "localhost/overlay:{}",
         release.version.replace(['+', '~'], "-")
     );
     let image = OciImage {
-        name: name.unwrap_or(&usual),
-        architecture: target.debian(),
+        name: name.unwrap_or(&default_name),
+        architecture: target.debian_arch(),
         config: json!({"Entrypoint": ["overlay-agent"], "Cmd": ["run"], "Env": ["PATH=/usr/sbin:/usr/bin"]}),
         epoch: release.epoch,
     };
@@ -46,7 +46,7 @@ pub fn build(
         })?;
         fs::write(root.join("etc/passwd"), "root:x:0:0::/:\n")?;
         fs::write(root.join("etc/group"), "root:x:0:\n")?;
-        let needed = libraries::c_library(&PROGRAMS.map(|it| bin.join(it)))?;
+        let needed = libraries::required_glibc_version(&PROGRAMS.map(|it| bin.join(it)))?;
         let suite = SUITES.iter().find(|(_, has)| needed[..] <= has[..]);
         let (suite, _) = suite.context(
             "no supported Debian release has a C library as new as the one on this machine",
@@ -59,7 +59,7 @@ pub fn build(
     let archive = out.join(format!(
         "overlay-{}-{}.oci.tar",
         release.version,
-        target.machine()
+        target.linux_arch()
     ));
     image.pack(&root, &archive)?;
     fs::remove_dir_all(&root).with_context(|| format!("failed to remove {}", root.display()))?;
@@ -70,7 +70,7 @@ pub fn build(
 }
 
 /// For clap. Runtimes would complete a shorter name each in their own way.
-pub fn image_name(text: &str) -> Result<String> {
+pub fn parse_image_name(text: &str) -> Result<String> {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "._-:/".contains(c);
     let has_parts = text.split_once('/').is_some_and(|(registry, rest)| {
         (registry == "localhost" || registry.contains(['.', ':']))
@@ -90,16 +90,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_name_of_an_image_is_whole_and_stays_one_word_of_the_manifest() {
-        assert!(image_name("registry.example:5000/team/overlay:0.4").is_ok());
-        for wrong in [
+    fn image_name_must_be_fully_qualified_and_yaml_safe() {
+        assert!(parse_image_name("registry.example:5000/team/overlay:0.4").is_ok());
+        for invalid in [
             "overlay:1",
             "team/overlay:1",
             "a.b/overlay",
             "a.b/O:1",
             "a.b/o:1\n x: y",
         ] {
-            assert!(image_name(wrong).is_err(), "{wrong}");
+            assert!(parse_image_name(invalid).is_err(), "{invalid}");
         }
     }
 }

@@ -9,23 +9,28 @@ use anyhow::{Context as _, Result, bail};
 use object::build::elf::{Builder, VersionData};
 
 /// How the symbols of a library begin their versions, and its package.
-const PACKAGES: [(&str, &str); 2] = [("GLIBC_", "libc6"), ("GCC_", "libgcc-s1")];
+const SYMBOL_VERSION_PREFIXES: [(&str, &str); 2] = [("GLIBC_", "libc6"), ("GCC_", "libgcc-s1")];
 
 /// Such as `libc6 (>= 2.34)`.
-pub fn packages(programs: &[PathBuf]) -> Result<Vec<String>> {
-    let written = |(package, version): (&str, Vec<u32>)| {
+pub fn debian_dependencies(programs: &[PathBuf]) -> Result<Vec<String>> {
+    let format_dependency = |(package, version): (&str, Vec<u32>)| {
         let version: Vec<String> = version.iter().map(u32::to_string).collect();
         format!("{package} (>= {})", version.join("."))
     };
-    Ok(versions(programs)?.into_iter().map(written).collect())
+    Ok(required_versions(programs)?
+        .into_iter()
+        .map(format_dependency)
+        .collect())
 }
 
 /// The numbers of the oldest one that does.
-pub fn c_library(programs: &[PathBuf]) -> Result<Vec<u32>> {
-    Ok(versions(programs)?.remove("libc6").unwrap_or_default())
+pub fn required_glibc_version(programs: &[PathBuf]) -> Result<Vec<u32>> {
+    Ok(required_versions(programs)?
+        .remove("libc6")
+        .unwrap_or_default())
 }
 
-fn versions(programs: &[PathBuf]) -> Result<BTreeMap<&'static str, Vec<u32>>> {
+fn required_versions(programs: &[PathBuf]) -> Result<BTreeMap<&'static str, Vec<u32>>> {
     let mut newest: BTreeMap<&str, Vec<u32>> = BTreeMap::new();
     for program in programs {
         let bytes =
@@ -37,7 +42,7 @@ fn versions(programs: &[PathBuf]) -> Result<BTreeMap<&'static str, Vec<u32>>> {
                 continue;
             };
             let name = String::from_utf8_lossy(need.name.as_slice());
-            let (package, version) = package(&name).with_context(|| {
+            let (package, version) = parse_symbol_version(&name).with_context(|| {
                 format!(
                     "cannot determine which package provides the symbol version {name}, which {} \
                      requires",
@@ -57,8 +62,8 @@ fn versions(programs: &[PathBuf]) -> Result<BTreeMap<&'static str, Vec<u32>>> {
     Ok(newest)
 }
 
-fn package(symbols: &str) -> Result<(&'static str, Vec<u32>)> {
-    for (start, package) in PACKAGES {
+fn parse_symbol_version(symbols: &str) -> Result<(&'static str, Vec<u32>)> {
+    for (start, package) in SYMBOL_VERSION_PREFIXES {
         if let Some(version) = symbols.strip_prefix(start) {
             let numbers = version.split('.').map(str::parse).collect::<Result<_, _>>();
             return Ok((
@@ -76,16 +81,16 @@ mod tests {
 
     #[test]
     fn versions_are_compared_as_numbers() {
-        let (_, old) = package("GLIBC_2.4").expect("known");
-        let (name, new) = package("GLIBC_2.34").expect("known");
+        let (_, old) = parse_symbol_version("GLIBC_2.4").expect("known");
+        let (name, new) = parse_symbol_version("GLIBC_2.34").expect("known");
         assert!(name == "libc6" && new > old);
-        assert!(package("OPENSSL_3.0.0").is_err());
+        assert!(parse_symbol_version("OPENSSL_3.0.0").is_err());
     }
 
     #[test]
-    fn this_program_needs_the_c_library() {
+    fn test_binary_depends_on_libc6() {
         let this = std::env::current_exe().expect("a program");
-        let needed = packages(&[this]).expect("reads");
+        let needed = debian_dependencies(&[this]).expect("reads");
         assert!(
             needed.iter().any(|one| one.starts_with("libc6 (>= 2.")),
             "{needed:?}"

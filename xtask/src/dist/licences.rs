@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result};
 use super::crates::Crates;
 
 /// How the names of such files begin, in capitals.
-const NAMES: [&str; 6] = [
+const LICENCE_FILE_PREFIXES: [&str; 6] = [
     "LICENSE",
     "LICENCE",
     "COPYING",
@@ -19,20 +19,23 @@ const NAMES: [&str; 6] = [
 ];
 
 /// All texts that come with the crates, each once, below the crates that have it.
-pub fn texts(crates: &Crates) -> Result<String> {
+pub fn render(crates: &Crates) -> Result<String> {
     let mut texts: BTreeMap<String, Vec<String>> = BTreeMap::new();
     let mut all = String::from("Crates included in the binaries, and their licences:\n\n");
-    for ((name, version), one) in crates {
-        writeln!(all, "  {name} {version}: {}", one.licence)?;
-        let entries = fs::read_dir(&one.directory)
-            .with_context(|| format!("failed to list {}", one.directory.display()))?;
+    for ((name, version), krate) in crates {
+        writeln!(all, "  {name} {version}: {}", krate.licence)?;
+        let entries = fs::read_dir(&krate.directory)
+            .with_context(|| format!("failed to list {}", krate.directory.display()))?;
         let mut files: Vec<_> = entries
             .filter_map(|entry| Some(entry.ok()?.path()))
             .filter(|path| {
                 let name = path
                     .file_name()
                     .map(|name| name.to_string_lossy().to_uppercase());
-                path.is_file() && name.is_some_and(|name| NAMES.iter().any(|n| name.starts_with(n)))
+                path.is_file()
+                    && name.is_some_and(|name| {
+                        LICENCE_FILE_PREFIXES.iter().any(|n| name.starts_with(n))
+                    })
             })
             .collect();
         files.sort();

@@ -1,14 +1,14 @@
 //! The verb `dist`: what a host installs, as a Debian package and as an archive of the same files, and what Kubernetes runs.
 
 mod archive;
+mod binaries;
 mod crates;
 mod deb;
 mod kubernetes;
 mod libraries;
 mod licences;
-mod parts;
-mod programs;
 mod release;
+mod sbom;
 mod target;
 mod tree;
 
@@ -19,7 +19,7 @@ use anyhow::{Context as _, Result};
 
 pub use self::release::Release;
 pub use self::target::Target;
-use self::tree::{Files, Sources};
+use self::tree::{InstallTree, Sources};
 use crate::workspace::{Workspace, create_dir_atomically};
 use crate::{command, setup, ui};
 
@@ -42,8 +42,8 @@ pub const TOOLS: &[setup::Tool] = &[
     },
 ];
 
-const SUMS: &str = "SHA256SUMS";
-const ENDS: [&str; 4] = [".deb", ".tar.gz", ".oci.tar", ".yaml"];
+const CHECKSUM_FILE: &str = "SHA256SUMS";
+const ARTIFACT_SUFFIXES: [&str; 4] = [".deb", ".tar.gz", ".oci.tar", ".yaml"];
 
 /// Arguments of `dist`.
 #[derive(Debug, clap::Args)]
@@ -56,13 +56,13 @@ pub struct Arguments {
     #[arg(long, conflicts_with = "target")]
     dev: bool,
     /// Image name that Kubernetes nodes use to pull the image [default: localhost/overlay:VERSION]
-    #[arg(long, value_name = "REGISTRY/NAME:TAG", value_parser = kubernetes::image_name)]
+    #[arg(long, value_name = "REGISTRY/NAME:TAG", value_parser = kubernetes::parse_image_name)]
     image: Option<String>,
 }
 
 /// How the files are packed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Packing {
+pub enum Compression {
     /// Compressed for distribution. Higher levels would add a minute to the build.
     Small,
     /// As fast as it gets.
@@ -72,126 +72,133 @@ pub enum Packing {
 /// The verb.
 pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
     setup::ensure(workspace, TOOLS)?;
-    let here = Target::here()?;
-    let target = arguments.target.unwrap_or(here);
-    let release = Release::find(workspace)?;
-    let (programs, packing) = if arguments.dev {
-        let programs = programs::unoptimised(workspace)?;
-        let programs = programs::stripped(workspace, &programs)?;
-        (programs, Packing::Fast)
+    let native = Target::native()?;
+    let target = arguments.target.unwrap_or(native);
+    let release = Release::from_git(workspace)?;
+    let (programs, compression) = if arguments.dev {
+        let programs = binaries::build_debug(workspace)?;
+        let programs = binaries::copy_stripped(workspace, &programs)?;
+        (programs, Compression::Fast)
     } else {
-        (programs::optimised(workspace, target)?, Packing::Small)
+        (
+            binaries::build_optimised(workspace, target)?,
+            Compression::Small,
+        )
     };
-    let pages_of = match target == here {
+    let native_programs = match target == native {
         true => programs.clone(),
-        false => programs::unoptimised(workspace)?,
+        false => binaries::build_debug(workspace)?,
     };
     let sources = Sources {
         programs: &programs,
-        pages_of: &pages_of,
+        native_programs: &native_programs,
         configuration: None,
     };
     let _timed = ui::timed("packing");
     let files = tree::collect(workspace, target, &release, sources)?;
     let out = workspace.target.join("dist");
     fs::create_dir_all(&out).with_context(|| format!("failed to create {}", out.display()))?;
-    remove_earlier(&out, target)?;
+    remove_old_artifacts(&out, target)?;
     let stage = workspace.cache_dir().join("dist");
-    let mut made = pack(&files, target, &release, packing, &stage, &out)?.to_vec();
+    let mut artifacts = pack(&files, target, &release, compression, &stage, &out)?.to_vec();
     let name = arguments.image.as_deref();
     match kubernetes::build(workspace, &files, target, &release, name, &out) {
-        Ok(both) => made.extend(both),
+        Ok(both) => artifacts.extend(both),
         // It is made of Debian's packages, and the others are made on Ubuntu, too.
         Err(error) if name.is_none() => {
             ui::warn(format_args!("skipping the Kubernetes image: {error:#}"))
         }
         Err(error) => return Err(error),
     }
-    for file in made {
+    for file in artifacts {
         let size = fs::metadata(&file)?.len() as f64 / 1e6;
         ui::note(format_args!("{} ({size:.1} MB)", file.display()));
     }
-    write_sums(&out)
+    write_checksums(&out)
 }
 
 /// Image and manifest alone, of programs that are there already: for tests.
-pub fn kubernetes_for_tests(workspace: &Workspace, programs: &Path, out: &Path) -> Result<()> {
+pub fn build_test_image(workspace: &Workspace, programs: &Path, out: &Path) -> Result<()> {
     let release = Release::for_tests(workspace);
-    let files = files_for_tests(workspace, &release, programs, None)?;
-    kubernetes::build(workspace, &files, Target::here()?, &release, None, out).map(drop)
+    let files = collect_test_files(workspace, &release, programs, None)?;
+    kubernetes::build(workspace, &files, Target::native()?, &release, None, out).map(drop)
 }
 
 /// The Debian package alone, of programs that are there already: for tests.
-pub fn deb_for_tests(
+pub fn build_test_deb(
     workspace: &Workspace,
     release: &Release,
     programs: &Path,
     configuration: Option<Vec<u8>>,
     out: &Path,
 ) -> Result<PathBuf> {
-    let files = files_for_tests(workspace, release, programs, configuration)?;
+    let files = collect_test_files(workspace, release, programs, configuration)?;
     let stage = workspace.cache_dir().join("dist-for-tests");
     create_dir_atomically(&stage, |stage| files.write(stage))?;
-    let deb = deb::build(&stage, Target::here()?, release, Packing::Fast, out)?;
+    let deb = deb::build(&stage, Target::native()?, release, Compression::Fast, out)?;
     fs::remove_dir_all(&stage).with_context(|| format!("failed to remove {}", stage.display()))?;
     Ok(deb)
 }
 
-fn files_for_tests(
+fn collect_test_files(
     workspace: &Workspace,
     release: &Release,
     programs: &Path,
     configuration: Option<Vec<u8>>,
-) -> Result<Files> {
+) -> Result<InstallTree> {
     setup::ensure(workspace, TOOLS)?;
-    let programs = programs::stripped(workspace, programs)?;
+    let programs = binaries::copy_stripped(workspace, programs)?;
     let sources = Sources {
         programs: &programs,
-        pages_of: &programs,
+        native_programs: &programs,
         configuration,
     };
-    tree::collect(workspace, Target::here()?, release, sources)
+    tree::collect(workspace, Target::native()?, release, sources)
 }
 
 /// Writes both packages into `out`, by way of the directory `stage`.
 fn pack(
-    files: &Files,
+    files: &InstallTree,
     target: Target,
     release: &Release,
-    packing: Packing,
+    compression: Compression,
     stage: &Path,
     out: &Path,
 ) -> Result<[PathBuf; 2]> {
-    let name = format!("overlay-{}-{}-linux", release.version, target.machine());
+    let name = format!("overlay-{}-{}-linux", release.version, target.linux_arch());
     let root = stage.join(name);
     create_dir_atomically(&root, |root| files.write(root))?;
-    let archive = archive::build(&root, release, packing, out)?;
-    let deb = deb::build(&root, target, release, packing, out)?;
+    let archive = archive::build(&root, release, compression, out)?;
+    let deb = deb::build(&root, target, release, compression, out)?;
     fs::remove_dir_all(stage).with_context(|| format!("failed to remove {}", stage.display()))?;
     Ok([deb, archive])
 }
 
 /// The packages in `out`, by name.
-fn packages(out: &Path) -> Result<Vec<String>> {
+fn list_artifacts(out: &Path) -> Result<Vec<String>> {
     let entries = fs::read_dir(out).with_context(|| format!("failed to list {}", out.display()))?;
     let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
     let mut packages: Vec<String> = names
         .filter(|name| name.starts_with("overlay"))
-        .filter(|name| ENDS.iter().any(|end| name.ends_with(end)))
+        .filter(|name| {
+            ARTIFACT_SUFFIXES
+                .iter()
+                .any(|suffix| name.ends_with(suffix))
+        })
         .collect();
     packages.sort();
     Ok(packages)
 }
 
 /// `overlay_*.deb` names one package then.
-fn remove_earlier(out: &Path, target: Target) -> Result<()> {
-    let ends = [
-        format!("_{}.deb", target.debian()),
-        format!("-{}-linux.tar.gz", target.machine()),
-        format!("-{}.oci.tar", target.machine()),
+fn remove_old_artifacts(out: &Path, target: Target) -> Result<()> {
+    let suffixes = [
+        format!("_{}.deb", target.debian_arch()),
+        format!("-{}-linux.tar.gz", target.linux_arch()),
+        format!("-{}.oci.tar", target.linux_arch()),
     ];
-    for package in packages(out)? {
-        if ends.iter().any(|end| package.ends_with(end)) {
+    for package in list_artifacts(out)? {
+        if suffixes.iter().any(|suffix| package.ends_with(suffix)) {
             let package = out.join(package);
             fs::remove_file(&package)
                 .with_context(|| format!("failed to remove {}", package.display()))?;
@@ -201,11 +208,12 @@ fn remove_earlier(out: &Path, target: Target) -> Result<()> {
 }
 
 /// As `sha256sum --check` reads it.
-fn write_sums(out: &Path) -> Result<()> {
+fn write_checksums(out: &Path) -> Result<()> {
     let mut sha256sum = std::process::Command::new("sha256sum");
-    sha256sum.current_dir(out).args(packages(out)?);
+    sha256sum.current_dir(out).args(list_artifacts(out)?);
     let sums = command::capture(&mut sha256sum)?;
-    fs::write(out.join(SUMS), sums).with_context(|| format!("failed to write {SUMS}"))
+    fs::write(out.join(CHECKSUM_FILE), sums)
+        .with_context(|| format!("failed to write {CHECKSUM_FILE}"))
 }
 
 #[cfg(test)]
@@ -213,33 +221,34 @@ mod tests {
     use super::*;
 
     /// Packs the same files in a directory of this name.
-    fn packed(name: &str) -> [Vec<u8>; 2] {
+    fn build_packages(name: &str) -> [Vec<u8>; 2] {
         let directory = std::env::temp_dir().join(format!("overlay-{name}-{}", std::process::id()));
         let out = directory.join("out");
         fs::create_dir_all(&out).expect("a directory");
         let program = std::env::current_exe().expect("a program");
-        let mut files = Files::default();
+        let mut files = InstallTree::default();
         for name in tree::PROGRAMS {
-            files.program(name, program.clone());
+            files.add_program(name, program.clone());
         }
-        files.text(tree::CONFIGURATION, "");
+        files.add_file(tree::CONFIG_PATH, "");
         let release = Release {
             version: "1.2.3".to_owned(),
             epoch: 1_000_000_000,
         };
-        let (here, stage) = (Target::here().expect("known"), directory.join("stage"));
-        let packages = pack(&files, here, &release, Packing::Fast, &stage, &out).expect("packs");
+        let (native, stage) = (Target::native().expect("known"), directory.join("stage"));
+        let packages =
+            pack(&files, native, &release, Compression::Fast, &stage, &out).expect("packs");
         let bytes = packages.map(|package| fs::read(package).expect("a package"));
         fs::remove_dir_all(&directory).expect("our own directory");
         bytes
     }
 
     #[test]
-    fn the_same_files_make_the_same_packages_anywhere_and_later() {
-        let first = packed("first");
+    fn packages_are_reproducible() {
+        let first = build_packages("first");
         // File systems and archives keep times in seconds.
         std::thread::sleep(std::time::Duration::from_millis(1100));
-        let second = packed("another-directory");
+        let second = build_packages("another-directory");
         assert!(first == second, "the packages differ");
     }
 }

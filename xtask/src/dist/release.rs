@@ -19,22 +19,22 @@ pub struct Release {
 impl Release {
     /// That of the commit: `0.4.0`, until the tag `v0.4.0` says that this is released. Commits after it sort after the
     /// release, by their time.
-    pub fn find(workspace: &Workspace) -> Result<Self> {
+    pub fn from_git(workspace: &Workspace) -> Result<Self> {
         let version = env!("CARGO_PKG_VERSION");
         let git = |arguments: &[&str]| {
             let mut git = Command::new("git");
             command::capture(git.arg("-C").arg(&workspace.root).args(arguments))
         };
-        let given = std::env::var("SOURCE_DATE_EPOCH").ok();
+        let source_date_epoch = std::env::var("SOURCE_DATE_EPOCH").ok();
         let Ok(commit) = git(&["log", "-1", "--format=%ct %H"]) else {
             // Sources without their history.
-            let epoch = given.context(
+            let epoch = source_date_epoch.context(
                 "cannot get the date of the sources from Git: build in a Git clone, or set \
                  SOURCE_DATE_EPOCH to the date in seconds since 1970",
             )?;
             return Ok(Self {
                 version: version.to_owned(),
-                epoch: seconds(&epoch)?,
+                epoch: parse_timestamp(&epoch)?,
             });
         };
         let (time, hash) = commit
@@ -42,32 +42,36 @@ impl Release {
             .split_once(' ')
             .context("failed to parse the output of git")?;
         let tag = format!("refs/tags/v{version}");
-        let after = git(&["rev-list", "--count", &format!("{tag}..HEAD")])
+        let is_after_release = git(&["rev-list", "--count", &format!("{tag}..HEAD")])
             .is_ok_and(|commits| commits.trim() != "0");
         Ok(Self {
-            version: match after {
-                true => later(version, &date(seconds(time)?, "+%Y%m%d%H%M%S")?, &hash[..7]),
+            version: match is_after_release {
+                true => snapshot_version(
+                    version,
+                    &date(parse_timestamp(time)?, "+%Y%m%d%H%M%S")?,
+                    &hash[..7],
+                ),
                 false => version.to_owned(),
             },
-            epoch: seconds(given.as_deref().unwrap_or(time))?,
+            epoch: parse_timestamp(source_date_epoch.as_deref().unwrap_or(time))?,
         })
     }
 
-    /// Like [`Self::find`], but also works without Git. The date of a package for tests does not matter.
+    /// Like [`Self::from_git`], but also works without Git. The date of a package for tests does not matter.
     pub fn for_tests(workspace: &Workspace) -> Self {
-        Self::find(workspace).unwrap_or_else(|_| Self {
+        Self::from_git(workspace).unwrap_or_else(|_| Self {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             epoch: 0,
         })
     }
 
     /// The time as `date` writes it.
-    pub fn date(&self, format: &str) -> Result<String> {
+    pub fn format_date(&self, format: &str) -> Result<String> {
         date(self.epoch, format)
     }
 }
 
-fn seconds(text: &str) -> Result<u64> {
+fn parse_timestamp(text: &str) -> Result<u64> {
     text.parse()
         .with_context(|| format!("`{text}` is not a valid number of seconds since 1970"))
 }
@@ -80,7 +84,7 @@ fn date(epoch: u64, format: &str) -> Result<String> {
 }
 
 /// Debian sorts `+` after the end of a version, and before a higher number.
-fn later(version: &str, stamp: &str, hash: &str) -> String {
+fn snapshot_version(version: &str, stamp: &str, hash: &str) -> String {
     format!("{version}+git{stamp}.{hash}")
 }
 
@@ -89,11 +93,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn builds_after_a_release_sort_between_it_and_the_next() {
+    fn snapshot_versions_sort_between_releases() {
         let in_order = [
             "0.3.0".to_owned(),
-            later("0.3.0", "20261222052545", "dd69c4c"),
-            later("0.3.0", "20261222052546", "a0d65c5"),
+            snapshot_version("0.3.0", "20261222052545", "dd69c4c"),
+            snapshot_version("0.3.0", "20261222052546", "a0d65c5"),
             "0.3.1".to_owned(),
         ];
         for pair in in_order.windows(2) {

@@ -45,7 +45,7 @@ const CROSS_AARCH64: &[setup::Tool] = &[
 
 impl Target {
     /// That of this machine.
-    pub fn here() -> Result<Self> {
+    pub fn native() -> Result<Self> {
         match std::env::consts::ARCH {
             "x86_64" => Ok(Self::X86_64),
             "aarch64" => Ok(Self::Aarch64),
@@ -59,7 +59,7 @@ impl Target {
     }
 
     /// As Linux names it.
-    pub const fn machine(self) -> &'static str {
+    pub const fn linux_arch(self) -> &'static str {
         match self {
             Self::X86_64 => "x86_64",
             Self::Aarch64 => "aarch64",
@@ -67,7 +67,7 @@ impl Target {
     }
 
     /// As Debian names it.
-    pub const fn debian(self) -> &'static str {
+    pub const fn debian_arch(self) -> &'static str {
         match self {
             Self::X86_64 => "amd64",
             Self::Aarch64 => "arm64",
@@ -83,8 +83,8 @@ impl Target {
     }
 
     /// Gets what building for it takes, and tells cargo of it.
-    pub fn prepare(self, workspace: &Workspace, cargo: &mut Command) -> Result<()> {
-        if self == Self::here()? {
+    pub fn configure_cargo(self, workspace: &Workspace, cargo: &mut Command) -> Result<()> {
+        if self == Self::native()? {
             return Ok(());
         }
         let (tools, linker) = match self {
@@ -92,23 +92,23 @@ impl Target {
             Self::Aarch64 => (CROSS_AARCH64, "AARCH64"),
         };
         setup::ensure(workspace, tools)?;
-        self.ensure_library()?;
+        self.ensure_rust_std()?;
         cargo.env(
             format!("CARGO_TARGET_{linker}_UNKNOWN_LINUX_GNU_LINKER"),
-            format!("{}-linux-gnu-gcc", self.machine()),
+            format!("{}-linux-gnu-gcc", self.linux_arch()),
         );
         Ok(())
     }
 
     /// Rust's own library for it.
-    fn ensure_library(self) -> Result<()> {
+    fn ensure_rust_std(self) -> Result<()> {
         let triple = self.triple();
-        let there = || -> Result<bool> {
+        let is_installed = || -> Result<bool> {
             let mut rustc = Command::new("rustc");
             rustc.args(["--print", "target-libdir", "--target", triple]);
             Ok(Path::new(command::capture(&mut rustc)?.trim()).is_dir())
         };
-        if there()? {
+        if is_installed()? {
             return Ok(());
         }
         let remedy = format!(
@@ -118,7 +118,7 @@ impl Target {
         ui::step(format_args!("rustup target add {triple}"));
         let mut rustup = Command::new("rustup");
         command::run(rustup.args(["target", "add", triple])).context(remedy.clone())?;
-        match there()? {
+        match is_installed()? {
             true => Ok(()),
             false => bail!(remedy),
         }

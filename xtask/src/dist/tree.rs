@@ -10,12 +10,12 @@ use anyhow::{Context as _, Result};
 
 use super::release::Release;
 use super::target::Target;
-use super::{crates, licences, parts};
+use super::{crates, licences, sbom};
 use crate::command;
 use crate::workspace::{Workspace, create_dir_atomically};
 
 /// The agent's configuration, which whoever runs the host may change.
-pub const CONFIGURATION: &str = "etc/overlay/overlay-agent.toml";
+pub const CONFIG_PATH: &str = "etc/overlay/overlay-agent.toml";
 
 /// Both are in `usr/bin`.
 pub const PROGRAMS: [&str; 2] = ["overlay", "overlay-agent"];
@@ -33,8 +33,8 @@ pub const PLUGIN_FILES: [(&str, &str); 2] = [
 ];
 
 /// Files of the repository, and where `docs/install.md` puts them.
-const FILES: [(&str, &str); 7] = [
-    ("docs/overlay-agent.toml", CONFIGURATION),
+const STATIC_FILES: [(&str, &str); 7] = [
+    ("docs/overlay-agent.toml", CONFIG_PATH),
     (
         "docs/systemd/overlay-agent.service",
         "usr/lib/systemd/system/overlay-agent.service",
@@ -69,11 +69,11 @@ const COMPLETIONS: [(&str, &str); 3] = [
 ];
 
 /// The manual, with alert rules and a dashboard.
-const MANUAL: &str = "docs";
+const DOCS_SOURCE_DIR: &str = "docs";
 
-const DOCUMENTS: &str = "usr/share/doc/overlay";
+const DOCS_INSTALL_DIR: &str = "usr/share/doc/overlay";
 
-const COPYRIGHT: &str = include_str!("debian/copyright");
+const COPYRIGHT_TEMPLATE: &str = include_str!("debian/copyright");
 
 /// What a file is made of.
 #[derive(Debug)]
@@ -84,7 +84,7 @@ enum Content {
 
 /// All files by their paths, without the first `/`.
 #[derive(Debug, Default)]
-pub struct Files(BTreeMap<String, Content>);
+pub struct InstallTree(BTreeMap<String, Content>);
 
 /// Where the parts come from.
 #[derive(Debug)]
@@ -92,7 +92,7 @@ pub struct Sources<'a> {
     /// The directory of the programs.
     pub programs: &'a Path,
     /// The same, or that of programs which run here: they print their manual pages.
-    pub pages_of: &'a Path,
+    pub native_programs: &'a Path,
     /// Another configuration than that of the repository.
     pub configuration: Option<Vec<u8>>,
 }
@@ -103,21 +103,21 @@ pub fn collect(
     target: Target,
     release: &Release,
     sources: Sources<'_>,
-) -> Result<Files> {
+) -> Result<InstallTree> {
     let Sources {
         programs,
-        pages_of,
+        native_programs,
         configuration,
     } = sources;
-    let mut files = Files::default();
+    let mut files = InstallTree::default();
     for name in PROGRAMS {
-        files.program(name, programs.join(name));
+        files.add_program(name, programs.join(name));
     }
     // Tests also pack the previous release, which has no such binary.
     if programs.join(KUBERNETES_AGENT).exists() {
-        files.program(KUBERNETES_AGENT, programs.join(KUBERNETES_AGENT));
+        files.add_program(KUBERNETES_AGENT, programs.join(KUBERNETES_AGENT));
     }
-    let mut copied = FILES.to_vec();
+    let mut copied = STATIC_FILES.to_vec();
     if programs.join(PLUGIN).exists() {
         copied.extend(PLUGIN_FILES);
         for directory in PLUGIN_DIRECTORIES {
@@ -127,71 +127,75 @@ pub fn collect(
             );
         }
     }
-    for (source, at) in copied {
+    for (source, destination) in copied {
         let source = workspace.root.join(source);
         let text =
             fs::read(&source).with_context(|| format!("failed to read {}", source.display()))?;
-        files.text(at, text);
+        files.add_file(destination, text);
     }
     if let Some(text) = configuration {
-        files.text(CONFIGURATION, text);
+        files.add_file(CONFIG_PATH, text);
     }
-    files.completions(pages_of)?;
-    files.manual(workspace, pages_of)?;
-    let crates = crates::of(workspace, target)?;
-    files.documents(workspace, Path::new(MANUAL))?;
-    files.text(&format!("{DOCUMENTS}/copyright"), copyright(workspace)?);
-    files.text(
-        &format!("{DOCUMENTS}/licences-of-crates.txt.gz"),
-        gzip(licences::texts(&crates)?.as_bytes())?,
+    files.add_completions(native_programs)?;
+    files.add_man_pages(workspace, native_programs)?;
+    let crates = crates::collect(workspace, target)?;
+    files.add_docs(workspace, Path::new(DOCS_SOURCE_DIR))?;
+    files.add_file(
+        &format!("{DOCS_INSTALL_DIR}/copyright"),
+        copyright(workspace)?,
     );
-    files.text(
-        &format!("{DOCUMENTS}/overlay.cdx.json"),
-        parts::list(&crates, release)?,
+    files.add_file(
+        &format!("{DOCS_INSTALL_DIR}/licences-of-crates.txt.gz"),
+        gzip(licences::render(&crates)?.as_bytes())?,
+    );
+    files.add_file(
+        &format!("{DOCS_INSTALL_DIR}/overlay.cdx.json"),
+        sbom::render(&crates, release)?,
     );
     Ok(files)
 }
 
-impl Files {
-    pub fn text(&mut self, at: &str, text: impl Into<Vec<u8>>) {
-        self.0.insert(at.to_owned(), Content::Text(text.into()));
+impl InstallTree {
+    pub fn add_file(&mut self, destination: &str, text: impl Into<Vec<u8>>) {
+        self.0
+            .insert(destination.to_owned(), Content::Text(text.into()));
     }
 
-    pub fn program(&mut self, name: &str, source: PathBuf) {
-        let at = format!("usr/bin/{name}");
-        self.0.insert(at, Content::Program(source));
+    pub fn add_program(&mut self, name: &str, source: PathBuf) {
+        let destination = format!("usr/bin/{name}");
+        self.0.insert(destination, Content::Program(source));
     }
 
     /// Everything below a directory of the repository.
-    fn documents(&mut self, workspace: &Workspace, below: &Path) -> Result<()> {
-        let directory = workspace.root.join(below);
+    fn add_docs(&mut self, workspace: &Workspace, relative_dir: &Path) -> Result<()> {
+        let directory = workspace.root.join(relative_dir);
         let reading = || format!("failed to read {}", directory.display());
         for entry in fs::read_dir(&directory).with_context(reading)? {
             let entry = entry.with_context(reading)?;
-            let path = below.join(entry.file_name());
+            let path = relative_dir.join(entry.file_name());
             if entry.file_type().with_context(reading)?.is_dir() {
-                self.documents(workspace, &path)?;
+                self.add_docs(workspace, &path)?;
                 continue;
             }
-            let inside = path.strip_prefix(MANUAL)?;
+            let inside = path.strip_prefix(DOCS_SOURCE_DIR)?;
             let text = fs::read(entry.path()).with_context(reading)?;
-            self.text(&format!("{DOCUMENTS}/{}", inside.display()), text);
+            self.add_file(&format!("{DOCS_INSTALL_DIR}/{}", inside.display()), text);
         }
         Ok(())
     }
 
-    fn completions(&mut self, programs: &Path) -> Result<()> {
+    fn add_completions(&mut self, programs: &Path) -> Result<()> {
         for name in PROGRAMS {
-            for (shell, at) in COMPLETIONS {
+            for (shell, destination) in COMPLETIONS {
                 let mut command = Command::new(programs.join(name));
                 let text = command::capture(command.args(["completions", shell]))?;
-                self.text(&at.replace('%', name), text);
+                self.add_file(&destination.replace('%', name), text);
             }
         }
         Ok(())
     }
 
-    fn manual(&mut self, workspace: &Workspace, programs: &Path) -> Result<()> {
+    fn add_man_pages(&mut self, workspace: &Workspace, programs: &Path) -> Result<()> {
         let pages = workspace.cache_dir().join("manual");
         create_dir_atomically(&pages, |pages| {
             let mut command = Command::new(programs.join(PROGRAMS[0]));
@@ -201,8 +205,8 @@ impl Files {
             fs::read_dir(&pages).with_context(|| format!("failed to list {}", pages.display()))?
         {
             let page = page?;
-            let at = format!("usr/share/man/man1/{}.gz", page.file_name().display());
-            self.text(&at, gzip(&fs::read(page.path())?)?);
+            let destination = format!("usr/share/man/man1/{}.gz", page.file_name().display());
+            self.add_file(&destination, gzip(&fs::read(page.path())?)?);
         }
         fs::remove_dir_all(&pages).with_context(|| format!("failed to remove {}", pages.display()))
     }
@@ -210,16 +214,16 @@ impl Files {
     /// Writes them below a directory.
     pub fn write(&self, root: &Path) -> Result<()> {
         for (name, content) in &self.0 {
-            let at = root.join(name);
+            let destination = root.join(name);
             let program = matches!(content, Content::Program(_));
             let written = match content {
-                Content::Text(text) => write(&at, text),
-                Content::Program(source) => directories(&at)
-                    .and_then(|()| Ok(fs::copy(source, &at).map(drop)?))
+                Content::Text(text) => write(&destination, text),
+                Content::Program(source) => create_parent_dirs(&destination)
+                    .and_then(|()| Ok(fs::copy(source, &destination).map(drop)?))
                     .with_context(|| format!("failed to copy {}", source.display())),
             };
             written?;
-            allow(&at, if program { 0o755 } else { 0o644 })?;
+            set_mode(&destination, if program { 0o755 } else { 0o644 })?;
         }
         // Whatever the umask.
         let directories = self
@@ -227,25 +231,26 @@ impl Files {
             .keys()
             .flat_map(|name| Path::new(name).ancestors().skip(1));
         for directory in directories {
-            allow(&root.join(directory), 0o755)?;
+            set_mode(&root.join(directory), 0o755)?;
         }
         Ok(())
     }
 }
 
-pub fn allow(path: &Path, mode: u32) -> Result<()> {
+pub fn set_mode(path: &Path, mode: u32) -> Result<()> {
     fs::set_permissions(path, Permissions::from_mode(mode))
         .with_context(|| format!("failed to set the mode of {}", path.display()))
 }
 
 /// Writes a file, and makes the directories that it is in.
-pub fn write(at: &Path, text: &[u8]) -> Result<()> {
-    directories(at)?;
-    fs::write(at, text).with_context(|| format!("failed to write {}", at.display()))
+pub fn write(destination: &Path, text: &[u8]) -> Result<()> {
+    create_parent_dirs(destination)?;
+    fs::write(destination, text)
+        .with_context(|| format!("failed to write {}", destination.display()))
 }
 
-fn directories(of: &Path) -> Result<()> {
-    let directory = of
+fn create_parent_dirs(path: &Path) -> Result<()> {
+    let directory = path
         .parent()
         .context("the file path has no parent directory")?;
     fs::create_dir_all(directory)
@@ -268,7 +273,7 @@ fn copyright(workspace: &Workspace) -> Result<String> {
         .lines()
         .find_map(|line| line.strip_prefix("Copyright (c) "))
         .with_context(|| format!("{} does not contain a copyright line", path.display()))?;
-    Ok(COPYRIGHT
+    Ok(COPYRIGHT_TEMPLATE
         .replace("@HOLDER@", holder)
         .replace("@MIT@\n", &indented.collect::<String>()))
 }
@@ -302,10 +307,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_lie_where_the_manual_puts_them() {
+    fn install_paths_match_install_guide() {
         let manual = include_str!("../../../docs/install.md");
-        for (source, at) in FILES {
-            let line = format!("install -D -m 644 {source} /{at}");
+        for (source, destination) in STATIC_FILES {
+            let line = format!("install -D -m 644 {source} /{destination}");
             assert!(manual.lines().any(|known| known == line), "{line}");
         }
     }

@@ -72,9 +72,7 @@ pub fn equip(workspace: &Workspace, with_suite: bool) -> Result<Vec<(&'static st
     let programs = overlay
         .parent()
         .context("the path of the binary has no parent directory")?;
-    create_dir_atomically(&out, |out| {
-        dist::kubernetes_for_tests(workspace, programs, out)
-    })?;
+    create_dir_atomically(&out, |out| dist::build_test_image(workspace, programs, out))?;
     all.push(("OVERLAY_KUBERNETES_DIST", out));
     Ok(all)
 }

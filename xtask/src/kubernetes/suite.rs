@@ -59,7 +59,7 @@ pub fn build(workspace: &Workspace) -> Result<PathBuf> {
             )?;
             let files = scratch.join("image");
             rootfs::copy_tree(
-                &rootfs::fetch_minimal(workspace, DEBIAN, Target::here()?, &IN_PODS)?,
+                &rootfs::fetch_minimal(workspace, DEBIAN, Target::native()?, &IN_PODS)?,
                 &files,
             )?;
             compile(workspace, &scratch, &source, [&files, entry])?;
@@ -75,7 +75,7 @@ fn compile(
     source: &Path,
     [for_agnhost, for_suite]: [&Path; 2],
 ) -> Result<()> {
-    let root = rootfs::fetch_minimal(workspace, DEBIAN, Target::here()?, &["golang-1.19-go"])?;
+    let root = rootfs::fetch_minimal(workspace, DEBIAN, Target::native()?, &["golang-1.19-go"])?;
     let root = root.join("usr/lib/go-1.19");
     let cache = std::env::var_os("GOCACHE").map_or_else(|| scratch.join("cache"), PathBuf::from);
     let go = |verb: &[&str], package: &str, out: PathBuf| {
@@ -128,7 +128,7 @@ fn image(source: &Path, files: &Path, archive: &Path) -> Result<()> {
     }
     let image = OciImage {
         name: "localhost/agnhost:2.21",
-        architecture: Target::here()?.debian(),
+        architecture: Target::native()?.debian_arch(),
         config: json!({"Entrypoint": ["/agnhost"], "Cmd": ["pause"], "Env": ["PATH=/usr/sbin:/usr/bin:/"]}),
         epoch: 0,
     };

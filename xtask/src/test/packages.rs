@@ -29,7 +29,7 @@ pub fn make(
 ) -> Result<Vec<(&'static str, PathBuf)>> {
     let debian = debian(workspace)?;
     let _timed = ui::timed("packaging this release and the previous release");
-    let release = Release::find(workspace)?;
+    let release = Release::from_git(workspace)?;
     let earlier = Release {
         version: "0".to_owned(),
         epoch: release.epoch,
@@ -41,7 +41,7 @@ pub fn make(
         let programs = overlay
             .parent()
             .context("the path of the binary has no parent directory")?;
-        dist::deb_for_tests(workspace, release, programs, configuration, &out)
+        dist::build_test_deb(workspace, release, programs, configuration, &out)
     };
     Ok(vec![
         ("OVERLAY_DEBIAN", debian),

@@ -14,11 +14,11 @@ use crate::{bpf, build, command, ui};
 const PROFILE: &str = "packed";
 
 /// Builds them small and without debug information; the directory that they are in.
-pub fn optimised(workspace: &Workspace, target: Target) -> Result<PathBuf> {
+pub fn build_optimised(workspace: &Workspace, target: Target) -> Result<PathBuf> {
     let bpf_object = bpf::ensure_current(workspace)?;
     let _timed = ui::timed(format_args!(
         "building optimised binaries for {}",
-        target.machine()
+        target.linux_arch()
     ));
     let options = [
         "--locked",
@@ -31,8 +31,8 @@ pub fn optimised(workspace: &Workspace, target: Target) -> Result<PathBuf> {
         command::cargo_without_wrapper(),
         command::cargo_without_wrapper(),
     );
-    target.prepare(workspace, &mut agent)?;
-    target.prepare(workspace, &mut plugin)?;
+    target.configure_cargo(workspace, &mut agent)?;
+    target.configure_cargo(workspace, &mut plugin)?;
     agent
         .args(["build", "--package=overlay-agent", "--bins"])
         .args(options);
@@ -42,7 +42,10 @@ pub fn optimised(workspace: &Workspace, target: Target) -> Result<PathBuf> {
             .current_dir(&workspace.root)
             // The same bytes on every machine, whatever its tools would make.
             .env("OVERLAY_BPF_OBJECT", &bpf_object)
-            .env("CARGO_ENCODED_RUSTFLAGS", nameless(workspace)?.join("\x1f"))
+            .env(
+                "CARGO_ENCODED_RUSTFLAGS",
+                remap_path_flags(workspace)?.join("\x1f"),
+            )
             .env_remove("RUSTFLAGS");
         command::run(&mut cargo).context("failed to build the binaries for the package")?;
     }
@@ -50,14 +53,14 @@ pub fn optimised(workspace: &Workspace, target: Target) -> Result<PathBuf> {
 }
 
 /// Those of `cargo xtask build`.
-pub fn unoptimised(workspace: &Workspace) -> Result<PathBuf> {
+pub fn build_debug(workspace: &Workspace) -> Result<PathBuf> {
     let overlay = build::run(workspace, build::Options::default())?;
     let directory = overlay.parent().map(Path::to_owned);
     directory.context("the path of the binary has no parent directory")
 }
 
 /// Copies of programs for this machine without debug information, in a directory of xtask's.
-pub fn stripped(workspace: &Workspace, programs: &Path) -> Result<PathBuf> {
+pub fn copy_stripped(workspace: &Workspace, programs: &Path) -> Result<PathBuf> {
     let directory = workspace.cache_dir().join("stripped");
     create_dir_atomically(&directory, |directory| {
         // The previous release is built without these.
@@ -77,7 +80,7 @@ pub fn stripped(workspace: &Workspace, programs: &Path) -> Result<PathBuf> {
 }
 
 /// Keeps the directories of this machine out of the programs: the same bytes wherever the clone and cargo's files are.
-fn nameless(workspace: &Workspace) -> Result<Vec<String>> {
+fn remap_path_flags(workspace: &Workspace) -> Result<Vec<String>> {
     let crates = bpf::registry_source_dir(&workspace.root)?;
     // Of those that fit the compiler takes the last one.
     let names = [

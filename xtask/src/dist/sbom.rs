@@ -3,19 +3,19 @@
 use anyhow::Result;
 use serde_json::{Value, json};
 
-use super::crates::{Crate, Crates, Id};
+use super::crates::{Crate, CrateId, Crates};
 use super::release::Release;
 
 /// The crate whose programs these are.
-const PROGRAM: &str = "overlay-agent";
+const MAIN_CRATE: &str = "overlay-agent";
 
 /// The text of the list.
-pub fn list(crates: &Crates, release: &Release) -> Result<String> {
-    let program = |id: &Id| id.0 == PROGRAM;
+pub fn render(crates: &Crates, release: &Release) -> Result<String> {
+    let program = |id: &CrateId| id.0 == MAIN_CRATE;
     let (programs, libraries): (Vec<_>, Vec<_>) = crates.iter().partition(|(id, _)| program(id));
     let mut main = programs
         .first()
-        .map(|(id, one)| component(id, one, "application"))
+        .map(|(id, krate)| component(id, krate, "application"))
         .unwrap_or_default();
     main["version"] = json!(release.version);
     let document = json!({
@@ -23,41 +23,41 @@ pub fn list(crates: &Crates, release: &Release) -> Result<String> {
         "specVersion": "1.5",
         "version": 1,
         "metadata": {
-            "timestamp": release.date("+%Y-%m-%dT%H:%M:%SZ")?,
+            "timestamp": release.format_date("+%Y-%m-%dT%H:%M:%SZ")?,
             "component": main,
         },
         "components": libraries
             .iter()
-            .map(|(id, one)| component(id, one, "library"))
+            .map(|(id, krate)| component(id, krate, "library"))
             .collect::<Vec<_>>(),
         "dependencies": crates
             .iter()
-            .map(|(id, one)| json!({ "ref": url(id), "dependsOn": one.needs.iter().map(url).collect::<Vec<_>>() }))
+            .map(|(id, krate)| json!({ "ref": package_url(id), "dependsOn": krate.dependencies.iter().map(package_url).collect::<Vec<_>>() }))
             .collect::<Vec<_>>(),
     });
     Ok(serde_json::to_string_pretty(&document)? + "\n")
 }
 
-fn component(id: &Id, one: &Crate, kind: &str) -> Value {
+fn component(id: &CrateId, krate: &Crate, kind: &str) -> Value {
     let (name, version) = id;
     let mut component = json!({
         "type": kind,
-        "bom-ref": url(id),
+        "bom-ref": package_url(id),
         "name": name,
         "version": version,
-        "licenses": [{ "expression": one.licence }],
-        "purl": url(id),
+        "licenses": [{ "expression": krate.licence }],
+        "purl": package_url(id),
     });
-    if let Some(description) = &one.description {
+    if let Some(description) = &krate.description {
         component["description"] = json!(description.trim());
     }
-    if let Some(checksum) = &one.checksum {
+    if let Some(checksum) = &krate.checksum {
         component["hashes"] = json!([{ "alg": "SHA-256", "content": checksum }]);
     }
     component
 }
 
 /// The package URL, in which `+` is written out.
-fn url((name, version): &Id) -> String {
+fn package_url((name, version): &CrateId) -> String {
     format!("pkg:cargo/{name}@{}", version.replace('+', "%2B"))
 }
