@@ -10,9 +10,9 @@ use anyhow::{Context as _, Result};
 use crate::workspace::{Workspace, create_dir_atomically};
 use crate::{build, conda, dist, rootfs, ui};
 
-const NEWEST: &str = "1.34.3";
+const NEWEST_VERSION: &str = "1.34.3";
 /// That of [`suite`]. It has no EndpointSlice of version 1.
-const OLDEST: &str = "1.20.3";
+const OLDEST_VERSION: &str = "1.20.3";
 
 const PROGRAMS: [&str; 7] = [
     "coredns",
@@ -24,7 +24,7 @@ const PROGRAMS: [&str; 7] = [
     "kubelet",
 ];
 
-const NODE: [&str; 17] = [
+const NODE_PACKAGES: [&str; 17] = [
     "containerd",
     "runc",
     "containernetworking-plugins",
@@ -49,19 +49,25 @@ pub fn fetch(workspace: &Workspace, with_suite: bool) -> Result<Vec<(&'static st
     let mut all = vec![
         (
             "OVERLAY_KUBERNETES_ROOT",
-            rootfs::fetch_test_host(workspace, "bookworm", &NODE)?,
+            rootfs::fetch_test_host(workspace, "bookworm", &NODE_PACKAGES)?,
         ),
-        ("OVERLAY_KUBERNETES_NEWEST", programs(workspace, NEWEST)?),
+        (
+            "OVERLAY_KUBERNETES_NEWEST",
+            fetch_programs(workspace, NEWEST_VERSION)?,
+        ),
     ];
     if with_suite {
-        all.push(("OVERLAY_KUBERNETES_OLDEST", programs(workspace, OLDEST)?));
+        all.push((
+            "OVERLAY_KUBERNETES_OLDEST",
+            fetch_programs(workspace, OLDEST_VERSION)?,
+        ));
         all.push(("OVERLAY_KUBERNETES_SUITE", suite::build(workspace)?));
     }
     Ok(all)
 }
 
 /// The same, and image and manifest of this release.
-pub fn equip(workspace: &Workspace, with_suite: bool) -> Result<Vec<(&'static str, PathBuf)>> {
+pub fn prepare(workspace: &Workspace, with_suite: bool) -> Result<Vec<(&'static str, PathBuf)>> {
     let mut all = fetch(workspace, with_suite)?;
     build::plugin(workspace, false)?;
     let _timed = ui::timed("building the container image");
@@ -77,7 +83,7 @@ pub fn equip(workspace: &Workspace, with_suite: bool) -> Result<Vec<(&'static st
     Ok(all)
 }
 
-fn programs(workspace: &Workspace, version: &str) -> Result<PathBuf> {
+fn fetch_programs(workspace: &Workspace, version: &str) -> Result<PathBuf> {
     workspace
         .store
         .get_or_create("kubernetes", &[version], |entry| {

@@ -13,9 +13,9 @@ use crate::image::OciImage;
 use crate::workspace::Workspace;
 use crate::{command, mirror, rootfs, setup, ui};
 
-const DEBIAN: &str = "bookworm";
+const DEBIAN_SUITE: &str = "bookworm";
 /// Changes whenever [`build`] makes something else.
-const RECIPE: &str = "1";
+const RECIPE_VERSION: &str = "1";
 
 const TOOLS: &[setup::Tool] = &[setup::Tool {
     probe: &["dpkg-source"],
@@ -24,7 +24,7 @@ const TOOLS: &[setup::Tool] = &[setup::Tool {
 }];
 
 /// What specs run in their pods beside `agnhost`.
-const IN_PODS: [&str; 13] = [
+const POD_PACKAGES: [&str; 13] = [
     "bind9-dnsutils",
     "bash",
     "coreutils",
@@ -44,13 +44,14 @@ const IN_PODS: [&str; 13] = [
 pub fn build(workspace: &Workspace) -> Result<PathBuf> {
     workspace
         .store
-        .get_or_create("kubernetes-suite", &[RECIPE], |entry| {
+        .get_or_create("kubernetes-suite", &[RECIPE_VERSION], |entry| {
             setup::ensure(workspace, TOOLS)?;
             let _timed = ui::timed("building the Kubernetes test suite (first run only)");
             let scratch = entry.join("scratch");
             let source = scratch.join("src/k8s.io/kubernetes");
             fs::create_dir_all(scratch.join("src/k8s.io"))?;
-            let description = mirror::download_source(DEBIAN, "kubernetes", &scratch.join("apt"))?;
+            let description =
+                mirror::download_source(DEBIAN_SUITE, "kubernetes", &scratch.join("apt"))?;
             let mut unpack = Command::new("dpkg-source");
             command::capture(
                 unpack
@@ -59,11 +60,11 @@ pub fn build(workspace: &Workspace) -> Result<PathBuf> {
             )?;
             let files = scratch.join("image");
             rootfs::copy_tree(
-                &rootfs::fetch_minimal(workspace, DEBIAN, Target::native()?, &IN_PODS)?,
+                &rootfs::fetch_minimal(workspace, DEBIAN_SUITE, Target::native()?, &POD_PACKAGES)?,
                 &files,
             )?;
             compile(workspace, &scratch, &source, [&files, entry])?;
-            image(&source, &files, &entry.join("agnhost.tar"))?;
+            build_agnhost_image(&source, &files, &entry.join("agnhost.tar"))?;
             fs::remove_dir_all(&scratch)
                 .with_context(|| format!("failed to remove {}", scratch.display()))
         })
@@ -75,12 +76,17 @@ fn compile(
     source: &Path,
     [for_agnhost, for_suite]: [&Path; 2],
 ) -> Result<()> {
-    let root = rootfs::fetch_minimal(workspace, DEBIAN, Target::native()?, &["golang-1.19-go"])?;
+    let root = rootfs::fetch_minimal(
+        workspace,
+        DEBIAN_SUITE,
+        Target::native()?,
+        &["golang-1.19-go"],
+    )?;
     let root = root.join("usr/lib/go-1.19");
     let cache = std::env::var_os("GOCACHE").map_or_else(|| scratch.join("cache"), PathBuf::from);
-    let go = |verb: &[&str], package: &str, out: PathBuf| {
+    let go = |subcommand: &[&str], package: &str, out: PathBuf| {
         let mut go = Command::new(root.join("bin/go"));
-        go.args(verb)
+        go.args(subcommand)
             .args(["-trimpath", "-ldflags=-s -w", "-o"])
             .args([out.as_os_str(), package.as_ref()])
             .current_dir(source)
@@ -93,10 +99,10 @@ fn compile(
         command::run(&mut go)
     };
     // Files that specs of other groups read.
-    let none = "package generated\nimport \"os\"\n\
+    let stub = "package generated\nimport \"os\"\n\
                 func Asset(string) ([]byte, error) { return nil, os.ErrNotExist }\n\
                 func AssetNames() []string { return nil }\n";
-    fs::write(source.join("test/e2e/generated/bindata.go"), none)?;
+    fs::write(source.join("test/e2e/generated/bindata.go"), stub)?;
     go(
         &["build"],
         "./test/images/agnhost",
@@ -109,7 +115,7 @@ fn compile(
     )
 }
 
-fn image(source: &Path, files: &Path, archive: &Path) -> Result<()> {
+fn build_agnhost_image(source: &Path, files: &Path, archive: &Path) -> Result<()> {
     for (to, link) in [
         ("agnhost", "agnhost-2"),
         ("gawk", "usr/bin/awk"),

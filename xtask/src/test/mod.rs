@@ -351,7 +351,7 @@ fn equip(workspace: &Workspace, arguments: &Arguments, targets: &[Target]) -> Re
         fetched.extend(packages::make(workspace, &overlay, previous)?);
     }
     if targets.iter().any(|t| t.name.contains(WITH_KUBERNETES)) {
-        fetched.extend(kubernetes::equip(workspace, named(&[WITH_SUITE]))?);
+        fetched.extend(kubernetes::prepare(workspace, named(&[WITH_SUITE]))?);
     }
     if named(&[METRICS_TESTS]) {
         fetched.push((promtool::PATH_ENV, promtool::fetch(workspace)?));
