@@ -1,5 +1,5 @@
 //! Tests with root, the BPF programs and real kernels. The prefix of a module's name says what they need:
-//! `xtask/src/test/places.rs`.
+//! `xtask/src/test/environments.rs`.
 
 mod counted_flannel;
 mod counted_paths;

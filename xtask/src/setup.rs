@@ -343,7 +343,7 @@ pub fn fetch_for_tests(workspace: &Workspace) -> Result<()> {
         vm::fetch(workspace, kernel)?;
     }
     docker::fetch(workspace)?;
-    test::debian(workspace)?;
+    test::debian_rootfs(workspace)?;
     promtool::fetch(workspace)?;
     if conda::is_available() {
         deno::fetch(workspace)?;

@@ -6,16 +6,16 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::targets::{END_TO_END, TESTS, Target, packages};
+use super::targets::{END_TO_END_TARGET, TESTS_CRATE, TestTarget, packages};
 use crate::command;
 use crate::workspace::Workspace;
 
 /// The crate of the programs that end-to-end tests run.
-const AGENT: &str = "overlay-agent";
+const AGENT_CRATE: &str = "overlay-agent";
 
 /// A test program, or a module of one.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Binary {
+pub struct TestBinary {
     /// For the user, and by its prefix for [`super::places`].
     pub name: String,
     /// What the names of its tests begin with, where the program has others, too.
@@ -25,62 +25,66 @@ pub struct Binary {
     /// Directory of its crate, in which cargo would run it.
     pub directory: PathBuf,
     /// Whether its tests run one after the other: labs would take each other's processors.
-    pub one_by_one: bool,
+    pub serial: bool,
 }
 
 /// Builds the whole workspace, its programs too, in one go: cargo does side by side what it can.
-pub fn build_all(workspace: &Workspace, targets: &[Target]) -> Result<Vec<Binary>> {
+pub fn build_all(workspace: &Workspace, targets: &[TestTarget]) -> Result<Vec<TestBinary>> {
     let built = build(workspace, &["build", "--workspace", "--all-targets"])?;
-    find(targets, &built)
+    find_binaries(targets, &built)
 }
 
 /// Builds these only, and the agent with those that run it.
-pub fn build_some(workspace: &Workspace, targets: &[Target]) -> Result<Vec<Binary>> {
-    let (end_to_end, others): (Vec<&Target>, Vec<&Target>) = targets
+pub fn build_selected(workspace: &Workspace, targets: &[TestTarget]) -> Result<Vec<TestBinary>> {
+    let (end_to_end, others): (Vec<&TestTarget>, Vec<&TestTarget>) = targets
         .iter()
-        .partition(|target| target.package == TESTS && !target.unit);
-    let (own, others): (Vec<&Target>, Vec<&Target>) = others
+        .partition(|target| target.package == TESTS_CRATE && !target.unit);
+    let (own, others): (Vec<&TestTarget>, Vec<&TestTarget>) = others
         .into_iter()
-        .partition(|target| target.package == TESTS);
-    let mut built = Built::new();
+        .partition(|target| target.package == TESTS_CRATE);
+    let mut built = BuiltBinaries::new();
     if !others.is_empty() {
         let mut arguments = vec!["test", "--no-run"];
-        arguments.extend(packages(others).into_iter().flat_map(package));
+        arguments.extend(packages(others).into_iter().flat_map(package_args));
         built.append(&mut build(workspace, &arguments)?);
     }
     if !own.is_empty() {
         built.append(&mut build(
             workspace,
-            &["test", "--no-run", "--package", TESTS, "--lib"],
+            &["test", "--no-run", "--package", TESTS_CRATE, "--lib"],
         )?);
     }
     if !end_to_end.is_empty() {
         // In one go: cargo links the agent while it compiles the tests.
         let mut arguments = vec!["build", "--bins"];
-        arguments.extend([AGENT, TESTS].into_iter().flat_map(package));
-        let programs: BTreeSet<&str> = end_to_end.into_iter().map(program).collect();
+        arguments.extend(
+            [AGENT_CRATE, TESTS_CRATE]
+                .into_iter()
+                .flat_map(package_args),
+        );
+        let programs: BTreeSet<&str> = end_to_end.into_iter().map(cargo_target_name).collect();
         arguments.extend(programs.into_iter().flat_map(|name| ["--test", name]));
         built.append(&mut build(workspace, &arguments)?);
     }
-    find(targets, &built)
+    find_binaries(targets, &built)
 }
 
 /// The cargo target that it is in.
-fn program(target: &Target) -> &str {
+fn cargo_target_name(target: &TestTarget) -> &str {
     match target.module {
-        Some(_) => END_TO_END,
+        Some(_) => END_TO_END_TARGET,
         None => &target.name,
     }
 }
 
-fn package(name: &str) -> [&str; 2] {
+fn package_args(name: &str) -> [&str; 2] {
     ["--package", name]
 }
 
 /// Test programs by the file that cargo began with.
-type Built = BTreeMap<PathBuf, PathBuf>;
+type BuiltBinaries = BTreeMap<PathBuf, PathBuf>;
 
-fn build(workspace: &Workspace, arguments: &[&str]) -> Result<Built> {
+fn build(workspace: &Workspace, arguments: &[&str]) -> Result<BuiltBinaries> {
     let mut cargo = command::cargo();
     cargo
         .current_dir(&workspace.root)
@@ -88,8 +92,8 @@ fn build(workspace: &Workspace, arguments: &[&str]) -> Result<Built> {
         .arg("--message-format=json-render-diagnostics")
         .stdin(Stdio::null())
         .stderr(Stdio::inherit());
-    if !arguments.contains(&"--package") || arguments.contains(&TESTS) {
-        cargo.arg(format!("--features={TESTS}/kernel"));
+    if !arguments.contains(&"--package") || arguments.contains(&TESTS_CRATE) {
+        cargo.arg(format!("--features={TESTS_CRATE}/kernel"));
     }
     let output = cargo
         .output()
@@ -100,26 +104,26 @@ fn build(workspace: &Workspace, arguments: &[&str]) -> Result<Built> {
         command::display(&cargo),
         output.status
     );
-    parse(&String::from_utf8_lossy(&output.stdout))
+    parse_cargo_messages(&String::from_utf8_lossy(&output.stdout))
 }
 
-fn parse(messages: &str) -> Result<Built> {
+fn parse_cargo_messages(messages: &str) -> Result<BuiltBinaries> {
     #[derive(serde::Deserialize)]
     struct Message {
         reason: String,
         executable: Option<PathBuf>,
-        target: Option<Cargo>,
+        target: Option<CargoTarget>,
         profile: Option<Profile>,
     }
     #[derive(serde::Deserialize)]
-    struct Cargo {
+    struct CargoTarget {
         src_path: PathBuf,
     }
     #[derive(serde::Deserialize)]
     struct Profile {
         test: bool,
     }
-    let mut built = Built::new();
+    let mut built = BuiltBinaries::new();
     for line in messages.lines().filter(|line| line.starts_with('{')) {
         let message: Message = serde_json::from_str(line)
             .with_context(|| format!("failed to parse the message `{line}` from cargo"))?;
@@ -133,9 +137,9 @@ fn parse(messages: &str) -> Result<Built> {
     Ok(built)
 }
 
-fn find(targets: &[Target], built: &Built) -> Result<Vec<Binary>> {
-    let find = |target: &Target| {
-        let Target {
+fn find_binaries(targets: &[TestTarget], built: &BuiltBinaries) -> Result<Vec<TestBinary>> {
+    let find = |target: &TestTarget| {
+        let TestTarget {
             package,
             name,
             unit,
@@ -149,23 +153,23 @@ fn find(targets: &[Target], built: &Built) -> Result<Vec<Binary>> {
         let crate_directory = source
             .ancestors()
             .find(|dir| dir.join("Cargo.toml").exists());
-        Ok(Binary {
+        Ok(TestBinary {
             name: match (unit, package.as_str()) {
                 (true, _) => format!("{package} (units)"),
-                (false, TESTS) => name.clone(),
+                (false, TESTS_CRATE) => name.clone(),
                 (false, _) => format!("{package} {name}"),
             },
             prefix: module.as_ref().map(|_| format!("{name}::")),
             path: path.clone(),
             directory: crate_directory.unwrap_or(Path::new("/")).to_owned(),
-            one_by_one: package == TESTS && !unit,
+            serial: package == TESTS_CRATE && !unit,
         })
     };
     targets.iter().map(find).collect()
 }
 
 /// The examples in the documentation, which cargo alone can run.
-pub fn documentation_tests(workspace: &Workspace, package: &str) -> Command {
+pub fn doctest_command(workspace: &Workspace, package: &str) -> Command {
     let mut cargo = command::cargo();
     cargo
         .current_dir(&workspace.root)
@@ -184,8 +188,8 @@ mod tests {
 {"reason":"build-finished","success":true}
 "#;
 
-    fn target(package: &str, name: &str, unit: bool, source: &str) -> Target {
-        Target {
+    fn target(package: &str, name: &str, unit: bool, source: &str) -> TestTarget {
+        TestTarget {
             package: package.to_owned(),
             name: name.to_owned(),
             unit,
@@ -195,12 +199,18 @@ mod tests {
     }
 
     #[test]
-    fn test_programs_are_found_by_their_source() {
+    fn test_binaries_are_found_by_source_path() {
         let targets = [
             target("agent", "agent", true, "/w/agent/src/lib.rs"),
-            target(TESTS, "plain_tcp", false, "/w/tests/tests/plain_tcp.rs"),
+            target(
+                TESTS_CRATE,
+                "plain_tcp",
+                false,
+                "/w/tests/tests/plain_tcp.rs",
+            ),
         ];
-        let binaries = find(&targets, &parse(MESSAGES).expect("parses")).expect("all built");
+        let binaries = find_binaries(&targets, &parse_cargo_messages(MESSAGES).expect("parses"))
+            .expect("all built");
         let found: Vec<_> = binaries
             .iter()
             .map(|binary| (binary.name.as_str(), binary.path.to_str()))
@@ -215,9 +225,10 @@ mod tests {
     }
 
     #[test]
-    fn a_target_that_was_not_built_is_named() {
+    fn error_names_unbuilt_target() {
         let program = target("agent", "overlay", true, "/w/agent/src/main.rs");
-        let error = find(&[program], &parse(MESSAGES).expect("parses")).expect_err("no tests");
+        let error = find_binaries(&[program], &parse_cargo_messages(MESSAGES).expect("parses"))
+            .expect_err("no tests");
         assert!(
             error.to_string().contains("/w/agent/src/main.rs"),
             "{error}"

@@ -6,7 +6,7 @@ use std::process::Command;
 use crate::command;
 
 /// Paths below `root` that differ from the last commit, or that commits of the day before it changed. None without git.
-pub fn files(root: &Path) -> Vec<String> {
+pub fn changed_files(root: &Path) -> Vec<String> {
     let git = |arguments: &[&str]| {
         let mut git = Command::new("git");
         git.arg("-C").arg(root).args(arguments);

@@ -12,32 +12,32 @@ use crate::workspace::write_if_changed;
 
 /// How the last run of a task ended.
 #[derive(Debug, Clone, Copy, PartialEq, serde::Serialize, serde::Deserialize)]
-pub struct Past {
+pub struct LastRun {
     pub seconds: f32,
     pub failed: bool,
 }
 
 /// Of all tasks that have run, by [`key`].
 #[derive(Debug, Default, PartialEq)]
-pub struct History(BTreeMap<String, Past>);
+pub struct TestHistory(BTreeMap<String, LastRun>);
 
 fn key(task: &Task) -> String {
-    format!("{}, {}", task.name(), task.place)
+    format!("{}, {}", task.name(), task.env)
 }
 
-impl History {
+impl TestHistory {
     /// Empty where there is none that can be read: only the order depends on it.
     pub fn load(file: &Path) -> Self {
         let text = fs::read(file).unwrap_or_default();
         Self(serde_json::from_slice(&text).unwrap_or_default())
     }
 
-    pub fn of(&self, task: &Task) -> Option<Past> {
+    pub fn get(&self, task: &Task) -> Option<LastRun> {
         self.0.get(&key(task)).copied()
     }
 
-    pub fn add(&mut self, task: &Task, past: Past) {
-        self.0.insert(key(task), past);
+    pub fn insert(&mut self, task: &Task, last_run: LastRun) {
+        self.0.insert(key(task), last_run);
     }
 
     pub fn save(&self, file: &Path) -> Result<()> {
@@ -48,28 +48,28 @@ impl History {
 
 #[cfg(test)]
 mod tests {
-    use super::super::places::Place;
+    use super::super::environments::TestEnvironment;
     use super::super::task::testing::task;
     use super::*;
 
     #[test]
-    fn what_was_saved_is_known_and_what_is_damaged_is_forgotten() {
+    fn history_round_trips_and_corrupt_file_loads_empty() {
         let name = format!("overlay-history-{}.json", std::process::id());
         let file = &std::env::temp_dir().join(name);
-        let (task, past) = (
-            task("a", Place::Here),
-            Past {
+        let (task, last_run) = (
+            task("a", TestEnvironment::Host),
+            LastRun {
                 seconds: 1.5,
                 failed: true,
             },
         );
-        let mut history = History::load(file);
-        assert_eq!(history.of(&task), None);
-        history.add(&task, past);
+        let mut history = TestHistory::load(file);
+        assert_eq!(history.get(&task), None);
+        history.insert(&task, last_run);
         history.save(file).expect("a file to write to");
-        assert_eq!(History::load(file).of(&task), Some(past));
+        assert_eq!(TestHistory::load(file).get(&task), Some(last_run));
         fs::write(file, "{\"a").expect("a file to write to");
-        assert_eq!(History::load(file), History::default());
+        assert_eq!(TestHistory::load(file), TestHistory::default());
         fs::remove_file(file).expect("a file to remove");
     }
 }

@@ -1,22 +1,22 @@
 //! The verb `test`: every test wherever it must hold.
 
 mod binaries;
-mod board;
-mod busy;
 mod change;
-mod clock;
-mod here;
+mod cpu_load;
+mod environments;
 mod history;
+mod host;
 #[cfg(test)]
 mod layers;
 mod order;
 mod outcome;
 mod packages;
-mod places;
 mod pool;
 mod queue;
-mod second_look;
+mod reporter;
+mod retry;
 mod skipped;
+mod stopwatch;
 mod summary;
 mod targets;
 mod task;
@@ -32,16 +32,16 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
 
-use self::board::Board;
-use self::busy::Busy;
-use self::clock::Clock;
-use self::history::{History, Past};
-use self::order::Subjects;
-pub use self::packages::debian;
-use self::places::{Breadth, Machine, Place, counts};
-use self::skipped::{Reason, Skipped};
+use self::cpu_load::CpuLoad;
+use self::environments::{HostCapabilities, KernelMatrix, TestEnvironment, counts_instructions};
+use self::history::{LastRun, TestHistory};
+use self::order::Keywords;
+pub use self::packages::debian_rootfs;
+use self::reporter::Reporter;
+use self::skipped::{SkipReason, Skipped};
+use self::stopwatch::Stopwatch;
 use self::summary::Summary;
-use self::targets::{Selection, TESTS, Target};
+use self::targets::{Selection, TESTS_CRATE, TestTarget};
 use self::task::Task;
 use crate::workspace::Workspace;
 use crate::{
@@ -49,47 +49,47 @@ use crate::{
 };
 
 /// The test module that loads the programs with logging.
-const LOG_TESTS: &str = "plain_log";
+const LOG_MODULE: &str = "plain_log";
 
 /// The test modules that do nothing without the release before this one.
-const RELEASES: [&str; 4] = [
+const UPGRADE_MODULES: [&str; 4] = [
     "vm_netkit",
     "encrypted_releases",
     "plain_releases",
-    WITH_PACKAGES,
+    PACKAGE_MODULE,
 ];
 /// Those that run it where it is there.
-const WITH_PREVIOUS: [&str; 5] = [
-    RELEASES[0],
-    RELEASES[1],
-    RELEASES[2],
-    RELEASES[3],
+const PREVIOUS_RELEASE_MODULES: [&str; 5] = [
+    UPGRADE_MODULES[0],
+    UPGRADE_MODULES[1],
+    UPGRADE_MODULES[2],
+    UPGRADE_MODULES[3],
     "encrypted_cluster",
 ];
 
 /// The one that installs the Debian package.
-const WITH_PACKAGES: &str = "plain_package";
+const PACKAGE_MODULE: &str = "plain_package";
 /// Tests that run the plugin `ovl`.
-const WITH_PLUGIN: [&str; 3] = ["docker_and_cni", "plain_cni", WITH_PACKAGES];
+const CNI_MODULES: [&str; 3] = ["docker_and_cni", "plain_cni", PACKAGE_MODULE];
 
 /// The test module that lets Prometheus judge.
-const METRICS_TESTS: &str = "plain_metrics";
+const METRICS_MODULE: &str = "plain_metrics";
 
 /// The test module of the page, which runs a browser and checks the scripts.
-const PAGE_TESTS: &str = "plain_web";
+const WEB_UI_MODULE: &str = "plain_web";
 
 /// The one test of that module that needs `deno` from conda-forge.
 const DENO_TEST: &str = "plain_web::scripts_pass_format_lint_and_type_checks";
 
 /// Part of the names of test modules that run Docker engines.
-const WITH_ENGINES: &str = "docker";
+const DOCKER_KEYWORD: &str = "docker";
 
 /// The same for Kubernetes, and the module that runs its own suite.
-const WITH_KUBERNETES: &str = "kubernetes";
-const WITH_SUITE: &str = "plain_kubernetes_suite";
+const KUBERNETES_KEYWORD: &str = "kubernetes";
+const KUBERNETES_SUITE_MODULE: &str = "plain_kubernetes_suite";
 
 /// The crate whose documentation has examples that run.
-const DOCUMENTED: &str = "overlay-ebpf";
+const DOCTEST_CRATE: &str = "overlay-ebpf";
 
 /// Arguments of `test`.
 #[derive(Debug, clap::Args)]
@@ -128,13 +128,13 @@ pub struct Arguments {
 }
 
 /// Names the `overlay` of the release before this one to tests.
-const PREVIOUS: &str = "OVERLAY_PREVIOUS_BIN";
+const PREVIOUS_BIN_ENV: &str = "OVERLAY_PREVIOUS_BIN";
 
 /// What the random choices of property tests follow from.
-const SEED: &str = "PROPTEST_RNG_SEED";
+const SEED_ENV: &str = "PROPTEST_RNG_SEED";
 
 /// How much some tests do, and what `--long` makes of it.
-const LENGTHS: [(&str, &str); 4] = [
+const LONG_RUN_ENV: [(&str, &str); 4] = [
     ("OVERLAY_ROTATIONS", "10"),
     ("OVERLAY_EVENTS", "all"),
     ("OVERLAY_FLOOD_SECONDS", "180"),
@@ -142,21 +142,21 @@ const LENGTHS: [(&str, &str); 4] = [
 ];
 
 /// What every test program is run with.
-struct Run {
+struct RunContext {
     workspace: Workspace,
     /// The `overlay` of the release before this one.
-    previous: Option<PathBuf>,
+    previous_binary: Option<PathBuf>,
     /// Docker engines, packages and other programs, each by the variable that names it.
-    fetched: Vec<(&'static str, PathBuf)>,
-    /// Those of [`LENGTHS`] that differ from what the tests do by themselves.
-    lengths: Vec<(&'static str, OsString)>,
+    dependencies: Vec<(&'static str, PathBuf)>,
+    /// Those of [`LONG_RUN_ENV`] that differ from what the tests do by themselves.
+    length_overrides: Vec<(&'static str, OsString)>,
     seed: String,
     long: bool,
     no_fail_fast: bool,
     timeout: Duration,
 }
 
-impl Run {
+impl RunContext {
     /// What a task finds in its environment.
     fn environment(&self, task: &Task) -> Vec<(&'static str, OsString)> {
         let workspace = &self.workspace;
@@ -165,72 +165,75 @@ impl Run {
             ("OVERLAY_BIN", workspace.overlay_binary(false).into()),
             ("OVERLAY_LOG_OBJECT", workspace.log_object().into()),
             ("RUST_BACKTRACE", "1".into()),
-            (SEED, self.seed.clone().into()),
+            (SEED_ENV, self.seed.clone().into()),
         ];
-        let previous = self.previous.iter();
-        environment.extend(previous.map(|previous| (PREVIOUS, previous.into())));
-        let fetched = self.fetched.iter();
+        let previous = self.previous_binary.iter();
+        environment.extend(previous.map(|previous| (PREVIOUS_BIN_ENV, previous.into())));
+        let fetched = self.dependencies.iter();
         environment.extend(fetched.map(|(name, path)| (*name, path.into())));
-        if counts(&task.binary.name) {
+        if counts_instructions(&task.binary.name) {
             environment.push(("OVERLAY_COUNTED", "1".into()));
         }
-        environment.extend(self.lengths.iter().cloned());
+        environment.extend(self.length_overrides.iter().cloned());
         environment
     }
 
     /// Where logs of failed tests are kept.
-    fn logs(&self) -> PathBuf {
+    fn log_dir(&self) -> PathBuf {
         self.workspace.cache_dir().join("logs")
     }
 }
 
 /// Runs everything and prints the summary; returns the exit status.
 pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
-    let mut clock = Clock::start();
+    let mut stopwatch = Stopwatch::start();
     let filter = arguments.filter.as_deref();
-    let Selection { mut targets, tests } = targets::select(targets::all(workspace)?, filter);
+    let Selection {
+        mut targets,
+        test_filter,
+    } = targets::select(targets::discover(workspace)?, filter);
     if targets.is_empty() {
         bail!("no test name contains `{}`", filter.unwrap_or_default());
     }
     let root = setup::is_root();
-    if root && targets.iter().any(|target| target.package == TESTS) {
+    if root && targets.iter().any(|target| target.package == TESTS_CRATE) {
         // Before the IPsec check, which runs `ip`.
         setup::ensure(workspace, setup::NETWORK_TOOLS)?;
     }
-    let machine = Machine::look(root);
+    let host = HostCapabilities::detect(root);
     let unbuilt = unbuilt_kernels(workspace)?;
-    let breadth = Breadth {
+    let matrix = KernelMatrix {
         kernels: arguments.kernel.kernels(),
         all_kernels: arguments.all_kernels,
         quick: arguments.quick,
         qemu: arguments.qemu,
         unbuilt: &unbuilt,
     };
-    let places = |target: &Target| match target.package.as_str() {
-        TESTS => places::of(&target.name, &machine, breadth),
-        _ => vec![Place::Here],
+    let envs = |target: &TestTarget| match target.package.as_str() {
+        TESTS_CRATE => environments::for_module(&target.name, &host, matrix),
+        _ => vec![TestEnvironment::Host],
     };
     let has_conda = conda::is_available();
     let mut skipped = Skipped::default();
     targets.retain(|target| {
-        let reason = if places(target).is_empty() {
-            Reason::Root
-        } else if !has_conda && target.name.contains(WITH_KUBERNETES) {
-            Reason::Micromamba
+        let reason = if envs(target).is_empty() {
+            SkipReason::Root
+        } else if !has_conda && target.name.contains(KUBERNETES_KEYWORD) {
+            SkipReason::Micromamba
         } else {
             return true;
         };
         skipped.add(reason, &target.name);
         false
     });
-    announce(&targets, places);
+    print_plan(&targets, envs);
 
     if arguments.kernel == vm::Choice::Newest && root && !arguments.qemu {
         vm::update_user_mode_kernel(workspace, vm::Kernel::Newest)?;
     }
-    let whole = filter.is_none() && root;
-    prepare(workspace, &targets, root)?;
-    let binaries = if whole {
+    let is_full_run = filter.is_none() && root;
+    build_bpf_if_needed(workspace, &targets, root)?;
+    let binaries = if is_full_run {
         // The network is waited for while processors compile.
         thread::scope(|scope| {
             let fetched = scope.spawn(|| setup::fetch_for_tests(workspace));
@@ -241,27 +244,29 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
             Ok::<_, anyhow::Error>(built)
         })?
     } else {
-        binaries::build_some(workspace, &targets)?
+        binaries::build_selected(workspace, &targets)?
     };
-    let run = equip(workspace, arguments, &targets)?;
+    let run = prepare_context(workspace, arguments, &targets)?;
     if filter.is_none() {
-        command::run(&mut binaries::documentation_tests(workspace, DOCUMENTED))?;
+        command::run(&mut binaries::doctest_command(workspace, DOCTEST_CRATE))?;
     }
 
     let mut tasks = Vec::new();
     let mut listed = BTreeSet::new();
     for (target, binary) in targets.iter().zip(&binaries) {
-        if RELEASES.contains(&target.name.as_str()) && run.previous.is_none() {
-            skipped.add(Reason::PreviousRelease, &target.name);
+        if UPGRADE_MODULES.contains(&target.name.as_str()) && run.previous_binary.is_none() {
+            skipped.add(SkipReason::PreviousRelease, &target.name);
             continue;
         }
         if listed.is_empty() && binary.prefix.is_some() {
-            listed = task::list(binary, run.long)?;
+            listed = task::list_tests(binary, run.long)?;
         }
-        for place in places(target) {
-            let runs = task::of(binary, place, tests.as_deref(), &listed).into_iter();
+        for env in envs(target) {
+            let runs = task::for_binary(binary, env, test_filter.as_deref(), &listed).into_iter();
             tasks.extend(
-                runs.filter(|task| places::runs(&target.name, &task.name(), place, breadth)),
+                runs.filter(|task| {
+                    environments::should_run(&target.name, &task.name(), env, matrix)
+                }),
             );
         }
     }
@@ -271,34 +276,34 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
             .count()
             > 0
     {
-        skipped.add(Reason::Micromamba, DENO_TEST);
+        skipped.add(SkipReason::Micromamba, DENO_TEST);
     }
     prepare_kernels(workspace, &tasks)?;
-    clock.lap("building");
+    stopwatch.lap("building");
 
-    let memory = workspace.store.root().join("tests.json");
-    let mut history = History::load(&memory);
-    in_order(workspace, &mut tasks, &targets, &history);
+    let history_path = workspace.store.root().join("tests.json");
+    let mut history = TestHistory::load(&history_path);
+    sort_tasks(workspace, &mut tasks, &targets, &history);
 
-    let busy = arguments.busy.map(|loops| match loops {
-        0 => Busy::start(thread::available_parallelism().map_or(1, usize::from)),
-        loops => Busy::start(loops),
+    let cpu_load = arguments.busy.map(|loops| match loops {
+        0 => CpuLoad::start(thread::available_parallelism().map_or(1, usize::from)),
+        loops => CpuLoad::start(loops),
     });
     let run = Arc::new(run);
-    let board = pool::run(&run, tasks);
-    drop(busy);
-    clock.lap("tests");
-    remember(&mut history, &board);
-    if let Err(error) = history.save(&memory) {
+    let reporter = pool::run(&run, tasks);
+    drop(cpu_load);
+    stopwatch.lap("tests");
+    record_history(&mut history, &reporter);
+    if let Err(error) = history.save(&history_path) {
         ui::warn(format_args!("{error:#}"));
     }
     Ok(summary::print(
-        &board,
+        &reporter,
         &Summary {
             skipped,
             seed: &run.seed,
-            time: clock.to_string(),
-            is_pipeline: std::env::var("CI").is_ok_and(|ci| ci == "true"),
+            time: stopwatch.to_string(),
+            is_ci: std::env::var("CI").is_ok_and(|ci| ci == "true"),
         },
     ))
 }
@@ -316,64 +321,76 @@ fn unbuilt_kernels(workspace: &Workspace) -> Result<Vec<vm::Kernel>> {
 
 /// Downloads or builds the kernels of `tasks`. A build in the middle of the run would make other tests time out.
 fn prepare_kernels(workspace: &Workspace, tasks: &[Task]) -> Result<()> {
-    let places: BTreeSet<Place> = tasks.iter().map(|task| task.place).collect();
-    for place in places {
-        match place {
-            Place::Guest(vm::Flavour::UserMode, kernel) => {
+    let envs: BTreeSet<TestEnvironment> = tasks.iter().map(|task| task.env).collect();
+    for env in envs {
+        match env {
+            TestEnvironment::Guest(vm::Flavour::UserMode, kernel) => {
                 drop(vm::user_mode_kernel(workspace, kernel)?)
             }
-            Place::Guest(vm::Flavour::Debian, kernel) => drop(vm::fetch(workspace, kernel)?),
-            Place::Here => {}
+            TestEnvironment::Guest(vm::Flavour::Debian, kernel) => {
+                drop(vm::fetch(workspace, kernel)?)
+            }
+            TestEnvironment::Host => {}
         }
     }
     Ok(())
 }
 
 /// Gets what these tests run besides this release.
-fn equip(workspace: &Workspace, arguments: &Arguments, targets: &[Target]) -> Result<Run> {
-    let named = |names: &[&str]| targets.iter().any(|t| names.contains(&t.name.as_str()));
-    if named(&[LOG_TESTS]) {
+fn prepare_context(
+    workspace: &Workspace,
+    arguments: &Arguments,
+    targets: &[TestTarget],
+) -> Result<RunContext> {
+    let is_selected = |names: &[&str]| targets.iter().any(|t| names.contains(&t.name.as_str()));
+    if is_selected(&[LOG_MODULE]) {
         bpf::build_log_object(workspace)?;
     }
-    if named(&WITH_PLUGIN) {
+    if is_selected(&CNI_MODULES) {
         crate::build::plugin(workspace, false)?;
     }
-    let previous = match named(&WITH_PREVIOUS) {
+    let previous_binary = match is_selected(&PREVIOUS_RELEASE_MODULES) {
         true => previous_release::build(workspace)?,
         false => None,
     };
-    let mut fetched = match targets.iter().any(|t| t.name.contains(WITH_ENGINES)) {
+    let mut dependencies = match targets.iter().any(|t| t.name.contains(DOCKER_KEYWORD)) {
         true => docker::fetch(workspace)?,
         false => Vec::new(),
     };
-    if let Some(previous) = previous.as_deref().filter(|_| named(&[WITH_PACKAGES])) {
+    if let Some(previous_binary) = previous_binary
+        .as_deref()
+        .filter(|_| is_selected(&[PACKAGE_MODULE]))
+    {
         let overlay = workspace.overlay_binary(false);
-        fetched.extend(packages::make(workspace, &overlay, previous)?);
+        dependencies.extend(packages::prepare(workspace, &overlay, previous_binary)?);
     }
-    if targets.iter().any(|t| t.name.contains(WITH_KUBERNETES)) {
-        fetched.extend(kubernetes::prepare(workspace, named(&[WITH_SUITE]))?);
+    if targets.iter().any(|t| t.name.contains(KUBERNETES_KEYWORD)) {
+        dependencies.extend(kubernetes::prepare(
+            workspace,
+            is_selected(&[KUBERNETES_SUITE_MODULE]),
+        )?);
     }
-    if named(&[METRICS_TESTS]) {
-        fetched.push((promtool::PATH_ENV, promtool::fetch(workspace)?));
+    if is_selected(&[METRICS_MODULE]) {
+        dependencies.push((promtool::PATH_ENV, promtool::fetch(workspace)?));
     }
-    if named(&[PAGE_TESTS]) {
+    if is_selected(&[WEB_UI_MODULE]) {
         setup::ensure(workspace, setup::BROWSER_TOOLS)?;
         if conda::is_available() {
-            fetched.push((deno::PATH_ENV, deno::fetch(workspace)?));
+            dependencies.push((deno::PATH_ENV, deno::fetch(workspace)?));
         }
     }
-    let lengths = LENGTHS.into_iter().filter_map(|(name, length)| {
-        let asked = std::env::var_os(name);
+    let lengths = LONG_RUN_ENV.into_iter().filter_map(|(name, length)| {
+        let from_env = std::env::var_os(name);
         Some((
             name,
-            asked.or_else(|| arguments.long.then(|| length.into()))?,
+            from_env.or_else(|| arguments.long.then(|| length.into()))?,
         ))
     });
-    Ok(Run {
+    Ok(RunContext {
         workspace: workspace.clone(),
-        previous,
-        fetched,
-        lengths: lengths.collect(),
+        previous_binary,
+        dependencies,
+        length_overrides: lengths.collect(),
         seed: seed(),
         long: arguments.long,
         no_fail_fast: arguments.no_fail_fast,
@@ -383,13 +400,18 @@ fn equip(workspace: &Workspace, arguments: &Arguments, targets: &[Target]) -> Re
 
 /// The one that was asked for, or the same in each run: a change is not to fail for a choice that no run before it made.
 fn seed() -> String {
-    std::env::var(SEED).unwrap_or_else(|_| "1".to_owned())
+    std::env::var(SEED_ENV).unwrap_or_else(|_| "1".to_owned())
 }
 
 /// What failed last, what the work at hand touches and what takes long comes first.
-fn in_order(workspace: &Workspace, tasks: &mut [Task], targets: &[Target], history: &History) {
-    let changed = change::files(&workspace.root);
-    let subjects = Subjects::of(changed.iter().map(String::as_str));
+fn sort_tasks(
+    workspace: &Workspace,
+    tasks: &mut [Task],
+    targets: &[TestTarget],
+    history: &TestHistory,
+) {
+    let changed = change::changed_files(&workspace.root);
+    let keywords = Keywords::from_paths(changed.iter().map(String::as_str));
     let changed: BTreeSet<PathBuf> = changed
         .into_iter()
         .map(|file| workspace.root.join(file))
@@ -398,59 +420,55 @@ fn in_order(workspace: &Workspace, tasks: &mut [Task], targets: &[Target], histo
         .iter()
         .filter(|target| target.module.is_some())
         .filter(|target| {
-            targets::sources(target)
+            targets::source_files(target)
                 .iter()
                 .any(|file| changed.contains(file))
         })
         .map(|target| target.name.as_str())
         .collect();
-    order::sort(tasks, history, &subjects, |task| {
+    order::sort(tasks, history, &keywords, |task| {
         edited.contains(task.binary.name.as_str())
     });
 }
 
-fn remember(history: &mut History, board: &Board) {
-    for done in board.done() {
-        let outcome = &done.ended.last().outcome;
-        history.add(
-            &board.tasks()[done.task],
-            Past {
-                seconds: outcome.took.as_secs_f32(),
-                failed: !outcome.is_good(),
+fn record_history(history: &mut TestHistory, reporter: &Reporter) {
+    for done in reporter.finished() {
+        let outcome = &done.result.last_attempt().outcome;
+        history.insert(
+            &reporter.tasks()[done.task],
+            LastRun {
+                seconds: outcome.duration.as_secs_f32(),
+                failed: !outcome.is_success(),
             },
         );
     }
 }
 
 /// Says what will run, and where, before anything is built.
-fn announce(targets: &[Target], places: impl Fn(&Target) -> Vec<Place>) {
-    let mut lines: Vec<(Vec<Place>, Vec<&str>)> = Vec::new();
+fn print_plan(targets: &[TestTarget], envs: impl Fn(&TestTarget) -> Vec<TestEnvironment>) {
+    let mut lines: Vec<(Vec<TestEnvironment>, Vec<&str>)> = Vec::new();
     for target in targets {
-        let places = places(target);
+        let envs = envs(target);
         let name = match target.package.as_str() {
-            TESTS => target.name.as_str(),
+            TESTS_CRATE => target.name.as_str(),
             package => package,
         };
-        match lines.iter_mut().find(|(known, _)| *known == places) {
+        match lines.iter_mut().find(|(known, _)| *known == envs) {
             Some((_, names)) if names.contains(&name) => {}
             Some((_, names)) => names.push(name),
-            None => lines.push((places, vec![name])),
+            None => lines.push((envs, vec![name])),
         }
     }
     ui::step("test plan");
-    for (places, names) in lines {
-        let places: Vec<String> = places.iter().map(Place::to_string).collect();
-        ui::note(format_args!(
-            "{}: {}",
-            places.join(" and "),
-            names.join(", ")
-        ));
+    for (envs, names) in lines {
+        let envs: Vec<String> = envs.iter().map(TestEnvironment::to_string).collect();
+        ui::note(format_args!("{}: {}", envs.join(" and "), names.join(", ")));
     }
 }
 
 /// Builds the BPF programs if these tests run the agent.
-fn prepare(workspace: &Workspace, targets: &[Target], root: bool) -> Result<()> {
-    if targets.iter().all(|target| target.package != TESTS) {
+fn build_bpf_if_needed(workspace: &Workspace, targets: &[TestTarget], root: bool) -> Result<()> {
+    if targets.iter().all(|target| target.package != TESTS_CRATE) {
         return Ok(());
     }
     if !root {
@@ -466,7 +484,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_test_that_is_skipped_without_deno_exists() {
+    fn deno_test_exists() {
         let (module, name) = DENO_TEST.split_once("::").unwrap();
         let source = std::fs::read_to_string(format!("../tests/tests/{module}/mod.rs")).unwrap();
         assert!(source.contains(&format!("fn {name}(")), "{DENO_TEST}");

@@ -7,13 +7,13 @@ use anyhow::Result;
 
 /// Sums of libtest's closing lines.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Counts {
+pub struct TestCounts {
     pub passed: u64,
     pub failed: u64,
     pub ignored: u64,
 }
 
-impl AddAssign for Counts {
+impl AddAssign for TestCounts {
     fn add_assign(&mut self, other: Self) {
         self.passed += other.passed;
         self.failed += other.failed;
@@ -21,13 +21,13 @@ impl AddAssign for Counts {
     }
 }
 
-impl Counts {
+impl TestCounts {
     /// Reads `test result: ok. 3 passed; 0 failed; 1 ignored; …`.
     fn parse(line: &str) -> Option<Self> {
         let (_verdict, rest) = line.strip_prefix("test result: ")?.split_once(". ")?;
-        let number = |what: &str| {
+        let number = |label: &str| {
             rest.split("; ")
-                .find_map(|part| part.strip_suffix(what)?.trim().parse().ok())
+                .find_map(|part| part.strip_suffix(label)?.trim().parse().ok())
         };
         Some(Self {
             passed: number("passed")?,
@@ -40,39 +40,39 @@ impl Counts {
 /// What libtest wrote, to its end or so far. With `--test-threads=1` it names a test before it runs
 /// it: `test NAME ... `, and then the verdict.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Log {
-    pub counts: Counts,
+pub struct LibtestLog {
+    pub counts: TestCounts,
     /// Names of failed tests.
     pub failed: Vec<String>,
     /// The test that has no verdict yet.
     pub running: Option<String>,
     /// Tests of the binary that runs, and how many of them have a verdict.
-    announced: u64,
+    total: u64,
     done: u64,
 }
 
-impl Log {
+impl LibtestLog {
     pub fn parse(output: &str) -> Self {
         let mut log = Self::default();
         // What single lines say, until a closing line says it.
-        let mut open = Counts::default();
+        let mut open = TestCounts::default();
         for line in output.lines() {
-            if let Some(closed) = Counts::parse(line) {
+            if let Some(closed) = TestCounts::parse(line) {
                 log.counts += closed;
-                open = Counts::default();
+                open = TestCounts::default();
                 log.running = None;
             } else if let Some(announced) = announced(line) {
-                log.announced = announced;
+                log.total = announced;
                 log.done = 0;
             } else if let Some((name, verdict)) = line
                 .strip_prefix("test ")
                 .and_then(|rest| rest.split_once(" ... "))
             {
                 log.running = Some(name.to_owned());
-                log.judge(verdict, &mut open);
+                log.record_verdict(verdict, &mut open);
             } else {
                 // What the test's children wrote may stand between.
-                log.judge(line, &mut open);
+                log.record_verdict(line, &mut open);
             }
         }
         log.counts += open;
@@ -80,7 +80,7 @@ impl Log {
     }
 
     /// Takes the running test's verdict, if it is one.
-    fn judge(&mut self, verdict: &str, counts: &mut Counts) {
+    fn record_verdict(&mut self, verdict: &str, counts: &mut TestCounts) {
         let word = verdict.split(',').next().unwrap_or_default();
         let count = match word {
             "ok" => &mut counts.passed,
@@ -100,13 +100,11 @@ impl Log {
 
     /// Where it is, for somebody who waits.
     pub fn progress(&self) -> String {
-        let Self {
-            announced, done, ..
-        } = self;
+        let Self { total, done, .. } = self;
         match &self.running {
-            Some(test) => format!("running {test}, {done} of {announced} tests done"),
-            None if *announced == 0 => "starting".to_owned(),
-            None => format!("{done} of {announced} tests done"),
+            Some(test) => format!("running {test}, {done} of {total} tests done"),
+            None if *total == 0 => "starting".to_owned(),
+            None => format!("{done} of {total} tests done"),
         }
     }
 }
@@ -119,39 +117,39 @@ fn announced(line: &str) -> Option<u64> {
 
 /// A failed test, or a run that failed by itself, and what it said.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Failure {
+pub struct TestFailure {
     /// Empty where no test is to blame.
     pub test: String,
     /// Without the functions that it came through.
-    pub words: String,
+    pub message: String,
 }
 
 /// How a task ended.
 #[derive(Debug, Clone)]
-pub struct Outcome {
-    pub counts: Counts,
-    pub failures: Vec<Failure>,
+pub struct TestOutcome {
+    pub counts: TestCounts,
+    pub failures: Vec<TestFailure>,
     /// Whether every test has a verdict.
     pub is_complete: bool,
     /// Whether the run ended with success.
     succeeded: bool,
-    pub took: Duration,
+    pub duration: Duration,
 }
 
-impl Outcome {
+impl TestOutcome {
     /// Judges by libtest's lines and by the exit status: each alone can lie.
-    pub fn of(output: &str, status: Result<i32>, took: Duration) -> Self {
-        let Log {
+    pub fn from_output(output: &str, status: Result<i32>, duration: Duration) -> Self {
+        let LibtestLog {
             mut counts,
             failed,
             running,
-            announced,
+            total,
             done,
-        } = Log::parse(output);
-        let mut failures: Vec<Failure> = failed
+        } = LibtestLog::parse(output);
+        let mut failures: Vec<TestFailure> = failed
             .into_iter()
-            .map(|test| Failure {
-                words: own_words(output, &test),
+            .map(|test| TestFailure {
+                message: failure_message(output, &test),
                 test,
             })
             .collect();
@@ -166,10 +164,10 @@ impl Outcome {
         let is_complete = reason.is_none();
         if let Some(reason) = reason {
             let last = last_lines(output, 10);
-            let words = match &running {
+            let message = match &running {
                 Some(_) => {
                     counts.failed += 1;
-                    let after = announced.saturating_sub(done + 1);
+                    let after = total.saturating_sub(done + 1);
                     format!(
                         "the run stopped during this test, with {after} more not yet started: \
                          {reason}\n{last}"
@@ -178,46 +176,46 @@ impl Outcome {
                 None => format!("{reason}\n{last}"),
             };
             let test = running.unwrap_or_default();
-            failures.push(Failure { test, words });
+            failures.push(TestFailure { test, message });
         }
         Self {
             counts,
             failures,
             is_complete,
             succeeded,
-            took,
+            duration,
         }
     }
 
-    pub const fn is_good(&self) -> bool {
+    pub const fn is_success(&self) -> bool {
         self.succeeded && self.counts.failed == 0
     }
 }
 
 /// What libtest has kept of a failed test's output, without backtraces.
-fn own_words(output: &str, test: &str) -> String {
-    let head = format!("---- {test} stdout ----");
-    let kept = output
+fn failure_message(output: &str, test: &str) -> String {
+    let header = format!("---- {test} stdout ----");
+    let section = output
         .lines()
-        .skip_while(|line| *line != head)
+        .skip_while(|line| *line != header)
         .skip(1)
-        .take_while(|line| *line != "failures:" && !is_head(line));
-    let mut words: Vec<&str> = Vec::new();
+        .take_while(|line| *line != "failures:" && !is_section_header(line));
+    let mut message: Vec<&str> = Vec::new();
     let mut backtrace = false;
-    for line in kept {
+    for line in section {
         if line.eq_ignore_ascii_case("stack backtrace:") {
             backtrace = true;
         }
         // Frames are `  12: function` and `      at file`.
         backtrace &= line.starts_with(' ') || line.eq_ignore_ascii_case("stack backtrace:");
         if !backtrace && !line.trim().is_empty() && !line.starts_with("note: ") {
-            words.push(line);
+            message.push(line);
         }
     }
-    words.join("\n")
+    message.join("\n")
 }
 
-fn is_head(line: &str) -> bool {
+fn is_section_header(line: &str) -> bool {
     line.starts_with("---- ") && line.ends_with(" stdout ----")
 }
 
@@ -259,49 +257,51 @@ failures:
 test result: FAILED. 1 passed; 1 failed; 1 ignored; 0 measured; 0 filtered out; finished in 0.10s
 ";
 
-    fn outcome(output: &str, status: Result<i32>) -> Outcome {
-        Outcome::of(output, status, Duration::ZERO)
+    fn outcome(output: &str, status: Result<i32>) -> TestOutcome {
+        TestOutcome::from_output(output, status, Duration::ZERO)
     }
 
     #[test]
-    fn closing_lines_are_summed_and_failures_named_with_their_words() {
+    fn parses_counts_and_failure_messages() {
         let outcome = outcome(OUTPUT, Ok(101));
-        let counts = Counts {
+        let counts = TestCounts {
             passed: 1,
             failed: 1,
             ignored: 1,
         };
         assert_eq!(outcome.counts, counts);
-        let words = "asking\nthread 'arp::probe' (12) panicked at tests/arp.rs:7:5:\nno answer";
+        let message = "asking\nthread 'arp::probe' (12) panicked at tests/arp.rs:7:5:\nno answer";
         assert_eq!(
             outcome.failures,
-            [Failure {
+            [TestFailure {
                 test: "arp::probe".to_owned(),
-                words: words.to_owned()
+                message: message.to_owned()
             }]
         );
-        assert!(!outcome.is_good());
+        assert!(!outcome.is_success());
     }
 
     #[test]
-    fn a_crash_after_good_tests_is_a_failure() {
+    fn crash_after_passing_tests_is_a_failure() {
         let good = "test result: ok. 5 passed; 0 failed; 0 ignored; 0 measured; 0 filtered out";
-        assert!(outcome(good, Ok(0)).is_good());
+        assert!(outcome(good, Ok(0)).is_success());
         let crashed = outcome(good, Ok(139));
-        assert!(!crashed.is_good());
-        let words = &crashed.failures[0].words;
-        assert!(words.starts_with("exited with status 139"), "{words}");
+        assert!(!crashed.is_success());
+        let message = &crashed.failures[0].message;
+        assert!(message.starts_with("exited with status 139"), "{message}");
     }
 
     #[test]
-    fn what_runs_and_what_is_done_is_known_at_any_time() {
-        let log = Log::parse("running 3 tests\ntest a ... ok\ntest slow ... said by a child\n");
+    fn partial_output_yields_progress() {
+        let log =
+            LibtestLog::parse("running 3 tests\ntest a ... ok\ntest slow ... said by a child\n");
         assert_eq!(log.running.as_deref(), Some("slow"));
         assert_eq!(log.counts.passed, 1);
         assert_eq!(log.progress(), "running slow, 1 of 3 tests done");
-        assert_eq!(Log::parse("").progress(), "starting");
-        let log =
-            Log::parse("running 2 tests\ntest slow ... said\nFAILED\ntest b ... ignored, x\n");
+        assert_eq!(LibtestLog::parse("").progress(), "starting");
+        let log = LibtestLog::parse(
+            "running 2 tests\ntest slow ... said\nFAILED\ntest b ... ignored, x\n",
+        );
         assert_eq!(
             (log.running, &*log.failed),
             (None, &["slow".to_owned()][..])
@@ -310,18 +310,18 @@ test result: FAILED. 1 passed; 1 failed; 1 ignored; 0 measured; 0 filtered out; 
     }
 
     #[test]
-    fn a_killed_test_is_named_and_those_before_it_count() {
+    fn killed_test_is_reported_and_earlier_results_count() {
         let output = "running 4 tests\ntest a ... ok\ntest b ... FAILED\ntest hangs ... ";
         for status in [Ok(124), Err(anyhow::anyhow!("not done after 1200 s"))] {
             let killed = outcome(output, status);
             assert_eq!((killed.counts.passed, killed.counts.failed), (1, 2));
             let names = killed.failures.iter().map(|failure| failure.test.as_str());
             assert_eq!(Vec::from_iter(names), ["b", "hangs"]);
-            let words = &killed.failures[1].words;
+            let message = &killed.failures[1].message;
             assert!(
-                words
+                message
                     .starts_with("the run stopped during this test, with 1 more not yet started: "),
-                "{words}"
+                "{message}"
             );
         }
     }

@@ -12,8 +12,8 @@ use crate::{command, mirror, previous_release, setup, ui};
 
 const SUITE: &str = "bookworm";
 
-/// Changes whenever [`debian`] makes something else of the same packages.
-const RECIPE: &str = "1";
+/// Changes whenever [`debian_rootfs`] makes something else of the same packages.
+const RECIPE_VERSION: &str = "1";
 
 const TOOLS: &[setup::Tool] = &[setup::Tool {
     probe: &["mmdebstrap"],
@@ -22,15 +22,15 @@ const TOOLS: &[setup::Tool] = &[setup::Tool {
 }];
 
 /// Each by the variable that names it to tests. `overlay` and `before` are the commands of both releases.
-pub fn make(
+pub fn prepare(
     workspace: &Workspace,
     overlay: &Path,
-    before: &Path,
+    previous_overlay: &Path,
 ) -> Result<Vec<(&'static str, PathBuf)>> {
-    let debian = debian(workspace)?;
+    let debian = debian_rootfs(workspace)?;
     let _timed = ui::timed("packaging this release and the previous release");
     let release = Release::from_git(workspace)?;
-    let earlier = Release {
+    let previous_release = Release {
         version: "0".to_owned(),
         epoch: release.epoch,
     };
@@ -48,17 +48,17 @@ pub fn make(
         ("OVERLAY_PACKAGE", pack(&release, overlay, None)?),
         (
             "OVERLAY_PREVIOUS_PACKAGE",
-            pack(&earlier, before, Some(configuration))?,
+            pack(&previous_release, previous_overlay, Some(configuration))?,
         ),
     ])
 }
 
 /// The root directory of a Debian with what the package depends on, made once for all clones of this machine.
-pub fn debian(workspace: &Workspace) -> Result<PathBuf> {
+pub fn debian_rootfs(workspace: &Workspace) -> Result<PathBuf> {
     setup::ensure(workspace, TOOLS)?;
     workspace
         .store
-        .get_or_create("debian", &[RECIPE, SUITE], |entry| {
+        .get_or_create("debian", &[RECIPE_VERSION, SUITE], |entry| {
             let _timed = ui::timed(format_args!("installing Debian {SUITE} into a directory"));
             let sources = entry.with_extension("list");
             fs::write(&sources, mirror::sources_list(SUITE)?)
@@ -69,9 +69,9 @@ pub fn debian(workspace: &Workspace) -> Result<PathBuf> {
                 .args(["--include=nftables", SUITE])
                 .arg(entry)
                 .arg(&sources);
-            let made = command::run(&mut mmdebstrap);
+            let result = command::run(&mut mmdebstrap);
             fs::remove_file(&sources).context("failed to remove a sources list")?;
-            made?;
+            result?;
             // Tests install into a copy that nobody keeps.
             fs::write(entry.join("etc/dpkg/dpkg.cfg.d/fast"), "force-unsafe-io\n")
                 .context("failed to configure dpkg")

@@ -8,32 +8,32 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 
-use super::board::{Board, Ended, Event};
-use super::outcome::Outcome;
-use super::places::{Place, counts, cpus};
-use super::queue::Queue;
+use super::environments::{TestEnvironment, counts_instructions, guest_cpus};
+use super::outcome::TestOutcome;
+use super::queue::TaskQueue;
+use super::reporter::{Reporter, TaskEvent, TaskResult};
 use super::task::Task;
-use super::{Run, here, second_look};
+use super::{RunContext, host, retry};
 use crate::vm::{Flavour, Guest, Job, Options, Stream};
 
 /// How long nothing may be printed while tests run.
-const SILENCE: Duration = Duration::from_secs(20);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(20);
 
 /// How long a guest may print nothing: no single test takes as long.
-const QUIET: Duration = Duration::from_secs(900);
+const GUEST_IDLE_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// Memory of a guest that runs tests at their full length, MiB: what passes the wire is kept to the end.
-const ROOMY: u32 = 6144;
+const LONG_RUN_MEMORY_MIB: u32 = 6144;
 
 /// Runs all tasks, until one fails for good, unless the rest is wanted too.
 ///
 /// Workers that still run then end with this process, and all that they have started with them.
-pub fn run(run: &Arc<Run>, tasks: Vec<Task>) -> Board {
-    let processors = thread::available_parallelism().map_or(1, usize::from);
+pub fn run(run: &Arc<RunContext>, tasks: Vec<Task>) -> Reporter {
+    let cpu_count = thread::available_parallelism().map_or(1, usize::from);
     let emulated = tasks.iter().filter(|task| task.is_emulated()).count();
-    let emulators = emulated.min(processors.div_ceil(2));
-    let others = (tasks.len() - emulated).min(2 * processors);
-    let queue = Arc::new(Queue::new(tasks));
+    let emulators = emulated.min(cpu_count.div_ceil(2));
+    let others = (tasks.len() - emulated).min(2 * cpu_count);
+    let queue = Arc::new(TaskQueue::new(tasks));
     let (sender, events) = mpsc::channel();
     for emulates in [vec![true; emulators], vec![false; others]].concat() {
         let worker = Worker {
@@ -45,109 +45,122 @@ pub fn run(run: &Arc<Run>, tasks: Vec<Task>) -> Board {
         thread::spawn(move || worker.work(emulates));
     }
     drop(sender);
-    watch(run, Board::new(queue, run.logs()), &events)
+    report_events(run, Reporter::new(queue, run.log_dir()), &events)
 }
 
-fn watch(run: &Run, mut board: Board, events: &Receiver<(usize, Event)>) -> Board {
+fn report_events(
+    run: &RunContext,
+    mut reporter: Reporter,
+    events: &Receiver<(usize, TaskEvent)>,
+) -> Reporter {
     loop {
-        match events.recv_timeout(SILENCE) {
-            Ok((task, event)) => board.take(task, event),
-            Err(RecvTimeoutError::Timeout) => board.progress(),
-            Err(RecvTimeoutError::Disconnected) => return board,
+        match events.recv_timeout(PROGRESS_INTERVAL) {
+            Ok((task, event)) => reporter.handle_event(task, event),
+            Err(RecvTimeoutError::Timeout) => reporter.print_progress(),
+            Err(RecvTimeoutError::Disconnected) => return reporter,
         }
-        if !run.no_fail_fast && board.has_failed() {
-            return board;
+        if !run.no_fail_fast && reporter.has_failed() {
+            return reporter;
         }
     }
 }
 
 struct Worker {
-    run: Arc<Run>,
-    queue: Arc<Queue>,
-    events: Sender<(usize, Event)>,
+    run: Arc<RunContext>,
+    queue: Arc<TaskQueue>,
+    events: Sender<(usize, TaskEvent)>,
     /// The guest of the last task, for the next one of its place, its kind of time and its processors.
-    guest: Option<(Place, (bool, u32), Guest)>,
+    guest: Option<(TestEnvironment, (bool, u32), Guest)>,
 }
 
 impl Worker {
     /// Runs tasks until none is left.
     fn work(mut self, emulates: bool) {
         let queue = Arc::clone(&self.queue);
-        let last = |worker: &Self| worker.guest.as_ref().map(|(place, ..)| *place);
-        while let Some(index) = queue.next(emulates, last(&self)) {
+        let last = |worker: &Self| worker.guest.as_ref().map(|(env, ..)| *env);
+        while let Some(index) = queue.next_task(emulates, last(&self)) {
             let task = &queue.tasks()[index];
-            self.tell(index, Event::Begun);
-            let first = self.attempt(index, task);
-            let ended = match second_look::of(task, &first.outcome) {
-                None => Ended::Once(first),
-                Some(again) => {
-                    self.tell(index, Event::Again(first.clone()));
+            self.emit(index, TaskEvent::Started);
+            let first = self.run_attempt(index, task);
+            let result = match retry::task_to_retry(task, &first.outcome) {
+                None => TaskResult::Single(first),
+                Some(retry_task) => {
+                    self.emit(index, TaskEvent::Retrying(first.clone()));
                     // A test may have left something in it.
                     self.guest = None;
-                    let second = queue.alone(|| self.attempt(index, &again));
-                    Ended::Twice(first, second)
+                    let second = queue.run_exclusive(|| self.run_attempt(index, &retry_task));
+                    TaskResult::Retried(first, second)
                 }
             };
-            if !ended.last().outcome.is_good() {
+            if !result.last_attempt().outcome.is_success() {
                 self.guest = None;
             }
-            self.tell(index, Event::Ended(ended));
-            queue.done();
+            self.emit(index, TaskEvent::Finished(result));
+            queue.finish_task();
         }
     }
 
     /// Nobody may listen any more.
-    fn tell(&self, task: usize, event: Event) {
+    fn emit(&self, task: usize, event: TaskEvent) {
         let _ignored = self.events.send((task, event));
     }
 
-    fn attempt(&mut self, index: usize, task: &Task) -> Attempt {
-        let began = Instant::now();
+    fn run_attempt(&mut self, index: usize, task: &Task) -> Attempt {
+        let started = Instant::now();
         let (events, mut out, mut log) = (self.events.clone(), Vec::new(), Vec::new());
         let mut output = |stream, bytes: &[u8]| {
             if stream == Stream::Out {
                 out.extend_from_slice(bytes);
             }
             log.extend_from_slice(bytes);
-            let _ignored = events.send((index, Event::Output(stream, bytes.to_vec())));
+            let _ignored = events.send((index, TaskEvent::Output(stream, bytes.to_vec())));
         };
-        let status = match task.place {
-            Place::Here => here::run(&mut command(&self.run, task), &mut output),
-            Place::Guest(flavour, kernel) => {
-                let usual = match flavour {
+        let status = match task.env {
+            TestEnvironment::Host => host::run(&mut host_command(&self.run, task), &mut output),
+            TestEnvironment::Guest(flavour, kernel) => {
+                let defaults = match flavour {
                     Flavour::Debian => Options::new(kernel),
                     Flavour::UserMode => Options::user_mode(kernel),
                 };
-                self.in_guest(task, usual, &mut output)
+                self.run_in_guest(task, defaults, &mut output)
             }
         };
-        let outcome = Outcome::of(&String::from_utf8_lossy(&out), status, began.elapsed());
+        let outcome =
+            TestOutcome::from_output(&String::from_utf8_lossy(&out), status, started.elapsed());
         Attempt { outcome, log }
     }
 
-    fn in_guest(
+    fn run_in_guest(
         &mut self,
         task: &Task,
-        usual: Options,
+        defaults: Options,
         output: &mut dyn FnMut(Stream, &[u8]),
     ) -> Result<i32> {
-        let wanted @ (icount, cpus) = (counts(&task.binary.name), cpus(&task.binary.name));
-        let fits =
-            |(place, has, _): &(Place, (bool, u32), Guest)| (*place, *has) == (task.place, wanted);
+        let required @ (icount, cpus) = (
+            counts_instructions(&task.binary.name),
+            guest_cpus(&task.binary.name),
+        );
+        let fits = |(env, has, _): &(TestEnvironment, (bool, u32), Guest)| {
+            (*env, *has) == (task.env, required)
+        };
         let mut guest = match self.guest.take().filter(fits) {
             Some((_, _, guest)) => guest,
             None => {
                 let options = Options {
                     icount,
                     cpus,
-                    memory: if self.run.long { ROOMY } else { usual.memory },
-                    ..usual
+                    memory: if self.run.long {
+                        LONG_RUN_MEMORY_MIB
+                    } else {
+                        defaults.memory
+                    },
+                    ..defaults
                 };
                 Guest::boot(&self.run.workspace, &options)?
             }
         };
-        let status = guest.run(&job(&self.run, task), output)?;
-        self.guest = Some((task.place, wanted, guest));
+        let status = guest.run(&guest_job(&self.run, task), output)?;
+        self.guest = Some((task.env, required, guest));
         Ok(status)
     }
 }
@@ -155,12 +168,12 @@ impl Worker {
 /// How a run of a task went, and all that it printed.
 #[derive(Debug, Clone)]
 pub struct Attempt {
-    pub outcome: Outcome,
+    pub outcome: TestOutcome,
     pub log: Vec<u8>,
 }
 
-fn command(run: &Run, task: &Task) -> Command {
-    let mut command = here::bounded(run.timeout.as_secs());
+fn host_command(run: &RunContext, task: &Task) -> Command {
+    let mut command = host::command_with_timeout(run.timeout.as_secs());
     command
         .arg(&task.binary.path)
         .args(task.arguments(run.long))
@@ -169,14 +182,18 @@ fn command(run: &Run, task: &Task) -> Command {
     command
 }
 
-fn job(run: &Run, task: &Task) -> Job {
+fn guest_job(run: &RunContext, task: &Task) -> Job {
     let program = task.binary.path.to_string_lossy().into_owned();
-    let words = std::iter::once(program).chain(task.arguments(run.long));
+    let argv = std::iter::once(program).chain(task.arguments(run.long));
     let job = run
         .environment(task)
         .into_iter()
-        .fold(Job::new(words), |job, (name, value)| job.env(name, value));
+        .fold(Job::new(argv), |job, (name, value)| job.env(name, value));
     job.directory(&task.binary.directory)
         .timeout(run.timeout)
-        .silence(if run.long { run.timeout } else { QUIET })
+        .silence(if run.long {
+            run.timeout
+        } else {
+            GUEST_IDLE_TIMEOUT
+        })
 }

@@ -2,36 +2,36 @@
 
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
-use super::places::Place;
+use super::environments::TestEnvironment;
 use super::task::Task;
 
 /// Tasks in the order in which they are taken.
 #[derive(Debug)]
-pub struct Queue {
+pub struct TaskQueue {
     tasks: Vec<Task>,
-    state: Mutex<State>,
+    state: Mutex<QueueState>,
     changed: Condvar,
 }
 
 #[derive(Debug)]
-struct State {
-    left: Vec<usize>,
+struct QueueState {
+    pending: Vec<usize>,
     running: usize,
     /// Who waits for the others to end, or runs alone.
-    alone: usize,
-    is_taken: bool,
+    exclusive_requests: usize,
+    exclusive_running: bool,
 }
 
-impl Queue {
+impl TaskQueue {
     pub fn new(tasks: Vec<Task>) -> Self {
-        let left = (0..tasks.len()).collect();
+        let pending = (0..tasks.len()).collect();
         Self {
             tasks,
-            state: Mutex::new(State {
-                left,
+            state: Mutex::new(QueueState {
+                pending,
                 running: 0,
-                alone: 0,
-                is_taken: false,
+                exclusive_requests: 0,
+                exclusive_running: false,
             }),
             changed: Condvar::new(),
         }
@@ -41,47 +41,49 @@ impl Queue {
         &self.tasks
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, QueueState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn wait<'a>(
+    fn wait_until<'a>(
         &self,
-        state: MutexGuard<'a, State>,
-        until: impl Fn(&State) -> bool,
-    ) -> MutexGuard<'a, State> {
+        state: MutexGuard<'a, QueueState>,
+        until: impl Fn(&QueueState) -> bool,
+    ) -> MutexGuard<'a, QueueState> {
         self.changed
             .wait_while(state, |state| !until(state))
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The next task for a worker, which says [`Queue::done`] after it. Waits while another worker wants to be alone.
-    pub fn next(&self, emulates: bool, last: Option<Place>) -> Option<usize> {
-        let mut state = self.wait(self.lock(), |state| state.alone == 0);
-        let task = take(&mut state.left, &self.tasks, emulates, last)?;
+    /// The next task for a worker, which says [`TaskQueue::finish_task`] after it. Waits while another worker wants to be alone.
+    pub fn next_task(&self, emulates: bool, last: Option<TestEnvironment>) -> Option<usize> {
+        let mut state = self.wait_until(self.lock(), |state| state.exclusive_requests == 0);
+        let task = take_next(&mut state.pending, &self.tasks, emulates, last)?;
         state.running += 1;
         Some(task)
     }
 
-    pub fn done(&self) {
+    pub fn finish_task(&self) {
         self.lock().running -= 1;
         self.changed.notify_all();
     }
 
     /// Does something while no other task runs.
-    pub fn alone<T>(&self, what: impl FnOnce() -> T) -> T {
+    pub fn run_exclusive<T>(&self, action: impl FnOnce() -> T) -> T {
         let mut state = self.lock();
         state.running -= 1;
-        state.alone += 1;
+        state.exclusive_requests += 1;
         self.changed.notify_all();
-        let mut state = self.wait(state, |state| state.running == 0 && !state.is_taken);
-        state.is_taken = true;
+        let mut state = self.wait_until(state, |state| {
+            state.running == 0 && !state.exclusive_running
+        });
+        state.exclusive_running = true;
         drop(state);
-        let result = what();
+        let result = action();
         let mut state = self.lock();
         state.running += 1;
-        state.alone -= 1;
-        state.is_taken = false;
+        state.exclusive_requests -= 1;
+        state.exclusive_running = false;
         drop(state);
         self.changed.notify_all();
         result
@@ -90,17 +92,19 @@ impl Queue {
 
 /// The next task for a worker: the first of its kind, one that its guest can run before others; then
 /// whatever is left.
-fn take(
-    left: &mut Vec<usize>,
+fn take_next(
+    pending: &mut Vec<usize>,
     tasks: &[Task],
     emulates: bool,
-    last: Option<Place>,
+    last: Option<TestEnvironment>,
 ) -> Option<usize> {
-    let find = |wanted: &dyn Fn(&Task) -> bool| left.iter().position(|&task| wanted(&tasks[task]));
-    let at = find(&|task| task.is_emulated() && emulates && Some(task.place) == last)
+    let find = |predicate: &dyn Fn(&Task) -> bool| {
+        pending.iter().position(|&task| predicate(&tasks[task]))
+    };
+    let at = find(&|task| task.is_emulated() && emulates && Some(task.env) == last)
         .or_else(|| find(&|task| task.is_emulated() == emulates))
         .or_else(|| find(&|_| true))?;
-    Some(left.remove(at))
+    Some(pending.remove(at))
 }
 
 #[cfg(test)]
@@ -115,20 +119,20 @@ mod tests {
     use crate::vm::Kernel::{V6_1, V6_12};
 
     #[test]
-    fn a_worker_keeps_to_its_kind_and_its_guest_and_then_helps() {
-        let places = [
-            Place::Here,
-            Place::Guest(Flavour::Debian, V6_1),
-            Place::Guest(Flavour::Debian, V6_12),
-            Place::Guest(Flavour::Debian, V6_1),
-            Place::Guest(Flavour::UserMode, V6_12),
+    fn worker_prefers_its_guest_then_its_kind_then_any_task() {
+        let envs = [
+            TestEnvironment::Host,
+            TestEnvironment::Guest(Flavour::Debian, V6_1),
+            TestEnvironment::Guest(Flavour::Debian, V6_12),
+            TestEnvironment::Guest(Flavour::Debian, V6_1),
+            TestEnvironment::Guest(Flavour::UserMode, V6_12),
         ];
-        let tasks = places.map(|place| task("a", place));
+        let tasks = envs.map(|env| task("a", env));
         let order = |emulates| {
-            let (mut left, mut last) = (Vec::from_iter(0..tasks.len()), None);
+            let (mut pending, mut last) = (Vec::from_iter(0..tasks.len()), None);
             let next = || {
-                let task = take(&mut left, &tasks, emulates, last)?;
-                last = Some(tasks[task].place);
+                let task = take_next(&mut pending, &tasks, emulates, last)?;
+                last = Some(tasks[task].env);
                 Some(task)
             };
             std::iter::from_fn(next).collect::<Vec<usize>>()
@@ -138,27 +142,30 @@ mod tests {
     }
 
     #[test]
-    fn whoever_is_alone_has_no_other_task_beside_it() {
-        let queue = &Queue::new((0..40).map(|_| task("a", Place::Here)).collect());
-        let (alone, work) = (&AtomicBool::new(false), Duration::from_millis(1));
+    fn exclusive_task_never_overlaps_other_tasks() {
+        let queue = &TaskQueue::new((0..40).map(|_| task("a", TestEnvironment::Host)).collect());
+        let (exclusive, work) = (&AtomicBool::new(false), Duration::from_millis(1));
         thread::scope(|scope| {
             for _ in 0..4 {
                 scope.spawn(move || {
-                    while let Some(task) = queue.next(false, None) {
-                        assert!(!alone.load(Ordering::SeqCst), "beside one that is alone");
+                    while let Some(task) = queue.next_task(false, None) {
+                        assert!(
+                            !exclusive.load(Ordering::SeqCst),
+                            "beside one that is alone"
+                        );
                         thread::sleep(work);
                         if task % 5 == 0 {
-                            queue.alone(|| {
-                                assert!(!alone.swap(true, Ordering::SeqCst), "two are alone");
+                            queue.run_exclusive(|| {
+                                assert!(!exclusive.swap(true, Ordering::SeqCst), "two are alone");
                                 thread::sleep(work);
-                                alone.store(false, Ordering::SeqCst);
+                                exclusive.store(false, Ordering::SeqCst);
                             });
                         }
-                        queue.done();
+                        queue.finish_task();
                     }
                 });
             }
         });
-        assert_eq!(queue.next(false, None), None);
+        assert_eq!(queue.next_task(false, None), None);
     }
 }

@@ -6,7 +6,7 @@ use crate::conda;
 
 /// Why a test is skipped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Reason {
+pub enum SkipReason {
     Root,
     Micromamba,
     PreviousRelease,
@@ -14,10 +14,10 @@ pub enum Reason {
 
 /// Names of skipped tests and test modules.
 #[derive(Debug, Default)]
-pub struct Skipped(BTreeMap<Reason, Vec<String>>);
+pub struct Skipped(BTreeMap<SkipReason, Vec<String>>);
 
 impl Skipped {
-    pub fn add(&mut self, reason: Reason, name: &str) {
+    pub fn add(&mut self, reason: SkipReason, name: &str) {
         self.0.entry(reason).or_default().push(name.to_owned());
     }
 
@@ -29,9 +29,9 @@ impl Skipped {
     pub fn notices(&self) -> impl Iterator<Item = String> {
         self.0.iter().map(|(reason, names)| {
             let (requirement, remedy) = match reason {
-                Reason::Root => ("root", "run `sudo -E env PATH=\"$PATH\" cargo xtask test`"),
-                Reason::Micromamba => ("micromamba", conda::INSTALL_HINT),
-                Reason::PreviousRelease => (
+                SkipReason::Root => ("root", "run `sudo -E env PATH=\"$PATH\" cargo xtask test`"),
+                SkipReason::Micromamba => ("micromamba", conda::INSTALL_HINT),
+                SkipReason::PreviousRelease => (
                     "the previous release in the Git history",
                     "run the tests in a complete clone (`git fetch --unshallow`)",
                 ),

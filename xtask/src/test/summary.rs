@@ -3,21 +3,21 @@
 
 use std::time::Duration;
 
-use super::board::{Board, Done};
-use super::outcome::{Counts, Failure};
-use super::places::Place;
+use super::environments::TestEnvironment;
+use super::outcome::{TestCounts, TestFailure};
+use super::reporter::{FinishedTask, Reporter};
 use super::skipped::Skipped;
 use super::task::Task;
 use crate::table;
 
 /// Lines after the table.
-const CLOSING: usize = 40;
+const MAX_FOOTER_LINES: usize = 40;
 
 /// Lines that a failure takes at least: below, its cause would be cut off.
-const FAILURE: usize = 8;
+const MIN_FAILURE_LINES: usize = 8;
 
 /// Characters of a line that is quoted.
-const WIDTH: usize = 300;
+const MAX_LINE_CHARS: usize = 300;
 
 /// What the run was about, besides its tasks.
 pub struct Summary<'a> {
@@ -27,57 +27,57 @@ pub struct Summary<'a> {
     /// Where the time went.
     pub time: String,
     /// Whether somebody must not take what was left out for success.
-    pub is_pipeline: bool,
+    pub is_ci: bool,
 }
 
 /// Prints it; returns the exit status.
-pub fn print(board: &Board, summary: &Summary<'_>) -> i32 {
-    println!("\n{}", table(board.tasks(), board.done()));
-    let (lines, status) = closing(board.tasks(), board.done(), summary);
+pub fn print(reporter: &Reporter, summary: &Summary<'_>) -> i32 {
+    println!("\n{}", render_table(reporter.tasks(), reporter.finished()));
+    let (lines, status) = render_footer(reporter.tasks(), reporter.finished(), summary);
     println!("{}", lines.join("\n"));
     status
 }
 
 /// A row for each subject and place.
-fn table(tasks: &[Task], done: &[Done]) -> String {
+fn render_table(tasks: &[Task], done: &[FinishedTask]) -> String {
     struct Row<'a> {
         name: &'a str,
-        place: Place,
-        counts: Counts,
-        took: Duration,
+        place: TestEnvironment,
+        counts: TestCounts,
+        duration: Duration,
         verdict: &'static str,
     }
     let mut rows: Vec<Row<'_>> = Vec::new();
-    for one in done {
-        let task = &tasks[one.task];
-        let (name, place) = (task.binary.name.as_str(), task.place);
+    for finished in done {
+        let task = &tasks[finished.task];
+        let (name, env) = (task.binary.name.as_str(), task.env);
         let known = rows
             .iter()
-            .position(|row| (row.name, row.place) == (name, place));
+            .position(|row| (row.name, row.place) == (name, env));
         let at = known.unwrap_or_else(|| {
             rows.push(Row {
                 name,
-                place,
-                counts: Counts::default(),
-                took: Duration::ZERO,
+                place: env,
+                counts: TestCounts::default(),
+                duration: Duration::ZERO,
                 verdict: "ok",
             });
             rows.len() - 1
         });
         let row = &mut rows[at];
-        row.counts += one.ended.counts();
-        row.took += one.ended.last().outcome.took;
-        if !one.ended.last().outcome.is_good() {
+        row.counts += finished.result.counts();
+        row.duration += finished.result.last_attempt().outcome.duration;
+        if !finished.result.last_attempt().outcome.is_success() {
             row.verdict = "FAILED";
-        } else if one.ended.is_unsteady() && row.verdict == "ok" {
+        } else if finished.result.is_flaky() && row.verdict == "ok" {
             row.verdict = "flaky";
         }
     }
     rows.sort_by(|a, b| (a.name, a.place).cmp(&(b.name, b.place)));
-    let head = [
+    let header = [
         "tests", "where", "passed", "failed", "ignored", "time", "result",
     ];
-    let mut cells = vec![head.map(str::to_owned).to_vec()];
+    let mut cells = vec![header.map(str::to_owned).to_vec()];
     cells.extend(rows.into_iter().map(|row| {
         vec![
             row.name.to_owned(),
@@ -85,34 +85,38 @@ fn table(tasks: &[Task], done: &[Done]) -> String {
             row.counts.passed.to_string(),
             row.counts.failed.to_string(),
             row.counts.ignored.to_string(),
-            format!("{:.0} s", row.took.as_secs_f32()),
+            format!("{:.0} s", row.duration.as_secs_f32()),
             row.verdict.to_owned(),
         ]
     }));
     table::render(&cells)
 }
 
-fn closing(tasks: &[Task], done: &[Done], summary: &Summary<'_>) -> (Vec<String>, i32) {
-    let name = |done: &Done| {
+fn render_footer(
+    tasks: &[Task],
+    done: &[FinishedTask],
+    summary: &Summary<'_>,
+) -> (Vec<String>, i32) {
+    let name = |done: &FinishedTask| {
         let task = &tasks[done.task];
-        format!("{} ({})", task.name(), task.place)
+        format!("{} ({})", task.name(), task.env)
     };
-    let mut total = Counts::default();
-    for one in done {
-        total += one.ended.counts();
+    let mut total = TestCounts::default();
+    for finished in done {
+        total += finished.result.counts();
     }
     let (mut after, mut status) = (Vec::new(), 0);
-    for unsteady in done.iter().filter(|done| done.ended.is_unsteady()) {
+    for flaky in done.iter().filter(|done| done.result.is_flaky()) {
         after.push(format!(
             "flaky: {} failed, then passed on retry{}",
-            name(unsteady),
-            logs(unsteady)
+            name(flaky),
+            format_log_paths(flaky)
         ));
     }
     let failed = done
         .iter()
-        .filter(|done| !done.ended.last().outcome.is_good());
-    let failed: Vec<&Done> = failed.collect();
+        .filter(|done| !done.result.last_attempt().outcome.is_success());
+    let failed: Vec<&FinishedTask> = failed.collect();
     if total.passed + total.failed == 0 {
         after.push("no tests ran: check the filter".to_owned());
         status = 1;
@@ -133,37 +137,41 @@ fn closing(tasks: &[Task], done: &[Done], summary: &Summary<'_>) -> (Vec<String>
         ));
     }
     after.extend(summary.skipped.notices());
-    if summary.is_pipeline && !summary.skipped.is_empty() {
+    if summary.is_ci && !summary.skipped.is_empty() {
         after.push("skipped tests count as a failure because CI=true is set".to_owned());
         status = 1;
     }
-    let Counts {
+    let TestCounts {
         passed,
-        failed: lost,
+        failed: failed_count,
         ignored,
     } = total;
     let verdict = if status == 0 { "ok" } else { "FAILED" };
     after.push(format!(
-        "all tests: {verdict}. {passed} passed; {lost} failed; {ignored} ignored"
+        "all tests: {verdict}. {passed} passed; {failed_count} failed; {ignored} ignored"
     ));
     after.push(summary.time.clone());
 
     // Whatever happened, the last failures and the verdict stay in sight.
-    let room = CLOSING.saturating_sub(after.len());
-    let shown = failed.len().min(room / FAILURE);
-    let each = room.checked_div(shown).unwrap_or_default();
+    let max_lines = MAX_FOOTER_LINES.saturating_sub(after.len());
+    let shown = failed.len().min(max_lines / MIN_FAILURE_LINES);
+    let each = max_lines.checked_div(shown).unwrap_or_default();
     let mut lines: Vec<String> = Vec::new();
-    for one in &failed[failed.len() - shown..] {
-        lines.push(format!("FAILED {}{}", name(one), logs(one)));
-        let words = said(&one.ended.last().outcome.failures);
-        lines.extend(shorten(&words, each - 1));
+    for finished in &failed[failed.len() - shown..] {
+        lines.push(format!(
+            "FAILED {}{}",
+            name(finished),
+            format_log_paths(finished)
+        ));
+        let message = failure_lines(&finished.result.last_attempt().outcome.failures);
+        lines.extend(elide_middle(&message, each - 1));
     }
-    let cut = after.len().saturating_sub(CLOSING);
+    let cut = after.len().saturating_sub(MAX_FOOTER_LINES);
     lines.extend(after.into_iter().skip(cut));
     (lines, status)
 }
 
-fn logs(done: &Done) -> String {
+fn format_log_paths(done: &FinishedTask) -> String {
     let logs: Vec<_> = done.logs.iter().map(|log| log.display()).collect();
     match logs.as_slice() {
         [] => String::new(),
@@ -173,42 +181,46 @@ fn logs(done: &Done) -> String {
 }
 
 /// What failed tests said, each under its name where there are several.
-fn said(failures: &[Failure]) -> Vec<String> {
+fn failure_lines(failures: &[TestFailure]) -> Vec<String> {
     let mut lines = Vec::new();
-    for Failure { test, words } in failures {
+    for TestFailure { test, message } in failures {
         if failures.len() > 1 {
             lines.push(format!("  {test}:"));
         }
-        lines.extend(words.lines().map(|line| format!("  {}", cut(line))));
+        lines.extend(
+            message
+                .lines()
+                .map(|line| format!("  {}", truncate_line(line))),
+        );
     }
     lines
 }
 
-fn cut(line: &str) -> String {
-    match line.char_indices().nth(WIDTH) {
+fn truncate_line(line: &str) -> String {
+    match line.char_indices().nth(MAX_LINE_CHARS) {
         Some((end, _)) => format!("{}…", &line[..end]),
         None => line.to_owned(),
     }
 }
 
 /// The beginning and, as errors end with their cause, more of the end.
-fn shorten(lines: &[String], room: usize) -> Vec<String> {
-    if lines.len() <= room || room < 4 {
-        return lines.iter().take(room).cloned().collect();
+fn elide_middle(lines: &[String], max_lines: usize) -> Vec<String> {
+    if lines.len() <= max_lines || max_lines < 4 {
+        return lines.iter().take(max_lines).cloned().collect();
     }
-    let first = room / 4;
-    let last = room - first - 1;
-    let left_out = lines.len() - first - last;
-    let middle = [format!("  … {left_out} lines omitted …")];
+    let first = max_lines / 4;
+    let last = max_lines - first - 1;
+    let omitted = lines.len() - first - last;
+    let middle = [format!("  … {omitted} lines omitted …")];
     [&lines[..first], &middle, &lines[lines.len() - last..]].concat()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::board::Ended;
-    use super::super::outcome::Outcome;
+    use super::super::outcome::TestOutcome;
     use super::super::pool::Attempt;
-    use super::super::skipped::Reason;
+    use super::super::reporter::TaskResult;
+    use super::super::skipped::SkipReason;
     use super::super::task::testing::task;
     use super::*;
 
@@ -217,40 +229,40 @@ mod tests {
             skipped: Skipped::default(),
             seed: "7",
             time: String::new(),
-            is_pipeline: true,
+            is_ci: true,
         }
     }
 
-    fn attempt(verdict: &str, words: &str) -> Attempt {
+    fn attempt(verdict: &str, message: &str) -> Attempt {
         let output = format!(
-            "running 1 test\ntest a ... {verdict}\n\nfailures:\n\n---- a stdout ----\n{words}\n\nfailures:\n    a\n"
+            "running 1 test\ntest a ... {verdict}\n\nfailures:\n\n---- a stdout ----\n{message}\n\nfailures:\n    a\n"
         );
         let status = if verdict == "ok" { 0 } else { 101 };
         Attempt {
-            outcome: Outcome::of(&output, Ok(status), Duration::ZERO),
+            outcome: TestOutcome::from_output(&output, Ok(status), Duration::ZERO),
             log: output.into(),
         }
     }
 
-    fn done(task: usize, ended: Ended) -> Done {
+    fn done(task: usize, result: TaskResult) -> FinishedTask {
         let logs = vec!["logs/a.1.log".into()];
-        Done { task, ended, logs }
+        FinishedTask { task, result, logs }
     }
 
     fn tasks(count: usize) -> Vec<Task> {
-        vec![task("a", Place::Here); count]
+        vec![task("a", TestEnvironment::Host); count]
     }
 
     #[test]
-    fn failures_close_with_their_cause_on_forty_lines_however_many_there_are() {
+    fn footer_fits_forty_lines_and_keeps_failure_cause() {
         let long: String = (0..500).map(|line| format!("line {line}\n")).collect();
-        let words = long + "Caused by:\n    nobody answers";
+        let message = long + "Caused by:\n    nobody answers";
         for count in [1, 3, 70] {
-            let failed = |task| done(task, Ended::Once(attempt("FAILED", &words)));
-            let all: Vec<Done> = (0..count).map(failed).collect();
-            let (lines, status) = closing(&tasks(count + 1), &all, &summary());
+            let failed = |task| done(task, TaskResult::Single(attempt("FAILED", &message)));
+            let all: Vec<FinishedTask> = (0..count).map(failed).collect();
+            let (lines, status) = render_footer(&tasks(count + 1), &all, &summary());
             assert_eq!(status, 1);
-            assert!(lines.len() <= CLOSING, "{count}: {lines:#?}");
+            assert!(lines.len() <= MAX_FOOTER_LINES, "{count}: {lines:#?}");
             assert!(lines[0].starts_with("FAILED a (running kernel); log: "));
             assert!(
                 lines.contains(&"      nobody answers".to_owned()),
@@ -260,9 +272,9 @@ mod tests {
     }
 
     #[test]
-    fn an_unsteady_test_is_named_and_does_not_fail_the_run() {
-        let twice = Ended::Twice(attempt("FAILED", "late"), attempt("ok", ""));
-        let (lines, status) = closing(&tasks(1), &[done(0, twice)], &summary());
+    fn flaky_test_is_listed_and_does_not_fail_the_run() {
+        let twice = TaskResult::Retried(attempt("FAILED", "late"), attempt("ok", ""));
+        let (lines, status) = render_footer(&tasks(1), &[done(0, twice)], &summary());
         assert_eq!(status, 0);
         assert!(
             lines[0].starts_with("flaky: a (running kernel)"),
@@ -273,17 +285,18 @@ mod tests {
 
     #[test]
     fn skipped_tests_get_one_notice_and_fail_only_in_ci() {
-        let good = [done(0, Ended::Once(attempt("ok", "")))];
-        for reason in [Reason::Root, Reason::Micromamba, Reason::PreviousRelease] {
-            for is_pipeline in [true, false] {
-                let mut summary = Summary {
-                    is_pipeline,
-                    ..summary()
-                };
+        let good = [done(0, TaskResult::Single(attempt("ok", "")))];
+        for reason in [
+            SkipReason::Root,
+            SkipReason::Micromamba,
+            SkipReason::PreviousRelease,
+        ] {
+            for is_ci in [true, false] {
+                let mut summary = Summary { is_ci, ..summary() };
                 summary.skipped.add(reason, "plain_tcp");
                 summary.skipped.add(reason, "plain_web");
-                let (lines, status) = closing(&tasks(1), &good, &summary);
-                assert_eq!(status, i32::from(is_pipeline));
+                let (lines, status) = render_footer(&tasks(1), &good, &summary);
+                assert_eq!(status, i32::from(is_ci));
                 let notices: Vec<_> = lines.iter().filter(|it| it.contains("plain_")).collect();
                 assert_eq!(notices.len(), 1, "{lines:?}");
                 assert!(notices[0].contains("plain_tcp, plain_web. To include them"));
@@ -292,12 +305,13 @@ mod tests {
     }
 
     #[test]
-    fn no_test_at_all_is_a_failure() {
+    fn running_no_tests_is_a_failure() {
         let none = Attempt {
-            outcome: Outcome::of("running 0 tests\n", Ok(0), Duration::ZERO),
+            outcome: TestOutcome::from_output("running 0 tests\n", Ok(0), Duration::ZERO),
             log: Vec::new(),
         };
-        let (_, status) = closing(&tasks(1), &[done(0, Ended::Once(none))], &summary());
+        let (_, status) =
+            render_footer(&tasks(1), &[done(0, TaskResult::Single(none))], &summary());
         assert_eq!(status, 1);
     }
 }

@@ -11,14 +11,14 @@ use crate::command;
 use crate::workspace::Workspace;
 
 /// The crate of the tests that need a place of their own.
-pub const TESTS: &str = "overlay-tests";
+pub const TESTS_CRATE: &str = "overlay-tests";
 
 /// Its test program that has most of them, a module for each subject.
-pub const END_TO_END: &str = "end_to_end";
+pub const END_TO_END_TARGET: &str = "end_to_end";
 
-/// What cargo makes a test program of, or a module of [`END_TO_END`].
+/// What cargo makes a test program of, or a module of [`END_TO_END_TARGET`].
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Target {
+pub struct TestTarget {
     /// Its crate.
     pub package: String,
     /// Name of the cargo target or module; of those of the crate `tests`, the prefix tells where it runs.
@@ -34,25 +34,25 @@ pub struct Target {
 /// What a filter means.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Selection {
-    pub targets: Vec<Target>,
+    pub targets: Vec<TestTarget>,
     /// The filter for their tests, if it is not part of the binaries' names.
-    pub tests: Option<String>,
+    pub test_filter: Option<String>,
 }
 
 /// All targets with tests, in order of crate and name.
-pub fn all(workspace: &Workspace) -> Result<Vec<Target>> {
+pub fn discover(workspace: &Workspace) -> Result<Vec<TestTarget>> {
     let mut cargo = command::cargo();
     cargo
         .current_dir(&workspace.root)
         .args(["metadata", "--no-deps", "--format-version=1"]);
-    with_modules(parse(&command::capture(&mut cargo)?)?)
+    expand_modules(parse_metadata(&command::capture(&mut cargo)?)?)
 }
 
-/// Puts its modules in the place of [`END_TO_END`].
-fn with_modules(targets: Vec<Target>) -> Result<Vec<Target>> {
+/// Puts its modules in the place of [`END_TO_END_TARGET`].
+fn expand_modules(targets: Vec<TestTarget>) -> Result<Vec<TestTarget>> {
     let mut all = Vec::new();
     for target in targets {
-        if (target.package.as_str(), target.name.as_str()) != (TESTS, END_TO_END) {
+        if (target.package.as_str(), target.name.as_str()) != (TESTS_CRATE, END_TO_END_TARGET) {
             all.push(target);
             continue;
         }
@@ -61,7 +61,7 @@ fn with_modules(targets: Vec<Target>) -> Result<Vec<Target>> {
         let modules = text
             .lines()
             .filter_map(|line| line.strip_prefix("mod ")?.strip_suffix(';'));
-        all.extend(modules.map(|name| Target {
+        all.extend(modules.map(|name| TestTarget {
             name: name.to_owned(),
             module: Some(module_file(&target.source, name)),
             ..target.clone()
@@ -71,15 +71,15 @@ fn with_modules(targets: Vec<Target>) -> Result<Vec<Target>> {
 }
 
 /// `NAME.rs` or `NAME/mod.rs` beside the file that names the module.
-fn module_file(beside: &Path, name: &str) -> PathBuf {
-    let file = beside.with_file_name(format!("{name}.rs"));
+fn module_file(parent_file: &Path, name: &str) -> PathBuf {
+    let file = parent_file.with_file_name(format!("{name}.rs"));
     match file.exists() {
         true => file,
-        false => beside.with_file_name(name).join("mod.rs"),
+        false => parent_file.with_file_name(name).join("mod.rs"),
     }
 }
 
-fn parse(metadata: &str) -> Result<Vec<Target>> {
+fn parse_metadata(metadata: &str) -> Result<Vec<TestTarget>> {
     #[derive(serde::Deserialize)]
     struct Metadata {
         packages: Vec<Package>,
@@ -87,10 +87,10 @@ fn parse(metadata: &str) -> Result<Vec<Target>> {
     #[derive(serde::Deserialize)]
     struct Package {
         name: String,
-        targets: Vec<Cargo>,
+        targets: Vec<CargoTarget>,
     }
     #[derive(serde::Deserialize)]
-    struct Cargo {
+    struct CargoTarget {
         name: String,
         kind: Vec<String>,
         src_path: PathBuf,
@@ -98,12 +98,12 @@ fn parse(metadata: &str) -> Result<Vec<Target>> {
     }
     let metadata: Metadata =
         serde_json::from_str(metadata).context("failed to parse the output of `cargo metadata`")?;
-    let mut targets: Vec<Target> = metadata
+    let mut targets: Vec<TestTarget> = metadata
         .packages
         .into_iter()
         .flat_map(|package| {
             let tested = package.targets.into_iter().filter(|target| target.test);
-            tested.map(move |target| Target {
+            tested.map(move |target| TestTarget {
                 package: package.name.clone(),
                 name: target.name,
                 unit: !target.kind.iter().any(|kind| kind == "test"),
@@ -118,43 +118,44 @@ fn parse(metadata: &str) -> Result<Vec<Target>> {
 
 /// Those of the crate `tests` whose names contain the filter, whole; else every one whose sources have a
 /// test with such a name.
-pub fn select(all: Vec<Target>, filter: Option<&str>) -> Selection {
+pub fn select(all: Vec<TestTarget>, filter: Option<&str>) -> Selection {
     let Some(filter) = filter else {
         return Selection {
             targets: all,
-            tests: None,
+            test_filter: None,
         };
     };
-    let named = |target: &&Target| target.package == TESTS && target.name.contains(filter);
-    let named: Vec<Target> = all.iter().filter(named).cloned().collect();
+    let named =
+        |target: &&TestTarget| target.package == TESTS_CRATE && target.name.contains(filter);
+    let named: Vec<TestTarget> = all.iter().filter(named).cloned().collect();
     if !named.is_empty() {
         return Selection {
             targets: named,
-            tests: None,
+            test_filter: None,
         };
     }
     // libtest compares with the whole path of a test; a source knows the last part of it.
     let name = filter.rsplit("::").next().unwrap_or(filter);
-    let has = |target: &Target| {
-        sources(target)
+    let has_matching_test = |target: &TestTarget| {
+        source_files(target)
             .iter()
             .filter_map(|file| fs::read_to_string(file).ok())
-            .any(|text| names(&text).any(|known| known.contains(name)))
+            .any(|text| candidate_test_names(&text).any(|known| known.contains(name)))
     };
     Selection {
-        targets: all.into_iter().filter(has).collect(),
-        tests: Some(filter.to_owned()),
+        targets: all.into_iter().filter(has_matching_test).collect(),
+        test_filter: Some(filter.to_owned()),
     }
 }
 
 /// The files of a target: all beside its first one, unless they are targets themselves.
-pub fn sources(target: &Target) -> Vec<PathBuf> {
+pub fn source_files(target: &TestTarget) -> Vec<PathBuf> {
     let first = target.module.as_ref().unwrap_or(&target.source);
-    let alone = !target.unit
+    let is_single_file = !target.unit
         && first
             .file_stem()
             .is_some_and(|stem| stem != "main" && stem != "mod");
-    if alone {
+    if is_single_file {
         return vec![first.clone()];
     }
     let mut files = Vec::new();
@@ -173,7 +174,7 @@ pub fn sources(target: &Target) -> Vec<PathBuf> {
 }
 
 /// Names in a source that can be those of tests: functions, and what a macro makes functions of.
-fn names(text: &str) -> impl Iterator<Item = &str> {
+fn candidate_test_names(text: &str) -> impl Iterator<Item = &str> {
     text.lines().filter_map(|line| {
         let line = line.trim_start();
         let line = line.strip_prefix("async ").unwrap_or(line);
@@ -189,7 +190,7 @@ fn names(text: &str) -> impl Iterator<Item = &str> {
 }
 
 /// The crates of these targets.
-pub fn packages<'a>(targets: impl IntoIterator<Item = &'a Target>) -> BTreeSet<&'a str> {
+pub fn packages<'a>(targets: impl IntoIterator<Item = &'a TestTarget>) -> BTreeSet<&'a str> {
     let names = targets.into_iter().map(|target| target.package.as_str());
     names.collect()
 }
@@ -198,26 +199,30 @@ pub fn packages<'a>(targets: impl IntoIterator<Item = &'a Target>) -> BTreeSet<&
 mod tests {
     use super::*;
 
-    fn here() -> Vec<Target> {
+    fn workspace_targets() -> Vec<TestTarget> {
         let metadata = command::cargo()
             .args(["metadata", "--no-deps", "--format-version=1"])
             .current_dir(env!("CARGO_MANIFEST_DIR"))
             .output()
             .expect("cargo runs");
-        let targets = parse(&String::from_utf8_lossy(&metadata.stdout)).expect("cargo's answer");
-        with_modules(targets).expect("the tests' modules")
+        let targets =
+            parse_metadata(&String::from_utf8_lossy(&metadata.stdout)).expect("cargo's answer");
+        expand_modules(targets).expect("the tests' modules")
     }
 
     fn selected(filter: &str) -> (Vec<String>, bool) {
-        let Selection { targets, tests } = select(here(), Some(filter));
+        let Selection {
+            targets,
+            test_filter,
+        } = select(workspace_targets(), Some(filter));
         (
             targets.into_iter().map(|t| t.name).collect(),
-            tests.is_some(),
+            test_filter.is_some(),
         )
     }
 
     #[test]
-    fn a_filter_that_names_a_binary_means_all_of_it() {
+    fn filter_matching_a_module_selects_all_its_tests() {
         assert_eq!(
             selected("encrypted_drift"),
             (vec!["encrypted_drift".to_owned()], false)

@@ -16,7 +16,7 @@ fn append_sources(directory: &Path, sources: &mut String) {
 }
 
 #[test]
-fn every_test_that_the_threat_model_cites_exists() {
+fn tests_cited_by_threat_model_exist() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let mut sources = String::new();
     for directory in ["overlay-agent", "tests"] {

@@ -4,15 +4,15 @@ use std::fmt;
 use std::time::{Duration, Instant};
 
 /// Measures phases that follow each other.
-pub struct Clock {
-    since: Instant,
+pub struct Stopwatch {
+    lap_started: Instant,
     laps: Vec<(&'static str, Duration)>,
 }
 
-impl Clock {
+impl Stopwatch {
     pub fn start() -> Self {
         Self {
-            since: Instant::now(),
+            lap_started: Instant::now(),
             laps: Vec::new(),
         }
     }
@@ -20,18 +20,18 @@ impl Clock {
     /// Ends a phase and gives it its name.
     pub fn lap(&mut self, name: &'static str) {
         let now = Instant::now();
-        self.laps.push((name, now - self.since));
-        self.since = now;
+        self.laps.push((name, now - self.lap_started));
+        self.lap_started = now;
     }
 }
 
-impl fmt::Display for Clock {
+impl fmt::Display for Stopwatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let total: Duration = self.laps.iter().map(|(_, took)| *took).sum();
+        let total: Duration = self.laps.iter().map(|(_, duration)| *duration).sum();
         write!(f, "total time {} s", total.as_secs())?;
-        for (index, (name, took)) in self.laps.iter().enumerate() {
+        for (index, (name, duration)) in self.laps.iter().enumerate() {
             let mark = if index == 0 { ':' } else { ',' };
-            write!(f, "{mark} {name} {} s", took.as_secs())?;
+            write!(f, "{mark} {name} {} s", duration.as_secs())?;
         }
         Ok(())
     }
@@ -42,14 +42,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn phases_and_their_sum_are_one_line() {
+    fn displays_total_and_phases_on_one_line() {
         let lap = |name, seconds| (name, Duration::from_secs(seconds));
-        let clock = Clock {
-            since: Instant::now(),
+        let stopwatch = Stopwatch {
+            lap_started: Instant::now(),
             laps: vec![lap("building", 30), lap("VMs", 600)],
         };
         assert_eq!(
-            clock.to_string(),
+            stopwatch.to_string(),
             "total time 630 s: building 30 s, VMs 600 s"
         );
     }

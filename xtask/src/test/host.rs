@@ -19,14 +19,14 @@ pub fn run(command: &mut Command, output: &mut dyn FnMut(Stream, &[u8])) -> Resu
         .stderr(Stdio::piped())
         .spawn()
         .with_context(|| format!("failed to start `{}`", command::display(command)))?;
-    let (sender, pieces) = mpsc::channel();
+    let (sender, chunks) = mpsc::channel();
     if let Some(stdout) = child.stdout.take() {
         forward(Stream::Out, stdout, sender.clone());
     }
     if let Some(stderr) = child.stderr.take() {
         forward(Stream::Err, stderr, sender);
     }
-    for (stream, bytes) in pieces {
+    for (stream, bytes) in chunks {
         output(stream, &bytes);
     }
     let status = child
@@ -55,7 +55,7 @@ fn forward(
 }
 
 /// A program that is ended, with all it started, at the time limit or when xtask ends.
-pub fn bounded(seconds: u64) -> Command {
+pub fn command_with_timeout(seconds: u64) -> Command {
     let mut command = Command::new("setpriv");
     command
         .args(["--pdeathsig", "TERM", "timeout", "--kill-after=10"])

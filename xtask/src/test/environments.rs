@@ -7,17 +7,17 @@ use crate::{ipsec, ui};
 
 /// A place where tests run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Place {
+pub enum TestEnvironment {
     /// A guest: a kernel, and which build of it.
     Guest(Flavour, Kernel),
     /// The running kernel.
-    Here,
+    Host,
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for TestEnvironment {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Here => f.write_str("running kernel"),
+            Self::Host => f.write_str("running kernel"),
             Self::Guest(Flavour::Debian, kernel) => write!(f, "QEMU, Linux {kernel}"),
             Self::Guest(Flavour::UserMode, kernel) => write!(f, "user-mode Linux {kernel}"),
         }
@@ -26,16 +26,16 @@ impl fmt::Display for Place {
 
 /// What this machine can do.
 #[derive(Debug, Clone, Default)]
-pub struct Machine {
+pub struct HostCapabilities {
     /// Kernel tests and guests need it.
     pub root: bool,
     /// Whether the running kernel has IPsec as the data plane uses it.
     pub ipsec: bool,
 }
 
-impl Machine {
+impl HostCapabilities {
     /// Looks at this machine.
-    pub fn look(root: bool) -> Self {
+    pub fn detect(root: bool) -> Self {
         let ipsec = root && ipsec::is_supported();
         if root && !ipsec {
             ui::note(
@@ -49,7 +49,7 @@ impl Machine {
 
 /// How much is tested where.
 #[derive(Debug, Clone, Copy)]
-pub struct Breadth<'a> {
+pub struct KernelMatrix<'a> {
     /// Kernels of guests, oldest first.
     pub kernels: &'a [Kernel],
     /// Each on every kernel that can run it.
@@ -63,7 +63,7 @@ pub struct Breadth<'a> {
 }
 
 /// Modules with a test that differs on the oldest kernel, and the test: the programs have other helpers for frames there.
-const ON_THE_OLDEST: [(&str, &str); 2] = [
+const OLDEST_KERNEL_TESTS: [(&str, &str); 2] = [
     (
         "encrypted_frames",
         "frames_of_any_ethertype_and_length_pass_over_ipv4_and_ipv6",
@@ -75,7 +75,7 @@ const ON_THE_OLDEST: [(&str, &str); 2] = [
 ];
 
 /// Modules with a test of what newer kernels do in another way.
-const ON_THE_NEWEST: [(&str, &str); 6] = [
+const NEWEST_KERNEL_TESTS: [(&str, &str); 6] = [
     (
         "encrypted_flows",
         "slow_path_is_taken_once_per_slot_and_lane",
@@ -101,12 +101,12 @@ const ON_THE_NEWEST: [(&str, &str); 6] = [
 ];
 
 /// The processors of its guest.
-pub fn cpus(name: &str) -> u32 {
+pub fn guest_cpus(name: &str) -> u32 {
     if name == "vm_cpu_steering" { 4 } else { 1 }
 }
 
 /// Whether it runs in a guest whose time counts instructions.
-pub fn counts(name: &str) -> bool {
+pub fn counts_instructions(name: &str) -> bool {
     name.starts_with("counted_")
 }
 
@@ -114,42 +114,50 @@ pub fn counts(name: &str) -> bool {
 ///
 /// A user-mode kernel takes about seven minutes to build. That pays off for the kernel that runs most tests, and for the
 /// newest one, whose tests start whole clusters. The few tests for an older unbuilt kernel run on Debian's build in QEMU.
-pub fn of(name: &str, machine: &Machine, breadth: Breadth<'_>) -> Vec<Place> {
+pub fn for_module(
+    name: &str,
+    host: &HostCapabilities,
+    matrix: KernelMatrix<'_>,
+) -> Vec<TestEnvironment> {
     let needs_user_mode = |kernel| {
-        breadth.all_kernels
-            || breadth.kernels.iter().max() == Some(&kernel)
+        matrix.all_kernels
+            || matrix.kernels.iter().max() == Some(&kernel)
             || kernel == Kernel::Newest
     };
-    let places = preferred(name, machine, breadth)
+    let envs = preferred(name, host, matrix)
         .into_iter()
-        .map(|place| match place {
-            Place::Guest(Flavour::UserMode, kernel)
-                if breadth.unbuilt.contains(&kernel) && !needs_user_mode(kernel) =>
+        .map(|env| match env {
+            TestEnvironment::Guest(Flavour::UserMode, kernel)
+                if matrix.unbuilt.contains(&kernel) && !needs_user_mode(kernel) =>
             {
-                Place::Guest(Flavour::Debian, kernel)
+                TestEnvironment::Guest(Flavour::Debian, kernel)
             }
-            place => place,
+            env => env,
         });
-    sorted(places.collect())
+    sort_and_dedup(envs.collect())
 }
 
 /// The places for a binary of this name if every user-mode kernel is available.
-fn preferred(name: &str, machine: &Machine, breadth: Breadth<'_>) -> Vec<Place> {
-    let Breadth {
+fn preferred(
+    name: &str,
+    host: &HostCapabilities,
+    matrix: KernelMatrix<'_>,
+) -> Vec<TestEnvironment> {
+    let KernelMatrix {
         kernels,
         all_kernels,
         quick,
         qemu,
         unbuilt: _,
-    } = breadth;
+    } = matrix;
     let prefix = name.split('_').next().unwrap_or_default();
     if !matches!(
         prefix,
         "counted" | "docker" | "kernel" | "plain" | "encrypted" | "vm"
     ) {
-        return vec![Place::Here];
+        return vec![TestEnvironment::Host];
     }
-    if !machine.root {
+    if !host.root {
         return Vec::new();
     }
     let flavour = match prefix {
@@ -157,27 +165,29 @@ fn preferred(name: &str, machine: &Machine, breadth: Breadth<'_>) -> Vec<Place> 
         _ => Flavour::Debian,
     };
     let (oldest, newest) = (kernels.iter().min().copied(), kernels.iter().max().copied());
-    let guest = |flavour| move |kernel| Place::Guest(flavour, kernel);
+    let guest = |flavour| move |kernel| TestEnvironment::Guest(flavour, kernel);
     match name {
         // Only there are system calls fast enough for Kubernetes.
-        "vm_netkit" | "encrypted_kubernetes" => return vec![Place::Guest(flavour, Kernel::Newest)],
+        "vm_netkit" | "encrypted_kubernetes" => {
+            return vec![TestEnvironment::Guest(flavour, Kernel::Newest)];
+        }
         // User-mode Linux has one processor, and no NIC.
         "vm_cpu_steering" => return Vec::from_iter(newest.map(guest(Flavour::Debian))),
         _ => {}
     }
-    let here = match prefix {
+    let runs_on_host = match prefix {
         "docker" | "kernel" | "plain" => true,
-        "encrypted" => machine.ipsec,
+        "encrypted" => host.ipsec,
         // What would disturb this machine, such as unloading modules, or needs a time of its own.
         _ => false,
     };
-    let mut places = Vec::from_iter(here.then_some(Place::Here));
+    let mut envs = Vec::from_iter(runs_on_host.then_some(TestEnvironment::Host));
     if quick {
         // Without IPsec the running kernel refuses half of what `kernel` tests try.
-        if !here || (prefix == "kernel" && !machine.ipsec) {
-            places.extend(newest.map(guest(flavour)));
+        if !runs_on_host || (prefix == "kernel" && !host.ipsec) {
+            envs.extend(newest.map(guest(flavour)));
         }
-        return places;
+        return envs;
     }
     if all_kernels {
         let flavour = match name {
@@ -186,44 +196,51 @@ fn preferred(name: &str, machine: &Machine, breadth: Breadth<'_>) -> Vec<Place> 
             "vm_modules" => Flavour::Debian,
             _ => flavour,
         };
-        places.extend(kernels.iter().copied().map(guest(flavour)));
-        return places;
+        envs.extend(kernels.iter().copied().map(guest(flavour)));
+        return envs;
     }
     match name {
         // The verifier of each kernel judges them.
         "kernel_verified_insns" => {
-            places.extend(kernels.iter().copied().map(guest(Flavour::Debian)));
+            envs.extend(kernels.iter().copied().map(guest(Flavour::Debian)));
         }
         // They ask the kernel which helpers it has.
-        "kernel_programs" => places.extend(oldest.map(guest(Flavour::Debian))),
+        "kernel_programs" => envs.extend(oldest.map(guest(Flavour::Debian))),
         // XFRM is what the running kernel may lack.
-        "kernel_netlink" => places.extend(newest.map(guest(Flavour::UserMode))),
+        "kernel_netlink" => envs.extend(newest.map(guest(Flavour::UserMode))),
         // Before TCX, programs are attached in another way.
-        "kernel_bpf_pins" => places.extend(oldest.map(guest(Flavour::UserMode))),
-        _ if !here => places.extend(newest.map(guest(flavour))),
+        "kernel_bpf_pins" => envs.extend(oldest.map(guest(Flavour::UserMode))),
+        _ if !runs_on_host => envs.extend(newest.map(guest(flavour))),
         // They need nothing that the running kernel lacks.
         _ => {}
     }
-    if ON_THE_OLDEST.iter().any(|(module, _)| *module == name) {
-        places.extend(oldest.map(guest(flavour)));
+    if OLDEST_KERNEL_TESTS
+        .iter()
+        .any(|(module, _)| *module == name)
+    {
+        envs.extend(oldest.map(guest(flavour)));
     }
-    if kernels == Kernel::ALL && ON_THE_NEWEST.iter().any(|(module, _)| *module == name) {
-        places.push(Place::Guest(Flavour::UserMode, Kernel::Newest));
+    if kernels == Kernel::ALL
+        && NEWEST_KERNEL_TESTS
+            .iter()
+            .any(|(module, _)| *module == name)
+    {
+        envs.push(TestEnvironment::Guest(Flavour::UserMode, Kernel::Newest));
     }
-    places
+    envs
 }
 
 /// Whether a test of a module runs in a place: of some modules, further kernels run only what differs.
-pub fn runs(name: &str, test: &str, place: Place, breadth: Breadth<'_>) -> bool {
-    let Place::Guest(_, kernel) = place else {
+pub fn should_run(name: &str, test: &str, env: TestEnvironment, matrix: KernelMatrix<'_>) -> bool {
+    let TestEnvironment::Guest(_, kernel) = env else {
         return true;
     };
-    if breadth.quick || breadth.all_kernels || breadth.kernels.iter().max() == Some(&kernel) {
+    if matrix.quick || matrix.all_kernels || matrix.kernels.iter().max() == Some(&kernel) {
         return true;
     }
     let differing = match kernel {
-        Kernel::Newest => ON_THE_NEWEST.as_slice(),
-        _ => ON_THE_OLDEST.as_slice(),
+        Kernel::Newest => NEWEST_KERNEL_TESTS.as_slice(),
+        _ => OLDEST_KERNEL_TESTS.as_slice(),
     };
     let mut differs = differing
         .iter()
@@ -232,10 +249,10 @@ pub fn runs(name: &str, test: &str, place: Place, breadth: Breadth<'_>) -> bool 
     differs.peek().is_none() || differs.any(|(_, only)| test.ends_with(only))
 }
 
-fn sorted(mut places: Vec<Place>) -> Vec<Place> {
-    places.sort();
-    places.dedup();
-    places
+fn sort_and_dedup(mut envs: Vec<TestEnvironment>) -> Vec<TestEnvironment> {
+    envs.sort();
+    envs.dedup();
+    envs
 }
 
 #[cfg(test)]
@@ -244,107 +261,119 @@ mod tests {
 
     use super::Flavour::{Debian, UserMode};
     use super::Kernel::{V6_1, V6_12};
-    use super::Place::{Guest, Here};
+    use super::TestEnvironment::{Guest, Host};
     use super::*;
 
-    const NO_IPSEC: Machine = Machine {
+    const NO_IPSEC: HostCapabilities = HostCapabilities {
         root: true,
         ipsec: false,
     };
-    const IPSEC: Machine = Machine {
+    const IPSEC: HostCapabilities = HostCapabilities {
         root: true,
         ipsec: true,
     };
-    const ONCE: Breadth<'_> = Breadth {
+    const DEFAULT_MATRIX: KernelMatrix<'_> = KernelMatrix {
         kernels: &Kernel::ALL,
         all_kernels: false,
         quick: false,
         qemu: false,
         unbuilt: &[],
     };
-    const QUICK: Breadth<'_> = Breadth {
+    const QUICK_MATRIX: KernelMatrix<'_> = KernelMatrix {
         quick: true,
-        ..ONCE
+        ..DEFAULT_MATRIX
     };
 
     #[test]
-    fn each_test_runs_once_and_again_where_a_kernel_makes_a_difference() {
+    fn only_kernel_dependent_modules_run_on_extra_kernels() {
         let (oldest, newest) = (Guest(UserMode, V6_1), Guest(UserMode, V6_12));
-        for (name, machine, places) in [
-            ("plain_tcp", NO_IPSEC, &[Here][..]),
-            ("docker_daemon", IPSEC, &[Here]),
+        for (name, host, envs) in [
+            ("plain_tcp", NO_IPSEC, &[Host][..]),
+            ("docker_daemon", IPSEC, &[Host]),
             ("encrypted_host", NO_IPSEC, &[newest]),
-            ("encrypted_host", IPSEC, &[Here]),
+            ("encrypted_host", IPSEC, &[Host]),
             (
                 "encrypted_flows",
                 IPSEC,
-                &[Guest(UserMode, Kernel::Newest), Here],
+                &[Guest(UserMode, Kernel::Newest), Host],
             ),
-            ("plain_frames", NO_IPSEC, &[oldest, Here]),
+            ("plain_frames", NO_IPSEC, &[oldest, Host]),
             ("encrypted_frames", NO_IPSEC, &[oldest, newest]),
-            ("kernel_netlink", NO_IPSEC, &[newest, Here]),
-            ("kernel_bpf_pins", NO_IPSEC, &[oldest, Here]),
-            ("kernel_programs", NO_IPSEC, &[Guest(Debian, V6_1), Here]),
+            ("kernel_netlink", NO_IPSEC, &[newest, Host]),
+            ("kernel_bpf_pins", NO_IPSEC, &[oldest, Host]),
+            ("kernel_programs", NO_IPSEC, &[Guest(Debian, V6_1), Host]),
             (
                 "kernel_verified_insns",
                 NO_IPSEC,
-                &[Guest(Debian, V6_1), Guest(Debian, V6_12), Here],
+                &[Guest(Debian, V6_1), Guest(Debian, V6_12), Host],
             ),
         ] {
-            assert_eq!(of(name, &machine, ONCE), places, "{name}");
+            assert_eq!(for_module(name, &host, DEFAULT_MATRIX), envs, "{name}");
         }
     }
 
     #[test]
-    fn of_a_module_further_kernels_run_what_differs() {
+    fn extra_kernels_run_only_listed_tests() {
         let (oldest, newest) = (Guest(UserMode, V6_1), Guest(UserMode, V6_12));
-        for (place, tests) in [
-            (oldest, &ON_THE_OLDEST[..]),
-            (Guest(UserMode, Kernel::Newest), &ON_THE_NEWEST),
+        for (env, tests) in [
+            (oldest, &OLDEST_KERNEL_TESTS[..]),
+            (Guest(UserMode, Kernel::Newest), &NEWEST_KERNEL_TESTS),
         ] {
             for (module, test) in tests {
                 let source =
                     std::fs::read_to_string(format!("../tests/tests/{module}.rs")).unwrap();
                 assert!(source.contains(&format!("fn {test}(")), "{test}");
-                assert!(runs(module, test, place, ONCE) && !runs(module, "other", place, ONCE));
+                assert!(
+                    should_run(module, test, env, DEFAULT_MATRIX)
+                        && !should_run(module, "other", env, DEFAULT_MATRIX)
+                );
             }
         }
-        assert!(runs("plain_frames", "other", Here, ONCE));
-        assert!(runs("encrypted_frames", "other", newest, ONCE));
-        let oldest_alone = Breadth {
+        assert!(should_run("plain_frames", "other", Host, DEFAULT_MATRIX));
+        assert!(should_run(
+            "encrypted_frames",
+            "other",
+            newest,
+            DEFAULT_MATRIX
+        ));
+        let oldest_alone = KernelMatrix {
             kernels: &[V6_1],
-            ..ONCE
+            ..DEFAULT_MATRIX
         };
-        assert!(runs("encrypted_frames", "other", oldest, oldest_alone));
+        assert!(should_run(
+            "encrypted_frames",
+            "other",
+            oldest,
+            oldest_alone
+        ));
     }
 
     #[test]
-    fn a_first_run_builds_two_kernels_and_still_tests_every_version() {
-        let first = Breadth {
+    fn first_run_builds_two_kernels_and_tests_every_version() {
+        let first = KernelMatrix {
             unbuilt: &[V6_1, V6_12, Kernel::Newest],
-            ..ONCE
+            ..DEFAULT_MATRIX
         };
-        let versions = |places: Vec<Place>| -> BTreeSet<Option<Kernel>> {
-            let version = |place| match place {
+        let versions = |envs: Vec<TestEnvironment>| -> BTreeSet<Option<Kernel>> {
+            let version = |env| match env {
                 Guest(_, kernel) => Some(kernel),
-                Here => None,
+                Host => None,
             };
-            places.into_iter().map(version).collect()
+            envs.into_iter().map(version).collect()
         };
         let mut built = BTreeSet::new();
         for entry in std::fs::read_dir("../tests/tests").unwrap() {
             let path = entry.unwrap().path();
             let name = path.file_stem().unwrap().to_str().unwrap();
-            let places = of(name, &NO_IPSEC, first);
+            let envs = for_module(name, &NO_IPSEC, first);
             built.extend(
-                places
-                    .iter()
+                envs.iter()
                     .copied()
                     .filter(|it| matches!(it, Guest(UserMode, _))),
             );
             assert_eq!(
-                versions(places),
-                versions(of(name, &NO_IPSEC, ONCE)),
+                versions(envs),
+                versions(for_module(name, &NO_IPSEC, DEFAULT_MATRIX)),
                 "{name}"
             );
         }
@@ -355,67 +384,73 @@ mod tests {
     }
 
     #[test]
-    fn all_kernels_run_what_they_can() {
-        let all = Breadth {
+    fn all_kernels_flag_selects_every_capable_kernel() {
+        let all = KernelMatrix {
             all_kernels: true,
-            ..ONCE
+            ..DEFAULT_MATRIX
         };
         assert_eq!(
-            of("encrypted_host", &NO_IPSEC, all),
+            for_module("encrypted_host", &NO_IPSEC, all),
             [Guest(UserMode, V6_1), Guest(UserMode, V6_12)]
         );
         assert_eq!(
-            of("kernel_programs", &NO_IPSEC, all),
-            [Guest(Debian, V6_1), Guest(Debian, V6_12), Here]
+            for_module("kernel_programs", &NO_IPSEC, all),
+            [Guest(Debian, V6_1), Guest(Debian, V6_12), Host]
         );
     }
 
     #[test]
-    fn what_unloads_modules_or_counts_instructions_runs_in_guests_only() {
-        for breadth in [ONCE, QUICK] {
-            assert_eq!(of("vm_modules", &IPSEC, breadth), [Guest(UserMode, V6_12)]);
+    fn vm_and_counted_tests_run_only_in_guests() {
+        for matrix in [DEFAULT_MATRIX, QUICK_MATRIX] {
+            assert_eq!(
+                for_module("vm_modules", &IPSEC, matrix),
+                [Guest(UserMode, V6_12)]
+            );
         }
-        for breadth in [ONCE, QUICK] {
-            let places = of("counted_paths", &IPSEC, breadth);
-            assert_eq!(places, [Guest(Debian, V6_12)]);
+        for matrix in [DEFAULT_MATRIX, QUICK_MATRIX] {
+            let envs = for_module("counted_paths", &IPSEC, matrix);
+            assert_eq!(envs, [Guest(Debian, V6_12)]);
         }
     }
 
     #[test]
-    fn debians_kernels_take_the_place_of_user_mode_where_asked_for() {
-        let qemu = Breadth { qemu: true, ..ONCE };
+    fn qemu_flag_replaces_user_mode_kernels() {
+        let qemu = KernelMatrix {
+            qemu: true,
+            ..DEFAULT_MATRIX
+        };
         assert_eq!(
-            of("encrypted_frames", &NO_IPSEC, qemu),
+            for_module("encrypted_frames", &NO_IPSEC, qemu),
             [Guest(Debian, V6_1), Guest(Debian, V6_12)]
         );
         assert_eq!(
-            of("plain_frames", &NO_IPSEC, qemu),
-            [Guest(Debian, V6_1), Here]
+            for_module("plain_frames", &NO_IPSEC, qemu),
+            [Guest(Debian, V6_1), Host]
         );
     }
 
     #[test]
-    fn quick_takes_one_place_that_has_ipsec() {
-        assert_eq!(of("kernel_programs", &IPSEC, QUICK), [Here]);
-        assert_eq!(of("plain_frames", &NO_IPSEC, QUICK), [Here]);
+    fn quick_flag_selects_one_capable_environment() {
+        assert_eq!(for_module("kernel_programs", &IPSEC, QUICK_MATRIX), [Host]);
+        assert_eq!(for_module("plain_frames", &NO_IPSEC, QUICK_MATRIX), [Host]);
         assert_eq!(
-            of("encrypted_tcp", &NO_IPSEC, QUICK),
+            for_module("encrypted_tcp", &NO_IPSEC, QUICK_MATRIX),
             [Guest(UserMode, V6_12)]
         );
-        assert_eq!(of("encrypted_tcp", &IPSEC, QUICK), [Here]);
+        assert_eq!(for_module("encrypted_tcp", &IPSEC, QUICK_MATRIX), [Host]);
     }
 
     /// How the documentation writes a place.
-    fn written(place: Place) -> String {
-        match place {
-            Here => "here".to_owned(),
+    fn doc_label(env: TestEnvironment) -> String {
+        match env {
+            Host => "here".to_owned(),
             Guest(UserMode, kernel) => format!("u{kernel}"),
             Guest(Debian, kernel) => format!("d{kernel}"),
         }
     }
 
     #[test]
-    fn the_documentation_says_of_each_promise_on_which_kernels_it_is_shown() {
+    fn promises_page_lists_the_kernels_of_each_test() {
         let promises = include_str!("../../../docs/development/promises.md");
         let rows = promises
             .lines()
@@ -429,13 +464,14 @@ mod tests {
             };
             let words = shown_by.split(|c: char| !c.is_alphanumeric() && c != '_');
             let tests = words.filter(|word| word.contains('_') && !word.ends_with('_'));
-            let places: BTreeSet<Place> =
-                tests.flat_map(|test| of(test, &NO_IPSEC, ONCE)).collect();
-            let places: BTreeSet<String> = places.into_iter().map(written).collect();
-            let said = on.trim_end_matches(" |").split(", ");
-            let said: BTreeSet<String> = said.map(str::to_owned).collect();
-            if !places.is_empty() {
-                assert_eq!(places, said, "{row}");
+            let envs: BTreeSet<TestEnvironment> = tests
+                .flat_map(|test| for_module(test, &NO_IPSEC, DEFAULT_MATRIX))
+                .collect();
+            let envs: BTreeSet<String> = envs.into_iter().map(doc_label).collect();
+            let documented = on.trim_end_matches(" |").split(", ");
+            let documented: BTreeSet<String> = documented.map(str::to_owned).collect();
+            if !envs.is_empty() {
+                assert_eq!(envs, documented, "{row}");
                 checked += 1;
             }
         }
@@ -443,11 +479,14 @@ mod tests {
     }
 
     #[test]
-    fn without_root_only_host_tests_have_a_place() {
-        let nobody = Machine::default();
-        assert_eq!(of("agent_memory", &nobody, ONCE), [Here]);
+    fn privileged_tests_have_no_environment_without_root() {
+        let unprivileged = HostCapabilities::default();
+        assert_eq!(
+            for_module("agent_memory", &unprivileged, DEFAULT_MATRIX),
+            [Host]
+        );
         for name in ["kernel_programs", "encrypted_tcp", "counted_paths"] {
-            assert_eq!(of(name, &nobody, ONCE), []);
+            assert_eq!(for_module(name, &unprivileged, DEFAULT_MATRIX), []);
         }
     }
 }

@@ -5,20 +5,20 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 /// Loops that take all the processor time they can get, until this is dropped.
-pub struct Busy(Arc<AtomicBool>);
+pub struct CpuLoad(Arc<AtomicBool>);
 
-impl Busy {
+impl CpuLoad {
     pub fn start(loops: usize) -> Self {
-        let goes_on = Arc::new(AtomicBool::new(true));
+        let running = Arc::new(AtomicBool::new(true));
         for _ in 0..loops {
-            let goes_on = Arc::clone(&goes_on);
-            thread::spawn(move || while goes_on.load(Ordering::Relaxed) {});
+            let running = Arc::clone(&running);
+            thread::spawn(move || while running.load(Ordering::Relaxed) {});
         }
-        Self(goes_on)
+        Self(running)
     }
 }
 
-impl Drop for Busy {
+impl Drop for CpuLoad {
     fn drop(&mut self) {
         self.0.store(false, Ordering::Relaxed);
     }

@@ -1,0 +1,315 @@
+//! What all workers do, as the user sees it.
+
+use std::fs;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Instant;
+
+use anyhow::{Context as _, Result};
+
+use super::outcome::{LibtestLog, TestCounts};
+use super::pool::Attempt;
+use super::queue::TaskQueue;
+use super::task::Task;
+use crate::ui;
+use crate::vm::{self, Stream};
+
+/// What a worker tells of a task.
+pub enum TaskEvent {
+    Started,
+    Output(Stream, Vec<u8>),
+    /// It failed, and runs again as soon as nothing else does.
+    Retrying(Attempt),
+    Finished(TaskResult),
+}
+
+/// How a task ended.
+#[derive(Debug, Clone)]
+pub enum TaskResult {
+    Single(Attempt),
+    /// It failed, and what failed ran again, alone.
+    Retried(Attempt, Attempt),
+}
+
+impl TaskResult {
+    /// The run that counts.
+    pub const fn last_attempt(&self) -> &Attempt {
+        match self {
+            Self::Single(attempt) | Self::Retried(_, attempt) => attempt,
+        }
+    }
+
+    /// Whether it held in the second run only.
+    pub const fn is_flaky(&self) -> bool {
+        matches!(self, Self::Retried(_, second) if second.outcome.is_success())
+    }
+
+    /// Each test once.
+    pub fn counts(&self) -> TestCounts {
+        let mut counts = self.last_attempt().outcome.counts;
+        if let Self::Retried(first, _) = self
+            && first.outcome.is_complete
+        {
+            let first = first.outcome.counts;
+            counts += TestCounts { failed: 0, ..first };
+        }
+        counts
+    }
+}
+
+/// A task that has ended.
+#[derive(Debug)]
+pub struct FinishedTask {
+    pub task: usize,
+    pub result: TaskResult,
+    /// Files with all that a failed task printed, run by run.
+    pub logs: Vec<PathBuf>,
+}
+
+/// Shows what happens, and keeps how tasks ended.
+pub struct Reporter {
+    queue: Arc<TaskQueue>,
+    /// Where logs of failed tasks are kept.
+    logs: PathBuf,
+    running: Vec<RunningTask>,
+    finished: Vec<FinishedTask>,
+}
+
+struct RunningTask {
+    task: usize,
+    started: Instant,
+    /// Its standard output so far.
+    stdout: Vec<u8>,
+    is_retry: bool,
+}
+
+impl Reporter {
+    pub fn new(queue: Arc<TaskQueue>, logs: PathBuf) -> Self {
+        Self {
+            queue,
+            logs,
+            running: Vec::new(),
+            finished: Vec::new(),
+        }
+    }
+
+    pub fn tasks(&self) -> &[Task] {
+        self.queue.tasks()
+    }
+
+    pub fn finished(&self) -> &[FinishedTask] {
+        &self.finished
+    }
+
+    /// Whether a task failed for good.
+    pub fn has_failed(&self) -> bool {
+        let last = self.finished.last();
+        last.is_some_and(|done| !done.result.last_attempt().outcome.is_success())
+    }
+
+    /// Whether output is shown as it comes.
+    fn streams_output(&self) -> bool {
+        self.tasks().len() == 1
+    }
+
+    pub fn handle_event(&mut self, task: usize, event: TaskEvent) {
+        let at = self.running.iter().position(|r| r.task == task);
+        match (event, at) {
+            (TaskEvent::Started, _) => {
+                if self.streams_output() {
+                    let name = self.task_label(task);
+                    ui::step(name);
+                }
+                self.running.push(RunningTask {
+                    task,
+                    started: Instant::now(),
+                    stdout: Vec::new(),
+                    is_retry: false,
+                });
+            }
+            (TaskEvent::Output(stream, bytes), Some(at)) => {
+                if self.streams_output() {
+                    vm::to_our_output(stream, &bytes);
+                }
+                if stream == Stream::Out {
+                    self.running[at].stdout.extend(bytes);
+                }
+            }
+            (TaskEvent::Retrying(first), Some(at)) => {
+                self.running[at].stdout.clear();
+                self.running[at].is_retry = true;
+                self.print_failure(&first);
+                let name = self.task_label(task);
+                ui::warn(format_args!(
+                    "{name} failed; retrying with no other tests running"
+                ));
+            }
+            (TaskEvent::Finished(result), Some(at)) => {
+                self.running.remove(at);
+                self.finish_task(task, result);
+            }
+            (TaskEvent::Output(..) | TaskEvent::Retrying(_) | TaskEvent::Finished(_), None) => {
+                unreachable!("received an event for a task that has not started")
+            }
+        }
+    }
+
+    fn finish_task(&mut self, task: usize, result: TaskResult) {
+        let outcome = &result.last_attempt().outcome;
+        let verdict = match (outcome.is_success(), result.is_flaky()) {
+            (false, _) => "FAILED",
+            (true, true) => "flaky",
+            (true, false) => "ok",
+        };
+        let failed = !outcome.is_success() || result.is_flaky();
+        if !outcome.is_success() {
+            self.print_failure(result.last_attempt());
+        }
+        println!(
+            "{verdict:8} {:4.0} s  {}",
+            outcome.duration.as_secs_f32(),
+            self.task_label(task)
+        );
+        let logs = match failed.then(|| self.save_logs(task, &result)) {
+            Some(Err(error)) => {
+                ui::warn(format_args!("{error:#}"));
+                Vec::new()
+            }
+            Some(Ok(logs)) => logs,
+            None => Vec::new(),
+        };
+        self.finished.push(FinishedTask { task, result, logs });
+    }
+
+    fn task_label(&self, task: usize) -> String {
+        let task = &self.tasks()[task];
+        format!("{} ({})", task.name(), task.env)
+    }
+
+    /// All that a failed run printed, unless it was shown as it came, and why it ended if that is not in it.
+    fn print_failure(&self, attempt: &Attempt) {
+        if !self.streams_output() {
+            vm::to_our_output(Stream::Out, &attempt.log);
+            vm::to_our_output(Stream::Out, b"\n");
+        }
+        if !attempt.outcome.is_complete {
+            for failure in &attempt.outcome.failures {
+                ui::warn(&failure.message);
+            }
+        }
+    }
+
+    /// Writes the logs of a task down, one file for each run.
+    fn save_logs(&self, task: usize, result: &TaskResult) -> Result<Vec<PathBuf>> {
+        fs::create_dir_all(&self.logs)
+            .with_context(|| format!("failed to create {}", self.logs.display()))?;
+        let attempts = match result {
+            TaskResult::Single(attempt) => vec![attempt],
+            TaskResult::Retried(first, second) => vec![first, second],
+        };
+        let plain = |c: char| if c.is_alphanumeric() { c } else { '_' };
+        let name: String = self.task_label(task).chars().map(plain).collect();
+        let files = (1..).zip(attempts).map(|(number, attempt)| {
+            let file = self.logs.join(format!("{name}.{number}.log"));
+            fs::write(&file, &attempt.log)
+                .with_context(|| format!("failed to write {}", file.display()))?;
+            Ok(file)
+        });
+        files.collect()
+    }
+
+    /// Says what still runs, to somebody who waits.
+    pub fn print_progress(&self) {
+        if self.streams_output() {
+            return;
+        }
+        let lines: Vec<String> = self
+            .running
+            .iter()
+            .map(|running| {
+                let mut line = self.task_label(running.task);
+                if running.is_retry {
+                    line += ", retry";
+                }
+                if self.tasks()[running.task].may_run_multiple_tests() {
+                    let log = LibtestLog::parse(&String::from_utf8_lossy(&running.stdout));
+                    line += &format!(", {}", log.progress());
+                }
+                format!("{line}, {} s", running.started.elapsed().as_secs())
+            })
+            .collect();
+        ui::note(format_args!(
+            "{} of {} done; running {}",
+            self.finished.len(),
+            self.tasks().len(),
+            lines.join("; ")
+        ));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use anyhow::anyhow;
+
+    use super::super::environments::TestEnvironment;
+    use super::super::outcome::TestOutcome;
+    use super::super::task::testing::task;
+    use super::*;
+
+    /// Its log is shown, and must not look like verdicts to whoever reads the output of these tests.
+    fn attempt(output: &str, status: Result<i32>) -> Attempt {
+        let log = format!("status {status:?}").into_bytes();
+        Attempt {
+            outcome: TestOutcome::from_output(output, status, Duration::ZERO),
+            log,
+        }
+    }
+
+    #[test]
+    fn test_passing_on_retry_is_flaky_and_counted_once() {
+        let first = attempt(
+            "running 2 tests\ntest a ... ok\ntest b ... FAILED\n",
+            Ok(101),
+        );
+        let second = attempt("running 1 test\ntest b ... ok\n", Ok(0));
+        let result = TaskResult::Retried(first.clone(), second);
+        assert!(result.is_flaky());
+        assert_eq!((result.counts().passed, result.counts().failed), (2, 0));
+        assert!(!TaskResult::Retried(first.clone(), first).is_flaky());
+        // All of them ran again.
+        let died = attempt("running 2 tests\ntest a ... ok\n", Err(anyhow!("it died")));
+        let complete = attempt("running 2 tests\ntest a ... ok\ntest b ... ok\n", Ok(0));
+        assert_eq!(TaskResult::Retried(died, complete).counts().passed, 2);
+    }
+
+    #[test]
+    fn logs_of_both_attempts_are_saved() {
+        let name = format!("overlay-logs-{}", std::process::id());
+        let logs = std::env::temp_dir().join(name);
+        let tasks = ["a", "b"]
+            .map(|name| task(name, TestEnvironment::Host))
+            .to_vec();
+        let mut reporter = Reporter::new(Arc::new(TaskQueue::new(tasks)), logs.clone());
+        let (bad, good) = (
+            "running 1 test\ntest a ... FAILED\n",
+            "running 1 test\ntest a ... ok\n",
+        );
+        reporter.handle_event(1, TaskEvent::Started);
+        reporter.handle_event(0, TaskEvent::Started);
+        reporter.handle_event(0, TaskEvent::Retrying(attempt(bad, Ok(101))));
+        let result = TaskResult::Retried(attempt(bad, Ok(101)), attempt(good, Ok(0)));
+        reporter.handle_event(0, TaskEvent::Finished(result));
+        assert!(!reporter.has_failed());
+        let saved = reporter.finished()[0].logs.iter().map(fs::read_to_string);
+        let saved: Vec<String> = saved.map(|text| text.expect("a log")).collect();
+        assert_eq!(saved, ["status Ok(101)", "status Ok(0)"]);
+        reporter.handle_event(
+            1,
+            TaskEvent::Finished(TaskResult::Single(attempt(bad, Ok(101)))),
+        );
+        assert!(reporter.has_failed());
+        fs::remove_dir_all(&logs).expect("a directory to remove");
+    }
+}

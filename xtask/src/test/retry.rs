@@ -1,0 +1,96 @@
+//! Which failures a test may take back by a second run, alone: those that a busy machine can cause.
+
+use super::environments::TestEnvironment;
+use super::outcome::TestOutcome;
+use super::task::{Task, TestFilter};
+use crate::vm::Kernel;
+
+/// Modules that show what is promised of every single frame, key and file: what fails there has failed.
+const NO_RETRY_MODULES: [&str; 5] = [
+    "encrypted_never_accepted",
+    "encrypted_no_cleartext",
+    "encrypted_no_repeated_nonce",
+    "plain_stored_state",
+    "vm_soak",
+];
+
+/// How other tests begin to say that something leaked, was lost, or that a nonce was used twice: the same word as in
+/// `tests/src/lab/broken.rs`.
+const PROMISE_BROKEN_MARKER: &str = "PROMISE BROKEN";
+
+/// What runs once more, if anything: the failed tests, or all where some have no verdict.
+pub fn task_to_retry(task: &Task, outcome: &TestOutcome) -> Option<Task> {
+    let broken = outcome
+        .failures
+        .iter()
+        .any(|failure| failure.message.contains(PROMISE_BROKEN_MARKER));
+    let is_final = NO_RETRY_MODULES.contains(&task.binary.name.as_str()) && outcome.is_complete;
+    // A KASAN report ends the guest, and a second run that passes does not refute it.
+    let has_kasan = matches!(task.env, TestEnvironment::Guest(_, Kernel::Kasan));
+    if outcome.is_success() || broken || is_final || has_kasan {
+        return None;
+    }
+    let failed = outcome.failures.iter().map(|failure| failure.test.clone());
+    let tests = match outcome.is_complete {
+        true => TestFilter::Named(failed.collect()),
+        false => task.tests.clone(),
+    };
+    Some(Task {
+        tests,
+        ..task.clone()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::super::task::testing::task;
+    use super::*;
+    use crate::vm::Flavour;
+
+    fn failed(message: &str) -> TestOutcome {
+        let output = format!(
+            "running 1 test\ntest a ... FAILED\n\nfailures:\n\n---- a stdout ----\n{message}\n\nfailures:\n    a\n"
+        );
+        TestOutcome::from_output(&output, Ok(101), Duration::ZERO)
+    }
+
+    #[test]
+    fn only_failed_tests_are_retried() {
+        let task = task("plain_tcp", TestEnvironment::Host);
+        let retry = task_to_retry(&task, &failed("not within 30 s")).expect("a second look");
+        assert_eq!(retry.tests, TestFilter::Named(vec!["a".to_owned()]));
+        let died =
+            TestOutcome::from_output("", Err(anyhow::anyhow!("the guest died")), Duration::ZERO);
+        assert_eq!(task_to_retry(&task, &died), Some(task.clone()));
+        let good =
+            TestOutcome::from_output("running 1 test\ntest a ... ok\n", Ok(0), Duration::ZERO);
+        assert_eq!(task_to_retry(&task, &good), None);
+    }
+
+    #[test]
+    fn kasan_guest_crash_is_not_retried() {
+        let task = task(
+            "plain_tcp",
+            TestEnvironment::Guest(Flavour::UserMode, Kernel::Kasan),
+        );
+        let died =
+            TestOutcome::from_output("", Err(anyhow::anyhow!("the guest died")), Duration::ZERO);
+        assert_eq!(task_to_retry(&task, &died), None);
+    }
+
+    #[test]
+    fn broken_promise_is_not_retried() {
+        let message = format!("Error: {PROMISE_BROKEN_MARKER}: 3 frames in clear");
+        assert_eq!(
+            task_to_retry(&task("plain_tcp", TestEnvironment::Host), &failed(&message)),
+            None
+        );
+        let task = task("encrypted_no_cleartext", TestEnvironment::Host);
+        assert_eq!(task_to_retry(&task, &failed("not within 30 s")), None);
+        // Of a guest that died nothing is known.
+        let died = TestOutcome::from_output("", Err(anyhow::anyhow!("it died")), Duration::ZERO);
+        assert_eq!(task_to_retry(&task, &died), Some(task.clone()));
+    }
+}
