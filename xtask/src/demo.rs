@@ -81,13 +81,13 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
         let line: Vec<String> = argv.iter().map(|word| command::quote(word)).collect();
         let overlay = command::quote(&overlay.to_string_lossy());
         let line = format!("OVERLAY_BIN={overlay} {}", line.join(" "));
-        return vm::interactive(workspace, &options, &line);
+        return vm::run_interactive(workspace, &options, &line);
     }
     let mut job = Job::new(&argv).env("OVERLAY_BIN", &overlay);
     if std::io::IsTerminal::is_terminal(&std::io::stdout()) {
         job = job.env("CLICOLOR_FORCE", "1");
     }
-    Guest::boot(workspace, &options)?.run(&job, &mut vm::to_our_output)
+    Guest::boot(workspace, &options)?.run(&job, &mut vm::write_to_stdio)
 }
 
 /// Chooses the guest and fetches its kernel; `None` if the demo runs on the running kernel. Never builds a kernel.

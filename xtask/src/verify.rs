@@ -15,8 +15,8 @@ use crate::{build, command, setup, table, ui};
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
     /// VM kernels to verify on, in addition to the running kernel
-    #[arg(long, value_enum, default_value_t = vm::Choice::All, value_name = "VERSION")]
-    kernel: vm::Choice,
+    #[arg(long, value_enum, default_value_t = vm::KernelChoice::All, value_name = "VERSION")]
+    kernel: vm::KernelChoice,
     /// Skip the running kernel
     #[arg(long)]
     vm_only: bool,

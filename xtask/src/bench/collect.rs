@@ -193,13 +193,13 @@ impl Collector<'_> {
         let kernel = guest.capture(&Job::new(["uname", "-r"]))?;
         let job = Job::new(argv)
             .env("OVERLAY_BIN", self.overlay)
-            .silence(IDLE_TIMEOUT);
+            .idle_timeout(IDLE_TIMEOUT);
         let (mut out, mut err) = (Vec::new(), Vec::new());
         let status = guest.run(&job, &mut |stream, bytes| match stream {
             Stream::Out => out.extend_from_slice(bytes),
             Stream::Err => {
                 err.extend_from_slice(bytes);
-                vm::to_our_output(stream, bytes);
+                vm::write_to_stdio(stream, bytes);
             }
         })?;
         if status != 0 {

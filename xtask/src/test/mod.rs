@@ -98,8 +98,8 @@ pub struct Arguments {
     /// crate, run all tests in those modules
     filter: Option<String>,
     /// VM kernels to test on
-    #[arg(long, value_enum, default_value_t = vm::Choice::All, value_name = "VERSION")]
-    kernel: vm::Choice,
+    #[arg(long, value_enum, default_value_t = vm::KernelChoice::All, value_name = "VERSION")]
+    kernel: vm::KernelChoice,
     /// Run each test on every kernel that supports it, even if no difference is expected
     #[arg(long, conflicts_with = "quick")]
     all_kernels: bool,
@@ -228,7 +228,7 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
     });
     print_plan(&targets, envs);
 
-    if arguments.kernel == vm::Choice::Newest && root && !arguments.qemu {
+    if arguments.kernel == vm::KernelChoice::Newest && root && !arguments.qemu {
         vm::update_user_mode_kernel(workspace, vm::Kernel::Newest)?;
     }
     let is_full_run = filter.is_none() && root;

@@ -191,7 +191,7 @@ fn guest_job(run: &RunContext, task: &Task) -> Job {
         .fold(Job::new(argv), |job, (name, value)| job.env(name, value));
     job.directory(&task.binary.directory)
         .timeout(run.timeout)
-        .silence(if run.long {
+        .idle_timeout(if run.long {
             run.timeout
         } else {
             GUEST_IDLE_TIMEOUT

@@ -129,7 +129,7 @@ impl Reporter {
             }
             (TaskEvent::Output(stream, bytes), Some(at)) => {
                 if self.streams_output() {
-                    vm::to_our_output(stream, &bytes);
+                    vm::write_to_stdio(stream, &bytes);
                 }
                 if stream == Stream::Out {
                     self.running[at].stdout.extend(bytes);
@@ -189,8 +189,8 @@ impl Reporter {
     /// All that a failed run printed, unless it was shown as it came, and why it ended if that is not in it.
     fn print_failure(&self, attempt: &Attempt) {
         if !self.streams_output() {
-            vm::to_our_output(Stream::Out, &attempt.log);
-            vm::to_our_output(Stream::Out, b"\n");
+            vm::write_to_stdio(Stream::Out, &attempt.log);
+            vm::write_to_stdio(Stream::Out, b"\n");
         }
         if !attempt.outcome.is_complete {
             for failure in &attempt.outcome.failures {

@@ -11,20 +11,20 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use anyhow::{Context as _, Result, bail};
 
 use super::job::Job;
-use super::machine::{Channels, Display, Machine, socket_pair};
 use super::mount::Mount;
+use super::process::{Channels, ConsoleOptions, GuestProcess, socket_pair};
 use super::qemu::{self, Share};
-use super::stream::{Piece, Scanner};
+use super::stream::{MarkerScanner, OutputChunk};
 use super::{Flavour, Options, user_mode};
 use crate::command::quote;
 use crate::workspace::Workspace;
 use crate::{setup, ui};
 
 /// How long a boot may take; emulated on a busy machine, it is a tenth of this.
-const BOOT_LIMIT: Duration = Duration::from_secs(120);
+const BOOT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Held while a guest is prepared: what is fetched and cached is made once.
-static PREPARING: Mutex<()> = Mutex::new(());
+static PREPARE_LOCK: Mutex<()> = Mutex::new(());
 
 /// One of the two outputs of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,33 +37,33 @@ pub enum Stream {
 #[derive(Debug)]
 pub struct Guest {
     // Dropped before the servers, which end with it.
-    machine: Machine,
+    process: GuestProcess,
     /// What serves this machine's files to it.
-    servers: Vec<Share>,
+    shares: Vec<Share>,
     commands: UnixStream,
-    events: Receiver<(Stream, Event)>,
+    events: Receiver<(Stream, OutputEvent)>,
     directory: PathBuf,
     timeout: Duration,
 }
 
 /// A guest whose process has just begun.
-pub struct Booting {
+pub struct BootingGuest {
     /// Kernel and kind, for the user.
-    pub what: String,
-    pub machine: Machine,
+    pub description: String,
+    pub process: GuestProcess,
     /// What it mounts once it is up, above this machine's files.
     pub mounts: Vec<Mount>,
-    pub servers: Vec<Share>,
+    pub shares: Vec<Share>,
 }
 
 #[derive(Debug)]
-enum Event {
-    Piece(Piece),
+enum OutputEvent {
+    Chunk(OutputChunk),
     Closed,
 }
 
 /// An output handler that passes everything on at once.
-pub fn to_our_output(stream: Stream, bytes: &[u8]) {
+pub fn write_to_stdio(stream: Stream, bytes: &[u8]) {
     // A closed pipe is noticed by whoever closed it.
     let _ignored = match stream {
         Stream::Out => {
@@ -89,8 +89,8 @@ impl Guest {
         options: &Options,
         terminal: bool,
     ) -> Result<Self> {
-        let preparing = PREPARING.lock().unwrap_or_else(PoisonError::into_inner);
-        setup::ensure(workspace, options.flavour.tools())?;
+        let preparing = PREPARE_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+        setup::ensure(workspace, options.flavour.required_tools())?;
         let shares = options.shares.iter().map(|path| {
             path.canonicalize()
                 .with_context(|| format!("failed to share {}", path.display()))
@@ -100,7 +100,7 @@ impl Guest {
             ..options.clone()
         };
         let started = Instant::now();
-        let marker = marker();
+        let marker = generate_marker();
         let (sender, events) = mpsc::channel();
         let (commands, commands_guest) = socket_pair()?;
         let (out, out_guest) = socket_pair()?;
@@ -110,7 +110,7 @@ impl Guest {
             out: out_guest.into(),
             err: err_guest.into(),
         };
-        let display = Display {
+        let display = ConsoleOptions {
             console: options.console,
             terminal,
         };
@@ -118,31 +118,31 @@ impl Guest {
             Flavour::Debian => qemu::start,
             Flavour::UserMode => user_mode::start,
         };
-        let Booting {
-            what,
-            machine,
+        let BootingGuest {
+            description,
+            process,
             mounts,
-            servers,
+            shares: servers,
         } = start(workspace, options, &marker, channels, display)?;
         drop(preparing);
-        ui::step(format_args!("booting {what}"));
+        ui::step(format_args!("booting {description}"));
         forward(Stream::Out, out, &marker, sender.clone());
         forward(Stream::Err, err, &marker, sender);
         let mut guest = Self {
-            machine,
-            servers,
+            process,
+            shares: servers,
             commands,
             events,
             directory: "/".into(),
             timeout: options.timeout,
         };
         guest
-            .finish(BOOT_LIMIT, BOOT_LIMIT, &mut to_our_output)
-            .with_context(|| format!("failed to boot {what}"))?;
+            .wait_for_exit_status(BOOT_TIMEOUT, BOOT_TIMEOUT, &mut write_to_stdio)
+            .with_context(|| format!("failed to boot {description}"))?;
         guest.mount(workspace, mounts)?;
         guest.directory = workspace.root.clone();
         ui::note(format_args!(
-            "{what} booted in {:.1} s",
+            "{description} booted in {:.1} s",
             started.elapsed().as_secs_f32()
         ));
         Ok(guest)
@@ -151,13 +151,13 @@ impl Guest {
     /// Runs a command; `output` gets what it writes, as it comes. Returns its
     /// exit status as a shell has it (128 + signal).
     pub fn run(&mut self, job: &Job, output: &mut dyn FnMut(Stream, &[u8])) -> Result<i32> {
-        let mut line = job.shell(&self.directory);
+        let mut line = job.to_shell_line(&self.directory);
         line.push('\n');
         self.commands
             .write_all(line.as_bytes())
             .with_context(|| format!("failed to send `{}` to the guest", job.line))?;
-        let limit = job.timeout.unwrap_or(self.timeout);
-        self.finish(limit, job.silence.unwrap_or(limit), output)
+        let timeout = job.timeout.unwrap_or(self.timeout);
+        self.wait_for_exit_status(timeout, job.idle_timeout.unwrap_or(timeout), output)
             .with_context(|| format!("failed to run `{}` in the guest", job.line))
     }
 
@@ -182,82 +182,87 @@ impl Guest {
     /// Paths in the guest are as here: the sources and the store read-only, the target directory and the
     /// shares writable. They may lie where the guest has a tmpfs.
     fn mount(&mut self, workspace: &Workspace, mounts: Vec<Mount>) -> Result<()> {
-        let here = [workspace.root.as_path(), workspace.store.root()];
-        let here = here.into_iter().filter(|directory| directory.exists());
-        let table: String = here
-            .map(|directory| Mount::host(directory, directory))
+        let host_dirs = [workspace.root.as_path(), workspace.store.root()];
+        let host_dirs = host_dirs.into_iter().filter(|directory| directory.exists());
+        let table: String = host_dirs
+            .map(|directory| Mount::bind_host_dir(directory, directory))
             .chain(mounts)
-            .map(|mount| mount.line())
+            .map(|mount| mount.fstab_line())
             .collect();
         let line = format!(
             "ip link set lo up; printf %s {} > /run/shares && mount -a -T /run/shares",
             quote(&table)
         );
-        self.capture(&Job::line(line))
+        self.capture(&Job::from_shell_line(line))
             .map(drop)
             .context("failed to mount the workspace in the guest")
     }
 
     /// Waits for the marker in both outputs.
-    fn finish(
+    fn wait_for_exit_status(
         &mut self,
-        limit: Duration,
-        silence: Duration,
+        timeout: Duration,
+        idle_timeout: Duration,
         output: &mut dyn FnMut(Stream, &[u8]),
     ) -> Result<i32> {
-        let deadline = Instant::now() + limit;
+        let deadline = Instant::now() + timeout;
         let mut open = 2;
         loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            match self.events.recv_timeout(left.min(silence)) {
-                Ok((stream, Event::Piece(Piece::Data(bytes)))) => output(stream, &bytes),
-                Ok((_, Event::Piece(Piece::End(status)))) => {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            match self.events.recv_timeout(remaining.min(idle_timeout)) {
+                Ok((stream, OutputEvent::Chunk(OutputChunk::Data(bytes)))) => {
+                    output(stream, &bytes)
+                }
+                Ok((_, OutputEvent::Chunk(OutputChunk::Exit(status)))) => {
                     open -= 1;
                     if open == 0 {
                         return Ok(status);
                     }
                 }
-                Ok((_, Event::Closed)) | Err(RecvTimeoutError::Disconnected) => {
-                    bail!("the guest exited unexpectedly: {}", self.last_words())
+                Ok((_, OutputEvent::Closed)) | Err(RecvTimeoutError::Disconnected) => {
+                    bail!(
+                        "the guest exited unexpectedly: {}",
+                        self.kill_and_collect_diagnostics()
+                    )
                 }
-                Err(RecvTimeoutError::Timeout) if silence < left => bail!(
+                Err(RecvTimeoutError::Timeout) if idle_timeout < remaining => bail!(
                     "killed the guest because it produced no output for {} s: {}",
-                    silence.as_secs(),
-                    self.last_words()
+                    idle_timeout.as_secs(),
+                    self.kill_and_collect_diagnostics()
                 ),
                 Err(RecvTimeoutError::Timeout) => bail!(
                     "killed the guest because it timed out after {} s: {}",
-                    limit.as_secs(),
-                    self.last_words()
+                    timeout.as_secs(),
+                    self.kill_and_collect_diagnostics()
                 ),
             }
         }
     }
 
-    fn last_words(&mut self) -> String {
-        let console = self.machine.last_words();
-        let mut words: Vec<String> = self.servers.iter_mut().filter_map(Share::failure).collect();
+    fn kill_and_collect_diagnostics(&mut self) -> String {
+        let console = self.process.kill_and_read_console();
+        let mut messages: Vec<String> = self.shares.iter_mut().filter_map(Share::failure).collect();
         if !console.is_empty() {
-            words.push(format!("last lines of the guest console:\n{console}"));
+            messages.push(format!("last lines of the guest console:\n{console}"));
         }
-        if words.is_empty() {
+        if messages.is_empty() {
             return "the guest console is empty".to_owned();
         }
-        words.join("\n")
+        messages.join("\n")
     }
 }
 
 /// Passes what comes from one output of the guest on, taken apart.
-fn forward(stream: Stream, mut from: UnixStream, marker: &str, to: Sender<(Stream, Event)>) {
-    let mut scanner = Scanner::new(marker);
+fn forward(stream: Stream, mut from: UnixStream, marker: &str, to: Sender<(Stream, OutputEvent)>) {
+    let mut scanner = MarkerScanner::new(marker);
     thread::spawn(move || {
         let mut buffer = vec![0; 65536];
         loop {
             match from.read(&mut buffer) {
                 Ok(0) | Err(_) => break,
                 Ok(length) => {
-                    for piece in scanner.feed(&buffer[..length]) {
-                        if to.send((stream, Event::Piece(piece))).is_err() {
+                    for chunk in scanner.feed(&buffer[..length]) {
+                        if to.send((stream, OutputEvent::Chunk(chunk))).is_err() {
                             return;
                         }
                     }
@@ -265,12 +270,12 @@ fn forward(stream: Stream, mut from: UnixStream, marker: &str, to: Sender<(Strea
             }
         }
         // The guest may have been dropped meanwhile.
-        let _ignored = to.send((stream, Event::Closed));
+        let _ignored = to.send((stream, OutputEvent::Closed));
     });
 }
 
 /// A word that no command's output contains by accident.
-fn marker() -> String {
+fn generate_marker() -> String {
     let now = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .map_or(0, |since| since.as_nanos());

@@ -13,14 +13,14 @@ pub struct Job {
     environment: Vec<(String, String)>,
     directory: Option<PathBuf>,
     pub(super) timeout: Option<Duration>,
-    pub(super) silence: Option<Duration>,
+    pub(super) idle_timeout: Option<Duration>,
 }
 
 impl Job {
     /// A program with its arguments.
-    pub fn new<W: AsRef<str>>(words: impl IntoIterator<Item = W>) -> Self {
-        let words: Vec<String> = words.into_iter().map(|w| quote(w.as_ref())).collect();
-        Self::line(words.join(" "))
+    pub fn new<W: AsRef<str>>(argv: impl IntoIterator<Item = W>) -> Self {
+        let argv: Vec<String> = argv.into_iter().map(|w| quote(w.as_ref())).collect();
+        Self::from_shell_line(argv.join(" "))
     }
 
     /// A script for bash.
@@ -29,13 +29,13 @@ impl Job {
     }
 
     /// A line for the guest's own shell.
-    pub(super) fn line(line: String) -> Self {
+    pub(super) fn from_shell_line(line: String) -> Self {
         Self {
             line,
             environment: Vec::new(),
             directory: None,
             timeout: None,
-            silence: None,
+            idle_timeout: None,
         }
     }
 
@@ -59,13 +59,13 @@ impl Job {
     }
 
     /// How long it may print nothing. A guest that hangs is found sooner by it than by the time limit.
-    pub fn silence(mut self, silence: Duration) -> Self {
-        self.silence = Some(silence);
+    pub fn idle_timeout(mut self, idle_timeout: Duration) -> Self {
+        self.idle_timeout = Some(idle_timeout);
         self
     }
 
     /// One line of bash.
-    pub(super) fn shell(&self, directory: &Path) -> String {
+    pub(super) fn to_shell_line(&self, directory: &Path) -> String {
         let directory = self.directory.as_deref().unwrap_or(directory);
         let mut line = format!("cd {} &&", quote(&directory.to_string_lossy()));
         for (name, value) in &self.environment {
@@ -81,10 +81,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_job_is_one_line_whatever_its_words() {
+    fn job_is_quoted_into_one_shell_line() {
         let line = Job::new(["printf", "a b\n"])
             .env("OVERLAY_BIN", "/t arget/overlay")
-            .shell(Path::new("/work"));
+            .to_shell_line(Path::new("/work"));
         assert_eq!(
             line,
             r"cd /work && OVERLAY_BIN='/t arget/overlay' printf $'a b\012'"

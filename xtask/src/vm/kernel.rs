@@ -42,7 +42,7 @@ impl Kernel {
     }
 
     /// How the names of its packages go on after `linux-image-` and `linux-source-`.
-    pub(super) fn package(self) -> &'static str {
+    pub(super) fn package_suffix(self) -> &'static str {
         match self {
             Self::Newest => "",
             Self::Kasan => Self::V6_12.version(),
@@ -68,7 +68,7 @@ impl fmt::Display for Kernel {
 
 /// A kernel on disk.
 #[derive(Debug, Clone)]
-pub struct Image {
+pub struct KernelImage {
     /// `uname -r`.
     pub release: String,
     /// The kernel itself.
@@ -78,7 +78,7 @@ pub struct Image {
 }
 
 /// Fetches a kernel, if it is not there yet. Needs no root.
-pub fn fetch(workspace: &Workspace, kernel: Kernel) -> Result<Image> {
+pub fn fetch(workspace: &Workspace, kernel: Kernel) -> Result<KernelImage> {
     const PACKAGE: &str = "linux-image-cloud-amd64";
     if !cfg!(target_arch = "x86_64") {
         bail!(
@@ -97,10 +97,10 @@ pub fn fetch(workspace: &Workspace, kernel: Kernel) -> Result<Image> {
         Kernel::Newest => newest_version(workspace, PACKAGE)?,
         _ => String::new(),
     };
-    let mut made_of = [&[PACKAGE], kernel.suites()].concat();
-    made_of.extend((!newest.is_empty()).then_some(newest.as_str()));
+    let mut cache_key = [&[PACKAGE], kernel.suites()].concat();
+    cache_key.extend((!newest.is_empty()).then_some(newest.as_str()));
     let kind = format!("linux-{kernel}");
-    let dir = workspace.store.get_or_create(&kind, &made_of, |dir| {
+    let dir = workspace.store.get_or_create(&kind, &cache_key, |dir| {
         let _timed = ui::timed(format_args!(
             "fetching Linux {kernel} for the test VM (Debian {})",
             kernel.suites().join(" or ")
@@ -109,7 +109,7 @@ pub fn fetch(workspace: &Workspace, kernel: Kernel) -> Result<Image> {
         let found = mirror::download(
             kernel.suites(),
             PACKAGE,
-            &format!("linux-image-{}", kernel.package()),
+            &format!("linux-image-{}", kernel.package_suffix()),
             &download,
         )?;
         ui::note(format_args!("{} {}", found.package, found.version));
@@ -122,7 +122,7 @@ pub fn fetch(workspace: &Workspace, kernel: Kernel) -> Result<Image> {
             fs::rename(dir.join("usr/lib"), dir.join("lib"))
                 .context("failed to move the modules")?;
         }
-        let image = find(dir).with_context(|| {
+        let image = find_image(dir).with_context(|| {
             format!(
                 "{} does not contain a kernel with modules",
                 found.deb.display()
@@ -141,7 +141,7 @@ pub fn fetch(workspace: &Workspace, kernel: Kernel) -> Result<Image> {
         }
         Ok(())
     })?;
-    find(&dir).with_context(|| format!("failed to find the kernel in {}", dir.display()))
+    find_image(&dir).with_context(|| format!("failed to find the kernel in {}", dir.display()))
 }
 
 /// The current version of Debian unstable's kernel. The mirror is queried once per process, so all guests of a run boot
@@ -171,16 +171,16 @@ fn newest_version(workspace: &Workspace, package: &str) -> Result<String> {
     Ok(VERSION.get_or_init(|| version).clone())
 }
 
-fn find(dir: &std::path::Path) -> Option<Image> {
+fn find_image(dir: &std::path::Path) -> Option<KernelImage> {
     let mut releases = fs::read_dir(dir.join("lib/modules")).ok()?;
     let release = releases.next()?.ok()?.file_name().into_string().ok()?;
     let modules = dir.join("lib/modules").join(&release);
-    let places = [
+    let candidates = [
         dir.join(format!("boot/vmlinuz-{release}")),
         modules.join("vmlinuz"),
     ];
-    let vmlinuz = places.into_iter().find(|path| path.exists())?;
-    Some(Image {
+    let vmlinuz = candidates.into_iter().find(|path| path.exists())?;
+    Some(KernelImage {
         modules,
         vmlinuz,
         release,
@@ -198,7 +198,7 @@ pub enum Flavour {
 
 impl Flavour {
     /// What its guests need on this machine.
-    pub fn tools(self) -> &'static [setup::Tool] {
+    pub fn required_tools(self) -> &'static [setup::Tool] {
         match self {
             Self::Debian => setup::QEMU_TOOLS,
             Self::UserMode => setup::USER_MODE_TOOLS,

@@ -9,25 +9,25 @@
 //! every tool of this machine is there, and nothing the guest does stays. Only the target directory (and
 //! `--share`) is writable. There is no network to the outside.
 
+mod cli;
 mod guest;
 mod job;
 mod kernel;
-mod machine;
 mod mount;
+mod process;
 mod qemu;
 mod stream;
 mod terminal;
 mod user_mode;
-mod verb;
 
-pub use guest::{Guest, Stream, to_our_output};
+pub use cli::{Arguments, KernelChoice, run, run_interactive};
+pub use guest::{Guest, Stream, write_to_stdio};
 pub use job::Job;
 pub use kernel::{Flavour, Kernel, fetch};
 pub use user_mode::{
     Arguments as BuildArguments, build, ensure as user_mode_kernel,
     is_available as has_user_mode_kernel, update as update_user_mode_kernel,
 };
-pub use verb::{Arguments, Choice, interactive, run};
 
 use std::path::PathBuf;
 use std::time::Duration;

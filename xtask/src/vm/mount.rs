@@ -6,46 +6,49 @@ use std::path::{Path, PathBuf};
 #[derive(Debug)]
 pub struct Mount {
     /// A device, a tag or a directory.
-    pub what: String,
+    pub source: String,
     /// Where, in the guest.
-    pub at: PathBuf,
+    pub target: PathBuf,
     /// Type of the file system.
-    pub kind: &'static str,
+    pub fs_type: &'static str,
     /// Its options, separated by commas.
     pub options: String,
 }
 
 impl Mount {
     /// A directory of this machine, read-only, whatever the guest has mounted above it.
-    pub fn host(directory: &Path, at: &Path) -> Self {
+    pub fn bind_host_dir(directory: &Path, target: &Path) -> Self {
         let from = Path::new("/run/host").join(directory.strip_prefix("/").unwrap_or(directory));
         Self {
-            what: from.to_string_lossy().into_owned(),
-            at: at.to_owned(),
-            kind: "none",
+            source: from.to_string_lossy().into_owned(),
+            target: target.to_owned(),
+            fs_type: "none",
             options: "bind,ro".to_owned(),
         }
     }
 
     /// The line, with its end.
-    pub fn line(&self) -> String {
+    pub fn fstab_line(&self) -> String {
         let Self {
-            what,
-            at,
-            kind,
+            source,
+            target,
+            fs_type,
             options,
         } = self;
-        let (what, at) = (field(what), field(&at.to_string_lossy()));
+        let (source, target) = (
+            escape_field(source),
+            escape_field(&target.to_string_lossy()),
+        );
         let comma = if options.is_empty() { "" } else { "," };
         format!(
-            "{what} {at} {kind} {}{comma}X-mount.mkdir 0 0\n",
-            field(options)
+            "{source} {target} {fs_type} {}{comma}X-mount.mkdir 0 0\n",
+            escape_field(options)
         )
     }
 }
 
 /// A text as a field of the table.
-fn field(text: &str) -> String {
+fn escape_field(text: &str) -> String {
     text.chars()
         .map(|c| match c {
             ' ' | '\t' | '\n' | '\\' => format!("\\{:03o}", u32::from(c)),
@@ -59,10 +62,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blanks_in_paths_do_not_end_the_field() {
-        let mount = Mount::host(Path::new("/a b\\c"), Path::new("/x\ty"));
+    fn whitespace_in_paths_is_escaped() {
+        let mount = Mount::bind_host_dir(Path::new("/a b\\c"), Path::new("/x\ty"));
         assert_eq!(
-            mount.line(),
+            mount.fstab_line(),
             "/run/host/a\\040b\\134c /x\\011y none bind,ro,X-mount.mkdir 0 0\n"
         );
     }

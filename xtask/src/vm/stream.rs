@@ -2,61 +2,61 @@
 
 /// A part of what came from one output of the guest.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Piece {
+pub enum OutputChunk {
     /// Output of the running command.
     Data(Vec<u8>),
     /// The command ended with this status.
-    End(i32),
+    Exit(i32),
 }
 
 /// Finds `\x1eMARKER:STATUS\n` in a stream that arrives in arbitrary pieces.
 #[derive(Debug)]
-pub struct Scanner {
+pub struct MarkerScanner {
     marker: Vec<u8>,
-    held: Vec<u8>,
+    buffer: Vec<u8>,
 }
 
-impl Scanner {
+impl MarkerScanner {
     /// `marker` must not occur in any output; it is random for each boot.
     pub fn new(marker: &str) -> Self {
         Self {
             marker: format!("\x1e{marker}:").into_bytes(),
-            held: Vec::new(),
+            buffer: Vec::new(),
         }
     }
 
     /// Takes the next bytes. What may be the start of a marker is held back.
-    pub fn feed(&mut self, bytes: &[u8]) -> Vec<Piece> {
-        self.held.extend_from_slice(bytes);
-        let mut pieces = Vec::new();
+    pub fn feed(&mut self, bytes: &[u8]) -> Vec<OutputChunk> {
+        self.buffer.extend_from_slice(bytes);
+        let mut chunks = Vec::new();
         loop {
             let start = self.marker_start();
             if start > 0 {
-                pieces.push(Piece::Data(self.held.drain(..start).collect()));
+                chunks.push(OutputChunk::Data(self.buffer.drain(..start).collect()));
             }
             match self.take_marker() {
-                Some(status) => pieces.push(Piece::End(status)),
-                None => return pieces,
+                Some(status) => chunks.push(OutputChunk::Exit(status)),
+                None => return chunks,
             }
         }
     }
 
     /// Where a marker, or what may become one, starts in what is held.
     fn marker_start(&self) -> usize {
-        (0..self.held.len())
+        (0..self.buffer.len())
             .find(|&at| {
-                let rest = &self.held[at..];
+                let rest = &self.buffer[at..];
                 rest.starts_with(&self.marker) || self.marker.starts_with(rest)
             })
-            .unwrap_or(self.held.len())
+            .unwrap_or(self.buffer.len())
     }
 
     /// Takes a whole marker from the front of what is held.
     fn take_marker(&mut self) -> Option<i32> {
-        let rest = self.held.strip_prefix(self.marker.as_slice())?;
+        let rest = self.buffer.strip_prefix(self.marker.as_slice())?;
         let end = rest.iter().position(|&byte| byte == b'\n')?;
         let status = std::str::from_utf8(&rest[..end]).ok()?.parse().ok()?;
-        self.held.drain(..self.marker.len() + end + 1);
+        self.buffer.drain(..self.marker.len() + end + 1);
         Some(status)
     }
 }
@@ -65,40 +65,43 @@ impl Scanner {
 mod tests {
     use super::*;
 
-    fn data(text: &str) -> Piece {
-        Piece::Data(text.as_bytes().to_vec())
+    fn data(text: &str) -> OutputChunk {
+        OutputChunk::Data(text.as_bytes().to_vec())
     }
 
     #[test]
-    fn output_before_and_after_a_marker_is_kept_apart() {
-        let mut scanner = Scanner::new("ab");
+    fn marker_splits_output() {
+        let mut scanner = MarkerScanner::new("ab");
         assert_eq!(
             scanner.feed(b"one\n\x1eab:3\ntwo"),
-            [data("one\n"), Piece::End(3), data("two")]
+            [data("one\n"), OutputChunk::Exit(3), data("two")]
         );
     }
 
     #[test]
-    fn a_marker_in_single_bytes_is_found() {
-        let mut scanner = Scanner::new("ab");
-        let pieces: Vec<Piece> = b"x\x1eab:127\n"
+    fn marker_split_across_reads_is_found() {
+        let mut scanner = MarkerScanner::new("ab");
+        let chunks: Vec<OutputChunk> = b"x\x1eab:127\n"
             .iter()
             .flat_map(|&byte| scanner.feed(&[byte]))
             .collect();
-        assert_eq!(pieces, [data("x"), Piece::End(127)]);
+        assert_eq!(chunks, [data("x"), OutputChunk::Exit(127)]);
     }
 
     #[test]
-    fn what_only_looks_like_a_marker_is_output() {
-        let mut scanner = Scanner::new("ab");
-        let mut pieces = scanner.feed(b"\x1ea");
-        assert_eq!(pieces, []);
-        pieces.extend(scanner.feed(b"c\n"));
-        assert_eq!(pieces, [data("\x1eac\n")]);
+    fn partial_marker_match_is_passed_through() {
+        let mut scanner = MarkerScanner::new("ab");
+        let mut chunks = scanner.feed(b"\x1ea");
+        assert_eq!(chunks, []);
+        chunks.extend(scanner.feed(b"c\n"));
+        assert_eq!(chunks, [data("\x1eac\n")]);
     }
 
     #[test]
-    fn output_is_not_held_back_without_need() {
-        assert_eq!(Scanner::new("ab").feed(b"prompt> "), [data("prompt> ")]);
+    fn output_without_marker_is_not_buffered() {
+        assert_eq!(
+            MarkerScanner::new("ab").feed(b"prompt> "),
+            [data("prompt> ")]
+        );
     }
 }

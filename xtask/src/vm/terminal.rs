@@ -6,9 +6,9 @@ use std::process::{Command, Stdio};
 use crate::command;
 
 /// Our terminal's settings, restored on drop: QEMU killed leaves it raw.
-pub struct Terminal(Option<OsString>);
+pub struct TerminalGuard(Option<OsString>);
 
-impl Terminal {
+impl TerminalGuard {
     pub fn save() -> Self {
         let settings = stty(&["-g".into()]).map(|s| s.trim().into());
         Self(settings)
@@ -22,7 +22,7 @@ impl Terminal {
     }
 }
 
-impl Drop for Terminal {
+impl Drop for TerminalGuard {
     fn drop(&mut self) {
         if let Some(settings) = self.0.take() {
             stty(&[settings]);

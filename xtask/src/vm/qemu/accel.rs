@@ -10,8 +10,8 @@ use anyhow::{Context as _, Result};
 
 use super::{Parts, boot};
 use crate::vm::Options;
-use crate::vm::kernel::Image;
-use crate::vm::machine::Display;
+use crate::vm::kernel::KernelImage;
+use crate::vm::process::ConsoleOptions;
 use crate::workspace::Workspace;
 use crate::{command, ui};
 
@@ -43,7 +43,7 @@ impl Accel {
     pub fn choose(
         workspace: &Workspace,
         options: &Options,
-        image: &Image,
+        image: &KernelImage,
         initramfs: &Path,
     ) -> Result<Self> {
         if options.icount || fs::File::options().write(true).open("/dev/kvm").is_err() {
@@ -103,7 +103,7 @@ impl Accel {
     }
 }
 
-fn probe(options: &Options, image: &Image, initramfs: &Path) -> Result<bool> {
+fn probe(options: &Options, image: &KernelImage, initramfs: &Path) -> Result<bool> {
     let parts = Parts {
         image,
         initramfs,
@@ -111,9 +111,9 @@ fn probe(options: &Options, image: &Image, initramfs: &Path) -> Result<bool> {
         kernel_arguments: "xtask.probe",
         shares: &[],
         channels: None,
-        display: Display::default(),
+        display: ConsoleOptions::default(),
     };
     let mut machine = boot(options, parts)?;
     machine.wait(PROBE_LIMIT);
-    Ok(machine.last_words().contains("xtask: probe ok"))
+    Ok(machine.kill_and_read_console().contains("xtask: probe ok"))
 }

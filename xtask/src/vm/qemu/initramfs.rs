@@ -16,7 +16,7 @@ use anyhow::{Context as _, Result, bail};
 use super::fstab;
 use super::modules::Dependencies;
 use crate::command;
-use crate::vm::kernel::Image;
+use crate::vm::kernel::KernelImage;
 use crate::workspace::write_if_changed;
 
 /// Our own files.
@@ -54,7 +54,7 @@ const PROGRAMS: &[(&str, &str)] = &[
 const MOUNT_POINTS: &[&str] = &["above", "dev", "host", "links", "new", "proc", "sys"];
 
 /// Returns the initramfs for this kernel, making it if any part is newer.
-pub fn ensure(image: &Image, dir: &Path) -> Result<PathBuf> {
+pub fn ensure(image: &KernelImage, dir: &Path) -> Result<PathBuf> {
     let files = files(image)?;
     let path = dir.join(format!(
         "initramfs-{}-{:016x}.cpio",
@@ -68,7 +68,7 @@ pub fn ensure(image: &Image, dir: &Path) -> Result<PathBuf> {
 }
 
 /// Path in the archive (without leading slash) → file of this machine.
-fn files(image: &Image) -> Result<BTreeMap<String, PathBuf>> {
+fn files(image: &KernelImage) -> Result<BTreeMap<String, PathBuf>> {
     let mut files = BTreeMap::new();
     for (path, name) in PROGRAMS {
         let program = command::find_program(name)

@@ -16,23 +16,23 @@ use anyhow::{Context as _, Result, bail};
 use self::accel::Accel;
 pub use self::share::Share;
 use super::Options;
-use super::guest::Booting;
-use super::kernel::{self, Image};
-use super::machine::{Channels, Display, Machine, ends_with_us, socket_pair};
+use super::guest::BootingGuest;
+use super::kernel::{self, KernelImage};
 use super::mount::Mount;
+use super::process::{Channels, ConsoleOptions, GuestProcess, command_with_pdeathsig, socket_pair};
 use crate::setup;
 use crate::workspace::Workspace;
 
 /// What QEMU is started with, besides the options.
 struct Parts<'a> {
-    image: &'a Image,
+    image: &'a KernelImage,
     initramfs: &'a Path,
     accel: Accel,
     /// Added to the kernel's command line.
     kernel_arguments: &'a str,
     shares: &'a [Share],
     channels: Option<Channels>,
-    display: Display,
+    display: ConsoleOptions,
 }
 
 /// Fetches what is missing and starts QEMU.
@@ -41,8 +41,8 @@ pub fn start(
     options: &Options,
     marker: &str,
     channels: Channels,
-    display: Display,
-) -> Result<Booting> {
+    display: ConsoleOptions,
+) -> Result<BootingGuest> {
     if !setup::is_root() {
         bail!(
             "the test VM requires root because it shares this machine's files through virtiofsd: \
@@ -60,15 +60,15 @@ pub fn start(
     for (number, path) in options.shares.iter().enumerate() {
         shares.push(Share::start(&format!("share{number}"), path, false)?);
     }
-    let mut mounts = vec![Mount::host(
+    let mut mounts = vec![Mount::bind_host_dir(
         &image.modules,
         &Path::new("/lib/modules").join(&image.release),
     )];
     // The root is mounted already.
     mounts.extend(shares.iter().skip(1).map(|share| Mount {
-        what: share.tag.clone(),
-        at: share.path.clone(),
-        kind: "virtiofs",
+        source: share.tag.clone(),
+        target: share.path.clone(),
+        fs_type: "virtiofs",
         options: String::new(),
     }));
     let kind = match accel {
@@ -92,22 +92,22 @@ pub fn start(
             display,
         },
     )?;
-    Ok(Booting {
-        what: format!("Linux {} ({processors}, {kind})", image.release),
-        machine,
+    Ok(BootingGuest {
+        description: format!("Linux {} ({processors}, {kind})", image.release),
+        process: machine,
         mounts,
-        servers: shares,
+        shares,
     })
 }
 
-fn boot(options: &Options, parts: Parts<'_>) -> Result<Machine> {
+fn boot(options: &Options, parts: Parts<'_>) -> Result<GuestProcess> {
     let (console_ours, console_guest) = socket_pair()?;
-    let mut qemu = ends_with_us("qemu-system-x86_64");
+    let mut qemu = command_with_pdeathsig("qemu-system-x86_64");
     arguments(&mut qemu, options, &parts, &console_guest);
     let Parts {
         channels, display, ..
     } = parts;
-    Machine::start(qemu, (console_ours, console_guest), channels, display)
+    GuestProcess::start(qemu, (console_ours, console_guest), channels, display)
         .context("failed to run QEMU")
 }
 

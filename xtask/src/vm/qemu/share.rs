@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use anyhow::{Context as _, Result};
 use command_fds::CommandFdExt as _;
 
-use crate::vm::machine::ends_with_us;
+use crate::vm::process::command_with_pdeathsig;
 
 /// A served directory; dropping it ends the server.
 #[derive(Debug)]
@@ -44,7 +44,7 @@ impl Share {
             .find(|program| Path::new(program).exists())
             .context("failed to find virtiofsd")?;
         let cache = if fixed { "always" } else { "auto" };
-        let server = ends_with_us(program)
+        let server = command_with_pdeathsig(program)
             .arg(format!("--fd={}", listener.as_raw_fd()))
             .preserved_fds(vec![listener.into()])
             // The options of the C and of the Rust virtiofsd.

@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result};
 use super::cache::{self, MODULES, PROGRAM};
 use super::prebuilt::Prebuilt;
 use super::recipe::Recipe;
-use crate::vm::{Choice, Kernel};
+use crate::vm::{Kernel, KernelChoice};
 use crate::workspace::{Workspace, create_dir_atomically};
 use crate::{command, mirror, setup, ui};
 
@@ -18,8 +18,8 @@ use crate::{command, mirror, setup, ui};
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
     /// Kernels to build; `all` is 6.1, 6.12 and newest
-    #[arg(long, value_enum, default_value_t = Choice::All, value_name = "VERSION")]
-    kernel: Choice,
+    #[arg(long, value_enum, default_value_t = KernelChoice::All, value_name = "VERSION")]
+    kernel: KernelChoice,
     /// Rebuild a cached kernel if Debian has published newer source
     #[arg(long)]
     update: bool,
@@ -33,7 +33,7 @@ pub fn build(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
     if let Some(out) = &arguments.out {
         fs::create_dir_all(out).with_context(|| format!("cannot create {}", out.display()))?;
     }
-    let newest = (arguments.kernel == Choice::All).then_some(Kernel::Newest);
+    let newest = (arguments.kernel == KernelChoice::All).then_some(Kernel::Newest);
     for kernel in arguments.kernel.kernels().iter().copied().chain(newest) {
         let entry = match arguments.update {
             true => cache::update(workspace, kernel)?,
@@ -65,7 +65,7 @@ pub fn compile(
         let found = mirror::download(
             kernel.suites(),
             "linux-source",
-            &format!("linux-source-{}", kernel.package()),
+            &format!("linux-source-{}", kernel.package_suffix()),
             &dir.join("apt"),
         )?;
         package = format!("{} {}", found.package, found.version);

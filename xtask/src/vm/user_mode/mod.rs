@@ -17,9 +17,9 @@ use anyhow::{Context as _, Result, bail};
 pub use self::build::{Arguments, build};
 use self::cache::{MODULES, PROGRAM};
 pub use self::cache::{ensure, is_available, update};
-use super::guest::Booting;
-use super::machine::{Channels, Display, Machine, ends_with_us, socket_pair};
+use super::guest::BootingGuest;
 use super::mount::Mount;
+use super::process::{Channels, ConsoleOptions, GuestProcess, command_with_pdeathsig, socket_pair};
 use super::{Kernel, Options};
 use crate::command;
 use crate::workspace::Workspace;
@@ -33,8 +33,8 @@ pub fn start(
     options: &Options,
     marker: &str,
     channels: Channels,
-    display: Display,
-) -> Result<Booting> {
+    display: ConsoleOptions,
+) -> Result<BootingGuest> {
     let files = cache::ensure(workspace, options.kernel)?;
     let program = files.join(PROGRAM);
     let release = command::capture(Command::new(&program).arg("--version"))?;
@@ -42,7 +42,7 @@ pub fn start(
     let (console_ours, console_guest) = socket_pair()?;
     // A process namespace, because a killed kernel leaves the processes of its guest behind. Its first process
     // is a shell: the signal by which the kernel ends itself after a panic does not reach a first process.
-    let mut kernel = ends_with_us("unshare");
+    let mut kernel = command_with_pdeathsig("unshare");
     kernel
         .args(["--pid", "--fork", "--kill-child=KILL"])
         .args(["sh", "-c", "\"$@\"; exit $?", "sh"])
@@ -77,31 +77,31 @@ pub fn start(
         .arg(format!("umid={name}"))
         .env("TMPDIR", memory_directory(options.memory)?);
     let writable = std::iter::once(&workspace.target).chain(&options.shares);
-    Ok(Booting {
-        what: format!("Linux {release} (user mode)"),
-        machine: Machine::start(
+    Ok(BootingGuest {
+        description: format!("Linux {release} (user mode)"),
+        process: GuestProcess::start(
             kernel,
             (console_ours, console_guest),
             Some(channels),
             display,
         )
         .context("failed to run user-mode Linux")?,
-        mounts: std::iter::once(Mount::host(
+        mounts: std::iter::once(Mount::bind_host_dir(
             &files.join(MODULES),
             &Path::new("/lib/modules").join(release),
         ))
         .chain(writable.map(|directory| host_directory(directory)))
         .collect(),
-        servers: Vec::new(),
+        shares: Vec::new(),
     })
 }
 
 /// A directory of this machine that the guest may write, at the same path.
 fn host_directory(directory: &Path) -> Mount {
     Mount {
-        what: "none".to_owned(),
-        at: directory.to_owned(),
-        kind: "hostfs",
+        source: "none".to_owned(),
+        target: directory.to_owned(),
+        fs_type: "hostfs",
         options: directory.to_string_lossy().into_owned(),
     }
 }

@@ -13,19 +13,19 @@ use anyhow::{Context as _, Result};
 use command_fds::CommandFdExt as _;
 
 /// Lines of the console kept for the message of a guest's death. A KASAN report has three stack traces.
-const KEPT_LINES: usize = 300;
+const MAX_CONSOLE_LINES: usize = 300;
 
 /// A running guest's process; dropping it kills the guest.
 #[derive(Debug)]
-pub struct Machine {
+pub struct GuestProcess {
     process: Child,
-    console: Console,
+    console: ConsoleBuffer,
     readers: Vec<JoinHandle<()>>,
 }
 
 /// The last lines of the guest's console and of the process's own messages.
 #[derive(Debug, Clone, Default)]
-struct Console(Arc<Mutex<VecDeque<String>>>);
+struct ConsoleBuffer(Arc<Mutex<VecDeque<String>>>);
 
 /// The guest's ends of its channels. The process gets them under the numbers that they have here; no
 /// other child of ours does, since one that held them would hide the guest's death.
@@ -38,23 +38,23 @@ pub struct Channels {
 
 /// Where the guest's console and our terminal go.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Display {
+pub struct ConsoleOptions {
     /// Whether the console is shown as it comes.
     pub console: bool,
     /// Whether the guest has our terminal.
     pub terminal: bool,
 }
 
-impl Machine {
+impl GuestProcess {
     /// Starts `process`, which writes the guest's console to `console`.
     pub fn start(
         mut process: Command,
         console: (UnixStream, UnixStream),
         channels: Option<Channels>,
-        display: Display,
+        display: ConsoleOptions,
     ) -> Result<Self> {
         let program = process.get_program().to_string_lossy().into_owned();
-        let (console_ours, console_guest) = console;
+        let (console_host, console_guest) = console;
         let terminal = |stdio: fn() -> Stdio| {
             if display.terminal {
                 Stdio::inherit()
@@ -62,24 +62,24 @@ impl Machine {
                 stdio()
             }
         };
-        let mut given = vec![OwnedFd::from(console_guest)];
+        let mut inherited_fds = vec![OwnedFd::from(console_guest)];
         if let Some(Channels { commands, out, err }) = channels {
-            given.extend([commands, out, err]);
+            inherited_fds.extend([commands, out, err]);
         }
         process
             .stdin(terminal(Stdio::null))
             .stdout(terminal(Stdio::null))
             .stderr(Stdio::piped())
-            .preserved_fds(given);
+            .preserved_fds(inherited_fds);
         let mut child = process
             .spawn()
             .with_context(|| format!("failed to start {program}"))?;
         // Our copies of the guest's ends would hide its end from us.
         drop(process);
-        let console = Console::default();
-        let mut readers = vec![console.follow(console_ours, display.console)];
+        let console = ConsoleBuffer::default();
+        let mut readers = vec![console.spawn_reader(console_host, display.console)];
         if let Some(stderr) = child.stderr.take() {
-            readers.push(console.follow(stderr, display.console));
+            readers.push(console.spawn_reader(stderr, display.console));
         }
         Ok(Self {
             process: child,
@@ -89,8 +89,8 @@ impl Machine {
     }
 
     /// Waits for the process to end by itself.
-    pub fn wait(&mut self, limit: Duration) -> bool {
-        let deadline = Instant::now() + limit;
+    pub fn wait(&mut self, timeout: Duration) -> bool {
+        let deadline = Instant::now() + timeout;
         while Instant::now() < deadline {
             if matches!(self.process.try_wait(), Ok(Some(_))) {
                 return true;
@@ -101,12 +101,12 @@ impl Machine {
     }
 
     /// Ends the guest and returns the last lines of the console.
-    pub fn last_words(&mut self) -> String {
-        self.end();
+    pub fn kill_and_read_console(&mut self) -> String {
+        self.kill();
         self.console.text()
     }
 
-    fn end(&mut self) {
+    fn kill(&mut self) {
         // It may have ended already.
         let _ignored = self.process.kill();
         let _ignored = self.process.wait();
@@ -116,26 +116,26 @@ impl Machine {
     }
 }
 
-impl Drop for Machine {
+impl Drop for GuestProcess {
     fn drop(&mut self) {
-        self.end();
+        self.kill();
     }
 }
 
-impl Console {
+impl ConsoleBuffer {
     /// All that is kept.
     fn text(&self) -> String {
         let lines = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         lines.iter().cloned().collect::<Vec<_>>().join("\n")
     }
 
-    fn follow(&self, from: impl Read + Send + 'static, show: bool) -> JoinHandle<()> {
+    fn spawn_reader(&self, from: impl Read + Send + 'static, show: bool) -> JoinHandle<()> {
         let lines = Arc::clone(&self.0);
         thread::spawn(move || {
             let mut from = BufReader::new(from);
             let mut line = Vec::new();
             while from.read_until(b'\n', &mut line).is_ok_and(|n| n > 0) {
-                let text = printable(&line);
+                let text = strip_escapes(&line);
                 line.clear();
                 if text.is_empty() {
                     continue;
@@ -144,7 +144,7 @@ impl Console {
                     eprintln!("[console] {text}");
                 }
                 let mut lines = lines.lock().unwrap_or_else(PoisonError::into_inner);
-                if lines.len() == KEPT_LINES {
+                if lines.len() == MAX_CONSOLE_LINES {
                     lines.pop_front();
                 }
                 lines.push_back(text);
@@ -154,7 +154,7 @@ impl Console {
 }
 
 /// A console line without the firmware's escape sequences.
-fn printable(line: &[u8]) -> String {
+fn strip_escapes(line: &[u8]) -> String {
     let mut text = String::new();
     let line = String::from_utf8_lossy(line);
     let mut chars = line.chars();
@@ -172,7 +172,7 @@ fn printable(line: &[u8]) -> String {
 }
 
 /// A command whose process is killed when xtask ends, in whatever way.
-pub fn ends_with_us(program: &str) -> Command {
+pub fn command_with_pdeathsig(program: &str) -> Command {
     let mut command = Command::new("setpriv");
     command.args(["--pdeathsig", "KILL", program]);
     command
@@ -188,9 +188,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_firmwares_escape_sequences_do_not_reach_the_user() {
+    fn firmware_escape_sequences_are_stripped() {
         assert_eq!(
-            printable(b"\x1bc\x1b[?7l\x1b[2JSeaBIOS (version 1)\r\n"),
+            strip_escapes(b"\x1bc\x1b[?7l\x1b[2JSeaBIOS (version 1)\r\n"),
             "SeaBIOS (version 1)"
         );
     }

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 
-use super::terminal::Terminal;
-use super::{Guest, Job, Kernel, Options, to_our_output};
+use super::terminal::TerminalGuard;
+use super::{Guest, Job, Kernel, Options, write_to_stdio};
 use crate::command;
 use crate::workspace::Workspace;
 
@@ -15,8 +15,8 @@ use crate::workspace::Workspace;
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
     /// Kernel to boot; `all` runs the command on each stable kernel in turn
-    #[arg(long, value_enum, default_value_t = Choice::V6_12, value_name = "VERSION")]
-    kernel: Choice,
+    #[arg(long, value_enum, default_value_t = KernelChoice::V6_12, value_name = "VERSION")]
+    kernel: KernelChoice,
     /// Use user-mode Linux instead of QEMU. It is fast, but has one CPU, no BPF JIT and no kernel
     /// modules
     #[arg(long, conflicts_with_all = ["cpus", "icount"])]
@@ -49,7 +49,7 @@ pub struct Arguments {
 
 /// Which kernels a verb runs on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum Choice {
+pub enum KernelChoice {
     /// Debian 12
     #[value(name = "6.1")]
     V6_1,
@@ -64,7 +64,7 @@ pub enum Choice {
     All,
 }
 
-impl Choice {
+impl KernelChoice {
     /// The kernels meant, oldest first.
     pub fn kernels(self) -> &'static [Kernel] {
         match self {
@@ -92,7 +92,7 @@ pub fn run(workspace: &Workspace, arguments: Arguments) -> Result<i32> {
     } = arguments;
     let mut status = 0;
     for &kernel in kernel.kernels() {
-        let usual = if user_mode {
+        let defaults = if user_mode {
             Options::user_mode(kernel)
         } else {
             Options::new(kernel)
@@ -100,47 +100,47 @@ pub fn run(workspace: &Workspace, arguments: Arguments) -> Result<i32> {
         let options = Options {
             cpus,
             icount,
-            memory: memory.unwrap_or(usual.memory),
+            memory: memory.unwrap_or(defaults.memory),
             shares: share.clone(),
             timeout: Duration::from_secs(timeout),
             console,
-            ..usual
+            ..defaults
         };
-        let this = match command.as_slice() {
-            [] => shell(workspace, &options)?,
+        let kernel_status = match command.as_slice() {
+            [] => run_shell(workspace, &options)?,
             [line] => {
-                Guest::boot(workspace, &options)?.run(&Job::script(line), &mut to_our_output)?
+                Guest::boot(workspace, &options)?.run(&Job::script(line), &mut write_to_stdio)?
             }
-            words => Guest::boot(workspace, &options)?.run(&Job::new(words), &mut to_our_output)?,
+            argv => Guest::boot(workspace, &options)?.run(&Job::new(argv), &mut write_to_stdio)?,
         };
         if status == 0 {
-            status = this;
+            status = kernel_status;
         }
     }
     Ok(status)
 }
 
 /// An interactive shell on our terminal, without time limit.
-fn shell(workspace: &Workspace, options: &Options) -> Result<i32> {
+fn run_shell(workspace: &Workspace, options: &Options) -> Result<i32> {
     if !std::io::stdin().is_terminal() {
         bail!(
             "an interactive shell requires a terminal: run this command in a terminal, or \
              specify a command with `cargo xtask vm -- COMMAND`"
         );
     }
-    interactive(workspace, options, "exec bash -l")
+    run_interactive(workspace, options, "exec bash -l")
 }
 
 /// A line of shell on our terminal, without time limit.
-pub fn interactive(workspace: &Workspace, options: &Options, line: &str) -> Result<i32> {
+pub fn run_interactive(workspace: &Workspace, options: &Options, line: &str) -> Result<i32> {
     if !std::io::stdin().is_terminal() {
         bail!(
             "an interactive session in the VM requires a terminal, but standard input is not a \
              terminal"
         );
     }
-    let size = Terminal::size();
-    let _restored = Terminal::save();
+    let size = TerminalGuard::size();
+    let _restored = TerminalGuard::save();
     let mut guest = Guest::boot_with(workspace, options, true)?;
     let size = size.map_or(String::new(), |(rows, columns)| {
         format!("stty rows {rows} columns {columns} < /dev/terminal; ")
@@ -152,5 +152,5 @@ pub fn interactive(workspace: &Workspace, options: &Options, line: &str) -> Resu
     ))
     .env("TERM", term)
     .timeout(Duration::from_secs(u64::from(u32::MAX)));
-    guest.run(&job, &mut to_our_output)
+    guest.run(&job, &mut write_to_stdio)
 }
