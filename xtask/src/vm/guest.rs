@@ -13,7 +13,7 @@ use anyhow::{Context as _, Result, bail};
 use super::job::Job;
 use super::mount::Mount;
 use super::process::{Channels, ConsoleOptions, GuestProcess, socket_pair};
-use super::qemu::{self, Share};
+use super::qemu::{self, VirtiofsShare};
 use super::stream::{MarkerScanner, OutputChunk};
 use super::{Flavour, Options, user_mode};
 use crate::command::quote;
@@ -39,7 +39,7 @@ pub struct Guest {
     // Dropped before the servers, which end with it.
     process: GuestProcess,
     /// What serves this machine's files to it.
-    shares: Vec<Share>,
+    shares: Vec<VirtiofsShare>,
     commands: UnixStream,
     events: Receiver<(Stream, OutputEvent)>,
     directory: PathBuf,
@@ -53,7 +53,7 @@ pub struct BootingGuest {
     pub process: GuestProcess,
     /// What it mounts once it is up, above this machine's files.
     pub mounts: Vec<Mount>,
-    pub shares: Vec<Share>,
+    pub shares: Vec<VirtiofsShare>,
 }
 
 #[derive(Debug)]
@@ -241,7 +241,11 @@ impl Guest {
 
     fn kill_and_collect_diagnostics(&mut self) -> String {
         let console = self.process.kill_and_read_console();
-        let mut messages: Vec<String> = self.shares.iter_mut().filter_map(Share::failure).collect();
+        let mut messages: Vec<String> = self
+            .shares
+            .iter_mut()
+            .filter_map(VirtiofsShare::failure)
+            .collect();
         if !console.is_empty() {
             messages.push(format!("last lines of the guest console:\n{console}"));
         }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 
-use super::{Parts, boot};
+use super::{BootConfig, boot};
 use crate::vm::Options;
 use crate::vm::kernel::KernelImage;
 use crate::vm::process::ConsoleOptions;
@@ -17,10 +17,10 @@ use crate::{command, ui};
 
 /// How long a guest on KVM may take to say that it runs; it takes about one
 /// second where KVM works.
-const PROBE_LIMIT: Duration = Duration::from_secs(8);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The file that says so in the trial's result.
-const WORKS: &str = "works";
+const KVM_WORKS_MARKER: &str = "works";
 
 /// QEMU 7.2 emulates cmpxchg16b wrongly with several CPUs: the guest's allocator
 /// crashes. And it translates `rep stosb` byte by byte, which a guest that is told
@@ -40,7 +40,7 @@ pub enum Accel {
 impl Accel {
     /// Chooses for this machine. The result of the trial holds until the machine is booted anew or QEMU
     /// changes.
-    pub fn choose(
+    pub fn detect(
         workspace: &Workspace,
         options: &Options,
         image: &KernelImage,
@@ -52,19 +52,19 @@ impl Accel {
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
         let qemu = command::capture(Command::new("qemu-system-x86_64").arg("--version"))
             .context("failed to get the QEMU version")?;
-        let trial = workspace
+        let probe_result = workspace
             .store
             .get_or_create("kvm-trial", &[&boot, &qemu], |dir| {
                 ui::note("checking whether KVM (/dev/kvm) can run a guest");
-                if probe(options, image, initramfs)? {
-                    fs::write(dir.join(WORKS), "")
+                if probe_kvm(options, image, initramfs)? {
+                    fs::write(dir.join(KVM_WORKS_MARKER), "")
                         .context("failed to cache the result of the KVM check")?;
                 } else {
                     ui::note("KVM does not work on this machine, so guests will be emulated");
                 }
                 Ok(())
             })?;
-        Ok(if trial.join(WORKS).exists() {
+        Ok(if probe_result.join(KVM_WORKS_MARKER).exists() {
             Self::Kvm
         } else {
             Self::Tcg
@@ -103,8 +103,8 @@ impl Accel {
     }
 }
 
-fn probe(options: &Options, image: &KernelImage, initramfs: &Path) -> Result<bool> {
-    let parts = Parts {
+fn probe_kvm(options: &Options, image: &KernelImage, initramfs: &Path) -> Result<bool> {
+    let config = BootConfig {
         image,
         initramfs,
         accel: Accel::Kvm,
@@ -113,7 +113,7 @@ fn probe(options: &Options, image: &KernelImage, initramfs: &Path) -> Result<boo
         channels: None,
         display: ConsoleOptions::default(),
     };
-    let mut machine = boot(options, parts)?;
-    machine.wait(PROBE_LIMIT);
+    let mut machine = boot(options, config)?;
+    machine.wait(PROBE_TIMEOUT);
     Ok(machine.kill_and_read_console().contains("xtask: probe ok"))
 }

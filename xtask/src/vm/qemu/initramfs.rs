@@ -14,22 +14,22 @@ use std::process::Command;
 use anyhow::{Context as _, Result, bail};
 
 use super::fstab;
-use super::modules::Dependencies;
+use super::modules::ModulesDep;
 use crate::command;
 use crate::vm::kernel::KernelImage;
 use crate::workspace::write_if_changed;
 
 /// Our own files.
-const TEXTS: &[(&str, &str)] = &[
+const EMBEDDED_FILES: &[(&str, &str)] = &[
     ("init", include_str!("init.sh")),
     ("guest.sh", include_str!("../guest.sh")),
-    ("first.fstab", fstab::FIRST),
-    ("host.fstab", fstab::HOST),
-    ("new.fstab", fstab::NEW),
+    ("first.fstab", fstab::EARLY),
+    ("host.fstab", fstab::HOST_ROOT),
+    ("new.fstab", fstab::GUEST_ROOT),
 ];
 
 /// What udev would put into /dev.
-const LINKS: &[(&str, &str)] = &[
+const DEV_SYMLINKS: &[(&str, &str)] = &[
     ("links/fd", "/proc/self/fd"),
     ("links/stdin", "/proc/self/fd/0"),
     ("links/stdout", "/proc/self/fd/1"),
@@ -55,26 +55,26 @@ const MOUNT_POINTS: &[&str] = &["above", "dev", "host", "links", "new", "proc", 
 
 /// Returns the initramfs for this kernel, making it if any part is newer.
 pub fn ensure(image: &KernelImage, dir: &Path) -> Result<PathBuf> {
-    let files = files(image)?;
+    let files = collect_files(image)?;
     let path = dir.join(format!(
         "initramfs-{}-{:016x}.cpio",
         image.release,
         fingerprint(&files)?
     ));
     if !path.exists() {
-        write_if_changed(&path, &archive(&files)?)?;
+        write_if_changed(&path, &build_cpio(&files)?)?;
     }
     Ok(path)
 }
 
 /// Path in the archive (without leading slash) → file of this machine.
-fn files(image: &KernelImage) -> Result<BTreeMap<String, PathBuf>> {
+fn collect_files(image: &KernelImage) -> Result<BTreeMap<String, PathBuf>> {
     let mut files = BTreeMap::new();
     for (path, name) in PROGRAMS {
         let program = command::find_program(name)
             .with_context(|| format!("cannot find `{name}`, which the test VM needs to boot"))?;
         let ldd = command::capture(Command::new("ldd").arg(&program).env("LC_ALL", "C"))?;
-        for library in libraries(&ldd) {
+        for library in parse_ldd(&ldd) {
             files.insert(library.trim_start_matches('/').to_owned(), library.into());
         }
         files.insert(path.trim_start_matches('/').to_owned(), program);
@@ -85,8 +85,8 @@ fn files(image: &KernelImage) -> Result<BTreeMap<String, PathBuf>> {
         fs::read_to_string(&path).with_context(|| format!("failed to read {}", path.display()))
     };
     let dep = read("modules.dep")?;
-    let mut needed: Vec<String> = Dependencies::parse(&dep)
-        .files(MODULES, &read("modules.builtin")?)?
+    let mut needed: Vec<String> = ModulesDep::parse(&dep)
+        .resolve(MODULES, &read("modules.builtin")?)?
         .into_iter()
         .map(str::to_owned)
         .collect();
@@ -108,14 +108,14 @@ fn files(image: &KernelImage) -> Result<BTreeMap<String, PathBuf>> {
 }
 
 /// The absolute paths in the output of `ldd`.
-fn libraries(ldd: &str) -> impl Iterator<Item = &str> {
+fn parse_ldd(ldd: &str) -> impl Iterator<Item = &str> {
     ldd.split_whitespace().filter(|word| word.starts_with('/'))
 }
 
 /// Changes when the archive would.
 fn fingerprint(files: &BTreeMap<String, PathBuf>) -> Result<u64> {
     let mut hasher = DefaultHasher::new();
-    (TEXTS, LINKS, MOUNT_POINTS).hash(&mut hasher);
+    (EMBEDDED_FILES, DEV_SYMLINKS, MOUNT_POINTS).hash(&mut hasher);
     for (name, path) in files {
         let meta =
             fs::metadata(path).with_context(|| format!("failed to read {}", path.display()))?;
@@ -124,19 +124,19 @@ fn fingerprint(files: &BTreeMap<String, PathBuf>) -> Result<u64> {
     Ok(hasher.finish())
 }
 
-fn archive(files: &BTreeMap<String, PathBuf>) -> Result<Vec<u8>> {
-    const DIRECTORY: u32 = 0o040_755;
-    const PROGRAM: u32 = 0o100_755;
-    const LINK: u32 = 0o120_777;
+fn build_cpio(files: &BTreeMap<String, PathBuf>) -> Result<Vec<u8>> {
+    const MODE_DIRECTORY: u32 = 0o040_755;
+    const MODE_EXECUTABLE: u32 = 0o100_755;
+    const MODE_SYMLINK: u32 = 0o120_777;
     let mut entries: BTreeMap<String, (u32, Vec<u8>)> = BTreeMap::new();
-    for (name, text) in TEXTS {
-        entries.insert((*name).into(), (PROGRAM, text.as_bytes().into()));
+    for (name, text) in EMBEDDED_FILES {
+        entries.insert((*name).into(), (MODE_EXECUTABLE, text.as_bytes().into()));
     }
-    for (name, target) in LINKS {
-        entries.insert((*name).into(), (LINK, target.as_bytes().into()));
+    for (name, target) in DEV_SYMLINKS {
+        entries.insert((*name).into(), (MODE_SYMLINK, target.as_bytes().into()));
     }
     for point in MOUNT_POINTS {
-        entries.insert((*point).into(), (DIRECTORY, Vec::new()));
+        entries.insert((*point).into(), (MODE_DIRECTORY, Vec::new()));
     }
     for (name, path) in files {
         let bytes = fs::read(path).with_context(|| format!("failed to read {}", path.display()))?;
@@ -146,12 +146,12 @@ fn archive(files: &BTreeMap<String, PathBuf>) -> Result<Vec<u8>> {
                 Some(parent) => {
                     entries
                         .entry(parent.into())
-                        .or_insert((DIRECTORY, Vec::new()));
+                        .or_insert((MODE_DIRECTORY, Vec::new()));
                 }
                 None => bail!("the path of {name} is not valid UTF-8"),
             }
         }
-        entries.insert(name.clone(), (PROGRAM, bytes));
+        entries.insert(name.clone(), (MODE_EXECUTABLE, bytes));
     }
     // A directory sorts before what is in it, as the kernel needs it.
     let inputs = entries
@@ -169,12 +169,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn libraries_are_the_absolute_paths_that_ldd_prints() {
+    fn parses_library_paths_from_ldd() {
         let ldd = "\tlinux-vdso.so.1 (0x00007ffd)\n\
                    \tlibc.so.6 => /lib/x86_64-linux-gnu/libc.so.6 (0x00007f1)\n\
                    \t/lib64/ld-linux-x86-64.so.2 (0x00007f2)\n";
         assert_eq!(
-            libraries(ldd).collect::<Vec<_>>(),
+            parse_ldd(ldd).collect::<Vec<_>>(),
             [
                 "/lib/x86_64-linux-gnu/libc.so.6",
                 "/lib64/ld-linux-x86-64.so.2"
@@ -185,7 +185,7 @@ mod tests {
     #[test]
     fn directories_come_before_their_content() {
         let files = BTreeMap::from([("lib/a/b".to_owned(), PathBuf::from("/proc/version"))]);
-        let bytes = archive(&files).expect("written");
+        let bytes = build_cpio(&files).expect("written");
         let position = |name: &str| {
             let name = format!("{name}\0");
             bytes

@@ -14,7 +14,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result, bail};
 
 use self::accel::Accel;
-pub use self::share::Share;
+pub use self::share::VirtiofsShare;
 use super::Options;
 use super::guest::BootingGuest;
 use super::kernel::{self, KernelImage};
@@ -24,13 +24,13 @@ use crate::setup;
 use crate::workspace::Workspace;
 
 /// What QEMU is started with, besides the options.
-struct Parts<'a> {
+struct BootConfig<'a> {
     image: &'a KernelImage,
     initramfs: &'a Path,
     accel: Accel,
     /// Added to the kernel's command line.
     kernel_arguments: &'a str,
-    shares: &'a [Share],
+    shares: &'a [VirtiofsShare],
     channels: Option<Channels>,
     display: ConsoleOptions,
 }
@@ -51,14 +51,18 @@ pub fn start(
     }
     let image = kernel::fetch(workspace, options.kernel)?;
     let initramfs = initramfs::ensure(&image, &workspace.cache_dir().join("vm"))?;
-    let accel = Accel::choose(workspace, options, &image, &initramfs)?;
+    let accel = Accel::detect(workspace, options, &image, &initramfs)?;
 
     let mut shares = vec![
-        Share::start("root", Path::new("/"), true)?,
-        Share::start("target", &workspace.target, false)?,
+        VirtiofsShare::start("root", Path::new("/"), true)?,
+        VirtiofsShare::start("target", &workspace.target, false)?,
     ];
     for (number, path) in options.shares.iter().enumerate() {
-        shares.push(Share::start(&format!("share{number}"), path, false)?);
+        shares.push(VirtiofsShare::start(
+            &format!("share{number}"),
+            path,
+            false,
+        )?);
     }
     let mut mounts = vec![Mount::bind_host_dir(
         &image.modules,
@@ -75,14 +79,14 @@ pub fn start(
         Accel::Kvm => "KVM",
         Accel::Tcg => "emulated",
     };
-    let processors = if options.icount {
+    let cpus = if options.icount {
         "1 CPU counting instructions".to_owned()
     } else {
         format!("{} CPUs", options.cpus)
     };
-    let machine = boot(
+    let process = boot(
         options,
-        Parts {
+        BootConfig {
             image: &image,
             initramfs: &initramfs,
             accel,
@@ -93,25 +97,30 @@ pub fn start(
         },
     )?;
     Ok(BootingGuest {
-        description: format!("Linux {} ({processors}, {kind})", image.release),
-        process: machine,
+        description: format!("Linux {} ({cpus}, {kind})", image.release),
+        process,
         mounts,
         shares,
     })
 }
 
-fn boot(options: &Options, parts: Parts<'_>) -> Result<GuestProcess> {
-    let (console_ours, console_guest) = socket_pair()?;
+fn boot(options: &Options, config: BootConfig<'_>) -> Result<GuestProcess> {
+    let (console_host, console_guest) = socket_pair()?;
     let mut qemu = command_with_pdeathsig("qemu-system-x86_64");
-    arguments(&mut qemu, options, &parts, &console_guest);
-    let Parts {
+    add_arguments(&mut qemu, options, &config, &console_guest);
+    let BootConfig {
         channels, display, ..
-    } = parts;
-    GuestProcess::start(qemu, (console_ours, console_guest), channels, display)
+    } = config;
+    GuestProcess::start(qemu, (console_host, console_guest), channels, display)
         .context("failed to run QEMU")
 }
 
-fn arguments(qemu: &mut Command, options: &Options, parts: &Parts<'_>, console: &UnixStream) {
+fn add_arguments(
+    qemu: &mut Command,
+    options: &Options,
+    config: &BootConfig<'_>,
+    console: &UnixStream,
+) {
     let memory = options.memory;
     qemu.args(["-nodefaults", "-no-user-config", "-display", "none"])
         .args(["-no-reboot", "-machine", "q35,memory-backend=ram"])
@@ -121,23 +130,23 @@ fn arguments(qemu: &mut Command, options: &Options, parts: &Parts<'_>, console: 
             "memory-backend-memfd,id=ram,size={memory}M,share=on"
         ))
         .args(["-m", &format!("{memory}M")])
-        .args(parts.accel.arguments(options));
+        .args(config.accel.arguments(options));
     // QEMU translates code again for each address at which it runs, so address randomization slows down every process.
     let layout = if options.icount { "" } else { " norandmaps" };
     qemu.arg("-kernel")
-        .arg(&parts.image.vmlinuz)
+        .arg(&config.image.vmlinuz)
         .arg("-initrd")
-        .arg(parts.initramfs)
+        .arg(config.initramfs)
         .arg("-append")
         .arg(format!(
             // A kernel that is broken must not go on testing.
             "console=ttyS0 quiet panic=-1 oops=panic mitigations=off{layout} {}",
-            parts.kernel_arguments
+            config.kernel_arguments
         ));
     qemu.arg("-chardev")
         .arg(format!("socket,id=console,fd={}", console.as_raw_fd()))
         .args(["-serial", "chardev:console", "-device", "virtio-serial-pci"]);
-    let ports = parts.channels.iter().flat_map(|channels| {
+    let ports = config.channels.iter().flat_map(|channels| {
         [
             ("commands", &channels.commands),
             ("out", &channels.out),
@@ -155,11 +164,11 @@ fn arguments(qemu: &mut Command, options: &Options, parts: &Parts<'_>, console: 
         qemu.args(["-netdev", &format!("hubport,id={nic},hubid=0")])
             .args(["-device", &format!("virtio-net-pci,netdev={nic},romfile=")]);
     }
-    if parts.display.terminal {
+    if config.display.terminal {
         qemu.args(["-chardev", "stdio,id=terminal,signal=off"])
             .args(["-device", "virtconsole,chardev=terminal"]);
     }
-    for Share { tag, socket, .. } in parts.shares {
+    for VirtiofsShare { tag, socket, .. } in config.shares {
         qemu.arg("-chardev")
             .arg(format!("socket,id={tag},path={socket},abstract=on"))
             .arg("-device")

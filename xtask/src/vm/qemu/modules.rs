@@ -6,21 +6,24 @@ use anyhow::{Context as _, Result};
 
 /// The content of a `modules.dep`, as written by depmod.
 #[derive(Debug)]
-pub struct Dependencies<'a> {
+pub struct ModulesDep<'a> {
     /// Module name → (file, files it needs), relative to the directory of
     /// `modules.dep`.
     by_name: BTreeMap<String, (&'a str, Vec<&'a str>)>,
 }
 
-impl<'a> Dependencies<'a> {
+impl<'a> ModulesDep<'a> {
     /// Reads lines of the form `file: file file …`. depmod lists all
     /// dependencies, also the indirect ones.
     pub fn parse(text: &'a str) -> Self {
         let by_name = text
             .lines()
             .filter_map(|line| {
-                let (file, needs) = line.split_once(':')?;
-                Some((name(file)?, (file, needs.split_whitespace().collect())))
+                let (file, dependencies) = line.split_once(':')?;
+                Some((
+                    module_name(file)?,
+                    (file, dependencies.split_whitespace().collect()),
+                ))
             })
             .collect();
         Self { by_name }
@@ -28,26 +31,26 @@ impl<'a> Dependencies<'a> {
 
     /// The files of these modules and of all they depend on. Names in `builtin`
     /// (`modules.builtin`) need no file.
-    pub fn files(&self, wanted: &[&str], builtin: &str) -> Result<BTreeSet<&'a str>> {
-        let builtin: BTreeSet<String> = builtin.lines().filter_map(name).collect();
+    pub fn resolve(&self, modules: &[&str], builtin: &str) -> Result<BTreeSet<&'a str>> {
+        let builtin: BTreeSet<String> = builtin.lines().filter_map(module_name).collect();
         let mut files = BTreeSet::new();
-        for module in wanted {
+        for module in modules {
             if builtin.contains(*module) {
                 continue;
             }
-            let (file, needs) = self
+            let (file, dependencies) = self
                 .by_name
                 .get(*module)
                 .with_context(|| format!("this kernel has no module `{module}`"))?;
             files.insert(*file);
-            files.extend(needs);
+            files.extend(dependencies);
         }
         Ok(files)
     }
 }
 
 /// `kernel/net/ipv4/esp4.ko.xz` → `esp4`, with `-` and `_` being the same.
-fn name(file: &str) -> Option<String> {
+fn module_name(file: &str) -> Option<String> {
     let file = file.rsplit('/').next()?;
     let (name, _suffix) = file.split_once(".ko")?;
     Some(name.replace('-', "_"))
@@ -65,9 +68,9 @@ kernel/crypto/xts-mode.ko.xz:
 ";
 
     #[test]
-    fn a_module_brings_what_it_depends_on() {
-        let files = Dependencies::parse(DEP)
-            .files(&["virtiofs"], "")
+    fn resolves_module_with_dependencies() {
+        let files = ModulesDep::parse(DEP)
+            .resolve(&["virtiofs"], "")
             .expect("known");
         assert_eq!(
             files.into_iter().collect::<Vec<_>>(),
@@ -81,21 +84,21 @@ kernel/crypto/xts-mode.ko.xz:
 
     #[test]
     fn a_built_in_module_needs_no_file() {
-        let files = Dependencies::parse("")
-            .files(&["virtio_pci"], "kernel/drivers/virtio/virtio_pci.ko\n")
+        let files = ModulesDep::parse("")
+            .resolve(&["virtio_pci"], "kernel/drivers/virtio/virtio_pci.ko\n")
             .expect("built in");
         assert!(files.is_empty());
     }
 
     #[test]
-    fn dash_and_underscore_name_the_same_module() {
-        assert!(Dependencies::parse(DEP).files(&["xts_mode"], "").is_ok());
+    fn dash_and_underscore_are_equivalent() {
+        assert!(ModulesDep::parse(DEP).resolve(&["xts_mode"], "").is_ok());
     }
 
     #[test]
-    fn an_unknown_module_is_an_error_that_names_it() {
-        let error = Dependencies::parse(DEP)
-            .files(&["esp4"], "")
+    fn error_names_unknown_module() {
+        let error = ModulesDep::parse(DEP)
+            .resolve(&["esp4"], "")
             .expect_err("missing");
         assert!(error.to_string().contains("`esp4`"));
     }

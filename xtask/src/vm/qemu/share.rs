@@ -15,7 +15,7 @@ use crate::vm::process::command_with_pdeathsig;
 
 /// A served directory; dropping it ends the server.
 #[derive(Debug)]
-pub struct Share {
+pub struct VirtiofsShare {
     /// Name by which the guest mounts it.
     pub tag: String,
     /// Where it is, here and in the guest.
@@ -25,10 +25,10 @@ pub struct Share {
     server: Child,
 }
 
-impl Share {
+impl VirtiofsShare {
     /// Serves `path`. With `fixed`, the guest may cache without asking, which
     /// is right for what nobody changes meanwhile.
-    pub fn start(tag: &str, path: &Path, fixed: bool) -> Result<Self> {
+    pub fn start(tag: &str, path: &Path, immutable: bool) -> Result<Self> {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let socket = format!(
             "overlay-xtask-{}-{}",
@@ -43,7 +43,7 @@ impl Share {
             .into_iter()
             .find(|program| Path::new(program).exists())
             .context("failed to find virtiofsd")?;
-        let cache = if fixed { "always" } else { "auto" };
+        let cache = if immutable { "always" } else { "auto" };
         let server = command_with_pdeathsig(program)
             .arg(format!("--fd={}", listener.as_raw_fd()))
             .preserved_fds(vec![listener.into()])
@@ -72,17 +72,17 @@ impl Share {
         if status.success() {
             return None;
         }
-        let mut said = String::new();
-        let _ignored = self.server.stderr.as_mut()?.read_to_string(&mut said);
+        let mut stderr = String::new();
+        let _ignored = self.server.stderr.as_mut()?.read_to_string(&mut stderr);
         Some(format!(
             "virtiofsd for {} exited ({status}): {}",
             self.path.display(),
-            said.trim()
+            stderr.trim()
         ))
     }
 }
 
-impl Drop for Share {
+impl Drop for VirtiofsShare {
     fn drop(&mut self) {
         // It may have ended already, with QEMU's connection.
         let _ignored = self.server.kill();
