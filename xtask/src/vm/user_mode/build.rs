@@ -7,8 +7,8 @@ use std::thread;
 
 use anyhow::{Context as _, Result};
 
-use super::cache::{self, MODULES, PROGRAM};
-use super::prebuilt::Prebuilt;
+use super::cache::{self, KERNEL_FILE, MODULES_DIR};
+use super::prebuilt::PrebuiltDir;
 use super::recipe::Recipe;
 use crate::vm::{Kernel, KernelChoice};
 use crate::workspace::{Workspace, create_dir_atomically};
@@ -41,7 +41,7 @@ pub fn build(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
         };
         ui::note(entry.display());
         if let Some(out) = &arguments.out {
-            ui::note(Prebuilt(out.clone()).pack(kernel, &entry)?.display());
+            ui::note(PrebuiltDir(out.clone()).pack(kernel, &entry)?.display());
         }
     }
     Ok(())
@@ -101,7 +101,7 @@ pub fn compile(
         command::run(make().arg(all_config).arg("allnoconfig"))?;
         let jobs = thread::available_parallelism().map_or(1, usize::from);
         command::run(make().arg(format!("-j{jobs}")).args(["linux", "modules"]))?;
-        let (built, program) = (source.join("linux"), entry.join(PROGRAM));
+        let (built, program) = (source.join("linux"), entry.join(KERNEL_FILE));
         if kernel == Kernel::Kasan {
             // The debug information maps the addresses of a report to source lines.
             fs::copy(&built, &program)
@@ -109,7 +109,7 @@ pub fn compile(
         } else {
             command::run(Command::new("strip").arg("-o").arg(&program).arg(&built))?;
         }
-        install_modules(&mut make(), dir, &entry.join(MODULES))
+        install_modules(&mut make(), dir, &entry.join(MODULES_DIR))
     })?;
     // Two gigabytes that serve nothing else.
     fs::remove_dir_all(&scratch)

@@ -1,4 +1,4 @@
-//! User-mode kernels in the cache. A kernel gets there from a [`Prebuilt`] directory or from a build of its [`Recipe`].
+//! User-mode kernels in the cache. A kernel gets there from a [`PrebuiltDir`] directory or from a build of its [`Recipe`].
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -8,36 +8,36 @@ use std::sync::{Mutex, PoisonError};
 use anyhow::{Context as _, Result, bail};
 
 use super::build;
-use super::prebuilt::{Prebuilt, Unusable, VARIABLE};
+use super::prebuilt::{PREBUILT_DIR_ENV, PrebuiltDir, PrebuiltError};
 use super::recipe::Recipe;
 use crate::vm::Kernel;
 use crate::workspace::Workspace;
 use crate::{mirror, setup, ui};
 
 /// Name of the kernel's executable in a cache entry and in an archive.
-pub const PROGRAM: &str = "linux";
+pub const KERNEL_FILE: &str = "linux";
 /// Name of the directory with the kernel's modules.
-pub const MODULES: &str = "modules";
+pub const MODULES_DIR: &str = "modules";
 /// Name of the file in a cache entry that records the source package and the recipe's hash.
-pub const ORIGIN: &str = "origin";
+pub const ORIGIN_FILE: &str = "origin";
 
 /// Whether [`ensure`] can return `kernel` without building it.
 pub fn is_available(workspace: &Workspace, kernel: Kernel) -> Result<bool> {
     let recipe = Recipe::read(&workspace.root, kernel)?;
-    let cached = workspace.store.get(&kind(kernel), &[&recipe.digest]);
-    Ok(cached.is_some() || prebuilt(kernel, &recipe)?.is_some())
+    let cached = workspace.store.get(&store_kind(kernel), &[&recipe.digest]);
+    Ok(cached.is_some() || find_prebuilt(kernel, &recipe)?.is_some())
 }
 
 /// The directory of prebuilt kernels, if one is selected and has `kernel`. Warns once if it does not have it.
-fn prebuilt(kernel: Kernel, recipe: &Recipe) -> Result<Option<Prebuilt>> {
+fn find_prebuilt(kernel: Kernel, recipe: &Recipe) -> Result<Option<PrebuiltDir>> {
     static WARNED: Mutex<BTreeSet<Kernel>> = Mutex::new(BTreeSet::new());
-    let Some(prebuilt) = Prebuilt::from_environment()? else {
+    let Some(prebuilt) = PrebuiltDir::from_environment()? else {
         return Ok(None);
     };
     let reason = match prebuilt.check(kernel, recipe) {
         Ok(()) => return Ok(Some(prebuilt)),
-        Err(Unusable::Missing) => "does not contain it",
-        Err(Unusable::OtherRecipe) => "contains a build from a different recipe",
+        Err(PrebuiltError::Missing) => "does not contain it",
+        Err(PrebuiltError::RecipeMismatch) => "contains a build from a different recipe",
     };
     if WARNED
         .lock()
@@ -45,7 +45,7 @@ fn prebuilt(kernel: Kernel, recipe: &Recipe) -> Result<Option<Prebuilt>> {
         .insert(kernel)
     {
         ui::warn(format_args!(
-            "no prebuilt Linux {kernel}: {VARIABLE} ({}) {reason}. `cargo xtask kernel --out DIR` updates such a directory",
+            "no prebuilt Linux {kernel}: {PREBUILT_DIR_ENV} ({}) {reason}. `cargo xtask kernel --out DIR` updates such a directory",
             prebuilt.0.display()
         ));
     }
@@ -61,7 +61,7 @@ pub fn ensure(workspace: &Workspace, kernel: Kernel) -> Result<PathBuf> {
         );
     }
     let recipe = Recipe::read(&workspace.root, kernel)?;
-    let fill = |entry: &Path| match prebuilt(kernel, &recipe)? {
+    let fill = |entry: &Path| match find_prebuilt(kernel, &recipe)? {
         Some(prebuilt) => {
             setup::ensure(workspace, setup::USER_MODE_TOOLS)?;
             prebuilt.unpack(kernel, entry)
@@ -70,7 +70,7 @@ pub fn ensure(workspace: &Workspace, kernel: Kernel) -> Result<PathBuf> {
     };
     workspace
         .store
-        .get_or_create(&kind(kernel), &[&recipe.digest], fill)
+        .get_or_create(&store_kind(kernel), &[&recipe.digest], fill)
 }
 
 /// Like [`ensure`], but rebuilds the kernel if Debian has published a newer source package.
@@ -82,23 +82,23 @@ pub fn update(workspace: &Workspace, kernel: Kernel) -> Result<PathBuf> {
     }
     let newest = mirror::newest_version(kernel.suites(), "linux-source", &workspace.cache_dir())?;
     let recipe = Recipe::read(&workspace.root, kernel)?;
-    if fs::read_to_string(entry.join(ORIGIN)).is_ok_and(|it| it == recipe.origin(&newest)) {
+    if fs::read_to_string(entry.join(ORIGIN_FILE)).is_ok_and(|it| it == recipe.origin(&newest)) {
         return Ok(entry);
     }
     ui::note(format_args!("Debian has a newer kernel: {newest}"));
     let fill = |entry: &Path| compile(workspace, kernel, &recipe, entry);
     workspace
         .store
-        .replace(&kind(kernel), &[&recipe.digest], fill)
+        .replace(&store_kind(kernel), &[&recipe.digest], fill)
 }
 
 fn compile(workspace: &Workspace, kernel: Kernel, recipe: &Recipe, entry: &Path) -> Result<()> {
     let source = build::compile(workspace, kernel, recipe, entry)?;
-    let origin = entry.join(ORIGIN);
+    let origin = entry.join(ORIGIN_FILE);
     fs::write(&origin, recipe.origin(&source))
         .with_context(|| format!("cannot write {}", origin.display()))
 }
 
-fn kind(kernel: Kernel) -> String {
+fn store_kind(kernel: Kernel) -> String {
     format!("user-mode-linux-{kernel}")
 }

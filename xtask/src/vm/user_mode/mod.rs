@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use anyhow::{Context as _, Result, bail};
 
 pub use self::build::{Arguments, build};
-use self::cache::{MODULES, PROGRAM};
+use self::cache::{KERNEL_FILE, MODULES_DIR};
 pub use self::cache::{ensure, is_available, update};
 use super::guest::BootingGuest;
 use super::mount::Mount;
@@ -25,7 +25,7 @@ use crate::command;
 use crate::workspace::Workspace;
 
 /// Where its memory can be, a sparse file. On a disk the guest is slower.
-const MEMORY: [&str; 3] = ["/dev/shm", "/tmp", "/var/tmp"];
+const MEMORY_DIRS: [&str; 3] = ["/dev/shm", "/tmp", "/var/tmp"];
 
 /// Starts the kernel, after putting it into the cache if necessary.
 pub fn start(
@@ -36,10 +36,10 @@ pub fn start(
     display: ConsoleOptions,
 ) -> Result<BootingGuest> {
     let files = cache::ensure(workspace, options.kernel)?;
-    let program = files.join(PROGRAM);
+    let program = files.join(KERNEL_FILE);
     let release = command::capture(Command::new(&program).arg("--version"))?;
     let release = release.trim();
-    let (console_ours, console_guest) = socket_pair()?;
+    let (console_host, console_guest) = socket_pair()?;
     // A process namespace, because a killed kernel leaves the processes of its guest behind. Its first process
     // is a shell: the signal by which the kernel ends itself after a panic does not reach a first process.
     let mut kernel = command_with_pdeathsig("unshare");
@@ -71,7 +71,7 @@ pub fn start(
     }
     let init = workspace.root.join("xtask/src/vm/user_mode/init.sh");
     kernel.arg(format!("init=\"{}\"", init.display()));
-    let (directory, name) = identity(workspace)?;
+    let (directory, name) = allocate_umid(workspace)?;
     kernel
         .arg(format!("uml_dir={}/", directory.display()))
         .arg(format!("umid={name}"))
@@ -81,23 +81,23 @@ pub fn start(
         description: format!("Linux {release} (user mode)"),
         process: GuestProcess::start(
             kernel,
-            (console_ours, console_guest),
+            (console_host, console_guest),
             Some(channels),
             display,
         )
         .context("failed to run user-mode Linux")?,
         mounts: std::iter::once(Mount::bind_host_dir(
-            &files.join(MODULES),
+            &files.join(MODULES_DIR),
             &Path::new("/lib/modules").join(release),
         ))
-        .chain(writable.map(|directory| host_directory(directory)))
+        .chain(writable.map(|directory| hostfs_mount(directory)))
         .collect(),
         shares: Vec::new(),
     })
 }
 
 /// A directory of this machine that the guest may write, at the same path.
-fn host_directory(directory: &Path) -> Mount {
+fn hostfs_mount(directory: &Path) -> Mount {
     Mount {
         source: "none".to_owned(),
         target: directory.to_owned(),
@@ -108,17 +108,17 @@ fn host_directory(directory: &Path) -> Mount {
 
 /// Where the kernel notes its process id, and the name of the guest there. What guests that were killed
 /// have left goes.
-fn identity(workspace: &Workspace) -> Result<(PathBuf, String)> {
+fn allocate_umid(workspace: &Workspace) -> Result<(PathBuf, String)> {
     static COUNT: AtomicU32 = AtomicU32::new(0);
     let directory = workspace.cache_dir().join("user-mode");
     fs::create_dir_all(&directory)
         .with_context(|| format!("failed to create {}", directory.display()))?;
-    for left in fs::read_dir(&directory).into_iter().flatten().flatten() {
-        let name = left.file_name();
+    for entry in fs::read_dir(&directory).into_iter().flatten().flatten() {
+        let name = entry.file_name();
         let owner = name.to_str().and_then(|name| name.split('-').next());
         if !owner.is_some_and(|pid| Path::new("/proc").join(pid).exists()) {
             // Another xtask may remove it at the same time.
-            let _ignored = fs::remove_dir_all(left.path());
+            let _ignored = fs::remove_dir_all(entry.path());
         }
     }
     let count = COUNT.fetch_add(1, Ordering::Relaxed);
@@ -127,15 +127,18 @@ fn identity(workspace: &Workspace) -> Result<(PathBuf, String)> {
 
 /// The first directory that has room for the guest's memory.
 fn memory_directory(mib: u32) -> Result<&'static str> {
-    let room = |directory: &str| {
+    let has_space = |directory: &str| {
         rustix::fs::statvfs(directory)
-            .is_ok_and(|of| of.f_bavail * of.f_frsize / (1 << 20) >= u64::from(mib))
+            .is_ok_and(|stats| stats.f_bavail * stats.f_frsize / (1 << 20) >= u64::from(mib))
     };
-    let Some(directory) = MEMORY.into_iter().find(|directory| room(directory)) else {
+    let Some(directory) = MEMORY_DIRS
+        .into_iter()
+        .find(|directory| has_space(directory))
+    else {
         bail!(
             "not enough free space for the guest's memory ({mib} MiB) in any of these \
              directories: {}",
-            MEMORY.join(", ")
+            MEMORY_DIRS.join(", ")
         );
     };
     Ok(directory)
