@@ -21,6 +21,9 @@ use super::{
     xfrm::wire::Request,
 };
 
+/// Log target. Users filter on this name, so it does not follow the module path.
+const LOG: &str = "overlay_agent::kernel::query_redirect";
+
 const REDIRECT_TABLE: &str = "overlay_dns";
 const NXDOMAIN_TABLE: &str = "overlay_names";
 const OUTPUT: &str = "output";
@@ -65,7 +68,7 @@ impl DnsRedirect {
     /// Removes the redirection. Needs a tokio runtime.
     pub fn remove(self) {
         if let Err(error) = self.socket.commit(vec![delete_table(REDIRECT_TABLE, true)]) {
-            tracing::debug!(
+            tracing::debug!(target: LOG,
                 "failed to delete the nftables table {REDIRECT_TABLE}; the kernel will remove it \
                  later: {error}"
             );
@@ -78,7 +81,7 @@ impl DnsRedirect {
     /// Lets the first server say again that names don't exist.
     pub fn allow_nxdomain(&self) {
         if let Err(error) = delete_nxdomain_table(&self.socket) {
-            tracing::debug!("failed to delete the nftables table {NXDOMAIN_TABLE}: {error}");
+            tracing::debug!(target: LOG, "failed to delete the nftables table {NXDOMAIN_TABLE}: {error}");
         }
     }
 

@@ -10,6 +10,9 @@ use super::{
 };
 use crate::state::gateways;
 
+/// Log target. Users filter on this name, so it does not follow the module path.
+const LOG: &str = "overlay_agent::kernel::firewall::gateway";
+
 /// Replaces the table in one transaction. Connections go on: the kernel remembers their translation.
 pub(super) async fn apply(host: &Host, desired: Option<&GatewayTable>) -> Result<(), HostError> {
     let before = gateways::read_table(&host.directories.run).map(|applied| applied.table);
@@ -23,7 +26,7 @@ pub(super) async fn apply(host: &Host, desired: Option<&GatewayTable>) -> Result
     if !ports.is_empty()
         && let Err(error) = conntrack::flush_udp_ports(&ports).await
     {
-        tracing::warn!(%error, "failed to delete conntrack entries; existing clients of published UDP ports reach \
+        tracing::warn!(target: LOG, %error, "failed to delete conntrack entries; existing clients of published UDP ports reach \
              the new destination only after their entries expire");
     }
     Ok(())

@@ -12,6 +12,9 @@ use tokio::sync::oneshot;
 
 use super::netns::{Netns, NetnsError};
 
+/// Log target. Users filter on this name, so it does not follow the module path.
+const LOG: &str = "overlay_agent::kernel::netns_visitor";
+
 type Job = Box<dyn FnOnce() + Send>;
 
 /// Clones share the thread, which ends with the last of them.
@@ -31,7 +34,7 @@ impl NetnsWorker {
                     job();
                     // A thread keeps the namespace alive that it is in.
                     if let Err(error) = home.enter() {
-                        tracing::error!(
+                        tracing::error!(target: LOG,
                             "the network namespace worker thread failed to return to its own \
                              namespace and is stopping: {error}"
                         );

@@ -24,6 +24,9 @@ use super::{
     sysctl,
 };
 
+/// Log target. Users filter on this name, so it does not follow the module path.
+const LOG: &str = "overlay_agent::kernel::probe_space";
+
 /// Clones are the same namespace, which is made when it is first needed.
 #[derive(Debug, Clone, Default)]
 pub struct ProbeNetns {
@@ -36,7 +39,7 @@ impl ProbeNetns {
     pub async fn netns(&self) -> Option<NetnsRef> {
         let netns = self.netns.get_or_init(|| async {
             let created = create_netns().await;
-            created.inspect_err(|error| tracing::warn!(%error, "failed to create the network namespace for probes; paths to other nodes are not \
+            created.inspect_err(|error| tracing::warn!(target: LOG, %error, "failed to create the network namespace for probes; paths to other nodes are not \
                  probed"))
                 .ok()
         });

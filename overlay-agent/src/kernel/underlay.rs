@@ -24,6 +24,9 @@ use super::{
     xfrm::ConflictSeverity,
 };
 
+/// Log target. Users filter on this name, so it does not follow the module path.
+const LOG: &str = "overlay_agent::kernel::facts";
+
 pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayState, HostError> {
     let mut features = match host.features {
         Some(features) => features,
@@ -131,7 +134,7 @@ async fn resolve_peer_routes(
                 found.insert(peer.vtep, route);
             }
             Err(error) => {
-                tracing::warn!(peer = %peer.name, %error, "no underlay route to the peer")
+                tracing::warn!(target: LOG, peer = %peer.name, %error, "no underlay route to the peer")
             }
         }
     }

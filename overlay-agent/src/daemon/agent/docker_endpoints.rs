@@ -41,6 +41,9 @@ use crate::{
     kernel::{endpoint_link, host::Directories},
 };
 
+/// Log target. Users filter on this name, so it does not follow the module path.
+const LOG: &str = "overlay_agent::daemon::agent::engine_endpoints";
+
 /// Longest time that an engine waits for the reconciler to release an interface.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -190,7 +193,7 @@ impl DockerHandle {
             .ensure_gateway(&runtime, &request.network)
             .await
         {
-            tracing::warn!(%error, "failed to create this host's gateway; the container uses Docker's own bridge \
+            tracing::warn!(target: LOG, %error, "failed to create this host's gateway; the container uses Docker's own bridge \
                  for egress");
         }
         let mac = request
@@ -290,7 +293,7 @@ impl DockerHandle {
         runtime.moved(&endpoint, netns, interface).await;
         self.resolvers.close(vni, name).await;
         if timeout(RELEASE_TIMEOUT, runtime.applied()).await.is_err() {
-            tracing::debug!(
+            tracing::debug!(target: LOG,
                 endpoint = name,
                 "the reconciler is busy; Docker removes the interface without waiting for it"
             );

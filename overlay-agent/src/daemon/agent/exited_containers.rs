@@ -11,6 +11,9 @@ use overlay_core::dataplane::{
 use super::{endpoints::EndpointApi, lookup::network_name, resolvers::Resolvers};
 use crate::{daemon::node::NodeRuntime, kernel::netns::Netns};
 
+/// Log target. Users filter on this name, so it does not follow the module path.
+const LOG: &str = "overlay_agent::daemon::agent::ended";
+
 /// How long a namespace may be gone before its endpoint is detached: some containers are made anew at once under the same
 /// name.
 const DETACH_GRACE_PERIOD: Duration = Duration::from_secs(2);
@@ -75,9 +78,9 @@ impl NamespaceWatcher {
                 continue;
             }
             let (name, network) = (&endpoint.name, network_name(runtime, endpoint.vni));
-            tracing::info!(endpoint = %name, %network, "detaching an endpoint whose network namespace was deleted");
+            tracing::info!(target: LOG, endpoint = %name, %network, "detaching an endpoint whose network namespace was deleted");
             if let Err(error) = self.endpoints.detach(network, name.clone()).await {
-                tracing::warn!(endpoint = %name, %error, "failed to detach an endpoint whose network namespace was deleted");
+                tracing::warn!(target: LOG, endpoint = %name, %error, "failed to detach an endpoint whose network namespace was deleted");
             }
         }
     }

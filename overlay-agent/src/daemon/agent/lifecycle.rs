@@ -28,6 +28,9 @@ use crate::{
     },
 };
 
+/// Log target. Users filter on this name, so it does not follow the module path.
+const LOG: &str = "overlay_agent::daemon::agent";
+
 /// Spawns the background tasks of the agent's features on a node that has just started.
 pub(super) type StartHook = Box<dyn Fn(&Arc<NodeRuntime>) + Send + Sync>;
 
@@ -64,7 +67,7 @@ impl NodeLifecycle {
     pub(super) async fn start(&self) {
         let _turn = self.membership_lock.lock().await;
         if let Err(error) = self.resume().await {
-            tracing::error!(%error, "failed to start this host as a node of its cluster");
+            tracing::error!(target: LOG, %error, "failed to start this host as a node of its cluster");
             self.current.set_state(HostState::Failed(error.to_string()));
         }
     }

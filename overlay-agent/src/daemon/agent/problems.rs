@@ -7,6 +7,9 @@ use std::{
 
 use crate::api::status::Problem;
 
+/// Log target. Users filter on this name, so it does not follow the module path.
+const LOG: &str = "overlay_agent::daemon::agent";
+
 /// Problems outside the node, such as those of Docker, Kubernetes and the metrics server.
 #[derive(Default)]
 pub struct ReportedProblems {
@@ -28,7 +31,7 @@ impl ReportedProblems {
             return;
         };
         if !reported.values().any(|known| *known == problem) {
-            tracing::warn!("{}: {}", problem.message, problem.remedy);
+            tracing::warn!(target: LOG, "{}: {}", problem.message, problem.remedy);
         }
         reported.insert(source, problem);
     }

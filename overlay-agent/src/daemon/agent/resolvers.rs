@@ -19,6 +19,9 @@ use crate::{
     kernel::{dns_redirect, netns},
 };
 
+/// Log target. Users filter on this name, so it does not follow the module path.
+const LOG: &str = "overlay_agent::daemon::agent::endpoints";
+
 /// The time between two looks at which nodes are reached.
 const REACHABILITY_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_secs(1);
 
@@ -58,7 +61,7 @@ impl Resolvers {
     /// Opens the resolver of an endpoint that is there already.
     pub(super) async fn ensure_resolver(&self, endpoint: &LocalEndpoint) {
         if let Err(error) = self.start_resolver(endpoint).await {
-            tracing::warn!(endpoint = %endpoint.name, %error, "failed to start the DNS resolver for an endpoint");
+            tracing::warn!(target: LOG, endpoint = %endpoint.name, %error, "failed to start the DNS resolver for an endpoint");
         }
     }
 

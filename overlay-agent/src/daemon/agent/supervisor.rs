@@ -15,6 +15,9 @@ use super::{
 };
 use crate::daemon::node::NodeRuntime;
 
+/// Log target. Users filter on this name, so it does not follow the module path.
+const LOG: &str = "overlay_agent::daemon::agent::keep_running";
+
 /// The time between two looks.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -61,11 +64,11 @@ impl NodeLifecycle {
 
     async fn try_resume(&self, previous_error: &str) {
         match self.resume().await {
-            Ok(()) => tracing::info!("node started"),
+            Ok(()) => tracing::info!(target: LOG, "node started"),
             Err(error) => {
                 let error = error.to_string();
                 if error != previous_error {
-                    tracing::error!(%error, "failed to start this host as a node of its cluster");
+                    tracing::error!(target: LOG, %error, "failed to start this host as a node of its cluster");
                 }
                 self.current.set_state(HostState::Failed(error));
             }
@@ -87,7 +90,7 @@ impl NodeLifecycle {
         let host = match host_addresses::read(&view).await {
             Ok(host) => host,
             Err(error) => {
-                tracing::debug!(%error, "failed to read this host's addresses");
+                tracing::debug!(target: LOG, %error, "failed to read this host's addresses");
                 return;
             }
         };
@@ -113,7 +116,7 @@ impl NodeLifecycle {
         };
         match runtime.upstream.propose(renew).await {
             Ok(_) => {
-                tracing::info!(
+                tracing::info!(target: LOG,
                     "this host's address changed from {old} to {new}; the managers recorded the \
                      change"
                 );
@@ -134,7 +137,7 @@ impl NodeLifecycle {
             return;
         }
         let at = contact.control;
-        tracing::info!("restarting this node on address {at}");
+        tracing::info!(target: LOG, "restarting this node on address {at}");
         self.resolvers.stop_resolvers().await;
         runtime.stop().await;
         // Its sockets are open as long as anything has it.

@@ -18,6 +18,9 @@ use crate::{
     },
 };
 
+/// Log target. Users filter on this name, so it does not follow the module path.
+const LOG: &str = "overlay_agent::daemon::docker::known";
+
 /// Networks and endpoints of the engine, by its identifiers. Those of a cluster that this host has left mean nothing.
 pub struct DockerIdStore {
     agent: Arc<DockerHandle>,
@@ -50,7 +53,7 @@ where
     fn load(path: PathBuf) -> Self {
         // Without them the engine's calls fail in words, and its containers can be started anew.
         let by_id = docker_ids::read(&path).unwrap_or_else(|error| {
-            tracing::error!(%error, "failed to read the stored records of Docker networks or endpoints");
+            tracing::error!(target: LOG, %error, "failed to read the stored records of Docker networks or endpoints");
             BTreeMap::new()
         });
         Self {
@@ -94,7 +97,7 @@ where
         match write.await {
             Ok(result) => result?,
             Err(error) => {
-                tracing::error!(%error, "failed to store the records of Docker networks or endpoints")
+                tracing::error!(target: LOG, %error, "failed to store the records of Docker networks or endpoints")
             }
         }
         *written = version;

@@ -25,6 +25,9 @@ use crate::api::{
     status::{Problem, Severity},
 };
 
+/// Log target. Users filter on this name, so it does not follow the module path.
+const LOG: &str = "overlay_agent::daemon::docker::follow_networks";
+
 /// How long a network that was removed from the engine alone stays away.
 const RECREATE_DELAY: Duration = Duration::from_secs(10);
 /// How long a network may have no name. Then its engine, or the agent beside it, is gone.
@@ -44,7 +47,7 @@ impl Driver {
         let docker_networks = match self.docker.networks().await {
             Ok(docker_networks) => docker_networks,
             Err(error) => {
-                tracing::debug!(%error, "failed to list Docker's networks");
+                tracing::debug!(target: LOG, %error, "failed to list Docker's networks");
                 self.agent.problems.set_docker_problems(Vec::new());
                 return RESYNC_INTERVAL;
             }
@@ -87,7 +90,7 @@ impl Driver {
                 && !is_unnamed(network)
                 && network.name.as_str() != docker_network.name
             {
-                tracing::error!(
+                tracing::error!(target: LOG,
                     network = %docker_network.name, subnet_of = %network.name,
                     "removing a Docker network that has the same subnet as a different cluster \
                      network"
@@ -208,7 +211,7 @@ impl Driver {
             }
             Err(error) => {
                 // Docker's network stays here, too, and the status names it.
-                tracing::warn!(network = %name, %error, "failed to add a Docker network to the cluster");
+                tracing::warn!(target: LOG, network = %name, %error, "failed to add a Docker network to the cluster");
                 let _absent = self
                     .agent
                     .networks
@@ -262,7 +265,7 @@ impl Driver {
                     request.vni = None;
                 }
                 Err(error) => {
-                    tracing::debug!(%error, "cannot give a new network its Docker name yet")
+                    tracing::debug!(target: LOG, %error, "cannot give a new network its Docker name yet")
                 }
             }
             attempts += 1;
@@ -285,7 +288,7 @@ impl Driver {
                 owner: format!("--aux-address {name}"),
             });
             if let Err(error) = reserved.await {
-                tracing::warn!(network = %docker_network.name, %address, %error, "failed to reserve an `--aux-address`; the address may be assigned to a \
+                tracing::warn!(target: LOG, network = %docker_network.name, %address, %error, "failed to reserve an `--aux-address`; the address may be assigned to a \
                      container");
             }
         }
@@ -293,7 +296,7 @@ impl Driver {
 
     async fn remove_from_docker(&self, docker_network: &DockerNetwork) {
         if let Err(error) = self.remove_network_and_record(&docker_network.id).await {
-            tracing::warn!(network = %docker_network.name, %error, "failed to remove a Docker network that does not exist in the cluster");
+            tracing::warn!(target: LOG, network = %docker_network.name, %error, "failed to remove a Docker network that does not exist in the cluster");
         }
     }
 
@@ -310,7 +313,7 @@ impl Driver {
     pub(super) async fn remove_former_cluster_networks(&self) {
         for id in self.ids.former_cluster_networks() {
             if let Err(error) = self.remove_network_and_record(&id).await {
-                tracing::debug!(%error, "failed to remove a Docker network of a cluster that this host has left");
+                tracing::debug!(target: LOG, %error, "failed to remove a Docker network of a cluster that this host has left");
             }
         }
     }
@@ -325,7 +328,7 @@ impl Driver {
         };
         for (id, _) in stored.iter().filter(|(_, vni)| !networks.contains_key(vni)) {
             if let Err(error) = self.remove_network_and_record(id).await {
-                tracing::warn!(network = %id, %error, "failed to remove a Docker network that does not exist in the cluster");
+                tracing::warn!(target: LOG, network = %id, %error, "failed to remove a Docker network that does not exist in the cluster");
             }
         }
     }

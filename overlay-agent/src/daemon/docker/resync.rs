@@ -28,6 +28,9 @@ use crate::{
     state::docker_ids::StoredDockerEndpoint,
 };
 
+/// Log target. Users filter on this name, so it does not follow the module path.
+const LOG: &str = "overlay_agent::daemon::docker::lost";
+
 /// Between two looks. What is missing in both is lost.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 /// The first are soon: containers may have ended while no agent ran.
@@ -204,9 +207,9 @@ impl Driver {
             }
         }
         for endpoint in orphans.endpoints.intersection(&before.endpoints) {
-            tracing::info!(%endpoint, "removing an endpoint whose container no longer exists in Docker");
+            tracing::info!(target: LOG, %endpoint, "removing an endpoint whose container no longer exists in Docker");
             if let Err(error) = self.remove_endpoint(endpoint).await {
-                tracing::warn!(%endpoint, %error, "failed to remove the endpoint of a deleted container");
+                tracing::warn!(target: LOG, %endpoint, %error, "failed to remove the endpoint of a deleted container");
             }
         }
         for reservation in self.agent.addresses.reservations().unwrap_or_default() {
@@ -216,13 +219,13 @@ impl Driver {
             }
             orphans.addresses.insert(address);
             if before.addresses.contains(&address) {
-                tracing::info!(address = %reservation.address, network = %reservation.network, "releasing an address that no Docker container uses");
+                tracing::info!(target: LOG, address = %reservation.address, network = %reservation.network, "releasing an address that no Docker container uses");
                 let released = self
                     .agent
                     .addresses
                     .end_reservation(reservation.network, reservation.address.to_string());
                 if let Err(error) = released.await {
-                    tracing::warn!(%error, "failed to release the address");
+                    tracing::warn!(target: LOG, %error, "failed to release the address");
                 }
             }
         }

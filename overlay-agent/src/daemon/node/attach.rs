@@ -32,6 +32,9 @@ use crate::{
     state::{StateError, endpoints},
 };
 
+/// Log target. Users filter on this name, so it does not follow the module path.
+const LOG: &str = "overlay_agent::daemon::node::attaching";
+
 /// The name of an engine's endpoint until that of its container is known, which is when it is told of. `id` is the engine's
 /// short one.
 pub fn provisional_name(id: &str) -> String {
@@ -165,7 +168,7 @@ impl EndpointAttacher {
 
     /// Reaches an endpoint by another name of its network namespace from now on.
     pub async fn set_endpoint_netns(&self, endpoint: &LocalEndpoint, netns: NetnsRef) {
-        tracing::info!(endpoint = %endpoint.name, ?netns, "the endpoint's network namespace is now tracked under another name");
+        tracing::info!(target: LOG, endpoint = %endpoint.name, ?netns, "the endpoint's network namespace is now tracked under another name");
         self.set_endpoint_location(endpoint, netns, endpoint.interface.clone())
             .await;
     }
@@ -224,7 +227,7 @@ impl EndpointAttacher {
             machine.set_endpoint_netns(endpoint.vni, &endpoint.name, netns, interface, now, rng);
         });
         if let Err(error) = self.writer.persist_endpoints().await {
-            tracing::warn!(%error, "failed to store an endpoint's new location; the agent will not find the \
+            tracing::warn!(target: LOG, %error, "failed to store an endpoint's new location; the agent will not find the \
                  endpoint after a restart");
         }
     }
@@ -235,11 +238,11 @@ impl EndpointAttacher {
             .machine
             .with(|machine, now, rng| machine.rename_endpoint(vni, from, to, now, rng));
         if let Err(error) = self.writer.persist_endpoints().await {
-            tracing::warn!(%error, "failed to store an endpoint's new name; the agent will use the old name after a \
+            tracing::warn!(target: LOG, %error, "failed to store an endpoint's new name; the agent will use the old name after a \
                  restart");
         }
         let renamed = renamed.unwrap_or_else(|error| {
-            tracing::warn!(%error, endpoint = to, "failed to publish an endpoint's new name to the other nodes");
+            tracing::warn!(target: LOG, %error, endpoint = to, "failed to publish an endpoint's new name to the other nodes");
             true
         });
         let is_named = |known: &LocalEndpoint| (known.vni, known.name.as_str()) == (vni, to);
@@ -265,7 +268,7 @@ impl EndpointAttacher {
             .machine
             .with(|machine, now, rng| machine.relabel(vni, endpoint, labels, now, rng));
         if let Err(error) = result {
-            tracing::warn!(%error, endpoint, "failed to publish all of an endpoint's labels to the other nodes");
+            tracing::warn!(target: LOG, %error, endpoint, "failed to publish all of an endpoint's labels to the other nodes");
         }
         self.writer.persist_endpoints().await
     }
@@ -276,7 +279,7 @@ impl EndpointAttacher {
             .machine
             .with(|machine, now, rng| machine.set_aliases(vni, endpoint, names, now, rng));
         if let Err(error) = result {
-            tracing::warn!(%error, endpoint, "failed to publish all of an endpoint's aliases to the other nodes");
+            tracing::warn!(target: LOG, %error, endpoint, "failed to publish all of an endpoint's aliases to the other nodes");
         }
     }
 }
@@ -302,7 +305,7 @@ pub async fn prune_exited_endpoints(run: &Path) -> Result<(), StateError> {
             !is_pid_netns(endpoint) || devices.contains_key(&device)
         }),
         Err(error) => {
-            tracing::warn!(%error, "failed to list network devices; endpoints of exited containers may be restored")
+            tracing::warn!(target: LOG, %error, "failed to list network devices; endpoints of exited containers may be restored")
         }
     }
     if stored.len() == before {

@@ -40,6 +40,9 @@ use super::{
     views::ViewSync,
 };
 
+/// Log target. Users filter on this name, so it does not follow the module path.
+const LOG: &str = "overlay_agent::daemon::node::leasing";
+
 /// How long the search for one address may go on.
 const ADDRESS_SEARCH_TIMEOUT: Duration = Duration::from_secs(25);
 /// How long another node may take to give up an address.
@@ -175,7 +178,7 @@ impl AddressLeaser {
         match timeout(YIELD_TIMEOUT, exchange).await {
             Ok(Ok(())) => true,
             Ok(Err(error)) => {
-                tracing::debug!(%node, %error, "failed to get an address from another node");
+                tracing::debug!(target: LOG, %node, %error, "failed to get an address from another node");
                 false
             }
             Err(_) => false,
@@ -240,7 +243,7 @@ impl AddressLeaser {
                 .with(|machine, now, _| machine.next_lease_command(now))
         {
             if let Err(error) = self.propose_lease_change(&command).await {
-                tracing::debug!(%error, ?command, "failed to update the address block leases");
+                tracing::debug!(target: LOG, %error, ?command, "failed to update the address block leases");
                 return false;
             }
         }
@@ -277,7 +280,7 @@ impl AddressLeaser {
                 }
                 Ok(_) => return true,
                 Err(error) => {
-                    tracing::debug!(%error, "failed to release an address that another node requested");
+                    tracing::debug!(target: LOG, %error, "failed to release an address that another node requested");
                     return false;
                 }
             }

@@ -24,6 +24,9 @@ use tokio::time::sleep;
 use super::{action_queues::ActionQueues, machine::SharedMachine, reporter::Reporter};
 use crate::state::{StateError, endpoints, membership::MembershipFiles};
 
+/// Log target. Users filter on this name, so it does not follow the module path.
+const LOG: &str = "overlay_agent::daemon::node::attaching";
+
 /// How long after a change the view may be written to disk.
 const PERSIST_DELAY: Duration = Duration::from_secs(1);
 
@@ -211,7 +214,7 @@ impl StateWriter {
         let writer = self.clone();
         let result = tokio::task::spawn_blocking(move || writer.write_reservations()).await;
         result.unwrap_or_else(|error| {
-            tracing::error!(%error, "failed to store the address reservations");
+            tracing::error!(target: LOG, %error, "failed to store the address reservations");
             Ok(())
         })
     }
@@ -228,7 +231,7 @@ impl StateWriter {
             writer.files.save_endpoints(number, &list)
         });
         result.await.unwrap_or_else(|error| {
-            tracing::error!(%error, "failed to store the endpoints");
+            tracing::error!(target: LOG, %error, "failed to store the endpoints");
             Ok(())
         })
     }

@@ -22,6 +22,9 @@ use super::{
 };
 use crate::daemon::control::client::{ClientError, ControlClient, ControlConnection};
 
+/// Log target. Users filter on this name, so it does not follow the module path.
+const LOG: &str = "overlay_agent::daemon::node::tasks";
+
 /// How many peers to ask for missed records at the start.
 const INITIAL_SYNC_PEERS: usize = 3;
 /// The most messages in one anti-entropy exchange.
@@ -162,7 +165,7 @@ impl PeerSync {
                 // A peer that refuses a call was still reached.
                 reached = matches!(&error, Some(ClientError::Rejected(_)));
                 if let Some(error) = error {
-                    tracing::debug!(%peer, %error, "a request to a peer failed");
+                    tracing::debug!(target: LOG, %peer, %error, "a request to a peer failed");
                 }
             }
         }
@@ -208,7 +211,7 @@ impl PeerSync {
                     return Ok(());
                 }
                 Err(error) => {
-                    tracing::debug!(%peer, %error, "gossip state sync with a peer failed");
+                    tracing::debug!(target: LOG, %peer, %error, "gossip state sync with a peer failed");
                     self.machine.abort_sync(peer);
                     return Ok(());
                 }

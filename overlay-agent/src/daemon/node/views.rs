@@ -26,6 +26,9 @@ use super::{
     upstream::{EVICTED_RETRY_DELAY, RETRY_BACKOFF, Upstream, UpstreamError},
 };
 
+/// Log target. Users filter on this name, so it does not follow the module path.
+const LOG: &str = "overlay_agent::daemon::node::tasks";
+
 /// The shortest time between two pulls that hints in gossip cause, because a hint may be false.
 const MIN_HINT_PULL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -165,7 +168,7 @@ impl ViewSync {
                             Some(Message::from_display(&error)),
                         );
                     }
-                    tracing::debug!(%error, "failed to watch for cluster state updates");
+                    tracing::debug!(target: LOG, %error, "failed to watch for cluster state updates");
                     self.locate_moved_managers();
                     sleep(backoff.next_delay()).await;
                 }
@@ -178,7 +181,7 @@ impl ViewSync {
         loop {
             self.queues.pull_requested.notified().await;
             if let Err(error) = self.pull_view().await {
-                tracing::debug!(%error, "failed to fetch the cluster state");
+                tracing::debug!(target: LOG, %error, "failed to fetch the cluster state");
             }
             sleep(MIN_HINT_PULL_INTERVAL).await;
         }
@@ -204,7 +207,7 @@ impl ViewSync {
                     .propose(Command::SetContact { node, contact })
                     .await
                 {
-                    tracing::debug!(%error, "failed to report this node's release to the managers; retrying");
+                    tracing::debug!(target: LOG, %error, "failed to report this node's release to the managers; retrying");
                     sleep(backoff.next_delay()).await;
                     continue;
                 }
