@@ -28,6 +28,9 @@ pub struct DropEvent {
 /// What is shown of a packet, in bytes: enough for the headers outside and inside, and the beginning of what they carry.
 pub const SNAP_LEN: usize = 256;
 
+#[deprecated(since = "0.5.0", note = "use `SNAP_LEN`")]
+pub const SHOWN: usize = SNAP_LEN;
+
 /// One record of `samples` and `captured`: a dropped packet as it was at that moment.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, NoUninit, CheckedBitPattern)]

@@ -377,6 +377,14 @@ mod tests {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ParseMacAddrError;
 
+#[deprecated(since = "0.5.0", note = "use `ParseMacAddrError`")]
+pub type NoMacAddr = ParseMacAddrError;
+
+/// A type alias does not cover the unit struct's use as a value or pattern.
+#[deprecated(since = "0.5.0", note = "use `ParseMacAddrError`")]
+#[allow(non_upper_case_globals)]
+pub const NoMacAddr: ParseMacAddrError = ParseMacAddrError;
+
 impl fmt::Display for ParseMacAddrError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("not a valid MAC address: write six bytes, such as 02:42:0a:00:00:01")

@@ -43,6 +43,8 @@ pub use peer::{Peer, PeerKey, TxState, Vtep, VtepKey, VtepRole};
 pub use security_association::{SaDirection, SecurityAssociation, SecurityAssociationKey};
 pub use service::{BackendKey, BackendStatsKey, GATEWAY_MAC, Ip, SERVICE_MAC, Service, ServiceKey};
 pub use stats::{CounterKey, PacketCount, PeerStats};
+#[allow(deprecated)]
+pub use {event::SHOWN, ids::NoMacAddr};
 
 /// Version of the map ABI. It names the pin directory (`v1`) and stands in [`Config::abi_version`].
 pub const ABI_VERSION: u32 = 1;
