@@ -796,7 +796,7 @@ fn a_hundred_containers_per_host_start_and_stop_concurrently() -> Result<()> {
 
 /// The figures are in docs/development/benchmarks/control.md.
 #[test]
-#[ignore = "measures: cargo xtask test how_long_a_start_takes --long --quick"]
+#[ignore = "measures: cargo xtask test measure_container_start_time --long --quick"]
 fn measure_container_start_time_against_docker_bridge() -> Result<()> {
     const SAMPLES: usize = 21;
     for release in [DockerRelease::Debian12, DockerRelease::Newest] {

@@ -509,7 +509,7 @@ fn block_control_port(cluster: &Cluster, node: u32, blocked: bool) -> Result<()>
 }
 
 #[test]
-#[ignore = "takes an emulated host ten minutes: cargo xtask test whatever_happens --long --quick"]
+#[ignore = "takes an emulated host ten minutes: cargo xtask test disruptions_in_any_rotation_phase --long --quick"]
 fn disruptions_in_any_rotation_phase_lose_no_packets() -> Result<()> {
     let containers = ["a", "b", "c", "d"];
     let release = previous_release().map_or_else(overlay_binary, Ok)?;

@@ -392,7 +392,7 @@ fn print_percentiles(label: &str, times: &mut [Duration]) -> Duration {
 /// Measures how long endpoints take to attach, alone and beside many remote ones. It takes a
 /// minute.
 #[test]
-#[ignore = "a measurement: cargo test --release -p overlay-agent --lib figures_of -- --ignored --nocapture"]
+#[ignore = "a measurement: cargo test --release -p overlay-agent --lib benchmark_attach -- --ignored --nocapture"]
 fn benchmark_attach_latency_with_many_remote_endpoints() {
     in_namespace(async {
         const ENDPOINTS: usize = 1000;

@@ -23,7 +23,7 @@ struct OpenCpuMaps {
 
 impl fmt::Debug for CpuMaps {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Processors").finish_non_exhaustive()
+        f.debug_tuple("CpuMaps").finish_non_exhaustive()
     }
 }
 

@@ -17,7 +17,7 @@ pub(super) struct SingleEntryMap<V: Pod> {
 
 impl<V: Pod> fmt::Debug for SingleEntryMap<V> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Single").field(&self.name).finish()
+        f.debug_tuple("SingleEntryMap").field(&self.name).finish()
     }
 }
 

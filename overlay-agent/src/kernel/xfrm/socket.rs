@@ -37,7 +37,7 @@ pub(in crate::kernel) struct NetlinkSocket {
 
 impl fmt::Debug for NetlinkSocket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Socket")
+        f.write_str("NetlinkSocket")
     }
 }
 

@@ -1,7 +1,7 @@
 //! ClusterIP services, whose addresses are outside the network's subnet, as in Kubernetes.
 //!
 //! Clients send their packets to the gateway's MAC. Packets for which the maps have no service
-//! entry go on to the host.
+//! entry are passed to the host.
 
 use aya_ebpf::{bindings::__sk_buff, programs::TcContext};
 use overlay_ebpf::{
