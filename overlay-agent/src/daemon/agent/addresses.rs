@@ -1,4 +1,4 @@
-//! The API's calls about addresses that this node keeps.
+//! API handlers that list, create and release this node's IP address reservations.
 
 use std::{net::IpAddr, sync::Arc};
 
@@ -13,7 +13,7 @@ use crate::{
     daemon::node::{NodeRuntime, ReleaseError},
 };
 
-/// Handles the API's calls about reserved addresses.
+/// Handles the API calls for IP address reservations.
 pub struct AddressApi {
     pub(super) current: Arc<CurrentNode>,
 }
@@ -35,7 +35,9 @@ impl AddressApi {
         self.reserve_address(request).await
     }
 
-    /// The same for a driver, which knows what its engine gives.
+    /// Reserves an address without checking it against the range that the Docker daemon allocates
+    /// from. The Docker driver calls this directly, because it knows which addresses its daemon
+    /// assigns.
     pub(in crate::daemon) async fn reserve_address(
         &self,
         request: ReserveRequest,

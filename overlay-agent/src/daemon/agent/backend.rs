@@ -15,11 +15,11 @@ use crate::{
     daemon::api::{ApiFuture, Backend, EventStream},
 };
 
-/// The agent as the backend of the local API.
+/// Implements the local API's [`Backend`] by forwarding each call to the [`Agent`].
 pub struct AgentBackend(pub Arc<Agent>);
 
 impl AgentBackend {
-    /// Runs `ask` on a thread of its own, because the listings of a large cluster take a while.
+    /// Runs `call` on Tokio's blocking pool, because building a listing of a large cluster is slow.
     fn run_blocking<T: Send + 'static>(
         &self,
         call: impl FnOnce(&Agent) -> Result<T, ApiError> + Send + 'static,
@@ -32,7 +32,7 @@ impl AgentBackend {
     }
 }
 
-/// Finishes `work` even if the client disconnects.
+/// Runs `work` as a separate task, so that it completes even if the client disconnects.
 fn spawn_detached<T: Send + 'static>(
     work: impl Future<Output = Result<T, ApiError>> + Send + 'static,
 ) -> ApiFuture<'static, T> {

@@ -1,4 +1,4 @@
-//! Restores a cluster from a backup of the managers' state.
+//! Restores a cluster from a backup of the cluster state.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -43,12 +43,13 @@ use crate::{
     state::{StateError, manager::ManagerFiles, membership::StoredMembership},
 };
 
-/// How long a manager of the backup may take to answer.
+/// Timeout for the TCP connection, and again for the TLS handshake, when checking whether a manager
+/// listed in the backup is still running.
 const MANAGER_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl NodeLifecycle {
-    /// Makes this host the only manager of the cluster in a backup. If that fails, it goes on as
-    /// before.
+    /// Restores the cluster from a backup, with this host as its only manager. On failure, the host
+    /// returns to its previous state.
     pub(super) async fn restore(&self, request: RestoreRequest) -> Result<Restored, ApiError> {
         let _guard = self.membership_lock.lock().await;
         let files = self.files();
@@ -120,7 +121,8 @@ impl NodeLifecycle {
         }
     }
 
-    /// This host as a manager of the cluster, which it was not when the backup was made.
+    /// Plans a restore on a host that was not a manager when the backup was taken. Adds the host to
+    /// the restored state as a manager and issues it a certificate.
     async fn plan_restore_as_new_manager(
         &self,
         mut state: LogState,
@@ -170,7 +172,8 @@ impl NodeLifecycle {
         })
     }
 
-    /// Runs this host as the only manager. The state of before is set aside.
+    /// Starts this host as the only manager of the restored cluster. The previous manager state is
+    /// stashed on disk, so that a failed restore can be rolled back.
     async fn apply_restore(
         &self,
         plan: RestorePlan,
@@ -185,7 +188,8 @@ impl NodeLifecycle {
             Some(log) => log.tokens().regenerate(log.now(now), &mut rng),
             None => Tokens::random(now, None, &mut rng),
         };
-        // The operator's unlock key does not open the new state, which has a key of its own.
+        // The restored state is encrypted with a new key, so the operator's unlock key does not
+        // apply to it.
         if manager
             .lock_kind()
             .is_ok_and(|lock| lock == LockKind::Unlock)
@@ -194,7 +198,8 @@ impl NodeLifecycle {
                 "restoring a backup disables autolock; enable it again with `overlay autolock on`"
             );
         }
-        // What an interrupted restore has set aside is the state of before.
+        // An interrupted restore may have left a stash. That stash holds the real previous state,
+        // so move it back before stashing again.
         manager
             .restore_stash(incarnation)
             .and_then(|()| manager.stash(incarnation))
@@ -244,15 +249,17 @@ impl NodeLifecycle {
     }
 }
 
-/// A host that is to be the only manager, with the state from which it begins.
+/// The cluster state and node credentials with which this host starts as the only manager.
 struct RestorePlan {
     state: LogState,
     stored: StoredMembership,
-    /// Whether the nodes of the backup do not know it as a manager.
+    /// True if the backup does not list this host as a manager. The other nodes must then join
+    /// again.
     is_new_manager: bool,
 }
 
-/// The state in the backup of a request, which must be of the cluster that this host is in, if any.
+/// Decrypts the backup in `request`. If this host is in a cluster, the backup must be from that
+/// cluster.
 fn decrypt_backup(
     request: &RestoreRequest,
     own: Option<&StoredMembership>,
@@ -270,7 +277,8 @@ fn decrypt_backup(
         .map_err(|error| ApiError::bad_request(&error))
 }
 
-/// Moves a state on that was restored before, so that nodes which followed then follow again.
+/// Raises the incarnation (the count of restores) of `state` to at least `incarnation`. Otherwise,
+/// nodes that have seen an earlier restore would reject the state as outdated.
 fn advance_incarnation(state: &mut LogState, incarnation: u32) -> Result<(), ApiError> {
     let mut rng = rng()?;
     while let Some(log) = state.cluster()
@@ -293,7 +301,7 @@ fn is_manager(state: &LogState, node: NodeId) -> bool {
     managers.into_iter().flatten().any(|(id, _)| *id == node)
 }
 
-/// Returns an error if a manager of the backup still answers.
+/// Returns an error if another manager listed in the backup is still reachable.
 async fn check_old_managers_down(state: &LogState, own: Option<NodeId>) -> Result<(), ApiError> {
     let Some(log) = state.cluster() else {
         return Ok(());
@@ -329,7 +337,8 @@ async fn check_old_managers_down(state: &LogState, own: Option<NodeId>) -> Resul
     ))
 }
 
-/// Makes another root issue, whose key no manager of before knows: join tokens name it.
+/// Switches to a new root CA immediately, so that the previous managers do not know the issuing
+/// key. New join tokens identify the new root.
 async fn force_root_rotation(runtime: &NodeRuntime) -> Result<(), ApiError> {
     introduce_root(runtime).await?;
     let managers = require_manager(runtime)?;
@@ -345,7 +354,7 @@ async fn force_root_rotation(runtime: &NodeRuntime) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// The state with the addresses at which this node is to be from now on.
+/// Updates the addresses and control port of `node` in `state` to those given in `request`.
 async fn with_updated_contact(
     mut state: LogState,
     node: NodeId,

@@ -1,4 +1,4 @@
-//! The API's calls about join tokens, the cluster time and the root CA.
+//! API handlers for join tokens, the cluster time and the root CA.
 
 use std::{sync::Arc, time::Duration};
 
@@ -27,7 +27,7 @@ use crate::{
     daemon::node::NodeRuntime,
 };
 
-/// Lifetime of a token that expires.
+/// Maximum lifetime of a join token that has an expiry time: 100 years.
 const MAX_TOKEN_LIFETIME: Duration = Duration::from_secs(100 * 365 * 86_400);
 
 /// Handles one API call about join tokens, the cluster time or the root CA.
@@ -69,7 +69,7 @@ impl ClusterApi {
             .upstream
             .propose(Command::RotateToken { role, token })
             .await?;
-        // The leader has the token; this manager may get it a moment later.
+        // The leader has committed the new token, but this manager may apply it slightly later.
         let managers = require_manager(running)?;
         let mut changes = managers.changes();
         let seen = async {
@@ -85,7 +85,8 @@ impl ClusterApi {
         self.token(role)
     }
 
-    /// Moves the log to the time of this host's clock, which the operator has looked at.
+    /// Sets the cluster time to this host's clock, which the operator has verified. Fails unless
+    /// this manager is the leader.
     pub(super) async fn confirm_time(&self) -> Result<ConfirmedTime, ApiError> {
         let running = &self.running;
         let managers = require_manager(running)?;
@@ -113,8 +114,8 @@ impl ClusterApi {
         })
     }
 
-    /// Begins a change of the cluster's root. The leader promotes the new root once every node
-    /// trusts it, and retires the old one once every certificate is issued by the new one.
+    /// Starts a rotation of the root CA. The leader promotes the new root once every node trusts
+    /// it, and retires the old root once the new root has issued every certificate.
     pub(super) async fn rotate_ca(&self) -> Result<CaRotation, ApiError> {
         let root = introduce_root(&self.running).await?;
         Ok(CaRotation {
@@ -124,11 +125,11 @@ impl ClusterApi {
     }
 }
 
-/// Makes a root that all nodes are to trust, and returns its digest.
+/// Generates a new root CA, adds it to the cluster's trusted roots, and returns its digest.
 pub(super) async fn introduce_root(runtime: &NodeRuntime) -> Result<String, ApiError> {
     let manager = require_manager(runtime)?;
     let (clock, mut rng) = (now()?, rng()?);
-    // Only so many are trusted at a time.
+    // At most `MAX_ROOTS` roots can be trusted. At that limit, retire the oldest spare root first.
     let oldest = manager.with_log(|log| {
         let log = log.filter(|log| log.trust().roots().len() >= MAX_ROOTS)?;
         Some((log.trust().issuer().digest(), log.oldest_spare_root()?))

@@ -1,4 +1,4 @@
-//! What the agent does for podman and containerd, whose calls the plugin `ovl` passes on.
+//! Handles the CNI calls that the `ovl` plugin forwards from Podman and containerd.
 
 use std::{fs, path::PathBuf, sync::Arc};
 
@@ -26,7 +26,8 @@ use crate::{
     kernel::{endpoint_link, links, rtnl},
 };
 
-/// In the run directory: the calls to detach that no agent has answered.
+/// Subdirectory of the run directory in which the plugin saves the CNI `DEL` calls that it could
+/// not deliver to the agent.
 const PENDING_DELETES_DIR: &str = "gone";
 
 /// Handles the calls of the CNI plugin.
@@ -35,7 +36,7 @@ pub struct CniHandler {
     endpoints: Arc<EndpointApi>,
     resolvers: Arc<Resolvers>,
     run_directory: PathBuf,
-    /// Held while calls are done that the plugin has left.
+    /// Serializes the replay of the `DEL` calls in [`PENDING_DELETES_DIR`].
     cni_replay_lock: tokio::sync::Mutex<()>,
 }
 
@@ -67,7 +68,8 @@ impl CniHandler {
             return Ok(PluginAnswer::default());
         }
         let runtime = self.current.runtime_after_relocation().await?;
-        // Later, one of them could remove what this call makes.
+        // Replay saved `DEL` calls first. Replayed later, they could delete the endpoint that this
+        // call creates.
         self.replay_pending_deletes(&runtime).await;
         let mut output = None;
         match operation {
@@ -122,7 +124,8 @@ impl CniHandler {
         exposed::check_ports(runtime, &request.exposed.ports, add.holds_ports)?;
         let name = request.name.clone();
         let endpoint = match self.endpoints.attach_container(runtime, request).await {
-            // Two of one name start together.
+            // Another container took the same endpoint name concurrently. Retry with a different
+            // name.
             Err(_) if is_taken(&name) => {
                 self.endpoints
                     .attach_container(runtime, add.to_attach_request(is_taken)?)
@@ -187,7 +190,7 @@ impl CniHandler {
         Ok(())
     }
 
-    /// Does the calls that the plugin has left.
+    /// Executes and then deletes the `DEL` calls that the plugin saved in [`PENDING_DELETES_DIR`].
     async fn replay_pending_deletes(&self, runtime: &NodeRuntime) {
         let _guard = self.cni_replay_lock.lock().await;
         let pending = fs::read_dir(self.run_directory.join(PENDING_DELETES_DIR));

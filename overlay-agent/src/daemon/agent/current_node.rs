@@ -1,4 +1,4 @@
-//! Tracks whether this host runs a node, and hands out that node.
+//! Tracks whether this host runs a node, and provides access to the running node.
 
 use std::{
     sync::{Arc, PoisonError, RwLock},
@@ -11,20 +11,20 @@ use tokio::time::sleep;
 use super::{errors, host_addresses};
 use crate::{api::ApiError, daemon::node::NodeRuntime};
 
-/// For a node to follow its host to another address.
+/// Maximum time that a request waits for the node to restart after the host's IP address changes.
 const RELOCATION_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Interval between checks of whether the node has followed its host to a new address.
+/// Interval between checks of whether the node has restarted on the host's new IP address.
 const MOVE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// What this host is to a cluster.
+/// The cluster membership of this host and the run state of its node.
 #[derive(Clone)]
 pub(super) enum HostState {
     /// The host is not a node of any cluster.
     NotMember,
-    /// The host is a node, but the agent could not start it, for this reason.
+    /// The host is a node, but the node failed to start. Holds the error message.
     Failed(String),
-    /// The node stops and starts again within moments, for this reason.
+    /// The node has stopped and is about to start again. Holds the reason for the restart.
     Restarting(&'static str),
     Running(Arc<NodeRuntime>),
     /// The agent is stopping.
@@ -52,7 +52,7 @@ impl CurrentNode {
         *self.state.write().unwrap_or_else(PoisonError::into_inner) = state;
     }
 
-    /// The running node, or why there is none.
+    /// Returns the running node, or an API error that explains why no node is running.
     pub(in crate::daemon) fn runtime(&self) -> Result<Arc<NodeRuntime>, ApiError> {
         match self.state() {
             HostState::Running(runtime) => Ok(runtime),
@@ -63,8 +63,10 @@ impl CurrentNode {
         }
     }
 
-    /// The node of this host where its host is now. One whose address has changed, as after a boot, starts anew within
-    /// seconds; until then no traffic passes.
+    /// Like [`Self::runtime`], but first waits up to [`RELOCATION_TIMEOUT`] for a pending restart.
+    ///
+    /// If the host's IP address has changed, for example after a reboot, the node restarts on the
+    /// new address within seconds. No overlay traffic passes until then.
     pub(super) async fn runtime_after_relocation(&self) -> Result<Arc<NodeRuntime>, ApiError> {
         let started = std::time::Instant::now();
         loop {
@@ -80,7 +82,7 @@ impl CurrentNode {
         }
     }
 
-    /// Whether this host is a node that new endpoints may have.
+    /// Returns whether the node is running and is not drained.
     pub(in crate::daemon) fn accepts_endpoints(&self) -> bool {
         let HostState::Running(runtime) = self.state() else {
             return false;
@@ -91,7 +93,8 @@ impl CurrentNode {
     }
 }
 
-/// Whether this host has the addresses of its node, as far as is known.
+/// Returns whether all of this node's VTEP addresses are assigned to the host. Also returns `true`
+/// if `view` does not list this node.
 async fn host_has_vteps(view: &ClusterView) -> bool {
     let Some(own) = view.peers.get(&view.node) else {
         return true;

@@ -1,5 +1,8 @@
-//! What the agent does for container engines. They move an endpoint's interface into the container by themselves: until
-//! then it waits on the host, and the engine takes it back there before the endpoint ends.
+//! The agent operations that the Docker network driver uses.
+//!
+//! The Docker daemon moves an endpoint's interface into the container itself. Until then, the
+//! interface stays in the host's network namespace. Docker moves it back there before it deletes
+//! the endpoint.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -44,31 +47,33 @@ use crate::{
 /// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::daemon::agent::engine_endpoints";
 
-/// Longest time that an engine waits for the reconciler to release an interface.
+/// Maximum time that a Docker request waits for the reconciler to release an interface.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The cluster's networks, by VNI.
 pub type Networks = BTreeMap<Vni, ClusterNetwork>;
 
-/// What a node knows of the managers' log, and each change of it.
+/// Receives the node's current view of the cluster state and every update to it.
 pub type ViewReceiver = watch::Receiver<Arc<ClusterView>>;
 
-/// Time as a node of a cluster, from a join, a restore or a start on: another is not equal (`ptr_eq`).
+/// Identifies one run of the node, which begins with a join, a restore or a start. Handles from
+/// different runs are unequal under [`Weak::ptr_eq`].
 pub type MembershipHandle = Weak<NodeRuntime>;
 
-/// An endpoint that an engine asks for.
+/// A request from the Docker daemon to create an endpoint.
 #[derive(Debug, Clone)]
 pub struct DockerAttachRequest {
     pub vni: Vni,
-    /// Name of the network.
+    /// The name of the network that `vni` identifies.
     pub network: String,
     pub name: String,
-    /// All that the container gets: from Docker 28 on it may have none of a family of the network.
+    /// The complete list of the container's addresses. Since Docker 28, the list may omit one of
+    /// the network's IP families.
     pub addresses: Vec<IpAddr>,
-    /// `None` is made of the address.
+    /// The MAC address of the endpoint. If `None`, it is derived from the first IP address.
     pub mac: Option<MacAddr>,
     pub labels: Labels,
-    /// Whether an orchestrator asks.
+    /// Whether the request comes from an orchestrator, such as Docker Swarm.
     pub managed: bool,
 }
 
@@ -90,23 +95,24 @@ impl DockerHandle {
         &self.directories
     }
 
-    /// All networks on a manager; on other nodes those that the node may host.
+    /// Returns all networks on a manager. On a worker, returns the networks that this node may
+    /// host.
     pub(in crate::daemon) fn cluster_networks(&self) -> Result<Networks, ApiError> {
         Ok(lookup::visible_networks(&*self.current.runtime()?))
     }
 
-    /// The cluster that this host is a node of.
+    /// Returns the ID of this host's cluster, or `None` if no node is running.
     pub(in crate::daemon) fn cluster_id(&self) -> Option<String> {
         let runtime = self.current.runtime().ok()?;
         Some(runtime.view().cluster.to_string())
     }
 
-    /// This host as a node.
     pub(in crate::daemon) fn node_id(&self) -> Result<NodeId, ApiError> {
         Ok(self.current.runtime()?.view().node)
     }
 
-    /// `None` on a host that is no node.
+    /// Returns a handle that identifies the current run of the node, or `None` if no node is
+    /// running.
     pub(in crate::daemon) fn membership(&self) -> Option<MembershipHandle> {
         match self.current.state() {
             HostState::Running(runtime) => Some(Arc::downgrade(&runtime)),
@@ -114,7 +120,8 @@ impl DockerHandle {
         }
     }
 
-    /// Whether it is certain of which cluster this host is a node, if of any. A node that can't run has left none.
+    /// Returns whether the host is known to be either a running node or outside any cluster. A node
+    /// that is stopped or failed to start must not be treated as having left its cluster.
     pub(in crate::daemon) fn is_membership_known(&self) -> bool {
         matches!(
             self.current.state(),
@@ -122,7 +129,7 @@ impl DockerHandle {
         )
     }
 
-    /// `None` on a host that is no node.
+    /// Subscribes to the cluster view. Returns `None` if no node is running.
     pub(in crate::daemon) fn subscribe_views(&self) -> Option<ViewReceiver> {
         match self.current.state() {
             HostState::Running(runtime) => Some(runtime.subscribe_views()),
@@ -130,7 +137,8 @@ impl DockerHandle {
         }
     }
 
-    /// Names and addresses of managers, if this node is none.
+    /// On a worker, returns the managers' names and addresses for use in a message. Returns `None`
+    /// on a manager.
     pub(in crate::daemon) fn describe_managers_if_worker(
         &self,
     ) -> Result<Option<String>, ApiError> {
@@ -145,7 +153,7 @@ impl DockerHandle {
         Ok(Some(named.collect::<Vec<_>>().join(" or ")))
     }
 
-    /// A subnet that no network has, and that this host does not reach elsewhere.
+    /// Finds an IPv4 subnet that overlaps neither an existing network nor a route of this host.
     pub(in crate::daemon) async fn find_free_pool(&self, is_ipv6: bool) -> Result<IpNet, ApiError> {
         if is_ipv6 {
             return Err(ApiError::new(
@@ -157,7 +165,7 @@ impl DockerHandle {
         networks::find_free_pool(&*self.current.runtime()?).await
     }
 
-    /// The addresses that endpoints of this node have in a network.
+    /// Returns the IP addresses of this node's endpoints in the network `vni`.
     pub(in crate::daemon) fn local_addresses(
         &self,
         vni: Vni,
@@ -169,7 +177,8 @@ impl DockerHandle {
         Ok(addresses.map(|(address, _)| address).collect())
     }
 
-    /// Addresses of a network that this node keeps for others than `owner`.
+    /// Returns the addresses in the network `vni` that this node has reserved for owners other than
+    /// `owner`.
     pub(in crate::daemon) fn reserved_by_others(
         &self,
         vni: Vni,
@@ -181,8 +190,8 @@ impl DockerHandle {
         Ok(others.map(|reservation| reservation.address).collect())
     }
 
-    /// Makes an endpoint whose interface waits on the host. Whatever can fail has failed when this returns: an engine starts
-    /// the container next.
+    /// Creates an endpoint whose interface stays on the host until Docker moves it. Any problem
+    /// with the endpoint is returned as an error here, because Docker starts the container next.
     pub(in crate::daemon) async fn attach_for_docker(
         &self,
         request: DockerAttachRequest,
@@ -224,7 +233,8 @@ impl DockerHandle {
         Ok(endpoint)
     }
 
-    /// The addresses at which this host's gateway leads an endpoint out.
+    /// Returns the gateway addresses that `endpoint` uses for egress. The list is empty if this
+    /// host has no gateway in the network, or if egress through the gateway is disabled.
     pub(in crate::daemon) fn egress_gateways(
         &self,
         endpoint: &LocalEndpoint,
@@ -243,12 +253,14 @@ impl DockerHandle {
         Ok(own.map(|subnet| subnet.gateway()).collect())
     }
 
-    /// Whether the engine has taken the interface from the host.
+    /// Returns whether Docker has moved the endpoint's interface out of the host's network
+    /// namespace.
     pub(in crate::daemon) fn has_left_host_netns(endpoint: &LocalEndpoint) -> bool {
         !endpoint_link::interface_exists(&pending_device_name(endpoint.vni, endpoint.mac))
     }
 
-    /// Takes an endpoint over whose interface the engine has moved into a container; `false` if it is not there.
+    /// Takes over an interface that Docker has moved into the network namespace `sandbox`, and
+    /// starts its DNS resolver. Returns `false` if the interface is not in that namespace.
     pub(in crate::daemon) async fn adopt_moved_interface(
         &self,
         endpoint: &LocalEndpoint,
@@ -275,8 +287,10 @@ impl DockerHandle {
         Ok(true)
     }
 
-    /// Lets go of an interface that the engine is about to take back to the host. Returns when the reconciler has
-    /// stopped configuring and checking the interface, because it would report the engine's changes as failures or drift.
+    /// Releases an interface that Docker is about to move back to the host.
+    ///
+    /// Waits up to [`RELEASE_TIMEOUT`] for the reconciler to stop managing the interface.
+    /// Otherwise, the reconciler would report Docker's changes as failures or drift.
     pub(in crate::daemon) async fn release_interface(
         &self,
         vni: Vni,
@@ -301,7 +315,6 @@ impl DockerHandle {
         Ok(())
     }
 
-    /// An endpoint of this node.
     pub(in crate::daemon) fn find_local_endpoint(
         &self,
         vni: Vni,
@@ -312,7 +325,8 @@ impl DockerHandle {
         Ok(found.next())
     }
 
-    /// Gives an endpoint the name of its container, if that is free; the name that it has now.
+    /// Renames the endpoint `from` to the container name `to`, unless that name is taken. Returns
+    /// the endpoint's resulting name.
     pub(in crate::daemon) async fn rename_endpoint(
         &self,
         vni: Vni,
@@ -327,7 +341,7 @@ impl DockerHandle {
         Ok(if renamed { to } else { from }.to_owned())
     }
 
-    /// Gives an endpoint these further names.
+    /// Replaces the endpoint's DNS aliases with `names`.
     pub(in crate::daemon) fn set_endpoint_aliases(
         &self,
         vni: Vni,

@@ -1,4 +1,4 @@
-//! Protects the addresses that a Docker daemon allocates without asking the cluster.
+//! Protects the IP addresses that a Docker daemon allocates without consulting the cluster.
 
 use std::net::IpAddr;
 
@@ -9,11 +9,12 @@ use crate::{
     daemon::node::NodeRuntime,
 };
 
-/// Label of a network whose first addresses the engine that made it gives by itself: the node of that engine, or of release
-/// 0.3 `true`.
+/// Marks a network whose first addresses are allocated by the Docker daemon that created it. The
+/// value identifies that daemon's node. Release 0.3 wrote `true` instead.
 pub const DOCKER_IPAM_LABEL: &str = "overlay.engine-addresses";
 
-/// Refuses an address that the engine which made the network gives by itself: it asks nobody whether somebody has it.
+/// Rejects an address in the range that the network's Docker daemon allocates from. Docker does not
+/// check whether such an address is already in use.
 pub fn check_outside_docker_range(
     network: &ClusterNetwork,
     address: IpAddr,
@@ -38,7 +39,7 @@ pub fn check_outside_docker_range(
     }
 }
 
-/// Refuses addresses that a container engine gives by itself.
+/// Applies [`check_outside_docker_range`] to each address. Succeeds if `network` is unknown.
 pub(super) fn check_addresses(
     runtime: &NodeRuntime,
     network: &str,

@@ -1,4 +1,7 @@
-//! What was dropped lately: the counters are as old as the host, and say nothing of its health.
+//! Computes the number of packets dropped in the last hour.
+//!
+//! The drop counters accumulate for as long as the host runs, so their totals do not show whether
+//! the host is currently healthy.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -7,12 +10,12 @@ use std::{
 
 use crate::api::status::Drop;
 
-/// What counts as lately.
+/// A drop counts as recent if it occurred within this period.
 const RECENT_WINDOW: Duration = Duration::from_secs(3600);
-/// The least time between two samples.
+/// Minimum interval between two stored samples of the drop counters.
 pub const DROP_SAMPLE_INTERVAL: Duration = Duration::from_secs(300);
 
-/// Packets by reason and place.
+/// Numbers of dropped packets, keyed by drop reason and direction.
 type Counts = BTreeMap<(String, String), u64>;
 
 #[derive(Debug, Default)]
@@ -21,7 +24,8 @@ pub struct DropHistory {
 }
 
 impl DropHistory {
-    /// Notes these counts, and writes into them how much of each is of the last hour. What was before the first look is not.
+    /// Stores a sample of `drops` if one is due, and sets each entry's `lately` field to its count
+    /// for the last hour. Drops from before the first sample never count as recent.
     pub fn record(&mut self, drops: &mut [Drop], now: Instant) {
         let last = self.samples.back();
         if last.is_none_or(|(at, _)| now - *at >= DROP_SAMPLE_INTERVAL) {
@@ -34,12 +38,13 @@ impl DropHistory {
         self.fill_recent_counts(drops);
     }
 
-    /// The same without noting them, for counts that may lack some reasons.
+    /// Sets each entry's `lately` field without storing a sample. Use this when `drops` may be
+    /// incomplete.
     pub fn fill_recent_counts(&self, drops: &mut [Drop]) {
         let before = self.samples.front().map(|(_, counts)| counts);
         for drop in drops {
             let before = before.map_or(Some(&drop.packets), |counts| counts.get(&key(drop)));
-            // Counters begin anew with the programs.
+            // A counter restarts at zero when the BPF programs are reloaded.
             let before = before.filter(|before| **before <= drop.packets);
             drop.lately = Some(drop.packets - before.unwrap_or(&0));
         }
@@ -73,11 +78,15 @@ mod tests {
             history.record(&mut drops, now);
             drops[0].lately.unwrap()
         };
-        assert_eq!(recent(0, 1000), 0, "before this agent");
+        assert_eq!(
+            recent(0, 1000),
+            0,
+            "drops before the first sample are not recent"
+        );
         assert_eq!(recent(1, 1002), 2);
         assert_eq!(recent(30, 1005), 5);
         assert_eq!(recent(59, 1005), 5);
         assert_eq!(recent(91, 1005), 0);
-        assert_eq!(recent(92, 3), 3, "the programs are loaded anew");
+        assert_eq!(recent(92, 3), 3, "the BPF programs were reloaded");
     }
 }

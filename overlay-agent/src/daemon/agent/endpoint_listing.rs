@@ -14,8 +14,8 @@ use crate::{
     daemon::node::NodeRuntime,
 };
 
-/// The endpoints of this node, or with `all` those of every node, as far as this one knows
-/// them.
+/// Lists this node's endpoints, optionally in one network only. With `all`, also lists the other
+/// nodes' endpoints that this node has learned of.
 pub(super) fn list_endpoints(
     runtime: &NodeRuntime,
     network: Option<Vni>,

@@ -1,4 +1,4 @@
-//! The API's calls about endpoints.
+//! API handlers that list, attach and detach endpoints.
 
 use std::sync::Arc;
 
@@ -49,7 +49,8 @@ impl EndpointApi {
         self.attach_container(&runtime, request).await
     }
 
-    /// Attaches an endpoint with all that comes with it.
+    /// Attaches a container's endpoint and sets up its gateway, subnet grants, aliases and DNS
+    /// resolver.
     pub(super) async fn attach_container(
         &self,
         runtime: &Arc<NodeRuntime>,
@@ -84,7 +85,8 @@ impl EndpointApi {
         Ok(response)
     }
 
-    /// Attaches an endpoint if the managers grant it the subnets that it asks for.
+    /// Attaches an endpoint and requests its owned subnets from the managers. Detaches the endpoint
+    /// again if that request fails.
     async fn attach_with_grants(
         &self,
         runtime: &Arc<NodeRuntime>,
@@ -140,7 +142,7 @@ impl EndpointApi {
         self.resolvers.close(endpoint.vni, &endpoint.name).await;
         self.resolvers.update_dns_names(&runtime);
         if !endpoint.exposed.owns.is_empty() && !runtime.is_abandoned() {
-            // Another node may ask for them next.
+            // Release the subnets before returning, because another node may request them next.
             let _guard = self.grants.lock().await;
             let _ignored = exposed::sync_subnet_grants(&runtime).await;
         }

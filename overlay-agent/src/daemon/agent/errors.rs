@@ -1,4 +1,4 @@
-//! Translates errors of the agent's parts into errors of the API.
+//! Converts the agent's internal errors to API errors.
 
 use overlay_core::{
     control::member::{CommandProposalError, MemberRequestError},
@@ -14,7 +14,7 @@ use crate::{
     },
 };
 
-/// The error of a host that is a node which the agent could not start.
+/// Builds the API error for calls that need the node after the node has failed to start.
 pub fn start_failed(reason: &str) -> ApiError {
     ApiError::new(
         Code::Unavailable,
@@ -37,12 +37,12 @@ pub fn from_start(error: &StartError) -> ApiError {
     ApiError::from_error(code, error)
 }
 
-/// The error of a host at which other nodes cannot reach the agent.
+/// Converts a failure to bind the control or gossip socket to an API error.
 pub fn from_listen(error: &ListenError) -> ApiError {
     ApiError::from_error(Code::Conflict, error)
 }
 
-/// The error of a command that was not put in the log.
+/// Converts the failure of a Raft proposal to an API error.
 pub fn from_proposal(rejection: &CommandProposalError) -> ApiError {
     let code = match rejection {
         CommandProposalError::Denied(_) => return from_denied(rejection),
@@ -68,7 +68,7 @@ fn rejection_code(error: &LogCommandError) -> Code {
     }
 }
 
-/// The error of a request that the managers did not carry out.
+/// Converts the failure of a request to the managers to an API error.
 pub fn from_upstream(error: &UpstreamError) -> ApiError {
     match error {
         UpstreamError::Rejected(rejection) => match &**rejection {
@@ -98,7 +98,7 @@ impl From<UpstreamError> for ApiError {
     }
 }
 
-/// The error of a failure on this host.
+/// Wraps a local failure in an API error with [`Code::Internal`].
 pub fn internal(error: &impl std::fmt::Display) -> ApiError {
     ApiError::from_error(Code::Internal, error)
 }
@@ -116,7 +116,7 @@ pub fn attach_error(error: &AttachError) -> ApiError {
         }
         AttachError::Stopped => Code::Unavailable,
         AttachError::Timeout { .. } => Code::Timeout,
-        // An interface or a route of the container is in the way.
+        // An existing interface or route in the container conflicts with the endpoint.
         AttachError::Kernel { .. } => Code::Conflict,
         _ => Code::Internal,
     };

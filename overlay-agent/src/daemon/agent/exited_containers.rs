@@ -1,5 +1,8 @@
-//! Containers that end without a word: their endpoints are detached once their network namespaces are gone. A process that
-//! named a namespace may end before it, as a launcher does; the endpoint is then known by another process in it.
+//! Detaches the endpoints of containers that exit without notifying the agent.
+//!
+//! An endpoint is detached once its network namespace has been deleted. A namespace that was
+//! specified by PID can outlive that process, for example if the process was a launcher. The agent
+//! then tracks the namespace through another process in it.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -14,8 +17,8 @@ use crate::{daemon::node::NodeRuntime, kernel::netns::Netns};
 /// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::daemon::agent::ended";
 
-/// How long a namespace may be gone before its endpoint is detached: some containers are made anew at once under the same
-/// name.
+/// Delay between the deletion of a network namespace and the detachment of its endpoint. Some
+/// containers are recreated immediately under the same name.
 const DETACH_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// Watches the network namespaces of this node's endpoints.
@@ -25,7 +28,7 @@ pub struct NamespaceWatcher {
 }
 
 impl NamespaceWatcher {
-    /// Detaches what has ended, as long as the node runs.
+    /// Spawns a task that detaches the endpoints of exited containers until the node stops.
     pub(super) fn spawn_exit_watcher(self: &Arc<Self>, runtime: &Arc<NodeRuntime>) {
         let (watcher, node) = (self.clone(), runtime.clone());
         runtime.spawn(async move {
@@ -62,18 +65,20 @@ impl NamespaceWatcher {
         let still_gone = runtime.outcomes().borrow().missing_netns.clone();
         for endpoint in exited {
             let device = host_device(&endpoint);
-            // Somebody may have detached it meanwhile, and attached the next container under its name.
+            // During the grace period, a client may have detached this endpoint and attached
+            // another container under the same name.
             let is_same = |now: &LocalEndpoint| {
                 (now.vni, &now.name, &now.netns) == (endpoint.vni, &endpoint.name, &endpoint.netns)
             };
             if !runtime.endpoints().iter().any(is_same) {
                 continue;
             }
-            // One that is named by a process has ended even if another process has the number now.
+            // A namespace that is identified by PID cannot reappear: if the PID exists again, an
+            // unrelated process has reused it.
             let is_named = !matches!(endpoint.netns, NetnsRef::Pid(_));
             let is_back = is_named && Netns::open(&endpoint.netns).is_ok();
             if is_back || !still_gone.contains(&device) {
-                // The new namespace has no resolver yet.
+                // The recreated namespace has no DNS resolver yet.
                 self.resolvers.ensure_resolver(&endpoint).await;
                 continue;
             }

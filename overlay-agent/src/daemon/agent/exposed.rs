@@ -1,4 +1,5 @@
-//! What an endpoint's ports need of the host, and its subnets of the managers.
+//! Checks an endpoint's published ports against the host, and registers its owned subnets with the
+//! managers.
 
 use std::{
     io::ErrorKind,
@@ -24,7 +25,10 @@ use crate::{
     daemon::node::NodeRuntime,
 };
 
-/// Refuses ports that programs of the host have, unless the caller `holds` them, and addresses that it lacks.
+/// Checks that `ports` can be published on this host.
+///
+/// Rejects the overlay's own tunnel ports and IP addresses that the host does not have. Also
+/// rejects ports that another process has bound, unless `caller_holds_ports` is set.
 pub(super) fn check_ports(
     runtime: &NodeRuntime,
     ports: &[PublishedPort],
@@ -76,7 +80,7 @@ fn try_bind(port: &PublishedPort, address: IpAddr) -> std::io::Result<()> {
         if is_tcp { Type::STREAM } else { Type::DGRAM },
         None,
     )?;
-    // Connections that have ended hold no port.
+    // With `SO_REUSEADDR`, closed TCP connections in `TIME_WAIT` do not count as using the port.
     socket.set_reuse_address(is_tcp)?;
     if address.is_ipv6() {
         socket.set_only_v6(true)?;
@@ -84,7 +88,8 @@ fn try_bind(port: &PublishedPort, address: IpAddr) -> std::io::Result<()> {
     socket.bind(&at.into())
 }
 
-/// Has the managers grant the subnets of this node's endpoints, and take back others. The caller holds [`SubnetGrants::lock`].
+/// Requests grants from the managers for the subnets that this node's endpoints own, and releases
+/// this node's other grants. The caller must hold [`SubnetGrants::lock`].
 pub(super) async fn sync_subnet_grants(runtime: &NodeRuntime) -> Result<(), ApiError> {
     let Some(write) =
         runtime.read(|machine| owned::pending_write(machine.view(), machine.endpoints().iter()))
@@ -108,7 +113,7 @@ pub(super) async fn sync_subnet_grants(runtime: &NodeRuntime) -> Result<(), ApiE
 /// Serializes the requests for subnets that are routed to this node's endpoints.
 #[derive(Default)]
 pub struct SubnetGrants {
-    /// Held while the managers are asked for subnets behind endpoints.
+    /// Held during a request to the managers to grant or release owned subnets.
     grant_lock: Mutex<()>,
 }
 
@@ -118,7 +123,8 @@ impl SubnetGrants {
         self.grant_lock.lock().await
     }
 
-    /// Gives grants back that were left by a reboot, or while the managers were away.
+    /// Spawns a task that periodically calls [`sync_subnet_grants`]. This releases the grants that
+    /// were left behind by a reboot or while the managers were unreachable.
     pub(super) fn spawn_grant_sync(self: &Arc<Self>, runtime: &Arc<NodeRuntime>) {
         let (grants, node) = (self.clone(), runtime.clone());
         runtime.spawn(async move {

@@ -1,4 +1,5 @@
-//! This host's gateways: each comes with the first endpoint of its network, and goes a while after the last.
+//! Manages this host's gateways. A gateway is created with the first local endpoint of its network,
+//! and is removed some time after the last one is detached.
 
 use std::{
     collections::BTreeMap,
@@ -36,19 +37,21 @@ use crate::{
     kernel::{addresses, links, rtnl},
 };
 
-/// How long a gateway stays without endpoints: containers that run one after the other need not wait for it.
+/// Time for which a gateway is kept after its last endpoint is detached. Containers that run in
+/// sequence then do not have to wait for a new gateway.
 const GATEWAY_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The time between two looks at gateways and grants, and after one that failed.
+/// Interval between syncs of the gateways and subnet grants. [`RETRY_INTERVAL`] applies instead
+/// after a failed sync.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// When each gateway was last needed.
+/// The time at which the gateway of each network was last needed.
 type GatewayLastUsed = BTreeMap<Vni, Instant>;
 
 /// Creates and removes this host's gateways.
 pub struct Gateways {
     current: Arc<CurrentNode>,
-    /// Held while a gateway is made or removed.
+    /// The lock also serializes the creation and removal of gateways.
     gateways: tokio::sync::Mutex<GatewayLastUsed>,
 }
 
@@ -60,7 +63,8 @@ impl Gateways {
         }
     }
 
-    /// Makes the gateway of a network that has them. Returns it, and when it was asked for, if it is new.
+    /// Creates this host's gateway in `network`, if the network uses gateways and none exists yet.
+    /// Returns a newly created gateway with its request time, for [`Self::roll_back_gateway`].
     pub(super) async fn ensure_gateway(
         &self,
         runtime: &Arc<NodeRuntime>,
@@ -78,7 +82,7 @@ impl Gateways {
         };
         let mut last_used = self.gateways.lock().await;
         last_used.insert(network.vni, Instant::now());
-        // One of a network that was just removed may have the same addresses.
+        // The gateway of a network that was just deleted may still hold the same addresses.
         remove_idle_gateways(runtime, &mut last_used).await?;
         if find_gateway(runtime, network.vni).is_some() {
             return Ok(None);
@@ -110,7 +114,8 @@ impl Gateways {
         )))
     }
 
-    /// Removes a gateway that was made for an endpoint which was then refused, unless another has asked for it since.
+    /// Removes a gateway that was created for an endpoint that then failed to attach. Keeps the
+    /// gateway if another request has needed it since.
     pub(super) async fn roll_back_gateway(
         &self,
         runtime: &Arc<NodeRuntime>,
@@ -143,7 +148,7 @@ impl Gateways {
         Ok(to_api_endpoint(&runtime, &gateway))
     }
 
-    /// Undoes [`Self::attach_host`].
+    /// Undoes [`Self::attach_host`]. Fails while this host has other endpoints in the network.
     pub(super) async fn detach_host(
         &self,
         runtime: &Arc<NodeRuntime>,
@@ -181,7 +186,7 @@ impl Gateways {
         remove_gateway(runtime, gateway).await
     }
 
-    /// Makes and removes what is due, as long as the node runs.
+    /// Spawns a task that creates missing gateways and removes idle ones until the node stops.
     pub(super) fn spawn_gateway_sync(self: &Arc<Self>, runtime: &Arc<NodeRuntime>) {
         let (this, node) = (self.clone(), runtime.clone());
         runtime.spawn(async move {
@@ -254,7 +259,8 @@ async fn remove_gateway(
     result.map(drop).map_err(|error| errors::internal(&error))
 }
 
-/// Refuses a gateway that would take something from the host.
+/// Returns an error if a gateway in `network` would conflict with an address or a route of this
+/// host, or would capture traffic to a node's underlay address.
 async fn check_host_conflicts(
     runtime: &NodeRuntime,
     network: &ClusterNetwork,

@@ -1,4 +1,4 @@
-//! What is said of nodes that gossip calls down and that answer over TCP.
+//! Builds status messages for nodes that gossip reports as down but that are reachable over TCP.
 
 use std::{collections::BTreeMap, net::SocketAddr};
 
@@ -12,16 +12,17 @@ use crate::{
     api::status::Problem, daemon::node::status::GossipStatus, finding::Finding, name_list,
 };
 
-/// Names that a problem lists; of more it says how many.
+/// Maximum number of node names listed in a problem. Further nodes are only counted.
 const MAX_LISTED_NODES: usize = 5;
 
-/// Why the node at this control address is down, if that is known.
+/// Explains why gossip reports `node` as down, if the node is reachable over TCP at `control`.
+/// Returns `None` otherwise.
 pub fn down_reason(gossip: &GossipStatus, node: &NodeId, control: SocketAddr) -> Option<String> {
     let is_tcp_reachable = gossip.tcp_reachable.contains(node);
     is_tcp_reachable.then(|| format!("responds {}", udp_blocked_message(control.port())))
 }
 
-/// One problem for all nodes with the same port.
+/// Reports the nodes that are reachable only over TCP, as one problem per control port.
 pub fn problems(gossip: &GossipStatus, view: &ClusterView) -> Vec<Problem> {
     let mut ports: BTreeMap<u16, Vec<&str>> = BTreeMap::new();
     for node in &gossip.tcp_reachable {

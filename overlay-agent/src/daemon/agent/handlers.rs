@@ -1,6 +1,7 @@
-//! Maps each call of the API to the type that handles it.
+//! Maps each API call to the type that handles it.
 //!
-//! A handler has a method with the name of the call. A call that is missing from the table does not compile.
+//! A handler has a method with the name of the call. Omitting a call from the table is a compile
+//! error.
 
 use super::{
     Agent, addresses::AddressApi, cluster::ClusterApi, cni::CniHandler, endpoints::EndpointApi,

@@ -1,4 +1,4 @@
-//! The addresses of this host, as far as its node could use them.
+//! Reads this host's IP addresses and validates the addresses that its node advertises.
 
 use std::{
     io,
@@ -19,17 +19,19 @@ use crate::{
     },
 };
 
-/// How many nodes are tried, because the host may have no route to one that has moved.
+/// Maximum number of peer addresses to try when looking up this host's source address. Several are
+/// tried because the host may have no route to a peer whose address has changed.
 const MAX_ROUTE_LOOKUPS: usize = 8;
 
-/// Addresses of documentation (RFC 5737, RFC 3849), to which the default route leads. Nothing is sent
-/// there.
+/// Documentation addresses (RFC 5737, RFC 3849) that are used to look up the default route. No
+/// packet is sent to them.
 const DEFAULT_ROUTE_TARGETS: (Ipv4Addr, Ipv6Addr) = (
     Ipv4Addr::new(203, 0, 113, 1),
     Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1),
 );
 
-/// The addresses of this host, and those from which it sends to the other nodes of the view.
+/// Reads all of this host's addresses, and the source addresses that it uses to reach the other
+/// nodes in `view`.
 pub async fn read(view: &ClusterView) -> Result<HostAddresses, InterfaceAddressError> {
     let all = addresses::host_addresses(&Handle::open()?).await?;
     let others = || {
@@ -41,7 +43,8 @@ pub async fn read(view: &ClusterView) -> Result<HostAddresses, InterfaceAddressE
         let towards = others
             .take(MAX_ROUTE_LOOKUPS)
             .find_map(|other| source_address_for(other).ok());
-        // A node that is alone is where its host is reached.
+        // The only node of a cluster has no peer to route to. It uses the source address of the
+        // default route, or else the host's only usable address.
         if towards.is_some() || view.peers.len() > 1 {
             return towards;
         }
@@ -66,7 +69,7 @@ pub async fn read(view: &ClusterView) -> Result<HostAddresses, InterfaceAddressE
     })
 }
 
-/// The addresses that a node advertises, of each family one at the most.
+/// Converts advertised addresses to VTEPs. Fails if two addresses have the same IP family.
 pub fn vteps(advertised: &[IpAddr]) -> Result<Vteps, ApiError> {
     let families = [true, false].map(|v4| advertised.iter().filter(move |ip| ip.is_ipv4() == v4));
     if families.into_iter().any(|of| of.count() > 1) {
@@ -79,8 +82,8 @@ pub fn vteps(advertised: &[IpAddr]) -> Result<Vteps, ApiError> {
     Ok(advertised.iter().copied().collect())
 }
 
-/// Returns an error if this host does not have all of these addresses, between which tunnels are to
-/// run.
+/// Returns an error unless every address in `advertised` is assigned to this host. The tunnels to
+/// other nodes use these addresses.
 pub async fn check_assigned(advertised: &[IpAddr]) -> Result<(), ApiError> {
     let handle = Handle::open().map_err(|error| errors::internal(&error))?;
     let assigned = addresses::host_addresses(&handle).await;
@@ -104,8 +107,8 @@ fn is_usable(address: IpAddr) -> bool {
     special_use(&address.into()).is_none()
 }
 
-/// The source address of packets from this host to another. This sends nothing: the kernel only
-/// looks up the route.
+/// Returns the source address that this host uses to reach `other`. The kernel only performs a
+/// route lookup and sends no packet.
 pub fn source_address_for(other: IpAddr) -> io::Result<IpAddr> {
     let any: SocketAddr = match other {
         IpAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),

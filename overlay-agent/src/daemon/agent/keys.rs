@@ -1,4 +1,4 @@
-//! The API's calls about key epochs.
+//! API handlers for key status, key rotation and the rotation policy.
 
 use std::{sync::Arc, time::Duration};
 
@@ -68,7 +68,7 @@ impl KeyApi {
         ] {
             *setting = requested.map_or(*setting, Duration::from_secs);
         }
-        // An eviction is not slower than any other rotation.
+        // The urgent rotation that follows an eviction must not be slower than a regular rotation.
         policy.urgent_deadline = policy.urgent_deadline.min(policy.deadline);
         policy.urgent_grace = policy.urgent_grace.min(policy.grace);
         policy
@@ -86,7 +86,7 @@ impl KeyApi {
     }
 }
 
-/// The name of a node.
+/// Returns the name of the node with this peer index, or `node <index>` if the index is unknown.
 pub(super) fn peer_name(runtime: &NodeRuntime, index: PeerIndex) -> String {
     let view = runtime.view();
     let peer = view.peers.values().find(|peer| peer.index == index);

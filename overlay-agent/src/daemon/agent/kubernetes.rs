@@ -1,4 +1,4 @@
-//! What Kubernetes needs of the agent beside the calls of the API.
+//! The agent operations that the Kubernetes controller needs in addition to the API calls.
 
 use std::{
     path::PathBuf,
@@ -36,7 +36,7 @@ const LOG: &str = "overlay_agent::daemon::agent::orchestrator";
 /// How long a batch of evictions may delay the key rotation that locks out the first of the evicted nodes.
 const MAX_ROTATION_DELAY: Duration = Duration::from_secs(10);
 
-/// What this host is to a cluster.
+/// This host's membership in the overlay cluster, as the Kubernetes controller sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MembershipState {
     NotMember,
@@ -44,12 +44,12 @@ pub enum MembershipState {
         cluster: ClusterId,
         id: NodeId,
         is_manager: bool,
-        /// The managers that have a vote, if this one leads them.
+        /// The Raft voters. `None` unless this node is the leader and has a quorum.
         voters: Option<Vec<NodeId>>,
     },
-    /// The managers have removed it.
+    /// The managers have removed this node from the cluster.
     Evicted,
-    /// It is a member, and does not run now.
+    /// The node is not running: it has failed to start, is restarting, or has stopped.
     Stopped,
 }
 
@@ -107,13 +107,15 @@ impl KubernetesHandle {
         evicted.await.map(drop)
     }
 
-    /// The network with this name, if the node runs and knows the network.
+    /// Returns the network called `name`, or `None` if the network is unknown or no node is
+    /// running.
     pub(in crate::daemon) fn network(&self, name: &str) -> Option<Network> {
         let running = self.current.runtime().ok()?;
         by_name(&running, name).as_ref().map(Network::from)
     }
 
-    /// The index of this node, if its managers do not answer.
+    /// Returns this node's peer index if its managers are unreachable or have no quorum. Returns
+    /// `None` otherwise.
     pub(in crate::daemon) fn index_if_managers_lost(&self) -> Option<PeerIndex> {
         let view = self
             .current
@@ -138,13 +140,14 @@ impl KubernetesHandle {
         }
     }
 
-    /// The gateway rules for Kubernetes that are in force, if any.
+    /// Returns the ClusterIP gateway rules that are currently in effect, if any.
     pub(in crate::daemon) fn cluster_ip_rules(&self) -> Option<ClusterIpRules> {
         let runtime = self.current.runtime().ok()?;
         runtime.read(|machine| Some(machine.kubernetes_state()?.cluster_ip_rules.clone()))
     }
 
-    /// Makes this host a part of a network for good, with addresses in reserve, unless it is.
+    /// Attaches this host to the network permanently, unless it is already attached. Also leases
+    /// address blocks ahead of demand.
     pub(in crate::daemon) async fn ensure_persistent_gateway(
         &self,
         vni: Vni,
@@ -165,7 +168,7 @@ impl KubernetesHandle {
         Ok(())
     }
 
-    /// The names of this host's endpoints in a network, each with its labels.
+    /// Returns the name and labels of each local endpoint in the network `vni`.
     pub(in crate::daemon) fn endpoint_labels(&self, vni: Vni) -> Vec<(String, Labels)> {
         let all = self
             .current

@@ -1,7 +1,8 @@
 //! Starts and stops the node of this host.
 //!
-//! The operations that change the membership are in [`membership`](super::membership), [`backup`](super::backup) and
-//! [`rejoin`](super::rejoin). [`keep_running`](super::keep_running) restarts the node.
+//! The operations that change the membership are in [`membership`](super::membership),
+//! [`backup`](super::backup) and [`rejoin`](super::rejoin). [`supervisor`](super::supervisor)
+//! restarts the node.
 
 use std::{
     net::SocketAddr,
@@ -34,14 +35,14 @@ const LOG: &str = "overlay_agent::daemon::agent";
 /// Spawns the background tasks of the agent's features on a node that has just started.
 pub(super) type StartHook = Box<dyn Fn(&Arc<NodeRuntime>) + Send + Sync>;
 
-/// Makes this host a node, keeps that node running, and removes it.
+/// Joins this host to a cluster, keeps its node running, and leaves the cluster.
 pub struct NodeLifecycle {
     pub(super) options: Options,
     pub(super) current: Arc<CurrentNode>,
     pub(super) resolvers: Arc<Resolvers>,
-    /// Held while this host becomes a node or stops being one.
+    /// Serializes the operations that start or stop the node or change its membership.
     pub(super) membership_lock: tokio::sync::Mutex<()>,
-    /// What the configuration says of this host's data plane now.
+    /// The current data plane settings from the configuration file. A reload replaces them.
     host: RwLock<HostSettings>,
     on_start: StartHook,
 }
@@ -92,7 +93,7 @@ impl NodeLifecycle {
         }
     }
 
-    /// Resumes the node that this host was before the agent started.
+    /// Starts the node from the membership that is stored on disk. Does nothing if none is stored.
     pub(super) async fn resume(&self) -> Result<(), ApiError> {
         let files = self.files();
         let Some(stored) = files.load().map_err(|error| errors::internal(&error))? else {
@@ -115,8 +116,8 @@ impl NodeLifecycle {
         self.start_node_with_sockets(sockets, stored, start).await
     }
 
-    /// The sockets of a member. A host that has moved listens at its present address, until the
-    /// managers have it.
+    /// Binds the node's control and gossip sockets. If the host has lost the node's recorded
+    /// address, binds to the host's current address until the managers record the change.
     async fn open_sockets(&self, view: &ClusterView) -> Result<NodeSockets, ApiError> {
         let own = view.peers.get(&view.node);
         let control = own.map(|own| own.contact.control).ok_or_else(|| {
@@ -178,7 +179,8 @@ impl NodeLifecycle {
         MembershipFiles::new(&self.options.directories.state)
     }
 
-    /// The address on which a node with this control address listens.
+    /// Returns the address to bind for the control address `control`. A configured listen IP
+    /// replaces the IP address of `control`.
     pub(super) fn listen_address(&self, control: SocketAddr) -> SocketAddr {
         let ip = self.options.listen.unwrap_or(control.ip());
         SocketAddr::new(ip, control.port())

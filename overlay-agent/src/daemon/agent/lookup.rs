@@ -1,4 +1,4 @@
-//! Looks up networks and rows in the cluster state that the running node has.
+//! Looks up networks and rows in the running node's copy of the cluster state.
 
 use std::collections::BTreeMap;
 
@@ -14,11 +14,13 @@ use crate::{
     daemon::node::NodeRuntime,
 };
 
-/// How long a manager that does not lead may take to get a change.
+/// Maximum time to wait for a committed change to reach this node.
 const REPLICATION_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 
-/// Waits until this node sees a change that it has made, because the next request builds on it. A manager that does not lead
-/// may get the change a moment later; `None` if it does not.
+/// Polls `check` until a change that this node proposed is visible locally, so that the client's
+/// next request can rely on the change. A Raft follower may apply it later than the leader.
+///
+/// Returns `None` after [`REPLICATION_TIMEOUT`].
 pub(super) async fn wait_until_visible<T>(
     runtime: &NodeRuntime,
     check: impl Fn() -> Option<T>,
@@ -34,7 +36,7 @@ pub(super) async fn wait_until_visible<T>(
     }
 }
 
-/// All networks on a manager; on other nodes those that the node may host.
+/// Returns all networks on a manager. On a worker, returns the networks that this node may host.
 pub(super) fn visible_networks(runtime: &NodeRuntime) -> BTreeMap<Vni, ClusterNetwork> {
     let all = runtime.manager.raft_manager().and_then(|manager| {
         manager.with_log(|log| {
@@ -49,7 +51,7 @@ pub(super) fn visible_networks(runtime: &NodeRuntime) -> BTreeMap<Vni, ClusterNe
     all.unwrap_or_else(|| runtime.view().networks.clone())
 }
 
-/// One network of [`visible_networks`] by name, without copying the others.
+/// Looks up a network by name among [`visible_networks`], without cloning the other networks.
 pub(super) fn by_name(running: &NodeRuntime, name: &str) -> Option<ClusterNetwork> {
     let is_named = |network: &&ClusterNetwork| network.name.as_str() == name;
     let in_log = running.manager.raft_manager().and_then(|managers| {
@@ -58,14 +60,15 @@ pub(super) fn by_name(running: &NodeRuntime, name: &str) -> Option<ClusterNetwor
     in_log.unwrap_or_else(|| running.view().networks.values().find(is_named).cloned())
 }
 
-/// The rows that this node may read: as a manager all.
+/// Returns all rows on a manager. On a worker, returns the rows in its cluster view.
 pub(super) fn visible_rows(runtime: &NodeRuntime) -> Rows {
     let all = runtime.manager.raft_manager();
     let all = all.and_then(|manager| manager.with_log(|log| Some(log?.rows().clone())));
     all.unwrap_or_else(|| runtime.view().rows.clone())
 }
 
-/// A leader of the release before could not read a command that writes rows.
+/// Returns an error if a node runs a release without support for rows. As leader, such a node could
+/// not decode a command that writes rows.
 pub(super) fn check_rows_supported(runtime: &NodeRuntime) -> Result<(), ApiError> {
     let view = runtime.view();
     let peers = view.peers.values();
@@ -73,7 +76,7 @@ pub(super) fn check_rows_supported(runtime: &NodeRuntime) -> Result<(), ApiError
         .map_err(|error| errors::from_proposal(&CommandProposalError::Log(error.into())))
 }
 
-/// A network by name, or else by VNI.
+/// Finds a network by name or, if no name matches, by VNI.
 pub(super) fn find_network(
     runtime: &NodeRuntime,
     name_or_vni: &str,

@@ -1,4 +1,4 @@
-//! Access to the manager role of the running node, and to what a host needs to join through it.
+//! Helpers for API calls that need a manager: the Raft handle, manager addresses and join tokens.
 
 use std::net::SocketAddr;
 
@@ -12,7 +12,7 @@ use crate::{
     },
 };
 
-/// The managers' part of this node, or why it has none.
+/// Returns this node's Raft manager. Fails if the node is a worker or its manager state is locked.
 pub(super) fn require_manager(runtime: &NodeRuntime) -> Result<RaftManager, ApiError> {
     runtime
         .manager
@@ -27,7 +27,7 @@ pub(super) fn manager_unavailable_error(runtime: &NodeRuntime) -> ApiError {
     }
 }
 
-/// The control addresses of the managers, at which a node can join.
+/// Returns the managers' control addresses, through which a new node can join.
 pub(super) fn manager_addresses(view: &ClusterView) -> Vec<SocketAddr> {
     let managers = view
         .peers
@@ -36,7 +36,7 @@ pub(super) fn manager_addresses(view: &ClusterView) -> Vec<SocketAddr> {
     managers.map(|peer| peer.contact.control).collect()
 }
 
-/// The text of a role's token.
+/// Returns the join token for `role` in the text form that is shown to the operator.
 pub(super) fn token_text(runtime: &NodeRuntime, role: Role) -> Result<SecretText, ApiError> {
     require_manager(runtime)?
         .with_log(|log| Some(log?.join_token(role).to_text()))

@@ -1,4 +1,4 @@
-//! The API's calls that lock, unlock and back up the cluster state stored on this manager.
+//! API handlers that lock, unlock and back up the cluster state stored on this manager.
 
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ pub struct ManagerStateApi {
 }
 
 impl ManagerStateApi {
-    /// Unlocks the managers' state of this node.
+    /// Unlocks this manager's stored state with the operator's unlock key, and starts Raft.
     pub(super) async fn unlock(&self, request: UnlockRequest) -> Result<(), ApiError> {
         let running = &self.running;
         let key: Key = request
@@ -56,7 +56,8 @@ impl ManagerStateApi {
         })
     }
 
-    /// Makes a new unlock key, which is shown once. The old one opens nothing afterwards.
+    /// Replaces the unlock key and returns the new key, which cannot be retrieved again. The old
+    /// key becomes invalid.
     pub(super) fn rotate_unlock_key(&self) -> Result<UnlockKey, ApiError> {
         let running = &self.running;
         let mut rng = rng()?;
@@ -72,7 +73,8 @@ impl ManagerStateApi {
         })
     }
 
-    /// Whether an operator must unlock this manager after each start.
+    /// Enables or disables autolock. With autolock, an operator must unlock this manager after each
+    /// start.
     pub(super) fn set_autolock(
         &self,
         AutolockRequest { enabled }: AutolockRequest,
@@ -91,7 +93,7 @@ impl ManagerStateApi {
         })
     }
 
-    /// Says whether autolock is on. No file contains the unlock key, so it cannot be shown.
+    /// Reports whether autolock is enabled. The unlock key is not stored, so it cannot be returned.
     pub(super) fn unlock_key(&self) -> Result<UnlockKey, ApiError> {
         let running = &self.running;
         if running.manager.state() == ManagerState::Worker {
@@ -108,7 +110,7 @@ impl ManagerStateApi {
         })
     }
 
-    /// The managers' state, sealed under a key that is shown once.
+    /// Returns the cluster state, encrypted with a new backup key that cannot be retrieved again.
     pub(super) fn backup(&self) -> Result<Backup, ApiError> {
         let running = &self.running;
         let managers = require_manager(running)?;

@@ -1,4 +1,4 @@
-//! How a host becomes a node of a cluster, and how it leaves.
+//! Creates, joins and leaves a cluster.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -59,20 +59,20 @@ use crate::{
     },
 };
 
-/// The release that this node names to others.
+/// The software version that this node reports to the cluster.
 const VERSION: &str = env!("CARGO_PKG_VERSION");
-/// The first VNI of networks in a new cluster. Docker and Calico number theirs from 4096 on, and may have
-/// the same hosts and port.
+/// The first VNI that a new cluster allocates. Docker and Calico allocate VNIs from 4096 upward,
+/// and may share the hosts and the VXLAN port with the overlay.
 const FIRST_VNI: Vni = match Vni::new(1 << 20) {
     Ok(vni) => vni,
     Err(_) => unreachable!(),
 };
-/// How often to ask a manager that is busy or has no leader.
+/// Maximum number of join requests sent to a manager that is busy or has no leader.
 const MAX_JOIN_ATTEMPTS: u32 = 4;
 const JOIN_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 impl NodeLifecycle {
-    /// Returns an error if this host is a node already.
+    /// Returns an error if this host already belongs to a cluster.
     fn check_not_member(&self) -> Result<(), ApiError> {
         let cluster = match self.current.state() {
             HostState::NotMember | HostState::Stopped => return Ok(()),
@@ -127,7 +127,8 @@ impl NodeLifecycle {
 
         check_advertised(&request.advertise, request.listen).await?;
         if let Some(listen) = request.listen {
-            // A node that runs would listen at another address of its host, as after a move.
+            // Test the requested address now. If it is unavailable, starting the node would assume
+            // that the host's address has changed and would silently bind another one.
             let opened = NodeSockets::bind(listen).await;
             drop(opened.map_err(|error| errors::from_listen(&error))?);
         }
@@ -147,7 +148,7 @@ impl NodeLifecycle {
         };
         let new_cluster =
             new_cluster(first_manager, now, &mut rng).map_err(|error| errors::internal(&error))?;
-        // The log contains the same view, for the nodes that ask for it.
+        // Derive this node's first view from the same initial state that the Raft log will contain.
         let mut state = LogState::default();
         let initialise = Command::Initialise(Box::new(new_cluster.genesis.clone()));
         state
@@ -155,8 +156,8 @@ impl NodeLifecycle {
             .map_err(|error| ApiError::bad_request(&error))?;
         let view = build_view(&state, &key)?;
         let manager = ManagerFiles::new(&self.options.directories.state, view.cluster);
-        // An earlier attempt may have left files before it failed. No other node can have joined
-        // that cluster.
+        // Remove any files from an earlier failed attempt. No other node can have joined that
+        // cluster.
         manager.clear().map_err(|error| errors::internal(&error))?;
         let lock = if request.autolock {
             LockKind::Unlock
@@ -191,7 +192,8 @@ impl NodeLifecycle {
         })
     }
 
-    /// Joins a cluster by a token, at the first manager that answers.
+    /// Joins a cluster with a join token, through the first manager that responds. A running node
+    /// that has lost its managers [rejoins](Self::rejoin) instead.
     pub(super) async fn join(&self, request: JoinRequest) -> Result<Own, ApiError> {
         let _guard = self.membership_lock.lock().await;
         if let HostState::Running(runtime) = self.current.state()
@@ -219,7 +221,7 @@ impl NodeLifecycle {
         let (sockets, joined) = match self.request_join(&request, &key).await {
             Ok(joined) => joined,
             Err(error) => {
-                // A key is useless if no roster contains it.
+                // Delete the node key, which is useless unless a cluster's member list contains it.
                 let _ignored = files.clear();
                 return Err(error);
             }
@@ -238,15 +240,16 @@ impl NodeLifecycle {
         match runtime.await {
             Ok(runtime) => local_membership(&runtime),
             Err(error) => {
-                // The cluster contains this node now, so it resumes at the next start or leaves.
+                // The cluster already lists this node. Keep its files, so that it can start later
+                // or leave.
                 self.current.set_state(HostState::Failed(error.to_string()));
                 Err(error)
             }
         }
     }
 
-    /// Opens the sockets of the node before a manager is asked, because the managers would keep an
-    /// address that this host does not have.
+    /// Sends the join request to each manager in turn. The node's sockets are bound first, so that
+    /// the managers never record an address on which this host cannot listen.
     async fn request_join(
         &self,
         request: &JoinRequest,
@@ -313,8 +316,8 @@ impl NodeLifecycle {
         })
     }
 
-    /// Leaves the cluster. With `force` the node leaves even if the managers refuse or do not
-    /// answer.
+    /// Leaves the cluster and removes the data plane. With `force`, the node leaves even if the
+    /// managers reject the request or are unreachable.
     pub(super) async fn leave(&self, request: LeaveRequest) -> Result<(), ApiError> {
         let _guard = self.membership_lock.lock().await;
         match self.current.state() {
@@ -332,11 +335,12 @@ impl NodeLifecycle {
             }
         }
         self.clear_data_plane().await?;
-        // Whatever the other files say: these have the keys of the cluster's authority.
+        // Always remove the manager files, whatever the node's recorded role: they contain the CA's
+        // private keys.
         ManagerFiles::remove(&self.options.directories.state)
             .map_err(|error| errors::internal(&error))?;
-        // The node may still have endpoints if the managers did not let it leave, and their
-        // addresses belong to the cluster.
+        // Stored endpoints can remain if the managers did not confirm the request to leave. Remove
+        // them, because their addresses belong to the cluster.
         endpoints::remove(&self.options.directories.run)
             .map_err(|error| errors::internal(&error))?;
         crate::state::service_subnets::remove(&self.options.directories.state)
@@ -376,7 +380,7 @@ impl NodeLifecycle {
         Ok(())
     }
 
-    /// Removes every object of this program from the kernel.
+    /// Removes all of the overlay's objects from the kernel.
     async fn clear_data_plane(&self) -> Result<(), ApiError> {
         let directories = self.options.directories.clone();
         let removed = run_on_thread(move || async move {
@@ -402,8 +406,8 @@ impl NodeLifecycle {
     }
 }
 
-/// Returns an error if this host does not have the addresses that it advertises. With a socket at all
-/// addresses another host may translate them.
+/// Returns an error if this host does not have the addresses that it advertises. The check is
+/// skipped for a wildcard listen address, because the host may then be behind NAT.
 async fn check_advertised(
     advertise: &[IpAddr],
     listen: Option<SocketAddr>,
@@ -414,8 +418,10 @@ async fn check_advertised(
     }
 }
 
-/// Asks a manager to let a host join, which must be one of `cluster` if that is given. The inner error
-/// is that of a manager beside which another one may answer.
+/// Sends a join request to one manager, and retries temporary rejections. If `cluster` is given,
+/// the manager must belong to that cluster.
+///
+/// The outer error is final. After an inner error, the caller may try another manager.
 pub(super) async fn join_via_manager(
     source: Option<IpAddr>,
     manager: SocketAddr,
@@ -455,13 +461,13 @@ pub(super) async fn join_via_manager(
     }
 }
 
-/// The error of a join at which no manager answered.
+/// Builds the API error for a join that failed at every manager.
 pub(super) fn no_manager_error(last_error: Option<ClientError>) -> ApiError {
     let error = last_error.map_or_else(Message::default, |error| Message::from_display(&error));
     ApiError::from_error(Code::NoQuorum, &error)
 }
 
-/// Runs `work` on a thread of its own, because network namespaces belong to threads.
+/// Runs `work` on a new thread, because entering a network namespace affects the whole thread.
 async fn run_on_thread<T, F>(work: impl FnOnce() -> F + Send + 'static) -> Result<T, String>
 where
     T: Send + 'static,
@@ -476,7 +482,7 @@ where
             Ok(runtime) => runtime.block_on(work()),
             Err(error) => Err(error.to_string()),
         };
-        // The caller may have given up waiting.
+        // Sending fails only if the caller has stopped waiting.
         let _ignored = done.send(outcome);
     });
     result
@@ -508,7 +514,7 @@ fn check_can_leave(runtime: &NodeRuntime) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// The key that an earlier attempt left, or a new one.
+/// Loads the node key that an earlier attempt stored, or generates and stores a new key.
 pub(super) fn load_or_create_key(files: &MembershipFiles) -> Result<NodeKey, ApiError> {
     if let Some(key) = files.key().map_err(|error| errors::internal(&error))? {
         return Ok(key);
@@ -533,7 +539,7 @@ pub(super) fn save_credentials(
         .map_err(|error| errors::internal(&error))
 }
 
-/// The view of the node with this key.
+/// Builds from `state` the full cluster view for the node that owns `key`.
 pub(super) fn build_view(state: &LogState, key: &NodeKey) -> Result<ClusterView, ApiError> {
     let node = key.node_id();
     let updated = state.cluster().map(|log| log.view_update(&node, None));
@@ -548,7 +554,7 @@ pub(super) fn build_view(state: &LogState, key: &NodeKey) -> Result<ClusterView,
     }
 }
 
-/// This node, as the API describes it.
+/// Describes this node's membership in the form that the API returns.
 pub(super) fn local_membership(runtime: &NodeRuntime) -> Result<Own, ApiError> {
     let view = runtime.view();
     let peer = view
@@ -564,13 +570,15 @@ pub(super) fn local_membership(runtime: &NodeRuntime) -> Result<Own, ApiError> {
     })
 }
 
-/// Whether one host can listen there.
+/// Returns whether `address` can identify one manager: it has a nonzero port, and its IP address is
+/// neither unspecified nor multicast.
 fn is_unicast(address: &SocketAddr) -> bool {
     let ip = address.ip();
     address.port() != 0 && !ip.is_unspecified() && !ip.is_multicast()
 }
 
-/// The address that a host advertises which joins at this manager.
+/// Returns this host's source address toward `manager`. A joining node advertises this address by
+/// default.
 fn source_address_for_manager(manager: SocketAddr) -> Result<IpAddr, ApiError> {
     host_addresses::source_address_for(manager.ip()).map_err(|error| {
         ApiError::new(

@@ -1,21 +1,24 @@
-//! The agent of a host: it waits until the host becomes a node of a cluster, and then runs that
-//! node.
+//! The host's agent: it handles API calls, and runs a node while the host belongs to a cluster.
 //!
-//! [`Agent`] only creates the features and connects them. Each feature is a type whose fields are its own state and the
-//! features that it uses. [`backend`] and [`handlers`] route the local API to them.
+//! [`Agent`] only creates the features and connects them. Each feature is a type whose fields are
+//! its own state and the features that it uses. [`backend`] and [`handlers`] route the local API to
+//! them.
 //!
-//! | type | purpose |
+//! | Type | Purpose |
 //! |---|---|
-//! | [`CurrentNode`] | holds the running node, or the reason why there is none |
-//! | [`NodeLifecycle`] | creates, joins, restores and leaves a cluster, and restarts the node |
-//! | [`NetworkApi`], [`ServiceApi`], [`AddressApi`] | manage networks, services and reserved addresses |
-//! | [`EndpointApi`] | attaches and detaches endpoints |
-//! | [`Gateways`], [`SubnetGrants`], [`Resolvers`] | provide endpoints with gateways, routed subnets and DNS |
-//! | [`NamespaceWatcher`] | detaches containers that have exited |
-//! | [`CniHandler`] | serves Podman and containerd |
-//! | [`DockerHandle`], [`KubernetesHandle`] | give the Docker driver and the Kubernetes controller access to the agent |
-//! | [`StatusReporter`], [`ReportedProblems`] | report the status of this host |
-//! | [`OverviewClient`], [`OverviewResponder`], [`OverviewSampler`] | query all nodes, and answer their queries |
+//! | [`CurrentNode`] | Holds the running node, or the reason why there is none |
+//! | [`NodeLifecycle`] | Creates, joins, restores and leaves a cluster, and restarts the node |
+//! | [`NetworkApi`], [`ServiceApi`] | Manage networks and services |
+//! | [`AddressApi`] | Manages reserved addresses |
+//! | [`EndpointApi`] | Attaches and detaches endpoints |
+//! | [`Gateways`], [`SubnetGrants`], [`Resolvers`] | Provide gateways, owned subnets and DNS |
+//! | [`NamespaceWatcher`] | Detaches containers that have exited |
+//! | [`CniHandler`] | Serves Podman and containerd |
+//! | [`DockerHandle`] | Gives the Docker driver access to the agent |
+//! | [`KubernetesHandle`] | Gives the Kubernetes controller access to the agent |
+//! | [`StatusReporter`], [`ReportedProblems`] | Report the status of this host |
+//! | [`OverviewClient`] | Queries all nodes |
+//! | [`OverviewResponder`], [`OverviewSampler`] | Respond to overview requests |
 
 mod addresses;
 mod backend;
@@ -103,8 +106,8 @@ pub struct Agent {
 }
 
 impl Agent {
-    /// Starts the agent and resumes the node that this host was. If that fails, the API still says
-    /// why, and the host can leave its cluster.
+    /// Starts the agent and resumes the host's stored node, if any. If the node fails to start, the
+    /// API still reports the reason and lets the host leave its cluster.
     pub async fn start(options: Options, dns: Option<Dns>) -> Arc<Self> {
         let agent = Arc::new(Self::new(options, dns));
         agent.lifecycle.start().await;
@@ -179,18 +182,18 @@ impl Agent {
         }
     }
 
-    /// Stops the agent. The kernel keeps its objects, and traffic goes on.
+    /// Stops the agent. The data plane stays in the kernel, so traffic is unaffected.
     pub async fn stop(&self) {
         self.lifecycle.stop().await;
     }
 
-    /// Applies those settings of `config` that a running agent can change.
+    /// Applies the settings in `config` that can change without a restart.
     pub fn reload(&self, config: &Config) {
         self.resolvers.reload(config);
         self.lifecycle.set_host_settings(config.host_settings());
     }
 
-    /// The features that the Docker driver uses.
+    /// Returns a handle to the agent features that the Docker driver uses.
     pub fn docker_handle(&self) -> DockerHandle {
         DockerHandle {
             directories: self.lifecycle.options.directories.clone(),
@@ -205,7 +208,7 @@ impl Agent {
         }
     }
 
-    /// The features that the Kubernetes controller uses.
+    /// Returns a handle to the agent features that the Kubernetes controller uses.
     pub fn kubernetes_handle(&self) -> KubernetesHandle {
         KubernetesHandle {
             current: self.current.clone(),

@@ -1,4 +1,4 @@
-//! The API's calls about networks.
+//! API handlers that list, create, update and remove networks.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -42,11 +42,11 @@ use crate::{
     daemon::node::NodeRuntime,
 };
 
-/// Handles the API's calls about networks.
+/// Handles the API calls for networks.
 pub struct NetworkApi {
     current: Arc<CurrentNode>,
     services: Arc<ServiceApi>,
-    /// Held while a subnet is chosen, so that the next request chooses another.
+    /// Serializes automatic subnet allocation, so that concurrent requests get different subnets.
     subnet_lock: tokio::sync::Mutex<()>,
 }
 
@@ -106,7 +106,8 @@ impl NetworkApi {
         Ok(Network::from(&network))
     }
 
-    /// Makes a network with a subnet that no other has. Others make networks at the same time, here and on other managers.
+    /// Creates a network with an automatically allocated subnet. Retries with another subnet if a
+    /// concurrent request, possibly on another manager, has taken the chosen one.
     async fn create_with_free_subnet(
         &self,
         runtime: &NodeRuntime,
@@ -120,7 +121,8 @@ impl NetworkApi {
             let command = Command::CreateNetwork(NetworkRequest::from(request.clone()));
             match runtime.upstream.propose(command).await {
                 Ok(outcome) => return Ok(outcome),
-                // This manager has not heard of that network yet.
+                // An overlap means that another network uses the subnet and this manager has not
+                // received that update yet.
                 Err(error) => match error.command_error() {
                     Some(LogCommandError::Network(NetworkError::Overlap { other, .. }))
                         if !taken.contains(other) =>
@@ -218,7 +220,8 @@ impl NetworkApi {
             };
             attempts += 1;
             match error.command_error() {
-                // Nodes return addresses at any time, and the log of this manager may lag.
+                // The number of leased blocks can be stale: nodes release blocks at any time, and
+                // this manager may lag behind the leader. Retry with the number from the error.
                 Some(LogCommandError::Network(NetworkError::HasBlocks { blocks, .. }))
                     if attempts < MAX_REMOVE_ATTEMPTS =>
                 {
@@ -270,10 +273,11 @@ impl NetworkApi {
     }
 }
 
-/// How often the managers are asked to remove a network of which nodes return addresses meanwhile.
+/// Maximum number of attempts to remove a network while nodes are releasing its address blocks.
 const MAX_REMOVE_ATTEMPTS: u32 = 5;
 
-/// Endpoints of a network on all nodes, as far as this one knows. Gateways go with their network.
+/// Counts the known endpoints of a network on all nodes. Gateways are excluded, because they are
+/// removed together with their network.
 fn count_endpoints(runtime: &NodeRuntime, vni: Vni) -> u32 {
     let endpoints = runtime.cluster_endpoints();
     let view = runtime.view();
@@ -293,14 +297,14 @@ fn blocks_by_node(log: &ClusterState, vni: Vni) -> BTreeMap<NodeId, Vec<IpNet>> 
     blocks
 }
 
-/// A subnet for a network that is to be made.
+/// Finds a subnet for a new network that overlaps neither another network nor a route of this host.
 pub(super) async fn find_free_pool(runtime: &NodeRuntime) -> Result<IpNet, ApiError> {
     let routes = host_routes().await?.into_iter();
     let taken: Vec<_> = routes.map(|(net, _)| net).collect();
     Ok(find_free_subnet(runtime, &taken)?.subnet)
 }
 
-/// A subnet of the cluster's pools that no network has, and that overlaps none of `taken`.
+/// Finds a subnet in the cluster's pools that overlaps neither an existing network nor `taken`.
 fn find_free_subnet(runtime: &NodeRuntime, taken: &[IpNet]) -> Result<SubnetSpec, ApiError> {
     let networks = visible_networks(runtime);
     let subnets = networks

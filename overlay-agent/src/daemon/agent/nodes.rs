@@ -1,4 +1,4 @@
-//! The API's calls about nodes.
+//! API handlers that list, update and remove nodes.
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
@@ -32,7 +32,7 @@ use crate::{
 /// Handles one API call about nodes.
 pub struct NodeApi {
     pub(super) running: Arc<node::NodeRuntime>,
-    /// In Kubernetes, nodes cannot be renamed.
+    /// Whether the agent runs in Kubernetes, where nodes cannot be renamed.
     pub(super) is_kubernetes: bool,
 }
 
@@ -99,7 +99,7 @@ impl NodeApi {
             };
             commands.push(Command::SetContact { node: id, contact });
         }
-        // The role comes last, because this node may stop being a manager by it.
+        // Change the role last, because a demoted node could not propose the other commands.
         if let Some(role) = role {
             commands.push(Command::SetRole { node: id, role });
         }
@@ -162,14 +162,14 @@ impl NodeApi {
     }
 }
 
-/// All nodes, ordered by index.
+/// Lists all nodes, ordered by peer index.
 pub(super) fn list(running: &node::NodeRuntime) -> Vec<Node> {
     let mut nodes: Vec<Node> = NodeLister::new(running).nodes().collect();
     nodes.sort_by_key(|node| node.index);
     nodes
 }
 
-/// The sources of a listing of nodes.
+/// Combines the cluster view, the gossip status and the Raft status into the API's node list.
 struct NodeLister<'a> {
     runtime: &'a node::NodeRuntime,
     view: Arc<ClusterView>,
@@ -275,7 +275,8 @@ impl<'a> NodeLister<'a> {
             Some(entry) if entry.is_reachable || *node == self.view.node => {
                 ManagerStatus::Reachable
             }
-            // A manager that does not lead exchanges messages with the leader alone.
+            // Only the leader knows whether a manager is unreachable over Raft. A follower
+            // exchanges Raft messages with the leader alone, so it falls back on gossip.
             Some(_) if status.is_leader => ManagerStatus::Unreachable,
             _ => match self.status(node) {
                 NodeStatus::Ready => ManagerStatus::Reachable,
@@ -285,9 +286,9 @@ impl<'a> NodeLister<'a> {
     }
 }
 
-/// A node by name, id, the beginning of an id, or `self`.
+/// Finds a node by name, by ID, by a unique ID prefix of at least four characters, or by `self`.
 pub(super) fn find_node(runtime: &node::NodeRuntime, name_or_id: &str) -> Result<Node, ApiError> {
-    // Names are DNS labels, which people write with capitals and a dot at the end, too.
+    // Node names are DNS labels, so accept uppercase letters and a trailing dot.
     let name_or_id = name_or_id.trim_end_matches('.').to_ascii_lowercase();
     let nodes: Vec<Node> = NodeLister::new(runtime).nodes().collect();
     let exact = |node: &&Node| {
@@ -341,7 +342,7 @@ fn apply_label_changes(
     Labels::new(all).map_err(|error| ApiError::bad_request(&error))
 }
 
-/// How another node seems to this one.
+/// Returns the status of another node according to gossip.
 pub(super) fn gossip_status(gossip: &GossipStatus, node: &NodeId) -> NodeStatus {
     if gossip.up.contains(node) {
         NodeStatus::Ready

@@ -6,18 +6,20 @@ use overlay_core::{cluster::names::NodeName, key::rotation, node::plan::HostSett
 
 use crate::{daemon::control::request_handler::JoinPolicy, kernel::host::Directories};
 
-/// The settings of the host for its agent.
+/// The host-specific settings that are passed to [`Agent::start`](super::Agent::start).
 #[derive(Debug, Clone)]
 pub struct Options {
     pub directories: Directories,
     pub host: HostSettings,
     pub rotation: rotation::RotationSettings,
-    /// The name of this node if the operator gives none.
+    /// The node name to use if the request to create or join a cluster specifies none.
     pub name: NodeName,
-    /// The address that listens for other nodes; `None` means the node's control address.
+    /// The IP address on which to listen for other nodes. `None` selects the node's control
+    /// address.
     pub listen: Option<IpAddr>,
-    /// The TCP and UDP port of a node that joins or creates a cluster without naming one.
+    /// The TCP and UDP port to use if the request to create or join a cluster specifies none.
     pub port: u16,
-    /// Set in Kubernetes, where only the hosts of Nodes may join.
+    /// An additional check on join requests. It is set in Kubernetes, where only hosts that are
+    /// Kubernetes Nodes may join.
     pub join_policy: Option<Arc<dyn JoinPolicy>>,
 }

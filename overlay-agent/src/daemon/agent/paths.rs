@@ -1,4 +1,4 @@
-//! The API's calls about the data path to other nodes.
+//! API handlers that probe and describe the data paths to other nodes.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -19,7 +19,7 @@ use crate::{
     daemon::node::{self, PathPingResult},
 };
 
-/// The paths to a node that shares networks with this one, by what the probes have shown.
+/// Describes the encrypted and unencrypted paths to `node` from the probe results in `reports`.
 pub(super) fn peer_paths(
     runtime: &node::NodeRuntime,
     node: &NodeId,

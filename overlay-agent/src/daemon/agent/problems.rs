@@ -13,14 +13,15 @@ const LOG: &str = "overlay_agent::daemon::agent";
 /// Problems outside the node, such as those of Docker, Kubernetes and the metrics server.
 #[derive(Default)]
 pub struct ReportedProblems {
-    /// Problems with the container engine of this host.
+    /// The current problems with this host's Docker daemon.
     docker_problems: Mutex<Vec<Problem>>,
-    /// What is wrong beside the node, by who says so.
+    /// All other current problems, keyed by the component that reported each one.
     external_problems: Mutex<BTreeMap<&'static str, Problem>>,
 }
 
 impl ReportedProblems {
-    /// Shows a problem in the status, or with `None` that it is solved.
+    /// Sets the problem that the status shows for `source`, or clears it if `problem` is `None`.
+    /// Logs a warning if the problem is new.
     pub(in crate::daemon) fn set_problem(&self, source: &'static str, problem: Option<Problem>) {
         let mut reported = self
             .external_problems
@@ -36,7 +37,7 @@ impl ReportedProblems {
         reported.insert(source, problem);
     }
 
-    /// Each once.
+    /// Returns the problems from [`Self::set_problem`], sorted by message and without duplicates.
     pub(super) fn external_problems(&self) -> Vec<Problem> {
         let reported = self
             .external_problems
@@ -48,7 +49,7 @@ impl ReportedProblems {
         all
     }
 
-    /// Shows these problems with a container engine in the status, instead of those before.
+    /// Replaces the Docker problems that the status shows.
     pub(in crate::daemon) fn set_docker_problems(&self, problems: Vec<Problem>) {
         *self
             .docker_problems
@@ -56,7 +57,7 @@ impl ReportedProblems {
             .unwrap_or_else(PoisonError::into_inner) = problems;
     }
 
-    /// The problems from the latest [`Self::set_docker_problems`]. Unlike the others, they are not logged.
+    /// Returns the problems from the latest [`Self::set_docker_problems`]. These are not logged.
     pub(super) fn container_problems(&self) -> Vec<Problem> {
         let problems = self.docker_problems.lock();
         problems.unwrap_or_else(PoisonError::into_inner).clone()

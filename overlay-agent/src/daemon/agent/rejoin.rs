@@ -1,5 +1,7 @@
-//! How a living node goes over to the manager that has restored its cluster on another host, or comes
-//! back when it trusts no manager any more.
+//! Rejoins a running node that has lost its managers.
+//!
+//! This is needed when the cluster was restored on another host, or when the node trusts none of
+//! the current managers.
 
 use std::sync::Arc;
 
@@ -20,9 +22,11 @@ use crate::{
 };
 
 impl NodeLifecycle {
-    /// Joins the restored cluster of this node with the node's own key. Endpoints, keys and traffic go
-    /// on. The token proves that the manager is the one whom the operator means: a certificate of the
-    /// cluster is not enough, because evicted managers could have issued it.
+    /// Rejoins this node's cluster with the node's existing key. Endpoints, encryption keys and
+    /// traffic are unaffected.
+    ///
+    /// The join token proves that the manager is the one that the operator intends. A cluster
+    /// certificate alone is not enough, because an evicted manager could have issued it.
     pub(super) async fn rejoin(
         &self,
         runtime: Arc<NodeRuntime>,
@@ -67,7 +71,8 @@ impl NodeLifecycle {
             ));
         }
         self.resolvers.stop_resolvers().await;
-        // In the same state the node only lacks what changed while it was away, as the cluster's root.
+        // After a restore, this node's stored manager state is obsolete. Without a restore, the
+        // node has only missed updates, such as a new root CA, and keeps that state.
         if incarnation > view.version.incarnation {
             runtime
                 .manager
@@ -76,7 +81,7 @@ impl NodeLifecycle {
                 .map_err(|error| errors::from_start(&error))?;
         }
         runtime.stop().await;
-        // Its sockets are open as long as anything has it.
+        // The node's sockets stay open until the last reference to `runtime` is dropped.
         drop(runtime);
         self.current.set_state(HostState::Restarting(
             "it is rejoining the cluster through another manager",

@@ -1,4 +1,4 @@
-//! Runs a DNS resolver in each container, and keeps its names up to date.
+//! Runs a DNS resolver in each container, and keeps the DNS names that it serves up to date.
 
 use std::{path::Path, sync::Arc};
 
@@ -22,10 +22,10 @@ use crate::{
 /// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::daemon::agent::endpoints";
 
-/// The time between two looks at which nodes are reached.
+/// Interval between checks for changes in the reachability of other nodes.
 const REACHABILITY_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_secs(1);
 
-/// The longest time from a change to the next look at the names.
+/// Maximum pause between consecutive updates of the DNS names.
 const MAX_DNS_UPDATE_DELAY: std::time::Duration = std::time::Duration::from_millis(100);
 
 /// The DNS resolvers of this host's endpoints.
@@ -40,8 +40,8 @@ impl Resolvers {
         Self { current, dns }
     }
 
-    /// Opens the resolvers for endpoints that an earlier agent attached, and keeps the names equal
-    /// to what gossip says.
+    /// Spawns a task that starts the resolvers of existing endpoints, and then keeps the DNS names
+    /// in sync with gossip.
     pub(super) fn spawn_dns_sync(self: &Arc<Self>, runtime: &Arc<NodeRuntime>) {
         let (resolvers, runtime) = (self.clone(), runtime.clone());
         runtime.clone().spawn(async move {
@@ -58,14 +58,14 @@ impl Resolvers {
         });
     }
 
-    /// Opens the resolver of an endpoint that is there already.
+    /// Starts the resolver of an attached endpoint. A failure is only logged.
     pub(super) async fn ensure_resolver(&self, endpoint: &LocalEndpoint) {
         if let Err(error) = self.start_resolver(endpoint).await {
             tracing::warn!(target: LOG, endpoint = %endpoint.name, %error, "failed to start the DNS resolver for an endpoint");
         }
     }
 
-    /// Whether containers of a network get a resolver.
+    /// Returns whether DNS is enabled both in the agent's configuration and for the network `vni`.
     pub(super) fn is_dns_enabled(&self, vni: Vni) -> bool {
         let connectivity = self.current.runtime().ok().and_then(|runtime| {
             Some(ConnectivityOptions::from_labels(
@@ -75,14 +75,16 @@ impl Resolvers {
         self.dns.is_some() && !connectivity.unwrap_or_default().without_dns
     }
 
-    /// Opens the sockets of a container's resolver, in the container's namespace.
+    /// Opens the resolver's sockets in the endpoint's network namespace, if DNS is enabled for its
+    /// network.
     pub(super) async fn start_resolver(&self, endpoint: &LocalEndpoint) -> Result<(), String> {
         let Some(dns) = self
             .dns
             .clone()
             .filter(|_| self.is_dns_enabled(endpoint.vni))
         else {
-            // An earlier agent may have had one there.
+            // DNS is disabled, but a previous agent may have run a resolver in this Docker
+            // container. Let the NXDOMAIN responses of Docker's own resolver through again.
             if let (NetnsRef::Path(path), Ok(netns)) =
                 (&endpoint.netns, netns::Netns::open(&endpoint.netns))
                 && is_docker_netns(path)
@@ -94,14 +96,16 @@ impl Resolvers {
             return Ok(());
         };
         let mode = match &endpoint.netns {
-            // The container has not started: its resolver comes with its interface.
+            // Docker has not moved the interface into the container yet. The resolver starts after
+            // the move.
             NetnsRef::Runtime(_) => return Ok(()),
             NetnsRef::Host => return Ok(()),
             NetnsRef::Path(path) if is_docker_netns(path) => ResolverMode::WithDocker,
             _ => ResolverMode::Standalone,
         };
         let endpoint = endpoint.clone();
-        // Network namespaces belong to threads, and a future may move between threads.
+        // Use a blocking thread, because a network namespace is per thread and an async task can
+        // migrate between threads.
         let result = tokio::task::spawn_blocking(move || {
             let attached = dns.attach(&endpoint.netns, endpoint.vni, &endpoint.name, mode);
             Handle::current().block_on(attached)
@@ -118,7 +122,8 @@ impl Resolvers {
         loop {
             tokio::select! {
                 changed = outcomes.changed() => if changed.is_err() { return },
-                // The endpoints of a node that is reached no longer are answered last.
+                // Reachability affects DNS responses: the endpoints of unreachable nodes are listed
+                // last.
                 () = tokio::time::sleep(REACHABILITY_POLL_INTERVAL) => {
                     let now = runtime.reachability();
                     if now == reachability {
@@ -129,7 +134,8 @@ impl Resolvers {
             }
             let started = std::time::Instant::now();
             self.update_dns_names(runtime);
-            // One look covers a burst of changes, the more of them the longer it takes.
+            // Pause so that one update covers a burst of changes. Slower updates lead to longer
+            // pauses.
             tokio::time::sleep(MAX_DNS_UPDATE_DELAY.min(started.elapsed() * 20)).await;
         }
     }
@@ -140,7 +146,7 @@ impl Resolvers {
         }
     }
 
-    /// Closes the resolvers of all containers.
+    /// Closes the resolvers of all of the node's endpoints.
     pub(super) async fn stop_resolvers(&self) {
         let (Some(dns), Ok(runtime)) = (&self.dns, self.current.runtime()) else {
             return;
@@ -183,7 +189,7 @@ pub(super) fn publish_aliases(runtime: &NodeRuntime, endpoint: &LocalEndpoint) {
     }
 }
 
-/// Whether a Docker engine made the namespace, and serves DNS in it.
+/// Returns whether `netns` was created by Docker, which runs its own DNS server in the namespace.
 fn is_docker_netns(netns: &Path) -> bool {
     ["/run/docker/netns", "/var/run/docker/netns"]
         .iter()

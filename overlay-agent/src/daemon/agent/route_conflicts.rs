@@ -9,7 +9,7 @@ use crate::{
     kernel::{links, routes, rtnl},
 };
 
-/// The networks that this host reaches, and by what.
+/// Lists the destinations in this host's main routing table, each with a description of its route.
 pub(super) async fn host_routes() -> Result<Vec<(IpNet, String)>, ApiError> {
     let host = rtnl::Handle::open().map_err(|error| errors::internal(&error))?;
     let devices = links::list(&host)
@@ -19,7 +19,8 @@ pub(super) async fn host_routes() -> Result<Vec<(IpNet, String)>, ApiError> {
     routes.map_err(|error| errors::internal(&error))
 }
 
-/// A subnet that this host reaches elsewhere would be cut off from it.
+/// Rejects a subnet that overlaps one of `routes`, because the host would lose access to that
+/// route's destination.
 pub(super) fn check_routes(subnet: IpNet, routes: &[(IpNet, String)]) -> Result<(), ApiError> {
     subnet::check_route_conflicts(&subnet, routes).map_err(
         |RouteConflict { route, what, .. }| {

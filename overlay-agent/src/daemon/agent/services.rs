@@ -1,4 +1,4 @@
-//! The API's calls about services.
+//! API handlers that list, create, update and remove services.
 
 use std::sync::Arc;
 
@@ -39,13 +39,15 @@ use crate::{
     daemon::node::{ConnectionCounts, NodeRuntime},
 };
 
-/// How often an address is chosen, while nodes lease and other managers choose at the same time.
+/// Maximum number of attempts to allocate a service address. An attempt fails if a node leases the
+/// address, or another manager allocates it, concurrently.
 const MAX_ALLOCATION_ATTEMPTS: u32 = 8;
 
-/// Handles the API's calls about services.
+/// Handles the API calls for services.
 pub struct ServiceApi {
     current: Arc<CurrentNode>,
-    /// Held while the address of a service is chosen, so that the next request chooses another.
+    /// Serializes the allocation of service addresses, so that concurrent requests get different
+    /// addresses.
     service_address_lock: tokio::sync::Mutex<()>,
 }
 
@@ -62,7 +64,7 @@ impl ServiceApi {
         let counts = runtime.count_connections();
         let mut all =
             runtime.services(&counts.map_err(|error| errors::internal(&error))?, |_| true);
-        // A manager also knows those of networks that it may not host.
+        // A manager also lists the services of networks that it may not host.
         let (view, networks) = (runtime.view(), visible_networks(&runtime));
         if networks.len() > view.networks.len() {
             let rows = visible_rows(&runtime);
@@ -141,7 +143,7 @@ impl ServiceApi {
         ))
     }
 
-    /// Makes the services that `--opt service` names, unless they are there.
+    /// Creates the missing services among those that the network declares with `--opt service`.
     pub(in crate::daemon) async fn create_declared_services(
         &self,
         network: &ClusterNetwork,
@@ -192,7 +194,7 @@ impl ServiceApi {
         attributes.affinity = update.affinity.unwrap_or(attributes.affinity);
         write_rows(&runtime, service.to_row_write(&rows)).await?;
         wait_until_applied(&runtime, &service, true).await;
-        // Counting reads the whole connection table.
+        // Use the blocking pool, because counting connections reads the whole BPF connection table.
         let described =
             spawn_blocking(move || describe_service(&runtime, &network, &service)).await;
         described.unwrap_or_else(|error| Err(errors::internal(&error)))
@@ -242,7 +244,8 @@ async fn write_rows(runtime: &NodeRuntime, write: RowWrite) -> Result<(), ApiErr
     Ok(())
 }
 
-/// Returns when this node, and its kernel, has the service as it is or no longer.
+/// Waits until `service` is present (if `should_exist`) or absent, both in this node's cluster
+/// state and in the kernel. A timeout is not reported.
 async fn wait_until_applied(runtime: &NodeRuntime, service: &ClusterService, should_exist: bool) {
     let is_visible = || {
         let view = runtime.view();
@@ -283,7 +286,8 @@ fn with_backends(
     }
 }
 
-/// Says so if connections were refused for lack of room within the last hour.
+/// Returns a problem if a full connection table caused new service connections to be rejected in
+/// the last hour.
 pub(super) fn table_full_problem(drops: &[Drop]) -> Option<Problem> {
     let mut drops = drops.iter();
     let full = drops.find(|drop| drop.reason == DropReason::ServiceTableFull.name())?;

@@ -1,4 +1,4 @@
-//! The API's calls about this node: state, drops, peers, events.
+//! API handlers for this host's version, status, peers and events.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -52,15 +52,16 @@ use crate::{
     },
 };
 
-/// Packets that were dropped, by reason, and the problems in reading the counters.
+/// The dropped-packet counts by reason, and any problems that occurred while reading the counters.
 pub(super) type DropCounts = (Vec<Drop>, Vec<Problem>);
 
-/// Where the kernel's drop counters in a status come from.
+/// The source of the XFRM and firewall drop counters in a status report.
 #[derive(Clone, Copy)]
 enum KernelDrops {
-    /// Read for this status. The counts are complete, so they may enter the drop history.
+    /// The counters were read for this report. They are complete, so the drop history may store
+    /// them.
     Current,
-    /// From the sampler, which may not have read them yet.
+    /// The counters come from the overview sampler's cache, which may still be empty.
     Cached,
 }
 
@@ -103,12 +104,13 @@ impl StatusReporter {
         Ok(status)
     }
 
-    /// What the agent knows without running a program: all but the kernel's drops, which are given, and who shares the port.
+    /// Builds the status without running external commands such as `nft`. Uses the given kernel
+    /// drop counters, and omits the other users of the VXLAN port.
     pub(super) async fn build_status(&self, kernel: DropCounts) -> Status {
         self.assemble(kernel, KernelDrops::Cached).await
     }
 
-    /// Sets how many of each reason's drops are recent.
+    /// Sets the `lately` field of each entry to its number of drops in the last hour.
     fn count_recent(&self, drops: &mut [Drop], source: KernelDrops) {
         let mut history = self
             .drop_history
@@ -310,7 +312,7 @@ impl StatusReporter {
         Ok(peers.flatten().collect())
     }
 
-    /// The events that the agent has kept, and with `follow` also those that come.
+    /// Streams the node's event history, and then new events if `query.follow` is set.
     pub(super) fn events(
         &self,
         query: EventQuery,
@@ -325,7 +327,7 @@ impl StatusReporter {
             loop {
                 match receiver.recv().await {
                     Ok(event) => return Some((event, receiver)),
-                    // The number of the next event shows how many are missing.
+                    // The client can detect missed events from the gap in the sequence numbers.
                     Err(broadcast::error::RecvError::Lagged(_)) => {}
                     Err(broadcast::error::RecvError::Closed) => return None,
                 }
@@ -345,7 +347,7 @@ fn unreadable_counters(error: &impl std::fmt::Display) -> Problem {
     Problem::from_error(Severity::Error, ProblemCode::COUNTERS_UNREADABLE, error)
 }
 
-/// Of XFRM and the firewall.
+/// Reads the drop counters of XFRM and the firewall.
 pub(super) async fn read_kernel_drops() -> DropCounts {
     let (mut all, mut problems) = (Vec::new(), Vec::new());
     match drops::read().await {
@@ -382,7 +384,7 @@ pub(super) fn epoch_status(view: &ClusterView) -> EpochStatus {
     }
 }
 
-/// Why this node sends a peer nothing of encrypted networks; `None` if it does.
+/// Returns the reason why this node cannot send encrypted traffic to `peer`, or `None` if it can.
 fn closed_reason(peer: &PeerRotationStatus) -> Option<String> {
     if peer.transmit.is_some() {
         return None;
@@ -393,11 +395,12 @@ fn closed_reason(peer: &PeerRotationStatus) -> Option<String> {
     ))
 }
 
-/// The messages of gossip that were refused since the agent's start: how many, the reason, and what it means.
+/// Returns the counters of gossip messages rejected since the node started, as
+/// `(count, reason, description)`.
 pub fn gossip_rejections(
     gossip: &node::status::GossipStatus,
 ) -> [(u64, &'static str, &'static str); 8] {
-    // A datagram that was not sent was not refused.
+    // `unsent` is ignored, because it counts outgoing datagrams and not rejected ones.
     let GossipCounters {
         sent: _,
         received: _,
@@ -519,13 +522,14 @@ fn managers_status(
     };
     let all: Vec<_> = view.peers.iter().filter(is_manager).collect();
     let any_reachable = node.managers.error.is_none();
-    // Gossip may be late; a manager that answers is up whatever gossip says.
+    // Gossip may lag. If a manager has responded to this node, at least one manager is reachable.
     let min_reachable = usize::from(any_reachable && node.managers.last_seen.is_some());
     let count = |is_up: &dyn Fn(&NodeId) -> bool| {
         let up = all.iter().filter(|(id, _)| **id == view.node || is_up(id));
         up.count().max(min_reachable)
     };
-    // Whom gossip has not met since the start is nobody to be missed.
+    // Count a manager as missing only if gossip reports it as down, not if its status is still
+    // unknown.
     let missing = all.len() - count(&|id| !node.gossip.down.contains(id));
     let own = runtime
         .manager
@@ -546,12 +550,14 @@ fn managers_status(
     }
 }
 
-/// Whether the managers can decide, as far as this node knows. `own` is the status of this node's
-/// managers' part, `heard` says that some manager answers, and `missing` of `all` managers seem
-/// to be down.
+/// Estimates whether the managers have a quorum.
 ///
-/// A leader knows which managers answer. A leader that has lost the others still leads, and a
-/// manager that follows it exchanges messages with no other. A worker may ask any manager.
+/// `own` is this node's Raft status, if it is a manager. `any_reachable` is true if some manager
+/// responds to this node. Gossip reports `missing` out of `all` managers as down.
+///
+/// Only the leader knows which managers respond. A follower communicates only with the leader,
+/// which keeps its role after losing the majority, and a worker may reach any single manager.
+/// Followers and workers therefore also require a majority according to gossip.
 fn has_quorum(own: Option<&RaftStatus>, any_reachable: bool, missing: usize, all: usize) -> bool {
     let majority = missing * 2 < all;
     match own {
@@ -561,8 +567,8 @@ fn has_quorum(own: Option<&RaftStatus>, any_reachable: bool, missing: usize, all
     }
 }
 
-/// The problem that the managers cannot decide, unless the managers' part of this node reports it
-/// itself, or none of them can be asked.
+/// Returns a problem if the managers have no quorum. Returns `None` if that is already reported,
+/// either by this node's Raft manager or as a failure to reach any manager.
 fn no_quorum_problem(
     runtime: &NodeRuntime,
     node: &node::RuntimeStatus,
@@ -601,7 +607,7 @@ fn node_counts(view: &ClusterView, node: &node::RuntimeStatus) -> Nodes {
     }
 }
 
-/// The name of a network device; `None` if it is gone.
+/// Returns the name of the network interface with this index, or `None` if it does not exist.
 fn device_name(index: u32) -> Option<String> {
     use rustix::net::{AddressFamily, SocketType, netdevice::index_to_name, socket};
 
@@ -627,11 +633,11 @@ mod tests {
             findings: Vec::new(),
         };
         let (leader, follower) = (manager(true, true), manager(false, true));
-        // Two managers of five are left.
+        // Only two of five managers are up.
         assert!(!has_quorum(Some(&manager(true, false)), true, 3, 5));
         assert!(!has_quorum(Some(&follower), true, 3, 5));
         assert!(!has_quorum(None, true, 3, 5));
-        // All managers are back, and gossip has not noticed yet.
+        // All managers have recovered, but gossip has not detected that yet.
         assert!(has_quorum(Some(&leader), true, 3, 5));
         assert!(has_quorum(Some(&follower), true, 2, 5));
         assert!(!has_quorum(Some(&manager(false, false)), true, 2, 5));

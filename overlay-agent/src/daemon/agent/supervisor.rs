@@ -1,5 +1,5 @@
-//! Keeps the node of this host running: takes it up when it could not start, and follows the host
-//! when its addresses change.
+//! Keeps this host's node running: retries a failed start, and restarts the node when the host's IP
+//! address changes.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,11 +18,11 @@ use crate::daemon::node::NodeRuntime;
 /// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::daemon::agent::keep_running";
 
-/// The time between two looks.
+/// Interval between the supervisor's checks of the node and of the host's addresses.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 impl NodeLifecycle {
-    /// Looks after the node until the agent stops.
+    /// Spawns the task that supervises the node until the agent stops.
     pub(super) fn spawn_supervisor(self: &Arc<Self>, status: Arc<StatusReporter>) {
         let lifecycle = Arc::downgrade(self);
         tokio::spawn(async move {
@@ -45,7 +45,7 @@ impl NodeLifecycle {
                             .await;
                         if sampled.is_none_or(|at| now.since(at) >= DROP_SAMPLE_INTERVAL) {
                             sampled = Some(now);
-                            // Each look samples what was dropped.
+                            // Building the status also records a sample in the drop history.
                             let _status = status.status().await;
                         }
                     }
@@ -54,7 +54,6 @@ impl NodeLifecycle {
         });
     }
 
-    /// Starts a node that could not start before.
     async fn retry_failed_start(&self) {
         let _guard = self.membership_lock.lock().await;
         if let HostState::Failed(previous_error) = self.current.state() {
@@ -75,8 +74,9 @@ impl NodeLifecycle {
         }
     }
 
-    /// Tells the managers when this host has another address, and starts the node anew at the
-    /// address that they have of it. A new start has new keys, which the new addresses need.
+    /// Reports a change of this host's address to the managers. Once they have recorded the change,
+    /// restarts the node on the new address. The restart also generates the new keys that the new
+    /// address requires.
     async fn handle_address_change(
         &self,
         runtime: Arc<NodeRuntime>,
@@ -132,7 +132,7 @@ impl NodeLifecycle {
 
     async fn restart_node(&self, runtime: Arc<NodeRuntime>, contact: &Contact) {
         let _guard = self.membership_lock.lock().await;
-        // It may have left its cluster meanwhile.
+        // The node may have left the cluster or restarted while this task waited for the lock.
         if !matches!(self.current.state(), HostState::Running(now) if Arc::ptr_eq(&now, &runtime)) {
             return;
         }
@@ -140,7 +140,7 @@ impl NodeLifecycle {
         tracing::info!(target: LOG, "restarting this node on address {at}");
         self.resolvers.stop_resolvers().await;
         runtime.stop().await;
-        // Its sockets are open as long as anything has it.
+        // The node's sockets stay open until the last reference to `runtime` is dropped.
         drop(runtime);
         self.current
             .set_state(HostState::Restarting("the host's address changed"));
@@ -148,7 +148,7 @@ impl NodeLifecycle {
     }
 }
 
-/// Whether the addresses differ.
+/// Compares the VTEPs and control addresses of two contacts, ignoring the software version.
 fn addresses_differ(before: &Contact, now: &Contact) -> bool {
     (before.vteps, before.control) != (now.vteps, now.control)
 }

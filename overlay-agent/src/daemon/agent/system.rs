@@ -1,4 +1,4 @@
-//! The host's clock and random number generator, with API errors.
+//! Wrappers for the host's clock and random number generator that return API errors.
 
 use super::errors;
 use crate::{

@@ -1,6 +1,7 @@
-//! The API's calls about the whole cluster: this node asks all others, and itself.
+//! API handlers for the overview and the flow list, which query every node in the cluster.
 //!
-//! [`sampler`] measures this host while somebody asks, and [`report`] answers from that.
+//! On each node, [`sampler`] measures the host while requests keep arriving, and [`report`] builds
+//! responses from the samples.
 
 mod report;
 mod sampler;
@@ -137,7 +138,8 @@ impl OverviewClient {
         Ok(Flows { flows, problems })
     }
 
-    /// The answer of each node that is a member when all have answered.
+    /// Sends `request` to all nodes, including this one. Returns each node's response or error,
+    /// omitting the nodes that have left the cluster in the meantime.
     async fn query_all_nodes<T: DeserializeOwned>(
         &self,
         runtime: &Arc<NodeRuntime>,
@@ -175,7 +177,9 @@ impl OverviewClient {
     }
 }
 
-/// Probes are answered only while an agent runs, and containers need none.
+/// Qualifies the `blocked` problem of a link to a peer whose agent appears to be stopped. Such a
+/// peer does not reply to probes, but its containers can still communicate. The problem is cleared
+/// if traffic is arriving from the peer.
 fn adjust_for_stopped_agent(link: &mut Link) {
     let Some(blocked) = link.blocked.as_mut().filter(|_| !link.closed) else {
         return;
@@ -266,7 +270,7 @@ fn query_problem(node: &ListedNode, error: &OverviewError) -> Problem {
     }
 }
 
-/// What a host's list of flows lacks.
+/// Returns warnings if the flow list from the node `name` is truncated or missed some packets.
 fn flow_list_problems(name: &str, list: &FlowList) -> impl Iterator<Item = Problem> {
     let left_out = (list.left_out > 0).then(|| Problem {
         severity: Severity::Warning,

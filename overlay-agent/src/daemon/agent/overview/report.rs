@@ -1,4 +1,4 @@
-//! What this host answers when it is asked about itself.
+//! Builds this node's responses to overview requests.
 
 use std::sync::Arc;
 
@@ -26,10 +26,10 @@ use crate::{
     },
 };
 
-/// Events, problems and flows with drops that a report has at most.
+/// Maximum length of each of a report's lists of events, problems, drop reasons and dropped flows.
 const MAX_REPORT_ITEMS: usize = 20;
 
-/// Answers the overview requests of all nodes, including this one.
+/// Responds to overview requests from all nodes, including this one.
 pub struct OverviewResponder {
     current: Arc<CurrentNode>,
     sampler: Arc<OverviewSampler>,
@@ -40,7 +40,8 @@ impl OverviewResponder {
         Self { current, sampler }
     }
 
-    /// Measures for who asks, and answers other nodes, as long as the node runs.
+    /// Spawns the sampler on `runtime` and registers the handler for other nodes' overview
+    /// requests.
     pub fn start_overview_responder(self: &Arc<Self>, runtime: &Arc<NodeRuntime>) {
         runtime.spawn(self.sampler.clone().run_sampler(runtime.clone()));
         let responder = Arc::downgrade(self);
@@ -58,7 +59,8 @@ impl OverviewResponder {
             }));
     }
 
-    /// The answer to another node, or with `None` to this one, both as JSON.
+    /// Handles a JSON-encoded overview request and returns the JSON-encoded response. `caller` is
+    /// `None` if the request comes from this node.
     pub(super) async fn handle_overview_request(
         &self,
         caller: Option<Caller>,
@@ -66,7 +68,8 @@ impl OverviewResponder {
     ) -> Result<Vec<u8>, ApiError> {
         let request = serde_json::from_slice(request).map_err(|it| ApiError::bad_request(&it))?;
         let runtime = self.current.runtime()?;
-        // Called after the sample is taken, so that it knows every network in the sample.
+        // Evaluate visibility only after taking the sample, so that it covers every network in the
+        // sample.
         let visibility = || Visibility::new(caller, &runtime.view());
         let response = match request {
             OverviewRequest::Report {
@@ -146,7 +149,7 @@ fn build_report(
     }
 }
 
-/// The events that the caller may see. `events` starts with the newest.
+/// Returns the events that the caller may see. `events` must be ordered newest first.
 fn visible_events(events: Vec<NodeEvent>, mut visibility: Visibility) -> Vec<Event> {
     let visible = events.into_iter().filter_map(|event| {
         if let NodeEventKind::NetworkRemoved {
@@ -193,7 +196,7 @@ fn build_traffic(
     }
 }
 
-/// With what the probes know at this moment.
+/// Describes up to `limit` paths to peers, combining sampled rates with the latest probe results.
 fn build_links(
     runtime: &NodeRuntime,
     status: &Status,
@@ -278,7 +281,8 @@ mod tests {
     use super::*;
     use crate::finding::Finding;
 
-    /// The numbers of the events that a worker sees. The first event has the number 0 and is the newest.
+    /// Returns the sequence numbers of the `events` that a worker may see. The first event is
+    /// numbered 0 and is the newest.
     fn seen_by_worker(
         view: &ClusterView,
         events: impl IntoIterator<Item = NodeEventKind>,
@@ -301,7 +305,7 @@ mod tests {
         let rule = "node.zone==a".parse().unwrap();
         view.networks.get_mut(&vni(BLUE)).unwrap().rules.push(rule);
         view.leases.remove(&id(2));
-        // This message identifies the network by its VNI.
+        // The message of a rejected-endpoint event identifies the network by VNI, not by name.
         let rejected = |network| {
             let rejected = RejectedEndpoint {
                 owner: id(3),
@@ -325,7 +329,8 @@ mod tests {
     #[test]
     fn events_of_a_constrained_network_stay_hidden_after_its_removal() {
         let view = testing::view();
-        // The first name belongs to a new network without constraints, and the second to no network.
+        // `net-4096` has been reused by a new network without constraints. No network is called
+        // `removed`.
         for network in ["net-4096", "removed"] {
             let history = |constrained| {
                 let detached = || NodeEventKind::EndpointDetached {

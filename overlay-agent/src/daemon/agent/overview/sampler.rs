@@ -1,4 +1,7 @@
-//! Measures this host once a second, from the first question until nobody has asked for a while.
+//! Samples this host's status, load and traffic once a second for overview requests.
+//!
+//! Sampling starts with the first request and stops when no request has arrived for
+//! [`IDLE_TIMEOUT`].
 
 use std::{
     convert::Infallible,
@@ -38,17 +41,17 @@ use crate::{
     },
 };
 
-/// The time of which the first rates are, and that of the later ones.
+/// Measurement period of the first sample. Later samples cover [`SAMPLE_INTERVAL`].
 const FIRST_SAMPLE_DELAY: Duration = Duration::from_millis(400);
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-/// Between two readings of the drops of XFRM and the firewall.
+/// Interval between reads of the XFRM and firewall drop counters.
 const KERNEL_DROPS_INTERVAL: Duration = Duration::from_secs(5);
-/// How long measuring goes on after a question.
+/// Time for which sampling continues after the last overview request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the programs count without hearing from the agent.
+/// The BPF programs stop counting flows unless the agent renews this lease within this time.
 const FLOW_COUNTING_LEASE: Duration = Duration::from_secs(5);
 
-/// This host in the last second.
+/// This host's status, load and traffic during the latest sampling interval.
 pub struct HostSample {
     pub status: Status,
     pub load: Load,
@@ -56,10 +59,10 @@ pub struct HostSample {
 }
 
 pub struct TrafficSample {
-    /// In the order in which they are listed, as the next two.
+    /// The flows, in display order. `containers` and `links` are also in display order.
     pub flows: Vec<Flow>,
     pub containers: Vec<ContainerTraffic>,
-    /// Each path, with the name of its peer.
+    /// The traffic rates of each path, with the name of the peer at its other end.
     pub links: Vec<(PathId, String, Rates)>,
     pub missed_per_second: u64,
 }
@@ -72,13 +75,13 @@ pub struct OverviewSampler {
     /// The directory of the pinned BPF maps.
     pins: PathBuf,
     last_requests: Mutex<LastRequests>,
-    /// Notified when more is wanted than is measured.
+    /// Notified when a request needs data that the sampler is not collecting yet.
     demand_changed: Notify,
     latest: watch::Sender<LatestSample>,
     kernel_drops: Mutex<status::DropCounts>,
 }
 
-/// When somebody last asked for anything, and for traffic.
+/// The times of the latest overview request and of the latest request for traffic data.
 #[derive(Default)]
 struct LastRequests {
     any: Option<Instant>,
@@ -86,7 +89,8 @@ struct LastRequests {
 }
 
 impl LastRequests {
-    /// `None` if nothing is wanted, else whether traffic is.
+    /// Returns `None` if there was no recent request. Otherwise, returns whether traffic data was
+    /// requested recently.
     fn demand(&self) -> Option<bool> {
         let is_recent = |last: Option<Instant>| last.is_some_and(|at| at.elapsed() < IDLE_TIMEOUT);
         is_recent(self.any).then(|| is_recent(self.traffic))
@@ -105,7 +109,8 @@ impl OverviewSampler {
         }
     }
 
-    /// The latest sample, or the first when it is there.
+    /// Returns the latest sample, and starts sampling if necessary. Waits for the first sample,
+    /// which must include traffic data if `traffic` is set.
     pub async fn get(&self, traffic: bool) -> Result<Arc<HostSample>, ApiError> {
         {
             let mut requests = self.last_requests();
@@ -136,7 +141,7 @@ impl OverviewSampler {
         })
     }
 
-    /// Returns when something else is wanted than this.
+    /// Waits until [`LastRequests::demand`] differs from `from`.
     async fn wait_for_demand_change(&self, from: Option<bool>) {
         loop {
             let notified = self.demand_changed.notified();
@@ -162,7 +167,8 @@ impl OverviewSampler {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// No answer waits for it, because `nft` takes seconds beside a large ruleset.
+    /// Refreshes the cached kernel drop counters in the background. Responses do not wait for these
+    /// counters, because `nft` takes seconds on a host with a large ruleset.
     async fn poll_kernel_drops(&self) -> Infallible {
         loop {
             let read = status::read_kernel_drops().await;
@@ -171,7 +177,8 @@ impl OverviewSampler {
         }
     }
 
-    /// The paths to probe quickly. The peer of a new, idle path may not answer yet.
+    /// Selects the paths to probe at a high rate: those with traffic or with a loss measurement. A
+    /// new, idle path is excluded, because its peer may not reply to probes yet.
     fn paths_to_probe(&self, runtime: &NodeRuntime) -> Vec<PathId> {
         let Some(Ok(sample)) = self.latest.borrow().clone() else {
             return Vec::new();
@@ -185,7 +192,7 @@ impl OverviewSampler {
     }
 
     pub(super) async fn run_sampler(self: Arc<Self>, runtime: Arc<NodeRuntime>) {
-        // An earlier agent may have.
+        // A previous agent process may have left flow counting enabled.
         let mut has_counted = true;
         loop {
             self.latest.send_replace(None);
@@ -258,16 +265,18 @@ enum Reading {
     Rates,
 }
 
-/// What one reading of the maps leaves for the next.
+/// Computes flow rates from consecutive readings of the BPF flow maps.
 #[derive(Default)]
 struct FlowCounter {
     counts: FlowSnapshot,
-    /// A container that has ended keeps its name while its flows are listed.
+    /// The owners of the addresses in the counted flows. They are cached so that an exited
+    /// container keeps its name for as long as its flows are listed.
     owners: AddressOwners,
 }
 
 impl FlowCounter {
-    /// On a thread of its own, because a full map takes a while.
+    /// Reads the flow maps and renews the counting lease. Runs on the blocking pool, because
+    /// reading a full map is slow.
     async fn read(
         mut self,
         pins: &Path,
@@ -278,7 +287,7 @@ impl FlowCounter {
         let read = spawn_blocking(move || {
             let (mut counts, mut missed, mut expired) = (FlowSnapshot::default(), 0, Vec::new());
             counts.time = bpf::monotonic_now();
-            // The maps are opened each time, because the data plane may be made anew.
+            // Open the maps for each reading, because the data plane may have been recreated.
             if let Some(mut maps) = CountedFlows::open(&pins)? {
                 missed = maps.enable_for(FLOW_COUNTING_LEASE)?;
                 counts.flows = maps.read()?;
@@ -291,7 +300,8 @@ impl FlowCounter {
                 let missed = per_second(missed, counts.time.saturating_sub(self.counts.time));
                 build_traffic_sample(&runtime, flows, missed)
             });
-            // A flow that comes back begins at zero.
+            // Drop the baseline of expired flows, because their counters restart at zero if they
+            // resume.
             for key in &expired {
                 counts.flows.remove(key);
             }
@@ -370,7 +380,8 @@ fn build_traffic_sample(
             }
         }
     });
-    // Of idle paths each node begins with other ones, so that not all probe the same peers.
+    // Sort by traffic, busiest first. Order idle paths by peer index relative to this node's, so
+    // that the nodes do not all probe the same peers.
     let index = view.peers.get(&view.node).map_or(0, |own| own.index.get());
     links.sort_by_key(|(path, _, rates)| {
         (
