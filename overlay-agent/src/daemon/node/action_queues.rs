@@ -14,7 +14,8 @@ use tokio::sync::Notify;
 use super::{calls::PeerCallQueue, outbox::Outbox};
 use crate::reconciler::PendingChanges;
 
-/// The state machine fills these queues while it is locked, so adding to them never waits.
+/// The queues for the state machine's actions. Adding to them never blocks, because actions are
+/// queued while the state machine is locked.
 pub(super) struct ActionQueues {
     pub outbox: Arc<Outbox>,
     pub calls: Arc<PeerCallQueue>,

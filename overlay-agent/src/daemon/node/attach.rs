@@ -1,5 +1,7 @@
-//! Attaches and detaches endpoints. An endpoint gets a lease of addresses if the node needs one,
-//! and is announced once the kernel has it.
+//! Attaches, detaches and modifies this node's endpoints.
+//!
+//! Attaching leases an address block if the node needs one, and completes once the endpoint exists
+//! in the kernel.
 
 use std::{collections::BTreeSet, net::IpAddr, path::Path, sync::Arc};
 
@@ -35,8 +37,8 @@ use crate::{
 /// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::daemon::node::attaching";
 
-/// The name of an engine's endpoint until that of its container is known, which is when it is told of. `id` is the engine's
-/// short one.
+/// Returns the temporary name that a Docker endpoint has until its container's name is known. `id`
+/// is Docker's 12-digit short ID. No attach or detach event is emitted for a temporary name.
 pub fn provisional_name(id: &str) -> String {
     format!("{PROVISIONAL_PREFIX}{id}")
 }
@@ -82,7 +84,8 @@ impl EndpointAttacher {
         }
     }
 
-    /// Attaches an endpoint, and returns when the kernel has it.
+    /// Attaches an endpoint and waits until it exists in the kernel. On failure, the endpoint is
+    /// rolled back.
     pub async fn attach(
         &self,
         request: attach::EndpointRequest,
@@ -114,7 +117,7 @@ impl EndpointAttacher {
         Ok(endpoint)
     }
 
-    /// Detaches an endpoint, and returns when the kernel has removed it.
+    /// Detaches an endpoint and waits until it has been removed from the kernel.
     pub async fn detach(&self, network: &str, name: &str) -> Result<LocalEndpoint, DetachError> {
         let endpoint = self
             .machine
@@ -135,7 +138,8 @@ impl EndpointAttacher {
         Ok(endpoint)
     }
 
-    /// Keeps an address for who names it, and returns when that is on disk.
+    /// Reserves an IP address for the owner given in `request`, and persists the reservation before
+    /// returning.
     pub async fn reserve(&self, request: ReservationRequest) -> Result<Reservation, AttachError> {
         let before = self.machine.reservations();
         let (reservation, _) = self
@@ -159,26 +163,29 @@ impl EndpointAttacher {
         Ok(reservation)
     }
 
-    /// Keeps an address no longer.
+    /// Releases a reserved IP address and persists the change.
     pub async fn unreserve(&self, network: &str, address: IpAddr) -> Result<(), ReleaseError> {
         self.machine
             .with(|machine, _, _| machine.unreserve(network, address))?;
         Ok(self.writer.persist_reservations().await?)
     }
 
-    /// Reaches an endpoint by another name of its network namespace from now on.
+    /// Changes the reference through which the agent opens the endpoint's network namespace, for
+    /// example to another PID.
     pub async fn set_endpoint_netns(&self, endpoint: &LocalEndpoint, netns: NetnsRef) {
         tracing::info!(target: LOG, endpoint = %endpoint.name, ?netns, "the endpoint's network namespace is now tracked under another name");
         self.set_endpoint_location(endpoint, netns, endpoint.interface.clone())
             .await;
     }
 
-    /// Waits until the kernel has what is wanted now.
+    /// Waits until the reconciler has applied the current desired state, for at most
+    /// [`KERNEL_TIMEOUT`].
     pub async fn wait_until_applied(&self) {
         self.wait_for_attempt(self.machine.desired_attempt()).await;
     }
 
-    /// Waits for the outcome of an attempt. A node that stops has none.
+    /// Waits for the reconciler's outcome for `attempt` or a later attempt. Returns `None` on
+    /// timeout or if the node stops.
     async fn wait_for_attempt(&self, attempt: u64) -> Option<Arc<ApplyOutcome>> {
         let mut outcomes = self.machine.outcomes();
         let wait = timeout(
@@ -214,9 +221,10 @@ impl EndpointAttacher {
     }
 }
 
-/// What container engines change of an endpoint.
+/// Endpoint changes that container runtimes request.
 impl EndpointAttacher {
-    /// The engine has moved the endpoint's interface to another namespace, or is about to take it back from one.
+    /// Records the namespace and name of the endpoint's interface. Call this after the container
+    /// runtime has moved the interface into a container, or before it moves the interface back.
     pub async fn set_endpoint_location(
         &self,
         endpoint: &LocalEndpoint,
@@ -232,7 +240,7 @@ impl EndpointAttacher {
         }
     }
 
-    /// Gives an endpoint another name; whether it has it now.
+    /// Renames an endpoint. Returns whether the endpoint is called `to` afterward.
     pub async fn rename(&self, vni: Vni, from: &str, to: &str) -> bool {
         let renamed = self
             .machine
@@ -257,7 +265,7 @@ impl EndpointAttacher {
         renamed
     }
 
-    /// Gives an endpoint these labels instead of those that it had.
+    /// Replaces the endpoint's labels and persists them.
     pub async fn relabel(
         &self,
         vni: Vni,
@@ -273,7 +281,7 @@ impl EndpointAttacher {
         self.writer.persist_endpoints().await
     }
 
-    /// Gives an endpoint these further names instead of those that it had.
+    /// Replaces the endpoint's DNS aliases with `names`.
     pub fn set_aliases(&self, vni: Vni, endpoint: &str, names: &BTreeSet<String>) {
         let result = self
             .machine
@@ -284,8 +292,8 @@ impl EndpointAttacher {
     }
 }
 
-/// Forgets endpoints of an earlier agent that were named by a process and are gone from the kernel: their process has
-/// ended, and another one may have its number.
+/// Deletes the stored endpoints whose namespace is identified by PID and whose host device does not
+/// exist anymore. Their process has exited, and an unrelated process may have reused the PID.
 pub async fn prune_exited_endpoints(run: &Path) -> Result<(), StateError> {
     let mut stored = endpoints::read(run)?;
     let before = stored.len();

@@ -1,4 +1,5 @@
-//! The backends of services: whether their nodes answer, which connections they have, and when they come and go.
+//! Monitors service backends: checks the health of their nodes, counts their connections, and emits
+//! events when they change.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -39,13 +40,15 @@ use crate::{
     kernel::bpf::{BpfError, PinnedBpf},
 };
 
-/// How long an agent may take to answer a call, and after that its host. Both fit before a path is silent.
+/// Timeout for a liveness check's TLS connection to a peer's agent. If it expires, a plain TCP
+/// connection is tried for [`HOST_CONNECT_TIMEOUT`]. Both attempts finish before the path would be
+/// declared unreachable.
 const AGENT_CONNECT_TIMEOUT: Duration = Duration::from_millis(900);
 const HOST_CONNECT_TIMEOUT: Duration = Duration::from_millis(600);
-/// The least time between two looks at who has come and gone.
+/// Minimum interval between checks for added, removed or changed backends.
 const MIN_EVENT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What the programs have counted of connections.
+/// The numbers of open and total connections per service backend, read from the BPF maps.
 #[derive(Debug, Default)]
 pub struct ConnectionCounts {
     open: BTreeMap<BackendStatsKey, u64>,
@@ -65,7 +68,7 @@ impl ConnectionCounts {
     }
 }
 
-/// One for each family.
+/// Returns the BPF statistics keys of one backend of a service, one key per IP family.
 fn backend_stats_keys(
     vni: Vni,
     service: &[IpAddr],
@@ -106,7 +109,8 @@ impl BackendMonitor {
         }
     }
 
-    /// Reads the whole table of connections, unless no service is known.
+    /// Counts the connections of each backend. This reads the whole BPF connection table, unless
+    /// the node knows no services.
     pub fn count_connections(&self) -> Result<ConnectionCounts, BpfError> {
         if self.machine.look(|machine| machine.services().is_empty()) {
             return Ok(ConnectionCounts::default());
@@ -122,7 +126,8 @@ impl BackendMonitor {
         })
     }
 
-    /// The services that are `wanted`, in networks that this node may host.
+    /// Describes the services that match `filter`, with their backends. Only networks that this
+    /// node may host are included.
     pub fn services(
         &self,
         counts: &ConnectionCounts,
@@ -152,7 +157,7 @@ impl BackendMonitor {
         })
     }
 
-    /// Probes the paths to backends for as long as the node runs.
+    /// Probes the paths to the nodes that host backends, until the node stops.
     pub(super) async fn probe_backends(self: Arc<Self>) {
         let mut outcomes = self.machine.outcomes();
         loop {
@@ -169,7 +174,7 @@ impl BackendMonitor {
         }
     }
 
-    /// Sends and receives until there is no service.
+    /// Sends health probes and processes their replies. Returns when no services remain.
     async fn exchange_backend_probes(self: &Arc<Self>, socket: &UdpSocket) {
         let (mut health, mut calls) = (HealthChecker::default(), JoinSet::new());
         let mut unreachable = BTreeSet::new();
@@ -177,7 +182,8 @@ impl BackendMonitor {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
-                // What has come while this task was held up counts before the round that would miss it.
+                // Process queued replies before the next round, so that a delay in this task is not
+                // counted as packet loss.
                 biased;
                 response = receive_reply(socket) => {
                     if let Some((path, _)) = response {
@@ -194,7 +200,8 @@ impl BackendMonitor {
                     let round = health.next_round(&paths.collect());
                     for (number, path) in round.probes.into_iter().enumerate() {
                         send_probe(socket, path, number as u16, SMALL_PROBE_SIZE).await;
-                        // The socket has room for some 250 answers.
+                        // Drain replies while sending, because the socket's buffer holds only about
+                        // 250 of them.
                         while let Some(Some((path, _))) = receive_reply(socket).now_or_never() {
                             health.handle_reply(path);
                         }
@@ -226,7 +233,8 @@ impl BackendMonitor {
         let is_up = match timeout(AGENT_CONNECT_TIMEOUT, self.client.connect(at, id)).await {
             Ok(Ok(_)) => return (peer, ConnectOutcome::AgentUp),
             Ok(Err(ClientError::Connect { error, .. })) => is_refused(error),
-            // An agent that starts listens before it answers, and one that ends breaks off.
+            // A starting agent listens before it can complete a handshake, and an exiting agent
+            // aborts handshakes. Use plain TCP to check whether the host is up.
             Ok(Err(ClientError::Handshake { .. })) | Err(_) => {
                 let connected = timeout(HOST_CONNECT_TIMEOUT, TcpStream::connect(at)).await;
                 connected.is_ok_and(|connected| connected.err().is_none_or(is_refused))
@@ -239,7 +247,8 @@ impl BackendMonitor {
         }
     }
 
-    /// Tells of backends that come, go or change their state, and removes the counts of those that are gone.
+    /// Emits events for backends that are added, are removed or change state. Also deletes the
+    /// connection counters of removed backends.
     pub(super) async fn watch_backends(self: Arc<Self>) {
         let mut outcomes = self.machine.outcomes();
         let mut previous: Option<Vec<Service>> = None;
@@ -261,7 +270,8 @@ impl BackendMonitor {
         }
     }
 
-    /// Without a state `before`, the agent has just started, and nothing is news.
+    /// Emits an event for each backend that differs between `before` and `now`, and deletes stale
+    /// counters. `before` is `None` at startup, when no events are emitted.
     fn emit_backend_changes(
         &self,
         before: Option<&[Service]>,
@@ -271,7 +281,8 @@ impl BackendMonitor {
         let removed = old.iter().filter(|(key, _)| !new.contains_key(key));
         let removed = removed.map(|(_, (service, backend))| (*service, *backend, "gone"));
         let mut changes: Vec<_> = removed.collect();
-        // One that comes has no connections.
+        // New backends have no connections, so the counters are read only if an existing backend
+        // changed.
         let mut had_any = !changes.is_empty();
         for (key, &(service, backend)) in &new {
             let previous = old.get(key).map(|(_, old)| &old.state);

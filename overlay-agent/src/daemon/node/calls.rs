@@ -1,9 +1,9 @@
-//! The calls that a node makes to its peers over their own connections: acknowledgements and
-//! anti-entropy.
+//! Queues the acknowledgements and anti-entropy exchanges that a node sends over control
+//! connections.
 //!
-//! Calls wait in a short queue for each peer. A few workers serve one peer after the other, so that
-//! a thousand peers do not need a thousand connections at a time. A peer that cannot be reached
-//! gets no calls for a while; the protocols repeat what is lost.
+//! Each peer has a short queue. A fixed pool of workers serves the peers in turn, so that a
+//! thousand peers do not need a thousand concurrent connections. Calls to an unreachable peer are
+//! dropped during a backoff period. The protocols retransmit lost calls.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -18,28 +18,28 @@ use tokio::sync::Notify;
 use super::clock::Backoff;
 use crate::daemon::control::client::ControlConnection;
 
-/// How many calls may wait for one peer. Another one replaces the oldest.
+/// Maximum number of queued calls per peer. A further call evicts the oldest one.
 const MAX_QUEUED_CALLS: usize = 8;
-/// How many connections are kept for the next call, and for how long. Both are small because a peer
-/// accepts few connections, too.
+/// Maximum number of idle connections that are kept for reuse, each for up to [`IDLE_TIMEOUT`].
+/// Both limits are small, because peers also limit the connections that they accept.
 const MAX_IDLE_CONNECTIONS: usize = 64;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The pauses between attempts to reach a peer.
+/// Backoff between attempts to connect to an unreachable peer.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(15));
 
-/// A call to a peer.
+/// A request to send to a peer over a control connection.
 #[derive(Debug, PartialEq, Eq)]
 pub enum PeerCall {
     Acknowledge(Acknowledgement),
     Sync,
 }
 
-/// The calls to one peer, which a worker makes.
+/// The queued calls to one peer, handed to a worker for sending.
 pub struct CallBatch {
     pub peer: NodeId,
     pub address: SocketAddr,
     pub calls: VecDeque<PeerCall>,
-    /// A connection that was used a moment ago.
+    /// An idle connection to the peer that the worker can reuse, if any.
     pub connection: Option<ControlConnection>,
 }
 
@@ -52,7 +52,7 @@ pub struct PeerCallQueue {
 #[derive(Default)]
 struct State {
     peers: BTreeMap<NodeId, PeerCalls>,
-    /// The peers with calls that no worker has taken.
+    /// The peers that have queued calls and are waiting for a worker, in arrival order.
     ready: VecDeque<NodeId>,
     idle: BTreeMap<NodeId, (ControlConnection, Instant)>,
 }
@@ -67,8 +67,8 @@ struct PeerCalls {
 }
 
 impl PeerCallQueue {
-    /// Queues a call. Returns a call that will not be made: the oldest if the queue was full, or
-    /// this one while the peer gets no calls.
+    /// Queues a call, unless an equal call is already queued. Returns the call that was dropped, if
+    /// any: the oldest call if the queue was full, or `call` itself if the peer is in backoff.
     pub fn push(&self, peer: NodeId, address: SocketAddr, call: PeerCall) -> Option<PeerCall> {
         let mut state = self.state();
         let entry = state.peers.entry(peer).or_insert_with(|| PeerCalls {
@@ -96,7 +96,8 @@ impl PeerCallQueue {
         dropped
     }
 
-    /// The next peer with calls, for a worker.
+    /// Waits for a peer with queued calls, and takes those calls. The worker must call
+    /// [`Self::finish_batch`] afterward.
     pub async fn next_batch(&self) -> CallBatch {
         loop {
             if let Some(batch) = self.try_next_batch() {
@@ -112,7 +113,7 @@ impl PeerCallQueue {
             .idle
             .retain(|_, (_, since)| since.elapsed() < IDLE_TIMEOUT);
         let peer = state.ready.pop_front()?;
-        // Several notifications may have left only one permit.
+        // `Notify` stores at most one permit, so wake another worker if more peers are waiting.
         if !state.ready.is_empty() {
             self.ready.notify_one();
         }
@@ -127,8 +128,9 @@ impl PeerCallQueue {
         })
     }
 
-    /// Ends the service of a peer. `reached` is false if the peer could not be reached; then the
-    /// calls that were queued meanwhile are returned and will not be made.
+    /// Marks a worker's batch for `peer` as complete, and keeps `connection` for reuse. If
+    /// `reached` is false, starts a backoff and returns the calls that were queued in the meantime,
+    /// which are dropped.
     pub fn finish_batch(
         &self,
         peer: NodeId,
@@ -160,8 +162,7 @@ impl PeerCallQueue {
         Vec::new()
     }
 
-    /// Forgets nodes that have left the cluster, and closes connections that were not used for a
-    /// while.
+    /// Removes the state of nodes that have left the cluster, and closes expired idle connections.
     pub fn prune(&self, is_member: impl Fn(&NodeId) -> bool) {
         let mut state = self.state();
         state
@@ -199,10 +200,17 @@ mod tests {
             );
         }
         let first = calls.try_next_batch().unwrap();
-        assert_eq!((first.peer, first.calls.len()), (peer(1), 1), "asked once");
+        assert_eq!(
+            (first.peer, first.calls.len()),
+            (peer(1), 1),
+            "duplicate calls are merged"
+        );
         assert_eq!(calls.try_next_batch().unwrap().peer, peer(2));
         assert_eq!(calls.push(peer(1), address(1), PeerCall::Sync), None);
-        assert!(calls.try_next_batch().is_none(), "a worker has it");
+        assert!(
+            calls.try_next_batch().is_none(),
+            "a worker is already serving the peer"
+        );
         assert_eq!(calls.finish_batch(peer(1), None, true), []);
         assert_eq!(calls.try_next_batch().unwrap().peer, peer(1));
     }

@@ -1,11 +1,11 @@
-//! The clocks of a node, and how long it waits before it tries again.
+//! The node's monotonic clock, and exponential backoff for retries.
 
 use std::time::Duration;
 
 use overlay_core::time::Instant;
 use rand::RngExt as _;
 
-/// The time since the agent's start.
+/// A monotonic clock that measures the time since the node started.
 #[derive(Debug, Clone, Copy)]
 pub struct MonotonicClock(std::time::Instant);
 
@@ -18,14 +18,16 @@ impl MonotonicClock {
         Instant::from_start(self.0.elapsed())
     }
 
-    /// A moment, in tokio's terms.
+    /// Converts an instant of this clock to a Tokio instant.
     pub fn to_tokio(self, instant: Instant) -> tokio::time::Instant {
         tokio::time::Instant::from_std(self.0 + instant.since_start())
     }
 }
 
-/// Waits between attempts: each twice as long as the one before, up to the longest, and each
-/// shortened by chance, so that many nodes that failed together do not come back together.
+/// Exponential backoff with jitter.
+///
+/// The delay doubles with each failure, up to `max`. Each delay is randomly shortened by up to
+/// half, so that nodes that failed together do not all retry together.
 #[derive(Debug, Clone)]
 pub struct Backoff {
     initial: Duration,
@@ -42,7 +44,7 @@ impl Backoff {
         }
     }
 
-    /// An attempt failed: how long to wait before the next.
+    /// Records a failed attempt and returns the delay before the next attempt.
     pub fn next_delay(&mut self) -> Duration {
         let doubled = self.initial.saturating_mul(1 << self.failures.min(16));
         self.failures = self.failures.saturating_add(1);

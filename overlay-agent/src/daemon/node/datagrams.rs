@@ -1,4 +1,4 @@
-//! The datagrams of gossip, in and out.
+//! The task that sends and receives gossip datagrams and runs the state machine's timers.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -11,11 +11,11 @@ use tokio::{
 use super::{machine::SharedMachine, outbox::Outbox, stop_signal::StopSignal};
 use crate::kernel::socket_drops;
 
-/// How many datagrams are read before the task does anything else.
+/// Maximum number of datagrams handled in a row before the task yields and checks its timers.
 const MAX_RECEIVE_BURST: usize = 64;
-/// The shortest time between two looks at what is due.
+/// Minimum interval between two runs of the state machine's timers.
 const MIN_TICK_INTERVAL: Duration = Duration::from_millis(1);
-/// The size of the receive buffer in bytes, which is more than any datagram of gossip has.
+/// Size of the buffer for one received datagram, in bytes. It exceeds the largest gossip datagram.
 const RECV_BUFFER_LEN: usize = 2048;
 
 /// Feeds received datagrams and timer expirations to the state machine, and drains the outbox.
@@ -41,14 +41,14 @@ impl GossipLoop {
         }
     }
 
-    /// Receives datagrams and serves the timers, until the node stops.
+    /// Exchanges datagrams and runs the timers until the node stops.
     pub(super) async fn run_gossip(self: Arc<Self>) {
         tokio::select! {
             biased;
             () = self.stop.stopped() => {}
             () = self.exchange_datagrams() => {}
         }
-        // These datagrams announce that this node stops.
+        // Flush the outbox, which holds the datagrams that announce this node's shutdown.
         let _timed_out = timeout(Duration::from_secs(1), self.outbox.send_queued()).await;
     }
 
@@ -61,9 +61,11 @@ impl GossipLoop {
                 .machine
                 .clock
                 .to_tokio(self.machine.look(|machine| machine.deadline()));
-            // Other tasks run in between even if the deadline has passed.
+            // Enforce a minimum interval, so that other tasks can run even if timers are constantly
+            // due.
             let deadline = deadline.max(next_tick);
-            // The timers are checked here because a flood of datagrams interrupts every sleep.
+            // Check the timers before sleeping, because a flood of datagrams would interrupt every
+            // sleep.
             if deadline <= Instant::now() {
                 self.machine
                     .with(|machine, now, rng| machine.advance(now, rng));
@@ -76,7 +78,8 @@ impl GossipLoop {
                 () = self.machine.deadline_changed() => {}
                 () = self.outbox.send_queued() => {}
                 received = self.socket.recv_from(&mut bytes) => {
-                    // An error belongs to an earlier datagram that reached nobody.
+                    // Ignore receive errors: they report that an earlier outgoing datagram was
+                    // undeliverable.
                     if let Ok(first) = received
                         && self.receive_burst(first, &mut bytes) == MAX_RECEIVE_BURST
                     {
@@ -87,8 +90,8 @@ impl GossipLoop {
         }
     }
 
-    /// Handles the datagram in `bytes`, whose length and source are `first`, and then those that wait in the socket.
-    /// Returns how many datagrams it handled, at most [`MAX_RECEIVE_BURST`].
+    /// Handles the datagram in `bytes`, whose length and source are `first`, and then any datagrams
+    /// queued in the socket. Returns the number handled, which is at most [`MAX_RECEIVE_BURST`].
     fn receive_burst(&self, first: (usize, SocketAddr), bytes: &mut [u8]) -> usize {
         self.machine.with(|machine, now, rng| {
             let (mut len, mut from) = first;
@@ -113,7 +116,7 @@ impl GossipLoop {
 
     /// Returns the number of incoming datagrams that the kernel dropped because the socket's buffer was full.
     pub fn overflowed(&self) -> u64 {
-        // Every supported kernel has the counter.
+        // Every supported kernel provides this counter, so the fallback to 0 should not occur.
         socket_drops::read(&*self.socket).map_or(0, u64::from)
     }
 }

@@ -1,4 +1,4 @@
-//! Tells of packets that the programs drop: a sample, which the agent fetches from time to time.
+//! Periodically reads the BPF programs' samples of dropped packets and emits them as events.
 
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
@@ -17,9 +17,10 @@ use super::{
 };
 use crate::kernel::bpf::{self, RingBufReader};
 
-/// Between two looks: the buffer holds some two hundred packets, and who follows waits no longer.
+/// Interval between reads of the ring buffer. It is short because the buffer holds only about 200
+/// packets, and because it delays the events for clients that follow them.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// So many looks until the buffer is opened again.
+/// Number of polls after which the ring buffer is reopened, in case it has been recreated.
 const POLLS_PER_REOPEN: u32 = 120;
 
 /// Turns the samples of dropped packets in the BPF ring buffer into events.
@@ -41,7 +42,7 @@ impl DropSampler {
     pub(super) async fn emit_drop_events(self) {
         loop {
             sleep(POLL_INTERVAL).await;
-            // The data path stands a moment after the node, and may be made anew.
+            // The ring buffer is created shortly after the node starts, and may be recreated later.
             let Ok(mut samples) = RingBufReader::open_samples(&self.pins) else {
                 continue;
             };
@@ -59,8 +60,8 @@ impl DropSampler {
     }
 }
 
-/// One event for packets that differ in nothing that is told, each with the time of its first packet. `now` is the
-/// time of day and that of the packets.
+/// Merges packets with the same [`DropSummary`] into one event, timestamped with the first packet.
+/// `now` holds the current wall-clock time and the current time on the packets' monotonic clock.
 fn aggregate(
     packets: impl Iterator<Item = DroppedPacket>,
     view: &ClusterView,

@@ -1,4 +1,4 @@
-//! The errors of the operations on a node.
+//! Error types for the operations of a [`NodeRuntime`](super::NodeRuntime).
 
 use std::time::Duration;
 
@@ -16,10 +16,10 @@ use crate::{
     state::{StateError, manager::ManagerFilesError},
 };
 
-/// How long the kernel may take to apply the change.
+/// Maximum time to wait for the reconciler to apply an endpoint change to the kernel.
 pub(super) const KERNEL_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Why a node or its managers' part cannot start.
+/// An error that prevents a node or its manager role from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     #[error(transparent)]
@@ -40,14 +40,14 @@ pub enum StartError {
     Tls(#[from] rustls::Error),
     #[error("failed to get random numbers from the operating system: {0}")]
     Random(getrandom::Error),
-    /// The new log does not contain the manager that created it.
+    /// The newly created cluster state does not list the manager that created it.
     #[error("the Raft log does not list this node: {0}")]
     MemberList(#[from] MemberListError),
     #[error("the Raft log is still empty after its first command{REMEDY}try again")]
     EmptyLog,
 }
 
-/// Why a node could not leave its cluster.
+/// An error that occurred while a node was leaving its cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum LeaveError {
     #[error("the managers did not confirm this node's request to leave: {0}")]
@@ -61,27 +61,27 @@ pub enum LeaveError {
     State(#[from] StateError),
 }
 
-/// Why an endpoint is not attached. Nothing of it remains.
+/// An error that prevented an endpoint from being attached. The endpoint has been rolled back.
 #[derive(Debug, thiserror::Error)]
 pub enum AttachError {
     #[error(transparent)]
     Machine(#[from] node::NodeAttachError),
-    /// The node needs a block of addresses and could not get one.
+    /// The node has no free address and failed to lease another address block.
     #[error("{reason}; failed to lease an address block from the managers: {error}")]
     Lease {
         reason: PoolError,
         error: UpstreamError,
     },
-    /// The managers granted a lease, but this node did not get a view that contains it.
+    /// The managers granted a lease, but this node did not receive a view that contains it in time.
     #[error(
         "{0}; the managers leased an address block to this node, but the update has not \
          arrived{REMEDY}try again"
     )]
     LeaseNotReceived(PoolError),
-    /// The kernel refused the endpoint.
+    /// The reconciler failed to create the endpoint in the kernel.
     #[error("the kernel rejected endpoint {name}: {reason}")]
     Kernel { name: String, reason: Message },
-    /// The data path does not answer.
+    /// The reconciler did not report an outcome within [`KERNEL_TIMEOUT`].
     #[error(
         "endpoint {name} was not created in the kernel within {KERNEL_TIMEOUT:?}{REMEDY}check `overlay \
          status`"
@@ -93,14 +93,14 @@ pub enum AttachError {
     Stopped,
 }
 
-/// Why an endpoint is not detached.
+/// An error that occurred while detaching an endpoint.
 #[derive(Debug, thiserror::Error)]
 pub enum DetachError {
     #[error(transparent)]
     Machine(#[from] node::NodeDetachError),
     #[error(transparent)]
     State(#[from] StateError),
-    /// The other nodes have removed the endpoint, but its device is still there.
+    /// The endpoint has been withdrawn from the other nodes, but its device may still exist.
     #[error(
         "endpoint {name} was not removed from the kernel within {KERNEL_TIMEOUT:?}{REMEDY}check `overlay \
          status`"
@@ -108,7 +108,7 @@ pub enum DetachError {
     Timeout { name: String },
 }
 
-/// Why an address is still kept.
+/// An error that occurred while releasing an IP address reservation.
 #[derive(Debug, thiserror::Error)]
 pub enum ReleaseError {
     #[error(transparent)]

@@ -1,4 +1,4 @@
-//! The events of a node, for the operator.
+//! Defines the events that a node reports to the operator, and stores and broadcasts them.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -26,12 +26,12 @@ use tokio::sync::broadcast;
 
 use crate::{api::service::Connections, finding::Finding};
 
-/// How many events are kept for readers that start late or are slow, and beside them how many drops: a flood of these
-/// shall not take the others away.
+/// Number of events kept for subscribers that connect late or read slowly. Packet-drop events have
+/// a separate history of the same size, so that a flood of them cannot evict other events.
 const HISTORY_CAPACITY: usize = 512;
 
-/// An event. The numbers begin with 1 at each start of the agent and have no gaps, so a reader sees
-/// when it has missed some.
+/// A timestamped event. `number` starts at 1 each time the node starts and has no gaps, so a
+/// subscriber can detect missed events.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeEvent {
     pub number: u64,
@@ -39,7 +39,7 @@ pub struct NodeEvent {
     pub kind: NodeEventKind,
 }
 
-/// What happened.
+/// The type and details of a [`NodeEvent`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NodeEventKind {
     EndpointAttached {
@@ -55,12 +55,12 @@ pub enum NodeEventKind {
         node: NodeId,
         name: String,
     },
-    /// The node left, was removed, or was evicted.
+    /// A node left the cluster, was removed, or was evicted.
     NodeRemoved {
         node: NodeId,
         name: String,
     },
-    /// This node is not a member any more.
+    /// The managers have removed this node from the cluster.
     Evicted {
         reason: Message,
     },
@@ -87,11 +87,11 @@ pub enum NodeEventKind {
     EpochRetired {
         epoch: EpochName,
     },
-    /// The operator must act.
+    /// A condition that requires action by the operator.
     Alarm(Finding),
-    /// A record of another node was not accepted.
+    /// This node rejected an endpoint that another node announced.
     Rejected(Finding),
-    /// Other software changed our objects in the kernel, or added conflicting ones.
+    /// Other software changed the overlay's objects in the kernel, or added conflicting ones.
     Tampered {
         text: String,
     },
@@ -99,19 +99,19 @@ pub enum NodeEventKind {
     Repaired {
         text: String,
     },
-    /// The underlay changed.
+    /// The host's underlay network configuration changed.
     Underlay {
         text: String,
     },
-    /// Something does not work as it should.
+    /// A new problem was detected.
     Problem(Finding),
-    /// A problem is solved.
+    /// A previously reported problem has been resolved.
     Resolved(Finding),
-    /// Packets of a sample were dropped for the same reason.
+    /// The BPF programs dropped packets. One event summarizes similar sampled packets.
     Dropped(Box<DropSummary>),
 }
 
-/// What happened to a service.
+/// The kind of change that a [`NodeEventKind::Service`] event reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ServiceAction {
     Create,
@@ -129,19 +129,19 @@ impl ServiceAction {
     }
 }
 
-/// A backend that has come or gone, or has another state.
+/// Describes a service backend that was added, was removed or changed state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BackendChange {
     pub service: String,
     pub network: String,
     pub endpoint: String,
     pub node: String,
-    /// The name of its state, or `gone`.
+    /// The name of the backend's new state, or `gone` if the backend was removed.
     pub state: &'static str,
     pub connections: Connections,
 }
 
-/// Dropped packets that have all this in common.
+/// Describes sampled dropped packets that share a reason, direction, network, peer and flow.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DropSummary {
     pub reason: DropReason,
@@ -149,12 +149,13 @@ pub struct DropSummary {
     pub network: Option<String>,
     pub peer: Option<String>,
     pub flow: Option<Flow>,
-    /// How many packets of the sample.
+    /// The number of sampled packets that match this summary.
     pub packets: u32,
 }
 
 impl NodeEventKind {
-    /// Writes it to the log: what needs a person as an error or a warning, and what every container brings only if asked.
+    /// Logs the event. Events that need the operator's attention are errors or warnings. Frequent
+    /// events, such as those for each container, are logged at debug level.
     pub fn log(&self) {
         match self {
             Self::Alarm(_) | Self::Tampered { .. } | Self::Evicted { .. } => {
@@ -171,7 +172,7 @@ impl NodeEventKind {
         }
     }
 
-    /// The kind of the event, in one word.
+    /// Returns a short, hyphenated name for the event type.
     pub const fn name(&self) -> &'static str {
         match self {
             Self::EndpointAttached { .. } => "endpoint-attached",
@@ -243,8 +244,8 @@ impl fmt::Display for NodeEventKind {
     }
 }
 
-/// Numbers events and passes them on. A reader that is too slow misses some, and learns that it
-/// has.
+/// Numbers events, keeps a bounded history of them, and broadcasts them. A slow subscriber misses
+/// events and receives a `Lagged` error.
 #[derive(Debug)]
 pub struct NodeEvents {
     sender: broadcast::Sender<NodeEvent>,
@@ -281,11 +282,11 @@ impl NodeEvents {
             events.pop_front();
         }
         events.push_back(event.clone());
-        // There may be no reader.
+        // Sending fails only when no client is subscribed.
         let _ignored = self.sender.send(event);
     }
 
-    /// The events that are kept, and the receiver of those that come.
+    /// Returns the event history, oldest first, and a receiver for all later events.
     pub fn subscribe(&self) -> (Vec<NodeEvent>, broadcast::Receiver<NodeEvent>) {
         let history = self.history();
         let mut events: Vec<_> = history
@@ -298,7 +299,7 @@ impl NodeEvents {
         (events, self.sender.subscribe())
     }
 
-    /// So many of the last events, the newest first, without drops.
+    /// Returns up to `limit` of the latest events, newest first, excluding packet-drop events.
     pub fn newest(&self, limit: usize) -> Vec<NodeEvent> {
         self.history()
             .events
@@ -314,7 +315,8 @@ impl NodeEvents {
     }
 }
 
-/// The events that lead from the view `before` to the view `now`.
+/// Compares two cluster views and returns events for the changes to nodes, networks, services and
+/// epochs.
 pub fn view_events(before: &ClusterView, now: &ClusterView) -> Vec<NodeEventKind> {
     let mut out = Vec::new();
     let names = |view: &ClusterView| -> BTreeMap<NodeId, String> {
@@ -336,7 +338,8 @@ pub fn view_events(before: &ClusterView, now: &ClusterView) -> Vec<NodeEventKind
             name: name.clone(),
         });
     }
-    // The network of an engine takes its place as soon as its name is known.
+    // Skip Docker networks that still have a placeholder name. They are reported once their real
+    // name is known.
     let is_named = |network: &&ClusterNetwork| !is_unnamed(network);
     for network in now.networks.values().filter(is_named) {
         let before = before.networks.get(&network.vni).filter(is_named);

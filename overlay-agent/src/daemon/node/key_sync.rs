@@ -1,4 +1,4 @@
-//! The requests to the managers that key rotation needs.
+//! Exchanges epoch secrets and key digests with the managers for key rotation.
 
 use std::sync::Arc;
 
@@ -41,15 +41,16 @@ impl KeySync {
         }
     }
 
-    /// Pulls the requested secrets until the managers give them or they are not needed any more.
+    /// Fetches the epoch secrets that the state machine requests. Retries until they arrive or
+    /// their epochs have been retired.
     pub(super) async fn pull_secrets(self: Arc<Self>) {
         let mut backoff = RETRY_BACKOFF;
         loop {
             let wanted: Vec<_> = {
                 let live = self.machine.view().epochs.live.clone();
                 let mut pending = self.queues.pending();
-                // The view may not contain the newest epoch yet; the rotation asks for its secrets
-                // again.
+                // Keep requests for epochs that are newer than any live epoch, because the view may
+                // lag. Key rotation repeats a request if it still needs the secrets.
                 let newest = live.iter().max().copied();
                 pending.pending_secrets.retain(|name| {
                     live.contains(name) || newest.is_none_or(|newest| *name > newest)
@@ -107,7 +108,7 @@ impl KeySync {
         }
     }
 
-    /// Reports the newest digest to a manager.
+    /// Sends each new key digest to a manager, and retries until it is accepted or superseded.
     pub(super) async fn report_digests(self: Arc<Self>) {
         let mut backoff = RETRY_BACKOFF;
         loop {

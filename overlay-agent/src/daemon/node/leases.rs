@@ -1,5 +1,8 @@
-//! Gets addresses for this node: from the managers, or from a node that can do without. Returns those that this node does
-//! not need, and gives some up to nodes that ask. What is due is decided in [`overlay_core::endpoint::attach`].
+//! Manages this node's leases on IP address blocks.
+//!
+//! The node leases blocks from the managers, and can request addresses that another node has leased
+//! but does not use. It releases unneeded blocks, and yields addresses to other nodes on request.
+//! [`overlay_core::endpoint::attach`] decides which changes to make.
 
 use std::{
     net::SocketAddr,
@@ -43,15 +46,15 @@ use super::{
 /// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::daemon::node::leasing";
 
-/// How long the search for one address may go on.
+/// Maximum time to spend on obtaining a lease for one address allocation.
 const ADDRESS_SEARCH_TIMEOUT: Duration = Duration::from_secs(25);
-/// How long another node may take to give up an address.
+/// Maximum time for a node to release an address that another node has requested.
 const YIELD_TIMEOUT: Duration = Duration::from_secs(8);
-/// The time between two looks at whether an address can be given up.
+/// Interval between checks of whether a requested address can be released yet.
 const YIELD_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The time between two looks at what this node leases.
+/// Interval between checks for address blocks to lease or release.
 const LEASE_POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// The pauses after the managers have refused a change of the leases, or did not answer.
+/// Backoff after the managers reject a lease change or do not respond.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
 /// Acquires and releases this node's address blocks.
@@ -61,7 +64,7 @@ pub(super) struct AddressLeaser {
     views: Arc<ViewSync>,
     role: Arc<RoleController>,
     stop: StopSignal,
-    /// Held while a task asks for a lease, so that only one does at a time.
+    /// Serializes this node's lease requests.
     lease_lock: AsyncMutex<()>,
 }
 
@@ -83,8 +86,10 @@ impl AddressLeaser {
         }
     }
 
-    /// Runs `attempt` until it has the addresses that it needs. Its second argument is whether it may take addresses that were
-    /// released a moment ago. Also returns the number of the data plane that has its result.
+    /// Calls `attempt` until it can allocate its addresses, leasing address blocks as needed.
+    ///
+    /// The second argument of `attempt` allows it to reuse recently released addresses. Returns the
+    /// result of `attempt` and the number of the reconciler attempt that includes the change.
     pub(super) async fn allocate_with_lease<T>(
         &self,
         attempt: impl Fn(
@@ -95,7 +100,8 @@ impl AddressLeaser {
         ) -> Result<T, NodeAttachError>,
     ) -> Result<(T, u64), AttachError> {
         let try_allocate = |skip_cooldown| {
-            // A later data plane, which another task caused meanwhile, includes this one.
+            // Another task may change the desired state before `desired_attempt` is read. That is
+            // harmless, because a later attempt includes this change too.
             let result = self
                 .machine
                 .with(|machine, now, rng| attempt(machine, skip_cooldown, now, rng));
@@ -106,13 +112,14 @@ impl AddressLeaser {
             (Err(NodeAttachError::Endpoint(EndpointError::LeaseNeeded { .. })), _) => {}
             (Err(error), _) => return Err(error.into()),
         }
-        // Nobody waits for managers that are known to be away.
+        // If the managers are known to be unreachable, reuse a recently released address instead of
+        // waiting for them.
         if self.role.has_lost_managers()
             && let (Ok(found), apply_attempt) = try_allocate(true)
         {
             return Ok((found, apply_attempt));
         }
-        // One task at a time asks for a lease, because the next may find room in it.
+        // Request one lease at a time, because the new block may also satisfy the waiting tasks.
         let _guard = self.lease_lock.lock().await;
         let started = Instant::now();
         let mut search = AddressSearch::default();
@@ -142,7 +149,8 @@ impl AddressLeaser {
                 Some(LogCommandError::Block(refusal)) => self
                     .machine
                     .look(|machine| search.on_lease_rejected(machine, &command, refusal)),
-                // The view shows whether there is a lease. A command that is proposed twice is in the log once.
+                // The outcome may be unknown, so check the view for the lease. Retrying is safe,
+                // because a repeated command takes effect only once.
                 _ => SearchStep::WaitForView,
             };
             match step {
@@ -153,7 +161,8 @@ impl AddressLeaser {
                     search.on_response(node, yielded);
                 }
                 SearchStep::WaitForView | SearchStep::Exhausted => {
-                    // Without the managers it is the last resort, too, to give an own address again at once.
+                    // As a last resort, reuse one of this node's recently released addresses
+                    // without waiting for its cooldown.
                     if let (Ok(found), apply_attempt) = try_allocate(true) {
                         return Ok((found, apply_attempt));
                     }
@@ -164,7 +173,7 @@ impl AddressLeaser {
         }
     }
 
-    /// Asks another node to return an address; whether it has.
+    /// Requests that `node` release an address to the managers. Returns whether it did.
     async fn request_address_from(
         &self,
         node: NodeId,
@@ -185,17 +194,18 @@ impl AddressLeaser {
         }
     }
 
-    /// Whether a view newer than `version` comes soon.
+    /// Waits a few seconds for a view that is newer than `version`. Returns whether one arrived.
     async fn wait_for_newer_view(&self, version: ViewVersion) -> bool {
         self.views.comes(|view| view.version > version).await
     }
 
-    /// Whether the kernel has let go of every endpoint that was detached.
+    /// Returns whether the reconciler has applied the latest desired state, so that no detached
+    /// endpoint still uses its address.
     fn is_kernel_in_sync(&self) -> bool {
         self.machine.outcome().attempt >= self.machine.desired_attempt()
     }
 
-    /// Proposes a change of this node's leases, and returns when the node has seen it.
+    /// Proposes a change to this node's leases, and waits briefly for the local view to reflect it.
     async fn propose_lease_change(
         &self,
         command: &Command,
@@ -207,7 +217,7 @@ impl AddressLeaser {
         Ok(outcome)
     }
 
-    /// Returns and leases what is due.
+    /// Periodically leases and releases address blocks as the state machine requires.
     pub(super) async fn maintain_leases(self: Arc<Self>) {
         let mut backoff = RETRY_BACKOFF;
         loop {
@@ -220,7 +230,8 @@ impl AddressLeaser {
         }
     }
 
-    /// Leases at once the blocks that are due. Unlike returning one, that need not wait for the kernel.
+    /// Immediately leases the next address block of each IP family, if one is needed. Unlike
+    /// releasing a block, leasing does not have to wait for the kernel.
     pub async fn lease_ahead(&self) -> Result<(), UpstreamError> {
         let _guard = self.lease_lock.lock().await;
         for _family in 0..2 {
@@ -234,7 +245,8 @@ impl AddressLeaser {
         Ok(())
     }
 
-    /// Whether all changes that are due were made.
+    /// Proposes the pending lease changes while the kernel is in sync. Returns `false` if a
+    /// proposal failed.
     async fn apply_lease_changes(&self) -> bool {
         let _guard = self.lease_lock.lock().await;
         while self.is_kernel_in_sync()
@@ -250,7 +262,8 @@ impl AddressLeaser {
         true
     }
 
-    /// Returns an address to the managers, because another node asks for it; whether there was one.
+    /// Releases an unused address to the managers at another node's request. Returns whether an
+    /// address was released.
     pub async fn yield_address(&self, request: AddressReleaseRequest) -> bool {
         let started = Instant::now();
         let mut split = true;
@@ -262,7 +275,8 @@ impl AddressLeaser {
                 false => None,
             };
             let Some(command) = command else {
-                // An address that was released a moment ago is free when all have heard of it.
+                // Keep waiting if a recently released address becomes free once its release has
+                // propagated to all nodes.
                 let soon = self.machine.clock.now() + PROPAGATION_DELAY;
                 if !self
                     .machine
@@ -274,7 +288,7 @@ impl AddressLeaser {
                 continue;
             };
             match self.propose_lease_change(&command).await {
-                // The managers leave some blocks whole, such as those of a drained node.
+                // The managers decline to split some blocks, such as those of a drained node.
                 Ok(CommandOutcome::Leased { blocks }) => {
                     split = matches!(command, Command::ClaimBlock { block, .. } if blocks.contains(&block));
                 }

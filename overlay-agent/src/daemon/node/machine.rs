@@ -1,7 +1,7 @@
-//! The node's state machine behind its lock, shared by all features of a running node.
+//! Shares the node's state machine between all features of a running node.
 //!
-//! The lock of the state machine is taken first. The locks of [`NodeState`], the [`ActionQueues`] and the [`Reporter`] may be
-//! taken while it is held, never the other way around.
+//! Lock order: lock the state machine first. The locks of [`NodeState`], the [`ActionQueues`] and
+//! the [`Reporter`] may be acquired while it is held, but never in the opposite order.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -39,9 +39,10 @@ use crate::{
     reconciler::{ApplyOutcome, ReconcilerEvent, checks::DriftEvent},
 };
 
-/// How many epochs' secrets may be requested at a time: no more epochs are live.
+/// Maximum number of epochs with a pending request for secrets. No more epochs than this can be
+/// live.
 const MAX_PENDING_SECRETS: usize = 8;
-/// How many alarms are kept for the operator.
+/// Maximum number of alarms kept for the status. A further alarm evicts the oldest one.
 const MAX_ALARMS: usize = 64;
 
 /// Serializes access to the state machine, dispatches its actions, and publishes its cluster view.
@@ -52,22 +53,22 @@ pub(super) struct SharedMachine {
     queues: Arc<ActionQueues>,
     reporter: Arc<Reporter>,
     upstream: Arc<Upstream>,
-    /// The members that TLS admits.
+    /// The members that TLS accepts. They are updated with each new view.
     members: Arc<LiveMembers>,
     view: watch::Sender<Arc<ClusterView>>,
     outcome: watch::Sender<Arc<ApplyOutcome>>,
-    /// Notified when the deadline may have changed.
+    /// Notified when the state machine's next timer deadline may have changed.
     deadline_changed: Notify,
 }
 
-/// What the runtime records about the state machine's actions and their results.
+/// Runtime state that is derived from the state machine's actions and their results.
 #[derive(Default)]
 pub(super) struct NodeState {
-    /// Whether the node is leaving the cluster: then nobody wonders that it is no member.
+    /// Whether the node is leaving the cluster. Alarms and the eviction event are then suppressed.
     is_leaving: bool,
-    /// The peers whose anti-entropy exchange could not begin.
+    /// The peers whose anti-entropy exchange was dropped from the call queue before it started.
     dropped_syncs: BTreeSet<NodeId>,
-    /// The newest attempt that the member asked for.
+    /// The number of the latest [`NodeAction::Apply`] that the state machine emitted.
     pub desired_attempt: u64,
     pub usage: BTreeMap<(PeerIndex, SlotKey), SaUsage>,
     pub alarms: VecDeque<Finding>,
@@ -75,7 +76,7 @@ pub(super) struct NodeState {
 }
 
 impl SharedMachine {
-    /// `view` is the view with which `member` was created.
+    /// `view` must be the view with which the state machine was created.
     pub fn new(
         member: NodeMachine,
         view: Arc<ClusterView>,
@@ -99,13 +100,15 @@ impl SharedMachine {
         }
     }
 
-    /// Reads from the member.
+    /// Passes the locked state machine to a read-only closure. No actions are dispatched.
     pub fn look<T>(&self, look: impl FnOnce(&NodeMachine) -> T) -> T {
         look(&self.machine())
     }
 
-    /// Passes the member to `work` and carries out the actions that follow. The lock is held to the
-    /// end, so that later actions come later; nothing waits while it is held.
+    /// Calls `work` with the locked state machine, then publishes any new view and dispatches the
+    /// resulting actions.
+    ///
+    /// The lock is held during dispatch to keep the actions in order. Dispatching never blocks.
     pub fn with<T>(&self, work: impl FnOnce(&mut NodeMachine, Instant, &mut ThreadRng) -> T) -> T {
         let mut member = self.machine();
         let done = work(&mut member, self.clock.now(), &mut rand::rng());
@@ -188,14 +191,15 @@ impl SharedMachine {
         }
     }
 
-    /// Notes that an exchange could not begin. The caller has locked the member, so
-    /// [`Self::abort_dropped_syncs`] reports it later.
+    /// Records that the anti-entropy exchange with `peer` was dropped. The caller holds the state
+    /// machine's lock, so [`Self::abort_dropped_syncs`] notifies the state machine later.
     fn record_dropped_sync(&self, peer: NodeId) {
         self.state().dropped_syncs.insert(peer);
         self.deadline_changed.notify_one();
     }
 
-    /// Ends the exchanges that could not begin, so that the member can ask for others.
+    /// Reports dropped anti-entropy exchanges to the state machine as failed, so that it can
+    /// schedule new ones.
     pub(super) fn abort_dropped_syncs(&self) {
         let peers = std::mem::take(&mut self.state().dropped_syncs);
         for peer in peers {
@@ -207,7 +211,7 @@ impl SharedMachine {
         self.with(|machine, now, rng| machine.finish_sync(peer, None, now, rng));
     }
 
-    /// Takes an event of the reconciler.
+    /// Handles an outcome, drift report or SA usage report. Runs on the reconciler's thread.
     pub(super) fn on_reconciler_event(&self, event: ReconcilerEvent) {
         match event {
             ReconcilerEvent::Outcome(outcome) => {
@@ -223,7 +227,7 @@ impl SharedMachine {
                     self.reporter.emit(NodeEventKind::Resolved(problem.clone()));
                 }
             }
-            // The outcome contains the problems.
+            // Problems are reported through `ReconcilerEvent::Outcome`, so skip them here.
             ReconcilerEvent::Drift(DriftEvent::Problem(_) | DriftEvent::Resolved(_)) => {}
             ReconcilerEvent::Drift(DriftEvent::Routine(text)) => {
                 tracing::debug!(target: LOG, "{text}");
@@ -252,13 +256,13 @@ impl SharedMachine {
         }
     }
 
-    /// The attempt that includes everything that the member wants at this moment.
+    /// Returns the number of the reconciler attempt that covers the current desired state.
     pub(super) fn desired_attempt(&self) -> u64 {
         self.state().desired_attempt
     }
 
-    /// The outcome of each attempt to apply the data plane. Every change of endpoints, of this node
-    /// or of others, ends in one.
+    /// Subscribes to the outcomes of the reconciler's attempts. Every change to a local or remote
+    /// endpoint leads to a new outcome.
     pub fn outcomes(&self) -> watch::Receiver<Arc<ApplyOutcome>> {
         self.outcome.subscribe()
     }
@@ -273,7 +277,7 @@ impl SharedMachine {
         self.deadline_changed.notified().await;
     }
 
-    /// Reads the state machine and the state that is kept next to it, with both locks held.
+    /// Calls `read` with both the state machine and the [`NodeState`] locked.
     pub fn inspect<T>(&self, read: impl FnOnce(&NodeMachine, &NodeState) -> T) -> T {
         let member = self.machine();
         read(&member, &self.state())
@@ -284,12 +288,13 @@ impl SharedMachine {
         self.state().is_leaving = leaving;
     }
 
-    /// Whether the managers have said that this node is no member any more.
+    /// Returns whether the managers have reported that this node was removed from the cluster.
     pub fn is_put_out(&self) -> bool {
         self.state().eviction_reason.is_some()
     }
 
-    /// Notes that the managers have removed this node from the cluster.
+    /// Records that the managers have removed this node. The first call also emits an event and
+    /// notifies the state machine, unless the node is leaving.
     pub(super) fn on_eviction(&self, reason: Message) {
         let mut state = self.state();
         let before = state.eviction_reason.replace(reason.clone());
@@ -301,17 +306,18 @@ impl SharedMachine {
         }
     }
 
-    /// The view of the managers' log that the node has.
+    /// Returns the node's current view of the cluster state, without locking the state machine.
     pub fn view(&self) -> Arc<ClusterView> {
         self.view.borrow().clone()
     }
 
-    /// The node's view, and every later one.
+    /// Subscribes to the node's current cluster view and all later views.
     pub fn views(&self) -> watch::Receiver<Arc<ClusterView>> {
         self.view.subscribe()
     }
 
-    /// Passes a new view to every part that uses it.
+    /// Passes a new view to TLS, to [`Upstream`] and to subscribers, and emits events for its
+    /// changes.
     fn publish_view(&self, view: &ClusterView) {
         let before = self.view();
         let view = Arc::new(view.clone());
@@ -323,7 +329,7 @@ impl SharedMachine {
         self.view.send_replace(view);
     }
 
-    /// The endpoints of this node.
+    /// Returns a copy of this node's endpoints.
     pub fn endpoints(&self) -> Vec<LocalEndpoint> {
         self.look(|member| member.endpoints().to_vec())
     }
@@ -332,8 +338,8 @@ impl SharedMachine {
         self.look(|member| member.endpoints().reservations().cloned().collect())
     }
 
-    /// The accepted endpoints of all nodes, this one included, for the name server. An endpoint
-    /// that gossip has not announced yet has no name.
+    /// Returns the accepted endpoints of all nodes, including this node. A local endpoint is
+    /// included only after it has been announced through gossip.
     pub fn everybody(&self) -> Vec<(NodeId, EndpointRecord)> {
         self.look(|member| {
             let own = member.view().node;
@@ -350,14 +356,15 @@ impl SharedMachine {
         })
     }
 
-    /// Why the endpoint of this network and host-side device carries nothing; `None` if it does.
+    /// Returns the reason why the endpoint with the host device `device` cannot carry traffic: its
+    /// setup failed, or its network is closed. Returns `None` if the endpoint works.
     pub fn problem_of(&self, vni: Vni, device: &str) -> Option<Message> {
         let outcome = self.outcome.borrow();
         let refused = outcome.failed_endpoints.get(device);
         refused.or_else(|| outcome.closed.get(&vni)).cloned()
     }
 
-    /// The nodes that are up, this one included, as far as gossip knows.
+    /// Returns the nodes that gossip reports as up, including this node.
     pub fn alive(&self) -> BTreeSet<NodeId> {
         self.look(|member| {
             let mut up = member.gossip().membership().up().clone();

@@ -1,5 +1,7 @@
-//! The managers' part of a node: none on a worker, and on a manager it may be locked. It has what other nodes ask for, from
-//! its log and from the running node.
+//! The node's manager role, which is inactive on a worker and may be locked on a manager.
+//!
+//! [`ManagerRole`] also serves other nodes' control requests, using the cluster state and the
+//! running node.
 
 use std::{
     collections::BTreeSet,
@@ -52,22 +54,22 @@ use crate::{
     state::manager::{ManagerFiles, ManagerKey},
 };
 
-/// The name of these events in the log and in the setting `log.level`.
+/// Log target. Users filter on this name, so it does not follow the module path.
 pub(super) const LOG: &str = "overlay_agent::daemon::agent::running";
-/// The same for what other nodes send.
+/// Log target for requests from other nodes. Users filter on this name.
 const PEER_LOG_TARGET: &str = "overlay_agent::daemon::agent::office";
 
-/// How long after the start of gossip a silent node counts as alive. Gossip takes as long to find
-/// out that a node is dead.
+/// Time after the node's start during which gossip's liveness information is not used. Gossip needs
+/// about this long to detect a dead node.
 const GOSSIP_WARMUP: Duration = Duration::from_secs(15);
 
-/// How the managers' part of a node starts.
+/// Selects how a node's manager role is initialized at startup.
 pub enum ManagerStart {
-    /// It starts as the node's role and files say.
+    /// Starts Raft from the stored manager state if the node's role is manager.
     AsStored,
-    /// The node is the first manager of a new cluster.
+    /// Creates a new cluster with this node as its first manager.
     Bootstrap(Box<Genesis>, DataKey),
-    /// The node is the only manager of a cluster that is restored from a backup.
+    /// Restores a cluster from a backup, with this node as its only manager.
     Restore(Box<LogState>, Tokens, DataKey),
 }
 
@@ -81,7 +83,7 @@ pub enum ManagerState {
 
 enum State {
     Worker,
-    /// An operator must unlock the state of this manager.
+    /// The stored manager state is encrypted, and an operator must unlock it.
     Locked,
     Running {
         key: DataKey,
@@ -96,7 +98,7 @@ pub(super) trait RunningNode: Send + Sync {
     /// Releases an address that another node requests. Returns whether one was released.
     fn give_up(&self, request: AddressReleaseRequest) -> BoxFuture<'_, bool>;
 
-    /// Responds to a cluster-wide query from another node.
+    /// Responds to an overview request from another node.
     fn answer_query(
         &self,
         caller: Caller,
@@ -104,23 +106,24 @@ pub(super) trait RunningNode: Send + Sync {
     ) -> BoxFuture<'_, Result<Vec<u8>, String>>;
 }
 
-/// Whether this node is a manager, and its log if it runs as one.
+/// Tracks whether this node is a manager, and owns its [`RaftManager`] while Raft is running.
 pub struct ManagerRole {
     pub files: ManagerFiles,
     client: ControlClient,
     state: RwLock<State>,
-    /// The running node, and when it started.
+    /// A weak reference to the running node, and the time at which the node started.
     runtime: OnceLock<(Weak<dyn RunningNode>, Instant)>,
-    /// Held while this node becomes a manager or stops being one.
+    /// Serializes starting, unlocking and stopping the manager role.
     pub(super) transition_lock: tokio::sync::Mutex<()>,
-    /// Why this node does not do what its role says; `None` if it does.
+    /// The reason why this node cannot run in its assigned role, if any.
     problem: Mutex<Option<Message>>,
-    /// Counts the changes of the view, of the log, and of whether there is one.
+    /// A counter that is incremented when the view, the cluster state or the [`ManagerState`]
+    /// changes.
     pub(super) changed: watch::Sender<u64>,
 }
 
 impl ManagerRole {
-    /// That of a worker, until it is opened.
+    /// Creates the role in the worker state. [`Self::open`] starts the manager.
     pub(super) fn new(files: ManagerFiles, client: ControlClient) -> Arc<Self> {
         Arc::new(Self {
             files,
@@ -133,10 +136,10 @@ impl ManagerRole {
         })
     }
 
-    /// Names the running node, whose requests can be answered from now on.
+    /// Registers the running node, so that requests from other nodes can be passed to it.
     pub(super) fn set_runtime(&self, node: &Arc<impl RunningNode + 'static>) {
         let node = Arc::downgrade(node);
-        // The node is set only once.
+        // Only the first call has an effect.
         let _already = self.runtime.set((node, Instant::now()));
     }
 
@@ -148,7 +151,7 @@ impl ManagerRole {
         }
     }
 
-    /// The running manager; `None` on a worker and on a locked manager.
+    /// Returns the Raft manager, or `None` on a worker or a locked manager.
     pub fn raft_manager(&self) -> Option<RaftManager> {
         match &*self.read() {
             State::Running { manager, .. } => Some(manager.clone()),
@@ -156,7 +159,8 @@ impl ManagerRole {
         }
     }
 
-    /// Passes the key of the managers' state to `work`; `None` on a worker and on a locked manager.
+    /// Calls `work` with the key that encrypts the manager state. Returns `None` on a worker or a
+    /// locked manager.
     pub fn with_key<T>(&self, work: impl FnOnce(&DataKey) -> T) -> Option<T> {
         match &*self.read() {
             State::Running { key, .. } => Some(work(key)),
@@ -164,7 +168,8 @@ impl ManagerRole {
         }
     }
 
-    /// Starts the first manager of a cluster, and returns its view; `None` if there are managers already.
+    /// Starts the first manager of a new or restored cluster, and returns this node's view. Returns
+    /// `None` for [`ManagerStart::AsStored`].
     pub(super) async fn bootstrap_or_restore(
         self: &Arc<Self>,
         start: ManagerStart,
@@ -194,7 +199,8 @@ impl ManagerRole {
         })
     }
 
-    /// Starts what a node has whose role is manager.
+    /// Opens or creates the manager state and starts Raft. If the state is locked, only enters
+    /// [`ManagerState::Locked`].
     pub(super) async fn open(self: &Arc<Self>, view: &ClusterView) -> Result<(), StartError> {
         let files = &self.files;
         let opened = if files.exists()? {
@@ -239,7 +245,7 @@ impl ManagerRole {
         Ok(())
     }
 
-    /// Leaves the node without a managers' part. Its files stay.
+    /// Shuts down Raft and returns to the worker state. The manager files stay on disk.
     pub(super) async fn stop(&self) {
         let before = std::mem::replace(&mut *self.write(), State::Worker);
         if let State::Running { manager, .. } = before {
@@ -247,7 +253,7 @@ impl ManagerRole {
         }
     }
 
-    /// Stops the managers' part of a node that leaves, and removes its state.
+    /// Shuts down Raft and deletes the manager state from disk.
     pub async fn stop_and_remove_state(&self) -> Result<(), StartError> {
         let _guard = self.transition_lock.lock().await;
         self.stop().await;
@@ -259,7 +265,8 @@ impl ManagerRole {
         problem.unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Replaces the trouble, and returns it if it is new.
+    /// Sets or clears the role's current problem. Returns the problem if it differs from the
+    /// previous one, so that the caller logs it only once.
     pub(super) fn set_problem(&self, problem: Option<Message>) -> Option<Message> {
         let mut current = self.problem.lock().unwrap_or_else(PoisonError::into_inner);
         let new_problem = problem.clone().filter(|_| *current != problem);
@@ -313,9 +320,9 @@ pub(super) fn rng() -> Result<rand::rngs::StdRng, StartError> {
 }
 
 impl Liveness for ManagerRole {
-    /// `None` until gossip has had time to hear of every living node. A manager that has just
-    /// started may lead before that, and would take an epoch for ready that other nodes are still
-    /// staging.
+    /// Returns the nodes that are up, or `None` during [`GOSSIP_WARMUP`]. A manager can become the
+    /// leader before gossip has found all live nodes. It would then consider an epoch ready while
+    /// other nodes are still staging it.
     fn alive(&self) -> Option<BTreeSet<NodeId>> {
         let (_, since) = self.runtime.get()?;
         let node = self

@@ -1,15 +1,17 @@
-//! A running node of a cluster: [`overlay_core::node`] with sockets, clocks, disks, and the kernel.
+//! Runs the sans-I/O [`overlay_core::node`] with real sockets, clocks and disks, and the kernel.
 //!
-//! [`NodeRuntime`] creates the parts below in [`start`], runs their tasks, and offers their [`operations`] and [`status`] to the
-//! agent. No part holds a strong reference to the node. These parts are shared:
+//! [`NodeRuntime`] creates the components below in [`start`], runs their tasks, and exposes their
+//! [`operations`] and [`status`] to the agent. No component holds a strong reference to the
+//! runtime. These components are shared:
 //!
 //! | Module | Responsibility |
 //! |---|---|
-//! | [`machine`] | Locks the state machine, dispatches its actions, and publishes the cluster view |
-//! | [`action_queues`], [`outbox`], [`calls`] | Queue those actions for the tasks that carry them out |
+//! | [`machine`] | Locks the state machine, dispatches its actions, and publishes the view |
+//! | [`action_queues`], [`outbox`], [`calls`] | Queue the actions for the tasks that execute them |
 //! | [`reporter`], [`events`] | Report events and problems to the operator |
 //! | [`upstream`] | Sends requests to the local manager or to any other that responds |
-//! | [`stop_signal`] | Tells the tasks to stop |
+//! | [`clock`] | Provides monotonic time and retry backoff |
+//! | [`stop_signal`] | Signals the tasks to stop |
 //!
 //! Each feature has a type that owns its state and its tasks:
 //!
@@ -18,11 +20,11 @@
 //! | [`datagrams`] | Receives gossip and runs the state machine's timers |
 //! | [`peer_sync`] | Sends acknowledgements and anti-entropy messages to peers |
 //! | [`views`], [`key_sync`] | Fetch the cluster view and the epoch secrets from the managers |
-//! | [`manager`], [`role`] | Run the manager component while the node is a manager |
+//! | [`manager`], [`role`] | Run the manager role while the node is a manager |
 //! | [`attach`], [`leases`] | Attach endpoints, and acquire and release their addresses |
 //! | [`node_files`], [`restored`] | Persist state for the next start, and restore it |
 //! | [`probing`], [`quick_probing`] | Probe the data path to each peer |
-//! | [`overview`] | Queries all nodes about themselves |
+//! | [`overview_fanout`] | Sends overview requests to all other nodes |
 //! | [`backends`] | Probes service backends and counts their connections |
 //! | [`drops`] | Reports samples of dropped packets |
 //!
@@ -98,19 +100,19 @@ pub use self::{
 };
 use crate::reconciler::{PendingChanges, ReconcilerThread};
 
-/// How long tasks may take to end before they are cancelled.
+/// Time that the node's tasks get to finish at shutdown before they are aborted.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A running node. It runs until [`Self::stop`].
-///
-/// It is the composition root: it owns the node's features, their tasks, and the reconciler's thread.
+/// A running cluster node. It owns the node's features, their tasks and the reconciler's thread,
+/// and runs until [`Self::stop`].
 pub struct NodeRuntime {
     pub key: NodeKey,
-    /// The addresses with which the node started.
+    /// The node's addresses in the member list at the time it started.
     pub contact: Contact,
-    /// Where it listens, and where an operator wants it to.
+    /// The address to which the control socket is bound, and the listen address that the operator
+    /// specified, if any.
     pub listen_addresses: (Option<SocketAddr>, Option<SocketAddr>),
-    /// Why the managers do not have the address of this host; `None` if they do.
+    /// The reason why the managers have not recorded this host's new IP address, if any.
     address_problem: Mutex<Option<Message>>,
     pub manager: Arc<ManagerRole>,
     pub upstream: Arc<Upstream>,
@@ -128,17 +130,17 @@ pub struct NodeRuntime {
     writer: Arc<StateWriter>,
     quick_probing: QuickProbing,
     backends: Arc<BackendMonitor>,
-    /// The data planes for the reconciler's thread.
+    /// The queue that passes desired data planes to the reconciler's thread.
     changes: Arc<PendingChanges>,
-    /// `None` once the node has stopped.
+    /// The reconciler's thread. `None` once the node has stopped.
     reconciler: Mutex<Option<ReconcilerThread>>,
     tasks: Mutex<JoinSet<()>>,
     stop: StopSignal,
 }
 
-/// How the node ends.
+/// Task management and shutdown.
 impl NodeRuntime {
-    /// Runs a task until the node stops.
+    /// Spawns a task that is cancelled when the node stops.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let (mut stopped, task) = (self.stop.subscribe(), Box::pin(task));
         self.tasks().spawn(async move {
@@ -150,13 +152,13 @@ impl NodeRuntime {
         });
     }
 
-    /// Leaves the cluster: informs managers and peers, removes every object from the kernel,
-    /// removes the membership's files, and stops all but the managers' part.
+    /// Leaves the cluster: notifies the managers and peers, removes the data plane from the kernel,
+    /// and deletes the membership files. Stops everything except the manager role.
     pub async fn leave(&self) -> Result<(), LeaveError> {
         let node = self.view().node;
         self.machine.set_leaving(true);
         match self.upstream.propose(Command::Leave { node }).await {
-            // An earlier attempt has left the cluster already.
+            // `Removed` means that an earlier attempt to leave has already succeeded.
             Ok(_) | Err(UpstreamError::Removed(_)) => {}
             Err(error) => {
                 self.machine.set_leaving(false);
@@ -175,7 +177,7 @@ impl NodeRuntime {
             .map_err(LeaveError::DataPath)
     }
 
-    /// Stops the node. The kernel keeps its objects, and traffic goes on.
+    /// Stops the node. The data plane stays in the kernel, so traffic is unaffected.
     pub async fn stop(&self) {
         self.shutdown().await;
         self.manager.stop().await;

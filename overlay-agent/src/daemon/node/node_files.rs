@@ -1,5 +1,5 @@
-//! Keeps on disk what the next start of the agent needs: the view, the newest epoch, the number of
-//! starts, the roots, the endpoints.
+//! Persists the state that the next agent process needs: the cluster view, the newest epoch, the
+//! generation, the endpoints and the address reservations.
 
 use std::{
     collections::BTreeSet,
@@ -27,18 +27,19 @@ use crate::state::{StateError, endpoints, membership::MembershipFiles};
 /// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::daemon::node::attaching";
 
-/// How long after a change the view may be written to disk.
+/// Delay between a change of the view and writing it to disk, so that one write covers several
+/// changes.
 const PERSIST_DELAY: Duration = Duration::from_secs(1);
 
-/// The files of a running node. Each write replaces a whole file, so two writes at a time would
-/// undo each other.
+/// Serializes writes to a running node's state files. Each write replaces a whole file, so
+/// concurrent writes could overwrite each other.
 #[derive(Debug)]
 pub struct NodeFiles {
     membership: Mutex<MembershipFiles>,
     run: PathBuf,
-    /// The number of the list of endpoints that is on disk.
+    /// The version of the endpoint list that is on disk.
     endpoints_version: Mutex<u64>,
-    /// The networks in the view on disk, as far as this agent wrote it.
+    /// The networks in the view that this node last wrote to disk. Empty before the first write.
     saved_networks: Mutex<BTreeSet<Vni>>,
 }
 
@@ -52,7 +53,8 @@ impl NodeFiles {
         }
     }
 
-    /// Keeps the view, and before it its epoch, because a lost view can be pulled again.
+    /// Saves the current epoch and then the view. The epoch is written first, because a lost view
+    /// can be fetched again.
     pub fn save_view(&self, view: &ClusterView) -> Result<(), StateError> {
         self.with_membership(|files| {
             files.save_epoch(view.epochs.current)?;
@@ -62,8 +64,8 @@ impl NodeFiles {
         })
     }
 
-    /// Keeps the view if the one on disk lacks the network of an endpoint: an agent that starts
-    /// with that one removes the endpoint from the kernel.
+    /// Saves the view if the stored view lacks the network of one of `endpoints`. An agent that
+    /// started with the stored view would remove that endpoint from the kernel.
     pub fn save_view_if_needed(
         &self,
         endpoints: &[LocalEndpoint],
@@ -91,7 +93,7 @@ impl NodeFiles {
         self.with_membership(|files| files.save_generation(generation))
     }
 
-    /// Keeps the list, unless a later one is on disk.
+    /// Saves the endpoint list, unless this `version` or a later one is already on disk.
     pub fn save_endpoints(&self, version: u64, list: &[LocalEndpoint]) -> Result<(), StateError> {
         let mut saved = self
             .endpoints_version
@@ -105,7 +107,8 @@ impl NodeFiles {
         Ok(())
     }
 
-    /// Keeps the reservations that there are when their turn comes.
+    /// Saves the reservations if they have changed. `list` is called with the file lock held, so
+    /// that an older list cannot overwrite a newer one.
     pub fn save_reservations(
         &self,
         list: impl FnOnce() -> Vec<Reservation>,
@@ -119,7 +122,7 @@ impl NodeFiles {
         })
     }
 
-    /// Removes all files of the cluster, after the node has left it.
+    /// Deletes the stored endpoints and membership files, after the node has left the cluster.
     pub fn remove_all(&self) -> Result<(), StateError> {
         endpoints::remove(&self.run)?;
         self.with_membership(MembershipFiles::clear)
@@ -143,7 +146,8 @@ pub(super) struct StateWriter {
     machine: Arc<SharedMachine>,
     queues: Arc<ActionQueues>,
     reporter: Arc<Reporter>,
-    /// Counts the lists of endpoints.
+    /// Numbers the snapshots of the endpoint list, so that an older one does not overwrite a newer
+    /// one.
     endpoints_version: AtomicU64,
 }
 
@@ -163,7 +167,8 @@ impl StateWriter {
         }
     }
 
-    /// Writes everything to disk that is not there yet.
+    /// Writes the pending generation, the view and the reservations to disk. A failure is reported
+    /// as a status problem.
     pub(super) async fn persist_state(self: &Arc<Self>) {
         let writer = self.clone();
         let result = tokio::task::spawn_blocking(move || {
@@ -174,7 +179,8 @@ impl StateWriter {
             let view = writer.machine.view();
             if view.peers.contains_key(&view.node) {
                 writer.files.save_view(&view)?;
-                // Those of networks that are gone have ended.
+                // A new view can end reservations, because deleting a network releases its
+                // addresses.
                 writer.write_reservations()?;
             }
             Ok::<_, StateError>(())
@@ -192,7 +198,7 @@ impl StateWriter {
         self.files.save_reservations(|| self.machine.reservations())
     }
 
-    /// Writes changes to disk.
+    /// Calls [`Self::persist_state`] whenever the view or the generation changes.
     pub(super) async fn persist_on_change(self: Arc<Self>) {
         let mut views = self.machine.views();
         loop {
@@ -219,7 +225,7 @@ impl StateWriter {
         })
     }
 
-    /// Writes the endpoints to disk for the next agent.
+    /// Writes the current endpoints to disk, so that a restarted agent can adopt them.
     pub(super) async fn persist_endpoints(self: &Arc<Self>) -> Result<(), StateError> {
         let number = self.endpoints_version.fetch_add(1, Ordering::SeqCst) + 1;
         let list = self.machine.endpoints();
@@ -236,7 +242,7 @@ impl StateWriter {
         })
     }
 
-    /// Removes the files of the cluster, after the node has left it.
+    /// Deletes the node's state files, after the node has left the cluster.
     pub fn remove_files(&self) -> Result<(), StateError> {
         self.files.remove_all()
     }

@@ -1,6 +1,6 @@
 //! The operations that a running node offers to the agent.
 //!
-//! Most of them forward to the feature that owns the state, where they are documented.
+//! Most methods forward to the feature that owns the state. See that feature's method for details.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -42,7 +42,7 @@ use crate::{
     reconciler::ApplyOutcome, state::StateError,
 };
 
-/// The state machine and the cluster view.
+/// Access to the state machine, the cluster view and the manager role.
 impl NodeRuntime {
     pub fn read<T>(&self, read: impl FnOnce(&NodeMachine) -> T) -> T {
         self.machine.look(read)
@@ -112,7 +112,7 @@ impl NodeRuntime {
     }
 }
 
-/// Endpoints and their addresses.
+/// Operations on endpoints and their addresses.
 impl NodeRuntime {
     pub async fn attach(
         &self,
@@ -169,7 +169,7 @@ impl NodeRuntime {
     }
 }
 
-/// Paths, services and cluster-wide queries.
+/// Operations for path probing, services and overview requests.
 impl NodeRuntime {
     pub async fn ping(&self, peer: PeerIndex, kinds: &BTreeSet<PathKind>) -> Vec<PathPingResult> {
         self.probing.ping_peer(peer, kinds).await
@@ -211,7 +211,7 @@ impl NodeRuntime {
         self.overview.last_seen(node)
     }
 
-    /// The names in the networks of this node's endpoints.
+    /// Builds the DNS names for the networks in which this node has endpoints.
     pub fn dns_names(&self) -> DnsNames {
         self.read(|machine| {
             let mut names = DnsNames::build(
@@ -227,7 +227,8 @@ impl NodeRuntime {
         })
     }
 
-    /// Whether containers on the other node can be reached, as far as this one knows.
+    /// Returns whether the containers on `node` appear reachable: gossip reports the node as up,
+    /// and probes on the path are not failing.
     fn can_reach(&self, machine: &NodeMachine, node: &NodeId, kind: PathKind) -> bool {
         let failing = |path| {
             let report = self.probing.report(path);
@@ -238,7 +239,7 @@ impl NodeRuntime {
             && peer.is_none_or(|peer| !failing(PathId { peer, kind }))
     }
 
-    /// The nodes that are up, and the data paths on which a peer does not answer.
+    /// Returns the nodes that are up, and the data paths on which probes are failing.
     pub fn reachability(&self) -> (BTreeSet<NodeId>, BTreeSet<PathId>) {
         let failing = self.probing.reports().into_iter();
         let failing = failing.filter(|(_, report)| report.reachable == Some(false));

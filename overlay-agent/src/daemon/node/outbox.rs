@@ -13,7 +13,8 @@ use tokio::{net::UdpSocket, sync::Notify};
 
 use super::{reporter::LOG, stop_signal::StopSignal};
 
-/// How many datagrams may wait for room in the socket.
+/// Maximum number of datagrams queued while the socket's send buffer is full. A further datagram
+/// evicts the oldest one.
 const OUTBOX_CAPACITY: usize = 1024;
 
 /// Sends datagrams without blocking, and queues them while the socket's send buffer is full.
@@ -22,7 +23,7 @@ pub(super) struct Outbox {
     stop: StopSignal,
     queue: Mutex<VecDeque<(SocketAddr, Vec<u8>)>>,
     outbox_ready: Notify,
-    /// The number of datagrams that were not sent.
+    /// The number of datagrams that were dropped because of a send error or a full queue.
     unsent: AtomicU64,
 }
 
@@ -37,7 +38,7 @@ impl Outbox {
         }
     }
 
-    /// Sends a datagram at once, or queues it until the socket has room.
+    /// Sends a datagram immediately, or queues it if the socket's send buffer is full.
     pub(super) fn send_datagram(&self, to: SocketAddr, bytes: Vec<u8>) {
         let to = self.destination(to);
         let mut queue = self.queue();
@@ -60,8 +61,7 @@ impl Outbox {
         self.outbox_ready.notify_one();
     }
 
-    /// The address as the socket needs it: one for both families takes IPv4 addresses mapped to
-    /// IPv6.
+    /// Converts an IPv4 destination to an IPv4-mapped IPv6 address if the socket is an IPv6 socket.
     fn destination(&self, to: SocketAddr) -> SocketAddr {
         match (to, self.socket.local_addr()) {
             (SocketAddr::V4(v4), Ok(SocketAddr::V6(_))) => {
@@ -71,8 +71,8 @@ impl Outbox {
         }
     }
 
-    /// Sends the queued datagrams for as long as the node runs. Returns once they are sent if it has stopped, or if the
-    /// socket fails.
+    /// Sends queued datagrams as the socket becomes writable. Returns when the socket fails, or
+    /// when the node has stopped and the queue is empty.
     pub(super) async fn send_queued(&self) {
         loop {
             let Some((to, bytes)) = self.queue().front().cloned() else {
@@ -92,7 +92,7 @@ impl Outbox {
         }
     }
 
-    /// Returns the number of datagrams that were not sent.
+    /// Returns the number of datagrams that were dropped because of a send error or a full queue.
     pub fn unsent(&self) -> u64 {
         self.unsent.load(Ordering::Relaxed)
     }

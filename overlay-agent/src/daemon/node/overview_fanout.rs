@@ -1,4 +1,5 @@
-//! Asks all other nodes one question at a time, for somebody who looks at the cluster; and answers theirs.
+//! Sends overview requests to all other nodes concurrently, and dispatches the requests that arrive
+//! from them.
 
 use std::{
     collections::BTreeMap,
@@ -18,52 +19,53 @@ use tokio::time::{Instant, timeout_at};
 use super::{machine::SharedMachine, reporter::Reporter};
 use crate::daemon::control::client::{ClientError, ControlClient, ControlConnection};
 
-/// How long a node may take. Its first answer has rates, for which it measures a moment.
+/// Timeout for a node's response to an overview request. It allows for the first response, which
+/// the node delays while it measures traffic rates.
 pub const QUERY_TIMEOUT: Duration = Duration::from_millis(1500);
-/// The same for a node that has answered a moment ago, when somebody watches.
+/// The shorter timeout for a live (continuously refreshed) query to a node that responded recently.
 const LIVE_QUERY_TIMEOUT: Duration = Duration::from_millis(900);
-/// For how long a connection, or the lack of one, says something of the next question.
+/// Time for which the connection to a node, or the error from its last query, is cached.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Longer than gossip takes to give a node up.
+/// An upper bound on the time that gossip needs to declare a node down.
 const MAX_FAILURE_DETECTION_TIME: Duration = Duration::from_secs(60);
 
-/// Answers the question of another node. The error is a sentence.
+/// Handles an encoded overview request from another node. The error is a human-readable message.
 pub type OverviewHandler =
     Box<dyn Fn(Caller, Vec<u8>) -> BoxFuture<'static, Result<Vec<u8>, String>> + Send + Sync>;
 
-/// Why there is no answer.
+/// The reason why a node did not respond to an overview request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OverviewError {
-    /// Its release does not know the question, and it is not asked.
+    /// The node's release does not support overview requests, so none was sent.
     Outdated,
-    /// Nothing listens at the agent's port, or a firewall says so.
+    /// The TCP connection was refused: the agent is not listening, or a firewall rejected it.
     ConnectionRefused,
-    /// It takes the connection, and does not answer in time.
+    /// The node accepted the connection but did not respond in time.
     Timeout,
-    /// Nothing comes back in time.
+    /// No connection to the node could be established in time.
     Unreachable,
     Failed(String),
 }
 
-/// Sends a query to every other node, and passes their queries to the agent.
+/// Sends an overview request to every other node, and passes incoming requests to the agent.
 pub struct OverviewFanout {
     machine: Arc<SharedMachine>,
     client: ControlClient,
     reporter: Arc<Reporter>,
     nodes: Mutex<BTreeMap<NodeId, QueryState>>,
-    /// When gossip last had each node for up.
+    /// The time at which gossip last reported each node as up.
     last_up: Mutex<BTreeMap<NodeId, Timestamp>>,
     handler: OnceLock<OverviewHandler>,
 }
 
-/// What the last question to a node has left.
+/// The cached connection and result from the latest overview request to one node.
 #[derive(Default)]
 struct QueryState {
     finished: Option<Instant>,
     connection: Option<Box<ControlConnection>>,
     error: Option<OverviewError>,
-    /// Whether a question is under way for which nobody waits.
+    /// Whether a background retry is in progress after a failed query.
     is_retrying: bool,
     last_response: Option<Timestamp>,
 }
@@ -84,7 +86,7 @@ impl OverviewFanout {
         }
     }
 
-    /// Names who answers, once.
+    /// Registers the handler for incoming overview requests. Only the first call has an effect.
     pub fn set_handler(&self, handler: OverviewHandler) {
         let _already = self.handler.set(handler);
     }
@@ -106,7 +108,10 @@ impl OverviewFanout {
         self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The answer of each other node to its question. With `live`, a node that was silent is asked without waiting for it.
+    /// Sends `request` to every other node and returns each node's response or error.
+    ///
+    /// With `live`, a node whose last query failed does not delay the result: its previous error is
+    /// returned, and the query is retried in the background.
     pub async fn query_overview(
         self: &Arc<Self>,
         live: bool,
@@ -125,7 +130,7 @@ impl OverviewFanout {
                 if live && let Some(error) = survey.retry_failed_query(id, address, &request) {
                     return (id, Err(error));
                 }
-                // A task of its own, so that handshakes use all processors.
+                // Spawn a task for each query, so that the TLS handshakes run on all CPUs.
                 let response =
                     tokio::spawn(survey.query_node(id, address, request, live, started)).await;
                 (id, response.unwrap_or(Err(OverviewError::Unreachable)))
@@ -134,7 +139,8 @@ impl OverviewFanout {
         join_all(queries).await.into_iter().collect()
     }
 
-    /// If the node was silent, why; it is then asked again, one question at a time.
+    /// If the last query to the node failed, returns that error and starts a background retry,
+    /// unless one is already running.
     fn retry_failed_query(
         self: &Arc<Self>,
         id: NodeId,
@@ -171,7 +177,8 @@ impl OverviewFanout {
         };
         let mut timeout_error = OverviewError::Unreachable;
         let exchange = async {
-            // The agent there may have been restarted since.
+            // The idle connection fails if the peer's agent has restarted. Open a new connection in
+            // that case.
             if let Some(mut idle) = idle
                 && let Ok(response) = idle.query_overview(request.clone()).await
             {
@@ -196,18 +203,21 @@ impl OverviewFanout {
         Ok(response)
     }
 
-    /// When a node last answered or was up by gossip; `None` if neither has happened since the agent's start.
+    /// Returns the time at which `node` last responded or was last up according to gossip. Returns
+    /// `None` if neither has happened since this node started.
     pub fn last_seen(&self, node: &NodeId) -> Option<Timestamp> {
         let last_response = self.nodes().get(node).and_then(|it| it.last_response);
         let up = self.last_up().get(node).copied();
-        // Gossip takes so long that an answer a little before its verdict is the better time.
+        // Gossip reports a failed node as up for a while, so prefer the last response unless
+        // gossip's time is much later.
         let is_later = |up: &Timestamp| {
             last_response.is_none_or(|at| up.since(at) > MAX_FAILURE_DETECTION_TIME)
         };
         up.filter(is_later).or(last_response)
     }
 
-    /// Notes who is up, closes the connections that nobody uses any more, and forgets who has left the cluster.
+    /// Records which nodes are up, closes idle connections, and drops the state of nodes that have
+    /// left the cluster.
     pub(super) fn prune_overview(&self) {
         let (view, time) = (self.machine.view(), self.reporter.wall_time());
         let now_up = self

@@ -1,4 +1,5 @@
-//! Calls peers over control connections: acknowledgements, anti-entropy, and reachability checks.
+//! Sends acknowledgements, anti-entropy messages and reachability checks to peers over control
+//! connections.
 
 use std::{
     collections::BTreeSet,
@@ -25,16 +26,16 @@ use crate::daemon::control::client::{ClientError, ControlClient, ControlConnecti
 /// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::daemon::node::tasks";
 
-/// How many peers to ask for missed records at the start.
+/// Number of peers with which a node runs anti-entropy at startup to catch up on gossip records.
 const INITIAL_SYNC_PEERS: usize = 3;
-/// The most messages in one anti-entropy exchange.
+/// Maximum number of messages sent in one anti-entropy exchange.
 const MAX_SYNC_MESSAGES: usize = 64;
-/// How long one anti-entropy exchange may take.
+/// Maximum duration of one anti-entropy exchange.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
-/// The time between two looks at the nodes that gossip calls down.
+/// Interval between passes that schedule TCP checks of the nodes that gossip reports as down.
 const DOWN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Makes the queued calls to peers, and checks over TCP the peers that gossip cannot reach.
+/// Sends the queued calls to peers, and checks over TCP the peers that gossip cannot reach.
 pub(super) struct PeerSync {
     machine: Arc<SharedMachine>,
     calls: Arc<PeerCallQueue>,
@@ -56,8 +57,9 @@ impl PeerSync {
         }
     }
 
-    /// Asks a few peers for the records since the last start. It uses their own connections, which need
-    /// no secret of an epoch.
+    /// Queues anti-entropy exchanges with a few random peers, to fetch the records that this node
+    /// missed while it was stopped. Unlike gossip datagrams, control connections need no epoch
+    /// secret.
     pub(super) fn queue_initial_syncs(&self) {
         let view = self.machine.view();
         let others = view.peers.iter().filter(|(id, _)| **id != view.node);
@@ -70,12 +72,13 @@ impl PeerSync {
         let first = rand::rng().random_range(0..others.len());
         others.rotate_left(first);
         for (peer, address) in others.into_iter().take(INITIAL_SYNC_PEERS) {
-            // These are the first calls, so the queue has room.
+            // Nothing can be dropped, because these are the first calls in the queue.
             let _dropped = self.calls.push(peer, address, PeerCall::Sync);
         }
     }
 
-    /// Calls nodes over TCP that gossip calls down, to tell a firewall from a lost host.
+    /// Periodically connects over TCP to the nodes that gossip reports as down, to distinguish a
+    /// blocked UDP port from a failed host.
     pub(super) async fn check_down_nodes(self: Arc<Self>) {
         let mut calls = JoinSet::new();
         loop {
@@ -106,7 +109,7 @@ impl PeerSync {
         }
     }
 
-    /// Calls one peer after the other.
+    /// Runs one worker, which repeatedly takes a peer's batch from the call queue and sends it.
     pub(super) async fn run_call_worker(self: Arc<Self>) {
         loop {
             let batch = self.calls.next_batch().await;
@@ -120,7 +123,8 @@ impl PeerSync {
         }
     }
 
-    /// Makes the calls to one peer. Returns the connection, and whether the peer answered.
+    /// Sends a batch of calls to one peer. Returns the connection for reuse, and whether the peer
+    /// was reached.
     async fn send_batch(&self, batch: CallBatch) -> (Option<ControlConnection>, bool) {
         let CallBatch {
             peer,
@@ -137,7 +141,8 @@ impl PeerSync {
                 continue;
             }
             let mut result = Err(None);
-            // The peer may have closed this connection meanwhile.
+            // Try the idle connection first. If the peer has closed it, the call is repeated on a
+            // new connection.
             if let Some(reused) = connection.take().filter(ControlConnection::is_usable) {
                 let mut reused = reused;
                 result = self.send_call(&mut reused, peer, &call).await.map_err(Some);
@@ -162,7 +167,7 @@ impl PeerSync {
                 if call == PeerCall::Sync {
                     self.machine.abort_sync(peer);
                 }
-                // A peer that refuses a call was still reached.
+                // A peer that rejects a call is still reachable, so it must not be backed off.
                 reached = matches!(&error, Some(ClientError::Rejected(_)));
                 if let Some(error) = error {
                     tracing::debug!(target: LOG, %peer, %error, "a request to a peer failed");
@@ -190,8 +195,8 @@ impl PeerSync {
         }
     }
 
-    /// Runs one exchange of anti-entropy. After an error the connection is unusable and the exchange
-    /// has not ended.
+    /// Runs one anti-entropy exchange. After an error, the connection is unusable and the caller
+    /// must abort the exchange in the state machine.
     async fn sync_with(
         &self,
         connection: &mut ControlConnection,

@@ -1,4 +1,5 @@
-//! Sends the probes on the data path, and keeps what they show: [`overlay_core::run_probes`] with sockets.
+//! Probes the data path to each peer and reports path problems. This module provides the sockets
+//! and timers for [`overlay_core::probe`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,18 +32,19 @@ use crate::{
     reconciler::ApplyOutcome,
 };
 
-/// How long a ping waits for the endpoints of probes.
+/// Maximum time that a ping waits for the reconciler to create the probe endpoints.
 const PROBE_ENDPOINT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Between attempts to open a socket.
+/// Delay before retrying after the probe socket could not be opened.
 const SOCKET_RETRY_DELAY: Duration = Duration::from_secs(10);
-/// How long [`Probing::ping`] waits for answers.
+/// Time that each ping attempt waits for replies.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often it asks over a path on which nobody has answered before: the peer may still be making its endpoint.
+/// Maximum number of ping attempts on a path that has no probe result yet. The peer may still be
+/// creating its probe endpoint.
 const MAX_PING_ATTEMPTS: u32 = 3;
-/// Of a reply no more is read than its header.
+/// Size of an ICMP echo header, in bytes. The rest of a probe reply is not read.
 const REPLY_HEADER_LEN: usize = 8;
 
-/// The probes of a running node.
+/// Continuously probes the data paths to peers, and stores the results.
 pub struct Probing {
     machine: Arc<SharedMachine>,
     reporter: Arc<Reporter>,
@@ -52,18 +54,19 @@ pub struct Probing {
     problems: Mutex<BTreeSet<PathProblem>>,
 }
 
-/// The answer to one round of probes on a path.
+/// The result of a ping on one path to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PathPingResult {
     pub kind: PathKind,
-    /// `None` without an answer.
+    /// The round-trip time, or `None` if no reply arrived.
     pub latency: Option<Duration>,
-    /// The largest packet of containers that came back.
+    /// The size of the MTU-sized probe if it got a reply, or `None` otherwise.
     pub mtu: Option<u32>,
 }
 
 impl Probing {
-    /// Counts the frames of the programs that are pinned at `pins`.
+    /// `pins` is the directory of the pinned BPF maps, from which the per-peer packet counters are
+    /// read.
     pub(super) fn new(
         machine: Arc<SharedMachine>,
         reporter: Arc<Reporter>,
@@ -80,17 +83,17 @@ impl Probing {
         }
     }
 
-    /// What is known of a path; `None` if it is not probed.
+    /// Returns the probe results for `path`, or `None` if the path is not being probed.
     pub fn report(&self, path: PathId) -> Option<PathReport> {
         self.prober().report(path)
     }
 
-    /// What is known of each path that is probed.
+    /// Returns the probe results for all probed paths.
     pub fn reports(&self) -> BTreeMap<PathId, PathReport> {
         self.prober().reports().collect()
     }
 
-    /// What is wrong with the paths to nodes that are up.
+    /// Returns the current problems on the paths to nodes that are up.
     pub fn problems(&self) -> BTreeSet<PathProblem> {
         let problems = self.problems.lock();
         problems.unwrap_or_else(PoisonError::into_inner).clone()
@@ -100,7 +103,8 @@ impl Probing {
         self.prober.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Probes these paths at once, with the largest packets too. `None` if this host cannot probe.
+    /// Immediately sends a small and an MTU-sized probe on each path. `paths` maps each path to its
+    /// MTU. Returns `None` if the probe socket is unavailable.
     async fn ping(&self, paths: &BTreeMap<PathId, u32>) -> Option<Vec<PathPingResult>> {
         let socket = self.socket().await?;
         let is_new = |path: &PathId| {
@@ -129,7 +133,8 @@ impl Probing {
             .ok()
     }
 
-    /// Probes the paths to a peer at once, over these kinds of networks; those that can't be probed are missing.
+    /// Pings `peer` on each of the path `kinds`. Paths that cannot be probed are omitted from the
+    /// result.
     pub async fn ping_peer(
         &self,
         peer: PeerIndex,
@@ -142,7 +147,7 @@ impl Probing {
                 .collect()
         };
         let mut outcomes = self.machine.outcomes();
-        // The endpoints of probes are made after those of containers.
+        // Wait for the probe endpoints, which the reconciler creates after the container endpoints.
         let all = async {
             let all = outcomes.wait_for(|outcome| ready(outcome).len() == kinds.len());
             all.await.is_ok()
@@ -152,7 +157,7 @@ impl Probing {
         self.ping(&paths).await.unwrap_or_default()
     }
 
-    /// Probes all paths for as long as the node runs.
+    /// Probes all paths until the node stops.
     pub(super) async fn run_probes(self: Arc<Self>) {
         let mut outcomes = self.machine.outcomes();
         loop {
@@ -177,7 +182,7 @@ impl Probing {
         self.prober().set_paths(now, &outcome.paths);
     }
 
-    /// Sends and receives until there is no path to probe.
+    /// Sends probes and processes their replies. Returns when no path is left to probe.
     async fn exchange_probes(
         &self,
         socket: &UdpSocket,
@@ -219,12 +224,12 @@ impl Probing {
         }
     }
 
-    /// Reads the frames that the programs have counted with each peer.
+    /// Passes the BPF programs' per-peer counts of sent and received packets to the prober.
     async fn read_frame_counters(&self) {
         let pins = self.pins.clone();
         let read = tokio::task::spawn_blocking(move || match PinnedBpf::open(&pins) {
             Ok(Some(pinned)) => pinned.peer_stats().unwrap_or_default(),
-            // Whoever needs the programs says why they cannot be read.
+            // Ignore errors here, because the components that depend on the BPF maps report them.
             Ok(None) | Err(_) => BTreeMap::new(),
         });
         let stats = read.await.unwrap_or_default();
@@ -239,7 +244,7 @@ impl Probing {
         self.prober().update_counters(now, traffic);
     }
 
-    /// Tells of problems that are new, and of those that are solved.
+    /// Publishes the reduced path MTUs, and emits events for new and resolved path problems.
     fn emit_path_problems(&self) {
         let reports = self.reports().into_iter();
         let narrow = reports.filter_map(|(path, report)| Some((path, report.reduced_mtu()?)));
@@ -263,7 +268,8 @@ impl Probing {
         }
     }
 
-    /// A node that gossip does not hear is down, and its paths are no matter of their own.
+    /// Diagnoses the paths that are unreachable or have a reduced MTU. Nodes that gossip does not
+    /// report as up are skipped, because the node's failure explains its paths.
     fn path_problems(&self) -> BTreeSet<PathProblem> {
         let now = self.machine.clock.now();
         let prober = self.prober();
@@ -277,7 +283,7 @@ impl Probing {
         self.diagnose_paths(&faulty)
     }
 
-    /// What is wrong with a path on which the peer did not answer a moment ago.
+    /// Diagnoses `path` on the assumption that it is unreachable, for use after a failed ping.
     pub fn diagnose_path(&self, path: PathId) -> Option<PathProblem> {
         let prober = self.prober();
         let report = PathReport {
@@ -323,7 +329,8 @@ impl Probing {
     }
 }
 
-/// Sends a small and a large probe over each path, and waits for the answers.
+/// Sends a small and an MTU-sized probe on each path, and waits up to [`PING_TIMEOUT`] for the
+/// replies.
 async fn ping_once(socket: &UdpSocket, paths: &BTreeMap<PathId, u32>) -> Vec<PathPingResult> {
     let started = std::time::Instant::now();
     let mut waiting = BTreeMap::new();
@@ -364,7 +371,7 @@ async fn ping_once(socket: &UdpSocket, paths: &BTreeMap<PathId, u32>) -> Vec<Pat
     pinged.into_values().collect()
 }
 
-/// Whether the kernel took it.
+/// Sends an echo request of `size` bytes on `path`. Returns whether the kernel accepted the packet.
 pub(super) async fn send_probe(socket: &UdpSocket, path: PathId, sequence: u16, size: u32) -> bool {
     let to = SocketAddr::new(path.address().into(), 0);
     let sent = socket
@@ -374,10 +381,11 @@ pub(super) async fn send_probe(socket: &UdpSocket, path: PathId, sequence: u16, 
         .is_ok()
 }
 
-/// The next answer and who gave it; `None` for anything else.
+/// Receives one packet. Returns its path and sequence number if it is a probe reply, or `None`
+/// otherwise.
 pub(super) async fn receive_reply(socket: &UdpSocket) -> Option<(PathId, u16)> {
     let mut header = [0; REPLY_HEADER_LEN];
-    // An error belongs to an earlier probe that did not get far.
+    // Ignore receive errors: they report that an earlier probe was undeliverable.
     let (length, from) = socket.recv_from(&mut header).await.ok()?;
     let SocketAddr::V4(from) = from else {
         return None;

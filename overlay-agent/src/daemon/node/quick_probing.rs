@@ -1,4 +1,5 @@
-//! Sends the probes of [`overlay_core::probe::quick`], and says what all probes know of the paths.
+//! Sends the high-rate probes of [`overlay_core::probe::quick`], and merges their results with
+//! those of the regular probes.
 
 use std::{
     collections::BTreeMap,
@@ -34,12 +35,14 @@ impl QuickProbing {
         }
     }
 
-    /// Probes the first of the `wanted` paths until the future is dropped.
+    /// Probes the paths that `paths` returns until the future is dropped. If there are too many,
+    /// only the first ones are probed.
     pub async fn run_quick_probes(&self, paths: impl Fn() -> Vec<PathId>) -> Infallible {
         *self.probes() = QuickProber::default();
         let mut ticks = interval(TICK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // The namespace of probes is made with the first path.
+        // Wait for a path, because the probe network namespace is created together with the first
+        // path.
         while paths().is_empty() {
             ticks.tick().await;
         }
@@ -48,7 +51,8 @@ impl QuickProbing {
         };
         loop {
             tokio::select! {
-                // An answer that waits in the socket is not late.
+                // Process queued replies before the next tick, so that they are not counted as
+                // lost.
                 biased;
                 reply = receive_reply(&socket) => {
                     if let Some((path, sequence)) = reply {
@@ -65,7 +69,8 @@ impl QuickProbing {
         }
     }
 
-    /// What is known of each path, by quick probes where there are any.
+    /// Returns a report for each probed path. Results from high-rate probes take precedence where
+    /// they exist.
     pub fn current_path_reports(&self) -> BTreeMap<PathId, PathReport> {
         let mut reports = self.probing.reports();
         let probes = self.probes();

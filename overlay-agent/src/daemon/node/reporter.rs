@@ -13,7 +13,7 @@ use overlay_core::{
 use super::events::{NodeEventKind, NodeEvents};
 use crate::{daemon::control::client::ControlClient, finding::Finding};
 
-/// The name of some events in the log and in the setting `log.level`.
+/// Log target. Users filter on this name, so it does not follow the module path.
 pub(super) const LOG: &str = "overlay_agent::daemon::node::shared";
 
 /// Logs and records events, and tracks the agent's unresolved problems.
@@ -32,7 +32,7 @@ impl Reporter {
         }
     }
 
-    /// The time on this host's clock.
+    /// Returns the host's wall-clock time, or the Unix epoch if the clock cannot be read.
     pub(super) fn wall_time(&self) -> Timestamp {
         let clock = self.client.tls().now();
         clock.unwrap_or(Timestamp::from_millis(0))
@@ -43,7 +43,8 @@ impl Reporter {
         self.events.push(self.wall_time(), kind);
     }
 
-    /// Reports a problem of the agent, or with `None` that it is solved.
+    /// Sets the problem with this `code`, or clears it if `error` is `None`. Emits an event when
+    /// the problem appears or is resolved.
     pub fn problem(&self, code: ProblemCode, error: Option<Message>) {
         let before = match &error {
             Some(error) => self.problems().insert(code.clone(), error.clone()),

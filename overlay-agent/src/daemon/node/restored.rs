@@ -1,4 +1,7 @@
-//! The endpoints of other nodes, and the backends of services, that an earlier agent had in the kernel, until gossip brings them anew.
+//! Recovers remote endpoints, service backends and Kubernetes state from the previous agent
+//! process.
+//!
+//! The node uses this state after a restart, until gossip and Kubernetes deliver the current state.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -24,10 +27,11 @@ use crate::{
     state::last_desired::LastDesired,
 };
 
-/// The name of these events in the log and in the setting `log.level`.
+/// Log target. Users filter on this name, so it does not follow the module path.
 pub(super) const LOG: &str = "overlay_agent::daemon::node";
 
-/// Takes them from the pinned maps, or if this agent can read no maps, from the record on disk, which may be older.
+/// Recovers the other nodes' endpoints from the pinned BPF maps. If the maps cannot be read, falls
+/// back to the data plane stored on disk, which may be older.
 pub fn restore_remote_endpoints(
     directories: &Directories,
     view: &ClusterView,
@@ -49,7 +53,8 @@ pub fn restore_remote_endpoints(
         .collect()
 }
 
-/// The endpoints of peers in the pinned maps; `None` if there are no maps.
+/// Reads the remote endpoints, each with its owner's peer index, from the pinned BPF maps. Returns
+/// `None` if no maps are pinned.
 fn endpoints_from_maps(pins: &Path) -> Result<Option<Vec<(u32, EndpointRecord)>>, BpfError> {
     let Some(pinned) = PinnedBpf::open(pins)? else {
         return Ok(None);
@@ -69,7 +74,7 @@ fn endpoints_from_maps(pins: &Path) -> Result<Option<Vec<(u32, EndpointRecord)>>
             vni: Vni::new(key.vni).ok()?,
             mac: MacAddr(key.mac),
             ips: addresses.remove(&(key.vni, key.mac)).unwrap_or_default(),
-            // The maps contain no names.
+            // The BPF maps do not store endpoint names.
             name: Default::default(),
         };
         Some((entry.peer, endpoint))
@@ -77,7 +82,7 @@ fn endpoints_from_maps(pins: &Path) -> Result<Option<Vec<(u32, EndpointRecord)>>
     Ok(Some(endpoints.collect()))
 }
 
-/// The endpoints of peers in the record of the last data plane.
+/// Reads the remote endpoints, each with its owner's peer index, from the last stored data plane.
 fn endpoints_from_disk(run: &Path) -> Vec<(u32, EndpointRecord)> {
     let read = LastDesired::read(run).map_err(|error| error.to_string());
     let last = read.and_then(|last| {
@@ -103,7 +108,8 @@ fn endpoints_from_disk(run: &Path) -> Vec<(u32, EndpointRecord)> {
         .collect()
 }
 
-/// What Kubernetes had told. After a reboot, only the Service CIDRs are left of it.
+/// Recovers the last known Kubernetes Service state from disk. Only the Service CIDRs survive a
+/// reboot.
 pub fn restore_kubernetes_state(directories: &Directories) -> Option<KubernetesState> {
     let routing = LastDesired::routing(&directories.run).unwrap_or_else(|error| {
         tracing::warn!(target: LOG, %error, "failed to read the stored Kubernetes service state; it is unavailable until the \
@@ -124,7 +130,7 @@ pub fn restore_kubernetes_state(directories: &Directories) -> Option<KubernetesS
     })
 }
 
-/// Which endpoints the pinned maps have behind which services.
+/// Reads from the pinned BPF maps which services each backend address belongs to.
 pub fn restore_backends(pins: &Path) -> RestoredBackends {
     backends_from_maps(pins).unwrap_or_else(|error| {
         tracing::warn!(target: LOG, %error, "failed to read service backends from the BPF maps; remote backends are unavailable \
@@ -143,7 +149,8 @@ fn backends_from_maps(pins: &Path) -> Result<RestoredBackends, BpfError> {
         return Ok(restored);
     };
     let backends = maps.backends.read()?;
-    // Each address of a service has one entry for echoes.
+    // Each service address has exactly one ICMP entry, so keeping only those visits each address
+    // once.
     let mut services = maps.services.read()?;
     services.retain(|key, _| key.protocol == u16::from(ICMP));
     for (key, Service { list, .. }) in services {

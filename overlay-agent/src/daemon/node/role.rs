@@ -1,4 +1,5 @@
-//! Does what the node's role says: becomes a manager or stops being one, and keeps the managers' part running.
+//! Starts and stops the manager role when the node is promoted or demoted, and restarts it after a
+//! failure.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -29,17 +30,19 @@ use crate::{
     state::log_mark::LogWatermark,
 };
 
-/// The name of the events of a log that has stopped.
+/// Log target for Raft failures. Users filter on this name, so it does not follow the module path.
 const SUPERVISOR_LOG_TARGET: &str = "overlay_agent::daemon::agent::keep_manager";
 
-/// The time between two attempts to change the root.
+/// Delay before retrying a failed step of a root CA rotation.
 const ROOT_RETRY_DELAY: Duration = Duration::from_secs(5);
-/// How often the leader checks the age of the roots if nothing changes.
+/// Interval at which the leader checks whether a root CA rotation is due, if the cluster state does
+/// not change.
 const ROOT_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// The time between two looks at the log, after which an entry that was in force is on the disk for sure.
+/// Interval between health checks of the Raft manager. A Raft entry that was applied at one check
+/// is assumed to be on disk by the next check.
 const SUPERVISOR_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Starts, stops and supervises the manager component as the node's role requires.
+/// Starts, stops and supervises the [`ManagerRole`] as the node's assigned role requires.
 pub(super) struct RoleController {
     machine: Arc<SharedMachine>,
     manager: Arc<ManagerRole>,
@@ -62,7 +65,7 @@ impl RoleController {
         }
     }
 
-    /// Unlocks the managers' state with an operator's key, and starts the managers' part.
+    /// Unlocks the manager state with the operator's unlock key, and starts Raft.
     pub async fn unlock(&self, key: &UnlockKey) -> Result<(), StartError> {
         let _guard = self.manager.transition_lock.lock().await;
         if self.manager.state() == ManagerState::Running {
@@ -72,7 +75,8 @@ impl RoleController {
         self.manager.start_raft(&self.machine.view(), key).await
     }
 
-    /// Whether the managers of this node do not answer or cannot decide. They have not evicted it.
+    /// Returns whether the managers are unreachable or, on a manager, have no quorum. Returns
+    /// `false` if this node has been evicted.
     pub fn has_lost_managers(&self) -> bool {
         !self.machine.is_put_out()
             && match self.manager.raft_manager() {
@@ -84,7 +88,7 @@ impl RoleController {
             }
     }
 
-    /// Starts or stops the managers' part, as the node's role says.
+    /// Starts or stops the manager role to match this node's role in the cluster view.
     pub(super) async fn reconcile_role(&self) {
         let manager_role = &self.manager;
         let _guard = manager_role.transition_lock.lock().await;
@@ -99,7 +103,8 @@ impl RoleController {
                 manager_role.stop().await;
                 manager_role.files.clear().map_err(StartError::from)
             }
-            // What a manager left whose log was lost.
+            // A demoted manager that had failed to start, for example after losing its Raft log,
+            // may have left files behind.
             (Role::Worker, ManagerState::Worker) if manager_role.problem().is_some() => {
                 manager_role.files.clear().map_err(StartError::from)
             }
@@ -123,7 +128,8 @@ impl RoleController {
         }
     }
 
-    /// Reads from this manager's log what no view contains: which nodes were removed or evicted.
+    /// On a manager, keeps [`LiveMembers`] in sync with the full cluster state. Unlike a view, that
+    /// state lists the removed and evicted nodes.
     pub(super) async fn watch_log(self: Arc<Self>) {
         let mut role = self.manager.changed.subscribe();
         loop {
@@ -135,12 +141,13 @@ impl RoleController {
             };
             let mut log = manager.changes();
             manager.with_log(|log| log.map(|log| self.members.update_from_log(log)));
-            // The store is open as long as anything has the managers' part.
+            // Drop the handle before waiting, because the Raft store stays open while any handle
+            // exists.
             drop(manager);
             tokio::select! {
                 changed = log.changed() => match changed {
                     Ok(()) => self.manager.changed.send_modify(|count| *count += 1),
-                    // It is stopping.
+                    // The Raft manager is shutting down. Pause to avoid a busy loop.
                     Err(_) => sleep(Duration::from_millis(100)).await,
                 },
                 changed = role.changed() => if changed.is_err() {
@@ -150,7 +157,8 @@ impl RoleController {
         }
     }
 
-    /// Replaces the cluster's root before it expires, while this manager leads.
+    /// While this manager is the leader, proposes the steps that replace the root CA before it
+    /// expires.
     pub(super) async fn drive_root_rotation(self: Arc<Self>) {
         let mut changed = self.manager.changed.subscribe();
         loop {
@@ -170,8 +178,9 @@ impl RoleController {
         }
     }
 
-    /// Starts the managers' part again when it has stopped by itself, for example because the disk was
-    /// full, or when it could not start. Notes how far its log is.
+    /// Restarts the manager role after a failed start or a fatal Raft error, such as a full disk.
+    /// Also persists the index of the last applied Raft entry, to detect an outdated copy of the
+    /// Raft log later.
     pub(super) async fn supervise_manager(self: Arc<Self>) {
         let manager_role = &self.manager;
         let mut applied = None;
@@ -214,7 +223,6 @@ impl RoleController {
     }
 }
 
-/// What the renewal of this node's certificate needs to know of the cluster.
 impl RenewalContext for RoleController {
     fn role(&self) -> Option<Role> {
         let view = self.machine.view();
@@ -242,7 +250,7 @@ impl RenewalContext for RoleController {
     }
 }
 
-/// The next step in replacing the cluster's root, if one is due.
+/// Returns the command for the next step of a root CA rotation, if one is due.
 fn next_root_command(manager: &RaftManager) -> Option<Command> {
     let clock = HostClock.now()?;
     let mut rng = HostRandom.rng().ok()?;

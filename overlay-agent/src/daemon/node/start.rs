@@ -1,4 +1,5 @@
-//! Starts a node: takes over what an earlier agent left, listens, and announces the node to the others.
+//! Starts a node: adopts the state that the previous agent process left, creates the node's
+//! components, and spawns their tasks.
 
 use std::{
     net::SocketAddr,
@@ -73,27 +74,28 @@ use crate::{
     },
 };
 
-/// How long a node that starts waits for an answer of the managers.
+/// Maximum time that a starting node waits for the managers to send the current cluster view.
 const VIEW_REFRESH_TIMEOUT: Duration = Duration::from_secs(5);
-/// How many peers are called at a time.
+/// Number of worker tasks that send queued calls to peers. Each worker serves one peer at a time.
 const CALL_WORKERS: usize = 16;
-/// The time between two searches for unused connections.
+/// Interval between passes that close idle connections to peers.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What a node needs to start.
+/// The stored membership, settings and gossip socket from which a node starts.
 pub struct NodeSetup {
     pub stored: StoredMembership,
     pub directories: Directories,
     pub host: HostSettings,
     pub rotation: RotationSettings,
-    /// The socket of gossip.
+    /// The bound UDP socket for gossip.
     pub socket: UdpSocket,
-    /// Where the node listens, and where an operator wants it to.
+    /// The address to which the control socket is bound, and the listen address that the operator
+    /// specified, if any.
     pub listen_addresses: (Option<SocketAddr>, Option<SocketAddr>),
 }
 
 impl NodeRuntime {
-    /// Starts the node of this host. Other nodes reach it at `listener`.
+    /// Starts this host's node, which accepts control connections from other nodes on `listener`.
     pub async fn start(
         setup: NodeSetup,
         listener: TcpListener,
@@ -133,7 +135,8 @@ impl NodeRuntime {
                 return Err(error);
             }
         };
-        // The managers' part starts before the server, so that other nodes' requests find the log.
+        // Start the manager role before the control server, so that the first requests from other
+        // nodes find the cluster state.
         manager.set_runtime(&node);
         node.role.reconcile_role().await;
         node.tasks()
@@ -154,7 +157,7 @@ impl NodeRuntime {
         Ok(node)
     }
 
-    /// Starts the node with the newest view that is to be had.
+    /// Starts the node after updating its stored view from the managers, if they are reachable.
     async fn start_with_latest_view(
         mut setup: NodeSetup,
         members: Arc<LiveMembers>,
@@ -164,7 +167,7 @@ impl NodeRuntime {
     ) -> Result<Arc<Self>, StartError> {
         let view = &mut setup.stored.view;
         if let Some(first) = manager.bootstrap_or_restore(start, view).await? {
-            // The log is newer than the stored view.
+            // The view from the new Raft log is newer than the stored view.
             *view = first;
         } else {
             let own = view.peers.get(&view.node);
@@ -188,8 +191,9 @@ impl NodeRuntime {
         .await
     }
 
-    /// Starts the node with another data path than that of this host. It probes the paths from `probes`, if anything
-    /// makes its endpoints there.
+    /// Starts the node with the [`DataPath`] that `path` creates, which lets tests simulate the
+    /// kernel. Probes are sent from the namespace `probes`, provided that the data path creates
+    /// probe endpoints in it.
     pub(super) async fn start_with_data_path<P: DataPath>(
         setup: NodeSetup,
         members: Arc<LiveMembers>,
@@ -366,7 +370,7 @@ impl NodeRuntime {
                 machine.on_reconciler_event(event);
             }
         });
-        // This carries out the actions that the start has caused.
+        // An empty update dispatches the actions that the state machine queued during startup.
         node.update(|_, _, _| ());
         node.start_tasks(Arc::new(keys), drops, calls);
         Ok(node)
@@ -412,7 +416,7 @@ async fn prune_connections(
     }
 }
 
-/// An empty data plane with the settings of the cluster and the host.
+/// Builds a data plane that has the cluster's and the host's settings, but no networks or peers.
 fn empty_data_plane(setup: &NodeSetup) -> Result<DataPlane, StartError> {
     let view = &setup.stored.view;
     let own = view
@@ -432,16 +436,16 @@ fn empty_data_plane(setup: &NodeSetup) -> Result<DataPlane, StartError> {
     })
 }
 
-/// Updates the stored view before the node uses it, because an earlier agent may have set up the
-/// kernel by a newer one. Without an answer the node starts with the stored view.
+/// Updates the stored view from the managers, because the previous agent may have configured the
+/// kernel from a newer view. Leaves `view` unchanged if no manager responds in time.
 async fn refresh_view(view: &mut ClusterView, upstream: &Upstream) {
     let started = std::time::Instant::now();
     while started.elapsed() < VIEW_REFRESH_TIMEOUT {
         let remaining = VIEW_REFRESH_TIMEOUT.saturating_sub(started.elapsed());
         let have = Some(view.version);
         let pulled = async {
-            // A manager that is starting may not have applied its whole log yet, and its view may be older than the one by
-            // which the kernel was set up.
+            // A starting local manager may not have applied its whole Raft log yet, so its view
+            // could be older than the kernel's state. Query another manager in that case.
             match upstream.is_current() {
                 true => upstream.pull_view(have).await,
                 false => upstream.pull_view_from_remote(have).await,

@@ -1,4 +1,4 @@
-//! The status of a node, for the operator.
+//! Collects a snapshot of a running node's status.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,69 +22,69 @@ use overlay_ebpf::abi::PeerIndex;
 use super::{NodeRuntime, machine::NodeState};
 use crate::{finding::Finding, reconciler::ApplyOutcome};
 
-/// The status of a node at one moment.
+/// A snapshot of a node's gossip, key rotation and kernel state, and of its problems.
 #[derive(Debug, Clone)]
 pub struct RuntimeStatus {
     pub node: NodeId,
     pub name: String,
     pub version: ViewVersion,
-    /// The time of the log in that version.
+    /// The cluster time at `version`.
     pub time: Timestamp,
     pub epochs: EpochsView,
-    /// The other nodes with which this one shares an encrypted network.
+    /// The key rotation status of each peer that shares an encrypted network with this node.
     pub peers: Vec<PeerRotationStatus>,
     pub gossip: GossipStatus,
     pub kernel: KernelStatus,
     pub managers: ManagersStatus,
-    /// Why the managers have removed this node; `None` if it is a member.
+    /// The reason why the managers removed this node, or `None` if it is still a member.
     pub eviction_reason: Option<Message>,
-    /// The states in which the operator must act.
+    /// Recent conditions that require action by the operator.
     pub alarms: Vec<Finding>,
-    /// The records of other nodes that are not accepted at the moment.
+    /// The endpoints announced by other nodes that this node currently rejects.
     pub rejected: Vec<Finding>,
-    /// The problems of the agent.
+    /// The node's unresolved problems, except for unreachable managers, which `managers` reports.
     pub problems: BTreeSet<Finding>,
-    /// What is wrong with the data paths to other nodes.
+    /// The current problems on the data paths to other nodes.
     pub paths: BTreeSet<PathProblem>,
 }
 
-/// The status of gossip.
+/// The liveness of the other nodes according to gossip, and the gossip protocol's counters.
 #[derive(Debug, Clone)]
 pub struct GossipStatus {
-    /// The members that are up, without this one.
+    /// The members that are up, excluding this node.
     pub up: BTreeSet<NodeId>,
     pub down: BTreeSet<NodeId>,
-    /// Those of the nodes that are down that answer over TCP.
+    /// The nodes in `down` that still accept TCP control connections.
     pub tcp_reachable: BTreeSet<NodeId>,
-    /// The number of records of all members.
+    /// The number of gossip records that this node stores for all members.
     pub records: usize,
     pub counters: GossipCounters,
-    /// The number of datagrams that the socket did not take.
+    /// The number of outgoing datagrams that were dropped because of a send error or a full queue.
     pub unsent: u64,
     /// The number of received datagrams that the kernel dropped because the socket's buffer was full.
     pub overflowed: u64,
 }
 
-/// The status of the kernel's objects.
+/// The reconciler's progress and the objects that it has installed in the kernel.
 #[derive(Debug, Clone)]
 pub struct KernelStatus {
-    /// The attempt that includes all changes, and the attempt that was made last. They are equal
-    /// when nothing changes.
+    /// The number of the latest requested reconciler attempt. It equals `applied` when no change is
+    /// pending.
     pub desired: u64,
     pub applied: u64,
     pub local_endpoints: usize,
     pub remote_endpoints: usize,
-    /// The number of SAs of each peer.
+    /// The number of IPsec SAs that are installed for each peer.
     pub sas: BTreeMap<PeerIndex, usize>,
     pub problems: BTreeSet<Finding>,
 }
 
-/// The status of this node's requests to the managers.
+/// Describes whether this node can reach the managers.
 #[derive(Debug, Clone, Default)]
 pub struct ManagersStatus {
-    /// When a manager last answered.
+    /// The time of the last response from a manager.
     pub last_seen: Option<Timestamp>,
-    /// Why no manager answers; `None` if one does.
+    /// The reason why no manager is reachable, or `None` if one is.
     pub error: Option<Message>,
 }
 
@@ -164,7 +164,8 @@ impl NodeRuntime {
         }
     }
 
-    /// Why this node does not do what its role says, or is not where the managers think.
+    /// Returns findings if this node cannot run in its assigned role, or if the managers have an
+    /// outdated address for it.
     pub fn findings(&self) -> impl Iterator<Item = Finding> {
         let address_problem = self.address_problem.lock();
         let address_problem = address_problem

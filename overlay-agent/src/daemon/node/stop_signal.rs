@@ -1,4 +1,4 @@
-//! The signal that tells the tasks of a node to stop.
+//! The shutdown signal for a node's tasks.
 
 use tokio::sync::watch;
 

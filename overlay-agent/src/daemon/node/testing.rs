@@ -1,11 +1,12 @@
-//! Network namespaces for tests.
+//! A test helper that isolates a test in its own network namespace.
 
 use crate::kernel::probe_thread::unshare_network;
 
-/// Runs a test in a network namespace of its own, where every address of 192.0.2.0/24 is local.
+/// Runs `test` in a new network namespace in which every address in 192.0.2.0/24 is local. Requires
+/// root.
 pub fn in_namespace(test: impl Future<Output = ()> + Send + 'static) {
     let thread = std::thread::spawn(|| {
-        unshare_network().expect("run as root: the test has a network of its own");
+        unshare_network().expect("creating a network namespace requires root");
         for arguments in ["link set lo up", "route add local 192.0.2.0/24 dev lo"] {
             let thread = std::process::Command::new("ip")
                 .args(arguments.split(' '))

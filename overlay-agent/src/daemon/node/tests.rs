@@ -1,5 +1,7 @@
-//! Nodes in one process, over loopback sockets: with real TLS, gossip and rotation, the managers'
-//! real log, and simulated kernels.
+//! Tests that run several nodes in one process over loopback sockets.
+//!
+//! TLS, gossip, key rotation and the cluster state machine are real. Raft and the kernel are
+//! simulated.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -78,7 +80,7 @@ use crate::{
 };
 
 const NOW: Timestamp = Timestamp::from_secs(1_800_000_000);
-/// Long enough for a loaded machine.
+/// Timeout for each awaited condition. It is generous so that the tests pass on a loaded machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug)]
@@ -92,15 +94,15 @@ impl TimeProvider for FixedClock {
     }
 }
 
-/// The simulated kernel of a node. It outlives the agent.
+/// A node's simulated kernel, whose state survives restarts of the agent.
 #[derive(Default)]
 struct FakeKernel {
     sas: BTreeMap<InstalledSa, (KeyMaterial, SecurityAssociation)>,
     transmit: BTreeMap<PeerIndex, Transmit>,
     plan: Option<DataPlane>,
-    /// The endpoints that it refuses.
+    /// The names of the endpoints that this kernel fails to create.
     rejected: BTreeSet<String>,
-    /// The number of data planes that were applied.
+    /// The number of times that a data plane has been applied.
     passes: usize,
     cleared: bool,
 }
@@ -217,7 +219,7 @@ impl DataPath for FakeDataPath {
     async fn shutdown(&mut self) {}
 }
 
-/// The managers' log, and the authority that issues certificates.
+/// An in-memory cluster state that replaces Raft, together with the cluster's CA.
 struct FakeLog {
     authority: Authority,
     state: RwLock<LogState>,
@@ -244,12 +246,12 @@ impl FakeLog {
         let state = self.state.read().unwrap();
         match state.cluster().unwrap().view_update(&node, None).unwrap() {
             ViewUpdate::Full(view) => *view,
-            ViewUpdate::Delta(_) => panic!("who has nothing gets the whole view"),
+            ViewUpdate::Delta(_) => panic!("expected a full view, got a delta"),
         }
     }
 }
 
-/// The control backend of a node. Only a manager has a `log`.
+/// Serves a test node's control requests. `log` is set only on the manager.
 struct TestBackend {
     log: Option<Arc<FakeLog>>,
     changes: watch::Sender<u64>,
@@ -303,8 +305,8 @@ impl ControlBackend for TestBackend {
 
     fn on_acknowledgement(&self, message: Acknowledgement) {
         if let Some(node) = self.node.get().and_then(Weak::upgrade) {
-            // A node that does not know the SA pair yet refuses, and gets the acknowledgement
-            // again.
+            // A node rejects an acknowledgement for SAs that it does not know yet. The sender
+            // retransmits it.
             let _ignored = node.update(|machine, now, rng| {
                 machine.handle_acknowledgement(message.from, &message, now, rng)
             });
@@ -324,7 +326,7 @@ impl ControlBackend for TestBackend {
     }
 }
 
-/// A host, whose files and kernel stay when its agent ends.
+/// A simulated host, whose files and kernel state survive restarts of its agent.
 struct NodeTestHost {
     key: NodeKey,
     number: u8,
@@ -385,7 +387,8 @@ fn create_network(name: &str, subnet: &str) -> Command {
 }
 
 impl NodeTestCluster {
-    /// A cluster whose node 1 is the manager, with an encrypted network `blue`.
+    /// Starts a cluster of `size` nodes, with node 1 as the manager and an encrypted network
+    /// `blue`.
     async fn new(size: u8) -> Self {
         let cluster = ClusterId::from_bytes([7; 16]);
         let mut seeds = rng(size.into());
@@ -481,7 +484,7 @@ impl NodeTestCluster {
         kernel.plan.as_ref().map(read)
     }
 
-    /// Starts the agent of a host.
+    /// Starts the node on host `number` from that host's stored files.
     async fn start(&mut self, number: u8) {
         let log = (number == 1).then(|| self.log.clone());
         let at = address(number);
@@ -575,7 +578,8 @@ impl NodeTestCluster {
         self.node(number).attach(request).await
     }
 
-    /// The number of node pairs that send in SAs that the receiver has.
+    /// Counts the ordered pairs of nodes in which the sender has an active outbound SA. Panics if
+    /// the receiver lacks the matching inbound SA.
     fn open_pairs(&self) -> usize {
         let index = |host: &NodeTestHost| PeerIndex::new(host.number.into()).unwrap();
         let mut open = 0;
@@ -601,7 +605,10 @@ impl NodeTestCluster {
                     let name = (index(sender), slot(Direction::In), *lane);
                     into.sas.get(&name).is_some_and(|(held, _)| held == key)
                 };
-                assert!(sent.iter().all(has), "sent before it can be received");
+                assert!(
+                    sent.iter().all(has),
+                    "the receiver lacks the sender's active SA"
+                );
                 open += usize::from(!sent.is_empty());
             }
         }
@@ -613,13 +620,13 @@ fn lane(lane: u8) -> overlay_ebpf::abi::Lane {
     overlay_ebpf::abi::Lane::new(lane).unwrap()
 }
 
-/// Waits until `is_so` returns true.
+/// Polls `condition` until it holds. Panics with `description` after [`TEST_TIMEOUT`].
 async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
     let started = Instant::now();
     while !condition() {
         assert!(
             started.elapsed() < TEST_TIMEOUT,
-            "not after {TEST_TIMEOUT:?}: {description}"
+            "timed out after {TEST_TIMEOUT:?} waiting for: {description}"
         );
         sleep(Duration::from_millis(20)).await;
     }
@@ -652,25 +659,28 @@ fn encrypted_endpoints_propagate_and_survive_agent_restart() {
             status.alarms.is_empty() && status.problems.is_empty(),
             "{status:?}"
         );
-        eventually("all are up", || cluster.node(2).live_nodes().len() == 3).await;
+        eventually("all nodes are up", || {
+            cluster.node(2).live_nodes().len() == 3
+        })
+        .await;
         let (events, _) = cluster.node(2).events.subscribe();
         let attached = |event: &NodeEvent| matches!(&event.kind, NodeEventKind::EndpointAttached { name, .. } if name == "b");
         assert!(events.iter().any(attached), "{events:?}");
         let me = cluster.host(2).key.node_id();
-        eventually("its digest is told", || {
+        eventually("node 2 reports its key digest", || {
             cluster.log.reports.lock().unwrap().contains_key(&me)
         })
         .await;
 
-        // The next agent takes over endpoints and SAs, and its peers keep theirs.
+        // A restarted agent adopts the existing endpoints and SAs, and its peers keep their SAs.
         let before = cluster
             .plan(2, |plan| plan.local_endpoints.clone())
             .unwrap();
         cluster.stop(2).await;
-        assert_eq!(cluster.open_pairs(), 6, "what is in the kernel stays");
+        assert_eq!(cluster.open_pairs(), 6, "SAs survive an agent stop");
         cluster.start(2).await;
         assert_eq!(cluster.node(2).endpoints(), before);
-        eventually("it is in the kernel", || {
+        eventually("the remote endpoints are restored", || {
             cluster.plan(2, |plan| plan.remote_endpoints.len()) == Some(2)
         })
         .await;
@@ -684,7 +694,7 @@ fn encrypted_endpoints_propagate_and_survive_agent_restart() {
             })
             .collect::<BTreeSet<_>>()
         };
-        eventually("SAs of the new start", || {
+        eventually("SAs of the new generation", || {
             generations() == BTreeSet::from([2])
         })
         .await;
@@ -692,7 +702,7 @@ fn encrypted_endpoints_propagate_and_survive_agent_restart() {
 
         cluster.node(3).detach("blue", "c").await.unwrap();
         assert_eq!(cluster.plan(3, |plan| plan.local_endpoints.len()), Some(0));
-        eventually("it is gone elsewhere", || {
+        eventually("node 1 removes the detached endpoint", || {
             cluster.plan(1, |plan| plan.remote_endpoints.len()) == Some(1)
         })
         .await;
@@ -702,7 +712,8 @@ fn encrypted_endpoints_propagate_and_survive_agent_restart() {
     });
 }
 
-/// An agent that is killed right after it attached leaves the next one all that the endpoint needs.
+/// If the agent is killed right after an attach, the stored view must already contain the
+/// endpoint's network.
 #[test]
 fn attach_persists_the_network_of_the_endpoint() {
     in_namespace(async {
@@ -740,7 +751,7 @@ fn proposal_never_reuses_an_idle_connection() {
         upstream.pull_view(None).await.unwrap();
         cluster.stop(1).await;
         let left = upstream.propose(Command::Leave { node }).await;
-        // The request cannot have reached any manager.
+        // The error is `Unreachable` and not `Undecided`, because the proposal was never sent.
         assert!(
             matches!(left, Err(UpstreamError::Unreachable(_))),
             "{left:?}"
@@ -761,7 +772,8 @@ fn datagram_backlog_is_fully_counted_and_does_not_starve_timers() {
         let node = cluster.node(1);
         eventually("the peer is up", || !node.status().gossip.up.is_empty()).await;
         let sender = std::net::UdpSocket::bind(address(200)).unwrap();
-        // The node cannot work while the test holds its lock, so datagrams pile up and a timer becomes due.
+        // Holding the state machine's lock blocks the node, so datagrams accumulate and a timer
+        // becomes due.
         let (before, due) = node.read(|machine| {
             for _ in 0..BACKLOG {
                 sender.send_to(b"invalid", address(1)).unwrap();
@@ -808,7 +820,10 @@ fn node_reports_its_release_to_the_managers() {
             .apply(Command::SetContact { node, contact: old })
             .unwrap();
         assert_ne!(known(), current);
-        eventually("the log knows it again", || known() == current).await;
+        eventually("the member list has the current release", || {
+            known() == current
+        })
+        .await;
     });
 }
 
@@ -835,7 +850,7 @@ fn rotation_propagates_promptly_and_node_catches_up_after_manager_outage() {
                 reason: RotationReason::Operator,
             })
             .unwrap();
-        eventually("it hears of the epoch", || {
+        eventually("node 2 learns of the new epoch", || {
             cluster.node(2).view().epochs.live.contains(&next)
         })
         .await;
@@ -854,7 +869,10 @@ fn rotation_propagates_promptly_and_node_catches_up_after_manager_outage() {
                 })
                 .count()
         };
-        eventually("both receive", || staged(1) == 4 && staged(2) == 4).await;
+        eventually("both nodes have the new inbound SAs", || {
+            staged(1) == 4 && staged(2) == 4
+        })
+        .await;
         cluster
             .log
             .apply(Command::ActivateEpoch {
@@ -870,13 +888,17 @@ fn rotation_propagates_promptly_and_node_catches_up_after_manager_outage() {
                 .map(|of| of.epoch.get())
                 .collect::<Vec<_>>()
         };
-        eventually("both send", || sends(1) == [2] && sends(2) == [2]).await;
+        eventually("both nodes send with the new epoch", || {
+            sends(1) == [2] && sends(2) == [2]
+        })
+        .await;
         assert_eq!(cluster.open_pairs(), 2);
 
-        // A node without its manager continues with the view that it has, and reports the problem.
+        // While its manager is down, a node keeps working with its current view and reports the
+        // problem.
         cluster.stop(1).await;
         cluster.attach(2, "c").await.unwrap();
-        eventually("it says so", || {
+        eventually("node 2 reports unreachable managers", || {
             cluster.node(2).status().managers.error.is_some()
         })
         .await;
@@ -888,11 +910,11 @@ fn rotation_propagates_promptly_and_node_catches_up_after_manager_outage() {
             )
             .unwrap();
         cluster.start(1).await;
-        eventually("it catches up", || {
+        eventually("node 2 retires the old epoch", || {
             cluster.node(2).view().epochs.live == [next]
         })
         .await;
-        eventually("its manager answers again", || {
+        eventually("the manager is reachable again", || {
             cluster.node(2).status().managers.error.is_none()
         })
         .await;
@@ -922,7 +944,7 @@ fn endpoint_rejected_by_kernel_is_rolled_back_with_reason() {
             "{error}"
         );
         assert_eq!(cluster.node(1).endpoints(), []);
-        eventually("it is not wanted any more", || {
+        eventually("the rejected endpoint is rolled back", || {
             cluster.plan(1, |plan| plan.local_endpoints.len()) == Some(0)
         })
         .await;
@@ -946,7 +968,7 @@ fn leaving_clears_state_and_eviction_removes_sas() {
         assert!(cluster.host(3).kernel.lock().unwrap().cleared);
         let files = MembershipFiles::new(&cluster.host(3).directory.path().join("state"));
         assert!(files.load().unwrap().is_none());
-        eventually("the others hear of it", || {
+        eventually("node 2 learns that node 3 has left", || {
             cluster.node(2).view().peers.len() == 2
         })
         .await;
@@ -966,11 +988,11 @@ fn leaving_clears_state_and_eviction_removes_sas() {
         };
         let started = Instant::now();
         cluster.log.apply(evict).unwrap();
-        eventually("it knows", || {
+        eventually("node 2 learns of its eviction", || {
             cluster.node(2).status().eviction_reason.is_some()
         })
         .await;
-        eventually("its SAs are gone", || {
+        eventually("the evicted node's SAs are deleted", || {
             cluster.host(2).kernel.lock().unwrap().sas.is_empty()
                 && cluster.host(1).kernel.lock().unwrap().sas.is_empty()
         })

@@ -1,4 +1,4 @@
-//! Sends this node's requests to the managers: to the one on this host, or to any that answers.
+//! Sends this node's requests to the local manager or to any remote manager that responds.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -37,58 +37,58 @@ use crate::daemon::control::{
     request_handler::{LONG_POLL_TIMEOUT, RequestHandler},
 };
 
-/// How many requests may be under way at a time, apart from those that wait for changes.
+/// Maximum number of concurrent requests to remote managers, excluding long polls.
 const MAX_CONCURRENT_REQUESTS: usize = 4;
-/// How many connections are kept for the next request.
+/// Maximum number of idle connections to managers that are kept for reuse.
 const MAX_IDLE_CONNECTIONS: usize = 3;
-/// How long a connection is kept: less than a server waits for the next request.
+/// Time for which an idle connection is kept. It is shorter than the server's idle timeout.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How much longer than [`LONG_POLL_TIMEOUT`] a request for changes may take.
+/// Time that the client waits for a long poll in addition to the server's [`LONG_POLL_TIMEOUT`].
 const LONG_POLL_MARGIN: Duration = Duration::from_secs(4);
-/// How long the manager on this host may take to answer.
+/// Timeout for a request to the manager on this host.
 const LOCAL_TIMEOUT: Duration = Duration::from_secs(30);
-/// The address that stands for the manager on this host in an error.
+/// A placeholder address that represents the manager on this host in error messages.
 const LOCAL_MANAGER_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
-/// The pauses between attempts to reach the managers.
+/// Backoff between attempts to reach the managers.
 pub(super) const RETRY_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(200), Duration::from_secs(10));
-/// The pause after the managers have removed this node. A node that left may join again with the
-/// same key.
+/// Retry delay after the managers report that this node was removed. Retries continue because a
+/// node that has left may join again with the same key.
 pub(super) const EVICTED_RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// Why the managers did not carry out a request.
+/// The reason why a request to the managers failed.
 #[derive(Debug, thiserror::Error)]
 pub enum UpstreamError {
-    /// The view contains no other manager, and this node is none.
+    /// This node is a worker, and its cluster view lists no manager.
     #[error("this node does not know of any manager{REMEDY}join the cluster again")]
     NoManager,
-    /// This node is the only manager, and its managers' part does not run.
+    /// This node is the only manager, and its manager role is locked or failed to start.
     #[error(
         "cannot open the manager state on this host{REMEDY}if it is locked, run `overlay \
          unlock`; otherwise check the agent's log"
     )]
     ManagerNotRunning,
-    /// No manager answers.
+    /// No manager could serve the request. Holds each manager's address and error message.
     #[error(
         "no manager is available: {}{LABELLED_REMEDY}check that a manager is running and that no \
          firewall between the hosts blocks its TCP port",
         FailedAttempts(.0)
     )]
     Unreachable(Vec<(SocketAddr, String)>),
-    /// A manager refused the request.
+    /// A manager rejected the request, and retrying with another manager would not help.
     #[error(transparent)]
     Rejected(Box<MemberRequestError>),
-    /// This node is not a member any more.
+    /// This node has left the cluster or has been evicted.
     #[error("this node is no longer a cluster member: {0}")]
     Removed(Message),
-    /// The command was sent, but no answer came.
+    /// A proposal was sent but no response arrived, so it may or may not have been committed.
     #[error(
         "it is unknown whether the managers applied the change ({0}){REMEDY}check the current \
          state before you try again"
     )]
     Undecided(String),
-    /// The answer belongs to another kind of request.
+    /// The type of the response does not match the request.
     #[error(
         "the manager sent an unexpected type of response{REMEDY}upgrade the node that runs the \
          older release"
@@ -96,13 +96,13 @@ pub enum UpstreamError {
     Unexpected,
     #[error(transparent)]
     Secrets(#[from] SecretsResponseError),
-    /// The update of the view contradicts itself or the view.
+    /// The view update is inconsistent, or cannot be applied to this node's current view.
     #[error(transparent)]
     Update(#[from] ViewUpdateError),
 }
 
 impl UpstreamError {
-    /// Why the log refuses the command that was proposed.
+    /// Returns the underlying error if the cluster state machine rejected a proposed command.
     pub fn command_error(&self) -> Option<&LogCommandError> {
         match self {
             Self::Rejected(rejection) => match &**rejection {
@@ -120,7 +120,7 @@ impl fmt::Display for FailedAttempts<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (at, (address, reason)) in self.0.iter().enumerate() {
             let comma = if at > 0 { "; " } else { "" };
-            // Most errors contain the address already.
+            // Most error messages already contain the address, so avoid repeating it.
             if reason.contains(&address.to_string()) {
                 write!(f, "{comma}{reason}")?;
             } else {
@@ -131,11 +131,11 @@ impl fmt::Display for FailedAttempts<'_> {
     }
 }
 
-/// Sends requests to the managers.
+/// Sends requests to the managers, and fails over between them.
 pub struct Upstream {
     local_id: NodeId,
     client: ControlClient,
-    /// Answers them here if this node is a manager.
+    /// Serves requests in-process if this node is a manager.
     handler: Arc<RequestHandler>,
     permits: Semaphore,
     state: Mutex<State>,
@@ -144,31 +144,32 @@ pub struct Upstream {
 #[derive(Default)]
 struct State {
     role: Option<Role>,
-    /// The other managers; the one that answered last comes first.
+    /// The other managers, in the order in which they are tried. The manager that responded last is
+    /// first.
     managers: VecDeque<(NodeId, SocketAddr)>,
     idle: Vec<(ControlConnection, Instant)>,
-    /// Where gossip says that managers are now which the view has elsewhere.
+    /// The addresses that gossip reports for managers whose address in the view is outdated.
     moved: BTreeMap<NodeId, SocketAddr>,
 }
 
-/// The result of asking one manager.
+/// The result of sending a request to one manager.
 enum Attempt {
     Response(MemberResponse),
-    /// Another manager may answer better.
+    /// This manager could not serve the request, but another manager might. Holds the reason.
     TryNext(String),
     Failed(UpstreamError),
 }
 
-/// The result of asking all managers.
+/// The result of trying a request on a list of managers.
 enum Attempts {
     Response(Box<MemberResponse>),
     Failed(UpstreamError),
-    /// The address of each manager, and why it did not answer.
+    /// No manager could serve the request. Holds each manager's address and error message.
     Exhausted(Vec<(SocketAddr, String)>),
 }
 
 impl Upstream {
-    /// `client` and `handler` must belong to the node `own`.
+    /// `client` and `handler` must belong to the node `local_id`.
     pub fn new(local_id: NodeId, client: ControlClient, handler: Arc<RequestHandler>) -> Self {
         Self {
             local_id,
@@ -183,7 +184,7 @@ impl Upstream {
         &self.client
     }
 
-    /// Replaces the managers by those of this view.
+    /// Updates the list of managers from `view`, and closes idle connections to former managers.
     pub fn update_managers(&self, view: &ClusterView) {
         let mut state = self.state();
         state.role = view.peers.get(&view.node).map(|own| own.role);
@@ -200,7 +201,7 @@ impl Upstream {
             .filter_map(is_manager)
             .filter(|manager| !managers.contains(manager))
             .collect();
-        // Nodes begin with different managers, to share the load.
+        // Start at an offset derived from this node's ID, to spread the nodes across the managers.
         if !new.is_empty() {
             let first = usize::from(self.local_id.as_bytes()[0]) % new.len();
             new.rotate_left(first);
@@ -213,12 +214,14 @@ impl Upstream {
             .retain(|(connection, _)| current.contains(&connection.node()));
     }
 
-    /// Where else managers may be that do not answer at their addresses in the view.
+    /// Sets alternative addresses for managers whose address has changed. They are tried
+    /// concurrently with the addresses in the view.
     pub fn set_moved_managers(&self, moved: BTreeMap<NodeId, SocketAddr>) {
         self.state().moved = moved;
     }
 
-    /// Sends the next request to another manager, if there is one, because this one lags.
+    /// Moves the preferred manager to the end of the list. Call this when that manager's state
+    /// lags.
     pub fn rotate_managers(&self) {
         let managers = &mut self.state().managers;
         if let Some(first) = managers.pop_front() {
@@ -226,17 +229,17 @@ impl Upstream {
         }
     }
 
-    /// Whether the manager on this host is up to date. True if there is none.
+    /// Returns whether the manager on this host is up to date, or `true` if no manager runs here.
     pub fn is_current(&self) -> bool {
         self.handler.is_current().unwrap_or(true)
     }
 
-    /// Gets the changes since the version `have`.
+    /// Fetches the changes to the view since version `have`, or the full view if `have` is `None`.
     pub async fn pull_view(&self, have: Option<ViewVersion>) -> Result<ViewUpdate, UpstreamError> {
         expect_update(self.request(MemberRequest::PullView { have }).await?)
     }
 
-    /// Gets the changes since the version `have` from a manager on another host.
+    /// Like [`Self::pull_view`], but skips the manager on this host.
     pub async fn pull_view_from_remote(
         &self,
         have: Option<ViewVersion>,
@@ -252,13 +255,14 @@ impl Upstream {
         }
     }
 
-    /// Gets the changes since the version `have` as soon as there are some, or an empty update
-    /// after a while.
+    /// Long-polls for changes to the view since version `have`. Returns an empty update if nothing
+    /// changes within [`LONG_POLL_TIMEOUT`].
     pub async fn watch_view(&self, have: ViewVersion) -> Result<ViewUpdate, UpstreamError> {
         expect_update(self.request(MemberRequest::WatchView { have }).await?)
     }
 
-    /// Gets the secrets of those of `epochs` that are live.
+    /// Fetches and verifies the secrets of `epochs`. Epochs that are not live are omitted from the
+    /// result.
     pub async fn pull_secrets(
         &self,
         epochs: Vec<EpochName>,
@@ -277,7 +281,8 @@ impl Upstream {
         }
     }
 
-    /// Puts a command in the log, if this node may.
+    /// Proposes `command` for the Raft log and returns its outcome. The managers reject commands
+    /// that this node is not authorized to issue.
     pub async fn propose(&self, command: Command) -> Result<CommandOutcome, UpstreamError> {
         let request = MemberRequest::Propose {
             command: Box::new(command),
@@ -289,8 +294,9 @@ impl Upstream {
         }
     }
 
-    /// Asks the manager on this host first, and then the others in turn. A manager on this host
-    /// that is cut off from the others comes last: it may have been removed and not know it.
+    /// Sends `request` to the manager on this host, and then to the other managers in turn until
+    /// one serves it. A local manager without a quorum is tried last, because it may have been
+    /// removed without knowing.
     pub async fn request(&self, request: MemberRequest) -> Result<MemberResponse, UpstreamError> {
         let (managers, role) = {
             let state = self.state();
@@ -364,7 +370,8 @@ impl Upstream {
         for (node, address) in managers.iter().copied() {
             let attempt = self.try_manager(node, address, request);
             let attempt = if is_long_poll {
-                // The host of a silent manager may be down, and other managers have the changes.
+                // Limit the long poll, because this manager's host may be down while other managers
+                // have updates.
                 let timed_out = |_| Attempt::TryNext("no response".to_owned());
                 timeout(LONG_POLL_TIMEOUT + LONG_POLL_MARGIN, attempt)
                     .await
@@ -393,13 +400,13 @@ impl Upstream {
         address: SocketAddr,
         request: &MemberRequest,
     ) -> Attempt {
-        // A proposal needs a fresh connection. The manager may have closed a kept one, and then
-        // nobody could tell whether it got the proposal.
+        // Always send a proposal on a new connection. If an idle connection turned out to be
+        // closed, it would be unknown whether the manager had received the proposal.
         if !is_proposal(request)
             && let Some(mut connection) = self.take_idle_connection(node)
         {
             match connection.request_from_manager(request).await {
-                // The manager closed the connection before it read the request.
+                // The manager has closed the idle connection. Retry on a new connection.
                 Err(
                     ClientError::Closed { .. }
                     | ClientError::Frame { .. }
@@ -479,19 +486,19 @@ const fn is_proposal(request: &MemberRequest) -> bool {
     matches!(request, MemberRequest::Propose { .. })
 }
 
-/// Whether another manager may answer a request that one has refused.
+/// Decides whether a manager's rejection is final, or whether to try the next manager.
 fn classify_rejection(rejection: Box<MemberRequestError>, request: &MemberRequest) -> Attempt {
     match &*rejection {
         MemberRequestError::MemberList(
             error @ (MemberListError::Evicted { .. } | MemberListError::HasLeft { .. }),
         ) => Attempt::Failed(UpstreamError::Removed(Message::from_display(&error))),
-        // This manager lags, or has no log.
+        // This manager is lagging, has no cluster state, or cannot reach a leader.
         MemberRequestError::NotManager
         | MemberRequestError::MemberList(_)
         | MemberRequestError::Proposal(
             CommandProposalError::NotLeader { .. } | CommandProposalError::NoLeader(_),
         ) => Attempt::TryNext(rejection.to_string()),
-        // This manager may not have the epoch yet.
+        // This manager may not have received the epoch yet.
         MemberRequestError::Epoch(_) if !is_proposal(request) => {
             Attempt::TryNext(rejection.to_string())
         }
@@ -499,7 +506,7 @@ fn classify_rejection(rejection: Box<MemberRequestError>, request: &MemberReques
     }
 }
 
-/// The changes that a manager answered with.
+/// Extracts the view update from a response. Fails on any other type of response.
 fn expect_update(response: MemberResponse) -> Result<ViewUpdate, UpstreamError> {
     match response {
         MemberResponse::View(update) => Ok(update),
@@ -507,7 +514,8 @@ fn expect_update(response: MemberResponse) -> Result<ViewUpdate, UpstreamError> 
     }
 }
 
-/// Whether another manager may be asked after a connection failed.
+/// Maps a connection error to a retry with the next manager, unless the error shows that this
+/// node's certificate was revoked.
 fn classify_client_error(error: ClientError) -> Attempt {
     match error {
         ClientError::Alert {

@@ -29,7 +29,8 @@ use super::{
 /// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::daemon::node::tasks";
 
-/// The shortest time between two pulls that hints in gossip cause, because a hint may be false.
+/// Minimum interval between view fetches that gossip hints trigger. The rate is limited because a
+/// hint may be false.
 const MIN_HINT_PULL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Fetches view updates from the managers and applies them to the state machine.
@@ -38,9 +39,9 @@ pub(super) struct ViewSync {
     upstream: Arc<Upstream>,
     queues: Arc<ActionQueues>,
     reporter: Arc<Reporter>,
-    /// Held while a task pulls the view, so that only one does at a time.
+    /// Serializes calls to [`Self::pull_view`].
     pull_lock: AsyncMutex<()>,
-    /// When a manager last answered.
+    /// The time of the last view update received from a manager.
     managers_last_seen: Mutex<Option<Timestamp>>,
 }
 
@@ -61,8 +62,8 @@ impl ViewSync {
         }
     }
 
-    /// Pulls the changes of the view, and returns when this node has them. Tasks that ask for them at the same time share
-    /// one answer.
+    /// Fetches and applies the latest changes to the view. Skips the request if the view changed
+    /// while this task waited for another fetch to finish.
     pub async fn pull_view(&self) -> Result<(), UpstreamError> {
         let before = self.machine.view().version;
         let _guard = self.pull_lock.lock().await;
@@ -75,7 +76,8 @@ impl ViewSync {
         self.handle_update(update).await
     }
 
-    /// Takes an update from the managers, and pulls the whole view if a delta does not fit.
+    /// Applies a view update from the managers. Fetches the full view if a delta does not start at
+    /// this node's version.
     async fn handle_update(
         &self,
         update: Result<ViewUpdate, UpstreamError>,
@@ -98,7 +100,8 @@ impl ViewSync {
             result => result,
         };
         result.map_err(|error| {
-            // This manager lags or belongs to another cluster.
+            // The manager is lagging or belongs to another cluster, so use a different manager next
+            // time.
             self.upstream.rotate_managers();
             UpstreamError::Update(error)
         })
@@ -110,7 +113,7 @@ impl ViewSync {
             ViewUpdate::Full(view) => view.version,
             ViewUpdate::Delta(delta) => delta.to,
         };
-        // Nothing has changed, or another answer came first.
+        // Either nothing has changed, or a concurrent request has already delivered this version.
         if offered == have {
             return Ok(());
         }
@@ -118,7 +121,8 @@ impl ViewSync {
             .with(|machine, now, rng| machine.update_view(update, now, rng))
     }
 
-    /// Looks in gossip for managers that are not where the view says.
+    /// Passes to [`Upstream`] the managers whose address in gossip differs from their address in
+    /// the view.
     fn locate_moved_managers(&self) {
         let moved = self
             .machine
@@ -126,13 +130,15 @@ impl ViewSync {
         self.upstream.set_moved_managers(moved);
     }
 
-    /// Whether a view that `matches_filters` comes soon.
+    /// Waits a few seconds for a view that satisfies the predicate, fetching updates in the
+    /// meantime. Returns whether such a view arrived.
     pub async fn comes(&self, is_wanted: impl Fn(&ClusterView) -> bool) -> bool {
-        // The manager that answers may lag behind the one that decided.
+        // Fetch several times, because the responding manager may lag behind the leader.
         for wait in [0, 50, 200, 1000, 2000] {
             let mut views = self.machine.views();
             let wait = Duration::from_millis(wait);
-            // The result holds a read lock, which must not be held while waiting.
+            // Reduce the result to a `bool` immediately: it holds a read lock that must not be held
+            // across an await.
             let comes = timeout(wait, views.wait_for(|view| is_wanted(view)))
                 .await
                 .is_ok_and(|seen| seen.is_ok());
@@ -146,7 +152,7 @@ impl ViewSync {
         is_wanted(&self.machine.view())
     }
 
-    /// Requests each change of the view as soon as there is one.
+    /// Long-polls the managers and applies each view update, until the node stops.
     pub(super) async fn watch_view(self: Arc<Self>) {
         let mut backoff = RETRY_BACKOFF;
         loop {
@@ -160,8 +166,8 @@ impl ViewSync {
                 }
                 Err(UpstreamError::Removed(_)) => sleep(EVICTED_RETRY_DELAY).await,
                 Err(error) => {
-                    // A few failures are no problem yet, because managers restart and others
-                    // answer.
+                    // Report a problem only after repeated failures, because a manager may just be
+                    // restarting.
                     if backoff.failures() > 2 {
                         self.reporter.problem(
                             ProblemCode::MANAGERS_UNREACHABLE,
@@ -176,7 +182,7 @@ impl ViewSync {
         }
     }
 
-    /// Pulls the view when gossip hints at a newer one.
+    /// Fetches the view whenever gossip indicates that a newer version exists.
     pub(super) async fn pull_view_on_hints(self: Arc<Self>) {
         loop {
             self.queues.pull_requested.notified().await;
@@ -187,7 +193,8 @@ impl ViewSync {
         }
     }
 
-    /// Writes to the log which release this node runs, if it changed.
+    /// Updates this node's software version in the member list whenever the recorded version
+    /// differs from the running one.
     pub(super) async fn report_release(self: Arc<Self>) {
         let mut views = self.machine.views();
         let mut backoff = RETRY_BACKOFF;
