@@ -1,3 +1,5 @@
+//! The [`Backend`] trait, which separates the HTTP server from the implementation of the API calls.
+
 use futures_util::{future::BoxFuture, stream::BoxStream};
 use overlay_core::cluster::identity::Role;
 
@@ -7,10 +9,10 @@ use crate::api::{
     types::*,
 };
 
-/// What a request comes to.
+/// The pending result of an API call.
 pub type ApiFuture<'a, T> = BoxFuture<'a, Result<T, ApiError>>;
 
-/// What happens, as it happens. It ends where nothing more was asked for.
+/// A stream of events. It ends after the stored history unless the request set `follow`.
 pub type EventStream = BoxStream<'static, Event>;
 
 macro_rules! backend {
@@ -22,10 +24,13 @@ macro_rules! backend {
             ) -> $answer:ty $(, $($code:ident)+)?;
         )*
     ) => {
-        /// Who does what the API asks for. One that takes longer than [`Limits::answer`](super::Limits) is dropped where
-        /// it waits. What a backend has no answer to is refused.
+        /// Implements the API calls, with one method per call.
+        ///
+        /// The server drops a call's future after
+        /// [`handler_timeout`](super::ApiLimits::handler_timeout). Each call's default
+        /// implementation fails with [`Code::Unsupported`].
         pub trait Backend: Send + Sync + 'static {
-            /// Whether this host takes such calls; else why not.
+            /// Returns an error unless this host currently has the role that `taker` requires.
             fn admits(&self, taker: Taker) -> Result<(), ApiError>;
 
             $(

@@ -1,4 +1,4 @@
-//! From the bytes of a request to what it asks for.
+//! Axum extractors and response types that parse API requests and encode JSON responses.
 
 use std::{any::TypeId, time::Duration};
 
@@ -16,7 +16,8 @@ use zeroize::Zeroizing;
 use super::ApiLimits;
 use crate::api::{ApiError, Code, Empty, cluster::RestoreRequest, parse};
 
-/// A JSON body. That of a [`RestoreRequest`] alone may be long: it holds a backup.
+/// Extracts a JSON request body of limited size. A [`RestoreRequest`] has a higher limit, because
+/// it contains a backup.
 pub struct Json<T>(pub T);
 
 impl<S: Sync, T: DeserializeOwned + 'static> FromRequest<S> for Json<T> {
@@ -34,7 +35,8 @@ impl<S: Sync, T: DeserializeOwned + 'static> FromRequest<S> for Json<T> {
     }
 }
 
-/// No body, or an empty object. What else is sent with a change is refused, as it would be left out.
+/// Extractor for calls without a body. A `POST` request may carry only an empty body or `{}`. Other
+/// content is rejected so that it is not silently ignored.
 pub struct NoBody;
 
 impl<S: Sync> FromRequest<S> for NoBody {
@@ -52,7 +54,8 @@ fn limits(request: &Request) -> ApiLimits {
     request.extensions().get().copied().unwrap_or_default()
 }
 
-/// Bodies may hold tokens and keys: what they are collected in is zeroized.
+/// Reads a body of at most `max_bytes` within `time`. The buffer is zeroized on drop, because a
+/// body may contain tokens and keys.
 async fn read_body(
     mut body: Body,
     max_bytes: usize,
@@ -98,7 +101,7 @@ async fn read_body(
     })
 }
 
-/// The parts of a path that are named in braces.
+/// Extracts the parameters of a URL path, such as `{name}`. Failures become JSON API errors.
 pub struct PathParams<T>(pub T);
 
 impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for PathParams<T> {
@@ -112,7 +115,7 @@ impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for PathPar
     }
 }
 
-/// The query of a request.
+/// Extracts the query string. Failures become JSON API errors.
 pub struct QueryParams<T>(pub T);
 
 impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for QueryParams<T> {
@@ -128,7 +131,8 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for QueryParams<T>
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
-/// An answer as JSON.
+/// Serializes `value` as a JSON response. A serialization failure becomes an internal error
+/// response.
 pub fn json_response<T: Serialize>(value: &T) -> Response {
     match serde_json::to_vec(value) {
         Ok(bytes) => ([(header::CONTENT_TYPE, JSON)], bytes).into_response(),
@@ -141,7 +145,7 @@ pub fn json_response<T: Serialize>(value: &T) -> Response {
     }
 }
 
-/// An error as the answer to a request.
+/// Converts an [`ApiError`] to a JSON response with the HTTP status for its error code.
 pub struct ErrorResponse(pub ApiError);
 
 impl From<ApiError> for ErrorResponse {

@@ -1,3 +1,5 @@
+//! Identifies API clients by their Unix socket credentials and decides whether they may connect.
+
 use std::{io, os::fd::AsRawFd as _};
 
 use nix::unistd::Group;
@@ -5,12 +7,12 @@ use tokio::net::UnixStream;
 
 use crate::api::{ApiError, Code, GROUP};
 
-/// Who is at the other end of a connection, says the kernel.
+/// The credentials of the process at the other end of a Unix socket, as reported by the kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerCredentials {
     pub uid: u32,
     pub gid: u32,
-    /// Supplementary groups, as the connection was made.
+    /// The process's supplementary groups at the time it connected.
     pub groups: Vec<u32>,
     pub pid: Option<i32>,
 }
@@ -27,14 +29,16 @@ impl PeerCredentials {
     }
 }
 
-/// `SO_PEERGROUPS` (unix(7)).
+/// Reads the peer's supplementary groups with `SO_PEERGROUPS` (see unix(7)).
 fn peer_groups(stream: &UnixStream) -> io::Result<Vec<u32>> {
-    // As many as the kernel allows a process (`NGROUPS_MAX`) need not fit at once.
+    // A process can have up to `NGROUPS_MAX` groups. Start with a small buffer and grow it on
+    // `ERANGE`.
     let mut groups = vec![0_u32; 64];
     loop {
         let mut bytes = libc::socklen_t::try_from(groups.len() * size_of::<u32>())
             .map_err(|_| io::Error::other("the caller belongs to too many groups"))?;
-        // SAFETY: the pointer and `bytes` are of one live buffer, and the kernel writes no more than that.
+        // SAFETY: `groups` is a live buffer of `bytes` bytes, and the kernel writes at most that
+        // many.
         let status = unsafe {
             libc::getsockopt(
                 stream.as_raw_fd(),
@@ -57,22 +61,23 @@ fn peer_groups(stream: &UnixStream) -> io::Result<Vec<u32>> {
     }
 }
 
-/// Who may use the API.
+/// Determines which local users may call the API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AccessPolicy {
-    /// Whom the agent runs as.
+    /// The effective user ID of the agent process.
     pub owner: u32,
-    /// `None`: the group does not exist, and root alone may.
+    /// The ID of the group whose members have access. If `None`, the group does not exist, and only
+    /// root and `owner` have access.
     pub group: Option<u32>,
 }
 
 impl AccessPolicy {
-    /// Root, the user that the agent runs as, and the members of [`GROUP`] if this host has it.
+    /// Allows root, the agent's own user, and the members of [`GROUP`] if that group exists.
     pub fn with_default_group() -> io::Result<Self> {
         Self::with_group(GROUP)
     }
 
-    /// The same with another group.
+    /// Allows root, the agent's own user, and the members of the group `name` if that group exists.
     pub fn with_group(name: &str) -> io::Result<Self> {
         let group = Group::from_name(name).map_err(io::Error::from)?;
         Ok(Self {

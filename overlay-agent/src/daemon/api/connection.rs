@@ -1,10 +1,10 @@
-//! What a request knows of the connection that it came by.
+//! Per-connection state that the API server shares with its request handlers.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::sync::watch;
 
-/// What a request knows of its connection.
+/// Gives a request handler the server's stop signal, and lets it mark its connection as streaming.
 pub struct ConnectionContext {
     pub stop: watch::Receiver<bool>,
     streaming: AtomicBool,
@@ -18,19 +18,20 @@ impl ConnectionContext {
         }
     }
 
-    /// Whether it has said so.
+    /// Returns whether a handler has called [`Self::mark_streaming`].
     pub fn is_streaming(&self) -> bool {
         self.streaming.load(Ordering::Relaxed)
     }
 
-    /// The answer has no end of its own: only the caller or the server ends it.
+    /// Marks the response as an open-ended stream, which exempts the connection from its overall
+    /// timeout.
     pub fn mark_streaming(&self) {
         self.streaming.store(true, Ordering::Relaxed);
     }
 }
 
-/// Returns when the server shall stop.
+/// Waits until `stop` becomes true or its sender is dropped.
 pub async fn wait_for_stop(mut stop: watch::Receiver<bool>) {
-    // An error is that nobody is left who could say so.
+    // An error means that the sender was dropped, which also counts as a stop request.
     let _ = stop.wait_for(|stop| *stop).await;
 }

@@ -1,31 +1,35 @@
+//! Resource limits and timeouts of the local API server.
+
 use std::time::Duration;
 
-/// How much, how long and how many.
+/// Limits on the API server's connection counts, request sizes and request durations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ApiLimits {
-    /// Connections of root.
+    /// Maximum number of connections from root that are served concurrently.
     pub root_connections: usize,
-    /// Connections of all others: they do not take root's places.
+    /// Maximum number of connections from other users that are served concurrently. This limit is
+    /// separate so that other users cannot lock out root.
     pub user_connections: usize,
-    /// Connections that wait for a place.
+    /// Maximum number of accepted connections that wait to be served.
     pub queued_connections: usize,
-    /// For a place to become free.
+    /// Maximum time that an accepted connection waits to be served.
     pub queue_timeout: Duration,
-    /// Connections that read events, of anyone.
+    /// Maximum number of concurrent event streams, across all users.
     pub event_streams: usize,
-    /// For the head of a request to come.
+    /// Maximum time to receive the request headers.
     pub header_timeout: Duration,
-    /// For the body of a request to come.
+    /// Maximum time to receive the request body.
     pub body_timeout: Duration,
-    /// For the answer to be found.
+    /// Maximum time for the backend to produce a response.
     pub handler_timeout: Duration,
-    /// For the caller to take the answer.
+    /// Time allowed for the client to read the response. It is added to the header, body and
+    /// handler timeouts to form the connection's overall timeout.
     pub write_timeout: Duration,
-    /// Bytes of a request's body.
+    /// Maximum size of a request body, in bytes.
     pub body_bytes: usize,
-    /// The same where the body is a backup.
+    /// Maximum size of a restore request's body, in bytes. That body contains a backup.
     pub backup_bytes: usize,
-    /// For requests under way when the server stops.
+    /// Time for which requests in progress may continue after shutdown starts.
     pub shutdown_grace: Duration,
 }
 
@@ -39,7 +43,7 @@ impl Default for ApiLimits {
             event_streams: 32,
             header_timeout: Duration::from_secs(5),
             body_timeout: Duration::from_secs(30),
-            // A join waits for managers, and a manager for its quorum.
+            // Some calls are slow: a join waits for the managers, and a manager waits for a quorum.
             handler_timeout: Duration::from_secs(120),
             write_timeout: Duration::from_secs(30),
             body_bytes: 256 * 1024,

@@ -1,7 +1,7 @@
-//! The agent's side of the [local API](crate::api): HTTP/1.1 over a Unix socket.
+//! The server for the [local API](crate::api): HTTP/1.1 over a Unix socket.
 //!
-//! Who may connect is said twice: by the mode of the socket, and by the credentials that the kernel
-//! gives of each caller. What is asked for is answered by a [`Backend`].
+//! Access is restricted twice: by the socket's file mode, and by a check of each caller's
+//! credentials. A [`Backend`] implements the calls.
 
 mod backend;
 mod body;

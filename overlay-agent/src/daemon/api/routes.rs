@@ -1,4 +1,4 @@
-//! The routes of the API, made of the list of [`calls`](crate::api::calls).
+//! Generates the API's HTTP routes from the list in [`calls`](crate::api::calls).
 
 use std::sync::Arc;
 
@@ -25,7 +25,7 @@ use crate::api::{
     types::*,
 };
 
-/// What answers requests.
+/// The state that all route handlers share.
 #[derive(Clone)]
 pub struct RouterState {
     pub backend: Arc<dyn Backend>,
@@ -34,7 +34,8 @@ pub struct RouterState {
 }
 
 impl RouterState {
-    /// What the backend finds for the call of this name.
+    /// Awaits the result of the API call `name`, subject to the handler timeout, and encodes it as
+    /// an HTTP response.
     async fn respond<T: serde::Serialize>(&self, name: &str, result: ApiFuture<'_, T>) -> Response {
         match self.run_with_timeout(name, result).await {
             Ok(value) => json_response(&value),
@@ -69,7 +70,8 @@ impl RouterState {
     }
 }
 
-/// Refuses a call that hosts like this one do not take, before its body is read.
+/// Extractor that rejects a call if this host lacks the required role, before the body is read.
+/// `TAKER` is a [`Taker`] cast to `u8`.
 struct RequireRole<const TAKER: u8>;
 
 impl<const TAKER: u8> FromRequestParts<RouterState> for RequireRole<TAKER> {
@@ -124,7 +126,8 @@ macro_rules! routes {
             ) -> $answer:ty $(, $($code:ident)+)?;
         )*
     ) => {
-        /// The routes of the API.
+        /// Builds the router, with one route per API call and JSON errors for unknown paths and
+        /// methods.
         #[allow(unused_parens, reason = "a path may have one part or several")]
         pub fn router(handler: RouterState) -> Router {
             Router::new()
@@ -152,7 +155,8 @@ macro_rules! routes {
 }
 each_call!(routes);
 
-/// One event a line, until there are no more, the caller goes, or the server stops.
+/// Streams events as newline-delimited JSON until the events end, the client disconnects or the
+/// server stops.
 async fn events<const TAKER: u8>(
     State(handler): State<RouterState>,
     _: RequireRole<TAKER>,

@@ -1,3 +1,5 @@
+//! Accepts API connections, authorizes their callers, and enforces connection limits and timeouts.
+
 use std::{convert::Infallible, pin::pin, sync::Arc, time::Duration};
 
 use axum::{
@@ -25,13 +27,14 @@ use super::{
 };
 use crate::api::{ApiError, Code, calls::CALLS};
 
-/// Callers that are told at the same time why they are refused; more are cut without a word.
+/// Maximum number of rejected clients that are sent an error response concurrently. Further
+/// rejected connections are closed without a response.
 const MAX_CONCURRENT_REJECTIONS: usize = 32;
 
-/// For a caller that is refused to ask and to be told.
+/// Maximum time for a rejected client to send its request and read the error response.
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The server of the local API.
+/// Serves the local API on a Unix socket, with one request per connection.
 pub struct ApiServer {
     router: Router,
     access: AccessPolicy,
@@ -60,8 +63,8 @@ impl ApiServer {
         })
     }
 
-    /// Serves until `stop` is true or its sender gone; then no connection is accepted any more, and
-    /// requests under way are answered within [`Limits::shutdown_grace`]. The socket is removed at the end.
+    /// Serves connections until `stop` becomes true or its sender is dropped. Then removes the
+    /// socket, and gives requests in progress up to [`ApiLimits::shutdown_grace`] to complete.
     pub async fn serve(self: Arc<Self>, socket: Socket, stop: watch::Receiver<bool>) {
         let mut connections = JoinSet::new();
         let mut stopping = pin!(wait_for_stop(stop.clone()));
@@ -73,7 +76,8 @@ impl ApiServer {
                 accepted = socket.listener.accept() => match accepted {
                     Ok((stream, _)) => self.clone().accept(&mut connections, stream, &stop),
                     Err(error) => {
-                        // No more files: connections that end give some back.
+                        // The usual cause is a lack of file descriptors. Pause so that other
+                        // connections can close.
                         tracing::warn!(%error, "failed to accept an API connection");
                         sleep(Duration::from_millis(100)).await;
                     }
@@ -131,7 +135,8 @@ impl ApiServer {
         Ok(caller)
     }
 
-    /// A place among those of root, or of all others. Many calls at once take their turns.
+    /// Waits for a connection permit from root's pool or from the pool for all other users. Fails
+    /// with [`Code::Busy`] after the queue timeout.
     async fn acquire_permit(
         &self,
         caller: &PeerCredentials,
@@ -145,7 +150,8 @@ impl ApiServer {
         free.await.ok().and_then(Result::ok).ok_or_else(busy_error)
     }
 
-    /// Tells a caller why, unless too many are being told.
+    /// Sends `error` to a rejected client. Only closes the connection if
+    /// [`MAX_CONCURRENT_REJECTIONS`] has been reached.
     async fn reject(self: Arc<Self>, stream: UnixStream, error: ApiError) {
         tracing::warn!(%error, "rejected an API client");
         if let Ok(_permit) = self.rejection_permits.try_acquire() {
@@ -211,8 +217,8 @@ impl ApiServer {
     }
 }
 
-/// Calls the route, and says in the log what was changed and by whom. Endpoints come and go with every container, and
-/// a question about flows changes nothing.
+/// Dispatches a request and logs it with the caller's identity. Changes are logged at info level.
+/// Read-only calls and endpoint calls, which occur for every container, are logged at debug level.
 async fn route(mut router: Router, request: Request, caller: &PeerCredentials) -> Response {
     let (method, path) = (request.method().clone(), request.uri().path().to_owned());
     let response = match router.call(request).await {
@@ -229,7 +235,8 @@ async fn route(mut router: Router, request: Request, caller: &PeerCredentials) -
     response
 }
 
-/// Whether a request is for a call that the list of calls marks as a query. Such a call has no variable in its path.
+/// Returns whether the request matches a call that [`CALLS`] marks as a query. The paths of such
+/// calls have no parameters, so they can be compared literally.
 fn is_query(method: &Method, path: &str) -> bool {
     CALLS
         .iter()
@@ -252,6 +259,6 @@ async fn send_rejection(stream: UnixStream, error: ApiError) {
     let serving = http1::Builder::new()
         .keep_alive(false)
         .serve_connection(TokioIo::new(stream), service);
-    // Whether it listens is its own affair.
+    // Ignore failures: the rejected client is not required to read the response.
     let _ = timeout(REJECTION_TIMEOUT, serving).await;
 }

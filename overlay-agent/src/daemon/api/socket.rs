@@ -1,4 +1,7 @@
-//! The socket file: of one agent, with the right mode from its first instant.
+//! Creates the API's Unix socket.
+//!
+//! A lock file ensures that only one agent owns the socket. The socket has its final permissions
+//! before it appears at its path.
 
 use std::{
     fs::{self, DirBuilder, File, OpenOptions, Permissions},
@@ -15,16 +18,16 @@ use tokio::net::{UnixListener, UnixStream};
 
 use super::AccessPolicy;
 
-/// Why there is no socket.
+/// An error that prevents the API socket from being created.
 #[derive(Debug, thiserror::Error)]
 pub enum SocketError {
-    /// Two agents of one host would change the same kernel.
+    /// Another agent owns the socket. Two agents on one host would modify the same kernel state.
     #[error("another agent is already listening on {}: stop it first", .0.display())]
     InUse(PathBuf),
-    /// Something that an agent did not put there.
+    /// The path exists but is not a socket, so the agent does not replace it.
     #[error("{} exists and is not a socket: remove it, or choose another path", .0.display())]
     NotASocket(PathBuf),
-    /// The path has no parent or no name.
+    /// The path has no parent directory or no file name.
     #[error("{} is not a valid socket path: specify the path of a file", .0.display())]
     Path(PathBuf),
     #[error("cannot {attempt} {}: {source}", path.display())]
@@ -35,18 +38,19 @@ pub enum SocketError {
     },
 }
 
-/// A socket that is bound. It is removed when dropped.
+/// A listening Unix socket whose file is removed on drop.
 #[derive(Debug)]
 pub struct Socket {
     pub(super) listener: UnixListener,
     path: PathBuf,
-    /// Held as long as the socket: who has it may replace a stale one.
+    /// An exclusive `flock` that is held for the socket's lifetime. Only its holder may replace a
+    /// stale socket.
     _lock: File,
 }
 
 impl Socket {
-    /// Binds `path`: mode 0660 and the group of `access`, or 0600 without one. A socket that nobody
-    /// answers at is replaced.
+    /// Binds a socket at `path`, replacing a stale socket that has no listener. The mode is 0660
+    /// with the group of `access`, or 0600 if `access` has no group.
     pub async fn bind(path: &Path, access: &AccessPolicy) -> Result<Self, SocketError> {
         let io = |attempt, path: &Path| {
             let path = path.to_owned();
@@ -74,7 +78,8 @@ impl Socket {
             directory.join(name)
         };
         let lock = acquire_lock(&sibling(".lock"), path)?;
-        // An agent that has no lock: of another mount namespace, or whose lock was removed.
+        // Another agent can be listening without holding this lock, if it runs in another mount
+        // namespace or its lock file was deleted.
         if UnixStream::connect(path).await.is_ok() {
             return Err(SocketError::InUse(path.to_owned()));
         }
@@ -86,7 +91,7 @@ impl Socket {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(io("inspect", path)(error)),
         }
-        // Under another name until its mode is right.
+        // Bind under a temporary name, and rename the socket once its group and mode are set.
         let new = sibling(".new");
         match fs::remove_file(&new) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -124,14 +129,15 @@ impl Socket {
 
 impl Drop for Socket {
     fn drop(&mut self) {
-        // The next agent replaces it if it stays.
+        // A failure is harmless, because the next agent replaces a stale socket.
         if let Err(error) = fs::remove_file(&self.path) {
             tracing::debug!(path = %self.path.display(), %error, "failed to remove the API socket");
         }
     }
 }
 
-/// The directory may be one that root alone enters: it holds other files, too.
+/// Lets `group` traverse `directory`. The directory may be restricted to root, because it also
+/// holds other files.
 fn allow_group_traversal(directory: &Path, group: u32) -> io::Result<()> {
     let found = fs::metadata(directory)?;
     let mode = found.mode() & 0o7777;
@@ -139,7 +145,8 @@ fn allow_group_traversal(directory: &Path, group: u32) -> io::Result<()> {
     if can_traverse {
         return Ok(());
     }
-    // The mode first: at no time has another group more than it had.
+    // Clear the group bits before changing the group, so that no group temporarily gains extra
+    // access.
     fs::set_permissions(directory, Permissions::from_mode(mode & !0o070))?;
     std::os::unix::fs::chown(directory, None, Some(group))?;
     fs::set_permissions(directory, Permissions::from_mode((mode & !0o070) | 0o010))

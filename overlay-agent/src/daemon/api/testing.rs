@@ -1,4 +1,4 @@
-//! A backend with fixed answers, behind a real socket.
+//! Test helpers: a fake API backend with canned responses, served on a real Unix socket.
 
 use std::{
     path::{Path, PathBuf},
@@ -55,14 +55,14 @@ use crate::api::{
     },
 };
 
-/// Whatever was said is in the past.
+/// The timestamp in all canned responses. It lies in the past.
 pub const TIME: Time = Time::from_secs(1_700_000_000);
 
-/// Answers alike whatever happened before, and remembers what it was asked.
+/// A backend that returns canned responses and records the calls that it receives.
 #[derive(Default)]
 pub struct FakeBackend {
     calls: Mutex<Vec<String>>,
-    /// Looks at the keys until a rotation is over.
+    /// Counts down with each `keys` call, to step through the phases of a simulated key rotation.
     rotation_polls: Mutex<u32>,
     error: Option<ApiError>,
     hangs: bool,
@@ -71,7 +71,7 @@ pub struct FakeBackend {
 }
 
 impl FakeBackend {
-    /// Refuses everything.
+    /// Creates a backend whose calls fail with `error`.
     pub fn failing(error: ApiError) -> Self {
         Self {
             error: Some(error),
@@ -79,7 +79,7 @@ impl FakeBackend {
         }
     }
 
-    /// Never answers.
+    /// Creates a backend whose calls never complete.
     pub fn hanging() -> Self {
         Self {
             hangs: true,
@@ -87,7 +87,7 @@ impl FakeBackend {
         }
     }
 
-    /// No manager.
+    /// Creates a backend that rejects manager-only calls.
     pub fn worker() -> Self {
         Self {
             worker: true,
@@ -95,7 +95,7 @@ impl FakeBackend {
         }
     }
 
-    /// A node in trouble.
+    /// Creates a backend whose responses describe an unhealthy cluster.
     pub fn degraded() -> Self {
         Self {
             degraded: true,
@@ -110,7 +110,7 @@ impl FakeBackend {
             .clone()
     }
 
-    /// What was asked since the last time.
+    /// Returns the recorded calls and clears the record.
     pub fn take_calls(&self) -> Vec<String> {
         std::mem::take(&mut *self.calls.lock().unwrap_or_else(PoisonError::into_inner))
     }
@@ -143,9 +143,9 @@ fn labels(labels: &[(&str, &str)]) -> Labels {
     Labels::new(pairs.collect()).expect("labels")
 }
 
-/// Not a key.
+/// A placeholder unlock key for canned responses. It is not a valid key.
 pub const UNLOCK_KEY: &str = "OVLKEY-1-EXAMPLE";
-/// Not a token.
+/// A placeholder join token for canned responses. It is not a valid token.
 pub const TOKEN: &str = "OVL1-W-EXAMPLE";
 
 pub fn service() -> Service {
@@ -747,7 +747,7 @@ impl Backend for FakeBackend {
     }
 }
 
-/// A server with a socket of its own.
+/// An API server with a [`FakeBackend`] and a socket in a temporary directory.
 pub struct TestApiServer {
     pub directory: tempfile::TempDir,
     pub fake: Arc<FakeBackend>,
@@ -784,7 +784,8 @@ impl TestApiServer {
     }
 }
 
-/// Serves on `agent.sock` in the directory.
+/// Serves `backend` on `agent.sock` in a new temporary directory. Returns the directory, the stop
+/// sender and the server's task.
 pub async fn serve(
     backend: Arc<dyn Backend>,
     limits: ApiLimits,
@@ -802,7 +803,7 @@ pub async fn serve(
     (directory, stop, task)
 }
 
-/// Sends bytes as they are and returns what comes back.
+/// Sends raw bytes to the API socket and returns the complete response.
 pub async fn send_raw(socket: &Path, request: &[u8]) -> String {
     let mut stream = UnixStream::connect(socket).await.expect("a server");
     stream.write_all(request).await.expect("writes");
@@ -811,7 +812,8 @@ pub async fn send_raw(socket: &Path, request: &[u8]) -> String {
     response
 }
 
-/// The calls whose answer has this code, each made with an empty object.
+/// Sends every API call with the body `{}`, and returns the names of the calls that fail with
+/// `code`.
 pub async fn calls_failing_with(socket: &Path, code: Code) -> Vec<&'static str> {
     let code = format!("\"code\":{}", serde_json::to_string(&code).expect("a name"));
     let mut failed = Vec::new();
@@ -829,13 +831,13 @@ pub async fn calls_failing_with(socket: &Path, code: Code) -> Vec<&'static str> 
     failed
 }
 
-/// The calls that these take.
+/// Returns the names of the API calls that require one of the roles in `takers`.
 pub fn calls_for(takers: &[Taker]) -> Vec<&'static str> {
     let calls = CALLS.iter().filter(|call| takers.contains(&call.taker));
     calls.map(|call| call.name).collect()
 }
 
-/// What a backend refuses a network with.
+/// Returns a sample error for a request that names an unknown network.
 pub fn network_not_found() -> ApiError {
     ApiError::new(
         Code::NotFound,

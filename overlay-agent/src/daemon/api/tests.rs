@@ -1,3 +1,5 @@
+//! Tests of the API server's routing, error responses, limits, shutdown and socket handling.
+
 use std::{
     fs,
     os::unix::fs::{FileTypeExt as _, MetadataExt as _, PermissionsExt as _},
@@ -29,7 +31,7 @@ use crate::api::{
     path::fill,
 };
 
-/// Bodies that the calls take.
+/// Valid request bodies for the API calls, shared with the random-input tests.
 #[path = "../../../protocols/tests/random_input/api_seeds.rs"]
 mod api_seeds;
 
@@ -187,7 +189,8 @@ async fn invalid_requests_get_uniform_json_errors() {
     assert_eq!(server.fake.calls(), [""; 0]);
 }
 
-/// Each request with each of its fields changed to what no field takes.
+/// Builds invalid request bodies by replacing one field at a time with a value of the wrong type.
+/// Returns `(call, field, body)` tuples.
 fn invalid_bodies() -> Vec<(&'static str, String, String)> {
     let mut invalid = Vec::new();
     for (call, body) in api_seeds::SEEDS {
@@ -309,7 +312,8 @@ async fn queue_timeout_or_full_queue_returns_busy() {
         };
         let server = TestApiServer::with_limits(FakeBackend::default(), limits).await;
         let _held = UnixStream::connect(server.socket()).await.unwrap();
-        // Accepted in their order.
+        // Connections are accepted in order, so `_held` gets the only permit before this request
+        // arrives.
         let error = expect_api_error(server.client().status().await.unwrap_err());
         assert_eq!(error.code, Code::Busy);
     }
@@ -317,7 +321,8 @@ async fn queue_timeout_or_full_queue_returns_busy() {
 
 #[tokio::test]
 async fn unauthorized_caller_gets_forbidden() {
-    // As if this user were another than the agent's, and not root.
+    // Root is always authorized. When running as root, check the policy with made-up credentials
+    // instead of a real connection.
     if rustix::process::geteuid().is_root() {
         let outsider = super::PeerCredentials {
             uid: 1000,
@@ -408,7 +413,7 @@ async fn bind_sets_permissions_and_replaces_stale_socket() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("run/agent.sock");
     fs::create_dir(path.parent().unwrap()).unwrap();
-    // Left by an agent that was killed.
+    // Create a stale socket, like one that a killed agent leaves behind.
     drop(UnixListener::bind(&path).unwrap());
     let socket = Socket::bind(&path, &owner_only_access()).await.unwrap();
     let found = fs::metadata(&path).unwrap();
@@ -438,7 +443,7 @@ async fn bind_does_not_replace_live_socket_or_regular_file() {
     let second = Socket::bind(&path, &owner_only_access()).await;
     assert!(matches!(second, Err(SocketError::InUse(_))), "{second:?}");
     drop(first);
-    // One that has no lock.
+    // A listener that does not hold the lock file must not be replaced either.
     let _foreign = UnixListener::bind(&path).unwrap();
     let second = Socket::bind(&path, &owner_only_access()).await;
     assert!(matches!(second, Err(SocketError::InUse(_))), "{second:?}");
