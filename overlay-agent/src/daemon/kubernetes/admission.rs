@@ -1,4 +1,5 @@
-//! Lets only the hosts of Kubernetes Nodes join. [`overlay_core::kubernetes::admission`] has the rules.
+//! Allows only hosts that are Kubernetes Nodes to join the cluster.
+//! [`overlay_core::kubernetes::admission`] defines the rules.
 
 use std::{
     collections::BTreeMap,
@@ -21,10 +22,11 @@ use overlay_protocols::config::Kubernetes;
 use super::informer::Informer;
 use crate::daemon::control::request_handler::JoinPolicy;
 
-/// How long a join attempt is remembered. An agent that is refused tries again within seconds.
+/// Time for which a join attempt stays on record. A rejected agent retries within seconds.
 const ATTEMPT_LIFETIME: Duration = Duration::from_secs(15);
 
-/// The join policy of a manager in Kubernetes. It refuses every Node until it has the list of Nodes.
+/// The join policy of a manager in Kubernetes. It rejects all Nodes until the Node list has been
+/// loaded.
 pub struct Admission {
     external_members: Vec<NodeName>,
     state: Mutex<State>,
@@ -33,12 +35,12 @@ pub struct Admission {
 #[derive(Default)]
 struct State {
     nodes: Option<Arc<Informer<KubernetesNode>>>,
-    /// When the host of each member last tried to join with another key.
+    /// For each member, the time at which its host last tried to join with a different node key.
     attempts: BTreeMap<NodeId, Instant>,
 }
 
 impl Admission {
-    /// `None` unless this agent is part of a Kubernetes pod network.
+    /// Returns `None` unless `kubernetes.enabled` is set.
     pub fn new(settings: &Kubernetes) -> Option<Arc<Self>> {
         settings.enabled.then(|| {
             Arc::new(Self {
@@ -52,7 +54,8 @@ impl Admission {
         self.state().nodes = nodes;
     }
 
-    /// Whether the host of this member has just tried to join with another key, as it does after losing its state.
+    /// Returns whether the host of `member` recently tried to join with a different node key. This
+    /// happens after a host loses its state.
     pub(super) fn is_replaced(&self, member: NodeId) -> bool {
         let state = self.state();
         let attempt = state.attempts.get(&member);

@@ -1,4 +1,5 @@
-//! What matters of all objects of one kind, as the API server has last told.
+//! An informer that watches one kind of Kubernetes object and caches only the fields that the agent
+//! needs.
 
 use std::{
     collections::BTreeMap,
@@ -24,27 +25,32 @@ use tokio::{sync::watch, task::JoinHandle};
 
 use super::api_server_error;
 
-/// Objects that are held whole at a time.
+/// Number of objects per list request. This limits how many complete objects are in memory at a
+/// time.
 const PAGE_SIZE: u32 = 50;
-/// After these a watch is begun anew: only then is an API server missed whose machine has died.
+/// The watch is restarted after this many seconds. A restart is the only way to detect an API
+/// server whose machine has died.
 const WATCH_TIMEOUT_SECONDS: u32 = 30;
-/// A watch that is back says nothing. One that is not fails again within this time.
+/// Time for which a watch error is reported. A recovered watch may produce no event, but a watch
+/// that is still broken fails again within this time.
 const ERROR_TTL: Duration = Duration::from_secs(65);
 
-/// The watch ends when it is dropped.
+/// A cache of Kubernetes objects that a background watch keeps up to date. Dropping the informer
+/// stops the watch.
 pub struct Informer<T> {
     cache: watch::Receiver<InformerCache<T>>,
     watch: JoinHandle<()>,
 }
 
 struct InformerCache<T> {
-    /// `None` until all are listed.
+    /// The cached objects. `None` until the initial list is complete.
     objects: Option<Arc<BTreeMap<NamespacedName, T>>>,
     last_error: Option<(Instant, String)>,
 }
 
 impl<T: Clone + PartialEq + Send + Sync + 'static> Informer<T> {
-    /// Of the objects that have these `fields`, and of which something `matters`.
+    /// Starts watching the objects that match the field selector `fields`. The cache stores the
+    /// result of `transform`, and omits objects for which it returns `None`.
     pub fn start<K>(
         api: Api<K>,
         fields: &str,
@@ -71,28 +77,28 @@ impl<T: Clone + PartialEq + Send + Sync + 'static> Informer<T> {
         Self { cache, watch }
     }
 
-    /// `None` until all are listed.
+    /// Calls `read` with the cached objects. Returns `None` until the initial list is complete.
     pub fn read<R>(&self, read: impl FnOnce(&BTreeMap<NamespacedName, T>) -> R) -> Option<R> {
         self.cache.borrow().objects.as_deref().map(read)
     }
 
-    /// All objects as they are now, or `None` until they are listed. The map is copied only if it changes while a
-    /// snapshot is held.
+    /// Returns a snapshot of the cached objects, or `None` until the initial list is complete. The
+    /// map is copied only if it changes while a snapshot is held.
     pub fn snapshot(&self) -> Option<Arc<BTreeMap<NamespacedName, T>>> {
         self.cache.borrow().objects.clone()
     }
 
-    /// Whether something has changed since the last call.
+    /// Returns whether the cache has changed since the last call.
     pub fn take_changed(&mut self) -> bool {
         self.cache.borrow_and_update().has_changed()
     }
 
-    /// Waits until there are news to take.
+    /// Waits until the cache has a change that [`Self::take_changed`] has not consumed.
     pub async fn changed(&self) {
         let _ended = self.cache.clone().changed().await;
     }
 
-    /// An error if it may be out of date.
+    /// Returns an error if the watch failed recently, in which case the cache may be stale.
     pub fn check_health(&self) -> anyhow::Result<()> {
         match &self.cache.borrow().last_error {
             Some((at, reason)) if at.elapsed() < ERROR_TTL => Err(api_server_error(reason)),
@@ -108,7 +114,7 @@ impl<T> Drop for Informer<T> {
 }
 
 impl<T: Clone + PartialEq> InformerCache<T> {
-    /// Returns whether something has changed.
+    /// Applies a watch event and returns whether the cached objects changed.
     fn apply_event<K: Resource>(
         &mut self,
         event: watcher::Result<Event<K>>,
@@ -117,7 +123,8 @@ impl<T: Clone + PartialEq> InformerCache<T> {
     ) -> bool {
         let name = |object: &K| (object.namespace().unwrap_or_default(), object.name_any());
         let (name, new) = match event {
-            // It was away for long, and lists all again.
+            // 410 Gone means that the watch's resource version has expired. The watcher lists all
+            // objects again.
             Err(watcher::Error::WatchError(status)) if status.code == 410 => return false,
             Err(error) => {
                 self.last_error = Some((Instant::now(), root_cause(&error)));
@@ -155,7 +162,8 @@ impl<T: Clone + PartialEq> InformerCache<T> {
     }
 }
 
-/// The cause of an error: what wraps it differs from kind to kind, and would make many problems of one.
+/// Returns the message of the innermost error. The outer errors differ between object kinds, so
+/// they would turn one failure into several reported problems.
 pub fn root_cause(error: &(dyn Error + 'static)) -> String {
     let causes = iter::successors(Some(error), |error| (*error).source());
     causes.last().unwrap_or(error).to_string()

@@ -1,5 +1,8 @@
-//! The Secret by which hosts join, and the Lease of who may write it. The manifest makes both empty, so that agents
-//! need no right to create anything. All agents read both objects, and only the managers' token can write them.
+//! Reads and writes the Secret that holds the join token, and the Lease that selects the Secret's
+//! writer.
+//!
+//! The manifest creates both objects empty, so agents need no permission to create objects. All
+//! agents can read them, but writing requires the managers' token.
 
 use std::{
     net::SocketAddr,
@@ -23,30 +26,32 @@ use serde::de::DeserializeOwned;
 use super::{Controller, api_request, problem_error};
 use crate::api::{SecretText, status::Severity};
 
-/// Of both, in the namespace of the agents.
+/// The name of both the Secret and the Lease, in the agents' namespace.
 const OBJECT_NAME: &str = "overlay";
-/// For how long a Lease holds that nobody renews.
+/// The Lease expires if its holder does not renew it within this time.
 pub const LEASE_DURATION: Duration = Duration::from_secs(40);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JoinSecret {
     pub cluster: String,
-    /// That of workers.
+    /// The join token for workers.
     pub token: SecretText,
     pub managers: Vec<SocketAddr>,
 }
 
-/// A version of the Lease, and since when this host sees it. The clocks of others do not count.
+/// Detects expiry of the Lease by recording when this host first saw its current resource version.
+/// This avoids relying on other hosts' clocks.
 #[derive(Debug, Default)]
 pub struct LeaseObserver(Option<(Option<String>, Instant)>);
 
-/// What is known of the Lease's holder.
+/// The liveness of the Lease's holder, as observed by this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LeaseHolder {
     Unknown,
-    /// It has renewed the Lease since the last look.
+    /// The holder has renewed the Lease since the previous observation.
     Alive,
-    /// Since the time that it wrote last.
+    /// The Lease has not changed for [`LEASE_DURATION`]. Holds the Lease's last renewal time, if
+    /// any.
     Expired(Option<Timestamp>),
 }
 
@@ -79,14 +84,16 @@ impl JoinSecret {
 }
 
 impl Controller {
-    /// `None` until somebody has begun.
+    /// Reads the join Secret. Returns `None` while it is empty, which means that no cluster has
+    /// been created yet.
     pub(super) async fn read_join_secret(&self) -> Result<Option<JoinSecret>> {
         Ok(JoinSecret::from_secret(
             &self.get_overlay_object::<Secret>(&self.client).await?.1,
         ))
     }
 
-    /// Writes it, unless the Secret is that of another cluster. Returns what the Secret says then.
+    /// Writes `desired` to the Secret, unless the Secret belongs to another cluster. Returns the
+    /// Secret's resulting content, or `None` if a concurrent write conflicted.
     pub(super) async fn write_join_secret(
         &self,
         desired: &JoinSecret,
@@ -114,7 +121,7 @@ impl Controller {
         Ok(written.as_ref().and_then(JoinSecret::from_secret))
     }
 
-    /// Empties the Secret, unless it has changed.
+    /// Empties the Secret if its content still equals `stale`.
     pub(super) async fn clear_join_secret(&self, stale: &JoinSecret) -> Result<()> {
         let (api, mut secret) = self
             .get_overlay_object::<Secret>(&self.manager_client()?.client)
@@ -130,7 +137,8 @@ impl Controller {
         Ok(observer.observe(&self.get_overlay_object::<Lease>(&self.client).await?.1))
     }
 
-    /// Takes the Lease if nobody holds it; whether this host has it then.
+    /// Acquires the Lease unless another Node holds it. Returns whether this host holds it
+    /// afterward.
     pub(super) async fn try_acquire_lease(&self, observer: &mut LeaseObserver) -> Result<bool> {
         let (api, lease) = self
             .get_overlay_object::<Lease>(&self.manager_client()?.client)
@@ -144,7 +152,8 @@ impl Controller {
         Ok(is_free && self.write_lease(&api, lease).await?)
     }
 
-    /// The leader holds it, so that nobody begins a second cluster should the Secret be emptied.
+    /// Renews the Lease on behalf of the leader. Holding the Lease prevents another Node from
+    /// creating a second cluster if the Secret is emptied.
     pub(super) async fn renew_lease(&self) -> Result<()> {
         let (api, lease) = self
             .get_overlay_object(&self.manager_client()?.client)

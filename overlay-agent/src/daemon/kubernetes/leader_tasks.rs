@@ -1,4 +1,4 @@
-//! The leader publishes the invitation by which Nodes join, and creates the pod network.
+//! Tasks that run only on the Raft leader: publishing the join Secret and creating the pod network.
 
 use std::time::Instant;
 
@@ -63,7 +63,8 @@ impl Controller {
         let actual = self.write_join_secret(&desired).await?;
         let actual = actual.context("another client modified the Secret `overlay` concurrently")?;
         if actual != desired {
-            // It began, and was away before it could say so.
+            // This node created a cluster but went down before publishing it, and another Node has
+            // created one since. Leave this node's cluster if it is still empty.
             if self.api.networks().await?.is_empty() && self.api.nodes().await?.len() == 1 {
                 self.leave().await?;
             }

@@ -39,7 +39,7 @@ use crate::api::status::Severity;
 /// The token file, relative to the run directory.
 pub const TOKEN_FILE: &str = "kubernetes/manager-token";
 
-/// The token file and the client that was built from it.
+/// The file with the managers' token, and the Kubernetes client that was built from it.
 pub struct ManagerToken {
     path: PathBuf,
     /// A client caches its token, so it is rebuilt when the file's modification time changes.
@@ -58,7 +58,7 @@ impl ManagerToken {
         self.path.exists()
     }
 
-    /// `None` if this Node has no token.
+    /// Returns a client that uses the managers' token, or `None` if this Node has no token file.
     fn client(&self) -> Result<Option<Client>> {
         let Ok(modified) = fs::metadata(&self.path).and_then(|file| file.modified()) else {
             return Ok(None);
@@ -103,13 +103,15 @@ impl ManagerClient {
         self.patch_metadata(node, metadata).await
     }
 
-    /// Proves to the leader that member `id` is the agent of `node`.
+    /// Annotates the Node `node` with the member ID `id`. This proves to the leader that the member
+    /// is that Node's agent.
     pub async fn set_member_id(&self, node: &str, id: NodeId) -> Result<()> {
         let metadata = json!({"annotations": {MEMBER_ID_ANNOTATION: id.to_string()}});
         self.patch_metadata(node, metadata).await
     }
 
-    /// Clears the condition that a cloud provider, or a former pod network, has set.
+    /// Clears the Node's `NetworkUnavailable` condition, which a cloud provider or a former pod
+    /// network may have set.
     pub async fn set_network_available(&self, node: &str) -> Result<()> {
         let now = format!("{:.0}", Timestamp::now());
         let patch = Patch::Strategic(json!({"status": {"conditions": [{

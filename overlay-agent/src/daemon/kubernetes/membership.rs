@@ -1,4 +1,5 @@
-//! Makes this host a member: it joins by the Secret, or begins the cluster.
+//! Joins this host to the overlay cluster using the join Secret, or creates the cluster if none
+//! exists.
 
 use std::net::IpAddr;
 
@@ -46,7 +47,8 @@ impl Controller {
         match self.agent.membership_state() {
             MembershipState::NotMember => self.join_or_init(&own, lease).await,
             MembershipState::Stopped => Ok(()),
-            // Its Node was deleted, and is back.
+            // The Kubernetes Node was deleted, which evicted this member, and has been recreated.
+            // Leave in order to join again.
             MembershipState::Evicted => self.leave().await,
             MembershipState::Member { cluster, .. } => {
                 sleep(RETRY_DELAY).await;
@@ -107,7 +109,8 @@ impl Controller {
         Ok(())
     }
 
-    /// The managers that it knows do not answer. If others lead, it was away while they changed, or while it was removed.
+    /// Handles a node that has lost its managers. If the Lease shows a live leader, the managers
+    /// changed or this node was removed while it was offline, so it joins again using the Secret.
     async fn rediscover_managers(
         &self,
         cluster: ClusterId,
@@ -127,9 +130,10 @@ impl Controller {
             return self.leave().await;
         }
         match self.api.join(self.join_request(own, &secret)?).await {
-            // It was removed, and its addresses are not its own any more.
+            // A new index means that this node had been removed, so its IP addresses are not valid
+            // anymore.
             Ok(joined) if joined.index != index => self.leave().await,
-            // The status says already that no manager answers.
+            // Ignore a failed join: the status already reports that the managers are unreachable.
             _ => Ok(()),
         }
     }
@@ -175,7 +179,8 @@ impl Controller {
         })
     }
 
-    /// Then nothing is left of the cluster: an autoscaler has taken all Nodes away.
+    /// Returns whether every Kubernetes Node was created after `than`. If so, no member of the old
+    /// cluster remains, for example because an autoscaler removed all Nodes.
     async fn are_all_nodes_newer(&self, than: Option<Timestamp>) -> Result<bool> {
         let nodes = Api::<Node>::all(self.client.clone());
         let mut page = ListParams::default().limit(20);

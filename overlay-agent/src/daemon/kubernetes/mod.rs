@@ -1,19 +1,21 @@
-//! The pod network of Kubernetes. Each agent asks the API server by itself, and goes on with what it knows while that
-//! is away. [`overlay_core::kubernetes`] decides.
+//! The Kubernetes controller, which provides the pod network.
 //!
-//! | part | does |
+//! Each agent watches the API server directly, and keeps using its cached state while the API
+//! server is unavailable. The decision logic is in [`overlay_core::kubernetes`].
+//!
+//! | Module | Responsibility |
 //! |---|---|
-//! | [`informer`] | keeps what matters of the objects of one kind |
-//! | [`objects`] | says what that is, without I/O |
-//! | [`join_secret`] | reads and writes the Secret by which hosts join, and the Lease of who writes it |
-//! | [`membership`] | makes this host a member |
-//! | [`helper_pod`] | delivers the managers' token to the Nodes that may be managers, and chooses the first such Node |
-//! | [`manager_client`] | writes to the API server with the managers' token; the agents' own token can only read |
-//! | [`admission`] | on a manager: checks that a joining host is the Node that it claims to be |
-//! | [`leader_tasks`] | on the leader: publishes the invitation and creates the network |
-//! | [`node_sync`] | on the leader: keeps members, managers and Node labels consistent with the Nodes |
-//! | [`pods`] | shows the network to the runtime, and labels endpoints |
-//! | [`services`] | hands ClusterIPs to the programs |
+//! | [`informer`] | Watches and caches the objects of one kind |
+//! | [`objects`] | Extracts the relevant fields from objects, without I/O |
+//! | [`join_secret`] | Reads and writes the join Secret and its Lease |
+//! | [`membership`] | Joins or creates the overlay cluster |
+//! | [`helper_pod`] | Delivers the managers' token to eligible Nodes, and picks the first manager |
+//! | [`manager_client`] | Writes with the managers' token, since the agents' token is read-only |
+//! | [`admission`] | On a manager: checks that a joining host is the Node that it claims to be |
+//! | [`leader_tasks`] | On the leader: publishes the join Secret and creates the pod network |
+//! | [`node_sync`] | On the leader: keeps members, managers and labels consistent with the Nodes |
+//! | [`pods`] | Installs the CNI plugin, and copies pod labels to endpoints |
+//! | [`services`] | Passes ClusterIP Services to the data plane |
 
 mod admission;
 mod helper_pod;
@@ -53,20 +55,20 @@ use crate::api::{
     status::{Problem, Severity},
 };
 
-/// Names the Node of this host.
+/// The environment variable that holds the name of this host's Kubernetes Node.
 const NODE_NAME_ENV: &str = "OVERLAY_KUBERNETES_NODE";
-/// Between two looks at what is due.
+/// Pause between iterations of a sync loop.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The same after one that failed.
+/// Pause after a failed iteration of a sync loop.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
-/// How long the API server may take for an answer.
+/// Timeout for a request to the Kubernetes API server.
 const API_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What all parts share.
+/// The state that the controller's sync loops share.
 struct Controller {
     agent: KubernetesHandle,
     api: AgentBackend,
-    /// Uses the agents' token, which is read-only.
+    /// A Kubernetes client that uses the agents' read-only token.
     client: Client,
     manager_token: ManagerToken,
     admission: Arc<Admission>,
@@ -76,7 +78,8 @@ struct Controller {
     local_node: Informer<LocalKubernetesNode>,
 }
 
-/// The only way into this module. A binary that does not use it does not contain the Kubernetes client.
+/// The only entry point to this module. A binary that does not reference it does not link the
+/// Kubernetes client.
 pub const INTEGRATION: Integration = Integration {
     controller,
     run_helper_pod: HelperPod::run,
@@ -90,7 +93,7 @@ fn controller(config: &Config) -> Option<PendingController> {
     })
 }
 
-/// Runs until the task is aborted.
+/// Spawns the controller, which runs until the returned task is aborted.
 fn start(agent: &Arc<Agent>, config: &Config, admission: Arc<Admission>) -> JoinHandle<()> {
     let (agent, config) = (agent.clone(), config.clone());
     let run = async move {
@@ -150,17 +153,20 @@ impl Controller {
         );
     }
 
-    /// `None` while the API server has not said so, or has no such Node.
+    /// Returns this host's Kubernetes Node, or `None` if it has not been listed yet or does not
+    /// exist.
     fn local_node(&self) -> Option<LocalKubernetesNode> {
         self.local_node.read(|all| all.values().next().cloned())?
     }
 
-    /// `None` until this host is a member that sees it.
+    /// Returns the pod network, or `None` until this host has joined and has learned of the
+    /// network.
     fn pod_network(&self) -> Option<Network> {
         self.agent.network(pod_network::POD_NETWORK_NAME)
     }
 
-    /// Shows in the status why something was not done, and waits for the next time.
+    /// Reports `result` in the status, then sleeps for [`POLL_INTERVAL`], or for [`RETRY_DELAY`]
+    /// after an error.
     async fn report_and_sleep(&self, source: &'static str, result: anyhow::Result<()>) {
         let pause = if result.is_ok() {
             POLL_INTERVAL
@@ -216,7 +222,7 @@ impl Controller {
     }
 }
 
-/// An error that knows its severity and remedy.
+/// An error that carries a complete status problem, including its severity and remedy.
 #[derive(Debug, thiserror::Error)]
 #[error("{}", .0.message)]
 struct ProblemError(Problem);
@@ -250,7 +256,8 @@ fn api_server_error(reason: &dyn Display) -> anyhow::Error {
     )
 }
 
-/// The API server's answer; `None` if it has no such object or kind, or another has changed the object meanwhile.
+/// Awaits a Kubernetes API request for up to [`API_TIMEOUT`]. Returns `None` if the object or kind
+/// does not exist (404), or if a concurrent write conflicted (409).
 async fn api_request<T>(
     request: impl Future<Output = kube::Result<T>>,
 ) -> anyhow::Result<Option<T>> {

@@ -29,7 +29,7 @@ const MAX_PATCHES: usize = 50;
 
 struct NodeSync {
     nodes: Arc<Informer<KubernetesNode>>,
-    /// The Node of each helper pod.
+    /// The name of the Node on which each helper pod runs.
     helper_pods: Informer<String>,
     evictions: EvictionQueue,
     started: Instant,
@@ -81,7 +81,8 @@ impl Controller {
         }
     }
 
-    /// `token_holder` is this member's ID if it holds the managers' token. `voters` is set on the leader.
+    /// Runs one pass of the Node sync. `token_holder` is this member's ID if it holds the managers'
+    /// token. `voters` is set only on the leader.
     async fn sync_once(
         &self,
         sync: &mut NodeSync,
@@ -125,7 +126,7 @@ impl Controller {
         result
     }
 
-    /// The members that must have a Node, in the order in which they joined.
+    /// Lists the members that must have a Kubernetes Node, in the order in which they joined.
     async fn members(&self, voters: &[NodeId]) -> Result<Vec<MemberInfo>> {
         let mut all = self.api.nodes().await?;
         all.retain(|it| !self.settings.external_members.contains(&it.name));
@@ -144,7 +145,8 @@ impl Controller {
         Ok(members.collect())
     }
 
-    /// Evicts the batch that is due: members without a Node, and members whose host now joins with another key.
+    /// Evicts the next due batch of members whose Node was deleted, or whose host is trying to join
+    /// with a different key.
     async fn evict(
         &self,
         sync: &mut NodeSync,
@@ -161,7 +163,8 @@ impl Controller {
             .evictions
             .next_batch(sync.started.elapsed(), &candidates)
         {
-            // The watch may lag behind the API server, and an eviction cannot be undone.
+            // Confirm the deletion with the API server, because the watch may lag and an eviction
+            // cannot be undone.
             if is_replaced(member)
                 || member.status == MemberStatus::Left
                 || api_request(nodes.get_metadata(&member.node))
@@ -179,8 +182,9 @@ impl Controller {
         evicted.context("failed to evict the members whose Nodes were deleted")
     }
 
-    /// Proves that member `id` is this Node's agent, and gets the token to the managers that lack it. The leader may
-    /// be among them, after an upgrade or when its Node has lost a label.
+    /// Annotates this Node with its member ID `id`, and labels the Nodes of managers that lack the
+    /// managers' token so that they receive it. The leader itself can lack the token after an
+    /// upgrade, or if its Node has lost a label.
     async fn announce(&self, id: NodeId, members: &[MemberInfo], nodes: &Nodes<'_>) -> Result<()> {
         let writer = self.manager_client()?;
         let own = nodes.get(self.node_name.as_str());
@@ -190,7 +194,8 @@ impl Controller {
         let managers = members.iter().filter(|it| it.is_manager);
         let managers = Vec::from_iter(managers.map(|it| it.node.as_str()));
         for (node, _) in nodes.iter().filter(|(_, it)| !it.is_manager_eligible()) {
-            // A worker does not see the labels of other members, and so knows only their member names.
+            // Also match by member name, because a worker cannot see the member labels that hold
+            // the Node names.
             let name = members::member_name(node);
             if managers.contains(node) || name.is_ok_and(|it| managers.contains(&it.as_str())) {
                 writer.set_role_label(node, Role::Manager).await?;

@@ -1,4 +1,4 @@
-//! What matters of the API server's objects. No I/O.
+//! Extracts the fields that the agent needs from Kubernetes objects. This module performs no I/O.
 
 use std::{net::IpAddr, num::NonZeroU16};
 
@@ -23,22 +23,23 @@ pub const CONTROL_PLANE_LABELS: [&str; 2] = [
     "node-role.kubernetes.io/control-plane",
     "node-role.kubernetes.io/master",
 ];
-/// The condition that keeps pods off a Node.
+/// The Node condition that prevents pods from being scheduled until the pod network is ready.
 pub const NETWORK_UNAVAILABLE: &str = "NetworkUnavailable";
-/// The Node annotation for [`KubernetesNode::agent`].
+/// The Node annotation that holds the member ID of the Node's agent. See [`KubernetesNode::agent`].
 pub const MEMBER_ID_ANNOTATION: &str = "overlay/member-id";
-/// Label of a Node whose new pods take this network while there is a former one.
+/// During a migration from another pod network, this label marks the Nodes whose new pods use the
+/// overlay.
 const MOVED_LABEL: &str = "overlay/moved";
-/// Taints by which autoscalers announce the end of a Node.
+/// The taints with which autoscalers mark a Node that they are about to delete.
 const SCALE_DOWN_TAINTS: [&str; 2] = ["ToBeDeletedByClusterAutoscaler", "karpenter.sh/disrupted"];
 
-/// The Node of this host.
+/// The relevant fields of this host's Kubernetes Node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LocalKubernetesNode {
     pub machine: KubernetesNode,
-    /// At most one of each family.
+    /// The Node's addresses to advertise, at most one per IP family.
     pub addresses: Vec<IpAddr>,
-    /// An address of each family that its pods are to have.
+    /// One sample address for each IP family that the Node's pods must have.
     pub families: Vec<IpAddr>,
     pub zone: Option<String>,
     pub is_moved: bool,
@@ -50,7 +51,8 @@ impl LocalKubernetesNode {
         if addresses.is_empty() {
             addresses = addresses_of(node, "ExternalIP");
         }
-        // `dedup` leaves the families in turns.
+        // After `dedup`, the families alternate, so the first two entries are the first address of
+        // each family.
         addresses.dedup_by_key(|it| it.is_ipv4());
         addresses.truncate(2);
         let subnets = node
@@ -119,7 +121,7 @@ fn has_condition(node: &Node, condition: &str) -> bool {
     all.any(|it| it.type_ == condition && it.status == "True")
 }
 
-/// `None` if it has no ClusterIP, or is for another than kube-proxy.
+/// Returns `None` if the Service has no ClusterIP, or is assigned to a proxy other than kube-proxy.
 pub fn parse_service(service: core::Service) -> Option<ServiceInfo> {
     const DEFAULT_AFFINITY_SECONDS: i32 = 10_800;
     if service
@@ -150,7 +152,8 @@ pub fn parse_service(service: core::Service) -> Option<ServiceInfo> {
     })
 }
 
-/// The only port of a service needs no name.
+/// Returns a port's name and number, or `None` if the number is invalid. The name defaults to
+/// empty, because a Service with a single port may omit it.
 fn named_port(name: Option<String>, port: i32) -> Option<(String, NonZeroU16)> {
     Some((
         name.unwrap_or_default(),
@@ -158,7 +161,8 @@ fn named_port(name: Option<String>, port: i32) -> Option<(String, NonZeroU16)> {
     ))
 }
 
-/// As the Node `node` in `zone` sees it.
+/// Extracts the ready and draining backends of an EndpointSlice. Locality and topology hints are
+/// evaluated for the Node `node` in `zone`.
 pub fn parse_endpoint_slice(
     slice: EndpointSlice,
     node: &str,
@@ -191,7 +195,8 @@ pub fn parse_endpoint_slice(
     }])
 }
 
-/// The same before Kubernetes 1.21.
+/// Like [`parse_endpoint_slice`], but for the Endpoints objects that are used before Kubernetes
+/// 1.21.
 pub fn parse_endpoints(endpoints: Endpoints, node: &str) -> Option<Vec<EndpointSliceInfo>> {
     let service = (endpoints.namespace()?, endpoints.name_any());
     let slices = endpoints.subsets?.into_iter().map(|subset| {
@@ -218,7 +223,7 @@ pub fn service_subnets(range: ServiceCIDR) -> Option<Vec<IpNet>> {
     Some(parse_subnets(&range.spec?.cidrs?))
 }
 
-/// The pods' subnets in the configuration that kubeadm has written for kube-proxy.
+/// Reads the pod subnets (`clusterCIDR`) from the kube-proxy ConfigMap that kubeadm writes.
 pub fn pod_subnets(proxy_config: ConfigMap) -> Option<Vec<IpNet>> {
     #[derive(Deserialize)]
     struct Proxy {

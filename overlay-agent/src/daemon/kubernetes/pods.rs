@@ -1,4 +1,4 @@
-//! Shows the network to this host's runtime, and gives endpoints the labels of their pods.
+//! Installs the CNI plugin and its configuration on this host, and copies pod labels to endpoints.
 
 use std::{collections::BTreeMap, fs, path::Path};
 
@@ -16,10 +16,11 @@ use crate::{
 };
 
 const CNI_PLUGIN_PATH: &str = "/opt/cni/bin/ovl";
-/// Runtimes take the first list by name.
+/// The `00-` prefix gives this file priority, because container runtimes use the first CNI
+/// configuration in name order.
 const CNI_CONFLIST_PATH: &str = "/etc/cni/net.d/00-ovl.conflist";
 
-/// Of pods or of namespaces.
+/// Caches the labels of pods or of namespaces.
 type LabelInformer = Informer<BTreeMap<String, String>>;
 
 impl Controller {
@@ -32,7 +33,8 @@ impl Controller {
         let namespaces = Api::<PartialObjectMeta<Namespace>>::all(self.client.clone());
         let mut namespaces = Informer::start(namespaces, "", |it| it.metadata.labels);
         let mut is_enabled = None;
-        // The endpoints whose labels were correct at the last check, unless a pod or namespace has changed since.
+        // The endpoints whose labels were correct at the last check. Reset when a pod or namespace
+        // changes.
         let mut verified = None;
         loop {
             let result = async {
@@ -56,7 +58,8 @@ impl Controller {
         }
     }
 
-    /// With the list kubelet finds its Node ready, so it comes last.
+    /// Installs the CNI configuration once the pod network is usable on this host. Installation
+    /// must be the last step, because it causes the kubelet to report the Node as ready.
     async fn sync_cni_config(
         &self,
         network: &Network,
@@ -71,7 +74,7 @@ impl Controller {
                  uninstall and reinstall the overlay",
             ));
         }
-        // Services reach pods from every Node, also from one without any.
+        // Every Node needs a gateway to reach pods through Services, even a Node that has no pods.
         self.agent.ensure_persistent_gateway(network.vni).await?;
         // Until the Service CIDR is known, pod traffic for ClusterIPs could leave the node unencrypted.
         if self.agent.cluster_ip_rules().is_none() {
@@ -84,7 +87,7 @@ impl Controller {
         } else {
             return Ok(());
         };
-        // Other pod networks clear these directories.
+        // Reinstall missing files, because other pod networks clear these directories.
         let is_missing = [CNI_PLUGIN_PATH, CNI_CONFLIST_PATH]
             .iter()
             .any(|it| !Path::new(it).exists());
@@ -100,7 +103,8 @@ impl Controller {
 
     fn install_cni(&self, is_enabled: bool) -> Result<()> {
         plugin::write_atomically(CNI_PLUGIN_PATH.as_ref(), &plugin::read_binary()?, 0o755)?;
-        // With 1.1.0 runtimes would ask for STATUS, and the Node would not be ready while its agent is away.
+        // With CNI version 1.1.0, runtimes would call `STATUS`, and the Node would become not ready
+        // whenever its agent is down.
         let list = json!({
             "cniVersion": "1.0.0",
             "name": pod_network::POD_NETWORK_NAME,

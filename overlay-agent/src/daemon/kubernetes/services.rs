@@ -1,4 +1,4 @@
-//! Hands the ClusterIPs to the programs.
+//! Watches Kubernetes Services and their backends, and passes the ClusterIPs to the data plane.
 
 use std::time::{Duration, Instant};
 
@@ -24,13 +24,14 @@ use tokio::time::sleep;
 use super::{Controller, POLL_INTERVAL, api_request, informer::Informer, objects, problem_error};
 use crate::api::{network::Network, status::Severity};
 
-/// Changes come in bursts: the least time from one that is taken to the next.
+/// Minimum interval between Service syncs, so that one sync covers a burst of changes.
 const MIN_SYNC_INTERVAL: Duration = Duration::from_millis(20);
 
 struct ServiceInformers {
     services: Informer<ServiceInfo>,
     slices: Informer<Vec<EndpointSliceInfo>>,
-    /// Kubernetes tells them since 1.33.
+    /// The ServiceCIDR objects. `None` if the API server does not serve that kind, which is
+    /// standard since Kubernetes 1.33.
     subnets: Option<Informer<Vec<IpNet>>>,
 }
 
@@ -48,7 +49,8 @@ impl Controller {
         }
     }
 
-    /// Returns when the Node has another zone: a cloud may tell it late.
+    /// Syncs Services until the Node's zone differs from `zone`. A cloud provider may set the zone
+    /// after the agent has started.
     async fn sync_services_in_zone(&self, zone: Option<String>, mut informers: ServiceInformers) {
         let mut desired: Option<(Network, KubernetesState)> = None;
         while self.local_node().is_none_or(|own| own.zone == zone) {
@@ -104,7 +106,7 @@ impl Controller {
         let node = self.node_name.clone();
         let slices = self.api_if_served::<EndpointSlice>().await?;
         let subnets = self.api_if_served::<ServiceCIDR>().await?;
-        // Endpoints have the first family alone.
+        // Unlike EndpointSlices, Endpoints objects cover only a Service's first IP family.
         let families = if slices.is_some() { 2 } else { 1 };
         let services = Api::<core::Service>::all(self.client.clone());
         Ok(ServiceInformers {
@@ -127,7 +129,7 @@ impl Controller {
         })
     }
 
-    /// `None` if the API server does not know the kind.
+    /// Returns the cluster-wide API for `K`, or `None` if the API server does not serve that kind.
     async fn api_if_served<K>(&self) -> Result<Option<Api<K>>>
     where
         K: Resource<DynamicType = ()> + Clone + DeserializeOwned + std::fmt::Debug,
@@ -137,7 +139,8 @@ impl Controller {
         Ok(listed.map(|_| api))
     }
 
-    /// `None` until all is listed: the kernel keeps what it has.
+    /// Computes the ClusterIP state for the data plane. Returns `None` until all informers have
+    /// completed their initial list, so that the kernel keeps its existing state until then.
     fn desired_state(
         &self,
         network: &Network,
@@ -158,7 +161,7 @@ impl Controller {
             }
             None => estimated = self.estimate_service_subnets(network, informers)?,
         }
-        // nft takes no set whose parts overlap.
+        // Merge the subnets, because nftables rejects a set with overlapping elements.
         let aggregate = |subnets| IpNet::aggregate(subnets).into_iter().collect();
         Some(KubernetesState {
             cluster_ip_rules: ClusterIpRules {
