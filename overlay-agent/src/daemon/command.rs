@@ -1,4 +1,4 @@
-//! The `overlay-agent` command.
+//! Parses the `overlay-agent` command line and runs the selected subcommand.
 
 use std::{path::PathBuf, process::ExitCode};
 
@@ -71,13 +71,13 @@ impl ConfigFileArgs {
     }
 }
 
-/// Exit status where what was asked for makes no sense.
+/// Exit status for invalid arguments or an invalid configuration.
 const EXIT_INVALID_INPUT: u8 = 2;
-/// Exit status where this host could not.
+/// Exit status for a valid command that failed on this host.
 const EXIT_HOST_FAILURE: u8 = 1;
 
-/// Parses the arguments, runs the command, and returns the exit status: 0, 1 if the host could not, 2
-/// if the input makes no sense.
+/// Parses the arguments and runs the command. The exit status is 0 on success, 1 if the command
+/// failed, and 2 if the input is invalid.
 pub fn main() -> ExitCode {
     #[cfg(feature = "kubernetes")]
     let kubernetes = Some(super::kubernetes::INTEGRATION);
@@ -144,7 +144,7 @@ fn dispatch(kubernetes: Option<Integration>) -> ExitCode {
     }
 }
 
-/// The definition of the command, for its manual page and completions.
+/// Returns the clap definition of `overlay-agent`, for generating its manual page and completions.
 pub fn definition() -> clap::Command {
     Arguments::command()
 }
@@ -204,7 +204,7 @@ fn run(path: Option<PathBuf>, config: Config, kubernetes: Option<Integration>) -
     }
 }
 
-/// What the daemon starts with, and reads again at SIGHUP.
+/// The daemon's configuration and logging handle, which SIGHUP reloads.
 #[derive(Debug)]
 pub struct DaemonContext {
     path: Option<PathBuf>,
@@ -214,13 +214,15 @@ pub struct DaemonContext {
 }
 
 impl DaemonContext {
-    /// What is in force.
+    /// Returns the configuration that is currently in effect.
     pub fn config(&self) -> &Config {
         &self.config
     }
 
-    /// Reads the file again, takes over what a running daemon can, and logs what was taken over and what
-    /// needs a restart. A file that makes no sense changes nothing. Returns whether something changed.
+    /// Reloads the configuration file and applies the settings that can change at run time. Logs
+    /// which settings were applied and which need a restart. An invalid file changes nothing.
+    ///
+    /// Returns whether any setting was applied.
     pub fn reload(&mut self) -> bool {
         let next = match config::load(self.path.as_deref()) {
             Ok(next) => next,

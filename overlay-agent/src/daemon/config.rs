@@ -1,4 +1,4 @@
-//! The configuration as this host has it: its file, and what only the host can tell.
+//! Loads the agent's configuration file, and resolves the settings that depend on the host.
 
 use std::path::Path;
 
@@ -10,14 +10,14 @@ use crate::{
     text_file::{self, FileSpec, TextFileError},
 };
 
-/// Read if no other file is named; it need not exist.
+/// The configuration file to read if none is specified. This file is optional.
 pub const DEFAULT_PATH: &str = "/etc/overlay/overlay-agent.toml";
 const CONFIG_FILE: FileSpec = FileSpec {
     name: "agent configuration file",
     max_bytes: MAX_CONFIG_BYTES as u64,
 };
 
-/// Why there is no configuration.
+/// An error that occurred while reading or parsing the configuration file.
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
     #[error("{}{}", .0, missing_file_hint(.0))]
@@ -33,7 +33,8 @@ fn missing_file_hint(error: &TextFileError) -> &'static str {
     }
 }
 
-/// Reads the file that was named; [`DEFAULT_PATH`] if none was, where a missing file is an empty one.
+/// Loads the configuration from `explicit_path`, or else from [`DEFAULT_PATH`]. If the default file
+/// does not exist, returns the default configuration.
 pub fn load(explicit_path: Option<&Path>) -> Result<Config, LoadError> {
     let path = explicit_path.unwrap_or(Path::new(DEFAULT_PATH));
     match text_file::read(path, CONFIG_FILE) {
@@ -43,7 +44,7 @@ pub fn load(explicit_path: Option<&Path>) -> Result<Config, LoadError> {
     }
 }
 
-/// The name set, else the first label of the host name.
+/// Returns the configured node name, or else the first label of the hostname.
 pub fn node_name(config: &Config) -> Result<NodeName, ConfigError> {
     let system = rustix::system::uname();
     config.node_name(&system.nodename().to_string_lossy())
@@ -57,8 +58,8 @@ pub fn directories(config: &Config) -> Directories {
     }
 }
 
-/// Settings that make sense and cannot work on this host. An agent starts with them, because a node
-/// may be running that does not need them.
+/// Returns a message for each setting that is valid but cannot work on this host. Such settings do
+/// not prevent the agent from starting, because an existing node may not need them.
 pub fn validate_for_host(config: &Config) -> Vec<String> {
     let mut faults = config.unusable_settings();
     let group = config.api.group.as_str();
@@ -71,7 +72,7 @@ pub fn validate_for_host(config: &Config) -> Vec<String> {
     faults
 }
 
-/// Whether the host has the group. A host that cannot say is believed to.
+/// Returns whether the Unix group `name` exists. Assumes that it does if the lookup fails.
 fn group_exists(name: &str) -> bool {
     nix::unistd::Group::from_name(name).map_or(true, |group| group.is_some())
 }
@@ -112,7 +113,8 @@ mod tests {
     fn unknown_api_group_is_reported() {
         assert_eq!(validate_for_host(&Config::default()), [""; 0]);
         let text = "[api]\ngroup = \"nobody-has-this\"";
-        let config = Config::parse(Path::new("agent.toml"), text).expect("it makes sense");
+        let config =
+            Config::parse(Path::new("agent.toml"), text).expect("the configuration is valid");
         let messages = validate_for_host(&config);
         assert!(
             messages.len() == 1 && messages[0].contains("groupadd nobody-has-this"),

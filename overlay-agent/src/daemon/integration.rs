@@ -26,9 +26,9 @@ const KUBERNETES_BINARY: &str = "overlay-agent-kubernetes";
 /// The entry points of the Kubernetes integration.
 #[derive(Debug, Clone, Copy)]
 pub struct Integration {
-    /// Returns `None` unless `kubernetes.enabled` is set.
+    /// Prepares the Kubernetes controller. Returns `None` unless `kubernetes.enabled` is set.
     pub controller: fn(&Config) -> Option<PendingController>,
-    /// Runs until SIGTERM or SIGINT.
+    /// Runs a helper pod's command until SIGTERM or SIGINT.
     pub run_helper_pod: fn(HelperPod) -> anyhow::Result<()>,
 }
 

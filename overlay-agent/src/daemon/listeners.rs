@@ -1,4 +1,4 @@
-//! The sockets at which other nodes reach this one.
+//! Binds the TCP control socket and the UDP gossip socket on which other nodes reach this node.
 
 use std::{
     io,
@@ -12,10 +12,10 @@ use tokio::{
     time::sleep,
 };
 
-/// The size of the gossip socket's receive buffer in bytes: room for a burst of a thousand nodes.
+/// Size of the gossip socket's receive buffer, in bytes. It holds a burst from a thousand nodes.
 const RECV_BUFFER_BYTES: usize = 4 << 20;
 
-/// Why other nodes cannot reach this one.
+/// A failure to bind the control socket or the gossip socket.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "cannot listen for other nodes on {protocol} {address}: {error}; check that the address \
@@ -28,13 +28,13 @@ pub struct ListenError {
 }
 
 impl ListenError {
-    /// Whether this host does not have the address.
+    /// Returns whether binding failed because the IP address is not assigned to this host.
     pub fn is_address_unavailable(&self) -> bool {
         self.error.kind() == io::ErrorKind::AddrNotAvailable
     }
 }
 
-/// The sockets of one address.
+/// A node's TCP control listener and UDP gossip socket, bound to the same address and port.
 #[derive(Debug)]
 pub struct NodeSockets {
     pub control: TcpListener,
@@ -42,7 +42,8 @@ pub struct NodeSockets {
 }
 
 impl NodeSockets {
-    /// Opens both sockets. An agent that is ending may hold the port for a moment longer.
+    /// Binds both sockets. If the UDP port is in use, retries for two seconds, because an exiting
+    /// agent may still hold it.
     pub async fn bind(address: SocketAddr) -> Result<Self, ListenError> {
         let failed = |protocol| {
             move |error| ListenError {
@@ -72,7 +73,7 @@ async fn bind_gossip_with_retry(address: SocketAddr) -> io::Result<UdpSocket> {
     bind_gossip(address)
 }
 
-/// Opens the gossip socket. At `[::]` it takes IPv4, too.
+/// Binds the gossip socket. A socket that is bound to `[::]` also receives IPv4.
 fn bind_gossip(address: SocketAddr) -> io::Result<UdpSocket> {
     let family = match address {
         SocketAddr::V4(_) => AddressFamily::INET,
@@ -88,8 +89,9 @@ fn bind_gossip(address: SocketAddr) -> io::Result<UdpSocket> {
         let all = address.ip() == IpAddr::V6(Ipv6Addr::UNSPECIFIED);
         sockopt::set_ipv6_v6only(&socket, !all)?;
     }
-    // Only the privileged call may exceed `net.core.rmem_max`, whose default holds about a hundred datagrams. A smaller
-    // buffer loses datagrams in bursts, which anti-entropy repairs.
+    // Only the privileged `SO_RCVBUFFORCE` can exceed `net.core.rmem_max`, whose default holds
+    // about a hundred datagrams. Failure is tolerable: a smaller buffer loses datagrams in bursts,
+    // and anti-entropy repairs the loss.
     let _smaller = sockopt::set_socket_recv_buffer_size_force(&socket, RECV_BUFFER_BYTES)
         .or_else(|_| sockopt::set_socket_recv_buffer_size(&socket, RECV_BUFFER_BYTES));
     rustix::net::bind(&socket, &address)?;

@@ -1,4 +1,4 @@
-//! Where the daemon's log goes.
+//! Sets up the daemon's logging to the systemd journal or to standard error.
 
 use std::{
     env,
@@ -20,7 +20,7 @@ use tracing_subscriber::{
 use super::config::{Log, LogFormat, LogLevel};
 use crate::log_layer::EscapingLayer;
 
-/// Why there is no log.
+/// An error that prevents logging from being initialized.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
     #[error(
@@ -32,20 +32,21 @@ pub enum LogError {
     AlreadyInitialized,
 }
 
-/// The log of this process; its level can change.
+/// A handle for changing the process's log level at run time.
 #[derive(Debug, Clone)]
 pub struct Logging {
     level: Handle<Targets, Registry>,
 }
 
 impl Logging {
-    /// Once per process.
+    /// Installs the global tracing subscriber. Fails if it is called twice in one process.
     pub fn start(log: &Log) -> Result<Self, LogError> {
         let (level, handle) = reload::Layer::new(targets(&log.level));
         let format = resolve_format(log.format, &StderrInfo::detect());
         let output = output_layer(format)?;
         let output = match format {
-            // `journalctl` shows no fields.
+            // Include the fields in the message, because `journalctl` does not show them by
+            // default.
             LogFormat::Journal => EscapingLayer::with_fields_in_message(output),
             _ => EscapingLayer::new(output),
         };
@@ -57,7 +58,8 @@ impl Logging {
         Ok(Self { level: handle })
     }
 
-    /// Logs nothing; the level lives as long as the layer.
+    /// Creates a handle that is not connected to any subscriber. The handle works only while the
+    /// returned layer is alive.
     #[cfg(test)]
     pub(super) fn unattached() -> (Self, reload::Layer<Targets, Registry>) {
         let (layer, level) = reload::Layer::new(Targets::new());
@@ -71,7 +73,8 @@ impl Logging {
     }
 }
 
-/// What is asked for, without what a library warns of that needs nobody: an answer that came after its question was given up.
+/// Builds the log filter for `level`. Unless `level` mentions `netlink_proto`, suppresses that
+/// crate's harmless warnings about replies to cancelled requests.
 fn targets(level: &LogLevel) -> Targets {
     const LIBRARY: &str = "netlink_proto";
     let targets = level.targets().clone();
@@ -81,12 +84,13 @@ fn targets(level: &LogLevel) -> Targets {
     }
 }
 
-/// What [`LogFormat::Auto`] goes by.
+/// The properties of standard error from which [`LogFormat::Auto`] selects a format.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct StderrInfo {
-    /// `JOURNAL_STREAM`: device and inode of the stream that systemd connected to the journal.
+    /// The value of `$JOURNAL_STREAM`: the device and inode of the stream that systemd connected to
+    /// the journal.
     journal_stream: Option<String>,
-    /// Device and inode of standard error.
+    /// The device and inode numbers of standard error.
     stderr: Option<(u64, u64)>,
     terminal: bool,
 }
@@ -103,7 +107,8 @@ impl StderrInfo {
         }
     }
 
-    /// Standard error is the journal's (systemd.exec(5), `$JOURNAL_STREAM`).
+    /// Returns whether standard error is connected to the journal. See `$JOURNAL_STREAM` in
+    /// systemd.exec(5).
     fn is_journal(&self) -> bool {
         let stream = self.journal_stream.as_deref().and_then(|stream| {
             let (device, inode) = stream.split_once(':')?;
@@ -169,7 +174,7 @@ mod tests {
     #[test]
     fn auto_format_uses_journal_only_if_stderr_is_the_journal_stream() {
         assert_eq!(auto_format(Some("9:1234"), false), LogFormat::Journal);
-        // The variable is inherited by processes whose standard error is another.
+        // A process can inherit `JOURNAL_STREAM` even though its standard error is redirected.
         assert_eq!(auto_format(Some("9:1235"), false), LogFormat::Json);
         assert_eq!(auto_format(Some("9:1235"), true), LogFormat::Text);
         assert_eq!(auto_format(Some("no numbers"), true), LogFormat::Text);

@@ -1,7 +1,7 @@
-//! The members that this node trusts: [`TrustSource`] by the newest view, or on a manager by the log.
+//! Tracks the cluster members that TLS accepts, as a [`TrustSource`].
 //!
-//! A view contains the present members; the log also contains those that left or were evicted. A
-//! node that is in neither is refused as well.
+//! A worker uses its newest cluster view, which lists the current members. A manager uses the full
+//! cluster state, which also lists the nodes that left or were evicted. Unknown nodes are rejected.
 
 use std::{
     collections::HashMap,
@@ -21,17 +21,18 @@ use overlay_core::{
 
 use super::tls::TrustSource;
 
-/// The members at one version of the log.
+/// The trusted roots and member statuses at one version of the cluster state.
 #[derive(Debug)]
 struct MemberSnapshot {
     version: ViewVersion,
-    /// Whether this comes from the log, which says more than the view of the same version.
+    /// Whether the snapshot comes from a manager's full cluster state. Such a snapshot is more
+    /// complete than one from a view of the same version, and takes precedence.
     from_log: bool,
     trust: Arc<TrustBundle>,
     statuses: HashMap<NodeId, MemberStatus>,
 }
 
-/// The members of the cluster, as far as this node knows them at the moment.
+/// This node's latest known list of cluster members and trusted root CAs.
 #[derive(Debug)]
 pub struct LiveMembers {
     cluster: ClusterId,
@@ -39,7 +40,8 @@ pub struct LiveMembers {
 }
 
 impl LiveMembers {
-    /// Starts with the members of a view. A manager continues with its log once it has it.
+    /// Starts with the members in `view`. A manager later switches to its full cluster state
+    /// through [`Self::update_from_log`].
     pub fn new(view: &ClusterView) -> Self {
         Self {
             cluster: view.cluster,
@@ -47,19 +49,19 @@ impl LiveMembers {
         }
     }
 
-    /// Replaces the members by those of `view`, unless it is older or belongs to another cluster.
-    /// Returns whether it did.
+    /// Replaces the members with those in `view`, unless `view` is older or belongs to another
+    /// cluster. Returns whether they were replaced.
     pub fn update_from_view(&self, view: &ClusterView) -> bool {
         view.cluster == self.cluster
             && self.replace_if_newer(view.version, || snapshot_from_view(view))
     }
 
-    /// Replaces the members by those of the managers' log, under the same conditions.
+    /// Like [`Self::update_from_view`], but takes the members from a manager's full cluster state.
     pub fn update_from_log(&self, log: &ClusterState) -> bool {
         log.id() == self.cluster && self.replace_if_newer(log.version(), || snapshot_from_log(log))
     }
 
-    /// The role of a node; `None` if it is not a member.
+    /// Returns the role of `node`, or `None` if it is not a member.
     pub fn role(&self, node: &NodeId) -> Option<Role> {
         match self.member_status(*node) {
             MemberStatus::Member { role, .. } => Some(role),
@@ -67,7 +69,7 @@ impl LiveMembers {
         }
     }
 
-    /// The version of the log to which the members belong.
+    /// Returns the version of the cluster state from which the members were taken.
     pub fn version(&self) -> ViewVersion {
         self.read(|snapshot| snapshot.version)
     }
@@ -80,7 +82,8 @@ impl LiveMembers {
         if version < self.version() {
             return false;
         }
-        // This happens before the lock is taken, so that handshakes do not wait for it.
+        // Build the snapshot before taking the write lock, so that TLS handshakes are not blocked
+        // meanwhile.
         let next = build();
         let mut snapshot = self
             .snapshot
@@ -157,7 +160,7 @@ mod tests {
         view.peers.remove(&testing::id(2));
         assert!(members.update_from_view(&view));
         assert_eq!(status(2), MemberStatus::Unknown);
-        // These views are older, or belong to another cluster.
+        // An older view and a view of another cluster are both ignored.
         let mut older = testing::view();
         assert!(!members.update_from_view(&older));
         older.version.incarnation += 1;
@@ -180,7 +183,7 @@ mod tests {
         };
         apply(&mut state, evict);
         assert!(members.update_from_log(state.cluster().unwrap()));
-        // The node's view of the same version says less and changes nothing.
+        // A view of the same version is less complete than the cluster state, so it is ignored.
         assert!(!members.update_from_view(&view(&state, 1)));
         assert_eq!(members.member_status(node(2)), MemberStatus::Evicted);
         assert_eq!(members.member_status(node(3)), MemberStatus::Left);

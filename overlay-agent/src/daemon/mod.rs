@@ -1,8 +1,8 @@
-//! The daemon: what holds the cluster core together with disks, sockets and clocks.
+//! The daemon, which connects the sans-I/O logic in [`overlay_core`] to disks, sockets and clocks.
 //!
-//! [`run`] starts an [`agent`] and serves it at the [`api`]. The agent makes this host a node of a
-//! cluster: its [`node`], its [`control`] connections over [`tls`], and on a manager its part of the
-//! [`managers`]' log in a [`store`].
+//! [`run`] starts an [`agent`] and serves it through the local [`api`]. While the host belongs to a
+//! cluster, the agent runs a [`node`], which has [`control`] connections to other nodes over
+//! [`tls`]. A manager also runs Raft ([`managers`]) and persists the Raft log in a [`store`].
 
 pub mod agent;
 pub mod api;
@@ -47,7 +47,7 @@ use self::{
     service::{ServiceLifecycle, ServiceSignal},
 };
 
-/// Runs the daemon until it is told to stop.
+/// Runs the daemon until it receives SIGTERM or SIGINT.
 pub async fn run(mut context: DaemonContext) -> anyhow::Result<()> {
     let mut service = ServiceLifecycle::start().context("failed to install signal handlers")?;
     let config = context.config();
@@ -107,7 +107,7 @@ pub async fn run(mut context: DaemonContext) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What the configuration says to the agent.
+/// Derives the agent's options from the configuration.
 fn agent_options(
     config: &Config,
     join_policy: Option<Arc<dyn JoinPolicy>>,

@@ -1,4 +1,4 @@
-//! What packages install beside the programs fits what the programs do.
+//! Tests that the packaged systemd units, sysctls and related files match the agent's behaviour.
 
 use std::{fs, io, path::Path, process::Command};
 
@@ -24,7 +24,8 @@ const NETWORK: &str = include_str!("../../../docs/systemd/overlay.network");
 const INSTALL_DOC: &str = include_str!("../../../docs/install.md");
 const OPERATION_DOC: &str = include_str!("../../../docs/operation.md");
 const PROGRAM: &str = "/usr/bin/overlay-agent";
-/// Of 100. With all that the agent needs the unit has 39.
+/// The maximum exposure score, out of 100, that `systemd-analyze security` may report. With the
+/// permissions that the agent needs, the unit scores 39.
 const MAX_EXPOSURE_ARG: &str = "--threshold=42";
 
 fn unit_setting(key: &str) -> &'static str {
@@ -65,7 +66,7 @@ fn unit_directories_and_group_match_default_config() {
     assert!(SYSUSERS.lines().any(|line| line == group), "{SYSUSERS}");
 }
 
-/// Lines that say something.
+/// Returns the lines of `file` that are neither empty nor comments.
 fn config_lines(file: &'static str) -> impl Iterator<Item = &'static str> {
     file.lines()
         .filter(|line| !line.is_empty() && !line.starts_with('#'))
@@ -74,7 +75,7 @@ fn config_lines(file: &'static str) -> impl Iterator<Item = &'static str> {
 #[test]
 fn modules_are_loaded_outside_of_the_sandbox() {
     let before: Vec<_> = unit_setting("ExecStartPre").split(' ').collect();
-    // Not of weight, and with all privileges.
+    // The prefix `-` makes systemd ignore a failure, and `+` runs the command with full privileges.
     assert_eq!(before[0], format!("-+{PROGRAM}"));
     command::definition().try_get_matches_from(before).unwrap();
 }
@@ -142,7 +143,7 @@ fn the_manual_installs_and_removes_every_file() {
         let installed = installed.unwrap_or_else(|| panic!("install.md does not install {source}"));
         assert!(
             OPERATION_DOC.contains(installed),
-            "operation.md leaves {installed}"
+            "operation.md does not remove {installed}"
         );
     }
 }
@@ -162,7 +163,8 @@ fn unit_passes_systemd_verify_and_security_checks() {
 fn systemd_analyze(name: &str, unit: &str, arguments: &[&str]) {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join(name);
-    // The program is not installed here.
+    // `systemd-analyze` checks that the executable exists. The agent is not installed during tests,
+    // so substitute the test binary.
     let test_binary = std::env::current_exe().unwrap();
     fs::write(&path, unit.replace(PROGRAM, test_binary.to_str().unwrap())).unwrap();
     let output = Command::new("systemd-analyze")
@@ -172,14 +174,14 @@ fn systemd_analyze(name: &str, unit: &str, arguments: &[&str]) {
         .output();
     match output {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            println!("skipped: there is no systemd-analyze");
+            println!("skipped: systemd-analyze is not installed");
         }
         output => {
             let output = output.unwrap();
             let text = [output.stdout, output.stderr].concat();
             let text = String::from_utf8_lossy(&text).into_owned();
             assert!(output.status.success(), "{arguments:?}: {text}");
-            // An unknown setting is a warning only.
+            // Also check the output, because an unknown setting causes only a warning.
             let relevant = text
                 .lines()
                 .filter(|line| line.contains(&format!("{name}:")));

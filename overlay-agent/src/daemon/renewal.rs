@@ -1,9 +1,10 @@
-//! Renews this node's certificate. A manager issues its own; other nodes ask the managers.
+//! Renews this node's TLS certificate. A manager issues its own, and a worker requests one from the
+//! managers.
 //!
-//! [`overlay_core::cluster::identity::renewal`] decides when a renewal is due. A new certificate is
-//! on disk, after the roots that it belongs to, before connections use it. A renewal that fails is
-//! tried again at another manager, after longer and longer pauses. The node's traffic does not need
-//! the certificate.
+//! [`overlay_core::cluster::identity::renewal`] decides when a renewal is due. The trusted roots
+//! and then the new certificate are written to disk before connections use the certificate. A
+//! failed renewal is retried with other managers and increasing delays. Container traffic does not
+//! depend on the certificate.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -34,45 +35,46 @@ use super::{
 };
 use crate::state::{StateError, membership::MembershipFiles};
 
-/// The longest sleep, because the clock of the host may be set meanwhile.
+/// Maximum time between checks for a due renewal. The sleep is limited because the host's clock may
+/// be changed in the meantime.
 const MAX_SLEEP: Duration = Duration::from_secs(600);
 
-/// The shortest time between two renewals. A manager that lags may issue a certificate that is
-/// already due for renewal.
+/// Minimum interval between renewals. A lagging manager may issue a certificate that is already due
+/// for renewal.
 const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 
-/// What [`CertificateRenewer`] needs to know of the cluster.
+/// Provides [`CertificateRenewer`] with this node's role, the managers, and local certificate
+/// issuance.
 pub trait RenewalContext: Send + Sync + 'static {
-    /// The role of this node; `None` if it is not a member.
+    /// Returns this node's role, or `None` if it is not a member.
     fn role(&self) -> Option<Role>;
-    /// The managers that can be asked, without this node.
+    /// Returns the ID and control address of each manager other than this node.
     fn managers(&self) -> Vec<(NodeId, SocketAddr)>;
-    /// Issues a certificate for this node, on a manager that has the log; `None` on other nodes.
+    /// Issues a certificate for this node locally. Returns `None` unless this node is a manager
+    /// that has the cluster state.
     fn issue(&self, key: &NodeKey, role: Role) -> Option<Result<RenewedCertificate, String>>;
 }
 
-/// Why the certificate was not renewed.
+/// An error that prevented the renewal of this node's certificate.
 #[derive(Debug, thiserror::Error)]
 pub enum RenewalError {
-    /// The clock of this host cannot be read.
     #[error("cannot read this host's clock{REMEDY}set the system time")]
     NoClock,
-    /// The node was removed from the cluster, or its view does not contain it yet.
+    /// This node was removed from the cluster, or its cluster view does not list it yet.
     #[error(
         "this node is missing from its own copy of the member list{REMEDY}wait for the next \
          cluster state update, or join the cluster again"
     )]
     NotMember,
-    /// The managers would not accept the present certificate.
+    /// The current certificate is invalid, so the managers would reject a renewal request.
     #[error("{0}; until this is fixed, this node cannot renew its certificate automatically")]
     Certificate(#[from] CertificateError),
-    /// The request for a certificate cannot be made.
     #[error("failed to create the certificate signing request: {0}")]
     Request(#[from] AuthorityError),
-    /// The view contains no manager.
+    /// The cluster view lists no other manager.
     #[error("this node does not know of any manager that could renew its certificate")]
     NoManager,
-    /// The error of this manager, or of the last one that was asked.
+    /// This node is a manager and failed to issue its own certificate. Holds the error message.
     #[error("{0}")]
     Issue(String),
     #[error(transparent)]
@@ -82,15 +84,15 @@ pub enum RenewalError {
     Identity(#[from] TlsIdentityError),
     #[error(transparent)]
     State(#[from] StateError),
-    /// The thread that writes the certificate ended early.
+    /// The blocking task that writes the certificate panicked or was cancelled.
     #[error("failed to write the new certificate: {0}")]
     Task(#[from] tokio::task::JoinError),
 }
 
-/// The result of one attempt.
+/// The outcome of a successful [`CertificateRenewer::step`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RenewalStep {
-    /// No renewal is due for this long, unless the view or the log changes.
+    /// No renewal is due. Check again after this duration, or when the cluster state changes.
     Idle(Duration),
     Renewed,
 }
@@ -106,8 +108,8 @@ pub struct CertificateRenewer<R> {
 }
 
 impl<R: RenewalContext> CertificateRenewer<R> {
-    /// `own` is the certificate that `client` and the servers of this node use. `rng` must be
-    /// seeded by the operating system.
+    /// `identity` must be the TLS identity that `client` and this node's control server use. `rng`
+    /// must be seeded by the operating system.
     pub fn new(
         key: NodeKey,
         identity: Arc<TlsIdentity>,
@@ -126,8 +128,8 @@ impl<R: RenewalContext> CertificateRenewer<R> {
         }
     }
 
-    /// Renews the certificate whenever it is due, and checks again whenever `changed` reports a
-    /// change of the view or the log. Returns when the sender of `changed` is gone.
+    /// Renews the certificate whenever it is due. Checks again each time `changed` signals a change
+    /// of the cluster state. Returns when the sender of `changed` is dropped.
     pub async fn run(mut self, mut changed: watch::Receiver<u64>) {
         let mut failures = 0;
         while changed.has_changed().is_ok() {
@@ -135,8 +137,8 @@ impl<R: RenewalContext> CertificateRenewer<R> {
             let step = self.step().await;
             failures = if step.is_err() { failures + 1 } else { 0 };
             match step {
-                // The next pass finds out whether the time is over, something changed, or the
-                // sender is gone.
+                // The result is not needed: the next iteration handles a timeout, a change and a
+                // dropped sender alike.
                 Ok(RenewalStep::Idle(time)) => drop(timeout(time, changed.changed()).await),
                 Ok(RenewalStep::Renewed) => sleep(MIN_RENEWAL_INTERVAL).await,
                 Err(error) => {
@@ -147,7 +149,7 @@ impl<R: RenewalContext> CertificateRenewer<R> {
         }
     }
 
-    /// Renews the certificate if that is due.
+    /// Renews the certificate once, if a renewal is due.
     pub async fn step(&mut self) -> Result<RenewalStep, RenewalError> {
         let now = self.client.tls().now().ok_or(RenewalError::NoClock)?;
         let role = self.context.role().ok_or(RenewalError::NotMember)?;
@@ -159,8 +161,8 @@ impl<R: RenewalContext> CertificateRenewer<R> {
             RenewalDecision::Due => false,
             RenewalDecision::Expired => true,
             RenewalDecision::Invalid(error) => {
-                // A manager can issue its own certificate even if others would not accept the
-                // present one.
+                // A manager can issue its own certificate even if the other managers would reject
+                // its current one.
                 let issued = self.context.issue(&self.key, role);
                 let renewed = issued.ok_or(error)?.map_err(RenewalError::Issue)?;
                 return self.install(renewed).await;
@@ -168,7 +170,8 @@ impl<R: RenewalContext> CertificateRenewer<R> {
         };
         let renewed = match self.context.issue(&self.key, role) {
             Some(Ok(issued)) => issued,
-            // This manager's log may lag, and that of another may not.
+            // Local issuance can fail because this manager's cluster state lags. Try the other
+            // managers.
             Some(Err(error)) => self
                 .renew_via_managers(expired)
                 .await
@@ -178,7 +181,7 @@ impl<R: RenewalContext> CertificateRenewer<R> {
         self.install(renewed).await
     }
 
-    /// Asks the managers in random order, until one renews the certificate.
+    /// Tries the managers in random order until one of them renews the certificate.
     async fn renew_via_managers(
         &mut self,
         expired: bool,
@@ -200,7 +203,8 @@ impl<R: RenewalContext> CertificateRenewer<R> {
         Err(last_error)
     }
 
-    /// Writes the roots and then the certificate to disk, and makes connections use it.
+    /// Writes the trusted roots and then the certificate to disk, and switches TLS to the new
+    /// certificate.
     async fn install(&self, renewed: RenewedCertificate) -> Result<RenewalStep, RenewalError> {
         let role = renewed.role;
         let certificate = renewed.certificate.clone();
@@ -210,7 +214,8 @@ impl<R: RenewalContext> CertificateRenewer<R> {
             files.save_certificate(&renewed.certificate)
         });
         let written = written.await;
-        // The certificate is used even if the disk is full, because the old one would expire.
+        // Use the new certificate even if writing it failed, because the old certificate would
+        // expire.
         self.identity.set_certificate(&certificate)?;
         written??;
         tracing::info!(%role, "renewed the node certificate");
@@ -234,7 +239,8 @@ async fn renew_via_manager(
     Ok(renewed)
 }
 
-/// Logs an error. The first ones are only debug events, because a manager may be restarting.
+/// Logs a failed renewal. The first two failures are logged at debug level, because a manager may
+/// only be restarting.
 fn log_failure(error: &RenewalError, failures: u32) {
     if failures < 3 {
         tracing::debug!(%error, failures, "failed to renew the node certificate; retrying");
@@ -284,7 +290,8 @@ mod tests {
         }
     }
 
-    /// Node `n`, with the log in its memory. A manager issues certificates from it.
+    /// A renewal context for test node `n`, backed by an in-memory cluster state. It issues
+    /// certificates if the node is a manager.
     struct FakeRenewalContext {
         n: u8,
         state: RwLock<LogState>,
@@ -421,7 +428,10 @@ mod tests {
             let now = self.identity.certificate();
             assert_ne!(now, before);
             let stored = self.files.load().unwrap().unwrap();
-            assert_eq!(stored.certificate, now, "the next start shows it too");
+            assert_eq!(
+                stored.certificate, now,
+                "the new certificate is stored on disk"
+            );
             self.assert_idle().await;
         }
 
@@ -485,7 +495,7 @@ mod tests {
         let error = fixture.renewer.step().await.unwrap_err();
         assert!(matches!(error, RenewalError::NoManager), "{error}");
         assert_eq!(fixture.identity.certificate(), before);
-        // A node that has left the cluster does not ask.
+        // A node that has left the cluster does not attempt a renewal.
         fixture.context.apply(Command::Leave { node: node(2) });
         let error = fixture.renewer.step().await.unwrap_err();
         assert!(matches!(error, RenewalError::NotMember), "{error}");

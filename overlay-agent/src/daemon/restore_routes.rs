@@ -13,7 +13,8 @@ use crate::{
 /// Restores as many routes as possible, and returns the errors.
 pub fn run(config_path: Option<&Path>) -> Vec<anyhow::Error> {
     let mut errors = Vec::new();
-    // The agent does not start with an invalid configuration, so the routes are needed for even longer.
+    // Continue despite an invalid configuration. The agent will not start in that case, so the
+    // routes are needed all the more.
     let config = config::load(config_path).unwrap_or_else(|error| {
         let context = "using the default state directory, because the configuration is invalid";
         errors.push(anyhow!("{context}: {error}"));

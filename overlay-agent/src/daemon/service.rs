@@ -1,5 +1,5 @@
-//! The daemon as a service: receives signals, and reports its state to the service manager
-//! (sd_notify(3)). Without a service manager the reports are dropped.
+//! Handles Unix signals, and reports the daemon's state to the service manager with sd_notify(3).
+//! Without a service manager, the notifications are discarded.
 
 use std::{io, time::Duration};
 
@@ -11,17 +11,17 @@ use tokio::{
     time::{Interval, MissedTickBehavior, interval},
 };
 
-/// A request to the daemon, made by a signal.
+/// The action that a Unix signal requests from the daemon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ServiceSignal {
-    /// SIGTERM or SIGINT.
+    /// SIGTERM or SIGINT: shut down.
     Stop,
-    /// SIGHUP: read the configuration again.
+    /// SIGHUP: reload the configuration.
     Reload,
 }
 
-/// The signals and the reports of this process. It is created before anything else, so that no
-/// signal is lost.
+/// Receives the process's signals and sends notifications to the service manager. Create it first
+/// at startup, so that no signal is lost.
 #[derive(Debug)]
 pub struct ServiceLifecycle {
     terminate: Signal,
@@ -32,7 +32,7 @@ pub struct ServiceLifecycle {
 }
 
 impl ServiceLifecycle {
-    /// Starts to receive signals. This needs a tokio runtime.
+    /// Installs the signal handlers. Must be called within a Tokio runtime.
     pub fn start() -> io::Result<Self> {
         Ok(Self {
             terminate: signal(SignalKind::terminate())?,
@@ -49,11 +49,12 @@ impl ServiceLifecycle {
         })
     }
 
-    /// Returns the next request. The main loop of the daemon must wait for this: the service
-    /// manager learns that the daemon is alive only during the wait, and restarts a daemon whose
-    /// main loop hangs.
+    /// Waits for the next signal, and sends watchdog keep-alives in the meantime.
     ///
-    /// Nothing is lost if the future is dropped.
+    /// The daemon's main loop must await this method. Keep-alives are sent only here, so the
+    /// service manager restarts a daemon whose main loop hangs.
+    ///
+    /// This method is cancel safe.
     pub async fn next_signal(&mut self) -> ServiceSignal {
         loop {
             tokio::select! {
@@ -65,13 +66,13 @@ impl ServiceLifecycle {
         }
     }
 
-    /// Its value becomes true when [`Self::notify_stopping`] is called.
+    /// Returns a receiver whose value becomes true when [`Self::notify_stopping`] is called.
     pub fn stop_receiver(&self) -> watch::Receiver<bool> {
         self.stop.subscribe()
     }
 
-    /// Reports that the daemon serves, at the start and at the end of [`Self::notify_reloading`]. `status`
-    /// is one line for the operator.
+    /// Reports that the daemon is ready, after startup or after a reload. `status` is the line that
+    /// `systemctl status` shows.
     pub fn notify_ready(&self, status: &str) {
         notify(&[
             NotifyState::Ready,
@@ -84,7 +85,8 @@ impl ServiceLifecycle {
         notify(&[NotifyState::Status(&single_line(status))]);
     }
 
-    /// Reports that the configuration is being read again. [`Self::notify_ready`] ends this.
+    /// Reports that the daemon is reloading its configuration. Call [`Self::notify_ready`]
+    /// afterward.
     pub fn notify_reloading(&self) {
         match NotifyState::monotonic_usec_now() {
             Ok(now) => notify(&[NotifyState::Reloading, now]),
@@ -92,14 +94,16 @@ impl ServiceLifecycle {
         }
     }
 
-    /// Reports that the daemon is stopping, and ends every task that watches [`Self::stop`].
+    /// Reports that the daemon is stopping, and signals every task that holds a
+    /// [`Self::stop_receiver`].
     pub fn notify_stopping(&self) {
         notify(&[NotifyState::Stopping]);
         self.stop.send_replace(true);
     }
 }
 
-/// The time between two signs of life: a third of what the service manager waits for.
+/// Returns the interval between watchdog keep-alives, which is a third of the service manager's
+/// `timeout`. Returns `None` if that is zero.
 fn watchdog_interval(timeout: Duration) -> Option<Duration> {
     Some(timeout / 3).filter(|period| !period.is_zero())
 }
@@ -113,7 +117,8 @@ async fn watchdog_tick(watchdog: &mut Option<Interval>) {
     }
 }
 
-/// Replaces control characters, because each line of a notification is an assignment of its own.
+/// Replaces control characters with spaces, because sd_notify treats each line as a separate
+/// assignment.
 fn single_line(status: &str) -> String {
     status.replace(visible::is_control, " ")
 }

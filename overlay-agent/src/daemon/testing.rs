@@ -1,4 +1,4 @@
-//! A small cluster with its log for tests: node 1 is its manager.
+//! Test helpers that build an in-memory cluster state in which node 1 is the manager.
 
 use std::time::Duration;
 
@@ -83,7 +83,7 @@ pub fn initial_state() -> LogState {
     state
 }
 
-/// Applies what must be accepted.
+/// Applies `command` at [`NOW`]. Panics if it is rejected or leaves the state inconsistent.
 pub fn apply(state: &mut LogState, command: Command) -> CommandOutcome {
     apply_at(state, NOW, command)
 }
@@ -94,7 +94,7 @@ pub fn apply_at(state: &mut LogState, at: Timestamp, command: Command) -> Comman
     outcome.unwrap_or_else(|error| panic!("{error}"))
 }
 
-/// What node `n` is told.
+/// Returns the full cluster view that node `n` would receive from a manager.
 pub fn view(state: &LogState, n: u8) -> ClusterView {
     match state.cluster().unwrap().view_update(&node(n), None) {
         Ok(ViewUpdate::Full(view)) => *view,
@@ -102,7 +102,7 @@ pub fn view(state: &LogState, n: u8) -> ClusterView {
     }
 }
 
-/// Node `n` joins as a worker.
+/// Adds node `n` to the cluster as a worker.
 pub fn join(state: &mut LogState, n: u8) {
     let cluster = state.cluster().unwrap();
     let command = Command::Join {

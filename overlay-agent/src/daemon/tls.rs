@@ -1,11 +1,13 @@
-//! TLS between the nodes of a cluster: 1.3 alone, Ed25519 certificates of the cluster's authority
-//! on both sides, X25519, no resumption and no early data. Whom to let in is decided by
-//! [`overlay_core::cluster::identity`]; here it is put in the terms of rustls.
+//! TLS configuration for connections between nodes.
 //!
-//! A node serves four [`AlpnService`]s at one address, told apart by their ALPN protocol, which comes
-//! in the clear before anybody is known: each has its own [`ServerConfig`], because each asks
-//! something else of its client. A client names the node that it calls ([`server_name`]), and no
-//! other may answer; the name is not sent.
+//! Connections use TLS 1.3 with X25519, and Ed25519 certificates from the cluster's CA on both
+//! sides. Session resumption and early data are disabled. [`overlay_core::cluster::identity`]
+//! decides which peers to accept, and this module adapts those rules to rustls.
+//!
+//! A node serves four [`AlpnService`]s on one port. The client selects one with ALPN, which is sent
+//! unencrypted before authentication. Each service has its own [`ServerConfig`], because each
+//! authenticates clients differently. A client specifies the expected node with [`server_name`] and
+//! rejects any other node. That name is not transmitted.
 
 mod identity;
 mod peer;
@@ -39,31 +41,32 @@ pub use self::{
     peer::{PeerError, TlsPeer, verify_join_manager, verify_peer},
 };
 
-/// What this node knows of its cluster now. It is asked anew in every handshake.
+/// Supplies the current trusted roots and member statuses. Every TLS handshake queries it.
 pub trait TrustSource: fmt::Debug + Send + Sync {
-    /// The roots that are trusted.
+    /// Returns the cluster's currently trusted root CAs.
     fn trust(&self) -> Arc<TrustBundle>;
-    /// What the roster says of a node.
+    /// Returns the status of `node` in the member list.
     fn member_status(&self, node: NodeId) -> MemberStatus;
 }
 
-/// What a connection is for.
+/// The purpose of a control connection, which the client selects with ALPN.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum AlpnService {
-    /// Everything between members: both sides show valid certificates.
+    /// General requests between members. Both sides present valid certificates.
     Member,
-    /// A node that joins: it has no certificate, and a token that names the root.
+    /// A join request. The client has no certificate, and verifies the server against the root CA
+    /// that its join token identifies.
     Join,
-    /// A member whose certificate has expired: it may renew it and do nothing else.
+    /// Certificate renewal for a member whose certificate has expired. No other request is allowed.
     Renew,
-    /// Between managers: how they agree on their log.
+    /// Raft messages between managers.
     Raft,
 }
 
 impl AlpnService {
     pub const ALL: [Self; 4] = [Self::Member, Self::Join, Self::Renew, Self::Raft];
 
-    /// Name of its ALPN protocol.
+    /// Returns the ALPN protocol identifier of this service.
     pub const fn alpn(self) -> &'static [u8] {
         match self {
             Self::Member => b"overlay-member/1",
@@ -73,8 +76,9 @@ impl AlpnService {
         }
     }
 
-    /// The service that a client asks for. A newer release offers it in the protocols of its own, too, which
-    /// are passed over: one release back interoperates.
+    /// Selects the service from the client's ALPN list. Unknown protocols are ignored, because a
+    /// newer release also offers its own protocol versions. This lets adjacent releases
+    /// interoperate.
     pub fn from_client_hello(hello: &ClientHello<'_>) -> Result<Self, AlpnError> {
         let offers: Vec<&[u8]> = hello.alpn().into_iter().flatten().collect();
         let mut served = Self::ALL
@@ -88,32 +92,32 @@ impl AlpnService {
     }
 }
 
-/// Why a client is given no [`AlpnService`].
+/// The reason why a client's ALPN list does not select an [`AlpnService`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AlpnError {
-    /// It speaks TLS, and is no agent.
+    /// The client offered no overlay protocol.
     #[error("the peer did not request an overlay protocol, so it is not an overlay agent")]
     UnknownProtocol,
-    /// No agent does.
+    /// The client offered more than one service, which an agent never does.
     #[error(
         "the peer requested several overlay protocols in one connection, so it is not an overlay \
          agent"
     )]
     MultipleProtocols,
-    /// An agent, and too far from this release.
+    /// The client is an agent, but offered no protocol version that this release supports.
     #[error(
         "the peer uses protocol {offered} and this node uses {own}: the nodes are more than one \
          release apart, so upgrade the older one",
         own = escape(AlpnService::Member.alpn())
     )]
     IncompatibleRelease {
-        /// As it names what it speaks, shortened and escaped.
+        /// The protocol identifier that the client offered, truncated and escaped.
         offered: String,
     },
 }
 
 impl AlpnError {
-    /// Bytes of an offer that are quoted.
+    /// Maximum number of bytes of an offered protocol identifier to include in an error message.
     const MAX_QUOTED_BYTES: usize = 40;
 
     fn from_offers(offers: &[&[u8]]) -> Self {
@@ -131,7 +135,8 @@ fn escape(bytes: &[u8]) -> String {
     bytes.escape_ascii().to_string()
 }
 
-/// What all connections of a node have in common.
+/// The identity, trust source, clock and crypto provider that all of a node's TLS connections
+/// share.
 #[derive(Debug, Clone)]
 pub struct Tls {
     identity: Arc<TlsIdentity>,
@@ -154,17 +159,17 @@ impl Tls {
         }
     }
 
-    /// Whom this node believes.
+    /// Returns the source of trusted roots and member statuses that handshakes use.
     pub fn members(&self) -> &Arc<dyn TrustSource> {
         &self.members
     }
 
-    /// The clock of this host, if it can be read.
+    /// Returns the current wall-clock time, or `None` if the clock cannot be read.
     pub fn now(&self) -> Option<Timestamp> {
         now(&*self.clock)
     }
 
-    /// The server's side of a service.
+    /// Builds the rustls server configuration for `service`.
     pub fn server_config(&self, service: AlpnService) -> Result<ServerConfig, rustls::Error> {
         let builder = ServerConfig::builder_with_details(self.provider.clone(), self.clock.clone())
             .with_protocol_versions(&[&TLS13])?;
@@ -188,8 +193,8 @@ impl Tls {
         Ok(config)
     }
 
-    /// The client's side of a service for members: any but [`AlpnService::Join`]. The server is a member
-    /// with a valid certificate, and the one that [`server_name`] names.
+    /// Builds the rustls client configuration for any service except [`AlpnService::Join`]. The
+    /// server must present a valid certificate for the member that [`server_name`] identifies.
     pub fn client_config(&self, service: AlpnService) -> Result<ClientConfig, rustls::Error> {
         let config = ClientConfig::builder_with_details(self.provider.clone(), self.clock.clone())
             .with_protocol_versions(&[&TLS13])?
@@ -202,14 +207,16 @@ impl Tls {
     }
 }
 
-/// What a clock says, in the terms of certificates.
+/// Reads `clock` as a [`Timestamp`]. Returns `None` if the clock cannot be read.
 pub fn now(clock: &dyn TimeProvider) -> Option<Timestamp> {
     clock.current_time().map(peer::timestamp)
 }
 
-/// The client's side of a join: the server must be a manager whose certificate was issued by the
-/// root that the token names. Who it was, [`verify_join_manager`] says. Its name is that of no node: use
-/// [`join_server_name`].
+/// Builds the rustls client configuration for a join. The server must be a manager whose
+/// certificate was issued by `root`, the root CA that the join token identifies.
+///
+/// Connect with [`join_server_name`], because the manager's node ID is not known yet. After the
+/// handshake, [`verify_join_manager`] returns the manager's identity.
 pub fn join_client_config(
     root: RootDigest,
     clock: Arc<dyn TimeProvider>,
@@ -226,12 +233,13 @@ fn finish_client_config(mut config: ClientConfig, service: AlpnService) -> Clien
     config.alpn_protocols = vec![service.alpn().to_vec()];
     config.resumption = Resumption::disabled();
     config.enable_early_data = false;
-    // Who is called is nobody's business on the way.
+    // SNI is unencrypted, so it would reveal the target node's ID to observers.
     config.enable_sni = false;
     config
 }
 
-/// ring, with X25519 alone: both sides are this program.
+/// Returns the *ring* provider, restricted to X25519. No other group is needed, because both peers
+/// are overlay agents.
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(CryptoProvider {
         kx_groups: vec![ring::kx_group::X25519],
@@ -239,15 +247,15 @@ fn provider() -> Arc<CryptoProvider> {
     })
 }
 
-/// Domain of the names under which nodes are called. No resolver is ever asked for one.
+/// The domain suffix of the nodes' TLS server names. These names are never resolved through DNS.
 const NODE_DOMAIN: &str = ".node.overlay.internal";
 
-/// The name under which a client calls a node.
+/// Returns the TLS server name with which a client specifies that it expects to reach `node`.
 pub fn server_name(node: NodeId) -> ServerName<'static> {
     dns_name(format!("{node}{NODE_DOMAIN}"))
 }
 
-/// The name under which a joining node calls a manager that it does not know yet.
+/// Returns the placeholder TLS server name for a join, when the manager's node ID is not known yet.
 pub fn join_server_name() -> ServerName<'static> {
     dns_name("manager.overlay.internal".to_owned())
 }
@@ -256,7 +264,7 @@ fn dns_name(text: String) -> ServerName<'static> {
     ServerName::DnsName(DnsName::try_from(text).expect("letters, digits and dots"))
 }
 
-/// The node that [`server_name`] stands for.
+/// Extracts the node ID from a name that [`server_name`] created.
 fn parse_server_name(name: &ServerName<'_>) -> Option<NodeId> {
     match name {
         ServerName::DnsName(name) => name.as_ref().strip_suffix(NODE_DOMAIN)?.parse().ok(),
