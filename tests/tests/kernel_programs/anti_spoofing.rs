@@ -1,4 +1,4 @@
-//! A container sends only from its own MAC and addresses.
+//! Tests that `endpoint_tx` lets a container send only from its own MAC and IP addresses.
 
 use overlay_ebpf::abi::ids::mapped;
 use overlay_tests::testrun::{
@@ -36,11 +36,14 @@ pub fn rows() -> Vec<Row> {
     let mut group_source = good.clone();
     group_source[6] |= 1;
     vec![
-        tx("a device that is no endpoint's sends nothing", good.clone())
-            .on_device(device::UNDERLAY)
-            .drops(Reason::UnknownPort),
         tx(
-            "an endpoint of a closed network sends nothing",
+            "a frame from a device without an endpoint is dropped",
+            good.clone(),
+        )
+        .on_device(device::UNDERLAY)
+        .drops(Reason::UnknownPort),
+        tx(
+            "a frame from an endpoint of a closed network is dropped",
             good.clone(),
         )
         .with_maps(|fixture| {
@@ -48,39 +51,37 @@ pub fn rows() -> Vec<Row> {
         })
         .drops(Reason::UnknownNetwork),
         tx(
-            "an endpoint moved to a network that is not there sends nothing",
+            "a frame from an endpoint of an unknown network is dropped",
             good.clone(),
         )
         .with_maps(|fixture| fixture.add_local(UNKNOWN_VNI, A, device::A))
         .drops(Reason::UnknownNetwork),
         tx("another endpoint's MAC is spoofed", ping4(B, C).frame).drops(Reason::SpoofedMac),
         tx(
-            "a MAC that nobody has is spoofed",
+            "an unknown source MAC is spoofed",
             ping4(UNKNOWN_HOST, C).frame,
         )
         .drops(Reason::SpoofedMac),
         tx(
-            "a spoofed MAC is refused whatever the Ethertype",
+            "a spoofed MAC is dropped for any Ethertype",
             non_ip(B.mac, C.mac, 46).frame,
         )
         .drops(Reason::SpoofedMac),
-        tx("a group is no source", group_source).drops(Reason::SourceMacMulticast),
+        tx("a multicast source MAC is dropped", group_source).drops(Reason::SourceMacMulticast),
         tx("another endpoint's IPv4 address is spoofed", from4(B.ip4))
             .drops(Reason::SpoofedAddress),
+        tx("an unknown IPv4 source is spoofed", from4(UNKNOWN_HOST.ip4))
+            .drops(Reason::SpoofedAddress),
         tx(
-            "an IPv4 address that nobody has is spoofed",
-            from4(UNKNOWN_HOST.ip4),
-        )
-        .drops(Reason::SpoofedAddress),
-        tx(
-            "0.0.0.0 is nobody's address: there is no DHCP here",
+            "the source 0.0.0.0 is spoofed, because DHCP is not supported",
             from4([0; 4]),
         )
         .drops(Reason::SpoofedAddress),
-        tx("an IPv4 group is no source", from4([224, 0, 0, 1])).drops(Reason::SpoofedAddress),
+        tx("an IPv4 multicast source is dropped", from4([224, 0, 0, 1]))
+            .drops(Reason::SpoofedAddress),
         tx("127.0.0.1 is spoofed", from4([127, 0, 0, 1])).drops(Reason::SpoofedAddress),
         tx(
-            "the own address on another network is spoofed",
+            "the endpoint's address in another network is spoofed",
             good.clone(),
         )
         .with_maps(|fixture| {
@@ -92,11 +93,8 @@ pub fn rows() -> Vec<Row> {
         .drops(Reason::SpoofedAddress),
         tx("another endpoint's IPv6 address is spoofed", from6(B.ip6))
             .drops(Reason::SpoofedAddress),
-        tx(
-            "an IPv6 address that nobody has is spoofed",
-            from6(UNKNOWN_HOST.ip6),
-        )
-        .drops(Reason::SpoofedAddress),
+        tx("an unknown IPv6 source is spoofed", from6(UNKNOWN_HOST.ip6))
+            .drops(Reason::SpoofedAddress),
         tx(
             "`::1` is spoofed",
             from6([0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1]),
@@ -108,51 +106,49 @@ pub fn rows() -> Vec<Row> {
         )
         .drops(Reason::SpoofedAddress),
         tx(
-            "the own IPv4 address as an IPv6 one is nobody's",
+            "the endpoint's IPv4-mapped address is spoofed",
             from6(mapped(A.ip4)),
         )
         .drops(Reason::SpoofedAddress),
         tx(
-            "an IPv6 group is no source",
+            "an IPv6 multicast source is dropped",
             from6([0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1]),
         )
         .drops(Reason::SpoofedAddress),
-        tx("`::` sends to no single node", from6([0; 16])).drops(Reason::SpoofedAddress),
+        tx("unicast from `::` is dropped", from6([0; 16])).drops(Reason::SpoofedAddress),
         tx(
-            "the own link-local address may send",
+            "the endpoint's link-local address is a valid source",
             own_link_local.frame.clone(),
         )
         .redirects(outer4(TO_NIC4, PLAIN, &own_link_local))
         .leaves_marked(0, ORIGIN_PLAINTEXT)
         .sent(PEER4, own_link_local.frame.len()),
-        tx("a tag in the frame is refused", frames::tagged(&good, VLAN)).drops(Reason::VlanTag),
         tx(
-            "a service tag in the frame is refused",
+            "a VLAN tag in the frame is dropped",
+            frames::tagged(&good, VLAN),
+        )
+        .drops(Reason::VlanTag),
+        tx(
+            "a QinQ tag in the frame is dropped",
             frames::tagged(&good, QINQ),
         )
         .drops(Reason::VlanTag),
         tx(
-            "two tags in the frame are refused",
+            "two VLAN tags in the frame are dropped",
             frames::tagged(&frames::tagged(&good, VLAN), QINQ),
         )
         .drops(Reason::VlanTag),
-        tx("a tag beside the frame is refused", good.clone())
+        tx("a VLAN tag in the metadata is dropped", good.clone())
             .vlan_metadata(0x2007)
             .drops(Reason::VlanTag),
-        tx(
-            "a priority tag beside the frame is refused too",
-            good.clone(),
-        )
-        .vlan_metadata(0x2000)
-        .drops(Reason::VlanTag),
-        tx(
-            "a tag on a broadcast is refused before anything is replicated",
-            {
-                let mut frame = frames::tagged(&good, VLAN);
-                frame[..6].copy_from_slice(&BROADCAST);
-                frame
-            },
-        )
+        tx("a priority tag in the metadata is dropped", good.clone())
+            .vlan_metadata(0x2000)
+            .drops(Reason::VlanTag),
+        tx("a tagged broadcast is dropped before replication", {
+            let mut frame = frames::tagged(&good, VLAN);
+            frame[..6].copy_from_slice(&BROADCAST);
+            frame
+        })
         .with_maps(|fixture| fixture.set_flood_list(PLAIN, &[]))
         .drops(Reason::VlanTag),
         tx(
@@ -161,7 +157,7 @@ pub fn rows() -> Vec<Row> {
         )
         .drops(Reason::UnknownDestination),
         tx(
-            "it is not flooded where the network replicates, either",
+            "unknown unicast is not flooded even if replication is enabled",
             ping4(A, UNKNOWN_HOST).frame,
         )
         .with_maps(|fixture| {

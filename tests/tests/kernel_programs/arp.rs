@@ -1,4 +1,4 @@
-//! ARP from a container (RFC 826, RFC 5227).
+//! Tests how `endpoint_tx` handles ARP from a container (RFC 826, RFC 5227).
 
 use overlay_tests::testrun::{
     Row,
@@ -75,29 +75,29 @@ pub fn rows() -> Vec<Row> {
         )
         .with_maps(|fixture| fixture.maps.peers.clear())
         .redirects(reply((C.mac, C.ip4), A.ip4)),
-        tx("padding of a request stays behind the answer", padded).redirects(padded_reply),
+        tx("the reply keeps the request's padding", padded).redirects(padded_reply),
         tx(
             "a unicast request, as the kernel sends to confirm, is answered",
             unicast,
         )
         .redirects(reply((C.mac, C.ip4), A.ip4)),
         tx(
-            "a probe for an address in use is told so",
+            "a probe for an address in use gets a reply",
             request((A.mac, NO_IP), C.ip4),
         )
         .redirects(reply((C.mac, C.ip4), NO_IP)),
         tx(
-            "a probe for the asker's own address hears nothing",
+            "a probe for the sender's own address gets no reply",
             request((A.mac, NO_IP), A.ip4),
         )
         .drops(Reason::UnknownNeighbour),
         tx(
-            "an announcement of the own address is not answered",
+            "an announcement of the sender's address gets no reply",
             request(own, A.ip4),
         )
         .drops(Reason::UnknownNeighbour),
         tx(
-            "an unknown address is nobody's",
+            "a request for an unknown address gets no reply",
             request(own, UNKNOWN_HOST.ip4),
         )
         .drops(Reason::UnknownNeighbour),
@@ -128,12 +128,12 @@ pub fn rows() -> Vec<Row> {
         )
         .drops(Reason::SpoofedAddress),
         tx(
-            "the address of another may not be announced",
+            "an announcement of another endpoint's address is spoofed",
             request((A.mac, C.ip4), C.ip4),
         )
         .drops(Reason::SpoofedAddress),
         tx(
-            "a reply from 0.0.0.0 is no probe",
+            "a reply from 0.0.0.0 is not a valid probe",
             frames::ethernet(
                 C.mac,
                 A.mac,
@@ -153,7 +153,7 @@ pub fn rows() -> Vec<Row> {
         )
         .drops(Reason::SpoofedAddress),
         tx(
-            "a reply goes to the endpoint that it names, as any frame",
+            "a unicast reply is forwarded like any other frame",
             answer_to_c.clone(),
         )
         .redirects(outer4(TO_NIC4, PLAIN, &answer_inner))
@@ -178,7 +178,7 @@ pub fn rows() -> Vec<Row> {
     ] {
         rows.push(
             tx(
-                &format!("{description} is refused"),
+                &format!("{description} is dropped"),
                 frames::patch8(request(own, C.ip4), offset, value),
             )
             .drops(Reason::SpoofedAddress),

@@ -1,4 +1,5 @@
-//! The last barrier before the wire.
+//! Tests `underlay_audit`, the egress filter that is the last barrier against cleartext on the
+//! underlay.
 
 use overlay_ebpf::abi::{ConfigFlags, VtepRole, ids::mapped};
 use overlay_tests::testrun::{
@@ -36,7 +37,7 @@ fn datagram(vni: u32) -> Vec<u8> {
     frames::udp(50_000, PORT, &frames::vxlan(vni, &ping4(A, C).frame))
 }
 
-/// VXLAN from our VTEP to the peer's.
+/// Returns a VXLAN packet from the local VTEP to a peer, once over IPv4 and once over IPv6.
 fn vxlan_in_both_families(vni: u32) -> [(&'static str, Vec<u8>); 2] {
     [
         (
@@ -53,7 +54,8 @@ pub fn rows() -> Vec<Row> {
     [rows, layer3].concat()
 }
 
-/// The same packet on a device whose packets begin with the IP header. A test run demands 14 bytes.
+/// Converts a row for a layer 3 device by removing the Ethernet header. Returns `None` for non-IP
+/// frames, and for packets shorter than the 14 bytes that `BPF_PROG_TEST_RUN` requires.
 fn without_ethernet(row: &Row) -> Option<Row> {
     let ip = matches!(row.packet[12..14], [0x08, 0x00] | [0x86, 0xdd]);
     (ip && row.packet.len() >= 28).then(|| Row {
@@ -69,7 +71,7 @@ fn ethernet_rows() -> Vec<Row> {
     for (family, packet) in vxlan_in_both_families(PLAIN) {
         rows.push(
             audit(
-                format!("a plain frame of ours over {family} passes"),
+                format!("an unencrypted overlay frame over {family} passes"),
                 packet.clone(),
             )
             .marked(0, ORIGIN_PLAINTEXT)
@@ -95,7 +97,7 @@ fn ethernet_rows() -> Vec<Row> {
             for origin in [0, ORIGIN_PLAINTEXT, ORIGIN_ENCRYPT] {
                 rows.push(
                     audit(
-                        format!("barrier 3: {name} VNI over {family} of origin {origin:#x} does not leave in clear"),
+                        format!("barrier 3: cleartext with {name} VNI over {family} and origin {origin:#x} is dropped"),
                         packet.clone(),
                     )
                     .marked(0x6120_00a7, origin)
@@ -109,7 +111,7 @@ fn ethernet_rows() -> Vec<Row> {
         for offset in [0, 1, 2, 3, 7] {
             rows.push(
                 audit(
-                    format!("VXLAN over {family} with byte {offset} wrong is nobody's"),
+                    format!("VXLAN over {family} with invalid header byte {offset} is dropped"),
                     frames::patch8(packet.clone(), vxlan + offset, 0x41),
                 )
                 .marked(0, ORIGIN_PLAINTEXT)
@@ -129,7 +131,7 @@ fn ethernet_rows() -> Vec<Row> {
         for length in 14..vxlan {
             rows.push(
                 audit(
-                    format!("{length} bytes over {family} have no port to judge by"),
+                    format!("{length} bytes over {family} pass without a complete UDP header"),
                     frames::truncate(packet.clone(), length),
                 )
                 .passes(),
@@ -137,7 +139,7 @@ fn ethernet_rows() -> Vec<Row> {
         }
     }
     for (_, packet) in vxlan_in_both_families(0) {
-        rows.push(audit("VNI 0 is no network", packet).drops(Reason::VniZero));
+        rows.push(audit("VNI 0 is dropped", packet).drops(Reason::VniZero));
     }
     rows.extend(xfrm_bound_rows());
     rows.extend(shared_port_rows());
@@ -147,7 +149,8 @@ fn ethernet_rows() -> Vec<Row> {
     rows
 }
 
-/// Other software has VXLAN on the port, too: its VNIs are those of no network here.
+/// Rows for a VXLAN port that is shared with other software. That software's VNIs do not belong to
+/// any overlay network.
 fn shared_port_rows() -> Vec<Row> {
     let forged = out4(
         NON_PEER4,
@@ -157,25 +160,25 @@ fn shared_port_rows() -> Vec<Row> {
         &datagram(UNKNOWN_VNI),
     );
     let mut rows = vec![
-        audit("VXLAN of others to a peer's host leaves", forged.clone()),
-        audit("VXLAN of others with a peer's address does not", forged)
+        audit("foreign VXLAN to a peer's host passes", forged.clone()),
+        audit("foreign VXLAN from a peer's address is dropped", forged)
             .with_maps(|fixture| fixture.add_vtep(mapped(NON_PEER4), VtepRole::Remote, 9))
             .drops(Reason::CleartextEncryptedVni),
     ];
     for (family, packet) in vxlan_in_both_families(UNKNOWN_VNI) {
         rows.extend([
             audit(
-                format!("VXLAN of others over {family} leaves"),
+                format!("foreign VXLAN over {family} passes"),
                 packet.clone(),
             ),
             audit(
-                format!("a frame of ours over {family} whose network has closed does not"),
+                format!("an overlay frame of a closed network over {family} is dropped"),
                 packet.clone(),
             )
             .marked(0, ORIGIN_PLAINTEXT)
             .drops(Reason::CleartextEncryptedVni),
             audit(
-                format!("what was sent to XFRM over {family} does not leave in clear"),
+                format!("cleartext over {family} that was sent to XFRM is dropped"),
                 packet,
             )
             .marked(0, ORIGIN_ENCRYPT)
@@ -188,7 +191,7 @@ fn shared_port_rows() -> Vec<Row> {
     ] {
         rows.extend(vxlan_in_both_families(vni).map(|(family, packet)| {
             audit(
-                format!("VNI {vni} of ours over {family} is injected on a shared port, too"),
+                format!("injected overlay VNI {vni} over {family} is dropped on a shared port"),
                 packet,
             )
             .drops(reason)
@@ -199,7 +202,8 @@ fn shared_port_rows() -> Vec<Row> {
         .collect()
 }
 
-/// ESP that XFRM made of what a local process sent. A test run's packet has a socket.
+/// Rows for ESP that XFRM produced from a local process's packet. Packets in `BPF_PROG_TEST_RUN`
+/// always have a socket, so they look locally generated.
 fn local_socket_esp_rows() -> Vec<Row> {
     let v4 = Ipv4Fields::default();
     let esp = |spi: u32| [&spi.to_be_bytes()[..], &[0, 0, 0, 9], &[0x5a; 60]].concat();
@@ -262,7 +266,9 @@ fn local_socket_esp_rows() -> Vec<Row> {
         for origin in [0, ORIGIN_PLAINTEXT, ORIGIN_ESP_IN_UDP, ORIGIN_DELIVER] {
             rows.push(
                 audit(
-                    format!("ESP over {family} of origin {origin:#x} was made for a local process"),
+                    format!(
+                        "a local process's ESP over {family} with origin {origin:#x} is dropped"
+                    ),
                     own_esp.clone(),
                 )
                 .marked(0x6120_00a7, origin)
@@ -292,11 +298,12 @@ fn local_socket_esp_rows() -> Vec<Row> {
         .collect()
 }
 
-/// What `endpoint_tx` sent to XFRM is ESP or is dropped, whatever the maps hold and however it looks.
+/// Rows for packets that `endpoint_tx` passed to XFRM. Such a packet must be ESP or be dropped,
+/// regardless of its contents and of the state of the maps.
 fn xfrm_bound_rows() -> Vec<Row> {
     const MARK: u32 = 0x6120_00a7;
     let states: [(&str, Change); 6] = [
-        ("with all maps whole", |_| {}),
+        ("with all maps intact", |_| {}),
         ("without `config`", |fixture| fixture.maps.config = None),
         ("with `config` of another version", |fixture| {
             fixture.update_config(|config| config.abi_version = 0);
@@ -342,11 +349,11 @@ fn xfrm_bound_rows() -> Vec<Row> {
         ("VXLAN of a plain VNI", plain4),
         ("VXLAN of a plain VNI over IPv6", plain6),
         (
-            "VXLAN between addresses of nobody",
+            "VXLAN between unknown addresses",
             out4(NON_PEER4, OTHER4, &v4, UDP, &encrypted),
         ),
         (
-            "VXLAN over IPv6 between addresses of nobody",
+            "VXLAN over IPv6 between unknown addresses",
             out6(NON_PEER6, OTHER6, UDP, &encrypted),
         ),
         (
@@ -372,8 +379,8 @@ fn xfrm_bound_rows() -> Vec<Row> {
             "another Ethertype",
             non_ip(UNDERLAY_MAC, REMOTE4_MAC, 46).frame,
         ),
-        ("a cut IPv4 header", frames::truncate(whole4, 33)),
-        ("a cut IPv6 header", frames::truncate(whole6, 53)),
+        ("a truncated IPv4 header", frames::truncate(whole4, 33)),
+        ("a truncated IPv6 header", frames::truncate(whole6, 53)),
         ("an Ethernet header alone", vec![0; 14]),
     ];
     let esp = [
@@ -401,7 +408,7 @@ fn xfrm_bound_rows() -> Vec<Row> {
         for (description, packet) in &esp {
             rows.push(
                 audit(
-                    format!("{when}, {description} leaves, for tunnels to carry as they like"),
+                    format!("{when}, {description} passes and loses its origin tag"),
                     packet.clone(),
                 )
                 .marked(MARK, ORIGIN_ENCRYPT)
@@ -414,7 +421,7 @@ fn xfrm_bound_rows() -> Vec<Row> {
     rows
 }
 
-/// Traffic that is not ours.
+/// Rows for traffic that the overlay did not generate.
 fn unrelated_traffic_rows() -> Vec<Row> {
     let v4 = Ipv4Fields::default();
     let encrypted = datagram(ENCRYPTED);
@@ -431,17 +438,17 @@ fn unrelated_traffic_rows() -> Vec<Row> {
         )
         .passes(),
         audit(
-            "our VTEP sends cleartext to nobody",
+            "cleartext from the local VTEP to any host is dropped",
             out4(LOCAL4, NON_PEER4, &v4, UDP, &encrypted),
         )
         .drops(Reason::CleartextEncryptedVni),
         audit(
-            "nobody sends cleartext to a peer",
+            "cleartext from any host to a peer is dropped",
             out4(NON_PEER4, REMOTE4, &v4, UDP, &encrypted),
         )
         .drops(Reason::CleartextEncryptedVni),
         audit(
-            "nobody sends cleartext to a peer over IPv6",
+            "cleartext from any host to a peer over IPv6 is dropped",
             out6(NON_PEER6, REMOTE6, UDP, &encrypted),
         )
         .drops(Reason::CleartextEncryptedVni),
@@ -456,7 +463,7 @@ fn unrelated_traffic_rows() -> Vec<Row> {
         )
         .passes(),
         audit(
-            "our port as the source means nothing",
+            "the VXLAN port as the source port passes",
             out4(LOCAL4, REMOTE4, &v4, UDP, &frames::udp(PORT, 53, &[0; 60])),
         )
         .passes(),
@@ -504,7 +511,8 @@ fn unrelated_traffic_rows() -> Vec<Row> {
     ]
 }
 
-/// What would hide the port.
+/// Rows for fragments, IP options and extension headers, which could hide the UDP port from the
+/// filter.
 fn obscured_port_rows() -> Vec<Row> {
     let encrypted = datagram(ENCRYPTED);
     let first = Ipv4Fields {

@@ -1,4 +1,4 @@
-//! Frames that several tables share.
+//! Constants and packet builders that several test tables share.
 
 use overlay_ebpf::{abi::SaDirection, packet::flow};
 use overlay_tests::testrun::{
@@ -12,27 +12,31 @@ use overlay_tests::testrun::{
 
 pub use overlay_ebpf::abi::{DropReason as Reason, program};
 
-/// `skb->tc_index` of packets that `endpoint_tx` made: "ov" for encrypted, "op" for plain, and of
-/// decapsulated frames on a second way, "od" (`programs::origin`).
+/// The `skb->tc_index` tag ("ov") that `endpoint_tx` sets on packets to be encrypted. The
+/// `ORIGIN_*` constants mirror `programs::origin`: "op" tags packets of unencrypted networks, and
+/// "od" tags decapsulated frames that need a second pass for delivery.
 pub const ORIGIN_ENCRYPT: u16 = 0x6f76;
 pub const ORIGIN_PLAINTEXT: u16 = 0x6f70;
-/// Of ESP in UDP that `underlay_audit` has seen, "ou".
+/// The `skb->tc_index` tag ("ou") of an ESP-in-UDP packet that `underlay_audit` has already
+/// checked.
 pub const ORIGIN_ESP_IN_UDP: u16 = 0x6f75;
 pub const ORIGIN_DELIVER: u16 = 0x6f64;
 
-/// SPIs that this node sends with.
+/// The SPI of this node's outbound SA to the IPv4 peer.
 pub const OUT_SPI4: u32 = NODE << 12 | (SLOT4 as u32) << 4;
 pub const OUT_SPI6: u32 = NODE << 12 | (SLOT6 as u32) << 4;
 
-/// The SAs of [`OUT_SPI4`] and [`OUT_SPI6`].
+/// Adds the SAs for [`OUT_SPI4`] and [`OUT_SPI6`] to the maps.
 pub fn add_outbound_sas(fixture: &mut MapFixture) {
     fixture.add_sa(OUT_SPI4, PEER4, PEER4, SaDirection::Out);
     fixture.add_sa(OUT_SPI6, PEER6, PEER6, SaDirection::Out);
 }
 
-/// A frame, what the outer header must copy of it, and the hash that must choose its path.
+/// An inner frame, with the TOS that the outer header must copy and the flow hash that must select
+/// its path.
 ///
-/// The hash is the packet library's: its tests say what it must be good for, and any would do.
+/// The hash is computed with the packet library's own function. The library's tests check the
+/// quality of the hash.
 #[derive(Debug, Clone)]
 pub struct Inner {
     pub name: &'static str,
@@ -49,7 +53,7 @@ fn hash6(from: TestEndpoint, to: TestEndpoint, protocol: u8, ports: u32) -> u32 
     flow::hash_v6(from.ip6, to.ip6, protocol, ports)
 }
 
-/// An IPv4 packet in a frame.
+/// Builds an Ethernet frame that contains an IPv4 packet.
 pub fn packet4(
     from: TestEndpoint,
     to: TestEndpoint,
@@ -65,7 +69,7 @@ pub fn packet4(
     )
 }
 
-/// An IPv6 packet in a frame.
+/// Builds an Ethernet frame that contains an IPv6 packet.
 pub fn packet6(
     from: TestEndpoint,
     to: TestEndpoint,
@@ -150,7 +154,7 @@ pub fn udp6(
     }
 }
 
-/// A TCP segment; only the fields that anyone reads are filled.
+/// Builds a TCP segment with `payload` bytes of data. Only the ports and the header length are set.
 pub fn tcp_segment(source: u16, destination: u16, payload: usize) -> Vec<u8> {
     let mut segment = vec![0; 20 + payload];
     segment[..2].copy_from_slice(&source.to_be_bytes());
@@ -201,7 +205,7 @@ pub fn tcp6(
     }
 }
 
-/// A frame that is neither IP nor ARP, with this many bytes of payload.
+/// Builds a frame that is neither IP nor ARP, with `payload` bytes of data.
 pub fn non_ip(from: Mac, to: Mac, payload: usize) -> Inner {
     let frame = frames::ethernet(to, from, LLDP, &vec![0xa5; payload]);
     Inner {
@@ -216,7 +220,7 @@ pub fn hash_non_ip(frame: &[u8]) -> u32 {
     flow::hash_ethernet(frame.first_chunk().expect("an Ethernet header"))
 }
 
-/// What must leave for the peer over IPv4.
+/// Builds the VXLAN packet that is expected when `inner` is sent to the IPv4 peer.
 pub fn outer4((destination, source): (Mac, Mac), vni: u32, inner: &Inner) -> Vec<u8> {
     let datagram = frames::udp(
         flow::source_port(inner.hash),
@@ -235,7 +239,7 @@ pub fn outer4((destination, source): (Mac, Mac), vni: u32, inner: &Inner) -> Vec
     )
 }
 
-/// What must leave for the peer over IPv6.
+/// Builds the VXLAN packet that is expected when `inner` is sent to the IPv6 peer.
 pub fn outer6((destination, source): (Mac, Mac), vni: u32, inner: &Inner) -> Vec<u8> {
     let datagram = frames::udp(
         flow::source_port(inner.hash),
@@ -255,13 +259,13 @@ pub fn outer6((destination, source): (Mac, Mac), vni: u32, inner: &Inner) -> Vec
     )
 }
 
-/// Destination and source MAC of what goes straight to the NIC.
+/// Destination and source MAC of a packet that is redirected straight to the underlay NIC.
 pub const TO_NIC4: (Mac, Mac) = (REMOTE4_MAC, UNDERLAY_MAC);
 pub const TO_NIC6: (Mac, Mac) = (REMOTE6_MAC, UNDERLAY_MAC);
-/// Destination and source MAC of what goes back into the stack.
+/// Destination and source MAC of a packet that re-enters the network stack for encryption.
 pub const TO_STACK: (Mac, Mac) = (REENTRY_MAC, REENTRY_MAC);
 
-/// An underlay packet from the peer over IPv4, with the whole UDP payload.
+/// Builds an underlay UDP packet from the IPv4 peer to `port` on this node.
 pub fn from_peer4(ip: &Ipv4Fields, port: u16, payload: &[u8]) -> Vec<u8> {
     let datagram = frames::udp(50_000, port, payload);
     frames::ethernet(
@@ -272,7 +276,7 @@ pub fn from_peer4(ip: &Ipv4Fields, port: u16, payload: &[u8]) -> Vec<u8> {
     )
 }
 
-/// An underlay packet from the peer over IPv6, with the whole UDP payload.
+/// Builds an underlay UDP packet from the IPv6 peer to `port` on this node.
 pub fn from_peer6(ip: &Ipv6Fields, port: u16, payload: &[u8]) -> Vec<u8> {
     let datagram = frames::udp(50_000, port, payload);
     frames::ethernet(
@@ -283,12 +287,12 @@ pub fn from_peer6(ip: &Ipv6Fields, port: u16, payload: &[u8]) -> Vec<u8> {
     )
 }
 
-/// A frame that the peer over IPv4 delivers.
+/// Encapsulates `frame` in a VXLAN packet from the IPv4 peer.
 pub fn vxlan_from_peer4(vni: u32, frame: &[u8]) -> Vec<u8> {
     from_peer4(&Ipv4Fields::default(), PORT, &frames::vxlan(vni, frame))
 }
 
-/// A frame that the peer over IPv6 delivers.
+/// Encapsulates `frame` in a VXLAN packet from the IPv6 peer.
 pub fn vxlan_from_peer6(vni: u32, frame: &[u8]) -> Vec<u8> {
     from_peer6(&Ipv6Fields::default(), PORT, &frames::vxlan(vni, frame))
 }

@@ -1,16 +1,19 @@
-//! Every drop reason is produced by a row, or stands here with where it is tested instead.
+//! Checks the coverage of the test tables. Every drop reason must be produced by a row or be listed
+//! here with an explanation.
 
 use std::collections::BTreeSet;
 
 use overlay_ebpf::abi::{DropReason, program};
 
-/// Where a packet has a security path, which a test run does not make.
+/// Source code of the tests whose packets have an XFRM security path, which `BPF_PROG_TEST_RUN`
+/// cannot create.
 const NEVER_ACCEPTED_SOURCE: &str = include_str!("../encrypted_never_accepted.rs");
 
-/// Where the maps of services have entries, and connections have a history.
+/// Source code of the tests that populate the service maps and track connections.
 const SERVICES_SOURCE: &str = include_str!("../plain_services.rs");
 
-/// Reasons out of reach of a test run: why, and the test that names them, if there is one.
+/// Drop reasons that no table row can produce. Each entry has an explanation and, if another test
+/// covers the reason, that test's source code.
 const TESTED_ELSEWHERE: [(DropReason, &str, Option<&str>); 8] = [
     (
         DropReason::ServiceNoPort,
@@ -49,7 +52,7 @@ const TESTED_ELSEWHERE: [(DropReason, &str, Option<&str>); 8] = [
     ),
     (
         DropReason::GsoOverIpv6,
-        "a test run makes no GSO type, and `ovl-hop` leaves no such packet to drop",
+        "BPF_PROG_TEST_RUN sets no GSO type, and `ovl-hop` segments such packets first",
         None,
     ),
 ];
@@ -64,13 +67,16 @@ fn every_drop_reason_is_covered_here_or_elsewhere() {
         let name = reason.name();
         let elsewhere = TESTED_ELSEWHERE.iter().find(|(known, ..)| known == reason);
         match (rows.contains(reason), elsewhere) {
-            (false, None) => panic!("{name} has neither"),
+            (false, None) => panic!("{name} has neither a row nor an entry in TESTED_ELSEWHERE"),
             (true, Some((_, explanation, _))) => {
                 panic!("{name} has a row: \"{explanation}\" is wrong")
             }
             (false, Some((_, _, Some(test)))) => {
                 let is_named = |end| test.contains(&format!("Reason::{name}{end}"));
-                assert!(is_named(',') || is_named(')'), "{name} is not there");
+                assert!(
+                    is_named(',') || is_named(')'),
+                    "the listed test does not mention {name}"
+                );
             }
             _ => {}
         }

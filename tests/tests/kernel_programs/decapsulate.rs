@@ -1,4 +1,5 @@
-//! Plain frames at TC ingress: outer headers off, ECN combined, into the endpoint.
+//! Tests how `underlay_rx` decapsulates unencrypted frames at TC ingress: it removes the outer
+//! headers, combines the ECN fields and redirects the frame to the endpoint.
 
 use overlay_ebpf::abi::ConfigFlags;
 use overlay_tests::testrun::{
@@ -14,7 +15,8 @@ fn rx(name: impl Into<String>, packet: Vec<u8>) -> Row {
     row(name, program::UNDERLAY_RX).packet(packet)
 }
 
-/// As Ethernet itself would pad it, where the kernel wants an IP header to stay.
+/// Returns `frame` as it looks after decapsulation. The kernel requires room for an IP header, so a
+/// frame shorter than 34 bytes is padded to Ethernet's minimum of 60.
 fn padded(frame: &[u8]) -> Vec<u8> {
     let mut frame = frame.to_vec();
     if frame.len() < 34 {
@@ -23,7 +25,7 @@ fn padded(frame: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// A ping from C to A.
+/// Builds an ICMPv6 echo request from C to A with the given IP addresses.
 fn packet6_between(source: Ip6, destination: Ip6) -> Vec<u8> {
     let message = frames::icmpv6(source, destination, (128, 0), [1, 2, 0, 1], &[0x5a; 56]);
     let packet = frames::ipv6(source, destination, ICMPV6, &message);
@@ -65,7 +67,7 @@ pub fn rows() -> Vec<Row> {
                 (0, "to the veth"),
                 (
                     ConfigFlags::REDIRECT_PEER,
-                    "to its peer where that is right",
+                    "with `bpf_redirect_peer` enabled",
                 ),
                 (ConfigFlags::XDP_DECAP, "with XDP on"),
             ] {
@@ -82,7 +84,7 @@ pub fn rows() -> Vec<Row> {
             rows.push(
                 rx(
                     format!(
-                        "{} of {length} bytes over {family}, with the inner family told",
+                        "{} of {length} bytes over {family}, with the DECAP_L3 flag",
                         inner.name
                     ),
                     packet,
@@ -102,20 +104,23 @@ pub fn rows() -> Vec<Row> {
     let link_local = packet6_between(C.link_local(), A.link_local());
     rows.extend([
         rx(
-            "a frame between link-local addresses is the endpoint's",
+            "a frame between link-local addresses is delivered",
             vxlan_from_peer4(PLAIN, &link_local),
         )
         .redirects(link_local.clone())
         .received(PEER4, link_local.len()),
-        rx("padding behind the outer packet goes with the frame", {
-            let mut packet = vxlan_from_peer4(PLAIN, &ping4(C, A).frame);
-            packet.extend([0; 7]);
-            packet
-        })
+        rx(
+            "padding after the outer packet is delivered with the frame",
+            {
+                let mut packet = vxlan_from_peer4(PLAIN, &ping4(C, A).frame);
+                packet.extend([0; 7]);
+                packet
+            },
+        )
         .redirects([&ping4(C, A).frame[..], &[0; 7]].concat())
         .received(PEER4, ping4(C, A).frame.len() + 7),
         rx(
-            "a mark from outside stays with the packet",
+            "an existing packet mark is preserved",
             vxlan_from_peer4(PLAIN, &ping4(C, A).frame),
         )
         .marked(0x4000, 0)
@@ -125,7 +130,8 @@ pub fn rows() -> Vec<Row> {
     rows
 }
 
-/// RFC 7348 section 5: ignored on receipt.
+/// Rows for the reserved bits of the VXLAN header, which a receiver must ignore (RFC 7348 section
+/// 5).
 fn reserved_bit_rows() -> Vec<Row> {
     let mut rows = Vec::new();
     for from in [C, D] {
@@ -159,8 +165,9 @@ fn reserved_bit_rows() -> Vec<Row> {
     rows
 }
 
-/// RFC 6040 section 4.2, figure 4. Rows: inner Not-ECT, ECT(1), ECT(0), CE; columns: outer the same.
-/// `None`: dropped.
+/// The ECN field after decapsulation (RFC 6040 section 4.2, figure 4), indexed by the inner and
+/// then the outer value. The order is Not-ECT, ECT(1), ECT(0), CE. `None` means that the packet is
+/// dropped.
 const ECN_DECAP_TABLE: [[Option<u8>; 4]; 4] = [
     [Some(0), Some(0), Some(0), None],
     [Some(1), Some(1), Some(1), Some(3)],
@@ -173,7 +180,7 @@ fn ecn_rows() -> Vec<Row> {
     for inner_ecn in 0..4u8 {
         for outer_ecn in 0..4u8 {
             let combined = ECN_DECAP_TABLE[usize::from(inner_ecn)][usize::from(outer_ecn)];
-            // DSCPs differ: the outer one stays outside.
+            // Use different DSCPs, to check that the outer DSCP is not copied to the inner packet.
             let (inner_dscp, outer_dscp) = (0x2e << 2, 0x0a << 2);
             let v4 = |ecn| Ipv4Fields {
                 tos: inner_dscp | ecn,
@@ -234,7 +241,7 @@ fn ecn_rows() -> Vec<Row> {
     };
     rows.push(
         rx(
-            "a congestion mark says nothing to other Ethertypes",
+            "a congestion mark is ignored for non-IP frames",
             from_peer4(&ip, PORT, &frames::vxlan(PLAIN, &frame)),
         )
         .redirects(frame.clone())
@@ -243,8 +250,9 @@ fn ecn_rows() -> Vec<Row> {
     rows
 }
 
-/// A test run makes GSO packets without a GSO type, which the kernel refuses to change: what became
-/// of the first header is seen, and that nothing is delivered.
+/// Rows for GSO packets. `BPF_PROG_TEST_RUN` sets no GSO type, so the kernel refuses to remove
+/// their headers. The rows can only check the rewritten Ethernet header and that the packet is
+/// dropped.
 fn gso_rows() -> Vec<Row> {
     [C, D]
         .into_iter()

@@ -1,5 +1,7 @@
-//! The xfrm interface. In a test run no packet has a security path, so the farthest that one comes
-//! is `ForeignTraffic`. What follows, the SA and delivery, is tested with IPsec: `encrypted_*`.
+//! Tests `decrypted_rx`, the BPF program on the xfrm interface.
+//!
+//! Packets in `BPF_PROG_TEST_RUN` have no security path, so even valid packets are dropped as
+//! `ForeignTraffic`. The `encrypted_*` tests cover the SA check and delivery with real IPsec.
 
 use overlay_tests::testrun::{
     Row,
@@ -81,11 +83,11 @@ pub fn rows() -> Vec<Row> {
         })
         .drops(Reason::ForeignTraffic),
         rx(
-            "a first fragment is a fragment",
+            "a first fragment is dropped",
             from_peer4(&fragment, PORT, &frames::vxlan(ENCRYPTED, &[0; 60])),
         )
         .drops(Reason::UnderlayFragment),
-        rx("a source that is no peer's", from_non_peer).drops(Reason::UnknownVtep),
+        rx("an unknown source VTEP", from_non_peer).drops(Reason::UnknownVtep),
         rx(
             "wrong flags over IPv4",
             frames::patch8(good4.clone(), 42, 0xf7),
@@ -93,7 +95,7 @@ pub fn rows() -> Vec<Row> {
         .drops(Reason::BadVxlanFlags),
         rx("VNI 0", vxlan_from_peer4(0, &ping4(C, A).frame)).drops(Reason::VniZero),
         rx(
-            "a UDP length that disagrees",
+            "an inconsistent UDP length",
             frames::patch16(good4.clone(), 38, 8),
         )
         .drops(Reason::BadUdpLength),

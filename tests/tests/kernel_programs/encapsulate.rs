@@ -1,4 +1,5 @@
-//! To a local endpoint as it is, to a peer with outer headers.
+//! Tests how `endpoint_tx` forwards unicast frames: unchanged to a local endpoint, and encapsulated
+//! to a peer.
 
 use overlay_ebpf::{
     abi::{NetworkFlags, PeerKey, ids::mapped},
@@ -20,13 +21,14 @@ fn tx(name: impl Into<String>, packet: &[u8]) -> Row {
     row(name, program::ENDPOINT_TX).packet(packet)
 }
 
-/// The mark by which XFRM finds the policy: fixed bits, and from bit 16 eight bits of slot and four
-/// of lane. By hand, for the layout that is the default.
+/// Computes the packet mark that selects the XFRM policy, for the default mark layout. Bits 16 to
+/// 19 hold the lane, bits 20 to 27 hold the slot, and the other bits are fixed.
 pub fn xfrm_mark(slot: u8, lanes: u8, hash: u32) -> u32 {
     0x6000_00a7 | (u32::from(slot) << 4 | u32::from(flow::lane(hash, lanes))) << 16
 }
 
-/// The frame must leave for the node of `to`, plain and encrypted.
+/// Returns two rows that expect `inner` to be encapsulated for the node of `to`: one on the
+/// unencrypted network and one on the encrypted network.
 fn expect_encapsulated(name: &str, to: TestEndpoint, inner: &Inner) -> [Row; 2] {
     let over6 = to.mac == D.mac;
     let family = if over6 { "IPv6" } else { "IPv4" };
@@ -44,12 +46,15 @@ fn expect_encapsulated(name: &str, to: TestEndpoint, inner: &Inner) -> [Row; 2] 
     };
     let length = inner.frame.len();
     [
-        tx(format!("{name} leaves plain over {family}"), &inner.frame)
-            .redirects(outer(to_nic, PLAIN))
-            .leaves_marked(0, ORIGIN_PLAINTEXT)
-            .sent(peer, length),
         tx(
-            format!("{name} goes to be encrypted over {family}"),
+            format!("{name} is sent unencrypted over {family}"),
+            &inner.frame,
+        )
+        .redirects(outer(to_nic, PLAIN))
+        .leaves_marked(0, ORIGIN_PLAINTEXT)
+        .sent(peer, length),
+        tx(
+            format!("{name} is passed to XFRM over {family}"),
             &inner.frame,
         )
         .on_device(device::ENCRYPTED_A)
@@ -73,7 +78,8 @@ pub fn rows() -> Vec<Row> {
         ] {
             rows.extend(expect_encapsulated(inner.name, to, &inner));
         }
-        // Every ECN, and DSCPs with all bits among them: RFC 6040 section 4.1, RFC 2983.
+        // These values cover every ECN code point and every DSCP bit (RFC 6040 section 4.1, RFC
+        // 2983).
         for tos in [0x01, 0x02, 0x03, 0xb8, 0xfe, 0x2b, 0x55] {
             let ip = Ipv4Fields {
                 tos,
@@ -134,15 +140,18 @@ fn lane_rows() -> Vec<Row> {
         .flat_map(|slot| [1, 2, 3, 16].map(|lanes| with(slot, lanes)))
         .collect();
     rows.push(
-        tx("one lane and slot 0x12 make this very mark", &inner.frame)
-            .on_device(device::ENCRYPTED_A)
-            .with_maps(|fixture| fixture.update_peer(PEER4, |peer| peer.tx.lanes = 1))
-            .redirects(outer4(TO_STACK, ENCRYPTED, &inner))
-            .leaves_marked(0x6120_00a7, ORIGIN_ENCRYPT)
-            .sent(PEER4, inner.frame.len()),
+        tx(
+            "one lane and slot 0x12 produce the literal mark",
+            &inner.frame,
+        )
+        .on_device(device::ENCRYPTED_A)
+        .with_maps(|fixture| fixture.update_peer(PEER4, |peer| peer.tx.lanes = 1))
+        .redirects(outer4(TO_STACK, ENCRYPTED, &inner))
+        .leaves_marked(0x6120_00a7, ORIGIN_ENCRYPT)
+        .sent(PEER4, inner.frame.len()),
     );
     rows.push(
-        tx("another layout of the mark is followed", &inner.frame)
+        tx("a custom mark layout is used", &inner.frame)
             .on_device(device::ENCRYPTED_A)
             .with_maps(|fixture| {
                 fixture.update_peer(PEER4, |peer| {
@@ -174,7 +183,7 @@ fn local_delivery_rows() -> Vec<Row> {
             rows.push(
                 tx(
                     format!(
-                        "{} from device {ifindex} to a local endpoint goes as it is",
+                        "{} from device {ifindex} to a local endpoint is unchanged",
                         inner.name
                     ),
                     &inner.frame,
@@ -186,7 +195,7 @@ fn local_delivery_rows() -> Vec<Row> {
     }
     rows.push(
         tx(
-            "a GSO packet to a local endpoint stays whole",
+            "a GSO packet to a local endpoint is not segmented",
             &tcp4(A, B, 1, 2, 2800).frame,
         )
         .gso(1360, 3)
@@ -194,7 +203,7 @@ fn local_delivery_rows() -> Vec<Row> {
     );
     rows.push(
         tx(
-            "GSO under another Ethertype: nothing knows how to segment it behind outer headers",
+            "a non-IP GSO packet cannot be encapsulated",
             &non_ip(A.mac, C.mac, 1000).frame,
         )
         .gso(500, 2)
@@ -204,7 +213,7 @@ fn local_delivery_rows() -> Vec<Row> {
     rows
 }
 
-/// A container was made anew with another MAC, and its neighbour still sends to the old one.
+/// Rows for frames addressed to the old MAC of a container that was recreated with a new MAC.
 fn stale_mac_rows() -> Vec<Row> {
     let stale = |inner: &Inner| {
         let mut frame = inner.frame.clone();
@@ -222,12 +231,12 @@ fn stale_mac_rows() -> Vec<Row> {
         );
     }
     for inner in [ping4(A, B), ping6(A, B)] {
-        let name = format!("{} to an old MAC reaches the new one here", inner.name);
+        let name = format!("{} to an old MAC reaches the new one locally", inner.name);
         rows.push(tx(name, &stale(&inner)).redirects(inner.frame.clone()));
     }
     rows.push(
         tx(
-            "a frame without an address stays with its MAC",
+            "a non-IP frame to an old MAC is dropped",
             &stale(&non_ip(A.mac, C.mac, 46)),
         )
         .drops(Reason::UnknownDestination),
@@ -256,7 +265,7 @@ fn unreachable_peer_rows() -> Vec<Row> {
             })
             .drops(Reason::NoPeer),
         tx(
-            "a peer without an entry is not reached in secret either",
+            "a peer without an entry is not reached on an encrypted network",
             &to4,
         )
         .on_device(device::ENCRYPTED_A)
@@ -265,14 +274,14 @@ fn unreachable_peer_rows() -> Vec<Row> {
         })
         .drops(Reason::NoPeer),
         tx(
-            "barrier 1: without a live SA nothing secret leaves over IPv4",
+            "barrier 1: a frame over IPv4 is dropped without a live SA",
             &to4,
         )
         .on_device(device::ENCRYPTED_A)
         .with_maps(|fixture| fixture.update_peer(PEER4, |peer| peer.tx.lanes = 0))
         .drops(Reason::NoOutboundSa),
         tx(
-            "barrier 1: without a live SA nothing secret leaves over IPv6",
+            "barrier 1: a frame over IPv6 is dropped without a live SA",
             &to6,
         )
         .on_device(device::ENCRYPTED_A)
@@ -290,7 +299,7 @@ fn unreachable_peer_rows() -> Vec<Row> {
             .redirects(outer4(TO_NIC4, PLAIN, &ping4(A, C)))
             .leaves_marked(0, ORIGIN_PLAINTEXT)
             .sent(PEER4, to4.len()),
-        tx("a network that becomes encrypted closes at once", &to4)
+        tx("a network that becomes encrypted closes immediately", &to4)
             .with_maps(|fixture| {
                 fixture.update_network(PLAIN, |network| network.flags = NetworkFlags::ENCRYPTED);
                 fixture.update_peer(PEER4, |peer| peer.tx.lanes = 0);
@@ -316,7 +325,8 @@ fn unreachable_peer_rows() -> Vec<Row> {
     ]
 }
 
-/// Two frames written out, so that no builder stands between the table and the wire.
+/// A row whose input and expected output are literal bytes, so that a bug in the packet builders
+/// cannot hide a bug in the BPF program.
 fn literal_byte_rows() -> Vec<Row> {
     let lldp = [
         0x02, 0x42, 0x0a, 0x00, 0x09, 0x04, // destination: C
@@ -330,16 +340,16 @@ fn literal_byte_rows() -> Vec<Row> {
         0x08, 0x00, // IPv4
         0x45, 0x00, 0x00, 0x34, // 20 + 8 + 8 + 16 = 52 bytes
         0x00, 0x00, 0x40, 0x00, // don't fragment
-        0x40, 0x11, 0xb6, 0xb5, // 64 hops, UDP, checksum
+        0x40, 0x11, 0xb6, 0xb5, // TTL 64, UDP, checksum
         0xc0, 0x00, 0x02, 0x01, // from 192.0.2.1
         0xc0, 0x00, 0x02, 0x02, // to 192.0.2.2
         port_high, port_low, 0x12, 0xb5, // to port 4789
         0x00, 0x20, 0x00, 0x00, // 32 bytes, no checksum
-        0x08, 0x00, 0x00, 0x00, // the VNI is valid
+        0x08, 0x00, 0x00, 0x00, // VXLAN flags: the VNI is valid
         0x00, 0x13, 0x88, 0x00, // VNI 5000
     ];
     vec![
-        tx("sixteen bytes of LLDP over IPv4, written out", &lldp)
+        tx("sixteen bytes of LLDP over IPv4, as literal bytes", &lldp)
             .redirects([&over4[..], &lldp].concat())
             .leaves_marked(0, ORIGIN_PLAINTEXT)
             .sent(PEER4, lldp.len()),

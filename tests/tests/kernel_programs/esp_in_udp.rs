@@ -1,4 +1,5 @@
-//! ESP in UDP (RFC 3948): the UDP header comes off on the way in; on the way out it is no cleartext.
+//! Tests ESP in UDP (RFC 3948). On ingress, the UDP header is removed. On egress, the audit must
+//! not mistake the packet for cleartext.
 
 use overlay_ebpf::abi::SaDirection;
 use overlay_tests::testrun::{
@@ -84,7 +85,7 @@ fn decapsulation_rows() -> Vec<Row> {
             peer4_esp(&marked, &esp(SPI4)),
         ),
         (
-            "IPv4 of the least length",
+            "IPv4 of minimum length",
             peer4(&v4, &in_udp(&esp(SPI4)[..8])),
             peer4_esp(&v4, &esp(SPI4)[..8]),
         ),
@@ -94,7 +95,7 @@ fn decapsulation_rows() -> Vec<Row> {
             from6(REMOTE6, LOCAL6, ESP, &esp(SPI6)),
         ),
         (
-            "IPv6 of the least length",
+            "IPv6 of minimum length",
             peer6(&in_udp(&esp(SPI6)[..8])),
             from6(REMOTE6, LOCAL6, ESP, &esp(SPI6)[..8]),
         ),
@@ -111,9 +112,9 @@ fn decapsulation_rows() -> Vec<Row> {
                 program::UNDERLAY_RX_XDP,
                 packet.clone(),
             ),
-            // The setting is what makes it ours.
+            // Without `esp_in_udp_port`, the packet passes to the host unchanged.
             row(
-                format!("ESP in UDP over {name} is the host's while the setting is off"),
+                format!("ESP in UDP over {name} passes to the host when disabled"),
                 program::UNDERLAY_RX,
             )
             .packet(packet)
@@ -123,10 +124,10 @@ fn decapsulation_rows() -> Vec<Row> {
             }),
         ]);
     }
-    // A test run knows no GSO type; the kernel refuses all but TCP.
+    // `BPF_PROG_TEST_RUN` sets no GSO type, and the kernel only resizes GSO packets of type TCP.
     rows.push(
         receive(
-            "a superpacket of GRO",
+            "a packet merged by GRO",
             program::UNDERLAY_RX,
             peer4(&v4, &in_udp(&esp(SPI4))),
         )
@@ -140,7 +141,7 @@ fn peer4_esp(ip: &Ipv4Fields, payload: &[u8]) -> Vec<u8> {
     from4(REMOTE4, LOCAL4, ip, ESP, payload)
 }
 
-/// What shares the port.
+/// Rows for other traffic on the ESP-in-UDP port, such as IKE and NAT keep-alives, which must pass.
 fn pass_rows() -> Vec<Row> {
     let v4 = Ipv4Fields::default();
     let options = Ipv4Fields {
@@ -160,7 +161,8 @@ fn pass_rows() -> Vec<Row> {
     let ike = in_udp(&[&[0; 4][..], &[0x11; 60]].concat());
     let own_esp = in_udp(&esp(SPI4));
     let keep_alive = in_udp(&[0xff]);
-    // On Ethernet, a keep-alive is padded, and read with its padding it would have an SPI.
+    // Ethernet pads a keep-alive. If the padding were parsed as payload, the packet would appear to
+    // have an SPI.
     let padded = [peer4(&v4, &keep_alive), vec![0; 17]].concat();
     let mut rows = Vec::new();
     for program in RX_PROGRAMS {
@@ -186,15 +188,12 @@ fn pass_rows() -> Vec<Row> {
                     &[&[UDP, 0, 0, 1, 0, 0, 0, 7][..], &in_udp(&esp(SPI6))].concat(),
                 ),
             ),
-            pass("an SPI of others", peer4(&v4, &in_udp(&esp(0xdead_beef)))),
+            pass("a foreign SPI", peer4(&v4, &in_udp(&esp(0xdead_beef)))),
             pass(
-                "an SPI of others from a stranger over IPv6",
+                "a foreign SPI from an unknown host over IPv6",
                 from6(NON_PEER6, LOCAL6, UDP, &in_udp(&esp(0xdead_beef))),
             ),
-            pass(
-                "an SPI that we send with",
-                peer4(&v4, &in_udp(&esp(OUT_SPI4))),
-            ),
+            pass("an outbound SPI", peer4(&v4, &in_udp(&esp(OUT_SPI4)))),
             pass(
                 "our SPI to another host",
                 from4(NON_PEER4, REMOTE4, &v4, UDP, &own_esp),
@@ -232,12 +231,12 @@ fn drop_rows() -> Vec<Row> {
             |name: &str, packet: Vec<u8>, reason| receive(name, program, packet).drops(reason);
         rows.extend([
             drop(
-                "an SPI of ours in UDP from a stranger",
+                "an overlay SPI in UDP from an unknown host",
                 from4(NON_PEER4, LOCAL4, &v4, UDP, &in_udp(&esp(SPI4))),
                 Reason::UnknownVtep,
             ),
             drop(
-                "an SPI of ours in UDP from a stranger over IPv6",
+                "an overlay SPI in UDP from an unknown host over IPv6",
                 from6(NON_PEER6, LOCAL6, UDP, &in_udp(&esp(SPI6))),
                 Reason::UnknownVtep,
             ),
@@ -247,17 +246,17 @@ fn drop_rows() -> Vec<Row> {
                 Reason::UnknownVtep,
             ),
             drop(
-                "an SPI of ours in UDP from ourselves",
+                "an overlay SPI in UDP from the local VTEP",
                 from4(LOCAL4, LOCAL4, &v4, UDP, &in_udp(&esp(SPI4))),
                 Reason::UnknownVtep,
             ),
             drop(
-                "an SPI of ours in UDP from a mapped address",
+                "an overlay SPI in UDP from an IPv4-mapped address",
                 from6(mapped, LOCAL6, UDP, &in_udp(&esp(SPI4))),
                 Reason::UnknownVtep,
             ),
             drop(
-                "an SPI of ours in a first fragment",
+                "an overlay SPI in a first fragment",
                 peer4(&first, &in_udp(&esp(SPI4))),
                 Reason::UnderlayFragment,
             ),
@@ -334,7 +333,7 @@ fn egress_rows() -> Vec<Row> {
             )
             .marked(MARK, ORIGIN_ESP_IN_UDP),
             audit(
-                format!("ESP in UDP over {family} that XFRM did not make is injected"),
+                format!("ESP in UDP over {family} that bypassed XFRM is injected"),
                 packet.clone(),
             )
             .marked(MARK, 0)
@@ -347,21 +346,21 @@ fn egress_rows() -> Vec<Row> {
             .marked(MARK, ORIGIN_ENCRYPT)
             .drops(Reason::CleartextEncryptedVni),
             audit(
-                format!("barrier 3: ESP in UDP over {family} of another sender is none of ours"),
+                format!("barrier 3: ESP in UDP over {family} with another node's SPI is dropped"),
                 packet.clone(),
             )
             .with_maps(|fixture| fixture.update_config(|config| config.node = PEER4))
             .marked(MARK, ORIGIN_ENCRYPT)
             .drops(Reason::CleartextEncryptedVni),
             audit(format!("IKE over {family} leaves"), ike.clone()),
-            audit(format!("barrier 3: IKE over {family} is no ESP"), ike)
+            audit(format!("barrier 3: IKE over {family} is not ESP"), ike)
                 .marked(MARK, ORIGIN_ENCRYPT)
                 .drops(Reason::CleartextEncryptedVni),
             audit(
                 format!("barrier 3: VXLAN over {family} to the port of ESP in UDP is cleartext"),
                 injected_vxlan,
             )
-            // The node whose SPIs look like VXLAN.
+            // With this node index, a VXLAN header looks like one of the node's SPIs.
             .with_maps(|fixture| fixture.update_config(|config| config.node = 0x0800_0000 >> 12))
             .marked(MARK, ORIGIN_ENCRYPT)
             .drops(Reason::CleartextEncryptedVni),
@@ -369,13 +368,13 @@ fn egress_rows() -> Vec<Row> {
     }
     rows.extend([
         audit(
-            "barrier 3: a fragment of ESP in UDP is not seen to be ESP".into(),
+            "barrier 3: a fragment of ESP in UDP cannot be identified as ESP".into(),
             out4(&first, &in_udp(&esp(OUT_SPI4))),
         )
         .marked(MARK, ORIGIN_ENCRYPT)
         .drops(Reason::CleartextEncryptedVni),
         audit(
-            "barrier 3: an altered configuration makes no ESP of VXLAN".into(),
+            "barrier 3: an altered configuration cannot pass VXLAN as ESP".into(),
             out4(&v4, &frames::udp(50_000, PORT, &cleartext)),
         )
         .with_maps(|fixture| {

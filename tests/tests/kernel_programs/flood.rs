@@ -1,4 +1,5 @@
-//! Head-end replication. The clones really leave in a test run, and are captured.
+//! Tests head-end replication of broadcast and multicast. `BPF_PROG_TEST_RUN` really transmits the
+//! cloned packets, so the tests capture them.
 
 use overlay_tests::testrun::{
     Row,
@@ -12,7 +13,7 @@ use overlay_tests::testrun::{
 
 use super::common::*;
 
-/// The other ends, on which the captures listen.
+/// The ifindex of the container side of A's device, where the capture listens.
 const AT_A: u32 = device::A + 100;
 const AT_B: u32 = device::B + 100;
 const AT_ENCRYPTED_B: u32 = device::ENCRYPTED_B + 100;
@@ -106,16 +107,16 @@ fn egress_rows() -> Vec<Row> {
     let inner = as_broadcast(ping4(A, C));
     let length = inner.frame.len();
     rows.extend([
-        tx("nobody to replicate to", &inner)
+        tx("an empty flood list", &inner)
             .with_maps(|fixture| fixture.set_flood_list(PLAIN, &[]))
             .consumed()
             .captured(Vec::new()),
-        tx("a list of the sender alone", &inner)
+        tx("a flood list with only the sender", &inner)
             .with_maps(|fixture| fixture.set_flood_list(PLAIN, &[to_device(device::A)]))
             .consumed()
             .captured(Vec::new()),
         tx(
-            "a local target that is gone is counted, and the others get the frame",
+            "a missing local target is counted, and the others get the frame",
             &inner,
         )
         .with_maps(|fixture| {
@@ -178,23 +179,20 @@ fn egress_rows() -> Vec<Row> {
             })
             .drops(Reason::MulticastReplicationFailed)
             .captured(vec![(AT_ENCRYPTED_B, inner.frame.clone())]),
-        tx(
-            "a question for a neighbour that nobody knows goes to all",
-            &{
-                let frame = frames::ethernet(
-                    BROADCAST,
-                    A.mac,
-                    ARP,
-                    &frames::arp(1, (A.mac, A.ip4), ([0; 6], UNKNOWN_HOST.ip4)),
-                );
-                Inner {
-                    name: "",
-                    hash: hash_non_ip(&frame),
-                    frame,
-                    tos: 0,
-                }
-            },
-        )
+        tx("an ARP request for an unknown address is flooded", &{
+            let frame = frames::ethernet(
+                BROADCAST,
+                A.mac,
+                ARP,
+                &frames::arp(1, (A.mac, A.ip4), ([0; 6], UNKNOWN_HOST.ip4)),
+            );
+            Inner {
+                name: "",
+                hash: hash_non_ip(&frame),
+                frame,
+                tos: 0,
+            }
+        })
         .with_maps(|fixture| fixture.set_flood_list(PLAIN, &[to_device(device::B)]))
         .consumed()
         .captured(vec![(
@@ -206,7 +204,7 @@ fn egress_rows() -> Vec<Row> {
                 &frames::arp(1, (A.mac, A.ip4), ([0; 6], UNKNOWN_HOST.ip4)),
             ),
         )]),
-        tx("unicast goes to one", &ping4(A, C))
+        tx("unicast is not replicated", &ping4(A, C))
             .with_maps(|fixture| fixture.set_flood_list(PLAIN, &plain))
             .redirects(outer4(TO_NIC4, PLAIN, &ping4(A, C)))
             .leaves_marked(0, ORIGIN_PLAINTEXT)
@@ -256,7 +254,7 @@ fn ingress_rows() -> Vec<Row> {
         .received(PEER6, group6.len())
         .captured(to_everyone(&group6)),
         rx(
-            "an endpoint that is gone is counted, and the others get the frame",
+            "a missing endpoint is counted, and the others get the frame",
             vxlan_from_peer4(PLAIN, &broadcast4),
         )
         .with_maps(|fixture| {

@@ -1,4 +1,5 @@
-//! What programs remember of a flow serves until the maps change, and for nobody else.
+//! Tests the BPF flow cache. An entry must apply only to its own flow, and only until the maps
+//! change.
 
 use overlay_ebpf::{
     abi::{
@@ -19,7 +20,7 @@ use rustix::thread::{CpuSet, sched_setaffinity};
 
 use super::{common::*, encapsulate::xfrm_mark};
 
-/// The entries are each CPU's own, so the test stays on one.
+/// Runs `test` pinned to one CPU, because the flow cache is per CPU.
 fn on_one_cpu(test: impl FnOnce(&mut Harness) + Send) {
     sandbox::run(|| {
         let Some(mut harness) = Harness::shared() else {
@@ -27,7 +28,7 @@ fn on_one_cpu(test: impl FnOnce(&mut Harness) + Send) {
         };
         let mut first = CpuSet::new();
         first.set(0);
-        sched_setaffinity(None, &first).expect("the first CPU is there");
+        sched_setaffinity(None, &first).expect("pin the thread to CPU 0");
         test(&mut harness);
     });
 }
@@ -40,7 +41,7 @@ fn endpoint_key(vni: u32, host: TestEndpoint) -> EndpointKey {
     }
 }
 
-/// From A to C, on the encrypted network.
+/// Returns a row that sends `inner` from A to C on the encrypted network.
 fn encrypted_tx_row(inner: &Inner) -> Row {
     row("a frame for a peer", program::ENDPOINT_TX)
         .packet(inner.frame.clone())
@@ -50,7 +51,7 @@ fn encrypted_tx_row(inner: &Inner) -> Row {
         .sent(PEER4, inner.frame.len())
 }
 
-/// From A to C, on the plain network.
+/// Returns a row that sends `inner` from A to C on the unencrypted network.
 fn plain_tx_row(inner: &Inner) -> Row {
     row("a plain frame for a peer", program::ENDPOINT_TX)
         .packet(inner.frame.clone())
@@ -59,7 +60,7 @@ fn plain_tx_row(inner: &Inner) -> Row {
         .sent(PEER4, inner.frame.len())
 }
 
-/// From C to A, on the plain network.
+/// Returns a row that receives `inner` from C for A on the unencrypted network.
 fn plain_rx_row(inner: &Inner) -> Row {
     row("a frame from a peer", program::UNDERLAY_RX)
         .packet(vxlan_from_peer4(PLAIN, &inner.frame))
@@ -67,7 +68,8 @@ fn plain_rx_row(inner: &Inner) -> Row {
         .received(PEER4, inner.frame.len())
 }
 
-/// The same packet, with nothing yet said of what becomes of it.
+/// Returns a row with the same input as `before` and with `change` applied to the maps. The caller
+/// adds the expected result.
 fn same_packet_after(before: &Row, name: &str, change: impl FnOnce(&mut MapFixture)) -> Row {
     row(name, before.program)
         .packet(before.packet.clone())
@@ -75,7 +77,7 @@ fn same_packet_after(before: &Row, name: &str, change: impl FnOnce(&mut MapFixtu
         .with_maps(change)
 }
 
-/// Each change of the maps, and what it makes of a frame that went another way before.
+/// Returns pairs of rows that give the expected result for one frame before and after a map change.
 fn map_change_cases() -> Vec<(Row, Row)> {
     let mut changes = Vec::new();
     for (to_c, from_c) in [
@@ -106,7 +108,7 @@ fn map_change_cases() -> Vec<(Row, Row)> {
                 fixture.maps.peers.remove(&PeerKey { peer: PEER4 });
             })
             .drops(Reason::NoPeer),
-            sent("the destination is another peer's", |fixture| {
+            sent("the destination has moved to another peer", |fixture| {
                 fixture.add_remote(ENCRYPTED, C, PEER6);
                 fixture.update_peer(PEER6, |peer| peer.tx.lanes = 0);
             })
@@ -115,11 +117,11 @@ fn map_change_cases() -> Vec<(Row, Row)> {
                 fixture.add_local(ENCRYPTED, C, device::ENCRYPTED_B);
             })
             .redirects(to_c.frame.clone()),
-            sent("the network has gone", |fixture| {
+            sent("the network was removed", |fixture| {
                 fixture.maps.networks.remove(&NetworkKey { vni: ENCRYPTED });
             })
             .drops(Reason::UnknownNetwork),
-            sent("the sender has gone", |fixture| {
+            sent("the sender was removed", |fixture| {
                 let ifindex = device::ENCRYPTED_A;
                 fixture.maps.local_ports.remove(&LocalPortKey { ifindex });
             })
@@ -153,11 +155,11 @@ fn map_change_cases() -> Vec<(Row, Row)> {
                 fixture.update_network(PLAIN, |network| network.flags = NetworkFlags::ENCRYPTED);
             })
             .drops(Reason::CleartextEncryptedVni),
-            arrives("the network has gone", |fixture| {
+            arrives("the network was removed", |fixture| {
                 fixture.maps.networks.remove(&NetworkKey { vni: PLAIN });
             })
             .drops(Reason::UnknownNetwork),
-            arrives("the peer has been put out", |fixture| {
+            arrives("the peer was evicted", |fixture| {
                 let address = mapped(REMOTE4);
                 fixture.maps.vteps.remove(&VtepKey { address });
             })
@@ -170,7 +172,7 @@ fn map_change_cases() -> Vec<(Row, Row)> {
                 fixture.maps.addresses.retain(|_, owner| owner.mac != C.mac);
             })
             .drops(Reason::SpoofedAddress),
-            arrives("the destination has gone", |fixture| {
+            arrives("the destination was removed", |fixture| {
                 fixture.maps.endpoints.remove(&endpoint_key(PLAIN, A));
             })
             .drops(Reason::DestinationNotLocal),
@@ -186,7 +188,8 @@ fn map_changes_invalidate_cached_flows() {
         for (before, after) in map_change_cases() {
             let name = &after.name;
             harness.check(&before).unwrap();
-            // After a write that nobody tells of the old answer still serves: that is what the generation is for.
+            // Change the maps without advancing the generation. The stale result proves that the
+            // flow was cached.
             harness
                 .fill_without_generation_bump(&after.fixture)
                 .unwrap();
@@ -197,11 +200,11 @@ fn map_changes_invalidate_cached_flows() {
                 .peers
                 .contains_key(&PeerKey { peer: PEER4 })
             {
-                // Its counters go with a peer.
+                // Deleting a peer also deletes its traffic counters.
                 as_before.traffic.clear();
             }
             let cached = harness.check_with_current_maps(&as_before);
-            assert!(cached.is_ok(), "{name}: not remembered: {cached:?}");
+            assert!(cached.is_ok(), "{name}: not cached: {cached:?}");
             harness.fill(&after.fixture).unwrap();
             let fresh = harness.check_with_current_maps(&after);
             assert!(fresh.is_ok(), "{name}: {}", fresh.unwrap_err());
@@ -222,7 +225,7 @@ fn nothing_is_cached_at_generation_zero() {
     });
 }
 
-/// A refused frame differs in one thing from one that has just passed.
+/// Each dropped frame differs in one respect from a frame that has just been cached.
 #[test]
 fn frame_does_not_match_another_flows_cache_entry() {
     let good = udp4(A, C, &Ipv4Fields::default(), 1, 2, 60);
@@ -261,7 +264,7 @@ fn frame_does_not_match_another_flows_cache_entry() {
         ),
         (
             plain_tx_row(&good),
-            tx("less than its header says", &cut).drops(Reason::TooShort),
+            tx("a truncated packet", &cut).drops(Reason::TooShort),
         ),
         (
             plain_rx_row(&reply),
@@ -273,7 +276,7 @@ fn frame_does_not_match_another_flows_cache_entry() {
         ),
         (
             plain_rx_row(&reply),
-            rx("an encrypted network in clear", ENCRYPTED, &reply)
+            rx("cleartext for an encrypted network", ENCRYPTED, &reply)
                 .drops(Reason::CleartextEncryptedVni),
         ),
         (
@@ -316,7 +319,7 @@ fn flows_colliding_in_a_cache_slot_are_forwarded_correctly() {
             }
         })
         .find(|host| slot(&to(*host)) == slot(&to(C)))
-        .expect("one of 65,536 has one of 1,024 places");
+        .expect("one of 65,536 hosts must collide in 1,024 cache slots");
     let local = to(neighbour);
     let with_neighbour =
         |fixture: &mut MapFixture| fixture.add_local(ENCRYPTED, neighbour, device::ENCRYPTED_B);

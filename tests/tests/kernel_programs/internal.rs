@@ -1,4 +1,4 @@
-//! The devices of the overlay itself.
+//! Tests `reentry` and `sink`, the BPF programs on the overlay's internal devices.
 
 use std::net::Ipv6Addr;
 
@@ -22,41 +22,35 @@ pub fn rows() -> Vec<Row> {
     let sink = |name: &str, packet: &[u8]| row(name, program::SINK).packet(packet);
     let mut rows = vec![
         reentry(
-            "a packet of `endpoint_tx` over IPv4 goes on to XFRM",
+            "a packet from `endpoint_tx` over IPv4 passes to XFRM",
             &packet,
         )
         .marked(OVERLAY_MARK, ORIGIN_ENCRYPT)
         .passes(),
         reentry(
-            "a packet of `endpoint_tx` over IPv6 goes on to XFRM",
+            "a packet from `endpoint_tx` over IPv6 passes to XFRM",
             &over6,
         )
         .marked(OVERLAY_MARK, ORIGIN_ENCRYPT)
         .passes(),
-        reentry("our mark alone opens nothing", &packet)
+        reentry("a mark without an origin tag is dropped", &packet)
             .marked(OVERLAY_MARK, 0)
             .drops(Reason::LocalInjection),
-        reentry("a packet without anything of ours is injected", &packet)
+        reentry("a packet without mark and origin tag is injected", &packet)
             .drops(Reason::LocalInjection),
-        reentry("plain packets have no business here", &packet)
+        reentry("a packet of an unencrypted network is dropped", &packet)
             .marked(OVERLAY_MARK, ORIGIN_PLAINTEXT)
             .drops(Reason::LocalInjection),
-        reentry(
-            "a mark that other software cleared leads to no policy",
-            &packet,
-        )
-        .marked(0, ORIGIN_ENCRYPT)
-        .drops(Reason::LocalInjection),
-        reentry(
-            "a mark that other software changed leads to no policy",
-            &packet,
-        )
-        .marked(OVERLAY_MARK ^ 1, ORIGIN_ENCRYPT)
-        .drops(Reason::LocalInjection),
-        reentry("kube-proxy's bits do not spoil ours", &packet)
+        reentry("a packet whose mark was cleared is dropped", &packet)
+            .marked(0, ORIGIN_ENCRYPT)
+            .drops(Reason::LocalInjection),
+        reentry("a packet whose mark was changed is dropped", &packet)
+            .marked(OVERLAY_MARK ^ 1, ORIGIN_ENCRYPT)
+            .drops(Reason::LocalInjection),
+        reentry("kube-proxy's mark bits are ignored", &packet)
             .marked(OVERLAY_MARK | 0x4000, ORIGIN_ENCRYPT)
             .passes(),
-        reentry("a GSO packet with its segments counted goes on", &large)
+        reentry("a GSO packet with a segment count passes", &large)
             .marked(OVERLAY_MARK, ORIGIN_ENCRYPT)
             .gso(1360, 3)
             .passes(),
@@ -64,11 +58,11 @@ pub fn rows() -> Vec<Row> {
             .marked(OVERLAY_MARK, ORIGIN_ENCRYPT)
             .gso(1360, 0)
             .drops(Reason::GsoSegsZero),
-        reentry("an injected GSO packet is first of all injected", &large)
+        reentry("an injected GSO packet is counted as an injection", &large)
             .gso(1360, 0)
             .drops(Reason::LocalInjection),
         reentry(
-            "a frame on its second way is delivered to the device in its mark",
+            "a frame on its second pass is delivered to the device in its mark",
             &ping4(C, A).frame,
         )
         .marked(device::A, ORIGIN_DELIVER)
@@ -80,21 +74,17 @@ pub fn rows() -> Vec<Row> {
             &frames::ethernet([2; 6], [4; 6], IPV6, &[]),
         )
         .drops(Reason::LocalInjection),
-        sink("nothing of ours arrives at a sink", &packet)
+        sink("a sink drops overlay packets", &packet)
             .marked(OVERLAY_MARK, ORIGIN_ENCRYPT)
             .drops(Reason::ForeignTraffic),
+        sink("a sink drops an ordinary frame", &ping4(A, B).frame).drops(Reason::ForeignTraffic),
         sink(
-            "a plain frame does not arrive at a sink",
-            &ping4(A, B).frame,
-        )
-        .drops(Reason::ForeignTraffic),
-        sink(
-            "the kernel's report of its multicast groups is nobody's",
+            "a sink discards the kernel's MLD report without counting it",
             &multicast_report(),
         )
         .consumed(),
         sink(
-            "fourteen bytes do not arrive at a sink",
+            "a sink drops a bare Ethernet header",
             &frames::ethernet([2; 6], [4; 6], IPV6, &[]),
         )
         .drops(Reason::ForeignTraffic),
@@ -109,7 +99,7 @@ pub fn rows() -> Vec<Row> {
     rows
 }
 
-/// As it comes from a device without addresses (RFC 3810 section 5.2).
+/// Builds the MLDv2 report that a device without addresses sends (RFC 3810 section 5.2).
 fn multicast_report() -> Vec<u8> {
     let groups: Ipv6Addr = "ff02::16".parse().expect("an address");
     let report = frames::ipv6(

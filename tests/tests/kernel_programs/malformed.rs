@@ -1,4 +1,4 @@
-//! Frames whose headers do not hold what they say.
+//! Tests how `endpoint_tx` handles truncated, inconsistent and unusual frames.
 
 use overlay_tests::testrun::{
     Row,
@@ -13,7 +13,7 @@ fn tx(name: impl Into<String>, packet: Vec<u8>) -> Row {
     row(name, program::ENDPOINT_TX).packet(packet)
 }
 
-/// The frame leaves as it is.
+/// Returns a row that expects `inner` to be encapsulated unchanged for the IPv4 peer.
 fn expect_encapsulated(name: &str, inner: &Inner) -> Row {
     tx(name, inner.frame.clone())
         .redirects(outer4(TO_NIC4, PLAIN, inner))
@@ -28,7 +28,7 @@ pub fn rows() -> Vec<Row> {
     for length in 14..v4.frame.len() {
         rows.push(
             tx(
-                format!("IPv4 of {length} bytes is shorter than its headers say"),
+                format!("IPv4 truncated to {length} bytes is dropped"),
                 frames::truncate(v4.frame.clone(), length),
             )
             .drops(Reason::TooShort),
@@ -37,7 +37,7 @@ pub fn rows() -> Vec<Row> {
     for length in 14..v6.frame.len() {
         rows.push(
             tx(
-                format!("IPv6 of {length} bytes is shorter than its headers say"),
+                format!("IPv6 truncated to {length} bytes is dropped"),
                 frames::truncate(v6.frame.clone(), length),
             )
             .drops(Reason::TooShort),
@@ -52,7 +52,7 @@ pub fn rows() -> Vec<Row> {
         )
         .drops(Reason::TooShort),
         tx(
-            "the greatest IPv4 length",
+            "the maximum IPv4 length",
             frames::patch16(v4.frame.clone(), 16, 0xffff),
         )
         .drops(Reason::TooShort),
@@ -82,7 +82,7 @@ pub fn rows() -> Vec<Row> {
         )
         .drops(Reason::TooShort),
         tx(
-            "the greatest IPv6 length",
+            "the maximum IPv6 length",
             frames::patch16(v6.frame.clone(), 18, 0xffff),
         )
         .drops(Reason::TooShort),
@@ -97,7 +97,7 @@ pub fn rows() -> Vec<Row> {
             frame
         })
         .drops(Reason::MulticastNotReplicated),
-        tx("an IPv4 group where the network does not replicate", {
+        tx("IPv4 multicast where the network does not replicate", {
             let mut frame = v4.frame.clone();
             frame[..6].copy_from_slice(&[1, 0, 0x5e, 0, 0, 0xfb]);
             frame
@@ -105,7 +105,7 @@ pub fn rows() -> Vec<Row> {
         .drops(Reason::MulticastNotReplicated),
     ]);
 
-    // What is odd, but right.
+    // The remaining frames are unusual but valid, and must be forwarded.
     let padded = {
         let mut inner = udp4(A, C, &Ipv4Fields::default(), 1000, 2000, 3);
         inner.frame.resize(60, 0);
@@ -143,7 +143,7 @@ pub fn rows() -> Vec<Row> {
     };
     let headed = {
         let datagram = frames::udp(1000, 2000, &[7; 24]);
-        // Destination options: UDP follows.
+        // A destination options header, followed by UDP.
         let hidden = [&[frames::UDP, 0, 1, 4, 0, 0, 0, 0][..], &datagram].concat();
         Inner {
             name: "",
@@ -169,15 +169,12 @@ pub fn rows() -> Vec<Row> {
         hash: portless_hash4(frames::TCP),
     };
     rows.extend([
-        expect_encapsulated("padding behind a short packet goes with it", &padded),
-        expect_encapsulated("a first fragment takes the way of the others", &first),
+        expect_encapsulated("padding after a short packet is preserved", &padded),
+        expect_encapsulated("a first fragment is hashed like later fragments", &first),
         expect_encapsulated("a later fragment has no ports to hash", &second),
-        expect_encapsulated("IPv4 options are the endpoints' business", &optioned),
-        expect_encapsulated(
-            "IPv6 extension headers are the endpoints' business",
-            &headed,
-        ),
-        expect_encapsulated("IPv6 fragments are the endpoints' business", &fragment6),
+        expect_encapsulated("IPv4 options are forwarded unchanged", &optioned),
+        expect_encapsulated("IPv6 extension headers are forwarded unchanged", &headed),
+        expect_encapsulated("IPv6 fragments are forwarded unchanged", &fragment6),
         expect_encapsulated(
             "a transport header that is cut short has no ports to hash",
             &truncated_tcp,
@@ -200,7 +197,7 @@ pub fn rows() -> Vec<Row> {
     rows
 }
 
-/// The hash of a packet from A to C without ports.
+/// Returns the flow hash of an IPv4 packet from A to C whose ports are not available.
 fn portless_hash4(protocol: u8) -> u32 {
     debug_assert_ne!(protocol, ICMP);
     overlay_ebpf::packet::flow::hash_v4(A.ip4, C.ip4, protocol, 0)

@@ -1,8 +1,8 @@
-//! Every program on the running kernel, by tables of packets in and packets out
-//! (`BPF_PROG_TEST_RUN`).
+//! Runs every BPF program on the running kernel with `BPF_PROG_TEST_RUN`, using tables of input
+//! packets and expected results.
 //!
-//! What a test run cannot show: where a redirected packet arrives, GSO (it makes no GSO types), and
-//! the security path of a decrypted packet. The namespace and encrypted tests show those.
+//! `BPF_PROG_TEST_RUN` cannot show where a redirected packet arrives, and sets neither a GSO type
+//! nor an XFRM security path. The `plain_*` and `encrypted_*` tests cover those cases.
 
 mod anti_spoofing;
 mod arp;
@@ -30,7 +30,6 @@ macro_rules! tables {
             overlay_tests::testrun::run($module::rows());
         })+
 
-        /// Every row of every table.
         fn all_rows() -> Vec<overlay_tests::testrun::Row> {
             [$($module::rows()),+].concat()
         }
@@ -38,34 +37,35 @@ macro_rules! tables {
 }
 
 tables! {
-    /// `endpoint_tx`: ARP.
+    /// Tests the ARP responder in `endpoint_tx`.
     arp_is_answered_for_other_endpoints_only: arp;
-    /// `endpoint_tx`: neighbour discovery.
+    /// Tests the neighbour discovery responder in `endpoint_tx`.
     nd_is_answered_for_other_endpoints_only: nd;
-    /// `endpoint_tx`: sources.
+    /// Tests the source address checks in `endpoint_tx`.
     spoofed_sources_are_dropped: anti_spoofing;
-    /// `endpoint_tx`: frames that are none.
+    /// Tests the header validation in `endpoint_tx`.
     malformed_frames_are_dropped: malformed;
-    /// `endpoint_tx`: path MTU.
+    /// Tests the path MTU checks in `endpoint_tx`.
     oversized_packets_get_icmp_errors: too_big;
-    /// `endpoint_tx`: to a local endpoint or a peer.
+    /// Tests how `endpoint_tx` forwards frames to a local endpoint or a peer.
     frames_are_encapsulated_for_their_peer: encapsulate;
-    /// `endpoint_tx` and `underlay_rx`: broadcast and multicast.
+    /// Tests broadcast and multicast in `endpoint_tx` and `underlay_rx`.
     multicast_is_replicated_when_enabled: flood;
-    /// `reentry`, `sink`.
+    /// Tests the `reentry` and `sink` programs.
     internal_devices_carry_only_overlay_packets: internal;
-    /// `underlay_audit`.
+    /// Tests the egress filter `underlay_audit`.
     audit_drops_cleartext_on_egress: audit;
-    /// `underlay_rx_xdp`, `underlay_rx`: what both refuse, and what is not theirs.
+    /// Tests which packets `underlay_rx_xdp` and `underlay_rx` drop, and which they pass to the
+    /// host.
     invalid_underlay_packets_are_dropped: receive;
-    /// `underlay_rx_xdp`, `underlay_rx`, `underlay_audit`: ESP in UDP.
+    /// Tests ESP in UDP in `underlay_rx_xdp`, `underlay_rx` and `underlay_audit`.
     esp_in_udp_from_peers_is_decapsulated: esp_in_udp;
-    /// `underlay_rx_xdp`: what it decapsulates itself.
+    /// Tests which packets `underlay_rx_xdp` decapsulates, and which it leaves to TC.
     xdp_decapsulates_only_frames_that_do_not_benefit_from_gro: xdp;
-    /// `underlay_rx`.
+    /// Tests decapsulation in `underlay_rx`.
     plain_frames_are_decapsulated: decapsulate;
-    /// `decrypted_rx`.
+    /// Tests `decrypted_rx`, the program on the xfrm interface.
     only_ipsec_delivers_on_the_xfrm_interface: decrypted;
-    /// Every program before the first apply.
+    /// Tests the BPF programs while the `config` map has no valid entry.
     unconfigured_node_passes_only_host_traffic: unconfigured;
 }

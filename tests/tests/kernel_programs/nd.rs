@@ -1,4 +1,4 @@
-//! Neighbour discovery from a container (RFC 4861, RFC 4862).
+//! Tests how `endpoint_tx` handles IPv6 neighbour discovery from a container (RFC 4861, RFC 4862).
 
 use overlay_tests::testrun::{
     Row,
@@ -27,7 +27,7 @@ fn frame(to: Mac, source: Ip6, destination: Ip6, message: &[u8]) -> Vec<u8> {
     frames::ethernet(to, A.mac, IPV6, &packet)
 }
 
-/// A solicitation from A with its MAC as option.
+/// Builds a neighbour solicitation from A, with A's MAC in the source link-layer address option.
 fn solicit(source: Ip6, target: Ip6) -> Vec<u8> {
     let option = frames::link_layer_option(1, A.mac);
     solicit_with(source, target, &option)
@@ -39,7 +39,7 @@ fn solicit_with(source: Ip6, target: Ip6, options: &[u8]) -> Vec<u8> {
     frame(frames::group_mac(group), source, group, &message)
 }
 
-/// The answer to A.
+/// Builds the neighbour advertisement that A should receive in response to a solicitation.
 fn advertisement_to_a(owner: Mac, target: Ip6, destination: Ip6, flags: u8) -> Vec<u8> {
     let option = frames::link_layer_option(2, owner);
     let message = frames::advertisement(target, destination, target, flags, &option);
@@ -47,7 +47,7 @@ fn advertisement_to_a(owner: Mac, target: Ip6, destination: Ip6, flags: u8) -> V
     frames::ethernet(A.mac, owner, IPV6, &packet)
 }
 
-/// An advertisement that A sends to C.
+/// Builds a neighbour advertisement from A to C.
 fn advertise(source: Ip6, target: Ip6) -> Vec<u8> {
     let option = frames::link_layer_option(2, A.mac);
     let message = frames::advertisement(source, C.ip6, target, SOLICITED | OVERRIDE, &option);
@@ -58,7 +58,7 @@ fn tx(name: &str, packet: Vec<u8>) -> Row {
     row(name, program::ENDPOINT_TX).packet(packet)
 }
 
-/// The frame leaves for C, whose node is reached over IPv4.
+/// Returns a row that expects `packet` to be encapsulated for the IPv4 peer that hosts C.
 fn expect_encapsulated(name: &str, packet: Vec<u8>, source: Ip6, next: u8) -> Row {
     let inner = Inner {
         name: "",
@@ -129,7 +129,7 @@ pub fn rows() -> Vec<Row> {
         .on_device(device::ENCRYPTED_A)
         .redirects(advertisement_to_a(C.mac, C.ip6, A.ip6, BOTH)),
         tx(
-            "a solicitation from the own link-local address is answered to it",
+            "a solicitation from a link-local address is answered to that address",
             solicit(A.link_local(), C.ip6),
         )
         .redirects(advertisement_to_a(C.mac, C.ip6, A.link_local(), BOTH)),
@@ -149,7 +149,7 @@ pub fn rows() -> Vec<Row> {
         )
         .redirects(advertisement_to_a(B.mac, B.link_local(), A.ip6, BOTH)),
         tx(
-            "a probe for a link-local address in use is told so, to all nodes",
+            "a probe for a link-local address in use gets a reply to all nodes",
             solicit_with(UNSPECIFIED, C.link_local(), &[]),
         )
         .redirects(advertisement_to_a(
@@ -159,12 +159,12 @@ pub fn rows() -> Vec<Row> {
             OVERRIDE,
         )),
         tx(
-            "a link-local address of no endpoint is nobody's",
+            "an unknown link-local address gets no reply",
             solicit(A.link_local(), UNKNOWN_HOST.link_local()),
         )
         .drops(Reason::UnknownNeighbour),
         tx(
-            "a link-local address that is formed from no MAC is nobody's",
+            "a link-local address not derived from a MAC gets no reply",
             solicit(
                 A.link_local(),
                 [0xfe, 0x80, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1],
@@ -187,27 +187,27 @@ pub fn rows() -> Vec<Row> {
         )
         .redirects(advertisement_to_a(C.mac, C.ip6, A.ip6, BOTH)),
         tx(
-            "a probe for an address in use is told so, to all nodes",
+            "a probe for an address in use gets a reply to all nodes",
             solicit_with(UNSPECIFIED, C.ip6, &[]),
         )
         .redirects(advertisement_to_a(C.mac, C.ip6, ALL_NODES, OVERRIDE)),
         tx(
-            "a probe for the asker's own address hears nothing",
+            "a probe for the sender's own address gets no reply",
             solicit_with(UNSPECIFIED, A.ip6, &[]),
         )
         .drops(Reason::UnknownNeighbour),
         tx(
-            "a probe for the own link-local address hears nothing",
+            "a probe for the sender's link-local address gets no reply",
             solicit_with(UNSPECIFIED, A.link_local(), &[]),
         )
         .drops(Reason::UnknownNeighbour),
         tx(
-            "a solicitation for the own address hears nothing",
+            "a solicitation for the sender's address gets no reply",
             solicit(A.ip6, A.ip6),
         )
         .drops(Reason::UnknownNeighbour),
         tx(
-            "an unknown address is nobody's",
+            "a request for an unknown address gets no reply",
             solicit(A.ip6, UNKNOWN_HOST.ip6),
         )
         .drops(Reason::UnknownNeighbour),
@@ -229,10 +229,10 @@ pub fn rows() -> Vec<Row> {
             solicit(C.link_local(), B.ip6),
         )
         .drops(Reason::SpoofedAddress),
-        tx("a solicitation that a router has forwarded is refused", far)
+        tx("a solicitation with a hop limit below 255 is dropped", far)
             .drops(Reason::SpoofedAddress),
         tx(
-            "a code that does not exist is no solicitation, but multicast",
+            "a solicitation with an invalid code is treated as multicast",
             code_one,
         )
         .drops(Reason::MulticastNotReplicated),
@@ -241,7 +241,7 @@ pub fn rows() -> Vec<Row> {
         tx("a multicast report from `::` is multicast", report)
             .drops(Reason::MulticastNotReplicated),
         tx(
-            "`::` sends to groups only",
+            "a unicast solicitation from `::` is dropped",
             frame(
                 C.mac,
                 UNSPECIFIED,
@@ -251,13 +251,13 @@ pub fn rows() -> Vec<Row> {
         )
         .drops(Reason::SpoofedAddress),
         expect_encapsulated(
-            "an advertisement of the own address leaves",
+            "an advertisement of the sender's address is forwarded",
             advertise(A.ip6, A.ip6),
             A.ip6,
             ICMPV6,
         ),
         expect_encapsulated(
-            "an advertisement of the own link-local address leaves",
+            "an advertisement of the sender's link-local address is forwarded",
             advertise(A.link_local(), A.link_local()),
             A.link_local(),
             ICMPV6,
@@ -268,7 +268,7 @@ pub fn rows() -> Vec<Row> {
         )
         .drops(Reason::SpoofedAddress),
         tx(
-            "an advertisement of nobody's address is spoofed",
+            "an advertisement of an unknown address is spoofed",
             advertise(A.ip6, UNKNOWN_HOST.ip6),
         )
         .drops(Reason::SpoofedAddress),
@@ -278,7 +278,8 @@ pub fn rows() -> Vec<Row> {
         )
         .drops(Reason::SpoofedAddress),
     ];
-    // RFC 7113 section 3: an extension header hides what follows from those who do not walk it.
+    // RFC 7113 section 3: an extension header can hide an ND message from a filter that does not
+    // parse the header chain.
     let message = frames::advertisement(A.ip6, C.ip6, B.ip6, BOTH, &mac(2));
     for (name, header) in [
         ("hop-by-hop options", 0),
@@ -297,7 +298,7 @@ pub fn rows() -> Vec<Row> {
         );
         let packet = Ipv6Fields::default().packet(A.ip6, C.ip6, header, &hidden);
         rows.push(expect_encapsulated(
-            &format!("{name} with an ordinary hop limit hide no ND and leave"),
+            &format!("a packet with {name} and an ordinary hop limit is forwarded"),
             frames::ethernet(C.mac, A.mac, IPV6, &packet),
             A.ip6,
             header,

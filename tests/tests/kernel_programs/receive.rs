@@ -1,5 +1,6 @@
-//! What both receive programs ask of a packet to our port. XDP asks first; TC asks again, for the
-//! packets of devices without XDP. Each row is held against both.
+//! Tests the validation of received underlay packets. `underlay_rx_xdp` checks packets first, and
+//! `underlay_rx` repeats the checks at TC for devices without XDP. Each case runs against both
+//! programs.
 
 use overlay_ebpf::abi::{ConfigFlags, EndpointKey, MembershipKey, VtepRole, ids::mapped};
 use overlay_tests::testrun::{
@@ -22,7 +23,7 @@ use super::common::*;
 struct Case {
     name: String,
     packet: Vec<u8>,
-    /// `None`: the packet is the host's.
+    /// The expected drop reason, or `None` if the packet must pass to the host.
     reason: Option<Reason>,
     change: fn(&mut MapFixture),
 }
@@ -80,11 +81,12 @@ pub fn rows() -> Vec<Row> {
     rows
 }
 
-/// XDP sees a tag in the packet, or none: where the NIC takes it off, it is for XDP's metadata.
+/// Returns the row for a VLAN tag in the packet's metadata. The row applies only to TC, because XDP
+/// sees only tags that are still in the packet data.
 fn vlan_metadata_row() -> Row {
     let good = frames::udp(50_000, PORT, &frames::vxlan(PLAIN, &ping4(C, A).frame));
     row(
-        "a tag of the underlay beside the packet: it is the VLAN device's",
+        "an underlay VLAN tag in the metadata is left to the VLAN device",
         program::UNDERLAY_RX,
     )
     .packet(from4(REMOTE4, LOCAL4, &Ipv4Fields::default(), UDP, &good))
@@ -102,7 +104,7 @@ fn from6(source: Ip6, destination: Ip6, next: u8, payload: &[u8]) -> Vec<u8> {
     frames::ethernet(UNDERLAY_MAC, REMOTE6_MAC, IPV6, &packet)
 }
 
-/// Whose packet is it?
+/// Cases in which the outer headers decide whether a packet belongs to the overlay or to the host.
 fn outer_ip_cases() -> Vec<Case> {
     let v4 = Ipv4Fields::default();
     let good = frames::udp(50_000, PORT, &frames::vxlan(PLAIN, &ping4(C, A).frame));
@@ -147,11 +149,11 @@ fn outer_ip_cases() -> Vec<Case> {
             from6(REMOTE6, LOCAL6, UDP, &elsewhere),
         ),
         passes(
-            "our port to an address that is no VTEP",
+            "our port to an address that is not a VTEP",
             from4(REMOTE4, NON_PEER4, &v4, UDP, &good),
         ),
         passes(
-            "our port to an IPv6 address that is no VTEP",
+            "our port to an IPv6 address that is not a VTEP",
             from6(REMOTE6, NON_PEER6, UDP, &good6),
         ),
         passes(
@@ -159,7 +161,7 @@ fn outer_ip_cases() -> Vec<Case> {
             from4(NON_PEER4, REMOTE4, &v4, UDP, &good),
         ),
         passes(
-            "our port to a group",
+            "our port to a multicast address",
             from4(REMOTE4, [224, 0, 0, 18], &v4, UDP, &good),
         ),
         passes(
@@ -185,7 +187,7 @@ fn outer_ip_cases() -> Vec<Case> {
             Reason::UnderlayFragment,
         ),
         dropped(
-            "a first fragment to our port from a stranger",
+            "a first fragment to our port from an unknown host",
             from4(NON_PEER4, LOCAL4, &first, UDP, &good),
             Reason::UnderlayFragment,
         ),
@@ -223,11 +225,11 @@ fn outer_ip_cases() -> Vec<Case> {
             non_ip(REMOTE4_MAC, UNDERLAY_MAC, 46).frame,
         ),
         passes(
-            "a tag of the underlay in the packet",
+            "an underlay VLAN tag in the packet",
             frames::tagged(&from4(REMOTE4, LOCAL4, &v4, UDP, &good), VLAN),
         ),
         passes(
-            "an IP version that is none",
+            "an invalid IP version",
             frames::patch8(from4(REMOTE4, LOCAL4, &v4, UDP, &good), 14, 0x55),
         ),
         passes(
@@ -239,12 +241,12 @@ fn outer_ip_cases() -> Vec<Case> {
             frames::patch8(from6(REMOTE6, LOCAL6, UDP, &good6), 14, 0x45),
         ),
         dropped(
-            "a stranger",
+            "an unknown source VTEP",
             from4(NON_PEER4, LOCAL4, &v4, UDP, &good),
             Reason::UnknownVtep,
         ),
         dropped(
-            "a stranger over IPv6",
+            "an unknown source VTEP over IPv6",
             from6(NON_PEER6, LOCAL6, UDP, &good6),
             Reason::UnknownVtep,
         ),
@@ -259,7 +261,7 @@ fn outer_ip_cases() -> Vec<Case> {
             Reason::UnknownVtep,
         ),
         dropped(
-            "another VTEP of ours as the source",
+            "another local VTEP as the source",
             from4(NON_PEER4, LOCAL4, &v4, UDP, &good),
             Reason::UnknownVtep,
         )
@@ -272,20 +274,21 @@ fn outer_ip_cases() -> Vec<Case> {
     ]
 }
 
-/// Other software has VXLAN on the port, too: its VNIs are those of no network here.
+/// Cases for a VXLAN port that is shared with other software. That software's VNIs do not belong to
+/// any overlay network.
 fn shared_port_cases() -> Vec<Case> {
     let ping = ping4(C, A).frame;
     let cases = [
         passes(
-            "VXLAN of others from a peer's host",
+            "foreign VXLAN from a peer's host",
             vxlan_from_peer4(UNKNOWN_VNI, &ping),
         ),
         passes(
-            "VXLAN of others from a peer's host over IPv6",
+            "foreign VXLAN from a peer's host over IPv6",
             vxlan_from_peer6(UNKNOWN_VNI, &ping),
         ),
         passes(
-            "VXLAN of others from a host of nobody",
+            "foreign VXLAN from an unknown host",
             from4(
                 NON_PEER4,
                 LOCAL4,
@@ -300,7 +303,7 @@ fn shared_port_cases() -> Vec<Case> {
             Reason::CleartextEncryptedVni,
         ),
         dropped(
-            "a stranger in a plain network on a shared port",
+            "an unknown VTEP in an unencrypted network on a shared port",
             from4(
                 NON_PEER4,
                 LOCAL4,
@@ -316,7 +319,7 @@ fn shared_port_cases() -> Vec<Case> {
         .into()
 }
 
-/// UDP and VXLAN headers.
+/// Cases with invalid UDP or VXLAN headers.
 fn udp_vxlan_header_cases() -> Vec<Case> {
     let inner4 = ping4(C, A).frame;
     let inner6 = ping4(D, A).frame;
@@ -347,7 +350,7 @@ fn udp_vxlan_header_cases() -> Vec<Case> {
             Reason::TooShort,
         ));
         cases.push(dropped(
-            format!("the greatest IP length over {family}"),
+            format!("the maximum IP length over {family}"),
             frames::patch16(packet.clone(), ip_length, 0xffff),
             Reason::TooShort,
         ));
@@ -355,7 +358,7 @@ fn udp_vxlan_header_cases() -> Vec<Case> {
             let cut = frames::truncate(packet.clone(), length);
             cases.push(if length < l4 + 8 {
                 passes(
-                    format!("{length} bytes over {family}: no port is in sight"),
+                    format!("{length} bytes over {family}: incomplete UDP header"),
                     cut,
                 )
             } else {
@@ -366,7 +369,8 @@ fn udp_vxlan_header_cases() -> Vec<Case> {
                 )
             });
         }
-        // With lengths that agree: the VXLAN header and the inner Ethernet header cut short.
+        // Truncate the VXLAN header or the inner Ethernet header, but keep the IP and UDP lengths
+        // consistent.
         let payload = frames::vxlan(PLAIN, if l4 == 34 { &inner4 } else { &inner6 });
         for length in 0..22 {
             let payload = &payload[..length];
@@ -411,7 +415,7 @@ fn udp_vxlan_header_cases() -> Vec<Case> {
     }
     cases.push(
         dropped(
-            "cleartext of an encrypted VNI on a node alone",
+            "cleartext of an encrypted VNI on a node without peers",
             vxlan_from_peer4(ENCRYPTED, &inner4),
             Reason::UnknownVtep,
         )
@@ -439,7 +443,7 @@ fn udp_vxlan_header_cases() -> Vec<Case> {
     cases
 }
 
-/// The frame inside.
+/// Cases with an invalid or spoofed inner frame.
 fn inner_frame_cases() -> Vec<Case> {
     let mut cases = Vec::new();
     let mut expect_drop = |name: &str, frame: Vec<u8>, reason: Reason| {
@@ -454,14 +458,18 @@ fn inner_frame_cases() -> Vec<Case> {
         let packet = frames::ipv6(source, A.ip6, UDP, &frames::udp(1, 2, &[0; 30]));
         frames::ethernet(A.mac, from.mac, IPV6, &packet)
     };
-    expect_drop("a tag inside", frames::tagged(&good, VLAN), Reason::VlanTag);
     expect_drop(
-        "a service tag inside",
+        "an inner VLAN tag",
+        frames::tagged(&good, VLAN),
+        Reason::VlanTag,
+    );
+    expect_drop(
+        "an inner QinQ tag",
         frames::tagged(&good, QINQ),
         Reason::VlanTag,
     );
     expect_drop(
-        "a group as the inner source",
+        "a multicast inner source MAC",
         frames::patch8(good.clone(), 6, 3),
         Reason::SourceMacMulticast,
     );
@@ -481,7 +489,7 @@ fn inner_frame_cases() -> Vec<Case> {
         Reason::SourceNotOwned,
     );
     expect_drop(
-        "a MAC that nobody has",
+        "an unknown source MAC",
         ping4(UNKNOWN_HOST, A).frame,
         Reason::SourceNotOwned,
     );
@@ -496,7 +504,7 @@ fn inner_frame_cases() -> Vec<Case> {
         Reason::SpoofedAddress,
     );
     expect_drop(
-        "an IPv4 address that nobody has",
+        "an unknown IPv4 source",
         sends(C, UNKNOWN_HOST.ip4),
         Reason::SpoofedAddress,
     );
@@ -511,7 +519,7 @@ fn inner_frame_cases() -> Vec<Case> {
         Reason::SpoofedAddress,
     );
     expect_drop(
-        "`::` to a single node",
+        "unicast from `::`",
         sends6(C, [0; 16]),
         Reason::SpoofedAddress,
     );
@@ -526,7 +534,7 @@ fn inner_frame_cases() -> Vec<Case> {
         Reason::SpoofedAddress,
     );
     expect_drop(
-        "ARP that claims for another's MAC",
+        "ARP with another endpoint's MAC",
         frames::ethernet(
             A.mac,
             C.mac,
@@ -584,7 +592,7 @@ fn inner_frame_cases() -> Vec<Case> {
         Reason::DestinationNotLocal,
     );
     expect_drop(
-        "a destination that nobody has",
+        "an unknown destination",
         ping4(C, UNKNOWN_HOST).frame,
         Reason::DestinationNotLocal,
     );
@@ -599,7 +607,7 @@ fn inner_frame_cases() -> Vec<Case> {
     );
     cases.push(
         dropped(
-            "a peer that hosts nothing there",
+            "a peer without endpoints in the network",
             vxlan_from_peer4(PLAIN, &good),
             Reason::NotMember,
         )
@@ -643,8 +651,8 @@ fn inner_frame_cases() -> Vec<Case> {
     cases
 }
 
-/// ESP is judged by XDP alone, by the SPIs that are ours; TC leaves all of it to the stack. What is
-/// not ours, or cannot be told to be, is the host's and ends at XFRM if it has no SA.
+/// Rows for received ESP. Only XDP filters ESP, and only packets with one of the overlay's inbound
+/// SPIs. All other ESP passes to the host, where XFRM drops it if no SA matches.
 fn esp_rows() -> Vec<Row> {
     let packet = |spi: u32| [&spi.to_be_bytes()[..], &[0, 0, 0, 1], &[0x5a; 60]].concat();
     let own_esp = packet(SPI4);
@@ -667,47 +675,47 @@ fn esp_rows() -> Vec<Row> {
     let unknown_vtep = Some(Reason::UnknownVtep);
     let cases = [
         (
-            "ESP with an SPI of ours from its peer",
+            "ESP with an overlay SPI from its peer",
             from4(REMOTE4, LOCAL4, &v4, ESP, &own_esp),
             None,
         ),
         (
-            "ESP with an SPI of ours from a stranger",
+            "ESP with an overlay SPI from an unknown host",
             from4(NON_PEER4, LOCAL4, &v4, ESP, &own_esp),
             unknown_vtep,
         ),
         (
-            "ESP with an SPI of ours from a stranger over IPv6",
+            "ESP with an overlay SPI from an unknown host over IPv6",
             from6(NON_PEER6, LOCAL6, ESP, &own_esp),
             unknown_vtep,
         ),
         (
-            "ESP with an SPI of ours from another peer",
+            "ESP with an overlay SPI from another peer",
             from6(REMOTE6, LOCAL6, ESP, &own_esp),
             unknown_vtep,
         ),
         (
-            "ESP with an SPI of ours from ourselves",
+            "ESP with an overlay SPI from the local VTEP",
             from4(LOCAL4, LOCAL4, &v4, ESP, &own_esp),
             unknown_vtep,
         ),
         (
-            "ESP with another lane of a slot of ours",
+            "ESP with an unknown lane of a known slot",
             from4(REMOTE4, LOCAL4, &v4, ESP, &packet(SPI4 + 1)),
             None,
         ),
         (
-            "ESP with an SPI that we send with",
+            "ESP with an outbound SPI",
             from4(REMOTE4, LOCAL4, &v4, ESP, &packet(NODE << 12 | 0x120)),
             None,
         ),
         (
-            "ESP of others",
+            "foreign ESP",
             from4(NON_PEER4, LOCAL4, &v4, ESP, &packet(0xdead_beef)),
             None,
         ),
         (
-            "ESP of others over IPv6",
+            "foreign ESP over IPv6",
             from6(NON_PEER6, LOCAL6, ESP, &packet(0xdead_beef)),
             None,
         ),

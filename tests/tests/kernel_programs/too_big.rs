@@ -1,4 +1,5 @@
-//! Packets too large for the path: the container is told (RFC 1191, RFC 4443 section 3.2).
+//! Tests that `endpoint_tx` sends an ICMP error to the container when a packet exceeds the MTU (RFC
+//! 1191, RFC 4443 section 3.2).
 
 use overlay_ebpf::packet::flow::source_port;
 use overlay_tests::testrun::{
@@ -17,7 +18,7 @@ fn tx(name: &str, packet: Vec<u8>) -> Row {
     row(name, program::ENDPOINT_TX).packet(packet)
 }
 
-/// The message to A about its packet: fragmentation needed, by hand.
+/// Builds the ICMP "fragmentation needed" error that A should receive for `original`.
 fn needs_fragmentation(original: &[u8]) -> Vec<u8> {
     needs_fragmentation_with_mtu(MTU, original)
 }
@@ -25,7 +26,8 @@ fn needs_fragmentation(original: &[u8]) -> Vec<u8> {
 fn needs_fragmentation_with_mtu(mtu: u32, original: &[u8]) -> Vec<u8> {
     let [high, low] = (mtu as u16).to_be_bytes();
     let mut message = vec![3, 4, 0, 0, 0, 0, high, low];
-    // The message has 576 bytes; where the path takes less, it quotes the IP and TCP header.
+    // The error is normally 576 bytes long. If the MTU is smaller, it quotes only the IP and TCP
+    // headers.
     let quoted = if mtu < 576 { 40 } else { 548 };
     message.extend(&original[14..14 + quoted]);
     let sum = frames::internet_checksum(&message);
@@ -38,13 +40,14 @@ fn needs_fragmentation_with_mtu(mtu: u32, original: &[u8]) -> Vec<u8> {
     frames::ethernet(A.mac, C.mac, IPV4, &packet)
 }
 
-/// The message to A about its packet: packet too big.
+/// Builds the ICMPv6 "packet too big" error that A should receive for `original`.
 fn packet_too_big(original: &[u8]) -> Vec<u8> {
     packet_too_big_with_mtu(MTU, C, original)
 }
 
 fn packet_too_big_with_mtu(mtu: u32, to: TestEndpoint, original: &[u8]) -> Vec<u8> {
-    // The message has 1280 bytes; where the path takes less, it quotes the IP and TCP header.
+    // The error is normally 1280 bytes long. If the MTU is smaller, it quotes only the IP and TCP
+    // headers.
     let quoted = if mtu < 1280 { 60 } else { 1232 };
     let quoted = &original[14..14 + quoted];
     let message = frames::icmpv6(to.ip6, A.ip6, (2, 0), mtu.to_be_bytes(), quoted);
@@ -130,13 +133,13 @@ fn network_mtu_rows() -> Vec<Row> {
         tx("one byte more over IPv6: packet too big", large6.clone())
             .replies(Reason::FrameTooBig, packet_too_big(&large6)),
         tx(
-            "the same on the encrypted network over IPv4",
+            "an oversized IPv4 packet on the encrypted network",
             large4.clone(),
         )
         .on_device(device::ENCRYPTED_A)
         .replies(Reason::FrameTooBig, needs_fragmentation(&large4)),
         tx(
-            "the same on the encrypted network over IPv6",
+            "an oversized IPv6 packet on the encrypted network",
             large6.clone(),
         )
         .on_device(device::ENCRYPTED_A)
@@ -147,7 +150,7 @@ fn network_mtu_rows() -> Vec<Row> {
         )
         .replies(Reason::FrameTooBig, packet_too_big(&echo6)),
         tx(
-            "the MTU is the network's, also to a local endpoint",
+            "the network's MTU also applies to a local endpoint",
             udp4(A, B, &Ipv4Fields::default(), 7, 9, MAX_UDP_PAYLOAD4 + 1).frame,
         )
         .replies(Reason::FrameTooBig, {
@@ -155,12 +158,12 @@ fn network_mtu_rows() -> Vec<Row> {
             let mut response = needs_fragmentation(&original);
             response[11] = B.mac[5];
             response[14 + 15] = B.ip4[3];
-            // C is .4, B is .3: one less in the source is one more in the complement.
+            // B's address is one less than C's, so the IP header checksum increases by one.
             let sum = u16::from_be_bytes([response[24], response[25]]) + 1;
             frames::patch16(response, 24, sum)
         }),
         tx(
-            "the sender of a packet that may be fragmented is told, and makes the fragments",
+            "a packet without DF also triggers an ICMP error",
             large_fragmentable.clone(),
         )
         .replies(
@@ -168,25 +171,21 @@ fn network_mtu_rows() -> Vec<Row> {
             needs_fragmentation(&large_fragmentable),
         ),
         tx(
-            "nothing is said about a later fragment",
+            "no ICMP error for a later fragment",
             udp4(A, C, &later, 7, 9, MAX_UDP_PAYLOAD4 + 1).frame,
         )
         .drops(Reason::FrameTooBig),
         tx(
-            "nothing is said about a packet with options",
+            "no ICMP error for a packet with options",
             udp4(A, C, &optioned, 7, 9, MAX_UDP_PAYLOAD4).frame,
         )
         .drops(Reason::FrameTooBig),
-        tx("nothing is said about an ICMP error", error4).drops(Reason::FrameTooBig),
-        tx("nothing is said about an ICMPv6 error", error6).drops(Reason::FrameTooBig),
-        tx("nothing is said about an IPv4 broadcast", to_all(&large4)).drops(Reason::FrameTooBig),
+        tx("no ICMP error for an ICMP error", error4).drops(Reason::FrameTooBig),
+        tx("no ICMP error for an ICMPv6 error", error6).drops(Reason::FrameTooBig),
+        tx("no ICMP error for an IPv4 broadcast", to_all(&large4)).drops(Reason::FrameTooBig),
+        tx("no ICMP error for an IPv6 multicast frame", to_all(&large6)).drops(Reason::FrameTooBig),
         tx(
-            "nothing is said about an IPv6 multicast frame",
-            to_all(&large6),
-        )
-        .drops(Reason::FrameTooBig),
-        tx(
-            "nobody could be told of another Ethertype",
+            "no ICMP error for a non-IP frame",
             non_ip(A.mac, D.mac, MTU as usize + 1).frame,
         )
         .drops(Reason::FrameTooBig),
@@ -200,26 +199,16 @@ fn network_mtu_rows() -> Vec<Row> {
             MTU - 60 + 1,
         )
         .replies(Reason::FrameTooBig, packet_too_big(&tcp_large6)),
-        small(
-            "a network that just takes the largest message over IPv4",
-            576,
-            &large4,
-        )
-        .replies(
+        small("an MTU that just fits a full-size ICMP error", 576, &large4).replies(
             Reason::FrameTooBig,
             needs_fragmentation_with_mtu(576, &large4),
         ),
-        small(
-            "a network that takes only a short message over IPv4",
-            575,
-            &just4,
-        )
-        .replies(
+        small("an MTU that fits only a short ICMP error", 575, &just4).replies(
             Reason::FrameTooBig,
             needs_fragmentation_with_mtu(575, &just4),
         ),
         small(
-            "a network that just takes the largest message over IPv6",
+            "an MTU that just fits a full-size ICMPv6 error",
             1280,
             &large6,
         )
@@ -227,17 +216,12 @@ fn network_mtu_rows() -> Vec<Row> {
             Reason::FrameTooBig,
             packet_too_big_with_mtu(1280, C, &large6),
         ),
-        small(
-            "a network that takes only a short message over IPv6",
-            1279,
-            &just6,
-        )
-        .replies(
+        small("an MTU that fits only a short ICMPv6 error", 1279, &just6).replies(
             Reason::FrameTooBig,
             packet_too_big_with_mtu(1279, C, &just6),
         ),
-        // A test run makes GSO packets without a GSO type, which the kernel refuses to encapsulate:
-        // so far they came, and no further.
+        // `BPF_PROG_TEST_RUN` sets no GSO type, so the kernel refuses to encapsulate these packets.
+        // `EncapFailed` therefore shows that they passed the MTU check.
         segments("segments of TCP over IPv4 of exactly the MTU fit", MTU - 40)
             .leaves_marked(0, ORIGIN_PLAINTEXT)
             .drops(Reason::EncapFailed),
@@ -247,10 +231,12 @@ fn network_mtu_rows() -> Vec<Row> {
     ]
 }
 
-/// The path has become narrower than the networks' MTU. The largest inner packets, by hand: of 1300
-/// bytes over IPv4, 50 go to the plain headers; encrypted, 52 go outside the ciphertext, the rest is
-/// 1248 and a multiple of four, and of that 30 go to the inner headers and 2 to the trailer. Over
-/// IPv6, of 1400, everything is 20 more.
+/// Rows for a path whose MTU has dropped below the network's MTU.
+///
+/// The IPv4 path has an MTU of 1300. Without encryption, 50 bytes of headers leave an inner MTU
+/// of 1250. With encryption, 52 bytes lie outside the ciphertext, which leaves 1248 (a multiple of
+/// four). Subtracting 30 bytes for UDP, VXLAN and Ethernet and 2 for the ESP trailer gives 1216.
+/// The IPv6 path has an MTU of 1400 and 20 more bytes of overhead.
 fn path_mtu_rows() -> Vec<Row> {
     let narrow = |name: &str, packet: &[u8]| {
         tx(name, packet.to_vec()).with_maps(MapFixture::reduce_path_mtu)
@@ -288,47 +274,41 @@ fn path_mtu_rows() -> Vec<Row> {
     let segments = tcp4(A, C, 1000, 2000, 2800).frame;
     vec![
         narrow(
-            "a packet that just fits a narrow path over IPv4 leaves",
+            "a packet of exactly the IPv4 path MTU is sent",
             &fits4.frame,
         )
         .redirects(over4(&fits4))
         .leaves_marked(0, ORIGIN_PLAINTEXT)
         .sent(PEER4, fits4.frame.len()),
         narrow(
-            "a packet that just fits a narrow path over IPv6 leaves",
+            "a packet of exactly the IPv6 path MTU is sent",
             &fits6.frame,
         )
         .redirects(over6)
         .leaves_marked(0, ORIGIN_PLAINTEXT)
         .sent(PEER6, fits6.frame.len()),
-        narrow("one byte more over IPv4: the path's MTU is told", &plain4).replies(
+        narrow("one byte more over IPv4: the path MTU is reported", &plain4).replies(
             Reason::FrameTooBig,
             needs_fragmentation_with_mtu(1250, &plain4),
         ),
-        narrow("one byte more over IPv6: the path's MTU is told", &plain6).replies(
+        narrow("one byte more over IPv6: the path MTU is reported", &plain6).replies(
             Reason::FrameTooBig,
             packet_too_big_with_mtu(1330, D, &plain6),
         ),
+        narrow("encryption lowers the reported IPv4 path MTU", &secret4)
+            .on_device(device::ENCRYPTED_A)
+            .replies(
+                Reason::FrameTooBig,
+                needs_fragmentation_with_mtu(1216, &secret4),
+            ),
+        narrow("encryption lowers the reported IPv6 path MTU", &secret6)
+            .on_device(device::ENCRYPTED_A)
+            .replies(
+                Reason::FrameTooBig,
+                packet_too_big_with_mtu(1296, D, &secret6),
+            ),
         narrow(
-            "encrypted over IPv4, less of a narrow path is left",
-            &secret4,
-        )
-        .on_device(device::ENCRYPTED_A)
-        .replies(
-            Reason::FrameTooBig,
-            needs_fragmentation_with_mtu(1216, &secret4),
-        ),
-        narrow(
-            "encrypted over IPv6, less of a narrow path is left",
-            &secret6,
-        )
-        .on_device(device::ENCRYPTED_A)
-        .replies(
-            Reason::FrameTooBig,
-            packet_too_big_with_mtu(1296, D, &secret6),
-        ),
-        narrow(
-            "a packet that may be fragmented does not fit a narrow path either",
+            "the path MTU also applies to a packet without DF",
             &fragmentable,
         )
         .replies(
@@ -336,24 +316,28 @@ fn path_mtu_rows() -> Vec<Row> {
             needs_fragmentation_with_mtu(1250, &fragmentable),
         ),
         narrow(
-            "an IPv6 packet that nobody makes shorter leaves whatever the path takes",
+            "a 1280-byte IPv6 packet is sent regardless of the path MTU",
             &minimum6.frame,
         )
         .redirects(over4(&minimum6))
         .leaves_marked(0, ORIGIN_PLAINTEXT)
         .sent(PEER4, minimum6.frame.len()),
-        narrow("one byte more, and the least is told", &above_minimum6).replies(
+        narrow(
+            "a 1281-byte IPv6 packet gets an MTU of 1280",
+            &above_minimum6,
+        )
+        .replies(
             Reason::FrameTooBig,
             packet_too_big_with_mtu(1280, C, &above_minimum6),
         ),
-        narrow("segments are measured against the narrow path", &segments)
+        narrow("GSO segments are checked against the path MTU", &segments)
             .gso(1211, 3)
             .replies(
                 Reason::FrameTooBig,
                 needs_fragmentation_with_mtu(1250, &segments),
             ),
         narrow(
-            "a local endpoint is not behind the narrow path",
+            "the path MTU does not apply to a local endpoint",
             &of4(B, 1400).frame,
         )
         .redirects(of4(B, 1400).frame),

@@ -1,5 +1,5 @@
-//! A node before the first apply, or with the configuration of another version: endpoints are
-//! closed, and the host's own traffic does not notice.
+//! Tests the BPF programs before the first apply, and with the configuration of another ABI
+//! version. They must drop all endpoint traffic and pass the host's own traffic.
 
 use overlay_ebpf::abi::ABI_VERSION;
 use overlay_tests::testrun::{

@@ -1,4 +1,5 @@
-//! What XDP decapsulates: UDP, and frames too short to be joined by GRO.
+//! Tests which frames `underlay_rx_xdp` decapsulates: UDP, and frames that are too short to benefit
+//! from GRO.
 
 use overlay_ebpf::abi::{ConfigFlags, DropReason};
 use overlay_tests::testrun::{
@@ -28,14 +29,14 @@ pub fn rows() -> Vec<Row> {
         tcp6(C, A, 1, 2, 0),
         ping4(C, A),
         ping6(C, A),
-        // More than a page: a packet of several buffers.
+        // This packet is larger than a page, so XDP sees it as a multi-buffer packet.
         udp4(C, A, &Ipv4Fields::default(), 1, 2, 8000),
     ];
     for inner in small {
         let length = inner.frame.len();
         rows.push(
             xdp(
-                format!("{} of {length} bytes is taken over IPv4", inner.name),
+                format!("{} of {length} bytes is decapsulated over IPv4", inner.name),
                 vxlan_from_peer4(PLAIN, &inner.frame),
             )
             .redirects(inner.frame.clone())
@@ -44,7 +45,7 @@ pub fn rows() -> Vec<Row> {
         rows.push(
             xdp(
                 format!(
-                    "{} of {length} bytes is left alone when XDP is not to decapsulate",
+                    "{} of {length} bytes passes when XDP decapsulation is off",
                     inner.name
                 ),
                 vxlan_from_peer4(PLAIN, &inner.frame),
@@ -61,7 +62,7 @@ pub fn rows() -> Vec<Row> {
         let length = inner.frame.len();
         rows.push(
             xdp(
-                format!("{} of {length} bytes is taken over IPv6", inner.name),
+                format!("{} of {length} bytes is decapsulated over IPv6", inner.name),
                 vxlan_from_peer6(PLAIN, &inner.frame),
             )
             .redirects(inner.frame.clone())
@@ -76,25 +77,25 @@ pub fn rows() -> Vec<Row> {
     ] {
         rows.push(xdp(
             format!(
-                "{} of {} bytes is GRO's or TC's",
+                "{} of {} bytes is left to GRO and TC",
                 inner.name,
                 inner.frame.len()
             ),
             vxlan_from_peer4(PLAIN, &inner.frame),
         ));
     }
-    // The longest small packet, and one byte more.
+    // Test the largest TCP packet that XDP decapsulates, and a packet that is one byte larger.
     let bulk = |length: usize| tcp4(C, A, 1, 2, length - 50 - 14 - 20 - 20);
     rows.push(
         xdp(
-            "TCP of 256 bytes with outer headers carries no bulk",
+            "TCP of 256 bytes with outer headers is decapsulated",
             vxlan_from_peer4(PLAIN, &bulk(256).frame),
         )
         .redirects(bulk(256).frame)
         .received(PEER4, 206),
     );
     rows.push(xdp(
-        "TCP of 257 bytes may",
+        "TCP of 257 bytes is left to GRO",
         vxlan_from_peer4(PLAIN, &bulk(257).frame),
     ));
     for ecn in 1..=3 {
@@ -125,7 +126,7 @@ pub fn rows() -> Vec<Row> {
     );
     rows.push(
         xdp(
-            "the outer DSCP stays outside",
+            "the outer DSCP is not copied",
             from_peer4(&ip, PORT, &frames::vxlan(PLAIN, &inner)),
         )
         .redirects(inner.clone())
