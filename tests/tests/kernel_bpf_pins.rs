@@ -1,4 +1,4 @@
-//! Loading, pinning, taking over and attaching the programs, on the running kernel.
+//! Tests loading, pinning, attaching and taking over the BPF programs on the running kernel.
 
 use std::{
     collections::BTreeSet,
@@ -33,7 +33,7 @@ use overlay_ebpf::abi::{
     NetworkKey, Peer, PeerKey, PeerStats, TxState, Vtep, VtepKey, VtepRole, map, program,
 };
 
-/// Programs of the object.
+/// Number of programs in the BPF object file.
 const PROGRAM_COUNT: usize = 8;
 
 const SIZES: MapSizes = MapSizes {
@@ -49,13 +49,14 @@ const SIZES: MapSizes = MapSizes {
     events: 4096,
 };
 
-/// Two network namespaces joined by `veth0`, 10.99.0.1 and 10.99.0.2; the test runs in the first.
+/// Two network namespaces connected by `veth0`, with the addresses 10.99.0.1 (local) and 10.99.0.2
+/// (remote). The test runs in the local namespace.
 struct PinFixture {
     local_netns: String,
     remote_netns: String,
     /// Pin directory of the data plane under test.
     root: PathBuf,
-    /// Pin directory of other software.
+    /// Pin directory of a second data plane, which simulates other software.
     foreign_root: PathBuf,
 }
 
@@ -77,7 +78,7 @@ impl PinFixture {
     }
 }
 
-/// Runs a test in namespaces of its own and cleans up whatever its end.
+/// Runs `body` in new network namespaces, and cleans up even if it panics.
 fn with_fixture(name: &str, body: impl FnOnce(&PinFixture) + Send) {
     assert!(
         is_root(),
@@ -90,7 +91,7 @@ fn with_fixture(name: &str, body: impl FnOnce(&PinFixture) + Send) {
         root: format!("/sys/fs/bpf/overlay-test-{unique}").into(),
         foreign_root: format!("/sys/fs/bpf/overlay-test-{unique}-other").into(),
     };
-    // A thread that has changed its namespace must serve nothing else.
+    // Use a dedicated thread, because a thread that has changed its namespace must not be reused.
     let result = thread::scope(|scope| {
         let test = scope.spawn(|| {
             let result = catch_unwind(AssertUnwindSafe(|| {
@@ -129,7 +130,8 @@ fn set_up(fixture: &PinFixture) {
     ] {
         ip(&format!("-n {netns} address add {address}/24 dev veth0"));
         ip(&format!("-n {netns} link set veth0 up"));
-        // No resolution: its packets would be counted, or miss.
+        // Use a static neighbour entry, because ARP packets would distort the counters or be
+        // dropped.
         ip(&format!(
             "-n {netns} neighbour add {peer} lladdr {mac} dev veth0 nud permanent"
         ));
@@ -143,12 +145,12 @@ fn clean_up(fixture: &PinFixture) {
         }
     }
     for netns in [&fixture.local_netns, &fixture.remote_netns] {
-        // May not exist if the set-up failed.
+        // The namespace may not exist if the setup failed.
         let _ = run("ip", &format!("netns delete {netns}"));
     }
 }
 
-/// Moves the calling thread into a namespace.
+/// Moves the calling thread into the named network namespace.
 fn enter(netns: &str) {
     let file = fs::File::open(format!("/run/netns/{netns}")).unwrap();
     rustix::thread::move_into_link_name_space(
@@ -204,7 +206,8 @@ fn attach_point(program: Program, device: &str) -> Attachment {
     }
 }
 
-/// Programs of a data plane that let the host's own traffic pass.
+/// Returns the attachments of the underlay programs on `veth0`. These programs pass the host's own
+/// traffic.
 fn underlay_attachments() -> [Attachment; 3] {
     [
         attach_point(Program::UnderlayRxXdpNative, "veth0"),
@@ -219,7 +222,7 @@ fn attach_all(bpf: &mut Bpf, attachments: &[Attachment]) {
     }
 }
 
-/// TC by each way that the running kernel has.
+/// Returns the TC attachment mechanisms that the running kernel supports.
 fn tc_hooks() -> Vec<TcHook> {
     let mut hooks = vec![TcHook::Clsact];
     if bpf::supports_tcx().unwrap() {
@@ -228,7 +231,7 @@ fn tc_hooks() -> Vec<TcHook> {
     hooks
 }
 
-/// A configuration with which the programs run.
+/// Returns a minimal configuration that enables the BPF programs.
 fn config() -> Config {
     Config {
         abi_version: 0,
@@ -270,7 +273,7 @@ fn fresh_load_pins_everything_and_clear_removes_it() {
             let locks = list_dir(Path::new("/run/overlay"));
             let ours = fixture.root.file_name().unwrap().to_str().unwrap();
             assert!(!locks.iter().any(|lock| lock.contains(ours)), "{locks:?}");
-            // Again, with nothing there.
+            // Clearing succeeds when nothing is left to clear.
             bpf::clear(&fixture.root).unwrap();
         }
     });
@@ -344,14 +347,15 @@ fn pins_of_release_0_2_are_opened_and_taken_over() {
     });
 }
 
-/// Replaces all programs some times, with the data plane attached all the time.
+/// Replaces all BPF programs several times, and checks that the attachments remain in place.
 fn take_over_repeatedly(fixture: &PinFixture, tc: TcHook, mut bpf: Bpf, flood: &Flood) -> Bpf {
     const TAKE_OVERS: usize = 5;
     let attached = bpf.observe_attachments().unwrap();
     let mut ids = BTreeSet::from([bpf.program_id(program::UNDERLAY_RX)]);
     for _ in 0..TAKE_OVERS {
         drop(bpf);
-        // Without pins of the programs a load cannot tell that they are the same.
+        // Remove the program pins, so that the loader cannot detect that the programs are
+        // unchanged.
         fs::remove_dir_all(fixture.pin_dir("progs")).unwrap();
         flood.wait_for_progress();
         bpf = fixture.load(tc);
@@ -397,12 +401,13 @@ fn takeover_replaces_programs_atomically() {
     });
 }
 
-/// Datagrams from one namespace to the other and back, a window at a time.
+/// A stream of UDP datagrams that the remote namespace echoes. The sender sends one window of
+/// datagrams at a time.
 struct Flood {
     stop: Arc<AtomicBool>,
     sent: Arc<AtomicU64>,
     sender: JoinHandle<FloodCounts>,
-    /// Ends after the sender.
+    /// Stops the echo thread. This flag is set only after the sender has stopped.
     stop_echo: Arc<AtomicBool>,
     echo: JoinHandle<()>,
 }
@@ -415,7 +420,8 @@ struct FloodCounts {
 impl Flood {
     const WINDOW: u64 = 16;
 
-    /// Each window ends when it has come back, or nothing has for `patience`.
+    /// Starts the stream. The sender moves to the next window when all echoes have arrived, or when
+    /// no echo has arrived for `window_timeout`.
     fn start(fixture: &PinFixture, window_timeout: Duration) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let socket = |netns: &str, address, timeout| {
@@ -475,7 +481,7 @@ impl Flood {
         }
     }
 
-    /// Waits until some hundred more have been sent.
+    /// Waits until 200 more datagrams have been sent.
     fn wait_for_progress(&self) {
         let enough = self.sent.load(Ordering::Relaxed) + 200;
         for _ in 0..6000 {
@@ -516,7 +522,7 @@ fn every_program_can_be_attached_observed_and_detached() {
             ] {
                 let attachment = attach_point(program, "ep0");
                 bpf.attach(&attachment, index).unwrap();
-                // A second time changes nothing.
+                // Attaching is idempotent.
                 bpf.attach(&attachment, index).unwrap();
                 let seen = bpf.observe_attachments().unwrap();
                 assert_eq!(seen, BTreeSet::from([attachment.clone()]), "{tc:?}");
@@ -582,7 +588,7 @@ fn link_pins_of_a_deleted_device_are_removed() {
             ip("link delete veth1");
             assert!(bpf.observe_attachments().unwrap().is_empty());
             assert_eq!(list_dir(&fixture.pin_dir("links")), [""; 0]);
-            // A late detach of what is gone is none.
+            // Detaching from a deleted device succeeds.
             for attachment in &attachments {
                 bpf.detach(attachment, index).unwrap();
             }
@@ -637,7 +643,7 @@ fn foreign_xdp_program_is_reported_and_not_replaced() {
             assert!(error.to_string().contains("xdp off"), "{error}");
         }
         assert!(ours.observe_attachments().unwrap().is_empty());
-        // Neither does clearing ours touch theirs.
+        // Clearing this data plane leaves the foreign program attached.
         ours.clear().unwrap();
         assert_eq!(
             foreign.observe_attachments().unwrap(),
@@ -668,7 +674,7 @@ fn tc_programs_run_before_foreign_programs() {
         ours.attach(&audit, veth).unwrap();
         assert_eq!(ours.preceding_programs(&audit, veth).unwrap(), []);
 
-        // Whoever insists on being first is seen.
+        // A foreign program that is attached later runs first, and must be reported.
         foreign.clear().unwrap();
         let mut foreign = other();
         foreign.attach(&audit, veth).unwrap();
@@ -841,7 +847,7 @@ fn second_loader_times_out_and_reports_the_lock_holder() {
             other => panic!("{other}"),
         }
         assert!(start.elapsed() >= Duration::from_millis(200));
-        // Looking needs no lock.
+        // Read-only access to the pins does not need the lock.
         assert!(PinnedBpf::open(&fixture.root).unwrap().is_some());
         thread::scope(|scope| {
             let waiting = scope.spawn(|| {
@@ -857,7 +863,7 @@ fn second_loader_times_out_and_reports_the_lock_holder() {
     });
 }
 
-/// Names the pin directory for the process that is to be killed.
+/// The environment variable that passes the pin directory to the child process that the test kills.
 const VICTIM_ENV: &str = "OVERLAY_TEST_VICTIM_OF";
 
 #[test]
@@ -883,11 +889,11 @@ fn a_load_killed_at_any_moment_is_completed_by_the_next() {
                 .stdout(Stdio::null())
                 .spawn()
                 .unwrap();
-            // Up to the second take-over.
+            // Spread the kills over the time from the first load to the second takeover.
             thread::sleep(3 * once * round / ROUNDS);
             child.kill().unwrap();
             child.wait().unwrap();
-            // What it left is taken over as it is, or cleared.
+            // The state that the killed process left behind can be either taken over or cleared.
             if round % 2 == 0 {
                 let mut bpf = fixture.load(TcHook::Auto);
                 fully_attached += usize::from(bpf.observe_attachments().unwrap().len() == 3);
@@ -911,7 +917,8 @@ fn a_load_killed_at_any_moment_is_completed_by_the_next() {
     });
 }
 
-/// Loads, attaches, and replaces its programs until it is killed.
+/// Loads and attaches the BPF programs in a loop, forcing a replacement each time, until the
+/// process is killed.
 fn load_until_killed(root: &Path) -> ! {
     loop {
         let mut bpf = Loader::new(root)
@@ -996,7 +1003,7 @@ fn full_map_error_includes_map_name_and_setting() {
             role: VtepRole::Remote,
             peer: 1,
         };
-        // A map without preallocation may take a few entries more per CPU.
+        // A map without preallocation may accept a few extra entries per CPU.
         let error = (0..10_000u32)
             .find_map(|number| {
                 let mut address = [0; 16];
@@ -1062,7 +1069,8 @@ fn writing_and_reading_entries_is_fast_enough_without_batches() {
                 .unwrap();
         }
         let put = rate(ENTRIES, start);
-        // Each waits for the readers of the one before.
+        // Replacing an entry is slow, because each replacement waits for the readers of the
+        // previous value.
         const REPLACED: u32 = 50;
         let start = Instant::now();
         for number in 0..REPLACED {
@@ -1144,7 +1152,7 @@ fn the_verifier_accepts_every_program() {
 #[test]
 fn verifier_error_includes_the_log_tail() {
     with_fixture("refuse", |fixture| {
-        // Under another licence the GPL-only helpers are refused.
+        // Change the object's licence, so that the verifier rejects its calls to GPL-only helpers.
         const LICENSE: &[u8] = b"Dual MIT/GPL\0";
         let mut object = BPF_OBJECT.to_vec();
         let position = object
@@ -1164,7 +1172,7 @@ fn verifier_error_includes_the_log_tail() {
             }
             other => panic!("{other}"),
         }
-        assert!(!fixture.root.exists(), "a refused load pins nothing");
+        assert!(!fixture.root.exists(), "a rejected load left pins behind");
     });
 }
 
@@ -1226,7 +1234,8 @@ fn feature_probes_match_the_kernel_version() {
             .block_on(redirect_peer::scrubs_packets())
             .unwrap();
         println!("bpf_redirect_peer scrubs: {scrubs}");
-        // Stable kernels before have it or not, which is why it is tried.
+        // Stable kernels before 6.16 may or may not have this behaviour, which is why the agent
+        // probes for it.
         assert!(scrubs || release < (6, 16));
     });
 }

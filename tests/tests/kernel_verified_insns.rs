@@ -1,19 +1,21 @@
-//! What the programs cost the verifier, kept in `verified_insns.json`: a change that makes one much
-//! harder to verify is seen here, and not on the kernel of a user that refuses it.
+//! Compares the number of instructions that the verifier processes for each BPF program with the
+//! baseline in `verified_insns.json`. This catches a rise in complexity before a user's kernel
+//! rejects the program.
 
 use std::collections::BTreeMap;
 
 use overlay_agent::kernel::bpf::{Bpf, ProgramVerdict};
 use overlay_tests::testrun::Harness;
 
-/// Program → instructions, by kernel (`major.minor`).
+/// Verified instruction counts, keyed by kernel version (`major.minor`) and then by program name.
 type Budget = BTreeMap<String, BTreeMap<String, u64>>;
 
-/// Growth that needs a look, per cent.
+/// The test fails if a program's count exceeds its baseline by more than this.
 const MAX_GROWTH_PERCENT: u64 = 20;
 
 fn budget() -> Budget {
-    serde_json::from_str(include_str!("../verified_insns.json")).expect("a table of numbers")
+    serde_json::from_str(include_str!("../verified_insns.json"))
+        .expect("valid JSON with instruction counts")
 }
 
 #[test]
@@ -33,7 +35,7 @@ fn verified_instruction_counts_are_within_budget() {
             (program.to_owned(), u64::from(insns))
         })
         .collect();
-    let json = serde_json::to_string_pretty(&measured).expect("a table of numbers");
+    let json = serde_json::to_string_pretty(&measured).expect("valid JSON with instruction counts");
     let Some(budget) = budget().remove(&kernel) else {
         println!("Linux {kernel} has no budget; it counts {json}");
         return;
@@ -49,8 +51,8 @@ fn verified_instruction_counts_are_within_budget() {
         .collect();
     assert!(
         regressions.is_empty(),
-        "more than {MAX_GROWTH_PERCENT} % above verified_insns.json on Linux {kernel}: {}. Make it simpler, or \
-         record what it is worth: {json}",
+        "more than {MAX_GROWTH_PERCENT} % above verified_insns.json on Linux {kernel}: {}. Simplify the program, or \
+         update the baseline: {json}",
         regressions.join("; ")
     );
 }

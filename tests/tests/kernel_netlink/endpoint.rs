@@ -1,4 +1,4 @@
-//! Endpoint pairs.
+//! Tests creating, observing and repairing the device pairs that connect containers to the host.
 
 use std::{
     collections::BTreeSet,
@@ -141,7 +141,8 @@ fn container_cannot_reach_the_host_without_a_bpf_program() {
             path.display()
         ));
         assert!(!ping.status.success());
-        // With the host side's own MAC, which the container cannot learn.
+        // Try again with a static neighbour entry for the host-side MAC, which the container could
+        // not learn through ARP.
         let mac = json(&format!("ip -j link show {}", device_name()))[0]["address"].clone();
         container.command(&format!(
             "ip neigh replace 10.0.9.1 lladdr {} dev eth0 nud permanent",
@@ -173,7 +174,7 @@ fn drift_on_either_veth_end_is_detected_and_repaired() {
             ("MAC inside", &|| {
                 run_inside("ip link set eth0 address 02:00:00:00:00:01")
             }),
-            ("address gone", &|| {
+            ("address deleted", &|| {
                 run_inside("ip addr del 10.0.9.2/24 dev eth0")
             }),
             ("addresses flushed", &|| {
@@ -207,7 +208,7 @@ fn drift_on_either_veth_end_is_detected_and_repaired() {
         assert_eq!(
             observed(&handle).await,
             desired,
-            "an address of the container's own is no drift"
+            "an address that the container added must not count as drift"
         );
     });
 }
@@ -239,7 +240,8 @@ fn routes_are_reconciled_and_foreign_routes_are_preserved() {
             let [v4, v6] = ["-4", "-6"].map(|family| {
                 let routes = container.command(&format!("ip {family} route show dev eth0"));
                 let routes = routes.lines().filter(|line| !line.contains("proto kernel"));
-                // Until a work queue has heard of the carrier.
+                // Ignore `linkdown`, which routes show until a kernel work queue has processed the
+                // carrier change.
                 let words = |line: &'_ str| -> Vec<_> {
                     let words = line.split_whitespace();
                     words
@@ -292,7 +294,11 @@ fn routes_are_reconciled_and_foreign_routes_are_preserved() {
                 route.split(" pref").next().unwrap()
             ));
         }
-        assert_eq!(observe().await, desired, "a container's own is no drift");
+        assert_eq!(
+            observe().await,
+            desired,
+            "a route that the container added must not count as drift"
+        );
         desired.routes = [
             route("10.9.0.0", 16, Some("10.0.9.253")),
             route("fd00:98::", 32, None),
@@ -352,7 +358,8 @@ fn renamed_or_moved_interface_is_replaced() {
     });
 }
 
-/// Hosts can be containers themselves. Their devices have numbers of their own, which repeat.
+/// A host can itself run in a container. Interface indexes are per namespace, so an unrelated veth
+/// pair can have the same indexes as an endpoint.
 #[test]
 fn nested_host_veth_with_same_ifindexes_is_not_matched() {
     in_new_netns(|| async {
@@ -388,8 +395,9 @@ fn deleting_the_namespace_removes_the_veth_pair() {
             if endpoint_link::observe(&handle).await.unwrap().is_empty() {
                 break;
             }
-            // The kernel ends the namespaces of all tests one after the other.
-            assert!(attempt < 300, "the host side is still there");
+            // This can take long, because the kernel destroys the namespaces of all concurrent
+            // tests sequentially.
+            assert!(attempt < 300, "the host-side device still exists");
             tokio::time::sleep(std::time::Duration::from_millis(100)).await;
         }
         let error = create_error(&handle, &desired).await;
@@ -443,7 +451,7 @@ fn host_namespace_is_rejected() {
     });
 }
 
-/// A process in a namespace of its own, ended on drop.
+/// A sleeping process in its own network namespace, killed on drop.
 struct Sleeper(Child);
 
 impl Drop for Sleeper {
@@ -453,7 +461,7 @@ impl Drop for Sleeper {
     }
 }
 
-/// A namespace with a name, removed on drop.
+/// A named network namespace, deleted on drop.
 struct NamedNetns(String);
 
 impl Drop for NamedNetns {

@@ -1,4 +1,4 @@
-//! The firewall.
+//! Tests the overlay's nftables table, and the accept rules that the agent adds to other firewalls.
 
 use std::{
     collections::BTreeSet,
@@ -46,7 +46,7 @@ fn desired_firewall(vteps: &[&str]) -> Firewall {
 #[test]
 fn firewall_is_set_observed_and_removed() {
     in_new_netns(|| async {
-        // One that is kept: what others change is seen by it.
+        // Reuse one `FirewallView` throughout, to check that it notices later changes.
         let view = firewall::FirewallView::default();
         assert_eq!(view.observe().await.unwrap(), None);
         firewall::remove().await.unwrap();
@@ -65,7 +65,7 @@ fn firewall_is_set_observed_and_removed() {
             assert_eq!(
                 command("nft -a list table inet overlay"),
                 before,
-                "it was set again"
+                "the unchanged table was rewritten"
             );
         }
         firewall::remove().await.unwrap();
@@ -107,7 +107,7 @@ fn local_process_cannot_send_to_the_vxlan_port() {
         assert_eq!(counter.bytes, 34 + 54 + 34);
         let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
         socket.send_to(b"other port", "10.0.0.2:4790").unwrap();
-        // VXLAN of other software, which has the port, too.
+        // When other software shares the port, its VXLAN packets must pass.
         let mark = PacketMark {
             value: 0x6000_00a7,
             mask: 0xf000_00ff,
@@ -126,7 +126,7 @@ fn local_process_cannot_send_to_the_vxlan_port() {
     });
 }
 
-/// Echo requests that the IP stack of this namespace has received.
+/// Returns the number of ICMP echo requests that this namespace has received.
 fn icmp_echo_count() -> u64 {
     let text = command("cat /proc/self/net/snmp");
     let mut icmp = text.lines().filter(|line| line.starts_with("Icmp:"));
@@ -166,11 +166,15 @@ fn overlay_device_without_bpf_program_delivers_nothing_to_host() {
         ] {
             remote.command(line);
         }
-        // No answer comes: the host has no route back.
+        // The ping gets no reply, because the host has no return route. Count the received requests
+        // instead.
         let ping = || try_command(&format!("nsenter --net={netns} ping -c 1 -W 1 10.9.9.9"));
         ping();
         let without = icmp_echo_count();
-        assert!(without > 0, "without a firewall it reaches the host");
+        assert!(
+            without > 0,
+            "without a firewall, the ping must reach the host"
+        );
         firewall::apply(&desired_firewall(&["10.0.0.1"]))
             .await
             .unwrap();
@@ -184,7 +188,7 @@ fn overlay_device_without_bpf_program_delivers_nothing_to_host() {
 #[test]
 fn table_drift_is_detected_and_repaired() {
     in_new_netns(|| async {
-        // One that is kept: what others change is seen by it.
+        // Reuse one `FirewallView` throughout, to check that it notices external changes.
         let view = firewall::FirewallView::default();
         let desired = desired_firewall(&["10.0.0.1", "2001:db8::1"]);
         for change in [
@@ -227,7 +231,7 @@ const FOREIGN_RULESET: &str = "
 #[test]
 fn accept_rules_are_inserted_first_in_foreign_chains() {
     in_new_netns(|| async {
-        // One that is kept: what others change is seen by it.
+        // Reuse one `FirewallView` throughout, to check that it notices external changes.
         let view = firewall::FirewallView::default();
         nft(FOREIGN_RULESET);
         let before = command("nft -s list ruleset");
@@ -292,7 +296,8 @@ fn accept_rules_are_inserted_first_in_foreign_chains() {
 fn owned_table_is_reported_and_overlay_table_is_still_installed() {
     in_new_netns(|| async {
         let view = firewall::FirewallView::default();
-        // Its owner is the socket of this process, as firewalld's is that of firewalld.
+        // The netlink socket of this `nft` process owns the table, just as firewalld owns its
+        // table.
         let mut owner = Command::new("nft")
             .arg("-i")
             .stdin(Stdio::piped())
@@ -310,7 +315,7 @@ fn owned_table_is_reported_and_overlay_table_is_still_installed() {
         let mut retries_left = 500;
         while !command("nft list ruleset").contains("reject") {
             retries_left -= 1;
-            assert!(retries_left > 0, "the owner's table is not there");
+            assert!(retries_left > 0, "the owned table was not created");
             tokio::time::sleep(std::time::Duration::from_millis(20)).await;
         }
         assert_eq!(view.foreign_chains().await.unwrap(), BTreeSet::new());
@@ -325,7 +330,7 @@ fn owned_table_is_reported_and_overlay_table_is_still_installed() {
         let mut desired = desired_firewall(&["10.0.0.1"]);
         firewall::apply(&desired).await.unwrap();
         assert_eq!(view.observe().await.unwrap(), Some(desired.clone()));
-        // Who tries all the same is refused, and ours stands.
+        // Adding a rule to the owned table fails, but the overlay's table is still installed.
         desired.accepts = BTreeSet::from([ForeignChain {
             family: ChainFamily::Inet,
             table: "firewalld".into(),
@@ -368,7 +373,7 @@ fn only_esp_from_peers_passes_a_default_drop_input_chain() {
             packets.split(' ').next().unwrap().parse::<u64>().unwrap()
         };
         for (source, passed) in [("10.0.0.3", 0), ("10.0.0.2", 1)] {
-            // ESP to begin with: SPI and sequence number.
+            // Send a minimal ESP packet, long enough for an SPI and a sequence number.
             let send = format!(
                 "import socket;s=socket.socket(socket.AF_INET,socket.SOCK_RAW,50);\
                  s.bind(('{source}',0));s.sendto(bytes(40),('10.0.0.1',0))"
@@ -378,7 +383,7 @@ fn only_esp_from_peers_passes_a_default_drop_input_chain() {
                 .args([&path, "python3", "-c", &send])
                 .status();
             assert!(sent.unwrap().success());
-            // The first waits for the neighbour's address.
+            // Poll, because the first packet is queued until ARP completes.
             for _ in 0..100 {
                 if accepted() >= passed {
                     break;
@@ -393,10 +398,10 @@ fn only_esp_from_peers_passes_a_default_drop_input_chain() {
 #[test]
 fn legacy_iptables_gets_accept_rules_when_in_use() {
     in_new_netns(|| async {
-        // One that is kept: what others change is seen by it.
+        // Reuse one `FirewallView` throughout, to check that it notices external changes.
         let view = firewall::FirewallView::default();
         if !try_command("which iptables-legacy").status.success() {
-            println!("iptables-legacy is missing: only that it is not needed is tested");
+            println!("iptables-legacy is missing: testing only that it is not needed");
             assert!(view.foreign_chains().await.unwrap().is_empty());
             return;
         }

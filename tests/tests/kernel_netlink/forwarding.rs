@@ -1,4 +1,5 @@
-//! The global IPv6 forwarding switch, which overwrites that of every device.
+//! Tests changing and restoring the global IPv6 forwarding sysctl, which overwrites the setting of
+//! every device.
 
 use std::{collections::BTreeMap, path::PathBuf};
 
@@ -18,7 +19,7 @@ use super::namespace::{command, in_new_netns};
 
 const GLOBAL_FORWARDING: &str = "net/ipv6/conf/all/forwarding";
 
-/// A directory for the state of a node, removed on drop.
+/// A temporary state directory, removed on drop.
 struct StateDir(PathBuf);
 
 impl StateDir {
@@ -76,11 +77,12 @@ fn per_device_forwarding_is_restored_with_the_global_sysctl() {
         let set = Step::Sysctl(Change::Set(GLOBAL_FORWARDING.into(), "1".into()));
         host.execute(&set).await.unwrap();
         assert!(forwarding_sysctls().values().all(|value| value == "1"));
-        // What others undid and we repaired is not what was before.
+        // Repairing an external change must not overwrite the saved original values.
         sysctl::write(GLOBAL_FORWARDING, "0").unwrap();
         host.execute(&set).await.unwrap();
         assert!(forwarding_sysctls().values().all(|value| value == "1"));
-        // Only the switch is ours: the next apply would restore what else it saw.
+        // Only the global sysctl may be observed. The next apply would restore any other sysctl in
+        // this result.
         let observed = host.observe().await.unwrap();
         assert_eq!(
             observed.sysctls,
@@ -89,7 +91,7 @@ fn per_device_forwarding_is_restored_with_the_global_sysctl() {
 
         command("ip link del gone0");
         before.remove("net/ipv6/conf/gone0/forwarding");
-        // Another process clears.
+        // Restore the sysctl through a new `Host`, as a separate `clear` process would.
         let mut host = state.host();
         host.execute(&Step::Sysctl(Change::Remove(GLOBAL_FORWARDING.into())))
             .await

@@ -1,4 +1,4 @@
-//! Devices, addresses, sysctls.
+//! Tests the management of the overlay's devices, addresses and sysctls.
 
 use std::{net::UdpSocket, process::Command};
 
@@ -44,8 +44,10 @@ fn hop_ipv6_segmentation_is_toggled_in_place() {
     });
 }
 
-/// `addr_assign_type` of devices: 3 is a MAC that was given when the device was made
-/// (Documentation/ABI/testing/sysfs-class-net). sysfs shows the namespace in which it was mounted.
+/// Returns the `addr_assign_type` of each device, one per line. The value 3 means that the MAC was
+/// set explicitly, here at creation (Documentation/ABI/testing/sysfs-class-net).
+///
+/// This mounts a new sysfs, because sysfs shows the network namespace in which it was mounted.
 fn addr_assign_types(devices: &[&str]) -> String {
     let files = devices
         .iter()
@@ -85,7 +87,7 @@ fn hop_pair_is_up_without_addresses_and_created_once() {
         assert_eq!(
             addr_assign_types(&[HOP_DEVICE, REENTRY_DEVICE]),
             "3\n3\n",
-            "udev would change it"
+            "udev would replace a MAC that was not set explicitly"
         );
         let mac = links::mac(&handle, REENTRY_DEVICE)
             .await

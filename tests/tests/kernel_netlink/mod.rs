@@ -1,6 +1,6 @@
-//! The netlink, firewall and namespace edges of the agent against a real kernel, with iproute2 and
-//! nft as independent witnesses. Each test has network namespaces of its own, which end with it.
-//! Needs root.
+//! Tests the agent's netlink, firewall and namespace code against a real kernel, and verifies the
+//! results independently with iproute2 and `nft`. Each test runs in its own temporary network
+//! namespaces. The tests need root.
 
 mod endpoint;
 mod firewall;

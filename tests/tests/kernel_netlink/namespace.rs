@@ -1,4 +1,4 @@
-//! Nameless network namespaces, and the commands that look into them.
+//! Helpers that create anonymous network namespaces and run commands in them.
 
 use std::{
     fs::File,
@@ -12,7 +12,7 @@ use std::{
 use overlay_core::dataplane::desired::NetnsRef;
 use serde_json::Value;
 
-/// A network namespace that ends with this.
+/// An anonymous network namespace that is destroyed on drop.
 pub struct Namespace(File);
 
 impl Namespace {
@@ -21,7 +21,7 @@ impl Namespace {
             unshare_network();
             File::open("/proc/thread-self/ns/net").expect("open the new namespace")
         });
-        Self(opened.join().expect("make a network namespace"))
+        Self(opened.join().expect("create a network namespace"))
     }
 
     pub fn netns_ref(&self) -> NetnsRef {
@@ -32,7 +32,7 @@ impl Namespace {
         format!("/proc/{}/fd/{}", std::process::id(), self.0.as_raw_fd())
     }
 
-    /// Runs a command inside; panics if it fails.
+    /// Runs a command in the namespace and returns its stdout. Panics if the command fails.
     pub fn command(&self, line: &str) -> String {
         command(&format!("nsenter --net={} {line}", self.path()))
     }
@@ -42,7 +42,8 @@ impl Namespace {
     }
 }
 
-/// Runs a test in a namespace of its own, in which only a loopback device is, down.
+/// Runs `test` in a new network namespace. The namespace contains only a loopback device, which is
+/// down.
 pub fn in_new_netns<F, Fut>(test: F)
 where
     F: FnOnce() -> Fut + Send + 'static,
@@ -62,7 +63,7 @@ where
 }
 
 fn unshare_network() {
-    // SAFETY: it changes the namespace of this thread alone and touches no memory.
+    // SAFETY: `unshare` changes only the calling thread's namespace and accesses no memory.
     let result = unsafe { libc::unshare(libc::CLONE_NEWNET) };
     assert_eq!(
         result,
@@ -72,12 +73,13 @@ fn unshare_network() {
     );
 }
 
-/// Runs a command, words separated by blanks, in the calling thread's namespace; panics if it fails.
+/// Runs a whitespace-separated command line in the calling thread's namespace and returns its
+/// stdout. Panics if the command fails.
 pub fn command(line: &str) -> String {
     let output = try_command(line);
     assert!(
         output.status.success(),
-        "`{line}` ended with {}: {}",
+        "`{line}` exited with {}: {}",
         output.status,
         String::from_utf8_lossy(&output.stderr)
     );
@@ -97,8 +99,8 @@ pub fn json(line: &str) -> Value {
     parse(&command(line))
 }
 
-/// Whether a device of `ip -j link` is up and has a carrier. Its `operstate` follows later, from a work
-/// queue (net/core/link_watch.c).
+/// Returns whether a device in the output of `ip -j link` is up and has a carrier. This checks the
+/// flags, because the kernel updates `operstate` later, from a work queue (net/core/link_watch.c).
 pub fn is_up(device: &Value) -> bool {
     let flags = device["flags"].as_array().expect("flags");
     flags.iter().any(|flag| flag == "UP") && flags.iter().any(|flag| flag == "LOWER_UP")

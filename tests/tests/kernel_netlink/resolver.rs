@@ -1,4 +1,4 @@
-//! The resolver inside containers, asked by messages of the DNS library.
+//! Tests the DNS resolver that the agent runs inside containers, by sending it real DNS queries.
 
 use std::{
     net::{Ipv4Addr, SocketAddr},
@@ -38,7 +38,7 @@ pub fn vni(number: u32) -> Vni {
     Vni::new(number).unwrap()
 }
 
-/// `web` is an endpoint of both networks, `db` one of green.
+/// Returns test names: `web` exists in the networks blue and green, and `db` only in green.
 pub fn names() -> DnsNamesBuilder {
     let mut names = DnsNamesBuilder::default();
     for (number, name, subnet) in [
@@ -59,7 +59,8 @@ pub fn container() -> Namespace {
     container
 }
 
-/// With `upstream` as the resolver of the host.
+/// Returns a DNS configuration that forwards to `upstream`, or to a closed loopback port if
+/// `upstream` is `None`.
 pub fn config(upstream: Option<SocketAddr>) -> config::Dns {
     let upstream = upstream.unwrap_or(([127, 0, 0, 1], 1).into());
     config::Dns {
@@ -69,7 +70,7 @@ pub fn config(upstream: Option<SocketAddr>) -> config::Dns {
     }
 }
 
-/// The resolver, which asks `upstream` for what it does not know.
+/// Starts a resolver that serves [`names`] and forwards other queries to `upstream`.
 fn start(upstream: Option<SocketAddr>) -> Dns {
     let dns = Dns::start(&config(upstream));
     dns.update(names().build());
@@ -89,7 +90,7 @@ pub enum DnsTransport {
     Tcp,
 }
 
-/// Sends bytes from inside a namespace, and returns what comes back.
+/// Sends a raw DNS message to the resolver in `netns`, and returns the response.
 async fn send(
     netns: &NetnsRef,
     transport: DnsTransport,
@@ -158,7 +159,7 @@ pub fn empty_answer(code: ResponseCode) -> (ResponseCode, Vec<String>) {
     (code, vec![])
 }
 
-/// A resolver of the host, which knows one address for everything.
+/// Starts a fake upstream DNS server that resolves every name to 203.0.113.1.
 async fn start_upstream() -> SocketAddr {
     command("ip link set lo up");
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
@@ -223,7 +224,8 @@ fn resolver_answers_overlay_names_and_forwards_the_rest() {
             resolve(&blue, DnsTransport::Udp, "example.com.").await,
             answer_with("203.0.113.1")
         );
-        // The network goes with its endpoint, the resolver with the last.
+        // Detaching an endpoint hides its network's names. The resolver keeps running until the
+        // container's last endpoint is detached.
         dns.detach(vni(4097), "c").await;
         assert_eq!(
             resolve(&both, DnsTransport::Udp, "web.").await,
@@ -248,12 +250,14 @@ fn resolver_answers_overlay_names_and_forwards_the_rest() {
     });
 }
 
-/// libc completes `web` by the search domain before it asks for `web`, and outside there is such a host.
+/// libc appends the search domain before it queries the bare name `web`, and the upstream server
+/// can resolve the longer name. The endpoint must still take precedence.
 #[test]
 fn short_name_resolves_to_endpoint_despite_host_search_domain() {
     in_new_netns(|| async {
-        // Of this thread alone, as are the files in it.
-        // SAFETY: it changes the namespace of this thread alone and touches no memory.
+        // Use a private mount namespace, so that only this thread sees the replaced
+        // `/etc/resolv.conf`.
+        // SAFETY: `unshare` changes only the calling thread's namespace and accesses no memory.
         let done = unsafe { libc::unshare(libc::CLONE_NEWNS) };
         assert_eq!(done, 0, "{}", std::io::Error::last_os_error());
         command("mount --make-rprivate /");
@@ -263,7 +267,7 @@ fn short_name_resolves_to_endpoint_despite_host_search_domain() {
         std::fs::remove_file(file).unwrap();
         let dns = start(Some(start_upstream().await));
         let container = container();
-        // libc asks for no addresses of a family that the host has none of.
+        // libc queries IPv4 addresses only if the namespace has a non-loopback IPv4 address.
         container.command("ip address add 10.0.9.1/32 dev lo");
         dns.attach(&container.netns_ref(), vni(4096), "a", STANDALONE)
             .await
@@ -297,7 +301,7 @@ fn resolver_responds_once_loopback_is_up() {
             resolve(&netns, DnsTransport::Udp, "web.").await,
             answer_with("10.0.9.2")
         );
-        // And whatever has been done to it since.
+        // The resolver must also survive loopback going down and up again.
         container.command("ip link set lo down");
         container.command("ip link set lo up");
         assert_eq!(
@@ -319,7 +323,7 @@ fn detach_releases_port_53_immediately() {
             dns.attach(&netns, vni(4096), "a", STANDALONE)
                 .await
                 .unwrap();
-            // Again changes nothing.
+            // Attaching is idempotent.
             dns.attach(&netns, vni(4096), "a", STANDALONE)
                 .await
                 .unwrap();
@@ -394,14 +398,16 @@ fn disabled_resolver_opens_no_sockets() {
     });
 }
 
-/// Waits until the namespace is gone in which the other end of `ovl-dns` was, and with it the resolver.
+/// Waits until the kernel has destroyed the namespace that contains the veth peer of `ovl-dns`, and
+/// checks that its resolver has stopped.
 pub async fn wait_for_namespace_removal(dns: &Dns) {
     let started = Instant::now();
     while try_command("ip link show ovl-dns").status.success() {
-        // The kernel removes those of all that end at the time one after the other.
+        // This can take long, because the kernel destroys the namespaces of all concurrent tests
+        // sequentially.
         assert!(
             started.elapsed() < 6 * QUERY_TIMEOUT,
-            "the namespace is still there"
+            "the namespace still exists"
         );
         sleep(Duration::from_millis(50)).await;
     }
@@ -423,7 +429,7 @@ fn resolver_does_not_keep_a_deleted_namespace_alive() {
             .unwrap();
         command(&format!("ip netns del {name}"));
         wait_for_namespace_removal(&dns).await;
-        // Another of that name is another.
+        // A new namespace with the same name gets a new resolver.
         command(&format!("ip netns add {name}"));
         dns.attach(&netns, vni(4096), "a", STANDALONE)
             .await
@@ -481,8 +487,8 @@ fn query_flood_from_one_container_does_not_starve_others() {
         }
         answered.store(true, Ordering::Relaxed);
         let sent = flood.join().unwrap().unwrap();
-        assert!(sent > 2_000, "a flood of {sent} is none");
-        // Whom the flood holds up waits each time.
+        assert!(sent > 2_000, "the flood sent only {sent} datagrams");
+        // Check the median, because starvation would delay every query.
         times.sort_unstable();
         assert!(times[10] < Duration::from_secs(1), "{times:?}");
         assert_eq!(

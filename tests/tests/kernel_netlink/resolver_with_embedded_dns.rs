@@ -1,4 +1,5 @@
-//! The resolver in containers of Docker, with a stand-in for the engine's own server and the engine's rules.
+//! Tests the DNS resolver inside Docker containers, using a fake of Docker's embedded DNS server
+//! and its NAT rules.
 
 use std::{
     net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket},
@@ -30,7 +31,8 @@ use super::{
 
 const WITH_EMBEDDED_DNS: ResolverMode = ResolverMode::WithDocker;
 
-/// How an engine leads port 53 to its server: its settings decide.
+/// The firewall backend with which Docker redirects port 53 to its embedded DNS server. The
+/// daemon's configuration selects the backend.
 #[derive(Debug, Clone, Copy)]
 enum NatBackend {
     Iptables,
@@ -38,7 +40,8 @@ enum NatBackend {
 }
 
 impl NatBackend {
-    /// As the engine sets them, at first and whenever the container joins another network.
+    /// Installs Docker's DNS redirection rules. Docker does this when the container starts and
+    /// whenever it joins another network.
     fn install_rules(self, container: &Namespace, [udp, tcp]: [SocketAddr; 2]) {
         let [udp_port, tcp_port] = [udp, tcp].map(|address| address.port());
         match self {
@@ -93,7 +96,8 @@ impl NatBackend {
     }
 }
 
-/// The server of an engine, which ends with this. Its rules stay.
+/// A fake of Docker's embedded DNS server. Dropping it stops the server, but leaves its NAT rules
+/// installed.
 struct FakeDockerDns([JoinHandle<()>; 2]);
 
 impl FakeDockerDns {
@@ -147,7 +151,8 @@ impl Drop for FakeDockerDns {
     }
 }
 
-/// The engine knows its containers and one name outside; to `slow` it says nothing.
+/// Returns the fake server's response to `query`. The server knows a few containers and one
+/// external name, and never responds to a query for `slow.`.
 fn fake_response(query: &[u8]) -> Option<Vec<u8>> {
     let mut response = Message::from_vec(query).unwrap().into_response();
     let name = response.queries[0].name().clone();
@@ -178,20 +183,22 @@ fn start(total_timeout: Duration) -> Dns {
     dns
 }
 
-/// All that it had is closed.
+/// Simulates an agent crash by dropping the resolver, and waits until the resolver's nftables table
+/// has disappeared.
 async fn crash(dns: Dns, container: &Namespace) {
     drop(dns);
     let started = Instant::now();
     while container.command("nft list tables").contains("overlay_dns") {
         assert!(
             started.elapsed() < QUERY_TIMEOUT,
-            "the table is still there"
+            "the nftables table still exists"
         );
         sleep(Duration::from_millis(5)).await;
     }
 }
 
-/// A program's socket for its queries, with a port of its choice or any (0).
+/// Opens a UDP socket in `netns` that is connected to the resolver. A source `port` of 0 selects an
+/// ephemeral port.
 async fn client(netns: &Netns, port: u16) -> tokio::net::UdpSocket {
     let open = async move || {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)).unwrap();
@@ -240,22 +247,23 @@ fn docker_container_resolves_overlay_and_embedded_dns_names() {
             let netns = container.netns_ref();
             let docker_dns = FakeDockerDns::start(&container, rules).await;
             let before = container.command("nft list ruleset");
-            // Again changes nothing.
+            // Attaching is idempotent.
             for _ in 0..2 {
                 dns.attach(&netns, vni(4096), "a", WITH_EMBEDDED_DNS)
                     .await
                     .unwrap();
                 assert_resolves_overlay_and_docker_names(&netns).await;
             }
-            // The container joins another network, and the engine has started anew.
+            // Simulate Docker restarting its DNS server and rewriting its rules, as when the
+            // container joins another network.
             drop(docker_dns);
             let _docker_dns = FakeDockerDns::start(&container, rules).await;
             assert_resolves_overlay_and_docker_names(&netns).await;
-            // A DNS server in the container has its port.
+            // The container can still bind port 53 for its own DNS server.
             let opened = Netns::open(&netns).unwrap();
             let bound = opened.run(async || UdpSocket::bind(("0.0.0.0", 53)).map(drop));
             bound.await.unwrap().unwrap();
-            // It goes on without endpoints.
+            // After the last endpoint is detached, Docker's server handles the queries again.
             dns.detach(vni(4096), "a").await;
             assert_eq!(
                 resolve(&netns, DnsTransport::Udp, "web.").await,
@@ -287,7 +295,7 @@ fn endpoints_resolve_while_embedded_dns_is_slow_or_down() {
             for transport in [DnsTransport::Udp, DnsTransport::Tcp] {
                 let started = Instant::now();
                 assert_eq!(resolve(&netns, transport, name).await, failure, "{name}");
-                // Without the setting it would be 4.5.
+                // The default timeout would be 4.5 seconds.
                 assert!(started.elapsed() < Duration::from_secs(4), "{name}");
                 assert_eq!(
                     resolve(&netns, transport, "web.").await,
@@ -311,7 +319,7 @@ fn docker_dns_takes_over_when_the_agent_is_down() {
         dns.attach(&netns, vni(4096), "a", WITH_EMBEDDED_DNS)
             .await
             .unwrap();
-        // What a program in the container removes is not our table.
+        // A process in the container cannot remove the resolver's table by flushing the ruleset.
         container.command("nft flush ruleset");
         assert_eq!(
             resolve(&netns, DnsTransport::Udp, "web.").await,
@@ -326,7 +334,8 @@ fn docker_dns_takes_over_when_the_agent_is_down() {
     });
 }
 
-/// Docker's server knows the names of one host alone, and programs do not ask again for what does not exist.
+/// Docker's DNS server knows only the containers on its own host. Its NXDOMAIN for a remote
+/// container must not reach clients, because they do not retry after NXDOMAIN.
 #[test]
 fn nxdomain_is_suppressed_while_the_agent_is_down() {
     in_new_netns(|| async {
@@ -349,7 +358,8 @@ fn nxdomain_is_suppressed_while_the_agent_is_down() {
                     answer_with("172.18.0.2")
                 );
             }
-            // The container goes on without endpoints.
+            // After the last endpoint is detached, Docker's NXDOMAIN responses reach the container
+            // again.
             let dns = start(QUERY_TIMEOUT);
             dns.attach(&netns, vni(4096), "a", WITH_EMBEDDED_DNS)
                 .await
@@ -360,14 +370,12 @@ fn nxdomain_is_suppressed_while_the_agent_is_down() {
     });
 }
 
-/// nginx, for one, has one socket for all its queries.
+/// Some clients, such as nginx, use one socket for all their queries.
 #[test]
 fn long_lived_socket_sees_attach_and_detach() {
     in_new_netns(|| async {
         if !supports_conntrack_filter() {
-            println!(
-                "skipped: connection tracking forgets no flows by destination before Linux 6.9"
-            );
+            println!("skipped: conntrack cannot delete flows by destination before Linux 6.9");
             return;
         }
         let dns = start(QUERY_TIMEOUT);
@@ -378,7 +386,7 @@ fn long_lived_socket_sees_attach_and_detach() {
         let socket = client(&opened, 0).await;
         let resolve_web_name = async || resolve_web(&socket).await;
         assert_eq!(resolve_web_name().await, "172.18.0.9");
-        // From then on connection tracking takes the flow for a lasting one.
+        // After two seconds, conntrack treats the UDP flow as a long-lived stream.
         sleep(Duration::from_millis(2100)).await;
         assert_eq!(resolve_web_name().await, "172.18.0.9");
         dns.attach(&netns, vni(4096), "a", WITH_EMBEDDED_DNS)
@@ -392,7 +400,7 @@ fn long_lived_socket_sees_attach_and_detach() {
     });
 }
 
-/// A busy program comes round to its ports before connection tracking has forgotten them.
+/// A busy client reuses its source ports before their conntrack entries expire.
 #[test]
 fn reused_source_ports_are_answered_after_agent_restart() {
     in_new_netns(|| async {
@@ -403,7 +411,7 @@ fn reused_source_ports_are_answered_after_agent_restart() {
         let resolve_from = async |port: u16| {
             let socket = client(&opened, port).await;
             let response = timeout(Duration::from_secs(2), resolve_web(&socket)).await;
-            response.expect("an answer in time")
+            response.expect("the query timed out")
         };
         for _agent in 0..3 {
             let dns = start(QUERY_TIMEOUT);
@@ -440,7 +448,7 @@ fn pending_docker_dns_query_does_not_keep_the_namespace_alive() {
         dns.attach(&netns, vni(4096), "a", WITH_EMBEDDED_DNS)
             .await
             .unwrap();
-        // Nobody answers, and nobody refuses.
+        // Bind a server that never responds. A closed port would fail the query immediately.
         let silent = async || UdpSocket::bind(ADDRESS).unwrap();
         let opened = Netns::open(&netns).unwrap();
         let server = opened.run(silent).await.unwrap();

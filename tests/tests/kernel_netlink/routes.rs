@@ -1,4 +1,4 @@
-//! Underlay routes and neighbours.
+//! Tests underlay route lookups and managed neighbour entries.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -15,7 +15,8 @@ fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 
-/// `up0` with two addresses; its other end stands in the namespace that is returned.
+/// Creates the veth device `up0` with an IPv4 and an IPv6 address, and returns the namespace that
+/// contains its peer.
 fn create_underlay() -> Namespace {
     let other = Namespace::new();
     command("ip link set lo up");
@@ -30,7 +31,7 @@ fn create_underlay() -> Namespace {
     other.command("ip addr add 10.0.0.2/24 dev up1");
     other.command("ip addr add 2001:db8::2/64 dev up1 nodad");
     other.command("ip link set up1 up");
-    // The routes of IPv6 addresses come when a work queue has heard of the carrier.
+    // IPv6 prefix routes appear only after a kernel work queue has processed the carrier change.
     for _ in 0..300 {
         if command("ip -6 route show 2001:db8::/64").contains("up0") {
             return other;
@@ -75,7 +76,7 @@ fn connected_and_routed_vteps_resolve_with_next_hop_and_mtu() {
             let found = resolve(vtep, source, None).await.unwrap();
             assert_eq!(found, route(&[next_hop], mtu), "{vtep}");
         }
-        // What routers advertise.
+        // The lookup must respect the device's IPv6 MTU, which router advertisements can lower.
         command("sysctl -qw net.ipv6.conf.up0.mtu=8000");
         let found = resolve("2001:db8::2", "2001:db8::1", None).await.unwrap();
         assert_eq!(found.mtu, 8000);
@@ -86,7 +87,7 @@ fn connected_and_routed_vteps_resolve_with_next_hop_and_mtu() {
 fn route_mtu_ignores_learned_path_mtu() {
     in_new_netns(|| async {
         let other = create_underlay();
-        // A router whose next network is narrower.
+        // Make the other namespace a router whose next link has a smaller MTU.
         other.command("ip link add far0 mtu 1400 type veth peer name far1");
         other.command("ip addr add 192.0.2.254/24 dev far0");
         other.command("ip addr add 2001:db8:1::fe/64 dev far0 nodad");
@@ -149,7 +150,8 @@ fn route_lookup_handles_ecmp_and_fwmark_rules() {
             let found = resolve(vtep, source, mark).await.unwrap();
             assert_eq!(found, expected, "{vtep}");
         }
-        // The table then names next-hop objects by their number alone.
+        // Without `nexthop_compat_mode`, the kernel reports only the ID of a route's next-hop
+        // object.
         command("ip nexthop add id 7 via 10.0.0.98 dev up0");
         command("ip route add 198.51.100.0/24 nhid 7 mtu 1200");
         command("sysctl -qw net.ipv4.nexthop_compat_mode=0");
@@ -194,7 +196,7 @@ fn managed_neighbours_resolve_and_foreign_entries_are_preserved() {
             .status
             .success();
         assert!(managed, "this kernel has no managed neighbours");
-        // Entries that traffic has made before.
+        // Let traffic create an ordinary neighbour entry first, which the agent must take over.
         let _ = try_command("ping -c 1 -W 1 10.0.0.2");
         for neighbour in &desired {
             neighbours::add(&handle, neighbour).await.unwrap();

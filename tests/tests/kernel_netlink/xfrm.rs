@@ -1,5 +1,5 @@
-//! XFRM states and policies. A kernel without ESP takes policies and larval states only; what it
-//! then cannot be asked is printed.
+//! Tests the management of XFRM states and policies. A kernel without ESP accepts only policies and
+//! larval states, so tests that need an SA print a message and return early.
 
 use std::{collections::BTreeMap, net::IpAddr, time::Instant};
 
@@ -94,7 +94,7 @@ fn block_policy(source: IpAddr) -> (PolicyKey, Policy) {
     )
 }
 
-/// Whether this kernel takes ESP SAs; says so if not.
+/// Returns whether the kernel accepts ESP SAs, and prints the reason if it does not.
 async fn supports_esp(handle: &Handle) -> bool {
     let key = state_key((ip("192.0.2.1"), ip("192.0.2.2")), 0xfff);
     match handle.add_state(key, &state(StateMode::Transport)).await {
@@ -414,7 +414,8 @@ fn altered_and_foreign_states_are_distinguished() {
         let key = "0x00000000000000000000000000000000000000000000000000000000000000000000000a";
         let aead = format!("aead rfc4106(gcm(aes)) {key} 128");
         for (spi, rest) in [
-            // Without ESN, another mode, a mark, a 96-bit ICV.
+            // The first four SAs have the overlay's `reqid`, but differ from its SAs: no ESN,
+            // tunnel mode, a mark, and a 96-bit ICV.
             ("0x3001", format!("reqid 7304812 mode transport {aead}")),
             (
                 "0x3002",
