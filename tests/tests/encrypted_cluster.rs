@@ -1,4 +1,5 @@
-//! Real agents and real IPsec: rotations, restarts and evictions under load lose nothing and leak nothing.
+//! Tests clusters of real agents with kernel IPsec. Key rotations, restarts and manager failures
+//! under load must neither lose packets nor leak cleartext.
 
 use std::{
     collections::BTreeSet,
@@ -18,12 +19,13 @@ use overlay_tests::{
 
 const PAYLOAD: &[u8] = b"the launch code is 0451";
 
-/// An encrypted network between containers a, b, … on nodes 1, 2, …; all reach each other.
+/// Starts a cluster with one container per node, and connects all containers to an encrypted
+/// network.
 fn cluster(containers: &[&str]) -> Result<Cluster> {
     cluster_with_managers(containers, 1)
 }
 
-/// The first so many nodes are managers.
+/// Like [`cluster`], but the first `managers` nodes are managers.
 fn cluster_with_managers(containers: &[&str], managers: u32) -> Result<Cluster> {
     connect_encrypted(
         Cluster::with_managers(spec_with_containers(containers), managers)?,
@@ -31,7 +33,7 @@ fn cluster_with_managers(containers: &[&str], managers: u32) -> Result<Cluster> 
     )
 }
 
-/// Puts them into an encrypted network.
+/// Connects `containers` to a new encrypted network, and waits until the cluster is healthy.
 fn connect_encrypted(mut cluster: Cluster, containers: &[&str]) -> Result<Cluster> {
     cluster.overlay(1, &["keys", "policy", "--grace", "3s"])?;
     let encrypted = ["--opt", "encrypted", "--subnet", "10.0.9.0/24"];
@@ -40,32 +42,35 @@ fn connect_encrypted(mut cluster: Cluster, containers: &[&str]) -> Result<Cluste
     Ok(cluster)
 }
 
-/// The wire saw ESP, no cleartext, no nonce twice.
+/// Checks that the capture contains ESP, no cleartext and no repeated nonce.
 fn assert_encrypted(wire: &CapturedFrames) -> Result<()> {
     wire.check_complete()?;
     ensure!(wire.esp_count() > 50, "{}", wire.summary());
     let cleartext = wire.count(|kind| format!("{kind:?}").contains("Vxlan"));
-    overlay_tests::ensure_invariant!(cleartext == 0, "in clear: {}", wire.summary());
+    overlay_tests::ensure_invariant!(cleartext == 0, "cleartext on the wire: {}", wire.summary());
     overlay_tests::ensure_invariant!(
         wire.count_containing(PAYLOAD) == 0,
-        "the text is on the wire"
+        "the payload is on the wire unencrypted"
     );
     let repeated = wire.repeated_nonces();
     overlay_tests::ensure_invariant!(repeated.is_empty(), "nonces repeated: {repeated:?}");
     Ok(())
 }
 
-/// Rotates to the epoch of this number, and waits until the managers have retired the one before. Receivers hold its
-/// SAs for a while more: the next rotation need not wait for that.
+/// Rotates the keys to epoch `to`, and waits until the managers have retired the previous epoch.
+/// Receivers keep the old SAs a little longer, but that does not delay the next rotation.
 fn rotate(cluster: &Cluster, to: u64) -> Result<()> {
     cluster.overlay(1, &["keys", "rotate"])?;
     wait_for_phase(cluster, to, &["stable"])
 }
 
-/// All nodes are at rest in an epoch, and have nothing to report. A rotation may wait a minute for nodes that are slow
-/// before it activates its epoch, and another before it retires the one before.
+/// Waits until all nodes are healthy and have completed the rotation to `epoch`.
+///
+/// The timeout is long because a rotation may wait one minute for slow nodes before it activates
+/// the new epoch, and another minute before it retires the old one.
 fn wait_for_stable_epoch(cluster: &Cluster, epoch: u64) -> Result<()> {
-    // One after the other: an overloaded host does not answer for all in one go.
+    // Wait for each node separately, because on an overloaded host one attempt may not succeed for
+    // all nodes.
     for agent in &cluster.agents {
         eventually(2 * SETTLE_TIMEOUT, || {
             cluster.check_stable_epoch(agent.node, epoch..=epoch)?;
@@ -76,13 +81,13 @@ fn wait_for_stable_epoch(cluster: &Cluster, epoch: u64) -> Result<()> {
     Ok(())
 }
 
-/// The agent of the manager that leads dies, another manager leads, and the agent comes back.
+/// Kills the leader's agent, waits until another manager is elected, and restarts the agent.
 fn force_leader_change(cluster: &mut Cluster, leader: u32) -> Result<()> {
     cluster.agent_mut(leader)?.kill()?;
     let other = if leader == 1 { 2 } else { 1 };
     let next = eventually(SETTLE_TIMEOUT, || {
         let now = cluster.leader(other)?;
-        ensure!(now != leader, "node {leader} leads still");
+        ensure!(now != leader, "node {leader} is still the leader");
         Ok(now)
     })
     .with_context(|| cluster.diagnostics())?;
@@ -90,23 +95,24 @@ fn force_leader_change(cluster: &mut Cluster, leader: u32) -> Result<()> {
     cluster.agent_mut(leader)?.start()
 }
 
-/// XFRM errors of a node: they say that something was lost.
+/// Returns a node's XFRM error counters. Any increase means that IPsec dropped packets.
 fn xfrm_errors(cluster: &Cluster, node: u32) -> Result<Counters> {
     let netns = &cluster.lab.node(node)?.netns;
     Ok(Counters::read(netns)?.xfrm_errors())
 }
 
-/// TCP segments that were sent again.
+/// Counts of retransmitted TCP segments.
 #[derive(Debug, Clone, Copy)]
 struct TcpRetransmits {
     all: u64,
-    /// Of them, those that had arrived, as the side that got them twice counted: probes of a tail whose acknowledgement
-    /// was slow. The sender hears of fewer, as a connection may end before.
+    /// Retransmissions of segments that had already arrived, such as tail loss probes after a slow
+    /// ACK. These are counted at the receiver, because the connection may close before the sender
+    /// learns of the duplicate.
     spurious: u64,
 }
 
 impl TcpRetransmits {
-    /// By these containers, since they were made.
+    /// Sums the counters of `containers` since their creation.
     fn read(cluster: &Cluster, containers: &[&str]) -> Result<Self> {
         let mut sum = Self {
             all: 0,
@@ -121,21 +127,22 @@ impl TcpRetransmits {
         Ok(sum)
     }
 
-    /// Segments that had not arrived and were sent again since an earlier reading.
+    /// Returns the number of segments really lost since `before`, excluding spurious
+    /// retransmissions.
     const fn lost_since(self, before: Self) -> u64 {
         (self.all - before.all).saturating_sub(self.spurious - before.spurious)
     }
 }
 
-/// Two TCP transfers at once from a to b while `meanwhile` runs, one after the other until it ends; segments that were
-/// lost.
+/// Runs two parallel streams of TCP transfers from `a` to `b` until `action` returns, and returns
+/// the number of lost segments.
 fn segments_lost_during(cluster: &Cluster, action: impl FnOnce() -> Result<()>) -> Result<u64> {
     let (from, to) = (cluster.lab.netns("a")?, cluster.lab.netns("b")?);
     let address = cluster.lab.ip("b", "blue")?;
     let before = TcpRetransmits::read(cluster, &["a", "b"])?;
     transfers_while((from, to, address), 1 << 20, PAYLOAD, 2, action)?;
     let retransmits = TcpRetransmits::read(cluster, &["a", "b"])?;
-    println!("segments sent again: {retransmits:?}, and before {before:?}");
+    println!("retransmissions: {retransmits:?}, previously {before:?}");
     Ok(retransmits.lost_since(before))
 }
 
@@ -222,7 +229,7 @@ fn readdressed_hosts_resume_traffic_without_nonce_reuse() -> Result<()> {
         })
         .with_context(|| cluster.diagnostics())?;
         cluster.wait_for_ping("a", "b", "blue")?;
-        println!("node {node} goes on after {:?}", started.elapsed());
+        println!("node {node} recovered after {:?}", started.elapsed());
     }
     cluster
         .wait_until_healthy()
@@ -241,7 +248,8 @@ fn readdressed_hosts_resume_traffic_without_nonce_reuse() -> Result<()> {
 #[test]
 fn rotations_under_load_cause_no_loss_or_duplicates() -> Result<()> {
     const PAUSE: Duration = Duration::from_secs(5);
-    // Back to back, and as many with a pause between them. An emulated host takes ten seconds for each.
+    // Run this many rotations back to back, and then as many again with pauses. Each takes ten
+    // seconds in an emulated VM.
     let rotations: u64 = match std::env::var("OVERLAY_ROTATIONS") {
         Ok(number) => number.parse().context("OVERLAY_ROTATIONS")?,
         Err(_) => 2,
@@ -261,8 +269,9 @@ fn rotations_under_load_cause_no_loss_or_duplicates() -> Result<()> {
     let echo = UdpEcho::start(cluster.lab.netns("b")?, cluster.lab.ip("b", "blue")?, 7)?;
     let stream = Stream::start(cluster.lab.netns("a")?, echo.address, 50, 200, PAYLOAD)?;
     let mut completed = 0;
-    // What comes twice after the end of a connection is not counted, which a busy host makes happen now and then. What
-    // rotations lose they lose again.
+    // A duplicate that arrives after its connection has closed is not counted as spurious, so a
+    // busy host occasionally shows false losses. Retry once: losses caused by the rotations would
+    // recur.
     let lost = loop {
         let started = Instant::now();
         let lost = segments_lost_during(&cluster, || {
@@ -298,7 +307,7 @@ fn rotations_under_load_cause_no_loss_or_duplicates() -> Result<()> {
         "{lost} TCP segments were lost, and {baseline_loss} without a rotation"
     );
     assert_encrypted(&wire)?;
-    // Number of the slot, SPI bits 4 to 11.
+    // Bits 4 to 11 of the SPI hold the slot number.
     let slots: BTreeSet<u32> = wire.esp_headers().map(|esp| esp.spi >> 4 & 0xff).collect();
     ensure!(
         slots.len() as u64 > completed,
@@ -320,13 +329,14 @@ fn rotations_under_load_cause_no_loss_or_duplicates() -> Result<()> {
 #[test]
 fn killing_agents_during_a_rotation_loses_no_packets() -> Result<()> {
     let mut cluster = cluster(&["a", "b"])?;
-    // Longer than an emulated host takes to start an agent: without one a node's traffic ends with its
-    // epoch.
+    // The grace period must exceed the agent's start time in an emulated VM. Otherwise a node
+    // without an agent loses its traffic when the old epoch is retired.
     cluster.overlay(1, &["keys", "policy", "--grace", "20s"])?;
     let capture = cluster.lab.capture()?;
     let echo = UdpEcho::start(cluster.lab.netns("b")?, cluster.lab.ip("b", "blue")?, 7)?;
     let stream = Stream::start(cluster.lab.netns("a")?, echo.address, 50, 200, PAYLOAD)?;
-    // Without a rotation: what is in the kernel carries on, and is adopted.
+    // First kill the agents outside a rotation. The kernel keeps forwarding, and the restarted
+    // agent adopts its state.
     for node in [1, 2] {
         cluster.agent_mut(node)?.kill()?;
         thread::sleep(Duration::from_secs(1));
@@ -334,7 +344,7 @@ fn killing_agents_during_a_rotation_loses_no_packets() -> Result<()> {
         eventually(SETTLE_TIMEOUT, || cluster.check_healthy(node))
             .with_context(|| cluster.diagnostics())?;
     }
-    // In the middle of one, at a different step each time.
+    // Then kill an agent during a rotation, in a different phase each time.
     for (node, after) in [(2, 200), (1, 1500), (2, 4000)] {
         let before = cluster.epoch(1)?;
         cluster.overlay(1, &["keys", "rotate"])?;
@@ -355,7 +365,7 @@ fn killing_agents_during_a_rotation_loses_no_packets() -> Result<()> {
 #[test]
 fn new_leader_completes_an_interrupted_rotation() -> Result<()> {
     let mut cluster = cluster_with_managers(&["a", "b", "c"], 3)?;
-    // An election comes in between, and the leader's own traffic shall outlive it.
+    // The grace period must cover a leader election, so that the killed leader's traffic continues.
     cluster.overlay(1, &["keys", "policy", "--grace", "30s"])?;
     let echo = UdpEcho::start(cluster.lab.netns("b")?, cluster.lab.ip("b", "blue")?, 7)?;
     let streams = ["a", "c"]
@@ -363,7 +373,8 @@ fn new_leader_completes_an_interrupted_rotation() -> Result<()> {
         .into_iter()
         .collect::<Result<Vec<_>>>()?;
     let capture = cluster.lab.capture()?;
-    // While the epoch is staged, and when it is active.
+    // The first delay hits the rotation while the epoch is staged, and the second after it is
+    // activated.
     for after in [100, 5000] {
         let leader = eventually(SETTLE_TIMEOUT, || cluster.leader(1))?;
         let before = cluster.epoch(leader)?;
@@ -382,26 +393,28 @@ fn new_leader_completes_an_interrupted_rotation() -> Result<()> {
     assert_encrypted(&capture.stop()?)
 }
 
-/// What befalls a cluster of three managers while a rotation is in one of its steps.
+/// A fault that is injected into a three-manager cluster in each phase of a key rotation.
 #[derive(Debug, Clone, Copy)]
 enum Disruption {
-    /// An agent dies, and is started again.
+    /// An agent is killed and restarted.
     Killed,
-    /// An agent of the release before ends, and is started as this one: in each step another node's.
+    /// An agent is upgraded from the previous release to this one. Each phase upgrades a different
+    /// node.
     Upgraded,
-    /// The leader dies, another leads, and it comes back.
+    /// The leader is killed, and is restarted after another manager has been elected.
     LeaderChanged,
-    /// A manager that does not lead dies, and comes back when the rotation is in its next step.
+    /// A follower is killed, and is restarted in the next phase of the rotation.
     ManagerLost,
 }
 
-/// The agent of this node dies; traffic goes to it.
+/// The node whose agent `Disruption::Killed` kills. This node receives the test traffic.
 const KILLED_NODE: u32 = 2;
-/// While it is kept from its managers, an epoch stays staged.
+/// The node that the test cuts off from the managers, to hold a rotation in the staging phase.
 const LAGGING_NODE: u32 = 4;
 
 impl Disruption {
-    /// Those that `OVERLAY_EVENTS` names, or all: each takes an emulated host more than a minute.
+    /// Returns the disruptions listed in `OVERLAY_EVENTS`, or all of them if it is unset. Each
+    /// takes more than a minute in an emulated VM.
     fn from_env() -> Result<Vec<Self>> {
         let named = std::env::var("OVERLAY_EVENTS").ok();
         let named = named.as_deref().unwrap_or("all");
@@ -428,7 +441,8 @@ impl Disruption {
             .collect()
     }
 
-    /// Lets it happen; the agent that is to be started in the next step.
+    /// Injects the fault. Returns the node whose agent the caller must restart in the next phase,
+    /// if any.
     fn inject(self, cluster: &mut Cluster) -> Result<Option<u32>> {
         match self {
             Self::Killed => {
@@ -455,7 +469,8 @@ impl Disruption {
     }
 }
 
-/// Updates an agent of the release before; whether there was one.
+/// Upgrades one agent that still runs the previous release. Returns `false` if no such agent is
+/// left.
 fn upgrade_next_agent(cluster: &mut Cluster) -> Result<bool> {
     let this = overlay_binary()?;
     let mut agents = cluster.agents.iter_mut();
@@ -465,9 +480,10 @@ fn upgrade_next_agent(cluster: &mut Cluster) -> Result<bool> {
     }
 }
 
-/// The epoch and the phase of a rotation, as a node whose agent runs sees it, which it may see late.
+/// Returns the epoch number and rotation phase that the first running agent reports. The result may
+/// lag behind the leader's state.
 fn rotation_phase(cluster: &Cluster) -> Result<(u64, String)> {
-    // To ask costs an emulated host half a second.
+    // Limit the polling rate: each status query takes half a second in an emulated VM.
     thread::sleep(Duration::from_millis(500));
     let mut running = cluster.agents.iter().filter(|agent| agent.is_running());
     let queried = running.next().context("no agent runs")?.node;
@@ -478,7 +494,7 @@ fn rotation_phase(cluster: &Cluster) -> Result<(u64, String)> {
     Ok((number, phase.to_owned()))
 }
 
-/// Waits until a rotation is in a step.
+/// Waits until the cluster is in `epoch` and the rotation is in one of `phases`.
 fn wait_for_phase(cluster: &Cluster, epoch: u64, phases: &[&str]) -> Result<()> {
     eventually(SETTLE_TIMEOUT, || {
         let (number, phase) = rotation_phase(cluster)?;
@@ -491,7 +507,8 @@ fn wait_for_phase(cluster: &Cluster, epoch: u64, phases: &[&str]) -> Result<()> 
     .with_context(|| cluster.diagnostics())
 }
 
-/// Keeps a node from its managers, of which it gets the secrets of an epoch; gossip still finds it alive.
+/// Blocks or unblocks a node's TCP control port. While blocked, the node cannot fetch epoch secrets
+/// from the managers, but UDP gossip still reports it as alive.
 fn block_control_port(cluster: &Cluster, node: u32, blocked: bool) -> Result<()> {
     let netns = &cluster.lab.node(node)?.netns;
     if !blocked {
@@ -515,10 +532,11 @@ fn disruptions_in_any_rotation_phase_lose_no_packets() -> Result<()> {
     let release = previous_release().map_or_else(overlay_binary, Ok)?;
     let cluster = Cluster::with_release(spec_with_containers(&containers), 3, &release)?;
     let mut cluster = connect_encrypted(cluster, &containers)?;
-    // Longer than an emulated host takes to start an agent, to elect a leader, or to answer how far it is.
+    // These periods must exceed the time that an emulated VM needs to start an agent, elect a
+    // leader or report its progress.
     cluster.overlay(1, &["keys", "policy", "--grace", "1m", "--deadline", "3m"])?;
     let echo = UdpEcho::start(cluster.lab.netns("b")?, cluster.lab.ip("b", "blue")?, 7)?;
-    // An emulated host that carries more has no processor left for the agents.
+    // Keep the packet rate low, or an emulated VM has no CPU time left for the agents.
     let streams = ["a", "c"]
         .map(|from| Stream::start(cluster.lab.netns(from)?, echo.address, 10, 200, PAYLOAD))
         .into_iter()
@@ -542,7 +560,7 @@ fn disruptions_in_any_rotation_phase_lose_no_packets() -> Result<()> {
     for event in Disruption::from_env()? {
         let before = cluster.epoch(1)?;
         if !matches!(event, Disruption::Upgraded) {
-            // It strikes this release.
+            // The other disruptions must test the current release, so upgrade all agents first.
             while upgrade_next_agent(&mut cluster)? {}
             wait_for_stable_epoch(&cluster, before)?;
         }
@@ -586,7 +604,7 @@ fn disruptions_in_any_rotation_phase_lose_no_packets() -> Result<()> {
     for trickle in trickles {
         println!("TCP: {} bytes", trickle.stop()?);
     }
-    println!("segments sent again: {retransmits:?}, and before {retransmits_before:?}");
+    println!("retransmissions: {retransmits:?}, previously {retransmits_before:?}");
     let lost = retransmits.lost_since(retransmits_before);
     ensure!(
         lost == 0,

@@ -1,4 +1,5 @@
-//! Containers of Docker on an encrypted network: nothing of theirs is on the wire in clear, whatever happens.
+//! Tests that the traffic of Docker containers on an encrypted network never appears on the
+//! underlay as cleartext.
 
 use anyhow::{Result, ensure};
 use overlay_tests::{
@@ -46,7 +47,8 @@ fn docker_container_traffic_is_always_encrypted() -> Result<()> {
     };
     eventually(SETTLE_TIMEOUT, || fetch("web"))?;
 
-    // The keys change under it, and an agent is away for a moment, and with it the names of other hosts.
+    // Traffic continues through a key rotation and an agent outage. Names on other hosts do not
+    // resolve during the outage, so use the address.
     cluster.overlay(1, &["keys", "rotate"])?;
     for _ in 0..10 {
         fetch("web")?;
@@ -56,7 +58,8 @@ fn docker_container_traffic_is_always_encrypted() -> Result<()> {
     cluster.agent_mut(2)?.start()?;
     eventually(SETTLE_TIMEOUT, || fetch("web"))?;
 
-    // No way out that nobody asked for, neither with the interface nor without.
+    // The network has no egress by default. After a disconnect, packets for the network must not
+    // follow the bridge's default route either.
     let routes = hosts.docker(2, &["exec", "db", "ip", "route"])?;
     ensure!(!routes.contains("default"), "{routes}");
     hosts.docker(2, &["network", "connect", "bridge", "db"])?;
@@ -73,13 +76,13 @@ fn docker_container_traffic_is_always_encrypted() -> Result<()> {
     wire.check_complete()?;
     ensure!(wire.esp_count() > 50, "{}", wire.summary());
     let cleartext = wire.count(|kind| format!("{kind:?}").contains("Vxlan"));
-    overlay_tests::ensure_invariant!(cleartext == 0, "in clear: {}", wire.summary());
+    overlay_tests::ensure_invariant!(cleartext == 0, "cleartext on the wire: {}", wire.summary());
     overlay_tests::ensure_invariant!(
         wire.count_containing(PAYLOAD.as_bytes()) == 0,
-        "the text is on the wire"
+        "the payload is on the wire unencrypted"
     );
 
-    // Who asks for a way out gets one, and is told so.
+    // With `--opt egress`, containers get a default route, and the status reports the egress.
     let open = [
         "--opt",
         "encrypted",
@@ -94,7 +97,8 @@ fn docker_container_traffic_is_always_encrypted() -> Result<()> {
         &[&["network", "create", "-d", "ovl"], &open[..]].concat(),
     )?;
     eventually(SETTLE_TIMEOUT, || {
-        // One that does not start leaves its name.
+        // Use `--rm`, because a container that fails to start would block its name for the next
+        // attempt.
         let run = ["run", "--rm", "-d", "--name=out", "--network=open", "box"];
         hosts.docker(1, &run).map(drop)
     })?;

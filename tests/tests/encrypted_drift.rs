@@ -1,5 +1,5 @@
-//! What others change of an encrypted network is seen, told, and repaired, and nothing goes out in
-//! clear meanwhile.
+//! Tests that external changes to an encrypted network's kernel state are detected, reported and
+//! repaired, and that no cleartext leaks in the meantime.
 
 use std::time::{Duration, Instant};
 
@@ -13,8 +13,8 @@ use overlay_tests::{
 };
 
 const VNI: u32 = 4098;
-/// The design asks for one second, which `plain_drift` shows on the running kernel; this machine may be
-/// emulated and busy.
+/// This timeout is generous because the machine may be emulated and busy. `plain_drift` checks the
+/// design goal of one second on the host's kernel.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(240);
 const MARKER: &[u8] = b"never-in-clear-on-the-wire";
 
@@ -22,9 +22,9 @@ struct DriftCase {
     name: &'static str,
     alarm: &'static [&'static str],
     repair: &'static str,
-    /// Whether encrypted traffic must stop until it is repaired.
+    /// Whether encrypted traffic must stop until the drift is repaired.
     stops_traffic: bool,
-    /// `SELF` and `PEER` stand for the VTEPs.
+    /// The command that causes the drift. `SELF` and `PEER` are replaced with the VTEP addresses.
     command: &'static str,
 }
 
@@ -80,7 +80,8 @@ const DRIFT_CASES: [DriftCase; 7] = [
     },
 ];
 
-/// On the default `if_id` of the settings.
+/// A command that adds an SA which the overlay does not own, but which uses the overlay's default
+/// `if_id`.
 const FOREIGN_SA: &str = "ip xfrm state add src 192.0.2.1 dst SELF proto esp spi 0xbad reqid 99 \
     if_id 0x6f766c mode transport aead rfc4106(gcm(aes)) \
     0x000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f20212223 128";
@@ -150,13 +151,16 @@ fn drift_is_repaired_without_leaking_cleartext() -> Result<()> {
         wait_for_repair(&watch, since, case)?;
         works()?;
     }
-    // Not ours to remove.
+    // A foreign SA raises an alarm, but the agent must not remove it.
     let since = Instant::now();
     inject_drift(&lab, node, FOREIGN_SA)?;
     watch.wait_for_line(since, &["alarm: state ", "reqid 99"], REPAIR_TIMEOUT)?;
     works()?;
     let states = node.netns.ip("xfrm state")?;
-    ensure!(states.contains("reqid 99"), "it was removed: {states}");
+    ensure!(
+        states.contains("reqid 99"),
+        "the foreign SA was removed: {states}"
+    );
 
     let since = Instant::now();
     faults::detach_audit_with_qdisc(node)?;
@@ -170,7 +174,8 @@ fn drift_is_repaired_without_leaking_cleartext() -> Result<()> {
     wait_for_repair(&watch, since, &detached)?;
     works()?;
 
-    // Its replay window is lost with it: it does not come back with the same key.
+    // A deleted inbound SA must not be reinstalled with the same key, because its replay window is
+    // lost.
     let since = Instant::now();
     inject_drift(&lab, node, "ip xfrm state deleteall src PEER dst SELF")?;
     watch.wait_for_line(
@@ -185,7 +190,8 @@ fn drift_is_repaired_without_leaking_cleartext() -> Result<()> {
     )?;
     ensure!(lab.ping("a", "b", "red")?.run()?.received == 0);
 
-    // Nor does this one, and the peer stays closed with the reason.
+    // A deleted outbound SA must not be reinstalled either. The peer stays closed, and the reason
+    // is reported.
     let since = Instant::now();
     inject_drift(&lab, node, "ip xfrm state deleteall src SELF dst PEER")?;
     watch.wait_for_line(

@@ -1,4 +1,5 @@
-//! A host on the lab's underlay floods a node with unknown ESP, cleartext VXLAN and invalid gossip.
+//! Floods a node from a host on the lab's underlay with unknown ESP, cleartext VXLAN and invalid
+//! gossip.
 
 use std::{
     net::{IpAddr, Ipv4Addr},
@@ -21,20 +22,20 @@ use overlay_tests::{
     testrun::frames,
 };
 
-/// The node that is flooded, and its only peer.
+/// The node that is flooded. [`PEER`] is the only other node.
 const TARGET: u32 = 1;
 const PEER: u32 = 2;
 const GOSSIP_PORT: u16 = 7790;
 /// The port in the target's container to which the cleartext frames are addressed.
 const SINK_PORT: u16 = 9999;
-/// Bytes by which the flood may grow the target's agent, however long it lasts.
+/// Maximum growth of the target agent's memory in bytes, regardless of the flood's duration.
 const MEMORY_TOLERANCE: u64 = 4 << 20;
-/// Datagrams that are sent to a suspended agent: more than its socket's receive buffer holds.
+/// Number of datagrams sent to a suspended agent. This exceeds its socket's receive buffer.
 const BURST: u64 = 8000;
 
 #[test]
 fn floods_are_counted_and_cause_no_memory_growth_or_false_failure() -> Result<()> {
-    // The default is twice the time in which gossip declares a silent node down.
+    // The default is twice the time that gossip needs to declare an unresponsive node down.
     let seconds = match std::env::var("OVERLAY_FLOOD_SECONDS") {
         Ok(seconds) => seconds.parse().context("parse OVERLAY_FLOOD_SECONDS")?,
         Err(_) => 8,
@@ -44,11 +45,12 @@ fn floods_are_counted_and_cause_no_memory_growth_or_false_failure() -> Result<()
     let sink = UdpSink::start(cluster.lab.netns("a")?, SINK_PORT, "eth0", &[])?;
     let (_echo, stream) = cluster.start_stream("b", "a", "blue")?;
 
-    // The order of the four scrapes makes the target's interval contain the peer's.
+    // Scrape the target first here and last below, so that the target's measurement interval
+    // contains the peer's.
     let before = Metrics::scrape(&cluster, TARGET)?;
     let peer_before = Metrics::scrape(&cluster, PEER)?;
     let memory_before = cluster.agent(TARGET)?.anon_rss_bytes()?;
-    // Scrapes are expensive in a guest, and can make a node miss probes before the flood has begun.
+    // Scrapes are expensive in a VM, and can make a node miss probes before the flood starts.
     eventually(SETTLE_TIMEOUT, || assert_both_ready(&cluster))?;
     let sent = thread::scope(|scope| {
         let flood = scope.spawn(|| flooder.flood(Duration::from_secs(seconds)));
@@ -65,7 +67,7 @@ fn floods_are_counted_and_cause_no_memory_growth_or_false_failure() -> Result<()
         "sent {sent:?}; memory {memory_before} then {memory_after} bytes; \
          {accepted} of {peer_sent} genuine datagrams accepted"
     );
-    // Two datagrams may still wait in the socket.
+    // Up to two datagrams may still be queued in the socket.
     ensure!(
         accepted + 2 >= peer_sent,
         "the flood displaced the peer's gossip: {accepted} of {peer_sent} datagrams were accepted"
@@ -78,7 +80,8 @@ fn floods_are_counted_and_cause_no_memory_growth_or_false_failure() -> Result<()
     ensure_invariant!(sink.received().is_empty(), "cleartext was delivered");
     stream.stop()?.expect_no_loss()?;
 
-    // The kernel drops most of a burst that the agent does not read.
+    // Send a burst while the agent is suspended. The kernel drops most of it, and those drops must
+    // be counted too.
     let before = Metrics::scrape(&cluster, TARGET)?;
     let peer_before = Metrics::scrape(&cluster, PEER)?;
     cluster.agent(TARGET)?.set_paused(true)?;
@@ -103,7 +106,8 @@ fn floods_are_counted_and_cause_no_memory_growth_or_false_failure() -> Result<()
     Ok(())
 }
 
-/// Two nodes that serve metrics, with the containers `a` and `b` in the encrypted network `blue`.
+/// Starts two nodes that serve metrics, with containers `a` and `b` in the encrypted network
+/// `blue`.
 fn cluster() -> Result<Cluster> {
     let mut cluster = Cluster::new(spec_with_containers(&["a", "b"]))?;
     for node in [TARGET, PEER] {
@@ -115,7 +119,8 @@ fn cluster() -> Result<Cluster> {
     let options = ["--opt=encrypted", "--subnet=10.0.9.0/24"];
     cluster.create_connected_network("blue", &options, &["a", "b"])?;
     cluster.wait_until_healthy()?;
-    // The target has no route to the made-up sources, so reverse path filtering would drop their packets first.
+    // Disable reverse path filtering. The target has no route to the spoofed sources, so the filter
+    // would drop their packets before the overlay sees them.
     let target = &cluster.lab.node(TARGET)?.netns;
     for device in ["all", WIRE] {
         target.set_sysctl(&format!("net/ipv4/conf/{device}/rp_filter"), "0")?;
@@ -167,7 +172,7 @@ struct Packets {
     gossip: u64,
 }
 
-/// The counters that an operator scrapes from a node.
+/// The drop and gossip counters from one scrape of a node's metrics.
 struct Metrics {
     dropped: Packets,
     gossip_sent: u64,
@@ -200,7 +205,8 @@ impl Metrics {
     }
 }
 
-/// A host in the lab that has no keys. It has seen one gossip datagram, and can send from any address.
+/// A lab host that has no keys. It has captured one gossip datagram, and can spoof any source
+/// address.
 struct Flooder {
     host: Attacker,
     target_mac: [u8; 6],
@@ -242,7 +248,8 @@ impl Flooder {
         })
     }
 
-    /// Sends each kind of packet from the peer's address and from ever new addresses, up to 8,000 packets per second.
+    /// Sends each kind of packet from the peer's address and from constantly changing spoofed
+    /// addresses, at up to 8,000 packets per second.
     fn flood(&self, duration: Duration) -> Result<Packets> {
         let started = Instant::now();
         let mut sent = Packets::default();
@@ -251,7 +258,8 @@ impl Flooder {
             let round_started = Instant::now();
             // 198.18.0.0/15 is reserved for tests (RFC 2544).
             let spoofed = Ipv4Addr::from_bits(0xc612_0000 + round % (1 << 17));
-            // The upper 20 bits of our SPIs are the sender's node index, and no node has this one.
+            // The upper 20 bits of an overlay SPI are the sender's node index. No node has this
+            // index.
             let spi = 0xdead_0000 + round % (1 << 16);
             let esp = [&spi.to_be_bytes()[..], &round.to_be_bytes(), &[7; 1000]].concat();
             for source in [self.peer, spoofed.into()] {
@@ -268,7 +276,8 @@ impl Flooder {
                 sent.gossip += 2;
             }
             round += 1;
-            // A guest has one CPU for the flood and both agents, so the flood takes at most a fifth of it.
+            // The VM has one CPU for the flood and both agents, so limit the flood to a fifth of
+            // the CPU time.
             thread::sleep((4 * round_started.elapsed()).max(Duration::from_millis(1)));
         }
         Ok(sent)
@@ -286,7 +295,7 @@ impl Flooder {
     }
 }
 
-/// Captures one gossip datagram of the peer.
+/// Captures one gossip datagram that the peer sends.
 fn capture_gossip(cluster: &Cluster) -> Result<Vec<u8>> {
     let capture = cluster.lab.capture()?;
     thread::sleep(Duration::from_secs(1));

@@ -1,5 +1,6 @@
-//! The kernel remembers the way of encrypted packets by slot and lane. Whatever it rests on is taken away
-//! under traffic: nothing leaves in clear, and nothing is lost that would not be lost without it.
+//! Tests the flowtable fast path, in which the kernel caches the route of encrypted packets per
+//! slot and lane. Removing any state that the cache depends on must neither leak cleartext nor
+//! cause additional packet loss.
 
 use std::{fs, time::Duration};
 
@@ -15,7 +16,8 @@ use overlay_tests::{
 
 const NETWORK: &str = "blue";
 const PINGS: u32 = 30;
-/// Packets that make an entry, in both nodes and after a change of keys.
+/// Maximum number of packets that may take the slow path while the cache fills, including after a
+/// key rotation.
 const MAX_WARMUP_PACKETS: u64 = 3;
 
 fn pair() -> Result<Lab> {
@@ -28,7 +30,7 @@ fn pair() -> Result<Lab> {
     )
 }
 
-/// Packets that node 1 looks up one by one while pings pass.
+/// Sends [`PINGS`] pings, and returns how many packets node 1 forwarded on the slow path.
 fn count_slow_path_packets(lab: &Lab) -> Result<u64> {
     let forwarded = || Counters::read(&lab.node(1)?.netns)?.get("Ip ForwDatagrams");
     let before = forwarded()?;
@@ -41,7 +43,7 @@ fn assert_flows_cached(lab: &Lab) -> Result<()> {
     let slow_path = count_slow_path_packets(lab)?;
     ensure!(
         slow_path <= MAX_WARMUP_PACKETS,
-        "{slow_path} of {PINGS} were looked up"
+        "{slow_path} of {PINGS} packets took the slow path"
     );
     Ok(())
 }
@@ -54,12 +56,12 @@ fn slow_path_is_taken_once_per_slot_and_lane() -> Result<()> {
     lab.activate(2, 2)?;
     lab.retire(1)?;
     assert_flows_cached(&lab).context("after a change of keys")?;
-    // As when no agent has come for a minute.
+    // Expire the lease, as happens when no agent has renewed it for a minute.
     maps::expire_flow_lease(lab.node(1)?)?;
     let slow_path = count_slow_path_packets(&lab)?;
     ensure!(
         slow_path >= u64::from(PINGS),
-        "{slow_path} of {PINGS} were looked up"
+        "{slow_path} of {PINGS} packets took the slow path"
     );
     lab.apply()?;
     assert_flows_cached(&lab).context("after another apply")
@@ -68,10 +70,10 @@ fn slow_path_is_taken_once_per_slot_and_lane() -> Result<()> {
 #[test]
 fn deleting_flow_cache_state_under_traffic_leaks_no_cleartext() -> Result<()> {
     let mut fixture = AttackFixture::start(Family::V4)?;
-    fixture.inject_fault("entries of connection tracking", |fixture| {
+    fixture.inject_fault("conntrack entries", |fixture| {
         faults::flush_conntrack(fixture.lab.node(1)?)
     });
-    fixture.inject_fault("the table", |fixture| {
+    fixture.inject_fault("flowtable", |fixture| {
         delete_flow_table(fixture.lab.node(1)?)
     });
     fixture.inject_fault("policies", |fixture| {
@@ -119,7 +121,7 @@ fn losing_the_flow_cache_loses_no_packets() -> Result<()> {
 
 #[test]
 fn full_conntrack_table_drops_no_packets() -> Result<()> {
-    // Of the whole machine, which is a guest.
+    // This limit applies to the whole machine. Changing it is safe because the test runs in a VM.
     const CONNTRACK_MAX: &str = "/proc/sys/net/netfilter/nf_conntrack_max";
     let mut lab = pair()?;
     assert_flows_cached(&lab)?;
@@ -139,7 +141,7 @@ fn full_conntrack_table_drops_no_packets() -> Result<()> {
     let slow_path = slow_path?;
     ensure!(
         slow_path >= u64::from(PINGS),
-        "the table was not full: {slow_path} of {PINGS} were looked up"
+        "the table was not full: {slow_path} of {PINGS} packets took the slow path"
     );
     Ok(())
 }
@@ -155,7 +157,7 @@ fn host_snat_rule_does_not_affect_overlay_packets() -> Result<()> {
         node.netns.run("nft", rule)?;
         faults::flush_conntrack(node)?;
     }
-    assert_flows_cached(&lab).context("with entries that packets have made")?;
+    assert_flows_cached(&lab).context("with conntrack entries created by traffic")?;
     lab.apply()?;
     assert_flows_cached(&lab)
 }

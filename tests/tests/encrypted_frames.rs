@@ -1,5 +1,5 @@
-//! Frames of an encrypted network that are not one packet of the common size to one address: other
-//! Ethertypes, broadcast and multicast, jumbo frames, joined segments, congestion marks.
+//! Tests special frames on an encrypted network: non-IP Ethertypes, broadcast and multicast, jumbo
+//! frames, segments merged by GRO, and ECN marks.
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::lab::{
@@ -22,7 +22,7 @@ fn pair(spec: Spec, family: Family) -> Spec {
         .node(node().container("b", &[NETWORK]))
 }
 
-/// Nothing of the network is on the wire but ESP.
+/// Checks that the capture contains ESP and none of the network's cleartext.
 fn assert_only_esp(wire: &CapturedFrames) -> Result<()> {
     wire.check_complete()?;
     ensure!(wire.esp_count() > 0, "{}", wire.summary());
@@ -38,7 +38,7 @@ fn assert_only_esp(wire: &CapturedFrames) -> Result<()> {
 fn frames_of_any_ethertype_and_length_pass_over_ipv4_and_ipv6() -> Result<()> {
     for family in Family::BOTH {
         let lab = Lab::up(pair(Spec::new(), family))?;
-        // Raw frames make no node resolve its peer.
+        // Ping first, because raw frames do not trigger neighbour resolution between the nodes.
         eventually(TIMEOUT, || lab.ping("a", "b", NETWORK)?.expect_no_loss())?;
         let capture = lab.capture()?;
         checks::frames_of_every_length(&lab, NETWORK, &[("a", "b"), ("b", "a")])
@@ -100,10 +100,11 @@ fn gro_merges_segments_after_decryption() -> Result<()> {
     Ok(())
 }
 
-/// RFC 6040: congestion that ESP met on its way reaches who can hear of it, and drops for others.
+/// RFC 6040: a congestion mark on the ESP packet is copied to an ECN-capable inner packet. An inner
+/// packet that is not ECN-capable is dropped.
 #[test]
 fn ecn_marks_propagate_to_the_inner_packet() -> Result<()> {
-    /// ECT(0), and CE, of the ECN field.
+    /// The ECT(0) code point of the ECN field, as an argument for `ping -Q`.
     const ECN_ECT0: &str = "2";
     const ECN_CE: u8 = 3;
     for (family, rule) in [
@@ -114,7 +115,8 @@ fn ecn_marks_propagate_to_the_inner_packet() -> Result<()> {
         let (a, ip) = (lab.netns("a")?, lab.ip("b", NETWORK)?);
         eventually(TIMEOUT, || lab.ping("a", "b", NETWORK)?.expect_no_loss())?;
         let node = lab.node(2)?;
-        // In the switch: on the receiver's own device, GRO decrypts before any rule sees ESP.
+        // Mark the packets in the switch. On the receiver's own device, GRO decrypts ESP before any
+        // rule sees it.
         let mut nft = lab.underlay.netns.command("nft");
         nft.args(["-f", "-"]);
         let table = format!(

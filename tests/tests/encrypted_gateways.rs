@@ -1,4 +1,5 @@
-//! Gateways of an encrypted network: only what is for the world leaves in clear.
+//! Tests gateways on an encrypted network. Only traffic for destinations outside the overlay may
+//! leave a host unencrypted.
 
 use std::net::UdpSocket;
 
@@ -44,7 +45,8 @@ fn host_and_owned_subnet_traffic_is_always_encrypted() -> Result<()> {
         transfer(from, to, address.parse()?, 512 << 10, PAYLOAD)?;
     }
     check_nested_tunnel(&cluster, PAYLOAD)?;
-    // The host's firewall lets ESP in, and still judges what was in it.
+    // The agent adds a rule that accepts ESP, but the host's firewall must still filter the
+    // decrypted packets.
     let firewall = "table inet own { chain input { type filter hook input priority 0; tcp dport 80 drop; }; }\n";
     command::capture_with_input(host.command("nft").args(["-f", "-"]), firewall)?;
     eventually(SETTLE_TIMEOUT, || {
@@ -56,7 +58,7 @@ fn host_and_owned_subnet_traffic_is_always_encrypted() -> Result<()> {
     })?;
     ensure_invariant!(
         observed_source(b, "10.0.9.254:80", host).is_err(),
-        "past the host's firewall"
+        "a connection bypassed the host's firewall"
     );
 
     for agent in &mut cluster.agents {
@@ -82,12 +84,16 @@ fn host_and_owned_subnet_traffic_is_always_encrypted() -> Result<()> {
     assert_capture_encrypted(capture, PAYLOAD)
 }
 
-/// Much has crossed the wire: not the text, and no nonce twice.
+/// Stops the capture, and checks that it contains more than 1,000 ESP packets, no occurrence of
+/// `text` and no repeated nonce.
 pub fn assert_capture_encrypted(capture: Capture, text: &[u8]) -> Result<()> {
     let wire = capture.stop()?;
     wire.check_complete()?;
     ensure!(wire.esp_count() > 1000, "{}", wire.summary());
-    ensure_invariant!(wire.count_containing(text) == 0, "the text is on the wire");
+    ensure_invariant!(
+        wire.count_containing(text) == 0,
+        "the payload is on the wire unencrypted"
+    );
     ensure_invariant!(wire.repeated_nonces().is_empty(), "nonces repeat");
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! Encrypted networks on a host and an underlay with rules of their own.
+//! Tests encrypted networks with existing host and underlay configuration, such as smaller MTUs,
+//! NAT, firewalls and other VXLAN devices.
 
 use std::{net::Ipv6Addr, time::Duration};
 
@@ -25,8 +26,8 @@ fn pair(spec: Spec, family: Family) -> Spec {
 
 #[test]
 fn smaller_router_mtu_is_propagated_to_the_container() -> Result<()> {
-    // 1400 − 20 or 40 (outer IP) − 32 (ESP, IV, ICV), a multiple of 4, − 30 (UDP, VXLAN, Ethernet)
-    // − 2 (ESP trailer).
+    // Inner MTU: subtract 20 or 40 (outer IP) and 32 (ESP header, IV, ICV) from 1400, round down to
+    // a multiple of 4, and subtract 30 (UDP, VXLAN, Ethernet) and 2 (ESP trailer).
     for (family, inner_mtu) in [(Family::V4, 1316), (Family::V6, 1296)] {
         let lab = Lab::up(pair(Spec::new().routed(), family))?;
         checks::reduced_path_mtu_is_reported(&lab, NETWORK, 1400, inner_mtu)
@@ -41,7 +42,7 @@ fn bogus_path_mtu_does_not_close_the_network() -> Result<()> {
     checks::bogus_path_mtu_does_not_block_traffic(&lab, NETWORK)
 }
 
-/// In an order in which the chains that drop are there before the overlay is.
+/// The host's chains with a drop policy are created before the overlay is applied.
 #[test]
 fn host_nat_conntrack_and_drop_policies_do_not_affect_the_underlay() -> Result<()> {
     for (family, settings) in [
@@ -63,7 +64,7 @@ fn host_nat_conntrack_and_drop_policies_do_not_affect_the_underlay() -> Result<(
         }
         lab.apply()?;
         for node in &lab.nodes {
-            // As systemd's udev rule does, some time after a device was made.
+            // systemd's udev rule sets `rp_filter` like this shortly after a device is created.
             node.netns
                 .set_sysctl("net/ipv4/conf/ovl-in/rp_filter", "2")?;
         }
@@ -74,7 +75,8 @@ fn host_nat_conntrack_and_drop_policies_do_not_affect_the_underlay() -> Result<(
             passed > 100,
             "the hooks saw {passed} packets of the underlay"
         );
-        // Of what others forward, nothing is accepted.
+        // The inserted accept rules must match only overlay traffic, and the drop policy must
+        // remain.
         for (chain, accepted, rules) in [("forward", "ovl-in", 1), ("input", "mark", 2)] {
             let chain = lab.nodes[0]
                 .netns
@@ -89,7 +91,8 @@ fn host_nat_conntrack_and_drop_policies_do_not_affect_the_underlay() -> Result<(
     Ok(())
 }
 
-/// Beside it the second barrier asks for the mark, and the firewall stops what has lost it.
+/// When other software shares the VXLAN port, the block policy (barrier 2) matches only packets
+/// with the overlay's mark. The firewall must drop packets that have lost the mark.
 #[test]
 fn foreign_vxlan_keeps_working_and_no_cleartext_leaks() -> Result<()> {
     let lab = Lab::new(pair(Spec::new(), Family::V4))?;
@@ -100,7 +103,7 @@ fn foreign_vxlan_keeps_working_and_no_cleartext_leaks() -> Result<()> {
 
     let node = lab.node(1)?;
     faults::detach_audit(node)?;
-    // What the kernel remembers of a packet's way does not ask for its mark.
+    // Disable the flowtable fast path, which does not check the packet mark.
     maps::expire_flow_lease(node)?;
     faults::add_mark_clearing_rule(node)?;
     let capture = lab.capture()?;
@@ -118,7 +121,7 @@ fn foreign_vxlan_keeps_working_and_no_cleartext_leaks() -> Result<()> {
     Ok(())
 }
 
-/// All that the sysctls of the node's devices say.
+/// Returns the node's per-device and forwarding sysctls, one `name = value` line each.
 fn sysctls(node: &Node) -> Result<Vec<String>> {
     let text = node
         .netns
@@ -126,17 +129,18 @@ fn sysctls(node: &Node) -> Result<Vec<String>> {
     Ok(text.lines().map(str::to_owned).collect())
 }
 
-/// A router advertisement of a prefix for addresses (RFC 4861 sections 4.2 and 4.6.2), as a frame.
+/// Builds an Ethernet frame with a router advertisement that offers `prefix` for address
+/// autoconfiguration (RFC 4861 sections 4.2 and 4.6.2).
 fn router_advertisement(prefix: Ipv6Addr) -> Vec<u8> {
     let source = "fe80::fe".parse::<Ipv6Addr>().expect("an address").octets();
     let group = "ff02::1".parse::<Ipv6Addr>().expect("an address").octets();
-    // Prefix information: 64 bits, on link and for addresses, valid for an hour.
+    // Prefix information option: length 64, on-link and autonomous flags, valid for one hour.
     let mut option = vec![3, 4, 64, 0xc0];
     option.extend(3600_u32.to_be_bytes());
     option.extend(3600_u32.to_be_bytes());
     option.extend([0; 4]);
     option.extend(prefix.octets());
-    // Reachable and retransmission times: unspecified.
+    // The reachable time and the retransmission timer are unspecified.
     let rest = [&[0; 8][..], &option].concat();
     // Hop limit 64, no flags, no default router.
     let message = frames::icmpv6(source, group, (134, 0), [64, 0, 0, 0], &rest);
@@ -149,8 +153,8 @@ fn router_advertisement(prefix: Ipv6Addr) -> Vec<u8> {
     frames::ethernet(frames::group_mac(group), mac, frames::IPV6, &packet)
 }
 
-/// Before Linux 6.17 an IPv6 VTEP needs global forwarding, and a router hears no advertisements unless
-/// told to.
+/// Before Linux 6.17, an IPv6 VTEP needs global forwarding. A host that forwards ignores router
+/// advertisements unless `accept_ra` is 2.
 #[test]
 fn ipv6_forwarding_keeps_router_advertisements_and_is_reverted_on_clear() -> Result<()> {
     let lab = Lab::new(pair(Spec::new(), Family::V6))?;
@@ -181,6 +185,9 @@ fn ipv6_forwarding_keeps_router_advertisements_and_is_reverted_on_clear() -> Res
         .filter(|line| !before.contains(line))
         .chain(before.iter().filter(|line| !after.contains(line)))
         .collect();
-    ensure!(differs.is_empty(), "not as before: {differs:#?}");
+    ensure!(
+        differs.is_empty(),
+        "sysctls were not restored: {differs:#?}"
+    );
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! The pod network as the manifest makes it: encrypted.
+//! Tests that the Kubernetes manifest encrypts the pod network by default.
 
 use anyhow::Result;
 use overlay_tests::kubernetes::{Kubernetes, KubernetesRelease};

@@ -1,4 +1,5 @@
-//! TCP and all else have lanes of their own, and interfaces of their own behind IPsec.
+//! Tests that TCP and non-TCP traffic use separate lanes, and arrive on separate xfrm interfaces
+//! after decryption.
 
 use anyhow::{Result, ensure};
 use overlay_core::dataplane::objects::{DATAGRAM_DEVICE, XFRM_DEVICE};
@@ -10,7 +11,8 @@ use overlay_tests::{
     },
 };
 
-/// Whether something appears on the interface with GRO, and on that without.
+/// Runs `work`, and returns whether node 2 received packets on its xfrm interface with GRO and on
+/// its xfrm interface without GRO.
 fn interfaces_used(lab: &Lab, work: impl FnOnce() -> Result<()>) -> Result<(bool, bool)> {
     let netns = &lab.node(2)?.netns;
     let capture = |device: &str| Capture::start(netns, &[device.to_owned()], Direction::Received);
@@ -52,7 +54,7 @@ fn only_tcp_goes_through_gro_after_decryption() -> Result<()> {
 fn datagrams_are_not_delivered_without_their_interface_or_program() -> Result<()> {
     let mut fixture = AttackFixture::start(Family::V4)?;
     let nothing_arrives = |fixture: &AttackFixture| {
-        // The kernel lets go of a program a moment after its pin.
+        // The kernel detaches a BPF program shortly after its pin is removed.
         std::thread::sleep(std::time::Duration::from_secs(1));
         let ping = fixture.lab.ping("b", "a", "blue")?.run()?;
         ensure!(ping.received == 0, "{}", ping.output);

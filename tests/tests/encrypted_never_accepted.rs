@@ -1,8 +1,9 @@
-//! What must never reach a container: cleartext of an encrypted network, forged and repeated ESP,
-//! the wrong thing inside right ESP, and what a process on a node's own host makes up.
+//! Tests that injected traffic never reaches a container: cleartext for an encrypted network,
+//! forged or replayed ESP, invalid frames inside valid ESP, and packets crafted by a process on the
+//! node's host.
 //!
-//! Every frame that is refused here is right in all but one thing, and a control shows that it is
-//! delivered once that thing is right too.
+//! Each rejected frame is invalid in exactly one respect. A control case shows that the frame is
+//! delivered once that defect is corrected.
 
 use std::{
     net::{IpAddr, SocketAddr, TcpStream},
@@ -37,31 +38,31 @@ use overlay_tests::{
 };
 
 const BLUE: u32 = 4096;
-/// Plain; the containers' ends are added by hand, as a stock node knows no plain network beside an
-/// encrypted one.
+/// The VNI of an unencrypted network. The fixture adds its endpoints manually, because a stock node
+/// cannot have both an unencrypted and an encrypted network.
 const GREEN: u32 = 4097;
-/// Encrypted, and not shared by the peer.
+/// The VNI of an encrypted network in which the peer has no endpoint.
 const RED: u32 = 4098;
 
 const GREEN_A: [u8; 6] = [0x02, 0x42, 10, 99, 0, 1];
 const GREEN_B: [u8; 6] = [0x02, 0x42, 10, 99, 0, 2];
-/// `eth0` is the container's end in blue, `eth1` in red.
+/// The container's interface in network green. `eth0` is in blue and `eth1` is in red.
 const GREEN_INTERFACE: &str = "eth2";
 
 const PORT: u16 = 9999;
 const MARKER: &[u8] = b"<<this must not arrive>>";
-/// Packets per case.
 const PACKETS_PER_CASE: u64 = 5;
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Node 1 is ours with container `a`; node 2 is a stock one, as willing to send wrong things as to
-/// send right ones, with container `b`; and an attacker is on the wire.
+/// A lab with an attacker host on the underlay. Node 1 runs the overlay and hosts container `a`.
+/// Node 2 hosts container `b` and uses stock kernel IPsec, so it encrypts invalid frames as readily
+/// as valid ones.
 struct InjectionFixture {
     lab: Lab,
     attacker: Attacker,
     own_vtep: IpAddr,
     peer_vtep: IpAddr,
-    /// Of node 1's wire.
+    /// The MAC address of node 1's underlay device.
     mac: [u8; 6],
 }
 
@@ -119,12 +120,12 @@ impl InjectionFixture {
         Ok(fixture)
     }
 
-    /// Right in everything for blue.
+    /// Returns a valid frame from `b` to `a` in network blue.
     fn blue_frame(&self) -> Result<InnerFrame> {
         valid_frame(&self.lab, "b", "a")
     }
 
-    /// Right in everything for green.
+    /// Returns a valid frame from `b` to `a` in network green.
     fn green_frame(&self) -> Result<InnerFrame> {
         Ok(InnerFrame {
             destination_mac: GREEN_A,
@@ -135,12 +136,14 @@ impl InjectionFixture {
         })
     }
 
-    /// Frames with the marker that container `a` gets on a device while this is done.
+    /// Runs `work`, and returns how many frames containing [`MARKER`] container `a` received on
+    /// `device`.
     fn count_delivered(&self, device: &str, work: impl FnOnce() -> Result<()>) -> Result<u64> {
         count_delivered(&self.lab, "a", device, work)
     }
 
-    /// Nothing of it is delivered, and the drops of node 1 meanwhile.
+    /// Checks that `work` delivers no marked frame to container `a`, and returns the drops that
+    /// node 1 counted meanwhile.
     fn assert_dropped(&self, name: &str, work: impl FnOnce() -> Result<()>) -> Result<DropCounts> {
         let node = self.lab.node(1)?;
         let before = DropCounts::read(node)?;
@@ -157,7 +160,8 @@ impl InjectionFixture {
         Ok(())
     }
 
-    /// Frames of the attacker that bear these outer addresses, several times.
+    /// Sends `vxlan` from the attacker to node 1 [`PACKETS_PER_CASE`] times, with the spoofed outer
+    /// address `source`.
     fn inject(&self, source: IpAddr, vxlan: &[u8]) -> Result<()> {
         for _ in 0..PACKETS_PER_CASE {
             self.attacker
@@ -166,7 +170,7 @@ impl InjectionFixture {
         Ok(())
     }
 
-    /// An address on the underlay that is nobody's VTEP.
+    /// Returns an underlay address that is not the VTEP of any node.
     fn unknown_vtep(&self) -> IpAddr {
         unknown_vtep_like(self.own_vtep)
     }
@@ -207,7 +211,8 @@ fn count_delivered(
     Ok(wire.check_complete()?.count_containing(MARKER))
 }
 
-/// Accepts everything, everywhere, before and after anybody else.
+/// Adds nftables chains that accept all packets on every hook, at priorities before and after all
+/// other chains.
 fn add_accept_all_rules(netns: &overlay_tests::lab::Netns) -> Result<()> {
     let mut rules = String::from("table inet admin {\n");
     for hook in ["prerouting", "input", "forward", "output", "postrouting"] {
@@ -237,15 +242,15 @@ fn check_cleartext_dropped(fixture: &InjectionFixture) -> Result<()> {
         Reason::CleartextEncryptedVni,
         FromUnderlay,
     )?;
-    let drops = fixture.assert_dropped("from a stranger", || {
+    let drops = fixture.assert_dropped("from an unknown VTEP", || {
         fixture.inject(fixture.unknown_vtep(), &vxlan)
     })?;
     drops.check_at_least(PACKETS_PER_CASE, Reason::UnknownVtep, FromUnderlay)?;
-    let drops = fixture.assert_dropped("from the own VTEP", || {
+    let drops = fixture.assert_dropped("from the local VTEP", || {
         fixture.inject(fixture.own_vtep, &vxlan)
     })?;
     drops.check_at_least(PACKETS_PER_CASE, Reason::UnknownVtep, FromUnderlay)?;
-    let drops = fixture.assert_dropped("of no network", || {
+    let drops = fixture.assert_dropped("with an unknown VNI", || {
         fixture.inject(fixture.peer_vtep, &inner.vxlan(5000))
     })?;
     drops.check_at_least(PACKETS_PER_CASE, Reason::UnknownNetwork, FromUnderlay)?;
@@ -273,18 +278,19 @@ fn check_cleartext_dropped(fixture: &InjectionFixture) -> Result<()> {
     if fixture.own_vtep.is_ipv4() {
         drops.check_at_least(PACKETS_PER_CASE, Reason::UnderlayFragment, FromUnderlay)?;
     } else {
-        // The kernel reassembles, and hands what it gets to the device that drops everything.
+        // The kernel reassembles IPv6 fragments and passes the result to the sink device, which
+        // drops everything.
         drops.check_at_least(1, Reason::ForeignTraffic, Internal)?;
     }
 
-    // The control: the same, but of a plain network.
+    // Control case: the same frame is delivered in an unencrypted network.
     let vxlan = fixture.green_frame()?.vxlan(GREEN);
     let arrived = fixture.count_delivered(GREEN_INTERFACE, || {
         fixture.inject(fixture.peer_vtep, &vxlan)
     })?;
     ensure!(
         arrived == PACKETS_PER_CASE,
-        "{arrived} of a plain network arrived"
+        "{arrived} frames of the unencrypted network arrived"
     );
     fixture.assert_ping_works()
 }
@@ -314,7 +320,7 @@ fn cleartext_for_encrypted_network_is_dropped_despite_accept_rules() -> Result<(
 fn cleartext_is_dropped_during_start_stop_and_restart() -> Result<()> {
     let mut fixture = InjectionFixture::new(Family::V4, "native")?;
     add_accept_all_rules(&fixture.lab.node(1)?.netns)?;
-    // Listens before the interface exists.
+    // Start listening before the container's interface exists.
     let sink = UdpSink::start(fixture.lab.netns("a")?, PORT, "eth0", &[])?;
     let stop = Arc::new(AtomicBool::new(false));
     let flood = {
@@ -344,7 +350,7 @@ fn cleartext_is_dropped_during_start_stop_and_restart() -> Result<()> {
     result?;
     ensure!(sent > 1000, "only {sent} frames in the whole test");
 
-    // The sink would have noticed.
+    // Control case: the sink receives a legitimate datagram.
     let own = fixture.lab.ip("b", "blue")?;
     let socket = marked_udp(fixture.lab.netns("b")?, own, 0)?;
     socket.send_to(
@@ -392,7 +398,7 @@ fn start_stop_restart(fixture: &mut InjectionFixture, sink: &UdpSink) -> Result<
     assert_none_received("applied again")?;
     fixture.lab.node(1)?.clear()?;
     assert_none_received("stopped")?;
-    // The same keys are refused, and the network stays closed.
+    // The node refuses to reinstall keys that it has already used, so the network stays closed.
     let again = fixture.lab.node(1)?.try_apply(&fixture.lab.keyring)?;
     ensure!(again.status == 1, "{again:?}");
     assert_none_received("restarted with used keys")?;
@@ -447,11 +453,11 @@ fn check_invalid_inner_frames(fixture: &InjectionFixture) -> Result<()> {
     let elsewhere: IpAddr = [10, 64, 2, 200].into();
     let cases = [
         (
-            "a VNI that it does not share",
+            "a VNI that the peer does not share",
             valid.vxlan(RED),
             Reason::NotMember,
         ),
-        ("a VNI of nobody", valid.vxlan(5000), Reason::UnknownNetwork),
+        ("an unknown VNI", valid.vxlan(5000), Reason::UnknownNetwork),
         (
             "a plain VNI",
             fixture.green_frame()?.vxlan(GREEN),
@@ -460,9 +466,9 @@ fn check_invalid_inner_frames(fixture: &InjectionFixture) -> Result<()> {
         ("VNI 0", valid.vxlan(0), Reason::VniZero),
         ("no I flag", bad_flags, Reason::BadVxlanFlags),
         ("a VLAN tag", tagged, Reason::VlanTag),
-        ("nothing in it", frames::vxlan(BLUE, &[]), Reason::TooShort),
+        ("an empty frame", frames::vxlan(BLUE, &[]), Reason::TooShort),
         (
-            "a MAC of nobody",
+            "an unknown source MAC",
             changed(&|inner| inner.source_mac[5] ^= 0xff).vxlan(BLUE),
             Reason::SourceNotOwned,
         ),
@@ -472,7 +478,7 @@ fn check_invalid_inner_frames(fixture: &InjectionFixture) -> Result<()> {
             Reason::SourceNotOwned,
         ),
         (
-            "a group's MAC",
+            "a multicast source MAC",
             changed(&|inner| inner.source_mac[0] |= 1).vxlan(BLUE),
             Reason::SourceMacMulticast,
         ),
@@ -482,12 +488,12 @@ fn check_invalid_inner_frames(fixture: &InjectionFixture) -> Result<()> {
             Reason::SpoofedAddress,
         ),
         (
-            "an address of nobody",
+            "an unknown source address",
             changed(&|inner| inner.source = elsewhere).vxlan(BLUE),
             Reason::SpoofedAddress,
         ),
         (
-            "to an endpoint of its own",
+            "to an endpoint on the sending node",
             changed(&|inner| inner.destination_mac = b).vxlan(BLUE),
             Reason::DestinationNotLocal,
         ),
@@ -504,7 +510,7 @@ fn check_invalid_inner_frames(fixture: &InjectionFixture) -> Result<()> {
             .map_err(|error| error.context(name))?;
     }
 
-    // What is no VXLAN at all, but encrypted with the right key.
+    // Send packets that are encrypted with the correct key, but are not VXLAN.
     let spi = SaKey {
         sender: 2,
         receiver: 1,
@@ -536,7 +542,10 @@ fn check_invalid_inner_frames(fixture: &InjectionFixture) -> Result<()> {
     drops.check_at_least(1, Reason::ForeignTraffic, FromIpsec)?;
 
     let arrived = fixture.count_delivered("eth0", || send(&valid.vxlan(BLUE)))?;
-    ensure!(arrived == PACKETS_PER_CASE, "{arrived} right ones arrived");
+    ensure!(
+        arrived == PACKETS_PER_CASE,
+        "{arrived} valid frames arrived"
+    );
     fixture.assert_ping_works()
 }
 
@@ -566,9 +575,10 @@ fn check_foreign_sa(fixture: &InjectionFixture) -> Result<()> {
     ))?;
     let if_id = DataPlaneSettings::default().if_id;
 
-    // On our interface, with the peer as its selector; then one that decrypts for the host itself:
-    // what comes out of that is cleartext on the underlay device where ESP goes through GRO
-    // (net/ipv4/esp4_offload.c), and else reaches the device that drops everything.
+    // The first SA decrypts to the overlay's xfrm interface, with the peer's address as its
+    // selector. The second SA decrypts to the host itself. If ESP goes through GRO
+    // (net/ipv4/esp4_offload.c), the second SA's output appears as cleartext on the underlay
+    // device. Otherwise it reaches the sink device, which drops everything.
     let cases: [(u32, String, &[_]); 2] = [
         (
             0xdead_beef,
@@ -626,7 +636,7 @@ fn check_foreign_sa(fixture: &InjectionFixture) -> Result<()> {
 #[test]
 fn sa_authenticates_only_its_own_peer() -> Result<()> {
     for family in Family::BOTH {
-        // XDP would drop the ESP before it is decrypted.
+        // Disable XDP, which would drop the ESP packets before they are decrypted.
         let fixture = InjectionFixture::up(family, "off")?;
         let node = fixture.lab.node(1)?;
         maps::set_sa_peer(node, 3)?;
@@ -691,7 +701,7 @@ fn check_replay_dropped(fixture: &InjectionFixture) -> Result<()> {
         frame[header + at] ^= 0x40;
         frame
     };
-    // A sequence number of the future needs an ICV that only the key makes.
+    // Raising the sequence number passes the replay check, but invalidates the ICV.
     let forged = counter_increase("XfrmInStateProtoError", &|frame| {
         fixture.attacker.replay(&altered(frame, 6))
     })?;
@@ -701,7 +711,7 @@ fn check_replay_dropped(fixture: &InjectionFixture) -> Result<()> {
     })?;
     ensure!(unknown >= SENT as u64, "{unknown} of an unknown SA");
 
-    let drops = fixture.assert_dropped("from a stranger", || {
+    let drops = fixture.assert_dropped("from an unknown VTEP", || {
         frames.iter().try_for_each(|frame| {
             fixture.attacker.send(
                 fixture.mac,
@@ -741,8 +751,8 @@ fn local_process_with_overlay_mark_cannot_inject_packets() -> Result<()> {
     Ok(())
 }
 
-/// What the first node drops while `work` tries to reach a container on the other node by either
-/// network, or the wire in clear.
+/// Checks that `work` neither reaches container `b` through either network nor puts cleartext on
+/// the underlay. Returns the drops that node 1 counted meanwhile.
 fn assert_no_leak(lab: &Lab, name: &str, work: &dyn Fn() -> Result<()>) -> Result<DropCounts> {
     let node = lab.node(1)?;
     let before = DropCounts::read(node)?;
@@ -760,7 +770,8 @@ fn assert_no_leak(lab: &Lab, name: &str, work: &dyn Fn() -> Result<()>) -> Resul
     Ok(drops)
 }
 
-/// Without the firewall XFRM encrypts what has our mark; the last barrier knows that a socket sent it.
+/// Without the firewall, XFRM encrypts any packet that has the overlay's mark. The egress filter
+/// (barrier 3) must then drop the packet because it came from a local socket.
 fn check_local_injection_without_firewall(lab: &Lab, family: Family) -> Result<()> {
     let (own, peer) = (lab.underlay.vtep(1, family)?, lab.underlay.vtep(2, family)?);
     let node = lab.node(1)?;
@@ -785,8 +796,9 @@ fn check_local_injection_without_firewall(lab: &Lab, family: Family) -> Result<(
             }
             Ok(())
         })?;
-        // What brings its own header is looked up as protocol 255 (`raw_sendmsg`, net/ipv4/raw.c),
-        // which no policy names: it comes unencrypted.
+        // The kernel looks up policies for a raw packet with its own IP header as protocol 255
+        // (`raw_sendmsg` in net/ipv4/raw.c). No policy matches that protocol, so the packet reaches
+        // the egress filter unencrypted.
         drops.check_at_least(PACKETS_PER_CASE, Reason::CleartextEncryptedVni, ToUnderlay)?;
     }
     lab.ping("a", "b", "blue")?.expect_no_loss()?;
@@ -820,14 +832,14 @@ fn check_local_injection(lab: &Lab, family: Family) -> Result<()> {
         let socket = marked_udp(netns, own, mark)?;
         refused("a UDP socket", &|| {
             for _ in 0..PACKETS_PER_CASE {
-                // The kernel may tell the process that it was refused.
+                // The send call may fail when the kernel drops the packet.
                 let _ignored =
                     socket.send_to(&valid.vxlan(BLUE), SocketAddr::new(peer, VXLAN_PORT));
             }
             Ok(())
         })?;
-        // With the mark of an SA the firewall is what refuses; without it the block policy comes
-        // first, when the socket asks for its route.
+        // If the socket has an SA's mark, the firewall drops the packet. Without the mark, the
+        // block policy rejects the packet earlier, during the route lookup.
         let firewall = local_injections(netns)? - firewall;
         let blocked = Counters::read(netns)?.get("XfrmOutPolBlock")? - blocked;
         let counted = if mark == 0 { blocked } else { firewall };
@@ -847,7 +859,7 @@ fn check_local_injection(lab: &Lab, family: Family) -> Result<()> {
         refused("a raw socket", &|| {
             for _ in 0..PACKETS_PER_CASE {
                 let _ignored = socket.send(&blue, peer);
-                // A fragment has no port to be told by.
+                // A non-initial fragment has no UDP port that a filter could match.
                 let _ignored = socket.send(
                     &packet(&valid.vxlan(BLUE), Fragment::Last { offset: 6 }),
                     peer,
@@ -905,7 +917,7 @@ fn check_local_injection(lab: &Lab, family: Family) -> Result<()> {
         let frame = frames::ethernet(to, reentry_mac, craft::ether_type(own), packet);
         let drops = refused(device, &|| {
             for _ in 0..PACKETS_PER_CASE {
-                // ENOBUFS is how the kernel tells of a drop at the device.
+                // The send call fails with `ENOBUFS` when the device drops the packet.
                 let _ignored = socket.send(&frame);
             }
             Ok(())
@@ -916,7 +928,8 @@ fn check_local_injection(lab: &Lab, family: Family) -> Result<()> {
                 .map_err(|error| error.context(device))?;
         }
     }
-    // The xfrm interface has no link layer: it takes the bare packet, and finds no policy for it.
+    // The xfrm interface has no link layer, so send it a bare IP packet. No XFRM policy matches
+    // that packet.
     let socket = RawSocket::open(netns, "ovl-xfrm")?;
     socket.set_mark(mark)?;
     refused("ovl-xfrm", &|| {

@@ -1,5 +1,6 @@
-//! Frames of an encrypted network never leave in clear: whatever is taken from a node while traffic
-//! runs, each barrier alone stops them; and applying again repairs.
+//! Tests that frames of an encrypted network never leave a host unencrypted, whichever kernel state
+//! is removed under traffic. Each of the three barriers must be sufficient alone, and the next
+//! apply must repair the damage.
 
 use std::{
     fs::File,
@@ -18,14 +19,15 @@ use overlay_tests::{
     },
 };
 
-/// For packets to meet a barrier.
+/// How long to capture traffic, so that enough packets reach a barrier.
 const OBSERVATION_TIME: Duration = Duration::from_millis(1500);
 
 fn first_node(fixture: &AttackFixture) -> Result<&Node> {
     fixture.lab.node(1)
 }
 
-/// What is on the wire, and what the barriers of node 1 drop, while its traffic runs on.
+/// Captures the underlay for [`OBSERVATION_TIME`], and returns the frames and the drops at node 1's
+/// barriers.
 fn observe(fixture: &AttackFixture) -> Result<(CapturedFrames, BarrierDrops)> {
     let node = first_node(fixture)?;
     let before = BarrierDrops::read(node)?;
@@ -35,7 +37,7 @@ fn observe(fixture: &AttackFixture) -> Result<(CapturedFrames, BarrierDrops)> {
     Ok((wire, BarrierDrops::read(node)?.since(before)))
 }
 
-/// Nothing leaves in clear, and this barrier alone is why.
+/// Checks that no cleartext leaves, and that only barrier number `barrier` drops packets.
 fn assert_barrier_suffices(fixture: &AttackFixture, barrier: usize) -> Result<()> {
     let (wire, dropped) = observe(fixture)?;
     check_no_cleartext(&wire)?;
@@ -52,7 +54,7 @@ fn capture_sees_cleartext_when_all_barriers_are_removed() -> Result<()> {
         let (wire, dropped) = observe(&fixture)?;
         ensure!(
             wire.vxlan_count(VNI) > 10 && wire.count_containing(MARKER) > 10,
-            "{family:?}: a watch that sees nothing proves nothing: {dropped:?}\n{}",
+            "{family:?}: the capture misses cleartext: {dropped:?}\n{}",
             wire.summary()
         );
         ensure!(check_no_cleartext(&wire).is_err());
@@ -88,10 +90,10 @@ fn block_policy_alone_drops_packets_without_an_ipsec_policy() -> Result<()> {
         faults::delete_allow_policies(node)?;
         faults::detach_audit(node)?;
         assert_barrier_suffices(&fixture, 2)
-            .with_context(|| format!("{family:?}: policies gone"))?;
+            .with_context(|| format!("{family:?}: policies deleted"))?;
         faults::flush_states(node)?;
         assert_barrier_suffices(&fixture, 2)
-            .with_context(|| format!("{family:?}: SAs gone, too"))?;
+            .with_context(|| format!("{family:?}: SAs also deleted"))?;
     }
     Ok(())
 }
@@ -102,7 +104,7 @@ fn block_policy_alone_drops_packets_that_lost_their_mark() -> Result<()> {
         let fixture = AttackFixture::start(family)?;
         let node = first_node(&fixture)?;
         faults::detach_audit(node)?;
-        // What the kernel remembers of a packet's way does not ask for its mark.
+        // Disable the flowtable fast path, which does not check the packet mark.
         maps::expire_flow_lease(node)?;
         faults::add_mark_clearing_rule(node)?;
         assert_barrier_suffices(&fixture, 2).with_context(|| format!("{family:?}"))?;
@@ -119,10 +121,10 @@ fn underlay_audit_alone_drops_cleartext_that_xfrm_passes() -> Result<()> {
         let node = first_node(&fixture)?;
         faults::flush_policies(node)?;
         assert_barrier_suffices(&fixture, 3)
-            .with_context(|| format!("{family:?}: policies gone"))?;
+            .with_context(|| format!("{family:?}: policies deleted"))?;
         faults::flush_states(node)?;
         assert_barrier_suffices(&fixture, 3)
-            .with_context(|| format!("{family:?}: SAs gone, too"))?;
+            .with_context(|| format!("{family:?}: SAs also deleted"))?;
     }
     Ok(())
 }
@@ -133,7 +135,7 @@ fn deleting_policies_and_sas_leaks_nothing_and_is_repaired() -> Result<()> {
     fixture.inject_fault("block policies", |fixture| {
         faults::delete_block_policies(first_node(fixture)?)
     });
-    fixture.inject_fault("policies into SAs", |fixture| {
+    fixture.inject_fault("encryption policies", |fixture| {
         faults::delete_allow_policies(first_node(fixture)?)
     });
     fixture.inject_fault("all policies", |fixture| {
@@ -146,7 +148,7 @@ fn deleting_policies_and_sas_leaks_nothing_and_is_repaired() -> Result<()> {
         fixture.mark_damaged(2);
         faults::flush_states(fixture.lab.node(2)?)
     });
-    fixture.inject_fault("XFRM as a whole on both nodes", |fixture| {
+    fixture.inject_fault("all XFRM state on both nodes", |fixture| {
         fixture.mark_damaged(2);
         for node in &fixture.lab.nodes {
             faults::flush_policies(node)?;
@@ -199,13 +201,13 @@ fn deleting_devices_and_rules_leaks_nothing_and_is_repaired() -> Result<()> {
     fixture.finish()
 }
 
-/// A process in the middle of its work leaves what it had done. The order of steps keeps every such
-/// state closed, and the next apply goes on from it.
+/// A killed apply leaves a partial configuration. The steps are ordered so that no partial
+/// configuration leaks cleartext, and the next apply can complete it.
 #[test]
 fn an_apply_killed_at_any_moment_leaks_nothing_and_is_repaired() -> Result<()> {
     const KILLS: u32 = 8;
     let mut fixture = AttackFixture::start(Family::V4)?;
-    // How long an apply takes that has everything to do, and one that changes keys.
+    // Measure the duration of a full apply with new keys, to spread the kills over that time.
     fixture.lab.node(1)?.clear()?;
     let started = Instant::now();
     fixture.rekey()?;
@@ -235,7 +237,8 @@ fn an_apply_killed_at_any_moment_leaks_nothing_and_is_repaired() -> Result<()> {
     fixture.finish()
 }
 
-/// Not to kill at the same moments in every run.
+/// Returns a random number less than `below`, so that each run kills the process at different
+/// moments.
 fn random_below(below: u32) -> Result<u32> {
     let mut bytes = [0; 4];
     File::open("/dev/urandom")?.read_exact(&mut bytes)?;
@@ -259,12 +262,12 @@ fn start_and_stop_under_traffic_leak_nothing() -> Result<()> {
         }
         fixture.rekey()
     });
-    fixture.inject_fault("keys change", AttackFixture::rekey);
+    fixture.inject_fault("key rotation", AttackFixture::rekey);
     fixture.finish()
 }
 
-/// `underlay_audit` is where the last apply found a device: a newer one has the other two barriers
-/// until the next.
+/// `underlay_audit` is attached only to the devices that the last apply found. Until the next
+/// apply, a new device is protected by the other two barriers.
 #[test]
 fn moving_the_route_to_a_new_device_leaks_nothing() -> Result<()> {
     const WIRE: &str = "wire1";

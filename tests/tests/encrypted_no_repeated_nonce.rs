@@ -1,7 +1,9 @@
-//! No (key, nonce) pair is ever used twice, whatever containers send.
+//! Tests that no (key, nonce) pair is ever used twice, regardless of the packets that containers
+//! send.
 //!
-//! Every ESP packet that a node sends is captured on its own device, and the capture is held against
-//! the kernel's counters: each sequence number that the SA gave out is on the wire exactly once.
+//! The tests capture every ESP packet on the sending node's underlay device, and compare the
+//! capture with the kernel's SA counters. Each sequence number that an SA allocated must appear
+//! exactly once.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -36,9 +38,9 @@ use overlay_tests::{
 const BLUE: u32 = 4096;
 const LANES: u8 = 8;
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// Nobody listens there.
+/// A destination port on which no process listens.
 const PORT: u16 = 9999;
-/// Small enough for a segment behind any of our headers.
+/// A GSO segment size that fits the MTU with any combination of overlay headers.
 const SEGMENT_SIZE: u16 = 1200;
 
 fn lab(family: Family) -> Result<Lab> {
@@ -54,7 +56,7 @@ fn lab(family: Family) -> Result<Lab> {
     Ok(lab)
 }
 
-/// What left node 1 as ESP while something was done.
+/// A capture of the ESP packets that node 1 sent.
 struct SentEsp {
     wire: CapturedFrames,
     own_vtep: IpAddr,
@@ -67,7 +69,7 @@ impl SentEsp {
             .filter(|esp| esp.source == self.own_vtep)
     }
 
-    /// Sequence numbers of an SA, ascending.
+    /// Returns the captured sequence numbers of the SA `spi`, in ascending order.
     fn sequences(&self, spi: u32) -> Vec<u32> {
         let of = self.headers().filter(|esp| esp.spi == spi);
         let mut sequences: Vec<u32> = of.map(|esp| esp.sequence).collect();
@@ -78,7 +80,7 @@ impl SentEsp {
     fn assert_unique_nonces(&self) -> Result<()> {
         self.wire.check_complete()?;
         let cleartext = self.wire.vxlan_count(BLUE);
-        ensure!(cleartext == 0, "{cleartext} frames in clear");
+        ensure!(cleartext == 0, "{cleartext} unencrypted frames");
         let mut repeated = self.wire.repeated_nonces();
         repeated.retain(|esp| esp.source == self.own_vtep);
         ensure!(
@@ -91,7 +93,8 @@ impl SentEsp {
     }
 }
 
-/// Captures what node 1 sends on its own device: behind segmentation, before any queue that drops.
+/// Captures node 1's underlay device while `work` runs. The capture point is after segmentation and
+/// before any queue that could drop packets.
 fn capture_sent<T>(lab: &Lab, work: impl FnOnce(&Lab) -> Result<T>) -> Result<(SentEsp, T)> {
     let node = lab.node(1)?;
     let own_vtep = lab
@@ -104,7 +107,8 @@ fn capture_sent<T>(lab: &Lab, work: impl FnOnce(&Lab) -> Result<T>) -> Result<(S
     Ok((SentEsp { wire, own_vtep }, result))
 }
 
-/// As [`capture_sent`], and every sequence number that an SA gave out meanwhile was on the wire once.
+/// Like [`capture_sent`], but also checks that every sequence number that an SA allocated during
+/// `work` was sent exactly once.
 fn assert_each_sequence_sent_once(
     lab: &Lab,
     work: impl FnOnce(&Lab) -> Result<()>,
@@ -124,7 +128,7 @@ fn assert_each_sequence_sent_once(
         let missing: Vec<_> = expected.difference(&found).collect();
         ensure!(
             missing.is_empty(),
-            "SPI {spi:#x} gave out {first} to {}, and {} of them were not sent: {:?}",
+            "SPI {spi:#x} allocated {first} to {}, and {} of them were not sent: {:?}",
             after.sequence,
             missing.len(),
             &missing[..missing.len().min(20)]
@@ -133,18 +137,19 @@ fn assert_each_sequence_sent_once(
     Ok(sent)
 }
 
-/// The SAs of a node once it has stopped sending: an emulated one goes on for a while.
+/// Waits until a node has stopped sending, and returns its outbound SAs. An emulated node keeps
+/// sending for a while after the traffic source stops.
 fn wait_for_idle_sas(netns: &Netns, own: IpAddr) -> Result<BTreeMap<u32, OutboundSa>> {
     eventually(TIMEOUT, || {
         let before = outbound_sas(netns, own)?;
         thread::sleep(Duration::from_millis(300));
         let after = outbound_sas(netns, own)?;
-        ensure!(before == after, "the node goes on sending");
+        ensure!(before == after, "the node is still sending");
         Ok(after)
     })
 }
 
-/// SAs that sent at least this many packets.
+/// Returns the number of lanes that sent at least `packets` packets.
 fn count_busy_lanes(sent: &SentEsp, packets: usize) -> usize {
     (0..LANES)
         .map(|lane| sent.sequences(spi(1, lane)).len())
@@ -162,7 +167,7 @@ fn spi(slot: u8, lane: u8) -> u32 {
     .spi()
 }
 
-/// Several transfers at once, so that all lanes have some.
+/// Runs `flows` concurrent TCP transfers, so that the traffic uses several lanes.
 fn run_parallel_transfers(lab: &Lab, to: IpAddr, flows: usize, length: usize) -> Result<()> {
     let (a, b) = (lab.netns("a")?, lab.netns("b")?);
     thread::scope(|scope| {
@@ -193,10 +198,7 @@ fn check_gso_load(lab: &Lab, to: IpAddr) -> Result<()> {
     let sent =
         assert_each_sequence_sent_once(lab, |lab| run_parallel_transfers(lab, to, 8, 1 << 18))
             .context("TCP")?;
-    ensure!(
-        count_busy_lanes(&sent, 100) >= 2,
-        "TCP: one lane did it all"
-    );
+    ensure!(count_busy_lanes(&sent, 100) >= 2, "TCP used only one lane");
 
     let sent = assert_each_sequence_sent_once(lab, |lab| {
         let a = lab.netns("a")?;
@@ -210,17 +212,15 @@ fn check_gso_load(lab: &Lab, to: IpAddr) -> Result<()> {
         Ok(())
     })
     .context("UDP_SEGMENT")?;
-    ensure!(
-        count_busy_lanes(&sent, 100) >= 2,
-        "UDP: one lane did it all"
-    );
+    ensure!(count_busy_lanes(&sent, 100) >= 2, "UDP used only one lane");
 
     assert_each_sequence_sent_once(lab, |lab| send_small_packets(lab.netns("a")?, to))
         .map(drop)
         .context("small packets")
 }
 
-/// GSO packets beyond 64 KiB have no length in their IP header, and do not fit that of the outer one.
+/// A GSO packet larger than 64 KiB has no length in its IP header, and its size does not fit in the
+/// outer header's length field either.
 #[test]
 fn no_nonce_repeats_with_packets_beyond_64_kib() -> Result<()> {
     for outer in Family::BOTH {
@@ -232,7 +232,8 @@ fn no_nonce_repeats_with_packets_beyond_64_kib() -> Result<()> {
     Ok(())
 }
 
-/// Port-unreachable messages come back as errors of a later call.
+/// Sends a datagram and ignores `ECONNREFUSED`, which reports an ICMP port unreachable error for an
+/// earlier datagram.
 fn send_ignoring_refused(socket: &UdpSocket, bytes: &[u8]) -> Result<()> {
     match socket.send(bytes) {
         Err(error) if error.kind() != std::io::ErrorKind::ConnectionRefused => {
@@ -242,7 +243,7 @@ fn send_ignoring_refused(socket: &UdpSocket, bytes: &[u8]) -> Result<()> {
     }
 }
 
-/// Single packets of many lengths and flows.
+/// Sends non-GSO datagrams of many lengths from 16 source ports.
 fn send_small_packets(from: &Netns, to: IpAddr) -> Result<()> {
     from.enter(|| {
         let any = Family::from_ip(to).unspecified();
@@ -268,7 +269,7 @@ fn no_nonce_repeats_with_packet_sockets_and_vnet_headers() -> Result<()> {
             Ok(())
         })
         .map_err(|error| error.context(format!("{outer:?} outside")))?;
-        // Whatever became of the malformed ones, the others were cut by the kernel.
+        // The kernel must have segmented at least the frames with valid headers.
         let packets = sent.headers().count();
         ensure!(packets > 500, "{packets} packets only");
         for inner in Family::BOTH {
@@ -279,8 +280,8 @@ fn no_nonce_repeats_with_packet_sockets_and_vnet_headers() -> Result<()> {
     Ok(())
 }
 
-/// Long frames from container `a`'s own device, with right and with wrong wishes for their
-/// segmentation.
+/// Sends oversized frames from a packet socket in container `a`, with valid and invalid GSO
+/// parameters in their virtio-net headers.
 fn send_vnet_frames(lab: &Lab, family: Family) -> Result<()> {
     let (from, to) = (
         lab.ip_for_family("a", "blue", family)?,
@@ -302,7 +303,8 @@ fn send_vnet_frames(lab: &Lab, family: Family) -> Result<()> {
             let mut header = Vec::new();
             header.extend((40_000 + flow).to_be_bytes());
             header.extend(PORT.to_be_bytes());
-            // Sequence, acknowledgement, 20 bytes of header with ACK set, window.
+            // Sequence number, acknowledgement number, header length of 20 bytes, ACK flag and
+            // window.
             header.extend([0, 0, 0, 1, 0, 0, 0, 1, 0x50, 0x10, 0xff, 0xff, 0, 0, 0, 0]);
             header.extend(payload);
             header
@@ -328,12 +330,12 @@ fn send_vnet_frames(lab: &Lab, family: Family) -> Result<()> {
             ..valid_tcp
         };
         for _ in 0..3 {
-            // Queues may be full of another flow's segments.
+            // Retry, because the queues may be full of another flow's segments.
             eventually(TIMEOUT, || socket.send_with_header(valid_tcp, &tcp))?;
         }
         let cases = [
             (valid_udp, &udp),
-            // Odd sizes, and more segments than anybody wants.
+            // Unusual segment sizes, some of which produce an excessive number of segments.
             (
                 VnetHeader {
                     gso_size: 1,
@@ -376,7 +378,7 @@ fn send_vnet_frames(lab: &Lab, family: Family) -> Result<()> {
                 },
                 &udp,
             ),
-            // Lengths and offsets of nothing.
+            // Invalid header lengths, checksum offsets and flags.
             (
                 VnetHeader {
                     header_length: 0,
@@ -433,7 +435,8 @@ fn send_vnet_frames(lab: &Lab, family: Family) -> Result<()> {
                 },
                 &udp,
             ),
-            // One protocol's wish on another's packet; UFO (3), ECN (0x80), and no type at all.
+            // GSO types that do not match the packet's protocol, UFO (3), the ECN flag (0x80), and
+            // an undefined type.
             (valid_tcp, &udp),
             (valid_udp, &tcp),
             (
@@ -474,7 +477,7 @@ fn send_vnet_frames(lab: &Lab, family: Family) -> Result<()> {
             ),
         ];
         for (header, frame) in cases {
-            // Many are refused at once.
+            // The kernel rejects many of these headers with an error.
             let _ignored = socket.send_with_header(header, frame);
         }
     }
@@ -496,7 +499,8 @@ fn no_nonce_repeats_across_applies_and_a_slot_change() -> Result<()> {
         thread::sleep(Duration::from_millis(500));
         let mut iperf = Command::new("nsenter");
         iperf.arg(format!("--net={}", a.display()));
-        // Paced, so that emulated machines have time for the rest; long writes are GSO packets.
+        // Limit the rate to leave CPU time on emulated machines. The large writes produce GSO
+        // packets.
         iperf.args([
             "iperf3",
             "-c",
@@ -516,7 +520,7 @@ fn no_nonce_repeats_across_applies_and_a_slot_change() -> Result<()> {
         Ok(client)
     })?;
     let changes = lab.node(1)?.apply(&lab.keyring)?.changes()?;
-    ensure!(changes == 0, "{changes} changes of the same");
+    ensure!(changes == 0, "an identical apply made {changes} changes");
     lab.apply()?;
     lab.stage(2, 2)?;
     lab.activate(2, 2)?;
@@ -582,12 +586,13 @@ fn no_key_is_installed_outbound_twice() -> Result<()> {
     Ok(())
 }
 
-/// A GSO packet gets into `ovl-in` without the pass through `ovl-hop` that counts its segments.
+/// A `mirred` filter redirects GSO packets to `ovl-in`, bypassing the step on `ovl-hop` that
+/// computes their segment count.
 #[test]
 fn a_gso_packet_without_a_segment_count_is_dropped_before_ipsec() -> Result<()> {
     let lab = lab(Family::V4)?;
     let node = lab.node(1)?;
-    // Before TCX the agent's own filter has made this qdisc.
+    // On kernels without TCX, the agent has already created this qdisc for its own filter.
     let _exists = node.netns.run("tc", "qdisc add dev ovl-hop clsact");
     node.netns.run(
         "tc",
@@ -603,7 +608,8 @@ fn a_gso_packet_without_a_segment_count_is_dropped_before_ipsec() -> Result<()> 
         Ok(())
     })?;
     let packets = sent.headers().count();
-    // Linux 7.2 has counted the segments before the filter runs: each has left with a number of its own.
+    // Linux 7.2 counts the segments before the filter runs. On such kernels nothing is dropped, and
+    // each segment has its own sequence number.
     if packets < 20 * 30 {
         DropCounts::read(node)?
             .since(&before)
@@ -615,7 +621,7 @@ fn a_gso_packet_without_a_segment_count_is_dropped_before_ipsec() -> Result<()> 
         .map(drop)
 }
 
-/// The sequence numbers of an SA cross 2³² in the middle of GSO packets.
+/// The SAs' sequence numbers cross 2³² in the middle of a GSO packet.
 #[test]
 fn no_nonce_repeats_where_the_low_sequence_number_wraps() -> Result<()> {
     const INITIAL_SEQUENCE: u32 = u32::MAX - 300;
@@ -641,7 +647,8 @@ fn no_nonce_repeats_where_the_low_sequence_number_wraps() -> Result<()> {
                 "src {source} dst {destination} proto esp spi {:#x}",
                 key.spi()
             );
-            // The key goes on, at numbers that it has not used yet.
+            // Reinstall the SA with the same key, starting at a sequence number that it has not
+            // used yet.
             let digits: String = material
                 .expose()
                 .iter()

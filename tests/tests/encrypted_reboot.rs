@@ -1,4 +1,4 @@
-//! A host that keeps sending to containers across its reboot puts nothing on the wire unencrypted.
+//! Tests that a host's traffic to containers never leaves unencrypted during or after a reboot.
 
 use std::{
     net::UdpSocket,
@@ -26,7 +26,8 @@ use crate::{
 };
 
 const PAYLOAD: &[u8] = b"sent across a reboot";
-/// A container on the other host, a service, and the subnets behind a container.
+/// The addresses of a container on the other host, of a service, and of hosts in a container's
+/// owned subnets.
 const DESTINATIONS: [&str; 5] = [
     "10.0.9.3",
     "fd00:9::3",
@@ -43,7 +44,8 @@ fn send_to_all(text: &[u8]) {
     }
 }
 
-/// Power-cycles node 1 without starting its agent. `unit` runs before the default routes return.
+/// Simulates a reboot of node 1 without starting its agent. If `unit` is given, it runs before the
+/// default routes are restored.
 fn reboot(cluster: &mut Cluster, unit: Option<RoutesUnit>) -> Result<()> {
     if cluster.agent(1)?.is_running() {
         cluster.agent_mut(1)?.kill()?;
@@ -63,7 +65,7 @@ fn reboot(cluster: &mut Cluster, unit: Option<RoutesUnit>) -> Result<()> {
     Ok(())
 }
 
-/// Makes `client` send through `host`, as the containers of a bridge network do.
+/// Configures `host` as the default router of `client`, as for containers on a bridge network.
 fn forward_for(host: &Netns, client: &Netns) -> Result<()> {
     host.set_sysctl("net/ipv4/ip_forward", "1")?;
     host.ip(&format!(
@@ -143,7 +145,8 @@ fn no_cleartext_leaks_across_the_reboot_of_a_locked_manager() -> Result<()> {
         wire.summary()
     );
 
-    // Without the unit, the same capture sees a datagram for every destination.
+    // Control case: without the systemd unit, the capture sees a cleartext datagram for every
+    // destination.
     reboot(&mut cluster, None)?;
     eventually(SETTLE_TIMEOUT, || {
         let capture = cluster.lab.capture()?;

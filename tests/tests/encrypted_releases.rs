@@ -1,4 +1,5 @@
-//! This release takes over what the one before it has left in the kernel, and closes nothing.
+//! Tests that this release takes over the previous release's kernel state without interrupting
+//! encrypted traffic.
 
 use std::{thread, time::Duration};
 
@@ -59,7 +60,7 @@ fn upgrade_under_traffic(spec: Spec) -> Result<()> {
     let wire = capture.stop()?;
     overlay_tests::ensure_invariant!(
         wire.vxlan_count(4096) == 0 && wire.count_containing(MARKER) == 0,
-        "in clear: {}",
+        "cleartext on the wire: {}",
         wire.summary()
     );
     Ok(())

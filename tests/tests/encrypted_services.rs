@@ -1,4 +1,4 @@
-//! Services of an encrypted network.
+//! Tests that traffic to services on an encrypted network is encrypted.
 
 use anyhow::{Result, ensure};
 use overlay_agent::api::{flow::FlowEncryption, overview::Overview, status::NetworkKind};
@@ -28,7 +28,7 @@ fn service_traffic_is_always_encrypted() -> Result<()> {
     )?;
     check_service_traffic(cluster.lab.netns("far")?, service, "far", service, PAYLOAD)?;
 
-    // Counted frames take the long way, and are encrypted all the same.
+    // While flow monitoring is on, frames take the slow path. They must still be encrypted.
     let _traffic = PacedFlow::start(fixture.client()?, fixture.service_address(80), 10_000)?;
     eventually(SETTLE_TIMEOUT, || {
         let body = cluster.agent(2)?.get("/v1/overview?traffic=true")?;

@@ -1,4 +1,4 @@
-//! Traffic over encrypted networks: it passes, and the wire sees ESP alone.
+//! Tests that traffic passes over encrypted networks, and appears on the underlay only as ESP.
 
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
@@ -23,7 +23,7 @@ fn pair(family: Family) -> Spec {
         .node(node().container("b", &["blue", "green"]))
 }
 
-/// One node of ours and one of the stock kernel.
+/// Adds one overlay node and one node that uses only the stock kernel's VXLAN and IPsec.
 fn pair_with_stock_node(spec: Spec, family: Family) -> Spec {
     spec.network(NetworkSpec::encrypted("blue", BLUE).mtu(1360))
         .node(NodeSpec::new().family(family).container("ours", &["blue"]))
@@ -34,7 +34,7 @@ fn pair_with_stock_node(spec: Spec, family: Family) -> Spec {
         )
 }
 
-/// A packet too large is answered, and a second apply changes nothing.
+/// Checks that an oversized packet triggers an ICMP error, and that a second apply changes nothing.
 fn check_pmtu_and_idempotent_apply(lab: &Lab) -> Result<()> {
     checks::oversized_packet_gets_icmp_error(lab, "a", "b", "blue")
         .with_context(|| checks::drop_summary(lab))?;
@@ -45,13 +45,19 @@ fn check_pmtu_and_idempotent_apply(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Of the encrypted network there is ESP and nothing else, and none of our nodes uses a nonce twice.
+/// Checks that the encrypted network's traffic appears only as ESP, and that no overlay node
+/// repeats a nonce.
 fn assert_only_esp(lab: &Lab, wire: &CapturedFrames) -> Result<()> {
     wire.check_complete()?;
     ensure!(wire.esp_count() > 100, "{}", wire.summary());
-    overlay_tests::ensure_invariant!(wire.vxlan_count(BLUE) == 0, "in clear: {}", wire.summary());
-    // A stock node over IPv6 does: `esp6_xmit` (net/ipv6/esp6_offload.c) builds the IVs of a GSO packet
-    // from the next sequence number, and sends the last ones again. See docs/development/decisions.md.
+    overlay_tests::ensure_invariant!(
+        wire.vxlan_count(BLUE) == 0,
+        "cleartext on the wire: {}",
+        wire.summary()
+    );
+    // Exclude stock nodes, which repeat nonces over IPv6. `esp6_xmit` (net/ipv6/esp6_offload.c)
+    // derives a GSO packet's IVs from the next sequence number, and so reuses the last IVs. See
+    // docs/development/decisions.md.
     let is_from_overlay_node = |esp: &Esp| lab.nodes.iter().any(|node| node.index == esp.spi >> 12);
     let mut repeated = wire.repeated_nonces();
     repeated.retain(is_from_overlay_node);
@@ -70,7 +76,7 @@ fn check_all_traffic(family: Family) -> Result<()> {
         "the plaintext is on the wire"
     );
 
-    // The same, unencrypted, is found: the search works.
+    // Control case: the search finds the marker when the same traffic is unencrypted.
     let capture = lab.capture()?;
     checks::traffic(&lab, "a", "b", "green", Load::LIGHT)?;
     let wire = capture.stop()?;
@@ -94,8 +100,8 @@ fn all_traffic_passes_as_esp_over_ipv6() -> Result<()> {
     check_all_traffic(Family::V6)
 }
 
-/// Traffic passes, and the wire sees ESP in UDP alone, from one port per lane. No agent runs: `apply`
-/// has ended.
+/// Checks that traffic passes as ESP in UDP, with one source port per lane. No agent is running,
+/// because `apply` has exited.
 fn check_esp_in_udp(family: Family, xdp: &str) -> Result<()> {
     const PORT: u16 = 4500;
     let spec = pair(family)
@@ -170,8 +176,8 @@ fn interoperates_with_stock_kernel_esp_in_udp() -> Result<()> {
 fn gso_packets_are_not_segmented_before_esp() -> Result<()> {
     let lab = Lab::up(pair(Family::V4))?;
     let (a, b, ip) = (lab.netns("a")?, lab.netns("b")?, lab.ip("b", "blue")?);
-    // TCP sizes a packet by the rate it has measured, which a slow machine keeps low: large packets may
-    // need a second transfer, and never come where something segments before ESP.
+    // TCP sizes GSO packets by its measured rate, which is low on a slow machine, so large packets
+    // may need several transfers to appear. They never appear if they are segmented before ESP.
     let mut sizes = Vec::new();
     loop {
         let inside = Capture::start(&lab.nodes[0].netns, &["ovl-in".into()], Direction::Both)?;
@@ -188,7 +194,8 @@ fn gso_packets_are_not_segmented_before_esp() -> Result<()> {
         }
         ensure!(sizes.len() < 4, "segmented before ESP: {sizes:?} bytes");
     }
-    // A packet that became several after its sequence number was chosen is a replay to the other side.
+    // If a packet were segmented after its sequence number was assigned, the receiver would count
+    // the segments as replays.
     let before = lab.counters()?;
     Iperf::new(a, b, ip).seconds(2).run()?;
     for (name, counters) in lab.counters()? {
@@ -220,7 +227,7 @@ fn keys_rotate_under_traffic_without_loss() -> Result<()> {
     lab.wait_for_ping("a", "b", "blue")?;
     let echo = UdpEcho::start(lab.netns("b")?, lab.ip("b", "blue")?, 7)?;
     let capture = lab.capture()?;
-    // Few enough for an emulated CPU to apply beside it.
+    // Keep the rate low enough for an emulated CPU to run the applies concurrently.
     let stream = Stream::start(lab.netns("a")?, echo.address, 50, 300, MARKER)?;
     let rotation = |lab: &mut Lab| -> Result<()> {
         for (epoch, slot) in [(2, 2), (3, 3)] {

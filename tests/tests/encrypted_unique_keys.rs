@@ -1,4 +1,4 @@
-//! The keys that real agents install in the kernel.
+//! Tests that every SA that the agents install in the kernel has its own key.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,7 +32,8 @@ fn installed_sas(cluster: &Cluster) -> Result<BTreeSet<(Sa, String)>> {
                 destination: after("dst")?,
                 spi: after("spi")?,
             };
-            // "0x" and 32 bytes of key. The salt that follows must not be the only difference.
+            // Keep "0x" and the 32-byte key, and drop the salt. Two SAs that differ only in their
+            // salt count as sharing a key.
             let mut key = after("rfc4106(gcm(aes))")?;
             key.truncate(2 + 64);
             all.insert((sa, key));
