@@ -1,4 +1,5 @@
-//! Real agents share the addresses of a network, and containers that end leave nothing behind.
+//! Tests address allocation across real agents, and the release of endpoints when their containers
+//! exit.
 
 use std::{
     io::{BufRead as _, BufReader},
@@ -14,7 +15,7 @@ use overlay_tests::{
 };
 use rustix::process::{Pid, Signal, kill_process};
 
-/// Containers on each of twenty nodes: 250 in all.
+/// Number of containers on each of the twenty nodes, 250 in total.
 const CONTAINERS_PER_NODE: [usize; 20] = [
     60, 40, 30, 20, 10, 10, 10, 8, 8, 8, 8, 6, 6, 6, 5, 5, 4, 3, 2, 1,
 ];
@@ -35,7 +36,7 @@ fn attach(cluster: &Cluster, node: usize, name: &str) -> Result<String> {
 fn default_subnet_can_be_fully_allocated_across_twenty_nodes() -> Result<()> {
     let mut spec = Spec::new();
     for (node, count) in (1..).zip(CONTAINERS_PER_NODE) {
-        // One more than there is room for at first.
+        // Create one spare container per node, to be attached later.
         let names = (0..=count).map(|number| container_name(node, number));
         let of_node = names.fold(NodeSpec::new(), |spec, name| spec.container(&name, &[]));
         spec = spec.node(of_node);
@@ -61,14 +62,14 @@ fn default_subnet_can_be_fully_allocated_across_twenty_nodes() -> Result<()> {
             .collect();
         attaching.into_iter().try_for_each(|node| {
             node.join()
-                .map_err(|_| anyhow!("a node's containers panicked"))?
+                .map_err(|_| anyhow!("an attach thread panicked"))?
         })
     })?;
     println!(
         "250 containers have addresses after {:?}",
         started.elapsed()
     );
-    // Three are left, for whoever comes.
+    // Three addresses are still free, and any node can allocate them.
     for node in [20, 1, 7] {
         attach(
             &cluster,
@@ -83,19 +84,20 @@ fn default_subnet_can_be_fully_allocated_across_twenty_nodes() -> Result<()> {
     ];
     let (_, stderr) = cluster.expect_failure(2, &one_more)?;
     ensure!(stderr.contains("no address is free"), "{stderr}");
-    // One that ends on another node makes room here, within seconds.
+    // An address that is released on another node becomes available within seconds.
     cluster.overlay(3, &["endpoint", "detach", "full", &container_name(3, 0)])?;
     attach(&cluster, 2, &late)?;
     Ok(())
 }
 
-/// A process in a network namespace of its own, with the number of one that is there as long.
+/// A network namespace with two processes: a short-lived launcher and the workload that it started.
 struct Container {
     launcher: Child,
     workload: Pid,
 }
 
-/// A launcher that ends after six seconds, and a process that it leaves.
+/// Starts a launcher in a new network namespace. The launcher exits after six seconds and leaves a
+/// background process running.
 fn launch() -> Result<Container> {
     let script = "sleep 300 >/dev/null 2>&1 & echo $!; exec sleep 6";
     let mut launcher = std::process::Command::new("unshare")
@@ -104,10 +106,13 @@ fn launch() -> Result<Container> {
         .spawn()
         .context("unshare")?;
     let mut line = String::new();
-    let output = launcher.stdout.take().context("its output")?;
+    let output = launcher
+        .stdout
+        .take()
+        .context("the launcher has no stdout")?;
     BufReader::new(output).read_line(&mut line)?;
-    let workload = line.trim().parse().context("the number of a process")?;
-    let workload = Pid::from_raw(workload).context("no process has the number 0")?;
+    let workload = line.trim().parse().context("parse the PID")?;
+    let workload = Pid::from_raw(workload).context("the PID is 0")?;
     Ok(Container { launcher, workload })
 }
 
@@ -137,7 +142,7 @@ fn endpoint_is_released_when_the_container_exits_not_its_launcher() -> Result<()
         let web = all
             .iter()
             .find(|one| one["name"] == "web")
-            .context("it stays")?;
+            .context("the endpoint was removed")?;
         ensure!(
             web["problem"].is_null() && web["netns"]["pid"] == container.workload.as_raw_pid(),
             "{web}"
@@ -149,8 +154,8 @@ fn endpoint_is_released_when_the_container_exits_not_its_launcher() -> Result<()
     let started = Instant::now();
     kill_process(container.workload, Signal::TERM)?;
     eventually(SETTLE_TIMEOUT, || assert_resolves(0))?;
-    println!("its name is gone after {:?}", started.elapsed());
-    // The next one has its name, its address and the name of its device.
+    println!("the name stopped resolving after {:?}", started.elapsed());
+    // A new container can reuse the endpoint name, the address and the host device name.
     let mut next = launch()?;
     let launcher = next.launcher.id().to_string();
     let web = [
@@ -192,7 +197,8 @@ fn rejected_attach_does_not_affect_other_endpoints() -> Result<()> {
     cluster.overlay(1, &attach("red", "eth1"))?;
     cluster.check_healthy(1)?;
 
-    // A drained node takes no endpoint, whoever asks; Docker's word for it is another.
+    // A drained node rejects new endpoints, even managed ones. The availability `pause` is Docker's
+    // term and also drains the node.
     cluster.overlay(1, &["node", "update", "--availability", "pause", "node-2"])?;
     let netns = cluster.lab.netns("b")?.name().to_owned();
     let managed = [
@@ -213,7 +219,8 @@ fn rejected_attach_does_not_affect_other_endpoints() -> Result<()> {
     cluster.overlay(1, &["node", "update", "--availability", "active", "node-2"])?;
     eventually(SETTLE_TIMEOUT, || cluster.overlay(2, &managed).map(drop))?;
 
-    // This kernel has no IPsec: an encrypted network is closed, and says so.
+    // If the kernel lacks IPsec, attaching to an encrypted network must fail and report the network
+    // as closed.
     cluster.create_network("blue", &["--opt", "encrypted", "--subnet", "10.9.0.0/24"])?;
     let status = cluster.overlay_allowing_problems(1, &["doctor"])?;
     let (code, stderr) = match cluster.expect_failure(1, &attach("blue", "eth2")) {
@@ -247,7 +254,7 @@ fn concurrent_network_creation_succeeds_and_names_stay_unique() -> Result<()> {
         results.collect::<Vec<_>>()
     });
     for network in results {
-        network.map_err(|_| anyhow!("a network panicked"))??;
+        network.map_err(|_| anyhow!("a thread panicked"))??;
     }
     let listed = cluster.json(2, &["network", "ls"])?;
     ensure!(

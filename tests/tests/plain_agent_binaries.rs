@@ -1,4 +1,5 @@
-//! `overlay-agent` does not contain the Kubernetes client, and executes `overlay-agent-kubernetes` when it needs one.
+//! Tests that `overlay-agent` does not contain the Kubernetes client, and executes
+//! `overlay-agent-kubernetes` when it needs the client.
 
 use std::{
     fs,
@@ -52,7 +53,8 @@ const COMMANDS: [&[&str]; 2] = [
 
 #[test]
 fn only_the_kubernetes_agent_contains_the_client() -> Result<()> {
-    // The client reads this variable to find the API server.
+    // Detect the client by the name of the environment variable from which it reads the API
+    // server's address.
     let contains_client = |path: &Path| -> Result<bool> {
         let mut grep = Command::new("grep");
         let output = command::run(
@@ -109,7 +111,8 @@ fn a_configuration_from_a_pipe_reaches_the_kubernetes_agent() -> Result<()> {
 
 #[test]
 fn the_kubernetes_agent_has_the_process_name_of_the_agent() -> Result<()> {
-    // It waits for a configuration on its standard input.
+    // The process blocks while reading its configuration from stdin, which leaves time to check its
+    // name.
     let mut agent = Command::new(overlay_binary()?.with_file_name(KUBERNETES_AGENT))
         .args(["check-config", "--config", "/dev/stdin"])
         .stdin(Stdio::piped())

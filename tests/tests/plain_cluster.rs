@@ -1,5 +1,5 @@
-//! Real agents make a cluster through the commands that a user types. What needs IPsec is in
-//! `encrypted_cluster`.
+//! Tests building and operating a cluster of real agents through the CLI. Tests that need IPsec are
+//! in `encrypted_cluster`.
 
 use std::{
     collections::BTreeSet,
@@ -21,10 +21,10 @@ use overlay_tests::{
 };
 use serde_json::Value;
 
-/// What datagrams carry.
 const PAYLOAD: &[u8] = b"said between containers";
 
-/// A plain network with the containers in it, which reach each other.
+/// Attaches `containers` to the new unencrypted network `green`, and waits until they reach each
+/// other.
 fn connect_plain(cluster: &mut Cluster, containers: &[&str]) -> Result<()> {
     cluster.create_connected_network("green", &["--subnet", "10.7.0.0/16"], containers)
 }
@@ -36,7 +36,7 @@ fn attached_containers_reach_and_resolve_each_other() -> Result<()> {
     let ping = cluster.lab.ping("a", "c", "green")?.run()?;
     ensure!(ping.lost() == 0, "{ping:?}");
 
-    // The same names in another network are other endpoints.
+    // The same container name in another network is a separate endpoint.
     cluster.create_network("red", &["--subnet", "10.8.0.0/24"])?;
     cluster.attach("a", "red", &[])?;
     cluster.attach("b", "red", &[])?;
@@ -93,19 +93,20 @@ fn agent_kill_and_restart_do_not_interrupt_traffic() -> Result<()> {
         cluster.agent_mut(node)?.kill()?;
         thread::sleep(Duration::from_millis(500));
         cluster.agent_mut(node)?.start()?;
-        // An upgrade in place is the same with another program.
+        // An in-place upgrade is the same stop and start, only with a different binary.
         cluster.agent_mut(node)?.stop()?;
         cluster.agent_mut(node)?.start()?;
         eventually(SETTLE_TIMEOUT, || cluster.check_healthy(node))?;
     }
-    // Gossip has caught up, and what the agents before believed is not needed any longer.
+    // Keep the stream running until gossip has converged and the agents have stopped relying on
+    // their restored state.
     thread::sleep(Duration::from_secs(5));
     let result = stream.stop()?;
     result
         .expect_no_loss()
         .with_context(|| cluster.diagnostics())?;
     let ls = cluster.overlay(1, &["endpoint", "ls", "-q"])?;
-    ensure!(ls.contains('a'), "the endpoint is forgotten: {ls}");
+    ensure!(ls.contains('a'), "the endpoint was lost: {ls}");
     Ok(())
 }
 
@@ -129,21 +130,23 @@ fn three_managers_survive_leader_failure_and_recover_quorum() -> Result<()> {
         &["network", "create", "--subnet", "10.8.0.0/24", "red"],
     )?;
     println!(
-        "a network was made {:?} after the leader's end",
+        "a network was created {:?} after the leader was killed",
         started.elapsed()
     );
-    // Workers hear of it from whoever answers.
+    // The worker learns of the network from one of the remaining managers.
     cluster.wait_for_network(4, "red")?;
     cluster.agent_mut(leader)?.start()?;
     cluster.wait_for_network(leader, "red")?;
 
-    // Two of three: traffic goes on, nothing can be changed, and that is said.
+    // With two of three managers down, traffic continues, but changes fail with an error about the
+    // quorum.
     let third = (1..=3)
         .find(|node| *node != other && *node != leader)
         .context("a third manager")?;
     cluster.agent_mut(leader)?.kill()?;
     cluster.agent_mut(third)?.kill()?;
-    // Before, what is asked may be in the log of a leader, and be decided when the others are back.
+    // Wait until the quorum loss is detected. An earlier request could enter the leader's Raft log
+    // and be committed when the other managers return.
     eventually(SETTLE_TIMEOUT, || {
         let status = cluster.status(other)?;
         ensure!(status["managers"]["quorum"] == false, "{status}");
@@ -153,7 +156,7 @@ fn three_managers_survive_leader_failure_and_recover_quorum() -> Result<()> {
     ensure!(status == 1, "{status}: {message}");
     ensure!(
         message.contains("manager"),
-        "the loss of quorum is not named: {message}"
+        "the loss of quorum is not reported: {message}"
     );
     cluster.agent_mut(leader)?.start()?;
     cluster.agent_mut(third)?.start()?;
@@ -178,7 +181,7 @@ fn nodes_are_promoted_and_demoted() -> Result<()> {
         ensure!(ready.count() == 3, "{all}");
         Ok(())
     })?;
-    // The first one goes, whoever leads.
+    // The founding manager can be demoted, whichever manager is the leader.
     eventually(SETTLE_TIMEOUT, || {
         cluster.overlay(2, &["node", "demote", "node-1"])
     })?;
@@ -216,7 +219,7 @@ fn rejected_join_is_explained_on_both_sides() -> Result<()> {
         let error = cluster
             .join_with_token(node, at, token)
             .err()
-            .with_context(|| format!("node {node} joined with a token that should not let it"))?;
+            .with_context(|| format!("node {node} joined with an invalid token"))?;
         ensure!(format!("{error:#}").contains(reason), "{error:#}");
         ensure!(
             !format!("{error:#}").contains(token),
@@ -227,15 +230,15 @@ fn rejected_join_is_explained_on_both_sides() -> Result<()> {
     assert_rejected(2, 1, "OVL1-W-nonsense", "token")?;
     let flipped = corrupt_token(&token);
     assert_rejected(2, 1, &flipped, "checksum")?;
-    // A token of another cluster.
+    // A token of another cluster is rejected.
     cluster.init(3, &[])?;
     let foreign = cluster.token(3, "worker")?;
     let error = cluster.join_with_token(2, 1, &foreign);
-    ensure!(error.is_err(), "a foreign token lets a node in");
-    // One that was rotated away.
+    ensure!(error.is_err(), "a token of another cluster was accepted");
+    // A token that has been rotated is rejected.
     cluster.overlay(1, &["token", "rotate", "worker"])?;
     assert_rejected(2, 1, &token, "rotated")?;
-    // One whose time is over.
+    // An expired token is rejected.
     cluster.overlay(1, &["token", "rotate", "worker", "--expires", "1s"])?;
     let short = cluster.token(1, "worker")?;
     thread::sleep(Duration::from_secs(2));
@@ -244,9 +247,9 @@ fn rejected_join_is_explained_on_both_sides() -> Result<()> {
     let log = cluster.agent(1)?.log_text();
     ensure!(
         log.contains("rejected a join request"),
-        "the manager does not say whom it refused: {log}"
+        "the manager did not log the rejection: {log}"
     );
-    // A name that is taken.
+    // A node name that is already in use is rejected.
     let new = cluster.token(1, "worker")?;
     let mut taken = cluster.command(
         2,
@@ -264,7 +267,7 @@ fn rejected_join_is_explained_on_both_sides() -> Result<()> {
         !output.status.success() && output.stderr.contains(&node_name(1)),
         "{output:?}"
     );
-    // An address that is another node's.
+    // Advertising another node's address is rejected.
     let own = cluster.address(1)?.to_string();
     let arguments = ["join", "--token-file", "-", "--advertise", &own, &own];
     let mut doubled = cluster.command(2, &arguments)?;
@@ -273,10 +276,10 @@ fn rejected_join_is_explained_on_both_sides() -> Result<()> {
         !output.status.success() && output.stderr.contains(&own),
         "{output:?}"
     );
-    // And then it joins, and is a member: a second join is refused.
+    // A valid join succeeds, and a second join of the same node is rejected.
     cluster.join_with_token(2, 1, &new)?;
     assert_rejected(2, 1, &new, "already")?;
-    // Neither a log nor a listing of processes has a token.
+    // No token may appear in any agent's log.
     for node in 1..=3 {
         let log = cluster.agent(node)?.log_text();
         for secret in [&token, &new, &foreign] {
@@ -286,7 +289,7 @@ fn rejected_join_is_explained_on_both_sides() -> Result<()> {
     Ok(())
 }
 
-/// The token with one character of its secret changed.
+/// Returns `token` with one character of its secret changed.
 fn corrupt_token(token: &str) -> String {
     let at = token.len() / 2;
     let other = if token.as_bytes()[at] == b'A' {
@@ -322,7 +325,7 @@ fn network_and_endpoint_errors_identify_the_conflict() -> Result<()> {
         &["10.7.0.128/25", "green"],
     )?;
     assert_rejected(&cluster, &with(&["green"]), &["green"])?;
-    // The wire's own subnet: this host would lose it.
+    // The underlay's subnet is rejected, because the host would lose its route to the underlay.
     let wire = format!("{}/24", cluster.address(1)?);
     let net: String = wire
         .rsplit_once('.')
@@ -400,7 +403,7 @@ fn api_socket_is_restricted_to_root_and_the_group() -> Result<()> {
             path.display()
         );
     }
-    // The directories above keep others out; here they may come as far as the socket.
+    // Open the parent directories, so that only the socket's own permissions restrict access.
     for directory in agent.socket().ancestors().skip(1).take(3) {
         if directory.starts_with(cluster.lab.directory()) {
             std::fs::set_permissions(directory, std::fs::Permissions::from_mode(0o755))?;
@@ -410,7 +413,8 @@ fn api_socket_is_restricted_to_root_and_the_group() -> Result<()> {
     let nobody = 65534;
     status.uid(0).gid(0);
     ensure!(command::run(&mut status, COMMAND_TIMEOUT)?.status.code() == Some(0));
-    // `nsenter` needs root, and the socket is in the file system: no namespace is entered.
+    // Run the CLI without `nsenter`, which needs root. The socket is in the file system, so the
+    // network namespace does not matter.
     let mut status = std::process::Command::new(overlay_tests::lab::overlay_binary()?);
     status
         .arg("--socket")
@@ -426,7 +430,8 @@ fn api_socket_is_restricted_to_root_and_the_group() -> Result<()> {
     Ok(())
 }
 
-/// What `agent_memory` is for many endpoints, for none: 10 % more than was measured with this line.
+/// Checks the agent's base memory use, while `agent_memory` checks the cost per endpoint. The
+/// budget is 10% above the measured value.
 #[test]
 fn agent_memory_with_one_endpoint_is_within_budget() -> Result<()> {
     const MEMORY_BUDGET: u64 = 6800 << 10;
@@ -482,7 +487,7 @@ fn concurrent_joins_succeed_with_unique_indices() -> Result<()> {
         .collect();
     ensure!(
         indices.len() == NODES as usize,
-        "an index is given twice: {all}"
+        "a node index was assigned twice: {all}"
     );
     Ok(())
 }
@@ -524,7 +529,7 @@ fn a_locked_manager_is_unlocked_and_a_backup_is_restored() -> Result<()> {
     eventually(SETTLE_TIMEOUT, || cluster.token(1, "worker"))?;
     cluster.overlay(1, &["autolock", "off"])?;
 
-    // What comes after the backup is lost with it, and nothing else.
+    // Restoring a backup loses only the changes that were made after the backup.
     let files = cluster.lab.directory().to_owned();
     let (backup, key_file) = (files.join("backup"), files.join("backup.key"));
     let (backup, key_file) = (backup.display().to_string(), key_file.display().to_string());
@@ -543,7 +548,7 @@ fn a_locked_manager_is_unlocked_and_a_backup_is_restored() -> Result<()> {
         networks.contains("green") && !networks.contains("late"),
         "{networks}"
     );
-    // The worker follows the next incarnation.
+    // The worker adopts the restored cluster state.
     eventually(SETTLE_TIMEOUT, || {
         let networks = cluster.json(2, &["network", "ls"])?.to_string();
         ensure!(!networks.contains("late"), "{networks}");
@@ -552,7 +557,8 @@ fn a_locked_manager_is_unlocked_and_a_backup_is_restored() -> Result<()> {
     cluster.create_network("after", &["--subnet", "10.8.0.0/24"])?;
     cluster.wait_for_network(2, "after")?;
 
-    // A backup that does not open changes nothing, and none at all is what the manager knows.
+    // A restore with the wrong key changes nothing. A restore without a backup file uses the
+    // manager's current state.
     fs::write(&key_file, key)?;
     let (_, message) =
         cluster.expect_failure(1, &["restore", "--key-file", &key_file, "--yes", &backup])?;
@@ -563,7 +569,8 @@ fn a_locked_manager_is_unlocked_and_a_backup_is_restored() -> Result<()> {
     cluster.wait_for_network(2, "on")
 }
 
-/// A firewall that lets TCP through is the commonest cause of a node that seems down.
+/// The most common reason for a node to appear down is a firewall that allows the control port for
+/// TCP but not for UDP.
 #[test]
 fn blocked_gossip_udp_is_reported_with_the_port_to_open() -> Result<()> {
     let mut cluster = Cluster::up(spec_with_containers(&["a", "b"]))?;
@@ -602,7 +609,8 @@ fn blocked_gossip_udp_is_reported_with_the_port_to_open() -> Result<()> {
     cluster.wait_until_healthy()
 }
 
-/// Endpoints come and go, a node leaves, settings are read again: that is no reason for an alarm.
+/// Attaching and detaching endpoints, leaving the cluster and reloading the configuration must not
+/// raise alarms.
 #[test]
 fn healthy_cluster_raises_no_alarms() -> Result<()> {
     let mut cluster = Cluster::up(spec_with_containers(&["a", "b", "c"]))?;
@@ -626,7 +634,7 @@ fn healthy_cluster_raises_no_alarms() -> Result<()> {
     cluster.overlay(3, &["endpoint", "detach", "green", "c"])?;
     cluster.overlay(3, &["leave", "--yes"])?;
     cluster.join(3, 1, "worker")?;
-    // What was read again lasts.
+    // The reloaded setting remains in effect after the node rejoins.
     eventually(SETTLE_TIMEOUT, sampled)?;
     cluster.attach("b", "green", &[])?;
     cluster.wait_for_ping("a", "b", "green")?;
@@ -658,7 +666,7 @@ fn healthy_cluster_raises_no_alarms() -> Result<()> {
             let (printed, response) = (cluster.cli_json(1, command)?, cluster.json(1, command)?);
             ensure!(
                 printed == response,
-                "{command:?} prints {printed}, and {path} answers {response}"
+                "{command:?} prints {printed}, but {path} returns {response}"
             );
             Ok(())
         })?;

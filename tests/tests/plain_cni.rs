@@ -1,4 +1,5 @@
-//! The plugin `ovl`, run as the specification of CNI says, and as runtimes do that get it wrong.
+//! Tests the CNI plugin `ovl`, both with calls that follow the CNI specification and with the
+//! mistakes that container runtimes make.
 
 use std::{
     fs,
@@ -18,7 +19,7 @@ use serde_json::{Value, json};
 
 use crate::plain_gateways::{cluster, namespaces};
 
-/// A container of a runtime.
+/// A container for which the test invokes the CNI plugin as a runtime would.
 struct Container {
     id: String,
     netns: PathBuf,
@@ -45,7 +46,8 @@ impl Container {
         )
     }
 
-    /// What the plugin prints, with `more` in its configuration.
+    /// Runs the CNI command `verb` with the fields of `extra` merged into the configuration, and
+    /// returns the plugin's JSON output.
     fn call(&self, verb: &str, extra: &Value) -> Result<Value> {
         let mut input = self.configuration.clone();
         for (name, value) in extra.as_object().into_iter().flatten() {
@@ -210,7 +212,7 @@ fn install_keeps_modified_config_unless_forced() -> Result<()> {
     let root = cluster.lab.directory().display();
     let install = ["cni", "install", "--root", &root.to_string()];
     ensure!(cluster.overlay(1, &install)? == cluster.overlay(1, &install)?);
-    // Nothing but the plugin is there: no library.
+    // The chroot contains no libraries, so this checks that the plugin is statically linked.
     ensure!(
         command::shell("chroot", &format!("{root} /opt/cni/bin/ovl info"))?.contains("api_version")
     );
@@ -236,7 +238,8 @@ fn measure_add_latency() -> Result<()> {
     measure_adds(200)
 }
 
-/// Containers that run one after the other on a worker, with a manager and without.
+/// Runs `count` containers in sequence on a worker and prints the latency of CNI ADD, both with and
+/// without a running manager.
 fn measure_adds(count: usize) -> Result<()> {
     let mut cluster = cluster(&["--opt=egress"])?;
     cluster.wait_for_network(2, "blue")?;
@@ -262,7 +265,7 @@ fn measure_adds(count: usize) -> Result<()> {
         times.sort();
         let [median, p99, longest] =
             [50, 99, 100].map(|percent| times[(count * percent).div_ceil(100) - 1]);
-        // Not `println!`, which a test that succeeds keeps to itself.
+        // The test harness shows `println!` output only on failure, so write to stdout directly.
         writeln!(
             stdout(),
             "ADD {case}: median {median:?}, p99 {p99:?}, longest {longest:?}"

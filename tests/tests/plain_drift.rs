@@ -1,4 +1,5 @@
-//! What others change is seen, told, and repaired: the part that needs no IPsec.
+//! Tests that external changes to the kernel state are detected, reported and repaired. The cases
+//! that need IPsec are in `encrypted_drift`.
 
 use std::time::{Duration, Instant};
 
@@ -8,11 +9,12 @@ use overlay_tests::{
     lab::{Family, Lab, NetworkSpec, NodeSpec, Spec, WIRE, Watcher, eventually, in_test_vm},
 };
 
-/// For each, on a machine that may be emulated and busy.
+/// Timeout for a single repair. It is generous because the machine may be emulated and busy.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(20);
-/// What half of the repairs must keep on the running kernel.
+/// The design goal for the median repair time. It is not enforced in a VM.
 const MAX_MEDIAN_REPAIR_TIME: Duration = Duration::from_secs(1);
-/// What the watch waits for more news, and rests after a check.
+/// The watcher's built-in delays: the time that it waits for further kernel events, plus its pause
+/// after a check.
 const WATCH_DELAYS: Duration = Duration::from_millis(500);
 
 fn pair() -> Result<Lab> {
@@ -24,7 +26,7 @@ fn pair() -> Result<Lab> {
     )
 }
 
-/// Does damage, and waits for the alarm and the repair.
+/// Runs `damage`, waits for the watcher's alarm and repair, and returns the time until the repair.
 fn measure_repair(
     watch: &Watcher,
     name: &str,
@@ -118,7 +120,7 @@ fn drift_is_reported_and_repaired_and_data_path_outlives_the_watcher() -> Result
     )?);
     times.push(measure_repair(
         &watch,
-        "device of ours set down",
+        "overlay device set down",
         &["alarm: ", "device ovl-hop was changed"],
         &["create device ovl-hop"],
         || {
@@ -128,13 +130,14 @@ fn drift_is_reported_and_repaired_and_data_path_outlives_the_watcher() -> Result
     )?);
     times.sort_unstable();
     let median = times[times.len() / 2];
-    // Each repair looks at the whole data plane, as this does.
+    // Each repair scans the whole data plane. `show` does the same, so its duration measures how
+    // slow the machine is.
     let started = Instant::now();
     node.show()?;
     let busy = WATCH_DELAYS + 2 * started.elapsed();
     ensure!(
         median <= MAX_MEDIAN_REPAIR_TIME.max(busy) || in_test_vm()?,
-        "half took {median:?} or more"
+        "the median repair time is {median:?}"
     );
     lab.ping("a", "b", "green")?.expect_no_loss()?;
 
@@ -146,7 +149,7 @@ fn drift_is_reported_and_repaired_and_data_path_outlives_the_watcher() -> Result
     ];
     watch.wait_for_line(since, &overlaps, REPAIR_TIMEOUT)?;
     lab.ping("a", "b", "green")?.expect_no_loss()?;
-    // It ends and leaves everything in place.
+    // The data plane keeps working after the watcher exits.
     watch.stop()?;
     lab.ping("a", "b", "green")?.expect_no_loss()?;
     Ok(())

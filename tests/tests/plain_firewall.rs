@@ -1,4 +1,5 @@
-//! The administrator's firewall rules hold for egress traffic and published ports, and a default policy does not.
+//! Tests that the administrator's firewall rules apply to egress traffic and published ports, while
+//! a chain's default drop policy does not.
 
 use std::time::Duration;
 
@@ -17,13 +18,13 @@ use super::plain_gateways::SUBNETS;
 
 const TIMEOUT: Duration = Duration::from_secs(40);
 
-/// The addresses of one family. The router of the lab plays every outside host.
+/// The test addresses of one IP family. The lab's router acts as all external hosts.
 struct Addresses {
     iptables: &'static str,
     subnet: &'static str,
     host: &'static str,
     client: &'static str,
-    /// A documentation address that plays a cloud's metadata server.
+    /// An address from a documentation range that simulates a cloud metadata server.
     metadata: &'static str,
 }
 
@@ -48,7 +49,7 @@ fn socket_address(address: &str, port: u16) -> Result<String> {
     Ok(std::net::SocketAddr::new(address.parse()?, port).to_string())
 }
 
-/// One node, with the container `a` in a network that has egress, and with the published port 8080.
+/// A single node with container `a` in a network with egress. The container publishes port 8080.
 struct Fixture(Cluster);
 
 impl Fixture {
@@ -128,7 +129,8 @@ fn assert_blocked(client: &Netns, address: &str, server: &Netns) -> Result<()> {
     })
 }
 
-/// `variant` is `nft` or `legacy`.
+/// Checks rules and default policies with the iptables backend `variant`, which is `nft` or
+/// `legacy`.
 fn check_iptables(variant: &str) -> Result<()> {
     let fixture = Fixture::new()?;
     for family in &FAMILIES {
@@ -139,14 +141,14 @@ fn check_iptables(variant: &str) -> Result<()> {
             ("nft", _) => "table ip6 filter".to_owned(),
             _ => format!("{program} table filter"),
         };
-        // As Docker starts.
+        // Set up the chains that Docker creates when it starts.
         iptables("-P FORWARD DROP")?;
         iptables("-N DOCKER-USER")?;
         iptables("-I FORWARD -j DOCKER-USER")?;
         fixture.assert_egress_allowed(family, family.metadata)?;
         fixture.assert_port_open(family)?;
 
-        // The rule is appended behind the agent's accept rules.
+        // A rule must take effect even if it is appended after the agent's accept rules.
         iptables(&format!("-A FORWARD -d {} -j REJECT", family.metadata))?;
         fixture.assert_egress_blocked(family.metadata)?;
         fixture.assert_egress_allowed(family, family.client)?;
@@ -160,7 +162,7 @@ fn check_iptables(variant: &str) -> Result<()> {
         fixture.assert_chain_reported(&format!("chain DOCKER-USER of {table}"), family)?;
         iptables(&format!("-D {whole_network}"))?;
 
-        // The last rule of RHEL's default firewall.
+        // RHEL's default firewall ends with this rule.
         iptables("-A FORWARD -j REJECT")?;
         fixture.assert_egress_blocked(family.client)?;
         fixture.assert_chain_reported(&format!("chain FORWARD of {table}"), family)?;
@@ -172,7 +174,7 @@ fn check_iptables(variant: &str) -> Result<()> {
         iptables("-D FORWARD -j REJECT")?;
         fixture.assert_egress_allowed(family, family.client)?;
         fixture.assert_port_open(family)?;
-        // iptables can still print the table.
+        // The agent's rules must not prevent iptables from listing the table.
         iptables("-S")?;
     }
     fixture.assert_healthy()
@@ -223,7 +225,8 @@ fn accept_rules_that_release_0_4_left_at_the_head_are_removed() -> Result<()> {
     let mut fixture = Fixture::new()?;
     let [v4, v6] = &FAMILIES;
     fixture.0.agent_mut(1)?.stop()?;
-    // As a host restores rules that it saved under release 0.4: their comments have become iptables matches.
+    // Simulate a host that restores rules saved under release 0.4. Saving and restoring turns the
+    // rules' comments into iptables `comment` matches.
     let saved = |family: &Addresses| {
         format!(
             "*filter\n:FORWARD ACCEPT [0:0]\n\

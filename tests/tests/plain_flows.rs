@@ -1,4 +1,5 @@
-//! Who talks to whom, from any host: `overlay flows`, `overlay top` and `overlay status --cluster`.
+//! Tests cluster-wide traffic monitoring with `overlay flows`, `overlay top` and
+//! `overlay status --cluster`.
 
 use std::{
     io::Write as _,
@@ -33,11 +34,12 @@ use serde_json::Value;
 
 use crate::plain_services::ServiceFixture;
 
-/// Within which a command has made all hosts count.
+/// Time allowed for all hosts to start counting flows and report them.
 const FLOW_TIMEOUT: Duration = Duration::from_secs(20);
 const MEGABYTE: u32 = 1_000_000;
 
-/// `overlay flows`, which keeps the hosts counting until it is dropped.
+/// Starts `overlay flows --follow`, which keeps flow monitoring enabled on all hosts until the
+/// process is dropped.
 fn start_flow_monitor(cluster: &Cluster, node: u32) -> Result<BackgroundProcess> {
     let monitor = BackgroundProcess::spawn(&mut cluster.command(node, &["flows", "--follow"])?)?;
     list_flows(cluster, node, &[])?;
@@ -53,7 +55,7 @@ fn list_flows(cluster: &Cluster, node: u32, filters: &[&str]) -> Result<Vec<Flow
     Ok(serde_json::from_value(cluster.cli_json(node, &arguments)?)?)
 }
 
-/// Waits for the only flow that the filters take, until it is as `check` wants it.
+/// Waits until exactly one flow matches `filters` and that flow satisfies `check`.
 fn wait_for_flow(
     cluster: &Cluster,
     node: u32,
@@ -89,12 +91,13 @@ fn flows_report_names_verdicts_and_accurate_counters() -> Result<()> {
     let fixture = ServiceFixture::start(&[&[], &["client"], &["far"]], &[])?;
     let (cluster, client) = (&fixture.cluster, fixture.client()?);
     let far = cluster.lab.ip("far", "blue")?;
-    // The programs remember these frames from before anybody looks.
+    // Put this flow into the BPF flow cache before monitoring starts. It must be counted afterwards
+    // nevertheless.
     let early = UdpClient::new(client, 4000, (far, 8080).into())?;
     early.request(b"early")?;
     ensure!(
         dump_map(cluster, 2, map::COUNTED_FLOWS)?.is_empty(),
-        "counted at rest"
+        "flows are counted without a monitor"
     );
     let monitor = start_flow_monitor(cluster, 1)?;
 
@@ -117,7 +120,8 @@ fn flows_report_names_verdicts_and_accurate_counters() -> Result<()> {
         it.server.packets == 3
     })?;
 
-    // In each family, asked of a host that has neither end.
+    // Check a service flow in each IP family, querying a host that has neither the client nor the
+    // server.
     for address in fixture.addresses {
         let session = client.enter(|| Session::open((address, 80).into()))??;
         session.echo(&[1; 300_000])?;
@@ -139,7 +143,7 @@ fn flows_report_names_verdicts_and_accurate_counters() -> Result<()> {
     }
 
     let refused = client.enter(|| Session::open(fixture.service_address(81)))?;
-    ensure!(refused.is_err(), "port 81 answers");
+    ensure!(refused.is_err(), "port 81 accepted a connection");
     let found = wait_for_flow(cluster, 3, &["verdict=dropped"], |_| true)?;
     let drop = found.drop.as_ref().context("no reason")?;
     ensure!(
@@ -167,7 +171,7 @@ fn flows_report_names_verdicts_and_accurate_counters() -> Result<()> {
         ensure!(status == 2 && error.contains(expected), "{status}: {error}");
     }
 
-    // Whom a forged source names is not shown as its sender.
+    // A packet with a spoofed source must not be listed as a flow from that address.
     client.ip("address add 10.0.9.77/32 dev eth0")?;
     let forged = client.enter(|| UdpSocket::bind("10.0.9.77:77"))??;
     forged.send_to(b"x", (far, 8080))?;
@@ -186,13 +190,14 @@ fn flows_report_names_verdicts_and_accurate_counters() -> Result<()> {
         early.request(b"late")?;
         ensure!(
             dump_map(cluster, 2, map::COUNTED_FLOWS)?.is_empty(),
-            "nobody looks"
+            "flows are still counted after the monitor exited"
         );
         Ok(())
     })
 }
 
-/// A queue at the client's host delays, and then the wire loses.
+/// Adds delay and then packet loss to a TCP connection, and checks the reported round-trip time and
+/// retransmission count.
 fn check_retransmits_match_kernel(fixture: &ServiceFixture) -> Result<()> {
     let (cluster, client) = (&fixture.cluster, fixture.client()?);
     let far = SocketAddr::new(cluster.lab.ip("far", "blue")?, 8080);
@@ -212,7 +217,7 @@ fn check_retransmits_match_kernel(fixture: &ServiceFixture) -> Result<()> {
     };
     let before = resent()?;
     let session = client.enter(|| Session::open(far))??;
-    // A segment of 1,000 bytes waits 40 ms for its tokens.
+    // At this rate, the token bucket delays each 1,000-byte segment by about 40 ms.
     let host = &cluster.lab.node(2)?.netns;
     host.run(
         "tc",
@@ -238,7 +243,7 @@ fn check_retransmits_match_kernel(fixture: &ServiceFixture) -> Result<()> {
         let (counted, resent) = (own()?.client.retransmits, resent()? - before);
         ensure!(
             resent > 0 && counted == Some(resent),
-            "{counted:?} are counted of {resent}"
+            "counted {counted:?} of {resent} retransmissions"
         );
         Ok(())
     })
@@ -254,7 +259,7 @@ fn flows_beyond_map_capacity_are_counted_per_endpoint_pair() -> Result<()> {
         .lab
         .netns("a")?
         .enter(|| UdpSocket::bind("0.0.0.0:61000"))??;
-    // The agent would make room meanwhile.
+    // Suspend the agent, which would otherwise remove entries while the test fills the map.
     cluster.agent(1)?.set_paused(true)?;
     let counted = CountedFlows::open(cluster.lab.node(1)?.pins())?;
     counted.context("no maps")?.enable_for(COMMAND_TIMEOUT)?;
@@ -270,7 +275,7 @@ fn flows_beyond_map_capacity_are_counted_per_endpoint_pair() -> Result<()> {
     let counted = (0..2)
         .filter_map(|end| ends[end]["packets"].as_u64())
         .sum::<u64>();
-    // A few entries are those of pings, and of the errors that come back.
+    // Allow a small excess, because pings and ICMP errors also occupy a few map entries.
     ensure!(
         (more..=more + 10).contains(&(counted as usize)),
         "{pairs:?}"
@@ -281,7 +286,7 @@ fn flows_beyond_map_capacity_are_counted_per_endpoint_pair() -> Result<()> {
         socket.send_to(b"x", (to, 60_000))?;
         ensure!(
             list_flows(&cluster, 1, &["port=60000"])?.len() == 1,
-            "there is no room again"
+            "the flow map is still full"
         );
         Ok(())
     })
@@ -428,7 +433,8 @@ fn check_worker_cannot_see_hidden_network(cluster: &mut Cluster) -> Result<()> {
     check_worker_cannot_see_hidden_repairs(cluster)
 }
 
-/// The message of a repair has the endpoint's device, but not the name of its network.
+/// A repair event's message contains the endpoint's device name, but not its network's name. The
+/// event must still be hidden from the worker.
 fn check_worker_cannot_see_hidden_repairs(cluster: &Cluster) -> Result<()> {
     let host = node_name(cluster.lab.container("vault")?.node);
     let events = |node| -> Result<Vec<Event>> {
@@ -437,7 +443,7 @@ fn check_worker_cannot_see_hidden_repairs(cluster: &Cluster) -> Result<()> {
         let found = overview.hosts.into_iter().find(|it| it.name == host);
         Ok(found
             .and_then(|it| it.report)
-            .context("the host does not answer")?
+            .context("the host did not respond")?
             .events)
     };
     let is_repair = |event: &Event| event.code == EventCode::KERNEL_STATE_REPAIRED;
@@ -473,7 +479,7 @@ fn overview_of_a_hundred_hosts_takes_under_two_seconds() -> Result<()> {
     let spec = (0..100).fold(Spec::new(), |spec, _| spec.node(NodeSpec::new()));
     let cluster = Cluster::up(spec)?;
     let query = |node| -> Result<(Duration, usize)> {
-        // Connections and measurements of the question before have ended.
+        // Wait until the connections and measurements of the previous query have expired.
         thread::sleep(Duration::from_secs(12));
         let started = Instant::now();
         let overview = cluster.cli_json(node, &["status", "--cluster"])?;
@@ -484,16 +490,17 @@ fn overview_of_a_hundred_hosts_takes_under_two_seconds() -> Result<()> {
             .iter()
             .filter_map(|host| host.report.as_ref())
             .count();
-        // Not by `println!`, which only a failure shows.
+        // The test harness shows `println!` output only on failure, so write to stdout directly.
         writeln!(
             std::io::stdout(),
-            "node {node}: {responses} answers in {time:?}"
+            "node {node}: {responses} responses in {time:?}"
         )?;
         Ok((time, responses))
     };
     let mut results = vec![(query(1)?, 100), (query(77)?, 100)];
     cluster.lab.underlay.partition(&[5, 50])?;
-    // The news of it would keep a hundred agents busy, which have only this machine.
+    // Wait for gossip about the partition to settle, because it keeps all hundred agents on this
+    // machine busy.
     thread::sleep(Duration::from_secs(20));
     results.push((query(100)?, 98));
     for ((time, responses), expected) in results {

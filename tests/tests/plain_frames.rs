@@ -1,4 +1,5 @@
-//! Frames that are not addressed to one IP address: other Ethertypes, broadcast, multicast.
+//! Tests special frames on an unencrypted network: non-IP Ethertypes, broadcast, multicast, ARP,
+//! neighbour discovery and BIG TCP.
 
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ fn frames_of_any_ethertype_and_length_pass_over_ipv4_and_ipv6() -> Result<()> {
                 .node(node().container("a", &["green"]))
                 .node(node().container("b", &["green"])),
         )?;
-        // Raw frames make no node resolve its peer.
+        // Ping first, because raw frames do not trigger neighbour resolution between the nodes.
         lab.wait_for_ping("a", "b", "green")?;
         checks::frames_of_every_length(&lab, "green", &[("a", "b"), ("b", "a")])
             .with_context(|| format!("{family:?} underlay"))?;
@@ -76,8 +77,8 @@ fn replication_delivers_one_copy_per_container_across_underlay_families() -> Res
 
 #[test]
 fn dual_stack_node_reaches_ipv4_and_ipv6_nodes() -> Result<()> {
-    // Each node derives the MTU from its own paths, and a veth takes no packet above its MTU: nodes whose
-    // paths differ need one value for all.
+    // Set the MTU explicitly. Each node would otherwise derive its own MTU from its underlay paths,
+    // and a veth drops packets above its MTU.
     let lab = Lab::up(
         Spec::new()
             .network(NetworkSpec::plain("green", VNI).mtu(1430))
@@ -111,10 +112,10 @@ fn arp_and_neighbour_discovery_are_answered_locally() -> Result<()> {
     }
     let wire = capture.stop()?;
     wire.check_complete()?;
-    // Of the overlay, the pings alone were on the wire: five and five, requests and replies.
+    // Only the pings crossed the underlay: five requests and five replies for each IP family.
     ensure!(wire.vxlan_count(VNI) == 20, "{}", wire.summary());
 
-    // Nobody has this address: no answer, and no question on the wire.
+    // An ARP request for an unused address gets no reply, and is not sent over the underlay.
     let unknown = overlay_tests::lab::traffic::Ping::new(&a.netns, "10.64.9.9".parse()?);
     let capture = lab.capture()?;
     ensure!(unknown.count(2).run()?.received == 0);

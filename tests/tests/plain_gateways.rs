@@ -1,4 +1,5 @@
-//! Ways into and out of networks: gateways, the way out, published ports, owned subnets, tunnels.
+//! Tests traffic that enters or leaves a network: gateways, egress, published ports, owned subnets
+//! and nested tunnels.
 
 use std::{
     io::ErrorKind,
@@ -18,7 +19,8 @@ use overlay_tests::{
 
 pub const SUBNETS: [&str; 2] = ["--subnet=10.0.9.0/24", "--subnet=fd00:9::/64"];
 
-/// Node 1 with `a` and `c`, node 2 with `b` and `d`, and the network `blue`. The router between them is the world.
+/// Starts a cluster with the network `blue`. Node 1 has containers `a` and `c`, and node 2 has `b`
+/// and `d`. The router between the nodes acts as the external network.
 pub fn cluster(options: &[&str]) -> Result<Cluster> {
     let node = |one, other| {
         NodeSpec::new()
@@ -33,14 +35,15 @@ pub fn cluster(options: &[&str]) -> Result<Cluster> {
             .node(node("b", "d")),
     )?;
     for node in &cluster.lab.nodes {
-        // A new namespace has what this machine has.
+        // Disable forwarding explicitly, because a new namespace inherits the test machine's
+        // setting.
         node.netns.set_sysctl("net/ipv4/ip_forward", "0")?;
     }
     cluster.create_network("blue", &[&SUBNETS, options].concat())?;
     Ok(cluster)
 }
 
-/// Attaches `a` as 10.0.9.2 with these options, and `b` as 10.0.9.3.
+/// Attaches `a` as 10.0.9.2 with `options`, and `b` as 10.0.9.3.
 pub fn attach_both(cluster: &mut Cluster, options: &[&str]) -> Result<()> {
     cluster.attach(
         "a",
@@ -51,7 +54,8 @@ pub fn attach_both(cluster: &mut Cluster, options: &[&str]) -> Result<()> {
     cluster.wait_for_ping("a", "b", "blue")
 }
 
-/// `a`, `b`, node 1, the world.
+/// Returns the namespaces of container `a`, container `b`, node 1 and the external router, in that
+/// order.
 pub fn namespaces(cluster: &Cluster) -> Result<[&Netns; 4]> {
     let lab = &cluster.lab;
     Ok([
@@ -62,7 +66,8 @@ pub fn namespaces(cluster: &Cluster) -> Result<[&Netns; 4]> {
     ])
 }
 
-/// Whether a datagram from an address gets to port 9 of another, whatever would become of an answer.
+/// Returns whether a UDP datagram from address `from` in `client` reaches address `to` in `server`.
+/// The return path is not tested.
 pub fn datagram_arrives(client: &Netns, from: &str, server: &Netns, to: &str) -> Result<bool> {
     let sink = server.enter(|| UdpSocket::bind("[::]:9"))??;
     sink.set_read_timeout(Some(Duration::from_millis(500)))?;
@@ -98,7 +103,7 @@ fn gateway_connects_only_hosts_and_endpoints() -> Result<()> {
     wait_for_source(b, "10.0.9.1:80", &cluster.lab.node(2)?.netns, "10.0.9.3")?;
     wait_for_source(b, "10.0.9.254:80", host, "10.0.9.3")?;
     ensure!(observed_source(cluster.lab.netns("c")?, "10.0.8.1:80", host).is_err());
-    // The kernel is as the record of the data plane says.
+    // `dataplane show` succeeds only if the kernel matches the desired state.
     eventually(SETTLE_TIMEOUT, || {
         cluster.overlay(1, &["dataplane", "show"])
     })?;
@@ -111,19 +116,19 @@ fn gateway_connects_only_hosts_and_endpoints() -> Result<()> {
     outside.ip("address add 10.0.9.77/32 dev lo")?;
     ensure_invariant!(
         !datagram_arrives(a, "10.0.9.2", outside, "198.18.1.254")?,
-        "a way out"
+        "a container reached an external host without egress"
     );
     ensure_invariant!(
         !datagram_arrives(outside, "198.18.1.254", a, "10.0.9.2")?,
-        "a way in"
+        "an external host reached a container"
     );
     ensure_invariant!(
         !datagram_arrives(outside, "10.0.9.77", host, "198.18.1.1")?,
-        "the world speaks as an endpoint"
+        "an external host spoofed an endpoint's address"
     );
     ensure_invariant!(
         !datagram_arrives(outside, "198.18.1.254", host, "10.0.9.254")?,
-        "the world speaks to the gateway"
+        "an external host reached the gateway address"
     );
 
     cluster.agent_mut(1)?.kill()?;
@@ -164,7 +169,7 @@ fn host_attachment_survives_reboot_and_network_removal_cleans_up() -> Result<()>
     for _twice in 0..2 {
         cluster.overlay(1, &["endpoint", "attach", "blue", "--host"])?;
     }
-    // As a reboot does.
+    // Simulate a reboot by removing the runtime state and the kernel state.
     cluster.agent_mut(1)?.stop()?;
     std::fs::remove_file(cluster.agent(1)?.run_dir().join("endpoints.json"))?;
     cluster.overlay(1, &["dataplane", "clear", "--yes"])?;
@@ -225,23 +230,23 @@ fn egress_reaches_outside_hosts_but_no_other_network() -> Result<()> {
     })?;
     ensure_invariant!(
         vxlan.received().is_empty(),
-        "an endpoint sends VXLAN as its host"
+        "an endpoint sent VXLAN from its host's address"
     );
     ensure_invariant!(
         !datagram_arrives(a, "10.0.9.2", outside, "10.0.8.5")?,
-        "what is for a network leaves"
+        "a packet for another network left through egress"
     );
     outside.ip("address add 10.20.0.5/32 dev lo")?;
     ensure_invariant!(
         !datagram_arrives(a, "10.0.9.2", outside, "10.20.0.5")?,
-        "what is for a subnet behind another network leaves"
+        "a packet for an owned subnet of another network left through egress"
     );
     ensure_invariant!(
         !datagram_arrives(outside, "198.18.1.254", a, "10.0.9.2")?,
-        "a way in"
+        "an external host reached a container"
     );
 
-    // The host is no router for others, until somebody makes it one.
+    // The host must not forward unrelated traffic until the administrator enables `ip_forward`.
     let lan = cluster.lab.netns("c")?;
     host.ip(&format!(
         "link add lan up type veth peer name lan netns {}",
@@ -288,13 +293,13 @@ fn published_ports_keep_source_ip_and_survive_restarts_and_firewall_reloads() ->
     }
     ensure_invariant!(
         !datagram_arrives(a, "10.0.9.2", outside, "198.18.1.254")?,
-        "a port is a way out"
+        "a published port enabled egress"
     );
     for listing in [&["endpoint", "ls"][..], &["status"]] {
         let output = cluster.overlay_allowing_problems(1, listing)?;
         ensure!(output.contains("127.0.0.1:8081:80/tcp"), "{output}");
     }
-    // As firewalld reloads, and as ufw and Docker do.
+    // Replace the ruleset as a firewalld reload does, and add a drop policy as ufw and Docker do.
     let firewall = "flush ruleset
         table inet firewalld { chain forward { type filter hook forward priority 10; reject; }; }
         table ip filter { chain FORWARD { type filter hook forward priority 0; policy drop; }; }\n";
@@ -435,7 +440,7 @@ fn endpoint_may_use_only_addresses_in_its_owned_subnet() -> Result<()> {
     c.ip("address add 10.20.0.7 dev lo")?;
     ensure_invariant!(
         !datagram_arrives(c, "10.20.0.7", b, "10.0.9.3")?,
-        "another sends from the subnet"
+        "another endpoint sent from the owned subnet"
     );
     ensure!(
         cluster
@@ -446,19 +451,22 @@ fn endpoint_may_use_only_addresses_in_its_owned_subnet() -> Result<()> {
     eventually(SETTLE_TIMEOUT, || {
         ensure!(
             !b.ip("-6 route")?.contains("fd00:20:"),
-            "a route into another network"
+            "a route into another network remains"
         );
         Ok(())
     })?;
     cluster.overlay(1, &["endpoint", "detach", "blue", "a"])?;
     eventually(SETTLE_TIMEOUT, || {
-        ensure!(!b.ip("route")?.contains("10.20."), "the route stays");
+        ensure!(
+            !b.ip("route")?.contains("10.20."),
+            "the route was not removed"
+        );
         Ok(())
     })?;
     b.ip("route add default dev lo")?;
     ensure_invariant!(
         b.ip("route get 10.20.0.5").is_err(),
-        "another way takes the subnet's packets"
+        "packets for the subnet follow the default route"
     );
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! Unencrypted networks on a host and an underlay with rules of their own.
+//! Tests unencrypted networks with existing host and underlay configuration, such as smaller MTUs,
+//! NAT and other VXLAN devices.
 
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ fn pair(spec: Spec, family: Family) -> Spec {
 
 #[test]
 fn smaller_router_mtu_is_propagated_to_the_container() -> Result<()> {
-    // 1400 − 20 or 40 (outer IP) − 30 (UDP, VXLAN, Ethernet).
+    // Inner MTU: subtract 20 or 40 (outer IP) and 30 (UDP, VXLAN, Ethernet) from 1400.
     for (family, inner_mtu) in [(Family::V4, 1350), (Family::V6, 1330)] {
         let lab = Lab::up(pair(Spec::new().routed(), family))?;
         checks::reduced_path_mtu_is_reported(&lab, NETWORK, 1400, inner_mtu)
@@ -40,7 +41,7 @@ fn next_hops_survive_a_carrier_flap() -> Result<()> {
     for family in Family::BOTH {
         let lab = Lab::up(pair(Spec::new(), family))?;
         lab.ping("a", "b", NETWORK)?.expect_no_loss()?;
-        // No agent runs that could bring them back.
+        // No agent is running, so the kernel must resolve the next hops again on its own.
         for state in ["down", "up"] {
             lab.underlay.netns.ip(&format!("link set port1 {state}"))?;
             std::thread::sleep(Duration::from_millis(200));
@@ -53,12 +54,13 @@ fn next_hops_survive_a_carrier_flap() -> Result<()> {
     Ok(())
 }
 
-/// A veth takes no native XDP program while its other end has more queues.
+/// A veth rejects a native XDP program if its peer has more transmit queues than it has receive
+/// queues.
 #[test]
 fn xdp_attach_failure_warns_and_the_network_works() -> Result<()> {
     let lab = Lab::new(pair(Spec::new().setting("xdp", "native"), Family::V4))?;
     if lab.underlay.netns.run("ethtool", "-L port1 tx 2").is_err() {
-        println!("skipped: one processor makes one queue");
+        println!("skipped: a veth has only one queue on a single CPU");
         return Ok(());
     }
     lab.nodes[1].apply(&lab.keyring)?;
@@ -88,7 +90,7 @@ fn foreign_vxlan_coexists_with_the_overlay() -> Result<()> {
     let lab = Lab::new(pair(Spec::new(), Family::V4))?;
     foreign_vxlan::add(&lab, 1)?;
     lab.apply()?;
-    // It may also start after us: with a host that boots, it does.
+    // The other VXLAN device may also be created after the overlay, as happens during boot.
     foreign_vxlan::add(&lab, 2)?;
     for vni in [1, 2] {
         foreign_vxlan::check_connectivity(&lab, vni)?;

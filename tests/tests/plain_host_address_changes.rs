@@ -1,4 +1,5 @@
-//! Hosts that boot without an address, get another one, or exchange theirs: their nodes go on.
+//! Tests that nodes recover when their hosts boot without an address, change their address or swap
+//! addresses. Also tests the errors for a wrong advertised address and a wrong clock.
 
 use std::{fs, os::unix::fs::PermissionsExt as _, time::Instant};
 
@@ -30,13 +31,13 @@ fn worker_and_only_manager_survive_an_address_change() -> Result<()> {
             Ok(())
         })?;
         cluster.wait_for_ping("a", "b", "green")?;
-        println!("node {node} goes on after {:?}", started.elapsed());
+        println!("node {node} recovered after {:?}", started.elapsed());
     }
     cluster.create_network("later", &[])?;
     cluster.wait_for_network(2, "later")?;
     cluster.wait_until_healthy()?;
 
-    // By hand, back to where it was.
+    // Move node 1 back to its original address manually.
     cluster
         .lab
         .node(1)?
@@ -136,7 +137,7 @@ fn large_clock_skew_is_reported() -> Result<()> {
         cluster.agent_mut(2)?.start()?;
         let message = cluster
             .join(2, 1, "worker")
-            .expect_err("its clock is wrong");
+            .expect_err("a host with a wrong clock joined");
         let message = format!("{message:#}");
         // Either this host rejects the manager's certificate, or the manager rejects the request.
         let mentions_clock = message.contains("clock of this host")
@@ -147,7 +148,8 @@ fn large_clock_skew_is_reported() -> Result<()> {
         );
         cluster.agent_mut(2)?.stop()?;
     }
-    // The same for a manager: the others are up, and to bring them back would not help.
+    // A manager with a wrong clock must be advised to check its clock. The other managers are
+    // running, so advice to restart them would not help.
     cluster.agent_mut(2)?.set_clock_offset(0);
     cluster.agent_mut(2)?.start()?;
     cluster.join(2, 1, "manager")?;

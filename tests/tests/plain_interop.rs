@@ -1,4 +1,4 @@
-//! Nodes of ours with a node of the stock kernel's bridge and vxlan device.
+//! Tests interoperability with a node that uses the stock kernel's bridge and VXLAN devices.
 
 use anyhow::{Result, ensure};
 use overlay_tests::lab::{

@@ -1,4 +1,5 @@
-//! Boundaries on one host: between the containers of different networks, and between the agent and local users.
+//! Tests isolation between the containers of different networks, and between the agent and
+//! unprivileged local users.
 
 use std::{net::UdpSocket, os::unix::process::CommandExt as _, process::Command};
 
@@ -51,7 +52,8 @@ fn unprivileged_user_cannot_access_manager_state_or_maps() -> Result<()> {
     let mut cluster = Cluster::up(spec_with_containers(&["a"]))?;
     cluster.create_connected_network("green", &[], &["a"])?;
     let state = cluster.agent(1)?.state_dir();
-    // The lab's own directory would keep the user out, whatever modes the agent sets.
+    // Open the lab's directory, which would otherwise block the user regardless of the permissions
+    // that the agent sets.
     command::capture(
         Command::new("chmod").arg("755").args(state.parent()),
         COMMAND_TIMEOUT,

@@ -1,4 +1,5 @@
-//! Kubernetes' own suite, on a cluster of its release.
+//! Runs specs of the upstream Kubernetes end-to-end suite against a cluster of the matching
+//! release.
 
 use std::{
     io::{Write as _, stdout},
@@ -13,7 +14,8 @@ use overlay_tests::{
 
 use crate::plain_kubernetes::{DISABLE_ENCRYPTION, checks::DNS_MANIFEST, cluster_ips, security};
 
-/// Runs the specs that match, of which there must be so many.
+/// Runs the specs that match the regular expression `focus`, and checks that exactly `count` specs
+/// pass.
 fn run_specs(focus: &str, count: u32) -> Result<()> {
     Kubernetes::run(KubernetesRelease::Oldest, 1, |cluster| {
         cluster.run_pods_on_the_control_plane()?;
@@ -45,7 +47,7 @@ fn run_specs(focus: &str, count: u32) -> Result<()> {
         let output = command::run(&mut suite, Duration::from_secs(2000))?.stdout;
         let passed = format!("SUCCESS! -- {count} Passed | 0 Failed");
         ensure!(output.contains(&passed), "{output}");
-        // This is the only cluster of the tests that is older than the ServiceCIDR API.
+        // Run this check here, because no other test cluster predates the ServiceCIDR API.
         cluster_ips::check_dropped_from_pod(cluster)?;
         Ok(writeln!(stdout(), "{passed}")?)
     })

@@ -1,5 +1,5 @@
-//! The lab itself, with nodes of the stock kernel only: what these tests see is what the others rely
-//! on.
+//! Tests the lab fixture and its traffic and capture helpers, on which the other tests rely. These
+//! tests use only nodes with the stock kernel's VXLAN.
 
 use std::{path::Path, time::Duration};
 
@@ -100,7 +100,7 @@ fn lab_is_cleaned_up_after_a_panic() -> Result<()> {
             lab.directory().to_path_buf(),
         ];
         assert!(names.iter().all(|path| path.exists()));
-        panic!("as a failing test does");
+        panic!("simulated test failure");
     }));
     ensure!(panicked.is_err());
     let left: Vec<&Path> = names

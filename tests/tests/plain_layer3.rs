@@ -1,5 +1,6 @@
-//! Underlay devices whose packets begin with the IP header: barrier 3 stands there too, and plain
-//! networks, whose frames are Ethernet, are refused in words.
+//! Tests underlay devices without an Ethernet header. The egress filter (barrier 3) must be
+//! attached to them too. Unencrypted networks need an Ethernet underlay, so a route through such a
+//! device must produce an error.
 
 use std::{
     fs::{File, OpenOptions},
@@ -24,15 +25,16 @@ use overlay_tests::{
 const VNI: u32 = 4097;
 const TUNNEL: &str = "tun0";
 
-/// The far side of a tun device: reads what left it.
+/// The userspace end of a tun device, which reads the packets that the device transmits.
 struct Tun(File);
 
 impl Tun {
-    /// Makes the device in the node's namespace. It is there as long as this is.
+    /// Creates the tun device in the node's namespace. The device exists until the returned value
+    /// is dropped.
     fn open(node: &Node) -> Result<Self> {
-        /// include/uapi/linux/if_tun.h
+        /// From include/uapi/linux/if_tun.h.
         const TUNSETIFF: libc::c_ulong = 0x4004_54ca;
-        // A kernel that has it built in, or loaded, needs none.
+        // Ignore failures, because the driver may be built in or already loaded.
         let _status = Command::new("modprobe").arg("tun").status();
         let file = node.netns.enter(|| {
             let file = OpenOptions::new()
@@ -52,10 +54,11 @@ impl Tun {
             }
             Ok(file)
         })?;
-        Ok(Self(file.context("make a tun device")?))
+        Ok(Self(file.context("create a tun device")?))
     }
 
-    /// Whether this packet left, within a moment. The kernel's own packets are none of it.
+    /// Returns whether the device transmits `packet` within about 200 ms. Other packets, such as
+    /// the kernel's own, are skipped.
     fn has_transmitted(&mut self, packet: &[u8]) -> Result<bool> {
         let mut buffer = [0; 2048];
         for _ in 0..20 {
@@ -86,7 +89,7 @@ fn l3_devices_are_audited_and_rejected_for_plain_networks() -> Result<()> {
     let mut tun = Tun::open(node)?;
     node.netns.ip(&format!("link set {TUNNEL} up"))?;
 
-    // A device that carries nothing of ours yet is audited all the same.
+    // The audit program is attached even though the device carries no overlay traffic yet.
     let applied = node.apply(&lab.keyring)?;
     ensure!(
         applied
@@ -132,7 +135,7 @@ fn l3_devices_are_audited_and_rejected_for_plain_networks() -> Result<()> {
         ),
     ] {
         let before = DropCounts::read(node)?;
-        // The sender of a packet that TC drops is told ENOBUFS.
+        // The send call fails with `ENOBUFS` when TC drops the packet.
         let sent = socket.send(&packet);
         ensure!(sent.is_ok() == reason.is_none(), "{name}: {sent:?}");
         let transmitted = tun.has_transmitted(&packet)?;
@@ -155,7 +158,7 @@ fn l3_devices_are_audited_and_rejected_for_plain_networks() -> Result<()> {
         "{applied:?}"
     );
     ensure!(lab.ping("a", "b", "green")?.run()?.received == 0);
-    // Refused again, and nothing is left to do.
+    // A second apply reports the same error and changes nothing.
     let again = node.try_apply(&lab.keyring)?;
     ensure!(again.status == 1 && again.changes()? == 0, "{again:?}");
 

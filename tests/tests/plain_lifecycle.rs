@@ -1,4 +1,4 @@
-//! Applying again, while traffic runs; and removing everything.
+//! Tests `overlay dataplane apply`, `show` and `clear`, including repeated applies under traffic.
 
 use std::{net::UdpSocket, time::Duration};
 
@@ -108,7 +108,7 @@ fn takeover_under_traffic_loses_no_packets() -> Result<()> {
     for _ in 0..3 {
         lab.apply()?;
     }
-    // No process of ours runs between the applies and after the last.
+    // The traffic must also continue after the last apply, when no overlay process is running.
     std::thread::sleep(Duration::from_millis(500));
     let result = stream.stop()?;
     result
@@ -164,7 +164,10 @@ fn adding_and_removing_a_network_does_not_disturb_other_traffic() -> Result<()> 
         .expect_no_loss()
         .with_context(|| checks::drop_summary(&lab))?;
     let links = lab.netns("c")?.ip("-o link")?;
-    ensure!(!links.contains("eth0"), "an endpoint stayed: {links}");
+    ensure!(
+        !links.contains("eth0"),
+        "an endpoint was not removed: {links}"
+    );
     Ok(())
 }
 
@@ -175,7 +178,7 @@ fn apply_removes_an_endpoint_whose_namespace_was_deleted() -> Result<()> {
     let node = &lab.nodes[0];
     let name = lab.netns("a")?.name().to_owned();
     command::shell("ip", &format!("netns del {name}"))?;
-    // The kernel takes the devices away in its own time.
+    // Retry, because the kernel deletes the namespace's devices asynchronously.
     let applied = eventually(Duration::from_secs(20), || {
         let applied = node.try_apply(&lab.keyring)?;
         let is_reported = applied
@@ -220,21 +223,21 @@ fn clear_leaves_nothing_behind() -> Result<()> {
         let removed: Vec<_> = before.difference(&after).collect();
         ensure!(
             added.is_empty() && removed.is_empty(),
-            "left behind: {added:#?}\ntaken away: {removed:#?}"
+            "left behind: {added:#?}\nremoved: {removed:#?}"
         );
         let pins = lab.nodes[0].pins();
         let left: Vec<_> = list_files(pins);
         ensure!(left.is_empty(), "pins left: {left:?}");
         let links = lab.netns("a")?.ip("-o link")?;
         ensure!(!links.contains("eth"), "the container keeps {links}");
-        // And it can be applied again.
+        // The data plane can be applied again after a clear.
         lab.nodes[0].apply(&lab.keyring)?;
         checks::traffic(&lab, "a", "b", "green", Load::LIGHT)?;
     }
     Ok(())
 }
 
-/// Files below a directory.
+/// Lists all files under `directory` recursively.
 fn list_files(directory: &std::path::Path) -> Vec<std::path::PathBuf> {
     let Ok(entries) = std::fs::read_dir(directory) else {
         return Vec::new();

@@ -1,4 +1,5 @@
-//! Every drop, as events tell it and as programs that were built with logging tell it.
+//! Tests how packet drops are reported, both as drop events and by BPF programs that were built
+//! with logging.
 
 use std::{
     fs,
@@ -26,7 +27,7 @@ fn pair() -> Result<Lab> {
     )
 }
 
-/// Asks for a neighbour that no endpoint is.
+/// Causes an `UnknownNeighbour` drop by pinging an address that no endpoint has.
 fn ping_unknown_address(lab: &Lab) -> Result<()> {
     let unknown = match lab.ip("b", "green")? {
         IpAddr::V4(ip) => Ipv4Addr::from(u32::from(ip) + 77).to_string(),
@@ -36,13 +37,13 @@ fn ping_unknown_address(lab: &Lab) -> Result<()> {
     let output = run(ping.args(["-c1", "-W1", &unknown]), DEFAULT_TIMEOUT)?;
     ensure!(
         !output.status.success(),
-        "{unknown} answers: {}",
+        "{unknown} responded: {}",
         output.stdout
     );
     Ok(())
 }
 
-/// Takes the data plane of a node over with programs that log; the id of one.
+/// Replaces a node's BPF programs with the logging build, and returns the ID of `endpoint_tx`.
 fn load_with_logging(node: &Node) -> Result<u32> {
     let path = std::env::var_os("OVERLAY_LOG_OBJECT")
         .context("OVERLAY_LOG_OBJECT is not set: run `cargo xtask test plain_log`")?;
@@ -68,7 +69,7 @@ fn drop_event_has_symbolic_names() -> Result<()> {
     events.args(["dataplane", "events", "--format", "json"]);
     let output = run(&mut events, DEFAULT_TIMEOUT)?;
     ensure!(output.status.success(), "{}", output.stderr);
-    // The container's own IPv6 asks for neighbours, too.
+    // Filter for ARP, because the container's IPv6 neighbour solicitations cause drops too.
     let event = output
         .stdout
         .lines()
@@ -105,14 +106,17 @@ fn logging_programs_log_drops_and_the_reader_survives_reloads() -> Result<()> {
         Direction::FromEndpoint as u32
     );
     ping_unknown_address(&lab)?;
-    // What nobody has read yet comes first.
+    // The reader first prints the unread messages that were logged before it started.
     let log = Watcher::start(&mut log_command(node)?, &line)?;
-    ensure!(load_with_logging(node)? == first, "the same was replaced");
+    ensure!(
+        load_with_logging(node)? == first,
+        "an unchanged program was replaced"
+    );
     let since = Instant::now();
     ping_unknown_address(&lab)?;
     log.wait_for_line(since, &[&line], DEFAULT_TIMEOUT)?;
 
-    // Programs without logging end it, and it says why.
+    // When programs without logging are loaded, the reader exits and explains why.
     node.apply(&lab.keyring)?;
     log.wait_for_line(since, &["cargo xtask build --log"], DEFAULT_TIMEOUT)?;
     Ok(())

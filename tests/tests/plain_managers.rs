@@ -1,4 +1,5 @@
-//! Managers that fail, that are cut off, nodes that leave and come back, and the agent as a service.
+//! Tests manager failures, network partitions, nodes that leave and rejoin, configuration reloads
+//! and systemd notifications.
 
 use std::{
     collections::BTreeSet,
@@ -22,7 +23,7 @@ use overlay_tests::{
 };
 use serde_json::Value;
 
-/// The networks that a node knows, by name.
+/// Returns the names of the networks that `node` lists.
 fn network_names(cluster: &Cluster, node: u32) -> Result<BTreeSet<String>> {
     let all = cluster.json(node, &["network", "ls"])?;
     let names = all.as_array().into_iter().flatten();
@@ -31,7 +32,8 @@ fn network_names(cluster: &Cluster, node: u32) -> Result<BTreeSet<String>> {
         .collect())
 }
 
-/// A node of this name in the listing of another, if there is exactly one.
+/// Returns the entry for node `of` in the node list of `queried`. Fails unless there is exactly one
+/// such entry.
 fn find_node(cluster: &Cluster, queried: u32, of: u32) -> Result<Value> {
     let all = cluster.json(queried, &["node", "ls"])?;
     let nodes = all.as_array().into_iter().flatten();
@@ -70,9 +72,9 @@ fn five_managers_tolerate_two_failures_and_report_quorum_loss_at_three() -> Resu
     let next = eventually(SETTLE_TIMEOUT, || cluster.leader(queried))?;
     ensure!(
         next != leader && next != second,
-        "node {next} leads, which is dead"
+        "killed node {next} is the leader"
     );
-    // A worker decides nothing, and says who does.
+    // A worker cannot change the cluster state, and its error refers the user to a manager.
     let (status, stderr) = cluster.expect_failure(WORKER, &["network", "create", "blue"])?;
     ensure!(
         status == 1 && stderr.contains("manager"),
@@ -80,7 +82,8 @@ fn five_managers_tolerate_two_failures_and_report_quorum_loss_at_three() -> Resu
     );
 
     cluster.agent_mut(third)?.kill()?;
-    // What is asked of a leader that still believes in its majority is decided later, or never.
+    // Wait until the quorum loss is detected. A request to a leader that still assumes a quorum may
+    // be committed later or never.
     for node in [queried, WORKER] {
         wait_for_quorum_state(&cluster, node, false)?;
     }
@@ -92,7 +95,7 @@ fn five_managers_tolerate_two_failures_and_report_quorum_loss_at_three() -> Resu
     for node in [leader, second, third] {
         ensure!(
             stderr.contains(&node_name(node)),
-            "{} is not named: {stderr}",
+            "{} is not mentioned: {stderr}",
             node_name(node)
         );
     }
@@ -175,10 +178,14 @@ fn partitioned_leader_commits_nothing_and_catches_up_after_healing() -> Result<(
         let leaders: BTreeSet<u32> = (1..=3)
             .map(|node| cluster.leader(node))
             .collect::<Result<_>>()?;
-        ensure!(leaders.len() == 1, "{leaders:?} lead");
+        ensure!(
+            leaders.len() == 1,
+            "the nodes report different leaders: {leaders:?}"
+        );
         Ok(())
     })?;
-    // It decides again with the others, and what comes now comes after all that was decided before.
+    // The former leader can commit changes again. A node that sees this new network has also
+    // applied all earlier changes.
     let after = ["network", "create", "--subnet", "10.10.0.0/24", "after"];
     cluster
         .overlay(leader, &after)
@@ -220,7 +227,7 @@ fn node_that_left_can_rejoin_with_the_same_name() -> Result<()> {
 
     cluster.join(3, 1, "worker")?;
     let back = find_node(&cluster, 1, 3)?;
-    // It made itself a new key, and an index is never given twice.
+    // The rejoined node has a new key, and therefore a new ID. Node indexes are never reused.
     ensure!(
         back["status"] != "left" && back["id"] != before["id"] && back["index"] != before["index"],
         "{back} is {before}"
@@ -257,17 +264,17 @@ fn evicted_node_is_notified_and_rejoins_only_with_a_new_token() -> Result<()> {
         let endpoints = cluster.json(2, &["endpoint", "ls", "--all"])?.to_string();
         ensure!(
             !peers.contains("node-3") && !endpoints.contains("\"c\""),
-            "node 2 still has it: {peers} {endpoints}"
+            "node 2 still lists the evicted node: {peers} {endpoints}"
         );
         Ok(())
     })?;
     let ping = cluster.lab.ping("a", "c", "green")?.count(3).run()?;
     ensure!(
         ping.received == 0,
-        "an evicted node still answers: {ping:?}"
+        "an evicted node still responds: {ping:?}"
     );
 
-    // Nor does a new start bring it back.
+    // Restarting the agent does not undo the eviction.
     cluster.agent_mut(3)?.stop()?;
     cluster.agent_mut(3)?.start()?;
     wait_for_eviction(&cluster)?;
@@ -281,11 +288,11 @@ fn evicted_node_is_notified_and_rejoins_only_with_a_new_token() -> Result<()> {
         stderr.contains("already") && stderr.contains("leave"),
         "{stderr}"
     );
-    // No manager in reach hears that it goes, and it keeps nothing all the same.
+    // A forced leave discards the node's state even if no manager is reachable.
     cluster.lab.underlay.partition(&[3])?;
     cluster.overlay(3, &["leave", "--force", "--yes"])?;
     cluster.lab.underlay.heal()?;
-    let stderr = join(&old).err().context("the token of before lets it in")?;
+    let stderr = join(&old).err().context("the old token was accepted")?;
     ensure!(stderr.contains("rotated"), "{stderr}");
 
     cluster.join(3, 1, "worker")?;
@@ -301,7 +308,8 @@ fn restart_without_saved_desired_state_does_not_interrupt_traffic() -> Result<()
     let mut cluster = Cluster::up(spec_with_containers(&["a", "b"]))?;
     cluster.create_connected_network("green", &["--subnet", "10.7.0.0/16"], &["a", "b"])?;
     let (_echo, stream) = cluster.start_stream("a", "b", "green")?;
-    // Nobody tells it of b for a while: it goes by what is in the kernel.
+    // Stop both agents, so that node 1 restarts without gossip about `b` and must rely on the
+    // kernel's state.
     for node in [2, 1] {
         cluster.agent_mut(node)?.kill()?;
     }
@@ -314,7 +322,7 @@ fn restart_without_saved_desired_state_does_not_interrupt_traffic() -> Result<()
         let has_scanned = log[before..].contains("checked=Complete");
         ensure!(
             has_scanned,
-            "the agent has not looked at the kernel yet: {log}"
+            "the agent has not scanned the kernel yet: {log}"
         );
         Ok(())
     })?;
@@ -377,7 +385,7 @@ fn reload_applies_only_valid_reloadable_settings() -> Result<()> {
         &["INFO", "applied the new value of `log.level`", &path],
     )?;
     created("silent")?;
-    // An error is said at any level: where it stands, and what is wrong.
+    // A syntax error is logged at any log level, with its location and cause.
     let broken = format!("{verbose}[dns]\nenabled = perhaps\n");
     let line = broken.lines().count().to_string();
     reload(
@@ -397,11 +405,12 @@ fn reload_applies_only_valid_reloadable_settings() -> Result<()> {
     )?;
     created("still-silent")?;
 
-    // What only a start takes over is named; the rest of the file is taken over.
+    // A setting that needs a restart is named in a warning. The rest of the file is still applied.
     let file_and_port = format!("{verbose}[control]\nport = 7999\n");
     fs::write(&file, &verbose)?;
     cluster.agent(1)?.reload()?;
-    // Nothing of a reload is in the log at the level of before, so it is waited for through what follows.
+    // The reload is not logged at the current level. Detect it by creating networks until one
+    // appears in the agent's log.
     eventually(SETTLE_TIMEOUT, || {
         let network = format!("loud-{}", network_names(&cluster, 1)?.len());
         created(&network)?;
@@ -416,11 +425,11 @@ fn reload_applies_only_valid_reloadable_settings() -> Result<()> {
         ensure!(!is_logged(network)?, "network {network} is in the log");
     }
     cluster.check_healthy(1)?;
-    // SIGTERM ends it with status 0.
+    // `stop` checks that the agent exits with status 0 on SIGTERM.
     cluster.agent_mut(1)?.stop()
 }
 
-/// What a service manager would hear.
+/// Collects the `sd_notify` messages that the agent would send to systemd.
 struct NotifyListener {
     messages: Arc<Mutex<Vec<String>>>,
     stop: Arc<AtomicBool>,
@@ -428,7 +437,7 @@ struct NotifyListener {
 
 impl NotifyListener {
     fn bind(path: &Path) -> Result<Self> {
-        let socket = UnixDatagram::bind(path).context("make a socket for notifications")?;
+        let socket = UnixDatagram::bind(path).context("bind the notification socket")?;
         socket.set_read_timeout(Some(Duration::from_millis(50)))?;
         let (messages, stop) = (Arc::<Mutex<Vec<String>>>::default(), Arc::default());
         let (all, stopped) = (Arc::clone(&messages), Arc::clone(&stop));
@@ -446,13 +455,14 @@ impl NotifyListener {
         Ok(Self { messages, stop })
     }
 
-    /// All that came, in order.
+    /// Returns all messages received so far, in order.
     fn received(&self) -> Vec<String> {
         let messages = self.messages.lock();
         messages.unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Waits until messages after the first `from` have these assignments, in this order; how many came.
+    /// Waits until the messages from index `from` onwards contain `assignments` in order. Returns
+    /// the total number of messages.
     fn wait_for(&self, from: usize, assignments: &[&str]) -> Result<usize> {
         eventually(SETTLE_TIMEOUT, || {
             let all = self.received();
@@ -465,7 +475,7 @@ impl NotifyListener {
             }
             ensure!(
                 next.is_none(),
-                "{next:?} does not come after {from}: {all:?}"
+                "{next:?} was not received after message {from}: {all:?}"
             );
             Ok(all.len())
         })
@@ -496,19 +506,19 @@ fn sd_notify_reports_ready_watchdog_reload_and_stop() -> Result<()> {
 
     agent.reload()?;
     let count = listener.wait_for(count, &["RELOADING=1", "MONOTONIC_USEC=", "READY=1"])?;
-    // A file that makes no sense is over, too.
+    // A reload that fails on an invalid file must also end with `READY=1`.
     fs::write(agent.config_path(), "[log")?;
     agent.reload()?;
     let count = listener.wait_for(count, &["RELOADING=1", "READY=1", "WATCHDOG=1"])?;
-    // One that hangs does not live.
+    // A hung agent must not send watchdog messages.
     agent.set_paused(true)?;
-    // What it said before is heard first.
+    // Let the messages that were sent before the pause arrive.
     thread::sleep(Duration::from_millis(500));
     let silent = listener.received().len();
     thread::sleep(Duration::from_secs(1));
     ensure!(
         listener.received().len() == silent,
-        "a frozen agent says that it lives: {:?}",
+        "a suspended agent sent a notification: {:?}",
         listener.received()
     );
     agent.set_paused(false)?;
@@ -517,7 +527,7 @@ fn sd_notify_reports_ready_watchdog_reload_and_stop() -> Result<()> {
     listener.wait_for(count, &["STOPPING=1"]).map(drop)
 }
 
-/// How far the managers' log of a node was, as the file beside it says.
+/// Returns the Raft log index that is recorded in a node's `manager.mark` file.
 fn marked_log_index(cluster: &Cluster, node: u32) -> Result<u64> {
     let path = cluster
         .agent(node)?
@@ -566,7 +576,7 @@ fn manager_with_missing_or_stale_log_does_not_vote_until_promoted_again() -> Res
             Ok(())
         })?;
         cluster.overlay(1, &["node", "demote", "node-3"])?;
-        // It forgets its log when it sees that.
+        // The node deletes its Raft log when it learns of the demotion.
         eventually(SETTLE_TIMEOUT, || {
             let status = cluster.status(3)?;
             let has_problem = status["problems"].to_string().contains(reason);
@@ -583,7 +593,7 @@ fn manager_with_missing_or_stale_log_does_not_vote_until_promoted_again() -> Res
     }
     cluster.wait_until_healthy()?;
 
-    // It knows the key of the root, which tokens name.
+    // An evicted manager knows the CA's private key, so the CA root in the join tokens must change.
     let before = cluster.token(1, "worker")?;
     let evict = ["node", "rm", "--force", "--yes", "node-3"];
     let output = command::run(&mut cluster.command(1, &evict)?, SETTLE_TIMEOUT)?;
@@ -594,15 +604,12 @@ fn manager_with_missing_or_stale_log_does_not_vote_until_promoted_again() -> Res
     let root = |token: &str| token.split('-').nth(2).map(str::to_owned);
     eventually(SETTLE_TIMEOUT, || {
         let now = cluster.token(1, "worker")?;
-        ensure!(
-            root(&now) != root(&before),
-            "the root is still that of before"
-        );
+        ensure!(root(&now) != root(&before), "the CA root is unchanged");
         Ok(())
     })
 }
 
-/// A small file system, gone when dropped.
+/// A 24 MiB tmpfs that is unmounted on drop.
 struct SmallDisk(PathBuf);
 
 impl SmallDisk {
@@ -636,7 +643,7 @@ fn manager_recovers_from_a_full_disk() -> Result<()> {
     cluster.agent_mut(1)?.start()?;
     cluster.init(1, &[])?;
     let ballast = state.join("ballast");
-    // Until there is no room at all.
+    // Fill the file system completely.
     let mut file = fs::File::create(&ballast)?;
     while file.write_all(&[0; 4096]).is_ok() {}
     let mut created = 0;

@@ -1,4 +1,5 @@
-//! The metrics of real agents, and what Prometheus makes of them and of the alerts.
+//! Tests the metrics of real agents, and validates the metrics, alert rules and dashboard with
+//! Prometheus's `promtool`.
 
 use std::{
     ffi::OsString,
@@ -16,10 +17,10 @@ use overlay_tests::{
 };
 use serde_json::{Value, json};
 
-/// Every kind of character that a name may have.
+/// A network name that contains every permitted kind of character.
 const NETWORK: &str = "Odd.name_-1";
 
-/// The value of a metric with its labels.
+/// Returns the value of `metric`, given as its name and labels, from the scraped `text`.
 fn metric_value(text: &str, metric: &str) -> Result<f64> {
     let mut lines = text.lines();
     let value = lines.find_map(|line| line.strip_prefix(metric)?.strip_prefix(' '));
@@ -32,7 +33,10 @@ fn configured_agent_exports_traffic_drop_and_path_metrics() -> Result<()> {
     let first = NodeSpec::new().container("a", &[]).container("c", &[]);
     let second = NodeSpec::new().container("b", &[]);
     let mut cluster = Cluster::up(Spec::new().node(first).node(second))?;
-    ensure!(cluster.scrape(1).is_err(), "nobody asked for metrics");
+    ensure!(
+        cluster.scrape(1).is_err(),
+        "metrics are served without being enabled"
+    );
     check_serves_once_port_is_free(&mut cluster)?;
     cluster.create_connected_network(NETWORK, &["--subnet", "10.7.0.0/24"], &["a", "b", "c"])?;
 
@@ -48,9 +52,9 @@ fn configured_agent_exports_traffic_drop_and_path_metrics() -> Result<()> {
     })?;
     cluster.lab.ping("a", "b", NETWORK)?.expect_no_loss()?;
     cluster.lab.ping("c", "b", NETWORK)?.expect_no_loss()?;
-    // Nobody has this address.
+    // Ping an unused address to cause an `UnknownNeighbour` drop.
     let unknown = cluster.lab.netns("a")?.run("ping", "-c 1 -W 1 10.7.0.200");
-    ensure!(unknown.is_err(), "somebody answers");
+    ensure!(unknown.is_err(), "an unused address responded");
     let assert_increased = |text: &str, metric: &str, min_increase: f64| -> Result<()> {
         let (then, now) = (metric_value(&before, metric)?, metric_value(text, metric)?);
         ensure!(now >= then + min_increase, "{metric}: {then}, then {now}");
@@ -101,7 +105,8 @@ fn configured_agent_exports_traffic_drop_and_path_metrics() -> Result<()> {
     })
 }
 
-/// An agent whose port somebody else has says so, and serves as soon as it can.
+/// Checks that the agent reports a metrics port that is in use, and starts serving when the port
+/// becomes free.
 fn check_serves_once_port_is_free(cluster: &mut Cluster) -> Result<()> {
     let netns = &cluster.lab.node(1)?.netns;
     let other = netns.enter(|| TcpListener::bind(METRICS_ADDRESS))??;
@@ -116,7 +121,7 @@ fn check_serves_once_port_is_free(cluster: &mut Cluster) -> Result<()> {
         Ok(texts.find(|text| text.contains("cannot serve metrics at 127.0.0.1:7791")))
     };
     eventually(SETTLE_TIMEOUT, || {
-        let message = problem(cluster)?.context("the status does not name the port")?;
+        let message = problem(cluster)?.context("the status does not report the port conflict")?;
         ensure!(
             message.contains("another program is using the port") && message.contains("`ss -ltnp`")
         );
@@ -125,15 +130,15 @@ fn check_serves_once_port_is_free(cluster: &mut Cluster) -> Result<()> {
     drop(other);
     eventually(SETTLE_TIMEOUT, || {
         cluster.scrape(1)?;
-        ensure!(problem(cluster)?.is_none(), "the problem is still named");
+        ensure!(problem(cluster)?.is_none(), "the problem is still reported");
         Ok(())
     })
 }
 
-/// Lets Prometheus' own tool read something.
+/// Runs `promtool` on a rules file, or on the metrics in `input` if `target` is `metrics`.
 fn run_promtool(verb: &str, target: &str, input: Option<&str>) -> Result<()> {
     let tool: OsString = std::env::var_os("OVERLAY_PROMTOOL")
-        .context("there is no promtool: run this by `cargo xtask test plain_metrics`")?;
+        .context("promtool is missing: run `cargo xtask test plain_metrics`")?;
     let mut tool = Command::new(tool);
     tool.arg(verb);
     if target == "metrics" {
@@ -142,7 +147,7 @@ fn run_promtool(verb: &str, target: &str, input: Option<&str>) -> Result<()> {
         tool.arg("rules").arg(target);
     }
     let output = command::run_with_input(&mut tool, input, Duration::from_secs(60))?;
-    // What its linter says of metrics comes with success, too.
+    // `promtool` can print lint warnings and still exit successfully, so check stderr too.
     let message = output.stderr.trim();
     ensure!(
         output.status.success() && message.is_empty(),
@@ -189,7 +194,7 @@ fn dashboard_queries_are_valid_promql() -> Result<()> {
     let queries = targets
         .flatten()
         .filter_map(|target| target["expr"].as_str());
-    // As recording rules, which promtool checks. JSON is YAML.
+    // Wrap the queries in recording rules, which `promtool` can check. JSON is valid YAML.
     let rules: Vec<_> = queries
         .enumerate()
         .map(|(number, query)| {

@@ -1,4 +1,4 @@
-//! What operators see of dropped and of delivered packets.
+//! Tests how `overlay events` and `overlay capture` show dropped and delivered packets.
 
 use std::{
     fs::{self, File},
@@ -30,11 +30,11 @@ fn cluster() -> Result<Cluster> {
     Ok(cluster)
 }
 
-/// Asks for a neighbour that no endpoint is.
+/// Causes an `UnknownNeighbour` drop by pinging an address that no endpoint has.
 fn ping_unknown_address(cluster: &Cluster) -> Result<()> {
     let mut ping = cluster.lab.netns("a")?.command("ping");
     let output = ping.args(["-c1", "-W1", UNUSED_IP]).output()?;
-    ensure!(!output.status.success(), "{UNUSED_IP} answers");
+    ensure!(!output.status.success(), "{UNUSED_IP} responded");
     Ok(())
 }
 
@@ -96,7 +96,7 @@ fn drop_events_have_names_and_follow_survives_agent_restart() -> Result<()> {
     Ok(())
 }
 
-/// The time, the bytes and the comment of each packet.
+/// Returns the timestamp, data and comment of each packet in a pcapng file.
 fn read_packets(file: &std::path::Path) -> Result<Vec<(Duration, Vec<u8>, String)>> {
     let mut bytes = Vec::new();
     File::open(file)?.read_to_end(&mut bytes)?;
@@ -120,7 +120,7 @@ fn capture_contains_both_directions_and_drop_reasons() -> Result<()> {
     let mut capture =
         BackgroundProcess::spawn(&mut cluster.command(1, &["capture", "green", "--out", out])?)?;
     eventually(SETTLE_TIMEOUT, || {
-        ensure!(file.exists(), "the capture has not begun");
+        ensure!(file.exists(), "the capture has not started");
         Ok(())
     })?;
     let mode = fs::metadata(&file)?.permissions().mode();
@@ -130,13 +130,14 @@ fn capture_contains_both_directions_and_drop_reasons() -> Result<()> {
         let mut ping = cluster.lab.netns("a")?.command("ping");
         let address = cluster.lab.ip("b", "green")?.to_string();
         let output = ping.args(["-c1", "-W1", "-p5a", &address]).output()?;
-        ensure!(output.status.success(), "no answer");
+        ensure!(output.status.success(), "no echo reply");
         ping_unknown_address(&cluster)?;
         let packets = read_packets(&file)?;
         let pings = packets
             .iter()
             .filter(|(_, bytes, _)| bytes.ends_with(&payload));
-        // The request and its answer, which the overlay hands over behind the host's interface.
+        // The capture must contain both the request and the reply, although the overlay delivers
+        // the reply without passing through the host-side interface.
         ensure!(pings.count() >= 2, "{} packets", packets.len());
         let unanswered = packets.iter().filter(|(_, bytes, _)| {
             bytes.get(12..14) == Some(&[8, 6]) && bytes.get(38..42) == Some(&[10, 0, 9, 99])
@@ -148,7 +149,7 @@ fn capture_contains_both_directions_and_drop_reasons() -> Result<()> {
         ensure!(times.is_sorted(), "{times:?}");
         Ok(())
     })?;
-    ensure!(capture.is_running()?, "the capture has ended");
+    ensure!(capture.is_running()?, "the capture has exited");
 
     let (status, reason) = cluster.expect_failure(1, &["capture", "green", "--out", "-"])?;
     ensure!(

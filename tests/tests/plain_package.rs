@@ -1,6 +1,8 @@
-//! The Debian package, from its installation to its purge, on two hosts of one cluster.
+//! Tests installing, upgrading, removing and purging the Debian package on two hosts of one
+//! cluster.
 //!
-//! `cargo xtask test` makes the packages of this release and the one before it, and a fresh Debian to install them.
+//! `cargo xtask test` builds the packages of the current and the previous release, and a fresh
+//! Debian root in which to install them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,7 +19,8 @@ use overlay_tests::{
 
 const CURRENT_VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// Files that a removal leaves: configuration, and what the node must not forget.
+/// Paths that may differ after the package is removed but not purged. They hold configuration and
+/// the node's persistent state.
 const PRESERVED_PATHS: [&str; 6] = [
     "/etc/cni",
     "/etc/containers",
@@ -34,7 +37,8 @@ fn is_enabled(debian: &DebianHost) -> bool {
     units.iter().all(|unit| wants_dir.join(unit).is_symlink())
 }
 
-/// After an upgrade, the route of the previous release is one that systemd-networkd keeps and that the next boot restores.
+/// Checks that an upgrade converts the previous release's `unreachable` route into one that
+/// systemd-networkd preserves, and that the systemd unit restores the route at boot.
 fn check_route_restored_at_boot(cluster: &mut Cluster, debian: &DebianHost) -> Result<()> {
     let is_installed = |cluster: &Cluster| {
         let routes = cluster
@@ -68,7 +72,7 @@ fn path_from_env(variable: &str) -> Result<PathBuf> {
     path.with_context(|| format!("{variable} is not set: run `cargo xtask test plain_package`"))
 }
 
-/// What a host was before anything was installed.
+/// A host's files and kernel state before the package is installed.
 struct HostSnapshot {
     files: BTreeMap<String, String>,
     kernel: BTreeSet<String>,
@@ -82,7 +86,8 @@ impl HostSnapshot {
         })
     }
 
-    /// Files that differ now. The kernel must hold nothing else than before.
+    /// Returns the files that differ from the snapshot. Fails if the kernel state differs or
+    /// runtime files remain.
     fn changed_files(&self, debian: &DebianHost, netns: &Netns) -> Result<Vec<String>> {
         let kernel = netns.snapshot_state()?;
         let differ: Vec<_> = kernel.symmetric_difference(&self.kernel).collect();
@@ -118,7 +123,8 @@ fn package_upgrade_is_lossless_and_purge_removes_everything() -> Result<()> {
         .map(|(node, debian)| HostSnapshot::capture(debian, &cluster.lab.node(*node)?.netns))
         .collect::<Result<Vec<_>>>()?;
 
-    // An installation that was interrupted between its halves, and goes on.
+    // Simulate an installation that was interrupted between unpacking and configuring, and then
+    // resume it.
     let package = first.package_path(&current)?;
     first.run("dpkg", &format!("--unpack {package}"))?;
     first.apt(&format!("install {package}"))?;
@@ -147,7 +153,7 @@ fn package_upgrade_is_lossless_and_purge_removes_everything() -> Result<()> {
         .into_iter()
         .collect::<Result<Vec<_>>>()?;
     second.apt(&format!("install {}", second.package_path(&current)?))?;
-    // What systemd would do, which does not run here.
+    // Restart the agent manually, because systemd is not running in this test.
     let agent = cluster.agent_mut(2)?;
     agent.stop()?;
     agent.start()?;
@@ -169,7 +175,8 @@ fn package_upgrade_is_lossless_and_purge_removes_everything() -> Result<()> {
     }
 
     let netns = &cluster.lab.node(2)?.netns;
-    // The first half alone, as if the removal had been interrupted, and then all of it.
+    // Simulate an interrupted removal by running only `prerm`, and then remove the package
+    // completely.
     second.run("sh", "/var/lib/dpkg/info/overlay.prerm remove")?;
     second.apt("remove overlay")?;
     let left = before[1].changed_files(&second, netns)?;
@@ -185,7 +192,7 @@ fn package_upgrade_is_lossless_and_purge_removes_everything() -> Result<()> {
             .any(|name| name.starts_with("/var/lib/overlay/"))
     );
 
-    // Who installs it again has the node back.
+    // Reinstalling the package restores the node's membership.
     second.apt(&format!("install {}", second.package_path(&current)?))?;
     let agent = cluster.agent_mut(2)?;
     agent.kill()?;

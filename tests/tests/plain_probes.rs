@@ -1,4 +1,5 @@
-//! Agents probe the data path to each other: what a firewall drops is named, and names lead past it.
+//! Tests data path probes between agents. A path that a firewall blocks must be reported, and DNS
+//! responses must avoid the endpoints behind it.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -32,12 +33,12 @@ fn blocked_vxlan_is_reported_until_unblocked() -> Result<()> {
     }
     check_path_mtu_discovery(&cluster)?;
     cluster.assert_blocked_path_is_reported("plain", "udp dport 4789", "UDP 4789", || {
-        // Who asks gets the one that can be reached.
+        // While the path is blocked, DNS returns only the reachable endpoint.
         wait_for_dns(&cluster, &web[..1])
     })?;
     wait_for_dns(&cluster, &web)?;
 
-    // The endpoints of the probes are nobody's business.
+    // The probes' internal endpoints and addresses must not appear in any listing.
     let networks = cluster.json(1, &["network", "ls"])?;
     let endpoints = cluster.json(1, &["endpoint", "ls"])?;
     let count = |listed: &serde_json::Value| listed.as_array().map(Vec::len);
@@ -56,7 +57,8 @@ fn blocked_vxlan_is_reported_until_unblocked() -> Result<()> {
     Ok(())
 }
 
-/// Container `a` soon finds these addresses of `web`, in any order.
+/// Waits until container `a` resolves the name `web` to exactly the addresses in `web`, in any
+/// order.
 fn wait_for_dns(cluster: &Cluster, web: &[IpAddr]) -> Result<()> {
     let expected = BTreeSet::from_iter(web);
     eventually(SETTLE_TIMEOUT, || {
@@ -69,15 +71,19 @@ fn wait_for_dns(cluster: &Cluster, web: &[IpAddr]) -> Result<()> {
     })
 }
 
-/// On a switch nobody tells the sender that the device of node 2 takes no frame of this size.
+/// Checks that probes discover the smaller MTU of node 2's device. The nodes share a switch, so the
+/// sender receives no ICMP error.
 fn check_path_mtu_discovery(cluster: &Cluster) -> Result<()> {
     let datagrams = || {
         let ping = cluster.lab.ping("a", "b", "green")?;
         ping.size(1400).option("-M").option("dont").expect_no_loss()
     };
-    ensure!(datagrams().is_err(), "the device takes them");
+    ensure!(
+        datagrams().is_err(),
+        "oversized packets passed before path MTU discovery"
+    );
     eventually(SETTLE_TIMEOUT, datagrams).with_context(|| cluster.diagnostics())?;
-    // Nothing is wrong, and nothing differs from what is wanted.
+    // The reduced path MTU must not be reported as a problem or as drift.
     cluster.overlay(1, &["dataplane", "show"])?;
     cluster.check_healthy(1)
 }

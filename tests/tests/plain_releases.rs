@@ -1,6 +1,7 @@
-//! This release and the one before it in one cluster: as long as an update takes, and whoever leads.
+//! Tests clusters that mix the current and the previous release, as during a rolling upgrade, with
+//! a leader of either release.
 //!
-//! `cargo xtask test` builds the release before this one from the repository and names it in
+//! `cargo xtask test` builds the previous release from the repository and passes its path in
 //! `OVERLAY_PREVIOUS_BIN`.
 
 use std::path::PathBuf;
@@ -38,7 +39,8 @@ fn previous_binary() -> Result<PathBuf> {
     )
 }
 
-/// Waits until every node is at rest in the epoch, has nothing to report, and is known to run its release.
+/// Waits until every node is healthy, has completed the rotation to `epoch`, and reports the
+/// expected release for all nodes.
 fn wait_for_stable_epoch(cluster: &Cluster, epoch: u64, releases: &[(u32, &str)]) -> Result<()> {
     eventually(SETTLE_TIMEOUT, || {
         for &(node, release) in releases {
@@ -48,7 +50,7 @@ fn wait_for_stable_epoch(cluster: &Cluster, epoch: u64, releases: &[(u32, &str)]
                 let known = cluster.release_of(node, queried)?;
                 ensure!(
                     known == release,
-                    "node {queried} believes that node {node} runs {known}, not {release}"
+                    "node {queried} reports that node {node} runs {known}, not {release}"
                 );
             }
         }
@@ -62,14 +64,14 @@ fn rotate(cluster: &Cluster, node: u32) -> Result<()> {
     Ok(())
 }
 
-/// If node 2 leads, lets another manager lead.
+/// If node 2 is the leader, stops it until another manager has been elected.
 fn move_leadership_from_node_2(cluster: &mut Cluster) -> Result<()> {
     if eventually(SETTLE_TIMEOUT, || cluster.leader(1))? != 2 {
         return Ok(());
     }
     cluster.agent_mut(2)?.stop()?;
     eventually(SETTLE_TIMEOUT, || {
-        ensure!(cluster.leader(1)? != 2, "node 2 leads still");
+        ensure!(cluster.leader(1)? != 2, "node 2 is still the leader");
         Ok(())
     })?;
     cluster.agent_mut(2)?.start()
@@ -100,11 +102,12 @@ fn rolling_upgrade_under_traffic_loses_no_packets() -> Result<()> {
             .restart_with_release(overlay_binary()?)?;
         releases[node as usize - 1].1 = CURRENT_VERSION;
         if node == 1 {
-            // The release before has led this one. Now this one leads the release before.
+            // So far, a manager of the previous release has been the leader. Test a leader of the
+            // current release too.
             move_leadership_from_node_2(&mut cluster)?;
         }
         wait_for_stable_epoch(&cluster, epoch, &releases)?;
-        // Every node answers a cluster-wide query, whichever release asks.
+        // Every node responds to an overview query from either release.
         for queried in [2, 3] {
             eventually(SETTLE_TIMEOUT, || {
                 let overview = cluster.cli_json(queried, &["status", "--cluster"])?;
@@ -114,7 +117,7 @@ fn rolling_upgrade_under_traffic_loses_no_packets() -> Result<()> {
                 Ok(())
             })?;
         }
-        // What managers decide and what nodes tell each other, from either side.
+        // Exercise Raft and gossip between the releases with a key rotation and a new network.
         rotate(&cluster, node)?;
         epoch += 1;
         wait_for_stable_epoch(&cluster, epoch, &releases)?;
@@ -162,7 +165,7 @@ fn a_node_joins_managers_of_the_other_release() -> Result<()> {
     Ok(())
 }
 
-/// A kind of rows of a later release.
+/// A kind of row that only a future release knows.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 struct FutureRowKind {
@@ -179,7 +182,8 @@ impl ManagerRowValue for FutureRowKind {
     const READERS: RowReaders = RowReaders::Nodes;
 }
 
-/// What this release knows of an endpoint and of a network, and a field of a later one.
+/// An endpoint row as a future release might write it. The current release does not know the field
+/// `mood`.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 struct Endpoint {
@@ -215,7 +219,7 @@ fn row<T: NodeRowValue>(of: RowSubject, attributes: &T) -> NodeRow {
     }
 }
 
-/// The names of a node's endpoints with a label, on all nodes.
+/// Returns the names of all endpoints in the cluster that have `label`, as listed by `node`.
 fn endpoints_with_label(cluster: &Cluster, node: u32, label: &str) -> Result<Vec<String>> {
     let filter = format!("label={label}");
     let found = cluster.json(node, &["endpoint", "ls", "--all", "--filter", &filter])?;
@@ -271,7 +275,7 @@ fn previous_current_and_future_releases_interoperate() -> Result<()> {
         })?;
     }
 
-    println!("a kind and a field that nobody else knows");
+    println!("gossip relays an unknown row kind and an unknown field");
     cluster.agent_mut(4)?.stop()?;
     let future_node = MaliciousMember::from_state_dir(&cluster.agent(4)?.state_dir())?;
     let wire = &cluster.lab.node(4)?.netns;
@@ -300,7 +304,7 @@ fn previous_current_and_future_releases_interoperate() -> Result<()> {
         let Some(MemberResponse::Sync(response)) =
             future_node.request(wire, "node-2", &[request])?.pop()
         else {
-            bail!("node 2 does not answer");
+            bail!("node 2 did not respond");
         };
         let row = |body| match body {
             RecordBody::Row(row) => Some(row),
@@ -317,7 +321,7 @@ fn previous_current_and_future_releases_interoperate() -> Result<()> {
         Ok(())
     })?;
 
-    println!("the same in the managers' log");
+    println!("the Raft log preserves an unknown row kind and an unknown field");
     let pulled = || -> Result<Rows> {
         let pull = MemberRequest::PullView { have: None };
         match future_node.request(wire, "node-3", &[pull])?.pop() {
@@ -349,9 +353,9 @@ fn previous_current_and_future_releases_interoperate() -> Result<()> {
             &responses[..],
             [MemberResponse::Outcome(_), MemberResponse::Rejected(_)]
         ),
-        "the second one was decided on what has changed: {responses:?}"
+        "the second write must be rejected as stale: {responses:?}"
     );
-    // This release writes the row again, and keeps what it does not know.
+    // When the current release rewrites the row, it must preserve the fields that it does not know.
     cluster.overlay(1, &describe("the other shop"))?;
     for node in [1, 2, 3] {
         eventually(SETTLE_TIMEOUT, || {

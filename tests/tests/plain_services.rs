@@ -1,4 +1,4 @@
-//! Services: one address for many containers, as these come and go.
+//! Tests service load balancing while backends are added, removed and lost.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,13 +26,14 @@ use serde_json::Value;
 use crate::plain_gateways::SUBNETS;
 
 const PORTS: [&str; 2] = ["--port=80:8080", "--port=53:8080/udp"];
-/// Within which a backend that is lost gets no connection.
+/// Time after which a lost backend must receive no new connections.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A cluster with the network `blue` and the service `web`. All containers but `client` are its backends.
+/// A cluster with the network `blue` and the service `web`. Every container except `client` is a
+/// backend.
 pub struct ServiceFixture {
     backends: BTreeMap<String, Backend>,
-    /// Of IPv4 and of IPv6.
+    /// The IPv4 and IPv6 addresses of the service.
     pub addresses: [IpAddr; 2],
     pub cluster: Cluster,
 }
@@ -101,12 +102,12 @@ impl ServiceFixture {
         (self.addresses[0], port).into()
     }
 
-    /// Which backends so many new connections have, and how often.
+    /// Opens `connections` connections to the service, and returns how many each backend received.
     fn distribution(&self, connections: usize) -> Result<BTreeMap<String, usize>> {
         count_by_backend(self.client()?, self.service_address(80), connections)
     }
 
-    /// Waits until new connections go to these and no others.
+    /// Waits until new connections reach exactly `backends`.
     fn wait_for_backends(&self, backends: &[&str]) -> Result<()> {
         eventually(SETTLE_TIMEOUT, || {
             let distribution = self.distribution(20 * backends.len())?;
@@ -118,7 +119,7 @@ impl ServiceFixture {
         })
     }
 
-    /// A connection to each backend.
+    /// Opens one connection to each backend, keyed by the backend's name.
     fn sessions(&self) -> Result<BTreeMap<String, Session>> {
         let sessions = (0..20 * self.backends.len()).map(|_| {
             let session = self
@@ -129,7 +130,7 @@ impl ServiceFixture {
         sessions.collect()
     }
 
-    /// A UDP client whose datagrams this backend gets.
+    /// Returns a UDP client whose datagrams the service forwards to `backend`.
     fn udp_client_for(&self, backend: &str) -> Result<UdpClient> {
         eventually(SETTLE_TIMEOUT, || {
             let udp_client = UdpClient::new(self.client()?, 0, self.service_address(53))?;
@@ -144,7 +145,8 @@ impl ServiceFixture {
         Ok(())
     }
 
-    /// As the client's node sees them, by name.
+    /// Returns the backends that `service inspect` lists on the client's node, keyed by endpoint
+    /// name.
     fn inspect_backends(&self) -> Result<BTreeMap<String, Value>> {
         let shown = self.cluster.json(1, &["service", "inspect", "web"])?;
         let backends = shown[0]["backends"].as_array().into_iter().flatten();
@@ -183,7 +185,8 @@ fn count_by_backend(
     })?
 }
 
-/// Over IPv4, from a port that is free again as soon as it is dropped.
+/// Opens an IPv4 connection from the source port `port`. Dropping the connection resets it, so the
+/// port can be reused immediately.
 fn session_from(client: &Netns, port: u16, to: SocketAddr) -> Result<Session> {
     let socket =
         client.enter(|| rustix::net::socket(AddressFamily::INET, SocketType::STREAM, None))??;
@@ -195,10 +198,10 @@ fn session_from(client: &Netns, port: u16, to: SocketAddr) -> Result<Session> {
     Session::from_stream(socket.into())
 }
 
-/// Expects this answer, and sooner than TCP would try again.
+/// Checks that `attempt` fails with `kind` within one second, before TCP would retransmit.
 fn assert_fails_fast<T>(kind: ErrorKind, attempt: impl FnOnce() -> Result<T>) -> Result<()> {
     let started = Instant::now();
-    let error = attempt().err().context("it is answered")?;
+    let error = attempt().err().context("the attempt succeeded")?;
     let found = error.downcast_ref::<io::Error>().map(io::Error::kind);
     ensure!(found == Some(kind), "{error:#}");
     ensure!(
@@ -219,7 +222,8 @@ fn assert_connection_refused(client: &Netns, address: IpAddr, [tcp, udp]: [u16; 
     })
 }
 
-/// Small and large packets of each protocol and family reach this backend, which takes the client for `source`.
+/// Checks that small and large TCP, UDP and ICMP packets reach `backend` in both IP families, and
+/// that the backend sees `source` as the client's address.
 pub fn check_service_traffic(
     client: &Netns,
     service: [IpAddr; 2],
@@ -353,10 +357,11 @@ fn all_packet_types_reach_local_and_remote_backends() -> Result<()> {
     let host = &cluster.lab.node(1)?.netns;
     check_service_traffic(host, far, "far", host_addresses()?, b"from a host")?;
     for (address, own) in far.into_iter().zip(container_addresses(cluster, "far")?) {
-        // The backend's own "port unreachable" comes back, and the service's for a port that it lacks.
+        // A closed port on the backend (UDP 9) and a port that the service does not have must both
+        // be refused immediately.
         assert_connection_refused(client, address, [81, 9])?;
         assert_connection_refused(client, address, [53, 80])?;
-        // Its own address works beside that of the service.
+        // The backend is still reachable at its own address.
         client
             .enter(|| Session::open((own, 8080).into()))??
             .echo(b"directly")?;
@@ -364,14 +369,15 @@ fn all_packet_types_reach_local_and_remote_backends() -> Result<()> {
 
     fixture.assert_drop_counted(DropReason::ServiceNoPort)?;
 
-    // One port of a client, two services, one backend.
+    // Connections from one client port through two services to the same backend must not collide.
     let twin = create_service(cluster, "twin", &[PORTS[0], "--selector=app=web"])?[0];
     fixture.detach("near")?;
     let from_one_port = |address: IpAddr| session_from(client, 40_000, (address, 80).into());
     let both = [from_one_port(far[0])?, from_one_port(twin)?];
     both.iter().try_for_each(|session| session.echo(b"apart"))?;
 
-    // The path is narrower than the network says, and the client hears that of the service's address.
+    // Reduce the path MTU below the network's MTU. The client must learn the smaller MTU for the
+    // service's address.
     fixture.cluster.agent_mut(1)?.kill()?;
     let host = &fixture.cluster.lab.node(1)?.netns;
     let peer = fixture.cluster.address(2)?;
@@ -400,7 +406,8 @@ fn connections_survive_backend_changes_agent_restarts_and_drain() -> Result<()> 
     fixture.detach("late")?;
     fixture.wait_for_backends(&["a", "b"])?;
     let (sessions, udp_client) = (fixture.sessions()?, fixture.udp_client_for("b")?);
-    // Its only backend is known by its name, which the maps do not have.
+    // This service selects its only backend by name. The BPF maps store no names, so a restarted
+    // agent cannot recover the selection from them.
     let alone = SocketAddr::new(create_service(&fixture.cluster, "b", &[])?[0], 8080);
     let stop = std::sync::Arc::new(AtomicBool::new(false));
     let clients = fixture.client()?.spawn({
@@ -418,7 +425,7 @@ fn connections_survive_backend_changes_agent_restarts_and_drain() -> Result<()> 
     let assert_sticky = || {
         ensure_invariant!(
             udp_client.request(b"again")?.backend == "b",
-            "UDP has moved"
+            "the UDP flow moved to another backend"
         );
         sessions
             .values()
@@ -445,7 +452,7 @@ fn connections_survive_backend_changes_agent_restarts_and_drain() -> Result<()> 
     })();
     stop.store(true, Ordering::Relaxed);
     let clients = clients.join().expect("no panic");
-    done.and(clients?.context("a client has noticed"))
+    done.and(clients?.context("a client connection failed"))
 }
 
 #[test]
@@ -456,10 +463,11 @@ fn lost_backends_are_skipped_and_empty_service_fails_fast() -> Result<()> {
         thread::sleep(FAILOVER_TIMEOUT.saturating_sub(since.elapsed()));
         let before = fixture.inspect_backends()?;
         let distribution = fixture.distribution(40)?;
-        // A SYN that gets no answer would try another backend, and be counted.
+        // Compare the lost backend's counters. A connection that tried it first would still succeed
+        // through another backend, but would be counted.
         ensure!(
             before.get(lost) == fixture.inspect_backends()?.get(lost),
-            "{lost} is tried: {before:?}"
+            "{lost} still receives connections: {before:?}"
         );
         ensure!(!distribution.contains_key(lost), "{distribution:?}");
         Ok(())
@@ -479,7 +487,7 @@ fn lost_backends_are_skipped_and_empty_service_fails_fast() -> Result<()> {
         fixture.inspect_backends()?["b"]["state"] == "unreachable"
             && udp_client.request(b"moved")?.backend != "b"
     );
-    // The table still has the old connection of this port, which nobody has ended.
+    // Suppress the client's RST, so that the connection table keeps the stale entry for this port.
     let rule = format!("type filter hook output priority 0; tcp sport {port} tcp flags rst drop;");
     client.run(
         "nft",
@@ -498,7 +506,7 @@ fn lost_backends_are_skipped_and_empty_service_fails_fast() -> Result<()> {
 
     cluster.lab.underlay.partition(&[3])?;
     let cut = Instant::now();
-    // Until that is known, the second SYN goes to another.
+    // Until the failure is detected, a retransmitted SYN is sent to another backend.
     fixture.distribution(6)?;
     assert_excluded("c", cut)?;
 
@@ -553,7 +561,7 @@ fn full_connection_table_rejects_new_connections_and_keeps_existing_ones() -> Re
     let status = fixture.cluster.overlay_allowing_problems(1, &["status"])?;
     ensure!(status.contains("map `connections` was full"), "{status}");
     fixture.assert_drop_counted(DropReason::ServiceTableFull)?;
-    // Entries become free without an agent.
+    // Entries of the connection table are freed even while no agent is running.
     fixture.cluster.agent_mut(1)?.kill()?;
     drop(sessions);
     eventually(SETTLE_TIMEOUT, || fixture.distribution(30)).map(drop)
@@ -621,7 +629,7 @@ fn invalid_or_conflicting_services_are_rejected_with_a_reason() -> Result<()> {
     );
     cluster.overlay(1, &["network", "rm", "--yes", "red"])?;
 
-    // No node gets the address of a service, however many it leases.
+    // A service's address is never allocated to a node, even when the node exhausts the subnet.
     let reserve = ["address", "reserve", "blue"];
     cluster.create_network("small", &["--subnet=10.0.7.0/28", "--opt=service=one"])?;
     let one = cluster.json(1, &["service", "inspect", "one"])?[0]["addresses"][0].clone();
@@ -649,7 +657,8 @@ fn invalid_or_conflicting_services_are_rejected_with_a_reason() -> Result<()> {
         "choose another",
     )?;
 
-    // A running connection outlives a change, and the address is an endpoint's at once after the removal.
+    // An open connection survives a service update. After the service is removed, an endpoint can
+    // use its address immediately.
     fixture.wait_for_backends(&["a"])?;
     let sessions = fixture.sessions()?;
     fixture

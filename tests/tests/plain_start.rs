@@ -1,5 +1,5 @@
-//! An agent's start and its attaches run few other programs: each run takes longer than most of what the agent does
-//! itself.
+//! Limits the number of external commands that the agent runs when it starts and when it attaches
+//! endpoints. Each command takes longer than most of the agent's own work.
 
 use std::{
     env, fs,
@@ -13,13 +13,13 @@ use overlay_tests::{
     lab::{NodeSpec, Spec},
 };
 
-/// Whatever the data path may run.
+/// All external commands that the agent may run to configure the data plane.
 const PROGRAMS: [&str; 4] = ["nft", "modprobe", "iptables-legacy", "ip6tables-legacy"];
 const NFT_LIST_ALL: &str = "nft -j list tables; list chains";
 const NFT_LIST_OVERLAY: &str = "nft -j list table inet overlay";
 const NFT_APPLY: &str = "nft -j -f -";
 
-/// Stands in front of the programs and writes down each run.
+/// A directory of wrapper scripts that record each invocation of [`PROGRAMS`].
 struct Recorder {
     directory: PathBuf,
 }
@@ -44,12 +44,12 @@ impl Recorder {
         Ok(Self { directory })
     }
 
-    /// A search path on which the recorded programs come first.
+    /// Returns a `PATH` value in which the wrapper scripts come first.
     fn path(&self) -> String {
         format!("{}:{}", self.directory.display(), search_path())
     }
 
-    /// The runs since the last call.
+    /// Returns and clears the recorded command lines.
     fn take_runs(&self) -> Result<Vec<String>> {
         let runs = self.directory.join("runs");
         let text = fs::read_to_string(&runs).unwrap_or_default();
@@ -58,7 +58,8 @@ impl Recorder {
     }
 }
 
-/// Whether these are the runs of nft, but for one that samples its counters a second after an agent's start.
+/// Returns whether `runs` equals `expected`. One extra listing of the overlay's table is tolerated,
+/// because the agent samples its firewall counters one second after it starts.
 fn runs_match(runs: &[&String], expected: &[&str]) -> bool {
     let without = |sample| {
         let (before, after) = (&runs[..sample], &runs[sample + 1..]);
@@ -122,7 +123,7 @@ fn a_start_runs_nft_four_times_and_an_attach_runs_nothing() -> Result<()> {
     let nft: Vec<_> = nft.collect();
     ensure!(
         runs_match(&nft, &[NFT_LIST_ALL, NFT_LIST_OVERLAY]),
-        "of the next agent: {runs:#?}"
+        "after a restart: {runs:#?}"
     );
     Ok(())
 }

@@ -1,7 +1,9 @@
-//! What earlier releases have stored, and what was written for them, this release goes on with.
+//! Tests that the current release works with the stored state, backups and configuration files of
+//! earlier releases.
 //!
-//! `fixtures/release-…/state.tar.gz` is what three agents of a release had on disk, files that its commands made, and
-//! what the commands said then. Nodes 1 and 2 are managers; container a is on node 1, b on 2 and c on 3.
+//! Each `fixtures/release-*/state.tar.gz` contains the on-disk state of three agents, files that
+//! the release's commands created, and the recorded output of those commands. Nodes 1 and 2 are
+//! managers. Containers `a`, `b` and `c` are on nodes 1, 2 and 3.
 
 use std::{
     fs,
@@ -19,14 +21,16 @@ use overlay_tests::{
 };
 use serde_json::{Value, json};
 
-/// Of the later ones, `fields.txt` and `names.txt` have what they added.
+/// The releases that have fixtures. After the first release, `fields.txt` and `names.txt` list only
+/// each release's additions.
 const RELEASES: [&str; 3] = ["0.2.0", "0.3.0", LATEST_RELEASE];
 const LATEST_RELEASE: &str = "0.4.0";
 
-/// What the names of the containers' network namespaces began with.
+/// The prefix of the containers' network namespace names when the fixtures were recorded.
 const NETNS_PREFIX: &str = "r97ed-";
 
-/// Tests the state of all releases at once: most of the time each waits for an election.
+/// Runs `test` for all releases in parallel, because each run spends most of its time waiting for a
+/// leader election.
 fn for_each_release(test: impl Fn(&str) -> Result<()> + Sync) -> Result<()> {
     let test = &test;
     thread::scope(|scope| {
@@ -38,7 +42,7 @@ fn for_each_release(test: impl Fn(&str) -> Result<()> + Sync) -> Result<()> {
     })
 }
 
-/// Agents that do not run yet, and what the release has left for them.
+/// A cluster whose agents have not been started yet, with the unpacked fixture of one release.
 struct StoredCluster {
     cluster: Cluster,
     files: PathBuf,
@@ -57,8 +61,8 @@ impl StoredCluster {
                 .arg(&files),
             command::DEFAULT_TIMEOUT,
         )?;
-        // An agent takes no clock that is days ahead of its log, and the certificates end after 90 days: it is an hour
-        // later for them, whenever this test runs.
+        // Set the agents' clocks to one hour after the fixture was recorded. An agent rejects a
+        // clock that is days ahead of its Raft log, and the certificates expire after 90 days.
         let mut stored = Self { cluster, files };
         let created_at: i64 = stored.read_text("expect/made")?.trim().parse()?;
         let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
@@ -73,14 +77,14 @@ impl StoredCluster {
         fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))
     }
 
-    /// What a command said then.
+    /// Returns the JSON output that a command produced when the fixture was recorded.
     fn recorded_output(&self, name: &str) -> Result<Value> {
         Ok(serde_json::from_str(
             &self.read_text(&format!("expect/{name}.json"))?,
         )?)
     }
 
-    /// Gives a node what it had.
+    /// Moves a node's recorded state and run directories into place.
     fn install_state(&self, node: u32) -> Result<()> {
         let agent = self.cluster.agent(node)?;
         let from = self.files.join(format!("n{node}"));
@@ -92,7 +96,8 @@ impl StoredCluster {
         Ok(())
     }
 
-    /// Puts the network namespaces of this lab's containers in the place of those that a file names.
+    /// Replaces the recorded network namespace names in a file with the names of this lab's
+    /// containers.
     fn rewrite_netns_names(&self, path: &Path) -> Result<()> {
         let mut text = fs::read_to_string(path)?;
         for (name, container) in self.cluster.lab.all_containers() {
@@ -103,7 +108,8 @@ impl StoredCluster {
         fs::write(path, text).with_context(|| format!("write {}", path.display()))
     }
 
-    /// Starts the agents of these nodes at once: each waits some seconds for managers that it knows.
+    /// Starts the agents of `nodes` in parallel, because each agent waits several seconds for its
+    /// known managers.
     fn start(&mut self, nodes: &[u32]) -> Result<()> {
         let agents = self.cluster.agents.iter_mut();
         let agents = agents.filter(|agent| nodes.contains(&agent.node));
@@ -117,20 +123,21 @@ impl StoredCluster {
         })
     }
 
-    /// Waits until a command says what it said then; it may say more.
+    /// Waits until a command's output contains the recorded output `name`. Additional fields are
+    /// allowed.
     fn wait_for_same_output(&self, name: &str, node: u32, arguments: &[&str]) -> Result<()> {
         let recorded = self.recorded_output(name)?;
         eventually(SETTLE_TIMEOUT, || {
             let now = self.cluster.json(node, arguments)?;
             ensure!(
                 is_superset(&now, &recorded),
-                "on node {node} {arguments:?} says {now:#}, and said {recorded:#}"
+                "on node {node}, {arguments:?} prints {now:#}; recorded: {recorded:#}"
             );
             Ok(())
         })
     }
 
-    /// Waits until a node is a member of the cluster that there was, whose managers decide.
+    /// Waits until `node` is a member of the recorded cluster and the managers have a quorum.
     fn wait_for_membership(&self, node: u32) -> Result<()> {
         let recorded = self.recorded_output("status")?;
         eventually(SETTLE_TIMEOUT, || {
@@ -164,7 +171,7 @@ fn fixture_path(release: &str, name: &str) -> PathBuf {
         .join(name)
 }
 
-/// The lines of such a file of all releases, without its title.
+/// Returns the lines of the fixture file `name` from all releases, without each file's title line.
 fn fixture_lines(name: &str) -> Result<Vec<String>> {
     let mut lines = Vec::new();
     for release in RELEASES {
@@ -174,7 +181,8 @@ fn fixture_lines(name: &str) -> Result<Vec<String>> {
     Ok(lines)
 }
 
-/// Whether all that there was is there, as it was, in whatever order.
+/// Returns whether `now` contains every value in `recorded`. Objects may have additional fields,
+/// and arrays may be reordered.
 fn is_superset(now: &Value, recorded: &Value) -> bool {
     match (now, recorded) {
         (Value::Object(now), Value::Object(recorded)) => recorded
@@ -190,7 +198,8 @@ fn is_superset(now: &Value, recorded: &Value) -> bool {
     }
 }
 
-/// Whether an answer has a field. What is empty now does not show the fields below it.
+/// Returns whether `response` has a field at `path`. A null or an empty array along the path counts
+/// as a match, because its fields cannot be checked.
 fn has_field(response: &Value, path: &[&str]) -> bool {
     match (response, path) {
         (_, []) | (Value::Null, _) => true,
@@ -240,7 +249,7 @@ fn check_cluster_resumes(release: &str) -> Result<()> {
     let taken = stored.read_text("expect/endpoints.json")?;
     ensure!(
         !taken.contains(&format!("\"{address}\"")),
-        "{address} was another's"
+        "{address} belongs to a stored endpoint"
     );
 
     let epoch = stored.cluster.epoch(1)? + 1;
@@ -268,9 +277,9 @@ fn check_cluster_resumes(release: &str) -> Result<()> {
     }
     check_rows_services_and_gateways(&stored)?;
     let cluster = &stored.cluster;
-    // Paths have their metrics from the first probe on.
+    // Retry, because the path metrics appear only after the first probe.
     eventually(SETTLE_TIMEOUT, || check_names_exist(cluster))?;
-    // Something has happened by now, of which there are events.
+    // Check the fields last, when the agent has events to list.
     check_fields_exist(cluster)
 }
 
@@ -288,7 +297,7 @@ fn check_rows_services_and_gateways(stored: &StoredCluster) -> Result<()> {
         Ok(b.enter(|| TcpStream::connect_timeout(&service, Duration::from_secs(1)))??)
     })
     .context("connect to the stored service")?;
-    // The gateway, the published port, and the subnet that container a owns.
+    // Check the gateway, the published port and the subnet that container `a` owns.
     wait_for_source(host, "10.8.0.16:80", b, "10.8.0.254")?;
     wait_for_source(host, "192.0.2.2:8080", b, "192.0.2.1")?;
     a.ip("address add 10.20.0.5 dev lo")?;
@@ -305,7 +314,7 @@ fn check_policy_and_tokens(stored: &StoredCluster) -> Result<()> {
         *interval == recorded["cluster"]["interval_seconds"],
         "{now}"
     );
-    // Who sets a part of the policy is told all of it.
+    // Changing one policy setting prints the whole policy, which reveals the other stored settings.
     let policy = ["keys", "policy", "--interval", "7d"];
     let policy = stored.cluster.overlay(1, &policy)?;
     ensure!(
@@ -320,7 +329,7 @@ fn check_policy_and_tokens(stored: &StoredCluster) -> Result<()> {
     Ok(())
 }
 
-/// Files, pins and metrics of a manager have the names that they had.
+/// Checks that a manager still has every file, BPF pin and metric listed in `names.txt`.
 fn check_names_exist(cluster: &Cluster) -> Result<()> {
     let agent = cluster.agent(1)?;
     let metrics = cluster.scrape(1)?;
@@ -328,7 +337,7 @@ fn check_names_exist(cluster: &Cluster) -> Result<()> {
         let path = match name.split_once('/') {
             Some(("metrics", metric)) => {
                 let is_there = metrics.contains(&format!("# TYPE {metric}\n"));
-                ensure!(is_there, "{metric} is gone: {metrics}");
+                ensure!(is_there, "{metric} is missing: {metrics}");
                 continue;
             }
             Some(("state", rest)) => agent.state_dir().join(rest),
@@ -336,12 +345,12 @@ fn check_names_exist(cluster: &Cluster) -> Result<()> {
             Some(("pins", rest)) => cluster.lab.node(1)?.pins().join(rest),
             _ => bail!("{name} is in no known directory"),
         };
-        ensure!(path.exists(), "{name} is gone");
+        ensure!(path.exists(), "{name} is missing");
     }
     Ok(())
 }
 
-/// Commands and requests answer with the fields that they had.
+/// Checks that CLI commands and API responses still have every field listed in `fields.txt`.
 fn check_fields_exist(cluster: &Cluster) -> Result<()> {
     let mut responses = Vec::new();
     for line in fixture_lines("fields.txt")? {
@@ -362,11 +371,11 @@ fn check_fields_exist(cluster: &Cluster) -> Result<()> {
             } else {
                 cluster.overlay_allowing_problems(1, &words)?
             };
-            // Events are a value each.
+            // Parse only the first JSON value, because events are printed as one value each.
             let first = serde_json::Deserializer::from_str(&response)
                 .into_iter()
                 .next();
-            let first: Value = first.with_context(|| format!("no answer to `{line}`"))??;
+            let first: Value = first.with_context(|| format!("no response to `{line}`"))??;
             responses.push((line, first));
         }
     }
@@ -412,7 +421,7 @@ fn config_files_of_earlier_releases_are_accepted() -> Result<()> {
         check.arg(fixture_path(release, "agent.toml"));
         command::capture(&mut check, command::DEFAULT_TIMEOUT)?;
     }
-    // It names its file of keys.
+    // Copy the data-plane file next to the key file that it references.
     let file = stored.files.join("files/node.toml");
     fs::copy(fixture_path(first, "node.toml"), &file)?;
     stored.rewrite_netns_names(&file)?;

@@ -1,4 +1,4 @@
-//! Traffic over unencrypted networks between nodes of ours.
+//! Tests traffic over unencrypted networks between overlay nodes.
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::lab::{

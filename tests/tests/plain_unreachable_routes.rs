@@ -1,4 +1,5 @@
-//! A host's packets for containers never follow its default route, whatever happens to its gateway, its agent or its membership.
+//! Tests the `unreachable` routes that keep a host's packets for containers off its default route,
+//! even after the host loses its gateway, its agent or its membership.
 
 use std::fs;
 
@@ -30,7 +31,8 @@ pub const ALL_SUBNETS: [&str; 4] = [
     "fd00:20::/64",
 ];
 
-/// The unit that restores the routes at boot.
+/// The systemd unit that restores the `unreachable` routes at boot, in its Debian or Kubernetes
+/// variant.
 #[derive(Debug, Clone, Copy)]
 pub enum RoutesUnit {
     Packaged,
@@ -38,7 +40,7 @@ pub enum RoutesUnit {
 }
 
 impl RoutesUnit {
-    /// Runs the unit's `ExecStart` on a node, with the paths of that node.
+    /// Runs the unit's `ExecStart` command on `node`, substituting the node's paths in the lab.
     pub fn run(self, cluster: &Cluster, node: u32) -> Result<()> {
         let agent = cluster.agent(node)?;
         let text = match self {
@@ -70,7 +72,8 @@ fn unreachable_routes(host: &Netns) -> Result<Vec<String>> {
     Ok(destinations.map(str::to_owned).collect())
 }
 
-/// Waits until a node has exactly these routes, both in the kernel and on disk.
+/// Waits until `node` has `unreachable` routes for exactly `subnets`, both in the kernel and on
+/// disk.
 pub fn wait_for_unreachable_routes(cluster: &Cluster, node: u32, subnets: &[&str]) -> Result<()> {
     let file = cluster.agent(node)?.state_dir().join("unreachable-routes");
     eventually(SETTLE_TIMEOUT, || {
@@ -104,7 +107,8 @@ fn owned_subnet_stays_blocked_after_gateway_and_owner_are_removed() -> Result<()
     let mut cluster = cluster(&["--opt=gateway"])?;
     attach_both(&mut cluster, &OWNS_OPTIONS)?;
     route_owned_subnets(&cluster, 2)?;
-    // Ownership alone takes no addresses from a host.
+    // An owned subnet is blocked only on hosts that route it through their gateway, so node 1 is
+    // unaffected.
     wait_for_unreachable_routes(&cluster, 1, &NETWORK_SUBNETS)?;
     let (a, host) = (cluster.lab.netns("a")?, &cluster.lab.node(2)?.netns);
     a.ip("address add 10.20.0.5 dev lo")?;
@@ -123,7 +127,8 @@ fn owned_subnet_stays_blocked_after_gateway_and_owner_are_removed() -> Result<()
         ensure_invariant!(route.is_err(), "{address} has a route: {route:?}");
     }
 
-    // The administrator gives one subnet back to the default route. The next check of the kernel reads the file.
+    // Remove one subnet from the file, as an administrator would to unblock it. Adding a route
+    // triggers the reconciler, which rereads the file.
     let file = cluster.agent(2)?.state_dir().join("unreachable-routes");
     let text = fs::read_to_string(&file)?;
     let others = text.lines().filter(|line| !line.starts_with("10.20."));
@@ -152,11 +157,11 @@ fn routes_outlast_an_eviction_and_are_removed_by_leave_and_by_clear() -> Result<
     eventually(SETTLE_TIMEOUT, || {
         ensure!(
             !host.ip("link")?.contains("ovlg"),
-            "the gateway is still there"
+            "the gateway still exists"
         );
         Ok(())
     })?;
-    // The agent finishes its pass before it exits.
+    // Stop the agent to make sure that it has finished its current reconciliation.
     cluster.agent_mut(2)?.stop()?;
     wait_for_unreachable_routes(&cluster, 2, &NETWORK_SUBNETS)?;
     cluster.agent_mut(2)?.start()?;
@@ -164,7 +169,7 @@ fn routes_outlast_an_eviction_and_are_removed_by_leave_and_by_clear() -> Result<
     cluster.overlay(2, &["leave", "--force", "--yes"])?;
     wait_for_unreachable_routes(&cluster, 2, &[])?;
 
-    // After this reboot, only the unit has run.
+    // Simulate a reboot after which the systemd unit has run but the agent has not.
     cluster.agent_mut(1)?.kill()?;
     power::clear_volatile_state(&cluster, 1)?;
     RoutesUnit::Kubernetes.run(&cluster, 1)?;
@@ -188,7 +193,8 @@ fn restored_routes_survive_a_damaged_line_and_the_start_of_systemd_networkd() ->
         .context("no error")?;
     ensure!(format!("{error:#}").contains("line 1 of"), "{error:#}");
 
-    // Release 0.4 used this protocol. The removal of these routes shows that networkd has done its work.
+    // Add routes with the protocol number that release 0.4 used. networkd removes them, which shows
+    // that it has finished cleaning up foreign routes.
     let host = &cluster.lab.node(2)?.netns;
     host.ip("route add unreachable 10.99.0.0/24 proto 111")?;
     host.ip("route add unreachable fd00:99::/64 proto 111")?;
@@ -199,7 +205,8 @@ fn restored_routes_survive_a_damaged_line_and_the_start_of_systemd_networkd() ->
         exec /lib/systemd/systemd-networkd";
     let mut networkd = host.command("unshare");
     let networkd = BackgroundProcess::spawn(networkd.args(["--mount", "sh", "-ec", script]))?;
-    // Without udev, networkd configures the links that it finds at its start before it has read the routes.
+    // Create the link only after networkd has started. Without udev, networkd configures existing
+    // links before it has read the routes.
     let state = format!("/proc/{}/root/run/systemd/netif/state", networkd.pid());
     eventually(SETTLE_TIMEOUT, || {
         let name = fs::read_to_string(format!("/proc/{}/comm", networkd.pid()))?;

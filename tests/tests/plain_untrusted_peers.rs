@@ -1,5 +1,5 @@
-//! Who belongs to no cluster, or to another, gets nothing and changes nothing; a member that lies changes
-//! nothing but what is its own.
+//! Tests the control plane against untrusted peers. A host outside the cluster must not be able to
+//! read or change anything. A malicious member must be able to change only its own records.
 
 use std::{
     collections::BTreeMap,
@@ -47,15 +47,15 @@ use overlay_tests::{
 };
 use serde_json::Value;
 
-/// Where every node listens.
+/// The TCP and UDP port of every node's control plane.
 const CONTROL_PORT: u16 = 7790;
-/// What attacks may cost an agent, in bytes, beside what it needs for its work.
+/// Maximum growth of an agent's memory during an attack, in bytes.
 const MAX_MEMORY_GROWTH: u64 = 32 << 20;
-/// Between two looks at a connection.
+/// Interval between non-blocking reads of a connection.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// What nodes believe, and what is in their kernels, by node. Counters and what is of the node `but` are
-/// left out.
+/// Each node's view of the cluster and the endpoints in its kernel, keyed by node number. A
+/// snapshot omits counters, and can omit the entries of one node.
 #[derive(Debug, PartialEq)]
 struct StateSnapshot(BTreeMap<u32, [Vec<String>; 5]>);
 
@@ -93,7 +93,7 @@ impl StateSnapshot {
             .map(Self)
     }
 
-    /// An error if there is nothing that could change.
+    /// Fails if any list is empty, because comparing empty snapshots would prove nothing.
     fn assert_populated(&self) -> Result<()> {
         let mut lists = self.0.values().flatten();
         ensure!(lists.all(|list| !list.is_empty()), "{self:?}");
@@ -101,7 +101,8 @@ impl StateSnapshot {
     }
 }
 
-/// These fields of each entry, in order; without the entries of a node.
+/// Formats `fields` of each entry as one line, and sorts the lines. Entries that belong to the node
+/// `excluded` are skipped.
 fn format_entries(all: &Value, fields: &[&str], excluded: Option<&str>) -> Vec<String> {
     let entries = all.as_array().into_iter().flatten();
     let mut lines: Vec<String> = entries
@@ -119,10 +120,10 @@ fn format_entries(all: &Value, fields: &[&str], excluded: Option<&str>) -> Vec<S
     lines
 }
 
-/// The certificate and key that an agent has.
+/// Loads an agent's private key and TLS identity from its state directory.
 fn load_identity(agent: &Agent) -> Result<(NodeKey, Arc<TlsIdentity>)> {
     let stored = MembershipFiles::new(&agent.state_dir()).load()?;
-    let stored = stored.context("the agent is no member")?;
+    let stored = stored.context("the agent is not a cluster member")?;
     let own = TlsIdentity::new(stored.key.clone(), &stored.certificate)?;
     Ok((stored.key, Arc::new(own)))
 }
@@ -146,7 +147,7 @@ fn assert_memory_bounded(cluster: &Cluster, nodes: &[u32], before: &[u64]) -> Re
     Ok(())
 }
 
-/// Pseudo-random bytes, the same in every run.
+/// A pseudo-random generator that produces the same bytes in every run.
 struct XorShift(u64);
 
 impl XorShift {
@@ -162,7 +163,7 @@ impl XorShift {
     }
 }
 
-/// What is no TLS, or stops being any.
+/// Returns byte streams that are not TLS, or that start like TLS and then violate the protocol.
 fn invalid_tls_inputs() -> Vec<Vec<u8>> {
     let mut rng = XorShift(7);
     let record = |kind: u8, length: u16| [&[kind, 3, 3], &length.to_be_bytes()[..]].concat();
@@ -172,34 +173,37 @@ fn invalid_tls_inputs() -> Vec<Vec<u8>> {
         vec![0xff; 4096],
         rng.bytes(65536),
         b"GET / HTTP/1.1\r\nHost: node\r\n\r\n".to_vec(),
-        // A handshake record of the greatest length that never comes, and one that is too long.
+        // The header of a maximum-length handshake record without its body, and the header of an
+        // oversized record.
         record(22, 1 << 14),
         record(22, u16::MAX),
-        // Application data before any handshake; an alert.
+        // Application data and an alert, each sent before any handshake.
         [record(23, 512), rng.bytes(512)].concat(),
         [record(21, 2), vec![2, 40]].concat(),
-        // A client hello that says to be 16 MiB long.
+        // A ClientHello that claims a length of 16 MiB.
         [record(22, 64), vec![1, 0xff, 0xff, 0xff], rng.bytes(60)].concat(),
     ]
 }
 
-/// Says something, and waits until the other side ends the connection; whether it said something itself.
+/// Sends `bytes` and waits until the server closes the connection. Returns whether the server sent
+/// a response other than a TLS alert.
 fn send_raw(address: SocketAddr, bytes: &[u8]) -> Result<bool> {
     let mut stream = TcpStream::connect_timeout(&address, SETTLE_TIMEOUT)?;
     stream.set_read_timeout(Some(SETTLE_TIMEOUT))?;
-    // It may be ended before everything is said.
+    // The server may close the connection before all bytes are written.
     let _partly = stream.write_all(bytes);
     let mut response = Vec::new();
     match stream.read_to_end(&mut response) {
         Ok(_) => {}
         Err(error) if error.kind() == std::io::ErrorKind::ConnectionReset => {}
-        Err(error) => return Err(error).context("wait for the end of a connection"),
+        Err(error) => return Err(error).context("wait for the connection to close"),
     }
-    // An alert is no answer.
+    // A TLS alert (record type 21) does not count as a response.
     Ok(response.iter().any(|byte| *byte != 0) && response.first() != Some(&21))
 }
 
-/// Datagrams of every length, some with a header that names a member.
+/// Sends `count` random datagrams of varying length to the control port, half of them with a header
+/// that claims to be from a member. Returns the number sent.
 fn flood(from: &Netns, to: IpAddr, members: &[NodeId], count: usize) -> Result<usize> {
     from.enter(|| {
         let socket = UdpSocket::bind((Family::from_ip(to).unspecified(), 0))?;
@@ -212,7 +216,7 @@ fn flood(from: &Netns, to: IpAddr, members: &[NodeId], count: usize) -> Result<u
                 header[1..9].copy_from_slice(&[0, 0, 0, 0, 0, 0, 0, 1 + (number % 8) as u8]);
                 header[9..].copy_from_slice(members[number / 2 % members.len()].as_bytes());
             }
-            // What the own kernel refuses is no part of the flood.
+            // Do not count datagrams that the local kernel fails to send.
             sent += usize::from(socket.send_to(&bytes, (to, CONTROL_PORT)).is_ok());
         }
         Ok(sent)
@@ -242,7 +246,8 @@ fn unauthenticated_peers_get_no_response_and_cannot_block_members() -> Result<()
         .map(|node| Ok(SocketAddr::new(cluster.address(*node)?, CONTROL_PORT)))
         .collect::<Result<_>>()?;
 
-    // Who is a member is answered: what follows is refused for who asks.
+    // Control case: a member gets a response, so the requests below fail only because of the
+    // client's identity.
     let view = encode_frame(&MemberRequest::PullView { have: None })?;
     let (member, member_identity) = load_identity(cluster.agent(2)?)?;
     let (foreign, foreign_identity) = load_identity(cluster.agent(INTRUDER)?)?;
@@ -255,7 +260,7 @@ fn unauthenticated_peers_get_no_response_and_cannot_block_members() -> Result<()
             &view,
         )
     })??;
-    ensure!(!response.is_empty(), "a member is not answered");
+    ensure!(!response.is_empty(), "a member got no response");
     let renew = |key: &NodeKey| -> Result<Vec<u8>> {
         let request = CertificateRequest::sign(key)?;
         encode_frame(&RenewRequest::Renew { request })
@@ -276,12 +281,13 @@ fn unauthenticated_peers_get_no_response_and_cannot_block_members() -> Result<()
             let response = wire.enter(|| request(manager, service.alpn(), identity, &said))?;
             ensure!(
                 response.as_ref().map_or(true, Vec::is_empty),
-                "{service:?} answers who shows {with} certificate: {response:?}"
+                "{service:?} responded to a client with {with} certificate: {response:?}"
             );
         }
     }
 
-    // More silent connections than one address may have. Others are let in meanwhile.
+    // Open more idle connections than one address is allowed. Other hosts must still be able to
+    // connect.
     let silent: Vec<_> = wire.enter(|| {
         addresses
             .iter()
@@ -307,7 +313,7 @@ fn unauthenticated_peers_get_no_response_and_cannot_block_members() -> Result<()
                 .collect();
             for responded in senders {
                 let responded = responded.join().map_err(|_| anyhow::anyhow!("a panic"))??;
-                ensure!(!responded, "garbage is answered");
+                ensure!(!responded, "invalid TLS input got a response");
             }
             Ok(())
         })
@@ -336,7 +342,7 @@ fn unauthenticated_peers_get_no_response_and_cannot_block_members() -> Result<()
         })?;
     }
     assert_memory_bounded(&cluster, &VICTIMS, &memory_before)?;
-    // The late node and the network are there, and nothing else is new.
+    // Apart from the late node and the network `red`, the cluster state must be unchanged.
     cluster.overlay(1, &["network", "rm", "--yes", "red"])?;
     eventually(SETTLE_TIMEOUT, || {
         let after = StateSnapshot::collect(&cluster, &VICTIMS, Some(LATE))?;
@@ -359,18 +365,15 @@ fn unauthenticated_peers_get_no_response_and_cannot_block_members() -> Result<()
         let named = log
             .lines()
             .any(|line| line.contains(&from) && line.contains(reason));
-        ensure!(
-            named,
-            "no line of the log says of the intruder that {reason}"
-        );
+        ensure!(named, "no log line about the intruder contains: {reason}");
     }
     Ok(())
 }
 
-/// What client and server said on a connection.
+/// The bytes that the client (index 0) and the server (index 1) sent on a connection.
 type RecordedStreams = Arc<Mutex<[Vec<u8>; 2]>>;
 
-/// Passes one connection on, and keeps what is said on it.
+/// Starts a TCP proxy at `at` that forwards one connection to `to` and records both directions.
 fn start_recording_proxy(on: &Netns, at: SocketAddr, to: SocketAddr) -> Result<RecordedStreams> {
     let recorded = RecordedStreams::default();
     let (client_log, server_log) = (Arc::clone(&recorded), Arc::clone(&recorded));
@@ -404,8 +407,8 @@ fn relay(
     }
 }
 
-/// The bytes again, as fast as they go, or one part after the other as a client would that waits for
-/// answers. What the other side answers.
+/// Sends `parts` on a new connection, waiting up to 500 ms for a response after each part. Returns
+/// all bytes that the server sent.
 fn replay(address: SocketAddr, parts: &[&[u8]]) -> Result<Vec<u8>> {
     let mut stream = TcpStream::connect_timeout(&address, SETTLE_TIMEOUT)?;
     stream.set_read_timeout(Some(SETTLE_TIMEOUT))?;
@@ -435,7 +438,7 @@ fn replay(address: SocketAddr, parts: &[&[u8]]) -> Result<Vec<u8>> {
     Ok(response)
 }
 
-/// The records of TLS in what somebody said.
+/// Splits a byte stream into TLS records.
 fn split_tls_records(mut bytes: &[u8]) -> Result<Vec<&[u8]>> {
     let mut records = Vec::new();
     while let [_, _, _, high, low, ..] = bytes {
@@ -445,7 +448,11 @@ fn split_tls_records(mut bytes: &[u8]) -> Result<Vec<&[u8]>> {
         records.push(record);
         bytes = rest;
     }
-    ensure!(bytes.is_empty(), "{} bytes are no record", bytes.len());
+    ensure!(
+        bytes.is_empty(),
+        "{} trailing bytes are not a TLS record",
+        bytes.len()
+    );
     Ok(records)
 }
 
@@ -463,7 +470,8 @@ fn replayed_join_is_rejected() -> Result<()> {
     let wire = &cluster.lab.node(EAVESDROPPER)?.netns;
     let recorded = start_recording_proxy(wire, proxy_address, manager)?;
     let token = cluster.token(1, "worker")?;
-    // It goes by the address of who listens; a token names the root, and no address.
+    // Join through the proxy. This works because a token identifies the CA root, not a manager's
+    // address.
     cluster.join_with_token(JOINER, EAVESDROPPER, &token)?;
     eventually(SETTLE_TIMEOUT, || cluster.check_healthy(JOINER))?;
     let [recorded, server_bytes] = recorded
@@ -479,10 +487,11 @@ fn replayed_join_is_rejected() -> Result<()> {
         wire.enter(|| {
             for parts in [&[&recorded[..]][..], &parts[..], &parts[..1], &parts[1..]] {
                 let response = replay(manager, parts)?;
-                // A handshake is answered by anybody's; what was said in it is for who has its keys.
+                // The server responds to any ClientHello, but the rest of the exchange needs the
+                // session keys. A replay therefore gets a much shorter response.
                 ensure!(
                     response.len() < server_bytes.len() / 2,
-                    "{} parts of a join are answered with {} bytes, where the join had {}",
+                    "a replay in {} parts got {} bytes, and the real join got {}",
                     parts.len(),
                     response.len(),
                     server_bytes.len()
@@ -500,10 +509,10 @@ fn replayed_join_is_rejected() -> Result<()> {
     ensure!(
         log.lines()
             .any(|line| line.contains(&from) && line.contains("ended")),
-        "the manager does not say whom it refused: {log}"
+        "the manager did not log the rejection: {log}"
     );
 
-    // Nor does it bring back who has left.
+    // A replay must not restore a node that has left, either.
     cluster.overlay(JOINER, &["leave", "--yes"])?;
     let before = StateSnapshot::collect(&cluster, &[1], None)?;
     replay_all()?;
@@ -521,7 +530,6 @@ fn replayed_join_is_rejected() -> Result<()> {
     cluster.check_healthy(1)
 }
 
-/// An endpoint's record.
 fn endpoint_record(vni: Vni, mac: MacAddr, ips: &[IpAddr], name: &str) -> RecordContent {
     RecordContent::Live(RecordBody::Endpoint(EndpointRecord {
         vni,
@@ -531,7 +539,7 @@ fn endpoint_record(vni: Vni, mac: MacAddr, ips: &[IpAddr], name: &str) -> Record
     }))
 }
 
-/// MAC and addresses of a container in network `green`.
+/// Returns the MAC and IP addresses of a container in network `green`.
 fn container_addresses(cluster: &Cluster, container: &str) -> Result<(MacAddr, Vec<IpAddr>)> {
     let attachment = cluster.lab.container(container)?.attachment("green")?;
     Ok((MacAddr(attachment.mac), attachment.addresses.clone()))
@@ -560,7 +568,8 @@ fn malicious_member_can_change_only_its_own_records() -> Result<()> {
     let memory_before = agent_memory(&cluster, &VICTIMS)?;
     let (_echo, stream) = cluster.start_stream("a", "b", "green")?;
 
-    // Of its own endpoint it is believed: what follows is refused for what it says.
+    // Control case: a valid record for the attacker's own endpoint is accepted, so the records
+    // below fail only because of their content.
     let true_record =
         attacker.sign_own_record(0, endpoint_record(vni, mac_c, &ips_c, "renamed"))?;
     attacker.push_records(wire, "node-1", &[true_record])?;
@@ -574,7 +583,8 @@ fn malicious_member_can_change_only_its_own_records() -> Result<()> {
         })?;
     }
 
-    // Records of others, of nobody, and beyond all bounds.
+    // Forge records for other members and for an unknown node, and records with out-of-range
+    // versions.
     let unknown_key = NodeKey::generate(&mut rand::rng());
     let high = RecordVersion {
         generation: Generation(RecordVersion::LIMIT),
@@ -634,7 +644,8 @@ fn malicious_member_can_change_only_its_own_records() -> Result<()> {
     for target in ["node-1", "node-2"] {
         attacker.push_records(wire, target, &forgeries)?;
     }
-    // In its own name, and not true: addresses and MACs of others, and more records than it may have.
+    // Send correctly signed records that claim other nodes' addresses and MACs, and exceed the
+    // per-node record limit.
     let own_mac = |n: u16| MacAddr([2, 0, 0, 9, (n >> 8) as u8, n as u8]);
     let mut own = vec![
         attacker.sign_own_record(1, endpoint_record(vni, mac_b, &ips_c, "their-mac"))?,
@@ -651,12 +662,12 @@ fn malicious_member_can_change_only_its_own_records() -> Result<()> {
     for target in ["node-1", "node-2"] {
         attacker.push_records(wire, target, &own)?;
     }
-    // What no message may be.
+    // Send malformed and oversized sync messages.
     let malformed = [vec![], vec![1], vec![9; 1000], vec![1; MAX_MESSAGE_LEN]];
     let requests: Vec<_> = malformed.into_iter().map(MemberRequest::Sync).collect();
     for response in attacker.request(wire, "node-1", &requests)? {
         let MemberResponse::Rejected(refused) = &response else {
-            bail!("a malformed message is answered with {response:?}");
+            bail!("a malformed message got the response {response:?}");
         };
         ensure!(
             matches!(**refused, MemberRequestError::Sync(_)),
@@ -670,9 +681,9 @@ fn malicious_member_can_change_only_its_own_records() -> Result<()> {
         wire.enter(|| request(at, AlpnService::Member.alpn(), Some(identity), &too_long))?;
     ensure!(
         response.as_ref().map_or(true, Vec::is_empty),
-        "a message beyond its limit is answered: {response:?}"
+        "an oversized message got a response: {response:?}"
     );
-    // A worker speaks for itself alone.
+    // A worker may not propose commands that affect other nodes, or rename itself.
     for command in [
         Command::Leave { node: victim },
         Command::Remove {
@@ -690,7 +701,7 @@ fn malicious_member_can_change_only_its_own_records() -> Result<()> {
         };
         let response = attacker.request(wire, "node-1", &[request])?.pop();
         let Some(MemberResponse::Rejected(refused)) = &response else {
-            bail!("{command:?} is answered with {response:?}");
+            bail!("{command:?} got the response {response:?}");
         };
         ensure!(
             matches!(
@@ -701,7 +712,8 @@ fn malicious_member_can_change_only_its_own_records() -> Result<()> {
         );
     }
 
-    // Datagrams in the others' names: everybody has the group's key. Who is up is all that they say.
+    // Spoof gossip datagrams from the other nodes. Every member has the gossip key, so this
+    // succeeds, but it can only affect which nodes appear to be up.
     let secrets = attacker.pull_secrets(wire, "node-1")?;
     let starts = attacker.pull_records(wire, "node-1", |store| {
         [manager, victim].map(|node| {
@@ -729,7 +741,8 @@ fn malicious_member_can_change_only_its_own_records() -> Result<()> {
             down(to, Generation(u64::MAX)),
         ];
         let payload = encode_gossip((source, generation), (to, of), &claims, &forgeries[..2]);
-        // Far ahead of what the member itself has sent, so that its own datagrams count as old.
+        // Advance the counter far beyond the real member's, so that the member's own datagrams are
+        // rejected as replays.
         let mut datagram = Vec::new();
         for _ in 0..20_000 {
             datagram = sealer.seal(&payload)?;
@@ -742,7 +755,7 @@ fn malicious_member_can_change_only_its_own_records() -> Result<()> {
         })??;
     }
 
-    // Each takes the other for down then, and nothing follows from it.
+    // Each victim then considers the other to be down, but no other state may change.
     for node in VICTIMS {
         eventually(SETTLE_TIMEOUT, || {
             let status = cluster.status(node)?;
@@ -756,31 +769,32 @@ fn malicious_member_can_change_only_its_own_records() -> Result<()> {
         Ok(())
     };
     for node in VICTIMS {
-        // A record may come before the lease that makes it true.
+        // Wait for the rejections. They are delayed because a valid record can arrive before the
+        // address lease that authorizes it.
         eventually(SETTLE_TIMEOUT, || {
             let log = cluster.agent(node)?.log_text();
             for mac in [mac_b.to_string(), own_mac(0).to_string()] {
                 ensure!(
                     log.contains(&format!("announced endpoint {mac}")),
-                    "node {node} does not name the lie about {mac}"
+                    "node {node} did not log the invalid record for {mac}"
                 );
             }
             Ok(())
         })?;
-        for (origin, name) in [("its own", "moved"), ("a stranger's", "absurd")] {
+        for (origin, name) in [("forged", "moved"), ("out-of-range", "absurd")] {
             let all = cluster
                 .json(node, &["endpoint", "ls", "--all"])?
                 .to_string();
             ensure!(
                 !all.contains(name),
-                "node {node} believes {origin} lie: {all}"
+                "node {node} accepted the {origin} record: {all}"
             );
         }
     }
     unchanged()?;
     assert_memory_bounded(&cluster, &VICTIMS, &memory_before)?;
 
-    // With its next start a member has another key for its datagrams, and is heard again.
+    // A restarted member uses a new key for its datagrams, so the other node accepts them again.
     let mut agents = cluster.agents.iter_mut();
     let restarted = agents.find(|agent| agent.node == 2).context("node 2")?;
     restarted.stop()?;
@@ -803,11 +817,11 @@ fn malicious_member_can_change_only_its_own_records() -> Result<()> {
         let has_b = format_entries(&all, &["name"], None)
             .iter()
             .any(|line| line.contains("\"b\""));
-        ensure!(!has_b, "node 1 does not hear that b is gone: {all}");
+        ensure!(!has_b, "node 1 has not learned that b was detached: {all}");
         Ok(())
     })?;
 
-    // Put out, it has nothing left.
+    // After the attacker is evicted, its records are removed and its requests are rejected.
     cluster.overlay(1, &["node", "rm", "--force", "--yes", "node-3"])?;
     for node in VICTIMS {
         eventually(SETTLE_TIMEOUT, || {
@@ -825,7 +839,7 @@ fn malicious_member_can_change_only_its_own_records() -> Result<()> {
     let request = MemberRequest::PullView { have: None };
     ensure!(
         attacker.request(wire, "node-1", &[request]).is_err(),
-        "it is still answered"
+        "the evicted node still gets responses"
     );
     Ok(())
 }
@@ -837,7 +851,7 @@ fn incompatible_protocol_version_is_reported_on_both_sides() -> Result<()> {
         cluster.agent_mut(node)?.start()?;
     }
     cluster.init(1, &[])?;
-    // A node of a release to come calls a manager.
+    // Connect to a manager with the protocol version of a future release.
     let wire = &cluster.lab.node(2)?.netns;
     let manager = SocketAddr::new(cluster.address(1)?, CONTROL_PORT);
     let response = wire.enter(|| request(manager, b"overlay-member/9", None, b"hello"))?;
@@ -851,12 +865,12 @@ fn incompatible_protocol_version_is_reported_on_both_sides() -> Result<()> {
         let expected = "uses protocol overlay-member/9 and this node uses overlay-member/1";
         ensure!(
             log.contains(expected),
-            "the manager does not say why: {log}"
+            "the manager did not log the reason: {log}"
         );
         Ok(())
     })?;
 
-    // A node of this release joins a manager of one: it answers the hello with an alert.
+    // Join a fake manager of a future release, which responds to the ClientHello with an alert.
     let token = cluster.token(1, "worker")?;
     let elsewhere = SocketAddr::new(cluster.address(2)?, 9000);
     let listener = wire.enter(|| TcpListener::bind(elsewhere))??;
@@ -867,7 +881,7 @@ fn incompatible_protocol_version_is_reported_on_both_sides() -> Result<()> {
             stream.read_exact(&mut header)?;
             let mut hello = vec![0; usize::from(u16::from_be_bytes([header[3], header[4]]))];
             stream.read_exact(&mut hello)?;
-            // RFC 8446 section 6: an alert, fatal, no_application_protocol.
+            // A fatal `no_application_protocol` alert (RFC 8446 section 6).
             stream.write_all(&[21, 3, 3, 0, 2, 2, 120])?;
             Ok(())
         });
