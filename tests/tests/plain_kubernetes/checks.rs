@@ -1,4 +1,4 @@
-//! What a pod network must do, asked of a cluster with the Nodes 2 and 3.
+//! Connectivity checks for the pod network of a cluster with the Nodes `node-2` and `node-3`.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -10,9 +10,10 @@ use overlay_tests::{
 
 pub const DNS_MANIFEST: &str = include_str!("dns.yaml");
 pub const PODS_MANIFEST: &str = include_str!("pods.yaml");
-/// The ClusterIP of their service.
+/// The ClusterIP of the Service `web` in [`PODS_MANIFEST`].
 pub const WEB_CLUSTER_IP: &str = "10.96.1.1";
-/// For busybox, whose `wget` has no time limit that works.
+/// A `wget` command wrapped in `timeout`, because the timeout option of BusyBox's `wget` does not
+/// work.
 pub const WGET: &str = "timeout 60 wget -qO-";
 
 pub struct Pod {
@@ -20,7 +21,7 @@ pub struct Pod {
     pub addresses: Vec<String>,
 }
 
-/// The one of a DaemonSet on a Node, when it is ready.
+/// Waits until the pod with the label `app` on `node` is ready, and returns it.
 pub fn wait_for_pod(cluster: &Kubernetes, app: &str, node: u32) -> Result<Pod> {
     eventually(SETTLE_TIMEOUT, || {
         let all = cluster.get(&format!(
@@ -43,7 +44,7 @@ pub fn wait_for_pod(cluster: &Kubernetes, app: &str, node: u32) -> Result<Pod> {
 }
 
 impl Pod {
-    /// Runs a line of shell by `kubectl exec`.
+    /// Runs a shell command in the pod with `kubectl exec`.
     pub fn shell(&self, cluster: &Kubernetes, line: &str) -> Result<String> {
         cluster.kubectl(&format!("exec {} -- sh -ec '{line}'", self.name))
     }
@@ -57,12 +58,13 @@ pub fn shell_loop(count: u32, line: &str) -> String {
     format!("for _ in $(seq {count}); do {line}; done")
 }
 
-/// The lines that differ, in one.
+/// Returns the distinct lines of `text`, sorted and joined with commas.
 pub fn distinct_lines(text: &str) -> String {
     Vec::from_iter(BTreeSet::from_iter(text.lines())).join(", ")
 }
 
-/// Agents and kube-proxy hear of a change a moment later.
+/// Waits until the distinct lines of `query`'s output equal `expected`. Retries are needed because
+/// the agents and kube-proxy apply changes asynchronously.
 pub fn wait_for_output(
     label: &str,
     expected: &str,
@@ -113,11 +115,11 @@ pub fn check_pod_network(cluster: &Kubernetes) -> Result<()> {
         ),
         ("another host", format!("{WGET} 192.0.2.3:8090"), "a host"),
         (
-            "the way out",
+            "egress",
             format!("ping -c1 -W9 {EXTERNAL_IP} >/dev/null; echo ok"),
             "ok",
         ),
-        // Small answers arrive with a wrong MTU, too.
+        // Use a large response, because small responses arrive even if the MTU is wrong.
         ("20 MB", format!("{WGET} {far_web}/big | wc -c"), "20000000"),
         (
             "20 MB by ClusterIP",
@@ -241,9 +243,10 @@ pub fn check_pod_network(cluster: &Kubernetes) -> Result<()> {
             shell_loop(12, &format!("{curl} 192.0.2.2:30080")),
             BOTH_BACKENDS,
         ),
-        // Between the nodes' own addresses, and so in clear: not the text that the capture is searched for.
+        // Traffic between the nodes' own addresses is unencrypted, so fetch a page without the text
+        // that `encrypted_kubernetes` searches for in its capture.
         (
-            "another's NodePort",
+            "another Node's NodePort",
             2,
             shell_loop(
                 12,

@@ -1,4 +1,4 @@
-//! Packets for unassigned ClusterIPs stay on their node.
+//! Tests that packets for unassigned ClusterIPs never leave their node.
 
 use anyhow::{Result, ensure};
 use overlay_tests::{
@@ -13,7 +13,8 @@ const UNASSIGNED: &str = "10.96.9.9";
 /// An address outside every possible Service CIDR of the cluster.
 const OUTSIDE: &str = "10.112.9.9";
 
-/// Waits until a query from `run` reaches the wire for [`OUTSIDE`], and none does for [`UNASSIGNED`].
+/// Sends DNS queries through `run` until the query to [`OUTSIDE`] appears on the underlay and the
+/// query to [`UNASSIGNED`] does not.
 fn assert_unassigned_dropped(
     cluster: &Kubernetes,
     run: impl Fn(&str) -> Result<String>,
@@ -30,12 +31,14 @@ fn assert_unassigned_dropped(
     })
 }
 
-/// For a cluster that reports its Service CIDR.
+/// Checks that a Node's own packets to an unassigned ClusterIP are dropped. The cluster must report
+/// its Service CIDR.
 pub fn check_dropped_from_node(cluster: &Kubernetes) -> Result<()> {
     assert_unassigned_dropped(cluster, |line| cluster.host(2)?.shell(line))
 }
 
-/// For a cluster without the ServiceCIDR API, and without `service_subnets`.
+/// Checks that a pod's packets to an unassigned ClusterIP are dropped in a cluster that has neither
+/// the ServiceCIDR API nor the `service_subnets` setting.
 pub fn check_dropped_from_pod(cluster: &Kubernetes) -> Result<()> {
     cluster.apply(&PODS_MANIFEST.replace("10.96.1.1", "10.96.200.1"))?;
     let client = wait_for_pod(cluster, "client", 2)?;

@@ -18,7 +18,8 @@ use serde_json::{Value, json};
 
 use super::{DISABLE_ENCRYPTION, bridge_config};
 
-/// The rest of a pod's start is the same with each plugin, and varies by more than this takes.
+/// Measures only the CNI ADD call. The rest of a pod's startup is the same for both plugins, and
+/// its variance would hide the difference.
 #[test]
 #[ignore = "a measurement"]
 fn a_pod_starts_about_as_fast_as_with_the_stock_bridge() -> Result<()> {
@@ -65,14 +66,16 @@ fn a_pod_starts_about_as_fast_as_with_the_stock_bridge() -> Result<()> {
     })
 }
 
-/// Each pod is behind one of 1,000 services. The agent is the leader, which watches all Nodes.
+/// Each pod is a backend of one of 1,000 services. The measured agent is the leader, which watches
+/// all Nodes.
 #[test]
 #[ignore = "a measurement"]
 fn an_agent_is_small_with_1000_nodes_and_30000_pods() -> Result<()> {
     Kubernetes::run(KubernetesRelease::Newest, 1, |cluster| {
         cluster.install(&[DISABLE_ENCRYPTION])?;
         cluster.kubectl("wait --for=condition=Ready nodes --all --timeout=200s")?;
-        // They would clear away what does not run.
+        // Stop the controllers, which would delete the fake Nodes and pods because they are not
+        // running.
         cluster.host_mut(1)?.kill("kube-controller-manager")?;
         cluster.host_mut(1)?.kill("kube-scheduler")?;
         let report = |when: &str| {
@@ -111,7 +114,7 @@ fn an_agent_is_small_with_1000_nodes_and_30000_pods() -> Result<()> {
             })
         };
         has_all()?;
-        report("as they came")?;
+        report("after incremental updates")?;
         let first = cluster.agent_pid(2)?;
         cluster.host(2)?.shell(&format!("kill {first}"))?;
         eventually(SETTLE_TIMEOUT, || {
@@ -120,11 +123,12 @@ fn an_agent_is_small_with_1000_nodes_and_30000_pods() -> Result<()> {
         })?;
         thread::sleep(Duration::from_secs(30));
         has_all()?;
-        report("after a start")
+        report("after a restart")
     })
 }
 
-/// A Node, 30 pods, and their service; each with the path where it is made.
+/// Returns a fake Node with 30 pods, a Service and an EndpointSlice. Each object is paired with the
+/// API path at which to create it.
 fn api_objects(number: u32) -> Vec<(&'static str, Value)> {
     let name = format!("n{number}");
     let images = (0..50).map(

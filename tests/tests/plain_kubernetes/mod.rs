@@ -1,4 +1,4 @@
-//! The overlay as the pod network of a real Kubernetes.
+//! Tests the overlay as the pod network of a real Kubernetes cluster.
 
 pub mod checks;
 pub mod cluster_ips;
@@ -22,7 +22,7 @@ use self::checks::{
 
 pub const DISABLE_ENCRYPTION: (&str, &str) = ("encrypted = true", "encrypted = false");
 
-/// What `overlay status` finds wrong on a Node.
+/// Returns the problem messages from `overlay status` on a Node, one per line.
 fn problems(cluster: &Kubernetes, node: u32) -> Result<String> {
     let status = cluster.overlay(node, "status")?;
     let all = status["problems"].as_array().context("no list")?.iter();
@@ -45,7 +45,7 @@ fn pod_network_installs_and_survives_component_outages() -> Result<()> {
         cluster.install(&[DISABLE_ENCRYPTION])?;
         check_pod_starts_without_manager(cluster)?;
         check_pod_network(cluster)?;
-        // A second time changes nothing.
+        // Installing again changes nothing.
         cluster.install(&[DISABLE_ENCRYPTION])?;
         wait_for_output("status", "", || {
             Ok(problems(cluster, 2)? + &problems(cluster, 3)?)
@@ -87,14 +87,16 @@ fn check_endpoint_labels(cluster: &Kubernetes) -> Result<()> {
         let all = all.as_array().context("no list")?.iter();
         Ok(Vec::from_iter(all.filter_map(|it| it["name"].as_str())).join("\n"))
     };
-    wait_for_output("of a pod", "first", || names_with("app=first"))?;
+    wait_for_output("pod label", "first", || names_with("app=first"))?;
     cluster.kubectl("label --overwrite pod first app=second")?;
-    wait_for_output("a changed one", "first", || names_with("app=second"))?;
+    wait_for_output("changed label", "first", || names_with("app=second"))?;
     cluster.kubectl("label namespace kube-system team=core")?;
     let dns = cluster.kubectl("get pods -n kube-system -o jsonpath='{.items[0].metadata.name}'")?;
-    wait_for_output("of a namespace", &dns, || names_with("namespace:team=core"))?;
+    wait_for_output("namespace label", &dns, || {
+        names_with("namespace:team=core")
+    })?;
     cluster.kubectl("delete pod first")?;
-    wait_for_output("a pod that has ended", "", || names_with("app=second"))
+    wait_for_output("deleted pod", "", || names_with("app=second"))
 }
 
 fn check_unassigned_cluster_ip_dropped(cluster: &Kubernetes) -> Result<()> {
@@ -150,7 +152,8 @@ fn check_rolling_restart_is_lossless(cluster: &Kubernetes) -> Result<()> {
     Ok(())
 }
 
-/// Not even the agent that starts meanwhile forgets a service. kubelet starts a static pod while it is away.
+/// Checks that services keep working while the API server is down, even if the agent restarts
+/// meanwhile. The client is a static pod, which the kubelet can start without the API server.
 fn check_api_server_outage(cluster: &mut Kubernetes) -> Result<()> {
     let agent = cluster.agent_pid(2)?;
     cluster.without_api_server(|cluster| {
@@ -201,7 +204,7 @@ fn check_api_server_outage(cluster: &mut Kubernetes) -> Result<()> {
     })
 }
 
-/// The former network is the stock bridge, with routes between the hosts.
+/// The cluster migrates from the stock bridge plugin with static routes between the hosts.
 #[test]
 fn running_cluster_migrates_node_by_node() -> Result<()> {
     Kubernetes::run(KubernetesRelease::Newest, 2, |cluster| {

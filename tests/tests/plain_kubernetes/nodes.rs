@@ -1,4 +1,4 @@
-//! Nodes come and go, and the cluster of agents follows.
+//! Tests that the overlay's membership tracks Kubernetes Nodes as they are added, lost and deleted.
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
@@ -12,7 +12,8 @@ use super::{
     problems, security,
 };
 
-/// Waits until a Node's agent lists these members, by number, with `m` for a manager and `?` for one that is not ready.
+/// Waits until the agent on `node` lists exactly the members in `expected`, such as `"2m 3 4?"`.
+/// Each entry is a node number, followed by `m` for a manager and `?` for a node that is not ready.
 pub fn wait_for_members(cluster: &Kubernetes, node: u32, expected: &str) -> Result<()> {
     eventually(SETTLE_TIMEOUT, || {
         let all = cluster.overlay(node, "node ls")?;
@@ -31,7 +32,7 @@ pub fn wait_for_members(cluster: &Kubernetes, node: u32, expected: &str) -> Resu
     })
 }
 
-/// Waits until so many managers have a vote.
+/// Waits until `node` reports `expected` voting managers.
 pub fn wait_for_voters(cluster: &Kubernetes, node: u32, expected: u32) -> Result<()> {
     let voters = || Ok(cluster.overlay(node, "status")?["managers"]["voters"].to_string());
     wait_for_output("voters", &expected.to_string(), voters)
@@ -42,7 +43,8 @@ pub fn label_as_control_plane(cluster: &Kubernetes, node: u32) -> Result<()> {
     eventually(SETTLE_TIMEOUT, || cluster.kubectl(&label)).map(drop)
 }
 
-/// A pod of one Node and the host reach one of another; its address.
+/// Checks that both a pod and the host on Node `from` can reach a pod on Node `to`. Returns the
+/// target pod's address and port.
 fn check_pod_reachable(cluster: &Kubernetes, from: u32, to: u32) -> Result<String> {
     cluster.apply(PODS_MANIFEST)?;
     let expected = format!("pod of node-{to}");
@@ -61,7 +63,8 @@ fn check_pod_reachable(cluster: &Kubernetes, from: u32, to: u32) -> Result<Strin
 fn membership_tracks_nodes_and_survives_control_plane_replacement() -> Result<()> {
     Kubernetes::run(KubernetesRelease::Newest, 3, |cluster| {
         label_as_control_plane(cluster, 2)?;
-        // As a cloud has it until there is a network, and kubeadm's choice of subnets.
+        // Set `NetworkUnavailable`, as a cloud provider does until a pod network is installed. Also
+        // provide the pod subnet in the kube-proxy ConfigMap, as kubeadm does.
         let unavailable =
             r#"{"status":{"conditions":[{"type":"NetworkUnavailable","status":"True"}]}}"#;
         eventually(SETTLE_TIMEOUT, || {
@@ -84,7 +87,8 @@ fn membership_tracks_nodes_and_survives_control_plane_replacement() -> Result<()
         })?;
         security::check_token_alone_is_insufficient(cluster, 4, 2)?;
 
-        // A worker is the third manager, so that the old node may go without a word.
+        // With two control-plane Nodes, a worker is promoted as the third manager. The quorum then
+        // survives the sudden loss of the old Node.
         label_as_control_plane(cluster, 3)?;
         wait_for_members(cluster, 3, "2m 3m 4m")?;
         wait_for_voters(cluster, 3, 3)?;
@@ -94,10 +98,10 @@ fn membership_tracks_nodes_and_survives_control_plane_replacement() -> Result<()
         cluster.kubectl("delete node node-2")?;
         wait_for_members(cluster, 3, "3m 4")?;
 
-        // The autoscaler brings a new one with the same address.
+        // Simulate an autoscaler that adds a new Node with the same address.
         cluster.power_on(2, None)?;
         wait_for_members(cluster, 3, "2 3m 4")?;
-        // One is away, and comes back without its disk.
+        // A Node fails and returns with an empty disk.
         cluster.destroy(4)?;
         wait_for_members(cluster, 3, "2 3m 4?")?;
         cluster.power_on(4, None)?;
@@ -105,7 +109,7 @@ fn membership_tracks_nodes_and_survives_control_plane_replacement() -> Result<()
 
         security::wait_for_new_ca_root(cluster, 3, &known_to_manager)?;
 
-        // One is deleted while it is off, and comes back with its disk.
+        // A Node is deleted while it is powered off, and returns with its old disk.
         let known_to_worker = security::join_token(cluster, 3, "worker")?;
         let disk = cluster.power_off(2)?;
         cluster.kubectl("delete node node-2")?;
@@ -128,7 +132,7 @@ fn deleted_running_node_is_evicted_and_rejoins_when_recreated() -> Result<()> {
         cluster.install(&[DISABLE_ENCRYPTION])?;
         wait_for_members(cluster, 2, "2m 3")?;
         let before = cluster.overlay(3, "status")?["node"]["id"].clone();
-        // Or it would end the agent's pod.
+        // Stop the kubelet, which would terminate the agent's pod when the Node is deleted.
         let kubelet = cluster.host_mut(3)?.kill("kubelet")?;
         cluster.kubectl("delete node node-3")?;
         wait_for_members(cluster, 2, "2m")?;

@@ -1,4 +1,5 @@
-//! What root on a worker can do through the API server, and what deleting a Node revokes.
+//! Tests that root on a worker cannot change the cluster through the API server, and that deleting
+//! a Node revokes its credentials.
 
 use std::{
     io::{Write as _, stdout},
@@ -50,7 +51,8 @@ fn is_forbidden(cluster: &Kubernetes, arguments: &str) -> Result<bool> {
     Ok(output.to_lowercase().contains("forbidden"))
 }
 
-/// Tries every credential that root on `worker` finds: the tokens of its pods, and that of its kubelet.
+/// Checks that no credential available to root on `worker` can change the cluster. This covers the
+/// service account tokens of its pods and the identity of its kubelet.
 pub fn check_worker_cannot_change_cluster(
     cluster: &Kubernetes,
     worker: u32,
@@ -69,7 +71,7 @@ pub fn check_worker_cannot_change_cluster(
             "{agent} -n {namespace} auth can-i --list --no-headers"
         ))?;
         ensure!(rules.contains("nodes"), "{rules}");
-        // Every user may ask the API server about their own permissions.
+        // Skip the `selfsubject*` rules, which let every user query their own permissions.
         for rule in rules.lines().filter(|it| !it.starts_with("selfsubject")) {
             let verbs = rule
                 .rsplit('[')
@@ -127,7 +129,7 @@ pub fn join_token(cluster: &Kubernetes, manager: u32, role: &str) -> Result<Stri
     })
 }
 
-/// Waits until the cluster has another CA root than the one that `token` names.
+/// Waits until the cluster's CA root differs from the root that `token` identifies.
 pub fn wait_for_new_ca_root(cluster: &Kubernetes, manager: u32, token: &str) -> Result<()> {
     let old = token.parse::<JoinToken>()?.root;
     eventually(SETTLE_TIMEOUT, || {
@@ -140,8 +142,8 @@ pub fn wait_for_new_ca_root(cluster: &Kubernetes, manager: u32, token: &str) -> 
     })
 }
 
-/// Joins from `host` without running an agent, and without the label that names a Node. `number` makes the member's
-/// address unique.
+/// Sends a join request from `host` without running an agent, and without the label that identifies
+/// a Node. `number` makes the new member's address unique.
 fn join(
     cluster: &Kubernetes,
     host: u32,
@@ -171,7 +173,8 @@ fn join(
     })
 }
 
-/// A worker can read the join token. That does not let it join under another name, or as a manager.
+/// Checks that a join token, which any worker can read, does not allow joining under another name
+/// or as a manager.
 pub fn check_token_alone_is_insufficient(
     cluster: &Kubernetes,
     worker: u32,
@@ -191,7 +194,8 @@ pub fn check_token_alone_is_insufficient(
     Ok(())
 }
 
-/// A managed cluster has no control-plane Nodes.
+/// Checks the assignment of manager and worker roles in a managed cluster, which has no
+/// control-plane Nodes.
 pub fn check_managed_cluster_roles(release: KubernetesRelease) -> Result<()> {
     Kubernetes::run(release, 4, |cluster| {
         cluster.install(&[DISABLE_ENCRYPTION])?;
@@ -215,13 +219,15 @@ pub fn check_managed_cluster_roles(release: KubernetesRelease) -> Result<()> {
         wait_for_voters(cluster, managers[0], 3)?;
         check_worker_cannot_change_cluster(cluster, worker, managers[0])?;
 
-        // After an upgrade from 0.4, no Node has the label. The managers stay the same.
+        // Simulate an upgrade from 0.4, after which no Node has the role label. The set of managers
+        // must not change.
         cluster.kubectl(&format!("label nodes --all {ROLE_LABEL}-"))?;
         cluster.kubectl("-n overlay-system rollout restart deployment/ovl-bootstrap")?;
         check_worker_cannot_change_cluster(cluster, worker, managers[0])?;
         ensure!(with_role("manager")? == managers);
 
-        // An autoscaler cordons a manager, which is demoted, and then deletes it.
+        // Simulate an autoscaler that cordons a manager and then deletes it. The cordon must demote
+        // the manager.
         let (leaving, staying) = (managers[0], managers[1]);
         let manager_token = eventually(SETTLE_TIMEOUT, || {
             let file = "cat /run/overlay/kubernetes/manager-token";
@@ -259,7 +265,7 @@ fn deleting_a_hundred_nodes_evicts_them_with_few_key_rotations() -> Result<()> {
         );
         cluster.install(&[DISABLE_ENCRYPTION, external])?;
         wait_for_members(cluster, 2, "2m")?;
-        // It would create an agent pod for each of the Nodes.
+        // Stop the controller manager, which would create an agent pod for each fake Node.
         cluster.host_mut(1)?.kill("kube-controller-manager")?;
         let node = |number| {
             format!(

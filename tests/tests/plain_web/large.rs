@@ -1,4 +1,5 @@
-//! The page with 2 to 1,000 made-up hosts, on screens of all kinds.
+//! Tests the web UI with mock clusters of 2 to 1,000 hosts, at several screen sizes and in both
+//! colour schemes.
 
 use anyhow::{Result, ensure};
 use overlay_tests::{
@@ -36,7 +37,7 @@ fn map_is_readable_from_two_to_a_thousand_hosts_on_any_screen() -> Result<()> {
             let elements = browser.texts("#map [role=button]")?.len();
             ensure!(
                 (2..220).contains(&elements),
-                "{elements} things of {hosts} hosts"
+                "{elements} map elements for {hosts} hosts"
             );
             browser.save_screenshot(&format!("{hosts}-{name}"))?;
         }
@@ -47,7 +48,7 @@ fn map_is_readable_from_two_to_a_thousand_hosts_on_any_screen() -> Result<()> {
             1000 => check_navigation_with_a_thousand_hosts(&browser)?,
             _ => {}
         }
-        // The page would say that `overlay web` has ended.
+        // Navigate away first, or the web UI would report that `overlay web` has exited.
         browser.open("about:blank")?;
     }
     Ok(())
@@ -64,9 +65,12 @@ fn check_names_are_escaped(browser: &Browser) -> Result<()> {
     browser.wait_for_text("#details h2", &[&shown], UI_TIMEOUT)?;
     browser.click("a[href='#containers']")?;
     browser.wait_for_text("tbody tr", &[&shown], UI_TIMEOUT)?;
-    ensure!(browser.texts("b")?.is_empty(), "a name has become markup");
+    ensure!(
+        browser.texts("b")?.is_empty(),
+        "a name was rendered as HTML"
+    );
     browser.click("#theme")?;
-    ensure!(is_dark(browser)?, "the button does not switch");
+    ensure!(is_dark(browser)?, "the button does not switch the theme");
     Ok(())
 }
 
@@ -113,7 +117,7 @@ fn check_navigation_with_a_thousand_hosts(browser: &Browser) -> Result<()> {
     )?;
     browser.press(ESCAPE)?;
 
-    // Groups open until there are hosts, and a host until there are containers.
+    // Drill down from groups to a host, and from the host to its containers.
     for _ in 0..2 {
         browser.click("#map [data-open*='group'] .name")?;
         assert_layout_ok(browser)?;

@@ -1,4 +1,4 @@
-//! The page against three hosts: it says what their containers do, and what befalls them.
+//! Tests that the web UI shows the container traffic and the events of a real three-node cluster.
 
 use std::{
     fs::File,
@@ -24,7 +24,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::{UI_TIMEOUT, WebProcess, assert_layout_ok, selector_for};
 use crate::plain_services::ServiceFixture;
 
-/// Within which the page shows what happens.
+/// Maximum time until the web UI must show a change in the cluster.
 const MAX_UPDATE_DELAY: Duration = Duration::from_secs(2);
 const MARKUP: &str = "<img src=x onerror=alert(1)>";
 
@@ -64,7 +64,10 @@ fn web_ui_shows_container_traffic_and_cluster_events() -> Result<()> {
 
     let process = Pid::from_raw(web.process.id().try_into()?).context("no process")?;
     kill_process(process, Signal::INT)?;
-    ensure!(web.process.wait()?.success(), "Ctrl-C is an ordinary end");
+    ensure!(
+        web.process.wait()?.success(),
+        "Ctrl-C must exit with status 0"
+    );
     browser
         .wait_for_text(
             "#trouble",
@@ -88,7 +91,7 @@ fn check_access_control(cluster: &Cluster, address: &str) -> Result<()> {
     let outside = SocketAddr::new(cluster.address(1)?, socket.port());
     ensure!(
         host.enter(|| TcpStream::connect(outside))?.is_err(),
-        "not on loopback alone"
+        "the web UI is reachable on a non-loopback address"
     );
 
     let (status, error) =
@@ -97,7 +100,8 @@ fn check_access_control(cluster: &Cluster, address: &str) -> Result<()> {
         status == 1 && error.contains("the port is already in use"),
         "{error}"
     );
-    // By its descriptor, because the directories above it may be closed to others.
+    // Execute the binary through a file descriptor, because an unprivileged user may lack access to
+    // its parent directories.
     let program = File::open(overlay_binary()?)?;
     let mut unprivileged = Command::new(format!("/proc/self/fd/{}", program.as_raw_fd()));
     unprivileged
@@ -112,7 +116,8 @@ fn check_access_control(cluster: &Cluster, address: &str) -> Result<()> {
     Ok(())
 }
 
-/// Waits until the panel has a rate under this name that is about so many Mbit/s, with the headers.
+/// Waits until the details panel shows a rate of about `megabits` Mbit/s under the label `name`.
+/// The tolerance allows for packet headers.
 fn wait_for_rate(browser: &Browser, name: &str, megabits: f64) -> Result<()> {
     eventually(UI_TIMEOUT, || {
         let (names, values) = (browser.texts("#details dt")?, browser.texts("#details dd")?);
@@ -120,7 +125,7 @@ fn wait_for_rate(browser: &Browser, name: &str, megabits: f64) -> Result<()> {
             .iter()
             .zip(&values)
             .find(|(it, _)| *it == name)
-            .context("no such fact")?;
+            .context("the details panel has no such entry")?;
         let shown = match value.split_once(' ') {
             Some((number, "Mbit/s")) => number.parse()?,
             Some((number, "kbit/s")) => number.parse::<f64>()? / 1000.0,
@@ -229,7 +234,7 @@ fn check_list_search(browser: &Browser, fixture: &ServiceFixture) -> Result<()> 
         );
         ensure!(
             browser.texts("main img")?.is_empty(),
-            "a label has become markup"
+            "a label was rendered as HTML"
         );
         browser.press("zz")?;
         browser.wait_for_text("main", &["Nothing matches"], UI_TIMEOUT)?;
@@ -269,7 +274,7 @@ fn check_live_updates(browser: &Browser, cluster: &Cluster) -> Result<()> {
         browser
             .wait_for_text(selector, parts, MAX_UPDATE_DELAY)
             .context(label.to_owned())?;
-        // Not by `println!`, which only a failure shows.
+        // The test harness shows `println!` output only on failure, so write to stdout directly.
         anyhow::Ok(writeln!(
             std::io::stdout(),
             "{label}: {:?}",
@@ -280,7 +285,8 @@ fn check_live_updates(browser: &Browser, cluster: &Cluster) -> Result<()> {
     promptly("a rotation", "#details", &["Key rotation started: epoch 2"])?;
     browser.wait_for_text("#keys", &["epoch 2"], UI_TIMEOUT)?;
 
-    // Between two hosts that both still answer the one that is asked.
+    // Block the data path between nodes 2 and 3. Both still respond to node 1, which serves the web
+    // UI.
     let line = format!(
         "#map {}",
         selector_for(&["line", "node-2", "node-3", "plain"])

@@ -1,4 +1,4 @@
-//! An agent that tells of a made-up shop of any size, the same each time.
+//! A mock agent API that serves deterministic data for a fictional cluster of any size.
 
 use std::{
     collections::BTreeMap,
@@ -15,22 +15,24 @@ use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
 const TIME: &str = "2026-03-02T09:30:00Z";
-/// The last is in the plain network.
+/// The base names of the mock containers. Only `backup` containers are in the unencrypted network.
 const KINDS: [&str; 8] = [
     "web", "api", "postgres", "search", "cache", "queue", "billing", "backup",
 ];
 const ZONES: [&str; 8] = [
     "ams-1", "ams-2", "fra-1", "fra-2", "fra-3", "lon-1", "par-1", "par-2",
 ];
-/// Of the second host, as `docker` or a member that lies could give it.
+/// A container name with HTML markup and a bidirectional override, as Docker or a malicious member
+/// could supply. A container on the second host uses it.
 pub const MALICIOUS_NAME: &str = "<b onclick=alert(1)>\u{202e}gpj";
 
-/// Two containers, each by its host and its place there, and the bytes that each sends in a second.
+/// Traffic between two containers: each container as (host, index on that host), and the bytes per
+/// second that each sends.
 struct Conversation([(usize, usize); 2], [u64; 2]);
 
 struct MockCluster {
     hosts: usize,
-    /// By host.
+    /// The conversations of each host, indexed by host number.
     conversations: Vec<Vec<Conversation>>,
 }
 
@@ -74,7 +76,7 @@ impl MockCluster {
         let mut conversations: Vec<Vec<_>> = (0..hosts).map(|_| Vec::new()).collect();
         for host in 0..hosts {
             for index in 0..container_count(host) - 1 {
-                // Most hosts talk to a few that many talk to.
+                // Skew the choice of partner, so that a few hosts receive most of the connections.
                 let other = match kind((host, index)) {
                     "backup" => host / 20 * 20 + usize::from(host % 20 == 0),
                     _ => (rng.random::<f64>().powi(2) * hosts as f64) as usize * 7 % hosts,
@@ -99,7 +101,8 @@ impl MockCluster {
         }
     }
 
-    /// In all but the smallest clusters one host is lost, and one has a full link.
+    /// Returns whether `host` is the one unreachable host that every cluster of more than three
+    /// hosts has.
     fn is_unreachable(&self, host: usize) -> bool {
         self.hosts > 3 && host == self.hosts * 7 / 10
     }
@@ -147,7 +150,8 @@ impl MockCluster {
             })
         });
         let (mut links, containers): (Vec<_>, Vec<_>) = (links.collect(), containers.collect());
-        // As an agent lists them. The first host is the one that is asked.
+        // Sort and truncate the links as a real agent does. Host 0 is the queried host and has a
+        // higher limit.
         let max_links = if host == 0 {
             200
         } else {
@@ -246,12 +250,12 @@ impl MockCluster {
     }
 }
 
-/// As the agent would write it.
+/// Round-trips `value` through the API type `T`, to produce the JSON that a real agent would send.
 fn to_api_json<T: Serialize + DeserializeOwned>(value: Value) -> Result<String> {
     Ok(serde_json::to_string(&serde_json::from_value::<T>(value)?)?)
 }
 
-/// Answers at this socket for as long as the test runs.
+/// Serves the API of a mock cluster with `hosts` hosts on `socket`, until the test process exits.
 pub fn serve(socket: &Path, hosts: usize) -> Result<()> {
     let (responses, listener) = (
         MockCluster::new(hosts).responses()?,

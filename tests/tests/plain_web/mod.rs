@@ -1,6 +1,7 @@
-//! The page of `overlay web` in Chromium: against running hosts, and against made-up clusters that no machine could hold.
+//! Tests the web UI (`overlay web`) in Chromium, against a real cluster and against mock clusters
+//! that are too large to run on one machine.
 //!
-//! With `OVERLAY_PICTURES=DIRECTORY` the tests keep pictures of it there.
+//! Set `OVERLAY_PICTURES=DIRECTORY` to save screenshots in that directory.
 
 mod large;
 mod live_cluster;
@@ -21,10 +22,11 @@ use overlay_tests::{
 };
 use serde_json::json;
 
-/// For what has no promised time, on a busy machine.
+/// Timeout for UI changes that have no specified deadline. It is generous because the machine may
+/// be busy.
 const UI_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A running `overlay web`.
+/// A running `overlay web` process, killed on drop.
 struct WebProcess {
     process: Child,
     address: String,
@@ -55,13 +57,14 @@ impl Drop for WebProcess {
     }
 }
 
-/// The selector of what a click selects by these names, its kind first.
+/// Returns the CSS selector for a selectable element. `names` is the element's kind, followed by
+/// the names that identify it.
 fn selector_for(names: &[&str]) -> String {
     format!("[data-select='{}']", json!(names))
 }
 
-/// Nothing has failed or was fetched from elsewhere, the page is no wider than the screen, and on the map no card or rate covers
-/// another and no name leaves the map.
+/// Checks that the web UI has no console errors, loads no external resources and fits the screen
+/// width. Also checks that no cards or labels on the map overlap or extend beyond the map.
 fn assert_layout_ok(browser: &Browser) -> Result<()> {
     let faults = "(() => {
         const boxes = (selector) => [...document.querySelectorAll(selector)].map((it) => it.getBoundingClientRect());
@@ -90,7 +93,7 @@ fn assert_layout_ok(browser: &Browser) -> Result<()> {
 #[test]
 fn scripts_pass_format_lint_and_type_checks() -> Result<()> {
     let deno = std::env::var_os("OVERLAY_DENO")
-        .context("there is no deno: run this by `cargo xtask test plain_web`")?;
+        .context("deno is missing: run `cargo xtask test plain_web`")?;
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../overlay-agent/src/cli/web/page");
     for arguments in [&["fmt", "--check"][..], &["lint"], &["check", "main.js"]] {
         let mut check = Command::new(&deno);
