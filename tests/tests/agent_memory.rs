@@ -1,8 +1,12 @@
-//! What an agent holds for each endpoint of other nodes: gossip's record, what is believed and wanted, the map
-//! entries that the kernel is to have, the name. And what it holds for each peer of encrypted networks, in the middle
-//! of a rotation: the SAs of two epochs, in the rotation, in what is wanted and in what the kernel is to have. Counted
-//! by the allocator, so the figures are the same on any machine; `overlay-bench control --members` measures whole
-//! agents.
+//! Checks the agent's memory use per remote endpoint and per peer against fixed budgets.
+//!
+//! A remote endpoint costs its gossip record, its accepted and desired state, its compiled map
+//! entries and its DNS name. A peer of an encrypted network is measured during a key rotation, when
+//! the rotation state, the desired state and the compiled kernel objects each hold the SAs of two
+//! epochs.
+//!
+//! The numbers come from the allocator, so they are the same on every machine.
+//! `overlay-bench control --members` measures complete agents.
 
 use std::{
     collections::BTreeSet,
@@ -57,19 +61,19 @@ use overlay_ebpf::abi::{MacAddr, Vni};
 use overlay_tests::cluster::malicious_member::{MAX_RECORDS_PER_MESSAGE, encode_push, sign_record};
 use rand::{SeedableRng as _, rngs::StdRng};
 
-/// Other nodes, and the endpoints of each.
+/// Number of simulated remote nodes.
 const PEER_COUNT: u32 = 200;
 const ENDPOINTS_PER_PEER: u32 = 50;
-/// Bytes for each endpoint: 7 % more than the 486 that were measured with this line.
+/// Memory budget per remote endpoint: 7% above the measured 486 bytes.
 const ENDPOINT_BUDGET_BYTES: usize = 520;
 
-/// Bytes for each peer with one endpoint and 16 SAs (2 epochs, 2 directions, 4 lanes): 7 % more than the 9,003 that
-/// were measured with this line.
+/// Memory budget per peer with one endpoint and 16 SAs (2 epochs, 2 directions, 4 lanes): 7% above
+/// the measured 9,003 bytes.
 const PEER_BUDGET_BYTES: usize = 9_600;
-/// More than the messages of a rotation take.
+/// Number of message exchanges to simulate. A key rotation needs fewer than this.
 const ROUNDS: u32 = 20;
 
-/// Held by the test that counts: the allocator's counters are the process's.
+/// Serializes the tests, because the allocator's counters cover the whole process.
 static MEASUREMENT_LOCK: Mutex<()> = Mutex::new(());
 
 const TIME: Timestamp = Timestamp::from_secs(1_800_000_000);
@@ -130,7 +134,7 @@ fn memory_per_peer_during_rotation_is_within_budget() -> Result<()> {
     }
     drop(peers);
     let sas = retained.desired.peers.values().map(|peer| peer.sas.len());
-    ensure!(sas.eq((0..PEER_COUNT).map(|_| 16)), "not all SAs are there");
+    ensure!(sas.eq((0..PEER_COUNT).map(|_| 16)), "some SAs are missing");
     retained.objects = compile_objects(&retained.desired)?;
     ensure!(retained.objects.states.len() == 16 * PEER_COUNT as usize);
     let growth = allocated_bytes().saturating_sub(before);
@@ -139,7 +143,8 @@ fn memory_per_peer_during_rotation_is_within_budget() -> Result<()> {
     assert_within_budget(bytes_each, PEER_BUDGET_BYTES, "peer with its SAs")
 }
 
-/// Memory matters where a node has more than few peers.
+/// Returns the rotation settings of a large cluster, which does not double its lanes. Memory use
+/// only matters in large clusters.
 fn large_cluster_settings() -> rotation::RotationSettings {
     rotation::RotationSettings {
         max_peers_for_double_lanes: 0,
@@ -156,7 +161,7 @@ fn assert_within_budget(bytes_each: usize, budget: usize, subject: &str) -> Resu
     Ok(())
 }
 
-/// All that an agent keeps of what it was told, beside the member.
+/// The state that an agent derives from gossip and holds in addition to its `NodeMachine`.
 struct RetainedState {
     desired: Box<DataPlane>,
     objects: Objects,
@@ -164,7 +169,8 @@ struct RetainedState {
     names: DnsNames,
 }
 
-/// Takes the records in, plans with them, and keeps what the kernel would have then.
+/// Feeds gossip records to `machine`, and returns the resulting desired state, kernel objects and
+/// DNS names.
 fn ingest_records(machine: &mut NodeMachine, records: &[Vec<u8>]) -> Result<RetainedState> {
     let mut rng = StdRng::seed_from_u64(1);
     let mut now = Instant::from_start(Duration::ZERO);
@@ -195,7 +201,7 @@ fn ingest_records(machine: &mut NodeMachine, records: &[Vec<u8>]) -> Result<Reta
             NodeAction::Apply { data_plane, .. } => Some(data_plane),
             _ => None,
         });
-    let desired = plans.next_back().context("a plan")?;
+    let desired = plans.next_back().context("no desired state was produced")?;
     let objects = compile_objects(&desired)?;
     let names = DnsNames::build(
         machine.view(),
@@ -212,18 +218,19 @@ fn ingest_records(machine: &mut NodeMachine, records: &[Vec<u8>]) -> Result<Reta
     })
 }
 
-/// What the kernel is to have.
+/// Compiles the desired state into kernel objects.
 fn compile_objects(desired: &DataPlane) -> Result<Objects> {
     let compiled = compile(desired, &underlay_state(desired));
     Ok(compiled.map_err(|all| anyhow!("{all:?}"))?.objects)
 }
 
-/// Another node, of which nothing is counted: its rotation alone.
+/// A remote node that runs only the key rotation protocol. Its memory is excluded from the
+/// measurement.
 struct SimulatedPeer {
     key: NodeKey,
     cluster: ClusterId,
     rotation: Rotation,
-    /// Records that it has signed.
+    /// The counter of the last gossip record that this peer signed.
     record_counter: u64,
 }
 
@@ -269,7 +276,8 @@ impl SimulatedPeer {
     }
 }
 
-/// Everything that all have to say reaches whom it is for, and every kernel does what it is told.
+/// Delivers all pending messages between `machine` and `peers`, and reports every requested SA as
+/// installed.
 fn exchange_messages(
     machine: &mut NodeMachine,
     peers: &mut [SimulatedPeer],
@@ -337,14 +345,14 @@ fn exchange_messages(
     Ok(())
 }
 
-/// What the allocator has given out and not taken back.
+/// Returns the number of heap bytes that the process currently has allocated.
 fn allocated_bytes() -> usize {
-    // SAFETY: it reads the allocator's counters under the allocator's lock.
+    // SAFETY: `mallinfo2` only reads the allocator's counters, under the allocator's lock.
     let info = unsafe { libc::mallinfo2() };
     info.uordblks + info.hblkhd
 }
 
-/// The managers' log, and its network.
+/// The replicated state of a cluster with one network.
 struct LogFixture {
     state: LogState,
     vni: Vni,
@@ -416,7 +424,8 @@ impl LogFixture {
         }
     }
 
-    /// All other nodes, and what each tells of itself and so many endpoints.
+    /// Joins all remote nodes to the cluster, and returns their signed gossip records. Each node
+    /// announces itself and `endpoints` endpoints.
     fn join_peers(&mut self, endpoints: u32) -> Result<Vec<Vec<u8>>> {
         for number in 2..=PEER_COUNT + 1 {
             self.join(number)?;
@@ -432,7 +441,7 @@ impl LogFixture {
             .collect()
     }
 
-    /// Begins a rotation.
+    /// Starts a key rotation and returns the name of the new epoch.
     fn stage_epoch(&mut self) -> Result<EpochName> {
         let log = self.state.cluster().context("a cluster")?;
         let expected = log.epochs().current();
@@ -452,12 +461,12 @@ impl LogFixture {
         Ok(log.epochs().secrets(name)?.clone())
     }
 
-    /// What node 1 is told.
+    /// Returns the view of the cluster state that the managers send to node 1.
     fn view(&self) -> Result<ClusterView> {
         let log = self.state.cluster().context("a cluster")?;
         match log.view_update(&key(1).node_id(), None)? {
             ViewUpdate::Full(view) => Ok(*view),
-            ViewUpdate::Delta(_) => bail!("a whole view was asked for"),
+            ViewUpdate::Delta(_) => bail!("expected a full view, but got a delta"),
         }
     }
 }
@@ -496,7 +505,8 @@ fn new_machine(view: ClusterView) -> Result<NodeMachine> {
     )?)
 }
 
-/// All that a node tells of itself, with the counters of the records' versions.
+/// Returns the node record and `count` endpoint records of node `number`, each as (node number,
+/// version counter, body).
 fn record_bodies(number: u32, vni: Vni, block: IpNet, count: u32) -> Vec<(u32, u64, RecordBody)> {
     let node = RecordBody::Node(NodeRecord {
         vteps: vec![address(number).ip()],
@@ -523,7 +533,7 @@ fn record_bodies(number: u32, vni: Vni, block: IpNet, count: u32) -> Vec<(u32, u
         .collect()
 }
 
-/// A host that reaches every peer.
+/// Returns the underlay state of a host that has a route to every peer.
 fn underlay_state(desired: &DataPlane) -> UnderlayState {
     let route = |address| UnderlayRoute {
         next_hops: vec![Neighbour {

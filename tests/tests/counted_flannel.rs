@@ -1,4 +1,5 @@
-//! From pod to pod, beside flannel's way, in a VM whose time counts instructions.
+//! Compares the instruction cost of pod-to-pod traffic with flannel's data path. Runs in a VM whose
+//! clock counts instructions.
 
 use std::{
     io::{Write as _, stdout},
@@ -14,7 +15,7 @@ fn pod_to_pod_traffic_costs_fewer_instructions_than_flannel() -> Result<()> {
     let [ours, flannel] = [Competitor::Ours, Competitor::Flannel];
     let [ours, flannel] = [ours, flannel].map(|it| Rig::build(it, Cipher::Plain, WIRE_MTU));
     let rigs = [ours?, flannel?];
-    // As each cluster has them.
+    // Every Kubernetes cluster has services, so measure with services configured.
     rigs[0].add_services()?;
     rigs.iter().try_for_each(Rig::wait_for_connectivity)?;
     let mut missed = Vec::new();

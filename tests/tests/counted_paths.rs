@@ -1,5 +1,5 @@
-//! What a packet costs in instructions, kept in `counted_costs.json`: a change that makes a path longer
-//! is seen here, and not by who runs it. Runs in a VM whose time counts instructions.
+//! Compares the instruction cost of each packet path with the baseline in `counted_costs.json`, to
+//! catch performance regressions before users do. Runs in a VM whose clock counts instructions.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -8,20 +8,21 @@ use overlay_tests::bench::{
     Cipher, Competitor, Load, LoadPath, Rig, WIRE_MTU, balancer, path_costs,
 };
 
-/// Growth that is refused, per cent.
+/// The test fails if a path's cost exceeds its baseline by more than this.
 const MAX_GROWTH_PERCENT: u64 = 3;
-/// The same on another build of the kernel than the one that the costs were taken on.
+/// Replaces [`MAX_GROWTH_PERCENT`] when the running kernel is not the build on which the baseline
+/// was measured.
 const OTHER_KERNEL_GROWTH_PERCENT: u64 = 10;
 
-/// Of which the shortest counts.
+/// Number of measurements per path. The lowest result is used.
 const ROUNDS: u32 = 3;
 
-/// Instructions by path.
+/// Instruction counts, keyed by the name of the packet path.
 type Costs = BTreeMap<String, u64>;
 
 #[derive(serde::Deserialize)]
 struct CostBaseline {
-    /// `uname -r`.
+    /// The release (`uname -r`) of the kernel on which the costs were measured.
     kernel: String,
     costs: Costs,
 }
@@ -59,8 +60,8 @@ fn instruction_counts_do_not_regress() -> Result<()> {
         .collect();
     ensure!(
         regressions.is_empty(),
-        "more than {allowance} % above counted_costs.json: {}. Make it shorter, or record what it is \
-         worth: {json}",
+        "more than {allowance} % above counted_costs.json: {}. Reduce the cost, or update the \
+         baseline: {json}",
         regressions.join("; ")
     );
     Ok(())

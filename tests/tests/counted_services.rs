@@ -1,4 +1,5 @@
-//! What a service costs, ours and the kernel's, in a VM whose time counts instructions.
+//! Compares the instruction cost of the overlay's service load balancing with IPVS and iptables.
+//! Runs in a VM whose clock counts instructions.
 
 use std::{
     io::{Write as _, stdout},
@@ -8,11 +9,12 @@ use std::{
 use anyhow::{Result, ensure};
 use overlay_tests::bench::{Cipher, Competitor, Load, LoadPath, Rig, WIRE_MTU, balancer};
 
-/// Instructions of a connection and of a small datagram: the fewest of some rounds.
+/// Returns the instruction cost of one TCP connection and of one 64-byte datagram. Each is the
+/// minimum of several rounds.
 fn measure_costs(name: &str, ends: &LoadPath<'_>) -> Result<[f64; 2]> {
     let cost = |load: Load| load.min_instruction_cost(ends, 5, Duration::from_millis(50));
     let (connection, datagram) = (cost(Load::Connections)?, cost(Load::Udp64)?);
-    // Not by `println!`, which only a failure shows.
+    // The test harness shows `println!` output only on failure, so write to stdout directly.
     writeln!(
         stdout(),
         "{name}: connection {connection:.0}, udp-64 {datagram:.0}"
@@ -37,7 +39,8 @@ fn service_overhead_is_small_and_below_ipvs_and_iptables() -> Result<()> {
     let [ours, ipvs, iptables] =
         [Competitor::Ours, Competitor::Kernel, Competitor::Kernel].map(rig);
     let (ours, ipvs, iptables) = (ours?, ipvs?, iptables?);
-    // First: what they switch on in the kernel is on for all.
+    // Install IPVS and iptables before any measurement, because the kernel features that they
+    // enable affect all rigs.
     balancer::install_ipvs(&ipvs.load_path()?)?;
     balancer::install_iptables(&iptables.load_path()?)?;
     measure_costs(

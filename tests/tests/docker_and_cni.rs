@@ -1,4 +1,4 @@
-//! Debian's podman, containerd and Docker in one network, on two hosts.
+//! Tests Debian's Podman, containerd and Docker sharing one overlay network on two hosts.
 
 use std::fs;
 
@@ -13,10 +13,10 @@ use serde_json::{Value, json};
 use crate::plain_gateways::cluster;
 
 const HTTPD_COMMAND: &str = "sh -c 'mkdir /w; echo served >/w/index.html; exec httpd -f -h /w'";
-/// It has no route into a network.
+/// An address outside the overlay. Its host has no route to any overlay network.
 const EXTERNAL_IP: &str = "198.18.1.254";
 
-/// Waits until a command that ends with `wget` gets the page.
+/// Waits until `wget`, run through `exec_prefix` on `node`, fetches the test page from `server`.
 fn wait_for_page(hosts: &DockerHosts, node: u32, exec_prefix: &str, server: &str) -> Result<()> {
     eventually(SETTLE_TIMEOUT / 3, || {
         let body = hosts.shell(node, &format!("{exec_prefix} wget -qO- http://{server}/"))?;
@@ -127,7 +127,7 @@ fn pods_and_docker_containers_share_a_host_and_its_gateway() -> Result<()> {
     let error = pods
         .start("other", "web", 8080)
         .err()
-        .context("a port twice")?;
+        .context("the same port was published twice")?;
     ensure!(error.to_string().contains("of endpoint web"), "{error}");
     pods.stop(&pod)?;
     ensure!(

@@ -1,4 +1,5 @@
-//! Docker's engines as the tests run them: on hosts of their own, with nothing of this project but the agent.
+//! Tests the fixture that runs each Docker daemon on its own simulated host. The agent is the only
+//! part of the overlay on these hosts.
 
 use std::{
     fs,
@@ -26,7 +27,7 @@ fn daemons_of_both_releases_run_side_by_side() -> Result<()> {
     )?;
     for node in [1, 2] {
         hosts.start(node, &[])?;
-        // Both choose the same address.
+        // Both daemons choose the same subnet, which works only if their hosts are isolated.
         hosts.docker(node, &["network", "create", "green"])?;
         hosts.docker(node, &["run", "-d", "--name=one", "--network=green", "box"])?;
         hosts.docker(node, &["exec", "one", "ping", "-c1", "-W5", "172.18.0.1"])?;
@@ -97,7 +98,7 @@ fn daemons_are_cleaned_up_after_a_panic() -> Result<()> {
     assert!(catch_unwind(test).is_err());
     eventually(Duration::from_secs(60), || {
         let process = Path::new("/proc").join(&container);
-        ensure!(!process.exists(), "{} is there", process.display());
+        ensure!(!process.exists(), "{} still exists", process.display());
         Ok(())
     })?;
     let mounts = fs::read_to_string("/proc/self/mounts")?;
@@ -111,7 +112,8 @@ fn daemons_are_cleaned_up_after_a_panic() -> Result<()> {
     Ok(())
 }
 
-/// A driver that knows no request but the first one of every engine.
+/// The stub driver in this test handles only `Plugin.Activate`, the first request that Docker
+/// sends.
 #[test]
 fn daemon_activates_driver_through_its_plugin_socket() -> Result<()> {
     let mut cluster = Cluster::new(spec_with_containers(&["a"]))?;

@@ -1,4 +1,5 @@
-//! Containers of Docker join the overlay's networks by Docker's own commands, with the oldest and the newest engine.
+//! Tests attaching containers to overlay networks with Docker's own commands, using the oldest and
+//! the newest supported Docker release.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,7 +16,8 @@ use overlay_tests::{
     lab::{command, eventually},
 };
 
-/// Node 1 is a manager with the oldest engine, node 2 a worker with the newest.
+/// Starts node 1 as a manager with the oldest Docker release, and node 2 as a worker with the
+/// newest.
 fn two_hosts() -> Result<(Cluster, DockerHosts)> {
     two_hosts_with([DockerRelease::Debian12, DockerRelease::Newest])
 }
@@ -29,7 +31,7 @@ fn two_hosts_with(releases: [DockerRelease; 2]) -> Result<(Cluster, DockerHosts)
     Ok((cluster, hosts))
 }
 
-/// Makes a network on node 1, and waits until node 2 has it.
+/// Creates a Docker network on node 1, and waits until it appears on node 2.
 fn create_network(hosts: &DockerHosts, options: &[&str], name: &str) -> Result<()> {
     let arguments = [&["network", "create", "-d", "ovl"], options, &[name]].concat();
     hosts.docker(1, &arguments)?;
@@ -52,7 +54,6 @@ fn run_container(hosts: &DockerHosts, node: u32, name: &str, options: &[&str]) -
     hosts.docker(node, &arguments).map(drop)
 }
 
-/// The address of a container in a network.
 fn container_ip(hosts: &DockerHosts, node: u32, container: &str, network: &str) -> Result<String> {
     let format = format!("{{{{(index .NetworkSettings.Networks \"{network}\").IPAddress}}}}");
     hosts.docker(node, &["inspect", "-f", &format, container])
@@ -64,7 +65,8 @@ fn ping(hosts: &DockerHosts, node: u32, container: &str, target: &str) -> Result
         .map(drop)
 }
 
-/// For what a host does at once after it has heard of a container: a busy machine may hear late.
+/// Retries a check that should pass on the first attempt. On a busy machine, a host may learn of a
+/// new container too late for one attempt.
 fn try_three_times(mut check: impl FnMut() -> Result<()>) -> Result<()> {
     check().or_else(|_| check()).or_else(|_| check())
 }
@@ -94,7 +96,7 @@ fn network_created_on_one_host_works_on_all_hosts() -> Result<()> {
         ],
     )?;
     run_container(&hosts, 2, "db", &["--network", "blue"])?;
-    // Names and addresses, at once and in both directions.
+    // Containers reach each other by name in both directions.
     wait_for_ping(&hosts, 1, "web", "db")?;
     for name in ["web", "www", "api.example.com"] {
         wait_for_ping(&hosts, 2, "db", name)?;
@@ -104,7 +106,8 @@ fn network_created_on_one_host_works_on_all_hosts() -> Result<()> {
         container_ip(&hosts, 2, "db", "blue")?,
     );
     ensure!(web != db && web.starts_with("10.0.9."), "{web} and {db}");
-    // The agent looks after the interfaces in the containers, also of one that got its name while it started.
+    // The agent manages each container's interface, even if the endpoint received its name while
+    // the container was starting.
     for node in [1, 2] {
         eventually(SETTLE_TIMEOUT, || {
             let listed = cluster.json(node, &["endpoint", "ls"])?;
@@ -113,7 +116,7 @@ fn network_created_on_one_host_works_on_all_hosts() -> Result<()> {
         })?;
     }
 
-    // The first packet of a new container arrives, and so does its answer.
+    // A new container loses neither its first packet nor the reply.
     let first = [
         "run",
         "--rm",
@@ -132,7 +135,7 @@ fn network_created_on_one_host_works_on_all_hosts() -> Result<()> {
             Ok(())
         })?;
     }
-    // A container that is made anew is reached at once, whatever address it has.
+    // A recreated container is reachable immediately, whichever address it gets.
     for _ in 0..3 {
         try_three_times(|| {
             hosts.docker(1, &["rm", "-f", "web"])?;
@@ -143,7 +146,7 @@ fn network_created_on_one_host_works_on_all_hosts() -> Result<()> {
         })?;
     }
 
-    // A container takes the place of another with its name.
+    // A new container takes over the name of a renamed container.
     hosts.docker(1, &["rename", "web", "old"])?;
     run_container(&hosts, 1, "web", &["--network", "blue"])?;
     let new = container_ip(&hosts, 1, "web", "blue")?;
@@ -153,12 +156,13 @@ fn network_created_on_one_host_works_on_all_hosts() -> Result<()> {
         ping(&hosts, 2, "db", "old")
     })?;
 
-    // A network that the overlay's own command made is there, too.
+    // A network created with `overlay network create` also appears in Docker.
     cluster.create_network("green", &["--subnet", "10.0.8.0/24"])?;
     for node in [1, 2] {
         wait_for_network(&hosts, node, "green")?;
     }
-    // Docker's commands remove it from one engine, where it comes back; ours removes it from all.
+    // `docker network rm` affects only one daemon, and the agent recreates the network there.
+    // `overlay network rm` removes the network from all daemons.
     hosts.docker(2, &["network", "rm", "green"])?;
     wait_for_network(&hosts, 2, "green")?;
     cluster.overlay(1, &["network", "rm", "--yes", "green"])?;
@@ -187,12 +191,12 @@ fn invalid_requests_are_rejected_before_a_container_starts() -> Result<()> {
     let (_, text) = network(1, &[])?;
     ensure!(text.contains("--subnet 10.0.9.0/24"), "{text}");
 
-    // Subnets are of one network, whoever makes the other.
+    // A second network with the same subnet is rejected, even on another host.
     create_network(&hosts, &["--subnet", "10.0.9.0/24"], "blue")?;
     let (_, text) = network(2, &["--subnet", "10.0.9.0/24"])?;
     ensure!(text.contains("--ipam-driver ovl"), "{text}");
 
-    // An address that a container of the same or another host has.
+    // An address that is in use is rejected, both on the same host and on another host.
     run_container(
         &hosts,
         2,
@@ -214,7 +218,7 @@ fn invalid_requests_are_rejected_before_a_container_starts() -> Result<()> {
         ensure!(text.contains("10.0.9.200"), "{text}");
     }
 
-    // It keeps it when it starts anew, whoever starts next.
+    // A container keeps its fixed address across a restart, and the next container does not get it.
     hosts.docker(2, &["restart", "-t0", "fixed"])?;
     run_container(&hosts, 2, "next", &["--network=blue"])?;
     let next = container_ip(&hosts, 2, "next", "blue")?;
@@ -222,7 +226,8 @@ fn invalid_requests_are_rejected_before_a_container_starts() -> Result<()> {
     ping(&hosts, 2, "next", "10.0.9.200")?;
     hosts.docker(2, &["rm", "-f", "next"])?;
 
-    // What the engine of node 1 gives by itself, other hosts don't.
+    // Addresses in the range that node 1's Docker daemon allocates on its own cannot be requested
+    // elsewhere.
     let low = ["run", "--network=blue", "--ip=10.0.9.5", "box", "true"];
     let (_, text) = hosts.docker_expect_failure(2, &low)?;
     ensure!(
@@ -236,7 +241,7 @@ fn invalid_requests_are_rejected_before_a_container_starts() -> Result<()> {
         "{stderr}"
     );
 
-    // A network with the subnet of another one does not stay.
+    // The agent removes a Docker network that duplicates the subnet of another network.
     let twice = ["--ipam-driver=ovl", "--subnet=10.0.9.0/24", "twin"];
     hosts.docker(
         1,
@@ -251,7 +256,8 @@ fn invalid_requests_are_rejected_before_a_container_starts() -> Result<()> {
         Ok(())
     })?;
 
-    // An encrypted network on a host without IPsec, which Docker's own would carry in clear.
+    // On a host without IPsec, a container cannot start in an encrypted network. Docker's own
+    // overlay driver would send its traffic unencrypted.
     create_network(
         &hosts,
         &["--opt=encrypted", "--subnet", "10.0.6.0/24"],
@@ -268,7 +274,7 @@ fn invalid_requests_are_rejected_before_a_container_starts() -> Result<()> {
         );
     }
 
-    // A network to which only orchestrators attach.
+    // `docker run` cannot use a network that is not attachable.
     cluster.create_network("shut", &["--attachable=false", "--subnet", "10.0.7.0/24"])?;
     wait_for_network(&hosts, 2, "shut")?;
     let (_, text) = hosts.docker_expect_failure(2, &["run", "--network=shut", "box", "true"])?;
@@ -298,7 +304,7 @@ fn name_conflict_with_local_docker_network_is_reported() -> Result<()> {
     })
 }
 
-/// `docker compose up` and `down`, for a project whose file says `driver: ovl`.
+/// Simulates repeated `docker compose up` and `down` for a project that uses `driver: ovl`.
 #[test]
 fn network_can_be_removed_and_recreated_repeatedly() -> Result<()> {
     let (cluster, hosts) = two_hosts()?;
@@ -311,7 +317,8 @@ fn network_can_be_removed_and_recreated_repeatedly() -> Result<()> {
     cluster.check_healthy(1)
 }
 
-/// The next `up` may want another subnet.
+/// The network must be deleted from the cluster because the next `docker compose up` may request a
+/// different subnet.
 #[test]
 fn compose_network_is_deleted_with_its_project() -> Result<()> {
     let (cluster, hosts) = two_hosts()?;
@@ -332,7 +339,7 @@ fn compose_network_is_deleted_with_its_project() -> Result<()> {
     create_project("--subnet=10.0.9.0/24")?;
     remove_project()?;
     create_project("--subnet=10.0.8.0/24")?;
-    // As long as another host uses it, it stays.
+    // The network remains while a container on another host uses it.
     run_container(&hosts, 2, "guest", &["--network=app_default"])?;
     hosts.docker(1, &["network", "rm", "app_default"])?;
     wait_for_network(&hosts, 1, "app_default")?;
@@ -409,7 +416,8 @@ fn container_egress_follows_network_options() -> Result<()> {
     let publish = ["run", "--network=shut", "-p", "81:80", "box", "true"];
     let (_, text) = hosts.docker_expect_failure(2, &publish)?;
     ensure!(text.contains("--opt egress"), "{text}");
-    // Docker connects the networks in any order, and publishes where it can.
+    // Docker connects a container's networks in any order. The port must always be published
+    // through the network that supports publishing.
     for node in [1, 2] {
         let create = ["create", "--name=seen", "--network=bridge", "-p", "81:80"];
         hosts.docker(node, &[&create[..], &["box", "sleep", "600"]].concat())?;
@@ -423,7 +431,8 @@ fn container_egress_follows_network_options() -> Result<()> {
         hosts.docker(node, &["rm", "seen"])?;
     }
 
-    // What was for the network takes no other way when its interface is gone.
+    // After a container is disconnected, its packets for the network must not follow its default
+    // route.
     run_container(&hosts, 2, "both", &[])?;
     hosts.docker(2, &["network", "connect", "open", "both"])?;
     let web = container_ip(&hosts, 1, "web", "open")?;
@@ -459,7 +468,7 @@ fn containers_keep_their_addresses_across_crashes() -> Result<()> {
             &["--network=blue", "--restart=always"],
         )?;
     }
-    // What the engine tells of a container comes a moment after its start.
+    // Docker reports a container's details to the agent shortly after the container starts.
     thread::sleep(Duration::from_secs(2));
     let wait_for_restart = |hosts: &DockerHosts, node: u32, before: &str| -> Result<()> {
         let always = format!("always-{node}");
@@ -472,29 +481,30 @@ fn containers_keep_their_addresses_across_crashes() -> Result<()> {
     };
     for node in [1, 2] {
         let before = container_ip(&hosts, node, &format!("always-{node}"), "blue")?;
-        // The agent is killed, and a container started while it is away.
+        // Start a container while the agent is down.
         cluster.agent_mut(node)?.kill()?;
         let late = thread::scope(|scope| {
             let late = scope
                 .spawn(|| hosts.docker(node, &["run", "--rm", "--network=blue", "box", "true"]));
             thread::sleep(Duration::from_secs(1));
             cluster.agent_mut(node)?.start()?;
-            late.join().ok().context("a thread")?
+            late.join().ok().context("a thread panicked")?
         });
         late.with_context(|| cluster.diagnostics())?;
-        // One ends while no agent runs.
+        // Remove a container while the agent is down.
         let once = format!("once-{node}");
         cluster.agent_mut(node)?.kill()?;
         thread::scope(|scope| {
             let removal = scope.spawn(|| hosts.docker(node, &["rm", "-f", &once]));
             thread::sleep(Duration::from_secs(1));
             cluster.agent_mut(node)?.start()?;
-            removal.join().ok().context("a thread")?
+            removal.join().ok().context("a thread panicked")?
         })?;
         hosts.crash(node)?;
         hosts.start(node, &[])?;
         wait_for_restart(&hosts, node, &before).with_context(|| cluster.diagnostics())?;
-        // The agent starts first on one host, the engine on the other.
+        // After the power cycle, the agent starts first on node 1, and Docker starts first on node
+        // 2.
         hosts.power_cycle(&mut cluster, node)?;
         if node == 1 {
             cluster.agent_mut(node)?.start()?;
@@ -504,12 +514,12 @@ fn containers_keep_their_addresses_across_crashes() -> Result<()> {
                 let daemon = scope.spawn(|| hosts.start(node, &[]));
                 thread::sleep(Duration::from_secs(3));
                 cluster.agent_mut(node)?.start()?;
-                daemon.join().ok().context("a thread")?
+                daemon.join().ok().context("a thread panicked")?
             })?;
         }
         wait_for_restart(&hosts, node, &before).with_context(|| cluster.diagnostics())?;
     }
-    // Nothing is left of containers that are not there.
+    // Only the restarted containers still have endpoints.
     let expected = BTreeSet::from(["always-1", "always-2"]);
     eventually(SETTLE_TIMEOUT, || {
         let listed = cluster.json(1, &["endpoint", "ls", "--all"])?;
@@ -549,7 +559,8 @@ fn compose_project_joins_a_dual_stack_network() -> Result<()> {
         wait_for_ping(&hosts, 1, "web", name)?;
     }
 
-    // Without the manager containers go on, and new ones start. Its host hears of them from its next agent.
+    // While the manager is down, containers keep running and new ones can start. The manager's host
+    // learns of the new containers when its agent restarts.
     cluster.agent_mut(1)?.kill()?;
     run_container(&hosts, 2, "late", &["--network=blue"])?;
     wait_for_ping(&hosts, 2, "late", "front")?;
@@ -562,7 +573,7 @@ fn compose_project_joins_a_dual_stack_network() -> Result<()> {
 
 #[test]
 fn scaled_compose_service_has_one_virtual_ip() -> Result<()> {
-    // The newest has compose, and a manager makes the network.
+    // Only the newest release has Compose. It must run on the manager, which creates the network.
     let (mut cluster, hosts) = two_hosts_with([DockerRelease::Newest, DockerRelease::Debian12])?;
     let project = r#"
         services:
@@ -589,13 +600,14 @@ fn scaled_compose_service_has_one_virtual_ip() -> Result<()> {
     eventually(SETTLE_TIMEOUT, || check_backends(2, "client", "web"))?;
     let pinged = hosts.docker(2, &["exec", "client", "ping", "-c1", "web"])?;
     ensure!(pinged.contains(&format!("from {address}")), "{pinged}");
-    // The next agent hears the containers' names from the engine, and they stay backends meanwhile.
+    // The restarted agent must fetch the container names from Docker. The containers remain
+    // backends in the meantime.
     cluster.agent_mut(1)?.kill()?;
     cluster.agent_mut(1)?.start()?;
     check_backends(1, "shop-web-1", address)
 }
 
-/// As before the package is removed.
+/// Uninstalling the package leaves the cluster first, and must not leave Docker networks behind.
 #[test]
 fn leaving_the_cluster_removes_its_docker_networks() -> Result<()> {
     let (mut cluster, hosts) = two_hosts()?;
@@ -621,7 +633,8 @@ fn container_without_its_endpoint_is_restarted_or_reported() -> Result<()> {
             Ok(())
         })
     };
-    // The engine starts it once, and this host takes no endpoints then.
+    // Docker tries only once to restart the container. That attempt fails, because the node is
+    // drained.
     cluster.overlay(1, &["node", "drain", "node-2"])?;
     hosts.stop(2)?;
     hosts.start(2, &[])?;
@@ -643,7 +656,8 @@ fn container_without_its_endpoint_is_restarted_or_reported() -> Result<()> {
     wait_for_ping(&hosts, 1, "db", "web")
 }
 
-/// A warning needs a person, and what every container brings is told on request.
+/// Warnings are reserved for problems that need an operator, so routine container events must be
+/// logged only at debug level.
 #[test]
 fn normal_container_lifecycle_logs_only_at_debug_level() -> Result<()> {
     let (cluster, hosts) = two_hosts()?;
@@ -686,7 +700,8 @@ fn swarm_service_tasks_reach_each_other() -> Result<()> {
     let token = hosts.docker(1, &["swarm", "join-token", "-q", "worker"])?;
     hosts.docker(2, &["swarm", "join", "--token", &token, &manager])?;
     for node in [1, 2] {
-        // Engines see the same /run as the agent, and not the folder of this test.
+        // Docker expects the agent's files in `/run/overlay`, so bind-mount the test's run
+        // directory there.
         let run = cluster.agent(node)?.run_dir();
         command::capture(
             hosts.command(node, "mkdir")?.args(["-p", "/run/overlay"]),
@@ -761,7 +776,7 @@ fn swarm_service_tasks_reach_each_other() -> Result<()> {
         );
         Ok(())
     })?;
-    // The network outlives the last container of its service, and goes with `docker network rm`.
+    // The network outlives the last container of its service. Only `docker network rm` deletes it.
     hosts.docker(1, &["service", "rm", "web"])?;
     for node in [1, 2] {
         eventually(SETTLE_TIMEOUT, || {
@@ -772,7 +787,7 @@ fn swarm_service_tasks_reach_each_other() -> Result<()> {
     }
     let networks = || cluster.overlay(1, &["network", "ls", "-q"]);
     ensure!(networks()?.trim() == "blue", "{}", networks()?);
-    // Without `--attachable` services alone are let in.
+    // Without `--attachable`, only Swarm services can use the network.
     let (_, text) = hosts.docker_expect_failure(1, &["run", "--network=blue", "box", "true"])?;
     ensure!(text.contains("not manually attachable"), "{text}");
     hosts.docker(1, &["network", "rm", "blue"])?;
@@ -794,7 +809,7 @@ fn a_hundred_containers_per_host_start_and_stop_concurrently() -> Result<()> {
     start_and_stop_concurrently(100)
 }
 
-/// The figures are in docs/development/benchmarks/control.md.
+/// The results are recorded in docs/development/benchmarks/control.md.
 #[test]
 #[ignore = "measures: cargo xtask test measure_container_start_time --long --quick"]
 fn measure_container_start_time_against_docker_bridge() -> Result<()> {
@@ -821,7 +836,7 @@ fn measure_container_start_time_against_docker_bridge() -> Result<()> {
             hosts.docker(1, &[&create[..], &["--subnet", subnet, name]].concat())?;
         }
         let mut took: BTreeMap<&str, Vec<Duration>> = BTreeMap::new();
-        // In turns, so that the machine's other work is in all of them.
+        // Interleave the networks, so that background load affects all of them equally.
         for _ in 0..SAMPLES {
             for network in ["bridge", "own", "plain", "egress", "closed"] {
                 let started = Instant::now();
@@ -831,7 +846,8 @@ fn measure_container_start_time_against_docker_bridge() -> Result<()> {
         }
         for (network, mut times) in took {
             times.sort();
-            // Not `println!`, which a test that succeeds keeps to itself.
+            // The test harness shows `println!` output only on failure, so write to stdout
+            // directly.
             writeln!(
                 stdout(),
                 "{release:?}, network {network}: {:?}",
@@ -860,7 +876,7 @@ fn start_and_stop_concurrently(per_host: usize) -> Result<()> {
             })
             .collect();
         all.into_iter()
-            .map(|thread| thread.join().ok().context("a thread")?)
+            .map(|thread| thread.join().ok().context("a thread panicked")?)
             .collect()
     })?;
     println!(
@@ -884,7 +900,7 @@ fn start_and_stop_concurrently(per_host: usize) -> Result<()> {
             })
         });
         for removal in removals {
-            removal.join().ok().context("a thread")??;
+            removal.join().ok().context("a thread panicked")??;
         }
         Ok(())
     })?;

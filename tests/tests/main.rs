@@ -1,5 +1,5 @@
-//! Tests with root, the BPF programs and real kernels. The prefix of a module's name says what they need:
-//! `xtask/src/test/environments.rs`.
+//! Integration tests that run the agent and the BPF programs as root on real kernels. The prefix of
+//! each module's name selects its test environment, as defined in `xtask/src/test/environments.rs`.
 
 mod counted_flannel;
 mod counted_paths;

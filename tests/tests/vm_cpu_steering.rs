@@ -1,4 +1,4 @@
-//! Received ESP is spread over four processors, from a virtio NIC with one queue.
+//! Tests that ESP received on a single-queue virtio NIC is steered across four CPUs.
 
 use std::{
     fs,
@@ -17,13 +17,14 @@ use overlay_tests::{
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The processor that decrypts most of 256 equal flows, and its share of their bytes.
+/// Sends 256 equal flows, and returns the CPU that decrypted the most bytes and its share of the
+/// total.
 fn busiest_cpu(lab: &Lab) -> Result<(usize, f64)> {
     let pinned = PinnedBpf::open(lab.node(2)?.pins())?.context("no data plane")?;
     let before = pinned.maps().cpus.decrypted_per_cpu()?;
     let echo = UdpEcho::start(lab.netns("b")?, lab.ip("b", "blue")?, 7000)?;
     lab.netns("a")?.enter(|| {
-        // Each takes its lane by its ports, which are the same in each run.
+        // Use fixed source ports, so that each flow hashes to the same lane in every run.
         (20_000..20_256).try_for_each(|port| {
             let socket = UdpSocket::bind(("0.0.0.0", port))?;
             socket.set_read_timeout(Some(Duration::from_secs(5)))?;
@@ -41,14 +42,15 @@ fn busiest_cpu(lab: &Lab) -> Result<(usize, f64)> {
     let bytes: Vec<u64> = bytes.collect();
     let busiest = (0..bytes.len())
         .max_by_key(|at| bytes[*at])
-        .context("no processor")?;
+        .context("no CPUs")?;
     let share = bytes[busiest] as f64 / bytes.iter().sum::<u64>() as f64;
-    // Not by `println!`, which only a failure shows.
-    writeln!(stdout(), "bytes by processor: {bytes:?}, {share:.2}")?;
+    // The test harness shows `println!` output only on failure, so write to stdout directly.
+    writeln!(stdout(), "bytes per CPU: {bytes:?}, {share:.2}")?;
     Ok((busiest, share))
 }
 
-/// Stands in the place of /proc/stat: emulated processors take turns, and none is ever the bottleneck.
+/// A file that is bind-mounted over `/proc/stat` to fake CPU load. Emulated CPUs run in turns, so
+/// none of them ever becomes a real bottleneck.
 struct FakeProcStat(String);
 
 impl FakeProcStat {
@@ -82,7 +84,8 @@ fn has_xdp(node: &Node) -> Result<bool> {
         .contains(" xdp "))
 }
 
-/// Lets node 2 see a bottleneck, and kills its agent in the middle of the trial.
+/// Fakes a CPU bottleneck on node 2, and kills its agent while the agent is testing whether
+/// steering helps.
 fn start_trial(fixture: &AttackFixture) -> Result<()> {
     let lab = &fixture.lab;
     let (node, proc_stat) = (lab.node(2)?, FakeProcStat::mount(lab)?);
@@ -92,7 +95,7 @@ fn start_trial(fixture: &AttackFixture) -> Result<()> {
     let (cpu, share) = fixture.traffic.while_paused(|| busiest_cpu(lab))?;
     ensure!(
         share > 0.9 && !has_xdp(node)?,
-        "spread without a need: {share}"
+        "steering is on without a bottleneck: {share}"
     );
     let pinned = PinnedBpf::open(node.pins())?.context("no data plane")?;
     eventually(TIMEOUT, || {
@@ -129,7 +132,7 @@ fn build_fixture(xdp: &str) -> Result<AttackFixture> {
 
 fn assert_load_balanced(fixture: &AttackFixture) -> Result<()> {
     let (_, share) = fixture.traffic.while_paused(|| busiest_cpu(&fixture.lab))?;
-    ensure!(share <= 0.35, "the busiest processor has {share:.2}");
+    ensure!(share <= 0.35, "the busiest CPU has {share:.2}");
     Ok(())
 }
 
@@ -150,7 +153,8 @@ fn all_cpus_decrypt_and_apply_the_same_checks() -> Result<()> {
         ping.output
     );
     maps::set_sa_peer(node, 1)?;
-    // Packets for a processor that is gone stay where they arrive.
+    // If the target CPU is missing from the map, packets are processed on the CPU that received
+    // them.
     let map = node.map_path("processors");
     for cpu in 0..3 {
         let delete = format!("map delete pinned {} key {cpu} 0 0 0", map.display());
@@ -186,7 +190,7 @@ fn agent_steers_esp_while_one_cpu_is_the_bottleneck() -> Result<()> {
     let watcher = node.watch(&lab.keyring)?;
     watcher.wait_for_line(started, &["XDP stopped spreading"], TIMEOUT)?;
     eventually(TIMEOUT, || {
-        ensure!(!has_xdp(node)?, "the program stays");
+        ensure!(!has_xdp(node)?, "the XDP program is still attached");
         Ok(())
     })
 }

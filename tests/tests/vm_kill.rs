@@ -1,14 +1,15 @@
-//! Tests kill agents at arbitrary moments, and the guest's kernel must survive that.
+//! Checks that the test VM's kernel survives processes being killed at arbitrary moments, as other
+//! tests do with agents.
 
 use std::{os::unix::process::ExitStatusExt as _, process::Command, thread, time::Duration};
 
 use anyhow::{Result, ensure};
 use overlay_tests::lab::command::BackgroundProcess;
 
-/// Forks for at most a minute.
+/// A Bash script that forks continuously for at most one minute.
 const FORK_LOOP: &str = "while ((SECONDS < 60)); do (:); done";
 
-/// With SIGKILL alone, user-mode Linux 6.12 panics in this test.
+/// User-mode Linux 6.12 panics in this test if the process is killed with a bare SIGKILL.
 #[test]
 fn killing_a_process_that_forks_does_not_crash_the_guest() -> Result<()> {
     for round in 0..40 {

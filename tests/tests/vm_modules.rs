@@ -1,5 +1,6 @@
-//! Kernel modules that go, or are not there: encrypted networks stay closed, say why, and open once
-//! the modules are back. Only for guests: modules belong to a whole machine.
+//! Tests missing and unloaded kernel modules. An encrypted network must stay closed, report the
+//! reason, and open once the modules are available. These tests run only in a VM, because modules
+//! affect the whole machine.
 
 use std::{fs, os::unix::fs::PermissionsExt as _, process::Command, time::Duration};
 
@@ -14,7 +15,8 @@ const MODPROBE_CONF: &str = "/etc/modprobe.d/overlay-test-withheld.conf";
 const ESP_MODULES: [&str; 4] = ["esp4_offload", "esp4", "esp6_offload", "esp6"];
 const DELETE_FLOWTABLE: &str = "delete table inet overlay_flows";
 
-/// Modules that the kernel does not get, by name or by alias, until dropped.
+/// A guard that prevents kernel modules from being loaded, by name or by alias, until it is
+/// dropped.
 struct BlockedModules;
 
 impl BlockedModules {
@@ -61,7 +63,8 @@ fn unload(module: &str) -> Result<()> {
     Ok(())
 }
 
-/// As [`unload`], once the work queues have released what used it.
+/// Like [`unload`], but retries until the kernel's work queues have released the module's last
+/// users.
 fn unload_when_released(module: &str) -> Result<()> {
     eventually(Duration::from_secs(30), || unload(module))
 }
@@ -97,17 +100,17 @@ fn network_stays_closed_and_reports_missing_esp_module() -> Result<()> {
             assert_reports_missing_ipsec(&node.try_apply(&fixture.lab.keyring)?)
                 .with_context(|| missing.join(", "))?;
         }
-        // The containers have their interfaces and keep sending.
+        // The containers keep sending during this time, although the network is closed.
         std::thread::sleep(Duration::from_secs(2));
         let wire = fixture.stop_capture(capture)?;
         check_no_cleartext(&wire)?;
         ensure!(
             wire.esp_count() == 0 && fixture.traffic.datagrams_received() == 0,
-            "it is open"
+            "the network is open"
         );
 
         drop(blocked);
-        fixture.inject_fault("the modules are back", |fixture| {
+        fixture.inject_fault("modules available again", |fixture| {
             fixture.mark_damaged(2);
             Ok(())
         });
@@ -143,7 +146,7 @@ fn unloading_esp_under_traffic_closes_the_network() -> Result<()> {
     let capture = fixture.lab.capture()?;
     for node in &fixture.lab.nodes {
         faults::flush_states(node)?;
-        // Flows that it remembers hold their SAs for half a minute.
+        // Delete the flowtable, whose cached flows would hold references to the SAs for 30 seconds.
         node.netns.run("nft", DELETE_FLOWTABLE)?;
     }
     let blocked = BlockedModules::new(&["esp4_offload", "esp4"])?;
@@ -153,14 +156,17 @@ fn unloading_esp_under_traffic_closes_the_network() -> Result<()> {
     let before = fixture.traffic.datagrams_received();
     std::thread::sleep(Duration::from_secs(2));
     check_no_cleartext(&fixture.stop_capture(capture)?)?;
-    ensure!(fixture.traffic.datagrams_received() == before, "it is open");
+    ensure!(
+        fixture.traffic.datagrams_received() == before,
+        "the network is open"
+    );
 
     drop(blocked);
-    fixture.inject_fault("ESP is back", AttackFixture::rekey);
+    fixture.inject_fault("ESP available again", AttackFixture::rekey);
     fixture.finish()
 }
 
-/// A kernel without flowtables looks each packet up.
+/// Without flowtables, every packet takes the slow path.
 #[test]
 fn network_works_without_flowtables() -> Result<()> {
     const MODULE: &str = "nft_flow_offload";
@@ -168,11 +174,11 @@ fn network_works_without_flowtables() -> Result<()> {
     let mut fixture = AttackFixture::start(Family::V4)?;
     ensure!(!is_loaded(MODULE), "{MODULE} is loaded");
     drop(blocked);
-    fixture.inject_fault("flowtables are back", |fixture| {
+    fixture.inject_fault("flowtables available again", |fixture| {
         fixture.mark_damaged(2);
         Ok(())
     });
-    fixture.inject_fault("flowtables go", |fixture| {
+    fixture.inject_fault("flowtables unloaded", |fixture| {
         fixture.mark_damaged(2);
         ensure!(is_loaded(MODULE), "{MODULE} is not loaded");
         for node in &fixture.lab.nodes {
@@ -223,7 +229,8 @@ fn pod_loads_esp_only_for_an_encrypted_network_and_only_if_the_host_allows_it() 
     let loaded = loaded_esp_modules();
     ensure!(loaded.is_empty(), "no network needs {loaded:?}");
 
-    // modprobe alone would still load `esp4` by name, and as a dependency of `esp4_offload`.
+    // A blacklist entry does not stop `modprobe` from loading `esp4` by name or as a dependency of
+    // `esp4_offload`, so the agent must honour the entry itself.
     let blocked = BlockedModules;
     fs::write(MODPROBE_CONF, "blacklist esp4\n")?;
     let reason = format!("esp4 is forbidden by `blacklist esp4` in {MODPROBE_CONF}");
@@ -247,7 +254,8 @@ fn pod_loads_esp_only_for_an_encrypted_network_and_only_if_the_host_allows_it() 
     Ok(())
 }
 
-/// The agent's unit cannot load modules. Scripts stand in for its sandbox and for systemd.
+/// The agent's systemd unit is not allowed to load modules. Stub scripts simulate that restriction
+/// and `systemctl`.
 #[test]
 fn offload_module_is_loaded_through_systemd_and_never_pulls_in_esp() -> Result<()> {
     drop(BlockedModules::new(&ESP_MODULES)?);

@@ -1,4 +1,5 @@
-//! On the newest kernel endpoints are netkit devices, and all that is promised of veth holds for them.
+//! Tests endpoints on the newest kernel, where they are netkit devices. They must provide the same
+//! guarantees as veth devices.
 
 use std::{thread, time::Duration};
 
@@ -15,7 +16,7 @@ use overlay_tests::{
 };
 use serde_json::Value;
 
-/// The host's ends of the endpoints of a kind.
+/// Returns the names of the host-side endpoint devices of link type `kind`.
 fn endpoint_devices(node: &Node, kind: &str) -> Result<Vec<String>> {
     let listed = node.netns.ip(&format!("-brief link show type {kind}"))?;
     let names = listed.lines().filter_map(|line| line.split('@').next());
@@ -36,7 +37,11 @@ fn deleting_kernel_state_leaks_nothing_to_the_wire_or_the_host() -> Result<()> {
         ensure!(faults::unpin(node, "endpoint_tx")?);
         thread::sleep(Duration::from_secs(1));
         let ping = fixture.lab.ping("b", "a", "blue")?.run()?;
-        ensure!(ping.received == 0, "the program is there: {}", ping.output);
+        ensure!(
+            ping.received == 0,
+            "the program is still attached: {}",
+            ping.output
+        );
         let seen = fixture.stop_capture(host)?;
         ensure_invariant!(seen.max_frame_len() == 0, "the host got {}", seen.summary());
         Ok(())
@@ -54,7 +59,8 @@ fn deleting_kernel_state_leaks_nothing_to_the_wire_or_the_host() -> Result<()> {
     fixture.finish()
 }
 
-/// Replaces the node's only endpoint by a veth pair. Release 0.3 created those, and they last as long as their container.
+/// Replaces node 1's only endpoint device with a veth pair. Release 0.3 created veth pairs, and
+/// they remain in use until their container exits.
 fn replace_by_veth(lab: &Lab, container: &str) -> Result<()> {
     let (node, inside) = (lab.node(1)?, lab.netns(container)?);
     let link = |netns: &Netns, name: &str| -> Result<Value> {
@@ -123,7 +129,7 @@ fn veth_endpoints_of_earlier_releases_coexist_with_netkit() -> Result<()> {
     checks::multicast_is_replicated(&lab, "green", "b", &["a", "c"])?;
     checks::frames_of_every_length(&lab, "green", &[("a", "b"), ("b", "a"), ("b", "c")])?;
     checks::traffic(&lab, "b", "c", "green", checks::Load::LIGHT)?;
-    // As on a wire, the sender of a frame that is dropped gets no error.
+    // As on a physical link, the sender gets no error when its frame is dropped.
     RawSocket::open(lab.netns("b")?, "eth0")?.send(&[2; 60])?;
     ensure!(node.drops("SpoofedMac")? == 1);
     Ok(())

@@ -1,7 +1,9 @@
-//! The soak test: an encrypted cluster carries service traffic through key rotations, container churn and killed agents.
+//! Soak test in which an encrypted cluster carries service traffic through key rotations, container
+//! churn and killed agents.
 //!
-//! The run consists of equal rounds. Each round ends with the cluster at rest, so its resources are comparable with those
-//! of every other round. The agent of node 1 is never killed, because a restart would hide a leak in the process.
+//! The run consists of identical rounds. Each round ends with the cluster settled, so resource
+//! usage is comparable between rounds. The agent of node 1 is never killed, because a restart would
+//! hide a leak in the process.
 
 use std::{
     io::{self, Write as _},
@@ -30,16 +32,17 @@ const PAYLOAD: &[u8] = b"soak test payload";
 const NODES: [u32; 3] = [1, 2, 3];
 /// The node whose agent runs from the start of the test to its end.
 const SURVIVOR: u32 = 1;
-/// Containers that each node starts and removes in one round.
+/// Number of containers that each node starts and removes in one round.
 const JOBS_PER_NODE: u32 = 2;
 /// Time between two new connections of one client.
 const CONNECTION_INTERVAL: Duration = Duration::from_secs(1);
-/// Time between two polls of the cluster. Polling is expensive in a guest.
+/// Time between two polls of the cluster. Polling is expensive in a VM.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
-/// Bytes by which the surviving agent's memory may grow from the second third of the run to the last third. The first
-/// third is left for bounded buffers to fill.
+/// Maximum growth of the surviving agent's memory, in bytes, between the second and the last third
+/// of the run. The first third is ignored, because bounded buffers are still filling.
 const MEMORY_TOLERANCE: u64 = 512 << 10;
-/// Descriptors by which that agent may grow, because its connections to peers open and close at any time.
+/// Maximum growth of the surviving agent's number of file descriptors. Some slack is needed because
+/// peer connections open and close at any time.
 const DESCRIPTOR_TOLERANCE: u64 = 2;
 
 #[test]
@@ -84,7 +87,8 @@ fn poll(condition: impl Fn() -> Result<()>) -> Result<()> {
     })
 }
 
-/// Compares the median of the last third of the samples with the median of the third before it.
+/// Fails if the median of the last third of `samples` exceeds the median of the middle third by
+/// more than `tolerance`.
 fn assert_no_growth(metric: &str, samples: &[u64], tolerance: u64) -> Result<()> {
     let third = samples.len() / 3;
     let median = |end: usize| {
@@ -103,7 +107,8 @@ fn assert_no_growth(metric: &str, samples: &[u64], tolerance: u64) -> Result<()>
     Ok(())
 }
 
-/// Three managers. Each hosts a client and a backend of the service `web`, which stay for the whole run.
+/// A cluster of three managers under load. Each node hosts a client and a backend of the service
+/// `web` for the whole run.
 struct Soak {
     clients: Vec<Client>,
     /// Numbered datagrams between the two nodes whose agents are killed.
@@ -175,8 +180,9 @@ impl Soak {
     fn round(&mut self, round: u32) -> Result<()> {
         let epoch = self.cluster.epoch(SURVIVOR)? + 1;
         let jobs = self.start_jobs(round)?;
-        // A node loses its traffic if its agent is away for longer than the grace period, and a restart can take minutes
-        // in an overloaded guest. So the grace period lasts until every node has switched.
+        // A node loses its traffic if its agent is down for longer than the grace period, and a
+        // restart can take minutes in an overloaded VM. Use a long grace period until every node
+        // has switched keys.
         self.set_grace("1h")?;
         self.cluster.overlay(SURVIVOR, &["keys", "rotate"])?;
         // The delay varies, so that the kill hits different steps of the rotation.
@@ -193,7 +199,8 @@ impl Soak {
                 "{} lost its connection",
                 job.name
             );
-            // The other jobs just exit, and their agent must notice that the namespace is gone.
+            // Detach only every second job. The other jobs simply exit, and their agent must detect
+            // that the namespace was deleted.
             if number % 2 == 0 {
                 let detach = ["endpoint", "detach", "blue", &job.name];
                 self.cluster.overlay(job.node, &detach)?;
@@ -205,7 +212,8 @@ impl Soak {
         if let Some(failed) = self.clients.iter().position(Client::has_failed) {
             self.clients.remove(failed).stop()?;
         }
-        // The captures overlap, so no frame passes unseen, and memory holds the frames of one round only.
+        // Start the next capture before stopping the current one, so that no frame is missed. Using
+        // one capture per round limits memory use.
         let next = self.cluster.lab.capture()?;
         self.esp_packets += assert_only_ciphertext(std::mem::replace(&mut self.capture, next))?;
         Ok(())
@@ -264,14 +272,13 @@ impl Soak {
                 self.cluster.check_healthy(node.index)?;
                 KernelObjects::read(node)?.check_no_growth(baseline)
             };
-            poll(is_settled)
-                .with_context(|| format!("node {} does not come to rest", node.index))?;
+            poll(is_settled).with_context(|| format!("node {} does not settle", node.index))?;
         }
         Ok(())
     }
 
-    /// The surviving agent's bytes of memory and its descriptors. Each is the lowest of several readings, which leaves
-    /// out what a periodic task holds for a moment.
+    /// Returns the surviving agent's memory in bytes and its number of file descriptors. Each value
+    /// is the minimum of several readings, to exclude the brief usage of periodic tasks.
     fn survivor_resources(&self) -> Result<(u64, u64)> {
         let agent = self.cluster.agent(SURVIVOR)?;
         let (mut memory, mut descriptors) = (u64::MAX, u64::MAX);
@@ -324,7 +331,7 @@ fn assert_only_ciphertext(capture: Capture) -> Result<u64> {
     Ok(wire.esp_count())
 }
 
-/// A container that lives for a part of one round.
+/// A short-lived container that exists for part of one round.
 struct Job {
     name: String,
     node: u32,
@@ -349,7 +356,7 @@ impl Client {
             }
             ensure!(
                 long_lived.len() == NODES.len(),
-                "only {long_lived:?} answer"
+                "only {long_lived:?} responded"
             );
             Ok(())
         })?;

@@ -1,5 +1,6 @@
-//! The engine removes a container's interface as soon as `Leave` is answered. The agent must not
-//! use the interface from then on, however briefly the container ran.
+//! Tests that the agent stops using a container's interface before it responds to Docker's `Leave`
+//! call, however briefly the container ran. The Docker daemon removes the interface as soon as it
+//! receives the response.
 
 use std::{thread, time::Duration};
 
@@ -17,7 +18,8 @@ use super::Host;
 /// Ten times the longest interval at which the agent polls for a starting container's interface.
 const TAKEOVER_WAIT: Duration = Duration::from_millis(500);
 
-/// An endpoint and a container, for which the test acts as the engine.
+/// A container with one endpoint. The test makes the driver calls that the Docker daemon would make
+/// for it.
 struct Container {
     host: Host,
     /// The name of the container's interface, which the test does not change.
@@ -47,7 +49,7 @@ impl Container {
         Ok(container)
     }
 
-    /// Makes a call about the endpoint, which must succeed.
+    /// Sends a driver call for this container's endpoint, and fails if the driver returns an error.
     fn call(&self, name: &str, mut body: Value) -> Result<Value> {
         body["NetworkID"] = "0a".into();
         body["EndpointID"] = "0e".into();
@@ -65,12 +67,15 @@ impl Container {
         Ok(&self.host.cluster.lab.node(1)?.netns)
     }
 
-    /// Calls `Join` and moves the interface into the container, where it is down.
+    /// Calls `Join` and moves the interface into the container's namespace, leaving the interface
+    /// down.
     fn join(&mut self) -> Result<()> {
         let sandbox = json!({"SandboxKey": self.container_netns()?.path()});
         let joined = self.call("NetworkDriver.Join", sandbox)?;
         let interface = joined["InterfaceName"]["SrcName"].as_str();
-        self.interface = interface.context("Join names no interface")?.to_owned();
+        self.interface = interface
+            .context("Join returned no interface name")?
+            .to_owned();
         self.set_link(
             self.host_netns()?,
             &format!("netns {}", self.container_netns()?.name()),
@@ -124,7 +129,8 @@ fn agent_releases_interface_before_responding_to_leave() -> Result<()> {
 fn agent_ignores_interface_first_seen_after_leave() -> Result<()> {
     let mut container = Container::create()?;
     container.join()?;
-    // The agent ignores an interface that is down, like one that it has had no time to find.
+    // The agent ignores an interface that is down. This simulates a container that exits before the
+    // agent has found its interface.
     container.leave()?;
     container.set_link(container.container_netns()?, "up")?;
     thread::sleep(TAKEOVER_WAIT);

@@ -1,4 +1,4 @@
-//! A stand-in for an engine's API: it lists the networks that the driver has made.
+//! A mock of the Docker daemon's API that lists the networks created through the driver.
 
 use std::{
     collections::BTreeSet,
@@ -14,12 +14,12 @@ use serde_json::{Value, json};
 
 type Networks = Arc<Mutex<BTreeSet<String>>>;
 
-/// Answers until the test ends.
+/// Serves Docker API requests on a background thread until the test process exits.
 pub struct MockDockerDaemon(Networks);
 
 impl MockDockerDaemon {
     pub fn listen(socket: &Path) -> Result<Self> {
-        let listener = UnixListener::bind(socket).context("listen in the place of an engine")?;
+        let listener = UnixListener::bind(socket).context("bind the mock Docker socket")?;
         let networks = Networks::default();
         let known = networks.clone();
         thread::spawn(move || {
@@ -30,7 +30,7 @@ impl MockDockerDaemon {
                 }
                 let (status, body) = respond(&known, &request);
                 let length = body.len();
-                // Who asked may have given up.
+                // The client may already have closed the connection.
                 let _ignored = write!(
                     &stream,
                     "HTTP/1.1 {status}\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{body}"
@@ -40,13 +40,13 @@ impl MockDockerDaemon {
         Ok(Self(networks))
     }
 
-    /// The engine has created the network of this call.
+    /// Records the network of a successful `CreateNetwork` call.
     pub fn add_network(&self, call: &Value) {
         let mut networks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         networks.extend(call["NetworkID"].as_str().map(str::to_owned));
     }
 
-    /// It has removed it.
+    /// Removes the network of a successful `DeleteNetwork` call.
     pub fn remove_network(&self, call: &Value) {
         let mut networks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         networks.remove(call["NetworkID"].as_str().unwrap_or_default());

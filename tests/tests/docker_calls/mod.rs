@@ -1,8 +1,10 @@
-//! The driver answers every call that Docker's engines make, in any order.
+//! Replays recorded Docker plugin calls against the driver, which must respond to them in any
+//! order.
 //!
-//! `calls.txt` has what three releases asked in 64 situations, from the creation of a network to a lost host: one call a
-//! line, with the engine's release, the name and the content. Identifiers are cut to their first digits, and no network is
-//! encrypted, so that every kernel can carry it.
+//! `calls.txt` contains the calls that three Docker releases made in 64 scenarios, ranging from
+//! creating a network to losing a host. Each line has the Docker release, the name of the call and
+//! its body. Identifiers are truncated to their first digits. No network is encrypted, so the tests
+//! run on any kernel.
 
 mod leave;
 mod mock_daemon;
@@ -34,10 +36,10 @@ use serde_json::Value;
 use self::mock_daemon::MockDockerDaemon;
 
 const CALLS: &str = include_str!("calls.txt");
-/// No engine waits longer.
+/// The longest time that a Docker daemon waits for the driver's response.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A call as an engine made it.
+/// One recorded plugin call from `calls.txt`.
 struct Call {
     release: &'static str,
     name: &'static str,
@@ -57,7 +59,7 @@ fn recorded_calls() -> Result<Vec<Call>> {
     all.collect()
 }
 
-/// One node with a driver, and a stand-in for its engine.
+/// A single node that runs the Docker driver against a mock Docker daemon.
 struct Host {
     cluster: Cluster,
     docker: MockDockerDaemon,
@@ -91,7 +93,8 @@ impl Host {
         })
     }
 
-    /// Makes a call; the answer is JSON, and comes in time.
+    /// Sends a plugin call and returns the JSON response. Fails if the response takes longer than
+    /// [`CALL_TIMEOUT`].
     fn call(&self, name: &str, content: &str) -> Result<Value> {
         let started = Instant::now();
         let body = (content != "null").then_some(content);
@@ -121,7 +124,8 @@ impl Host {
         Ok(response)
     }
 
-    /// Ends what the calls have left, and sees that nothing stays.
+    /// Deletes the endpoints and networks that `calls` created, and checks that no endpoint is
+    /// left.
     fn clean_up(&self, calls: &[Call]) -> Result<()> {
         for kind in ["Endpoint", "Network"] {
             let (create_call, delete_call) = (
@@ -161,7 +165,9 @@ fn recorded_calls_of_every_docker_release_are_handled() -> Result<()> {
             }
         }
         let expected = |error: &&String| {
-            // A connection that broke before, the second network with one subnet, and a network without a subnet.
+            // The recording contains three failing cases: a request whose connection broke before
+            // the body was sent, a second network with the same subnet, and a network without a
+            // subnet.
             [
                 "request has no body",
                 "overlaps",
@@ -196,7 +202,8 @@ fn malformed_and_repeated_calls_get_a_response() -> Result<()> {
             )?;
             let response: Value = serde_json::from_str(&response.body)?;
             let is_rejected = response.get("Err").is_some();
-            // Nobody needs to know which pool ends.
+            // `ReleasePool` succeeds without a body, because the driver does not need to know which
+            // pool is released.
             let expected = needs_body && name != "IpamDriver.ReleasePool";
             ensure!(is_rejected == expected, "{name} {content:?}: {response}");
         }
@@ -239,7 +246,7 @@ fn disabled_driver_returns_an_error_to_docker() -> Result<()> {
     fs::create_dir(&directory)?;
     let driver = directory.join("ovl.sock");
     let socket = UnixListener::bind(&driver)?;
-    // The agent gets it as from a service manager.
+    // Let the agent inherit the socket, as with systemd's socket activation.
     rustix::io::fcntl_setfd(&socket, rustix::io::FdFlags::empty())?;
     let agent = cluster.agent_mut(1)?;
     agent.stop()?;
@@ -270,7 +277,8 @@ fn disabled_driver_returns_an_error_to_docker() -> Result<()> {
     Ok(())
 }
 
-/// Engines release addresses of containers that run on, and ask again for those of devices that are no containers.
+/// Docker can release the address of a container that is still running. It also repeats its
+/// requests for the addresses of devices that are not containers.
 #[test]
 fn address_in_use_is_not_reallocated_after_docker_releases_it() -> Result<()> {
     let host = Host::new()?;
@@ -313,12 +321,19 @@ fn address_in_use_is_not_reallocated_after_docker_releases_it() -> Result<()> {
         "address", "reserve", "--ip", router, "--owner", "router", "net-0a",
     ];
     host.cluster.overlay(1, &reserve)?;
-    // The engine starts anew, and then removes the network, which stays in the cluster.
+    // Simulate a Docker daemon that restarts and then removes its copy of the network. The network
+    // remains in the cluster.
     host.call("IpamDriver.RequestPool", request_pool)?;
-    ensure!(request(router)? == router, "the engine has it already");
+    ensure!(
+        request(router)? == router,
+        "Docker cannot request the reserved address again"
+    );
     release(router)?;
     let reserved = host.cluster.overlay(1, &["address", "ls"])?;
     ensure!(reserved.contains(router), "{reserved}");
-    ensure!(request(router)?.is_empty(), "a container gets the router's");
+    ensure!(
+        request(router)?.is_empty(),
+        "the router's address was allocated to a container"
+    );
     Ok(())
 }
