@@ -1,6 +1,7 @@
-//! The reference pages under `docs/` say what the code says.
+//! Checks that the drop reason and ABI pages under `docs/` match the code.
 //!
-//! `docs/reference/drop-reasons.md` is written by this test: `UPDATE_DOCS=1 cargo test -p overlay-ebpf --test docs`.
+//! To regenerate `docs/reference/drop-reasons.md`, run `UPDATE_DOCS=1 cargo test -p overlay-ebpf
+//! --test docs`.
 
 use std::{fmt::Write as _, fs, path::PathBuf};
 
@@ -69,7 +70,7 @@ fn abi_page_lists_every_map_and_the_version() {
     for name in abi::map::ALL {
         assert!(
             page.contains(&format!("`{name}`")),
-            "docs/development/abi.md does not name the map {name}"
+            "docs/development/abi.md does not list the map {name}"
         );
     }
     assert!(page.contains(&format!("ABI version {}", abi::ABI_VERSION)));

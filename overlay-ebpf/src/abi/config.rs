@@ -1,4 +1,4 @@
-//! `config`: the one entry that every program reads.
+//! The `config` map, whose single entry holds the node-wide settings of all BPF programs.
 
 use bytemuck::{Pod, Zeroable};
 
@@ -6,79 +6,85 @@ use bytemuck::{Pod, Zeroable};
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
 pub struct Config {
-    /// [`crate::abi::ABI_VERSION`] of the agent that wrote the entry; 0 before the first apply.
+    /// [`crate::abi::ABI_VERSION`] of the agent that wrote the entry, or 0 if the data plane has
+    /// not been configured yet.
     pub abi_version: u32,
-    /// [`ConfigFlags`].
+    /// A bitwise OR of [`ConfigFlags`].
     pub flags: u32,
-    /// `ovl-hop`: the veth whose transmit path recomputes `gso_segs`.
+    /// Interface index of `ovl-hop`, the veth device whose transmit path recomputes `gso_segs`.
     pub hop_ifindex: u32,
-    /// `ovl-in`: its other end, where encapsulated packets re-enter the IP stack.
+    /// Interface index of `ovl-in`, the veth peer of `ovl-hop`, where encapsulated packets re-enter
+    /// the IP stack.
     pub reentry_ifindex: u32,
-    /// `ovl-xfrm`.
+    /// Interface index of the XFRM interface `ovl-xfrm`.
     pub xfrm_ifindex: u32,
-    /// Index of this node, 20 bits.
+    /// This node's 20-bit index in the cluster.
     pub node: u32,
-    /// One drop in this many is reported to `events`; 0 reports none, 1 all.
+    /// Sampling rate of the `events` ring buffer: one in this many drops is reported. 0 disables
+    /// reporting, and 1 reports every drop.
     pub event_sample: u32,
     pub mark: MarkLayout,
-    /// UDP destination port of the underlay, host byte order.
+    /// UDP destination port for VXLAN, in host byte order.
     pub port: u16,
-    /// MAC of `ovl-in`, so that re-entering packets are for this host.
+    /// MAC address of `ovl-in`. Re-entering packets are addressed to it, so that the IP stack
+    /// accepts them.
     pub reentry_mac: [u8; 6],
-    /// UDP destination port of ESP in UDP (RFC 3948), host byte order; 0 is plain ESP.
+    /// UDP destination port for ESP in UDP (RFC 3948), in host byte order. 0 selects native ESP.
     pub esp_in_udp_port: u16,
-    /// XDP spreads received ESP over so many processors; 0 leaves it where it arrives.
+    /// Number of CPUs across which XDP steers received ESP packets. 0 disables steering.
     pub processors: u16,
 }
 
-/// How a packet on its way to XFRM carries its slot and lane in `skb->mark`.
+/// Describes how `skb->mark` encodes the slot and lane of a packet that is passed to XFRM.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
 pub struct MarkLayout {
-    /// Fixed bits.
+    /// The fixed bits that identify a mark as the overlay's.
     pub value: u32,
-    /// All bits that are ours: fixed bits and the twelve of slot and lane.
+    /// All mark bits that the overlay uses: the fixed bits and the 12 bits of slot and lane.
     pub mask: u32,
-    /// Position of the lowest bit of `slot << 4 | lane`.
+    /// Bit offset of the field `slot << 4 | lane` within the mark.
     pub shift: u32,
 }
 
 impl MarkLayout {
-    /// Clear of Docker (0xD0C4E3), kube-proxy (0x4000, 0x8000) and Cilium (0x0F00).
+    /// The default layout, which avoids the marks of Docker (0xD0C4E3), kube-proxy (0x4000, 0x8000)
+    /// and Cilium (0x0F00).
     pub const DEFAULT: Self = Self {
         value: 0x6000_00a7,
         mask: 0xffff_00ff,
         shift: 16,
     };
 
-    /// Twelve bits: slot (8) and lane (4).
+    /// Mask of the unshifted field that holds the slot (8 bits) and the lane (4 bits).
     pub const SLOT_LANE_MASK: u32 = 0xfff;
 
-    /// The mark for a slot and lane.
+    /// Returns the packet mark that selects the given slot and lane.
     #[inline(always)]
     pub const fn mark(&self, slot: u8, lane: u8) -> u32 {
         self.value | ((slot as u32) << 4 | lane as u32) << (self.shift & 31)
     }
 
-    /// `slot << 4 | lane` of a mark.
+    /// Extracts `slot << 4 | lane` from a packet mark.
     #[inline(always)]
     pub const fn slot_and_lane(&self, mark: u32) -> u16 {
         (mark >> (self.shift & 31) & Self::SLOT_LANE_MASK) as u16
     }
 
-    /// The fixed bits.
+    /// Returns the mask of the fixed bits, which excludes the slot and lane field.
     #[inline(always)]
     pub const fn fixed_mask(&self) -> u32 {
         self.mask & !(Self::SLOT_LANE_MASK << (self.shift & 31))
     }
 
-    /// Whether a mark has the fixed bits.
+    /// Returns whether `mark` contains the overlay's fixed bits.
     #[inline(always)]
     pub const fn is_ours(&self, mark: u32) -> bool {
         mark & self.fixed_mask() == self.value
     }
 
-    /// Whether value, mask and shift fit together.
+    /// Returns whether `mask` covers both `value` and the slot and lane field, those two do not
+    /// overlap, and `value` is nonzero.
     pub const fn is_consistent(&self) -> bool {
         if self.shift > 20 {
             return false;
@@ -95,15 +101,18 @@ impl MarkLayout {
 pub struct ConfigFlags;
 
 impl ConfigFlags {
-    /// Deliver frames by `bpf_redirect_peer` (a start-up probe showed it right).
+    /// Deliver frames with `bpf_redirect_peer`. Set if a probe at startup showed that the helper
+    /// works correctly.
     pub const REDIRECT_PEER: u32 = 1 << 0;
-    /// XDP decapsulates plain frames that gain nothing from GRO.
+    /// XDP decapsulates unencrypted frames that would not benefit from GRO.
     pub const XDP_DECAP: u32 = 1 << 1;
-    /// `bpf_skb_adjust_room` knows `BPF_F_ADJ_ROOM_DECAP_L3_*` (kernel 6.3).
+    /// `bpf_skb_adjust_room` supports the `BPF_F_ADJ_ROOM_DECAP_L3_*` flags (Linux 6.3 and later).
     pub const DECAP_L3: u32 = 1 << 2;
-    /// Other software has VXLAN on our port, too: what has a VNI of no network here is its traffic.
+    /// Other software uses the same VXLAN port. Packets with an unknown VNI are treated as that
+    /// software's traffic.
     pub const SHARED_PORT: u32 = 1 << 3;
-    /// Endpoints have netkit devices, which report a drop to the sender as a full queue.
+    /// Endpoints use netkit devices, which report a dropped packet to its sender as if a queue were
+    /// full.
     pub const NETKIT: u32 = 1 << 4;
 }
 

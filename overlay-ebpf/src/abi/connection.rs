@@ -1,7 +1,10 @@
-//! `connections`, `connection_keys`, `fragments`, `translation`: the connections of this node's endpoints to services.
+//! Connection tracking for services: the maps `connections`, `connection_keys`, `fragments` and
+//! `translation`.
 //!
-//! Only programs write them. An entry is given to another connection when its own has been idle for its
-//! [lifetime](Connection::lifetime), so the table needs no agent, and a full one pushes nothing out.
+//! These maps track the connections from this node's endpoints to services, and only the BPF
+//! programs write them. An entry is reused once its connection has been idle for its
+//! [lifetime](Connection::lifetime). The table therefore needs no garbage collection by the agent,
+//! and a full table never evicts a live connection.
 
 use bytemuck::{Pod, Zeroable};
 
@@ -12,74 +15,84 @@ use crate::packet::{
     tuple::{Packet, Tuple},
 };
 
-/// Name of the constant that tells the programs the length of `connections`.
+/// Name of the BPF global constant that holds the number of entries in `connections`.
 pub const CONNECTIONS_LENGTH: &str = "CONNECTIONS_LENGTH";
-/// Entries of `fragments`: a datagram has one from its first fragment until another takes it.
+/// Number of entries in `fragments`. A datagram holds an entry from its first fragment until
+/// another datagram overwrites the entry.
 pub const FRAGMENTS: usize = 1 << 12;
 
-/// Value of `connections`.
+/// Value of the `connections` map: the NAT state of one connection from a local endpoint to a
+/// service.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
 pub struct Connection {
     pub client: Ip,
     pub service: Ip,
     pub backend: Ip,
-    /// [`Self::tick`] of the last packet, [`Self::FREE`] or [`Self::CLAIMED`].
+    /// [`Self::tick`] at which the last packet was seen, or one of [`Self::FREE`] and
+    /// [`Self::CLAIMED`].
     pub seen: u64,
-    /// Host-side device of the client's endpoint.
+    /// Interface index of the host-side device of the client's endpoint.
     pub device: u32,
     pub client_port: u16,
     pub service_port: u16,
-    /// The client's port, as the backend sees it.
+    /// The client's port after translation, which is the source port that the backend sees.
     pub source_port: u16,
     pub backend_port: u16,
-    /// Lower half of `generation` when the backend was last found to be right.
+    /// Lower 32 bits of the `generation` map's value when the backend was last validated.
     pub generation: u32,
-    /// Lower halves of its places in `connection_keys`, by [`Side`].
+    /// Lower 16 bits of the positions of this connection's two keys in `connection_keys`, indexed
+    /// by [`Side`].
     pub keys: [u16; 2],
     pub backend_mac: [u16; 3],
-    /// What each [`Side`] has said: nothing, [`OPEN`], [`FINISHED`] or [`RESET`].
+    /// The state of each [`Side`]: 0 (not yet open), [`OPEN`], [`FINISHED`] or [`RESET`].
     pub states: [u8; 2],
-    /// As in [`Tuple`].
+    /// IP protocol number as in [`Tuple::protocol`], or [`Self::AFFINITY`].
     pub protocol: u8,
-    /// 1 if the backend is the client's own endpoint. It then sees the service as the source, or its answers would not
-    /// leave it.
+    /// 1 if the backend is the client's own endpoint. The source address is then translated to the
+    /// service address, because replies would otherwise never leave the container.
     pub hairpin: u8,
-    /// As in [`Service`].
+    /// The session affinity timeout, copied from [`Service::affinity`].
     pub affinity: u16,
 }
 
-/// Who sends a packet of a connection.
+/// The end of a service connection that sent a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Side {
     Client = 0,
     Backend = 1,
 }
 
-/// By TCP it has sent more than its SYN, or by UDP for more than a moment; a backend has answered.
+/// State of a side that is established. A backend is open once it has replied. A client is open
+/// once it has sent a TCP segment other than its SYN, or has kept sending UDP beyond an initial
+/// burst.
 pub const OPEN: u8 = 1;
 pub const FINISHED: u8 = 2;
 pub const RESET: u8 = 3;
 
 impl Connection {
-    /// Most entries of the map: a key has 22 bits for the number of one.
+    /// Maximum number of entries in `connections`. A key in `connection_keys` has 22 bits for the
+    /// connection's index.
     pub const MOST: u32 = 1 << 22;
     pub const FREE: u64 = 0;
-    /// A program is filling it.
+    /// Value of `seen` while a BPF program is initializing the entry.
     pub const CLAIMED: u64 = 1;
-    /// In place of a protocol: the entry says which backend has the connections of a client.
+    /// Pseudo protocol number of a session affinity entry, which records the backend that receives
+    /// a client's connections.
     pub const AFFINITY: u8 = 255;
 
-    /// From here on Linux chooses ports by itself. No [`Self::source_port`] is among them.
+    /// Start of Linux's default ephemeral port range. [`Self::source_port`] always returns a lower
+    /// port.
     pub const CHOSEN: u32 = 32_768;
 
-    /// The time of `CLOCK_MONOTONIC` in units of 1.07 s.
+    /// Converts `CLOCK_MONOTONIC` nanoseconds to ticks of about 1.07 s. The result never equals
+    /// [`Self::FREE`] or [`Self::CLAIMED`].
     #[inline(always)]
     pub const fn tick(nanoseconds: u64) -> u64 {
         (nanoseconds >> 30) + 2
     }
 
-    /// What one side sends.
+    /// Returns the tuple of the packets that `side` sends, before translation.
     #[inline(always)]
     pub fn sent_by(&self, side: Side) -> Tuple {
         let (source, destination, source_port, destination_port) = match side {
@@ -110,7 +123,7 @@ impl Connection {
         }
     }
 
-    /// What the other side gets of that.
+    /// Returns the tuple of the packets that `side` sends, after translation.
     #[inline(always)]
     pub fn translated(&self, side: Side) -> Tuple {
         match side {
@@ -119,19 +132,19 @@ impl Connection {
         }
     }
 
-    /// Whether TCP has ended.
+    /// Returns whether the TCP connection was reset, or both sides have sent a FIN.
     #[inline(always)]
     pub const fn is_closed(&self) -> bool {
         let [client, backend] = self.states;
         client == RESET || backend == RESET || (client == FINISHED && backend == FINISHED)
     }
 
-    /// The ticks for which it keeps its entry without a packet.
+    /// Returns the idle timeout of the entry, in ticks.
     #[inline(always)]
     pub const fn lifetime(&self) -> u64 {
         let [client, backend] = self.states;
         match self.protocol {
-            // What was lost before the end is sent again.
+            // Keep the entry briefly for retransmissions of the final segments.
             TCP if self.is_closed() => 4,
             TCP if client == 0 || backend == 0 => 60,
             TCP if client == OPEN && backend == OPEN => 5 * 24 * 3600,
@@ -142,14 +155,15 @@ impl Connection {
         }
     }
 
-    /// Whether an entry that was `seen` then is another connection's to take.
+    /// Returns whether an entry that was last used at tick `seen` may be reused for another
+    /// connection.
     #[inline(always)]
     pub const fn has_expired(&self, seen: u64, now: u64) -> bool {
-        // Another processor may be a tick ahead.
+        // `seen` may exceed `now`, because another CPU may already be one tick ahead.
         seen != Self::CLAIMED && (seen == Self::FREE || seen + self.lifetime() < now)
     }
 
-    /// The state of a side after a TCP segment with these flags.
+    /// Returns the new state of `side` after it sends a TCP segment with these flags.
     #[inline(always)]
     pub const fn after(state: u8, side: Side, flags: u8) -> u8 {
         if flags & tcp::RST != 0 {
@@ -159,15 +173,18 @@ impl Connection {
         } else if flags & tcp::SYN != 0 && matches!(side, Side::Client) {
             state
         } else {
-            // Also after a reset, which its receiver may have ignored.
+            // This also reopens a side that sent a reset, because the receiver may have ignored
+            // that reset.
             OPEN
         }
     }
 
-    /// The port that a backend sees of a client, at this attempt to find one that no other connection has.
+    /// Returns a candidate for the translated source port. The caller increments `attempt` until it
+    /// finds a port that no other connection uses.
     ///
-    /// Ports that Linux chooses by itself are moved below its range. Otherwise a connection to the backend's own
-    /// address could have the same, and the backend could not tell them apart.
+    /// Ephemeral client ports are mapped below the ephemeral range. Otherwise a direct connection
+    /// to the backend's own address could use the same port, and the backend could not distinguish
+    /// the two connections.
     #[inline(always)]
     pub const fn source_port(client_port: u16, attempt: u32) -> u16 {
         const PRIVILEGED: u32 = 1024;
@@ -180,37 +197,41 @@ impl Connection {
     }
 }
 
-/// Value of `connection_keys`: where the connections are whose tuples hash to it, each with both of its tuples.
+/// Value of the `connection_keys` map: a hash bucket of keys that point into `connections`. Each
+/// connection has one key per direction.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
 pub struct ConnectionKeys {
-    /// Two of [`Self::key`] each, because only such words can be swapped; 0 ends the list. A key stays when its
-    /// connection ends, until another takes its place.
+    /// Each word packs two [`Self::key`] values, because only 64-bit words can be swapped
+    /// atomically. A zero key ends the list. The key of a finished connection remains until it is
+    /// overwritten.
     pub pairs: [u64; 8],
 }
 
 impl ConnectionKeys {
     pub const WAYS: u32 = 16;
 
-    /// Entries of the map beside so many connections, whose keys then fill half of it.
+    /// Returns the number of buckets for a table of `connections` entries, sized so that the
+    /// buckets are half full when the table is full.
     #[inline(always)]
     pub const fn length(connections: u32) -> u32 {
         connections / 4 + 1
     }
 
-    /// Some bits of a tuple's hash, and the number of its connection.
+    /// Packs 10 bits of a tuple's hash and a 22-bit connection index into a nonzero key.
     #[inline(always)]
     pub const fn key(hash: u32, connection: u32) -> u32 {
         ((hash | 1) << 22) | connection
     }
 }
 
-/// Value of `translation`: what the steps of one packet pass on, for which the stack has no room.
+/// Value of the per-CPU `translation` map: scratch space for translating one packet, which does not
+/// fit on the BPF stack.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, Pod, Zeroable)]
 pub struct Translation {
     pub packet: Packet,
-    /// The tuple that is looked for.
+    /// The tuple to look up in the connection table.
     pub wanted: Tuple,
     pub service: Service,
     pub backend: Ip,

@@ -1,4 +1,5 @@
-//! `counting`, `counted_flows`, `counted_pairs`: what containers exchange, for as long as somebody looks.
+//! Flow monitoring: the maps `counting`, `counted_flows` and `counted_pairs`, which count container
+//! traffic while monitoring is enabled.
 
 use bytemuck::{Pod, Zeroable};
 
@@ -13,32 +14,34 @@ use crate::packet::{
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
 pub struct Counting {
-    /// The end of the time for which flows are counted, nanoseconds of `CLOCK_MONOTONIC`; 0 is never.
+    /// Flows are counted until this time, in nanoseconds of `CLOCK_MONOTONIC`. 0 disables counting.
     pub until: u64,
-    /// Packets for which neither map had room.
+    /// Number of packets that were not counted because both flow maps were full.
     pub missed: u64,
 }
 
-/// Key of `counted_flows`: both directions of a connection, as they are between the hosts. In `counted_pairs` the ports
-/// are 0.
+/// Key of `counted_flows` and `counted_pairs`. It identifies both directions of a connection, by
+/// the addresses and ports used between the hosts. In `counted_pairs` the ports are 0.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Pod, Zeroable)]
 pub struct CountedFlowKey {
-    /// The lesser by [`Ip::words`] first.
+    /// The addresses of the two ends, in ascending order of [`Ip::words`].
     pub addresses: [Ip; 2],
     pub ports: [u16; 2],
     pub vni: u32,
-    /// As in [`Tuple`].
+    /// IP protocol number, as in [`Tuple::protocol`].
     pub protocol: u64,
 }
 
 impl CountedFlowKey {
-    /// Entries of `counted_flows`.
+    /// Maximum number of entries in `counted_flows`.
     pub const MOST: usize = 16_384;
-    /// Entries of `counted_pairs`, which takes what finds no room there.
+    /// Maximum number of entries in `counted_pairs`, which counts traffic per address pair when
+    /// `counted_flows` is full.
     pub const MOST_PAIRS: usize = 4096;
 
-    /// Makes this the key of a packet, and returns which of its ends is the sender.
+    /// Sets this key from a packet's tuple, and returns the index (0 or 1) of the end that sent the
+    /// packet.
     #[inline(always)]
     pub fn set(&mut self, tuple: &Tuple, vni: u32) -> usize {
         let (&[a, b], &[c, d]) = (tuple.source.words(), tuple.destination.words());
@@ -57,54 +60,58 @@ impl CountedFlowKey {
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
 pub struct CountedFlow {
-    /// What each end of the key has sent.
+    /// Statistics of the traffic that each end sent, in the same order as the addresses in the key.
     pub ends: [FlowEnd; 2],
-    /// The service that the client asked for, or zeros. Only the client's host knows it.
+    /// The service address to which the client connected, or all zeros. It is set only on the
+    /// client's host.
     pub service: Ip,
-    /// Time of the last packet, as [`Counting::until`].
+    /// Time of the last packet, in nanoseconds of `CLOCK_MONOTONIC`.
     pub seen: u64,
-    /// Node index of the other host; 0 if there is none, or no packet came so far.
+    /// Node index of the remote host, or 0 if the flow has no remote host or that host is not known
+    /// yet.
     pub peer: u32,
-    /// Number of the [`DropReason`](super::DropReason) of the last packet that was dropped.
+    /// Numeric [`DropReason`](super::DropReason) of the most recently dropped packet.
     pub reason: u32,
     pub service_port: u16,
-    /// The client's port before the service moved it.
+    /// The client's original port, before the service's port translation.
     pub client_port: u16,
     pub reserved: u32,
 }
 
-/// What one end of a flow has sent. Only the counters are atomic: two processors may spoil one sample of the rest.
+/// Statistics of the traffic that one end of a flow has sent. Only the counters are updated
+/// atomically, so a race between two CPUs may corrupt one sample of the other fields.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
 pub struct FlowEnd {
-    /// That went on. A GSO packet counts as its segments.
+    /// Number of forwarded packets. A GSO packet counts as its number of segments.
     pub packets: u64,
-    /// Of the frames that went on.
+    /// Total size of the forwarded frames.
     pub bytes: u64,
     pub dropped: u64,
-    /// TCP segments that were sent before.
+    /// Number of retransmitted TCP segments.
     pub retransmits: u64,
-    /// When the segment was sent that ends at `timed`; 0 if none waits for its acknowledgement.
+    /// Send time of the segment that is being timed for an RTT sample, which ends at sequence
+    /// number `timed`. 0 if no segment is being timed.
     pub timed_at: u64,
     pub timed: u32,
-    /// The sequence number behind all that was sent.
+    /// The next new TCP sequence number, like `SND.NXT`.
     pub next: u32,
-    /// Smoothed as in RFC 6298; 0 before the first sample.
+    /// Smoothed round-trip time as in RFC 6298, or 0 before the first sample.
     pub round_trip_micros: u32,
-    /// [`Self::LOCAL`] and the bits after it.
+    /// A bitwise OR of [`Self::LOCAL`] and the other flag constants of this type.
     pub flags: u32,
 }
 
 impl FlowEnd {
-    /// It is on this host. Retransmits and round trips are known only of such an end.
+    /// This end is on this host. Retransmits and round-trip times are measured only for local ends.
     pub const LOCAL: u32 = 1;
-    /// `next` is known.
+    /// [`Self::next`] holds a valid sequence number.
     pub const NUMBERED: u32 = 2;
-    /// It is the client.
+    /// This end opened the connection, so it is the client.
     pub const OPENED: u32 = 4;
-    /// It has sent FIN or RST.
+    /// This end has sent a FIN or RST.
     pub const CLOSED: u32 = 8;
-    /// It has sent the first packet that was counted.
+    /// This end sent the first counted packet of the flow.
     pub const FIRST: u32 = 16;
 
     #[inline(always)]
@@ -112,13 +119,14 @@ impl FlowEnd {
         self.flags & flags != 0
     }
 
-    /// Follows a TCP segment that this end sends at `now`. Returns whether it was sent before.
+    /// Records a TCP segment that this end sends at time `now`. Returns whether the segment is a
+    /// retransmission.
     #[inline(always)]
     pub fn send(&mut self, segment: &Segment, now: u64) -> bool {
         let flags = segment.packet.flags as u8;
         let end = segment.sequence.wrapping_add(segment.numbers);
         if flags & SYN != 0 && end != self.next {
-            // A new connection has the ports of an old one.
+            // A new connection is reusing the ports of an earlier one, so reset the state.
             self.flags &= Self::LOCAL;
         }
         if tcp::is_initial_syn(flags) {
@@ -131,7 +139,8 @@ impl FlowEnd {
             return false;
         }
         if self.has(Self::NUMBERED) && !seq_before(self.next, end) {
-            // Nobody knows which copy the acknowledgement is for (Karn's algorithm).
+            // Discard the RTT sample, because the acknowledgement could be for either copy (Karn's
+            // algorithm).
             self.timed_at = 0;
             return true;
         }
@@ -143,7 +152,8 @@ impl FlowEnd {
         false
     }
 
-    /// Follows a TCP segment that this end gets at `now`.
+    /// Records a TCP segment that this end receives at time `now`, and updates the round-trip time
+    /// if it acknowledges the timed segment.
     #[inline(always)]
     pub fn receive(&mut self, segment: &Segment, now: u64) {
         let acknowledges = segment.packet.flags as u8 & ACK != 0;
@@ -159,20 +169,22 @@ impl FlowEnd {
     }
 }
 
-/// Sequence numbers wrap (RFC 9293 section 3.4).
+/// Returns whether sequence number `one` precedes `other`, allowing for wraparound (RFC 9293
+/// section 3.4).
 #[inline(always)]
 const fn seq_before(one: u32, other: u32) -> bool {
     (one.wrapping_sub(other) as i32) < 0
 }
 
-/// Value of `counted_packet` (one entry on each processor): what the steps of counting pass on, for want of stack.
+/// Value of the per-CPU `counted_packet` map: scratch space for counting one packet, which does not
+/// fit on the BPF stack.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
 pub struct CountedPacket {
     pub headers: [u16; MAX_HEADERS_LEN / 2],
     pub segment: Segment,
     pub key: CountedFlowKey,
-    /// Stays zeros: what a new entry begins as.
+    /// Always all zeros. It is the initial value for new flow entries.
     pub empty: CountedFlow,
 }
 
@@ -234,7 +246,7 @@ mod tests {
             prop_assert_eq!(end.round_trip_micros, 9001);
             prop_assert!(end.has(FlowEnd::OPENED) && end.has(FlowEnd::CLOSED));
 
-            // The same ports once more, with lower numbers.
+            // A new connection reuses the same ports with lower sequence numbers.
             let again = segment(SYN, first.wrapping_sub(5000), 1, 0);
             prop_assert!(!end.send(&again, 400 * NANOS_PER_MILLI));
             prop_assert!(!end.has(FlowEnd::CLOSED));

@@ -1,4 +1,7 @@
-//! Why a packet was dropped, and where. Shared with user space by number: append, never renumber.
+//! The reasons for which a packet is dropped, and the points in its path at which that can happen.
+//!
+//! The numeric values are shared with user space. Append new variants, and never renumber existing
+//! ones.
 
 use bytemuck::{CheckedBitPattern, NoUninit};
 
@@ -12,7 +15,7 @@ macro_rules! reasons {
         }
 
         impl DropReason {
-            /// Every reason, ascending.
+            /// All reasons, in ascending numeric order.
             pub const ALL: &[Self] = &[$(Self::$name,)+];
 
             /// The variant's name, as `bpftool` prints it.
@@ -20,12 +23,12 @@ macro_rules! reasons {
                 match self { $(Self::$name => stringify!($name),)+ }
             }
 
-            /// A few words for an operator.
+            /// Returns a short summary of the reason for operators.
             pub const fn text(self) -> &'static str {
                 match self { $(Self::$name => $text,)+ }
             }
 
-            /// What happened, in a sentence.
+            /// Returns the full description of the reason, which is the variant's doc comment.
             pub const fn explanation(self) -> &'static str {
                 match self { $(Self::$name => concat!($($doc),+),)+ }
             }
@@ -116,19 +119,19 @@ reasons! {
     ServiceTableFull = 40, "service connection table is full";
 }
 
-/// Where in its path a packet was dropped.
+/// The point in a packet's path at which it was dropped.
 #[repr(u32)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, NoUninit, CheckedBitPattern)]
 pub enum Direction {
-    /// A frame that leaves a container.
+    /// A frame sent by a container.
     FromEndpoint = 1,
-    /// A packet on its way to the wire.
+    /// A packet about to leave the host on the underlay.
     ToUnderlay = 2,
-    /// A packet from the wire.
+    /// A packet received from the underlay.
     FromUnderlay = 3,
     /// A packet that IPsec has decrypted.
     FromIpsec = 4,
-    /// A packet on a device of the overlay itself.
+    /// A packet on one of the overlay's own devices.
     Internal = 5,
 }
 

@@ -1,4 +1,5 @@
-//! `local_ports`, `endpoints`, `addresses`, `prefixes`: who is where.
+//! The maps `local_ports`, `endpoints`, `addresses` and `prefixes`, which record the location of
+//! each endpoint and the addresses that it owns.
 
 use bytemuck::{CheckedBitPattern, NoUninit, Pod, Zeroable};
 
@@ -9,17 +10,17 @@ pub struct LocalPortKey {
     pub ifindex: u32,
 }
 
-/// Value of `local_ports`: what a frame from this device may say of itself.
+/// Value of `local_ports`: the network and MAC address of the endpoint behind a device.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
 pub struct LocalPort {
     pub vni: u32,
-    /// The only source MAC that may leave through this port.
+    /// The only source MAC address that the endpoint may use.
     pub mac: [u8; 6],
     pub reserved: [u8; 2],
 }
 
-/// Key of `endpoints`.
+/// Key of the `endpoints` map: an endpoint's network and MAC address.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Pod, Zeroable)]
 pub struct EndpointKey {
@@ -28,33 +29,35 @@ pub struct EndpointKey {
     pub reserved: [u8; 2],
 }
 
-/// Where an endpoint is.
+/// Whether an endpoint is on this node or on a peer.
 #[repr(u32)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, NoUninit, CheckedBitPattern)]
 pub enum Location {
-    /// On this node, behind `ifindex`.
+    /// The endpoint is on this node, behind the device `ifindex`.
     Local = 1,
-    /// On the node `peer`.
+    /// The endpoint is on the node whose index is `peer`.
     Remote = 2,
 }
 
-/// Value of `endpoints`.
+/// Value of the `endpoints` map: where to forward the frames for an endpoint.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, NoUninit, CheckedBitPattern)]
 pub struct Endpoint {
     pub location: Location,
-    /// Host-side device of a local endpoint, else 0.
+    /// Interface index of a local endpoint's host-side device, or 0 for a remote endpoint.
     pub ifindex: u32,
-    /// Node index of a remote endpoint; of a local one 0, or [`Self::GATEWAY`].
+    /// Node index of a remote endpoint's host. For a local endpoint it is 0, or [`Self::GATEWAY`].
     pub peer: u32,
 }
 
 impl Endpoint {
-    /// Both ends of the pair are on the host, so that `bpf_redirect_peer` refuses it. No device index has this bit.
+    /// Value of `peer` that marks the host's gateway. Both ends of a gateway's device pair are in
+    /// the host's namespace, so `bpf_redirect_peer` cannot deliver to it. No interface index has
+    /// this bit set.
     pub const GATEWAY: u32 = 1 << 31;
 }
 
-/// Key of `addresses`.
+/// Key of the `addresses` map: an IP address in a network.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Pod, Zeroable)]
 pub struct AddressKey {
@@ -62,7 +65,8 @@ pub struct AddressKey {
     pub address: [u8; 16],
 }
 
-/// Value of `addresses`: the endpoint that owns the address. Answers ARP and ND, and checks sources.
+/// Value of `addresses`: the MAC address of the endpoint that owns the IP address. It is used to
+/// reply to ARP and neighbour discovery, and to validate source addresses.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
 pub struct Address {
@@ -70,19 +74,20 @@ pub struct Address {
     pub reserved: [u8; 2],
 }
 
-/// Key of `prefixes`, whose [`Address`] may send from those of them that are not in `addresses`.
+/// Key of the `prefixes` LPM trie. The endpoint in the entry's [`Address`] may send from any
+/// address in the prefix that has no entry in `addresses`.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Pod, Zeroable)]
 pub struct PrefixKey {
-    /// Bits of `first` that count: [`Self::VNI_BITS`], and those of the address.
+    /// Number of significant bits in `first`: [`Self::VNI_BITS`] plus the length of the IP prefix.
     pub length: u32,
     pub first: AddressKey,
 }
 
 impl PrefixKey {
     pub const VNI_BITS: u32 = 32;
-    /// Length of one address.
+    /// The prefix length that matches exactly one address.
     pub const WHOLE: u32 = Self::VNI_BITS + 128;
-    /// Entries of the map.
+    /// Maximum number of entries in `prefixes`.
     pub const MOST: usize = 16_384;
 }

@@ -1,10 +1,11 @@
-//! Ring buffers: `events` has sampled drops, `samples` and `captured` also have the packets.
+//! Records of the ring buffers that report dropped packets. `events` carries only metadata, whereas
+//! `samples` and `captured` also carry the start of each packet.
 
 use bytemuck::{CheckedBitPattern, NoUninit, Pod, Zeroable};
 
 use super::{Direction, DropReason};
 
-/// One record of `events`. Carries addresses, never payload.
+/// A record of the `events` ring buffer, which describes a dropped packet without its payload.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, NoUninit, CheckedBitPattern)]
 pub struct DropEvent {
@@ -12,26 +13,28 @@ pub struct DropEvent {
     pub time: u64,
     pub reason: DropReason,
     pub direction: Direction,
-    /// Device on which the program ran.
+    /// Index of the interface on which the BPF program ran.
     pub ifindex: u32,
-    /// Length of the packet as the program saw it, bytes.
+    /// Length of the packet in bytes at the time of the drop.
     pub length: u32,
-    /// 0 where the packet did not get far enough to have one.
+    /// 0 if the packet was dropped before its VNI was known.
     pub vni: u32,
-    /// 0 where it is not known.
+    /// Node index of the peer, or 0 if it is unknown.
     pub peer: u32,
-    /// First 14 bytes: the outermost Ethernet header.
+    /// The packet's outermost Ethernet header.
     pub ethernet: [u8; 14],
     pub reserved: [u8; 2],
 }
 
-/// What is shown of a packet, in bytes: enough for the headers outside and inside, and the beginning of what they carry.
+/// Maximum number of bytes copied from a dropped packet. This covers the outer and inner headers
+/// and the start of the payload.
 pub const SNAP_LEN: usize = 256;
 
 #[deprecated(since = "0.5.0", note = "use `SNAP_LEN`")]
 pub const SHOWN: usize = SNAP_LEN;
 
-/// One record of `samples` and `captured`: a dropped packet as it was at that moment.
+/// A record of the `samples` and `captured` ring buffers: the metadata and first bytes of a dropped
+/// packet.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, NoUninit, CheckedBitPattern)]
 pub struct DroppedPacket {
@@ -39,26 +42,27 @@ pub struct DroppedPacket {
     pub time: u64,
     pub reason: DropReason,
     pub direction: Direction,
-    /// Device on which the program ran.
+    /// Index of the interface on which the BPF program ran.
     pub ifindex: u32,
-    /// Length of the packet as the program saw it, bytes.
+    /// Length of the packet in bytes at the time of the drop.
     pub length: u32,
-    /// 0 where the packet did not get far enough to have one.
+    /// 0 if the packet was dropped before its VNI was known.
     pub vni: u32,
-    /// 0 where it is not known.
+    /// Node index of the peer, or 0 if it is unknown.
     pub peer: u32,
-    /// So many of `bytes` are the packet's.
+    /// Number of valid bytes in `bytes`.
     pub shown: u32,
-    /// 1 if the packet begins with its IP header, 0 if with the Ethernet header.
+    /// 1 if `bytes` starts with an IP header, or 0 if it starts with an Ethernet header.
     pub bare: u32,
     pub bytes: [u8; SNAP_LEN],
 }
 
-/// Value of the `watch` array (one entry, index 0): whose drops go to `captured`, each of them.
+/// Value of the `watch` array (one entry, index 0). It selects the network for which every drop is
+/// written to `captured`.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
 pub struct Watch {
-    /// The end of the time for which somebody reads them, nanoseconds of `CLOCK_MONOTONIC`.
+    /// Time at which the capture expires, in nanoseconds of `CLOCK_MONOTONIC`.
     pub until: u64,
     pub vni: u32,
     pub reserved: [u8; 4],

@@ -1,71 +1,78 @@
-//! `generation`, `sent_flows`, `received_flows`, `next_hops`: what a look-up answered for one frame, for
-//! the next ones of its flow.
+//! The flow cache: `sent_flows`, `received_flows` and `next_hops` store the lookup results of one
+//! frame for the later frames of the same flow.
 //!
-//! A program reads the generation before it asks the other maps, and keeps it with their answers; the agent
-//! advances it after every write to them. So answers are good until anything changes.
+//! A BPF program reads the `generation` map before it looks up the other maps, and stores that
+//! generation with the results. The agent advances the generation after every write to those maps,
+//! which invalidates all cached flows.
 //!
-//! Only programs write and read the entries. A release that keeps something else in them gives the maps
-//! other names: while a host is updated, programs of both run.
+//! Only the BPF programs read and write the cache entries. A release that changes the contents of
+//! the entries must rename the maps, because programs of both releases run during an upgrade.
 
 use bytemuck::{Pod, Zeroable};
 
 use super::{Network, Peer};
 use crate::packet::flow_key::FlowKey;
 
-/// Entries of `sent_flows` and of `received_flows` on each CPU. A flow's key says which one it has; there it
-/// pushes out another.
+/// Number of entries per CPU in each of `sent_flows` and `received_flows`. The caches are
+/// direct-mapped, so a flow evicts any other flow whose key has the same index.
 pub const FLOWS: usize = 1 << 10;
-/// Entries of `next_hops` on each CPU.
+/// Number of entries per CPU in `next_hops`.
 pub const NEXT_HOPS: usize = 1 << 8;
 
-/// Value of `sent_flows`: what an endpoint's frames to one MAC may do.
+/// Value of `sent_flows`: the cached forwarding decision for frames from a local endpoint to one
+/// destination MAC address.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
 pub struct SentFlow {
-    /// `generation` before the first look-up; 0 if the answers were for one frame only.
+    /// The value of the `generation` map before the first lookup, or 0 if the results must not be
+    /// reused.
     pub generation: u64,
-    /// With the device that the frames come from.
+    /// The flow's key, whose origin is the interface index of the sending device.
     pub key: FlowKey,
     pub vni: u32,
     pub network: Network,
-    /// Host-side device of a local destination, else 0; with the sign bit where its network has services.
+    /// Interface index of a local destination's host-side device, or 0 otherwise. The sign bit is
+    /// set if the destination's network has services.
     pub ifindex: u32,
-    /// Node index of the peer that has the destination, else 0. Both are 0 for multicast.
+    /// Node index of the peer that hosts the destination, or 0 otherwise. For multicast, both this
+    /// field and `ifindex` are 0.
     pub peer_index: u32,
     pub reserved: u32,
-    /// The peer's entry of `peers`.
+    /// A copy of the destination peer's entry in `peers`.
     pub peer: Peer,
 }
 
-/// Value of `received_flows`: which endpoint gets a peer's frames.
+/// Value of `received_flows`: the cached delivery decision for a flow of frames from a peer.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
 pub struct ReceivedFlow {
-    /// `generation` before the first look-up.
+    /// The value of the `generation` map before the first lookup.
     pub generation: u64,
-    /// With the VNI.
+    /// The flow's key, whose origin is the VNI.
     pub key: FlowKey,
-    /// Outer source and destination, as they stand in the IPv4 header.
+    /// The outer source and destination addresses, copied verbatim from the IPv4 header.
     pub vteps: u64,
-    /// SA that the frames came by, 0 for cleartext.
+    /// SPI of the SA through which the frames arrived, or 0 for unencrypted frames.
     pub spi: u32,
     /// Node index of the peer.
     pub peer: u32,
-    /// Host-side device of the endpoint, with bits for what else its frames need.
+    /// Interface index of the destination endpoint's host-side device, combined with delivery flags
+    /// in the upper bits.
     pub ifindex: u32,
     pub reserved: u32,
 }
 
-/// Value of `next_hops`: what the kernel's routes and neighbours answered for a peer.
+/// Value of `next_hops`: the cached result of the kernel's route and neighbour lookup for a peer.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
 pub struct NextHop {
-    /// [`Self::moment_of`] the look-up: routes change without the agent.
+    /// Time of the lookup, from [`Self::moment_of`]. Entries expire by time because routes can
+    /// change without the agent advancing the generation.
     pub moment: u64,
-    /// [`Peer::vtep`] and [`Peer::local_vtep`].
+    /// The cache key: [`Peer::vtep`] and [`Peer::local_vtep`].
     pub vteps: [u64; 4],
     pub ifindex: u32,
-    /// Longest outer IP packet that the path takes, bytes.
+    /// Maximum size of an outer IP packet on this route, in bytes.
     pub mtu: u32,
     pub destination_mac: [u16; 3],
     pub source_mac: [u16; 3],
@@ -73,7 +80,8 @@ pub struct NextHop {
 }
 
 impl NextHop {
-    /// The part of the clock that stays the same for 17 ms: the longest that a change of routes goes unseen.
+    /// Converts nanoseconds to a coarse timestamp that changes every 17 ms. This bounds how long a
+    /// route change can go unnoticed.
     #[inline(always)]
     pub const fn moment_of(nanoseconds: u64) -> u64 {
         nanoseconds >> 24

@@ -1,16 +1,18 @@
-//! `flow_lease`: whether packets on their way to XFRM may be tracked.
+//! The `flow_lease` map, which controls whether conntrack may track the packets that are passed to
+//! XFRM.
 
 use bytemuck::{Pod, Zeroable};
 
 /// Value of the `flow_lease` array (one entry, index 0).
 ///
-/// While it lasts, the kernel's connection tracking has an entry for each slot and lane in which this
-/// node sends, and `endpoint_tx` gives all frames of one the same source port, so that the flowtable
-/// behind `ovl-in` knows them. Afterwards entries may be missing, and a full table would drop the
-/// packets that need new ones: then they are not tracked.
+/// While the lease is valid, conntrack has an entry for each slot and lane in which this node
+/// sends. `endpoint_tx` then gives all frames of a slot and lane the same source port, so that they
+/// match the flowtable on `ovl-in`. After the lease expires, entries may be missing, and a full
+/// conntrack table would drop packets that need a new entry. The packets are therefore not tracked
+/// without a lease.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Pod, Zeroable)]
 pub struct FlowLease {
-    /// Its end by `CLOCK_MONOTONIC`, nanoseconds; 0 is none.
+    /// Expiry time in nanoseconds of `CLOCK_MONOTONIC`, or 0 if there is no lease.
     pub until: u64,
 }

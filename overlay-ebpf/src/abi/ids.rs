@@ -1,19 +1,21 @@
-//! Identifiers that are not integers: each has one checked constructor.
+//! Newtypes for the identifiers of the data plane, such as VNIs, node indices and SPIs, with
+//! constructors that check the valid range.
 
 use core::fmt;
 
-/// Why a number is not the identifier it was offered as.
+/// A number is outside the valid range of an identifier type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum IdError {
-    /// VNIs below 4096 are left to other software; 0 is invalid on the wire for us.
+    /// The VNI is below 4096. That range is left to other software, and the overlay treats VNI 0 as
+    /// invalid.
     VniReserved(u32),
-    /// A VNI has 24 bits (RFC 7348 section 5).
+    /// The VNI does not fit in 24 bits (RFC 7348 section 5).
     VniTooLarge(u32),
-    /// A node index has 20 bits and 0 names no node.
+    /// The node index is 0, which means "no node", or does not fit in 20 bits.
     PeerIndexRange(u32),
-    /// A lane is below [`Lane::COUNT`].
+    /// The lane is not below [`Lane::COUNT`].
     LaneRange(u32),
-    /// SPIs 0 to 255 are reserved (RFC 4303 section 2.1).
+    /// The SPI is in the reserved range 0 to 255 (RFC 4303 section 2.1).
     SpiReserved(u32),
 }
 
@@ -58,7 +60,8 @@ impl Vni {
     pub const MIN: u32 = 4096;
     pub const MAX: u32 = (1 << 24) - 1;
 
-    /// The networks in which nodes probe the data path. They are below [`Self::MIN`], so no user has them.
+    /// VNI of the unencrypted network in which nodes probe the data path. Both probe VNIs are below
+    /// [`Self::MIN`], so they cannot collide with a user's network.
     pub const PLAIN_PROBES: Self = Self(4094);
     pub const ENCRYPTED_PROBES: Self = Self(4095);
 
@@ -83,7 +86,8 @@ impl fmt::Display for Vni {
     }
 }
 
-/// A node's index in the cluster: 20 bits, assigned once and never reused; 0 names no node.
+/// A node's 20-bit index in the cluster. An index is assigned once and never reused, and 0 is not a
+/// valid index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "serde", serde(try_from = "u32", into = "u32"))]
@@ -111,7 +115,8 @@ impl fmt::Display for PeerIndex {
     }
 }
 
-/// Number of an epoch: one pair of cluster secrets and the SAs derived from it.
+/// The number of a key epoch. Each epoch has one pair of cluster secrets, from which its SAs are
+/// derived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Epoch(u32);
@@ -132,7 +137,8 @@ impl fmt::Display for Epoch {
     }
 }
 
-/// Slot of an ordered pair of nodes: which set of SAs of that pair. Advances modulo 256.
+/// Identifies one set of SAs from a sending node to a receiving node. Slot numbers advance modulo
+/// 256.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Slot(u8);
@@ -153,14 +159,14 @@ impl fmt::Display for Slot {
     }
 }
 
-/// One of the parallel SAs of a slot; chosen by the inner flow hash.
+/// Identifies one of the parallel SAs in a slot. The hash of the inner flow selects the lane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "serde", serde(try_from = "u8", into = "u8"))]
 pub struct Lane(u8);
 
 impl Lane {
-    /// Lanes per slot at the most: a lane has four bits of the SPI.
+    /// Maximum number of lanes per slot, because the lane occupies four bits of the SPI.
     pub const COUNT: u32 = 16;
 
     pub const fn new(lane: u8) -> Result<Self, IdError> {
@@ -175,7 +181,8 @@ impl Lane {
         self.0
     }
 
-    /// Whether it carries no TCP, see [`flow::lane`](crate::packet::flow::lane).
+    /// Returns whether this lane is reserved for non-TCP traffic. See
+    /// [`flow::lane`](crate::packet::flow::lane).
     pub const fn carries_datagrams(self) -> bool {
         self.0 & crate::packet::flow::DATAGRAM_LANE_BIT != 0
     }
@@ -195,12 +202,14 @@ impl fmt::Display for Lane {
 pub struct Spi(u32);
 
 impl Spi {
-    /// The SPI that `sender` writes on the wire. Never reserved: `sender` is at least 1.
+    /// Builds the SPI with which `sender` transmits in a slot and lane. The result is never a
+    /// reserved SPI, because `sender` is at least 1.
     pub const fn of(sender: PeerIndex, slot: Slot, lane: Lane) -> Self {
         Self(sender.0 << 12 | (slot.0 as u32) << 4 | lane.0 as u32)
     }
 
-    /// An SPI as found on the wire or in the kernel, host byte order.
+    /// Wraps an SPI from a packet or from the kernel, in host byte order. Fails for the reserved
+    /// values below 256.
     pub const fn new(spi: u32) -> Result<Self, IdError> {
         if spi < 256 {
             Err(IdError::SpiReserved(spi))
@@ -213,7 +222,7 @@ impl Spi {
         self.0
     }
 
-    /// The sending node, if the SPI follows our scheme.
+    /// Returns the index of the sending node, assuming that the SPI has the overlay's layout.
     pub const fn sender(self) -> Result<PeerIndex, IdError> {
         PeerIndex::new(self.0 >> 12)
     }
@@ -238,22 +247,24 @@ impl fmt::Display for Spi {
 pub struct MacAddr(pub [u8; 6]);
 
 impl MacAddr {
-    /// `02:42:` and the four bytes of an IPv4 address: the default of the reference.
+    /// Derives an endpoint's default MAC address as Docker does: `02:42:` followed by the four
+    /// bytes of its IPv4 address.
     pub const fn from_ipv4(ip: [u8; 4]) -> Self {
         Self([0x02, 0x42, ip[0], ip[1], ip[2], ip[3]])
     }
 
-    /// Group bit (IEEE 802): broadcast and multicast.
+    /// Returns whether the IEEE 802 group bit is set, which includes the broadcast address.
     pub const fn is_multicast(self) -> bool {
         self.0[0] & 1 != 0
     }
 
-    /// Whether an endpoint may have it.
+    /// Returns whether an endpoint may use this address. It must be unicast, nonzero and different
+    /// from the MAC address of services.
     pub fn is_for_endpoints(self) -> bool {
         !self.is_multicast() && ![[0; 6], super::SERVICE_MAC].contains(&self.0)
     }
 
-    /// The interface identifier of a link-local address made from this MAC (RFC 4291 appendix A).
+    /// Returns the modified EUI-64 interface identifier for this MAC address (RFC 4291 appendix A).
     pub const fn eui64(self) -> [u8; 8] {
         let m = self.0;
         [m[0] ^ 2, m[1], m[2], 0xff, 0xfe, m[3], m[4], m[5]]
@@ -277,14 +288,14 @@ impl fmt::Debug for MacAddr {
     }
 }
 
-/// The 16-byte form of an address in the maps: IPv4 as `::ffff:a.b.c.d`.
+/// Converts an IPv4 address to the IPv4-mapped form `::ffff:a.b.c.d` that the BPF maps use.
 pub const fn mapped(ip: [u8; 4]) -> [u8; 16] {
     [
         0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff, ip[0], ip[1], ip[2], ip[3],
     ]
 }
 
-/// Whether a map address is an IPv4 one.
+/// Returns whether a 16-byte address is an IPv4-mapped address.
 pub const fn is_mapped(address: &[u8; 16]) -> bool {
     let mut i = 0;
     while i < 10 {
@@ -373,14 +384,15 @@ mod tests {
     }
 }
 
-/// A text that is no MAC address.
+/// The error returned when a string is not a valid MAC address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ParseMacAddrError;
 
 #[deprecated(since = "0.5.0", note = "use `ParseMacAddrError`")]
 pub type NoMacAddr = ParseMacAddrError;
 
-/// A type alias does not cover the unit struct's use as a value or pattern.
+/// Deprecated value alias for [`ParseMacAddrError`]. A type alias alone does not cover uses of the
+/// unit struct as a value or pattern.
 #[deprecated(since = "0.5.0", note = "use `ParseMacAddrError`")]
 #[allow(non_upper_case_globals)]
 pub const NoMacAddr: ParseMacAddrError = ParseMacAddrError;
@@ -393,7 +405,8 @@ impl fmt::Display for ParseMacAddrError {
 
 impl core::error::Error for ParseMacAddrError {}
 
-/// As Linux writes it (`02:42:0a:00:00:01`), Windows (`02-42-0A-00-00-01`) or a switch (`0242.0a00.0001`).
+/// Accepts the notations of Linux (`02:42:0a:00:00:01`), Windows (`02-42-0A-00-00-01`) and network
+/// switches (`0242.0a00.0001`).
 impl core::str::FromStr for MacAddr {
     type Err = ParseMacAddrError;
 
@@ -421,7 +434,7 @@ impl core::str::FromStr for MacAddr {
     }
 }
 
-/// Identifiers in files and messages: checked as they are read.
+/// Serde support for the identifiers. Deserialization applies the same checks as the constructors.
 #[cfg(feature = "serde")]
 mod serialized {
     use core::fmt;
@@ -450,7 +463,7 @@ mod serialized {
 
     checked!(Vni: u32, PeerIndex: u32, Lane: u8, Spi: u32);
 
-    /// Text in formats for people, six bytes in others.
+    /// Serializes as a string in human-readable formats, and as six bytes in binary formats.
     impl Serialize for MacAddr {
         fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
             if serializer.is_human_readable() {

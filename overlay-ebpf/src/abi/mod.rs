@@ -1,11 +1,12 @@
-//! The map ABI: every key and value that crosses the BPF boundary.
+//! The map ABI: the keys and values that the BPF programs share with user space.
 //!
-//! One place defines them; the programs and the agent use the same types. Integers are in **host
-//! byte order** so that `bpftool map dump` prints the numbers an operator knows; addresses and MACs
-//! are byte arrays in **network order**. IPv4 addresses stand in 16 bytes as IPv4-mapped IPv6
+//! The BPF programs and the agent both use the types defined here. Integers are in **host byte
+//! order**, so that `bpftool map dump` prints familiar numbers. IP and MAC addresses are byte
+//! arrays in **network order**. IPv4 addresses are stored in 16 bytes as IPv4-mapped IPv6 addresses
 //! (`::ffff:a.b.c.d`, RFC 4291 section 2.5.5.2). Every type is `repr(C)` without implicit padding.
 //!
-//! A change of any layout or meaning advances [`ABI_VERSION`]; pins of another version are refused.
+//! Any change to a layout or its meaning must increment [`ABI_VERSION`]. The agent rejects pinned
+//! objects of another version.
 
 pub mod config;
 pub mod connection;
@@ -46,7 +47,8 @@ pub use stats::{CounterKey, PacketCount, PeerStats};
 #[allow(deprecated)]
 pub use {event::SHOWN, ids::NoMacAddr};
 
-/// Version of the map ABI. It names the pin directory (`v1`) and stands in [`Config::abi_version`].
+/// Version of the map ABI. It determines the name of the pin directory (`v1`) and is stored in
+/// [`Config::abi_version`].
 pub const ABI_VERSION: u32 = 1;
 
 /// Names of the maps, as pinned under the versioned directory.
@@ -87,7 +89,7 @@ pub mod map {
     pub const COUNTED_FLOWS: &str = "counted_flows";
     pub const COUNTED_PAIRS: &str = "counted_pairs";
 
-    /// Every map of the object, in the order of the packet's path.
+    /// The names of all maps in the BPF object, in the order in which a packet's path uses them.
     pub const ALL: [&str; 35] = [
         CONFIG,
         GENERATION,
@@ -127,22 +129,27 @@ pub mod map {
     ];
 }
 
-/// Names of the programs, as they stand in the object and under the pin directory.
+/// Names of the BPF programs, both in the object file and under the pin directory.
 pub mod program {
-    /// An endpoint's netkit device, or TC ingress of its host-side veth: a frame leaves its container.
+    /// Handles the frames that a container sends. Attached to the endpoint's netkit device, or to
+    /// TC ingress of its host-side veth.
     pub const ENDPOINT_TX: &str = "endpoint_tx";
-    /// TC ingress of `ovl-in`: an encapsulated packet re-enters the IP stack on its way to XFRM.
+    /// Passes encapsulated packets back into the IP stack, where XFRM encrypts them. Attached to TC
+    /// ingress of `ovl-in`.
     pub const REENTRY: &str = "reentry";
-    /// XDP on an underlay device.
+    /// Handles received packets at the XDP hook of an underlay device.
     pub const UNDERLAY_RX_XDP: &str = "underlay_rx_xdp";
-    /// TC ingress of an underlay device, after GRO.
+    /// Handles received packets at TC ingress of an underlay device, after GRO.
     pub const UNDERLAY_RX: &str = "underlay_rx";
-    /// TC ingress of the xfrm interface: a packet that IPsec has authenticated and decrypted.
+    /// Handles packets that IPsec has authenticated and decrypted. Attached to TC ingress of the
+    /// XFRM interface.
     pub const DECRYPTED_RX: &str = "decrypted_rx";
-    /// TC egress of every device that can carry the underlay: the last barrier.
+    /// The last barrier, which drops cleartext packets of encrypted networks. Attached to TC egress
+    /// of every device that can carry underlay traffic.
     pub const UNDERLAY_AUDIT: &str = "underlay_audit";
-    /// The same on devices whose packets begin with the IP header.
+    /// The variant of [`UNDERLAY_AUDIT`] for devices whose packets start with the IP header.
     pub const UNDERLAY_AUDIT_L3: &str = "underlay_audit_l3";
-    /// TC ingress of devices that exist for their side effect alone (`ovl-hop`, `ovl-gro`): drops all.
+    /// Drops all packets. Attached to TC ingress of helper devices that should never receive
+    /// traffic, such as `ovl-hop` and `ovl-gro`.
     pub const SINK: &str = "sink";
 }

@@ -1,23 +1,24 @@
-//! `networks`, `memberships`, `flood_lists`.
+//! The per-network maps: `networks` (settings), `memberships` (participating peers) and
+//! `flood_lists` (broadcast and multicast targets).
 
 use bytemuck::{CheckedBitPattern, NoUninit, Pod, Zeroable};
 
 use super::Location;
 
-/// Key of `networks`.
+/// Key of the `networks` map.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Pod, Zeroable)]
 pub struct NetworkKey {
     pub vni: u32,
 }
 
-/// Value of `networks`. A VNI without an entry is closed in both directions.
+/// Value of the `networks` map. Traffic with a VNI that has no entry is dropped in both directions.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
 pub struct Network {
-    /// [`NetworkFlags`].
+    /// A bitwise OR of [`NetworkFlags`].
     pub flags: u32,
-    /// Largest inner IP packet, bytes.
+    /// Maximum size of an inner IP packet, in bytes.
     pub mtu: u32,
 }
 
@@ -25,11 +26,13 @@ pub struct Network {
 pub struct NetworkFlags;
 
 impl NetworkFlags {
-    /// Frames of the network leave as ESP only and are accepted only from IPsec.
+    /// The network's frames are sent only as ESP, and are accepted only after IPsec decryption.
     pub const ENCRYPTED: u32 = 1 << 0;
-    /// Broadcast and multicast are replicated to every entry of `flood_lists`.
+    /// Broadcast and multicast frames are replicated to each of the network's targets in
+    /// `flood_lists`.
     pub const REPLICATE: u32 = 1 << 1;
-    /// It has services: a frame for an endpoint may be a backend's answer.
+    /// The network has services, so a frame for an endpoint may be a backend's reply that needs
+    /// reverse translation.
     pub const SERVICES: u32 = 1 << 2;
 }
 
@@ -41,14 +44,14 @@ pub struct MembershipKey {
     pub peer: u32,
 }
 
-/// Value of `memberships`: remote endpoints that the peer hosts there.
+/// Value of `memberships`: the number of endpoints that the peer hosts in the network.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
 pub struct Membership {
     pub endpoints: u32,
 }
 
-/// Key of `flood_lists`: positions count from 0 without gaps.
+/// Key of `flood_lists`. A network's targets have consecutive positions, starting at 0.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Pod, Zeroable)]
 pub struct FloodKey {
@@ -56,16 +59,18 @@ pub struct FloodKey {
     pub position: u32,
 }
 
-/// Value of `flood_lists`. Local targets stand before remote ones.
+/// Value of `flood_lists`: a local endpoint or a peer that gets a copy of each broadcast or
+/// multicast frame. Local targets come before remote targets.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, NoUninit, CheckedBitPattern)]
 pub struct FloodTarget {
     pub location: Location,
-    /// Host-side device of a local endpoint, else 0.
+    /// Interface index of a local endpoint's host-side device, or 0 for a remote target.
     pub ifindex: u32,
-    /// Node index of a peer, else 0.
+    /// Node index of a remote target, or 0 for a local target.
     pub peer: u32,
 }
 
-/// Targets of one flood list at the most: replication is a loop the verifier must bound.
+/// Maximum number of targets in a network's flood list. The verifier requires a bound on the
+/// replication loop.
 pub const FLOOD_TARGETS_MAX: u32 = 64;

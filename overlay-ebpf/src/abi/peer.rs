@@ -1,4 +1,4 @@
-//! `peers`, `vteps`: the other nodes and how to reach them.
+//! The maps `peers` and `vteps`, which describe the tunnels to the other nodes.
 
 use bytemuck::{CheckedBitPattern, NoUninit, Pod, Zeroable};
 
@@ -6,47 +6,49 @@ use bytemuck::{CheckedBitPattern, NoUninit, Pod, Zeroable};
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Pod, Zeroable)]
 pub struct PeerKey {
-    /// Node index, 20 bits.
+    /// The peer's 20-bit node index.
     pub peer: u32,
 }
 
-/// The transmit side of a peer. Eight aligned bytes: the programs read it with one load, so a
-/// reader sees the state before a switch or after it, never a mixture.
+/// Selects the SAs with which frames are sent to a peer. The BPF programs read these eight aligned
+/// bytes with a single load, so they see either the old or the new state during a key switch, never
+/// a mixture.
 #[repr(C, align(8))]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
 pub struct TxState {
-    /// Epoch of the SAs of `slot`; shown, not used.
+    /// Epoch of the SAs in `slot`. It is only informational, and the BPF programs do not use it.
     pub epoch: u32,
-    /// Slot that frames are sent in.
+    /// The slot whose SAs encrypt outgoing frames.
     pub slot: u8,
-    /// Lanes of the slot, 1 to 16; 0 means that no outbound SA is live and encrypted frames drop.
+    /// Number of lanes in the slot, from 1 to 16. 0 means that there is no live outbound SA, so
+    /// frames of encrypted networks are dropped.
     pub lanes: u8,
     pub reserved: [u8; 2],
 }
 
-/// Value of `peers`.
+/// Value of the `peers` map: the tunnel parameters for sending to one peer.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
 pub struct Peer {
     pub tx: TxState,
-    /// The peer's VTEP.
+    /// The peer's VTEP address, used as the outer destination.
     pub vtep: [u8; 16],
-    /// This node's VTEP of the same family: the outer source.
+    /// This node's VTEP address in the same IP family, used as the outer source.
     pub local_vtep: [u8; 16],
-    /// Device that plain frames to this peer leave through.
+    /// Index of the interface through which unencrypted frames are sent to this peer.
     pub underlay_ifindex: u32,
-    /// Largest outer IP packet on the path, bytes.
+    /// Maximum size of an outer IP packet on the path to this peer, in bytes.
     pub underlay_mtu: u32,
 }
 
-/// Key of `vteps`.
+/// Key of the `vteps` map: an outer IP address.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Pod, Zeroable)]
 pub struct VtepKey {
     pub address: [u8; 16],
 }
 
-/// Whose VTEP an address is.
+/// Whether a VTEP address belongs to this node or to a peer.
 #[repr(u32)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, NoUninit, CheckedBitPattern)]
 pub enum VtepRole {
@@ -54,11 +56,11 @@ pub enum VtepRole {
     Remote = 2,
 }
 
-/// Value of `vteps`.
+/// Value of the `vteps` map: the node that owns a VTEP address.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, NoUninit, CheckedBitPattern)]
 pub struct Vtep {
     pub role: VtepRole,
-    /// Node index, of this node too.
+    /// Index of the node that owns the address, which may be this node.
     pub peer: u32,
 }

@@ -1,18 +1,20 @@
-//! `sas`: which SPI belongs to whom. Holds no secret.
+//! The `sas` map, which records the peer, epoch, slot and lane of each installed SA. It contains no
+//! key material.
 
 use bytemuck::{CheckedBitPattern, NoUninit, Pod, Zeroable};
 
-/// Key of `sas`.
+/// Key of the `sas` map, which identifies an SA by its SPI and its receiving node.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Pod, Zeroable)]
 pub struct SecurityAssociationKey {
-    /// Host byte order.
+    /// The SPI in host byte order.
     pub spi: u32,
-    /// Receiver of the SA: SPIs are unique per sender, and a sender uses the same one to every peer.
+    /// Index of the receiving node. The SPI alone is ambiguous, because a sender uses the same SPI
+    /// for all of its peers.
     pub receiver: u32,
 }
 
-/// Direction of an SA as this node sees it.
+/// Direction of an SA from this node's point of view.
 #[repr(u32)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, NoUninit, CheckedBitPattern)]
 pub enum SaDirection {
@@ -20,20 +22,21 @@ pub enum SaDirection {
     In = 2,
 }
 
-/// Value of `sas`.
+/// Value of the `sas` map: the metadata of an installed SA.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, NoUninit, CheckedBitPattern)]
 pub struct SecurityAssociation {
     pub direction: SaDirection,
-    /// The other node.
+    /// Index of the node at the other end of the SA.
     pub peer: u32,
     pub epoch: u32,
     pub slot: u8,
     pub lane: u8,
     pub reserved: [u8; 2],
-    /// Agent starts of the sender and the receiver that the key was agreed between.
+    /// Generation (agent start count) of the sending node when the key was agreed.
     pub sender_generation: u64,
     pub receiver_generation: u64,
-    /// First bytes of SHA-256 over the keying material: names a key, reveals nothing of it.
+    /// The first bytes of the SHA-256 hash of the keying material, which identify the key without
+    /// revealing it.
     pub key_id: [u8; 8],
 }

@@ -1,14 +1,18 @@
-//! `services`, `backends`, `backend_stats`: one address for many endpoints.
+//! The maps `services`, `backends` and `backend_stats`, which load-balance a virtual IP address
+//! across endpoints.
 
 use bytemuck::{Pod, Zeroable};
 
-/// The MAC of every service's addresses. No endpoint has it, so one comparison tells the frames for services.
+/// The MAC address shared by all service IP addresses. No endpoint may use it, so a single
+/// comparison identifies the frames for services.
 pub const SERVICE_MAC: [u8; 6] = [2, b's', b'v', b'c', 0, 0];
 
-/// How the MAC of every gateway begins. Endpoints send there what is for a service outside their subnet.
+/// The first two bytes of every gateway's MAC address. Endpoints send packets for a service outside
+/// their subnet to the gateway.
 pub const GATEWAY_MAC: [u8; 2] = [2, b'g'];
 
-/// An address, an IPv4 one as IPv4-mapped, that programs read in two words.
+/// An IP address, aligned so that the BPF programs can read it as two 64-bit words. IPv4 addresses
+/// are IPv4-mapped.
 #[repr(C, align(8))]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Pod, Zeroable)]
 pub struct Ip {
@@ -26,7 +30,8 @@ impl Ip {
         bytemuck::cast_ref(self)
     }
 
-    /// 0 if both are the same: `==` compares byte by byte.
+    /// Returns 0 if and only if the addresses are equal. This is cheaper in BPF than `==`, which
+    /// compares byte by byte.
     #[inline(always)]
     pub fn difference(&self, other: &Self) -> u64 {
         let ([a, b], [c, d]) = (self.words(), other.words());
@@ -34,56 +39,59 @@ impl Ip {
     }
 }
 
-/// Key of `services`.
+/// Key of the `services` map: a service's address, network, port and protocol.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Pod, Zeroable)]
 pub struct ServiceKey {
     pub address: Ip,
     pub vni: u32,
-    /// 0 is each that has no entry of its own.
+    /// The service port. 0 matches any port that has no entry of its own.
     pub port: u16,
-    /// TCP, UDP, or ICMP for the echo requests of both families.
+    /// IP protocol number: TCP, UDP, or ICMP, which covers echo requests over both IPv4 and
+    /// IPv6.
     pub protocol: u16,
 }
 
-/// Value of `services`.
+/// Value of the `services` map: the backends and load-balancing settings of a service port.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
 pub struct Service {
-    /// Its list in `backends`.
+    /// ID of the service's backend list in the `backends` map.
     pub list: u64,
-    /// Length of that list.
+    /// Number of backends in the list.
     pub backends: u32,
-    /// Port of the backends; 0 is the one that the client asked for.
+    /// Destination port on the backends. 0 keeps the port to which the client connected.
     pub target_port: u16,
-    /// For how many pairs of [ticks](super::Connection::tick) after its last one a client's connections stay together; 0
-    /// if they do not.
+    /// Session affinity timeout, in units of two [ticks](super::Connection::tick) since the
+    /// client's last connection. 0 disables session affinity.
     pub affinity: u16,
 }
 
 impl ServiceKey {
-    /// Entries of the map.
+    /// Maximum number of entries in `services`.
     pub const MOST: usize = 16_384;
 }
 
 /// Key of `backends`, whose value is an [`Ip`].
 ///
-/// A list is named by a hash of its addresses and never changes, so that no program sees half of a change. Its
-/// addresses ascend by [`Ip::words`].
+/// A list's ID is a hash of its addresses. Lists are immutable, so a BPF program never sees a
+/// partial update. The addresses of a list are in ascending order of [`Ip::words`].
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Pod, Zeroable)]
 pub struct BackendKey {
     pub list: u64,
-    /// From 0, without gaps.
+    /// Index within the list. Positions are consecutive, starting at 0.
     pub position: u64,
 }
 
 impl BackendKey {
-    /// Entries of the map. The agent fills half of it, because new lists come before the old ones go.
+    /// Maximum number of entries in `backends`. The agent uses at most half of them, because it
+    /// writes new lists before it deletes the old lists.
     pub const MOST: usize = 65_536;
 }
 
-/// Key of `backend_stats`, whose value counts the connections that clients of this node have opened.
+/// Key of `backend_stats`, whose value counts the connections that clients on this node have opened
+/// to a backend.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Pod, Zeroable)]
 pub struct BackendStatsKey {

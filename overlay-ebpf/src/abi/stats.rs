@@ -1,10 +1,10 @@
-//! `drops`, `peer_stats`: per-CPU counters.
+//! The per-CPU counter maps `drops` and `peer_stats`.
 
 use bytemuck::{CheckedBitPattern, NoUninit, Pod, Zeroable};
 
 use super::{Direction, DropReason};
 
-/// Key of `drops`. `bpftool` prints both by name.
+/// Key of the `drops` map. Both fields are enums, so `bpftool` prints them by name.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, NoUninit, CheckedBitPattern)]
 pub struct CounterKey {
@@ -20,7 +20,8 @@ pub struct PacketCount {
     pub bytes: u64,
 }
 
-/// Value of `peer_stats`, one per CPU. Bytes are of inner frames; a GSO packet counts as one.
+/// Value of `peer_stats`, one per CPU. The byte counters count inner frames, and a GSO packet
+/// counts as one packet.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Pod, Zeroable)]
 pub struct PeerStats {
