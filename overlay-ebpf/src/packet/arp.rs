@@ -2,18 +2,18 @@
 
 use super::{bytes, ethernet::ether_type};
 
-/// Bytes of the packet after the Ethernet header.
+/// Length of an ARP packet in bytes, excluding the Ethernet header.
 pub const PACKET_LEN: usize = 28;
 
-/// "Who has?"
+/// Operation code of an ARP request.
 pub const REQUEST: u16 = 1;
-/// "It is at."
+/// Operation code of an ARP reply.
 pub const REPLY: u16 = 2;
 
 /// Hardware type of Ethernet (IANA registry "ARP Parameters").
 const HARDWARE_TYPE_ETHERNET: u16 = 1;
 
-/// Why 28 bytes are not ARP for IPv4 over Ethernet.
+/// The reason why a packet is not valid ARP for IPv4 over Ethernet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ArpError {
     /// The hardware type is not 1, Ethernet.
@@ -24,10 +24,11 @@ pub enum ArpError {
     AddressLength,
 }
 
-/// An ARP packet.
+/// A parsed ARP packet for IPv4 over Ethernet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Arp {
-    /// [`REQUEST`], [`REPLY`] or another operation, which nobody answers.
+    /// The operation code. Operations other than [`REQUEST`] and [`REPLY`] are parsed, but never
+    /// get a reply.
     pub operation: u16,
     pub sender_mac: [u8; 6],
     pub sender_ip: [u8; 4],
@@ -70,22 +71,22 @@ impl Arp {
         packet
     }
 
-    /// A request from 0.0.0.0: the sender asks whether an address is free before it takes it
-    /// (RFC 5227 section 1.1).
+    /// Returns whether this is an ARP probe: a request from 0.0.0.0 with which the sender checks
+    /// that an address is unused (RFC 5227 section 1.1).
     #[inline(always)]
     pub const fn is_probe(&self) -> bool {
         self.operation == REQUEST && u32::from_be_bytes(self.sender_ip) == 0
     }
 
-    /// A sender that speaks of its own address: an announcement (RFC 5227 section 3) or the
-    /// gratuitous reply of older systems. A probe is none.
+    /// Returns whether the sender and target addresses are equal and nonzero. That is the case in
+    /// an announcement (RFC 5227 section 3) and in the gratuitous reply of older systems.
     #[inline(always)]
     pub const fn is_gratuitous(&self) -> bool {
         let sender = u32::from_be_bytes(self.sender_ip);
         sender != 0 && sender == u32::from_be_bytes(self.target_ip)
     }
 
-    /// The answer to this request: its target address is at `mac`.
+    /// Builds the reply to this request, which resolves the target address to `mac`.
     #[inline(always)]
     pub const fn reply(&self, mac: [u8; 6]) -> [u8; PACKET_LEN] {
         Self {
@@ -153,7 +154,8 @@ mod tests {
         for (operation, sender_ip, target_ip, probe, gratuitous) in [
             (REQUEST, [0; 4], own, true, false),
             (REQUEST, [0; 4], [0; 4], true, false),
-            // A reply from 0.0.0.0 is no probe: it would pass the anti-spoof check as one.
+            // A reply from 0.0.0.0 must not count as a probe, or it would pass the anti-spoofing
+            // check.
             (REPLY, [0; 4], own, false, false),
             (REQUEST, own, own, false, true),
             (REPLY, own, own, false, true),

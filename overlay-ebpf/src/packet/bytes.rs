@@ -1,8 +1,9 @@
-//! Fields of fixed arrays, at offsets that are checked when the code is compiled.
+//! Reads and writes fields of fixed-size arrays, at offsets that are checked at compile time.
 //!
-//! A run-time index would leave a call to `panic_bounds_check` in the BPF object. Here an offset is
-//! a const parameter: one that does not fit does not compile. A field is copied as a whole: of a loop
-//! over its bytes LLVM would keep each in a register, or in 8 bytes of the BPF stack.
+//! A run-time index would leave a call to `panic_bounds_check` in the BPF object. Here the offset
+//! is a const parameter, so an out-of-range offset fails to compile. Each field is copied as a
+//! whole, because with a loop LLVM would keep every byte in its own register or 8-byte BPF stack
+//! slot.
 //!
 //! ```
 //! use overlay_ebpf::packet::bytes;
@@ -17,7 +18,7 @@
 //! bytes::be16::<3, _>(&header);
 //! ```
 
-/// The `N` bytes of `from` that start at `AT`.
+/// Returns the `N` bytes of `from` that start at offset `AT`.
 #[inline(always)]
 pub const fn read<const AT: usize, const N: usize, const M: usize>(from: &[u8; M]) -> [u8; N] {
     const { assert!(AT + N <= M, "the field ends beyond the array") };
@@ -28,7 +29,7 @@ pub const fn read<const AT: usize, const N: usize, const M: usize>(from: &[u8; M
     }
 }
 
-/// Copies `field` into `into`, starting at `AT`.
+/// Copies `field` into `into`, starting at offset `AT`.
 #[inline(always)]
 pub const fn write<const AT: usize, const N: usize, const M: usize>(
     into: &mut [u8; M],
@@ -41,20 +42,20 @@ pub const fn write<const AT: usize, const N: usize, const M: usize>(
     }
 }
 
-/// The byte at `AT`.
+/// Returns the byte at offset `AT`.
 #[inline(always)]
 pub const fn byte<const AT: usize, const M: usize>(from: &[u8; M]) -> u8 {
     let [byte] = read::<AT, 1, M>(from);
     byte
 }
 
-/// The big-endian 16-bit number at `AT`.
+/// Returns the big-endian `u16` at offset `AT`.
 #[inline(always)]
 pub const fn be16<const AT: usize, const M: usize>(from: &[u8; M]) -> u16 {
     u16::from_be_bytes(read::<AT, 2, M>(from))
 }
 
-/// The big-endian 32-bit number at `AT`.
+/// Returns the big-endian `u32` at offset `AT`.
 #[inline(always)]
 pub const fn be32<const AT: usize, const M: usize>(from: &[u8; M]) -> u32 {
     u32::from_be_bytes(read::<AT, 4, M>(from))

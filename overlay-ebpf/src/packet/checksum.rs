@@ -1,18 +1,20 @@
-//! The Internet checksum: one's complement of the one's complement sum of 16-bit words (RFC 1071).
+//! The Internet checksum: the one's complement of the one's complement sum of 16-bit words (RFC
+//! 1071).
 //!
-//! In one's complement the carry out of bit 15 is added back at bit 0. A 32-bit accumulator can
-//! collect the carries and add them back once at the end: [`sum`] the parts, add the sums, then
-//! [`finish`]. A part of odd length is padded with one zero byte (RFC 1071 section 1), so only the
-//! last part of a message may be odd.
+//! In one's complement addition, the carry out of bit 15 is added back at bit 0. A 32-bit
+//! accumulator can collect the carries and add them back once at the end: call [`sum`] on each
+//! part, add the sums, then call [`finish`]. A part of odd length is padded with one zero byte (RFC
+//! 1071 section 1), so only the last part of a message may have an odd length.
 
 use super::bytes;
 
-/// One's complement sum of the 16-bit words of `bytes`: at most 0xffff, and 0 only if all bytes are
-/// 0. Sums of several parts may be added; no real number of them overflows.
+/// Returns the one's complement sum of the 16-bit words of `bytes`. The result is at most 0xffff,
+/// and is 0 only if all bytes are 0. The sums of any realistic number of parts can be added without
+/// overflow.
 ///
-/// It adds words of 32 bits in the machine's own byte order and swaps once at the end, which one's
-/// complement allows (RFC 1071 section 2 (B) and (C)). Loads of single bytes would each take a slot
-/// of 8 bytes on the BPF stack, because LLVM gathers all loads before the first addition.
+/// The function adds 32-bit words in native byte order and swaps the bytes once at the end (RFC
+/// 1071 section 2 (B) and (C)). Single-byte loads would each take an 8-byte slot on the BPF stack,
+/// because LLVM hoists all loads before the first addition.
 #[inline(always)]
 pub fn sum<const N: usize>(bytes: &[u8; N]) -> u32 {
     const { assert!(N < 1 << 16, "longer than any packet") };
@@ -34,33 +36,35 @@ pub fn sum<const N: usize>(bytes: &[u8; N]) -> u32 {
     fold(words as u32).to_be() as u32
 }
 
-/// Adds the carries of `sum` back in: the 16-bit one's complement sum (RFC 1071 section 2(C)).
+/// Folds the carries of `sum` back in, giving the 16-bit one's complement sum (RFC 1071 section 2
+/// (C)).
 #[inline(always)]
 pub const fn fold(sum: u32) -> u16 {
     let once = (sum >> 16) + (sum & 0xffff);
     ((once >> 16) + once) as u16
 }
 
-/// The value for the checksum field, from the sum of everything else.
+/// Returns the value for the checksum field, given the sum of the rest of the message.
 #[inline(always)]
 pub const fn finish(sum: u32) -> u16 {
     !fold(sum)
 }
 
-/// The checksum after one 16-bit word of the message has changed from `old` to `new`
-/// (RFC 1624 section 3, equation 3: `HC' = ~(~HC + ~m + m')`). All three in host byte order.
+/// Updates a checksum after one 16-bit word of the message has changed from `old` to `new` (RFC
+/// 1624 section 3, equation 3: `HC' = ~(~HC + ~m + m')`). All arguments are in host byte order.
 #[inline(always)]
 pub const fn update(old_checksum: u16, old: u16, new: u16) -> u16 {
     finish(!old_checksum as u32 + !old as u32 + new as u32)
 }
 
-/// The checksum after `change` was added to the sum of its message, both in one byte order.
+/// Updates a checksum after the sum of its message has grown by `diff`. Both arguments must be in
+/// the same byte order.
 #[inline(always)]
 pub const fn apply_diff(old_checksum: u16, diff: u32) -> u16 {
     finish(!old_checksum as u32 + diff)
 }
 
-/// Sum of words, in their own byte order.
+/// Adds 16-bit words without swapping bytes or folding carries.
 #[inline(always)]
 pub fn sum_words<const N: usize>(words: &[u16; N]) -> u32 {
     let mut sum = 0;
@@ -70,8 +74,8 @@ pub fn sum_words<const N: usize>(words: &[u16; N]) -> u32 {
     sum
 }
 
-/// Sum of the IPv6 pseudo-header (RFC 8200 section 8.1); `length` is the upper-layer length in
-/// bytes.
+/// Returns the sum of the IPv6 pseudo-header (RFC 8200 section 8.1). `length` is the upper-layer
+/// length in bytes.
 #[inline(always)]
 pub fn pseudo_header_v6(
     source: &[u8; 16],
@@ -82,7 +86,7 @@ pub fn pseudo_header_v6(
     sum(source) + sum(destination) + length as u32 + next_header as u32
 }
 
-/// Sum of two IPv4 addresses.
+/// Returns the unfolded sum of the big-endian 16-bit words of two IPv4 addresses.
 #[inline(always)]
 pub(super) const fn sum_addresses_v4(source: &[u8; 4], destination: &[u8; 4]) -> u32 {
     bytes::be16::<0, _>(source) as u32
@@ -97,7 +101,8 @@ mod tests {
 
     use super::*;
 
-    /// RFC 1071 section 4.1, word by word with the end-around carry at once.
+    /// Reference implementation after RFC 1071 section 4.1, which adds the end-around carry after
+    /// every word.
     fn naive_sum(bytes: &[u8]) -> u16 {
         bytes.chunks(2).fold(0u16, |sum, word| {
             let word = u16::from_be_bytes([word[0], *word.get(1).unwrap_or(&0)]);
@@ -124,7 +129,7 @@ mod tests {
         assert_eq!(fold(0xffff_0001), 1);
         assert_eq!(fold(0x0001_ffff), 1);
         assert_eq!(fold(sum(&[0xff; (1 << 16) - 2])), 0xffff);
-        // The words of 32 bits add up to all ones twice, and the last byte carries once more.
+        // The 32-bit words sum to all ones twice, and the last word causes another carry.
         let bytes = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1, 0];
         assert_eq!(fold(sum(&bytes)), naive_sum(&bytes));
     }
@@ -141,7 +146,7 @@ mod tests {
         #[test]
         fn fold_keeps_the_value_modulo_65535(value: u32) {
             prop_assert_eq!(fold(value) as u32 % 0xffff, value % 0xffff);
-            // 0 and 0xffff are the two zeros; only nothing folds to 0.
+            // One's complement has two zeros, 0 and 0xffff. Only the input 0 folds to 0.
             prop_assert_eq!(fold(value) == 0, value == 0);
         }
 
@@ -155,8 +160,8 @@ mod tests {
 
         #[test]
         fn update_agrees_with_a_fresh_checksum(mut bytes: [u8; 20], word in 0usize..10, new: u16) {
-            // A header with a non-zero first byte, as every IP header has: a message of zeros alone
-            // has two representations.
+            // Keep the first byte nonzero, as in every IP header. The checksum of an all-zero
+            // message has two representations.
             bytes[0] |= 0x40;
             let at = 2 * word;
             let old = u16::from_be_bytes([bytes[at], bytes[at + 1]]);

@@ -1,19 +1,21 @@
-//! Explicit congestion notification across the tunnel (RFC 6040), and the traffic class with it
-//! (RFC 2983, uniform model: the code point is copied outwards, and not inwards).
+//! Propagates explicit congestion notification (ECN) across the tunnel, as specified in RFC 6040.
+//!
+//! The DSCP is copied to the outer header on encapsulation, as in the uniform model of RFC 2983. It
+//! is not copied back on decapsulation.
 
 use crate::abi::DropReason;
 
-/// The transport does not understand ECN (RFC 3168 section 5).
+/// ECN code point Not-ECT: the transport does not support ECN (RFC 3168 section 5).
 pub const NOT_ECT: u8 = 0b00;
-/// ECN-capable transport, 1.
+/// ECN code point ECT(1): ECN-capable transport.
 pub const ECT_1: u8 = 0b01;
-/// ECN-capable transport, 0.
+/// ECN code point ECT(0): ECN-capable transport.
 pub const ECT_0: u8 = 0b10;
-/// Congestion experienced.
+/// ECN code point CE: congestion experienced.
 pub const CE: u8 = 0b11;
 
-/// A router marked congestion on a packet whose transport cannot understand it: the packet must be
-/// dropped (RFC 6040 section 4.2).
+/// The outer header has a congestion mark, but the inner packet does not support ECN. The packet
+/// must be dropped (RFC 6040 section 4.2).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Congestion;
 
@@ -24,14 +26,15 @@ impl From<Congestion> for DropReason {
     }
 }
 
-/// The outer byte of DSCP and ECN for an inner one: a copy (RFC 6040 section 4.1, normal mode).
+/// Returns the outer DSCP and ECN byte, which is a copy of the inner byte (RFC 6040 section 4.1,
+/// normal mode).
 #[inline(always)]
 pub const fn outer_from_inner(tos: u8) -> u8 {
     tos
 }
 
-/// The ECN field of the inner packet when it leaves the tunnel (RFC 6040 section 4.2, figure 4).
-/// Only the lower two bits of either argument count.
+/// Returns the ECN field of the inner packet after decapsulation (RFC 6040 section 4.2, figure 4).
+/// Only the lower two bits of each argument are used.
 #[inline(always)]
 pub const fn decapsulate(inner_ecn: u8, outer_ecn: u8) -> Result<u8, Congestion> {
     match (inner_ecn & 3, outer_ecn & 3) {
@@ -46,7 +49,8 @@ pub const fn decapsulate(inner_ecn: u8, outer_ecn: u8) -> Result<u8, Congestion>
 mod tests {
     use super::*;
 
-    /// RFC 6040 section 4.2, figure 4. Rows: inner; columns: outer Not-ECT, ECT(0), ECT(1), CE.
+    /// The expected results from RFC 6040 section 4.2, figure 4. Each row is an inner code point.
+    /// The columns are the outer code points Not-ECT, ECT(0), ECT(1) and CE.
     const FIGURE_4: [(u8, [Result<u8, Congestion>; 4]); 4] = [
         (
             NOT_ECT,

@@ -1,17 +1,18 @@
-//! The start of an ESP packet (RFC 4303 section 2): all of it that is readable without the key.
+//! The ESP header (RFC 4303 section 2), which is the only part of an ESP packet that is readable
+//! without the key.
 
 use super::bytes;
 
-/// Bytes of SPI and sequence number.
+/// Combined length of the SPI and the sequence number, in bytes.
 pub const HEADER_LEN: usize = 8;
 
-/// SPI and sequence number.
+/// A parsed ESP header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Esp {
-    /// Below 256 reserved (RFC 4303 section 2.1); 0 never on the wire.
+    /// Values below 256 are reserved, and 0 is never sent (RFC 4303 section 2.1).
     pub spi: u32,
-    /// Lower 32 bits of the sequence number; the upper ones of an extended one are not sent
-    /// (RFC 4303 section 2.2.1).
+    /// Lower 32 bits of the sequence number. The upper bits of an extended sequence number are not
+    /// transmitted (RFC 4303 section 2.2.1).
     pub sequence: u32,
 }
 
@@ -25,11 +26,12 @@ impl Esp {
     }
 }
 
-/// The processor that decrypts what comes by an SA, below `processors`. The lanes of a sender go to different ones,
-/// and stay there when keys change.
+/// Returns the CPU that should decrypt the packets with this SPI, or `None` if `cpus` is 0. A
+/// sender's lanes map to different CPUs, and the mapping does not change when keys rotate.
 #[inline(always)]
 pub const fn steering_cpu(spi: u32, cpus: u16) -> Option<u32> {
-    /// Senders begin this far apart: more than there are lanes, and a prime.
+    /// Offset between the CPUs of consecutive senders. It is a prime that exceeds the number of
+    /// lanes.
     const STRIDE: u32 = 17;
     let (sender, lane) = (spi >> 12, spi & 0xf);
     (sender * STRIDE + lane).checked_rem(cpus as u32)

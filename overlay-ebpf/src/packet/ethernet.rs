@@ -2,7 +2,7 @@
 
 use super::bytes;
 
-/// Bytes of the header, without a VLAN tag.
+/// Length of the Ethernet header in bytes, without a VLAN tag.
 pub const HEADER_LEN: usize = 14;
 
 /// Values of [`Ethernet::ether_type`] (IANA registry "IEEE 802 Numbers").
@@ -16,12 +16,13 @@ pub mod ether_type {
     pub const QINQ: u16 = 0x88a8;
 }
 
-/// An Ethernet header. Addresses in transmission order.
+/// A parsed Ethernet header, with the MAC addresses in transmission order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ethernet {
     pub destination: [u8; 6],
     pub source: [u8; 6],
-    /// One of [`ether_type`]; below 0x0600 it is the length of an 802.3 frame.
+    /// One of the [`ether_type`] constants. A value below 0x0600 is the length of an 802.3 frame
+    /// instead.
     pub ether_type: u16,
 }
 

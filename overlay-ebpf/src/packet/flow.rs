@@ -1,25 +1,29 @@
-//! The hash of an inner flow, and what is chosen by it.
+//! Hashes the inner flow of a frame, and derives the outer UDP source port, IPv6 flow label and
+//! lane from that hash.
 //!
-//! All packets of a flow must take the same path, and different flows should spread evenly over
-//! outer UDP source ports (RFC 7348 section 5), flow labels and lanes. [`source_port`] reads the
-//! upper 14 bits of the hash and [`lane`] the lower 18: neither says anything about the other, so
-//! the flows of one lane still spread over all ports.
+//! All packets of a flow must take the same path, and different flows should be distributed evenly
+//! over source ports (RFC 7348 section 5), flow labels and lanes. [`source_port`] uses the upper 14
+//! bits of the hash and [`lane`] uses the lower 18 bits. The two choices are therefore independent,
+//! and the flows of one lane still use all ports.
 //!
-//! A datagram's first fragment has ports and the others have none: pass 0 for all of them.
+//! Only the first fragment of a datagram contains ports, so callers must pass 0 as the ports of
+//! every fragment.
 
 use super::ip_protocol;
 
 /// Lowest port of the dynamic range (RFC 6335 section 6), which RFC 7348 section 5 recommends.
 pub const FIRST_SOURCE_PORT: u16 = 49152;
 
-/// Lowest of [`lane_port`], and the highest.
+/// The lowest port that [`lane_port`] returns.
 pub const FIRST_LANE_PORT: u16 = 32768;
 pub const LAST_LANE_PORT: u16 = lane_port(0xfff);
 
-/// The bit of a flow hash that says whether the flow is TCP. Programs have no stack for another word.
+/// The bit of a flow hash that is set for TCP flows. It is packed into the hash because the BPF
+/// programs have no stack space for a separate variable.
 const TCP_BIT: u32 = 1;
 
-/// Flow hash of an IPv4 packet. `ports` is source and destination port in any fixed order.
+/// Returns the flow hash of an IPv4 packet. `ports` holds the source and destination ports in any
+/// consistent order.
 #[inline(always)]
 pub const fn hash_v4(source: [u8; 4], destination: [u8; 4], protocol: u8, ports: u32) -> u32 {
     let addresses =
@@ -27,7 +31,8 @@ pub const fn hash_v4(source: [u8; 4], destination: [u8; 4], protocol: u8, ports:
     finalize_with_l4(absorb(SEED, addresses), protocol, ports)
 }
 
-/// Flow hash of an IPv6 packet. `ports` is source and destination port in any fixed order.
+/// Returns the flow hash of an IPv6 packet. `ports` holds the source and destination ports in any
+/// consistent order.
 #[inline(always)]
 pub const fn hash_v6(source: [u8; 16], destination: [u8; 16], protocol: u8, ports: u32) -> u32 {
     let [source_high, source_low] = halves(source);
@@ -37,7 +42,7 @@ pub const fn hash_v6(source: [u8; 16], destination: [u8; 16], protocol: u8, port
     finalize_with_l4(state, protocol, ports)
 }
 
-/// Flow hash of a frame that is neither IPv4 nor IPv6: both MACs and the Ethertype.
+/// Returns the flow hash of a non-IP frame, computed from both MAC addresses and the EtherType.
 #[inline(always)]
 pub const fn hash_ethernet(header: &[u8; 14]) -> u32 {
     let first = u64::from_be_bytes(super::bytes::read::<0, 8, _>(header));
@@ -46,55 +51,58 @@ pub const fn hash_ethernet(header: &[u8; 14]) -> u32 {
     mix(first, rest) & !TCP_BIT
 }
 
-/// Hash of two words that are no flow's own.
+/// A general-purpose hash of two 64-bit words.
 #[inline(always)]
 pub const fn mix(first: u64, second: u64) -> u32 {
     finalize(absorb(absorb(SEED, first), second))
 }
 
-/// The same of five.
+/// A general-purpose hash of five 64-bit words.
 #[inline(always)]
 pub const fn mix_five([a, b, c, d, e]: [u64; 5]) -> u32 {
     finalize(absorb(absorb(absorb(absorb(absorb(SEED, a), b), c), d), e))
 }
 
-/// Azure keeps this UDP source port for its hosts and drops what virtual machines send from it.
+/// Azure reserves this UDP source port for its hosts, and drops packets that virtual machines send
+/// from it.
 const AZURE_HOST_PORT: u16 = 65330;
 
-/// The outer UDP source port of a flow, 49152 to 65535 (RFC 7348 section 5) without the one that
-/// Azure drops.
+/// Returns the outer UDP source port for a flow hash. The port is in the range 49152 to 65535 (RFC
+/// 7348 section 5), excluding port 65330, which Azure drops.
 #[inline(always)]
 pub const fn source_port(hash: u32) -> u16 {
     let port = FIRST_SOURCE_PORT | (hash >> 18) as u16;
     if port == AZURE_HOST_PORT {
-        // Its flows go to the next port.
+        // Move these flows to the next port.
         return AZURE_HOST_PORT + 1;
     }
     port
 }
 
-/// The outer UDP source port of all frames of one slot and lane (`slot << 4 | lane`), 32768 to 36863.
+/// Returns the outer UDP source port shared by all frames of one slot and lane
+/// (`slot << 4 | lane`), in the range 32768 to 36863.
 ///
-/// No port of [`source_port`]: by the port, the firewall tells which packets to track. On the wire it is
-/// encrypted.
+/// The range does not overlap that of [`source_port`], so that the firewall can decide by the port
+/// which packets to track. The port is encrypted on the wire.
 #[inline(always)]
 pub const fn lane_port(slot_and_lane: u16) -> u16 {
     FIRST_LANE_PORT | slot_and_lane & 0xfff
 }
 
-/// The outer IPv6 flow label of a flow, 20 bits (RFC 6438 section 2).
+/// Returns the 20-bit outer IPv6 flow label for a flow hash (RFC 6438 section 2).
 #[inline(always)]
 pub const fn flow_label(hash: u32) -> u32 {
     hash & 0xf_ffff
 }
 
-/// The bit of lanes that carry no TCP: 4 to 7, and 12 to 15.
+/// The bit that is set in the numbers of the lanes for non-TCP traffic: 4 to 7, and 12 to 15.
 ///
-/// What is not TCP gains nothing from GRO behind IPsec, and pays for it. So inbound SAs of these lanes lead to
-/// an interface without.
+/// GRO after IPsec decryption only adds overhead for non-TCP traffic. The inbound SAs of these
+/// lanes therefore deliver to an interface without GRO.
 pub const DATAGRAM_LANE_BIT: u8 = 4;
 
-/// The lane of a flow, below `lanes`, which is 1 to 16 (0 counts as 1). Four lanes or fewer carry everything.
+/// Selects a flow's lane out of `lanes` lanes (1 to 16, with 0 treated as 1). With more than four
+/// lanes, TCP and non-TCP flows use separate lanes.
 #[inline(always)]
 pub const fn lane(hash: u32, lanes: u8) -> u8 {
     let first = if hash & TCP_BIT != 0 || lanes <= DATAGRAM_LANE_BIT {
@@ -102,14 +110,15 @@ pub const fn lane(hash: u32, lanes: u8) -> u8 {
     } else {
         DATAGRAM_LANE_BIT
     };
-    // From the first lane of a kind on, four of every eight are of that kind.
+    // Starting at `first`, four of every eight lanes are of the required kind (TCP or non-TCP).
     let rest = (lanes - first) as u32;
     let count = rest / 8 * 4 + if rest % 8 < 4 { rest % 8 } else { 4 };
     let number = ((hash & 0x3_ffff) * count) >> 18;
     first + (number / 4 * 8 + number % 4) as u8
 }
 
-/// Any odd constant with mixed bits does; this one is 2^64 divided by the golden ratio.
+/// The initial hash state: 2^64 divided by the golden ratio. Any odd constant with well-mixed bits
+/// would work.
 const SEED: u64 = 0x9e37_79b9_7f4a_7c15;
 
 #[inline(always)]
@@ -118,15 +127,16 @@ const fn finalize_with_l4(state: u64, protocol: u8, ports: u32) -> u32 {
     hash & !TCP_BIT | (protocol == ip_protocol::TCP) as u32
 }
 
-/// Takes one word in. The multiplication is invertible, so two messages that differ in one word
-/// have different states.
+/// Mixes one word into the hash state. The operation is invertible, so two inputs that differ in
+/// one word produce different states.
 #[inline(always)]
 const fn absorb(state: u64, word: u64) -> u64 {
     let mixed = (state ^ word).wrapping_mul(0xff51_afd7_ed55_8ccd);
     mixed ^ mixed >> 33
 }
 
-/// Last step of the finalizer of MurmurHash3 for 64 bits, whose upper half is the best mixed.
+/// Applies the last multiplication of the 64-bit MurmurHash3 finalizer, and returns the upper half,
+/// which is the best mixed.
 #[inline(always)]
 const fn finalize(state: u64) -> u32 {
     (state.wrapping_mul(0xc4ce_b9fe_1a85_ec53) >> 32) as u32
@@ -148,11 +158,11 @@ mod tests {
 
     const FLOWS: u32 = 1 << 16;
 
-    /// A name, and the hash of its flow of some number.
+    /// A name for a set of flows, and a function that returns the hash of the set's nth flow.
     type FlowSet = (&'static str, fn(u32) -> u32);
 
-    /// Flow sets as they occur: one client port after another, one server port after another, one
-    /// address after another, both families, and MACs that differ in the last bytes.
+    /// Realistic sets of flows: sequential client ports, server ports and addresses over IPv4 and
+    /// IPv6, and MAC addresses that differ only in their last byte.
     fn flow_sets() -> [FlowSet; 6] {
         [
             ("source ports", |i| {
@@ -187,7 +197,8 @@ mod tests {
         ]
     }
 
-    /// Chi-square of the counts against an even spread, in standard deviations from its mean.
+    /// Returns the chi-square statistic of `counts` against a uniform distribution, in standard
+    /// deviations from its mean.
     fn deviation(counts: &[u32]) -> f64 {
         let total: u32 = counts.iter().sum();
         let expected = total as f64 / counts.len() as f64;
@@ -274,7 +285,7 @@ mod tests {
 
     #[test]
     fn a_few_flows_do_not_pile_up_on_one_lane() {
-        // Eight parallel streams, as a benchmark opens them, on four lanes.
+        // Distribute eight parallel streams, as a benchmark tool would open them, over four lanes.
         let lanes: std::collections::BTreeSet<_> = (0..8)
             .map(|i| {
                 lane(
@@ -334,7 +345,8 @@ mod tests {
             for lanes in 1..=16 {
                 prop_assert!(lane(hash, lanes) < lanes);
             }
-            // A change may collide in 32 bits; two in a row practically never do.
+            // One changed input may collide in a 32-bit hash, but two changes practically never
+            // both collide.
             let other = |n: u32| hash_v6(source, destination, protocol, ports ^ 1 << ((bit + n) % 32));
             prop_assert!(other(0) != hash || other(1) != hash);
         }

@@ -1,40 +1,43 @@
-//! What the maps are asked about a frame: its MACs, the source address of the packet inside, and where it
-//! comes from.
+//! The key of the flow cache: a frame's MAC addresses, its source IP address, and its origin.
 //!
-//! Frames with the same key get the same answers, whatever else they hold. A frame has no key if more
-//! decides about it: ARP, ICMPv6, what hides it behind extension headers, other Ethertypes, and headers
-//! that nobody would accept.
+//! Frames with the same key get the same map lookup results. A frame has no key if its handling
+//! depends on other fields. This applies to ARP, ICMPv6, IPv6 extension headers (which can hide
+//! ICMPv6), other EtherTypes, and malformed headers.
 
 use bytemuck::{Pod, Zeroable};
 
 use super::{ethernet::ether_type, flow, ip_protocol, ipv4};
 
-/// 16-bit words of an Ethernet and an IPv4 header.
+/// Combined length of the Ethernet and IPv4 headers, in 16-bit words.
 pub const V4_WORDS: usize = (14 + 20) / 2;
-/// 16-bit words of an Ethernet and an IPv6 header.
+/// Combined length of the Ethernet and IPv6 headers, in 16-bit words.
 pub const V6_WORDS: usize = (14 + 40) / 2;
 
-/// Everything as it stands in memory: programs compare four numbers instead of 32 bytes.
+/// A flow cache key. The header fields are packed in memory order, so that the BPF programs compare
+/// four words instead of 32 bytes.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Pod, Zeroable)]
 pub struct FlowKey {
-    /// Destination MAC and the start of the source MAC.
+    /// The destination MAC address and the first two bytes of the source MAC address.
     macs: u64,
-    /// The end of the source MAC, and the device or network that the frame comes from.
+    /// The last four bytes of the source MAC address, and the frame's origin (an interface index or
+    /// a VNI).
     rest: u64,
-    /// Source address, an IPv4 one as IPv4-mapped. No IPv6 packet with such a source has a key.
+    /// The source IP address, with IPv4 addresses mapped. IPv6 packets with an IPv4-mapped source
+    /// have no key, so the families cannot collide.
     source: [u64; 2],
 }
 
 impl FlowKey {
-    /// Of a frame without a key.
+    /// The all-zero placeholder for a frame that has no key.
     pub const NONE: Self = Self {
         macs: 0,
         rest: 0,
         source: [0; 2],
     };
 
-    /// Key of an IPv4 packet without options, from its Ethernet header on.
+    /// Returns the key of an IPv4 frame, or `None` if its header is invalid or has options.
+    /// `headers` starts at the Ethernet header.
     #[inline(always)]
     pub const fn ipv4(headers: &[u16; V4_WORDS], origin: u32) -> Option<Self> {
         let &[.., kind, version_tos, total_len, _, _, _, _, s0, s1, _, _] = headers;
@@ -53,7 +56,8 @@ impl FlowKey {
         ))
     }
 
-    /// Key of an IPv6 packet with TCP or UDP, from its Ethernet header on.
+    /// Returns the key of an IPv6 frame, or `None` unless it carries TCP or UDP directly. `headers`
+    /// starts at the Ethernet header.
     #[inline(always)]
     pub const fn ipv6(headers: &[u16; V6_WORDS], origin: u32) -> Option<Self> {
         let &[
@@ -84,7 +88,8 @@ impl FlowKey {
         if kind != ether_type::IPV6.to_be()
             || version >> 4 != 6
             || !matches!(next_header, ip_protocol::TCP | ip_protocol::UDP)
-            // `::`, whose destination decides, and IPv4-mapped addresses, which nobody has.
+            // Exclude the source `::`, whose handling depends on the destination, and IPv4-mapped
+            // sources, which no endpoint owns.
             || prefix == 0
         {
             return None;
@@ -108,14 +113,14 @@ impl FlowKey {
         }
     }
 
-    /// A number below `slots`, a power of two, for the place of what is remembered.
+    /// Returns this key's index in a cache of `slots` entries. `slots` must be a power of two.
     #[inline(always)]
     pub const fn slot(&self, slots: usize) -> u32 {
         flow::mix(self.macs, self.rest) & (slots as u32 - 1)
     }
 }
 
-/// Four 16-bit words as one, the first in the lowest bits.
+/// Packs four 16-bit words into a `u64`, with the first word in the lowest bits.
 #[inline(always)]
 pub const fn pack_words([a, b, c, d]: [u16; 4]) -> u64 {
     a as u64 | (b as u64) << 16 | (c as u64) << 32 | (d as u64) << 48
@@ -181,7 +186,7 @@ mod tests {
             let key = v6(frame, origin).unwrap();
             let mut other = frame;
             other[bit / 8] ^= 1 << (bit % 8);
-            // A bit that the test sets itself.
+            // Skip the bit that the `v6` helper always sets.
             prop_assume!(bit != 8 * 22 + 5);
             let is_key_bit = matches!(bit / 8, 0..12 | 22..38);
             prop_assert_eq!(v6(other, origin) != Some(key), is_key_bit);
@@ -228,7 +233,7 @@ mod tests {
             frame[26..30].copy_from_slice(&[10, 0, 9, source]);
             taken.insert(v4(frame, u32::from(source)).unwrap().slot(1024));
         }
-        // Chance alone leaves 226 of 256.
+        // A perfectly random hash would occupy about 226 distinct entries for 256 flows.
         assert!(taken.len() > 200, "{}", taken.len());
     }
 }

@@ -1,5 +1,6 @@
-//! "Packet too big", back to a container whose packet does not fit the path
-//! (RFC 1191 section 4, RFC 4443 section 3.2), and "port unreachable" where a service has nobody for it.
+//! Builds the ICMP errors that are returned to containers: "packet too big" if a packet exceeds the
+//! path MTU (RFC 1191 section 4, RFC 4443 section 3.2), and "port unreachable" if a service cannot
+//! accept a packet.
 
 use super::{
     bytes,
@@ -10,25 +11,27 @@ use super::{
     ndp,
 };
 
-/// Bytes in front of the quoted packet over IPv4: an IP header and the ICMP header.
+/// Combined length of the IPv4 and ICMP headers that precede the quoted packet, in bytes.
 pub const HEADERS_V4_LEN: usize = ipv4::HEADER_LEN + 8;
-/// Bytes in front of the quoted packet over IPv6: an IP header and the ICMPv6 header.
+/// Combined length of the IPv6 and ICMPv6 headers that precede the quoted packet, in bytes.
 pub const HEADERS_V6_LEN: usize = ipv6::HEADER_LEN + 8;
 
-/// Bytes of the largest message over IPv4 (RFC 1812 section 4.3.2.3).
+/// Maximum length of an ICMP error over IPv4, in bytes (RFC 1812 section 4.3.2.3).
 pub const MAX_MESSAGE_V4_LEN: usize = 576;
-/// Bytes of the largest message over IPv6 (RFC 4443 section 2.4 (c)).
+/// Maximum length of an ICMPv6 error, in bytes (RFC 4443 section 2.4 (c)).
 pub const MAX_MESSAGE_V6_LEN: usize = 1280;
 
-/// Bytes of the message where the path takes less than that. It quotes 20 bytes behind the IP header, a
-/// TCP header without options: the kernel cuts no packet before a checksum that it is still to fill in.
+/// Length of the ICMP error on paths that cannot carry [`MAX_MESSAGE_V4_LEN`] bytes. It quotes 20
+/// bytes after the IP header (a TCP header without options), because the kernel does not truncate a
+/// packet before a checksum field that it has yet to fill in.
 pub const SHORT_MESSAGE_V4_LEN: usize = HEADERS_V4_LEN + ipv4::HEADER_LEN + 20;
-/// The same over IPv6.
+/// The IPv6 counterpart of [`SHORT_MESSAGE_V4_LEN`].
 pub const SHORT_MESSAGE_V6_LEN: usize = HEADERS_V6_LEN + ipv6::HEADER_LEN + 20;
 
-/// What [`may_send_error_v4`] reads: the header and 64 bits of data (RFC 792).
+/// Number of bytes that [`may_send_error_v4`] reads: the IPv4 header and 64 bits of payload (RFC
+/// 792).
 pub const ORIGINAL_V4_LEN: usize = ipv4::HEADER_LEN + 8;
-/// What [`may_send_error_v6`] reads: the header and as much data as over IPv4.
+/// Number of bytes that [`may_send_error_v6`] reads: the IPv6 header and 64 bits of payload.
 pub const ORIGINAL_V6_LEN: usize = ipv6::HEADER_LEN + 8;
 
 const DESTINATION_UNREACHABLE: u8 = 3;
@@ -36,26 +39,29 @@ const FRAGMENTATION_NEEDED: u8 = 4;
 const CODE_PORT_UNREACHABLE_V4: u8 = 3;
 const CODE_PORT_UNREACHABLE_V6: u8 = 4;
 
-/// In place of an MTU: the message says "port unreachable".
+/// A sentinel for the `mtu` argument that requests a "port unreachable" error instead of "packet
+/// too big".
 pub const PORT_UNREACHABLE: u32 = 0;
 
-/// Precedence "internetwork control" (RFC 1812 section 4.3.2.5).
+/// The DSCP for the precedence "internetwork control" (RFC 1812 section 4.3.2.5).
 const CLASS_SELECTOR_6: u8 = 48;
 
-/// What a message quotes of the packet that it is about.
+/// Describes the part of the original packet that an ICMP error quotes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Quote {
-    /// Bytes.
+    /// Length of the quoted data in bytes.
     pub len: u16,
-    /// One's complement sum of its 16-bit words in memory order, as `bpf_csum_diff` counts.
+    /// One's complement sum of the quoted 16-bit words in memory order, as `bpf_csum_diff` computes
+    /// it.
     pub sum: u16,
 }
 
-/// What stands before the quoted packet in the IPv4 packet that tells its sender: at most `mtu`
-/// bytes per IP packet (destination unreachable, fragmentation needed: RFC 792, RFC 1191 section 4).
+/// Builds the IPv4 and ICMP headers of a "fragmentation needed" error that reports `mtu` (RFC 792,
+/// RFC 1191 section 4), or of a "port unreachable" error if `mtu` is [`PORT_UNREACHABLE`].
 ///
-/// `original` is the header of the quoted packet, without options; its destination answers. Both
-/// it and the result are 16-bit words in memory order: a BPF program writes them in place.
+/// `original` is the header of the quoted packet, without options. Its destination becomes the
+/// source of the error. `original` and the result are 16-bit words in memory order, so that a BPF
+/// program can write them in place.
 #[inline(always)]
 pub fn error_headers_v4(original: &[u16; 10], quote: Quote, mtu: u16) -> [u16; HEADERS_V4_LEN / 2] {
     let &[.., d0, d1, s0, s1] = original;
@@ -88,8 +94,8 @@ pub fn error_headers_v4(original: &[u16; 10], quote: Quote, mtu: u16) -> [u16; H
     ]
 }
 
-/// What stands before the quoted packet in the IPv6 packet that tells its sender: at most `mtu`
-/// bytes per IP packet (RFC 4443 section 3.2). Arguments and result are as those of [`error_headers_v4`].
+/// Builds the IPv6 and ICMPv6 headers of a "packet too big" error (RFC 4443 section 3.2) or a "port
+/// unreachable" error. See [`error_headers_v4`] for the arguments and the result.
 #[inline(always)]
 pub fn error_headers_v6(original: &[u16; 20], quote: Quote, mtu: u32) -> [u16; HEADERS_V6_LEN / 2] {
     let &[
@@ -120,7 +126,8 @@ pub fn error_headers_v6(original: &[u16; 20], quote: Quote, mtu: u32) -> [u16; H
         _ => ne_word(icmpv6_type::PACKET_TOO_BIG, 0),
     };
     let [m0, m1] = [((mtu >> 16) as u16).to_be(), (mtu as u16).to_be()];
-    // With the pseudo-header of RFC 8200 section 8.1: addresses, length, next header.
+    // The checksum includes the pseudo-header (RFC 8200 section 8.1): addresses, length and next
+    // header.
     let message = checksum::finish(
         word_sum(&[s0, s1, s2, s3, s4, s5, s6, s7])
             + word_sum(&[d0, d1, d2, d3, d4, d5, d6, d7])
@@ -155,24 +162,27 @@ pub fn error_headers_v6(original: &[u16; 20], quote: Quote, mtu: u32) -> [u16; H
     ]
 }
 
-/// Two bytes as the word they are in memory.
+/// Combines two consecutive bytes into a native-endian 16-bit word.
 #[inline(always)]
 const fn ne_word(first: u8, second: u8) -> u16 {
     u16::from_ne_bytes([first, second])
 }
 
-/// Whether an ICMP error may be sent about `original` (RFC 1122 section 3.2.2): not about an ICMP
-/// error, a later fragment, a packet to many, or one whose source is no single host. Options are
-/// refused too: with them, 28 bytes do not hold the data that an error must quote.
+/// Returns whether an ICMP error may be sent in response to `original` (RFC 1122 section 3.2.2).
+///
+/// Errors are not allowed for ICMP errors, non-first fragments, multicast or broadcast packets, or
+/// sources that are not a single host. Packets with IP options are excluded too, because their
+/// first 28 bytes lack the data that an error must quote.
 #[inline(always)]
 pub const fn may_send_error_v4(original: &[u8; ORIGINAL_V4_LEN]) -> bool {
     let Ok(ip) = Ipv4::parse(&bytes::read::<0, 20, _>(original)) else {
         return false;
     };
-    // Destination unreachable, source quench, redirect, time exceeded, parameter problem (RFC 792).
+    // The ICMP error types: destination unreachable, source quench, redirect, time exceeded and
+    // parameter problem (RFC 792).
     let is_error = ip.protocol == ip_protocol::ICMP
         && matches!(bytes::byte::<20, _>(original), 3 | 4 | 5 | 11 | 12);
-    // 224.0.0.0/4 is multicast; above it are the reserved class E and the limited broadcast.
+    // Addresses from 224.0.0.0 up are multicast, reserved (class E) or the limited broadcast.
     let [source, ..] = ip.source;
     let [destination, ..] = ip.destination;
     !ip.has_options()
@@ -184,9 +194,9 @@ pub const fn may_send_error_v4(original: &[u8; ORIGINAL_V4_LEN]) -> bool {
         && destination < 224
 }
 
-/// Whether a "packet too big" may be sent about `original` (RFC 4443 section 2.4 (e)): not about
-/// an ICMPv6 error or redirect, nor to a source that is no single node. A multicast destination
-/// does not forbid it.
+/// Returns whether a "packet too big" error may be sent in response to `original` (RFC 4443 section
+/// 2.4 (e)). The error is not allowed for ICMPv6 errors and redirects, or for an unspecified or
+/// multicast source. It is allowed for a multicast destination.
 #[inline(always)]
 pub const fn may_send_error_v6(original: &[u8; ORIGINAL_V6_LEN]) -> bool {
     let Ok(ip) = Ipv6::parse(&bytes::read::<0, 40, _>(original)) else {
@@ -209,7 +219,8 @@ mod tests {
     use super::*;
     use crate::packet::captures;
 
-    /// The whole message about `original`, with as much of that as fits into `max` bytes.
+    /// Builds a complete ICMP error of at most `max` bytes that quotes as much of `original` as
+    /// fits.
     fn message_v4(original: &[u8], max: usize, mtu: u16) -> Vec<u8> {
         let quoted = &original[..original.len().min(max - HEADERS_V4_LEN)];
         let header: [u8; 20] = *quoted.first_chunk().unwrap();

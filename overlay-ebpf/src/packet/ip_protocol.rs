@@ -15,7 +15,7 @@ pub const ESP: u8 = 50;
 /// Authentication header (RFC 4302).
 pub const AH: u8 = 51;
 pub const ICMPV6: u8 = 58;
-/// IPv6: nothing follows (RFC 8200 section 4.7).
+/// IPv6 "no next header" (RFC 8200 section 4.7).
 pub const NO_NEXT_HEADER: u8 = 59;
 /// IPv6 destination options (RFC 8200 section 4.6).
 pub const DESTINATION_OPTIONS: u8 = 60;

@@ -2,30 +2,31 @@
 
 use super::{bytes, checksum};
 
-/// Bytes of the header without options.
+/// Length of the IPv4 header in bytes, without options.
 pub const HEADER_LEN: usize = 20;
 
-/// Why 20 bytes are not the start of an IPv4 packet.
+/// The reason why an IPv4 header is malformed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ipv4Error {
     /// The version is not 4.
     Version,
     /// The header length is below 20 bytes.
     HeaderLength,
-    /// The total length is below the header length, and not 0.
+    /// The total length is nonzero but less than the header length.
     TotalLength,
 }
 
 /// The fixed part of an IPv4 header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ipv4 {
-    /// Bytes of the header with options: 20 to 60, a multiple of 4.
+    /// Length of the header in bytes, including options: a multiple of 4 from 20 to 60.
     pub header_len: u8,
     /// Differentiated services code point, 6 bits (RFC 2474 section 3).
     pub dscp: u8,
     /// Explicit congestion notification, 2 bits (RFC 3168 section 5).
     pub ecn: u8,
-    /// Bytes of the packet with this header; 0 in a TCP superpacket beyond 64 KiB ("BIG TCP").
+    /// Length of the packet in bytes, including this header. It is 0 in a BIG TCP packet larger
+    /// than 64 KiB.
     pub total_len: u16,
     pub identification: u16,
     pub dont_fragment: bool,
@@ -33,9 +34,10 @@ pub struct Ipv4 {
     /// Position of this fragment in the datagram, in units of 8 bytes, 13 bits.
     pub fragment_offset: u16,
     pub ttl: u8,
-    /// One of [`ip_protocol`](super::ip_protocol).
+    /// One of the [`ip_protocol`](super::ip_protocol) constants.
     pub protocol: u8,
-    /// As received; [`to_bytes`](Self::to_bytes) computes its own.
+    /// The checksum as received. [`to_bytes`](Self::to_bytes) ignores it and computes a new
+    /// checksum.
     pub checksum: u16,
     pub source: [u8; 4],
     pub destination: [u8; 4],
@@ -46,7 +48,7 @@ const MORE_FRAGMENTS: u16 = 0x2000;
 const FRAGMENT_OFFSET: u16 = 0x1fff;
 
 impl Ipv4 {
-    /// Reads the fixed part. The checksum is not judged here: see [`checksum_ok`].
+    /// Parses the fixed part of the header. Use [`checksum_ok`] to verify the checksum.
     #[inline(always)]
     pub const fn parse(header: &[u8; HEADER_LEN]) -> Result<Self, Ipv4Error> {
         let version_ihl = bytes::byte::<0, _>(header);
@@ -80,7 +82,7 @@ impl Ipv4 {
         })
     }
 
-    /// The former type-of-service byte: DSCP and ECN.
+    /// Returns the type-of-service byte, which combines DSCP and ECN.
     #[inline(always)]
     pub const fn tos(&self) -> u8 {
         self.dscp << 2 | (self.ecn & 3)
@@ -91,14 +93,15 @@ impl Ipv4 {
         self.header_len > HEADER_LEN as u8
     }
 
-    /// Whether this is any fragment of a datagram, the first included. Only the first has ports.
+    /// Returns whether the packet is a fragment of a datagram, including the first fragment.
     #[inline(always)]
     pub const fn is_fragment(&self) -> bool {
         self.more_fragments || self.fragment_offset != 0
     }
 
-    /// The 20 bytes with a fresh checksum, which is right only without options. The reserved flag
-    /// bit is 0; bits beyond the width of a field are cut off.
+    /// Serializes the header with a recomputed checksum, which is valid only if the header has no
+    /// options. The reserved flag is cleared, and oversized values are truncated to the width of
+    /// their fields.
     #[inline(always)]
     pub const fn to_bytes(&self) -> [u8; HEADER_LEN] {
         let version_ihl = 0x40 | ((self.header_len / 4) & 0xf);
@@ -130,7 +133,7 @@ impl Ipv4 {
     }
 }
 
-/// Whether the checksum of a header without options is right (RFC 1071 section 1 (3)).
+/// Verifies the checksum of a header without options (RFC 1071 section 1 (3)).
 #[inline(always)]
 pub fn checksum_ok(header: &[u8; HEADER_LEN]) -> bool {
     checksum::fold(checksum::sum(header)) == 0xffff
@@ -244,7 +247,7 @@ mod tests {
             checksum_ok(&header);
             let Ok(ip) = Ipv4::parse(&header) else { return Ok(()) };
             if ip.has_options() { return Ok(()) }
-            // Our verdicts agree with an independent implementation's.
+            // Compare the parsed fields with those of `etherparse`, an independent implementation.
             let oracle = Ipv4HeaderSlice::from_slice(&header).unwrap().to_header();
             prop_assert_eq!(ip.total_len, oracle.total_len);
             prop_assert_eq!(ip.dscp, oracle.dscp.value());

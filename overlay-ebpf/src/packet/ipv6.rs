@@ -2,26 +2,26 @@
 
 use super::bytes;
 
-/// Bytes of the header without extension headers.
+/// Length of the IPv6 header in bytes, without extension headers.
 pub const HEADER_LEN: usize = 40;
 
-/// Why 40 bytes are not the start of an IPv6 packet.
+/// The reason why an IPv6 header is malformed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ipv6Error {
     /// The version is not 6.
     Version,
 }
 
-/// An IPv6 header.
+/// A parsed IPv6 header, without extension headers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ipv6 {
-    /// DSCP (upper 6 bits) and ECN (lower 2), as in IPv4's second byte.
+    /// DSCP in the upper 6 bits and ECN in the lower 2 bits, like the IPv4 type-of-service byte.
     pub traffic_class: u8,
-    /// 20 bits (RFC 6437).
+    /// The 20-bit flow label (RFC 6437).
     pub flow_label: u32,
-    /// Bytes after this header, extension headers included.
+    /// Number of bytes after this header, including any extension headers.
     pub payload_len: u16,
-    /// One of [`ip_protocol`](super::ip_protocol).
+    /// One of the [`ip_protocol`](super::ip_protocol) constants.
     pub next_header: u8,
     pub hop_limit: u8,
     pub source: [u8; 16],
@@ -58,7 +58,7 @@ impl Ipv6 {
         self.traffic_class & 3
     }
 
-    /// The 40 bytes; a flow label beyond 20 bits is cut off.
+    /// Serializes the header. The flow label is truncated to 20 bits.
     #[inline(always)]
     pub const fn to_bytes(&self) -> [u8; HEADER_LEN] {
         let word = 6 << 28 | (self.traffic_class as u32) << 20 | (self.flow_label & 0xf_ffff);

@@ -1,19 +1,19 @@
-//! Pure packet code: parsing, header construction, checksums, flow hash.
+//! Pure functions for packet parsing, header construction, checksums and flow hashing.
 //!
-//! The same functions run on the host, where they are tested, and inside the BPF programs. So they
-//! take and return arrays of fixed size, index only with constants, never panic, and are inlined
-//! into their caller. Fields of more than one byte are in host byte order; addresses are byte
-//! arrays in network order.
+//! These functions run both in user-space tests and in the BPF programs. They therefore take and
+//! return fixed-size arrays, index only with constants, never panic, and are always inlined.
+//! Multi-byte integer fields are in host byte order, and addresses are byte arrays in network
+//! order.
 //!
-//! The modules in the order in which a packet meets them:
+//! The main modules, in the order in which a packet passes through them:
 //!
-//! | on the way out | on the way in |
+//! | Transmit path | Receive path |
 //! |---|---|
 //! | [`ethernet`], [`arp`], [`ndp`]: the container's frame | [`ethernet`], [`ipv4`], [`ipv6`], [`udp`]: the outer headers |
-//! | [`flow_key`]: what the maps are asked of it; [`ipv4`], [`ipv6`], [`flow`]: its flow | [`esp`], [`vxlan`]: what they carry |
-//! | [`tuple`], [`tcp`]: its connection to a service | [`segment`]: what is counted of it |
-//! | [`mtu`], [`icmp`]: whether it fits, and the answer if not | [`ecn`]: congestion marks of the outer header |
-//! | [`ecn`], [`outer`]: the headers in front of it | |
+//! | [`flow_key`]: flow cache key; [`ipv4`], [`ipv6`], [`flow`]: flow hash | [`esp`], [`vxlan`]: the tunnel headers |
+//! | [`mod@tuple`], [`tcp`]: service connections | [`segment`]: flow monitoring |
+//! | [`mtu`], [`icmp`]: size check and ICMP errors | [`ecn`]: congestion marks of the outer header |
+//! | [`ecn`], [`outer`]: encapsulation | |
 
 pub mod arp;
 pub mod bytes;

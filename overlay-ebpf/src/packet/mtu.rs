@@ -1,7 +1,7 @@
-//! How large a packet may be inside for the path outside to carry it, and the reverse.
+//! Converts between the underlay's MTU and the MTU inside an overlay network.
 //!
-//! All sizes are bytes of IP packets, as an interface's MTU counts them: without the outer Ethernet
-//! header, and inside without the inner one.
+//! All sizes are IP packet sizes in bytes. Like an interface's MTU, they exclude the packet's own
+//! Ethernet header.
 //!
 //! ```text
 //! plain      outer IP | UDP 8 | VXLAN 8 | Ethernet 14 | inner
@@ -9,38 +9,41 @@
 //!                                     └──────────── a multiple of 4 bytes ───────────────────────┘
 //! ```
 //!
-//! ESP in UDP (RFC 3948 section 2.1) puts another UDP header, of 8 bytes, before ESP.
+//! ESP in UDP (RFC 3948 section 2.1) adds another 8-byte UDP header before the ESP header.
 //!
-//! ESP in the wire format of transport mode (RFC 4303 section 3.1.1) with AES-GCM (RFC 4106):
-//! 8 bytes of IV (section 3.1), 16 of ICV (section 6), padding to 4 bytes (RFC 4303 section 2.4).
-//! An underlay of 1500 leaves 1450 over IPv4 and 1430 over IPv6 plain, 1416 and 1396 encrypted.
+//! ESP uses the wire format of transport mode (RFC 4303 section 3.1.1) with AES-GCM (RFC 4106).
+//! That adds an 8-byte IV (section 3.1), a 16-byte ICV (section 6), and padding to a multiple of 4
+//! bytes (RFC 4303 section 2.4). An underlay MTU of 1500 gives an unencrypted MTU of 1450 over IPv4
+//! and 1430 over IPv6, and an encrypted MTU of 1416 and 1396.
 
 use super::{ethernet, ipv4, ipv6, udp, vxlan};
 
-/// UDP, VXLAN and inner Ethernet header.
+/// Combined length of the UDP, VXLAN and inner Ethernet headers.
 pub const TUNNEL_LEN: u32 = (udp::HEADER_LEN + vxlan::HEADER_LEN + ethernet::HEADER_LEN) as u32;
-/// SPI and sequence number (RFC 4303 section 2).
+/// Combined length of the SPI and the sequence number (RFC 4303 section 2).
 pub const ESP_HEADER_LEN: u32 = 8;
-/// Explicit IV of AES-GCM (RFC 4106 section 3.1).
+/// Length of the explicit AES-GCM IV (RFC 4106 section 3.1).
 pub const ESP_IV_LEN: u32 = 8;
-/// Pad length and next header (RFC 4303 section 2).
+/// Combined length of the pad length and next header fields (RFC 4303 section 2).
 pub const ESP_TRAILER_LEN: u32 = 2;
-/// The encrypted part is a multiple of this (RFC 4303 section 2.4).
+/// The encrypted part of an ESP packet is padded to a multiple of this many bytes (RFC 4303 section
+/// 2.4).
 pub const ESP_ALIGNMENT: u32 = 4;
-/// Integrity check value, 128 bits (RFC 4106 section 6).
+/// Length of the 128-bit integrity check value (RFC 4106 section 6).
 pub const ESP_ICV_LEN: u32 = 16;
 
-/// The smallest MTU IPv4 allows (RFC 791 section 3.2), and Linux for an Ethernet device.
+/// The minimum MTU of IPv4 (RFC 791 section 3.2), which is also Linux's minimum for an Ethernet
+/// device.
 pub const MIN_INNER_MTU: u32 = 68;
-/// The smallest MTU IPv6 allows (RFC 8200 section 5); below it a network has no IPv6.
+/// The minimum MTU of IPv6 (RFC 8200 section 5). A network with a smaller MTU cannot carry IPv6.
 pub const MIN_INNER_MTU_IPV6: u32 = 1280;
 
-/// Longest IPv4 packet that its sender may be unable to make shorter: Linux takes no smaller path MTU
-/// than 552 bytes (`net.ipv4.route.min_pmtu`), and every host takes 576 (RFC 791 section 3.1). Of IPv6 it
-/// is [`MIN_INNER_MTU_IPV6`].
+/// An IPv4 sender may be unable to reduce its packets below this size. Linux accepts no path MTU
+/// below 552 bytes (`net.ipv4.route.min_pmtu`), and every host must accept 576 bytes (RFC 791
+/// section 3.1). The IPv6 equivalent is [`MIN_INNER_MTU_IPV6`].
 pub const MIN_PATH_MTU_IPV4: u32 = 576;
 
-/// Family of the outer addresses.
+/// The IP family of the outer header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Family {
     V4,
@@ -48,7 +51,7 @@ pub enum Family {
 }
 
 impl Family {
-    /// Bytes of the outer IP header.
+    /// Returns the length of the outer IP header in bytes.
     #[inline(always)]
     pub const fn header_len(self) -> u32 {
         match self {
@@ -58,18 +61,18 @@ impl Family {
     }
 }
 
-/// What carries the overlay's packets between two VTEPs.
+/// The tunnel format between two VTEPs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Encapsulation {
-    /// VXLAN in clear.
+    /// Unencrypted VXLAN.
     Plain,
     Esp,
-    /// RFC 3948.
+    /// VXLAN in ESP, with an additional outer UDP header (RFC 3948).
     EspInUdp,
 }
 
 impl Encapsulation {
-    /// Of a network, on a node whose ESP goes to this UDP port, or 0.
+    /// Selects the encapsulation for a network. `esp_in_udp_port` is 0 if the node uses native ESP.
     #[inline(always)]
     pub const fn new(encrypted: bool, esp_in_udp_port: u16) -> Self {
         match (encrypted, esp_in_udp_port) {
@@ -79,7 +82,8 @@ impl Encapsulation {
         }
     }
 
-    /// Bytes of headers and ICV around the encrypted part, without the IP header; `None` in clear.
+    /// Returns the number of bytes that ESP adds around the encrypted part (headers, IV and ICV),
+    /// excluding the IP header. Returns `None` for unencrypted VXLAN.
     #[inline(always)]
     pub const fn esp_len(self) -> Option<u32> {
         let esp = ESP_HEADER_LEN + ESP_IV_LEN + ESP_ICV_LEN;
@@ -91,8 +95,8 @@ impl Encapsulation {
     }
 }
 
-/// The largest inner packet that an underlay of `outer_mtu` carries, or `None` if that is below
-/// [`MIN_INNER_MTU`].
+/// Returns the size of the largest inner packet that fits in `outer_mtu`, or `None` if that size is
+/// below [`MIN_INNER_MTU`].
 #[inline(always)]
 pub const fn inner_mtu(outer_mtu: u32, family: Family, encap: Encapsulation) -> Option<u32> {
     let ip = family.header_len();
@@ -109,8 +113,8 @@ pub const fn inner_mtu(outer_mtu: u32, family: Family, encap: Encapsulation) -> 
     }
 }
 
-/// Bytes of the outer packet that carries an inner packet of `inner_mtu` bytes. `u32::MAX` if they
-/// do not fit 32 bits.
+/// Returns the size of the outer packet that carries an inner packet of `inner_mtu` bytes,
+/// saturating at `u32::MAX`.
 #[inline(always)]
 pub const fn outer_len(inner_mtu: u32, family: Family, encap: Encapsulation) -> u32 {
     let ip = family.header_len();
@@ -141,12 +145,12 @@ mod tests {
     fn inner_mtu_for_common_underlays() {
         for (outer, v4_plain, v6_plain, v4_encrypted, v6_encrypted) in [
             (1500, 1450, 1430, 1416, 1396),
-            // An Ethernet "baby giant", a cloud's jumbo frame, the usual jumbo frame.
+            // Larger underlay MTUs: an Ethernet "baby giant", and common jumbo frame sizes.
             (1600, 1550, 1530, 1516, 1496),
             (8500, 8450, 8430, 8416, 8396),
             (9000, 8950, 8930, 8916, 8896),
             (9001, 8951, 8931, 8916, 8896),
-            // The least over which the inner network still has IPv6.
+            // The smallest underlay MTUs that still allow IPv6 inside the network.
             (1330, 1280, 1260, 1244, 1224),
             (1364, 1314, 1294, 1280, 1260),
             (65535, 65485, 65465, 65448, 65428),
@@ -161,14 +165,15 @@ mod tests {
     #[test]
     fn plain_overhead_matches_outer_headers() {
         use crate::packet::outer::{OVERHEAD_V4, OVERHEAD_V6};
-        // The inner Ethernet header takes the place of the outer one, which no MTU counts.
+        // The overhead constants count the outer Ethernet header, whereas the MTU calculation
+        // counts the inner one. Both have the same length.
         assert_eq!(outer_len(1000, V4, Plain), 1000 + OVERHEAD_V4 as u32);
         assert_eq!(outer_len(1000, V6, Plain), 1000 + OVERHEAD_V6 as u32);
     }
 
     #[test]
     fn padding_rounds_the_ciphertext_up_to_four_bytes() {
-        // 20 + 8 + 8 + (30 + inner + padding + 2) + 16
+        // Outer length = IP 20 + ESP 8 + IV 8 + (tunnel 30 + inner + padding + trailer 2) + ICV 16.
         for (inner, outer) in [(1413, 1500), (1415, 1500), (1416, 1500), (1417, 1504)] {
             assert_eq!(outer_len(inner, V4, Esp), outer, "{inner}");
         }

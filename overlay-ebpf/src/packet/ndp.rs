@@ -1,15 +1,17 @@
-//! Neighbour discovery for IPv6 (RFC 4861): solicitations to answer, advertisements to check.
+//! IPv6 neighbour discovery (RFC 4861): parses solicitations and advertisements, and builds
+//! advertisements.
 
 use super::{bytes, checksum, icmpv6_type, ip_protocol, ipv6::Ipv6};
 
-/// Bytes of a solicitation or advertisement without options.
+/// Length of a solicitation or advertisement in bytes, without options.
 pub const MESSAGE_LEN: usize = 24;
-/// Bytes of a link-layer address option (RFC 4861 section 4.6.1).
+/// Length of a link-layer address option in bytes (RFC 4861 section 4.6.1).
 pub const OPTION_LEN: usize = 8;
-/// Bytes of an IPv6 packet with an advertisement and its link-layer address option.
+/// Length in bytes of an IPv6 packet that carries an advertisement with a link-layer address
+/// option.
 pub const ADVERTISEMENT_LEN: usize = 72;
 
-/// `ff02::1` (RFC 4291 section 2.7.1).
+/// The all-nodes multicast address `ff02::1` (RFC 4291 section 2.7.1).
 pub const ALL_NODES: [u8; 16] = [0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1];
 
 const SOURCE_LINK_LAYER: u8 = 1;
@@ -17,26 +19,26 @@ const TARGET_LINK_LAYER: u8 = 2;
 const SOLICITED: u8 = 0x40;
 const OVERRIDE: u8 = 0x20;
 
-/// Why 24 bytes are not the message asked for.
+/// The reason why a neighbour discovery message cannot be parsed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NdpError {
-    /// The ICMPv6 type is another.
+    /// The message does not have the expected ICMPv6 type.
     Type,
-    /// The code is not 0.
+    /// The ICMPv6 code is not 0.
     Code,
     /// The target is a multicast address (RFC 4861 sections 7.1.1 and 7.1.2).
     MulticastTarget,
 }
 
-/// "Who has `target`?" (RFC 4861 section 4.3).
+/// A request for the link-layer address of `target` (RFC 4861 section 4.3).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NeighbourSolicitation {
     pub target: [u8; 16],
 }
 
 impl NeighbourSolicitation {
-    /// Reads the message, which starts at the ICMPv6 type. What RFC 4861 section 7.1.1 asks beyond
-    /// it is [`is_valid_hop_limit`] and [`solicitation_checksum_ok`].
+    /// Parses a message that starts at the ICMPv6 type field. For the other checks of RFC 4861
+    /// section 7.1.1, call [`is_valid_hop_limit`] and [`solicitation_checksum_ok`].
     #[inline(always)]
     pub const fn parse(icmp: &[u8; MESSAGE_LEN]) -> Result<Self, NdpError> {
         match parse_target(icmp, icmpv6_type::NEIGHBOUR_SOLICITATION) {
@@ -46,16 +48,17 @@ impl NeighbourSolicitation {
     }
 }
 
-/// "`target` is at …" (RFC 4861 section 4.4).
+/// A message that announces the link-layer address of `target` (RFC 4861 section 4.4).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NeighbourAdvertisement {
     pub target: [u8; 16],
-    /// Answers a solicitation. Must not be set when the destination is multicast.
+    /// Whether the advertisement is a reply to a solicitation. This flag must not be set if the
+    /// destination is multicast.
     pub solicited: bool,
 }
 
 impl NeighbourAdvertisement {
-    /// Reads the message, which starts at the ICMPv6 type.
+    /// Parses a message that starts at the ICMPv6 type field.
     #[inline(always)]
     pub const fn parse(icmp: &[u8; MESSAGE_LEN]) -> Result<Self, NdpError> {
         match parse_target(icmp, icmpv6_type::NEIGHBOUR_ADVERTISEMENT) {
@@ -83,14 +86,16 @@ const fn parse_target(icmp: &[u8; MESSAGE_LEN], message_type: u8) -> Result<[u8;
     Ok(target)
 }
 
-/// The MAC of a source link-layer address option (RFC 4861 section 4.6.1), or `None` if the option
-/// is another. Options may stand in any order; this reads the one given.
+/// Returns the MAC address in a source link-layer address option (RFC 4861 section 4.6.1), or
+/// `None` for any other option. A message may list its options in any order, so the caller must
+/// choose which option to pass.
 #[inline(always)]
 pub const fn source_link_layer(option: &[u8; OPTION_LEN]) -> Option<[u8; 6]> {
     parse_link_layer_option(option, SOURCE_LINK_LAYER)
 }
 
-/// The MAC of a target link-layer address option, which advertisements carry.
+/// Returns the MAC address in an advertisement's target link-layer address option, or `None` for
+/// any other option.
 #[inline(always)]
 pub const fn target_link_layer(option: &[u8; OPTION_LEN]) -> Option<[u8; 6]> {
     parse_link_layer_option(option, TARGET_LINK_LAYER)
@@ -98,7 +103,7 @@ pub const fn target_link_layer(option: &[u8; OPTION_LEN]) -> Option<[u8; 6]> {
 
 #[inline(always)]
 const fn parse_link_layer_option(option: &[u8; OPTION_LEN], option_type: u8) -> Option<[u8; 6]> {
-    // The length counts units of 8 bytes.
+    // The option's length field is in units of 8 bytes.
     if bytes::be16::<0, _>(option) == u16::from_be_bytes([option_type, 1]) {
         Some(bytes::read::<2, 6, _>(option))
     } else {
@@ -106,15 +111,16 @@ const fn parse_link_layer_option(option: &[u8; OPTION_LEN], option_type: u8) -> 
     }
 }
 
-/// Whether a message can only come from this link: a router would have lowered the hop limit
-/// (RFC 4861 section 11.2).
+/// Returns whether the hop limit is 255, which proves that no router has forwarded the message (RFC
+/// 4861 section 11.2).
 #[inline(always)]
 pub const fn is_valid_hop_limit(hop_limit: u8) -> bool {
     hop_limit == 255
 }
 
-/// Whether the checksum of an ND message is right (RFC 4443 section 2.3). `icmp` is the whole of
-/// it: 24 bytes, or 32 with one option; the payload length in `ip` must say the same.
+/// Verifies the checksum of a neighbour discovery message (RFC 4443 section 2.3). `icmp` is the
+/// complete message: 24 bytes, or 32 bytes with one option. The payload length in `ip` must match
+/// its length.
 #[inline(always)]
 pub fn solicitation_checksum_ok<const N: usize>(ip: &[u8; 40], icmp: &[u8; N]) -> bool {
     let length = bytes::be16::<4, _>(ip);
@@ -129,12 +135,13 @@ pub fn solicitation_checksum_ok<const N: usize>(ip: &[u8; 40], icmp: &[u8; N]) -
         && checksum::fold(pseudo + checksum::sum(icmp)) == 0xffff
 }
 
-/// The IPv6 packet that tells `destination`, the source of the solicitation, that `target` is at
-/// `mac` (RFC 4861 sections 4.4 and 7.2.4). Its source is `target`, its hop limit 255; the override
-/// flag is set, because `mac` is the target's own.
+/// Builds an IPv6 packet with a neighbour advertisement that resolves `target` to `mac` (RFC 4861
+/// sections 4.4 and 7.2.4). `destination` is the source address of the solicitation. The packet has
+/// the source `target`, hop limit 255, and the override flag, because `mac` is the target's own
+/// address.
 ///
-/// A solicitation from `::` is answered to [`ALL_NODES`]; an answer to a multicast address never
-/// has the solicited flag, whatever `solicited` says.
+/// The reply to a solicitation from `::` is sent to [`ALL_NODES`]. A reply to a multicast address
+/// never has the solicited flag, regardless of `solicited`.
 #[inline(always)]
 pub fn build_advertisement(
     target: [u8; 16],
@@ -155,8 +162,8 @@ pub fn build_advertisement(
     const ICMP_LEN: u16 = (MESSAGE_LEN + OPTION_LEN) as u16;
     let icmp_type = [icmpv6_type::NEIGHBOUR_ADVERTISEMENT, 0];
     let option = [TARGET_LINK_LAYER, 1];
-    // From the parts: a copy of the message to sum would cost its size in BPF stack. The target
-    // counts twice, as the source in the pseudo-header and in the message.
+    // Sum the fields separately, because a copy of the message would use BPF stack space. The
+    // target is summed twice: as the source in the pseudo-header, and in the message.
     let sum = checksum::pseudo_header_v6(&target, &destination, ICMP_LEN, ip_protocol::ICMPV6)
         + checksum::sum(&target)
         + checksum::sum(&icmp_type)
@@ -184,27 +191,29 @@ pub fn build_advertisement(
     packet
 }
 
-/// `::`, the source of a duplicate-address probe (RFC 4862 section 5.4.2).
+/// Returns whether `address` is `::`, the source of a duplicate address detection probe (RFC 4862
+/// section 5.4.2).
 #[inline(always)]
 pub const fn is_unspecified(address: [u8; 16]) -> bool {
     let [high, low] = halves(address);
     high | low == 0
 }
 
-/// `ff00::/8` (RFC 4291 section 2.7).
+/// Returns whether `address` is in `ff00::/8` (RFC 4291 section 2.7).
 #[inline(always)]
 pub const fn is_multicast(address: [u8; 16]) -> bool {
     bytes::byte::<0, _>(&address) == 0xff
 }
 
-/// `fe80::/10` (RFC 4291 section 2.5.6).
+/// Returns whether `address` is in `fe80::/10` (RFC 4291 section 2.5.6).
 #[inline(always)]
 pub const fn is_link_local(address: [u8; 16]) -> bool {
     bytes::be16::<0, _>(&address) & 0xffc0 == 0xfe80
 }
 
-/// The MAC from which a kernel has formed `address` (RFC 4291 section 2.5.6 and appendix A), if it is
-/// link-local and formed so: the default for the veth devices of containers.
+/// Extracts the MAC address from an EUI-64 link-local address (RFC 4291 section 2.5.6 and appendix
+/// A), which is the default kind on a container's veth device. Returns `None` for any other
+/// address.
 #[inline(always)]
 pub const fn mac_from_link_local(address: [u8; 16]) -> Option<[u8; 6]> {
     let [high, low] = halves(address);
@@ -215,14 +224,15 @@ pub const fn mac_from_link_local(address: [u8; 16]) -> Option<[u8; 6]> {
     Some([a ^ 2, b, c, d, e, f])
 }
 
-/// `ff02::1:ff00:0/104` (RFC 4291 section 2.7.1).
+/// Returns whether `address` is in `ff02::1:ff00:0/104` (RFC 4291 section 2.7.1).
 #[inline(always)]
 pub const fn is_solicited_node_multicast(address: [u8; 16]) -> bool {
     let [high, low] = halves(address);
     high == 0xff02 << 48 && low >> 24 == 0x1ff
 }
 
-/// The group to which solicitations of `target` go (RFC 4291 section 2.7.1).
+/// Returns the multicast group to which solicitations for `target` are sent (RFC 4291 section
+/// 2.7.1).
 #[inline(always)]
 pub const fn solicited_node_multicast(target: [u8; 16]) -> [u8; 16] {
     let mut group = [0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff, 0, 0, 0];
@@ -230,8 +240,8 @@ pub const fn solicited_node_multicast(target: [u8; 16]) -> [u8; 16] {
     group
 }
 
-/// The Ethernet address of an IPv6 multicast group: `33:33` and its last four bytes
-/// (RFC 2464 section 7).
+/// Returns the MAC address of an IPv6 multicast group: `33:33` followed by the group's last four
+/// bytes (RFC 2464 section 7).
 #[inline(always)]
 pub const fn multicast_mac(group: [u8; 16]) -> [u8; 6] {
     let mut mac = [0x33; 6];
@@ -345,7 +355,8 @@ mod tests {
     fn checksum_covers_addresses_message_and_length() {
         let frame = captures::SOLICITATION;
         assert!(solicitation_checksum_ok(&ip(&frame), &icmp(&frame)));
-        // Payload length, next header, addresses and message; not the hop limit.
+        // Corrupt the payload length, next header, addresses and message. The checksum does not
+        // cover the hop limit.
         for byte in (18..21).chain(22..86) {
             let mut wrong = frame;
             wrong[byte] ^= 0x10;
@@ -354,7 +365,8 @@ mod tests {
                 "byte {byte}"
             );
         }
-        // A longer message than the header says, its checksum right for that header.
+        // The message is longer than the header's payload length, although its checksum is valid
+        // for that header.
         let mut longer = [0; 40];
         bytes::write::<0, _, _>(&mut longer, &icmp(&frame));
         assert!(!solicitation_checksum_ok(&ip(&frame), &longer));

@@ -1,5 +1,8 @@
-//! The headers in front of an inner frame: outer Ethernet, IP, UDP and VXLAN (RFC 7348 section 5),
-//! and behind them the inner Ethernet header, so that one write replaces all that moved.
+//! Builds and parses the outer Ethernet, IP, UDP and VXLAN headers of a tunnel packet (RFC 7348
+//! section 5).
+//!
+//! The `build_*` functions append the inner Ethernet header, so that a single write covers all
+//! bytes that encapsulation changes.
 
 use super::{
     bytes,
@@ -11,28 +14,30 @@ use super::{
     vxlan,
 };
 
-/// Bytes that encapsulation adds over IPv4: 14 + 20 + 8 + 8.
+/// Number of bytes that encapsulation over IPv4 adds: Ethernet 14, IPv4 20, UDP 8 and VXLAN 8.
 pub const OVERHEAD_V4: usize =
     ethernet::HEADER_LEN + ipv4::HEADER_LEN + udp::HEADER_LEN + vxlan::HEADER_LEN;
-/// Bytes that encapsulation adds over IPv6: 14 + 40 + 8 + 8.
+/// Number of bytes that encapsulation over IPv6 adds: Ethernet 14, IPv6 40, UDP 8 and VXLAN 8.
 pub const OVERHEAD_V6: usize =
     ethernet::HEADER_LEN + ipv6::HEADER_LEN + udp::HEADER_LEN + vxlan::HEADER_LEN;
-/// Bytes up to the end of the inner Ethernet header over IPv4.
+/// Combined length of the outer headers over IPv4 and the inner Ethernet header.
 pub const V4_LEN: usize = OVERHEAD_V4 + ethernet::HEADER_LEN;
-/// Bytes up to the end of the inner Ethernet header over IPv6.
+/// Combined length of the outer headers over IPv6 and the inner Ethernet header.
 pub const V6_LEN: usize = OVERHEAD_V6 + ethernet::HEADER_LEN;
 
-/// UDP and VXLAN header: what the UDP length counts beyond the inner frame.
+/// Combined length of the UDP and VXLAN headers, which the UDP length field counts in addition to
+/// the inner frame.
 const UDP_VXLAN_LEN: u16 = (udp::HEADER_LEN + vxlan::HEADER_LEN) as u16;
-/// Longest inner frame whose outer IPv4 length fits 16 bits.
+/// Length of the longest inner frame for which the outer IPv4 total length fits in 16 bits.
 pub const MAX_INNER_LEN_V4: u16 = u16::MAX - ipv4::HEADER_LEN as u16 - UDP_VXLAN_LEN;
-/// Longest inner frame whose outer IPv6 length fits 16 bits.
+/// Length of the longest inner frame for which the outer IPv6 payload length fits in 16 bits.
 pub const MAX_INNER_LEN_V6: u16 = u16::MAX - UDP_VXLAN_LEN;
 
-/// Time to live and hop limit of outer packets.
+/// The IPv4 TTL and IPv6 hop limit of outer packets.
 const HOP_LIMIT: u8 = 64;
 
-/// Destination and source MAC as 16-bit words in memory order: half the registers of bytes.
+/// Destination and source MAC addresses as 16-bit words in memory order, which need half as many
+/// BPF registers as bytes would.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Macs {
     pub destination: [u16; 3],
@@ -48,24 +53,26 @@ impl Macs {
     }
 }
 
-/// What the outer headers of a frame say, apart from the addresses of the VTEPs.
+/// The variable fields of a frame's outer headers, except for the VTEP addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OuterHeaders {
     pub macs: Macs,
-    /// DSCP and ECN, from [`ecn::outer_from_inner`](super::ecn::outer_from_inner).
+    /// The DSCP and ECN byte, from [`ecn::outer_from_inner`](super::ecn::outer_from_inner).
     pub dscp_ecn: u8,
-    /// From [`flow::source_port`](super::flow::source_port).
+    /// The UDP source port, from [`flow::source_port`](super::flow::source_port).
     pub source_port: u16,
     pub destination_port: u16,
-    /// From [`flow::flow_label`](super::flow::flow_label); lower 20 bits, IPv6 only.
+    /// The IPv6 flow label, from [`flow::flow_label`](super::flow::flow_label). Only the lower 20
+    /// bits are used, and IPv4 ignores the field.
     pub flow_label: u32,
-    /// 24 bits.
+    /// Only the lower 24 bits are used.
     pub vni: u32,
-    /// Bytes of the inner frame with its 14-byte Ethernet header. Beyond [`MAX_INNER_LEN_V4`] or
-    /// [`MAX_INNER_LEN_V6`] the length fields stay at their maximum; no such frame may be sent.
+    /// Length of the inner frame in bytes, including its Ethernet header. Above
+    /// [`MAX_INNER_LEN_V4`] or [`MAX_INNER_LEN_V6`] the outer length fields saturate, and the frame
+    /// must not be sent.
     pub inner_len: u16,
-    /// IPv4 only. 0 forbids fragmentation; else it differs from that of other packets, as fragments
-    /// need it.
+    /// The IPv4 identification. 0 sets the "don't fragment" flag. Any other value allows
+    /// fragmentation, and must differ between packets so that fragments can be reassembled.
     pub identification: u16,
 }
 
@@ -75,9 +82,11 @@ impl OuterHeaders {
         self.inner_len.saturating_add(UDP_VXLAN_LEN)
     }
 
-    /// UDP and VXLAN header. Without a checksum: RFC 7348 section 5, and RFC 6935 section 5 over
-    /// IPv6, where the requirements of RFC 6936 section 4 hold: both ends check addresses, port and
-    /// VNI, and the inner packet has a checksum of its own.
+    /// Returns the UDP and VXLAN headers as 16-bit words in memory order.
+    ///
+    /// The UDP checksum is zero, as RFC 7348 section 5 and, for IPv6, RFC 6935 section 5 allow. The
+    /// requirements of RFC 6936 section 4 are met: both ends check the addresses, port and VNI, and
+    /// the inner packet has its own checksum.
     #[inline(always)]
     pub const fn udp_vxlan(&self) -> [u16; 8] {
         let vni = self.vni << 8;
@@ -94,23 +103,26 @@ impl OuterHeaders {
     }
 }
 
-/// What the outer headers of a received frame say, over IPv4.
+/// The fields extracted from the outer headers of a VXLAN packet that was received over IPv4.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReceivedV4 {
     pub dscp_ecn: u8,
-    /// 1 to 2^24−1.
+    /// A nonzero 24-bit VNI.
     pub vni: u32,
 }
 
-/// Reads headers that leave nothing to judge but their addresses and VNI: a whole VXLAN datagram to `port`, in
-/// a packet of `length` bytes with its Ethernet header. Anything else is `None`, good or bad.
+/// Parses the common case: a well-formed, unfragmented VXLAN packet to UDP `port` without IPv4
+/// options. `length` is the packet's length including its Ethernet header.
+///
+/// The caller must still validate the addresses and the VNI. Returns `None` for any other packet,
+/// whether valid or not.
 #[inline(always)]
 pub fn parse_fast_path_v4(
     headers: &[u8; OVERHEAD_V4],
     port: u16,
     length: u32,
 ) -> Option<ReceivedV4> {
-    // First what most of a host's other packets differ in.
+    // Check first the fields that rule out most of the host's other traffic.
     if bytes::byte::<23, _>(headers) != ip_protocol::UDP
         || bytes::be16::<36, _>(headers) != port
         || bytes::be16::<12, _>(headers) != ether_type::IPV4
@@ -134,8 +146,8 @@ pub fn parse_fast_path_v4(
     })
 }
 
-/// Outer headers over IPv4 and the inner Ethernet header. Where "don't fragment" is set the
-/// identification means nothing and is 0 (RFC 6864 section 4.1).
+/// Builds the outer headers over IPv4, followed by the inner Ethernet header. If "don't fragment"
+/// is set, the identification is unused and is 0 (RFC 6864 section 4.1).
 #[inline(always)]
 pub fn build_v4(
     outer: &OuterHeaders,
@@ -149,8 +161,9 @@ pub fn build_v4(
     )
 }
 
-/// The outer headers of [`build_v4`] as 16-bit words in memory order. Every field stands at an even
-/// offset, and without unaligned access a BPF program writes words with half the instructions.
+/// Returns the outer headers of [`build_v4`] as 16-bit words in memory order. Every field is at an
+/// even offset, so a BPF program can write aligned words, with half as many instructions as for
+/// bytes.
 #[inline(always)]
 pub fn v4_words(
     outer: &OuterHeaders,
@@ -213,7 +226,7 @@ pub fn v4_words(
     ]
 }
 
-/// Outer headers over IPv6 and the inner Ethernet header.
+/// Builds the outer headers over IPv6, followed by the inner Ethernet header.
 #[inline(always)]
 pub fn build_v6(
     outer: &OuterHeaders,
@@ -229,9 +242,12 @@ pub fn build_v6(
     append_inner_ethernet(&headers, inner_ethernet)
 }
 
-/// Ethernet and IPv6 header of [`build_v6`] up to the addresses, as 16-bit words in memory order. The
-/// addresses stand at byte [`V6_ADDRESSES_OFFSET`], the words of [`OuterHeaders::udp_vxlan`] behind them: a BPF
-/// program that holds all at once runs out of registers.
+/// Returns the Ethernet and IPv6 headers of [`build_v6`] up to the IP addresses, as 16-bit words in
+/// memory order.
+///
+/// The caller writes the addresses at [`V6_ADDRESSES_OFFSET`], followed by
+/// [`OuterHeaders::udp_vxlan`]. A BPF program would run out of registers if it held all headers
+/// simultaneously.
 #[inline(always)]
 pub const fn v6_words(outer: &OuterHeaders) -> [u16; 11] {
     let Macs {
@@ -254,12 +270,12 @@ pub const fn v6_words(outer: &OuterHeaders) -> [u16; 11] {
     ]
 }
 
-/// Offset of the source address of [`build_v6`].
+/// Byte offset of the IPv6 source address in the output of [`build_v6`].
 pub const V6_ADDRESSES_OFFSET: usize = ethernet::HEADER_LEN + 8;
-/// Offset of the UDP header of [`build_v6`].
+/// Byte offset of the UDP header in the output of [`build_v6`].
 pub const V6_UDP_OFFSET: usize = ethernet::HEADER_LEN + ipv6::HEADER_LEN;
 
-/// Two bytes as the word they are in memory.
+/// Combines two consecutive bytes into a native-endian 16-bit word.
 #[inline(always)]
 const fn ne_word(first: u8, second: u8) -> u16 {
     u16::from_ne_bytes([first, second])
@@ -274,7 +290,6 @@ const fn mac_words(mac: [u8; 6]) -> [u16; 3] {
     ]
 }
 
-/// Outer headers and the inner Ethernet header behind them.
 #[inline(always)]
 fn append_inner_ethernet<const WORDS: usize, const LEN: usize>(
     outer: &[u16; WORDS],
@@ -315,7 +330,7 @@ mod tests {
         }
     }
 
-    /// The headers of a capture up to and including the inner Ethernet header, built by us.
+    /// Returns the outer header fields that reproduce the captured VXLAN frames.
     fn capture_headers(source_port: u16, vni: u32) -> OuterHeaders {
         OuterHeaders {
             macs: Macs::new([2, 0, 0, 0, 0, 0x0b], [2, 0, 0, 0, 0, 0x0a]),
@@ -332,7 +347,8 @@ mod tests {
     #[test]
     fn v4_headers_match_kernel_vxlan_capture() {
         let mut expected = captures::VXLAN_V4;
-        // The kernel counts identifications in spite of DF, and computes a UDP checksum over IPv4.
+        // Zero the two fields that differ: the kernel sets an identification even with DF, and
+        // computes a UDP checksum over IPv4.
         let identification = bytes::be16::<18, _>(&expected);
         let checksum = checksum::update(bytes::be16::<24, _>(&expected), identification, 0);
         bytes::write::<18, _, _>(&mut expected, &[0, 0]);

@@ -1,4 +1,5 @@
-//! What is read of a frame to count it: its tuple, and the numbers of TCP.
+//! Parses the fields that flow monitoring needs from a frame: its tuple and its TCP sequence
+//! numbers.
 
 use bytemuck::{Pod, Zeroable};
 
@@ -9,24 +10,29 @@ use super::{
     tuple::{Packet, Transport},
 };
 
-/// Bytes of a frame that are read: a power of two, for the verifier.
+/// Number of bytes read from the start of a frame. It is a power of two so that the verifier can
+/// bound accesses.
 pub const MAX_HEADERS_LEN: usize = 128;
 
-/// An IP packet. One without ports, such as a later fragment or an ICMP error, has 0 for both.
+/// The fields of an IP packet that flow monitoring uses. Both ports are 0 if the packet has none,
+/// as in a non-first fragment or an ICMP error.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
 pub struct Segment {
-    /// Its `flags` are 0 unless the fields below are of a TCP header.
+    /// The packet's tuple and TCP flags. `packet.flags` is 0 unless the sequence fields below were
+    /// read from a TCP header.
     pub packet: Packet,
     pub sequence: u32,
     pub acknowledged: u32,
-    /// The sequence numbers that it takes.
+    /// The amount of sequence space that the segment consumes: its payload length, plus one each
+    /// for SYN and FIN.
     pub numbers: u32,
     pub reserved: u32,
 }
 
 impl Segment {
-    /// Reads a frame of `length` bytes from its first 16-bit words in memory order; `false` if it has no IP packet.
+    /// Parses a frame of `length` bytes from its first 16-bit words in memory order. Returns
+    /// `false` if the frame is not an IP packet.
     #[inline(always)]
     pub fn read(&mut self, frame: &[u16; MAX_HEADERS_LEN / 2], length: u32) -> bool {
         self.packet.flags = 0;
@@ -47,7 +53,8 @@ impl Segment {
                 let is_valid = self.packet.read_ipv6(words_at::<7, _>(frame));
                 self.packet.set_ports(0, 0);
                 let stated = u32::from(u16::from_be(frame[9]));
-                // `set_ports` has made ICMP of ICMPv6, which `read_transport` tells apart.
+                // Restore the protocol. `set_ports` replaced ICMPv6 with ICMP, but `read_transport`
+                // must distinguish the two.
                 self.packet.tuple.protocol = frame[10].to_ne_bytes()[0].into();
                 self.read_transport(
                     words_at::<27, _>(frame),
@@ -78,8 +85,9 @@ impl Segment {
     }
 }
 
-/// Bytes behind an IP header that says `stated` of them and `counted` of its own. Ethernet pads short frames, and a GSO
-/// packet beyond 64 KiB says 0.
+/// Returns the IP payload length: the `stated` length field minus the `header_len` bytes that it
+/// includes, capped at `available`. The field is needed because Ethernet pads short frames. A GSO
+/// packet above 64 KiB states 0, which yields `available`.
 #[inline(always)]
 fn payload_len(stated: u32, header_len: u32, available: u32) -> u32 {
     stated
@@ -103,7 +111,7 @@ mod tests {
     use crate::packet::ip_protocol::{ICMP, UDP};
 
     fn read(frame: &[u8]) -> Option<Segment> {
-        // What an earlier frame has left.
+        // Fill the buffer with stale data, as an earlier frame would have left it.
         let mut words = [0xaaaa; MAX_HEADERS_LEN / 2];
         let copied = frame.len().min(MAX_HEADERS_LEN);
         bytemuck::bytes_of_mut(&mut words)[..copied].copy_from_slice(&frame[..copied]);

@@ -1,7 +1,8 @@
-//! The TCP header (RFC 9293 section 3.1), as far as a service follows and refuses connections.
+//! The parts of the TCP header (RFC 9293 section 3.1) that are needed to track and reset service
+//! connections.
 
 pub const HEADER_LEN: usize = 20;
-/// Offset of the checksum.
+/// Byte offset of the checksum field in the TCP header.
 pub const CHECKSUM_OFFSET: usize = 16;
 
 pub const FIN: u8 = 0x01;
@@ -15,8 +16,8 @@ pub const fn is_initial_syn(flags: u8) -> bool {
     flags & (SYN | ACK | RST) == SYN
 }
 
-/// The reset that answers a segment of `length` bytes (RFC 9293 section 3.10.7.1), without its checksum. Both headers
-/// are 16-bit words in memory order.
+/// Builds the header of the RST that rejects a segment of `length` bytes (RFC 9293 section
+/// 3.10.7.1). The checksum is left at zero. Both headers are 16-bit words in memory order.
 #[inline(always)]
 pub const fn build_reset(header: &[u16; HEADER_LEN / 2], length: u32) -> [u16; HEADER_LEN / 2] {
     let &[source, destination, s0, s1, a0, a1, offset_flags, ..] = header;

@@ -1,6 +1,7 @@
-//! The addresses and ports by which a packet belongs to a connection, and what a change of them does to checksums.
+//! Parses the address and port tuple that identifies a packet's connection, and computes the
+//! checksum adjustments for rewriting that tuple.
 //!
-//! Headers are 16-bit words in memory order.
+//! Headers are passed as 16-bit words in memory order.
 
 use bytemuck::{Pod, Zeroable};
 
@@ -10,25 +11,27 @@ use super::{
 };
 use crate::abi::Ip;
 
-/// Types of ICMP (RFC 792).
+/// ICMP message types (RFC 792).
 const ECHO_REPLY: u8 = 0;
 const UNREACHABLE: u8 = 3;
 const ECHO_REQUEST: u8 = 8;
 const TIME_EXCEEDED: u8 = 11;
 const PARAMETER_PROBLEM: u8 = 12;
 
-/// One direction of a connection.
+/// The addresses, ports and protocol that identify one direction of a connection.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
 pub struct Tuple {
     pub source: Ip,
     pub destination: Ip,
-    /// Host-side device of the client's endpoint, which also says the network.
+    /// Interface index of the host-side device of the client's endpoint, which also identifies the
+    /// network.
     pub device: u32,
-    /// The identifier of an echo is the port of the one who asks; the other one is 0.
+    /// For ICMP echoes, the identifier serves as the requester's port, and the responder's port is
+    /// 0.
     pub source_port: u16,
     pub destination_port: u16,
-    /// TCP, UDP, or ICMP for the echoes of both families.
+    /// IP protocol number: TCP, UDP, or ICMP, which covers echoes over both IPv4 and IPv6.
     pub protocol: u64,
 }
 
@@ -49,7 +52,7 @@ impl Tuple {
         self.device as u64 | (self.source_port as u64) << 32 | (self.destination_port as u64) << 48
     }
 
-    /// `==`, with one branch.
+    /// Equivalent to `==`, but compiles to a single branch.
     #[inline(always)]
     pub fn is(&self, other: &Self) -> bool {
         self.source.difference(&other.source)
@@ -62,20 +65,21 @@ impl Tuple {
     #[inline(always)]
     pub fn hash(&self) -> u32 {
         let (&[a, b], &[c, d]) = (self.source.words(), self.destination.words());
-        // The addresses of a network differ in their last four bytes.
+        // Addresses in one network differ mainly in their last four bytes. The rotation keeps those
+        // bytes of the source and destination from cancelling out.
         flow::mix(
             a ^ b ^ c ^ d.rotate_left(32) ^ self.protocol,
             self.device_and_ports(),
         )
     }
 
-    /// Both ports as they stand in a TCP or UDP header.
+    /// Returns the source and destination ports in network byte order, as in a TCP or UDP header.
     #[inline(always)]
     pub const fn ports(&self) -> [u16; 2] {
         [self.source_port.to_be(), self.destination_port.to_be()]
     }
 
-    /// What another tuple's ports add to a checksum in place of these.
+    /// Returns the checksum difference for replacing this tuple's ports with those of `new`.
     #[inline(always)]
     pub const fn port_change(&self, new: &Self) -> u32 {
         let ([a, b], [c, d]) = (self.ports(), new.ports());
@@ -83,7 +87,8 @@ impl Tuple {
     }
 }
 
-/// What one address adds to a checksum in place of another; less than 2¹⁹.
+/// Returns the checksum difference for replacing the address `old` with `new`. The result is less
+/// than 2¹⁹.
 #[inline(always)]
 pub fn address_checksum_diff<const IPV6: bool>(old: &Ip, new: &Ip) -> u32 {
     let (&[a, b], &[c, d]) = (old.words(), new.words());
@@ -92,26 +97,26 @@ pub fn address_checksum_diff<const IPV6: bool>(old: &Ip, new: &Ip) -> u32 {
     ((sum >> 32) + (sum >> 16 & 0xffff) + (sum & 0xffff)) as u32
 }
 
-/// What is read of a packet.
+/// The header fields of a packet that connection tracking needs.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
 pub struct Packet {
-    /// Of an ICMP error, the reverse of what it quotes.
+    /// The packet's tuple. For an ICMP error, this is the reversed tuple of the quoted packet.
     pub tuple: Tuple,
-    /// Of its datagram, if it is a fragment.
+    /// The IP identification of the datagram, if the packet is a fragment.
     pub identification: u32,
-    /// Bits: [`Self::IPV6`] and those after it.
+    /// A bitwise OR of [`Self::IPV6`], [`Self::FRAGMENT`], [`Self::LATER`] and [`Self::ERROR`].
     pub form: u16,
-    /// Of a TCP header that is not quoted, else 0.
+    /// The TCP flags. 0 for other protocols, and for a TCP header quoted in an ICMP error.
     pub flags: u16,
 }
 
-/// What follows an IP header.
+/// The result of parsing the transport header of a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Transport {
-    /// The packet has its ports now.
+    /// The ports were read into the packet's tuple.
     Ports,
-    /// An ICMP error, whose quote has them.
+    /// The packet is an ICMP error, so the ports must be read from the quoted packet.
     IcmpError,
     Other,
 }
@@ -119,9 +124,9 @@ pub enum Transport {
 impl Packet {
     pub const IPV6: u16 = 1;
     pub const FRAGMENT: u16 = 2;
-    /// A fragment that is not the first, and has no ports.
+    /// The packet is a non-first fragment, and therefore has no ports.
     pub const LATER: u16 = 4;
-    /// An ICMP error. The other bits are of what it quotes.
+    /// The packet is an ICMP error. The other bits of `form` describe the quoted packet.
     pub const ERROR: u16 = 8;
 
     #[inline(always)]
@@ -129,7 +134,7 @@ impl Packet {
         self.form & form != 0
     }
 
-    /// Reads an IPv4 header; `false` if it has options.
+    /// Reads an IPv4 header. Returns `false` unless it is version 4 without options.
     #[inline(always)]
     pub fn read_ipv4(&mut self, header: &[u16; 10]) -> bool {
         let &[first, _, id, fragment, ttl_protocol, _, s0, s1, d0, d1] = header;
@@ -142,7 +147,8 @@ impl Packet {
         first.to_ne_bytes()[0] == 0x45
     }
 
-    /// Reads an IPv6 header; `false` if it is none, or has an address that the maps would take for one of IPv4.
+    /// Reads an IPv6 header. Returns `false` if the version is not 6, or if an address could be
+    /// confused with an IPv4-mapped address.
     #[inline(always)]
     pub fn read_ipv6(&mut self, header: &[u16; 20]) -> bool {
         let at = |n: usize| pack_native([header[n], header[n + 1], header[n + 2], header[n + 3]]);
@@ -153,7 +159,7 @@ impl Packet {
         header[0].to_ne_bytes()[0] >> 4 == 6 && at(4) != 0 && at(12) != 0
     }
 
-    /// Whether IPv6's fragment header comes next.
+    /// Returns whether the next header is an IPv6 fragment header.
     #[inline(always)]
     pub const fn has_fragment_header(&self) -> bool {
         self.tuple.protocol == FRAGMENT as u64
@@ -171,7 +177,7 @@ impl Packet {
         fragment as u16 * Self::FRAGMENT + later as u16 * Self::LATER
     }
 
-    /// Reads the eight bytes behind the IP headers.
+    /// Parses the first eight bytes of the transport header, and sets the ports if it contains any.
     #[inline(always)]
     pub fn read_transport(&mut self, &[first, second, third, _]: &[u16; 4]) -> Transport {
         let (protocol, kind) = (self.tuple.protocol as u8, first.to_ne_bytes()[0]);
@@ -199,7 +205,7 @@ impl Packet {
         }
     }
 
-    /// A hash that all fragments of its datagram have.
+    /// Returns a hash that is the same for all fragments of this packet's datagram.
     #[inline(always)]
     pub fn datagram(&self) -> u32 {
         let tuple = &self.tuple;
@@ -209,7 +215,7 @@ impl Packet {
     }
 }
 
-/// Four words as one, each where it is in memory.
+/// Packs four 16-bit words into a `u64` that has the same memory layout.
 #[inline(always)]
 const fn pack_native([a, b, c, d]: [u16; 4]) -> u64 {
     super::flow_key::pack_words(if cfg!(target_endian = "little") {
@@ -219,7 +225,7 @@ const fn pack_native([a, b, c, d]: [u16; 4]) -> u64 {
     })
 }
 
-/// An address as it stands in a header; of IPv4 the last two words.
+/// Views an address as 16-bit words in memory order. An IPv4 address occupies the last two words.
 #[inline(always)]
 pub fn address_words(address: &Ip) -> &[u16; 8] {
     bytemuck::cast_ref(address)
@@ -237,7 +243,7 @@ mod tests {
         core::array::from_fn(|n| u16::from_ne_bytes([bytes[2 * n], bytes[2 * n + 1]]))
     }
 
-    /// The tuple of a datagram, and its checksum in memory order.
+    /// Builds and parses a UDP datagram. Returns its tuple, and its checksum in memory order.
     fn datagram<const IPV6: bool>(addresses: [[u8; 16]; 2], ports: [u16; 2]) -> (Tuple, u16) {
         let [from, to] = addresses.map(|mut address| {
             address[0] |= 0x20;
@@ -275,7 +281,7 @@ mod tests {
         let change = address_checksum_diff::<IPV6>(&old.source, &new.source)
             + address_checksum_diff::<IPV6>(&old.destination, &new.destination)
             + old.port_change(&new);
-        // 0 and 0xffff are the same number.
+        // 0 and 0xffff both represent zero in one's complement.
         assert_eq!(
             checksum::apply_diff(before, change) % 0xffff,
             after % 0xffff

@@ -2,18 +2,19 @@
 
 use super::bytes;
 
-/// Bytes of the header.
+/// Length of the UDP header in bytes.
 pub const HEADER_LEN: usize = 8;
 
-/// A UDP header.
+/// A parsed UDP header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Udp {
     pub source_port: u16,
     pub destination_port: u16,
-    /// Bytes of the datagram with this header, as received: whether it agrees with the IP length is
-    /// for the caller to judge.
+    /// Length of the datagram in bytes, including this header. The caller must check that it
+    /// matches the IP length.
     pub length: u16,
-    /// 0 means none was computed (RFC 768; for tunnels over IPv6 RFC 6935 section 5).
+    /// 0 means that the sender computed no checksum (RFC 768, and RFC 6935 section 5 for tunnels
+    /// over IPv6).
     pub checksum: u16,
 }
 
@@ -28,7 +29,7 @@ impl Udp {
         }
     }
 
-    /// The 8 bytes, the checksum as it stands in the field.
+    /// Serializes the header without recomputing the checksum.
     #[inline(always)]
     pub const fn to_bytes(&self) -> [u8; HEADER_LEN] {
         let mut header = [0; HEADER_LEN];

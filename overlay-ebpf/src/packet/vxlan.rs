@@ -5,26 +5,27 @@
 //! |       VXLAN network identifier (24)   | Reserved (8) |
 //! ```
 //!
-//! Reserved bits are zero on transmission and ignored on receipt. What an extension that uses them
-//! (GPE) puts in the place of an Ethernet frame has no endpoint's source and is refused for that.
+//! Reserved bits are zero on transmission and ignored on receipt. An extension such as VXLAN-GPE
+//! uses those bits to carry payloads other than Ethernet frames. Such a payload is dropped later,
+//! because it does not have an endpoint's source address.
 
 use super::bytes;
 use crate::abi::DropReason;
 
-/// Bytes of the header.
+/// Length of the VXLAN header in bytes.
 pub const HEADER_LEN: usize = 8;
 
-/// The first word: the I flag, "the VNI is valid", and nothing else.
+/// The first 32-bit word of the header, with only the I flag ("the VNI is valid") set.
 pub const FLAGS: u32 = (FLAG_VNI as u32) << 24;
 /// The I flag, in the header's first byte.
 pub(super) const FLAG_VNI: u8 = 0x08;
 
-/// Why 8 bytes are not a VXLAN header.
+/// The reason why a VXLAN header is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum VxlanError {
     /// The I flag is missing, or a reserved bit is set on transmission.
     Flags,
-    /// VNI 0 names no network.
+    /// The VNI is 0, which no network uses.
     VniZero,
 }
 
@@ -38,7 +39,7 @@ impl From<VxlanError> for DropReason {
     }
 }
 
-/// The VNI of a received header, 1 to 2^24−1, host byte order.
+/// Returns the nonzero VNI of a received header, in host byte order.
 #[inline(always)]
 pub const fn parse(header: &[u8; HEADER_LEN]) -> Result<u32, VxlanError> {
     if bytes::byte::<0, _>(header) & FLAG_VNI == 0 {
@@ -50,7 +51,7 @@ pub const fn parse(header: &[u8; HEADER_LEN]) -> Result<u32, VxlanError> {
     }
 }
 
-/// The VNI of a header on its way out, where reserved bits must be zero.
+/// Like [`parse`], for an outgoing header. Also requires all reserved bits to be zero.
 #[inline(always)]
 pub const fn parse_outgoing(header: &[u8; HEADER_LEN]) -> Result<u32, VxlanError> {
     if bytes::be32::<0, _>(header) != FLAGS || bytes::byte::<7, _>(header) != 0 {
@@ -59,7 +60,7 @@ pub const fn parse_outgoing(header: &[u8; HEADER_LEN]) -> Result<u32, VxlanError
     parse(header)
 }
 
-/// The header for `vni`, host byte order; bits beyond the 24th are cut off.
+/// Builds the header for `vni`, which is in host byte order and is truncated to 24 bits.
 #[inline(always)]
 pub const fn to_bytes(vni: u32) -> [u8; HEADER_LEN] {
     let mut header = [0; HEADER_LEN];
