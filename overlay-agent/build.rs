@@ -1,11 +1,13 @@
-//! Embeds the BPF object: the one in the repository, so that `cargo install` works on machines that cannot build BPF
-//! programs, or the one that `cargo xtask build` has built since.
+//! Embeds the BPF object file in the agent.
+//!
+//! The object that is checked into the repository lets `cargo install` work on machines that cannot
+//! build BPF programs. A newer object from `cargo xtask build` takes precedence.
 
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 use std::{env, fs};
 
-/// Kept by `cargo xtask build --keep`.
+/// The BPF object in the repository, which `cargo xtask build --keep` updates.
 const CHECKED_IN_OBJECT: &str = "bpf/overlay.o";
 
 fn main() {
@@ -13,11 +15,12 @@ fn main() {
     println!("cargo:rerun-if-env-changed=OVERLAY_BPF_OBJECT");
     let out = PathBuf::from(env::var_os("OUT_DIR").expect("cargo sets OUT_DIR"));
     let object = find_object(&out);
-    // A copy, so that a later `cargo xtask build` cannot change the bytes between this script and the compiler.
+    // Embed a copy, so that a concurrent `cargo xtask build` cannot change the bytes between this
+    // script and the compiler.
     let copy = out.join("overlay.o");
     fs::copy(&object, &copy)
         .unwrap_or_else(|error| panic!("failed to copy {}: {error}", object.display()));
-    // The ELF parser needs the object aligned.
+    // The ELF parser requires the embedded bytes to be aligned.
     let text = format!(
         "/// The BPF programs and maps.\npub const BPF_OBJECT: &[u8] = aya::include_bytes_aligned!({copy:?});\n"
     );
@@ -26,8 +29,9 @@ fn main() {
         .unwrap_or_else(|error| panic!("failed to write {}: {error}", generated.display()));
 }
 
-/// The object named by `OVERLAY_BPF_OBJECT`, else the newer one of that in the repository and that which `cargo xtask
-/// build` left in the target directory: an update of the repository brings its own.
+/// Returns the path in `OVERLAY_BPF_OBJECT` if that is set. Otherwise returns the newer of the
+/// checked-in object and the output of `cargo xtask build`, so that a stale local build does not
+/// override an updated repository.
 fn find_object(out: &Path) -> PathBuf {
     if let Some(override_path) = env::var_os("OVERLAY_BPF_OBJECT").map(PathBuf::from) {
         println!("cargo:rerun-if-changed={}", override_path.display());
@@ -55,20 +59,20 @@ fn find_object(out: &Path) -> PathBuf {
     checked_in
 }
 
-/// `None`, which is older than any time, where there is no such file.
+/// Returns `None` if the file does not exist. `None` compares as older than any time.
 fn modified_time(file: &Path) -> Option<SystemTime> {
     fs::metadata(file).and_then(|file| file.modified()).ok()
 }
 
 fn find_built_object(out: &Path) -> Option<PathBuf> {
-    // Cargo tags a target directory that it has made itself; with a target triple or without, OUT_DIR lies
-    // some levels below.
+    // Find the target directory among the ancestors of `OUT_DIR`, whose depth depends on whether a
+    // target triple is set. Cargo writes `CACHEDIR.TAG` only if it created the directory itself.
     let target = out.ancestors().find(|dir| {
         dir.join("CACHEDIR.TAG").exists() || dir.join("bpf").join("overlay.o").is_file()
     })?;
     let dir = target.join("bpf");
-    // Watching a missing file would rebuild the agent every time; an existing
-    // directory is looked at for newer files.
+    // Watch the directory instead of the object. A missing watched file would rebuild the agent
+    // every time, whereas Cargo scans an existing directory for newer files.
     fs::create_dir_all(&dir)
         .unwrap_or_else(|error| panic!("failed to create {}: {error}", dir.display()));
     println!("cargo:rerun-if-changed={}", dir.display());

@@ -1,12 +1,13 @@
-//! Reads the arguments of a command, and says what is wrong with them.
+//! Parses command-line arguments, and adds hints about invisible or look-alike characters to
+//! errors.
 
 use std::process;
 
 use clap::{Command, Parser};
 use overlay_core::text::{mistake::find_mistake, visible};
 
-/// The arguments of this process, as `command` takes them. If they make no sense, or help is all that is wanted, the process
-/// ends here.
+/// Parses this process's arguments with `command`. Exits the process after printing a usage error,
+/// the help text or the version.
 pub fn parse<P: Parser>(mut command: Command) -> P {
     let parsed = command.try_get_matches_from_mut(std::env::args_os());
     let parsed = parsed.and_then(|mut matches| {
@@ -18,7 +19,8 @@ pub fn parse<P: Parser>(mut command: Command) -> P {
             .iter()
             .any(|it| it.contains(visible::is_control))
         {
-            // The text quotes them, and is printed in colours otherwise.
+            // The error quotes the arguments, so print it through the escaping `eprint!`. Clap's
+            // own coloured output does not escape control characters.
             eprint!("{}", error.render());
         } else {
             let _closed = error.print();
@@ -30,7 +32,8 @@ pub fn parse<P: Parser>(mut command: Command) -> P {
     })
 }
 
-/// Names what cannot be seen in an argument that an error is about.
+/// Prints a note if an argument that `error` mentions contains a hard-to-see mistake, such as a
+/// non-breaking space.
 pub fn print_typo_hint(error: &str) {
     if let Some(note) = typo_hint(&process_arguments(), error) {
         eprintln!("{note}");
@@ -45,7 +48,8 @@ fn process_arguments() -> Vec<String> {
 }
 
 fn typo_hint(arguments: &[String], error: &str) -> Option<String> {
-    // A flag with another dash is taken for a name, and the error is about what follows it.
+    // Clap parses a flag with a typographic dash as a positional value, so the error mentions the
+    // following argument instead of the flag.
     let is_flag = |value: &str| value.starts_with(['\u{2010}', '\u{2011}', '–', '—', '−']);
     let values = arguments
         .iter()
@@ -54,7 +58,7 @@ fn typo_hint(arguments: &[String], error: &str) -> Option<String> {
         values.filter(|value| !value.is_empty() && (error.contains(value) || is_flag(value)));
     let (value, found) =
         suspects.find_map(|value| Some((value, find_mistake(value)?.to_string())))?;
-    // An error may say so itself.
+    // Omit the hint if the error already contains it.
     if error.contains(&found) {
         None
     } else if found.contains(value) {
@@ -82,7 +86,7 @@ mod tests {
         let flag = ["create", "–subnet", "10.0.9.0/24"].map(str::to_owned);
         let found = typo_hint(&flag, "unexpected argument '10.0.9.0/24' found");
         assert!(found.unwrap_or_default().contains("U+2013"));
-        // What is right as it is.
+        // An error that mentions none of the arguments gets no hint.
         assert_eq!(hint("there is no such network"), "");
     }
 }

@@ -1,3 +1,3 @@
-//! The BPF object inside this binary, see `build.rs`.
+//! The BPF object file that `build.rs` embeds in this binary.
 
 include!(concat!(env!("OUT_DIR"), "/bpf_object.rs"));

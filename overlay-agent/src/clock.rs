@@ -1,4 +1,4 @@
-//! The clock of this host.
+//! Reads this host's wall clock as an API timestamp.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

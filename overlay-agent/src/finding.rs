@@ -1,4 +1,5 @@
-//! A problem as the agent tracks it, before it appears in the status or in an event.
+//! The agent's internal representation of a problem, from which status entries and events are
+//! built.
 
 use std::fmt;
 
@@ -23,7 +24,8 @@ pub struct Finding {
 }
 
 impl Finding {
-    /// An error without subjects. See [`Message::from_display`] for how `text` marks its remedy.
+    /// Creates a finding with error severity and no subjects. See [`Message::from_display`] for how
+    /// `text` marks its remedy.
     pub fn error(code: ProblemCode, text: impl fmt::Display) -> Self {
         Self {
             message: Message::from_display(&text),
@@ -33,7 +35,7 @@ impl Finding {
         }
     }
 
-    /// A warning without subjects.
+    /// Creates a finding with warning severity and no subjects.
     pub fn warning(code: ProblemCode, text: impl fmt::Display) -> Self {
         Self {
             severity: Severity::Warning,

@@ -1,4 +1,5 @@
-//! Serves HTTP on a TCP port. Nobody who is slow, or comes in numbers, keeps others from their answer.
+//! A small HTTP server for TCP ports. Timeouts and a connection limit prevent slow or numerous
+//! clients from starving other clients.
 
 use std::{collections::VecDeque, convert::Infallible, time::Duration};
 
@@ -14,16 +15,17 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-/// Connections at a time. The oldest is cut for a new one: an answer takes a moment, so that one is held open.
+/// Maximum number of concurrent connections. At the limit, a new connection evicts the oldest one.
+/// Requests are short, so the oldest connection is probably being held open by its client.
 pub const MAX_CONNECTIONS: usize = 32;
-/// For a request to come.
+/// How long a client may take to send its request headers.
 pub const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(5);
-/// For a whole connection.
+/// Maximum lifetime of a connection, including the response.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub type HttpResponse = Response<Full<Bytes>>;
 
-/// Answers one request on each connection until `stop` ends, and then cuts what is left.
+/// Serves one request per connection until `stop` completes, then aborts the remaining connections.
 pub async fn serve<F>(
     listener: TcpListener,
     stop: impl Future,
@@ -83,12 +85,12 @@ async fn serve_connection<F: Future<Output = HttpResponse>>(
     }
 }
 
-/// An answer in words.
+/// Builds a response with a plain-text error message.
 pub fn error_response(status: StatusCode, message: impl Into<Bytes>) -> HttpResponse {
     response(status, "text/plain; charset=utf-8", message)
 }
 
-/// The answer to any method but GET.
+/// Builds the 405 response for any method other than GET.
 pub fn method_not_allowed() -> HttpResponse {
     let mut response = error_response(
         StatusCode::METHOD_NOT_ALLOWED,

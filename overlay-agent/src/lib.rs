@@ -1,12 +1,17 @@
 //! The agent of the encrypted overlay network, and the `overlay` command.
 //!
-//! [`overlay_core`] decides, this crate does. [`daemon`] runs a node of the cluster; [`reconciler`] makes the kernel equal
-//! to what that wants, by way of [`kernel`]; [`state`] is what is on disk; [`cli`] asks the daemon by [`api`].
+//! [`overlay_core`] contains the decision logic, and this crate performs the I/O:
+//!
+//! - [`daemon`] runs a node of the cluster.
+//! - [`reconciler`] applies the desired state to the kernel through [`kernel`].
+//! - [`state`] stores files on disk.
+//! - [`cli`] implements the `overlay` command, which calls the daemon through [`api`].
 
 // Some methods of the agent have only one caller, the Kubernetes controller.
 #![cfg_attr(not(feature = "kubernetes"), allow(dead_code, unused_imports))]
 
-// First: the macros in it replace those of the standard library in all that follows.
+// This module must come first, so that its macros shadow the standard `print!` family in all other
+// modules.
 #[macro_use]
 mod output;
 

@@ -1,4 +1,5 @@
-//! What of the log a terminal would act on, escaped before any output has it: text, JSON and the journal.
+//! Escapes terminal control characters in log events before they reach any output: text, JSON or
+//! the journal.
 
 use std::{error::Error, fmt, fmt::Write as _};
 
@@ -12,11 +13,12 @@ use tracing::{
 };
 use tracing_subscriber::{Layer, layer::Context};
 
-/// An output whose events have nothing that a terminal acts on. A line end in a field is escaped, too: a name cannot look like
-/// another event. A message may have several lines.
+/// Wraps an output layer and escapes the control characters in its events. Newlines in fields are
+/// escaped too, so that an untrusted name cannot forge a log line. The message itself may span
+/// several lines.
 pub struct EscapingLayer<L> {
     inner: L,
-    /// Whether readers see the message alone, so that it must say what the fields say.
+    /// Whether to append the fields to the message, for outputs whose readers see only the message.
     fields_in_message: bool,
 }
 
@@ -28,7 +30,8 @@ impl<L> EscapingLayer<L> {
         }
     }
 
-    /// For an output that keeps the fields, and shows only the message: the fields follow it there, too.
+    /// Like [`Self::new`], but also appends the fields to the message. Use it for an output that
+    /// stores the fields but displays only the message.
     pub const fn with_fields_in_message(inner: L) -> Self {
         Self {
             inner,
@@ -59,7 +62,7 @@ impl<S: Subscriber, L: Layer<S>> Layer<S> for EscapingLayer<L> {
         let Some((first, _)) = escaped.values.first() else {
             return;
         };
-        // `tracing` takes arrays alone, and its macros at most this many fields.
+        // `tracing` accepts only a fixed-size array here. Its macros allow at most 32 fields.
         let mut values: [(&Field, Option<&dyn Value>); 32] = [(first, None); 32];
         for (slot, (field, value)) in values.iter_mut().zip(&escaped.values) {
             *slot = (field, Some(&**value));
@@ -110,7 +113,8 @@ fn is_message(field: &Field) -> bool {
     field.name() == "message"
 }
 
-/// Whether an event has something to escape. Most have not, and are not copied.
+/// Detects whether an event contains characters that need escaping. Most events do not, and are
+/// forwarded without being copied.
 struct EscapeDetector(bool);
 
 impl Visit for EscapeDetector {
@@ -137,7 +141,7 @@ impl Visit for EscapeDetector {
     }
 }
 
-/// The fields of an event but for its message, as text that can follow it.
+/// Formats all fields of an event except the message, as text to append to the message.
 struct FieldFormatter(String);
 
 impl Visit for FieldFormatter {
@@ -153,7 +157,7 @@ impl Visit for FieldFormatter {
     }
 }
 
-/// The values of an event, escaped.
+/// Collects escaped copies of an event's field values.
 struct EscapedValues {
     values: Vec<(Field, Box<dyn Value>)>,
     message_suffix: String,
@@ -212,7 +216,8 @@ mod tests {
 
     use super::*;
 
-    /// What two events write by an output.
+    /// Logs one event with control characters and one without through `output`, and returns the
+    /// contents of `file`.
     fn log_sample_events(
         output: EscapingLayer<impl Layer<Registry> + Send + Sync>,
         mut file: &std::fs::File,

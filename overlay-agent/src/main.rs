@@ -1,3 +1,5 @@
+//! Entry point of the `overlay` command.
+
 use std::process::ExitCode;
 
 fn main() -> ExitCode {

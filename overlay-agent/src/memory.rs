@@ -1,28 +1,32 @@
-//! The allocator of the agent. Reading the kernel, planning and recording make large copies for a moment; what is
-//! free again shall not stay with the process.
+//! Tunes glibc's allocator to return freed memory to the kernel.
+//!
+//! Scanning the kernel's state, planning changes and persisting state cause large, short-lived
+//! allocations that would otherwise stay resident.
 
-/// Sets it up. Before there are threads, each of which would get an arena of its own.
+/// Configures glibc's `malloc`. Call this before spawning threads, because each thread would
+/// otherwise get its own arena.
 #[cfg(target_env = "gnu")]
 pub fn configure_allocator() {
-    /// Bytes from which an allocation is mapped by itself, and unmapped when it is freed. Without it glibc raises the
-    /// limit up to 32 MiB as such allocations are freed.
+    /// Allocations of at least this many bytes get their own `mmap` and are unmapped when freed.
+    /// Without a fixed value, glibc raises the threshold up to 32 MiB as such allocations are
+    /// freed.
     const MMAP_THRESHOLD: libc::c_int = 128 << 10;
-    /// Bytes free at the end of the heap that are given back.
+    /// Free space at the top of the heap is returned to the kernel once it exceeds this many bytes.
     const TRIM_THRESHOLD: libc::c_int = 128 << 10;
     for (parameter, value) in [
         (libc::M_ARENA_MAX, 1),
         (libc::M_MMAP_THRESHOLD, MMAP_THRESHOLD),
         (libc::M_TRIM_THRESHOLD, TRIM_THRESHOLD),
     ] {
-        // SAFETY: it takes two numbers, and locks what it changes.
+        // SAFETY: `mallopt` takes only integers and locks the allocator state that it changes.
         let _status = unsafe { libc::mallopt(parameter, value) };
     }
 }
 
-/// Gives the pages between what is in use back to the kernel. Some milliseconds.
+/// Returns free pages from anywhere in the heap to the kernel. Takes a few milliseconds.
 #[cfg(target_env = "gnu")]
 pub fn trim_heap() {
-    // SAFETY: it takes a number, and locks the heap.
+    // SAFETY: `malloc_trim` takes only an integer and locks the heap.
     let _released = unsafe { libc::malloc_trim(0) };
 }
 

@@ -1,8 +1,9 @@
-//! All text that this program writes to a terminal.
+//! Escapes all text that this program writes to a terminal.
 //!
-//! Names, labels, file names and messages may be by others: [`visible`] escapes what a terminal would act on. The macros
-//! `print!`, `println!`, `eprint!` and `eprintln!` of this crate are these, in place of those of the standard library. They
-//! don't panic when the reader has gone: what a command changes in the kernel is not left half done.
+//! Names, labels, file names and messages may be untrusted, so [`visible`] escapes their control
+//! characters. This module replaces the standard `print!`, `println!`, `eprint!` and `eprintln!`
+//! macros throughout the crate. The replacements do not panic on a closed pipe, so a command never
+//! stops halfway through a change to the kernel.
 
 use std::{
     fmt,
@@ -11,18 +12,19 @@ use std::{
 
 use overlay_core::text::visible;
 
-/// Writes text to a terminal, a pipe or a file, and reports that nobody reads it any more.
+/// Writes `text` with its control characters escaped, and flushes. Returns write errors such as a
+/// broken pipe.
 pub fn write_escaped(out: &mut (impl Write + ?Sized), text: impl fmt::Display) -> io::Result<()> {
     out.write_all(visible::escape_text(&text.to_string()).as_bytes())?;
     out.flush()
 }
 
-/// Writes to standard output, which may be closed.
+/// Writes escaped text to standard output, ignoring write errors.
 pub fn out(text: fmt::Arguments<'_>) {
     let _closed = write_escaped(&mut io::stdout(), text);
 }
 
-/// Writes to standard error, which may be closed.
+/// Writes escaped text to standard error, ignoring write errors.
 pub fn err(text: fmt::Arguments<'_>) {
     let _closed = write_escaped(&mut io::stderr(), text);
 }

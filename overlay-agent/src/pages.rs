@@ -1,4 +1,5 @@
-//! Manual pages and shell completions of both programs, from the definition of their commands.
+//! Generates the man pages and shell completion scripts of `overlay` and `overlay-agent` from their
+//! clap definitions.
 
 use std::{
     fs, io,
@@ -9,7 +10,7 @@ use clap::Command;
 use clap_complete::{Shell, env::Shells};
 use clap_mangen::Man;
 
-/// A directory for manual pages that cannot be used.
+/// The man pages could not be written to the output directory.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot write man pages to {}: {source}", directory.display())]
 pub struct ManPageError {
@@ -17,7 +18,8 @@ pub struct ManPageError {
     source: io::Error,
 }
 
-/// Completions of a command for a shell.
+/// Generates a self-contained completion script that lists the subcommands and options of
+/// `command`.
 pub fn static_completions(mut command: Command, shell: Shell) -> String {
     let name = command.get_name().to_owned();
     let mut script = Vec::new();
@@ -25,7 +27,8 @@ pub fn static_completions(mut command: Command, shell: Shell) -> String {
     String::from_utf8_lossy(&script).into_owned()
 }
 
-/// The same for a command that completes what a shell shows as it runs.
+/// Generates a completion script that runs the program `name` to get its candidates at completion
+/// time.
 pub fn dynamic_completions(name: &str, shell: Shell) -> io::Result<String> {
     let mut script = Vec::new();
     let shells = Shells::builtins();
@@ -35,7 +38,7 @@ pub fn dynamic_completions(name: &str, shell: Shell) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&script).into_owned())
 }
 
-/// Writes a page for each command and each of its subcommands.
+/// Writes a man page for each command and each of its visible subcommands.
 pub fn write_man_pages(
     commands: impl IntoIterator<Item = Command>,
     directory: &Path,
@@ -63,7 +66,7 @@ fn write_page(command: Command, directory: &Path) -> io::Result<()> {
         write_page(command, directory)?;
     }
     let page = Man::new(command).generate_to(directory)?;
-    // What follows the options is an example.
+    // `clap_mangen` titles the `after_help` text `EXTRA`, but here that text is always an example.
     let text = fs::read_to_string(&page)?;
     fs::write(page, text.replace("\n.SH EXTRA\n", "\n.SH EXAMPLES\n"))
 }
@@ -79,7 +82,7 @@ mod tests {
         [cli::command(), daemon::command::definition()]
     }
 
-    /// Names of the pages of a command and all that is below it.
+    /// Collects the expected man page file names of a command and all of its visible subcommands.
     fn collect_page_names(command: &Command, prefix: &str, into: &mut BTreeSet<String>) {
         let name = format!("{prefix}{}", command.get_name());
         into.insert(format!("{name}.1"));
@@ -113,10 +116,7 @@ mod tests {
             }
             let name = text.split(".SH NAME").nth(1).unwrap();
             let line = name.trim_start().lines().next().unwrap();
-            assert!(
-                line.contains(" \\- "),
-                "{page} does not say what it is for: {line}"
-            );
+            assert!(line.contains(" \\- "), "{page} lacks a summary: {line}");
         }
         assert!(expected.contains("overlay.1") && expected.contains("overlay-agent-run.1"));
     }
@@ -145,7 +145,7 @@ mod tests {
                 let mut read = process::Command::new(shell.to_string());
                 match read.arg("-n").arg(&path).output() {
                     Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                        println!("not read by {shell}: there is none");
+                        println!("skipped the syntax check: {shell} is not installed");
                     }
                     output => {
                         let output = output.unwrap();

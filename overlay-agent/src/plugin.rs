@@ -1,10 +1,12 @@
-//! The files by which runtimes find the plugin `ovl`.
+//! Helpers for installing the `ovl` plugin binary and its configuration files for container
+//! runtimes.
 
 use std::{fs, io, os::unix::fs::PermissionsExt as _, path::Path};
 
 use anyhow::Context as _;
 
-/// The plugin of this release: beside this program where it was built, else where the package has it.
+/// Reads the plugin binary from this executable's directory (a build tree), or else from the
+/// package's `lib/cni` directory.
 pub fn read_binary() -> anyhow::Result<Vec<u8>> {
     let own = std::env::current_exe()?;
     let [built, packaged] = ["ovl", "../lib/cni/ovl"].map(|name| own.with_file_name(name));
@@ -17,7 +19,8 @@ pub fn read_binary() -> anyhow::Result<Vec<u8>> {
     })
 }
 
-/// Runtimes read and run these files at any time.
+/// Writes a file through a rename, because a container runtime may read or execute it at any time.
+/// Does nothing if the content is unchanged.
 pub fn write_atomically(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     if fs::read(path).is_ok_and(|found| found == content) {
         return Ok(());

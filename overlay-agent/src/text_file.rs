@@ -1,5 +1,5 @@
-//! Reads every text that people hand to the program, however it was saved: [`encoding`](overlay_core::text::encoding) tells
-//! how.
+//! Reads user-supplied text files with a size limit, in any encoding that
+//! [`encoding`](overlay_core::text::encoding) supports.
 
 use std::{
     fs::File,
@@ -10,15 +10,17 @@ use std::{
 use overlay_core::text::encoding::{self, TextEncodingError};
 use zeroize::Zeroizing;
 
-/// What a file is to hold.
+/// The expected kind of a text file: its name in error messages, and its size limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FileSpec {
     pub name: &'static str,
-    /// Bytes that nothing of this kind has. So the wrong file is refused before it fills the memory.
+    /// Larger than any valid file of this kind, so that a wrong file is rejected before it exhausts
+    /// memory.
     pub max_bytes: u64,
 }
 
-/// Why there is no text. It quotes nothing of the file.
+/// An error from reading a text file. The message never includes the file's contents, which may be
+/// secret.
 #[derive(Debug, thiserror::Error)]
 pub enum TextFileError {
     #[error("cannot read {}: {source}", path.display())]
@@ -38,7 +40,7 @@ impl TextFileError {
     }
 }
 
-/// The text of a file.
+/// Reads and decodes a text file into a string that is zeroized on drop.
 pub fn read(path: &Path, content: FileSpec) -> Result<Zeroizing<String>, TextFileError> {
     let file = File::open(path).map_err(|source| TextFileError::Read {
         path: path.to_owned(),
@@ -47,7 +49,7 @@ pub fn read(path: &Path, content: FileSpec) -> Result<Zeroizing<String>, TextFil
     read_open(&file, path, content)
 }
 
-/// The text of an open file; `path` is for errors.
+/// Like [`read`], for an already open file. `path` is used only in error messages.
 pub fn read_open(
     file: &File,
     path: &Path,
@@ -61,7 +63,7 @@ pub fn read_open(
         path: path.to_owned(),
         content,
     };
-    // Pipes have no length.
+    // A pipe reports no length, so the limit is checked again after reading.
     let length = file.metadata().map_err(failed)?.len();
     if length > content.max_bytes {
         return Err(too_long());
@@ -76,7 +78,8 @@ pub fn read_open(
     })
 }
 
-/// Reads to the end, or one byte beyond `most`. A vector that grows by itself would leave copies of a secret behind.
+/// Reads until EOF, but at most `max_bytes + 1` bytes. The buffer is grown manually, because
+/// `Vec`'s own reallocation would leave copies of a secret in freed memory.
 fn read_limited(input: impl Read, expected: u64, max_bytes: u64) -> io::Result<Zeroizing<Vec<u8>>> {
     let mut input = input.take(max_bytes.saturating_add(1));
     let capacity = usize::try_from(expected).unwrap_or(0).max(4096) + 1;
@@ -96,13 +99,13 @@ fn read_limited(input: impl Read, expected: u64, max_bytes: u64) -> io::Result<Z
     }
 }
 
-/// The first line of an input that may stay open.
+/// Reads and decodes the first line of `input`, without waiting for EOF.
 pub fn read_first_line(input: &mut dyn BufRead, max_bytes: u64) -> io::Result<Zeroizing<String>> {
     let mut input = input.take(max_bytes);
     let mut bytes = Zeroizing::new(Vec::with_capacity(usize::try_from(max_bytes).unwrap_or(0)));
     input.read_until(b'\n', &mut bytes)?;
     if encoding::is_utf16(&bytes) && bytes.len() % 2 == 1 {
-        // The other half of the line end.
+        // Read the second byte of the UTF-16 newline.
         Read::take(&mut input, 1).read_to_end(&mut bytes)?;
     }
     let mut text = encoding::decode(&bytes).map_err(|error| {
@@ -144,7 +147,7 @@ mod tests {
         }
         fs::remove_file(&path).unwrap();
         assert!(read(&path, SMALL).unwrap_err().is_missing());
-        // It has no length and no end.
+        // `/dev/zero` reports no length and never reaches EOF.
         let endless = read(Path::new("/dev/zero"), SMALL);
         assert!(matches!(endless, Err(TextFileError::TooLong { .. })));
     }

@@ -1,4 +1,4 @@
-//! Passes a call on to the agent.
+//! Forwards a container runtime's request to the agent over the agent's Unix socket.
 
 use std::{
     fs,
@@ -13,11 +13,12 @@ use serde_json::Value;
 
 use crate::{CniErrorCode, PluginError};
 
-/// Longer than the agent takes for anything.
+/// Longer than the agent needs to handle any request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(150);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What to print. An agent that is starting gets so much `patience`.
+/// Sends `call` to the agent and returns the JSON to print for the runtime. Retries for up to
+/// `retry_timeout` while the agent is unavailable, for example while it starts.
 pub fn send_with_retry(
     socket: &Path,
     call: &Value,
@@ -39,7 +40,7 @@ pub fn send_with_retry(
 fn send_once(socket: &Path, call: &Value) -> Result<Value, PluginError> {
     let (succeeded, mut response) = post(socket, &call.to_string()).map_err(|error| {
         let socket = socket.display();
-        // Without the system's words: runtimes take some of them for success.
+        // Omit the OS error text, because runtimes treat some of those messages as success.
         match error.kind() {
             ErrorKind::PermissionDenied => PluginError(
                 CniErrorCode::Rejected,
@@ -72,8 +73,8 @@ fn send_once(socket: &Path, call: &Value) -> Result<Value, PluginError> {
         .iter()
         .filter_map(|field| response[field].as_str())
         .collect();
-    // containerd treats a failed DEL as a success if the message contains "not found", so escape that phrase. The code above
-    // does not depend on the text.
+    // containerd treats a failed DEL as a success if the message contains "not found", so replace
+    // that phrase. The error code chosen above does not depend on the text.
     Err(PluginError(
         code,
         parts.join(": ").replace("not found", "missing"),
@@ -84,12 +85,13 @@ fn post(socket: &Path, body: &str) -> io::Result<(bool, Value)> {
     let mut stream = UnixStream::connect(socket)?;
     stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
     stream.set_write_timeout(Some(REQUEST_TIMEOUT))?;
-    // In HTTP/1.0 an answer ends with its connection.
+    // Use HTTP/1.0, so that the response ends when the agent closes the connection.
     let request = format!(
         "POST /v1/cni HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}",
         body.len()
     );
-    // An agent that refuses early has said why.
+    // Ignore write errors. If the agent rejected the request early, its response still contains the
+    // reason.
     let _write_result = stream.write_all(request.as_bytes());
     let mut response = Vec::new();
     let _read_result = stream.read_to_end(&mut response);
@@ -104,10 +106,12 @@ fn post(socket: &Path, body: &str) -> io::Result<(bool, Value)> {
     ))
 }
 
-/// Leaves a call beside the socket, for the next agent.
+/// Saves `call` in a spool directory next to the socket, for the agent to process when it next
+/// starts.
 pub fn spool(socket: &Path, call: &Value) -> io::Result<()> {
     let directory = socket.with_file_name("gone");
-    // Without the directory above it, no agent has run since the boot.
+    // If the parent directory is missing, no agent has run since boot, so there is nothing to clean
+    // up.
     let _ignored = fs::create_dir(&directory);
     let now = SystemTime::UNIX_EPOCH
         .elapsed()

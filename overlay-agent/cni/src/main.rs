@@ -1,6 +1,7 @@
 //! `ovl`: the network plugin for CNI runtimes and for netavark.
 //!
-//! The agent reads the calls. This program answers what needs no agent, and knows what to do while there is none.
+//! Most requests are forwarded to the agent, which interprets them. The plugin itself handles only
+//! the requests that need no agent, and the case that the agent is unavailable.
 #![forbid(unsafe_code)]
 
 mod agent;
@@ -20,12 +21,13 @@ const PLUGIN_VERSION: &str = env!("CARGO_PKG_VERSION");
 const DEFAULT_SOCKET: &str = "/run/overlay/agent.sock";
 const LATEST_CNI_VERSION: &str = "1.1.0";
 const SUPPORTED_CNI_VERSIONS: [&str; 5] = ["0.3.0", "0.3.1", "0.4.0", "1.0.0", LATEST_CNI_VERSION];
-/// How long a container waits for an agent that is late after a boot.
+/// How long a starting container waits for the agent, which may start later than the runtime after
+/// a boot.
 const AGENT_STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Bytes of a call.
+/// Maximum size of the JSON request on standard input.
 const MAX_INPUT_BYTES: u64 = 1 << 20;
 
-/// Error codes of CNI.
+/// Error codes of the CNI specification. Codes from 100 up are plugin-specific.
 #[derive(Debug, Clone, Copy)]
 enum CniErrorCode {
     IncompatibleVersion = 1,
@@ -172,10 +174,12 @@ impl Invocation {
         }
     }
 
-    /// Always succeeds, or the container could not be removed.
+    /// Detaches the container, or spools the request if that fails. Never returns an error, because
+    /// the runtime could then not remove the container.
     fn detach(&self, socket: &Path) -> Value {
         if agent::send_with_retry(socket, &self.request_body(), Duration::ZERO).is_err() {
-            // At the latest the endpoint ends with its network namespace.
+            // Even if spooling fails, the endpoint is removed when its network namespace is
+            // deleted.
             let _ignored = agent::spool(socket, &self.request_body());
         }
         Value::Null
@@ -190,7 +194,8 @@ fn socket_path(options: &Value) -> &Path {
     Path::new(options["socket"].as_str().unwrap_or(DEFAULT_SOCKET))
 }
 
-/// `podman network create`: addresses and names are the cluster's.
+/// Handles `podman network create`. Disables Podman's own IPAM and DNS, because the cluster assigns
+/// addresses and resolves names.
 fn create_network(mut network: Value) -> Result<Value, PluginError> {
     let mut options = network["options"]
         .as_object()

@@ -1,16 +1,20 @@
-//! The calls of the API. Each is written here and nowhere else: the server's route, the client's method, the table in
-//! `docs/reference/api.md` and the tests of who is refused are made of this list. What a call does is a method of the
-//! same name of the handler that `daemon/agent/handlers.rs` assigns to it.
+//! The single definition of all API calls.
+//!
+//! The server's routes, the client's methods, the table in `docs/reference/api.md` and the
+//! authorization tests are generated from this list. Each call is implemented by the method of the
+//! same name on the handler that `daemon/agent/handlers.rs` assigns to it.
 //!
 //! ```text
-//! /// What it does.
-//! WHO METHOD "PATH": KIND name([PARTS OF THE PATH] ?QUERY BODY) -> ANSWER, CODES;
+//! /// Description.
+//! HOSTS METHOD "PATH": KIND name([PATH PARAMETERS] ?QUERY BODY) -> RESPONSE, CODES;
 //! ```
 //!
-//! - `WHO`: which hosts take the call, see [`Taker`]. Root, the agent's user and the group `overlay` may make each.
-//! - `KIND`: `sync` if the agent answers by itself, `async` if it waits for others, `stream` if there are many answers.
-//!   `query` is like `async`, for a call that changes nothing although its method is not `GET`.
-//! - `CODES`: of errors, beside those that every call may have ([`EVERYWHERE`]) and those of [`Taker`].
+//! - `HOSTS`: which hosts serve the call, see [`Taker`]. Root, the agent's user and the group
+//!   `overlay` may use every call.
+//! - `KIND`: `sync` if the agent responds immediately, `async` if it waits for other tasks or
+//!   nodes, `stream` if the response is a stream. `query` is like `async`, for a call that changes
+//!   nothing although its method is not `GET`.
+//! - `CODES`: the call's error codes, in addition to [`EVERYWHERE`] and [`Taker::codes`].
 
 use super::Code;
 
@@ -123,19 +127,20 @@ macro_rules! each_call {
 }
 pub(crate) use each_call;
 
-/// Which hosts take a call.
+/// The kind of host that serves an API call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Taker {
-    /// All that have an agent.
+    /// Any host that runs an agent.
     Host,
-    /// Nodes of a cluster.
+    /// A host that is a member of a cluster.
     Node,
-    /// Managers that are not locked.
+    /// A manager that is not locked.
     Manager,
 }
 
 impl Taker {
-    /// Errors of hosts that do not take a call, and of those that ask managers for it.
+    /// The additional error codes of this kind of call, returned if the host is not of the required
+    /// kind or cannot reach the managers.
     pub const fn codes(self) -> &'static [Code] {
         match self {
             Self::Host => &[],
@@ -151,7 +156,7 @@ impl Taker {
     }
 }
 
-/// Errors that every call may have.
+/// The error codes that any API call can return.
 pub const EVERYWHERE: &[Code] = &[
     Code::BadRequest,
     Code::Forbidden,
@@ -162,32 +167,33 @@ pub const EVERYWHERE: &[Code] = &[
     Code::Timeout,
 ];
 
-/// What the list says of a call.
+/// The description of one API call.
 #[derive(Debug, Clone, Copy)]
 pub struct Call {
     pub name: &'static str,
     pub taker: Taker,
     pub method: &'static str,
-    /// With its variable parts in braces.
+    /// The URL path, with path parameters in braces.
     pub path: &'static str,
-    /// Types as Rust names them, or none.
+    /// Rust type name of the query parameters, or an empty string if the call has none.
     pub query: &'static str,
     pub body: &'static str,
     pub answer: &'static str,
-    /// Errors of its own.
+    /// The error codes that are specific to this call.
     pub codes: &'static [Code],
     pub about: &'static str,
 }
 
 impl Call {
-    /// Whether it may have this error.
+    /// Returns whether the call is documented to return the error `code`.
     pub fn may_fail_with(&self, code: Code) -> bool {
         [EVERYWHERE, self.taker.codes(), self.codes]
             .iter()
             .any(|codes| codes.contains(&code))
     }
 
-    /// Whether the list marks this call as a `query`, which changes nothing although its method is not `GET`.
+    /// Returns whether the call's kind is `query`: it changes nothing although its method is not
+    /// `GET`.
     pub(crate) fn is_query(&self) -> bool {
         KINDS.contains(&(self.name, "query"))
     }
@@ -200,7 +206,7 @@ macro_rules! list {
             $([$($part:ident: $named:ty),+])? $(?$query:ident: $asked:ident)? $($body:ident: $sent:ident)?
         ) -> $answer:ty $(, $($code:ident)+)?;
     )*) => {
-        /// All calls.
+        /// The descriptions of all API calls.
         pub const CALLS: &[Call] = &[$(Call {
             name: stringify!($name),
             taker: Taker::$taker,
@@ -233,7 +239,7 @@ mod tests {
 
     fn codes(codes: &[Code]) -> String {
         let names = codes.iter().map(|code| {
-            let name = serde_json::to_string(code).expect("a name");
+            let name = serde_json::to_string(code).expect("the code serializes");
             format!("`{}`", name.trim_matches('"'))
         });
         names.collect::<Vec<_>>().join(", ")
@@ -291,8 +297,10 @@ mod tests {
 
     #[test]
     fn api_reference_is_up_to_date() {
-        let page = fs::read_to_string(document_path()).expect("the page");
-        let at = page.find(HEADING).expect("the list");
+        let page = fs::read_to_string(document_path()).expect("api.md is readable");
+        let at = page
+            .find(HEADING)
+            .expect("api.md has the generated section");
         assert!(
             page[at..] == generate_reference(),
             "docs/reference/api.md is out of date: run `cargo test -p overlay-agent --lib -- --ignored write_reference`"
@@ -302,9 +310,9 @@ mod tests {
     #[test]
     #[ignore = "writes docs/reference/api.md, after a change of the list"]
     fn write_reference() {
-        let mut text = fs::read_to_string(document_path()).expect("the page");
+        let mut text = fs::read_to_string(document_path()).expect("api.md is readable");
         text.truncate(text.find(HEADING).unwrap_or(text.len()));
-        fs::write(document_path(), text + &generate_reference()).expect("writes");
+        fs::write(document_path(), text + &generate_reference()).expect("api.md is writable");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The client of the local API.
+//! An HTTP client for the agent's local API.
 
 use std::{
     io,
@@ -16,49 +16,51 @@ use zeroize::Zeroizing;
 
 use super::{ApiError, Code, Empty, GROUP, calls::each_call, path, types::*};
 
-/// Why the agent did not do what was asked.
+/// An error from a request to the agent.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    /// Nobody listens.
+    /// The socket does not exist, or no process is listening on it.
     #[error(
         "the agent is not running (cannot connect to {}): start it with `systemctl start \
          overlay-agent` or `overlay-agent run --config FILE`",
         .0.display()
     )]
     NotRunning(PathBuf),
-    /// The mode of the socket.
+    /// The socket's permissions deny access to this user.
     #[error(
         "this user is not allowed to access the agent at {}: run the command as root or as a \
          member of the group `{GROUP}`",
         .0.display()
     )]
     Denied(PathBuf),
-    /// The socket is there, and cannot be used.
+    /// Connecting to the socket failed for another reason.
     #[error("cannot connect to the agent at {}: {source}", path.display())]
     Connect { path: PathBuf, source: io::Error },
-    /// The agent ended, or is another program.
+    /// The HTTP connection failed, because the agent exited or another program owns the socket.
     #[error(
         "lost the connection to the agent: {0}; check the agent's log (`journalctl -u \
          overlay-agent`)"
     )]
     Broken(#[from] hyper::Error),
-    /// It takes longer than the agent itself allows.
+    /// The agent did not respond within the client's timeout.
     #[error("the agent did not respond within {} seconds: check the agent's log (`journalctl -u \
          overlay-agent`)", .0.as_secs())]
     Silent(Duration),
-    /// The answer is of another program or release.
+    /// The response cannot be decoded, for example because it comes from another program or
+    /// release. Also returned if the request cannot be encoded.
     #[error(
         "cannot read the agent's response ({0}): use an `overlay` binary from the same release \
          as the agent"
     )]
     Answer(String),
-    /// The agent refused.
+    /// The agent responded with an error.
     #[error(transparent)]
     Refused(#[from] ApiError),
 }
 
 impl ClientError {
-    /// Whether what was asked for makes no sense, whatever the state of agent and cluster.
+    /// Returns whether the request itself is invalid, regardless of the state of the agent and the
+    /// cluster.
     pub fn is_input(&self) -> bool {
         matches!(self, Self::Refused(error) if error.code.is_input())
     }
@@ -73,12 +75,13 @@ impl ClientError {
 
 type Result<T> = std::result::Result<T, ClientError>;
 
-/// Longer than the agent takes: its refusal says more than a timeout.
+/// Longer than the agent's own timeouts, because the agent's error is more informative than a
+/// client-side timeout.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(200);
-/// Bytes of an answer. The longest is a backup.
+/// Maximum size of a response body. The largest response is a backup.
 const MAX_RESPONSE_BYTES: usize = 256 * 1024 * 1024;
 
-/// A client of the agent of this host. Each request has a connection of its own.
+/// A client for the agent on this host. It opens a new connection for each request.
 #[derive(Debug, Clone)]
 pub struct ApiClient {
     socket: PathBuf,
@@ -93,7 +96,7 @@ impl ApiClient {
         }
     }
 
-    /// The same with less patience.
+    /// Returns a copy of this client with the given request timeout.
     pub fn within(&self, timeout: Duration) -> Self {
         Self {
             socket: self.socket.clone(),
@@ -147,7 +150,8 @@ impl ApiClient {
             .map_err(|source| self.connect_error(source))?;
         let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
         let connection = ConnectionTask(tokio::spawn(async move {
-            // What breaks it is told to who waits for the answer.
+            // Connection errors also surface through the response future, so they can be ignored
+            // here.
             let _ = connection.await;
         }));
         let request = Request::builder()
@@ -231,11 +235,11 @@ each_call!(methods);
 fn json(request: &impl Serialize) -> Result<Bytes> {
     let body = serde_json::to_vec(request)
         .map_err(|error| ClientError::Answer(format!("failed to build the request: {error}")))?;
-    // It may hold a secret.
+    // Zeroize the body on drop, because a request may contain a secret.
     Ok(Bytes::from_owner(Zeroizing::new(body)))
 }
 
-/// The task that moves the bytes of a connection.
+/// The task that drives an HTTP connection. It is aborted on drop.
 struct ConnectionTask(JoinHandle<()>);
 
 impl std::ops::Drop for ConnectionTask {
@@ -244,16 +248,16 @@ impl std::ops::Drop for ConnectionTask {
     }
 }
 
-/// Events as they come.
+/// A stream of events from the agent.
 pub struct Events {
     body: Incoming,
-    /// Bytes of a line that has no end yet.
+    /// Received bytes that have not been parsed into an event yet.
     line: Vec<u8>,
     _connection: ConnectionTask,
 }
 
 impl Events {
-    /// The next event; `None` is the end.
+    /// Waits for the next event. Returns `None` when the stream has ended.
     pub async fn next(&mut self) -> Result<Option<Event>> {
         loop {
             if let Some(end) = self.line.iter().position(|byte| *byte == b'\n') {
@@ -296,7 +300,8 @@ async fn error_from_response(response: Response<Incoming>) -> ClientError {
     }
 }
 
-/// Answers may hold tokens and keys: what they are collected in is zeroized.
+/// Reads a response body into a buffer that is zeroized on drop, because responses may contain
+/// tokens and keys.
 async fn read_body(mut body: Incoming) -> Result<Zeroizing<Vec<u8>>> {
     let mut bytes = Zeroizing::new(Vec::new());
     while let Some(frame) = body.frame().await {

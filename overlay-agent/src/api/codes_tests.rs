@@ -1,4 +1,5 @@
-//! Tests of the codes of problems and events: their reference page, and their compatibility with other releases.
+//! Tests that the problem and event codes match `docs/reference/codes.md` and stay compatible with
+//! other releases.
 
 use std::{collections::BTreeSet, fmt::Write as _, fs};
 
@@ -12,7 +13,7 @@ use super::{
 };
 
 const DOCUMENT_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/codes.md");
-/// The generated part of the page starts here.
+/// The heading at which the generated part of the document starts.
 const HEADING: &str = "\n## Problem codes\n";
 
 fn generate_reference() -> String {

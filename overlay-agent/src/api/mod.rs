@@ -1,12 +1,13 @@
-//! The local API of the agent: what the `overlay` command, the CNI plugin and the Docker driver ask
-//! it, as HTTP/1.1 and JSON over a Unix socket.
+//! The agent's local API: JSON over HTTP/1.1 on a Unix socket. The `overlay` command, the CNI
+//! plugin and the Docker driver use it.
 //!
-//! Paths begin with `/v1`. Field names are stable: a release adds fields and removes none. A request
-//! with a field that the agent does not know is refused, so that nothing asked for is left out in
-//! silence; a response may have fields that the client does not know. Times are RFC 3339 text in UTC,
-//! durations are seconds, networks and addresses are text.
+//! All paths start with `/v1`. Field names are stable: a release may add fields but never removes
+//! any. The agent rejects a request with an unknown field, so that no part of a request is silently
+//! ignored. A response may contain fields that the client does not know. Times are RFC 3339 strings
+//! in UTC, durations are in seconds, and subnets and addresses are strings.
 //!
-//! [`calls`] has the list of all. Every error has one form, [`ApiError`]: a code for programs, a message and a remedy for people.
+//! [`calls`] lists all calls. Every error is an [`ApiError`], which has a machine-readable code and
+//! a human-readable message and remedy.
 
 pub mod calls;
 pub mod client;
@@ -16,11 +17,11 @@ pub mod path;
 
 pub use overlay_protocols::api::*;
 
-/// Name of the socket in the run directory.
+/// File name of the API socket in the run directory.
 pub const SOCKET_NAME: &str = "agent.sock";
 
-/// Members of this group may use the API, beside root.
+/// The Unix group whose members may use the API, in addition to root.
 pub const GROUP: &str = "overlay";
 
-/// Where an agent takes connections of other nodes if nobody says otherwise.
+/// The default port on which an agent accepts connections from other nodes.
 pub use overlay_core::cluster::DEFAULT_PORT;

@@ -1,11 +1,13 @@
-//! Paths with names in them.
+//! Substitutes parameters into the path templates of the API.
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
-/// Unreserved characters (RFC 3986 section 2.3) stay, except the dot: `.` and `..` are no names.
+/// The characters to percent-encode in a path segment: all except the unreserved characters of RFC
+/// 3986 section 2.3. The dot is encoded too, so that `.` and `..` are not interpreted as relative
+/// segments.
 const SEGMENT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'~');
 
-/// A path with its parts in braces replaced, in their order.
+/// Replaces the `{placeholder}` segments of `path` with the percent-encoded `parts`, in order.
 pub fn fill(path: &str, parts: &[&str]) -> String {
     let mut text = String::with_capacity(path.len() + 32);
     let mut parts = parts.iter();

@@ -1,3 +1,5 @@
+//! Entry point of the `overlay-agent` daemon without the Kubernetes client.
+
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
