@@ -1,4 +1,5 @@
-//! `overlay address`: addresses that this node keeps for who names them.
+//! `overlay address`: reserves IP addresses on this node for containers that request them
+//! explicitly.
 
 use std::net::IpAddr;
 
@@ -62,7 +63,7 @@ pub async fn run(context: &mut Context, command: AddressCommand) -> Result<Outco
                 family: arguments.ipv6.then_some(IpFamily::Ipv6),
                 owner: arguments.owner.unwrap_or_default(),
             };
-            // Its refusals need no agent.
+            // Reject an invalid request locally, before contacting the agent.
             request.clone().into_request().map_err(CliError::input)?;
             let reservation = context.client.reserve(&request).await?;
             context.terminal.print(match arguments.format {

@@ -1,3 +1,5 @@
+//! `overlay dataplane apply`: reconciles the kernel with a data-plane file once, without a cluster.
+
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow};
@@ -63,8 +65,8 @@ pub async fn run(directories: Directories, arguments: &Arguments) -> Result<Outc
     Ok(report::print(&report, !arguments.quiet))
 }
 
-/// The host to look at, which also knows the objects of the data plane that was applied last, and the settings by
-/// which it does.
+/// Opens the host so that it also recognizes the kernel objects of the previously applied data
+/// plane. Returns the host and the settings of that previous data plane.
 pub(super) fn open_host(
     directories: &Directories,
     desired: &DataPlane,
@@ -75,7 +77,7 @@ pub(super) fn open_host(
     Ok((host, previous_settings))
 }
 
-/// The valid data plane of the file, with the keys that the file names.
+/// Reads and validates a data-plane file, together with the key file that it refers to.
 pub(super) fn read_desired(path: &Path) -> Result<DataPlane, CliError> {
     let text = text_file::read(path, DATA_PLANE_FILE).map_err(CliError::input)?;
     let file = File::parse(&text, Format::detect(path, &text))

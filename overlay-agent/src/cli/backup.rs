@@ -1,4 +1,5 @@
-//! `backup` and `restore`: the managers' state, sealed under a key that is kept elsewhere; and `ca`.
+//! `overlay backup` and `overlay restore`, which save and restore the cluster state as an encrypted
+//! file, and `overlay ca`, which rotates the root certificate.
 
 use std::{
     io::Read as _,
@@ -18,7 +19,7 @@ use super::{
 };
 use crate::api::{cluster::RestoreRequest, secret::Blob};
 
-/// Bytes of a backup at the most: what the agent takes, without its base64.
+/// The largest backup file that still fits the agent's request size limit after base64 encoding.
 const MAX_BACKUP_BYTES: u64 = 70 * 1024 * 1024;
 
 #[derive(Debug, clap::Args)]
@@ -79,7 +80,7 @@ pub async fn backup(
     let out = PendingFile::create(&arguments.out)?;
     let key_out = PendingFile::create(&arguments.key_out)?;
     let created = context.client.backup().await?;
-    // The key first: a backup without one is worth nothing.
+    // Write the key first, because a backup without its key is useless.
     key_out.finish(format!("{}\n", created.key.expose()).as_bytes())?;
     out.finish(&created.backup.0)?;
     context.terminal.print_line(format!(

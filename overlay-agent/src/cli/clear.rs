@@ -1,3 +1,5 @@
+//! `overlay dataplane clear` and `overlay dataplane unload`: remove the data plane from the kernel.
+
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
 
 use anyhow::anyhow;

@@ -1,3 +1,5 @@
+//! `overlay events`: prints the agent's events, and optionally follows them across agent restarts.
+
 use std::{fmt::Write as _, time::Duration};
 
 use anyhow::anyhow;
@@ -11,7 +13,7 @@ use crate::api::{
     event::{Event, EventQuery, Kind},
 };
 
-/// How long an agent may be away, and between two looks for the next.
+/// How long `--follow` waits for a stopped agent to restart.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -78,7 +80,7 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
     }
 }
 
-/// Whether the connection broke because the agent is gone.
+/// Returns whether the error means that the connection to the agent was lost.
 fn is_disconnect(error: &CliError) -> bool {
     let CliError::Runtime(error) = error else {
         return false;
@@ -90,7 +92,9 @@ async fn agent_pid(client: &ApiClient) -> Result<u32, ClientError> {
     Ok(client.version().await?.pid)
 }
 
-/// Waits for an agent that tells events. Another one than `before` counts them anew.
+/// Waits until an agent accepts the event query, and returns its PID and the event stream. A PID
+/// other than `previous_pid` clears `query.after`, because a restarted agent numbers its events
+/// from the start.
 async fn reconnect(
     client: &ApiClient,
     previous_pid: u32,
@@ -107,7 +111,7 @@ async fn reconnect(
             Ok::<_, ClientError>((pid, client.events(*query).await?))
         };
         match found.await {
-            // Who has left the cluster does not come back.
+            // Do not retry on `NotMember`: a node that has left the cluster has no more events.
             Err(error)
                 if since.elapsed() < RECONNECT_TIMEOUT && error.code() != Some(Code::NotMember) => {
             }
@@ -116,7 +120,8 @@ async fn reconnect(
     }
 }
 
-/// Prints events until there are no more; `last` is the sequence number of the one before.
+/// Prints events until the stream ends. `last` tracks the sequence number of the most recently
+/// received event.
 async fn print_events(
     context: &mut Context,
     format: Format,
@@ -127,7 +132,8 @@ async fn print_events(
     let mut first = true;
     while let Some(event) = events.next().await? {
         let missed = last.map_or(0, |last| event.sequence.saturating_sub(last + 1));
-        // What the agent keeps has a beginning, whatever was asked for.
+        // A gap before the first event is expected, because the agent stores only a limited
+        // history.
         if missed > 0 && !first {
             context.terminal.eprint_line(format!(
                 "overlay: skipped {} that arrived too fast or {} no longer stored",
@@ -158,7 +164,8 @@ fn matches_filters(filters: &Filters, event: &Event) -> bool {
             "name" => event.name == value,
             "node" => is_about(Kind::Node, value) || has("node", value) || has("peer", value),
             "endpoint" => is_about(Kind::Endpoint, value) || has("endpoint", value),
-            // With or without the port that follows.
+            // The attribute may include a port after the protocol name. Match it with or without
+            // the port.
             "protocol" => event
                 .attributes
                 .get("protocol")
@@ -168,7 +175,7 @@ fn matches_filters(filters: &Filters, event: &Event) -> bool {
     })
 }
 
-/// As `docker events` prints it.
+/// Formats an event in the style of `docker events`.
 fn format_event(event: &Event) -> String {
     let mut text = format!(
         "{} {} {} {}",

@@ -1,4 +1,4 @@
-//! `status --cluster`: one answer for all hosts.
+//! `overlay status --cluster`: shows the status of all hosts in one report.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::{
     name_list,
 };
 
-/// Hosts that are named before a problem that they all have.
+/// Maximum number of host names listed for a problem that several hosts share.
 const MAX_LISTED_HOSTS: usize = 3;
 
 pub async fn run(context: &mut Context, format: Format) -> Result<Outcome, CliError> {
@@ -57,7 +57,7 @@ fn render(overview: &Overview) -> String {
     text + &status::render_problems(&group_problems(hosts))
 }
 
-/// The lines that say most.
+/// Renders the summary lines: responding hosts, encryption, key epoch and bottleneck.
 pub fn render_summary(overview: &Overview) -> String {
     format!(
         "Hosts:       {}\nEncryption:  {}\nEpoch:       {}\nBottleneck:  {}\n",
@@ -161,7 +161,8 @@ fn host_row(host: &Host, overview: &Overview) -> [String; 12] {
     ]
 }
 
-/// Sent, received, the share of the link, soft interrupts, drops of queues.
+/// Returns a host's table cells for send rate, receive rate, link utilization, softirq load and
+/// queue drops.
 pub fn load_cells(host: &Host) -> [String; 5] {
     let load = host.report.as_ref().map(|report| &report.load);
     let device = load.and_then(|load| load.device.as_ref());
@@ -179,7 +180,7 @@ pub fn load_cells(host: &Host) -> [String; 5] {
     .map(table::or_dash)
 }
 
-/// Each once, with the hosts that have it.
+/// Merges identical problems from different hosts into one problem whose message lists those hosts.
 fn group_problems(hosts: &[Host]) -> Vec<Problem> {
     let mut found: Vec<(&Problem, Vec<&str>)> = Vec::new();
     for host in hosts {

@@ -1,4 +1,5 @@
-//! `cni install`: puts the plugin `ovl`, and a network for it, where podman and containerd look.
+//! `overlay cni install`: installs the `ovl` plugin and a network configuration for Podman and
+//! containerd.
 
 use std::{
     fs, io,
@@ -14,9 +15,10 @@ use sha2::{Digest as _, Sha256};
 use super::{CliError, Context, Outcome};
 use crate::{api::SOCKET_NAME, plugin, state::DEFAULT_RUN_DIR};
 
-/// Where runtimes look for plugins: by CNI's convention, as Debian builds them, and netavark.
+/// Where container runtimes search for the plugin: the conventional CNI directory, Debian's CNI
+/// directory, and netavark's directory.
 const PLUGIN_PATHS: [&str; 3] = ["opt/cni/bin/ovl", "usr/lib/cni/ovl", "usr/lib/netavark/ovl"];
-/// What the package installs for the network `ovl`.
+/// The CNI configuration that the package ships for the network `ovl`.
 const CONFLIST_TEMPLATE: &str = include_str!("../../../docs/cni/99-ovl.conflist");
 const PODMAN_NETWORK_TEMPLATE: &str = include_str!("../../../docs/cni/ovl.json");
 

@@ -1,4 +1,5 @@
-//! Arguments that name things of the cluster: a shell completes those that the agent knows, and none is empty.
+//! Shell completion for network, node and service names, which are fetched from the agent. This
+//! module also makes such name arguments reject empty values.
 
 use std::{ffi::OsStr, path::PathBuf, time::Duration};
 
@@ -13,10 +14,11 @@ use crate::{
     state::DEFAULT_RUN_DIR,
 };
 
-/// Nobody waits longer for a completion.
+/// Kept short, because the user's shell blocks while it waits for completions.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Sees to the arguments of all commands.
+/// Adds completers and non-empty checks to the positional name arguments of `command` and all of
+/// its subcommands.
 pub fn add_completers(command: Command) -> Command {
     let command = command.mut_args(|argument| {
         if !argument.is_positional() {
@@ -68,7 +70,8 @@ fn complete_nodes(prefix: &OsStr) -> Vec<CompletionCandidate> {
     query_candidates(prefix, names)
 }
 
-/// The names that begin so. Without an agent there are none.
+/// Fetches names from the agent and returns those that start with `prefix`. Returns no candidates
+/// if the agent is unavailable.
 fn query_candidates<F>(
     prefix: &OsStr,
     names: impl FnOnce(ApiClient) -> F,

@@ -1,4 +1,5 @@
-//! `confirm-time`: the managers go on after a long time without a decision.
+//! `overlay confirm-time`: confirms that the clock is correct, so that the managers accept changes
+//! again after a long cluster outage.
 
 use super::{CliError, Context, Outcome};
 

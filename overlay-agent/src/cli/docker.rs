@@ -1,4 +1,8 @@
-//! The managed plugin by which a swarm reaches the driver of this host's agent: swarms take no driver from a plain socket.
+//! `overlay docker`: installs and runs the Docker managed plugin that relays Swarm's requests to
+//! this host's agent.
+//!
+//! The plugin is needed because Swarm does not accept a network driver that only listens on a
+//! socket.
 
 use std::{
     collections::BTreeSet,
@@ -20,11 +24,12 @@ use crate::{
     kernel::host::Directories,
 };
 
-/// Where the plugin sees the directory of the agent's socket.
+/// Where the directory of the agent's socket is mounted inside the plugin's container.
 const AGENT_MOUNT_DIR: &str = "/agent";
-/// Where the engine looks for the plugin's socket, in the plugin.
+/// The directory inside the plugin's container in which the Docker daemon expects the plugin's
+/// socket.
 const PLUGIN_SOCKET_DIR: &str = "/run/docker/plugins";
-/// The plugin's program, in the plugin.
+/// Path of the `overlay` binary inside the plugin's container.
 const PLUGIN_BINARY: &str = "/overlay";
 
 #[derive(Debug, Subcommand)]
@@ -73,7 +78,7 @@ pub async fn run(
                 result => result.map_err(runtime_error)?,
             }
             if let Err(error) = docker.enable_plugin(DRIVER).await {
-                // It would stand in the way of the next attempt.
+                // Remove the plugin, because a leftover would block the next attempt.
                 let _removed = docker.remove_plugin(DRIVER).await;
                 return Err(runtime_error(error));
             }
@@ -93,7 +98,8 @@ fn runtime_error(error: impl Into<anyhow::Error>) -> CliError {
     CliError::Runtime(error.into())
 }
 
-/// The plugin as the engine takes it: a description, and a root folder with this program.
+/// Builds the tar archive from which the Docker daemon creates the plugin: `config.json`, and a
+/// root file system with this binary and its shared libraries.
 fn build_plugin_archive(sockets: &Path) -> anyhow::Result<Vec<u8>> {
     let mut files = tar::Builder::new(Vec::new());
     let mut add = |path: &str, mode: u32, kind: tar::EntryType, content: &[u8]| {
@@ -152,7 +158,8 @@ fn build_plugin_archive(sockets: &Path) -> anyhow::Result<Vec<u8>> {
             tar::EntryType::Regular,
             &content,
         )?;
-        // Programs name their loader by one of these.
+        // An ELF binary expects its dynamic loader in `/lib64` or `/lib`, so copy the loader to
+        // both.
         let name = library.file_name().unwrap_or_default().to_string_lossy();
         if name.starts_with("ld-") {
             for folder in ["/lib64", "/lib"] {
@@ -170,7 +177,7 @@ fn build_plugin_archive(sockets: &Path) -> anyhow::Result<Vec<u8>> {
         .context("failed to write the plugin archive")
 }
 
-/// The shared libraries that this process has loaded.
+/// Returns the paths of the shared libraries that are mapped into this process.
 fn loaded_libraries() -> io::Result<BTreeSet<PathBuf>> {
     let maps = fs::read_to_string("/proc/self/maps")?;
     let files = maps.lines().filter_map(|line| line.split_once('/'));
@@ -185,7 +192,7 @@ fn loaded_libraries() -> io::Result<BTreeSet<PathBuf>> {
 
 async fn relay() -> anyhow::Result<()> {
     let path = Path::new(PLUGIN_SOCKET_DIR).join(format!("{DRIVER}.sock"));
-    // One of an earlier start.
+    // Remove the stale socket of a previous run.
     let _absent = fs::remove_file(&path);
     let listener = UnixListener::bind(&path)
         .context("failed to listen for connections from the Docker daemon")?;
@@ -198,7 +205,7 @@ async fn relay() -> anyhow::Result<()> {
         tokio::spawn(async move {
             match UnixStream::connect(Path::new(AGENT_MOUNT_DIR).join(agent)).await {
                 Ok(mut agent) => {
-                    // Either side may hang up.
+                    // Ignore errors: either side may close the connection at any time.
                     let _result = tokio::io::copy_bidirectional(&mut docker, &mut agent).await;
                 }
                 Err(error) => eprintln!("overlay: cannot connect to the agent: {error}"),

@@ -1,3 +1,6 @@
+//! `overlay doctor`: runs the host checks of [`crate::doctor`] and prints the results with
+//! remedies.
+
 use std::time::Duration;
 
 use overlay_core::dataplane::desired::DataPlaneSettings;
@@ -18,7 +21,7 @@ use crate::{
     state::{last_desired::LastDesired, membership::MembershipFiles},
 };
 
-/// An operator does not wait longer for an agent that hangs.
+/// Limits how long a hung agent can delay the command.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub async fn run(
@@ -26,9 +29,9 @@ pub async fn run(
     directories: &Directories,
     arguments: &FormatArguments,
 ) -> Result<Outcome, CliError> {
-    // With a data plane applied, its port and VTEPs are what matters.
+    // If a data plane has been applied, check its port and VTEPs instead of the defaults.
     let last = match LastDesired::read(&directories.run) {
-        // Members of the group `overlay` may not read it.
+        // Unprivileged members of the group `overlay` cannot read the record.
         Err(_) if !rustix::process::geteuid().is_root() => None,
         last => last?,
     };
@@ -40,13 +43,14 @@ pub async fn run(
         None => (DataPlaneSettings::default(), Vec::new()),
     };
     let mut checks = evaluate(&gather(directories, &settings, &vteps, encrypted).await);
-    // Without an agent, or without a cluster, there is nobody to reach.
+    // Skip the data path check if the agent is not running or this host is not in a cluster.
     if let Ok(peers) = context.client.within(AGENT_TIMEOUT).peers().await {
         checks.push(check_data_path(&peers));
     }
     let docker_state = docker::gather(&config::Docker::default());
     checks.extend(docker_state.as_ref().map(docker::evaluate));
-    // Without privileges it cannot be read; then the ports are those of the data plane, or the usual.
+    // The membership files are readable only by root. Without them, fall back to the ports of the
+    // applied data plane or to the defaults.
     let member = MembershipFiles::new(&directories.state).load();
     let ports = match member {
         Ok(Some(member)) => Ports::from(&member.view),
@@ -63,7 +67,8 @@ pub async fn run(
     Ok(Outcome::success_if(passed))
 }
 
-/// What to open, as checks: nothing on this host can tell whether it is.
+/// Lists the ports that firewalls must allow as checks. These checks always pass, because this host
+/// alone cannot test whether a port is open.
 fn port_checks(ports: &Ports) -> Vec<Check> {
     ports::required_ports(ports)
         .map(|(port, purpose)| passed_check("open between nodes", format!("{port}: {purpose}")))

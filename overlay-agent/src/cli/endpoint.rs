@@ -1,3 +1,5 @@
+//! `overlay endpoint`: attaches, detaches, lists and inspects endpoints.
+
 use std::{net::IpAddr, path::PathBuf};
 
 use anyhow::anyhow;
@@ -64,7 +66,7 @@ pub struct AttachArguments {
     managed: bool,
 }
 
-/// What an endpoint is, with `endpoint attach` and `network connect`.
+/// Endpoint options that `endpoint attach` and `network connect` share.
 #[derive(Debug, clap::Args)]
 pub struct AttachOptions {
     /// IP address of the endpoint. An address is allocated for each IP family that you do not
@@ -215,7 +217,7 @@ pub async fn attach(
     let request = EndpointAttach {
         network,
         name: options.name,
-        // The agent has another working directory.
+        // Make the path absolute, because the agent has a different working directory.
         netns: match netns {
             Netns::Path(path) => Netns::Path(std::path::absolute(path)?),
             netns => netns,
@@ -229,7 +231,7 @@ pub async fn attach(
         owns: options.owns.into_iter().map(OwnedSpec).collect(),
         managed,
     };
-    // Its refusals need no agent.
+    // Reject an invalid request locally, before contacting the agent.
     let checked = request.clone().into_request().map_err(CliError::input)?;
     if request.name.is_none() && !is_dns_label(&checked.name, b"-") {
         return Err(CliError::Input(anyhow!(

@@ -1,3 +1,5 @@
+//! `overlay dataplane events`: prints the sampled drop events from the BPF ring buffer `events`.
+
 use std::{collections::BTreeMap, io, time::Duration};
 
 use overlay_core::text::visible;
@@ -11,7 +13,7 @@ use crate::{
     state::last_desired::LastDesired,
 };
 
-/// Without `--follow`: how long nothing comes until that was all.
+/// Without `--follow`, the command exits when no event has arrived for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(100);
 
 #[derive(Debug, clap::Args)]
@@ -25,20 +27,20 @@ pub struct Arguments {
     format: Format,
 }
 
-/// A sampled drop, in names.
+/// A [`DropEvent`] with its numeric identifiers resolved to names for display.
 #[derive(Debug, Serialize)]
 struct NamedDropEvent<'a> {
-    /// Since the machine started.
+    /// Time of the drop, measured since boot.
     nanoseconds: u64,
     reason: &'static str,
     text: &'static str,
     direction: &'static str,
     device: String,
     length: u32,
-    /// `None` where the packet did not get far enough to have one.
+    /// `None` if the packet was dropped before its VNI was known.
     vni: Option<u32>,
     network: Option<&'a str>,
-    /// `None` where it is not known.
+    /// Node index of the peer, or `None` if it is unknown.
     peer: Option<u32>,
     peer_name: Option<&'a str>,
     source_mac: String,
@@ -83,7 +85,8 @@ pub async fn run(directories: &Directories, arguments: &Arguments) -> Result<Out
             Format::Json => serde_json::to_string(&event)?,
             Format::Table => format_event(&event),
         };
-        // Without a reader this would go on for ever.
+        // Propagate write errors. Otherwise `--follow` would run forever after the reader of stdout
+        // has exited.
         output::write_escaped(
             &mut io::stdout(),
             format_args!("{}\n", visible::escape_line(&text)),
@@ -92,7 +95,7 @@ pub async fn run(directories: &Directories, arguments: &Arguments) -> Result<Out
     Ok(Outcome::Success)
 }
 
-/// Of the data plane that was applied last.
+/// Network names by VNI and peer names by node index, from the most recently applied data plane.
 #[derive(Debug, Default)]
 struct NameTable {
     networks: BTreeMap<u32, String>,
@@ -137,7 +140,8 @@ impl NameTable {
 const HEADING: &str = "SECONDS         REASON                     WHERE             DEVICE          \
                        LENGTH  NETWORK          PEER             SOURCE → DESTINATION, TYPE";
 
-/// Events come one by one: columns have fixed widths.
+/// Formats one table row. The columns have fixed widths because rows are printed as the events
+/// arrive.
 fn format_event(event: &NamedDropEvent<'_>) -> String {
     let named = |name: Option<&str>, number: Option<u32>| match (name, number) {
         (Some(name), Some(number)) => format!("{name} ({number})"),

@@ -1,8 +1,8 @@
-//! An example of each command, for its help and manual page.
+//! A usage example for each command, shown in its `--help` output and man page.
 
 use clap::Command;
 
-/// What follows `overlay`.
+/// The example command lines, without the leading `overlay`.
 const EXAMPLES: [&str; 67] = [
     "init --advertise 192.0.2.1",
     "join --token-file worker.token 192.0.2.1",
@@ -73,12 +73,13 @@ const EXAMPLES: [&str; 67] = [
     "man --out /usr/share/man/man1",
 ];
 
-/// Gives each command its example.
+/// Appends the matching example to the help text of every leaf subcommand.
 pub fn add_examples(command: Command) -> Command {
     add_to_subcommands(command, "")
 }
 
-/// `words` are those that lead to the command.
+/// Adds the examples recursively. `words` is the subcommand path of `command`, such as
+/// `"network "`.
 fn add_to_subcommands(command: Command, words: &str) -> Command {
     command.mut_subcommands(|subcommand| {
         let words = format!("{words}{} ", subcommand.get_name());

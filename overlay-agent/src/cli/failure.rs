@@ -2,12 +2,12 @@
 
 use crate::api::client::ClientError;
 
-/// A command that did not run.
+/// The error of a failed command. The variant determines the exit status.
 #[derive(Debug)]
 pub(super) enum CliError {
-    /// 2: what was asked for makes no sense.
+    /// The arguments or input files are invalid. Exit status 2.
     Input(anyhow::Error),
-    /// 1: it makes sense, and this host could not.
+    /// The input is valid, but the operation failed. Exit status 1.
     Runtime(anyhow::Error),
 }
 

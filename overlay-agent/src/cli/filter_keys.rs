@@ -1,7 +1,7 @@
 //! The keys that each command accepts in `--filter`, and their aliases.
 //!
-//! Validation, `--help` and shell completion all use these tables. The CLI replaces aliases before it sends a request, so
-//! they work with agents of any release.
+//! Validation, `--help` and shell completion all use these tables. The CLI replaces aliases before
+//! it sends a request, so aliases work with agents of any release.
 
 use std::{ffi::OsStr, fmt};
 
@@ -12,7 +12,7 @@ use clap_complete::{ArgValueCompleter, CompletionCandidate};
 #[derive(Debug, Clone, Copy)]
 pub struct FilterKeys {
     pub keys: &'static [&'static str],
-    /// Pairs of an alias and the key that it stands for.
+    /// Pairs of an alias and its canonical key.
     aliases: &'static [(&'static str, &'static str)],
 }
 
@@ -98,7 +98,7 @@ const COMMANDS: [(&str, FilterKeys); 9] = [
 ];
 
 impl FilterKeys {
-    /// Returns the key that `given` stands for, or `None` if it is neither a key nor an alias.
+    /// Returns the canonical key for `given`, or `None` if `given` is neither a key nor an alias.
     pub fn resolve(self, given: &str) -> Option<&'static str> {
         match self.aliases.iter().find(|(alias, _)| *alias == given) {
             Some((_, key)) => Some(*key),

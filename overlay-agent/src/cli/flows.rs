@@ -1,4 +1,4 @@
-//! `overlay flows`: the connections of all hosts, by the names of containers and services.
+//! `overlay flows`: lists the connections on all hosts, with container and service names.
 
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
@@ -38,7 +38,7 @@ pub struct Arguments {
     format: Format,
 }
 
-/// What the hosts have told so far.
+/// The flows and problems accumulated from the responses so far.
 #[derive(Default)]
 struct CollectedFlows {
     flows: BTreeMap<FlowId, Flow>,
@@ -90,7 +90,8 @@ async fn poll_flows(
 ) -> Result<(), CliError> {
     let client = context.client.within(status::STATUS_TIMEOUT);
     let started = Instant::now();
-    // `None` before the first answer.
+    // `None` until the first successful response. Errors before that are fatal, even with
+    // `--follow`.
     let mut is_agent_down: Option<bool> = None;
     loop {
         let requested_at = Instant::now();
@@ -111,7 +112,7 @@ async fn poll_flows(
             (Err(error), _) => return Err(error.into()),
         };
         is_agent_down = Some(false);
-        // An answer may be a period old.
+        // A response may be up to one poll interval old, so poll for one extra interval.
         let is_last = !arguments.follow
             && (requested_at - started).saturating_sub(POLL_INTERVAL) >= arguments.duration;
         for problem in &response.problems {

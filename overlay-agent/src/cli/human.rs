@@ -1,8 +1,8 @@
-//! Durations, byte counts and rates, as docker prints them.
+//! Formats durations, byte counts and rates for people, in the style of the Docker CLI.
 
 use std::time::Duration;
 
-/// Roughly how long, as in `3 hours`, with the steps of `docker ps`.
+/// Formats an approximate duration such as `3 hours`, with the same thresholds as `docker ps`.
 pub fn duration(duration: Duration) -> String {
     let seconds = duration.as_secs();
     let (minutes, hours) = (seconds / 60, seconds / 3600);
@@ -21,7 +21,7 @@ pub fn duration(duration: Duration) -> String {
     }
 }
 
-/// The same in the midst of a sentence.
+/// Like [`duration`], but starts with a lowercase letter for use inside a sentence.
 pub fn duration_lowercase(time: Duration) -> String {
     let mut text = duration(time);
     if let Some(first) = text.get_mut(..1) {
@@ -30,12 +30,12 @@ pub fn duration_lowercase(time: Duration) -> String {
     text
 }
 
-/// Three digits and a decimal unit, as in `1.23GB`.
+/// Formats a byte count with three significant digits and a decimal unit, such as `1.23GB`.
 pub fn bytes(bytes: u64) -> String {
     const UNITS: [&str; 7] = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
     let mut value = bytes as f64;
     let mut unit = 0;
-    // Not 1000 kB where rounding makes it so.
+    // Switch units at 999.5, so that rounding never produces `1000kB`.
     while value >= 999.5 && unit + 1 < UNITS.len() {
         value /= 1000.0;
         unit += 1;
@@ -55,12 +55,12 @@ pub fn bytes(bytes: u64) -> String {
     format!("{text}{}", UNITS[unit])
 }
 
-/// Bytes a second in bits, as the speeds of links are: `1.23Gbit/s`.
+/// Formats a byte rate in bits per second, the usual unit of link speeds, such as `1.23Gbit/s`.
 pub fn rate(bytes_per_second: u64) -> String {
     bytes(bytes_per_second.saturating_mul(8)).replace('B', "bit/s")
 }
 
-/// A part of a whole, with as many digits as say something.
+/// Formats a fraction between 0 and 1 as a percentage. Values below 1% get more decimal places.
 pub fn percent(share: f64) -> String {
     let percent = share * 100.0;
     if percent == 0.0 {
@@ -74,7 +74,7 @@ pub fn percent(share: f64) -> String {
     }
 }
 
-/// A number with its noun.
+/// Formats a count followed by the singular or plural form of its noun.
 pub fn pluralize(number: usize, one: &str, many: &str) -> String {
     pluralize_u64(number as u64, one, many)
 }

@@ -1,3 +1,5 @@
+//! `overlay dataplane keygen`: generates IPsec key files for use with a data-plane file.
+
 use std::{collections::BTreeSet, path::PathBuf, thread};
 
 use anyhow::anyhow;
@@ -6,7 +8,8 @@ use overlay_ebpf::abi::{Epoch, PeerIndex, Slot};
 use super::{CliError, Outcome, human};
 use crate::state::key_file;
 
-/// In the name of `--out`: one file per node, with that node's keys alone.
+/// If the `--out` path contains this placeholder, one file is written per node, containing only
+/// that node's keys.
 const NODE_PLACEHOLDER: &str = "{node}";
 
 #[derive(Debug, clap::Args)]

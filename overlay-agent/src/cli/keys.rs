@@ -1,3 +1,5 @@
+//! `overlay keys`: shows the key status, starts a key rotation, and sets the rotation policy.
+
 use std::time::Duration;
 
 use anyhow::anyhow;
@@ -11,7 +13,7 @@ use crate::api::{
     keys::{ClusterKeys, KeysStatus, PeerKeys, Phase, PolicyRequest},
 };
 
-/// How often a rotation that is waited for is looked at.
+/// How often `keys rotate --wait` polls the progress of the rotation.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Subcommand)]
@@ -209,11 +211,12 @@ async fn rotate(context: &mut Context, arguments: &RotateArguments) -> Result<Ou
     }
 }
 
-/// Tells each phase until the rotation is over.
+/// Prints each phase of the rotation to epoch `target`, and returns when the rotation is complete.
 async fn wait_for_rotation(context: &mut Context, target: u32) -> Result<Outcome, CliError> {
     let mut reported_phase = None;
     loop {
-        // A manager that hands over the lead is no reason to stop looking.
+        // The cluster's key status may be missing during a leader change. Keep polling in that
+        // case.
         if let Some(cluster) = context.client.keys().await?.cluster {
             let epoch = cluster.epoch.number;
             if epoch > target || (epoch == target && cluster.phase == Phase::Stable) {

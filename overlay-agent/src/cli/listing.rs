@@ -1,4 +1,4 @@
-//! What every listing takes: a format, `--quiet`, and filters.
+//! Options and output helpers that all list commands share: `--format`, `--quiet` and `--filter`.
 
 use serde::Serialize;
 
@@ -37,7 +37,8 @@ impl Filters {
         Self { filters }
     }
 
-    /// Replaces aliases with the keys that they stand for. Rejects unknown keys, which would match nothing or everything.
+    /// Replaces aliases with their canonical keys. Rejects unknown keys, which would otherwise
+    /// silently match nothing or everything.
     pub fn resolve(&self, known: FilterKeys) -> Result<Self, CliError> {
         let mut filters = Vec::new();
         for (given, value) in &self.filters {
@@ -56,13 +57,14 @@ impl Filters {
             .map(|(_, value)| value.as_str())
     }
 
-    /// Whether a filter of the key, if there is one, takes it.
+    /// Returns `true` if there is no filter for `key`, or if `predicate` accepts at least one of
+    /// the values given for `key`.
     pub fn matches(&self, key: &str, predicate: impl Fn(&str) -> bool) -> bool {
         let mut values = self.values(key).peekable();
         values.peek().is_none() || values.any(predicate)
     }
 
-    /// Whether all filters by label hold: `label=KEY` or `label=KEY=VALUE`.
+    /// Returns whether `labels` satisfies every `label=KEY` and `label=KEY=VALUE` filter.
     pub fn matches_labels(&self, labels: &overlay_core::cluster::names::Labels) -> bool {
         self.values("label")
             .all(|selector| match selector.split_once('=') {
@@ -73,7 +75,7 @@ impl Filters {
 }
 
 impl ListOptions {
-    /// Prints items: their names, JSON, or a table with a head.
+    /// Prints `items` as bare names (`--quiet`), as JSON, or as a table with a header row.
     pub fn print<T: Serialize, const N: usize>(
         &self,
         context: &mut Context,
@@ -97,12 +99,12 @@ impl ListOptions {
     }
 }
 
-/// JSON for people and programs.
+/// Serializes `value` as pretty-printed JSON with a trailing newline.
 pub fn to_json<T: Serialize + ?Sized>(value: &T) -> Result<String, CliError> {
     Ok(serde_json::to_string_pretty(value)? + "\n")
 }
 
-/// Labels as `docker network ls` shows them.
+/// Formats labels as comma-separated `KEY=VALUE` pairs, like `docker network ls`.
 pub fn format_labels(labels: &overlay_core::cluster::names::Labels) -> String {
     let labels: Vec<String> = labels
         .iter()
@@ -111,7 +113,7 @@ pub fn format_labels(labels: &overlay_core::cluster::names::Labels) -> String {
     labels.join(",")
 }
 
-/// Names or numbers in one cell.
+/// Joins values without spaces, for use in a single table cell.
 pub fn join_with_commas<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
     let items: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
     items.join(",")

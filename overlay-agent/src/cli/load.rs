@@ -1,3 +1,6 @@
+//! `overlay dataplane load`: loads the BPF programs and attaches them to an underlay interface,
+//! without configuring any networks.
+
 use overlay_core::dataplane::{
     desired::MapSizes,
     objects::{Attachment, Program},
@@ -44,7 +47,8 @@ pub async fn run(directories: &Directories, arguments: &Arguments) -> Result<Out
                 XdpModeArgument::Off => None,
             },
         ],
-        // Encrypted networks alone can use it: nothing comes in but by IPsec.
+        // A device without an Ethernet header can carry only encrypted networks. All overlay
+        // traffic arrives through IPsec, so no receive program is needed.
         LinkLayer::None => vec![Some(Program::UnderlayAuditL3)],
         LinkLayer::Other(kind) => {
             return Err(CliError::input(anyhow::anyhow!(
@@ -62,7 +66,8 @@ pub async fn run(directories: &Directories, arguments: &Arguments) -> Result<Out
             device: arguments.iface.clone(),
         };
         if let Err(error) = bpf.attach(&attachment, device.index) {
-            // Half of a data plane is none. One that was there before is another's to remove.
+            // Do not leave a partially attached data plane behind. If programs were attached before
+            // this command ran, leave them in place.
             if before.is_empty() {
                 bpf.clear()?;
             }

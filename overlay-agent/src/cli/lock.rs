@@ -1,4 +1,5 @@
-//! `unlock`, `unlock-key` and `autolock`: whether a manager's disk alone opens its state.
+//! `overlay unlock`, `overlay unlock-key` and `overlay autolock`: manage the unlock key that
+//! encrypts a manager's secrets on disk.
 
 use std::path::PathBuf;
 

@@ -1,3 +1,5 @@
+//! `overlay dataplane log`: prints the `aya-log` output of the BPF programs.
+
 use std::{
     io,
     sync::{
@@ -15,10 +17,10 @@ use crate::{
     output,
 };
 
-/// Between two looks at whether the programs were replaced.
+/// How often the command checks whether the BPF programs have been replaced.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Prints every line, and tells when nobody reads them any more.
+/// Prints every log record to stdout, and sets `closed` when a write fails.
 #[derive(Clone, Default)]
 struct StdoutLogger {
     closed: Arc<AtomicBool>,

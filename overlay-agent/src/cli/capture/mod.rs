@@ -1,4 +1,5 @@
-//! `overlay capture`: what the containers of this node send and receive in a network, and why a packet was dropped.
+//! `overlay capture`: writes the traffic of this node's containers in one network to a pcapng file,
+//! with the drop reason of each dropped packet.
 
 use std::{
     collections::BTreeMap,
@@ -36,16 +37,18 @@ mod pcapng;
 mod reorder;
 mod tap;
 
-/// Between two writes: a file that is read along shows what is new.
+/// How often the output is flushed, so that a program that follows the file sees new packets.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a packet waits for those before it, which other readers may bring later.
+/// How long a packet is buffered before it is written. Packets with earlier timestamps may still
+/// arrive from other sources during this time.
 const REORDER_DELAY: Duration = Duration::from_millis(400);
-/// Between two looks for containers that came or went; the programs show their drops a little longer.
+/// How often the capture checks for added and removed endpoints. Each check also renews
+/// [`DROP_CAPTURE_LEASE`], so this interval must be shorter than the lease.
 const ENDPOINT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const DROP_CAPTURE_LEASE: Duration = Duration::from_secs(5);
-/// Packets on their way to the file.
+/// Maximum number of packets queued between the interface readers and the file writer.
 const PACKET_QUEUE_CAPACITY: usize = 4096;
-/// Longer than any packet, also one that is cut into pieces later.
+/// Larger than any packet, including a GSO packet that has not been segmented yet.
 const MAX_SNAPLEN: u32 = 262_144;
 
 #[derive(Debug, clap::Args)]
@@ -109,7 +112,7 @@ pub async fn run(
         written: 0,
         dropped: 0,
     };
-    // Interface 0: packets that were dropped before they reached a container.
+    // pcapng interface 0 holds the packets that were dropped before they reached a container.
     capture.file.add_interface(
         &name,
         "packets dropped before they reached a container",
@@ -118,7 +121,7 @@ pub async fn run(
 
     bpf::enable_capture(&directories.pins, network.vni, DROP_CAPTURE_LEASE)?;
     let mut drops = RingBufReader::open_captured(&directories.pins)?;
-    // Of an earlier capture.
+    // Discard records that an earlier capture left in the ring buffer.
     while drops.try_next().is_some() {}
     let (sender, mut receiver) = mpsc::channel(PACKET_QUEUE_CAPACITY);
     let mut taps = Taps {
@@ -148,7 +151,7 @@ pub async fn run(
             } => break,
             _ = poll_timer.tick() => {
                 bpf::enable_capture(&directories.pins, network.vni, DROP_CAPTURE_LEASE)?;
-                // An agent that is away for a moment changes no container.
+                // If the agent is briefly unavailable, keep capturing on the current endpoints.
                 if let Ok(endpoints) = context.client.endpoints(&query).await {
                     taps.sync(endpoints, &mut capture).await?;
                 }
@@ -193,7 +196,6 @@ struct Capture<'a> {
     file: CaptureFile<BufWriter<Box<dyn Write>>>,
     reorder: ReorderBuffer,
     arguments: &'a Arguments,
-    /// Of VXLAN.
     vxlan_port: u16,
     written: u64,
     dropped: u64,
@@ -227,12 +229,13 @@ impl Capture<'_> {
         });
     }
 
-    /// Writes what is older; whether that is all that was asked for.
+    /// Writes the buffered packets with timestamps up to `until`. Returns `true` once the `--count`
+    /// limit is reached.
     fn write_until(&mut self, until: Duration) -> Result<bool, CliError> {
         let limit = self.arguments.count.map_or(u64::MAX, NonZeroU64::get);
         let is_filtered = !self.arguments.endpoints.is_empty();
         for packet in self.reorder.drain_until(until) {
-            // Another container's, or nobody's.
+            // A packet on interface 0 was not seen on any of the requested endpoints.
             if is_filtered && packet.interface == 0 {
                 continue;
             }
@@ -248,7 +251,7 @@ impl Capture<'_> {
     }
 }
 
-/// The interfaces of containers that are read.
+/// The set of container interfaces that are being captured.
 struct Taps {
     sender: mpsc::Sender<CapturedPacket>,
     open: BTreeMap<String, Tap>,
@@ -256,7 +259,8 @@ struct Taps {
 }
 
 impl Taps {
-    /// Reads the containers that are there now, and lets the others go.
+    /// Opens a tap for each selected endpoint in `endpoints`, and closes the taps of all other
+    /// endpoints.
     async fn sync(
         &mut self,
         endpoints: Vec<Endpoint>,
@@ -310,7 +314,8 @@ fn now() -> Duration {
     since.unwrap_or_default()
 }
 
-/// Each drop is told to one reader.
+/// Ensures that only one capture runs on this host, because the ring buffer delivers each dropped
+/// packet to only one reader.
 fn acquire_capture_lock(run: &Path) -> Result<File, CliError> {
     let path = run.join("capture.lock");
     let mut options = OpenOptions::new();

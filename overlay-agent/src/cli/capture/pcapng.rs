@@ -1,4 +1,4 @@
-//! The file of a capture: pcapng, as Wireshark reads it.
+//! Writes captured packets in the pcapng format, which Wireshark reads.
 
 use std::{borrow::Cow, io::Write};
 
@@ -19,7 +19,7 @@ use pcap_file::{
 
 use super::reorder::{CapturedPacket, PacketDirection};
 
-/// Bits 0 and 1 of a packet's flags.
+/// Direction values for bits 0 and 1 of a pcapng packet's flags option.
 const INBOUND: u32 = 1;
 const OUTBOUND: u32 = 2;
 
@@ -41,7 +41,7 @@ impl<W: Write> CaptureFile<W> {
         })
     }
 
-    /// Adds an interface, and returns its number.
+    /// Writes an interface description block and returns the new interface's ID.
     pub fn add_interface(
         &mut self,
         name: &str,
@@ -82,7 +82,8 @@ impl<W: Write> CaptureFile<W> {
         self.writer.write_block(&block.into_block()).map(drop)
     }
 
-    /// Who reads along sees what there is.
+    /// Flushes buffered output, so that a program that follows the file sees all packets written so
+    /// far.
     pub fn flush(&mut self) -> std::io::Result<()> {
         self.writer.get_mut().flush()
     }

@@ -1,33 +1,35 @@
-//! Brings packets of many sources into the order of their time, and tells which of them were dropped.
+//! Sorts the packets from several capture sources by timestamp, and matches drop records with the
+//! captured packets.
 
 use std::{collections::BTreeMap, ops::Bound, time::Duration};
 
-/// A container's packet.
+/// A packet that was captured on a container's interface or reported as dropped.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CapturedPacket {
-    /// Since 1970.
+    /// Capture time, relative to the Unix epoch.
     pub time: Duration,
-    /// Number of the interface in the file.
+    /// Interface ID in the pcapng file.
     pub interface: u32,
     pub direction: PacketDirection,
-    /// Length of the packet, of which there may be less.
+    /// Original length of the packet in bytes. `bytes` may be truncated to less.
     pub length: u32,
     pub bytes: Vec<u8>,
-    /// Why it was dropped.
+    /// Set if the data plane dropped the packet.
     pub drop_reason: Option<String>,
 }
 
-/// As the container sees it.
+/// The direction of a packet from the container's point of view.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PacketDirection {
     Sent,
     Received,
 }
 
-/// The time from a container's sending to the drop, at the most: both are in one call of the kernel.
+/// Maximum time between a container sending a packet and the data plane dropping it. The window can
+/// be short because both happen in the same kernel call chain.
 const DROP_MATCH_WINDOW: Duration = Duration::from_millis(20);
 
-/// Packets that are not written yet.
+/// Holds captured packets until they can be written in timestamp order.
 #[derive(Debug, Default)]
 pub struct ReorderBuffer {
     seen: BTreeMap<(Duration, u64), CapturedPacket>,
@@ -36,18 +38,20 @@ pub struct ReorderBuffer {
 }
 
 impl ReorderBuffer {
-    /// A packet that passed a container's interface.
+    /// Adds a packet that was captured on a container's interface.
     pub fn push_seen(&mut self, packet: CapturedPacket) {
         self.sequence += 1;
         self.seen.insert((packet.time, self.sequence), packet);
     }
 
-    /// A packet that a program dropped. If a container sent it, it was also seen there.
+    /// Adds a packet that a BPF program dropped. If a local container sent the packet, it was also
+    /// captured on that container's interface, and the two records are merged later.
     pub fn push_dropped(&mut self, packet: CapturedPacket) {
         self.dropped.push(packet);
     }
 
-    /// The packets until this time, in their order. By now everything from that time must be here.
+    /// Removes and returns the packets with timestamps up to `time`, oldest first. The caller must
+    /// already have pushed all packets up to that time.
     pub fn drain_until(&mut self, time: Duration) -> impl Iterator<Item = CapturedPacket> + use<> {
         for packet in self
             .dropped
@@ -63,7 +67,7 @@ impl ReorderBuffer {
         std::mem::replace(&mut self.seen, later).into_values()
     }
 
-    /// The same packet where the container sent it.
+    /// Finds the copy of a dropped packet that was captured on the sending container's interface.
     fn find_sent(&mut self, dropped: &CapturedPacket) -> Option<&mut CapturedPacket> {
         if dropped.direction != PacketDirection::Sent {
             return None;

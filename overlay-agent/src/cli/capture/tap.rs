@@ -1,5 +1,7 @@
-//! Reads a container's interface from inside its network namespace: frames that the overlay delivers do not pass the
-//! host's side of it.
+//! Captures packets on a container's interface from inside the container's network namespace.
+//!
+//! Capturing on the host side would miss traffic, because the frames that the overlay delivers
+//! bypass the host-side device.
 
 use std::{
     io,
@@ -24,7 +26,7 @@ use crate::{
     },
 };
 
-/// Bytes that may wait to be read, for containers that send in bursts.
+/// Size of the socket's receive buffer, large enough to absorb a container's traffic bursts.
 const RECEIVE_BUFFER_BYTES: i32 = 32 << 20;
 
 #[derive(Debug, thiserror::Error)]
@@ -35,14 +37,14 @@ pub enum TapError {
     Interface(String, io::Error),
 }
 
-/// An interface that can be read.
+/// A packet socket that is bound to a container's interface but is not being read yet.
 pub struct TapSocket {
     socket: OwnedFd,
     netns: NetnsId,
     interface: String,
 }
 
-/// One that is being read.
+/// A running capture on one container interface.
 pub struct Tap {
     socket: Arc<AsyncFd<OwnedFd>>,
     netns: NetnsId,
@@ -69,15 +71,16 @@ impl TapSocket {
         })
     }
 
-    /// Sends its packets as those of an interface of the file, each cut after `limit` bytes.
+    /// Spawns a task that forwards the socket's packets to `sender`, tagged with the pcapng
+    /// `interface_id` and truncated to `snaplen` bytes.
     pub fn spawn_reader(
         self,
         interface_id: u32,
         snaplen: u32,
         sender: mpsc::Sender<CapturedPacket>,
     ) -> io::Result<Tap> {
-        // SAFETY: the descriptor is owned, never changes, and is closed when it is dropped, which `AsyncFd` does after it
-        // has deregistered it.
+        // SAFETY: the `OwnedFd` always refers to the same descriptor and closes it only on drop.
+        // `AsyncFd` deregisters the descriptor before it drops the `OwnedFd`.
         let socket = unsafe { AsyncFd::register_with_interest(self.socket, Interest::READABLE) }
             .map_err(|error| error.into_parts().1)?;
         let socket = Arc::new(socket);
@@ -108,7 +111,7 @@ async fn read(
         });
         let (received, time) = match received {
             Ok(Ok(received)) => received,
-            // The interface is gone, or down for a moment.
+            // The interface was deleted or is temporarily down.
             Ok(Err(error)) if error.raw_os_error() == Some(libc::ENETDOWN) => continue,
             Ok(Err(_)) => return,
             Err(_not_ready) => continue,
@@ -132,14 +135,15 @@ async fn read(
 }
 
 impl Tap {
-    /// Whether this is still the interface of that name.
+    /// Returns whether this tap is still capturing on `interface` in the namespace `netns`.
     pub fn is_attached_to(&self, netns: &Named, interface: &str) -> bool {
         self.interface == interface
             && !self.reader.is_finished()
             && netns::refers_to(&NetnsRef::from(netns.clone()), self.netns)
     }
 
-    /// Lets go of the container; the number of packets that it missed.
+    /// Stops the capture and returns the number of packets that the socket dropped because its
+    /// receive buffer was full.
     pub fn close(self) -> u64 {
         self.reader.abort();
         packet_socket::take_drop_count(&self.socket.as_raw_fd()).map_or(0, u64::from)
