@@ -1,4 +1,4 @@
-//! `init`, `join` and `leave`.
+//! `overlay init`, `overlay join` and `overlay leave`: create, join and leave a cluster.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -21,7 +21,7 @@ use crate::{
     kernel::shared_port,
 };
 
-/// Where a node is, and what it is called.
+/// Node options that `init` and `join` share.
 #[derive(Debug, clap::Args)]
 struct NodeOptions {
     /// Address on which the agent listens for connections from other nodes [default: the first
@@ -146,7 +146,8 @@ pub async fn init(context: &mut Context, arguments: InitArguments) -> Result<Out
     Ok(Outcome::Success)
 }
 
-/// Who else has the port on this host; `None` if nobody has, or nobody can tell.
+/// Describes the other software on this host that uses the VXLAN UDP `port`. Returns `None` if
+/// there is none or if the lookup fails.
 async fn other_port_users(port: u16) -> Option<String> {
     let others = shared_port::describe_other_users(port)
         .await
@@ -169,13 +170,14 @@ fn render_init_result(response: &Initialised) -> String {
     text
 }
 
-/// Managers as the last arguments of `overlay join`.
+/// Formats up to three manager addresses as trailing arguments for `overlay join`.
 pub fn manager_arguments(managers: &[SocketAddr]) -> String {
     let managers = managers.iter().take(3);
     managers.map(|manager| format!(" {manager}")).collect()
 }
 
-/// The command that adds a node. The token is no argument: everybody on a host reads those.
+/// Returns the instructions for adding a node. The token is passed on standard input, because every
+/// user on a host can read a process's arguments.
 pub fn join_instructions(role: Role, token: &SecretText, managers: &[SocketAddr]) -> String {
     let addresses = manager_arguments(managers);
     format!(
@@ -209,7 +211,7 @@ pub async fn join(context: &mut Context, arguments: JoinArguments) -> Result<Out
     for manager in &managers {
         addresses.extend(manager.resolve().await?);
     }
-    // The port of the cluster is not known yet.
+    // The cluster's VXLAN port is unknown before joining, so check the default port.
     let port = ClusterSettings::default().port;
     if let Some(others) = other_port_users(port).await {
         context.terminal.eprint_line(format!(

@@ -1,4 +1,5 @@
-//! The `overlay` command.
+//! The `overlay` command-line tool: argument parsing, dispatch to the subcommands, and exit
+//! statuses.
 
 mod address;
 mod apply;
@@ -263,12 +264,12 @@ struct FormatArguments {
     format: Format,
 }
 
-/// How a command ended, as its exit status.
+/// The result of a command that ran to completion, which determines the exit status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Outcome {
-    /// 0: everything is as it was asked for.
+    /// The command succeeded and found no problems. Exit status 0.
     Success,
-    /// 1: something is reported; what it concerns stays closed.
+    /// The command reported a problem, such as a closed network or peer. Exit status 1.
     Problem,
 }
 
@@ -282,7 +283,8 @@ impl Outcome {
     }
 }
 
-/// The error and its causes, each said once: many errors carry their cause in their own text.
+/// Joins an error and its sources into one line. Sources that already appear in the text are
+/// skipped, because many errors include their source in their own message.
 fn format_error_chain(error: &anyhow::Error) -> String {
     let mut text = String::new();
     for cause in error.chain().map(ToString::to_string) {
@@ -297,13 +299,13 @@ fn format_error_chain(error: &anyhow::Error) -> String {
     text
 }
 
-/// What a command that asks the agent works with.
+/// The API client and terminal that are passed to the commands that call the agent.
 struct Context {
     client: ApiClient,
     terminal: Terminal,
 }
 
-/// The definition of the command line, for completions and manual pages.
+/// Returns the full clap definition of the CLI, including examples, filter keys and completers.
 pub fn command() -> clap::Command {
     let command = <Arguments as clap::CommandFactory>::command();
     complete::add_completers(filter_keys::add_filter_keys(examples::add_examples(
@@ -313,11 +315,12 @@ pub fn command() -> clap::Command {
 
 /// Parses the arguments, runs the command, and returns the exit status.
 pub fn main() -> ExitCode {
-    // A shell asks for completions; then the process ends here.
+    // If a shell invoked this process to get completions, this call prints them and exits.
     CompleteEnv::with_factory(command).complete();
     let arguments: Arguments = arguments::parse(command());
     init_logging(arguments.verbose);
-    // One thread: network namespaces belong to threads.
+    // Use a single-threaded runtime, because the current network namespace is a per-thread
+    // property.
     let runtime = match tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -331,7 +334,7 @@ pub fn main() -> ExitCode {
     match runtime.block_on(run(arguments)) {
         Ok(Outcome::Success) => ExitCode::SUCCESS,
         Ok(Outcome::Problem) => ExitCode::from(1),
-        // Who reads the output has read enough.
+        // The reader of stdout exited early, as `head` does. That is not an error.
         Err(CliError::Runtime(error)) if is_broken_pipe(&error) => ExitCode::SUCCESS,
         Err(CliError::Runtime(error)) => report_error(&error, 1),
         Err(CliError::Input(error)) => report_error(&error, 2),
@@ -382,7 +385,7 @@ async fn run(arguments: Arguments) -> Result<Outcome, CliError> {
     }
 }
 
-/// The commands that the agent answers.
+/// Runs a command that needs only the agent's API.
 async fn run_agent_command(mut context: Context, command: Command) -> Result<Outcome, CliError> {
     let context = &mut context;
     match command {
@@ -443,7 +446,7 @@ async fn run_dataplane_command(
     }
 }
 
-/// The loaded data plane, to look at.
+/// Opens the pinned BPF programs and maps. Fails if the data plane is not loaded.
 fn open_pinned(directories: &Directories) -> Result<PinnedBpf, CliError> {
     PinnedBpf::open(&directories.pins)?.ok_or_else(|| {
         CliError::Runtime(anyhow!(

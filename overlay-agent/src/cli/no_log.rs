@@ -1,3 +1,5 @@
+//! Stub of `overlay dataplane log` for builds without the `aya-log` feature.
+
 use anyhow::anyhow;
 
 use super::{Failure, Outcome};

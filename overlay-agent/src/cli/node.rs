@@ -1,3 +1,5 @@
+//! `overlay node`: lists, inspects, updates and removes the nodes of the cluster.
+
 use std::net::IpAddr;
 
 use clap::Subcommand;

@@ -1,3 +1,5 @@
+//! `overlay peers`: lists this node's peers with their encryption and data path status.
+
 use super::{
     CliError, Context, Outcome, filter_keys, human,
     listing::{ListOptions, join_with_commas},
@@ -85,7 +87,7 @@ fn blocked_paths(peer: &Peer) -> impl Iterator<Item = &PeerPath> {
     paths.filter(|path| path.answers == Some(false))
 }
 
-/// Whether the data path is open, as probes show it.
+/// Summarizes the probe results for a peer's data paths as open, blocked or unknown.
 fn describe_path(peer: &Peer) -> String {
     let blocked = join_with_commas(blocked_paths(peer).map(|path| path.network.name()));
     if !blocked.is_empty() {
@@ -97,7 +99,7 @@ fn describe_path(peer: &Peer) -> String {
     }
 }
 
-/// The largest value of all paths.
+/// Formats the largest `value` among the peer's paths, or a dash if no path has a value.
 fn worst_of_paths<T: Ord>(
     peer: &Peer,
     value: impl Fn(&PeerPath) -> Option<T>,

@@ -1,4 +1,4 @@
-//! `ping`: does the data path reach a node, and how well.
+//! `overlay ping`: probes the data path to a node and reports loss, latency and MTU.
 
 use std::{num::NonZeroU32, time::Duration};
 
@@ -25,18 +25,18 @@ pub struct Arguments {
     format: Format,
 }
 
-/// What the probes of one kind of networks have shown.
+/// Probe statistics for the path of one network kind (unencrypted or encrypted).
 #[derive(Debug, Clone, PartialEq, Serialize)]
 struct PathSummary {
     network: NetworkKind,
     sent: u32,
     answered: u32,
     loss_percent: u32,
-    /// `None` without an answer.
+    /// `None` if no probe got a response.
     latency_microseconds: Option<LatencyStats>,
-    /// Largest packet of a container that came back, bytes.
+    /// Size in bytes of the largest container packet that got a response.
     mtu: Option<u32>,
-    /// Of the last probe.
+    /// The problem that the most recent probe reported, if any.
     problem: Option<Problem>,
 }
 
@@ -55,7 +55,7 @@ struct PingReport {
     paths: Vec<PathSummary>,
 }
 
-/// The answers so far, by the kind of networks.
+/// The probe results so far. Each round has one result per network kind.
 #[derive(Debug, Default)]
 struct ProbeRounds(Vec<Vec<PingedPath>>);
 
@@ -146,7 +146,7 @@ pub(super) fn format_millis(microseconds: u64) -> String {
     format!("{}.{:03} ms", microseconds / 1000, microseconds % 1000)
 }
 
-/// One probe.
+/// Formats the output line for a single probe.
 fn format_probe(node: &str, path: &PingedPath) -> String {
     let network = path.network.name();
     let response = match (path.latency_microseconds, path.mtu) {

@@ -1,4 +1,4 @@
-//! What a reconciliation did, in words.
+//! Prints the result of a reconciliation for the `overlay dataplane` commands.
 
 use overlay_core::dataplane::{
     problem::Problem,
@@ -7,7 +7,8 @@ use overlay_core::dataplane::{
 
 use super::{Outcome, human};
 
-/// Prints a report: steps and their number on standard output, what stays closed on standard error.
+/// Prints the number of applied steps to stdout, preceded by the steps themselves if `each_step` is
+/// set. Failures and problems are printed to stderr.
 pub fn print(report: &ReconcileReport, each_step: bool) -> Outcome {
     if each_step {
         for step in &report.done {

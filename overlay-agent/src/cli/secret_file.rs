@@ -1,4 +1,5 @@
-//! Secrets that the user gives: from a file or from standard input, never as an argument.
+//! Reads secrets from files or standard input, and creates files that hold secrets. A secret is
+//! never passed as a command-line argument.
 
 use std::{
     fs::File,
@@ -22,7 +23,8 @@ const SECRET_FILE: FileSpec = FileSpec {
     max_bytes: 4096,
 };
 
-/// The secret in a file, or with `-` from standard input. White space around it is not of it.
+/// Reads a secret from `path`, or from standard input if `path` is `-`. Surrounding whitespace is
+/// removed.
 pub fn read(
     path: &Path,
     prompt: &str,
@@ -33,7 +35,8 @@ pub fn read(
     } else {
         read_file(path)?
     };
-    // All secrets are letters, digits and hyphens. Word processors make dashes of those.
+    // Secrets contain only letters, digits and hyphens. Detect copy-and-paste damage, such as a
+    // word processor replacing hyphens with dashes.
     match find_mistake(&secret) {
         Some(found) => Err(CliError::Input(anyhow!(
             "the secret was altered when it was copied: {found}, or copy it as plain text"
@@ -68,7 +71,7 @@ fn read_file(path: &Path) -> Result<Zeroizing<String>, CliError> {
     Ok(trimmed)
 }
 
-/// Creates a file, mode 0600.
+/// Creates a file with mode 0600. Fails if the file already exists.
 pub fn create(path: &Path) -> Result<File, CliError> {
     private_file::create(path)
         .with_context(|| {
@@ -80,7 +83,7 @@ pub fn create(path: &Path) -> Result<File, CliError> {
         .map_err(CliError::Input)
 }
 
-/// A new file, mode 0600. It is removed when dropped, unless it was finished.
+/// A newly created file with mode 0600 that is deleted on drop unless [`Self::finish`] succeeded.
 pub struct PendingFile {
     path: PathBuf,
     file: File,
@@ -110,7 +113,7 @@ impl PendingFile {
 impl Drop for PendingFile {
     fn drop(&mut self) {
         if !self.finished {
-            // Empty or in part: of no use to anyone.
+            // An empty or partially written file is useless.
             let _ = std::fs::remove_file(&self.path);
         }
     }

@@ -1,4 +1,5 @@
-//! `overlay service`: one address and name for many endpoints.
+//! `overlay service`: manages services, which load-balance a virtual IP address and DNS name across
+//! endpoints.
 
 use std::net::IpAddr;
 
@@ -129,7 +130,8 @@ pub struct RmArguments {
 }
 
 impl ServiceOptions {
-    /// What is given. Its refusals need no agent.
+    /// Converts the options that the user specified into an update, and validates them without
+    /// contacting the agent.
     fn to_update(&self) -> Result<ServiceUpdate, CliError> {
         let spec = ServiceAttributes {
             ports: self.ports.iter().copied().collect(),
@@ -211,7 +213,8 @@ async fn create(context: &mut Context, arguments: CreateArguments) -> Result<(),
     })?)
 }
 
-/// The services of these names, each once.
+/// Looks up services by name, skipping duplicates. Fails if a name is unknown, or if it exists in
+/// several networks and `selector` specifies none.
 async fn find_services(
     context: &Context,
     names: &[String],

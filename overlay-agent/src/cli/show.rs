@@ -1,3 +1,6 @@
+//! `overlay dataplane show`: prints the data plane's state in the kernel, and how it differs from
+//! the most recently applied configuration.
+
 use std::collections::BTreeMap;
 
 use overlay_core::dataplane::{
@@ -24,7 +27,8 @@ use crate::{
     state::last_desired::LastDesired,
 };
 
-/// Everything there is to see. No secret is in it: the kernel tells keys to nobody here.
+/// The output of `overlay dataplane show`. It contains no secrets: keys appear only as
+/// fingerprints.
 #[derive(Debug, Serialize)]
 struct DataPlaneReport {
     loaded: bool,
@@ -33,11 +37,12 @@ struct DataPlaneReport {
     security_associations: Vec<SaInfo>,
     endpoints: Vec<EndpointInfo>,
     attachments: Vec<AttachmentInfo>,
-    /// By the programs.
+    /// Packets dropped by the BPF programs.
     drops: Vec<DropInfo>,
-    /// By XFRM and the firewall.
+    /// Packets dropped by XFRM and the firewall.
     kernel_drops: Vec<KernelDropCounter>,
-    /// Steps that would make the kernel equal to what was applied last; `None` without a last apply.
+    /// The steps that would reconcile the kernel with the most recently applied configuration.
+    /// `None` if no configuration has been applied.
     differences: Option<Vec<String>>,
     problems: Vec<String>,
 }
@@ -49,7 +54,7 @@ struct NetworkInfo {
     encrypted: bool,
     replicate: bool,
     mtu: Option<u32>,
-    /// In the kernel.
+    /// Whether the network has an entry in the BPF map `networks`, and can therefore carry traffic.
     open: bool,
 }
 
@@ -62,7 +67,7 @@ struct PeerInfo {
     path_mtu: Option<u32>,
     epoch: u32,
     slot: u8,
-    /// 0: encrypted networks to the peer are closed.
+    /// Number of outbound lanes. 0 means that encrypted traffic to the peer is dropped.
     lanes: u8,
     tx_packets: u64,
     tx_bytes: u64,
@@ -80,7 +85,7 @@ struct SaInfo {
     epoch: Option<u32>,
     slot: u8,
     lane: u8,
-    /// Names the key, reveals nothing of it.
+    /// A fingerprint that identifies the key without revealing it.
     key_id: Option<String>,
     packets: u64,
     bytes: u64,
@@ -94,7 +99,7 @@ struct EndpointInfo {
     vni: u32,
     mac: String,
     addresses: Vec<String>,
-    /// `local` with the device, or the peer.
+    /// `local DEVICE`, `gateway DEVICE` or `peer INDEX`.
     location: String,
     altered: Option<String>,
 }
@@ -141,7 +146,8 @@ async fn build_report(
     let mut observed = host.observe().await?;
     if let Some(desired) = &mut desired {
         probes::remove_probe_objects(&mut observed, desired.node.index);
-        // What probes have found stands in the kernel alone.
+        // Path MTUs discovered by probing are stored only in the kernel, so copy them into the
+        // desired state.
         desired.path_mtus = probes::installed_path_mtus(&observed);
     }
     let desired = desired.as_ref();
@@ -262,7 +268,7 @@ fn collect_sas(
                 StateMode::Transport => SaDirection::Out,
                 StateMode::Beet { .. } | StateMode::Other => SaDirection::In,
             };
-            // A sender uses one SPI to all its peers: the far address tells them apart.
+            // A sender uses the same SPI for all of its peers, so also match on the remote address.
             let entry = observed.maps.sas.iter().find(|(map_key, value)| {
                 let remote = match direction {
                     SaDirection::Out => key.destination,

@@ -1,4 +1,5 @@
-//! `status`: in five seconds, is everything encrypted, and if not, what to do.
+//! `overlay status`: shows whether this node's traffic is encrypted, and lists problems with their
+//! remedies.
 
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use crate::api::{
     status::{Encryption, EpochStatus, Problem, State, Status},
 };
 
-/// An operator does not wait longer to hear that something hangs.
+/// Kept short, so that the operator quickly learns that the agent is hung.
 pub const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, clap::Args)]
@@ -91,7 +92,7 @@ fn render(status: &Status, now: Time) -> String {
         } else {
             "; NO QUORUM: traffic continues, but the cluster state cannot be changed"
         };
-        // Workers do not know who leads, and need not.
+        // Workers do not track the leader, so report a missing leader only on a manager.
         let is_manager = status
             .node
             .as_ref()
@@ -194,7 +195,8 @@ pub fn describe_epoch(epoch: &EpochStatus, now: Time) -> String {
     )
 }
 
-/// With a title, if there are any.
+/// Renders the problems and their remedies under a heading. Returns an empty string if there are no
+/// problems.
 pub fn render_problems(problems: &[Problem]) -> String {
     let mut text = String::new();
     if !problems.is_empty() {
@@ -257,12 +259,13 @@ fn describe_encryption(encryption: &Encryption) -> String {
     text
 }
 
-/// The part of the encryption summary that lists plain networks.
+/// The part of the encryption summary that lists unencrypted networks.
 pub(super) fn plain_note(networks: &str) -> String {
     format!("configured as NOT ENCRYPTED: {networks}")
 }
 
-/// The part of the encryption summary that lists encrypted networks with egress, with its separator. Empty if there are none.
+/// The part of the encryption summary that lists encrypted networks with egress, including its
+/// leading separator. Empty if there are no such networks.
 pub(super) fn egress_suffix(networks: &[String]) -> String {
     match networks {
         [] => String::new(),

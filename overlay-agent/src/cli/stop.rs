@@ -1,4 +1,4 @@
-//! Interrupt and termination, noticed between steps.
+//! Records SIGINT and SIGTERM, so that a reconciliation can stop cleanly between two steps.
 
 use std::{
     sync::{
@@ -10,12 +10,13 @@ use std::{
 
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Whether the operator wants an end. Becomes true once and stays so.
+/// A flag that is set permanently when the process receives SIGINT or SIGTERM.
 #[derive(Debug, Clone)]
 pub struct StopSignal(Arc<AtomicBool>);
 
 impl StopSignal {
-    /// Watches on a thread of its own: steps are system calls that give a runtime no chance to look.
+    /// Starts listening for the signals on a dedicated thread. Reconciliation steps are blocking
+    /// system calls, so the main runtime would not get to poll for signals.
     pub fn watch() -> std::io::Result<Self> {
         let stop = Self(Arc::default());
         let flag = stop.clone();

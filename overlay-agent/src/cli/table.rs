@@ -1,19 +1,20 @@
-//! Columns of text.
+//! Renders text tables with aligned columns.
 
 use std::fmt::Write as _;
 
 use overlay_core::text::visible;
 
-/// A longer cell pushes the rest of its own row aside, and widens no other.
+/// Maximum column width in characters. A longer cell shifts the rest of its own row, but does not
+/// widen the other rows.
 const MAX_COLUMN_WIDTH: usize = 512;
 
-/// What a cell says of a value that there may not be.
+/// Formats an optional value for a table cell, with a dash for `None`.
 pub fn or_dash(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "–".into(), |value| value.to_string())
 }
 
-/// A line for the head and for each row, whatever others have written in them: columns are as wide as their widest cell,
-/// or `least`.
+/// Renders the header and each row as one line, escaping control characters in the cells. Each
+/// column is as wide as its widest cell, and at least `min_width`.
 fn align_rows<const N: usize>(
     headers: [&str; N],
     rows: &[[String; N]],
@@ -42,7 +43,7 @@ fn align_rows<const N: usize>(
     text
 }
 
-/// Rows under a title and a head.
+/// Renders an indented table under a title. An empty table is shown as `none`.
 pub fn render_titled<const N: usize>(
     title: &str,
     headers: [&str; N],
@@ -55,8 +56,8 @@ pub fn render_titled<const N: usize>(
     format!("{title}\n{rows}\n")
 }
 
-/// Columns as docker prints them: a head also without rows, at least ten characters wide, three
-/// spaces apart.
+/// Renders a table in the style of the Docker CLI. Columns are three spaces apart and at least ten
+/// characters wide including that gap. The header is printed even if there are no rows.
 pub fn render_columns<const N: usize>(headers: [&str; N], rows: &[[String; N]]) -> String {
     align_rows(headers, rows, 7, "", "   ")
 }

@@ -1,4 +1,4 @@
-//! Where a command writes and what it may ask.
+//! A command's standard streams: escaped output, confirmation prompts and secret input.
 
 use std::{
     fmt,
@@ -11,20 +11,21 @@ use zeroize::Zeroizing;
 use super::failure::CliError;
 use crate::{output, text_file};
 
-/// Longest secret that is read: of a backup key, with room to spare.
+/// Maximum length of a secret on standard input. It is well above the length of the longest secret,
+/// a backup key.
 const MAX_SECRET_BYTES: u64 = 4096;
 
-/// Standard output, error and input of a command.
+/// The standard output, error and input streams of a command, which tests can replace.
 pub struct Terminal {
     pub out: Box<dyn Write>,
     pub err: Box<dyn Write>,
     input: Box<dyn BufRead>,
-    /// Whether somebody is there to answer.
+    /// Whether stdin and stderr are terminals, so that the user can be prompted.
     interactive: bool,
 }
 
 impl Terminal {
-    /// Those of this process.
+    /// Uses the standard streams of this process.
     pub fn from_stdio() -> Self {
         Self {
             out: Box::new(io::stdout()),
@@ -34,7 +35,7 @@ impl Terminal {
         }
     }
 
-    /// For tests: `input` is what somebody types.
+    /// Creates a terminal for tests that reads `input` as its standard input.
     #[cfg(test)]
     pub fn scripted(
         out: impl Write + 'static,
@@ -50,22 +51,23 @@ impl Terminal {
         }
     }
 
-    /// Writes to standard output.
+    /// Writes to standard output, escaping control characters.
     pub fn print(&mut self, text: impl fmt::Display) -> io::Result<()> {
         output::write_escaped(&mut self.out, text)
     }
 
-    /// Writes a line to standard output.
+    /// Writes a line to standard output, escaping control characters.
     pub fn print_line(&mut self, text: impl fmt::Display) -> io::Result<()> {
         output::write_escaped(&mut self.out, format_args!("{text}\n"))
     }
 
-    /// Writes a line to standard error.
+    /// Writes a line to standard error, escaping control characters.
     pub fn eprint_line(&mut self, text: impl fmt::Display) -> io::Result<()> {
         output::write_escaped(&mut self.err, format_args!("{text}\n"))
     }
 
-    /// Asks before something that cannot be undone. Without a terminal only `yes` lets it pass.
+    /// Prompts for confirmation of an irreversible action, unless `yes` is set. Fails if the user
+    /// declines, or if there is no terminal to prompt on.
     pub fn confirm(&mut self, yes: bool, warning: &str) -> Result<(), CliError> {
         if yes {
             return Ok(());
@@ -88,7 +90,7 @@ impl Terminal {
         }
     }
 
-    /// Reads a secret from standard input: one line, which a terminal does not show.
+    /// Reads a one-line secret from standard input. On a terminal, the input is not echoed.
     pub fn read_secret(&mut self, prompt: &str) -> Result<Zeroizing<String>, CliError> {
         let mut text = if self.interactive && io::stdin().is_terminal() {
             Zeroizing::new(rpassword::prompt_password(format!("{prompt}: "))?)

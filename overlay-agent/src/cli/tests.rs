@@ -1,4 +1,5 @@
-//! The commands from arguments to output, with a backend of fixed answers behind a real socket.
+//! Tests the commands from arguments to output, against a fake backend that serves fixed responses
+//! on a real socket.
 
 mod reference;
 mod releases;
@@ -35,16 +36,16 @@ impl SharedBuffer {
     }
 }
 
-/// How a command ended.
+/// The exit status and captured output of a command.
 #[derive(Debug)]
 struct CommandResult {
-    /// As the process would exit.
+    /// The status with which the process would exit.
     status: u8,
     out: String,
     err: String,
 }
 
-/// What somebody types, if somebody is there.
+/// The contents of standard input, and whether it simulates a pipe or a terminal.
 enum TestInput {
     Piped(&'static str),
     Interactive(&'static str),
@@ -88,7 +89,8 @@ async fn run_with(running: &TestApiServer, line: &str, stdin: TestInput) -> Comm
     run_at(&running.socket(), line, stdin).await
 }
 
-/// Runs a command that succeeds without a question.
+/// Runs a command non-interactively, asserts that it succeeds with an empty stderr, and returns its
+/// stdout.
 async fn run_ok(running: &TestApiServer, line: &str) -> String {
     let result = run_with(running, line, TestInput::Piped("")).await;
     assert_eq!((result.status, result.err.as_str()), (0, ""), "{line}");
@@ -348,7 +350,7 @@ Store this key in a password manager. Without it, you cannot unlock this manager
     }
 }
 
-/// A token that the parser accepts.
+/// Generates a well-formed worker join token.
 fn valid_token() -> String {
     use overlay_core::cluster::identity::{Role, token::JoinToken, trust::RootDigest};
     use rand::SeedableRng as _;
@@ -487,7 +489,7 @@ async fn rotate_wait_prints_each_phase() {
     );
     let calls = running.fake.calls();
     let request = calls.iter().find(|it| it.starts_with("set_key_policy"));
-    let request = request.expect("it was asked");
+    let request = request.expect("the agent received the policy request");
     assert!(
         request.contains("interval_seconds: Some(21600)"),
         "{request}"

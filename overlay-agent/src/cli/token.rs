@@ -1,3 +1,5 @@
+//! `overlay token`: shows and rotates the join tokens.
+
 use std::time::Duration;
 
 use clap::Subcommand;

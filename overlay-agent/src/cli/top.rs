@@ -1,4 +1,5 @@
-//! `overlay top`: the containers of all hosts by their rates, and the load of each host.
+//! `overlay top`: a live view of the containers on all hosts, sorted by traffic rate, and of each
+//! host's load.
 
 use std::{
     cmp::Reverse,
@@ -23,7 +24,7 @@ use crate::api::{
 };
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
-/// Partners that a row names.
+/// Maximum number of communication partners listed in a container's row.
 const MAX_LISTED_PARTNERS: usize = 2;
 
 #[derive(Debug, clap::Args)]
@@ -36,16 +37,17 @@ pub struct Arguments {
     format: Format,
 }
 
-/// What `--format json` prints.
+/// One snapshot of the cluster's traffic, in the form that `--format json` prints.
 #[derive(Serialize)]
 struct TopSnapshot<'a> {
     time: Time,
     containers: Vec<ContainerEntry<'a>>,
-    /// Slower ones, which their hosts have not listed.
+    /// Number of low-traffic containers that the hosts omitted from their reports.
     other_containers: usize,
     hosts: Vec<HostLoad<'a>>,
     bottleneck: Option<&'a str>,
-    /// Hosts that do not answer, paths that are blocked, packets that are not counted.
+    /// Problems that affect the view, such as unresponsive hosts, blocked paths and uncounted
+    /// packets.
     problems: Vec<Problem>,
 }
 
@@ -82,7 +84,8 @@ async fn refresh_loop(context: &mut Context, arguments: &Arguments) -> Result<Ou
     loop {
         let next = Instant::now() + REFRESH_INTERVAL;
         match (client.overview(&query).await, arguments.format) {
-            // The agent may be restarting.
+            // After the first snapshot, report errors but keep polling, because the agent may be
+            // restarting.
             (Err(error), _) if query.live => {
                 context.terminal.eprint_line(format!("overlay: {error}"))?
             }
@@ -111,7 +114,7 @@ async fn refresh_loop(context: &mut Context, arguments: &Arguments) -> Result<Ou
     }
 }
 
-/// Writes over the picture before. No mode of the terminal is changed, so that nothing is to be undone at the end.
+/// Redraws the screen in place. No terminal mode is changed, so nothing has to be restored on exit.
 fn draw(context: &mut Context, overview: &Overview) -> io::Result<()> {
     let size = rustix::termios::tcgetwinsize(io::stdout()).ok();
     let size = size.filter(|size| size.ws_row > 1 && size.ws_col > 1);
@@ -166,7 +169,8 @@ impl<'a> TopSnapshot<'a> {
     }
 }
 
-/// In so many lines and columns. Problems and hosts get a fifth of them each at most.
+/// Renders a snapshot for a screen of `lines` rows and `width` columns. The problem list and the
+/// host table each get at most a fifth of the rows.
 fn render(overview: &Overview, lines: usize, width: usize) -> String {
     let top = TopSnapshot::from_overview(overview);
     let max_section_lines = (lines / 5).max(1);
@@ -201,7 +205,7 @@ fn render(overview: &Overview, lines: usize, width: usize) -> String {
         .take(max_rows)
         .map(container_row)
         .collect();
-    // The figures take about 50 columns, and the three names share the rest.
+    // The other fields take about 50 columns. The three name columns share the remaining width.
     let name = (width.saturating_sub(50) / 3).max(9);
     for row in &mut rows {
         for column in [0, 1, 6] {
@@ -228,7 +232,8 @@ fn render(overview: &Overview, lines: usize, width: usize) -> String {
     }
 }
 
-/// With its end, where names often differ.
+/// Shortens `text` to `max_chars` by replacing its middle with an ellipsis. The end is kept because
+/// names often differ only there.
 fn ellipsize_middle(text: &str, max_chars: usize) -> String {
     let letters: Vec<char> = text.chars().collect();
     if letters.len() <= max_chars {

@@ -1,4 +1,5 @@
-//! How arguments are read. Each error names what was given and what to write instead.
+//! Parsers and validators for command-line values. Each error message explains what to write
+//! instead.
 
 use std::{
     collections::BTreeMap,
@@ -31,7 +32,7 @@ pub fn parse_address(text: &str) -> Result<IpAddr, String> {
         .map_err(|_| parse_error::INVALID_ADDRESS.to_owned())
 }
 
-/// An address with a port, or one alone and the port that is usual.
+/// Parses `ADDRESS` or `ADDRESS:PORT`. The port defaults to [`DEFAULT_PORT`].
 pub fn parse_listen_address(text: &str) -> Result<SocketAddr, String> {
     parse_socket_address(text).ok_or_else(|| {
         format!(
@@ -52,7 +53,7 @@ fn parse_socket_address(text: &str) -> Option<SocketAddr> {
         .or_else(|| Some(SocketAddr::new(bare.parse().ok()?, DEFAULT_PORT)))
 }
 
-/// Where a manager is: an address or a host name, with a port or without.
+/// A manager to contact, specified by IP address or by hostname.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ManagerTarget {
     Address(SocketAddr),
@@ -81,7 +82,8 @@ pub fn parse_manager(text: &str) -> Result<ManagerTarget, String> {
                 .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'))
     };
     let name = host.strip_suffix('.').unwrap_or(host);
-    // What ends in a number was meant to be an address (RFC 3696 section 2). Resolvers take hexadecimal ones, too.
+    // A name whose last label is numeric is a mistyped IP address (RFC 3696 section 2). Resolvers
+    // also interpret hexadecimal numbers as addresses.
     let numeric = name.rsplit('.').next().is_some_and(|last| {
         last.bytes().all(|b| b.is_ascii_digit()) || last.starts_with("0x") || last.starts_with("0X")
     });
@@ -92,7 +94,7 @@ pub fn parse_manager(text: &str) -> Result<ManagerTarget, String> {
 }
 
 impl ManagerTarget {
-    /// Its addresses, by the resolver of this host.
+    /// Returns the manager's socket addresses, looking up a hostname with the system resolver.
     pub async fn resolve(&self) -> Result<Vec<SocketAddr>, CliError> {
         match self {
             Self::Address(address) => Ok(vec![*address]),
@@ -120,7 +122,7 @@ pub fn parse_mac(text: &str) -> Result<MacAddr, String> {
         .map_err(|error: overlay_ebpf::abi::ParseMacAddrError| error.to_string())
 }
 
-/// `NET[,size=PREFIX]`.
+/// Parses an address pool in the form `NET[,size=PREFIX]`.
 pub fn parse_pool(text: &str) -> Result<SubnetPool, String> {
     let bad = || {
         "not a valid address pool: write NET or NET,size=PREFIX, such as 10.20.0.0/16,size=24 \
@@ -145,7 +147,7 @@ pub fn parse_pool(text: &str) -> Result<SubnetPool, String> {
     Ok(SubnetPool { net, prefix })
 }
 
-/// `KEY=VALUE`, or `KEY` alone.
+/// Parses `KEY=VALUE`, or a bare `KEY` with an empty value.
 pub fn parse_label(text: &str) -> Result<(String, String), String> {
     let (key, value) = text.split_once('=').unwrap_or((text, ""));
     check_label(key, value).map_err(|error| error.to_string())?;
@@ -170,7 +172,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
     })
 }
 
-/// How often keys rotate: 10 minutes to 7 days.
+/// Parses a key rotation interval, which must be between 10 minutes and 7 days.
 pub fn parse_rotation_interval(text: &str) -> Result<Duration, String> {
     let interval = parse_duration(text)?;
     let policy = RotationPolicy {
@@ -187,7 +189,8 @@ pub fn parse_rotation_interval(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Checks what a node says of itself, as the managers will.
+/// Checks a node's advertised addresses and listen port locally, with the same rules that the
+/// managers apply.
 pub fn validate_node_addresses(
     advertise: &[IpAddr],
     listen: Option<SocketAddr>,

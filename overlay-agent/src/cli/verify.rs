@@ -1,3 +1,6 @@
+//! `overlay dataplane verify`: loads each BPF program and prints the result of the kernel's
+//! verifier.
+
 use serde::Serialize;
 
 use super::{CliError, Outcome};
@@ -54,7 +57,7 @@ pub fn run(arguments: &Arguments) -> Result<Outcome, CliError> {
             ),
         }
     }
-    // With --json each line says its own verdict.
+    // With `--json`, always exit with status 0, because each line carries its own result.
     let any_rejected = lines.iter().any(|line| line.error.is_some());
     Ok(Outcome::success_if(!any_rejected || arguments.json))
 }

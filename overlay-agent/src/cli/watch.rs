@@ -1,3 +1,5 @@
+//! `overlay dataplane watch`: applies a data-plane file, then keeps running and repairs drift.
+
 use std::{
     future::pending,
     path::PathBuf,
@@ -28,7 +30,7 @@ pub async fn run(directories: Directories, arguments: &Arguments) -> Result<Outc
     let mut hangup = signal(SignalKind::hangup())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
-    // Before the first observation: what changes after it is heard of.
+    // Subscribe before the first scan of the kernel, so that no later change is missed.
     let mut monitor = NetlinkMonitor::open()?;
     let mut watch = DataPlaneWatcher::start(directories, arguments.file.clone())?;
 
@@ -40,10 +42,11 @@ pub async fn run(directories: Directories, arguments: &Arguments) -> Result<Outc
 
     let mut next_scan_at = Instant::now() + next_poll_delay(Duration::ZERO);
     let at = tokio::time::Instant::from_std;
-    // Between steps it has been seen already.
+    // A signal that arrived during a check has already set the stop flag.
     while !watch.stop.is_requested() {
         tokio::select! {
-            // The timers before the monitor: a flood of messages does not delay the check.
+            // Poll the timers before the monitor, so that a flood of netlink messages cannot delay
+            // the check.
             biased;
             _ = interrupt.recv() => break,
             _ = terminate.recv() => break,
@@ -80,7 +83,8 @@ struct DataPlaneWatcher {
     file: PathBuf,
     stop: StopSignal,
     reconciler: Reconciler,
-    /// To be settled once a check has come to its end.
+    /// Whether the stored [`DesiredRecord`] must still be marked as settled, which happens after
+    /// the next check that completes without failures.
     unsettled: bool,
 }
 
@@ -100,7 +104,8 @@ impl DataPlaneWatcher {
         })
     }
 
-    /// Reads the file again. One that makes no sense changes nothing.
+    /// Reloads the data-plane file. If the file is invalid, logs an error and keeps the current
+    /// desired state.
     fn reload(&mut self) -> Result<(), CliError> {
         let desired = match apply::read_desired(&self.file) {
             Ok(read) => read,
@@ -120,7 +125,7 @@ impl DataPlaneWatcher {
         Ok(())
     }
 
-    /// Observes everything, says what others changed, and repairs it.
+    /// Scans the kernel's state, logs any changes that other software made, and reverts them.
     async fn check(
         &mut self,
         scheduler: &mut CheckScheduler,

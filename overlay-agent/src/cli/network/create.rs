@@ -1,3 +1,5 @@
+//! `overlay network create`: translates Docker-compatible flags into a network creation request.
+
 use std::net::IpAddr;
 
 use anyhow::anyhow;
@@ -61,7 +63,8 @@ pub struct Arguments {
     #[arg(long = "constraint", value_name = "RULE")]
     rules: Vec<Rule>,
 
-    // What docker takes and this does not: refused in words.
+    // The remaining flags exist in `docker network create`. They are parsed here only so that
+    // unsupported uses get a helpful error message.
     #[arg(long, hide = true)]
     internal: bool,
     #[arg(long, hide = true)]
@@ -94,7 +97,7 @@ fn parse_driver(text: &str) -> Result<String, String> {
     }
 }
 
-/// Why a flag of docker is refused, if one is.
+/// Returns an error message if the arguments use a Docker flag in an unsupported way.
 fn unsupported_flag_error(arguments: &Arguments) -> Option<String> {
     let reject = |flag: &str, reason: &str| Some(format!("--{flag} is not supported: {reason}"));
     if arguments.internal {
@@ -145,7 +148,7 @@ fn unsupported_flag_error(arguments: &Arguments) -> Option<String> {
     None
 }
 
-/// What `--opt` says.
+/// Parses the `NAME[=VALUE]` arguments of `--opt`.
 fn parse_options(given: &[String]) -> Result<NetworkOptions, String> {
     NetworkOptions::parse(given.iter().map(|text| match text.split_once('=') {
         Some((name, value)) => (name, Some(value)),
@@ -153,7 +156,7 @@ fn parse_options(given: &[String]) -> Result<NetworkOptions, String> {
     }))
 }
 
-/// Gives each subnet its gateway and range: those within it.
+/// Assigns each gateway address and IP range to the subnet that contains it.
 fn build_subnet_specs(
     nets: &[IpNet],
     gateways: &[IpAddr],
@@ -195,7 +198,8 @@ fn build_subnet_specs(
     Ok(specs)
 }
 
-/// What the managers would refuse whatever their state is.
+/// Checks the request locally for errors that the managers would reject regardless of the cluster
+/// state.
 fn validate_request(request: &NetworkCreate) -> Result<(), CliError> {
     let mut families = Vec::new();
     for spec in &request.subnets {

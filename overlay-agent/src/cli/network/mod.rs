@@ -1,4 +1,4 @@
-//! `network`: the words and flags of `docker network`.
+//! `overlay network`: manages networks, with the same subcommands and flags as `docker network`.
 
 mod create;
 
@@ -122,7 +122,8 @@ pub struct PruneArguments {
     yes: bool,
 }
 
-/// A container as docker names one: here, its network namespace.
+/// Parses the `CONTAINER` argument, which identifies a network namespace by name, by `pid:PID` or
+/// by path.
 fn parse_netns(text: &str) -> Result<Netns, String> {
     if text.starts_with('/') || text.starts_with("./") {
         return Ok(Netns::Path(text.into()));
@@ -213,7 +214,7 @@ async fn ls(context: &mut Context, listing: &ListOptions) -> Result<Outcome, Cli
     )
 }
 
-/// The only one.
+/// The driver name shown for every network, because no other driver exists.
 const DRIVER: &str = "overlay";
 const SCOPE: &str = "cluster";
 

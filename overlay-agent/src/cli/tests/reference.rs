@@ -1,4 +1,5 @@
-//! The reference in `docs/reference/commands.md`, made of the definition of the command line.
+//! Generates `docs/reference/commands.md` from the clap definition, and checks that the file is up
+//! to date.
 
 use std::{fmt::Write as _, fs, path::PathBuf};
 
@@ -91,7 +92,9 @@ fn the_reference_lists_the_directory_options() {
 #[test]
 fn command_reference_is_up_to_date() {
     let document = fs::read_to_string(document_path()).unwrap();
-    let at = document.find(HEADING).expect("a reference");
+    let at = document
+        .find(HEADING)
+        .expect("the document has the generated section");
     assert!(
         document[at..] == generate_reference(),
         "docs/reference/commands.md is out of date: regenerate it with `cargo test -p \

@@ -1,4 +1,5 @@
-//! What earlier releases took, this one takes too: scripts, services and drivers go on using it.
+//! Checks that the command lines of earlier releases still parse, because scripts, service units
+//! and drivers depend on them.
 
 use std::{fs, path::Path};
 
@@ -7,7 +8,7 @@ use clap::error::ErrorKind;
 use super::super::command;
 use crate::daemon;
 
-/// The line with each choice of what stands in braces.
+/// Expands `{a,b}` alternatives into all combinations, like shell brace expansion.
 fn expand_braces(line: &str) -> Vec<String> {
     let braces = line
         .split_once('{')
@@ -21,7 +22,8 @@ fn expand_braces(line: &str) -> Vec<String> {
     }
 }
 
-/// Whether the program takes the line, up to where it asks for help, and names its variables there.
+/// Checks that `program` parses `line` with `--help` appended, and that the help text lists every
+/// environment variable that `line` sets.
 fn check_accepted(program: &clap::Command, line: &str) -> Result<(), String> {
     let words: Vec<&str> = line.split_whitespace().chain(["--help"]).collect();
     let name = program.get_name();
@@ -29,7 +31,7 @@ fn check_accepted(program: &clap::Command, line: &str) -> Result<(), String> {
     let error = program
         .clone()
         .try_get_matches_from(&words[at..])
-        .expect_err("help ends it");
+        .expect_err("`--help` stops parsing");
     if !matches!(
         error.kind(),
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion

@@ -1,4 +1,5 @@
-//! `overlay web`: serves the page on loopback, and passes its questions on to the agent with the rights of this process.
+//! `overlay web`: serves the web UI on the loopback interface, and forwards the UI's queries to the
+//! agent with this process's privileges.
 
 mod site;
 
@@ -19,7 +20,8 @@ pub struct Arguments {
 }
 
 pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome, CliError> {
-    // Who may not use the agent, or has no cluster, hears so here and not in the browser.
+    // Fail here instead of in the browser if the user cannot access the agent or this host is not
+    // in a cluster.
     context
         .client
         .within(status::STATUS_TIMEOUT)
@@ -46,7 +48,7 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
     let site = Arc::new(
         site.map_err(|error| anyhow!("failed to get random bytes from the kernel: {error}"))?,
     );
-    // From here on Ctrl-C is an ordinary end.
+    // Install the handler before printing the URL, so that Ctrl-C exits cleanly from then on.
     let mut interrupts = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::interrupt())?;
     context
         .terminal

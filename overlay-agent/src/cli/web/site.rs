@@ -1,4 +1,5 @@
-//! What stands below the secret path: the files of the page, and the two questions that it asks. Nothing can be changed.
+//! The HTTP handler of the web UI. It serves the static files and two read-only JSON endpoints,
+//! `overview` and `inventory`, all under a secret path prefix.
 
 use std::{sync::Arc, time::Duration};
 
@@ -23,7 +24,7 @@ macro_rules! files {
     };
 }
 
-/// Name, media type, content.
+/// The embedded static files, as (name, media type, content).
 const FILES: &[(&str, &str, &str)] = files! {
     "index.html": "text/html; charset=utf-8",
     "style.css": "text/css; charset=utf-8",
@@ -39,7 +40,8 @@ const FILES: &[(&str, &str, &str)] = files! {
     "words.js": JAVASCRIPT_MEDIA_TYPE,
 };
 
-/// The page loads nothing from elsewhere, runs no text as code, stands in no frame, and tells nobody its address.
+/// Response headers that prevent the web UI from loading third-party resources, evaluating strings
+/// as code, being framed, or leaking its secret URL as a referrer.
 const SECURITY_HEADERS: [(header::HeaderName, &str); 4] = [
     (
         header::CONTENT_SECURITY_POLICY,
@@ -51,7 +53,7 @@ const SECURITY_HEADERS: [(header::HeaderName, &str); 4] = [
     (header::CACHE_CONTROL, "no-store"),
 ];
 
-/// For the agent's answer.
+/// How long a request from the web UI waits for the agent's response.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub struct WebUi {
@@ -116,7 +118,8 @@ impl WebUi {
         }
     }
 
-    /// What changes seldom.
+    /// Fetches the networks, endpoints and services, which change much less often than the
+    /// overview.
     async fn inventory(&self) -> Result<impl Serialize, ClientError> {
         #[derive(Serialize)]
         struct Inventory<N, E, S> {
