@@ -2,11 +2,11 @@
 
 use anyhow::anyhow;
 
-use super::{Failure, Outcome};
+use super::{CliError, Outcome};
 use crate::kernel::host::Directories;
 
-pub async fn run(_: &Directories) -> Result<Outcome, Failure> {
-    Err(Failure::Host(anyhow!(
+pub async fn run(_: &Directories) -> Result<Outcome, CliError> {
+    Err(CliError::Runtime(anyhow!(
         "this `overlay` binary was built without the `aya-log` feature, which is required to \
          read BPF logs: run `cargo xtask build --log` to build the binary and the BPF programs \
          with logging"
