@@ -33,11 +33,11 @@ const FILES: &[(&str, &str, &str)] = files! {
     "cluster.js": JAVASCRIPT_MEDIA_TYPE,
     "details.js": JAVASCRIPT_MEDIA_TYPE,
     "dom.js": JAVASCRIPT_MEDIA_TYPE,
+    "feed.js": JAVASCRIPT_MEDIA_TYPE,
+    "format.js": JAVASCRIPT_MEDIA_TYPE,
     "layout.js": JAVASCRIPT_MEDIA_TYPE,
     "lists.js": JAVASCRIPT_MEDIA_TYPE,
     "map.js": JAVASCRIPT_MEDIA_TYPE,
-    "news.js": JAVASCRIPT_MEDIA_TYPE,
-    "words.js": JAVASCRIPT_MEDIA_TYPE,
 };
 
 /// Response headers that prevent the web UI from loading third-party resources, evaluating strings

@@ -2,10 +2,10 @@
 
 /** @import * as api from "./api.d.ts" */
 
-import { compare } from "./words.js";
+import { compareNames } from "./format.js";
 
 /**
- * @typedef {object} HostParts
+ * @typedef {object} DerivedHostFields
  * @property {string} id
  * @property {"good" | "warning" | "bad" | "silent"} state
  * @property {Container[]} containers
@@ -14,7 +14,7 @@ import { compare } from "./words.js";
  * @property {number} sent Bytes a second through its device, as `received`.
  * @property {number} received
  */
-/** @typedef {api.Host & HostParts} Host */
+/** @typedef {api.Host & DerivedHostFields} Host */
 
 /**
  * The data path between two hosts for one kind of networks.
@@ -39,7 +39,7 @@ import { compare } from "./words.js";
  * @property {number} rate
  */
 
-/** @typedef {ReturnType<typeof assemble>} Cluster */
+/** @typedef {ReturnType<typeof buildCluster>} Cluster */
 
 /**
  * What names a thing that can be selected.
@@ -53,23 +53,23 @@ export function id(...parts) {
  * @param {api.Overview} overview
  * @param {api.Inventory} inventory
  */
-export function assemble(overview, inventory) {
-  const sorted = overview.hosts.toSorted((a, b) => compare(a.name, b.name));
-  const hosts = new Map(sorted.map((told) => [told.name, host(told)]));
-  const lines = connect(hosts);
-  for (const host of hosts.values()) host.state = state(host);
+export function buildCluster(overview, inventory) {
+  const sorted = overview.hosts.toSorted((a, b) => compareNames(a.name, b.name));
+  const hosts = new Map(sorted.map((apiHost) => [apiHost.name, buildHost(apiHost)]));
+  const lines = buildLines(hosts);
+  for (const host of hosts.values()) host.state = hostState(host);
   const total = (/** @type {"other_links" | "other_containers"} */ key) =>
     sorted.reduce((sum, host) => sum + (host.report?.traffic?.[key] ?? 0), 0);
-  const unlisted = { links: total("other_links"), containers: total("other_containers") };
-  return { overview, inventory, unlisted, hosts, lines, containers: populate(hosts, inventory.endpoints) };
+  const omitted = { links: total("other_links"), containers: total("other_containers") };
+  return { overview, inventory, omitted, hosts, lines, containers: buildContainers(hosts, inventory.endpoints) };
 }
 
 /**
- * @param {api.Host} told
+ * @param {api.Host} apiHost
  * @returns {Host}
  */
-function host(told) {
-  const { report, silence, name } = told;
+function buildHost(apiHost) {
+  const { report, silence, name } = apiHost;
   const missed = report?.traffic?.missed_per_second;
   const uncounted = missed
     ? {
@@ -79,16 +79,16 @@ function host(told) {
       remedy: "",
     }
     : null;
-  const own = [...report?.problems ?? [], report?.load.limit, uncounted].flatMap((problem) =>
+  const ownProblems = [...report?.problems ?? [], report?.load.limit, uncounted].flatMap((problem) =>
     problem ? { ...problem, message: `${name}: ${problem.message}` } : []
   );
   return {
-    ...told,
+    ...apiHost,
     id: id("host", name),
     state: "good",
     containers: [],
     lines: [],
-    problems: silence ? [silence] : own,
+    problems: silence ? [silence] : ownProblems,
     sent: report?.load.device?.sent_bytes_per_second ?? 0,
     received: report?.load.device?.received_bytes_per_second ?? 0,
   };
@@ -99,15 +99,15 @@ function host(told) {
  * @param {Host} host
  * @returns {Host["state"]}
  */
-function state({ silence, problems, lines }) {
+function hostState({ silence, problems, lines }) {
   if (silence) return silence.severity === "warning" ? "warning" : "silent";
-  const isCut = lines.some((line) => line.state === "blocked" && line.ends.every((end) => end.report));
-  if (isCut || problems.some((problem) => problem.severity !== "warning")) return "bad";
+  const hasBlockedPath = lines.some((line) => line.state === "blocked" && line.ends.every((end) => end.report));
+  if (hasBlockedPath || problems.some((problem) => problem.severity !== "warning")) return "bad";
   return problems.length ? "warning" : "good";
 }
 
 /** @param {Map<string, Host>} hosts */
-function connect(hosts) {
+function buildLines(hosts) {
   /** @type {Map<string, Line>} */
   const lines = new Map();
   for (const host of hosts.values()) {
@@ -139,13 +139,16 @@ function connect(hosts) {
  * @param {Map<string, Host>} hosts
  * @param {api.Endpoint[]} endpoints
  */
-function populate(hosts, endpoints) {
+function buildContainers(hosts, endpoints) {
   /** @type {Map<string, Container>} */
   const containers = new Map();
-  const find = (/** @type {Host} */ host, /** @type {{ network: string, name: string }} */ { network, name }) => {
+  const getOrCreate = (
+    /** @type {Host} */ host,
+    /** @type {{ network: string, name: string }} */ { network, name },
+  ) => {
     const key = id("container", host.name, network, name);
-    const known = containers.get(key);
-    if (known) return known;
+    const existing = containers.get(key);
+    if (existing) return existing;
     /** @type {Container} */
     const container = { id: key, name, network, host, rate: 0 };
     containers.set(key, container);
@@ -155,12 +158,12 @@ function populate(hosts, endpoints) {
   for (const endpoint of endpoints) {
     const host = hosts.get(endpoint.node);
     const name = endpoint.name || endpoint.addresses[0];
-    if (host && !endpoint.gateway) find(host, { network: endpoint.network, name }).endpoint = endpoint;
+    if (host && !endpoint.gateway) getOrCreate(host, { network: endpoint.network, name }).endpoint = endpoint;
   }
   for (const host of hosts.values()) {
     for (const traffic of host.report?.traffic?.containers ?? []) {
       const { sent_bytes, received_bytes } = traffic.per_second;
-      Object.assign(find(host, traffic), { traffic, rate: sent_bytes + received_bytes });
+      Object.assign(getOrCreate(host, traffic), { traffic, rate: sent_bytes + received_bytes });
     }
   }
   return containers;
@@ -170,7 +173,7 @@ function populate(hosts, endpoints) {
  * Why lines are blocked, as the first end says that knows.
  * @param {Iterable<Line>} lines
  */
-export function blockages(lines) {
+export function blockedPathProblems(lines) {
   return [...lines].flatMap((line) => line.links.find((link) => link?.blocked)?.blocked ?? []);
 }
 
@@ -179,7 +182,7 @@ export function blockages(lines) {
  * @template {{ rate: number }} T
  * @param {Iterable<T>} items
  */
-export function fastest(items) {
+export function sortByRate(items) {
   return [...items].sort((a, b) => b.rate - a.rate);
 }
 
@@ -188,9 +191,11 @@ export function fastest(items) {
  * @param {string} search
  * @param {string[]} texts
  */
-export function matches(search, texts) {
+export function matchesSearch(search, texts) {
   if (!search) return true;
   const text = texts.join(" ").toLowerCase();
-  const rest = text.replaceAll("unencrypted", "");
-  return search.toLowerCase().split(/\s+/).every((word) => ("encrypted".startsWith(word) ? rest : text).includes(word));
+  const withoutUnencrypted = text.replaceAll("unencrypted", "");
+  return search.toLowerCase().split(/\s+/).every((word) =>
+    ("encrypted".startsWith(word) ? withoutUnencrypted : text).includes(word)
+  );
 }

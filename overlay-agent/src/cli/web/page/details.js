@@ -2,23 +2,23 @@
 
 /** @import * as api from "./api.d.ts" */
 /** @import { Cluster, Container, Host, Line } from "./cluster.js" */
-/** @import { Content } from "./shapes.d.ts" */
+/** @import { Content } from "./vnode.d.ts" */
 /** @import { Bundle, Scene } from "./layout.js" */
-/** @import { Item } from "./news.js" */
+/** @import { FeedItem } from "./feed.js" */
 
-import { blockages, fastest, id } from "./cluster.js";
+import { blockedPathProblems, id, sortByRate } from "./cluster.js";
 import { h } from "./dom.js";
-import * as words from "./words.js";
-import { count, latency, NONE, percent, rate, stateName } from "./words.js";
+import * as format from "./format.js";
+import { formatLatency, formatPercent, formatRate, NONE, pluralize, stateName } from "./format.js";
 
 /** Items of each list in the panel. */
-const FEW = 8;
+const MAX_LIST_ITEMS = 8;
 
 /** @param {Cluster} cluster */
-export function summary({ overview, hosts, lines, containers }) {
+export function renderSummary({ overview, hosts, lines, containers }) {
   const all = [...hosts.values()];
-  const silent = all.filter((host) => host.state === "silent");
-  const answering = all.filter((host) => host.report).length;
+  const unresponsive = all.filter((host) => host.state === "silent");
+  const responding = all.filter((host) => host.report).length;
   const blocked = [...lines.values()].filter((line) => line.state === "blocked").length;
   const total = (/** @type {"encrypted" | "plain"} */ kind) =>
     all.reduce((sum, host) => sum + (host.report?.traffic?.[`${kind}_bytes_per_second`] ?? 0), 0);
@@ -26,7 +26,7 @@ export function summary({ overview, hosts, lines, containers }) {
   const isPlain = plain.length > 0 || all.some((host) => host.report?.plain_networks);
   const { epoch } = overview;
   const isRotating = ["staging", "activated"].includes(epoch.phase);
-  const limited = hosts.get(overview.bottleneck ?? "");
+  const bottleneckHost = hosts.get(overview.bottleneck ?? "");
   /** @type {(name: string, tone: string, value: string, note: string, select?: string) => Content} */
   const tile = (name, tone, value, note, select) =>
     h(
@@ -39,43 +39,46 @@ export function summary({ overview, hosts, lines, containers }) {
   return [
     tile(
       "Cluster",
-      silent.length ? "bad" : "good",
-      `${answering.toLocaleString("en")} of ${count(all.length, "host")}`,
-      silent.length
-        ? `no response from ${silent.map((host) => host.name).join(", ")}`
-        : count(containers.size, "container"),
-      silent[0]?.id,
+      unresponsive.length ? "bad" : "good",
+      `${responding.toLocaleString("en")} of ${pluralize(all.length, "host")}`,
+      unresponsive.length
+        ? `no response from ${unresponsive.map((host) => host.name).join(", ")}`
+        : pluralize(containers.size, "container"),
+      unresponsive[0]?.id,
     ),
     tile(
       "Traffic",
       blocked ? "bad" : "good",
-      rate(total("encrypted") + total("plain")),
-      blocked ? `${count(blocked, "path")} blocked` : "between hosts; no blocked paths",
+      formatRate(total("encrypted") + total("plain")),
+      blocked ? `${pluralize(blocked, "path")} blocked` : "between hosts; no blocked paths",
     ),
     tile(
       "Encryption",
       isPlain || egress.length ? "warning" : "good",
       isPlain
-        ? plain.length ? count(plain.length, "unencrypted network") : "unencrypted networks"
+        ? plain.length ? pluralize(plain.length, "unencrypted network") : "unencrypted networks"
         : "all networks encrypted",
       [
-        isPlain && `${rate(total("plain"))} unencrypted: ${plain.join(", ") || "see a manager for the network names"}`,
+        isPlain &&
+        `${formatRate(total("plain"))} unencrypted: ${plain.join(", ") || "see a manager for the network names"}`,
         egress.length > 0 && `unencrypted egress: ${egress.join(", ")}`,
       ].filter(Boolean).join("; ") || "no cleartext between hosts",
     ),
     tile(
       "Keys",
       isRotating ? "neutral" : "good",
-      isRotating ? `rotating: ${epoch.phase}` : `${words.duration(epoch.age_seconds)} old`,
-      `epoch ${epoch.number}, next rotation in ${words.duration(words.between(overview.time, epoch.next_rotation))}`,
+      isRotating ? `rotating: ${epoch.phase}` : `${format.formatDuration(epoch.age_seconds)} old`,
+      `epoch ${epoch.number}, next rotation in ${
+        format.formatDuration(format.secondsBetween(overview.time, epoch.next_rotation))
+      }`,
     ),
     tile(
       "Bottleneck",
-      limited ? "warning" : "good",
-      limited?.name ?? "none",
-      limited?.report?.load.limit?.message ??
-        (answering < all.length ? "among the hosts that respond" : "no host is at a limit"),
-      limited?.id,
+      bottleneckHost ? "warning" : "good",
+      bottleneckHost?.name ?? "none",
+      bottleneckHost?.report?.load.limit?.message ??
+        (responding < all.length ? "among the hosts that respond" : "no host is at a limit"),
+      bottleneckHost?.id,
     ),
   ];
 }
@@ -84,10 +87,10 @@ export function summary({ overview, hosts, lines, containers }) {
  * @param {Cluster} cluster
  * @param {Scene} scene
  * @param {string} selected
- * @param {Item[]} news
+ * @param {FeedItem[]} feed
  */
-export function details(cluster, scene, selected, news) {
-  if (!selected) return ofCluster(cluster, news);
+export function renderDetails(cluster, scene, selected, feed) {
+  if (!selected) return clusterPanel(cluster, feed);
   const [kind, name] = JSON.parse(selected);
   const host = kind === "host" && cluster.hosts.get(name);
   const line = cluster.lines.get(selected);
@@ -99,8 +102,9 @@ export function details(cluster, scene, selected, news) {
       { type: "button", class: "close", "data-select": "", "aria-label": "Close", title: "Close (Esc)" },
       "✕",
     ),
-    host && ofHost(cluster, host) || line && ofLine(cluster, line) || container && ofContainer(cluster, container) ||
-    bundle && ofBundle(cluster, bundle) ||
+    host && hostPanel(cluster, host) || line && linePanel(cluster, line) ||
+    container && containerPanel(cluster, container) ||
+    bundle && bundlePanel(cluster, bundle) ||
     title(
       "Not found",
       "neutral",
@@ -111,12 +115,12 @@ export function details(cluster, scene, selected, news) {
 
 /**
  * @param {Cluster} cluster
- * @param {Item[]} news
+ * @param {FeedItem[]} feed
  */
-function ofCluster({ hosts, lines, overview }, news) {
+function clusterPanel({ hosts, lines, overview }, feed) {
   const all = [...hosts.values()].sort((a, b) => +!b.report - +!a.report);
-  const cut = [...lines.values()].filter((line) => line.ends.every((end) => end.state !== "silent"));
-  const problems = [...all.flatMap((host) => host.problems), ...blockages(cut)];
+  const responsiveLines = [...lines.values()].filter((line) => line.ends.every((end) => end.state !== "silent"));
+  const problems = [...all.flatMap((host) => host.problems), ...blockedPathProblems(responsiveLines)];
   const { hidden } = overview.networks;
   if (hidden.length) {
     const message = `This host is a worker, so other hosts do not report these networks to it: ${hidden.join(", ")}`;
@@ -124,13 +128,16 @@ function ofCluster({ hosts, lines, overview }, news) {
   }
   return [
     title(
-      problems.length ? count(problems.length, "problem") : "No problems",
+      problems.length ? pluralize(problems.length, "problem") : "No problems",
       problems.some((it) => it.severity !== "warning") ? "bad" : problems.length ? "warning" : "good",
       `As seen from ${overview.node}. Select a host, a line or a container for details.`,
     ),
-    advice(problems.sort((a, b) => +(a.severity === "warning") - +(b.severity === "warning")), false),
-    section("Busiest paths", fastest(lines.values()).filter((line) => line.rate).slice(0, 3).map((it) => lineItem(it))),
-    section("Recent events", news.map(({ time, text, tone }) => timed(time, text, tone))),
+    problemSection(problems.sort((a, b) => +(a.severity === "warning") - +(b.severity === "warning")), false),
+    section(
+      "Busiest paths",
+      sortByRate(lines.values()).filter((line) => line.rate).slice(0, 3).map((it) => lineItem(it)),
+    ),
+    section("Recent events", feed.map(({ time, text, tone }) => eventItem(time, text, tone))),
   ];
 }
 
@@ -138,33 +145,37 @@ function ofCluster({ hosts, lines, overview }, news) {
  * @param {Cluster} cluster
  * @param {Host} host
  */
-function ofHost({ overview }, host) {
+function hostPanel({ overview }, host) {
   const { report } = host;
   const device = report?.load.device;
   const speed = device?.speed_megabits;
-  const lines = fastest(host.lines).sort((a, b) => +(b.state === "blocked") - +(a.state === "blocked"));
+  const lines = sortByRate(host.lines).sort((a, b) => +(b.state === "blocked") - +(a.state === "blocked"));
   return [
     title(host.name, host.state, `${host.role}, version ${host.software}, ${host.address}`),
-    advice([...host.problems, ...report ? blockages(host.lines) : []]),
-    facts({
-      "Last seen": words.lastSeen(host, overview.time),
-      Sent: device && rate(host.sent),
-      Received: device && rate(host.received),
-      "Link usage": device && (speed ? meter(device.used_percent, ` of ${rate(speed * 125_000)}`) : "speed unknown"),
+    problemSection([...host.problems, ...report ? blockedPathProblems(host.lines) : []]),
+    propertyList({
+      "Last seen": format.lastSeen(host, overview.time),
+      Sent: device && formatRate(host.sent),
+      Received: device && formatRate(host.received),
+      "Link usage": device &&
+        (speed ? meter(device.used_percent, ` of ${formatRate(speed * 125_000)}`) : "speed unknown"),
       "Soft interrupts": report && meter(report.load.soft_interrupts_percent, " of one CPU"),
       "Queue drops": device && `${device.dropped_per_second}/s on ${device.name}`,
-      Keys: report && (report.epoch === overview.epoch.number ? words.keys(overview) : `epoch ${report.epoch}`),
-      Labels: words.labels(host.labels),
+      Keys: report &&
+        (report.epoch === overview.epoch.number ? format.describeKeys(overview) : `epoch ${report.epoch}`),
+      Labels: format.formatLabels(host.labels),
     }),
     section("Paths", lines.map((line) => lineItem(line, host))),
-    overview.hosts.length > FEW && lines.length > 0 &&
+    overview.hosts.length > MAX_LIST_ITEMS && lines.length > 0 &&
     h("button", { type: "button", class: "action", "data-open": host.id }, "Show this host and its busiest peers"),
     section(
       "Containers",
-      fastest(host.containers).map((it) => item(it.id, it.name, it.rate ? rate(it.rate) : "idle", it.network)),
+      sortByRate(host.containers).map((it) =>
+        listItem(it.id, it.name, it.rate ? formatRate(it.rate) : "idle", it.network)
+      ),
     ),
-    report?.traffic && drops(report.traffic.dropped, report.traffic.drops),
-    events(report?.events ?? []),
+    report?.traffic && dropSection(report.traffic.dropped, report.traffic.drops),
+    eventSection(report?.events ?? []),
   ];
 }
 
@@ -172,20 +183,20 @@ function ofHost({ overview }, host) {
  * @param {Cluster} cluster
  * @param {Line} line
  */
-function ofLine({ overview }, line) {
+function linePanel({ overview }, line) {
   const { ends, network } = line;
   const links = line.links.flatMap((link) => link ?? []);
   const isEnd = (/** @type {api.Party} */ party) => ends.some((end) => end.name === party.node);
   const isBetween = (/** @type {api.Flow} */ { client, server }) =>
     isEnd(client) && isEnd(server) && client.node !== server.node;
-  const talks = ends[0].containers.flatMap((container) =>
+  const containerPairs = ends[0].containers.flatMap((container) =>
     (container.traffic?.partners ?? []).filter((it) => it.node === ends[1].name && it.encryption === network).map((
       it,
     ) => (
       { container, name: it.name, rate: it.per_second.sent_bytes + it.per_second.received_bytes }
     ))
   );
-  const concerns = (/** @type {api.Event} */ event, /** @type {number} */ end) =>
+  const isRelevant = (/** @type {api.Event} */ event, /** @type {number} */ end) =>
     event.kind !== "service" && isAboutNode(event, ends[1 - end].name) ||
     event.kind === "keys" && network === "encrypted" && !end;
   const plain = {
@@ -199,19 +210,25 @@ function ofLine({ overview }, line) {
       line.state,
       `${line.state === "blocked" ? "blocked: " : ""}${stateName(network)} networks`,
     ),
-    advice([...ends.flatMap((end) => end.silence ?? []), ...blockages([line]), ...network === "plain" ? [plain] : []]),
-    facts({
-      [`To ${ends[1].name}`]: rate(line.rates[0]),
-      [`To ${ends[0].name}`]: rate(line.rates[1]),
-      ...probed(links),
-      Keys: network === "plain" || links.some((link) => link.closed) ? "none" : words.keys(overview),
+    problemSection([
+      ...ends.flatMap((end) => end.silence ?? []),
+      ...blockedPathProblems([line]),
+      ...network === "plain" ? [plain] : [],
+    ]),
+    propertyList({
+      [`To ${ends[1].name}`]: formatRate(line.rates[0]),
+      [`To ${ends[0].name}`]: formatRate(line.rates[1]),
+      ...worstLinkStats(links),
+      Keys: network === "plain" || links.some((link) => link.closed) ? "none" : format.describeKeys(overview),
     }),
     section(
       "Traffic between containers",
-      fastest(talks).map((it) => item(it.container.id, `${it.container.name} ↔ ${it.name}`, rate(it.rate))),
+      sortByRate(containerPairs).map((it) =>
+        listItem(it.container.id, `${it.container.name} ↔ ${it.name}`, formatRate(it.rate))
+      ),
     ),
-    drops(ends.flatMap((end) => end.report?.traffic?.dropped ?? []).filter(isBetween), []),
-    events(ends.flatMap((end, number) => end.report?.events.filter((event) => concerns(event, number)) ?? [])),
+    dropSection(ends.flatMap((end) => end.report?.traffic?.dropped ?? []).filter(isBetween), []),
+    eventSection(ends.flatMap((end, number) => end.report?.events.filter((event) => isRelevant(event, number)) ?? [])),
   ];
 }
 
@@ -219,7 +236,7 @@ function ofLine({ overview }, line) {
  * @param {Cluster} cluster
  * @param {Bundle} bundle
  */
-function ofBundle({ overview, unlisted }, { ends, state, lines, rate: total }) {
+function bundlePanel({ overview, omitted }, { ends, state, lines, rate: total }) {
   const links = lines.flatMap((line) => line.links).flatMap((link) => link ?? []);
   const sides = ends.map((end) => new Set(end.hosts.map((host) => host.name)));
   const isBetween = (/** @type {api.Flow} */ { client, server }) =>
@@ -227,16 +244,16 @@ function ofBundle({ overview, unlisted }, { ends, state, lines, rate: total }) {
   const hosts = [...new Set(lines.flatMap((line) => line.ends))];
   const all = hosts.flatMap((host) => host.report?.events ?? []);
   return [
-    title(`${ends[0].name} and ${ends[1].name}`, state, `${count(lines.length, "path")}, ${stateName(state)}`),
-    advice(blockages(lines)),
-    facts({
-      Rate: `${unlisted.links ? "at least " : ""}${rate(total)}`,
-      ...probed(links),
-      Keys: lines.some((line) => line.network === "encrypted") ? words.keys(overview) : "none",
+    title(`${ends[0].name} and ${ends[1].name}`, state, `${pluralize(lines.length, "path")}, ${stateName(state)}`),
+    problemSection(blockedPathProblems(lines)),
+    propertyList({
+      Rate: `${omitted.links ? "at least " : ""}${formatRate(total)}`,
+      ...worstLinkStats(links),
+      Keys: lines.some((line) => line.network === "encrypted") ? format.describeKeys(overview) : "none",
     }),
-    section("Paths", fastest(lines).map((line) => lineItem(line))),
-    drops(hosts.flatMap((host) => host.report?.traffic?.dropped ?? []).filter(isBetween), []),
-    events([...new Map(all.map((event) => [occurrence(event), event])).values()]),
+    section("Paths", sortByRate(lines).map((line) => lineItem(line))),
+    dropSection(hosts.flatMap((host) => host.report?.traffic?.dropped ?? []).filter(isBetween), []),
+    eventSection([...new Map(all.map((event) => [deduplicationKey(event), event])).values()]),
   ];
 }
 
@@ -244,13 +261,13 @@ function ofBundle({ overview, unlisted }, { ends, state, lines, rate: total }) {
  * The worst that any of the links says.
  * @param {api.Link[]} links
  */
-function probed(links) {
+function worstLinkStats(links) {
   const sorted = (/** @type {"latency_microseconds" | "loss_percent" | "mtu"} */ key) =>
     links.flatMap((link) => link[key] ?? []).sort((a, b) => a - b);
   const [mtu] = sorted("mtu");
   return {
-    Latency: latency(sorted("latency_microseconds").at(-1)),
-    Loss: percent(sorted("loss_percent").at(-1)),
+    Latency: formatLatency(sorted("latency_microseconds").at(-1)),
+    Loss: formatPercent(sorted("loss_percent").at(-1)),
     MTU: mtu ? `${mtu} bytes` : NONE,
     Retransmits: `${links.reduce((sum, link) => sum + link.per_second.retransmits, 0)}/s`,
   };
@@ -260,7 +277,7 @@ function probed(links) {
  * @param {Cluster} cluster
  * @param {Container} container
  */
-function ofContainer({ overview, inventory }, { name, network, host, endpoint, traffic }) {
+function containerPanel({ overview, inventory }, { name, network, host, endpoint, traffic }) {
   const isEncrypted = inventory.networks.find((it) => it.name === network)?.encrypted;
   const kind = isEncrypted ? "encrypted" : "plain";
   const partners = traffic?.partners ?? [];
@@ -272,34 +289,34 @@ function ofContainer({ overview, inventory }, { name, network, host, endpoint, t
     it.network === network && [it.client, it.server].some(isOwn)
   );
   const partner = (/** @type {api.Partner} */ it) =>
-    item(
+    listItem(
       it.node && id("container", it.node, network, it.name),
       it.service ? `${it.name} via ${it.service}` : it.name,
-      rate(it.per_second.sent_bytes + it.per_second.received_bytes),
+      formatRate(it.per_second.sent_bytes + it.per_second.received_bytes),
       [
         it.node,
         stateName(it.encryption),
-        it.round_trip_microseconds && `${latency(it.round_trip_microseconds)} round trip`,
+        it.round_trip_microseconds && `${formatLatency(it.round_trip_microseconds)} round trip`,
       ]
         .filter(Boolean).join(" · "),
     );
-  const fault = endpoint?.problem ? [{ severity: "error", message: endpoint.problem, remedy: "" }] : [];
+  const endpointProblems = endpoint?.problem ? [{ severity: "error", message: endpoint.problem, remedy: "" }] : [];
   return [
     title(name, kind, `in ${network}, ${isEncrypted ? "an encrypted" : "an unencrypted"} network`),
-    advice([...fault, ...host.silence ? [host.silence] : [], ...blockages(lines)]),
-    facts({
+    problemSection([...endpointProblems, ...host.silence ? [host.silence] : [], ...blockedPathProblems(lines)]),
+    propertyList({
       Host: h("button", { type: "button", "data-select": host.id }, host.name),
       Addresses: endpoint?.addresses.join(", "),
-      Sent: rate(traffic?.per_second.sent_bytes ?? 0),
-      Received: rate(traffic?.per_second.received_bytes ?? 0),
+      Sent: formatRate(traffic?.per_second.sent_bytes ?? 0),
+      Received: formatRate(traffic?.per_second.received_bytes ?? 0),
       Retransmits: `${traffic?.per_second.retransmits ?? 0}/s`,
-      Keys: isEncrypted ? words.keys(overview) : "none",
-      Labels: endpoint && words.labels(endpoint.labels),
+      Keys: isEncrypted ? format.describeKeys(overview) : "none",
+      Labels: endpoint && format.formatLabels(endpoint.labels),
     }),
     section("Talks to", partners.map(partner), traffic?.other_partners),
     section("Paths used", lines.map((line) => lineItem(line, host))),
-    drops(dropped ?? [], []),
-    events(host.report?.events.filter((it) => it.name === name || it.attributes.endpoint === name) ?? []),
+    dropSection(dropped ?? [], []),
+    eventSection(host.report?.events.filter((it) => it.name === name || it.attributes.endpoint === name) ?? []),
   ];
 }
 
@@ -307,12 +324,15 @@ function ofContainer({ overview, inventory }, { name, network, host, endpoint, t
 const title = (name, tone, note) => [h("h2", { class: `tone ${tone}` }, name), h("p", { class: "faint" }, note)];
 
 /** @type {(value: number | null, note: string) => Content} */
-const meter = (value, note) => [h("meter", { min: 0, max: 100, high: 80, optimum: 0, value }), percent(value), note];
+const meter = (
+  value,
+  note,
+) => [h("meter", { min: 0, max: 100, high: 80, optimum: 0, value }), formatPercent(value), note];
 
 /** @param {Record<string, Content>} all those without a value are left out */
-function facts(all) {
-  const known = Object.entries(all).filter(([, value]) => value);
-  return h("dl", {}, known.map(([name, value]) => [h("dt", {}, name), h("dd", {}, value)]));
+function propertyList(all) {
+  const present = Object.entries(all).filter(([, value]) => value);
+  return h("dl", {}, present.map(([name, value]) => [h("dt", {}, name), h("dd", {}, value)]));
 }
 
 /**
@@ -321,45 +341,50 @@ function facts(all) {
  * @param {number} others that are not among them
  */
 function section(name, items, others = 0) {
-  const more = Math.max(0, items.length - FEW) + others;
+  const more = Math.max(0, items.length - MAX_LIST_ITEMS) + others;
   return items.length > 0 && h(
     "section",
     { key: name },
     h("h3", {}, name),
-    h("ul", {}, items.slice(0, FEW), more > 0 && h("li", { class: "faint" }, `and ${more.toLocaleString("en")} more`)),
+    h(
+      "ul",
+      {},
+      items.slice(0, MAX_LIST_ITEMS),
+      more > 0 && h("li", { class: "faint" }, `and ${more.toLocaleString("en")} more`),
+    ),
   );
 }
 
 /**
  * @param {api.Problem[]} problems
- * @param {boolean} saysNothing whether to say so if there is nothing to do
+ * @param {boolean} showsPlaceholder whether to say so if there is nothing to do
  */
-function advice(problems, saysNothing = true) {
-  const commands = (/** @type {string} */ text) =>
+function problemSection(problems, showsPlaceholder = true) {
+  const highlightCode = (/** @type {string} */ text) =>
     text.split("`").map((part, number) => number % 2 ? h("code", {}, part) : part);
   const items = problems.map(({ severity, message, remedy }) =>
     h(
       "li",
       { class: `advice ${severity === "warning" ? "warning" : "bad"}` },
-      h("strong", {}, commands(message)),
-      remedy && h("p", {}, commands(remedy)),
+      h("strong", {}, highlightCode(message)),
+      remedy && h("p", {}, highlightCode(remedy)),
     )
   );
-  return section("Problems", items.length || !saysNothing ? items : [h("li", { class: "faint" }, "None.")]);
+  return section("Problems", items.length || !showsPlaceholder ? items : [h("li", { class: "faint" }, "None.")]);
 }
 
 /**
  * @param {string | null} select
  * @param {Content} name
- * @param {string} figure
+ * @param {string} value
  * @param {string} [note]
  */
-function item(select, name, figure, note) {
+function listItem(select, name, value, note) {
   return h(
     "li",
     { key: select, class: "item" },
     select ? h("button", { type: "button", "data-select": select }, name) : h("span", {}, name),
-    h("span", { class: "figure" }, figure),
+    h("span", { class: "figure" }, value),
     note && h("span", { class: "faint" }, note),
   );
 }
@@ -371,30 +396,30 @@ function item(select, name, figure, note) {
 function lineItem(line, from) {
   const name = line.ends.filter((end) => end !== from).map((end) => end.name).join(" ↔ ");
   const link = line.links[from === line.ends[1] ? 1 : 0] ?? line.links.find(Boolean);
-  const figures = [
-    latency(link?.latency_microseconds),
-    `loss ${percent(link?.loss_percent)}`,
+  const stats = [
+    formatLatency(link?.latency_microseconds),
+    `loss ${formatPercent(link?.loss_percent)}`,
     `MTU ${link?.mtu ?? NONE}`,
   ];
-  const note = [stateName(line.state), ...line.state === "blocked" ? [] : figures].join(" · ");
-  return item(line.id, h("span", { class: `tone ${line.state}` }, name), rate(line.rate), note);
+  const note = [stateName(line.state), ...line.state === "blocked" ? [] : stats].join(" · ");
+  return listItem(line.id, h("span", { class: `tone ${line.state}` }, name), formatRate(line.rate), note);
 }
 
 /**
  * @param {api.Flow[]} flows
  * @param {api.Drop[]} counted
  */
-function drops(flows, counted) {
+function dropSection(flows, counted) {
   const items = [
     ...flows.map((it) =>
-      item(null, it.drop?.text, count(it.client.dropped + it.server.dropped, "packet"), words.parties(it))
+      listItem(null, it.drop?.text, pluralize(it.client.dropped + it.server.dropped, "packet"), format.describeFlow(it))
     ),
     ...counted.map((it) =>
-      item(
+      listItem(
         null,
         it.text,
-        count(it.lately ?? it.packets, "packet"),
-        `${words.place(it.direction)}, in the last hour`,
+        pluralize(it.lately ?? it.packets, "packet"),
+        `${format.describeDropLocation(it.direction)}, in the last hour`,
       )
     ),
   ];
@@ -402,14 +427,14 @@ function drops(flows, counted) {
 }
 
 /** @param {api.Event[]} all */
-function events(all) {
-  const newest = all.toSorted((a, b) => Date.parse(b.time) - Date.parse(a.time)).slice(0, FEW);
-  const items = newest.map((event) => timed(event.time, words.sentence(event), "neutral"));
+function eventSection(all) {
+  const newest = all.toSorted((a, b) => Date.parse(b.time) - Date.parse(a.time)).slice(0, MAX_LIST_ITEMS);
+  const items = newest.map((event) => eventItem(event.time, format.describeEvent(event), "neutral"));
   return section("Recent events", items.length ? items : [h("li", { class: "faint" }, "None.")]);
 }
 
 /** @type {(time: string, text: string, tone: string) => Content} */
-const timed = (time, text, tone) =>
+const eventItem = (time, text, tone) =>
   h(
     "li",
     { class: `event ${tone}` },
@@ -430,6 +455,6 @@ function isAboutNode({ kind, name, subjects = [] }, node) {
  * A key that is equal for the events by which several hosts report one change.
  * @param {api.Event} event
  */
-function occurrence({ kind, action, name, attributes }) {
+function deduplicationKey({ kind, action, name, attributes }) {
   return JSON.stringify([kind, action, name, attributes.network, attributes.endpoint, attributes.state]);
 }

@@ -1,34 +1,34 @@
 // Makes the document equal to a description of it. Elements that stay keep their focus, and text is never read as markup.
 
-/** @import { Attributes, Content, Shape } from "./shapes.d.ts" */
+/** @import { Attributes, Content, VNode } from "./vnode.d.ts" */
 
-const SVG = "http://www.w3.org/2000/svg";
+const SVG_NAMESPACE = "http://www.w3.org/2000/svg";
 /** What would show text in another order than it has, or not at all. */
-const CONTROLS = /[\p{Cc}\p{Bidi_Control}]/gu;
+const CONTROL_CHARACTERS = /[\p{Cc}\p{Bidi_Control}]/gu;
 
-/** @type {WeakMap<Node, Shape>} */
-const shapes = new WeakMap();
+/** @type {WeakMap<Node, VNode>} */
+const vnodes = new WeakMap();
 
 /**
  * An element. Its attribute `key` tells it from its siblings when their order changes.
  * @param {string} tag
  * @param {Attributes} attributes
  * @param {Content[]} children
- * @returns {Shape}
+ * @returns {VNode}
  */
 export function h(tag, attributes = {}, ...children) {
-  return { tag, attributes, children: flat(children, []) };
+  return { tag, attributes, children: flatten(children, []) };
 }
 
 /**
  * @param {Content} content
- * @param {(Shape | string)[]} into
+ * @param {(VNode | string)[]} into
  */
-function flat(content, into) {
+function flatten(content, into) {
   if (Array.isArray(content)) {
-    for (const part of content) flat(part, into);
+    for (const part of content) flatten(part, into);
   } else if (typeof content === "string" || typeof content === "number") {
-    into.push(visible(String(content)));
+    into.push(escapeControls(String(content)));
   } else if (content) {
     into.push(content);
   }
@@ -36,17 +36,17 @@ function flat(content, into) {
 }
 
 /** @param {string} text */
-function visible(text) {
-  return text.replace(CONTROLS, (found) => `\\u${found.charCodeAt(0).toString(16).padStart(4, "0")}`);
+function escapeControls(text) {
+  return text.replace(CONTROL_CHARACTERS, (found) => `\\u${found.charCodeAt(0).toString(16).padStart(4, "0")}`);
 }
 
 /**
  * @param {Element} parent
  * @param {Content} content
  */
-export function show(parent, content) {
+export function render(parent, content) {
   const focused = document.activeElement;
-  patch(parent, flat(content, []));
+  patch(parent, flatten(content, []));
   // An element that is moved loses it.
   if (focused !== document.activeElement && (focused instanceof HTMLElement || focused instanceof SVGElement)) {
     focused.focus({ preventScroll: true });
@@ -55,32 +55,32 @@ export function show(parent, content) {
 
 /**
  * @param {Element} parent
- * @param {(Shape | string)[]} wanted
+ * @param {(VNode | string)[]} desired
  */
-function patch(parent, wanted) {
-  const identify = identifier();
-  const before = new Map([...parent.childNodes].map((node) => [identify(shapes.get(node) ?? node.nodeName), node]));
-  const next = identifier();
-  const nodes = wanted.map((shape) => {
-    const id = next(typeof shape === "string" ? "#text" : shape);
-    const node = before.get(id) ?? create(parent, shape);
+function patch(parent, desired) {
+  const nextOldId = siblingIdGenerator();
+  const before = new Map([...parent.childNodes].map((node) => [nextOldId(vnodes.get(node) ?? node.nodeName), node]));
+  const nextNewId = siblingIdGenerator();
+  const nodes = desired.map((vnode) => {
+    const id = nextNewId(typeof vnode === "string" ? "#text" : vnode);
+    const node = before.get(id) ?? create(parent, vnode);
     before.delete(id);
-    update(node, shape);
+    update(node, vnode);
     return node;
   });
-  for (const gone of before.values()) gone.remove();
-  let place = parent.firstChild;
+  for (const stale of before.values()) stale.remove();
+  let cursor = parent.firstChild;
   for (const node of nodes) {
-    if (node === place) place = node.nextSibling;
-    else parent.insertBefore(node, place);
+    if (node === cursor) cursor = node.nextSibling;
+    else parent.insertBefore(node, cursor);
   }
 }
 
 /** Names siblings by tag and key, and numbers those that are alike. */
-function identifier() {
+function siblingIdGenerator() {
   const counts = new Map();
-  return (/** @type {Shape | string} */ shape) => {
-    const name = typeof shape === "string" ? shape : `<${shape.tag} ${shape.attributes.key}`;
+  return (/** @type {VNode | string} */ vnode) => {
+    const name = typeof vnode === "string" ? vnode : `<${vnode.tag} ${vnode.attributes.key}`;
     counts.set(name, (counts.get(name) ?? 0) + 1);
     return `${counts.get(name)} ${name}`;
   };
@@ -88,29 +88,29 @@ function identifier() {
 
 /**
  * @param {Element} parent
- * @param {Shape | string} shape
+ * @param {VNode | string} vnode
  */
-function create(parent, shape) {
-  if (typeof shape === "string") return document.createTextNode(shape);
-  return document.createElementNS(shape.tag === "svg" ? SVG : parent.namespaceURI, shape.tag);
+function create(parent, vnode) {
+  if (typeof vnode === "string") return document.createTextNode(vnode);
+  return document.createElementNS(vnode.tag === "svg" ? SVG_NAMESPACE : parent.namespaceURI, vnode.tag);
 }
 
 /**
  * @param {Node} node
- * @param {Shape | string} shape
+ * @param {VNode | string} vnode
  */
-function update(node, shape) {
-  if (typeof shape === "string") {
-    if (node.nodeValue !== shape) node.nodeValue = shape;
+function update(node, vnode) {
+  if (typeof vnode === "string") {
+    if (node.nodeValue !== vnode) node.nodeValue = vnode;
   } else if (node instanceof Element) {
-    const before = shapes.get(node)?.attributes ?? {};
-    for (const name in { ...before, ...shape.attributes }) {
-      const value = shape.attributes[name];
+    const before = vnodes.get(node)?.attributes ?? {};
+    for (const name in { ...before, ...vnode.attributes }) {
+      const value = vnode.attributes[name];
       if (name === "key" || value === before[name]) continue;
       if (value === false || value === null || value === undefined) node.removeAttribute(name);
       else node.setAttribute(name, String(value));
     }
-    shapes.set(node, shape);
-    patch(node, shape.children);
+    vnodes.set(node, vnode);
+    patch(node, vnode.children);
   }
 }

@@ -2,20 +2,31 @@
 
 /** @import { Cluster } from "./cluster.js" */
 
-import { id, matches } from "./cluster.js";
+import { id, matchesSearch } from "./cluster.js";
 import { h } from "./dom.js";
-import { compare, count, labels, lastSeen, NONE, parties, percent, place, rate } from "./words.js";
+import {
+  compareNames,
+  describeDropLocation,
+  describeFlow,
+  formatLabels,
+  formatPercent,
+  formatRate,
+  lastSeen,
+  NONE,
+  pluralize,
+} from "./format.js";
 
 /** @typedef {{ text: string, order?: number, tone?: string }} Cell A cell with an `order` is a figure. */
 /** @typedef {{ cells: (string | Cell)[], select?: string, key: string }} Row */
-/** @typedef {{ head: string[], rows: Row[], order: number, empty: string, note?: string }} List */
+/** @typedef {{ headers: string[], rows: Row[], order: number, empty: string, note?: string }} List */
 
 /** Rows that are shown; the search finds the others. */
-const SHOWN = 200;
-const STATES = { good: "ready", warning: "warning", bad: "has problems", silent: "no response" };
+const MAX_ROWS = 200;
+const STATE_LABELS = { good: "ready", warning: "warning", bad: "has problems", silent: "no response" };
 
 /** @type {(order: number | null | undefined, text: (value: number) => string) => Cell} */
-const figure = (order, text) => typeof order === "number" ? { order, text: text(order) } : { order: -1, text: NONE };
+const numericCell = (order, text) =>
+  typeof order === "number" ? { order, text: text(order) } : { order: -1, text: NONE };
 /** @type {(encrypted: boolean | undefined) => Cell} */
 const encryption = (encrypted) =>
   encrypted === undefined
@@ -27,7 +38,7 @@ const number = (value) => value.toLocaleString("en");
 /** @type {Record<string, (cluster: Cluster) => List>} */
 export const LISTS = {
   hosts: ({ hosts, overview }) => ({
-    head: [
+    headers: [
       "Host",
       "State",
       "Role",
@@ -47,22 +58,22 @@ export const LISTS = {
       const isDrained = host.state === "good" && host.availability === "drain";
       const cells = [
         host.name,
-        { text: isDrained ? "drained" : STATES[host.state], tone: host.state },
+        { text: isDrained ? "drained" : STATE_LABELS[host.state], tone: host.state },
         host.role,
         host.software,
         lastSeen(host, overview.time),
-        figure(load?.device?.sent_bytes_per_second, rate),
-        figure(load?.device?.received_bytes_per_second, rate),
-        figure(load?.device?.used_percent, percent),
-        figure(load?.soft_interrupts_percent, percent),
-        figure(load?.device?.dropped_per_second, (drops) => `${drops}/s`),
-        labels(host.labels),
+        numericCell(load?.device?.sent_bytes_per_second, formatRate),
+        numericCell(load?.device?.received_bytes_per_second, formatRate),
+        numericCell(load?.device?.used_percent, formatPercent),
+        numericCell(load?.soft_interrupts_percent, formatPercent),
+        numericCell(load?.device?.dropped_per_second, (drops) => `${drops}/s`),
+        formatLabels(host.labels),
       ];
       return { key: host.id, select: host.id, cells };
     }),
   }),
 
-  networks: ({ inventory, unlisted, containers }) => {
+  networks: ({ inventory, omitted, containers }) => {
     /** @type {Map<string, { containers: number, hosts: Set<unknown>, sent: number }>} */
     const uses = new Map(inventory.networks.map(({ name }) => [name, { containers: 0, hosts: new Set(), sent: 0 }]));
     for (const { network, host, traffic } of containers.values()) {
@@ -73,14 +84,14 @@ export const LISTS = {
       use.sent += traffic?.per_second.sent_bytes ?? 0;
     }
     return {
-      head: [
+      headers: [
         "Network",
         "Encryption",
         "Subnets",
         "VNI",
         "Containers",
         "Hosts",
-        unlisted.containers ? "Rate (at least)" : "Rate",
+        omitted.containers ? "Rate (at least)" : "Rate",
         "Labels",
       ],
       order: 0,
@@ -92,19 +103,19 @@ export const LISTS = {
           encryption(network.encrypted),
           network.subnets.map(({ subnet }) => subnet).join(", "),
           String(network.vni),
-          figure(uses.get(network.name)?.containers, number),
-          figure(uses.get(network.name)?.hosts.size, number),
-          figure(uses.get(network.name)?.sent, rate),
-          labels(network.labels),
+          numericCell(uses.get(network.name)?.containers, number),
+          numericCell(uses.get(network.name)?.hosts.size, number),
+          numericCell(uses.get(network.name)?.sent, formatRate),
+          formatLabels(network.labels),
         ],
       })),
     };
   },
 
-  containers: ({ inventory, unlisted, containers }) => {
+  containers: ({ inventory, omitted, containers }) => {
     const encrypted = new Map(inventory.networks.map((network) => [network.name, network.encrypted]));
     return {
-      head: [
+      headers: [
         "Container",
         "Host",
         "Network",
@@ -118,9 +129,9 @@ export const LISTS = {
       ],
       order: 4,
       empty: "No containers are attached yet.",
-      note: unlisted.containers
+      note: omitted.containers
         ? `Rates are omitted for ${
-          count(unlisted.containers, "low-traffic container")
+          pluralize(omitted.containers, "low-traffic container")
         }. Select a host to load its rates.`
         : "",
       rows: [...containers.values()].map(({ id, name, host, network, endpoint, traffic }) => ({
@@ -131,25 +142,25 @@ export const LISTS = {
           host.name,
           network,
           encryption(encrypted.get(network)),
-          figure(traffic?.per_second.sent_bytes, rate),
-          figure(traffic?.per_second.received_bytes, rate),
-          figure(traffic?.per_second.retransmits, (segments) => `${segments}/s`),
+          numericCell(traffic?.per_second.sent_bytes, formatRate),
+          numericCell(traffic?.per_second.received_bytes, formatRate),
+          numericCell(traffic?.per_second.retransmits, (segments) => `${segments}/s`),
           traffic?.partners.slice(0, 2).map((partner) => partner.name).join(", ") ?? "",
           endpoint?.addresses.join(", ") ?? "",
-          endpoint ? labels(endpoint.labels) : "",
+          endpoint ? formatLabels(endpoint.labels) : "",
         ],
       })),
     };
   },
 
   services: ({ inventory }) => ({
-    head: ["Service", "Network", "Addresses", "Ports", "Ready", "Backends"],
+    headers: ["Service", "Network", "Addresses", "Ports", "Ready", "Backends"],
     order: 0,
     empty: "No services yet. To create one, run: overlay service create",
     rows: inventory.services.map(({ name, network, addresses, ports, backends }) => {
       const ready = backends.filter((backend) => backend.state === "ready").length;
       const tone = !ready ? "bad" : ready < backends.length ? "warning" : "good";
-      const named = backends.slice(0, 6).map((backend) => `${backend.endpoint} on ${backend.node}`);
+      const listed = backends.slice(0, 6).map((backend) => `${backend.endpoint} on ${backend.node}`);
       return {
         key: id(network, name),
         cells: [
@@ -158,25 +169,25 @@ export const LISTS = {
           addresses.join(", "),
           ports.join(", ") || "all",
           { text: `${ready} of ${backends.length}`, tone },
-          named.join(", ") + (backends.length > named.length ? ", …" : ""),
+          listed.join(", ") + (backends.length > listed.length ? ", …" : ""),
         ],
       };
     }),
   }),
 
   drops: ({ hosts }) => ({
-    head: ["Host", "Description", "Location", "Packets", "Period", "Reason"],
+    headers: ["Host", "Description", "Location", "Packets", "Period", "Reason"],
     order: 3,
     empty: "No packets were dropped in the last hour.",
     rows: [...hosts.values()].flatMap((host) => [
       ...(host.report?.traffic?.dropped ?? []).map((flow) => ({
-        key: id(host.name, parties(flow), String(flow.client.port)),
+        key: id(host.name, describeFlow(flow), String(flow.client.port)),
         select: host.id,
         cells: [
           host.name,
           flow.drop?.text ?? "",
-          `${parties(flow)} in ${flow.network}`,
-          figure(flow.client.dropped + flow.server.dropped, number),
+          `${describeFlow(flow)} in ${flow.network}`,
+          numericCell(flow.client.dropped + flow.server.dropped, number),
           "while monitoring",
           flow.drop?.reason ?? "",
         ],
@@ -184,7 +195,14 @@ export const LISTS = {
       ...(host.report?.traffic?.drops ?? []).map(({ reason, direction, text, lately, packets }) => ({
         key: id(host.name, reason, direction),
         select: host.id,
-        cells: [host.name, text, place(direction), figure(lately ?? packets, number), "last hour", reason],
+        cells: [
+          host.name,
+          text,
+          describeDropLocation(direction),
+          numericCell(lately ?? packets, number),
+          "last hour",
+          reason,
+        ],
       })),
     ]),
   }),
@@ -194,20 +212,20 @@ export const LISTS = {
  * @param {List} list
  * @param {{ search: string, selected: string, order?: number }} view
  */
-export function table(list, { search, selected, order = list.order }) {
+export function renderTable(list, { search, selected, order = list.order }) {
   const cell = (/** @type {string | Cell} */ it) => typeof it === "string" ? { text: it } : it;
-  const isFigure = (/** @type {number} */ column) =>
+  const isNumeric = (/** @type {number} */ column) =>
     list.rows.length > 0 && "order" in cell(list.rows[0].cells[column]);
-  const found = list.rows.filter(({ cells }) => !search || matches(search, cells.map((it) => cell(it).text)));
+  const found = list.rows.filter(({ cells }) => !search || matchesSearch(search, cells.map((it) => cell(it).text)));
   const keyed = found.map((row) => ({ row, by: cell(row.cells[order]) }));
   keyed.sort(
-    isFigure(order) ? (a, b) => (b.by.order ?? 0) - (a.by.order ?? 0) : (a, b) => compare(a.by.text, b.by.text),
+    isNumeric(order) ? (a, b) => (b.by.order ?? 0) - (a.by.order ?? 0) : (a, b) => compareNames(a.by.text, b.by.text),
   );
   const title = (/** @type {string} */ name, /** @type {number} */ column) =>
     h("th", {
       scope: "col",
-      class: isFigure(column) && "figure",
-      "aria-sort": column === order && (isFigure(column) ? "descending" : "ascending"),
+      class: isNumeric(column) && "figure",
+      "aria-sort": column === order && (isNumeric(column) ? "descending" : "ascending"),
     }, h("button", { type: "button", "data-order": column }, name));
   const row = (/** @type {Row} */ { key, select, cells }) =>
     h(
@@ -231,12 +249,16 @@ export function table(list, { search, selected, order = list.order }) {
       h(
         "table",
         {},
-        h("thead", {}, h("tr", {}, list.head.map(title))),
-        h("tbody", {}, keyed.slice(0, SHOWN).map((it) => row(it.row))),
+        h("thead", {}, h("tr", {}, list.headers.map(title))),
+        h("tbody", {}, keyed.slice(0, MAX_ROWS).map((it) => row(it.row))),
       ),
     ),
     list.note && h("p", { class: "empty" }, list.note),
-    found.length > SHOWN &&
-    h("p", { class: "empty" }, `Showing the first ${SHOWN} of ${count(found.length, "row")}. Search to find others.`),
+    found.length > MAX_ROWS &&
+    h(
+      "p",
+      { class: "empty" },
+      `Showing the first ${MAX_ROWS} of ${pluralize(found.length, "row")}. Search to find others.`,
+    ),
   ];
 }

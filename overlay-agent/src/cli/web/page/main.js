@@ -3,20 +3,20 @@
 /** @import * as api from "./api.d.ts" */
 /** @import { Cluster } from "./cluster.js" */
 /** @import { Scene, Scope } from "./layout.js" */
-/** @import { Item } from "./news.js" */
+/** @import { FeedItem } from "./feed.js" */
 
-import { assemble, fastest } from "./cluster.js";
-import { details, summary } from "./details.js";
-import { h, show } from "./dom.js";
-import { arrange } from "./layout.js";
-import { LISTS, table } from "./lists.js";
-import { focus, map } from "./map.js";
-import { follow } from "./news.js";
+import { buildCluster, sortByRate } from "./cluster.js";
+import { renderDetails, renderSummary } from "./details.js";
+import { h, render } from "./dom.js";
+import { computeLayout } from "./layout.js";
+import { LISTS, renderTable } from "./lists.js";
+import { computeFocus, renderMap } from "./map.js";
+import { updateFeed } from "./feed.js";
 
 /** Milliseconds from one question to the next, at least. */
-const PERIODS = { overview: 350, inventory: 1500 };
+const POLL_INTERVALS_MS = { overview: 350, inventory: 1500 };
 /** For how long the latest news stand out. */
-const FRESH = 8000;
+const TOAST_DURATION_MS = 8000;
 const VIEWS = ["map", ...Object.keys(LISTS)];
 
 const element = (/** @type {string} */ name) => /** @type {HTMLElement} */ (document.getElementById(name));
@@ -30,14 +30,14 @@ let cluster;
 let scene;
 /** @type {Scope | undefined} */
 let scope;
-/** @type {Item[]} */
-let news = [];
-let freshUntil = 0;
+/** @type {FeedItem[]} */
+let feed = [];
+let toastUntil = 0;
 let selected = "";
 /** @type {Record<string, number>} The column by which each list is sorted. */
-const orders = {};
+const sortColumns = {};
 /** @type {Record<string, string>} Why each question has no answer. */
-const troubles = {};
+const errors = {};
 
 function currentView() {
   return VIEWS.find((view) => `#${view}` === location.hash) ?? "map";
@@ -47,98 +47,102 @@ function draw() {
   const view = currentView();
   const tab = (/** @type {string} */ name) =>
     h("a", { href: `#${name}`, "aria-current": name === view && "page" }, name);
-  show(element("tabs"), VIEWS.map(tab));
-  const trouble = troubles.overview || troubles.inventory;
-  show(element("trouble"), trouble || null);
-  document.body.classList.toggle("stale", !!troubles.overview);
+  render(element("tabs"), VIEWS.map(tab));
+  const errorText = errors.overview || errors.inventory;
+  render(element("trouble"), errorText || null);
+  document.body.classList.toggle("stale", !!errors.overview);
   if (!cluster) return;
-  show(element("summary"), summary(cluster));
-  const sought = search.value.trim();
-  const lit = focus(cluster, selected, sought);
-  const room = { width: element("view").clientWidth, height: innerHeight - element("panes").offsetTop - 70 };
-  scene = arrange(cluster, room, scope, lit.isSelected);
+  render(element("summary"), renderSummary(cluster));
+  const searchText = search.value.trim();
+  const focus = computeFocus(cluster, selected, searchText);
+  const viewport = { width: element("view").clientWidth, height: innerHeight - element("panes").offsetTop - 70 };
+  scene = computeLayout(cluster, viewport, scope, focus.isSelected);
   const list = () =>
-    table(LISTS[view](/** @type {Cluster} */ (cluster)), { search: sought, selected, order: orders[view] });
-  show(element("view"), view === "map" ? map(scene, lit) : list());
-  show(element("details"), details(cluster, scene, selected, news));
-  show(element("news"), performance.now() < freshUntil && h("span", { class: `tone ${news[0].tone}` }, news[0].text));
+    renderTable(LISTS[view](/** @type {Cluster} */ (cluster)), {
+      search: searchText,
+      selected,
+      order: sortColumns[view],
+    });
+  render(element("view"), view === "map" ? renderMap(scene, focus) : list());
+  render(element("details"), renderDetails(cluster, scene, selected, feed));
+  render(element("news"), performance.now() < toastUntil && h("span", { class: `tone ${feed[0].tone}` }, feed[0].text));
 }
 
 /**
  * Asks for as long as the page is open and seen. Hosts count flows only while somebody asks.
- * @param {keyof typeof PERIODS} name
+ * @param {keyof typeof POLL_INTERVALS_MS} name
  * @param {(isFollowing: boolean) => string} query
- * @param {(answer: never) => void} take
+ * @param {(answer: never) => void} onResponse
  */
-async function keepAsking(name, query, take) {
-  for (let isFollowing = false;;) {
-    const begun = performance.now();
-    let work = 0;
+async function poll(name, query, onResponse) {
+  for (let isLive = false;;) {
+    const started = performance.now();
+    let workMs = 0;
     if (!document.hidden) {
-      const answer = await fetch(name + query(isFollowing)).catch(() => undefined);
+      const response = await fetch(name + query(isLive)).catch(() => undefined);
       const arrived = performance.now();
-      const text = await answer?.text().catch(() => undefined);
-      troubles[name] = text === undefined || answer?.status === 403
+      const text = await response?.text().catch(() => undefined);
+      errors[name] = text === undefined || response?.status === 403
         ? "overlay web is no longer running. Start it again and open the address that it prints."
-        : answer?.ok
+        : response?.ok
         ? ""
         : text;
       try {
-        if (text && !troubles[name]) take(/** @type {never} */ (JSON.parse(text)));
+        if (text && !errors[name]) onResponse(/** @type {never} */ (JSON.parse(text)));
         draw();
       } catch (error) {
         reportError(error);
-        show(element("trouble"), `Cannot display the agent's response: ${error}`);
+        render(element("trouble"), `Cannot display the agent's response: ${error}`);
       }
-      work = performance.now() - (name === "inventory" ? begun : arrived);
+      workMs = performance.now() - (name === "inventory" ? started : arrived);
     }
-    isFollowing = !document.hidden && !troubles[name];
+    isLive = !document.hidden && !errors[name];
     // A large cluster is asked less often, so that the page and the agent have time for other things.
     const pause = Math.max(
-      Math.max(PERIODS[name], cluster?.hosts.size ?? 0) - (performance.now() - begun),
-      work * (name === "inventory" ? 10 : 2),
+      Math.max(POLL_INTERVALS_MS[name], cluster?.hosts.size ?? 0) - (performance.now() - started),
+      workMs * (name === "inventory" ? 10 : 2),
     );
-    await new Promise((resolve) => setTimeout(resolve, troubles[name] ? 1000 : pause));
+    await new Promise((resolve) => setTimeout(resolve, errors[name] ? 1000 : pause));
   }
 }
 
 /** @param {api.Overview} overview */
-function takeOverview(overview) {
-  const [before, latest] = [cluster, news[0]];
-  cluster = assemble(overview, inventory);
-  news = follow(news, before, cluster);
-  if (before && news[0] !== latest) freshUntil = performance.now() + FRESH;
+function onOverview(overview) {
+  const [before, latest] = [cluster, feed[0]];
+  cluster = buildCluster(overview, inventory);
+  feed = updateFeed(feed, before, cluster);
+  if (before && feed[0] !== latest) toastUntil = performance.now() + TOAST_DURATION_MS;
 }
 
 /** @param {boolean} live */
 function overviewQuery(live) {
   const [kind, host] = selected ? JSON.parse(selected) : [];
-  const wanted = ["host", "container", "line"].includes(kind) ? `&focus=${encodeURIComponent(host)}` : "";
-  return `?traffic=true&live=${live}${wanted}`;
+  const focusParameter = ["host", "container", "line"].includes(kind) ? `&focus=${encodeURIComponent(host)}` : "";
+  return `?traffic=true&live=${live}${focusParameter}`;
 }
 
 /**
  * Shows only a group, a host with its busiest peers, or all again.
  * @param {string} key
  */
-function open(key) {
+function openScope(key) {
   const [kind, name] = JSON.parse(key);
   const host = kind === "host" ? cluster?.hosts.get(name) : undefined;
-  const peers = host && [host, ...fastest(host.lines).flatMap((line) => line.ends)];
+  const peers = host && [host, ...sortByRate(host.lines).flatMap((line) => line.ends)];
   const hosts = peers
     ? [...new Set(peers)].slice(0, 6)
-    : scene?.places.find((it) => kind === "group" && it.id === key)?.hosts;
+    : scene?.vertices.find((it) => kind === "group" && it.id === key)?.hosts;
   scope = hosts && { name: host ? `${name} and its peers` : name, hosts: new Set(hosts.map((host) => host.name)) };
   location.hash = "map";
 }
 
 /** @param {Event} event */
-function act({ target }) {
+function onActivate({ target }) {
   const found = target instanceof Element ? target.closest("[data-select], [data-open], [data-order], #map") : null;
   if (!found) return;
   const [select, opened, order] = ["select", "open", "order"].map((name) => found.getAttribute(`data-${name}`));
-  if (opened) open(opened);
-  else if (order) orders[currentView()] = Number(order);
+  if (opened) openScope(opened);
+  else if (order) sortColumns[currentView()] = Number(order);
   else selected = select ?? "";
   draw();
   if (select !== null) element("details").scrollTop = 0;
@@ -148,7 +152,7 @@ function act({ target }) {
   if (!found.isConnected) element("details").focus({ preventScroll: true });
 }
 
-document.addEventListener("click", act);
+document.addEventListener("click", onActivate);
 document.addEventListener("keydown", (event) => {
   if (event.key === "Escape") {
     if (event.target === search) search.value = "";
@@ -160,7 +164,7 @@ document.addEventListener("keydown", (event) => {
     search.focus();
   } else if (["Enter", " "].includes(event.key) && event.target instanceof SVGElement) {
     event.preventDefault();
-    act(event);
+    onActivate(event);
   }
 });
 element("theme").addEventListener("click", () => {
@@ -173,5 +177,5 @@ addEventListener("hashchange", draw);
 addEventListener("resize", draw);
 
 draw();
-keepAsking("inventory", () => "", (/** @type {api.Inventory} */ answer) => inventory = answer);
-keepAsking("overview", overviewQuery, takeOverview);
+poll("inventory", () => "", (/** @type {api.Inventory} */ response) => inventory = response);
+poll("overview", overviewQuery, onOverview);

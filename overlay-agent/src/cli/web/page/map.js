@@ -1,28 +1,28 @@
 // Draws the map.
 
 /** @import { Cluster, Container, Host, Line } from "./cluster.js" */
-/** @import { Bundle, Place, Scene } from "./layout.js" */
+/** @import { Bundle, Vertex, Scene } from "./layout.js" */
 
-import { fastest, id, matches } from "./cluster.js";
+import { id, matchesSearch, sortByRate } from "./cluster.js";
 import { h } from "./dom.js";
-import { HEAD, ROW } from "./layout.js";
-import { compare, count, labels, rate, stateName } from "./words.js";
+import { CARD_HEADER_HEIGHT, CARD_ROW_HEIGHT } from "./layout.js";
+import { compareNames, formatLabels, formatRate, pluralize, stateName } from "./format.js";
 
 /** @typedef {{ selected: string, search: string, isSelected: (line: Line) => boolean, partners: Set<string> }} Focus */
 /** @typedef {NonNullable<Scene["card"]>} Card */
 
 /** Pixels of the fastest line. */
-const THICKEST = 13;
+const MAX_LINE_WIDTH = 13;
 /** Bytes a second below which even the fastest line is thinner. */
-const SLOW = 125_000;
+const MIN_FULL_SCALE_RATE = 125_000;
 /** More lines are thinner, and have no tags. */
-const FEW = 8;
-const TAG = { width: 90, height: 22 };
+const MAX_UNCROWDED_LINES = 8;
+const TAG_SIZE = { width: 90, height: 22 };
 /** Dots that stand for the containers of a point on the ring. */
-const DOTS = 3;
+const DOTS_PER_ROW = 3;
 /** A card of so many pixels has room for rates. */
-const WIDE = 180;
-const STATES = { good: "", warning: "has a warning", bad: "has problems", silent: "no response" };
+const MIN_WIDE_CARD_WIDTH = 180;
+const STATE_LABELS = { good: "", warning: "has a warning", bad: "has problems", silent: "no response" };
 
 /**
  * What is selected, and the lines and containers that belong to it.
@@ -31,7 +31,7 @@ const STATES = { good: "", warning: "has a warning", bad: "has problems", silent
  * @param {string} search
  * @returns {Focus}
  */
-export function focus(cluster, selected, search) {
+export function computeFocus(cluster, selected, search) {
   const container = cluster.containers.get(selected);
   const partners = container?.traffic?.partners ?? [];
   const isUsed = (/** @type {Line} */ { ends, network }) =>
@@ -51,13 +51,18 @@ export function focus(cluster, selected, search) {
  * @param {Scene} scene
  * @param {Focus} focus
  */
-export function map(scene, focus) {
-  const { width, height, places, bundles, all, card, scope } = scene;
-  const isLit = (/** @type {Bundle} */ bundle) => bundle.id === focus.selected || bundle.lines.some(focus.isSelected);
-  const [anyLit, tags] = [bundles.some(isLit), tagged(scene, isLit)];
-  const most = Math.max(SLOW, ...bundles.map((bundle) => leadsOut(bundle) ? 0 : bundle.rate));
-  const looks = (/** @type {Bundle} */ it) => ({ most, isDim: anyLit && !isLit(it), isTagged: tags.has(it) });
-  const isGrouped = places.some((place) => place.kind === "group");
+export function renderMap(scene, focus) {
+  const { width, height, vertices, bundles, all, card, scope } = scene;
+  const isHighlighted = (/** @type {Bundle} */ bundle) =>
+    bundle.id === focus.selected || bundle.lines.some(focus.isSelected);
+  const [anyHighlighted, tags] = [bundles.some(isHighlighted), selectTaggedBundles(scene, isHighlighted)];
+  const maxRate = Math.max(MIN_FULL_SCALE_RATE, ...bundles.map((bundle) => leavesScope(bundle) ? 0 : bundle.rate));
+  const style = (/** @type {Bundle} */ it) => ({
+    maxRate,
+    isDim: anyHighlighted && !isHighlighted(it),
+    isTagged: tags.has(it),
+  });
+  const isGrouped = vertices.some((vertex) => vertex.kind === "group");
   const hint = isGrouped ? "Open a group to see its hosts. " : !card && hasDots(scene) ? "Dots are containers. " : "";
   return [
     h(
@@ -66,9 +71,9 @@ export function map(scene, focus) {
       h(
         "g",
         {},
-        bundles.toSorted((a, b) => +tags.has(a) - +tags.has(b)).map((it) => line(scene, it, looks(it), focus)),
+        bundles.toSorted((a, b) => +tags.has(a) - +tags.has(b)).map((it) => renderLine(scene, it, style(it), focus)),
       ),
-      h("g", {}, places.map((place) => card ? asCard(place, card, focus) : asPoint(place, scene, focus))),
+      h("g", {}, vertices.map((vertex) => card ? renderCard(vertex, card, focus) : renderPoint(vertex, scene, focus))),
     ),
     h(
       "div",
@@ -82,7 +87,7 @@ export function map(scene, focus) {
         "span",
         { class: "faint" },
         hint,
-        all.length > bundles.length ? `${count(all.length - bundles.length, "low-traffic line")} hidden. ` : "",
+        all.length > bundles.length ? `${pluralize(all.length - bundles.length, "low-traffic line")} hidden. ` : "",
         scene.isPartial ? "Only each host's busiest paths are shown. " : "",
         "Thicker lines carry more traffic.",
       ),
@@ -106,38 +111,41 @@ function stroke(d, state, width) {
  * @param {Scene} scene
  * @param {Bundle} bundle
  */
-function curve({ bundles, places, width, height }, bundle) {
+function curve({ bundles, vertices, width, height }, bundle) {
   const [a, b] = bundle.ends;
   const siblings = bundles.filter(({ ends }) => ends[0] === a && ends[1] === b);
-  const apart = Math.min(places.length < 5 ? 120 : 36, width / 5) / Math.hypot(b.x - a.x, b.y - a.y);
-  const aside = (siblings.indexOf(bundle) - (siblings.length - 1) / 2) * apart;
+  const spacing = Math.min(vertices.length < 5 ? 120 : 36, width / 5) / Math.hypot(b.x - a.x, b.y - a.y);
+  const offset = (siblings.indexOf(bundle) - (siblings.length - 1) / 2) * spacing;
   // Lines bend to the middle, so that they pass no other place.
-  const bend = places.length < 5 ? 0 : 0.62;
-  const x = Math.round((a.x + b.x) / 2 * (1 - bend) + width / 2 * bend + (a.y - b.y) * aside);
-  const y = Math.round((a.y + b.y) / 2 * (1 - bend) + height / 2 * bend + (b.x - a.x) * aside);
+  const bend = vertices.length < 5 ? 0 : 0.62;
+  const x = Math.round((a.x + b.x) / 2 * (1 - bend) + width / 2 * bend + (a.y - b.y) * offset);
+  const y = Math.round((a.y + b.y) / 2 * (1 - bend) + height / 2 * bend + (b.x - a.x) * offset);
   return { d: `M${a.x} ${a.y}Q${x} ${y} ${b.x} ${b.y}`, x: (a.x + b.x) / 4 + x / 2, y: (a.y + b.y) / 4 + y / 2 };
 }
 
 /**
  * The lines that have room for a tag with their rate: of a few each, else those that belong to what is selected.
  * @param {Scene} scene
- * @param {(bundle: Bundle) => boolean} isLit
+ * @param {(bundle: Bundle) => boolean} isHighlighted
  */
-function tagged(scene, isLit) {
-  const taken = scene.places.map(({ x, y, height }) => ({
+function selectTaggedBundles(scene, isHighlighted) {
+  const occupied = scene.vertices.map(({ x, y, height }) => ({
     x,
     y,
     width: scene.card?.width ?? 22,
     height: height || 22,
   }));
-  const wanted = scene.bundles.filter((bundle) => scene.bundles.length <= FEW || isLit(bundle));
+  const candidates = scene.bundles.filter((bundle) =>
+    scene.bundles.length <= MAX_UNCROWDED_LINES || isHighlighted(bundle)
+  );
   return new Set(
-    wanted.reverse().filter((bundle) => {
+    candidates.reverse().filter((bundle) => {
       const { x, y } = curve(scene, bundle);
-      const isFree = taken.every((it) =>
-        Math.abs(it.x - x) > (it.width + TAG.width) / 2 + 2 || Math.abs(it.y - y) > (it.height + TAG.height) / 2 + 2
+      const isFree = occupied.every((it) =>
+        Math.abs(it.x - x) > (it.width + TAG_SIZE.width) / 2 + 2 ||
+        Math.abs(it.y - y) > (it.height + TAG_SIZE.height) / 2 + 2
       );
-      return isFree && taken.push({ x, y, ...TAG });
+      return isFree && occupied.push({ x, y, ...TAG_SIZE });
     }),
   );
 }
@@ -145,23 +153,23 @@ function tagged(scene, isLit) {
 /**
  * @param {Scene} scene
  * @param {Bundle} bundle
- * @param {{ most: number, isDim: boolean, isTagged: boolean }} looks
+ * @param {{ maxRate: number, isDim: boolean, isTagged: boolean }} style
  * @param {Focus} focus
  */
-function line(scene, bundle, { most, isDim, isTagged }, focus) {
+function renderLine(scene, bundle, { maxRate, isDim, isTagged }, focus) {
   const { ends: [a, b], state } = bundle;
   const { d, x, y } = curve(scene, bundle);
-  const isCrowded = scene.bundles.length > FEW;
-  const thickest = Math.min(THICKEST, scene.width / 40) * (isCrowded ? 0.6 : 1);
-  const share = Math.min(1, bundle.rate / most) ** (isCrowded ? 1 : 0.5);
-  const width = state === "blocked" ? (isCrowded ? 3 : 4) : 1.2 + (thickest - 1.2) * share;
-  const text = state === "blocked" ? "✕ blocked" : bundle.rate ? rate(bundle.rate) : "idle";
-  const name = `${a.name} and ${b.name}: ${stateName(state)}, ${rate(bundle.rate)}`;
+  const isCrowded = scene.bundles.length > MAX_UNCROWDED_LINES;
+  const maxWidth = Math.min(MAX_LINE_WIDTH, scene.width / 40) * (isCrowded ? 0.6 : 1);
+  const share = Math.min(1, bundle.rate / maxRate) ** (isCrowded ? 1 : 0.5);
+  const width = state === "blocked" ? (isCrowded ? 3 : 4) : 1.2 + (maxWidth - 1.2) * share;
+  const text = state === "blocked" ? "✕ blocked" : bundle.rate ? formatRate(bundle.rate) : "idle";
+  const name = `${a.name} and ${b.name}: ${stateName(state)}, ${formatRate(bundle.rate)}`;
   return h(
     "g",
     {
-      ...button(bundle.id, name, focus),
-      class: classes("line", state, isDim && "dim", isCrowded && "crowded", leadsOut(bundle) && "outward"),
+      ...buttonAttributes(bundle.id, name, focus),
+      class: classes("line", state, isDim && "dim", isCrowded && "crowded", leavesScope(bundle) && "outward"),
     },
     h("title", {}, name),
     h("path", { class: "reach", d }),
@@ -169,41 +177,51 @@ function line(scene, bundle, { most, isDim, isTagged }, focus) {
     isTagged && h(
       "g",
       { transform: `translate(${x} ${y})` },
-      h("rect", { class: "tag", x: -TAG.width / 2, y: -TAG.height / 2, ...TAG, rx: TAG.height / 2 }),
+      h("rect", {
+        class: "tag",
+        x: -TAG_SIZE.width / 2,
+        y: -TAG_SIZE.height / 2,
+        ...TAG_SIZE,
+        rx: TAG_SIZE.height / 2,
+      }),
       h("text", { "text-anchor": "middle", y: 4 }, text),
     ),
   );
 }
 
 /** @param {Bundle} bundle */
-function leadsOut({ ends }) {
+function leavesScope({ ends }) {
   return ends.some((end) => end.kind === "others");
 }
 
 /**
- * @param {Place} place
+ * @param {Vertex} vertex
  * @param {Card} card
  * @param {Focus} focus
  */
-function asCard(place, card, focus) {
-  const [{ width }, { height }] = [card, place];
-  const state = stateOf(place);
-  const corner = `translate(${place.x - width / 2} ${place.y - height / 2})`;
+function renderCard(vertex, card, focus) {
+  const [{ width }, { height }] = [card, vertex];
+  const state = stateOf(vertex);
+  const corner = `translate(${vertex.x - width / 2} ${vertex.y - height / 2})`;
   return h(
     "g",
-    { key: place.id, class: classes("card", state, !isFound(place, focus) && "dim"), transform: corner },
+    { key: vertex.id, class: classes("card", state, !vertexMatches(vertex, focus) && "dim"), transform: corner },
     h(
       "g",
-      opener(place, focus),
-      h("title", {}, place.name),
+      vertexAttributes(vertex, focus),
+      h("title", {}, vertex.name),
       h("rect", { class: "frame", width, height, rx: 10 }),
-      mark(state, 18, 19, 5),
-      h("text", { class: "name", x: 31, y: 24 }, cut(short(place), width - 40, 8.4)),
-      h("text", { class: "subtitle", x: 13, y: 40 }, subtitle(place).slice(width < WIDE ? 1 : 0).join(" · ")),
+      stateIcon(state, 18, 19, 5),
+      h("text", { class: "name", x: 31, y: 24 }, ellipsizeMiddle(shortName(vertex), width - 40, 8.4)),
+      h(
+        "text",
+        { class: "subtitle", x: 13, y: 40 },
+        subtitle(vertex).slice(width < MIN_WIDE_CARD_WIDTH ? 1 : 0).join(" · "),
+      ),
     ),
-    place.kind === "host"
-      ? rows(place.hosts[0], card, focus)
-      : place.kind === "group" && cells(place.hosts, card, focus),
+    vertex.kind === "host"
+      ? containerRows(vertex.hosts[0], card, focus)
+      : vertex.kind === "group" && hostCells(vertex.hosts, card, focus),
   );
 }
 
@@ -213,30 +231,34 @@ function asCard(place, card, focus) {
  * @param {Card} card
  * @param {Focus} focus
  */
-function rows({ containers }, { width, rows }, focus) {
-  const isLit = (/** @type {Container} */ it) =>
-    it.id === focus.selected || focus.partners.has(it.id) || !!focus.search && isContainerFound(it, focus);
-  const room = containers.length > rows ? rows - 1 : rows;
-  const shown = fastest(containers).sort((a, b) => +isLit(b) - +isLit(a)).slice(0, room);
+function containerRows({ containers }, { width, rows }, focus) {
+  const isHighlighted = (/** @type {Container} */ it) =>
+    it.id === focus.selected || focus.partners.has(it.id) || !!focus.search && containerMatches(it, focus);
+  const available = containers.length > rows ? rows - 1 : rows;
+  const shown = sortByRate(containers).sort((a, b) => +isHighlighted(b) - +isHighlighted(a)).slice(0, available);
   const row = (/** @type {Container} */ it, /** @type {number} */ number) =>
     h(
       "g",
       {
-        ...button(it.id, `${it.name} in ${it.network}, ${rate(it.rate)}`, focus),
-        class: classes("container", isLit(it) && "lit"),
-        transform: `translate(6 ${HEAD + 3 + number * ROW})`,
+        ...buttonAttributes(it.id, `${it.name} in ${it.network}, ${formatRate(it.rate)}`, focus),
+        class: classes("container", isHighlighted(it) && "lit"),
+        transform: `translate(6 ${CARD_HEADER_HEIGHT + 3 + number * CARD_ROW_HEIGHT})`,
       },
       h("title", {}, `${it.name} in ${it.network}`),
-      h("rect", { width: width - 12, height: ROW - 2, rx: 5 }),
-      h("text", { x: 8, y: 15 }, cut(it.name, width - (width < WIDE ? 28 : 100), 7)),
-      it.rate > 0 && width >= WIDE &&
-        h("text", { class: "figure", x: width - 19, y: 15, "text-anchor": "end" }, rate(it.rate)),
+      h("rect", { width: width - 12, height: CARD_ROW_HEIGHT - 2, rx: 5 }),
+      h("text", { x: 8, y: 15 }, ellipsizeMiddle(it.name, width - (width < MIN_WIDE_CARD_WIDTH ? 28 : 100), 7)),
+      it.rate > 0 && width >= MIN_WIDE_CARD_WIDTH &&
+        h("text", { class: "figure", x: width - 19, y: 15, "text-anchor": "end" }, formatRate(it.rate)),
     );
   const more = containers.length - shown.length;
   return [
-    shown.sort((a, b) => compare(a.name, b.name)).map(row),
+    shown.sort((a, b) => compareNames(a.name, b.name)).map(row),
     (more > 0 || !containers.length) &&
-    h("text", { class: "note", x: 14, y: HEAD + 18 + shown.length * ROW }, more ? `and ${more} more` : "no containers"),
+    h(
+      "text",
+      { class: "note", x: 14, y: CARD_HEADER_HEIGHT + 18 + shown.length * CARD_ROW_HEIGHT },
+      more ? `and ${more} more` : "no containers",
+    ),
   ];
 }
 
@@ -246,57 +268,58 @@ function rows({ containers }, { width, rows }, focus) {
  * @param {Card} card
  * @param {Focus} focus
  */
-function cells(hosts, card, focus) {
-  const [width, height] = [card.width - 24, card.height - HEAD - 11];
+function hostCells(hosts, card, focus) {
+  const [width, height] = [card.width - 24, card.height - CARD_HEADER_HEIGHT - 11];
   let size = 18;
   while (size > 2 && Math.floor(width / size) * Math.floor(height / size) < hosts.length) size--;
   const columns = Math.floor(width / size);
-  const most = Math.max(SLOW, ...hosts.map((host) => host.sent + host.received));
+  const maxRate = Math.max(MIN_FULL_SCALE_RATE, ...hosts.map((host) => host.sent + host.received));
   const side = size * 0.8;
   return hosts.map((host, number) =>
     h("rect", {
       key: host.id,
       "data-select": host.id,
-      class: classes("cell", host.state, !isHostFound(host, focus) && "dim", host.id === focus.selected && "lit"),
+      class: classes("cell", host.state, !hostMatches(host, focus) && "dim", host.id === focus.selected && "lit"),
       x: 13 + number % columns * size,
-      y: HEAD + 3 + Math.floor(number / columns) * size,
+      y: CARD_HEADER_HEIGHT + 3 + Math.floor(number / columns) * size,
       width: side,
       height: side,
       rx: host.state === "good" ? 1 : side / 2,
-      "fill-opacity": host.state === "good" && (0.25 + 0.75 * Math.sqrt((host.sent + host.received) / most)).toFixed(1),
+      "fill-opacity": host.state === "good" &&
+        (0.25 + 0.75 * Math.sqrt((host.sent + host.received) / maxRate)).toFixed(1),
     }, h("title", {}, host.name))
   );
 }
 
 /**
- * @param {Place} place
+ * @param {Vertex} vertex
  * @param {Scene} scene
  * @param {Focus} focus
  */
-function asPoint(place, scene, focus) {
-  const state = stateOf(place);
-  const containers = place.kind === "host" && hasDots(scene) ? place.hosts[0].containers : [];
-  const dots = Math.min(containers.length, DOTS * 2);
-  const start = 14 + (hasDots(scene) && place.kind === "host" ? DOTS * 6 + 2 : 0);
-  const [across, down] = [Math.abs(Math.cos(place.angle)), Math.abs(Math.sin(place.angle))];
-  const room = Math.min((scene.width / 2 - 8) / across, (scene.height / 2 - 4) / down) - scene.radius - start;
-  const isLeft = Math.cos(place.angle) < -0.01;
+function renderPoint(vertex, scene, focus) {
+  const state = stateOf(vertex);
+  const containers = vertex.kind === "host" && hasDots(scene) ? vertex.hosts[0].containers : [];
+  const dots = Math.min(containers.length, DOTS_PER_ROW * 2);
+  const start = 14 + (hasDots(scene) && vertex.kind === "host" ? DOTS_PER_ROW * 6 + 2 : 0);
+  const [across, down] = [Math.abs(Math.cos(vertex.angle)), Math.abs(Math.sin(vertex.angle))];
+  const available = Math.min((scene.width / 2 - 8) / across, (scene.height / 2 - 4) / down) - scene.radius - start;
+  const isLeft = Math.cos(vertex.angle) < -0.01;
   const outwards = (/** @type {number} */ distance) => isLeft ? -distance : distance;
-  const turn = (place.angle * 180 / Math.PI + (isLeft ? 180 : 0)).toFixed(1);
+  const turn = (vertex.angle * 180 / Math.PI + (isLeft ? 180 : 0)).toFixed(1);
   return h(
     "g",
     {
-      ...opener(place, focus),
-      class: classes("point", state, !isFound(place, focus) && "dim"),
-      transform: `translate(${place.x} ${place.y})`,
+      ...vertexAttributes(vertex, focus),
+      class: classes("point", state, !vertexMatches(vertex, focus) && "dim"),
+      transform: `translate(${vertex.x} ${vertex.y})`,
     },
-    h("title", {}, `${place.name}: ${subtitle(place).join(" · ")}`),
+    h("title", {}, `${vertex.name}: ${subtitle(vertex).join(" · ")}`),
     h("circle", { class: "frame", r: 11 }),
-    mark(state, 0, 0, place.kind === "host" ? 6 : 9),
+    stateIcon(state, 0, 0, vertex.kind === "host" ? 6 : 9),
     h(
       "g",
       { transform: `rotate(${turn})` },
-      fastest(containers).slice(0, dots).map((it, number) =>
+      sortByRate(containers).slice(0, dots).map((it, number) =>
         h("circle", {
           class: classes("dot", it.rate > 0 && "busy"),
           cx: outwards(16 + (number >> 1) * 6),
@@ -307,7 +330,7 @@ function asPoint(place, scene, focus) {
       h(
         "text",
         { x: outwards(start), y: 4, "text-anchor": isLeft ? "end" : "start" },
-        cut(place.value ?? short(place), room, 7),
+        ellipsizeMiddle(vertex.value ?? shortName(vertex), available, 7),
       ),
     ),
   );
@@ -320,9 +343,9 @@ function hasDots({ radius }) {
 
 /**
  * The name of a host without its domain.
- * @param {Place} place
+ * @param {Vertex} vertex
  */
-function short({ kind, name }) {
+function shortName({ kind, name }) {
   return kind === "host" ? name.replace(/^([^.]*[^.\d][^.]*)\..*/, "$1") : name;
 }
 
@@ -333,7 +356,7 @@ function short({ kind, name }) {
  * @param {number} y
  * @param {number} r
  */
-function mark(state, x, y, r) {
+function stateIcon(state, x, y, r) {
   const d = {
     good: `m${-r} 0a${r} ${r} 0 1 0 ${2 * r} 0a${r} ${r} 0 1 0 ${-2 * r} 0`,
     warning: `m0 ${-r - 1}l${r + 1} ${2 * r + 1}h${-2 * r - 2}z`,
@@ -344,7 +367,7 @@ function mark(state, x, y, r) {
 }
 
 /**
- * @param {Place} place
+ * @param {Vertex} vertex
  * @returns {Host["state"]}
  */
 function stateOf({ kind, hosts }) {
@@ -354,23 +377,23 @@ function stateOf({ kind, hosts }) {
   return hosts.some((host) => host.state === "warning") ? "warning" : "good";
 }
 
-/** @param {Place} place */
+/** @param {Vertex} vertex */
 function subtitle({ kind, hosts }) {
-  const total = rate(hosts.reduce((sum, host) => sum + host.sent + host.received, 0));
-  if (kind === "host") return [hosts[0].role, STATES[hosts[0].state] || total];
-  const troubled = hosts.filter((host) => host.state !== "good").length;
-  return [count(hosts.length, "host"), troubled ? `${troubled} unhealthy` : total];
+  const total = formatRate(hosts.reduce((sum, host) => sum + host.sent + host.received, 0));
+  if (kind === "host") return [hosts[0].role, STATE_LABELS[hosts[0].state] || total];
+  const unhealthy = hosts.filter((host) => host.state !== "good").length;
+  return [pluralize(hosts.length, "host"), unhealthy ? `${unhealthy} unhealthy` : total];
 }
 
 /**
  * A host is selected, and a group is opened.
- * @param {Place} place
+ * @param {Vertex} vertex
  * @param {Focus} focus
  */
-function opener(place, focus) {
-  const name = `${place.name}, ${subtitle(place).join(" · ")}`;
-  if (place.kind === "host") return button(place.id, name, focus);
-  return { key: place.id, "data-open": place.id, role: "button", tabindex: 0, "aria-label": `Open ${name}` };
+function vertexAttributes(vertex, focus) {
+  const name = `${vertex.name}, ${subtitle(vertex).join(" · ")}`;
+  if (vertex.kind === "host") return buttonAttributes(vertex.id, name, focus);
+  return { key: vertex.id, "data-open": vertex.id, role: "button", tabindex: 0, "aria-label": `Open ${name}` };
 }
 
 /**
@@ -378,7 +401,7 @@ function opener(place, focus) {
  * @param {string} name
  * @param {Focus} focus
  */
-function button(key, name, { selected }) {
+function buttonAttributes(key, name, { selected }) {
   return {
     key,
     "data-select": key,
@@ -390,41 +413,41 @@ function button(key, name, { selected }) {
 }
 
 /**
- * @param {Place} place
+ * @param {Vertex} vertex
  * @param {Focus} focus
  */
-function isFound(place, focus) {
-  return place.hosts.some((host) => isHostFound(host, focus));
+function vertexMatches(vertex, focus) {
+  return vertex.hosts.some((host) => hostMatches(host, focus));
 }
 
 /**
  * @param {Host} host
  * @param {Focus} focus
  */
-function isHostFound(host, focus) {
-  return !focus.search || matches(focus.search, [host.name, host.address, labels(host.labels)]) ||
-    host.containers.some((container) => isContainerFound(container, focus));
+function hostMatches(host, focus) {
+  return !focus.search || matchesSearch(focus.search, [host.name, host.address, formatLabels(host.labels)]) ||
+    host.containers.some((container) => containerMatches(container, focus));
 }
 
 /**
  * @param {Container} container
  * @param {Focus} focus
  */
-function isContainerFound({ name, network, endpoint }, { search }) {
-  return matches(search, [name, network, ...endpoint?.addresses ?? []]);
+function containerMatches({ name, network, endpoint }, { search }) {
+  return matchesSearch(search, [name, network, ...endpoint?.addresses ?? []]);
 }
 
 /**
  * As much of a text as fits, with its end: names often differ only there.
  * @param {string} text
- * @param {number} room in pixels
- * @param {number} letter the width of one
+ * @param {number} available in pixels
+ * @param {number} charWidth the width of one
  */
-function cut(text, room, letter) {
-  const [letters, most] = [[...text], Math.floor(room / letter)];
-  if (letters.length <= most) return text;
-  const end = Math.floor(most / 2);
-  return `${letters.slice(0, most - end - 1).join("")}…${letters.slice(-end).join("")}`;
+function ellipsizeMiddle(text, available, charWidth) {
+  const [chars, maxChars] = [[...text], Math.floor(available / charWidth)];
+  if (chars.length <= maxChars) return text;
+  const end = Math.floor(maxChars / 2);
+  return `${chars.slice(0, maxChars - end - 1).join("")}…${chars.slice(-end).join("")}`;
 }
 
 /** @param {(string | false)[]} names */

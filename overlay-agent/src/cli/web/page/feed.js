@@ -2,31 +2,31 @@
 
 /** @import { Cluster } from "./cluster.js" */
 
-import { count, sentence, stateName } from "./words.js";
+import { describeEvent, pluralize, stateName } from "./format.js";
 
-/** @typedef {{ id?: string, time: string, text: string, tone: "good" | "bad" | "neutral" }} Item */
+/** @typedef {{ id?: string, time: string, text: string, tone: "good" | "bad" | "neutral" }} FeedItem */
 
-const KEPT = 40;
+const MAX_FEED_ITEMS = 40;
 /** Of more changes at once only the number is told. */
-const NAMED = 3;
+const MAX_LISTED_CHANGES = 3;
 
 /**
- * @param {Item[]} known the newest first
+ * @param {FeedItem[]} feed the newest first
  * @param {Cluster | undefined} before
  * @param {Cluster} now
- * @returns {Item[]}
+ * @returns {FeedItem[]}
  */
-export function follow(known, before, now) {
-  const told = new Set([...events(before).map(id), ...known.map((item) => item.id)]);
-  const fresh = events(now).filter((event) => !told.has(id(event)));
-  /** @type {Item[]} */
+export function updateFeed(feed, before, now) {
+  const seen = new Set([...localEvents(before).map(id), ...feed.map((item) => item.id)]);
+  const fresh = localEvents(now).filter((event) => !seen.has(id(event)));
+  /** @type {FeedItem[]} */
   const items = fresh.map((event) => ({
     id: id(event),
     time: event.time,
-    text: sentence(event),
+    text: describeEvent(event),
     tone: event.kind === "alarm" || event.action === "problem" ? "bad" : "neutral",
   }));
-  return [...before ? changes(before, now) : [], ...items, ...known].slice(0, KEPT);
+  return [...before ? stateChanges(before, now) : [], ...items, ...feed].slice(0, MAX_FEED_ITEMS);
 }
 
 /** @param {{ sequence: number, time: string }} event */
@@ -35,30 +35,31 @@ function id({ sequence, time }) {
 }
 
 /** @param {Cluster | undefined} cluster */
-function events(cluster) {
+function localEvents(cluster) {
   return cluster?.hosts.get(cluster.overview.node)?.report?.events ?? [];
 }
 
 /**
  * @param {Cluster} before
  * @param {Cluster} now
- * @returns {Item[]}
+ * @returns {FeedItem[]}
  */
-function changes(before, now) {
+function stateChanges(before, now) {
   const { time } = now.overview;
   const hosts = [...now.hosts.values()].filter((host) => {
-    const was = before.hosts.get(host.name);
-    return was && !was.report !== !host.report;
+    const previous = before.hosts.get(host.name);
+    return previous && !previous.report !== !host.report;
   });
   const lines = [...now.lines.values()].filter((line) => {
-    const was = before.lines.get(line.id);
-    return was && was.state !== line.state && line.ends.every((end) => end.report && !hosts.includes(end));
+    const previous = before.lines.get(line.id);
+    return previous && previous.state !== line.state && line.ends.every((end) => end.report && !hosts.includes(end));
   });
-  const names = (/** @type {boolean} */ answers) => hosts.filter((it) => !!it.report === answers).map((it) => it.name);
+  const names = (/** @type {boolean} */ isResponding) =>
+    hosts.filter((it) => !!it.report === isResponding).map((it) => it.name);
   const paths = (/** @type {boolean} */ blocked) =>
     lines.filter((line) => (line.state === "blocked") === blocked)
       .map(({ network, ends }) => `The ${stateName(network)} path between ${ends[0].name} and ${ends[1].name}`);
-  /** @type {[string[], string, string, string, Item["tone"]][]} */
+  /** @type {[string[], string, string, string, FeedItem["tone"]][]} */
   const kinds = [
     [names(false), "host", "is not responding", "are not responding", "bad"],
     [paths(true), "path", "is blocked", "are blocked", "bad"],
@@ -66,7 +67,9 @@ function changes(before, now) {
     [paths(false), "path", "is no longer blocked", "are no longer blocked", "good"],
   ];
   return kinds.flatMap(([all, noun, one, many, tone]) => {
-    const texts = all.length > NAMED ? [`${count(all.length, noun)} ${many}`] : all.map((it) => `${it} ${one}`);
+    const texts = all.length > MAX_LISTED_CHANGES
+      ? [`${pluralize(all.length, noun)} ${many}`]
+      : all.map((it) => `${it} ${one}`);
     return texts.map((text) => ({ time, text, tone }));
   });
 }

@@ -5,22 +5,22 @@
 export const NONE = "–";
 
 /** Orders names as people do: node-2 before node-10. */
-export const compare = new Intl.Collator("en", { numeric: true }).compare;
+export const compareNames = new Intl.Collator("en", { numeric: true }).compare;
 
 /** @param {number} bytes in a second */
-export function rate(bytes) {
+export function formatRate(bytes) {
   let [value, unit] = [bytes * 8, 0];
   for (; value >= 999.5 && unit < 4; unit++) value /= 1000;
   return `${Number(value.toPrecision(3))} ${["", "k", "M", "G", "T"][unit]}bit/s`;
 }
 
 /** @param {number | null | undefined} microseconds */
-export function latency(microseconds) {
+export function formatLatency(microseconds) {
   return typeof microseconds === "number" ? `${Number((microseconds / 1000).toPrecision(2))} ms` : NONE;
 }
 
 /** @param {number | null | undefined} value */
-export function percent(value) {
+export function formatPercent(value) {
   return typeof value === "number" ? `${value}%` : NONE;
 }
 
@@ -28,15 +28,17 @@ export function percent(value) {
  * @param {number} number
  * @param {string} noun
  */
-export function count(number, noun) {
+export function pluralize(number, noun) {
   return `${number.toLocaleString("en")} ${noun}${number === 1 ? "" : "s"}`;
 }
 
 /** @param {number} seconds */
-export function duration(seconds) {
-  if (seconds < 120) return count(Math.max(0, Math.round(seconds)), "second");
-  if (seconds < 7200) return count(Math.round(seconds / 60), "minute");
-  return seconds < 172_800 ? count(Math.round(seconds / 3600), "hour") : count(Math.round(seconds / 86_400), "day");
+export function formatDuration(seconds) {
+  if (seconds < 120) return pluralize(Math.max(0, Math.round(seconds)), "second");
+  if (seconds < 7200) return pluralize(Math.round(seconds / 60), "minute");
+  return seconds < 172_800
+    ? pluralize(Math.round(seconds / 3600), "hour")
+    : pluralize(Math.round(seconds / 86_400), "day");
 }
 
 /**
@@ -44,7 +46,7 @@ export function duration(seconds) {
  * @param {string} from
  * @param {string} to
  */
-export function between(from, to) {
+export function secondsBetween(from, to) {
   return (Date.parse(to) - Date.parse(from)) / 1000;
 }
 
@@ -54,16 +56,16 @@ export function between(from, to) {
  */
 export function lastSeen(host, now) {
   if (host.report) return "now";
-  return host.last_seen ? `${duration(between(host.last_seen, now))} ago` : "unknown";
+  return host.last_seen ? `${formatDuration(secondsBetween(host.last_seen, now))} ago` : "unknown";
 }
 
 /** @param {api.Overview} overview */
-export function keys({ epoch }) {
-  return `epoch ${epoch.number}, ${duration(epoch.age_seconds)} old`;
+export function describeKeys({ epoch }) {
+  return `epoch ${epoch.number}, ${formatDuration(epoch.age_seconds)} old`;
 }
 
 /** @param {api.Labels} all */
-export function labels(all) {
+export function formatLabels(all) {
   return Object.entries(all).map(([key, value]) => `${key}=${value}`).join(", ");
 }
 
@@ -76,9 +78,9 @@ export function stateName(value) {
 }
 
 /** @param {string} direction */
-export function place(direction) {
+export function describeDropLocation(direction) {
   /** @type {Record<string, string>} */
-  const places = {
+  const locations = {
     "": "in the kernel",
     FromEndpoint: "from a container",
     ToUnderlay: "to the underlay",
@@ -87,19 +89,19 @@ export function place(direction) {
     Internal: "inside the overlay",
     Gossip: "in the agent",
   };
-  return Object.hasOwn(places, direction) ? places[direction] : direction;
+  return Object.hasOwn(locations, direction) ? locations[direction] : direction;
 }
 
 /** @param {api.Flow} flow */
-export function parties({ client, server, service, protocol }) {
+export function describeFlow({ client, server, service, protocol }) {
   const port = server.port && protocol !== "icmp" ? ` ${server.port}` : "";
   return `${client.name ?? client.address} → ${server.name ?? service?.name ?? server.address}, ${protocol}${port}`;
 }
 
 /** @param {api.Event} event */
-export function sentence({ kind, action, name, attributes }) {
+export function describeEvent({ kind, action, name, attributes }) {
   /** @type {Record<string, string>} */
-  const sentences = {
+  const descriptions = {
     "keys stage": `Key rotation started: epoch ${name}`,
     "keys activate": `Traffic switched to the keys of epoch ${name}`,
     "keys retire": `The keys of epoch ${name} were destroyed`,
@@ -116,5 +118,5 @@ export function sentence({ kind, action, name, attributes }) {
     "alarm evicted": `This host was evicted: ${attributes.reason}`,
     "agent solved": `Resolved: ${name}`,
   };
-  return sentences[`${kind} ${action}`] ?? (["agent", "alarm"].includes(kind) ? name : `${kind} ${action} ${name}`);
+  return descriptions[`${kind} ${action}`] ?? (["agent", "alarm"].includes(kind) ? name : `${kind} ${action} ${name}`);
 }
