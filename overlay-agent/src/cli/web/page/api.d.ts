@@ -1,4 +1,4 @@
-// What the page reads of the agent's answers: overlay-agent/protocols/src/api has their meaning.
+// The fields of the agent's responses that the web UI uses. They are documented in overlay-agent/protocols/src/api.
 
 export type Subject = { kind: string; name: string; network?: string };
 export type Problem = { severity: string; message: string; remedy: string };

@@ -1,4 +1,4 @@
-// Makes one picture of the hosts' reports: hosts, the lines between them, containers, and what is wrong.
+// Builds the cluster model from the hosts' reports: hosts, the data paths between them, containers and problems.
 
 /** @import * as api from "./api.d.ts" */
 
@@ -11,21 +11,21 @@ import { compareNames } from "./format.js";
  * @property {Container[]} containers
  * @property {Line[]} lines
  * @property {api.Problem[]} problems
- * @property {number} sent Bytes a second through its device, as `received`.
- * @property {number} received
+ * @property {number} sent Bytes per second sent on the host's underlay device.
+ * @property {number} received Bytes per second received on the host's underlay device.
  */
 /** @typedef {api.Host & DerivedHostFields} Host */
 
 /**
- * The data path between two hosts for one kind of networks.
+ * The data path between two hosts for one kind of network (encrypted or unencrypted), drawn as a line on the map.
  * @typedef {object} Line
  * @property {string} id
  * @property {[Host, Host]} ends
  * @property {string} network
- * @property {(api.Link | undefined)[]} links What each end says.
- * @property {number[]} rates What each end sends.
+ * @property {(api.Link | undefined)[]} links The report of each host in `ends` about this path.
+ * @property {number[]} rates Bytes per second that each host in `ends` sends.
  * @property {number} rate
- * @property {string} state `blocked`, or as `network`.
+ * @property {string} state `blocked` if the path is blocked, and otherwise the value of `network`.
  */
 
 /**
@@ -42,8 +42,8 @@ import { compareNames } from "./format.js";
 /** @typedef {ReturnType<typeof buildCluster>} Cluster */
 
 /**
- * What names a thing that can be selected.
- * @param {string[]} parts its kind first
+ * Builds the unique ID of a selectable object, such as a host, line or container.
+ * @param {string[]} parts The kind of the object, followed by the names that identify it.
  */
 export function id(...parts) {
   return JSON.stringify(parts);
@@ -95,7 +95,7 @@ function buildHost(apiHost) {
 }
 
 /**
- * A line to a silent host is that host's fault.
+ * Classifies a host's health. A blocked path to an unresponsive host counts only against the unresponsive host.
  * @param {Host} host
  * @returns {Host["state"]}
  */
@@ -170,7 +170,7 @@ function buildContainers(hosts, endpoints) {
 }
 
 /**
- * Why lines are blocked, as the first end says that knows.
+ * Returns one problem for each blocked line, taken from the first host that reports the line as blocked.
  * @param {Iterable<Line>} lines
  */
 export function blockedPathProblems(lines) {
@@ -178,7 +178,7 @@ export function blockedPathProblems(lines) {
 }
 
 /**
- * The fastest first, and otherwise as they are.
+ * Returns the items sorted by descending rate. Items with equal rates keep their order.
  * @template {{ rate: number }} T
  * @param {Iterable<T>} items
  */
@@ -187,7 +187,7 @@ export function sortByRate(items) {
 }
 
 /**
- * Whether each word of a search is in one of the texts. "encrypted" does not match "unencrypted".
+ * Returns whether every word of `search` occurs in `texts`. "encrypted" does not match "unencrypted".
  * @param {string} search
  * @param {string[]} texts
  */

@@ -1,4 +1,4 @@
-// The summary above the views, and the panel beside them that tells of what is selected.
+// Renders the summary tiles above the views, and the side panel with details about the selected object.
 
 /** @import * as api from "./api.d.ts" */
 /** @import { Cluster, Container, Host, Line } from "./cluster.js" */
@@ -11,7 +11,7 @@ import { h } from "./dom.js";
 import * as format from "./format.js";
 import { formatLatency, formatPercent, formatRate, NONE, pluralize, stateName } from "./format.js";
 
-/** Items of each list in the panel. */
+/** Maximum number of items shown in each list of the details panel. */
 const MAX_LIST_ITEMS = 8;
 
 /** @param {Cluster} cluster */
@@ -258,7 +258,7 @@ function bundlePanel({ overview, omitted }, { ends, state, lines, rate: total })
 }
 
 /**
- * The worst that any of the links says.
+ * Returns the worst latency, loss and MTU among the links, and their total retransmit rate.
  * @param {api.Link[]} links
  */
 function worstLinkStats(links) {
@@ -329,7 +329,7 @@ const meter = (
   note,
 ) => [h("meter", { min: 0, max: 100, high: 80, optimum: 0, value }), formatPercent(value), note];
 
-/** @param {Record<string, Content>} all those without a value are left out */
+/** @param {Record<string, Content>} all Values by label. Entries with an empty value are omitted. */
 function propertyList(all) {
   const present = Object.entries(all).filter(([, value]) => value);
   return h("dl", {}, present.map(([name, value]) => [h("dt", {}, name), h("dd", {}, value)]));
@@ -338,7 +338,7 @@ function propertyList(all) {
 /**
  * @param {string} name
  * @param {Content[]} items
- * @param {number} others that are not among them
+ * @param {number} others Number of additional items that the agent omitted from `items`.
  */
 function section(name, items, others = 0) {
   const more = Math.max(0, items.length - MAX_LIST_ITEMS) + others;
@@ -357,7 +357,7 @@ function section(name, items, others = 0) {
 
 /**
  * @param {api.Problem[]} problems
- * @param {boolean} showsPlaceholder whether to say so if there is nothing to do
+ * @param {boolean} showsPlaceholder Whether to show "None." instead of omitting an empty section.
  */
 function problemSection(problems, showsPlaceholder = true) {
   const highlightCode = (/** @type {string} */ text) =>
@@ -452,7 +452,7 @@ function isAboutNode({ kind, name, subjects = [] }, node) {
 }
 
 /**
- * A key that is equal for the events by which several hosts report one change.
+ * Returns a key that is equal for events in which several hosts report the same change.
  * @param {api.Event} event
  */
 function deduplicationKey({ kind, action, name, attributes }) {

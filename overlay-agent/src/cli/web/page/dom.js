@@ -1,16 +1,16 @@
-// Makes the document equal to a description of it. Elements that stay keep their focus, and text is never read as markup.
+// A minimal virtual DOM. Reused elements keep the keyboard focus, and text is never interpreted as markup.
 
 /** @import { Attributes, Content, VNode } from "./vnode.d.ts" */
 
 const SVG_NAMESPACE = "http://www.w3.org/2000/svg";
-/** What would show text in another order than it has, or not at all. */
+/** Matches control characters, which could reorder or hide displayed text. */
 const CONTROL_CHARACTERS = /[\p{Cc}\p{Bidi_Control}]/gu;
 
 /** @type {WeakMap<Node, VNode>} */
 const vnodes = new WeakMap();
 
 /**
- * An element. Its attribute `key` tells it from its siblings when their order changes.
+ * Creates a virtual element. The attribute `key` identifies the element among its siblings when their order changes.
  * @param {string} tag
  * @param {Attributes} attributes
  * @param {Content[]} children
@@ -47,7 +47,7 @@ function escapeControls(text) {
 export function render(parent, content) {
   const focused = document.activeElement;
   patch(parent, flatten(content, []));
-  // An element that is moved loses it.
+  // Restore the focus, which an element loses when it is moved.
   if (focused !== document.activeElement && (focused instanceof HTMLElement || focused instanceof SVGElement)) {
     focused.focus({ preventScroll: true });
   }
@@ -76,7 +76,7 @@ function patch(parent, desired) {
   }
 }
 
-/** Names siblings by tag and key, and numbers those that are alike. */
+/** Returns a function that derives sibling IDs from tag and key, with a counter to distinguish duplicates. */
 function siblingIdGenerator() {
   const counts = new Map();
   return (/** @type {VNode | string} */ vnode) => {

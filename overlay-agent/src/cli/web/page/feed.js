@@ -1,4 +1,4 @@
-// What has happened: the events of the host that is asked, and what has changed from one picture to the next.
+// The activity feed: the local host's events, and the changes between two consecutive snapshots of the cluster.
 
 /** @import { Cluster } from "./cluster.js" */
 
@@ -7,11 +7,11 @@ import { describeEvent, pluralize, stateName } from "./format.js";
 /** @typedef {{ id?: string, time: string, text: string, tone: "good" | "bad" | "neutral" }} FeedItem */
 
 const MAX_FEED_ITEMS = 40;
-/** Of more changes at once only the number is told. */
+/** If more hosts or paths than this change in the same way, the feed shows only their number. */
 const MAX_LISTED_CHANGES = 3;
 
 /**
- * @param {FeedItem[]} feed the newest first
+ * @param {FeedItem[]} feed The current items, newest first.
  * @param {Cluster | undefined} before
  * @param {Cluster} now
  * @returns {FeedItem[]}

@@ -1,13 +1,13 @@
-// Figures and events in words.
+// Formats numbers, flows and events for display.
 
 /** @import * as api from "./api.d.ts" */
 
 export const NONE = "–";
 
-/** Orders names as people do: node-2 before node-10. */
+/** Compares names in natural order, so that node-2 sorts before node-10. */
 export const compareNames = new Intl.Collator("en", { numeric: true }).compare;
 
-/** @param {number} bytes in a second */
+/** @param {number} bytes The rate in bytes per second. */
 export function formatRate(bytes) {
   let [value, unit] = [bytes * 8, 0];
   for (; value >= 999.5 && unit < 4; unit++) value /= 1000;
@@ -42,7 +42,7 @@ export function formatDuration(seconds) {
 }
 
 /**
- * Seconds from one time to another.
+ * Returns the number of seconds between two RFC 3339 timestamps.
  * @param {string} from
  * @param {string} to
  */

@@ -1,5 +1,5 @@
-// Where things stand on the map. Few hosts are cards with their containers, more are points on a ring, and the rest are
-// gathered in groups that can be opened.
+// Computes the layout of the cluster map. A small cluster is drawn as one card per host, and a medium cluster as points
+// on a ring. The hosts of a large cluster are combined into groups that the user can open.
 
 /** @import { Cluster, Host, Line } from "./cluster.js" */
 
@@ -7,21 +7,21 @@ import { id, sortByRate } from "./cluster.js";
 import { compareNames, pluralize } from "./format.js";
 
 /**
- * A host, a group of them, or all that are outside the group that is open.
+ * A vertex of the map: one host, a group of hosts, or all hosts outside the open group.
  * @typedef {object} Vertex
  * @property {"host" | "group" | "others"} kind
  * @property {string} id
  * @property {string} name
- * @property {string} [value] Of the label that makes a group.
+ * @property {string} [value] The label value that the hosts of a group share.
  * @property {Host[]} hosts
  * @property {number} x
  * @property {number} y
  * @property {number} angle
- * @property {number} height Of its card.
+ * @property {number} height Height of the vertex's card in pixels, or 0 if it is drawn as a point.
  */
 
 /**
- * The lines of one state between two places, drawn as one.
+ * All lines with the same state between two vertices, which are drawn as a single line.
  * @typedef {object} Bundle
  * @property {string} id
  * @property {[Vertex, Vertex]} ends
@@ -36,12 +36,12 @@ import { compareNames, pluralize } from "./format.js";
 const MAX_CARDS = 8;
 const MAX_RING_POINTS = 64;
 const MAX_GROUPS = 12;
-/** Bundles that are drawn beside those of what is selected. */
+/** Maximum number of bundles drawn in each layout, not counting the bundles of the selected object. */
 const MAX_BUNDLES = { cards: 30, ring: 48 };
-/** Pixels along the ring that a point with its name needs. */
+/** Minimum distance between two labelled points along the ring, in pixels. */
 const RING_POINT_SPACING = 19;
 
-/** Of a card, in pixels. */
+/** Height of a card's header, in pixels. */
 export const CARD_HEADER_HEIGHT = 46;
 export const CARD_ROW_HEIGHT = 24;
 const MAX_CARD_ROWS = 7;
@@ -87,7 +87,8 @@ function createVertex(kind, name, hosts) {
 }
 
 /**
- * By the label that divides the hosts into the most groups that fit, or else in the order of their names.
+ * Groups the hosts by the label that yields the most groups, up to `MAX_GROUPS`. If no label yields at least three
+ * groups, splits the hosts into ranges by name.
  * @param {Host[]} hosts
  */
 function groupHosts(hosts) {
@@ -111,7 +112,7 @@ function groupHosts(hosts) {
 }
 
 /**
- * `node-1 … 100` of `node-1` and `node-100`.
+ * Formats a range of names. For example, `node-1` and `node-100` give `node-1 … 100`.
  * @param {string} first
  * @param {string} last
  */
@@ -121,7 +122,8 @@ function nameRange(first, last) {
 }
 
 /**
- * Puts the places on the largest cards that do not touch, and returns their size; nothing if there is no room for cards.
+ * Positions the vertices as the largest cards that do not overlap. Returns the card size, or `undefined` if even the
+ * smallest cards do not fit.
  * @param {Vertex[]} vertices
  * @param {number} width
  * @param {number} height
@@ -150,7 +152,7 @@ function layOutCards(vertices, width, height, isGrouped) {
 }
 
 /**
- * Puts the places on an ellipse, stretched so that they fill its box.
+ * Positions the vertices on an ellipse, stretched so that they fill its bounding box.
  * @param {Vertex[]} vertices
  * @param {number} width
  * @param {number} height
@@ -197,7 +199,8 @@ function bundleLines(cluster, vertices) {
 }
 
 /**
- * Those that are selected, the blocked ones, the fastest, and the fastest in clear. Their order does not follow the rates, which change.
+ * Chooses the bundles to draw: the selected, the blocked, the busiest, and the busiest unencrypted bundles. The result
+ * is sorted by state and ID, so that the drawing order stays stable when rates change.
  * @param {Bundle[]} all
  * @param {number} max
  * @param {(line: Line) => boolean} isSelected

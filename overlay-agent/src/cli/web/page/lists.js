@@ -1,4 +1,4 @@
-// The lists: hosts, networks, containers, services, and what was dropped where.
+// Renders the table views: hosts, networks, containers, services and dropped packets.
 
 /** @import { Cluster } from "./cluster.js" */
 
@@ -16,11 +16,11 @@ import {
   pluralize,
 } from "./format.js";
 
-/** @typedef {{ text: string, order?: number, tone?: string }} Cell A cell with an `order` is a figure. */
+/** @typedef {{ text: string, order?: number, tone?: string }} Cell Numeric cells are sorted by `order`. */
 /** @typedef {{ cells: (string | Cell)[], select?: string, key: string }} Row */
 /** @typedef {{ headers: string[], rows: Row[], order: number, empty: string, note?: string }} List */
 
-/** Rows that are shown; the search finds the others. */
+/** Maximum number of rows rendered. The user can search to find the remaining rows. */
 const MAX_ROWS = 200;
 const STATE_LABELS = { good: "ready", warning: "warning", bad: "has problems", silent: "no response" };
 

@@ -1,4 +1,4 @@
-// Asks `overlay web` again and again, follows clicks and keys, and shows the result.
+// Entry point of the web UI: polls `overlay web`, handles mouse and keyboard input, and renders the current view.
 
 /** @import * as api from "./api.d.ts" */
 /** @import { Cluster } from "./cluster.js" */
@@ -13,9 +13,9 @@ import { LISTS, renderTable } from "./lists.js";
 import { computeFocus, renderMap } from "./map.js";
 import { updateFeed } from "./feed.js";
 
-/** Milliseconds from one question to the next, at least. */
+/** Minimum time between two requests to each endpoint. */
 const POLL_INTERVALS_MS = { overview: 350, inventory: 1500 };
-/** For how long the latest news stand out. */
+/** How long the newest feed item is shown as a toast notification. */
 const TOAST_DURATION_MS = 8000;
 const VIEWS = ["map", ...Object.keys(LISTS)];
 
@@ -36,7 +36,7 @@ let toastUntil = 0;
 let selected = "";
 /** @type {Record<string, number>} The column by which each list is sorted. */
 const sortColumns = {};
-/** @type {Record<string, string>} Why each question has no answer. */
+/** @type {Record<string, string>} The error of the last request to each endpoint, or an empty string. */
 const errors = {};
 
 function currentView() {
@@ -69,7 +69,7 @@ function draw() {
 }
 
 /**
- * Asks for as long as the page is open and seen. Hosts count flows only while somebody asks.
+ * Polls an endpoint forever. Polling pauses while the browser tab is hidden, so that the hosts stop counting flows.
  * @param {keyof typeof POLL_INTERVALS_MS} name
  * @param {(isFollowing: boolean) => string} query
  * @param {(answer: never) => void} onResponse
@@ -97,7 +97,7 @@ async function poll(name, query, onResponse) {
       workMs = performance.now() - (name === "inventory" ? started : arrived);
     }
     isLive = !document.hidden && !errors[name];
-    // A large cluster is asked less often, so that the page and the agent have time for other things.
+    // Poll a large cluster less often, to limit the load on the browser and the agent.
     const pause = Math.max(
       Math.max(POLL_INTERVALS_MS[name], cluster?.hosts.size ?? 0) - (performance.now() - started),
       workMs * (name === "inventory" ? 10 : 2),
@@ -122,7 +122,7 @@ function overviewQuery(live) {
 }
 
 /**
- * Shows only a group, a host with its busiest peers, or all again.
+ * Restricts the map to a group, or to a host and its busiest peers. Any other key shows all hosts again.
  * @param {string} key
  */
 function openScope(key) {
@@ -146,7 +146,7 @@ function onActivate({ target }) {
   else selected = select ?? "";
   draw();
   if (select !== null) element("details").scrollTop = 0;
-  // On a narrow screen the panel stands below the view.
+  // On a narrow screen the details panel is below the view, so scroll it into sight.
   const isBelow = element("details").offsetLeft === element("view").offsetLeft;
   if (select && isBelow) element("details").scrollIntoView();
   if (!found.isConnected) element("details").focus({ preventScroll: true });

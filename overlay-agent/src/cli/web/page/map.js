@@ -1,4 +1,4 @@
-// Draws the map.
+// Renders the cluster map as SVG, from the layout that `layout.js` computes.
 
 /** @import { Cluster, Container, Host, Line } from "./cluster.js" */
 /** @import { Bundle, Vertex, Scene } from "./layout.js" */
@@ -11,21 +11,21 @@ import { compareNames, formatLabels, formatRate, pluralize, stateName } from "./
 /** @typedef {{ selected: string, search: string, isSelected: (line: Line) => boolean, partners: Set<string> }} Focus */
 /** @typedef {NonNullable<Scene["card"]>} Card */
 
-/** Pixels of the fastest line. */
+/** Stroke width of the busiest line, in pixels. */
 const MAX_LINE_WIDTH = 13;
-/** Bytes a second below which even the fastest line is thinner. */
+/** Minimum rate for the full line width, in bytes per second. This keeps the lines of an idle cluster thin. */
 const MIN_FULL_SCALE_RATE = 125_000;
-/** More lines are thinner, and have no tags. */
+/** With more lines than this, lines are drawn thinner and only highlighted lines get a rate tag. */
 const MAX_UNCROWDED_LINES = 8;
 const TAG_SIZE = { width: 90, height: 22 };
-/** Dots that stand for the containers of a point on the ring. */
+/** A point on the ring shows its host's containers as two rows of at most this many dots. */
 const DOTS_PER_ROW = 3;
-/** A card of so many pixels has room for rates. */
+/** Minimum card width, in pixels, at which a card also shows its containers' rates. */
 const MIN_WIDE_CARD_WIDTH = 180;
 const STATE_LABELS = { good: "", warning: "has a warning", bad: "has problems", silent: "no response" };
 
 /**
- * What is selected, and the lines and containers that belong to it.
+ * Determines which lines and containers to highlight for the selected object.
  * @param {Cluster} cluster
  * @param {string} selected
  * @param {string} search
@@ -96,7 +96,7 @@ export function renderMap(scene, focus) {
 }
 
 /**
- * Each state has a pattern beside its colour.
+ * Draws a line's stroke. Each state has its own dash pattern, so that colour is not the only cue.
  * @param {string} d
  * @param {string} state
  * @param {number} width
@@ -107,7 +107,7 @@ function stroke(d, state, width) {
 }
 
 /**
- * The way of a line, and its middle.
+ * Returns the SVG path of a bundle's curve, and the coordinates of its midpoint.
  * @param {Scene} scene
  * @param {Bundle} bundle
  */
@@ -116,7 +116,7 @@ function curve({ bundles, vertices, width, height }, bundle) {
   const siblings = bundles.filter(({ ends }) => ends[0] === a && ends[1] === b);
   const spacing = Math.min(vertices.length < 5 ? 120 : 36, width / 5) / Math.hypot(b.x - a.x, b.y - a.y);
   const offset = (siblings.indexOf(bundle) - (siblings.length - 1) / 2) * spacing;
-  // Lines bend to the middle, so that they pass no other place.
+  // Bend lines towards the centre of the map, so that they do not cross other vertices.
   const bend = vertices.length < 5 ? 0 : 0.62;
   const x = Math.round((a.x + b.x) / 2 * (1 - bend) + width / 2 * bend + (a.y - b.y) * offset);
   const y = Math.round((a.y + b.y) / 2 * (1 - bend) + height / 2 * bend + (b.x - a.x) * offset);
@@ -124,7 +124,8 @@ function curve({ bundles, vertices, width, height }, bundle) {
 }
 
 /**
- * The lines that have room for a tag with their rate: of a few each, else those that belong to what is selected.
+ * Chooses the bundles that get a rate tag: all bundles on an uncrowded map, and otherwise only the highlighted
+ * bundles. Tags that would overlap a vertex or another tag are skipped.
  * @param {Scene} scene
  * @param {(bundle: Bundle) => boolean} isHighlighted
  */
@@ -226,7 +227,7 @@ function renderCard(vertex, card, focus) {
 }
 
 /**
- * The fastest containers of a host, and those that matter to what is selected or sought.
+ * Renders the container rows of a host's card. Selected and matching containers take priority, then the busiest.
  * @param {Host} host
  * @param {Card} card
  * @param {Focus} focus
@@ -263,7 +264,8 @@ function containerRows({ containers }, { width, rows }, focus) {
 }
 
 /**
- * A square for each host of a group, the darker the more it carries. The keyboard reaches them by opening the group.
+ * Renders a square for each host of a group, with an opacity that increases with its traffic. The squares are not
+ * focusable, so keyboard users reach the hosts by opening the group.
  * @param {Host[]} hosts
  * @param {Card} card
  * @param {Focus} focus
@@ -342,7 +344,7 @@ function hasDots({ radius }) {
 }
 
 /**
- * The name of a host without its domain.
+ * Returns a vertex's display name, without the domain part of a host name.
  * @param {Vertex} vertex
  */
 function shortName({ kind, name }) {
@@ -350,7 +352,7 @@ function shortName({ kind, name }) {
 }
 
 /**
- * Each state has a shape beside its colour.
+ * Draws a host's status icon. Each state has its own shape, so that colour is not the only cue.
  * @param {Host["state"]} state
  * @param {number} x
  * @param {number} y
@@ -386,7 +388,7 @@ function subtitle({ kind, hosts }) {
 }
 
 /**
- * A host is selected, and a group is opened.
+ * Returns the attributes that turn a vertex into a button. Activating it selects a host or opens a group.
  * @param {Vertex} vertex
  * @param {Focus} focus
  */
@@ -438,10 +440,10 @@ function containerMatches({ name, network, endpoint }, { search }) {
 }
 
 /**
- * As much of a text as fits, with its end: names often differ only there.
+ * Shortens a text to fit by replacing its middle with an ellipsis. The end is kept because names often differ there.
  * @param {string} text
- * @param {number} available in pixels
- * @param {number} charWidth the width of one
+ * @param {number} available The available width in pixels.
+ * @param {number} charWidth The width of one character in pixels.
  */
 function ellipsizeMiddle(text, available, charWidth) {
   const [chars, maxChars] = [[...text], Math.floor(available / charWidth)];

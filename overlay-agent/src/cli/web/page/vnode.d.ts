@@ -1,4 +1,4 @@
-// What a part of the document is to be.
+// The virtual DOM types that `dom.js` renders.
 
 export type Attributes = Record<string, string | number | boolean | null | undefined>;
 export type VNode = { tag: string; attributes: Attributes; children: (VNode | string)[] };
