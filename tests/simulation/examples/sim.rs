@@ -1,5 +1,10 @@
-//! Simulates clusters and prints what docs/development/benchmarks/{gossip,rotation}.md record:
-//! `cargo run --release -p overlay-simulation --example sim -- [rotation] --sizes 3,25,100 --seed 1 --format table`
+//! Simulates clusters and prints the results that `gossip.md` and `rotation.md` in
+//! `docs/development/benchmarks` record.
+//!
+//! ```sh
+//! cargo run --release -p overlay-simulation --example sim -- \
+//!     [rotation] --sizes 3,25,100 --seed 1 --format table
+//! ```
 
 use std::{env, process::ExitCode};
 

@@ -1,4 +1,5 @@
-//! What holds at every moment, and what must come back once it is quiet.
+//! Checks on a simulated cluster: invariants that must always hold, and convergence after faults
+//! have stopped.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -18,21 +19,22 @@ use crate::{
     simulation::Simulation,
 };
 
-/// What becomes of a frame from a container.
+/// The outcome of tracing a frame that a container sends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FrameVerdict {
-    /// A container with the address gets it.
+    /// A container with the destination address receives the frame.
     Delivered,
-    /// No host sends or takes it.
+    /// The sending or the receiving host drops the frame, for the given reason.
     Dropped(&'static str),
 }
 
 impl Simulation {
-    /// What becomes of a frame from a container on this host to an address, as the kernels are.
+    /// Traces a frame from a container on host `from` to the address `to`, using the current state
+    /// of the simulated kernels.
     ///
     /// # Panics
     ///
-    /// If it would leave an encrypted network in clear, or arrive at another container.
+    /// Panics if the host would send traffic of an encrypted network unencrypted.
     pub fn trace_frame(&self, from: usize, vni: Vni, to: IpAddr) -> FrameVerdict {
         let Some(plan) = &self.hosts[from].kernel.plan else {
             return FrameVerdict::Dropped("the host has no data plane");
@@ -51,7 +53,7 @@ impl Simulation {
             return FrameVerdict::Dropped("the host knows no such address");
         };
         let Some(other) = self.host_by_index(known.peer) else {
-            return FrameVerdict::Dropped("the peer is gone");
+            return FrameVerdict::Dropped("the peer does not exist");
         };
         let encrypted = self
             .cluster()
@@ -65,11 +67,11 @@ impl Simulation {
         {
             assert!(
                 !encrypted,
-                "host {from} takes encrypted network {vni} for a plain one"
+                "host {from} treats encrypted network {vni} as unencrypted"
             );
             return FrameVerdict::Dropped("the host knows no such network");
         }
-        let index = self.hosts[from].index.expect("it has joined");
+        let index = self.hosts[from].index.expect("the host has joined");
         if encrypted {
             let peer = self.hosts[from].kernel.peers.get(&known.peer);
             let Some(keys) = peer.and_then(|peer| peer.tx_keys()) else {
@@ -87,7 +89,7 @@ impl Simulation {
         }
         match local(other) {
             true => FrameVerdict::Delivered,
-            false => FrameVerdict::Dropped("the container is gone"),
+            false => FrameVerdict::Dropped("the container has exited"),
         }
     }
 
@@ -95,8 +97,8 @@ impl Simulation {
         self.hosts.iter().position(|host| host.index == Some(index))
     }
 
-    /// Ordered pairs of hosts that share an encrypted network, whose traffic does not arrive or is not in the current
-    /// epoch.
+    /// Returns the ordered pairs of hosts that share an encrypted network, but whose traffic is
+    /// dropped or uses an epoch other than the current one. Each pair comes with the reason.
     pub fn broken_pairs(&self) -> Vec<(usize, usize, &'static str)> {
         let current = self.cluster().epochs().current().number;
         let roster = self.cluster().member_list();
@@ -128,7 +130,7 @@ impl Simulation {
         broken
     }
 
-    /// The endpoints that there are: those of members, by network and MAC.
+    /// Returns the endpoint records that running members publish, by owner and record key.
     fn live_endpoints(&self) -> BTreeMap<(NodeId, RecordKey), RecordBody> {
         let roster = self.cluster().member_list();
         let members = self
@@ -145,7 +147,8 @@ impl Simulation {
         records.collect()
     }
 
-    /// Why names or endpoints lead elsewhere on some host than to the living; `None` if they do nowhere.
+    /// Describes the first host whose view of the endpoints differs from the endpoints that really
+    /// exist. Returns `None` if all hosts are correct.
     pub fn find_endpoint_mismatch(&self) -> Option<String> {
         let live = self.live_endpoints();
         for number in self.running_hosts() {
@@ -173,7 +176,7 @@ impl Simulation {
                 if live.get(&(*owner, body.key())) != Some(&body) {
                     let of = self.host_by_id(owner);
                     return Some(format!(
-                        "host {number} knows {body:?} of host {of:?}, which is gone"
+                        "host {number} knows {body:?} of host {of:?}, which was removed"
                     ));
                 }
             }
@@ -182,17 +185,18 @@ impl Simulation {
                 return Some(format!("host {number} knows {known} of {others} endpoints"));
             }
             if machine.endpoints().iter().count() != host.containers.len() {
-                return Some(format!("host {number} has endpoints of ended containers"));
+                return Some(format!("host {number} has endpoints of exited containers"));
             }
         }
         None
     }
 
-    /// Waits until everything is as it should be: traffic, names, and leases that fit what is there.
+    /// Runs the simulation until all pairs of hosts can exchange encrypted traffic and every host
+    /// knows exactly the existing endpoints.
     ///
     /// # Panics
     ///
-    /// If it does not come about.
+    /// Panics if the cluster has not converged after `within`.
     pub fn wait_for_convergence(&mut self, within: std::time::Duration) {
         let is_converged = |sim: &mut Self| {
             sim.broken_pairs().is_empty() && sim.find_endpoint_mismatch().is_none()
@@ -207,7 +211,8 @@ impl Simulation {
         );
     }
 
-    /// The addresses of a network that are leased, to members and to nodes that are gone.
+    /// Returns the number of IPv4 addresses in the blocks that nodes hold in network `vni`, and the
+    /// number of the network's remaining blocks.
     pub fn count_leased(&self, vni: Vni) -> (u128, usize) {
         let blocks = self.cluster().blocks();
         let held = blocks.held().filter(|(of, _, block)| {
@@ -219,11 +224,11 @@ impl Simulation {
         (addresses, blocks.count(vni) - number)
     }
 
-    /// Ends all containers, and shows that every address of the first network can be given again.
+    /// Stops all containers and checks that every address of network `vni` becomes free again.
     ///
     /// # Panics
     ///
-    /// If one is lost.
+    /// Panics if an address stays leased or in use.
     pub fn assert_no_address_leaks(&mut self, vni: Vni) {
         for number in 0..self.hosts.len() {
             for (of, name) in self.hosts[number].containers.clone() {
@@ -232,7 +237,7 @@ impl Simulation {
         }
         let none = |sim: &mut Self| sim.count_leased(vni) == (0, 0);
         let free = self.run_until(seconds(600), seconds(1), none);
-        assert!(free, "addresses are lost: {:?}", self.count_leased(vni));
+        assert!(free, "addresses have leaked: {:?}", self.count_leased(vni));
         let roster = self.cluster().member_list();
         let of_member = |host: &usize| roster.present_member(&self.hosts[*host].id).is_ok();
         assert!(

@@ -1,4 +1,4 @@
-//! What happens to messages and kernels.
+//! The fault model of the simulation: delay and loss of messages, and slow or failing kernels.
 
 use std::time::Duration;
 
@@ -12,30 +12,32 @@ pub const fn seconds(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
 
-/// The network between the hosts, and what their kernels take.
+/// The behaviour of the network between the hosts, and of the hosts' kernels.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct NetworkConditions {
-    /// One way, from and to. Messages overtake each other.
+    /// Minimum and maximum one-way delay. Each message gets a random delay, so messages can be
+    /// reordered.
     pub delay: (Duration, Duration),
-    /// Share of messages that do not arrive. Those over TCP come later.
+    /// Fraction of messages that are lost. Over TCP, a loss delays the message instead.
     pub loss: f64,
-    /// Share of datagrams that arrive twice.
+    /// Fraction of datagrams that are delivered twice.
     pub duplicated: f64,
-    /// Share of datagrams after which somebody sends an old one again.
+    /// Probability that sending a datagram also replays an earlier datagram.
     pub replayed: f64,
-    /// Bytes per second of a connection.
+    /// Bandwidth of one TCP connection, in bytes per second.
     pub bandwidth: f64,
-    /// Time in which a data packet arrives, and of that from its mark to its encryption.
+    /// Time that a data packet takes to reach its receiver. `stack_latency` is the part of this
+    /// time between marking the packet and encrypting it.
     pub packet_latency: Duration,
     pub stack_latency: Duration,
-    /// Time that a kernel needs for an SA on every second host; the others need a tenth.
+    /// Time to install one SA on even-numbered hosts. Odd-numbered hosts take a tenth of this time.
     pub sa_install_time: Duration,
-    /// Share of new SAs that a kernel refuses.
+    /// Probability that a kernel rejects the SAs of a new slot.
     pub sa_failure_rate: f64,
 }
 
 impl Default for NetworkConditions {
-    /// A data centre.
+    /// Returns the conditions of a data centre: short delays and no faults.
     fn default() -> Self {
         Self {
             delay: (Duration::from_micros(500), Duration::from_micros(2500)),
@@ -52,7 +54,7 @@ impl Default for NetworkConditions {
 }
 
 impl NetworkConditions {
-    /// A data centre whose network loses this share.
+    /// Returns the default conditions with the fraction `loss` of messages lost.
     pub fn lossy(loss: f64) -> Self {
         Self {
             loss,
@@ -60,7 +62,8 @@ impl NetworkConditions {
         }
     }
 
-    /// Messages are lost, doubled, repeated, and take up to half a second; kernels are slow.
+    /// Returns conditions in which messages are lost, duplicated, replayed and delayed by up to 500
+    /// ms, and in which kernels install SAs slowly.
     pub fn degraded() -> Self {
         Self {
             delay: (ms(1), ms(500)),
@@ -77,7 +80,8 @@ impl NetworkConditions {
         from + to.saturating_sub(from).mul_f64(rng.random())
     }
 
-    /// Delay of a message over TCP: a lost segment is sent again.
+    /// Returns a random delay for a TCP message. Each simulated loss adds 200 ms for the
+    /// retransmission.
     pub(crate) fn sample_tcp_delay(&self, bytes: usize, rng: &mut StdRng) -> Duration {
         let mut delay =
             self.sample_delay(rng) + Duration::from_secs_f64(bytes as f64 / self.bandwidth);

@@ -1,4 +1,4 @@
-//! A host: its agent, if that runs; its kernel, disk and containers.
+//! A simulated host with its agent, kernel, disk and containers.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,7 +24,8 @@ use overlay_ebpf::abi::{PeerIndex, Vni};
 
 use crate::kernel::Kernel;
 
-/// Bytes and messages that a host has sent, with the headers below.
+/// Counts of the messages and bytes that a host has sent. Datagram bytes include the IP and UDP
+/// headers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Traffic {
     pub datagrams: u64,
@@ -48,13 +49,14 @@ impl std::ops::AddAssign for Traffic {
     }
 }
 
-/// What outlives the agent, and what of it outlives the power.
+/// The state that survives a restart of the agent. All of it except `endpoints` also survives a
+/// reboot.
 #[derive(Debug, Default)]
 pub struct Disk {
     pub view: Option<ClusterView>,
     pub newest_epoch: Option<EpochName>,
     pub reservations: Vec<Reservation>,
-    /// Ends with a reboot.
+    /// The local endpoints. A reboot clears them.
     pub endpoints: Vec<LocalEndpoint>,
 }
 
@@ -62,37 +64,40 @@ pub struct Host {
     pub key: SigningKey,
     pub id: NodeId,
     pub address: SocketAddr,
-    /// Since it joined.
+    /// The host's peer index, or `None` before it has joined the cluster.
     pub index: Option<PeerIndex>,
-    /// The agent, unless it is dead.
+    /// The agent's state machine, or `None` while the agent is down.
     pub machine: Option<NodeMachine>,
-    /// Counts the starts of the agent.
+    /// Number of times that the agent has started.
     pub generation: u64,
     pub disk: Disk,
     pub kernel: Kernel,
-    /// The containers that run, by network and name.
+    /// The running containers, as pairs of network and container name.
     pub containers: BTreeSet<(Vni, String)>,
-    /// Hosts reach only others of their side; side 0 has the managers' majority.
+    /// The network partition of the host. Hosts reach only hosts in the same partition. Only
+    /// managers in partition 0 can form a quorum.
     pub partition: u8,
-    /// Since when the agent runs on side 0.
+    /// Time of the host's last disruption, such as an agent restart or a partition change.
     pub healthy_since: Instant,
-    /// It hears of the log so much later.
+    /// Extra delay before the host learns of a change to the Raft log.
     pub log_delay: std::time::Duration,
-    /// It does not follow the log: it was removed and wants to stay.
+    /// Makes the host ignore the Raft log, like an evicted node that tries to stay in the cluster.
     pub ignores_log: bool,
     pub traffic: Traffic,
-    /// What the agent has done, and when it dies of it.
+    /// Number of actions that the agent has performed. The agent crashes when this count reaches
+    /// `crash_after`.
     pub actions: usize,
     pub crash_after: Option<usize>,
 
-    /// The data plane that the kernel gets next, and the one that it is getting.
+    /// The data plane that is queued for the kernel, with its attempt number. `applying_plan` is
+    /// the one that is being applied.
     pub(crate) pending_plan: Option<(u64, Box<DataPlane>)>,
     pub(crate) applying_plan: Option<(u64, Box<DataPlane>)>,
-    /// The newest data plane that was wanted, and applied.
+    /// Attempt number of the newest data plane that the agent has requested.
     pub(crate) desired_attempt: u64,
     pub(crate) applied_attempt: u64,
     pub(crate) next_wakeup: Option<Instant>,
-    /// Whether a look at the log is under way.
+    /// Whether a pull of the cluster view is already scheduled.
     pub(crate) pulling: bool,
     pub(crate) pending_secrets: BTreeSet<EpochName>,
 }
@@ -127,7 +132,8 @@ impl Host {
         }
     }
 
-    /// How it asks to join, under its number.
+    /// Returns the identity with which the host joins the cluster. Its name is `n` followed by
+    /// `number`.
     pub(crate) fn applicant(&self, number: usize) -> JoinCandidate {
         JoinCandidate {
             key: MemberKey::new(self.key.verifying_key().to_bytes()).expect("a key"),
@@ -145,7 +151,8 @@ impl Host {
         Generation(self.generation)
     }
 
-    /// The endpoints of other nodes in the kernel, which the next agent takes over.
+    /// Returns the remote endpoints that are installed in the kernel, which a restarted agent
+    /// restores.
     pub(crate) fn restored_endpoints(&self) -> Vec<(NodeId, EndpointRecord)> {
         let view = self.disk.view.iter().flat_map(|view| &view.peers);
         let owners: BTreeMap<_, _> = view.map(|(id, peer)| (peer.index, *id)).collect();

@@ -1,5 +1,6 @@
-//! The pretended kernel of a host: which SAs it holds, in which it sends, and which containers it serves. Traffic never
-//! stops: every peer that is sent to is sent to at every instant.
+//! A model of a host's kernel: its installed SAs, its transmit slots and its local endpoints.
+//!
+//! The model assumes continuous traffic: a host sends to every open peer at every instant.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,21 +17,21 @@ use overlay_core::{
 };
 use overlay_ebpf::abi::{Epoch, Lane, PeerIndex, Vni};
 
-/// First bytes of a key: enough to tell keys apart.
+/// The first eight bytes of a key, which are enough to distinguish keys.
 pub type KeyId = u64;
 
-/// The SAs of a slot.
+/// The installed SAs of one slot, one per lane.
 #[derive(Debug, Clone)]
 pub struct KernelSlot {
     epoch: Epoch,
     sender_generation: u64,
     receiver_generation: u64,
     pub keys: BTreeMap<Lane, KeyId>,
-    /// Outbound: when a packet was last sent in it, if it is not sent in now.
+    /// For an outbound slot, the time at which the host stopped transmitting in it.
     last_sent: Option<Instant>,
 }
 
-/// One peer in the kernel.
+/// The installed slots and the transmit slot for one peer.
 #[derive(Debug, Default)]
 pub struct KernelPeer {
     pub slots: BTreeMap<SlotKey, KernelSlot>,
@@ -39,29 +40,31 @@ pub struct KernelPeer {
 
 type Keys = BTreeMap<Lane, KeyId>;
 
-/// A change of a peer that traffic could notice.
+/// A change to a peer's slots that could affect traffic.
 #[derive(Debug)]
 pub enum SlotChange {
-    /// Sent in from now on.
+    /// The host starts to transmit with these keys.
     Opened(Keys),
-    /// Received no more. Whether the peer has sent in it until now is asked of the peer.
+    /// The inbound SAs with these keys were removed. The caller must check whether the peer was
+    /// still transmitting with them.
     Closed(Keys),
-    /// Gone at the sender, so long after the last packet was sent in it.
+    /// The outbound SAs with these keys were removed. The duration is the time since their last
+    /// packet.
     Dropped(Keys, Duration),
 }
 
 #[derive(Debug, Default)]
 pub struct Kernel {
     pub peers: BTreeMap<PeerIndex, KernelPeer>,
-    /// What the agent wanted last.
+    /// The data plane that the agent applied last.
     pub plan: Option<Box<DataPlane>>,
 }
 
 impl Kernel {
-    /// Slots of one direction and peer, at the most.
+    /// Maximum number of installed slots per peer and direction.
     const MAX_SLOTS_PER_DIRECTION: usize = 4;
 
-    /// SAs that `plan` wants and the kernel lacks.
+    /// Counts the SAs in `plan` that are not installed yet.
     pub fn count_missing_sas(&self, plan: &DataPlane) -> usize {
         let sas = plan.peers.iter().flat_map(|(index, peer)| {
             let known = self.peers.get(index);
@@ -76,8 +79,11 @@ impl Kernel {
         sas.count()
     }
 
-    /// Makes the kernel equal to `plan`. `refuse` says which new slots it refuses. Returns the new outbound keys, and what
-    /// traffic notices by peer.
+    /// Applies `plan` to the kernel. `should_reject` is called for each new slot and decides
+    /// whether its installation fails.
+    ///
+    /// Returns the newly installed outbound keys, and the changes per peer that could affect
+    /// traffic.
     pub fn apply(
         &mut self,
         plan: Box<DataPlane>,
@@ -102,7 +108,7 @@ impl Kernel {
                 let installed = state.slots.keys().filter(|key| key.direction == direction);
                 assert!(
                     installed.count() <= Self::MAX_SLOTS_PER_DIRECTION,
-                    "SAs of a peer are bounded"
+                    "a peer has too many slots"
                 );
             }
             if state.slots.is_empty() {
@@ -113,7 +119,6 @@ impl Kernel {
         (sent, changes)
     }
 
-    /// All SAs that the kernel holds.
     pub fn installed_sas(&self) -> BTreeSet<InstalledSa> {
         let peers = self.peers.iter();
         let installed = peers.flat_map(|(peer, state)| {
@@ -125,7 +130,7 @@ impl Kernel {
         installed.collect()
     }
 
-    /// Somebody flushes the SAs of a slot.
+    /// Removes the SAs of a slot without the agent's involvement, as `ip xfrm state flush` would.
     pub fn flush_slot(&mut self, peer: PeerIndex, key: SlotKey, now: Instant) {
         if let Some(state) = self.peers.get_mut(&peer) {
             let sends = state.transmit.is_some_and(|it| it.slot == key.slot);
@@ -137,7 +142,8 @@ impl Kernel {
         }
     }
 
-    /// What a new agent finds.
+    /// Returns the SAs and the transmit slot of each peer, as a restarted agent reads them from the
+    /// kernel.
     pub fn adoptable_sas(&self) -> Vec<(PeerIndex, Vec<AdoptedSa>, Option<Transmit>)> {
         let of_peer = |state: &KernelPeer| {
             let sas = state.slots.iter().flat_map(|(key, slot)| {
@@ -158,7 +164,7 @@ impl Kernel {
             .collect()
     }
 
-    /// Whether a packet under these keys would be opened.
+    /// Returns whether the kernel has inbound SAs from `sender` with exactly these keys.
     pub fn can_decrypt(&self, sender: PeerIndex, keys: &Keys) -> bool {
         self.peers.get(&sender).is_some_and(|state| {
             let mut slots = state.slots.iter();
@@ -166,7 +172,7 @@ impl Kernel {
         })
     }
 
-    /// Addresses that containers of this host have.
+    /// Returns the addresses of the containers on this host.
     pub fn local_addresses(&self) -> impl Iterator<Item = (Vni, IpAddr)> {
         let endpoints = self.plan.iter().flat_map(|plan| &plan.local_endpoints);
         endpoints.flat_map(|endpoint| endpoint.addresses.iter().map(|(ip, _)| (endpoint.vni, *ip)))
@@ -219,7 +225,8 @@ impl KernelPeer {
         sent
     }
 
-    /// Sends in the slot that is wanted, once all its SAs are there.
+    /// Switches to the desired transmit slot if the SAs of all its lanes are installed. Otherwise
+    /// stops transmitting.
     fn switch_tx_slot(&mut self, desired: Option<&Peer>, now: Instant) -> Option<SlotChange> {
         let transmit = desired.and_then(|peer| peer.transmit).filter(|transmit| {
             let slot = SlotKey {
@@ -273,7 +280,7 @@ impl KernelPeer {
         }
     }
 
-    /// Keys of the slot that is sent in.
+    /// Returns the keys of the current transmit slot.
     pub fn tx_keys(&self) -> Option<Keys> {
         let slot = SlotKey {
             direction: Direction::Out,
@@ -282,7 +289,7 @@ impl KernelPeer {
         Some(self.slots.get(&slot)?.keys.clone())
     }
 
-    /// Whether a packet under these keys left within so long before now.
+    /// Returns whether the host stopped transmitting with `keys` less than `within` before `now`.
     pub fn sent_recently(&self, keys: &Keys, within: Duration, now: Instant) -> bool {
         self.slots.values().any(|slot| {
             let is_recent = slot.last_sent.is_some_and(|last| now.since(last) < within);

@@ -1,5 +1,6 @@
-//! Containers come and go, and hosts get, keep, return and give up addresses for them. Every wait of the agent's
-//! `node/leases.rs` is an event here.
+//! Simulates how hosts lease, reserve, return and hand over addresses as containers start and stop.
+//!
+//! Each point at which the real agent waits during address allocation is a simulation event.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -31,20 +32,20 @@ use crate::{
     simulation::{Continuation, DEFAULT_NETWORK, Event, Proposal, Simulation},
 };
 
-/// How long the search for one address may go on.
+/// Time limit for the search for one address.
 const SEARCH_TIMEOUT: Duration = seconds(25);
-/// How long another node may take to give up an address.
+/// Time limit for another node to hand over an address.
 const HANDOVER_TIMEOUT: Duration = seconds(8);
 const LEASE_POLL_INTERVAL: Duration = seconds(5);
 
-/// What an address is for.
+/// The request that an address is being allocated for.
 #[derive(Debug, Clone)]
 enum Purpose {
     Container(EndpointRequest),
     Reservation(ReservationRequest),
 }
 
-/// A host's search for an address.
+/// An address allocation that is in progress on a host.
 #[derive(Debug)]
 pub struct PendingAllocation {
     host: usize,
@@ -54,7 +55,7 @@ pub struct PendingAllocation {
     started: Instant,
 }
 
-/// A host's attempt to give an address up to another one.
+/// A handover of an address from one host to another that is in progress.
 #[derive(Debug)]
 pub struct PendingHandover {
     host: usize,
@@ -64,7 +65,7 @@ pub struct PendingHandover {
     search: Box<PendingAllocation>,
 }
 
-/// A request for a container in the first network.
+/// Returns a request to attach a container to [`DEFAULT_NETWORK`].
 pub fn container_request(name: impl Into<String>) -> EndpointRequest {
     let name = name.into();
     EndpointRequest {
@@ -83,12 +84,14 @@ pub fn container_request(name: impl Into<String>) -> EndpointRequest {
 }
 
 impl Simulation {
-    /// Starts a container. It has an address once the events say so; what fails is in [`Simulation::failed_allocations`].
+    /// Starts a container. Its address is allocated asynchronously while the simulation runs. A
+    /// failure is recorded in [`Simulation::failed_allocations`].
     pub fn attach(&mut self, host: usize, request: EndpointRequest) {
         self.start_search(host, Purpose::Container(request));
     }
 
-    /// Keeps an address of the first network on a host.
+    /// Reserves an address of [`DEFAULT_NETWORK`] on a host. If `address` is `None`, any free
+    /// address is used.
     pub fn reserve(&mut self, host: usize, address: Option<IpAddr>, owner: &str) {
         let address = address.map_or(RequestedAddress::Any(None), RequestedAddress::Specific);
         self.start_search(
@@ -112,7 +115,8 @@ impl Simulation {
         self.continue_search(search);
     }
 
-    /// Starts a container on each host that has none, and waits until all have addresses.
+    /// Starts one container on every host, and runs the simulation until every host has a container
+    /// with an address.
     pub fn attach_everywhere(&mut self) {
         for host in 0..self.hosts.len() {
             self.attach(host, container_request(format!("web-{host}")));
@@ -121,7 +125,7 @@ impl Simulation {
         let attached = self.run_until(seconds(120), ms(100), all);
         assert!(
             attached,
-            "all have a container: {:?}",
+            "not every host has a container: {:?}",
             self.failed_allocations
         );
     }
@@ -130,7 +134,7 @@ impl Simulation {
         let (now, number) = (self.now, search.host);
         let host = &mut self.hosts[number];
         if host.generation != search.generation {
-            return self.fail_search(&search, "the agent has started anew");
+            return self.fail_search(&search, "the agent has restarted");
         }
         let Some(machine) = &mut host.machine else {
             return self.fail_search(&search, "the agent is down");
@@ -161,7 +165,7 @@ impl Simulation {
             Err(error) => return self.fail_search(&search, &error.to_string()),
         };
         if now.since(search.started) > SEARCH_TIMEOUT {
-            return self.fail_search(&search, "no address in time");
+            return self.fail_search(&search, "the address search timed out");
         }
         search.generation = host.generation;
         self.propose(number, command, Continuation::Search(search));
@@ -234,7 +238,7 @@ impl Simulation {
                         },
                     );
                 }
-                None => self.fail_search(&search, "a node that is unknown has the address"),
+                None => self.fail_search(&search, "an unknown node holds the address"),
             },
             SearchStep::Exhausted => self.fail_search(&search, &error.to_string()),
         }
@@ -314,7 +318,7 @@ impl Simulation {
         let due = is_kernel_current
             .then(|| machine.next_lease_command(now))
             .flatten();
-        // Several changes follow each other closely.
+        // Poll again soon after a lease change, because changes often come in a series.
         let next = if due.is_some() {
             ms(200)
         } else {
@@ -326,7 +330,7 @@ impl Simulation {
         self.schedule(next, Event::PollLeases(number, generation));
     }
 
-    /// A host leaves the cluster in order: its containers end, and its agent with them.
+    /// Makes a host leave the cluster gracefully, which stops its containers and its agent.
     pub fn leave(&mut self, number: usize) {
         let now = self.now;
         let host = &mut self.hosts[number];
@@ -338,16 +342,16 @@ impl Simulation {
         let clock = self.clock();
         let prepared = prepare(self.cluster(), Command::Leave { node }, &Default::default());
         let Ok(PreparedCommand::Write(commands)) = prepared else {
-            panic!("host {number} may leave at {clock}");
+            panic!("host {number} cannot leave at {clock}");
         };
-        // The kernel lets go before others get the addresses: who has heard of the leave takes nothing from it.
+        // Clear the kernel state before the commit frees the host's addresses for other hosts. Real
+        // peers drop the host's traffic once they learn that it has left.
         self.lose_power(number);
         commands.into_iter().for_each(|command| {
             self.commit(command);
         });
     }
 
-    /// Ends all reservations of a host.
     pub fn release_reservations(&mut self, number: usize) {
         let host = &mut self.hosts[number];
         host.disk.reservations.clear();
@@ -355,12 +359,12 @@ impl Simulation {
             let reserved: Vec<_> = machine.endpoints().reservations().cloned().collect();
             for reserved in reserved {
                 let released = machine.unreserve(DEFAULT_NETWORK, reserved.address);
-                released.expect("it was kept");
+                released.expect("the address was reserved");
             }
         }
     }
 
-    /// The addresses of a network that containers have, and their hosts.
+    /// Returns the container addresses that are in use in network `vni`, each with its host.
     pub fn addresses(&self, vni: Vni) -> impl Iterator<Item = (usize, IpAddr)> {
         let of = self
             .address_holders
@@ -369,7 +373,8 @@ impl Simulation {
         of.map(|((_, address), host)| (*host, *address))
     }
 
-    /// A container ends without a word, and its network namespace with it.
+    /// Stops a container and deletes its network namespace without detaching it. A running agent
+    /// notices the exit after three seconds.
     pub fn stop_container(&mut self, number: usize, vni: Vni, name: &str) {
         let host = &mut self.hosts[number];
         host.containers.remove(&(vni, name.to_owned()));
@@ -392,17 +397,18 @@ impl Simulation {
         };
         let network = machine.view().networks.get(&vni);
         if let Some(network) = network.map(|network| network.name.to_string()) {
-            // It may have been detached already.
+            // The endpoint may have been detached already.
             let _ignored = machine.detach(&network, name, now, &mut self.rng);
         }
         self.process_actions(number);
     }
 
-    /// Notes whose containers have which addresses: those of the kernel, and those that an agent has given.
+    /// Records the addresses that a host uses: those installed in its kernel and those that its
+    /// agent has assigned.
     ///
     /// # Panics
     ///
-    /// If an address is given that another host still uses.
+    /// Panics if the host uses an address that another host still uses.
     pub(crate) fn update_address_holders(&mut self, number: usize) {
         let host = &self.hosts[number];
         let given = host
@@ -424,14 +430,15 @@ impl Simulation {
             }
             assert!(
                 holder == number || self.is_locked_out(holder),
-                "{}: {address:?} is given on host {number}, and host {holder} still has it",
+                "{}: {address:?} is assigned on host {number} while host {holder} still uses it",
                 self.now
             );
             self.address_holders.insert(address, number);
         }
     }
 
-    /// Whether a host that was put out knows no epoch that is in use: nobody takes anything from it.
+    /// Returns whether a host was removed from the cluster and knows no live epoch, so that no
+    /// other host accepts its traffic.
     fn is_locked_out(&self, number: usize) -> bool {
         let host = &self.hosts[number];
         let epochs = self.cluster().epochs();

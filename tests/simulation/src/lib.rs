@@ -1,10 +1,18 @@
-//! Whole nodes in one process, with virtual time and one seed: their gossip, rotation, leases and endpoints are real, with
-//! real keys; the managers' commands are applied to the real log. Models are the clock, the network, the kernels and the
-//! managers' consensus. Two runs with one seed are the same run.
+//! A deterministic simulation of whole clusters in one process, with virtual time.
 //!
-//! While it runs, [`Simulation`] holds the nodes to their promises: no address is used twice, no key is sent under twice, no
-//! packet between nodes that are well is lost, and managers have the same state of the same log. [`Simulation::settle`] waits until
-//! traffic and names lead to the living.
+//! The nodes run the real code for gossip, key rotation, leases and endpoints, with real keys. The
+//! managers apply commands to the real cluster state. The clock, the network, the kernels and Raft
+//! consensus are models. Two runs with the same seed are identical.
+//!
+//! While it runs, [`Simulation`] checks these invariants:
+//!
+//! - No address is in use on two hosts.
+//! - No key is installed for sending twice.
+//! - No packet between healthy nodes is lost. Violations are recorded in [`Simulation::lost`].
+//! - Managers that have applied the same log entries have the same state.
+//!
+//! [`Simulation::wait_for_convergence`] waits until traffic flows and every node knows the existing
+//! endpoints.
 
 mod check;
 mod conditions;

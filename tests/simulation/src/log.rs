@@ -1,4 +1,5 @@
-//! Hosts propose, their managers elect a leader and decide, and all hear of it.
+//! Simulates the Raft log: hosts propose commands, the elected leader commits them, and the hosts
+//! pull the resulting view.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -24,13 +25,18 @@ use crate::{
     simulation::{Continuation, Event, Proposal, Simulation},
 };
 
-/// The time between two looks of the managers at what is due.
+/// Interval at which the managers catch up and the leader checks for the next rotation step.
 pub(crate) const TICK_INTERVAL: Duration = ms(200);
-/// How long after its start a leader counts silent nodes as alive.
+/// Time after its agent starts during which the leader treats all members as alive, even if gossip
+/// has not seen them yet.
 const LEADER_GRACE_PERIOD: Duration = seconds(15);
 
 impl Simulation {
-    /// An operator's command, which must be carried out.
+    /// Commits a command as an operator would.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the command is rejected.
     pub fn commit(&mut self, command: Command) -> CommandOutcome {
         let text = format!("{command:?}");
         let outcome = self.try_commit(command);
@@ -46,7 +52,8 @@ impl Simulation {
         outcome
     }
 
-    /// All that are up hear of a change of the log soon.
+    /// Schedules the managers to catch up with the Raft log, and all running agents to pull a new
+    /// view.
     pub(crate) fn notify_log_change(&mut self) {
         for number in 0..self.hosts.len() {
             let id = self.hosts[number].id;
@@ -58,12 +65,12 @@ impl Simulation {
         }
     }
 
-    /// Lets an agent look at the log.
+    /// Makes an agent pull the cluster view, with only the usual network and log delay.
     pub fn pull_now(&mut self, number: usize) {
         self.schedule_pull(number, Duration::ZERO);
     }
 
-    /// An agent looks at the log soon, unless it does already.
+    /// Schedules an agent to pull the cluster view, unless a pull is already pending.
     pub(crate) fn schedule_pull(&mut self, number: usize, after: Duration) {
         let host = &mut self.hosts[number];
         if host.machine.is_some() && !host.pulling && !host.ignores_log {
@@ -74,7 +81,8 @@ impl Simulation {
         }
     }
 
-    /// A manager that this host reaches: itself if it is one, else any.
+    /// Returns the host itself if it is a manager, and otherwise a random running manager that it
+    /// can reach.
     pub(crate) fn reachable_manager(&mut self, number: usize) -> Option<NodeId> {
         let host = &self.hosts[number];
         if self.managers.state_of(&host.id).is_some() {
@@ -109,7 +117,7 @@ impl Simulation {
         let seen = match state.view_update(&id, Some(current_version)) {
             Ok(update) => match machine.update_view(update, now, &mut self.rng) {
                 Err(ViewUpdateError::Gap { .. }) => {
-                    let full_view = state.view_update(&id, None).expect("it takes part");
+                    let full_view = state.view_update(&id, None).expect("the node is a member");
                     machine.update_view(full_view, now, &mut self.rng).is_ok()
                 }
                 result => result.is_ok(),
@@ -142,7 +150,7 @@ impl Simulation {
             Some(secrets) => {
                 host.pending_secrets.remove(&name);
                 let result = machine.handle_secrets(name, secrets, now, &mut self.rng);
-                result.expect("the managers give the secrets that they name");
+                result.expect("the secrets match the epoch's name");
                 self.process_actions(number);
             }
             None if machine.view().epochs.live.contains(&name) => {
@@ -154,7 +162,8 @@ impl Simulation {
         }
     }
 
-    /// Whether more than half of the managers reach each other, and who leads them.
+    /// Returns the host number of the leader, and elects a new leader if the current one is
+    /// unreachable. Returns `None` without a quorum.
     pub(crate) fn elect_leader(&mut self) -> Option<usize> {
         let managers: Vec<usize> = {
             let roster = self.cluster().member_list().managers();
@@ -182,7 +191,7 @@ impl Simulation {
         let id = self.hosts[next].id;
         self.managers.catch_up(&id);
         self.managers.leader = Some(id);
-        // Nodes report to the new leader anew.
+        // The new leader has no digests until the nodes report them again.
         self.managers.digests.clear();
         Some(next)
     }
@@ -255,7 +264,7 @@ impl Simulation {
         }
     }
 
-    /// Sends a proposal to the managers.
+    /// Sends a proposal to the managers over a simulated TCP connection.
     pub(crate) fn propose(&mut self, from: usize, command: Command, continuation: Continuation) {
         let delay = self.conditions.sample_tcp_delay(300, &mut self.rng);
         let proposal = Box::new(Proposal {
@@ -307,7 +316,7 @@ impl Simulation {
         let several = commands.len() > 1;
         for command in commands {
             if several && self.chance(self.conditions.loss / 10.0) {
-                // The leader dies between two commands.
+                // Simulate a crash of the leader between two commands.
                 self.kill(leader);
                 return Err(ProposalError::Undecided);
             }
@@ -316,21 +325,21 @@ impl Simulation {
                 Err(error) => return rejected(error),
             };
         }
-        // The answer may not come back.
+        // Simulate the loss of the response.
         if self.chance(self.conditions.loss / 10.0) {
             return Err(ProposalError::Undecided);
         }
         Ok(outcome)
     }
 
-    /// Begins a rotation, as an operator does.
+    /// Starts a key rotation as an operator would, unless one is in progress.
     pub fn request_rotation(&mut self) {
         if self.cluster().epochs().phase() == RotationPhase::Stable {
             self.apply_rotation_step(schedule::RotationStep::Stage(RotationReason::Operator));
         }
     }
 
-    /// One rotation from request to end.
+    /// Requests a key rotation and runs the simulation until the rotation has completed.
     pub fn rotate(&mut self) {
         let before = self.cluster().epochs().newest();
         self.request_rotation();
@@ -340,12 +349,13 @@ impl Simulation {
         });
         assert!(
             finished,
-            "a rotation ends: {:?}",
+            "the rotation did not finish: {:?}",
             self.cluster().epochs().phase()
         );
     }
 
-    /// Puts a host out of the cluster that does all to stay.
+    /// Evicts a host. The host ignores the Raft log from then on, as if it tried to stay in the
+    /// cluster.
     pub fn evict(&mut self, number: usize) {
         let clock = self.clock();
         let tokens = self

@@ -1,4 +1,5 @@
-//! Kernels take what agents want, and traffic is lost if it changes in the wrong order.
+//! Applies the agents' data planes to the simulated kernels, and detects packet loss that SA
+//! changes in the wrong order would cause.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -12,7 +13,7 @@ use crate::{
     simulation::{Event, LostPacket, Simulation},
 };
 
-/// An agent that was cut off or dead counts as well so long after.
+/// Time after a restart or a partition until a host counts as healthy again.
 const RECOVERY_PERIOD: Duration = seconds(20);
 
 impl Simulation {
@@ -38,7 +39,7 @@ impl Simulation {
     pub(crate) fn finish_apply(&mut self, number: usize, generation: u64) {
         let (now, failure_rate) = (self.now, self.conditions.sa_failure_rate);
         let host = &mut self.hosts[number];
-        // What a dead agent had in hand is not done.
+        // Discard the work of an agent that has crashed or restarted in the meantime.
         if host.generation != generation || host.machine.is_none() {
             return;
         }
@@ -58,7 +59,7 @@ impl Simulation {
         }
         self.hosts[number].actions += 1;
         if self.should_crash(number) {
-            // Between the system call and the news of it.
+            // Crash after the kernel was changed, but before the agent learns the result.
             return self.kill(number);
         }
         self.report_applied(number, attempt);
@@ -78,7 +79,7 @@ impl Simulation {
         self.report_applied(number, applied);
     }
 
-    /// Whether traffic is lost by a change of a host towards a peer.
+    /// Records a loss if a slot change on host `number` would drop packets to or from `peer`.
     pub(crate) fn check_for_loss(&mut self, number: usize, peer: PeerIndex, change: &SlotChange) {
         let Some(other) = self.by_index.get(&peer).copied() else {
             return;
@@ -105,12 +106,16 @@ impl Simulation {
                     return;
                 };
                 if state.tx_keys().as_ref() == Some(keys) {
-                    self.record_loss(other, number, "closed at the receiver while it is sent in");
+                    self.record_loss(
+                        other,
+                        number,
+                        "removed at the receiver while the sender uses it",
+                    );
                 } else if state.sent_recently(keys, self.conditions.packet_latency, self.now) {
                     self.record_loss(
                         other,
                         number,
-                        "closed at the receiver with packets in flight",
+                        "removed at the receiver with packets in flight",
                     );
                 }
             }
@@ -144,7 +149,7 @@ impl Simulation {
         }
     }
 
-    /// Whether containers of both hosts are in one encrypted network.
+    /// Returns whether both hosts have containers in the same encrypted network.
     pub(crate) fn share_encrypted_network(&self, one: usize, other: usize) -> bool {
         let networks = |number: usize| -> BTreeSet<Vni> {
             let containers = self.hosts[number].containers.iter();
@@ -158,7 +163,7 @@ impl Simulation {
         })
     }
 
-    /// The direction and slot in which a host sends to another.
+    /// Returns the outbound slot in which host `from` transmits to host `to`.
     pub fn tx_slot(&self, from: usize, to: usize) -> Option<SlotKey> {
         let peer = self.hosts[from].kernel.peers.get(&self.hosts[to].index?)?;
         Some(SlotKey {

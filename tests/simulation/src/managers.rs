@@ -1,6 +1,9 @@
-//! The managers: one log of decided commands, which each of them applies in its own time. They decide while more than half
-//! of them reach each other, and another one leads when the leader is gone. Consensus itself is a model: what was decided is
-//! never lost, and the tests of the agent hold the real one to that.
+//! A model of the managers: one log of committed commands, which each manager applies at its own
+//! pace.
+//!
+//! Commands commit while a quorum is reachable, and another manager takes over when the leader
+//! fails. Raft itself is not simulated. The model assumes that a committed entry is never lost,
+//! which the agent's tests verify for the real implementation.
 
 use std::collections::BTreeMap;
 
@@ -16,15 +19,15 @@ use overlay_core::{
 };
 use overlay_ebpf::abi::PeerIndex;
 
-/// Why the managers have not carried out a command.
+/// The reason why a proposal did not succeed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ProposalError {
     Rejected(Box<LogCommandError>),
-    /// They cannot decide, or their answer was lost.
+    /// The managers had no quorum, or their response was lost.
     Undecided,
 }
 
-/// One manager's state, and how many entries of the log it has applied.
+/// One manager's copy of the cluster state, and the number of log entries that it has applied.
 #[derive(Debug, Default)]
 struct Replica {
     state: LogState,
@@ -33,13 +36,14 @@ struct Replica {
 
 #[derive(Debug, Default)]
 pub struct Managers {
-    /// What was decided, with the time of the leader. Entries that all have applied are gone.
+    /// The committed commands with the leader's timestamps. Entries that all managers have applied
+    /// are removed.
     log: Vec<(Timestamp, Command)>,
-    /// Entries before the first of `log`.
+    /// Number of entries that compaction has removed from the front of `log`.
     log_offset: usize,
     replicas: BTreeMap<NodeId, Replica>,
     pub leader: Option<NodeId>,
-    /// What nodes have reported to the leader.
+    /// The newest rotation digest that each node has reported to the leader.
     pub digests: BTreeMap<PeerIndex, RotationDigest>,
 }
 
@@ -54,35 +58,35 @@ impl Managers {
         managers
     }
 
-    /// The manager that has applied most.
+    /// Returns the replica that has applied the most log entries.
     fn most_advanced_replica(&self) -> Option<&Replica> {
         self.replicas.values().max_by_key(|replica| replica.applied)
     }
 
-    /// The state with everything that was decided.
+    /// Returns the cluster state with all committed commands applied.
     pub fn cluster(&self) -> &ClusterState {
         let newest = self.most_advanced_replica();
         let state = newest.and_then(|replica| replica.state.cluster());
-        state.expect("the cluster was founded")
+        state.expect("the cluster is initialized")
     }
 
-    /// Those that have a state.
+    /// Returns the IDs of the managers that hold a replica.
     pub fn ids(&self) -> impl Iterator<Item = &NodeId> {
         self.replicas.keys()
     }
 
-    /// The state as one manager has it.
+    /// Returns one manager's copy of the cluster state, which may lag behind the log.
     pub fn state_of(&self, manager: &NodeId) -> Option<&ClusterState> {
         self.replicas.get(manager)?.state.cluster()
     }
 
-    /// What a new manager gets.
+    /// Returns the encoded snapshot that a new manager would receive.
     pub fn snapshot(&self) -> Vec<u8> {
         let newest = self.most_advanced_replica();
         newest.map_or_else(Vec::new, |newest| newest.state.encode().to_vec())
     }
 
-    /// Puts a command in the log, and applies it at the leader.
+    /// Appends a command to the log and applies it on the leader.
     pub fn commit(
         &mut self,
         at: Timestamp,
@@ -96,7 +100,8 @@ impl Managers {
         replica.state.apply(at, command)
     }
 
-    /// Applies to one manager what was decided. A new one gets a snapshot.
+    /// Applies all committed entries to one manager's replica. A new manager receives a snapshot
+    /// first.
     pub fn catch_up(&mut self, manager: &NodeId) {
         let end = self.log_offset + self.log.len();
         let lags = |replica: &Replica| replica.applied < self.log_offset;
@@ -118,11 +123,12 @@ impl Managers {
         replica.applied = end;
     }
 
-    /// Forgets those that are managers no longer, and what all have applied.
+    /// Removes the replicas of nodes that are not managers, and the log entries that all managers
+    /// have applied.
     ///
     /// # Panics
     ///
-    /// If two managers have other states of the same log.
+    /// Panics if two managers have applied the same entries but have different states.
     pub fn compact(&mut self, is_manager: impl Fn(&NodeId) -> bool) {
         self.replicas.retain(|manager, _| is_manager(manager));
         if self.log.is_empty() {
@@ -137,12 +143,13 @@ impl Managers {
             let known = *states.entry(replica.applied).or_insert(&replica.state);
             assert!(
                 *known == replica.state,
-                "managers have other states of one log"
+                "managers have different states for the same log"
             );
         }
     }
 
-    /// The agent of a manager starts: it reads its disk.
+    /// Encodes and decodes a manager's state, as when its agent restarts and reads the state from
+    /// disk.
     pub fn restart(&mut self, manager: &NodeId) {
         if let Some(replica) = self.replicas.get_mut(manager) {
             replica.state = LogState::decode(&replica.state.encode()).expect("its own snapshot");

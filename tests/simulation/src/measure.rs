@@ -1,4 +1,5 @@
-//! The figures of one size: gossip in a plain network, and a rotation and an eviction in an encrypted one.
+//! Measurements for one cluster size: gossip with an unencrypted network, and key rotation and
+//! eviction with an encrypted network.
 
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ use crate::{
 };
 
 const POLL_INTERVAL: Duration = ms(20);
-/// What takes longer did not happen.
+/// Simulated time after which a measurement counts as failed.
 const TIMEOUT: Duration = seconds(600);
 const CHANGE_COUNT: usize = 20;
 const CRASH_COUNT: usize = 3;
@@ -39,11 +40,12 @@ fn new_simulation(hosts: usize, seed: u64, loss: f64, encrypted: bool) -> Simula
     )
 }
 
-/// Runs so many hosts through a cold start, rest, changes, crashes and a partition.
+/// Measures gossip among `hosts` hosts during a cold start, an idle period, endpoint changes,
+/// crashes and a partition.
 ///
 /// # Panics
 ///
-/// If something does not come about, or a promise is broken on the way.
+/// Panics if a phase times out or an invariant is violated.
 pub fn measure_gossip(hosts: usize, seed: u64, loss: f64) -> GossipReport {
     let mut sim = new_simulation(hosts, seed, loss, false);
     let vni = sim.first_network();
@@ -74,7 +76,7 @@ pub fn measure_gossip(hosts: usize, seed: u64, loss: f64) -> GossipReport {
     }
 }
 
-/// Endpoints of others that a host knows, summed over all that run.
+/// Counts the remote endpoints that each running host knows, summed over all hosts.
 fn count_remote_endpoints(sim: &Simulation) -> usize {
     let machines = sim.hosts.iter().filter_map(|host| host.machine.as_ref());
     machines
@@ -88,7 +90,8 @@ fn all_are_up(sim: &Simulation) -> bool {
     machines.all(|machine| machine.gossip().membership().up().len() + 1 == up)
 }
 
-/// Starts all hosts within a second, each with one container. Until all know all.
+/// Starts all hosts within one second, each with one container. Returns the time and the traffic
+/// until every host knows all other hosts and their endpoints.
 fn measure_cold_start(sim: &mut Simulation) -> (Duration, Traffic) {
     let hosts = sim.hosts.len();
     let mut starts: Vec<_> = (0..hosts)
@@ -105,13 +108,14 @@ fn measure_cold_start(sim: &mut Simulation) -> (Duration, Traffic) {
     };
     assert!(
         sim.run_until(TIMEOUT, POLL_INTERVAL, all),
-        "the cold start ends: {:?}",
+        "the cold start did not converge: {:?}",
         sim.failed_allocations
     );
     (sim.now.since_start(), sim.traffic())
 }
 
-/// Containers come and go, one at a time: how long it takes until all know of each.
+/// Starts and stops containers one at a time. Returns the time that each change took to reach all
+/// hosts.
 fn measure_propagation(sim: &mut Simulation, vni: Vni) -> Vec<Duration> {
     let mut took = Vec::new();
     let hosts = sim.hosts.len();
@@ -126,7 +130,7 @@ fn measure_propagation(sim: &mut Simulation, vni: Vni) -> Vec<Duration> {
         });
         assert!(
             propagated,
-            "a new container reaches all: {:?}",
+            "a new endpoint did not propagate: {:?}",
             sim.failed_allocations
         );
         if change % 2 == 0 {
@@ -138,18 +142,19 @@ fn measure_propagation(sim: &mut Simulation, vni: Vni) -> Vec<Duration> {
         sim.hosts[host].containers.remove(&(vni, name.clone()));
         sim.handle_container_exit(host, vni, &name);
         let propagated = sim.run_until(TIMEOUT, ms(5), |sim| count_remote_endpoints(sim) == before);
-        assert!(propagated, "the end of a container reaches all");
+        assert!(propagated, "a container's exit did not propagate");
         took.push(sim.now.since(started_at));
         sim.run(seconds(1));
     }
     took
 }
 
-/// One agent after the other stops without a word: until the first and the last of the others know, at the mean.
+/// Crashes several agents, one at a time. Returns the mean times until the first and the last of
+/// the other hosts detect a crash.
 fn measure_crash_detection(sim: &mut Simulation) -> (Duration, Duration) {
     let (mut first, mut all) = (Duration::ZERO, Duration::ZERO);
     for _ in 0..CRASH_COUNT {
-        // The manager goes on.
+        // Never crash host 0, which is the only manager.
         let host = sim.rng.random_range(1..sim.hosts.len());
         let id = sim.hosts[host].id;
         let crashed = sim.now;
@@ -164,7 +169,7 @@ fn measure_crash_detection(sim: &mut Simulation) -> (Duration, Duration) {
             }
             knows == sim.running_hosts().count()
         });
-        assert!(known, "a crash is noticed");
+        assert!(known, "the crash was not detected");
         all += sim.now.since(crashed);
         first += noticed.map_or(Duration::ZERO, |noticed| noticed.since(crashed));
         sim.start(host);
@@ -173,7 +178,8 @@ fn measure_crash_detection(sim: &mut Simulation) -> (Duration, Duration) {
     (first / CRASH_COUNT as u32, all / CRASH_COUNT as u32)
 }
 
-/// Two halves are apart, both go on changing, and meet again: until all have all records, and until all believe all up.
+/// Partitions the cluster into halves, starts containers in both, and heals the partition. Returns
+/// the times until all hosts have all records, and until all hosts see each other as up.
 fn measure_partition_recovery(sim: &mut Simulation) -> (Duration, Duration) {
     let hosts = sim.hosts.len();
     let mut order: Vec<_> = (0..hosts).collect();
@@ -209,16 +215,16 @@ fn measure_partition_recovery(sim: &mut Simulation) -> (Duration, Duration) {
         }
         members.is_some() && records.is_some()
     });
-    assert!(all, "both halves learn what they missed");
+    assert!(all, "the partition did not heal");
     let took = |at: Option<Instant>| at.map_or(TIMEOUT, |at| at.since(healed));
     (took(records), took(members))
 }
 
-/// Rotates the keys of so many hosts, of which each shares an encrypted network with each, and evicts one.
+/// Measures a key rotation and an eviction among `hosts` hosts that all share an encrypted network.
 ///
 /// # Panics
 ///
-/// As [`measure_gossip`].
+/// Panics if a phase times out or an invariant is violated.
 pub fn measure_rotation(hosts: usize, seed: u64, loss: f64) -> RotationReport {
     let mut sim = new_simulation(hosts, seed, loss, true);
     sim.start_all();
@@ -245,14 +251,14 @@ pub fn measure_rotation(hosts: usize, seed: u64, loss: f64) -> RotationReport {
         schedule::count_old_sa_holders(&input) == 0
     };
     let removed = sim.run_until(TIMEOUT, ms(100), stable);
-    assert!(removed, "the epoch before goes");
+    assert!(removed, "the old epoch was not removed");
     sim.wait_for_convergence(TIMEOUT);
     let end = sim.clock();
     let traffic = sim.traffic();
     let step = |is: fn(&RotationStep) -> bool| {
         let mut steps = sim.rotation_steps.iter();
         let found = steps.find(|(at, step)| *at >= start && is(step));
-        found.expect("the rotation has ended").0
+        found.expect("the rotation has finished").0
     };
     let staged = step(|step| matches!(step, RotationStep::Stage(..)));
     let activated = step(|step| matches!(step, RotationStep::Activate(..)));
@@ -270,11 +276,12 @@ pub fn measure_rotation(hosts: usize, seed: u64, loss: f64) -> RotationReport {
     }
 }
 
-/// Until no kernel but its own has an SA of the last host, which ignores its removal.
+/// Evicts the last host, which ignores its removal. Returns the time until no other host has an SA
+/// for it.
 fn measure_eviction(sim: &mut Simulation) -> Duration {
     sim.lost.clear();
     let victim = sim.hosts.len() - 1;
-    let index = sim.hosts[victim].index.expect("it has joined");
+    let index = sim.hosts[victim].index.expect("the host has joined");
     let known = sim.cluster().epochs().newest();
     let started_at = sim.now;
     sim.evict(victim);
@@ -282,12 +289,12 @@ fn measure_eviction(sim: &mut Simulation) -> Duration {
         let mut others = sim.hosts[..victim].iter();
         others.all(|host| !host.kernel.peers.contains_key(&index))
     });
-    assert!(closed, "an evicted node is closed out");
+    assert!(closed, "the evicted node was not cut off");
     let took = sim.now.since(started_at);
     let rotated = sim.run_until(TIMEOUT, ms(100), |sim| {
         let epochs = sim.cluster().epochs();
         epochs.phase() == RotationPhase::Stable && epochs.current().number > known
     });
-    assert!(rotated, "an urgent rotation follows");
+    assert!(rotated, "no rotation followed the eviction");
     took
 }

@@ -1,44 +1,49 @@
-//! The figures as text.
+//! The results of the measurements, and their formatting as Markdown tables and JSON.
 
 use std::time::Duration;
 
-/// Gossip at one size. Bytes are those sent by one node, headers below included.
+/// Gossip results for one cluster size. Byte counts are per sending node and include protocol
+/// overhead.
 #[derive(Debug, Clone, PartialEq)]
 pub struct GossipReport {
     pub nodes: usize,
-    /// From the first of all nodes starting until all know all.
+    /// Time from the start of the first node until every node knows all other nodes and their
+    /// endpoints.
     pub cold_start: Duration,
-    /// KiB that it took, per node.
+    /// Traffic per node during the cold start, in KiB.
     pub cold_kib: f64,
-    /// Bytes per second of a node while nothing changes: datagrams.
+    /// Datagram traffic per node while nothing changes, in bytes per second.
     pub idle_datagrams: f64,
-    /// The same: anti-entropy.
+    /// Anti-entropy traffic per node while nothing changes, in bytes per second.
     pub idle_sync: f64,
-    /// Until a change has reached all.
+    /// Median time until an endpoint change has reached all nodes.
     pub change_median: Duration,
     pub change_worst: Duration,
-    /// Until the first, and the last, knows of a crash.
+    /// Mean time until the first node detects a crash. `crash_all` is the time for the last node.
     pub crash_first: Duration,
     pub crash_all: Duration,
-    /// After a partition of 120 s: until all have all records, and until all believe all up.
+    /// Time after a partition of 120 s until all nodes have all records. `heal_members` is the time
+    /// until all nodes see each other as up.
     pub heal_records: Duration,
     pub heal_members: Duration,
 }
 
-/// A rotation and an eviction at one size. Messages and bytes are those sent by one node.
+/// Results of a key rotation and an eviction for one cluster size. Message and byte counts are per
+/// sending node.
 #[derive(Debug, Clone, PartialEq)]
 pub struct RotationReport {
     pub nodes: usize,
-    /// Until all have staged the next epoch, and it is activated.
+    /// Time until all nodes have staged the next epoch and the leader activates it.
     pub staged: Duration,
-    /// Until no node holds an SA of the epoch before.
+    /// Time until no node holds an SA of the previous epoch.
     pub removed: Duration,
     pub acknowledgements: u64,
     pub acknowledgement_bytes: u64,
     pub digest_bytes: u64,
-    /// Until no other node holds an SA of an evicted one.
+    /// Time from an eviction until no other node holds an SA for the evicted node.
     pub evicted: Duration,
-    /// Packets that met no key, the urgent rotation after the eviction included.
+    /// Number of packet losses caused by a missing key, including those during the urgent rotation
+    /// after the eviction.
     pub lost: usize,
 }
 
@@ -58,7 +63,7 @@ impl GossipReport {
         self.idle_datagrams + self.idle_sync
     }
 
-    /// A row below [`Self::TABLE_HEADER`], in Markdown.
+    /// Formats the report as a Markdown table row that matches [`Self::TABLE_HEADER`].
     pub fn table_row(&self) -> String {
         format!(
             "| {} | {} | {:.0} KiB | {:.0} ({:.0} anti-entropy) | {} | {} | {} | {} | {} | {} |",
@@ -76,7 +81,7 @@ impl GossipReport {
         )
     }
 
-    /// A JSON object, times in seconds.
+    /// Returns the report as a JSON object, with times in seconds.
     pub fn to_json(&self) -> serde_json::Value {
         let s = |duration: Duration| duration.as_secs_f64();
         serde_json::json!({
@@ -100,7 +105,7 @@ impl RotationReport {
          | Acknowledgments sent per node | Acknowledgment bytes per node | Digest bytes per node \
          | Eviction | Packets lost |\n|--:|--:|--:|--:|--:|--:|--:|--:|";
 
-    /// A row below [`Self::TABLE_HEADER`], in Markdown.
+    /// Formats the report as a Markdown table row that matches [`Self::TABLE_HEADER`].
     pub fn table_row(&self) -> String {
         format!(
             "| {} | {} | {} | {} | {} | {} | {} | {} |",

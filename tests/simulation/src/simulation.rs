@@ -1,4 +1,5 @@
-//! Hosts, the network between them, their kernels, the managers, and time.
+//! The event loop of the simulation, which connects the hosts, their kernels, the network and the
+//! managers in virtual time.
 
 use std::{
     cmp::Reverse,
@@ -47,9 +48,9 @@ use crate::{
 };
 
 const START_TIME: Timestamp = Timestamp::from_secs(1_800_000_000);
-/// IPv4 and UDP before each datagram.
+/// Size of the IPv4 and UDP headers of a datagram, in bytes.
 const UDP_IPV4_OVERHEAD: u64 = 28;
-/// The time between two looks of an agent at its leases.
+/// Interval at which an agent checks whether its leases need to change.
 const LEASE_POLL_INTERVAL: Duration = seconds(5);
 
 #[derive(Debug)]
@@ -66,10 +67,10 @@ pub(crate) enum Event {
     },
     SyncResponse {
         exchange: Box<SyncExchange>,
-        /// `None`: the peer was not reached, or refused.
+        /// The response, or `None` if the peer was unreachable or rejected the request.
         bytes: Option<Vec<u8>>,
     },
-    /// An agent looks at the log.
+    /// An agent pulls the cluster view from a manager.
     PullView(usize),
     PullSecrets(usize, EpochName),
     Acknowledge {
@@ -81,46 +82,49 @@ pub(crate) enum Event {
         from: usize,
         digest: Box<RotationDigest>,
     },
-    /// The kernel of a host has what this start of the agent wanted.
+    /// A host's kernel has finished applying a data plane. The fields are the host number and the
+    /// agent's generation.
     Applied(usize, u64),
-    /// A proposal reaches the managers.
+    /// A proposal arrives at the managers.
     Propose(Box<Proposal>),
-    /// Their answer comes back.
+    /// The managers' response to a proposal arrives at the proposing host.
     Decided(Box<Proposal>, Result<CommandOutcome, ProposalError>),
     Search(Box<PendingAllocation>),
-    /// Another node is asked for an address.
+    /// A request to hand over an address arrives at the node that holds the address.
     AddressRequested {
         search: Box<PendingAllocation>,
         to: usize,
         request: AddressReleaseRequest,
     },
     Handover(Box<PendingHandover>),
-    /// It has answered.
+    /// The response to an address handover request arrives at the requesting node.
     HandoverResponse {
         search: Box<PendingAllocation>,
         by: NodeId,
         given: bool,
     },
-    /// An agent looks at its leases.
+    /// An agent checks whether its leases need to change.
     PollLeases(usize, u64),
-    /// An agent notices that a container has ended.
+    /// An agent notices that a container has exited.
     ContainerExited(usize, Vni, String),
-    /// The managers look at what is due.
+    /// The managers' periodic timer fires.
     Tick,
-    /// A manager hears what was decided.
+    /// A manager applies the newly committed log entries.
     CatchUp(usize),
 }
 
 #[derive(Debug)]
 pub(crate) struct SyncExchange {
     pub(crate) initiator: usize,
-    /// Of the asking agent when it began: a restart ends it.
+    /// Generation of the initiating agent when the exchange started. A restart of that agent
+    /// cancels the exchange.
     pub(crate) generation: u64,
     pub(crate) responder: usize,
     pub(crate) sync: SyncSession,
 }
 
-/// A command on its way to the managers, and what its answer is for.
+/// A command that a host has proposed to the managers, and the operation to resume with the
+/// response.
 #[derive(Debug)]
 pub(crate) struct Proposal {
     pub from: usize,
@@ -132,7 +136,7 @@ pub(crate) struct Proposal {
 pub(crate) enum Continuation {
     Search(Box<PendingAllocation>),
     Handover(Box<PendingHandover>),
-    /// A change of the leases that was due.
+    /// A routine lease change, which needs no follow-up.
     Lease,
 }
 
@@ -158,7 +162,7 @@ impl Ord for QueuedEvent {
     }
 }
 
-/// A packet that did not arrive although both agents were well.
+/// A packet that was lost although both hosts were healthy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LostPacket {
     pub at: Instant,
@@ -167,26 +171,27 @@ pub struct LostPacket {
     pub reason: &'static str,
 }
 
-/// Everything.
+/// A simulated cluster: the hosts, the managers, the event queue, and the faults observed so far.
 pub struct Simulation {
     pub now: Instant,
-    /// Hours that were skipped, because nothing happened in them.
+    /// Total time that [`Self::skip_time`] has added to the wall clock.
     pub(crate) skipped: Duration,
     pub rng: StdRng,
     pub conditions: NetworkConditions,
     pub hosts: Vec<Host>,
     pub managers: Managers,
     pub lost: Vec<LostPacket>,
-    /// Losses while an agent was dead or cut off, or had just come back.
+    /// Number of losses while an agent was down, partitioned or still recovering. These losses are
+    /// tolerated.
     pub expected_losses: usize,
     pub alarms: Vec<(usize, Alarm)>,
-    /// Endpoints of others that a node did not accept.
+    /// Remote endpoints that a node rejected, as pairs of host number and reason.
     pub rejected: Vec<(usize, String)>,
-    /// Containers that got no address, and why.
+    /// Failed address allocations, as host number, container name and reason.
     pub failed_allocations: Vec<(usize, String, String)>,
-    /// The steps of rotations, with the time of the log.
+    /// The rotation steps that were committed, each with its wall-clock time.
     pub rotation_steps: Vec<(Timestamp, schedule::RotationStep)>,
-    /// The host whose containers have an address.
+    /// Maps each container address that is in use to its host number.
     pub(crate) address_holders: BTreeMap<(Vni, IpAddr), usize>,
     pub(crate) settings: RotationSettings,
     pub(crate) by_id: BTreeMap<NodeId, usize>,
@@ -197,10 +202,10 @@ pub struct Simulation {
     pub(crate) replay_buffer: VecDeque<(SocketAddr, SocketAddr, Vec<u8>)>,
 }
 
-/// The network that every world begins with.
+/// Name of the network that every simulation starts with.
 pub const DEFAULT_NETWORK: &str = "blue";
 
-/// An attachable network.
+/// Returns a request to create an attachable network with one subnet.
 pub fn network_request(name: &str, subnet: &str, encrypted: bool) -> NetworkRequest {
     NetworkRequest {
         name: NetworkName::new(name).expect("a name"),
@@ -221,8 +226,8 @@ pub fn network_request(name: &str, subnet: &str, encrypted: bool) -> NetworkRequ
 }
 
 impl Simulation {
-    /// A cluster of so many hosts, the first of them managers, with the network [`DEFAULT_NETWORK`] and no containers. No agent runs
-    /// yet.
+    /// Creates a cluster of `hosts` hosts with the network [`DEFAULT_NETWORK`] and no containers.
+    /// The first `managers` hosts are managers. No agent is running yet.
     pub fn new(
         seed: u64,
         hosts: usize,
@@ -302,12 +307,13 @@ impl Simulation {
         sim
     }
 
-    /// The clock of all hosts.
+    /// Returns the wall-clock time, which is the same on all hosts.
     pub fn clock(&self) -> Timestamp {
         START_TIME.saturating_add(self.now.since_start() + self.skipped)
     }
 
-    /// Lets hours pass in which nothing happens but what the log's clock brings.
+    /// Advances the wall clock without advancing monotonic time. Only deadlines in the cluster
+    /// state, such as the rotation interval, are affected.
     pub fn skip_time(&mut self, time: Duration) {
         self.skipped += time;
     }
@@ -316,13 +322,13 @@ impl Simulation {
         self.managers.cluster()
     }
 
-    /// The network that the world began with.
+    /// Returns the VNI of [`DEFAULT_NETWORK`].
     pub fn first_network(&self) -> Vni {
         let mut networks = self.cluster().networks().iter();
-        networks.next().expect("it was made").vni
+        networks.next().expect("the network exists").vni
     }
 
-    /// Adds a host to the cluster; its agent does not run yet.
+    /// Adds a host to the cluster and returns its number. Its agent is not started.
     pub fn join(&mut self, manager: bool) -> usize {
         let number = self.hosts.len();
         let key = SigningKey::from_bytes(&self.rng.random());
@@ -333,7 +339,7 @@ impl Simulation {
         number
     }
 
-    /// Lets a host that has left join again.
+    /// Joins an existing host to the cluster, for example after it has left.
     pub fn rejoin(&mut self, number: usize, manager: bool) {
         let tokens = self.cluster().tokens();
         let token = if manager {
@@ -357,7 +363,7 @@ impl Simulation {
         self.by_index.insert(index, number);
     }
 
-    /// The view that a node gets when it joins.
+    /// Stores on a host's disk the cluster view that a node receives when it joins.
     fn install_initial_view(&mut self, number: usize) {
         let update = self.cluster().view_update(&self.hosts[number].id, None);
         let Ok(ViewUpdate::Full(view)) = update else {
@@ -379,7 +385,7 @@ impl Simulation {
         probability > 0.0 && self.rng.random_bool(probability)
     }
 
-    /// Starts the agent of a host. It takes over what its kernel and disk have.
+    /// Starts the agent of a host. The agent adopts the state in the host's kernel and on its disk.
     pub fn start(&mut self, number: usize) {
         let now = self.now;
         if self.hosts[number].disk.view.is_none() {
@@ -397,7 +403,7 @@ impl Simulation {
             host: HostSettings::default(),
             rotation: self.settings,
         };
-        let view = host.disk.view.clone().expect("it has joined");
+        let view = host.disk.view.clone().expect("the host has joined");
         let mut machine = NodeMachine::new(settings, view, now).expect("a member");
         for (peer, sas, transmit) in host.kernel.adoptable_sas() {
             machine.adopt_sas(peer, &sas, transmit);
@@ -405,13 +411,13 @@ impl Simulation {
         let endpoints = host.disk.endpoints.clone();
         let invalid = machine
             .adopt_endpoints(endpoints.clone(), now)
-            .expect("they fit");
+            .expect("the stored endpoints are valid");
         assert_eq!(invalid, []);
         machine.adopt_reservations(host.disk.reservations.clone(), now);
         machine.restore_remote_endpoints(host.restored_endpoints(), now);
         machine
             .announce(now, &mut self.rng)
-            .expect("an honest record");
+            .expect("the node's own record is valid");
         host.machine = Some(machine);
         host.healthy_since = now;
         host.next_wakeup = None;
@@ -442,7 +448,7 @@ impl Simulation {
         }
     }
 
-    /// The agent dies; kernel and containers go on.
+    /// Crashes the agent of a host. The kernel state and the containers are unaffected.
     pub fn kill(&mut self, number: usize) {
         let host = &mut self.hosts[number];
         if let Some(machine) = host.machine.take() {
@@ -455,7 +461,8 @@ impl Simulation {
         host.crash_after = None;
     }
 
-    /// The host loses power: kernel and containers are gone, and the agent is down until it is started.
+    /// Simulates a power loss, which clears the host's kernel state and containers. The agent stays
+    /// down until [`Self::start`].
     pub fn lose_power(&mut self, number: usize) {
         self.kill(number);
         let host = &mut self.hosts[number];
@@ -471,10 +478,10 @@ impl Simulation {
         self.schedule_pull(number, Duration::ZERO);
     }
 
-    /// The SAs of a slot vanish from a kernel, and the agent notices.
+    /// Removes the SAs of a slot from a host's kernel, and lets the agent notice the loss.
     pub fn lose_sa(&mut self, number: usize, peer: PeerIndex, slot: SlotKey) {
         let host = &mut self.hosts[number];
-        // Traffic in it is lost until it is replaced.
+        // Tolerate packet loss until the agent has replaced the slot.
         host.healthy_since = self.now;
         host.kernel.flush_slot(peer, slot, self.now);
         self.report_kernel_state(number);
@@ -495,7 +502,8 @@ impl Simulation {
         self.now = end;
     }
 
-    /// Runs until `holds`, asked every `step`, or for so long; whether it held.
+    /// Runs until `condition` is true, checking it every `step`. Returns `false` if it is still
+    /// false after `limit`.
     pub fn run_until(
         &mut self,
         limit: Duration,
@@ -512,7 +520,7 @@ impl Simulation {
         true
     }
 
-    /// The hosts whose agents run.
+    /// Returns the numbers of the hosts whose agents are running.
     pub fn running_hosts(&self) -> impl Iterator<Item = usize> {
         let up = |(number, host): (usize, &Host)| host.machine.is_some().then_some(number);
         self.hosts.iter().enumerate().filter_map(up)
@@ -578,7 +586,8 @@ impl Simulation {
                 if self.can_reach(from, to)
                     && let Some(machine) = &mut self.hosts[to].machine
                 {
-                    // One that has not heard of the pair yet refuses, and is told again.
+                    // A node that does not know the pair yet rejects the message, and the sender
+                    // retries.
                     let _ignored =
                         machine.handle_acknowledgement(signer, &message, now, &mut self.rng);
                     self.process_actions(to);
@@ -626,7 +635,7 @@ impl Simulation {
         }
     }
 
-    /// Carries out what an agent wants, and lets it sleep until something is due.
+    /// Executes an agent's pending actions, and schedules a wakeup for its next deadline.
     pub fn process_actions(&mut self, number: usize) {
         loop {
             let Some(machine) = &mut self.hosts[number].machine else {
@@ -646,7 +655,7 @@ impl Simulation {
         }
         let host = &mut self.hosts[number];
         if let Some(machine) = &host.machine {
-            // A moment later at the least, so that time passes.
+            // Wake at least 100 µs from now, so that virtual time always advances.
             let next = machine
                 .deadline()
                 .max(self.now + Duration::from_micros(100));

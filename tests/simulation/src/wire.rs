@@ -1,4 +1,4 @@
-//! What goes between hosts: datagrams, and connections for anti-entropy.
+//! Simulates the traffic between hosts: gossip datagrams and anti-entropy connections.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -10,15 +10,17 @@ use crate::{
     simulation::{Event, Simulation, SyncExchange},
 };
 
-/// What each side sends to open a mutual-TLS connection: certificate, signature, TCP's own packets.
+/// Bytes that each side sends to open a mutual-TLS connection, including its certificate, its
+/// signature and TCP overhead.
 const HANDSHAKE_BYTES: u64 = 2500;
-/// How long a call waits for a peer that does not answer.
+/// Time after which a connection attempt to an unreachable peer fails.
 const CONNECT_TIMEOUT: Duration = seconds(3);
-/// Datagrams kept for replay.
+/// Maximum number of sent datagrams that are stored for later replay.
 const REPLAY_BUFFER_CAPACITY: usize = 10_000;
 
 impl Simulation {
-    /// Puts a datagram on the wire, whoever made it.
+    /// Sends a datagram, subject to loss, duplication and replay. Tests can also use this to inject
+    /// forged datagrams.
     pub fn transmit(&mut self, from: SocketAddr, to: SocketAddr, bytes: Vec<u8>) {
         if self.conditions.replayed > 0.0 {
             if self.replay_buffer.len() == REPLAY_BUFFER_CAPACITY {
@@ -61,7 +63,7 @@ impl Simulation {
             responder,
             sync,
         });
-        // Two round trips open TCP and TLS.
+        // The TCP and TLS handshakes take two round trips.
         let opened = 4 * self.conditions.sample_delay(&mut self.rng);
         let delay = opened + self.conditions.sample_tcp_delay(bytes.len(), &mut self.rng);
         self.schedule(delay, Event::SyncRequest { exchange, bytes });

@@ -1,4 +1,5 @@
-//! A network serves as many containers as it has addresses, on whichever hosts they are.
+//! Tests that a network can use all of its addresses, however the containers are distributed over
+//! the hosts.
 
 use std::net::IpAddr;
 
@@ -7,7 +8,7 @@ use overlay_ebpf::abi::Vni;
 use overlay_simulation::{NetworkConditions, Simulation, container_request, ms, seconds};
 use rand::RngExt as _;
 
-/// Addresses of a /24 for containers: all but those of the network, its broadcast and its gateway.
+/// Number of container addresses in a /24: all except the network, broadcast and gateway addresses.
 const USABLE_ADDRESSES: usize = 253;
 
 fn start_cluster(hosts: usize, subnet: &str) -> (Simulation, Vni) {
@@ -22,7 +23,7 @@ fn count_containers(sim: &Simulation) -> usize {
     sim.hosts.iter().map(|host| host.containers.len()).sum()
 }
 
-/// Starts a container, and says how long it waited for its address.
+/// Starts a container and returns the time that it waited for its address.
 fn start_container(
     sim: &mut Simulation,
     host: usize,
@@ -33,7 +34,7 @@ fn start_container(
     let attached = sim.run_until(seconds(25), ms(10), |sim| count_containers(sim) > before);
     assert!(
         attached,
-        "{before} containers are there: {:?}",
+        "attach failed with {before} containers running: {:?}",
         sim.failed_allocations
     );
     sim.now.since(started_at)
@@ -47,13 +48,14 @@ fn a_default_network_serves_250_containers_on_as_many_hosts() {
     sim.wait_for_convergence(seconds(60));
 }
 
-/// Wherever the free addresses are, each host gets them all: containers move about in a network that is full but for one.
+/// Containers move between random hosts while the network has only one free address. Each host must
+/// obtain that address, whichever host holds it.
 #[test]
 fn last_free_address_moves_to_any_requesting_host() {
     let (mut sim, vni) = start_cluster(20, "10.9.0.0/24");
     let mut names: Vec<(usize, String)> = Vec::new();
     for number in 0..USABLE_ADDRESSES {
-        // Most of them on a few hosts.
+        // Skew the distribution, so that a few hosts get most containers.
         let host = sim.rng.random_range(0..20) * sim.rng.random_range(0..20) / 20;
         let name = format!("c{number}");
         start_container(&mut sim, host, container_request(&name));
@@ -82,7 +84,7 @@ fn last_free_address_moves_to_any_requesting_host() {
     sim.wait_for_convergence(seconds(60));
 }
 
-/// A host may look for an address while it gives one up.
+/// A host may be searching for an address while it hands over another address.
 #[test]
 fn two_hosts_allocate_last_two_addresses_concurrently() {
     let conditions = NetworkConditions {
@@ -136,7 +138,8 @@ fn addresses_of_removed_hosts_are_reusable_within_two_minutes() {
         sim.attach(host, container_request("web"));
         let attached = sim.run_until(seconds(120), seconds(1), |sim| {
             let waits = sim.hosts[host].containers.is_empty();
-            // Whoever is told that a rotation frees addresses tries again.
+            // Retry after a failure, as a user would whose error says that a rotation will free
+            // addresses.
             if waits && !sim.failed_allocations.is_empty() {
                 sim.failed_allocations.clear();
                 sim.attach(host, container_request("web"));
@@ -162,7 +165,11 @@ fn reservation_survives_power_loss() {
     }
     sim.attach(1, container_request("one-too-many"));
     sim.run(seconds(30));
-    assert_eq!(sim.failed_allocations.len(), 1, "the fifth address is kept");
+    assert_eq!(
+        sim.failed_allocations.len(),
+        1,
+        "the fifth address is reserved"
+    );
     sim.lose_power(0);
     sim.run(seconds(60));
     sim.start(0);

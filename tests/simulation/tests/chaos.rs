@@ -1,4 +1,4 @@
-//! Everything at once, from a seed, then quiet: all must heal.
+//! Injects seeded random faults of all kinds, then stops them and checks that the cluster recovers.
 
 use overlay_core::key::rotation::SlotKey;
 use overlay_simulation::{NetworkConditions, Simulation, container_request, ms, seconds};
@@ -54,7 +54,10 @@ fn run_chaos(seed: u64, hosts: usize) {
     let before = sim.expected_losses;
     sim.rotate();
     sim.wait_for_convergence(seconds(60));
-    assert_eq!(sim.expected_losses, before, "seed {seed}: quiet again");
+    assert_eq!(
+        sim.expected_losses, before,
+        "seed {seed}: loss after recovery"
+    );
     assert_eq!(sim.alarms, [], "seed {seed}");
 }
 

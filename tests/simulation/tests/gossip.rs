@@ -1,9 +1,10 @@
-//! What nodes tell each other, on bad links and when they forget.
+//! Tests of gossip under packet loss, restarts and endpoint churn, and in large clusters.
 
 use overlay_simulation::{Host, NetworkConditions, Simulation, container_request, ms, seconds};
 use rand::RngExt as _;
 
-/// A cluster with one plain network, in which all know all.
+/// Starts a cluster with one unencrypted network and a container on each host, and waits for it to
+/// converge.
 pub fn start_plain_cluster(seed: u64, hosts: usize, conditions: NetworkConditions) -> Simulation {
     let mut sim = Simulation::new(seed, hosts, 1, conditions, "10.9.0.0/16", false);
     sim.start_all();
@@ -44,7 +45,7 @@ fn gossip_tolerates_twenty_percent_loss() {
     }
     assert!(
         wrong <= 120,
-        "{wrong} seconds long a node took another for dead that was not"
+        "live nodes were considered down for {wrong} node-seconds"
     );
 }
 
@@ -54,7 +55,7 @@ fn restarted_node_withdraws_stale_endpoints() {
     sim.attach(4, container_request("lost"));
     sim.run(seconds(2));
     sim.kill(4);
-    // The container ended while the agent was down.
+    // The container exits while the agent is down.
     let vni = sim.first_network();
     sim.stop_container(4, vni, "lost");
     sim.start(4);
@@ -82,7 +83,7 @@ fn tombstones_stay_bounded_under_churn() {
     }
 }
 
-/// The managers' log and gossip at the size that a cluster may have.
+/// Exercises the Raft log and gossip at the maximum supported cluster size.
 #[test]
 fn endpoint_reaches_thousand_nodes_within_seconds() {
     let hosts = 1000;
@@ -103,7 +104,7 @@ fn endpoint_reaches_thousand_nodes_within_seconds() {
     let converged = sim.run_until(seconds(20), seconds(1), |sim| {
         sim.hosts.iter().all(|host| up(host) == hosts - 1)
     });
-    assert!(converged, "all know all");
+    assert!(converged, "membership did not converge");
     for host in [0, 400, 999] {
         sim.attach(host, container_request("web"));
     }
@@ -115,5 +116,5 @@ fn endpoint_reaches_thousand_nodes_within_seconds() {
     let propagated = sim.run_until(seconds(3), ms(250), |sim| {
         sim.hosts.iter().map(known).sum::<usize>() == 3 * (hosts - 1)
     });
-    assert!(propagated, "each has heard of each container");
+    assert!(propagated, "the endpoints did not reach every node");
 }

@@ -1,4 +1,5 @@
-//! A member that lies, with the group's key and its own: it disturbs at worst who is believed up.
+//! Tests with a malicious member that has the cluster's gossip key and its own signing key. At
+//! worst, it may disturb which nodes are considered up.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -27,7 +28,7 @@ type Members = Arc<BTreeMap<NodeId, VerifyingKey>>;
 const ATTACKER: usize = 5;
 const VICTIM: usize = 1;
 
-/// A datagram to `to` in the name of `from`, who need not know.
+/// Forges a gossip datagram to host `to` that claims to come from host `from`.
 fn forge_datagram(
     sim: &Simulation,
     from: usize,
@@ -66,9 +67,13 @@ fn forge_datagram(
     }
     let mut sealer = EnvelopeSealer::new(sim.hosts[from].id, boot_nonce(sim, from));
     let epoch = sim.cluster().epochs().current();
-    let secrets = sim.cluster().epochs().secrets(epoch).expect("kept");
+    let secrets = sim
+        .cluster()
+        .epochs()
+        .secrets(epoch)
+        .expect("the epoch has secrets");
     sealer.activate(epoch, &secrets.gossip);
-    // Somewhere ahead of what the sender has used.
+    // Advance the sealer's counter past the values that the real sender has used.
     for _ in 0..sim.hosts[from].traffic.datagrams {
         sealer.seal(b"x").expect("seals");
     }
@@ -85,7 +90,7 @@ fn store(sim: &Simulation, host: usize) -> &RecordStore {
     machine.gossip().store()
 }
 
-/// A record signed by whoever's key, without the checks that an honest node makes.
+/// Signs a record with any key, skipping the validation that an honest node performs.
 fn sign(sim: &Simulation, key: &SigningKey, record: &Record) -> Vec<u8> {
     let mut bytes = postcard::to_extend(record, vec![1]).expect("encodes");
     let message = [
@@ -150,9 +155,10 @@ fn gossip_of(sim: &Simulation, host: usize) -> &Gossip<Members> {
     sim.hosts[host].machine.as_ref().expect("runs").gossip()
 }
 
-/// The liar says something to another node over its own connection, where records come in order and whole.
+/// Sends records from the attacker to host `to` over anti-entropy, which delivers them reliably and
+/// in order.
 fn push_records(sim: &mut Simulation, to: usize, attacker: NodeId, records: Vec<Vec<u8>>) {
-    // Of anti-entropy: version 1, kind 2, which brings records; it lists nothing.
+    // An anti-entropy message of version 1 and kind 2, with records and an empty list of versions.
     let request = postcard::to_extend(&(2_u32, records, [(); 0].as_slice()), vec![1]);
     let request = request.expect("has an encoding");
     let now = sim.now;
@@ -182,7 +188,8 @@ fn forged_records_are_rejected_from_any_sender() {
             sim.run(ms(100));
         }
         let counters = gossip_of(&sim, to).counters();
-        // Six of them are refused by each; the victim has its own way with those in its name.
+        // Each node rejects six of the records. The victim handles records in its own name
+        // separately, so its count is lower.
         assert!(
             counters.unverified_records + counters.malformed >= 4,
             "{counters:?}"
@@ -228,7 +235,11 @@ fn membership_recovers_from_false_liveness_claims() {
         }
         sim.run(ms(100));
     }
-    assert_eq!(sim.find_endpoint_mismatch(), None, "hints change no record");
+    assert_eq!(
+        sim.find_endpoint_mismatch(),
+        None,
+        "liveness claims changed a record"
+    );
     let recovered = sim.run_until(seconds(120), seconds(1), |sim| {
         let honest = |host: &usize| *host != VICTIM && *host != ATTACKER;
         let mut honest = sim.running_hosts().filter(honest);
@@ -236,7 +247,7 @@ fn membership_recovers_from_false_liveness_claims() {
     });
     assert!(
         recovered,
-        "the victim is believed up again once the liar stops"
+        "the victim is still considered down after the attack"
     );
     sim.attach(VICTIM, container_request("new"));
     sim.run(seconds(3));

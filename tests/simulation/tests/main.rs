@@ -1,4 +1,5 @@
-//! What whole clusters live through, simulated: see [`overlay_simulation`] for what is checked at every step.
+//! Scenario tests on simulated clusters. [`overlay_simulation`] lists the invariants that are
+//! checked at every step.
 
 mod addresses;
 mod chaos;
@@ -11,20 +12,20 @@ mod rotation;
 
 use overlay_simulation::{NetworkConditions, Simulation, seconds};
 
-/// A cluster with one manager, in which all pairs have traffic.
+/// Starts a cluster with one manager in which every pair of hosts exchanges encrypted traffic.
 fn start_encrypted_cluster(seed: u64, hosts: usize, conditions: NetworkConditions) -> Simulation {
     let mut sim = Simulation::new(seed, hosts, 1, conditions, "10.9.0.0/16", true);
     sim.start_all();
     sim.attach_everywhere();
     sim.wait_for_convergence(seconds(120));
-    // From now on losses count.
+    // Wait until all hosts count as healthy, then discard the losses from startup.
     sim.run(seconds(20));
     sim.lost.clear();
     sim.expected_losses = 0;
     sim
 }
 
-/// Nothing was lost, and nobody is alarmed.
+/// Asserts that no packet was lost, not even an expected loss, and that no node raised an alarm.
 fn assert_no_loss_or_alarms(sim: &Simulation, context: &str) {
     assert_eq!(
         (&sim.lost[..], sim.expected_losses),

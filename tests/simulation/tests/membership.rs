@@ -1,4 +1,4 @@
-//! Nodes that are evicted, and pairs that part and meet.
+//! Tests of eviction, and of pairs of nodes that stop and resume sharing a network.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,8 @@ fn installed_keys(sim: &Simulation, host: usize) -> BTreeSet<u64> {
     slots.flat_map(|slot| slot.keys.values().copied()).collect()
 }
 
-/// Evicts the last host, which does all to stay, so long into a rotation.
+/// Evicts the last host, which ignores its removal. If `after` is set, the eviction happens that
+/// many milliseconds into a rotation.
 fn evict_last_host(hosts: usize, after: Option<u64>, conditions: NetworkConditions) -> Simulation {
     let mut sim = start_encrypted_cluster(hosts as u64 + after.unwrap_or(0), hosts, conditions);
     let victim = hosts - 1;
@@ -33,14 +34,14 @@ fn evict_last_host(hosts: usize, after: Option<u64>, conditions: NetworkConditio
             .iter()
             .all(|host| !host.kernel.peers.contains_key(&index))
     });
-    assert!(closed, "within two seconds no kernel has an SA of it");
+    assert!(closed, "the evicted node's SAs remain after two seconds");
     let rotated = sim.run_until(seconds(180), ms(100), |sim| {
         let epochs = sim.cluster().epochs();
         epochs.phase() == RotationPhase::Stable && epochs.current().number > known
     });
     assert!(
         rotated,
-        "a new epoch follows: {:?}",
+        "no rotation followed the eviction: {:?}",
         sim.cluster().epochs().phase()
     );
     let machine = sim.hosts[victim].machine.as_ref().expect("alive");
@@ -49,13 +50,16 @@ fn evict_last_host(hosts: usize, after: Option<u64>, conditions: NetworkConditio
         .records()
         .map(|record| record.epoch.number)
         .max();
-    assert!(newest <= Some(known), "it never opens the next epoch");
+    assert!(
+        newest <= Some(known),
+        "the evicted node obtained the next epoch"
+    );
     let others: BTreeSet<_> = (0..victim)
         .flat_map(|host| installed_keys(&sim, host))
         .collect();
     assert!(
         installed_keys(&sim, victim).is_disjoint(&others),
-        "it can read nothing"
+        "the evicted node has keys that are in use"
     );
     sim.wait_for_convergence(seconds(60));
     assert_eq!(sim.lost, []);
@@ -75,8 +79,8 @@ fn eviction_at_any_rotation_step_loses_no_packets() {
     }
 }
 
-/// The staging takes longer than an urgent rotation waits: what has not been staged then is sent in the epoch before,
-/// which receivers keep for a while after it has retired.
+/// Staging takes longer than an urgent rotation waits. Nodes that have not staged the new epoch
+/// keep sending in the previous one, which receivers accept for a while after it is retired.
 #[test]
 fn eviction_with_slow_kernels_loses_no_packets() {
     let conditions = NetworkConditions {
@@ -99,7 +103,11 @@ fn node_removes_its_keys_on_learning_of_eviction() {
     assert_eq!(sim.alarms, [(2, Alarm::Evicted)]);
     assert!(sim.hosts[2].kernel.peers.is_empty());
     let machine = sim.hosts[2].machine.as_ref().expect("alive");
-    assert_eq!(machine.rotation().records().count(), 0, "its keys are gone");
+    assert_eq!(
+        machine.rotation().records().count(),
+        0,
+        "the node kept its keys"
+    );
 }
 
 #[test]
@@ -112,7 +120,7 @@ fn pair_reconnecting_within_one_epoch_never_reuses_a_key() {
         let mut sim = start_encrypted_cluster(seed, 2, conditions);
         let vni = sim.first_network();
         for round in 0..40 {
-            // Often before both have heard of it.
+            // The container often restarts before both hosts have learned of its exit.
             sim.stop_container(1, vni, "web-1");
             sim.run(ms(3020 + 170 * (round % 9)));
             sim.attach(1, container_request("web-1"));

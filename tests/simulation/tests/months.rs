@@ -1,6 +1,7 @@
-//! Months of a cluster: hosts join, leave, lose power, are cut off and evicted; containers come and go by the thousand.
+//! Simulates months of cluster operation. Hosts join, leave, lose power, are partitioned and are
+//! evicted, while thousands of containers start and stop.
 //!
-//! `OVERLAY_SEED=7 cargo test -p overlay-simulation months` repeats the run of one seed.
+//! To repeat the run of one seed, use `OVERLAY_SEED=7 cargo test -p overlay-simulation months`.
 
 use std::collections::BTreeSet;
 
@@ -11,18 +12,19 @@ use overlay_simulation::{
 };
 use rand::RngExt as _;
 
-/// A cluster and what has happened to it.
+/// A simulated cluster under random churn, with statistics of the run.
 struct ChurnScenario {
     sim: Simulation,
     vni: Vni,
-    /// Hosts that are members.
+    /// Numbers of the hosts that are currently cluster members.
     members: BTreeSet<usize>,
     containers_started: u32,
     hours_skipped: u64,
 }
 
 impl ChurnScenario {
-    /// Three managers and two workers, with a network that their containers nearly fill.
+    /// Creates three managers and two workers, with a network so small that their containers nearly
+    /// fill it.
     fn new(seed: u64) -> Self {
         let conditions = NetworkConditions {
             loss: 0.02,
@@ -48,7 +50,7 @@ impl ChurnScenario {
         members[self.sim.rng.random_range(0..members.len())]
     }
 
-    /// More than half of the managers run and reach each other.
+    /// Returns whether the managers would still have a quorum if host `without` failed.
     fn has_quorum_without(&self, without: usize) -> bool {
         let managers = (0..3).filter(|host| *host != without);
         let up = managers.filter(|host| {
@@ -58,7 +60,7 @@ impl ChurnScenario {
         up.count() >= 2
     }
 
-    /// Some containers at once, as a deployment has them.
+    /// Starts between one and seven containers simultaneously, as a deployment would.
     fn start_containers(&mut self, host: usize) {
         for _ in 0..self.sim.rng.random_range(1..8) {
             self.containers_started += 1;
@@ -73,7 +75,11 @@ impl ChurnScenario {
             0 => return,
             all => self.sim.rng.random_range(0..all),
         };
-        let (vni, name) = containers.iter().nth(nth).cloned().expect("so many");
+        let (vni, name) = containers
+            .iter()
+            .nth(nth)
+            .cloned()
+            .expect("the index is in range");
         self.sim.stop_container(host, vni, &name);
     }
 
@@ -117,13 +123,15 @@ impl ChurnScenario {
         }
     }
 
-    /// A host leaves in order: its containers end, and its addresses are free at once.
+    /// Makes a host leave gracefully, which stops its containers and frees its addresses
+    /// immediately.
     fn leave(&mut self, host: usize) {
         self.members.remove(&host);
         self.sim.leave(host);
     }
 
-    /// Whether containers reach the addresses of others: each frame arrives or is dropped, and none leaves in clear.
+    /// Traces a frame from every member with containers to every container address. Returns the
+    /// numbers of delivered and dropped frames. Panics if a frame would leave unencrypted.
     fn trace_all_frames(&self) -> (usize, usize) {
         let (mut arrived, mut dropped) = (0, 0);
         let addresses: Vec<_> = self.sim.addresses(self.vni).collect();
@@ -144,7 +152,8 @@ impl ChurnScenario {
         (arrived, dropped)
     }
 
-    /// Everybody comes back, and all is as it should be.
+    /// Heals all partitions, restarts all stopped agents, and checks that the cluster converges and
+    /// delivers every frame.
     fn heal_and_verify(&mut self) {
         for host in self.members.clone() {
             self.sim.set_partition(host, 0);

@@ -1,4 +1,4 @@
-//! Agents that die and come back, machines that reboot, nodes that sleep.
+//! Tests of agent crashes, host reboots, and nodes that miss key rotations.
 
 use std::collections::BTreeSet;
 
@@ -10,8 +10,8 @@ use overlay_simulation::{NetworkConditions, Simulation, container_request, ms, s
 
 use crate::{assert_no_loss_or_alarms, start_encrypted_cluster};
 
-/// One rotation in which the agent of the last host dies after so many actions, and is back a moment later. Whether it came
-/// so far.
+/// Runs a rotation in which the last host's agent crashes after `actions` actions and restarts
+/// `down` milliseconds later. Returns `false` if the agent never performed that many actions.
 fn rotate_with_crash(seed: u64, actions: usize, down: u64, conditions: NetworkConditions) -> bool {
     let mut sim = start_encrypted_cluster(seed, 3, conditions);
     sim.hosts[2].crash_after = Some(sim.hosts[2].actions + actions);
@@ -28,7 +28,7 @@ fn rotate_with_crash(seed: u64, actions: usize, down: u64, conditions: NetworkCo
     });
     assert!(
         finished,
-        "the rotation ends: {:?}",
+        "the rotation did not finish: {:?}",
         sim.cluster().epochs().phase()
     );
     sim.wait_for_convergence(seconds(60));
@@ -41,7 +41,7 @@ fn restart_at_any_rotation_step_loses_no_packets() {
     for action in (1..100).step_by(3) {
         assert!(
             rotate_with_crash(3, action, 1000, NetworkConditions::default()),
-            "it does so much"
+            "the agent never reached the crash point"
         );
     }
     for action in (1..100).step_by(9) {
@@ -63,7 +63,8 @@ fn crash_looping_agents_lose_no_packets() {
     assert_no_loss_or_alarms(&sim, "crashes");
 }
 
-/// It leaves more slots than fit, and its peers may send in any of them.
+/// Repeated restarts leave more slots behind than the limit per peer allows, and the peers may be
+/// sending in any of them.
 #[test]
 fn repeated_crashes_during_rotation_lose_no_packets() {
     for seed in 0..60 {
@@ -94,7 +95,7 @@ fn slots_wrap_around_after_many_restarts() {
         sim.run(seconds(10));
         assert_eq!(sim.broken_pairs(), []);
     }
-    assert_no_loss_or_alarms(&sim, "for ever");
+    assert_no_loss_or_alarms(&sim, "many restarts");
 }
 
 #[test]
@@ -113,7 +114,8 @@ fn rebooted_host_reconnects_to_peers() {
     }
 }
 
-/// A node that is away while the others rotate so often.
+/// Rotates the keys `epochs` times while one node is down, then restarts the node and checks that
+/// it recovers.
 fn rotate_with_node_down(epochs: u32, reboots: bool) -> Simulation {
     let mut sim = start_encrypted_cluster(u64::from(epochs), 5, NetworkConditions::default());
     let offline_peer = sim.hosts[4].index.expect("joined");
@@ -127,7 +129,11 @@ fn rotate_with_node_down(epochs: u32, reboots: bool) -> Simulation {
     sim.run(seconds(30));
     for host in &sim.hosts[..4] {
         let open = host.kernel.peers.contains_key(&offline_peer);
-        assert_eq!(open, epochs == 0, "traffic goes on until the epoch retires");
+        assert_eq!(
+            open,
+            epochs == 0,
+            "SAs must remain until the epoch is retired"
+        );
     }
     sim.start(4);
     if reboots {
@@ -147,7 +153,7 @@ fn node_recovers_after_missing_several_epochs() {
         let sim = rotate_with_node_down(epochs, false);
         assert!(
             epochs > 0 || sim.expected_losses == 0,
-            "its SAs were never gone"
+            "packets were lost without a rotation"
         );
         rotate_with_node_down(epochs, true);
     }
@@ -180,7 +186,8 @@ fn node_restored_from_snapshot_detects_newer_generation() {
         sim.start(2);
         sim.run(seconds(10));
     }
-    // A snapshot: neither the kernel nor the counter is what it was.
+    // Simulate restoring a VM snapshot: the kernel state is lost and the generation counter goes
+    // backwards.
     sim.lose_power(2);
     sim.hosts[2].generation = 1;
     sim.start(2);
@@ -211,7 +218,11 @@ fn restarted_agent_preserves_data_plane_in_first_plan() {
     for is_view_older in [false, true] {
         sim.kill(2);
         let own = sim.hosts[2].id;
-        let view = sim.hosts[2].disk.view.as_mut().expect("it has one");
+        let view = sim.hosts[2]
+            .disk
+            .view
+            .as_mut()
+            .expect("the host has a stored view");
         if is_view_older {
             view.leases.retain(|node, _| *node == own);
         }

@@ -1,4 +1,4 @@
-//! Agents that live, in good and bad weather.
+//! Tests of key rotation without agent crashes, under good and degraded network conditions.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ fn twenty_rotations_lose_no_packets() {
         sim.wait_for_convergence(seconds(30));
         sim.run(seconds(5));
     }
-    assert_no_loss_or_alarms(&sim, "calm");
+    assert_no_loss_or_alarms(&sim, "default conditions");
 }
 
 #[test]
@@ -80,7 +80,7 @@ fn sa_near_its_limit_triggers_rotation() {
     assert_eq!(
         (epochs.current().number, epochs.phase()),
         (2, RotationPhase::Stable),
-        "one is enough"
+        "expected exactly one rotation"
     );
     assert_no_loss_or_alarms(&sim, "volume");
 }
@@ -169,7 +169,8 @@ fn simulation_is_deterministic_per_seed() {
     assert_ne!(run(3), run(4));
 }
 
-/// Names of endpoints that are not there lead nowhere on any host.
+/// The convergence checks themselves must detect a stale endpoint and a kernel that has lost its
+/// SAs.
 #[test]
 fn convergence_checks_detect_inconsistent_state() {
     let mut sim = start_encrypted_cluster(2, 3, NetworkConditions::default());
@@ -182,7 +183,8 @@ fn convergence_checks_detect_inconsistent_state() {
     assert!(!sim.broken_pairs().is_empty());
 }
 
-/// Traffic of a node in a rotation, and what it and the managers hold.
+/// Compares a node's traffic during a rotation, its view and the managers' snapshot between
+/// clusters of 15 and 60 nodes.
 #[test]
 fn per_node_traffic_and_state_grow_at_most_linearly() {
     let sizes = |hosts: usize| {
@@ -191,7 +193,7 @@ fn per_node_traffic_and_state_grow_at_most_linearly() {
         sim.rotate();
         let (after, each) = (sim.traffic(), hosts as u64);
         let host = &sim.hosts[hosts - 1];
-        let view = host.machine.as_ref().expect("it runs").view();
+        let view = host.machine.as_ref().expect("the agent is running").view();
         let snapshot = sim.managers.snapshot();
         [
             (
