@@ -1,4 +1,4 @@
-//! How the network of a run is encrypted, and the SAs of that.
+//! The ciphers that a benchmark can use, and the installation of SAs with them.
 
 use std::process::Command;
 
@@ -23,7 +23,7 @@ pub enum Cipher {
 }
 
 impl Cipher {
-    /// As in the samples.
+    /// Returns the name that appears in the benchmark's output.
     pub fn name(self) -> &'static str {
         match self {
             Self::Plain => "plain",
@@ -36,7 +36,8 @@ impl Cipher {
         self != Self::Plain
     }
 
-    /// Arguments of `ip xfrm state`; `seed` makes the key of AES. These keys protect nothing.
+    /// Returns the algorithm arguments for `ip xfrm state`. The AES key is derived from `seed` and
+    /// is not secret.
     fn algorithm_args(self, seed: u32) -> Vec<String> {
         match self {
             Self::Plain => Vec::new(),
@@ -52,7 +53,8 @@ impl Cipher {
         }
     }
 
-    /// Installs an SA with the replay protection that ours has, in a namespace.
+    /// Installs an SA with this cipher in `netns`, with the same replay protection as the agent's
+    /// SAs.
     pub(super) fn install_sa(self, netns: &Netns, sa: &Sa) -> Result<()> {
         let mut command = sa.command(netns, "add");
         command.args(["reqid", &sa.reqid.to_string(), "mode", &sa.mode]);
@@ -74,24 +76,26 @@ impl Cipher {
     }
 }
 
-/// What a host with udev has loaded by the processor's features, and what lets ESP keep GSO, which
-/// nothing loads by itself for Docker and for `ip xfrm`: they get the kernel's best here too.
+/// Kernel modules that every competitor needs for its best performance. On a normal host, udev
+/// loads `aesni_intel` based on the CPU's features. `esp4_offload` lets ESP use GSO, and neither
+/// Docker nor `ip xfrm` loads it automatically.
 const CRYPTO_MODULES: [&str; 4] = ["aesni_intel", "esp4_offload", "wireguard", "vxlan"];
 
-/// Loads what makes the ciphers fast; a kernel may have it built in, or lack it.
+/// Loads [`CRYPTO_MODULES`]. Failures are ignored, because a module may be built in or unavailable.
 pub(super) fn load_modules() {
     for module in CRYPTO_MODULES {
         let _absent = command::shell("modprobe", module);
     }
 }
 
-/// The driver that the kernel has chosen for AES-GCM in ESP, once an SA has used it.
+/// Returns the driver that the kernel chose for AES-GCM in ESP. The driver is only listed after an
+/// SA has used it.
 pub(super) fn aes_driver() -> Option<String> {
     let proc_crypto = std::fs::read_to_string("/proc/crypto").ok()?;
     parse_aes_driver(&proc_crypto).map(str::to_owned)
 }
 
-/// In the order of `/proc/crypto` the fields of an algorithm follow its name.
+/// Finds the `driver` field that follows the name of ESP's AES-GCM algorithm in `/proc/crypto`.
 fn parse_aes_driver(proc_crypto: &str) -> Option<&str> {
     let mut lines = proc_crypto.lines().filter_map(|line| line.split_once(':'));
     lines.find(|(field, value)| field.trim() == "name" && value.trim() == "rfc4106(gcm(aes))")?;
@@ -99,7 +103,7 @@ fn parse_aes_driver(proc_crypto: &str) -> Option<&str> {
     Some(driver.trim())
 }
 
-/// An SA, but for its cipher.
+/// The parameters of an SA, excluding its cipher and key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Sa {
     pub(super) source: String,
@@ -120,7 +124,7 @@ impl Sa {
     }
 }
 
-/// Replaces the SAs that the agent made in a namespace by ones with this cipher, alike in all else.
+/// Replaces the agent's SAs in `netns` with SAs that use `cipher` and are otherwise identical.
 pub(super) fn replace_sas(netns: &Netns, cipher: Cipher) -> Result<()> {
     let output = netns.ip("xfrm state list nokeys")?;
     for sa in parse_sas(&output)? {
@@ -130,7 +134,7 @@ pub(super) fn replace_sas(netns: &Netns, cipher: Cipher) -> Result<()> {
     Ok(())
 }
 
-/// The SAs in the output of `ip xfrm state`.
+/// Parses the output of `ip xfrm state`.
 fn parse_sas(output: &str) -> Result<Vec<Sa>> {
     let mut found: Vec<Sa> = Vec::new();
     for line in output.lines() {
@@ -167,7 +171,7 @@ fn parse_sas(output: &str) -> Result<Vec<Sa>> {
     Ok(found)
 }
 
-/// `7`, and `7(0x00000007)` as newer versions write it.
+/// Parses a number such as `7`, or `7(0x00000007)` as newer versions of `ip` print it.
 fn parse_number(text: &str) -> Result<u32> {
     let digits = text.split('(').next().unwrap_or(text);
     digits

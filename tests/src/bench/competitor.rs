@@ -1,8 +1,8 @@
-//! Who is compared.
+//! The network setups that the traffic benchmark compares.
 
 use super::Cipher;
 
-/// A way from container to container, or host to host.
+/// A network setup between two containers or two hosts that the benchmark measures.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 #[value(rename_all = "kebab-case")]
 pub enum Competitor {
@@ -25,7 +25,7 @@ pub enum Competitor {
 }
 
 impl Competitor {
-    /// All of them, in the order in which they take turns.
+    /// The competitors that run by default, in the order in which they take turns.
     pub const ALL: [Self; 6] = [
         Self::Ours,
         Self::Docker,
@@ -35,7 +35,7 @@ impl Competitor {
         Self::Raw,
     ];
 
-    /// As in the samples.
+    /// Returns the name that appears in the benchmark's output.
     pub fn name(self) -> &'static str {
         match self {
             Self::Ours => "ours",
@@ -48,7 +48,7 @@ impl Competitor {
         }
     }
 
-    /// First part of the names of its namespaces.
+    /// Returns the prefix that distinguishes the names of this competitor's network namespaces.
     pub(super) fn netns_prefix(self) -> &'static str {
         match self {
             Self::Ours => "o",
@@ -61,7 +61,9 @@ impl Competitor {
         }
     }
 
-    /// WireGuard has a cipher of its own and no null cipher; the wire itself has none.
+    /// Returns whether the competitor takes part in a run with `cipher`. WireGuard always uses its
+    /// own cipher, so it is only compared with AES-GCM. The raw link never encrypts and serves as a
+    /// baseline.
     pub fn supports(self, cipher: Cipher) -> bool {
         match self {
             Self::Ours | Self::Docker | Self::Kernel => true,

@@ -1,9 +1,9 @@
-//! What `cargo xtask bench` measures: the same load over every competitor, one after the other, in
-//! one process on one kernel.
+//! The benchmarks behind `cargo xtask bench`. The traffic benchmark runs the same loads over every
+//! competitor in turn, in one process and on one kernel.
 //!
-//! A [`Rig`] is a pair of hosts on a cable of their own, all cables alike, with a container on each;
-//! a [`Load`] runs between the two containers. Every [`Sample`] is a line of JSON on standard output;
-//! what they mean together is the business of xtask.
+//! A [`Rig`] is a pair of directly linked hosts with one container each. All rigs have identical
+//! links. A [`Load`] runs between the two containers. Each [`Sample`] is printed as a JSON line on
+//! standard output, and xtask aggregates the samples.
 
 mod cipher;
 mod competitor;

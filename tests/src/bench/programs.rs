@@ -1,8 +1,9 @@
-//! What each program costs per packet, and whether that grows with what is in the maps.
+//! Measures the cost per packet of each BPF program, and whether the cost grows with the size of
+//! the maps.
 //!
-//! `BPF_PROG_TEST_RUN` on one packet at a time: the kernel measures the program alone. A program that
-//! changes the packet cannot be repeated within one call, since it would meet its own result. In a VM
-//! that counts instructions the times are instructions.
+//! `BPF_PROG_TEST_RUN` makes the kernel time the program alone. Each call runs the program only
+//! once, because a repetition would see the packet that the previous run had modified. In a VM
+//! whose clock counts instructions, the times are instruction counts.
 
 mod growth;
 mod paths;
@@ -18,7 +19,7 @@ use serde_json::json;
 use self::paths::{PacketPath, paths};
 use crate::testrun::{Harness, harness::TimedRun, row::Row, sandbox};
 
-/// How often each path runs.
+/// Options of the benchmark that measures each BPF program.
 #[derive(Debug, Clone, clap::Args)]
 pub struct ProgramsOptions {
     /// Number of runs for each packet path
@@ -26,7 +27,7 @@ pub struct ProgramsOptions {
     pub runs: u32,
 }
 
-/// Measures every path, and prints a line for each and for what the verifier counted.
+/// Prints the verifier's statistics for each BPF program, and the cost of each packet path.
 pub fn run_programs(options: &ProgramsOptions) -> Result<()> {
     let runs = options.runs;
     for verified in Bpf::verify().context("failed to verify the BPF programs")? {
@@ -69,8 +70,8 @@ fn load_harness(sizes: &overlay_core::dataplane::desired::MapSizes) -> Result<Ha
     Harness::load(sizes).map_err(|error| anyhow!("failed to load the BPF programs: {error}"))
 }
 
-/// What the shim, which sets what a test run cannot, adds: the difference it makes to the shortest
-/// program.
+/// Returns the overhead of the shim in nanoseconds, measured by running the shortest BPF program
+/// with and without it. The shim sets the skb fields that `BPF_PROG_TEST_RUN` cannot.
 fn shim_cost(harness: &mut Harness, runs: u32) -> Result<u32> {
     let PacketPath { row, .. } = paths::sink_path();
     let rows = [row];
@@ -79,7 +80,8 @@ fn shim_cost(harness: &mut Harness, runs: u32) -> Result<u32> {
     Ok(with.saturating_sub(without))
 }
 
-/// The sorted times of runs that take the rows in turn. All rows have the world of the first.
+/// Fills the maps from the first row's fixture, then runs the rows round-robin. Returns the sorted
+/// run times in nanoseconds.
 fn fill_and_time(
     harness: &mut Harness,
     rows: &[Row],
@@ -93,7 +95,7 @@ fn fill_and_time(
     time_runs(harness, rows, runs, with_shim)
 }
 
-/// As [`fill_and_time`], in the maps as they are.
+/// Like [`fill_and_time`], but uses the current contents of the maps.
 fn time_runs(harness: &mut Harness, rows: &[Row], runs: u32, with_shim: bool) -> Result<Vec<u32>> {
     let mut times = Vec::new();
     for row in rows.iter().cycle().take(runs as usize) {
@@ -103,7 +105,7 @@ fn time_runs(harness: &mut Harness, rows: &[Row], runs: u32, with_shim: bool) ->
         } = harness
             .time(row, with_shim)
             .with_context(|| format!("failed to run {}: {}", row.program, row.name))?;
-        // Another path would have another cost.
+        // An unexpected verdict means that a different code path was measured.
         let expected = row.verdict.return_code(row.program);
         ensure!(
             verdict == expected,
@@ -121,14 +123,14 @@ fn median(sorted: &[u32]) -> u32 {
     quantile(sorted, 0.5)
 }
 
-/// 0 of nothing.
+/// Returns a quantile of `sorted`, or 0 if the slice is empty.
 fn quantile(sorted: &[u32], fraction: f64) -> u32 {
     let last = sorted.len().saturating_sub(1);
     let at = (last as f64 * fraction).round() as usize;
     sorted.get(at).copied().unwrap_or(0)
 }
 
-/// The median cost of every path by name, for the test that watches them.
+/// Returns the median cost of each packet path by name, for the test that detects cost regressions.
 pub fn path_costs(runs: u32) -> Result<BTreeMap<String, u32>> {
     sandbox::run(move || {
         let mut harness = load_harness(&paths::sizes())?;

@@ -1,24 +1,24 @@
-//! One line of output.
+//! The output format of the traffic benchmark: one JSON line per measurement.
 
 use std::collections::BTreeMap;
 
 use serde_json::json;
 
-/// A measurement.
+/// The result of one round of one load over one competitor.
 #[derive(Debug, Clone)]
 pub struct Sample {
     pub cipher: &'static str,
     pub competitor: &'static str,
     pub load: &'static str,
     pub round: u32,
-    /// What is compared.
+    /// The main result, which is compared between competitors.
     pub value: f64,
-    /// What came along, by name with its unit.
+    /// Secondary results, keyed by a name that includes the unit.
     pub details: BTreeMap<&'static str, f64>,
 }
 
 impl Sample {
-    /// Prints it, so that who reads the pipe sees it at once.
+    /// Prints the sample as one JSON line, so that a reader of the pipe receives it immediately.
     pub fn print(&self) {
         let line = json!({
             "cipher": self.cipher,

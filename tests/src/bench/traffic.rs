@@ -1,4 +1,4 @@
-//! All loads over all competitors, in alternation.
+//! The traffic benchmark, which runs each load over all competitors in alternating rounds.
 
 use std::time::Duration;
 
@@ -6,10 +6,11 @@ use anyhow::{Context as _, Result, bail};
 
 use super::{Cipher, Competitor, Load, Rig, Sample, cipher};
 
-/// Begins a line on standard error that belongs to the result.
+/// Prefix that marks a line on standard error as part of the results rather than as progress
+/// output.
 const NOTE_PREFIX: &str = "note: ";
 
-/// What to run.
+/// Options of the traffic benchmark.
 #[derive(Debug, Clone, clap::Args)]
 pub struct TrafficOptions {
     /// How the network is encrypted
@@ -32,7 +33,7 @@ pub struct TrafficOptions {
     pub duration: u64,
 }
 
-/// Runs it and prints the samples; progress goes to standard error.
+/// Runs the traffic benchmark. Samples go to standard output, and progress goes to standard error.
 pub fn run_traffic(options: &TrafficOptions) -> Result<()> {
     let TrafficOptions {
         cipher,

@@ -1,4 +1,5 @@
-//! How long an attach takes on a node that has many endpoints: a real agent, asked through its socket.
+//! Measures attach and detach latency on a node with many endpoints, through the API socket of a
+//! real agent.
 
 use std::{
     thread,
@@ -19,14 +20,15 @@ use crate::{
     process_memory,
 };
 
-/// Networks, and with them the endpoints of a namespace.
+/// Number of networks. Each container namespace has one endpoint in each network.
 const NETWORK_COUNT: u32 = 4;
-/// Attached and detached by the command.
+/// Number of attach operations that are measured through the `overlay` command instead of the API.
 const CLI_ATTACH_COUNT: u32 = 20;
-/// For the checks after the last attach to come to their end.
+/// Time to let the agent finish its checks after the last attach, before its memory use is read.
 const SETTLE_DELAY: Duration = Duration::from_secs(5);
 
-/// Attaches `count` endpoints, then `attaches` others, one after the other, each detached again at once.
+/// Attaches `count` endpoints. Then measures `attaches` further attach operations, each followed
+/// immediately by a detach.
 pub fn measure(count: u32, attaches: u32) -> Result<()> {
     let cluster = Cluster::up(Spec::new().node(NodeSpec::new()).node(NodeSpec::new()))?;
     for number in 0..NETWORK_COUNT {
@@ -106,7 +108,7 @@ impl Bench<'_> {
         Ok(started.elapsed())
     }
 
-    /// What of the agent is in memory now, KiB.
+    /// Returns the agent's current resident set size in KiB.
     fn agent_rss_kib(&self) -> Result<u64> {
         process_memory::kib(self.cluster.agent(1)?.pid()?, "VmRSS")
     }
@@ -132,7 +134,8 @@ fn network_name(number: u32) -> String {
     format!("n{number}")
 }
 
-/// Several networks have an interface each in a namespace.
+/// Builds a request to attach `netns` to network `number`. The interface is named after the
+/// network, so that one namespace can join several networks.
 fn attach_request(number: u32, name: &str, netns: &Netns) -> EndpointAttach {
     EndpointAttach {
         network: network_name(number),

@@ -1,5 +1,5 @@
-//! Members without an agent: their joins, leases, signed records and acknowledgements reach the agents by
-//! the ways of real ones.
+//! Fake cluster members that run no agent. Their joins, leases, signed records and acknowledgements
+//! reach the real agents through the normal protocols.
 
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
@@ -54,27 +54,27 @@ use crate::cluster::{
     },
 };
 
-/// Endpoints of each member, if its block has as many addresses.
+/// Number of endpoints per fake node, unless its address block is smaller.
 const ENDPOINTS_PER_NODE: usize = 50;
-/// SAs of each pair, epoch and direction.
+/// Number of SAs per pair of nodes, epoch and direction.
 pub const LANES: u8 = 4;
-/// Members in one network: a subnet has 256 blocks of addresses.
+/// Number of fake nodes per network. A subnet has only 256 address blocks.
 pub const NODES_PER_NETWORK: u32 = 200;
-/// Of each member's only start.
+/// The generation of every fake node, because fake nodes never restart.
 const GENERATION: Generation = Generation(1);
 
 pub fn network_name(number: u32) -> String {
     format!("n{number}")
 }
 
-/// All of them.
+/// The fake nodes that have joined a cluster.
 pub struct FakeNodes<'a> {
     cluster: &'a Cluster,
     members: Vec<FakeNode>,
 }
 
 impl<'a> FakeNodes<'a> {
-    /// All join, and have a block of addresses leased.
+    /// Joins `count` fake nodes to the cluster and leases an address block for each.
     pub fn join(cluster: &'a Cluster, count: u32, pods: bool) -> Result<Self> {
         let token = cluster.token(1, "worker")?;
         let manager = SocketAddr::new(cluster.address(1)?, DEFAULT_PORT);
@@ -89,12 +89,13 @@ impl<'a> FakeNodes<'a> {
         Ok(Self { cluster, members })
     }
 
-    /// All that they would tell of themselves.
+    /// Returns the signed gossip records of all fake nodes.
     pub fn records(&self) -> Result<Vec<Vec<u8>>> {
         self.collect_records(FakeNode::records)
     }
 
-    /// They go on to the epoch that the manager has begun: the records of their keys in it.
+    /// Waits for the manager to stage a new epoch, and generates each fake node's ephemeral key for
+    /// it. Returns the signed records of these keys.
     pub fn advance_epoch(&mut self) -> Result<Vec<Vec<u8>>> {
         let known = self.relay_node()?.ephemerals.last().map(|last| last.epoch);
         let mut next = None;
@@ -125,18 +126,18 @@ impl<'a> FakeNodes<'a> {
         Ok(all.into_iter().flatten().collect())
     }
 
-    /// How many endpoints they have together.
+    /// Returns the total number of endpoints of all fake nodes.
     pub fn endpoint_count(&self) -> usize {
         let members = self.members.iter();
         members.map(|member| member.addresses().count()).sum()
     }
 
-    /// One of them brings an agent everybody's records.
+    /// Sends `records` to the agent of `node` over the anti-entropy connection of one fake node.
     pub fn push_records(&self, node: u32, records: &[Vec<u8>]) -> Result<()> {
         let relay = self.relay_node()?;
         block_on_in_manager_netns(self.cluster, async || {
             let mut connection = relay.connect(node).await?;
-            // Those with labels are longer.
+            // Use smaller batches than the maximum, because records with labels are longer.
             for records in records.chunks(MAX_RECORDS_PER_MESSAGE / 4) {
                 exchange_sync(&mut connection, encode_push(records)).await?;
             }
@@ -145,7 +146,8 @@ impl<'a> FakeNodes<'a> {
         })
     }
 
-    /// Each tells each agent that it can receive in all epochs that it knows.
+    /// Sends an acknowledgement from every fake node to every agent, stating that the fake node can
+    /// receive in all epochs that it knows.
     pub fn acknowledge(&self) -> Result<()> {
         for node in AGENT_NODES {
             let live = self.fetch_ephemeral_keys(node)?;
@@ -163,7 +165,7 @@ impl<'a> FakeNodes<'a> {
         Ok(())
     }
 
-    /// The ephemeral keys that an agent tells of itself, oldest epoch first.
+    /// Fetches the ephemeral keys that an agent publishes, oldest epoch first.
     fn fetch_ephemeral_keys(&self, node: u32) -> Result<Vec<EphemeralRecord>> {
         let relay = self.relay_node()?;
         let (id, _) = relay.agent(node)?;
@@ -178,13 +180,13 @@ impl<'a> FakeNodes<'a> {
         Ok(keys)
     }
 
-    /// The last to join, whose view has all nodes.
+    /// Returns the fake node that joined last, whose view contains all nodes.
     fn relay_node(&self) -> Result<&FakeNode> {
         self.members.last().context("the member is missing")
     }
 }
 
-/// A member without an agent.
+/// A cluster member that runs no agent.
 struct FakeNode {
     number: u32,
     has_pods: bool,
@@ -192,7 +194,7 @@ struct FakeNode {
     joined: JoinGrant,
     vni: Vni,
     block: IpNet,
-    /// Of each epoch that it knows, oldest first.
+    /// The node's ephemeral key for each epoch that it knows, oldest first.
     ephemerals: Vec<EphemeralRecord>,
 }
 
@@ -250,7 +252,8 @@ impl FakeNode {
         self.block.hosts().take(ENDPOINTS_PER_NODE)
     }
 
-    /// All that it would tell of itself.
+    /// Returns the signed gossip records that a real node would publish: its node record, keys,
+    /// endpoints and labels.
     fn records(&self) -> Result<Vec<Vec<u8>>> {
         let node = RecordBody::Node(NodeRecord {
             vteps: vec![control_address(self.number).ip()],
@@ -291,7 +294,8 @@ impl FakeNode {
             .collect()
     }
 
-    /// The record of its newest key, after all others.
+    /// Returns the signed record of the newest ephemeral key, with a higher version than all
+    /// earlier records.
     fn newest_key_record(&self) -> Result<Vec<u8>> {
         let newest = *self.ephemerals.last().context("the key is missing")?;
         let counter = u64::from(newest.epoch.number) << 32;
@@ -302,7 +306,8 @@ impl FakeNode {
         sign_record(&self.key, self.joined.cluster, counter, body)
     }
 
-    /// Tells the agent whose keys these are that it has staged SAs for it in each of their epochs.
+    /// Reports to the agent of `node` that this fake node has staged SAs for the agent's ephemeral
+    /// keys in `live`.
     async fn acknowledge(&self, node: u32, live: &[EphemeralRecord]) -> Result<()> {
         let generation = live.first().context("the agent has no key")?.generation;
         let (to, _) = self.agent(node)?;
@@ -360,7 +365,7 @@ impl FakeNode {
         Ok(client.connect(address, id).await?)
     }
 
-    /// A real node, and where it listens.
+    /// Returns the ID and the control address of a real node.
     fn agent(&self, node: u32) -> Result<(NodeId, SocketAddr)> {
         let mut peers = self.joined.view.peers.iter();
         let (id, peer) = peers
@@ -379,7 +384,7 @@ fn random_ephemeral_key(epoch: EpochName) -> EphemeralRecord {
     }
 }
 
-/// The default MAC of an endpoint.
+/// Returns the MAC address that the agent derives from an IPv4 endpoint address.
 fn default_mac(address: IpAddr) -> MacAddr {
     match address {
         IpAddr::V4(v4) => MacAddr::from_ipv4(v4.octets()),
@@ -387,13 +392,14 @@ fn default_mac(address: IpAddr) -> MacAddr {
     }
 }
 
-/// Beyond the router, which knows no way there.
+/// Returns the control address of a fake node. The address is behind the lab's router, which has no
+/// route to it.
 fn control_address(number: u32) -> SocketAddr {
     let [_, _, c, d] = number.to_be_bytes();
     SocketAddr::new(Ipv4Addr::new(10, 200, c, d).into(), DEFAULT_PORT)
 }
 
-/// In the namespace of the manager.
+/// Runs async work in the network namespace of the manager, which is node 1.
 fn block_on_in_manager_netns<T: Send>(
     cluster: &Cluster,
     work: impl AsyncFnOnce() -> Result<T> + Send,

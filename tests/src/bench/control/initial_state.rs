@@ -1,4 +1,4 @@
-//! What the reconciler of a node, which runs in the benchmark itself, begins with.
+//! The initial desired state for the reconcilers that run inside the benchmark process.
 
 use std::net::Ipv4Addr;
 
@@ -10,7 +10,8 @@ use overlay_ebpf::abi::{PeerIndex, Vni};
 
 use crate::lab::{Family, Lab};
 
-/// What the reconciler on node 1 begins with: so many peers, from 2 on, without an SA, on one network.
+/// Returns a data plane for node 1 with one network and `peers` peers. The peers are numbered from
+/// 2 and have no SAs.
 pub fn data_plane(lab: &Lab, peers: u32, encrypted: bool) -> Result<DataPlane> {
     let vni = Vni::new(4097)?;
     let network = DesiredNetwork {

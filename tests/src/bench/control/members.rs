@@ -1,4 +1,5 @@
-//! What memory an agent holds in a large cluster: a manager and a worker, both real, and [`super::fake_nodes`].
+//! Measures the memory use of agents in a large cluster, which consists of a real manager, a real
+//! worker and [`super::fake_nodes`].
 
 use std::{
     fs, thread,
@@ -19,16 +20,16 @@ use crate::{
     process_memory,
 };
 
-/// Attached and detached beside them.
+/// Number of attach and detach operations that are measured once the cluster is full.
 const ATTACH_COUNT: u32 = 20;
-/// Of each agent.
+/// Number of metrics scrapes that are measured per agent.
 const SCRAPE_COUNT: u32 = 20;
-/// For the copies of planning, recording and checking to come and go.
+/// Time to let the agents free their temporary allocations before their memory use is read.
 const SETTLE_DELAY: Duration = Duration::from_secs(20);
-/// The nodes with an agent.
+/// The indices of the nodes that run a real agent.
 pub const AGENT_NODES: [u32; 2] = [1, 2];
 
-/// Lets so many members come, and says what the agents hold then.
+/// Joins `count` fake nodes, and prints the agents' memory use after each phase.
 pub fn measure(count: u32, encrypted: bool, pods: bool) -> Result<()> {
     let spec = Spec::new().routed();
     let mut cluster = Cluster::up(
@@ -57,7 +58,8 @@ pub fn measure(count: u32, encrypted: bool, pods: bool) -> Result<()> {
         }
         cluster.create_network(&network_name(number), &options)?;
         for container in ["a", "b"] {
-            // Encrypted networks are closed where the kernel has no ESP.
+            // Attaching to an encrypted network may fail, because it is closed if the kernel lacks
+            // ESP.
             let attached = cluster.attach(container, &network_name(number), &[]);
             ensure!(encrypted || attached.is_ok(), "{attached:?}");
         }
@@ -124,7 +126,7 @@ fn time_scrapes(cluster: &Cluster, node: u32) -> Result<Vec<(&'static str, Value
     let mut durations = Vec::new();
     let mut bytes = 0;
     for _ in 0..SCRAPE_COUNT {
-        // Those within a second get the same values.
+        // The agent serves cached values to scrapes less than a second apart.
         thread::sleep(Duration::from_millis(1100));
         let started = Instant::now();
         bytes = cluster.scrape(node)?.len();
@@ -135,13 +137,14 @@ fn time_scrapes(cluster: &Cluster, node: u32) -> Result<Vec<(&'static str, Value
     Ok(columns)
 }
 
-/// All members acknowledge the SAs of the agents, and then those of the next epoch.
+/// Makes all fake nodes acknowledge the agents' SAs, then rotates the keys and acknowledges the
+/// next epoch. Prints time and memory use for both steps.
 fn rotate(bench: &Bench, cluster: &Cluster, fake_nodes: &mut FakeNodes<'_>) -> Result<()> {
     if sa_count(cluster, 1)? == 0 {
         println!("{{\"members\":\"no SAs: this kernel has no ESP\"}}");
         return Ok(());
     }
-    // Both epochs live until all have said so.
+    // Use long timeouts, so that both epochs stay live until all fake nodes have acknowledged.
     let policy = ["keys", "policy", "--grace", "2h", "--deadline", "2h"];
     cluster.overlay(1, &policy)?;
     let started = Instant::now();
@@ -149,7 +152,7 @@ fn rotate(bench: &Bench, cluster: &Cluster, fake_nodes: &mut FakeNodes<'_>) -> R
     bench.print_time("acknowledgements", started.elapsed());
     bench.print_when_settled("acknowledged", 1, cluster)?;
     for node in AGENT_NODES {
-        // What was held at the most is counted from now on (proc(5), `clear_refs`).
+        // Reset the peak resident set size (see `clear_refs` in proc(5)).
         let peak = format!("/proc/{}/clear_refs", cluster.agent(node)?.pid()?);
         fs::write(&peak, "5").with_context(|| peak)?;
     }
@@ -164,7 +167,7 @@ fn rotate(bench: &Bench, cluster: &Cluster, fake_nodes: &mut FakeNodes<'_>) -> R
     bench.print_when_settled("rotating", 2, cluster)
 }
 
-/// SAs in the kernel of a node.
+/// Returns the number of SAs installed in a node's network namespace.
 fn sa_count(cluster: &Cluster, node: u32) -> Result<u32> {
     let output = cluster.lab.node(node)?.netns.ip("xfrm state count")?;
     let count = output.split_whitespace().last();
@@ -188,7 +191,7 @@ impl Bench {
         line
     }
 
-    /// What of a node's agent is in memory now, and was at the most.
+    /// Prints the current and the peak memory use of a node's agent.
     fn print_memory(
         &self,
         phase: &str,
@@ -218,7 +221,7 @@ impl Bench {
         Ok(())
     }
 
-    /// How long scrapes of the metrics take, and what the agents hold then.
+    /// Prints the latency of metrics scrapes, and each agent's memory use afterwards.
     fn measure_scrapes(&self, cluster: &Cluster) -> Result<()> {
         for node in AGENT_NODES {
             self.print_memory("scraped", node, cluster, &time_scrapes(cluster, node)?)?;
@@ -226,7 +229,8 @@ impl Bench {
         Ok(())
     }
 
-    /// What all agents hold once their kernels hold the SAs of so many epochs with the whole crowd, and have settled.
+    /// Waits until each agent has installed the SAs of `epochs` epochs for all fake nodes and has
+    /// settled. Then prints its memory use.
     fn print_when_settled(&self, phase: &str, epochs: u32, cluster: &Cluster) -> Result<()> {
         let inbound = RotationSettings::default().inbound_lanes(self.count as usize + 1);
         let expected = self.count * u32::from(inbound + LANES) * epochs;

@@ -1,5 +1,5 @@
-//! The agent's side: how long an attach takes, how fast the kernel is filled, how long a new agent
-//! takes to take over, and what memory that holds.
+//! Control-plane benchmarks: attach latency, the speed of programming the kernel, the time to take
+//! over existing state after a restart, and memory use.
 
 mod attach;
 mod fake_nodes;
@@ -32,10 +32,10 @@ use crate::{
     process_memory,
 };
 
-/// One `apply` takes no longer, or something is wrong.
+/// Time limit for one run of `overlay dataplane apply`.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// What is filled in.
+/// The control-plane benchmarks to run, and their sizes.
 #[derive(Debug, Clone, clap::Args)]
 pub struct ControlOptions {
     /// Number of times to measure the time from agent start to first endpoint on a new host
@@ -80,7 +80,7 @@ pub struct ControlOptions {
     pub rounds: u32,
 }
 
-/// Measures each size in a lab of its own, and prints a line for each.
+/// Runs each selected benchmark at each size in a fresh lab, and prints the results as JSON lines.
 pub fn run_control(options: &ControlOptions) -> Result<()> {
     if options.starts > 0 {
         start::measure(options.starts)?;
@@ -120,7 +120,8 @@ pub fn run_control(options: &ControlOptions) -> Result<()> {
     Ok(())
 }
 
-/// A node with a container, and the wire to a second one that nobody applies.
+/// Builds a lab with one container on node 1, cabled to a second node whose data plane is never
+/// applied.
 fn build_lab(encrypted: bool) -> Result<Lab> {
     let network = if encrypted {
         NetworkSpec::encrypted("net", 4097).mtu(1400)
@@ -134,7 +135,7 @@ fn build_lab(encrypted: bool) -> Result<Lab> {
             .node(NodeSpec::new().container("a", &["net"]))
             .node(NodeSpec::new()),
     )?;
-    // A subnet with room for as many VTEPs as there may be.
+    // Add a route that covers the VTEPs of the maximum number of peers.
     lab.node(1)?
         .netns
         .ip(&format!("route add 198.18.0.0/15 dev {WIRE}"))?;
@@ -144,7 +145,7 @@ fn build_lab(encrypted: bool) -> Result<Lab> {
 fn measure_apply(lab: &Lab, kind: &str, count: u32, keys: &Keyring) -> Result<()> {
     let node = lab.node(1)?;
     let first = apply(node, keys)?;
-    // Another process, which finds everything in place.
+    // A second run finds everything installed already, which measures the takeover time.
     let second = apply(node, keys)?;
     ensure!(
         second.changes == 0,
@@ -175,7 +176,8 @@ fn apply(node: &Node, keys: &Keyring) -> Result<ApplyStats> {
     command.arg("--quiet");
     let started = Instant::now();
     let mut running = BackgroundProcess::spawn(&mut command)?;
-    // Gone with the process, so looked at while it runs: the last look may miss what came after.
+    // The peak RSS can only be read while the process runs, so poll it. Growth after the last poll
+    // is missed.
     let mut peak_kib = 0;
     while running.is_running()? && started.elapsed() < APPLY_TIMEOUT {
         peak_kib = peak_kib.max(process_memory::kib(running.pid(), "VmHWM").unwrap_or(0));
@@ -203,7 +205,7 @@ fn apply(node: &Node, keys: &Keyring) -> Result<ApplyStats> {
     })
 }
 
-/// What the pinned maps hold of the kernel's memory.
+/// Returns the kernel memory used by a node's pinned BPF maps, in KiB.
 fn maps_kib(node: &Node) -> Result<u64> {
     let directory = node.map_path("");
     let mut bytes = 0;
@@ -223,7 +225,7 @@ fn locked_bytes(map: &Path) -> Result<u64> {
     Ok(map_info["bytes_memlock"].as_u64().unwrap_or(0))
 }
 
-/// Of peer 2, on the plain network.
+/// Returns a remote endpoint on peer 2, with addresses derived from `number`.
 fn remote_endpoint(number: u32) -> RemoteEndpoint {
     let [_, b, c, d] = (number + 0x0200).to_be_bytes();
     RemoteEndpoint {

@@ -1,10 +1,11 @@
-//! What several times come to.
+//! Summarizes a series of durations as percentiles.
 
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
-/// The columns of a row: median, 99 % and longest, in microseconds.
+/// Returns the output columns for `times`: the count, and the median, 99th percentile and maximum
+/// in microseconds.
 pub fn columns(times: &mut [Duration]) -> [(&'static str, Value); 4] {
     times.sort_unstable();
     let at = |percent: usize| {

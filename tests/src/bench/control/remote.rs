@@ -1,7 +1,7 @@
-//! How fast the kernel is filled with what gossip tells: endpoints of a thousand peers, at once.
+//! Measures how fast the reconciler installs the remote endpoints of 1,000 peers in one update.
 //!
-//! The reconciler of an agent runs here, in the namespace of a node, and is handed a data plane as the
-//! agent's is.
+//! The agent's reconciler runs inside the benchmark process, in a node's network namespace, and
+//! receives desired data planes as it would in the agent.
 
 use std::{
     collections::BTreeMap,
@@ -29,7 +29,7 @@ use crate::process_memory;
 
 pub const PEER_COUNT: u32 = 1000;
 
-/// Lets them come and go so many times.
+/// Installs and removes `count` remote endpoints `rounds` times, and prints the results.
 pub fn measure(count: u32, rounds: u32) -> Result<()> {
     let lab = super::build_lab(false)?;
     let node = lab.node(1)?;
@@ -60,7 +60,7 @@ pub fn measure(count: u32, rounds: u32) -> Result<()> {
     Ok(())
 }
 
-/// What each took, and by how much this process has grown, KiB.
+/// The durations of each phase by name, and the growth of this process's resident set in KiB.
 type Measurements = (Vec<(&'static str, Vec<Duration>)>, u64);
 
 async fn run(
@@ -75,7 +75,7 @@ async fn run(
     let mut full = base.clone();
     full.remote_endpoints = (0..count).map(remote_endpoint).collect::<Result<_>>()?;
     let mut reconciler = start_reconciler(directories.clone(), base.clone()).await?;
-    // Looks on, beside the reconciler.
+    // A second handle to the host, used to read the kernel state independently of the reconciler.
     let mut observer = Host::open(directories.clone(), &base.settings, &[])?;
     let host_info = observer.underlay_state(&full).await?;
 
@@ -116,7 +116,7 @@ async fn run(
     Ok((rows.into_iter().collect(), rss_growth))
 }
 
-/// A reconciler that has made the kernel as desired.
+/// Creates a reconciler and runs it until the kernel matches `desired`.
 pub async fn start_reconciler(directories: Directories, desired: DataPlane) -> Result<Reconciler> {
     let mut host = Host::open(directories, &desired.settings, &[])?;
     host.take_over()?;
@@ -133,7 +133,7 @@ async fn run_full_check(reconciler: &mut Reconciler) -> Result<()> {
     Ok(())
 }
 
-/// From a data plane that is handed over to the kernel that has it.
+/// Returns the time from passing `desired` to the reconciler until the kernel matches it.
 pub async fn time_incremental_apply(
     reconciler: &mut Reconciler,
     desired: &DataPlane,

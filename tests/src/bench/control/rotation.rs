@@ -1,7 +1,8 @@
-//! A rotation as one agent meets it: the SAs of many peers are staged, switched to and retired.
+//! Measures a key rotation on one node: staging, switching to and retiring the SAs of many peers.
+//! Requires ESP.
 //!
-//! The reconciler of an agent runs here, in the namespace of a node, and is handed a data plane as the
-//! agent's is. Needs ESP.
+//! The agent's reconciler runs inside the benchmark process, in a node's network namespace, and
+//! receives desired data planes as it would in the agent.
 
 use std::{
     collections::BTreeMap,
@@ -28,10 +29,11 @@ use crate::{
     process_memory,
 };
 
-/// Ticks of `/proc/PID/stat` in a second (`USER_HZ`).
+/// Length of one clock tick in `/proc/PID/stat`, which is 1 / `USER_HZ`.
 const CLOCK_TICK: Duration = Duration::from_millis(10);
 
-/// Lets `peers` peers have SAs for `lanes` lanes in both directions, and replaces them so many times.
+/// Installs SAs for `peers` peers with `lanes` lanes in each direction, and rotates them `rounds`
+/// times.
 pub fn measure(peers: u32, lanes: u8, rounds: u32) -> Result<()> {
     let lab = super::build_lab(true)?;
     let node = lab.node(1)?;
@@ -45,26 +47,27 @@ pub fn measure(peers: u32, lanes: u8, rounds: u32) -> Result<()> {
     Ok(())
 }
 
-/// What several times of one phase took.
+/// Measurements from all rounds of one rotation phase.
 #[derive(Default)]
 struct PhaseStats {
     total: Vec<Duration>,
-    /// Of it: what is wanted, what differs, and in which order.
+    /// Time per round to plan the change: to compile the desired state, diff it and order the
+    /// steps.
     plan: Vec<Duration>,
     user: Duration,
     system: Duration,
-    /// SAs made or removed each time.
+    /// Number of SAs that each round installs or removes.
     sas: usize,
-    /// Afterwards, the last time.
+    /// Memory use after the last round.
     memory: MemoryUsage,
 }
 
-/// `/proc/self/status`, KiB.
+/// Memory use of this process from `/proc/self/status`, in KiB.
 #[derive(Default, Clone, Copy)]
 struct MemoryUsage {
     anonymous: u64,
     file: u64,
-    /// The most that was resident while the phase ran.
+    /// Peak resident set size during the phase.
     peak: u64,
 }
 
@@ -79,10 +82,10 @@ impl MemoryUsage {
     }
 }
 
-/// User and system time of this process.
+/// Returns the user and system CPU time of this process.
 fn cpu_times() -> Result<(Duration, Duration)> {
     let stat = fs::read_to_string("/proc/self/stat").context("read /proc/self/stat")?;
-    // The name before it may hold anything.
+    // Skip the process name, which may contain spaces and parentheses.
     let rest = stat.rsplit_once(") ").context("/proc/self/stat")?.1;
     let mut ticks = rest.split(' ').skip(11).map(str::parse::<u32>);
     let mut next =
@@ -119,10 +122,10 @@ impl PhaseStats {
     }
 }
 
-/// The reconciler, and what its phases took.
+/// The reconciler under test, and the measurements of each phase.
 struct Bench {
     reconciler: Reconciler,
-    /// Looks on, beside the reconciler.
+    /// A second handle to the host, used to read the kernel state independently of the reconciler.
     observer: Host,
     phases: BTreeMap<&'static str, PhaseStats>,
 }
@@ -185,7 +188,8 @@ async fn run(
 }
 
 impl Bench {
-    /// From a data plane that is handed over to the kernel that has it; without SAs, a look at all.
+    /// Measures the time to apply `desired`, which changes `sas` SAs. If `sas` is 0, measures a
+    /// full check of the kernel state instead.
     async fn measure_phase(
         &mut self,
         label: &'static str,
@@ -209,7 +213,7 @@ impl Bench {
         );
         drop((plan, host_info, used));
         let next = desired.clone();
-        // The peak is that of this phase.
+        // Reset the peak resident set size, so that it covers only this phase.
         fs::write("/proc/self/clear_refs", "5").context("write /proc/self/clear_refs")?;
         let (user, system) = cpu_times()?;
         let started = Instant::now();

@@ -1,4 +1,5 @@
-//! What services of ten backends each take of the kernel's memory, and how long a change of one takes.
+//! Measures the kernel memory used by services with ten backends each, and the time to change one
+//! service.
 
 use std::time::Duration;
 
@@ -64,7 +65,7 @@ pub fn measure(count: u32) -> Result<()> {
     Ok(())
 }
 
-/// One service after the other loses a backend.
+/// Removes one backend from each service in turn, and returns the time that each update took.
 async fn time_backend_removals(node: &Node, mut desired: DataPlane) -> Result<Vec<Duration>> {
     let mut reconciler = start_reconciler(node.directories(), desired.clone()).await?;
     let mut durations = Vec::new();

@@ -1,5 +1,5 @@
-//! How long it takes on a fresh host from the start of an agent until containers are attached, all by the commands that
-//! a user types.
+//! Measures the time from starting an agent on a fresh host until containers are attached, using
+//! the commands that a user would type.
 
 use std::time::{Duration, Instant};
 
@@ -14,7 +14,7 @@ use crate::{
 
 const NETWORK: &str = "green";
 
-/// Starts so many agents, one after the other, each in a network namespace of its own.
+/// Measures `count` agent starts in sequence, each in a fresh network namespace.
 pub fn measure(count: u32) -> Result<()> {
     let (mut first, mut next) = (Vec::new(), Vec::new());
     for _ in 0..count {

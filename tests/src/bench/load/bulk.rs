@@ -1,4 +1,4 @@
-//! Bulk TCP by iperf3.
+//! Measures bulk TCP throughput with iperf3.
 
 use std::time::Duration;
 
@@ -7,9 +7,11 @@ use anyhow::Result;
 use super::{LoadPath, Measurement};
 use crate::lab::traffic::Iperf;
 
-/// Sent where there is less than a second, the least that iperf3 knows.
+/// Size of the transfer that replaces a run shorter than one second, which is iperf3's minimum
+/// duration.
 const SHORT_TRANSFER_BYTES: u64 = 16 << 20;
-/// How often, the median being taken: a queue that overflows costs a short transfer a third of its rate.
+/// Number of short transfers of which the median is reported. A single queue overflow can cost a
+/// short transfer a third of its rate.
 const SHORT_TRANSFER_COUNT: usize = 3;
 
 pub(super) fn run(path: &LoadPath<'_>, streams: u32, duration: Duration) -> Result<Measurement> {

@@ -1,4 +1,4 @@
-//! TCP connections one after the other, each with a request and an answer.
+//! Measures the rate of sequential TCP connections, each with one request and one response.
 
 use std::{
     io::{Read as _, Write as _},
@@ -16,7 +16,7 @@ use rustix::net::{Shutdown, shutdown};
 
 use super::{LoadPath, Measurement, STALL_TIMEOUT, latency::Latencies};
 
-/// Bytes of a request and of its answer.
+/// Size of a request and of a response, in bytes.
 const MESSAGE_SIZE: usize = 64;
 
 pub(super) fn run(path: &LoadPath<'_>, duration: Duration) -> Result<Measurement> {
@@ -35,7 +35,8 @@ pub(super) fn run(path: &LoadPath<'_>, duration: Duration) -> Result<Measurement
     Ok(latencies.into_measurement(elapsed))
 }
 
-/// The server closes first, so that no port of the client has to wait.
+/// Connects, sends one request and reads the response. The server closes first, so that the
+/// client's ports do not stay in `TIME_WAIT`.
 pub(super) fn request_once(address: SocketAddr) -> Result<()> {
     let mut stream = TcpStream::connect_timeout(&address, STALL_TIMEOUT).context("connect")?;
     stream.set_read_timeout(Some(STALL_TIMEOUT))?;
@@ -54,7 +55,7 @@ pub(super) fn request_once(address: SocketAddr) -> Result<()> {
     Ok(())
 }
 
-/// Answers one request per connection, until it is dropped.
+/// A TCP server that echoes one request per connection. It stops when dropped.
 pub(super) struct Server {
     pub(super) address: SocketAddr,
     stop: Arc<AtomicBool>,
@@ -75,7 +76,7 @@ impl Server {
             move || {
                 while !stop.load(Ordering::Relaxed) {
                     if let Ok((stream, _)) = listener.accept() {
-                        // The client reports what fails.
+                        // The client detects and reports failures.
                         let _failed = serve_connection(stream);
                     }
                 }
@@ -100,10 +101,10 @@ fn serve_connection(mut stream: TcpStream) -> std::io::Result<()> {
 impl Drop for Server {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
-        // It may wait in `accept`, which this ends.
+        // Shutting down the listener wakes the thread if it is blocked in `accept`.
         let _closed = shutdown(&self.listener, Shutdown::Both);
         if let Some(thread) = self.thread.take() {
-            // Its panic has been printed.
+            // If the thread panicked, the panic message has already been printed.
             let _panicked = thread.join();
         }
     }

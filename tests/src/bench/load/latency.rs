@@ -1,10 +1,10 @@
-//! Times of round trips, and what is said of them.
+//! Collects round-trip times and computes their rate and percentiles.
 
 use std::time::Duration;
 
 use super::Measurement;
 
-/// Times, in the order in which they were taken.
+/// Round-trip times in the order in which they were measured.
 #[derive(Debug, Default)]
 pub(super) struct Latencies(Vec<Duration>);
 
@@ -13,7 +13,7 @@ impl Latencies {
         self.0.push(time);
     }
 
-    /// Round trips per second, with the median and the 99th percentile of their times.
+    /// Returns the round trips per second, with the median and 99th percentile latency as details.
     pub(super) fn into_measurement(mut self, elapsed: Duration) -> Measurement {
         self.0.sort_unstable();
         let mut measurement = Measurement {
@@ -28,7 +28,7 @@ impl Latencies {
         measurement
     }
 
-    /// Of sorted times; `None` if there are none.
+    /// Returns a quantile of the times, which must be sorted. Returns `None` if there are none.
     fn quantile(&self, fraction: f64) -> Option<Duration> {
         let last = self.0.len().checked_sub(1)?;
         self.0

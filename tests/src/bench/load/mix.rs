@@ -1,4 +1,5 @@
-//! What a busy host carries: a stream, connections, and round trips that wait behind both.
+//! A mixed load that resembles a busy host: UDP round trips that compete with a bulk TCP stream and
+//! short TCP connections.
 
 use std::{
     io::{Read as _, Write as _},

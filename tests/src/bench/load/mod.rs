@@ -1,4 +1,5 @@
-//! The loads: between two ends, for a time, to a number.
+//! The traffic loads of the benchmark. Each load runs between a client and a server for a given
+//! time and produces a [`Measurement`].
 
 mod bulk;
 mod connections;
@@ -17,19 +18,20 @@ use anyhow::Result;
 
 use crate::lab::{Netns, checks::allow_big_tcp};
 
-/// Whatever waits for a packet gives up after this: it was lost.
+/// Time after which an awaited packet counts as lost.
 const LOSS_TIMEOUT: Duration = Duration::from_millis(200);
-/// No step of a load takes longer, unless the path is broken.
+/// Time limit for one I/O operation of a load. Only a broken path reaches it.
 const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Between whom.
+/// The client and the server between which a load runs.
 #[derive(Debug, Clone, Copy)]
 pub struct LoadPath<'a> {
     pub client: &'a Netns,
     pub server: &'a Netns,
-    /// Of the server.
+    /// The server's IP address.
     pub address: IpAddr,
-    /// What connections and datagrams go to in its place. The server has the same port then.
+    /// A service address that the client uses instead of the server's address. If set, the server
+    /// listens on the service's port.
     pub service: Option<SocketAddr>,
 }
 
@@ -39,16 +41,16 @@ impl LoadPath<'_> {
     }
 }
 
-/// What came out.
+/// The result of running a load once.
 #[derive(Debug, Clone, Default)]
 pub struct Measurement {
-    /// In the unit of the load.
+    /// The main result, in the unit of the load, such as bit/s or round trips per second.
     pub value: f64,
-    /// By name with its unit.
+    /// Secondary results, keyed by a name that includes the unit.
     pub details: BTreeMap<&'static str, f64>,
 }
 
-/// A kind of traffic.
+/// A traffic pattern that the benchmark measures.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 #[value(rename_all = "kebab-case")]
 pub enum Load {
@@ -77,7 +79,7 @@ pub enum Load {
 }
 
 impl Load {
-    /// All of them, in the order in which they run.
+    /// The loads that run by default, in the order in which they run.
     pub const ALL: [Self; 8] = [
         Self::Tcp1,
         Self::Tcp8,
@@ -89,7 +91,7 @@ impl Load {
         Self::Mix,
     ];
 
-    /// As in the samples.
+    /// Returns the name that appears in the benchmark's output.
     pub fn name(self) -> &'static str {
         match self {
             Self::Tcp1 => "tcp-1",
@@ -104,8 +106,11 @@ impl Load {
         }
     }
 
-    /// Instructions for one of its units, where time counts them: the fewest of some rounds. What else the guest has to do
-    /// now and then only adds to it.
+    /// Returns the instructions per unit of the load, in a VM whose clock counts one nanosecond per
+    /// instruction.
+    ///
+    /// Reports the minimum of `rounds` runs, because background work in the guest can only add
+    /// instructions.
     pub fn min_instruction_cost(
         self,
         path: &LoadPath<'_>,
@@ -117,14 +122,14 @@ impl Load {
         })
     }
 
-    /// Runs it for about this long.
+    /// Runs the load for approximately `duration`.
     pub fn run(self, path: &LoadPath<'_>, duration: Duration) -> Result<Measurement> {
         match self {
             Self::Tcp1 => bulk::run(path, 1, duration),
             Self::Tcp8 => bulk::run(path, 8, duration),
             Self::BigTcp => allow_big_tcp(path.client).and_then(|()| bulk::run(path, 1, duration)),
             Self::Udp64 => packets::run(path, 64, duration),
-            // The largest datagram of the smallest network here: 1384 bytes fit an encrypted one.
+            // The payload is sized to fit the smallest MTU of all setups.
             Self::Udp1400 => packets::run(path, packets::LARGE_PAYLOAD, duration),
             Self::TcpRoundTrip => round_trip::tcp(path, duration),
             Self::UdpRoundTrip => round_trip::udp(path, duration),

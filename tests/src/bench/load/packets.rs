@@ -1,9 +1,11 @@
-//! UDP packets of one size: how many arrive.
+//! Measures how many UDP datagrams of a fixed size arrive per second.
 //!
-//! On several CPUs one thread sends without pause and another receives, so what counts is the pace of
-//! the slower side, and the share that is lost is told. On one CPU the two would fight for it, and the
-//! scheduler decide: there one thread sends a few datagrams, takes them out at the other end, and so on.
-//! Nothing is lost, and the pace is that of the whole path.
+//! With several CPUs, one thread sends continuously and another receives. The result is the rate of
+//! the slower side, and the loss is reported with it.
+//!
+//! With one CPU, two threads would compete and the scheduler would determine the result. A single
+//! thread therefore alternates between sending a burst and receiving it. No datagrams are lost, and
+//! the rate reflects the cost of the whole path.
 
 use std::{
     io::ErrorKind,
@@ -20,10 +22,11 @@ use anyhow::{Context as _, Result, anyhow};
 
 use super::{LOSS_TIMEOUT, LoadPath, Measurement};
 
-/// What fits every network here: 1416 bytes of MTU, the smallest, less the headers of IPv4 and UDP.
+/// The largest UDP payload that fits every setup: the smallest MTU (1416 bytes) minus the IPv4 and
+/// UDP headers.
 pub(super) const LARGE_PAYLOAD: usize = 1388;
-/// Datagrams on their way at once on one CPU: few enough for a socket's default buffer, of which a
-/// decrypted packet of 1,388 bytes takes seven thousand.
+/// Number of datagrams per burst. A burst must fit a socket's default receive buffer, in which a
+/// decrypted packet of 1,388 bytes takes about 7,000 bytes.
 const BURST_SIZE: u32 = 16;
 
 pub(super) fn run(path: &LoadPath<'_>, size: usize, duration: Duration) -> Result<Measurement> {
@@ -58,7 +61,7 @@ struct Counts {
     elapsed: Duration,
 }
 
-/// A connected socket at the client and one that waits at the server.
+/// Returns a connected client socket and the server socket that it sends to.
 pub(super) fn socket_pair(path: &LoadPath<'_>) -> Result<(UdpSocket, UdpSocket)> {
     let receiver = path
         .server
@@ -103,7 +106,7 @@ fn send_bursts(
         for _ in 0..BURST_SIZE {
             match receiver.recv(&mut buffer) {
                 Ok(_) => received += 1,
-                // What is missing is lost.
+                // Count the rest of the burst as lost.
                 Err(error) if is_timeout(&error) => break,
                 Err(error) => return Err(error).context("failed to receive a datagram"),
             }
@@ -142,9 +145,10 @@ fn flood(
     let mut sent = 0;
     let started = Instant::now();
     while started.elapsed() < duration {
-        // The clock costs as much as a part of a packet.
+        // Read the clock only once per burst, because its cost is significant compared with a
+        // packet.
         for _ in 0..BURST_SIZE {
-            // A full queue is the path's answer, and counts as lost.
+            // A send that fails because a queue is full counts as a lost datagram.
             let _full = sender.send(&datagram);
         }
         sent += BURST_SIZE;

@@ -1,4 +1,4 @@
-//! Request and answer, one at a time, between two threads.
+//! Measures request-response round trips between two threads, with one request in flight.
 
 use std::{
     io::{Read as _, Write as _},
@@ -19,7 +19,7 @@ use super::{
     packets::{is_timeout, socket_pair},
 };
 
-/// Bytes of a request and of its answer.
+/// Size of a request and of a response, in bytes.
 const MESSAGE_SIZE: usize = 64;
 
 pub(super) fn udp(path: &LoadPath<'_>, duration: Duration) -> Result<Measurement> {
@@ -58,7 +58,7 @@ pub(super) fn tcp(path: &LoadPath<'_>, duration: Duration) -> Result<Measurement
         end.set_nodelay(true)?;
         end.set_read_timeout(Some(STALL_TIMEOUT))?;
     }
-    // Ends when the client does.
+    // The echo thread exits when the client closes the connection.
     let echo = thread::spawn(move || {
         let mut buffer = [0; MESSAGE_SIZE];
         while server.read_exact(&mut buffer).is_ok() && server.write_all(&buffer).is_ok() {}
@@ -82,14 +82,15 @@ pub(super) fn tcp(path: &LoadPath<'_>, duration: Duration) -> Result<Measurement
     Ok(latencies.into_measurement(elapsed))
 }
 
-/// Returns datagrams until it is dropped.
+/// A UDP echo server that stops when dropped.
 pub(super) struct Echo {
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Echo {
-    /// The socket has a read timeout.
+    /// Starts the server thread. `socket` must have a read timeout, so that the thread can notice
+    /// the stop flag.
     pub(super) fn start(socket: UdpSocket) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let thread = thread::spawn({
@@ -98,7 +99,7 @@ impl Echo {
                 let mut buffer = [0; MESSAGE_SIZE];
                 while !stop.load(Ordering::Relaxed) {
                     if let Ok((length, from)) = socket.recv_from(&mut buffer) {
-                        // Lost, as any datagram may be; the client counts.
+                        // The client counts a failed send as a lost datagram.
                         let _lost = socket.send_to(&buffer[..length], from);
                     }
                 }
@@ -115,7 +116,7 @@ impl Drop for Echo {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
-            // Its panic has been printed.
+            // If the thread panicked, the panic message has already been printed.
             let _panicked = thread.join();
         }
     }

@@ -1,7 +1,7 @@
-//! The cost of a packet where the maps hold more and more.
+//! Measures how the cost per packet changes as the BPF maps grow.
 //!
-//! The destinations are spread over all that is there, so that what does not fit a cache is missed as
-//! often as on a busy node.
+//! The test packets are distributed over all map entries, so that CPU cache misses are as frequent
+//! as on a busy node.
 
 use anyhow::Result;
 use overlay_core::dataplane::desired::MapSizes;
@@ -17,15 +17,15 @@ use crate::testrun::{
     row::Verdict,
 };
 
-/// Packets that take turns: more than a first-level cache has lines for.
+/// Maximum number of distinct test packets, chosen to exceed the number of lines in an L1 cache.
 const MAX_PACKETS: u32 = 1024;
 
-/// First byte of the peers' VTEPs.
+/// First octet of the generated peers' VTEP addresses.
 const VTEP_FIRST_OCTET: u8 = 198;
-/// The first of many networks.
+/// VNI of the first generated network.
 const FIRST_VNI: u32 = 100_000;
 
-/// How often each size runs.
+/// Options of the benchmark that measures the effect of map sizes.
 #[derive(Debug, Clone, clap::Args)]
 pub struct GrowthOptions {
     /// Number of runs for each map size
@@ -33,7 +33,7 @@ pub struct GrowthOptions {
     pub runs: u32,
 }
 
-/// What grows.
+/// The kind of map entry whose number is varied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum GrowthDimension {
     Endpoints,
@@ -64,7 +64,7 @@ impl GrowthDimension {
     }
 }
 
-/// Measures every kind at every size, and prints a line for each.
+/// Measures every dimension at every size, and prints a JSON line for each.
 pub fn run_growth(options: &GrowthOptions) -> Result<()> {
     let runs = options.runs;
     crate::testrun::sandbox::run(move || {
@@ -90,13 +90,13 @@ pub fn run_growth(options: &GrowthOptions) -> Result<()> {
     })
 }
 
-/// Numbers below `size`, spread evenly.
+/// Returns up to [`MAX_PACKETS`] evenly spaced indices below `size`.
 fn sample_indices(size: u32) -> impl Iterator<Item = u32> {
     let count = MAX_PACKETS.min(size);
     (0..count).map(move |number| (u64::from(number) * u64::from(size) / u64::from(count)) as u32)
 }
 
-/// From the local endpoint A to what grows.
+/// Returns the test rows for packets that the local endpoint A sends.
 fn tx_rows(kind: GrowthDimension, size: u32) -> Vec<Row> {
     let row = |packet| Row {
         verdict: Verdict::Redirect,
@@ -121,7 +121,7 @@ fn tx_rows(kind: GrowthDimension, size: u32) -> Vec<Row> {
     )
 }
 
-/// From what grows to the local endpoint A.
+/// Returns the test rows for packets that remote endpoints send to the local endpoint A.
 fn rx_rows(kind: GrowthDimension, size: u32) -> Vec<Row> {
     let row = |packet| Row {
         verdict: Verdict::Redirect,
@@ -151,7 +151,8 @@ fn rx_rows(kind: GrowthDimension, size: u32) -> Vec<Row> {
     )
 }
 
-/// The world is large, and only that of the first row is used.
+/// Attaches `fixture` to the first row only. The fixture is large, and [`fill_and_time`] ignores
+/// the fixtures of the other rows.
 fn with_fixture(fixture: MapFixture, mut rows: Vec<Row>) -> Vec<Row> {
     if let Some(first) = rows.first_mut() {
         first.fixture = fixture;
@@ -159,20 +160,21 @@ fn with_fixture(fixture: MapFixture, mut rows: Vec<Row>) -> Vec<Row> {
     rows
 }
 
-/// The usual world and `size` of what grows.
+/// Returns the default fixture extended by `size` entries of the given kind.
 fn build_fixture(kind: GrowthDimension, size: u32) -> MapFixture {
     let mut fixture = MapFixture::default();
     match kind {
         GrowthDimension::Endpoints => {
             for number in 0..size {
-                // Half of the map each would not fit: the measured networks share them.
+                // The map cannot hold all endpoints in both networks, so split them between the
+                // two.
                 fixture.add_remote(
                     if number % 2 == 0 { PLAIN } else { ENCRYPTED },
                     host(number),
                     PEER4,
                 );
             }
-            // Those that are measured are in both.
+            // The endpoints that the test packets use must exist in both networks.
             for number in sample_indices(size) {
                 fixture.add_remote(PLAIN, host(number), PEER4);
                 fixture.add_remote(ENCRYPTED, host(number), PEER4);

@@ -1,4 +1,4 @@
-//! The ways of a packet through the programs that carry the load.
+//! Test packets for the paths through the BPF programs that carry most of the traffic.
 
 use overlay_core::dataplane::desired::MapSizes;
 use overlay_ebpf::abi::{ConfigFlags, program};
@@ -13,17 +13,17 @@ use crate::testrun::{
     row::{Row, Verdict},
 };
 
-/// `skb->tc_index` of what `endpoint_tx` sent to XFRM (`programs::origin`).
+/// The `skb->tc_index` tag that `endpoint_tx` sets on packets that it sends to XFRM.
 const ORIGIN_ENCRYPT: u16 = 0x6f76;
-/// And of what it sent straight to the NIC.
+/// The `skb->tc_index` tag that `endpoint_tx` sets on packets that it sends directly to the NIC.
 const ORIGIN_PLAINTEXT: u16 = 0x6f70;
 
-/// A mark of [`overlay_ebpf::abi::MarkLayout::DEFAULT`], slot 0x12, lane 0.
+/// A packet mark for slot 0x12 and lane 0 in [`overlay_ebpf::abi::MarkLayout::DEFAULT`].
 const OUR_MARK: u32 = 0x6120_00a7;
-/// An SPI of this node.
+/// The SPI of an outbound SA of the local node.
 const OWN_SPI: u32 = 0x1010;
 
-/// A packet and where it goes.
+/// A named test packet that takes one path through a BPF program.
 pub(super) struct PacketPath {
     pub(super) name: &'static str,
     pub(super) row: Row,
@@ -34,7 +34,7 @@ pub(super) fn sizes() -> MapSizes {
     MapSizes::default()
 }
 
-/// A program that drops at once.
+/// Returns the path through the `sink` program, which drops every packet immediately.
 pub(super) fn sink_path() -> PacketPath {
     let row = row("sink", program::SINK).packet(udp_frame(A, C, 64));
     PacketPath {
@@ -116,7 +116,7 @@ pub(super) fn paths() -> Vec<PacketPath> {
             Verdict::Redirect,
         ),
     ];
-    // What these see, a test run cannot make.
+    // These programs read `tc_index`, which a test run can only set through the shim.
     let inside = frames::udp(50_000, PORT, &frames::vxlan(ENCRYPTED, &small));
     let reentering = frames::ethernet(
         REENTRY_MAC,
@@ -163,12 +163,12 @@ pub(super) fn paths() -> Vec<PacketPath> {
     paths
 }
 
-/// A frame with a UDP datagram of this payload.
+/// Builds an Ethernet frame with a UDP datagram that has `length` bytes of payload.
 pub(super) fn udp_frame(from: TestEndpoint, to: TestEndpoint, length: usize) -> Vec<u8> {
     udp_frame_from_port(from, to, 40_000, length)
 }
 
-/// The same, of a flow that its source port names.
+/// Like [`udp_frame`], but with the given source port, which selects the flow.
 pub(super) fn udp_frame_from_port(
     from: TestEndpoint,
     to: TestEndpoint,
@@ -180,12 +180,12 @@ pub(super) fn udp_frame_from_port(
     frames::ethernet(to.mac, from.mac, IPV4, &packet)
 }
 
-/// VXLAN from the peer over IPv4.
+/// Wraps `frame` in a VXLAN packet from the fixture's IPv4 peer.
 pub(super) fn vxlan_from_peer(vni: u32, frame: &[u8]) -> Vec<u8> {
     vxlan_from(REMOTE4, vni, frame)
 }
 
-/// VXLAN from a peer with this VTEP.
+/// Wraps `frame` in a VXLAN packet from the VTEP `source`.
 pub(super) fn vxlan_from(source: Ip4, vni: u32, frame: &[u8]) -> Vec<u8> {
     let datagram = frames::udp(50_000, PORT, &frames::vxlan(vni, frame));
     frames::ethernet(
@@ -196,7 +196,7 @@ pub(super) fn vxlan_from(source: Ip4, vni: u32, frame: &[u8]) -> Vec<u8> {
     )
 }
 
-/// A header of ESP and as much behind it as a small packet has.
+/// Returns an ESP header followed by filler, with the size of a small encrypted packet.
 fn esp_bytes(spi: u32) -> Vec<u8> {
     let mut bytes = spi.to_be_bytes().to_vec();
     bytes.extend(1u32.to_be_bytes());

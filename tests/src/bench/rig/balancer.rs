@@ -1,7 +1,8 @@
-//! A thousand services in front of a rig's server: ours, or as kube-proxy makes them.
+//! Installs 1,000 load-balanced services in front of a rig's server, using the overlay, or IPVS or
+//! iptables as kube-proxy would.
 //!
-//! IPVS and iptables stand in the client's own namespace. That is their best case: no hop is added, and the hosts
-//! track nothing.
+//! IPVS and iptables are configured in the client's own network namespace. That is their best case,
+//! because it adds no hop and the hosts need no connection tracking.
 
 use std::{
     fmt::Write as _,
@@ -19,12 +20,12 @@ use crate::{
 };
 
 const SERVICE_COUNT: u32 = 1000;
-/// Of each service, and of the server behind it.
+/// The port of every service, and of the backend server.
 const PORT: u16 = 8080;
-/// As in every cluster of kube-proxy. It makes the kernel track connections.
+/// The masquerade rule that kube-proxy always installs. It enables connection tracking.
 const MASQUERADE: &str = "-A POSTROUTING -m mark --mark 0x4000/0x4000 -j MASQUERADE\n";
 
-/// In the subnet of the server.
+/// Returns the virtual IP address of service `number`, which is in the server's subnet.
 fn service_address(path: &LoadPath<'_>, number: u32) -> Ipv4Addr {
     let server = match path.address {
         IpAddr::V4(server) => server.to_bits(),
@@ -33,12 +34,13 @@ fn service_address(path: &LoadPath<'_>, number: u32) -> Ipv4Addr {
     Ipv4Addr::from_bits(server & 0xffff_0000 | 0xf000 | number)
 }
 
-/// The one that is measured: in the middle of a list of rules.
+/// Returns the address of the service that the load uses. The service is in the middle of the rule
+/// list.
 pub fn measured_service(path: &LoadPath<'_>) -> SocketAddr {
     (service_address(path, SERVICE_COUNT / 2), PORT).into()
 }
 
-/// By the reconciler of an agent, on each node.
+/// Installs the services on every node of the lab, using the agent's reconciler.
 pub(super) fn install_overlay(lab: &Lab, path: &LoadPath<'_>) -> Result<()> {
     let service = |number| {
         Ok(DesiredService {
@@ -63,7 +65,8 @@ pub(super) fn install_overlay(lab: &Lab, path: &LoadPath<'_>) -> Result<()> {
     Ok(())
 }
 
-/// In NAT mode, round robin, with the kernel's tracking as kube-proxy and swarm set it.
+/// Installs the services in IPVS in NAT mode with round-robin scheduling. Enables conntrack for
+/// IPVS, as kube-proxy and Docker Swarm do.
 pub fn install_ipvs(path: &LoadPath<'_>) -> Result<()> {
     let mut lines = String::new();
     for number in 0..SERVICE_COUNT {
@@ -78,7 +81,8 @@ pub fn install_ipvs(path: &LoadPath<'_>) -> Result<()> {
     restore_nat_rules(path, "")
 }
 
-/// One chain that tries each service in turn, a chain for each service, and one for its backend.
+/// Installs the services as iptables rules: one chain that matches each service in turn, plus a
+/// chain per service and a chain per backend.
 pub fn install_iptables(path: &LoadPath<'_>) -> Result<()> {
     let (mut chains, mut rules) = (":SERVICES -\n".to_owned(), String::new());
     for n in 0..SERVICE_COUNT {

@@ -1,8 +1,8 @@
-//! Two hosts on a cable, and a container on each.
+//! The benchmark topology: two directly linked hosts with one container each.
 //!
-//! Every competitor has hosts, containers and a cable of its own, all alike, so that what one attaches
-//! to its hosts costs the others nothing. A cable is a veth pair that sends what a NIC would: frames
-//! of 1,514 bytes with checksums.
+//! Every competitor gets its own identical hosts, containers and link, so that its hooks and rules
+//! cannot slow down the others. The link is a veth pair that behaves like a NIC: it carries frames
+//! of at most 1,514 bytes, with checksums computed.
 
 pub mod balancer;
 mod overlay;
@@ -19,16 +19,17 @@ use self::pair::HostPair;
 use super::{Cipher, Competitor, LoadPath, cipher::Sa};
 use crate::lab::{Lab, Netns, WIRE, eventually, traffic::Ping, unique_prefix};
 
-/// Largest IP packet on the cable, bytes, where nothing else is asked for.
+/// Default MTU of the link between the hosts, in bytes.
 pub const WIRE_MTU: u32 = 1500;
 const VNI: u32 = 4097;
 const PORT: u16 = 4789;
-/// Outer Ethernet header excepted: IPv4, UDP, VXLAN, inner Ethernet.
+/// Bytes added by VXLAN encapsulation: the outer IPv4, UDP and VXLAN headers and the inner Ethernet
+/// header.
 const VXLAN_OVERHEAD: u32 = 50;
-/// The same with ESP.
+/// Bytes added by VXLAN encapsulation and ESP together.
 const ENCRYPTED_OVERHEAD: u32 = 84;
 
-/// A competitor, ready to be measured.
+/// The hosts and containers of one competitor, configured and ready for measurement.
 #[derive(Debug)]
 pub struct Rig {
     competitor: Competitor,
@@ -42,7 +43,8 @@ enum RigSetup {
 }
 
 impl Rig {
-    /// Builds it on a cable of this MTU; removed when dropped.
+    /// Builds the rig with a link MTU of `wire_mtu`. Its namespaces are removed when the rig is
+    /// dropped.
     pub fn build(competitor: Competitor, cipher: Cipher, wire_mtu: u32) -> Result<Self> {
         let setup = match competitor {
             Competitor::Ours => RigSetup::Lab(Box::new(overlay::build(cipher, wire_mtu)?)),
@@ -66,7 +68,8 @@ impl Rig {
         self.competitor
     }
 
-    /// Between whom the loads run: the containers, or the hosts where there is no overlay.
+    /// Returns the client and the server for the loads: the two containers, or the two hosts for
+    /// [`Competitor::Raw`].
     pub fn load_path(&self) -> Result<LoadPath<'_>> {
         Ok(match &self.setup {
             RigSetup::Lab(lab) => LoadPath {
@@ -96,7 +99,8 @@ impl Rig {
         })
     }
 
-    /// Puts our services in front of the server. See [`balancer::measured_service`].
+    /// Installs overlay services in front of the server. [`balancer::measured_service`] returns the
+    /// address to use.
     pub fn add_services(&self) -> Result<()> {
         match &self.setup {
             RigSetup::Lab(lab) => balancer::install_overlay(lab, &self.load_path()?),
@@ -107,7 +111,7 @@ impl Rig {
         }
     }
 
-    /// Does the work while all hosts count flows.
+    /// Runs `work` while flow monitoring is enabled on all hosts.
     pub fn with_flow_monitoring<T>(&self, work: impl FnOnce() -> Result<T>) -> Result<T> {
         let RigSetup::Lab(lab) = &self.setup else {
             bail!(
@@ -127,7 +131,7 @@ impl Rig {
         result
     }
 
-    /// Waits until packets get through.
+    /// Waits until pings reach the server, and checks that packets of the full MTU do too.
     pub fn wait_for_connectivity(&self) -> Result<()> {
         let path = self.load_path()?;
         eventually(Duration::from_secs(20), || {
@@ -142,7 +146,7 @@ impl Rig {
             .map(drop)
     }
 
-    /// Largest packet of the client's device.
+    /// Returns the MTU of the client's interface.
     pub fn mtu(&self) -> Result<u32> {
         let path = self.load_path()?;
         let device = if self.competitor == Competitor::Raw {
@@ -157,7 +161,8 @@ impl Rig {
 }
 
 impl Competitor {
-    /// What the running kernel, or this machine, lacks for it.
+    /// Returns why the running kernel cannot run this competitor with `cipher`, or `None` if it
+    /// can.
     pub fn unsupported_reason(self, cipher: Cipher) -> Result<Option<&'static str>> {
         let wireguard = matches!(self, Self::WireguardVxlan | Self::WireguardRouted);
         if !wireguard && (!cipher.is_encrypted() || self == Self::Raw) {

@@ -1,4 +1,4 @@
-//! This project: the lab's nodes, as the `overlay` command sets them up.
+//! The rig for this project's overlay: lab nodes that the `overlay` command configures.
 
 use anyhow::Result;
 use overlay_core::key::rotation::RotationSettings;
@@ -12,7 +12,8 @@ use crate::{
 
 pub(super) const NETWORK: &str = "net";
 
-/// Settings and lanes are an agent's defaults. What it would renew is there for good.
+/// Builds two nodes with the agent's default settings and lanes. The flow lease is set never to
+/// expire, because no agent runs to renew it.
 pub(super) fn build(cipher: Cipher, wire_mtu: u32) -> Result<Lab> {
     let network = if cipher.is_encrypted() {
         NetworkSpec::encrypted(NETWORK, VNI)

@@ -1,25 +1,25 @@
-//! Two bare hosts on a cable, and two bare containers.
+//! Two linked hosts and two containers without any overlay configuration, which the other
+//! competitors build on.
 
 use anyhow::Result;
 
 use crate::lab::{Netns, WIRE, emulate_nic_offloads};
 
-/// Addresses of the hosts on the cable, `/24`.
+/// The hosts' addresses on the link, in a /24.
 pub(super) const HOST_IPS: [&str; 2] = ["192.0.2.1", "192.0.2.2"];
-/// Addresses of the containers.
 pub(super) const CONTAINER_IPS: [&str; 2] = ["10.64.1.1", "10.64.2.1"];
-/// Their MACs.
 const CONTAINER_MACS: [&str; 2] = ["02:42:0a:40:01:01", "02:42:0a:40:02:01"];
 
-/// The namespaces of a competitor.
+/// The network namespaces of one competitor.
 #[derive(Debug)]
 pub(super) struct HostPair {
-    // Endpoints go before what holds their other end.
+    // Declared first, so that the containers are dropped before the namespaces of their veth peers.
     pub(super) containers: [Netns; 2],
-    /// Docker's namespace of an overlay network on a host. Empty with the others.
+    /// The namespace that Docker creates for an overlay network on each host. The other competitors
+    /// leave these empty.
     pub(super) sandboxes: [Netns; 2],
     pub(super) hosts: [Netns; 2],
-    /// Largest IP packet on the cable, bytes.
+    /// MTU of the link between the hosts, in bytes.
     pub(super) wire_mtu: u32,
 }
 
@@ -50,8 +50,8 @@ impl HostPair {
         Ok(pair)
     }
 
-    /// Bridge and vxlan device in `place` on side `at` (0 or 1), and the container on the bridge. The
-    /// vxlan device is there already, as `vx0`.
+    /// Creates a bridge in `netns`, and connects the existing VXLAN device `vx0` and the container
+    /// of `side` (0 or 1) to it.
     pub(super) fn add_bridge(
         &self,
         netns: &Netns,
@@ -65,8 +65,8 @@ impl HostPair {
         for device in ["br0", "vx0"] {
             netns.set_sysctl(&format!("net/ipv6/conf/{device}/disable_ipv6"), "1")?;
         }
-        // Where the module is loaded, as Docker does, bridged packets would pass the host's firewall.
-        // Nobody's best case: off for everyone.
+        // If `br_netfilter` is loaded, as it is with Docker, bridged packets traverse the host's
+        // firewall. Disable that for all competitors, so that each gets its best case.
         for table in ["iptables", "ip6tables", "arptables"] {
             let _not_loaded = netns.set_sysctl(&format!("net/bridge/bridge-nf-call-{table}"), "0");
         }
@@ -88,7 +88,7 @@ impl HostPair {
         Ok(())
     }
 
-    /// Gives the container `eth0`, whose other end is `c0` in `place`.
+    /// Creates the container's `eth0` as a veth pair whose peer is `c0` in `netns`.
     pub(super) fn attach_container(
         &self,
         netns: &Netns,

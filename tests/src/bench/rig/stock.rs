@@ -1,4 +1,5 @@
-//! Docker's data path, and the kernel's best case.
+//! Rigs built from standard kernel devices: the data paths of Docker and Flannel, and a minimal
+//! best-case setup.
 
 use anyhow::{Context as _, Result, bail};
 
@@ -11,12 +12,15 @@ use crate::{
     lab::{Netns, WIRE},
 };
 
-/// Docker's mark and reqid (`moby/libnetwork/drivers/overlay/encryption.go`).
+/// The packet mark and XFRM reqid that Docker uses
+/// (`moby/libnetwork/drivers/overlay/encryption.go`).
 const DOCKER_MARK: u32 = 0x00d0_c4e3;
 
-/// As Docker's overlay driver sets it up: the vxlan device is made on the host, which is where its
-/// packets are sent from, and moved into the network's own namespace, with the flags of `createVxlan`
-/// (moby, `ov_utils.go`: learning, proxy, misses told).
+/// Configures the data path of Docker's overlay driver.
+///
+/// The VXLAN device is created on the host, so that it sends from there, and is then moved into the
+/// network's namespace. It has the flags of `createVxlan` in moby's `ov_utils.go`: learning, proxy
+/// and miss notifications.
 pub(super) fn docker(pair: &HostPair, cipher: Cipher) -> Result<()> {
     for side in [0, 1] {
         let (host, sandbox) = (&pair.hosts[side], &pair.sandboxes[side]);
@@ -41,12 +45,14 @@ pub(super) fn docker(pair: &HostPair, cipher: Cipher) -> Result<()> {
     Ok(())
 }
 
-/// The rules of `programMangle` and `programInput` (moby, `encryption.go`). The VNI is found by a
-/// classic BPF program where iptables has it, else by u32, as Docker does.
+/// Installs the iptables rules of `programMangle` and `programInput` in moby's `encryption.go`.
+/// Like Docker, matches the VNI with a classic BPF program if iptables supports that, and otherwise
+/// with `u32`.
 fn install_docker_rules(host: &Netns) -> Result<()> {
     let vni = VNI << 8;
     let matches = [
-        // X ← length of the IP header; A ← the VNI's word of the VXLAN header; compare.
+        // The program loads the IP header length into X, loads the VNI word of the VXLAN header
+        // into A, and compares the VNI.
         format!(
             "-m bpf --bytecode 6,177 0 0 0,64 0 0 12,84 0 0 4294967040,21 0 1 {vni},6 0 0 65535,6 0 0 0"
         ),
@@ -77,7 +83,8 @@ fn install_docker_rules(host: &Netns) -> Result<()> {
     bail!("no iptables variant on this host can match a VNI: {last_error}")
 }
 
-/// Bytecode is one argument, and has spaces.
+/// Runs iptables with whitespace-separated arguments. The value of `--bytecode` contains spaces and
+/// is passed as one argument.
 fn iptables(host: &Netns, program: &str, arguments: &str) -> Result<()> {
     let mut command = host.command(program);
     command.arg("--wait");
@@ -93,8 +100,8 @@ fn iptables(host: &Netns, program: &str, arguments: &str) -> Result<()> {
     crate::lab::command::capture(&mut command, crate::lab::command::DEFAULT_TIMEOUT).map(drop)
 }
 
-/// Bridge and vxlan on the host itself; without mark and rules the kernel keeps route and IPsec bundle
-/// per destination.
+/// Configures a bridge and a VXLAN device directly on each host. Without marks and firewall rules,
+/// the kernel can cache the route and the IPsec bundle per destination.
 pub(super) fn kernel(pair: &HostPair, cipher: Cipher) -> Result<()> {
     for side in [0, 1] {
         let host = &pair.hosts[side];
@@ -117,8 +124,9 @@ pub(super) fn kernel(pair: &HostPair, cipher: Cipher) -> Result<()> {
     Ok(())
 }
 
-/// Each host routes the subnet of its bridge. It has one rule, for the way out, and none of kube-proxy; what the bridge
-/// passes up meets the firewall once.
+/// Configures Flannel's data path, in which each host routes the subnet of its bridge. The only
+/// firewall rule is for egress NAT, and there are no kube-proxy rules. Packets from the bridge
+/// traverse the firewall once.
 pub(super) fn flannel(pair: &HostPair) -> Result<()> {
     let mtu = mtu(pair, Cipher::Plain);
     for (side, other) in [(0, 1), (1, 0)] {
@@ -153,7 +161,8 @@ pub(super) fn flannel(pair: &HostPair) -> Result<()> {
     Ok(())
 }
 
-/// The MTU that our network has on this wire (docs/reference/data-plane-file.md): nobody gains by smaller packets.
+/// Returns the MTU that this project's network has on the link (docs/reference/data-plane-file.md).
+/// Using it for the competitors keeps the packet sizes comparable.
 fn mtu(pair: &HostPair, cipher: Cipher) -> u32 {
     match cipher {
         Cipher::Plain => pair.wire_mtu - VXLAN_OVERHEAD,
@@ -161,7 +170,7 @@ fn mtu(pair: &HostPair, cipher: Cipher) -> u32 {
     }
 }
 
-/// Both directions of a host.
+/// Installs the outbound and the inbound SA on one host.
 fn install_sas(host: &Netns, side: usize, cipher: Cipher) -> Result<()> {
     for sender in [side, 1 - side] {
         cipher.install_sa(

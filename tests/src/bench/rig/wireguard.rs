@@ -1,4 +1,4 @@
-//! WireGuard below a vxlan device, and with the containers routed through it.
+//! The WireGuard rigs: VXLAN over WireGuard, and containers routed directly through WireGuard.
 
 use anyhow::Result;
 
@@ -8,9 +8,9 @@ use super::{
 };
 use crate::lab::command::{self, capture_with_input};
 
-/// IPv4, UDP, WireGuard's header and tag.
+/// Bytes added by WireGuard: the IPv4, UDP and WireGuard headers and the authentication tag.
 const WIREGUARD_OVERHEAD: u32 = 60;
-/// Addresses of the devices, `/24`.
+/// The addresses of the two WireGuard devices, in a /24.
 const TUNNEL_IPS: [&str; 2] = ["172.16.0.1", "172.16.0.2"];
 const LISTEN_PORT: u16 = 51820;
 
@@ -49,7 +49,8 @@ pub(super) fn routed(pair: &HostPair) -> Result<()> {
     Ok(())
 }
 
-/// A device on either host; `allowed` says what is behind the one on side `at`.
+/// Creates a WireGuard device on each host. `allowed(side)` returns the allowed IPs of the host on
+/// that side.
 fn create_tunnel(pair: &HostPair, allowed: impl Fn(usize) -> String) -> Result<()> {
     let private = [generate_key()?, generate_key()?];
     for side in [0, 1] {
