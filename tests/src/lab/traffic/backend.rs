@@ -1,4 +1,4 @@
-//! A server that says who it is, and its clients: what stands behind a service.
+//! A service backend that identifies itself to its clients, and the matching TCP and UDP clients.
 
 use std::{
     io::{self, BufRead as _, BufReader, Read as _, Write as _},
@@ -16,10 +16,11 @@ use rustix::net::{Shutdown, shutdown};
 
 use crate::lab::Netns;
 
-/// For an answer on a busy machine.
+/// Time limit for a response, long enough for a busy machine.
 const IO_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Answers on port 8080 of TCP and UDP until it is dropped: a line with its name and the client's address, and then what it got.
+/// An echo server on TCP and UDP port 8080, which stops when dropped. It sends a line with its name
+/// and the client's address before the echoed data.
 #[derive(Debug)]
 pub struct Backend {
     stop: Arc<AtomicBool>,
@@ -80,13 +81,13 @@ impl Drop for Backend {
         self.stop.store(true, Ordering::Relaxed);
         let _closed = shutdown(&self.listener, Shutdown::Both);
         for thread in self.threads.drain(..) {
-            // Its panic has been printed.
+            // If the thread panicked, the panic message has already been printed.
             let _panicked = thread.join();
         }
     }
 }
 
-/// Who has answered, and whom it takes the client for.
+/// The name of the backend that responded, and the client address that the backend saw.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Greeting {
     pub backend: String,
@@ -112,7 +113,7 @@ pub struct Session {
 }
 
 impl Session {
-    /// From the network namespace of the calling thread.
+    /// Connects to `to` from the calling thread's network namespace, and reads the greeting.
     pub fn open(to: SocketAddr) -> Result<Self> {
         Self::from_stream(TcpStream::connect_timeout(&to, IO_TIMEOUT)?)
     }
@@ -126,7 +127,7 @@ impl Session {
         Ok(Self { greeting, stream })
     }
 
-    /// Sends the bytes, and expects them back.
+    /// Sends `bytes` and checks that the backend echoes them.
     pub fn echo(&self, bytes: &[u8]) -> Result<()> {
         let mut echoed = vec![0; bytes.len()];
         thread::scope(|scope| {
@@ -134,12 +135,13 @@ impl Session {
             let read = (&self.stream).read_exact(&mut echoed);
             sent.join().expect("no panic").and(read)
         })?;
-        ensure!(echoed == bytes, "other bytes came back");
+        ensure!(echoed == bytes, "the echo differs from the request");
         Ok(())
     }
 }
 
-/// A UDP socket that takes answers from one address alone.
+/// A UDP client for a [`Backend`]. Its socket is connected, so it accepts replies only from the
+/// address that it sends to.
 #[derive(Debug)]
 pub struct UdpClient(UdpSocket);
 
@@ -156,13 +158,13 @@ impl UdpClient {
         Ok(Self(socket))
     }
 
-    /// Sends a datagram, and expects it back within a second.
+    /// Sends a datagram, waits up to a second for its echo, and returns the backend's greeting.
     pub fn request(&self, bytes: &[u8]) -> Result<Greeting> {
         self.0.send(bytes)?;
         let mut response = vec![0; 1 << 16];
         loop {
             let length = self.0.recv(&mut response)?;
-            // Else it is a late answer to an earlier one.
+            // Skip late replies to earlier requests, which end with a different payload.
             if let Some(line) = response[..length].strip_suffix(bytes) {
                 return Greeting::parse(line);
             }

@@ -1,4 +1,4 @@
-//! iperf3(1), client and server.
+//! Runs an iperf3(1) client and server in two network namespaces.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -11,7 +11,7 @@ use crate::lab::{
     eventually,
 };
 
-/// A measurement to be run.
+/// A builder for one iperf3 measurement.
 #[derive(Debug, Clone)]
 pub struct Iperf<'a> {
     from: &'a Netns,
@@ -22,20 +22,20 @@ pub struct Iperf<'a> {
     bytes: Option<u64>,
 }
 
-/// What the client reported.
+/// The results that the iperf3 client reported.
 #[derive(Debug, Clone)]
 pub struct IperfResult {
-    /// Received by the server, bit/s.
+    /// The rate at which the server received data.
     pub bits_per_second: f64,
-    /// TCP segments sent again.
+    /// Number of retransmitted TCP segments.
     pub retransmits: u64,
-    /// UDP datagrams lost and sent.
+    /// Number of lost UDP datagrams, out of the `datagrams` that were sent.
     pub lost: u64,
     pub datagrams: u64,
 }
 
 impl<'a> Iperf<'a> {
-    /// TCP, one stream, one second.
+    /// Prepares a measurement of one TCP stream for one second.
     pub fn new(from: &'a Netns, to: &'a Netns, address: IpAddr) -> Self {
         Self {
             from,
@@ -52,24 +52,25 @@ impl<'a> Iperf<'a> {
         self
     }
 
-    /// Ends after so many bytes, whatever the time.
+    /// Makes the measurement transfer a fixed number of bytes instead of running for a fixed time.
     pub fn bytes(mut self, bytes: u64) -> Self {
         self.bytes = Some(bytes);
         self
     }
 
-    /// Options of the client, as one string.
+    /// Adds whitespace-separated options for the iperf3 client.
     pub fn options(mut self, options: &str) -> Self {
         self.options
             .extend(options.split_whitespace().map(str::to_owned));
         self
     }
 
-    /// Runs server and client.
+    /// Starts the server, runs the client, and returns the client's results.
     pub fn run(&self) -> Result<IperfResult> {
         let timeout = Duration::from_secs(self.seconds + 30);
         let mut server = self.to.command("timeout");
-        // Bound: a container's other networks are nobody's business.
+        // Bind to one address, so that the server is not reachable from the container's other
+        // networks.
         server
             .arg(timeout.as_secs().to_string())
             .args(["iperf3", "--server", "--one-off", "--bind"])
@@ -88,7 +89,7 @@ impl<'a> Iperf<'a> {
         };
         let output = command::run(&mut client, timeout)?;
         let json: Value = serde_json::from_str(&output.stdout)
-            .with_context(|| format!("iperf3 said: {}{}", output.stdout, output.stderr))?;
+            .with_context(|| format!("iperf3 printed: {}{}", output.stdout, output.stderr))?;
         if let Some(error) = json["error"].as_str() {
             bail!("iperf3 to {}: {error}", self.address);
         }

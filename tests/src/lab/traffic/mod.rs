@@ -1,4 +1,5 @@
-//! Traffic between namespaces, and what came of it.
+//! Traffic generators and servers that run between network namespaces and report loss and
+//! corruption.
 
 mod backend;
 mod iperf;
@@ -22,5 +23,5 @@ pub use self::{
 
 use std::time::Duration;
 
-/// How long servers look away before they see that they shall stop.
+/// Interval at which server threads check their stop flag.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

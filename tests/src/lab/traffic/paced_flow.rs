@@ -1,4 +1,4 @@
-//! A conversation at a known rate, for tests of what is shown of it.
+//! A TCP flow with a known rate, for testing flow monitoring.
 
 use std::{
     net::SocketAddr,
@@ -15,7 +15,8 @@ use anyhow::Result;
 use super::{POLL_INTERVAL, Session};
 use crate::lab::Netns;
 
-/// Sends to a [`Backend`](super::Backend), which sends as much back, until it is dropped.
+/// A flow that sends at a fixed rate to a [`Backend`](super::Backend), which echoes the data. It
+/// stops when dropped.
 #[derive(Debug)]
 pub struct PacedFlow(Arc<AtomicBool>);
 
@@ -25,7 +26,8 @@ impl PacedFlow {
         let stop = Arc::new(AtomicBool::new(false));
         let flow = Self(stop.clone());
         let chunk = vec![7; (f64::from(bytes_per_second) * POLL_INTERVAL.as_secs_f64()) as usize];
-        // Nobody waits for it: across a cut wire it ends with the session's patience.
+        // The thread is never joined. If the link is down, it exits when the session's I/O times
+        // out.
         thread::spawn(move || {
             let mut next = Instant::now();
             while !stop.load(Ordering::Relaxed) && session.echo(&chunk).is_ok() {

@@ -1,4 +1,4 @@
-//! ping(8).
+//! Runs ping(8) in a network namespace and parses its output.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, bail};
 
 use crate::lab::{Netns, command};
 
-/// A ping to be run.
+/// A builder for one run of ping.
 #[derive(Debug, Clone)]
 pub struct Ping<'a> {
     from: &'a Netns,
@@ -17,14 +17,14 @@ pub struct Ping<'a> {
     extra: Vec<String>,
 }
 
-/// What ping reported.
+/// The results that ping reported.
 #[derive(Debug, Clone)]
 pub struct PingResult {
     pub sent: u32,
     pub received: u32,
-    /// Average round trip, ms.
+    /// Average round-trip time in milliseconds.
     pub average: Option<f64>,
-    /// Everything it said.
+    /// The complete standard output and standard error of ping.
     pub output: String,
 }
 
@@ -40,7 +40,7 @@ impl PingResult {
 }
 
 impl<'a> Ping<'a> {
-    /// Five packets, 20 ms apart.
+    /// Prepares a ping of five packets, 20 ms apart.
     pub fn new(from: &'a Netns, to: IpAddr) -> Self {
         Self {
             from,
@@ -62,18 +62,18 @@ impl<'a> Ping<'a> {
         self
     }
 
-    /// Bytes after the ICMP header.
+    /// Sets the number of payload bytes after the ICMP header.
     pub fn size(mut self, size: u32) -> Self {
         self.size = Some(size);
         self
     }
 
-    /// Forbids fragments, also by the sender (`-M do`).
+    /// Forbids fragmentation, including by the sender (`-M do`).
     pub fn dont_fragment(self) -> Self {
         self.option("-M").option("do")
     }
 
-    /// The whole IP packet has this size and may not be fragmented.
+    /// Sets the size of the whole IP packet, and forbids fragmentation.
     pub fn packet_size(self, bytes: u32) -> Self {
         let headers = if self.to.is_ipv4() { 28 } else { 48 };
         self.size(bytes - headers).dont_fragment()
@@ -84,13 +84,15 @@ impl<'a> Ping<'a> {
         self
     }
 
-    /// Runs it. Loss is no error.
+    /// Runs ping. Packet loss is reported in the result and is not an error.
     pub fn run(&self) -> Result<PingResult> {
         self.run_with_timeout(1)
     }
 
-    /// Waits some seconds for answers if none comes. For the last one ping waits only as long as the others took, so that
-    /// a busy machine can be too late with it, and is asked once more.
+    /// Runs ping, which waits up to `seconds` if it gets no reply.
+    ///
+    /// Retries once if only the last reply is missing. ping derives its wait for the last reply
+    /// from the earlier round-trip times, which can be too short on a busy machine.
     fn run_with_timeout(&self, seconds: u32) -> Result<PingResult> {
         let result = self.run_once(seconds)?;
         match result.lost_only_last_reply() {
@@ -112,10 +114,10 @@ impl<'a> Ping<'a> {
         let timeout = self.interval * self.count * 3 + Duration::from_secs(20);
         let output = command::run(&mut ping, timeout)?;
         let text = format!("{}{}", output.stdout, output.stderr);
-        parse(&text).with_context(|| format!("`{}` said: {text}", command::display(&ping)))
+        parse(&text).with_context(|| format!("`{}` printed: {text}", command::display(&ping)))
     }
 
-    /// Runs it; an error if a packet was lost.
+    /// Runs ping, and fails if any packet is lost.
     pub fn expect_no_loss(&self) -> Result<PingResult> {
         let result = self.run_with_timeout(5)?;
         if result.lost() > 0 {
@@ -171,7 +173,7 @@ mod tests {
         let text = |answered| {
             format!(
                 "64 bytes from 10.0.0.1: icmp_seq={answered} ttl=64 time=0.05 ms\n\
-                2 packets transmitted, 1 received, 50% packet loss, time 20ms\n"
+                 2 packets transmitted, 1 received, 50% packet loss, time 20ms\n"
             )
         };
         assert!(parse(&text(1)).unwrap().lost_only_last_reply());

@@ -1,4 +1,4 @@
-//! Who a server takes its client for.
+//! Determines the source address that a server sees for a client's connection, for testing NAT.
 
 use std::{
     net::{IpAddr, SocketAddr, TcpListener, TcpStream},
@@ -9,7 +9,8 @@ use anyhow::{Context as _, Result, ensure};
 
 use crate::lab::{Netns, eventually};
 
-/// The source of a connection to `address`, as port 80 of `server` sees it.
+/// Connects from `client` to `address`, and returns the source address that a listener on port 80
+/// in `server` sees.
 pub fn observed_source(client: &Netns, address: &str, server: &Netns) -> Result<IpAddr> {
     let to: SocketAddr = address.parse()?;
     let listener = server.enter(|| TcpListener::bind("[::]:80"))??;
@@ -21,7 +22,8 @@ pub fn observed_source(client: &Netns, address: &str, server: &Netns) -> Result<
     })
 }
 
-/// Waits until such a connection is made, which must be from `source`.
+/// Retries [`observed_source`] until the connection succeeds, and checks that the server sees
+/// `source`.
 pub fn wait_for_source(client: &Netns, address: &str, server: &Netns, source: &str) -> Result<()> {
     let seen = eventually(Duration::from_secs(40), || {
         observed_source(client, address, server)

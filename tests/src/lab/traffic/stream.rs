@@ -1,4 +1,5 @@
-//! Numbered datagrams at a steady rate to an echo server: what was lost, and for how long.
+//! Sends numbered datagrams at a steady rate to an echo server, to measure packet loss and the
+//! length of outages.
 
 use std::{
     io,
@@ -19,36 +20,37 @@ use crate::{
     lab::{Family, Netns},
 };
 
-/// How long after the last datagram or the last echo another may come: a machine may stand still for a while.
+/// How long to wait for outstanding echoes after the last datagram or echo. It is long because the
+/// machine may stall.
 const LATE_ECHO_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A running stream. Its server is a [`super::UdpEcho`].
+/// A running stream of numbered datagrams to a [`super::UdpEcho`] server.
 #[derive(Debug)]
 pub struct Stream {
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<Result<Result<StreamResult>>>>,
 }
 
-/// What became of a stream.
+/// The statistics of a finished [`Stream`].
 #[derive(Debug, Clone, Default)]
 pub struct StreamResult {
     pub sent: u32,
-    /// Echoed at least once.
+    /// Number of datagrams that were echoed at least once.
     pub echoed: u32,
-    /// Echoed more than once.
+    /// Number of datagrams that were echoed more than once.
     pub duplicates: u32,
-    /// Refused by the own kernel.
+    /// Number of datagrams that the sender's kernel rejected.
     pub send_errors: u32,
-    /// Numbers of the datagrams that were not echoed.
+    /// Sequence numbers of the datagrams that were not echoed.
     pub lost: Vec<u32>,
-    /// When the first of them was sent.
+    /// The time at which the first lost datagram was sent.
     pub first_lost: Option<SystemTime>,
-    /// Longest time between two echoes.
+    /// The longest interval between two consecutive echoes.
     pub longest_gap: Duration,
 }
 
 impl StreamResult {
-    /// An error if anything was lost or refused.
+    /// Fails if any datagram was lost or could not be sent, or if none was sent.
     pub fn expect_no_loss(&self) -> Result<&Self> {
         ensure_invariant!(
             self.lost.is_empty() && self.send_errors == 0 && self.sent > 0,
@@ -58,22 +60,23 @@ impl StreamResult {
         Ok(self)
     }
 
-    /// What was sent, and if anything was lost, which and since when.
+    /// Describes the result in one line, including which datagrams were lost and when the loss
+    /// began.
     pub fn summary(&self) -> String {
         let mut text = format!("{} sent, {} lost", self.sent, self.lost.len());
         if let Some(at) = self.first_lost {
-            // As in the agents' logs.
+            // Use the same time format as the agents' logs.
             let at = humantime::format_rfc3339_millis(at);
             text += &format!(" (since {at}: {})", format_ranges(&self.lost));
         }
         if self.send_errors > 0 {
-            text += &format!(", {} refused", self.send_errors);
+            text += &format!(", {} send errors", self.send_errors);
         }
         text + &format!(", longest gap {} ms", self.longest_gap.as_millis())
     }
 }
 
-/// Ascending numbers as runs, `3-7, 9`; of many, the first.
+/// Formats ascending numbers as ranges, such as `3-7, 9`. Only the first ten ranges are shown.
 fn format_ranges(numbers: &[u32]) -> String {
     const MAX_RANGES: usize = 10;
     let mut runs: Vec<String> = numbers
@@ -91,8 +94,8 @@ fn format_ranges(numbers: &[u32]) -> String {
 }
 
 impl Stream {
-    /// Sends `rate` datagrams a second of `size` bytes (at least 4) with this payload repeated,
-    /// and waits for the first echo.
+    /// Starts sending `rate` datagrams per second, and waits for the first echo. Each datagram has
+    /// `size` bytes: a 4-byte sequence number followed by repetitions of `payload`.
     pub fn start(
         from: &Netns,
         to: SocketAddr,
@@ -123,7 +126,7 @@ impl Stream {
         }
     }
 
-    /// Ends it, waits for late echoes, and says what became of it.
+    /// Stops the stream, waits for late echoes, and returns the statistics.
     pub fn stop(mut self) -> Result<StreamResult> {
         self.stop.store(true, Ordering::Relaxed);
         self.thread
@@ -178,7 +181,8 @@ fn run(
         let next_send = started + Duration::from_secs(1) * result.sent / rate;
         thread::sleep(next_send.saturating_duration_since(Instant::now()));
     }
-    // What is not echoed by then is lost; the rest of the time is for duplicates.
+    // Wait for outstanding echoes, after which they count as lost. The extra sleep below catches
+    // duplicates.
     let mut late = (echoed.load(Ordering::Relaxed), Instant::now());
     while late.0 < result.sent && late.1.elapsed() < LATE_ECHO_TIMEOUT {
         thread::sleep(POLL_INTERVAL);
@@ -207,7 +211,8 @@ fn run(
     Ok(result)
 }
 
-/// How often each number came back.
+/// Receives echoes until `done` is set. Returns the number of echoes per sequence number, and the
+/// longest gap between echoes.
 fn receive(
     socket: &UdpSocket,
     done: &AtomicBool,
@@ -234,7 +239,7 @@ fn receive(
                 if let Some(last) = last {
                     longest_gap = longest_gap.max(now - last);
                 } else {
-                    // Nobody waits any more once the start timed out.
+                    // The channel is closed if `Stream::start` has already timed out.
                     let _waiting = ready.send(());
                 }
                 last = Some(now);
@@ -245,7 +250,7 @@ fn receive(
                     error.kind(),
                     io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut
                 ) => {}
-            // An ICMP error about an earlier datagram.
+            // The error comes from an ICMP message about an earlier datagram.
             Err(_) => thread::sleep(Duration::from_millis(1)),
         }
         if done.load(Ordering::Relaxed) {

@@ -1,4 +1,4 @@
-//! TCP: transfers whose content is checked, and many connections at once.
+//! TCP traffic for tests: transfers whose content is verified, and many simultaneous connections.
 
 use std::{
     io::{Read, Write as _},
@@ -16,18 +16,18 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use super::POLL_INTERVAL;
 use crate::lab::Netns;
 
-/// No single read or write takes longer, unless the path is broken.
+/// Time limit for one read or write. Only a broken path reaches it.
 const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Bytes a second of each flow of [`transfers_while`]. Any machine carries that without a loss of its own, and a
-/// capture keeps up.
+/// The rate of each flow in [`transfers_while`]. It is low enough that any machine carries it
+/// without loss and a capture keeps up.
 const PACED_BYTES_PER_SECOND: f64 = 1e6;
 
-/// Bytes in one write of a flow that has a rate.
+/// Size of each write of a rate-limited flow, in bytes.
 const PACED_WRITE_SIZE: usize = 16 << 10;
 
-/// Sends `length` bytes of this pattern repeated from one namespace to another and checks each that
-/// arrives; how long it took.
+/// Sends `length` bytes of the repeated `pattern` from one namespace to another, and verifies every
+/// received byte. Returns the duration of the transfer.
 pub fn transfer(
     from: &Netns,
     to: &Netns,
@@ -38,7 +38,7 @@ pub fn transfer(
     transfer_at_rate(None, (from, to, ip), length, pattern)
 }
 
-/// The same, at most at this rate.
+/// Like [`transfer`], but with an optional rate limit in bytes per second.
 fn transfer_at_rate(
     rate: Option<f64>,
     (from, to, ip): (&Netns, &Netns, IpAddr),
@@ -50,7 +50,8 @@ fn transfer_at_rate(
     let receiver = to.spawn(move || receive(&listener, length, &expected))?;
     let started = Instant::now();
     let sent = from.enter(|| send(address, length, pattern, rate))?;
-    // A sender that failed is the better reason; the receiver ends with it or by itself.
+    // Report the sender's error first, because it is usually the cause. The receiver thread exits
+    // on its own.
     sent.with_context(|| format!("send from {} to {address}", from.name()))?;
     receiver
         .join()
@@ -59,8 +60,8 @@ fn transfer_at_rate(
     Ok(started.elapsed())
 }
 
-/// As [`transfer`] on the path from, to and address, in so many flows, each one transfer after the other
-/// until `meanwhile` has run, at a steady rate: what that came to, and the bytes that arrived.
+/// Runs `action` while `flows` threads repeat rate-limited transfers like [`transfer`]. Returns the
+/// result of `action` and the total number of bytes transferred.
 pub fn transfers_while<T>(
     (from, to, ip): (&Netns, &Netns, IpAddr),
     length: usize,
@@ -98,7 +99,8 @@ fn send(address: SocketAddr, length: usize, pattern: &[u8], rate: Option<f64>) -
     let mut stream = TcpStream::connect_timeout(&address, STALL_TIMEOUT).context("connect")?;
     stream.set_write_timeout(Some(STALL_TIMEOUT))?;
     stream.set_read_timeout(Some(STALL_TIMEOUT))?;
-    // Whole patterns, so that each write starts with one.
+    // The chunk is rounded up to whole patterns, so that each write starts at the beginning of the
+    // pattern.
     let write_size = if rate.is_some() {
         PACED_WRITE_SIZE
     } else {
@@ -116,10 +118,10 @@ fn send(address: SocketAddr, length: usize, pattern: &[u8], rate: Option<f64>) -
         }
     }
     stream.shutdown(std::net::Shutdown::Write)?;
-    // The receiver closes once it has everything.
+    // The receiver closes the connection after it has received all data.
     ensure!(
         stream.read(&mut [0]).context("wait for the end")? == 0,
-        "the receiver answered"
+        "the receiver sent data"
     );
     Ok(())
 }
@@ -130,7 +132,8 @@ fn receive(listener: &TcpListener, length: usize, pattern: &[u8]) -> Result<()> 
     Ok(())
 }
 
-/// Checks every byte until the sender ends; how many they were.
+/// Reads until the sender closes the connection, verifying every byte against `pattern`. Returns
+/// the number of bytes.
 fn receive_all(mut stream: TcpStream, pattern: &[u8]) -> Result<usize> {
     stream.set_read_timeout(Some(STALL_TIMEOUT))?;
     let chunk: Vec<u8> = pattern.repeat(131_072_usize.div_ceil(pattern.len()) + 1);
@@ -151,7 +154,8 @@ fn receive_all(mut stream: TcpStream, pattern: &[u8]) -> Result<usize> {
     Ok(received)
 }
 
-/// One connection that carries a pattern at a steady rate until it is stopped. Each byte that arrives is checked.
+/// A TCP connection that carries a repeated pattern at a steady rate until it is stopped. Every
+/// received byte is verified.
 #[derive(Debug)]
 pub struct Trickle {
     stop: Arc<AtomicBool>,
@@ -160,7 +164,8 @@ pub struct Trickle {
 }
 
 impl Trickle {
-    /// Sends so many bytes, or a few more to whole patterns, and again after each pause.
+    /// Connects, and then sends `size` bytes after every `pause`. The size is rounded up to whole
+    /// patterns.
     pub fn start(
         (from, to, ip): (&Netns, &Netns, IpAddr),
         size: usize,
@@ -194,10 +199,11 @@ impl Trickle {
         })
     }
 
-    /// Ends it; an error unless all bytes arrived as they were sent, else how many they were.
+    /// Stops the connection and returns the number of bytes sent. Fails unless all of them arrived
+    /// intact.
     pub fn stop(self) -> Result<usize> {
         self.stop.store(true, Ordering::Relaxed);
-        // Without a sender the receiver sees the end.
+        // The sender closes the connection when it exits, which makes the receiver finish.
         let sent = self
             .sender
             .join()
@@ -212,7 +218,7 @@ impl Trickle {
     }
 }
 
-/// On a free port.
+/// Listens on an ephemeral port of `ip` in `netns`.
 fn listen(netns: &Netns, ip: IpAddr) -> Result<(TcpListener, SocketAddr)> {
     let listener = netns
         .enter(|| TcpListener::bind((ip, 0)))?
@@ -241,7 +247,7 @@ fn accept(listener: &TcpListener, timeout: Duration) -> Result<TcpStream> {
     }
 }
 
-/// Returns what it receives on any number of connections; ends when dropped.
+/// A TCP echo server for any number of connections. It stops when dropped.
 #[derive(Debug)]
 pub struct TcpEcho {
     stop: Arc<AtomicBool>,
@@ -249,7 +255,7 @@ pub struct TcpEcho {
 }
 
 impl TcpEcho {
-    /// Listens on an address of the namespace.
+    /// Starts the server on an ephemeral port of `ip` in `netns`.
     pub fn start(netns: &Netns, ip: IpAddr) -> Result<Self> {
         let (listener, address) = listen(netns, ip)?;
         let stop = Arc::new(AtomicBool::new(false));
@@ -264,7 +270,8 @@ impl TcpEcho {
         Ok(Self { stop, address })
     }
 
-    /// Opens this many connections at once, sends a line of its own on each, and checks the answers.
+    /// Opens `count` simultaneous connections, sends a distinct line on each, and checks the
+    /// echoes.
     pub fn check_connections(&self, from: &Netns, count: usize) -> Result<()> {
         let address = self.address;
         from.enter(|| {
@@ -283,10 +290,10 @@ impl TcpEcho {
                 let mut response = vec![0; flow_message(number).len()];
                 stream
                     .read_exact(&mut response)
-                    .with_context(|| format!("answer on connection {number}"))?;
+                    .with_context(|| format!("read the echo on connection {number}"))?;
                 ensure!(
                     response == flow_message(number),
-                    "connection {number} got another's answer"
+                    "connection {number} got the wrong echo"
                 );
             }
             Ok(())
@@ -300,7 +307,7 @@ fn flow_message(number: usize) -> Vec<u8> {
 
 fn echo(mut stream: &TcpStream) {
     let mut buffer = vec![0; 16384];
-    // The client may open all its connections before it uses the first.
+    // Use a long timeout, because the client may open all its connections before it uses the first.
     if stream.set_read_timeout(Some(8 * STALL_TIMEOUT)).is_err() {
         return;
     }

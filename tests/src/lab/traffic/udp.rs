@@ -1,4 +1,4 @@
-//! UDP servers inside a namespace.
+//! UDP echo and sink servers that run inside a network namespace.
 
 use std::{
     io,
@@ -17,7 +17,7 @@ use rustix::net::sockopt;
 use super::POLL_INTERVAL;
 use crate::lab::Netns;
 
-/// Returns every datagram to its sender; ends when dropped.
+/// A UDP echo server that stops when dropped.
 #[derive(Debug)]
 pub struct UdpEcho {
     stop: Arc<AtomicBool>,
@@ -25,12 +25,12 @@ pub struct UdpEcho {
 }
 
 impl UdpEcho {
-    /// Listens on an address of the namespace.
+    /// Starts the server on `ip` and `port` in `netns`.
     pub fn start(netns: &Netns, ip: IpAddr, port: u16) -> Result<Self> {
         let address = SocketAddr::new(ip, port);
         let socket = bind(netns, address)?;
         let stop = serve(socket, |socket, datagram, from| {
-            // Lost, as any datagram may be; the client counts.
+            // The client counts a failed send as a lost datagram.
             let _lost = socket.send_to(datagram, from);
         });
         Ok(Self { stop, address })
@@ -43,14 +43,14 @@ impl Drop for UdpEcho {
     }
 }
 
-/// Keeps every datagram; ends when dropped.
+/// A UDP server that records every datagram. It stops when dropped.
 #[derive(Debug)]
 pub struct UdpSink {
     stop: Arc<AtomicBool>,
     datagrams: Arc<Mutex<Vec<Datagram>>>,
 }
 
-/// A received datagram.
+/// A datagram that a [`UdpSink`] has received.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Datagram {
     pub from: SocketAddr,
@@ -58,7 +58,8 @@ pub struct Datagram {
 }
 
 impl UdpSink {
-    /// Listens on a port of all addresses of a family, and in multicast groups on an interface.
+    /// Listens on `port` of the wildcard address, and joins the multicast `groups` on `interface`.
+    /// The socket is IPv6 if any group is.
     pub fn start(netns: &Netns, port: u16, interface: &str, groups: &[IpAddr]) -> Result<Self> {
         let ipv6 = groups.iter().any(IpAddr::is_ipv6);
         let any: IpAddr = if ipv6 {
@@ -68,7 +69,8 @@ impl UdpSink {
         };
         let socket = bind(netns, SocketAddr::new(any, port))?;
         for group in groups {
-            // `ip maddr` knows link-layer groups only, and std has no join by name for IPv4.
+            // Join by the interface's address or index. `ip maddr` only handles link-layer groups,
+            // and std cannot join by interface name.
             let joined = match group {
                 IpAddr::V4(group) => {
                     let own = first_ipv4(netns, interface)?;
@@ -94,7 +96,7 @@ impl UdpSink {
         Ok(Self { stop, datagrams })
     }
 
-    /// What arrived so far.
+    /// Returns the datagrams received so far.
     pub fn received(&self) -> Vec<Datagram> {
         self.datagrams
             .lock()
@@ -109,8 +111,9 @@ impl Drop for UdpSink {
     }
 }
 
-/// Room for all that a test sends: what the network delivers is not lost where a reader waits for a processor.
-/// The default is that of a hundred encrypted datagrams, two seconds of a [`super::Stream`].
+/// Enlarges a socket's receive buffer, so that delivered datagrams are not dropped while the reader
+/// waits for a CPU. The default buffer holds about 100 decrypted datagrams, which is two seconds of
+/// a [`super::Stream`].
 pub(super) fn enlarge_receive_buffer(socket: &UdpSocket) -> io::Result<()> {
     const BUFFER_SIZE: usize = 8 << 20;
     sockopt::set_socket_recv_buffer_size_force(socket, BUFFER_SIZE)?;
@@ -144,7 +147,7 @@ fn serve(
                         error.kind(),
                         io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut
                     ) => {}
-                // An ICMP error about an earlier answer.
+                // The error comes from an ICMP message about an earlier reply.
                 Err(_) => thread::sleep(Duration::from_millis(1)),
             }
         }

@@ -1,4 +1,4 @@
-//! A capture in the background.
+//! Captures frames on network devices in background threads.
 
 use std::{
     sync::{
@@ -17,21 +17,22 @@ use super::{
 };
 use crate::lab::Netns;
 
-/// Memory for the frames of one device, bytes: 384 MiB in a guest of the usual 2 GiB, at the most three times that.
+/// Returns the capture memory limit per device in bytes. It is 3/16 of the RAM (384 MiB in the
+/// usual 2 GiB guest), up to 1,152 MiB.
 fn memory_limit() -> usize {
     const MAX_BYTES: usize = 1152 << 20;
     let system = rustix::system::sysinfo();
     MAX_BYTES.min((system.totalram as usize).saturating_mul(system.mem_unit as usize) / 16 * 3)
 }
 
-/// Which frames of a device.
+/// Selects whether a capture includes only received frames, or transmitted frames too.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Direction {
     Received,
     Both,
 }
 
-/// A running capture.
+/// A packet capture that is in progress on one or more devices.
 #[derive(Debug)]
 pub struct Capture {
     stop: Arc<AtomicBool>,
@@ -39,7 +40,7 @@ pub struct Capture {
     devices: Vec<String>,
 }
 
-/// What was seen on one device.
+/// The frames captured on one device.
 #[derive(Debug, Default)]
 struct DeviceCapture {
     bytes: Vec<u8>,
@@ -49,7 +50,7 @@ struct DeviceCapture {
 }
 
 impl Capture {
-    /// Starts to capture on devices of a namespace. Everything sent after it returns is seen.
+    /// Starts capturing on `devices` in `netns`. All frames sent after this returns are captured.
     pub fn start(netns: &Netns, devices: &[String], direction: Direction) -> Result<Self> {
         let stop = Arc::new(AtomicBool::new(false));
         let started = SystemTime::now().duration_since(UNIX_EPOCH)?;
@@ -68,7 +69,7 @@ impl Capture {
         })
     }
 
-    /// Ends the capture with everything that had arrived.
+    /// Stops the capture and returns all frames that had arrived, sorted by time.
     pub fn stop(mut self) -> Result<CapturedFrames> {
         self.stop.store(true, Ordering::Relaxed);
         let mut wire = CapturedFrames {
@@ -103,16 +104,17 @@ impl Drop for Capture {
     }
 }
 
-/// Takes what passes one device; times are since `started`, which is since the Unix epoch.
+/// Reads frames from one device's ring until `stop` is set. Frame times are made relative to
+/// `started`, which is a time since the Unix epoch.
 fn capture_device(
     mut ring: Ring,
     device: usize,
     started: Duration,
     stop: &AtomicBool,
 ) -> Result<DeviceCapture> {
-    /// How long the ring may take to run empty after the end was asked for.
+    /// Time limit for draining the ring after the stop request.
     const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-    /// After this, what had passed before the end was asked for has been handed over.
+    /// Time after the stop request by which the kernel has handed over all earlier frames.
     const FLUSH_DELAY: Duration =
         Duration::from_millis(3 * BLOCK_RETIRE_TIMEOUT.as_millis() as u64);
     let limit = memory_limit();

@@ -1,13 +1,13 @@
-//! One frame of the underlay, told apart.
+//! Parses and classifies a frame captured on the underlay.
 
 use std::{
     fmt,
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
-/// RFC 7348 section 5.
+/// The VXLAN UDP port (RFC 7348 section 5).
 const VXLAN_PORT: u16 = 4789;
-/// RFC 3948: the port that tests set for ESP in UDP.
+/// The port that tests configure for ESP in UDP (RFC 3948).
 const ESP_IN_UDP_PORT: u16 = 4500;
 
 const ETHERNET_HEADER_LEN: usize = 14;
@@ -15,7 +15,7 @@ const IPV6_HEADER_LEN: usize = 40;
 const UDP_HEADER_LEN: usize = 8;
 const VXLAN_HEADER_LEN: usize = 8;
 
-/// What a frame on the underlay is.
+/// The protocol of a frame on the underlay.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FrameKind {
     Esp(Esp),
@@ -23,7 +23,7 @@ pub enum FrameKind {
     Arp,
     Icmp,
     Icmpv6,
-    /// A fragment but the first, or a first one of what is none of the above.
+    /// An IP fragment other than the first. First fragments are classified by their payload.
     Fragment {
         protocol: u8,
     },
@@ -36,10 +36,10 @@ pub struct Esp {
     pub source: IpAddr,
     pub destination: IpAddr,
     pub spi: u32,
-    /// The low 32 bits.
+    /// The low 32 bits of the extended sequence number.
     pub sequence: u32,
     pub iv: [u8; 8],
-    /// Source port of ESP in UDP; `None` is plain ESP.
+    /// The source port of ESP in UDP, or `None` for ESP directly over IP.
     pub udp_source_port: Option<u16>,
 }
 
@@ -56,17 +56,17 @@ impl Esp {
     }
 }
 
-/// A VXLAN packet in clear.
+/// The outer header fields of an unencrypted VXLAN packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Vxlan {
     pub vni: u32,
     pub source_port: u16,
-    /// Offset of the inner frame.
+    /// Byte offset of the inner frame within the outer frame.
     pub inner_offset: usize,
 }
 
 impl FrameKind {
-    /// Takes a frame apart from its Ethernet header on.
+    /// Classifies a frame that starts with its Ethernet header.
     pub fn parse(frame: &[u8]) -> Self {
         match u16_at(frame, 12) {
             Some(0x0806) => Self::Arp,
@@ -134,7 +134,7 @@ impl FrameKind {
         let payload = frame.get(at..)?;
         Some(match protocol {
             50 => Self::Esp(Esp::parse(addresses, payload)?),
-            // SPI 0 is IKE (RFC 3948 section 2.2).
+            // An SPI of 0 marks an IKE message (RFC 3948 section 2.2).
             17 if u16_at(payload, 2)? == ESP_IN_UDP_PORT
                 && u32_at(payload, UDP_HEADER_LEN)? != 0 =>
             {

@@ -1,4 +1,4 @@
-//! What is on the wire: captures of the underlay, taken apart.
+//! Captures and analyzes the traffic on the lab's underlay.
 
 mod capture;
 mod frame;
@@ -19,17 +19,18 @@ use std::{
 
 use anyhow::{Result, ensure};
 
-/// What a capture saw.
+/// The frames of a finished capture.
 #[derive(Debug)]
 pub struct CapturedFrames {
-    /// One after the other.
+    /// The contents of all frames, concatenated.
     bytes: Vec<u8>,
     records: Vec<Record>,
-    /// Devices that were captured.
+    /// Names of the captured devices, indexed by `Record::device`.
     devices: Vec<String>,
-    /// Frames for which the kernel's ring had no room.
+    /// Number of frames that the kernel dropped because the capture ring was full.
     pub missed: u32,
-    /// Frames that did not fit into the capture's memory.
+    /// Number of frames that were discarded, for example because the capture reached its memory
+    /// limit.
     pub discarded: u64,
 }
 
@@ -38,17 +39,17 @@ struct Record {
     start: usize,
     length: usize,
     device: usize,
-    /// Since the capture started.
+    /// Time since the start of the capture.
     at: Duration,
 }
 
-/// A captured frame.
+/// One captured frame, with its device and timestamp.
 #[derive(Debug, Clone, Copy)]
 pub struct Frame<'a> {
-    /// From the Ethernet header on.
+    /// The frame's contents, starting with the Ethernet header.
     pub bytes: &'a [u8],
     pub device: &'a str,
-    /// Since the capture started.
+    /// Time since the start of the capture.
     pub at: Duration,
 }
 
@@ -58,14 +59,14 @@ impl Frame<'_> {
     }
 }
 
-/// Frames and bytes of one protocol.
+/// The number of frames and bytes captured for one protocol.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ProtocolCount {
     pub frames: u64,
     pub bytes: u64,
 }
 
-/// Frames and bytes by protocol.
+/// The number of captured frames and bytes, by protocol name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Summary(pub BTreeMap<String, ProtocolCount>);
 
@@ -78,34 +79,35 @@ impl CapturedFrames {
         })
     }
 
-    /// An error if a frame was missed: then what the capture does not hold proves nothing.
+    /// Fails if the capture missed any frame. An incomplete capture cannot prove that a frame was
+    /// never sent.
     pub fn check_complete(&self) -> Result<&Self> {
         ensure!(
             self.missed == 0 && self.discarded == 0,
-            "the capture missed {} frames and left {} out",
+            "the capture missed {} frames and discarded {}",
             self.missed,
             self.discarded
         );
         Ok(self)
     }
 
-    /// Bytes of the largest frame; 0 if there is none.
+    /// Returns the length of the largest frame in bytes, or 0 if the capture is empty.
     pub fn max_frame_len(&self) -> usize {
         let lengths = self.records.iter().map(|record| record.length);
         lengths.max().unwrap_or(0)
     }
 
-    /// Frames of unencrypted VXLAN of a VNI.
+    /// Counts the unencrypted VXLAN frames with the given VNI.
     pub fn vxlan_count(&self, vni: u32) -> u64 {
         self.count(|kind| matches!(kind, FrameKind::Vxlan(vxlan) if vxlan.vni == vni))
     }
 
-    /// Frames of ESP.
+    /// Counts the ESP frames, including ESP in UDP.
     pub fn esp_count(&self) -> u64 {
         self.count(|kind| matches!(kind, FrameKind::Esp(_)))
     }
 
-    /// Frames of a kind.
+    /// Counts the frames whose kind satisfies `predicate`.
     pub fn count(&self, mut predicate: impl FnMut(&FrameKind) -> bool) -> u64 {
         let count = self
             .frames()
@@ -114,7 +116,7 @@ impl CapturedFrames {
         count as u64
     }
 
-    /// The ESP headers in order.
+    /// Iterates over the headers of all ESP frames in capture order.
     pub fn esp_headers(&self) -> impl Iterator<Item = Esp> {
         self.frames().filter_map(|frame| match frame.kind() {
             FrameKind::Esp(esp) => Some(esp),
@@ -122,12 +124,13 @@ impl CapturedFrames {
         })
     }
 
-    /// ESP headers whose sequence number or IV an earlier one of the same SA has: a nonce used
-    /// twice. An SA is told by source, destination and SPI, as one SPI goes to several peers.
+    /// Returns the ESP headers that reuse a nonce, because an earlier packet of the same SA had the
+    /// same sequence number or IV. An SA is identified by source, destination and SPI, because a
+    /// node uses one SPI for several peers.
     ///
-    /// The nonce of AES-GCM in ESP is salt ‖ IV (RFC 4106 section 4); the salt is part of the key, so
-    /// within an SA the IV decides. The kernel makes the IV out of the sequence number; both are
-    /// checked.
+    /// The AES-GCM nonce in ESP is the salt followed by the IV (RFC 4106 section 4). The salt is
+    /// part of the key, so the IV alone determines the nonce within an SA. The kernel derives the
+    /// IV from the sequence number, and both are checked.
     pub fn repeated_nonces(&self) -> Vec<Esp> {
         let (mut sequences, mut ivs) = (BTreeSet::new(), BTreeSet::new());
         self.esp_headers()
@@ -140,7 +143,7 @@ impl CapturedFrames {
             .collect()
     }
 
-    /// Frames that contain these bytes.
+    /// Counts the frames that contain the bytes of `marker`.
     pub fn count_containing(&self, marker: &[u8]) -> u64 {
         let finder = memchr::memmem::Finder::new(marker);
         let count = self
@@ -160,7 +163,7 @@ impl CapturedFrames {
         summary
     }
 
-    /// Writes a file for tcpdump and Wireshark.
+    /// Writes the frames to a pcap file for tcpdump or Wireshark.
     pub fn save(&self, path: &Path) -> Result<()> {
         pcap::save(path, self.frames())
     }
@@ -190,7 +193,7 @@ impl fmt::Display for Summary {
 mod tests {
     use super::*;
 
-    /// To 192.0.2.2.
+    /// Builds an ESP frame from 192.0.2.1 to 192.0.2.2.
     fn esp(spi: u32, sequence: u32, iv: u64) -> Vec<u8> {
         let mut frame = vec![0; 12];
         frame.extend([0x08, 0x00, 0x45, 0, 0, 56, 0, 0, 0x40, 0, 64, 50, 0, 0]);
@@ -222,7 +225,7 @@ mod tests {
         }
     }
 
-    /// Places in `frames` of those that repeat a nonce.
+    /// Returns the indices of the frames that reuse a nonce.
     fn repeated(frames: &[Vec<u8>]) -> Vec<usize> {
         let repeated = wire(frames).repeated_nonces();
         let repeats = |frame: &Vec<u8>| matches!(FrameKind::parse(frame), FrameKind::Esp(esp) if repeated.contains(&esp));

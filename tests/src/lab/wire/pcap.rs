@@ -1,4 +1,5 @@
-//! The classic capture file format (pcap-savefile(5)), microseconds, Ethernet.
+//! Writes Ethernet frames in the classic pcap file format with microsecond timestamps (see
+//! pcap-savefile(5)).
 
 use std::{
     fs::File,

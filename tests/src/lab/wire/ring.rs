@@ -1,9 +1,9 @@
-//! Frames of a device, copied the moment they pass (`TPACKET_V3`, packet(7) and
+//! Captures frames with a `TPACKET_V3` ring (see packet(7) and
 //! Documentation/networking/packet_mmap.rst).
 //!
-//! The queue of an ordinary packet socket holds references: on a veth wire the receiving node
-//! decrypts in place, in the very pages that wait there to be read, and the capture would show
-//! plaintext that was never on the wire. A ring is filled by copying at once.
+//! An ordinary packet socket queues references to the packet's pages. On a veth link, the receiving
+//! node decrypts those pages in place, so the capture would show plaintext that was never
+//! transmitted. A ring avoids this, because the kernel copies each frame immediately.
 
 use std::{
     io,
@@ -22,44 +22,45 @@ use crate::lab::{
     set_option,
 };
 
-/// A block holds frames of any length, one after the other.
+/// Size of one ring block in bytes. A block holds consecutive frames of variable length.
 const BLOCK_SIZE: usize = 256 << 10;
 const BLOCK_COUNT: usize = 256;
-/// A block that is not full is handed over after this time. With few frames in each, the ring lasts for
-/// this times its blocks: an emulated machine may be busy that long.
+/// Time after which the kernel hands over a block that is not full. With sparse traffic, the ring
+/// overflows after this time multiplied by [`BLOCK_COUNT`], which must exceed the stalls of an
+/// emulated machine.
 pub(super) const BLOCK_RETIRE_TIMEOUT: Duration = Duration::from_millis(60);
-/// Only what the kernel checks the other sizes against.
+/// The nominal frame size, which `TPACKET_V3` only uses to validate the other ring sizes.
 const FRAME_SIZE: usize = 2048;
 
-/// Where the fields of a block lie.
+/// Byte offset of the header within a ring block. The offsets below locate its fields.
 const HEADER_OFFSET: usize = offset_of!(libc::tpacket_block_desc, hdr);
 const STATUS_OFFSET: usize = HEADER_OFFSET + offset_of!(libc::tpacket_hdr_v1, block_status);
 const PACKET_COUNT_OFFSET: usize = HEADER_OFFSET + offset_of!(libc::tpacket_hdr_v1, num_pkts);
 const FIRST_PACKET_OFFSET: usize =
     HEADER_OFFSET + offset_of!(libc::tpacket_hdr_v1, offset_to_first_pkt);
 
-/// Frames that passed a device, in memory shared with the kernel.
+/// A ring of captured frames in memory that is shared with the kernel.
 #[derive(Debug)]
 pub(super) struct Ring {
     socket: OwnedFd,
     memory: MmapRaw,
-    /// The block that is handed over next.
+    /// Index of the next block to read.
     next: usize,
 }
 
-/// A frame as it passed.
+/// A captured frame, borrowed from a ring block.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RingFrame<'a> {
-    /// Since the Unix epoch.
+    /// The capture time, since the Unix epoch.
     pub at: Duration,
     pub bytes: &'a [u8],
-    /// Whether nothing was cut off.
+    /// Whether the frame was captured without truncation.
     pub complete: bool,
 }
 
 impl Ring {
-    /// Takes all frames of a device of a namespace from now on; those that the node itself sends, too,
-    /// unless told to ignore them.
+    /// Starts capturing on `device` in `netns`. Transmitted frames are included unless
+    /// `ignore_outgoing` is set.
     pub fn open(netns: &Netns, device: &str, ignore_outgoing: bool) -> Result<Self> {
         netns
             .enter(|| Self::open_in_current_netns(device, ignore_outgoing))?
@@ -89,7 +90,7 @@ impl Ring {
         let memory = MmapOptions::new()
             .len(BLOCK_SIZE * BLOCK_COUNT)
             .map_raw(&socket)?;
-        // User-mode Linux panics if a process that is forked has it, too.
+        // User-mode Linux panics if a forked child inherits this mapping.
         memory.advise(Advice::DontFork)?;
         bind_packet_socket(&socket, interface_index(device)?)?;
         Ok(Self {
@@ -99,18 +100,20 @@ impl Ring {
         })
     }
 
-    /// Shows the frames of the next block and gives it back; false if the kernel still has it.
+    /// Passes each frame of the next block to `on_frame`, and returns the block to the kernel.
+    /// Returns `false` if the kernel still owns the block.
     pub fn read_block(&mut self, mut on_frame: impl FnMut(RingFrame<'_>)) -> bool {
         let start = self.next * BLOCK_SIZE;
-        // SAFETY: the block lies in the mapping and is aligned to its own size; both sides change
-        // this field by single stores only.
+        // SAFETY: the status field is inside the mapping and aligned, because blocks are. The
+        // kernel and this process only change it with single stores.
         let status = unsafe {
             AtomicU32::from_ptr(self.memory.as_mut_ptr().add(start + STATUS_OFFSET).cast())
         };
         if status.load(Ordering::Acquire) & libc::TP_STATUS_USER == 0 {
             return false;
         }
-        // SAFETY: the block lies in the mapping, and is ours until its status says otherwise.
+        // SAFETY: the block is inside the mapping, and the kernel does not write to it until its
+        // status is reset below.
         let block =
             unsafe { std::slice::from_raw_parts(self.memory.as_ptr().add(start), BLOCK_SIZE) };
         let mut at = read_u32(block, FIRST_PACKET_OFFSET) as usize;
@@ -134,7 +137,7 @@ impl Ring {
         true
     }
 
-    /// Frames for which there was no room.
+    /// Returns the number of frames that the kernel dropped because the ring was full.
     pub fn missed(&self) -> Result<u32> {
         let mut stats = libc::tpacket_stats_v3 {
             tp_packets: 0,
@@ -153,7 +156,7 @@ impl Ring {
             )
         };
         if result < 0 {
-            return Err(io::Error::last_os_error()).context("ask a packet socket what it missed");
+            return Err(io::Error::last_os_error()).context("read the packet socket's statistics");
         }
         Ok(stats.tp_drops)
     }
