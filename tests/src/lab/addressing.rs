@@ -1,4 +1,5 @@
-//! Addresses that tell where they belong: network, node and container can be read off them.
+//! The lab's addressing plan. Each endpoint address encodes the numbers of its network, node and
+//! container.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -19,7 +20,7 @@ impl Family {
         }
     }
 
-    /// The address of a socket that is bound to none.
+    /// Returns the wildcard address of this family.
     pub fn unspecified(self) -> IpAddr {
         match self {
             Self::V4 => Ipv4Addr::UNSPECIFIED.into(),
@@ -34,7 +35,7 @@ impl Family {
     }
 }
 
-/// Prefix lengths of overlay networks.
+/// Returns the prefix length of the lab's overlay subnets in the family of `ip`.
 pub(super) fn prefix_length(ip: IpAddr) -> u8 {
     match ip {
         IpAddr::V4(_) => 16,
@@ -42,7 +43,8 @@ pub(super) fn prefix_length(ip: IpAddr) -> u8 {
     }
 }
 
-/// Where an endpoint is. Numbers from 1, but the network's from 0.
+/// The position of an endpoint in the lab. Networks are numbered from 0, and nodes and containers
+/// from 1.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct EndpointPosition {
     pub network: u8,
@@ -55,7 +57,8 @@ impl EndpointPosition {
         [10, 64 + self.network, self.node, self.container]
     }
 
-    /// `10.64.NODE.CONTAINER/16`, `fd00:0:0:NETWORK::NODE:CONTAINER/64`.
+    /// Returns the endpoint's address: `10.(64+NETWORK).NODE.CONTAINER` or
+    /// `fd00:0:0:NETWORK::NODE:CONTAINER`.
     pub fn ip(self, family: Family) -> IpAddr {
         match family {
             Family::V4 => Ipv4Addr::from(self.ipv4()).into(),
@@ -67,15 +70,15 @@ impl EndpointPosition {
         }
     }
 
-    /// `02:42:` and the IPv4 address, as the agent derives it.
+    /// Returns `02:42` followed by the IPv4 address, which is how the agent derives MAC addresses.
     pub fn mac(self) -> [u8; 6] {
         let [a, b, c, d] = self.ipv4();
         [0x02, 0x42, a, b, c, d]
     }
 }
 
-/// Address of a node's VTEP on a switch (RFC 5737, RFC 3849): `192.0.2.NODE/24`,
-/// `2001:db8::NODE/64`.
+/// Returns a node's VTEP address and prefix length on a switched underlay: `192.0.2.NODE/24`
+/// (RFC 5737) or `2001:db8::NODE/64` (RFC 3849).
 pub(super) fn switched_vtep(family: Family, node: u8) -> (IpAddr, u8) {
     match family {
         Family::V4 => (Ipv4Addr::new(192, 0, 2, node).into(), 24),
@@ -86,7 +89,8 @@ pub(super) fn switched_vtep(family: Family, node: u8) -> (IpAddr, u8) {
     }
 }
 
-/// Address of a node's VTEP behind a router (RFC 2544), and that of its gateway.
+/// Returns a node's VTEP address, gateway and prefix length on a routed underlay. The IPv4
+/// addresses are from the range of RFC 2544.
 pub(super) fn routed_vtep(family: Family, node: u8) -> (IpAddr, IpAddr, u8) {
     match family {
         Family::V4 => {
@@ -100,7 +104,7 @@ pub(super) fn routed_vtep(family: Family, node: u8) -> (IpAddr, IpAddr, u8) {
     }
 }
 
-/// As the `overlay` command and `ip` write it.
+/// Formats a MAC address as the `overlay` and `ip` commands print it.
 pub fn format_mac(mac: [u8; 6]) -> String {
     mac.map(|byte| format!("{byte:02x}")).join(":")
 }

@@ -1,23 +1,25 @@
-//! Removing what a killed process left.
+//! Removes the resources that labs of killed test processes have left behind.
 
 use std::{fs, path::Path};
 
 use super::netns;
 use crate::container_hosts::cgroups::{self, Hierarchy};
 
-/// First part of every name of a lab; the process id follows.
+/// Prefix of the names of all lab resources. The ID of the owning process follows it.
 pub(super) const NAME_PREFIX: &str = "ovlab";
 
-/// Where the nodes' pins are.
+/// The directory that contains the nodes' BPF pin directories.
 pub(super) const PIN_ROOT: &str = "/sys/fs/bpf";
 
-/// What the `overlay` command names the locks of pin directories by: `LOCK_DIR` and `LOCK_PREFIX`, the directory.
+/// The directory in which the `overlay` command creates a lock file for each pin directory. The
+/// file name is [`LOCK_PREFIX`] followed by the pin directory's name.
 const LOCK_DIR: &str = "/run/overlay";
 const LOCK_PREFIX: &str = "bpf-sys-fs-bpf-";
 
-/// Removes processes, namespaces, pins, locks and files of labs whose process is gone.
+/// Removes the processes, namespaces, pins, locks and files of labs whose owning process has
+/// exited.
 pub fn remove_leftovers() {
-    // What runs on hosts holds their namespaces and files.
+    // Kill the processes of simulated hosts first, because they keep namespaces and files in use.
     for hierarchy in Hierarchy::all().unwrap_or_default() {
         for name in leftovers(&hierarchy.mount_point, "") {
             cgroups::destroy(&[hierarchy.mount_point.join(name)]);
@@ -36,19 +38,20 @@ pub fn remove_leftovers() {
     }
 }
 
-/// Removes the lock of a pin directory.
+/// Removes the lock file of a pin directory.
 pub(super) fn remove_lock(pins: &Path) {
     if let Some(name) = pins.file_name().and_then(|name| name.to_str()) {
         let _gone = fs::remove_file(Path::new(LOCK_DIR).join(format!("{LOCK_PREFIX}{name}.lock")));
     }
 }
 
-/// Removes a directory with what is in it.
+/// Removes a directory recursively, ignoring errors.
 pub(super) fn remove_pins(directory: &Path) {
     let _gone = fs::remove_dir_all(directory);
 }
 
-/// Names in a directory that are `prefix` and the name of a lab whose process is gone.
+/// Lists the entries of `directory` whose name is `prefix` followed by the name of a lab whose
+/// process has exited.
 fn leftovers(directory: &Path, prefix: &str) -> Vec<String> {
     let Ok(entries) = fs::read_dir(directory) else {
         return Vec::new();
@@ -63,7 +66,7 @@ fn leftovers(directory: &Path, prefix: &str) -> Vec<String> {
         .collect()
 }
 
-/// The process whose lab this name belongs to.
+/// Extracts the ID of the owning process from the name of a lab resource.
 fn owner_pid(name: &str) -> Option<&str> {
     let (pid, _) = name.strip_prefix(NAME_PREFIX)?.split_once('-')?;
     (!pid.is_empty() && pid.bytes().all(|byte| byte.is_ascii_digit())).then_some(pid)

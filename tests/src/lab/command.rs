@@ -1,4 +1,4 @@
-//! Running other programs with a time limit.
+//! Runs external commands with a time limit.
 
 use std::{
     io::{Read, Write as _},
@@ -12,10 +12,11 @@ use anyhow::{Context as _, Result, bail};
 
 use super::kill::kill;
 
-/// For what only asks or changes the kernel; generous, for emulated machines.
+/// Time limit for commands that only read or change kernel state. It is generous to allow for
+/// emulated machines.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What a program said.
+/// The exit status and captured output of a command.
 #[derive(Debug, Clone)]
 pub struct Output {
     pub status: ExitStatus,
@@ -23,18 +24,20 @@ pub struct Output {
     pub stderr: String,
 }
 
-/// Runs it to its end, whatever its status. It is killed at the limit, which is an error.
+/// Runs a command to completion and returns its output, whatever its exit status. After `timeout`,
+/// kills the command and fails.
 pub fn run(command: &mut Command, timeout: Duration) -> Result<Output> {
     run_with_input(command, None, timeout)
 }
 
-/// As [`run`]; an error unless it succeeded. Returns its standard output.
+/// Like [`run`], but fails unless the command succeeds. Returns its standard output.
 pub fn capture(command: &mut Command, timeout: Duration) -> Result<String> {
     let output = run(command, timeout)?;
     stdout_if_success(command, output)
 }
 
-/// As [`capture`] with a limit of [`DEFAULT_TIMEOUT`] and arguments as one string.
+/// Like [`capture`], with [`DEFAULT_TIMEOUT`] and whitespace-separated arguments. No shell is
+/// involved.
 pub fn shell(program: &str, arguments: &str) -> Result<String> {
     capture(
         Command::new(program).args(arguments.split_whitespace()),
@@ -42,7 +45,7 @@ pub fn shell(program: &str, arguments: &str) -> Result<String> {
     )
 }
 
-/// As [`capture`], with this on its standard input.
+/// Like [`capture`], with [`DEFAULT_TIMEOUT`] and `input` on standard input.
 pub fn capture_with_input(command: &mut Command, input: &str) -> Result<String> {
     let output = run_with_input(command, Some(input), DEFAULT_TIMEOUT)?;
     stdout_if_success(command, output)
@@ -51,7 +54,7 @@ pub fn capture_with_input(command: &mut Command, input: &str) -> Result<String> 
 fn stdout_if_success(command: &Command, output: Output) -> Result<String> {
     if !output.status.success() {
         bail!(
-            "`{}` ended with {}: {}{}",
+            "`{}` exited with {}: {}{}",
             display(command),
             output.status,
             output.stderr.trim(),
@@ -61,7 +64,7 @@ fn stdout_if_success(command: &Command, output: Output) -> Result<String> {
     Ok(output.stdout)
 }
 
-/// As [`run`], with this on its standard input.
+/// Like [`run`], with `input` on standard input.
 pub fn run_with_input(
     command: &mut Command,
     input: Option<&str>,
@@ -76,7 +79,7 @@ pub fn run_with_input(
     running.wait(timeout)
 }
 
-/// A program in the background; dropping it kills it.
+/// A child process whose output is captured in the background. It is killed when dropped.
 #[derive(Debug)]
 pub struct BackgroundProcess {
     child: Child,
@@ -86,7 +89,7 @@ pub struct BackgroundProcess {
 }
 
 impl BackgroundProcess {
-    /// Starts it without input.
+    /// Starts a command with `/dev/null` as its standard input.
     pub fn spawn(command: &mut Command) -> Result<Self> {
         Self::start(command, false)
     }
@@ -109,17 +112,19 @@ impl BackgroundProcess {
         })
     }
 
-    /// Its process id.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// Whether it has not ended.
     pub fn is_running(&mut self) -> Result<bool> {
-        Ok(self.child.try_wait().context("look at a child")?.is_none())
+        Ok(self
+            .child
+            .try_wait()
+            .context("poll a child process")?
+            .is_none())
     }
 
-    /// Waits for its end; kills it at the limit, which is an error.
+    /// Waits for the process to exit. After `timeout`, kills the process and fails.
     pub fn wait(mut self, timeout: Duration) -> Result<Output> {
         let started = Instant::now();
         let status = loop {
@@ -151,7 +156,7 @@ impl BackgroundProcess {
         })
     }
 
-    /// Ends it with SIGKILL, and says what it had said.
+    /// Kills the process with SIGKILL and returns its output so far.
     pub fn kill(mut self) -> Output {
         let status = kill(&mut self.child).unwrap_or(ExitStatus::from_raw(9));
         Output {
@@ -184,7 +189,7 @@ fn join(thread: Option<JoinHandle<String>>) -> String {
         .unwrap_or_default()
 }
 
-/// The command line, for messages.
+/// Formats a command line for error messages.
 pub fn display(command: &Command) -> String {
     std::iter::once(command.get_program())
         .chain(command.get_args())

@@ -1,6 +1,7 @@
-//! What the kernel counts in a network namespace.
+//! Reads the kernel's network counters in a network namespace.
 //!
-//! `/proc/net` is that of the process, which is in another namespace than the thread that reads here.
+//! The counters come from `/proc/thread-self/net`, because `/proc/net` shows the namespace of the
+//! process rather than that of the reading thread.
 
 use std::{collections::BTreeMap, fmt, fs};
 
@@ -8,19 +9,19 @@ use anyhow::{Context as _, Result};
 
 use super::Netns;
 
-/// Values by name: `XfrmInStateSeqError`, `Tcp RetransSegs`, `wire0 rx_dropped`. `softnet_dropped` is of the
-/// whole machine.
+/// Counter values by name, such as `XfrmInStateSeqError`, `Tcp RetransSegs` or `wire0 rx_dropped`.
+/// The `softnet_dropped` counters cover the whole machine.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Counters(BTreeMap<String, u64>);
 
-/// What has these in its name tells of a loss.
+/// Substrings that identify the names of counters that indicate packet loss.
 const LOSS_NAME_PATTERNS: [&str; 9] = [
     "Xfrm", "Retrans", "drop", "Drop", "Discard", "errs", "Errors", "fifo", "Overflow",
 ];
 
 impl Counters {
-    /// Those of a namespace: of XFRM where the kernel has it (Documentation/networking/xfrm_proc.rst), of its
-    /// protocols, its devices, and of the queues of the processors.
+    /// Reads the protocol, device and per-CPU backlog counters in `netns`. Also reads the XFRM
+    /// counters if the kernel has them (Documentation/networking/xfrm_proc.rst).
     pub fn read(netns: &Netns) -> Result<Self> {
         let read = |file: &str| fs::read_to_string(format!("/proc/thread-self/net/{file}"));
         let texts = netns.enter(|| {
@@ -48,7 +49,7 @@ impl Counters {
         value.with_context(|| format!("this kernel does not count {name}"))
     }
 
-    /// What was added since an earlier reading.
+    /// Returns the counters that have increased since `before`, with the amount of the increase.
     pub fn since(&self, before: &Self) -> Self {
         let added = self.0.iter().map(|(name, value)| {
             let earlier = before.0.get(name).copied().unwrap_or(0);
@@ -57,14 +58,15 @@ impl Counters {
         Self(added.filter(|(_, value)| *value > 0).collect())
     }
 
-    /// Those that tell that something was lost, sent again or refused.
+    /// Returns the counters that indicate lost, retransmitted or rejected packets.
     pub fn losses(&self) -> Self {
         let is_loss = |name: &str| LOSS_NAME_PATTERNS.iter().any(|part| name.contains(part));
         let losses = self.0.iter().filter(|(name, _)| is_loss(name));
         Self(losses.map(|(name, value)| (name.clone(), *value)).collect())
     }
 
-    /// XFRM's errors. What nobody wants to send in clear is counted too, and is none.
+    /// Returns the XFRM error counters. `XfrmOutPolBlock` is excluded, because blocking cleartext
+    /// is intended behaviour.
     pub fn xfrm_errors(&self) -> Self {
         let errors = self
             .0
@@ -87,7 +89,7 @@ impl Counters {
         }
     }
 
-    /// A name and a value in each line.
+    /// Parses `xfrm_stat`, which has a name and a value on each line.
     fn add_xfrm(&mut self, text: &str) {
         for (name, value) in text
             .lines()
@@ -97,7 +99,8 @@ impl Counters {
         }
     }
 
-    /// A line of names and one of values for each protocol.
+    /// Parses `snmp` or `netstat`, which have a line of names and a line of values for each
+    /// protocol.
     fn add_protocols(&mut self, text: &str) {
         let lines: Vec<_> = text
             .lines()
@@ -111,7 +114,7 @@ impl Counters {
         }
     }
 
-    /// `dev_seq_printf_stats` (net/core/net-procfs.c).
+    /// Parses `dev`, in the format of `dev_seq_printf_stats` (net/core/net-procfs.c).
     fn add_devices(&mut self, text: &str) {
         const COLUMNS: [&str; 16] = [
             "rx_bytes",
@@ -138,7 +141,8 @@ impl Counters {
         }
     }
 
-    /// `softnet_seq_show` (net/core/net-procfs.c): hexadecimal, packets and drops first.
+    /// Parses `softnet_stat`, in the format of `softnet_seq_show` (net/core/net-procfs.c). The
+    /// values are hexadecimal, and the second column counts drops.
     fn add_softnet(&mut self, text: &str) {
         for (cpu, line) in text.lines().enumerate() {
             if let Some(dropped) = line.split_whitespace().nth(1) {

@@ -1,4 +1,4 @@
-//! A node's data-plane file, as `overlay dataplane apply` reads it; free to be changed by a test.
+//! A node's data-plane file for `overlay dataplane apply`, as structs that a test can modify.
 
 use std::net::IpAddr;
 
@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 
 use super::addressing::format_mac;
 
-/// The desired data plane of a node, without keys.
+/// The desired data plane of a node, excluding its keys.
 #[derive(Debug, Clone)]
 pub struct Desired {
     pub index: u32,
@@ -32,7 +32,7 @@ pub struct Network {
 pub struct Peer {
     pub index: u32,
     pub vtep: IpAddr,
-    /// Beside those in which it hosts endpoints.
+    /// Networks that the peer belongs to, in addition to those in which it has endpoints.
     pub networks: Vec<String>,
     pub transmit: Option<Transmit>,
 }
@@ -48,11 +48,11 @@ pub struct Transmit {
 pub struct Endpoint {
     pub network: String,
     pub name: String,
-    /// Name below `/run/netns`.
+    /// Name of the network namespace under `/run/netns`.
     pub netns: String,
     pub interface: String,
     pub mac: [u8; 6],
-    /// With prefix lengths.
+    /// The endpoint's addresses, each with its prefix length.
     pub addresses: Vec<(IpAddr, u8)>,
 }
 
@@ -65,7 +65,8 @@ pub struct RemoteEndpoint {
 }
 
 impl Desired {
-    /// The file, with keys in the file `keys`.
+    /// Returns the contents of the data-plane file. `keys` is the path of the keys file that it
+    /// refers to.
     pub fn to_json(&self, keys: &str) -> Value {
         let networks: Vec<Value> = self.networks.iter().map(Network::to_json).collect();
         let peers: Vec<Value> = self.peers.iter().map(Peer::to_json).collect();

@@ -1,4 +1,4 @@
-//! Keys of all pairs of nodes, written as the keys files of single nodes.
+//! Generates the SA keys for all pairs of lab nodes, and writes each node's keys file.
 
 use std::{
     collections::BTreeMap,
@@ -12,7 +12,7 @@ use std::{
 use anyhow::{Context as _, Result};
 use overlay_core::secret::KeyMaterial;
 
-/// What a key belongs to: indices are those of nodes in the cluster.
+/// Identifies the SA that a key belongs to. `sender` and `receiver` are node indices.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SaKey {
     pub sender: u32,
@@ -21,21 +21,22 @@ pub struct SaKey {
     pub lane: u8,
 }
 
-/// The keys of a cluster and the epoch of each.
+/// The SA keys of a cluster, each with its epoch.
 #[derive(Debug, Default)]
 pub struct Keyring {
     keys: BTreeMap<SaKey, (u32, KeyMaterial)>,
 }
 
 impl SaKey {
-    /// SPI: sender (20 bits), slot (8), lane (4).
+    /// Returns the SPI, which consists of the sender (20 bits), the slot (8 bits) and the lane (4
+    /// bits).
     pub fn spi(self) -> u32 {
         self.sender << 12 | u32::from(self.slot) << 4 | u32::from(self.lane)
     }
 }
 
 impl Keyring {
-    /// Fresh random keys for every ordered pair.
+    /// Generates a random key in `slot` for each lane of every ordered pair of `nodes`.
     pub fn generate(&mut self, nodes: &[u32], epoch: u32, slot: u8, lanes: u8) -> Result<()> {
         for &sender in nodes {
             for &receiver in nodes.iter().filter(|&&receiver| receiver != sender) {
@@ -53,24 +54,24 @@ impl Keyring {
         Ok(())
     }
 
-    /// The SAs that have a key.
+    /// Iterates over all SAs and their keys.
     pub fn iter(&self) -> impl Iterator<Item = (SaKey, &KeyMaterial)> {
         self.keys
             .iter()
             .map(|(&key, (_, material))| (key, material))
     }
 
-    /// Takes the keys out that this says no to.
+    /// Removes the keys for which `keep` returns false.
     pub fn retain(&mut self, mut keep: impl FnMut(SaKey) -> bool) {
         self.keys.retain(|&key, _| keep(key));
     }
 
-    /// Takes the keys of a slot out.
+    /// Removes all keys in `slot`.
     pub fn remove_slot(&mut self, slot: u8) {
         self.retain(|key| key.slot != slot);
     }
 
-    /// Writes the keys file of one node, mode 0600.
+    /// Writes the keys that `node` sends or receives with to `path`, with mode 0600.
     pub fn write(&self, node: u32, path: &Path) -> Result<()> {
         let own = |key: &SaKey| key.sender == node || key.receiver == node;
         let mut text = zeroizing_text(256 * self.keys.len());
@@ -106,7 +107,7 @@ impl Keyring {
     }
 }
 
-/// Text that holds keys; overwritten when dropped.
+/// A string that contains keys. It is zeroed when dropped.
 pub(super) struct SecretText(pub String);
 
 pub(super) fn zeroizing_text(capacity: usize) -> SecretText {
@@ -121,7 +122,7 @@ impl Drop for SecretText {
     }
 }
 
-/// Appends the 72 hexadecimal digits of a key.
+/// Appends a key to `text` as 72 hexadecimal digits.
 pub(super) fn push_hex(text: &mut String, material: &KeyMaterial) {
     for byte in material.expose() {
         let digit = |value: u8| char::from_digit(value.into(), 16).unwrap_or('0');

@@ -16,7 +16,7 @@ use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 /// A process that has not stopped after this time is killed anyway.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Ends `child` with SIGKILL, unless it has exited, and returns its exit status.
+/// Kills `child` with SIGKILL, unless it has exited, and returns its exit status.
 pub fn kill(child: &mut Child) -> io::Result<ExitStatus> {
     if is_user_mode_linux() && child.try_wait()?.is_none() {
         let _exited = stop(Pid::from_child(child));
@@ -29,7 +29,7 @@ fn is_user_mode_linux() -> bool {
     fs::read_to_string("/proc/sys/kernel/osrelease").is_ok_and(|release| release.contains("-uml"))
 }
 
-/// Returns when all threads of the child have stopped, or when it has exited.
+/// Sends SIGSTOP, and waits until all threads of the child have stopped or the child has exited.
 fn stop(child: Pid) -> io::Result<()> {
     kill_process(child, Signal::STOP)?;
     let options = WaitIdOptions::STOPPED

@@ -1,4 +1,4 @@
-//! A cluster in network namespaces, for tests and for the demo.
+//! A lab of nodes and containers in network namespaces, for the tests and the demo.
 //!
 //! ```no_run
 //! # use overlay_tests::lab::{Lab, NetworkSpec, NodeSpec, Spec};
@@ -12,19 +12,21 @@
 //! let capture = lab.capture()?;
 //! let ping = lab.ping("a", "b", "green")?.run()?;
 //! assert_eq!(ping.lost(), 0);
-//! assert!(capture.stop()?.vxlan(4097) > 0);
+//! assert!(capture.stop()?.vxlan_count(4097) > 0);
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! In the order in which a lab is made: a [`Spec`] says what there is; [`Netns`] are made for it and
-//! wired by an [`Underlay`]; every [`Node`] gets a data-plane file and applies it with the `overlay`
-//! command (`OVERLAY_BIN`, else the newest one in the target directory), every [`StockNode`] is
-//! configured with `ip` and `bridge` alone. [`traffic`] runs between containers while a [`wire`]
-//! capture watches the underlay.
+//! A test uses a lab in these steps:
 //!
-//! Names are unique on the machine and everything is removed when the [`Lab`] is dropped, also in a
-//! panic; what a killed process left is removed by the next lab.
+//! 1. A [`Spec`] describes the networks, nodes and containers.
+//! 2. The lab creates a [`Netns`] for each node and container. An [`Underlay`] connects the nodes.
+//! 3. Each [`Node`] applies a data-plane file with the `overlay` command, which [`overlay_binary`]
+//!    locates. Each [`StockNode`] is configured with only `ip` and `bridge`.
+//! 4. The test sends [`traffic`] between containers, while [`wire`] captures the underlay.
+//!
+//! Resource names are unique on the machine. Dropping the [`Lab`] removes all resources, also
+//! during a panic. The next lab removes the leftovers of a killed process.
 
 mod addressing;
 pub mod checks;
@@ -73,17 +75,18 @@ pub use self::{
 };
 use self::{traffic::Ping, wire::Capture};
 
-/// Name of the device that carries the underlay in every node.
+/// Name of the underlay device in every node.
 pub const WIRE: &str = "wire0";
 
-/// A running cluster.
+/// A set of nodes and containers in network namespaces, connected by an underlay.
 #[derive(Debug)]
 pub struct Lab {
-    // Dropped in this order: endpoints before the nodes that hold their other end.
+    // Fields are dropped in order, so containers are removed before the nodes that hold their veth
+    // peers.
     containers: BTreeMap<String, Container>,
-    /// Nodes of ours, in the order of the spec.
+    /// The nodes that run the overlay's data plane, in the order of the spec.
     pub nodes: Vec<Node>,
-    /// Nodes of the stock kernel, in the order of the spec.
+    /// The nodes that use only standard kernel VXLAN and IPsec, in the order of the spec.
     pub stock: Vec<StockNode>,
     pub underlay: Underlay,
     pub keyring: Keyring,
@@ -91,17 +94,17 @@ pub struct Lab {
     directory: LabDirectory,
 }
 
-/// A network namespace with endpoints.
+/// A container, modelled as a network namespace with endpoints.
 #[derive(Debug)]
 pub struct Container {
     pub netns: Netns,
-    /// Index of its node in the cluster, from 1.
+    /// Index of the node that hosts the container. Nodes are numbered from 1.
     pub node: u32,
-    /// By network name.
+    /// The container's endpoints, by network name.
     attachments: BTreeMap<String, Attachment>,
 }
 
-/// An endpoint of a container.
+/// A container's endpoint in one network.
 #[derive(Debug, Clone)]
 pub struct Attachment {
     pub interface: String,
@@ -109,13 +112,13 @@ pub struct Attachment {
     pub addresses: Vec<IpAddr>,
 }
 
-/// Removed when dropped.
+/// The lab's temporary directory, which is removed when dropped.
 #[derive(Debug)]
 struct LabDirectory(PathBuf);
 
 impl Lab {
-    /// Builds everything but the data planes of our nodes: call [`Lab::apply`], or use
-    /// [`Lab::up`].
+    /// Builds the lab without applying the overlay nodes' data planes. Call [`Lab::apply`]
+    /// afterwards, or use [`Lab::up`].
     pub fn new(spec: Spec) -> Result<Self> {
         cleanup::remove_leftovers();
         let prefix = unique_prefix();
@@ -149,14 +152,14 @@ impl Lab {
         Ok(lab)
     }
 
-    /// Builds everything and applies the data plane of every node.
+    /// Builds the lab and applies the data plane of every node.
     pub fn up(spec: Spec) -> Result<Self> {
         let lab = Self::new(spec)?;
         lab.apply()?;
         Ok(lab)
     }
 
-    /// Applies every node's data plane; an error if one is not as asked for.
+    /// Applies the data plane of every node. Fails if a node does not reach its desired state.
     pub fn apply(&self) -> Result<()> {
         for node in &self.nodes {
             node.apply(&self.keyring)?;
@@ -209,14 +212,14 @@ impl Lab {
         Ok(())
     }
 
-    /// A container by name.
     pub fn container(&self, name: &str) -> Result<&Container> {
         self.containers
             .get(name)
             .with_context(|| format!("the lab has no container {name}"))
     }
 
-    /// A container was attached to a network by others than the lab.
+    /// Records an endpoint that the lab did not create itself, for example one that an agent
+    /// attached.
     pub fn set_attachment(
         &mut self,
         container: &str,
@@ -231,17 +234,17 @@ impl Lab {
         Ok(())
     }
 
-    /// The namespace of a container.
+    /// Returns the network namespace of a container.
     pub fn netns(&self, container: &str) -> Result<&Netns> {
         Ok(&self.container(container)?.netns)
     }
 
-    /// All containers by name.
+    /// Iterates over all containers and their names.
     pub fn all_containers(&self) -> impl Iterator<Item = (&str, &Container)> {
         self.containers.iter().map(|(name, c)| (name.as_str(), c))
     }
 
-    /// What is counted in the namespaces of nodes and containers, by their names.
+    /// Reads the kernel counters of every node and container, keyed by name.
     pub fn counters(&self) -> Result<BTreeMap<String, Counters>> {
         let nodes = self.nodes.iter().map(|node| {
             let name = format!("node-{}", node.index);
@@ -253,7 +256,7 @@ impl Lab {
         nodes.chain(containers).collect()
     }
 
-    /// The first address of a container in a network: IPv4 where the network has it.
+    /// Returns a container's first address in a network, which is the IPv4 address if there is one.
     pub fn ip(&self, container: &str, network: &str) -> Result<IpAddr> {
         self.container(container)?
             .attachment(network)?
@@ -263,7 +266,7 @@ impl Lab {
             .with_context(|| format!("{container} has no address in {network}"))
     }
 
-    /// The address of this family of a container in a network.
+    /// Returns a container's address of the given family in a network.
     pub fn ip_for_family(&self, container: &str, network: &str, family: Family) -> Result<IpAddr> {
         self.container(container)?
             .attachment(network)?
@@ -274,12 +277,13 @@ impl Lab {
             .with_context(|| format!("{container} has no {family:?} address in {network}"))
     }
 
-    /// A ping from a container to another's first address in the network.
+    /// Prepares a ping from container `from` to the first address of container `to` in `network`.
     pub fn ping(&self, from: &str, to: &str, network: &str) -> Result<Ping<'_>> {
         Ok(Ping::new(self.netns(from)?, self.ip(to, network)?))
     }
 
-    /// Waits until a container reaches another, whose neighbours nobody has resolved yet.
+    /// Waits until container `from` can ping container `to`. The first pings may be lost to
+    /// neighbour resolution.
     pub fn wait_for_ping(&self, from: &str, to: &str, network: &str) -> Result<()> {
         eventually(Duration::from_secs(30), || {
             self.ping(from, to, network)?.count(1).expect_no_loss()
@@ -287,28 +291,30 @@ impl Lab {
         .map(drop)
     }
 
-    /// Captures what every node sends on the wire, each frame once.
+    /// Starts capturing the frames that the nodes send on the underlay. Each frame is captured
+    /// once.
     pub fn capture(&self) -> Result<Capture> {
         self.underlay.capture()
     }
 
-    /// The node of ours with this index in the cluster, from 1.
+    /// Returns the overlay node with this index. Nodes are numbered from 1.
     pub fn node(&self, index: u32) -> Result<&Node> {
         self.nodes
             .iter()
             .find(|node| node.index == index)
-            .with_context(|| format!("node {index} is none of ours"))
+            .with_context(|| format!("node {index} is not an overlay node"))
     }
 
-    /// As [`Lab::node`], to change its desired data plane.
+    /// Like [`Lab::node`], but allows changing the node's desired data plane.
     pub fn node_mut(&mut self, index: u32) -> Result<&mut Node> {
         self.nodes
             .iter_mut()
             .find(|node| node.index == index)
-            .with_context(|| format!("node {index} is none of ours"))
+            .with_context(|| format!("node {index} is not an overlay node"))
     }
 
-    /// First part of a rotation: every node can receive, and could send, in the new slot.
+    /// Performs the first step of a key rotation: installs the SAs of the new slot on every node,
+    /// without sending in it yet.
     pub fn stage(&mut self, epoch: u32, slot: u8) -> Result<()> {
         let indices: Vec<u32> = (1..).take(self.spec.nodes.len()).collect();
         self.keyring
@@ -319,7 +325,7 @@ impl Lab {
         self.apply()
     }
 
-    /// Second part: every node sends in the new slot.
+    /// Performs the second step of a key rotation: switches every node to sending in the new slot.
     pub fn activate(&mut self, epoch: u32, slot: u8) -> Result<()> {
         let lanes = self.spec.lanes;
         for node in &mut self.nodes {
@@ -333,7 +339,7 @@ impl Lab {
         self.apply()
     }
 
-    /// Last part: the SAs of the old slot go.
+    /// Performs the last step of a key rotation: removes the SAs of the old slot.
     pub fn retire(&mut self, slot: u8) -> Result<()> {
         for node in &mut self.stock {
             node.retire(&self.keyring, slot)?;
@@ -342,21 +348,21 @@ impl Lab {
         self.apply()
     }
 
-    /// A directory for files of the test; it goes with the lab.
+    /// Returns a temporary directory for the test's files, which is removed with the lab.
     pub fn directory(&self) -> &Path {
         &self.directory.0
     }
 }
 
 impl Container {
-    /// Its endpoint in a network.
+    /// Returns the container's endpoint in `network`.
     pub fn attachment(&self, network: &str) -> Result<&Attachment> {
         self.attachments
             .get(network)
             .with_context(|| format!("{} is not in network {network}", self.netns.name()))
     }
 
-    /// Names of the networks, and the endpoints in them.
+    /// Iterates over the container's endpoints and the names of their networks.
     pub fn attachments(&self) -> impl Iterator<Item = (&str, &Attachment)> {
         self.attachments.iter().map(|(name, a)| (name.as_str(), a))
     }
@@ -368,21 +374,25 @@ impl Drop for LabDirectory {
     }
 }
 
-/// No two labs of any processes share it. The process id lets [`cleanup`] find whose owner is gone.
+/// Returns a name prefix that is unique among the labs of all processes. It contains the process
+/// ID, so that [`cleanup`] can find labs whose process has exited.
 pub(crate) fn unique_prefix() -> String {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let number = NEXT.fetch_add(1, Ordering::Relaxed);
     format!("{}{}-{number}", cleanup::NAME_PREFIX, std::process::id())
 }
 
-/// Whether this is the VM that `cargo xtask` boots: mostly emulated, and nobody else's machine.
+/// Returns whether this process runs in the VM that `cargo xtask` boots. That VM is usually
+/// emulated, and is used only for tests.
 pub fn in_test_vm() -> Result<bool> {
     let name = fs::read_to_string("/proc/sys/kernel/hostname").context("read the host's name")?;
     Ok(name.trim() == "overlay-vm")
 }
 
-/// Tries until it holds, at most this long; the last error otherwise. Takes no more than half of the time, which what it
-/// waits for may need.
+/// Retries `attempt` until it succeeds. After `timeout`, fails with the last error.
+///
+/// Each pause is at least as long as the preceding attempt, which leaves half of the CPU time to
+/// the processes being waited for.
 pub fn eventually<T>(timeout: Duration, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
     let deadline = std::time::Instant::now() + timeout;
     loop {

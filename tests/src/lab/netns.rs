@@ -1,4 +1,4 @@
-//! A network namespace under `/run/netns`, removed when dropped.
+//! Creates named network namespaces, and runs commands and closures inside them.
 
 use std::{
     collections::BTreeSet,
@@ -17,14 +17,13 @@ use super::{
     command::{self, DEFAULT_TIMEOUT},
 };
 
-/// A named network namespace with `lo` up.
+/// A named network namespace with `lo` up. It is removed when dropped.
 #[derive(Debug)]
 pub struct Netns {
     name: String,
 }
 
 impl Netns {
-    /// Makes one of this name.
     pub fn new(name: &str) -> Result<Self> {
         command::shell("ip", &format!("netns add {name}"))?;
         let netns = Self {
@@ -38,12 +37,13 @@ impl Netns {
         &self.name
     }
 
-    /// Its file.
+    /// Returns the path of the namespace's file under `/run/netns`.
     pub fn path(&self) -> PathBuf {
         Path::new("/run/netns").join(&self.name)
     }
 
-    /// A program to be run in it. `ip netns exec` would hide the BPF file system.
+    /// Returns a command that runs `program` in the namespace. Uses `nsenter`, because
+    /// `ip netns exec` would hide the BPF file system.
     pub fn command(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
         let mut command = Command::new("nsenter");
         command
@@ -52,7 +52,8 @@ impl Netns {
         command
     }
 
-    /// Runs a program with arguments as one string; its standard output.
+    /// Runs `program` in the namespace with whitespace-separated arguments, and returns its
+    /// standard output.
     pub fn run(&self, program: &str, arguments: &str) -> Result<String> {
         command::capture(
             self.command(program).args(arguments.split_whitespace()),
@@ -60,12 +61,13 @@ impl Netns {
         )
     }
 
-    /// `ip` with arguments as one string; its standard output.
+    /// Runs `ip` in the namespace with whitespace-separated arguments, and returns its standard
+    /// output.
     pub fn ip(&self, arguments: &str) -> Result<String> {
         command::shell("ip", &format!("-n {} {arguments}", self.name))
     }
 
-    /// Writes a sysctl, named as below `/proc/sys`.
+    /// Writes a sysctl in the namespace. `path` is relative to `/proc/sys`.
     pub fn set_sysctl(&self, path: &str, value: &str) -> Result<()> {
         let path = Path::new("/proc/sys").join(path);
         self.enter(|| {
@@ -73,7 +75,7 @@ impl Netns {
         })?
     }
 
-    /// Reads a sysctl.
+    /// Reads a sysctl in the namespace. `path` is relative to `/proc/sys`.
     pub fn sysctl(&self, path: &str) -> Result<String> {
         let path = Path::new("/proc/sys").join(path);
         self.enter(|| {
@@ -83,7 +85,8 @@ impl Netns {
         })?
     }
 
-    /// What the kernel of a node holds that an agent could have changed.
+    /// Returns, as lines of text, all kernel state in a node's namespace that an agent could have
+    /// changed.
     pub fn snapshot_state(&self) -> Result<BTreeSet<String>> {
         let mut lines = BTreeSet::new();
         let mut add = |kind: &str, text: String| {
@@ -114,7 +117,8 @@ impl Netns {
         Ok(lines)
     }
 
-    /// Does something inside, on a thread of its own; threads that it starts stay inside.
+    /// Runs `work` on a new thread inside the namespace. Threads that `work` spawns inherit the
+    /// namespace.
     pub fn enter<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Result<T> {
         let file = self.open()?;
         thread::scope(|scope| {
@@ -125,7 +129,7 @@ impl Netns {
         })
     }
 
-    /// As [`Netns::enter`], on a runtime of its own.
+    /// Like [`Netns::enter`], but runs async work on a new Tokio runtime.
     pub fn block_on<T: Send>(&self, work: impl AsyncFnOnce() -> Result<T> + Send) -> Result<T> {
         self.enter(|| {
             tokio::runtime::Builder::new_current_thread()
@@ -135,7 +139,7 @@ impl Netns {
         })?
     }
 
-    /// As [`Netns::enter`], in the background.
+    /// Like [`Netns::enter`], but returns a join handle instead of waiting.
     pub fn spawn<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -161,7 +165,7 @@ impl Drop for Netns {
     }
 }
 
-/// Removes one by name; it may be gone.
+/// Deletes the namespace called `name`, if it exists.
 pub(super) fn remove(name: &str) {
     let _gone = command::shell("ip", &format!("netns del {name}"));
 }

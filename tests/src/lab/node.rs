@@ -1,4 +1,4 @@
-//! A node of ours: a namespace in which the `overlay` command keeps the data plane.
+//! A lab node whose data plane is managed by the `overlay dataplane` commands, without an agent.
 
 use std::{
     fs,
@@ -20,34 +20,35 @@ use super::{
     Watcher, addressing::prefix_length, cleanup, command,
 };
 
-/// How long the `overlay` command may take, on an emulated machine that has other work.
+/// Time limit for the `overlay` command, long enough for a busy emulated machine.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(240);
 
-/// A namespace with VTEPs and our data plane.
+/// A network namespace with VTEP addresses that runs the overlay's data plane.
 #[derive(Debug)]
 pub struct Node {
-    /// In the cluster, from 1.
+    /// The node's index in the cluster, starting at 1.
     pub index: u32,
     pub netns: Netns,
-    /// What the next [`Node::apply`] applies.
+    /// The data plane that the next [`Node::apply`] installs.
     pub desired: Desired,
-    /// Its `overlay` command.
+    /// Path of the `overlay` binary that the node uses.
     pub release: PathBuf,
     directory: PathBuf,
     pins: PathBuf,
 }
 
-/// What `overlay dataplane apply` said.
+/// The exit status and output of `overlay dataplane apply`.
 #[derive(Debug, Clone)]
 pub struct ApplyOutput {
-    /// 0: as asked for; 1: something stays closed; 2: the input makes no sense.
+    /// The exit status: 0 on success, 1 if a network or peer stays closed, and 2 if the input is
+    /// invalid.
     pub status: i32,
     pub stdout: String,
     pub stderr: String,
 }
 
 impl ApplyOutput {
-    /// The number of changes it reports.
+    /// Returns the number of changes that the command reported.
     pub fn changes(&self) -> Result<usize> {
         self.stdout
             .lines()
@@ -74,12 +75,12 @@ impl Node {
         })
     }
 
-    /// Directory of its pins.
+    /// Returns the node's BPF pin directory.
     pub fn pins(&self) -> &Path {
         &self.pins
     }
 
-    /// A pinned map.
+    /// Returns the path at which the BPF map `name` is pinned.
     pub fn map_path(&self, name: &str) -> PathBuf {
         self.pins
             .join(format!("v{}", overlay_ebpf::abi::ABI_VERSION))
@@ -87,7 +88,7 @@ impl Node {
             .join(name)
     }
 
-    /// Those of its `overlay` command.
+    /// Returns the pin, state and run directories that the node's `overlay` command uses.
     pub fn directories(&self) -> Directories {
         Directories {
             pins: self.pins.clone(),
@@ -96,7 +97,7 @@ impl Node {
         }
     }
 
-    /// What is desired, as a reconciler takes it.
+    /// Converts the desired data plane and its keys into the form that a reconciler accepts.
     pub fn data_plane(&self, keyring: &Keyring) -> Result<DataPlane> {
         let path = self.directory.join("keys.toml");
         keyring.write(self.index, &path)?;
@@ -105,7 +106,7 @@ impl Node {
         Ok(File::parse(&file, Format::Json)?.to_data_plane(&keys)?)
     }
 
-    /// The `overlay` command for this node, to be given a verb.
+    /// Returns an `overlay` command for this node, to which the caller adds a subcommand.
     pub fn overlay(&self) -> Result<Command> {
         let mut command = self.netns.command(&self.release);
         command.arg("--pin-dir").arg(&self.pins);
@@ -114,12 +115,12 @@ impl Node {
         Ok(command)
     }
 
-    /// Applies what is desired, with these keys; an error if it is not as asked for.
+    /// Applies the desired data plane with `keys`. Fails unless the command exits with status 0.
     pub fn apply(&self, keys: &Keyring) -> Result<ApplyOutput> {
         let applied = self.try_apply(keys)?;
         ensure!(
             applied.status == 0,
-            "node {}: apply ended with {}: {}{}",
+            "node {}: apply exited with {}: {}{}",
             self.index,
             applied.status,
             applied.stderr,
@@ -128,7 +129,7 @@ impl Node {
         Ok(applied)
     }
 
-    /// Applies what is desired, with these keys.
+    /// Like [`Self::apply`], but returns the output whatever the exit status.
     pub fn try_apply(&self, keys: &Keyring) -> Result<ApplyOutput> {
         let output = command::run(&mut self.apply_command(keys)?, COMMAND_TIMEOUT)?;
         Ok(ApplyOutput {
@@ -138,12 +139,13 @@ impl Node {
         })
     }
 
-    /// Writes the files; the command that applies them.
+    /// Writes the data-plane and keys files, and returns the command that applies them.
     pub fn apply_command(&self, keys: &Keyring) -> Result<Command> {
         self.file_command("apply", keys)
     }
 
-    /// Writes the files, and keeps the data plane by them in the background.
+    /// Writes the data-plane and keys files, and starts `overlay dataplane watch` on them in the
+    /// background.
     pub fn watch(&self, keys: &Keyring) -> Result<Watcher> {
         Watcher::start(&mut self.file_command("watch", keys)?, "watching ")
     }
@@ -158,20 +160,24 @@ impl Node {
         Ok(command)
     }
 
-    /// What `overlay dataplane show` shows.
+    /// Returns the JSON output of `overlay dataplane show`.
     pub fn show(&self) -> Result<Value> {
         let mut command = self.overlay()?;
         command.args(["dataplane", "show", "--format", "json"]);
         let output = command::run(&mut command, COMMAND_TIMEOUT)?;
-        // Status 1 says that there are differences, which are part of the output.
+        // Exit status 1 means that the command found differences, which its output lists.
         if !matches!(output.status.code(), Some(0 | 1)) {
-            bail!("show ended with {}: {}", output.status, output.stderr);
+            bail!("show exited with {}: {}", output.status, output.stderr);
         }
-        serde_json::from_str(&output.stdout)
-            .with_context(|| format!("read what show says: {}{}", output.stdout, output.stderr))
+        serde_json::from_str(&output.stdout).with_context(|| {
+            format!(
+                "parse the output of show: {}{}",
+                output.stdout, output.stderr
+            )
+        })
     }
 
-    /// Drops of a reason in all directions, in packets.
+    /// Returns the number of packets dropped for `reason`, summed over all directions.
     pub fn drops(&self, reason: &str) -> Result<u64> {
         let state = self.show()?;
         Ok(state["drops"]
@@ -183,7 +189,7 @@ impl Node {
             .sum())
     }
 
-    /// Reasons and packets of all that was dropped, for messages.
+    /// Returns the node's drop counters as text, for failure messages.
     pub fn drop_summary(&self) -> String {
         match self.show() {
             Ok(state) => format!("drops of node {}: {}", self.index, state["drops"]),
@@ -191,7 +197,7 @@ impl Node {
         }
     }
 
-    /// Removes the data plane; what the command said.
+    /// Removes the data plane with `overlay dataplane clear`, and returns the command's output.
     pub fn clear(&self) -> Result<String> {
         let mut command = self.overlay()?;
         command.args(["dataplane", "clear", "--yes"]);
@@ -206,7 +212,8 @@ impl Drop for Node {
     }
 }
 
-/// `OVERLAY_BIN`, else the newest `overlay` that cargo built beside this program.
+/// Returns the path in `OVERLAY_BIN` if it is set, and otherwise the newest `overlay` binary in
+/// Cargo's target directory.
 pub fn overlay_binary() -> Result<PathBuf> {
     if let Some(path) = std::env::var_os("OVERLAY_BIN") {
         return Ok(path.into());
@@ -225,7 +232,7 @@ pub fn overlay_binary() -> Result<PathBuf> {
         .context("there is no `overlay` program: run `cargo xtask build`, or set OVERLAY_BIN")
 }
 
-/// The data plane of a node that follows from the spec.
+/// Derives a node's desired data plane from the lab's spec.
 fn desired_from_spec(lab: &Lab, index: u32) -> Result<Desired> {
     let spec = &lab.spec;
     let vteps = |index: u32| -> Result<Vec<_>> {
@@ -237,7 +244,8 @@ fn desired_from_spec(lab: &Lab, index: u32) -> Result<Desired> {
     let own = vteps(index)?;
     let mut peers = Vec::new();
     for other in (1..).take(spec.nodes.len()).filter(|&other| other != index) {
-        // The first family that both have; without one they cannot be peers.
+        // Use the first address family that both nodes have. Nodes without a common family cannot
+        // be peers.
         let peer_vteps = vteps(other)?;
         let common = peer_vteps.into_iter().find(|vtep| {
             own.iter()

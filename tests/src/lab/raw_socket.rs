@@ -1,4 +1,4 @@
-//! Frames as they are, on one device (packet(7)).
+//! Sends and receives raw Ethernet frames on one device through a packet socket (see packet(7)).
 
 use std::{
     io,
@@ -12,22 +12,22 @@ use anyhow::{Context as _, Result};
 
 use super::Netns;
 
-/// include/uapi/linux/if_packet.h
+/// The socket option that skips outgoing frames, from include/uapi/linux/if_packet.h.
 pub(super) const PACKET_IGNORE_OUTGOING: libc::c_int = 23;
 
-/// Large enough for a frame of a GSO packet.
+/// Size of the receive buffer, which is large enough for an unsegmented GSO packet.
 const MAX_FRAME_SIZE: usize = 256 * 1024;
 
 /// A packet socket bound to a device.
 #[derive(Debug)]
 pub struct RawSocket {
-    // A `UdpSocket` only for its receive, send and time-out calls, which suit any socket.
+    // `UdpSocket` is used only for its send, receive and timeout methods, which work on any socket.
     socket: UdpSocket,
     vnet: bool,
 }
 
-/// What stands before a frame on a socket with `PACKET_VNET_HDR`: `struct virtio_net_hdr` of
-/// include/uapi/linux/virtio_net.h, in the machine's byte order.
+/// The header that precedes each frame on a socket with `PACKET_VNET_HDR`. It is
+/// `struct virtio_net_hdr` from include/uapi/linux/virtio_net.h, in native byte order.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct VnetHeader {
     pub flags: u8,
@@ -62,18 +62,18 @@ impl VnetHeader {
 }
 
 impl RawSocket {
-    /// Opens one for all protocols on a device of a namespace. It also receives what others send
-    /// on the device.
+    /// Opens a packet socket for all protocols on `device` in `netns`. The socket also receives the
+    /// frames that other senders transmit on the device.
     pub fn open(netns: &Netns, device: &str) -> Result<Self> {
         Self::with_options(netns, device, false, false)
     }
 
-    /// As [`RawSocket::open`], to send with [`RawSocket::send_with_header`].
+    /// Like [`RawSocket::open`], but enables [`RawSocket::send_with_header`].
     pub fn open_vnet(netns: &Netns, device: &str) -> Result<Self> {
         Self::with_options(netns, device, false, true)
     }
 
-    /// As [`RawSocket::open`], but receives only what arrives.
+    /// Like [`RawSocket::open`], but receives only incoming frames.
     pub fn open_receiver(netns: &Netns, device: &str) -> Result<Self> {
         Self::with_options(netns, device, true, false)
     }
@@ -98,12 +98,12 @@ impl RawSocket {
             .with_context(|| format!("open a packet socket on {device} in {}", netns.name()))
     }
 
-    /// Marks every packet that it sends.
+    /// Sets `SO_MARK`, which marks every packet that the socket sends.
     pub fn set_mark(&self, mark: u32) -> Result<()> {
         set_mark(&self.socket, mark).context("mark a packet socket")
     }
 
-    /// Sends a frame from its Ethernet header on.
+    /// Sends a frame that starts with its Ethernet header.
     pub fn send(&self, frame: &[u8]) -> Result<()> {
         if self.vnet {
             return self.send_with_header(VnetHeader::default(), frame);
@@ -114,7 +114,7 @@ impl RawSocket {
             .context("send on a packet socket")
     }
 
-    /// Sends a frame with offloads asked for.
+    /// Sends a frame with the checksum and segmentation offloads that `header` requests.
     pub fn send_with_header(&self, header: VnetHeader, frame: &[u8]) -> Result<()> {
         let bytes = [&header.bytes(), frame].concat();
         self.socket
@@ -123,15 +123,15 @@ impl RawSocket {
             .context("send on a packet socket with a vnet header")
     }
 
-    /// The next frame, or none within 50 ms. It stands in the buffer, which grows to any frame's size
-    /// once.
+    /// Receives the next frame into `buffer`, or returns `None` after 50 ms. The first call grows
+    /// `buffer` to the maximum frame size.
     pub fn receive<'a>(&self, buffer: &'a mut Vec<u8>) -> Result<Option<&'a [u8]>> {
         if buffer.len() < MAX_FRAME_SIZE {
             *buffer = vec![0; MAX_FRAME_SIZE];
         }
         match self.socket.recv(buffer) {
             Ok(length) => Ok(Some(&buffer[..length])),
-            // ENETDOWN: the device went down; it may come back.
+            // `ENETDOWN` is not fatal, because the device may come up again.
             Err(error)
                 if matches!(
                     error.kind(),
@@ -147,7 +147,7 @@ impl RawSocket {
         }
     }
 
-    /// The first frame that this says yes to, within the limit.
+    /// Returns the first frame that satisfies `predicate`, or `None` after `timeout`.
     pub fn wait_for(
         &self,
         timeout: Duration,
@@ -166,18 +166,18 @@ impl RawSocket {
     }
 }
 
-/// A packet socket that receives nothing yet, because protocol 0 is none.
+/// Opens a packet socket with protocol 0, which receives nothing until it is bound.
 pub(crate) fn packet_socket() -> io::Result<OwnedFd> {
-    // SAFETY: takes no pointers.
+    // SAFETY: `socket` takes no pointers.
     let fd = unsafe { libc::socket(libc::AF_PACKET, libc::SOCK_RAW | libc::SOCK_CLOEXEC, 0) };
     if fd < 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: `fd` was just opened and nobody else owns it.
+    // SAFETY: `fd` was just opened and has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
-/// Lets it receive all protocols on the device with this index in its namespace.
+/// Binds a packet socket to all protocols on the device with the ifindex `index`.
 pub(crate) fn bind_packet_socket(socket: &OwnedFd, index: u32) -> io::Result<()> {
     let address = libc::sockaddr_ll {
         sll_family: libc::AF_PACKET as u16,
@@ -202,8 +202,8 @@ pub(crate) fn bind_packet_socket(socket: &OwnedFd, index: u32) -> io::Result<()>
     Ok(())
 }
 
-/// The index of a device of this thread's namespace. Not `/sys/class/net`, which belongs to the
-/// namespace in which it was mounted.
+/// Returns the ifindex of a device in the calling thread's network namespace. `/sys/class/net`
+/// cannot be used, because it shows the namespace in which sysfs was mounted.
 pub(super) fn interface_index(device: &str) -> io::Result<u32> {
     let name = std::ffi::CString::new(device)?;
     // SAFETY: `name` is a C string that outlives the call.
@@ -214,19 +214,20 @@ pub(super) fn interface_index(device: &str) -> io::Result<u32> {
     Ok(index)
 }
 
-/// Marks every packet that a socket sends (`SO_MARK`).
+/// Sets `SO_MARK`, which marks every packet that the socket sends.
 pub(crate) fn set_mark(socket: &impl AsRawFd, mark: u32) -> io::Result<()> {
     set_option(socket, libc::SOL_SOCKET, libc::SO_MARK, mark)
 }
 
-/// Sets an option whose value is an int or a structure of C.
+/// Sets a socket option whose value is a C integer or struct.
 pub(crate) fn set_option<T: Copy>(
     socket: &impl AsRawFd,
     level: libc::c_int,
     name: libc::c_int,
     value: T,
 ) -> io::Result<()> {
-    // SAFETY: the option value is a `T` of the length given, and the kernel reads no more of it.
+    // SAFETY: the pointer refers to a `T` of the given length, and the kernel reads no more than
+    // that.
     let result = unsafe {
         libc::setsockopt(
             socket.as_raw_fd(),

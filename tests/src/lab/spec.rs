@@ -1,40 +1,40 @@
-//! What a lab is made of.
+//! Builders that describe the topology, networks, nodes and containers of a lab.
 
 use serde_json::{Map, Value};
 
 use super::addressing::Family;
 
-/// A cluster to build.
+/// The description of a lab to build.
 #[derive(Debug, Clone)]
 pub struct Spec {
     pub topology: Topology,
-    /// Largest IP packet on the wire, bytes.
+    /// MTU of the underlay, in bytes.
     pub mtu: u32,
     pub networks: Vec<NetworkSpec>,
-    /// Their indices in the cluster are their places here, from 1.
+    /// The nodes. A node's index in the cluster is its position in this list, starting at 1.
     pub nodes: Vec<NodeSpec>,
-    /// SAs per direction of a pair.
+    /// Number of SAs per pair of nodes and direction.
     pub lanes: u8,
-    /// `[settings]` of every node.
+    /// The `[settings]` table of every node's data-plane file.
     pub settings: Map<String, Value>,
-    /// Segmentation and checksum offloads of the wire: off makes every captured frame what a real
-    /// wire would carry.
+    /// Whether the underlay devices use segmentation and checksum offloads. Without offloads,
+    /// captured frames are exactly what a physical link would carry.
     pub offloads: bool,
 }
 
-/// How the nodes are connected.
+/// The way in which the underlay connects the nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Topology {
-    /// One switch: VTEPs are neighbours.
+    /// All nodes are on one switch, in the same subnet.
     Switch,
-    /// One router: every node in a subnet of its own behind a gateway.
+    /// Each node is in its own subnet, and one router connects the subnets.
     Router,
-    /// Nodes 1 and 2 at the ends of one cable, with nothing between them: nothing can be captured
-    /// there either.
+    /// Nodes 1 and 2 are linked directly by a veth pair. The lab cannot capture traffic on this
+    /// link.
     Cable,
 }
 
-/// An overlay network.
+/// The description of an overlay network in a lab.
 #[derive(Debug, Clone)]
 pub struct NetworkSpec {
     pub name: String,
@@ -42,30 +42,33 @@ pub struct NetworkSpec {
     pub encrypted: bool,
     pub replicate: bool,
     pub mtu: Option<u32>,
-    /// Families of the addresses inside.
+    /// Whether endpoints get IPv4 addresses.
     pub ipv4: bool,
     pub ipv6: bool,
 }
 
-/// A node.
+/// The description of a lab node.
 #[derive(Debug, Clone)]
 pub struct NodeSpec {
-    /// Families of its VTEPs.
+    /// Whether the node has an IPv4 VTEP.
     pub ipv4: bool,
     pub ipv6: bool,
-    /// Made of the stock kernel's bridge, vxlan and `ip xfrm` alone.
+    /// Whether the node uses only the kernel's bridge, VXLAN device and `ip xfrm` instead of the
+    /// overlay's data plane.
     pub stock: bool,
-    /// Its cable to the switch or router is that between the two virtio NICs of a guest in QEMU.
+    /// Whether the node connects to the switch or router through the two linked virtio NICs of a
+    /// QEMU guest instead of a veth pair.
     pub virtio: bool,
     pub containers: Vec<ContainerSpec>,
 }
 
-/// A container.
+/// The description of a container on a lab node.
 #[derive(Debug, Clone)]
 pub struct ContainerSpec {
-    /// Unique in the lab.
+    /// The container's name, which must be unique in the lab.
     pub name: String,
-    /// Names of the networks; the first is `eth0`, the next `eth1`.
+    /// Names of the networks to attach to. The first gets the interface `eth0`, the second `eth1`,
+    /// and so on.
     pub networks: Vec<String>,
 }
 
@@ -76,10 +79,10 @@ impl Default for Spec {
 }
 
 impl Spec {
-    /// A switch with an MTU of 1500 and nothing on it, one lane, XDP off.
+    /// Returns a spec with an empty switch, an MTU of 1500, one lane and XDP off.
     pub fn new() -> Self {
         let mut settings = Map::new();
-        // Every drop is an event, so that a failing test can be explained.
+        // Emit an event for every drop, which helps to diagnose failing tests.
         settings.insert("event_sample".into(), 1.into());
         Self {
             topology: Topology::Switch,
@@ -127,7 +130,7 @@ impl Spec {
         self
     }
 
-    /// A line of `[settings]` on every node.
+    /// Sets a value in the `[settings]` table of every node.
     pub fn setting(mut self, name: &str, value: impl Into<Value>) -> Self {
         self.settings.insert(name.to_owned(), value.into());
         self
@@ -135,7 +138,7 @@ impl Spec {
 }
 
 impl NetworkSpec {
-    /// Dual-stack, without replication.
+    /// Returns an unencrypted dual-stack network without broadcast and multicast replication.
     pub fn plain(name: &str, vni: u32) -> Self {
         Self {
             name: name.to_owned(),
@@ -183,7 +186,7 @@ impl Default for NodeSpec {
 }
 
 impl NodeSpec {
-    /// A node of ours with an IPv4 VTEP.
+    /// Returns a node with an IPv4 VTEP that runs the overlay's data plane.
     pub fn new() -> Self {
         Self {
             ipv4: true,
@@ -194,7 +197,7 @@ impl NodeSpec {
         }
     }
 
-    /// A node of the stock kernel with an IPv4 VTEP.
+    /// Returns a node with an IPv4 VTEP that uses only standard kernel VXLAN and IPsec.
     pub fn stock() -> Self {
         Self {
             stock: true,
@@ -202,21 +205,21 @@ impl NodeSpec {
         }
     }
 
-    /// With an IPv6 VTEP instead.
+    /// Gives the node an IPv6 VTEP instead of an IPv4 VTEP.
     pub fn v6(mut self) -> Self {
         self.ipv4 = false;
         self.ipv6 = true;
         self
     }
 
-    /// With VTEPs of both families.
+    /// Gives the node both an IPv4 and an IPv6 VTEP.
     pub fn dual(mut self) -> Self {
         self.ipv4 = true;
         self.ipv6 = true;
         self
     }
 
-    /// With VTEPs of this family.
+    /// Switches the node to an IPv6 VTEP if `family` is IPv6, and otherwise leaves it unchanged.
     pub fn family(self, family: Family) -> Self {
         match family {
             Family::V4 => self,

@@ -1,7 +1,8 @@
-//! A node of the stock kernel: bridge, vxlan device and `ip xfrm … mode transport`.
+//! A lab node that uses only standard kernel features: a bridge, a VXLAN device and transport-mode
+//! IPsec.
 //!
-//! Configured as Docker's overlay driver does it: the vxlan device answers ARP and neighbour
-//! solicitations from permanent neighbours and learns nothing.
+//! The configuration resembles Docker's overlay driver. The VXLAN device replies to ARP requests
+//! and neighbour solicitations from permanent neighbour entries, and does not learn addresses.
 
 use std::{
     fmt::Write as _,
@@ -20,21 +21,21 @@ use super::{
 };
 
 const PORT: u16 = 4789;
-/// Outer headers over IPv6 and ESP: what a stock endpoint must leave free on the wire.
+/// Bytes that a stock endpoint's MTU must leave for the outer headers, assuming IPv6 and ESP.
 const OVERHEAD: u32 = 110;
 
-/// A namespace with VTEPs, bridges and vxlan devices.
+/// A network namespace with a VTEP address, and a bridge and a VXLAN device per network.
 #[derive(Debug)]
 pub struct StockNode {
-    /// In the cluster, from 1.
+    /// The node's index in the cluster, starting at 1.
     pub index: u32,
     pub netns: Netns,
-    /// Slot in which it sends.
+    /// The slot in which the node transmits.
     slot: u8,
-    /// Own VTEP, peer's VTEP, peer's index.
+    /// For each peer: the local VTEP, the peer's VTEP and the peer's index.
     pairs: Vec<(String, String, u32)>,
     encrypted: bool,
-    /// The port of ESP in UDP, and the socket by which the kernel receives it (RFC 3948).
+    /// The port for ESP in UDP (RFC 3948), and the socket that makes the kernel decapsulate it.
     esp_in_udp: Option<(u16, UdpSocket)>,
 }
 
@@ -54,7 +55,7 @@ impl StockNode {
             spec.networks
                 .iter()
                 .all(|network| network.encrypted == encrypted),
-            "a stock node encrypts all VXLAN to a peer or none: its policies know no VNI"
+            "a stock node encrypts all VXLAN to a peer or none: its policies cannot match a VNI"
         );
         let esp_in_udp = match lab.spec.settings.get("esp_in_udp_port") {
             Some(port) => {
@@ -82,7 +83,7 @@ impl StockNode {
         Ok(node)
     }
 
-    /// Bridge, vxlan device and containers of a network.
+    /// Creates the bridge and the VXLAN device of a network, and connects its containers.
     fn create_network(&self, lab: &Lab, number: usize) -> Result<()> {
         let network = &lab.spec.networks[number];
         let (bridge, vxlan) = (format!("br{number}"), format!("vx{number}"));
@@ -112,7 +113,7 @@ impl StockNode {
             netns.set_sysctl(&format!("net/ipv6/conf/{device}/disable_ipv6"), "1")?;
             netns.ip(&format!("link set {device} up"))?;
         }
-        // The proxy of the vxlan device answers solicitations only while it runs IPv6.
+        // The VXLAN device only proxies neighbour solicitations while IPv6 is enabled on it.
         netns.set_sysctl(&format!("net/ipv6/conf/{vxlan}/disable_ipv6"), "0")?;
         for (position, (name, container)) in lab.all_containers().enumerate() {
             let Ok(attachment) = container.attachment(&network.name) else {
@@ -161,12 +162,13 @@ impl StockNode {
         Ok(())
     }
 
-    /// Sends in clear whatever its networks say: for tests of what must be refused.
+    /// Makes the node send unencrypted even on encrypted networks, for tests that its peers reject
+    /// such traffic.
     pub fn disable_encryption(&self) -> Result<()> {
         self.netns.ip("xfrm policy flush").map(drop)
     }
 
-    /// Installs the SAs of a further slot.
+    /// Installs the SAs of an additional slot.
     pub(super) fn stage(&mut self, keys: &Keyring, slot: u8) -> Result<()> {
         if self.encrypted {
             self.apply_sas(keys, slot, "add")?;
@@ -174,7 +176,7 @@ impl StockNode {
         Ok(())
     }
 
-    /// Sends in another slot from now on.
+    /// Switches the node to transmitting in `slot`.
     pub(super) fn activate(&mut self, slot: u8) -> Result<()> {
         if self.encrypted {
             self.apply_policies(Some(self.slot), slot)?;
@@ -191,7 +193,8 @@ impl StockNode {
         Ok(())
     }
 
-    /// Adds or deletes the SAs of a slot. Keys go by standard input: others can read arguments.
+    /// Adds or deletes the SAs of a slot. The keys are passed on standard input, because other
+    /// processes can read command-line arguments.
     fn apply_sas(&self, keys: &Keyring, slot: u8, verb: &str) -> Result<()> {
         let mut text = zeroizing_text(65536);
         for (key, material) in keys.iter().filter(|(key, _)| key.slot == slot) {
@@ -227,7 +230,8 @@ impl StockNode {
             .map(drop)
     }
 
-    /// Encrypts VXLAN to every peer with lane 0 of a slot, and requires it of what comes in.
+    /// Installs XFRM policies that encrypt outgoing VXLAN to every peer with lane 0 of `slot`, and
+    /// that require encryption of incoming VXLAN.
     fn apply_policies(&self, previous_slot: Option<u8>, slot: u8) -> Result<()> {
         for (own, other, peer) in &self.pairs {
             let selector = format!("src {own} dst {other} proto udp dport {PORT}");
@@ -258,9 +262,10 @@ impl StockNode {
     }
 }
 
-/// For both families. Dropped, the kernel no longer takes ESP out of UDP.
+/// Opens a dual-stack socket that makes the kernel decapsulate ESP in UDP on `port`, until the
+/// socket is dropped.
 fn esp_in_udp_socket(netns: &Netns, port: u16) -> Result<UdpSocket> {
-    /// include/uapi/linux/udp.h
+    /// The socket option for UDP encapsulation, from include/uapi/linux/udp.h.
     const UDP_ENCAP: libc::c_int = 100;
     const UDP_ENCAP_ESPINUDP: libc::c_int = 2;
     netns

@@ -1,4 +1,5 @@
-//! What connects the nodes: a switch or a router in a namespace of its own.
+//! The lab's underlay: a switch or router in its own network namespace, or a direct link between
+//! two nodes.
 
 use std::net::IpAddr;
 
@@ -13,10 +14,11 @@ use super::{
 };
 
 const BRIDGE: &str = "br0";
-/// The other switch of a wire that is cut.
+/// The second bridge, to which [`Underlay::partition`] moves the partitioned nodes.
 const PARTITION_BRIDGE: &str = "br1";
 
-/// The namespace between the nodes. Node 1 is at its device `port1`, and so on.
+/// The network namespace that connects the nodes. Node 1 is attached to its device `port1`, and so
+/// on.
 #[derive(Debug)]
 pub struct Underlay {
     pub netns: Netns,
@@ -45,7 +47,7 @@ impl Underlay {
         })
     }
 
-    /// Makes a node's namespace and wires it.
+    /// Creates a node's network namespace and connects it to the underlay.
     pub(super) fn attach(
         &mut self,
         prefix: &str,
@@ -64,7 +66,7 @@ impl Underlay {
         if node.virtio {
             move_virtio_nics(ends)?;
         } else {
-            // A first name that both namespaces have free.
+            // Create the peer directly in the node's namespace, where its name is free.
             self.netns.ip(&format!(
                 "link add {port} mtu {mtu} type veth peer name {WIRE} mtu {mtu} netns {}",
                 netns.name()
@@ -104,7 +106,8 @@ impl Underlay {
         Ok(netns)
     }
 
-    /// Gives the node its end of the cable. It hangs out of the first one until the second has its own.
+    /// Connects a node to the direct link. Node 1 creates the veth pair, whose other end stays in
+    /// the underlay namespace until node 2 takes it.
     fn attach_to_cable(
         &mut self,
         netns: Netns,
@@ -135,7 +138,7 @@ impl Underlay {
         Ok(netns)
     }
 
-    /// Address of a node's VTEP.
+    /// Returns the VTEP address of node `index` in the given family.
     pub fn vtep(&self, index: u32, family: Family) -> Result<IpAddr> {
         let index = u8::try_from(index)?;
         Ok(match self.topology {
@@ -144,17 +147,18 @@ impl Underlay {
         })
     }
 
-    /// Captures what every node sends, each frame once.
+    /// Starts capturing the frames that the nodes send. Each frame is captured once.
     pub fn capture(&self) -> Result<Capture> {
         let ports: Vec<String> = self.nodes.iter().map(|&index| port_name(index)).collect();
         Capture::start(&self.netns, &ports, super::wire::Direction::Received)
     }
 
-    /// Cuts a switched wire: these nodes hear each other and nobody else, until [`Self::heal`].
+    /// Partitions a switched underlay, so that `nodes` can reach only each other until
+    /// [`Self::heal`].
     pub fn partition(&self, nodes: &[u32]) -> Result<()> {
         ensure!(
             self.topology == Topology::Switch,
-            "only a switched wire is cut"
+            "only a switched underlay can be partitioned"
         );
         create_bridge(&self.netns, PARTITION_BRIDGE, self.mtu)?;
         for node in nodes {
@@ -166,7 +170,7 @@ impl Underlay {
         Ok(())
     }
 
-    /// Makes a wire that was cut whole again.
+    /// Reconnects the nodes that [`Self::partition`] separated.
     pub fn heal(&self) -> Result<()> {
         for node in &self.nodes {
             self.netns
@@ -177,7 +181,7 @@ impl Underlay {
             .map(drop)
     }
 
-    /// Sets the MTU of a node's link at the side of the switch or router.
+    /// Sets the MTU of the switch or router port to which node `index` is connected.
     pub fn set_mtu(&self, index: u32, mtu: u32) -> Result<()> {
         self.netns
             .ip(&format!("link set {} mtu {mtu}", port_name(index)))
@@ -185,10 +189,10 @@ impl Underlay {
     }
 }
 
-/// Moves the two NICs of a guest into these namespaces, under these names.
+/// Moves the guest's two virtio NICs into the given namespaces and renames them.
 fn move_virtio_nics(ends: [(&Netns, &str); 2]) -> Result<()> {
     ensure!(in_test_vm()?, "the NICs of this machine are not for tests");
-    // Those of an earlier lab get their first names back.
+    // Reload the driver, so that NICs that an earlier lab renamed become `eth0` and `eth1` again.
     command::shell("modprobe", "--remove virtio_net")?;
     command::shell("modprobe", "virtio_net")?;
     for (nic, (netns, name)) in ["eth0", "eth1"].into_iter().zip(ends) {
@@ -200,7 +204,7 @@ fn move_virtio_nics(ends: [(&Netns, &str); 2]) -> Result<()> {
     Ok(())
 }
 
-/// Makes a switch of this name.
+/// Creates a Linux bridge without STP, multicast snooping or IPv6, and brings it up.
 fn create_bridge(netns: &Netns, name: &str, mtu: u32) -> Result<()> {
     netns.ip(&format!(
         "link add {name} mtu {mtu} type bridge stp_state 0 mcast_snooping 0"
@@ -209,18 +213,20 @@ fn create_bridge(netns: &Netns, name: &str, mtu: u32) -> Result<()> {
     netns.ip(&format!("link set {name} up")).map(drop)
 }
 
-/// Makes an end of a veth pair send what a real wire would carry.
+/// Makes a veth device behave like a NIC. Unless `offloads` is set, the device sends segmented
+/// frames with computed checksums.
 pub(crate) fn emulate_nic_offloads(netns: &Netns, device: &str, offloads: bool) -> Result<()> {
     if !offloads {
         netns.run("ethtool", &format!("-K {device} tx off tso off gso off"))?;
     }
-    // As a real NIC does; it also gives native XDP a queue to redirect into.
+    // Real NICs use GRO. On veth, GRO also creates the queue that native XDP redirects into.
     netns.run("ethtool", &format!("-K {device} gro on"))?;
     Ok(())
 }
 
-/// A router sends no neighbour solicitation while its link-local address is tentative
-/// (`ndisc_send_ns`, net/ipv6/ndisc.c): seconds in which nothing passes.
+/// Disables IPv6 duplicate address detection. A router sends no neighbour solicitations while its
+/// link-local address is tentative (`ndisc_send_ns` in net/ipv6/ndisc.c), which would block traffic
+/// for seconds.
 fn disable_dad(netns: &Netns) -> Result<()> {
     for conf in ["all", "default"] {
         netns.set_sysctl(&format!("net/ipv6/conf/{conf}/accept_dad"), "0")?;

@@ -1,5 +1,5 @@
-//! A verb of `overlay` that stays, such as `watch`, in the background, and what it says with the
-//! time.
+//! Runs a long-lived `overlay` subcommand, such as `watch`, in the background, and records its
+//! output lines with timestamps.
 
 use std::{
     io::{BufRead as _, BufReader, Read},
@@ -14,12 +14,13 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::command::display;
 
-/// To apply the data plane at first, and to end: an emulated host that shares its processor takes minutes.
+/// Time limit for the initial apply and for the exit. An emulated host that shares its CPU can take
+/// minutes.
 const PROCESS_TIMEOUT: Duration = Duration::from_secs(240);
 
 type Lines = Arc<Mutex<Vec<(Instant, String)>>>;
 
-/// The running command; killed when dropped.
+/// A command that runs in the background. It is killed when dropped.
 #[derive(Debug)]
 pub struct Watcher {
     child: Child,
@@ -27,7 +28,7 @@ pub struct Watcher {
 }
 
 impl Watcher {
-    /// Returns once it has said `ready`.
+    /// Starts `command`, and waits until it prints a line that contains `ready`.
     pub fn start(command: &mut Command, ready: &str) -> Result<Self> {
         let started = Instant::now();
         let mut child = command
@@ -48,7 +49,8 @@ impl Watcher {
         Ok(watcher)
     }
 
-    /// The time from `since` to the first line with all these parts.
+    /// Waits for a line printed after `since` that contains all of `parts`. Returns the time from
+    /// `since` to that line.
     pub fn wait_for_line(
         &self,
         since: Instant,
@@ -64,38 +66,40 @@ impl Watcher {
             match found {
                 Some(time) => return Ok(time),
                 None if since.elapsed() > timeout => {
-                    bail!("did not say {parts:?}, but:\n{}", self.output_since(since))
+                    bail!(
+                        "did not print {parts:?}, got:\n{}",
+                        self.output_since(since)
+                    )
                 }
                 None => thread::sleep(Duration::from_millis(5)),
             }
         }
     }
 
-    /// What it said since then.
+    /// Returns the lines that the command has printed after `since`.
     pub fn output_since(&self, since: Instant) -> String {
         let lines = self.lines();
         let since = lines.iter().filter(|(at, _)| *at >= since);
         since.map(|(_, line)| format!("{line}\n")).collect()
     }
 
-    /// Sends a signal.
     pub fn signal(&self, signal: Signal) -> Result<()> {
         let pid = Pid::from_child(&self.child);
         kill_process(pid, signal).context("signal the watch")
     }
 
-    /// Ends it with SIGTERM, which must end it well.
+    /// Stops the command with SIGTERM, and fails unless it exits successfully.
     pub fn stop(mut self) -> Result<()> {
         self.signal(Signal::TERM)?;
         let started = Instant::now();
         loop {
             if let Some(status) = self.child.try_wait().context("wait for the watch")? {
-                ensure!(status.success(), "the watch ended with {status}");
+                ensure!(status.success(), "the watch exited with {status}");
                 return Ok(());
             }
             ensure!(
                 started.elapsed() < PROCESS_TIMEOUT,
-                "the watch does not end"
+                "the watch did not exit"
             );
             thread::sleep(Duration::from_millis(10));
         }

@@ -1,4 +1,5 @@
-//! GSO packets beyond 64 KiB, which a container sends once it raises the limit of its interface.
+//! Checks BIG TCP: GSO packets larger than 64 KiB, which a container sends after raising its
+//! interface's GSO limit.
 
 use std::net::IpAddr;
 
@@ -11,7 +12,8 @@ use crate::lab::{Counters, Family, Lab, Netns, command, traffic::transfer};
 
 const GSO_MAX_SIZE: u32 = 192 << 10;
 
-/// Raises the limit of `eth0` for both families. The `ip` of Debian 12 knows only that of IPv6.
+/// Raises the GSO size limit of `eth0` for IPv4 and IPv6. Uses netlink, because Debian 12's `ip`
+/// can only set the IPv6 limit.
 pub fn allow_big_tcp(netns: &Netns) -> Result<()> {
     let message = LinkUnspec::new_with_name("eth0")
         .append_extra_attribute(LinkAttribute::GsoMaxSize(GSO_MAX_SIZE))
@@ -34,11 +36,12 @@ pub fn allow_big_tcp(netns: &Netns) -> Result<()> {
     })?
 }
 
-/// Such packets are sent, and neither the programs nor the hosts drop one for its length.
+/// Checks that container `from` sends packets larger than 64 KiB, and that neither the BPF programs
+/// nor the hosts drop them for their length.
 pub fn big_tcp_passes(lab: &Lab, from: &str, to: &str, network: &str) -> Result<()> {
     let (a, b) = (lab.netns(from)?, lab.netns(to)?);
     allow_big_tcp(a)?;
-    // However slow the machine is.
+    // Force large GSO packets, however slow the machine is.
     a.set_sysctl("net/ipv4/tcp_min_tso_segs", "100")?;
     a.set_sysctl("net/ipv4/tcp_congestion_control", "reno")?;
     a.set_sysctl("net/ipv4/tcp_wmem", "4096 1048576 1048576")?;
@@ -49,12 +52,12 @@ pub fn big_tcp_passes(lab: &Lab, from: &str, to: &str, network: &str) -> Result<
     }\n";
     command::capture_with_input(a.command("nft").args(["-f", "-"]), table)?;
     for family in Family::BOTH {
-        // IPv4 has none before Linux 6.3.
+        // BIG TCP over IPv4 requires Linux 6.3.
         if family == Family::V4 && KernelVersion::current()? < KernelVersion::new(6, 3, 0) {
             continue;
         }
         let to = lab.ip_for_family(to, network, family)?;
-        // A pause of the machine closes TCP's window.
+        // Try up to three times, because a stall of the machine shrinks TCP's window.
         let passes = || check_transfer(a, b, to);
         passes()
             .or_else(|_| passes())
@@ -68,9 +71,15 @@ fn check_transfer(a: &Netns, b: &Netns, to: IpAddr) -> Result<()> {
     let before = Counters::read(a)?.get("Tcp RetransSegs")?;
     transfer(a, b, to, 2 << 20, MARKER)?;
     let sent = a.run("nft", "reset counter inet big sent")?;
-    ensure!(!sent.contains("packets 0 "), "none was sent");
+    ensure!(
+        !sent.contains("packets 0 "),
+        "no packet above 64 KiB was sent"
+    );
     let retransmits = Counters::read(a)?.get("Tcp RetransSegs")? - before;
-    // One such packet has more segments.
-    ensure!(retransmits < 45, "{retransmits} segments were sent again");
+    // Dropping even one packet above 64 KiB would cause more retransmitted segments than this.
+    ensure!(
+        retransmits < 45,
+        "{retransmits} segments were retransmitted"
+    );
     Ok(())
 }

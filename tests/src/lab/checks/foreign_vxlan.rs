@@ -1,10 +1,11 @@
-//! VXLAN of other software between the same hosts, on the same port.
+//! Checks coexistence with other software that uses VXLAN between the same hosts and on the same
+//! port.
 
 use anyhow::{Context as _, Result, ensure};
 
 use crate::lab::{Family, Lab, WIRE, traffic::Ping};
 
-/// Makes a kernel vxlan device on nodes 1 and 2, as flannel, Calico and Docker do.
+/// Creates a kernel VXLAN device on nodes 1 and 2, as Flannel, Calico and Docker do.
 pub fn add(lab: &Lab, vni: u8) -> Result<()> {
     for (index, other) in [(1, 2), (2, 1)] {
         let (local, remote) = (
@@ -18,12 +19,12 @@ pub fn add(lab: &Lab, vni: u8) -> Result<()> {
         netns.ip(&format!("addr add 10.244.{vni}.{index}/24 dev other{vni}"))?;
         netns
             .ip(&format!("link set other{vni} up"))
-            .context("the port is taken from it")?;
+            .context("the VXLAN port is unavailable")?;
     }
     Ok(())
 }
 
-/// Whether the device of [`add`] on node 1 reaches the other one.
+/// Checks that node 1 can ping node 2 through the VXLAN devices created by [`add`].
 pub fn check_connectivity(lab: &Lab, vni: u8) -> Result<()> {
     let target_ip = [10, 244, vni, 2].into();
     let result = Ping::new(&lab.node(1)?.netns, target_ip).run()?;

@@ -1,5 +1,4 @@
-//! What must hold for frames that are not addressed to one IP address, however their nodes are
-//! connected.
+//! Checks for non-IP, broadcast and multicast frames, which must pass on every underlay topology.
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket},
@@ -11,9 +10,9 @@ use anyhow::{Context as _, Result, ensure};
 use super::{drop_summary, mtu};
 use crate::lab::{Family, Lab, RawSocket, eventually, traffic::UdpSink};
 
-/// How late a frame may be on a busy machine.
+/// Time limit for a frame to arrive, long enough for a busy machine.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(20);
-/// Local experimental Ethertype 1 (IEEE 802).
+/// Local Experimental EtherType 1 (IEEE 802).
 const ETHERTYPE: [u8; 2] = [0x88, 0xb5];
 
 fn frame(to: [u8; 6], from: [u8; 6], length: usize) -> Vec<u8> {
@@ -25,8 +24,8 @@ fn frame(to: [u8; 6], from: [u8; 6], length: usize) -> Vec<u8> {
         .collect()
 }
 
-/// Sends frames of an Ethertype that no kernel knows, of every length, from the first of each pair to
-/// the second.
+/// Checks that frames with an unknown EtherType and various lengths arrive unchanged, from the
+/// first container of each pair to the second.
 pub fn frames_of_every_length(lab: &Lab, network: &str, pairs: &[(&str, &str)]) -> Result<()> {
     for &(from, to) in pairs {
         let (source_container, target_container) = (lab.container(from)?, lab.container(to)?);
@@ -37,7 +36,8 @@ pub fn frames_of_every_length(lab: &Lab, network: &str, pairs: &[(&str, &str)]) 
         let sender = RawSocket::open(&source_container.netns, &source.interface)?;
         let receiver = RawSocket::open_receiver(&target_container.netns, &destination.interface)?;
         let full = usize::try_from(mtu(source_container, network)?)?;
-        // Without payload, shorter than any outer header, as short as a wire allows, and full.
+        // The lengths cover an empty payload, payloads shorter than the outer headers, the Ethernet
+        // minimum and the full MTU.
         for length in [0, 1, 5, 20, 36, 46, 47, 200, full] {
             let sent = frame(destination.mac, source.mac, length);
             sender.send(&sent)?;
@@ -50,7 +50,7 @@ pub fn frames_of_every_length(lab: &Lab, network: &str, pairs: &[(&str, &str)]) 
                     drop_summary(lab)
                 )
             })?;
-            // Ethernet pads what is shorter than 60 bytes.
+            // Ethernet may pad frames that are shorter than 60 bytes.
             let (frame, padding) = received.split_at(sent.len().min(received.len()));
             ensure!(
                 frame == sent
@@ -63,7 +63,7 @@ pub fn frames_of_every_length(lab: &Lab, network: &str, pairs: &[(&str, &str)]) 
     Ok(())
 }
 
-/// Sends one datagram from a container to a group or broadcast address.
+/// Sends one datagram from a container to a multicast or broadcast address.
 pub fn send_to_group(
     lab: &Lab,
     network: &str,
@@ -89,14 +89,15 @@ pub fn send_to_group(
     Ok(())
 }
 
-/// Broadcast of the first network, and a group of each family.
+/// The broadcast address of the lab's first network, and one multicast group per address family.
 pub const GROUPS: [IpAddr; 3] = [
     IpAddr::V4(Ipv4Addr::new(10, 64, 255, 255)),
     IpAddr::V4(Ipv4Addr::new(239, 1, 2, 3)),
     IpAddr::V6(Ipv6Addr::new(0xff15, 0, 0, 0, 0, 0, 0, 1)),
 ];
 
-/// What a container sends to all, or to a group, arrives once at every other container.
+/// Checks that each broadcast and multicast datagram from container `from` arrives exactly once at
+/// each of `others`.
 pub fn multicast_is_replicated(
     lab: &Lab,
     network: &str,
@@ -130,7 +131,7 @@ pub fn multicast_is_replicated(
             })
             .with_context(|| drop_summary(lab))?;
         }
-        // Time for a second copy that must not come.
+        // Allow time for an unwanted duplicate to arrive.
         std::thread::sleep(Duration::from_millis(200));
         for (name, sink) in &sinks {
             let received = sink.received();

@@ -1,4 +1,5 @@
-//! What must hold between two containers of a network, however their nodes are connected.
+//! Reusable connectivity checks between two containers of a network, which must pass on every
+//! underlay topology.
 
 mod big_tcp;
 pub mod foreign_vxlan;
@@ -24,32 +25,31 @@ use crate::lab::{
     wire::{Capture, Direction},
 };
 
-/// In every payload of these checks, so that a capture can look for it.
+/// The plaintext in the payloads of these checks, which a test can search for in a capture.
 pub const MARKER: &[u8] = b"<known plaintext of the overlay tests>";
 
-/// How much traffic the checks make.
+/// The amount of traffic that the checks generate.
 #[derive(Debug, Clone, Copy)]
 pub struct Load {
-    /// Bytes of a TCP transfer.
+    /// Size of each TCP transfer, in bytes.
     pub transfer: usize,
-    /// TCP connections at once.
+    /// Number of simultaneous TCP connections.
     pub flows: usize,
 }
 
 impl Load {
-    /// 2 MiB, 200 connections.
     pub const FULL: Self = Self {
         transfer: 2 << 20,
         flows: 200,
     };
-    /// 256 KiB, 20 connections.
     pub const LIGHT: Self = Self {
         transfer: 256 << 10,
         flows: 20,
     };
 }
 
-/// What arrives in a container is larger than what any wire of the underlay carries.
+/// Checks that container `to` receives TCP packets larger than the underlay's MTU, which shows that
+/// segments are coalesced.
 pub fn segments_are_coalesced(lab: &Lab, from: &str, to: &str, network: &str) -> Result<()> {
     let (a, b, ip) = (lab.netns(from)?, lab.netns(to)?, lab.ip(to, network)?);
     let mut sizes = Vec::new();
@@ -60,13 +60,14 @@ pub fn segments_are_coalesced(lab: &Lab, from: &str, to: &str, network: &str) ->
         if sizes.last().is_some_and(|size| *size > 3000) {
             return Ok(());
         }
-        // TCP sizes a packet by the rate it has measured, which a slow machine keeps low.
+        // Retry, because TCP sizes its packets by the measured rate, which is low on a slow
+        // machine.
         ensure!(sizes.len() < 4, "{sizes:?} bytes at most");
     }
 }
 
-/// Ping, the largest packet, TCP both ways, UDP and many connections, over every family that both
-/// have.
+/// Checks ping, full-size packets, TCP in both directions, UDP and many simultaneous connections,
+/// over each address family of the network.
 pub fn traffic(lab: &Lab, from: &str, to: &str, network: &str, load: Load) -> Result<()> {
     for family in Family::BOTH {
         let Ok(target_ip) = lab.ip_for_family(to, network, family) else {
@@ -88,14 +89,14 @@ fn traffic_between(
     load: Load,
 ) -> Result<()> {
     let (a, b) = (lab.netns(from)?, lab.netns(to)?);
-    // The first packet of a pair may wait for the underlay's neighbour resolution.
+    // The first packet between two nodes may be delayed by neighbour resolution on the underlay.
     eventually(Duration::from_secs(10), || {
         Ping::new(a, target_ip).count(1).expect_no_loss()
     })?;
     Ping::new(a, target_ip).expect_no_loss()?;
     Ping::new(b, source_ip).expect_no_loss()?;
 
-    // Frames shorter than the outer headers.
+    // Send frames that are shorter than the outer headers.
     for size in [0, 1] {
         Ping::new(a, target_ip)
             .size(size)
@@ -113,7 +114,8 @@ fn traffic_between(
         .packet_size(mtu)
         .count(3)
         .expect_no_loss()?;
-    // Fragments inside are the containers' own business. Of so many at once an overloaded host may lose one.
+    // The overlay must pass inner fragments unchanged. Retry once, because an overloaded host may
+    // lose one of the many fragments.
     let fragmented = || {
         Ping::new(a, target_ip)
             .size(3 * mtu)
@@ -125,7 +127,7 @@ fn traffic_between(
         .context("fragmented inside")?;
 
     transfer(a, b, target_ip, load.transfer, MARKER).context("TCP")?;
-    transfer(b, a, source_ip, load.transfer, MARKER).context("TCP, the other way")?;
+    transfer(b, a, source_ip, load.transfer, MARKER).context("TCP in the reverse direction")?;
 
     let echo = UdpEcho::start(b, target_ip, 7007)?;
     let stream = Stream::start(a, echo.address, 500, 400, MARKER)?;
@@ -137,8 +139,8 @@ fn traffic_between(
         .context("many TCP connections")
 }
 
-/// A packet above the network's MTU comes back as "too big" with that MTU, although both ends of
-/// the container's link would take it.
+/// Checks that a packet larger than the network's MTU gets an ICMP "too big" error with that MTU,
+/// even though both ends of the container's veth pair would accept the packet.
 pub fn oversized_packet_gets_icmp_error(
     lab: &Lab,
     from: &str,
@@ -165,10 +167,11 @@ pub fn oversized_packet_gets_icmp_error(
             Family::V4 => format!("mtu = {mtu}"),
             Family::V6 => format!("mtu={mtu}"),
         };
-        // Once told, the container's own kernel refuses, with the same number.
+        // After the first ICMP error, the container's kernel rejects the packet itself and reports
+        // the same MTU.
         ensure!(
             result.received == 0 && result.output.contains(&expected),
-            "a packet of {} bytes over {family:?} was not answered with {mtu}: {}",
+            "a packet of {} bytes over {family:?} got no ICMP error with MTU {mtu}: {}",
             mtu + 1,
             result.output
         );
@@ -182,7 +185,7 @@ pub fn oversized_packet_gets_icmp_error(
     Ok(())
 }
 
-/// MTU of a container's interface.
+/// Returns the MTU of a container's interface in `network`.
 pub fn mtu(container: &Container, network: &str) -> Result<u32> {
     let interface = &container.attachment(network)?.interface;
     let text = container
@@ -195,12 +198,12 @@ pub fn mtu(container: &Container, network: &str) -> Result<u32> {
         .with_context(|| format!("no MTU in `{text}`"))
 }
 
-/// Name of the host side of a container's interface.
+/// Returns the name of the host-side veth peer of a container's interface.
 pub fn host_device(lab: &Lab, container: &str, network: &str) -> Result<String> {
     let inside = lab.container(container)?;
     let interface = &inside.attachment(network)?.interface;
     let text = inside.netns.ip(&format!("-o link show dev {interface}"))?;
-    // `2: eth0@if6: …`: the index of the other end.
+    // In `2: eth0@if6: …`, the number after `@if` is the index of the veth peer.
     let index = text
         .split("@if")
         .nth(1)
@@ -217,7 +220,7 @@ pub fn host_device(lab: &Lab, container: &str, network: &str) -> Result<String> 
         .with_context(|| format!("no device {index} in `{links}`"))
 }
 
-/// Drop counters of all nodes, for messages.
+/// Returns the drop counters of all nodes, for failure messages.
 pub fn drop_summary(lab: &Lab) -> String {
     let lines: Vec<String> = lab.nodes.iter().map(|node| node.drop_summary()).collect();
     lines.join("\n")

@@ -1,12 +1,15 @@
-//! The host's own rules.
+//! Checks that a host's own NAT rules and connection tracking do not affect the overlay's underlay
+//! packets.
 
 use anyhow::{Context as _, Result, ensure};
 
 use crate::lab::{Family, Lab, Netns, WIRE, command, traffic::Ping};
 
-/// Source NAT of everything that leaves on the wire, which nobody would answer, and counts of what
-/// connection tracking thinks of the underlay's packets. Those on their way to IPsec it may know in a zone of
-/// their own, or a flowtable has taken them past it: then they have no state, which counts as invalid.
+/// nftables rules that SNAT all outgoing traffic to an unreachable address, and that count tracked
+/// and untracked underlay packets.
+///
+/// Packets on their way to IPsec are not counted as tracked. They are either in a separate
+/// conntrack zone, or a flowtable has bypassed conntrack, in which case their state is `invalid`.
 const RULES: &str = r#"
 table inet judge {
   counter tracked {}
@@ -44,23 +47,25 @@ table ip6 admin {
 }
 "#;
 
-/// Feeds rules to nft in a namespace.
+/// Loads nftables rules in a namespace.
 pub fn nft(netns: &Netns, rules: &str) -> Result<()> {
     command::capture_with_input(netns.command("nft").args(["-f", "-"]), rules).map(drop)
 }
 
-/// Has every node NAT what leaves it.
+/// Installs rules on every node that SNAT all traffic leaving through the underlay device.
 pub fn nat_everything(lab: &Lab) -> Result<()> {
     lab.nodes
         .iter()
         .try_for_each(|node| nft(&node.netns, &RULES.replace("WIRE", WIRE)))
 }
 
-/// After traffic: the rules of [`nat_everything`] work, but tracking saw nothing of the underlay. Returns
-/// how many of its packets passed the hooks.
+/// Checks that the rules of [`nat_everything`] are effective, but that conntrack tracked no
+/// underlay packet. Call this after sending overlay traffic.
+///
+/// Returns the number of untracked underlay packets that passed the netfilter hooks.
 pub fn underlay_bypasses_conntrack(lab: &Lab, family: Family) -> Result<u64> {
     let node = lab.node(1)?;
-    // The host's own packets: changed, and so not answered.
+    // The host's own pings are source-NATed, so they get no reply.
     Ping::new(&node.netns, lab.underlay.vtep(2, family)?)
         .count(2)
         .run()?;

@@ -1,4 +1,4 @@
-//! What a router on the way says of its MTU.
+//! Checks how the overlay reacts when a router on the underlay reports a smaller path MTU.
 
 use std::time::Duration;
 
@@ -12,12 +12,14 @@ use crate::lab::{
     traffic::{Ping, transfer},
 };
 
-/// How long a packet, its answer and one more may take on a busy machine.
+/// Time limit for a packet, the ICMP error and the next packet, long enough for a busy machine.
 const PMTU_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Behind the router, the link to node 2 narrows to `outside`. The container on node 1 is told `inside`
-/// and goes on with packets of that size, and with TCP; no agent has a part in it. The lab is routed, and
-/// its network has IPv4 inside.
+/// Reduces the MTU of the router's link to node 2 to `underlay_mtu`. Checks that the container on
+/// node 1 learns the path MTU `overlay_mtu` without an agent's help, and that pings of that size
+/// and TCP still pass.
+///
+/// The lab must be routed, and the network must have IPv4 addresses.
 pub fn reduced_path_mtu_is_reported(
     lab: &Lab,
     network: &str,
@@ -31,7 +33,8 @@ pub fn reduced_path_mtu_is_reported(
     let ping = |bytes| Ping::new(a, target_ip).packet_size(bytes);
     eventually(PMTU_TIMEOUT, || ping(before).count(1).expect_no_loss())?;
     lab.underlay.set_mtu(2, underlay_mtu)?;
-    // The router drops the first and tells the node; the node drops the next and tells the container.
+    // The router drops the first packet and sends an ICMP error to the node. The node drops the
+    // next packet and sends an ICMP error to the container.
     let expected = format!("mtu = {overlay_mtu}");
     eventually(PMTU_TIMEOUT, || {
         let result = ping(before).count(2).run()?;
@@ -44,7 +47,8 @@ pub fn reduced_path_mtu_is_reported(
         .with_context(|| drop_summary(lab))?;
     transfer(a, b, target_ip, 1 << 20, MARKER).context("TCP over the narrowed path")?;
 
-    // What may be fragmented is, once the containers have heard of it: here of the path, there of the device.
+    // Packets without DF must be fragmented once the containers know the MTU. Container a learns it
+    // from the router's limit, and container b from its node's device MTU.
     a.ip("route flush cache")?;
     let narrow = format!("link set {WIRE} mtu {underlay_mtu}");
     lab.node(2)?.netns.ip(&narrow)?;
@@ -54,16 +58,18 @@ pub fn reduced_path_mtu_is_reported(
         .context("datagrams without DF")
         .with_context(|| drop_summary(lab))?;
 
-    // It was one path that narrowed, not the network.
+    // Only one path became narrower, so the network's MTU must be unchanged.
     lab.apply()?;
     let now = mtu(lab.container("a")?, network)?;
     ensure!(now == before, "the network's MTU went down to {now}");
     Ok(())
 }
 
-/// The kernel of node 1 believes for ten minutes what an ICMP message says of the path to node 2, true or
-/// not. Packets that no container can make shorter pass all the same. The lab is routed over IPv4, and its
-/// network has both families inside.
+/// Checks that packets of the minimum IPv4 and IPv6 MTU still pass after node 1 has cached a bogus
+/// path MTU to node 2. The kernel trusts an ICMP error for ten minutes, and containers cannot make
+/// these packets smaller.
+///
+/// The lab must be routed over IPv4, and the network must be dual-stack.
 pub fn bogus_path_mtu_does_not_block_traffic(lab: &Lab, network: &str) -> Result<()> {
     const BOGUS_MTU: u32 = 600;
     let (a, b) = (lab.netns("a")?, lab.netns("b")?);
