@@ -1,4 +1,4 @@
-//! A real agent in the namespace of a node.
+//! Runs a real `overlay-agent` process in the network namespace of a lab node.
 
 use std::{
     ffi::OsString,
@@ -21,19 +21,20 @@ use crate::{
     process_memory,
 };
 
-/// For an agent to answer, and to end.
+/// Time limit for an agent to start, to respond to a request, or to exit.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// An agent of a node, whether it runs or not.
+/// The agent of a lab node, which may be running or stopped.
 #[derive(Debug)]
 pub struct Agent {
     pub node: u32,
-    /// The `overlay` of the release that it runs; `overlay-agent` is beside it.
+    /// Path of the `overlay` binary of the release to run. `overlay-agent` is in the same
+    /// directory.
     release: PathBuf,
     netns: PathBuf,
-    /// A process whose mounts and host name it has.
+    /// PID of a process whose mount and UTS namespaces the agent runs in.
     host_pid: Option<u32>,
-    /// Whether it is the one that a package has installed there.
+    /// Whether the agent was installed from a package in the root directory of `host_pid`.
     installed: bool,
     directory: PathBuf,
     pins: PathBuf,
@@ -41,17 +42,19 @@ pub struct Agent {
     process: Option<Process>,
 }
 
-/// For agents that are not on a host of their own: an engine of this machine is none of theirs.
+/// Configuration for agents without their own container host, which must not use the test machine's
+/// Docker daemon.
 const DOCKER_DISABLED_CONFIG: &str = "[docker]\nenabled = false\n";
 
-/// A running agent; killed when dropped.
+/// A running agent process, which is killed when dropped.
 #[derive(Debug)]
 struct Process(Child);
 
 impl Drop for Process {
     fn drop(&mut self) {
         let _gone = crate::lab::kill::kill(&mut self.0);
-        // Programs under a clock of their own share these with those that they start, and leave them when killed.
+        // libfaketime shares these files with child processes, and leaves them behind when the
+        // process is killed.
         for name in ["faketime_shm_", "sem.faketime_sem_"] {
             let _none = fs::remove_file(format!("/dev/shm/{name}{}", self.0.id()));
         }
@@ -93,7 +96,8 @@ impl Agent {
         )
     }
 
-    /// Keeps it from an engine of this machine, unless it has got a host of its own.
+    /// Disables the Docker integration unless the agent has its own container host, so that it
+    /// cannot use the test machine's Docker daemon.
     fn isolate_from_host_docker(&self) -> Result<()> {
         if self.installed {
             return Ok(());
@@ -109,17 +113,16 @@ impl Agent {
         Ok(())
     }
 
-    /// Its configuration file.
     pub fn config_path(&self) -> PathBuf {
         self.directory.join("overlay-agent.toml")
     }
 
-    /// What survives a reboot.
+    /// Returns the directory for state that survives a reboot.
     pub fn state_dir(&self) -> PathBuf {
         self.directory.join("state")
     }
 
-    /// What does not.
+    /// Returns the directory for runtime files, which a reboot would clear.
     pub fn run_dir(&self) -> PathBuf {
         self.directory.join("run")
     }
@@ -135,20 +138,21 @@ impl Agent {
         self.directory.join("log")
     }
 
-    /// Lets its next starts, and the commands for it, run in the mounts of this process and under its host name.
+    /// Makes future starts of the agent, and its CLI commands, run in the mount and UTS namespaces
+    /// of `process`.
     pub fn set_host(&mut self, process: u32) {
         self.host_pid = Some(process);
     }
 
-    /// Lets it be the one that a package has installed in the root directory of this process: with the files that it
-    /// has there, and started as its unit says.
+    /// Uses the agent that a package has installed in the root directory of `process`. That agent
+    /// uses the package's files and is started with the command from its systemd unit.
     pub fn set_installed(&mut self, process: u32) {
         self.set_host(process);
         self.set_release("/usr/bin/overlay".into());
         self.installed = true;
     }
 
-    /// A program on its host.
+    /// Returns a command that runs `program` in the namespaces of the agent's host.
     fn host_command(&self, program: &Path) -> Command {
         let mut command = Command::new("nsenter");
         if let Some(host) = self.host_pid {
@@ -159,7 +163,7 @@ impl Agent {
         command
     }
 
-    /// The `overlay` command of its host.
+    /// Returns an `overlay` command that runs on the agent's host and connects to this agent.
     pub fn command(&self, arguments: &[&str]) -> Result<Command> {
         let mut command = self.host_command(&self.release);
         if !self.installed {
@@ -173,7 +177,6 @@ impl Agent {
         Ok(command)
     }
 
-    /// What starts the agent.
     fn start_command(&self) -> Result<Command> {
         let Some(process) = self.host_pid.filter(|_| self.installed) else {
             let mut command = self.host_command(&self.agent_binary()?);
@@ -186,13 +189,13 @@ impl Agent {
             .lines()
             .find_map(|line| line.strip_prefix("ExecStart="));
         let mut words = start.into_iter().flat_map(str::split_whitespace);
-        let program = words.next().context("the unit starts nothing")?;
+        let program = words.next().context("the unit has no ExecStart")?;
         let mut command = self.host_command(Path::new(program));
         command.args(words);
         Ok(command)
     }
 
-    /// The agent of its release.
+    /// Returns the path of `overlay-agent` in the selected release.
     fn agent_binary(&self) -> Result<PathBuf> {
         let path = self.release.with_file_name("overlay-agent");
         ensure!(
@@ -203,31 +206,32 @@ impl Agent {
         Ok(path)
     }
 
-    /// Lets it run another release, whose `overlay` this is, from its next start on.
+    /// Selects the release for future starts, given the path of its `overlay` binary.
     pub fn set_release(&mut self, overlay: PathBuf) {
         self.release = overlay;
     }
 
-    /// The `overlay` of its release.
+    /// Returns the path of the `overlay` binary of the selected release.
     pub fn release(&self) -> &Path {
         &self.release
     }
 
-    /// Ends it and starts it as another release.
+    /// Stops the agent and starts it from the release whose `overlay` binary is given.
     pub fn restart_with_release(&mut self, overlay: PathBuf) -> Result<()> {
         self.stop()?;
         self.set_release(overlay);
         self.start()
     }
 
-    /// Sets a variable in the environment of its next starts.
+    /// Sets an environment variable for future starts of the agent.
     pub fn set_environment(&mut self, name: &str, value: impl Into<OsString>) {
         self.environment.push((name.to_owned(), value.into()));
     }
 
-    /// Lets its next starts run under a clock that is so many seconds ahead of the host's.
+    /// Makes future starts of the agent run with a wall clock that is `offset_seconds` ahead of the
+    /// host's.
     pub fn set_clock_offset(&mut self, offset_seconds: i64) {
-        // Timers go by the monotonic clock, which stays as it is. The loader knows what `$LIB` is.
+        // Timers use the monotonic clock, which is not faked. The dynamic loader expands `$LIB`.
         for (name, value) in [
             ("LD_PRELOAD", "/usr/$LIB/faketime/libfaketimeMT.so.1"),
             ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
@@ -237,9 +241,13 @@ impl Agent {
         }
     }
 
-    /// Starts it; returns when it answers.
+    /// Starts the agent and waits until its API responds.
     pub fn start(&mut self) -> Result<()> {
-        ensure!(self.process.is_none(), "agent {} runs already", self.node);
+        ensure!(
+            self.process.is_none(),
+            "agent {} is already running",
+            self.node
+        );
         self.isolate_from_host_docker()?;
         let log = File::options()
             .create(true)
@@ -259,7 +267,7 @@ impl Agent {
         while !self.is_responding() {
             ensure!(
                 started.elapsed() < AGENT_TIMEOUT && self.is_alive()?,
-                "agent {} does not answer: {}",
+                "agent {} does not respond: {}",
                 self.node,
                 self.log_tail()
             );
@@ -268,12 +276,12 @@ impl Agent {
         Ok(())
     }
 
-    /// Whether it answers: its socket is there some time before.
+    /// Returns whether the API responds. The socket exists for some time before that.
     fn is_responding(&self) -> bool {
         self.get("/v1/version").is_ok_and(|body| !body.is_empty())
     }
 
-    /// The body of what it answers to a request, whatever its status.
+    /// Sends a GET request to the agent's API and returns the body, whatever the HTTP status.
     pub fn get(&self, path: &str) -> Result<String> {
         Ok(self.request(path)?.body)
     }
@@ -282,12 +290,12 @@ impl Agent {
         http::request(&self.socket(), "GET", path, None, AGENT_TIMEOUT)
     }
 
-    /// The same; an error unless it succeeds.
+    /// Like [`Self::get`], but fails unless the HTTP status is 200.
     pub fn get_ok(&self, path: &str) -> Result<String> {
         let response = self.request(path)?;
         ensure!(
             response.status == 200,
-            "agent {} answers {} to {path}: {}",
+            "agent {} returned {} for {path}: {}",
             self.node,
             response.status,
             response.body
@@ -307,29 +315,30 @@ impl Agent {
     }
 
     pub fn pid(&self) -> Result<u32> {
-        let process = self.process.as_ref().context("the agent does not run")?;
+        let process = self.process.as_ref().context("the agent is not running")?;
         Ok(process.0.id())
     }
 
-    /// Bytes of memory that it holds, without the pages of its program: how many those are is up to the build.
+    /// Returns the agent's anonymous resident memory in bytes. File-backed pages are excluded,
+    /// because their number depends on the build.
     pub fn anon_rss_bytes(&self) -> Result<u64> {
         Ok(process_memory::kib(self.pid()?, "RssAnon")? * 1024)
     }
 
-    /// Ends it with SIGKILL.
+    /// Kills the agent with SIGKILL.
     pub fn kill(&mut self) -> Result<()> {
         ensure!(
             self.process.take().is_some(),
-            "agent {} does not run",
+            "agent {} is not running",
             self.node
         );
         Ok(())
     }
 
-    /// Ends it with SIGTERM, which must end it well.
+    /// Stops the agent with SIGTERM, and fails unless it exits successfully.
     pub fn stop(&mut self) -> Result<()> {
         let Some(mut process) = self.process.take() else {
-            bail!("agent {} does not run", self.node);
+            bail!("agent {} is not running", self.node);
         };
         kill_process(Pid::from_child(&process.0), Signal::TERM)?;
         let started = Instant::now();
@@ -337,7 +346,7 @@ impl Agent {
             if let Some(status) = process.0.try_wait()? {
                 ensure!(
                     status.success(),
-                    "agent {} ended with {status}: {}",
+                    "agent {} exited with {status}: {}",
                     self.node,
                     self.log_tail()
                 );
@@ -345,7 +354,7 @@ impl Agent {
             }
             ensure!(
                 started.elapsed() < AGENT_TIMEOUT,
-                "agent {} does not end: {}",
+                "agent {} did not exit: {}",
                 self.node,
                 self.log_tail()
             );
@@ -353,22 +362,23 @@ impl Agent {
         }
     }
 
-    /// Freezes it, as a host that does not schedule it would.
+    /// Pauses or resumes the agent with SIGSTOP or SIGCONT, to simulate a host that does not
+    /// schedule it.
     pub fn set_paused(&self, paused: bool) -> Result<()> {
         self.signal(if paused { Signal::STOP } else { Signal::CONT })
     }
 
-    /// Tells it to read its configuration again.
+    /// Sends SIGHUP, which makes the agent reload its configuration.
     pub fn reload(&self) -> Result<()> {
         self.signal(Signal::HUP)
     }
 
     fn signal(&self, signal: Signal) -> Result<()> {
-        let process = self.process.as_ref().context("the agent does not run")?;
+        let process = self.process.as_ref().context("the agent is not running")?;
         kill_process(Pid::from_child(&process.0), signal).context("signal an agent")
     }
 
-    /// The whole log of all its starts.
+    /// Returns the agent's complete log, across all restarts.
     pub fn log_text(&self) -> String {
         let mut text = String::new();
         if let Ok(mut log) = File::open(self.log_path()) {
@@ -377,7 +387,7 @@ impl Agent {
         text
     }
 
-    /// The last lines of its log, for messages.
+    /// Returns the last lines of the agent's log, for failure messages.
     pub fn log_tail(&self) -> String {
         let tail = last_lines(&self.log_text());
         format!("log of agent {}:\n{tail}\n", self.node)

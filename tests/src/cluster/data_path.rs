@@ -1,4 +1,4 @@
-//! The data path between two nodes of a cluster, open and blocked, as its commands tell of it.
+//! Blocks the data path between cluster nodes, and checks how the `overlay` commands report it.
 
 use std::time::{Duration, Instant};
 
@@ -8,11 +8,13 @@ use serde_json::Value;
 use super::{COMMAND_TIMEOUT, Cluster, SETTLE_TIMEOUT, node_name};
 use crate::lab::{command, eventually};
 
-/// How soon an operator hears of a blocked path, on a busy machine: the probes themselves take less than half a minute.
+/// Time within which a blocked path must be reported, with margin for a busy machine. The probes
+/// themselves take less than 30 seconds.
 const REPORT_DEADLINE: Duration = Duration::from_secs(60);
 
 impl Cluster {
-    /// What the probes of a node have shown of its path to another, for one kind of networks.
+    /// Returns the probe results for the path from node `from` to node `to`, for one kind of
+    /// network (encrypted or plain).
     pub fn probed_path(&self, from: u32, to: u32, kind: &str) -> Result<Value> {
         let peers = self.json(from, &["peers"])?;
         let mut all = peers.as_array().into_iter().flatten();
@@ -26,7 +28,8 @@ impl Cluster {
             .with_context(|| format!("node {from} has no {kind} path to node {to}: {peers}"))
     }
 
-    /// Drops what the rule of nftables matches between all nodes, until [`Self::unblock_traffic`].
+    /// Drops the underlay traffic between all nodes that matches the nftables expression `rule`,
+    /// until [`Self::unblock_traffic`].
     pub fn block_traffic(&self, rule: &str) -> Result<()> {
         let mut nft = self.lab.underlay.netns.command("nft");
         nft.args(["-f", "-"]);
@@ -47,8 +50,9 @@ impl Cluster {
         Ok(())
     }
 
-    /// Blocks an open path between nodes 1 and 2. Expects that both name what is blocked, and that all is well again
-    /// when it is open; `meanwhile` runs while it is blocked.
+    /// Blocks the path between nodes 1 and 2 with `rule`, and checks that both nodes report
+    /// `protocol` as blocked. Then runs `while_blocked`, unblocks the path, and checks that both
+    /// nodes recover.
     pub fn assert_blocked_path_is_reported(
         &self,
         kind: &str,
@@ -74,7 +78,7 @@ impl Cluster {
         let output = command::run(&mut ping, COMMAND_TIMEOUT)?;
         ensure!(
             output.status.code() == Some(1) && output.stdout.contains(protocol),
-            "a ping ends with {}: {}{}",
+            "ping exited with {}: {}{}",
             output.status,
             output.stdout,
             output.stderr
@@ -89,7 +93,7 @@ impl Cluster {
             })
             .with_context(|| self.diagnostics())?;
         }
-        println!("{protocol} is named after {:?}", started.elapsed());
+        println!("{protocol} was reported after {:?}", started.elapsed());
         ensure!(
             started.elapsed() < REPORT_DEADLINE,
             "after {:?}",

@@ -1,4 +1,5 @@
-//! A member that lies: it has all that a member has, and says with it what it wants.
+//! A malicious cluster member, which has a real node's credentials and can send arbitrary protocol
+//! messages with them.
 
 use std::{collections::BTreeMap, net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
@@ -36,10 +37,11 @@ use tokio::runtime::{Builder, Runtime};
 
 use crate::lab::Netns;
 
-/// A member without an agent. Its agent has ended, and others still believe it to be there.
+/// Impersonates a node whose agent has been stopped. The other nodes still consider the node a
+/// member.
 pub struct MaliciousMember {
     stored: StoredMembership,
-    /// Larger than that of every start of its agent.
+    /// A generation that is higher than that of every start of the real agent.
     generation: Generation,
     boot: BootNonce,
     client: ControlClient,
@@ -47,10 +49,10 @@ pub struct MaliciousMember {
 }
 
 impl MaliciousMember {
-    /// Takes the place of the agent that kept its state in this directory.
+    /// Takes over the identity of the agent whose state directory is `state`.
     pub fn from_state_dir(state: &Path) -> Result<Self> {
         let files = MembershipFiles::new(state);
-        let stored = files.load()?.context("no member's state")?;
+        let stored = files.load()?.context("no stored membership state")?;
         let own = Arc::new(TlsIdentity::new(stored.key.clone(), &stored.certificate)?);
         let members = Arc::new(LiveMembers::new(&stored.view));
         let tls = Tls::new(own, members, Arc::new(DefaultTimeProvider));
@@ -75,17 +77,17 @@ impl MaliciousMember {
         self.generation
     }
 
-    /// Of this start, in its own node's record.
+    /// Returns the boot nonce to use in this member's own node record.
     pub const fn boot(&self) -> BootNonce {
         self.boot
     }
 
-    /// What it knew last of the managers' log.
+    /// Returns the last cluster view that the real agent stored.
     pub const fn view(&self) -> &ClusterView {
         &self.stored.view
     }
 
-    /// The certificate that it shows.
+    /// Returns the key and certificate that the member presents in TLS handshakes.
     pub fn tls_identity(&self) -> Result<Arc<TlsIdentity>> {
         Ok(Arc::new(TlsIdentity::new(
             self.stored.key.clone(),
@@ -93,7 +95,7 @@ impl MaliciousMember {
         )?))
     }
 
-    /// The member of this name, and where it listens.
+    /// Returns the ID and the control address of the member called `name`.
     pub fn member(&self, name: &str) -> Result<(NodeId, SocketAddr)> {
         let mut peers = self.stored.view.peers.iter();
         peers
@@ -102,7 +104,8 @@ impl MaliciousMember {
             .with_context(|| format!("there is no member {name}"))
     }
 
-    /// What a member answers to requests on one connection from this namespace.
+    /// Sends `requests` to the member `target` over one connection from the namespace `from`, and
+    /// returns the responses.
     pub fn request(
         &self,
         from: &Netns,
@@ -125,7 +128,7 @@ impl MaliciousMember {
         })?
     }
 
-    /// The secrets of the epoch that all send in.
+    /// Fetches the secrets of the current epoch from a manager.
     pub fn pull_secrets(&self, from: &Netns, manager: &str) -> Result<EpochSecrets> {
         let epochs = vec![self.stored.view.epochs.current];
         let request = MemberRequest::PullSecrets {
@@ -136,11 +139,12 @@ impl MaliciousMember {
                 let secrets = handout.into_verified(&epochs)?.pop();
                 Ok(secrets.context("no secrets")?.1)
             }
-            other => bail!("no secrets, but {other:?}"),
+            other => bail!("expected secrets, got {other:?}"),
         }
     }
 
-    /// Every record that a member has, by an honest exchange; `look` is shown them.
+    /// Fetches all gossip records of `target` through a regular anti-entropy exchange, and passes
+    /// them to `inspect`.
     pub fn pull_records<T>(
         &self,
         from: &Netns,
@@ -183,7 +187,7 @@ impl MaliciousMember {
         })?
     }
 
-    /// Brings a member these records, in messages of anti-entropy that are as long as they may be.
+    /// Sends `records` to `target` in anti-entropy messages of the maximum size.
     pub fn push_records(&self, from: &Netns, target: &str, records: &[Vec<u8>]) -> Result<()> {
         let chunks = records.chunks(MAX_RECORDS_PER_MESSAGE);
         let requests: Vec<_> = chunks
@@ -192,13 +196,13 @@ impl MaliciousMember {
         for response in self.request(from, target, &requests)? {
             ensure!(
                 matches!(response, MemberResponse::Sync(_)),
-                "records are answered with {response:?}"
+                "unexpected response to records: {response:?}"
             );
         }
         Ok(())
     }
 
-    /// A record as its owner would sign it, signed with `key` and without any check.
+    /// Encodes `record` and signs it with `key`, without any validation.
     pub fn sign(&self, key: &NodeKey, record: &Record) -> Result<Vec<u8>> {
         const LABEL: &[u8] = b"overlay gossip record v1";
         let body = postcard::to_extend(record, vec![1])?;
@@ -207,7 +211,7 @@ impl MaliciousMember {
         Ok([&body[..], &signature.to_bytes()].concat())
     }
 
-    /// A record of its own, with the n-th version of this start.
+    /// Signs a record owned by this member, with version `counter` in the current generation.
     pub fn sign_own_record(&self, counter: u64, content: RecordContent) -> Result<Vec<u8>> {
         let version = RecordVersion {
             generation: self.generation,
@@ -221,7 +225,8 @@ impl MaliciousMember {
         self.sign(&self.stored.key, &record)
     }
 
-    /// What seals datagrams in the name of any member with the group's key: `boot` is of its newest start.
+    /// Returns a sealer that uses the shared gossip key to forge datagrams from `sender`. `boot`
+    /// must be the nonce of the sender's latest start.
     pub fn sealer(
         &self,
         sender: NodeId,
@@ -234,21 +239,21 @@ impl MaliciousMember {
     }
 }
 
-/// Records in one message: with 200 bytes each they fill it.
+/// Number of records that fill one anti-entropy message, at 200 bytes per record.
 pub const MAX_RECORDS_PER_MESSAGE: usize = (48 << 10) / 200;
 
-/// One message of anti-entropy, and what is answered.
+/// Sends one anti-entropy message and returns the response.
 pub async fn exchange_sync(
     connection: &mut ControlConnection,
     message: Vec<u8>,
 ) -> Result<Vec<u8>> {
     match connection.request(&MemberRequest::Sync(message)).await? {
         MemberResponse::Sync(response) => Ok(response),
-        other => bail!("no answer to anti-entropy, but {other:?}"),
+        other => bail!("expected an anti-entropy response, got {other:?}"),
     }
 }
 
-/// Bytes of a record of a node's first start, as the node itself signs it.
+/// Returns an encoded record of a node's first generation, correctly signed with the node's key.
 pub fn sign_record(
     key: &NodeKey,
     cluster: ClusterId,
@@ -267,7 +272,8 @@ pub fn sign_record(
     Ok(signed.bytes().to_vec())
 }
 
-/// The third kind of question of anti-entropy, as it is on the wire.
+/// The wire format of the anti-entropy message of kind 2, which carries records and version
+/// listings.
 #[derive(Serialize)]
 struct VersionsMessage<'a> {
     version: u8,
@@ -276,7 +282,8 @@ struct VersionsMessage<'a> {
     listings: &'a [OwnerListing],
 }
 
-/// That one has no record of an owner between two places.
+/// A listing of an owner's records in the range `from` to `to`. It has no entries, which states
+/// that the sender lacks all of those records.
 #[derive(Serialize)]
 struct OwnerListing {
     owner: NodeId,
@@ -297,12 +304,12 @@ impl VersionsMessage<'_> {
     }
 }
 
-/// A message of anti-entropy that brings records, as it is on the wire.
+/// Encodes an anti-entropy message that delivers `records`.
 pub fn encode_push(records: &[Vec<u8>]) -> Vec<u8> {
     VersionsMessage::encode(records, &[])
 }
 
-/// A message of anti-entropy that asks for all records of an owner, as it is on the wire.
+/// Encodes an anti-entropy message that requests all records of `owner`.
 pub fn encode_pull(owner: NodeId) -> Vec<u8> {
     let full_range = OwnerListing {
         owner,
@@ -313,7 +320,7 @@ pub fn encode_pull(owner: NodeId) -> Vec<u8> {
     VersionsMessage::encode(&[], &[full_range])
 }
 
-/// The ephemeral keys among the records of an answer to [`encode_pull`].
+/// Extracts the ephemeral keys from a response to [`encode_pull`].
 pub fn decode_ephemerals(response: &[u8]) -> Result<Vec<EphemeralRecord>> {
     let ephemeral = |body| match body {
         RecordBody::Ephemeral(record) => Some(record),
@@ -325,12 +332,15 @@ pub fn decode_ephemerals(response: &[u8]) -> Result<Vec<EphemeralRecord>> {
         .collect())
 }
 
-/// What is told in the records of an answer to [`encode_pull`].
+/// Extracts the record bodies from a response to [`encode_pull`].
 pub fn decode_bodies(response: &[u8]) -> Result<Vec<RecordBody>> {
     const DELTA: u8 = 3;
     let (head, _): ((u8, u8, Vec<Vec<u8>>), _) = postcard::take_from_bytes(response)?;
     let (version, kind, records) = head;
-    ensure!((version, kind) == (1, DELTA), "no records, but kind {kind}");
+    ensure!(
+        (version, kind) == (1, DELTA),
+        "expected records, got kind {kind}"
+    );
     let mut found = Vec::new();
     for bytes in records {
         found.extend(SignedRecord::decode(&bytes)?.record().content.into_body());
@@ -338,17 +348,16 @@ pub fn decode_bodies(response: &[u8]) -> Result<Vec<RecordBody>> {
     Ok(found)
 }
 
-/// What one member says of another in a datagram.
+/// A claim in a gossip datagram that a member is up or down.
 #[derive(Debug, Clone, Copy)]
 pub struct MemberClaim {
     pub node: NodeId,
     pub generation: Generation,
-    /// Up, or down.
     pub up: bool,
 }
 
-/// The payload of a datagram by which `source` tells `to` of members, and of records: foca's gossip as
-/// it is on the wire.
+/// Encodes a gossip payload from `source` to `to` in foca's wire format, with membership claims and
+/// records.
 pub fn encode_gossip(
     source: (NodeId, Generation),
     to: (NodeId, Generation),

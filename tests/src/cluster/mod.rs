@@ -1,4 +1,5 @@
-//! A cluster of real agents in the namespaces of a lab, made through the commands that a user types.
+//! A cluster of real agents in the namespaces of a lab, set up with the commands that a user would
+//! type.
 //!
 //! ```no_run
 //! # use overlay_tests::{cluster::Cluster, lab::{NodeSpec, Spec}};
@@ -8,7 +9,7 @@
 //!         .node(NodeSpec::new().container("a", &[]))
 //!         .node(NodeSpec::new().container("b", &[])),
 //! )?;
-//! cluster.create("blue", &["--opt", "encrypted"])?;
+//! cluster.create_network("blue", &["--opt", "encrypted"])?;
 //! cluster.attach("a", "blue", &[])?;
 //! cluster.attach("b", "blue", &[])?;
 //! assert_eq!(cluster.lab.ping("a", "b", "blue")?.run()?.lost(), 0);
@@ -40,13 +41,14 @@ use crate::lab::{
     traffic::{Stream, UdpEcho},
 };
 
-/// How long a command may take, on an emulated machine that has other work.
+/// Time limit for one command, long enough for a busy emulated machine.
 pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
-/// For agents to hear of each other, and for SAs to be made.
+/// Time limit for the cluster to converge, for example for agents to discover each other and
+/// install SAs.
 pub const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Commands that print an answer of the API as it is, and where the agent gives it. A program takes a tenth of a second
-/// to start in user-mode Linux.
+/// Commands whose JSON output is an unmodified API response, each with its API path. Calling the
+/// API directly saves starting a process, which takes about 100 ms in user-mode Linux.
 pub const API_SHORTCUTS: [(&[&str], &str); 5] = [
     (&["status"], "/v1/status"),
     (&["node", "ls"], "/v1/nodes"),
@@ -55,16 +57,16 @@ pub const API_SHORTCUTS: [(&[&str], &str); 5] = [
     (&["keys", "status"], "/v1/keys"),
 ];
 
-/// Agents on the nodes of a lab.
+/// A lab with an agent on each node.
 #[derive(Debug)]
 pub struct Cluster {
-    // Dropped before the namespaces.
+    // Declared first, so that the agents are killed before the lab's namespaces are removed.
     pub agents: Vec<Agent>,
     pub lab: Lab,
 }
 
 impl Cluster {
-    /// Namespaces and wires; no agent runs.
+    /// Creates the lab's namespaces and links without starting any agent.
     pub fn new(spec: Spec) -> Result<Self> {
         let lab = Lab::new(spec)?;
         let agents = lab
@@ -75,17 +77,17 @@ impl Cluster {
         Ok(Self { agents, lab })
     }
 
-    /// One manager, node 1, and workers.
+    /// Starts a cluster in which node 1 is the only manager and all other nodes are workers.
     pub fn up(spec: Spec) -> Result<Self> {
         Self::with_managers(spec, 1)
     }
 
-    /// The first so many nodes are managers.
+    /// Starts a cluster in which the first `managers` nodes are managers.
     pub fn with_managers(spec: Spec, managers: u32) -> Result<Self> {
         Self::with_release(spec, managers, &overlay_binary()?)
     }
 
-    /// The same, of the release whose `overlay` this is.
+    /// Like [`Self::with_managers`], but runs the release whose `overlay` binary is given.
     pub fn with_release(spec: Spec, managers: u32, overlay: &Path) -> Result<Self> {
         let mut cluster = Self::new(spec)?;
         for agent in &mut cluster.agents {
@@ -109,7 +111,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// The agent of a node, from 1.
+    /// Returns the agent of a node. Nodes are numbered from 1.
     pub fn agent(&self, node: u32) -> Result<&Agent> {
         self.agents
             .iter()
@@ -124,23 +126,24 @@ impl Cluster {
             .with_context(|| format!("there is no node {node}"))
     }
 
-    /// The `overlay` command on a node, with arguments.
+    /// Returns an `overlay` command with `arguments` that runs on `node`.
     pub fn command(&self, node: u32, arguments: &[&str]) -> Result<Command> {
         self.agent(node)?.command(arguments)
     }
 
-    /// Runs it; its standard output. An error unless it succeeds.
+    /// Runs `overlay` on a node and returns its standard output. Fails unless the command succeeds.
     pub fn overlay(&self, node: u32, arguments: &[&str]) -> Result<String> {
         command::capture(&mut self.command(node, arguments)?, COMMAND_TIMEOUT)
     }
 
-    /// Runs it; its standard output. A status of 1 is that something is reported.
+    /// Like [`Self::overlay`], but also accepts exit status 1, with which a command reports
+    /// problems.
     pub fn overlay_allowing_problems(&self, node: u32, arguments: &[&str]) -> Result<String> {
         let mut command = self.command(node, arguments)?;
         let output = command::run(&mut command, COMMAND_TIMEOUT)?;
         ensure!(
             matches!(output.status.code(), Some(0 | 1)) && !output.stdout.is_empty(),
-            "`{}` ended with {}: {}",
+            "`{}` exited with {}: {}",
             command::display(&command),
             output.status,
             output.stderr
@@ -148,23 +151,27 @@ impl Cluster {
         Ok(output.stdout)
     }
 
-    /// What it says with `--format json`. Tests ask some things hundreds of times: then the agent is asked without it.
+    /// Returns the JSON output of an `overlay` command. Commands in [`API_SHORTCUTS`] go directly
+    /// to the agent's API, because tests poll them hundreds of times.
     pub fn json(&self, node: u32, arguments: &[&str]) -> Result<Value> {
         let Some((_, path)) = API_SHORTCUTS.iter().find(|(same, _)| *same == arguments) else {
             return self.cli_json(node, arguments);
         };
         let text = self.agent(node)?.get_ok(path)?;
-        serde_json::from_str(&text).with_context(|| format!("read what {path} says: {text}"))
+        serde_json::from_str(&text)
+            .with_context(|| format!("parse the response from {path}: {text}"))
     }
 
-    /// Runs it with `--format json`. A status of 1 is that something is reported.
+    /// Runs `overlay` with `--format json` and parses the output. Accepts exit status 1, with which
+    /// a command reports problems.
     pub fn cli_json(&self, node: u32, arguments: &[&str]) -> Result<Value> {
         let arguments = [arguments, &["--format", "json"]].concat();
         let text = self.overlay_allowing_problems(node, &arguments)?;
-        serde_json::from_str(&text).with_context(|| format!("read what {arguments:?} says: {text}"))
+        serde_json::from_str(&text)
+            .with_context(|| format!("parse the output of {arguments:?}: {text}"))
     }
 
-    /// Runs it, and expects it to fail: exit status and what it says on standard error.
+    /// Runs an `overlay` command that must fail, and returns its exit status and standard error.
     pub fn expect_failure(&self, node: u32, arguments: &[&str]) -> Result<(i32, String)> {
         let output = command::run(&mut self.command(node, arguments)?, COMMAND_TIMEOUT)?;
         ensure!(
@@ -175,7 +182,7 @@ impl Cluster {
         Ok((output.status.code().unwrap_or(-1), output.stderr))
     }
 
-    /// The first address of a node on the wire.
+    /// Returns a node's first underlay address.
     pub fn address(&self, node: u32) -> Result<IpAddr> {
         let spec = &self.lab.spec.nodes[usize::try_from(node)? - 1];
         let family = spec.families().next().unwrap_or(Family::V4);
@@ -191,7 +198,7 @@ impl Cluster {
         Ok(all.join(","))
     }
 
-    /// Makes the cluster of a node.
+    /// Runs `overlay init` on a node to create a new cluster.
     pub fn init(&self, node: u32, extra_args: &[&str]) -> Result<String> {
         let (addresses, name) = (self.advertise_addresses(node)?, node_name(node));
         let mut arguments = vec!["init", "--advertise", &addresses, "--name", &name];
@@ -199,24 +206,25 @@ impl Cluster {
         self.overlay(node, &arguments)
     }
 
-    /// The token of a role, as a manager shows it.
+    /// Fetches the join token for `role` from a manager.
     pub fn token(&self, manager: u32, role: &str) -> Result<String> {
         let text = self.overlay(manager, &["token", "show", role, "-q"])?;
         Ok(text.trim().to_owned())
     }
 
-    /// Lets a node join at a manager, with the token on its standard input.
+    /// Joins `node` to the cluster through `manager`, passing the token for `role` on standard
+    /// input.
     pub fn join(&self, node: u32, manager: u32, role: &str) -> Result<String> {
         let token = self.token(manager, role)?;
         self.join_with_token(node, manager, &token)
     }
 
-    /// The same with any token.
+    /// Like [`Self::join`], but with the given token.
     pub fn join_with_token(&self, node: u32, manager: u32, token: &str) -> Result<String> {
         self.join_at(node, &self.address(manager)?.to_string(), token)
     }
 
-    /// The same at whatever address.
+    /// Like [`Self::join_with_token`], but contacts the address `at`.
     pub fn join_at(&self, node: u32, at: &str, token: &str) -> Result<String> {
         let (addresses, name) = (self.advertise_addresses(node)?, node_name(node));
         let arguments = [
@@ -233,13 +241,13 @@ impl Cluster {
         let output = command::run_with_input(&mut command, Some(token), COMMAND_TIMEOUT)?;
         ensure!(
             output.status.success(),
-            "node {node} does not join: {}",
+            "node {node} failed to join: {}",
             output.stderr
         );
         Ok(output.stdout)
     }
 
-    /// Makes a network, on node 1.
+    /// Creates a network through node 1.
     pub fn create_network(&self, network: &str, extra_args: &[&str]) -> Result<String> {
         let mut arguments = vec!["network", "create", "--driver", "overlay"];
         arguments.extend(extra_args);
@@ -247,7 +255,8 @@ impl Cluster {
         self.overlay(1, &arguments)
     }
 
-    /// Makes a network on a node as soon as the managers decide again. A try whose answer was lost may have made it.
+    /// Creates a network through `node`, retrying until the managers have a quorum. Also succeeds
+    /// if an attempt created the network but its response was lost.
     pub fn create_network_with_retry(
         &self,
         node: u32,
@@ -261,13 +270,14 @@ impl Cluster {
         })
     }
 
-    /// Attaches a container to a network: the lab knows its addresses then.
+    /// Attaches a container to a network, and records the endpoint's addresses in the lab.
     pub fn attach(&mut self, container: &str, network: &str, extra_args: &[&str]) -> Result<Value> {
         let netns = self.lab.netns(container)?.name().to_owned();
         let node = self.lab.container(container)?.node;
         let number = self.lab.container(container)?.attachments().count();
         let interface = format!("eth{number}");
-        // A network that was made a moment ago on another node.
+        // The network may have just been created on another node, so this node must wait for it
+        // below.
         let mut arguments = vec![
             "endpoint",
             "attach",
@@ -283,12 +293,13 @@ impl Cluster {
         self.wait_for_network(node, network)?;
         let response = self.json(node, &arguments)?;
         let attachment = parse_attachment(&response, interface.clone())
-            .with_context(|| format!("read the answer to an attach: {response}"))?;
+            .with_context(|| format!("parse the attach response: {response}"))?;
         self.lab.set_attachment(container, network, attachment)?;
         Ok(response)
     }
 
-    /// Expects that a container is refused with these words, and that its node has the endpoints that it had.
+    /// Checks that attaching a container fails with an error that contains `message`, and leaves no
+    /// endpoint or interface behind.
     pub fn expect_attach_failure(
         &mut self,
         container: &str,
@@ -301,7 +312,7 @@ impl Cluster {
         let error = self
             .attach(container, network, extra_args)
             .err()
-            .with_context(|| format!("{extra_args:?} is taken"))?;
+            .with_context(|| format!("{extra_args:?} was accepted"))?;
         ensure!(
             format!("{error:#}").contains(message),
             "{extra_args:?}: {error:#}"
@@ -317,7 +328,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Those of a node, in order.
+    /// Returns the names of a node's endpoints, in the order in which the API lists them.
     pub fn endpoint_names(&self, node: u32) -> Result<Vec<String>> {
         let all: Vec<Value> = serde_json::from_str(&self.agent(node)?.get_ok("/v1/endpoints")?)?;
         Ok(all
@@ -326,7 +337,7 @@ impl Cluster {
             .collect())
     }
 
-    /// Waits until a node has these endpoints and no others.
+    /// Waits until a node has exactly the endpoints in `names`.
     pub fn wait_for_endpoints(&self, node: u32, names: &[&str]) -> Result<()> {
         eventually(SETTLE_TIMEOUT, || {
             let found = self.endpoint_names(node)?;
@@ -335,7 +346,8 @@ impl Cluster {
         })
     }
 
-    /// Lets the lab know the endpoints that a node lists, each named as its container.
+    /// Records in the lab all endpoints that `node` lists. Each endpoint must be named after its
+    /// container.
     pub fn import_endpoints(&mut self, node: u32) -> Result<()> {
         let listed = self.json(node, &["endpoint", "ls", "--all"])?;
         let all = listed.as_array().into_iter().flatten();
@@ -348,7 +360,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Makes a network with these containers in it, and waits until each reaches the next.
+    /// Creates a network, attaches `containers` to it, and waits until each container can ping the
+    /// next.
     pub fn create_connected_network(
         &mut self,
         network: &str,
@@ -365,7 +378,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits until so many managers have a vote, as a manager sees them.
+    /// Waits until `via_node` reports `count` voting managers.
     pub fn wait_for_voters(&self, via_node: u32, count: u32) -> Result<()> {
         eventually(SETTLE_TIMEOUT, || {
             let status = self.status(via_node)?;
@@ -374,7 +387,7 @@ impl Cluster {
         })
     }
 
-    /// Waits until a node knows a network.
+    /// Waits until a node lists the network.
     pub fn wait_for_network(&self, node: u32, network: &str) -> Result<()> {
         eventually(SETTLE_TIMEOUT, || self.check_network_listed(node, network))
     }
@@ -389,7 +402,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits until no node has anything to report: all encrypted, every peer open.
+    /// Waits until every running node passes [`Self::check_healthy`].
     pub fn wait_until_healthy(&self) -> Result<()> {
         for agent in &self.agents {
             if agent.is_running() {
@@ -399,7 +412,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Whether a node has nothing to report.
+    /// Fails unless the node is a cluster member and reports no problems and nothing closed.
     pub fn check_healthy(&self, node: u32) -> Result<()> {
         let status = self.status(node)?;
         let closed = &status["encryption"]["closed"];
@@ -407,17 +420,17 @@ impl Cluster {
             closed.as_array().is_some_and(Vec::is_empty)
                 && status["problems"].as_array().is_some_and(Vec::is_empty)
                 && status["state"] == "member",
-            "node {node} is not well: {status}"
+            "node {node} is not healthy: {status}"
         );
         Ok(())
     }
 
-    /// What `overlay status` says on a node.
+    /// Returns the JSON output of `overlay status` on a node.
     pub fn status(&self, node: u32) -> Result<Value> {
         self.json(node, &["status"])
     }
 
-    /// Whether a node is at rest in one of these epochs.
+    /// Fails unless the node's epoch is in `epochs` and no rotation is in progress.
     pub fn check_stable_epoch(&self, node: u32, epochs: impl RangeBounds<u64>) -> Result<()> {
         let status = self.status(node)?;
         let epoch = &status["epoch"];
@@ -429,7 +442,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// The number of the epoch that a node sends in.
+    /// Returns the number of a node's current epoch.
     pub fn epoch(&self, node: u32) -> Result<u64> {
         let status = self.status(node)?;
         status["epoch"]["number"]
@@ -437,7 +450,8 @@ impl Cluster {
             .with_context(|| format!("node {node} has no epoch: {status}"))
     }
 
-    /// Waits until pings of a container reach another: gossip has told of both.
+    /// Waits until container `from` can ping container `to`, which shows that gossip has announced
+    /// both endpoints.
     pub fn wait_for_ping(&self, from: &str, to: &str, network: &str) -> Result<()> {
         eventually(SETTLE_TIMEOUT, || {
             let ping = self.lab.ping(from, to, network)?.count(1).run()?;
@@ -447,14 +461,16 @@ impl Cluster {
         .with_context(|| self.diagnostics())
     }
 
-    /// Fifty numbered datagrams a second from a container to another, and back.
+    /// Starts an echo server in container `to`, and a stream of 50 numbered datagrams per second
+    /// from container `from`.
     pub fn start_stream(&self, from: &str, to: &str, network: &str) -> Result<(UdpEcho, Stream)> {
         let echo = UdpEcho::start(self.lab.netns(to)?, self.lab.ip(to, network)?, 7)?;
         let stream = Stream::start(self.lab.netns(from)?, echo.address, 50, 200, b"numbered")?;
         Ok((echo, stream))
     }
 
-    /// What all agents say, for messages.
+    /// Returns the status and log tail of every agent and the kernel's loss counters, for failure
+    /// messages.
     pub fn diagnostics(&self) -> String {
         let mut text = String::new();
         for agent in &self.agents {
@@ -467,7 +483,7 @@ impl Cluster {
         }
         match self.lab.counters() {
             Ok(counters) => {
-                text += "what the kernel counts as lost:\n";
+                text += "kernel loss counters:\n";
                 for (name, counters) in counters {
                     text += &format!("{name}: {}\n", counters.nonzero().losses());
                 }
@@ -477,7 +493,7 @@ impl Cluster {
         text
     }
 
-    /// The release that a node runs, as another is told.
+    /// Returns the software version of `node`, as `via_node` lists it.
     pub fn release_of(&self, node: u32, via_node: u32) -> Result<String> {
         let nodes = self.json(via_node, &["node", "ls"])?;
         let target_name = node_name(node);
@@ -490,7 +506,8 @@ impl Cluster {
             .with_context(|| format!("node {via_node} knows no release of {target_name}: {nodes}"))
     }
 
-    /// Gives hosts other addresses than they have. The other hosts ask anew who has one, as if it were announced.
+    /// Replaces the IPv4 underlay addresses of the given hosts. Flushes the neighbour tables of all
+    /// nodes, which has the effect of a gratuitous ARP.
     pub fn readdress(&self, hosts: &[(u32, &str)]) -> Result<()> {
         for (node, _) in hosts {
             let netns = &self.lab.node(*node)?.netns;
@@ -506,7 +523,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// The address of a node's tunnels, as another node knows it.
+    /// Returns the first VTEP address of the node called `name`, as `via_node` lists it.
     pub fn vtep_of(&self, name: &str, via_node: u32) -> Result<String> {
         let nodes = self.json(via_node, &["node", "ls"])?;
         let mut all = nodes.as_array().into_iter().flatten();
@@ -516,34 +533,34 @@ impl Cluster {
         Ok(address.to_owned())
     }
 
-    /// The node that leads, as node 1's listing, or another's, says.
+    /// Returns the index of the Raft leader, as `via_node` lists it.
     pub fn leader(&self, via_node: u32) -> Result<u32> {
         let nodes = self.json(via_node, &["node", "ls"])?;
         let is_leader = |node: &&Value| node["manager_status"] == "leader";
         let all = nodes.as_array().map_or(&[][..], Vec::as_slice);
         let Some(leader) = all.iter().find(is_leader) else {
-            bail!("no node leads: {nodes}");
+            bail!("there is no leader: {nodes}");
         };
         let name = leader["name"].as_str().unwrap_or_default();
         name.strip_prefix("node-")
             .and_then(|number| number.parse().ok())
-            .with_context(|| format!("the leader is none of ours: {leader}"))
+            .with_context(|| format!("the leader is not a lab node: {leader}"))
     }
 }
 
-/// The `overlay` of the release before this one, where `cargo xtask test` has built it.
+/// Returns the path of the previous release's `overlay` binary, if `cargo xtask test` has built it.
 pub fn previous_release() -> Option<PathBuf> {
     std::env::var_os("OVERLAY_PREVIOUS_BIN").map(PathBuf::from)
 }
 
-/// A node for each container.
+/// Returns a lab spec with one node for each of the named containers.
 pub fn spec_with_containers(containers: &[&str]) -> Spec {
     containers.iter().fold(Spec::new(), |spec, container| {
         spec.node(NodeSpec::new().container(container, &[]))
     })
 }
 
-/// Name of a node in the cluster.
+/// Returns the name under which a lab node joins the cluster.
 pub fn node_name(node: u32) -> String {
     format!("node-{node}")
 }
@@ -565,7 +582,8 @@ fn parse_attachment(response: &Value, interface: String) -> Result<Attachment> {
     })
 }
 
-/// What the resolver of a container says to a name: its IPv4 addresses.
+/// Queries the DNS resolver inside a container's namespace, and returns the IPv4 addresses of
+/// `name`.
 pub fn resolve(netns: &crate::lab::Netns, name: &str) -> Result<Vec<IpAddr>> {
     use std::net::UdpSocket;
 
@@ -585,7 +603,7 @@ pub fn resolve(netns: &crate::lab::Netns, name: &str) -> Result<Vec<IpAddr>> {
         let mut response = vec![0; 2048];
         let len = socket
             .recv(&mut response)
-            .context("no answer of the resolver")?;
+            .context("no response from the resolver")?;
         response.truncate(len);
         Ok(response)
     })??;

@@ -1,4 +1,4 @@
-//! Counts of the kernel objects and process resources that a node holds, for tests that look for leaks.
+//! Counts the kernel objects and process resources that a node holds, for tests that detect leaks.
 
 use std::{collections::BTreeMap, fs, path::Path, process::Command};
 
@@ -73,7 +73,7 @@ fn count_directory_entries(path: &Path) -> Result<usize> {
 }
 
 impl Agent {
-    /// Number of open file descriptors.
+    /// Returns the number of file descriptors that the agent has open.
     pub fn open_fd_count(&self) -> Result<usize> {
         count_directory_entries(Path::new(&format!("/proc/{}/fd", self.pid()?)))
     }

@@ -1,4 +1,4 @@
-//! The metrics of agents, scraped from their own hosts.
+//! Scrapes an agent's Prometheus metrics from inside its network namespace.
 
 use std::{fs::OpenOptions, io::Write as _, net::TcpStream};
 
@@ -7,11 +7,11 @@ use anyhow::{Context as _, Result, ensure};
 use super::{Agent, COMMAND_TIMEOUT, Cluster};
 use crate::http;
 
-/// Where an agent serves them.
+/// The address at which an agent serves metrics, inside its own network namespace.
 pub const METRICS_ADDRESS: &str = "127.0.0.1:7791";
 
 impl Agent {
-    /// Lets its next starts serve metrics.
+    /// Enables the metrics endpoint in the agent's configuration. Takes effect at the next start.
     pub fn enable_metrics(&self) -> Result<()> {
         let mut config = OpenOptions::new().append(true).open(self.config_path())?;
         writeln!(config, "[metrics]\nlisten = \"{METRICS_ADDRESS}\"")
@@ -20,7 +20,7 @@ impl Agent {
 }
 
 impl Cluster {
-    /// What the agent of a node answers to a scrape.
+    /// Returns the metrics text that a node's agent serves.
     pub fn scrape(&self, node: u32) -> Result<String> {
         let netns = &self.lab.node(node)?.netns;
         let response = netns.enter(|| -> Result<http::RawHttpResponse> {

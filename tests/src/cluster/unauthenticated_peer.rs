@@ -1,4 +1,5 @@
-//! Somebody on the wire who speaks the nodes' TLS, whoever it is.
+//! A TLS client for the agents' control port that need not be a cluster member, for testing
+//! authentication.
 
 use std::{
     io::{Read as _, Write as _},
@@ -18,11 +19,15 @@ use rustls::{
     version::TLS13,
 };
 
-/// For a server to answer, or to end the connection: longer than it takes itself.
+/// Time limit for the server to respond or close the connection. It is longer than the server's own
+/// timeouts.
 const IO_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What a server answers to bytes that are said to one of its services, until it ends the connection: the
-/// service as its protocol's name, so that it may be one that there is not. `shown` is the certificate of the caller, if it shows one. To be called in the caller's namespace.
+/// Sends `payload` to a control service and returns all bytes received until the server closes the
+/// connection.
+///
+/// `protocol` is the ALPN name of the service, which need not exist. `client_cert` is the
+/// certificate to present, if any. Call this from inside the client's network namespace.
 pub fn request(
     address: SocketAddr,
     protocol: &[u8],
@@ -50,24 +55,26 @@ pub fn request(
     tcp.set_write_timeout(Some(IO_TIMEOUT))?;
     let name = ServerName::try_from("anybody.invalid")?;
     let mut stream = StreamOwned::new(ClientConnection::new(Arc::new(config), name)?, tcp);
-    stream.write_all(payload).context("say something")?;
-    // The server answers, and waits for more: that this is all ends it.
+    stream.write_all(payload).context("send the request")?;
+    // After responding, the server waits for further requests. `close_notify` makes it close the
+    // connection.
     stream.conn.send_close_notify();
-    stream.flush().context("say something")?;
+    stream.flush().context("send the request")?;
     let mut response = Vec::new();
     stream
         .read_to_end(&mut response)
-        .context("hear an answer")?;
+        .context("read the response")?;
     Ok(response)
 }
 
-/// A message as it is on a control connection: its length, and what it says.
+/// Encodes a message as a frame of a control connection: a big-endian 32-bit length followed by the
+/// body.
 pub fn encode_frame(message: &impl ControlMessage) -> Result<Vec<u8>> {
     let body = message::encode(message)?;
     Ok([&u32::try_from(body.len())?.to_be_bytes()[..], &body[..]].concat())
 }
 
-/// Believes every server.
+/// A TLS verifier that accepts every server certificate.
 #[derive(Debug)]
 struct AcceptAnyServerCert;
 

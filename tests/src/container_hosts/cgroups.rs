@@ -1,4 +1,5 @@
-//! The control groups of one host: all that runs there is in them, and is ended with them.
+//! The cgroups of one simulated host. They contain all of the host's processes, so that these can
+//! be killed together.
 
 use std::{
     fs::{self, File},
@@ -13,23 +14,26 @@ use std::{
 use anyhow::{Context as _, Result};
 use rustix::process::{Pid, Signal, kill_process};
 
-/// Lists the processes of a group, and takes more.
+/// The cgroup file that lists the group's processes. Writing a PID to it moves that process into
+/// the group.
 const PROCS_FILE: &str = "cgroup.procs";
-/// Where processes are below a host's group of version 2, which can have either processes or groups with controllers.
+/// Name of the child group that holds a host's processes under cgroup v2. A v2 group cannot have
+/// both processes and child groups with controllers.
 const LEAF_GROUP: &str = "host";
 
-/// A hierarchy of this machine: version 2, or one of some controllers of version 1.
+/// A cgroup hierarchy mounted on the test machine: either cgroup v2, or a set of cgroup v1
+/// controllers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hierarchy {
     pub mount_point: PathBuf,
-    /// `cgroup` or `cgroup2`.
+    /// The file system type, `cgroup` or `cgroup2`.
     pub fs_type: String,
-    /// What to mount it with.
+    /// The mount options that select this hierarchy's controllers.
     pub options: String,
 }
 
 impl Hierarchy {
-    /// All that are mounted.
+    /// Returns all mounted hierarchies.
     pub fn all() -> Result<Vec<Self>> {
         let mounts = fs::read_to_string("/proc/self/mounts").context("read the mounts")?;
         Ok(Self::parse(&mounts))
@@ -64,11 +68,13 @@ impl Hierarchy {
     }
 }
 
-/// A group in every hierarchy. When dropped, all that is in them is killed, and they are removed.
+/// One cgroup in each hierarchy. Dropping this kills all processes in the groups and removes the
+/// groups.
 #[derive(Debug)]
 pub struct Cgroups {
     groups: Vec<PathBuf>,
-    /// Where the processes are.
+    /// The groups that hold the processes: the group itself under cgroup v1, and its [`LEAF_GROUP`]
+    /// under v2.
     leaves: Vec<PathBuf>,
 }
 
@@ -87,7 +93,7 @@ impl Cgroups {
             };
             fs::create_dir_all(&members)
                 .with_context(|| format!("create {}", members.display()))?;
-            // Without processors or memory a group takes no process.
+            // A v1 cpuset group accepts no processes until it has CPUs and memory nodes.
             for name in ["cpuset.cpus", "cpuset.mems"] {
                 let (from, to) = (hierarchy.mount_point.join(name), group.join(name));
                 if !hierarchy.is_v2() && from.exists() && to.exists() {
@@ -100,18 +106,18 @@ impl Cgroups {
         Ok(cgroups)
     }
 
-    /// Lets the process of a command begin in the groups themselves, which a namespace made there takes for the roots
-    /// of the hierarchies. [`Self::move_to_leaves`] must follow.
+    /// Makes `command` start in the host's top-level groups, so that a cgroup namespace that it
+    /// creates is rooted there. The caller must then call [`Self::move_to_leaves`].
     pub fn join_root_on_exec(&self, command: &mut Command) -> Result<()> {
         join_groups_on_exec(&self.groups, command)
     }
 
-    /// Lets the process of a command begin in them.
+    /// Makes `command` start in the host's leaf groups.
     pub fn join_on_exec(&self, command: &mut Command) -> Result<()> {
         join_groups_on_exec(&self.leaves, command)
     }
 
-    /// Moves a process that began at the root to the others.
+    /// Moves a process that was started with [`Self::join_root_on_exec`] into the leaf groups.
     pub fn move_to_leaves(&self, process: u32) -> Result<()> {
         for group in &self.leaves {
             fs::write(group.join(PROCS_FILE), process.to_string())
@@ -138,21 +144,22 @@ fn join_groups_on_exec(groups: &[PathBuf], command: &mut Command) -> Result<()> 
     let files = groups.iter().map(open).collect::<Result<Vec<_>>>()?;
     let enter = move || -> io::Result<()> {
         for mut file in &files {
-            // Whoever writes it.
+            // Writing PID 0 moves the writing process itself.
             io::Write::write_all(&mut file, b"0")?;
         }
         Ok(())
     };
-    // SAFETY: between fork and exec it does nothing but write to open files.
+    // SAFETY: between fork and exec, the closure only writes to files that are already open.
     unsafe {
         command.pre_exec(enter);
     }
     Ok(())
 }
 
-/// Kills what is in these groups and below, and removes them.
+/// Kills all processes in `groups` and their descendants, and removes the groups.
 pub fn destroy(groups: &[PathBuf]) {
-    // Until nothing is left: whoever is about to die may still start a process, or wait for a lock of the kernel.
+    // Repeat until the groups are empty, because a dying process may still fork or be blocked on a
+    // kernel lock.
     for _ in 0..3000 {
         let processes: Vec<Pid> = groups.iter().flat_map(|group| processes(group)).collect();
         if processes.is_empty() {
@@ -168,9 +175,9 @@ pub fn destroy(groups: &[PathBuf]) {
     }
 }
 
-/// The processes of a group and those below it.
+/// Returns the processes in `group` and its descendants.
 fn processes(group: &Path) -> Vec<Pid> {
-    // What is frozen does not die.
+    // Thaw the group, because frozen processes cannot be killed.
     let _not_frozen = fs::write(group.join("freezer.state"), "THAWED");
     let text = fs::read_to_string(group.join(PROCS_FILE)).unwrap_or_default();
     let own = text

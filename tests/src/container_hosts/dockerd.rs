@@ -1,4 +1,5 @@
-//! The engine of one host: its processes, and what they answer.
+//! Runs the Docker daemon and containerd of one simulated host, and gives access to the Docker CLI
+//! and API.
 
 use std::{
     fs::{self, File},
@@ -21,21 +22,23 @@ use crate::{
     log_tail::last_lines,
 };
 
-/// For an engine to start, to end and to answer: it waits for drivers that do not.
+/// Time limit for the Docker daemon to start, stop or respond. It is long because the daemon waits
+/// for unresponsive drivers.
 const DAEMON_TIMEOUT: Duration = Duration::from_secs(180);
 
 const DOCKER_SOCKET: &str = "/run/docker.sock";
 const CONTAINERD_SOCKET: &str = "/run/containerd/containerd.sock";
 
-/// The image that every engine has, and where its packages have it.
+/// The name of the test image, and the path of its archive in the daemon's root directory.
 const IMAGE: [&str; 2] = ["box", "/box.tar"];
 
-/// Not there in user-mode Linux, whose kernels have neither System V's IPC nor message queues.
+/// This file is missing in user-mode Linux, whose kernels have neither System V IPC nor POSIX
+/// message queues.
 const IPC_NAMESPACE: &str = "/proc/self/ns/ipc";
-/// Options of containers there.
+/// Container options for kernels without IPC namespaces.
 const NO_IPC_OPTIONS: [&str; 2] = ["--ipc=host", "--tmpfs=/dev/mqueue"];
 
-/// An engine and its containerd, on a host that has power.
+/// A Docker daemon and its containerd on a running host.
 #[derive(Debug)]
 pub struct Dockerd {
     mount_ns: File,
@@ -45,7 +48,8 @@ pub struct Dockerd {
 }
 
 impl Dockerd {
-    /// One that does not run yet. `packages` is its root directory; `disk` has what survives a reboot.
+    /// Prepares a daemon without starting it. `packages` becomes its root directory, and `disk`
+    /// holds the data that survives a reboot.
     pub fn new(host: &Host, packages: &Path, disk: &Path) -> Result<Self> {
         Ok(Self {
             mount_ns: rootfs::mount(host, packages, disk)?,
@@ -55,10 +59,11 @@ impl Dockerd {
         })
     }
 
-    /// Starts it with options of `dockerd`; returns when it answers.
+    /// Starts `dockerd` with `options`, and waits until its API responds.
     pub fn start(&mut self, host: &Host, options: &[&str]) -> Result<()> {
-        ensure!(self.dockerd.is_none(), "the engine runs already");
-        // With one of its own, a crash of the engine would end it.
+        ensure!(self.dockerd.is_none(), "dockerd is already running");
+        // Run containerd separately. If `dockerd` managed it, a crash of `dockerd` would also stop
+        // containerd.
         if self.containerd.is_none() {
             let arguments = [
                 "--root=/var/lib/docker/containerd",
@@ -81,7 +86,7 @@ impl Dockerd {
         self.load_image(host)
     }
 
-    /// Gives it the image, unless it has it on disk.
+    /// Loads the test image, unless the daemon already has it.
     fn load_image(&self, host: &Host) -> Result<()> {
         let [name, archive] = IMAGE;
         let known = self.docker(host, &["image", "inspect", name])?;
@@ -97,15 +102,15 @@ impl Dockerd {
         Ok(())
     }
 
-    /// Ends it as systemd would, and its containers with it.
+    /// Stops the daemon with SIGTERM, as systemd would. This also stops its containers.
     pub fn stop(&mut self) -> Result<()> {
-        let mut dockerd = self.dockerd.take().context("the engine does not run")?;
+        let mut dockerd = self.dockerd.take().context("dockerd is not running")?;
         kill_process(Pid::from_child(&dockerd.0), Signal::TERM)?;
         let deadline = Instant::now() + DAEMON_TIMEOUT;
         while dockerd.0.try_wait()?.is_none() {
             ensure!(
                 Instant::now() < deadline,
-                "the engine does not end: {}",
+                "dockerd did not exit: {}",
                 self.log_tail()
             );
             thread::sleep(Duration::from_millis(20));
@@ -113,15 +118,16 @@ impl Dockerd {
         Ok(())
     }
 
-    /// Kills it alone: its containers run on.
+    /// Kills only `dockerd`. Its containers keep running.
     pub fn crash(&mut self) -> Result<()> {
         self.dockerd
             .take()
             .map(drop)
-            .context("the engine does not run")
+            .context("dockerd is not running")
     }
 
-    /// A program of its packages, on its host.
+    /// Returns a command that runs `program` from the daemon's root directory, in the host's
+    /// namespaces.
     pub fn command(&self, host: &Host, program: &str) -> Command {
         let mut command = host.command(Some(&self.mount_ns), program);
         command
@@ -131,7 +137,7 @@ impl Dockerd {
         command
     }
 
-    /// Runs the command `docker`.
+    /// Runs the `docker` CLI and returns its output, whatever its exit status.
     pub fn docker(&self, host: &Host, arguments: &[&str]) -> Result<Output> {
         let mut docker = self.command(host, "docker");
         match arguments {
@@ -143,7 +149,7 @@ impl Dockerd {
         command::run(&mut docker, DAEMON_TIMEOUT)
     }
 
-    /// Asks its API.
+    /// Sends a request to the Docker API.
     pub fn request(
         &self,
         host: &Host,
@@ -160,7 +166,7 @@ impl Dockerd {
         )
     }
 
-    /// The last lines that it and its containerd have said.
+    /// Returns the last lines of the combined log of `dockerd` and containerd.
     pub fn log_tail(&self) -> String {
         last_lines(&fs::read_to_string(&self.log).unwrap_or_default())
     }
@@ -181,7 +187,7 @@ impl Dockerd {
         Ok(Process(child))
     }
 
-    /// Waits until a process that was started is ready.
+    /// Waits until `ready` returns true. Fails if `process` exits first or the wait times out.
     pub(super) fn wait_until_ready(
         &self,
         process: &mut Process,
@@ -190,11 +196,11 @@ impl Dockerd {
         let deadline = Instant::now() + DAEMON_TIMEOUT;
         while !ready() {
             if let Some(status) = process.0.try_wait()? {
-                bail!("the engine ended with {status}: {}", self.log_tail());
+                bail!("the daemon exited with {status}: {}", self.log_tail());
             }
             ensure!(
                 Instant::now() < deadline,
-                "the engine does not answer: {}",
+                "the daemon does not respond: {}",
                 self.log_tail()
             );
             thread::sleep(Duration::from_millis(20));

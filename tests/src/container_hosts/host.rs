@@ -1,4 +1,5 @@
-//! A host: mounts, a name and control groups beside its network namespace.
+//! A simulated host: a node's network namespace extended with its own mounts, host name and
+//! cgroups.
 
 use std::{
     fs::{self, File},
@@ -20,16 +21,16 @@ use rustix::{
 use super::cgroups::{Cgroups, Hierarchy};
 use crate::lab::{Netns, eventually};
 
-/// Everything on it ends when it is dropped.
+/// A simulated host. Dropping it kills all of its processes.
 #[derive(Debug)]
 pub struct Host {
-    // Dropped first: it kills all that is there, the sleeper included.
+    // Declared first, so that it is dropped first and kills all processes, including the sleeper.
     cgroups: Cgroups,
-    /// Does nothing, and holds the namespaces.
+    /// An idle process that keeps the host's namespaces alive.
     sleeper: Process,
 }
 
-/// A process of a host; killed when dropped.
+/// A process on a simulated host, which is killed when dropped.
 #[derive(Debug)]
 pub struct Process(pub Child);
 
@@ -41,7 +42,8 @@ impl Drop for Process {
 }
 
 impl Host {
-    /// `id` is unique on this machine.
+    /// Creates a host with the host name `name`. `id` names its cgroups and must be unique on the
+    /// test machine.
     pub fn new(id: &str, name: &str, netns: &Netns) -> Result<Self> {
         let cgroups = Cgroups::new(id)?;
         let mut command = netns.command("unshare");
@@ -62,23 +64,24 @@ impl Host {
         .context("start a host")?;
         host.cgroups.move_to_leaves(pid)?;
         host.enter(|| {
-            sethostname(name.as_bytes()).context("name a host")?;
+            sethostname(name.as_bytes()).context("set the host name")?;
             mount_all()
         })?;
         Ok(host)
     }
 
-    /// Of the process that holds its namespaces.
+    /// Returns the PID of the process that holds the host's namespaces.
     pub fn pid(&self) -> u32 {
         self.sleeper.0.id()
     }
 
-    /// A file of the host, as this program sees it.
+    /// Translates a path on the simulated host into a path that the test process can open.
     pub fn path(&self, path: &str) -> PathBuf {
         PathBuf::from(format!("/proc/{}/root{path}", self.pid()))
     }
 
-    /// A program that runs there: one of this machine, or one that the mounts of a file hold.
+    /// Returns a command that runs `program` in the host's namespaces. If `mounts` is given, that
+    /// mount namespace is used instead of the host's.
     pub fn command(&self, mounts: Option<&File>, program: &str) -> Command {
         let mut command = Command::new("nsenter");
         command.arg(format!("--target={}", self.pid()));
@@ -94,16 +97,18 @@ impl Host {
         command
     }
 
-    /// Lets a command's process, and those that it starts, end with the host.
+    /// Makes `command` start in the host's cgroups, so that it and its descendants are killed with
+    /// the host.
     pub fn add_to_cgroups(&self, command: &mut Command) -> Result<()> {
         self.cgroups.join_on_exec(command)
     }
 
-    /// Does something there, on a thread of its own.
+    /// Runs `work` on a new thread inside the host's namespaces.
     pub fn enter<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
         let process = pidfd_open(Pid::from_child(&self.sleeper.0), PidfdFlags::empty())?;
         let enter = || -> Result<T> {
-            // SAFETY: all threads keep one table of open files.
+            // SAFETY: `FS` does not unshare the file descriptor table, so all threads keep sharing
+            // it.
             unsafe { unshare_unsafe(UnshareFlags::FS) }?;
             let spaces = ThreadNameSpaceType::MOUNT
                 | ThreadNameSpaceType::HOST_NAME_AND_NIS_DOMAIN_NAME
@@ -117,17 +122,18 @@ impl Host {
     }
 }
 
-/// Gives a host its own `/run`, and `/sys` as its namespaces have it.
+/// Mounts a private `/run` for the host, and a `/sys` that reflects the host's namespaces.
 fn mount_all() -> Result<()> {
     let netns = File::open("/run/netns").context("open the network namespaces")?;
     mount_fs("tmpfs", "/run", "mode=755")?;
-    // What an engine mounts there, the namespaces of its containers, is seen by the agent too.
+    // Share `/run`, so that the agent sees the container namespaces that the Docker daemon mounts
+    // there.
     mount_change("/run", MountPropagationFlags::SHARED).context("share /run")?;
     fs::create_dir_all("/run/docker/plugins")?;
     bind_mount(&netns, "/run/netns")?;
 
     let hierarchies = Hierarchy::all()?;
-    // The pins of the agent, which the test looks at.
+    // Keep the test machine's BPF file system, so that the test can inspect the agent's pins.
     let pins = File::open("/sys/fs/bpf").context("open the BPF file system")?;
     mount_fs("sysfs", "/sys", "")?;
     bind_mount(&pins, "/sys/fs/bpf")?;
@@ -148,7 +154,7 @@ fn mount_all() -> Result<()> {
     Ok(())
 }
 
-/// Mounts a file system that has no device.
+/// Mounts a file system that has no backing device, such as tmpfs.
 pub fn mount_fs(fs_type: &str, target: impl AsRef<Path>, options: &str) -> Result<()> {
     let target = target.as_ref();
     let options = std::ffi::CString::new(options)?;
@@ -162,7 +168,8 @@ pub fn mount_fs(fs_type: &str, target: impl AsRef<Path>, options: &str) -> Resul
     .with_context(|| format!("mount {fs_type} at {}", target.display()))
 }
 
-/// Mounts a directory, whatever lies above it by now.
+/// Bind-mounts an open directory at `target`. This works even if another mount has since covered
+/// the directory's path.
 fn bind_mount(directory: &File, target: &str) -> Result<()> {
     fs::create_dir_all(target).with_context(|| format!("create {target}"))?;
     mount_bind_recursive(format!("/proc/self/fd/{}", directory.as_raw_fd()), target)

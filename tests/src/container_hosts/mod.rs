@@ -1,21 +1,24 @@
-//! Docker engines on the nodes of a cluster, as on as many machines.
+//! Runs a Docker daemon on each node of a cluster, as if the nodes were separate machines.
 //!
 //! ```no_run
-//! # use overlay_tests::{cluster::{Cluster, nodes}, engines::{Engines, Release}};
+//! # use overlay_tests::cluster::{Cluster, spec_with_containers};
+//! # use overlay_tests::container_hosts::{DockerHosts, DockerRelease};
 //! # fn main() -> anyhow::Result<()> {
-//! let mut cluster = Cluster::up(nodes(&["a", "b"]))?;
-//! let engines = Engines::up(&mut cluster, Release::Debian12)?;
-//! engines.docker(1, &["network", "create", "-d", "ovl", "green"])?;
-//! engines.docker(1, &["run", "-d", "--name", "one", "--network", "green", "box"])?;
-//! println!("{}", engines.docker(1, &["exec", "one", "ip", "addr"])?);
+//! let mut cluster = Cluster::up(spec_with_containers(&["a", "b"]))?;
+//! let hosts = DockerHosts::up(&mut cluster, DockerRelease::Debian12)?;
+//! hosts.docker(1, &["network", "create", "-d", "ovl", "green"])?;
+//! hosts.docker(1, &["run", "-d", "--name", "one", "--network", "green", "box"])?;
+//! println!("{}", hosts.docker(1, &["exec", "one", "ip", "addr"])?);
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! Each node becomes a host with mounts, a name and control groups beside its network namespace; its agent runs there
-//! from then on. `cargo xtask test` brings the packages of the engines. Everything that runs on the hosts ends when
-//! [`DockerHosts`] is dropped, also in a panic; what a killed test left is removed by the next lab. Agents and their
-//! commands cannot be started after that: let the engines go just before the cluster.
+//! Each node becomes a simulated host with its own mounts, host name and cgroups, and its agent
+//! runs on that host from then on. `cargo xtask test` provides the Docker packages.
+//!
+//! Dropping [`DockerHosts`] kills everything that runs on the hosts, also during a panic. The next
+//! lab removes the leftovers of a killed test. Agents and their commands cannot be started after
+//! the drop, so drop the hosts just before the cluster.
 
 pub(crate) mod cgroups;
 mod dockerd;
@@ -36,17 +39,17 @@ use crate::{
     lab::command::Output,
 };
 
-/// An engine that tests run.
+/// A Docker release that the tests can run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DockerRelease {
-    /// The oldest one that is supported.
+    /// The release in Debian 12, which is the oldest supported one.
     Debian12,
-    /// The newest that Debian has.
+    /// The newest release that Debian packages.
     Newest,
 }
 
 impl DockerRelease {
-    /// Its root directory.
+    /// Returns the directory in which xtask has unpacked this release's packages.
     fn root_dir(self) -> Result<PathBuf> {
         let variable = match self {
             Self::Debian12 => "OVERLAY_ENGINE_DEBIAN12",
@@ -54,28 +57,27 @@ impl DockerRelease {
         };
         std::env::var_os(variable)
             .map(PathBuf::from)
-            .with_context(|| {
-                format!("{variable} names no Docker engine: `cargo xtask test docker_` gets them")
-            })
+            .with_context(|| format!("{variable} is not set: run `cargo xtask test docker_`"))
     }
 }
 
-/// The hosts and their engines.
+/// The simulated hosts of a cluster, each with a Docker daemon.
 #[derive(Debug)]
 pub struct DockerHosts(Vec<DockerHost>);
 
-/// A host with an engine.
+/// One simulated host and its Docker daemon.
 #[derive(Debug)]
 struct DockerHost {
     node: u32,
     release: DockerRelease,
-    // Reaped before the host ends all that is left.
+    // Declared before `host`, so that the daemon is reaped before the host kills the remaining
+    // processes.
     daemon: Dockerd,
     host: Host,
 }
 
 impl DockerHosts {
-    /// Runs engines of one release on all nodes.
+    /// Creates the hosts and starts a Docker daemon of `release` on every node.
     pub fn up(cluster: &mut Cluster, release: DockerRelease) -> Result<Self> {
         let mut hosts = Self::new(cluster, &[release])?;
         for node in &cluster.lab.nodes {
@@ -84,12 +86,13 @@ impl DockerHosts {
         Ok(hosts)
     }
 
-    /// Makes the hosts; no engine runs. The nodes have these releases in turn, all further ones the last.
+    /// Creates the hosts without starting any Docker daemon. `releases` are assigned to the nodes
+    /// in order, and the last one is used for all remaining nodes.
     ///
-    /// Agents that run are started anew on their hosts.
+    /// Running agents are restarted on their new hosts.
     pub fn new(cluster: &mut Cluster, releases: &[DockerRelease]) -> Result<Self> {
         for node in &cluster.lab.nodes {
-            // Of other engines that were there.
+            // Remove the data of any Docker daemon that ran on this node earlier.
             let _none = fs::remove_dir_all(data_dir(cluster, node.index));
         }
         let last = releases.last().context("no release")?;
@@ -105,38 +108,38 @@ impl DockerHosts {
     fn host(&self, node: u32) -> Result<&DockerHost> {
         let mut all = self.0.iter();
         all.find(|machine| machine.node == node)
-            .with_context(|| format!("node {node} has no engine"))
+            .with_context(|| format!("node {node} has no Docker host"))
     }
 
     fn host_mut(&mut self, node: u32) -> Result<&mut DockerHost> {
         let mut all = self.0.iter_mut();
         all.find(|machine| machine.node == node)
-            .with_context(|| format!("node {node} has no engine"))
+            .with_context(|| format!("node {node} has no Docker host"))
     }
 
-    /// Starts the engine of a node, with options of `dockerd`; returns when it answers.
+    /// Starts a node's `dockerd` with `options`, and waits until its API responds.
     pub fn start(&mut self, node: u32, options: &[&str]) -> Result<()> {
         let DockerHost { daemon, host, .. } = self.host_mut(node)?;
         daemon
             .start(host, options)
-            .with_context(|| format!("start the engine of node {node}"))
+            .with_context(|| format!("start dockerd on node {node}"))
     }
 
-    /// Ends it as systemd would, and its containers with it.
+    /// Stops a node's Docker daemon with SIGTERM, as systemd would. This also stops its containers.
     pub fn stop(&mut self, node: u32) -> Result<()> {
         self.host_mut(node)?.daemon.stop()
     }
 
-    /// Kills it alone: containerd and the containers run on.
+    /// Kills only a node's `dockerd`. containerd and the containers keep running.
     pub fn crash(&mut self, node: u32) -> Result<()> {
         self.host_mut(node)?.daemon.crash()
     }
 
-    /// Takes the power from a host for a moment: nothing runs there afterwards, and all that is kept is on disk. The
-    /// test starts the agent and the engine, in the order that it wants.
+    /// Simulates a power cycle: kills all processes of a host and keeps only its on-disk state. The
+    /// test then starts the agent and the Docker daemon in the order that it needs.
     pub fn power_cycle(&mut self, cluster: &mut Cluster, node: u32) -> Result<()> {
         let at = self.0.iter().position(|machine| machine.node == node);
-        let at = at.with_context(|| format!("node {node} has no engine"))?;
+        let at = at.with_context(|| format!("node {node} has no Docker host"))?;
         let release = self.0[at].release;
         let agent = cluster.agent_mut(node)?;
         if agent.is_running() {
@@ -148,7 +151,8 @@ impl DockerHosts {
         Ok(())
     }
 
-    /// Runs `docker` on a node; its standard output without the last line's end. An error unless it succeeds.
+    /// Runs `docker` on a node and returns its standard output without trailing whitespace. Fails
+    /// unless the command succeeds.
     pub fn docker(&self, node: u32, arguments: &[&str]) -> Result<String> {
         let Output {
             status,
@@ -157,13 +161,13 @@ impl DockerHosts {
         } = self.docker_output(node, arguments)?;
         ensure!(
             status.success(),
-            "`docker {}` on node {node} ended with {status}: {stderr}",
+            "`docker {}` on node {node} exited with {status}: {stderr}",
             arguments.join(" ")
         );
         Ok(stdout.trim_end().to_owned())
     }
 
-    /// Runs it, and expects it to fail: exit status and what it says on standard error.
+    /// Runs a `docker` command that must fail, and returns its exit status and standard error.
     pub fn docker_expect_failure(&self, node: u32, arguments: &[&str]) -> Result<(i32, String)> {
         let output = self.docker_output(node, arguments)?;
         ensure!(
@@ -175,20 +179,21 @@ impl DockerHosts {
         Ok((output.status.code().unwrap_or(-1), output.stderr))
     }
 
-    /// Runs it; what it said, whatever its status.
+    /// Runs `docker` on a node and returns its output, whatever its exit status.
     pub fn docker_output(&self, node: u32, arguments: &[&str]) -> Result<Output> {
         let DockerHost { daemon, host, .. } = self.host(node)?;
         daemon.docker(host, arguments)
     }
 
-    /// Asks the API of an engine. An error if it answers with one; `null` if it answers nothing.
+    /// Calls the Docker API on a node. Fails on an HTTP error status, and returns `null` for an
+    /// empty body.
     pub fn api(&self, node: u32, method: &str, path: &str, body: Option<&Value>) -> Result<Value> {
         let DockerHost { daemon, host, .. } = self.host(node)?;
         let body = body.map(Value::to_string);
         let response = daemon.request(host, method, path, body.as_deref())?;
         ensure!(
             response.status < 400,
-            "node {node} answers {} to {method} {path}: {}",
+            "node {node} returned {} for {method} {path}: {}",
             response.status,
             response.body
         );
@@ -196,21 +201,22 @@ impl DockerHosts {
             return Ok(Value::Null);
         }
         serde_json::from_str(&response.body)
-            .with_context(|| format!("read the answer to {method} {path}: {}", response.body))
+            .with_context(|| format!("read the response to {method} {path}: {}", response.body))
     }
 
-    /// The last lines that an engine and its containerd have said.
+    /// Returns the last lines of the combined log of a node's `dockerd` and containerd.
     pub fn log_tail(&self, node: u32) -> Result<String> {
         let tail = self.host(node)?.daemon.log_tail();
-        Ok(format!("log of the engine of node {node}:\n{tail}\n"))
+        Ok(format!("Docker log of node {node}:\n{tail}\n"))
     }
 
-    /// A file of a host, such as a socket in its `/run`, as the test finds it until the host loses power.
+    /// Translates a path on a host, such as a socket in `/run`, into a path that the test can open.
+    /// The result is valid until the host's next power cycle.
     pub fn path(&self, node: u32, path: &str) -> Result<PathBuf> {
         Ok(self.host(node)?.host.path(path))
     }
 
-    /// A program of this machine, to be run on a host.
+    /// Returns a command that runs one of the test machine's programs in a host's namespaces.
     pub fn command(&self, node: u32, program: &str) -> Result<Command> {
         Ok(self.host(node)?.host.command(None, program))
     }
@@ -236,7 +242,7 @@ impl DockerHost {
     }
 }
 
-/// Where an engine keeps what survives a reboot.
+/// Returns the directory for a node's Docker data, which survives a power cycle.
 fn data_dir(cluster: &Cluster, node: u32) -> PathBuf {
     cluster.lab.directory().join(format!("engine{node}"))
 }

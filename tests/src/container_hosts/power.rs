@@ -1,4 +1,4 @@
-//! What a host forgets when it loses power, besides its processes and mounts.
+//! Clears the kernel state and runtime files that a host would lose in a power failure.
 
 use std::fs;
 
@@ -10,7 +10,8 @@ use crate::{
     lab::{Netns, WIRE},
 };
 
-/// Everything in the kernel but the wire with its addresses, and the agent's files that go with `/run`.
+/// Removes the agent's runtime directory and BPF pins, and clears the node's kernel state with
+/// [`clear_kernel_state`].
 pub fn clear_volatile_state(cluster: &Cluster, node: u32) -> Result<()> {
     let run = cluster.agent(node)?.run_dir();
     let node = cluster.lab.node(node)?;
@@ -20,10 +21,12 @@ pub fn clear_volatile_state(cluster: &Cluster, node: u32) -> Result<()> {
     clear_kernel_state(&node.netns)
 }
 
-/// The kernel's part of that.
+/// Removes the devices, XFRM state, unreachable routes, TC filters and firewall rules in `netns`.
+/// The underlay device and its addresses remain.
 pub fn clear_kernel_state(netns: &Netns) -> Result<()> {
     delete_devices(netns)?;
-    // Some kernels have no IPsec, and some hosts no programs at the wire.
+    // Ignore failures: some kernels lack IPsec, and some hosts have no TC programs on the underlay
+    // device.
     for arguments in ["xfrm state flush", "xfrm policy flush"] {
         let _none = netns.ip(arguments);
     }
@@ -39,7 +42,7 @@ fn delete_devices(netns: &Netns) -> Result<()> {
     let names = links.as_array().into_iter().flatten();
     for name in names.filter_map(|link| link["ifname"].as_str()) {
         if !["lo", WIRE].contains(&name) {
-            // One end of a pair takes the other with it.
+            // The device may have been deleted together with its veth peer.
             let _gone = netns.ip(&format!("link del {name}"));
         }
     }

@@ -1,6 +1,8 @@
-//! The root directory of an engine: Debian's packages, which nothing writes to, and what the engine has on disk.
+//! Builds the root file system of a Docker daemon from read-only Debian packages and writable data
+//! directories.
 //!
-//! It has mounts of its own. A changed root alone would not do: `docker exec` leaves it.
+//! The daemon gets its own mount namespace. A chroot would not be enough, because `docker exec`
+//! escapes it.
 
 use std::{
     fs::{self, File},
@@ -16,9 +18,11 @@ use rustix::{
 
 use super::host::{self, Host};
 
-/// What it shares with its host. `/run` is shared both ways.
+/// The directories that the Docker daemon shares with its host. Mounts under `/run` propagate in
+/// both directions.
 const HOST_MOUNTS: [&str; 4] = ["dev", "proc", "run", "sys"];
-/// What survives a reboot, and the names of the directories where it does.
+/// The directories that survive a reboot, each with the name of its backing directory on the host's
+/// disk.
 const PERSISTENT_DIRS: [(&str, &str); 2] = [("etc/docker", "settings"), ("var/lib/docker", "data")];
 const TMPFS_DIRS: [&str; 10] = [
     "etc/cni/net.d",
@@ -33,33 +37,36 @@ const TMPFS_DIRS: [&str; 10] = [
     "var/tmp",
 ];
 
-/// The mounts, for as long as the file is open. `packages` is the directory of an engine, `disk` that of one host.
+/// Creates the daemon's mount namespace, which exists as long as the returned file is open.
+/// `packages` holds the Docker release, and `disk` holds this host's persistent data.
 pub fn mount(host: &Host, packages: &Path, disk: &Path) -> Result<File> {
     host.enter(|| {
-        // SAFETY: all threads keep one table of open files.
-        unsafe { unshare_unsafe(UnshareFlags::NEWNS) }.context("make mounts for an engine")?;
+        // SAFETY: `NEWNS` does not unshare the file descriptor table, so all threads keep sharing
+        // it.
+        unsafe { unshare_unsafe(UnshareFlags::NEWNS) }.context("create a mount namespace")?;
         let root = disk.join("root");
         fs::create_dir_all(&root)?;
         mount_bind(packages, &root).with_context(|| format!("mount {}", packages.display()))?;
         mount_remount(&root, MountFlags::BIND | MountFlags::RDONLY, c"")
-            .context("protect the packages of an engine")?;
+            .context("remount the packages read-only")?;
         for name in HOST_MOUNTS {
             mount_bind_recursive(Path::new("/").join(name), root.join(name))
-                .with_context(|| format!("mount /{name} for an engine"))?;
+                .with_context(|| format!("mount /{name} for dockerd"))?;
         }
         for (name, at) in PERSISTENT_DIRS {
             let directory = disk.join(at);
             fs::create_dir_all(&directory)?;
             mount_bind(&directory, root.join(name))
-                .with_context(|| format!("mount /{name} for an engine"))?;
+                .with_context(|| format!("mount /{name} for dockerd"))?;
         }
         for name in TMPFS_DIRS {
             host::mount_fs("tmpfs", root.join(name), "mode=755")?;
         }
         chdir(&root)?;
-        // The old root comes to lie above the new one, and goes.
-        pivot_root(".", ".").context("change the root directory of an engine")?;
+        // `pivot_root(".", ".")` stacks the old root on top of the new one, and the unmount then
+        // removes it.
+        pivot_root(".", ".").context("change the root directory of dockerd")?;
         unmount(".", UnmountFlags::DETACH).context("leave this machine's root directory")?;
-        File::open("/proc/thread-self/ns/mnt").context("open the mounts of an engine")
+        File::open("/proc/thread-self/ns/mnt").context("open the mount namespace")
     })
 }

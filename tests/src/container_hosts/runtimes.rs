@@ -1,4 +1,4 @@
-//! podman, and pods of containerd, on the hosts of the engines.
+//! Runs Podman containers and containerd CRI pods on the simulated Docker hosts.
 
 use std::fs;
 
@@ -14,7 +14,7 @@ use crate::{
     lab::{command, eventually},
 };
 
-/// Without systemd, and with the limits of this machine.
+/// Configures Podman to work without systemd and to inherit the test machine's resource limits.
 const PODMAN_CONFIG: &str = r#"
 [containers]
 default_ulimits = []
@@ -40,7 +40,8 @@ cni.bin_dir = "/opt/cni/bin"
 "#;
 
 impl DockerHosts {
-    /// Runs a line of shell among the packages of a node; what it prints. An error unless it succeeds.
+    /// Runs a shell command line in the root directory of a node's Docker daemon, and returns its
+    /// trimmed output. Fails unless the command succeeds.
     pub fn shell(&self, node: u32, line: &str) -> Result<String> {
         let DockerHost { daemon, host, .. } = self.host(node)?;
         let mut shell = daemon.command(host, "busybox");
@@ -54,15 +55,16 @@ impl DockerHosts {
             .to_owned())
     }
 
-    /// Gives the runtimes of a node what `overlay cni install` writes, the agent's socket at its usual place, and podman
-    /// the image.
+    /// Prepares a node's container runtimes: installs the files from `overlay cni install`, mounts
+    /// the agent's socket at its default path, and loads the test image into Podman.
     pub fn install_plugin(&self, cluster: &Cluster, node: u32, networks: &[&str]) -> Result<()> {
         let run = cluster.agent(node)?.run_dir();
         self.host(node)?.host.enter(|| {
             fs::create_dir_all("/run/overlay")?;
             mount_bind(&run, "/run/overlay")?;
             fs::write("/run/podman.conf", PODMAN_CONFIG)?;
-            // Names of containers' namespaces end with the host.
+            // Use a private `/run/netns`, so that the containers' named namespaces disappear with
+            // the host.
             host::mount_fs("tmpfs", "/run/netns", "mode=755")
         })?;
         for network in networks {
@@ -83,7 +85,7 @@ impl DockerHosts {
             .map(drop)
     }
 
-    /// Starts a containerd that is asked as kubelet does.
+    /// Starts a containerd that the test controls through the CRI, as kubelet would.
     pub fn start_cri_runtime(&self, node: u32) -> Result<CriRuntime<'_>> {
         let DockerHost { daemon, host, .. } = self.host(node)?;
         fs::write(host.path("/run/pods.toml"), CONTAINERD_CONFIG)?;
@@ -99,7 +101,8 @@ impl DockerHosts {
             node,
             _containerd: containerd,
         };
-        // Else it would ask a registry.
+        // Wait until the CRI lists the image. Otherwise containerd would try to pull it from a
+        // registry.
         eventually(SETTLE_TIMEOUT, || {
             ensure!(
                 pods.call("ImageService/ListImages", &[])?
@@ -112,7 +115,7 @@ impl DockerHosts {
     }
 }
 
-/// The Container Runtime Interface of a containerd.
+/// A running containerd with a minimal client for its Container Runtime Interface.
 #[derive(Debug)]
 pub struct CriRuntime<'a> {
     hosts: &'a DockerHosts,
@@ -121,7 +124,7 @@ pub struct CriRuntime<'a> {
 }
 
 impl CriRuntime<'_> {
-    /// Starts a pod whose TCP port 80 is this one of the host; its id.
+    /// Starts a pod that publishes its TCP port 80 as `host_port`, and returns the pod's ID.
     pub fn start(&self, namespace: &str, name: &str, host_port: usize) -> Result<String> {
         let (name, namespace) = (name.as_bytes(), namespace.as_bytes());
         let metadata = [
@@ -150,7 +153,8 @@ impl CriRuntime<'_> {
         .map(drop)
     }
 
-    /// The texts in its status, such as its addresses.
+    /// Returns the pod's raw protobuf status as lossy UTF-8, in which tests can search for strings
+    /// such as its addresses.
     pub fn status(&self, id: &str) -> Result<String> {
         self.call(
             "RuntimeService/PodSandboxStatus",
@@ -178,7 +182,7 @@ impl CriRuntime<'_> {
     }
 }
 
-/// A text or a message in protocol buffers.
+/// Encodes a length-delimited protobuf field, such as a string or a nested message.
 fn protobuf_field(number: usize, bytes: &[u8]) -> Vec<u8> {
     [varint(number << 3 | 2), varint(bytes.len()), bytes.to_vec()].concat()
 }

@@ -1,4 +1,4 @@
-//! How the programs of Kubernetes are started.
+//! Configures and starts the Kubernetes components and containerd on simulated hosts.
 
 use std::{fs, net::IpAddr, path::Path};
 
@@ -23,7 +23,8 @@ users: [{name: admin, user: {token: admin}}]
 contexts: [{name: test, context: {cluster: test, user: admin}}]
 current-context: test";
 
-/// Root may lack `CAP_SYS_RESOURCE`, and a guest's kernel lacks most control groups.
+/// Configures containerd for a root user that may lack `CAP_SYS_RESOURCE`, and for guest kernels
+/// that lack most cgroup controllers.
 const CONTAINERD_CONFIG: &str = r#"
 version = 2
 [plugins."io.containerd.grpc.v1.cri"]
@@ -33,7 +34,8 @@ disable_cgroup = true
 restrict_oom_score_adj = true
 "#;
 
-/// User-mode Linux has no namespaces of IPC.
+/// A wrapper for runc that removes the IPC namespace from container specs, because user-mode Linux
+/// does not support it.
 const RUNC_WITHOUT_IPC: &str = r#"#!/bin/sh
 for word; do
   [ "$last" != --bundle ] || sed -i 's/{"type":"ipc"[^}]*},//; s/,{"type":"ipc"[^}]*}//; s/"type":"mqueue"/"type":"tmpfs"/' "$word/config.json"
@@ -42,7 +44,8 @@ done
 exec /usr/sbin/runc.real "$@"
 "#;
 
-/// Nor does it tell a clock speed, or have settings of keys.
+/// A script that fakes the CPU clock speed and the keyring sysctls, which kubelet reads and
+/// user-mode Linux lacks.
 const UML_KUBELET_WORKAROUNDS: &str = "
 printf 'processor : 0\ncpu MHz : 1000.0\n' >/etc/cpuinfo; mount --bind /etc/cpuinfo /proc/cpuinfo
 cp -r /proc/sys/kernel /etc/sysctls || true; mount --bind /etc/sysctls /proc/sys/kernel
@@ -87,7 +90,7 @@ pub fn start_control_plane(machine: &mut KubernetesHost, release: KubernetesRele
     machine.start(&format!("kube-scheduler {common_flags}"))
 }
 
-/// Returns when it is ready.
+/// Starts the API server and waits until it is ready.
 pub fn start_api_server(machine: &mut KubernetesHost, release: KubernetesRelease) -> Result<()> {
     let subnets = release.join_families(["10.96.0.0/16", "fd00:96::/112"]);
     let at = "/etc/kubernetes";
@@ -119,14 +122,14 @@ pub fn start_containerd(machine: &mut KubernetesHost) -> Result<()> {
     machine.shell(import).map(drop)
 }
 
-/// `authority` is the control plane's certificate.
+/// Starts kubelet and kube-proxy on a host. `ca_cert` is the CA certificate of the control plane.
 pub fn start_node(
     machine: &mut KubernetesHost,
     release: KubernetesRelease,
     addresses: [IpAddr; 2],
     ca_cert: &str,
 ) -> Result<()> {
-    // The kernels of guests have few matches of iptables.
+    // The user-mode Linux kernels support few iptables matches.
     let mode = if is_user_mode_linux() {
         "nftables"
     } else {

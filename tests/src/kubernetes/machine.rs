@@ -1,4 +1,5 @@
-//! A host with a root directory of its own: Debian's packages, and above them all that it writes, in memory.
+//! A simulated host for Kubernetes. Its root directory is an overlay of Debian's packages with a
+//! writable layer in memory.
 
 use std::{
     fs::{self, File},
@@ -23,7 +24,8 @@ use crate::{
     log_tail::last_lines,
 };
 
-/// kubelet sets these for the whole machine, unless it finds them so.
+/// The sysctls that kubelet would set for the whole test machine unless they already have these
+/// values. Each host gets fake files with these values.
 const SYSCTLS: [(&str, &str); 6] = [
     ("vm/overcommit_memory", "1"),
     ("vm/panic_on_oom", "0"),
@@ -33,16 +35,18 @@ const SYSCTLS: [(&str, &str); 6] = [
     ("kernel/keys/root_maxbytes", "25000000"),
 ];
 
-/// Everything on it ends when it is dropped.
+/// A simulated host that runs Kubernetes components. Dropping it kills all of its processes.
 #[derive(Debug)]
 pub struct KubernetesHost {
-    /// Reaped before the host ends all that is left.
+    /// The running daemons with their command lines. They are reaped before `host` kills the
+    /// remaining processes.
     daemons: Vec<(String, Process)>,
     host: Host,
 }
 
 impl KubernetesHost {
-    /// `directory` is an empty one of this machine, on which it mounts.
+    /// Creates the host. `directory` is an empty directory on the test machine that serves as a
+    /// mount point.
     pub fn boot(
         netns: &Netns,
         name: &str,
@@ -69,7 +73,7 @@ impl KubernetesHost {
         Ok(machine)
     }
 
-    /// One of its files, as the test finds it.
+    /// Translates a path on the simulated host into a path that the test process can open.
     pub fn path(&self, path: &str) -> PathBuf {
         self.host.path(path)
     }
@@ -80,7 +84,7 @@ impl KubernetesHost {
         fs::write(&path, text).with_context(|| format!("write {}", path.display()))
     }
 
-    /// A line of shell, to be run there.
+    /// Returns a command that runs a shell command line on the host.
     pub fn command(&self, line: &str) -> Result<Command> {
         let mut shell = self.host.command(None, "/bin/sh");
         shell
@@ -93,13 +97,14 @@ impl KubernetesHost {
         Ok(shell)
     }
 
-    /// Runs it; what it prints. An error unless it succeeds.
+    /// Runs a shell command line on the host and returns its trimmed output. Fails unless the
+    /// command succeeds.
     pub fn shell(&self, line: &str) -> Result<String> {
         let stdout = command::capture(&mut self.command(line)?, Duration::from_secs(300))?;
         Ok(stdout.trim().to_owned())
     }
 
-    /// Starts a program that goes on; its name is the line's first word.
+    /// Starts a daemon in the background. The first word of `line` becomes its name.
     pub fn start(&mut self, line: &str) -> Result<()> {
         let name = line.split(' ').next().unwrap_or_default();
         let log = File::create(self.path(&format!("/var/log/{name}.log")))?;
@@ -117,7 +122,7 @@ impl KubernetesHost {
         self.daemons.iter().any(|(line, _)| line.starts_with(name))
     }
 
-    /// Returns the line that has started it.
+    /// Kills the daemon called `name`, and returns the command line that started it.
     pub fn kill(&mut self, name: &str) -> Result<String> {
         let at = self
             .daemons
@@ -126,7 +131,7 @@ impl KubernetesHost {
         Ok(self.daemons.remove(at.context("no such program")?).0)
     }
 
-    /// The last lines of its programs, and of the overlay's agents.
+    /// Returns the last log lines of the host's daemons and of the overlay's agents.
     pub fn logs(&self) -> String {
         let found = self.shell("find /var/log -name '*.log' -type f ! -path '*/default_*'");
         let tail = |path| {
@@ -153,7 +158,7 @@ fn mount(packages: &Path, shared: &[(PathBuf, &str)], directory: &Path) -> Resul
         mount_bind_recursive(Path::new("/").join(name), root.join(name))?;
     }
     host::mount_fs("bpf", root.join("sys/fs/bpf"), "mode=700")?;
-    // containerd's snapshots can't be on an overlay.
+    // containerd cannot store its snapshots on overlayfs.
     for name in ["run", "tmp", "var/lib/containerd", "var/lib/kubelet"] {
         host::mount_fs("tmpfs", create_dir(root.join(name))?, "mode=755")?;
     }

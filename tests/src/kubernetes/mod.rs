@@ -1,7 +1,11 @@
-//! A real Kubernetes on the hosts of a lab: API server, controllers and scheduler on host 1, which is also the world
-//! outside; kubelet, kube-proxy and containerd on the others, whose Nodes are `node-2` and so on.
+//! Runs a real Kubernetes cluster on the hosts of a lab.
 //!
-//! `cargo xtask test kubernetes` brings the programs, and image and manifest of this release.
+//! Host 1 runs the API server, the controllers and the scheduler, and also acts as the outside
+//! network. The other hosts run kubelet, kube-proxy and containerd, and their Nodes are called
+//! `node-2` and so on.
+//!
+//! `cargo xtask test kubernetes` provides the Kubernetes binaries, and the image and manifest of
+//! this release.
 
 mod components;
 mod machine;
@@ -17,16 +21,16 @@ use crate::{
     lab::{Family, Lab, NodeSpec, Spec, eventually},
 };
 
-/// For anything to come about, also in a guest.
+/// Time limit for the cluster to reach an expected state, long enough for a guest VM.
 pub const SETTLE_TIMEOUT: Duration = Duration::from_secs(280);
-/// An address outside the cluster, at which host 1 answers.
+/// An address outside the cluster, which is assigned to host 1.
 pub const EXTERNAL_IP: &str = "198.51.100.1";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KubernetesRelease {
-    /// With IPv4 alone, as it was usual.
+    /// The oldest tested release, run with IPv4 only, as was usual at its time.
     Oldest,
-    /// With both families.
+    /// The newest tested release, run with dual-stack networking.
     Newest,
 }
 
@@ -46,7 +50,7 @@ impl KubernetesRelease {
     }
 }
 
-/// A directory that xtask has filled.
+/// Returns the directory that xtask passes in the variable `OVERLAY_KUBERNETES_<suffix>`.
 fn dir_from_env(suffix: &str) -> Result<PathBuf> {
     let variable = format!("OVERLAY_KUBERNETES_{suffix}");
     let path = std::env::var_os(&variable).map(PathBuf::from);
@@ -55,14 +59,15 @@ fn dir_from_env(suffix: &str) -> Result<PathBuf> {
 
 #[derive(Debug)]
 pub struct Kubernetes {
-    // They end before their network namespaces.
+    // Declared before `lab`, so that the hosts are dropped before their network namespaces.
     machines: BTreeMap<u32, KubernetesHost>,
     pub lab: Lab,
     release: KubernetesRelease,
 }
 
 impl Kubernetes {
-    /// Runs a test on a cluster of so many Nodes, which has no pod network yet. Its error comes with the logs.
+    /// Runs `test` on a new cluster with `nodes` Nodes and no pod network. If the test fails, the
+    /// hosts' logs are added to the error.
     pub fn run(
         release: KubernetesRelease,
         nodes: u32,
@@ -125,7 +130,7 @@ impl Kubernetes {
         Ok(machine)
     }
 
-    /// Makes host 1 a Node, too: the API server then reaches pods.
+    /// Registers host 1 as a Node too, so that the API server can reach pods.
     pub fn run_pods_on_the_control_plane(&mut self) -> Result<()> {
         let mut machine = self.machines.remove(&1).context("no host 1")?;
         prepare_node(&mut machine)?;
@@ -141,13 +146,13 @@ impl Kubernetes {
         Ok(())
     }
 
-    /// Ends all that runs on a host. Nothing is left of its disk or of the overlay in its kernel.
+    /// Kills all processes of a host, and discards its disk and the overlay's kernel state.
     pub fn destroy(&mut self, host: u32) -> Result<()> {
         self.machines.remove(&host);
         crate::container_hosts::power::clear_kernel_state(&self.lab.node(host)?.netns)
     }
 
-    /// The same, and returns what it had stored of the overlay.
+    /// Like [`Self::destroy`], but returns a tar archive of the overlay's state directory.
     pub fn power_off(&mut self, host: u32) -> Result<Vec<u8>> {
         let machine = self.host(host)?;
         let agent = self.agent_pid(host)?;
@@ -158,7 +163,7 @@ impl Kubernetes {
         self.destroy(host).map(|()| disk)
     }
 
-    /// Gives a host a new life, with such a `disk` or without.
+    /// Boots a host again. `disk` is an optional archive from [`Self::power_off`] to restore.
     pub fn power_on(&mut self, host: u32, disk: Option<&[u8]>) -> Result<()> {
         let machine = self.boot_with_runtime(host)?;
         if let Some(disk) = disk {
@@ -168,7 +173,7 @@ impl Kubernetes {
         self.register_node(host, machine)
     }
 
-    /// Kills the API server, does something, and starts it again.
+    /// Kills the API server, runs `action`, and restarts the API server.
     pub fn without_api_server(&mut self, action: impl FnOnce(&Self) -> Result<()>) -> Result<()> {
         let release = self.release;
         self.host_mut(1)?.kill("kube-apiserver")?;
@@ -183,16 +188,16 @@ impl Kubernetes {
     pub fn host(&self, host: u32) -> Result<&KubernetesHost> {
         self.machines
             .get(&host)
-            .with_context(|| format!("host {host} does not run"))
+            .with_context(|| format!("host {host} is not running"))
     }
 
     pub fn host_mut(&mut self, host: u32) -> Result<&mut KubernetesHost> {
         self.machines
             .get_mut(&host)
-            .with_context(|| format!("host {host} does not run"))
+            .with_context(|| format!("host {host} is not running"))
     }
 
-    /// `arguments` are read by a shell.
+    /// Runs kubectl on host 1 and returns its output. A shell interprets `arguments`.
     pub fn kubectl(&self, arguments: &str) -> Result<String> {
         self.host(1)?.shell(&format!("kubectl {arguments}"))
     }
@@ -205,14 +210,15 @@ impl Kubernetes {
 
     pub fn apply(&self, manifest: &str) -> Result<()> {
         self.host(1)?.write("/tmp/manifest.yaml", manifest)?;
-        // Pods are refused until their namespace has its account.
+        // Retry, because pods are rejected until their namespace has its service account.
         eventually(SETTLE_TIMEOUT, || {
             self.kubectl("apply -f /tmp/manifest.yaml")
         })
         .map(drop)
     }
 
-    /// Applies the manifest of this release, with these texts replaced, and waits for its pods.
+    /// Applies this release's manifest with the text replacements in `changes`, and waits until its
+    /// pods are ready.
     pub fn install(&self, changes: &[(&str, &str)]) -> Result<()> {
         let manifest = fs::read_to_string(dir_from_env("DIST")?.join("overlay.yaml"))?;
         let change = |text: String, &(old, new): &(&str, &str)| text.replace(old, new);
@@ -220,7 +226,7 @@ impl Kubernetes {
         self.wait_for_rollout("-n overlay-system daemonset/overlay")
     }
 
-    /// Waits until each Node has a ready pod of the newest template of a DaemonSet.
+    /// Waits until every Node has a ready pod from the DaemonSet's newest template.
     pub fn wait_for_rollout(&self, set: &str) -> Result<()> {
         let nodes = self
             .machines
@@ -228,7 +234,7 @@ impl Kubernetes {
             .filter(|it| it.is_running("kubelet"))
             .count();
         eventually(SETTLE_TIMEOUT, || {
-            // Asking again and again would take a guest's only processor.
+            // Let kubectl block, because polling would occupy a guest's only CPU.
             self.kubectl(&format!("rollout status {set} --timeout=280s"))?;
             let set = self.get(set)?;
             let status = &set["status"];
@@ -244,7 +250,7 @@ impl Kubernetes {
         })
     }
 
-    /// The process of a Node's agent.
+    /// Returns the PID of the agent on a Node.
     pub fn agent_pid(&self, host: u32) -> Result<u32> {
         let pid = self.host(host)?.shell(
             "ctr='ctr -n k8s.io'
@@ -255,17 +261,19 @@ impl Kubernetes {
             .with_context(|| format!("no agent runs on host {host}"))
     }
 
-    /// What `overlay` of the image says on a Node, as JSON, whatever its exit status.
+    /// Runs `overlay` in the agent's container on a Node, and returns its JSON output, whatever its
+    /// exit status.
     pub fn overlay(&self, host: u32, arguments: &str) -> Result<Value> {
         let inside = format!("busybox nsenter -t {} -m -r", self.agent_pid(host)?);
         let line = format!("{inside} overlay {arguments} --format json || true");
         let output = self.host(host)?.shell(&line)?;
         serde_json::from_str(&output)
-            .with_context(|| format!("`overlay {arguments}` says {output:?}"))
+            .with_context(|| format!("`overlay {arguments}` printed {output:?}"))
     }
 }
 
-/// As kubeadm asks for. Without a default route not even a ClusterIP can be asked for.
+/// Enables IP forwarding as kubeadm requires, adds default routes, and starts containerd. Without a
+/// default route, even connections to a ClusterIP would fail.
 fn prepare_node(machine: &mut KubernetesHost) -> Result<()> {
     machine.shell(
         "ip route replace default via 192.0.2.1; ip -6 route replace default via 2001:db8::1 || true
