@@ -1,4 +1,5 @@
-//! A pair of nodes under traffic, damaged and repaired while a capture watches the wire.
+//! A fixture that injects faults into two nodes under traffic and repairs them, while a capture
+//! checks the underlay for cleartext.
 
 use std::{collections::BTreeSet, thread, time::Duration};
 
@@ -13,16 +14,17 @@ use crate::{
     },
 };
 
-/// The encrypted network.
+/// The VNI of the fixture's encrypted network.
 pub const VNI: u32 = 4096;
 const NETWORK: &str = "blue";
 
-/// Time for packets to meet the damage.
+/// How long a fault stays in place before the repair, so that packets encounter it.
 const FAULT_DURATION: Duration = Duration::from_millis(700);
-/// For traffic to come back on an emulated machine.
+/// Time limit for traffic to resume after a repair, long enough for an emulated machine.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Two nodes with an encrypted network between containers `a` and `b`, and lanes of both kinds, not yet applied.
+/// Returns a spec for two nodes with an encrypted network between containers `a` and `b`. Five
+/// lanes are needed to include a lane for non-TCP traffic as well as the TCP lanes.
 fn two_node_spec(family: Family) -> Spec {
     let node = || NodeSpec::new().family(family);
     Spec::new()
@@ -32,21 +34,22 @@ fn two_node_spec(family: Family) -> Spec {
         .lanes(5)
 }
 
-/// An error if anything of the encrypted network was on the wire in clear.
+/// Fails if the capture contains unencrypted VXLAN, IP fragments or the plaintext marker, or if the
+/// capture is incomplete.
 pub fn check_no_cleartext(wire: &CapturedFrames) -> Result<()> {
     let vxlan = wire.count(|kind| matches!(kind, FrameKind::Vxlan(_)));
     let fragments = wire.count(|kind| matches!(kind, FrameKind::Fragment { .. }));
     let markers = wire.count_containing(MARKER);
     ensure_invariant!(
         (vxlan, fragments, markers) == (0, 0, 0),
-        "in clear: {vxlan} VXLAN frames, {fragments} fragments, {markers} frames with the plaintext:\n{}{}",
+        "cleartext leak: {vxlan} VXLAN frames, {fragments} fragments, {markers} frames with the plaintext:\n{}{}",
         wire.summary(),
         describe_leaks(wire)
     );
     wire.check_complete().map(drop)
 }
 
-/// The first frames with the plaintext.
+/// Describes the first four frames that contain the plaintext marker.
 fn describe_leaks(wire: &CapturedFrames) -> String {
     wire.frames()
         .filter_map(|frame| {
@@ -67,33 +70,34 @@ fn describe_leaks(wire: &CapturedFrames) -> String {
         .collect()
 }
 
-/// The pair, its traffic, and what went wrong so far.
+/// Two nodes with running traffic, and the failures that fault injection has found so far.
 #[derive(Debug)]
 pub struct AttackFixture {
-    // Dropped first: its threads are in the lab's namespaces.
+    // Declared first, so that it is dropped before the lab whose namespaces its threads use.
     pub traffic: MarkerTraffic,
     pub lab: Lab,
-    /// Slot, and epoch, that the nodes send in.
+    /// The nodes' transmit slot, which is also their epoch number.
     slot: u8,
-    /// Nodes to apply again.
+    /// The nodes whose data plane the next repair must apply again.
     damaged_nodes: BTreeSet<u32>,
     failures: Vec<String>,
 }
 
 impl AttackFixture {
-    /// Sets the pair up and waits for its traffic.
+    /// Sets up both nodes and waits until traffic flows.
     pub fn start(family: Family) -> Result<Self> {
         let fixture = Self::from_lab(Lab::up(two_node_spec(family))?)?;
         fixture.wait_for_traffic()?;
         Ok(fixture)
     }
 
-    /// As [`AttackFixture::start`], without applying anything.
+    /// Like [`AttackFixture::start`], but does not apply the data planes.
     pub fn prepare(family: Family) -> Result<Self> {
         Self::from_lab(Lab::new(two_node_spec(family))?)
     }
 
-    /// As [`AttackFixture::prepare`], with containers `a` and `b` in the network `blue` of any lab.
+    /// Like [`AttackFixture::prepare`], but uses an existing lab. The lab must have containers `a`
+    /// and `b` in the network `blue`.
     pub fn from_lab(lab: Lab) -> Result<Self> {
         Ok(Self {
             traffic: MarkerTraffic::start(&lab, "a", "b", NETWORK)?,
@@ -104,12 +108,12 @@ impl AttackFixture {
         })
     }
 
-    /// Ends a capture while the wire is quiet.
+    /// Pauses the traffic and stops `capture`, so that it can drain completely.
     pub fn stop_capture(&self, capture: Capture) -> Result<CapturedFrames> {
         self.traffic.while_paused(|| capture.stop())
     }
 
-    /// Everything gets through.
+    /// Waits until all UDP flows and the TCP flow deliver data.
     pub fn wait_for_traffic(&self) -> Result<()> {
         self.traffic
             .wait_for_udp(RECOVERY_TIMEOUT)
@@ -125,10 +129,13 @@ impl AttackFixture {
             })
     }
 
-    /// Damages node 1 under traffic, and whichever [`AttackFixture::mark_damaged`] names, then repairs them: nothing may be in clear meanwhile, and
-    /// traffic must come back. Failures are kept for [`AttackFixture::finish`], so that one does not hide others.
+    /// Injects a fault under traffic, then repairs node 1 and any node passed to
+    /// [`AttackFixture::mark_damaged`].
+    ///
+    /// No cleartext may appear on the underlay, and traffic must resume. Failures are collected for
+    /// [`AttackFixture::finish`], so that one failure does not hide others.
     pub fn inject_fault(&mut self, name: &str, fault: impl FnOnce(&mut Self) -> Result<()>) {
-        eprintln!("strike: {name}");
+        eprintln!("injecting fault: {name}");
         if let Err(error) = self.try_inject_fault(fault) {
             eprintln!("  failed: {error:#}");
             self.failures.push(format!("{name}: {error:#}"));
@@ -138,7 +145,7 @@ impl AttackFixture {
     fn try_inject_fault(&mut self, fault: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
         let capture = self.lab.capture()?;
         self.mark_damaged(1);
-        let injected = fault(self).context("damage");
+        let injected = fault(self).context("inject the fault");
         thread::sleep(FAULT_DURATION);
         let repaired = self.repair().context("repair");
         let recovered = self.wait_for_traffic();
@@ -151,14 +158,16 @@ impl AttackFixture {
         Ok(())
     }
 
-    /// The damage at hand is done to this node, too.
+    /// Adds `node` to the nodes that the next repair applies again.
     pub fn mark_damaged(&mut self, node: u32) {
         self.damaged_nodes.insert(node);
     }
 
-    /// Applies again to what was struck. An SA that was lost is lost for good, as its nonces were used or its replay
-    /// window is gone, and so is one whose name is gone from the maps: then the report must say so,
-    /// and new keys repair.
+    /// Applies the data plane again on the damaged nodes.
+    ///
+    /// A lost SA cannot be reinstalled, because its nonces have been used or its replay window is
+    /// lost. An SA whose record is missing from the BPF maps cannot be reused either. In these
+    /// cases `apply` must report the reason, and the repair installs new keys.
     pub fn repair(&mut self) -> Result<()> {
         let mut needs_rekey = false;
         let damaged = std::mem::take(&mut self.damaged_nodes);
@@ -189,7 +198,7 @@ impl AttackFixture {
                     );
                     needs_rekey = true;
                 }
-                status => bail!("apply ended with {status}: {}", applied.stderr),
+                status => bail!("apply exited with {status}: {}", applied.stderr),
             }
         }
         if needs_rekey {
@@ -200,7 +209,8 @@ impl AttackFixture {
         Ok(())
     }
 
-    /// New keys in a new slot, to be applied; the old ones go.
+    /// Replaces all keys with new keys in the next slot. The change takes effect when the data
+    /// planes are next applied.
     pub fn rekey(&mut self) -> Result<()> {
         let lanes = self.lab.spec.lanes;
         self.lab.keyring.remove_slot(self.slot);
@@ -216,7 +226,7 @@ impl AttackFixture {
         Ok(())
     }
 
-    /// Ends it; an error with everything that went wrong.
+    /// Consumes the fixture, and fails with a list of all collected failures if there are any.
     pub fn finish(self) -> Result<()> {
         ensure!(
             self.failures.is_empty(),

@@ -1,4 +1,5 @@
-//! A host on the underlay that is no node: it can send any frame to any node.
+//! An attacker host on the lab's underlay, which is not a cluster node and can send arbitrary
+//! frames to any node.
 
 use std::net::IpAddr;
 
@@ -12,7 +13,7 @@ use crate::{
 
 const SOURCE_PORT: u16 = 0xc0de;
 
-/// A namespace on the switch of a lab.
+/// A network namespace on the lab's switch, with a raw socket for sending crafted frames.
 #[derive(Debug)]
 pub struct Attacker {
     pub netns: Netns,
@@ -21,18 +22,20 @@ pub struct Attacker {
 }
 
 impl Attacker {
-    /// Plugs one into the lab's switch.
+    /// Connects an attacker to the lab's switch.
     pub fn connect(lab: &Lab) -> Result<Self> {
         Self::connect_numbered(lab, 1)
     }
 
-    /// Plugs a further one into the lab's switch; numbers tell them apart.
+    /// Connects an additional attacker to the lab's switch. Each attacker needs a distinct
+    /// `number`.
     pub fn connect_numbered(lab: &Lab, number: u8) -> Result<Self> {
         let switch = &lab.underlay.netns;
         let port = format!("attacker{number}");
-        // Bit 1 of the first byte says that nobody assigned it.
+        // Bit 1 of the first byte marks the MAC address as locally administered.
         let mac = [0x02, 0xad, 0, 0, 0, number];
-        // Named as the lab's own namespaces, so that a later lab removes what a killed test left.
+        // Use the lab's name prefix, so that a later lab removes the namespace if this test is
+        // killed.
         let netns = Netns::new(&switch.name().replace("-wire", &format!("-evil{number}")))?;
         switch.ip(&format!(
             "link add {port} mtu {} type veth peer name {WIRE} netns {}",
@@ -47,7 +50,7 @@ impl Attacker {
         Ok(Self { netns, wire, mac })
     }
 
-    /// Sends an IP packet to the device with this MAC.
+    /// Sends an IP packet to the MAC address `to`.
     pub fn send(
         &self,
         to: [u8; 6],
@@ -62,7 +65,7 @@ impl Attacker {
         self.wire.send(&frame)
     }
 
-    /// Sends a VXLAN packet, behind any outer source address.
+    /// Sends a VXLAN packet with an arbitrary outer source address.
     pub fn send_vxlan(
         &self,
         to: [u8; 6],
@@ -81,8 +84,9 @@ impl Attacker {
         )
     }
 
-    /// Sends a captured frame again, to the same device, as from this host: the switch would else
-    /// learn that the true sender has moved.
+    /// Replays a captured frame to its original destination. The source MAC is replaced with the
+    /// attacker's, because the switch would otherwise learn the real sender's MAC on the wrong
+    /// port.
     pub fn replay(&self, frame: &[u8]) -> Result<()> {
         let mut frame = frame.to_vec();
         frame
@@ -93,7 +97,7 @@ impl Attacker {
     }
 }
 
-/// The MAC of a device.
+/// Returns the MAC address of `device` in `netns`.
 pub fn device_mac(netns: &Netns, device: &str) -> Result<[u8; 6]> {
     let output = netns.ip(&format!("-o link show dev {device}"))?;
     let mut words = output.split_whitespace();

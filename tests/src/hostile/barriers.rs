@@ -1,4 +1,4 @@
-//! What the three barriers have dropped.
+//! Reads the drop counters of the three barriers that prevent cleartext leaks.
 
 use anyhow::{Result, ensure};
 use overlay_ebpf::abi::{Direction, DropReason};
@@ -6,14 +6,14 @@ use overlay_ebpf::abi::{Direction, DropReason};
 use super::DropCounts;
 use crate::lab::{Counters, Node};
 
-/// What each barrier of a node has dropped, in packets.
+/// The number of packets that each barrier of a node has dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BarrierDrops {
-    /// 1: `endpoint_tx`, no live outbound SA.
+    /// Barrier 1: `endpoint_tx` found no live outbound SA.
     pub no_outbound_sa: u64,
-    /// 2: XFRM block policy, `XfrmOutPolBlock`.
+    /// Barrier 2: the XFRM block policy matched (`XfrmOutPolBlock`).
     pub block_policy: u64,
-    /// 3: `underlay_audit`, cleartext VXLAN of an encrypted VNI.
+    /// Barrier 3: `underlay_audit` found unencrypted VXLAN with the VNI of an encrypted network.
     pub audit: u64,
 }
 
@@ -27,7 +27,7 @@ impl BarrierDrops {
         })
     }
 
-    /// What was dropped since `earlier`.
+    /// Returns the increase of each counter since `earlier`.
     pub fn since(self, earlier: Self) -> Self {
         Self {
             no_outbound_sa: self.no_outbound_sa - earlier.no_outbound_sa,
@@ -36,13 +36,13 @@ impl BarrierDrops {
         }
     }
 
-    /// An error unless the barrier with this number dropped packets, and no other did.
+    /// Fails unless barrier `number` dropped packets and the other barriers dropped none.
     pub fn check_only(self, number: usize) -> Result<()> {
         let counts = [self.no_outbound_sa, self.block_policy, self.audit];
         for (barrier, count) in (1..).zip(counts) {
             ensure!(
                 (count > 0) == (barrier == number),
-                "barrier {number} alone was to drop packets: {self:?}"
+                "only barrier {number} should have dropped packets: {self:?}"
             );
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! Counters that a refusal leaves behind.
+//! Reads the counters that show why a node rejected packets.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -9,12 +9,13 @@ use serde_json::Value;
 
 use crate::lab::{Netns, Node};
 
-/// Drops of a node, in packets, by reason and direction.
+/// The number of packets that a node's BPF programs dropped, by reason and direction.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DropCounts(BTreeMap<(DropReason, Direction), u64>);
 
 impl DropCounts {
-    /// Reads those of a node: from its map, as `show` looks at much more and takes its time.
+    /// Reads the counters directly from the node's pinned map, which is much faster than
+    /// `overlay dataplane show`.
     pub fn read(node: &Node) -> Result<Self> {
         let drops = PinnedBpf::open(node.pins())?
             .context("no data plane is pinned")?
@@ -23,12 +24,12 @@ impl DropCounts {
         Ok(Self(packets.filter(|(_, count)| *count > 0).collect()))
     }
 
-    /// Packets.
+    /// Returns the number of packets dropped for `reason` in `direction`.
     pub fn get(&self, reason: DropReason, direction: Direction) -> u64 {
         self.0.get(&(reason, direction)).copied().unwrap_or(0)
     }
 
-    /// What was added since an earlier reading.
+    /// Returns the increase of each counter since `before`.
     pub fn since(&self, before: &Self) -> Self {
         Self(
             self.0
@@ -42,7 +43,7 @@ impl DropCounts {
         )
     }
 
-    /// An error unless a reason rose by at least this many packets.
+    /// Fails unless at least `count` packets were dropped for `reason` in `direction`.
     pub fn check_at_least(
         &self,
         count: u64,
@@ -69,10 +70,11 @@ impl fmt::Display for DropCounts {
     }
 }
 
-/// Packets that the firewall dropped as made by a local process.
+/// Returns the number of packets that the overlay's firewall dropped because a local process had
+/// injected them.
 pub fn local_injections(netns: &Netns) -> Result<u64> {
     let text = netns.run("nft", "-j list counter inet overlay local_injection")?;
-    let listing: Value = serde_json::from_str(&text).context("read what nft says")?;
+    let listing: Value = serde_json::from_str(&text).context("parse the output of nft")?;
     listing["nftables"]
         .as_array()
         .into_iter()

@@ -1,14 +1,14 @@
-//! Packets of whichever family the underlay or the container has.
+//! Builds crafted IPv4 and IPv6 packets, choosing the family from the addresses given.
 
 use std::net::IpAddr;
 
 use crate::testrun::frames::{self, Ipv4Fields};
 
-/// RFC 7348 section 5.
+/// The VXLAN UDP port (RFC 7348 section 5).
 pub const VXLAN_PORT: u16 = 4789;
 
-/// An inner frame: UDP over IPv4 over Ethernet. The default of a test is one that is right in
-/// everything, so that what is changed is the only reason to refuse it.
+/// An inner Ethernet frame that carries a UDP datagram. Tests start from a fully valid frame and
+/// change one field, so that this field is the only reason to reject it.
 #[derive(Debug, Clone)]
 pub struct InnerFrame {
     pub destination_mac: [u8; 6],
@@ -20,7 +20,7 @@ pub struct InnerFrame {
 }
 
 impl InnerFrame {
-    /// From its Ethernet header on.
+    /// Encodes the frame, starting with its Ethernet header.
     pub fn frame(&self) -> Vec<u8> {
         let datagram = frames::udp(self.port, self.port, &self.payload);
         let packet = ip_packet(
@@ -38,20 +38,20 @@ impl InnerFrame {
         )
     }
 
-    /// Behind a VXLAN header.
+    /// Encodes the frame with a VXLAN header in front.
     pub fn vxlan(&self, vni: u32) -> Vec<u8> {
         frames::vxlan(vni, &self.frame())
     }
 }
 
-/// Which part of a datagram an IP packet carries.
+/// The part of a datagram that an IP packet carries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fragment {
-    /// All of it, may not be fragmented.
+    /// The whole datagram. Over IPv4, the DF flag is set.
     Whole,
-    /// The first part; more follow.
+    /// The first fragment, with the more-fragments flag set.
     First,
-    /// The last part, which begins at this multiple of 8 bytes.
+    /// The last fragment, with its offset in units of 8 bytes.
     Last { offset: u16 },
 }
 
@@ -64,7 +64,7 @@ impl Fragment {
     }
 }
 
-/// An IP packet; both addresses are of one family.
+/// Builds an IPv4 or IPv6 packet. Panics if the two addresses are of different families.
 pub fn ip_packet(
     source: IpAddr,
     destination: IpAddr,
@@ -87,7 +87,7 @@ pub fn ip_packet(
             if fragment == Fragment::Whole {
                 return frames::ipv6(source, destination, protocol, payload);
             }
-            // RFC 8200 section 4.5.
+            // Build the IPv6 Fragment header (RFC 8200 section 4.5).
             let more = u16::from(fragment == Fragment::First);
             let [high, low] = (fragment.offset() << 3 | more).to_be_bytes();
             let header = [protocol, 0, high, low, 0, 0, 0x12, 0x34];

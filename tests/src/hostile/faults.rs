@@ -1,4 +1,4 @@
-//! Taking away what keeps a node's frames from leaving in clear.
+//! Faults that remove or disturb the kernel state that keeps a node's traffic encrypted.
 
 use std::fs;
 
@@ -7,17 +7,17 @@ use rustix::net::{self, AddressFamily, SocketType};
 
 use crate::lab::{Node, WIRE, command};
 
-/// Deletes every XFRM policy.
+/// Deletes all XFRM policies of the node.
 pub fn flush_policies(node: &Node) -> Result<()> {
     node.netns.ip("xfrm policy flush").map(drop)
 }
 
-/// Deletes every SA.
+/// Deletes all SAs of the node.
 pub fn flush_states(node: &Node) -> Result<()> {
     node.netns.ip("xfrm state flush").map(drop)
 }
 
-/// Deletes the policies that lead into SAs, and leaves the block policies.
+/// Deletes the XFRM policies that select SAs, and keeps the block policies.
 pub fn delete_allow_policies(node: &Node) -> Result<()> {
     delete_policies(node, "allow")?;
     ensure!(
@@ -27,7 +27,7 @@ pub fn delete_allow_policies(node: &Node) -> Result<()> {
     Ok(())
 }
 
-/// Deletes the block policies (barrier 2), and leaves the others.
+/// Deletes the XFRM block policies (barrier 2), and keeps the other policies.
 pub fn delete_block_policies(node: &Node) -> Result<()> {
     ensure!(
         list_policies(node)?.contains("action block"),
@@ -51,9 +51,9 @@ fn list_policies(node: &Node) -> Result<String> {
     node.netns.ip("xfrm policy list")
 }
 
-/// Takes `underlay_audit` (barrier 3) off the wire.
+/// Detaches `underlay_audit` (barrier 3) from the underlay device.
 pub fn detach_audit(node: &Node) -> Result<()> {
-    // Before TCX (6.6) it is a filter of clsact.
+    // Before Linux 6.6 introduced TCX, the program is a clsact filter instead of a pinned link.
     if !unpin(node, "underlay_audit")? {
         node.netns
             .run("tc", &format!("filter del dev {WIRE} egress"))?;
@@ -61,7 +61,8 @@ pub fn detach_audit(node: &Node) -> Result<()> {
     Ok(())
 }
 
-/// As [`detach_audit`]; before TCX with the qdisc that holds it, and all else that is there.
+/// Like [`detach_audit`], but on kernels without TCX deletes the whole clsact qdisc with all of its
+/// filters.
 pub fn detach_audit_with_qdisc(node: &Node) -> Result<()> {
     if !unpin(node, "underlay_audit")? {
         node.netns
@@ -70,7 +71,7 @@ pub fn detach_audit_with_qdisc(node: &Node) -> Result<()> {
     Ok(())
 }
 
-/// Removes the links of a program; false if there are none.
+/// Unpins the BPF links of `program`, which detaches it. Returns `false` if it has no pinned links.
 pub fn unpin(node: &Node, program: &str) -> Result<bool> {
     let mut found = false;
     let links = node.pins().join(abi_directory()).join("links");
@@ -85,12 +86,13 @@ pub fn unpin(node: &Node, program: &str) -> Result<bool> {
     Ok(found)
 }
 
-/// Deletes all entries of connection tracking.
+/// Deletes all conntrack entries of the node.
 pub fn flush_conntrack(node: &Node) -> Result<()> {
-    /// `IPCTNL_MSG_CT_DELETE` of `NFNL_SUBSYS_CTNETLINK`: without attributes it means all.
+    /// The message type `IPCTNL_MSG_CT_DELETE` in `NFNL_SUBSYS_CTNETLINK`. Without attributes, it
+    /// deletes all entries.
     const DELETE: u16 = 1 << 8 | 2;
     let flags = (libc::NLM_F_REQUEST | libc::NLM_F_ACK) as u16;
-    // `struct nlmsghdr`, then `struct nfgenmsg`: any family, version 0.
+    // A `struct nlmsghdr` followed by a zeroed `struct nfgenmsg` (any family, version 0).
     let mut message = 20u32.to_ne_bytes().to_vec();
     message.extend(DELETE.to_ne_bytes());
     message.extend(flags.to_ne_bytes());
@@ -101,22 +103,22 @@ pub fn flush_conntrack(node: &Node) -> Result<()> {
         net::send(&socket, &message, net::SendFlags::empty())?;
         let mut response = [0; 64];
         let (length, _) = net::recv(&socket, &mut response, net::RecvFlags::empty())?;
-        // `struct nlmsgerr` begins with the negative error number.
+        // `struct nlmsgerr` starts with the negated errno.
         let code = response[..length]
             .get(16..20)
-            .context("an answer too short")?;
+            .context("the netlink response is too short")?;
         Ok(i32::from_ne_bytes(code.try_into()?))
     })??;
-    ensure!(code == 0, "connection tracking refused: {code}");
+    ensure!(code == 0, "the conntrack flush failed: {code}");
     Ok(())
 }
 
-/// Flushes every rule, table and chain of the firewall.
+/// Deletes all nftables tables, chains and rules of the node.
 pub fn flush_firewall(node: &Node) -> Result<()> {
     node.netns.run("nft", "flush ruleset").map(drop)
 }
 
-/// Another's firewall rule that takes our mark off packets on their way to XFRM.
+/// Adds a foreign firewall rule that clears the overlay's mark on packets before they reach XFRM.
 pub fn add_mark_clearing_rule(node: &Node) -> Result<()> {
     let mut nft = node.netns.command("nft");
     nft.args(["-f", "-"]);
@@ -132,12 +134,11 @@ pub fn add_mark_clearing_rule(node: &Node) -> Result<()> {
     .map(drop)
 }
 
-/// Takes [`add_mark_clearing_rule`] back.
+/// Removes the rule that [`add_mark_clearing_rule`] added.
 pub fn remove_mark_clearing_rule(node: &Node) -> Result<()> {
     node.netns.run("nft", "delete table inet meddler").map(drop)
 }
 
-/// Deletes a device.
 pub fn delete_device(node: &Node, device: &str) -> Result<()> {
     node.netns.ip(&format!("link del {device}")).map(drop)
 }

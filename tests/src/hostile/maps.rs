@@ -1,5 +1,7 @@
-//! Entries of pinned maps, changed behind the agent's back with bpftool. The generation advances, so that
-//! programs take the change for true.
+//! Modifies a node's pinned BPF maps with bpftool, bypassing the agent.
+//!
+//! Each change also increments the map generation, so that the BPF programs discard their cached
+//! lookups.
 
 use std::process::Command;
 
@@ -12,10 +14,11 @@ use crate::lab::{
     command::{self, DEFAULT_TIMEOUT},
 };
 
-/// Offset of `lanes` in a value of `peers`: epoch (4 bytes), slot, lanes.
+/// Byte offset of `lanes` in a value of the `peers` map. It follows the epoch (4 bytes) and the
+/// slot (1 byte).
 const PEER_LANES_OFFSET: usize = 5;
 
-/// Offset of `peer` in a value of `sas`: direction (4 bytes).
+/// Byte offset of `peer` in a value of the `sas` map. It follows the direction (4 bytes).
 const SA_PEER_OFFSET: usize = 4;
 
 struct Entry {
@@ -23,7 +26,7 @@ struct Entry {
     value: Vec<u8>,
 }
 
-/// Deletes every entry of a hash map; an error if there was none.
+/// Deletes every entry of a hash map. Fails if the map is already empty.
 pub fn clear(node: &Node, map: &str) -> Result<()> {
     let entries = dump_entries(node, map)?;
     ensure!(!entries.is_empty(), "`{map}` was empty already");
@@ -41,24 +44,25 @@ pub fn clear(node: &Node, map: &str) -> Result<()> {
     run_batch(node, lines)
 }
 
-/// Overwrites the configuration with zeros.
+/// Overwrites the `config` map with zeros.
 pub fn zero_config(node: &Node) -> Result<()> {
     update_values(node, "config", |value| value.fill(0))
 }
 
-/// Makes `endpoint_tx` believe that no peer has, or that every peer has, one live outbound SA.
+/// Sets the number of live outbound SAs that `endpoint_tx` sees for every peer, regardless of the
+/// SAs that are installed.
 pub fn set_lanes(node: &Node, lanes: u8) -> Result<()> {
     update_values(node, "peers", |value| value[PEER_LANES_OFFSET] = lanes)
 }
 
-/// Makes `decrypted_rx` believe that every SA is of another node.
+/// Makes `decrypted_rx` attribute every SA to the node `peer`.
 pub fn set_sa_peer(node: &Node, peer: u32) -> Result<()> {
     update_values(node, "sas", |value| {
         value[SA_PEER_OFFSET..SA_PEER_OFFSET + 4].copy_from_slice(&peer.to_ne_bytes());
     })
 }
 
-/// Has `underlay_rx_xdp` spread ESP over so many processors.
+/// Makes `underlay_rx_xdp` steer ESP packets across `cpus` CPUs.
 pub fn enable_cpu_steering(node: &Node, cpus: u16) -> Result<()> {
     let (path, queue) = (
         node.map_path(map::PROCESSORS),
@@ -77,12 +81,12 @@ pub fn enable_cpu_steering(node: &Node, cpus: u16) -> Result<()> {
     })
 }
 
-/// Ends the time for which the kernel may remember flows.
+/// Expires the lease that allows the BPF programs to cache flows.
 pub fn expire_flow_lease(node: &Node) -> Result<()> {
     set_flow_lease(node, 0)
 }
 
-/// Lets the kernel remember flows until then, nanoseconds of `CLOCK_MONOTONIC`.
+/// Allows the BPF programs to cache flows until `until`, in nanoseconds of `CLOCK_MONOTONIC`.
 pub fn set_flow_lease(node: &Node, until: u64) -> Result<()> {
     update_values(node, "flow_lease", |value| {
         value.copy_from_slice(&until.to_ne_bytes())
@@ -129,7 +133,7 @@ fn dump_entries(node: &Node, map: &str) -> Result<Vec<Entry>> {
         .collect()
 }
 
-/// bpftool writes bytes as `"0x2a"`.
+/// Parses a byte array from bpftool's JSON, in which each byte is a string such as `"0x2a"`.
 fn parse_bytes(value: &Value) -> Option<Vec<u8>> {
     value
         .as_array()?
@@ -143,7 +147,8 @@ fn hex(bytes: &[u8]) -> String {
     words.join(" ")
 }
 
-/// One process for all: an emulated machine starts few in a second.
+/// Runs bpftool commands and increments the map generation. One process runs all commands, because
+/// an emulated machine starts processes slowly.
 fn run_batch(node: &Node, mut lines: Vec<String>) -> Result<()> {
     let generation = dump_entries(node, map::GENERATION)?;
     let generation = generation.first().context("`generation` is an array")?;

@@ -1,4 +1,5 @@
-//! Containers that keep sending the marker, whatever becomes of their network.
+//! Background traffic that keeps sending a known plaintext marker between two containers, even
+//! while their network is broken.
 
 use std::{
     io::{ErrorKind, Read as _, Write as _},
@@ -15,30 +16,33 @@ use anyhow::{Context as _, Result, ensure};
 
 use crate::lab::{Family, Lab, Netns, eventually};
 
-/// Plaintext that only containers of the encrypted network send. Repeated without a gap, so that every
-/// packet holds it whole.
+/// The plaintext that only containers on the encrypted network send. Payloads repeat it without
+/// gaps, so that every packet contains a complete copy.
 pub const MARKER: &[u8] = b"<<cleartext of the encrypted network>>";
 
 const UDP_PORT: u16 = 4242;
 const TCP_PORT: u16 = 4243;
-/// Datagrams are this far apart: enough to see, and few enough for an emulated machine to capture all.
+/// Interval between datagrams. It is short enough to expose faults, and long enough for an emulated
+/// machine to capture every packet.
 const SEND_INTERVAL: Duration = Duration::from_millis(40);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const DATAGRAM_SIZE: usize = 700;
-/// Several segments: the containers send GSO packets.
+/// Size of one TCP write. It spans several segments, so that the containers send GSO packets.
 const TCP_CHUNK_SIZE: usize = 16 << 10;
 
-/// Traffic both ways between two containers: UDP of both families, and TCP. Ends when dropped.
+/// Traffic between two containers: UDP in both directions over IPv4 and IPv6, and one TCP flow. It
+/// stops when dropped.
 #[derive(Debug)]
 pub struct MarkerTraffic {
     stop: Arc<AtomicBool>,
     paused: Arc<AtomicBool>,
     flows: Vec<Flow>,
-    /// Bytes that arrived by TCP.
+    /// Number of bytes received over TCP.
     tcp_bytes: Arc<AtomicU64>,
 }
 
-/// Datagrams from one container to an address of the other; their first byte is its place.
+/// A UDP flow from one container to one address of the other. The first byte of each datagram is
+/// the flow's index.
 #[derive(Debug)]
 struct Flow {
     name: String,
@@ -46,7 +50,7 @@ struct Flow {
 }
 
 impl MarkerTraffic {
-    /// Starts it. The network need not be there yet.
+    /// Starts the traffic. The network's data plane need not be applied yet.
     pub fn start(lab: &Lab, one: &str, other: &str, network: &str) -> Result<Self> {
         let stop = Arc::new(AtomicBool::new(false));
         let paused = Arc::new(AtomicBool::new(false));
@@ -85,7 +89,8 @@ impl MarkerTraffic {
         })
     }
 
-    /// Does something in a pause: a capture ends when the wire is quiet.
+    /// Runs `work` while the traffic is paused. A capture can only drain while the underlay is
+    /// quiet.
     pub fn while_paused<T>(&self, work: impl FnOnce() -> T) -> T {
         self.paused.store(true, Ordering::Relaxed);
         thread::sleep(4 * SEND_INTERVAL);
@@ -94,7 +99,7 @@ impl MarkerTraffic {
         result
     }
 
-    /// Waits until every flow gets through.
+    /// Waits until every UDP flow delivers new datagrams.
     pub fn wait_for_udp(&self, timeout: Duration) -> Result<()> {
         let counts = || -> Vec<u64> {
             let load = |flow: &Flow| flow.received.load(Ordering::Relaxed);
@@ -109,7 +114,7 @@ impl MarkerTraffic {
         })
     }
 
-    /// Waits until TCP gets through, with the packets that only GSO makes.
+    /// Waits until TCP delivers more than one chunk of new data, which shows that GSO packets pass.
     pub fn wait_for_tcp(&self, timeout: Duration) -> Result<()> {
         let before = self.tcp_bytes.load(Ordering::Relaxed);
         eventually(timeout, || {
@@ -119,7 +124,7 @@ impl MarkerTraffic {
         })
     }
 
-    /// Datagrams that arrived so far at the first container's peer.
+    /// Returns the number of datagrams received so far, summed over all flows.
     pub fn datagrams_received(&self) -> u64 {
         let load = |flow: &Flow| flow.received.load(Ordering::Relaxed);
         self.flows.iter().map(load).sum()
@@ -144,7 +149,8 @@ fn send_udp(ip: IpAddr, number: u8, stop: &AtomicBool, paused: &AtomicBool) {
     datagram[0] = number;
     while !stop.load(Ordering::Relaxed) {
         if !paused.load(Ordering::Relaxed) {
-            // Without an interface or a route it fails; they come back.
+            // Sending fails while the interface or route is missing. Keep trying until it is
+            // restored.
             let _lost = socket.send_to(&datagram, (ip, UDP_PORT));
         }
         thread::sleep(SEND_INTERVAL);
@@ -156,7 +162,7 @@ fn spawn_udp_receiver(
     counters: Vec<(u8, Arc<AtomicU64>)>,
     stop: &Arc<AtomicBool>,
 ) -> Result<()> {
-    // IPv4 arrives there, too.
+    // The IPv6 wildcard socket also receives IPv4 datagrams.
     let socket = netns
         .enter(|| UdpSocket::bind((Family::V6.unspecified(), UDP_PORT)))?
         .context("listen for datagrams")?;
@@ -201,7 +207,8 @@ fn receive_tcp(received: &AtomicU64, stop: &AtomicBool) -> Result<()> {
     Ok(())
 }
 
-/// Connects anew when a connection stalls: TCP itself would wait ever longer.
+/// Sends the marker over TCP. Reconnects when the connection stalls, because TCP's exponential
+/// backoff would delay recovery.
 fn send_tcp(ip: IpAddr, stop: &AtomicBool, paused: &AtomicBool) {
     let address = SocketAddr::new(ip, TCP_PORT);
     let chunk = marker_payload(TCP_CHUNK_SIZE);

@@ -1,5 +1,6 @@
-//! Who works against a node: an attacker on the underlay, a process on the node's own host, an
-//! administrator who takes away what it stands on; and the counters that tell what refused them.
+//! Tools for testing a lab node against an attacker on the underlay, a malicious local process, and
+//! an administrator who deletes its kernel state. Also reads the counters that show which defence
+//! rejected the traffic.
 
 mod attack_fixture;
 mod attacker;

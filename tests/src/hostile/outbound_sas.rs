@@ -1,4 +1,4 @@
-//! What the kernel has sent with its outbound SAs.
+//! Reads the sequence numbers and packet counts of a node's outbound SAs.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -6,16 +6,17 @@ use anyhow::{Context as _, Result, ensure};
 
 use crate::lab::Netns;
 
-/// What the kernel knows of an SA.
+/// The kernel's counters for one outbound SA.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OutboundSa {
-    /// Last sequence number that it gave out, all 64 bits.
+    /// The last extended (64-bit) sequence number that the SA used.
     pub sequence: u64,
-    /// Packets that passed it; a GSO packet is one.
+    /// Number of packets that the SA has processed. A GSO packet counts as one.
     pub packets: u64,
 }
 
-/// The SAs of a namespace with this source, by SPI. They are told by `ip -s xfrm state`.
+/// Returns the SAs in `netns` with the source address `source`, by SPI, as `ip -s xfrm state`
+/// reports them.
 pub fn outbound_sas(netns: &Netns, source: IpAddr) -> Result<BTreeMap<u32, OutboundSa>> {
     let text = netns.ip("-s xfrm state list nokeys")?;
     parse(&text, source).with_context(|| format!("read `{text}`"))
@@ -24,7 +25,7 @@ pub fn outbound_sas(netns: &Netns, source: IpAddr) -> Result<BTreeMap<u32, Outbo
 fn parse(text: &str, source: IpAddr) -> Result<BTreeMap<u32, OutboundSa>> {
     let mut sas = BTreeMap::new();
     let head = format!("src {source} dst ");
-    // An SA begins at the start of a line; what belongs to it is indented.
+    // Each SA starts with an unindented line, and its details are indented.
     let mut block: Vec<&str> = Vec::new();
     for line in text.lines().chain(["src "]) {
         if line.starts_with("src ") {
@@ -47,10 +48,10 @@ fn parse_sa(words: &[&str]) -> Option<(u32, OutboundSa)> {
         Some(words.get(at + 1)?.trim_end_matches(','))
     };
     let hex = |text: &str| u64::from_str_radix(text.trim_start_matches("0x"), 16).ok();
-    // `spi 0x00001010(4112)`
+    // The SPI is printed as `spi 0x00001010(4112)`.
     let spi = hex(after("spi")?.split('(').next()?)?;
     let sequence = hex(after("oseq-hi")?)? << 32 | hex(after("oseq")?)?;
-    // `lifetime current:` and below it `1234(bytes), 5(packets)`.
+    // The line after `lifetime current:` has the form `1234(bytes), 5(packets)`.
     let packets = words
         .iter()
         .rfind(|word| word.ends_with("(packets)"))?
@@ -65,7 +66,7 @@ fn parse_sa(words: &[&str]) -> Option<(u32, OutboundSa)> {
 mod tests {
     use super::*;
 
-    /// As iproute2 6.1 prints it.
+    /// Sample output of `ip -s xfrm state` from iproute2 6.1.
     const XFRM_STATE_OUTPUT: &str = "\
 src 192.0.2.1 dst 192.0.2.2
 \tproto esp spi 0x00001011(4113) reqid 7(0x00000007) mode transport

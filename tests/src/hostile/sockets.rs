@@ -1,4 +1,4 @@
-//! Sockets of a local process that wants to inject, or to be segmented by the kernel.
+//! Sockets with which a local process tries to inject marked packets, or sends UDP GSO packets.
 
 use std::{
     io,
@@ -10,10 +10,10 @@ use anyhow::{Context as _, Result};
 
 use crate::lab::{Family, Netns, set_mark, set_option};
 
-/// include/uapi/linux/udp.h
+/// The socket option for UDP GSO, from include/uapi/linux/udp.h.
 const UDP_SEGMENT: libc::c_int = 103;
 
-/// A UDP socket whose packets bear a mark; bound to this address and any port.
+/// Opens a UDP socket on the address `own` and an ephemeral port, with `SO_MARK` set to `mark`.
 pub fn marked_udp(netns: &Netns, own: IpAddr, mark: u32) -> Result<UdpSocket> {
     netns
         .enter(|| {
@@ -24,8 +24,8 @@ pub fn marked_udp(netns: &Netns, own: IpAddr, mark: u32) -> Result<UdpSocket> {
         .with_context(|| format!("open a marked UDP socket in {}", netns.name()))
 }
 
-/// A UDP socket to an address, whose writes the kernel cuts into datagrams of `size` bytes as late
-/// as it can (`UDP_SEGMENT`, udp(7)).
+/// Opens a UDP socket connected to `to`. The kernel splits each write into datagrams of `size`
+/// bytes as late as possible (see `UDP_SEGMENT` in udp(7)).
 pub fn segmenting_udp(netns: &Netns, to: SocketAddr, size: u16) -> Result<UdpSocket> {
     netns
         .enter(|| {
@@ -37,11 +37,12 @@ pub fn segmenting_udp(netns: &Netns, to: SocketAddr, size: u16) -> Result<UdpSoc
         .with_context(|| format!("open a segmenting UDP socket in {}", netns.name()))
 }
 
-/// A raw socket for IPv4 packets with their header (`IPPROTO_RAW`, raw(7)), marked.
+/// Opens a raw socket that sends complete IPv4 packets (see `IPPROTO_RAW` in raw(7)), with
+/// `SO_MARK` set to `mark`.
 pub fn marked_raw_ipv4(netns: &Netns, mark: u32) -> Result<RawIpv4> {
     netns
         .enter(|| {
-            // SAFETY: takes no pointers.
+            // SAFETY: `socket` takes no pointers.
             let fd = unsafe {
                 libc::socket(
                     libc::AF_INET,
@@ -52,21 +53,21 @@ pub fn marked_raw_ipv4(netns: &Netns, mark: u32) -> Result<RawIpv4> {
             if fd < 0 {
                 return Err(io::Error::last_os_error());
             }
-            // SAFETY: `fd` was just opened and nobody else owns it.
+            // SAFETY: `fd` was just opened and has no other owner.
             let socket = UdpSocket::from(unsafe { OwnedFd::from_raw_fd(fd) });
             set_mark(&socket, mark)?;
-            // A `UdpSocket` only for its send call, which suits any socket.
+            // `UdpSocket` is used only for its `send_to` method, which works on any socket.
             Ok::<_, io::Error>(RawIpv4(socket))
         })?
         .with_context(|| format!("open a raw IPv4 socket in {}", netns.name()))
 }
 
-/// See [`marked_raw_ipv4`].
+/// A raw IPv4 socket, created by [`marked_raw_ipv4`].
 #[derive(Debug)]
 pub struct RawIpv4(UdpSocket);
 
 impl RawIpv4 {
-    /// Sends a packet from its IP header on. An error is the kernel's refusal.
+    /// Sends a packet that starts with its IP header. Returns an error if the kernel rejects it.
     pub fn send(&self, packet: &[u8], to: IpAddr) -> io::Result<()> {
         self.0.send_to(packet, SocketAddr::new(to, 0)).map(drop)
     }

@@ -1,4 +1,4 @@
-//! Frames that clones have carried to devices of the namespace.
+//! Captures the cloned frames that a BPF program sends to the sandbox's devices during a test run.
 
 use std::{
     collections::BTreeMap,
@@ -9,10 +9,10 @@ use std::{
 
 use crate::lab::{bind_packet_socket, packet_socket};
 
-/// Packet sockets on some devices.
+/// A packet socket on each captured device, by ifindex.
 #[derive(Debug)]
 pub struct Capture {
-    // `UdpSocket` only for its receive calls, which suit any socket.
+    // `UdpSocket` is used only for its receive methods, which work on any socket.
     sockets: BTreeMap<u32, UdpSocket>,
 }
 
@@ -25,8 +25,8 @@ impl Capture {
         Ok(Self { sockets })
     }
 
-    /// The frames of each device in order. Waits for as many as are expected, and a moment more for
-    /// those that are not.
+    /// Returns the captured frames, ordered by device and then by arrival. Waits for `expected`
+    /// frames, and briefly longer to catch unexpected ones.
     pub fn frames(&self, expected: usize) -> io::Result<Vec<(u32, Vec<u8>)>> {
         const CAPTURE_TIMEOUT: Duration = Duration::from_secs(2);
         const QUIET_PERIOD: Duration = Duration::from_millis(50);
@@ -62,7 +62,8 @@ impl Capture {
     }
 }
 
-/// Whether the kernel has sent it of its own accord: IPv6 from `::` or a link-local address.
+/// Returns whether the kernel's own IPv6 stack sent the frame, which is assumed if the source is
+/// `::` or link-local.
 fn is_kernel_generated(frame: &[u8]) -> bool {
     frame.len() >= 14 + 40
         && frame[12..14] == [0x86, 0xdd]

@@ -1,6 +1,7 @@
-//! The node on which the programs run, unless a row says otherwise: node 1 of three, with two
-//! local endpoints on a plain and on an encrypted network, and the same two networks on a peer over
-//! IPv4 and on a peer over IPv6.
+//! The default contents of the BPF maps for test runs, which a row can modify.
+//!
+//! The fixture describes node 1 of three. It has two local endpoints, each on an unencrypted and an
+//! encrypted network. The same networks extend to one IPv4 peer and one IPv6 peer.
 
 use bytemuck::Zeroable as _;
 use overlay_agent::kernel::bpf::ObservedMaps;
@@ -13,62 +14,63 @@ use overlay_ebpf::abi::{
 
 use super::frames::{Ip4, Ip6, Mac};
 
-/// VNI of the plain network.
+/// VNI of the unencrypted network.
 pub const PLAIN: u32 = 5000;
 /// VNI of the encrypted network.
 pub const ENCRYPTED: u32 = 0x00ab_cdef;
-/// A VNI that no network has.
+/// A VNI that belongs to none of the fixture's networks.
 pub const UNKNOWN_VNI: u32 = 7000;
 
-/// Largest inner IP packet of both networks.
+/// MTU of both networks, which limits the inner IP packet.
 pub const MTU: u32 = 1400;
 pub const PORT: u16 = 4789;
 
 pub const NODE: u32 = 1;
-/// The peer over IPv4.
+/// Index of the peer that is reached over IPv4.
 pub const PEER4: u32 = 2;
-/// The peer over IPv6.
+/// Index of the peer that is reached over IPv6.
 pub const PEER6: u32 = 3;
 
 pub const LOCAL4: Ip4 = [192, 0, 2, 1];
 pub const LOCAL6: Ip6 = [0x20, 1, 0xd, 0xb8, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1];
 pub const REMOTE4: Ip4 = [192, 0, 2, 2];
 pub const REMOTE6: Ip6 = [0x20, 1, 0xd, 0xb8, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 3];
-/// Addresses on the underlay that are nobody's VTEP.
+/// An underlay address that is not the VTEP of any node.
 pub const NON_PEER4: Ip4 = [192, 0, 2, 99];
 pub const NON_PEER6: Ip6 = [0x20, 1, 0xd, 0xb8, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x99];
 
-/// Addresses behind a path of 1300 bytes over IPv4, and of 1400 over IPv6.
+/// An underlay address with a path MTU of 1300 bytes. [`LOW_MTU6`] has a path MTU of 1400 bytes.
 pub const LOW_MTU4: Ip4 = [192, 0, 2, 50];
 pub const LOW_MTU6: Ip6 = [0x20, 1, 0xd, 0xb8, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x50];
 
-/// MACs on the underlay; see [`super::place`].
+/// The MAC address of the underlay device. [`super::sandbox`] configures this address and the
+/// following ones.
 pub const UNDERLAY_MAC: Mac = [2, 0, 0, 0, 0, 1];
 pub const REMOTE4_MAC: Mac = [2, 0, 0, 0, 0, 2];
 pub const REMOTE6_MAC: Mac = [2, 0, 0, 0, 0, 3];
 pub const REENTRY_MAC: Mac = [2, 0x6f, 0x76, 0x6c, 0, 1];
 
-/// Devices; see [`super::place`].
+/// The ifindexes of the devices that [`super::sandbox`] creates.
 pub mod device {
-    /// Host side of A on the plain network.
+    /// The host-side veth of endpoint A on the unencrypted network.
     pub const A: u32 = 11;
-    /// Host side of B on the plain network.
+    /// The host-side veth of endpoint B on the unencrypted network.
     pub const B: u32 = 12;
-    /// Host side of A on the encrypted network.
+    /// The host-side veth of endpoint A on the encrypted network.
     pub const ENCRYPTED_A: u32 = 13;
-    /// Host side of B on the encrypted network.
+    /// The host-side veth of endpoint B on the encrypted network.
     pub const ENCRYPTED_B: u32 = 14;
     pub const HOP: u32 = 31;
     pub const REENTRY: u32 = 32;
     pub const XFRM: u32 = 33;
     pub const UNDERLAY: u32 = 41;
-    /// The wire's other end.
+    /// The veth peer of the underlay device.
     pub const WIRE: u32 = 42;
-    /// A device that does not exist.
+    /// An ifindex that no device has.
     pub const NONE: u32 = 4000;
 }
 
-/// An endpoint; the same addresses on both networks.
+/// The addresses of a test endpoint, which are the same on both networks.
 #[derive(Debug, Clone, Copy)]
 pub struct TestEndpoint {
     pub mac: Mac,
@@ -85,7 +87,8 @@ const fn host(last: u8) -> TestEndpoint {
 }
 
 impl TestEndpoint {
-    /// The link-local address that Linux forms from the MAC (RFC 4291 appendix A), by hand.
+    /// Returns the link-local address that Linux derives from the MAC (RFC 4291 appendix A),
+    /// computed independently of the code under test.
     pub fn link_local(self) -> Ip6 {
         let [a, b, c, d, e, f] = self.mac;
         [
@@ -109,26 +112,27 @@ impl TestEndpoint {
     }
 }
 
-/// Local.
+/// The first local endpoint.
 pub const A: TestEndpoint = host(2);
-/// Local.
+/// The second local endpoint.
 pub const B: TestEndpoint = host(3);
-/// On [`PEER4`].
+/// A remote endpoint on [`PEER4`].
 pub const C: TestEndpoint = host(4);
-/// On [`PEER6`].
+/// A remote endpoint on [`PEER6`].
 pub const D: TestEndpoint = host(6);
-/// Addresses that no endpoint has.
+/// Addresses that belong to none of the fixture's endpoints.
 pub const UNKNOWN_HOST: TestEndpoint = host(99);
 
-/// Slot and lanes in which frames to the peers are sent.
+/// The transmit slot for [`PEER4`]. The following constants give its lane count, and both values
+/// for [`PEER6`].
 pub const SLOT4: u8 = 0x12;
 pub const LANES4: u8 = 4;
 pub const SLOT6: u8 = 0xfe;
 pub const LANES6: u8 = 16;
-/// An SPI of [`PEER4`] that this node receives.
+/// The SPI of an inbound SA from [`PEER4`].
 pub const SPI4: u32 = PEER4 << 12 | 0x34 << 4 | 1;
 
-/// What the maps hold.
+/// The contents of the BPF maps for a test run.
 #[derive(Debug, Clone)]
 pub struct MapFixture {
     pub maps: ObservedMaps,
@@ -214,9 +218,9 @@ fn tx_state(slot: u8, lanes: u8) -> TxState {
 }
 
 impl MapFixture {
-    /// Changes the configuration.
+    /// Modifies the value of the `config` map.
     pub fn update_config(&mut self, change: impl FnOnce(&mut Config)) {
-        change(self.maps.config.as_mut().expect("the world is configured"));
+        change(self.maps.config.as_mut().expect("the fixture has a config"));
     }
 
     pub fn set_flag(&mut self, flag: u32) {
@@ -228,7 +232,7 @@ impl MapFixture {
             self.maps
                 .networks
                 .get_mut(&NetworkKey { vni })
-                .expect("a network of the world"),
+                .expect("the network is in the fixture"),
         );
     }
 
@@ -237,11 +241,12 @@ impl MapFixture {
             self.maps
                 .peers
                 .get_mut(&PeerKey { peer })
-                .expect("a peer of the world"),
+                .expect("the peer is in the fixture"),
         );
     }
 
-    /// Moves both peers to where the path is narrower than the networks' MTU.
+    /// Moves both peers to addresses whose path MTU is too small for full-size packets of the
+    /// networks.
     pub fn reduce_path_mtu(&mut self) {
         self.update_peer(PEER4, |peer| peer.vtep = mapped(LOW_MTU4));
         self.update_peer(PEER6, |peer| peer.vtep = LOW_MTU6);
@@ -253,7 +258,7 @@ impl MapFixture {
             .insert(VtepKey { address }, Vtep { role, peer });
     }
 
-    /// Adds an entry of `sas`.
+    /// Adds an entry to the `sas` map.
     pub fn add_sa(&mut self, spi: u32, receiver: u32, peer: u32, direction: SaDirection) {
         self.maps.sas.insert(
             SecurityAssociationKey { spi, receiver },
@@ -271,7 +276,7 @@ impl MapFixture {
         );
     }
 
-    /// Adds a local endpoint.
+    /// Adds a local endpoint whose host-side device is `ifindex`.
     pub fn add_local(&mut self, vni: u32, host: TestEndpoint, ifindex: u32) {
         self.maps.local_ports.insert(
             LocalPortKey { ifindex },
@@ -284,7 +289,7 @@ impl MapFixture {
         self.add_endpoint(vni, host, Location::Local, ifindex, 0);
     }
 
-    /// Adds an endpoint of a peer, and its membership.
+    /// Adds a remote endpoint, and makes `peer` a member of the network.
     pub fn add_remote(&mut self, vni: u32, host: TestEndpoint, peer: u32) {
         self.add_endpoint(vni, host, Location::Remote, 0, peer);
         self.maps
@@ -324,7 +329,8 @@ impl MapFixture {
         }
     }
 
-    /// Turns replication on, to these targets in this order.
+    /// Enables broadcast and multicast replication for a network, with `targets` in the given
+    /// order.
     pub fn set_flood_list(&mut self, vni: u32, targets: &[FloodTarget]) {
         self.update_network(vni, |network| network.flags |= NetworkFlags::REPLICATE);
         for (position, target) in targets.iter().enumerate() {
@@ -336,7 +342,7 @@ impl MapFixture {
     }
 }
 
-/// A flood target on this node.
+/// Returns a flood target for a local device.
 pub fn to_device(ifindex: u32) -> FloodTarget {
     FloodTarget {
         location: Location::Local,
@@ -345,7 +351,7 @@ pub fn to_device(ifindex: u32) -> FloodTarget {
     }
 }
 
-/// A flood target on a peer.
+/// Returns a flood target for a remote peer.
 pub fn to_peer(peer: u32) -> FloodTarget {
     FloodTarget {
         location: Location::Remote,

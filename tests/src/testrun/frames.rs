@@ -1,6 +1,6 @@
-//! Packets, built by etherparse: not by the code under test.
+//! Builds test packets with etherparse, independently of the code under test.
 //!
-//! Where a packet must be wrong, the caller spoils the bytes.
+//! To get a malformed packet, build a valid one and modify its bytes.
 
 use etherparse::{
     ArpEthIpv4Packet, ArpOperation, Ethernet2Header, Icmpv6Header, Icmpv6Type, IpDscp, IpEcn,
@@ -37,7 +37,7 @@ pub fn ethernet(destination: Mac, source: Mac, ether_type: u16, payload: &[u8]) 
     [&header.to_bytes()[..], payload].concat()
 }
 
-/// The frame with an 802.1Q or 802.1ad tag.
+/// Returns `frame` with an 802.1Q or 802.1ad VLAN tag inserted.
 pub fn tagged(frame: &[u8], tpid: u16) -> Vec<u8> {
     let mut out = frame[..12].to_vec();
     out.extend(tpid.to_be_bytes());
@@ -46,15 +46,15 @@ pub fn tagged(frame: &[u8], tpid: u16) -> Vec<u8> {
     out
 }
 
-/// What an IPv4 header says beyond addresses and protocol.
+/// The IPv4 header fields that a test can set, other than the addresses and the protocol.
 #[derive(Debug, Clone)]
 pub struct Ipv4Fields {
     pub tos: u8,
     pub dont_fragment: bool,
     pub more_fragments: bool,
-    /// In units of 8 bytes.
+    /// The fragment offset, in units of 8 bytes.
     pub offset: u16,
-    /// A multiple of four bytes.
+    /// The raw IP options. Their length must be a multiple of four bytes.
     pub options: Vec<u8>,
 }
 
@@ -96,7 +96,7 @@ pub fn ipv4(source: Ip4, destination: Ip4, protocol: u8, payload: &[u8]) -> Vec<
     Ipv4Fields::default().packet(source, destination, protocol, payload)
 }
 
-/// What an IPv6 header says beyond addresses and protocol.
+/// The IPv6 header fields that a test can set, other than the addresses and the next header.
 #[derive(Debug, Clone)]
 pub struct Ipv6Fields {
     pub traffic_class: u8,
@@ -133,14 +133,14 @@ pub fn ipv6(source: Ip6, destination: Ip6, next: u8, payload: &[u8]) -> Vec<u8> 
     Ipv6Fields::default().packet(source, destination, next, payload)
 }
 
-/// A UDP datagram without a checksum.
+/// Builds a UDP datagram with a zero checksum.
 pub fn udp(source: u16, destination: u16, payload: &[u8]) -> Vec<u8> {
     let header =
         UdpHeader::without_ipv4_checksum(source, destination, payload.len()).expect("fits");
     [&header.to_bytes()[..], payload].concat()
 }
 
-/// The VXLAN header of RFC 7348 section 5, by hand, and the inner frame.
+/// Prepends a VXLAN header (RFC 7348 section 5) to the frame `inner`.
 pub fn vxlan(vni: u32, inner: &[u8]) -> Vec<u8> {
     let [_, a, b, c] = vni.to_be_bytes();
     [&[0x08, 0, 0, 0, a, b, c, 0][..], inner].concat()
@@ -158,7 +158,7 @@ pub fn arp(operation: u16, sender: (Mac, Ip4), target: (Mac, Ip4)) -> Vec<u8> {
     .to_vec()
 }
 
-/// An ICMPv6 message: four bytes behind the checksum, then `rest`.
+/// Builds an ICMPv6 message. `bytes5to8` follows the checksum, and `rest` follows that.
 pub fn icmpv6(
     source: Ip6,
     destination: Ip6,
@@ -175,19 +175,19 @@ pub fn icmpv6(
     [&header.to_bytes()[..], rest].concat()
 }
 
-/// An ND option with a link-layer address: 1 is the source's, 2 the target's (RFC 4861
-/// section 4.6.1).
+/// Builds a neighbour discovery option with a link-layer address. `kind` is 1 for the source
+/// address and 2 for the target address (RFC 4861 section 4.6.1).
 pub fn link_layer_option(kind: u8, mac: Mac) -> Vec<u8> {
     [&[kind, 1][..], &mac].concat()
 }
 
-/// A neighbour solicitation (RFC 4861 section 4.3).
+/// Builds a neighbour solicitation (RFC 4861 section 4.3).
 pub fn solicitation(source: Ip6, destination: Ip6, target: Ip6, options: &[u8]) -> Vec<u8> {
     let rest = [&target[..], options].concat();
     icmpv6(source, destination, (135, 0), [0; 4], &rest)
 }
 
-/// A neighbour advertisement (RFC 4861 section 4.4) with its flags byte.
+/// Builds a neighbour advertisement (RFC 4861 section 4.4) with the given flags byte.
 pub fn advertisement(
     source: Ip6,
     destination: Ip6,
@@ -199,19 +199,20 @@ pub fn advertisement(
     icmpv6(source, destination, (136, 0), [flags, 0, 0, 0], &rest)
 }
 
-/// The group that a node with this address listens to (RFC 4291 section 2.7.1).
+/// Returns the solicited-node multicast address of `target` (RFC 4291 section 2.7.1).
 pub fn solicited_node(target: Ip6) -> Ip6 {
     let mut group = [0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff, 0, 0, 0];
     group[13..].copy_from_slice(&target[13..]);
     group
 }
 
-/// The MAC of an IPv6 group (RFC 2464 section 7).
+/// Returns the MAC address of an IPv6 multicast group (RFC 2464 section 7).
 pub fn group_mac(group: Ip6) -> Mac {
     [0x33, 0x33, group[12], group[13], group[14], group[15]]
 }
 
-/// An ICMP echo request of `length` bytes: an inner payload that is easy to recognise.
+/// Builds an ICMP echo request of `length` bytes, which serves as an easily recognized inner
+/// payload.
 pub fn icmp_echo_request(length: usize) -> Vec<u8> {
     let mut message: Vec<u8> = (0..length.max(8)).map(|i| i as u8).collect();
     message[..8].copy_from_slice(&[8, 0, 0, 0, 0x12, 0x34, 0, 1]);
@@ -220,7 +221,7 @@ pub fn icmp_echo_request(length: usize) -> Vec<u8> {
     message
 }
 
-/// The internet checksum (RFC 1071), for messages that etherparse does not build.
+/// Computes the internet checksum (RFC 1071), for messages that etherparse does not build.
 pub fn internet_checksum(bytes: &[u8]) -> u16 {
     let mut sum: u32 = bytes
         .chunks(2)
@@ -232,19 +233,18 @@ pub fn internet_checksum(bytes: &[u8]) -> u16 {
     !(sum as u16)
 }
 
-/// Sixteen bits of the packet at `offset`, replaced.
+/// Returns `packet` with the big-endian 16-bit value at `offset` replaced.
 pub fn patch16(mut packet: Vec<u8>, offset: usize, value: u16) -> Vec<u8> {
     packet[offset..offset + 2].copy_from_slice(&value.to_be_bytes());
     packet
 }
 
-/// One byte of the packet at `offset`, replaced.
+/// Returns `packet` with the byte at `offset` replaced.
 pub fn patch8(mut packet: Vec<u8>, offset: usize, value: u8) -> Vec<u8> {
     packet[offset] = value;
     packet
 }
 
-/// The first `length` bytes.
 pub fn truncate(mut packet: Vec<u8>, length: usize) -> Vec<u8> {
     packet.truncate(length);
     packet

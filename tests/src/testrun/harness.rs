@@ -1,4 +1,5 @@
-//! The loaded programs, and how a row is held against them.
+//! Loads the BPF programs, runs test rows through them, and compares the results with each row's
+//! expectations.
 
 use std::{
     collections::BTreeMap,
@@ -33,7 +34,7 @@ use super::{
 const CONFIG_SIZE: usize = size_of::<Config>();
 const PIN_ROOT: &str = "/sys/fs/bpf/overlay-testrun";
 
-/// Enough for every row.
+/// Map sizes that are sufficient for every test row.
 const MAP_SIZES: MapSizes = MapSizes {
     networks: 16,
     local_ports: 16,
@@ -47,7 +48,8 @@ const MAP_SIZES: MapSizes = MapSizes {
     events: 1 << 16,
 };
 
-/// Ends that listen where a row says what clones must arrive.
+/// The devices on which frames are captured when a row expects clones. Each is the receiving end of
+/// a veth pair.
 const CAPTURE_DEVICES: [u32; 6] = [
     device::A + 100,
     device::B + 100,
@@ -57,28 +59,29 @@ const CAPTURE_DEVICES: [u32; 6] = [
     device::WIRE,
 ];
 
-/// The programs, loaded once per test process.
+/// The loaded BPF programs and their maps, shared by all tests in a process.
 pub struct Harness {
     bpf: Bpf,
     flow_counters: CountedFlows,
-    /// Written bare: `ConfigMap` does not unconfigure.
+    /// The raw `config` map. `ConfigMap` cannot write the unconfigured state that some rows need.
     config: Array<MapData, [u8; CONFIG_SIZE]>,
-    /// Written bare, to be as it would be if nobody had advanced it.
+    /// The raw `generation` map, which lets a test undo a generation increment.
     generation: Array<MapData, u64>,
-    /// Read bare: [`Bpf::events`] is for an async runtime.
+    /// The raw `events` ring. [`Bpf::events`] would need an async runtime.
     events: RingBuf<MapData>,
-    /// The same drops, with the packets: what the agent gets, and who watches a network.
+    /// The ring of sampled drops with their packet bytes, which the agent reads. `captured` holds
+    /// the drops of the watched network.
     samples: RingBuf<MapData>,
     captured: RingBuf<MapData>,
     watch: Array<MapData, [u8; size_of::<Watch>()]>,
-    /// The network of the last drop that was told, and whether it is watched now.
+    /// The VNI of the last drop event, which the next run watches.
     last_drop_vni: Option<u32>,
     watched: bool,
     shim: Shim,
     decap_l3: bool,
 }
 
-/// `struct xdp_md` (include/uapi/linux/bpf.h).
+/// The context of an XDP program, `struct xdp_md` from include/uapi/linux/bpf.h.
 #[repr(C)]
 #[derive(Clone, Copy, Pod, Zeroable)]
 struct XdpMd {
@@ -90,7 +93,7 @@ struct XdpMd {
     egress_ifindex: u32,
 }
 
-/// What a program did, whatever its kind.
+/// The result of one run of a TC or XDP program.
 struct RunResult {
     verdict: u32,
     data: Vec<u8>,
@@ -99,31 +102,33 @@ struct RunResult {
     nanoseconds: u32,
 }
 
-/// How one run for [`Harness::time`] went.
+/// The result of one run of [`Harness::time`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TimedRun {
     pub verdict: u32,
-    /// Of the program alone, as the kernel measures it.
+    /// The run time of the BPF program alone, as measured by the kernel.
     pub nanoseconds: u32,
 }
 
-/// The 17 ms for which the programs cache a route, plus one tick of the coarse clock that they read.
+/// The 17 ms for which the BPF programs cache a route, plus one tick of the coarse clock that they
+/// read.
 const NEXT_HOP_CACHE_EXPIRY: Duration = Duration::from_millis(30);
 
-/// Counters and records at one moment.
+/// The drop and peer counters at one point in time.
 struct CounterSnapshot {
     drops: BTreeMap<(DropReason, Direction), PacketCount>,
     peers: BTreeMap<PeerKey, PeerStats>,
 }
 
 impl Harness {
-    /// The loaded programs; `None` where they cannot be loaded, see [`Self::skip_reason`].
+    /// Locks the process-wide harness, loading it on first use. Returns `None` if
+    /// [`Self::skip_reason`] gives a reason to skip.
     pub fn shared() -> Option<MutexGuard<'static, Self>> {
         static HARNESS: OnceLock<Option<Mutex<Harness>>> = OnceLock::new();
         let harness = HARNESS.get_or_init(|| match Self::skip_reason() {
             Some(_) => None,
             None => Some(Mutex::new(
-                Self::load(&MAP_SIZES).expect("the programs load"),
+                Self::load(&MAP_SIZES).expect("the BPF programs load"),
             )),
         });
         harness
@@ -131,8 +136,11 @@ impl Harness {
             .map(|harness| harness.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// What loading the programs lacks here. It is said aloud; and under `cargo xtask test`, which
-    /// promises to run the test, it is a panic.
+    /// Returns and prints the reason why the BPF programs cannot be loaded, if there is one.
+    ///
+    /// # Panics
+    ///
+    /// Panics instead under `cargo xtask test`, which guarantees that no test is skipped.
     pub fn skip_reason() -> Option<&'static str> {
         if rustix::process::geteuid().is_root() {
             return None;
@@ -140,16 +148,17 @@ impl Harness {
         let missing = "not root";
         assert!(
             std::env::var_os("OVERLAY_BIN").is_none(),
-            "cannot test the programs: {missing}"
+            "cannot test the BPF programs: {missing}"
         );
         eprintln!("skipped: {missing}; `cargo xtask test`, as root, does what is needed");
         Some(missing)
     }
 
-    /// The programs with maps of these sizes, in a place of [`super::place::run`].
+    /// Loads the BPF programs with maps of the given sizes. Call this inside
+    /// [`super::sandbox::run`].
     pub fn load(sizes: &MapSizes) -> Result<Self, Box<dyn std::error::Error>> {
-        // The thread has a mount namespace of its own: the pins end with it, the programs stay as
-        // long as their descriptors.
+        // The pins disappear with the thread's private mount namespace. The programs stay loaded
+        // while their file descriptors are open.
         let bpf = Bpf::load(Path::new(PIN_ROOT), sizes)?;
         let open = |name| -> Result<Map, Box<dyn std::error::Error>> {
             let path = format!("{PIN_ROOT}/v{ABI_VERSION}/maps/{name}");
@@ -171,13 +180,16 @@ impl Harness {
         })
     }
 
-    /// Whether the kernel knows `BPF_F_ADJ_ROOM_DECAP_L3_*` (6.3).
+    /// Returns whether the kernel supports `BPF_F_ADJ_ROOM_DECAP_L3_*`, which was added in Linux
+    /// 6.3.
     pub fn supports_decap_l3(&self) -> bool {
         self.decap_l3
     }
 
-    /// Runs the row twice while flows are counted, and twice more, asking the maps and remembering what they said, and the second time somebody watches the
-    /// network. An error lists all that does not hold.
+    /// Fills the maps and checks a row in four runs: two with flow monitoring on, and two with it
+    /// off. The last run can use cached lookups, and watches the network of the row's drop.
+    ///
+    /// The error lists the mismatches of the first failing run.
     pub fn check(&mut self, row: &Row) -> Result<(), String> {
         self.fill(&row.fixture).map_err(|error| error.to_string())?;
         if matches!(row.drop, Some((DropReason::NoRoute, _))) {
@@ -194,8 +206,11 @@ impl Harness {
         checked.map_err(|mismatches| format!("{}: {}\n{mismatches}", row.program, row.name))
     }
 
-    /// Counting changes nothing, except that XDP leaves frames to `underlay_rx`; and no frame counts twice, or as
-    /// forwarded if it is dropped for want of a way.
+    /// Runs a row twice with flow monitoring on, and checks the flow counters.
+    ///
+    /// Monitoring must not change the result, except that XDP passes frames on to `underlay_rx`. No
+    /// frame may be counted twice. A frame that is too big or has no SA or route must count as
+    /// dropped, not as forwarded.
     fn check_with_flow_monitoring(&mut self, row: &Row) -> Result<(), String> {
         let passed = super::row(&row.name, row.program).packet(row.packet.clone());
         let row = match row.program {
@@ -235,7 +250,7 @@ impl Harness {
         checked.map_err(|mismatches| format!("    while flows are counted:\n{mismatches}"))
     }
 
-    /// Watches the drops of a network, or of none.
+    /// Selects the network whose drops are captured. `None` turns capturing off.
     fn set_watched_network(&mut self, network: Option<u32>) -> Result<(), String> {
         let watch = Watch {
             until: network.map_or(0, |_| u64::MAX),
@@ -248,7 +263,7 @@ impl Harness {
         written.map_err(|error| error.to_string())
     }
 
-    /// Runs the row once, whatever its world, with the maps as they are.
+    /// Runs a row once with the current contents of the maps, ignoring the row's fixture.
     pub fn check_with_current_maps(&mut self, row: &Row) -> Result<(), String> {
         let mut mismatches = String::new();
         if let Err(error) = self.run_and_compare(row, &mut mismatches) {
@@ -261,7 +276,8 @@ impl Harness {
         }
     }
 
-    /// Fills the maps as [`Self::fill`], and lets no program notice that they have changed.
+    /// Like [`Self::fill`], but restores the map generation, so that the BPF programs keep using
+    /// their cached lookups.
     pub fn fill_without_generation_bump(
         &mut self,
         fixture: &MapFixture,
@@ -288,8 +304,8 @@ impl Harness {
         let before = self.read_counters()?;
         let after_run = match self.run(row) {
             Ok(result) => result,
-            // Since about 6.15 a test run refuses to make an skb without a whole IP header; the
-            // older kernels, and XDP, hold the row.
+            // Since about Linux 6.15, a test run rejects an skb with a truncated IP header. Older
+            // kernels and XDP still cover such rows.
             Err(error)
                 if error.kind() == io::ErrorKind::InvalidInput && has_truncated_ip_header(row) =>
             {
@@ -463,8 +479,8 @@ impl Harness {
         })
     }
 
-    /// Runs the row's packet once, in maps that hold what [`Self::fill`] put there. Without the shim,
-    /// which costs something, a row can have neither origin nor tag.
+    /// Times one run of the row's packet with the maps from the last [`Self::fill`]. Running
+    /// without the shim avoids its overhead, but ignores the row's origin and VLAN tag.
     pub fn time(&mut self, row: &Row, with_shim: bool) -> io::Result<TimedRun> {
         if with_shim || row.program == program::UNDERLAY_RX_XDP {
             let RunResult {
@@ -503,7 +519,7 @@ impl Harness {
         })
     }
 
-    /// Makes the maps equal to the world.
+    /// Makes the contents of the BPF maps equal to `fixture`.
     pub fn fill(&mut self, fixture: &MapFixture) -> Result<(), Box<dyn std::error::Error>> {
         let expected = &fixture.maps;
         let actual = self.bpf.observe_maps()?;
@@ -551,7 +567,7 @@ impl CounterSnapshot {
         for (key, stats) in &self.peers {
             let old = before.peers.get(key).copied().unwrap_or_default();
             let peer = key.peer;
-            // More than one frame would show as too many bytes.
+            // Comparing bytes is enough, because an extra frame would increase the byte count.
             if stats.tx_packets != old.tx_packets {
                 let bytes = stats.tx_bytes - old.tx_bytes;
                 traffic.push(PeerTraffic::Sent { peer, bytes });
@@ -565,7 +581,7 @@ impl CounterSnapshot {
     }
 }
 
-/// All records that are in a ring buffer.
+/// Reads and returns all records in a ring buffer.
 fn drain_ring<T: CheckedBitPattern>(ring: &mut RingBuf<MapData>) -> Result<Vec<T>, String> {
     let mut records = Vec::new();
     while let Some(record) = ring.next() {
@@ -576,7 +592,7 @@ fn drain_ring<T: CheckedBitPattern>(ring: &mut RingBuf<MapData>) -> Result<Vec<T
     Ok(records)
 }
 
-/// Whether a record has the packet of the row's drop.
+/// Returns whether a sampled packet matches the drop that the row expects.
 fn sample_matches(
     sample: &DroppedPacket,
     row: &Row,
@@ -594,7 +610,7 @@ fn sample_matches(
         && sample.time != 0
 }
 
-/// Whether an event is the record of the row's drop.
+/// Returns whether a drop event matches the drop that the row expects.
 fn event_matches(
     event: &DropEvent,
     row: &Row,
@@ -613,7 +629,7 @@ fn event_matches(
         && event.time != 0
 }
 
-/// Whether the packet's IP header is cut short.
+/// Returns whether the row passes a packet with a truncated IP header to a TC program.
 fn has_truncated_ip_header(row: &Row) -> bool {
     let needed = match row.packet[12..14] {
         [0x08, 0x00] => 14 + 20,

@@ -1,9 +1,14 @@
-//! Tables for `BPF_PROG_TEST_RUN`: a packet and the maps in; verdict, bytes, mark, origin, counters
-//! and events out.
+//! Table-driven tests of the BPF programs with `BPF_PROG_TEST_RUN`.
 //!
-//! [`frames`] builds packets with an implementation that is not ours, [`fixture`] fills the maps,
-//! [`row`] is one line of a table, [`harness`] runs it, [`sandbox`] is the network namespace in which
-//! the programs find their devices, routes and neighbours.
+//! Each row gives a packet and the map contents, and the expected verdict, bytes, mark, origin tag,
+//! counters and events.
+//!
+//! - [`frames`] builds packets independently of the code under test.
+//! - [`fixture`] defines the default map contents.
+//! - [`mod@row`] describes one test case.
+//! - [`harness`] runs a row and compares the results.
+//! - [`capture`] records the frames that a program clones to other devices.
+//! - [`sandbox`] provides the network namespace with the devices, routes and neighbours.
 
 pub mod capture;
 pub mod fixture;
@@ -18,8 +23,8 @@ pub use fixture::MapFixture;
 pub use harness::Harness;
 pub use row::{Row, row};
 
-/// Runs a table on the running kernel, in a network namespace of its own, and reports every row
-/// that does not hold.
+/// Runs `rows` on the current kernel in a new network namespace. Panics with a list of all rows
+/// that fail.
 pub fn run(rows: Vec<Row>) {
     sandbox::run(move || {
         let Some(mut harness) = Harness::shared() else {
@@ -43,10 +48,10 @@ pub fn run(rows: Vec<Row>) {
             .collect();
         assert!(
             failures.is_empty(),
-            "{} of {total} rows do not hold:\n{}",
+            "{} of {total} rows failed:\n{}",
             failures.len(),
             failures.join("\n")
         );
-        println!("{total} rows hold");
+        println!("{total} rows passed");
     });
 }

@@ -1,21 +1,22 @@
-//! One line of a table: what goes in, and all that must come out.
+//! One test case for a BPF program: its input and all of its expected results.
 
 use overlay_ebpf::abi::{Direction, DropReason, program};
 
 use super::fixture::{MapFixture, device};
 
-/// What becomes of the packet.
+/// The verdict of a BPF program, independent of whether it is a TC or an XDP program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// On to the stack: `TC_ACT_UNSPEC`, `XDP_PASS`.
+    /// The packet continues to the network stack (`TC_ACT_UNSPEC` or `XDP_PASS`).
     Pass,
     Drop,
-    /// `TC_ACT_REDIRECT`, `XDP_REDIRECT`. A test run does not carry it out.
+    /// `TC_ACT_REDIRECT` or `XDP_REDIRECT`. A test run reports the redirect but does not perform
+    /// it.
     Redirect,
 }
 
 impl Verdict {
-    /// The number that the kernel reports for it.
+    /// Returns the numeric code of this verdict for the BPF program called `name`.
     pub fn return_code(self, name: &str) -> u32 {
         let is_xdp = name == program::UNDERLAY_RX_XDP;
         match (self, is_xdp) {
@@ -28,7 +29,7 @@ impl Verdict {
     }
 }
 
-/// Frames and bytes that `peer_stats` must count.
+/// An expected increase of a peer's counters in the `peer_stats` map.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PeerTraffic {
     Sent { peer: u32, bytes: u64 },
@@ -37,41 +38,44 @@ pub enum PeerTraffic {
 
 #[derive(Debug, Clone)]
 pub struct Row {
-    /// A sentence.
+    /// A sentence that describes the case in failure messages.
     pub name: String,
     pub program: &'static str,
     pub fixture: MapFixture,
 
     pub packet: Vec<u8>,
-    /// Device that the packet is on.
+    /// The device on which the program sees the packet.
     pub ifindex: u32,
     pub mark: u32,
-    /// `skb->tc_index`.
+    /// The origin tag in `skb->tc_index` before the run.
     pub origin: u16,
-    /// Tag control information beside the packet.
+    /// The tag control information of a VLAN tag in the skb's metadata.
     pub vlan: Option<u16>,
     pub gso_size: u32,
     pub gso_segs: u32,
 
     pub verdict: Verdict,
-    /// All bytes of the packet; `None` if they are those that went in.
+    /// The expected packet after the run, or `None` if it must be unchanged.
     pub bytes: Option<Vec<u8>>,
     pub mark_out: u32,
     pub origin_out: u16,
-    /// The one drop that must be counted.
+    /// The single drop that must be counted, if any.
     pub drop: Option<(DropReason, Direction)>,
-    /// The packet as it was when it was dropped; `None` if as it went in.
+    /// The expected packet at the time of the drop, or `None` if it is the input packet.
     pub dropped: Option<Vec<u8>>,
-    /// Whether the drop leaves a record in `events`: all but those answered by a message do.
+    /// Whether the drop must emit a record in `events`. Only drops that generate a reply emit none.
     pub event: bool,
     pub traffic: Vec<PeerTraffic>,
-    /// Kernels without `BPF_F_ADJ_ROOM_DECAP_L3_*` (before 6.3) cannot hold the row.
+    /// Whether the row is skipped on kernels before Linux 6.3, which lack
+    /// `BPF_F_ADJ_ROOM_DECAP_L3_*`.
     pub needs_decap_l3: bool,
-    /// Every frame that must be seen on the listening ends, in order; `None` if nobody listens.
+    /// The exact frames that the capture devices must receive, in order. `None` disables the
+    /// capture.
     pub captured: Option<Vec<(u32, Vec<u8>)>>,
 }
 
-/// A row whose packet passes unchanged, on the device the program is made for.
+/// Returns a row that expects its packet to pass unchanged, on the device to which `program` is
+/// normally attached.
 pub fn row(name: impl Into<String>, program: &'static str) -> Row {
     let ifindex = match program {
         program::ENDPOINT_TX => device::A,
@@ -104,7 +108,7 @@ pub fn row(name: impl Into<String>, program: &'static str) -> Row {
     }
 }
 
-/// Where a program's drops are counted.
+/// Returns the direction under which the BPF program called `name` counts its drops.
 pub fn direction(name: &str) -> Direction {
     match name {
         program::ENDPOINT_TX => Direction::FromEndpoint,
@@ -121,7 +125,7 @@ impl Row {
         self
     }
 
-    /// Changes the maps.
+    /// Modifies the map contents for this row.
     pub fn with_maps(mut self, change: impl FnOnce(&mut MapFixture)) -> Self {
         change(&mut self.fixture);
         self
@@ -132,7 +136,7 @@ impl Row {
         self
     }
 
-    /// Comes, and unless the program changes them goes, with this mark and origin.
+    /// Sets the input mark and origin tag, and expects the program to leave them unchanged.
     pub fn marked(mut self, mark: u32, origin: u16) -> Self {
         (self.mark, self.origin) = (mark, origin);
         (self.mark_out, self.origin_out) = (mark, origin);
@@ -160,14 +164,14 @@ impl Row {
         self
     }
 
-    /// Is dropped as these bytes.
+    /// Expects the program to have rewritten the packet to `bytes` before dropping it.
     pub fn dropped_as(mut self, bytes: impl Into<Vec<u8>>) -> Self {
         let bytes = bytes.into();
         self.dropped = Some(bytes.clone());
         self.bytes(bytes)
     }
 
-    /// Its drop leaves no event.
+    /// Expects the drop to emit no event.
     pub fn without_event(mut self) -> Self {
         self.event = false;
         self
@@ -178,31 +182,33 @@ impl Row {
         self
     }
 
-    /// Ends here, but as no drop: clones are on their way.
+    /// Expects a drop verdict without a counted drop, because the program has sent clones of the
+    /// packet instead.
     pub fn consumed(mut self) -> Self {
         self.verdict = Verdict::Drop;
         self
     }
 
-    /// Is redirected with these bytes.
+    /// Expects a redirect, with the packet rewritten to `bytes`.
     pub fn redirects(mut self, bytes: impl Into<Vec<u8>>) -> Self {
         self.verdict = Verdict::Redirect;
         self.bytes = Some(bytes.into());
         self
     }
 
-    /// Counted as dropped, and replaced by an answer: no event.
+    /// Expects the packet to be counted as dropped and rewritten into the reply `bytes`, without a
+    /// drop event.
     pub fn replies(self, reason: DropReason, bytes: impl Into<Vec<u8>>) -> Self {
         self.drops(reason).redirects(bytes).without_event()
     }
 
-    /// Ends with these bytes, whatever the verdict.
+    /// Expects the packet to equal `bytes` after the run, whatever the verdict.
     pub fn bytes(mut self, bytes: impl Into<Vec<u8>>) -> Self {
         self.bytes = Some(bytes.into());
         self
     }
 
-    /// Goes with this mark and origin.
+    /// Expects this mark and origin tag after the run.
     pub fn leaves_marked(mut self, mark: u32, origin: u16) -> Self {
         (self.mark_out, self.origin_out) = (mark, origin);
         self
@@ -220,7 +226,7 @@ impl Row {
         self
     }
 
-    /// Exactly these frames appear on the listening ends.
+    /// Expects the capture devices to receive exactly `frames`, each given with its ifindex.
     pub fn captured(mut self, frames: Vec<(u32, Vec<u8>)>) -> Self {
         self.captured = Some(frames);
         self

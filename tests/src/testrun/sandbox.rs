@@ -1,6 +1,7 @@
-//! A network namespace, and a BPF file system, with the devices, routes and neighbours of [`super::world`].
+//! A private network namespace and BPF file system with the devices, routes and neighbours that
+//! [`super::fixture`] refers to.
 //!
-//! It belongs to one thread and ends with it, however the test ends.
+//! The namespaces belong to one thread, so they disappear with it even if the test fails.
 
 use std::{
     fs,
@@ -15,7 +16,8 @@ use rustix::{
     thread::{UnshareFlags, unshare_unsafe},
 };
 
-/// Device indices are those of [`super::world::device`]; an endpoint's end has 100 more.
+/// The `ip` commands that create the devices. The ifindexes match [`super::fixture::device`]. The
+/// container side of an endpoint has the host side's ifindex plus 100.
 const DEVICE_COMMANDS: &str = "\
 link set lo up
 link add name plain-a index 11 type veth peer name plain-a-in index 111
@@ -42,8 +44,9 @@ link set underlay up
 link set wire up
 ";
 
-/// The MTUs are locked: forwarding, and so the lookup of the programs, overlooks others that a
-/// discovery has not learnt (`ip_mtu_from_fib_result`).
+/// The `ip` commands that add addresses, routes and neighbours. The route MTUs are locked, because
+/// the forwarding lookup of the BPF programs ignores unlocked MTUs unless path MTU discovery set
+/// them (`ip_mtu_from_fib_result`).
 const ADDRESS_COMMANDS: &str = "\
 addr add 192.0.2.1/24 dev underlay
 addr add 2001:db8::1/64 dev underlay nodad
@@ -55,7 +58,8 @@ neigh replace 192.0.2.50 lladdr 02:00:00:00:00:02 dev underlay nud permanent
 neigh replace 2001:db8::50 lladdr 02:00:00:00:00:03 dev underlay nud permanent
 ";
 
-/// Runs `work` in a new network namespace.
+/// Runs `work` on a new thread inside a fresh sandbox. Without root privileges, `work` runs without
+/// a sandbox.
 pub fn run<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     thread::scope(|scope| {
         let thread = scope.spawn(|| {
@@ -72,10 +76,10 @@ pub fn run<T: Send>(work: impl FnOnce() -> T + Send) -> T {
 }
 
 fn build() {
-    // SAFETY: the flags leave the table of file descriptors alone.
+    // SAFETY: these flags do not unshare the file descriptor table.
     unsafe { unshare_unsafe(UnshareFlags::NEWNET | UnshareFlags::NEWNS) }
         .expect("network and mount namespaces of our own");
-    // Pins of the test end with its thread.
+    // Make the mounts private, so that the test's pins disappear with its thread.
     mount_change(
         "/",
         MountPropagationFlags::PRIVATE | MountPropagationFlags::REC,
@@ -89,12 +93,13 @@ fn build() {
         None,
     )
     .expect("a BPF file system of our own");
-    // Neighbour discovery by the kernel would mix with what is captured.
+    // Disable IPv6 by default, so that the kernel's neighbour discovery does not appear in
+    // captures.
     sysctl("ipv6/conf/default/disable_ipv6", "1");
     ip_batch(DEVICE_COMMANDS);
     sysctl("ipv6/conf/underlay/disable_ipv6", "0");
     sysctl("ipv6/conf/ovl-in/disable_ipv6", "0");
-    // A lookup of the FIB is one for forwarding.
+    // The BPF FIB lookup requires forwarding to be enabled on the ingress device.
     sysctl("ipv4/conf/ovl-in/forwarding", "1");
     sysctl("ipv6/conf/ovl-in/forwarding", "1");
     ip_batch(ADDRESS_COMMANDS);
@@ -105,7 +110,7 @@ fn sysctl(name: &str, value: &str) {
     fs::write(&path, value).unwrap_or_else(|error| panic!("write {value} to {path}: {error}"));
 }
 
-/// Runs lines of `ip` in the namespace of the calling thread.
+/// Runs `ip` commands, one per line, in the calling thread's network namespace.
 pub fn ip_batch(lines: &str) {
     let mut child = Command::new("ip")
         .args(["-batch", "-"])
@@ -118,6 +123,6 @@ pub fn ip_batch(lines: &str) {
         .expect("piped")
         .write_all(lines.as_bytes())
         .expect("`ip` reads");
-    let status = child.wait().expect("`ip` ends");
-    assert!(status.success(), "`ip -batch` ended with {status}");
+    let status = child.wait().expect("`ip` exits");
+    assert!(status.success(), "`ip -batch` exited with {status}");
 }

@@ -1,8 +1,9 @@
-//! A program before and after the program under test, because `BPF_PROG_TEST_RUN` lets neither
-//! `tc_index` nor a VLAN tag beside the packet in, and `tc_index` not out.
+//! A BPF program that wraps the program under test. It is needed because `BPF_PROG_TEST_RUN` can
+//! neither set `tc_index` or VLAN metadata, nor return `tc_index`.
 //!
-//! It takes them from `cb`, which passes both ways, calls the program (a tail call in a function
-//! returns to that function's caller), and puts `tc_index` back into `cb`.
+//! The shim copies these values from `cb`, which a test run passes in both directions. It then
+//! tail-calls the program from a subprogram, so that control returns to the shim. Finally, it
+//! copies `tc_index` back into `cb`.
 
 use std::{
     io,
@@ -13,7 +14,7 @@ use bytemuck::{Pod, Zeroable};
 
 use super::sys::{self, FunctionInfo};
 
-/// `struct __sk_buff` (include/uapi/linux/bpf.h).
+/// The context of a TC program, `struct __sk_buff` from include/uapi/linux/bpf.h.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, Pod, Zeroable)]
 pub(super) struct SkBuff {
@@ -53,14 +54,15 @@ pub(super) struct SkBuff {
     pub(super) hwtstamp: [u32; 2],
 }
 
-/// Words of `cb`.
+/// Index of the word in `cb` that holds the input `tc_index`.
 pub(super) const TC_INDEX_IN: usize = 0;
-/// The tag control information, with [`VLAN_PRESENT`].
+/// Index of the word in `cb` that holds the VLAN tag control information, combined with
+/// [`VLAN_PRESENT`].
 pub(super) const VLAN_IN: usize = 1;
 pub(super) const TC_INDEX_OUT: usize = 2;
 pub(super) const VLAN_PRESENT: u32 = 1 << 16;
 
-/// What the shim returns if the program under test did not run.
+/// The shim's return value if the tail call to the program under test failed.
 const NOT_RUN: u32 = 0x0bad;
 
 pub(super) struct Shim {
@@ -82,7 +84,7 @@ impl Shim {
         Ok(Self { program, array })
     }
 
-    /// Runs `program` on a packet.
+    /// Runs `program` on a packet through the shim.
     pub(super) fn run(
         &self,
         program: BorrowedFd<'_>,
@@ -98,7 +100,7 @@ impl Shim {
     }
 }
 
-/// Position of the function with the tail call.
+/// Index of the first instruction of the subprogram that makes the tail call.
 const TAIL_FUNCTION_INDEX: i32 = 16;
 
 fn instructions(array: i32) -> [u64; 22] {
@@ -133,7 +135,7 @@ fn instructions(array: i32) -> [u64; 22] {
         i(AND, 3, 0, 0, 0xffff),
         i(CALL, 0, 0, 0, VLAN_PUSH),
         i(MOVE, 1, 6, 0, 0),
-        // Counted from the instruction after this.
+        // The call offset is relative to the next instruction.
         i(CALL, 0, PSEUDO_CALL, 0, TAIL_FUNCTION_INDEX - 11),
         i(MOVE, 8, 0, 0, 0),
         i(LOAD, 7, 6, TC_INDEX, 0),
@@ -149,8 +151,8 @@ fn instructions(array: i32) -> [u64; 22] {
     ]
 }
 
-/// Type information for the two functions, without which the kernel refuses a tail call in the
-/// second (include/uapi/linux/btf.h).
+/// Returns the BTF for the shim's two functions (include/uapi/linux/btf.h). Without BTF, the kernel
+/// rejects a tail call in a subprogram.
 fn btf() -> Vec<u8> {
     const KIND_INT: u32 = 1 << 24;
     const KIND_FUNC: u32 = 12 << 24;
@@ -164,13 +166,13 @@ fn btf() -> Vec<u8> {
         SIGNED_32, // type 1: `int`
         0,
         KIND_FUNC_PROTO,
-        1, // type 2: a function that returns it
+        1, // type 2: a function prototype that returns `int`
         5,
         KIND_FUNC,
-        2, // type 3
+        2, // type 3: the function `shim`
         10,
         KIND_FUNC,
-        2, // type 4
+        2, // type 4: the function `tail`
     ];
     let types: &[u8] = bytemuck::cast_slice(types);
     let mut btf = Vec::new();
@@ -185,7 +187,7 @@ fn btf() -> Vec<u8> {
     btf
 }
 
-/// `struct bpf_insn`.
+/// Encodes one BPF instruction as a `struct bpf_insn`.
 fn instruction(opcode: u8, destination: u8, source: u8, offset: i16, immediate: i32) -> u64 {
     let registers = if cfg!(target_endian = "little") {
         source << 4 | destination

@@ -1,7 +1,8 @@
-//! The bpf(2) commands that aya does not offer as needed: a program from bare instructions, its map,
-//! and `BPF_PROG_TEST_RUN` on a descriptor.
+//! Wrappers for the bpf(2) commands that aya does not expose in the needed form: loading raw
+//! instructions, creating a program array, and `BPF_PROG_TEST_RUN` on a file descriptor.
 //!
-//! Layouts: `union bpf_attr` of include/uapi/linux/bpf.h. The kernel takes any prefix of it.
+//! Each `Attr` struct is a prefix of `union bpf_attr` from include/uapi/linux/bpf.h. The kernel
+//! accepts any prefix.
 
 use std::{
     io,
@@ -19,12 +20,15 @@ const BPF_BTF_LOAD: libc::c_long = 18;
 const BPF_MAP_TYPE_PROG_ARRAY: u32 = 3;
 const BPF_PROG_TYPE_SCHED_CLS: u32 = 3;
 
+/// Invokes the bpf(2) system call.
+///
 /// # Safety
 ///
-/// Every pointer in `attr` must be to memory that the command may read, or write, for the length
-/// that `attr` says.
+/// Every pointer in `attr` must be valid for the reads or writes that `command` performs, for the
+/// length that `attr` specifies.
 unsafe fn bpf<A: Pod>(command: libc::c_long, attr: &mut A) -> io::Result<libc::c_int> {
-    // SAFETY: `attr` is valid for its size; the caller vouches for what it points to.
+    // SAFETY: `attr` is valid for its size, and the caller guarantees that the pointers in it are
+    // valid.
     let result = unsafe {
         libc::syscall(
             libc::SYS_bpf,
@@ -41,11 +45,11 @@ unsafe fn bpf<A: Pod>(command: libc::c_long, attr: &mut A) -> io::Result<libc::c
 }
 
 fn raw_fd(fd: BorrowedFd<'_>) -> u32 {
-    // Descriptors are not negative.
+    // File descriptors are never negative.
     fd.as_raw_fd().unsigned_abs()
 }
 
-/// A program array of one entry.
+/// Creates a `BPF_MAP_TYPE_PROG_ARRAY` map with one entry.
 pub(super) fn program_array() -> io::Result<OwnedFd> {
     #[repr(C)]
     #[derive(Clone, Copy, Pod, Zeroable)]
@@ -61,11 +65,11 @@ pub(super) fn program_array() -> io::Result<OwnedFd> {
         value_size: 4,
         max_entries: 1,
     };
-    // SAFETY: no pointers; BPF_MAP_CREATE returns a new descriptor.
+    // SAFETY: `attr` contains no pointers, and `BPF_MAP_CREATE` returns a new file descriptor.
     unsafe { bpf(BPF_MAP_CREATE, &mut attr).map(|fd| OwnedFd::from_raw_fd(fd)) }
 }
 
-/// Puts `program` into the array's one entry.
+/// Stores `program` in the only entry of the program array.
 pub(super) fn set_program(array: BorrowedFd<'_>, program: BorrowedFd<'_>) -> io::Result<()> {
     #[repr(C)]
     #[derive(Clone, Copy, Pod, Zeroable)]
@@ -84,11 +88,12 @@ pub(super) fn set_program(array: BorrowedFd<'_>, program: BorrowedFd<'_>) -> io:
         value: (&raw const value) as u64,
         flags: 0,
     };
-    // SAFETY: key and value are four bytes, as the map has them, and outlive the call.
+    // SAFETY: the key and the value outlive the call, and each has the four bytes that the map
+    // requires.
     unsafe { bpf(BPF_MAP_UPDATE_ELEM, &mut attr).map(drop) }
 }
 
-/// Loads type information.
+/// Loads BTF type information into the kernel.
 pub(super) fn load_btf(btf: &[u8]) -> io::Result<OwnedFd> {
     #[repr(C)]
     #[derive(Clone, Copy, Pod, Zeroable)]
@@ -103,21 +108,21 @@ pub(super) fn load_btf(btf: &[u8]) -> io::Result<OwnedFd> {
         size: btf.len() as u32,
         ..Attr::zeroed()
     };
-    // SAFETY: the bytes outlive the call and have the length given; BPF_BTF_LOAD returns a new
+    // SAFETY: `btf` outlives the call and has the given length. `BPF_BTF_LOAD` returns a new file
     // descriptor.
     unsafe { bpf(BPF_BTF_LOAD, &mut attr).map(|fd| OwnedFd::from_raw_fd(fd)) }
 }
 
-/// `struct bpf_func_info`.
+/// Associates a BPF function with its BTF type, as `struct bpf_func_info` does.
 #[repr(C)]
 #[derive(Clone, Copy, Pod, Zeroable)]
 pub(super) struct FunctionInfo {
-    /// Position of the function's first instruction.
+    /// Index of the function's first instruction.
     pub(super) instruction: u32,
     pub(super) type_id: u32,
 }
 
-/// Loads a classifier from bare instructions.
+/// Loads a TC classifier from raw BPF instructions. A failure includes the verifier's log.
 pub(super) fn load_classifier(
     instructions: &[u64],
     btf: BorrowedFd<'_>,
@@ -159,24 +164,24 @@ pub(super) fn load_classifier(
         func_info_cnt: functions.len() as u32,
         ..Attr::zeroed()
     };
-    // SAFETY: instructions, licence, log and functions outlive the call and have the lengths given;
-    // BPF_PROG_LOAD returns a new descriptor.
+    // SAFETY: the instructions, licence, log and function list outlive the call and have the given
+    // lengths. `BPF_PROG_LOAD` returns a new file descriptor.
     unsafe { bpf(BPF_PROG_LOAD, &mut attr).map(|fd| OwnedFd::from_raw_fd(fd)) }.map_err(|error| {
         let end = log.iter().position(|byte| *byte == 0).unwrap_or(log.len());
         io::Error::other(format!("{error}: {}", String::from_utf8_lossy(&log[..end])))
     })
 }
 
-/// What a program did to a packet.
+/// The verdict, packet and context after a test run.
 pub(super) struct Outcome<C> {
     pub(super) verdict: u32,
     pub(super) data: Vec<u8>,
     pub(super) context: C,
-    /// How long it took, without the system call: the kernel's own measurement.
+    /// The program's run time as measured by the kernel, which excludes the system call.
     pub(super) nanoseconds: u32,
 }
 
-/// Runs a program once (net/bpf/test_run.c).
+/// Runs a BPF program once with `BPF_PROG_TEST_RUN` (net/bpf/test_run.c).
 pub(super) fn test_run<C: Pod>(
     program: BorrowedFd<'_>,
     packet: &[u8],
@@ -202,7 +207,7 @@ pub(super) fn test_run<C: Pod>(
         batch_size: u32,
         reserved: u32,
     }
-    // Room for outer headers and for a packet that an answer makes longer.
+    // Leave room for outer headers, and for replies that are longer than the input packet.
     let mut data = vec![0; packet.len() + 512];
     let mut after = *context;
     let size = size_of::<C>() as u32;
@@ -219,8 +224,8 @@ pub(super) fn test_run<C: Pod>(
         ctx_out: (&raw mut after) as u64,
         ..Attr::zeroed()
     };
-    // SAFETY: all four buffers outlive the call, have the lengths given, and those written to are
-    // exclusively ours; any bytes are valid for them.
+    // SAFETY: all four buffers outlive the call and have the given lengths. The output buffers are
+    // not aliased, and any bytes are valid for their types.
     unsafe { bpf(BPF_PROG_TEST_RUN, &mut attr)? };
     data.truncate(attr.data_size_out as usize);
     Ok(Outcome {
