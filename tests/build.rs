@@ -1,8 +1,8 @@
-//! Says what a build without the feature `kernel` leaves out.
+//! Warns that the kernel tests are left out when the crate is built without the `kernel` feature.
 
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");
-    // The demo, which is built without the default features, runs no tests.
+    // Do not warn for the demo, which is built without the default features and runs no tests.
     let has = |feature: &str| std::env::var_os(format!("CARGO_FEATURE_{feature}")).is_some();
     if has("DEFAULT") && !has("KERNEL") {
         println!(

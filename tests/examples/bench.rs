@@ -1,4 +1,4 @@
-//! `cargo xtask bench` runs this, here or in the test VM.
+//! The benchmark program. `cargo xtask bench` runs it on the local machine or in the test VM.
 
 use std::process::ExitCode;
 

@@ -1,4 +1,4 @@
-//! `cargo xtask demo` runs this, here or in the test VM.
+//! The demo program. `cargo xtask demo` runs it on the local machine or in the test VM.
 
 use std::process::ExitCode;
 
@@ -19,7 +19,7 @@ fn main() -> ExitCode {
             }
         }
     }
-    // In the shell of `--keep` Ctrl-C is the shell's affair.
+    // `--keep` starts an interactive shell, which handles Ctrl-C itself.
     let interrupt = if keep {
         OnInterrupt::Ignore
     } else {

@@ -1,4 +1,4 @@
-//! Chromium without a screen, driven by WebDriver, in a network namespace of the test.
+//! Drives headless Chromium through WebDriver, inside one of the test's network namespaces.
 
 use std::{
     fs,
@@ -13,12 +13,12 @@ use serde_json::{Value, json};
 
 use crate::lab::{Netns, command::BackgroundProcess, eventually};
 
-/// Of the driver. The namespace has nothing else there.
+/// The port of chromedriver. A fixed port is safe, because the namespace belongs to the test.
 const DRIVER_PORT: u16 = 9515;
-/// For a start on a busy machine.
+/// Time limit for chromedriver to start or respond, long enough for a busy machine.
 const DRIVER_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Keys, as WebDriver writes them.
+/// WebDriver's code point for the Tab key. The constants below are for Enter and Escape.
 pub const TAB: &str = "\u{e004}";
 pub const ENTER: &str = "\u{e007}";
 pub const ESCAPE: &str = "\u{e00c}";
@@ -30,7 +30,7 @@ pub struct Browser<'a> {
 }
 
 impl<'a> Browser<'a> {
-    /// With a new profile below `directory`.
+    /// Starts the browser with a new profile under `directory`.
     pub fn start(netns: &'a Netns, directory: &Path) -> Result<Self> {
         let mut driver = netns.command("chromedriver");
         let driver = BackgroundProcess::spawn(driver.arg(format!("--port={DRIVER_PORT}")))?;
@@ -81,7 +81,7 @@ impl<'a> Browser<'a> {
             "{method} {session}{path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {length}\r\n\r\n{body}"
         );
         stream.write_all(request.as_bytes())?;
-        // The driver keeps the connection open.
+        // chromedriver keeps the connection open, so read the body by its `Content-Length`.
         let mut stream = BufReader::new(stream);
         let mut length = 0;
         for line in stream.by_ref().lines() {
@@ -109,7 +109,7 @@ impl<'a> Browser<'a> {
         self.request("POST", "/goog/cdp/execute", &request)
     }
 
-    /// A screen of so many pixels, with a zoom of `factor` times 100 %.
+    /// Emulates a screen of `width` by `height` pixels with a zoom of `factor` times 100%.
     pub fn set_viewport(&self, width: u32, height: u32, factor: u32) -> Result<()> {
         let (width, height) = (width / factor, height / factor);
         let metrics =
@@ -118,7 +118,7 @@ impl<'a> Browser<'a> {
             .map(drop)
     }
 
-    /// As the desktop would ask for `light` or `dark`.
+    /// Emulates the desktop's preferred colour scheme, `light` or `dark`.
     pub fn set_color_scheme(&self, scheme: &str) -> Result<()> {
         let media = json!({"features": [{"name": "prefers-color-scheme", "value": scheme}]});
         self.devtools("Emulation.setEmulatedMedia", &media)
@@ -130,20 +130,22 @@ impl<'a> Browser<'a> {
             .map(drop)
     }
 
-    /// The value of an expression, which may use the `arguments`.
+    /// Evaluates a JavaScript expression, which can refer to `arguments`, and returns its value.
     pub fn evaluate(&self, expression: &str, arguments: &[&str]) -> Result<Value> {
         let script = json!({"script": format!("return {expression}"), "args": arguments});
         self.request("POST", "/execute/sync", &script)
     }
 
-    /// The text of each element that the selector finds, as people or screen readers get it.
+    /// Returns the visible text, or else the screen-reader label, of each element that matches
+    /// `selector`.
     pub fn texts(&self, selector: &str) -> Result<Vec<String>> {
         let texts = "[...document.querySelectorAll(arguments[0])]
             .map((it) => it.innerText ?? it.getAttribute('aria-label') ?? it.textContent)";
         Ok(serde_json::from_value(self.evaluate(texts, &[selector])?)?)
     }
 
-    /// Waits until one of those texts contains all parts, and returns it.
+    /// Waits until an element that matches `selector` contains all of `parts`, and returns its
+    /// text.
     pub fn wait_for_text(
         &self,
         selector: &str,
@@ -167,7 +169,7 @@ impl<'a> Browser<'a> {
         }
     }
 
-    /// Clicks with the mouse in the middle of the first element that the selector finds.
+    /// Clicks the centre of the first element that matches `selector`.
     pub fn click(&self, selector: &str) -> Result<()> {
         let found = json!({"using": "css selector", "value": selector});
         let found = self.request("POST", "/element", &found)?;
@@ -178,7 +180,7 @@ impl<'a> Browser<'a> {
         self.request("POST", &path, &json!({})).map(drop)
     }
 
-    /// Presses each key, wherever the focus is.
+    /// Presses and releases each key in `keys` on the focused element.
     pub fn press(&self, keys: &str) -> Result<()> {
         let stroke = |key| ["keyDown", "keyUp"].map(|kind| json!({"type": kind, "value": key}));
         let strokes: Vec<_> = keys.chars().flat_map(stroke).collect();
@@ -186,12 +188,14 @@ impl<'a> Browser<'a> {
         self.request("POST", "/actions", &actions).map(drop)
     }
 
-    /// What the page has thrown, or was forbidden, since the last call.
+    /// Returns the errors that the browser console has logged since the last call, such as
+    /// exceptions and blocked requests.
     pub fn take_console_errors(&self) -> Result<Value> {
         self.request("POST", "/se/log", &json!({"type": "browser"}))
     }
 
-    /// Keeps a picture in the directory that `OVERLAY_PICTURES` names, if it names one.
+    /// Saves a screenshot in the directory given by `OVERLAY_PICTURES`. Does nothing if the
+    /// variable is not set.
     pub fn save_screenshot(&self, name: &str) -> Result<()> {
         let Some(directory) = std::env::var_os("OVERLAY_PICTURES") else {
             return Ok(());

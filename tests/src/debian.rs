@@ -1,4 +1,5 @@
-//! Hosts that each have a Debian of their own, to install packages there.
+//! Simulated hosts that each have their own Debian root file system, for testing package
+//! installation.
 
 use std::{
     collections::BTreeMap,
@@ -20,14 +21,14 @@ use crate::{
     lab::command,
 };
 
-/// For dpkg, on a machine that has other work.
+/// Time limit for a command such as dpkg, long enough for a busy machine.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// Where a host sees the packages.
+/// The directory in the host's root at which the package files are mounted.
 const PACKAGES_MOUNT: &str = "mnt";
-/// What it shares with the machine, and what nobody keeps.
+/// Directories that are shared with the test machine or are temporary. File snapshots skip them.
 const SHARED_DIRS: [&str; 6] = ["dev", "proc", "run", "sys", "tmp", PACKAGES_MOUNT];
-/// What dpkg, apt and the tools for accounts write down for themselves.
+/// Internal files of dpkg, apt and the user account tools. File snapshots skip them.
 const BOOKKEEPING_PATHS: [&str; 7] = [
     "etc/.pwd.lock",
     "etc/group-",
@@ -38,13 +39,14 @@ const BOOKKEEPING_PATHS: [&str; 7] = [
     "var/log",
 ];
 
-/// A host of a node; all that runs there ends when it is dropped, and its files are gone.
+/// A node's simulated Debian host. Dropping it kills its processes and discards its files.
 #[derive(Debug)]
 pub struct DebianHost(Host);
 
 impl DebianHost {
-    /// Boots one for a node, whose agent is the installed one from then on. `root` is the directory of a fresh Debian,
-    /// which stays as it is; `packages` is that of the packages.
+    /// Creates a Debian host for a node, and switches the node to the agent that is installed
+    /// there. `root` holds a fresh Debian system and is not modified. `packages` holds the package
+    /// files.
     pub fn boot(cluster: &mut Cluster, node: u32, root: &Path, packages: &Path) -> Result<Self> {
         let netns = &cluster.lab.node(node)?.netns;
         let host = Host::new(netns.name(), &cluster::node_name(node), netns)?;
@@ -56,12 +58,14 @@ impl DebianHost {
         Ok(Self(host))
     }
 
-    /// Runs a program with arguments as one string; its standard output.
+    /// Runs `program` on the host with whitespace-separated arguments, and returns its standard
+    /// output.
     pub fn run(&self, program: &str, arguments: &str) -> Result<String> {
         let mut command = self.0.command(None, program);
         command
             .args(arguments.split_whitespace())
-            // Debian's tools want to be called by dpkg, also where a test runs a script of a package.
+            // Debian's helper tools require this variable, which dpkg does not set when a test runs
+            // a maintainer script directly.
             .env("DPKG_MAINTSCRIPT_PACKAGE", "overlay")
             .env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin")
             .env("DEBIAN_FRONTEND", "noninteractive")
@@ -69,23 +73,24 @@ impl DebianHost {
         command::capture(&mut command, COMMAND_TIMEOUT)
     }
 
-    /// Runs apt with a verb and what follows it.
+    /// Runs `apt-get -y` with whitespace-separated arguments.
     pub fn apt(&self, arguments: &str) -> Result<String> {
         self.run("apt-get", &format!("-y {arguments}"))
     }
 
-    /// The name of a package's file there.
+    /// Returns the path at which the host sees the package file `package`.
     pub fn package_path(&self, package: &Path) -> Result<String> {
         let name = package.file_name().context("a package without a name")?;
         Ok(format!("/{PACKAGES_MOUNT}/{}", name.display()))
     }
 
-    /// A file of the host, as this program sees it.
+    /// Translates a path on the simulated host into a path that the test process can open.
     pub fn path(&self, path: &str) -> PathBuf {
         self.0.path(path)
     }
 
-    /// All its files with mode and size, those of `/etc` with what is in them.
+    /// Returns the mode and size of every file on the host, by path. Files in `/etc` have their
+    /// contents in place of the size.
     pub fn snapshot_files(&self) -> Result<BTreeMap<String, String>> {
         let mut files = BTreeMap::new();
         collect_files(&self.path("/"), Path::new(""), &mut files)?;
@@ -118,9 +123,11 @@ fn collect_files(root: &Path, relative: &Path, files: &mut BTreeMap<String, Stri
     Ok(())
 }
 
-/// Gives the host that this thread is on a root directory that nobody else has.
+/// Switches the current thread's mount namespace to a private, writable overlay of the Debian root
+/// directory.
 fn change_root(disk: &Path, debian: &Path, packages: &Path) -> Result<()> {
-    // In memory: the temporary directory may lie on a file system that cannot be written through another one.
+    // Use tmpfs, because the temporary directory's file system may not work as an overlayfs upper
+    // layer.
     host::mount_fs("tmpfs", disk, "mode=755")?;
     let [root, upper, work] = ["root", "written", "work"].map(|name| disk.join(name));
     for directory in [&root, &upper, &work] {
@@ -137,14 +144,17 @@ fn change_root(disk: &Path, debian: &Path, packages: &Path) -> Result<()> {
         mount_bind_recursive(Path::new("/").join(name), root.join(name))
             .with_context(|| format!("mount /{name}"))?;
     }
-    // It is shared: what goes with the old root would go from a copy, too.
+    // Move `/run` instead of binding it. It is a shared mount, so unmounting the old root would
+    // propagate to a bind mount.
     mount_move("/run", root.join("run")).context("move /run")?;
-    // The agents of all hosts have the same directory there.
+    // Use a private BPF file system, because the installed agents of all hosts use the same pin
+    // path.
     host::mount_fs("bpf", root.join("sys/fs/bpf"), "mode=700")?;
     mount_bind(packages, root.join(PACKAGES_MOUNT))
         .with_context(|| format!("mount {}", packages.display()))?;
     chdir(&root)?;
-    // The old root comes to lie above the new one, and goes.
+    // `pivot_root(".", ".")` stacks the old root on top of the new one, and the unmount then
+    // removes it.
     pivot_root(".", ".").context("change the root directory")?;
     unmount(".", UnmountFlags::DETACH).context("leave this machine's root directory")
 }

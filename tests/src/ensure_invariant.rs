@@ -1,7 +1,9 @@
-//! Failures that a busy machine does not excuse.
+//! An assertion for failures that must never be retried as flaky, because a busy machine cannot
+//! cause them.
 
-/// As `anyhow::ensure!`, for what is promised of every single frame: that it does not leak, is not lost, and that its
-/// nonce is new. `cargo xtask test` gives a test no second run after a message that begins so.
+/// Like `anyhow::ensure!`, for the guarantees that apply to every frame: no cleartext leak, no loss
+/// and no nonce reuse. `cargo xtask test` does not retry a test whose failure message has this
+/// macro's prefix.
 #[macro_export]
 macro_rules! ensure_invariant {
     ($holds:expr, $($words:tt)+) => {

@@ -1,4 +1,4 @@
-//! Requests to servers, most of which listen at a socket in the file system.
+//! A minimal blocking HTTP client, mostly used for servers on Unix sockets.
 
 use std::{
     io::{Read, Write},
@@ -9,14 +9,15 @@ use std::{
 
 use anyhow::{Context as _, Result};
 
-/// What a server answered.
+/// The status code and body of an HTTP response.
 #[derive(Debug, Clone)]
 pub struct RawHttpResponse {
     pub status: u16,
     pub body: String,
 }
 
-/// Sends a request, with a body of JSON if it has one, and waits at most this long for each part of the answer.
+/// Sends a request with an optional JSON body to a Unix socket. `timeout` applies to each read of
+/// the response.
 pub fn request(
     socket: &Path,
     method: &str,
@@ -30,14 +31,15 @@ pub fn request(
     request_over(stream, method, path, body)
 }
 
-/// The same over a connection that is there.
+/// Like [`request`], but uses an existing connection.
 pub fn request_over(
     mut stream: impl Read + Write,
     method: &str,
     path: &str,
     body: Option<&str>,
 ) -> Result<RawHttpResponse> {
-    // Of HTTP 1.0, which ends the connection after the body and knows no chunks.
+    // With HTTP/1.0, the server closes the connection after the body and does not use chunked
+    // encoding.
     let mut request = format!("{method} {path} HTTP/1.0\r\n");
     if let Some(body) = body {
         let length = body.len();
@@ -49,8 +51,9 @@ pub fn request_over(
     let mut response = String::new();
     stream
         .read_to_string(&mut response)
-        .with_context(|| format!("read the answer to {method} {path}"))?;
-    parse(&response).with_context(|| format!("no HTTP answer to {method} {path}: {response}"))
+        .with_context(|| format!("read the response to {method} {path}"))?;
+    parse(&response)
+        .with_context(|| format!("invalid HTTP response to {method} {path}: {response}"))
 }
 
 fn parse(response: &str) -> Option<RawHttpResponse> {

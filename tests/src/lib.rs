@@ -1,4 +1,4 @@
-//! Shared pieces of the end-to-end tests.
+//! The harness shared by the end-to-end tests, the benchmarks and the demo.
 
 pub mod bench;
 pub mod browser;
@@ -20,7 +20,7 @@ pub mod testrun;
 mod tests {
     use std::{fs, path::Path};
 
-    /// The compiler says nothing of a file that no module names.
+    /// The compiler silently ignores a test file that no `mod` declaration includes.
     #[test]
     fn every_test_file_belongs_to_a_test_binary() {
         let crate_directory = Path::new(env!("CARGO_MANIFEST_DIR"));

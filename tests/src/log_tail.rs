@@ -1,9 +1,10 @@
-//! What a message quotes of a log.
+//! Extracts the end of a log for failure messages.
 
-/// Lines of it, unless `OVERLAY_LOG_LINES` says how many.
+/// Number of lines to return if `OVERLAY_LOG_LINES` is not set.
 const DEFAULT_LINE_COUNT: usize = 40;
 
-/// The last lines of a log.
+/// Returns the last lines of `log`. The environment variable `OVERLAY_LOG_LINES` overrides their
+/// number.
 pub fn last_lines(log: &str) -> String {
     let lines: Vec<&str> = log.lines().collect();
     let count = std::env::var("OVERLAY_LOG_LINES").ok();

@@ -1,10 +1,11 @@
-//! What the kernel says of a process' memory.
+//! Reads the memory use of a process from procfs.
 
 use std::{fmt::Display, fs};
 
 use anyhow::{Context as _, Result};
 
-/// KiB by a line of `/proc/PROCESS/status`, such as `VmRSS`. A process is a number, or `self`.
+/// Returns the field `name` of `/proc/PROCESS/status`, such as `VmRSS`, in KiB. `process` is a PID
+/// or `self`.
 pub fn kib(process: impl Display, name: &str) -> Result<u64> {
     let path = format!("/proc/{process}/status");
     let status = fs::read_to_string(&path).with_context(|| format!("read {path}"))?;

@@ -1,4 +1,5 @@
-//! A program that makes labs runs in a child, so that what a signal leaves behind can be removed.
+//! Runs a program that creates labs in a child process, so that the parent can clean up after a
+//! signal.
 
 use std::process::ExitCode;
 
@@ -11,19 +12,20 @@ use tokio::{
 
 use crate::lab;
 
-/// Set for the child that does the work.
+/// The environment variable that identifies the child process, which does the actual work.
 const WORKER_ENV: &str = "OVERLAY_LAB_WORKER";
 
-/// What the parent does at Ctrl-C.
+/// The parent's reaction to Ctrl-C (SIGINT).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OnInterrupt {
-    /// Ends the child and removes what it had made.
+    /// Kill the child and remove the labs that it created.
     KillChild,
-    /// Leaves it to the child, which has a shell.
+    /// Ignore the signal, because the child runs an interactive shell that handles it.
     Ignore,
 }
 
-/// Runs `work` in a child with our arguments; SIGTERM ends it. `work` returns the exit status.
+/// Re-executes this program with the same arguments, and runs `work` in the child. `work` returns
+/// the exit status. On SIGTERM, the parent kills the child and cleans up.
 pub fn run_in_child(
     name: &str,
     interrupt: OnInterrupt,
@@ -52,7 +54,8 @@ async fn supervise(name: &str, interrupt: OnInterrupt) -> Result<u8> {
     command
         .args(std::env::args_os().skip(1))
         .env(WORKER_ENV, "1");
-    // SAFETY: a system call without pointers, after which the child only executes.
+    // SAFETY: between fork and exec, the closure only makes one system call, which takes no
+    // pointers.
     unsafe {
         command.pre_exec(|| Ok(set_parent_process_death_signal(Some(Signal::KILL))?));
     }

@@ -1,4 +1,4 @@
-//! `--keep`: the cluster stays for a look around.
+//! Implements the demo's `--keep` option, which leaves the cluster running for the user to explore.
 
 use std::{io::IsTerminal as _, process::Command};
 
@@ -7,8 +7,10 @@ use anyhow::{Context as _, Result};
 use super::report::Report;
 use crate::{cluster::Cluster, lab::WIRE};
 
-/// Prints the commands; with a terminal, gives a shell, without one waits for the end of the standard
-/// input. Everything is removed then: agents belong to the process that started them.
+/// Prints commands for exploring the cluster. Then starts a shell, or waits for standard input to
+/// close if it is not a terminal.
+///
+/// The cluster cannot outlive the demo, because the agents are children of this process.
 pub fn keep_running(cluster: &Cluster, report: &mut Report) -> Result<()> {
     let lab = &cluster.lab;
     let node = lab.node(1)?;

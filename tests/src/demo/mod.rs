@@ -1,5 +1,7 @@
-//! The demo: three nodes make a cluster by the commands that a user types, with an encrypted and a plain
-//! network; what is on the wire between them; a rotation and an eviction under traffic.
+//! The demo, which sets up a three-node cluster with the commands that a user would type.
+//!
+//! It creates an encrypted and an unencrypted network, captures the traffic between the nodes, and
+//! performs a key rotation and an eviction under traffic.
 
 mod explore;
 mod report;
@@ -24,16 +26,17 @@ use crate::{
     },
 };
 
-/// What `overlay status` says of an encrypted network where the kernel cannot encrypt.
+/// The text that `overlay status` prints for an encrypted network if the kernel lacks IPsec.
 const NO_IPSEC: &str = "IPsec is unavailable in this kernel";
-/// What containers say; it must be found in clear on the plain network only.
+/// The message sent on the encrypted network, which must never appear in a capture.
+/// [`PUBLIC_MESSAGE`] is sent on the unencrypted network and must appear.
 const SECRET_MESSAGE: &[u8] = b"the launch code is 0451";
 const PUBLIC_MESSAGE: &[u8] = b"nothing to hide over here";
-/// How long old keys are kept in the rotations that are shown; the default is a minute.
+/// How long old keys stay valid in the demo's rotations. The default is one minute.
 const KEY_GRACE_PERIOD: &str = "5s";
 
-/// Runs it; whether every check held. `without_ipsec` allows a kernel that cannot encrypt: then the
-/// encrypted network must stay closed.
+/// Runs the demo and returns whether all checks passed. `without_ipsec` permits a kernel without
+/// IPsec, on which the encrypted network must stay closed.
 pub fn run(keep: bool, without_ipsec: bool) -> Result<bool> {
     let mut report = Report::new();
     report.title("Create a cluster of three nodes");
@@ -72,7 +75,7 @@ pub fn run(keep: bool, without_ipsec: bool) -> Result<bool> {
     Ok(passed)
 }
 
-/// The commands that make the cluster, as a user types them.
+/// Creates the cluster, networks and endpoints, and prints each command as a user would type it.
 fn create_cluster(cluster: &mut Cluster, report: &mut Report) -> Result<()> {
     for node in 1..=3 {
         cluster.agent_mut(node)?.start()?;
@@ -128,7 +131,8 @@ fn create_cluster(cluster: &mut Cluster, report: &mut Report) -> Result<()> {
     Ok(())
 }
 
-/// A kernel without IPsec: the encrypted network must be closed, not open in clear.
+/// Shows that on a kernel without IPsec, the encrypted network drops traffic instead of sending it
+/// unencrypted.
 fn show_without_ipsec(cluster: &Cluster, report: &mut Report) -> Result<()> {
     report.title(
         "This kernel has no IPsec, so the encrypted network blue is closed (traffic is dropped)",
@@ -152,7 +156,7 @@ fn show_without_ipsec(cluster: &Cluster, report: &mut Report) -> Result<()> {
     show_throughput(cluster, report, &["green"])
 }
 
-/// The VXLAN network identifier of a network.
+/// Looks up the VNI of the network with the given name.
 fn vni(cluster: &Cluster, network: &str) -> Result<u32> {
     let all = cluster.json(1, &["network", "ls"])?;
     let named = all.as_array().into_iter().flatten();
@@ -253,7 +257,7 @@ fn show_capture(cluster: &Cluster, report: &mut Report) -> Result<()> {
     Ok(())
 }
 
-/// Shares of the captured bytes, as bars.
+/// Prints a bar chart of each protocol's share of the captured bytes.
 fn print_protocol_bars(wire: &CapturedFrames, report: &mut Report) {
     const WIDTH: f64 = 40.0;
     let summary = wire.summary();
@@ -269,13 +273,13 @@ fn print_protocol_bars(wire: &CapturedFrames, report: &mut Report) {
     }
 }
 
-/// What became of traffic from a to b.
+/// The results of the traffic that container a sent to container b.
 struct TrafficOutcome {
     datagrams: StreamResult,
-    /// Of TCP, checked.
+    /// Number of TCP bytes that arrived and were verified.
     tcp_bytes: u64,
     wire: CapturedFrames,
-    /// By namespace, what its kernel says of losses.
+    /// The increase in the kernel's loss counters, by namespace.
     losses: BTreeMap<String, Counters>,
 }
 
@@ -315,7 +319,7 @@ impl TrafficOutcome {
     }
 }
 
-/// Numbered datagrams and a TCP connection from a to b while `meanwhile` runs.
+/// Runs `action` while container a sends numbered datagrams and a TCP stream to container b.
 fn run_under_traffic<T>(
     cluster: &Cluster,
     action: impl FnOnce() -> Result<T>,
@@ -358,7 +362,7 @@ fn show_rotation(cluster: &Cluster, report: &mut Report) -> Result<()> {
     report.print(&output);
     timeline.show(cluster, report)?;
     traffic.check(cluster, report)?;
-    // Number of the slot, SPI bits 4 to 11.
+    // Bits 4 to 11 of the SPI are the slot number.
     let slots: std::collections::BTreeSet<u32> = traffic
         .wire
         .esp_headers()

@@ -1,8 +1,8 @@
-//! What the demo prints: coloured on a terminal, plain elsewhere or with `NO_COLOR` set.
+//! Formats the demo's output. Colour is used on a terminal, unless `NO_COLOR` is set.
 
 use std::io::IsTerminal as _;
 
-/// Prints as it goes, and remembers whether every check held.
+/// Prints the demo's progress and counts the passed and failed checks.
 #[derive(Debug)]
 pub struct Report {
     colour: bool,
@@ -12,7 +12,8 @@ pub struct Report {
 
 impl Report {
     pub fn new() -> Self {
-        // The VM's terminal is ours at one remove: the caller says whether it is one.
+        // Inside the VM, the demo cannot detect the user's terminal, so the caller sets this
+        // variable.
         let forced = std::env::var_os("CLICOLOR_FORCE").is_some();
         let colour =
             std::env::var_os("NO_COLOR").is_none() && (forced || std::io::stdout().is_terminal());
@@ -35,7 +36,7 @@ impl Report {
         println!("\n{}", self.paint("1;36", text));
     }
 
-    /// What a user types on a node.
+    /// Prints a command line with the shell prompt of `node`.
     pub fn command(&self, node: u32, line: &str) {
         println!("  {}", self.paint("1", &format!("node-{node}$ {line}")));
     }
@@ -57,7 +58,7 @@ impl Report {
         println!("  {mark} {label:48} {detail}");
     }
 
-    /// A line for what may have failed, with the reason.
+    /// Reports a check that passes if `result` is `Ok`, and otherwise prints the error.
     pub fn check_result(&mut self, label: &str, result: anyhow::Result<()>) {
         let reason = result
             .err()
@@ -65,7 +66,7 @@ impl Report {
         self.check(label, reason.is_empty(), &reason);
     }
 
-    /// Prints the sum; whether every check held.
+    /// Prints a summary of the checks, and returns whether all of them passed.
     pub fn print_summary(&self) -> bool {
         println!();
         if self.failed.is_empty() {

@@ -1,4 +1,5 @@
-//! SAs, maps and counters, as an operator sees them. Keys are never shown.
+//! Shows the node status, IPsec policies and BPF maps as an operator would inspect them. Keys are
+//! never printed.
 
 use std::{process::Command, time::Duration};
 
@@ -8,7 +9,7 @@ use super::report::Report;
 use crate::{cluster::Cluster, lab::command};
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
-/// Lines of a map that make the point.
+/// Maximum number of lines of a map dump that the demo prints.
 const MAX_DUMP_LINES: usize = 24;
 
 pub fn show(cluster: &Cluster, report: &mut Report) -> Result<()> {

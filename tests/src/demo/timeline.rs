@@ -1,4 +1,4 @@
-//! What the agents say of keys and nodes while something goes on, in the order of time.
+//! Prints the key and node events of all agents during a demo step, in chronological order.
 
 use anyhow::{Context as _, Result};
 use serde_json::Value;
@@ -6,7 +6,7 @@ use serde_json::Value;
 use super::report::Report;
 use crate::cluster::Cluster;
 
-/// The last event of each node at the beginning.
+/// The sequence number of each node's last event when the step started.
 pub struct Timeline {
     last_sequences: Vec<(u32, u64)>,
 }
@@ -23,7 +23,8 @@ impl Timeline {
         Ok(Self { last_sequences })
     }
 
-    /// Prints the steps since then, with seconds from the first: events have no finer time.
+    /// Prints the events since [`Self::start`], with their offset from the first event. The offset
+    /// is in seconds, which is the resolution of event times.
     pub fn show(&self, cluster: &Cluster, report: &mut Report) -> Result<()> {
         let mut steps = Vec::new();
         for (node, seen) in &self.last_sequences {
