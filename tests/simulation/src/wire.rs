@@ -10,8 +10,8 @@ use crate::{
     simulation::{Event, Simulation, SyncExchange},
 };
 
-/// Bytes that each side sends to open a mutual-TLS connection, including its certificate, its
-/// signature and TCP overhead.
+/// Bytes that one side sends to open a mutual-TLS connection, including its certificate, its
+/// signature and TCP overhead. They are counted only for the initiator.
 const HANDSHAKE_BYTES: u64 = 2500;
 /// Time after which a connection attempt to an unreachable peer fails.
 const CONNECT_TIMEOUT: Duration = seconds(3);
