@@ -1,9 +1,11 @@
-//! Putting programs on devices and taking them off.
+//! Attaches BPF programs to devices and detaches them.
 //!
-//! XDP, TCX and netkit are links, pinned as `links/PROGRAM-IFINDEX`: they outlive the agent and change
-//! their program atomically. TC programs stand **first** in their chain. Last would see what others
-//! make of a packet, but not see it at all if one of them answers `TC_ACT_OK`, which ends the chain:
-//! a barrier that other software switches off by an ordinary verdict is none.
+//! XDP, TCX and netkit attachments are BPF links, pinned as `links/PROGRAM-IFINDEX`. They outlive
+//! the agent, and their program can be replaced atomically.
+//!
+//! TC programs are attached **first** in their chain. In last position they would see other
+//! programs' changes to a packet, but an earlier program that returns `TC_ACT_OK` would end the
+//! chain. Other software could then disable a barrier with an ordinary verdict.
 
 use std::{collections::BTreeSet, io, os::fd::AsFd as _};
 
@@ -19,10 +21,10 @@ use super::{
     sys,
 };
 
-/// How TC programs are attached.
+/// The kernel mechanism with which TC programs are attached.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum TcHook {
-    /// TCX where the kernel has it (6.6), else clsact.
+    /// TCX if the kernel supports it (Linux 6.6), otherwise clsact.
     #[default]
     Auto,
     Tcx,
@@ -30,12 +32,13 @@ pub enum TcHook {
 }
 
 impl Bpf {
-    /// Puts a program on a device of the current network namespace, or its current version in the
-    /// place of an older one. Does nothing if it is there.
+    /// Attaches a program to a device of the current network namespace, replacing an older version
+    /// of the program. Does nothing if the current version is already attached.
     ///
     /// # Errors
     ///
-    /// [`BpfError::ForeignXdp`] if the device runs another's XDP program; it is left alone.
+    /// [`BpfError::ForeignXdp`] if other software's XDP program is attached to the device. That
+    /// program stays attached.
     pub fn attach(&mut self, attachment: &Attachment, ifindex: u32) -> Result<(), BpfError> {
         match hook::for_program(attachment.program) {
             Hook::Xdp(mode) => self.attach_xdp(attachment, ifindex, mode),
@@ -76,7 +79,7 @@ impl Bpf {
             match running.iter().find(|(_, id)| *id == link.info.program) {
                 None => return Err(BpfError::OtherNamespace { pin: link.path }),
                 Some((found, _)) if *found == mode => return self.update_link(&link),
-                // The kernel runs one mode at a time.
+                // A device can run XDP in only one mode at a time.
                 Some(_) => remove_link(&link)?,
             }
         } else if let Some((mode, id)) = running.first() {
@@ -92,7 +95,8 @@ impl Bpf {
         self.create_link(attachment, ifindex, Hook::Xdp(mode))
     }
 
-    /// The attachment's link, if there is one and its device still exists.
+    /// Returns the attachment's pinned link, if any. A link whose device was deleted is removed
+    /// instead.
     fn find_link(
         &self,
         attachment: &Attachment,
@@ -119,7 +123,8 @@ impl Bpf {
         let name = hook::name(attachment.program);
         let fd = self.fd(name)?;
         let link = match attachment.program {
-            // Where containers have netkit devices it runs as they transmit. No other device has that hook.
+            // On a netkit device, this program runs when the container transmits. Other devices
+            // lack the netkit hook, so fall back to TC ingress.
             Program::EndpointTx => match sys::link_create(fd, ifindex, Hook::Netkit) {
                 Err(error) if matches!(error.raw_os_error(), Some(libc::ENXIO | libc::EINVAL)) => {
                     sys::link_create(fd, ifindex, hook)
@@ -137,12 +142,13 @@ impl Bpf {
             hint: hint(hook, &source),
             source,
         })?;
-        // Until it is pinned the link ends with its descriptor: a failure here leaves nothing.
+        // An unpinned link is destroyed when its descriptor closes, so a failure here leaves
+        // nothing attached.
         let path = self.pins.link_path(name, ifindex);
         sys::object_pin(link.as_fd(), &path).map_err(BpfError::pin("pin the BPF link at", path))
     }
 
-    /// Gives a link the current version of its program.
+    /// Replaces a link's program with the current version, if the two differ.
     fn update_link(&self, link: &PinnedLink) -> Result<(), BpfError> {
         if link.info.program == self.id(link.program)? {
             return Ok(());
@@ -153,7 +159,7 @@ impl Bpf {
         ))
     }
 
-    /// Modes and ids of the XDP programs on a device.
+    /// Returns the mode and program ID of each XDP program on a device.
     fn running_xdp(&self, ifindex: u32) -> Result<Vec<(XdpMode, u32)>, BpfError> {
         let device = self
             .netlink()?
@@ -164,12 +170,14 @@ impl Bpf {
         Ok(device.map(|device| device.xdp).unwrap_or_default())
     }
 
-    /// Takes a program off a device; it may be off already, and the device gone.
+    /// Detaches a program from a device. Succeeds if the program is not attached or the device does
+    /// not exist.
     pub fn detach(&mut self, attachment: &Attachment, ifindex: u32) -> Result<(), BpfError> {
         let link = self.find_link(attachment, ifindex)?;
         match hook::for_program(attachment.program) {
             Hook::Xdp(mode) => match link {
-                // Attaching in another mode took this one off.
+                // Check the mode, because attaching in the other XDP mode has already replaced this
+                // attachment.
                 Some(link)
                     if self
                         .running_xdp(ifindex)?
@@ -193,14 +201,13 @@ impl Bpf {
         }
     }
 
-    /// As [`super::Pinned::observe_attachments`]; and removes the pins of links whose devices are
-    /// gone.
+    /// Unpins the links of deleted devices, then calls [`super::PinnedBpf::observe_attachments`].
     pub fn observe_attachments(&mut self) -> Result<BTreeSet<Attachment>, BpfError> {
         self.unpin_defunct_links()?;
         self.pinned.observe_attachments()
     }
 
-    /// Removes the pins of links whose devices are gone.
+    /// Unpins the links whose devices were deleted.
     fn unpin_defunct_links(&self) -> Result<(), BpfError> {
         for link in self.links()? {
             if link.info.ifindex == 0 {
@@ -210,8 +217,8 @@ impl Bpf {
         Ok(())
     }
 
-    /// Gives everything that an earlier agent attached the current programs. Each change is atomic:
-    /// a packet meets the old version or the new one.
+    /// Switches every attachment of a previous agent to the current programs. Each switch is
+    /// atomic: a packet is processed by either the old or the new version.
     pub(super) fn update_attachments(&self) -> Result<(), BpfError> {
         for link in self.links()? {
             match self.update_link(&link) {
@@ -245,14 +252,15 @@ impl Bpf {
 /// Detaches a link, even if another process holds it, and removes its pin.
 pub(super) fn remove_link(link: &PinnedLink) -> Result<(), BpfError> {
     match sys::link_detach(link.fd.as_fd()) {
-        // Its device is gone.
+        // `ENOLINK`: the link's device was deleted.
         Err(error) if error.raw_os_error() == Some(libc::ENOLINK) => {}
         result => result.map_err(BpfError::pin("detach the BPF link at", &link.path))?,
     }
     pin_root::unpin(&link.path)
 }
 
-/// The order in which links go: what sends first, the last barrier last.
+/// Returns the sort key for detaching programs. Sending programs are detached first, and the audit
+/// programs last, because they are the final barrier.
 pub(super) fn removal_order(name: &str) -> usize {
     if [program::UNDERLAY_AUDIT, program::UNDERLAY_AUDIT_L3].contains(&name) {
         return hook::PROGRAMS.len();
@@ -267,7 +275,7 @@ fn hint(hook: Hook, error: &io::Error) -> Option<&'static str> {
     match (hook, error.raw_os_error()?) {
         (_, libc::ENODEV) => Some("the device was deleted"),
         (_, libc::EPERM) => None,
-        // Drivers answer what they like.
+        // Drivers reject native XDP with arbitrary error codes.
         (Hook::Xdp(XdpMode::Native), _) => Some(
             "the driver rejected native XDP; support can depend on the device's MTU and channel \
              count, so set the XDP mode to `generic` or `off` (`xdp` in the settings, or \

@@ -1,4 +1,4 @@
-//! Removing a data plane.
+//! Removes a data plane's BPF programs, links and maps from the kernel.
 
 use std::{fs, io, os::fd::AsFd as _, path::Path, time::Duration};
 
@@ -16,12 +16,13 @@ use super::{
 /// How long to wait for another process that is changing the data plane.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Takes every program of the data plane at a pin directory off its device and removes every pin,
-/// also those of another ABI version, of an interrupted load or of a mismatched one. Does nothing if
-/// there is nothing.
+/// Detaches all programs of the data plane pinned at `root` and removes all pins. This includes
+/// pins of another ABI version, of an interrupted load, and of mismatched maps. Does nothing if no
+/// data plane exists.
 ///
-/// Links go wherever their devices are; clsact filters (kernels before 6.6) are found in the current
-/// network namespace. A clsact qdisc stays: others may use it, and an empty one does nothing.
+/// Links are detached in all network namespaces, but clsact filters (before Linux 6.6) only in the
+/// current one. The clsact qdisc stays, because other software may use it and an empty one has no
+/// effect.
 pub fn clear(root: &Path) -> Result<(), BpfError> {
     let lock = PinLock::acquire(root, LOCK_TIMEOUT)?;
     clear_locked(root, lock)
@@ -39,7 +40,7 @@ pub(super) fn clear_locked(root: &Path, lock: PinLock) -> Result<(), BpfError> {
         let link =
             sys::object_get(&path).map_err(BpfError::pin("open the pinned BPF object", &path))?;
         match sys::link_detach(link.as_fd()) {
-            // Its device is gone.
+            // `ENOLINK`: the link's device was deleted.
             Err(error) if error.raw_os_error() == Some(libc::ENOLINK) => {}
             result => result.map_err(BpfError::pin("detach the BPF link at", &path))?,
         }
@@ -65,7 +66,7 @@ pub(super) fn clear_locked(root: &Path, lock: PinLock) -> Result<(), BpfError> {
     }
 }
 
-/// `underlay_audit-17` → `underlay_audit`.
+/// Extracts the program name from a link's pin path: `underlay_audit-17` gives `underlay_audit`.
 fn program_name_from_pin(path: &Path) -> &str {
     path.file_name()
         .and_then(|name| name.to_str())

@@ -1,8 +1,8 @@
-//! TC before TCX (kernel 6.6): filters of the clsact qdisc.
+//! Attaches TC programs as filters of the clsact qdisc, for kernels without TCX (before Linux 6.6).
 //!
-//! Such a filter belongs to no process and cannot be pinned. It is found again by its priority and
-//! handle, which say that it is ours and which program it runs, and is replaced in place, which
-//! cls_bpf does atomically. The qdisc may be shared and is never deleted.
+//! A filter belongs to no process and cannot be pinned. The agent recognizes its filters by
+//! priority and handle, and the handle also identifies the program. Filters are replaced in place,
+//! which cls_bpf does atomically. The qdisc is never deleted, because other software may share it.
 
 use std::os::fd::BorrowedFd;
 
@@ -14,13 +14,15 @@ use super::{
     netlink::{Filter, Netlink},
 };
 
-/// The first: an earlier filter that answers `TC_ACT_OK` would end the chain before ours.
+/// The highest TC priority. A filter that ran earlier and returned `TC_ACT_OK` would end the chain
+/// before the overlay's filter.
 const PRIORITY: u16 = 1;
 
-/// "ovl", and the position in [`PROGRAMS`] in the lowest byte.
+/// Base of the filter handles: ASCII "ovl" in the upper three bytes. The lowest byte holds the
+/// program's index in [`PROGRAMS`].
 const HANDLE_BASE: u32 = 0x6f76_6c00;
 
-/// One of our filters.
+/// A clsact filter that runs one of the overlay's programs.
 #[derive(Debug)]
 pub(super) struct AttachedFilter {
     pub(super) program: Program,
@@ -35,7 +37,7 @@ fn filter_handle(program: &str) -> u32 {
         .map_or(HANDLE_BASE, |position| HANDLE_BASE | position as u32)
 }
 
-/// Our filters on every device of the namespace.
+/// Lists the overlay's filters on all devices of the current network namespace.
 pub(super) fn list(netlink: &mut Netlink) -> Result<Vec<AttachedFilter>, BpfError> {
     let devices = netlink
         .clsact_devices()
@@ -45,7 +47,7 @@ pub(super) fn list(netlink: &mut Netlink) -> Result<Vec<AttachedFilter>, BpfErro
         for hook in [Hook::TcIngress, Hook::TcEgress] {
             let filters = match netlink.filters(ifindex, hook) {
                 Ok(filters) => filters,
-                // Gone since it was listed.
+                // The device or its qdisc was deleted after it was listed.
                 Err(error) if matches!(error.raw_os_error(), Some(libc::ENODEV | libc::EINVAL)) => {
                     continue;
                 }
@@ -75,7 +77,7 @@ pub(super) fn list(netlink: &mut Netlink) -> Result<Vec<AttachedFilter>, BpfErro
     Ok(attached)
 }
 
-/// Puts the program on the device, atomically in place of an earlier version.
+/// Attaches the program to the device, atomically replacing any earlier version.
 pub(super) fn attach(
     netlink: &mut Netlink,
     program: Program,
@@ -108,7 +110,7 @@ pub(super) fn attach(
         ))
 }
 
-/// Removes the program from the device.
+/// Deletes the program's filter from the device. Succeeds if the filter does not exist.
 pub(super) fn detach(
     netlink: &mut Netlink,
     program: Program,

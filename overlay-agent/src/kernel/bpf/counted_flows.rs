@@ -1,4 +1,4 @@
-//! Lets the programs count flows, and reads what they have counted.
+//! Enables flow counting in the BPF programs and reads the per-flow counters.
 
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
@@ -16,7 +16,8 @@ use super::{
 
 type FlowMap = table!(CountedFlowKey => CountedFlow);
 
-/// For the process that holds the lock of the data plane, because it advances the generation.
+/// Access to the flow counting maps. Only the process that holds the data plane's lock may use this
+/// type, because it advances the generation counter.
 #[derive(Debug)]
 pub struct CountedFlows {
     counting: SingleEntryMap<[u64; 2]>,
@@ -26,7 +27,8 @@ pub struct CountedFlows {
 }
 
 impl CountedFlows {
-    /// `None` while no programs that count are pinned at `root`.
+    /// Opens the flow counting maps. Returns `None` if no data plane with these maps is pinned at
+    /// `root`.
     pub fn open(root: &Path) -> Result<Option<Self>, BpfError> {
         let pins = PinRoot::new(root);
         if !pins.map_path(map::COUNTED_PAIRS).exists() {
@@ -40,7 +42,8 @@ impl CountedFlows {
         }))
     }
 
-    /// Has the programs count for so long from now. Returns the packets that found no room since the last call.
+    /// Enables flow counting until `duration` has elapsed. Returns the number of packets since the
+    /// previous call that were not counted because the maps were full.
     pub fn enable_for(&mut self, duration: Duration) -> Result<u64, BpfError> {
         let nanoseconds =
             |duration: Duration| u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
@@ -49,20 +52,21 @@ impl CountedFlows {
         let counting = Counting { until, missed: 0 };
         self.counting.set(bytemuck::cast(counting))?;
         if before.until <= nanoseconds(monotonic_now()) {
-            // Flows that the programs remember would pass uncounted.
+            // Counting was off. Invalidate the flow caches, or cached flows would pass uncounted.
             self.generation.advance()?;
         }
         Ok(before.missed)
     }
 
-    /// Ends the counting, and forgets the counts.
+    /// Disables flow counting and deletes all counters.
     pub fn disable(&mut self) -> Result<(), BpfError> {
         self.counting.set([0; 2])?;
         let all = self.read()?;
         self.remove(all.keys())
     }
 
-    /// The entries of both maps. What has no ports may be in both, and is added up.
+    /// Returns the merged entries of the per-flow map and the per-address-pair map. A key without
+    /// ports can be in both maps, in which case its counters are summed.
     pub fn read(&self) -> Result<BTreeMap<CountedFlowKey, CountedFlow>, BpfError> {
         let mut all = self.flows.read()?;
         for (key, pair) in self.pairs.read()? {

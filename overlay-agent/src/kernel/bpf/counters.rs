@@ -1,4 +1,4 @@
-//! Per-CPU counters, summed.
+//! Reads the per-CPU drop and peer counters, and sums them over all CPUs.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ const PEER_STATS_SIZE: usize = size_of::<PeerStats>();
 const COUNTER_KEY_SIZE: usize = size_of::<CounterKey>();
 const PACKET_COUNT_SIZE: usize = size_of::<PacketCount>();
 
-/// `drops`: packets and bytes dropped since the data plane was loaded.
+/// The `drops` map: packets and bytes dropped since the data plane was loaded.
 #[derive(Debug)]
 pub(super) struct DropCounters {
     data: PerCpu<COUNTER_KEY_SIZE, PACKET_COUNT_SIZE>,
@@ -44,7 +44,7 @@ impl DropCounters {
     }
 }
 
-/// `peer_stats`: frames and bytes exchanged with each peer.
+/// The `peer_stats` map: frames and bytes exchanged with each peer.
 #[derive(Debug)]
 pub(super) struct PeerCounters {
     data: PerCpu<PEER_KEY_SIZE, PEER_STATS_SIZE>,
@@ -73,7 +73,7 @@ impl PeerCounters {
         Ok(peers)
     }
 
-    /// Makes sure that a peer is counted.
+    /// Creates zeroed counters for a peer. Existing counters are left unchanged.
     pub(super) fn create(&mut self, key: &PeerKey) -> Result<(), BpfError> {
         self.data.create(to_array(key), "peers")
     }
@@ -83,7 +83,7 @@ impl PeerCounters {
     }
 }
 
-/// A per-CPU hash over byte arrays.
+/// A per-CPU hash map with keys of `KS` bytes and values of `VS` bytes.
 struct PerCpu<const KS: usize, const VS: usize> {
     name: &'static str,
     capacity: u32,
@@ -131,7 +131,7 @@ impl<const KS: usize, const VS: usize> PerCpu<KS, VS> {
     }
 
     fn create(&mut self, key: [u8; KS], setting: &'static str) -> Result<(), BpfError> {
-        /// Leave an entry that exists as it is (include/uapi/linux/bpf.h).
+        /// Update flag that leaves an existing entry unchanged (include/uapi/linux/bpf.h).
         const BPF_NOEXIST: u64 = 1;
         let cpus = aya::util::nr_cpus()
             .map_err(|(path, error)| BpfError::io("read the number of CPUs from", path)(error))?;

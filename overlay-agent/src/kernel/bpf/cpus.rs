@@ -1,4 +1,5 @@
-//! The maps `processors` and `decrypted`: where XDP may hand ESP, and what each processor has decrypted.
+//! The maps for steering ESP across CPUs. `processors` is the CPU map to which XDP redirects ESP
+//! packets, and `decrypted` counts the decrypted packets per CPU.
 
 use std::fmt;
 
@@ -8,12 +9,13 @@ use rustix::thread::{CpuSet, sched_getaffinity};
 
 use super::{error::BpfError, pin_root::PinRoot, single::map_error, table::from_array};
 
-/// Packets that wait for a processor at the most: no more than the replay window, since others overtake them when
-/// spreading ends.
+/// Maximum number of packets queued for one CPU. It must not exceed the replay window, because
+/// newer packets overtake the queued ones when steering stops.
 const CPU_QUEUE_SIZE: u32 = 1024;
 const PACKET_COUNT_SIZE: usize = size_of::<PacketCount>();
 
-/// Both maps; `None` in a data plane of release 0.3, which must open to be taken over.
+/// The `processors` and `decrypted` maps. Holds `None` for a data plane of release 0.3, which lacks
+/// them but must still open so that the agent can take it over.
 pub struct CpuMaps(Option<OpenCpuMaps>);
 
 struct OpenCpuMaps {
@@ -41,8 +43,9 @@ impl CpuMaps {
         Ok(Self(Some(OpenCpuMaps { cpu_map, decrypted })))
     }
 
-    /// Lets XDP hand packets to those of the first `count` on which this process may run, and so to none that is off or
-    /// isolated. Packets for others stay where they arrive.
+    /// Enables the first `count` CPUs as XDP redirect targets. CPUs outside this process's affinity
+    /// mask are skipped, which excludes offline and isolated CPUs. A packet steered to a skipped
+    /// CPU is processed on the CPU that received it.
     pub fn enable_cpus(&mut self, count: u16) -> Result<(), BpfError> {
         let Some(OpenCpuMaps { cpu_map, .. }) = &mut self.0 else {
             return Ok(());
@@ -51,7 +54,7 @@ impl CpuMaps {
         let indices = 0..usize::from(count).min(CpuSet::MAX_CPU);
         for index in indices.filter(|index| allowed.is_set(*index)) {
             let index = index as u32;
-            // The only other error is of a program behind the queue, and there is none.
+            // The only other `XdpMapError` concerns a chained program, and none is passed.
             if cpu_map.get(index, 0).is_err()
                 && let Err(XdpMapError::MapError(error)) =
                     cpu_map.set(index, CPU_QUEUE_SIZE, None, 0)
@@ -62,7 +65,8 @@ impl CpuMaps {
         Ok(())
     }
 
-    /// What each processor has got from IPsec, since the data plane was loaded.
+    /// Returns the packets and bytes that IPsec has decrypted on each CPU since the data plane was
+    /// loaded.
     pub fn decrypted_per_cpu(&self) -> Result<Vec<PacketCount>, BpfError> {
         let Some(OpenCpuMaps { decrypted, .. }) = &self.0 else {
             return Ok(Vec::new());

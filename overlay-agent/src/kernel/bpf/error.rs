@@ -1,3 +1,5 @@
+//! The error type for operations on BPF programs, links and maps.
+
 use std::{fmt, io, path::PathBuf, time::Duration};
 
 use aya::{EbpfError, maps::MapError, programs::ProgramError};
@@ -5,14 +7,14 @@ use overlay_core::diagnostic::REMEDY;
 
 use super::netlink::NetlinkError;
 
-/// What went wrong with the BPF side of the data plane.
+/// An error from loading, attaching or accessing the data plane's BPF programs and maps.
 #[derive(Debug, thiserror::Error)]
 pub enum BpfError {
-    /// The embedded bytes are no BPF object.
+    /// The embedded bytes are not a valid BPF object.
     #[error("cannot parse the BPF object: {0}")]
     Object(String),
 
-    /// The object and the agent are of different builds.
+    /// The BPF object lacks a map or program, because it is from a different build than the agent.
     #[error(
         "the BPF object has no {kind} `{name}`{REMEDY}build the agent and the BPF object from \
          the same source with `cargo xtask build`"
@@ -23,7 +25,7 @@ pub enum BpfError {
         name: &'static str,
     },
 
-    /// The object's idea of a map differs from the agent's.
+    /// A map's definition in the BPF object differs from the agent's ABI.
     #[error(
         "map `{map}` in the BPF object has {property} {found}, but this agent's ABI requires \
          {expected}{REMEDY}build the agent and the BPF object from the same source with `cargo \
@@ -36,7 +38,7 @@ pub enum BpfError {
         expected: String,
     },
 
-    /// Another process works on the same pins.
+    /// Another process holds the lock on the pin directory.
     #[error(
         "the data plane at {} is managed by another process{}, which did not release the lock {} \
          within {waited:?}{REMEDY}stop that process or wait for it to exit",
@@ -57,7 +59,7 @@ pub enum BpfError {
         source: io::Error,
     },
 
-    /// Pins can live on a BPF file system only.
+    /// The pin directory is not on a BPF file system.
     #[error(
         "{} is not on a BPF file system{REMEDY}choose a directory under /sys/fs/bpf, or mount a \
          BPF file system there (`mount -t bpf bpf DIRECTORY`)",
@@ -65,13 +67,13 @@ pub enum BpfError {
     )]
     NotBpffs(PathBuf),
 
-    /// Somebody else could change the pins.
+    /// Another user could modify the pin directory.
     #[error("the BPF pin directory {} has an unsafe owner or mode (user {uid}, mode \
          {mode:o}){REMEDY}remove the directory, or change its owner and mode so that only the \
          current user can write to it", path.display())]
     UnsafeOwner { path: PathBuf, uid: u32, mode: u32 },
 
-    /// An agent of another map ABI left its pins.
+    /// The pin directory holds a data plane with a different map ABI version.
     #[error(
         "{} contains a data plane with ABI version {found}, but this agent uses version \
          {expected}{REMEDY}run an agent with the matching ABI version, or remove the data plane \
@@ -84,7 +86,7 @@ pub enum BpfError {
         expected: u32,
     },
 
-    /// The data plane is not there, or an agent was interrupted while it was loading it.
+    /// A pin is missing: the data plane is not loaded, or its load was interrupted.
     #[error("no pinned {kind} `{name}` at {}{REMEDY}load the data plane with `overlay dataplane apply`", path.display())]
     NotPinned {
         kind: &'static str,
@@ -92,7 +94,8 @@ pub enum BpfError {
         path: PathBuf,
     },
 
-    /// A pinned map cannot be taken over.
+    /// A pinned map cannot be reused, because its type, sizes or flags differ from the expected
+    /// ones.
     #[error(
         "pinned map `{map}` has {property} {found}, expected {expected}{REMEDY}{remedy}, or remove \
          the data plane with `overlay dataplane clear` and apply it again (this interrupts its \
@@ -110,7 +113,7 @@ pub enum BpfError {
     #[error("cannot load the BPF object: {}", format_error_chain(.0))]
     Load(#[source] EbpfError),
 
-    /// The verifier refused a program.
+    /// The BPF verifier rejected a program.
     #[error(
         "the kernel rejected BPF program `{program}`: {source}; last lines of the verifier \
          log:\n{log}"
@@ -118,7 +121,7 @@ pub enum BpfError {
     Verifier {
         program: &'static str,
         source: io::Error,
-        /// The last lines of the log.
+        /// The last lines of the verifier log.
         log: String,
     },
 
@@ -141,11 +144,11 @@ pub enum BpfError {
         source: io::Error,
     },
 
-    /// A program could not be put on a device.
+    /// Attaching, detaching or querying a program on a device failed.
     #[error("cannot {attempt} BPF program `{program}` on {device} (ifindex {ifindex}, {hook}): \
          {source}{}", hint.map(|hint| format!("; {hint}")).unwrap_or_default())]
     Attach {
-        /// "attach", "replace", "detach".
+        /// The failed operation: "attach", "detach" or "query".
         attempt: &'static str,
         program: &'static str,
         device: String,
@@ -155,7 +158,7 @@ pub enum BpfError {
         hint: Option<&'static str>,
     },
 
-    /// The device runs somebody else's XDP program.
+    /// Other software's XDP program is attached to the device.
     #[error(
         "{device} already runs XDP program {program} in {mode} mode{REMEDY}detach that program \
          with `ip link set dev {device} xdp off` (or stop the software that attached it), or set \
@@ -167,7 +170,7 @@ pub enum BpfError {
         mode: &'static str,
     },
 
-    /// The pin of the device's link is of a device with the same index elsewhere.
+    /// The pinned link belongs to a device with the same ifindex in another network namespace.
     #[error(
         "the BPF link at {} belongs to a device in another network namespace: use a separate pin \
          directory for the data plane of each namespace",
@@ -175,14 +178,14 @@ pub enum BpfError {
     )]
     OtherNamespace { pin: PathBuf },
 
-    /// rtnetlink answered with an error.
+    /// An rtnetlink request failed.
     #[error("cannot {attempt}: {source}")]
     Netlink {
         attempt: String,
         source: NetlinkError,
     },
 
-    /// The map has no room.
+    /// The map has reached its maximum number of entries.
     #[error(
         "BPF map `{map}` is full ({capacity} entries){REMEDY}increase `map_sizes.{setting}`, run \
          `overlay dataplane clear`, and apply the data plane again"
@@ -201,7 +204,7 @@ pub enum BpfError {
         source: MapError,
     },
 
-    /// An entry holds bytes that are no value of its type.
+    /// A map entry's bytes are not a valid key or value of the map's type.
     #[error(
         "BPF map `{map}` contains an invalid {part} ({reason}) at key {key}, written by other \
          software{REMEDY}delete the entry with bpftool, or run `overlay dataplane clear`"
@@ -219,7 +222,7 @@ pub enum BpfError {
     #[error("BPF map `{0}` kept changing while it was being read{REMEDY}try again")]
     ConcurrentModification(&'static str),
 
-    /// Feature `aya-log` of `overlay-ebpf` was off.
+    /// `overlay-ebpf` was built without its `aya-log` feature.
     #[error(
         "the BPF programs pinned under {} were built without logging{REMEDY}build with `cargo \
          xtask build --log` and apply the data plane again with the resulting `overlay` binary, \
@@ -228,11 +231,11 @@ pub enum BpfError {
     )]
     NoLogs(PathBuf),
 
-    /// A record of `events` is no drop event.
+    /// A ring buffer record is not a valid drop event.
     #[error("BPF map `events` contains a record that is not a valid drop event ({0})")]
     InvalidEvent(String),
 
-    /// A feature could not be probed.
+    /// Probing for a kernel feature failed.
     #[error("cannot probe the kernel for {feature}: {source}")]
     Probe {
         feature: &'static str,
@@ -271,12 +274,12 @@ impl BpfError {
     }
 }
 
-/// A program that is not ours.
+/// A BPF program that other software loaded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ForeignProgram {
-    /// The kernel's id, as `bpftool prog show id` takes it.
+    /// The kernel's program ID, as accepted by `bpftool prog show id`.
     pub id: u32,
-    /// At most 15 characters; empty if its loader gave none.
+    /// The program's name, at most 15 characters. Empty if its loader did not set a name.
     pub name: String,
 }
 
@@ -290,7 +293,8 @@ impl fmt::Display for ForeignProgram {
     }
 }
 
-/// aya's errors name their cause in `source` only.
+/// Formats an error with all its causes, because aya's errors expose their cause only through
+/// `source`.
 fn format_error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();

@@ -1,4 +1,4 @@
-//! Drops, as they happen: records of the programs' ring buffers.
+//! Reads the ring buffers through which the BPF programs report dropped packets.
 
 use std::{marker::PhantomData, path::Path, time::Duration};
 
@@ -10,11 +10,11 @@ use tokio::io::{Interest, unix::AsyncFd};
 
 use super::{error::BpfError, pin_root::PinRoot};
 
-/// Sampled drops, without the packets.
+/// Reader of sampled drop events, which do not include the packet contents.
 pub type DropEvents = RingBufReader<DropEvent>;
 
-/// Reader of a ring buffer. It has one read position for everybody: a second reader takes records
-/// from the first.
+/// Reader of a BPF ring buffer. All readers share one read position, so each record reaches only
+/// one reader.
 pub struct RingBufReader<T> {
     ring: AsyncFd<RingBuf<MapData>>,
     map: &'static str,
@@ -29,12 +29,13 @@ impl DropEvents {
 }
 
 impl RingBufReader<DroppedPacket> {
-    /// A sample of the packets that are dropped, for the agent of the data plane at `root`.
+    /// Opens the ring buffer with samples of dropped packets, in the data plane pinned at `root`.
     pub fn open_samples(root: &Path) -> Result<Self, BpfError> {
         Self::open_map(&PinRoot::new(root), map::SAMPLES)
     }
 
-    /// All that are dropped in the network that somebody [watches](enable_capture).
+    /// Opens the ring buffer with every packet dropped in the network that [`enable_capture`]
+    /// selected.
     pub fn open_captured(root: &Path) -> Result<Self, BpfError> {
         Self::open_map(&PinRoot::new(root), map::CAPTURED)
     }
@@ -65,14 +66,15 @@ impl<T: CheckedBitPattern> RingBufReader<T> {
         })
     }
 
-    /// The next record that is there. An invalid one is consumed, too, so that the next call goes on after it.
+    /// Returns the next record without waiting. An invalid record is also consumed, so the next
+    /// call continues after it.
     pub fn try_next(&mut self) -> Option<Result<T, BpfError>> {
         let record = self.ring.get_mut().next()?;
         let read = bytemuck::checked::try_pod_read_unaligned(&record);
         Some(read.map_err(|error| BpfError::InvalidEvent(error.to_string())))
     }
 
-    /// The next record, once there is one.
+    /// Waits for the next record and returns it.
     pub async fn next(&mut self) -> Result<T, BpfError> {
         loop {
             if let Some(record) = self.try_next() {
@@ -87,13 +89,14 @@ impl<T: CheckedBitPattern> RingBufReader<T> {
                     map: self.map,
                     source: source.into(),
                 })?;
-            // Readiness is an edge: look once more after clearing it, then wait.
+            // Readiness is edge-triggered, so check the ring buffer again after clearing it.
             ready.clear_ready();
         }
     }
 }
 
-/// Lets the programs show every packet that they drop in a network, for so long.
+/// Instructs the BPF programs to capture every packet that they drop in network `vni`, until
+/// `duration` has elapsed.
 pub fn enable_capture(root: &Path, vni: Vni, duration: Duration) -> Result<(), BpfError> {
     let error = |attempt, source| BpfError::Map {
         attempt,
@@ -115,7 +118,7 @@ pub fn enable_capture(root: &Path, vni: Vni, duration: Duration) -> Result<(), B
         .map_err(|source| error("write", source))
 }
 
-/// The time of `CLOCK_MONOTONIC`, by which the programs go.
+/// Returns the current time of `CLOCK_MONOTONIC`, the clock that the BPF programs use.
 pub fn monotonic_now() -> Duration {
     let now = clock_gettime(ClockId::Monotonic);
     Duration::new(now.tv_sec.unsigned_abs(), now.tv_nsec.unsigned_abs() as u32)

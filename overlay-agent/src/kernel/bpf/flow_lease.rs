@@ -1,10 +1,11 @@
-//! The map `flow_lease`.
+//! Writes the `flow_lease` map, which holds the time at which the flow lease expires.
 
 use overlay_ebpf::abi::map;
 
 use super::{error::BpfError, pin_root::PinRoot, single::SingleEntryMap};
 
-/// `flow_lease`; `None` in a data plane of release 0.2, which must open to be taken over.
+/// The `flow_lease` map. Holds `None` for a data plane of release 0.2, which lacks the map but must
+/// still open so that the agent can take it over.
 #[derive(Debug)]
 pub struct FlowLeaseMap(Option<SingleEntryMap<u64>>);
 
@@ -16,7 +17,8 @@ impl FlowLeaseMap {
         Ok(Self(Some(SingleEntryMap::open(pins, map::FLOW_LEASE)?)))
     }
 
-    /// Lets the lease end at `until`, nanoseconds of `CLOCK_MONOTONIC`; 0 ends it at once.
+    /// Sets the lease's expiry time, in nanoseconds of `CLOCK_MONOTONIC`. A value of 0 expires the
+    /// lease immediately.
     pub fn set(&mut self, until: u64) -> Result<(), BpfError> {
         self.0.as_mut().map_or(Ok(()), |map| map.set(until))
     }

@@ -1,5 +1,5 @@
-//! `generation`: the number of the state that the maps are in. What programs remember of a state is void
-//! as soon as the number is another.
+//! The `generation` map, a counter that is incremented when the other maps change. The BPF programs
+//! use a flow cache entry only if it was created under the current generation.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -7,7 +7,7 @@ use overlay_ebpf::abi::map;
 
 use super::{error::BpfError, pin_root::PinRoot, single::SingleEntryMap};
 
-/// For whoever may write to the maps.
+/// Write access to the generation counter, for code that modifies the other maps.
 #[derive(Debug)]
 pub(super) struct GenerationMap(SingleEntryMap<u64>);
 
@@ -16,12 +16,14 @@ impl GenerationMap {
         SingleEntryMap::open(pins, map::GENERATION).map(Self)
     }
 
-    /// From here on programs ask the maps again.
+    /// Increments the generation, which invalidates the BPF programs' flow caches.
     pub(super) fn advance(&mut self) -> Result<(), BpfError> {
-        // Of two threads the slower would bring an old number back, and with it old answers.
+        // Without the lock, a slow thread could write back an old generation and make stale cache
+        // entries valid again.
         static ADVANCE_LOCK: Mutex<()> = Mutex::new(());
         let _guard = ADVANCE_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
-        // Read each time: who changes an entry by hand advances it, too.
+        // Always read the current value, because an operator who edits a map by hand also
+        // increments the generation.
         let value = self.0.get()?;
         self.0.set(value + 1)
     }

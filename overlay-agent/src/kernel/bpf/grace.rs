@@ -1,9 +1,10 @@
-//! Waiting for the programs that are running.
+//! Grace periods: waiting until all BPF program invocations in progress have finished.
 //!
-//! The kernel gives the memory of an entry that was deleted or replaced to the next one at once
-//! (`bpf_mem_cache_free`, kernel/bpf/hashtab.c), while a program may still be reading it: the program
-//! then sees the entry of **another key**, such as another container's network. Two CPUs show it
-//! within seconds. So user space waits between freeing an entry and the next that needs memory.
+//! The kernel immediately reuses the memory of a deleted or replaced hash map entry
+//! (`bpf_mem_cache_free`, kernel/bpf/hashtab.c), even if a BPF program is still reading it. The
+//! program then sees the value of **another key**, such as another container's network. With two
+//! CPUs, this race reproduces within seconds. User space therefore waits for a grace period between
+//! freeing an entry and allocating the next one.
 
 use std::{
     collections::BTreeSet,
@@ -17,18 +18,20 @@ use aya_obj::generated::bpf_map_type;
 
 use super::sys;
 
-/// One wait serves all maps of which entries were freed before it began.
+/// Tracks grace periods for all maps. One grace period covers every entry that was freed before it
+/// started.
 struct GracePeriods {
     state: Mutex<GraceState>,
     completed: Condvar,
 }
 
 struct GraceState {
-    /// Numbers of waits, from 1: the newest that has begun and the newest that has ended well.
+    /// Sequence number of the most recently started grace period, counting from 1. `last_completed`
+    /// is the highest number that has completed successfully.
     last_started: u64,
     last_completed: u64,
     running: BTreeSet<u64>,
-    /// Entries were freed since the newest wait began.
+    /// Whether entries were freed since the latest grace period started.
     has_pending_frees: bool,
 }
 
@@ -55,7 +58,8 @@ impl GracePeriods {
         GraceCookie(state.last_started)
     }
 
-    /// Does not begin a wait where another thread waits already.
+    /// Blocks until a grace period that started after `cookie` has completed. Calls `wait` only if
+    /// no other thread is already running such a grace period.
     fn synchronize(
         &self,
         cookie: GraceCookie,
@@ -88,7 +92,7 @@ impl GracePeriods {
 
 static GRACE_PERIODS: GracePeriods = GracePeriods::new();
 
-/// When an entry was freed.
+/// Records when a map entry was freed, as the number of the last grace period started before then.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct GraceCookie(u64);
 
@@ -97,28 +101,29 @@ impl GraceCookie {
         GRACE_PERIODS.record_free()
     }
 
-    /// Returns when every program run that was under way then has ended: at once, or after some
-    /// milliseconds.
+    /// Blocks until all BPF program invocations that were in progress when the cookie was created
+    /// have finished. This takes a few milliseconds, unless a grace period has already elapsed.
     pub(super) fn synchronize(self) -> io::Result<()> {
         GRACE_PERIODS.synchronize(self, wait_for_running_programs)
     }
 }
 
-/// Waits on a thread of its own if entries were freed, so that the next write need not.
+/// Starts a grace period on a background thread if entries were freed, so that the next map write
+/// does not have to wait.
 pub fn start_grace_period() {
     if GRACE_PERIODS.state().has_pending_frees {
         let spawned = thread::Builder::new()
             .name("grace".into())
             .spawn(|| GraceCookie::now().synchronize());
-        // The next write waits.
+        // If spawning fails, the next map write waits for the grace period itself.
         drop(spawned);
     }
 }
 
-/// Returns when every program run that was under way has ended.
+/// Blocks until all BPF program invocations in progress have finished.
 ///
-/// The kernel promises this for an update of a map of maps (`maybe_wait_bpf_programs`,
-/// kernel/bpf/syscall.c), on every configuration; membarrier(2) refuses with `nohz_full`.
+/// Updating a map of maps guarantees this on every kernel configuration (`maybe_wait_bpf_programs`,
+/// kernel/bpf/syscall.c). membarrier(2) is unsuitable because it fails with `nohz_full`.
 fn wait_for_running_programs() -> io::Result<()> {
     static MAPS: OnceLock<SyncMaps> = OnceLock::new();
     let maps = match MAPS.get() {

@@ -1,24 +1,24 @@
-//! Which program runs where.
+//! Maps each BPF program to its name in the object and to its kernel hook.
 
 use overlay_core::dataplane::objects::Program;
 use overlay_ebpf::abi::program;
 
-/// Where a program runs on its device.
+/// The kernel hook at which a program runs on its device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Hook {
     TcIngress,
     TcEgress,
-    /// Where the other end of a netkit device transmits; the program stands in the place of one at TC ingress.
+    /// The transmit path of a netkit device's peer. On netkit devices, this hook replaces TC
+    /// ingress.
     Netkit,
     Xdp(XdpMode),
 }
 
-/// How an XDP program runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum XdpMode {
-    /// In the driver.
+    /// The program runs in the device driver.
     Native,
-    /// In the stack, on skbs.
+    /// The program runs in the network stack, on skbs.
     Generic,
 }
 
@@ -34,8 +34,8 @@ impl Hook {
     }
 }
 
-/// Every program of the object, in the order a packet meets them. The position stands in the
-/// handle of clsact filters: append, never reorder.
+/// All programs of the BPF object, roughly in the order in which a packet passes them. A program's
+/// index is part of its clsact filter handle, so only append to this list and never reorder it.
 pub(super) const PROGRAMS: [&str; 8] = [
     program::ENDPOINT_TX,
     program::REENTRY,
@@ -47,7 +47,7 @@ pub(super) const PROGRAMS: [&str; 8] = [
     program::UNDERLAY_AUDIT_L3,
 ];
 
-/// Every way in which a program is attached.
+/// All variants of [`Program`]. The XDP program appears once per mode.
 pub(super) const ATTACHABLE: [Program; 9] = [
     Program::EndpointTx,
     Program::Reentry,
@@ -60,7 +60,7 @@ pub(super) const ATTACHABLE: [Program; 9] = [
     Program::Sink,
 ];
 
-/// Name of the program in the object.
+/// Returns the program's name in the BPF object.
 pub(super) const fn name(program: Program) -> &'static str {
     match program {
         Program::EndpointTx => program::ENDPOINT_TX,
@@ -87,7 +87,7 @@ pub(super) const fn for_program(program: Program) -> Hook {
     }
 }
 
-/// The TC program with this name.
+/// Returns the TC program with this name, or `None` for the XDP program and unknown names.
 pub(super) fn tc_program(program_name: &str) -> Option<Program> {
     ATTACHABLE.into_iter().find(|&program| {
         !matches!(for_program(program), Hook::Xdp(_)) && name(program) == program_name

@@ -1,4 +1,4 @@
-//! Loading a data plane, or taking over the one that is there.
+//! Loads and pins the BPF programs and maps, or takes over a data plane that is already pinned.
 
 use std::{
     collections::BTreeSet,
@@ -30,11 +30,12 @@ use super::{
     probe, sys, verify,
 };
 
-/// The ring buffer of programs that log: aya's, not of our ABI, and not pinned. It lives and is
-/// found with its programs.
+/// Name of aya-log's ring buffer. The map is outside the overlay's ABI and is not pinned: the
+/// programs that use it keep it alive, and readers find it through them.
 const LOG_MAP: &str = "AYA_LOGS";
 
-/// Programs that the verifier has passed, with new maps. Nothing of them is pinned: they go with the value.
+/// Loaded and verified BPF programs with newly created maps. Nothing is pinned, so dropping this
+/// value unloads them.
 #[derive(Debug)]
 pub struct PreloadedPrograms {
     ebpf: Ebpf,
@@ -43,7 +44,7 @@ pub struct PreloadedPrograms {
 }
 
 impl PreloadedPrograms {
-    /// Of the object in this binary.
+    /// Loads and verifies the BPF object embedded in this binary.
     pub fn new(sizes: MapSizes) -> Result<Self, BpfError> {
         let bytes = crate::bpf_object::BPF_OBJECT;
         let specs = map_spec::specs(&parse(bytes)?, &sizes)?;
@@ -56,7 +57,7 @@ impl PreloadedPrograms {
     }
 }
 
-/// How to load a data plane.
+/// Builder for loading a data plane.
 #[derive(Debug)]
 pub struct Loader<'a> {
     root: PathBuf,
@@ -68,7 +69,7 @@ pub struct Loader<'a> {
 }
 
 impl<'a> Loader<'a> {
-    /// Loads the object in this binary to a pin directory.
+    /// Creates a loader that pins the embedded BPF object under `root`.
     pub fn new(root: &Path) -> Self {
         Self {
             root: root.to_path_buf(),
@@ -80,41 +81,42 @@ impl<'a> Loader<'a> {
         }
     }
 
-    /// Entries of the maps.
+    /// Sets the capacities of the maps.
     pub fn sizes(mut self, sizes: MapSizes) -> Self {
         self.sizes = sizes;
         self
     }
 
-    /// Another object than the one in this binary; aligned to four bytes.
+    /// Loads `object` instead of the embedded BPF object. `object` must be aligned to four bytes.
     pub fn object(mut self, object: &'a [u8]) -> Self {
         self.object = object;
         self
     }
 
-    /// How TC programs are attached.
+    /// Selects the mechanism for attaching TC programs.
     pub fn tc_hook(mut self, tc: TcHook) -> Self {
         self.tc = tc;
         self
     }
 
-    /// How long to wait for another process that is changing the data plane.
+    /// Sets how long to wait for another process that holds the data plane's lock.
     pub fn lock_timeout(mut self, timeout: Duration) -> Self {
         self.lock_timeout = timeout;
         self
     }
 
-    /// Programs that are loaded already. They are used where no maps are there yet, and these have the right size.
+    /// Supplies programs that are already loaded. They are used only if no maps are pinned yet, and
+    /// if they were loaded from the same object with the same map sizes.
     pub fn preloaded(mut self, preloaded: Option<PreloadedPrograms>) -> Self {
         self.preloaded = preloaded;
         self
     }
 
-    /// Loads, pins and returns the data plane. One that is there already is taken over: its maps
-    /// stay, and its programs are replaced where they are attached, without a lost packet. If
-    /// anything is wrong with it, nothing is changed.
+    /// Loads and pins the data plane.
     ///
-    /// An interrupted load is completed by the next one.
+    /// An existing data plane is taken over: its maps are reused, and its attached programs are
+    /// replaced without packet loss. If the existing data plane is incompatible, it is left
+    /// unchanged. An earlier load that was interrupted is completed.
     pub fn load(self) -> Result<Bpf, BpfError> {
         let bytes = self.object;
         let specs = map_spec::specs(&parse(bytes)?, &self.sizes)?;
@@ -136,7 +138,8 @@ impl<'a> Loader<'a> {
             && PROGRAMS
                 .iter()
                 .all(|program| pins.program_path(program).exists());
-        // Verifying the same programs again would take most of the time that a repair has.
+        // Skip the load if this object is already pinned. Verifying the programs again would use
+        // most of the time available for a repair.
         if !(is_complete && pins.has_object(&name)) {
             let preloaded = self.preloaded.filter(|preloaded| {
                 pinned.is_empty()
@@ -158,19 +161,21 @@ impl<'a> Loader<'a> {
             lock,
         };
         bpf.update_attachments()?;
-        // Until here programs of another version may have run, which judged by other rules.
+        // Programs of another version may have run until this point, and cached decisions based on
+        // different rules.
         bpf.generation.advance()?;
         Ok(bpf)
     }
 }
 
-/// Makes the programs forget what they remember of the maps: who changed them last may have ended before it
-/// could say so.
+/// Invalidates the BPF programs' flow caches. The last process that changed the maps may have
+/// exited before it advanced the generation.
 fn invalidate_flow_caches(pins: &PinRoot) -> Result<(), BpfError> {
     if pins.map_path(map::GENERATION).exists() {
         return GenerationMap::open(pins)?.advance();
     }
-    // A generation that begins anew would come to the numbers of old answers again.
+    // A new generation map counts from 0 again and would eventually match stale cache entries, so
+    // discard the caches.
     for name in [map::SENT_FLOWS, map::RECEIVED_FLOWS] {
         pin_root::unpin(&pins.map_path(name))?;
     }
@@ -181,7 +186,7 @@ fn parse(object: &[u8]) -> Result<Object, BpfError> {
     Object::parse(object).map_err(|error| BpfError::Object(error.to_string()))
 }
 
-/// The programs with the maps that are pinned already.
+/// Loads the programs, reusing the pinned maps named in `pinned`.
 fn load_with_pinned_maps<'a>(
     bytes: &[u8],
     specs: &'a [MapSpec],
@@ -195,14 +200,15 @@ fn load_with_pinned_maps<'a>(
     load_and_verify(bytes, specs, loader)
 }
 
-/// Whatever the verifier refuses, it refuses before anything is pinned.
+/// Loads the object and all its programs without pinning them, so a verifier rejection leaves the
+/// pins unchanged.
 fn load_and_verify<'a>(
     bytes: &[u8],
     specs: &'a [MapSpec],
     mut loader: EbpfLoader<'a>,
 ) -> Result<Ebpf, BpfError> {
-    // No program of ours is relocated by the kernel's types (CO-RE), and reading them takes longer than
-    // all else that loading does.
+    // Skip the kernel's BTF. The programs have no CO-RE relocations, and parsing the BTF takes
+    // longer than the rest of the load.
     loader.btf(None);
     for spec in specs {
         loader.map_max_entries(spec.name, spec.max_entries);
@@ -222,7 +228,7 @@ fn pin_all(ebpf: &Ebpf, pins: &PinRoot, pinned: &[&'static str]) -> Result<(), B
     pin_programs(ebpf, pins)
 }
 
-/// The name of an object: its SHA-256, hexadecimal.
+/// Returns the object's SHA-256 in hexadecimal, which identifies the object in the pin directory.
 fn object_digest(object: &[u8]) -> String {
     Sha256::digest(object)
         .iter()
@@ -230,7 +236,8 @@ fn object_digest(object: &[u8]) -> String {
         .collect()
 }
 
-/// Checks the maps that are there and returns their names. aya opens a pinned map without a look.
+/// Checks the pinned maps against `specs` and returns their names. aya reuses a pinned map without
+/// validating it.
 fn check_pinned_maps(pins: &PinRoot, specs: &[MapSpec]) -> Result<Vec<&'static str>, BpfError> {
     let mut pinned = Vec::new();
     for spec in specs {
@@ -264,8 +271,8 @@ fn pin_maps(ebpf: &Ebpf, pins: &PinRoot, pinned: &[&str]) -> Result<(), BpfError
     Ok(())
 }
 
-/// Pins the programs, each atomically in place of another version. A version that is the same
-/// stays: then a take-over changes nothing that anybody could see.
+/// Pins the programs, atomically replacing each older pin. If all pinned programs are identical to
+/// the new ones, they stay, so that the takeover has no visible effect.
 fn pin_programs(ebpf: &Ebpf, pins: &PinRoot) -> Result<(), BpfError> {
     let mut programs = Vec::new();
     let mut same = true;
@@ -290,7 +297,7 @@ fn pin_programs(ebpf: &Ebpf, pins: &PinRoot) -> Result<(), BpfError> {
     for (name, fd) in programs {
         let path = pins.program_path(name);
         let new = pins.program_path(&format!("{name}_new"));
-        // Left by an interrupted load.
+        // An interrupted load may have left this temporary pin behind.
         pin_root::unpin(&new)?;
         sys::object_pin(fd.as_fd(), &new).map_err(BpfError::pin("pin a BPF program at", &new))?;
         std::fs::rename(&new, &path).map_err(BpfError::pin("pin a BPF program at", &path))?;
@@ -311,8 +318,9 @@ fn map_ids(program: &ProgramInfo) -> Option<BTreeSet<u32>> {
     Some(program.map_ids().ok().flatten()?.into_iter().collect())
 }
 
-/// Whether the maps that two programs do not share hold the same: the compiler's constants
-/// (`.rodata`) and the log lines, of which every load makes its own.
+/// Returns whether the maps that two programs do not share have equal contents, or `None` if a map
+/// cannot be compared. Every load creates its own maps for constants (`.rodata`) and for the log
+/// buffer.
 fn has_same_constants(old: &BTreeSet<u32>, new: &BTreeSet<u32>) -> Option<bool> {
     let read = |ids: &BTreeSet<u32>, others: &BTreeSet<u32>| {
         let mut sections = ids
@@ -320,7 +328,8 @@ fn has_same_constants(old: &BTreeSet<u32>, new: &BTreeSet<u32>) -> Option<bool> 
             .map(|&id| {
                 let info = MapInfo::from_id(id).ok()?;
                 if info.name() == LOG_MAP.as_bytes() {
-                    // What it holds is on its way to a reader, who stays with it.
+                    // Ignore the log buffer's contents. They are only in transit to a reader, which
+                    // keeps using the existing buffer.
                     return Some((info.name().to_vec(), Vec::new()));
                 }
                 let mut data = vec![0; info.value_size() as usize];

@@ -1,4 +1,4 @@
-//! One process at a time changes a data plane.
+//! A file lock that allows only one process at a time to change a data plane.
 
 use std::{
     fs::{self, DirBuilder, File, OpenOptions, TryLockError},
@@ -11,12 +11,12 @@ use std::{
 
 use super::error::BpfError;
 
-/// A BPF file system has no file locks, so they are here.
+/// Directory of the lock files. The BPF file system does not support file locks.
 const DIRECTORY: &str = "/run/overlay";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The right to change the data plane at a pin directory; ends with the value or the process.
+/// An exclusive lock on a pin directory, released when this value is dropped or the process exits.
 #[derive(Debug)]
 pub(super) struct PinLock {
     path: PathBuf,
@@ -24,7 +24,7 @@ pub(super) struct PinLock {
 }
 
 impl PinLock {
-    /// Takes the lock of `root`, waiting `patience` at the most.
+    /// Acquires the lock for the pin directory `root`, waiting at most `timeout`.
     pub(super) fn acquire(root: &Path, timeout: Duration) -> Result<Self, BpfError> {
         let path = Path::new(DIRECTORY).join(file_name(root));
         let deadline = Instant::now() + timeout;
@@ -38,14 +38,15 @@ impl PinLock {
                         .map_err(BpfError::io("write to the lock file", &path))?;
                     return Ok(Self { path, _file: file });
                 }
-                // The holder removed the file: this lock excludes nobody who comes now.
+                // The previous holder deleted the file, so locking it excludes no other process.
+                // Retry with a new file.
                 Ok(()) => {}
                 Err(TryLockError::WouldBlock) if Instant::now() < deadline => {
                     thread::sleep(POLL_INTERVAL)
                 }
                 Err(TryLockError::WouldBlock) => {
                     let mut holder = String::new();
-                    // Who holds it is a hint in the message, no more.
+                    // Ignore read errors: the holder's PID only adds detail to the error message.
                     let _ = file.read_to_string(&mut holder);
                     return Err(BpfError::Locked {
                         root: root.to_path_buf(),
@@ -61,10 +62,10 @@ impl PinLock {
         }
     }
 
-    /// Ends the lock and removes its file.
+    /// Deletes the lock file and releases the lock.
     pub(super) fn remove(self) -> Result<(), BpfError> {
         fs::remove_file(&self.path).map_err(BpfError::io("remove the lock file", &self.path))?;
-        // Others may have files there.
+        // Ignore failure: the directory may contain other files.
         let _ = fs::remove_dir(DIRECTORY);
         Ok(())
     }
@@ -87,7 +88,7 @@ fn open(path: &Path) -> Result<File, BpfError> {
         .map_err(BpfError::io("open the lock file", path))
 }
 
-/// Whether `file` is what stands at `path`.
+/// Returns whether `path` still refers to the open `file`.
 fn is_same_file(file: &File, path: &Path) -> Result<bool, BpfError> {
     let opened = file
         .metadata()
@@ -101,7 +102,8 @@ fn is_same_file(file: &File, path: &Path) -> Result<bool, BpfError> {
     }
 }
 
-/// `/sys/fs/bpf/overlay` → `bpf-sys-fs-bpf-overlay.lock`: one lock per pin directory.
+/// Returns the lock file name for a pin directory: `/sys/fs/bpf/overlay` gives
+/// `bpf-sys-fs-bpf-overlay.lock`.
 fn file_name(root: &Path) -> String {
     let mut name = String::from("bpf");
     for component in root.components() {

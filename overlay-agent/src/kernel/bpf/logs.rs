@@ -1,4 +1,4 @@
-//! Log lines of programs that were built to log.
+//! Reads the log output of BPF programs that were built with the `aya-log` feature.
 
 use aya_log::{EbpfLogger, Error};
 use overlay_ebpf::abi::program;
@@ -6,25 +6,26 @@ use tokio::io::{Interest, unix::AsyncFd};
 
 use super::{error::BpfError, pinned::PinnedBpf};
 
-/// Their map in errors.
+/// Name of aya-log's ring buffer, for use in error messages.
 const LOG_MAP: &str = "AYA_LOGS";
 
-/// Reader of the log lines, which the programs of one load share. As with events, a line goes to one
-/// reader.
+/// Reader of the log ring buffer, which all BPF programs of one load share. Each line reaches only
+/// one reader.
 pub struct LogReader<T> {
     logger: AsyncFd<EbpfLogger<T>>,
-    /// The program by which the map was found.
+    /// ID of the program through which the ring buffer was found.
     program: u32,
 }
 
 impl<T: log::Log> LogReader<T> {
-    /// Lines go to `to`, also those that nobody has read yet. Must be called within a tokio runtime.
+    /// Opens a reader that forwards log lines to `sink`, including lines that are already buffered.
+    /// Must be called within a tokio runtime.
     ///
     /// # Errors
     ///
     /// [`BpfError::NoLogs`] if the programs were built without logging.
     pub fn open(pinned: &PinnedBpf, sink: T) -> Result<Self, BpfError> {
-        // Any program leads to the map; this one is in every data plane.
+        // Every program references the log map, and this program exists in every data plane.
         let name = program::UNDERLAY_AUDIT;
         let program = pinned.id(name)?;
         let logger =
@@ -53,12 +54,13 @@ impl<T: log::Log> LogReader<T> {
         Ok(Self { logger, program })
     }
 
-    /// Whether these are the programs that log here: others, of another load, log elsewhere.
+    /// Returns whether this reader receives the logs of `pinned`. Programs from a different load
+    /// write to a different ring buffer.
     pub fn belongs_to(&self, pinned: &PinnedBpf) -> bool {
         pinned.program_id(program::UNDERLAY_AUDIT) == Some(self.program)
     }
 
-    /// Hands over what there is, and returns once there is more. Dropping the future loses nothing.
+    /// Forwards the buffered lines to the sink, then waits until more are available. Cancel-safe.
     pub async fn flush_and_wait(&mut self) -> Result<(), BpfError> {
         self.logger.get_mut().flush();
         let mut ready = self
@@ -70,7 +72,7 @@ impl<T: log::Log> LogReader<T> {
                 map: LOG_MAP,
                 source: source.into(),
             })?;
-        // Readiness is an edge: the next call looks once more before it waits.
+        // Readiness is edge-triggered. The next call flushes the buffer again before it waits.
         ready.clear_ready();
         Ok(())
     }

@@ -1,4 +1,5 @@
-//! What each map must look like: from the ABI types, the object, and the settings.
+//! Derives the expected definition of each map from the ABI types, the BPF object and the
+//! configured sizes.
 
 use aya::maps::MapInfo;
 use aya_obj::{Object, generated::bpf_map_type};
@@ -7,7 +8,7 @@ use overlay_ebpf::abi::{self, map};
 
 use super::error::BpfError;
 
-/// The shape of a map.
+/// The expected definition of a BPF map.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct MapSpec {
     pub(super) name: &'static str,
@@ -16,11 +17,12 @@ pub(super) struct MapSpec {
     pub(super) value_size: u32,
     pub(super) max_entries: u32,
     pub(super) flags: u32,
-    /// Field of [`MapSizes`] that sets `max_entries`; `None` if the object does.
+    /// Name of the [`MapSizes`] field that sets `max_entries`, or `None` if the size is not
+    /// directly configurable.
     pub(super) setting: Option<&'static str>,
 }
 
-/// What the ABI alone says of a map: type, key size, value size.
+/// Returns the map type, key size and value size that the ABI defines for a map.
 fn abi_shape(name: &str) -> (bpf_map_type, usize, usize) {
     use bpf_map_type::{
         BPF_MAP_TYPE_ARRAY as ARRAY, BPF_MAP_TYPE_CPUMAP as CPUMAP, BPF_MAP_TYPE_HASH as HASH,
@@ -61,7 +63,7 @@ fn abi_shape(name: &str) -> (bpf_map_type, usize, usize) {
         map::SENT_FLOWS => cache::<abi::SentFlow>(),
         map::RECEIVED_FLOWS => cache::<abi::ReceivedFlow>(),
         map::NEXT_HOPS => cache::<abi::NextHop>(),
-        // `struct bpf_cpumap_val`: length of the queue, program.
+        // The value is a `struct bpf_cpumap_val`: a queue size and a program.
         map::PROCESSORS => (CPUMAP, size_of::<u32>(), 2 * size_of::<u32>()),
         map::DECRYPTED => cache::<abi::PacketCount>(),
         map::TRANSLATION => cache::<abi::Translation>(),
@@ -78,7 +80,8 @@ fn abi_shape(name: &str) -> (bpf_map_type, usize, usize) {
     }
 }
 
-/// The setting for a map's size, and its value.
+/// Returns the name and value of the setting that configures a map's size, if there is such a
+/// setting.
 pub(super) fn size_setting(name: &str, sizes: &MapSizes) -> Option<(&'static str, u32)> {
     Some(match name {
         map::NETWORKS => ("networks", sizes.networks),
@@ -95,7 +98,8 @@ pub(super) fn size_setting(name: &str, sizes: &MapSizes) -> Option<(&'static str
     })
 }
 
-/// The size that aya gives a ring buffer: a power of two of pages, as the kernel wants it.
+/// Rounds a ring buffer size up as aya does: to a power-of-two number of pages, which the kernel
+/// requires.
 fn ring_size(bytes: u32) -> u32 {
     let page = rustix::param::page_size() as u32;
     page.saturating_mul(bytes.div_ceil(page).next_power_of_two())
@@ -152,7 +156,7 @@ pub(super) fn specs(object: &Object, sizes: &MapSizes) -> Result<Vec<MapSpec>, B
 }
 
 impl MapSpec {
-    /// Checks a map that is already in the kernel.
+    /// Checks that a map in the kernel matches this definition.
     pub(super) fn check(&self, info: &MapInfo) -> Result<(), BpfError> {
         let map_type = info.map_type().map_or(0, |map_type| map_type as u32);
         let properties = [
@@ -210,13 +214,14 @@ mod tests {
                 map::SENT_FLOWS,
                 map::TRANSLATION,
                 map::FRAGMENTS,
-                // It goes by `connections`.
+                // Its size is derived from the `connections` setting.
                 map::CONNECTION_KEYS,
-                // The managers refuse more services, and what has no room of their backends is named.
+                // The managers reject services beyond this map's capacity, and backends that do not
+                // fit are reported.
                 map::SERVICES,
                 map::BACKENDS,
                 map::BACKEND_STATS,
-                // The log has fewer rows than this has entries.
+                // The cluster state holds fewer rows than this map has entries.
                 map::PREFIXES,
                 map::NEXT_HOPS,
                 map::FLOW_LEASE,
@@ -229,7 +234,8 @@ mod tests {
                 map::CAPTURED,
                 map::COUNTING,
                 map::COUNTED_PACKET,
-                // What has no room is added up by pair, and beyond that said to be missed.
+                // Flows that do not fit are aggregated by address pair. If that map is also full,
+                // their packets are counted as missed.
                 map::COUNTED_FLOWS,
                 map::COUNTED_PAIRS,
             ]

@@ -1,4 +1,4 @@
-//! The maps that user space writes.
+//! Typed handles for the BPF maps that user space writes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,7 +29,7 @@ use super::{
     table::{Table, TableDigest, from_array, to_array},
 };
 
-/// The maps by name.
+/// The BPF maps that user space writes, with one field per map or group of maps.
 #[derive(Debug)]
 pub struct Maps {
     pub config: ConfigMap,
@@ -48,7 +48,7 @@ pub struct Maps {
     pub service_maps: Option<ServiceMaps>,
 }
 
-/// What stands for everything that the maps hold: equal where nothing has changed.
+/// A digest of all maps' contents, for detecting changes without keeping a copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MapsDigest {
     config: Option<Config>,
@@ -57,7 +57,7 @@ pub struct MapsDigest {
     service_maps: Option<[TableDigest; 2]>,
 }
 
-/// What the maps hold, with device indices as they stand there.
+/// A snapshot of the maps' contents. Devices appear as raw ifindexes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ObservedMaps {
     /// `None` before the first apply.
@@ -83,8 +83,10 @@ impl Maps {
             prefixes: Prefixes::open(pins)?,
             endpoints: open_table(pins, map::ENDPOINTS)?,
             peers: PeerMap {
-                // A frame in flight could go to another member of the cluster, which drops it; on an
-                // encrypted network under that member's own SA. And a new epoch replaces them all.
+                // Reading another peer's entry is harmless: the frame reaches a different cluster
+                // member, which drops it. On an encrypted network, the frame is encrypted with that
+                // member's own SA. Waiting would also be costly, because each new epoch replaces
+                // all entries.
                 peers: open_table(pins, map::PEERS)?.without_grace_period(),
                 counters: PeerCounters::open(pins)?,
             },
@@ -98,7 +100,7 @@ impl Maps {
         })
     }
 
-    /// Reads them all.
+    /// Reads a snapshot of the maps.
     pub fn observe(&self) -> Result<ObservedMaps, BpfError> {
         Ok(ObservedMaps {
             config: self.config.get()?,
@@ -114,7 +116,7 @@ impl Maps {
         })
     }
 
-    /// Reads them all, and keeps nothing of them.
+    /// Computes a digest of the maps without keeping a copy of the large tables.
     pub fn digest(&self) -> Result<MapsDigest, BpfError> {
         let Self {
             config,
@@ -129,7 +131,8 @@ impl Maps {
             vteps,
             memberships,
             service_maps,
-            // Of these nothing is wanted: the lease runs out by itself, and `config` says how many processors there are.
+            // These maps have no desired state: the lease expires on its own, and `config` holds
+            // the number of CPUs.
             flow_lease: _,
             cpus: _,
         } = self;
@@ -154,7 +157,8 @@ impl Maps {
         })
     }
 
-    /// The connections of this node's endpoints that TCP has not ended, or by which UDP has sent lately.
+    /// Counts the open service connections of this node's endpoints, per backend. A TCP connection
+    /// counts until it closes, and a UDP flow counts if it has sent packets recently.
     pub fn count_open_connections(&self) -> Result<BTreeMap<BackendStatsKey, u64>, BpfError> {
         let mut open = BTreeMap::new();
         let Some(maps) = &self.service_maps else {
@@ -178,7 +182,8 @@ impl Maps {
         Ok(open)
     }
 
-    /// For who changes them: the data plane is this release's then.
+    /// Returns the service maps for writing. A writer has loaded the current release's data plane,
+    /// so missing maps are an error.
     pub fn service_maps_mut(&mut self) -> Result<&mut ServiceMaps, BpfError> {
         self.service_maps.as_mut().ok_or(BpfError::Missing {
             kind: "map",
@@ -187,7 +192,8 @@ impl Maps {
     }
 }
 
-/// The indices of the devices that lead to peers, in the data plane at `root` if there is one.
+/// Returns the ifindexes of the underlay devices through which peers are reached. The set is empty
+/// if no data plane is pinned at `root`.
 pub fn peer_underlay_ifindexes(root: &Path) -> Result<BTreeSet<u32>, BpfError> {
     let pins = PinRoot::new(root);
     if !pins.map_path(map::PEERS).exists() {
@@ -201,7 +207,8 @@ pub fn peer_underlay_ifindexes(root: &Path) -> Result<BTreeSet<u32>, BpfError> {
         .collect())
 }
 
-/// `peers`. Each entry has its counters in `peer_stats`, which the programs do not create.
+/// The `peers` map, together with each peer's counters in `peer_stats`. User space creates the
+/// counters, because the BPF programs only update them.
 #[derive(Debug)]
 pub struct PeerMap {
     peers: table!(PeerKey => Peer),
@@ -209,25 +216,26 @@ pub struct PeerMap {
 }
 
 impl PeerMap {
-    /// As [`Table::get`].
+    /// Looks up a peer. See [`Table::get`].
     pub fn get(&self, key: &PeerKey) -> Result<Option<Peer>, BpfError> {
         self.peers.get(key)
     }
 
-    /// As [`Table::put`]. The counters of a new peer start at 0, those of a known one go on.
+    /// Adds or replaces a peer, like [`Table::put`]. A new peer's counters start at 0, and an
+    /// existing peer keeps its counters.
     pub fn put(&mut self, key: &PeerKey, peer: &Peer) -> Result<(), BpfError> {
         self.counters.create(key)?;
         self.peers.put(key, peer)
     }
 
-    /// As [`Table::delete`]; the counters go as well.
+    /// Deletes a peer and its counters. Returns whether the peer existed.
     pub fn delete(&mut self, key: &PeerKey) -> Result<bool, BpfError> {
         let existed = self.peers.delete(key)?;
         self.counters.delete(key)?;
         Ok(existed)
     }
 
-    /// As [`Table::read_reusing`].
+    /// Reads all peers. See [`Table::read_reusing`].
     pub fn read_reusing<W: PartialEq>(
         &self,
         known: &CopyOnWrite<BTreeMap<PeerKey, W>>,
@@ -236,7 +244,7 @@ impl PeerMap {
         self.peers.read_reusing(known, convert)
     }
 
-    /// As [`Table::digest`].
+    /// Computes a digest of all peers. See [`Table::digest`].
     pub fn digest(&self) -> Result<TableDigest, BpfError> {
         self.peers.digest()
     }
@@ -248,22 +256,22 @@ impl PeerMap {
 
 const CONFIG_SIZE: usize = size_of::<Config>();
 
-/// `config`.
+/// The `config` map, whose single entry holds the data plane's global settings.
 #[derive(Debug)]
 pub struct ConfigMap(SingleEntryMap<[u8; CONFIG_SIZE]>);
 
 impl ConfigMap {
-    /// The configuration; `None` before the first apply.
+    /// Returns the configuration, or `None` before the first apply.
     pub fn get(&self) -> Result<Option<Config>, BpfError> {
         let config: Config = from_array(map::CONFIG, "value", &[], &self.0.get()?)?;
         Ok((config.abi_version != 0).then_some(config))
     }
 
-    /// Writes the configuration; `abi_version` is filled in.
+    /// Writes the configuration with the current `abi_version`. Does nothing if it is unchanged.
     ///
-    /// The kernel writes an array entry in place, word by word, and programs read it meanwhile. A
-    /// change that would be wrong half-done closes the data plane for its length (microseconds).
-    /// One that changes nothing writes nothing.
+    /// The kernel overwrites an array entry in place, word by word, while BPF programs may be
+    /// reading it. If a partially written entry would be inconsistent, the data plane is closed
+    /// during the update, which takes microseconds.
     pub fn put(&mut self, config: &Config) -> Result<(), BpfError> {
         let desired = Config {
             abi_version: ABI_VERSION,
@@ -296,7 +304,8 @@ impl ConfigMap {
     }
 }
 
-/// Whether only fields changed whose new value is right beside the old value of any other.
+/// Returns whether all changed fields are independent of the others, so that a BPF program may
+/// safely read a mix of old and new values.
 fn can_update_in_place(current: &Config, desired: &Config) -> bool {
     Config {
         flags: desired.flags,

@@ -1,11 +1,12 @@
-//! The BPF side of the data plane: loading, pinning, taking over, attaching, map access, counters
-//! and events.
+//! The BPF side of the data plane: loading, pinning, takeover, attachment, map access, counters and
+//! events.
 //!
-//! Everything is pinned below one directory, `ROOT/v{ABI}/{maps,progs,links,object}`, so traffic goes on
-//! when the agent ends, and the next agent takes it over: maps stay, programs change atomically
-//! where they are attached. [`Bpf`] holds a lock on the directory; [`PinnedBpf`] only looks.
+//! All objects are pinned under `ROOT/v{ABI}/{maps,progs,links,object}`, so traffic keeps flowing
+//! after the agent exits. The next agent takes the data plane over: it reuses the maps and
+//! atomically replaces the attached programs. [`Bpf`] holds a lock on the pin directory, and
+//! [`PinnedBpf`] provides read access without the lock.
 //!
-//! All calls are synchronous and act on the network namespace of the calling thread.
+//! All system calls are synchronous and act on the network namespace of the calling thread.
 //!
 //! Minimum kernel version: 6.1.
 
@@ -66,19 +67,20 @@ pub use self::{
 };
 pub use overlay_protocols::config::DEFAULT_PIN_ROOT;
 
-/// A loaded data plane that this process alone may change. It stays when the value is dropped.
+/// A loaded data plane with exclusive write access. Dropping this value releases the lock and
+/// leaves the data plane running.
 #[derive(Debug)]
 pub struct Bpf {
     pinned: PinnedBpf,
     generation: GenerationMap,
-    /// TCX, or clsact.
+    /// Whether TC programs are attached with TCX rather than clsact.
     tcx: bool,
     lock: PinLock,
 }
 
 impl Bpf {
-    /// Loads the data plane to a pin directory, usually [`DEFAULT_PIN_ROOT`], or takes over the one
-    /// that is there. See [`Loader::load`].
+    /// Loads a data plane and pins it under `root`, usually [`DEFAULT_PIN_ROOT`], or takes over an
+    /// existing data plane. See [`Loader::load`].
     pub fn load(root: &Path, sizes: &MapSizes) -> Result<Self, BpfError> {
         Loader::new(root).sizes(*sizes).load()
     }
@@ -88,13 +90,14 @@ impl Bpf {
         Self::verify_object(crate::bpf_object::BPF_OBJECT)
     }
 
-    /// As [`Self::verify`], for another object.
+    /// Like [`Self::verify`], but for `object` instead of the embedded BPF object.
     pub fn verify_object(object: &[u8]) -> Result<Vec<ProgramVerdict>, BpfError> {
         verify::verify(object)
     }
 
-    /// Changes the maps: the only way to do so. When it returns, no program acts upon what it remembers of
-    /// them from before, also if the change failed half-way.
+    /// Runs `change` with write access to the maps, then invalidates the BPF programs' flow caches.
+    /// The caches are invalidated even if `change` fails partway. This is the only way to obtain
+    /// mutable access to [`Maps`].
     pub fn change_maps<T, E: From<BpfError>>(
         &mut self,
         change: impl FnOnce(&mut Maps) -> Result<T, E>,
@@ -106,12 +109,12 @@ impl Bpf {
         Ok(changed)
     }
 
-    /// Whether TC programs are attached by TCX, and not by clsact.
+    /// Returns whether TC programs are attached with TCX rather than clsact.
     pub fn uses_tcx(&self) -> bool {
         self.tcx
     }
 
-    /// Takes every program off its device and removes every pin.
+    /// Detaches all programs and removes all pins.
     pub fn clear(self) -> Result<(), BpfError> {
         let Self { pinned, lock, .. } = self;
         let root = pinned.root().to_path_buf();

@@ -1,9 +1,11 @@
-//! The few rtnetlink requests of attaching: TC filters at fixed handles, and which XDP program a
-//! device runs. Synchronous, in the network namespace of the calling thread.
+//! The rtnetlink requests needed to attach BPF programs: managing TC filters at fixed handles, and
+//! querying a device's XDP programs. Requests are synchronous and act on the network namespace of
+//! the calling thread.
 //!
-//! Requests are built with `rtnetlink`'s message types. Of a reply, only the header and the attributes in use are
-//! decoded. `rtnetlink`'s parser rejects a whole message for one attribute that it cannot decode, such as an option of a
-//! foreign filter, a structure that a newer kernel has extended, or a device name that is not UTF-8.
+//! Requests are built with `rtnetlink`'s message types. In replies, only the header and the
+//! attributes in use are decoded, because `rtnetlink`'s parser rejects a whole message if it cannot
+//! decode one attribute. Examples are an option of another program's filter, a structure that a
+//! newer kernel has extended, and a device name that is not UTF-8.
 
 use std::{
     fmt, io,
@@ -32,16 +34,16 @@ use rtnetlink::{
 
 use super::hook::{Hook, XdpMode};
 
-/// What rtnetlink answered.
+/// A failed rtnetlink request.
 #[derive(Debug)]
 pub struct NetlinkError {
     source: io::Error,
-    /// The kernel's own words (`NLMSGERR_ATTR_MSG`).
+    /// The kernel's error message from the extended ACK (`NLMSGERR_ATTR_MSG`).
     message: Option<String>,
 }
 
 impl NetlinkError {
-    /// The error number, if the kernel gave one.
+    /// Returns the errno, if the kernel reported one.
     pub fn raw_os_error(&self) -> Option<i32> {
         self.source.raw_os_error()
     }
@@ -88,18 +90,18 @@ const NLMSGERR_ATTR_MSG: u16 = 1;
 const ETH_P_ALL: u16 = libc::ETH_P_ALL as u16;
 
 const CLSACT_KIND: &str = "clsact";
-/// Major number of both the clsact and the ingress qdisc.
+/// The handle `ffff:`, which both the clsact and the ingress qdisc use.
 const CLSACT_HANDLE: TcHandle = TcHandle {
     major: u16::MAX,
     minor: 0,
 };
 
-/// A device of the namespace.
+/// A network device in the current namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Device {
     pub(super) ifindex: u32,
     pub(super) name: String,
-    /// Its XDP programs by mode.
+    /// The mode and program ID of each attached XDP program.
     pub(super) xdp: Vec<(XdpMode, u32)>,
 }
 
@@ -111,7 +113,7 @@ pub(super) struct Filter {
     pub(super) program: u32,
 }
 
-/// A request socket.
+/// A synchronous rtnetlink socket.
 pub(super) struct Netlink {
     socket: Socket,
     sequence: u32,
@@ -122,7 +124,7 @@ impl Netlink {
         let mut socket = Socket::new(NETLINK_ROUTE)?;
         socket.bind_auto()?;
         socket.connect(&SocketAddr::new(0, 0))?;
-        // Errors come with the kernel's words and without the request, which is known.
+        // Include the kernel's error message in error replies, and omit the echoed request.
         socket.set_ext_ack(true)?;
         socket.set_cap_ack(true)?;
         Ok(Self {
@@ -131,7 +133,7 @@ impl Netlink {
         })
     }
 
-    /// Every device, with its XDP programs.
+    /// Lists all devices with their XDP programs.
     pub(super) fn devices(&mut self) -> Result<Vec<Device>, NetlinkError> {
         self.dump(&link_request(0))?
             .iter()
@@ -140,7 +142,7 @@ impl Netlink {
             .collect()
     }
 
-    /// One device; `None` if it does not exist.
+    /// Returns the device with this ifindex, or `None` if it does not exist.
     pub(super) fn device(&mut self, ifindex: u32) -> Result<Option<Device>, NetlinkError> {
         let replies = match self.request(link_request(ifindex), NLM_F_ACK) {
             Err(error) if error.raw_os_error() == Some(libc::ENODEV) => return Ok(None),
@@ -153,7 +155,7 @@ impl Netlink {
             .transpose()
     }
 
-    /// Adds the clsact qdisc; it may be there already.
+    /// Adds the clsact qdisc to a device. Succeeds if the device already has it.
     pub(super) fn add_clsact(&mut self, ifindex: u32) -> Result<(), NetlinkError> {
         let header = TcHeader {
             index: ifindex as i32,
@@ -164,7 +166,8 @@ impl Netlink {
         let qdisc = TcMessage::from_parts(header, vec![TcAttribute::Kind(CLSACT_KIND.to_owned())]);
         let request = RouteNetlinkMessage::NewQueueDiscipline(qdisc);
         match self.request(request, NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL) {
-            // The older `ingress` qdisc takes the same place but has no egress side.
+            // `EEXIST` may also mean that the device has the older `ingress` qdisc, which uses the
+            // same handle but has no egress hook.
             Err(error)
                 if error.raw_os_error() == Some(libc::EEXIST)
                     && self.clsact_devices()?.contains(&ifindex) =>
@@ -175,7 +178,7 @@ impl Netlink {
         }
     }
 
-    /// Devices with a clsact qdisc.
+    /// Returns the ifindexes of the devices that have a clsact qdisc.
     pub(super) fn clsact_devices(&mut self) -> Result<Vec<u32>, NetlinkError> {
         let replies = self.dump(&RouteNetlinkMessage::GetQueueDiscipline(
             TcMessage::default(),
@@ -190,7 +193,7 @@ impl Netlink {
         Ok(devices)
     }
 
-    /// Puts a program at a priority and handle, replacing atomically what is there.
+    /// Installs a BPF filter at this priority and handle, atomically replacing any existing filter.
     pub(super) fn set_filter(
         &mut self,
         ifindex: u32,
@@ -217,7 +220,7 @@ impl Netlink {
         .map(drop)
     }
 
-    /// Removes a filter; it may be gone already.
+    /// Deletes a filter. Succeeds if the filter does not exist.
     pub(super) fn delete_filter(
         &mut self,
         ifindex: u32,
@@ -227,8 +230,8 @@ impl Netlink {
     ) -> Result<(), NetlinkError> {
         let request = filter_message(ifindex, hook, priority, handle);
         match self.request(RouteNetlinkMessage::DelTrafficFilter(request), NLM_F_ACK) {
-            // No such filter, priority, qdisc or device. The kernel says EINVAL, too, for a device
-            // without the qdisc.
+            // The filter, priority, qdisc or device does not exist. The kernel returns `EINVAL` for
+            // a device without the qdisc.
             Err(error)
                 if matches!(
                     error.raw_os_error(),
@@ -241,7 +244,7 @@ impl Netlink {
         }
     }
 
-    /// The BPF filters on one side of a device's clsact qdisc.
+    /// Lists the BPF filters on the ingress or egress hook of a device's clsact qdisc.
     pub(super) fn filters(
         &mut self,
         ifindex: u32,
@@ -258,7 +261,7 @@ impl Netlink {
         Ok(filters)
     }
 
-    /// Dumps, again if the kernel says that the list changed meanwhile.
+    /// Runs a dump, retrying if a concurrent change interrupts it (`NLM_F_DUMP_INTR`).
     fn dump(&mut self, request: &RouteNetlinkMessage) -> Result<Vec<(u16, Vec<u8>)>, NetlinkError> {
         const ATTEMPTS: usize = 10;
         for _ in 1..ATTEMPTS {
@@ -270,7 +273,8 @@ impl Netlink {
         self.request(request.clone(), NLM_F_DUMP)
     }
 
-    /// Sends a request and collects the answers until its end.
+    /// Sends a request and returns the type and payload of each reply up to the final ACK or
+    /// `NLMSG_DONE`.
     fn request(
         &mut self,
         request: RouteNetlinkMessage,
@@ -343,7 +347,7 @@ fn link_request(ifindex: u32) -> RouteNetlinkMessage {
     RouteNetlinkMessage::GetLink(link)
 }
 
-/// The outcome in an NLMSG_ERROR or NLMSG_DONE.
+/// Converts the status in an `NLMSG_ERROR` or `NLMSG_DONE` message into a `Result`.
 fn parse_ack(reply: &NetlinkBuffer<&[u8]>) -> Result<(), NetlinkError> {
     let (code, extended_ack) = if reply.message_type() == NLMSG_ERROR {
         let error =
@@ -495,7 +499,7 @@ mod tests {
             program: 4,
         };
         assert_eq!(decode("bpf"), Some(expected));
-        // For flower, the number of TCA_BPF_ID means an IPv4 source mask.
+        // In a flower filter, the attribute number of `TCA_BPF_ID` denotes an IPv4 source mask.
         assert_eq!(decode("flower"), None);
     }
 

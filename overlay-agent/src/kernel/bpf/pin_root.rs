@@ -1,5 +1,5 @@
-//! Where the data plane is pinned: `ROOT/v{ABI}/{maps,progs,links}`, and `ROOT/v{ABI}/object`, the
-//! SHA-256 of the object that the programs come from.
+//! The layout of the pin directory. Objects are pinned under `ROOT/v{ABI}/{maps,progs,links}`, and
+//! `ROOT/v{ABI}/object` records the SHA-256 of the BPF object that the programs were loaded from.
 
 use std::{
     fs::{self, DirBuilder},
@@ -14,10 +14,10 @@ use rustix::mount::MountFlags;
 
 use super::error::BpfError;
 
-/// The only place where a BPF file system is mounted if there is none.
+/// The only path at which the agent mounts a BPF file system if none is mounted.
 const MOUNT_POINT: &str = "/sys/fs/bpf";
 
-/// A pin directory of this ABI version.
+/// A pin directory. Its methods return the paths for the current ABI version.
 #[derive(Debug, Clone)]
 pub(super) struct PinRoot {
     root: PathBuf,
@@ -54,7 +54,7 @@ impl PinRoot {
         self.maps_dir().join(name)
     }
 
-    /// Opens a pinned map.
+    /// Opens a pinned map, or returns [`BpfError::NotPinned`] if the pin does not exist.
     pub(super) fn open_map(&self, name: &'static str) -> Result<MapData, BpfError> {
         let path = self.map_path(name);
         if !path.exists() {
@@ -75,19 +75,19 @@ impl PinRoot {
         self.programs_dir().join(name)
     }
 
-    /// A symbolic link to nowhere whose target names the object of the pinned programs: a BPF file
-    /// system holds no other text.
+    /// Returns the path of a dangling symlink whose target is the digest of the loaded BPF object.
+    /// A symlink is the only way to store text on a BPF file system.
     fn object_path(&self) -> PathBuf {
         self.version_dir().join("object")
     }
 
-    /// Whether the pinned programs are known to come from the object with this name.
+    /// Returns whether the pinned programs were loaded from the BPF object with the digest `name`.
     pub(super) fn has_object(&self, name: &str) -> bool {
         fs::read_link(self.object_path()).is_ok_and(|target| target == Path::new(name))
     }
 
-    /// Says that the pinned programs come from the object with this name; with `None`, that it is not
-    /// known, as while they are replaced.
+    /// Records the digest of the BPF object that the pinned programs were loaded from. `None`
+    /// clears the record, for example while the programs are being replaced.
     pub(super) fn set_object(&self, name: Option<&str>) -> Result<(), BpfError> {
         let path = self.object_path();
         unpin(&path)?;
@@ -99,12 +99,14 @@ impl PinRoot {
         }
     }
 
-    /// Indices, because names of devices may hold a dot, which bpffs refuses, and change.
+    /// Returns the pin path of a link. The path uses the ifindex, because device names can change
+    /// and may contain a dot, which bpffs rejects.
     pub(super) fn link_path(&self, program: &str, ifindex: u32) -> PathBuf {
         self.links_dir().join(format!("{program}-{ifindex}"))
     }
 
-    /// Makes sure that there is a BPF file system below the root.
+    /// Checks that the pin directory is on a BPF file system, and mounts one at [`MOUNT_POINT`] if
+    /// necessary.
     pub(super) fn ensure_mounted(&self) -> Result<(), BpfError> {
         let mut existing = self.root.as_path();
         while !existing.exists() {
@@ -124,7 +126,7 @@ impl PinRoot {
             .map_err(|error| BpfError::io("mount a BPF file system on", mount_point)(error.into()))
     }
 
-    /// Creates what is missing of the directories and checks who may write to them.
+    /// Creates any missing pin directories with mode 0700.
     pub(super) fn create(&self) -> Result<(), BpfError> {
         for directory in [
             self.root.clone(),
@@ -142,7 +144,8 @@ impl PinRoot {
         Ok(())
     }
 
-    /// Refuses a root that another user could have prepared.
+    /// Fails if the root is not a directory, belongs to another user, or is writable by other
+    /// users.
     pub(super) fn check_owner(&self) -> Result<(), BpfError> {
         let metadata = match fs::symlink_metadata(&self.root) {
             Ok(metadata) => metadata,
@@ -163,7 +166,7 @@ impl PinRoot {
         Ok(())
     }
 
-    /// Refuses pins of an agent with another map ABI.
+    /// Fails if the root contains a data plane with a different map ABI version.
     pub(super) fn check_version(&self) -> Result<(), BpfError> {
         let others: Vec<_> = version_dirs(&self.root)?
             .into_iter()
@@ -181,8 +184,8 @@ impl PinRoot {
     }
 }
 
-/// The data planes at a root, one per ABI version. Anything else there is not ours to remove, and so
-/// is everything on another file system.
+/// Lists the data plane directories under `root`, one per ABI version. To protect unrelated files
+/// from removal, other entries are skipped and a `root` outside a BPF file system is an error.
 pub(super) fn version_dirs(root: &Path) -> Result<Vec<PathBuf>, BpfError> {
     if root.exists() && !is_bpffs(root)? {
         return Err(BpfError::NotBpffs(root.to_path_buf()));
@@ -204,7 +207,7 @@ fn is_bpffs(path: &Path) -> Result<bool, BpfError> {
         .map_err(|error| BpfError::io("determine the file system type of", path)(error.into()))
 }
 
-/// What is in a directory, sorted; nothing if it does not exist.
+/// Returns a directory's entries in sorted order, or an empty list if the directory does not exist.
 pub(super) fn list_dir(directory: &Path) -> Result<Vec<PathBuf>, BpfError> {
     let listing = match fs::read_dir(directory) {
         Ok(listing) => listing,
@@ -219,7 +222,7 @@ pub(super) fn list_dir(directory: &Path) -> Result<Vec<PathBuf>, BpfError> {
     Ok(paths)
 }
 
-/// Removes a pin; it may be gone already.
+/// Removes a pin. Succeeds if the pin does not exist.
 pub(super) fn unpin(path: &Path) -> Result<(), BpfError> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {

@@ -1,4 +1,4 @@
-//! A loaded data plane, as its pins show it.
+//! Inspects a loaded data plane through its pinned maps, programs and links.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,7 +26,7 @@ use super::{
     sys::{self, LinkInfo},
 };
 
-/// A loaded data plane, to look at. [`super::Bpf`] is one that may be changed.
+/// Read access to a loaded data plane. Use [`super::Bpf`] to change the data plane.
 #[derive(Debug)]
 pub struct PinnedBpf {
     pub(super) pins: PinRoot,
@@ -35,24 +35,25 @@ pub struct PinnedBpf {
     drops: DropCounters,
 }
 
-/// A program in the kernel.
+/// A BPF program that is loaded in the kernel, with its program ID.
 #[derive(Debug)]
 pub(super) struct LoadedProgram {
     pub(super) program: AyaProgram,
     pub(super) id: u32,
 }
 
-/// A pinned link.
+/// An open BPF link, with its pin path and the kernel's information about it.
 #[derive(Debug)]
 pub(super) struct PinnedLink {
     pub(super) path: PathBuf,
-    /// Name of the program it was made for; the link may run an older version.
+    /// Name of the program that the link was created for. The link may run an older version of that
+    /// program.
     pub(super) program: &'static str,
     pub(super) fd: OwnedFd,
     pub(super) info: LinkInfo,
 }
 
-/// A look at what is attached, link by link.
+/// An incremental scan of the attached programs, which can pause between links.
 struct AttachmentScan {
     netlink: Netlink,
     names: BTreeMap<u32, String>,
@@ -70,7 +71,7 @@ impl AttachmentScan {
         }
     }
 
-    /// Looks at so many more of the links; whether some are left.
+    /// Examines up to `limit` more links. Returns whether any links remain.
     fn scan_links(&mut self, pinned: &PinnedBpf, limit: usize) -> Result<bool, BpfError> {
         let paths: Vec<PathBuf> = self.links.by_ref().take(limit).collect();
         for path in paths {
@@ -90,7 +91,7 @@ impl AttachmentScan {
         Ok(self.links.len() > 0)
     }
 
-    /// Those without links.
+    /// Adds the clsact filters, which have no links, and returns all attachments found.
     fn finish(mut self, pinned: &PinnedBpf) -> Result<BTreeSet<Attachment>, BpfError> {
         for attached in clsact::list(&mut self.netlink)? {
             if attached.filter.program == pinned.id(hook::name(attached.program))? {
@@ -102,7 +103,8 @@ impl AttachmentScan {
 }
 
 impl PinnedBpf {
-    /// Opens the data plane at a pin directory without changing anything; `None` if there is none.
+    /// Opens the data plane pinned at `root` without modifying it. Returns `None` if there is no
+    /// data plane.
     pub fn open(root: &Path) -> Result<Option<Self>, BpfError> {
         let pins = PinRoot::new(root);
         pins.check_owner()?;
@@ -126,37 +128,38 @@ impl PinnedBpf {
         })
     }
 
-    /// The pin directory.
+    /// Returns the pin directory.
     pub fn root(&self) -> &Path {
         self.pins.root()
     }
 
-    /// The maps, to read.
     pub fn maps(&self) -> &Maps {
         &self.maps
     }
 
-    /// Everything the maps hold but counters.
+    /// Reads a snapshot of the maps, excluding counters.
     pub fn observe_maps(&self) -> Result<ObservedMaps, BpfError> {
         self.maps.observe()
     }
 
-    /// What stands for all entries of the maps.
+    /// Computes a digest of the maps' entries, for change detection.
     pub fn digest_maps(&self) -> Result<MapsDigest, BpfError> {
         self.maps.digest()
     }
 
-    /// Packets and bytes dropped since the load, by reason and place.
+    /// Returns the packets and bytes dropped since the data plane was loaded, by reason and
+    /// direction.
     pub fn drops(&self) -> Result<BTreeMap<(DropReason, Direction), PacketCount>, BpfError> {
         self.drops.read()
     }
 
-    /// Frames and bytes exchanged with each peer since it was added.
+    /// Returns the frames and bytes exchanged with each peer since the peer was added.
     pub fn peer_stats(&self) -> Result<BTreeMap<PeerKey, PeerStats>, BpfError> {
         self.maps.peers.stats()
     }
 
-    /// Removes the counts of all other backends. No program acts upon them.
+    /// Deletes the counters of backends that are not in `active`. The counters do not affect
+    /// forwarding, so the flow caches stay valid.
     pub fn retain_backend_stats(
         &mut self,
         active: &BTreeSet<BackendStatsKey>,
@@ -172,35 +175,35 @@ impl PinnedBpf {
         stale.try_for_each(|key| maps.stats.delete(&key).map(drop))
     }
 
-    /// Sampled drops as they happen; must be called within a tokio runtime.
+    /// Opens the stream of sampled drop events. Must be called within a tokio runtime.
     pub fn events(&self) -> Result<DropEvents, BpfError> {
         DropEvents::open(&self.pins)
     }
 
-    /// A program, by its name in [`overlay_ebpf::abi::program`], for `BPF_PROG_TEST_RUN`.
+    /// Returns a program by its name in [`overlay_ebpf::abi::program`], for use with
+    /// `BPF_PROG_TEST_RUN`.
     pub fn program_mut(&mut self, name: &str) -> Option<&mut AyaProgram> {
         self.programs
             .get_mut(name)
             .map(|loaded| &mut loaded.program)
     }
 
-    /// The kernel's id of a program.
+    /// Returns the kernel's ID for the program with this name.
     pub fn program_id(&self, name: &str) -> Option<u32> {
         self.programs.get(name).map(|loaded| loaded.id)
     }
 
-    /// What runs on the devices of the current network namespace. Only the current version of a
-    /// program counts.
+    /// Returns the programs attached to devices of the current network namespace. Outdated versions
+    /// of a program are not included.
     pub fn observe_attachments(&self) -> Result<BTreeSet<Attachment>, BpfError> {
         let mut scan = self.start_scan()?;
         while scan.scan_links(self, usize::MAX)? {}
         scan.finish(self)
     }
 
-    /// As [`Self::observe_attachments`]; lets other work of the thread in between every few
-    /// milliseconds.
+    /// Like [`Self::observe_attachments`], but yields to other tasks every few milliseconds.
     pub async fn observe_attachments_async(&self) -> Result<BTreeSet<Attachment>, BpfError> {
-        /// Some three system calls each.
+        /// Examining one link takes about three system calls.
         const LINKS_PER_YIELD: usize = 64;
         let mut scan = self.start_scan()?;
         while scan.scan_links(self, LINKS_PER_YIELD)? {
@@ -236,8 +239,9 @@ impl PinnedBpf {
         Ok(scan)
     }
 
-    /// Programs of others that run **before** ours at the same place under TCX. One that answers
-    /// `TC_ACT_OK` ends the chain, and ours does not run.
+    /// Returns other software's programs that run **before** the attachment's program in the same
+    /// TCX chain. If such a program returns `TC_ACT_OK`, the chain ends and the overlay's program
+    /// does not run.
     pub fn preceding_programs(
         &self,
         attachment: &Attachment,
@@ -253,7 +257,7 @@ impl PinnedBpf {
         let attach_type = link.map_or(sys::attach_type(hook), |link| link.info.attach_type);
         let chain = match sys::query_chain(ifindex, attach_type) {
             Ok(chain) => chain,
-            // No TCX before 6.6.
+            // Kernels before 6.6 do not support TCX.
             Err(error) if error.raw_os_error() == Some(libc::EINVAL) => Vec::new(),
             Err(source) => {
                 return Err(BpfError::Attach {
@@ -274,7 +278,7 @@ impl PinnedBpf {
             .collect())
     }
 
-    /// The pinned links, also those whose device is gone.
+    /// Opens all pinned links, including those whose device was deleted.
     pub(super) fn links(&self) -> Result<Vec<PinnedLink>, BpfError> {
         let mut links = Vec::new();
         for path in pin_root::list_dir(&self.pins.links_dir())? {
@@ -309,7 +313,7 @@ impl PinnedBpf {
     }
 }
 
-/// The descriptor of one of our programs.
+/// Returns the file descriptor of a loaded TC or XDP program.
 pub(super) fn fd(program: &AyaProgram) -> Result<&ProgramFd, ProgramError> {
     match program {
         AyaProgram::SchedClassifier(program) => program.fd(),
@@ -342,7 +346,8 @@ fn open_program(pins: &PinRoot, name: &'static str) -> Result<LoadedProgram, Bpf
     Ok(LoadedProgram { program, id })
 }
 
-/// Opens the link at a path below the pins; `None` if there is none of ours.
+/// Opens the link pinned at `path`. Returns `None` if the pin is missing or its name does not match
+/// one of the overlay's programs.
 fn open_link_at(path: PathBuf) -> Result<Option<PinnedLink>, BpfError> {
     match parse_link_pin(&path) {
         Some((program, _)) => open_link(path, program),
@@ -350,14 +355,14 @@ fn open_link_at(path: PathBuf) -> Result<Option<PinnedLink>, BpfError> {
     }
 }
 
-/// The program and the device that the pin of a link names.
+/// Parses a link's pin name, `PROGRAM-IFINDEX`, into the program name and the ifindex.
 fn parse_link_pin(path: &Path) -> Option<(&'static str, u32)> {
     let (program, ifindex) = path.file_name()?.to_str()?.rsplit_once('-')?;
     let program = PROGRAMS.into_iter().find(|known| *known == program)?;
     Some((program, ifindex.parse().ok()?))
 }
 
-/// Opens a pinned link; `None` if there is none.
+/// Opens a pinned link. Returns `None` if the pin does not exist.
 pub(super) fn open_link(
     path: PathBuf,
     program: &'static str,
@@ -371,7 +376,8 @@ pub(super) fn open_link(
         .and_then(|info| info.ok_or(io::Error::other("not an XDP, TCX or netkit link")))
         .map_err(BpfError::pin("query the BPF link at", &path))?;
     if info.attach_type == sys::attach_type(Hook::Netkit) && info.ifindex != 0 {
-        // The kernel names the container's end, and wants to be asked by the host's.
+        // The kernel reports the ifindex of the container side, but queries need the ifindex of the
+        // host side.
         info.ifindex = parse_link_pin(&path).map_or(0, |(_, ifindex)| ifindex);
     }
     Ok(Some(PinnedLink {
@@ -382,11 +388,12 @@ pub(super) fn open_link(
     }))
 }
 
-/// Whether a link is on a device of this namespace: another one can have the same index.
+/// Returns whether the link is attached to a device in the current network namespace. The ifindex
+/// alone is ambiguous, because another namespace can use the same number.
 pub(super) fn is_in_chain(link: &PinnedLink) -> Result<bool, BpfError> {
     match sys::query_chain(link.info.ifindex, link.info.attach_type) {
         Ok(chain) => Ok(chain.iter().any(|member| member.link == link.info.id)),
-        // No device has the index here, or one of another kind.
+        // This namespace has no device with the ifindex, or the device is of a different kind.
         Err(error) if matches!(error.raw_os_error(), Some(libc::ENODEV | libc::ENXIO)) => Ok(false),
         Err(error) => Err(BpfError::pin(
             "check the attachment of the BPF link at",
@@ -395,7 +402,7 @@ pub(super) fn is_in_chain(link: &PinnedLink) -> Result<bool, BpfError> {
     }
 }
 
-/// Names a program by its id.
+/// Looks up the name of the program with this ID.
 pub(super) fn foreign_program(id: u32) -> ForeignProgram {
     let name = aya::programs::loaded_programs()
         .filter_map(Result::ok)

@@ -1,4 +1,4 @@
-//! The map `prefixes`.
+//! Reads and writes the `prefixes` map, a longest-prefix-match trie of subnets.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -10,7 +10,8 @@ use super::{error::BpfError, pin_root::PinRoot, single::map_error, table::to_arr
 
 type Trie = LpmTrie<MapData, [u8; size_of::<AddressKey>()], [u8; size_of::<Address>()]>;
 
-/// `None` in a data plane of release 0.3, which must open to be taken over.
+/// The `prefixes` map. Holds `None` for a data plane of release 0.3, which lacks the map but must
+/// still open so that the agent can take it over.
 pub struct Prefixes(Option<Trie>);
 
 impl fmt::Debug for Prefixes {

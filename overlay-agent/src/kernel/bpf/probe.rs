@@ -1,4 +1,4 @@
-//! What the running kernel can do, found by trying.
+//! Detects the running kernel's BPF features by trying them.
 
 use std::os::fd::{AsFd as _, OwnedFd};
 
@@ -7,17 +7,18 @@ use super::{error::BpfError, hook::Hook, netlink::Netlink, sys};
 const MOV: u8 = 0xb7;
 const CALL: u8 = 0x85;
 const EXIT: u8 = 0x95;
-/// The licence that the helpers demand.
+/// A GPL-compatible licence string, which some BPF helpers require.
 const LICENSE: &std::ffi::CStr = c"Dual MIT/GPL";
 
-/// Whether TC programs can be attached by TCX links (kernel 6.6): asks for the chain of loopback.
+/// Returns whether the kernel supports TCX links (Linux 6.6), by querying the TCX chain of the
+/// loopback device.
 pub fn supports_tcx() -> Result<bool, BpfError> {
     const LOOPBACK: u32 = 1;
     match sys::query_chain(LOOPBACK, sys::attach_type(Hook::TcIngress)) {
         Ok(_) => Ok(true),
         Err(error) => match error.raw_os_error() {
             Some(libc::ENODEV) => Ok(true),
-            // An attach type that the kernel does not know.
+            // The kernel does not recognize the TCX attach type.
             Some(libc::EINVAL) => Ok(false),
             _ => Err(BpfError::Probe {
                 feature: "TCX",
@@ -27,8 +28,8 @@ pub fn supports_tcx() -> Result<bool, BpfError> {
     }
 }
 
-/// Whether the kernel compiles programs: loads a small one and looks at it. No file says so in every
-/// network namespace.
+/// Returns whether the BPF JIT is enabled, by loading a trivial program and inspecting it. The
+/// JIT's sysctl is not visible in every network namespace.
 pub fn is_jit_enabled() -> Result<bool, BpfError> {
     let program = [instruction(MOV, 0, 0), instruction(EXIT, 0, 0)];
     sys::classifier_load(&program, LICENSE)
@@ -39,8 +40,8 @@ pub fn is_jit_enabled() -> Result<bool, BpfError> {
         })
 }
 
-/// Whether `bpf_skb_adjust_room` knows `BPF_F_ADJ_ROOM_DECAP_L3_*` (kernel 6.3): runs a program
-/// that uses it on a packet, with `BPF_PROG_TEST_RUN`.
+/// Returns whether `bpf_skb_adjust_room` supports `BPF_F_ADJ_ROOM_DECAP_L3_*` (Linux 6.3), by
+/// running a program that uses the flag with `BPF_PROG_TEST_RUN`.
 pub fn supports_decap_l3() -> Result<bool, BpfError> {
     const BPF_ADJ_ROOM_MAC: i32 = 1;
     const BPF_F_ADJ_ROOM_DECAP_L3_IPV4: i32 = 1 << 7;
@@ -54,7 +55,8 @@ pub fn supports_decap_l3() -> Result<bool, BpfError> {
         instruction(CALL, 0, BPF_FUNC_SKB_ADJUST_ROOM),
         instruction(EXIT, 0, 0),
     ];
-    // Ethernet, then an IPv4 header that the program removes, then one that stays.
+    // The test packet has an Ethernet header, an outer IPv4 header that the program removes, and an
+    // inner IPv4 header.
     let mut packet = [0u8; 14 + 3 * IPV4_HEADER as usize];
     packet[12..14].copy_from_slice(&[0x08, 0x00]);
     packet[14] = 0x45;
@@ -69,8 +71,9 @@ pub fn supports_decap_l3() -> Result<bool, BpfError> {
         })
 }
 
-/// Attaches a program to a veth that sends what arrives there back to its peer by
-/// `bpf_redirect_peer`: while the link is held, or, without TCX, while the device lives.
+/// Attaches a program to a veth that returns each received packet to the veth's peer with
+/// `bpf_redirect_peer`. With TCX, the program stays attached until the returned link is dropped.
+/// Without TCX, it stays until the device is deleted.
 pub fn attach_redirect_peer_probe(ifindex: u32) -> Result<Option<OwnedFd>, BpfError> {
     const BPF_FUNC_REDIRECT_PEER: i32 = 155;
     const HOOK: Hook = Hook::TcIngress;
@@ -99,7 +102,7 @@ pub fn attach_redirect_peer_probe(ifindex: u32) -> Result<Option<OwnedFd>, BpfEr
     Ok(None)
 }
 
-/// `struct bpf_insn`: opcode, registers (source 0), offset 0, immediate.
+/// Encodes a `struct bpf_insn` whose source register and offset are 0.
 fn instruction(opcode: u8, destination: u8, immediate: i32) -> u64 {
     let mut bytes = [0; 8];
     bytes[0] = opcode;

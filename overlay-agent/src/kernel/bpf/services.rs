@@ -1,4 +1,5 @@
-//! The maps of services: those that the agent fills, and what the programs keep of connections.
+//! The BPF maps for service load balancing. The agent writes the services and backends, and the BPF
+//! programs write the connection table and the backend counters.
 
 use std::os::fd::AsFd as _;
 
@@ -16,21 +17,23 @@ use super::{
 };
 
 const CONNECTION_SIZE: usize = size_of::<Connection>();
-/// Connections that one system call reads.
+/// Maximum number of connections read per system call.
 const BATCH_SIZE: usize = 1024;
 
 #[derive(Debug)]
 pub struct ServiceMaps {
     pub services: table!(ServiceKey => Service),
     pub backends: table!(BackendKey => Ip),
-    /// The programs add entries, and the agent removes those of backends that are gone.
+    /// Counters per backend. The BPF programs add the entries, and the agent deletes the entries of
+    /// removed backends.
     pub stats: table!(BackendStatsKey => u64),
     connections: MapData,
     capacity: u32,
 }
 
 impl ServiceMaps {
-    /// `None` in a data plane of release 0.3, which must open to be taken over.
+    /// Opens the service maps. Returns `None` for a data plane of release 0.3, which lacks them but
+    /// must still open so that the agent can take it over.
     pub(super) fn open(pins: &PinRoot) -> Result<Option<Self>, BpfError> {
         let names = [
             map::SERVICES,
@@ -46,7 +49,8 @@ impl ServiceMaps {
             .info()
             .map_err(map_error("open", map::CONNECTIONS))?;
         Ok(Some(Self {
-            // The programs read an entry twice. A node that is lost replaces those of many services.
+            // No grace period is needed, because the BPF programs read an entry twice. Waiting
+            // would be costly: the loss of one node replaces the entries of many services.
             services: open_table(pins, map::SERVICES)?.without_grace_period(),
             backends: open_table(pins, map::BACKENDS)?,
             stats: open_table(pins, map::BACKEND_STATS)?,
@@ -55,12 +59,12 @@ impl ServiceMaps {
         }))
     }
 
-    /// Connections that fit.
+    /// Returns the capacity of the connection table.
     pub const fn capacity(&self) -> u32 {
         self.capacity
     }
 
-    /// Passes on each entry of `connections` that is not another's to take.
+    /// Calls `visit` for each established entry of the connection table that has not expired.
     pub(super) fn for_each_live(&self, mut visit: impl FnMut(&Connection)) -> Result<(), BpfError> {
         let time = clock_gettime(ClockId::Monotonic);
         let now = Connection::tick(time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64);

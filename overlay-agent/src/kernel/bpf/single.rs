@@ -1,4 +1,4 @@
-//! Array maps with one entry.
+//! Typed access to BPF array maps that hold a single entry.
 
 use std::fmt;
 
@@ -9,7 +9,7 @@ use aya::{
 
 use super::{error::BpfError, pin_root::PinRoot};
 
-/// The only entry of a pinned map.
+/// A pinned array map whose only entry is at index 0.
 pub(super) struct SingleEntryMap<V: Pod> {
     name: &'static str,
     map: Array<MapData, V>,

@@ -1,8 +1,9 @@
-//! The bpf(2) commands that aya does not offer as needed: links by interface index, without its
-//! silent fall-back to a netlink attachment that ends with the process, and what they are on.
+//! Raw wrappers for the bpf(2) commands that aya does not expose in the required form. In
+//! particular, they create and query links by ifindex, without aya's silent fallback to a netlink
+//! attachment that is removed when the process exits.
 //!
-//! Layouts: `union bpf_attr` and `struct bpf_link_info` of include/uapi/linux/bpf.h. The kernel
-//! takes any prefix of them and treats the rest as zero.
+//! The structs mirror `union bpf_attr` and `struct bpf_link_info` in include/uapi/linux/bpf.h. The
+//! kernel accepts any prefix of these types and treats the remaining fields as zero.
 
 use std::{
     ffi::{CStr, CString},
@@ -22,15 +23,18 @@ use bytemuck::{Pod, Zeroable};
 
 use super::hook::{Hook, XdpMode};
 
-/// Programs in one TCX chain at the most (`BPF_MPROG_MAX`).
+/// Maximum number of programs in one TCX chain (`BPF_MPROG_MAX`).
 const MPROG_MAX: usize = 64;
 
+/// Invokes bpf(2).
+///
 /// # Safety
 ///
-/// Every pointer in `attr` must be to memory that the command may read, or write, for the length
-/// that `attr` says.
+/// Every pointer in `attr` must be valid for the reads or writes that the command performs, up to
+/// the length given in `attr`.
 unsafe fn bpf<A: Pod>(command: bpf_cmd, attr: &mut A) -> io::Result<libc::c_int> {
-    // SAFETY: `attr` is valid for its size; the caller vouches for what it points to.
+    // SAFETY: `attr` is valid for its size, and the caller guarantees that the pointers in it are
+    // valid.
     let result = unsafe {
         libc::syscall(
             libc::SYS_bpf,
@@ -46,16 +50,19 @@ unsafe fn bpf<A: Pod>(command: bpf_cmd, attr: &mut A) -> io::Result<libc::c_int>
     }
 }
 
+/// Invokes bpf(2) and takes ownership of the returned file descriptor.
+///
 /// # Safety
 ///
-/// As [`bpf`]; and the command must return a new file descriptor.
+/// The requirements of [`bpf`] apply, and the command must return a new file descriptor.
 unsafe fn bpf_fd<A: Pod>(command: bpf_cmd, attr: &mut A) -> io::Result<OwnedFd> {
-    // SAFETY: the caller vouches for both.
+    // SAFETY: the caller guarantees that the pointers in `attr` are valid and that the command
+    // returns a new file descriptor.
     unsafe { bpf(command, attr).map(|fd| OwnedFd::from_raw_fd(fd)) }
 }
 
 fn fd_number(fd: BorrowedFd<'_>) -> u32 {
-    // Descriptors are not negative.
+    // A valid file descriptor is never negative.
     fd.as_raw_fd().unsigned_abs()
 }
 
@@ -68,7 +75,7 @@ struct ObjectAttr {
     file_flags: u32,
 }
 
-/// Opens a pinned object.
+/// Opens a pinned BPF object (`BPF_OBJ_GET`).
 pub(super) fn object_get(path: &Path) -> io::Result<OwnedFd> {
     let path = CString::new(path.as_os_str().as_bytes())?;
     let mut attr = ObjectAttr {
@@ -79,7 +86,7 @@ pub(super) fn object_get(path: &Path) -> io::Result<OwnedFd> {
     unsafe { bpf_fd(bpf_cmd::BPF_OBJ_GET, &mut attr) }
 }
 
-/// Pins an object.
+/// Pins a BPF object at `path` (`BPF_OBJ_PIN`).
 pub(super) fn object_pin(fd: BorrowedFd<'_>, path: &Path) -> io::Result<()> {
     let path = CString::new(path.as_os_str().as_bytes())?;
     let mut attr = ObjectAttr {
@@ -91,7 +98,7 @@ pub(super) fn object_pin(fd: BorrowedFd<'_>, path: &Path) -> io::Result<()> {
     unsafe { bpf(bpf_cmd::BPF_OBJ_PIN, &mut attr) }.map(drop)
 }
 
-/// Asks for the head of an object's `bpf_*_info`.
+/// Fills `info` with the leading fields of the object's `bpf_*_info` struct.
 fn object_info<I: Pod>(object: BorrowedFd<'_>, info: &mut I) -> io::Result<()> {
     #[repr(C)]
     #[derive(Clone, Copy, Pod, Zeroable)]
@@ -105,12 +112,12 @@ fn object_info<I: Pod>(object: BorrowedFd<'_>, info: &mut I) -> io::Result<()> {
         info_len: size_of::<I>() as u32,
         info: std::ptr::from_mut(info) as u64,
     };
-    // SAFETY: `info` is writable for `info_len` bytes, any bytes are an `I`, and it outlives the
-    // call.
+    // SAFETY: `info` is writable for `info_len` bytes and outlives the call. `I` is `Pod`, so any
+    // bytes are a valid value.
     unsafe { bpf(bpf_cmd::BPF_OBJ_GET_INFO_BY_FD, &mut attr) }.map(drop)
 }
 
-/// Whether the kernel's JIT compiler has translated a program; without it the program is interpreted.
+/// Returns whether the program was JIT-compiled rather than being interpreted.
 pub(super) fn is_jited(program: BorrowedFd<'_>) -> io::Result<bool> {
     #[repr(C)]
     #[derive(Clone, Copy, Pod, Zeroable)]
@@ -118,7 +125,7 @@ pub(super) fn is_jited(program: BorrowedFd<'_>) -> io::Result<bool> {
         kind: u32,
         id: u32,
         tag: [u8; 8],
-        /// Bytes of machine code.
+        /// Size of the JIT-compiled machine code in bytes.
         jited_prog_len: u32,
         xlated_prog_len: u32,
     }
@@ -127,18 +134,18 @@ pub(super) fn is_jited(program: BorrowedFd<'_>) -> io::Result<bool> {
     Ok(info.jited_prog_len > 0)
 }
 
-/// What a link is on.
+/// The program and attach point of a BPF link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct LinkInfo {
     pub(super) id: u32,
     pub(super) program: u32,
-    /// 0 once the device is gone.
+    /// The device's ifindex, or 0 if the device was deleted.
     pub(super) ifindex: u32,
-    /// `enum bpf_attach_type`.
+    /// A value of the kernel's `enum bpf_attach_type`.
     pub(super) attach_type: u32,
 }
 
-/// Asks what an XDP, TCX or netkit link is on; `None` if it is another kind of link.
+/// Queries an XDP, TCX or netkit link. Returns `None` for other link types.
 pub(super) fn link_info(link: BorrowedFd<'_>) -> io::Result<Option<LinkInfo>> {
     #[repr(C)]
     #[derive(Clone, Copy, Pod, Zeroable)]
@@ -147,7 +154,8 @@ pub(super) fn link_info(link: BorrowedFd<'_>) -> io::Result<Option<LinkInfo>> {
         id: u32,
         program: u32,
         padding: u32,
-        /// First member of `xdp`, `tcx` and `netkit`; the second one of the last two is the type.
+        /// The first field of the union members `xdp`, `tcx` and `netkit`. Only `tcx` and `netkit`
+        /// also have an `attach_type`.
         ifindex: u32,
         attach_type: u32,
         rest: [u32; 10],
@@ -176,7 +184,8 @@ pub(super) const fn attach_type(hook: Hook) -> u32 {
     }) as u32
 }
 
-/// Attaches a program by a link; TCX and netkit links are put **first** in their chain.
+/// Attaches a program through a new BPF link. TCX and netkit links are inserted **first** in their
+/// chain.
 pub(super) fn link_create(
     program: BorrowedFd<'_>,
     ifindex: u32,
@@ -204,7 +213,7 @@ pub(super) fn link_create(
         },
         ..Attr::zeroed()
     };
-    // SAFETY: no pointers; BPF_LINK_CREATE returns a descriptor.
+    // SAFETY: `attr` contains no pointers, and `BPF_LINK_CREATE` returns a new descriptor.
     unsafe { bpf_fd(bpf_cmd::BPF_LINK_CREATE, &mut attr) }
 }
 
@@ -223,18 +232,18 @@ pub(super) fn link_update(link: BorrowedFd<'_>, program: BorrowedFd<'_>) -> io::
         new_prog_fd: fd_number(program),
         ..Attr::zeroed()
     };
-    // SAFETY: no pointers.
+    // SAFETY: `attr` contains no pointers.
     unsafe { bpf(bpf_cmd::BPF_LINK_UPDATE, &mut attr) }.map(drop)
 }
 
-/// Detaches a link, whoever else holds it.
+/// Detaches a link, even if other processes hold a reference to it.
 pub(super) fn link_detach(link: BorrowedFd<'_>) -> io::Result<()> {
     let mut link_fd = fd_number(link);
-    // SAFETY: no pointers.
+    // SAFETY: the attribute is only a descriptor number and contains no pointers.
     unsafe { bpf(bpf_cmd::BPF_LINK_DETACH, &mut link_fd) }.map(drop)
 }
 
-/// One member of a chain of TC programs.
+/// The program ID and link ID of one entry in a TCX or netkit chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ChainEntry {
     pub(super) program: u32,
@@ -242,7 +251,7 @@ pub(super) struct ChainEntry {
     pub(super) link: u32,
 }
 
-/// The chain of a device for an attach type, in the order in which it runs.
+/// Returns the programs attached to a device with this attach type, in execution order.
 pub(super) fn query_chain(ifindex: u32, attach_type: u32) -> io::Result<Vec<ChainEntry>> {
     #[repr(C)]
     #[derive(Clone, Copy, Pod, Zeroable)]
@@ -279,20 +288,21 @@ pub(super) fn query_chain(ifindex: u32, attach_type: u32) -> io::Result<Vec<Chai
         .collect())
 }
 
-/// What the commands for one entry of a map take (`union bpf_attr`, include/uapi/linux/bpf.h).
+/// Attributes of the commands that access one map element (`union bpf_attr`,
+/// include/uapi/linux/bpf.h).
 #[repr(C)]
 #[derive(Clone, Copy, Pod, Zeroable)]
 struct MapElement {
     map_fd: u32,
     padding: u32,
-    /// Address of the key.
+    /// Pointer to the key.
     key: u64,
-    /// Address of the value.
+    /// Pointer to the value.
     value: u64,
     flags: u64,
 }
 
-/// The head of `struct bpf_map_info`.
+/// The leading fields of `struct bpf_map_info`.
 #[repr(C)]
 #[derive(Clone, Copy, Pod, Zeroable)]
 struct MapInfo {
@@ -317,21 +327,22 @@ pub(super) fn array_read(map: BorrowedFd<'_>, index: u32, value: &mut [u8]) -> i
         value: value.as_mut_ptr() as u64,
         ..MapElement::zeroed()
     };
-    // SAFETY: an array's key has four bytes, and `value` is writable for as many bytes as the
-    // kernel writes, which it has just told.
+    // SAFETY: an array's key has four bytes, and the check above shows that `value` has the map's
+    // value size.
     unsafe { bpf(bpf_cmd::BPF_MAP_LOOKUP_ELEM, &mut attr) }.map(drop)
 }
 
-/// A part of a map: `keys` and `values` are filled from the start.
+/// The result of [`batch_read`], which has filled the first `entries` elements of the key and value
+/// buffers.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Batch {
     pub(super) entries: usize,
-    /// Where the next part begins; `None` after the last one.
+    /// The cursor for the next batch, or `None` if this batch was the last.
     pub(super) next: Option<u32>,
 }
 
-/// Reads the entries of an array, or of a hash map from a bucket on, whole buckets only. `ENOSPC` if the first one has
-/// more entries than fit.
+/// Reads a batch of entries from an array or hash map, starting at `cursor`. Hash buckets are read
+/// whole, and the call fails with `ENOSPC` if the first bucket does not fit into the buffers.
 pub(super) fn batch_read<const KS: usize, const VS: usize>(
     map: BorrowedFd<'_>,
     cursor: Option<u32>,
@@ -373,8 +384,9 @@ pub(super) fn batch_read<const KS: usize, const VS: usize>(
         map_fd: fd_number(map),
         ..Attr::zeroed()
     };
-    // SAFETY: the positions of both kinds have four bytes; `keys` and `values` are writable for
-    // `count` entries of the sizes that the kernel has just told; all outlive the call.
+    // SAFETY: array and hash maps both use four-byte cursors. `keys` and `values` are writable for
+    // `count` entries, whose sizes were checked against the map above. All buffers outlive the
+    // call.
     let result = unsafe { bpf(bpf_cmd::BPF_MAP_LOOKUP_BATCH, &mut attr) };
     let entries = attr.count as usize;
     match result {
@@ -390,8 +402,8 @@ pub(super) fn batch_read<const KS: usize, const VS: usize>(
     }
 }
 
-/// Creates a map with keys and values of four bytes and one entry; `inner` is an example of what
-/// a map of maps holds.
+/// Creates a map with one entry and four-byte keys and values. For a map of maps, `inner` is the
+/// template for the inner maps.
 pub(super) fn map_create(
     map_type: bpf_map_type,
     inner: Option<BorrowedFd<'_>>,
@@ -414,11 +426,11 @@ pub(super) fn map_create(
         map_flags: 0,
         inner_map_fd: inner.map_or(0, fd_number),
     };
-    // SAFETY: no pointers; BPF_MAP_CREATE returns a descriptor.
+    // SAFETY: `attr` contains no pointers, and `BPF_MAP_CREATE` returns a new descriptor.
     unsafe { bpf_fd(bpf_cmd::BPF_MAP_CREATE, &mut attr) }
 }
 
-/// Puts a map into the only entry of a map of maps made by [`map_create`].
+/// Stores `inner` in the only entry of a map of maps that [`map_create`] created.
 pub(super) fn map_of_maps_set(outer: BorrowedFd<'_>, inner: BorrowedFd<'_>) -> io::Result<()> {
     let index = 0u32;
     let value = fd_number(inner);
@@ -432,7 +444,7 @@ pub(super) fn map_of_maps_set(outer: BorrowedFd<'_>, inner: BorrowedFd<'_>) -> i
     unsafe { bpf(bpf_cmd::BPF_MAP_UPDATE_ELEM, &mut attr) }.map(drop)
 }
 
-/// Loads a TC program from instructions.
+/// Loads a TC program from raw BPF instructions.
 pub(super) fn classifier_load(instructions: &[u64], license: &CStr) -> io::Result<OwnedFd> {
     #[repr(C)]
     #[derive(Clone, Copy, Pod, Zeroable)]

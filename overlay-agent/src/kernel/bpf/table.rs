@@ -1,5 +1,7 @@
-//! Typed access to one hash map, over byte arrays: aya's `Pod` would need an `unsafe impl` for each
-//! type, and would accept bytes that are no valid enum.
+//! Typed access to a BPF hash map.
+//!
+//! Keys and values pass through aya as byte arrays. Using aya's `Pod` trait would need an
+//! `unsafe impl` for each type, and would accept invalid enum discriminants.
 
 use std::{
     collections::BTreeMap,
@@ -16,29 +18,32 @@ use overlay_core::dataplane::{copy_on_write::CopyOnWrite, objects::Change};
 
 use super::{error::BpfError, grace::GraceCookie, sys};
 
-/// Entries that one system call reads.
+/// Number of entries read per system call.
 const BATCH_SIZE: usize = 1024;
 
 /// A hash map with keys `K` of `KS` bytes and values `V` of `VS` bytes.
 #[derive(Debug)]
 pub struct Table<K, V, const KS: usize, const VS: usize> {
     name: &'static str,
-    /// Field of `map_sizes` that sets the capacity.
+    /// Name of the `map_sizes` setting that determines the capacity, for error messages.
     setting: &'static str,
     capacity: u32,
     reuse: ReuseHazard,
     map: HashMap<MapData, [u8; KS], [u8; VS]>,
-    /// Of the same map, for what aya does not offer.
+    /// A duplicate descriptor of `map`, for the batch reads that aya does not offer.
     fd: OwnedFd,
     types: PhantomData<fn() -> (K, V)>,
 }
 
-/// Stands for the entries of a map in any order: tens of thousands are compared with a later look by it. Others
-/// who write to our maps change it; nobody who could write to them has a reason to find two sets that are alike.
+/// An order-independent digest of a map's entries. It detects writes by other software without
+/// keeping a copy of tens of thousands of entries.
+///
+/// The hash is not cryptographic, because a process with write access to the map gains nothing from
+/// a collision.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct TableDigest {
     entries: u64,
-    /// Of the hashes of all entries.
+    /// The wrapping sum of the hashes of all entries.
     sum: u64,
 }
 
@@ -52,14 +57,17 @@ impl TableDigest {
     }
 }
 
-/// Whether a new entry may get memory that a program could still be reading; see [`super::grace`].
+/// Whether a new entry could reuse memory that a BPF program is still reading. See
+/// [`super::grace`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ReuseHazard {
     /// Nothing was freed since the last grace period.
     Clear,
-    /// An entry was freed, or may have been by an earlier process.
+    /// An entry was freed, or an earlier process may have freed one. The next insertion must wait
+    /// for a grace period.
     Pending(GraceCookie),
-    /// Reading another key's entry does no harm.
+    /// No grace period is needed, because a BPF program may safely read another key's value in this
+    /// map.
     Harmless,
 }
 
@@ -98,12 +106,12 @@ where
         })
     }
 
-    /// Entries that fit.
+    /// Returns the maximum number of entries.
     pub fn capacity(&self) -> u32 {
         self.capacity
     }
 
-    /// The entry's value; `None` if there is no entry.
+    /// Returns the value for `key`, or `None` if the map has no such entry.
     pub fn get(&self, key: &K) -> Result<Option<V>, BpfError> {
         let key = to_array(key);
         match self.map.get(&key, 0) {
@@ -113,19 +121,20 @@ where
         }
     }
 
-    /// For a map in which a program may read another key's entry for one packet without harm.
+    /// Disables grace periods. Use this only for maps in which a BPF program may safely read
+    /// another key's value for one packet.
     pub(super) fn without_grace_period(mut self) -> Self {
         self.reuse = ReuseHazard::Harmless;
         self
     }
 
-    /// Adds or replaces an entry. A program sees the old value or the new one, and never that of
-    /// another key.
+    /// Adds or replaces an entry. A BPF program sees either the old or the new value, and never the
+    /// value of another key.
     ///
-    /// The first write after a replacement or a deletion waits for the programs that are running,
-    /// some milliseconds: of many changes, make the deletions first, then the additions.
+    /// The first write after a replacement or deletion waits for a grace period of a few
+    /// milliseconds. In a batch of changes, apply all deletions before the additions.
     pub fn put(&mut self, key: &K, value: &V) -> Result<(), BpfError> {
-        /// Flags of include/uapi/linux/bpf.h.
+        /// Map update flags from include/uapi/linux/bpf.h.
         const BPF_ANY: u64 = 0;
         const BPF_NOEXIST: u64 = 1;
         if let ReuseHazard::Pending(cookie) = self.reuse {
@@ -150,7 +159,7 @@ where
         result.map_err(|source| self.map_error("write to", source))
     }
 
-    /// Removes an entry; tells whether there was one.
+    /// Deletes an entry. Returns whether the entry existed.
     pub fn delete(&mut self, key: &K) -> Result<bool, BpfError> {
         let result = self.map.remove(&to_array(key));
         if errno(&result) == Some(libc::ENOENT) {
@@ -162,7 +171,7 @@ where
             .map_err(|source| self.map_error("delete from", source))
     }
 
-    /// As [`Self::put`] or [`Self::delete`].
+    /// Applies a change with [`Self::put`] or [`Self::delete`].
     pub fn apply_change(&mut self, change: &Change<K, V>) -> Result<(), BpfError> {
         match change {
             Change::Set(key, value) => self.put(key, value),
@@ -176,18 +185,20 @@ where
         }
     }
 
-    /// Every entry. Each bucket of the map is read at one instant.
+    /// Reads all entries. Each hash bucket is read atomically, but the map as a whole is not.
     pub fn read(&self) -> Result<BTreeMap<K, V>, BpfError> {
         let mut entries = Vec::new();
         self.for_each(|key, value| {
             entries.push(self.decode_entry(key, value)?);
             Ok(())
         })?;
-        // Of all at once the nodes are full, of one after the other half full.
+        // Collecting in bulk fills the B-tree's nodes. Inserting entries one by one would leave the
+        // nodes half empty.
         Ok(entries.into_iter().collect())
     }
 
-    /// Every entry, as [`Self::read`] has it, with what `of` makes of its value: `known`, where it is that.
+    /// Reads all entries and maps their values with `convert`. If the result equals `known`,
+    /// returns a clone that shares the memory of `known`.
     pub fn read_reusing<W: PartialEq>(
         &self,
         known: &CopyOnWrite<BTreeMap<K, W>>,
@@ -219,7 +230,7 @@ where
         ))
     }
 
-    /// Stands for every entry, which is read as by [`Self::read`] and not kept.
+    /// Computes a digest of all entries without storing them.
     pub fn digest(&self) -> Result<TableDigest, BpfError> {
         let mut digest = TableDigest::default();
         self.for_each(|key, value| {
@@ -240,7 +251,8 @@ where
         loop {
             let batch = match sys::batch_read(self.fd.as_fd(), cursor, &mut keys, &mut values) {
                 Err(error) if error.raw_os_error() == Some(libc::ENOSPC) => {
-                    // A bucket that holds more.
+                    // A hash bucket has more entries than the buffers hold. Retry with larger
+                    // buffers.
                     keys.resize(2 * keys.len(), [0; KS]);
                     values.resize(2 * values.len(), [0; VS]);
                     continue;
@@ -273,14 +285,15 @@ fn errno(result: &Result<(), MapError>) -> Option<i32> {
     }
 }
 
-/// The bytes of a value of exactly `N` bytes.
+/// Returns the bytes of `value`. Panics unless its size is exactly `N`.
 pub(super) fn to_array<T: NoUninit, const N: usize>(value: &T) -> [u8; N] {
     let mut bytes = [0; N];
     bytes.copy_from_slice(bytemuck::bytes_of(value));
     bytes
 }
 
-/// A value from its bytes, if they are one.
+/// Decodes and validates a map key or value. `map`, `part` and `key` only identify the entry in the
+/// error.
 pub(super) fn from_array<T: CheckedBitPattern>(
     map: &'static str,
     part: &'static str,

@@ -1,4 +1,4 @@
-//! What the verifier says of the programs.
+//! Loads the BPF programs through the kernel's verifier and reports the results.
 
 use std::{collections::BTreeMap, panic::resume_unwind, thread, time::Instant};
 
@@ -9,27 +9,28 @@ use aya::{
 
 use super::{error::BpfError, hook::PROGRAMS};
 
-/// Lines of the verifier's log that an error shows: it ends with the reason.
+/// Number of trailing verifier log lines included in an error. The reason for a rejection is at the
+/// end of the log.
 const MAX_LOG_LINES: usize = 40;
 
-/// The cost of a program on the running kernel.
+/// Verification and JIT statistics of a BPF program on the running kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProgramReport {
-    /// Instructions that the verifier walked, over all paths; its limit is a million. `None` before
-    /// kernel 5.16.
+    /// Number of instructions that the verifier processed over all paths. The kernel's limit is one
+    /// million. `None` before Linux 5.16.
     pub verified_insns: Option<u32>,
-    /// Size of the machine code, bytes; 0 without a JIT.
+    /// Size of the machine code in bytes, or 0 if the JIT is disabled.
     pub jited_bytes: u32,
-    /// Time of the load: verification and compilation.
+    /// Time taken to verify and compile the program, in microseconds.
     pub load_time_us: u64,
 }
 
-/// The verdict on a program.
+/// The result of loading one BPF program.
 #[derive(Debug)]
 pub struct ProgramVerdict {
-    /// Name in [`overlay_ebpf::abi::program`].
+    /// The program's name, from [`overlay_ebpf::abi::program`].
     pub program: &'static str,
-    /// [`BpfError::Verifier`] if the kernel refused it.
+    /// The program's statistics, or [`BpfError::Verifier`] if the kernel rejected the program.
     pub outcome: Result<ProgramReport, BpfError>,
 }
 
@@ -52,8 +53,8 @@ pub(super) fn verify(object: &[u8]) -> Result<Vec<ProgramVerdict>, BpfError> {
         .collect())
 }
 
-/// Loads every program into the kernel, each on a thread of its own: the verifier takes long, and uses one CPU
-/// for each.
+/// Loads all programs into the kernel in parallel, one thread per program. Verification is slow and
+/// uses only one CPU per program.
 pub(super) fn load_programs(ebpf: &mut Ebpf) -> Result<(), BpfError> {
     let mut programs: BTreeMap<_, _> = ebpf.programs_mut().collect();
     thread::scope(|scope| {
@@ -115,8 +116,8 @@ fn load_error(program: &'static str, error: ProgramError) -> BpfError {
     }
 }
 
-/// The end of a verifier log. Linux 7.3 appends a line of statistics for each subprogram, which would displace the reason
-/// for the refusal.
+/// Returns the last lines of a verifier log. The statistics that Linux 7.3 appends for each
+/// subprogram are omitted, because they would displace the reason for the rejection.
 fn log_tail(log: &str) -> String {
     let is_statistic = |line: &str| line.starts_with("subprog ") && line.contains(" insns_self ");
     let lines: Vec<_> = log.lines().filter(|line| !is_statistic(line)).collect();
