@@ -1,5 +1,7 @@
-//! The pair of devices of a local endpoint: one end in the container, under the name and with the
-//! addresses the container sees; the other on the host, bare, behind `endpoint_tx`.
+//! Creates, inspects and repairs the veth or netkit pair of a local endpoint.
+//!
+//! The container side has the endpoint's interface name and addresses. The host side has no
+//! addresses, and the `endpoint_tx` BPF program is attached to it.
 
 use std::{collections::BTreeMap, io};
 
@@ -44,7 +46,7 @@ pub enum EndpointLinkError {
     Netns(#[from] netns::NetnsError),
     #[error(transparent)]
     Sysctl(#[from] sysctl::SysctlError),
-    /// The container would be the host.
+    /// The requested namespace is the host's own network namespace.
     #[error("endpoint {device} cannot be placed in the host's own network namespace ({netns})")]
     HostNetns { device: String, netns: String },
     #[error(
@@ -52,12 +54,12 @@ pub enum EndpointLinkError {
          another interface name for the endpoint"
     )]
     InterfaceExists { interface: String, netns: String },
-    /// The name of the host-side device is another's, or another endpoint's.
+    /// A device that is not an endpoint already has the host-side name.
     #[error(
         "device {device} is {found}, not the host side of this endpoint{REMEDY}remove it (`ip link delete {device}`)"
     )]
     DeviceNameInUse { device: String, found: String },
-    /// Another has a route there.
+    /// The container already has a route to the same destination that the agent did not add.
     #[error(
         "{netns} already has a route with the same destination as {route}{REMEDY}remove the \
          existing route (`ip route delete`), or omit the new route"
@@ -75,9 +77,10 @@ pub enum EndpointLinkError {
     },
 }
 
-/// Settings of the host side, below `net/`: until `endpoint_tx` is attached, and should it ever be
-/// gone, nothing that a container sends may reach the host's IP stack. No address is on the device
-/// and no route leads there, so strict reverse-path filtering refuses every source.
+/// The sysctls of the host-side device, as family, name and value under `net/FAMILY/conf/DEVICE`.
+///
+/// They keep container traffic out of the host's IP stack whenever `endpoint_tx` is not attached.
+/// The device has no addresses or routes, so strict reverse-path filtering rejects every source.
 const HOST_SIDE_SYSCTLS: [(&str, &str, &str); 7] = [
     ("ipv6", "disable_ipv6", "1"),
     ("ipv4", "forwarding", "0"),
@@ -88,14 +91,14 @@ const HOST_SIDE_SYSCTLS: [(&str, &str, &str); 7] = [
     ("ipv4", "drop_gratuitous_arp", "1"),
 ];
 
-/// The endpoint pairs of this host, by host-side device.
+/// Returns this host's endpoint pairs, keyed by host-side device name.
 ///
-/// What was changed on a pair, or cannot be examined any more, is in [`EndpointLink::altered`].
+/// If a pair has drifted or cannot be inspected, [`EndpointLink::altered`] gives the reason.
 pub async fn observe(handle: &Handle) -> Result<BTreeMap<String, EndpointLink>, EndpointLinkError> {
     observe_with_scan(&links::list(handle).await?, NamespaceScan::default()).await
 }
 
-/// The pair with this host side.
+/// Returns the endpoint pair whose host side is named `device`, if it exists.
 pub async fn observe_one(device: &str) -> Result<Option<EndpointLink>, EndpointLinkError> {
     let Some(device) = find_host_side(&Handle::open()?, device).await? else {
         return Ok(None);
@@ -103,8 +106,8 @@ pub async fn observe_one(device: &str) -> Result<Option<EndpointLink>, EndpointL
     build_endpoint_link(&device, inspect_peer(&device).await?).map(Some)
 }
 
-/// As [`observe`] among these devices, without a look into the namespaces that were looked into
-/// already.
+/// Like [`observe`], but examines only `devices`, and reuses the results in `scan` instead of
+/// entering those namespaces again.
 pub async fn observe_with_scan(
     devices: &BTreeMap<String, LinkDevice>,
     mut scan: NamespaceScan,
@@ -122,12 +125,13 @@ pub async fn observe_with_scan(
     Ok(endpoints)
 }
 
-/// Container's ends that were found as they should be, for a look that is not done at one go: looking
-/// into a thousand namespaces takes seconds.
+/// The progress of an incremental inspection of container namespaces, with the results for the
+/// interfaces that had no drift. Inspecting a thousand namespaces takes seconds.
 #[derive(Debug, Default)]
 pub struct NamespaceScan {
     results: BTreeMap<String, (LinkDevice, PeerInspection)>,
-    /// The host sides that are still to be looked behind; `None` before they are listed.
+    /// The host-side devices whose peers have not been inspected yet. `None` until the devices are
+    /// listed.
     pending: Option<Vec<LinkDevice>>,
 }
 
@@ -137,19 +141,20 @@ impl NamespaceScan {
         is_same_device(&previous, device).then_some(inside)
     }
 
-    /// The endpoint is changed, and has to be looked at again.
+    /// Discards the cached result for an endpoint that is being changed.
     fn invalidate(&mut self, device: &str) {
         self.results.remove(device);
     }
 }
 
-/// Of the host side itself nothing is kept.
+/// Returns whether a cached inspection of the peer still applies. Other host-side attributes are
+/// irrelevant, because they are never taken from the cache.
 fn is_same_device(previous: &LinkDevice, now: &LinkDevice) -> bool {
     (previous.index, &previous.kind, &previous.alias) == (now.index, &now.kind, &now.alias)
 }
 
-/// Looks into so many more namespaces; whether none is left. It may be dropped, and goes on where it
-/// was.
+/// Inspects up to `limit` more namespaces and returns whether the scan is complete. Cancel-safe:
+/// the next call resumes where this call stopped.
 pub async fn scan_namespaces(
     handle: &Handle,
     scan: &mut NamespaceScan,
@@ -170,7 +175,7 @@ pub async fn scan_namespaces(
         let Some(device) = pending.pop() else {
             break;
         };
-        // What is not as it should be is looked at once more before it is told.
+        // Cache only healthy results, so that drift is checked again before it is reported.
         if matches!(&inside, PeerInspection::Present(_, inside) if inside.altered.is_none()) {
             scan.results.insert(device.name.clone(), (device, inside));
         }
@@ -178,8 +183,8 @@ pub async fn scan_namespaces(
     Ok(pending.is_empty())
 }
 
-/// A process in the namespace of an endpoint that can't be reached by its name any more; `None` if there is none, or no
-/// such endpoint.
+/// Returns the PID of a process in an endpoint's network namespace, for use when the namespace's
+/// original reference has become invalid. Returns `None` if there is no such process or endpoint.
 pub async fn find_namespace_process(
     handle: &Handle,
     device: &str,
@@ -192,7 +197,7 @@ pub async fn find_namespace_process(
         if id == own {
             continue;
         }
-        // A process that has ended meanwhile is none.
+        // Skip processes that have exited since they were listed.
         if let Ok(netns) = Netns::open(&NetnsRef::Pid(pid))
             && container_side::inspect(&netns, &device).await?.is_some()
         {
@@ -202,8 +207,9 @@ pub async fn find_namespace_process(
     Ok(None)
 }
 
-/// The name that a container engine gave the other end of `device` in a namespace; `None` as long as it is not there. The
-/// container reaches `subnets` by no other way from then on.
+/// Adds routing rules to `netns` that keep traffic for `subnets` off the container's default route,
+/// once the container runtime has moved the peer of `device` there. Returns the interface's name,
+/// or `None` if the interface is not yet up in that namespace.
 pub async fn secure_moved_interface(
     device: &str,
     netns: &NetnsRef,
@@ -214,7 +220,7 @@ pub async fn secure_moved_interface(
     container_side::secure_moved_interface(&Netns::open(netns)?, &device, subnets).await
 }
 
-/// Whether an interface is in the namespace of the caller.
+/// Returns whether the interface exists in the calling thread's network namespace.
 pub fn interface_exists(interface: &str) -> bool {
     nix::net::if_::if_nametoindex(interface).is_ok()
 }
@@ -228,11 +234,11 @@ fn is_endpoint(device: &LinkDevice) -> bool {
             .is_none_or(|alias| Alias::parse(alias).is_some())
 }
 
-/// What can be said of the container's end of a pair.
+/// The result of inspecting the container side of a pair.
 #[derive(Debug)]
 enum PeerInspection {
     Incomplete,
-    /// Of a container engine, which moves and sets up the container's end.
+    /// A container runtime moves and configures the container side, so it is not inspected.
     RuntimeManaged(Alias, MacAddr),
     Unreachable(Alias, String),
     Present(Alias, ContainerSide),
@@ -258,7 +264,7 @@ async fn inspect_peer(device: &LinkDevice) -> Result<PeerInspection, EndpointLin
     })
 }
 
-/// The pair, with its host side as it is now.
+/// Combines the host side's current state with the inspection of the container side.
 fn build_endpoint_link(
     device: &LinkDevice,
     inspection: PeerInspection,
@@ -316,7 +322,7 @@ fn build_endpoint_link(
     })
 }
 
-/// An endpoint of which nothing but the host side is known.
+/// Builds the observed state of an endpoint whose container side could not be inspected.
 fn unknown_endpoint_link(device: &LinkDevice, reason: String) -> EndpointLink {
     EndpointLink {
         netns: NetnsRef::Path(Default::default()),
@@ -369,8 +375,8 @@ pub(super) async fn apply_change(
     }
 }
 
-/// Makes the pair be as `wanted`: creates it, or repairs it in place. What was created and cannot be
-/// completed is removed again, both ends.
+/// Creates the pair, or repairs an existing pair in place so that it matches `desired`. A new pair
+/// is deleted again if configuring it fails.
 pub async fn create(
     handle: &Handle,
     device: &str,
@@ -409,13 +415,15 @@ pub async fn create(
         Err(error) => Err(error.into()),
     };
     if result.is_err() {
-        // The first error says why; a device left behind shows when it is next observed.
+        // Report the original error. If the deletion also fails, the next observation finds the
+        // leftover device.
         let _ = detach(handle, device).await;
     }
     result
 }
 
-/// The host side of a pair, if it is there.
+/// Returns the host-side device with this name, if it exists. Fails if a device that is not an
+/// endpoint has the name.
 async fn find_host_side(
     handle: &Handle,
     device: &str,
@@ -429,7 +437,8 @@ async fn find_host_side(
     }
 }
 
-/// Makes a pair whose other end stays on the host, down, until a container engine takes it. Wherever that end is, it stays.
+/// Creates a pair whose container side stays down on the host until a container runtime moves it.
+/// The container side of an existing pair is left untouched.
 async fn create_for_runtime(
     handle: &Handle,
     device: &str,
@@ -447,7 +456,8 @@ async fn create_for_runtime(
     bring_up(handle, &existing).await
 }
 
-/// The host side comes up last: the container sends nothing before both are complete.
+/// Configures both sides of a pair. The host side comes up last, so the container cannot send
+/// before the configuration is complete.
 async fn configure_pair(
     handle: &Handle,
     device: &LinkDevice,
@@ -487,7 +497,8 @@ async fn bring_up(handle: &Handle, device: &LinkDevice) -> Result<(), EndpointLi
     Ok(())
 }
 
-/// Deletes the pair, and with it everything in the container; one that is not there is gone already.
+/// Deletes the pair, including the container's interface with its addresses and routes. Succeeds if
+/// the pair does not exist.
 pub async fn detach(handle: &Handle, device: &str) -> Result<(), EndpointLinkError> {
     Ok(links::delete(handle, device).await?)
 }

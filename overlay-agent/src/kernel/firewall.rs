@@ -1,11 +1,13 @@
-//! The firewall: nftables table `inet overlay`, and accept rules for the overlay's packets in the foreign
-//! chains that could drop them. [`overlay_core::firewall::placement`] decides where those rules go.
+//! Manages the nftables table `inet overlay`, and adds accept rules for overlay traffic to foreign
+//! chains (chains of other software) that could drop it. [`overlay_core::firewall::placement`]
+//! decides where those rules go.
 //!
-//! All of it is changed by one transaction. Where somebody refuses that, each chain of other software gets
-//! one of its own: the table stands whatever others allow.
+//! All nftables changes are first attempted in one transaction. If that fails, the overlay's tables
+//! and each foreign chain get separate transactions, so that an unwritable foreign chain cannot
+//! block the overlay's tables.
 //!
-//! What is set and what is found are both nft's JSON, so whatever others change in our table shows as
-//! a difference.
+//! The desired and the observed tables are compared in nft's JSON format, so any modification by
+//! other software is detected.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -40,7 +42,7 @@ mod table;
 
 #[derive(Debug, thiserror::Error)]
 pub enum FirewallError {
-    /// Encrypted networks stay closed without it.
+    /// The `nft` command is not installed. Encrypted networks stay closed without it.
     #[error(
         "the `nft` command is missing{REMEDY}install nftables; until then, encrypted networks \
          stay closed (their traffic is dropped)"
@@ -72,12 +74,12 @@ pub enum FirewallError {
         path: &'static str,
         error: std::io::Error,
     },
-    /// What was set is not what is there now.
+    /// The rules that were read back differ from the rules that were just installed.
     #[error("the firewall rules differ from the rules that were just installed: {0}")]
     NotApplied(String),
 }
 
-/// Packets and their bytes, from the IP header on.
+/// An nftables counter. The byte count includes the IP header.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PacketCounter {
     pub packets: u64,
@@ -87,11 +89,13 @@ pub struct PacketCounter {
 /// The named counters of table `inet overlay`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct FirewallCounters {
-    /// What local processes sent to the underlay port.
+    /// Dropped packets that local processes sent to the overlay's VXLAN port.
     pub local_injection: PacketCounter,
-    /// What came to the IP stack from a device of ours whose program should have taken it.
+    /// Dropped packets that reached the IP stack from an overlay device, whose BPF program should
+    /// have consumed them.
     pub stray: PacketCounter,
-    /// What was about to leave in clear; `None` where the block policies alone see to that.
+    /// Dropped packets that were about to leave the host unencrypted. `None` if this rule is not
+    /// installed because the XFRM block policies are sufficient.
     pub cleartext: Option<PacketCounter>,
 }
 
@@ -104,45 +108,49 @@ fn hint(stderr: &str) -> &'static str {
     }
 }
 
-/// One kind of the agent's accept rules in a foreign chain. Indices count all rules of the chain.
+/// The state of one kind of accept rule in a foreign chain. Indices refer to the chain's full rule
+/// list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct AcceptRuleState {
-    /// Whether the rule is installed once, and at its position.
+    /// Whether the rule is installed exactly once and at the correct position.
     in_place: bool,
     /// The indices of the installed copies.
     installed: Vec<usize>,
-    /// The index at which the rule belongs; `None` if the chain needs no such rule.
+    /// The index at which the rule belongs, or `None` if the chain does not need the rule.
     position: Option<usize>,
     /// The nftables handle of each rule of the chain.
     handles: Vec<Option<u64>>,
 }
 
-/// What nft lists.
+/// The parts of the nftables ruleset that are relevant to the overlay, as listed by `nft`.
 #[derive(Debug)]
 struct RulesetSnapshot {
-    /// Our table, if it is there.
+    /// The listing of `inet overlay`, if the table exists.
     table: Option<Vec<Value>>,
-    /// The table that marks ESP from peers, if it is there.
+    /// The listing of `inet overlay_esp`, which marks ESP from peers, if the table exists.
     esp: Option<Vec<Value>>,
-    /// The table that remembers flows, if it is there.
+    /// The listing of `inet overlay_flows`, which holds the flowtable, if the table exists.
     flows: Option<Vec<Value>>,
-    /// Digest of the table for gateways, if it is there.
+    /// The digest of `inet overlay_gateway`, if the table exists.
     gateway: Option<[u8; 32]>,
-    /// The foreign base chains that packets of the overlay pass, except for those in `read_only`.
+    /// The writable foreign base chains that overlay traffic traverses.
     foreign: BTreeSet<ForeignChain>,
-    /// Such chains in tables that only their owners can change.
+    /// The foreign base chains that overlay traffic traverses, but that only their table's owner
+    /// process can change.
     read_only: BTreeSet<ForeignChain>,
-    /// The chains of both kinds whose table is switched off.
+    /// The chains in `foreign` and `read_only` whose table is disabled by the `dormant` flag.
     dormant: BTreeSet<ForeignChain>,
-    /// The rules of `foreign`, and of the other chains that decisions have requested since.
+    /// Cached rules of the chains in `foreign`, and of any further chains that were listed on
+    /// demand.
     rules: Mutex<Tables>,
-    /// Tables that only their owners can change, and that may drop packets of the overlay.
+    /// Tables with the `owner` flag that may drop overlay traffic. The agent cannot change them.
     owned: BTreeSet<OwnedTable>,
 }
 
 impl RulesetSnapshot {
-    /// nft takes several commands at once, but lists nothing then but the table that the last of them names (1.0.6).
-    /// So each object is listed by a process of its own, all of them side by side.
+    /// Lists the ruleset with one concurrent `nft` process per table or chain. A single process
+    /// cannot do this: given several commands, nft 1.0.6 lists only the table named in the last
+    /// one.
     async fn read() -> Result<Self, FirewallError> {
         let chains = nft::list_chains().await?;
         let mut traversed = foreign::filter_chains(&chains);
@@ -197,7 +205,8 @@ impl RulesetSnapshot {
         })
     }
 
-    /// Our firewall without its accepts; `None` without its table.
+    /// Returns the state of the overlay's own tables, without the accept rules in foreign chains.
+    /// Returns `None` if `inet overlay` does not exist.
     fn own_tables(&self) -> Option<Firewall> {
         let mut firewall = table::parse_listing(self.table.as_deref()?);
         if let Some(listing) = &self.esp {
@@ -211,8 +220,10 @@ impl RulesetSnapshot {
     }
 }
 
-/// The firewall of one network namespace, used from its threads. nft is asked again only when the ruleset
-/// has changed: to run it costs more than all else that a look does.
+/// A cached view of one network namespace's firewall. Use it only from threads in that namespace.
+///
+/// `nft` runs again only when the ruleset's generation has changed, because running it costs more
+/// than the rest of a kernel scan.
 #[derive(Debug, Default)]
 pub struct FirewallView(Mutex<Option<(u32, Arc<RulesetSnapshot>)>>);
 
@@ -226,7 +237,7 @@ impl FirewallView {
             return Ok(snapshot);
         }
         let snapshot = Arc::new(RulesetSnapshot::read().await?);
-        // It may have changed between two commands.
+        // Cache the snapshot only if the ruleset did not change between the `nft` invocations.
         let unchanged = generation.filter(|_| generation::current() == generation);
         *self.cache() = unchanged.map(|generation| (generation, snapshot.clone()));
         Ok(snapshot)
@@ -236,14 +247,14 @@ impl FirewallView {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Our firewall as it is; `None` if nothing of it is there.
+    /// Returns the overlay's installed firewall state, or `None` if no part of it is installed.
     pub async fn observe(&self) -> Result<Option<Firewall>, FirewallError> {
         let snapshot = self.snapshot().await?;
         let accepts = read_accept_rules(&snapshot, &BTreeSet::new()).await?;
         Ok(observed_firewall(&snapshot, &accepts))
     }
 
-    /// The table that remembers flows.
+    /// Returns the state of the table `inet overlay_flows`, or `None` if it does not exist.
     pub async fn flow_table(&self) -> Result<Option<FlowTable>, FirewallError> {
         Ok(self
             .snapshot()
@@ -253,7 +264,8 @@ impl FirewallView {
             .map(flows::parse_listing))
     }
 
-    /// Every foreign chain that packets of the overlay pass and that can be changed.
+    /// Returns the writable foreign chains that overlay traffic traverses, in both nftables and
+    /// legacy iptables.
     pub async fn foreign_chains(&self) -> Result<BTreeSet<ForeignChain>, FirewallError> {
         writable_chains(&*self.snapshot().await?)
     }
@@ -262,19 +274,23 @@ impl FirewallView {
         ForeignRules::list(self.snapshot().await?).await
     }
 
-    /// The tables that cannot be changed, and may drop packets of the overlay.
+    /// Returns the tables that may drop overlay traffic and that only their owner process can
+    /// change.
     pub async fn owned_tables(&self) -> Result<BTreeSet<OwnedTable>, FirewallError> {
         Ok(self.snapshot().await?.owned.clone())
     }
 
-    /// Whether the `nft` command runs and reaches the kernel.
+    /// Returns whether the `nft` command runs and can communicate with the kernel.
     pub async fn is_nft_available(&self) -> bool {
-        // Should only our way of listing fail, that error is for who asks next.
+        // If `nft` works and only the snapshot fails, the next caller that needs the snapshot
+        // reports the error.
         self.snapshot().await.is_ok() || is_nft_available().await
     }
 
-    /// Makes the firewall be `wanted`. The table is replaced in one transaction, so there is no instant
-    /// without the drop, and stands also if an accept then fails.
+    /// Updates the firewall to match `desired`.
+    ///
+    /// The overlay's table is replaced in one transaction, so its drop rules are never absent. The
+    /// table stays installed even if adding an accept rule fails.
     pub async fn apply(&self, desired: &Firewall) -> Result<(), FirewallError> {
         let snapshot = self.snapshot().await?;
         let accepts = read_accept_rules(&snapshot, &desired.accepts).await?;
@@ -304,7 +320,8 @@ impl FirewallView {
         })))
     }
 
-    /// Removes the table and every accept of ours; what is not there is removed already.
+    /// Removes the overlay's tables and its accept rules in foreign chains. Succeeds if they do not
+    /// exist.
     pub async fn remove(&self) -> Result<(), FirewallError> {
         let snapshot = self.snapshot().await?;
         let mut tables = Vec::new();
@@ -318,8 +335,8 @@ impl FirewallView {
     }
 }
 
-/// Executes the commands for our tables, and makes our accepts, of which `found` are there, stand in `wanted` and
-/// nowhere else.
+/// Runs the commands in `tables`, and updates the accept rules so that exactly the chains in
+/// `desired` have them. `found` is the current state of the accept rules.
 async fn apply_changes(
     action: &str,
     tables: Vec<Value>,
@@ -347,7 +364,8 @@ fn writable_chains(snapshot: &RulesetSnapshot) -> Result<BTreeSet<ForeignChain>,
     Ok(chains)
 }
 
-/// The agent's firewall as listed; `None` if nothing of it is there.
+/// Combines the overlay's tables and accept rules into the observed state. Returns `None` if none
+/// of them is installed.
 fn observed_firewall(
     snapshot: &RulesetSnapshot,
     accepts: &BTreeMap<ForeignChain, AcceptRuleState>,
@@ -370,7 +388,8 @@ fn observed_firewall(
     })
 }
 
-/// Our nftables tables. A host without `nft` has none.
+/// Returns the state of the overlay's firewall and flowtable. Both are `None` on a host without
+/// `nft`.
 pub(super) async fn observe(
     view: &FirewallView,
     features: Option<KernelFeatures>,
@@ -379,7 +398,7 @@ pub(super) async fn observe(
         return Ok((None, None));
     }
     match view.observe().await {
-        // `nft` was removed a moment ago.
+        // `nft` was uninstalled after the check above.
         Err(FirewallError::NftMissing) => Ok((None, None)),
         observed => Ok((observed?, view.flow_table().await?)),
     }
@@ -392,22 +411,23 @@ async fn has_nft(view: &FirewallView, features: Option<KernelFeatures>) -> bool 
     }
 }
 
-/// As [`FirewallView::apply`], for who does it once.
+/// Calls [`FirewallView::apply`] without keeping a cache.
 pub async fn apply(desired: &Firewall) -> Result<(), FirewallError> {
     FirewallView::default().apply(desired).await
 }
 
-/// As [`FirewallView::remove`], for who does it once.
+/// Calls [`FirewallView::remove`] without keeping a cache.
 pub async fn remove() -> Result<(), FirewallError> {
     FirewallView::default().remove().await
 }
 
-/// As [`FirewallView::is_nft_available`], for who asks once.
+/// Like [`FirewallView::is_nft_available`], but always runs `nft`.
 pub async fn is_nft_available() -> bool {
     nft::is_available().await
 }
 
-/// The commands by which our accepts stand in `wanted` and nowhere else, by chain of nftables.
+/// Returns, for each nftables chain, the commands that leave accept rules in exactly the chains of
+/// `desired`.
 fn accept_commands<'a>(
     desired: &BTreeSet<ForeignChain>,
     found: &'a BTreeMap<ForeignChain, AcceptRuleState>,
@@ -428,7 +448,8 @@ fn accept_commands<'a>(
     all
 }
 
-/// The first error is returned once all others are set.
+/// Updates each chain in a separate transaction. Continues after a failure, and returns the first
+/// error.
 async fn apply_accepts_per_chain(
     commands: BTreeMap<&ForeignChain, Vec<Value>>,
 ) -> Result<(), FirewallError> {
@@ -439,7 +460,8 @@ async fn apply_accepts_per_chain(
             chain.chain, chain.table
         );
         match nft::apply(&action, commands).await {
-            // The chain has gone meanwhile, as those of a firewall that is loaded anew: it needs none.
+            // The chain was deleted in the meantime, for example by a firewall reload, so it needs
+            // no accept rule.
             Err(FirewallError::CommandFailed { stderr, .. })
                 if nft::is_not_found_error(&stderr) => {}
             applied => result = result.and(applied),
@@ -448,7 +470,7 @@ async fn apply_accepts_per_chain(
     result
 }
 
-/// Makes the kernel remember flows, whatever stands under the table's name.
+/// Installs the table `inet overlay_flows` with its flowtable, replacing any table of that name.
 pub async fn set_flow_table() -> Result<(), FirewallError> {
     nft::apply(
         "create the flowtable",
@@ -457,25 +479,25 @@ pub async fn set_flow_table() -> Result<(), FirewallError> {
     .await
 }
 
-/// Whether this kernel and its `nft` can do that, tried where nothing is sent: in the network namespace of the
-/// calling thread, which must be its own.
+/// Tests whether the kernel and `nft` support the flowtable, by installing it on the loopback
+/// device. The calling thread must be in a temporary network namespace.
 pub async fn probe_flow_table() -> Result<(), FirewallError> {
     nft::apply("create the flowtable", flows::replace_commands("lo")).await
 }
 
-/// Removes the table that remembers flows; what is not there is removed already.
+/// Removes the table `inet overlay_flows`. Succeeds if it does not exist.
 pub async fn remove_flow_table() -> Result<(), FirewallError> {
     nft::apply("remove the flowtable", flows::remove_commands()).await
 }
 
-/// What our table has dropped; `None` without it.
+/// Returns the drop counters of `inet overlay`, or `None` if the table does not exist.
 pub async fn counters() -> Result<Option<FirewallCounters>, FirewallError> {
     Ok(nft::list_table(table::NAME)
         .await?
         .and_then(|listing| table::parse_counters(&listing)))
 }
 
-/// The agent's accept rules that are installed or `wanted`.
+/// Returns the state of each accept rule that is installed or in `desired`.
 async fn read_accept_rules(
     snapshot: &Arc<RulesetSnapshot>,
     desired: &BTreeSet<ForeignChain>,

@@ -1,4 +1,4 @@
-//! Our own devices, and what the host's devices are called.
+//! Creates, repairs and deletes the overlay's own network devices, and looks up the host's devices.
 
 use std::collections::BTreeMap;
 
@@ -33,7 +33,7 @@ use super::{
 
 mod device;
 
-/// Every device name of ours in the host's namespace, endpoint devices aside.
+/// Names of the overlay's devices in the host's namespace, excluding endpoint devices.
 pub const OWN_DEVICES: [&str; 6] = [
     HOP_DEVICE,
     REENTRY_DEVICE,
@@ -43,22 +43,23 @@ pub const OWN_DEVICES: [&str; 6] = [
     SHARED_GRO_DEVICE,
 ];
 
-/// A `gso_max_size` below any worthwhile GSO packet, above the least that kernels accept.
+/// A `gso_max_size` that forces software segmentation. It is smaller than any useful GSO packet,
+/// but above the minimum that kernels accept.
 const SEGMENTING_GSO_SIZE: u32 = 512;
-/// The kernel's default (`GSO_LEGACY_MAX_SIZE`).
+/// The kernel's default `gso_max_size` (`GSO_LEGACY_MAX_SIZE`).
 const DEFAULT_GSO_SIZE: u32 = 65_536;
 
 #[derive(Debug, thiserror::Error)]
 pub enum LinkError {
     #[error(transparent)]
     Netlink(#[from] rtnl::RtnlError),
-    /// Another's device bears one of our names.
+    /// A device of other software has a name that the overlay needs.
     #[error(
         "device {name} is {found} that the overlay did not create, and the overlay needs its \
          name{REMEDY}rename or delete the device (`ip link delete {name}`)"
     )]
     Foreign { name: String, found: String },
-    /// Decapsulation of our port would be shared with another vxlan device.
+    /// Another VXLAN device uses the overlay's UDP port.
     #[error(
         "VXLAN device {device} already uses UDP port {port}{REMEDY}delete that device, or \
          configure another port for the overlay"
@@ -89,13 +90,13 @@ pub enum LinkError {
     },
 }
 
-/// Our devices as they are. A device that others changed is [`Link::Altered`]; another's device of
-/// one of our names is an error.
+/// Returns the state of the overlay's devices. A device that other software has modified is
+/// reported as [`Link::Altered`]. An unrelated device with one of the overlay's names is an error.
 pub async fn observe(handle: &Handle) -> Result<BTreeMap<String, Link>, LinkError> {
     own_links(&list(handle).await?)
 }
 
-/// As [`observe`], among these.
+/// Like [`observe`], but uses an existing device list.
 pub fn own_links(
     devices: &BTreeMap<String, LinkDevice>,
 ) -> Result<BTreeMap<String, Link>, LinkError> {
@@ -165,7 +166,8 @@ fn foreign_device_error(device: &LinkDevice) -> LinkError {
     }
 }
 
-/// What is not as [`create`] makes it, apart from what [`Link`] says.
+/// Describes how a device deviates from the settings that [`create`] applies. Settings that
+/// [`Link`] represents are not checked here.
 fn describe_drift(device: &LinkDevice) -> Option<String> {
     let name = &device.name;
     if !device.up {
@@ -179,8 +181,8 @@ fn describe_drift(device: &LinkDevice) -> Option<String> {
     }
 }
 
-/// Makes the device `name` be `link`: creates it, repairs it in place, or replaces what cannot be
-/// changed in place.
+/// Updates the device `name` to match `link`. Creates the device, repairs it in place, or recreates
+/// it if the differing setting is immutable.
 pub async fn create(handle: &Handle, name: &str, link: &Link) -> Result<(), LinkError> {
     let existing = observe(handle).await?.remove(name);
     if existing.as_ref() == Some(link) {
@@ -227,7 +229,7 @@ pub async fn create(handle: &Handle, name: &str, link: &Link) -> Result<(), Link
             bring_up(handle, name, Some(*mtu)).await?;
         }
         Link::VxlanExternal { port } => {
-            // It has the port for itself.
+            // An `external` VXLAN device needs exclusive use of the port.
             delete(handle, SHARED_GRO_DEVICE).await?;
             let devices = list(handle).await?;
             if let Some(other) = devices.values().find(|other| {
@@ -255,13 +257,13 @@ pub async fn create(handle: &Handle, name: &str, link: &Link) -> Result<(), Link
             bring_up_vxlan(handle, name, *port).await?;
         }
         Link::VxlanShared { port } => {
-            // It would keep the port from all others.
+            // The `external` VXLAN device would block the port for all other devices.
             delete(handle, GRO_DEVICE).await?;
             if !matches!(find(handle, name).await?, Some(LinkDevice { kind: LinkKind::Vxlan(vxlan), .. })
                 if !vxlan.external && vxlan.port == *port)
             {
                 delete(handle, name).await?;
-                // No network has VNI 0, so that no packet is for this device.
+                // No network uses VNI 0, so no packet is addressed to this device.
                 let message = LinkVxlan::new(name, 0)
                     .address(random_mac(name)?)
                     .port(*port)
@@ -280,7 +282,7 @@ pub async fn create(handle: &Handle, name: &str, link: &Link) -> Result<(), Link
     Ok(())
 }
 
-/// Sets up a vxlan device, which opens its socket.
+/// Brings a VXLAN device up, which binds its UDP socket.
 async fn bring_up_vxlan(handle: &Handle, name: &str, port: u16) -> Result<(), LinkError> {
     match bring_up(handle, name, None).await {
         Err(LinkError::Netlink(error)) if error.errno() == Some(libc::EADDRINUSE) => {
@@ -290,22 +292,26 @@ async fn bring_up_vxlan(handle: &Handle, name: &str, port: u16) -> Result<(), Li
     }
 }
 
-/// A random, locally administered MAC for a device that is about to be made. udev gives another one to
-/// devices that were made without (`MACAddressPolicy=persistent`), after we have noted the first.
+/// Generates a random, locally administered MAC address for a new device. If the device were
+/// created without one, udev would change the address after the agent has recorded it
+/// (`MACAddressPolicy=persistent`).
 pub(super) fn random_mac(name: &str) -> Result<Vec<u8>, LinkError> {
     let mut mac = [0; 6];
     getrandom::fill(&mut mac).map_err(|error| LinkError::Random {
         name: name.to_owned(),
         error,
     })?;
-    // IEEE 802: bit 0 of the first byte is a group's, bit 1 says that no manufacturer gave it.
+    // Clear the multicast bit (bit 0) and set the locally administered bit (bit 1), as defined by
+    // IEEE 802.
     mac[0] = mac[0] & 0xfc | 2;
     Ok(mac.to_vec())
 }
 
-/// Sets `gso_max_size` of a device: packets as long or longer are segmented in software before it
-/// transmits them (net/core/dev.c, `gso_features_check`). From Linux 6.3 on, the limit is of IPv6
-/// alone and IPv4 has its own; older kernels ignore the second attribute.
+/// Sets a device's `gso_max_size`. Packets of at least that size are segmented in software before
+/// transmission (`gso_features_check`, net/core/dev.c).
+///
+/// Since Linux 6.3, this limit applies only to IPv6, and IPv4 has a separate attribute, which older
+/// kernels ignore.
 async fn limit_gso(handle: &Handle, name: &str, segments_ipv6: bool) -> Result<(), LinkError> {
     let index = index(handle, name).await?;
     let size = if segments_ipv6 {
@@ -334,8 +340,8 @@ pub(super) async fn add(
         .map_err(|error| rtnl::RtnlError::new(format!("create device {name}"), error).into())
 }
 
-/// Sets MTU, no IPv6 addresses of the device's own, and up, in this order: a device that comes up
-/// first has made its link-local address already.
+/// Disables IPv6 address generation, then sets the MTU and brings the device up. A device that came
+/// up first would already have a link-local address.
 async fn bring_up(handle: &Handle, name: &str, mtu: Option<u32>) -> Result<(), LinkError> {
     let index = index(handle, name).await?;
     disable_ipv6_addr_gen(handle, name, index).await?;
@@ -346,7 +352,7 @@ async fn bring_up(handle: &Handle, name: &str, mtu: Option<u32>) -> Result<(), L
     change(handle, format!("configure device {name}"), message.build()).await
 }
 
-/// `addrgenmode none`. A kernel without IPv6 has nothing to set.
+/// Sets `addrgenmode none`. Does nothing on a kernel without IPv6.
 pub(super) async fn disable_ipv6_addr_gen(
     handle: &Handle,
     name: &str,
@@ -384,7 +390,7 @@ pub(super) async fn change(
         .map_err(|error| rtnl::RtnlError::new(action, error).into())
 }
 
-/// Deletes a device; one that is not there is deleted already.
+/// Deletes a device. Succeeds if the device does not exist.
 pub async fn delete(handle: &Handle, name: &str) -> Result<(), LinkError> {
     let Some(device) = find(handle, name).await? else {
         return Ok(());
@@ -399,25 +405,25 @@ pub async fn delete(handle: &Handle, name: &str) -> Result<(), LinkError> {
     Ok(())
 }
 
-/// Sets the MTU of a device, bytes of the largest IP packet.
+/// Sets a device's MTU, in bytes.
 pub async fn set_mtu(handle: &Handle, name: &str, mtu: u32) -> Result<(), LinkError> {
     let index = index(handle, name).await?;
     let message = LinkUnspec::new_with_index(index).mtu(mtu).build();
     change(handle, format!("set the MTU of {name} to {mtu}"), message).await
 }
 
-/// Kernel index of a device.
+/// Returns a device's ifindex, or [`LinkError::Missing`] if the device does not exist.
 pub async fn index(handle: &Handle, name: &str) -> Result<u32, LinkError> {
     Ok(get(handle, name).await?.index)
 }
 
-/// Ethernet address of a device.
+/// Returns a device's Ethernet address, or [`LinkError::NoMac`] if it has none.
 pub async fn mac(handle: &Handle, name: &str) -> Result<MacAddr, LinkError> {
     let device = get(handle, name).await?;
     device.mac.ok_or(LinkError::NoMac(device.name))
 }
 
-/// Name of the device with a kernel index.
+/// Returns the name of the device with this ifindex, if it exists.
 pub async fn name_by_index(handle: &Handle, index: u32) -> Result<Option<String>, LinkError> {
     let mut found = handle.inner().link().get().match_index(index).execute();
     let message = found
@@ -444,7 +450,7 @@ pub(super) async fn find(handle: &Handle, name: &str) -> Result<Option<LinkDevic
     Ok(message.as_ref().map(LinkDevice::from_message))
 }
 
-/// Every device of the namespace, by name.
+/// Lists all devices of the namespace, keyed by name.
 pub async fn list(handle: &Handle) -> Result<BTreeMap<String, LinkDevice>, LinkError> {
     let request = RouteNetlinkMessage::GetLink(LinkMessage::default());
     let device = |object| match object {
@@ -458,7 +464,8 @@ pub async fn list(handle: &Handle) -> Result<BTreeMap<String, LinkDevice>, LinkE
         .collect())
 }
 
-/// Every device that can carry the underlay: all but loopback, ours, and endpoint devices.
+/// Returns the devices that could carry underlay traffic: all except loopback, the overlay's own
+/// devices and endpoint devices.
 pub fn underlay_candidates(
     devices: &BTreeMap<String, LinkDevice>,
 ) -> impl Iterator<Item = &LinkDevice> {

@@ -1,7 +1,8 @@
 //! The kernel modules that the overlay uses, and whether this host has and allows them.
 //!
-//! The agent leaves loading to the kernel, which runs the host's modprobe on the first use of a module. The host's rules
-//! therefore apply also when the agent runs in a pod. Only [`offload`] runs modprobe itself, after checking those rules.
+//! The agent leaves loading to the kernel, which runs the host's modprobe on the first use of a
+//! module. The host's modprobe rules therefore apply even when the agent runs in a pod. Only
+//! [`offload`] runs modprobe itself, after checking those rules.
 
 use std::{cell::LazyCell, collections::BTreeSet, fs, path::Path};
 
@@ -12,32 +13,33 @@ mod host_rules;
 pub mod offload;
 pub(super) mod support;
 
-/// A module and what is missing without it.
+/// A kernel module that the overlay uses, and the feature that it provides.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Module {
     pub name: &'static str,
-    /// The name by which the kernel requests the module.
+    /// The alias by which the kernel requests the module on demand.
     alias: &'static str,
-    /// A function of it: what is built in shows in /proc/kallsyms and may show nowhere else.
+    /// A function that the module defines. A built-in module may be detectable only through its
+    /// symbols in /proc/kallsyms.
     symbol: &'static str,
     pub purpose: &'static str,
     pub role: ModuleRole,
 }
 
-/// Which networks use a module.
+/// The condition under which a node uses a module.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ModuleRole {
-    /// Every network needs it.
+    /// Required for all networks.
     Base,
-    /// Encrypted networks need it.
+    /// Required for encrypted networks.
     Ipsec,
-    /// Encrypted networks need it on a node with a VTEP of this family.
+    /// Required for encrypted networks on a node with a VTEP of this address family.
     Esp(Family),
-    /// It makes [`Self::Esp`] faster.
+    /// Optional. Accelerates ESP for this address family.
     Offload(Family),
 }
 
-/// The modules that a data plane asks for, in the order in which a packet meets them.
+/// The kernel modules that the data plane uses, in the order of the packet path.
 pub const MODULES: [Module; 9] = [
     Module {
         name: "veth",
@@ -95,7 +97,8 @@ pub const MODULES: [Module; 9] = [
         purpose: "the interface that receives decrypted packets",
         role: ModuleRole::Ipsec,
     },
-    // The agent lists XFRM objects on every node, to remove those of encrypted networks that no longer exist.
+    // Required on every node, because the agent lists XFRM objects to clean up after deleted
+    // encrypted networks.
     Module {
         name: "xfrm_user",
         alias: "net-pf-16-proto-6",
@@ -111,7 +114,8 @@ impl Module {
         module.expect("a module for each role")
     }
 
-    /// Whether encrypted networks stay closed without the module, and other networks work.
+    /// Returns whether only encrypted networks require the module. They stay closed without it,
+    /// while unencrypted networks work.
     pub const fn is_for_ipsec(&self) -> bool {
         matches!(self.role, ModuleRole::Ipsec | ModuleRole::Esp(_))
     }
@@ -120,7 +124,8 @@ impl Module {
         matches!(self.role, ModuleRole::Offload(_))
     }
 
-    /// Whether a node uses the module when it encrypts over `families`, which is empty without an encrypted network.
+    /// Returns whether a node that encrypts over `families` uses the module. `families` is empty if
+    /// the node has no encrypted network.
     fn is_used_with(&self, families: &BTreeSet<Family>) -> bool {
         match self.role {
             ModuleRole::Base => true,
@@ -129,7 +134,7 @@ impl Module {
         }
     }
 
-    /// The first of `rules` that forbids the module.
+    /// Returns the first of `rules` that forbids the module.
     fn forbidding_rule<'a>(&self, rules: &'a [Rule]) -> Option<&'a Rule> {
         rules.iter().find(|it| it.forbids(self.name, self.alias))
     }
@@ -148,17 +153,17 @@ impl Module {
     }
 }
 
-/// Where a module's code is.
+/// Whether a kernel module is available on this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ModulePresence {
-    /// In the kernel: built in, or loaded.
+    /// The module is loaded or built into the kernel.
     Loaded,
-    /// On disk, and not loaded.
+    /// The module is installed on disk but not loaded.
     Installed,
     Missing,
 }
 
-/// A module on this host.
+/// A kernel module's availability on this host, and any rule that forbids it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ModuleStatus {
     pub module: Module,
@@ -166,7 +171,8 @@ pub struct ModuleStatus {
     pub forbidden: Option<ForbiddenModule>,
 }
 
-/// The status of the modules that a node uses when it encrypts over `families`. Nothing is loaded.
+/// Returns the status of the modules that a node uses when it encrypts over `families`, without
+/// loading any module.
 pub fn inspect(families: &BTreeSet<Family>) -> Vec<ModuleStatus> {
     let modules = MODULES.into_iter().filter(|it| it.is_used_with(families));
     let modules: Vec<_> = modules.collect();
@@ -186,7 +192,7 @@ pub fn inspect(families: &BTreeSet<Family>) -> Vec<ModuleStatus> {
     modules.iter().zip(in_kernel).map(status).collect()
 }
 
-/// Whether the kernel can load modules.
+/// Returns whether the kernel supports loadable modules.
 pub fn is_modular() -> bool {
     Path::new("/proc/modules").exists()
 }
@@ -196,12 +202,14 @@ fn kernel_release() -> String {
     system.release().to_string_lossy().into_owned()
 }
 
-/// Whether the module shows: one that is built in does so only if it has parameters or a version.
+/// Returns whether the module appears in /sys/module. A built-in module appears there only if it
+/// has parameters or a version.
 fn is_loaded(module: &Module) -> bool {
     Path::new("/sys/module").join(module.name).exists()
 }
 
-/// The names of what is built in, as far as the kernel's installation says.
+/// Returns the names in the running kernel's `modules.builtin`, or an empty set if that file is
+/// missing.
 fn built_in_modules() -> BTreeSet<String> {
     read_module_list("modules.builtin")
 }
@@ -211,7 +219,8 @@ fn read_module_list(file: &str) -> BTreeSet<String> {
     parse_module_names(&list.unwrap_or_default())
 }
 
-/// The modules of a list whose lines start with a file, such as `kernel/net/xfrm/xfrm_user.ko`.
+/// Extracts the module names from a list whose lines start with a path, such as
+/// `kernel/net/xfrm/xfrm_user.ko`.
 fn parse_module_names(list: &str) -> BTreeSet<String> {
     list.lines()
         .filter_map(|line| {
@@ -222,14 +231,15 @@ fn parse_module_names(list: &str) -> BTreeSet<String> {
                 .split('.')
                 .next()
         })
-        // File names may have hyphens where the module's name has none.
+        // A module's file name may use hyphens where the module name uses underscores.
         .map(|name| name.replace('-', "_"))
         .collect()
 }
 
-/// For each module, whether it is loaded or built in.
+/// Returns, for each module, whether it is loaded or built in.
 fn check_in_kernel(modules: &[Module], built_in: &BTreeSet<String>) -> Vec<bool> {
-    // A list of some hundred thousand lines: read only where nothing else shows a module.
+    // /proc/kallsyms has hundreds of thousands of lines, so read it only if the cheaper checks miss
+    // a module.
     let symbols = LazyCell::new(|| kernel_symbols(modules));
     let is_present = |module: &Module| {
         is_loaded(module) || built_in.contains(module.name) || symbols.contains(module.symbol)
@@ -237,7 +247,7 @@ fn check_in_kernel(modules: &[Module], built_in: &BTreeSet<String>) -> Vec<bool>
     modules.iter().map(is_present).collect()
 }
 
-/// Those of the modules' symbols that the kernel has.
+/// Returns the modules' symbols that appear in /proc/kallsyms.
 fn kernel_symbols(modules: &[Module]) -> BTreeSet<&'static str> {
     let list = fs::read_to_string("/proc/kallsyms").unwrap_or_default();
     list.lines()

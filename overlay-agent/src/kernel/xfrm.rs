@@ -1,9 +1,9 @@
-//! XFRM states and policies over netlink.
+//! Manages XFRM states (SAs) and policies over netlink.
 //!
-//! Requests are written by this module and not by `xfrmnetlink`: that crate prints whole requests,
-//! keys included, in its errors, and leaves copies of them in buffers that nobody zeroizes. A dump
-//! of states tells their keys as well. Here a key stands in zeroized memory only, and the kernel is
-//! told not to quote requests in its answers (`NETLINK_CAP_ACK`).
+//! This module encodes its own requests to protect the keys, which appear in both requests and SA
+//! dumps. The `xfrmnetlink` crate prints whole requests in its errors and does not zeroize its
+//! buffers. Here, keys are held only in memory that is zeroized, and `NETLINK_CAP_ACK` stops the
+//! kernel from echoing requests in error responses.
 
 use std::{collections::BTreeMap, fs, io, net::IpAddr};
 
@@ -37,18 +37,18 @@ pub(super) mod wire;
 type Policies = CopyOnWrite<BTreeMap<PolicyKey, Policy>>;
 type States = CopyOnWrite<BTreeMap<StateKey, XfrmState>>;
 
-/// How our objects are told from those of other software.
+/// The values that distinguish the overlay's XFRM objects from those of other software.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ownership {
-    /// Of every SA and template of ours.
+    /// The reqid of all the overlay's SAs and policy templates.
     pub reqid: u32,
-    /// Of our block policies.
+    /// The priority of the overlay's block policies.
     pub block_priority: u32,
-    /// Of our allow policies.
+    /// The priority of the overlay's encryption policies.
     pub policy_priority: u32,
-    /// UDP port of our block policies.
+    /// The UDP destination port that the overlay's block policies match.
     pub port: u16,
-    /// Of the xfrm interface.
+    /// The `if_id` of the overlay's XFRM interface.
     pub if_id: u32,
 }
 
@@ -73,7 +73,7 @@ pub enum XfrmError {
     Open(#[source] io::Error),
     #[error("XFRM netlink socket error: {0}")]
     Socket(#[source] io::Error),
-    /// The kernel refused; `said` is its own explanation.
+    /// The kernel rejected the request. `message` is the text of its extended ACK.
     #[error("cannot {action}: {errno}{}{}", parenthesize(.message), hint(.errno))]
     Kernel {
         action: String,
@@ -133,7 +133,8 @@ fn hint(errno: &io::Error) -> &'static str {
     }
 }
 
-/// In the order of their keys. The first of a key stays, and is told if there is another.
+/// Sorts entries by key and keeps only the first entry of each key. Calls `on_duplicate` on the
+/// kept value for each discarded duplicate.
 fn sort_and_dedup<K: Ord, V>(mut all: Vec<(K, V)>, on_duplicate: impl Fn(&mut V)) -> Vec<(K, V)> {
     all.sort_by(|(one, _), (other, _)| one.cmp(other));
     all.dedup_by(|other, one| {
@@ -146,8 +147,8 @@ fn sort_and_dedup<K: Ord, V>(mut all: Vec<(K, V)>, on_duplicate: impl Fn(&mut V)
     all
 }
 
-/// The map of these, which are in the order of their keys: `known` if it is that, else one made at once, whose nodes are
-/// full.
+/// Returns a clone of `known` if it equals the sorted entries in `all`. Otherwise builds a new map
+/// in bulk, which packs the B-tree's nodes densely.
 fn reuse_if_equal<K: Ord, V: PartialEq>(
     known: &CopyOnWrite<BTreeMap<K, V>>,
     all: Vec<(K, V)>,
@@ -174,23 +175,24 @@ impl Handle {
         })
     }
 
-    /// Our outbound policies.
+    /// Returns the overlay's outbound policies.
     pub async fn observe_policies(&self) -> Result<BTreeMap<PolicyKey, Policy>, XfrmError> {
         Ok(self.own_policies().await?.into_iter().collect())
     }
 
-    /// Our SAs, without their keys. Larval ones, which have none yet, are left out: installing
-    /// resolves them, and else they expire.
+    /// Returns the overlay's SAs, without their keys. Larval SAs, which have no key yet, are
+    /// omitted, because they are either replaced by an installed SA or expire.
     pub async fn observe_states(&self) -> Result<BTreeMap<StateKey, XfrmState>, XfrmError> {
         Ok(self.own_states().await?.into_iter().collect())
     }
 
-    /// As [`Self::observe_policies`]: `known`, where they are that.
+    /// Like [`Self::observe_policies`], but shares the memory of `known` if the policies are
+    /// unchanged.
     pub async fn observe_policies_reusing(&self, known: &Policies) -> Result<Policies, XfrmError> {
         Ok(reuse_if_equal(known, self.own_policies().await?))
     }
 
-    /// As [`Self::observe_states`]: `known`, where they are that.
+    /// Like [`Self::observe_states`], but shares the memory of `known` if the SAs are unchanged.
     pub async fn observe_states_reusing(&self, known: &States) -> Result<States, XfrmError> {
         Ok(reuse_if_equal(known, self.own_states().await?))
     }
@@ -213,14 +215,14 @@ impl Handle {
         }))
     }
 
-    /// Counters of our SAs.
+    /// Returns the usage counters of the overlay's SAs.
     pub async fn state_usage(&self) -> Result<BTreeMap<StateKey, Usage>, XfrmError> {
         let usage =
             |found: states::KernelSa| Some((found.to_own_state(&self.ownership)?.0, found.usage));
         Ok(self.dump_states(usage).await?.into_iter().collect())
     }
 
-    /// What other software has in XFRM that meets our traffic.
+    /// Returns other software's XFRM policies and SAs that can affect overlay traffic.
     pub async fn find_conflicts(
         &self,
         vteps: &[IpAddr],
@@ -235,7 +237,8 @@ impl Handle {
         Ok(all)
     }
 
-    /// `None` from a kernel without them (before 5.14).
+    /// Returns the namespace's default XFRM policies, or `None` if the kernel does not support them
+    /// (before Linux 5.14).
     async fn default_policies(&self) -> Result<Option<UserPolicyDefault>, XfrmError> {
         let mut socket = self.socket.lock().await;
         let request = Request::new(nl::XFRM_MSG_GETDEFAULT, 0, &UserPolicyDefault::default());
@@ -254,7 +257,7 @@ impl Handle {
         }
     }
 
-    /// What `keep` makes of each policy.
+    /// Dumps all policies and passes each through `filter_map`.
     async fn dump_policies<T>(
         &self,
         mut filter_map: impl FnMut(policies::KernelPolicy) -> Option<T>,
@@ -264,7 +267,7 @@ impl Handle {
         socket.dump(nl::XFRM_MSG_GETPOLICY, parse).await
     }
 
-    /// What `keep` makes of each SA.
+    /// Dumps all SAs and passes each through `filter_map`.
     async fn dump_states<T>(
         &self,
         mut filter_map: impl FnMut(states::KernelSa) -> Option<T>,
@@ -279,10 +282,10 @@ impl Handle {
         single_result(self.add_states(&[(key, state)]).await)
     }
 
-    /// Installs SAs, many per system call; the results are in the order of `states`.
+    /// Installs SAs in batches, and returns the results in the order of `states`.
     ///
-    /// An SA that is there already with the same key and parameters is installed; a larval one is
-    /// resolved.
+    /// An existing SA with the same key and parameters counts as success. An existing larval SA is
+    /// replaced.
     pub async fn add_states(
         &self,
         states: &[(StateKey, &XfrmState)],
@@ -305,7 +308,7 @@ impl Handle {
         single_result(self.delete_states(&[key]).await)
     }
 
-    /// Deletes SAs; one that is not there is deleted already.
+    /// Deletes SAs. An SA that does not exist counts as success.
     pub async fn delete_states(&self, keys: &[StateKey]) -> Vec<Result<(), XfrmError>> {
         let mut socket = self.socket.lock().await;
         let requests = keys
@@ -320,7 +323,8 @@ impl Handle {
         single_result(self.add_policies(&[(key, policy)]).await)
     }
 
-    /// Adds policies; one of ours with the same selector and mark is replaced atomically.
+    /// Adds policies. An existing overlay policy with the same selector and mark is replaced
+    /// atomically.
     pub async fn add_policies(
         &self,
         policies: &[(PolicyKey, Policy)],
@@ -363,7 +367,7 @@ impl Handle {
         single_result(self.delete_policies(&[key]).await)
     }
 
-    /// Deletes outbound policies; one that is not there is deleted already.
+    /// Deletes outbound policies. A policy that does not exist counts as success.
     pub async fn delete_policies(&self, keys: &[PolicyKey]) -> Vec<Result<(), XfrmError>> {
         let mut socket = self.socket.lock().await;
         let requests = keys
@@ -375,7 +379,8 @@ impl Handle {
     }
 }
 
-/// Our policies and SAs, also under the settings of earlier data planes; those of `known`, where they are equal.
+/// Returns the overlay's policies and SAs, including those created under the settings of earlier
+/// data planes. Unchanged collections share their memory with `known`.
 pub(super) async fn observe(
     handle: &Handle,
     earlier: &[Handle],
@@ -384,7 +389,7 @@ pub(super) async fn observe(
     let mut policies = handle.observe_policies_reusing(&known.policies).await?;
     let mut states = handle.observe_states_reusing(&known.states).await?;
     for previous in earlier {
-        // Objects that both settings find are taken as the present settings see them.
+        // If both settings match an object, keep its interpretation under the current settings.
         for (key, policy) in previous.observe_policies().await? {
             policies.entry(key).or_insert(policy);
         }
@@ -395,10 +400,10 @@ pub(super) async fn observe(
     Ok((policies, states))
 }
 
-/// The kernel's error counters of the calling thread's namespace, by their names in
+/// Returns the XFRM error counters of the calling thread's namespace, keyed by their names in
 /// Documentation/networking/xfrm_proc.rst.
 pub fn error_counters() -> Result<BTreeMap<String, u64>, XfrmError> {
-    // Not /proc/net: that is the namespace of the process' first thread.
+    // /proc/net would show the namespace of the process's main thread instead.
     const PATH: &str = "/proc/thread-self/net/xfrm_stat";
     let text =
         fs::read_to_string(PATH).map_err(|error| XfrmError::Statistics { path: PATH, error })?;
@@ -414,13 +419,14 @@ fn parse_error_counters(text: &str) -> BTreeMap<String, u64> {
         .collect()
 }
 
-/// A request to send, and what it would do in words.
+/// A netlink request, with a description of its action for error messages.
 struct LabelledRequest {
     request: Request,
     action: String,
 }
 
-/// Sends the requests that could be made, and puts the kernel's answers in the place of each.
+/// Sends the requests that were built successfully, and returns one result per input, in order.
+/// Errors from building a request are passed through.
 async fn execute(
     socket: &mut NetlinkSocket,
     labelled: Vec<Result<LabelledRequest, XfrmError>>,
@@ -464,7 +470,7 @@ async fn resolve_existing(
         .await
         .map_err(|error| error.into_error(|| format!("look up SA {key}")))?;
     if found.larval {
-        // Only of a larval SA does an update take the key over (xfrm_state_update).
+        // `XFRM_MSG_UPDSA` sets the key only on a larval SA (`xfrm_state_update`).
         let request = states::install_request(nl::XFRM_MSG_UPDSA, key, desired);
         return single_result(execute(socket, vec![request]).await);
     }

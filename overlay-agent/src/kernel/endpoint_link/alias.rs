@@ -1,14 +1,15 @@
-//! What of an endpoint cannot be observed stands in the alias of its host-side device.
+//! Stores an endpoint's namespace reference and interface name in the alias (`IFLA_IFALIAS`) of its
+//! host-side device, because the kernel has no other record of them.
 
 use std::{fmt, path::PathBuf};
 
 use overlay_core::dataplane::desired::NetnsRef;
 
-/// Bytes of an alias (`IFALIASZ` of linux/if.h, with its NUL).
+/// Maximum length of an alias in bytes: `IFALIASZ` from linux/if.h, minus the terminating NUL.
 pub(super) const MAX_LEN: usize = 255;
 const PREFIX: &str = "overlay endpoint ";
 
-/// How the operator named the container's end.
+/// The interface name and network namespace that were requested for an endpoint's container side.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Alias {
     pub(super) interface: String,
@@ -16,7 +17,7 @@ pub(super) struct Alias {
 }
 
 impl Alias {
-    /// `None` if it is not one of ours.
+    /// Parses a device alias. Returns `None` if the alias is not in the agent's format.
     pub(super) fn parse(alias: &str) -> Option<Self> {
         let (interface, netns) = alias.strip_prefix(PREFIX)?.split_once(' ')?;
         let (kind, netns) = netns.strip_prefix("netns-")?.split_once('=')?;

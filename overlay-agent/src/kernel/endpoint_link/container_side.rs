@@ -1,4 +1,4 @@
-//! The container's end of an endpoint, seen and changed from inside its namespace.
+//! Inspects and configures the container side of an endpoint from inside its network namespace.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -22,7 +22,8 @@ use crate::kernel::{
     sysctl,
 };
 
-/// Longer GSO packets fit no outer header. They are cut up before ESP, which costs TCP a third of its rate.
+/// Maximum GSO packet size in bytes. The outer header's length field cannot describe a larger
+/// packet, so it would be segmented before ESP, which reduces TCP throughput by a third.
 const GSO_LIMIT: u32 = 65_536;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,15 +31,15 @@ pub(super) struct ContainerSide {
     pub(super) interface: String,
     pub(super) mac: MacAddr,
     pub(super) mtu: u32,
-    /// Those that we set.
+    /// The addresses that the agent added.
     pub(super) addresses: BTreeSet<(IpAddr, u8)>,
-    /// Those that we set.
+    /// The explicitly requested routes that the agent added.
     pub(super) routes: BTreeSet<Route>,
     pub(super) implied_routes: BTreeSet<Route>,
     pub(super) altered: Option<String>,
 }
 
-/// The other end of `host_side`; `None` if it is not in the namespace.
+/// Inspects the peer of `host_side`. Returns `None` if the peer is not in `netns`.
 pub(super) async fn inspect(
     netns: &Netns,
     host_side: &LinkDevice,
@@ -80,8 +81,9 @@ pub(super) async fn inspect(
         .await?
 }
 
-/// The name of the other end in this namespace, if a container engine has moved it there. From then on nothing that is for
-/// `subnets` leaves the container another way, should the interface go.
+/// Adds routing rules that keep traffic for `subnets` off the container's default route, even if
+/// the interface is removed. Returns the name of the peer of `host_side`, or `None` without adding
+/// rules if the container runtime has not yet set the peer up in `netns`.
 pub(super) async fn secure_moved_interface(
     netns: &Netns,
     host_side: &LinkDevice,
@@ -92,7 +94,8 @@ pub(super) async fn secure_moved_interface(
         .run(move || async move {
             let handle = Handle::open()?;
             let device = find_peer(&handle, &host_side).await?;
-            // The engine brings it up when it has its name and addresses.
+            // The container runtime brings the interface up after it has set the name and
+            // addresses.
             let Some(device) = device.filter(|device| device.up) else {
                 return Ok(None);
             };
@@ -104,7 +107,7 @@ pub(super) async fn secure_moved_interface(
         .await?
 }
 
-/// The end of a pair on this host, as the other one points to it.
+/// The host-side device and its namespace, which together identify the container-side peer.
 struct HostSide {
     device: LinkDevice,
     netns: Netns,
@@ -134,7 +137,8 @@ async fn find_peer(
     let found = links::find(handle, &name)
         .await?
         .filter(|found| found.index == index && found.kind.peer_index() == Some(device.index));
-    // Indices are of one namespace. Where hosts are nested, a stranger's pair may have the same two.
+    // An ifindex is unique only within one namespace. With nested hosts, an unrelated pair may have
+    // the same two ifindexes, so also compare the peer's namespace.
     match &found {
         // Both ends of a gateway are on the host.
         Some(other) if other.peer_netns_id.is_none() && Netns::current()?.id() == netns.id() => {
@@ -145,7 +149,7 @@ async fn find_peer(
     }
 }
 
-/// Makes the container's end be as wanted, and brings it and loopback up.
+/// Configures the container side to match `desired`, and brings it and the loopback device up.
 pub(super) async fn configure(
     netns: &Netns,
     host_side: &LinkDevice,
@@ -200,7 +204,8 @@ pub(super) async fn configure(
         .await?
 }
 
-/// Endpoints give their host no routes and dispute none of its addresses.
+/// Prevents endpoints from giving the host routes through router advertisements or redirects, and
+/// from disabling its addresses through duplicate address detection.
 fn harden_gateway_ipv6(gateway: &str) -> Result<(), EndpointLinkError> {
     for name in ["accept_ra", "accept_redirects", "accept_dad"] {
         let path = format!("net/ipv6/conf/{gateway}/{name}");
@@ -231,7 +236,8 @@ async fn limit_gso(handle: &Handle, device: &LinkDevice) -> Result<(), EndpointL
     .await?)
 }
 
-/// After the interface is up: going down takes IPv6 addresses away.
+/// Updates the interface's addresses to match `desired`. Call this after the interface is up,
+/// because an interface loses its IPv6 addresses when it goes down.
 async fn set_addresses(
     handle: &Handle,
     index: u32,
@@ -243,7 +249,7 @@ async fn set_addresses(
         .iter()
         .any(|(address, _)| address.is_ipv6())
     {
-        // Container engines switch IPv6 off where they gave no IPv6 address themselves.
+        // Container runtimes disable IPv6 in containers to which they assigned no IPv6 address.
         let path = format!("net/ipv6/conf/{interface}/disable_ipv6");
         if sysctl::read(&path)?.is_some() {
             sysctl::write(&path, "0")?;
@@ -261,7 +267,8 @@ async fn set_addresses(
     if missing.is_empty() {
         return Ok(());
     }
-    // On older kernels the same address, set by another, keeps the other's mark.
+    // On older kernels, replacing an address that other software added keeps its old `IFA_PROTO`
+    // value. Remove and re-add such an address to mark it as the agent's.
     let found = addresses::list_owned(handle, index).await?;
     for address in missing {
         if !found.contains(address) {
@@ -273,7 +280,8 @@ async fn set_addresses(
     Ok(())
 }
 
-/// After the addresses: a next hop must be in one of their networks.
+/// Updates the interface's routes to match `desired`. Call this after [`set_addresses`], because a
+/// next hop must be in one of the interface's subnets.
 async fn set_routes(
     handle: &Handle,
     index: u32,
@@ -281,7 +289,8 @@ async fn set_routes(
     desired: &EndpointLink,
 ) -> Result<(), EndpointLinkError> {
     let interface = &desired.interface;
-    // The route to an owned subnet goes with its owner, and a default route that is not ours would take its place.
+    // The route to an owned subnet is removed with its owner. Unless the default route also uses
+    // the overlay, the subnet's traffic would then leave through another interface.
     if desired.implied_routes.iter().all(|route| route.to.1 > 0) {
         for &Route {
             to: (address, length),

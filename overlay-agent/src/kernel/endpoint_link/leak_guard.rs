@@ -1,6 +1,8 @@
-//! Rules in a container, by which nothing for an overlay network takes another way when its interface is gone.
+//! Routing rules in a container that keep overlay traffic from leaving through another interface
+//! when the overlay interface is removed.
 //!
-//! A route would do the same, and engines give an interface no address that such a route covers.
+//! An unreachable route would have the same effect, but container runtimes do not assign an address
+//! that such a route covers.
 
 use ipnet::IpNet;
 use rtnetlink::packet_route::{
@@ -13,11 +15,12 @@ use crate::kernel::{
     rtnl::{self, Handle, Tolerate as _},
 };
 
-/// Before the rule for everything, which has 32766.
+/// Both rule priorities precede the default rule for the main table, which has priority 32766.
 const LOOKUP_PRIORITY: u32 = 32_764;
 const UNREACHABLE_PRIORITY: u32 = 32_765;
 
-/// Lets a container reach a network by routes to it or to a part of it, and by no wider one.
+/// Adds rules that allow traffic for `net` to use only routes to `net` or to its subnets. Less
+/// specific routes, such as the default route, are ignored.
 pub(super) async fn add_rules(handle: &Handle, net: &IpNet) -> Result<(), rtnl::RtnlError> {
     let suppress_length = u32::from(net.prefix_len()).saturating_sub(1);
     let rules = [

@@ -1,8 +1,8 @@
-//! Making the pair: of netkit devices where the kernel leaves room for headers on them (Linux 6.14), else
-//! of veth devices.
+//! Creates an endpoint's device pair: netkit if the kernel supports netkit headroom (Linux 6.14),
+//! otherwise veth.
 //!
-//! A netkit device runs `endpoint_tx` where the container transmits, which spares a pass through a queue. With
-//! room in front, no packet is copied to a larger buffer for the outer headers.
+//! A netkit device runs `endpoint_tx` in the container's transmit path, which saves a pass through
+//! a queue. The headroom avoids copying packets into larger buffers to add the outer headers.
 
 use std::os::fd::{AsFd as _, AsRawFd as _};
 
@@ -23,11 +23,11 @@ use crate::kernel::{
     rtnl::{Handle, RtnlError, Tolerate as _},
 };
 
-/// Room for the headers of VXLAN and ESP over IPv6, and for those of the device that sends them.
+/// Headroom in bytes for the VXLAN, ESP and IPv6 headers, plus the underlay device's own headers.
 const HEADROOM: u16 = 192;
 
-/// One request makes both ends, the other one in its namespace from its first instant: no name
-/// stands on the host, and none is left when it fails.
+/// Creates both sides in one request, with the container side directly in `netns`. The container's
+/// interface name then never appears on the host, and a failure leaves no device behind.
 pub(super) async fn add(
     handle: &Handle,
     device: &str,
@@ -69,14 +69,16 @@ pub(super) async fn add(
             },
             &[libc::EEXIST],
         )?
-        // The host side's name was free a moment ago.
+        // The caller has just checked that the host-side name is free, so the conflict is on the
+        // container side.
         .ok_or_else(|| EndpointLinkError::InterfaceExists {
             interface: desired.interface.clone(),
             netns: location(),
         })
 }
 
-/// What the container sends is dropped where no program runs; what is for the container passes.
+/// Builds the netkit attributes. Traffic from the container is dropped while no BPF program is
+/// attached, and traffic to the container passes.
 fn netkit_info(peer: LinkMessage) -> InfoData {
     InfoData::Netkit(vec![
         InfoNetkit::Mode(NetkitMode::L2),
@@ -87,7 +89,8 @@ fn netkit_info(peer: LinkMessage) -> InfoData {
     ])
 }
 
-/// Whether endpoints get netkit devices. It is a property of the kernel, which is asked once.
+/// Returns whether endpoints use netkit devices. The kernel is probed once and the result is
+/// cached.
 pub async fn has_netkit() -> bool {
     static SUPPORTED: OnceCell<bool> = OnceCell::const_new();
     let probe = async || match run_on_thread(probe_netkit_headroom).await {
@@ -103,8 +106,8 @@ fn log_unsupported(error: &dyn std::error::Error) -> bool {
     false
 }
 
-/// The room that a kernel leaves which is asked for it, in a network namespace that ends with the attempt. Older
-/// kernels make the device and ignore the question.
+/// Creates a netkit device in a temporary network namespace and returns its actual headroom. Older
+/// kernels create the device but ignore the requested headroom.
 async fn probe_netkit_headroom() -> Result<u16, LinkError> {
     const DEVICE: &str = "probe";
     unshare_network().map_err(RtnlError::Open)?;

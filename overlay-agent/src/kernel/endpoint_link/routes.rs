@@ -1,4 +1,4 @@
-//! Routes in a container.
+//! Lists, adds and removes the agent's routes in a container's network namespace.
 
 use std::{
     collections::BTreeSet,
@@ -19,18 +19,19 @@ use crate::kernel::{
     rtnl::{self, Handle, Tolerate as _},
 };
 
-/// Above the metrics that routes have by default. The index of the interface is added, so that each has its own.
+/// Base metric of implied routes, higher than the default metrics. The ifindex is added so that
+/// each interface's routes have a distinct metric.
 const IMPLIED_METRIC_BASE: u32 = 2000;
 
-/// The routes of one kind over one interface.
+/// The interface that a route uses, and the kind of the route.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RouteTarget {
     pub(super) index: u32,
-    /// Whether they follow from the network, or were asked for.
+    /// Whether the route is derived from the endpoint's network rather than explicitly requested.
     pub(super) implied: bool,
 }
 
-/// What we set on one device: the routes that were asked for, then the implied ones.
+/// Returns the routes that the agent added on a device, as `[explicit, implied]`.
 pub(super) async fn list_owned(
     handle: &Handle,
     index: u32,
@@ -51,7 +52,7 @@ pub(super) async fn list_owned(
     Ok(found)
 }
 
-/// Sets a route; `false` if another has one to the same network.
+/// Adds a route. Returns `false` if a route to the same destination already exists.
 pub(super) async fn add(
     handle: &Handle,
     target: RouteTarget,
@@ -68,7 +69,7 @@ pub(super) async fn add(
     Ok(added.is_some())
 }
 
-/// Removes a route of ours; one that is not there is removed already.
+/// Removes a route that the agent added. Succeeds if the route does not exist.
 pub(super) async fn remove(
     handle: &Handle,
     target: RouteTarget,
@@ -96,7 +97,7 @@ fn route_message(RouteTarget { index, implied }: RouteTarget, route: &Route) -> 
     message.header.table = RouteHeader::RT_TABLE_MAIN;
     message.header.protocol = PROTOCOL;
     message.header.kind = RouteType::Unicast;
-    // IPv6 knows no scopes.
+    // IPv6 routes do not use scopes.
     message.header.scope = if address.is_ipv4() && route.via.is_none() {
         RouteScope::Link
     } else {
@@ -117,10 +118,11 @@ fn route_message(RouteTarget { index, implied }: RouteTarget, route: &Route) -> 
     message
 }
 
-/// The route, if it is one that we set on the device, and whether it is implied.
+/// Parses a route that the agent added on the device `index`, and returns it with a flag for
+/// implied routes. Returns `None` for any other route.
 fn parse_owned_route(message: &RouteMessage, index: u32) -> Option<(Route, bool)> {
     let header = &message.header;
-    // A clone is what path-MTU discovery or a redirect has learnt for one destination.
+    // Cloned routes are per-destination cache entries from path MTU discovery or ICMP redirects.
     if header.protocol != PROTOCOL
         || header.table != RouteHeader::RT_TABLE_MAIN
         || header.kind != RouteType::Unicast

@@ -1,4 +1,4 @@
-//! Runs a firewall command.
+//! Runs `nft` and `iptables` as child processes and captures their output.
 
 use std::{env, ffi::OsString, io, process::Stdio};
 
@@ -6,14 +6,15 @@ use tokio::{io::AsyncWriteExt as _, process::Command};
 
 use super::FirewallError;
 
-/// What a command printed, and whether it succeeded.
+/// The exit status and output of a finished command.
 pub(super) struct CommandOutput {
     pub(super) success: bool,
     pub(super) stdout: Vec<u8>,
     pub(super) stderr: String,
 }
 
-/// Runs `program` in the calling thread's network namespace; `None` if there is no such program.
+/// Runs `program` in the calling thread's network namespace, with `input` on its stdin. Returns
+/// `None` if the program is not installed.
 pub(super) async fn run(
     program: &'static str,
     arguments: &[&str],
@@ -44,7 +45,8 @@ pub(super) async fn run(
     let (written, output) = tokio::join!(write, child.wait_with_output());
     let output = output.map_err(failed)?;
     match written {
-        // A program that refuses early closes its input; its own words are the better error.
+        // Report a write error only if the program succeeded. A program that fails early closes its
+        // stdin, and its stderr explains the failure better.
         Err(error) if output.status.success() => return Err(failed(error)),
         _ => {}
     }
@@ -55,7 +57,8 @@ pub(super) async fn run(
     }))
 }
 
-/// Firewall programs stand in directories that are not on everyone's path.
+/// Returns `PATH` with the sbin directories appended. The firewall tools are installed there, and
+/// not every user's `PATH` includes them.
 fn search_path() -> OsString {
     let mut path = env::var_os("PATH").unwrap_or_default();
     path.push(":/usr/sbin:/sbin");

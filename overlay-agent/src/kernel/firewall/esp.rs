@@ -1,5 +1,8 @@
-//! The table `inet overlay_esp`: marks ESP from peers, so that the chains of other software can accept it. They
-//! have no list of peers, and iptables could print no rule that has one.
+//! The table `inet overlay_esp`, which marks ESP packets from peers so that accept rules in foreign
+//! chains can match the mark.
+//!
+//! Foreign chains cannot match the peers directly: their tables have no set of peers, and iptables
+//! cannot print a rule that uses an nftables set.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -15,12 +18,13 @@ const INPUT: &str = "input";
 
 const TABLE: TableBuilder = TableBuilder(NAME);
 
-/// Commands that put the table in the place of whatever bears its name; without peers there is none.
+/// Returns the commands that replace the table. If `peers` is empty, they only delete the table.
 pub(super) fn replace_commands(peers: &BTreeSet<IpAddr>) -> Vec<Value> {
     TABLE.replace_commands(objects(peers))
 }
 
-/// The peers in a listing of the table, and how it differs from what was set.
+/// Returns the peers in a listing of the table, and a description of any deviation from the
+/// expected rules.
 pub(super) fn parse_listing(listing: &[Value]) -> (BTreeSet<IpAddr>, Option<String>) {
     let peers = set_elements(listing, [PEERS4, PEERS6]);
     let difference = difference(listing, &objects(&peers));
@@ -46,7 +50,7 @@ fn objects(peers: &BTreeSet<IpAddr>) -> Vec<Value> {
             vec![
                 match_eq(json!({ "meta": { "key": "l4proto" } }), json!(ESP)),
                 match_eq(source, json!(format!("@{peers}"))),
-                // Another IPsec daemon may choose its SA by a mark.
+                // Preserve an existing mark, which another IPsec daemon may use to select its SA.
                 match_eq(mark(), json!(0)),
                 json!({ "mangle": { "key": mark(), "value": ESP_MARK } }),
             ],
@@ -73,7 +77,7 @@ mod tests {
         assert_eq!(
             replace_commands(&BTreeSet::new()).len(),
             2,
-            "made and deleted"
+            "the table is only added and deleted"
         );
     }
 }

@@ -1,7 +1,9 @@
-//! The table `inet overlay_flows`: the kernel remembers route, policy and SA of what re-enters by
-//! `ovl-in`, so that later packets of the same slot and lane pass neither the firewall nor XFRM's look-ups.
+//! The table `inet overlay_flows`, whose flowtable caches the route, XFRM policy and SA of packets
+//! that re-enter through `ovl-in`. Later packets of the same slot and lane skip the firewall and
+//! the XFRM lookups.
 //!
-//! It is no part of `inet overlay`, on which the barriers rest: without this table all works as well, but slower.
+//! This table is only an optimization, so it is separate from `inet overlay`, on which the barriers
+//! depend.
 
 use overlay_core::dataplane::objects::{FlowTable, REENTRY_DEVICE};
 use overlay_ebpf::packet::flow::{FIRST_LANE_PORT, LAST_LANE_PORT};
@@ -10,7 +12,7 @@ use serde_json::{Value, json};
 use super::table::{FAMILY, TableBuilder, difference, match_eq};
 
 pub(super) const NAME: &str = "overlay_flows";
-/// The conntrack zone of these packets, which keeps them apart from the host's own.
+/// The conntrack zone of re-entered packets, which separates them from the host's own connections.
 pub const ZONE: u16 = 0x6f76;
 
 const FLOWS: &str = "flows";
@@ -20,17 +22,18 @@ const POSTROUTING: &str = "postrouting";
 
 const TABLE: TableBuilder = TableBuilder(NAME);
 
-/// Commands that put the table in the place of whatever bears its name, for what comes from a device.
+/// Returns the commands that replace the table, with a flowtable for packets that arrive on
+/// `device`.
 pub(super) fn replace_commands(device: &str) -> Vec<Value> {
     TABLE.replace_commands(objects(device))
 }
 
-/// Commands that delete the table, if it is there.
+/// Returns the commands that delete the table. They also succeed if it does not exist.
 pub(super) fn remove_commands() -> Vec<Value> {
     TABLE.replace_commands(Vec::new())
 }
 
-/// What a listing of the table says.
+/// Compares a listing of the table with the expected objects.
 pub(super) fn parse_listing(listing: &[Value]) -> FlowTable {
     match difference(listing, &objects(REENTRY_DEVICE)) {
         None => FlowTable::Installed,
@@ -49,11 +52,12 @@ fn objects(device: &str) -> Vec<Value> {
         json!({ "flowtable": {
             "family": FAMILY, "table": NAME, "name": FLOWS, "hook": "ingress", "prio": 0, "dev": device,
         }}),
-        // Before `inet overlay`, whose `notrack` leaves alone what has a zone.
+        // Runs before `inet overlay`, whose `notrack` does not affect packets that already have a
+        // zone.
         TABLE.chain("filter", PREROUTING, -301),
-        // Behind `inet overlay`, which drops what is not about to be encrypted.
+        // Runs after `inet overlay`, which drops packets that would not be encrypted.
         TABLE.chain("filter", FORWARD, -299),
-        // Before the host's own NAT (100), which would give the packets another address.
+        // Runs before the host's own NAT (priority 100), which would rewrite the source address.
         TABLE.chain("nat", POSTROUTING, 99),
         TABLE.rule(
             PREROUTING,
@@ -122,7 +126,7 @@ mod tests {
             }
         }
         let FlowTable::Altered(reason) = parse_listing(&listing) else {
-            panic!("a flowtable without a device remembers nothing");
+            panic!("a flowtable without a device must count as altered");
         };
         assert!(reason.contains("flowtable"), "{reason}");
     }

@@ -1,4 +1,5 @@
-//! Accepts in nftables chains of other software.
+//! Finds other software's nftables chains that overlay traffic traverses, and builds the commands
+//! that add and remove accept rules in them.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +15,7 @@ use serde_json::{Value, json};
 
 use super::{AcceptRuleState, esp, flows, gateway, table};
 
-/// nft's name of a family; `None` for legacy iptables.
+/// Returns nft's name for a chain family, or `None` for legacy iptables.
 pub(super) fn family_name(family: ChainFamily) -> Option<&'static str> {
     match family {
         ChainFamily::Ip => Some("ip"),
@@ -24,7 +25,7 @@ pub(super) fn family_name(family: ChainFamily) -> Option<&'static str> {
     }
 }
 
-/// The foreign base chains of a listing that filter where packets of the overlay pass.
+/// Returns the foreign base chains of type `filter` at the hooks that overlay traffic traverses.
 pub(super) fn filter_chains(listing: &[Value]) -> BTreeSet<ForeignChain> {
     listing
         .iter()
@@ -60,8 +61,8 @@ fn is_own_table(family: &Value, table: &Value) -> bool {
             .any(|name| table == name)
 }
 
-/// The foreign tables of a listing that have flags, by family and name: one of them may be that only its
-/// owner can change the table. What nft 1.0.6 says of flags in JSON is garbage.
+/// Returns the family and name of each foreign table that has flags, such as `owner`. The flags
+/// must be read from the text listing, because nft 1.0.6 prints garbage for them in JSON.
 pub(super) fn tables_with_flags(listing: &[Value]) -> Vec<(String, String)> {
     listing
         .iter()
@@ -76,7 +77,7 @@ pub(super) fn tables_with_flags(listing: &[Value]) -> Vec<(String, String)> {
         .collect()
 }
 
-/// Whether a table, in nft's own language, has this flag.
+/// Returns whether a table has the flag. `table` is a listing in nft's text syntax.
 pub(super) fn has_flag(table: &str, flag_name: &str) -> bool {
     let mut lines = table.lines().map(str::trim);
     lines.any(|line| {
@@ -85,8 +86,9 @@ pub(super) fn has_flag(table: &str, flag_name: &str) -> bool {
     })
 }
 
-/// What of an owned table, in nft's own language, may drop packets of the overlay. Its owner may have
-/// been told to let them pass.
+/// Returns the chains of an owned table that may drop overlay traffic, or `None` if there are none.
+/// `table` is a listing in nft's text syntax. A chain is omitted if the table appears to have a
+/// rule that allows the traffic.
 pub(super) fn blocking_owned_table(
     name: &str,
     table: &str,
@@ -113,7 +115,8 @@ pub(super) fn blocking_owned_table(
     })
 }
 
-/// The command that puts the accept rule at its position; none for legacy iptables, or if the chain needs no such rule.
+/// Returns the command that inserts the accept rule at its position. Returns `None` for legacy
+/// iptables, or if the chain does not need the rule.
 pub(super) fn insert_command(chain: &ForeignChain, accept: &AcceptRuleState) -> Option<Value> {
     let mut rule = json!({
         "family": family_name(chain.family)?, "table": chain.table, "chain": chain.chain,
@@ -130,7 +133,8 @@ pub(super) fn insert_command(chain: &ForeignChain, accept: &AcceptRuleState) -> 
     Some(json!({ "insert": { "rule": rule } }))
 }
 
-/// The commands that remove our rules from a chain; none for legacy iptables.
+/// Returns the commands that remove the installed accept rules from a chain. The list is empty for
+/// legacy iptables.
 pub(super) fn remove_commands(chain: &ForeignChain, accept: &AcceptRuleState) -> Vec<Value> {
     let Some(family) = family_name(chain.family) else {
         return Vec::new();
@@ -151,7 +155,7 @@ pub(super) fn remove_commands(chain: &ForeignChain, accept: &AcceptRuleState) ->
 mod tests {
     use super::*;
 
-    /// As firewalld writes it.
+    /// An owned table as firewalld creates it.
     const OWNED: &str = "table inet firewalld { # progname firewalld\n\tflags owner,persist\n\n\
         \tchain filter_FORWARD {\n\t\ttype filter hook forward priority filter + 10; policy accept;\n\
         \t\treject with icmpx admin-prohibited\n\t}\n}\n";

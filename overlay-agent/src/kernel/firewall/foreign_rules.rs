@@ -1,4 +1,4 @@
-//! The rules of other software, listed only as far as a decision needs them.
+//! Evaluates other software's firewall rules, listing each chain only when the evaluation needs it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,13 +17,13 @@ use overlay_protocols::firewall::{iptables, nftables};
 
 use super::{AcceptRuleState, FirewallError, RulesetSnapshot, command, legacy, nft};
 
-/// Maximum number of chains listed in one nftables table. Each takes a run of `nft`.
+/// Maximum number of chains listed per nftables table. Listing a chain costs one `nft` invocation.
 const MAX_CHAINS: usize = 32;
 
-/// Tables by family and name.
+/// Firewall tables, keyed by family and name.
 pub(super) type Tables = BTreeMap<(ChainFamily, String), Table>;
 
-/// A snapshot of the nftables and legacy iptables chains that packets of the overlay pass.
+/// A snapshot of the nftables and legacy iptables chains that overlay traffic traverses.
 pub(in crate::kernel) struct ForeignRules {
     snapshot: Arc<RulesetSnapshot>,
     legacy_chains: BTreeSet<ForeignChain>,
@@ -42,13 +42,13 @@ impl ForeignRules {
         })
     }
 
-    /// The base chains to which the agent can add rules.
+    /// Returns the base chains to which the agent can add rules.
     fn writable_chains(&self) -> BTreeSet<ForeignChain> {
         &self.legacy_chains | &self.snapshot.foreign
     }
 
-    /// The agent's accept rules, and what it takes to put each at its position. Rules that are neither installed nor
-    /// `wanted` are left out.
+    /// Returns the current state and correct position of each accept rule that is installed or in
+    /// `desired`.
     pub(super) async fn accepts(
         &mut self,
         desired: &BTreeSet<ForeignChain>,
@@ -80,7 +80,7 @@ impl ForeignRules {
         accepts
     }
 
-    /// The accept rules that traffic through gateways needs.
+    /// Returns the chains that need an accept rule for gateway traffic.
     pub(in crate::kernel) async fn gateway_accepts(&mut self) -> BTreeSet<ForeignChain> {
         let mut needed = BTreeSet::new();
         for chain in self
@@ -96,7 +96,8 @@ impl ForeignRules {
         needed
     }
 
-    /// The chains that block `path`, each with whether its default policy does so.
+    /// Returns the chains that drop traffic on `path`. The flag is `true` if the chain's default
+    /// policy causes the drop.
     pub(in crate::kernel) async fn blocking_chains(
         &mut self,
         path: &EgressPath,
@@ -104,7 +105,8 @@ impl ForeignRules {
         let writable = self.writable_chains();
         let mut found = Vec::new();
         for base in &writable | &self.snapshot.read_only {
-            // kube-proxy's table grows with the number of services, and drops packets of single services only.
+            // Skip kube-proxy's table: it grows with the number of services, and only drops the
+            // packets of individual services.
             if !base.filters_forwarded(path.subnet.addr())
                 || base.table == "kube-proxy"
                 || self.snapshot.dormant.contains(&base)
@@ -124,7 +126,8 @@ impl ForeignRules {
         found
     }
 
-    /// Runs `decision` on the table of `base`, and lists each chain that it requests.
+    /// Runs `decision` on the table of `base`. Whenever `decision` needs an unlisted chain, lists
+    /// that chain and retries.
     async fn evaluate<T>(
         &mut self,
         base: &ForeignChain,
@@ -132,7 +135,8 @@ impl ForeignRules {
     ) -> T {
         let key = (base.family, base.table.clone());
         let table = self.tables.entry(key.clone()).or_default();
-        // Each round adds a chain, and a complete table requests none.
+        // The loop terminates, because each round adds a chain and the table counts as complete at
+        // `MAX_CHAINS`.
         loop {
             let chain = match decision(table) {
                 Ok(decided) => return decided,
@@ -142,7 +146,8 @@ impl ForeignRules {
                 chain,
                 ..base.name()
             };
-            // A chain that counts as empty moves no accept rule ahead of a drop.
+            // Treating an unreadable chain as empty is safe, because that never moves an accept
+            // rule ahead of a drop rule.
             let listed = list_chain(&name).await.unwrap_or_else(|error| {
                 tracing::debug!(%error, "failed to list the nftables chain {name}");
                 Chain::default()
@@ -161,7 +166,7 @@ impl RulesetSnapshot {
     }
 }
 
-/// Lists one nftables chain. A chain that has just been deleted is empty.
+/// Lists one nftables chain. Returns an empty chain if it has been deleted.
 pub(super) async fn list_chain(name: &ChainName) -> Result<Chain, FirewallError> {
     let listing = nft::list_chain(name).await?;
     let mut chain = nftables::parse(&listing);
@@ -173,10 +178,11 @@ pub(super) async fn list_chain(name: &ChainName) -> Result<Chain, FirewallError>
     Ok(chain)
 }
 
-/// `None` if `iptables-nft` is missing or cannot print the chain.
+/// Lists a chain with `iptables-nft`. Returns `None` if the program is missing or cannot print the
+/// chain.
 async fn list_with_iptables(name: &ChainName) -> Option<Chain> {
     let program = match name.family {
-        // The program would take any other name for an option.
+        // iptables could mistake such a chain name for an option.
         _ if !name.chain.starts_with(char::is_alphanumeric) => return None,
         ChainFamily::Ip => "iptables-nft",
         ChainFamily::Ip6 => "ip6tables-nft",

@@ -1,6 +1,7 @@
-//! Sets and observes the table `inet overlay_gateway`.
+//! Installs and observes the table `inet overlay_gateway`.
 //!
-//! Releases of nft list such rules each in their own way. So the table is compared with how it was listed when it was set.
+//! Each nft release lists this table's rules differently. Changes are therefore detected by
+//! comparing the listing with a digest taken right after the installation.
 
 use std::path::Path;
 
@@ -35,7 +36,8 @@ pub(super) fn digest(listing: &[Value]) -> [u8; 32] {
     Sha256::digest(table::canonical_form(listing).concat()).into()
 }
 
-/// Installs `wanted`, or deletes the table if it is `None`. Returns the installed table with the digest of its listing.
+/// Installs `wanted`, or deletes the table if `wanted` is `None`. Returns the installed table with
+/// the digest of its listing.
 pub(in crate::kernel) async fn replace(
     wanted: Option<&GatewayTable>,
 ) -> Result<Option<AppliedGatewayTable>, FirewallError> {

@@ -1,4 +1,5 @@
-//! The rules for gateways, in nft's own language. They are made of numbers and addresses alone.
+//! Renders the gateways' firewall rules in nft's text syntax. Only numbers and addresses are
+//! interpolated, so no escaping is needed.
 
 use std::{
     collections::BTreeSet,
@@ -20,7 +21,7 @@ use overlay_core::{
 const FROM_GATEWAY: &str = r#"iifname "ovlg*""#;
 const TO_GATEWAY: &str = r#"oifname "ovlg*""#;
 
-/// What stands between the braces of the table.
+/// Renders the body of the table, without the enclosing braces.
 pub(super) fn render_chains(table: &GatewayTable) -> String {
     let mut text = String::new();
     let mut chain = |name: &str, hook: &str, rules: Vec<String>| {
@@ -38,7 +39,8 @@ pub(super) fn render_chains(table: &GatewayTable) -> String {
         forward_rules(table),
     );
     if table.marks_replies {
-        // A mark of other software is kept. Such a reply then meets the catch-all rule.
+        // Do not overwrite a mark that other software has set. A reply with such a mark is left to
+        // the host's catch-all rule.
         chain(
             "mark_replies",
             "type filter hook forward priority -400;",
@@ -83,10 +85,12 @@ fn prerouting_rules(table: &GatewayTable) -> Vec<String> {
         .iter()
         .any(|gateway| !gateway.ports.is_empty())
     {
-        // Translated, it would be no martian any more.
+        // Drop external packets to loopback addresses here, because after DNAT the kernel would not
+        // recognize them as martians.
         rules.push("iif != lo ip daddr 127.0.0.0/8 drop".into());
     }
-    // Nobody speaks for an endpoint in clear, or to the gateway.
+    // Drop cleartext packets from other interfaces that spoof an endpoint's address or are
+    // addressed to a gateway's subnet.
     let own = gateway_subnets(table, &table.gateways);
     if let Some((cluster_ip, _)) = cluster_ip_rules(table) {
         rules.extend(
@@ -98,7 +102,7 @@ fn prerouting_rules(table: &GatewayTable) -> Vec<String> {
     rules
 }
 
-/// Those of these gateways' networks.
+/// Returns the cluster subnets that contain an address of one of `gateways`.
 fn gateway_subnets(table: &GatewayTable, gateways: &[Gateway]) -> BTreeSet<IpNet> {
     let has_gateway = |subnet: &IpNet| {
         let mut addresses = gateways.iter().flat_map(|gateway| &gateway.addresses);
@@ -120,12 +124,14 @@ fn cluster_ip_rules(table: &GatewayTable) -> Option<(&ClusterIpRules, &Gateway)>
 
 fn endpoint_ingress_rules(table: &GatewayTable) -> Vec<String> {
     vec![
-        // The mark of ESP from peers opens the host's firewall.
+        // Clear the mark, because the mark for ESP from peers would bypass the host's firewall.
         "meta mark set 0".into(),
         "ip daddr 127.0.0.0/8 drop".into(),
-        // The owner of a subnet does not speak for those whom the host reaches elsewhere.
+        // Reverse-path check: the owner of a subnet must not spoof addresses that the host routes
+        // through another interface.
         "fib saddr . iif oif missing drop".into(),
-        // With the host's address it would be a frame of any network.
+        // Once masqueraded to the host's address, a packet to the VXLAN port could inject a frame
+        // into any overlay network.
         format!("udp dport {} drop", table.port),
     ]
 }
@@ -144,7 +150,8 @@ fn forward_rules(table: &GatewayTable) -> Vec<String> {
         rules.extend(former.map(|former| format!("{to} {former} accept")));
         let services = match_subnets("daddr", &cluster_ip.service_subnets);
         rules.extend(services.map(|services| format!("{from} {services} drop")));
-        // A backend of kube-proxy can lie in an estimate that is too wide.
+        // Exempt packets that were DNATed, because an estimate that is too wide can include a
+        // kube-proxy backend.
         let estimated = match_subnets("daddr", &cluster_ip.estimated_service_subnets);
         rules.extend(estimated.map(|it| format!("{from} {it} ct status & dnat == 0 drop")));
     }
@@ -159,7 +166,8 @@ fn forward_rules(table: &GatewayTable) -> Vec<String> {
             match_subnets("daddr", &gateway.granted).map(|owned| format!("{from} {owned} drop")),
         );
         rules.push(match gateway.egress {
-            // What is not tracked would keep its source.
+            // Accept only tracked packets, because untracked packets would leave without being
+            // masqueraded.
             true => format!("{from} ct state new,established,related accept"),
             false => format!("{from} ct direction reply accept"),
         });
@@ -167,7 +175,8 @@ fn forward_rules(table: &GatewayTable) -> Vec<String> {
     rules.push(format!("{FROM_GATEWAY} drop"));
     for (family, index) in &table.forwarding_devices {
         let opened = format!("{} iif {index}", match_family(*family));
-        // With `br_netfilter`, what a bridge passes on comes by here, too.
+        // With `br_netfilter`, bridged packets also traverse the forward hook and must stay
+        // allowed.
         rules.push(format!(
             r#"{opened} oif {index} meta iifkind "bridge" accept"#
         ));
@@ -194,16 +203,19 @@ fn published_port_rules(table: &GatewayTable) -> Vec<String> {
 }
 
 fn postrouting_rules(table: &GatewayTable) -> Vec<String> {
-    // Answers to loopback and to endpoints would not come back through the host.
+    // Masquerade packets from loopback and from endpoints, because their replies would otherwise
+    // not return through the host.
     let mut rules = vec![
         format!("{TO_GATEWAY} ip saddr 127.0.0.0/8 masquerade"),
         format!("{FROM_GATEWAY} {TO_GATEWAY} masquerade"),
     ];
     if let Some((cluster_ip, gateway)) = cluster_ip_rules(table) {
-        // The host itself, or a `hostNetwork` pod, sends to a ClusterIP that kube-proxy has not translated.
+        // Drop packets that the host or a `hostNetwork` pod sends to a ClusterIP that kube-proxy
+        // has not translated.
         let services = match_subnets("daddr", &cluster_ip.service_subnets);
         rules.extend(services.map(|services| format!("oif != lo {services} drop")));
-        // Other nodes take no source from outside the network. The host has chosen its own before a service was translated.
+        // The host selects its source address before the service address is translated. Masquerade
+        // such packets, because other nodes reject sources outside the network.
         let (to, own) = (
             match_oif(gateway),
             gateway_subnets(table, slice::from_ref(gateway)),
@@ -226,7 +238,7 @@ fn match_oif(gateway: &Gateway) -> String {
     format!(r#"oifname "{}""#, gateway_name(gateway.vni))
 }
 
-/// Conditions that an address is in one of the subnets, one for each family.
+/// Renders one match expression per address family that tests `field` against the subnets.
 fn match_subnets(field: &str, subnets: &BTreeSet<IpNet>) -> impl Iterator<Item = String> {
     ["ip", "ip6"].into_iter().filter_map(move |ip| {
         let subnets = subnets

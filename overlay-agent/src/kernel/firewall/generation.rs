@@ -1,22 +1,24 @@
-//! The number of the kernel's ruleset, which changes with every transaction of anybody.
+//! Reads the nftables generation ID, which the kernel increments on every transaction by any
+//! process.
 
 use std::io;
 
 use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_NETFILTER};
 
-/// include/uapi/linux/netfilter/nfnetlink.h and nf_tables.h.
+/// Constants from include/uapi/linux/netfilter/nfnetlink.h and nf_tables.h.
 const NFNL_SUBSYS_NFTABLES: u16 = 10;
 const NFT_MSG_NEWGEN: u16 = 15;
 const NFT_MSG_GETGEN: u16 = 16;
 const NFTA_GEN_ID: u16 = 1;
 const NLM_F_REQUEST: u16 = 1;
-/// Of `struct nlmsghdr` and of `struct nfgenmsg`.
+/// Size of `struct nlmsghdr` in bytes.
 const HEADER_LEN: usize = 16;
 const NFGENMSG_LEN: usize = 4;
-/// Of `struct nlattr`.
+/// Size of `struct nlattr` in bytes.
 const ATTRIBUTE_HEADER_LEN: usize = 4;
 
-/// That of the calling thread's network namespace; `None` if the kernel does not say.
+/// Returns the generation ID of the calling thread's network namespace, or `None` if the query
+/// fails.
 pub(super) fn current() -> Option<u32> {
     let mut buffer = Vec::with_capacity(4096);
     query(&mut buffer).ok()?;
@@ -28,19 +30,19 @@ fn query(buffer: &mut Vec<u8>) -> io::Result<()> {
     socket.bind_auto()?;
     socket.connect(&SocketAddr::new(0, 0))?;
     socket.send(&request(), 0)?;
-    // The kernel answers within the call that asks.
+    // The kernel queues its response during `send`, so there is no need to wait.
     socket.recv(buffer, libc::MSG_DONTWAIT)?;
     Ok(())
 }
 
-/// Host byte order throughout, as netlink has it.
+/// Builds an `NFT_MSG_GETGEN` request. Netlink headers use host byte order.
 fn request() -> [u8; HEADER_LEN + NFGENMSG_LEN] {
     let mut bytes = [0; HEADER_LEN + NFGENMSG_LEN];
     let length = (HEADER_LEN + NFGENMSG_LEN) as u32;
     bytes[..4].copy_from_slice(&length.to_ne_bytes());
     bytes[4..6].copy_from_slice(&(NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_GETGEN).to_ne_bytes());
     bytes[6..8].copy_from_slice(&NLM_F_REQUEST.to_ne_bytes());
-    // Sequence and port 0; family, version and resource 0.
+    // The sequence number, port ID and all fields of `struct nfgenmsg` stay 0.
     bytes
 }
 
@@ -58,7 +60,7 @@ fn parse(response: &[u8]) -> Option<u32> {
         let (length, kind) = (usize::from(u16_at(offset)?), u16_at(offset + 2)?);
         if kind == NFTA_GEN_ID {
             let value = response.get(offset + ATTRIBUTE_HEADER_LEN..offset + length)?;
-            // In network byte order.
+            // Unlike the headers, the attribute's value is in network byte order.
             return Some(u32::from_be_bytes(value.try_into().ok()?));
         }
         // Attributes are aligned to 4 bytes.
@@ -91,7 +93,7 @@ mod tests {
         assert_eq!(parse(&bytes), Some(258));
         assert_eq!(parse(&build_response(&[(3, b"nft")])), None);
         assert_eq!(parse(&build_response(&[(NFTA_GEN_ID, &[1, 2])])), None);
-        assert_eq!(parse(&request()), None, "that is no answer");
+        assert_eq!(parse(&request()), None, "a request is not a response");
     }
 
     proptest! {

@@ -1,4 +1,4 @@
-//! Accepts in the chains of legacy iptables, where its tables are in use.
+//! Manages the overlay's accept rules in the legacy iptables tables that are active on the host.
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
@@ -13,7 +13,7 @@ use overlay_protocols::firewall::iptables;
 
 use super::{AcceptRuleState, FirewallError, command, foreign_rules::Tables};
 
-/// Chains that filter where packets of the overlay pass.
+/// The built-in chains that can drop overlay traffic, as table, chain and kind of traffic.
 const CHAINS: [(&str, &str, AcceptedTraffic); 6] = [
     ("filter", "FORWARD", AcceptedTraffic::Reentered),
     ("mangle", "FORWARD", AcceptedTraffic::Reentered),
@@ -23,8 +23,8 @@ const CHAINS: [(&str, &str, AcceptedTraffic); 6] = [
     ("mangle", "INPUT", AcceptedTraffic::Esp),
 ];
 
-/// Per family: its program, and the file that names the tables in use. Listing a table that is not
-/// in use would put it in use.
+/// Each family's iptables program and the file that lists its active tables. The file is checked
+/// first, because listing an inactive table with iptables would activate it.
 const FAMILIES: [(ChainFamily, &str, &str); 2] = [
     (
         ChainFamily::LegacyIp,
@@ -38,13 +38,13 @@ const FAMILIES: [(ChainFamily, &str, &str); 2] = [
     ),
 ];
 
-/// The chains of the tables in use.
+/// Returns the chains of [`CHAINS`] whose tables are active.
 pub(super) fn chains() -> Result<BTreeSet<ForeignChain>, FirewallError> {
     let mut chains = BTreeSet::new();
     for (family, _, path) in FAMILIES {
         let names = match fs::read_to_string(path) {
             Ok(names) => names,
-            // A kernel without legacy iptables.
+            // The kernel has no legacy iptables support.
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             Err(error) => return Err(FirewallError::Read { path, error }),
         };
@@ -72,8 +72,8 @@ fn program(family: ChainFamily) -> &'static str {
         .map_or("iptables-legacy", |(_, program, _)| program)
 }
 
-/// The tables of `chains`. The kernel only hands out whole tables; `nat`, where kube-proxy keeps its backends, is never
-/// among them.
+/// Lists the tables that contain `chains`. The kernel only returns whole tables, but the large
+/// `nat` table with kube-proxy's backends is never needed.
 pub(super) async fn list_tables(chains: &BTreeSet<ForeignChain>) -> Result<Tables, FirewallError> {
     let mut tables = Tables::new();
     for chain in chains {
@@ -84,7 +84,8 @@ pub(super) async fn list_tables(chains: &BTreeSet<ForeignChain>) -> Result<Table
     Ok(tables)
 }
 
-/// Without the program the table counts as empty, and setting a rule fails.
+/// Lists the table that contains `chain`. If iptables is missing or fails, the table counts as
+/// empty, and the error appears when a rule is added.
 async fn list_table(chain: &ForeignChain) -> Result<Table, FirewallError> {
     let arguments = ["-w", "-t", &chain.table, "-S"];
     let output = command::run(program(chain.family), &arguments, b"").await?;
@@ -93,7 +94,8 @@ async fn list_table(chain: &ForeignChain) -> Result<Table, FirewallError> {
     Ok(iptables::parse(&String::from_utf8_lossy(&listing)))
 }
 
-/// Puts the agent's rules at their positions in the chains of `wanted`, and removes the other rules of `found`.
+/// Places an accept rule at the correct position in each chain of `desired`, and removes the other
+/// rules in `found`.
 pub(super) async fn sync_accept_rules(
     desired: &BTreeSet<ForeignChain>,
     found: &BTreeMap<ForeignChain, AcceptRuleState>,
@@ -108,17 +110,18 @@ pub(super) async fn sync_accept_rules(
     Ok(())
 }
 
-/// Removes the installed copies of an accept rule, and inserts one at its position if it is wanted.
+/// Removes all installed copies of an accept rule. If `is_desired`, also inserts one copy at the
+/// correct position.
 async fn replace_accept_rule(chain: &ForeignChain, is_desired: bool) -> Result<(), FirewallError> {
-    // Each change shifts the indices, so an earlier listing is of no use.
+    // List the table again, because every change shifts the rule indices.
     let table = list_table(chain).await?;
     let rules = table.chain(&chain.chain).map_or(&[][..], |it| &it.rules);
     let installed = placement::installed_indices(rules, chain.traffic);
     let position = placement::position(&table, &chain.chain, chain.traffic);
     let position = position.ok().flatten().filter(|_| is_desired);
     let earlier = installed.partition_point(|index| Some(*index) < position);
-    // `-D` deletes the first matching rule. If all copies precede the position, the new rule goes in before they are
-    // deleted, and no packet is lost.
+    // `-D` deletes the first matching rule. If all copies precede the new position, the new rule
+    // can be inserted before they are deleted, which avoids packet loss.
     let inserts_first = earlier == installed.len();
     let insert = async |shift: usize| match position {
         None => Ok(()),

@@ -1,4 +1,5 @@
-//! Detects changes of legacy iptables rules, which the kernel does not announce.
+//! Detects changes to legacy iptables rules by polling the table sizes, because the kernel sends no
+//! notifications for them.
 
 use std::os::fd::AsRawFd as _;
 
@@ -10,11 +11,13 @@ use super::legacy;
 /// `IPT_SO_GET_INFO` and `IP6T_SO_GET_INFO` (include/uapi/linux/netfilter_ipv4/ip_tables.h).
 const GET_INFO: libc::c_int = 64;
 
-/// `struct ipt_getinfo`: the name of a table, the offsets of its built-in chains, its number of rules and its size. It changes
-/// whenever a rule is added or deleted, and not with the packet counters.
+/// A raw `struct ipt_getinfo`: a table's name, the offsets of its built-in chains, its number of
+/// rules and its size. The value changes when a rule is added or deleted, but does not depend on
+/// packet counters.
 pub type TableSize = [u32; 21];
 
-/// The sizes of the tables in use that filter forwarded packets, in the calling thread's network namespace.
+/// Returns the size information of the active tables that have a `FORWARD` chain, in the calling
+/// thread's network namespace.
 pub fn table_sizes() -> Vec<TableSize> {
     let chains = legacy::chains().unwrap_or_default().into_iter();
     let forward = chains.filter(|chain| chain.chain == "FORWARD");

@@ -1,4 +1,5 @@
-//! The `nft` command, JSON in and out.
+//! Lists and changes the nftables ruleset by running the `nft` command, mostly with JSON input and
+//! output.
 
 use overlay_core::dataplane::objects::ChainName;
 use serde::{Deserialize, de::DeserializeOwned};
@@ -12,14 +13,15 @@ use super::{
 
 const NFT: &str = "nft";
 
-/// Whether the command runs and reaches the kernel.
+/// Returns whether `nft` runs and can communicate with the kernel.
 pub(super) async fn is_available() -> bool {
     run(&["list", "tables"], b"")
         .await
         .is_ok_and(|output| output.success)
 }
 
-/// The objects of a table of ours; `None` if there is none.
+/// Lists the objects of one of the overlay's `inet` tables. Returns `None` if the table does not
+/// exist.
 pub(super) async fn list_table(name: &str) -> Result<Option<Vec<Value>>, FirewallError> {
     let output = run(&["-j", "list", "table", table::FAMILY, name], b"").await?;
     if !output.success && is_missing(&output) {
@@ -28,19 +30,19 @@ pub(super) async fn list_table(name: &str) -> Result<Option<Vec<Value>>, Firewal
     parse_objects(output, "list the overlay's table").map(Some)
 }
 
-/// Every table, and the chains of each that have a hook.
+/// Lists all tables and their base chains.
 pub(super) async fn list_chains() -> Result<Vec<Value>, FirewallError> {
     let output = run(&["-j", "list tables; list chains"], b"").await?;
     let all: Vec<TableOrBaseChain> = parse_objects(output, "list tables and chains")?;
     Ok(all.into_iter().filter_map(|it| it.0).collect())
 }
 
-/// A chain and its rules; nothing if it has just gone.
+/// Lists a chain and its rules. The result is empty if the chain has been deleted.
 pub(super) async fn list_chain(chain: &ChainName) -> Result<Vec<Value>, FirewallError> {
     let Some(family) = super::foreign::family_name(chain.family) else {
         return Ok(Vec::new());
     };
-    // As arguments, the names would be parsed as nft's own language.
+    // Pass the names as JSON, because nft would parse command-line arguments as its own syntax.
     let name = json!({ "family": family, "table": chain.table, "name": chain.chain });
     let script = json!({ "nftables": [{ "list": { "chain": name } }] }).to_string();
     let output = run(&["-j", "-a", "-f", "-"], script.as_bytes()).await?;
@@ -50,7 +52,7 @@ pub(super) async fn list_chain(chain: &ChainName) -> Result<Vec<Value>, Firewall
     parse_objects(output, "list a chain")
 }
 
-/// A table in nft's own language; nothing if it has just gone.
+/// Lists a table in nft's text syntax. The result is empty if the table has been deleted.
 pub(super) async fn show_table(family: &str, name: &str) -> Result<String, FirewallError> {
     let output = run(&["list", "table", family, name], b"").await?;
     if !output.success && is_missing(&output) {
@@ -60,7 +62,7 @@ pub(super) async fn show_table(family: &str, name: &str) -> Result<String, Firew
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Executes commands in one transaction.
+/// Executes JSON commands in one transaction. `action` describes them in error messages.
 pub(super) async fn apply(action: &str, commands: Vec<Value>) -> Result<(), FirewallError> {
     if commands.is_empty() {
         return Ok(());
@@ -70,7 +72,7 @@ pub(super) async fn apply(action: &str, commands: Vec<Value>) -> Result<(), Fire
     check_success(&output, action)
 }
 
-/// The same for commands in nft's own language.
+/// Executes a script in nft's text syntax as one transaction.
 pub(super) async fn run_script(action: &str, script: &str) -> Result<(), FirewallError> {
     check_success(&run(&["-f", "-"], script.as_bytes()).await?, action)
 }
@@ -85,7 +87,7 @@ fn is_missing(output: &CommandOutput) -> bool {
     is_not_found_error(&output.stderr)
 }
 
-/// Whether a table, chain or rule is not there.
+/// Returns whether nft's error output reports a missing table, chain or rule.
 pub(super) fn is_not_found_error(stderr: &str) -> bool {
     stderr.contains("No such file or directory")
 }
@@ -106,7 +108,7 @@ fn parse_objects<T: DeserializeOwned>(
     action: &str,
 ) -> Result<Vec<T>, FirewallError> {
     check_success(&output, action)?;
-    // Nothing at all is printed where there is nothing to list, by some versions.
+    // Some nft versions print nothing for an empty listing.
     if output.stdout.trim_ascii().is_empty() {
         return Ok(Vec::new());
     }
@@ -114,7 +116,7 @@ fn parse_objects<T: DeserializeOwned>(
         program: NFT,
         reason,
     };
-    // One document for each command.
+    // nft prints one JSON document per command.
     let mut all = Vec::new();
     for document in serde_json::Deserializer::from_slice(&output.stdout).into_iter() {
         let Document::<T> { nftables } = document.map_err(|error| unreadable(error.to_string()))?;
@@ -128,7 +130,8 @@ struct Document<T> {
     nftables: Vec<T>,
 }
 
-/// `None` for a chain without a hook, as soon as it is read: kube-proxy has one for each backend in the cluster.
+/// A listed object, or `None` for a chain without a hook. Such chains are discarded during parsing,
+/// because kube-proxy creates one for each backend in the cluster.
 #[derive(Deserialize)]
 #[serde(from = "Value")]
 struct TableOrBaseChain(Option<Value>);

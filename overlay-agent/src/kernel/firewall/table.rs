@@ -1,4 +1,4 @@
-//! Our own table: what it holds, and whether what is found is that.
+//! Defines the contents of the nftables table `inet overlay`, and compares listings against them.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -22,7 +22,7 @@ const OUTPUT: &str = "output";
 const PREROUTING: &str = "prerouting";
 const FORWARD: &str = "forward";
 
-/// Whether a listing has a table of ours.
+/// Returns whether the listing contains the `inet` table with this name.
 pub(super) fn is_listed(listing: &[Value], name: &str) -> bool {
     listing
         .iter()
@@ -30,31 +30,33 @@ pub(super) fn is_listed(listing: &[Value], name: &str) -> bool {
         .any(|table| table["family"] == FAMILY && table["name"] == name)
 }
 
-/// Priority of the chains: `raw`, before connection tracking at −200.
+/// The chains use the `raw` priority, so they run before conntrack at −200.
 const PRIORITY: i32 = -300;
-/// Comment of the rules that name [`Firewall::port`].
+/// The nftables comment that identifies the rules which match [`Firewall::port`].
 const INJECTION_COMMENT: &str = "local processes must not inject into the overlay";
-/// Comment of the rule that names [`Firewall::esp_in_udp_port`].
+/// The nftables comment that identifies the rules which match [`Firewall::esp_in_udp_port`].
 const SENT_ESP_IN_UDP_COMMENT: &str = "sent ESP in UDP";
 const RECEIVED_ESP_COMMENT: &str = "received ESP";
 const SENT_ESP_COMMENT: &str = "sent ESP";
-/// By number: names depend on /etc/protocols.
+/// The IP protocol number of ESP. Rules use the number, because protocol names depend on
+/// /etc/protocols.
 pub(super) const ESP: u32 = 50;
 
-/// Commands that put the table in the place of whatever bears its name.
+/// Returns the commands that create the table, replacing any table of the same name.
 pub(super) fn replace_commands(firewall: &Firewall) -> Vec<Value> {
     TABLE.replace_commands(objects(firewall))
 }
 
-/// Commands that delete the table, if it is there.
+/// Returns the commands that delete the table. They also succeed if it does not exist.
 pub(super) fn remove_commands() -> Vec<Value> {
     TABLE.replace_commands(Vec::new())
 }
 
-/// The objects of the table, in nft's JSON (libnftables-json(5)); with [`Firewall::is_v0_3_layout`], those of release 0.3.
+/// Returns the table's objects in nft's JSON format (libnftables-json(5)). With
+/// [`Firewall::is_v0_3_layout`], returns the objects of release 0.3.
 ///
-/// An agent takes a table that it does not know for altered, and closes encrypted networks until it has set its own. So
-/// one that is updated knows the table that it finds.
+/// An upgraded agent must recognize the previous release's table. It would treat an unknown table
+/// as altered, and close the encrypted networks until it has installed its own.
 fn objects(firewall: &Firewall) -> Vec<Value> {
     let port = firewall.port;
     let mut objects = vec![
@@ -69,7 +71,8 @@ fn objects(firewall: &Firewall) -> Vec<Value> {
     let esp = || match_eq(json!({ "meta": { "key": "l4proto" } }), json!(ESP));
     let notrack = || json!({ "notrack": null });
     if !firewall.is_v0_3_layout {
-        // First, because there is most of it: no other rule is for it.
+        // The ESP rules come first, because ESP is most of the traffic and no other rule applies to
+        // it.
         for vtep in &firewall.local_vteps {
             let protocol = if vtep.is_ipv4() { "ip" } else { "ip6" };
             let is = |field| match_eq(payload(protocol, field), json!(vtep.to_string()));
@@ -96,8 +99,8 @@ fn objects(firewall: &Firewall) -> Vec<Value> {
         None => objects.push(injected(Vec::new())),
         Some(shared) => {
             devices.push(SHARED_GRO_DEVICE);
-            // What comes from another address of the host, or a forged one, is left to `underlay_audit`: XFRM
-            // would encrypt for our SAs only what comes from a VTEP.
+            // Match only VTEP source addresses, because XFRM uses the overlay's SAs only for them.
+            // `underlay_audit` handles packets with another local address or a spoofed source.
             for (protocol, vteps) in [("ip", VTEPS4), ("ip6", VTEPS6)] {
                 let source = match_set(protocol, "saddr", vteps);
                 objects.push(injected(vec![source, match_mark(shared.mark)]));
@@ -123,8 +126,9 @@ fn objects(firewall: &Firewall) -> Vec<Value> {
             ),
         ]);
     }
-    // Their programs take every packet. Without them, while one starts, stops or is lost, what a
-    // stranger put in VXLAN would be input of the host.
+    // The BPF programs on these devices consume every packet. While a program is not attached, for
+    // example during startup or shutdown, an outsider's VXLAN payload would otherwise reach the
+    // host's IP stack.
     for device in devices {
         objects.push(TABLE.rule(
             PREROUTING,
@@ -157,8 +161,9 @@ fn objects(firewall: &Firewall) -> Vec<Value> {
             objects.push(rule(PREROUTING, RECEIVED_ESP_COMMENT, "daddr"));
             objects.push(rule(OUTPUT, SENT_ESP_COMMENT, "saddr"));
         }
-        // What XFRM sends passes the output hook too, so that what local processes send to the port is
-        // left to `underlay_audit`. Received, `underlay_rx` has made ESP of it.
+        // XFRM's own output also traverses this hook, so injection by local processes cannot be
+        // dropped here and is left to `underlay_audit`. No inbound rule is needed, because
+        // `underlay_rx` converts received ESP in UDP to plain ESP.
         if let Some(port) = firewall.esp_in_udp_port {
             let udp = match_eq(payload("udp", "dport"), json!(port));
             objects.push(TABLE.rule(
@@ -171,11 +176,11 @@ fn objects(firewall: &Firewall) -> Vec<Value> {
     objects
 }
 
-/// Makes the objects of one of our tables.
+/// Builds the JSON objects of the `inet` table with the given name.
 pub(super) struct TableBuilder(pub(super) &'static str);
 
 impl TableBuilder {
-    /// Commands that put these objects in the place of whatever bears the table's name.
+    /// Returns the commands that delete any table of this name and then add `objects`.
     pub(super) fn replace_commands(&self, objects: Vec<Value>) -> Vec<Value> {
         let before = [
             json!({ "add": self.table() }),
@@ -194,21 +199,22 @@ impl TableBuilder {
         json!({ "counter": { "family": FAMILY, "table": self.0, "name": name } })
     }
 
-    /// The addresses of the family that the last character of the name says.
+    /// Builds an address set. It holds the IPv4 addresses if `name` ends in `4`, and the IPv6
+    /// addresses otherwise.
     pub(super) fn set(&self, name: &str, addresses: &BTreeSet<IpAddr>) -> Value {
         let ipv4 = name.ends_with('4');
         let kind = if ipv4 { "ipv4_addr" } else { "ipv6_addr" };
         let mut set = json!({ "family": FAMILY, "table": self.0, "name": name, "type": kind });
         let elements = addresses.iter().filter(|address| address.is_ipv4() == ipv4);
         let elements: Vec<_> = elements.map(IpAddr::to_string).collect();
-        // nft prints no empty list, and takes none.
+        // nft neither prints nor accepts an empty element list.
         if !elements.is_empty() {
             set["elem"] = json!(elements);
         }
         json!({ "set": set })
     }
 
-    /// A base chain that is named after its hook.
+    /// Builds a base chain that is named after its hook.
     pub(super) fn chain(&self, kind: &str, hook: &str, priority: i32) -> Value {
         json!({ "chain": {
             "family": FAMILY, "table": self.0, "name": hook,
@@ -223,7 +229,7 @@ impl TableBuilder {
     }
 }
 
-/// Whether an address of a packet is in a set.
+/// Builds an expression that matches if the packet's address field is in the named set.
 fn match_set(protocol: &str, field: &str, set: &str) -> Value {
     match_eq(payload(protocol, field), json!(format!("@{set}")))
 }
@@ -241,7 +247,8 @@ fn match_mark(PacketMark { value, mask }: PacketMark) -> Value {
     match_eq(json!({ "&": [mark, mask] }), json!(value))
 }
 
-/// What a listing of the table says, without what stands elsewhere ([`Firewall::accepts`], [`Firewall::esp_from`]).
+/// Reconstructs the firewall state from a listing of `inet overlay`. [`Firewall::accepts`] and
+/// [`Firewall::esp_from`] stay empty, because they are stored in other tables.
 pub(super) fn parse_listing(listing: &[Value]) -> Firewall {
     let mut firewall = Firewall {
         port: rule_port(listing, INJECTION_COMMENT).unwrap_or(0),
@@ -260,7 +267,7 @@ pub(super) fn parse_listing(listing: &[Value]) -> Firewall {
     firewall
 }
 
-/// How a listing differs from the objects that were set; `None` if it is the same.
+/// Describes how a listing differs from the expected objects. Returns `None` if they match.
 pub(super) fn difference(listing: &[Value], objects: &[Value]) -> Option<String> {
     let (found, expected) = (canonical_form(listing), canonical_form(objects));
     if found == expected {
@@ -277,7 +284,7 @@ pub(super) fn difference(listing: &[Value], objects: &[Value]) -> Option<String>
         .or_else(|| Some("has its rules in the wrong order".to_owned()))
 }
 
-/// What the counters of the table say.
+/// Extracts the named counters from a listing of the table.
 pub(super) fn parse_counters(listing: &[Value]) -> Option<FirewallCounters> {
     let count = |name| {
         let counter = listing
@@ -296,7 +303,7 @@ pub(super) fn parse_counters(listing: &[Value]) -> Option<FirewallCounters> {
     })
 }
 
-/// The port that the rule with this comment asks for.
+/// Returns the UDP destination port that the first rule with this comment matches.
 fn rule_port(listing: &[Value], comment: &str) -> Option<u16> {
     listing
         .iter()
@@ -337,8 +344,8 @@ pub(super) fn set_elements(listing: &[Value], sets: [&str; 2]) -> BTreeSet<IpAdd
         .collect()
 }
 
-/// The objects without what the kernel adds (handles, counts) and in an order that does not depend
-/// on when they were made; rules keep theirs.
+/// Serializes the objects for comparison. Handles and counter values are removed, and objects are
+/// sorted, except that rules keep their order within a chain.
 pub(super) fn canonical_form(objects: &[Value]) -> Vec<String> {
     let mut others = BTreeSet::new();
     let mut rules: Vec<(String, String)> = Vec::new();
@@ -359,7 +366,7 @@ pub(super) fn canonical_form(objects: &[Value]) -> Vec<String> {
             others.insert(text);
         }
     }
-    // Stable: within a chain the order decides.
+    // The sort must be stable, because the order of rules within a chain matters.
     rules.sort_by(|a, b| a.0.cmp(&b.0));
     others
         .into_iter()
@@ -416,7 +423,8 @@ mod tests {
         }
     }
 
-    /// As nft 1.0.6 prints it: handles, counts, names of protocols.
+    /// Simulates the listing of nft 1.0.6, which adds handles and counter values and prints
+    /// protocols by name.
     fn nft_listing(firewall: &Firewall) -> Vec<Value> {
         let mut listing = vec![json!({ "metainfo": { "version": "1.0.6" } })];
         for (handle, mut object) in objects(firewall).into_iter().enumerate() {

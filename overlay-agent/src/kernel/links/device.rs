@@ -1,4 +1,4 @@
-//! A device as rtnetlink describes it, reduced to what the overlay asks.
+//! Parses rtnetlink link messages into the device attributes that the overlay uses.
 
 use std::{fmt, net::IpAddr};
 
@@ -13,39 +13,40 @@ pub struct LinkDevice {
     pub index: u32,
     pub name: String,
     pub kind: LinkKind,
-    /// The number of the namespace with the other end, if that is another ([`number`](crate::kernel::rtnl::netns_id)).
+    /// The [nsid](crate::kernel::rtnl::netns_id) of the peer device's namespace, if the peer is in
+    /// a different namespace.
     pub(crate) peer_netns_id: Option<i32>,
     pub mac: Option<MacAddr>,
-    /// Largest IP packet, bytes.
+    /// The device's MTU in bytes.
     pub mtu: u32,
-    /// Largest IPv6 packet where it is smaller (`net.ipv6.conf.DEV.mtu`, which routers may advertise).
+    /// The IPv6 MTU (`net.ipv6.conf.DEV.mtu`), which router advertisements can lower below `mtu`.
     pub(crate) ipv6_mtu: Option<u32>,
     pub up: bool,
     pub loopback: bool,
     pub link_layer: LinkLayer,
-    /// Whether it belongs to a bridge, bond or VRF.
+    /// Whether the device is enslaved to a bridge, bond or VRF.
     pub has_master: bool,
-    /// `ip link … alias`.
+    /// The device's alias, as set by `ip link set … alias`.
     pub alias: Option<String>,
-    /// Longest GSO packet that it transmits whole, bytes.
+    /// Size limit in bytes for GSO packets that the device transmits without software segmentation.
     pub(crate) gso_max_size: Option<u32>,
-    /// The same for IPv4, from Linux 6.3 on.
+    /// The separate GSO size limit for IPv4, available since Linux 6.3.
     pub(crate) gso_ipv4_max_size: Option<u32>,
-    /// The XDP program that runs there, of whatever mode; 0 is none.
+    /// ID of the attached XDP program in any mode, or 0 if there is none.
     pub(crate) xdp_program: u32,
-    /// Whether its driver is virtio_net.
+    /// Whether the device's driver is virtio_net.
     pub(crate) virtio: bool,
-    /// How it makes IPv6 addresses; `None` where IPv6 is off.
+    /// The IPv6 address generation mode, or `None` if the device has no IPv6 support.
     pub(crate) addr_gen: Option<In6AddrGenMode>,
 }
 
-/// What stands before the IP header of a packet on the device.
+/// The link-layer header that precedes the IP header on a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LinkLayer {
     Ethernet,
-    /// Nothing.
+    /// Packets have no link-layer header.
     None,
-    /// A header of another kind.
+    /// A link-layer header other than Ethernet.
     Other(LinkLayerType),
 }
 
@@ -55,56 +56,57 @@ impl LinkLayer {
         match kind {
             T::Ether | T::Loopback => Self::Ethernet,
             T::None | T::Ppp | T::Rawip | T::Tunnel | T::Tunnel6 | T::Sit => Self::None,
-            // Without a remote address the tunnel's own header stands there
-            // (`ipgre_tunnel_init`, net/ipv4/ip_gre.c; `ip6gre_tunnel_init`).
+            // A GRE tunnel without a remote address is not point-to-point, and uses its tunnel
+            // header as the link-layer header (`ipgre_tunnel_init`, net/ipv4/ip_gre.c;
+            // `ip6gre_tunnel_init`).
             T::Ipgre | T::Ip6gre if flags.contains(LinkFlags::Pointopoint) => Self::None,
             other => Self::Other(other),
         }
     }
 }
 
-/// What kind of device it is.
+/// A device's kind (`IFLA_INFO_KIND`), with the attributes specific to that kind.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LinkKind {
-    /// `peer`: index of the other end, in its own namespace.
+    /// A veth device. `peer` is the ifindex of its peer, in the peer's namespace.
     Veth {
         peer: Option<u32>,
     },
-    /// `peer` as of a veth device.
+    /// A netkit device. `peer` is the ifindex of its peer, in the peer's namespace.
     Netkit {
         peer: Option<u32>,
-        /// Bytes that packets have in front, for more headers.
+        /// Bytes reserved in front of each packet for additional headers.
         headroom: u16,
     },
     Xfrm {
         if_id: u32,
     },
     Vxlan(Vxlan),
-    /// Another kind, by the kernel's name.
+    /// Any other kind, identified by the kernel's name for it.
     Other(String),
-    /// No kind: hardware, loopback.
+    /// A device without a kind, such as a physical NIC or loopback.
     Plain,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Vxlan {
-    /// 0 with `external`.
+    /// The VNI, or 0 if the device is in `external` mode.
     pub vni: u32,
     /// UDP destination port.
     pub port: u16,
-    /// `external` (collect_metadata).
+    /// Whether the device is in `external` (collect_metadata) mode.
     pub external: bool,
-    /// Accepts a zero UDP checksum over IPv6 (RFC 6935).
+    /// Whether the device accepts a zero UDP checksum over IPv6 (RFC 6935).
     pub zero_checksum6_rx: bool,
 }
 
 impl LinkKind {
-    /// Whether it is one of a pair of devices, of which each receives what the other one sends.
+    /// Returns whether the device is one side of a veth or netkit pair.
     pub fn is_pair(&self) -> bool {
         matches!(self, Self::Veth { .. } | Self::Netkit { .. })
     }
 
-    /// Index of the other end of a pair, in its own namespace.
+    /// Returns the ifindex of a veth or netkit device's peer, in the peer's namespace.
     pub fn peer_index(&self) -> Option<u32> {
         match self {
             Self::Veth { peer } | Self::Netkit { peer, .. } => *peer,
@@ -127,7 +129,7 @@ impl fmt::Display for LinkKind {
 }
 
 impl LinkDevice {
-    /// Largest packet of the address's family, bytes.
+    /// Returns the device's effective MTU for the family of `address`.
     pub fn mtu_for(&self, address: IpAddr) -> u32 {
         match (address, self.ipv6_mtu) {
             (IpAddr::V6(_), Some(mtu)) if mtu > 0 => mtu.min(self.mtu),
@@ -214,7 +216,8 @@ fn parse_kind(infos: &[LinkInfo]) -> LinkKind {
             LinkInfo::Kind(InfoKind::Xfrm) => kind = LinkKind::Xfrm { if_id: 0 },
             LinkInfo::Kind(InfoKind::Vxlan) => kind = LinkKind::Vxlan(Vxlan::default()),
             LinkInfo::Kind(other) => kind = LinkKind::Other(other.to_string()),
-            // The kind comes first: the kernel writes it so, and the data cannot be read without.
+            // The kernel emits `IFLA_INFO_KIND` before `IFLA_INFO_DATA`, so `kind` is already set
+            // here.
             LinkInfo::Data(InfoData::Xfrm(data)) => {
                 for item in data {
                     if let (LinkKind::Xfrm { if_id }, InfoXfrm::IfId(found)) = (&mut kind, item) {
@@ -252,7 +255,7 @@ fn parse_kind(infos: &[LinkInfo]) -> LinkKind {
     kind
 }
 
-/// The first setting of IPv6 that `find` finds.
+/// Returns the first value that `find` extracts from the device's IPv6 attributes.
 fn find_ipv6_setting<T>(
     families: &[AfSpecUnspec],
     find: impl Fn(&AfSpecInet6) -> Option<T>,

@@ -15,7 +15,8 @@ use rustix::{
     io::Errno,
 };
 
-/// In the order of modprobe.d(5): a file hides files of the same name in later directories.
+/// The modprobe configuration directories, in the order of modprobe.d(5). A file hides files of the
+/// same name in later directories.
 const DIRECTORIES: [&str; 5] = [
     "etc/modprobe.d",
     "run/modprobe.d",
@@ -28,7 +29,8 @@ const HOST_ROOT: &str = "/proc/1/root";
 /// Maximum number of bytes read from one file.
 const MAX_FILE_SIZE: u64 = 1 << 20;
 
-/// The rules of the host, of this process's own root directory, and of the kernel command line.
+/// Reads the modprobe rules from the host's root directory, this process's root directory, and the
+/// kernel command line.
 pub fn read() -> Vec<Rule> {
     let mut rules = read_from_root(Path::new(HOST_ROOT));
     rules.extend(read_from_root(Path::new("/")));
@@ -67,7 +69,8 @@ fn open_in_root(root: &Path, path: &Path) -> io::Result<OwnedFd> {
     let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK;
     let root = File::open(root)?;
     match rustix::fs::openat2(&root, path, flags, Mode::empty(), ResolveFlags::IN_ROOT) {
-        // The systemd unit's sandbox rejects `openat2`. The agent has the host's root directory there.
+        // The systemd unit's sandbox rejects `openat2`. Plain `openat` is correct in that case,
+        // because the agent's root directory is the host's.
         Err(Errno::NOSYS | Errno::PERM | Errno::AGAIN) => {
             Ok(rustix::fs::openat(&root, path, flags, Mode::empty())?)
         }

@@ -1,4 +1,5 @@
-//! Loads the ESP offload modules. They are the only modules that the kernel does not load on demand.
+//! Loads the ESP offload modules, the only modules used by the overlay that the kernel does not
+//! load on demand.
 
 use std::{collections::BTreeSet, env, process::Command};
 
@@ -9,7 +10,8 @@ use super::{
     kernel_release,
 };
 
-/// Loads the offload module of each of `families` whose ESP module is in the kernel, unless the host forbids either.
+/// Loads the ESP offload module for each of `families`, if the family's ESP module is already in
+/// the kernel and the host forbids neither module.
 ///
 /// modprobe therefore never loads ESP as a dependency, which would bypass a `blacklist` rule.
 pub fn load(families: &BTreeSet<Family>) {
@@ -28,7 +30,8 @@ pub fn load(families: &BTreeSet<Family>) {
             continue;
         }
         run("modprobe", &["--quiet", "--use-blacklist", offload.name]);
-        // The agent's unit may not load modules, so systemd loads this one.
+        // The agent's systemd unit is not allowed to load modules, so delegate to systemd's
+        // `modprobe@` service.
         if !is_loaded(&offload) && env::var_os("INVOCATION_ID").is_some() {
             let unit = format!("modprobe@{}.service", offload.name);
             run("systemctl", &["--no-ask-password", "start", &unit]);
@@ -36,7 +39,8 @@ pub fn load(families: &BTreeSet<Family>) {
     }
 }
 
-/// Unloads the offload modules on a kernel that they slow down. The kernel refuses while an SA uses one.
+/// Unloads the ESP offload modules if this kernel has the offload slowdown (see
+/// [`is_slow_with_offload`]). Unloading fails while an SA uses the module.
 pub fn unload_if_slow() {
     if !is_slow_with_offload(&kernel_release()) {
         return;
@@ -46,7 +50,8 @@ pub fn unload_if_slow() {
     }
 }
 
-/// A failure is only logged: encrypted networks work without offload, and `overlay doctor` reports the module.
+/// Runs a command and only logs a failure. Encrypted networks work without offload, and
+/// `overlay doctor` reports the missing module.
 fn run(program: &str, arguments: &[&str]) {
     let mut command = Command::new(program);
     let output = command.args(arguments).env_remove("NOTIFY_SOCKET").output();
@@ -55,8 +60,9 @@ fn run(program: &str, arguments: &[&str]) {
     }
 }
 
-/// Whether TCP in VXLAN in ESP comes down to some Mbit/s on this kernel where ESP is offloaded. Linux 6.12.121 mended it
-/// ("xfrm: Don't clobber inner headers when already set").
+/// Returns whether this kernel release has the bug that slows TCP in VXLAN in ESP to a few Mbit/s
+/// when ESP offload is loaded. Linux 6.12.121 fixed it ("xfrm: Don't clobber inner headers when
+/// already set").
 pub fn is_slow_with_offload(release: &str) -> bool {
     let mut numbers = release.split(|c: char| !c.is_ascii_digit());
     let mut number = || numbers.next()?.parse::<u32>().ok();

@@ -1,4 +1,5 @@
-//! Finds out whether the kernel supports a data plane, without loading a module that the data plane does not need.
+//! Determines whether the kernel supports a data plane, without loading modules that the data plane
+//! does not need.
 
 use std::collections::BTreeSet;
 
@@ -11,21 +12,23 @@ use overlay_protocols::modprobe::Rule;
 use super::{MODULES, Module, host_rules, is_loaded, offload};
 use crate::kernel::features;
 
-/// What the kernel and the host's module rules allow.
+/// The kernel's support for a data plane, taking the host's modprobe rules into account.
 #[derive(Debug, Clone, Default)]
 pub struct ModuleSupport {
-    /// Whether IPsec works. It is not tried without an encrypted network.
+    /// Whether IPsec works. Always `false` without an encrypted network, because IPsec is not
+    /// probed then.
     pub ipsec: bool,
     /// The needed modules that the host forbids and that are not in the kernel.
     pub forbidden: Vec<ForbiddenModule>,
 }
 
-/// The state of one needed module, as far as [`ModuleSupport`] depends on it.
+/// The state of one required module. A change in this state invalidates the cached
+/// [`ModuleSupport`].
 #[derive(Debug, PartialEq, Eq)]
 struct ModuleInput {
     module: Module,
     rule: Option<Rule>,
-    /// `None` if it makes no difference.
+    /// Whether the module is loaded, or `None` if that cannot affect the result.
     is_loaded: Option<bool>,
 }
 
@@ -45,7 +48,8 @@ impl ModuleInput {
 pub struct SupportCache(Option<(Vec<ModuleInput>, ModuleSupport)>);
 
 impl SupportCache {
-    /// `may_change_host` is whether the offload modules may be loaded or unloaded.
+    /// Returns the kernel's support for `desired`, probing again if the cache is stale. The offload
+    /// modules are loaded or unloaded only if `may_change_host` is set.
     pub async fn get(&mut self, desired: &DataPlane, may_change_host: bool) -> ModuleSupport {
         let encrypted = desired.networks.values().any(|network| network.encrypted);
         let vteps = desired.node.vteps.iter().filter(|_| encrypted);
@@ -70,7 +74,8 @@ impl SupportCache {
             if may_change_host {
                 offload::unload_if_slow();
             }
-            // The kernel loads ESP for the probe by running the host's modprobe, which applies the host's rules.
+            // The kernel loads ESP for the probe by running the host's modprobe, which applies the
+            // host's rules.
             let probed = features::probe_ipsec(&desired.settings, &families).await;
             if let Err(error) = &probed {
                 tracing::debug!(%error, "the kernel does not support the required IPsec features");
@@ -80,7 +85,7 @@ impl SupportCache {
                 offload::load(&families);
             }
         }
-        // The probe has loaded modules.
+        // Refresh the cache key, because the probe may have loaded modules.
         let inputs = inputs.into_iter();
         let inputs = inputs.map(|input| ModuleInput::new(input.module, input.rule));
         self.0 = Some((inputs.collect(), support.clone()));

@@ -1,4 +1,4 @@
-//! Policies and SAs of other software that meet our traffic.
+//! Detects other software's XFRM policies and SAs that can affect overlay traffic.
 
 use std::{fmt, net::IpAddr};
 
@@ -10,24 +10,24 @@ use super::{
     states::{self, to_ip_addr},
 };
 
-/// Something of other software in XFRM that meets our traffic.
+/// An XFRM policy or SA of other software that can affect overlay traffic.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ForeignXfrmObject {
     pub severity: ConflictSeverity,
-    /// The object, for example `policy out 10.0.0.0/8 → 0.0.0.0/0 priority 100`.
+    /// A description of the object, for example `policy out 10.0.0.0/8 → 0.0.0.0/0 priority 100`.
     pub object: String,
-    /// What it does to us.
+    /// A description of the object's effect on the overlay.
     pub effect: &'static str,
 }
 
-/// How much it matters.
+/// The severity of an XFRM conflict, in increasing order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ConflictSeverity {
-    /// Worth a look.
+    /// The object may cause problems, so the operator should review it.
     Notice,
-    /// Traffic of ours does not pass.
+    /// The object causes overlay traffic to be dropped.
     DropsTraffic,
-    /// Traffic of ours could pass one of the three barriers in clear.
+    /// The object could let overlay traffic pass one of the three barriers unencrypted.
     LeaksCleartext,
 }
 
@@ -57,8 +57,8 @@ pub(super) fn check_policy(
             .templates
             .iter()
             .all(|template| template.optional != 0);
-    // What re-enters through `ovl-in` is forwarded, and was not decrypted (`ip_forward`,
-    // net/ipv4/ip_forward.c). Its mark is ours.
+    // Forward policies apply to packets that re-enter through `ovl-in` (`ip_forward`,
+    // net/ipv4/ip_forward.c). Those packets have not been decrypted and carry the overlay's mark.
     let forwards = found.info.direction == nl::XFRM_POLICY_FWD
         && found.if_id == 0
         && found.mark.mask == 0
@@ -102,8 +102,8 @@ pub(super) fn check_policy(
     }
 }
 
-/// The defaults for packets that no policy matches (`ip xfrm policy setdefault`), if they stop the
-/// overlay.
+/// Reports the default policies that block traffic. A default policy applies to packets that no
+/// other policy matches (`ip xfrm policy setdefault`).
 pub(super) fn check_defaults(found: UserPolicyDefault) -> impl Iterator<Item = ForeignXfrmObject> {
     let all = [
         (
@@ -135,8 +135,8 @@ pub(super) fn check_defaults(found: UserPolicyDefault) -> impl Iterator<Item = F
     })
 }
 
-/// Whether a packet that we send could match the selector, whatever its mark: other software may
-/// have changed it.
+/// Returns whether the policy's selector could match an outbound overlay packet. The mark is
+/// ignored, because other software may have changed it.
 fn matches_overlay_traffic(
     ownership: &Ownership,
     vteps: &[IpAddr],
@@ -160,7 +160,7 @@ fn describe_policy(found: &policies::KernelPolicy) -> String {
         nl::XFRM_POLICY_IN => "in",
         nl::XFRM_POLICY_OUT => "out",
         nl::XFRM_POLICY_FWD => "fwd",
-        // 3 to 5: bound to one socket (XFRM_POLICY_MAX in net/xfrm.h).
+        // Directions 3 to 5 denote per-socket policies (`XFRM_POLICY_MAX` in net/xfrm.h).
         _ => "socket",
     };
     let prefix = |found, length| match to_ip_addr(found, selector.family) {
@@ -306,7 +306,11 @@ mod tests {
             Some(ConflictSeverity::DropsTraffic)
         );
         found.mark = Mark { value: 5, mask: 7 };
-        assert_eq!(severity_of(found), None, "our packets have another mark");
+        assert_eq!(
+            severity_of(found),
+            None,
+            "overlay packets have another mark"
+        );
         let mut block = allow_policy("10.0.0.0", 8, 1);
         block.info.direction = nl::XFRM_POLICY_FWD;
         block.info.action = nl::XFRM_POLICY_BLOCK;

@@ -1,4 +1,4 @@
-//! Policies: `XFRM_MSG_NEWPOLICY` and what the kernel tells of them.
+//! Encodes XFRM policy requests and parses the kernel's policy messages.
 
 use std::net::IpAddr;
 
@@ -17,7 +17,7 @@ use super::{
     wire::{Request, attributes, malformed, u32_at},
 };
 
-/// A policy as the kernel describes it, whoever made it.
+/// An XFRM policy as reported by the kernel, which may belong to any software.
 #[derive(Debug, Clone)]
 pub(super) struct KernelPolicy {
     pub(super) info: UserPolicyInfo,
@@ -60,8 +60,9 @@ impl KernelPolicy {
         Ok(found)
     }
 
-    /// The policy in our vocabulary, if it is ours: outbound, with our reqid in a template, or a
-    /// block of our port at our block priority.
+    /// Converts the policy to the reconciler's types if it belongs to the overlay. That is the case
+    /// for an outbound policy that has the overlay's reqid in a template, or that blocks the
+    /// overlay's port at the overlay's block priority.
     pub(super) fn to_own_policy(&self, ownership: &Ownership) -> Option<(PolicyKey, Policy)> {
         if self.info.direction != nl::XFRM_POLICY_OUT {
             return None;
@@ -101,7 +102,7 @@ impl KernelPolicy {
         self.info.action == nl::XFRM_POLICY_BLOCK && self.templates.is_empty()
     }
 
-    /// Without interface, limits and flags.
+    /// Returns whether the policy has no `if_id`, flags, sharing mode or lifetime limits.
     fn has_default_options(&self) -> bool {
         self.if_id == 0
             && self.info.flags == 0
@@ -124,7 +125,7 @@ impl KernelPolicy {
         })
     }
 
-    /// `None` if the selector says more than a [`PolicyKey`] can.
+    /// Returns the policy's key, or `None` if a [`PolicyKey`] cannot represent the selector.
     fn key(&self) -> Option<PolicyKey> {
         let found = &self.info.selector;
         let source = to_ip_addr(&found.saddr, found.family)?;
@@ -157,7 +158,7 @@ fn selector(key: &PolicyKey) -> Selector {
     selector
 }
 
-/// One required ESP transform in transport mode, by exactly this SA.
+/// Builds a template that requires transport-mode ESP with exactly this SA.
 fn template(source: IpAddr, destination: IpAddr, spi: Spi, reqid: u32) -> UserTemplate {
     let mut template = UserTemplate::default();
     template.source(&source);
@@ -170,8 +171,8 @@ fn template(source: IpAddr, destination: IpAddr, spi: Spi, reqid: u32) -> UserTe
     template
 }
 
-/// The request that installs an outbound policy: `kind` is `XFRM_MSG_NEWPOLICY` or, to replace,
-/// `XFRM_MSG_UPDPOLICY`.
+/// Builds the request that installs an outbound policy. `kind` is `XFRM_MSG_NEWPOLICY`, or
+/// `XFRM_MSG_UPDPOLICY` to replace a policy.
 pub(super) fn install_request(
     kind: u16,
     key: &PolicyKey,
@@ -231,7 +232,8 @@ fn policy_id(key: &PolicyKey) -> UserPolicyId {
     }
 }
 
-/// Part of a policy's identity: without it the kernel takes mark 0 mask 0.
+/// Adds the mark, which is part of a policy's identity. Without the attribute, the kernel assumes
+/// mark 0 and mask 0.
 fn with_mark(request: Request, key: &PolicyKey) -> Request {
     if key.mark == 0 && key.mark_mask == 0 {
         return request;
@@ -249,7 +251,7 @@ fn to_bytes(value: &impl Emitable) -> Vec<u8> {
     bytes
 }
 
-/// Whether `address` is inside the selector's prefix `network/length`.
+/// Returns whether `address` is inside the prefix `network/length`.
 pub(super) fn prefix_contains(network: &Address, length: u8, address: IpAddr) -> bool {
     let (network, address) = match address {
         IpAddr::V4(address) => (
@@ -276,7 +278,7 @@ mod tests {
 
     fn round_trip(key: &PolicyKey, policy: &Policy) -> KernelPolicy {
         let Ok(labelled) = install_request(nl::XFRM_MSG_NEWPOLICY, key, policy) else {
-            panic!("not a policy to install");
+            panic!("cannot build the install request");
         };
         let mut request = labelled.request;
         let bytes = request.bytes_with_sequence(0);

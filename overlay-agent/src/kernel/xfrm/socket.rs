@@ -1,4 +1,5 @@
-//! The netlink socket: requests in batches, dumps, and errors that quote no request.
+//! A netlink socket for batched requests and dumps. It zeroizes its buffers and never includes a
+//! request in an error, because XFRM messages contain keys.
 
 use std::{fmt, io, slice};
 
@@ -10,14 +11,15 @@ use super::{
     wire::{self, Message, Request, attributes, messages, u32_at},
 };
 
-/// The kernel never sends a larger datagram (`netlink_dump` in net/netlink/af_netlink.c: 32 KiB).
+/// Size of the buffer for one datagram. The kernel sends at most 32 KiB per datagram
+/// (`netlink_dump` in net/netlink/af_netlink.c).
 const RECEIVE_LEN: usize = 64 * 1024;
-/// Requests per system call: their answers must fit the default receive buffer of 208 KiB, in
-/// which each takes about 1 KiB.
+/// Maximum number of requests per system call. Each response uses about 1 KiB of the socket's
+/// receive buffer, whose default size is 208 KiB.
 pub(in crate::kernel) const MAX_BATCH_REQUESTS: usize = 64;
-/// Bytes per system call, well below the default send buffer.
+/// Maximum number of bytes per system call, well below the default send buffer size.
 const MAX_BATCH_BYTES: usize = 64 * 1024;
-/// How often a list is read again that changed while it was read.
+/// Maximum number of attempts at a dump that concurrent changes keep interrupting.
 const DUMP_ATTEMPTS: usize = 8;
 
 const NLM_F_ACK: u16 = libc::NLM_F_ACK as u16;
@@ -27,7 +29,7 @@ const NLM_F_CAPPED: u16 = 0x100;
 const NLM_F_ACK_TLVS: u16 = 0x200;
 const NLMSG_ERROR: u16 = libc::NLMSG_ERROR as u16;
 const NLMSG_DONE: u16 = libc::NLMSG_DONE as u16;
-/// Explanation in words (`NLMSGERR_ATTR_MSG`).
+/// The extended ACK attribute that holds the kernel's error message.
 const NLMSGERR_ATTR_MSG: u16 = 1;
 
 pub(in crate::kernel) struct NetlinkSocket {
@@ -41,7 +43,7 @@ impl fmt::Debug for NetlinkSocket {
     }
 }
 
-/// Why a request failed.
+/// An error from one netlink request: a rejection by the kernel, or a socket or parsing error.
 pub(in crate::kernel) enum NetlinkRequestError {
     Kernel {
         errno: io::Error,
@@ -73,12 +75,13 @@ impl From<XfrmError> for NetlinkRequestError {
 }
 
 impl NetlinkSocket {
-    /// Of a netlink family.
+    /// Opens a socket for a netlink family, such as `NETLINK_XFRM`.
     pub(in crate::kernel) fn open(family: isize) -> io::Result<Self> {
         let mut socket = TokioSocket::new(family)?;
         socket.socket_mut().bind_auto()?;
         socket.socket_ref().connect(&SocketAddr::new(0, 0))?;
-        // Else an error quotes the whole request, and with it the key.
+        // Without `NETLINK_CAP_ACK`, an error response would echo the whole request, including the
+        // key.
         socket.socket_ref().set_cap_ack(true)?;
         socket.socket_ref().set_ext_ack(true)?;
         Ok(Self {
@@ -87,7 +90,7 @@ impl NetlinkSocket {
         })
     }
 
-    /// Sends the requests, many per system call; the answers are in their order.
+    /// Sends the requests in batches, and returns one result per request, in order.
     pub(in crate::kernel) async fn transact(
         &mut self,
         mut requests: Vec<Request>,
@@ -135,8 +138,9 @@ impl NetlinkSocket {
         responses.into_iter().flatten().collect()
     }
 
-    /// Sends those once more that were not answered, one at a time: one answer has room. They may have
-    /// been carried out: what is repeated finds the object as it is wanted, or finds none to delete.
+    /// Resends the unacknowledged requests one at a time, so that each response fits into the
+    /// receive buffer. The kernel may already have executed them. Repeating is safe, because the
+    /// object then already exists as desired or is already deleted.
     async fn retry_unacknowledged(
         &mut self,
         batch: &mut [Request],
@@ -151,7 +155,8 @@ impl NetlinkSocket {
         Ok(())
     }
 
-    /// Sends the requests by one system call and puts the answers in their places.
+    /// Sends the batch in one system call, and stores each ACK at its request's index in
+    /// `responses`.
     async fn exchange(
         &mut self,
         batch: &mut [Request],
@@ -170,7 +175,8 @@ impl NetlinkSocket {
         while responses.iter().any(Option::is_none) {
             let received = match &lost {
                 None => self.receive(&mut buffer).await,
-                // The kernel has answered before the send returned: nothing more comes.
+                // After an overrun, only drain the queue. The kernel responded during the send
+                // call, so no more responses will arrive.
                 Some(_) => self.try_receive(&mut buffer),
             };
             let datagram = match received {
@@ -189,7 +195,7 @@ impl NetlinkSocket {
                 let Some(response) =
                     responses.get_mut(message.sequence.wrapping_sub(first) as usize)
                 else {
-                    // The answer to a request whose caller has given up.
+                    // Ignore the response to an earlier, cancelled request.
                     continue;
                 };
                 if message.kind == NLMSG_ERROR {
@@ -200,7 +206,7 @@ impl NetlinkSocket {
         Ok(())
     }
 
-    /// Asks for one object.
+    /// Sends a request for a single object and parses the response.
     pub(super) async fn get<T>(
         &mut self,
         mut request: Request,
@@ -228,8 +234,8 @@ impl NetlinkSocket {
         }
     }
 
-    /// What `parse` makes of every object of a kind, and keeps. What disappears or appears meanwhile makes it read
-    /// again.
+    /// Dumps all objects with the request type `kind`, and collects the values that `parse`
+    /// returns. Retries if a concurrent change interrupts the dump.
     pub(super) async fn dump<T>(
         &mut self,
         kind: u16,
@@ -246,7 +252,7 @@ impl NetlinkSocket {
         Err(XfrmError::DumpInterrupted)
     }
 
-    /// `None` if the list changed while it was read.
+    /// Runs one dump. Returns `None` if a concurrent change interrupted it.
     pub(in crate::kernel) async fn dump_once<T>(
         &mut self,
         mut request: Request,
@@ -290,7 +296,7 @@ impl NetlinkSocket {
         buffer.datagram(unused)
     }
 
-    /// What has come already.
+    /// Receives a datagram that is already queued, or fails with `WouldBlock`.
     fn try_receive<'a>(&mut self, buffer: &'a mut ZeroizingBuffer) -> io::Result<&'a [u8]> {
         let mut free = buffer.reset();
         self.socket
@@ -301,14 +307,16 @@ impl NetlinkSocket {
     }
 }
 
-/// The receive buffer had no room for an answer, or the kernel no memory.
+/// Returns whether a response was lost because the receive buffer was full or the kernel was out of
+/// memory.
 fn is_overrun(error: &io::Error) -> bool {
     error.raw_os_error() == Some(libc::ENOBUFS)
 }
 
-/// Room for one datagram. A state tells its key, so what was received is erased before the next and at
-/// the end: by words, and not what was never written, because an answer of 36 bytes comes to each
-/// request.
+/// A buffer for one datagram, which is zeroized before reuse and on drop because SA messages
+/// contain keys.
+///
+/// For speed, only the used part is zeroized, in 64-bit words. Most datagrams are 36-byte ACKs.
 struct ZeroizingBuffer {
     words: Vec<u64>,
     used: usize,
@@ -332,7 +340,8 @@ impl ZeroizingBuffer {
         bytemuck::cast_slice_mut(&mut self.words)
     }
 
-    /// What was received, if it left so much free.
+    /// Returns the received datagram, given the number of buffer bytes that the receive call left
+    /// unused.
     fn datagram(&mut self, unused: usize) -> io::Result<&[u8]> {
         self.used = RECEIVE_LEN - unused;
         if self.used == 0 {
@@ -350,7 +359,7 @@ impl Drop for ZeroizingBuffer {
 
 pub(in crate::kernel) const ACKNOWLEDGE: u16 = NLM_F_ACK;
 
-/// Reads `struct nlmsgerr` and, behind the quoted header, the kernel's explanation.
+/// Parses a `struct nlmsgerr`, and the extended ACK message that follows the echoed request header.
 fn parse_ack(message: &Message<'_>) -> Result<(), NetlinkRequestError> {
     let code = u32_at(message.body, 0)
         .ok_or_else(|| wire::malformed("an acknowledgement", "the message is empty"))?
@@ -400,7 +409,7 @@ mod tests {
     fn requests_are_retried_after_receive_buffer_overrun() {
         in_namespace(async {
             let mut socket = NetlinkSocket::open(NETLINK_XFRM).unwrap();
-            // Room for a few answers.
+            // Shrink the receive buffer to the minimum, which holds only a few responses.
             socket.socket.socket_ref().set_rx_buf_sz(1_u32).unwrap();
             let key = |mark| PolicyKey {
                 source: "192.0.2.1".parse().unwrap(),
@@ -414,7 +423,7 @@ mod tests {
             assert_eq!(responses.len(), 100);
             for response in responses {
                 let Err(NetlinkRequestError::Kernel { errno, .. }) = response else {
-                    panic!("there is no such policy");
+                    panic!("deleting a missing policy must fail");
                 };
                 assert_eq!(errno.raw_os_error(), Some(libc::ENOENT));
             }
@@ -435,7 +444,7 @@ mod tests {
             body: &body,
         };
         let Err(error) = parse_ack(&message) else {
-            panic!("an error was taken for success");
+            panic!("expected a kernel error");
         };
         let text = error.into_error(|| "install SA x".to_owned()).to_string();
         assert!(text.contains("install SA x"), "{text}");
@@ -461,7 +470,7 @@ mod tests {
             ..
         }) = parse_ack(&message)
         else {
-            panic!("an error was taken for success");
+            panic!("expected a kernel error");
         };
         assert_eq!(explanation, None);
     }

@@ -1,4 +1,4 @@
-//! SAs: `XFRM_MSG_NEWSA` and what the kernel tells of them.
+//! Encodes XFRM state (SA) requests and parses the kernel's SA messages.
 
 use std::net::IpAddr;
 
@@ -22,25 +22,27 @@ use super::{
 
 /// Name of AES-GCM for ESP (RFC 4106) in the kernel's crypto API.
 const AEAD: &[u8] = b"rfc4106(gcm(aes))";
-/// `alg_name` of `struct xfrm_algo_aead` (linux/xfrm.h); key length and ICV length follow, 32 bits
-/// each, in bits, then the key.
+/// Size of `alg_name` in `struct xfrm_algo_aead` (linux/xfrm.h). The name is followed by the key
+/// length and the ICV length, both 32-bit counts of bits, and then by the key.
 const AEAD_NAME_LEN: usize = 64;
 const AEAD_KEY_OFFSET: usize = AEAD_NAME_LEN + 8;
 const ICV_BITS: u32 = 128;
 const KEY_BITS: u32 = KeyMaterial::LEN as u32 * 8;
 
-/// `struct xfrm_replay_state_esn` (linux/xfrm.h): bmp_len, oseq, seq, oseq_hi, seq_hi,
-/// replay_window, 32 bits each, then the bitmap.
+/// Byte offsets into `struct xfrm_replay_state_esn` (linux/xfrm.h). It consists of the 32-bit
+/// fields `bmp_len`, `oseq`, `seq`, `oseq_hi`, `seq_hi` and `replay_window`, followed by the
+/// bitmap.
 const ESN_OSEQ: usize = 4;
 const ESN_SEQ: usize = 8;
 const ESN_OSEQ_HI: usize = 12;
 const ESN_SEQ_HI: usize = 16;
 const ESN_WINDOW: usize = 20;
 
-/// `XFRMA_REPLAY_ESN_MAX` (linux/xfrm.h), packets.
+/// The kernel's maximum replay window in packets (`XFRMA_REPLAY_ESN_MAX`, linux/xfrm.h).
 const MAX_REPLAY_WINDOW: u32 = 4096;
 
-/// XFRM attributes that change what an SA does; an SA of ours with one of them was tampered with.
+/// Attributes that change an SA's behaviour and that the agent never sets. An overlay SA that has
+/// one of them was modified by other software.
 const UNEXPECTED_ATTRIBUTES: [u16; 6] = [
     nl::XFRMA_COADDR,
     nl::XFRMA_MARK,
@@ -59,46 +61,47 @@ const ALGORITHM_ATTRIBUTES: [u16; 5] = [
 
 /// `UDP_ENCAP_ESPINUDP` (linux/udp.h).
 const ESP_IN_UDP: u16 = 2;
-/// `struct xfrm_encap_tmpl` (linux/xfrm.h): type in host byte order, source and destination port in
-/// network byte order, 2 bytes of padding, and an address that nothing reads.
+/// Size of `struct xfrm_encap_tmpl` (linux/xfrm.h): the type in host byte order, the source and
+/// destination ports in network byte order, 2 bytes of padding, and an unused address.
 const ENCAP_LEN: usize = 24;
 
-/// Counters of an SA.
+/// The traffic and error counters of an SA.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// Bytes of the packets before encryption, or after decryption.
+    /// Bytes processed, measured before encryption or after decryption.
     pub bytes: u64,
     pub packets: u64,
     /// Last sequence number sent (RFC 4303 section 2.2.1).
     pub sent_sequence: u64,
     /// Highest sequence number received.
     pub received_sequence: u64,
-    /// Packets dropped as left of the replay window.
+    /// Packets dropped because their sequence number was older than the replay window.
     pub outside_window: u32,
-    /// Packets dropped as replayed.
+    /// Packets dropped because their sequence number had already been received.
     pub replayed: u32,
     /// Packets dropped because their ICV was wrong.
     pub integrity_failed: u32,
-    /// When it was installed, seconds since 1970.
+    /// Time at which the SA was installed, in seconds since the Unix epoch.
     pub installed_at: u64,
-    /// When it was first used, seconds since 1970; 0 is never.
+    /// Time at which the SA was first used, in seconds since the Unix epoch, or 0 if it is unused.
     pub first_used_at: u64,
 }
 
-/// An SA as the kernel describes it, whoever made it. Its key is not kept.
+/// An SA as reported by the kernel, which may belong to any software. The key material is
+/// discarded.
 #[derive(Debug, Clone)]
 pub(super) struct KernelSa {
     pub(super) source: IpAddr,
     pub(super) destination: IpAddr,
-    /// Host byte order.
+    /// The SPI, in host byte order.
     pub(super) spi: u32,
     /// IP protocol number.
     pub(super) protocol: u8,
     pub(super) reqid: u32,
     pub(super) if_id: u32,
-    /// Has no algorithm: made by ACQUIRE or ALLOCSPI, to be filled in.
+    /// Whether the SA is a placeholder without algorithms, as created by ACQUIRE or ALLOCSPI.
     pub(super) larval: bool,
-    /// `None` if it is no ESP SA with an SPI that is not reserved.
+    /// The SA's identity, or `None` if its protocol is not ESP or its SPI is reserved.
     pub(super) key: Option<StateKey>,
     pub(super) state: XfrmState,
     pub(super) usage: Usage,
@@ -209,8 +212,8 @@ impl KernelSa {
     }
 }
 
-/// Whether the SA of a description has this key. False where the kernel does not tell keys
-/// (lockdown).
+/// Returns whether the SA message in `body` contains this key. Returns `false` if kernel lockdown
+/// hides the keys.
 pub(super) fn has_key(body: &[u8], material: &KeyMaterial) -> Result<bool, XfrmError> {
     let rest = body.get(XFRM_USER_SA_INFO_LEN..).unwrap_or(&[]);
     for attribute in attributes(rest) {
@@ -218,7 +221,8 @@ pub(super) fn has_key(body: &[u8], material: &KeyMaterial) -> Result<bool, XfrmE
         if kind == nl::XFRMA_ALG_AEAD && is_our_cipher(value) {
             let key = value.get(AEAD_KEY_OFFSET..).unwrap_or(&[]);
             let material = material.expose();
-            // Every byte is compared: how long it takes says nothing of the key.
+            // Compare all bytes without an early exit, so that the timing reveals nothing about the
+            // key.
             let difference = key
                 .iter()
                 .zip(material)
@@ -237,7 +241,7 @@ fn is_our_cipher(value: &[u8]) -> bool {
         && u32_at(value, AEAD_NAME_LEN + 4) == Some(ICV_BITS)
 }
 
-/// `None` if it is not ESP in UDP.
+/// Parses an `XFRMA_ENCAP` attribute. Returns `None` unless it specifies ESP in UDP.
 fn read_encap(value: &[u8]) -> Option<Encap> {
     let (kind, ports) = value.get(..6)?.split_at(2);
     if kind != ESP_IN_UDP.to_ne_bytes() {
@@ -250,7 +254,8 @@ fn read_encap(value: &[u8]) -> Option<Encap> {
     })
 }
 
-/// The kernel may tell a mark that matches everything.
+/// Returns whether the attribute is an all-zero mark. The kernel may report such a mark, which
+/// matches every packet.
 fn is_null_mark(kind: u16, value: &[u8]) -> bool {
     kind == nl::XFRMA_MARK && value.iter().all(|&byte| byte == 0)
 }
@@ -263,7 +268,7 @@ fn is_wildcard(selector: &Selector) -> bool {
         }
 }
 
-/// `source/32 → destination/32`, or /128.
+/// Builds a selector that matches exactly these two host addresses.
 fn selector(source: IpAddr, destination: IpAddr) -> Selector {
     let mut selector = Selector::default();
     selector.source_prefix(&source, host_prefix_len(source));
@@ -283,7 +288,7 @@ pub(super) fn to_ip_addr(address: &Address, family: u16) -> Option<IpAddr> {
     }
 }
 
-/// The request that installs an SA: `kind` is `XFRM_MSG_NEWSA` or `XFRM_MSG_UPDSA`.
+/// Builds the request that installs an SA. `kind` is `XFRM_MSG_NEWSA` or `XFRM_MSG_UPDSA`.
 pub(super) fn install_request(
     kind: u16,
     key: &StateKey,
@@ -410,7 +415,7 @@ mod tests {
 
     fn body(state: &XfrmState) -> Vec<u8> {
         let Ok(labelled) = install_request(nl::XFRM_MSG_NEWSA, &key(), state) else {
-            panic!("not an SA to install");
+            panic!("cannot build the install request");
         };
         let mut request = labelled.request;
         request.bytes_with_sequence(0)[HEADER_LEN..].to_vec()
@@ -440,7 +445,7 @@ mod tests {
         assert!(found.eq_ignoring_key(&state), "{found:?}");
         assert!(!found.eq_ignoring_key(&desired_state(StateMode::Transport)));
 
-        // The attribute is the last one; its first byte is the type.
+        // `XFRMA_ENCAP` is the last attribute, and its value starts with the encapsulation type.
         let kind = bytes.len() - ENCAP_LEN;
         bytes[kind] = 7;
         let found = KernelSa::parse(&bytes).unwrap().state;

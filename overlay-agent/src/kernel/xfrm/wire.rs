@@ -1,25 +1,27 @@
-//! Netlink messages: a zeroized request, and readers that copy nothing.
+//! Netlink message encoding and decoding that leaves no copies of keys: requests are zeroized on
+//! drop, and parsers borrow from their input.
 
 use rtnetlink::packet_core::Emitable;
 use zeroize::Zeroizing;
 
 use super::XfrmError;
 
-/// `struct nlmsghdr` (linux/netlink.h).
+/// Size of `struct nlmsghdr` in bytes (linux/netlink.h).
 pub(super) const HEADER_LEN: usize = 16;
 const ATTRIBUTE_HEADER_LEN: usize = 4;
-/// Flags in the type of an attribute: nested, network byte order.
+/// Removes the flags `NLA_F_NESTED` and `NLA_F_NET_BYTEORDER` from an attribute's type.
 const ATTRIBUTE_TYPE_MASK: u16 = 0x3fff;
 
-/// Larger than any request of ours with the largest replay window, so that the buffer never moves
-/// and leaves no key behind.
+/// Initial capacity of a request in bytes, enough for an SA with the largest replay window. A
+/// reallocation would leave a copy of the key in freed memory.
 const REQUEST_CAPACITY: usize = 1536;
 
 /// One netlink request, zeroized when dropped.
 pub(in crate::kernel) struct Request(Zeroizing<Vec<u8>>);
 
 impl Request {
-    /// A request of an XFRM message type with its fixed part; `flags` are added to `NLM_F_REQUEST`.
+    /// Builds a request of type `kind` with the fixed-size part `body`. `flags` are combined with
+    /// `NLM_F_REQUEST`.
     pub(super) fn new(kind: u16, flags: u16, body: &impl Emitable) -> Self {
         let mut request = Self::without_body(kind, flags);
         let start = request.0.len();
@@ -29,7 +31,7 @@ impl Request {
         request
     }
 
-    /// A request with its fixed part as it goes out.
+    /// Builds a request of type `kind` whose fixed-size part is already encoded.
     pub(in crate::kernel) fn with_body(kind: u16, flags: u16, body: &[u8]) -> Self {
         let mut request = Self::without_body(kind, flags);
         request.0.extend_from_slice(body);
@@ -71,7 +73,7 @@ impl Request {
     }
 }
 
-/// One message of an answer.
+/// One netlink message of a response, borrowed from the receive buffer.
 pub(super) struct Message<'a> {
     pub(super) kind: u16,
     pub(super) flags: u16,
@@ -79,7 +81,7 @@ pub(super) struct Message<'a> {
     pub(super) body: &'a [u8],
 }
 
-/// The messages of one datagram.
+/// Iterates over the messages in a datagram, stopping after the first malformed one.
 pub(super) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Result<Message<'_>, XfrmError>> {
     std::iter::from_fn(move || {
         if bytes.is_empty() {
@@ -109,7 +111,7 @@ fn read_message<'a>(bytes: &mut &'a [u8]) -> Result<Message<'a>, XfrmError> {
     })
 }
 
-/// Appends an attribute and its padding, whose value is the concatenation of `parts`.
+/// Appends an attribute whose value is the concatenation of `parts`, padded to four bytes.
 pub(in crate::kernel) fn append_attribute(bytes: &mut Vec<u8>, kind: u16, parts: &[&[u8]]) {
     let length = ATTRIBUTE_HEADER_LEN + parts.iter().map(|part| part.len()).sum::<usize>();
     let padded = length.next_multiple_of(4);
@@ -123,7 +125,8 @@ pub(in crate::kernel) fn append_attribute(bytes: &mut Vec<u8>, kind: u16, parts:
     bytes.resize(end, 0);
 }
 
-/// The attributes of a message behind its fixed part.
+/// Iterates over the types and values of encoded attributes, stopping after the first malformed
+/// one.
 pub(in crate::kernel) fn attributes(
     mut bytes: &[u8],
 ) -> impl Iterator<Item = Result<(u16, &[u8]), XfrmError>> {
