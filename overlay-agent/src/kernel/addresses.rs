@@ -1,4 +1,4 @@
-//! IP addresses of devices.
+//! Lists, adds and removes the IP addresses of network devices through rtnetlink.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,8 +21,9 @@ use super::{
     rtnl::{self, Handle, Tolerate as _},
 };
 
-/// `IFA_PROTO` (kernel 5.18) of addresses that we set: the kernel keeps it and says it back, so that
-/// those a container's own software sets are told apart.
+/// The `IFA_PROTO` value (Linux 5.18) that marks the addresses added by the agent. The kernel
+/// reports it in dumps, which distinguishes them from addresses that a container's own software
+/// added.
 const PROTOCOL: AddressProtocol = AddressProtocol::Other(0x6f);
 
 #[derive(Debug, thiserror::Error)]
@@ -33,7 +34,7 @@ pub enum InterfaceAddressError {
     Link(#[from] links::LinkError),
 }
 
-/// Addresses that we set on our own devices.
+/// Returns the addresses that the agent added to its own devices ([`links::OWN_DEVICES`]).
 pub async fn observe(
     handle: &Handle,
     devices: &BTreeMap<String, links::LinkDevice>,
@@ -56,7 +57,7 @@ pub async fn observe(
         .collect())
 }
 
-/// Adds an address with the scope of the host; one that is there is added already.
+/// Adds an address with host scope. Succeeds if the address already exists.
 pub async fn add(handle: &Handle, desired: &DeviceAddress) -> Result<(), InterfaceAddressError> {
     let index = links::index(handle, &desired.device).await?;
     add_by_index(
@@ -69,7 +70,7 @@ pub async fn add(handle: &Handle, desired: &DeviceAddress) -> Result<(), Interfa
     .await
 }
 
-/// Removes an address; one that is not there, or whose device is gone, is removed already.
+/// Removes an address. Succeeds if the address or its device does not exist.
 pub async fn remove(handle: &Handle, address: &DeviceAddress) -> Result<(), InterfaceAddressError> {
     let Some(device) = links::find(handle, &address.device).await? else {
         return Ok(());
@@ -83,7 +84,7 @@ pub async fn remove(handle: &Handle, address: &DeviceAddress) -> Result<(), Inte
     .await
 }
 
-/// The addresses of this host that others have set.
+/// Returns the host's addresses, excluding those that the agent added.
 pub async fn host_addresses(
     handle: &Handle,
 ) -> Result<BTreeMap<IpAddr, AddressAssignment>, InterfaceAddressError> {
@@ -98,7 +99,8 @@ pub async fn host_addresses(
         .collect())
 }
 
-/// Those of the addresses that this host has, each with the device that holds it.
+/// Maps each of `addresses` to the device that it is assigned to. Addresses that the host does not
+/// have are omitted.
 pub async fn vtep_devices(
     handle: &Handle,
     devices: &BTreeMap<String, links::LinkDevice>,
@@ -120,7 +122,8 @@ pub async fn vtep_devices(
         .collect())
 }
 
-/// What we set on one device.
+/// Returns the addresses, with prefix lengths, that the agent added to the device with this
+/// ifindex.
 pub(super) async fn list_owned(
     handle: &Handle,
     index: u32,
@@ -133,8 +136,8 @@ pub(super) async fn list_owned(
         .collect())
 }
 
-/// Sets an address. No duplicate-address detection: its probes would be answered by nobody, and the
-/// address could not be used for a second.
+/// Adds or replaces an address, without duplicate address detection. The detection probes would
+/// never get a reply, and would leave the address unusable for a second.
 pub(super) async fn add_by_index(
     handle: &Handle,
     index: u32,
@@ -156,7 +159,8 @@ pub(super) async fn add_by_index(
     if prefix_length == 128
         && device.starts_with(overlay_core::dataplane::endpoint_name::GATEWAY_PREFIX)
     {
-        // All hosts have this address. Without a preferred lifetime none chooses it as a source.
+        // Every host's gateway has this address. A preferred lifetime of 0 keeps the kernel from
+        // selecting it as a source address.
         let mut lifetimes = CacheInfo::default();
         lifetimes.ifa_valid = u32::MAX;
         message
@@ -216,7 +220,8 @@ impl AddressEntry {
         for attribute in &message.attributes {
             match attribute {
                 AddressAttribute::Local(address) => local = Some(*address),
-                // Of a point-to-point link the other end's; else the same, and IPv6 has only it.
+                // `IFA_ADDRESS` is the remote address on a point-to-point link, and the local
+                // address otherwise. IPv6 addresses normally have only this attribute.
                 AddressAttribute::Address(address) => plain = Some(*address),
                 AddressAttribute::Protocol(protocol) => is_owned = *protocol == PROTOCOL,
                 _ => {}

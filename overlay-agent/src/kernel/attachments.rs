@@ -1,7 +1,7 @@
-//! Programs on devices.
+//! Observes and changes which BPF programs are attached to which devices.
 //!
-//! Many drivers reset the link at each attempt to attach an XDP program. So a device that refused it is asked again only
-//! when it has changed.
+//! Many drivers reset the link on every attempt to attach an XDP program. After a device has
+//! rejected XDP, the agent therefore retries only when the device has changed.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,8 @@ use super::{
     links,
 };
 
-/// What runs on the devices. The pins of links whose device is gone are removed, if this process may do that.
+/// Returns the attached BPF programs. If this process owns the data plane, it also unpins the links
+/// of deleted devices.
 pub(super) fn observe(host: &mut Host) -> Result<BTreeSet<Attachment>, HostError> {
     Ok(match &mut host.programs {
         BpfAccess::Owned(bpf) => bpf.observe_attachments()?,
@@ -30,19 +31,20 @@ pub(super) async fn apply_change(
             attach_xdp(host, attachment).await
         }
         Change::Set(attachment, ()) => match host.ifindex(&attachment.device).await {
-            // This one is on all devices of the host, and containers of other software take theirs with them at any time.
+            // The audit program is attached to every device of the host. That includes devices of
+            // other software's containers, which can be deleted at any time.
             Err(HostError::NoDevice(_)) if attachment.program == Program::UnderlayAudit => Ok(()),
             index => Ok(host.bpf_mut()?.attach(attachment, index?)?),
         },
         Change::Remove(attachment) => match host.last_known_ifindex(&attachment.device).await? {
             Some(index) => Ok(host.bpf_mut()?.detach(attachment, index)?),
-            // With its device an attachment is gone already.
+            // Deleting the device has already removed the attachment.
             None => Ok(()),
         },
     }
 }
 
-/// Asks a driver once.
+/// Attaches an XDP program, unless the device has rejected XDP before and has not changed since.
 async fn attach_xdp(host: &mut Host, attachment: &Attachment) -> Result<(), HostError> {
     let device = links::get(&host.rtnl, &attachment.device).await?;
     if let Some(reason) = host.xdp_rejections.reason_for(&device) {
@@ -50,7 +52,8 @@ async fn attach_xdp(host: &mut Host, attachment: &Attachment) -> Result<(), Host
     }
     let attached = host.bpf_mut()?.attach(attachment, device.index);
     if let Err(error) = &attached {
-        // The attempt may have taken a program of the other mode off.
+        // Read the device again: the failed attempt may have detached a program that ran in the
+        // other XDP mode.
         let device = links::get(&host.rtnl, &attachment.device).await?;
         host.xdp_rejections.record(&device, error.to_string());
     }

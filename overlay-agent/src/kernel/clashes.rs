@@ -1,4 +1,5 @@
-//! Which subnets of local endpoints this host reaches elsewhere, for example in its LAN.
+//! Finds overlay subnets in use on this host that overlap the host's other routes, such as the
+//! route to its LAN.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,10 +14,11 @@ use overlay_core::{
 
 use super::{links::LinkDevice, routes, rtnl::Handle};
 
-/// Reading the routes takes at most one part in this many of the time: a host may have a million.
+/// A scan's result is reused for this multiple of the scan's duration. This limits the share of
+/// time spent reading routes, of which a host may have a million.
 const SCAN_INTERVAL_FACTOR: u32 = 20;
 
-/// The last look at the routes.
+/// The cached result of the last routing table scan.
 #[derive(Debug)]
 pub(super) struct RouteScan {
     subnets: BTreeSet<IpNet>,
@@ -31,7 +33,8 @@ impl RouteScan {
     }
 }
 
-/// One route for each subnet that clashes.
+/// Returns one conflicting host route for each subnet of a local endpoint or gateway that has a
+/// conflict.
 pub(super) async fn find(
     handle: &Handle,
     cached: &mut Option<RouteScan>,

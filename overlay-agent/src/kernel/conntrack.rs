@@ -1,8 +1,9 @@
-//! Entries of the kernel's connection tracking: made before there is a packet for them, or forgotten while
-//! there are more to come.
+//! Creates conntrack entries ahead of a flow's first packet, and deletes the entries of flows whose
+//! NAT rules have changed.
 //!
-//! A full table drops the packet that needs a new entry, and finds those that are there. The entries say
-//! that an answer was seen: else the host's NAT would be asked about the first packet.
+//! When the conntrack table is full, the kernel drops packets that need a new entry, but existing
+//! entries keep working. Entries are created with `IPS_SEEN_REPLY`, because the host's NAT rules
+//! would otherwise be evaluated for the first packet.
 
 use std::{
     collections::BTreeSet,
@@ -20,18 +21,20 @@ use super::{
     },
 };
 
-/// How long an entry stays without a packet, seconds.
+/// Idle timeout of a created entry, in seconds.
 const ENTRY_TIMEOUT_SECS: u32 = 120;
 
-/// `IPCTNL_MSG_CT_NEW` of `NFNL_SUBSYS_CTNETLINK` (include/uapi/linux/netfilter/nfnetlink_conntrack.h).
+/// `IPCTNL_MSG_CT_NEW` of `NFNL_SUBSYS_CTNETLINK`
+/// (include/uapi/linux/netfilter/nfnetlink_conntrack.h).
 const CT_NEW: u16 = 1 << 8;
 const CT_GET: u16 = 1 << 8 | 1;
 const CT_DELETE: u16 = 1 << 8 | 2;
 const CREATE: u16 = libc::NLM_F_CREATE as u16;
-/// `IPS_SEEN_REPLY | IPS_ASSURED | IPS_CONFIRMED` (nf_conntrack_common.h). An assured entry makes no room
-/// for others in a full table.
+/// `IPS_SEEN_REPLY | IPS_ASSURED | IPS_CONFIRMED` (nf_conntrack_common.h). The kernel does not
+/// evict assured entries when the table is full.
 const INITIAL_STATUS: u32 = 1 << 1 | ASSURED | 1 << 3;
-/// Of UDP: packets have gone both ways for two seconds.
+/// `IPS_ASSURED`. The kernel sets this flag on a UDP flow after two seconds of traffic in both
+/// directions.
 const ASSURED: u32 = 1 << 2;
 
 const NESTED: u16 = libc::NLA_F_NESTED as u16;
@@ -42,7 +45,8 @@ const ATTRIBUTE_TIMEOUT: u16 = 7;
 const ATTRIBUTE_ZONE: u16 = 18;
 const ATTRIBUTE_FILTER: u16 = 25 | NESTED;
 const ATTRIBUTE_STATUS_MASK: u16 = 26;
-/// What of a tuple counts (`CTA_FILTER_F_*`, net/netfilter/nf_internals.h).
+/// Flags that select the tuple fields which a filter compares (`CTA_FILTER_F_*`,
+/// net/netfilter/nf_internals.h).
 mod filter_flags {
     pub const SOURCE: u32 = 1;
     pub const DESTINATION: u32 = 1 << 1;
@@ -52,21 +56,21 @@ mod filter_flags {
 const TUPLE_IP: u16 = 1 | NESTED;
 const TUPLE_PROTOCOL: u16 = 2 | NESTED;
 
-/// UDP datagrams from one port to another.
+/// A UDP flow, identified by its source and destination addresses and ports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Flow {
     pub source: (IpAddr, u16),
     pub destination: (IpAddr, u16),
 }
 
-/// Has connection tracking know these flows for [`ENTRY_TIMEOUT_SECS`], whether it knows them already or not.
+/// Creates or refreshes a conntrack entry for each flow, with a timeout of [`ENTRY_TIMEOUT_SECS`].
 pub async fn create_entries(flows: impl IntoIterator<Item = Flow>) -> io::Result<()> {
     let mut flows = flows.into_iter().peekable();
     if flows.peek().is_none() {
         return Ok(());
     }
     let mut socket = NetlinkSocket::open(NETLINK_NETFILTER)?;
-    // A node of a large cluster has thousands.
+    // Send the requests in batches, because a node of a large cluster has thousands of flows.
     while flows.peek().is_some() {
         let requests = flows
             .by_ref()
@@ -94,7 +98,7 @@ fn create_request(flow: Flow) -> Request {
     } else {
         libc::AF_INET6
     };
-    // `struct nfgenmsg`: family, version 0, no resource.
+    // The body is a `struct nfgenmsg`: address family, version 0 and resource ID 0.
     Request::with_body(CT_NEW, ACKNOWLEDGE | CREATE, &[family as u8, 0, 0, 0])
         .attribute(TUPLE_ORIGINAL, &[&tuple(source, destination)])
         .attribute(TUPLE_REPLY, &[&tuple(destination, source)])
@@ -103,8 +107,9 @@ fn create_request(flow: Flow) -> Request {
         .attribute(ATTRIBUTE_ZONE, &[&ZONE.to_be_bytes()])
 }
 
-/// The request to forget the assured flows of UDP to an address and port: their next packet is asked about
-/// like a first one. Kernels before 6.9 look for one flow without a source, and find none.
+/// Builds a request that deletes the assured UDP entries with this original destination, so that
+/// NAT is evaluated again for their next packet. Kernels before 6.9 ignore the filter, look up a
+/// single flow with an unspecified source, and delete nothing.
 pub(super) fn flush_by_destination(destination: SocketAddrV4) -> Request {
     let original =
         filter_flags::DESTINATION | filter_flags::PROTOCOL | filter_flags::DESTINATION_PORT;
@@ -117,15 +122,17 @@ pub(super) fn flush_by_destination(destination: SocketAddrV4) -> Request {
         .attribute(ATTRIBUTE_STATUS_MASK, &[&ASSURED.to_be_bytes()])
 }
 
-/// The same for all flows of UDP that lead to an address, whatever address they were sent to.
+/// Builds a request that deletes all UDP entries whose destination after NAT is `server`. The
+/// request has no effect before Linux 6.9.
 pub(super) fn flush_by_reply_source(server: Ipv4Addr) -> Request {
     let server = tuple((server.into(), 0), UNSPECIFIED);
     flush_request(0, filter_flags::SOURCE | filter_flags::PROTOCOL)
         .attribute(TUPLE_REPLY, &[&server])
 }
 
-/// Forgets the flows of UDP to these ports, but those that the host masquerades on their way elsewhere. A client that
-/// never pauses would else stay with where the port led before.
+/// Deletes the conntrack entries of UDP flows to these ports, except for outbound flows that the
+/// host masquerades. Otherwise a client that never pauses would keep reaching the port's previous
+/// target.
 pub(super) async fn flush_udp_ports(ports: &BTreeSet<u16>) -> io::Result<()> {
     let mut socket = NetlinkSocket::open(NETLINK_NETFILTER)?;
     let dump_request = Request::with_body(CT_GET, libc::NLM_F_DUMP as u16, &[0; 4]);
@@ -134,7 +141,7 @@ pub(super) async fn flush_udp_ports(ports: &BTreeSet<u16>) -> io::Result<()> {
         .dump_once(dump_request, &mut pick)
         .await
         .map_err(io::Error::other)?;
-    // Entries end at any time.
+    // Ignore errors, because an entry may have expired since the dump.
     let _ignored = socket.transact(requests.unwrap_or_default()).await;
     Ok(())
 }

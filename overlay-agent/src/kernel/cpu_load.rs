@@ -1,4 +1,4 @@
-//! What each processor does for received packets, and whether ESP is spread over them.
+//! Samples each CPU's receive load, to decide whether ESP is steered across CPUs.
 
 use std::{fs, time::Duration};
 
@@ -13,7 +13,8 @@ use super::{bpf, host::Host};
 /// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::kernel::processors";
 
-/// Looks at the processors. Where that fails, ESP stays where it arrives.
+/// Samples the CPU load and returns the updated steering state. If sampling fails, steering is
+/// disabled.
 pub(super) fn update_steering(host: &mut Host, is_possible: bool) -> SteeringState {
     try_update_steering(host, is_possible).unwrap_or_else(|error| {
         tracing::debug!(target: LOG, %error, "failed to read the CPU state; ESP is not steered across CPUs");
@@ -29,7 +30,7 @@ fn try_update_steering(host: &mut Host, is_possible: bool) -> anyhow::Result<Ste
     let decrypted = maps.cpus.decrypted_per_cpu()?;
     let mut loads = Vec::new();
     for (cpu, softirq_time) in online.into_iter().zip(softirq_times()?) {
-        // Those that are off have done nothing.
+        // Fill the positions of offline CPUs with zero load.
         loads.resize(cpu as usize, CpuLoad::default());
         let decrypted = decrypted.get(loads.len()).copied().unwrap_or_default();
         loads.push(CpuLoad {
@@ -45,7 +46,7 @@ fn try_update_steering(host: &mut Host, is_possible: bool) -> anyhow::Result<Ste
     Ok(steering.update(bpf::monotonic_now(), loads, is_possible))
 }
 
-/// The time that each processor which is online has spent in soft interrupts.
+/// Returns the time that each online CPU has spent in softirqs, from `/proc/stat`.
 pub(super) fn softirq_times() -> anyhow::Result<Vec<Duration>> {
     let system = ExplicitSystemInfo {
         boot_time_secs: 0,

@@ -1,11 +1,13 @@
-//! The nftables tables `ip overlay_dns` and `ip overlay_names` of a container, for what its programs ask of a DNS server.
+//! Manages two nftables tables in a container's network namespace that control its DNS queries.
 //!
-//! The first leads it to another server. It belongs to the socket that made it, and the kernel removes it with that socket
-//! (`NFT_TABLE_F_OWNER`, net/netfilter/nf_tables_api.c). So nothing leads to a server that is gone, however its agent has
-//! ended, and no `nft flush ruleset` in the container takes it away.
+//! `ip overlay_dns` redirects queries from the container's original DNS server to the agent. The
+//! table is owned by the netlink socket that created it, and the kernel deletes it when that socket
+//! closes (`NFT_TABLE_F_OWNER`, net/netfilter/nf_tables_api.c). The redirection therefore never
+//! outlives the agent, and `nft flush ruleset` in the container cannot remove it.
 //!
-//! The second stays while no agent runs. Then the first server answers alone, which knows the names of one host: it drops that
-//! a name does not exist, because programs would not ask again.
+//! `ip overlay_names` persists while the agent is down. Queries then reach the original server,
+//! which knows only the names of the local host. This table drops that server's NXDOMAIN responses,
+//! because clients would not retry after receiving one.
 
 use std::{io, net::SocketAddrV4};
 
@@ -28,26 +30,28 @@ const REDIRECT_TABLE: &str = "overlay_dns";
 const NXDOMAIN_TABLE: &str = "overlay_names";
 const OUTPUT: &str = "output";
 const INPUT: &str = "input";
-/// Before others that translate destinations, at -100: the first translation counts.
+/// Priority of the NAT chain. It runs before other DNAT chains at -100, because only the first
+/// translation applies.
 const PRIORITY: i32 = -110;
-/// `NFT_TABLE_F_OWNER`, since Linux 5.12.
+/// Table flag that ties a table's lifetime to its netlink socket (Linux 5.12).
 const NFT_TABLE_F_OWNER: u32 = 2;
 /// `NF_INET_LOCAL_IN` and `NF_INET_LOCAL_OUT`.
 const LOCAL_IN: u32 = 1;
 const LOCAL_OUT: u32 = 3;
 
-/// Queries on their way to a server, and whom they reach instead.
+/// Specifies which DNS server's queries are redirected, and where they are sent instead.
 #[derive(Debug, Clone, Copy)]
 pub struct DnsRedirectSpec {
     pub original: SocketAddrV4,
-    /// The other server, which asks the first one from its own address.
+    /// The agent's UDP listener. The agent forwards queries to `original` from this IP address.
     pub udp: SocketAddrV4,
     pub tcp: SocketAddrV4,
-    /// Packets with this mark reach the server that they are sent to.
+    /// Packets with this firewall mark are not redirected.
     pub bypass_mark: u32,
 }
 
-/// The tables of a network namespace. The redirection ends with this.
+/// The DNS redirection installed in one network namespace. Dropping this value removes the
+/// redirection.
 #[derive(Debug)]
 pub struct DnsRedirect {
     socket: NftSocket,
@@ -55,7 +59,7 @@ pub struct DnsRedirect {
 }
 
 impl DnsRedirect {
-    /// Makes the tables in the calling thread's network namespace.
+    /// Creates both nftables tables in the calling thread's network namespace.
     pub fn install(spec: DnsRedirectSpec) -> io::Result<Self> {
         let socket = NftSocket::open()?;
         socket.commit(nxdomain_table(spec))?;
@@ -74,19 +78,21 @@ impl DnsRedirect {
             );
         }
         self.flush_conntrack();
-        // The kernel lets a socket that has changed tables wait for all processors, some 10 ms.
+        // Closing a socket that has changed tables blocks for about 10 ms while the kernel
+        // synchronizes all CPUs.
         spawn_blocking(move || drop(self));
     }
 
-    /// Lets the first server say again that names don't exist.
+    /// Stops dropping NXDOMAIN responses from the original DNS server.
     pub fn allow_nxdomain(&self) {
         if let Err(error) = delete_nxdomain_table(&self.socket) {
             tracing::debug!(target: LOG, "failed to delete the nftables table {NXDOMAIN_TABLE}: {error}");
         }
     }
 
-    /// Lets programs that ask again and again from the same ports notice the change, which connection tracking would
-    /// hide from them for as long as they ask. Kernels before 6.9 cannot: there a pause of two minutes helps.
+    /// Deletes the conntrack entries of DNS flows. Otherwise, clients that keep querying from the
+    /// same port would stay on their previous server. This has no effect before Linux 6.9, where an
+    /// entry only expires after two idle minutes.
     fn flush_conntrack(&self) {
         let DnsRedirectSpec { original, udp, .. } = self.spec;
         for mut request in [
@@ -98,13 +104,14 @@ impl DnsRedirect {
     }
 }
 
-/// Does what [`DnsRedirect::allow_nxdomain`] does in the calling thread's network namespace, where an earlier agent served.
+/// Like [`DnsRedirect::allow_nxdomain`], but for a table that a previous agent left in the calling
+/// thread's network namespace.
 pub fn allow_nxdomain_in_current_netns() -> io::Result<()> {
     delete_nxdomain_table(&NftSocket::open()?)
 }
 
 fn delete_nxdomain_table(socket: &NftSocket) -> io::Result<()> {
-    // To delete what is not there would be an error.
+    // Add the table first, because deleting a missing table is an error.
     socket.commit(vec![
         add_table(NXDOMAIN_TABLE, 0),
         delete_table(NXDOMAIN_TABLE, true),
@@ -120,7 +127,8 @@ fn redirect_table(spec: DnsRedirectSpec) -> Vec<Request> {
     ]
 }
 
-/// `meta mark != EXCEPT meta l4proto PROTOCOL ip daddr ASKED th dport ASKED dnat to SERVER`.
+/// Builds the rule `meta mark != MARK meta l4proto PROTOCOL ip daddr ORIGINAL th dport ORIGINAL
+/// dnat to SERVER`.
 fn dnat_rule(spec: DnsRedirectSpec, protocol: i32, server: SocketAddrV4, last: bool) -> Request {
     let expressions = [
         load_meta(3),
@@ -136,7 +144,8 @@ fn dnat_rule(spec: DnsRedirectSpec, protocol: i32, server: SocketAddrV4, last: b
         expression(
             "nat",
             &[
-                // `NFT_NAT_DNAT`, and the registers of address and port.
+                // The attributes are `NFT_NAT_DNAT`, the address family, and the registers that
+                // hold the address and the port.
                 u32_attribute(1, 1),
                 u32_attribute(2, libc::AF_INET as u32),
                 u32_attribute(3, 1),
@@ -147,7 +156,8 @@ fn dnat_rule(spec: DnsRedirectSpec, protocol: i32, server: SocketAddrV4, last: b
     add_rule(REDIRECT_TABLE, OUTPUT, &expressions, last)
 }
 
-/// `meta l4proto udp ct reply saddr ASKED ip daddr != SERVER`, an answer whose code is NXDOMAIN: `drop`.
+/// Builds the table that drops the original server's NXDOMAIN responses, except those sent to the
+/// agent. Its rule matches `meta l4proto udp ct reply saddr ORIGINAL ip daddr != AGENT`.
 fn nxdomain_table(spec: DnsRedirectSpec) -> Vec<Request> {
     let expressions = [
         load_meta(16),
@@ -156,14 +166,14 @@ fn nxdomain_table(spec: DnsRedirectSpec) -> Vec<Request> {
         cmp_eq(&spec.original.ip().octets()),
         load_payload(NETWORK_HEADER, 16, 4),
         cmp_neq(&spec.udp.ip().octets()),
-        // The flags of a DNS message, behind the header of UDP and the message's number.
+        // The DNS flags follow the 8-byte UDP header and the 2-byte message ID.
         load_payload(TRANSPORT_HEADER, 10, 2),
         bitwise_and(&[0x80, 0x0f]),
         cmp_eq(&[0x80, 0x03]),
         drop_packet(),
     ];
     vec![
-        // One of an earlier agent may be there.
+        // Replace any table that a previous agent left behind.
         add_table(NXDOMAIN_TABLE, 0),
         delete_table(NXDOMAIN_TABLE, false),
         add_table(NXDOMAIN_TABLE, 0),

@@ -1,4 +1,5 @@
-//! What the kernel drops for us outside the programs: its block policies, XFRM, and the firewall.
+//! Reads the counters of packets that the kernel drops outside the BPF programs: in XFRM, including
+//! its block policies, and in the firewall.
 
 use std::{collections::BTreeMap, io};
 
@@ -9,24 +10,26 @@ use super::{
     xfrm,
 };
 
-/// The kernel's counter of what a block policy stopped (Documentation/networking/xfrm_proc.rst).
+/// Name of the kernel's counter of packets dropped by an XFRM block policy
+/// (Documentation/networking/xfrm_proc.rst).
 pub const BLOCK_POLICY: &str = "XfrmOutPolBlock";
 pub const LOCAL_INJECTION: &str = "local_injection";
 pub const STRAY: &str = "stray";
 pub const CLEARTEXT: &str = "cleartext";
 
-/// A counter of this network namespace.
+/// An XFRM or firewall drop counter of the current network namespace.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub struct KernelDropCounter {
-    /// The kernel's name of it, or that of the counter in table `inet overlay`.
+    /// The name of the XFRM statistic, or of the counter in the nftables table `inet overlay`.
     pub counter: String,
-    /// `None` where nothing counts: no such counter in this kernel, or no firewall table of ours.
+    /// `None` if the kernel lacks this counter, or if the overlay's firewall table is not
+    /// installed.
     pub packets: Option<u64>,
     pub bytes: Option<u64>,
     pub text: &'static str,
 }
 
-/// Why the counters cannot be read.
+/// An error from reading the kernel's drop counters.
 #[derive(Debug, thiserror::Error)]
 pub enum DropCountersError {
     #[error(transparent)]
@@ -35,7 +38,7 @@ pub enum DropCountersError {
     Firewall(#[from] firewall::FirewallError),
 }
 
-/// What there is to count in this network namespace.
+/// Reads the drop counters of the current network namespace.
 pub async fn read() -> Result<Vec<KernelDropCounter>, DropCountersError> {
     let errors = match xfrm::error_counters() {
         Ok(errors) => errors,
@@ -53,7 +56,8 @@ pub async fn read() -> Result<Vec<KernelDropCounter>, DropCountersError> {
     Ok(collect_counters(errors, firewall))
 }
 
-/// Those that show a barrier at work, whatever they say, then the XFRM errors that occurred.
+/// Returns the barriers' counters, even if they are zero, followed by the nonzero XFRM error
+/// counters.
 fn collect_counters(
     mut errors: BTreeMap<String, u64>,
     firewall: Option<FirewallCounters>,

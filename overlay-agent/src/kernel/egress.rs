@@ -1,4 +1,4 @@
-//! Gathers how the host's firewall treats traffic through gateways.
+//! Determines whether the host's firewall allows traffic through the overlay's gateways.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -16,7 +16,8 @@ use super::{
     routes::RouteResolver,
 };
 
-/// Documentation addresses (RFC 5737, RFC 3849) that stand for the Internet in route lookups. No packet is sent to them.
+/// Documentation addresses (RFC 5737, RFC 3849) that represent the Internet in route lookups. No
+/// packet is sent to them.
 const EXTERNAL_ADDRESS_V4: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 201);
 const EXTERNAL_ADDRESS_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0xfffe, 0, 0, 0, 0, 1);
 

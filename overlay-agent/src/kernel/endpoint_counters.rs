@@ -1,6 +1,7 @@
-//! What each endpoint has sent and received, by the statistics of its interface inside the container.
+//! Reads each endpoint's traffic counters from its interface inside the container.
 //!
-//! Those of the device on the host lack all that `bpf_redirect_peer` delivers past it.
+//! The host-side device's counters are incomplete, because `bpf_redirect_peer` bypasses that
+//! device.
 
 use std::collections::BTreeMap;
 
@@ -13,12 +14,12 @@ use rtnetlink::packet_route::{
 
 use super::rtnl::{Handle, RtnlError, Tolerate as _};
 
-/// The interface of an endpoint, as its container sees it.
+/// The traffic counters of an endpoint, from the container's point of view.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EndpointCounters {
-    /// Index of the device on the host, which changes when it is made anew.
+    /// The ifindex of the host-side device. It changes when the device is recreated.
     pub index: u32,
-    /// `None` if the interface went away meanwhile.
+    /// `None` if the container's interface was deleted while the counters were being read.
     pub counters: Option<InterfaceCounters>,
 }
 
@@ -30,7 +31,8 @@ pub struct InterfaceCounters {
     pub received_bytes: u64,
 }
 
-/// The counters of all endpoints of this network namespace, by the name of the device on the host.
+/// Reads the counters of all endpoints in the current network namespace, keyed by host-side device
+/// name.
 pub async fn read() -> Result<BTreeMap<String, EndpointCounters>, RtnlError> {
     let handle = Handle::open()?;
     let request = RouteNetlinkMessage::GetLink(LinkMessage::default());
@@ -53,13 +55,13 @@ pub async fn read() -> Result<BTreeMap<String, EndpointCounters>, RtnlError> {
     Ok(all)
 }
 
-/// An endpoint's device on the host, and where its other end is.
+/// An endpoint's host-side device and the location of its peer device.
 #[derive(Debug, PartialEq, Eq)]
 struct DevicePair {
     name: String,
     index: u32,
     peer_index: u32,
-    /// The kernel's number for the other end's namespace; `None` is that of the host.
+    /// The nsid of the peer device's namespace, or `None` if the peer is in the host's namespace.
     netns: Option<i32>,
 }
 
@@ -85,7 +87,8 @@ impl DevicePair {
     }
 }
 
-/// Asks for the other end from here (`IFLA_TARGET_NETNSID`), so that no thread has to go there.
+/// Reads the peer device's counters with `IFLA_TARGET_NETNSID`, which avoids entering the
+/// container's namespace.
 async fn read_peer_counters(
     handle: &Handle,
     pair: &DevicePair,
@@ -101,7 +104,7 @@ async fn read_peer_counters(
                 pair.name
             )
         },
-        // The device, or its namespace, is gone.
+        // The device or its namespace was deleted.
         &[libc::ENODEV, libc::EINVAL],
     )?;
     Ok(message.flatten().as_ref().and_then(parse_counters))

@@ -1,4 +1,5 @@
-//! Speed and offloads of a device, by the ethtool ioctl: rtnetlink does not carry them.
+//! Reads a device's speed and controls its offloads through the ethtool ioctl, because rtnetlink
+//! does not expose these settings.
 
 use std::{
     io,
@@ -12,46 +13,49 @@ const ETHTOOL_SGRO: u32 = 0x2c;
 const ETHTOOL_GSSET_INFO: u32 = 0x37;
 const ETHTOOL_SFEATURES: u32 = 0x3b;
 const ETH_SS_FEATURES: u32 = 4;
-/// `ETH_GSTRING_LEN` in words.
+/// Length of a feature name (`ETH_GSTRING_LEN`) in 32-bit words.
 const FEATURE_NAME_WORDS: usize = 8;
 const SIOCETHTOOL: libc::Ioctl = 0x8946;
 
-/// How the names begin of the features by which a device takes GSO packets of a tunnel.
+/// Name prefixes of the features that let a device accept tunnelled GSO packets.
 const TUNNEL_FEATURE_PREFIXES: [&[u8]; 3] = [b"tx-gre-", b"tx-ipxip", b"tx-udp_tnl-"];
 
-/// The speed of a link in Mbit/s; `None` if its driver does not know.
+/// Returns the link speed in Mbit/s, or `None` if the driver does not report it.
 pub fn speed(device: &str) -> Option<u32> {
     let mut settings = [0; 11];
     settings[0] = ETHTOOL_GSET;
-    // SAFETY: `struct ethtool_cmd` has 44 bytes.
+    // SAFETY: `settings` has the size of `struct ethtool_cmd`, 44 bytes.
     unsafe { ioctl(device, &mut settings) }.ok()?;
-    // Its fields `speed` and `speed_hi`.
+    // Combine the 16-bit fields `speed` and `speed_hi` of `struct ethtool_cmd`.
     let halves: &[u16] = bytemuck::cast_slice(&settings);
     let speed = u32::from(halves[14]) << 16 | u32::from(halves[6]);
     (speed != 0 && speed != u32::MAX).then_some(speed)
 }
 
-/// Whether GRO is on, for a device of the calling thread's network namespace.
+/// Returns whether GRO is enabled on a device of the calling thread's network namespace.
 pub fn is_gro_enabled(device: &str) -> io::Result<bool> {
     value_ioctl(device, ETHTOOL_GGRO, 0).map(|value| value != 0)
 }
 
-/// Switches GRO. On a veth it makes the device take packets through NAPI, without which it accepts
-/// none from XDP.
+/// Enables or disables GRO. On a veth device, GRO also enables NAPI, which the device needs to
+/// accept packets redirected by XDP.
 pub fn set_gro(device: &str, on: bool) -> io::Result<()> {
     value_ioctl(device, ETHTOOL_SGRO, u32::from(on)).map(|_| ())
 }
 
-/// Has the kernel cut GSO packets of tunnels up before they reach the device: it can't do so in a second tunnel.
+/// Disables tunnel segmentation offloads, so that the kernel segments tunnelled GSO packets before
+/// they reach the device. The kernel cannot segment them once they are inside a second tunnel.
 pub fn disable_tunnel_offloads(device: &str) -> io::Result<()> {
     let mut info = [ETHTOOL_GSSET_INFO, 0, 0, 0, 0];
     info[2..4].copy_from_slice(&bytemuck::cast::<u64, [u32; 2]>(1 << ETH_SS_FEATURES));
-    // SAFETY: `struct ethtool_sset_info` with room for the size of the one set that it names.
+    // SAFETY: `info` is a `struct ethtool_sset_info` with space for the size of the single
+    // requested string set.
     unsafe { ioctl(device, &mut info) }?;
     let count = info[4];
     let mut names = vec![ETHTOOL_GSTRINGS, ETH_SS_FEATURES, count];
     names.resize(3 + FEATURE_NAME_WORDS * count as usize, 0);
-    // SAFETY: `struct ethtool_gstrings` with room for all features, whose number is a constant of the kernel.
+    // SAFETY: `names` is a `struct ethtool_gstrings` with space for all feature names. The number
+    // of features is a kernel constant.
     unsafe { ioctl(device, &mut names) }?;
     let blocks = count.div_ceil(32);
     let mut features = vec![ETHTOOL_SFEATURES, blocks];
@@ -62,27 +66,32 @@ pub fn disable_tunnel_offloads(device: &str) -> io::Result<()> {
             .iter()
             .any(|tunnel| name.starts_with(tunnel))
         {
-            // Valid, and not requested.
+            // Set the feature's `valid` bit and leave its `requested` bit clear, which disables the
+            // feature.
             features[2 + bit / 32 * 2] |= 1 << (bit % 32);
         }
     }
-    // SAFETY: `struct ethtool_sfeatures` with as many blocks as it says.
+    // SAFETY: `features` is a `struct ethtool_sfeatures` that contains as many blocks as its size
+    // field specifies.
     unsafe { ioctl(device, &mut features) }
 }
 
 fn value_ioctl(device: &str, command: u32, data: u32) -> io::Result<u32> {
     let mut value = [command, data];
-    // SAFETY: the commands for GRO take a `struct ethtool_value`.
+    // SAFETY: the GRO commands take a `struct ethtool_value`, which consists of two 32-bit words.
     unsafe { ioctl(device, &mut value) }?;
     Ok(value[1])
 }
 
+/// Runs the ethtool command whose number is in `words[0]`.
+///
 /// # Safety
 ///
-/// `words` must be as long as what the kernel reads and writes for the command in the first (linux/ethtool.h).
+/// `words` must cover all memory that the kernel reads and writes for that command
+/// (linux/ethtool.h).
 unsafe fn ioctl(device: &str, words: &mut [u32]) -> io::Result<()> {
-    // A socket of any family will do (`sock_do_ioctl` in net/socket.c), and this one needs no
-    // address in a namespace that may have none.
+    // The ioctl works on a socket of any family (`sock_do_ioctl` in net/socket.c). A Unix socket
+    // needs no IP address, which the namespace may lack.
     let socket = UnixDatagram::unbound()?;
     let mut request = libc::ifreq {
         ifr_name: [0; libc::IFNAMSIZ],
@@ -97,8 +106,8 @@ unsafe fn ioctl(device: &str, words: &mut [u32]) -> io::Result<()> {
     for (to, from) in request.ifr_name.iter_mut().zip(name) {
         *to = *from as libc::c_char;
     }
-    // SAFETY: the kernel reads the NUL-terminated name from `request`, and reads and writes
-    // at `ifru_data`, which points to `words`; both live until the call returns.
+    // SAFETY: the kernel reads the NUL-terminated name from `request`, and accesses `words` through
+    // `ifru_data`. Both outlive the call, and the caller guarantees that `words` is large enough.
     let result = unsafe { libc::ioctl(socket.as_raw_fd(), SIOCETHTOOL, &raw mut request) };
     if result < 0 {
         return Err(io::Error::last_os_error());

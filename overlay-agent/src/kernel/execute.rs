@@ -1,4 +1,4 @@
-//! One step at a time, and batches of them.
+//! Applies the reconciler's steps to the kernel, individually or in batches.
 
 use overlay_core::dataplane::{
     desired::Keying,
@@ -81,7 +81,8 @@ fn single_result(results: Vec<Result<(), HostError>>) -> Result<(), HostError> {
     results.into_iter().collect()
 }
 
-/// What the steps are, if all are of this kind.
+/// Maps each step to `$change` if all steps match the pattern `$kind`. Evaluates to `None`
+/// otherwise.
 macro_rules! all {
     ($steps:expr, $kind:pat => $change:expr) => {
         $steps
@@ -94,8 +95,8 @@ macro_rules! all {
     };
 }
 
-/// Does the steps of a [`overlay_core::dataplane::batch`], many by one system call where the kernel takes
-/// many; the results are in their order.
+/// Executes the steps of a [`overlay_core::dataplane::batch`], combining them into fewer system
+/// calls where the kernel allows. Returns one result per step, in order.
 pub async fn execute_batch(host: &mut Host, steps: &[Step]) -> Vec<Result<(), HostError>> {
     if steps.len() > 1 {
         if let Some(batch) = all!(steps, Step::Policy(Change::Set(key, policy)) => (*key, *policy))
@@ -129,7 +130,7 @@ fn into_host_results(results: Vec<Result<(), xfrm::XfrmError>>) -> Vec<Result<()
     results.into_iter().map(|result| Ok(result?)).collect()
 }
 
-/// Installs SAs. Their keys are in the ledger, durably, before the kernel has the first of them.
+/// Installs SAs, after durably recording their keys in the ledger of used keys.
 async fn install(host: &Host, states: &[(StateKey, &XfrmState)]) -> Vec<Result<(), HostError>> {
     let keys = states.iter().filter_map(|(_, state)| match &state.keying {
         Keying::Keyed(material) => Some(KeyId::from_material(material)),

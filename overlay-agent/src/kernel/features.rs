@@ -1,4 +1,4 @@
-//! What this kernel can do: found by trying, on what the host does not see.
+//! Probes the kernel's features by trying them, without affecting the host's network configuration.
 
 use std::{collections::BTreeSet, io, net::IpAddr, path::Path};
 
@@ -21,12 +21,13 @@ use super::{
     redirect_peer, rtnl, xfrm,
 };
 
-/// Tries everything, what takes long side by side. What cannot be tried is taken for missing; logs say why.
+/// Probes the kernel's features, running the slow probes concurrently. A probe that fails is
+/// logged, and its feature counts as unsupported.
 ///
-/// IPsec is left out, because [`probe_ipsec`] makes the kernel load ESP.
+/// IPsec is not probed here, because [`probe_ipsec`] causes the kernel to load the ESP modules.
 pub async fn probe(firewall: &firewall::FirewallView) -> KernelFeatures {
-    // A property of the kernel's code: seen once, it holds for the life of the process. A watch looks
-    // again and again.
+    // Cache the result: it cannot change while the process runs, and this function may be called
+    // repeatedly.
     static SCRUBS: OnceCell<bool> = OnceCell::const_new();
     let ipv6 = Path::new("/proc/sys/net/ipv6").exists();
     let (scrubs, netkit, nft, (tcx, decap_l3)) = tokio::join!(
@@ -54,7 +55,8 @@ fn supported_or_log(feature: &str, result: Result<bool, impl std::fmt::Display>)
     })
 }
 
-/// Why this kernel cannot remember flows; `None` if it can.
+/// Tries to create the nftables flowtable in a temporary network namespace. Returns the error
+/// message, or `None` on success.
 pub async fn flow_table_error() -> Option<String> {
     let result = run_on_thread(async || {
         unshare_network().map_err(|error| error.to_string())?;
@@ -67,7 +69,7 @@ pub async fn flow_table_error() -> Option<String> {
     }
 }
 
-/// Why this kernel cannot do IPsec as the overlay does it.
+/// An error from probing the kernel's IPsec support.
 #[derive(Debug, thiserror::Error)]
 pub enum IpsecError {
     #[error("cannot create a network namespace to test IPsec: {0}")]
@@ -85,9 +87,9 @@ pub enum IpsecError {
     Random(getrandom::Error),
 }
 
-/// Installs an inbound and an outbound SA for each of `families` and an xfrm interface, in a network
-/// namespace that ends with the attempt. Nothing less shows that ESP works: a kernel without it takes
-/// every other request.
+/// Installs an inbound and an outbound SA for each of `families`, and an XFRM interface, in a
+/// temporary network namespace. Only installing an SA proves that ESP works, because a kernel
+/// without ESP accepts all other XFRM requests.
 pub async fn probe_ipsec(
     settings: &DataPlaneSettings,
     families: &BTreeSet<Family>,
@@ -107,7 +109,8 @@ async fn install_test_objects(
     settings: &DataPlaneSettings,
     families: &BTreeSet<Family>,
 ) -> Result<(), IpsecError> {
-    // Addresses for documentation (RFC 5737, RFC 3849): the namespace has no device to send on.
+    // Documentation addresses (RFC 5737, RFC 3849). No packets are sent, because the namespace has
+    // no usable device.
     let addresses: [(&str, IpAddr, IpAddr); 2] = [
         ("IPv4", [192, 0, 2, 1].into(), [192, 0, 2, 2].into()),
         (

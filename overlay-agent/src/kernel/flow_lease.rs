@@ -1,7 +1,8 @@
-//! Lets the kernel remember the way of what this node sends encrypted, as long as connection tracking is
-//! known to have an entry for each slot and lane.
+//! Maintains the flow lease, which allows outbound encrypted traffic to use the nftables flowtable.
+//! The lease is granted only while conntrack is known to have an entry for each slot and lane.
 //!
-//! The lease ends by itself: should no agent renew it, packets take the way without connection tracking.
+//! If the agent stops renewing the lease, it expires, and packets take the slower path that does
+//! not depend on conntrack.
 
 use std::{
     net::IpAddr,
@@ -21,11 +22,11 @@ use super::{
     host::{BpfAccess, Host, HostError},
 };
 
-/// Shorter than the time for which an entry stays when its traffic ends (`flow_offload_fixup_ct`,
-/// net/netfilter/nf_flow_table_core.c: 90 s with the kernel's settings).
+/// Must be shorter than the lifetime of an idle conntrack entry, which is 90 s with default kernel
+/// settings (`flow_offload_fixup_ct`, net/netfilter/nf_flow_table_core.c).
 const LEASE_DURATION: Duration = Duration::from_secs(60);
 
-/// The flows in which a node sends to a peer.
+/// Returns the UDP flows from this node to a peer, one for each lane of the current slot.
 fn peer_flows(peer: &PeerEntry, port: u16) -> impl Iterator<Item = Flow> {
     let [source, destination]: [IpAddr; 2] = [&peer.local_vtep, &peer.vtep].map(from_mapped_bytes);
     let slot = u16::from(peer.tx.slot) << 4;
@@ -42,7 +43,8 @@ impl Host {
         Ok(result?)
     }
 
-    /// Renews the lease for the peers of `objects`, which are in the kernel. Without the table there is none.
+    /// Refreshes the conntrack entries for the peers in `objects`, the installed kernel state, and
+    /// extends the lease. Revokes the lease if the flowtable is not installed or the refresh fails.
     pub async fn renew_flow_lease(&mut self, objects: &Objects) {
         let (Some(FlowTable::Installed), Some(config)) =
             (&objects.flow_table, &objects.maps.config)
@@ -61,7 +63,8 @@ impl Host {
         }
     }
 
-    /// Has connection tracking know the flows to `peers`, who are about to open. Else the lease ends.
+    /// Creates the conntrack entries for peers that are about to open. Revokes the lease if that
+    /// fails.
     pub(super) async fn create_conntrack_entries(
         &mut self,
         peers: impl Iterator<Item = &PeerEntry>,

@@ -2,15 +2,15 @@
 
 use std::time::{Duration, Instant};
 
-/// How long a kernel that refused the table is not asked again.
+/// Time to wait before retrying after the kernel has rejected the flowtable.
 const RETRY_DELAY: Duration = Duration::from_secs(600);
 
-/// What the host remembers of the table and the lease.
+/// Tracks whether the kernel rejected the flowtable and whether a flow lease may be active.
 #[derive(Debug)]
 pub(super) struct FlowLeaseState {
-    /// When the table was refused last.
+    /// Time at which the kernel last rejected the flowtable.
     pub(super) rejected_at: Option<Instant>,
-    /// Whether the lease may still last.
+    /// Whether the lease may still be active.
     pub(super) leased: bool,
 }
 
@@ -18,7 +18,7 @@ impl Default for FlowLeaseState {
     fn default() -> Self {
         Self {
             rejected_at: None,
-            // Of the agent before this one.
+            // A previous agent's lease may still be active.
             leased: true,
         }
     }

@@ -1,4 +1,5 @@
-//! Replaces the gateways' firewall table, records it, and clears the conntrack entries that it makes stale.
+//! Replaces the gateways' firewall table, records it in the run directory, and deletes the
+//! conntrack entries that become stale.
 
 use std::collections::BTreeSet;
 
@@ -13,12 +14,14 @@ use crate::state::gateways;
 /// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::kernel::firewall::gateway";
 
-/// Replaces the table in one transaction. Connections go on: the kernel remembers their translation.
+/// Replaces the gateway table in one transaction. Established connections are unaffected, because
+/// conntrack keeps their NAT state.
 pub(super) async fn apply(host: &Host, desired: Option<&GatewayTable>) -> Result<(), HostError> {
     let before = gateways::read_table(&host.directories.run).map(|applied| applied.table);
     let applied = firewall::gateway::replace(desired).await?;
     gateways::save_table(&host.directories.run, applied.as_ref())?;
-    // The same table is set again after others have removed it.
+    // If the table is unchanged, it is being reinstalled after other software removed it, so flush
+    // all its UDP ports.
     let ports = changed_udp_ports(
         before.as_ref().filter(|before| Some(*before) != desired),
         desired,

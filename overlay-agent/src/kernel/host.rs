@@ -1,4 +1,4 @@
-//! The kernel of this host, as the reconciler reads and changes it.
+//! [`Host`], the handle through which the reconciler reads and changes this host's kernel state.
 
 use std::{collections::BTreeMap, path::PathBuf, thread};
 
@@ -21,7 +21,7 @@ use super::{
 };
 use crate::state::{StateError, original_sysctls::OriginalSysctls, used_keys::UsedKeys};
 
-/// The directories of a node's pins and files.
+/// The directories for a node's BPF pins, persistent state and runtime state.
 #[derive(Debug, Clone)]
 pub struct Directories {
     pub pins: PathBuf,
@@ -29,8 +29,8 @@ pub struct Directories {
     pub run: PathBuf,
 }
 
-/// Why an operation on the kernel failed. Each error says what was attempted and what the operator
-/// can do.
+/// An error from an operation on the kernel. The messages name the failed operation and, where
+/// possible, a remedy.
 #[derive(Debug, thiserror::Error)]
 pub enum HostError {
     #[error(transparent)]
@@ -83,18 +83,18 @@ pub enum HostError {
         "sysctl {0} does not exist: the device or the kernel feature that provides it is missing"
     )]
     NoSysctl(String),
-    /// The cause for which a whole batch of `unreachable` routes failed.
+    /// An entire batch of `unreachable` route changes failed with this message.
     #[error("{0}")]
     UnreachableRoutes(String),
 }
 
-/// The eBPF programs and maps, by what this process may do with them.
+/// This process's access to the BPF programs and maps.
 #[derive(Debug)]
 pub(super) enum BpfAccess {
     None,
-    /// This process may only read them.
+    /// The data plane is loaded, but this process does not hold its lock.
     ReadOnly(Box<PinnedBpf>),
-    /// This process may change them.
+    /// This process holds the lock and may change the programs and maps.
     Owned(Box<Bpf>),
 }
 
@@ -108,44 +108,49 @@ impl BpfAccess {
     }
 }
 
-/// The kernel, in the network namespace in which this was opened.
+/// Handles and cached state for accessing the kernel, bound to the network namespace in which they
+/// were opened.
 #[derive(Debug)]
 pub struct Host {
     pub(super) directories: Directories,
     pub(super) rtnl: rtnl::Handle,
     pub(super) xfrm: xfrm::Handle,
     pub(super) firewall: firewall::FirewallView,
-    /// XFRM under the settings of earlier data planes, whose objects are ours, too.
+    /// XFRM handles with the ownership settings of earlier data planes, whose SAs and policies also
+    /// belong to the agent.
     pub(super) previous_xfrm: Vec<xfrm::Handle>,
     pub(super) programs: BpfAccess,
-    /// Loads the programs, which takes long, while the host is looked at.
+    /// A thread that loads the BPF programs concurrently with the first observation, because
+    /// loading is slow.
     preload: Option<thread::JoinHandle<Result<bpf::PreloadedPrograms, BpfError>>>,
     pub(super) ledger: UsedKeys,
     pub(super) original_sysctls: OriginalSysctls,
     pub(super) features: Option<KernelFeatures>,
     pub(super) module_support: SupportCache,
-    /// Whether an observation may load kernel modules.
+    /// Whether an observation may change the host, for example by loading kernel modules. Set by
+    /// [`Self::take_over`].
     pub(super) load_modules: bool,
     pub(super) desired_sizes: MapSizes,
-    /// The names of devices by index at the last observation. Entries of devices that are gone are
-    /// deleted by index.
+    /// Device names by ifindex at the last observation, used to delete the map entries of removed
+    /// devices.
     pub(super) devices: BTreeMap<u32, String>,
     pub(super) xdp_rejections: XdpRejections,
     pub(super) flow_lease: FlowLeaseState,
-    /// `None` before the first look at the processors.
+    /// `None` until the CPU load has been sampled for the first time.
     pub(super) cpu_steering: Option<CpuSteering>,
-    /// UDP port of the underlay.
+    /// The VXLAN UDP port.
     pub(super) port: u16,
-    /// `None` before the first.
+    /// The cached routing table scan, or `None` before the first scan.
     pub(super) route_scan: Option<clashes::RouteScan>,
-    /// What [`Self::scan_namespaces`] has observed so far.
+    /// The results that [`Self::scan_namespaces`] has collected so far.
     pub(super) namespace_scan: endpoint_link::NamespaceScan,
 }
 
 impl Host {
-    /// Opens the network namespace of the calling thread, to read only.
+    /// Opens the calling thread's network namespace with read-only access to the BPF data plane.
     ///
-    /// `settings` and those of earlier data planes in `before` tell which objects are ours.
+    /// `settings` and the settings of earlier data planes in `previous` identify the XFRM objects
+    /// that belong to the overlay.
     pub fn open(
         directories: Directories,
         settings: &DataPlaneSettings,
@@ -186,18 +191,20 @@ impl Host {
         })
     }
 
-    /// Records new keys as those of a cluster's epochs, not of a keys file.
+    /// Switches the ledger of used keys to per-epoch files, for keys that come from a cluster
+    /// rather than from a keys file.
     pub const fn use_epoch_ledger(&mut self) {
         self.ledger.use_epoch_files();
     }
 
-    /// Tells the ledger of used keys that no SA of the oldest epoch is desired any more.
+    /// Notifies the ledger of used keys that the desired state contains no more SAs of the oldest
+    /// epoch.
     pub fn retire_epoch(&self) -> Result<(), HostError> {
         Ok(self.ledger.retire_epoch()?)
     }
 
-    /// Takes over the loaded programs, so that only this process may change them. If none are
-    /// loaded, [`Self::load_programs`] is a later step.
+    /// Takes over the loaded BPF programs, which gives this process exclusive write access. If none
+    /// are loaded, a later step calls [`Self::load_programs`].
     pub fn take_over(&mut self) -> Result<(), HostError> {
         self.load_modules = true;
         if let BpfAccess::ReadOnly(pinned) = &self.programs {
@@ -209,7 +216,8 @@ impl Host {
         Ok(())
     }
 
-    /// Begins with what [`Self::load_programs`] will do if no programs are loaded.
+    /// Starts loading the BPF programs on a background thread if none are loaded.
+    /// [`Self::load_programs`] uses the result.
     pub fn preload_programs(&mut self, sizes: MapSizes) {
         if matches!(self.programs, BpfAccess::None) {
             let load = thread::Builder::new().name("load".into());
@@ -217,10 +225,10 @@ impl Host {
         }
     }
 
-    /// Loads the programs, with maps of these sizes.
+    /// Loads and pins the BPF programs, with maps of the given sizes.
     pub(super) fn load_programs(&mut self, sizes: &MapSizes) -> Result<(), BpfError> {
         let preloaded = self.preload.take();
-        // What has failed there fails again, and is reported.
+        // Ignore a failed preload: the load below fails in the same way and reports the error.
         let preloaded = preloaded.and_then(|load| load.join().ok()?.ok());
         let loader = bpf::Loader::new(&self.directories.pins).sizes(*sizes);
         let bpf = loader.preloaded(preloaded).load()?;
@@ -228,7 +236,7 @@ impl Host {
         Ok(())
     }
 
-    /// Takes every program off its device, and removes the programs and the maps.
+    /// Detaches all BPF programs and removes the programs and maps.
     pub(super) fn unload_programs(&mut self) -> Result<(), HostError> {
         match std::mem::replace(&mut self.programs, BpfAccess::None) {
             BpfAccess::Owned(bpf) => Ok(bpf.clear()?),
@@ -236,7 +244,8 @@ impl Host {
         }
     }
 
-    /// The programs and maps, to change them.
+    /// Returns write access to the BPF data plane, or [`HostError::NotLoaded`] if this process does
+    /// not own it.
     pub(super) fn bpf_mut(&mut self) -> Result<&mut Bpf, HostError> {
         match &mut self.programs {
             BpfAccess::Owned(bpf) => Ok(bpf),
@@ -244,7 +253,7 @@ impl Host {
         }
     }
 
-    /// As [`Bpf::change_maps`].
+    /// Changes the maps and invalidates the flow caches. See [`Bpf::change_maps`].
     pub(super) fn change_maps<T>(
         &mut self,
         change: impl FnOnce(&mut Maps) -> Result<T, BpfError>,
@@ -252,7 +261,7 @@ impl Host {
         Ok(self.bpf_mut()?.change_maps(change)?)
     }
 
-    /// The index of a device that is there.
+    /// Returns a device's ifindex, or [`HostError::NoDevice`] if the device does not exist.
     pub(super) async fn ifindex(&self, device: &str) -> Result<u32, HostError> {
         let found = links::find(&self.rtnl, device).await?;
         found
@@ -260,7 +269,8 @@ impl Host {
             .ok_or_else(|| HostError::NoDevice(device.to_owned()))
     }
 
-    /// The index of a device that is there, or was at the last observation.
+    /// Returns a device's ifindex, falling back to the last observation if the device was deleted.
+    /// A name of the form `#N` denotes ifindex N.
     pub(super) async fn last_known_ifindex(&self, device: &str) -> Result<Option<u32>, HostError> {
         if let Some(index) = device.strip_prefix('#') {
             return Ok(index.parse().ok());
@@ -272,7 +282,7 @@ impl Host {
             .or_else(|| previous().map(|(index, _)| *index)))
     }
 
-    /// The programs and maps; `None` if they are not loaded.
+    /// Returns the BPF programs and maps, or `None` if they are not loaded.
     pub fn pinned(&self) -> Option<&PinnedBpf> {
         self.programs.pinned()
     }
@@ -285,8 +295,8 @@ impl Host {
         &self.rtnl
     }
 
-    /// Observes the namespaces of at most `check_no_growth` endpoints, for the next observation. Returns
-    /// whether it has observed all.
+    /// Inspects the namespaces of up to `limit` endpoints and caches the results for the next
+    /// observation. Returns whether all namespaces have been inspected.
     pub async fn scan_namespaces(&mut self, limit: usize) -> Result<bool, HostError> {
         Ok(endpoint_link::scan_namespaces(&self.rtnl, &mut self.namespace_scan, limit).await?)
     }
@@ -298,8 +308,8 @@ impl Host {
     }
 }
 
-/// The sizes of the loaded maps. That of `events` cannot be read, and release 0.3 has no `connections`: these are as
-/// `wanted`.
+/// Returns the sizes of the loaded maps. The size of `events` cannot be read, and a data plane of
+/// release 0.3 has no `connections` map, so these sizes are taken from `desired`.
 pub(super) fn map_sizes(pinned: &PinnedBpf, desired: &MapSizes) -> MapSizes {
     let maps = pinned.maps();
     MapSizes {

@@ -1,4 +1,5 @@
-//! What this host's processors and the devices to its peers have done.
+//! Reads the load counters of this host's CPUs and of the underlay devices through which it reaches
+//! its peers.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -11,7 +12,7 @@ use rtnetlink::packet_route::{
 
 use super::{bpf, cpu_load, ethtool, rtnl::Handle};
 
-/// The counters of the host whose data plane is pinned at `pins`.
+/// Reads the load counters. The underlay devices are taken from the data plane pinned at `pins`.
 pub async fn read(pins: &Path) -> anyhow::Result<LoadCounters> {
     let ifindexes = bpf::peer_underlay_ifindexes(pins)?;
     let handle = Handle::open()?;
@@ -35,7 +36,8 @@ pub async fn read(pins: &Path) -> anyhow::Result<LoadCounters> {
     })
 }
 
-/// The device of a root queue, and its drops. They include those of the queues below it.
+/// Returns the ifindex and drop count of a root qdisc, or `None` for other qdiscs. The count
+/// includes the drops of child qdiscs.
 fn queue_drops(message: &TcMessage) -> Option<(u32, u32)> {
     let drops = message.attributes.iter().find_map(|it| match it {
         TcAttribute::Stats(stats) => Some(stats.drops),
@@ -57,7 +59,8 @@ fn device_counters(
         }
     }
     let (name, stats) = (name?, stats?);
-    // Drivers count a full ring as missed or as an overrun of the FIFO, and some as both.
+    // Drivers count a full receive ring as missed packets, as FIFO errors, or as both, so use the
+    // larger counter.
     let ring = stats.rx_missed_errors.max(stats.rx_fifo_errors);
     let counters = DeviceCounters {
         speed_megabits: ethtool::speed(name),

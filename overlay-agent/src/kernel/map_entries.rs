@@ -1,4 +1,5 @@
-//! The entries of the BPF maps: they name devices by index, and the reconciler by name.
+//! Translates between BPF map entries, which identify devices by ifindex, and the reconciler's
+//! entries, which identify devices by name.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +17,7 @@ use super::{
     links::{self, LinkDevice},
 };
 
-/// All entries; the large maps are those of `known`, where they are equal.
+/// Reads all map entries. Large maps that are unchanged share their memory with `known`.
 pub(super) fn observe(
     host: &Host,
     known: &MapEntries,
@@ -27,7 +28,7 @@ pub(super) fn observe(
     };
     let maps = pinned.maps();
     let own = OwnDevices::from_devices(devices);
-    // One that is gone gets `#` and its index, which is no name of our devices.
+    // A deleted device is named `#IFINDEX`, which cannot collide with the overlay's device names.
     let name = |index: u32| match host.devices.get(&index) {
         Some(name) => name.clone(),
         None => format!("#{index}"),
@@ -83,7 +84,7 @@ pub(super) fn observe(
     })
 }
 
-/// The overlay's own devices, as the map `config` names them.
+/// The ifindexes and MAC address of the overlay's own devices, as stored in the `config` map.
 struct OwnDevices {
     hop: u32,
     reentry: u32,
@@ -120,7 +121,8 @@ impl OwnDevices {
         }
     }
 
-    /// The entry of the map `config`, if it names the present devices.
+    /// Converts the `config` map's value into the reconciler's entry. Returns `None` if the value
+    /// does not refer to the current devices.
     fn to_entry(&self, config: &Config) -> Option<ConfigEntry> {
         let entry = ConfigEntry {
             node: config.node,
@@ -139,7 +141,8 @@ pub(super) async fn apply_config(
     host: &mut Host,
     change: &Change<(), ConfigEntry>,
 ) -> Result<(), HostError> {
-    // The programs go next, and with them their configuration.
+    // Removal needs no action: the BPF programs are unloaded next, which also deletes the `config`
+    // map.
     let Some(entry) = change.value() else {
         return Ok(());
     };
@@ -172,7 +175,8 @@ pub(super) async fn apply_local_port(
     host.change_maps(|maps| maps.local_ports.apply_change(&change))
 }
 
-/// The change with a value that `entry` makes of location, device and peer, as the maps have them.
+/// Resolves the device name in `change` to an ifindex, and builds the map value by calling `entry`
+/// with the location, ifindex and peer.
 async fn resolve_location<K: Copy, V>(
     host: &Host,
     change: &Change<K, EndpointEntry>,
@@ -219,7 +223,7 @@ pub(super) async fn apply_flood_target(
     host.change_maps(|maps| maps.flood_lists.apply_change(&change))
 }
 
-/// Writes all of them before programs ask again.
+/// Writes all peers, then invalidates the flow caches once. Returns one result per peer, in order.
 pub(super) async fn put_peers(
     host: &mut Host,
     peers: &[(&PeerKey, &PeerEntry)],
@@ -246,7 +250,8 @@ pub(super) async fn put_peers(
     results
 }
 
-/// `devices` are those looked up for the peers before: nearly all share one.
+/// Converts a peer entry into its map value. `devices` caches ifindex lookups, because nearly all
+/// peers share one underlay device.
 async fn resolve_peer<'a>(
     host: &Host,
     entry: &'a PeerEntry,
@@ -261,7 +266,7 @@ async fn resolve_peer<'a>(
             index
         }
     };
-    // A closing write must not fail because the device of the old route is gone.
+    // Closing a peer must succeed even if the device of its previous route was deleted.
     let underlay_ifindex = match index {
         Some(index) => index,
         None if entry.tx.lanes == 0 => 0,

@@ -1,4 +1,7 @@
-//! Doing: the kernel interfaces, one module each.
+//! The agent's interfaces to the Linux kernel, with one module per subsystem or kind of object.
+//!
+//! [`host::Host`] combines them for the reconciler: [`observe`] reads the kernel state, and
+//! [`execute`] applies changes to it.
 
 pub mod addresses;
 mod attachments;

@@ -1,10 +1,11 @@
-//! Word from the kernel that something has changed.
+//! Subscribes to the kernel's change notifications from rtnetlink, XFRM and nftables.
 //!
-//! The multicast groups of rtnetlink, XFRM and nftables tell *that* something happened; what it was
-//! is found by observing everything, which also finds what a lost message would have told. Hence
-//! only the header of a message is read: the rest of an XFRM message holds the key of its SA, and
-//! never enters this process. Of neighbours the kernel tells more than anything else, so that those
-//! messages are read, and only the loss of one of ours counts.
+//! A notification only triggers a full observation of the kernel, which also covers any lost
+//! notifications. Reading the message header is therefore sufficient. This also keeps the SA keys
+//! in XFRM notifications out of this process.
+//!
+//! Neighbour notifications are the exception. They are very frequent, so they are parsed, and only
+//! the deletion of one of the agent's entries is reported.
 
 use std::{fmt, io};
 
@@ -15,17 +16,17 @@ use netlink_sys::{
 
 use super::neighbours;
 
-/// `struct nlmsghdr` (include/uapi/linux/netlink.h).
+/// Size of `struct nlmsghdr` in bytes (include/uapi/linux/netlink.h).
 const HEADER_LEN: usize = 16;
 /// `RTM_NEWNEIGH` and `RTM_DELNEIGH` (include/uapi/linux/rtnetlink.h).
 const NEIGHBOUR_MESSAGES: [u16; 2] = [28, 29];
-/// Room for any of them.
+/// A buffer size in bytes that fits any neighbour message.
 const NEIGHBOUR_LEN: usize = 512;
-/// Messages of a burst that the kernel keeps for us, bytes; a longer burst is an
-/// [`ChangeSource::Overrun`], which is as good a reason to look.
+/// Size of the socket's receive buffer in bytes. A larger burst is reported as
+/// [`ChangeSource::Overrun`], which also triggers an observation.
 const RECEIVE_BUFFER_SIZE: libc::c_int = 1 << 20;
 
-/// Groups of rtnetlink (`RTNLGRP_*`, include/uapi/linux/rtnetlink.h).
+/// The rtnetlink multicast groups to join (`RTNLGRP_*`, include/uapi/linux/rtnetlink.h).
 const ROUTE_GROUPS: [(u32, &str); 11] = [
     (1, "LINK"),
     (3, "NEIGH"),
@@ -40,20 +41,20 @@ const ROUTE_GROUPS: [(u32, &str); 11] = [
     (25, "IPV6_NETCONF"),
 ];
 
-/// Groups of XFRM (`XFRMNLGRP_*`, include/uapi/linux/xfrm.h).
+/// The XFRM multicast groups to join (`XFRMNLGRP_*`, include/uapi/linux/xfrm.h).
 const XFRM_GROUPS: [(u32, &str); 4] = [(1, "ACQUIRE"), (2, "EXPIRE"), (3, "SA"), (4, "POLICY")];
 
-/// Groups of nfnetlink (`NFNLGRP_*`, include/uapi/linux/netfilter/nfnetlink.h).
+/// The nfnetlink multicast groups to join (`NFNLGRP_*`, include/uapi/linux/netfilter/nfnetlink.h).
 const NETFILTER_GROUPS: [(u32, &str); 1] = [(7, "NFTABLES")];
 
-/// Which part of the kernel spoke.
+/// The kernel subsystem that reported a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChangeSource {
-    /// Links, addresses, routes, rules, TC filters, or the settings that rtnetlink tells of.
+    /// A link, address, route, rule, neighbour, TC filter or netconf setting changed.
     Route,
     Xfrm,
     Nftables,
-    /// More happened than the kernel kept for us.
+    /// The receive buffer overflowed, so notifications were lost.
     Overrun,
 }
 
@@ -91,16 +92,16 @@ pub enum MonitorError {
     },
 }
 
-/// Listens in the network namespace in which it was opened.
+/// Receives change notifications from the network namespace in which it was opened.
 pub struct NetlinkMonitor {
     route: GroupListener<NEIGHBOUR_LEN>,
     xfrm: GroupListener<HEADER_LEN>,
-    /// `None` where the kernel has no nfnetlink: then there is no nftables either.
+    /// `None` if the nfnetlink subscription failed, for example on a kernel without nftables.
     netfilter: Option<GroupListener<HEADER_LEN>>,
 }
 
 impl NetlinkMonitor {
-    /// Joins all groups. What happens from then on is told.
+    /// Joins the multicast groups. All later changes are reported by [`Self::changed`].
     pub fn open() -> Result<Self, MonitorError> {
         let netfilter =
             GroupListener::<HEADER_LEN>::open("netfilter", NETLINK_NETFILTER, &NETFILTER_GROUPS);
@@ -119,7 +120,7 @@ impl NetlinkMonitor {
         })
     }
 
-    /// Waits for the next message. Dropping the future loses none.
+    /// Waits for the next notification. Cancel-safe.
     pub async fn changed(&mut self) -> Result<ChangeSource, MonitorError> {
         let Self {
             route,
@@ -149,12 +150,12 @@ impl NetlinkMonitor {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Notification {
-    /// `nlmsg_type`
+    /// A message with this `nlmsg_type` was received.
     Message(u16),
     Overrun,
 }
 
-/// Reads `ROOM` bytes of each message.
+/// A netlink multicast socket that reads only the first `ROOM` bytes of each message.
 struct GroupListener<const ROOM: usize> {
     family: &'static str,
     socket: TokioSocket,
@@ -169,7 +170,7 @@ impl<const ROOM: usize> GroupListener<ROOM> {
         let open = |error| MonitorError::Open { family, error };
         let mut socket = TokioSocket::new(protocol).map_err(open)?;
         socket.socket_mut().bind_auto().map_err(open)?;
-        // Without it bursts are told as overruns, which is no loss.
+        // Failure is harmless: with a smaller buffer, bursts are reported as overruns.
         let _ignored = socket.socket_ref().set_rx_buf_sz(RECEIVE_BUFFER_SIZE);
         for &(number, group) in groups {
             socket
@@ -188,7 +189,7 @@ impl<const ROOM: usize> GroupListener<ROOM> {
         loop {
             let mut message = [0; ROOM];
             let mut free = &mut message[..];
-            // The kernel cuts what does not fit off.
+            // The kernel truncates messages that do not fit into the buffer.
             match self.socket.recv(&mut free).await {
                 Ok(()) => {
                     let read = ROOM - free.len();

@@ -1,6 +1,9 @@
-//! Neighbour entries that the kernel keeps resolved without traffic (`NTF_EXT_MANAGED`, kernel
-//! 5.16), so that a packet sent straight to the NIC always finds the next hop's MAC. Those on [`REENTRY_DEVICE`] are permanent:
-//! nobody answers there.
+//! Maintains managed neighbour entries (`NTF_EXT_MANAGED`, Linux 5.16), which the kernel keeps
+//! resolved even without traffic. A packet that is redirected straight to the NIC then always finds
+//! the next hop's MAC address.
+//!
+//! Entries on [`REENTRY_DEVICE`] are permanent instead, because ARP and NDP requests get no reply
+//! on that device.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,8 +29,8 @@ use super::{
     rtnl::{self, Handle, Tolerate as _},
 };
 
-/// `NDA_PROTOCOL` of our entries: the kernel keeps it and says it back, so that managed entries of
-/// other software are told apart. No other software of `/etc/iproute2/rt_protos` uses the number.
+/// The `NDA_PROTOCOL` value that distinguishes the agent's neighbour entries from those of other
+/// software. The number is unassigned in `/etc/iproute2/rt_protos`.
 pub const PROTOCOL: u8 = 0x6f;
 
 #[derive(Debug, thiserror::Error)]
@@ -38,15 +41,15 @@ pub enum NeighbourError {
     Link(#[from] links::LinkError),
 }
 
-/// A neighbour entry of ours and what the kernel knows of it.
+/// One of the agent's neighbour entries, with the MAC address that the kernel resolved.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ResolvedNeighbour {
     pub neighbour: Neighbour,
-    /// `None` while the kernel has no answer.
+    /// `None` while the neighbour is unresolved.
     pub mac: Option<MacAddr>,
 }
 
-/// Our entries.
+/// Returns the neighbour entries that the agent added.
 pub async fn observe(
     handle: &Handle,
     devices: &BTreeMap<String, LinkDevice>,
@@ -58,7 +61,7 @@ pub async fn observe(
         .collect())
 }
 
-/// Our entries with the addresses found.
+/// Returns the neighbour entries that the agent added, with their resolved MAC addresses.
 pub async fn resolutions(
     handle: &Handle,
     devices: &BTreeMap<String, LinkDevice>,
@@ -83,7 +86,8 @@ pub async fn resolutions(
     Ok(handle.dump("neighbours", request, resolution).await?)
 }
 
-/// Whether a message of the kernel says that an entry of ours is gone.
+/// Returns whether a netlink notification reports the deletion of one of the agent's neighbour
+/// entries.
 pub(super) fn is_own_entry_deleted(message: &[u8]) -> bool {
     match NetlinkMessage::<RouteNetlinkMessage>::deserialize(message) {
         Ok(NetlinkMessage {
@@ -94,7 +98,8 @@ pub(super) fn is_own_entry_deleted(message: &[u8]) -> bool {
     }
 }
 
-/// Makes the kernel resolve the neighbour now and keep it so. What it knows already it keeps.
+/// Adds a managed neighbour entry, which the kernel resolves immediately and keeps resolved. An
+/// already resolved MAC address is preserved.
 pub async fn add(handle: &Handle, neighbour: &Neighbour) -> Result<(), NeighbourError> {
     let index = links::index(handle, &neighbour.device).await?;
     let mut request = handle.inner().neighbours().add(index, neighbour.address);
@@ -110,8 +115,8 @@ pub async fn add(handle: &Handle, neighbour: &Neighbour) -> Result<(), Neighbour
     };
     let protocol = NeighbourAttribute::Protocol(RouteProtocol::Other(PROTOCOL));
     request.message_mut().attributes.push(protocol);
-    // Replacing changes no state (`__neigh_update` in net/core/neighbour.c), but without it an
-    // entry that traffic has made already is refused.
+    // Without the replace flag, the request fails if traffic has already created the entry.
+    // Replacing does not change the entry's state (`__neigh_update` in net/core/neighbour.c).
     request.replace().execute().await.map_err(|error| {
         rtnl::RtnlError::new(
             format!(
@@ -124,7 +129,7 @@ pub async fn add(handle: &Handle, neighbour: &Neighbour) -> Result<(), Neighbour
     Ok(())
 }
 
-/// Removes an entry; one that is not there, or whose device is gone, is removed already.
+/// Removes a neighbour entry. Succeeds if the entry or its device does not exist.
 pub async fn remove(handle: &Handle, neighbour: &Neighbour) -> Result<(), NeighbourError> {
     let Some(device) = links::find(handle, &neighbour.device).await? else {
         return Ok(());
@@ -167,7 +172,8 @@ struct NeighbourEntry {
 }
 
 impl NeighbourEntry {
-    /// `None` unless the entry is ours, and managed or permanent.
+    /// Parses a neighbour message. Returns `None` unless the entry belongs to the agent and is
+    /// managed or permanent.
     fn from_message(message: &NeighbourMessage) -> Option<Self> {
         let mut address = None;
         let mut mac = None;

@@ -1,4 +1,4 @@
-//! Network namespaces: open, compare, run inside.
+//! Opens and compares network namespaces, and runs code inside them.
 
 use std::{
     collections::BTreeMap,
@@ -19,7 +19,7 @@ use overlay_ebpf::abi::MacAddr;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio::sync::oneshot;
 
-/// An open network namespace; it lives at least as long as this.
+/// An open network namespace. Holding this value keeps the namespace alive.
 #[derive(Debug)]
 pub struct Netns {
     file: File,
@@ -27,7 +27,7 @@ pub struct Netns {
     name: String,
 }
 
-/// Identity of a network namespace: device and inode of its file.
+/// The identity of a network namespace: the device and inode numbers of its nsfs file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NetnsId {
     device: u64,
@@ -69,7 +69,7 @@ fn hint(netns: &NetnsDisplay, error: &io::Error) -> &'static str {
     }
 }
 
-/// A [`NetnsRef`] in words.
+/// Formats a [`NetnsRef`] for error messages.
 #[derive(Debug)]
 pub struct NetnsDisplay(NetnsRef);
 
@@ -85,7 +85,7 @@ impl fmt::Display for NetnsDisplay {
     }
 }
 
-/// Whether what is named is there and is this namespace.
+/// Returns whether `netns` currently resolves to the namespace with this ID.
 pub fn refers_to(netns: &NetnsRef, id: NetnsId) -> bool {
     path(netns).is_ok_and(|path| {
         rustix::fs::stat(&path)
@@ -93,13 +93,13 @@ pub fn refers_to(netns: &NetnsRef, id: NetnsId) -> bool {
     })
 }
 
-/// The network namespaces that processes are in, each with one of these processes.
+/// Maps each network namespace that contains a process to the PID of one such process.
 pub fn process_namespaces() -> BTreeMap<NetnsId, u32> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let processes = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     processes
         .filter_map(|pid: u32| {
-            // Processes end at any time.
+            // Skip processes that have exited since the directory was listed.
             let stat = rustix::fs::stat(format!("/proc/{pid}/ns/net")).ok()?;
             let id = NetnsId {
                 device: stat.st_dev,
@@ -126,12 +126,12 @@ fn path(netns: &NetnsRef) -> Result<PathBuf, NetnsError> {
 }
 
 impl Netns {
-    /// Opens the namespace and checks that it is one.
+    /// Opens the namespace. Fails if the referenced file is not a network namespace.
     pub fn open(netns: &NetnsRef) -> Result<Self, NetnsError> {
         Self::open_path(netns, path(netns)?)
     }
 
-    /// The namespace of the calling thread.
+    /// Opens the calling thread's network namespace.
     pub fn current() -> Result<Self, NetnsError> {
         let path = PathBuf::from("/proc/thread-self/ns/net");
         Self::open_path(&NetnsRef::Path(path.clone()), path)
@@ -139,7 +139,7 @@ impl Netns {
 
     fn open_path(netns: &NetnsRef, path: PathBuf) -> Result<Self, NetnsError> {
         let display = || NetnsDisplay(netns.clone());
-        // A pipe in its place would wait for a writer.
+        // Without `O_NONBLOCK`, opening a FIFO at this path would block until a writer appears.
         let opened = OpenOptions::new()
             .read(true)
             .custom_flags(libc::O_NONBLOCK)
@@ -178,10 +178,10 @@ impl Netns {
         enter(self.file.as_fd(), &self.name)
     }
 
-    /// Runs `work` inside the namespace, on a thread and a tokio runtime of its own that end with
-    /// it: a thread that has changed namespace must never serve anything else.
+    /// Runs `work` inside the namespace on a dedicated thread with its own tokio runtime. The
+    /// thread exits afterwards, so no other task can run in the wrong namespace.
     ///
-    /// Sockets opened by `work` stay with the namespace.
+    /// Sockets that `work` opens remain bound to the namespace.
     pub async fn run<T, F, Fut>(&self, work: F) -> Result<T, NetnsError>
     where
         T: Send + 'static,
@@ -210,7 +210,7 @@ impl Netns {
                         .map_err(|error| thread_error(&name, error))?;
                     Ok(runtime.block_on(work()))
                 })();
-                // The caller may have given up waiting; then nobody needs the result.
+                // Sending fails only if the caller has stopped waiting for the result.
                 let _ = sender.send(result);
             })
             .map_err(|error| thread_error(&netns, error))?;
@@ -242,12 +242,13 @@ fn enter(netns: BorrowedFd<'_>, name: &str) -> Result<(), NetnsError> {
     })
 }
 
-/// `NS_GET_NSTYPE` (linux/nsfs.h): the `CLONE_NEW*` constant of a namespace file, `None` for
-/// another file.
+/// Returns the `CLONE_NEW*` type of a namespace file (`NS_GET_NSTYPE`, linux/nsfs.h), or `None` for
+/// any other file.
 fn namespace_type(file: BorrowedFd<'_>) -> Option<i32> {
     const NS_GET_NSTYPE: libc::Ioctl = 0xb703;
-    // SAFETY: the request takes no argument, so the kernel reads and writes no memory of ours; the
-    // descriptor is open for the borrow. Other files answer ENOTTY: the number is of nsfs only.
+    // SAFETY: the ioctl takes no argument, so the kernel accesses no memory of this process, and
+    // the borrowed descriptor is open. The ioctl number is specific to nsfs, so other files return
+    // `ENOTTY`.
     let kind = unsafe { libc::ioctl(file.as_raw_fd(), NS_GET_NSTYPE) };
     (kind >= 0).then_some(kind)
 }

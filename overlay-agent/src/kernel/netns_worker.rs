@@ -1,7 +1,7 @@
-//! A thread for short work in many network namespaces.
+//! A worker thread that runs short jobs in many network namespaces.
 //!
-//! [`Netns::run`] starts a thread and a runtime for each piece of work. This one goes from namespace to
-//! namespace, for work that comes thousands of times a second.
+//! [`Netns::run`] starts a thread and a runtime for each job. This worker instead switches one
+//! thread between namespaces, which is fast enough for thousands of jobs per second.
 
 use std::{
     sync::{Arc, mpsc},
@@ -17,12 +17,13 @@ const LOG: &str = "overlay_agent::kernel::netns_visitor";
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// Clones share the thread, which ends with the last of them.
+/// A handle to the worker thread. Clones share the thread, which exits when the last clone is
+/// dropped.
 #[derive(Debug, Clone)]
 pub struct NetnsWorker(mpsc::Sender<Job>);
 
 impl NetnsWorker {
-    /// Starts the thread. Between two visits it is in the namespace of the calling thread.
+    /// Starts the worker thread. Between jobs, it stays in the calling thread's network namespace.
     pub fn start() -> Result<Self, NetnsError> {
         let home = Netns::current()?;
         let name = home.to_string();
@@ -32,7 +33,8 @@ impl NetnsWorker {
             .spawn(move || {
                 for job in jobs {
                     job();
-                    // A thread keeps the namespace alive that it is in.
+                    // Leave the job's namespace, because a thread keeps its current namespace
+                    // alive.
                     if let Err(error) = home.enter() {
                         tracing::error!(target: LOG,
                             "the network namespace worker thread failed to return to its own \
@@ -48,7 +50,7 @@ impl NetnsWorker {
         }
     }
 
-    /// Runs `work` inside the namespace. It must not wait: all others wait for it.
+    /// Runs `work` inside the namespace. `work` must not block, because all jobs share one thread.
     pub async fn run<T: Send + 'static>(
         &self,
         netns: &Arc<Netns>,
@@ -58,10 +60,11 @@ impl NetnsWorker {
         let target = Arc::clone(netns);
         let job = move || {
             let result = target.enter().map(|()| work());
-            // The caller may have given up waiting; then nobody needs the result.
+            // Sending fails only if the caller has stopped waiting for the result.
             let _ = sender.send(result);
         };
-        // A thread that has ended drops the sender, and so says it.
+        // If the thread has exited, the job and its `sender` are dropped, and `receiver` returns an
+        // error.
         let _ = self.0.send(Box::new(job));
         receiver.await.unwrap_or_else(|_| {
             Err(NetnsError::Panicked {

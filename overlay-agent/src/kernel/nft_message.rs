@@ -1,4 +1,5 @@
-//! Changes of nftables by netlink, without the `nft` command, which would keep the start of each container waiting for 16 ms.
+//! Builds and sends nftables netlink messages directly. Running the `nft` command instead would
+//! delay each container's start by 16 ms.
 
 use std::io;
 
@@ -22,11 +23,11 @@ const CREATE: u16 = libc::NLM_F_CREATE as u16;
 const APPEND: u16 = libc::NLM_F_APPEND as u16;
 const NESTED: u16 = libc::NLA_F_NESTED as u16;
 
-/// Where a packet's parts begin for [`load_payload`].
+/// Payload base for [`load_payload`] (`NFT_PAYLOAD_NETWORK_HEADER`).
 pub const NETWORK_HEADER: u32 = 1;
 pub const TRANSPORT_HEADER: u32 = 2;
 
-/// A socket to the nftables of the network namespace in which it was opened.
+/// A netlink socket for changing nftables in the network namespace in which it was opened.
 #[derive(Debug)]
 pub struct NftSocket(Socket);
 
@@ -38,9 +39,9 @@ impl NftSocket {
         Ok(Self(socket))
     }
 
-    /// Executes requests in one transaction. The last one asks for the acknowledgement.
+    /// Executes the requests in one transaction. The last request must have the ACK flag set.
     pub fn commit(&self, requests: Vec<Request>) -> io::Result<()> {
-        // The resource is the subsystem that the batch is for.
+        // The resource ID in the batch header is the subsystem, `NFNL_SUBSYS_NFTABLES` (10).
         let boundary = |kind| Request::with_body(kind, 0, &[0, 0, 0, 10]);
         let mut bytes = Vec::new();
         let begin = [boundary(BATCH_BEGIN)].into_iter();
@@ -50,13 +51,14 @@ impl NftSocket {
         self.send_and_ack(&bytes)
     }
 
-    /// Only the last request asks for an acknowledgement: what comes first is that, or why the first failed.
+    /// Sends encoded requests and reads one response. Only the last request may have the ACK flag
+    /// set, so the response is either that ACK or the first error.
     pub fn send_and_ack(&self, requests: &[u8]) -> io::Result<()> {
         self.0.send(requests, 0)?;
         let mut response = Vec::with_capacity(4096);
-        // The kernel answers within the call that asks.
+        // The kernel queues its response during `send`, so there is no need to wait.
         self.0.recv(&mut response, libc::MSG_DONTWAIT)?;
-        // `struct nlmsgerr` behind `struct nlmsghdr`.
+        // The error code of `struct nlmsgerr` follows the 16-byte `struct nlmsghdr`.
         match response.get(16..).and_then(<[u8]>::first_chunk) {
             Some([0, 0, 0, 0]) => Ok(()),
             Some(&code) => Err(io::Error::from_raw_os_error(-i32::from_ne_bytes(code))),
@@ -65,7 +67,8 @@ impl NftSocket {
     }
 }
 
-/// Makes a table for IPv4, unless it is there. With `NFT_TABLE_F_OWNER` it ends with the socket.
+/// Builds a request that creates an IPv4 table unless it exists. With `NFT_TABLE_F_OWNER` in
+/// `flags`, the table is deleted when the socket closes.
 pub fn add_table(table: &str, flags: u32) -> Request {
     request(NEW_TABLE, CREATE)
         .attribute(1, &[&nul_terminated(table)])
@@ -77,7 +80,7 @@ pub fn delete_table(table: &str, last: bool) -> Request {
     request(DELETE_TABLE, flags).attribute(1, &[&nul_terminated(table)])
 }
 
-/// Makes a base chain of a `kind` at a hook (`NF_INET_…`).
+/// Builds a request that creates a base chain of type `kind` at an `NF_INET_*` hook.
 pub fn add_chain(table: &str, chain: &str, kind: &str, hook: u32, priority: i32) -> Request {
     let hook = [u32_attribute(1, hook), u32_attribute(2, priority as u32)];
     request(NEW_CHAIN, CREATE)
@@ -99,7 +102,8 @@ fn request(kind: u16, flags: u16) -> Request {
     Request::with_body(kind, flags, &[libc::AF_INET as u8, 0, 0, 0])
 }
 
-/// `meta mark` (3) or `meta l4proto` (16), into register 1.
+/// Builds an expression that loads a meta key, such as `mark` (3) or `l4proto` (16), into register
+/// 1.
 pub fn load_meta(key: u32) -> Vec<u8> {
     load("meta", &[u32_attribute(2, key)])
 }
@@ -115,17 +119,17 @@ pub fn load_payload(base: u32, offset: u32, length: u32) -> Vec<u8> {
     )
 }
 
-/// `ct reply saddr`: who answers, before that is translated.
+/// Builds `ct reply saddr`, which loads the responder's real address, before NAT, into register 1.
 pub fn load_ct_reply_source() -> Vec<u8> {
     load("ct", &[u32_attribute(2, 19), attribute(3, &[1])])
 }
 
-/// An expression that writes register 1.
+/// Builds an expression whose destination is register 1.
 fn load(kind: &str, data: &[Vec<u8>]) -> Vec<u8> {
     expression(kind, &[u32_attribute(1, 1), data.concat()])
 }
 
-/// Keeps of register 1 the bits of the mask.
+/// Builds an expression that ANDs register 1 with `mask`.
 pub fn bitwise_and(mask: &[u8]) -> Vec<u8> {
     expression(
         "bitwise",
@@ -139,7 +143,7 @@ pub fn bitwise_and(mask: &[u8]) -> Vec<u8> {
     )
 }
 
-/// Goes on if register 1 is the value.
+/// Builds an expression that matches if register 1 equals `value`.
 pub fn cmp_eq(value: &[u8]) -> Vec<u8> {
     compare(0, value)
 }
@@ -167,7 +171,7 @@ pub fn immediate(register: u32, value: &[u8]) -> Vec<u8> {
 }
 
 pub fn drop_packet() -> Vec<u8> {
-    // `NF_DROP`, in the register of verdicts.
+    // Write `NF_DROP` (0) to the verdict register (0).
     let verdict = attribute(2 | NESTED, &u32_attribute(1, 0));
     let data = attribute(2 | NESTED, &verdict);
     expression("immediate", &[u32_attribute(1, 0), data])
@@ -195,7 +199,6 @@ fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// With the zero that ends it.
 fn nul_terminated(text: &str) -> Vec<u8> {
     [text.as_bytes(), &[0]].concat()
 }

@@ -1,4 +1,4 @@
-//! Observes all objects of this program in the kernel.
+//! Reads the current state of all kernel objects that the overlay manages.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,8 +12,8 @@ use super::{
     links, map_entries, neighbours, sysctl, unreachable, xfrm,
 };
 
-/// Observes all objects. Those whose number grows with the cluster are copied from `known` if they
-/// have not changed.
+/// Reads all of the overlay's kernel objects. Collections that grow with the cluster share their
+/// memory with `known` if they are unchanged.
 pub async fn observe(host: &mut Host, known: &Objects) -> Result<Objects, HostError> {
     let devices = links::list(&host.rtnl).await?;
     host.devices = devices
@@ -46,7 +46,8 @@ pub async fn observe(host: &mut Host, known: &Objects) -> Result<Objects, HostEr
     })
 }
 
-/// State whose changes the kernel does not announce: sysctls, programs on devices, map entries, legacy iptables rules.
+/// Kernel state that must be polled because it has no change notifications: sysctls, attached BPF
+/// programs, map entries and legacy iptables rules.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PolledState {
     sysctls: BTreeMap<String, String>,
@@ -55,8 +56,8 @@ pub struct PolledState {
     legacy_iptables: Vec<firewall::TableSize>,
 }
 
-/// Reads the polled state, to be compared with that of the last poll. This is cheap enough for
-/// several polls a second, and yields every few milliseconds so that the caller can drop it.
+/// Reads the polled state, for comparison with the previous poll. This is cheap enough to run
+/// several times per second. It yields every few milliseconds so that the caller can cancel it.
 pub async fn polled_state(host: &Host) -> Result<PolledState, HostError> {
     let saved = host.original_sysctls.read()?;
     let pinned = host.programs.pinned();

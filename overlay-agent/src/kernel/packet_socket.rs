@@ -1,4 +1,4 @@
-//! Frames as they are on a device (packet(7)).
+//! Wrappers for raw `AF_PACKET` sockets, which send and receive link-layer frames (packet(7)).
 
 use std::{
     io,
@@ -9,18 +9,19 @@ use std::{
 /// `SIOCGSTAMPNS` of asm-generic/sockios.h.
 const SIOCGSTAMPNS: libc::Ioctl = 0x8907;
 
-/// A frame that was received.
+/// Metadata of a received frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReceivedFrame {
-    /// Length of the frame, also of what did not fit the buffer.
+    /// The frame's full length in bytes, even if it was truncated to fit the buffer.
     pub length: usize,
-    /// For whom it is: `PACKET_HOST`, `PACKET_OUTGOING`, …
+    /// The packet type, such as `PACKET_HOST` or `PACKET_OUTGOING`.
     pub kind: u8,
 }
 
-/// A socket that does not wait, and receives nothing before it is bound.
+/// Opens a non-blocking packet socket, which receives no frames until it is bound.
 pub fn open() -> io::Result<OwnedFd> {
-    // SAFETY: no pointers; a descriptor that is not negative is new and ours.
+    // SAFETY: the call takes no pointers, and a non-negative result is a new descriptor that
+    // nothing else owns.
     unsafe {
         let fd = libc::socket(
             libc::AF_PACKET,
@@ -34,9 +35,9 @@ pub fn open() -> io::Result<OwnedFd> {
     }
 }
 
-/// Lets so many bytes of frames wait in it, whatever the host's limit is.
+/// Sets the socket's receive buffer size in bytes, overriding the host's `rmem_max` limit.
 pub fn set_receive_buffer(socket: &impl AsRawFd, bytes: i32) -> io::Result<()> {
-    // SAFETY: the option is an `int`, of the length given.
+    // SAFETY: the option value is an `int`, and the length passed is its size.
     let result = unsafe {
         libc::setsockopt(
             socket.as_raw_fd(),
@@ -53,7 +54,8 @@ pub fn set_receive_buffer(socket: &impl AsRawFd, bytes: i32) -> io::Result<()> {
     }
 }
 
-/// To the frames of one type on a device, or with `ETH_P_ALL` to all. A socket does not see those that it sent itself.
+/// Binds the socket to a device and an EtherType, or to all types with `ETH_P_ALL`. A socket does
+/// not receive the frames that it sent itself.
 pub fn bind(socket: &OwnedFd, ifindex: u32, ether_type: u16) -> io::Result<()> {
     let address = libc::sockaddr_ll {
         sll_family: libc::AF_PACKET as u16,
@@ -61,7 +63,7 @@ pub fn bind(socket: &OwnedFd, ifindex: u32, ether_type: u16) -> io::Result<()> {
         sll_ifindex: ifindex as i32,
         ..zeroed_address()
     };
-    // SAFETY: the address is of the family of the socket, and the length is its own.
+    // SAFETY: `address` is a valid `sockaddr_ll`, and the length passed is its size.
     let result = unsafe {
         libc::bind(
             socket.as_raw_fd(),
@@ -76,7 +78,7 @@ pub fn bind(socket: &OwnedFd, ifindex: u32, ether_type: u16) -> io::Result<()> {
     }
 }
 
-/// Takes a frame; the buffer gets its beginning.
+/// Receives one frame, truncated to the size of `buffer`.
 pub fn receive(socket: &impl AsRawFd, buffer: &mut [u8]) -> io::Result<ReceivedFrame> {
     let mut address = zeroed_address();
     let mut address_length = size_of_val(&address) as u32;
@@ -100,13 +102,13 @@ pub fn receive(socket: &impl AsRawFd, buffer: &mut [u8]) -> io::Result<ReceivedF
     })
 }
 
-/// When the frame that was received last passed, since 1970.
+/// Returns the kernel timestamp of the last received frame, relative to the Unix epoch.
 pub fn last_timestamp(socket: &impl AsRawFd) -> io::Result<Duration> {
     let mut time = libc::timespec {
         tv_sec: 0,
         tv_nsec: 0,
     };
-    // SAFETY: the request writes a `timespec`, as the machine's own programs know it.
+    // SAFETY: the ioctl writes one native `timespec`, which is the type of `time`.
     let result = unsafe { libc::ioctl(socket.as_raw_fd(), SIOCGSTAMPNS, &raw mut time) };
     if result < 0 {
         return Err(io::Error::last_os_error());
@@ -117,14 +119,15 @@ pub fn last_timestamp(socket: &impl AsRawFd) -> io::Result<Duration> {
     ))
 }
 
-/// Frames that found no room in the socket since the last call.
+/// Returns the number of frames dropped since the previous call because the receive buffer was
+/// full.
 pub fn take_drop_count(socket: &impl AsRawFd) -> io::Result<u32> {
     let mut stats = libc::tpacket_stats {
         tp_packets: 0,
         tp_drops: 0,
     };
     let mut length = size_of_val(&stats) as u32;
-    // SAFETY: `found` is writable for `length` bytes.
+    // SAFETY: `stats` is writable for `length` bytes.
     let result = unsafe {
         libc::getsockopt(
             socket.as_raw_fd(),

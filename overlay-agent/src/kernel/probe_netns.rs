@@ -1,7 +1,7 @@
-//! The network namespace in which this node answers and sends probes on the data path.
+//! The network namespace from which this node sends and responds to data path probes.
 //!
-//! It has no name and ends with the agent: a mount would stand in the way of whoever removes its directory,
-//! and the agent's sandbox forbids mounts.
+//! The namespace is anonymous and is destroyed when the agent exits. A named namespace needs a
+//! mount, which the agent's sandbox forbids and which would block the removal of its directory.
 
 use std::{
     collections::BTreeMap,
@@ -27,7 +27,7 @@ use super::{
 /// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::kernel::probe_space";
 
-/// Clones are the same namespace, which is made when it is first needed.
+/// A handle to the probe namespace, which is created on first use. Clones share the namespace.
 #[derive(Debug, Clone, Default)]
 pub struct ProbeNetns {
     netns: Arc<OnceCell<Option<Netns>>>,
@@ -35,7 +35,8 @@ pub struct ProbeNetns {
 }
 
 impl ProbeNetns {
-    /// The namespace as a path that leads there for as long as this process runs; `None` if it cannot be made.
+    /// Returns a path to the namespace that stays valid while this process runs. Returns `None` if
+    /// the namespace cannot be created.
     pub async fn netns(&self) -> Option<NetnsRef> {
         let netns = self.netns.get_or_init(|| async {
             let created = create_netns().await;
@@ -48,12 +49,13 @@ impl ProbeNetns {
         Some(NetnsRef::Path(path.into()))
     }
 
-    /// The paths that are narrower than their routes promise, with the longest packets of containers that come through.
+    /// Returns the paths whose probed MTU is lower than their route's MTU, each with the largest
+    /// container packet size that passes.
     pub fn reduced_mtus(&self) -> BTreeMap<PathId, u32> {
         self.lock_reduced_mtus().clone()
     }
 
-    /// Passes on what probes have found.
+    /// Stores the reduced path MTUs that probing has measured.
     pub fn set_reduced_mtus(&self, paths: BTreeMap<PathId, u32>) {
         *self.lock_reduced_mtus() = paths;
     }
@@ -64,11 +66,11 @@ impl ProbeNetns {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A socket for echo requests in the namespace. What it sends is never fragmented, and as large as the caller
-    /// says, whatever path MTU the kernel has learned. `None` if there is no namespace.
+    /// Opens an ICMP ping socket in the namespace. Returns `None` if the namespace does not exist.
+    /// The socket never fragments packets, and ignores the kernel's cached path MTU.
     ///
-    /// It sends and receives ICMP messages without their IP header. The kernel writes identifier and checksum, and
-    /// passes on the answers to this socket's requests alone (net/ipv4/ping.c).
+    /// It sends and receives ICMP messages without an IP header. The kernel fills in the identifier
+    /// and checksum, and delivers only the replies to this socket's own requests (net/ipv4/ping.c).
     pub async fn socket(&self) -> Result<Option<UdpSocket>, NetnsError> {
         let Some(Some(netns)) = self.netns.get() else {
             return Ok(None);
@@ -85,10 +87,11 @@ async fn create_netns() -> io::Result<Netns> {
     run_on_thread(|| async {
         unshare_network()?;
         let group = rustix::process::getegid().as_raw();
-        // Who may open such sockets; by default nobody.
+        // Allow this process's group to open ping sockets, which are disabled by default.
         let settings = [
             ("net/ipv4/ping_group_range", format!("{group} {group}")),
-            // What IPv6 says of itself on a new device would be counted as dropped.
+            // Disable IPv6, because its autoconfiguration packets on a new device would be counted
+            // as drops.
             ("net/ipv6/conf/all/disable_ipv6", "1".to_owned()),
             ("net/ipv6/conf/default/disable_ipv6", "1".to_owned()),
         ];

@@ -1,9 +1,9 @@
-//! Threads that work in a network namespace which ends with them.
+//! Helpers for running code in a temporary network namespace on a short-lived thread.
 
 use std::{future::Future, io, thread};
 
-/// Runs `work` on a thread and a tokio runtime of its own. The thread may change its network
-/// namespace, because it ends with the work.
+/// Runs `work` on a dedicated thread with its own tokio runtime. `work` may change the thread's
+/// network namespace, because the thread exits afterwards.
 pub(super) async fn run_on_thread<T, F>(work: impl FnOnce() -> F + Send + 'static) -> io::Result<T>
 where
     T: Send + 'static,
@@ -15,7 +15,7 @@ where
             .enable_all()
             .build()
             .map(|runtime| runtime.block_on(work()));
-        // The caller may have given up waiting.
+        // Sending fails only if the caller has stopped waiting for the result.
         let _ = sender.send(result);
     })?;
     receiver.await.unwrap_or_else(|_| {
@@ -25,9 +25,10 @@ where
     })
 }
 
-/// Moves the calling thread into a network namespace of its own.
+/// Moves the calling thread into a new, empty network namespace.
 pub(crate) fn unshare_network() -> io::Result<()> {
-    // SAFETY: the flag concerns the calling thread alone and shares no memory or descriptors anew.
+    // SAFETY: `CLONE_NEWNET` affects only the calling thread, and does not change how memory or
+    // file descriptors are shared.
     let result = unsafe { libc::unshare(libc::CLONE_NEWNET) };
     if result == 0 {
         Ok(())

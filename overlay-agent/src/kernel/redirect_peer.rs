@@ -1,10 +1,10 @@
-//! Whether `bpf_redirect_peer` delivers a packet as a device would.
+//! Probes whether `bpf_redirect_peer` scrubs packets, as delivery through a device does.
 //!
-//! It used to hand a packet over as it was, with its security path: a container, which has no policy
-//! for that, drops such a packet (`XfrmInNoPols`). Since "bpf: Scrub packet on bpf_redirect_peer"
-//! (Linux 6.16, stable kernels of 2025) it calls `skb_scrub_packet`, which drops the security path,
-//! and makes the packet one for this host, whomever it was addressed to. The latter shows without
-//! IPsec.
+//! Older kernels deliver the packet with its IPsec security path (secpath) intact. The container
+//! has no matching XFRM policy and drops the packet (`XfrmInNoPols`). Since "bpf: Scrub packet on
+//! bpf_redirect_peer" (Linux 6.16, and stable kernels of 2025), the helper calls
+//! `skb_scrub_packet`. That function clears the secpath and also sets the packet type to
+//! `PACKET_HOST`, which this probe can detect without IPsec.
 
 use std::{
     io,
@@ -25,11 +25,12 @@ use super::{
     packet_socket, probe_thread, rtnl,
 };
 
-/// Name of both ends of the pair, each in its namespace.
+/// The name of both veth devices, which are in different namespaces.
 const DEVICE: &str = "probe";
-/// IEEE 802 "Local Experimental Ethertype 1": the kernel has no protocol for it.
+/// IEEE 802 "Local Experimental Ethertype 1", for which the kernel has no protocol handler.
 const ETHER_TYPE: u16 = 0x88b5;
-/// The frame comes back within the call that sends it, or in a softirq soon after.
+/// Maximum number of test frames to send. A frame normally returns during the send call, or in a
+/// softirq shortly afterwards.
 const MAX_ATTEMPTS: u32 = 1000;
 const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -51,8 +52,10 @@ pub enum RedirectPeerError {
     Lost,
 }
 
-/// In namespaces that end with the attempt: sends a frame for another host out of a container, has
-/// it sent back there by `bpf_redirect_peer`, and looks for whom the kernel takes it then.
+/// Returns whether `bpf_redirect_peer` scrubs packets.
+///
+/// In temporary namespaces, the probe sends a frame addressed to another host through a veth pair,
+/// redirects it back, and checks whether it arrives as `PACKET_HOST`.
 pub async fn scrubs_packets() -> Result<bool, RedirectPeerError> {
     probe_thread::run_on_thread(run_probe)
         .await
@@ -63,7 +66,8 @@ async fn run_probe() -> Result<bool, RedirectPeerError> {
     probe_thread::unshare_network().map_err(RedirectPeerError::Namespace)?;
     let container = Netns::current()?;
     let inside = rtnl::Handle::open()?;
-    // It receives nothing before it is bound.
+    // Open the socket while this thread is in the container namespace. It receives no frames until
+    // it is bound.
     let socket = packet_socket::open().map_err(RedirectPeerError::Socket)?;
     probe_thread::unshare_network().map_err(RedirectPeerError::Namespace)?;
     let host = rtnl::Handle::open()?;
@@ -85,13 +89,13 @@ async fn run_probe() -> Result<bool, RedirectPeerError> {
     let _attached = bpf::attach_redirect_peer_probe(links::index(&host, DEVICE).await?)?;
 
     let mut frame = [0u8; 60];
-    // Nobody's address, nobody's address, type.
+    // Ethernet header: unused destination and source MAC addresses, then the EtherType.
     frame[..6].copy_from_slice(&[2, 0, 0, 0, 0, 1]);
     frame[6..12].copy_from_slice(&[2, 0, 0, 0, 0, 2]);
     frame[12..14].copy_from_slice(&ETHER_TYPE.to_be_bytes());
     for _ in 0..MAX_ATTEMPTS {
-        // Again each time: a busy kernel takes a while to notice that the other end is up, and until then
-        // the device drops what it is to send (`linkwatch_event`, net/core/link_watch.c).
+        // Resend on every attempt. A busy kernel is slow to notice that the peer is up, and the
+        // device drops frames until then (`linkwatch_event`, net/core/link_watch.c).
         rustix::io::write(&socket, &frame)
             .map_err(|error| RedirectPeerError::Socket(error.into()))?;
         match packet_socket::receive(&socket, &mut []) {

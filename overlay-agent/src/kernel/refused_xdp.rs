@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use super::links::LinkDevice;
 
-/// What a driver's answer may depend on, as far as the kernel tells it.
+/// The observable device attributes that can affect whether a driver accepts an XDP program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct DeviceFingerprint {
     index: u32,
     mtu: u32,
-    /// The XDP program that runs there; 0 is none.
+    /// ID of the attached XDP program, or 0 if there is none.
     program: u32,
 }
 
@@ -23,7 +23,7 @@ impl DeviceFingerprint {
     }
 }
 
-/// Devices that refused the XDP program, and why.
+/// The devices that rejected the XDP program, keyed by name, with the error message.
 #[derive(Debug, Default)]
 pub(super) struct XdpRejections(BTreeMap<String, (DeviceFingerprint, String)>);
 
@@ -33,13 +33,14 @@ impl XdpRejections {
         self.0.insert(device.name.clone(), rejection);
     }
 
-    /// Why the device refused the program, if it would again.
+    /// Returns the reason for which the device rejected the program, unless the device has changed
+    /// since.
     pub(super) fn reason_for(&self, device: &LinkDevice) -> Option<&str> {
         let (fingerprint, reason) = self.0.get(&device.name)?;
         (*fingerprint == DeviceFingerprint::from_device(device)).then_some(reason)
     }
 
-    /// All that hold for these devices.
+    /// Returns the rejection reasons that still apply to `devices`, keyed by device name.
     pub(super) fn current_reasons(
         &self,
         devices: &BTreeMap<String, LinkDevice>,

@@ -1,4 +1,4 @@
-//! Removing everything of ours from the kernel, whatever is there.
+//! Removes all of the overlay's objects from the kernel, regardless of their current state.
 
 use overlay_core::dataplane::{
     desired::{DataPlaneSettings, NetnsRef},
@@ -13,7 +13,7 @@ use super::{
 };
 use crate::state::{StateError, last_desired::LastDesired};
 
-/// Why nothing was removed.
+/// An error that prevented the removal of the data plane.
 #[derive(Debug, thiserror::Error)]
 pub enum RemovalError {
     #[error(transparent)]
@@ -24,8 +24,9 @@ pub enum RemovalError {
     Reconcile(#[from] ReconcileError<HostError>),
 }
 
-/// Removes what was applied last, and what else is there of ours; between two steps it asks whether to
-/// stop. What is left is in the report.
+/// Removes the last applied data plane and any other overlay objects from the kernel. `stop` is
+/// called between steps and aborts the removal by returning `true`. The report lists any objects
+/// that remain.
 pub async fn remove(
     directories: &Directories,
     stop: impl FnMut() -> bool,
@@ -43,7 +44,7 @@ pub async fn remove(
             .iter()
             .flat_map(|desired| &desired.local_endpoints)
         {
-            // Most containers are gone, or have no table.
+            // Ignore errors: most containers have already exited or have no DNS table.
             if let (NetnsRef::Path(_), Ok(netns)) = (&endpoint.netns, Netns::open(&endpoint.netns))
             {
                 let _absent = netns
@@ -57,8 +58,9 @@ pub async fn remove(
     Ok(report)
 }
 
-/// Programs that cannot be taken over (of another version, or this binary has none) are removed by
-/// their pins alone; those that send go first.
+/// Opens the host and takes over its BPF programs. Programs that cannot be taken over, for example
+/// because of a different ABI version, are removed directly through their pins, starting with the
+/// sending programs.
 fn open_host(directories: &Directories, settings: &[DataPlaneSettings]) -> Result<Host, HostError> {
     let opened = Host::open(directories.clone(), &settings[0], settings).and_then(|mut host| {
         host.take_over()?;

@@ -2,15 +2,17 @@
 
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteProtocol, RouteType};
 
-/// Of the routes that we set: the kernel keeps it and says it back, so that those of other software are told apart. No name
-/// stands for it in `/etc/iproute2/rt_protos`.
+/// The route protocol that distinguishes the agent's routes from those of other software. The
+/// number is unassigned in `/etc/iproute2/rt_protos`.
 pub(super) const PROTOCOL: RouteProtocol = RouteProtocol::Other(0x6f);
 
-/// Any other route to the same subnet takes precedence.
+/// The metric of the overlay's `unreachable` routes. It is very high so that any other route to the
+/// same subnet takes precedence.
 pub const METRIC: u32 = 1 << 30;
 
-/// systemd-networkd deletes the routes of every other protocol whenever it configures a link (`ManageForeignRoutes=`), and so
-/// at every boot. Release 0.4 used [`PROTOCOL`].
+/// The protocol of the overlay's `unreachable` routes. systemd-networkd deletes routes of every
+/// other protocol whenever it configures a link, including at boot (`ManageForeignRoutes=`). Routes
+/// from release 0.4 have [`PROTOCOL`] instead.
 pub(super) const PERSISTENT_PROTOCOL: RouteProtocol = RouteProtocol::Kernel;
 
 pub(super) fn is_own_route(route: &RouteMessage) -> bool {

@@ -1,4 +1,4 @@
-//! The underlay route to a peer's VTEP.
+//! Resolves the underlay routes to peers' VTEPs, and lists the host's routes.
 
 use std::{collections::BTreeMap, net::IpAddr, pin::pin};
 
@@ -28,7 +28,7 @@ pub enum RouteError {
     Link(#[from] links::LinkError),
     #[error(transparent)]
     Rtnl(#[from] rtnl::RtnlError),
-    /// The kernel has no route.
+    /// The kernel has no usable route to the VTEP.
     #[error(
         "no route to VTEP {vtep} from {source_vtep}: {reason}; add a route (check it with `ip \
          route get {vtep} from {source_vtep}`)"
@@ -42,7 +42,7 @@ pub enum RouteError {
     FamilyMismatch { vtep: IpAddr, source_vtep: IpAddr },
 }
 
-/// The devices of one moment, over which routes to VTEPs are looked up.
+/// Looks up routes and resolves their ifindexes against a snapshot of the device list.
 pub struct RouteResolver<'a> {
     handle: &'a Handle,
     devices: BTreeMap<u32, &'a LinkDevice>,
@@ -57,11 +57,11 @@ impl<'a> RouteResolver<'a> {
         }
     }
 
-    /// The route that packets with `mark` take from the local VTEP `source` to `vtep`, as configured.
+    /// Returns the configured route for packets with `mark` from the local VTEP `source` to `vtep`.
     ///
-    /// The kernel is asked for the entry of its table and not for what it would do now: that has the
-    /// MTU of any ICMP message (RFC 1191, RFC 8201), which anybody can send, and of several next
-    /// hops the one for a packet without ports.
+    /// The query requests the FIB entry rather than a per-packet result. A per-packet result would
+    /// contain a path MTU learned from unauthenticated ICMP messages (RFC 1191, RFC 8201), and only
+    /// one next hop of a multipath route.
     pub async fn resolve(
         &self,
         vtep: IpAddr,
@@ -83,7 +83,8 @@ impl<'a> RouteResolver<'a> {
         request.header.flags = RouteFlags::FibMatch;
         let mut info = self.query(&request).await.map_err(unreachable)?;
         if info.next_hops.is_empty() {
-            // With `nexthop_compat_mode` 0 the entry of a next-hop object has its number alone.
+            // With `nexthop_compat_mode` 0, a FIB entry that uses a nexthop object contains only
+            // the object's ID, so fall back to a normal lookup.
             request.header.flags = RouteFlags::empty();
             info.next_hops = self.query(&request).await.map_err(unreachable)?.next_hops;
         }
@@ -117,7 +118,8 @@ impl<'a> RouteResolver<'a> {
         }
     }
 
-    /// The device by which packets to `destination` leave; `None` without a route, or with several devices.
+    /// Returns the output device for `destination`, or `None` if there is no route or the route
+    /// uses several devices.
     pub async fn egress_device(&self, destination: IpAddr) -> Option<String> {
         let mut request = lookup_request(destination, destination, None);
         request.header.flags = RouteFlags::FibMatch;
@@ -132,7 +134,7 @@ impl<'a> RouteResolver<'a> {
         Some(device.name.clone())
     }
 
-    /// The answer to one question, or in words why there is none.
+    /// Performs one route lookup. The error is a human-readable reason.
     async fn query(&self, request: &RouteMessage) -> Result<RouteInfo, String> {
         let mut routes = pin!(self.handle.inner().route().get(request.clone()).execute());
         let route = routes
@@ -148,7 +150,7 @@ impl<'a> RouteResolver<'a> {
     }
 }
 
-/// Whether a rule of this host lets marks decide which table a packet's route is looked up in.
+/// Returns whether any of the host's policy routing rules matches on a firewall mark.
 pub async fn has_fwmark_rules(handle: &Handle) -> Result<bool, RouteError> {
     for family in [AddressFamily::Inet, AddressFamily::Inet6] {
         let mut request = RuleMessage::default();
@@ -161,7 +163,7 @@ pub async fn has_fwmark_rules(handle: &Handle) -> Result<bool, RouteError> {
         match handle.dump("routing rules", request, uses_mark).await {
             Ok(found) if found.is_empty() => {}
             Ok(_) => return Ok(true),
-            // A kernel without policy routing, or without the family.
+            // The kernel does not support policy routing or this address family.
             Err(error) if matches!(error.errno(), Some(libc::EOPNOTSUPP | libc::EAFNOSUPPORT)) => {}
             Err(error) => return Err(error.into()),
         }
@@ -199,7 +201,8 @@ fn describe_lookup_error(error: rtnetlink::Error) -> String {
         rtnetlink::Error::NetlinkError(message) => {
             let errno = message.to_io();
             match errno.raw_os_error() {
-                // The kernel's answer to a source that is not its own.
+                // The kernel returns `EINVAL` if the source address is not local or a blackhole
+                // route matches.
                 Some(libc::EINVAL) => {
                     "the local VTEP is not an address of this host, or a blackhole route matches"
                         .to_owned()
@@ -211,9 +214,8 @@ fn describe_lookup_error(error: rtnetlink::Error) -> String {
     }
 }
 
-/// Those routes of this host's main table, in both families, that `is_meant`, each with the device that
-/// it leads to. Default routes lead everywhere and are left out; so are those of the overlay's own
-/// devices.
+/// Lists the IPv4 and IPv6 routes of the main table whose destination passes `filter`, each with
+/// its device. Default routes and the overlay's own routes are omitted.
 pub async fn list_main_table(
     handle: &Handle,
     devices: &BTreeMap<String, LinkDevice>,
@@ -246,8 +248,9 @@ pub async fn list_main_table(
     Ok(found)
 }
 
-/// Lists the routes of the main table that have a next hop on a gateway, each with the gateway's interface. Default routes are left
-/// out, as are routes that an `unreachable` route of ours would override.
+/// Lists the routes of the main table that have a next hop on an overlay gateway, each with the
+/// gateway's interface. Default routes are omitted, as are routes that the overlay's `unreachable`
+/// routes would override.
 pub(super) async fn list_via_gateways(
     handle: &Handle,
     devices: &BTreeMap<String, LinkDevice>,
@@ -282,7 +285,8 @@ pub(super) const fn family(address: IpAddr) -> AddressFamily {
     }
 }
 
-/// Where a route of the main table leads, unless it is a default route.
+/// Returns a route's destination prefix, or `None` for default routes and routes outside the main
+/// table.
 pub(super) fn destination(route: &RouteMessage) -> Option<IpNet> {
     let table = route
         .attributes
@@ -328,7 +332,7 @@ impl RouteInfo {
             match attribute {
                 RouteAttribute::Oif(index) => device = Some(*index),
                 RouteAttribute::MultiPath(hops) => {
-                    // The kernel passes over those whose device is down.
+                    // The kernel does not use dead next hops, whose device is down.
                     let alive = |hop: &&RouteNextHop| !hop.flags.contains(RouteNextHopFlags::Dead);
                     info.next_hops
                         .extend(hops.iter().filter(alive).map(|hop| NextHop {

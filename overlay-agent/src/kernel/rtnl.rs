@@ -1,4 +1,4 @@
-//! One rtnetlink connection, and its errors in words.
+//! An asynchronous rtnetlink connection, with consistent dumps and descriptive errors.
 
 use std::{
     io,
@@ -18,21 +18,20 @@ use rtnetlink::{
 
 use super::netns::Netns;
 
-/// How often a list that changes while it is read is read again.
+/// Maximum number of attempts at a dump that concurrent changes keep interrupting.
 const DUMP_ATTEMPTS: usize = 10;
 
-/// A connection to the network namespace in which it was opened.
-///
-/// It stays with that namespace wherever its requests are made from.
+/// An rtnetlink connection. It stays bound to the network namespace in which it was opened,
+/// regardless of the thread that uses it.
 #[derive(Debug, Clone)]
 pub struct Handle(rtnetlink::Handle);
 
 impl Handle {
-    /// Opens a connection in the calling thread's namespace, served by the current tokio runtime
-    /// until the last clone of the handle is dropped.
+    /// Opens a connection in the calling thread's namespace. A task on the current tokio runtime
+    /// drives it until the last clone of the handle is dropped.
     pub fn open() -> Result<Self, RtnlError> {
         let (mut connection, handle, _) = rtnetlink::new_connection().map_err(RtnlError::Open)?;
-        // The last message of a dump may be the one that says that it is incomplete.
+        // Forward `NLMSG_DONE`, because it may be the only message with the `NLM_F_DUMP_INTR` flag.
         connection.set_forward_done(true);
         tokio::spawn(connection);
         Ok(Self(handle))
@@ -42,10 +41,12 @@ impl Handle {
         &self.0
     }
 
-    /// What `keep` makes of every object that `question` asks for. `what` names them in errors.
+    /// Dumps the objects that `query` requests and passes each through `filter_map`. `object_kind`
+    /// names the objects in error messages.
     ///
-    /// The kernel says when objects have come or gone while it listed them, because then others may be missing: the list
-    /// is read again. The dumps of the crate `rtnetlink` take such a list for whole.
+    /// If objects are added or removed during a dump, the result may be incomplete, and the kernel
+    /// sets `NLM_F_DUMP_INTR`. This method then retries, whereas the `rtnetlink` crate's dumps
+    /// ignore the flag.
     pub(super) async fn dump<T>(
         &self,
         object_kind: &str,
@@ -78,7 +79,8 @@ impl Handle {
     }
 }
 
-/// The number that a namespace has in another one, where devices name that of their other end by it.
+/// Returns the nsid that the namespace of `handle` has assigned to `netns`, if any. Link messages
+/// identify a peer device's namespace by this ID.
 pub(super) async fn netns_id(handle: &Handle, netns: &Netns) -> Result<Option<i32>, RtnlError> {
     let action = || format!("look up the ID of {netns}");
     let mut message = NsidMessage::default();
@@ -93,7 +95,7 @@ pub(super) async fn netns_id(handle: &Handle, netns: &Netns) -> Result<Option<i3
         let number = |object| match object {
             RouteNetlinkMessage::NewNsId(message) => {
                 message.attributes.into_iter().find_map(|it| match it {
-                    // Without a number it is -1.
+                    // The kernel returns -1 if no nsid is assigned.
                     NsidAttribute::Id(number) => (number >= 0).then_some(number),
                     _ => None,
                 })
@@ -106,11 +108,11 @@ pub(super) async fn netns_id(handle: &Handle, netns: &Netns) -> Result<Option<i3
     Ok(collector.items.pop())
 }
 
-/// The answers to one request for a list.
+/// Collects the responses to one dump request.
 struct DumpCollector<T> {
     items: Vec<T>,
     interrupted: bool,
-    /// Negative where the kernel could not list all.
+    /// The status from `NLMSG_DONE`: 0, or a negative errno if the dump failed.
     errno: i32,
 }
 
@@ -140,7 +142,7 @@ impl<T> DumpCollector<T> {
         Ok(())
     }
 
-    /// `None` if objects may be missing.
+    /// Returns the collected items, or `None` if the dump was interrupted and may be incomplete.
     fn finish(self) -> Option<Vec<T>> {
         (!self.interrupted).then_some(self.items)
     }
@@ -150,7 +152,7 @@ impl<T> DumpCollector<T> {
 pub enum RtnlError {
     #[error("cannot open an rtnetlink socket: {0}")]
     Open(#[source] io::Error),
-    /// The kernel answered with an error number.
+    /// The kernel rejected the request with an errno.
     #[error("cannot {action}: {errno}{}", hint(.errno))]
     Kernel { action: String, errno: io::Error },
     #[error("cannot {action}: {reason}")]
@@ -163,7 +165,7 @@ pub enum RtnlError {
 }
 
 impl RtnlError {
-    /// The error number, if it was the kernel that refused.
+    /// Returns the errno, if the error came from the kernel.
     pub fn errno(&self) -> Option<i32> {
         match self {
             Self::Open(errno) | Self::Kernel { errno, .. } => errno.raw_os_error(),
@@ -198,7 +200,7 @@ impl RtnlError {
     }
 }
 
-/// What the operator can do about the error numbers that have one usual cause.
+/// Returns a hint for the operator if the errno has one typical cause.
 fn hint(errno: &io::Error) -> &'static str {
     match errno.raw_os_error() {
         Some(libc::EPERM | libc::EACCES) => {
@@ -209,9 +211,10 @@ fn hint(errno: &io::Error) -> &'static str {
     }
 }
 
-/// A result in which one error number is no error.
+/// Extension trait for treating selected errnos of an rtnetlink request as success.
 pub(super) trait Tolerate<T> {
-    /// `Ok(None)` where the kernel answered one of `errnos`.
+    /// Returns `Ok(None)` if the request failed with one of `errnos`. `action` describes the
+    /// request in other errors.
     fn tolerate(
         self,
         action: impl FnOnce() -> String,

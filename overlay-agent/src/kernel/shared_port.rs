@@ -1,7 +1,7 @@
-//! Other software on the UDP port of the underlay.
+//! Detects other software that uses the overlay's VXLAN UDP port.
 //!
-//! Once some has been seen, the port counts as shared until this host leaves its cluster: the other
-//! software may start after the agent, and would find the port taken.
+//! Once detected, the port is treated as shared until this host leaves its cluster. Otherwise the
+//! agent could claim the port exclusively when the other software happens to start later.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -17,7 +17,7 @@ use super::{
 };
 use crate::state::shared_ports::SharedPorts;
 
-/// Who else has `port`, among all `devices` but ours.
+/// Returns the other VXLAN devices on `port` if the port is or was shared, and `None` otherwise.
 pub(super) async fn detect(
     host: &Host,
     devices: &BTreeMap<String, LinkDevice>,
@@ -37,7 +37,8 @@ pub(super) async fn detect(
     Ok(Some(SharedPort { devices: others }))
 }
 
-/// The other VXLAN devices on `port`, with their VNIs.
+/// Returns other software's VXLAN devices on `port`, each with its VNI, or with `None` in
+/// `external` mode.
 fn foreign_vxlan_devices(
     devices: &BTreeMap<String, LinkDevice>,
     port: u16,
@@ -56,8 +57,8 @@ fn foreign_vxlan_devices(
         .collect()
 }
 
-/// Whether a socket has the port that is not that of our own device: a process', or the kernel's for a
-/// device in another network namespace.
+/// Returns whether a socket other than that of the overlay's VXLAN device is bound to `port`. The
+/// socket may belong to a process, or to a VXLAN device in another network namespace.
 async fn has_foreign_socket(rtnl: &rtnl::Handle, port: u16) -> Result<bool, HostError> {
     let sockets = udp_sockets::bound_to(port).map_err(|source| HostError::UdpSockets { source })?;
     if sockets.is_empty() {
@@ -72,7 +73,7 @@ async fn has_foreign_socket(rtnl: &rtnl::Handle, port: u16) -> Result<bool, Host
     Ok(true)
 }
 
-/// Who else has `port` on this host, in words.
+/// Returns a human-readable description of each other user of `port` on this host.
 pub async fn describe_other_users(port: u16) -> Result<Vec<String>, HostError> {
     let rtnl = rtnl::Handle::open()?;
     let devices = foreign_vxlan_devices(&links::list(&rtnl).await?, port);
@@ -89,7 +90,7 @@ pub async fn describe_other_users(port: u16) -> Result<Vec<String>, HostError> {
     Ok(others)
 }
 
-/// Forgets all shared ports.
+/// Deletes the stored list of shared ports.
 pub(super) fn clear(state: &Path) -> Result<(), HostError> {
     Ok(SharedPorts::new(state).clear()?)
 }

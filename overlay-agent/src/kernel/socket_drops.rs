@@ -5,13 +5,15 @@ use std::{
     os::fd::{AsFd, AsRawFd as _},
 };
 
-/// Returns how many datagrams the kernel has dropped instead of queueing them for the socket, mostly because its receive
-/// buffer was full. This is `sk_drops` (`sk_get_meminfo`, net/core/sock.c), which wraps at 2³².
+/// Returns how many datagrams the kernel has dropped instead of queueing them for the socket,
+/// mostly because its receive buffer was full. This is `sk_drops` (`sk_get_meminfo`,
+/// net/core/sock.c), which wraps at 2³².
 pub fn read(socket: impl AsFd) -> io::Result<u32> {
     const DROPS: usize = libc::SK_MEMINFO_DROPS as usize;
     let mut values = [0_u32; DROPS + 1];
     let mut length = size_of_val(&values) as libc::socklen_t;
-    // SAFETY: `values` is valid for writes of `length` bytes, and the kernel writes no more than that.
+    // SAFETY: `values` is valid for writes of `length` bytes, and the kernel writes no more than
+    // that.
     let status = unsafe {
         libc::getsockopt(
             socket.as_fd().as_raw_fd(),

@@ -1,4 +1,5 @@
-//! Settings below `/proc/sys`; those below `net` are of the calling thread's network namespace.
+//! Reads and writes sysctls under `/proc/sys`. Those under `net` apply to the calling thread's
+//! network namespace.
 
 use std::{
     collections::BTreeMap,
@@ -10,14 +11,15 @@ use overlay_core::diagnostic::REMEDY;
 
 const ROOT: &str = "/proc/sys";
 
-/// Writing it writes the same to every device and to `default` (`addrconf_fixup_forwarding`,
-/// net/ipv6/addrconf.c).
+/// Writing this sysctl also overwrites the `forwarding` sysctl of every device and of `default`
+/// (`addrconf_fixup_forwarding`, net/ipv6/addrconf.c).
 pub const IPV6_FORWARDING: &str = "net/ipv6/conf/all/forwarding";
 pub const IPV4_FORWARDING: &str = "net/ipv4/conf/all/forwarding";
 
 #[derive(Debug, thiserror::Error)]
 pub enum SysctlError {
-    /// The name is no path below `/proc/sys`, for example `net/ipv4/conf/ovl-in/accept_local`.
+    /// The name is not a relative path under `/proc/sys`, such as
+    /// `net/ipv4/conf/ovl-in/accept_local`.
     #[error(
         "{0:?} is not a valid sysctl path under /proc/sys{REMEDY}separate the components with \
          slashes, because device names can contain dots"
@@ -43,7 +45,7 @@ fn hint(error: &io::Error) -> &'static str {
     }
 }
 
-/// The value without the final newline; `None` if the kernel has no such setting.
+/// Returns a sysctl's value without the trailing newline, or `None` if the sysctl does not exist.
 pub fn read(name: &str) -> Result<Option<String>, SysctlError> {
     match fs::read_to_string(path(name)?) {
         Ok(value) => Ok(Some(value.trim_end().to_owned())),
@@ -55,7 +57,7 @@ pub fn read(name: &str) -> Result<Option<String>, SysctlError> {
     }
 }
 
-/// Sets a value; writes nothing if it is the value already.
+/// Sets a sysctl. Skips the write if the sysctl already has this value.
 pub fn write(name: &str, value: &str) -> Result<(), SysctlError> {
     if read(name)?.as_deref() == Some(value) {
         return Ok(());
@@ -67,7 +69,7 @@ pub fn write(name: &str, value: &str) -> Result<(), SysctlError> {
     })
 }
 
-/// The values of `names`; a setting that does not exist is left out.
+/// Reads the sysctls in `names`, omitting those that do not exist.
 pub fn observe<'a>(
     names: impl IntoIterator<Item = &'a str>,
 ) -> Result<BTreeMap<String, String>, SysctlError> {
@@ -80,7 +82,8 @@ pub fn observe<'a>(
     Ok(values)
 }
 
-/// The settings that writing `name` overwrites beside it, with their values.
+/// Returns the other sysctls that writing `name` overwrites as a side effect, with their current
+/// values.
 pub fn overwritten_by(name: &str) -> Result<BTreeMap<String, String>, SysctlError> {
     if name != IPV6_FORWARDING {
         return Ok(BTreeMap::new());

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::state::original_sysctls::OriginalSysctls;
 
-/// Sets a value, and keeps that from before.
+/// Sets a sysctl after saving its original value.
 pub(super) fn set(originals: &OriginalSysctls, path: &str, value: &str) -> Result<(), HostError> {
     let original = read(path)?.ok_or_else(|| HostError::NoSysctl(path.to_owned()))?;
     let overwritten = if original == value {
@@ -21,20 +21,22 @@ pub(super) fn set(originals: &OriginalSysctls, path: &str, value: &str) -> Resul
     Ok(write(path, value)?)
 }
 
-/// Sets the value from before the first [`set`].
+/// Restores the value that a sysctl had before the first call to [`set`].
 pub(super) fn restore(originals: &OriginalSysctls, path: &str) -> Result<(), HostError> {
     let original = originals.read()?.remove_entry(path);
-    // Those that it overwrites when it is written back.
+    // Also restore the sysctls that writing this one overwrites as a side effect.
     let overwritten = originals.overwritten(path)?;
     for (path, value) in original.into_iter().chain(overwritten) {
         let own = links::OWN_DEVICES
             .iter()
             .any(|device| path.contains(&format!("/{device}/")));
-        // Somebody has made the host a router since, such as a Docker engine.
+        // Keep IPv4 forwarding on if other software, such as the Docker daemon, has since enabled
+        // it globally.
         let overruled = path.starts_with("net/ipv4/")
             && path.ends_with("/forwarding")
             && read(IPV4_FORWARDING)?.as_deref() == Some("1");
-        // A device that is gone took its settings along; ours goes next.
+        // Skip the sysctls of deleted devices, and of the overlay's own devices, which are deleted
+        // next.
         if !own && !overruled && read(&path)?.is_some() {
             write(&path, &value)?;
         }

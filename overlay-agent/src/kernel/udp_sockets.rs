@@ -1,4 +1,4 @@
-//! UDP sockets of other software.
+//! Finds the UDP sockets bound to a port by parsing `/proc/net/udp` and `udp6`.
 
 use std::{
     collections::BTreeSet,
@@ -6,13 +6,14 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
-/// Local addresses of the sockets bound to `port` in the calling thread's network namespace.
+/// Returns the local addresses of the sockets bound to `port` in the calling thread's network
+/// namespace.
 pub fn bound_to(port: u16) -> io::Result<BTreeSet<IpAddr>> {
     let mut found = BTreeSet::new();
     for family in ["udp", "udp6"] {
         match fs::read_to_string(format!("/proc/thread-self/net/{family}")) {
             Ok(table) => found.extend(parse(&table, port)),
-            // A kernel without IPv6.
+            // `udp6` does not exist on a kernel without IPv6.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
         }
@@ -20,7 +21,8 @@ pub fn bound_to(port: u16) -> io::Result<BTreeSet<IpAddr>> {
     Ok(found)
 }
 
-/// The second column is `ADDRESS:PORT` in hexadecimal, the address as 32-bit words in host byte order
+/// Returns the local addresses bound to `port` in a socket table. The table's second column is
+/// `ADDRESS:PORT` in hexadecimal, with the address as 32-bit words in host byte order
 /// (proc_pid_net(5)).
 fn parse(table: &str, port: u16) -> impl Iterator<Item = IpAddr> + '_ {
     table.lines().skip(1).filter_map(move |line| {

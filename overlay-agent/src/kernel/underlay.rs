@@ -1,4 +1,5 @@
-//! What the underlay looks like now.
+//! Gathers the [`UnderlayState`]: the host's devices, routes, sysctls and kernel features that the
+//! data plane depends on.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -59,7 +60,8 @@ pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayStat
         not_forwarding: non_forwarding_devices(host, &candidates, desired)?,
         disable_xfrm: devices_with_disable_xfrm(&devices)?,
         flow_table_rejected: host.flow_lease.is_table_rejected(),
-        // Other drivers reset the link, or take queues away.
+        // Only virtio_net qualifies. Other drivers reset the link or give up queues when XDP is
+        // attached.
         hitless_xdp: candidates
             .iter()
             .filter(|device| device.virtio)
@@ -112,7 +114,7 @@ pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayStat
     Ok(facts)
 }
 
-/// The routes of packets with `mark` to the VTEPs of all peers.
+/// Resolves the route to each peer's VTEP for packets with `mark`. Unreachable peers are omitted.
 async fn resolve_peer_routes(
     routes: &RouteResolver<'_>,
     desired: &DataPlane,
@@ -141,7 +143,8 @@ async fn resolve_peer_routes(
     found
 }
 
-/// As [`UnderlayState::missing_endpoints`].
+/// Computes [`UnderlayState::missing_endpoints`]: the endpoints that have neither a device nor an
+/// accessible namespace.
 fn endpoints_without_netns(
     devices: &BTreeMap<String, LinkDevice>,
     desired: &DataPlane,
@@ -151,7 +154,8 @@ fn endpoints_without_netns(
         .iter()
         .map(|endpoint| (endpoint, host_device_name(endpoint.vni, endpoint.mac)))
         .filter(|(endpoint, device)| {
-            // A container engine takes its interface from the host, where it can always be made.
+            // A runtime-managed interface is created on the host, so it does not need the
+            // container's namespace.
             !matches!(endpoint.netns, NetnsRef::Runtime(_))
                 && !devices.contains_key(device)
                 && Netns::open(&endpoint.netns).is_err()
@@ -160,7 +164,8 @@ fn endpoints_without_netns(
         .collect()
 }
 
-/// As [`UnderlayState::not_forwarding`].
+/// Computes [`UnderlayState::not_forwarding`]: the devices on which forwarding was disabled before
+/// the agent changed any sysctl.
 fn non_forwarding_devices(
     host: &Host,
     devices: &[&LinkDevice],
@@ -193,7 +198,7 @@ fn read_sysctl_u8(path: &str) -> Result<u8, HostError> {
         .unwrap_or(0))
 }
 
-/// The devices whose setting is there and not 0.
+/// Returns the devices for which the sysctl at `path(device)` exists and is nonzero.
 fn devices_with_sysctl(
     devices: &BTreeSet<String>,
     path: impl Fn(&str) -> String,
@@ -207,9 +212,9 @@ fn devices_with_sysctl(
     Ok(found)
 }
 
-/// A device accepts router advertisements at 1 unless it forwards, at 2 in any case
-/// (`ipv6_accept_ra`, include/net/ipv6.h). Whether it forwards is what it did before we had all
-/// devices forward.
+/// Returns the devices that accepted router advertisements before the agent enabled IPv6
+/// forwarding. A device accepts them if `accept_ra` is 2, or if it is 1 and forwarding is off
+/// (`ipv6_accept_ra`, include/net/ipv6.h).
 fn devices_accepting_ra(
     host: &Host,
     devices: &BTreeSet<String>,
@@ -231,8 +236,9 @@ fn devices_accepting_ra(
     Ok(found)
 }
 
-/// For IPv4 the kernel asks the device and `all`; for IPv6 the device
-/// (`IN_DEV_ORCONF(…, NOXFRM)`, `ip6_dst_alloc` with `disable_policy`).
+/// Returns the devices with the IPv4 `disable_xfrm` sysctl in effect. For IPv4, the kernel checks
+/// both the device and `all` (`IN_DEV_ORCONF(…, NOXFRM)`). For IPv6, it checks only the device
+/// (`ip6_dst_alloc` with `disable_policy`).
 fn devices_with_disable_xfrm(devices: &BTreeSet<String>) -> Result<BTreeSet<String>, HostError> {
     if read_sysctl_u8("net/ipv4/conf/all/disable_xfrm")? > 0 {
         return Ok(devices.clone());

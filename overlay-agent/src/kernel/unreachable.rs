@@ -26,7 +26,7 @@ use super::{
 };
 use crate::state::{self, gateways};
 
-/// Lists our routes in the kernel, each with its protocol.
+/// Lists the overlay's installed `unreachable` routes, each with its route protocol.
 async fn list_installed(handle: &Handle) -> Result<BTreeMap<IpNet, RouteProtocol>, RtnlError> {
     let mut found = BTreeMap::new();
     for family in [AddressFamily::Inet, AddressFamily::Inet6] {
@@ -44,7 +44,8 @@ async fn list_installed(handle: &Handle) -> Result<BTreeMap<IpNet, RouteProtocol
     Ok(found)
 }
 
-/// Reads the stored routes. An unreadable file must not stop the data plane: the step that rewrites it reports the error.
+/// Reads the stored routes, treating an unreadable file as empty. Such a file must not stop the
+/// data plane, and the step that rewrites it reports any error.
 fn read_stored(host: &Host) -> BTreeMap<IpNet, Option<IpNet>> {
     let stored = state::unreachable::read(&host.directories.state);
     stored.unwrap_or_default().routes
@@ -55,7 +56,7 @@ pub(super) async fn observe(
     host: &Host,
 ) -> Result<BTreeMap<UnreachableRoute, UnreachableState>, HostError> {
     let stored = read_stored(host);
-    // A host may have a million routes.
+    // Skip the dump if no routes can be installed, because a host may have a million routes.
     if stored.is_empty() && !gateways::has_routes(&host.directories.run) {
         return Ok(BTreeMap::new());
     }
@@ -69,7 +70,8 @@ pub(super) async fn observe(
     Ok(all.map(|it| (UnreachableRoute(*it), state(it))).collect())
 }
 
-/// Finds the fallbacks for the administrator's routes through gateways, current and earlier ones.
+/// Returns the subnets that need an `unreachable` fallback because the administrator routes, or
+/// previously routed, them through a gateway.
 pub(super) async fn fallbacks(
     host: &Host,
     devices: &BTreeMap<String, LinkDevice>,
@@ -108,9 +110,11 @@ pub async fn add(handle: &Handle, subnet: IpNet) -> Result<(), RtnlError> {
     Ok(())
 }
 
-/// Applies changes with one read of the routing table and one write of the file. The results are in the order of the changes.
+/// Applies changes with one read of the routing table and one write of the file. Returns one result
+/// per change, in order.
 ///
-/// The kernel is changed even if the file cannot be written, so that a full disk leaks no packet.
+/// The kernel is changed even if the file cannot be written, so that a full disk cannot cause a
+/// packet leak.
 pub(super) async fn apply_changes(
     host: &Host,
     changes: &[&Change<UnreachableRoute, UnreachableState>],
@@ -146,7 +150,8 @@ pub(super) async fn apply_changes(
     written.map_or_else(|error| fail_all(error.into()), |()| results)
 }
 
-/// `current` is the protocol of the route that is installed now.
+/// Adds, replaces or deletes one route. `current` is the protocol of the installed route, if there
+/// is one.
 async fn apply_to_kernel(
     handle: &Handle,
     change: &Change<UnreachableRoute, UnreachableState>,
