@@ -1,5 +1,6 @@
-//! Keeps the kernel equal to a data plane: checks it, reports what other software changed, repairs
-//! that, and follows changes of the data plane.
+//! The [`Reconciler`], which keeps the kernel in line with the desired data plane. It applies
+//! changes to the desired state incrementally, and runs full checks that report and repair drift
+//! caused by other software.
 
 use std::{
     borrow::Cow,
@@ -42,36 +43,38 @@ use crate::{
     },
 };
 
-/// The name of these events in the log and in the setting `log.level`.
+/// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::kernel::keeper";
 
-/// The shortest time between two polls of the state whose changes the kernel does not announce.
+/// Minimum interval between polls of the kernel state that has no change notifications.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(400);
-/// Polling takes at most one part in this many of the time.
+/// The poll interval is at least this multiple of a poll's duration, which limits the share of time
+/// spent polling.
 const POLL_INTERVAL_FACTOR: u32 = 20;
 
-/// The time until the next poll, after one that took `took`.
+/// Returns the delay until the next poll, given that the last poll took `elapsed`.
 pub fn next_poll_delay(elapsed: Duration) -> Duration {
     MIN_POLL_INTERVAL.max(elapsed * POLL_INTERVAL_FACTOR)
 }
 
-/// What a check finds or does, as the operator reads it.
+/// A finding or action of the reconciler, as a message for the operator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DriftEvent {
-    /// What every container of other software brings.
+    /// An expected change, such as a new device for another software's container.
     Routine(String),
     /// The underlay changed.
     Underlay(String),
-    /// Other software changed our objects, or added some that conflict with them.
+    /// Other software modified the overlay's kernel objects, or added objects that conflict with
+    /// them.
     Alarm(String),
     Repaired(String),
     Problem(String),
-    /// A problem is solved.
+    /// A previously reported problem was resolved.
     Resolved(String),
 }
 
 impl DriftEvent {
-    /// Tells it to somebody who watches.
+    /// Logs the event, at error level for alarms and at warning level otherwise.
     pub fn log(&self) {
         match self {
             Self::Alarm(_) => tracing::error!(target: LOG, "{self}"),
@@ -93,7 +96,7 @@ impl fmt::Display for DriftEvent {
     }
 }
 
-/// Why a check did not finish.
+/// An error that ended a check early.
 #[derive(Debug, thiserror::Error)]
 pub enum CheckError {
     /// The desired data plane changed before the first step of the check.
@@ -103,15 +106,17 @@ pub enum CheckError {
     Host(#[from] HostError),
 }
 
-/// The kernel during a check, which a new change may interrupt until the first step.
+/// A [`Kernel`] wrapper that lets a new desired state cancel a check, until the check executes its
+/// first step.
 struct InterruptibleKernel<'a> {
     host: &'a mut Host,
     endpoints: &'a [LocalEndpoint],
-    /// Once a step needs it.
+    /// `endpoints` indexed by host-side device name, built on first use.
     by_device: OnceCell<BTreeMap<String, &'a LocalEndpoint>>,
-    /// Whether a change that waits takes an endpoint from its container.
+    /// Returns whether a pending change removes the endpoint from its container.
     is_releasing: &'a dyn Fn(&LocalEndpoint) -> bool,
-    /// `None` after the first step: a check that has changed something runs to its end.
+    /// Resolves when a new desired state arrives. `None` after the first step, because a check that
+    /// has changed the kernel must run to completion.
     superseded: Option<Pin<&'a mut (dyn Future<Output = ()> + 'a)>>,
 }
 
@@ -128,7 +133,8 @@ impl InterruptibleKernel<'_> {
                     () = superseded.as_mut() => return Err(CheckError::Superseded),
                     observed = observation => observed?,
                 };
-                // The last part of a look takes long enough for a change to come.
+                // Check again, because a change may have arrived during the final, non-yielding
+                // part of the observation.
                 match superseded.as_mut().now_or_never() {
                     Some(()) => Err(CheckError::Superseded),
                     None => Ok(observed),
@@ -180,7 +186,7 @@ impl Kernel for InterruptibleKernel<'_> {
     }
 }
 
-/// The part of a data plane on which the underlay facts depend.
+/// The parts of a desired data plane that determine which [`UnderlayState`] is gathered.
 #[derive(Debug, PartialEq, Eq)]
 struct UnderlayScope {
     vteps: BTreeSet<IpAddr>,
@@ -208,35 +214,39 @@ impl UnderlayScope {
     }
 }
 
-/// Keeps the kernel equal to the desired data plane of this node.
+/// Keeps the kernel state in line with this node's desired data plane.
 pub struct Reconciler {
     host: Host,
     desired: DataPlane,
     namespaces: BTreeMap<String, NetnsId>,
-    /// What the kernel held after the last pass.
+    /// The kernel state after the last pass.
     known: Option<KernelSnapshot>,
-    /// The scope of the facts in `known`; `None` before they are gathered.
+    /// The scope for which the underlay state in `known` was gathered, or `None` if it has not been
+    /// gathered yet.
     underlay_scope: Option<UnderlayScope>,
-    /// Since the last check no step has failed and the node's own settings are the same.
+    /// Whether `known` is reliable enough for an incremental pass: since the last check, no step
+    /// has failed and the node's own settings are unchanged.
     consistent: bool,
-    /// Whether a check has finished since the start.
+    /// Whether at least one check has completed.
     has_checked: bool,
-    /// The desired data plane changed since the last pass, so the steps of the next one are no
-    /// repairs.
+    /// Whether the desired state has changed since the last pass. If so, the next pass's steps are
+    /// not reported as repairs.
     desired_changed: bool,
-    /// The polled state after the last check; `None` while a check is due anyway.
+    /// The baseline for detecting drift by polling, from the last check. `None` while another check
+    /// is due anyway.
     polled: Option<PolledState>,
     problems: BTreeSet<Finding>,
-    /// The last one about spreading ESP that was reported.
+    /// The most recently reported decision about steering ESP across CPUs.
     steering_decision: Option<SteeringDecision>,
-    /// Host-side devices of the endpoints whose namespace is gone.
+    /// The host-side device names of the endpoints whose network namespace was deleted.
     missing_netns: BTreeSet<String>,
-    /// A process in the namespace of each endpoint that cannot be reached by its name any more, by host-side device.
+    /// For each endpoint whose namespace reference has become invalid, the PID of a process in that
+    /// namespace. Keyed by host-side device name.
     moved: BTreeMap<String, u32>,
 }
 
 impl Reconciler {
-    /// Keeps the kernel of `host`, which must have taken over its objects.
+    /// Creates a reconciler. [`Host::take_over`] must already have been called on `host`.
     pub fn new(host: Host, desired: DataPlane) -> Self {
         Self {
             namespaces: process_namespaces(&desired),
@@ -255,9 +265,10 @@ impl Reconciler {
         }
     }
 
-    /// Continues with `host`, which is the same kernel opened with the settings of `desired`.
+    /// Switches to `host`, a new handle to the same kernel that was opened with the settings of
+    /// `desired`.
     pub fn reopen(&mut self, host: Host, desired: DataPlane) -> Result<(), HostError> {
-        // The old host holds the lock on the pins.
+        // Drop the old `Host` first, because it holds the lock on the pin directory.
         drop(std::mem::replace(&mut self.host, host));
         self.host.take_over()?;
         self.namespaces = process_namespaces(&desired);
@@ -275,7 +286,8 @@ impl Reconciler {
         &self.desired
     }
 
-    /// What the kernel held when it was last observed, updated by the steps since then.
+    /// Returns the kernel objects from the last observation, updated by the steps executed since
+    /// then.
     pub fn known_objects(&self) -> Option<&Objects> {
         self.known.as_ref().map(|known| &known.objects)
     }
@@ -284,12 +296,14 @@ impl Reconciler {
         &self.problems
     }
 
-    /// The host-side devices of the endpoints whose namespace was gone at the last check.
+    /// Returns the host-side device names of the endpoints whose namespace did not exist at the
+    /// last check.
     pub const fn endpoints_without_netns(&self) -> &BTreeSet<String> {
         &self.missing_netns
     }
 
-    /// Processes by which endpoints can be reached whose own name leads there no longer.
+    /// Returns, for each endpoint whose namespace reference has become invalid, the PID of a
+    /// process in that namespace.
     pub const fn moved_endpoints(&self) -> &BTreeMap<String, u32> {
         &self.moved
     }
@@ -305,7 +319,8 @@ impl Reconciler {
         Ok(&known.objects)
     }
 
-    /// Replaces the desired data plane. Its settings must be those of the one before.
+    /// Replaces the desired data plane. Its settings must be unchanged. Use [`Self::reopen`] if
+    /// they differ.
     pub fn set_desired(&mut self, desired: DataPlane) {
         let before: BTreeMap<String, &NetnsRef> = self
             .desired
@@ -331,13 +346,14 @@ impl Reconciler {
         self.prune_missing_netns();
     }
 
-    /// Lets the next check make the endpoints of probes in these namespaces, and remove others.
+    /// Sets the namespaces of the desired probe endpoints. The next pass creates these endpoints
+    /// and removes any others.
     pub fn set_probes(&mut self, probes: BTreeMap<PathKind, NetnsRef>) {
         self.desired_changed = true;
         self.desired.probes = probes;
     }
 
-    /// Lets the next check tell containers how much reaches the peers.
+    /// Sets the probed path MTU of each peer, which the next check applies to container traffic.
     pub fn set_path_mtus(&mut self, path_mtus: BTreeMap<PeerIndex, u32>) {
         if self.desired.path_mtus != path_mtus {
             self.desired_changed = true;
@@ -345,8 +361,9 @@ impl Reconciler {
         }
     }
 
-    /// Forgets namespaces that are back, or of which nothing is wanted any more: another container may have the address of
-    /// one that has ended, and with it the name of its device.
+    /// Removes endpoints from `missing_netns` if their namespace exists again or they have left the
+    /// desired state. A new container may reuse an exited container's address, and therefore its
+    /// device name.
     fn prune_missing_netns(&mut self) {
         if self.missing_netns.is_empty() {
             return;
@@ -358,7 +375,8 @@ impl Reconciler {
         self.missing_netns = missing.map(endpoint_device).collect();
     }
 
-    /// Forgets the keys of all SAs: the kernel has either installed or refused each of them.
+    /// Erases the SA keys from the desired state. Call this once the kernel has installed or
+    /// rejected each SA.
     pub fn erase_keys(&mut self) {
         let peers = self.desired.peers.values_mut();
         for sa in peers.flat_map(|peer| &mut peer.sas) {
@@ -366,8 +384,9 @@ impl Reconciler {
         }
     }
 
-    /// Makes the kernel equal to the desired data plane by what it held after the last pass,
-    /// because a full observation takes long. `None` if that is not known, and a check is due.
+    /// Applies the desired data plane by comparing it with the cached kernel state, which avoids a
+    /// slow full observation. Returns `None` if the cached state is unreliable and a full check is
+    /// needed.
     pub async fn apply_incremental(
         &mut self,
         stop: impl FnMut() -> bool,
@@ -401,7 +420,8 @@ impl Reconciler {
         Ok(Some(report))
     }
 
-    /// Runs [`Self::check`] and reports it to `pace`, whose time began at `start`.
+    /// Runs [`Self::check`] and reports the outcome to `scheduler`, whose times are relative to
+    /// `start`.
     pub async fn run_scheduled_check(
         &mut self,
         scheduler: &mut CheckScheduler,
@@ -424,17 +444,19 @@ impl Reconciler {
         };
         scheduler.on_check_finished(start.elapsed(), started.elapsed(), checked);
         if result.as_ref().is_ok_and(|report| !report.done.is_empty()) {
-            // Other software may have changed a repaired object in a way that the kernel does not
-            // announce.
+            // Schedule another check, because other software may have changed a repaired object
+            // again without causing a notification.
             scheduler.notified(start.elapsed());
         }
         tracing::debug!(target: LOG, took = ?started.elapsed(), ?checked, "checked");
         result
     }
 
-    /// Observes the namespaces of the endpoints, the slowest part of a check. `false` if a change
-    /// interrupts it; the next call continues there and observes at least `at_least` endpoints
-    /// first. The next check that finishes uses what was observed.
+    /// Inspects the endpoints' namespaces, which is the slowest part of a check, and caches the
+    /// results for the next check.
+    ///
+    /// Returns `false` if `superseded` interrupts the scan, in which case the next call resumes it.
+    /// The first `min_endpoints` endpoints are inspected without interruption.
     pub async fn scan_namespaces(
         &mut self,
         superseded: impl Future<Output = ()>,
@@ -450,8 +472,10 @@ impl Reconciler {
         }
     }
 
-    /// Observes everything, reports what other software changed, and repairs it. A new change
-    /// interrupts the check as long as it has taken no step; later, what that change lets go is left alone.
+    /// Observes the whole kernel state, reports drift, and repairs it.
+    ///
+    /// `superseded` cancels the check until the first step is executed. After that, the check only
+    /// skips the endpoints for which `is_releasing` returns `true`.
     pub async fn check(
         &mut self,
         superseded: impl Future<Output = ()>,
@@ -548,26 +572,28 @@ impl Reconciler {
         Ok(report)
     }
 
-    /// Whether state differs whose changes the kernel does not announce.
+    /// Returns whether the kernel state that has no change notifications differs from that at the
+    /// last check.
     pub async fn has_polled_drift(&self) -> bool {
         let Some(known) = &self.polled else {
             return false;
         };
         let differs = match observe::polled_state(&self.host).await {
             Ok(now) => now != *known,
-            // The check that follows reports this error.
+            // Trigger a check, which then reports the error.
             Err(_) => true,
         };
         let unresolved = self.find_unresolved_endpoints().await;
         differs || unresolved.is_ok_and(|(missing, _)| missing != self.missing_netns)
     }
 
-    /// The host-side devices of the endpoints whose name leads to no namespace: first of those whose namespace is gone,
-    /// and their devices with it, then of those that are still somewhere.
+    /// Finds the endpoints whose namespace reference does not resolve, and returns two sets of
+    /// host-side device names. The first has the endpoints whose device was deleted along with the
+    /// namespace. The second has those whose device, and therefore namespace, still exists.
     async fn find_unresolved_endpoints(
         &self,
     ) -> Result<(BTreeSet<String>, BTreeSet<String>), HostError> {
-        /// This many endpoints take a few milliseconds.
+        /// Checking this many endpoints takes a few milliseconds.
         const ENDPOINTS_PER_YIELD: usize = 128;
         let mut missing = Vec::new();
         for endpoints in self.desired.local_endpoints.chunks(ENDPOINTS_PER_YIELD) {
@@ -593,7 +619,7 @@ impl Reconciler {
             return false;
         };
         match endpoint.netns {
-            // The kernel may have given the PID of an ended process to another one.
+            // Compare the namespace ID, because the PID may have been reused by another process.
             NetnsRef::Pid(_) => {
                 self.namespaces.get(&endpoint_device(endpoint)) == Some(&netns.id())
             }
@@ -601,7 +627,8 @@ impl Reconciler {
         }
     }
 
-    /// Reports a new decision about spreading ESP; whether there is one.
+    /// Emits the decision about steering ESP across CPUs if it has changed. Returns whether an
+    /// event was emitted.
     fn emit_steering_decision(&mut self, emit: &mut dyn FnMut(DriftEvent)) -> bool {
         let last = self
             .known
@@ -615,7 +642,7 @@ impl Reconciler {
         new.is_some()
     }
 
-    /// Reports which problems are new and which are solved.
+    /// Updates the set of problems, and emits an event for each new or resolved problem.
     fn emit_problem_changes(&mut self, report: &ReconcileReport, emit: &mut dyn FnMut(DriftEvent)) {
         let mut now: BTreeSet<Finding> = report.problems.iter().map(Finding::from).collect();
         let to_finding = |endpoint: &LocalEndpoint| {
@@ -647,8 +674,9 @@ impl Reconciler {
     }
 }
 
-/// Reports what other software changed. `scope` is that of the facts in `found`; `None` if those of
-/// `known` were never gathered.
+/// Emits an event for each change that other software made between `known` and `found`. `scope` is
+/// the scope of the underlay state in `found`, or `None` if `known` has no underlay state to
+/// compare with.
 fn emit_drift(
     known: &KernelSnapshot,
     scope: Option<&UnderlayScope>,
@@ -671,7 +699,7 @@ fn emit_drift(
     }
 }
 
-/// The data plane without the endpoints whose host-side devices are in `gone`.
+/// Returns the data plane without the endpoints whose host-side devices are in `missing`.
 fn without_endpoints<'a>(desired: &'a DataPlane, missing: &BTreeSet<String>) -> Cow<'a, DataPlane> {
     if missing.is_empty() {
         return Cow::Borrowed(desired);
@@ -687,7 +715,8 @@ fn endpoint_device(endpoint: &LocalEndpoint) -> String {
     host_device_name(endpoint.vni, endpoint.mac)
 }
 
-/// The present namespaces of the endpoints that name theirs by a process, by host-side device.
+/// Returns the current namespace ID of each endpoint that refers to its namespace by PID, keyed by
+/// host-side device name.
 fn process_namespaces(desired: &DataPlane) -> BTreeMap<String, NetnsId> {
     desired
         .local_endpoints

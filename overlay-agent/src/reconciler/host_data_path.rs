@@ -1,4 +1,5 @@
-//! The data path of this host: decides when [`Reconciler`] applies, checks and polls.
+//! The [`DataPath`] implementation for the real kernel. It schedules the [`Reconciler`]'s
+//! incremental passes, full checks and polls.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -39,35 +40,38 @@ use crate::{
     state::last_desired::{DesiredRecord, LastDesired},
 };
 
-/// The name of these events in the log and in the setting `log.level`.
+/// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::daemon::node::applier::path";
 
-/// A new change interrupts a check, unless the last complete check is older than this. Then the
-/// check continues between the changes.
+/// New desired state cancels a running check, unless the last completed check is older than this. A
+/// stale check instead makes progress between changes.
 const CHECK_STALE_AFTER: Duration = Duration::from_secs(10);
-/// How many endpoints such a check observes between two changes, which takes some ten milliseconds.
+/// Minimum number of endpoint namespaces that a stale check inspects between two changes. This
+/// takes about ten milliseconds.
 const MIN_SCAN_BATCH: usize = 8;
-/// A check waits for this long after a change, because endpoints often come one after the other. It
-/// does not wait if the last complete check is older than [`CHECK_STALE_AFTER`].
+/// Delay between applying a change and the next check, because endpoints are often attached in
+/// quick succession. The delay is skipped if the last completed check is older than
+/// [`CHECK_STALE_AFTER`].
 const CHECK_DEBOUNCE: Duration = Duration::from_millis(250);
-/// Changes wait for a check if the last complete one is older than this.
+/// If the last completed check is older than this, a whole check runs without interruption, and
+/// changes wait for it.
 const CHECK_OVERDUE_AFTER: Duration = Duration::from_secs(30);
-/// The time from a change to the record of the desired data plane, which `overlay dataplane show`
+/// Delay between a change and saving the desired state to the file that `overlay dataplane show`
 /// reads.
 const SAVE_DELAY: Duration = Duration::from_millis(500);
-/// The time from work on a data plane to the release of the memory of its copies. More work in
-/// between does not delay it.
+/// Delay between processing a data plane and returning the freed heap memory to the OS. Further
+/// work does not extend the delay.
 const MEMORY_RELEASE_DELAY: Duration = Duration::from_secs(1);
-/// Memory is released at least this often, because the rest of the agent leaves some to release,
-/// too.
+/// Maximum interval between heap trims, because other parts of the agent also free memory.
 const MEMORY_RELEASE_INTERVAL: Duration = Duration::from_secs(10);
-/// The time between two readings of what the SAs have carried.
+/// Interval between reads of the SAs' traffic counters.
 const SA_USAGE_INTERVAL: Duration = Duration::from_secs(20);
 
-/// The kernel of this host, as the reconciler's thread drives it.
+/// The [`DataPath`] that applies the desired state to this host's kernel.
 pub struct HostDataPath {
     directories: Directories,
-    /// The data plane whose settings open the kernel before the first change.
+    /// An empty data plane whose settings are used to open the [`Host`] before the first desired
+    /// state arrives.
     initial: DataPlane,
     reconciler: Option<Reconciler>,
     monitor: Option<NetlinkMonitor>,
@@ -75,29 +79,32 @@ pub struct HostDataPath {
     scheduler: CheckScheduler,
     next_poll: Instant,
     next_usage_read: Instant,
-    /// When the last complete check ended.
+    /// Time at which the last completed check finished.
     last_check: Instant,
-    /// When the last change was applied.
+    /// Time at which the last change was applied.
     last_apply: Instant,
-    /// Since when the record differs from the desired data plane; `None` if it does not.
+    /// Time of the first unsaved change to the desired state, or `None` if the saved file is up to
+    /// date.
     dirty_since: Option<Instant>,
     next_memory_release: Instant,
-    /// Whether objects of earlier settings may still be in the kernel.
+    /// Whether objects created under earlier settings may still be in the kernel.
     may_have_stale_objects: bool,
-    /// The settings whose objects may be in the kernel.
+    /// All data plane settings under which objects may have been created in the kernel.
     previous_settings: Vec<DataPlaneSettings>,
-    /// The oldest epoch among the SAs that were desired last.
+    /// The oldest epoch among the SAs of the last desired state.
     oldest_epoch: Option<Epoch>,
     problem: Option<Message>,
-    /// The networks that the last steps left closed, and why.
+    /// The networks that the last pass left closed, each with the reason.
     closed: BTreeMap<Vni, Message>,
-    /// Where this node answers probes; `None` if this kernel refuses the endpoints for it.
+    /// The namespace for the probe endpoints, or `None` if probing was disabled because they could
+    /// not be created.
     probes: Option<ProbeNetns>,
     times: PassTimes,
 }
 
 impl HostDataPath {
-    /// `initial` is an empty data plane with the settings that are likely to come.
+    /// Creates the data path without accessing the kernel. `initial` is an empty data plane with
+    /// the expected settings.
     pub fn new(directories: Directories, initial: DataPlane, probes: ProbeNetns) -> Self {
         let now = Instant::now();
         Self {
@@ -134,7 +141,7 @@ impl HostDataPath {
         Ok(host)
     }
 
-    /// Replaces the desired data plane, and opens the kernel anew if the settings differ.
+    /// Replaces the desired data plane, and reopens the [`Host`] if the settings have changed.
     fn set_desired(&mut self, mut desired: DataPlane) -> Result<(), Message> {
         desired.probes = self.present_probes(desired.node.index);
         desired.path_mtus = self.path_mtus(&desired);
@@ -157,16 +164,16 @@ impl HostDataPath {
             }
         }
         if first {
-            // The record precedes the first step, because `overlay dataplane clear` finds our
-            // objects by its settings.
+            // Save before the first step, because `overlay dataplane clear` needs the saved
+            // settings to find the overlay's objects.
             return self.save_desired();
         }
         self.dirty_since.get_or_insert_with(Instant::now);
         Ok(())
     }
 
-    /// The probes whose endpoints are there. Missing ones are created by the next pass, so that the container
-    /// whose attach needs them first does not wait for them.
+    /// Returns the desired probes whose endpoints already exist. Missing endpoints are left to the
+    /// next pass, so that they do not delay the first container's attachment.
     fn present_probes(&self, own: PeerIndex) -> BTreeMap<PathKind, NetnsRef> {
         let Some(reconciler) = &self.reconciler else {
             return BTreeMap::new();
@@ -179,7 +186,7 @@ impl HostDataPath {
         probes
     }
 
-    /// How much reaches the peers, as far as probes have found.
+    /// Returns the reduced path MTU of each peer, as measured by probes.
     fn path_mtus(&self, desired: &DataPlane) -> BTreeMap<PeerIndex, u32> {
         let reduced_mtus = self.probes.as_ref().map(ProbeNetns::reduced_mtus);
         probes::path_mtus(desired, &reduced_mtus.unwrap_or_default())
@@ -195,9 +202,9 @@ impl HostDataPath {
         }
     }
 
-    /// The probe endpoints that the desired data plane needs and does not have yet. Creating them
-    /// is urgent: other nodes take this node's service backends out of use after four seconds
-    /// without a reply to their probes.
+    /// Returns the probe endpoints that the desired data plane needs but does not have yet.
+    /// Creating them is urgent, because other nodes stop using this node's service backends after
+    /// four seconds without a probe reply.
     fn missing_probes(&self) -> BTreeSet<PathKind> {
         let (Some(reconciler), Some(_)) = (&self.reconciler, &self.probes) else {
             return BTreeSet::new();
@@ -208,7 +215,7 @@ impl HostDataPath {
         missing
     }
 
-    /// Adds the missing probe endpoints to what the next pass creates.
+    /// Adds the missing probe endpoints to the desired state, so that the next pass creates them.
     async fn add_probes(&mut self) {
         let missing = self.missing_probes();
         let (Some(reconciler), Some(probe_netns)) = (&mut self.reconciler, &self.probes) else {
@@ -227,7 +234,8 @@ impl HostDataPath {
         }
     }
 
-    /// Does without probes if their endpoints cannot be made: traffic needs none.
+    /// Disables probing if a probe endpoint could not be created. Container traffic does not depend
+    /// on probes.
     fn disable_probes_on_failure(&mut self, report: &ReconcileReport) {
         let Some(reconciler) = &mut self.reconciler else {
             return;
@@ -251,7 +259,7 @@ impl HostDataPath {
         }
     }
 
-    /// Writes the record of the desired data plane, without its keys.
+    /// Saves the desired data plane, without its keys, to the run directory.
     fn save_desired(&mut self) -> Result<(), Message> {
         self.dirty_since = None;
         self.schedule_memory_release();
@@ -289,8 +297,8 @@ impl HostDataPath {
         }
     }
 
-    /// Forgets the keys that the kernel has installed or refused. When the oldest epoch ends, the
-    /// ledger of used keys drops those of earlier epochs.
+    /// Erases the keys that the kernel has installed or rejected. If the oldest desired epoch has
+    /// advanced, also prunes the ledger of used keys.
     fn erase_keys(&mut self) {
         let Some(reconciler) = &mut self.reconciler else {
             return;
@@ -309,7 +317,8 @@ impl HostDataPath {
         self.oldest_epoch = oldest;
     }
 
-    /// The outcome of an attempt, by the report of its steps.
+    /// Builds the outcome of an attempt from the current state and the pass's report. `report` is
+    /// `None` if the pass failed with an error.
     fn build_outcome(&mut self, report: Option<&ReconcileReport>) -> ApplyOutcome {
         if let Some(report) = report {
             let closing = report.problems.iter().filter(|problem| problem.closes);
@@ -420,7 +429,8 @@ impl HostDataPath {
         outcome
     }
 
-    /// Makes the kernel equal to the desired data plane, without observing it if its state is known.
+    /// Applies the desired data plane incrementally, and falls back to a full check if that is
+    /// impossible or fails.
     async fn apply_or_check(
         &mut self,
         changes: &PendingChanges,
@@ -445,7 +455,7 @@ impl HostDataPath {
                 self.problem = None;
                 self.erase_keys();
                 if !report.done.is_empty() {
-                    // A check follows these steps as soon as no change waits.
+                    // Schedule a check to verify these steps once no change is pending.
                     self.scheduler.notified(self.start.elapsed());
                 }
                 self.last_apply = Instant::now();
@@ -453,7 +463,7 @@ impl HostDataPath {
                 tracing::debug!(target: LOG, took = ?started.elapsed(), steps = report.done.len(), "followed");
                 return self.build_outcome(Some(&report));
             }
-            // A check observes what failed.
+            // A step failed or the cached state is unreliable, so fall through to a full check.
             Ok(_) => {}
             Err(error) => {
                 tracing::error!(target: LOG, "failed to apply the change to the desired state: {error}");
@@ -469,7 +479,7 @@ impl HostDataPath {
         changes: &PendingChanges,
         emit: &mut dyn FnMut(ReconcilerEvent),
     ) -> Option<ApplyOutcome> {
-        // The check makes copies of its own, so the memory of the earlier ones is released first.
+        // Release freed memory first, because the check allocates its own copies of the data plane.
         self.release_memory();
         let reconciler = self.reconciler.as_mut()?;
         let started = Instant::now();
@@ -535,7 +545,7 @@ impl HostDataPath {
     }
 }
 
-/// The endpoint that a step sets up, if any.
+/// Returns the problem subject for the endpoint that a step configures, if any.
 fn step_subject(desired: &DataPlane, step: &Step) -> Option<Subject> {
     let device = step.endpoint_device()?;
     let mut endpoints = desired.local_endpoints.iter();
@@ -543,7 +553,7 @@ fn step_subject(desired: &DataPlane, step: &Step) -> Option<Subject> {
     ProblemSubject::endpoint(desired, endpoint).subject()
 }
 
-/// The oldest epoch among the desired SAs.
+/// Returns the oldest epoch among the desired SAs.
 fn oldest_epoch(desired: &DataPlane) -> Option<Epoch> {
     let sas = desired.peers.values().flat_map(|peer| &peer.sas);
     sas.map(|sa| sa.epoch).min()
@@ -576,7 +586,8 @@ impl DataPath for HostDataPath {
         emit: &mut dyn FnMut(ReconcilerEvent),
     ) -> ApplyOutcome {
         self.schedule_memory_release();
-        // Changes that follow each other without a pause must not delay the probe endpoints.
+        // Add probe endpoints that were already missing before this change, so that a continuous
+        // stream of changes cannot delay them.
         let lacked_probes = !self.missing_probes().is_empty();
         if let Err(error) = self.set_desired(desired) {
             tracing::error!(target: LOG, %error, "failed to accept the new desired state; the data plane is unchanged");
@@ -611,7 +622,7 @@ impl DataPath for HostDataPath {
                 }
             };
             tokio::select! {
-                // The timers come before the monitor, so that a flood of messages does not delay
+                // Poll the timers before the monitor, so that a flood of notifications cannot delay
                 // the check.
                 biased;
                 () = tokio::time::sleep_until(at(check_at)) => return,
@@ -672,7 +683,7 @@ impl DataPath for HostDataPath {
             } else {
                 0
             };
-            // The check that follows reports why this failed.
+            // If the scan fails, continue with the check, which reports the error.
             if let Ok(false) = reconciler
                 .scan_namespaces(changes.superseded(), min_endpoints)
                 .await

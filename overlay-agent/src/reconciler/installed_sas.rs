@@ -1,4 +1,5 @@
-//! The SAs that the kernel holds: those in the map `sas` that have an XFRM state.
+//! Determines which SAs are installed. An SA counts as installed if it has both an entry in the
+//! `sas` map and an XFRM state.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,8 +23,8 @@ use overlay_ebpf::abi::{
 use super::InheritedSas;
 use crate::kernel::xfrm;
 
-/// The SAs among the objects in `left`. `vteps` adds addresses of peers to those in the map
-/// `vteps`.
+/// Lists the installed SAs in `objects`. `vteps` supplements the peer addresses from the `vteps`
+/// BPF map.
 pub fn list_installed(
     objects: &Objects,
     vteps: &BTreeMap<PeerIndex, IpAddr>,
@@ -41,8 +42,8 @@ pub fn list_installed(
         .collect()
 }
 
-/// The SAs that an earlier agent left, with the epoch and slot that it used for sending to each
-/// peer.
+/// Lists the SAs that a previous agent left in the kernel, with the epoch and slot that it used for
+/// sending to each peer.
 pub fn list_adoptable(objects: &Objects) -> InheritedSas {
     let index = SaIndex::new(objects, &BTreeMap::new());
     let mut adoptable = InheritedSas::new();
@@ -68,7 +69,7 @@ pub fn list_adoptable(objects: &Objects) -> InheritedSas {
     adoptable
 }
 
-/// What the SAs of each slot have carried: the sum of the bytes of its lanes, and their largest
+/// Aggregates the SA counters per peer and slot: the sum of the lanes' bytes, and their highest
 /// sequence number.
 pub fn usage(
     objects: &Objects,
@@ -104,7 +105,8 @@ fn slot_key(sa: &AdoptedSa) -> SlotKey {
     }
 }
 
-/// The peer and the SA of an entry in the map `sas`; `None` if no agent can have written it.
+/// Decodes the peer and SA from an entry of the `sas` map. Returns `None` if the lane or peer index
+/// is out of range.
 fn parse_entry(sa: &SecurityAssociation) -> Option<(PeerIndex, AdoptedSa)> {
     let adopted = AdoptedSa {
         direction: match sa.direction {
@@ -120,7 +122,7 @@ fn parse_entry(sa: &SecurityAssociation) -> Option<(PeerIndex, AdoptedSa)> {
     Some((PeerIndex::new(sa.peer).ok()?, adopted))
 }
 
-/// The XFRM states by SPI, and the VTEPs of each peer.
+/// An index of the XFRM states by SPI and of the VTEPs by peer.
 struct SaIndex<'a> {
     states: BTreeMap<u32, Vec<(&'a StateKey, StateMode)>>,
     vteps: BTreeMap<u32, BTreeSet<IpAddr>>,
@@ -148,8 +150,9 @@ impl<'a> SaIndex<'a> {
         Self { states, vteps }
     }
 
-    /// The XFRM state of an entry. A sender uses one SPI for all its peers, so the destination
-    /// tells its outbound states apart. If the peer's address is unknown, any destination matches.
+    /// Finds the XFRM state for an entry of the `sas` map. A sender uses the same SPI for all
+    /// peers, so outbound states are distinguished by destination. If the peer's address is
+    /// unknown, any address matches.
     fn find_state(
         &self,
         key: &SecurityAssociationKey,

@@ -1,9 +1,10 @@
-//! How full the BPF maps are, by what the reconciler left in them: nobody has to walk through the maps.
+//! Computes the occupancy of the BPF maps from the reconciler's cached state, without reading the
+//! maps.
 
 use overlay_core::dataplane::objects::Objects;
 use overlay_ebpf::abi::{BackendKey, ServiceKey, map};
 
-/// A map, its entries, and how many it can have.
+/// The number of entries in a BPF map, and the map's capacity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MapUsage {
     pub map: &'static str,
@@ -11,7 +12,8 @@ pub struct MapUsage {
     pub capacity: u32,
 }
 
-/// Every map that fills with the cluster; none before they are loaded.
+/// Returns the usage of each map that grows with the cluster. The list is empty until the maps are
+/// loaded.
 pub fn map_usage(objects: &Objects) -> Vec<MapUsage> {
     let Some(sizes) = objects.programs else {
         return Vec::new();

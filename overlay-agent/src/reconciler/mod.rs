@@ -1,5 +1,7 @@
-//! Makes the kernel hold the data plane that the node desires. This happens on a thread of its own,
-//! because network namespaces belong to threads and the steps are system calls that block.
+//! Applies the node's desired data plane to the kernel and repairs drift.
+//!
+//! The reconciler runs on a dedicated thread, because its steps are blocking system calls and
+//! network namespaces are per thread.
 
 pub mod checks;
 pub mod host_data_path;
@@ -31,61 +33,63 @@ use tokio::sync::{Notify, oneshot, watch};
 use self::{checks::DriftEvent, map_usage::MapUsage, pass_times::PassTimes};
 use crate::finding::Finding;
 
-/// The name of these events in the log and in the setting `log.level`.
+/// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::daemon::node::applier";
 
-/// How long [`ReconcilerThread::stop`] waits for the thread's last steps.
+/// How long [`ReconcilerThread::stop`] waits for the thread to finish its last step.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The SAs of each peer that an earlier agent left in the kernel, with the epoch and slot that it
-/// used for sending.
+/// The SAs that a previous agent left in the kernel, by peer, with the epoch and slot that it used
+/// for sending.
 pub type InheritedSas = BTreeMap<PeerIndex, (Vec<AdoptedSa>, Option<Transmit>)>;
 
-/// What the kernel holds after an attempt.
+/// The state of the kernel's data plane after an attempt to apply the desired state, or after a
+/// check.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ApplyOutcome {
-    /// The newest attempt that this outcome includes; 0 before the first.
+    /// The number of the newest attempt that this outcome reflects, or 0 before the first attempt.
     pub attempt: u64,
     pub installed_sas: BTreeSet<InstalledSa>,
     pub local_endpoints: usize,
     pub remote_endpoints: usize,
-    /// What differs from the desired data plane, and why.
+    /// The problems that keep the kernel from matching the desired data plane.
     pub problems: BTreeSet<Finding>,
-    /// Why an endpoint is missing, by its host-side device.
+    /// The reason for each endpoint that could not be set up, keyed by host-side device name.
     pub failed_endpoints: BTreeMap<String, Message>,
-    /// The host-side devices of endpoints whose network namespace is gone.
+    /// The host-side device names of the endpoints whose network namespace was deleted.
     pub missing_netns: BTreeSet<String>,
-    /// Processes by which endpoints can be reached whose own name leads there no longer, by host-side device.
+    /// For each endpoint whose namespace reference has become invalid, the PID of a process in that
+    /// namespace. Keyed by host-side device name.
     pub moved: BTreeMap<String, u32>,
-    /// Why a network carries nothing on this host.
+    /// The networks whose traffic this host drops, each with the reason.
     pub closed: BTreeMap<Vni, Message>,
-    /// The paths to peers that can be probed, each with the largest packet of its containers.
+    /// The paths to peers that can be probed, each with the MTU of the containers that use it.
     pub paths: BTreeMap<PathId, u32>,
     /// The peers that have no live outbound SA.
     pub keyless_peers: BTreeSet<PeerIndex>,
-    /// Of all passes so far.
+    /// Cumulative timing statistics of all reconciler passes.
     pub times: Box<PassTimes>,
     pub maps: Vec<MapUsage>,
 }
 
-/// What the reconciler reports to the node.
+/// An event that the reconciler thread sends to the node.
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "most events are outcomes")]
 pub enum ReconcilerEvent {
     Outcome(ApplyOutcome),
-    /// What other software changed, or what was repaired.
+    /// The reconciler detected or repaired a change by other software.
     Drift(DriftEvent),
     /// The usage of outbound and inbound SAs, by slot.
     Usage(BTreeMap<(PeerIndex, SlotKey), SaUsage>),
 }
 
-/// The kernel of a node, as [`ReconcilerThread`] drives it. All methods run on that thread.
+/// The kernel operations that [`ReconcilerThread`] drives. All methods run on that thread.
 pub trait DataPath {
-    /// Takes over the kernel's objects and returns the SAs that an earlier agent left. The error
-    /// tells the operator what to do.
+    /// Takes over the overlay's kernel objects and returns the SAs that a previous agent left. The
+    /// error is a message for the operator.
     fn take_over(&mut self) -> impl Future<Output = Result<InheritedSas, Message>>;
 
-    /// Makes the kernel equal to `desired`. It stops between two steps once `changes` is closed.
+    /// Updates the kernel to match `desired`. Stops between two steps if `changes` is closed.
     fn apply(
         &mut self,
         desired: DataPlane,
@@ -93,26 +97,26 @@ pub trait DataPath {
         emit: &mut dyn FnMut(ReconcilerEvent),
     ) -> impl Future<Output = ApplyOutcome>;
 
-    /// Returns when [`DataPath::check`] has something to do. The caller may drop the future at any
-    /// time.
+    /// Waits until [`DataPath::check`] has work to do. Must be cancel-safe.
     fn wait_for_work(&mut self) -> impl Future<Output = ()>;
 
-    /// Observes the kernel and repairs it. `None` if no check was due or a new change interrupted
-    /// it.
+    /// Observes the kernel and repairs drift. Returns `None` if no check was due or new desired
+    /// state cancelled it.
     fn check(
         &mut self,
         changes: &PendingChanges,
         emit: &mut dyn FnMut(ReconcilerEvent),
     ) -> impl Future<Output = Option<ApplyOutcome>>;
 
-    /// Removes every object of this program from the kernel.
+    /// Removes all of the overlay's objects from the kernel.
     fn clear(&mut self) -> impl Future<Output = Result<(), String>>;
 
-    /// Runs last on the thread. The kernel keeps its objects.
+    /// Runs just before the thread exits. The overlay's objects stay in the kernel.
     fn shutdown(&mut self) -> impl Future<Output = ()>;
 }
 
-/// The changes that the thread has not taken yet. A new data plane replaces the one before it.
+/// The requests that the reconciler thread has not yet processed. A new desired data plane replaces
+/// any pending one.
 #[derive(Default)]
 pub struct PendingChanges {
     state: Mutex<PendingState>,
@@ -121,7 +125,8 @@ pub struct PendingChanges {
 
 #[derive(Default)]
 struct PendingState {
-    /// The thread takes the data plane without a copy, because it holds keys.
+    /// The pending attempt number and data plane. The data plane contains keys, so it is boxed and
+    /// passed to the thread without being copied.
     next: Option<(u64, Box<DataPlane>)>,
     newest_attempt: u64,
     clear: Option<oneshot::Sender<Result<(), String>>>,
@@ -135,7 +140,8 @@ enum PendingChange {
 }
 
 impl PendingChanges {
-    /// Replaces the desired data plane. An attempt older than the newest is ignored.
+    /// Queues a desired data plane. It is ignored unless `attempt` is higher than all earlier
+    /// attempts.
     pub fn apply(&self, attempt: u64, data_plane: Box<DataPlane>) {
         let mut state = self.state();
         if attempt > state.newest_attempt && !state.closed {
@@ -145,13 +151,14 @@ impl PendingChanges {
         }
     }
 
-    /// Asks for the removal of every object of this program. The receiver gets the result.
+    /// Requests the removal of all the overlay's kernel objects. The returned receiver yields the
+    /// result.
     pub fn clear(&self) -> oneshot::Receiver<Result<(), String>> {
         let (sender, receiver) = oneshot::channel();
         let mut state = self.state();
         if !state.closed {
             state.next = None;
-            // No attempt can follow a removal.
+            // Ignore all later attempts, so that they cannot recreate the data plane.
             state.newest_attempt = u64::MAX;
             state.clear = Some(sender);
             self.notify.notify_one();
@@ -168,7 +175,7 @@ impl PendingChanges {
         self.state().closed
     }
 
-    /// Returns when a change waits that the thread has not taken, or when the changes are closed.
+    /// Waits until a request is pending or the queue is closed.
     pub async fn superseded(&self) {
         loop {
             let notified = self.notify.notified();
@@ -182,7 +189,8 @@ impl PendingChanges {
         }
     }
 
-    /// Whether a change waits that takes an endpoint from its container, or is without it.
+    /// Returns whether the pending data plane removes the endpoint or moves it to another
+    /// namespace.
     fn is_releasing(&self, endpoint: &LocalEndpoint) -> bool {
         let state = self.state();
         state.next.as_ref().is_some_and(|(_, next)| {
@@ -218,7 +226,8 @@ pub struct ReconcilerThread {
 }
 
 impl ReconcilerThread {
-    /// Starts the thread and waits until it has taken the kernel over. `path` runs on the thread.
+    /// Starts the thread and waits until it has taken over the kernel's objects. `path` constructs
+    /// the [`DataPath`] on the new thread.
     pub async fn start<P: DataPath>(
         path: impl FnOnce() -> P + Send + 'static,
     ) -> Result<(Self, InheritedSas, ReconcilerStarter), Message> {
@@ -239,7 +248,7 @@ impl ReconcilerThread {
                         let _ignored = inherited.send(Err(Message::from_display(&error)));
                     }
                 }
-                // The receiver is gone if nobody waits for the end.
+                // Sending fails only if the `ReconcilerThread` was dropped.
                 let _ignored = exited_tx.send(true);
             })
             .map_err(|error| format!("cannot start the data plane thread: {error}"))?;
@@ -253,7 +262,7 @@ impl ReconcilerThread {
         ))
     }
 
-    /// Ends the thread. The kernel keeps its objects.
+    /// Stops the thread and waits for it to exit. The overlay's objects stay in the kernel.
     pub async fn stop(&self) {
         self.changes.close();
         let mut ended = self.exited.clone();
@@ -266,7 +275,7 @@ impl ReconcilerThread {
 
 type EventSink = Box<dyn FnMut(ReconcilerEvent) + Send>;
 
-/// Lets a started [`ReconcilerThread`] take changes, and names the receiver of its events.
+/// Supplies the event handler to a new [`ReconcilerThread`], which processes no changes until then.
 pub struct ReconcilerStarter(oneshot::Sender<EventSink>);
 
 impl ReconcilerStarter {
@@ -308,7 +317,7 @@ async fn run(
             None => tokio::select! {
                 biased;
                 () = changes.superseded() => {}
-                // Before the first change there is nothing to check.
+                // Checks start only after the first desired state has been applied.
                 () = path.wait_for_work(), if attempt > 0 => {
                     if let Some(outcome) = path.check(changes, &mut emit).await {
                         emit(ReconcilerEvent::Outcome(ApplyOutcome { attempt, ..outcome }));

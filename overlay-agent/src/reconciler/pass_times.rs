@@ -1,28 +1,30 @@
-//! How long the passes of the reconciler took, counted in buckets.
+//! Histograms of the durations of reconciler passes.
 
 use std::time::Duration;
 
 use super::checks::DriftEvent;
 
-/// What a pass was for.
+/// The kind of a reconciler pass.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PassKind {
-    /// A change was followed by what the kernel held before.
+    /// A change was applied against the cached kernel state.
     Incremental,
-    /// Everything was looked at.
+    /// The whole kernel state was observed and repaired.
     Check,
 }
 
-/// Passes of one kind since the agent began.
+/// The durations of all passes of one kind since the agent started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DurationHistogram {
-    /// Passes up to each of [`Self::BUCKET_BOUNDS`] and above the one before, then the longer ones.
+    /// Non-cumulative counts, one per upper bound in [`Self::BUCKET_BOUNDS`]. The last bucket
+    /// counts the longer passes.
     pub buckets: [u64; Self::BUCKET_BOUNDS.len() + 1],
     pub sum: Duration,
 }
 
 impl DurationHistogram {
-    /// From a change of one endpoint to a look at tens of thousands.
+    /// Inclusive upper bounds of the buckets. They range from changing one endpoint to checking
+    /// tens of thousands.
     pub const BUCKET_BOUNDS: [Duration; 9] = [
         Duration::from_millis(1),
         Duration::from_millis(5),
@@ -49,12 +51,12 @@ impl DurationHistogram {
     }
 }
 
-/// All passes, and what they repaired.
+/// Duration histograms for both kinds of pass, and the number of repairs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PassTimes {
     pub incremental: DurationHistogram,
     pub check: DurationHistogram,
-    /// Repairs of what other software changed.
+    /// Number of steps that repaired changes made by other software.
     pub repairs: u64,
 }
 
@@ -66,7 +68,7 @@ impl PassTimes {
         }
     }
 
-    /// Counts an event if it is a repair.
+    /// Increments `repairs` if the event is a repair.
     pub fn count_repair(&mut self, event: &DriftEvent) {
         self.repairs += u64::from(matches!(event, DriftEvent::Repaired(_)));
     }

@@ -1,5 +1,5 @@
-//! Tests of [`ReconcilerThread`] on the running kernel, in a network namespace of their own, with
-//! plain networks.
+//! Tests of [`ReconcilerThread`] against the running kernel. They use unencrypted networks in an
+//! isolated network namespace.
 
 use std::{
     fs::File,
@@ -29,7 +29,7 @@ use crate::{
 
 const EVENT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The network namespaces of containers, which end when this is dropped.
+/// Network namespaces that act as containers. They are destroyed when this value is dropped.
 struct Containers(Vec<File>);
 
 impl Containers {
@@ -59,7 +59,8 @@ impl Containers {
             netns: self.netns(number),
             interface: format!("eth{}", number / self.0.len()),
             mac: MacAddr::from_ipv4(ip),
-            // Several endpoints share a namespace, so none has a route of its own.
+            // Use /32 addresses, because endpoints that share a namespace would have conflicting
+            // subnet routes.
             addresses: vec![(ip.into(), 32)],
             routes: Vec::new(),
             labels: Default::default(),
@@ -81,7 +82,7 @@ fn ip(arguments: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Node 1 on a wire, with its desired data plane.
+/// A reconciler for node 1 with a veth underlay device, and the desired data plane to apply.
 struct ReconcilerFixture {
     directories: Directories,
     _files: TempDir,
@@ -91,7 +92,7 @@ struct ReconcilerFixture {
     desired: DataPlane,
 }
 
-/// Plain networks, and no endpoint.
+/// Builds a data plane with one unencrypted network, `peers` peers and no endpoints.
 fn desired(peers: u8) -> DataPlane {
     let network = DesiredNetwork {
         name: "green".into(),
@@ -193,7 +194,7 @@ impl ReconcilerFixture {
         took
     }
 
-    /// Waits for a drift event that contains `what`.
+    /// Waits for a drift event whose message contains `expected`.
     fn wait_for_drift(&self, expected: &str) {
         let started = Instant::now();
         while started.elapsed() < EVENT_TIMEOUT {
@@ -203,7 +204,7 @@ impl ReconcilerFixture {
                 return;
             }
         }
-        panic!("not told: {expected}");
+        panic!("no drift event contains {expected}");
     }
 
     async fn restart(&mut self) {
@@ -220,7 +221,7 @@ impl ReconcilerFixture {
 
 impl Drop for ReconcilerFixture {
     fn drop(&mut self) {
-        // A failed test may have left files.
+        // Remove any pins that a failed test left behind.
         let _ignored = std::fs::remove_dir_all(&self.directories.pins);
     }
 }
@@ -246,7 +247,7 @@ fn device(endpoint: &LocalEndpoint) -> String {
     host_device_name(endpoint.vni, endpoint.mac)
 }
 
-/// The pins below a directory.
+/// Lists the pins under a directory recursively.
 fn pins(directory: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(directory).into_iter().flatten();
     entries
@@ -287,7 +288,8 @@ fn pending_change_releases_moved_or_removed_endpoint() {
 #[test]
 fn reconciler_applies_repairs_takes_over_and_clears() {
     in_namespace(async {
-        // No peer, and so no endpoint for probes, whose namespace only an agent has.
+        // Use no peers, so that the desired state has no probe endpoints, whose namespace exists
+        // only inside one agent.
         let mut fixture = ReconcilerFixture::new(0).await;
         let containers = Containers::new(2);
         let (first, second) = (containers.endpoint(0), containers.endpoint(1));
@@ -303,7 +305,7 @@ fn reconciler_applies_repairs_takes_over_and_clears() {
         fixture.wait_for_drift("repaired: ");
         ip(&format!("link show {}", device(&second)));
 
-        // An endpoint that cannot be made is reported and does not affect the others.
+        // An endpoint that cannot be created is reported and does not affect the other endpoints.
         let missing = LocalEndpoint {
             netns: NetnsRef::Name("no-such-namespace".into()),
             ..containers.endpoint(5)
@@ -319,7 +321,8 @@ fn reconciler_applies_repairs_takes_over_and_clears() {
         fixture.desired.local_endpoints.pop();
         fixture.apply_ok();
 
-        // The record holds the desired data plane, and the next agent takes over without a change.
+        // The saved file holds the desired data plane, and a restarted reconciler takes over
+        // without recreating devices.
         fixture.restart().await;
         let record = LastDesired::read(&fixture.directories.run)
             .unwrap()
@@ -346,7 +349,8 @@ fn reconciler_applies_repairs_takes_over_and_clears() {
     });
 }
 
-/// Other nodes refuse connections to a backend whose node does not answer probes.
+/// Probe endpoints must appear quickly, because other nodes stop using the backends of a node that
+/// does not reply to probes.
 #[test]
 fn second_pass_creates_probe_endpoints_on_idle_and_busy_node() {
     for is_busy in [false, true] {
@@ -355,7 +359,11 @@ fn second_pass_creates_probe_endpoints_on_idle_and_busy_node() {
             let containers = Containers::new(2);
             fixture.desired.local_endpoints = vec![containers.endpoint(0)];
             let (first, _) = fixture.apply();
-            assert_eq!(first.paths, BTreeMap::new(), "the first attach waited");
+            assert_eq!(
+                first.paths,
+                BTreeMap::new(),
+                "the first attach waited for probes"
+            );
             let second = if is_busy {
                 fixture.desired.local_endpoints.push(containers.endpoint(1));
                 fixture.apply().0
@@ -366,7 +374,10 @@ fn second_pass_creates_probe_endpoints_on_idle_and_busy_node() {
                     _ => None,
                 });
                 let second = outcomes.next().unwrap();
-                assert_eq!(second.times.check, first.times.check, "it took a check");
+                assert_eq!(
+                    second.times.check, first.times.check,
+                    "a full check was needed"
+                );
                 second
             };
             assert_eq!(second.paths.len(), 1, "{:?}", second.problems);
@@ -376,7 +387,7 @@ fn second_pass_creates_probe_endpoints_on_idle_and_busy_node() {
     }
 }
 
-/// Prints the percentiles of `times`, which come at the end of a run.
+/// Prints the median, 99th percentile and maximum of `times`, and returns the 99th percentile.
 fn print_percentiles(label: &str, times: &mut [Duration]) -> Duration {
     times.sort_unstable();
     let at = |share: usize| times[(times.len() - 1) * share / 100];
@@ -389,8 +400,8 @@ fn print_percentiles(label: &str, times: &mut [Duration]) -> Duration {
     at(99)
 }
 
-/// Measures how long endpoints take to attach, alone and beside many remote ones. It takes a
-/// minute.
+/// Measures the latency of attaching endpoints, with and without many remote endpoints. Takes about
+/// a minute.
 #[test]
 #[ignore = "a measurement: cargo test --release -p overlay-agent --lib benchmark_attach -- --ignored --nocapture"]
 fn benchmark_attach_latency_with_many_remote_endpoints() {
@@ -430,11 +441,11 @@ fn benchmark_attach_latency_with_many_remote_endpoints() {
         });
         fixture.desired.remote_endpoints = many.collect();
         let took = fixture.apply_ok();
-        println!("{REMOTE} remote endpoints at once: {took:?}");
+        println!("{REMOTE} remote endpoints in one pass: {took:?}");
         let mut with_remote = attach(&mut fixture, ENDPOINTS..ENDPOINTS + 100);
-        print_percentiles("attach beside 50,000 remote endpoints", &mut with_remote);
+        print_percentiles("attach with 50,000 remote endpoints", &mut with_remote);
         fixture.desired.remote_endpoints = Default::default();
-        println!("and out again: {:?}", fixture.apply_ok());
+        println!("removing them: {:?}", fixture.apply_ok());
         fixture.reconciler.changes.clear().await.unwrap().unwrap();
         fixture.reconciler.stop().await;
         if !cfg!(debug_assertions) {
