@@ -1,4 +1,5 @@
-//! Writes files so that each is on disk as a whole or not at all.
+//! File helpers that replace a file atomically and durably, so that a crash leaves either the old
+//! or the new content.
 
 use std::{
     fs::{self, DirBuilder, File},
@@ -9,7 +10,7 @@ use std::{
 
 use super::{StateError, private_file};
 
-/// Creates a directory that only root may enter, and its missing parents.
+/// Creates a directory and its missing parents with mode 0700.
 pub fn create_directory(path: &Path) -> Result<(), StateError> {
     DirBuilder::new()
         .recursive(true)
@@ -18,19 +19,19 @@ pub fn create_directory(path: &Path) -> Result<(), StateError> {
         .map_err(StateError::io("create the directory", path))
 }
 
-/// Replaces a file's content, durably, mode 0600.
+/// Replaces a file atomically and durably. The new file has mode 0600.
 pub fn replace(path: &Path, content: &[u8]) -> Result<(), StateError> {
     replace_with(path, |file| file.write_all(content))
 }
 
-/// Replaces a file's content, as [`replace`] does, by this value as JSON.
+/// Like [`replace`], but writes `value` as JSON.
 pub fn replace_json(path: &Path, value: &impl serde::Serialize) -> Result<(), StateError> {
     let text = serde_json::to_vec(value)
         .map_err(|error| StateError::content(path, error, "report this as a bug"))?;
     replace(path, &text)
 }
 
-/// Replaces a file's content as [`replace`] does. `write` produces the content, which may be long.
+/// Like [`replace`], but `write` streams the content, which suits large files.
 pub fn replace_with(
     path: &Path,
     write: impl FnOnce(&mut BufWriter<File>) -> io::Result<()>,
@@ -38,7 +39,7 @@ pub fn replace_with(
     let directory = path.parent().unwrap_or(Path::new("/"));
     create_directory(directory)?;
     let new = path.with_extension("new");
-    // An agent that was killed here may have left this file.
+    // An agent that was killed during a write may have left this temporary file.
     match fs::remove_file(&new) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
             return Err(StateError::io("remove", new)(error));
@@ -55,7 +56,7 @@ pub fn replace_with(
     sync_parent_dir(path)
 }
 
-/// Makes the name of a file survive a crash.
+/// Syncs a file's parent directory, so that its directory entry survives a crash.
 pub fn sync_parent_dir(path: &Path) -> Result<(), StateError> {
     let directory = match path.parent() {
         Some(parent) if parent != Path::new("") => parent,
@@ -66,7 +67,7 @@ pub fn sync_parent_dir(path: &Path) -> Result<(), StateError> {
         .map_err(StateError::io("sync the directory", directory))
 }
 
-/// Reads a file; `None` if there is none.
+/// Reads a text file. Returns `None` if the file does not exist.
 pub fn read(path: &Path) -> Result<Option<String>, StateError> {
     match fs::read_to_string(path) {
         Ok(content) => Ok(Some(content)),
@@ -75,7 +76,8 @@ pub fn read(path: &Path) -> Result<Option<String>, StateError> {
     }
 }
 
-/// Reads a value that [`replace_json`] wrote; `None` if there is no file. `remedy` is for a damaged one.
+/// Reads a JSON file, or returns `None` if it does not exist. `remedy` is included in the error for
+/// a damaged file.
 pub fn read_json<T: serde::de::DeserializeOwned>(
     path: &Path,
     remedy: &'static str,
@@ -102,7 +104,7 @@ pub(super) mod testing {
         sync::atomic::{AtomicU32, Ordering},
     };
 
-    /// A directory of the test's own, removed with the value.
+    /// A temporary directory for one test, which is deleted on drop.
     pub struct Directory(PathBuf);
 
     impl Directory {

@@ -23,33 +23,34 @@ use rustix::{
 
 use super::{StateError, atomic_file, private_file};
 
-/// Why a backup file could not be written or read.
+/// An error from writing or reading a backup file.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupFileError {
     #[error(transparent)]
     State(#[from] StateError),
-    /// The file exists, and a backup never replaces one.
+    /// The target file exists. A backup never overwrites a file.
     #[error(
         "{path} already exists{REMEDY}choose another file name; a backup never overwrites a file"
     )]
     Exists { path: String },
-    /// The content of the file is invalid, or could not be made.
+    /// The backup could not be encoded, or the file could not be parsed or decrypted.
     #[error("{path}: {source}")]
     Backup { path: String, source: BackupError },
 }
 
-/// The content of a backup.
+/// The decrypted content of a backup file.
 #[derive(Debug, Clone)]
 pub struct RestoredBackup {
     pub cluster: ClusterId,
-    /// When the backup was made, by the manager's clock.
+    /// Time at which the backup was created, according to the manager's clock.
     pub created_at: Timestamp,
     pub state: LogState,
 }
 
-/// Writes the state to a new file with mode 0600. The key that opens it is given to the operator
-/// once and kept nowhere. An existing file stays as it is, and a file that could not be finished
-/// does not get this name.
+/// Writes an encrypted backup of the cluster state to a new file with mode 0600, and returns its
+/// key. The key is not stored anywhere, so the operator must keep it.
+///
+/// An existing file is never overwritten, and an incomplete backup never appears at `path`.
 pub fn write(
     path: &Path,
     state: &LogState,
@@ -62,7 +63,7 @@ pub fn write(
     name.push(format!(".{}.new", std::process::id()));
     let new = path.with_file_name(name);
     if let Err(error) = write_new(&new, &bytes).and_then(|()| rename_no_replace(&new, path)) {
-        // This removes the unfinished file. Only the first error is reported.
+        // Remove the incomplete file, and report the original error even if that fails.
         let _ = fs::remove_file(&new);
         return Err(error);
     }
@@ -78,7 +79,7 @@ fn write_new(path: &Path, bytes: &[u8]) -> Result<(), BackupFileError> {
     Ok(())
 }
 
-/// Gives the file its name, unless another file has it.
+/// Renames `new` to `path`, failing if `path` exists.
 fn rename_no_replace(new: &Path, path: &Path) -> Result<(), BackupFileError> {
     renameat_with(CWD, new, CWD, path, RenameFlags::NOREPLACE).map_err(|error| match error {
         Errno::EXIST => BackupFileError::Exists {
@@ -88,8 +89,8 @@ fn rename_no_replace(new: &Path, path: &Path) -> Result<(), BackupFileError> {
     })
 }
 
-/// Reads and opens a backup. If `wanted` names a cluster, the backup must belong to it. The content
-/// is sealed, so it does not matter who else may read the file.
+/// Reads and decrypts a backup. If `expected_cluster` is given, the backup must belong to that
+/// cluster. File permissions are not checked, because the content is encrypted.
 pub fn read(
     path: &Path,
     key: &BackupKey,

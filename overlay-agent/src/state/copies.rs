@@ -1,6 +1,6 @@
-//! Second copies of a node's files, each with a checksum, for when the first one is damaged.
+//! Checksummed copies of a node's state files, used to recover when an original is damaged.
 //!
-//! The checksum covers the node's id, too: no copy of another membership is taken.
+//! The checksum includes the node ID, so a copy from an earlier membership is never accepted.
 
 use std::path::{Path, PathBuf};
 
@@ -11,10 +11,10 @@ use zeroize::Zeroizing;
 use super::{StateError, atomic_file, private_file};
 
 const DIRECTORY: &str = "copies";
-/// The length of the checksum, which stands before the content.
+/// Length in bytes of the SHA-256 checksum that precedes the content.
 const CHECKSUM_LEN: usize = 32;
 
-/// The copies of the files in one directory.
+/// The backup copies of one directory's files, stored in its `copies` subdirectory.
 #[derive(Debug)]
 pub struct BackupCopies {
     directory: PathBuf,
@@ -32,7 +32,8 @@ impl BackupCopies {
         atomic_file::replace(&self.directory.join(name), &copy)
     }
 
-    /// Reads the copy of a file; `None` if there is no sound one of this node.
+    /// Reads the copy of a file. Returns `None` if the copy is missing, damaged, or belongs to
+    /// another node.
     pub fn read(&self, node: NodeId, name: &str) -> Result<Option<Zeroizing<Vec<u8>>>, StateError> {
         let copy = private_file::read(&self.directory.join(name))?;
         Ok(copy.and_then(|copy| {

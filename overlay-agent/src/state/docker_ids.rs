@@ -1,5 +1,7 @@
-//! What the identifiers of a container engine mean: the engine tells it once, and names them again after each restart of its
-//! own or of the agent.
+//! Stores the mapping from Docker's network and endpoint IDs to overlay networks and endpoints.
+//!
+//! The Docker daemon sends the details only on creation. Later requests contain just the ID, even
+//! after the daemon or the agent has restarted.
 
 use std::{collections::BTreeMap, net::IpAddr, path::Path};
 
@@ -8,9 +10,11 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{FORMAT_VERSION, StateError, atomic_file, check_format};
 
-/// In the directory that outlives a reboot, as the engine's networks do.
+/// The file for Docker's networks. It is in the state directory, because Docker networks survive a
+/// reboot.
 pub const NETWORKS_FILE: &str = "engine-networks.json";
-/// There, too: the engine ends endpoints of before a reboot after it.
+/// The file for Docker's endpoints. It must also survive a reboot, because Docker deletes old
+/// endpoints only after the reboot.
 pub const ENDPOINTS_FILE: &str = "engine-endpoints.json";
 
 const REMEDY: &str = "remove the file and restart the containers on overlay networks";
@@ -20,30 +24,31 @@ struct IdFile<T> {
     known: BTreeMap<String, T>,
 }
 
-/// A network of the engine.
+/// The overlay network that a Docker network ID refers to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredDockerNetwork {
-    /// Of which cluster it is: another has other networks with the same numbers.
+    /// The cluster that the network belongs to. Another cluster may use the same VNI for a
+    /// different network.
     pub cluster: String,
     pub vni: Vni,
 }
 
-/// An endpoint of the engine.
+/// The overlay endpoint that a Docker endpoint ID refers to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredDockerEndpoint {
     pub cluster: String,
-    /// The engine's identifier of its network.
+    /// Docker's ID for the endpoint's network.
     pub network: String,
     pub vni: Vni,
-    /// Its name in the cluster.
+    /// The endpoint's name in the cluster.
     pub name: String,
     pub addresses: Vec<IpAddr>,
-    /// Whether the engine starts the container by itself after its own start.
+    /// Whether the Docker daemon restarts the container automatically when the daemon starts.
     #[serde(default)]
     pub restarts: bool,
 }
 
-/// What is in a file; nothing if there is none.
+/// Reads the entries of an ID file, keyed by Docker ID. A missing file has no entries.
 pub fn read<T: DeserializeOwned>(path: &Path) -> Result<BTreeMap<String, T>, StateError> {
     let Some(IdFile { format, known }) = atomic_file::read_json(path, REMEDY)? else {
         return Ok(BTreeMap::new());

@@ -1,5 +1,5 @@
-//! Keeps the endpoints of this node, so that the next start of the agent takes them over. The file
-//! ends with a reboot, as the endpoints' devices do.
+//! Stores this node's endpoints so that a restarted agent can take them over. The file is in the
+//! run directory, so a reboot clears it along with the endpoints' devices.
 
 use std::path::Path;
 
@@ -29,7 +29,7 @@ struct EndpointFileEntry {
     addresses: Vec<Prefix>,
     #[serde(default)]
     routes: Vec<Route>,
-    /// Left out if there are none, as release 0.3 reads it.
+    /// Omitted if empty, so that release 0.3 can still read the file.
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     labels: Labels,
     #[serde(default, skip_serializing_if = "Exposure::is_empty")]
@@ -83,7 +83,7 @@ impl EndpointFileEntry {
     }
 }
 
-/// The endpoints that an earlier agent kept; none if there is no file.
+/// Reads the endpoints that a previous agent saved. A missing file has no endpoints.
 pub fn read(run_dir: &Path) -> Result<Vec<LocalEndpoint>, StateError> {
     let path = run_dir.join(FILE_NAME);
     let stored: Vec<EndpointFileEntry> = atomic_file::read_json(&path, REMEDY)?.unwrap_or_default();

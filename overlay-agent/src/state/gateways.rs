@@ -1,4 +1,5 @@
-//! Keeps what was set for gateways and cannot be read back cheaply. The files end with a reboot, as that does.
+//! Records gateway state that is expensive to read back from the kernel. The files are in the run
+//! directory, so a reboot clears them along with that kernel state.
 
 use std::path::Path;
 
@@ -13,11 +14,12 @@ const ROUTES_MARKER_FILE: &str = "unreachable-routes";
 #[derive(Debug, Serialize, Deserialize)]
 pub struct AppliedGatewayTable {
     pub table: GatewayTable,
-    /// Of what nft listed afterwards.
+    /// The SHA-256 of the table's `nft` listing right after it was installed.
     pub digest: [u8; 32],
 }
 
-/// `None` if the file is missing or damaged: the table is then set anew.
+/// Reads the last installed gateway table. Returns `None` if the file is missing or damaged, which
+/// causes the table to be reinstalled.
 pub fn read_table(run_dir: &Path) -> Option<AppliedGatewayTable> {
     atomic_file::read_json(&run_dir.join(TABLE_FILE), "")
         .ok()
@@ -31,7 +33,7 @@ pub fn save_table(run_dir: &Path, applied: Option<&AppliedGatewayTable>) -> Resu
     }
 }
 
-/// Whether the host may have routes of ours.
+/// Returns whether the agent may have installed `unreachable` routes since the last boot.
 pub fn has_routes(run_dir: &Path) -> bool {
     run_dir.join(ROUTES_MARKER_FILE).exists()
 }

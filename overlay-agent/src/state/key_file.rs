@@ -1,4 +1,4 @@
-//! Reads and creates keys files on disk.
+//! Reads, creates and extends the keys files that supply SA keys to a data-plane file.
 
 use std::{
     collections::BTreeMap,
@@ -18,7 +18,8 @@ use zeroize::Zeroizing;
 
 use super::{StateError, atomic_file, private_file};
 
-/// Reads the keys of a file that the owner of this process owns and nobody else may use.
+/// Reads a keys file. The file must belong to this process's user and be inaccessible to other
+/// users.
 pub fn read(path: &Path) -> Result<Vec<KeyEntry>, StateError> {
     let text = encoding::decode(&read_bytes(path)?).map_err(|error| {
         let reason = format!("the file {error}");
@@ -33,7 +34,7 @@ fn read_bytes(path: &Path) -> Result<Zeroizing<Vec<u8>>, StateError> {
         .ok_or_else(|| StateError::content(path, "the file does not exist", remedy))
 }
 
-/// Random keys for every ordered pair of nodes and every lane.
+/// Generates a random key for every ordered pair of nodes and every lane.
 pub fn generate(
     nodes: &[PeerIndex],
     lanes: u8,
@@ -63,7 +64,7 @@ pub fn generate(
     Ok(entries)
 }
 
-/// Writes a new keys file, mode 0600; one that exists is left alone.
+/// Creates a keys file with mode 0600. Fails if the file exists.
 pub fn create(path: &Path, entries: &[KeyEntry]) -> Result<(), StateError> {
     let file = private_file::create(path).map_err(|error| {
         if error.kind() == std::io::ErrorKind::AlreadyExists {
@@ -76,7 +77,7 @@ pub fn create(path: &Path, entries: &[KeyEntry]) -> Result<(), StateError> {
     write(file, path, entries)
 }
 
-/// Adds keys to a file; none may be for an SA that the file has a key for.
+/// Appends keys to a file. Fails if the file already has a key for one of the same SAs.
 pub fn append(path: &Path, entries: &[KeyEntry]) -> Result<(), StateError> {
     let known: BTreeMap<_, Epoch> = read(path)?
         .iter()
@@ -102,7 +103,7 @@ pub fn append(path: &Path, entries: &[KeyEntry]) -> Result<(), StateError> {
         .custom_flags(libc::O_NOFOLLOW | libc::O_CLOEXEC)
         .open(path)
         .map_err(StateError::io("open the keys file", path))?;
-    // An editor may have left the last line without its end.
+    // An editor may have saved the file without a trailing newline.
     if !before.is_empty() && !before.ends_with(b"\n") {
         file.write_all(b"\n")
             .map_err(StateError::io("write the keys file", path))?;
@@ -155,7 +156,7 @@ mod tests {
 
     #[test]
     fn keys_file_is_root_only_and_never_overwritten() {
-        // Ownership by root is part of what is tested.
+        // The test changes the file's owner, which requires root.
         if !is_root() {
             eprintln!("skipped: this test needs root");
             return;

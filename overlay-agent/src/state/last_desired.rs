@@ -1,5 +1,5 @@
-//! Keeps the data plane that was applied last, without its secrets. `overlay dataplane show`
-//! compares the kernel with it, and `overlay dataplane clear` finds the objects by its settings.
+//! Stores the last applied data plane, without its keys. `overlay dataplane show` compares the
+//! kernel with it, and `overlay dataplane clear` uses its settings to find the overlay's objects.
 
 use std::path::{Path, PathBuf};
 
@@ -17,17 +17,17 @@ use super::{StateError, atomic_file};
 const FILE_NAME: &str = "desired.json";
 const REMEDY: &str = "remove the file and apply the data plane again";
 
-/// The last data plane. Its SAs have the names of their keys instead of the keys.
+/// The last applied data plane, as read from its file. The SAs have key IDs instead of keys.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LastDesired {
     file: File,
     sas: Vec<StoredSa>,
-    /// The settings of earlier data planes whose objects may remain, because no apply has finished
-    /// since.
+    /// The settings of earlier data planes whose objects may remain in the kernel, because no apply
+    /// has completed since.
     #[serde(default)]
     before: Vec<SettingsSection>,
-    /// Left out if there is none, as release 0.3 reads it.
+    /// Omitted from the file if empty, so that release 0.3 can still read it.
     #[serde(default)]
     routing: Routing,
 }
@@ -65,7 +65,7 @@ impl StoredSa {
     }
 }
 
-/// The desired data plane, to be written as the [`LastDesired`].
+/// A borrowed desired data plane that serializes to the format of [`LastDesired`].
 #[derive(Debug)]
 pub struct DesiredRecord<'a> {
     desired: &'a DataPlane,
@@ -73,8 +73,8 @@ pub struct DesiredRecord<'a> {
 }
 
 impl<'a> DesiredRecord<'a> {
-    /// `before` has the settings of earlier data planes whose objects may remain until an apply has
-    /// finished.
+    /// Creates a record for an apply that has not completed. `previous` holds the settings of
+    /// earlier data planes whose objects may still be in the kernel.
     pub fn new(desired: &'a DataPlane, previous: &[desired::DataPlaneSettings]) -> Self {
         let others = previous.iter().filter(|one| **one != desired.settings);
         let mut previous: Vec<_> = others.cloned().collect();
@@ -85,7 +85,7 @@ impl<'a> DesiredRecord<'a> {
         }
     }
 
-    /// The record after an apply has finished: no objects of earlier settings remain.
+    /// Creates a record for a completed apply, after which no objects of earlier settings remain.
     pub const fn settled(desired: &'a DataPlane) -> Self {
         let previous_settings = Vec::new();
         Self {
@@ -94,7 +94,7 @@ impl<'a> DesiredRecord<'a> {
         }
     }
 
-    /// Returns the same as [`LastDesired::settings`].
+    /// Returns the current settings followed by the earlier ones, like [`LastDesired::settings`].
     pub fn settings(self) -> Vec<desired::DataPlaneSettings> {
         let mut all = vec![self.desired.settings.clone()];
         all.extend(self.previous_settings);
@@ -131,7 +131,8 @@ fn path(run_dir: &Path) -> PathBuf {
 }
 
 impl LastDesired {
-    /// All settings whose objects may be in the kernel, those of this data plane first.
+    /// Returns all settings whose objects may be in the kernel, starting with this data plane's
+    /// settings.
     pub fn settings(&self) -> Vec<desired::DataPlaneSettings> {
         std::iter::once(&self.file.settings)
             .chain(&self.before)
@@ -139,7 +140,8 @@ impl LastDesired {
             .collect()
     }
 
-    /// The data plane. Its SAs count as adopted, because the file does not contain their keys.
+    /// Reconstructs the data plane. Its SAs are [`Keying::Adopted`], because the file does not
+    /// contain their keys.
     pub fn desired(&self) -> Result<DataPlane, FileError> {
         let mut desired = self.file.to_data_plane(&[])?;
         desired.routing = self.routing.clone();
@@ -169,7 +171,7 @@ impl LastDesired {
         atomic_file::read_json(&path(run_dir), REMEDY)
     }
 
-    /// Reads that part alone: the others grow with the cluster.
+    /// Deserializes only the routing section, because the other sections grow with the cluster.
     pub fn routing(run_dir: &Path) -> Result<Option<Routing>, StateError> {
         #[derive(Deserialize)]
         struct RoutingOnly {

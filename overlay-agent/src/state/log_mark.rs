@@ -1,8 +1,9 @@
-//! How far the managers' log on this host was.
+//! Stores a watermark that records how far this manager's Raft log has advanced.
 //!
-//! The mark stands beside the log. A manager whose log is missing, empty or older than its mark must
-//! not vote: it would help to decide against what it has decided before. The mark names the data key
-//! of the log, because a node may become a manager again with another log.
+//! The watermark is kept in a separate file from the Raft log. A manager whose Raft log is missing,
+//! empty or behind the watermark must not vote, because it could contradict its earlier votes. The
+//! watermark identifies the Raft log by its data key, because a node may later become a manager
+//! again with a new Raft log.
 
 use std::path::{Path, PathBuf};
 
@@ -12,13 +13,13 @@ use super::{StateError, atomic_file, private_file};
 
 const FILE_NAME: &str = "cluster/manager.mark";
 
-/// The file of the mark.
+/// The file that stores the [`LogWatermark`].
 #[derive(Debug)]
 pub struct LogWatermarkFile {
     path: PathBuf,
 }
 
-/// The last entry of the log that was in force, and the data key of the log.
+/// The index of the last applied Raft log entry, and the fingerprint of the Raft log's data key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogWatermark {
     key_fingerprint: String,
@@ -33,7 +34,7 @@ impl LogWatermark {
         }
     }
 
-    /// Whether it is of the log with this data key.
+    /// Returns whether the watermark belongs to the Raft log that is encrypted with this data key.
     pub fn matches_key(&self, key: &DataKey) -> bool {
         self.key_fingerprint == key.fingerprint()
     }
@@ -46,7 +47,7 @@ impl LogWatermarkFile {
         }
     }
 
-    /// Reads the mark; `None` if this host was no manager, or its file is damaged.
+    /// Reads the watermark. Returns `None` if the file is missing or damaged.
     pub fn read(&self) -> Result<Option<LogWatermark>, StateError> {
         let bytes = private_file::read(&self.path)?;
         let text = bytes

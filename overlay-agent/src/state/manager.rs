@@ -1,14 +1,12 @@
-//! The files of a manager beside its membership: the locked key of its state, and the store that is
-//! sealed with that key.
+//! The files that only a manager has: the encrypted Raft store, and the locked data key that
+//! encrypts it.
 //!
-//! The data key is locked with a disk key in a file beside it or, with autolock, with an unlock key
-//! that the operator has. Each change of the lock replaces one file. What a crash leaves can be
-//! opened with the old key or with the new one, and a disk key that locks nothing is removed at the
-//! next start.
+//! The data key is locked (encrypted) with a disk key in the same directory or, with autolock, with
+//! an unlock key that the operator holds. Changing the lock atomically replaces one file, so after
+//! a crash either the old or the new key opens it. An unused disk key is removed at the next start.
 //!
-//! An operator who changes to a new unlock key must have seen it before anything is lost. While the
-//! agent runs it has the data key, and [`ManagerFiles::rotate_unlock_key`] gives another unlock
-//! key.
+//! If the operator misses a new unlock key, no data is lost while the agent runs. The agent still
+//! holds the data key, so [`ManagerFiles::rotate_unlock_key`] can issue another unlock key.
 
 use std::{
     fs, io,
@@ -34,18 +32,19 @@ use zeroize::Zeroizing;
 use super::{StateError, atomic_file, log_mark::LogWatermarkFile, private_file};
 
 const DIRECTORY: &str = "cluster/manager";
-/// Where the files of before are while a backup is restored.
+/// The directory that holds the previous manager files while a backup is being restored.
 const PREVIOUS_DIRECTORY: &str = "cluster/manager.before";
 const LOCKED_KEY: &str = "data.key";
 const DISK_KEY: &str = "disk.key";
 const STORE: &str = "store.redb";
-/// In the files of before only: the incarnation of the cluster that they are of.
+/// A file, present only in the stashed directory, that records the cluster incarnation of the
+/// stashed state.
 const INCARNATION: &str = "incarnation";
 
 const REJOIN_REMEDY: &str = "restore it from a backup of this host, or remove this manager from the cluster and join \
      again";
 
-/// Why a manager's files could not be opened or changed.
+/// An error from opening or changing a manager's files.
 #[derive(Debug, thiserror::Error)]
 pub enum ManagerFilesError {
     #[error(transparent)]
@@ -53,15 +52,15 @@ pub enum ManagerFilesError {
     /// The key is wrong, or the file is damaged.
     #[error(transparent)]
     Unlock(#[from] UnlockError),
-    /// This host has no state of a manager.
+    /// This host has no manager state.
     #[error("this node is not a manager: {} does not exist", path.display())]
     NotManager { path: PathBuf },
-    /// The host already has a data key. Replacing it would lose what it has sealed.
+    /// The host already has a data key. Replacing it would make the encrypted state unreadable.
     #[error(
         "{} already contains the key for a manager's state{REMEDY}leave the cluster first", path.display()
     )]
     Exists { path: PathBuf },
-    /// The key is missing, without which the state cannot be opened.
+    /// The store exists, but the data key needed to decrypt it is missing.
     #[error(
         "{} contains a manager's state, but its key is missing{REMEDY}restore {LOCKED_KEY} to \
          the same directory, or remove the store if it is not needed", path.display()
@@ -75,28 +74,28 @@ pub enum ManagerFilesError {
     NoAutolock,
 }
 
-/// The files of a manager.
+/// Access to a manager's data key, Raft store and watermark on disk.
 #[derive(Debug)]
 pub struct ManagerFiles {
     directory: PathBuf,
     previous_directory: PathBuf,
-    /// How far the log was.
+    /// Records how far the Raft log has advanced.
     pub watermark: LogWatermarkFile,
     cluster: ClusterId,
-    /// Held while the lock changes: two files belong together.
+    /// Serializes lock changes, because the locked key file and the disk key file must match.
     relock_mutex: Mutex<()>,
 }
 
-/// The data key of a manager at its start.
+/// The result of opening a manager's data key at startup.
 #[derive(Debug)]
 pub enum ManagerKey {
-    /// The data key.
+    /// The data key was unlocked with the disk key.
     Open(DataKey),
-    /// The data key is locked, and an operator must give the unlock key.
+    /// Autolock is on, so the operator must supply the unlock key.
     Locked,
 }
 
-/// The result of creating a manager's files.
+/// The keys that were generated for a new manager.
 #[derive(Debug)]
 pub struct CreatedKeys {
     pub key: DataKey,
@@ -119,17 +118,17 @@ impl ManagerFiles {
         self.directory.join(name)
     }
 
-    /// The path of the store, which contains the managers' log and state.
+    /// Returns the path of the store, which contains the Raft log and the cluster state.
     pub fn store_path(&self) -> PathBuf {
         self.path(STORE)
     }
 
-    /// Whether this host has a manager's state, locked or not.
+    /// Returns whether this host has manager state, whether locked or not.
     pub fn exists(&self) -> Result<bool, ManagerFilesError> {
         Ok(self.locked_key()?.is_some())
     }
 
-    /// How the data key is locked.
+    /// Returns whether the data key is locked with the disk key or with an unlock key.
     pub fn lock_kind(&self) -> Result<LockKind, ManagerFilesError> {
         Ok(self.require_locked_key()?.lock())
     }
@@ -155,7 +154,7 @@ impl ManagerFiles {
         Ok(CreatedKeys { key, unlock_key })
     }
 
-    /// Opens the data key, if that needs no operator.
+    /// Unlocks the data key with the disk key, or returns [`ManagerKey::Locked`] if autolock is on.
     pub fn open(&self) -> Result<ManagerKey, ManagerFilesError> {
         let locked = self.require_locked_key()?;
         self.check_directory()?;
@@ -173,7 +172,7 @@ impl ManagerFiles {
         }
     }
 
-    /// Opens the data key with the operator's unlock key.
+    /// Unlocks the data key with the operator's unlock key.
     pub fn unlock(&self, key: &UnlockKey) -> Result<DataKey, ManagerFilesError> {
         Ok(self
             .require_locked_key()?
@@ -199,8 +198,8 @@ impl ManagerFiles {
         self.relock(key, lock, rng)
     }
 
-    /// Returns a new unlock key for the operator. The old one can then open only old copies of the
-    /// file.
+    /// Locks the data key with a new unlock key and returns that key. The old unlock key then opens
+    /// only old copies of the key file.
     pub fn rotate_unlock_key(
         &self,
         key: &DataKey,
@@ -218,20 +217,20 @@ impl ManagerFiles {
         }
     }
 
-    /// Removes the files of a manager, of whatever cluster they are.
+    /// Removes a manager's files without needing to know their cluster ID.
     pub fn remove(state_dir: &Path) -> Result<(), ManagerFilesError> {
         Self::new(state_dir, ClusterId::from_bytes([0; 16])).clear()
     }
 
-    /// Removes the state and then its keys, so that an interrupted removal can be repeated.
+    /// Removes the store before its keys, so that an interrupted removal can be repeated.
     pub fn clear(&self) -> Result<(), ManagerFilesError> {
         self.remove_stash()?;
         remove_all(&self.directory)?;
         Ok(self.watermark.remove()?)
     }
 
-    /// Makes room for the state of a later incarnation than this one. The present state can be taken
-    /// back.
+    /// Moves the current state aside to make room for a later cluster incarnation. `incarnation` is
+    /// that of the current state, and [`Self::restore_stash`] undoes the move.
     pub fn stash(&self, incarnation: u32) -> Result<(), ManagerFilesError> {
         self.remove_stash()?;
         if self.directory.exists() {
@@ -243,8 +242,8 @@ impl ManagerFiles {
         Ok(())
     }
 
-    /// Takes the state back that was set aside, if the node is still of that incarnation: a restore
-    /// has failed or was interrupted.
+    /// Moves the stashed state back if it belongs to `incarnation`, the node's current incarnation.
+    /// This is the case after a backup restore has failed or was interrupted.
     pub fn restore_stash(&self, incarnation: u32) -> Result<(), ManagerFilesError> {
         let stashed = private_file::read(&self.previous_directory.join(INCARNATION))?;
         if stashed.is_some_and(|stashed| *stashed == *incarnation.to_string().as_bytes()) {
@@ -256,7 +255,7 @@ impl ManagerFiles {
         Ok(())
     }
 
-    /// Removes the state that was set aside.
+    /// Deletes the state that [`Self::stash`] moved aside.
     pub fn remove_stash(&self) -> Result<(), ManagerFilesError> {
         Ok(remove_all(&self.previous_directory)?)
     }
@@ -273,7 +272,7 @@ impl ManagerFiles {
         };
         match lock {
             LockKind::Disk => {
-                // The key is on disk before anything is locked with it.
+                // Persist the disk key before locking the data key with it.
                 let key = DiskKey::generate(rng);
                 atomic_file::replace(&self.path(DISK_KEY), key.secret().expose())?;
                 write(LockKey::Disk(&key), rng)?;
@@ -313,7 +312,7 @@ impl ManagerFiles {
         Ok(DiskKey::new(Secret::new(*key)))
     }
 
-    /// Checks that nobody else can replace the files in the directory.
+    /// Checks that the directory belongs to this process's user and is inaccessible to other users.
     fn check_directory(&self) -> Result<(), StateError> {
         let path = &self.directory;
         let metadata =
@@ -360,7 +359,7 @@ mod tests {
     fn open(manager: &ManagerFiles) -> DataKey {
         match manager.open().unwrap() {
             ManagerKey::Open(key) => key,
-            ManagerKey::Locked => panic!("it is locked"),
+            ManagerKey::Locked => panic!("the data key is locked"),
         }
     }
 
@@ -386,7 +385,7 @@ mod tests {
         }
         let mode = fs::metadata(&manager.directory).unwrap().mode();
         assert_eq!(mode & 0o7777, 0o700);
-        // The data key of another cluster does not open.
+        // The data key cannot be unlocked under a different cluster ID.
         let other = ManagerFiles::new(directory.path(), ClusterId::from_bytes([8; 16]));
         assert!(matches!(other.open(), Err(ManagerFilesError::Unlock(_))));
     }
@@ -425,7 +424,8 @@ mod tests {
         assert_eq!(opened, Some(created.key));
     }
 
-    /// Also when the other files of the node are damaged, and nothing says of which cluster they are.
+    /// Removal must work without the cluster ID, which is unknown if the node's other files are
+    /// damaged.
     #[test]
     fn remove_deletes_current_and_stashed_state() {
         let directory = Directory::new();
@@ -483,12 +483,12 @@ mod tests {
             Err(ManagerFilesError::NoAutolock)
         ));
         let off = manager.set_autolock(false, &data, &mut rng(2)).unwrap();
-        assert_eq!(off, None, "as it was");
+        assert_eq!(off, None, "autolock was already off");
         assert_eq!(open(&manager), data);
         let key = manager.set_autolock(true, &data, &mut rng(3)).unwrap();
         assert!(is_locked(&manager) && !manager.path(DISK_KEY).exists());
         let again = manager.set_autolock(true, &data, &mut rng(4)).unwrap();
-        assert_eq!(again, None, "the key stays");
+        assert_eq!(again, None, "the unlock key must not change");
         assert_eq!(manager.unlock(&key.unwrap()).unwrap(), data);
         manager.set_autolock(false, &data, &mut rng(5)).unwrap();
         assert_eq!(open(&manager), data);
@@ -501,12 +501,13 @@ mod tests {
         let data = manager.create(LockKind::Disk, &mut rng(1)).unwrap().key;
         let disk = fs::read(manager.path(DISK_KEY)).unwrap();
         let key = manager.set_autolock(true, &data, &mut rng(2)).unwrap();
-        // The old disk key, which a crash has left, opens nothing and is removed.
+        // Simulate a crash that left the old disk key behind. It unlocks nothing and is removed.
         atomic_file::replace(&manager.path(DISK_KEY), &disk).unwrap();
         assert!(is_locked(&manager));
         assert!(!manager.path(DISK_KEY).exists());
         assert_eq!(manager.unlock(&key.unwrap()).unwrap(), data);
-        // A crash while autolock was being turned off has left only a new disk key.
+        // Simulate a crash while autolock was being turned off, after only the new disk key was
+        // written.
         atomic_file::replace(&manager.path(DISK_KEY), &[5; 32]).unwrap();
         assert!(is_locked(&manager));
     }

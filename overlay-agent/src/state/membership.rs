@@ -1,8 +1,8 @@
-//! The files of a node's membership: its key and certificate, the trusted roots, the number of its
-//! agent's starts, and the last view of the managers' log.
+//! Stores a node's cluster membership: its key and certificate, the trusted root certificates, the
+//! agent's generation counter, and the last view of the cluster state.
 //!
-//! The key exists from the first step of joining, the other files from the last. A node that was
-//! interrupted in between joins again with the same key.
+//! The key is written at the start of a join, and the other files at the end. After an interrupted
+//! join, the node joins again with the same key.
 
 use std::{
     net::SocketAddr,
@@ -45,11 +45,11 @@ pub struct MembershipFiles {
     copies: BackupCopies,
 }
 
-/// The content of a member's files.
+/// The credentials and cluster view that a node has stored.
 #[derive(Debug, Clone)]
 pub struct StoredMembership {
     pub key: NodeKey,
-    /// The certificate as DER.
+    /// The node's certificate, DER-encoded.
     pub certificate: Vec<u8>,
     pub trust: TrustBundle,
     pub view: ClusterView,
@@ -72,7 +72,7 @@ impl MembershipFiles {
         StateError::content(&self.path(name), reason, REJOIN_REMEDY)
     }
 
-    /// Reads the node's key; `None` on a host that never began to join.
+    /// Reads the node's key. Returns `None` if this host has not started to join a cluster.
     pub fn key(&self) -> Result<Option<NodeKey>, StateError> {
         let Some(bytes) = private_file::read(&self.path(KEY))? else {
             return Ok(None);
@@ -96,7 +96,8 @@ impl MembershipFiles {
         atomic_file::replace(&self.path(KEY), key.to_pem().as_bytes())
     }
 
-    /// Reads a file. If it is damaged or missing, its copy is taken and written in its place.
+    /// Reads and parses a file. If the file is damaged or missing, restores it from its backup
+    /// copy.
     fn read_or_recover<T>(
         &self,
         name: &str,
@@ -126,7 +127,7 @@ impl MembershipFiles {
         }
     }
 
-    /// Writes a file and its copy.
+    /// Writes a file and its backup copy.
     fn save_with_copy(&self, name: &str, content: &[u8]) -> Result<(), StateError> {
         atomic_file::replace(&self.path(name), content)?;
         match self.key()? {
@@ -135,12 +136,12 @@ impl MembershipFiles {
         }
     }
 
-    /// Whether an agent has run as the node whose files these are.
+    /// Returns whether an agent has already run with this membership.
     fn has_run(&self) -> bool {
         self.path(GENERATION).exists()
     }
 
-    /// Reads the files of a member; `None` if this host is not a member.
+    /// Loads the stored membership. Returns `None` if this host is not a cluster member.
     pub fn load(&self) -> Result<Option<StoredMembership>, StateError> {
         let Some(key) = self.key()? else {
             return match self.has_run() {
@@ -168,7 +169,7 @@ impl MembershipFiles {
                 certificate: certificate.to_vec(),
                 trust,
             })),
-            // A join or the making of a cluster was interrupted.
+            // Joining or creating a cluster was interrupted before all files were written.
             _ if !self.has_run() => Ok(None),
             _ => {
                 let missing = missing.iter().find(|(_, is_missing)| *is_missing);
@@ -178,8 +179,9 @@ impl MembershipFiles {
         }
     }
 
-    /// The view, or its copy. A flipped bit may leave a view that can be read. An agent that ended between its two
-    /// writes leaves a view that is newer than its copy.
+    /// Chooses between the stored view and its checksummed copy. The copy wins unless it is older,
+    /// because a corrupted view may still decode. The stored view is newer if the agent exited
+    /// between writing the two files.
     fn pick_newest_view(&self, stored: ClusterView) -> Result<ClusterView, StateError> {
         let copy = self.copies.read(stored.node, VIEW)?;
         let copy = copy.and_then(|copy| decode_view(&copy, stored.node).ok());
@@ -193,7 +195,7 @@ impl MembershipFiles {
         })
     }
 
-    /// Writes the certificate, which is given as DER.
+    /// Saves a DER-encoded certificate in PEM format.
     pub fn save_certificate(&self, certificate: &[u8]) -> Result<(), StateError> {
         let text = pem::encode(CERTIFICATE, certificate);
         self.save_with_copy(CERTIFICATE_FILE, text.as_bytes())
@@ -209,7 +211,7 @@ impl MembershipFiles {
         self.save_with_copy(VIEW, &bytes)
     }
 
-    /// The address for other nodes' connections, if an operator has set it.
+    /// Returns the address on which to listen for other nodes, if the operator has configured one.
     pub fn listen_address(&self) -> Result<Option<SocketAddr>, StateError> {
         self.read_or_recover(LISTEN, |bytes| {
             parse_text(bytes)
@@ -221,14 +223,14 @@ impl MembershipFiles {
         self.save_with_copy(LISTEN, format!("{listen}\n").as_bytes())
     }
 
-    /// Lets the node listen at its control address again.
+    /// Removes the configured listen address, so that the node listens on its control address.
     pub fn remove_listen_address(&self) -> Result<(), StateError> {
         atomic_file::remove(&self.path(LISTEN))?;
         self.copies.remove(LISTEN)
     }
 
-    /// Counts this start of the agent. The number is larger than every earlier one, also after a
-    /// crash.
+    /// Increments and persists the generation, which counts the agent's starts. The result is
+    /// higher than all earlier generations, even after a crash.
     pub fn next_generation(&self) -> Result<Generation, StateError> {
         let next = Generation(self.generation()?.0.saturating_add(1));
         self.save_generation(next)?;
@@ -242,14 +244,14 @@ impl MembershipFiles {
         Ok(Generation(stored.unwrap_or(0)))
     }
 
-    /// Keeps a generation that is larger than the one on disk, because other nodes know this one by
-    /// it.
+    /// Raises the stored generation to `generation`, the value that other nodes know for this node.
+    /// Never lowers the stored value.
     pub fn save_generation(&self, generation: Generation) -> Result<(), StateError> {
         let generation = generation.max(self.generation()?);
         self.save_with_copy(GENERATION, format!("{generation}\n").as_bytes())
     }
 
-    /// The newest epoch that an agent of this node has seen.
+    /// Returns the newest epoch that this node has seen.
     pub fn newest_epoch(&self) -> Result<Option<EpochName>, StateError> {
         self.read_or_recover(EPOCH, |bytes| {
             postcard::from_bytes(bytes).map_err(|error| error.to_string())
@@ -266,7 +268,7 @@ impl MembershipFiles {
         self.save_with_copy(EPOCH, &bytes)
     }
 
-    /// The addresses that this node keeps for others.
+    /// Reads the IP addresses that are reserved on this node.
     pub fn reservations(&self) -> Result<Vec<Reservation>, StateError> {
         reservations::read(&self.path(RESERVATIONS))
     }
@@ -304,7 +306,7 @@ fn decode_view(bytes: &[u8], node: NodeId) -> Result<ClusterView, String> {
     }
 }
 
-/// Reads the text of a number or an address.
+/// Parses a file's trimmed text, such as a number or a socket address.
 fn parse_text<T: FromStr>(bytes: &[u8]) -> Option<T> {
     str::from_utf8(bytes).ok()?.trim().parse().ok()
 }
@@ -328,7 +330,7 @@ mod tests {
     use super::*;
     use crate::state::atomic_file::testing::Directory;
 
-    /// Writes the files of a member, and returns them with their content.
+    /// Writes a complete set of membership files, and returns their handle and content.
     fn write_membership(directory: &Directory) -> (MembershipFiles, StoredMembership) {
         let mut rng = StdRng::seed_from_u64(1);
         let (validity, now) = (Validity::default(), testing::TIME);
@@ -352,7 +354,7 @@ mod tests {
         files.save_key(&stored.key).unwrap();
         files.save_certificate(&stored.certificate).unwrap();
         files.save_trust(&stored.trust).unwrap();
-        assert!(files.load().unwrap().is_none(), "not yet whole");
+        assert!(files.load().unwrap().is_none(), "the view is missing");
         files.save_view(&stored.view).unwrap();
         (files, stored)
     }
@@ -439,10 +441,10 @@ mod tests {
                 if name == KEY {
                     continue;
                 }
-                assert!(files.load().unwrap().is_some(), "of its copy");
+                assert!(files.load().unwrap().is_some(), "restored from copy");
                 assert_eq!(fs::read(&path).unwrap(), content);
                 fs::remove_file(&path).unwrap();
-                assert!(files.load().unwrap().is_some(), "of its copy");
+                assert!(files.load().unwrap().is_some(), "restored from copy");
             }
             fs::write(&path, &content[..content.len() / 2]).unwrap();
             let stored = fs::read(&copy).ok();

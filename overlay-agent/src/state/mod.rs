@@ -1,4 +1,5 @@
-//! The files of the agent. Some are kept across reboots, and some end with one.
+//! The agent's files on disk. Files in the state directory survive a reboot, and files in the run
+//! directory do not.
 
 pub(crate) mod atomic_file;
 pub mod backup;
@@ -28,7 +29,7 @@ use overlay_core::diagnostic::REMEDY;
 
 pub use overlay_protocols::config::{DEFAULT_RUN_DIR, DEFAULT_STATE_DIR};
 
-/// Why a file of the agent cannot be used.
+/// An error from reading or writing one of the agent's files.
 #[derive(Debug, thiserror::Error)]
 pub enum StateError {
     #[error("cannot {attempt} {}: {source}", path.display())]
@@ -56,7 +57,8 @@ pub enum StateError {
 }
 
 impl StateError {
-    /// `remedy` is what an operator can do.
+    /// Creates an error for a file with invalid content. `remedy` is the suggested fix for the
+    /// operator.
     fn content(path: &Path, reason: impl ToString, remedy: &'static str) -> Self {
         Self::Content {
             path: path.to_owned(),
@@ -75,10 +77,11 @@ impl StateError {
     }
 }
 
-/// The number in files that name their format.
+/// The current value of the `format` field in versioned files.
 const FORMAT_VERSION: u32 = 1;
 
-/// Refuses the file of a later release, which must not be taken for an empty one.
+/// Rejects a file with an unknown format version, so that a later release's file is not mistaken
+/// for an empty one.
 fn check_format(path: &Path, format: u32, remedy: &'static str) -> Result<(), StateError> {
     match format {
         FORMAT_VERSION => Ok(()),

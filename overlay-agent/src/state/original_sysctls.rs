@@ -1,5 +1,5 @@
-//! Keeps the values that sysctls had before the agent set them, to restore them and to know which
-//! ones it has set.
+//! Stores the values that sysctls had before the agent changed them. The file is used to restore
+//! those values, and also serves as the list of changed sysctls.
 
 use std::{
     collections::BTreeMap,
@@ -17,7 +17,7 @@ pub struct OriginalSysctls {
     path: PathBuf,
 }
 
-/// The content of the file.
+/// The JSON layout of `sysctls.json`.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct SysctlsFile {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -33,12 +33,13 @@ impl OriginalSysctls {
         }
     }
 
-    /// Path below `/proc/sys` → value before the first change.
+    /// Returns the original value of each changed sysctl, keyed by its path under `/proc/sys`.
     pub fn read(&self) -> Result<BTreeMap<String, String>, StateError> {
         Ok(self.load()?.values)
     }
 
-    /// The values that the first change of `name` overwrote in other sysctls, by path.
+    /// Returns the original values of the other sysctls that the first write to `name` overwrote,
+    /// keyed by path.
     pub fn overwritten(&self, name: &str) -> Result<BTreeMap<String, String>, StateError> {
         Ok(self.load()?.overwritten.remove(name).unwrap_or_default())
     }
@@ -49,8 +50,8 @@ impl OriginalSysctls {
         Ok(atomic_file::read_json(&self.path, remedy)?.unwrap_or_default())
     }
 
-    /// Keeps the value of a sysctl, and of those that changing it overwrites, unless they are kept
-    /// already.
+    /// Saves the original value of a sysctl, and of the sysctls that writing it overwrites. Does
+    /// nothing if `name` already has a saved value.
     pub fn save(
         &self,
         name: &str,

@@ -1,4 +1,5 @@
-//! Files with secrets. Only their owner may read or write them, and they must not be links.
+//! Creates and reads files that contain secrets. Such a file must be accessible only to its owner,
+//! and must not be a symbolic link.
 
 use std::{
     fs::{File, OpenOptions},
@@ -12,17 +13,17 @@ use zeroize::Zeroizing;
 
 use super::StateError;
 
-/// Bytes of a file at the most: the keys of some hundred nodes, with room to spare.
+/// Maximum file size in bytes, which is ample for the keys of several hundred nodes.
 const MAX_FILE_SIZE: u64 = 1 << 30;
 
-/// Creates a file that nobody else may use; one that exists is left alone.
+/// Creates a file with mode 0600. Fails if the file exists.
 pub fn create(path: &Path) -> io::Result<File> {
     let mut new = OpenOptions::new();
     new.write(true).create_new(true).mode(0o600).open(path)
 }
 
-/// Reads a file that the owner of this process owns and nobody else may use; `None` if there is no
-/// file. The content is zeroized when dropped.
+/// Reads a file into a buffer that is zeroized on drop. Returns `None` if the file does not exist.
+/// The file must belong to this process's user and have mode 0600 or 0400.
 pub fn read(path: &Path) -> Result<Option<Zeroizing<Vec<u8>>>, StateError> {
     let opened = OpenOptions::new()
         .read(true)
@@ -61,7 +62,8 @@ fn read_checked(mut file: File, path: &Path) -> Result<Zeroizing<Vec<u8>>, State
             "check that the path is correct",
         ));
     }
-    // The buffer has one byte more than the file, so that reading to the end never moves it.
+    // Reserve one extra byte so that `read_to_end` never reallocates, which would leave a copy of
+    // the secret in freed memory.
     let length = usize::try_from(metadata.len()).unwrap_or(0);
     let mut content = Zeroizing::new(Vec::with_capacity(length + 1));
     file.read_to_end(&mut content)

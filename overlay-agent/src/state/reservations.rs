@@ -1,4 +1,5 @@
-//! The addresses that this node keeps for others. Unlike endpoints they outlive a reboot.
+//! Stores the IP addresses that are reserved on this node. Unlike endpoints, reservations survive a
+//! reboot.
 
 use std::{net::IpAddr, path::Path};
 
@@ -23,7 +24,7 @@ struct StoredReservation {
     owner: String,
 }
 
-/// The reservations in a file; none if there is no file.
+/// Reads the stored reservations. A missing file has no reservations.
 pub fn read(path: &Path) -> Result<Vec<Reservation>, StateError> {
     let Some(file) = atomic_file::read_json::<ReservationsFile>(path, REMEDY)? else {
         return Ok(Vec::new());

@@ -1,4 +1,5 @@
-//! Stores the Service CIDRs of Kubernetes. After a reboot, pods can start before the API server responds.
+//! Stores the Kubernetes Service CIDRs, because pods can start after a reboot before the API server
+//! responds.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! Remembers the UDP ports that other software on this host uses for VXLAN, too.
+//! Stores the VXLAN UDP ports that the overlay shares with other software on this host.
 
 use std::path::{Path, PathBuf};
 
@@ -18,7 +18,7 @@ impl SharedPorts {
         }
     }
 
-    /// One port a line. What is no port is of no use, and harms nobody.
+    /// Reads the file, which has one port per line. Invalid lines are harmless and are ignored.
     fn read(&self) -> Result<Vec<u16>, StateError> {
         let text = atomic_file::read(&self.path)?.unwrap_or_default();
         Ok(text.lines().filter_map(|line| line.parse().ok()).collect())

@@ -1,7 +1,9 @@
 //! Stores the host's `unreachable` routes, so that they can be restored at boot without the agent.
 //!
-//! The file has one route per line: its destination and, for a fallback, a subnet of the network that it belongs to. The format is
-//! public, because `docs/examples/overlay-routes.service` reads it with a shell. It holds no secret, so autolock does not seal it.
+//! The file has one route per line: the destination and, for a fallback route, a subnet of the
+//! network that the route belongs to. The format is public, because
+//! `docs/examples/overlay-routes.service` parses it in a shell script. The file holds no secrets,
+//! so autolock does not encrypt it.
 
 use std::{
     collections::BTreeMap,
@@ -15,12 +17,13 @@ use super::{StateError, atomic_file};
 
 const FILE_NAME: &str = "unreachable-routes";
 
-/// The content of the file.
+/// The parsed content of the `unreachable-routes` file.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct StoredRoutes {
-    /// The destinations, each with [`via_subnet`](overlay_core::dataplane::objects::UnreachableState::via_subnet).
+    /// The route destinations, each with its
+    /// [`via_subnet`](overlay_core::dataplane::objects::UnreachableState::via_subnet).
     pub routes: BTreeMap<IpNet, Option<IpNet>>,
-    /// The numbers of the lines that are not routes, starting at 1. They do not affect the other lines.
+    /// The 1-based numbers of the lines that are not valid routes. These lines are skipped.
     pub invalid_lines: Vec<usize>,
 }
 
@@ -47,7 +50,8 @@ pub fn read(state_dir: &Path) -> Result<StoredRoutes, StateError> {
     Ok(stored)
 }
 
-/// The kernel rejects host bits, and the agent never owns a default route.
+/// Parses a route destination. Rejects prefixes with host bits, as the kernel does, and default
+/// routes, which the agent never installs.
 fn parse_subnet(word: &str) -> Option<IpNet> {
     let subnet: IpNet = word.parse().ok()?;
     (subnet == subnet.trunc() && subnet.prefix_len() > 0).then_some(subnet)

@@ -1,12 +1,13 @@
-//! The ledger of all keys that were ever installed.
+//! The ledger of installed SA keys, which prevents a key from being installed twice.
 //!
-//! A key is written here, durably, **before** it is installed. After a crash in between it counts
-//! as used, and the pair needs a new slot. In the other order a key could be used twice.
+//! A key's ID is durably recorded **before** the key is installed. After a crash between the two
+//! steps, the key counts as used, and the pair of nodes needs a new slot. The opposite order could
+//! reuse a key.
 //!
-//! Keys that come from a file are kept for good, because a file can name them again. Keys of epochs
-//! are derived from secrets that are erased with their epoch, so nothing can ask for them later.
-//! They are kept until the next epoch ends, too, so that the ledger of a large cluster does not
-//! grow with its age.
+//! Keys from a keys file are recorded permanently, because the file can supply them again. Epoch
+//! keys are derived from secrets that are erased with their epoch, so they cannot reappear. They
+//! are recorded only until the following epoch has also been retired, which keeps the ledger of a
+//! large cluster from growing indefinitely.
 
 use std::{
     collections::BTreeSet,
@@ -21,17 +22,17 @@ use overlay_core::dataplane::key_id::KeyId;
 use super::{StateError, atomic_file};
 
 const PERMANENT_FILE: &str = "used-keys";
-/// The keys of epochs that were recorded since an epoch last ended, and those of the interval
-/// before that.
+/// The file for epoch keys recorded since the last call to [`UsedKeys::retire_epoch`]. That call
+/// renames it to [`PREVIOUS_EPOCH_FILE`].
 const RECENT_EPOCH_FILE: &str = "used-keys-of-epochs";
 const PREVIOUS_EPOCH_FILE: &str = "used-keys-of-epochs-before";
-/// The length of a line: sixteen digits and a newline.
+/// Length of a line in bytes: 16 hexadecimal digits and a newline.
 const LINE_LEN: usize = 17;
 
 const REMEDY: &str = "this ledger prevents key reuse: restore it from a backup, or remove it and generate new \
      keys for every pair of nodes";
 
-/// The ledger, a file with one key id in each line.
+/// The ledger of used keys, stored in files with one key ID per line.
 #[derive(Debug)]
 pub struct UsedKeys {
     directory: PathBuf,
@@ -40,7 +41,8 @@ pub struct UsedKeys {
 }
 
 impl UsedKeys {
-    /// Opens the ledger. It keeps new keys for good until [`Self::use_epoch_files`] is called.
+    /// Opens the ledger. New keys are recorded permanently unless [`Self::use_epoch_files`] is
+    /// called.
     pub fn new(state_dir: &Path) -> Self {
         Self {
             directory: state_dir.to_owned(),
@@ -48,12 +50,12 @@ impl UsedKeys {
         }
     }
 
-    /// Records new keys as those of epochs.
+    /// Records subsequent keys as epoch keys, which [`Self::retire_epoch`] eventually discards.
     pub const fn use_epoch_files(&mut self) {
         self.active_file = RECENT_EPOCH_FILE;
     }
 
-    /// Reads every key in the ledger; none if there is no ledger yet.
+    /// Reads all key IDs in the ledger. Missing files count as empty.
     pub fn read(&self) -> Result<BTreeSet<KeyId>, StateError> {
         let mut keys = BTreeSet::new();
         for name in [PERMANENT_FILE, PREVIOUS_EPOCH_FILE, RECENT_EPOCH_FILE] {
@@ -64,8 +66,8 @@ impl UsedKeys {
         Ok(keys)
     }
 
-    /// Notes that an epoch has ended, so that no SA of it is desired any more. Forgets the keys of
-    /// epochs that were recorded before the previous call.
+    /// Discards the epoch keys that were recorded before the previous call. Call this when the last
+    /// SA of an epoch has left the desired state.
     pub fn retire_epoch(&self) -> Result<(), StateError> {
         let recent = self.directory.join(RECENT_EPOCH_FILE);
         match fs::rename(&recent, self.directory.join(PREVIOUS_EPOCH_FILE)) {
@@ -76,8 +78,7 @@ impl UsedKeys {
         }
     }
 
-    /// Records keys. When this returns, the record survives a crash. If it fails, any number of the
-    /// keys may be recorded.
+    /// Durably records keys. If this fails, any subset of the keys may have been recorded.
     pub fn append(&self, keys: impl IntoIterator<Item = KeyId>) -> Result<(), StateError> {
         let lines: String = keys.into_iter().map(|key| format!("{key}\n")).collect();
         if lines.is_empty() {
@@ -111,7 +112,7 @@ fn parse(path: &Path, text: &str) -> Result<BTreeSet<KeyId>, StateError> {
         .collect()
 }
 
-/// Removes an incomplete last line, which a crash has left. Its key was never installed.
+/// Removes an incomplete last line left by a crash. That line's key was never installed.
 fn truncate_partial_line(path: &Path, file: &mut File) -> Result<(), StateError> {
     let io = |attempt| StateError::io(attempt, path);
     let length = file.metadata().map_err(io("read the metadata of"))?.len();
@@ -179,20 +180,20 @@ mod tests {
             let keys = ledger.read().unwrap();
             keys.into_iter().map(|KeyId(bytes)| bytes[0]).collect()
         };
-        // This key comes from a file.
+        // Record a permanent key, as for a keys file.
         ledger.append([key(9)]).unwrap();
         ledger.use_epoch_files();
         ledger.retire_epoch().unwrap();
         ledger.append([key(1)]).unwrap();
         assert_eq!(known(&ledger), [1, 9]);
         for number in 1..5 {
-            // The keys of the next epoch are recorded before the present one ends.
+            // The next epoch's keys are recorded before the current epoch is retired.
             ledger.append([key(number + 1)]).unwrap();
             assert!(known(&ledger).contains(&number));
             ledger.retire_epoch().unwrap();
             assert!(known(&ledger).contains(&(number + 1)));
         }
-        // No keys were recorded since, and the present ones are still in the ledger.
+        // Retiring again without new keys must keep the current epoch's keys.
         ledger.retire_epoch().unwrap();
         assert_eq!(known(&ledger), [5, 9]);
     }
