@@ -1,26 +1,26 @@
-//! The result of one check, and its constructors.
+//! The result type of a doctor check, and its constructors.
 
 use serde::Serialize;
 
-/// How a check ended.
+/// The outcome of a check, in increasing order of severity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Verdict {
     Ok,
-    /// It works, slower or with care.
+    /// The overlay works, but may be slower or need attention.
     Warn,
-    /// Something stays closed.
+    /// The problem prevents some or all overlay traffic.
     Fail,
 }
 
-/// One check.
+/// The result of one doctor check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Check {
     pub check: &'static str,
     pub verdict: Verdict,
-    /// What was found.
+    /// A one-line description of the finding.
     pub detail: String,
-    /// What helps; `None` if nothing is to be done.
+    /// The suggested fix, or `None` if the check passed.
     pub remedy: Option<String>,
 }
 
@@ -47,7 +47,7 @@ pub fn problem_check(
     }
 }
 
-/// Other programs say things in several.
+/// Joins multi-line text, such as another program's error output, into one line.
 fn join_lines(text: &str) -> String {
     let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
     let mut lines: Vec<_> = lines.collect();

@@ -1,4 +1,5 @@
-//! Whether containers of this host's Docker engine can join the networks, also after a reboot.
+//! Checks whether this host's Docker containers can join overlay networks, including after a
+//! reboot.
 
 use std::{
     os::unix::{fs::MetadataExt as _, net::UnixStream},
@@ -12,22 +13,23 @@ use super::{
 use crate::daemon::{config, docker::DRIVER};
 
 const CHECK: &str = "Docker";
-/// Holds what the engine asks before the agent answers.
+/// The systemd socket unit that queues the Docker daemon's requests until the agent has started.
 const SOCKET_UNIT: &str = "overlay-docker.socket";
 
-/// What is there of engine and driver.
+/// The observed state of the Docker daemon and of the agent's network driver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DockerFindings {
-    /// Whether the engine takes connections.
+    /// Whether the Docker daemon's socket accepts connections.
     daemon_reachable: bool,
-    /// The mode of the driver's socket; `None` if there is none.
+    /// The permission bits of the driver's socket, or `None` if the socket does not exist.
     driver_mode: Option<u32>,
     driver_reachable: bool,
-    /// Whether systemd opens the driver's socket before it starts the engine; `None` where systemd does not run.
+    /// Whether systemd opens the driver's socket before it starts the Docker daemon. `None` on
+    /// hosts without systemd.
     socket_unit_enabled: Option<bool>,
 }
 
-/// Looks for an engine; `None` if this host has none.
+/// Inspects the Docker setup. Returns `None` if the Docker daemon's socket does not exist.
 pub fn gather(paths: &config::Docker) -> Option<DockerFindings> {
     if !paths.engine.exists() {
         return None;
@@ -51,7 +53,7 @@ pub fn gather(paths: &config::Docker) -> Option<DockerFindings> {
     })
 }
 
-/// The verdict on a host with an engine.
+/// Converts the Docker findings into a check result that reports the first problem.
 pub fn evaluate(findings: &DockerFindings) -> Check {
     let warn = |detail: &str, remedy: &str| problem_check(Verdict::Warn, CHECK, detail, remedy);
     match *findings {

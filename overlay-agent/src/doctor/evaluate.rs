@@ -1,4 +1,4 @@
-//! From what was found to verdicts and remedies.
+//! Converts the host's [`Findings`] into verdicts and remedies, without accessing the system.
 
 use overlay_ebpf::packet::mtu::{Encapsulation, Family, MIN_INNER_MTU_IPV6, inner_mtu};
 
@@ -8,12 +8,12 @@ use super::{
     modules::{check_ipsec, check_modules},
 };
 
-/// Judges every finding, in the order in which a data plane would stumble over them.
+/// Evaluates all checks, in the order in which their problems would affect loading a data plane.
 pub fn evaluate(findings: &Findings) -> Vec<Check> {
     let mut checks = vec![
         check_capabilities(findings),
         check_kernel_version(findings),
-        // Others than this program may look for it.
+        // This check always passes. It remains because external tools may expect it in the output.
         passed_check("programs", "the BPF programs are embedded in this binary"),
         check_bpf(findings),
         check_tcx(findings),
@@ -50,7 +50,8 @@ pub fn evaluate(findings: &Findings) -> Vec<Check> {
     checks
 }
 
-/// Checks whose findings mean nothing without privileges: what may not be looked at seems not to be there.
+/// Checks that are meaningless without privileges, because an inaccessible feature appears to be
+/// missing.
 const PRIVILEGED_CHECKS: [&str; 8] = [
     "TCX",
     "program order",
@@ -63,7 +64,7 @@ const PRIVILEGED_CHECKS: [&str; 8] = [
 ];
 
 fn missing_capabilities(findings: &Findings) -> Vec<&'static str> {
-    // include/uapi/linux/capability.h
+    // Capability numbers from include/uapi/linux/capability.h.
     [
         (12, "CAP_NET_ADMIN"),
         (21, "CAP_SYS_ADMIN"),
@@ -83,7 +84,7 @@ fn check_capabilities(findings: &Findings) -> Check {
             "this process has CAP_NET_ADMIN, CAP_SYS_ADMIN and CAP_BPF",
         )
     } else if findings.capabilities == 0 {
-        // The agent has its own.
+        // Only warn: an unprivileged user ran the command, and the agent has its own capabilities.
         problem_check(
             Verdict::Warn,
             "privileges",
@@ -103,7 +104,7 @@ fn check_capabilities(findings: &Findings) -> Check {
     }
 }
 
-/// Major and minor number of a release.
+/// Parses the major and minor version from a kernel release string.
 fn parse_kernel_version(release: &str) -> Option<(u32, u32)> {
     let mut numbers = release.split(|c: char| !c.is_ascii_digit());
     Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
@@ -203,7 +204,8 @@ fn check_program_order(findings: &Findings) -> Check {
 }
 
 fn check_aes_gcm(findings: &Findings) -> Check {
-    // Portable drivers say so in their names; those of instruction sets and devices do not.
+    // Software implementations are recognizable by their driver names. Any other driver is assumed
+    // to be hardware-accelerated.
     match &findings.aes_gcm {
         None if findings.ipsec_error.is_some() || findings.ipsec_skipped => {
             passed_check("AES-GCM", "not checked, because IPsec is not in use")
@@ -220,7 +222,7 @@ fn check_aes_gcm(findings: &Findings) -> Check {
                 "AES-GCM",
                 format!("not hardware-accelerated ({driver})"),
                 "load the crypto module for this CPU (such as aesni_intel or ghash_ce), or use a CPU \
-             with AES instructions",
+                 with AES instructions",
             )
         }
         Some(driver) => passed_check("AES-GCM", format!("hardware-accelerated ({driver})")),
@@ -392,7 +394,8 @@ fn check_key_ledger(findings: &Findings) -> Check {
     }
 }
 
-/// Below so many received bytes it does not matter who decrypts them.
+/// Minimum number of decrypted bytes (10 GiB) before an uneven distribution across CPUs causes a
+/// warning.
 const MIN_CPU_CHECK_BYTES: u64 = 10 << 30;
 
 fn check_cpu_balance(findings: &Findings) -> Check {
@@ -649,7 +652,7 @@ mod tests {
             mutate(&mut findings);
             assert_eq!(verdict(&findings, name), expected, "{name}");
         }
-        // Without IPsec that is one finding, in one line.
+        // Missing IPsec support produces a single failed check with a one-line detail.
         let mut findings = healthy_findings();
         findings.ipsec_error = Some("cannot install an SA\n  Protocol not supported\n".into());
         findings.aes_gcm = None;
@@ -667,7 +670,7 @@ mod tests {
         let detail =
             "cannot install an SA; Protocol not supported (missing: esp4, esp6, xfrm_interface)";
         assert_eq!(wrong[0].detail, detail);
-        // What cannot be looked at is not called good.
+        // A check that lacks the required capabilities must not pass.
         let container = Findings {
             capabilities: 1 << 12,
             ..healthy_findings()

@@ -1,4 +1,5 @@
-//! What is on this host. Looking changes nothing, and loads the modules of IPsec only for an encrypted network.
+//! Collects the [`Findings`] about this host. Collecting does not change the host's configuration,
+//! and loads the IPsec modules only if the host has an encrypted network.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,9 +23,7 @@ use crate::kernel::{
     xfrm::{self, ConflictSeverity},
 };
 
-/// Looks at everything. What cannot be looked at counts as missing.
-///
-/// `encrypted` is whether this host has an encrypted network.
+/// Inspects the host. A feature that cannot be inspected is reported as missing.
 pub async fn gather(
     directories: &Directories,
     settings: &DataPlaneSettings,
@@ -87,7 +86,7 @@ pub async fn gather(
         jit: detect_jit(),
         tcx: bpf::supports_tcx().unwrap_or(false),
         modules,
-        // After the attempt above, which makes the kernel instantiate the algorithm.
+        // Read this after the IPsec probe, which causes the kernel to instantiate the algorithm.
         aes_gcm: fs::read_to_string("/proc/crypto")
             .ok()
             .and_then(|crypto| aes_gcm_driver(&crypto)),
@@ -125,7 +124,8 @@ pub async fn gather(
     }
 }
 
-/// What is wrong with our table; `None` if it stands.
+/// Describes the problem with the overlay's nftables table, or returns `None` if the table is
+/// intact.
 async fn firewall_error(view: &firewall::FirewallView) -> Option<String> {
     match view.observe().await {
         Ok(Some(found)) => found.altered,
@@ -137,7 +137,7 @@ async fn firewall_error(view: &firewall::FirewallView) -> Option<String> {
 fn detect_jit() -> Jit {
     match bpf::is_jit_enabled() {
         Ok(true) => Jit::On,
-        // Only the first network namespace shows the setting; what is off there is off everywhere.
+        // The sysctl is global, but visible only in the initial network namespace.
         Ok(false) => match sysctl::read("net/core/bpf_jit_enable") {
             Ok(Some(_)) => Jit::Off,
             _ => Jit::Missing,
@@ -167,26 +167,27 @@ fn effective_capabilities() -> u64 {
         .unwrap_or(0)
 }
 
-/// Whether it is, or would be made, on a BPF file system.
+/// Returns whether `pins` is on a BPF file system, or would be created on one.
 fn is_bpffs(pins: &Path) -> bool {
     // BPF_FS_MAGIC, include/uapi/linux/magic.h
     file_system_type(pins) == Some(0xcafe_4a11)
 }
 
-/// Whether it is, or would be made, in memory.
+/// Returns whether `state` is on an in-memory file system, or would be created on one.
 fn is_volatile(state: &Path) -> bool {
     // TMPFS_MAGIC and RAMFS_MAGIC, include/uapi/linux/magic.h
     matches!(file_system_type(state), Some(0x0102_1994 | 0x8584_58f6))
 }
 
-/// The magic number of the file system that the nearest existing directory is on.
+/// Returns the file system magic number of `path`, or of its nearest existing ancestor.
 fn file_system_type(path: &Path) -> Option<i64> {
     path.ancestors()
         .find_map(|path| rustix::fs::statfs(path).ok())
         .map(|status| status.f_type)
 }
 
-/// The driver that the kernel would take: the one with the highest priority.
+/// Returns the highest-priority AES-GCM driver in the content of /proc/crypto. The kernel selects
+/// that driver.
 fn aes_gcm_driver(crypto: &str) -> Option<String> {
     crypto
         .split("\n\n")
@@ -225,7 +226,8 @@ async fn underlay_devices() -> BTreeMap<String, DoctorDevice> {
         .collect()
 }
 
-/// The segmentation offloads by `ethtool -k`; none where the command is missing.
+/// Reads a device's segmentation offloads with `ethtool -k`. The result is empty if `ethtool` is
+/// missing.
 fn read_offloads(device: &str) -> BTreeMap<String, bool> {
     let Ok(output) = Command::new("ethtool").args(["-k", device]).output() else {
         return BTreeMap::new();
@@ -269,7 +271,7 @@ async fn xfrm_conflicts(
         .collect()
 }
 
-/// None where no data plane is loaded.
+/// Returns the bytes decrypted on each CPU. The list is empty if no data plane is loaded.
 fn decrypted_bytes_per_cpu(pins: &Path) -> Vec<u64> {
     let Ok(Some(pinned)) = bpf::PinnedBpf::open(pins) else {
         return Vec::new();
@@ -278,7 +280,8 @@ fn decrypted_bytes_per_cpu(pins: &Path) -> Vec<u64> {
     counts.iter().map(|count| count.bytes).collect()
 }
 
-/// None where no data plane is loaded.
+/// Describes each BPF program of other software that runs before one of the overlay's programs. The
+/// list is empty if no data plane is loaded.
 async fn preceding_programs(pins: &Path) -> Vec<String> {
     let (Ok(Some(pinned)), Ok(rtnl)) = (bpf::PinnedBpf::open(pins), rtnl::Handle::open()) else {
         return Vec::new();

@@ -1,6 +1,8 @@
-//! Pre-flight checks: what this host can do, and what helps where it cannot.
+//! The pre-flight checks of `overlay doctor`, which report whether this host can run the overlay
+//! and how to fix any problems.
 //!
-//! [`gather`] looks, [`evaluate`] judges; only the first needs a kernel.
+//! [`gather`] collects [`Findings`] from the host, and [`evaluate`] converts them into verdicts
+//! without accessing the kernel.
 
 pub mod check;
 pub mod docker;
@@ -15,81 +17,89 @@ use std::collections::BTreeMap;
 pub use self::check::{Check, Verdict};
 use crate::kernel::modules::ModuleStatus;
 
-/// What was found on the host.
+/// The observed state of the host, from which the checks are evaluated.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Findings {
     /// Effective capabilities (`CapEff` of /proc/self/status).
     pub capabilities: u64,
-    /// `uname -r`.
+    /// The kernel release, as printed by `uname -r`.
     pub kernel_release: String,
-    /// `/sys/kernel/btf/vmlinux`.
+    /// Whether the kernel provides BTF (`/sys/kernel/btf/vmlinux`).
     pub btf: bool,
-    /// A BPF file system at or above the pin directory.
+    /// Whether a BPF file system is mounted at or above the pin directory.
     pub bpffs: bool,
     pub jit: Jit,
     pub tcx: bool,
     pub modules: Vec<ModuleStatus>,
     /// Whether this host has an encrypted network.
     pub has_encrypted_network: bool,
-    /// Whether IPsec was not tried, because that would load a module that is forbidden or that no network needs.
+    /// Whether the IPsec probe was skipped, because it would load a module that is forbidden or
+    /// that no network needs.
     pub ipsec_skipped: bool,
-    /// Installing SAs and an xfrm interface, for the families of the VTEPs, or else of the kernel.
-    /// `None` if it worked, else why not.
+    /// The error from installing test SAs and an XFRM interface, or `None` if the probe succeeded
+    /// or was skipped. The probe covers the VTEPs' address families, or the kernel's families if
+    /// there are no VTEPs.
     pub ipsec_error: Option<String>,
-    /// Driver of `rfc4106(gcm(aes))` with the highest priority (/proc/crypto).
+    /// The highest-priority driver for `rfc4106(gcm(aes))` in /proc/crypto.
     pub aes_gcm: Option<String>,
     pub devices: BTreeMap<String, DoctorDevice>,
-    /// Other software on our port.
+    /// Descriptions of the other devices or sockets that use the overlay's VXLAN port.
     pub other_port_users: Vec<String>,
-    /// XFRM objects of other software: whether traffic could pass in clear, and what.
+    /// Conflicting XFRM objects of other software, as pairs of a flag and a description. The flag
+    /// is `true` if the object could let traffic leave unencrypted.
     pub xfrm_conflicts: Vec<(bool, String)>,
-    /// Bytes that each processor got from IPsec, since the data plane was loaded.
+    /// Bytes decrypted on each CPU since the data plane was loaded.
     pub decrypted_bytes: Vec<u64>,
-    /// Programs of other software that run before ours at the same place.
+    /// Descriptions of other software's BPF programs that run before the overlay's programs on the
+    /// same hook.
     pub preceding_programs: Vec<String>,
     pub rp_filter_all: u8,
     pub disable_xfrm: Vec<String>,
-    /// Chains of other software that packets of the overlay pass.
+    /// Other software's firewall chains that overlay traffic traverses.
     pub foreign_chains: Vec<String>,
-    /// Firewall tables that may drop packets of the overlay and cannot be changed, with what helps.
+    /// Firewall tables that may drop overlay traffic and that the agent cannot change, each with a
+    /// remedy.
     pub owned_tables: Vec<(String, String)>,
     pub nft: bool,
-    /// Why the kernel cannot remember the way of encrypted packets.
+    /// The error from creating a test flowtable, which accelerates encrypted traffic.
     pub flow_table_error: Option<String>,
-    /// Whether flowtables were not tried, because that would load modules that no network needs.
+    /// Whether the flowtable probe was skipped, because it would load modules that no network
+    /// needs.
     pub flow_table_skipped: bool,
-    /// What is wrong with our own table, although a data plane is loaded.
+    /// The problem with the overlay's nftables table, if any. Checked only while a data plane is
+    /// loaded.
     pub firewall_error: Option<String>,
-    /// The directory of what must survive a reboot, if it is in memory and would not.
+    /// The state directory, if it is on an in-memory file system and would not survive a reboot.
     pub volatile_state_dir: Option<String>,
     pub ipv6: bool,
     pub force_forwarding: bool,
     pub ipv6_forwarding: bool,
     pub port: u16,
-    /// 0 is plain ESP.
+    /// The UDP port for ESP in UDP, or 0 for plain ESP.
     pub esp_in_udp_port: u16,
 }
 
-/// The compiler of BPF programs.
+/// The state of the kernel's BPF JIT compiler.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Jit {
-    /// It could not be tried.
+    /// The test program could not be loaded.
     #[default]
     Unknown,
     On,
     Off,
-    /// Nothing is compiled, and this network namespace shows no setting that would say why.
+    /// Programs are not JIT-compiled, and the `bpf_jit_enable` sysctl is not visible in this
+    /// network namespace.
     Missing,
 }
 
-/// An underlay candidate.
+/// A network device that could carry underlay traffic.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DoctorDevice {
     pub mtu: u32,
-    /// A NIC, and not a device made by software.
+    /// Whether the device is a NIC rather than a software device.
     pub hardware: bool,
-    /// Generic receive offload; `None` if the device does not say.
+    /// Whether generic receive offload is enabled, or `None` if the query failed.
     pub gro: Option<bool>,
-    /// Segmentation by the kernel and by the NIC, and of UDP tunnels (`ethtool -k`).
+    /// The state of GSO, TSO and UDP tunnel segmentation, keyed by their names in `ethtool -k`.
     pub offloads: BTreeMap<String, bool>,
 }

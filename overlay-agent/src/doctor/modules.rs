@@ -1,4 +1,4 @@
-//! The checks of kernel modules and of IPsec.
+//! Evaluates the doctor checks for kernel modules and IPsec support.
 
 use overlay_core::dataplane::underlay::ForbiddenModule;
 
@@ -13,7 +13,8 @@ const IPSEC_CHECK: &str = "IPsec";
 
 pub(super) fn check_modules(findings: &Findings) -> Vec<Check> {
     let ipsec_fails = findings.ipsec_error.is_some();
-    // The IPsec check reports its missing modules together.
+    // If IPsec fails, the IPsec check lists the missing IPsec modules, so omit their individual
+    // checks.
     let is_separate = |status: &&ModuleStatus| {
         let is_part = status.module.is_for_ipsec() || status.module.is_offload();
         let is_forbidden = status.forbidden.is_some();
@@ -57,7 +58,8 @@ fn check_forbidden_module(
     )
 }
 
-/// A host that forbids IPsec on purpose is healthy as long as it has no encrypted network.
+/// Returns the verdict for forbidden IPsec modules. Forbidding them is a failure only if the host
+/// has an encrypted network.
 const fn ipsec_verdict(findings: &Findings) -> Verdict {
     if findings.has_encrypted_network {
         Verdict::Fail

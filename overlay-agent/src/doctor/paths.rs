@@ -1,4 +1,4 @@
-//! Whether the other nodes are reached on the data path, by what the agent has found.
+//! Checks whether peers are reachable on the data path, based on the agent's probe results.
 
 use super::{
     Check, Verdict,
@@ -8,7 +8,7 @@ use crate::api::status::{NetworkKind, Peer};
 
 const CHECK: &str = "data path";
 
-/// Judges the paths to all peers.
+/// Summarizes the paths to all peers. The check fails if any path does not respond to probes.
 pub fn check_data_path(peers: &[Peer]) -> Check {
     let paths = || {
         let all = peers.iter();

@@ -1,4 +1,4 @@
-//! What firewalls between the nodes have to let through, in both directions.
+//! Lists the ports and protocols that firewalls between the nodes must allow in both directions.
 
 use overlay_core::{
     cluster::{DEFAULT_PORT, log::settings::ClusterSettings},
@@ -6,13 +6,14 @@ use overlay_core::{
     replicated::view::ClusterView,
 };
 
-/// The ports of a node.
+/// The port numbers that a node uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ports {
-    /// TCP for control connections, UDP for gossip.
+    /// The port for both control connections (TCP) and gossip (UDP).
     pub control: u16,
     pub vxlan: u16,
-    /// `None` is plain ESP. Only a data-plane file can set a port; no command does for a cluster.
+    /// The port for ESP in UDP, or `None` for plain ESP. Only a data-plane file can set this port,
+    /// because no command sets it for a cluster.
     pub esp_in_udp: Option<u16>,
 }
 
@@ -48,13 +49,13 @@ impl From<&ClusterView> for Ports {
     }
 }
 
-/// A port or protocol to open.
+/// A port or protocol that firewalls must allow, and its purpose.
 pub struct RequiredPort {
     describe: fn(&Ports) -> Option<String>,
     pub purpose: &'static str,
 }
 
-/// All of them, also those that only some nodes need.
+/// All ports and protocols that a node may need, including those that depend on its settings.
 pub const REQUIRED_PORTS: [RequiredPort; 6] = [
     RequiredPort {
         describe: |ports| Some(format!("TCP {}", ports.control)),
@@ -85,7 +86,8 @@ pub const REQUIRED_PORTS: [RequiredPort; 6] = [
     },
 ];
 
-/// What a node with these ports needs, and for what.
+/// Returns the description and purpose of each port or protocol that a node with these settings
+/// needs.
 pub fn required_ports(ports: &Ports) -> impl Iterator<Item = (String, &'static str)> {
     REQUIRED_PORTS
         .iter()
