@@ -1,11 +1,11 @@
-//! Addresses as numbers: ranges of one family, counted in `u128`.
+//! IP address families, and conversions between addresses and `u128` for range arithmetic.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-/// An address family.
+/// An IP address family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Family {
     V4,
@@ -20,7 +20,7 @@ impl Family {
         }
     }
 
-    /// Bits of an address.
+    /// Returns the length of an address of this family in bits.
     pub const fn bits(self) -> u8 {
         match self {
             Self::V4 => 32,
@@ -38,7 +38,7 @@ impl std::fmt::Display for Family {
     }
 }
 
-/// An address as a number, host byte order.
+/// Converts an address to an integer in host byte order.
 pub fn address_to_u128(address: IpAddr) -> u128 {
     match address {
         IpAddr::V4(v4) => v4.to_bits().into(),
@@ -46,7 +46,7 @@ pub fn address_to_u128(address: IpAddr) -> u128 {
     }
 }
 
-/// The address of a number; of IPv4 the lower 32 bits count.
+/// Converts an integer to an address of `family`. For IPv4, only the low 32 bits are used.
 pub fn address_from_u128(family: Family, number: u128) -> IpAddr {
     match family {
         Family::V4 => Ipv4Addr::from_bits(u32::try_from(number & 0xffff_ffff).unwrap_or(0)).into(),
@@ -54,7 +54,7 @@ pub fn address_from_u128(family: Family, number: u128) -> IpAddr {
     }
 }
 
-/// First and last address of a net, as numbers.
+/// Returns the first and the last address of a subnet as integers.
 pub fn bounds(net: &IpNet) -> (u128, u128) {
     (
         address_to_u128(net.network()),
@@ -62,17 +62,18 @@ pub fn bounds(net: &IpNet) -> (u128, u128) {
     )
 }
 
-/// The net that holds `address` alone.
+/// Returns the /32 or /128 prefix that contains only `address`.
 pub fn host_prefix(address: IpAddr) -> IpNet {
     IpNet::from(address)
 }
 
-/// The net of `prefix` bits that begins at `number`; `None` if the prefix is too long.
+/// Returns the subnet that starts at address `first` and has prefix length `prefix`, or `None` if
+/// the prefix is too long for the family.
 pub fn net(family: Family, first: u128, prefix: u8) -> Option<IpNet> {
     IpNet::new(address_from_u128(family, first), prefix).ok()
 }
 
-/// Whether two nets share an address.
+/// Whether two subnets have an address in common.
 pub fn nets_overlap(a: &IpNet, b: &IpNet) -> bool {
     a.contains(b) || b.contains(a)
 }

@@ -1,4 +1,4 @@
-//! Published ports: what comes to a port of the host goes to one of an endpoint.
+//! Published ports, which forward traffic from a port on the host to a port of an endpoint.
 
 use std::{fmt, net::IpAddr, num::NonZeroU16, str::FromStr};
 
@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::diagnostic::REMEDY;
 
-/// Most ports of one endpoint.
+/// Maximum number of published ports per endpoint.
 pub const MAX_PORTS: usize = 1024;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -15,11 +15,13 @@ pub enum Protocol {
     Udp,
 }
 
-/// Written `[ADDR:]HOST:ENDPOINT[/udp]`.
+/// A host port that is forwarded to an endpoint port. The text form is
+/// `[ADDR:]HOST:ENDPOINT[/udp]`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct PublishedPort {
-    /// Of the host. `None` is each; an unspecified one is each of its family.
+    /// The host address on which the port is published. `None` means all addresses, and `0.0.0.0`
+    /// or `::` means all addresses of that family.
     pub address: Option<IpAddr>,
     pub host: NonZeroU16,
     pub endpoint: NonZeroU16,
@@ -43,18 +45,18 @@ pub enum ParsePublishedPortError {
 }
 
 impl PublishedPort {
-    /// Whether it is published in the family of this address.
+    /// Whether the port is published in the IP family of `other`.
     pub fn serves(&self, other: IpAddr) -> bool {
         self.address
             .is_none_or(|own| own.is_ipv4() == other.is_ipv4())
     }
 
-    /// The only address at which it is published.
+    /// Returns the specific host address to which the port is restricted, or `None` for a wildcard.
     pub fn only_at(&self) -> Option<IpAddr> {
         self.address.filter(|address| !address.is_unspecified())
     }
 
-    /// Whether a packet could be for both.
+    /// Whether a packet could match both published ports.
     pub fn overlaps(&self, other: &Self) -> bool {
         (self.host, self.protocol) == (other.host, other.protocol)
             && other.address.is_none_or(|address| self.serves(address))

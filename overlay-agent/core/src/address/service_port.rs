@@ -1,4 +1,4 @@
-//! A port of a service, and the one of its backends that it leads to.
+//! Service ports, which map a port of a service to a port on its backends.
 
 use std::{fmt, num::NonZeroU16, str::FromStr};
 
@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{address::port::Protocol, diagnostic::REMEDY};
 
-/// Written `PORT[:TARGET][/udp]`.
+/// A service port and the backend port to which it is forwarded. The text form is
+/// `PORT[:TARGET][/udp]`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct ServicePort {

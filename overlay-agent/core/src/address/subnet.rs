@@ -1,4 +1,4 @@
-//! Subnets of a network: which addresses its endpoints may have.
+//! The subnets of overlay networks: their validation, and the addresses that endpoints may use.
 
 use std::net::IpAddr;
 
@@ -13,10 +13,10 @@ use crate::{
 /// Why a subnet, its gateway or its range is not valid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum SubnetError {
-    /// The address has bits beyond the prefix.
+    /// The subnet's address has bits set beyond the prefix length.
     #[error("subnet {given} has host bits set{REMEDY}did you mean {meant}?")]
     HostBits { given: IpNet, meant: IpNet },
-    /// The subnet has too few addresses, or so many that the prefix must be a mistake.
+    /// The subnet is too small to be usable, or so large that the prefix must be a mistake.
     #[error("subnet {subnet} is too {size}{REMEDY}use a prefix of {shortest} to {longest} bits")]
     Size {
         subnet: IpNet,
@@ -24,7 +24,7 @@ pub enum SubnetError {
         shortest: u8,
         longest: u8,
     },
-    /// Hosts treat the addresses of the subnet specially.
+    /// The subnet overlaps a special-use range, such as loopback or multicast.
     #[error(
         "subnet {subnet} overlaps the {what} address range{REMEDY}use private addresses (RFC \
          1918, RFC 4193)"
@@ -41,12 +41,12 @@ pub enum SubnetError {
         first: IpAddr,
         last: IpAddr,
     },
-    /// The range for endpoints is not inside the subnet.
+    /// The range from which endpoint addresses are allocated is not inside the subnet.
     #[error(
         "ip-range {range} is not within subnet {subnet}{REMEDY}specify a range inside the subnet"
     )]
     Range { range: IpNet, subnet: IpNet },
-    /// The blocks do not fit into the range.
+    /// The requested size of the address blocks is not valid for the allocation range.
     #[error(
         "block size /{prefix} is not valid for {range}{REMEDY}use /{shortest} to /{longest}, or \
          omit the block size"
@@ -75,7 +75,7 @@ impl std::fmt::Display for SizeViolation {
     }
 }
 
-/// The special use of addresses that are not ordinary unicast addresses.
+/// The purpose of a special-use address range, which cannot hold ordinary unicast addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SpecialUse {
     ThisNetwork,
@@ -99,7 +99,7 @@ impl std::fmt::Display for SpecialUse {
     }
 }
 
-/// Nets with a special use. No subnet may overlap them, and no VTEP may be in them.
+/// The special-use address ranges. No subnet may overlap them, and no VTEP may be in them.
 const SPECIAL_USE_RANGES: [(&str, SpecialUse); 11] = [
     ("0.0.0.0/8", SpecialUse::ThisNetwork),
     ("127.0.0.0/8", SpecialUse::Loopback),
@@ -114,7 +114,7 @@ const SPECIAL_USE_RANGES: [(&str, SpecialUse); 11] = [
     ("ff00::/8", SpecialUse::Multicast),
 ];
 
-/// The special use of addresses in `net`, if there is one.
+/// Returns the purpose of a special-use range that overlaps `net`, if there is one.
 pub fn special_use(net: &IpNet) -> Option<SpecialUse> {
     SPECIAL_USE_RANGES
         .iter()
@@ -123,21 +123,22 @@ pub fn special_use(net: &IpNet) -> Option<SpecialUse> {
         .map(|(_, kind)| kind)
 }
 
-/// The subnet that an operator wants. Missing fields are derived from `net`.
+/// A subnet as the operator requested it. Omitted fields get defaults that are derived from `net`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SubnetRequest {
     pub net: IpNet,
-    /// Default: the first host address.
+    /// The gateway address. Defaults to the subnet's first host address.
     pub gateway: Option<IpAddr>,
-    /// The range from which addresses are assigned; an explicit address may lie outside it.
-    /// Default: the subnet.
+    /// The range from which addresses are allocated automatically. An explicitly requested address
+    /// may lie outside it. Defaults to the whole subnet.
     pub range: Option<IpNet>,
-    /// Prefix of the address blocks that nodes lease. Default: 1/256 of the range, 16 to 65,536
-    /// addresses.
+    /// The prefix length of the address blocks that nodes lease. By default, a block is 1/256 of
+    /// the range, but has at least 16 and at most 65,536 addresses.
     pub block_prefix: Option<u8>,
 }
 
-/// A checked subnet. It is serialized as its request, so a decoded one is checked again.
+/// A validated subnet. It is serialized as a [`SubnetRequest`], so that deserialization validates
+/// it again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "SubnetRequest", into = "SubnetRequest")]
 pub struct Subnet {
@@ -148,7 +149,7 @@ pub struct Subnet {
 }
 
 impl Subnet {
-    /// The least and the largest number of addresses in a default block, as powers of two.
+    /// The minimum and maximum number of host bits in a block of the default size.
     const BLOCK_BITS: (u8, u8) = (4, 16);
 
     pub fn new(request: &SubnetRequest) -> Result<Self, SubnetError> {
@@ -251,7 +252,7 @@ impl Subnet {
             && address != self.gateway
     }
 
-    /// The request from which this subnet can be made again.
+    /// Returns the request that recreates this subnet.
     pub fn to_request(&self) -> SubnetRequest {
         SubnetRequest {
             net: self.net,
@@ -293,7 +294,7 @@ fn default_block_prefix(range: &IpNet) -> u8 {
     range.max_prefix_len() - block
 }
 
-/// A subnet would hide a route of a host.
+/// The error for an overlay subnet that overlaps one of the host's routes.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[error(
     "subnet {subnet} overlaps this host's route to {route} ({what}){REMEDY}choose another \
@@ -305,11 +306,11 @@ pub struct RouteConflict {
     pub what: String,
 }
 
-/// Refuses a subnet that overlaps a route of a host. `routes` are pairs of a destination and its
-/// description. Default routes are ignored, because they overlap every subnet.
+/// Rejects a subnet that overlaps a host route. `routes` holds the destination and a description of
+/// each route. Default routes are ignored, because they overlap every subnet.
 ///
-/// The log does not know the routes of a host. Each node therefore calls this before it attaches an
-/// endpoint, and a manager calls it for its own host on `network create`.
+/// The cluster state does not include the hosts' routes. Each node therefore calls this before it
+/// attaches an endpoint, and a manager calls it for its own host on `network create`.
 pub fn check_route_conflicts(
     subnet: &IpNet,
     routes: &[(IpNet, String)],
@@ -327,8 +328,8 @@ pub fn check_route_conflicts(
     }
 }
 
-/// The first net of `prefix` bits in `pool` that overlaps none of `taken`, for a network that names
-/// no subnet. It is `None` if there is no such net.
+/// Returns the first subnet of length `prefix` in `pool` that overlaps none of `taken`, or `None`
+/// if there is none. It is used for networks that are created without a subnet.
 pub fn find_free_subnet(pool: &IpNet, prefix: u8, taken: &[IpNet]) -> Option<IpNet> {
     if prefix < pool.prefix_len() || prefix > pool.max_prefix_len() {
         return None;
@@ -442,7 +443,7 @@ mod tests {
             (net("10.0.0.0/16"), "eth0".to_owned()),
         ];
         assert_eq!(check_route_conflicts(&net("10.1.0.0/24"), &routes), Ok(()));
-        let conflict = check_route_conflicts(&net("10.0.9.0/24"), &routes).expect_err("a clash");
+        let conflict = check_route_conflicts(&net("10.0.9.0/24"), &routes).expect_err("a conflict");
         assert!(
             conflict.to_string().contains("10.0.0.0/16 (eth0)"),
             "{conflict}"
