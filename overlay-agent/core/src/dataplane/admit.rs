@@ -1,9 +1,13 @@
-//! What the kernel already holds, and what was used before, decides which SAs may be installed.
+//! Decides which SAs may be installed, based on the SAs in the kernel and the keys used before.
 //!
-//! **No (key, nonce) pair is ever used twice.** An outbound SA starts its sequence numbers, and with
-//! them its nonces, at 1. **No packet is ever accepted twice.** An inbound SA starts with an empty
-//! replay window. So a key that was installed once, in either direction, is never installed again.
-//! An SA that is in the kernel is left as it is, whatever the input says.
+//! A key that has been installed once, in either direction, is never installed again. This
+//! preserves two invariants:
+//!
+//! - **No (key, nonce) pair is ever used twice.** A new outbound SA starts its sequence numbers,
+//!   and therefore its nonces, at 1.
+//! - **No packet is ever accepted twice.** A new inbound SA starts with an empty replay window.
+//!
+//! An SA that is already in the kernel is never modified, even if the desired state differs.
 
 use std::collections::BTreeSet;
 
@@ -18,8 +22,9 @@ use super::{
 };
 use crate::diagnostic::ProblemCode;
 
-/// Takes out of `compiled` what must not be installed, closes the peers that would send with it, and
-/// reports each. `used` are the keys ever installed on this node.
+/// Removes the SAs that are unsafe to install from `compiled`, closes the peers that would transmit
+/// with them, and reports a problem for each SA. `used` holds every key that was ever installed on
+/// this node.
 pub fn admit(
     compiled: &mut Compiled,
     desired: &DataPlane,
@@ -37,7 +42,8 @@ pub fn admit(
         let observed_entry = observed.maps.sas.get(&map_key);
         let rejection = match observed.states.get(&key) {
             Some(live) => {
-                // It stays, as it is, under the name that its installer gave it.
+                // Keep the installed SA unchanged, together with the key ID that was recorded when
+                // it was installed.
                 if *live != desired_state {
                     compiled.objects.states.insert(key, live.clone());
                 }
@@ -62,7 +68,7 @@ pub fn admit(
     }
 }
 
-/// The entry of `sas` that belongs to a wanted state.
+/// Returns the entry of the `sas` BPF map that belongs to a desired XFRM state.
 fn sa_map_entry(
     compiled: &Compiled,
     key: &StateKey,
@@ -77,7 +83,7 @@ fn sa_map_entry(
     let destination = abi::VtepKey {
         address: super::step::to_mapped_bytes(key.destination),
     };
-    // One sender uses the same SPI to each of its peers: the receiver tells them apart.
+    // A sender uses the same SPI for all its peers, so the map key also includes the receiver.
     let map_key = abi::SecurityAssociationKey {
         spi: key.spi.get(),
         receiver: maps.vteps.get(&destination)?.peer,
@@ -86,7 +92,7 @@ fn sa_map_entry(
     (value.direction == direction).then_some((map_key, *value))
 }
 
-/// The code, the reason and the remedy.
+/// The problem code, reason and remedy to report for a rejected SA.
 type Rejection = (ProblemCode, String, String);
 
 fn check_installed_sa(
@@ -125,8 +131,9 @@ fn check_installed_sa(
             REMEDY_NEW_SLOT.into(),
         ));
     }
-    // An SA without UDP stays until its slot is retired, so that a node can be told to receive ESP in
-    // UDP before anyone sends it. Not the reverse: MTUs no longer leave room for the UDP header.
+    // An SA without UDP encapsulation may stay until its slot is retired, so that every node can be
+    // configured to receive ESP in UDP before any node sends it. The reverse is rejected: with
+    // encapsulation turned off, the MTUs leave no room for the UDP header.
     if live.encap.is_some() && live.encap != desired.encap {
         return Some((
             ProblemCode::SA_UNSAFE,
@@ -172,8 +179,8 @@ fn check_new_sa(
     }
 }
 
-/// Reports a refused SA; an outbound one takes its policy along, and closes the peer if it sends in
-/// that slot.
+/// Reports a rejected SA as a problem. For an outbound SA, also removes its XFRM policy, and closes
+/// the peer if this node transmits to it in the SA's slot.
 fn reject_sa(
     compiled: &mut Compiled,
     desired: &DataPlane,
@@ -202,7 +209,8 @@ fn reject_sa(
         {
             entry.tx = TX_CLOSED;
         }
-        // Not `entry.tx.lanes`: the first refused lane has closed the peer for all of them.
+        // Check the desired slot instead of `entry.tx`, which has already been reset if another
+        // lane of the slot was rejected.
         closes = PeerIndex::new(desired_entry.peer)
             .ok()
             .and_then(|index| desired.peers.get(&index)?.transmit)
@@ -220,7 +228,8 @@ fn reject_sa(
     compiled.problems.push(Problem {
         code,
         subject,
-        // A refused inbound SA closes too: what the peer sends in that slot does not arrive.
+        // A rejected inbound SA also blocks traffic: the peer's packets in that slot cannot be
+        // decrypted.
         closes: closes || !outbound,
         reason: format!(
             "{direction} SA {} (slot {} lane {}): {reason}",
@@ -230,7 +239,8 @@ fn reject_sa(
     });
 }
 
-/// Maps cannot grow while programs use them.
+/// Keeps the sizes of the loaded BPF maps, and warns if the desired sizes differ. A map cannot be
+/// resized while BPF programs use it.
 fn keep_loaded_map_sizes(compiled: &mut Compiled, observed: &Objects) {
     if let (Some(desired), Some(loaded)) = (compiled.objects.programs, observed.programs)
         && desired != loaded

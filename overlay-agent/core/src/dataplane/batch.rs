@@ -1,9 +1,9 @@
-//! Adjacent steps of which none builds upon another: the kernel is asked for them at once.
+//! Groups adjacent, mutually independent steps into batches that are sent to the kernel together.
 //!
-//! A rotation on a node with a thousand peers is thousands of SAs, policies and peers in a row. The
-//! order between rows is what keeps traffic safe (an SA before its policy, that before the peer), and a
-//! batch never reaches from one row into the next: what a step failed in is known before anything
-//! builds upon it.
+//! A key rotation on a node with a thousand peers produces long runs of SA, policy and peer steps.
+//! The order of these runs keeps traffic safe: an SA is installed before its policy, and the policy
+//! before the peer entry. A batch never spans two runs, so the failure of a step is known before
+//! any dependent step is executed.
 
 use std::{
     collections::BTreeSet,
@@ -17,10 +17,11 @@ use super::{
     step::Step,
 };
 
-/// Steps of the longest batch: an operator's interrupt waits for it.
+/// Maximum number of steps in a batch. An interrupt by the operator takes effect only between
+/// batches.
 pub const MAX_BATCH_LEN: usize = 256;
 
-/// What a step of a batch changes.
+/// Identifies the kernel object that a batched step changes.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum ObjectKey {
     Policy(PolicyKey),
@@ -29,23 +30,26 @@ enum ObjectKey {
     Route(UnreachableRoute),
 }
 
-/// Steps that change the same kind in the same way do not build upon each other; `None` where they may.
+/// Returns the step's batch kind (object type, and whether it sets or removes) and the object that
+/// it changes. Returns `None` if the step cannot be batched.
 ///
-/// Of the rules of [`super::guard`], that of a policy asks for SAs, that of an SA for policies, and
-/// that of a peer for both: none for an object of its own kind, but for the same one.
+/// Steps of the same batch kind on different objects are independent. In [`super::guard`], the rule
+/// for a policy depends on SAs, the rule for an SA on policies, and the rule for a peer on both. No
+/// rule depends on another object of the same type.
 fn batch_kind(step: &Step) -> Option<((Discriminant<Step>, bool), ObjectKey)> {
     let (sets, object) = match step {
         Step::Policy(change) => (change.value().is_some(), ObjectKey::Policy(*change.key())),
         Step::State(change) => (change.value().is_some(), ObjectKey::State(*change.key())),
         Step::Unreachable(change) => (change.value().is_some(), ObjectKey::Route(*change.key())),
-        // One that goes frees memory, and is not like one that comes.
+        // Only peer writes are batched. Removing a peer frees memory, so it is executed separately.
         Step::Peer(Change::Set(key, _)) => (true, ObjectKey::Peer(*key)),
         _ => return None,
     };
     Some(((discriminant(step), sets), object))
 }
 
-/// How many of the first steps are a batch: 0 of none, else at least 1.
+/// Returns how many leading steps form the next batch. The result is at least 1 unless `steps` is
+/// empty.
 pub fn next_batch_len(steps: &[Step]) -> usize {
     let Some((first, _)) = steps.first().and_then(batch_kind) else {
         return steps.len().min(1);
@@ -73,7 +77,7 @@ mod tests {
         testing::{any_data_plane, example, index, peer, underlay_state},
     };
 
-    /// The steps that fill an empty kernel, by batches.
+    /// Splits `steps` into the batches in which they would be executed.
     fn batches(mut steps: Vec<Step>) -> Vec<Vec<Step>> {
         let mut batches = Vec::new();
         while !steps.is_empty() {
@@ -118,7 +122,7 @@ mod tests {
                     .all(|step| discriminant(step) == discriminant(&batch[0]))
             );
         }
-        // Inbound before outbound, also within a batch.
+        // Inbound SAs come before outbound SAs, even within a batch.
         let outbound = |step: &Step| matches!(step, Step::State(Change::Set(_, state)) if state.mode == StateMode::Transport);
         let states: Vec<bool> = batches
             .iter()
@@ -141,7 +145,8 @@ mod tests {
     }
 
     proptest! {
-        /// What guards a step says the same before its batch and right before the step.
+        /// The guard gives the same result for a step whether it is checked before the whole batch
+        /// or immediately before the step.
         #[test]
         fn steps_of_a_batch_are_independent(
             a in any_data_plane(),

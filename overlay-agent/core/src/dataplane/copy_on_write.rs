@@ -1,4 +1,5 @@
-//! One value in many places: what grows with the cluster is compared, planned and kept without copies.
+//! A copy-on-write wrapper, so that tables that grow with the cluster can be stored, compared and
+//! planned without being copied.
 
 use std::{
     fmt,
@@ -8,7 +9,7 @@ use std::{
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// A value whose clones are the same one until one of them is changed.
+/// A value that shares its allocation with its clones until one of them is modified.
 #[derive(Default)]
 pub struct CopyOnWrite<T>(Arc<T>);
 
@@ -17,7 +18,7 @@ impl<T> CopyOnWrite<T> {
         Self(Arc::new(value))
     }
 
-    /// Whether the two are one.
+    /// Whether both values share the same allocation.
     pub fn ptr_eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
@@ -37,7 +38,7 @@ impl<T> Deref for CopyOnWrite<T> {
     }
 }
 
-/// Makes it a copy of its own, unless it is the only one.
+/// Clones the inner value first if it is shared.
 impl<T: Clone> DerefMut for CopyOnWrite<T> {
     fn deref_mut(&mut self) -> &mut T {
         Arc::make_mut(&mut self.0)
@@ -109,7 +110,7 @@ mod tests {
         assert_ne!(one, other);
         one.pop();
         assert_eq!(one, other);
-        // The only one is changed in place.
+        // A value that is not shared is modified in place.
         let pointer = one.as_ptr();
         one[0] = 7;
         assert_eq!(one.as_ptr(), pointer);

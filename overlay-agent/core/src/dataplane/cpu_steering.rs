@@ -1,8 +1,10 @@
-//! Whether XDP spreads received ESP over the processors.
+//! Decides whether XDP steers received ESP packets across the CPUs.
 //!
-//! The kernel decrypts ESP where it arrives, and a NIC that hashes addresses alone gives all packets of a pair of
-//! hosts to one processor. To hand packets on costs a fifth of the rate where one processor would do. So that
-//! is tried where one is the bottleneck, and kept as long as more arrives than that one did alone.
+//! The kernel decrypts an ESP packet on the CPU that receives it. A NIC that hashes only IP
+//! addresses delivers all packets between two hosts to one CPU. Steering packets to other CPUs
+//! reduces throughput by a fifth when one CPU would suffice. Steering is therefore tried only when
+//! a single CPU is the bottleneck, and stays on while the throughput exceeds what that CPU achieved
+//! alone.
 
 use std::time::Duration;
 
@@ -14,25 +16,26 @@ use super::{
     underlay::UnderlayState,
 };
 
-/// Over less time a rate says little.
+/// Minimum time between two samples. Rates measured over a shorter time are too noisy.
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
-/// A bottleneck spends this share of its time in soft interrupts.
+/// A CPU counts as a bottleneck if it spends at least this fraction of its time in softirqs.
 const BUSY_THRESHOLD: f64 = 0.85;
-/// A processor that decrypts fewer bytes a second is busy with something else.
+/// Minimum decryption rate of a bottleneck CPU, in bytes per second. A busy CPU that decrypts less
+/// is busy with other work.
 const MIN_DECRYPT_RATE: f64 = 100_000.0;
-/// A trial is kept if so many times as much arrives as before.
+/// Steering stays on after a trial if the throughput has grown by at least this factor.
 const MIN_TRIAL_GAIN: f64 = 1.05;
-/// The time after a trial that brought nothing.
+/// Time to wait after an unsuccessful trial before starting another.
 const TRIAL_BACKOFF: Duration = Duration::from_secs(600);
 
-/// What a processor has done so far.
+/// The cumulative load counters of one CPU.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CpuLoad {
     pub softirq_time: Duration,
     pub decrypted: PacketCount,
 }
 
-/// The decisions of one host.
+/// The state machine that turns CPU steering on and off for one host.
 #[derive(Debug)]
 pub struct CpuSteering {
     last_sample: Option<(Duration, Vec<CpuLoad>)>,
@@ -40,7 +43,8 @@ pub struct CpuSteering {
     decision: Option<SteeringDecision>,
 }
 
-/// `alone`: the bytes a second that were decrypted before the trial.
+/// The phase of CPU steering. `baseline` is the decryption rate before the trial, in bytes per
+/// second.
 #[derive(Debug, Clone, Copy)]
 enum Phase {
     Off {
@@ -49,23 +53,25 @@ enum Phase {
     Trial {
         baseline: f64,
     },
-    /// `packets`: those in a second of the trial.
+    /// The trial succeeded. `packets` is the rate measured during the trial, in packets per second.
     On {
         baseline: f64,
         packets: f64,
     },
-    /// An earlier process began it, and its figures are gone.
+    /// The previous agent process turned steering on, so no measurements are available.
     Inherited,
 }
 
-/// What a processor did in a second between two looks.
+/// The load of one CPU between two samples: the fraction of time spent in softirqs, and the bytes
+/// and packets decrypted per second.
 struct CpuRate {
     busy: f64,
     bytes: f64,
     packets: f64,
 }
 
-/// Whether a device of the underlay may run the program in its driver.
+/// Whether any underlay device can run the XDP program in native (driver) mode, which steering
+/// requires.
 pub fn is_possible(xdp: XdpMode, underlay: &UnderlayState) -> bool {
     let devices = match xdp {
         XdpMode::Auto => &underlay.hitless_xdp,
@@ -79,7 +85,8 @@ pub fn is_possible(xdp: XdpMode, underlay: &UnderlayState) -> bool {
 }
 
 impl CpuSteering {
-    /// Of a host whose programs spread ESP already, or do not.
+    /// Creates the state machine. `is_on` is whether the loaded BPF programs are already steering
+    /// ESP.
     pub const fn new(is_on: bool) -> Self {
         let until = Duration::ZERO;
         Self {
@@ -93,7 +100,8 @@ impl CpuSteering {
         }
     }
 
-    /// Decides by what the processors have done since the last look. `now` is any clock that does not go back.
+    /// Decides whether to steer, based on the CPU load since the previous sample. `now` can come
+    /// from any monotonic clock.
     pub fn update(
         &mut self,
         now: Duration,
@@ -105,7 +113,8 @@ impl CpuSteering {
             && let Some((decision, phase)) = decide(self.phase, now, &rates, is_possible)
         {
             (self.decision, self.phase) = (Some(decision), phase);
-            // It counts from the next look on, when it is in force: on a busy host that takes seconds.
+            // Start measuring at the next sample, when the decision has taken effect. On a busy
+            // host, that takes several seconds.
             self.last_sample = None;
         }
         SteeringState {
@@ -168,8 +177,9 @@ fn decide(
                 false => (SteeringDecision::GiveUp { percent }, pause),
             })
         }
-        // Soft interrupts say nothing now, because threads of the kernel decrypt. Of much larger packets one
-        // processor may take more bytes than it did.
+        // While steering is on, kernel threads do the decryption, so softirq time is meaningless.
+        // The packet rate is checked too: with much larger packets, a single CPU may exceed the
+        // baseline byte rate.
         Phase::On {
             baseline,
             packets: trial_packets,
@@ -180,7 +190,8 @@ fn decide(
     }
 }
 
-/// The processor that decrypts most of `bytes`, if it has no time left and the others have.
+/// Returns the CPU that decrypts more than half of `bytes`, if that CPU is saturated and the other
+/// CPUs are not.
 fn find_bottleneck(rates: &[CpuRate], bytes: f64) -> Option<usize> {
     let cpu = rates
         .iter()
@@ -198,7 +209,8 @@ mod tests {
         testing::{example, underlay_state},
     };
 
-    /// Of each processor the percent of its time in soft interrupts, and the megabytes a second that it decrypts.
+    /// For each CPU, the percentage of time spent in softirqs and the megabytes decrypted per
+    /// second.
     type Shares = [(u32, u64)];
 
     const ONE_BUSY_CPU: &Shares = &[(2, 0), (97, 400), (5, 0), (0, 0)];
@@ -223,7 +235,7 @@ mod tests {
             assert_eq!(
                 host.run_interval(&[]),
                 (is_on, None),
-                "nothing to compare with"
+                "the first sample must not cause a decision"
             );
             host
         }
@@ -242,11 +254,15 @@ mod tests {
                     .update(now, self.loads.clone(), self.is_possible)
             };
             let steered = update(self.now);
-            assert_eq!(update(self.now), steered, "the pass after the steps");
+            assert_eq!(
+                update(self.now),
+                steered,
+                "a repeated update must not change the state"
+            );
             assert_eq!(
                 update(self.now + CheckScheduler::DEBOUNCE_DELAY),
                 steered,
-                "too soon"
+                "an update within the sample interval must not change the state"
             );
             (steered.cpus > 0, steered.decision)
         }

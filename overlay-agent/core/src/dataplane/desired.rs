@@ -1,7 +1,8 @@
-//! The desired data plane of one node, which connects the decisions of the agent with the kernel.
+//! The desired data plane of one node: the interface between the agent's decisions and the kernel.
 //!
-//! The cluster core makes it, or `overlay dataplane apply FILE` reads it from a file. Every object
-//! that the kernel must hold follows from it and from the underlay facts of [`super::objects`].
+//! The node's state machine derives it from the cluster state, or `overlay dataplane apply FILE`
+//! reads it from a file. All kernel objects are derived from it and from the observed state in
+//! [`super::underlay`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,7 +22,7 @@ pub use crate::{
     key::rotation::{Direction, Keying, Transmit},
 };
 
-/// The desired data plane of one node.
+/// The networks, peers and endpoints that one node's kernel should be configured for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DataPlane {
     pub node: LocalNode,
@@ -31,11 +32,11 @@ pub struct DataPlane {
     pub local_endpoints: Vec<LocalEndpoint>,
     pub remote_endpoints: CopyOnWrite<Vec<RemoteEndpoint>>,
     pub routing: Routing,
-    /// The network namespace in which this node answers and sends probes, by the networks that they are for; see
-    /// [`super::probes`]. A network that is missing has no probes.
+    /// For each kind of path, the network namespace in which this node sends and replies to probes.
+    /// A kind without an entry is not probed. See [`super::probes`].
     pub probes: BTreeMap<PathKind, NetnsRef>,
-    /// The longest outer packets that reach a peer, in bytes, where probes have found that to be less than its route
-    /// promises.
+    /// The measured path MTU to a peer, as the outer packet size in bytes. A peer has an entry only
+    /// if probes found a smaller MTU than that of its route.
     pub path_mtus: BTreeMap<PeerIndex, u32>,
 }
 
@@ -53,65 +54,62 @@ pub struct LocalNode {
 pub struct DataPlaneSettings {
     /// UDP destination port of the underlay. Default 4789 (RFC 7348 section 5).
     pub port: u16,
-    /// UDP destination port of ESP in UDP (RFC 3948), for networks that spread no ESP over paths
-    /// and cores; `None`, the default, is plain ESP.
+    /// UDP destination port for ESP in UDP (RFC 3948), for underlays that do not distribute native
+    /// ESP across paths and CPUs. `None`, the default, selects native ESP.
     pub esp_in_udp_port: Option<u16>,
     pub mark: MarkLayout,
-    /// `if_id` of the xfrm interface and of every inbound SA. Lanes without TCP have
-    /// [another](datagrams_if_id).
+    /// `if_id` of the xfrm interface and of the inbound SAs. Lanes that carry non-TCP traffic use
+    /// [`datagrams_if_id`] instead.
     pub if_id: u32,
-    /// `reqid` of every SA and template.
+    /// XFRM `reqid` of every SA and policy template that the agent installs.
     pub reqid: u32,
-    /// Priority of the allow policies.
+    /// Priority of the XFRM policies that encrypt traffic.
     pub policy_priority: u32,
-    /// Priority of the block policies: larger, so they match last.
+    /// Priority of the XFRM block policies. It must be greater than `policy_priority`, so that the
+    /// block policies match last.
     pub block_priority: u32,
     /// Hard limit of an SA in bytes, enforced by the kernel; `None` is unlimited. The default of
     /// 2⁴⁶ keeps an attacker's advantage from GCM's birthday bound below 2⁻⁴⁰ per SA.
     pub hard_byte_limit: Option<u64>,
     pub xdp: XdpMode,
-    /// One drop in this many is reported to `events`; 0 reports none.
+    /// One in this many dropped packets is reported to the `events` BPF map. 0 disables the
+    /// reports.
     pub event_sample: u32,
     pub map_sizes: MapSizes,
 }
 
-/// How `underlay_rx_xdp` is attached.
+/// How the XDP program `underlay_rx_xdp` is attached to the underlay devices.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum XdpMode {
-    /// Only while it spreads received ESP over processors, which one of them could not decrypt, and where the
-    /// driver attaches it without a break.
+    /// Attach in native mode only while ESP must be steered across CPUs because one CPU cannot
+    /// decrypt it all, and only if the driver can attach XDP without resetting the link.
     Auto,
     Native,
     Generic,
     Off,
 }
 
-/// The number of entries per map. An operation on a full map fails with an error that names the map
-/// and the setting.
+/// The capacity of each BPF map, in entries. An operation on a full map fails with an error that
+/// includes the map and the setting to raise.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MapSizes {
     pub networks: u32,
-    /// `local_ports`.
     pub local_ports: u32,
-    /// `endpoints`.
     pub endpoints: u32,
-    /// `addresses`.
     pub addresses: u32,
-    /// `peers`, `vteps`, `peer_stats`.
+    /// Capacity of the `peers`, `vteps` and `peer_stats` maps.
     pub peers: u32,
-    /// `memberships`.
     pub memberships: u32,
-    /// `flood_lists`.
     pub flood_lists: u32,
-    /// `sas`.
     pub sas: u32,
-    /// `connections`, and by it `connection_keys`.
+    /// Capacity of the `connections` map. It also determines the capacity of `connection_keys`.
     pub connections: u32,
-    /// `events` in bytes, which must be a power of two and a multiple of the page size.
+    /// Size of the `events` ring buffer in bytes. It must be a power of two and a multiple of the
+    /// page size.
     pub events: u32,
 }
 
-/// One overlay network.
+/// An overlay network, as the data plane needs to know it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DesiredNetwork {
     pub name: String,
@@ -120,9 +118,11 @@ pub struct DesiredNetwork {
     /// Whether broadcast and multicast are sent to every node with an endpoint (head-end
     /// replication).
     pub replicate: bool,
-    /// Largest inner IP packet, bytes; `None` derives it from the underlay routes.
+    /// The largest inner IP packet in bytes. If `None`, the MTU is derived from the underlay
+    /// routes.
     pub mtu: Option<u32>,
-    /// An upper limit for the derived MTU, so that nodes with wider paths agree with the others.
+    /// An upper limit for the derived MTU, so that nodes with a larger underlay MTU use the same
+    /// value as the other nodes.
     pub mtu_at_most: Option<u32>,
 }
 
@@ -132,23 +132,25 @@ pub struct Peer {
     pub index: PeerIndex,
     pub name: String,
     pub vtep: IpAddr,
-    /// The networks that the peer shares, beside those of its endpoints. Their SAs are installed
-    /// before the first endpoint of the peer is known.
+    /// Networks that the peer shares in addition to those in which it has endpoints. Listing a
+    /// network here allows SAs to be installed before the peer's first endpoint is known.
     pub networks: BTreeSet<Vni>,
-    /// The slot in which this node sends. `None` keeps encrypted networks to this peer closed.
+    /// The slot in which this node sends to the peer. If `None`, encrypted traffic to the peer is
+    /// dropped.
     pub transmit: Option<Transmit>,
-    /// SAs in both directions.
+    /// The inbound and outbound SAs for this peer.
     pub sas: Vec<SecurityAssociation>,
 }
 
-/// One SA of a peer.
+/// A desired IPsec SA between this node and a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SecurityAssociation {
     pub direction: Direction,
     pub epoch: Epoch,
     pub slot: Slot,
     pub lane: Lane,
-    /// The agent starts of the sender and the receiver that agreed on the key.
+    /// The generations (agent start counts) of the sender and the receiver when they agreed on the
+    /// key.
     pub sender_generation: u64,
     pub receiver_generation: u64,
     pub keying: Keying,
@@ -176,22 +178,24 @@ pub struct LocalEndpoint {
     pub mac: MacAddr,
     /// Addresses with prefix lengths.
     pub addresses: Vec<(IpAddr, u8)>,
-    /// Routes over the interface, in addition to those to the networks of `addresses`.
+    /// Routes through the interface, in addition to the connected routes for `addresses`.
     pub routes: Vec<Route>,
-    /// For people and filters; nothing in the kernel follows from them.
+    /// Labels for display and filtering. The data plane does not use them.
     pub labels: Labels,
-    /// As it was asked for. What the kernel gets of it is in [`DataPlane::routing`].
+    /// The published ports, subnets and aliases as requested. The parts that are applied to the
+    /// kernel are in [`DataPlane::routing`].
     pub exposed: Exposure,
 }
 
-/// What leads to an endpoint beside its name and its addresses.
+/// The ways to reach an endpoint in addition to its name and addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Exposure {
     pub ports: Vec<PublishedPort>,
-    /// Subnets behind it.
+    /// The subnets for which the endpoint acts as the router.
     pub owns: Vec<IpNet>,
-    /// Further names that no engine can be asked for again.
+    /// DNS aliases that must be stored here, because they cannot be queried from a container
+    /// runtime after a restart.
     pub aliases: BTreeSet<String>,
 }
 
@@ -206,17 +210,17 @@ impl LocalEndpoint {
         self.netns == NetnsRef::Host
     }
 
-    /// The networks of its addresses.
+    /// Returns the subnets that contain the endpoint's addresses.
     pub fn subnets(&self) -> impl Iterator<Item = IpNet> {
         let addresses = self.addresses.iter();
         addresses.filter_map(|&(address, length)| Some(IpNet::new(address, length).ok()?.trunc()))
     }
 }
 
-/// A route in a container.
+/// A route in a container's network namespace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Route {
-    /// Network address and prefix length: no bit beyond the length is set.
+    /// The destination's network address and prefix length. The host bits must be zero.
     pub to: (IpAddr, u8),
     /// The next hop; `None` if the destinations are on the link.
     pub via: Option<IpAddr>,
@@ -233,18 +237,19 @@ impl fmt::Display for Route {
     }
 }
 
-/// A network namespace, as an operator names it.
+/// A reference to a network namespace.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NetnsRef {
-    /// `/run/netns/NAME`.
+    /// A named namespace, mounted at `/run/netns/NAME`.
     Name(String),
     /// The namespace of a process.
     Pid(u32),
     Path(PathBuf),
-    /// That of a container which its engine is about to start. The interface with this MAC address waits on the host until
-    /// the engine moves it there, and gives it its name and addresses.
+    /// The namespace of a container that its runtime is about to start. The interface with this MAC
+    /// address stays in the host's namespace until the runtime moves it into the container, renames
+    /// it and assigns its addresses.
     Runtime(MacAddr),
-    /// The host's own: the endpoint is a gateway.
+    /// The host's own namespace. An endpoint in it is a gateway.
     Host,
 }
 
@@ -257,10 +262,10 @@ pub struct RemoteEndpoint {
     pub addresses: Addresses,
 }
 
-/// `if_id` of the xfrm interface for lanes without TCP. It is far from [`DataPlaneSettings::if_id`], whose neighbours
-/// other software may have.
+/// Returns the `if_id` of the xfrm interface for lanes that carry non-TCP traffic. The value is far
+/// from [`DataPlaneSettings::if_id`], because other software may use the adjacent IDs.
 pub fn datagrams_if_id(if_id: u32) -> u32 {
-    // 0 is no interface to the kernel.
+    // Avoid 0, which the kernel treats as "no xfrm interface".
     (if_id ^ 1 << 30).max(1)
 }
 

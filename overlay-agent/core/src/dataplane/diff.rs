@@ -1,12 +1,18 @@
-//! The steps from what is to what shall be, in an order in which nothing is ever sent in clear and
-//! nothing that could be received is refused.
+//! Computes the steps that turn the observed kernel objects into the desired ones.
 //!
-//! 1. **Close** what is open and must not stay so: a peer that loses its slot or a prerequisite, a
-//!    network that goes or changes encryption. A peer that only changes its slot stays open.
-//! 2. **Barriers**: block policies, firewall, `underlay_audit`; then devices and sysctls.
-//! 3. **Make**: endpoints behind `endpoint_tx`; inbound SAs, outbound SAs, their policies; maps.
-//! 4. **Open**: networks, then peers (one write moves a peer to its new slot), services, and local ports.
-//! 5. **Break** what is no longer wanted, in the reverse order; barriers last.
+//! The steps are ordered so that encrypted traffic never leaves the host unencrypted, and so that
+//! no packet that could be received is dropped:
+//!
+//! 1. **Close** the peers and networks that must not stay open: a peer that loses its slot or a
+//!    prerequisite, and a network that is removed or changes its encryption setting. A peer that
+//!    only changes its slot stays open.
+//! 2. **Install the barriers** (block policies, firewall, `underlay_audit`), then devices and
+//!    sysctls.
+//! 3. **Create** endpoints with `endpoint_tx` attached, inbound SAs, outbound SAs, their policies,
+//!    and map entries.
+//! 4. **Open** networks, then peers, services and local ports. A single write switches a peer to
+//!    its new slot.
+//! 5. **Remove** obsolete objects in the reverse order. The barriers are removed last.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +29,7 @@ use super::{
     step::Step,
 };
 
-/// The steps that turn `observed` into `wanted`. Empty if nothing differs.
+/// Returns the steps that turn `observed` into `desired`. The list is empty if the two are equal.
 pub fn diff(desired: &Objects, observed: &Objects) -> Vec<Step> {
     let mut diff = Diff {
         desired,
@@ -47,16 +53,17 @@ pub fn diff(desired: &Objects, observed: &Objects) -> Vec<Step> {
 
 struct Diff<'a> {
     desired: &'a Objects,
-    /// What the kernel holds after the steps so far; SAs with their entries, and entries of endpoints, as they were
-    /// before.
+    /// The kernel's objects after the steps emitted so far. The large tables (SAs, endpoints,
+    /// addresses and services) keep their observed contents: see [`Self::emit`].
     current: Objects,
     steps: Vec<Step>,
 }
 
 impl Diff<'_> {
     fn emit(&mut self, step: Step) {
-        // What would be a copy of all SAs and endpoints, which nobody asks for: those that are made are wanted, and those
-        // that go are looked for once.
+        // Do not track changes to the large tables, because the first write would copy the whole
+        // table. Tracking is unnecessary: a new entry is desired and so is never removed, and
+        // obsolete entries are looked up only once.
         let is_tracked = !matches!(
             step,
             Step::State(_)
@@ -84,7 +91,7 @@ impl Diff<'_> {
         }
     }
 
-    /// Sets the objects of one kind that are missing, or have another value.
+    /// Emits steps that set the objects of one table that are missing or have a different value.
     fn set<T: ObjectTable>(
         &mut self,
         step: impl Fn(Change<T::Key, T::Value>) -> Step,
@@ -96,7 +103,7 @@ impl Diff<'_> {
         );
     }
 
-    /// Removes the objects of one kind that are not wanted.
+    /// Emits steps that remove the objects of one table that are not desired.
     fn remove<T: ObjectTable>(
         &mut self,
         step: impl Fn(Change<T::Key, T::Value>) -> Step,
@@ -148,7 +155,7 @@ impl Diff<'_> {
         }
     }
 
-    /// Whether something changes that all open peers and networks rely on.
+    /// Whether a setting or device changes that all open peers and networks depend on.
     fn changes_shared_config(&self) -> bool {
         let config = match (self.current.maps.config, self.desired.maps.config) {
             (Some(old), Some(new)) => {
@@ -157,7 +164,7 @@ impl Diff<'_> {
             (Some(_), None) => true,
             (None, _) => false,
         };
-        // The device that registers GRO makes packets fewer, and nothing else.
+        // The GRO devices only merge packets, so recreating them does not require closing anything.
         let relink = self.current.links.iter().any(|(name, link)| {
             ![GRO_DEVICE, SHARED_GRO_DEVICE].contains(&name.as_str())
                 && needs_recreation(link, self.desired.links.get(name))
@@ -169,7 +176,8 @@ impl Diff<'_> {
         let mut blocks = self.desired.policies.entries_to_set(&self.current.policies);
         blocks.retain(|(_, policy)| policy.action == PolicyAction::Block);
         self.set_all(Step::Policy, blocks);
-        // Before the table lets go of them.
+        // Turn off forwarding on these devices before the gateway table stops filtering their
+        // traffic.
         let mut opened = self.desired.sysctls.keys_to_remove(&self.current.sysctls);
         opened.retain(|path| is_foreign_forwarding_sysctl(path));
         self.remove_all(Step::Sysctl, opened);
@@ -191,7 +199,8 @@ impl Diff<'_> {
             if !is_selected(attachment.program) {
                 continue;
             }
-            // A device runs one XDP program in one mode.
+            // A device can run only one XDP program, in one mode, so detach the program of the
+            // other mode first.
             if let Some(other) = other_xdp_mode(&attachment)
                 && self.current.attachments.contains(&other)
             {
@@ -210,7 +219,8 @@ impl Diff<'_> {
             }
         }
         self.set(Step::Link, |it| &it.links);
-        // Before anything else is done to the devices: until then they are devices of the host.
+        // Attach the BPF programs before configuring the devices. Without its program, a device
+        // passes packets to the host's network stack.
         self.attach(|program| !program.is_audit() && program != Program::EndpointTx);
         self.set(Step::DeviceAddress, |it| &it.addresses);
         let mut sysctls = self.desired.sysctls.entries_to_set(&self.current.sysctls);
@@ -226,7 +236,8 @@ impl Diff<'_> {
             .endpoints
             .entries_to_set(&self.current.endpoints)
         {
-            // What a container engine moves stays the same pair.
+            // A container runtime moves and renames the existing device, so the pair must not be
+            // recreated.
             let is_runtime_managed =
                 |link: &EndpointLink| matches!(link.netns, NetnsRef::Runtime(_));
             let moved = self.current.endpoints.get(&name).is_some_and(|current| {
@@ -239,13 +250,14 @@ impl Diff<'_> {
             }
             self.emit(endpoint_link_step(Change::Set(name, link)));
         }
-        // Those of gateways are left.
+        // Set the remaining sysctls, which belong to the gateway devices that were just created.
         self.set(Step::Sysctl, |it| &it.sysctls);
         self.attach(|program| program == Program::EndpointTx);
     }
 
     fn set_security_associations(&mut self) {
-        // `sas` first: `decrypted_rx` refuses what an SA without an entry has decrypted.
+        // Write the `sas` map first, because `decrypted_rx` drops packets from an SA that has no
+        // entry there.
         self.set(Step::Sa, |it| &*it.maps.sas);
         let mut new: Vec<_> = self
             .desired
@@ -254,7 +266,7 @@ impl Diff<'_> {
             .filter(|(key, _)| !self.current.states.contains_key(key))
             .map(|(key, state)| (*key, state.clone()))
             .collect();
-        // Inbound ones first.
+        // Install inbound SAs before outbound SAs.
         new.sort_by_key(|(key, state)| (state.mode == StateMode::Transport, *key));
         self.set_all(Step::State, new);
         self.set(Step::Policy, |it| &*it.policies);
@@ -283,7 +295,7 @@ impl Diff<'_> {
         self.remove(Step::LocalPort, |it| &it.maps.local_ports);
         let (desired, current) = (&self.desired.maps, &self.current.maps);
         let mut floods = desired.flood_lists.keys_to_remove(&current.flood_lists);
-        // From the end, so that positions stay dense.
+        // Remove from the end, so that a flood list never has a gap.
         floods.reverse();
         self.remove_all(Step::Flood, floods);
         self.remove(Step::Service, |it| &*it.maps.services);
@@ -313,7 +325,8 @@ impl Diff<'_> {
             .keys_to_remove(&self.current.attachments);
         let (audits, others): (Vec<_>, Vec<_>) =
             surplus.into_iter().partition(|a| a.program.is_audit());
-        // The program stays in front of the endpoint until the endpoint is gone.
+        // `endpoint_tx` stays attached until the endpoint's device is deleted, so that the
+        // endpoint's traffic is always filtered.
         let (endpoints, others): (Vec<_>, Vec<_>) = others.into_iter().partition(|a| {
             a.program == Program::EndpointTx && self.current.endpoints.contains_key(&a.device)
         });
@@ -321,7 +334,8 @@ impl Diff<'_> {
         let links = self.desired.links.keys_to_remove(&self.current.links);
         let removed_devices = self.devices_of_links(&links);
         for attachment in endpoints.into_iter().chain(others) {
-            // A device of ours has its program to the end, and takes it along.
+            // A device that is about to be deleted keeps its program. Deleting the device detaches
+            // it.
             if self.current.attachments.contains(&attachment)
                 && !removed_devices.contains(&attachment.device)
             {
@@ -337,7 +351,8 @@ impl Diff<'_> {
         self.remove_all(Step::Attachment, audits);
     }
 
-    /// The devices that go with these links: of a pair, both.
+    /// Returns the devices that are deleted with these links, including both ends of each veth
+    /// pair.
     fn devices_of_links(&self, links: &[String]) -> BTreeSet<String> {
         let peers = links
             .iter()
@@ -365,8 +380,8 @@ fn endpoint_link_step(change: Change<String, EndpointLink>) -> Step {
     Step::EndpointLink(Box::new(change))
 }
 
-/// Whether a device must go before what is wanted under its name can be made. What others altered is
-/// repaired in place.
+/// Whether a device must be deleted before the desired device of the same name can be created. A
+/// device that other software has altered is repaired in place instead.
 fn needs_recreation(current: &Link, desired: Option<&Link>) -> bool {
     !matches!(current, Link::Altered(_)) && desired != Some(current)
 }
@@ -383,8 +398,9 @@ fn other_xdp_mode(attachment: &Attachment) -> Option<Attachment> {
     })
 }
 
-/// The global IPv6 switch: written after `accept_ra`, which keeps router advertisements working, and
-/// restored before it (`addrconf_fixup_forwarding` purges routes, net/ipv6/addrconf.c).
+/// Whether `path` is the global IPv6 forwarding switch. The switch is set after `accept_ra` and
+/// restored before it, so that router advertisements keep working. Otherwise
+/// `addrconf_fixup_forwarding` (net/ipv6/addrconf.c) would purge the advertised routes.
 fn is_global_ipv6_forwarding(path: &str) -> bool {
     path == "net/ipv6/conf/all/forwarding"
 }

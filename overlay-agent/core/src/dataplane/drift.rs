@@ -1,7 +1,8 @@
-//! Detects what others have changed in the kernel, and schedules the checks.
+//! Detects changes that other software has made to the agent's kernel objects (drift), and
+//! schedules the checks.
 //!
-//! The kernel is compared with the state in which the agent left it, not with the desired one. So
-//! neither the agent's own changes nor a new desired data plane cause an alarm.
+//! The kernel is compared with the state in which the agent left it, not with the desired state.
+//! The agent's own changes and a new desired data plane therefore never cause an alarm.
 
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
@@ -13,8 +14,11 @@ use super::{
     underlay::UnderlayState,
 };
 
-/// Describes the differences between the objects as the agent left them and as they are now. What goes with an address or a
-/// device of the underlay is none, and devices that have no part in it come and go with every container.
+/// Returns a message for each difference between the objects as the agent left them and as they are
+/// observed.
+///
+/// Two kinds of change are ignored: objects that disappear together with an underlay address or
+/// device, and changes on non-underlay devices, which appear and disappear with every container.
 pub fn alarms(expected: &Objects, observed: &Objects, underlay: &UnderlayState) -> Vec<String> {
     if expected.programs.is_some() && observed.programs.is_none() {
         return vec!["the BPF programs and maps are missing".to_owned()];
@@ -70,15 +74,17 @@ pub fn alarms(expected: &Objects, observed: &Objects, underlay: &UnderlayState) 
     .concat()
 }
 
-/// Describes devices that came and went, as with every container of other software.
+/// Returns a message for each host device that was added or removed. This happens, for example,
+/// whenever other software starts or stops a container.
 pub fn device_changes(before: &UnderlayState, now: &UnderlayState) -> Vec<String> {
     before.devices.alarms(&now.devices, |device, drift| {
         Some(format!("underlay device {device} {drift}"))
     })
 }
 
-/// Describes changes of the underlay. They are no alarms, but they explain the steps that follow.
-/// `now` has the routes to the VTEPs `asked` for alone.
+/// Returns a message for each change of the underlay. These messages are not alarms, but they
+/// explain the steps that follow. Only the routes to the VTEPs in `queried` are compared, because
+/// `now` contains no others.
 pub fn underlay_changes(
     before: &UnderlayState,
     now: &UnderlayState,
@@ -132,9 +138,9 @@ pub fn underlay_changes(
     out
 }
 
-/// Describes new XFRM objects of other software that affect the traffic of the overlay: an SA on
-/// the agent's `if_id`, or a policy that precedes the agent's. The agent does not remove them,
-/// because they belong to others.
+/// Returns a message for each new XFRM object of other software that affects overlay traffic: an SA
+/// with the agent's `if_id`, or a policy that takes precedence over the agent's policies. The agent
+/// does not remove such objects, because it does not own them.
 pub fn new_conflicts(before: &UnderlayState, now: &UnderlayState) -> Vec<String> {
     now.xfrm_conflicts
         .iter()
@@ -143,7 +149,7 @@ pub fn new_conflicts(before: &UnderlayState, now: &UnderlayState) -> Vec<String>
         .collect()
 }
 
-/// The result of a check.
+/// The result of a drift check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CheckOutcome {
     Complete,
@@ -151,28 +157,29 @@ pub enum CheckOutcome {
     Failed,
 }
 
-/// Schedules the checks of the kernel. Times are counted from any fixed start.
+/// Schedules the drift checks. All times are offsets from an arbitrary fixed instant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CheckScheduler {
-    /// No check begins before this time.
+    /// The earliest time at which the next check may start.
     not_before: Duration,
-    /// When a check is due because of changes that were reported since the last one.
+    /// When a check is due because of the change notifications received since the last check.
     notified: Option<Duration>,
-    /// When a check is due if no change is reported.
+    /// When the next periodic check is due.
     periodic_at: Duration,
 }
 
 impl CheckScheduler {
-    /// The time from the first report of a change to the check, because others often change several
-    /// objects at once.
+    /// The delay from the first change notification to the check. Other software often changes
+    /// several objects in quick succession.
     pub const DEBOUNCE_DELAY: Duration = Duration::from_millis(100);
-    /// The time between two checks without a report. Some changes are never reported, such as those
-    /// inside a container.
+    /// The interval between periodic checks. They detect changes that cause no notification, such
+    /// as changes inside a container.
     pub const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-    /// The delay after a failed check, whose own steps may cause a report.
+    /// The minimum delay after a failed check. The check's own steps may trigger notifications,
+    /// which must not cause a busy loop.
     pub const RETRY_DELAY: Duration = Duration::from_secs(1);
-    /// Longest pause after a check. The pause is as long as the check took, so that slow checks do
-    /// not follow each other at once.
+    /// Upper limit of the pause after a check. The pause is as long as the check took, so that slow
+    /// checks do not run back to back.
     const MAX_COOLDOWN: Duration = Duration::from_millis(400);
 
     pub fn new(now: Duration) -> Self {
@@ -183,12 +190,13 @@ impl CheckScheduler {
         }
     }
 
-    /// Notes that a change was reported.
+    /// Records a change notification. A check becomes due [`Self::DEBOUNCE_DELAY`] after the first
+    /// one.
     pub fn notified(&mut self, now: Duration) {
         self.notified.get_or_insert(now + Self::DEBOUNCE_DELAY);
     }
 
-    /// Notes that a difference was found, so that a check is due at once.
+    /// Records that drift was found, so that a check becomes due immediately.
     pub fn on_drift_found(&mut self, now: Duration) {
         self.notified = Some(self.notified.map_or(now, |due| due.min(now)));
     }
@@ -201,13 +209,13 @@ impl CheckScheduler {
         earliest.max(self.not_before)
     }
 
-    /// Notes that a check has begun. Changes that are reported from now on cause another one.
+    /// Records that a check has started. Any later notification schedules another check.
     pub fn on_check_started(&mut self) {
         self.notified = None;
     }
 
-    /// Notes that a check has ended. The agent's own steps are reported as changes too, so one more
-    /// check follows, which finds nothing.
+    /// Records that a check has finished. The agent's own steps also trigger notifications, so a
+    /// check that made repairs is followed by one more check, which finds nothing.
     pub fn on_check_finished(&mut self, now: Duration, elapsed: Duration, outcome: CheckOutcome) {
         self.periodic_at = now + Self::CHECK_INTERVAL;
         self.not_before = now
@@ -380,7 +388,7 @@ mod tests {
         let (vtep, _) = without_route.routes.pop_first().unwrap();
         let messages = underlay_changes(&before, &without_route, &route_destinations(&before));
         assert_eq!(messages, [format!("the route to {vtep} was removed")]);
-        // Nothing is sent to this peer any more, so its route was not looked up.
+        // This node has stopped sending to the peer, so the peer's route was not looked up.
         assert_eq!(
             underlay_changes(&before, &without_route, &route_destinations(&without_route)),
             [""; 0]

@@ -1,18 +1,20 @@
-//! What a dropped packet was: the frame of a container, and who spoke to whom.
+//! Decodes the dropped packets that the BPF programs report: extracts the container's frame, and
+//! its source, destination and protocol.
 
 use std::fmt;
 
 use etherparse::{LaxNetSlice, LaxSlicedPacket, TransportSlice};
 use overlay_ebpf::abi::{Direction, DroppedPacket, MacAddr};
 
-/// The bytes that the program kept of the packet.
+/// Returns the leading bytes of the packet that the BPF program captured.
 pub fn captured_bytes(packet: &DroppedPacket) -> &[u8] {
     let captured = packet.bytes.len().min(packet.shown as usize);
     &packet.bytes[..captured]
 }
 
-/// The frame of a container in the packet, as far as the program kept it. `port` is that of VXLAN. `None` if it is
-/// encrypted, or no container's.
+/// Returns the captured part of the container's Ethernet frame within a dropped packet. `port` is
+/// the VXLAN UDP port. Returns `None` if the packet is encrypted or does not carry container
+/// traffic.
 pub fn inner_frame(packet: &DroppedPacket, port: u16) -> Option<&[u8]> {
     let data = captured_bytes(packet);
     if packet.direction == Direction::FromEndpoint {
@@ -20,12 +22,13 @@ pub fn inner_frame(packet: &DroppedPacket, port: u16) -> Option<&[u8]> {
     }
     match parse_vxlan(data, packet.bare != 0, port) {
         Some((vni, frame)) if vni == packet.vni || packet.vni == 0 => Some(frame),
-        // The program had taken the outer headers off already.
+        // If the VNI is known, the BPF program had already removed the outer headers before the
+        // drop.
         _ => (packet.vni != 0 && packet.direction != Direction::ToUnderlay).then_some(data),
     }
 }
 
-/// The VNI and the frame in a packet of VXLAN (RFC 7348 section 5).
+/// Returns the VNI and the inner frame of a VXLAN packet (RFC 7348 section 5).
 fn parse_vxlan(data: &[u8], is_l3: bool, port: u16) -> Option<(u32, &[u8])> {
     let outer = slice_packet(data, is_l3)?;
     let Some(TransportSlice::Udp(udp)) = outer.transport else {
@@ -44,18 +47,19 @@ fn slice_packet(data: &[u8], is_l3: bool) -> Option<LaxSlicedPacket<'_>> {
     }
 }
 
-/// Who speaks to whom in a frame.
+/// The source, destination and protocol of a frame, formatted for display.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Flow {
-    /// An IP address, or a MAC address where there is none.
+    /// The source IP address, or the source MAC address of a non-IP frame.
     pub source: String,
     pub destination: String,
-    /// Such as `tcp 443`, `arp` or `0x88cc`.
+    /// The protocol and destination port, such as `tcp 443`, `arp` or `0x88cc`.
     pub protocol: String,
 }
 
 impl Flow {
-    /// `None` if not even the first header is there.
+    /// Parses an Ethernet frame, or an IP packet if `is_l3` is set. Returns `None` if the first
+    /// header is incomplete.
     pub fn from_frame(frame: &[u8], is_l3: bool) -> Option<Self> {
         let sliced = slice_packet(frame, is_l3)?;
         let new_flow = |source: &dyn fmt::Display, destination: &dyn fmt::Display, protocol| Self {
@@ -166,9 +170,9 @@ mod tests {
             (Direction::FromEndpoint, 4097, &frame[..], false, true),
             (Direction::FromUnderlay, 4097, &outer[..], false, true),
             (Direction::ToUnderlay, 4097, &outer[14..], true, true),
-            // Dropped after the outer headers were taken off.
+            // A packet that was dropped after its outer headers had been removed.
             (Direction::FromIpsec, 4097, &frame[..], false, true),
-            // Something else of the host.
+            // Host traffic that does not belong to the overlay.
             (Direction::ToUnderlay, 0, &frame[..], false, false),
             (Direction::FromUnderlay, 0, &frame[..], false, false),
         ] {
@@ -176,7 +180,7 @@ mod tests {
             let found = inner_frame(&packet, PORT);
             assert_eq!(found, expected.then_some(&frame[..]), "{direction:?} {vni}");
         }
-        // Of a long packet there is the beginning.
+        // Only the start of a long packet is captured.
         let long = vxlan_encapsulate(&[&frame[..], &[7; 1000]].concat(), 4097);
         let packet = dropped(Direction::FromUnderlay, 4097, &long, false);
         assert!(inner_frame(&packet, PORT).unwrap().starts_with(&frame));

@@ -1,24 +1,27 @@
-//! Name of the host-side device of a local endpoint.
+//! Derives the names of the host's network devices for local endpoints and gateways.
 
 use overlay_ebpf::abi::{MacAddr, Vni};
 
-/// First letters of every host-side endpoint device.
+/// Name prefix of the host-side device of every endpoint.
 pub const ENDPOINT_PREFIX: &str = "ovle";
-/// First letters of the other end of a pair, as long as it waits on the host for a container engine.
+/// Name prefix of an endpoint's container-side device while it is still in the host's namespace,
+/// waiting for a container runtime to move it.
 pub const PENDING_PREFIX: &str = "ovlw";
 
-/// First letters of the interface at which a host has its addresses in a network.
+/// Name prefix of a gateway interface, which holds the host's addresses in an overlay network.
 pub const GATEWAY_PREFIX: &str = "ovlg";
 
 pub fn gateway_name(vni: Vni) -> String {
     format!("{GATEWAY_PREFIX}{vni}")
 }
 
-/// The host-side device of the endpoint `mac` in network `vni`: [`ENDPOINT_PREFIX`] and ten hexadecimal
-/// digits, 14 characters (the kernel allows 15).
+/// Returns the name of the host-side device of the endpoint `mac` in network `vni`. The name is
+/// [`ENDPOINT_PREFIX`] followed by ten hexadecimal digits, 14 characters in total (the kernel
+/// allows 15).
 ///
-/// Deterministic, so that a new agent finds the devices of the last one. Two endpoints of one node
-/// share a name with probability 2⁻⁴⁰; creating the second then fails and names the first.
+/// The name is deterministic, so that a restarted agent finds the existing devices. Two endpoints
+/// on one node collide with probability 2⁻⁴⁰. Creating the second endpoint then fails with an error
+/// that identifies the first.
 pub fn host_device_name(vni: Vni, mac: MacAddr) -> String {
     let [_, v @ ..] = vni.get().to_be_bytes();
     let hash = mix(v.iter().chain(&mac.0).fold(FNV_OFFSET, |hash, &byte| {
@@ -27,7 +30,8 @@ pub fn host_device_name(vni: Vni, mac: MacAddr) -> String {
     format!("{ENDPOINT_PREFIX}{:010x}", hash >> 24)
 }
 
-/// The other end of that device while it waits on the host for a container engine.
+/// Returns the name that an endpoint's container-side device has until a container runtime moves it
+/// out of the host's namespace.
 pub fn pending_device_name(vni: Vni, mac: MacAddr) -> String {
     host_device_name(vni, mac).replacen(ENDPOINT_PREFIX, PENDING_PREFIX, 1)
 }
@@ -35,7 +39,8 @@ pub fn pending_device_name(vni: Vni, mac: MacAddr) -> String {
 const FNV_OFFSET: u64 = 0xcbf2_9ce4_8422_2325;
 const FNV_PRIME: u64 = 0x0000_0100_0000_01b3;
 
-/// Finalizer of MurmurHash3: FNV-1a alone leaves the last bytes out of the upper bits.
+/// The MurmurHash3 finalizer. With FNV-1a alone, the last input bytes would not affect the upper
+/// bits, from which the device name is taken.
 const fn mix(mut hash: u64) -> u64 {
     hash ^= hash >> 33;
     hash = hash.wrapping_mul(0xff51_afd7_ed55_8ccd);

@@ -1,7 +1,9 @@
-//! What must stand before a peer or a network may be open, and what an open one forbids.
+//! Safety rules for the data plane: which objects must be installed before a peer or network may be
+//! opened, and which changes are forbidden while it is open.
 //!
-//! The order of `diff` keeps these rules by itself. They are checked again before every step against
-//! what has been done so far, so that a step which failed keeps closed what depends on it.
+//! The step order from `diff` already satisfies these rules. They are checked again before every
+//! step, against the steps that have actually succeeded, so that a failed step leaves everything
+//! that depends on it closed.
 
 use std::{cell::OnceCell, collections::BTreeMap, net::IpAddr};
 
@@ -19,7 +21,7 @@ use super::{
     step::{Step, from_mapped_bytes},
 };
 
-/// The block policy of a VTEP (barrier 2).
+/// Returns the key of the XFRM block policy for a local VTEP (barrier 2).
 pub fn block_policy_key(vtep: IpAddr, port: u16) -> PolicyKey {
     PolicyKey {
         source: vtep,
@@ -30,8 +32,9 @@ pub fn block_policy_key(vtep: IpAddr, port: u16) -> PolicyKey {
     }
 }
 
-/// The block policy of a VTEP on a port that other software has, too: of packets with the overlay's mark.
-/// What has lost its mark is left to the firewall.
+/// Returns the key of the XFRM block policy for a local VTEP whose UDP port is shared with other
+/// software. This policy matches only packets with the overlay's mark. The firewall drops overlay
+/// packets that have lost their mark.
 pub fn marked_block_policy_key(vtep: IpAddr, port: u16, mark: PacketMark) -> PolicyKey {
     PolicyKey {
         mark: mark.value,
@@ -44,7 +47,8 @@ fn has_block_policy(objects: &Objects, vtep: IpAddr, port: u16) -> bool {
     has_block_policy_with(objects, objects.firewall.as_ref(), None, vtep, port)
 }
 
-/// As [`has_block_policy`] with this firewall, and without a policy that is about to go.
+/// Like [`has_block_policy`], but evaluated as if `firewall` were installed and the policy
+/// `without` had been removed.
 fn has_block_policy_with(
     objects: &Objects,
     firewall: Option<&Firewall>,
@@ -72,7 +76,8 @@ fn is_attached(objects: &Objects, program: Program, device: &str) -> bool {
     })
 }
 
-/// The audits on a device: for a moment two, when it has changed its link layer.
+/// Returns the audit programs attached to a device. Both variants are attached briefly after the
+/// device's link layer changes.
 fn attached_audits<'a>(
     objects: &'a Objects,
     device: &'a str,
@@ -82,7 +87,8 @@ fn attached_audits<'a>(
         .filter(move |program| is_attached(objects, *program, device))
 }
 
-/// Why the peer may not transmit encrypted frames as `entry` says; `None` if it may, or does not.
+/// Returns why encrypted transmission with this peer entry would be unsafe. Returns `None` if it is
+/// safe, or if the entry does not enable encrypted transmission.
 pub fn peer_block_reason(objects: &Objects, entry: &PeerEntry) -> Option<String> {
     if entry.tx.lanes == 0 {
         return None;
@@ -112,8 +118,8 @@ pub fn peer_block_reason(objects: &Objects, entry: &PeerEntry) -> Option<String>
     if let Some(reason) = missing_device_reason(objects) {
         return Some(reason);
     }
-    // It asks where a packet comes from, and for its segment count: without it XFRM takes what anybody
-    // puts on the device, and nonces may repeat.
+    // The `reentry` program checks each packet's origin and segment count. Without it, XFRM would
+    // encrypt any packet injected into the device, and nonces could repeat.
     if !is_attached(objects, Program::Reentry, REENTRY_DEVICE) {
         return Some(format!("reentry is not attached to {REENTRY_DEVICE}"));
     }
@@ -140,7 +146,7 @@ pub fn peer_block_reason(objects: &Objects, entry: &PeerEntry) -> Option<String>
     None
 }
 
-/// Whether the rules are as we set them, for this port and VTEP.
+/// Whether the firewall rules are unaltered and apply to this VTEP and port.
 fn firewall_covers(firewall: &Firewall, vtep: IpAddr, port: u16) -> bool {
     firewall.altered.is_none() && firewall.port == port && firewall.local_vteps.contains(&vtep)
 }
@@ -172,7 +178,8 @@ fn has_outbound_sa(objects: &Objects, source: IpAddr, destination: IpAddr, spi: 
         .is_some_and(|state| state.mode == StateMode::Transport)
 }
 
-/// Why an encrypted network may not have an entry in `networks`; `None` if it may.
+/// Returns why it is unsafe to open an encrypted network by adding it to the `networks` BPF map, or
+/// `None` if it is safe.
 pub fn encrypted_network_block_reason(objects: &Objects) -> Option<String> {
     let Some(config) = objects.maps.config else {
         return Some("the data plane is not configured".into());
@@ -192,7 +199,8 @@ pub fn encrypted_network_block_reason(objects: &Objects) -> Option<String> {
     None
 }
 
-/// Every rule that `objects` break. Empty in every state that the kernel may be in.
+/// Returns a message for each safety rule that `objects` violate. The list must be empty after
+/// every step.
 pub fn violations(objects: &Objects) -> Vec<String> {
     let mut broken: Vec<String> = objects
         .maps
@@ -222,15 +230,15 @@ pub fn violations(objects: &Objects) -> Vec<String> {
     broken
 }
 
-/// Why `step` must not be done in the state `objects`; `None` if it may.
+/// Returns why `step` is unsafe given the kernel state `objects`, or `None` if it may be executed.
 pub fn step_block_reason(objects: &Objects, step: &Step) -> Option<String> {
     StepGuard::new(objects).step_blocked(step)
 }
 
-/// The guard of many steps in one state.
+/// Checks many steps against one kernel state, reusing an index of the open peers.
 pub struct StepGuard<'a> {
     objects: &'a Objects,
-    /// The peers that are open, by their VTEP.
+    /// The open peers, indexed by their VTEP address. The index is built on first use.
     open_peers: OnceCell<BTreeMap<IpAddr, Vec<(&'a PeerKey, &'a PeerEntry)>>>,
 }
 
@@ -242,7 +250,7 @@ impl<'a> StepGuard<'a> {
         }
     }
 
-    /// As [`step_blocked`].
+    /// Returns why `step` is unsafe in this guard's kernel state, or `None` if it may be executed.
     pub fn step_blocked(&self, step: &Step) -> Option<String> {
         match step {
             Step::Policy(Change::Remove(key)) => self.policy_in_use_reason(key),
@@ -250,7 +258,7 @@ impl<'a> StepGuard<'a> {
         }
     }
 
-    /// Those that send to `vtep`.
+    /// Returns the open peers whose VTEP address is `vtep`.
     fn open_peers_at(&self, vtep: IpAddr) -> &[(&'a PeerKey, &'a PeerEntry)] {
         let open = self.open_peers.get_or_init(|| {
             let mut open: BTreeMap<_, Vec<_>> = BTreeMap::new();
@@ -324,7 +332,8 @@ fn block_reason(objects: &Objects, step: &Step) -> Option<String> {
                 _ => None,
             }
         }
-        // A network that opened while this VTEP was unknown relies on its block policy from now on.
+        // An encrypted network may have been opened before this local VTEP was added. Adding the
+        // VTEP then requires its block policy.
         Step::Vtep(Change::Set(key, vtep)) if vtep.role == VtepRole::Local => {
             let (address, port) = (from_mapped_bytes(&key.address), objects.maps.config?.port);
             (open_network_reason(objects).is_some() && !has_block_policy(objects, address, port))
@@ -413,8 +422,8 @@ fn open_network_reason(objects: &Objects) -> Option<String> {
         .map(|(key, _)| format!("encrypted network {} is still open", key.vni))
 }
 
-/// What is open and relies on block policies that would not stand with this firewall and without this
-/// policy, although they do now.
+/// Returns a message about an open peer or network that would lose its block policy if `firewall`
+/// were installed and the policy `without` were removed. Returns `None` if there is none.
 fn lost_block_policy_reason(
     objects: &Objects,
     firewall: Option<&Firewall>,
@@ -426,7 +435,8 @@ fn lost_block_policy_reason(
             && !has_block_policy_with(objects, firewall, without, vtep, port)
     };
     open_peer_reason(objects, |entry| opens(from_mapped_bytes(&entry.local_vtep))).or_else(|| {
-        // An encrypted network is open only behind the block policies of the VTEPs it knows.
+        // An open encrypted network requires a block policy for every local VTEP in the `vteps`
+        // map.
         let mut vteps = objects.maps.vteps.iter();
         vteps
             .any(|(key, vtep)| {

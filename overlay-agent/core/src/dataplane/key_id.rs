@@ -1,4 +1,4 @@
-//! The name of a key: tells keys apart and reveals nothing of them.
+//! Key IDs, which distinguish SA keys without revealing them.
 
 use std::{fmt, str::FromStr};
 
@@ -6,8 +6,8 @@ use sha2::{Digest as _, Sha256};
 
 use crate::secret::KeyMaterial;
 
-/// First 8 bytes of SHA-256 over the keying material of an SA. The material is 36 uniformly random
-/// bytes, so the hash gives no way back to it.
+/// The first 8 bytes of the SHA-256 hash of an SA's keying material. The material consists of 36
+/// uniformly random bytes, so it cannot be recovered from the hash.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyId(pub [u8; 8]);
 
@@ -31,7 +31,7 @@ impl fmt::Debug for KeyId {
     }
 }
 
-/// A text that is not 16 hexadecimal digits.
+/// The error for a key ID string that is not 16 hexadecimal digits.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 #[error("`{0}` is not a valid key ID: write 16 hexadecimal digits")]
 pub struct ParseKeyIdError(String);
@@ -57,7 +57,7 @@ mod tests {
     #[test]
     fn key_id_is_hash_prefix_and_round_trips() {
         let id = KeyId::from_material(&KeyMaterial::new([0; KeyMaterial::LEN]));
-        // printf '\0%.0s' {1..36} | sha256sum
+        // The expected value is from `printf '\0%.0s' {1..36} | sha256sum`.
         assert_eq!(id.to_string(), "6db65fd59fd356f6");
         assert_eq!(id.to_string().parse(), Ok(id));
     }

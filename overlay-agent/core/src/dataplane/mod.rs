@@ -1,10 +1,17 @@
-//! Deciding: from the desired data plane of a node to the steps that make the kernel equal to it.
+//! Computes the steps that bring a node's kernel in line with its desired data plane.
 //!
-//! In the order in which a data plane passes through them: a [`file`] becomes a [`desired`] data
-//! plane, which [`validate`] checks and [`compile`] turns into [`objects`], by what the [`underlay`] is; [`admit`]
-//! takes out what would use a key twice; [`diff`] orders the [`step`]s from what is to what shall be, which keep the
-//! rules of [`guard`]; [`reconcile`] does them, by [`batch`]es. From then on [`drift`] tells what others
-//! change. What grows with the cluster is [`copy_on_write`]; what nobody asked for are the endpoints of [`probes`].
+//! The stages, in order:
+//!
+//! 1. The [`desired`] data plane comes from the cluster state or from a [`file`](mod@file).
+//! 2. [`validate`] checks it for contradictions.
+//! 3. [`compile`] combines it with the [`underlay`] state to derive the kernel [`objects`].
+//! 4. [`admit`] removes the SAs that would reuse a key.
+//! 5. [`diff`] computes the ordered [`step`]s, which obey the safety rules in [`guard`].
+//! 6. [`reconcile`] executes the steps in [`batch`]es.
+//! 7. [`drift`] detects later changes by other software.
+//!
+//! Tables that grow with the cluster are shared through [`copy_on_write`]. The hidden endpoints
+//! that monitor the data path are defined in [`probes`].
 
 pub mod admit;
 pub mod batch;

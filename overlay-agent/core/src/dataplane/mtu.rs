@@ -1,4 +1,4 @@
-//! The MTU inside a network, from the routes outside.
+//! Derives the MTU of an overlay network from the MTUs of the underlay routes.
 
 use std::net::IpAddr;
 
@@ -10,17 +10,18 @@ use overlay_ebpf::packet::{
     udp,
 };
 
-/// One path that frames of a network take.
+/// An underlay path that carries a network's traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Path<'a> {
-    /// Whose path, for the operator: a peer's name, or the device that holds the VTEP.
+    /// The name of the path in error messages: a peer's name, or the device that holds the local
+    /// VTEP.
     pub to: &'a str,
     pub family: Family,
-    /// Largest outer IP packet, bytes.
+    /// The largest outer IP packet that the path carries, in bytes.
     pub outer_mtu: u32,
 }
 
-/// Why a network has no MTU.
+/// Why no valid MTU can be chosen for a network.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MtuError {
     #[error(
@@ -54,9 +55,10 @@ pub fn family(address: IpAddr) -> Family {
     }
 }
 
-/// The largest inner IP packet that every path carries, or `manual` if it is not larger than that.
+/// Returns the network's MTU: `manual` if it is given, otherwise the largest inner IP packet that
+/// every path can carry. Fails if `manual` is too small for IP or too large for a path.
 ///
-/// `None` if there is neither a path nor a manual value.
+/// Returns `None` if there is neither a path nor a manual value.
 pub fn network_mtu<'a>(
     paths: impl IntoIterator<Item = Path<'a>>,
     carrier: Encapsulation,
@@ -92,7 +94,7 @@ pub fn network_mtu<'a>(
     }
 }
 
-/// The calculation of [`inner_mtu`], spelled out.
+/// Formats the calculation of [`inner_mtu`] step by step, for error messages.
 fn explain_calculation(outer_mtu: u32, family: Family, carrier: Encapsulation) -> String {
     let ip = family.header_len();
     let result = match inner_mtu(outer_mtu, family, carrier) {

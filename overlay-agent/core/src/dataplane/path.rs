@@ -1,4 +1,5 @@
-//! Identifies the data paths to a peer, and derives the addresses of their [probe endpoints](super::probes).
+//! Identifies the data paths to a peer, and derives the addresses of their [probe
+//! endpoints](super::probes).
 
 use std::net::Ipv4Addr;
 
@@ -6,24 +7,25 @@ use overlay_ebpf::abi::{MacAddr, PeerIndex, Vni};
 
 use super::endpoint_name::host_device_name;
 
-/// The networks whose packets take the same path to a peer.
+/// Whether a data path carries unencrypted or encrypted networks. All networks of one kind take the
+/// same path to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum PathKind {
     Plain,
     Encrypted,
 }
 
-/// A data path: to this peer, for this kind of networks.
+/// Identifies a data path by its peer and its kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PathId {
     pub peer: PeerIndex,
     pub kind: PathKind,
 }
 
-/// The next hops. They sort before the nodes' addresses, because a route to the next hop must be set
-/// before one over it.
+/// The base address of the probe networks' next hops. The next hops sort before the nodes'
+/// addresses, because the route to a next hop must be added before any route through it.
 const NEXT_HOP_BASE: u32 = u32::from_be_bytes([100, 64, 0, 0]);
-/// Bits of a node's index.
+/// The number of low bits of a probe address that hold the node index.
 pub(super) const NODE_INDEX_BITS: u32 = 20;
 
 impl PathKind {
@@ -43,13 +45,14 @@ impl PathKind {
         }
     }
 
-    /// 1 or 2.
+    /// Returns 1 for plain paths and 2 for encrypted paths. The number selects the probe subnet and
+    /// next hop.
     const fn number(self) -> u32 {
         self as u32 + 1
     }
 
-    /// The addresses of all nodes: 100.80.0.0/12 or 100.96.0.0/12. They are seen nowhere but in the
-    /// namespaces of the probes.
+    /// Returns the network address of the probe subnet: 100.80.0.0/12 (plain) or 100.96.0.0/12
+    /// (encrypted). These addresses are visible only inside the probe namespaces.
     pub(super) const fn subnet(self) -> u32 {
         NEXT_HOP_BASE + (self.number() << NODE_INDEX_BITS)
     }
@@ -67,19 +70,20 @@ impl PathKind {
         (MacAddr::from_ipv4(address.octets()), address)
     }
 
-    /// The host-side device of a node's own endpoint.
+    /// Returns the name of the host-side device of node `own`'s probe endpoint.
     pub fn device(self, own: PeerIndex) -> String {
         host_device_name(self.vni(), self.mac(own))
     }
 }
 
 impl PathId {
-    /// The address of the peer's endpoint.
+    /// Returns the address of the peer's probe endpoint.
     pub const fn address(self) -> Ipv4Addr {
         self.kind.address(self.peer)
     }
 
-    /// The path to the endpoint with this address.
+    /// Returns the path that ends at this probe address, or `None` if `address` is not a probe
+    /// address.
     pub fn from_address(address: Ipv4Addr) -> Option<Self> {
         let (subnet, index) = (
             address.to_bits() >> NODE_INDEX_BITS,

@@ -1,13 +1,14 @@
-//! The endpoints between which nodes probe the data path.
+//! The hidden endpoints that nodes use to probe the data path.
 //!
-//! Each node has one in a plain and one in an encrypted network that no user can make
-//! ([`Vni::PLAIN_PROBES`]). They go the whole way of a container's packets, and the kernel answers their
-//! echo requests. Address and MAC follow from the node's index, so that nodes need not tell each other
-//! of them.
+//! Each node has one probe endpoint in a reserved plain network ([`Vni::PLAIN_PROBES`]) and one in
+//! a reserved encrypted network. Probes take the same path as container traffic, and the peer's
+//! kernel replies to them as ICMP echo requests. The IP and MAC addresses are derived from the node
+//! index, so nodes do not need to announce them.
 //!
-//! All packets go to one next hop, whose MAC nobody has: `endpoint_tx` then addresses them by their
-//! destination. So the kernel keeps one neighbour for all peers, and not one for each: the neighbours of
-//! a host have a limit, which its containers share.
+//! All probes are sent to a single next hop whose MAC address belongs to no endpoint. `endpoint_tx`
+//! then forwards each probe by its destination IP address. The kernel therefore needs one neighbour
+//! entry instead of one per peer, which matters because the host shares its neighbour table limit
+//! with all its containers.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,7 +28,7 @@ use super::{
 };
 
 impl PathKind {
-    /// The node's own endpoint.
+    /// Returns the device pair, address and routes of node `own`'s probe endpoint.
     pub(super) fn link(self, own: PeerIndex, netns: &NetnsRef, mtu: u32) -> EndpointLink {
         let (_, next_hop) = self.next_hop();
         let routes = [
@@ -60,7 +61,7 @@ impl PathKind {
     }
 }
 
-/// The kinds of networks that this node shares with others.
+/// Returns the kinds of network (plain or encrypted) that this node shares with at least one peer.
 pub fn shared_path_kinds(desired: &DataPlane) -> BTreeSet<PathKind> {
     let networks = desired.peers.values().flat_map(|peer| &peer.networks);
     let networks = networks.filter_map(|vni| desired.networks.get(vni));
@@ -69,7 +70,8 @@ pub fn shared_path_kinds(desired: &DataPlane) -> BTreeSet<PathKind> {
         .collect()
 }
 
-/// The paths that can be probed by what the kernel of node `own` holds, with the largest packet of each.
+/// Returns the paths that node `own` can probe with the installed `objects`, each with the largest
+/// probe size in bytes.
 pub fn probeable_paths(objects: &Objects, own: PeerIndex) -> BTreeMap<PathId, u32> {
     let mut paths = BTreeMap::new();
     for kind in PathKind::ALL {
@@ -87,7 +89,7 @@ pub fn probeable_paths(objects: &Objects, own: PeerIndex) -> BTreeMap<PathId, u3
             let &EndpointEntry::Remote { peer } = endpoint_entry else {
                 continue;
             };
-            // Without a live SA nothing is sent.
+            // An encrypted path can be probed only while the peer has a usable outbound SA.
             let entry = objects.maps.peers.get(&abi::PeerKey { peer });
             let is_open = entry.is_some_and(|entry| kind == PathKind::Plain || entry.tx.lanes > 0);
             if let Ok(peer) = PeerIndex::new(peer)
@@ -100,7 +102,7 @@ pub fn probeable_paths(objects: &Objects, own: PeerIndex) -> BTreeMap<PathId, u3
     paths
 }
 
-/// The peers to which encrypted paths are closed.
+/// Returns the peers to which this node cannot send encrypted traffic.
 pub fn peers_without_keys(objects: &Objects) -> BTreeSet<PeerIndex> {
     let peers = objects.maps.peers.iter().filter(|(_, it)| it.tx.lanes == 0);
     peers
@@ -108,7 +110,8 @@ pub fn peers_without_keys(objects: &Objects) -> BTreeSet<PeerIndex> {
         .collect()
 }
 
-/// The longest outer packets that reach peers, by the longest packets of containers that came back over narrow paths.
+/// Converts the reduced inner MTUs that probes have measured into the largest outer packet size for
+/// each peer. If both paths to a peer have a reduced MTU, the smaller result applies.
 pub fn path_mtus(
     desired: &DataPlane,
     reduced_mtus: &BTreeMap<PathId, u32>,
@@ -127,7 +130,7 @@ pub fn path_mtus(
     mtus
 }
 
-/// The longest outer packets for each peer that the kernel holds.
+/// Returns the underlay MTU that is installed for each peer in the `peers` BPF map.
 pub fn installed_path_mtus(observed: &Objects) -> BTreeMap<PeerIndex, u32> {
     let peers = observed.maps.peers.iter();
     peers
@@ -135,8 +138,8 @@ pub fn installed_path_mtus(observed: &Objects) -> BTreeMap<PeerIndex, u32> {
         .collect()
 }
 
-/// Takes everything of the probes of node `own` out of what the kernel holds: who looks at a data plane looks
-/// at what was asked for.
+/// Removes the probe endpoints of node `own` and their map entries from `objects`, so that users
+/// see only the objects that they have configured.
 pub fn remove_probe_objects(objects: &mut Objects, own: PeerIndex) {
     let is_shown = |vni: u32| vni >= Vni::MIN;
     let devices = PathKind::ALL.map(|path| path.device(own));
@@ -181,7 +184,7 @@ mod tests {
             assert_eq!(PathId::from_address(next_hop), None);
             let link = path.link(index(1), &NetnsRef::Pid(1), 1450);
             let first = link.routes.first().unwrap();
-            assert_eq!(first.via, None, "the next hop must be reached first");
+            assert_eq!(first.via, None, "the route to the next hop must come first");
         }
         let address = |path: PathKind| path.address(index(PeerIndex::MAX)).to_string();
         assert_eq!(address(PathKind::Plain), "100.95.255.255");
@@ -200,7 +203,7 @@ mod tests {
             .unwrap()
             .objects;
         let mtu = |path: PathKind| objects.endpoints[&path.device(index(1))].mtu;
-        // As large as those of the containers.
+        // The probe endpoints have the same MTU as the containers.
         assert_eq!(
             (mtu(PathKind::Plain), mtu(PathKind::Encrypted)),
             (1450, 1416)
@@ -209,7 +212,7 @@ mod tests {
             let all = objects.maps.endpoints.keys();
             all.filter(|key| key.vni == path.vni().get()).count()
         };
-        // Peer 3 shares the plain network alone.
+        // Peer 3 shares only the plain network.
         assert_eq!(
             (endpoints(PathKind::Plain), endpoints(PathKind::Encrypted)),
             (3, 2)

@@ -1,4 +1,4 @@
-//! Parts of the desired data plane that this host cannot provide.
+//! Problems: reports about the parts of the desired data plane that this host cannot provide.
 
 use std::fmt;
 
@@ -7,18 +7,19 @@ use overlay_ebpf::abi::{PeerIndex, Vni};
 use super::desired::{DataPlane, LocalEndpoint};
 use crate::diagnostic::{LABELLED_REMEDY, ProblemCode, Subject};
 
-/// Remedies for keys that stand in a file.
+/// The remedy for an unusable SA on a node whose keys come from a keys file. In a cluster,
+/// [`remedy_in_cluster`] replaces this remedy and the next two.
 pub const REMEDY_NEW_SLOT: &str = "generate keys for a new slot with `overlay dataplane keygen --slot …` on both nodes of the \
      pair, and set that slot in `transmit`";
 pub const REMEDY_ADD_KEYS: &str =
     "add keys for this pair of nodes to the keys file (`overlay dataplane keygen`)";
 pub const REMEDY_SET_SLOT: &str = "set the peer's `transmit` to a slot that has outbound SAs";
 
-/// Follows the remedy for an SA that the agent did not install.
+/// A suffix for the remedy of an SA that the agent did not install.
 pub const REMEDY_OR_CLEAR: &str = ", or remove everything with `overlay dataplane clear`";
 
-/// The remedy on a node of a cluster, where keys come from the managers and not from a file. `None` if the problem's own
-/// remedy applies there too.
+/// Returns the remedy to show on a cluster node, whose keys come from key rotation instead of a
+/// keys file. Returns `None` if the problem's own remedy also applies in a cluster.
 pub fn remedy_in_cluster(code: &ProblemCode) -> Option<String> {
     const ROTATE: &str = "run `overlay keys status` to see what is missing, and `overlay keys rotate` to generate \
          new keys";
@@ -33,20 +34,20 @@ pub fn remedy_in_cluster(code: &ProblemCode) -> Option<String> {
     needs_keys.contains(code).then(|| ROTATE.to_owned())
 }
 
-/// A reason why traffic stays closed, or a warning for the operator. It is always reported.
+/// A reason why traffic is blocked, or a warning. Every problem is reported to the operator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
     pub code: ProblemCode,
     pub subject: ProblemSubject,
-    /// Whether traffic stays closed because of the problem; otherwise it is a warning.
+    /// Whether the problem blocks traffic. If not, it is only a warning.
     pub closes: bool,
-    /// What is wrong, with the values that show it.
+    /// A description of the problem, including the relevant values.
     pub reason: String,
-    /// What the operator can do.
+    /// Instructions for the operator to fix the problem.
     pub remedy: String,
 }
 
-/// What a [`Problem`] concerns.
+/// The object that a [`Problem`] affects.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ProblemSubject {
     Node,

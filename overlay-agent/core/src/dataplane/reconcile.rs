@@ -1,5 +1,5 @@
-//! Makes the kernel equal to the desired data plane: observe, compile, diff and execute, until
-//! nothing differs.
+//! The reconciler, which brings the kernel in line with the desired data plane. It repeats observe,
+//! compile, diff and execute until no difference remains.
 
 use std::collections::BTreeSet;
 
@@ -19,13 +19,15 @@ use super::{
 };
 use crate::diagnostic::Message;
 
-/// The name of these events in the log and in the setting `log.level`.
+/// The `tracing` target of this module. Users refer to it in the `log.level` setting, so it must
+/// not change.
 const LOG: &str = "overlay_agent::dataplane::reconcile";
 
-/// The kernel of one node, and the files that survive a restart of the agent.
+/// The reconciler's interface to a node's kernel, and to the files that persist across agent
+/// restarts.
 pub trait Kernel {
-    /// The error says what was attempted on which object, what the kernel answered, and what the
-    /// operator can do.
+    /// The error of a failed operation. Its message includes the operation, the object, the
+    /// kernel's error and a remedy.
     type Error: std::error::Error;
 
     fn underlay_state(
@@ -33,10 +35,11 @@ pub trait Kernel {
         desired: &DataPlane,
     ) -> impl Future<Output = Result<UnderlayState, Self::Error>>;
 
-    /// Reads all objects of the agent.
+    /// Reads all of the agent's objects from the kernel.
     fn observe(&mut self) -> impl Future<Output = Result<Objects, Self::Error>>;
 
-    /// Does the same as [`Self::observe`], but may share the large parts that are equal in `known`.
+    /// Like [`Self::observe`], but may share the allocations of large tables that are equal in
+    /// `known`.
     fn observe_reusing(
         &mut self,
         known: &Objects,
@@ -45,21 +48,23 @@ pub trait Kernel {
         self.observe()
     }
 
-    /// The keys that were ever installed on this node.
+    /// Returns the IDs of all keys that were ever installed on this node.
     fn used_keys(&mut self) -> Result<BTreeSet<KeyId>, Self::Error>;
 
-    /// Whether an endpoint, by its host-side device, is no longer to be touched: its container goes on without it.
+    /// Whether the container runtime has released the endpoint with this host-side device. The
+    /// container keeps running without the endpoint, so the reconciler must skip the endpoint's
+    /// steps.
     fn is_endpoint_released(&self, device: &str) -> bool {
         let _none = device;
         false
     }
 
-    /// Executes one step. A key is stored as used before it is installed, so that no crash can make
-    /// it appear new.
+    /// Executes one step. A key is persisted as used before it is installed, so that it can never
+    /// appear unused after a crash.
     fn execute(&mut self, step: &Step) -> impl Future<Output = Result<(), Self::Error>>;
 
-    /// Executes the steps of a [`batch`] in their order, even if one fails. The results have the
-    /// same order.
+    /// Executes the steps of a [`batch`] in order, continuing after a failure. Returns one result
+    /// per step, in the same order.
     fn execute_batch(
         &mut self,
         steps: &[Step],
@@ -74,7 +79,7 @@ pub trait Kernel {
     }
 }
 
-/// The result of a comparison, before anything is executed.
+/// The desired objects, the steps that would install them, and the problems found while planning.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReconcilePlan {
     pub desired: Objects,
@@ -82,7 +87,8 @@ pub struct ReconcilePlan {
     pub problems: Vec<Problem>,
 }
 
-/// Derives the steps from the desired data plane and the observed kernel. It has no effects.
+/// Computes the steps that turn the observed kernel state into the desired data plane. This
+/// function has no side effects.
 pub fn plan(
     desired: &DataPlane,
     underlay: &UnderlayState,
@@ -107,19 +113,20 @@ pub fn plan(
     })
 }
 
-/// The result of a reconciliation.
+/// The steps that a reconciliation executed, the steps that failed, and the problems that it found.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ReconcileReport {
     pub done: Vec<Step>,
     pub failed: Vec<StepFailure>,
     pub problems: Vec<Problem>,
-    /// Whether steps were left out, because the operator stopped it or something else is wanted by now.
+    /// Whether steps were skipped because the operator interrupted the reconciliation or the
+    /// desired state changed.
     pub interrupted: bool,
-    /// Steps that are due again after every pass, because other software undoes them.
+    /// Steps that were still needed after the last pass, because other software keeps undoing them.
     pub unsettled: Vec<Step>,
 }
 
-/// A step that was not executed successfully, and why.
+/// A step that failed or was blocked, with the cause.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StepFailure {
     pub step: Step,
@@ -128,9 +135,9 @@ pub struct StepFailure {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FailureCause {
-    /// The kernel refused the step.
+    /// The kernel rejected the step.
     Rejected(Message),
-    /// The step depends on another one that failed.
+    /// The step was not attempted, because it depends on a step that failed.
     Blocked(Message),
 }
 
@@ -144,7 +151,7 @@ impl ReconcileReport {
     }
 }
 
-/// Why a reconciliation did nothing.
+/// An error that aborts a reconciliation pass before it executes any step.
 #[derive(Debug, thiserror::Error)]
 pub enum ReconcileError<E> {
     #[error("the desired data plane is invalid: {}", join_errors(.0))]
@@ -161,19 +168,20 @@ fn join_errors(errors: &[ValidationError]) -> String {
         .join("; ")
 }
 
-/// Most passes on a kernel that other software keeps changing.
+/// Maximum number of passes in one reconciliation. The limit is reached only if other software
+/// keeps changing the kernel.
 const MAX_PASSES: usize = 3;
 
-/// The kernel's objects and the underlay facts when they were last observed, with the steps that
-/// were executed since.
+/// The kernel objects and underlay state as last observed, updated with the steps executed since
+/// then.
 #[derive(Debug, Default)]
 pub struct KernelSnapshot {
     pub objects: Objects,
     pub underlay: UnderlayState,
 }
 
-/// Makes the kernel equal to `desired`. `stop` is called before every [`batch`] of steps, and ends
-/// the reconciliation if it returns `true`.
+/// Brings the kernel in line with `desired`. `should_stop` is called before every [`batch`] of
+/// steps, and interrupts the reconciliation if it returns `true`.
 pub async fn reconcile<K: Kernel>(
     kernel: &mut K,
     desired: &DataPlane,
@@ -182,8 +190,10 @@ pub async fn reconcile<K: Kernel>(
     reconcile_from(kernel, desired, &mut None, should_stop, |_, _| {}).await
 }
 
-/// Does the same as [`reconcile`]. `known` is replaced once the kernel was observed. Before that
-/// and before the first step, `tell` is called with the known and the observed state.
+/// Like [`reconcile`], but keeps the snapshot `known` up to date.
+///
+/// `on_observed` is called once with the previous snapshot and the newly observed one, before
+/// `known` is replaced and before any step is executed.
 pub async fn reconcile_from<K: Kernel>(
     kernel: &mut K,
     desired: &DataPlane,
@@ -207,7 +217,8 @@ pub async fn reconcile_from<K: Kernel>(
         if let Some(on_observed) = on_observed.take() {
             on_observed(known.as_ref(), &observed);
         }
-        // The previous state is dropped here, because a large cluster leaves no memory for both.
+        // Drop the previous snapshot here, because keeping both would use too much memory in a
+        // large cluster.
         let KernelSnapshot { objects, underlay } = known.insert(observed);
         let used = kernel.used_keys().map_err(ReconcileError::Kernel)?;
         let plan = plan(desired, underlay, objects, &used).map_err(ReconcileError::Invalid)?;
@@ -218,7 +229,8 @@ pub async fn reconcile_from<K: Kernel>(
             break;
         }
         let is_equal = !execute_plan(kernel, objects, plan, &mut report, &mut should_stop).await;
-        // Failed steps are reported and not repeated. Successful ones are checked by another pass.
+        // Failed steps are reported but not retried. If all steps succeeded, another pass verifies
+        // them.
         if is_equal || !report.failed.is_empty() || report.interrupted {
             break;
         }
@@ -226,7 +238,8 @@ pub async fn reconcile_from<K: Kernel>(
     Ok(report)
 }
 
-/// Executes a plan that was made for `current`. Returns whether there was a step to execute.
+/// Executes a plan that was computed from `current`, and updates `current`. Returns whether the
+/// plan had any steps.
 async fn execute_plan<K: Kernel>(
     kernel: &mut K,
     current: &mut Objects,
@@ -243,15 +256,15 @@ async fn execute_plan<K: Kernel>(
     if steps.is_empty() {
         return false;
     }
-    // Only these two maps of the wanted objects are kept, because a large cluster leaves no memory
-    // for the wanted and the known objects together.
+    // Keep only these two maps of the desired objects. Holding all desired and current objects
+    // together would use too much memory in a large cluster.
     let endpoints = desired.maps.endpoints.clone();
     let addresses = desired.maps.addresses.clone();
     drop(desired);
     execute_all(kernel, current, steps, report, should_stop).await;
     discard_keys(current);
-    // An equal map is replaced by the wanted one, because a tree that grew by single entries is
-    // half empty.
+    // Replace each map with the equal desired map, which is more compact: a B-tree that grew one
+    // entry at a time is half empty.
     if current.maps.endpoints == endpoints {
         current.maps.endpoints = endpoints;
     }
@@ -261,18 +274,19 @@ async fn execute_plan<K: Kernel>(
     true
 }
 
-/// Drops the keys, which the kernel has now and nothing else needs.
+/// Drops the key material from `objects`. It is not needed once the SAs are installed.
 fn discard_keys(objects: &mut Objects) {
     for state in objects.states.values_mut() {
         state.keying = Keying::Adopted;
     }
 }
 
-/// Makes the kernel equal to `desired` without observing it. `current` is the state that the last
-/// pass left, and is updated to the state that this one leaves. `facts` were observed last.
+/// Applies `desired` without reading the kernel state first. `current` is the state after the
+/// previous pass, and is updated by this pass. `underlay` is the most recently observed underlay
+/// state.
 ///
-/// Changes that others made since then are not detected. After a failure, the next pass must
-/// observe the kernel.
+/// Changes that other software has made since the last observation are not detected. After a
+/// failure, the next pass must observe the kernel.
 pub async fn apply_incremental<K: Kernel>(
     kernel: &mut K,
     desired: &DataPlane,
@@ -304,8 +318,9 @@ pub async fn clear<K: Kernel>(
     Ok(report)
 }
 
-/// The entry to write for a peer that must not open: one without a slot, which still serves its
-/// plain networks. It is `None` for a peer whose present slot may still be used.
+/// Returns the replacement for a blocked peer step: an entry without a transmit slot, which still
+/// carries unencrypted networks. Returns `None` if the peer's current slot is still safe to use, or
+/// if that entry is already installed.
 fn closed_peer_fallback(current: &Objects, step: &Step) -> Option<Step> {
     let Step::Peer(Change::Set(key, entry)) = step else {
         return None;
@@ -323,8 +338,8 @@ fn closed_peer_fallback(current: &Objects, step: &Step) -> Option<Step> {
     (known != Some(&closed)).then(|| Step::Peer(Change::Set(*key, closed)))
 }
 
-/// Executes the steps in order and in batches. If a step fails, the steps that depend on it are not
-/// executed, which leaves their traffic closed, and the others are.
+/// Executes the steps in order and in batches. If a step fails, the steps that depend on it are
+/// skipped, which leaves their traffic blocked. Independent steps are still executed.
 async fn execute_all<K: Kernel>(
     kernel: &mut K,
     current: &mut Objects,
@@ -357,7 +372,8 @@ async fn execute_all<K: Kernel>(
                     current.apply(&step);
                     report.done.push(step);
                 }
-                // The next facts name the refusal, and it becomes a problem.
+                // The next underlay observation records this failure, and the compiler then takes
+                // it into account.
                 Err(error) if step.is_optional() => {
                     tracing::info!(target: LOG, %step, %error, "optional reconcile step failed; continuing without it");
                 }
@@ -373,7 +389,8 @@ async fn execute_all<K: Kernel>(
     }
 }
 
-/// The steps of a batch that may be executed now, with replacements for those that may not.
+/// Returns the steps of a batch that the guard allows. Each blocked step is recorded in `report`,
+/// and a blocked peer step may be replaced by one that closes the peer.
 fn filter_allowed_steps(
     current: &Objects,
     batch: impl Iterator<Item = Step>,

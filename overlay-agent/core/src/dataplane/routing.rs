@@ -1,4 +1,5 @@
-//! What is desired beyond frames between endpoints: gateways, published ports, subnets behind endpoints, and services.
+//! The parts of the desired data plane that go beyond layer-2 forwarding: gateways, published
+//! ports, owned subnets and services.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -11,12 +12,14 @@ use crate::address::{family::Family, port::PublishedPort, service_port::ServiceP
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Routing {
-    /// Those of this host.
+    /// The gateways on this host.
     pub gateways: Vec<Gateway>,
-    /// Subnets that this host reaches by a gateway or not at all.
+    /// Overlay subnets that this host may reach only through a gateway, and never through its
+    /// default route.
     #[serde(rename = "enclosed")]
     pub gateway_subnets: BTreeSet<IpNet>,
-    /// Subnets of all networks: no gateway leads there. Empty without gateways.
+    /// The subnets of all overlay networks, to which gateways must not forward traffic. Empty if
+    /// this host has no gateway.
     #[serde(rename = "inside")]
     pub cluster_subnets: BTreeSet<IpNet>,
     pub owned: Vec<OwnedSubnet>,
@@ -27,26 +30,31 @@ pub struct Routing {
     pub kubernetes: Option<KubernetesState>,
 }
 
-/// What Kubernetes adds to one network. Each node hears it from there, and nobody passes it on.
+/// The ClusterIP services and rules that Kubernetes adds to one network. Each node reads them from
+/// the API server, so they are not replicated or gossiped.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KubernetesState {
     #[serde(rename = "passage")]
     pub cluster_ip_rules: ClusterIpRules,
-    /// Their addresses are outside the network's subnets. The host gets what is for another port of theirs, and for
-    /// those that the maps have no room for.
+    /// The ClusterIP services, whose addresses are outside the network's subnets. Traffic to an
+    /// undeclared port, or to a service that does not fit in the BPF maps, is passed to the host.
     pub services: CopyOnWrite<Vec<DesiredService>>,
 }
 
-/// A gateway behind which others translate addresses, too.
+/// Extra rules for the gateway of a Kubernetes pod network, behind which other software such as
+/// kube-proxy also performs NAT.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterIpRules {
     pub vni: Vni,
-    /// What is for them and was not translated does not take the way out.
+    /// The Service CIDRs. Traffic to these subnets that was not translated to a backend must not
+    /// leave the host as egress traffic.
     pub service_subnets: BTreeSet<IpNet>,
-    /// Stands in for a Service CIDR that is not known. It can be too wide, so it does not restrict the host's own traffic.
+    /// An estimate of the Service CIDRs, used if they are not known. The estimate can be too wide,
+    /// so it does not restrict the host's own traffic.
     #[serde(default)]
     pub estimated_service_subnets: BTreeSet<IpNet>,
-    /// Of containers in another network of the host, which reach endpoints under the host's address.
+    /// The subnets of containers in another network on this host, such as the pods of a previous
+    /// CNI plugin. Their traffic to endpoints is translated to the host's address (SNAT).
     pub former_subnets: BTreeSet<IpNet>,
 }
 
@@ -56,12 +64,13 @@ pub struct DesiredService {
     pub vni: Vni,
     pub name: String,
     pub addresses: Vec<IpAddr>,
-    /// Without any, each port leads to the same one of the backends.
+    /// The service's ports. If empty, every port is forwarded to the same port on the backends.
     pub ports: Vec<ServicePort>,
-    /// For how many seconds after its last one a client's connections stay together; 0 if they do not.
+    /// The session affinity timeout: a client keeps its backend for this many seconds after its
+    /// last connection. 0 disables affinity.
     #[serde(default)]
     pub affinity_seconds: u32,
-    /// The addresses, of both families, that get new connections.
+    /// The IPv4 and IPv6 addresses of the backends that receive new connections.
     pub backends: Vec<IpAddr>,
 }
 
@@ -69,23 +78,24 @@ pub struct DesiredService {
 pub struct Gateway {
     pub vni: Vni,
     pub mac: MacAddr,
-    /// At which endpoints find their own host: the same on all.
+    /// The addresses at which endpoints reach their own host. They are the same on every host.
     pub addresses: Vec<IpAddr>,
-    /// Whether it is a way out.
+    /// Whether the gateway forwards egress traffic to destinations outside the overlay.
     pub egress: bool,
-    /// Each with an address of its endpoint.
+    /// The published ports, each with the endpoint address to which it is forwarded.
     pub ports: Vec<(PublishedPort, IpAddr)>,
-    /// Subnets behind endpoints of any network, whether those are there or not: it does not lead there.
+    /// The subnets granted to endpoints in any network, whether or not those endpoints currently
+    /// exist. The gateway does not forward traffic to these subnets.
     pub granted: BTreeSet<IpNet>,
 }
 
-/// A subnet behind an endpoint that is there.
+/// A subnet for which an existing endpoint acts as the router.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OwnedSubnet {
     pub vni: Vni,
     pub subnet: IpNet,
     pub mac: MacAddr,
-    /// The endpoint's address.
+    /// The owning endpoint's address, which is the next hop for the subnet.
     pub via: IpAddr,
 }
 
@@ -102,7 +112,7 @@ impl Routing {
         self.gateways.iter().find(|gateway| gateway.vni == vni)
     }
 
-    /// The families in which the host passes packets on.
+    /// Returns the IP families in which the host must forward packets for its gateways.
     pub fn forwarded_families(&self) -> BTreeSet<Family> {
         let gateways = self.gateways.iter().filter(|gateway| gateway.forwards());
         gateways
@@ -114,7 +124,8 @@ impl Routing {
 }
 
 impl Gateway {
-    /// Whether others than the host speak through it.
+    /// Whether the gateway carries forwarded traffic (egress or published ports) in addition to the
+    /// host's own traffic.
     pub const fn forwards(&self) -> bool {
         self.egress || !self.ports.is_empty()
     }

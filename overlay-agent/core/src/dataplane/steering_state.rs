@@ -1,30 +1,32 @@
 //! The current state of CPU steering for received ESP, and the reason for its last change.
 //!
-//! [`spreading`](super::spreading) decides the state, and [`underlay`](super::underlay) passes it to the compiler.
+//! [`cpu_steering`](super::cpu_steering) decides the state, and [`underlay`](super::underlay)
+//! passes it to the compiler.
 
 use std::fmt;
 
-/// What is wanted of XDP now.
+/// The desired CPU steering of received ESP packets.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SteeringState {
-    /// Over how many processors it spreads ESP; 0 leaves that where it arrives.
+    /// The number of CPUs across which XDP steers ESP packets. 0 disables steering.
     pub cpus: u16,
-    /// The last one.
+    /// The most recent decision, if there has been one.
     pub decision: Option<SteeringDecision>,
 }
 
 /// A change of [`SteeringState`], with its reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SteeringDecision {
-    /// This processor is the bottleneck.
+    /// `cpu` is the bottleneck, so steering is turned on for a trial.
     StartTrial { cpu: usize },
-    /// The same, where no device may run the program.
+    /// `cpu` is the bottleneck, but no underlay device can run the XDP program.
     Unavailable { cpu: usize },
-    /// So much arrives, in percent of before.
+    /// The trial succeeded. `percent` is the throughput relative to that before the trial.
     Keep { percent: u32 },
-    /// The same, and it is too little.
+    /// The trial gained too little. `percent` is the throughput relative to that before the trial.
     GiveUp { percent: u32 },
-    /// What the trial has shown does not hold for the traffic of now.
+    /// Steering is turned off, because the result of the trial does not apply to the current
+    /// traffic.
     Stop,
 }
 

@@ -1,4 +1,4 @@
-//! One change to the kernel, and what the kernel's objects are after it.
+//! Steps, which are single changes to the kernel, and their effect on the modelled kernel objects.
 
 use std::{fmt, net::IpAddr};
 
@@ -13,12 +13,13 @@ use super::{
     },
 };
 
-/// Makes [`Step`] of the kinds of objects: each with its change, and where its objects stand in [`Objects`].
+/// Defines the [`Step`] enum. Each line gives a variant, its change type, and the field of
+/// [`Objects`] that it modifies.
 macro_rules! kinds {
     ($($(#[$about:meta])* $kind:ident($change:ty) in $($objects:ident).+,)+) => {
-        /// One change to the kernel. Each is repeatable: done twice, it leaves what it leaves done once.
+        /// A single change to the kernel. Every step is idempotent.
         ///
-        /// What is large and rare is boxed: there are tens of thousands of the others.
+        /// Large and rare variants are boxed, because a plan can hold tens of thousands of steps.
         #[derive(Debug, Clone, PartialEq, Eq)]
         pub enum Step {
             $($(#[$about])* $kind($change),)+
@@ -43,22 +44,22 @@ macro_rules! kinds {
 }
 
 kinds! {
-    /// Load the programs, create the maps with these sizes, pin both.
+    /// Loads the BPF programs, creates the maps with these sizes, and pins both.
     Programs(Change<(), MapSizes>) in programs,
     Firewall(Box<Change<(), Firewall>>) in firewall,
     FlowTable(Change<(), FlowTable>) in flow_table,
     GatewayTable(Box<Change<(), GatewayTable>>) in gateway_table,
     Unreachable(Change<UnreachableRoute, UnreachableState>) in unreachable,
-    /// Create the device, or repair it where others changed it.
+    /// Creates a device, repairs it after other software has changed it, or deletes it.
     Link(Change<String, Link>) in links,
     DeviceAddress(Change<DeviceAddress>) in addresses,
-    /// A removal writes back the value from before the first change.
+    /// Sets a sysctl. Removal restores the value from before the agent's first change.
     Sysctl(Change<String, String>) in sysctls,
     Policy(Change<PolicyKey, Policy>) in policies,
-    /// Never sets an SA that exists: an SA is never re-keyed in place.
+    /// Installs or deletes an SA. An existing SA is never set again, so its key never changes.
     State(Change<StateKey, XfrmState>) in states,
     Neighbour(Change<Neighbour>) in neighbours,
-    /// Create the pair, or repair it.
+    /// Creates, repairs or deletes an endpoint's device pair.
     EndpointLink(Box<Change<String, EndpointLink>>) in endpoints,
     Attachment(Change<Attachment>) in attachments,
     Config(Change<(), ConfigEntry>) in maps.config,
@@ -77,7 +78,8 @@ kinds! {
 }
 
 impl Objects {
-    /// The objects after `step` has succeeded, with what the kernel does along with it.
+    /// Updates the objects to reflect a successful `step`, including its side effects in the
+    /// kernel.
     pub fn apply(&mut self, step: &Step) {
         match step {
             Step::Programs(Change::Remove(())) => {
@@ -95,7 +97,7 @@ impl Objects {
 }
 
 impl Step {
-    /// Whether everything works without it.
+    /// Whether the step is only an optimization, so that traffic still flows if it fails.
     pub const fn is_optional(&self) -> bool {
         match self {
             Self::FlowTable(change) => change.value().is_some(),
@@ -104,7 +106,8 @@ impl Step {
         }
     }
 
-    /// The host-side device of the endpoint that it makes, or makes known to the programs.
+    /// Returns the device that this step creates for an endpoint, attaches a BPF program to, or
+    /// updates in the `local_ports` map.
     pub fn endpoint_device(&self) -> Option<&str> {
         match self {
             Self::EndpointLink(change) if change.value().is_some() => Some(change.key()),
@@ -115,7 +118,7 @@ impl Step {
     }
 }
 
-/// The address of a 16-byte map field.
+/// Decodes a 16-byte address field of a BPF map, in which IPv4 addresses are IPv4-mapped.
 pub fn from_mapped_bytes(mapped: &[u8; 16]) -> IpAddr {
     IpAddr::from(*mapped).to_canonical()
 }
@@ -127,7 +130,7 @@ pub fn mapped_ip(address: IpAddr) -> abi::Ip {
     }
 }
 
-/// The 16-byte map field of an address.
+/// Encodes an address as a 16-byte BPF map field. IPv4 addresses become IPv4-mapped.
 pub fn to_mapped_bytes(address: IpAddr) -> [u8; 16] {
     match address {
         IpAddr::V4(v4) => abi::ids::mapped(v4.octets()),

@@ -1,4 +1,4 @@
-//! Desired data planes for tests, and a kernel in memory.
+//! Test fixtures: sample data planes and a simulated in-memory kernel.
 
 #[cfg(test)]
 mod strategies;
@@ -40,7 +40,7 @@ pub fn network(number: u32, encrypted: bool) -> DesiredNetwork {
     }
 }
 
-/// A key that is the same for the same SA and different for any other.
+/// Returns a deterministic key that is unique to the given SA and `variant`.
 pub fn key(direction: Direction, peer: u32, slot: u8, lane: u8, variant: u8) -> KeyMaterial {
     let mut bytes = [0; KeyMaterial::LEN];
     bytes[..8].copy_from_slice(&[
@@ -68,7 +68,8 @@ pub fn sa(direction: Direction, peer: u32, slot: u8, lane: u8, variant: u8) -> S
     }
 }
 
-/// A peer with SAs for `slots` in both directions, which it is sent to in `transmit`.
+/// Returns a peer with inbound and outbound SAs for each of `slots`. This node sends to the peer in
+/// slot `transmit`.
 pub fn peer(number: u32, slots: &[u8], lanes: u8, transmit: Option<u8>) -> Peer {
     let mut sas = Vec::new();
     for &slot in slots {
@@ -105,7 +106,8 @@ pub fn local(number: u32, host: u8) -> LocalEndpoint {
     }
 }
 
-/// A route of an endpoint of [`local`], to a destination of its network's own.
+/// Returns a route for an endpoint from [`local`]. Each network `number` has a different
+/// destination.
 pub fn route(number: u32, via: Option<u8>) -> Route {
     let to = format!("10.{}.0.0", number - 4000).parse().unwrap();
     Route {
@@ -127,7 +129,8 @@ pub fn remotes(desired: &mut DataPlane) -> &mut Vec<RemoteEndpoint> {
     &mut desired.remote_endpoints
 }
 
-/// Node 1 with an encrypted and a plain network and two peers: 2 shares both, 3 the plain one.
+/// Returns the data plane of node 1, with one encrypted and one plain network. Peer 2 shares both
+/// networks, and peer 3 shares only the plain one.
 pub fn example() -> DataPlane {
     DataPlane {
         node: LocalNode {
@@ -154,7 +157,8 @@ pub fn example() -> DataPlane {
     }
 }
 
-/// A host that can do everything, with routes to all peers of `desired`.
+/// Returns the underlay state of a host that supports encrypted networks and has a route to every
+/// peer of `desired`.
 pub fn underlay_state(desired: &DataPlane) -> UnderlayState {
     let route = |vtep: IpAddr| UnderlayRoute {
         next_hops: vec![Neighbour {
@@ -197,34 +201,37 @@ pub fn underlay_state(desired: &DataPlane) -> UnderlayState {
     }
 }
 
-/// The result of a future that never waits, as those of [`SimulatedKernel`] are.
+/// Polls a future once and returns its result. Panics if the future is pending, which the futures
+/// of [`SimulatedKernel`] never are.
 pub fn expect_ready<T>(future: impl Future<Output = T>) -> T {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(result) => result,
-        Poll::Pending => panic!("the future waits"),
+        Poll::Pending => panic!("the future is pending"),
     }
 }
 
-/// A kernel that holds objects and does what it is told, up to a point.
+/// An in-memory kernel that applies steps to [`Objects`], checks the safety rules, and can inject
+/// failures.
 pub struct SimulatedKernel {
     pub objects: Objects,
     pub used_keys: BTreeSet<KeyId>,
     pub facts: Option<UnderlayState>,
-    /// Steps that fail, by number since the start.
+    /// The zero-based numbers of the steps that fail, counted since the kernel was created.
     pub failing: BTreeSet<usize>,
-    /// From this step on nothing is done: who asks for it has been killed.
+    /// The number of the first step that is not executed because the agent has been killed. All
+    /// later steps fail too.
     pub killed_at: usize,
     pub executed: usize,
-    /// Keys by how often each was installed.
+    /// How many times each key has been installed.
     pub installed: BTreeMap<KeyId, usize>,
-    /// What held in every state so far does not count twice.
+    /// The steps that succeeded, in order.
     pub log: Vec<Step>,
-    /// Broken rules, with the step after which they were.
+    /// The violated safety rules, each with the step that caused the violation.
     pub violations: Vec<String>,
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("told to fail")]
+#[error("injected failure")]
 pub struct InjectedFailure;
 
 impl Default for SimulatedKernel {
@@ -244,7 +251,8 @@ impl Default for SimulatedKernel {
 }
 
 impl SimulatedKernel {
-    /// A reboot: nothing is left but what is on disk.
+    /// Simulates a reboot: all kernel objects are lost, but the persisted list of used keys
+    /// remains.
     pub fn reboot(&mut self) {
         self.objects = Objects::default();
     }
@@ -290,7 +298,8 @@ impl Kernel for SimulatedKernel {
                 .entry(KeyId::from_material(material))
                 .or_default() += 1;
         }
-        // A network never turns plain while it is open, whatever else stands.
+        // Some rules apply to the step itself instead of the resulting state. For example, an open
+        // network must never become unencrypted.
         if let Some(reason) = guard::step_block_reason(&self.objects, step) {
             self.violations.push(format!("{step}: {reason}"));
         }

@@ -1,4 +1,5 @@
-//! What the host is beside the overlay: routes, devices, features, and other software.
+//! The observed state of the host outside the overlay: routes, devices, kernel features and other
+//! software.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,73 +19,80 @@ use crate::{
     text::visible,
 };
 
-/// The observed state of the underlay, from which the wanted objects are derived.
+/// The observed state of the underlay and the host, which is an input for deriving the desired
+/// kernel objects.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct UnderlayState {
     /// Route to each peer's VTEP.
     pub routes: BTreeMap<IpAddr, UnderlayRoute>,
-    /// The same for encrypted packets, which have the overlay's mark; `None` where no routing rule of
-    /// this host asks for marks.
+    /// The route to each peer's VTEP for encrypted packets, which carry the overlay's mark. `None`
+    /// if no routing rule on this host matches on marks.
     pub marked_routes: Option<BTreeMap<IpAddr, UnderlayRoute>>,
-    /// Every device that can carry the underlay: all except for loopback, the agent's own and
-    /// endpoint devices.
+    /// The devices that could carry underlay traffic: all except loopback, the agent's own devices
+    /// and endpoint devices.
     pub devices: BTreeSet<String>,
-    /// The devices among them that send packets without a link-layer header, beginning with the IP
+    /// The subset of `devices` whose packets have no link-layer header and start with the IP
     /// header.
     pub layer3: BTreeSet<String>,
-    /// The devices among them with a link-layer header other than Ethernet's, and its name. The
-    /// programs cannot read their packets.
+    /// The subset of `devices` that have a non-Ethernet link-layer header, each with the name of
+    /// its link type. The BPF programs cannot parse their packets.
     pub unsupported_link_layers: BTreeMap<String, String>,
     /// Base chains of other software through which packets of the overlay pass
     /// ([`Firewall::accepts`](super::objects::Firewall::accepts)).
     pub foreign_chains: BTreeSet<ForeignChain>,
-    /// The accept rules that gateways need in those chains; empty if no gateway forwards.
+    /// The accept rules that gateways need in the chains of other software. Empty if no gateway
+    /// forwards traffic.
     pub gateway_accepts: BTreeSet<ForeignChain>,
-    /// Where the host's firewall blocks egress for a whole network.
+    /// The host's firewall chains that block egress for a whole network.
     pub egress_blocks: Vec<EgressBlock>,
     /// Kernel modules that the data plane needs and the host forbids.
     pub forbidden_modules: Vec<ForbiddenModule>,
-    /// Devices that would not forward in a family in which gateways need it, with their indices.
+    /// The ifindex of each device that needs forwarding enabled for the gateways and would not
+    /// forward otherwise, keyed by IP family and device name.
     pub not_forwarding: BTreeMap<(Family, String), u32>,
-    /// Firewall tables of other software that may drop packets of the overlay, and that nobody but
-    /// their owner can change.
+    /// Firewall tables of other software that may drop overlay packets and that only their owner
+    /// can change.
     pub owned_tables: BTreeSet<OwnedTable>,
-    /// Kernel features that change what is attached or how.
+    /// Kernel features that determine which BPF programs are attached and how.
     pub features: KernelFeatures,
-    /// The device of each local VTEP, and its MTU. A VTEP that no device has is missing.
+    /// The device that holds each local VTEP address, with its MTU. An address that is not assigned
+    /// to any device has no entry.
     pub vteps: BTreeMap<IpAddr, VtepDevice>,
     /// `net.ipv4.conf.all.rp_filter`. The kernel uses the larger of this value and that of the
     /// device.
     pub rp_filter_all: u8,
     /// Devices that accept router advertisements (`accept_ra` 1 or 2).
     pub accept_ra: BTreeSet<String>,
-    /// Devices with an effective `disable_xfrm`, on which packets leave without any policy.
+    /// Devices on which `disable_xfrm` is in effect, so that outgoing packets bypass all XFRM
+    /// policies.
     pub disable_xfrm: BTreeSet<String>,
-    /// This kernel, or its `nft`, refused the table of [`FlowTable`](super::objects::FlowTable) a short time ago.
+    /// Whether the kernel or `nft` recently rejected the [`FlowTable`](super::objects::FlowTable).
     pub flow_table_rejected: bool,
-    /// Whether XDP is to spread received ESP over processors, and why.
+    /// Whether XDP should steer received ESP packets across CPUs, and why.
     pub steering: SteeringState,
-    /// Devices whose drivers take an XDP program, and let it go, without a reset of their link.
+    /// Devices whose drivers can attach and detach an XDP program without resetting the link.
     pub hitless_xdp: BTreeSet<String>,
-    /// Devices that refused the XDP program, with the reason.
+    /// Devices that rejected the XDP program, each with the error message.
     pub xdp_errors: BTreeMap<String, String>,
-    /// Subnets of local endpoints, and of networks with gateways, that this host reaches elsewhere.
+    /// Host routes that overlap the subnet of a local endpoint or of a network with gateways.
     pub route_conflicts: Vec<RouteConflict>,
-    /// Destinations that the administrator routes through a gateway, or did so earlier.
+    /// Destinations that the administrator routes, or has routed, through a gateway. Each gets an
+    /// `unreachable` fallback route.
     pub fallbacks: Fallbacks,
     /// XFRM objects of other software that affect the traffic of the overlay.
     pub xfrm_conflicts: Vec<XfrmConflict>,
-    /// Who else has the UDP port of the underlay; `None` if nobody has.
+    /// The other software that uses the overlay's VXLAN UDP port, or `None` if the port is not
+    /// shared.
     pub shared_port: Option<SharedPort>,
     /// Local addresses of other software's UDP sockets on `esp_in_udp_port`.
     pub esp_in_udp_sockets: BTreeSet<IpAddr>,
-    /// Host-side devices of desired endpoints that neither exist nor have a namespace in which they
-    /// could be made.
+    /// The host-side device names of desired endpoints that cannot be created, because neither the
+    /// device nor its network namespace exists.
     pub missing_endpoints: BTreeSet<String>,
 }
 
 impl UnderlayState {
-    /// Whether packets between nodes go through the device, as far as is known.
+    /// Whether the device holds a local VTEP or is on a known route to a peer.
     pub fn is_underlay_device(&self, device: &str) -> bool {
         let mut route_devices = self.routes.values().flat_map(UnderlayRoute::devices);
         self.vteps.values().any(|vtep| vtep.device == device)
@@ -104,13 +112,14 @@ impl UnderlayState {
         }
     }
 
-    /// Whether packets on the device have no Ethernet header.
+    /// Whether packets on the device lack an Ethernet header.
     pub fn lacks_ethernet(&self, device: &str) -> bool {
         self.layer3.contains(device) || self.unsupported_link_layers.contains_key(device)
     }
 }
 
-/// The destination of each fallback, mapped to a subnet of the network through whose gateway it was routed.
+/// Maps the destination of each `unreachable` fallback route to a subnet of the overlay network
+/// through whose gateway it was routed.
 pub type Fallbacks = BTreeMap<IpNet, IpNet>;
 
 /// A chain of the host's firewall that drops the egress traffic of a whole subnet.
@@ -119,7 +128,7 @@ pub struct EgressBlock {
     pub vni: Vni,
     pub subnet: IpNet,
     pub chain: ChainName,
-    /// Whether the chain's default policy drops the traffic, and not a rule.
+    /// `true` if the chain's default policy drops the traffic, `false` if a rule does.
     pub by_policy: bool,
 }
 
@@ -149,11 +158,12 @@ impl fmt::Display for ForbiddenModule {
     }
 }
 
-/// Other software on the UDP port of the underlay.
+/// Describes the other software that uses the overlay's VXLAN UDP port.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SharedPort {
-    /// The VNIs of its VXLAN devices on this host; `None` is a device for every VNI (`external`). It may
-    /// have devices in other network namespaces, which cannot be seen.
+    /// The other software's VXLAN devices, each with its VNI. `None` marks an `external` device,
+    /// which receives every VNI. Devices in other network namespaces are not visible and so are not
+    /// listed.
     pub devices: BTreeMap<String, Option<u32>>,
 }
 
@@ -162,28 +172,31 @@ pub struct SharedPort {
 pub struct XfrmConflict {
     /// Whether traffic of the overlay could bypass the block policies unencrypted.
     pub leaks_cleartext: bool,
-    /// The object, as `ip xfrm` names it.
+    /// A description of the policy or SA in the notation of `ip xfrm`.
     pub object: String,
-    /// The effect on the overlay.
+    /// A description of how the object affects overlay traffic.
     pub effect: String,
 }
 
-/// The device of a local VTEP address.
+/// The device to which a local VTEP address is assigned.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VtepDevice {
     pub device: String,
-    /// Largest IP packet, bytes.
+    /// The device's MTU in bytes.
     pub mtu: u32,
 }
 
 /// The configured route to a peer's VTEP.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UnderlayRoute {
-    /// Where packets may go next, in order, at least one: a gateway, or the VTEP itself on a directly
-    /// connected network. Among several of equal cost the kernel chooses by a hash, which may cover
-    /// ports (`fib_multipath_hash_policy`), so that no look-up tells the next hop of a packet.
+    /// The possible next hops, sorted and never empty. A next hop is a router, or the VTEP itself
+    /// on a directly connected network.
+    ///
+    /// With ECMP, the kernel selects a next hop by a hash that may include ports
+    /// (`fib_multipath_hash_policy`), so a route lookup cannot predict which one a packet will use.
     pub next_hops: Vec<Neighbour>,
-    /// Largest IP packet that every next hop takes: the least of the devices' MTUs and the route's.
+    /// The largest IP packet that all next hops can carry: the minimum of the route's MTU and the
+    /// devices' MTUs.
     pub mtu: u32,
 }
 
@@ -193,25 +206,28 @@ impl UnderlayRoute {
     }
 }
 
-/// Kernel features. They are probed where that is possible, and otherwise derived from the version.
+/// The optional kernel features that are available. Each is probed if possible, and otherwise
+/// derived from the kernel version.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct KernelFeatures {
-    /// TCX links (6.6).
+    /// Whether the kernel supports TCX links (Linux 6.6).
     pub tcx: bool,
-    /// `BPF_F_ADJ_ROOM_DECAP_L3_*` (6.3).
+    /// Whether `bpf_skb_adjust_room` supports the `BPF_F_ADJ_ROOM_DECAP_L3_*` flags (Linux 6.3).
     pub decap_l3: bool,
-    /// `bpf_redirect_peer` clears the state that a packet carries from before (6.16, stable kernels
-    /// of 2025).
+    /// Whether `bpf_redirect_peer` scrubs the packet's leftover metadata (Linux 6.16, and stable
+    /// kernels from 2025).
     pub redirect_peer: bool,
-    /// Endpoints have netkit devices, which take nothing from XDP.
+    /// Whether endpoints use netkit devices, which cannot receive packets redirected by XDP.
     pub netkit: bool,
-    /// The kernel has ESP, AES-GCM and xfrm interfaces, so encrypted networks can open. Without an
-    /// encrypted network it is `false`, because the probe would load ESP.
+    /// Whether the kernel supports ESP, AES-GCM and xfrm interfaces, which encrypted networks
+    /// require. It is `false` if no encrypted network is desired, because the probe would load the
+    /// ESP module.
     pub ipsec: bool,
-    /// The kernel has IPv6.
+    /// Whether IPv6 is enabled in the kernel.
     pub ipv6: bool,
-    /// `net.ipv6.conf.DEV.force_forwarding` (6.17), which makes global forwarding unnecessary.
+    /// Whether `net.ipv6.conf.DEV.force_forwarding` exists (Linux 6.17), so that global IPv6
+    /// forwarding is not needed.
     pub force_forwarding: bool,
-    /// The `nft` command exists, so the firewall can be set.
+    /// Whether the `nft` command exists, which is needed to install the firewall rules.
     pub nft: bool,
 }

@@ -1,8 +1,12 @@
-//! Decides which `unreachable` routes a host needs, so that overlay traffic never falls through to its default route.
+//! Decides which `unreachable` routes a host needs, so that overlay traffic never falls through to
+//! its default route.
 //!
-//! A host has such a route for each subnet of a network with gateways. It also has a *fallback* behind each route that its
-//! administrator added through a gateway to an owned subnet, because the kernel deletes that route together with the gateway.
-//! Ownership alone adds no route: an endpoint could otherwise cut every host off from any address that it names.
+//! A host has such a route for each subnet of a network with gateways. If the administrator routes
+//! an owned subnet through a gateway, the host also gets a lower-priority *fallback* route for that
+//! destination, because the kernel deletes the administrator's route together with the gateway.
+//!
+//! Owning a subnet does not add a route by itself. Otherwise, an endpoint could cut every host off
+//! from any address by claiming it.
 
 use std::collections::BTreeMap;
 
@@ -15,16 +19,18 @@ use super::{
 };
 use crate::address::family::nets_overlap;
 
-/// Whether the routes through gateways can change the fallbacks. If not, the routing table need not be read.
+/// Whether the host's routes through gateways can affect the fallback routes. If not, the caller
+/// does not need to read the routing table.
 pub fn fallbacks_depend_on_routes(desired: &DataPlane, stored: &Fallbacks) -> bool {
     let mut gateways = desired.routing.gateways.iter();
     gateways.any(|gateway| !gateway.granted.is_empty() || !stored.is_empty())
 }
 
-/// Adds fallbacks for `routes` to the `stored` ones. `routes` holds the destination and the device of each route through a gateway.
+/// Adds fallback routes for `routes` to the `stored` ones. `routes` holds the destination and the
+/// device of each host route through a gateway.
 ///
-/// A fallback outlives the route, the gateway and the subnet's owner: all three disappear when a container stops, while the
-/// host's programs keep sending.
+/// A fallback outlives the route, the gateway and the subnet's owner. All three disappear when a
+/// container stops, but processes on the host may keep sending.
 pub fn update_fallbacks(
     desired: &DataPlane,
     mut stored: Fallbacks,
@@ -47,13 +53,15 @@ pub fn update_fallbacks(
     stored
 }
 
-/// Returns the desired routes.
+/// Returns the `unreachable` routes that the host should have, both for gateway networks and as
+/// fallbacks.
 pub fn desired_routes(
     desired: &DataPlane,
     underlay: &UnderlayState,
 ) -> BTreeMap<UnreachableRoute, UnreachableState> {
     let gateway_subnets = &desired.routing.gateway_subnets;
-    // A host that already routes a subnet elsewhere, and has no gateway in its network, keeps that route.
+    // A host that already routes a subnet elsewhere, and has no gateway in its network, keeps that
+    // route.
     let is_routed_elsewhere = |subnet: &IpNet| {
         underlay
             .route_conflicts
@@ -100,7 +108,8 @@ mod tests {
         text.parse().unwrap()
     }
 
-    /// A host with the gateway `ovlg` in [`NETWORK`], in a cluster where these subnets are owned.
+    /// Returns the data plane of a host with the gateway `ovlg` in [`NETWORK`], in a cluster whose
+    /// endpoints own the subnets in `owned`.
     fn host(owned: &[&str]) -> DataPlane {
         let mut host = example();
         host.local_endpoints.truncate(1);

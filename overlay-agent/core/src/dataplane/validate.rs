@@ -1,4 +1,4 @@
-//! Whether a desired data plane makes sense in itself, before any look at the host.
+//! Checks a desired data plane for internal consistency, independently of the host's state.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,7 +18,7 @@ use super::{
 };
 use crate::diagnostic::{ProblemCode, REMEDY};
 
-/// An input that contradicts itself. Nothing of the data plane is applied.
+/// An inconsistency in a desired data plane. If there is one, no part of the data plane is applied.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ValidationError {
     #[error("settings: {0}")]
@@ -195,7 +195,7 @@ pub enum ValidationError {
     },
 }
 
-/// Why a container's route makes no sense.
+/// Why a container's route is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidRoute {
     #[error("prefix length {length} is greater than {most}")]
@@ -218,7 +218,8 @@ pub enum InvalidRoute {
     Itself,
 }
 
-/// Checks a desired data plane; all errors at once, so that one look suffices.
+/// Checks a desired data plane. Returns all errors together, so that the operator can fix them in
+/// one pass.
 pub fn validate(desired: &DataPlane) -> Result<(), Vec<ValidationError>> {
     let mut errors = Vec::new();
     check_settings(&desired.settings, &mut errors);
@@ -310,12 +311,13 @@ fn is_unicast_vtep(address: IpAddr) -> bool {
     !special
         && match address {
             IpAddr::V4(v4) => !v4.is_broadcast(),
-            // Mapped addresses are how the maps write IPv4.
+            // IPv4-mapped addresses are reserved, because the BPF maps use them to store IPv4
+            // addresses.
             IpAddr::V6(v6) => v6.to_ipv4_mapped().is_none() && !v6.is_unicast_link_local(),
         }
 }
 
-/// Sender index of an SPI that reads like the first word of VXLAN.
+/// The node index whose SPIs look like the first word of a VXLAN header.
 const VXLAN_LIKE_INDEX: u32 = overlay_ebpf::packet::vxlan::FLAGS >> 12;
 
 fn check_node(desired: &DataPlane, errors: &mut Vec<ValidationError>) {
@@ -504,7 +506,8 @@ fn check_keys(desired: &DataPlane, errors: &mut Vec<ValidationError>) {
     }
 }
 
-/// An endpoint, named where something is wrong with it: there are tens of thousands.
+/// A reference to a local or remote endpoint. It is formatted only when an error occurs, because
+/// there can be tens of thousands of endpoints.
 #[derive(Clone, Copy)]
 enum AnyEndpoint<'a> {
     Local(&'a LocalEndpoint),
@@ -522,14 +525,14 @@ impl fmt::Display for AnyEndpoint<'_> {
     }
 }
 
-/// All endpoints, the local ones first.
+/// Iterates over the local endpoints and then the remote endpoints.
 fn all_endpoints(desired: &DataPlane) -> impl Iterator<Item = AnyEndpoint<'_>> {
     let local = desired.local_endpoints.iter().map(AnyEndpoint::Local);
     local.chain(desired.remote_endpoints.iter().map(AnyEndpoint::Remote))
 }
 
 impl<'a> AnyEndpoint<'a> {
-    /// By its place among [`all_endpoints`].
+    /// Returns the endpoint at `position` in the order of [`all_endpoints`].
     fn from_position(desired: &'a DataPlane, position: u32) -> Self {
         let local = &desired.local_endpoints;
         let position = position as usize;
@@ -557,9 +560,12 @@ impl<'a> AnyEndpoint<'a> {
     }
 }
 
-/// What more than one claims: each with the one before it, in the order of the keys and then of the claimants.
+/// Finds the keys, such as MAC addresses, that several endpoints claim. Each result holds the key,
+/// the previous claimant and the next claimant. Results are sorted by key and then by endpoint
+/// position.
 ///
-/// There are tens of thousands of claims, so they are a list of keys and places, sorted once in its own room.
+/// There can be tens of thousands of claims, so they are collected in a flat list and sorted in
+/// place.
 fn find_duplicates<'a, K: Ord + Copy>(
     desired: &'a DataPlane,
     claims: impl Fn(AnyEndpoint<'a>, &mut dyn FnMut(K)),
@@ -580,7 +586,7 @@ fn find_duplicates<'a, K: Ord + Copy>(
         .collect()
 }
 
-/// MACs and addresses that nobody may have.
+/// Checks that the endpoint's MAC and IP addresses are valid unicast addresses.
 fn check_mac_and_addresses(endpoint: AnyEndpoint<'_>, errors: &mut Vec<ValidationError>) {
     let (_, mac) = endpoint.mac();
     let kind = if mac.is_multicast() {
@@ -638,7 +644,7 @@ fn check_duplicates(desired: &DataPlane, errors: &mut Vec<ValidationError>) {
     );
 }
 
-/// What is wrong with the endpoints of a node, without a look at networks and other nodes.
+/// Validates a node's local endpoints on their own, without checking networks or remote endpoints.
 pub fn validate_local_endpoints(local_endpoints: &[LocalEndpoint]) -> Vec<ValidationError> {
     let mut errors = Vec::new();
     check_local_endpoints(local_endpoints, &mut errors);
@@ -699,10 +705,11 @@ fn check_endpoints(desired: &DataPlane, errors: &mut Vec<ValidationError>) {
     check_duplicates(desired, errors);
 }
 
-/// Networks that routes of a namespace lead to, each with what leads there.
+/// The route destinations in each network namespace, each with a description of the route or
+/// address that added it.
 type Destinations<'a> = BTreeMap<(&'a NetnsRef, (IpAddr, u8)), String>;
 
-/// Routes that the kernel makes for the addresses.
+/// Returns the connected routes that the kernel creates for the endpoints' addresses.
 fn connected_routes(endpoints: &[LocalEndpoint]) -> Destinations<'_> {
     let mut destinations = BTreeMap::new();
     for local in endpoints {
@@ -780,8 +787,7 @@ fn route_error(local: &LocalEndpoint, Route { to, via }: Route) -> Option<Invali
     (!on_link).then_some(InvalidRoute::OffLink)
 }
 
-/// The address with the bits beyond the prefix length cleared; a length above the family's clears
-/// none.
+/// Clears the host bits of `address`. If `length` exceeds the address size, no bits are cleared.
 fn network_of(address: IpAddr, length: u8) -> IpAddr {
     match address {
         IpAddr::V4(v4) => {
@@ -809,7 +815,7 @@ fn check_network_exists(
     }
 }
 
-/// What the kernel takes for a device name (`dev_valid_name`, net/core/dev.c).
+/// Whether the kernel accepts `name` as a device name (`dev_valid_name`, net/core/dev.c).
 fn is_interface_name(name: &str) -> bool {
     !name.is_empty()
         && name.len() <= 15
@@ -820,7 +826,8 @@ fn is_interface_name(name: &str) -> bool {
             .any(|c| c == '/' || c == ':' || c.is_whitespace() || c.is_control())
 }
 
-/// Marks of other software that ours could be taken for. Warnings: the other software may be absent.
+/// Returns a warning for each well-known program whose packet marks could collide with the
+/// overlay's. These are only warnings, because the other program may not be installed.
 pub fn mark_warnings(settings: &DataPlaneSettings) -> Vec<Problem> {
     const DOCKER_MARK: u32 = 0x00d0_c4e3;
     let layout = settings.mark;

@@ -1,4 +1,5 @@
-//! Devices, sysctls, firewall, neighbours, endpoints and where the programs are attached.
+//! Compiles the host's objects: devices, sysctls, firewall rules, neighbour entries, endpoint
+//! devices and BPF program attachments.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -19,16 +20,20 @@ use crate::{
     diagnostic::ProblemCode,
 };
 
-/// MTU of the devices of the overlay itself: the kernel's largest (`ETH_MAX_MTU`), so that the route
-/// alone decides what fits.
+/// MTU of the overlay's own devices. It is the kernel's maximum (`ETH_MAX_MTU`), so that only the
+/// underlay route limits the packet size.
 const DEVICE_MTU: u32 = 65535;
 
-/// "IPv4 dummy address" (RFC 7600 section 4.8): with loose reverse-path filtering a device without an
-/// address drops everything (`__fib_validate_source`, net/ipv4/fib_frontend.c). That setting comes from
-/// `all`, or from systemd, whose udev rule gives it to every new device after we have.
+/// The "IPv4 dummy address" (RFC 7600 section 4.8), which is assigned to [`REENTRY_DEVICE`].
+///
+/// With loose reverse-path filtering, a device without an address drops all packets
+/// (`__fib_validate_source`, net/ipv4/fib_frontend.c). Turning `rp_filter` off on the device is not
+/// enough: the `all` setting also applies, and systemd's udev rule overwrites the value on every
+/// new device after the agent has set it.
 const DUMMY_ADDRESS: std::net::Ipv4Addr = std::net::Ipv4Addr::new(192, 0, 0, 8);
 
-/// `known`: what is there.
+/// Adds the host's objects to `objects`. `observed` holds the objects that are currently in the
+/// kernel.
 pub fn compile(
     plan: &Plan<'_>,
     observed: &Objects,
@@ -79,8 +84,8 @@ fn compile_links(plan: &Plan<'_>, objects: &mut Objects) {
     if let Some((name, link)) = gro_device(plan) {
         objects.links.insert(name.into(), link);
     }
-    // For plain networks as well: `endpoint_tx` asks for the next hop as for a packet that is
-    // forwarded from `ovl-in`.
+    // Unencrypted networks need this veth pair too: `endpoint_tx` looks up the next hop as if the
+    // packet were forwarded from `ovl-in`.
     objects.links.insert(
         HOP_DEVICE.into(),
         Link::Veth {
@@ -108,7 +113,9 @@ fn compile_links(plan: &Plan<'_>, objects: &mut Objects) {
     }
 }
 
-/// The device that registers VXLAN GRO, unless an `external` one of other software does it.
+/// Returns the VXLAN device to create in order to register VXLAN GRO. Returns `None` if an
+/// `external` VXLAN device of other software already registers it, or if the port is shared and
+/// this node has no IPv4 VTEP.
 fn gro_device(plan: &Plan<'_>) -> Option<(&'static str, Link)> {
     let port = plan.desired.settings.port;
     let Some(shared) = &plan.underlay.shared_port else {
@@ -124,15 +131,17 @@ fn has_vtep_family(plan: &Plan<'_>, ipv4: bool) -> bool {
     vteps.iter().any(|vtep| vtep.is_ipv4() == ipv4)
 }
 
-/// Settings of [`REENTRY_DEVICE`]. Forwarding is decided by the device a packet came in on (`IN_DEV_FORWARD` in
-/// `ip_route_input_slow`, net/ipv4/route.c): the global switch stays as it is.
+/// IPv4 sysctls of [`REENTRY_DEVICE`]. The kernel decides on forwarding by the packet's input
+/// device (`IN_DEV_FORWARD` in `ip_route_input_slow`, net/ipv4/route.c), so the global forwarding
+/// switch is left unchanged.
 pub const REENTRY_IPV4_SYSCTLS: [(&str, &str); 4] = [
     ("accept_local", "1"),
     ("forwarding", "1"),
     ("rp_filter", "0"),
     ("send_redirects", "0"),
 ];
-/// Here the device's own switch is for `bpf_fib_lookup` alone (net/core/filter.c).
+/// IPv6 sysctls of [`REENTRY_DEVICE`]. Unlike in IPv4, the per-device `forwarding` switch does not
+/// enable forwarding. It is set only because `bpf_fib_lookup` checks it (net/core/filter.c).
 pub const REENTRY_IPV6_SYSCTLS: [(&str, &str); 3] =
     [("accept_ra", "0"), ("autoconf", "0"), ("forwarding", "1")];
 
@@ -167,8 +176,8 @@ fn compile_neighbours(plan: &Plan<'_>, objects: &mut Objects) {
         let next_hops = peer.plain_route.map(|route| &route.next_hops);
         for next_hop in next_hops.into_iter().flatten() {
             objects.neighbours.insert(next_hop.clone());
-            // Else they go when the device loses its carrier, and nobody brings them back while no
-            // agent runs.
+            // By default, the kernel evicts neighbour entries when the device loses its carrier.
+            // Nothing would restore them while the agent is down.
             let (family, setting) = match next_hop.address {
                 IpAddr::V4(_) => ("ipv4", "arp_evict_nocarrier"),
                 IpAddr::V6(_) => ("ipv6", "ndisc_evict_nocarrier"),
@@ -178,8 +187,9 @@ fn compile_neighbours(plan: &Plan<'_>, objects: &mut Objects) {
         }
     }
     if objects.flow_table.is_some() {
-        // From Linux 7.2 on a flowtable takes a flow only if the way back can be followed (`nft_flow_route`,
-        // net/netfilter/nf_flow_table_path.c).
+        // Since Linux 7.2, a flowtable accepts a flow only if the reverse path can be resolved
+        // (`nft_flow_route`, net/netfilter/nf_flow_table_path.c). That requires a neighbour entry
+        // for each local VTEP.
         let vteps = plan.desired.node.vteps.iter();
         objects.neighbours.extend(vteps.map(|vtep| Neighbour {
             device: REENTRY_DEVICE.into(),
@@ -191,7 +201,8 @@ fn compile_neighbours(plan: &Plan<'_>, objects: &mut Objects) {
 fn compile_endpoints(plan: &Plan<'_>, objects: &mut Objects, problems: &mut Vec<Problem>) {
     for endpoint in &plan.desired.local_endpoints {
         let mtu = plan.endpoint_mtu[&endpoint.vni];
-        // The kernel takes IPv6 off a device with a smaller MTU (RFC 8200 section 5).
+        // The kernel disables IPv6 on a device whose MTU is below the IPv6 minimum (RFC 8200
+        // section 5).
         let (usable, lost): (BTreeSet<_>, BTreeSet<_>) =
             routing::interface_addresses(&plan.desired.routing, endpoint)
                 .partition(|(address, _)| address.is_ipv4() || mtu >= MIN_INNER_MTU_IPV6);
@@ -206,7 +217,8 @@ fn compile_endpoints(plan: &Plan<'_>, objects: &mut Objects, problems: &mut Vec<
                 "raise the MTU of the underlay, or remove the IPv6 addresses and routes",
             ));
         }
-        // The engine gives the interface its addresses when it has moved it into the container.
+        // If a container runtime moves the interface into the container, the runtime also assigns
+        // the addresses.
         let is_agent_managed = !matches!(endpoint.netns, NetnsRef::Runtime(_));
         let is_set =
             |route: &Route| is_agent_managed && (route.to.0.is_ipv4() || mtu >= MIN_INNER_MTU_IPV6);
@@ -257,7 +269,8 @@ fn compile_attachments(
         attach(Program::DecryptedRx, DATAGRAM_DEVICE);
     }
     for device in &plan.underlay.devices {
-        // Where it cannot read a packet it lets nothing out that was to be encrypted.
+        // Use the variant that can parse the device's link layer. If the audit program cannot parse
+        // a packet, it drops anything that should have been encrypted.
         let audit = if plan.underlay.layer3.contains(device) {
             Program::UnderlayAuditL3
         } else {
@@ -291,7 +304,8 @@ fn compile_attachments(
             XdpMode::Auto => {
                 let attach_native = match plan.underlay.hitless_xdp.contains(device) {
                     true => plan.underlay.steering.cpus > 0,
-                    // The driver may reset the link to take a program off.
+                    // Keep a program that is already attached, because this driver may reset the
+                    // link to detach it.
                     false => observed.attachments.contains(&native),
                 };
                 if !attach_native {
@@ -303,7 +317,7 @@ fn compile_attachments(
         };
         match plan.underlay.xdp_errors.get(device) {
             None => attach(program, device),
-            // Nobody has asked for it.
+            // XDP was not requested explicitly, so the failure needs no warning.
             Some(_) if plan.desired.settings.xdp == XdpMode::Auto => {}
             Some(reason) => problems.push(Problem::warning(
                 ProblemCode::XDP_UNAVAILABLE,

@@ -1,4 +1,5 @@
-//! Reports where the host's administrator stops the overlay, by a firewall rule or by forbidding a kernel module.
+//! Reports problems caused by the host's administrative policy: firewall rules that block egress,
+//! and forbidden kernel modules.
 
 use crate::{
     dataplane::{
@@ -25,8 +26,8 @@ pub(super) fn problems(desired: &DataPlane, underlay: &UnderlayState) -> Vec<Pro
     egress.chain(modules).collect()
 }
 
-/// The reason and the remedy for an encrypted network that is closed because the host forbids a module; `None` if the host
-/// forbids none.
+/// Returns the reason and the remedy to report when encrypted networks are closed because the host
+/// forbids an IPsec kernel module. Returns `None` if no such module is forbidden.
 pub(super) fn ipsec_forbidden_reason(underlay: &UnderlayState) -> Option<(String, &'static str)> {
     let modules = underlay.forbidden_modules.iter().filter(|it| it.for_ipsec);
     let modules: Vec<_> = modules.map(ToString::to_string).collect();
@@ -41,7 +42,8 @@ pub(super) fn ipsec_forbidden_reason(underlay: &UnderlayState) -> Option<(String
     })
 }
 
-/// `None` if the network has lost its egress since the facts were gathered.
+/// Builds the warning for a firewall chain that blocks a network's egress. Returns `None` if the
+/// network or its egress was removed after the firewall was inspected.
 fn egress_problem(desired: &DataPlane, block: &EgressBlock) -> Option<Problem> {
     let network = desired.networks.get(&block.vni)?;
     desired.routing.gateway(block.vni).filter(|it| it.egress)?;

@@ -1,4 +1,5 @@
-//! Block policies, SAs and the policies that lead to them.
+//! Compiles the IPsec objects: block policies, SAs, and the XFRM policies that select the outbound
+//! SAs.
 
 use std::collections::BTreeMap;
 
@@ -21,10 +22,12 @@ use crate::{
     diagnostic::ProblemCode,
 };
 
-/// Packets the anti-replay window spans: enough for reordering between CPUs that send on one SA.
+/// Size of the anti-replay window in packets. It is large enough for the reordering that occurs
+/// when several CPUs send on one SA.
 pub const REPLAY_WINDOW: u32 = 1024;
 
-/// `known`: what comes out as it is there is the same one.
+/// Adds the IPsec objects to `objects`. A table that equals its counterpart in `observed` shares
+/// that allocation.
 pub fn compile(
     plan: &Plan<'_>,
     observed: &Objects,
@@ -62,7 +65,8 @@ pub fn compile(
     });
 }
 
-/// Barrier 2.
+/// Returns the XFRM block policy of each local VTEP (barrier 2), which drops overlay packets that
+/// no encrypting policy matches.
 fn block_policies(plan: &Plan<'_>) -> impl Iterator<Item = (PolicyKey, Policy)> {
     let settings = &plan.desired.settings;
     let block = Policy {
@@ -80,7 +84,7 @@ fn block_policies(plan: &Plan<'_>) -> impl Iterator<Item = (PolicyKey, Policy)> 
         .map(move |key| (key, block))
 }
 
-/// An SA of a peer, as the kernel has it.
+/// A desired SA, with the context needed to derive its XFRM state, XFRM policy and BPF map entry.
 struct SaPlan<'a> {
     plan: &'a Plan<'a>,
     peer: &'a PeerPlan<'a>,
@@ -141,11 +145,12 @@ impl<'a> SaPlan<'a> {
         (self.key, state)
     }
 
-    /// The interface behind an inbound one.
+    /// Returns the `if_id` of the xfrm interface on which an inbound SA delivers decrypted packets.
     fn if_id(&self) -> u32 {
         let settings = &self.plan.desired.settings;
         let observed = self.observed.get(&self.key).map(|state| state.mode);
-        // Release 0.3 has one interface for all lanes, and SAs stay where they are.
+        // Release 0.3 uses one interface for all lanes. An SA that it installed keeps that
+        // interface, because installed SAs are never modified.
         let stays = observed
             == Some(StateMode::Beet {
                 if_id: settings.if_id,
@@ -178,14 +183,15 @@ impl<'a> SaPlan<'a> {
             receiver_generation: sa.receiver_generation,
             key_id: match &sa.keying {
                 Keying::Keyed(material) => KeyId::from_material(material).0,
-                // The entry of the agent that installed it is taken over by `admit`.
+                // A placeholder: `admit` replaces this entry with the one that the previous agent
+                // process wrote.
                 Keying::Adopted => [0; 8],
             },
         };
         (key, entry)
     }
 
-    /// What leads to it, if it is an outbound one.
+    /// Returns the XFRM policy that selects this SA, or `None` for an inbound SA.
     fn policy(&self) -> Option<(PolicyKey, Policy)> {
         let settings = &self.plan.desired.settings;
         let key = PolicyKey {

@@ -1,4 +1,4 @@
-//! The entries of the BPF maps.
+//! Compiles the BPF map entries for networks, endpoints, addresses, peers and flood lists.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -17,7 +17,8 @@ use crate::dataplane::{
     validate::ValidationError,
 };
 
-/// `known`: large maps that come out as they are there are the same ones.
+/// Adds the BPF map entries to `objects`. A large map that equals its counterpart in `observed`
+/// shares that allocation.
 pub fn compile(plan: &Plan<'_>, observed: &MapEntries, objects: &mut Objects) {
     let maps = &mut objects.maps;
     compile_networks(plan, maps);
@@ -128,7 +129,7 @@ fn endpoint_entries(plan: &Plan<'_>) -> impl Iterator<Item = (abi::EndpointKey, 
     local.chain(remote).chain(probes)
 }
 
-/// The nodes with an endpoint in each network of probes, this one included.
+/// Returns the nodes that have an endpoint in each probe network, including this node.
 fn probe_endpoints(plan: &Plan<'_>) -> impl Iterator<Item = (PathKind, PeerIndex)> {
     let own = plan.desired.node.index;
     plan.probes.iter().flat_map(move |network| {
@@ -154,7 +155,8 @@ fn address_entries(plan: &Plan<'_>) -> impl Iterator<Item = (abi::AddressKey, ab
     });
     let probes = probes.chain(next_hops);
     let probes = probes.map(|(vni, mac, address)| (vni, mac, IpAddr::from(address)));
-    // Should an endpoint have the address of a service, after a restore, it keeps it.
+    // After a backup is restored, an endpoint may have the same address as a service. The services
+    // come first, so that the endpoint's entry overwrites the service's.
     let services = services::address_entries(&plan.desired.routing);
     services
         .chain(local)
@@ -228,9 +230,10 @@ fn compile_vteps(plan: &Plan<'_>, maps: &mut MapEntries) {
     }
 }
 
-/// `None` without a route: the peer stays closed.
+/// Builds the peer's entry in the `peers` BPF map. Returns `None` if there is no route to the peer,
+/// which then stays closed.
 fn peer_entry(plan: &PeerPlan<'_>, measured: Option<u32>) -> Option<PeerEntry> {
-    // One that shares nothing has an entry, too.
+    // Fall back to the plain route, so that a peer that shares no network also gets an entry.
     let mut routes = plan.routes().chain(plan.plain_route);
     let route = routes.next()?;
     let tx = match plan.peer.transmit {
@@ -254,7 +257,8 @@ fn peer_entry(plan: &PeerPlan<'_>, measured: Option<u32>) -> Option<PeerEntry> {
     })
 }
 
-/// No outbound SA is live: encrypted frames drop.
+/// The transmit state of a peer without a usable outbound SA. Frames of encrypted networks to that
+/// peer are dropped.
 pub const TX_CLOSED: abi::TxState = abi::TxState {
     epoch: 0,
     slot: 0,
@@ -262,7 +266,7 @@ pub const TX_CLOSED: abi::TxState = abi::TxState {
     reserved: [0; 2],
 };
 
-/// Maps that would not hold their entries.
+/// Returns an error for each BPF map that is too small for its entries.
 pub fn capacity_errors(maps: &MapEntries, sizes: &MapSizes) -> Vec<ValidationError> {
     let used: BTreeMap<&str, (usize, u32)> = [
         ("networks", (maps.networks.len(), sizes.networks)),
@@ -270,7 +274,7 @@ pub fn capacity_errors(maps: &MapEntries, sizes: &MapSizes) -> Vec<ValidationErr
         ("endpoints", (maps.endpoints.len(), sizes.endpoints)),
         ("addresses", (maps.addresses.len(), sizes.addresses)),
         ("peers", (maps.peers.len(), sizes.peers)),
-        // `vteps` and `peer_stats` have the size of `peers`.
+        // The `peers` setting also sizes the `vteps` and `peer_stats` maps.
         ("peers (map vteps)", (maps.vteps.len(), sizes.peers)),
         ("memberships", (maps.memberships.len(), sizes.memberships)),
         ("flood_lists", (maps.flood_lists.len(), sizes.flood_lists)),

@@ -1,6 +1,8 @@
-//! From the desired data plane and the underlay facts to the kernel objects that must exist.
+//! Compiles the desired data plane and the observed underlay state into the kernel objects that
+//! must exist.
 //!
-//! Pure. What this host cannot realise is left out, so that it stays closed, and reported.
+//! Compilation has no side effects. If this host cannot provide a part of the data plane, that part
+//! is omitted, so its traffic stays blocked, and a problem is reported.
 
 pub mod host;
 mod host_policy;
@@ -28,15 +30,17 @@ use super::{
 };
 use crate::diagnostic::ProblemCode;
 
-/// What a desired data plane asks of the kernel.
+/// The kernel objects that implement a desired data plane, and the problems found while deriving
+/// them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Compiled {
     pub objects: Objects,
-    /// What is left out and why.
+    /// Warnings, and the reasons why parts of the desired data plane were omitted.
     pub problems: Vec<Problem>,
 }
 
-/// Derives the wanted objects. Errors are contradictions in the input; then nothing is wanted.
+/// Derives the desired kernel objects. Returns errors and no objects if the input is inconsistent
+/// or does not fit in the BPF maps.
 pub fn compile(
     desired: &DataPlane,
     underlay: &UnderlayState,
@@ -44,7 +48,8 @@ pub fn compile(
     compile_reusing(desired, underlay, &Objects::default())
 }
 
-/// As [`compile`]: the same objects, but what grows with the cluster and comes out as it is in `known` is not made anew.
+/// Like [`compile`], but saves memory: a table that grows with the cluster shares the allocation of
+/// its counterpart in `observed` if the two are equal.
 pub fn compile_reusing(
     desired: &DataPlane,
     underlay: &UnderlayState,
@@ -74,7 +79,8 @@ pub fn compile_reusing(
     }
 }
 
-/// The map of these entries, about so many, whose keys differ: `known` if it is that, else a new one.
+/// Collects `entries` into a map, or returns a shared reference to `observed` if it has exactly
+/// those entries. The keys must be distinct. `size_hint` is the approximate number of entries.
 fn reuse_if_equal<K: Ord, V: PartialEq, I: Iterator<Item = (K, V)>>(
     observed: &CopyOnWrite<BTreeMap<K, V>>,
     size_hint: usize,
@@ -88,13 +94,15 @@ fn reuse_if_equal<K: Ord, V: PartialEq, I: Iterator<Item = (K, V)>>(
     if entries().all(is_unchanged) && count == observed.len() {
         return observed.clone();
     }
-    // Made at once, the tree is full; made entry by entry, it is half empty.
+    // A `BTreeMap` that is built in bulk has full nodes. Inserting the entries one by one would
+    // leave the nodes half empty.
     let mut all = Vec::with_capacity(size_hint);
     all.extend(entries());
     all.into_iter().collect()
 }
 
-/// The data plane without the endpoints whose namespace is gone: nothing of theirs shall be in the kernel.
+/// Returns the data plane without the endpoints whose network namespace has been deleted, so that
+/// their kernel objects are removed. Reports a problem for each such endpoint.
 fn without_missing_endpoints<'a>(
     desired: &'a DataPlane,
     underlay: &UnderlayState,

@@ -1,4 +1,5 @@
-//! Who shares what with whom, over which route, and what has to stay closed.
+//! The first compilation stage. Determines which networks each peer shares with this node, which
+//! routes reach the peers, and which peers and networks must stay closed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,40 +24,46 @@ use crate::{
     diagnostic::ProblemCode,
 };
 
-/// The reading of a desired data plane that the objects follow from.
+/// An analysis of a desired data plane on this host, from which the later compilation stages derive
+/// the kernel objects.
 pub struct Plan<'a> {
     pub desired: &'a DataPlane,
     pub underlay: &'a UnderlayState,
     pub peers: BTreeMap<PeerIndex, PeerPlan<'a>>,
     /// Open networks with their MTU. A desired network without an entry stays closed.
     pub open_networks: BTreeMap<Vni, u32>,
-    /// Targets of each replicating network: local endpoints, then peers.
+    /// The flood targets of each network that replicates broadcasts: local endpoints first, then
+    /// peers.
     pub flood: BTreeMap<Vni, Vec<FloodDestination<'a>>>,
-    /// MTU for the endpoints of every network, closed ones too: a container keeps its interface while
-    /// its network is closed.
+    /// The endpoint MTU of every network. Closed networks are included, because a container keeps
+    /// its interface while its network is closed.
     pub endpoint_mtu: BTreeMap<Vni, u32>,
-    /// The networks of probes, which are open wherever one of their kind is.
+    /// The hidden networks that carry probes. The plain or encrypted probe network is open if any
+    /// user network of the same kind is open.
     pub probes: Vec<ProbeNetwork<'a>>,
-    /// An encrypted network is desired and this kernel can do IPsec.
+    /// Whether an encrypted network is desired and the kernel supports IPsec.
     pub ipsec: bool,
-    /// An encrypted network is desired: the barriers stand even if it cannot open.
+    /// Whether an encrypted network is desired. If so, the barriers are installed even if the
+    /// network cannot be opened.
     pub encrypted_desired: bool,
 }
 
 /// A peer and how this node reaches it.
 pub struct PeerPlan<'a> {
     pub peer: &'a Peer,
-    /// This node's VTEP of the peer's family.
+    /// This node's VTEP address in the IP family of the peer's VTEP.
     pub local_vtep: IpAddr,
-    /// The route of its plain frames.
+    /// The underlay route for unencrypted packets to the peer.
     pub plain_route: Option<&'a UnderlayRoute>,
-    /// The route of its encrypted packets.
+    /// The underlay route for encrypted packets to the peer.
     pub encrypted_route: Option<&'a UnderlayRoute>,
-    /// Shares an encrypted network.
+    /// Whether the peer shares an encrypted network with this node.
     pub encrypted: bool,
-    /// Shares a plain network, and can be reached with its frames.
+    /// Whether the peer shares an unencrypted network with this node, and its route can carry that
+    /// network's traffic.
     pub plain: bool,
-    /// May send encrypted frames as its `transmit` says; else a problem tells why not.
+    /// Whether this node may send encrypted traffic to the peer in the slot given by
+    /// [`Peer::transmit`]. Anything that prevents this is reported as a problem.
     pub may_transmit: bool,
 }
 
@@ -69,7 +76,8 @@ impl<'a> PeerPlan<'a> {
         }
     }
 
-    /// The route over which this node sends to the peer in networks of this kind; `None` if they share none.
+    /// Returns the route for encrypted or unencrypted traffic to the peer, or `None` if the peer
+    /// shares no network of that kind.
     fn used_route(&self, encrypted: bool) -> Option<&'a UnderlayRoute> {
         let shares = if encrypted {
             self.encrypted
@@ -79,14 +87,15 @@ impl<'a> PeerPlan<'a> {
         self.route(encrypted).filter(|_| shares)
     }
 
-    /// The routes over which this node sends to the peer, those of encrypted packets first.
+    /// Returns the routes that this node uses to reach the peer. The route for encrypted packets
+    /// comes first.
     pub fn routes(&self) -> impl Iterator<Item = &'a UnderlayRoute> {
         let kinds = [true, false].into_iter();
         kinds.filter_map(|encrypted| self.used_route(encrypted))
     }
 }
 
-/// A network of probes with an endpoint of this node and one of each peer.
+/// A hidden network for probes. This node and each of the listed peers have one endpoint in it.
 pub struct ProbeNetwork<'a> {
     pub path: PathKind,
     pub netns: &'a NetnsRef,
@@ -204,10 +213,12 @@ impl<'a> Plan<'a> {
         plan
     }
 
-    /// The network of the probes between this node and its peers; `None` if there is nobody to probe.
+    /// Plans the probe network for one kind of path. Returns `None` if there is no peer to probe on
+    /// that kind of path.
     fn probe_network(&self, path: PathKind, netns: &'a NetnsRef) -> Option<ProbeNetwork<'a>> {
         let encrypted = path == PathKind::Encrypted;
-        // Probes can be as large as the packets of any container.
+        // Use the largest MTU of these networks, so that a probe can be as large as any container's
+        // packet.
         let same_kind = self.open_networks.iter();
         let same_kind =
             same_kind.filter(|(vni, _)| self.desired.networks[vni].encrypted == encrypted);
@@ -230,7 +241,8 @@ impl<'a> Plan<'a> {
         problems: &mut Vec<Problem>,
     ) -> Option<PeerPlan<'a>> {
         let subject = || ProblemSubject::Peer(peer.index, peer.name.clone());
-        // Validation has found one; without it the peer has no entry and stays closed.
+        // Validation guarantees a local VTEP of the peer's family. If there were none, the peer
+        // would get no map entry and stay closed.
         let local_vtep = *self
             .desired
             .node
@@ -315,7 +327,8 @@ impl<'a> Plan<'a> {
         })
     }
 
-    /// What of this host or of the input keeps encrypted frames from the peer.
+    /// Returns the code, reason and remedy of each host setting or input that prevents sending
+    /// encrypted traffic to the peer.
     fn encryption_obstacles(
         &self,
         peer: &Peer,
@@ -546,7 +559,7 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// Routes of this host into the subnets of its endpoints in the network.
+    /// Returns the host routes that overlap the subnets of the local endpoints in network `vni`.
     fn route_conflicts(&self, vni: Vni) -> impl Iterator<Item = &RouteConflict> {
         let is_in_network = move |conflict: &&RouteConflict| {
             let local = self.desired.local_endpoints.iter();
@@ -556,7 +569,8 @@ impl<'a> Plan<'a> {
         self.underlay.route_conflicts.iter().filter(is_in_network)
     }
 
-    /// How the firewall is shared with VXLAN of other software on the port; `None` without that.
+    /// Returns the firewall settings for sharing the UDP port with VXLAN devices of other software,
+    /// or `None` if the port is not shared.
     pub fn shared_firewall(&self) -> Option<SharedFirewall> {
         self.underlay.shared_port.as_ref()?;
         let mark = &self.desired.settings.mark;
@@ -569,7 +583,8 @@ impl<'a> Plan<'a> {
         })
     }
 
-    /// Over all peers that share the network; without any, over the devices of the VTEPs.
+    /// Computes the network's MTU from the routes to all peers that share the network. If there is
+    /// no such route, uses the MTUs of the devices that hold the local VTEPs.
     fn network_mtu(
         &self,
         network: &DesiredNetwork,
@@ -609,7 +624,7 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// Whether the network of the endpoint can be carried to its peer.
+    /// Whether the underlay can carry the endpoint's network to the peer that hosts the endpoint.
     pub fn can_reach(&self, endpoint: &RemoteEndpoint) -> bool {
         let network = &self.desired.networks[&endpoint.vni];
         let plan = self.peers.get(&endpoint.peer);
@@ -636,7 +651,8 @@ impl<'a> Plan<'a> {
     }
 }
 
-/// The networks of each peer: those in which it hosts endpoints, and those it names.
+/// Returns the networks that each peer shares: those in which it hosts endpoints, plus those listed
+/// in [`Peer::networks`].
 fn shared_networks(desired: &DataPlane) -> BTreeMap<PeerIndex, BTreeSet<Vni>> {
     let mut shared: BTreeMap<PeerIndex, BTreeSet<Vni>> = desired
         .peers

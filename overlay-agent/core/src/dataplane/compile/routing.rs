@@ -1,4 +1,4 @@
-//! The objects of gateways, published ports and owned subnets.
+//! Compiles the kernel objects for gateways, published ports and owned subnets.
 
 use std::{
     collections::BTreeSet,
@@ -34,7 +34,9 @@ pub fn compile(plan: &Plan<'_>, objects: &mut Objects) {
     for gateway in &routing.gateways {
         gateway_sysctls(plan, gateway, objects);
         if gateway.forwards() {
-            // IPv4 is a part of it. Other nodes have their own gateway here, and take no such source from this one.
+            // A forwarding gateway matches `::/0`, which also covers IPv4 because the map stores
+            // IPv4-mapped addresses. Other nodes map this prefix to their own gateway, so they do
+            // not accept external source addresses from this one.
             let any_address = IpNet::new_assert(Ipv6Addr::UNSPECIFIED.into(), 0);
             objects
                 .maps
@@ -91,7 +93,8 @@ fn gateway_sysctls(plan: &Plan<'_>, gateway: &Gateway, objects: &mut Objects) {
     }
 }
 
-/// Lets the host's devices forward. Returns those that would not without gateways.
+/// Enables forwarding on the host's devices, as required by the gateways. Returns the IP family and
+/// ifindex of each device that would not forward otherwise.
 fn enable_device_forwarding(plan: &Plan<'_>, objects: &mut Objects) -> BTreeSet<(Family, u32)> {
     let mut families = plan.desired.routing.forwarded_families();
     if !plan.underlay.features.force_forwarding && families.remove(&Family::V6) {
@@ -109,17 +112,19 @@ fn enable_device_forwarding(plan: &Plan<'_>, objects: &mut Objects) -> BTreeSet<
     opened
 }
 
-/// Before Linux 6.17 no device forwards IPv6 unless all do.
+/// Turns on the global IPv6 forwarding switch. Before Linux 6.17, IPv6 forwarding cannot be enabled
+/// for a single device.
 pub(super) fn enable_global_ipv6_forwarding(plan: &Plan<'_>, objects: &mut Objects) {
     let sysctls = &mut objects.sysctls;
-    // A router ignores router advertisements unless told otherwise, and would lose its own routes.
+    // With forwarding enabled, the kernel ignores router advertisements unless `accept_ra` is 2,
+    // and the host would lose the routes that it learned from them.
     for device in &plan.underlay.accept_ra {
         sysctls.insert(format!("net/ipv6/conf/{device}/accept_ra"), "2".into());
     }
     sysctls.insert("net/ipv6/conf/all/forwarding".into(), "1".into());
 }
 
-/// The sysctl by which one device forwards what comes in.
+/// Returns the path of the sysctl that enables forwarding of the packets received on `device`.
 pub fn forwarding_sysctl(family: Family, device: &str) -> String {
     match family {
         Family::V4 => format!("net/ipv4/conf/{device}/forwarding"),
@@ -127,14 +132,15 @@ pub fn forwarding_sysctl(family: Family, device: &str) -> String {
     }
 }
 
-/// Whether a sysctl lets a device of others forward.
+/// Whether `path` is the forwarding sysctl of a device that does not belong to the overlay.
 pub fn is_foreign_forwarding_sysctl(path: &str) -> bool {
     let device = path.split('/').nth(3).unwrap_or_default();
     let mut own = [Family::V4, Family::V6].into_iter();
     own.any(|family| path == forwarding_sysctl(family, device)) && !device.starts_with("ovl")
 }
 
-/// The addresses of an endpoint's interface. A gateway has that of the network beside its own.
+/// Returns the addresses of an endpoint's interface, with their prefix lengths. A gateway also gets
+/// the network's gateway addresses, which all hosts share.
 pub(super) fn interface_addresses(
     routing: &Routing,
     endpoint: &LocalEndpoint,
@@ -147,7 +153,9 @@ pub(super) fn interface_addresses(
     endpoint.addresses.iter().copied().chain(shared)
 }
 
-/// The routes that follow from the network. A host gets none: no endpoint decides where its packets go.
+/// Returns the routes that an endpoint gets from its network: default routes through the gateway,
+/// and routes to owned subnets. A gateway gets none, because endpoints must not control the host's
+/// routing.
 pub(super) fn implied_routes(routing: &Routing, endpoint: &LocalEndpoint) -> BTreeSet<Route> {
     if endpoint.is_gateway() {
         return BTreeSet::new();

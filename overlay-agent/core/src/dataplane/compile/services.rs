@@ -1,4 +1,4 @@
-//! The entries of `services` and `backends`.
+//! Compiles services into entries of the `services` and `backends` BPF maps.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,10 +22,12 @@ use crate::{
     diagnostic::ProblemCode,
 };
 
-/// Most entries of `backends`: until the old lists go, the new ones need room beside them.
+/// Maximum number of desired entries in the `backends` map. It is half the capacity, because new
+/// backend lists are written before the old ones are removed.
 const MAX_BACKENDS: usize = BackendKey::MOST / 2;
-/// Entries of `services` up to which routed ones are added. Nobody has counted those before, and new ones come before
-/// the old ones go.
+/// ClusterIP services are added only while the `services` map has at most this many entries. No
+/// earlier stage limits their number, and the map needs spare room because new entries are written
+/// before the old ones are removed.
 const MAX_CLUSTER_IP_ENTRIES: usize = ServiceKey::MOST / 4 * 3;
 
 /// The entries of the maps `services` and `backends` while they are being built.
@@ -80,7 +82,8 @@ impl ServiceTables {
             }));
     }
 
-    /// Adds the overlay's own services. Returns the names of those whose backend lists were truncated to fit.
+    /// Adds the overlay's own services. Returns the names of those whose backend lists were
+    /// truncated to fit.
     fn add_overlay_services<'a>(
         &mut self,
         services: &'a [DesiredService],
@@ -103,7 +106,8 @@ impl ServiceTables {
         truncated
     }
 
-    /// Adds ClusterIP services. Returns the names of those that did not fit, which the host's own rules handle.
+    /// Adds ClusterIP services. Returns the names of those that did not fit, which the host's own
+    /// rules handle.
     fn add_cluster_ip_services<'a>(
         &mut self,
         services: &'a [DesiredService],
@@ -129,7 +133,7 @@ impl ServiceTables {
     }
 }
 
-/// Turns on the service lookup in a network. Returns `false` if the maps lack the network.
+/// Enables the service lookup in a network. Returns `false` if the network has no entry in `maps`.
 fn enable_services(vni: abi::Vni, maps: &mut MapEntries) -> bool {
     let Some(network) = maps.networks.get_mut(&abi::NetworkKey { vni: vni.get() }) else {
         return false;
@@ -138,7 +142,8 @@ fn enable_services(vni: abi::Vni, maps: &mut MapEntries) -> bool {
     true
 }
 
-/// Adds services to maps that have their networks and addresses.
+/// Adds the service and backend entries to `maps`, which must already contain the networks and
+/// endpoint addresses.
 pub fn compile(routing: &Routing, maps: &mut MapEntries, problems: &mut Vec<Problem>) {
     let mut tables = ServiceTables::new();
     let truncated = tables.add_overlay_services(&routing.services, maps);
@@ -176,13 +181,15 @@ pub fn compile(routing: &Routing, maps: &mut MapEntries, problems: &mut Vec<Prob
     }
 }
 
-/// The entries of `addresses` by which endpoints find services.
+/// Returns the entries of the `addresses` BPF map that resolve each service address to
+/// [`SERVICE_MAC`].
 pub fn address_entries(
     routing: &Routing,
 ) -> impl Iterator<Item = (abi::Vni, abi::MacAddr, IpAddr)> {
     let all = routing.services.iter().chain(routing.cluster_ip_services());
     let all = all.flat_map(|service| service.addresses.iter().map(|it| (service.vni, *it)));
-    // Ports with other backends are services of their own.
+    // An address can occur several times, because ports with different backends are separate
+    // services.
     let distinct: BTreeSet<_> = all.collect();
     let entry = |(vni, address)| (vni, abi::MacAddr(SERVICE_MAC), address);
     distinct.into_iter().map(entry)
@@ -193,7 +200,8 @@ fn seconds_to_tick_pairs(seconds: u32) -> u16 {
     u16::try_from(pairs).unwrap_or(u16::MAX)
 }
 
-/// Those in the family of `address` that this node can send to, in the order in which programs search them.
+/// Returns the service's backends that are in the IP family of `address` and that this node can
+/// reach. They are sorted in the order that the BPF programs' search requires.
 fn reachable_backends(service: &DesiredService, address: IpAddr, maps: &MapEntries) -> Vec<Ip> {
     let backends = service.backends.iter().copied();
     let of_family = backends.filter(|backend| backend.is_ipv4() == address.is_ipv4());
@@ -208,7 +216,7 @@ fn reachable_backends(service: &DesiredService, address: IpAddr, maps: &MapEntri
     backends
 }
 
-/// See [`BackendKey`].
+/// Hashes a backend list into the ID under which it is stored. See [`BackendKey`].
 fn backend_list_id(list: &[Ip]) -> u64 {
     let hash = list.iter().fold(Sha256::new(), |hash, backend| {
         hash.chain_update(backend.bytes)
@@ -218,7 +226,8 @@ fn backend_list_id(list: &[Ip]) -> u64 {
     u64::from_be_bytes(first)
 }
 
-/// Protocol, port and target of each entry.
+/// Returns the protocol, port and target port of each map entry of an overlay service. Port 0 is a
+/// wildcard, used for ICMP and for services that declare no ports.
 fn port_entries(service: &DesiredService) -> impl Iterator<Item = (u8, u16, u16)> {
     let all_ports = [TCP, UDP].into_iter().filter(|_| service.ports.is_empty());
     declared_ports(service).chain(all_ports.chain([ICMP]).map(|protocol| (protocol, 0, 0)))
@@ -249,7 +258,8 @@ mod tests {
         testing::{example, underlay_state},
     };
 
-    /// The objects with a service on the first so many remote endpoints of a network, and on one that is not there.
+    /// Compiles a data plane with one service. Its backends are the first `backends` remote
+    /// endpoints of a network, plus one address that no endpoint has.
     fn objects(backends: usize) -> Objects {
         let mut desired = example();
         let vni = desired.remote_endpoints[0].vni;
@@ -277,7 +287,10 @@ mod tests {
             assert_eq!(desired.maps.backends.len(), count);
             for step in diff(&desired, &current) {
                 if let Step::Backend(Change::Set(key, _)) = &step {
-                    assert!(!current.maps.backends.contains_key(key), "a list changes");
+                    assert!(
+                        !current.maps.backends.contains_key(key),
+                        "an existing backend list was modified"
+                    );
                 }
                 current.apply(&step);
                 for (key, service) in &current.maps.services {
@@ -324,7 +337,8 @@ mod tests {
         assert_eq!(maps.backends.len(), MAX_BACKENDS);
         assert!(problems[0].reason.contains("including s2"), "{problems:?}");
 
-        // The host serves a routed one whole.
+        // A ClusterIP service that does not fit is not truncated, but left entirely to the host's
+        // rules.
         let cluster_ip = services.map(|service| DesiredService {
             ports: vec!["80".parse().unwrap()],
             ..service

@@ -1,3 +1,5 @@
+//! Tests for compiling desired data planes into kernel objects.
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_ebpf::abi::{self, ConfigFlags, NetworkFlags, VtepRole, network::FLOOD_TARGETS_MAX};
@@ -88,13 +90,14 @@ fn example_compiles_without_a_problem() {
     );
     let plain = objects.maps.networks[&abi::NetworkKey { vni: 4097 }];
     assert_eq!((plain.flags, plain.mtu), (0, 1450));
-    // Two lanes, both directions, only with the peer that shares the encrypted network.
+    // Only one peer shares the encrypted network. It has two lanes in each direction.
     assert_eq!(objects.states.len(), 4);
     assert_eq!(objects.maps.sas.len(), 4);
     assert_eq!(objects.policies.len(), 2 + 1);
     assert_eq!(lanes(&compiled, 2), Some(2));
     assert_eq!(lanes(&compiled, 3), Some(0));
-    // Both share the plain network; and the way back of flows.
+    // Each of the two peers in the plain network needs a neighbour entry. The re-entry device needs
+    // one for the flowtable's reverse path.
     let (own, others): (Vec<_>, Vec<_>) = objects
         .neighbours
         .iter()
@@ -133,7 +136,7 @@ fn each_policy_selects_one_mark_and_one_sa() {
         };
         assert!(
             policy.priority < block.priority,
-            "the smaller matches first"
+            "encrypt policies must match before the block policy"
         );
         assert_eq!(
             key.mark,
@@ -178,7 +181,7 @@ fn kernel_without_esp_keeps_encrypted_networks_closed_and_plain_ones_open() {
     assert!(compiled.objects.states.is_empty());
     assert_eq!(lanes(&compiled, 2), Some(0));
     assert!(has_closing_problem(&compiled, "IPsec is unavailable"));
-    // The barriers stand all the same.
+    // The barriers are installed even without IPsec support.
     assert_eq!(compiled.objects.policies.len(), 1);
     assert_eq!(attached(&compiled, Program::UnderlayAudit).len(), 2);
 }
@@ -203,7 +206,8 @@ fn device_without_a_link_layer_carries_encrypted_networks_only() {
     let mut neighbours = compiled.objects.neighbours.iter();
     assert!(neighbours.all(|neighbour| neighbour.device == REENTRY_DEVICE));
     assert_eq!(lanes(&compiled, 2), Some(2));
-    // Nothing leads to what the peers host in the plain network, and nothing comes from it.
+    // The peers' endpoints in the plain network have no map entries, so traffic to and from them is
+    // dropped.
     let remote = |compiled: &Compiled, vni| {
         let endpoints = compiled.objects.maps.endpoints.iter();
         endpoints
@@ -346,7 +350,7 @@ fn peer_esp_is_marked_when_a_foreign_chain_filters_input() {
         firewall.unwrap().esp_from
     };
     assert_eq!(chain(AcceptedTraffic::Reentered), BTreeSet::new());
-    // Not node 3, which shares a plain network only.
+    // Node 3 is not listed, because it shares only a plain network.
     assert_eq!(
         chain(AcceptedTraffic::Esp),
         ["192.0.2.2".parse().unwrap()].into()
@@ -548,7 +552,7 @@ fn xdp_attachment_follows_xdp_mode() {
             assert_eq!(there, program == Some(candidate), "{xdp:?}");
         }
     }
-    // To take it off may cost the link.
+    // Auto mode keeps an attached program, because detaching it may reset the link.
     let there = compiled(&desired, &nothing).objects;
     desired.settings.xdp = XdpMode::Auto;
     assert_eq!(
@@ -635,7 +639,7 @@ fn encrypted_packets_follow_the_routes_for_their_mark() {
         let networks = compile(&desired, underlay).unwrap().objects.maps.networks;
         networks.into_values().map(|network| network.mtu)
     };
-    // Encrypted, and plain.
+    // The MTUs of the encrypted network and the plain network.
     assert!(mtus(&underlay).eq([1316, 1450]));
 
     underlay.disable_xfrm.insert("eth0".into());

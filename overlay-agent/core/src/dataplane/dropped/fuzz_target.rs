@@ -1,17 +1,18 @@
-//! The fuzz target for decoding dropped packets. The unit tests, the random-input tests and the fuzzer share it.
+//! The fuzz target for decoding dropped packets. The unit tests, the random-input tests and the
+//! fuzzer share it.
 
 use overlay_core::dataplane::dropped::{self, Flow};
 use overlay_ebpf::abi::{Direction, DropReason, DroppedPacket, SNAP_LEN};
 
 /// The UDP port of VXLAN.
 pub const PORT: u16 = 4789;
-/// The VNI of the packet's network, if the input selects one.
+/// The VNI that the packet gets if the input's third byte marks the VNI as known.
 pub const VNI: u32 = 4097;
 
-/// Decodes a dropped packet, and returns whether it has a flow.
+/// Decodes a dropped packet, and returns whether a [`Flow`] could be extracted from it.
 ///
-/// The first three bytes select the direction, whether the packet starts with its IP header, and whether its VNI is
-/// known. The rest is the packet.
+/// The first three bytes of `input` select the direction, whether the packet starts with its IP
+/// header, and whether its VNI is known. The remaining bytes are the packet.
 pub fn dropped(input: &[u8]) -> bool {
     let [direction, bare, has_vni, whole @ ..] = input else {
         return false;
@@ -40,7 +41,7 @@ pub fn dropped(input: &[u8]) -> bool {
         packet_range.start <= inner.start && inner.end <= packet_range.end
     }));
     let flow = Flow::from_frame(inner.unwrap_or(whole), inner.is_none() && packet.bare != 0);
-    // The flow is printed on a terminal.
+    // The flow is printed on a terminal, so it must not contain control characters.
     flow.is_some_and(|flow| {
         let Flow {
             source,

@@ -1,6 +1,7 @@
-//! The keys file: secret, readable by root alone.
+//! Reads and writes the keys file, which holds the SA keys for a data-plane file and is readable
+//! only by root.
 //!
-//! Errors name a line and never quote it.
+//! Errors give the line number but never quote the line, because it may contain a key.
 
 use std::fmt::{self, Write as _};
 
@@ -10,7 +11,7 @@ use zeroize::{Zeroize as _, Zeroizing};
 
 use crate::secret::KeyMaterial;
 
-/// One key: of the SA that `sender` uses to `receiver`.
+/// The key of one SA from node `sender` to node `receiver`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyEntry {
     pub sender: PeerIndex,
@@ -21,7 +22,7 @@ pub struct KeyEntry {
     pub key: KeyMaterial,
 }
 
-/// A keys file that cannot be read as one.
+/// A syntax error or an invalid value in a keys file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "line {line} of the keys file is not valid: each [[key]] must have exactly the fields \
@@ -96,7 +97,7 @@ fn decode_hex_key(text: &str) -> Option<KeyMaterial> {
     Some(KeyMaterial::new(*bytes))
 }
 
-/// The keys of a file.
+/// Parses the text of a keys file.
 pub fn parse(text: &str) -> Result<Vec<KeyEntry>, KeysError> {
     let keys: Keys = toml::from_str(text).map_err(|error: toml::de::Error| {
         let at = error.span().map_or(0, |span| span.start.min(text.len()));
@@ -119,9 +120,10 @@ pub fn parse(text: &str) -> Result<Vec<KeyEntry>, KeysError> {
         .collect())
 }
 
-/// The text of entries: what [`parse`] reads.
+/// Formats `entries` as a keys file that [`parse`] can read.
 pub fn write(entries: &[KeyEntry]) -> Zeroizing<String> {
-    // Growing would leave copies of keys behind.
+    // Reserve the full capacity in advance: a reallocation would leave copies of the keys in freed
+    // memory.
     let mut text = Zeroizing::new(String::with_capacity(256 * entries.len()));
     for entry in entries {
         let _ = write!(

@@ -1,6 +1,6 @@
-//! The desired data plane as a file: TOML or JSON, without secrets.
+//! The data-plane file: a desired data plane in TOML or JSON.
 //!
-//! Keys stand in a file of their own ([`keys`]), which `keys` names.
+//! The file contains no secrets. Its `keys` field gives the path of a separate [`keys`] file.
 
 pub mod keys;
 pub mod schema;
@@ -24,10 +24,11 @@ use super::desired::{
 };
 use crate::text::parse_error;
 
-/// Why a text is no desired data plane.
+/// Why a data-plane file cannot be parsed or converted to a [`DataPlane`].
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
-    /// Never the text itself: it may be a keys file, or hold a key where none belongs.
+    /// A parse error. The message never quotes the file's text, because the file may be a keys file
+    /// or contain a misplaced key.
     #[error("line {line}, column {column}: {}", redact_keys(.message))]
     Syntax {
         line: usize,
@@ -61,7 +62,7 @@ pub enum FileError {
     NoFamily(String),
 }
 
-/// How a file is written.
+/// The syntax of a data-plane file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Format {
     Toml,
@@ -69,7 +70,8 @@ pub enum Format {
 }
 
 impl Format {
-    /// By the extension, else by the first character.
+    /// Detects the format from the file extension or, failing that, from the first character of
+    /// `text`.
     pub fn detect(path: &std::path::Path, text: &str) -> Self {
         match path.extension().and_then(|extension| extension.to_str()) {
             Some("json") => Self::Json,
@@ -80,7 +82,8 @@ impl Format {
     }
 }
 
-/// A message of a parser, unless it quotes what could be a key.
+/// Returns the parser's error message, or a generic message if the original contains a run of
+/// hexadecimal digits that could be a key.
 fn redact_keys(message: &str) -> &str {
     let digits = |c: char| c.is_ascii_hexdigit();
     let longest = message.split(|c| !digits(c)).map(str::len).max();
@@ -114,7 +117,8 @@ impl File {
         }
     }
 
-    /// The desired data plane with SAs for those of `keys` that are this node's.
+    /// Converts the file to a desired data plane. Each entry of `keys` between this node and one of
+    /// its peers becomes an SA.
     pub fn to_data_plane(&self, keys: &[KeyEntry]) -> Result<DataPlane, FileError> {
         let own = self.node.index.0;
         let (networks, names) = self.networks()?;
@@ -243,7 +247,7 @@ impl File {
     }
 }
 
-/// The MAC given, else `02:42:` and the first IPv4 address.
+/// Returns the given MAC address, or derives one as `02:42:` followed by the first IPv4 address.
 fn mac_or_default(given: Option<s::Mac>, ips: impl Iterator<Item = IpAddr>) -> Option<MacAddr> {
     given.map(|mac| mac.0).or_else(|| {
         ips.filter_map(|ip| match ip {
@@ -254,7 +258,8 @@ fn mac_or_default(given: Option<s::Mac>, ips: impl Iterator<Item = IpAddr>) -> O
     })
 }
 
-/// `None` if nothing tells the family.
+/// Converts a route from the file. Returns `None` for a `default` route without `via`, whose IP
+/// family is ambiguous.
 fn resolve_route(route: &s::Route) -> Option<Route> {
     let to = match (route.to, route.via) {
         (s::Destination::Network(prefix), _) => (prefix.ip, prefix.prefix_length),
@@ -266,7 +271,8 @@ fn resolve_route(route: &s::Route) -> Option<Route> {
 }
 
 impl KeyEntry {
-    /// The SA of this key between the nodes `own` and `peer`, if it is one.
+    /// Returns the SA for this key as seen from node `own`, or `None` if the key is not for traffic
+    /// between `own` and `peer`.
     fn security_association(&self, own: PeerIndex, peer: PeerIndex) -> Option<SecurityAssociation> {
         let direction = if (self.sender, self.receiver) == (own, peer) {
             Direction::Out

@@ -1,4 +1,4 @@
-//! The fields of the data plane file. An unknown field is refused with its line.
+//! The serde schema of the data-plane file. An unknown field is rejected with its line number.
 
 use std::{
     net::{IpAddr, Ipv6Addr},
@@ -11,11 +11,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::dataplane::desired::{self, NetnsRef};
 
-/// A desired data plane, as an operator writes it.
+/// The contents of a data-plane file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct File {
-    /// File with the keys, relative to this one.
+    /// The path of the keys file, relative to the data-plane file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keys: Option<PathBuf>,
     pub node: NodeSection,
@@ -44,14 +44,14 @@ pub struct NodeSection {
 #[serde(deny_unknown_fields, default)]
 pub struct SettingsSection {
     pub port: u16,
-    /// 0 is plain ESP.
+    /// The UDP port for ESP in UDP, or 0 for native ESP.
     pub esp_in_udp_port: u16,
     pub mark: Mark,
     pub if_id: u32,
     pub reqid: u32,
     pub policy_priority: u32,
     pub block_priority: u32,
-    /// 0 is unlimited.
+    /// The number of bytes after which the kernel expires an SA, or 0 for no limit.
     pub hard_byte_limit: u64,
     pub xdp: XdpMode,
     pub event_sample: u32,
@@ -86,7 +86,8 @@ pub struct MapSizes {
     pub memberships: u32,
     pub flood_lists: u32,
     pub sas: u32,
-    /// Left out if it is the default, as release 0.3 reads it.
+    /// The capacity of the `connections` BPF map. The default value is not serialized, so that
+    /// release 0.3 can still read the file.
     #[serde(skip_serializing_if = "is_default_connections")]
     pub connections: u32,
     pub events: u32,
@@ -101,7 +102,7 @@ fn is_default_connections(connections: &u32) -> bool {
 pub struct NetworkSection {
     pub name: String,
     pub vni: VniNumber,
-    /// A network is encrypted unless the file says otherwise.
+    /// Whether the network is encrypted. Defaults to `true`.
     #[serde(default = "yes")]
     pub encrypted: bool,
     #[serde(default)]
@@ -173,7 +174,7 @@ pub struct RemoteEndpoint {
     pub addresses: Vec<IpAddr>,
 }
 
-/// A node index.
+/// A node index, written as a number and range-checked on deserialization.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "u32", into = "u32")]
 pub struct NodeIndex(pub PeerIndex);
@@ -192,7 +193,7 @@ impl From<NodeIndex> for u32 {
     }
 }
 
-/// A VNI.
+/// A VNI, written as a number and range-checked on deserialization.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "u32", into = "u32")]
 pub struct VniNumber(pub Vni);
@@ -211,7 +212,7 @@ impl From<VniNumber> for u32 {
     }
 }
 
-/// `02:42:0a:00:00:01`.
+/// A MAC address, written as `02:42:0a:00:00:01`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Mac(pub MacAddr);
@@ -240,7 +241,7 @@ impl From<Mac> for String {
     }
 }
 
-/// `10.0.0.1/24`.
+/// An IP address with a prefix length, written as `10.0.0.1/24`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Prefix {
@@ -257,7 +258,7 @@ impl TryFrom<String> for Prefix {
         };
         let (ip, length) = text.split_once('/').ok_or_else(error)?;
         let ip: IpAddr = ip.parse().map_err(|_| error())?;
-        // A number may be parsed with a sign, too.
+        // Require digits only, because `u8::from_str` would also accept a leading `+`.
         if !length.bytes().all(|digit| digit.is_ascii_digit()) {
             return Err(error());
         }
@@ -282,7 +283,8 @@ impl From<Prefix> for String {
     }
 }
 
-/// `10.9.0.0/16`, or `default`: everything of the family of `via`.
+/// A route destination: a prefix such as `10.9.0.0/16`, or `default`. A default route takes its IP
+/// family from `via`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum Destination {
@@ -310,9 +312,11 @@ impl From<Destination> for String {
     }
 }
 
-/// Before the MAC address of an interface that a container engine will take, in files of the agent itself.
+/// The prefix that precedes the MAC address in a serialized [`NetnsRef::Runtime`]. Only files that
+/// the agent writes itself use this form.
 const RUNTIME_NETNS_PREFIX: &str = "engine of ";
-/// The namespace of a gateway, in files of the agent itself. It is neither a name nor an absolute path.
+/// The serialized form of [`NetnsRef::Host`], used only in files that the agent writes itself. It
+/// cannot be mistaken for a namespace name or an absolute path.
 const HOST_NETNS: &str = "host/";
 
 /// A network namespace: `NAME` (below /run/netns), `pid:123` (or `/proc/123/ns/net`), or an
@@ -325,8 +329,8 @@ impl TryFrom<String> for Netns {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
-        // The path of a process's namespace counts as its process id, because the number can be
-        // reassigned to another process in both forms.
+        // Treat `/proc/PID/ns/net` like `pid:PID`, because both forms are affected when the PID is
+        // reused by another process.
         let process = text
             .strip_prefix("/proc/")
             .and_then(|rest| rest.strip_suffix("/ns/net"))

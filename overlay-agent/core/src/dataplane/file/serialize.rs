@@ -1,4 +1,4 @@
-//! The file that says what a desired data plane says, but for its SAs.
+//! Serializes a desired data plane in the format of the data-plane file. SAs are omitted.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,8 @@ use super::schema::{
 };
 use crate::dataplane::desired::{self, DataPlane};
 
-/// A data plane that is written as its [`super::File`], entry by entry: there are tens of thousands.
+/// Serializes a data plane like the equivalent [`super::File`], but converts one entry at a time,
+/// because there can be tens of thousands of entries.
 #[derive(Debug, Clone, Copy)]
 pub struct DataPlaneAsFile<'a>(pub &'a DataPlane);
 
@@ -65,7 +66,7 @@ impl Serialize for DataPlaneAsFile<'_> {
     }
 }
 
-/// A list whose entries are made when they are written.
+/// Serializes an iterator as a sequence without collecting it first.
 pub struct LazySeq<I>(pub I);
 
 impl<I: Iterator<Item: Serialize> + Clone> Serialize for LazySeq<I> {
@@ -74,7 +75,8 @@ impl<I: Iterator<Item: Serialize> + Clone> Serialize for LazySeq<I> {
     }
 }
 
-/// A network that is not there has no name; the number is refused where the file is read.
+/// Returns the network's name. An unknown network is written as its VNI, which is rejected when the
+/// file is read.
 fn network_name(networks: &BTreeMap<Vni, desired::DesiredNetwork>, vni: Vni) -> String {
     networks
         .get(&vni)
@@ -187,7 +189,7 @@ mod tests {
             let file: File = serde_json::from_str(&text).unwrap();
             prop_assert_eq!(&serde_json::to_string(&file).unwrap(), &text);
             let back = file.to_data_plane(&[]).unwrap();
-            // Probes are the agent's own.
+            // The file omits the probe settings, which the agent manages itself.
             let mut without = DataPlane {
                 probes: BTreeMap::new(),
                 path_mtus: BTreeMap::new(),

@@ -1,3 +1,5 @@
+//! Tests for parsing data-plane files and converting them to desired data planes.
+
 use proptest::prelude::*;
 
 use super::*;
@@ -23,7 +25,11 @@ fn documentation_example_is_valid() {
     let desired = file.to_data_plane(&keys).unwrap();
     validate::validate(&desired).unwrap();
     let peer = &desired.peers[&testing::index(2)];
-    assert_eq!(peer.sas.len(), 4, "keys of other pairs are not this node's");
+    assert_eq!(
+        peer.sas.len(),
+        4,
+        "keys of other node pairs must be ignored"
+    );
     assert_eq!(
         desired.local_endpoints[0].mac.to_string(),
         "02:42:0a:01:00:01"

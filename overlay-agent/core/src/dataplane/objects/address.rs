@@ -1,10 +1,11 @@
-//! Addresses of the agent's devices.
+//! IP addresses assigned to the agent's own devices.
 
 use std::{fmt, net::IpAddr};
 
 use super::{Change, Drift};
 
-/// An address with host scope, which the kernel never chooses as a source address.
+/// An IP address on one of the agent's devices. It has host scope, so the kernel never selects it
+/// as a source address.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DeviceAddress {
     pub device: String,

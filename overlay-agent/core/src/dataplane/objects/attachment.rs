@@ -1,30 +1,31 @@
-//! Programs on devices.
+//! Attachments of BPF programs to network devices.
 
 use std::fmt;
 
 use super::{Change, Drift};
 use crate::dataplane::underlay::UnderlayState;
 
-/// A program on a device.
+/// A BPF program attached to a network device.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Attachment {
     pub program: Program,
     pub device: String,
 }
 
-/// The programs, in the order a packet meets them.
+/// The BPF programs, in the order in which a packet passes through them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Program {
     EndpointTx,
     Reentry,
-    /// XDP, native.
+    /// `underlay_rx_xdp` in native (driver) mode.
     UnderlayRxXdpNative,
-    /// XDP, generic.
+    /// `underlay_rx_xdp` in generic mode.
     UnderlayRxXdpGeneric,
     UnderlayRx,
     DecryptedRx,
     UnderlayAudit,
-    /// The variant of the audit for devices of [`UnderlayState::layer3`].
+    /// The variant of `underlay_audit` for devices without a link-layer header
+    /// ([`UnderlayState::layer3`]).
     UnderlayAuditL3,
     Sink,
 }
@@ -36,8 +37,8 @@ impl Program {
         matches!(self, Self::UnderlayAudit | Self::UnderlayAuditL3)
     }
 
-    /// Whether the program runs in the driver, which may refuse it. [`Self::UnderlayRx`] does its work
-    /// then.
+    /// Whether this is an XDP program, which a driver may reject. In that case, the TC program
+    /// [`Self::UnderlayRx`] handles the packets.
     pub const fn is_xdp(self) -> bool {
         matches!(self, Self::UnderlayRxXdpNative | Self::UnderlayRxXdpGeneric)
     }
@@ -70,7 +71,8 @@ impl fmt::Display for Change<Attachment> {
     }
 }
 
-/// Devices that have no part in the underlay come and go with every container, and their audits with them.
+/// Returns the drift alarm for an attachment. Changes of `underlay_audit` on non-underlay devices
+/// are ignored, because such devices appear and disappear with every container.
 pub fn alarm(
     attachment: &Attachment,
     drift: Drift<'_, ()>,

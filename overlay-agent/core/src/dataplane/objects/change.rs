@@ -1,14 +1,14 @@
-//! How two states of the kernel differ in the objects of one kind, and what changes one of them.
+//! Generic types for comparing two tables of kernel objects and for changing a single object.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt, ptr,
 };
 
-/// One change of an object, which its key names.
+/// A change to the kernel object with key `K`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change<K, V = ()> {
-    /// Makes the object, or makes it be this.
+    /// Creates the object, or updates it to this value.
     Set(K, V),
     Remove(K),
 }
@@ -20,7 +20,7 @@ impl<K, V> Change<K, V> {
         }
     }
 
-    /// What the object is afterwards; `None` if it is removed.
+    /// Returns the object's new value, or `None` if the object is removed.
     pub const fn value(&self) -> Option<&V> {
         match self {
             Self::Set(_, value) => Some(value),
@@ -29,11 +29,11 @@ impl<K, V> Change<K, V> {
     }
 }
 
-/// What others did to an object since the agent left it.
+/// A change that other software has made to an object since the agent last updated it.
 #[derive(Debug, Clone, Copy)]
 pub enum Drift<'a, V> {
     Removed(&'a V),
-    /// What it was, and what it is now.
+    /// The expected value and the observed value.
     Changed(&'a V, &'a V),
     Appeared(&'a V),
 }
@@ -48,7 +48,7 @@ impl<V> fmt::Display for Drift<'_, V> {
     }
 }
 
-/// The objects of one kind.
+/// A collection of the kernel objects of one kind, indexed by key.
 pub trait ObjectTable: PartialEq {
     type Key: PartialEq + Clone;
     type Value: PartialEq + Clone;
@@ -59,9 +59,10 @@ pub trait ObjectTable: PartialEq {
 
     fn apply(&mut self, change: &Change<Self::Key, Self::Value>);
 
-    /// Those that `current` lacks or holds with another value.
+    /// Returns the entries of `self` that are missing from `current` or have a different value
+    /// there.
     fn entries_to_set(&self, current: &Self) -> Vec<(Self::Key, Self::Value)> {
-        // The large ones seldom differ, and this is one walk at most.
+        // Fast path: the large tables rarely differ, and comparing them takes at most one pass.
         if ptr::eq(self, current) || self == current {
             return Vec::new();
         }
@@ -71,7 +72,7 @@ pub trait ObjectTable: PartialEq {
             .collect()
     }
 
-    /// The keys that `current` has beyond these.
+    /// Returns the keys that are in `current` but not in `self`.
     fn keys_to_remove(&self, current: &Self) -> Vec<Self::Key> {
         let keys = self.entries().map(|(key, _)| key);
         let others = || current.entries().map(|(key, _)| key);
@@ -84,7 +85,8 @@ pub trait ObjectTable: PartialEq {
             .collect()
     }
 
-    /// What `alarm` says of each object that others changed since these were left. Now there are those in `found`.
+    /// Calls `alarm` for each object that differs between `self` (the expected state) and
+    /// `observed`, and collects the returned messages.
     fn alarms(
         &self,
         observed: &Self,
@@ -149,7 +151,7 @@ impl<K: Ord + Clone> ObjectTable for BTreeSet<K> {
     }
 }
 
-/// The only object of its kind.
+/// A table for a kind of object that exists at most once.
 impl<V: PartialEq + Clone> ObjectTable for Option<V> {
     type Key = ();
     type Value = V;

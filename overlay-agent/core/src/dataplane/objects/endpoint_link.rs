@@ -1,4 +1,4 @@
-//! The pairs of devices of local endpoints.
+//! The netkit or veth pairs that connect local endpoints to the host.
 
 use std::{collections::BTreeSet, fmt, net::IpAddr};
 
@@ -7,7 +7,8 @@ use overlay_ebpf::abi::MacAddr;
 use super::{Change, Drift};
 use crate::dataplane::desired::{NetnsRef, Route};
 
-/// The netkit or veth pair of a local endpoint. The name of its host-side device is its key in [`Objects`](super::Objects).
+/// The netkit or veth pair of a local endpoint. The name of its host-side device is its key in
+/// [`Objects`](super::Objects).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EndpointLink {
     pub netns: NetnsRef,
@@ -15,11 +16,12 @@ pub struct EndpointLink {
     pub mac: MacAddr,
     pub addresses: BTreeSet<(IpAddr, u8)>,
     pub routes: BTreeSet<Route>,
-    /// Routes that follow from the network. Any other to the same destination comes first.
+    /// Routes that are derived from the network's configuration. Any other route to the same
+    /// destination takes precedence.
     pub implied_routes: BTreeSet<Route>,
     pub mtu: u32,
-    /// What others have changed on the pair; `None` in wanted objects. Creating the pair again
-    /// repairs it.
+    /// A description of how other software has changed the pair, or `None` if it is intact. Always
+    /// `None` in desired objects. Setting the pair again repairs it.
     pub altered: Option<String>,
 }
 
@@ -38,7 +40,8 @@ impl fmt::Display for Change<String, EndpointLink> {
 
 pub fn alarm(name: &String, drift: Drift<'_, EndpointLink>) -> Option<String> {
     let (link, reason) = match drift {
-        // It goes with a container that its engine starts or ends.
+        // A runtime-managed pair is expected to disappear when the runtime starts or stops its
+        // container.
         Drift::Removed(link) if matches!(link.netns, NetnsRef::Runtime(_)) => return None,
         Drift::Removed(link) => (link, String::new()),
         Drift::Changed(link, now) => {

@@ -1,37 +1,46 @@
-//! The firewall: the nftables table `inet overlay`, and what it needs to know of the firewalls of others.
+//! The agent's nftables table `inet overlay`, and the types that describe the firewall chains of
+//! other software.
 
 use std::{collections::BTreeSet, fmt, net::IpAddr};
 
 use super::{Change, Drift, REENTRY_DEVICE};
 use crate::text::visible;
 
-/// The nftables table `inet overlay`. It drops what local processes send from a VTEP to the port and
-/// exempts the underlay from connection tracking. It comes with accept rules in the foreign chains
-/// that could drop packets of the overlay.
+/// The nftables table `inet overlay`, plus the accept rules in foreign chains that could otherwise
+/// drop overlay packets.
+///
+/// The table drops packets that local processes send from a VTEP address to the VXLAN port. It also
+/// exempts the overlay's underlay traffic from connection tracking.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Firewall {
     pub port: u16,
     pub esp_in_udp_port: Option<u16>,
     pub local_vteps: BTreeSet<IpAddr>,
-    /// How the table lets VXLAN of other software pass; `None` where that has another port.
+    /// The settings that let VXLAN traffic of other software pass. `None` if no other software uses
+    /// the same UDP port.
     pub shared: Option<SharedFirewall>,
-    /// VTEPs of the peers whose ESP is marked for the accept rules of [`AcceptedTraffic::Esp`]; empty where
-    /// there is no such rule.
+    /// The VTEPs of the peers whose ESP packets are marked, so that the [`AcceptedTraffic::Esp`]
+    /// accept rules match them. Empty if there is no such rule.
     pub esp_from: BTreeSet<IpAddr>,
-    /// Foreign chains with a rule that accepts packets of the overlay, because an accept rule in the
-    /// agent's own chain does not override a drop in another. [`AcceptedTraffic`] determines the rule's position.
+    /// The foreign chains that get a rule to accept overlay packets. These rules are needed because
+    /// an accept in the agent's own chain does not override a drop in another chain.
+    /// [`AcceptedTraffic`] determines each rule's position.
     pub accepts: BTreeSet<ForeignChain>,
-    /// Whether the table is as release 0.3 sets it, which is as safe and slower; `false` in wanted objects.
+    /// Whether the table has the layout that release 0.3 installs, which is equally safe but
+    /// slower. Always `false` in desired objects.
     pub is_v0_3_layout: bool,
-    /// What others have changed in the table; `None` in wanted objects. Applying the firewall
-    /// repairs it, and until then its rules count as missing.
+    /// A description of how other software has changed the table, or `None` if it is intact. Always
+    /// `None` in desired objects. An altered table counts as missing until the firewall is applied
+    /// again.
     pub altered: Option<String>,
-    /// Accept rules that are installed, but not at their position; empty in wanted objects.
+    /// Accept rules that are installed at the wrong position in their chain. Always empty in
+    /// desired objects.
     pub displaced: BTreeSet<ForeignChain>,
 }
 
 impl Firewall {
-    /// The accept rules for gateways move whenever the administrator appends a rule, which is no reason for an alarm.
+    /// Returns a copy without the accept rules for gateways, for drift detection. Those rules are
+    /// displaced whenever the administrator appends a rule, which should not raise an alarm.
     fn without_gateway_accepts(&self) -> Self {
         let mut firewall = self.clone();
         for chains in [&mut firewall.accepts, &mut firewall.displaced] {
@@ -70,24 +79,28 @@ pub fn alarm((): &(), drift: Drift<'_, Firewall>) -> Option<String> {
     })
 }
 
-/// How the firewall tells the overlay's packets from VXLAN of other software on the same port.
+/// How the firewall distinguishes overlay packets from the VXLAN traffic of other software on the
+/// same UDP port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SharedFirewall {
-    /// Of what local processes send, only packets with the mark of the overlay are dropped.
+    /// The overlay's packet mark. Packets from local processes to the port are dropped only if they
+    /// carry this mark.
     pub mark: PacketMark,
-    /// Whether what re-enters through [`REENTRY_DEVICE`] and is not about to be encrypted is dropped. It does
-    /// what a block policy for the whole port does elsewhere (barrier 2).
+    /// Whether the firewall drops packets that re-enter through [`REENTRY_DEVICE`] and are not
+    /// about to be encrypted. On a shared port, this rule replaces the XFRM block policy for the
+    /// whole port (barrier 2).
     pub encrypted: bool,
 }
 
-/// The bits of a mark that all packets of the overlay have.
+/// The packet mark bits that all overlay packets have in common.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PacketMark {
     pub value: u32,
     pub mask: u32,
 }
 
-/// A base chain of other software that filters at prerouting, forward or input.
+/// A base chain of other software at the prerouting, forward or input hook, and the overlay traffic
+/// that it must accept.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ForeignChain {
     pub family: ChainFamily,
@@ -96,17 +109,19 @@ pub struct ForeignChain {
     pub traffic: AcceptedTraffic,
 }
 
-/// Which packets of the overlay pass a [`ForeignChain`].
+/// The kind of overlay traffic that an accept rule lets through a [`ForeignChain`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum AcceptedTraffic {
-    /// Those from [`REENTRY_DEVICE`], on their way to IPsec.
+    /// Packets that re-enter through [`REENTRY_DEVICE`] in order to be encrypted.
     Reentered,
     /// ESP from peers.
     Esp,
-    /// What the host forwards from a gateway, or to one: the [`GatewayTable`](super::GatewayTable) judges that.
+    /// Packets that the host forwards from a gateway. The [`GatewayTable`](super::GatewayTable)
+    /// filters this traffic, as well as [`Self::ToGateway`].
     FromGateway,
     ToGateway,
-    /// Replies from endpoints to connections that came in through a gateway, such as those to published ports.
+    /// Replies from endpoints to connections that came in through a gateway, such as those to
+    /// published ports.
     ReplyFromGateway,
 }
 
@@ -117,7 +132,7 @@ impl AcceptedTraffic {
 }
 
 impl ForeignChain {
-    /// The same chain, as the packets of gateways pass it.
+    /// Returns a copy of this chain for each kind of gateway traffic.
     pub fn for_gateways(&self) -> [Self; 3] {
         [
             AcceptedTraffic::FromGateway,
@@ -130,7 +145,7 @@ impl ForeignChain {
         })
     }
 
-    /// Whether forwarded packets with an address of this family pass the chain.
+    /// Whether the chain filters forwarded packets in the IP family of `address`.
     pub fn filters_forwarded(&self, address: IpAddr) -> bool {
         let has_family = match self.family {
             ChainFamily::Ip | ChainFamily::LegacyIp => address.is_ipv4(),
@@ -174,16 +189,17 @@ impl fmt::Display for ChainName {
     }
 }
 
-/// An nftables table with an owner, such as that of firewalld: the kernel lets nobody else change it.
+/// An nftables table with the owner flag, such as firewalld's. The kernel allows only the owning
+/// process to change it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct OwnedTable {
     pub name: String,
-    /// Its chains that packets of the overlay pass.
+    /// The table's chains that overlay packets traverse.
     pub chains: BTreeSet<String>,
 }
 
 impl OwnedTable {
-    /// What the operator can tell the owner.
+    /// Returns instructions for configuring the table's owner to accept overlay traffic.
     pub fn remedy(&self) -> String {
         if self.name == "firewalld" {
             return format!(
@@ -210,14 +226,14 @@ impl fmt::Display for OwnedTable {
     }
 }
 
-/// The kind of firewall that has a [`ForeignChain`].
+/// The nftables family or legacy iptables variant that a [`ForeignChain`] belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ChainFamily {
-    /// nftables (also those of `iptables-nft`).
+    /// The nftables family `ip`, which also holds the tables of `iptables-nft`.
     Ip,
     Ip6,
     Inet,
-    /// Legacy iptables.
+    /// An IPv4 table of legacy iptables.
     LegacyIp,
     LegacyIp6,
 }

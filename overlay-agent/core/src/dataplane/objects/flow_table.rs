@@ -1,17 +1,18 @@
-//! The nftables table `inet overlay_flows`.
+//! The nftables table `inet overlay_flows`, which speeds up the encrypted transmit path.
 
 use std::fmt;
 
 use super::{Change, Drift};
 
-/// The nftables table `inet overlay_flows`. It has the kernel remember route, policy and SA of each slot
-/// and lane, so that encrypted packets are not looked up one by one. Without it they are.
+/// The state of the nftables table `inet overlay_flows`. Its flowtable caches the route, XFRM
+/// policy and SA of each slot and lane. Without the table, the kernel looks them up for every
+/// encrypted packet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FlowTable {
-    /// As it was set.
+    /// The table is exactly as the agent installed it.
     Installed,
-    /// Others have changed it, in the way that the text says. It is only observed, and setting the table
-    /// again repairs it.
+    /// Other software has changed the table, as the string describes. This variant occurs only in
+    /// observed state. Setting the table again repairs it.
     Altered(String),
 }
 

@@ -1,5 +1,5 @@
-//! What a host has for its gateways beside their devices: the nftables table `inet overlay_gateway`, and routes that lead
-//! nowhere.
+//! The kernel objects that gateways need in addition to their devices: the nftables table
+//! `inet overlay_gateway`, and `unreachable` routes.
 
 use std::{collections::BTreeSet, fmt};
 
@@ -12,17 +12,19 @@ use crate::{
     dataplane::routing::{ClusterIpRules, Gateway},
 };
 
-/// It says what passes gateways, and translates addresses.
+/// The nftables table `inet overlay_gateway`, which filters the traffic through gateways and
+/// performs NAT.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GatewayTable {
-    /// None in a table that others have changed.
+    /// The gateways that the table has rules for. Empty if other software has altered the table.
     pub gateways: Vec<Gateway>,
-    /// Subnets of all networks.
+    /// The subnets of all overlay networks in the cluster.
     #[serde(rename = "inside")]
     pub cluster_subnets: BTreeSet<IpNet>,
-    /// UDP port of the underlay.
+    /// The UDP port that the overlay uses for VXLAN.
     pub port: u16,
-    /// Indices of the devices that forward for gateways alone.
+    /// The IP family and ifindex of each host device on which forwarding was enabled only for the
+    /// gateways.
     #[serde(rename = "opened")]
     pub forwarding_devices: BTreeSet<(Family, u32)>,
     #[serde(default)]
@@ -34,18 +36,21 @@ pub struct GatewayTable {
     pub marks_replies: bool,
 }
 
-/// A route of the host, behind that of a gateway: without the gateway nothing takes the default route instead.
+/// An `unreachable` host route with a lower priority than the route through a gateway. If the
+/// gateway is removed, this route keeps the traffic from following the default route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct UnreachableRoute(pub IpNet);
 
-/// Where an [`UnreachableRoute`] route exists. A desired route is both installed and stored.
+/// Whether an [`UnreachableRoute`] exists in the kernel and on disk. A desired route exists in
+/// both.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UnreachableState {
     /// Whether the kernel has the route in the form that this release installs.
     pub is_installed: bool,
     /// Whether the route is in the file from which the next boot restores it.
     pub is_stored: bool,
-    /// For a [fallback](crate::dataplane::unreachable), a subnet of the network through whose gateway the destination was routed.
+    /// Set only for a [fallback route](crate::dataplane::unreachable): a subnet of the overlay
+    /// network through whose gateway the destination was routed.
     pub via_subnet: Option<IpNet>,
 }
 
@@ -80,7 +85,8 @@ pub fn table_alarm((): &(), drift: Drift<'_, GatewayTable>) -> Option<String> {
 pub fn route_alarm(route: &UnreachableRoute, drift: Drift<'_, UnreachableState>) -> Option<String> {
     let drift = match drift {
         Drift::Changed(was, now) if was.is_installed && !now.is_installed => Drift::Removed(was),
-        // Only the file differs, and the administrator may edit it.
+        // Only the stored file differs. The administrator is allowed to edit that file, so this is
+        // not drift.
         Drift::Changed(..) => return None,
         other => other,
     };

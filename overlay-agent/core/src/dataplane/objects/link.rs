@@ -1,46 +1,52 @@
-//! The agent's devices.
+//! The network devices that the agent creates for its own use.
 
 use std::fmt;
 
 use super::{Change, Drift, FlowTable, Objects};
 
-/// The device into which `endpoint_tx` sends GSO packets, because its transmit path recomputes
-/// `gso_segs`.
+/// The veth device to which `endpoint_tx` redirects GSO packets, because its transmit path
+/// recomputes `gso_segs`.
 pub const HOP_DEVICE: &str = "ovl-hop";
-/// The other end of [`HOP_DEVICE`], where encapsulated packets enter the IP stack again.
+/// The veth peer of [`HOP_DEVICE`], where encapsulated packets re-enter the host's IP stack.
 pub const REENTRY_DEVICE: &str = "ovl-in";
 /// The xfrm interface on which decrypted packets appear.
 pub const XFRM_DEVICE: &str = "ovl-xfrm";
-/// The same for lanes [without TCP](overlay_ebpf::abi::Lane::carries_datagrams). It has no GRO.
+/// The xfrm interface for decrypted packets of the lanes that [carry non-TCP
+/// traffic](overlay_ebpf::abi::Lane::carries_datagrams). Unlike [`XFRM_DEVICE`], it does not use
+/// GRO.
 pub const DATAGRAM_DEVICE: &str = "ovl-datagrams";
 /// A kernel VXLAN device that exists only to register VXLAN GRO. Packets that reach it are dropped.
 pub const GRO_DEVICE: &str = "ovl-gro";
 
-/// What stands for [`GRO_DEVICE`] where other software has VXLAN on the port, too. The kernel gives one socket
-/// to all devices of the same kind, and this one is of the kind that nearly all software makes. An
-/// `external` device would keep the port from them.
+/// The replacement for [`GRO_DEVICE`] when other software also runs VXLAN on the port.
+///
+/// VXLAN devices can share a UDP socket only if they are of the same kind. This device is of the
+/// ordinary kind that nearly all software creates. An `external` device would prevent that software
+/// from using the port.
 pub const SHARED_GRO_DEVICE: &str = "ovl-gro4";
 
-/// A device of the agent.
+/// The configuration of a network device that the agent owns.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Link {
-    /// A veth pair, both ends up and without an address. `name` is its key in [`Objects`].
+    /// A veth pair with both ends up and without addresses. The name of the first end is its key in
+    /// [`Objects`].
     Veth {
         peer: String,
         mtu: u32,
-        /// Whether the transmit path of `name` segments IPv6 GSO packets, by a small
-        /// `gso_max_size`. ESP over IPv6 repeats IVs on GSO packets (see
-        /// docs/development/decisions.md). Before Linux 6.3 there is one limit for both families.
+        /// Whether the first end segments IPv6 GSO packets on transmit, which is forced with a
+        /// small `gso_max_size`. This is needed because ESP over IPv6 repeats IVs on GSO packets
+        /// (see docs/development/decisions.md). Before Linux 6.3, the same limit also applies to
+        /// IPv4.
         segments_ipv6: bool,
     },
-    /// An xfrm interface, which is up.
+    /// An xfrm interface in the up state.
     Xfrm { if_id: u32, mtu: u32 },
-    /// `vxlan external dstport PORT udp6zerocsumrx`, which is up.
+    /// A VXLAN device in the up state, as created by `vxlan external dstport PORT udp6zerocsumrx`.
     VxlanExternal { port: u16 },
-    /// `vxlan id 0 dstport PORT`, which is up.
+    /// A VXLAN device in the up state, as created by `vxlan id 0 dstport PORT`.
     VxlanShared { port: u16 },
-    /// A device of the agent that others have changed, in the way that the text says. It is only
-    /// observed, and creating the device again repairs it.
+    /// A device that other software has changed, as the string describes. This variant occurs only
+    /// in observed state. Setting the device again repairs it.
     Altered(String),
 }
 
@@ -55,8 +61,8 @@ impl fmt::Display for Change<String, Link> {
 }
 
 impl Objects {
-    /// Changes what the kernel changes along with a device. The map `config` names devices by index, so it is stale once
-    /// one of them is new.
+    /// Applies the side effects of creating or deleting a device. For example, the `config` BPF map
+    /// refers to devices by ifindex, so it becomes stale when one of them is recreated.
     pub(in crate::dataplane) fn apply_link_side_effects(&mut self, change: &Change<String, Link>) {
         let current = self.links.get(change.key());
         match change {
@@ -75,7 +81,7 @@ impl Objects {
         }
     }
 
-    /// Removes what goes with a device.
+    /// Removes or invalidates the objects that depend on a deleted device.
     pub(in crate::dataplane) fn remove_device_dependents(&mut self, device: &str) {
         self.attachments.retain(|a| a.device != device);
         self.addresses.retain(|a| a.device != device);

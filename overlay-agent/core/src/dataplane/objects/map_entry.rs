@@ -1,4 +1,4 @@
-//! The entries of the BPF maps.
+//! The contents of the BPF maps, and their formatting in steps and drift alarms.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -7,15 +7,15 @@ use overlay_ebpf::abi::{self, SaDirection};
 use super::{Change, Drift};
 use crate::dataplane::{copy_on_write::CopyOnWrite, step::from_mapped_bytes};
 
-/// The entries of the BPF maps. Devices have names here, and the executor looks up the index when a
-/// step runs. The parts that grow with the cluster are [`CopyOnWrite`].
+/// The entries of the BPF maps. Entries refer to devices by name, and the executor resolves the
+/// ifindex when it runs a step. The maps that grow with the cluster are [`CopyOnWrite`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MapEntries {
-    /// The ports, the mark and the flags. The executor adds device indices and the MAC of
-    /// [`REENTRY`](super::REENTRY).
+    /// The global configuration: UDP ports, packet mark and flags. The executor adds the ifindexes
+    /// and the MAC address of [`REENTRY_DEVICE`](super::REENTRY_DEVICE).
     pub config: Option<ConfigEntry>,
     pub networks: BTreeMap<abi::NetworkKey, abi::Network>,
-    /// The port of each device, by the name of the device.
+    /// The VNI and MAC address of each local endpoint, keyed by the name of its host-side device.
     pub local_ports: BTreeMap<String, abi::LocalPort>,
     pub endpoints: CopyOnWrite<BTreeMap<abi::EndpointKey, EndpointEntry>>,
     pub addresses: CopyOnWrite<BTreeMap<abi::AddressKey, abi::Address>>,
@@ -29,7 +29,7 @@ pub struct MapEntries {
     pub sas: CopyOnWrite<BTreeMap<abi::SecurityAssociationKey, abi::SecurityAssociation>>,
 }
 
-/// [`abi::Config`] without the fields that only the executor knows.
+/// [`abi::Config`] without the fields that the executor fills in, such as ifindexes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ConfigEntry {
     pub node: u32,
@@ -37,9 +37,9 @@ pub struct ConfigEntry {
     pub event_sample: u32,
     pub mark: abi::MarkLayout,
     pub port: u16,
-    /// The port of ESP in UDP; 0 is plain ESP.
+    /// The UDP port for ESP in UDP, or 0 for native ESP.
     pub esp_in_udp_port: u16,
-    /// Over how many processors XDP spreads received ESP; 0 leaves it where it arrives.
+    /// The number of CPUs across which XDP steers received ESP packets. 0 disables steering.
     pub steering_cpus: u16,
 }
 
@@ -61,12 +61,12 @@ pub struct PeerEntry {
     pub underlay_mtu: u32,
 }
 
-/// What a map with keys `K` holds.
+/// Formatting for a value of a BPF map whose keys have type `K`.
 pub trait MapValue<K> {
-    /// Map and key, as they are printed.
+    /// Formats the map name and the key, for example `peers[2]`.
     fn entry(key: &K) -> String;
 
-    /// What else is printed when the value is written.
+    /// Returns extra text for the description of a step that writes this value.
     fn detail(&self) -> String {
         String::new()
     }
@@ -96,7 +96,8 @@ macro_rules! entries {
     };
 }
 
-// A local port whose device is gone has another name, so it is reported both as missing and as new.
+// A local port whose device was deleted is observed under a different name, so drift detection
+// reports it as both removed and new.
 entries! {
     abi::NetworkKey => abi::Network: |it| format!("networks[{}]", it.vni);
     String => abi::LocalPort: |it| format!("local_ports[{it}]");

@@ -1,14 +1,14 @@
-//! The kernel objects of a data plane. One set of types describes both the wanted and the observed
-//! objects.
+//! The kernel objects of a data plane. The same types describe both desired and observed objects.
 //!
-//! `compile` derives the wanted [`Objects`] from a [`super::desired::DataPlane`] and the
-//! [`UnderlayState`](super::underlay::UnderlayState), the kernel modules observe the present ones, and `diff` derives
-//! ordered [`Step`](super::step::Step)s from the two. Objects refer to devices by **name**, and the
-//! executor looks up the index when a step runs.
+//! `compile` derives the desired [`Objects`] from a [`super::desired::DataPlane`] and the
+//! [`UnderlayState`](super::underlay::UnderlayState). The agent reads the observed objects from the
+//! kernel, and `diff` computes ordered [`Step`](super::step::Step)s from the two. Objects refer to
+//! devices by **name**, and the executor resolves the ifindex when it runs a step.
 //!
-//! Each kind of object has a file with its types, how a [`Change`] of an object is printed, and what is said where others
-//! changed one ([`Drift`]). Its other places are lists: [`Objects`], the kinds of [`Step`](super::step::Step),
-//! the order in [`diff`](super::diff), and the [alarms](super::drift::alarms); in the agent `observe` and `execute`.
+//! Each kind of object has a submodule with its types, the formatting of a [`Change`], and the
+//! alarm message for [`Drift`]. A new kind must also be added to [`Objects`],
+//! [`Step`](super::step::Step), the order in [`diff`](super::diff), the
+//! [alarms](super::drift::alarms), and the agent's `observe` and `execute`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -50,13 +50,13 @@ pub use self::{
     state::{Encap, StateKey, StateMode, XfrmState},
 };
 
-/// All objects of the agent in the kernel. The parts that grow with the cluster are
+/// All kernel objects that the agent manages. The tables that grow with the cluster are
 /// [`CopyOnWrite`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Objects {
-    /// The sizes of the maps, if the programs and the maps are loaded and pinned.
+    /// The BPF map sizes, or `None` if the BPF programs and maps are not loaded and pinned.
     pub programs: Option<MapSizes>,
-    /// The values of sysctls, by path below `/proc/sys`.
+    /// Sysctl values, keyed by their path relative to `/proc/sys`.
     pub sysctls: BTreeMap<String, String>,
     pub firewall: Option<Firewall>,
     pub flow_table: Option<FlowTable>,
@@ -69,7 +69,7 @@ pub struct Objects {
     pub states: CopyOnWrite<BTreeMap<StateKey, XfrmState>>,
     pub neighbours: CopyOnWrite<BTreeSet<Neighbour>>,
     pub endpoints: BTreeMap<String, EndpointLink>,
-    /// The programs and the devices to which they are attached.
+    /// The BPF programs and the devices to which they are attached.
     pub attachments: BTreeSet<Attachment>,
     pub maps: MapEntries,
 }

@@ -1,12 +1,12 @@
-//! Next hops whose MACs the kernel knows.
+//! Neighbour entries, which keep the MAC addresses of next hops resolved.
 
 use std::{fmt, net::IpAddr};
 
 use super::{Change, Drift};
 use crate::dataplane::underlay::UnderlayState;
 
-/// A neighbour entry that the kernel keeps resolved (`NTF_EXT_MANAGED`, kernel 5.16); on
-/// [`REENTRY`](super::REENTRY) one that leads back to the device itself.
+/// A neighbour entry that the kernel keeps resolved (`NTF_EXT_MANAGED`, Linux 5.16). On
+/// [`REENTRY_DEVICE`](super::REENTRY_DEVICE), the entry instead points back to the device itself.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Neighbour {
     pub device: String,
@@ -24,7 +24,8 @@ impl fmt::Display for Change<Neighbour> {
     }
 }
 
-/// Without its device or its route an entry of the underlay goes, too.
+/// Returns the drift alarm for a neighbour entry. The removal of an underlay entry that is not a
+/// current next hop is ignored, because entries disappear together with their device or route.
 pub fn alarm(
     neighbour: &Neighbour,
     drift: Drift<'_, ()>,

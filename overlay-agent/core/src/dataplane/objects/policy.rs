@@ -1,4 +1,4 @@
-//! XFRM policies.
+//! Outbound XFRM policies, which either encrypt or block overlay traffic.
 
 use std::{collections::BTreeMap, fmt, net::IpAddr};
 
@@ -6,12 +6,13 @@ use overlay_ebpf::abi::Spi;
 
 use super::{Change, Drift};
 
-/// Identity of an XFRM policy.
+/// The selector and mark that identify an XFRM policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PolicyKey {
-    /// Source selector, host prefix.
+    /// The source address to match, as a host prefix.
     pub source: IpAddr,
-    /// Destination selector, host prefix; `None` is any address of the family.
+    /// The destination address to match, as a host prefix. `None` matches any address of the
+    /// source's family.
     pub destination: Option<IpAddr>,
     /// UDP destination port selector; `None` selects any protocol.
     pub udp_port: Option<u16>,
@@ -52,8 +53,8 @@ pub enum PolicyAction {
         spi: Spi,
         reqid: u32,
     },
-    /// A policy with the agent's reqid or block priority that is none of the above. It is only
-    /// observed.
+    /// A policy that has the agent's reqid or block priority, but is neither a valid block policy
+    /// nor a valid encrypt policy. This variant occurs only in observed state.
     Other,
 }
 

@@ -1,4 +1,5 @@
-//! The programs with their maps, which are loaded and pinned as one.
+//! Formatting of the step that loads or unloads the BPF programs and maps, which are loaded and
+//! pinned together.
 
 use std::fmt;
 

@@ -7,7 +7,7 @@ use overlay_ebpf::abi::Spi;
 use super::{Change, Drift};
 use crate::dataplane::desired::Keying;
 
-/// The identity of an XFRM state, by which the kernel looks it up.
+/// The addresses and SPI by which the kernel looks up an XFRM state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StateKey {
     pub source: IpAddr,
@@ -21,18 +21,18 @@ pub struct XfrmState {
     pub mode: StateMode,
     pub reqid: u32,
     pub replay_window: u32,
-    /// Hard limit in the kernel; `None` is unlimited.
+    /// The number of bytes after which the kernel expires the SA, or `None` for no limit.
     pub hard_byte_limit: Option<u64>,
-    /// The UDP header before ESP on an outbound SA. An inbound SA never has one, because
-    /// `underlay_rx` removes the header.
+    /// The UDP encapsulation of an outbound SA. An inbound SA never has one, because `underlay_rx`
+    /// removes the UDP header before decryption.
     pub encap: Option<Encap>,
-    /// The key, if it is known. It is neither observed nor compared, because the kernel does not
-    /// reveal keys, and an SA never gets another key.
+    /// The SA's key, if it is known. Keys are neither observed nor compared, because the kernel
+    /// does not reveal them and an SA's key never changes.
     pub keying: Keying,
 }
 
 impl XfrmState {
-    /// Whether the two are equal but for the key.
+    /// Whether all fields except the key are equal.
     pub fn eq_ignoring_key(&self, other: &Self) -> bool {
         let Self {
             mode,
@@ -58,9 +58,9 @@ pub struct Encap {
 }
 
 impl Encap {
-    /// The header towards `destination_port`. Each slot and lane has a source port of its own, so
-    /// that networks and NICs spread the SAs: 49152 (RFC 6335 section 6) plus the low twelve bits
-    /// of the SPI.
+    /// Returns the UDP ports for an SA. The source port is 49152 (RFC 6335 section 6) plus the low
+    /// twelve bits of the SPI. Each slot and lane thus has its own source port, which lets routers
+    /// and NICs distribute the SAs across paths and queues.
     pub const fn new(spi: Spi, destination_port: u16) -> Self {
         Self {
             source_port: 0xc000 | (spi.get() & 0xfff) as u16,
@@ -76,8 +76,8 @@ pub enum StateMode {
     /// The mode of inbound SAs. Decrypted packets appear on the xfrm interface with this `if_id`.
     /// The selector is `source/32 → destination/32` (or /128), which BEET writes into the packet.
     Beet { if_id: u32 },
-    /// A state with the agent's reqid but another mode, cipher, selector or mark, or without ESN.
-    /// It is only observed.
+    /// A state that has the agent's reqid but an unexpected mode, cipher, selector or mark, or that
+    /// lacks ESN. This variant occurs only in observed state.
     Other,
 }
 

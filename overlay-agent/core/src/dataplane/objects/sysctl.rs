@@ -1,4 +1,5 @@
-//! Sysctls: their values, by path below `/proc/sys`. One that is removed gets back the value from before the agent.
+//! Sysctls, keyed by their path relative to `/proc/sys`. Removing a sysctl object restores the
+//! value that it had before the agent changed it.
 
 use std::fmt;
 

@@ -1,3 +1,5 @@
+//! Tests of the reconciler against a simulated kernel, including crashes and failing steps.
+
 use std::collections::BTreeSet;
 
 use overlay_ebpf::abi::{self, NetworkFlags};
@@ -16,9 +18,10 @@ fn apply(kernel: &mut SimulatedKernel, desired: &DataPlane) -> ReconcileReport {
     expect_ready(reconcile(kernel, desired, || false)).unwrap()
 }
 
-/// Applies, and is killed before step `steps`.
+/// Applies `desired`, but simulates a crash of the agent after `steps` steps.
 fn apply_until(kernel: &mut SimulatedKernel, desired: &DataPlane, steps: usize) -> ReconcileReport {
-    // A batch is cut short, too.
+    // Use the kernel's kill switch instead of `should_stop`, so that the crash can happen inside a
+    // batch.
     kernel.killed_at = kernel.executed + steps;
     let report = apply(kernel, desired);
     kernel.killed_at = usize::MAX;
@@ -59,7 +62,8 @@ fn repeatedly_reverted_step_is_reported_as_unsettled() {
     assert!(!report.is_complete());
 }
 
-/// A kernel in which a container engine takes an endpoint back meanwhile.
+/// A kernel in which the container runtime has released the endpoint with the given host-side
+/// device.
 struct ReleasingKernel(SimulatedKernel, String);
 
 impl Kernel for ReleasingKernel {
@@ -107,7 +111,7 @@ fn endpoint_released_by_runtime_is_not_recreated() {
     assert_eq!(installed_objects(&kernel), installed_objects(&baseline));
 }
 
-/// What the kernel should hold: keys are not part of it.
+/// Returns the objects that the kernel should hold, without key material.
 fn desired_objects(kernel: &SimulatedKernel, desired: &DataPlane) -> Objects {
     let mut objects = plan(
         desired,
@@ -136,7 +140,7 @@ fn position(kernel: &SimulatedKernel, predicate: impl Fn(&Step) -> bool) -> usiz
         .log
         .iter()
         .position(predicate)
-        .expect("the step is among those done")
+        .expect("the step was executed")
 }
 
 fn opens_peer(step: &Step) -> bool {
@@ -153,8 +157,8 @@ fn second_apply_changes_nothing() {
     assert_eq!(second, ReconcileReport::default());
 }
 
-/// What an attach costs must not depend on how many endpoints there are: each step is a system call, or
-/// several.
+/// Each step costs at least one system call, so the number of steps for an attach must not grow
+/// with the number of endpoints.
 #[test]
 fn attach_and_detach_steps_do_not_depend_on_endpoint_count() {
     let step_texts = |others: u8| {
@@ -247,8 +251,8 @@ fn peer_that_moves_is_closed_until_its_new_address_is_ready() {
     peer.vtep = "192.0.2.102".parse().unwrap();
     moved.peers.insert(index(2), peer);
     assert!(apply(&mut kernel, &moved).is_complete());
-    // The value is larger than what changes at once: a reader could see the new address with the
-    // old slot.
+    // A peer entry is too large to be updated atomically, so a reader could see the new address
+    // with the old slot. The peer must be closed first.
     let lanes: Vec<u8> = kernel
         .log
         .iter()
@@ -286,7 +290,10 @@ fn device_that_changes_its_link_layer_is_never_without_an_audit() {
         |step| matches!(step, Step::Attachment(Change::Remove(a)) if a.program == Program::UnderlayAudit),
     );
     assert!(attach < detach);
-    assert!(!kernel.log.iter().any(opens_peer), "it was never closed");
+    assert!(
+        !kernel.log.iter().any(opens_peer),
+        "the peer must stay open"
+    );
     assert_eq!(kernel.violations, Vec::<String>::new());
 }
 
@@ -331,9 +338,9 @@ fn used_key_is_rejected_after_reboot() {
     );
     let entry = &kernel.objects.maps.peers[&abi::PeerKey { peer: 2 }];
     assert_eq!(entry.tx.lanes, 0);
-    assert!(kernel.objects.states.is_empty(), "neither direction");
+    assert!(kernel.objects.states.is_empty(), "no SA may be reinstalled");
     assert!(kernel.installed.values().all(|&times| times == 1));
-    // New keys in a new slot open it again.
+    // New keys in a new slot reopen the peer.
     let mut renewed = example();
     renewed.peers.insert(index(2), peer(2, &[1], 2, Some(1)));
     assert!(apply(&mut kernel, &renewed).is_complete());
@@ -398,7 +405,7 @@ fn changing_esp_in_udp_requires_a_new_slot() {
     apply(&mut kernel, &plain);
     assert_eq!(outbound(&kernel), [false, false]);
 
-    // The node can receive ESP in UDP and goes on sending plain ESP: the SAs stay.
+    // The node can receive ESP in UDP, but keeps its SAs and continues to send native ESP.
     let mut udp = example();
     udp.settings.esp_in_udp_port = Some(4500);
     let report = apply(&mut kernel, &udp);
@@ -461,7 +468,8 @@ fn failed_sa_keeps_peer_closed_while_other_steps_continue() {
             .iter()
             .any(|f| matches!(f.cause, FailureCause::Blocked(_)))
     );
-    // Closed for encrypted frames, there for plain ones.
+    // The peer's entry blocks encrypted traffic, but exists so that unencrypted traffic still
+    // works.
     let entry = &kernel.objects.maps.peers[&abi::PeerKey { peer: 2 }];
     assert_eq!(entry.tx.lanes, 0);
     assert!(
@@ -599,7 +607,8 @@ fn no_step_prints_a_key() {
     assert!(!printed.contains(&hex) && !printed.contains("[1, 0, 2, 0"));
 }
 
-/// The barriers change places in both directions while peers and networks are open.
+/// The barriers switch between the exclusive-port and shared-port variants, in both directions,
+/// while peers and networks stay open.
 #[test]
 fn foreign_vxlan_on_the_port_never_closes_peers() {
     let mut kernel = SimulatedKernel::default();

@@ -1,4 +1,4 @@
-//! Desired data planes at random.
+//! Proptest strategies that generate random desired data planes.
 
 use std::collections::BTreeSet;
 
@@ -33,7 +33,8 @@ prop_compose! {
 }
 
 prop_compose! {
-    /// Any data plane that passes validation, small enough to overlap with another.
+    /// Generates a valid data plane. The value ranges are small, so that two generated data planes
+    /// often share objects.
     pub fn any_data_plane()(
         networks in proptest::collection::btree_map(0_u32..3, any::<(bool, bool)>(), 0..4),
         peers in (
