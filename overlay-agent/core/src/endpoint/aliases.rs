@@ -1,18 +1,19 @@
-//! Further names of endpoints, such as that of a service with many containers.
+//! DNS aliases of endpoints, such as a service name that many containers share.
 //!
-//! They travel in rows ([`EndpointAttributes`](super::row::EndpointAttributes)), which releases before 0.4 do not read.
-//! So while there is a member of such a release, each name also travels as an endpoint of a network that does not exist:
-//! every release stores such a record and passes it on, and none takes it for an endpoint.
+//! Aliases are gossiped in rows ([`EndpointAttributes`](super::row::EndpointAttributes)), which
+//! releases before 0.4 cannot read. While any member runs such a release, each alias is instead
+//! gossiped as an endpoint record in a network that does not exist. Every release stores and
+//! forwards such a record, but none treats it as a real endpoint.
 //!
-//! | field of the record | holds |
+//! | Record field | Contents |
 //! |---|---|
 //! | `vni` | [`ALIAS_VNI`] |
-//! | `mac` | `02`, a number of the owner's (two bytes), the network of the endpoint (three bytes) |
-//! | `ips` | the addresses of the endpoint |
-//! | `name` | the further name |
+//! | `mac` | `02`, a number chosen by the owning node (two bytes), the endpoint's VNI (three bytes) |
+//! | `ips` | the endpoint's addresses |
+//! | `name` | the alias |
 //!
-//! The `name` of a record has no dots. A further name with dots has `06` at the beginning of its `mac`, `_-` for each dot and
-//! `__` for each underscore.
+//! A record's `name` cannot contain dots. For an alias with dots, the `mac` starts with `06`, each
+//! dot is escaped as `_-`, and each underscore as `__`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,20 +24,24 @@ use crate::cluster::gossip::record::{
     Addresses, EndpointRecord, MAX_NAME_LEN, RecordKey, is_dns_label,
 };
 
-/// The network of the records. A cluster that has a network with this number has no further names while a member reads no rows.
+/// The VNI that marks an endpoint record as an alias. If a real network uses this VNI, aliases are
+/// not gossiped while any member runs a release without rows.
 pub const ALIAS_VNI: Vni = match Vni::new(Vni::MAX) {
     Ok(vni) => vni,
     Err(_) => panic!("the largest VNI is one"),
 };
 
-/// The most of one node. Its endpoints need room for records of their own ([`crate::cluster::gossip::store::MAX_RECORDS_PER_OWNER`]).
+/// Maximum number of aliases per node. The limit leaves room for the node's endpoint records within
+/// [`crate::cluster::gossip::store::MAX_RECORDS_PER_OWNER`].
 const MAX_ALIASES_PER_NODE: usize = 1024;
 
-/// First byte of the records' MAC addresses: ones that are nobody's by birth.
+/// The first MAC byte of the record for an alias without dots. Both prefixes are locally
+/// administered, so they cannot collide with vendor-assigned addresses.
 const MAC_PREFIX_PLAIN: u8 = 0x02;
+/// The first MAC byte of the record for an alias whose dots are escaped.
 const MAC_PREFIX_DOTTED: u8 = 0x06;
 
-/// A further name, and the addresses of the endpoint that has it.
+/// A DNS alias, with the addresses of the endpoint that it resolves to.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Alias {
     pub vni: Vni,
@@ -45,7 +50,8 @@ pub struct Alias {
 }
 
 impl Alias {
-    /// `None` if the record is none of a further name.
+    /// Decodes an alias from an endpoint record. Returns `None` if the record does not encode an
+    /// alias.
     pub fn from_record(record: &EndpointRecord) -> Option<Self> {
         let [kind @ (MAC_PREFIX_PLAIN | MAC_PREFIX_DOTTED), _, _, a, b, c] = record.mac.0 else {
             return None;
@@ -102,36 +108,37 @@ fn unescape_dots(name: &str) -> CompactString {
     out
 }
 
-/// Whether a record can hold the name, with dots or without.
+/// Whether `name` consists of valid DNS labels and fits in a record after its dots are escaped.
 pub fn is_valid_alias(name: &str) -> bool {
     let mut labels = name.split('.');
     labels.all(|label| is_dns_label(label, b"-_"))
         && (!name.contains('.') || escape_dots(name).len() <= MAX_NAME_LEN)
 }
 
-/// What changes with the further names of an endpoint.
+/// The gossip records to withdraw and to publish after an endpoint's aliases have changed.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct AliasChanges {
     pub withdrawn: Vec<RecordKey>,
     pub published: Vec<EndpointRecord>,
 }
 
-/// The further names of this node's endpoints.
+/// The DNS aliases of this node's endpoints.
 #[derive(Debug, Default)]
 pub struct LocalAliases {
-    /// By network and number.
+    /// The aliases, keyed by VNI and by the number that is encoded in the record's MAC address.
     records: BTreeMap<(Vni, u16), LocalAlias>,
 }
 
 #[derive(Debug)]
 struct LocalAlias {
-    /// Name of the endpoint.
+    /// The name of the endpoint that has the alias.
     endpoint: String,
     alias: Alias,
 }
 
 impl LocalAliases {
-    /// Gives an endpoint these further names instead of those that it had. What no record can hold is left out.
+    /// Replaces an endpoint's aliases with `names`. Invalid names, and names beyond the per-node
+    /// limit, are skipped.
     pub fn set(
         &mut self,
         vni: Vni,
@@ -178,7 +185,7 @@ impl LocalAliases {
             self.records
                 .insert((vni, number), LocalAlias { endpoint, alias });
         }
-        // What is published again is not withdrawn.
+        // Do not withdraw a record whose key is reused by a newly published record.
         let AliasChanges {
             withdrawn,
             published,
@@ -194,7 +201,7 @@ impl LocalAliases {
         changes
     }
 
-    /// An endpoint has another name from now on.
+    /// Transfers the aliases of endpoint `from` to its new name `to`.
     pub fn rename(&mut self, vni: Vni, from: &str, to: &str) {
         for ((entry_vni, _), entry) in &mut self.records {
             if *entry_vni == vni && entry.endpoint == from {
@@ -203,7 +210,7 @@ impl LocalAliases {
         }
     }
 
-    /// Those of one endpoint.
+    /// Returns the aliases of one endpoint.
     pub fn for_endpoint(&self, vni: Vni, endpoint: &str) -> BTreeSet<String> {
         let entry = self.records.range((vni, 0)..=(vni, u16::MAX));
         let matching = entry.filter(|(_, entry)| entry.endpoint == endpoint);
@@ -212,7 +219,7 @@ impl LocalAliases {
             .collect()
     }
 
-    /// All of them as records.
+    /// Returns all aliases, encoded as endpoint records.
     pub fn records(&self) -> Vec<EndpointRecord> {
         let records = self.records.iter();
         records
@@ -263,7 +270,11 @@ mod tests {
             vni: BLUE,
             ..changes.published[0].clone()
         };
-        assert_eq!(Alias::from_record(&record), None, "an endpoint is no alias");
+        assert_eq!(
+            Alias::from_record(&record),
+            None,
+            "a real endpoint is not an alias"
+        );
     }
 
     #[test]
@@ -291,7 +302,7 @@ mod tests {
             let read = changes.published.iter().filter_map(Alias::from_record);
             let read: Vec<_> = read.map(|alias| alias.name.to_string()).collect();
             prop_assert_eq!(read, Vec::from_iter(is_valid_alias(&name).then_some(name)));
-            // Of others comes anything.
+            // Unescaping must handle arbitrary input, because names come from other nodes.
             prop_assert!(unescape_dots(&any).len() <= any.len());
         }
     }
@@ -311,7 +322,7 @@ mod tests {
         assert_eq!(
             aliases.iter().count(),
             1,
-            "that of the other container stays"
+            "the other endpoint must keep its alias"
         );
     }
 

@@ -1,5 +1,7 @@
-//! The endpoints of this node: which may attach, and with which addresses. The addresses come from
-//! blocks that the log leased to the node, so attaching seldom needs a manager: [`leases`].
+//! This node's endpoints: validates attach requests and allocates addresses.
+//!
+//! Addresses come from blocks that the managers have leased to the node, so an attach rarely needs
+//! to contact a manager. See [`leases`].
 
 pub mod exposed;
 pub mod leases;
@@ -36,35 +38,38 @@ use crate::{
     time::Instant,
 };
 
-/// Time before a released address is given again while there are others, so that whoever talks to its endpoint has
-/// noticed.
+/// How long a released address is withheld from allocation, so that the old endpoint's clients
+/// notice its removal. The address is reused earlier if no other address is free.
 pub const ADDRESS_QUARANTINE: Duration = Duration::from_secs(60);
 
 /// A request to attach an endpoint to a network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EndpointRequest {
-    /// Name of a network.
+    /// The name of the network to attach to.
     pub network: String,
-    /// A DNS label, unique in the network on this node.
+    /// The endpoint's name. It must be a DNS label that is unique among this node's endpoints in
+    /// the network.
     pub name: String,
     pub netns: NetnsRef,
     /// Name of the container's interface.
     pub interface: String,
-    /// `None` chooses `02:42:` and the IPv4 address, or for IPv6 alone the last four bytes of that
-    /// address.
+    /// The MAC address. If `None`, it is `02:42:` followed by the IPv4 address or, for an IPv6-only
+    /// endpoint, the last four bytes of the IPv6 address.
     pub mac: Option<MacAddr>,
-    /// The requested addresses. One is chosen for each family that is missing here, unless these are all.
+    /// The requested addresses. An address is allocated for each other IP family of the network,
+    /// unless `all_addresses` is set.
     pub addresses: Vec<IpAddr>,
-    /// Whether the endpoint gets no address of another family.
+    /// Whether `addresses` is complete, so that no address of another IP family is allocated.
     pub all_addresses: bool,
     pub routes: Vec<Route>,
     pub labels: Labels,
     pub exposed: Exposure,
-    /// Whether an orchestrator makes the request.
+    /// Whether the request comes from an orchestrator, which may also attach to networks that are
+    /// not attachable.
     pub managed: bool,
 }
 
-/// Why an endpoint is not attached.
+/// Why an endpoint cannot be attached.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EndpointError {
     /// The cluster has no such network, or this node may not host it.
@@ -73,16 +78,17 @@ pub enum EndpointError {
          networks with `overlay network ls`"
     )]
     UnknownNetwork(String),
-    /// The node takes no endpoints.
+    /// The node is drained, so it accepts no new endpoints.
     #[error(
         "this node is drained and does not accept new endpoints{REMEDY}run `overlay node update \
          --availability active`, or attach the endpoint on another node"
     )]
     Drained,
-    /// The container cannot have such an interface, or such routes.
+    /// The requested interface name, addresses or routes are invalid or conflict with those of
+    /// another endpoint.
     #[error(transparent)]
     Invalid(ValidationError),
-    /// The rules of the network exclude the endpoint.
+    /// The network's attachment policy does not allow the endpoint.
     #[error(transparent)]
     NotAllowed(#[from] AttachPolicyError),
     #[error(transparent)]
@@ -93,7 +99,7 @@ pub enum EndpointError {
          and hyphens, with no hyphen at either end"
     )]
     InvalidName(String),
-    /// Names are unique per network and node.
+    /// Another endpoint on this node has the same name in the network.
     #[error(
         "this node already has an endpoint {name} in network {network}{REMEDY}choose another \
          name, or detach the existing endpoint"
@@ -104,7 +110,7 @@ pub enum EndpointError {
          change its settings, detach it first"
     )]
     AlreadyAttached { name: String, network: String },
-    /// MACs are unique per network and node.
+    /// Another endpoint on this node has the same MAC address in the network.
     #[error(
         "endpoint {holder} on this node already has MAC address {mac} in network \
          {network}{REMEDY}choose another MAC address"
@@ -114,13 +120,13 @@ pub enum EndpointError {
         network: String,
         holder: String,
     },
-    /// The MAC is a group address, all zeros, or that of services.
+    /// The MAC address is multicast, all zeros, or reserved for services.
     #[error(
         "{0} is not a valid MAC address for an endpoint (it is multicast, all zeros, or reserved \
          for services){REMEDY}choose another MAC address"
     )]
     BadMac(MacAddr),
-    /// The address is kept for another owner.
+    /// The address is reserved for another owner.
     #[error(
         "{address} is reserved for {owner}{REMEDY}choose another address, or release the \
          reservation"
@@ -128,26 +134,27 @@ pub enum EndpointError {
     Reserved { address: IpAddr, owner: String },
     #[error("{address} is the address of service {service}{REMEDY}choose another address")]
     Service { address: IpAddr, service: String },
-    /// The network has no subnet of the wanted family.
+    /// The network has no subnet of the requested IP family.
     #[error(
         "network {0} has no subnet of the requested IP family{REMEDY}request an address of the \
          other family"
     )]
     NoFamily(String),
-    /// Two addresses have the same family, or the network lacks the family of one.
+    /// Two requested addresses have the same IP family, or the network has no subnet in the family
+    /// of an address.
     #[error(
         "cannot assign {address}: an endpoint of network {network} gets at most one address per \
          IP family, and only in families for which the network has a subnet"
     )]
     Family { address: IpAddr, network: String },
-    /// The request has more addresses than a record holds.
+    /// The request has more addresses than fit in a gossip record.
     #[error("{0} addresses were requested, but the limit is {MAX_ADDRESSES}")]
     TooMany(usize),
     /// The requested address is not available.
     #[error(transparent)]
     Address(PoolError),
-    /// The node needs another block, or a lease of the requested address. The caller proposes the
-    /// command and tries again.
+    /// The node must first lease another address block, or the requested address. The caller should
+    /// propose `command` to the managers and then retry.
     #[error("{reason}")]
     LeaseNeeded {
         reason: PoolError,
@@ -183,8 +190,10 @@ impl LocalEndpoints {
         self.iter().cloned().collect()
     }
 
-    /// Takes over endpoints that an earlier agent of this node attached. It returns those that make no sense, which an
-    /// earlier release may have taken: one of them would keep the whole data plane from being applied.
+    /// Adopts the endpoints that the previous agent process attached.
+    ///
+    /// Invalid endpoints, which an earlier release may have accepted, are returned instead of
+    /// adopted. A single invalid endpoint would prevent the whole data plane from being applied.
     pub fn adopt(
         &mut self,
         view: &ClusterView,
@@ -210,7 +219,7 @@ impl LocalEndpoints {
         invalid
     }
 
-    /// Updates the pools to the networks of the view and the blocks of this node.
+    /// Updates the address pools to match the networks and this node's leased blocks in `view`.
     pub fn sync_with_view(&mut self, view: &ClusterView, now: Instant) {
         let blocks = view.blocks();
         let known: BTreeSet<_> = view
@@ -239,7 +248,8 @@ impl LocalEndpoints {
                 }
             }
         }
-        // Whoever makes a network of that number later has other addresses in mind.
+        // Drop the reservations of deleted networks. A later network with the same VNI may have
+        // different subnets.
         let networks = &view.networks;
         self.reservations
             .retain(|(vni, _), _| networks.contains_key(vni));
@@ -250,8 +260,9 @@ impl LocalEndpoints {
         }
     }
 
-    /// Attaches an endpoint and gives it addresses. A refused request takes no address. With `rested` it also gives those
-    /// that were released a moment ago, because there are no others.
+    /// Attaches an endpoint and allocates its addresses. A rejected request allocates nothing. If
+    /// `reuse_quarantined` is set, a recently released address is reused when no other address is
+    /// free.
     pub fn attach(
         &mut self,
         view: &ClusterView,
@@ -268,7 +279,8 @@ impl LocalEndpoints {
         if own.is_some_and(|own| own.availability == Availability::Drain) {
             return Err(EndpointError::Drained);
         }
-        // A node that sees a network may host it.
+        // Gateways skip the attachment policy: a network is in the node's view only if the node may
+        // host it.
         if request.netns != NetnsRef::Host {
             network.may_attach(request.managed, &view.labels, &request.labels)?;
         }
@@ -311,7 +323,8 @@ impl LocalEndpoints {
         Ok(self.endpoints.entry(key).or_insert(endpoint))
     }
 
-    /// Gives the namespace and the interface of an endpoint other names; whether there is such an endpoint.
+    /// Updates an endpoint's namespace reference and interface name. Returns whether the endpoint
+    /// exists.
     pub fn set_netns(&mut self, vni: Vni, name: &str, netns: NetnsRef, interface: String) -> bool {
         let Some(endpoint) = self.endpoints.get_mut(&(vni, name.to_owned())) else {
             return false;
@@ -321,7 +334,8 @@ impl LocalEndpoints {
         true
     }
 
-    /// Gives an endpoint another name, if that is a DNS label and free.
+    /// Renames an endpoint. Returns `None` if the endpoint does not exist, or if `to` is taken or
+    /// is not a DNS label.
     pub fn rename(&mut self, vni: Vni, from: &str, to: &str) -> Option<&LocalEndpoint> {
         let key = (vni, to.to_owned());
         if !is_dns_label(to, b"-") || self.endpoints.contains_key(&key) {
@@ -338,14 +352,15 @@ impl LocalEndpoints {
         Some(endpoint)
     }
 
-    /// What is wrong with a new endpoint, by itself or beside the others in its namespace.
+    /// Validates a new endpoint, both on its own and against the other endpoints in its network
+    /// namespace.
     fn validation_error(&self, new: &LocalEndpoint) -> Option<ValidationError> {
         let same_netns = self.iter().filter(|endpoint| endpoint.netns == new.netns);
         let all: Vec<_> = same_netns.chain([new]).cloned().collect();
         validate::validate_local_endpoints(&all).pop()
     }
 
-    /// Detaches an endpoint. Its addresses are not given again for [`ADDRESS_QUARANTINE`].
+    /// Detaches an endpoint. Its addresses are quarantined for [`ADDRESS_QUARANTINE`].
     pub fn detach(
         &mut self,
         view: &ClusterView,
@@ -358,7 +373,7 @@ impl LocalEndpoints {
             .values()
             .find(|known| known.name.as_str() == network)
             .map(|network| network.vni)
-            // One that is gone is known by its VNI.
+            // A deleted network has no name in the view, so the caller can identify it by its VNI.
             .or_else(|| Vni::new(network.parse().ok()?).ok());
         let endpoint = vni.and_then(|vni| self.endpoints.remove(&(vni, name.to_owned())));
         let endpoint = endpoint.ok_or_else(|| EndpointNotFound {
@@ -421,8 +436,8 @@ impl LocalEndpoints {
         }
     }
 
-    /// Takes one address of each family that the endpoint shall have, IPv4 first, and returns it with the prefix
-    /// length of its subnet.
+    /// Allocates one address for each of the endpoint's IP families, IPv4 first. Each address is
+    /// appended to `allocated` with the prefix length of its subnet.
     fn allocate_addresses(
         &mut self,
         view: &ClusterView,
@@ -462,7 +477,8 @@ impl LocalEndpoints {
     }
 }
 
-/// A container's name as a DNS label.
+/// Converts a container name to a DNS label by replacing invalid characters with hyphens and
+/// truncating it to 63 characters.
 pub fn to_dns_label(container: &str) -> String {
     let letters = container
         .chars()
@@ -471,7 +487,8 @@ pub fn to_dns_label(container: &str) -> String {
     label.trim_matches('-').to_owned()
 }
 
-/// The error of a pool, with the command that would give this node the address, if there is one.
+/// Converts a pool error to an [`EndpointError`]. If a new lease would resolve the error, the
+/// result includes the command that requests it.
 fn to_endpoint_error(
     view: &ClusterView,
     network: &ClusterNetwork,
@@ -512,7 +529,8 @@ fn lease_block_command(view: &ClusterView, vni: Vni, family: Family) -> Command 
     }
 }
 
-/// The MAC address of an endpoint whose first address this is, if nobody asks for another.
+/// Returns the default MAC address of an endpoint: `02:42:` followed by the last four bytes of its
+/// first IP address.
 pub fn default_mac(first: Option<IpAddr>) -> MacAddr {
     let last = |bytes: &[u8]| {
         let mut four = [0; 4];
@@ -558,7 +576,7 @@ mod tests {
         endpoints
     }
 
-    /// The view with an IPv6 subnet of which this node has no block.
+    /// Returns the test view with an added IPv6 subnet, in which this node has no block.
     fn dual_stack_view() -> ClusterView {
         let mut view = view();
         let subnet = SubnetRequest {
@@ -606,11 +624,11 @@ mod tests {
         let own = ip(BLUE, 1, 77);
         let error =
             |all: &mut LocalEndpoints, request| all.attach(&view, request, false, NOW).unwrap_err();
-        // An address in another node's block is asked of the managers, who know which node holds
-        // it.
+        // An address in another node's block must be claimed through the managers, which know the
+        // block's holder.
         let foreign = ip(BLUE, 2, 77);
         let EndpointError::LeaseNeeded { command, .. } = error(&mut all, with(&[foreign])) else {
-            panic!("no lease");
+            panic!("expected LeaseNeeded");
         };
         assert_eq!(
             *command,
@@ -698,7 +716,7 @@ mod tests {
         all.attach(&view, managed, false, NOW).unwrap();
     }
 
-    /// Docker leaves IPv6 out where a sysctl turns it off.
+    /// Docker requests only an IPv4 address if a sysctl disables IPv6 in the container.
     #[test]
     fn all_addresses_request_gets_no_other_family() {
         let view = dual_stack_view();
@@ -720,7 +738,7 @@ mod tests {
         let EndpointError::LeaseNeeded { command, .. } =
             all.attach(&view, request("a"), false, NOW).unwrap_err()
         else {
-            panic!("no lease");
+            panic!("expected LeaseNeeded");
         };
         let expected = Command::LeaseBlock {
             network: vni(BLUE),

@@ -1,13 +1,14 @@
-//! Which endpoints of other nodes are accepted.
+//! Validates the endpoints that other nodes announce through gossip.
 //!
-//! A record's signature proves who wrote it, not that its content is true. The managers' log
-//! decides about the content: the owner is a member, this node may host the network, and each
-//! address is in a block that the log leased to the owner. So no node can take another node's
-//! addresses. An endpoint keeps an address that is leased to nobody any more until somebody leases it.
+//! A record's signature proves its author, but not that its content is true. The content is checked
+//! against the cluster state: the owner must be a member, this node must be allowed to host the
+//! network, and each address must be in a block that is leased to the owner. A node therefore
+//! cannot take over another node's addresses. If the lease of an accepted address ends, the
+//! endpoint keeps the address until another node leases it.
 //!
-//! MACs are not leased. The default MAC, `02:42:` and an IPv4 address, belongs to the endpoint with
-//! that address. Any other MAC belongs to the endpoint that already has it, and otherwise to the
-//! claimant with the lowest peer index.
+//! MAC addresses are not leased. A default MAC (`02:42:` followed by an IPv4 address) belongs to
+//! the endpoint with that IPv4 address. Any other MAC belongs to the endpoint that already has it
+//! or, failing that, to the claimant with the lowest peer index.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,23 +25,25 @@ use crate::{
     replicated::view::ClusterView,
 };
 
-/// The accepted endpoints of other nodes. An owner whose endpoints have not changed shares its list
-/// with the previous value, because these lists are much of an agent's memory in a large cluster.
+/// The accepted endpoints of other nodes.
+///
+/// If a node's endpoints have not changed, its list is shared with the previous value, because
+/// these lists account for much of an agent's memory in a large cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct AcceptedEndpoints {
-    /// Endpoints by owner. Those of one owner ascend by [`endpoint_key`].
+    /// The endpoints of each node, sorted by [`endpoint_key`].
     owners: BTreeMap<NodeId, CopyOnWrite<Vec<EndpointRecord>>>,
-    /// Endpoints of all owners.
+    /// The total number of endpoints.
     count: usize,
 }
 
-/// The key of an endpoint among all endpoints of its owner.
+/// Returns the key that identifies an endpoint among the endpoints of its node.
 fn endpoint_key(endpoint: &EndpointRecord) -> (Vni, MacAddr) {
     (endpoint.vni, endpoint.mac)
 }
 
 impl AcceptedEndpoints {
-    /// The endpoints that an earlier agent accepted.
+    /// Builds the set from the endpoints that the previous agent process accepted.
     pub fn from_restored(endpoints: &[(NodeId, EndpointRecord)]) -> Self {
         let mut owners: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (owner, endpoint) in endpoints {
@@ -53,7 +56,7 @@ impl AcceptedEndpoints {
         accepted
     }
 
-    /// All endpoints, ascending by owner, network and MAC.
+    /// Iterates over all endpoints, sorted by owner, VNI and MAC address.
     pub fn endpoints(&self) -> impl Iterator<Item = (&NodeId, &EndpointRecord)> {
         self.owners
             .iter()
@@ -68,20 +71,21 @@ impl AcceptedEndpoints {
         self.owners.is_empty()
     }
 
-    /// The endpoint of an owner with this MAC in a network.
+    /// Returns the endpoint of node `owner` with the given VNI and MAC address.
     pub fn get(&self, owner: &NodeId, key: (Vni, MacAddr)) -> Option<&EndpointRecord> {
         let endpoints = self.owners.get(owner)?;
         let found = endpoints.binary_search_by_key(&key, endpoint_key).ok()?;
         endpoints.get(found)
     }
 
-    /// Whether the endpoint had this address before.
+    /// Whether this set already contains the endpoint with `address` among its addresses.
     fn has_address(&self, owner: &NodeId, endpoint: &EndpointRecord, address: IpAddr) -> bool {
         let known = self.get(owner, endpoint_key(endpoint));
         known.is_some_and(|known| known.ips.contains(&address))
     }
 
-    /// Adds the endpoints of one owner, and shares the list in `before` if it is equal.
+    /// Adds endpoints of one owner. If the resulting list equals the owner's list in `previous`,
+    /// the two share one allocation.
     fn add(&mut self, owner: NodeId, mut endpoints: Vec<EndpointRecord>, previous: &Self) {
         if endpoints.is_empty() {
             return;
@@ -125,17 +129,17 @@ pub struct RejectedEndpoint {
     pub reason: RejectionReason,
 }
 
-/// Why an endpoint is not accepted.
+/// Why a remote endpoint was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RejectionReason {
-    /// The log leases no block with this address to the owner: the owner has returned the block, or
-    /// claims an address of another node.
+    /// The address is not in a block that is leased to the owner. Either the owner has returned the
+    /// block, or it is claiming another node's address.
     NotLeased(IpAddr),
-    /// An address that no endpoint may have.
+    /// The address is outside the network's subnets or is reserved, like the gateway address.
     NotUsable(IpAddr),
-    /// A group address, all zeros, or that of services.
+    /// The MAC address is multicast, all zeros, or reserved for services.
     BadMac,
-    /// An endpoint of this node or of another one has the MAC.
+    /// An endpoint on the given node, which may be this node, already has the MAC address.
     MacTaken(NodeId),
 }
 
@@ -166,12 +170,14 @@ impl fmt::Display for RejectedEndpoint {
     }
 }
 
-/// Decides which endpoints that other nodes have published are accepted.
+/// Validates the endpoints that other nodes have announced, and returns the accepted and the
+/// rejected ones.
 ///
-/// `before` is the result of the previous call, and `own` holds the MACs of this node's endpoints.
-/// Records of this node, of nodes that are not members and of networks that the view lacks are
-/// skipped and not rejected, because a record can arrive before the log entry that makes it valid.
-/// Of two records of one owner for the same network and MAC, the first counts.
+/// `previous` is the result of the previous call, and `local_macs` holds the MAC addresses of this
+/// node's endpoints. This node's own records are skipped. Records of non-members and of unknown
+/// networks are skipped instead of rejected, because a record can arrive before the Raft log entry
+/// that makes it valid. If one owner has two records for the same VNI and MAC address, the first is
+/// used.
 pub fn validate_claims(
     view: &ClusterView,
     previous: &AcceptedEndpoints,
@@ -180,7 +186,7 @@ pub fn validate_claims(
 ) -> (AcceptedEndpoints, Vec<RejectedEndpoint>) {
     let mut rejected = Vec::new();
     let mut accepted = AcceptedEndpoints::default();
-    // Records of one owner mostly follow each other, so they are added together.
+    // The records of one owner are usually adjacent, so they are collected and added together.
     let mut claimed: (NodeId, Vec<EndpointRecord>) = (view.node, Vec::new());
     for (owner, endpoint) in announced {
         if owner == view.node || !view.peers.contains_key(&owner) {
@@ -199,7 +205,8 @@ pub fn validate_claims(
             match usable {
                 false => Some(RejectionReason::NotUsable(address)),
                 true if view.is_leased_to(&owner, vni, address) => None,
-                // Its block is being split, or the managers were restored: it claims the address anew.
+                // The address is temporarily unleased, because its block is being split or the
+                // managers were restored from a backup. The owner will claim it again.
                 true if previous.has_address(&owner, &endpoint, address)
                     && !is_leased(view, vni, address) =>
                 {
@@ -266,7 +273,7 @@ pub fn validate_claims(
     (accepted, rejected)
 }
 
-/// Whether the MAC is made from an address of the endpoint.
+/// Whether the endpoint's MAC address is derived from one of its IPv4 addresses.
 fn has_default_mac(endpoint: &EndpointRecord) -> bool {
     endpoint.ips.iter().any(|ip| match ip {
         IpAddr::V4(v4) => MacAddr::from_ipv4(v4.octets()) == endpoint.mac,

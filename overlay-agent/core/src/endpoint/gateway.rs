@@ -1,4 +1,5 @@
-//! A gateway is the endpoint of a host. To other nodes it is one like all others.
+//! Gateways: the endpoints that connect a host itself to a network. Other nodes treat a gateway
+//! like any other endpoint.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -20,24 +21,28 @@ use crate::{
     service::row::service_by_address,
 };
 
-/// Owner of the reservations by which a host keeps its gateway without endpoints.
+/// The owner string of the address reservations that keep a host's gateway in place even when the
+/// host has no other endpoint in the network.
 pub const RESERVATION_OWNER: &str = "gateway of this host";
 
-/// By this others tell the gateway from the node's other endpoints.
+/// Returns the MAC address of a node's gateway. Other nodes use it to distinguish the gateway from
+/// the node's other endpoints.
 const fn gateway_mac(node: PeerIndex) -> MacAddr {
     let [a, b, c, d] = node.get().to_be_bytes();
     let [local, gateway] = GATEWAY_MAC;
     MacAddr([local, gateway, a, b, c, d])
 }
 
-/// Whether an endpoint of a node is its gateway.
+/// Whether the MAC address `endpoint` belongs to the gateway of `node`.
 pub fn is_gateway_of(view: &ClusterView, node: &NodeId, endpoint: MacAddr) -> bool {
     view.peers
         .get(node)
         .is_some_and(|peer| gateway_mac(peer.index) == endpoint)
 }
 
-/// Whether an endpoint is of a network that the view has. A gateway may outlive its network, and meet another of its VNI.
+/// Whether the endpoint's network exists in `view`. For a gateway, the network's options and
+/// subnets must match too, because a gateway can outlive its network and the VNI may have been
+/// reused.
 pub fn has_network(view: &ClusterView, endpoint: &LocalEndpoint) -> bool {
     view.networks.get(&endpoint.vni).is_some_and(|network| {
         let subnets = network.subnets.values().map(Subnet::net);
@@ -47,7 +52,8 @@ pub fn has_network(view: &ClusterView, endpoint: &LocalEndpoint) -> bool {
     })
 }
 
-/// A VTEP of the cluster that a route to this subnet would hide.
+/// Returns a node's VTEP address inside `subnet`, if there is one. A host route to the subnet would
+/// make that node unreachable.
 pub fn hidden_vtep(view: &ClusterView, subnet: &Subnet) -> Option<IpAddr> {
     let mut vteps = view
         .peers
@@ -61,7 +67,7 @@ impl LocalEndpoints {
         self.iter().find(|it| it.vni == vni && it.is_gateway())
     }
 
-    /// The addresses that are kept for the gateway.
+    /// Returns the addresses that are reserved for this host's gateway in network `vni`.
     pub fn reserved_gateway_addresses(&self, vni: Vni) -> impl Iterator<Item = IpAddr> {
         let reserved = self
             .reservations()
@@ -69,7 +75,8 @@ impl LocalEndpoints {
         reserved.map(|it| it.address)
     }
 
-    /// The networks in which this host shall have a gateway.
+    /// Returns the networks in which this host needs a gateway: those with the gateway option in
+    /// which it has an endpoint or a gateway reservation.
     pub fn desired_gateways(&self, view: &ClusterView) -> BTreeSet<Vni> {
         let used = self.iter().filter(|it| !it.is_gateway()).map(|it| it.vni);
         let reserved = self
@@ -84,7 +91,8 @@ impl LocalEndpoints {
         all
     }
 
-    /// The request for this host's gateway; `None` if it is no member.
+    /// Builds the attach request for this host's gateway in `network`. Returns `None` if this node
+    /// is not a member.
     pub fn gateway_request(
         &self,
         view: &ClusterView,
@@ -127,7 +135,8 @@ impl LocalEndpoints {
     }
 }
 
-/// People name the first addresses for their containers, so hosts take the last.
+/// Returns the node's preferred gateway address, counting down from the end of the range by node
+/// index. Users tend to choose the first addresses for their containers.
 fn default_gateway_address(subnet: &Subnet, node: PeerIndex) -> Option<IpAddr> {
     let (first, last) = bounds(&subnet.range());
     let number = last

@@ -1,5 +1,5 @@
-//! Endpoints: the network interfaces of containers. Which attach here, what is told of them, and which of others are
-//! accepted.
+//! Endpoints, which are the network interfaces of containers. This module attaches local endpoints,
+//! defines the attributes that are gossiped about them, and validates the endpoints of other nodes.
 
 pub mod aliases;
 pub mod attach;

@@ -1,4 +1,5 @@
-//! Subnets behind endpoints. The managers grant each to one endpoint of the cluster, by a row of its node.
+//! Owned subnets, for which an endpoint acts as the router. The managers grant each subnet to one
+//! endpoint in the cluster, and store the grant in a row of the endpoint's node.
 
 use std::collections::BTreeMap;
 
@@ -43,8 +44,10 @@ impl RowValue for OwnedSubnetAttributes {
     const KIND: &'static str = "owned subnet";
 }
 
-/// What is wrong with a subnet whoever else owns one. In a container of two networks, the route to it would draw
-/// traffic from one into the other.
+/// Checks that an endpoint may own `subnet`, without considering other grants.
+///
+/// The subnet must not overlap any of `networks`. Otherwise, in a container that is attached to two
+/// networks, the route to the subnet would divert traffic from one network into the other.
 pub fn check_subnet<'a>(
     subnet: IpNet,
     networks: impl IntoIterator<Item = &'a ClusterNetwork>,
@@ -88,7 +91,8 @@ pub fn grants(rows: &Rows) -> impl Iterator<Item = (NodeId, SubnetGrant)> {
         .filter_map(|(key, row)| read_grant(key, &row.fields))
 }
 
-/// The node whose grants a write changes, if it changes nothing else.
+/// Returns the node whose subnet grants `write` changes. Returns `None` if the write touches any
+/// other row, including the grants of a second node.
 pub fn affected_node(write: &RowWrite) -> Option<NodeId> {
     let mut nodes = write
         .rows
@@ -99,7 +103,8 @@ pub fn affected_node(write: &RowWrite) -> Option<NodeId> {
     nodes.all(|node| node == Some(first)).then_some(first)
 }
 
-/// The write after which this node has the grants for its endpoints and no others, unless it has.
+/// Returns the write that brings this node's subnet grants in line with its endpoints, or `None` if
+/// they already match.
 pub fn pending_write<'a>(
     view: &ClusterView,
     local: impl Iterator<Item = &'a LocalEndpoint>,
@@ -139,7 +144,8 @@ pub fn pending_write<'a>(
     })
 }
 
-/// What the leader asks of a write: nodes propose their own grants.
+/// Validates the subnet grants in a write. The leader must check them, because nodes propose their
+/// own grants.
 pub fn check_write(log: &ClusterState, write: &RowWrite) -> Result<(), RowWriteError> {
     let unchanged = log
         .rows()

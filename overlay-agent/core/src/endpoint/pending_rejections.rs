@@ -1,5 +1,7 @@
-//! Endpoints of other nodes that are not accepted, and which of them the operator hears of: a record may come shortly before
-//! the view that makes it valid.
+//! Tracks rejected remote endpoints, and decides when to report them to the operator.
+//!
+//! Some reports are delayed, because a gossip record can arrive shortly before the view update that
+//! makes it valid.
 
 use std::time::Duration;
 
@@ -8,7 +10,8 @@ use overlay_ebpf::abi::{MacAddr, Vni};
 use super::claims::{RejectedEndpoint, RejectionReason};
 use crate::time::Instant;
 
-/// How long an endpoint is refused for its address before that is told.
+/// How long an endpoint must stay rejected for an unleased address before the rejection is
+/// reported.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
@@ -22,7 +25,7 @@ struct PendingRejection {
 }
 
 impl PendingRejection {
-    /// When it is to be told.
+    /// Returns the time at which the rejection should be reported.
     fn report_at(&self) -> Instant {
         match self.rejected.reason {
             RejectionReason::NotLeased(_) => self.since + GRACE_PERIOD,
@@ -32,7 +35,8 @@ impl PendingRejection {
 }
 
 impl PendingRejections {
-    /// Replaces those before.
+    /// Replaces the set of rejected endpoints. A rejection that was already known keeps its start
+    /// time.
     pub fn set(&mut self, rejected: Vec<RejectedEndpoint>, now: Instant) {
         let mut before = std::mem::take(&mut self.0);
         let rejections = rejected.into_iter().map(|rejected| {
@@ -49,7 +53,7 @@ impl PendingRejections {
         self.0 = rejections.collect();
     }
 
-    /// Those to tell now, each once.
+    /// Returns the rejections that are due to be reported. Each rejection is returned only once.
     pub fn take_due(&mut self, now: Instant) -> Vec<RejectedEndpoint> {
         let due = self
             .0
@@ -62,7 +66,7 @@ impl PendingRejections {
         .collect()
     }
 
-    /// When the next one is to be told.
+    /// Returns the time at which the next report is due.
     pub fn deadline(&self) -> Option<Instant> {
         let unreported = self.0.iter().filter(|pending| !pending.reported);
         unreported.map(PendingRejection::report_at).min()

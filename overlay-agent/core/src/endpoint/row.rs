@@ -1,4 +1,5 @@
-//! What a node tells of its endpoints beside [`EndpointRecord`](crate::cluster::gossip::record::EndpointRecord).
+//! The labels and aliases that a node gossips for each endpoint, in addition to its
+//! [`EndpointRecord`](crate::cluster::gossip::record::EndpointRecord).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,14 +11,15 @@ use crate::cluster::{
     rows::{NodeRow, NodeRowValue, RowFields, RowKey, RowSubject, RowValue},
 };
 
-/// Longest value of one row in bytes, so that it fits into a record. What is longer is told in several rows.
+/// Maximum size of a row's value in bytes, so that the row fits in a gossip record. Larger
+/// attributes are split across several rows.
 const MAX_ROW_BYTES: usize = 768;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct EndpointAttributes {
     labels: BTreeMap<String, String>,
-    /// Further names, such as that of a service with many containers.
+    /// The endpoint's DNS aliases, such as a service name that many containers share.
     pub names: BTreeSet<String>,
 }
 
@@ -35,12 +37,14 @@ impl EndpointAttributes {
         }
     }
 
-    /// None if one of them cannot be a label, because anybody may have written them.
+    /// Returns the labels, or an empty set if any of them is invalid. They come from another node
+    /// and are not trusted.
     pub fn labels(&self) -> Labels {
         Labels::new(self.labels.clone()).unwrap_or_default()
     }
 
-    /// The key of one of an endpoint's rows. `what` is told apart from the rest, because it is known at another time.
+    /// Returns the key of one of an endpoint's attribute rows. `group` separates attributes that
+    /// become known at different times, and `part` numbers the rows within a group.
     pub fn key(vni: Vni, mac: MacAddr, group: &str, part: usize) -> RowKey {
         RowKey::new::<Self>(
             RowSubject::Endpoint { vni, mac },
@@ -48,7 +52,8 @@ impl EndpointAttributes {
         )
     }
 
-    /// The rows that tell all of it. Readers take them together.
+    /// Splits the attributes into rows of at most [`MAX_ROW_BYTES`]. Readers recombine them with
+    /// [`Self::merge`].
     pub fn into_rows(self, vni: Vni, mac: MacAddr, group: &str) -> Vec<NodeRow> {
         let labels = self.labels.into_iter().map(|(key, value)| Self {
             labels: [(key, value)].into(),
@@ -104,7 +109,7 @@ mod tests {
             let mut read = EndpointAttributes::default();
             for row in &rows {
                 prop_assert!(row.fields.len() <= MAX_ROW_BYTES, "{}", row.fields.len());
-                read = read.merge(row.read().expect("its kind"));
+                read = read.merge(row.read().expect("an endpoint attributes row"));
             }
             prop_assert_eq!(read, attributes);
         }

@@ -1,4 +1,5 @@
-//! Whether an endpoint may have the ports and subnets that it asks for, as far as its node knows.
+//! Validates the published ports and owned subnets of an attach request against the network and
+//! this node's other endpoints.
 
 use ipnet::IpNet;
 

@@ -1,4 +1,5 @@
-//! What this node leases ahead, returns, and gives up to others.
+//! Decides when this node leases address blocks in advance, returns idle blocks, and yields
+//! addresses to other nodes.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -17,20 +18,23 @@ use crate::{
     time::Instant,
 };
 
-/// Time in which every node that is up learns that an endpoint is gone. Its address is then free for other nodes.
+/// The time within which every running node learns that an endpoint was removed. After this delay,
+/// the endpoint's address may be yielded to another node.
 pub const PROPAGATION_DELAY: Duration = Duration::from_secs(3);
 
-/// A node leases addresses ahead only while so many are free for each member, or the last ones would lie idle.
+/// A node leases a block in advance only if the network has at least this many unleased addresses
+/// per member. Otherwise, the last free addresses would sit unused on nodes that do not need them.
 const MIN_FREE_PER_MEMBER: u128 = 4;
 
 impl LocalEndpoints {
-    /// The next change of this node's leases, if one is due. The caller proposes the command, and asks again when it has the
-    /// managers' answer.
+    /// Returns the command for the next due change of this node's leases, if any. The caller
+    /// proposes the command, and calls this again after the managers have responded.
     pub fn next_lease_command(&mut self, view: &ClusterView, now: Instant) -> Option<Command> {
         let own = view.peers.get(&view.node)?;
         let active = own.availability == Availability::Active;
-        // What endpoints have or may want back: the managers were restored from a backup, or another command failed half
-        // way.
+        // First, claim the addresses that are in use or reserved but not leased to any node. This
+        // happens after the managers were restored from a backup, or when a lease change failed
+        // halfway.
         let mut pools = self.pools.iter();
         let unleased = pools.find_map(|((vni, _), pool)| {
             let mut unleased = pool.unleased();
@@ -57,8 +61,12 @@ impl LocalEndpoints {
         Some(super::lease_block_command(view, *vni, *family))
     }
 
-    /// The command that brings a free address closer to another node that asks for it, if this node can do without:
-    /// it returns a block, or if it may `split` one it makes a part of it a block, after which the caller asks again.
+    /// Returns the command that frees a spare address for the node that sent `request`, or `None`
+    /// if this node has no spare address.
+    ///
+    /// The command returns a whole free block to the managers. If `split` is set, it may instead
+    /// turn the free part of a block into a separate block. The caller then calls this again to
+    /// return that block.
     pub fn yield_address(
         &mut self,
         view: &ClusterView,
@@ -79,7 +87,8 @@ impl LocalEndpoints {
         })
     }
 
-    /// Whether an address is free at that time, or on its way to the managers already.
+    /// Whether this node will have a spare address for `request` at time `at`, or is already
+    /// returning such an address to the managers.
     pub fn can_yield_address(
         &self,
         request: &AddressReleaseRequest,
@@ -97,7 +106,7 @@ impl LocalEndpoints {
     }
 }
 
-/// Whether a view has what the managers decided about the leases of its node.
+/// Whether `view` already contains the lease change that resulted from `command`.
 pub fn view_reflects_outcome(
     view: &ClusterView,
     command: &Command,
@@ -126,13 +135,13 @@ fn return_block_command(view: &ClusterView, network: Vni, block: IpNet) -> Comma
     }
 }
 
-/// Whether any node has a lease of the address.
+/// Whether the address is leased to any node.
 pub fn is_leased(view: &ClusterView, vni: Vni, address: IpAddr) -> bool {
     let mut holders = view.leases.keys();
     holders.any(|holder| view.is_leased_to(holder, vni, address))
 }
 
-/// Whether most of the network is free.
+/// Whether the network has at least [`MIN_FREE_PER_MEMBER`] unleased addresses for each member.
 fn has_ample_free_addresses(view: &ClusterView, vni: Vni, family: Family) -> bool {
     let network = view.networks.get(&vni);
     let Some(subnet) = network.and_then(|network| network.subnets.get(&family)) else {
@@ -160,7 +169,7 @@ mod tests {
         Instant::from_start(Duration::from_secs(seconds))
     }
 
-    /// Node 1 of five, with one network.
+    /// Returns the view of node 1 in a cluster with five nodes and one network.
     fn view() -> ClusterView {
         let mut view = crate::node::plan::testing::view();
         view.networks.retain(|network, _| *network == vni(BLUE));
@@ -190,12 +199,15 @@ mod tests {
         assert_eq!(
             all.next_lease_command(&view, at(59)),
             None,
-            "others may talk to it"
+            "the address is still quarantined"
         );
-        let command = all.next_lease_command(&view, at(60)).expect("it is idle");
+        let command = all
+            .next_lease_command(&view, at(60))
+            .expect("the block is idle");
         let expected = return_block_command(&view, vni(BLUE), blocks(&view)[0]);
         assert_eq!(command, expected);
-        // It is not given again meanwhile, and proposed until it is gone.
+        // While the block is being returned, its addresses cannot be allocated, and the command is
+        // proposed again.
         let explicit = EndpointRequest {
             addresses: vec![first.addresses[0].0],
             ..request("b")
@@ -213,7 +225,7 @@ mod tests {
         );
         assert!(
             all.can_yield_address(&address_request, true, at(61)),
-            "it is on its way"
+            "the block is already being returned"
         );
         assert!(all.attach(&view, explicit, false, at(61)).is_err());
     }
@@ -265,7 +277,7 @@ mod tests {
         assert_eq!(
             all.yield_address(&view, &address_request, true, at(12)),
             None,
-            "not all have heard"
+            "the release has not propagated yet"
         );
         let whole = all.yield_address(&view, &address_request, true, at(13));
         assert_eq!(
@@ -294,7 +306,7 @@ mod tests {
         assert!(!view_reflects_outcome(&view, &claim(part), &leased(part)));
         assert!(
             view_reflects_outcome(&view, &claim(part), &leased(mine)),
-            "the managers left the block whole"
+            "the managers did not split the block"
         );
         let back = return_block_command(&view, vni(BLUE), mine);
         assert!(!view_reflects_outcome(&view, &back, &CommandOutcome::Done));

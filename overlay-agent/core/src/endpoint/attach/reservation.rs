@@ -1,5 +1,8 @@
-//! Addresses that are kept for who names them. A reservation outlives its container and a reboot of the host, and its
-//! address stays leased to this node.
+//! Address reservations. A reserved address is assigned only to an endpoint that requests it
+//! explicitly.
+//!
+//! A reservation outlives its container and survives a reboot of the host. Its address stays leased
+//! to this node.
 
 use std::net::IpAddr;
 
@@ -14,33 +17,33 @@ use crate::{
     time::Instant,
 };
 
-/// An address that is kept.
+/// An address that is excluded from automatic allocation on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reservation {
     pub vni: Vni,
     pub address: IpAddr,
-    /// For whom, in their own words.
+    /// A free-form description of the reservation's owner, chosen by the requester.
     pub owner: String,
 }
 
-/// A request to keep an address.
+/// A request to reserve an address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReservationRequest {
-    /// Name of a network.
+    /// The name of the network in which to reserve the address.
     pub network: String,
     pub address: RequestedAddress,
     pub owner: String,
 }
 
-/// Which address to keep.
+/// The address that a [`ReservationRequest`] reserves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RequestedAddress {
     Specific(IpAddr),
-    /// Any free one of a family; of the network's first if there is none.
+    /// Any free address of the given IP family. `None` selects the network's first family.
     Any(Option<Family>),
 }
 
-/// This node keeps no such address.
+/// The error for an address that is not reserved on this node.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "this node has no reservation for address {address} in network {network}{REMEDY}list the \
@@ -56,7 +59,7 @@ impl LocalEndpoints {
         self.reservations.values()
     }
 
-    /// Takes over the reservations of an earlier agent.
+    /// Adopts the reservations of the previous agent process.
     pub fn adopt_reservations(
         &mut self,
         view: &ClusterView,
@@ -68,7 +71,8 @@ impl LocalEndpoints {
         self.sync_with_view(view, now);
     }
 
-    /// Keeps an address. Who asks twice for the same one gets it twice.
+    /// Reserves an address. Repeating a request for a specific address with the same owner returns
+    /// the existing reservation.
     pub fn reserve(
         &mut self,
         view: &ClusterView,
@@ -130,7 +134,7 @@ impl LocalEndpoints {
         Ok(reservation)
     }
 
-    /// Ends a reservation. An endpoint that has the address keeps it.
+    /// Releases a reservation. An endpoint that is using the address keeps it.
     pub fn unreserve(
         &mut self,
         view: &ClusterView,
@@ -213,7 +217,7 @@ mod tests {
         assert_eq!(
             later.reservations().count(),
             0,
-            "they end with their network"
+            "reservations must be removed with their network"
         );
         assert_eq!(second.vni, vni(BLUE));
     }
