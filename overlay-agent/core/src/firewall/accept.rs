@@ -1,7 +1,8 @@
-//! The accept rules that the agent adds to chains of other software.
+//! The accept rules that the agent adds to the firewall chains of other software.
 //!
-//! They match only interface names and marks. `iptables-nft` refuses to list a table that holds a rule it cannot print,
-//! such as a native `ct` expression, and Docker and ufw would then stop working.
+//! The rules match only on interface names and marks. `iptables-nft` cannot list a table that
+//! contains a rule it cannot print, such as a native `ct` expression, and Docker and ufw would then
+//! stop working.
 
 use super::{Condition, Rule, Verdict};
 use crate::dataplane::{
@@ -9,10 +10,11 @@ use crate::dataplane::{
     objects::{AcceptedTraffic, REENTRY_DEVICE},
 };
 
-/// The mark of ESP from peers, set by the table `inet overlay_esp`.
+/// The packet mark that the table `inet overlay_esp` sets on ESP packets from peers.
 pub const ESP_MARK: u32 = 0x006f_766c;
-/// The mark of replies from endpoints, set by the table `inet overlay_gateway` while they pass the forward hook. It has
-/// none of the bits that kube-proxy, Calico, Cilium and the CNI plugin `portmap` test.
+/// The packet mark that the table `inet overlay_gateway` sets on replies from endpoints while they
+/// pass the forward hook. It uses none of the bits that kube-proxy, Calico, Cilium and the CNI
+/// plugin `portmap` test.
 pub const REPLY_MARK: u32 = 0x6f;
 
 const ALL: [AcceptedTraffic; 5] = [
@@ -48,7 +50,8 @@ pub fn conditions(traffic: AcceptedTraffic) -> Vec<Condition> {
 }
 
 impl Rule {
-    /// Which of the agent's accept rules this is. A rule that an administrator wrote or edited is none of them.
+    /// If this is one of the agent's accept rules, returns the traffic that it accepts. Returns
+    /// `None` for a rule that an administrator wrote or edited.
     pub fn as_agent_rule(&self) -> Option<AcceptedTraffic> {
         let found = self.comment.as_deref()?;
         let traffic = ALL.into_iter().find(|traffic| comment(*traffic) == found)?;

@@ -1,7 +1,8 @@
-//! Finds the chain that blocks egress for a whole network.
+//! Finds the host firewall chain that blocks egress for a whole network.
 //!
-//! The search follows a connection from any address of the network to an unknown address and port. It reports only a drop
-//! that certainly applies. A rule for one destination, port or container is therefore never reported.
+//! The search traces a hypothetical connection from any address of the network to an unknown
+//! address and port. It reports only a drop that certainly applies. A rule for one destination,
+//! port or container is therefore never reported.
 
 use std::{net::IpAddr, ops::RangeInclusive};
 
@@ -12,7 +13,8 @@ use crate::{address::family::Family, dataplane::objects::AcceptedTraffic};
 
 /// The kernel's limit on nested jumps (`NFT_JUMP_STACK_SIZE`).
 const MAX_DEPTH: usize = 16;
-/// Maximum number of rules evaluated for one packet. Chains can be entered many times.
+/// Maximum number of rules evaluated in one trace. The limit is needed because a chain can be
+/// entered many times.
 const MAX_RULES: usize = 100_000;
 
 /// The egress path of one subnet on this host.
@@ -29,11 +31,12 @@ pub struct EgressPath {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DropLocation {
     pub chain: String,
-    /// Whether the chain's default policy drops it, and not a rule.
+    /// `true` if the chain's default policy drops the traffic, `false` if a rule does.
     pub by_policy: bool,
 }
 
-/// Where the base chain `chain`, or a chain that it jumps to, drops the requests or replies of `path`.
+/// Returns where the base chain `chain`, or a chain that it jumps to, drops the outgoing packets or
+/// the replies of `path`.
 ///
 /// `writable` is whether the agent can add its accept rules to the base chain.
 pub fn find_drop(
@@ -43,7 +46,8 @@ pub fn find_drop(
     writable: bool,
 ) -> Result<Option<DropLocation>, UnlistedChain> {
     let base = table.chain(chain)?;
-    // Before the forward hook, replies still carry the host's address.
+    // Trace replies only at the forward hook. At earlier hooks, they are still addressed to the
+    // host.
     let directions = [AcceptedTraffic::FromGateway, AcceptedTraffic::ToGateway];
     for traffic in directions
         .into_iter()
@@ -108,7 +112,8 @@ struct Trace<'a> {
 }
 
 impl Trace<'_> {
-    /// `selected` is whether a rule on the way to this chain has selected the network by interface or subnet.
+    /// Traces the packets through the rules of one chain. `selected` is whether a rule that jumped
+    /// to this chain matched the network by interface or subnet.
     fn run(
         &mut self,
         chain: &str,
@@ -125,8 +130,9 @@ impl Trace<'_> {
             let selected = selected || rule.conditions.iter().any(|it| self.selects_network(it));
             match (matches.unwrap_or(Matches::All), &rule.verdict) {
                 (Matches::None, _) | (_, Verdict::Continue) | (Matches::Some, Verdict::Drop) => {}
-                // The administrator allows this network specific traffic. Exceptions for all forwarded traffic, such
-                // as ufw's for ICMP, do not count: the network's other traffic is still dropped.
+                // The administrator allows some traffic specifically for this network, so egress is
+                // not blocked entirely. Exceptions for all forwarded traffic, such as ufw's for
+                // ICMP, do not count: the network's other traffic is still dropped.
                 (Matches::Some, _) if selected => return Ok(TraceOutcome::Passes),
                 (Matches::Some, Verdict::Accept) if self.is_reply => {
                     return Ok(TraceOutcome::Passes);
@@ -201,7 +207,8 @@ fn interface_matches(patterns: &[String], interface: Option<&str>) -> Matches {
     })
 }
 
-/// `subnet` is `None` for the unknown address outside the cluster.
+/// Returns how much of `subnet` lies within `ranges`. `None` represents the unknown address outside
+/// the cluster.
 fn subnet_matches(ranges: &[RangeInclusive<IpAddr>], subnet: Option<IpNet>) -> Matches {
     let matches = |range: &RangeInclusive<IpAddr>| {
         let subnet = subnet.unwrap_or_else(|| IpNet::new_assert(*range.start(), 0));

@@ -1,7 +1,9 @@
-//! A model of the firewall rules of other software, and the decision where the overlay's accept rules go.
+//! A model of the firewall rules of other software, used to decide where the overlay's accept rules
+//! belong.
 //!
-//! `overlay_protocols::firewall` parses nftables and iptables listings into a [`Table`] of [`Chain`]s. [`placement`] and
-//! [`egress`] decide on that model and do not know how it was listed.
+//! `overlay_protocols::firewall` parses nftables and iptables listings into a [`Table`] of
+//! [`Chain`]s. [`placement`] and [`egress`] work only on this model, independently of the listing
+//! format.
 
 use std::{collections::BTreeMap, net::IpAddr, ops::RangeInclusive};
 
@@ -11,15 +13,16 @@ pub mod accept;
 pub mod egress;
 pub mod placement;
 
-/// The chains of one table that have been listed so far.
+/// The chains of one firewall table that have been listed so far.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Table {
     pub chains: BTreeMap<String, Chain>,
-    /// Whether listing has ended. A chain that is still missing then counts as empty.
+    /// Whether all chains have been listed. If so, a missing chain is treated as empty.
     pub complete: bool,
 }
 
-/// A decision needs the chain of this name. The caller adds it to the [`Table`] and tries again.
+/// The error returned when a decision needs a chain that has not been listed yet. The caller lists
+/// the named chain, adds it to the [`Table`] and tries again.
 ///
 /// Chains are listed on demand because a whole ruleset can hold tens of thousands of them.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,9 +39,10 @@ impl Table {
         chain.ok_or_else(|| UnlistedChain(name.to_owned()))
     }
 
-    /// The rules of a chain that another chain jumps to.
+    /// Returns the rules of a chain that another chain jumps to.
     ///
-    /// kube-proxy's chains count as empty. They grow with the number of services, and drop packets of single services only.
+    /// kube-proxy's chains are treated as empty. They grow with the number of services, and only
+    /// drop the packets of individual services.
     fn jump_target(&self, name: &str) -> Result<&[Rule], UnlistedChain> {
         if name.starts_with("KUBE-") {
             return Ok(&[]);
@@ -69,13 +73,13 @@ pub struct Rule {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Condition {
-    /// Interface names. A trailing `*` matches any suffix.
+    /// Matches any of these input interface names. A trailing `*` matches any suffix.
     InputInterface(Vec<String>),
     OutputInterface(Vec<String>),
     Source(Vec<RangeInclusive<IpAddr>>),
     Destination(Vec<RangeInclusive<IpAddr>>),
     Family(Family),
-    /// Connection tracking states, in lower case.
+    /// Matches any of these conntrack states, which are written in lower case.
     State(Vec<String>),
     Mark(u32),
     Not(Box<Self>),
@@ -84,7 +88,8 @@ pub enum Condition {
 }
 
 impl Condition {
-    /// Wraps the condition in [`Self::Not`] if `negated` is set. An unknown condition stays unknown.
+    /// Wraps the condition in [`Self::Not`] if `negated` is set. An unknown condition stays
+    /// unknown.
     #[must_use]
     pub fn negated_if(self, negated: bool) -> Self {
         if negated && self != Self::Unknown {
@@ -101,7 +106,7 @@ pub enum Verdict {
     #[default]
     Continue,
     Accept,
-    /// Drop or reject.
+    /// The packet is dropped or rejected.
     Drop,
     Return,
     Jump(String),

@@ -1,10 +1,10 @@
-//! Where in a base chain of other software each of the agent's accept rules belongs.
+//! Decides where each of the agent's accept rules belongs in a base chain of other software.
 //!
-//! | traffic | position of the accept rule |
+//! | Traffic | Position of the accept rule |
 //! |---|---|
-//! | tunnel traffic between nodes | at the head: it is the host's own traffic, and only looks forwarded |
+//! | tunnel traffic between nodes | first, because it is the host's own traffic and only appears to be forwarded |
 //! | egress | after all rules, so that it overrides only a default policy of drop |
-//! | published ports | after all rules but a catch-all drop or reject, which it overrides like a default policy |
+//! | published ports | after all rules except a catch-all drop or reject, which it overrides like a default policy |
 
 use super::{Rule, Table, UnlistedChain, Verdict};
 use crate::dataplane::objects::AcceptedTraffic;
@@ -15,13 +15,14 @@ const DOCKER_USER: &str = "DOCKER-USER";
 /// How a forward chain treats packets that no specific rule has matched.
 enum Fallback {
     Accept,
-    /// The policy drops packets that reach this index.
+    /// The chain's default policy drops the packets that reach this rule index.
     Policy(usize),
     /// The rule at this index drops or rejects every packet.
     CatchAll(usize),
 }
 
-/// The index at which the accept rule for `passing` is inserted; `None` if the chain needs no such rule.
+/// Returns the index at which to insert the accept rule for `traffic`, or `None` if the chain needs
+/// no such rule.
 pub fn position(
     table: &Table,
     chain: &str,
@@ -40,7 +41,7 @@ pub fn position(
     })
 }
 
-/// The indices of the agent's accept rules for `passing`.
+/// Returns the indices of the agent's accept rules for `traffic`.
 pub fn installed_indices(rules: &[Rule], traffic: AcceptedTraffic) -> Vec<usize> {
     let indices = 0..rules.len();
     indices
@@ -48,7 +49,8 @@ pub fn installed_indices(rules: &[Rule], traffic: AcceptedTraffic) -> Vec<usize>
         .collect()
 }
 
-/// Whether the chain has exactly one accept rule for `passing`, and it has the same effect as one at its [`position`].
+/// Whether the chain has exactly one accept rule for `traffic`, and that rule has the same effect
+/// as it would at its [`position`].
 pub fn is_in_place(
     table: &Table,
     chain: &str,
@@ -63,7 +65,8 @@ pub fn is_in_place(
             .iter()
             .all(|rule| rule.as_agent_rule().is_some()));
     }
-    // Rules that cannot drop may follow. Calico keeps an accept rule last, and would compete for that position.
+    // Rules that cannot drop packets may come after the agent's rule. Calico keeps its own accept
+    // rule last, and would otherwise compete with the agent for that position.
     let is_harmless = |rule: &Rule| matches!(rule.verdict, Verdict::Accept | Verdict::Continue);
     let position = position(table, chain, traffic)?;
     Ok(position.is_some_and(|end| index < end && rules[index..end].iter().all(is_harmless)))
