@@ -1,7 +1,7 @@
 //! Decides whether a host may join the overlay of a Kubernetes cluster.
 //!
-//! Every Node can read the join token, so the token does not identify a host. A host must also connect from an address
-//! of the Node whose name it claims.
+//! Every Node can read the join token, so the token does not identify a host. A host must also
+//! connect from an address of the Node whose name it claims.
 
 use std::net::IpAddr;
 
@@ -27,7 +27,8 @@ pub enum AdmissionError {
     ManagerToken { name: NodeName },
 }
 
-/// Checks a host that connects `from` an address and claims to be the Node `machine`.
+/// Checks whether a host that connects from address `from` may join as the Node `name`. `kube_node`
+/// is that Node, if it exists.
 pub fn check(
     name: &NodeName,
     role: Role,

@@ -1,14 +1,16 @@
-//! Groups evictions into batches. Every eviction requires a key rotation, and one rotation serves a whole batch.
+//! Groups evictions into batches. Every eviction requires a key rotation, and one rotation serves a
+//! whole batch.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use super::members::{MemberInfo, MemberStatus};
 use crate::cluster::id::NodeId;
 
-/// Time until a member that may still be running is evicted. If its kubelet registers the Node again within this time,
-/// its pods keep their network.
+/// The delay before evicting a member that may still be running. If its kubelet registers the Node
+/// again within this time, its pods keep their network.
 pub const GRACE_PERIOD: Duration = Duration::from_secs(60);
-/// Time until a member that is down is evicted. Nodes that are deleted together then share a batch.
+/// The delay before evicting a member that is down, so that Nodes that are deleted together share a
+/// batch.
 const BATCH_DELAY: Duration = Duration::from_secs(3);
 /// The interval between batches starts at this value and doubles with each batch.
 const MIN_INTERVAL: Duration = Duration::from_secs(5);
@@ -16,17 +18,17 @@ const MAX_INTERVAL: Duration = Duration::from_secs(60);
 /// After this time without a batch, the interval returns to its minimum.
 const BACKOFF_RESET_TIME: Duration = Duration::from_secs(300);
 
-/// The members that wait for eviction. All times are offsets on one monotonic clock.
+/// The members that are waiting to be evicted. All times are offsets on one monotonic clock.
 #[derive(Debug, Default)]
 pub struct EvictionQueue {
     waiting_since: BTreeMap<NodeId, Duration>,
-    /// The time of the last batch, and the interval that follows it.
+    /// The time of the last batch, and the minimum interval until the next batch.
     last_batch: Option<(Duration, Duration)>,
 }
 
 impl EvictionQueue {
-    /// Returns the batch that is due at `now`. `candidates` are all members that should be evicted: a member that is
-    /// missing from the list leaves the queue.
+    /// Returns the batch that is due at `now`. `candidates` are all members that should be evicted:
+    /// a member that is missing from the list leaves the queue.
     pub fn next_batch<'a>(
         &mut self,
         now: Duration,
@@ -69,7 +71,8 @@ mod tests {
         }
     }
 
-    /// Deletes 100 Nodes, one every `gap` milliseconds. Returns the number of batches and the longest wait in seconds.
+    /// Deletes 100 Nodes, one every `gap` milliseconds. Returns the number of batches and the
+    /// longest wait in seconds.
     fn scale_down(gap: u64, status: MemberStatus) -> (usize, u64) {
         let mut left = Vec::from_iter((0..100).map(|n| (u64::from(n) * gap, member(n, status))));
         let (mut queue, mut batches, mut longest) = (EvictionQueue::default(), 0, 0);

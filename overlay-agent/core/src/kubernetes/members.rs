@@ -1,7 +1,8 @@
-//! Decides from the Kubernetes Nodes which members stay in the overlay and which of them are managers.
+//! Decides from the Kubernetes Nodes which members stay in the overlay and which of them are
+//! managers.
 //!
-//! A Node can become a manager only if it has a control-plane label or the [`ROLE_LABEL`] `manager`. Neither a kubelet
-//! nor a worker's agent can write these labels.
+//! A Node can become a manager only if it has a control-plane label or the [`ROLE_LABEL`]
+//! `manager`. Neither a kubelet nor a worker's agent can write these labels.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -15,18 +16,20 @@ use crate::cluster::{
 
 /// The member label that holds the name of the member's Node.
 pub const NODE_NAME_LABEL: &str = "kubernetes.node";
-/// The Node label, `manager` or `worker`, that decides whether the managers' pods run on a Node outside the control
-/// plane. The NodeRestriction admission plugin stops kubelets from changing labels with this prefix.
+/// The Node label, `manager` or `worker`, that decides whether the managers' pods run on a Node
+/// outside the control plane. The NodeRestriction admission plugin stops kubelets from changing
+/// labels with this prefix.
 pub const ROLE_LABEL: &str = "node-restriction.kubernetes.io/overlay-role";
 const MAX_MANAGERS: usize = 7;
 
-/// The fields of a Node that membership depends on.
+/// The fields of a Kubernetes Node that overlay membership depends on.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct KubernetesNode {
     pub is_control_plane: bool,
     /// The value of [`ROLE_LABEL`].
     pub role: Option<Role>,
-    /// The member that has proven to be this Node's agent, by writing its ID with the managers' token.
+    /// The member that has proven to be this Node's agent by writing its ID to the Node with the
+    /// managers' Kubernetes token.
     pub agent: Option<NodeId>,
     pub addresses: Vec<IpAddr>,
     pub is_ready: bool,
@@ -47,7 +50,7 @@ pub enum MemberStatus {
     Left,
 }
 
-/// A member of the overlay that must have a Node.
+/// An overlay member that is expected to have a corresponding Kubernetes Node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberInfo {
     pub id: NodeId,
@@ -57,20 +60,23 @@ pub struct MemberInfo {
     pub is_voter: bool,
 }
 
-/// The changes that the leader makes next.
+/// The membership changes that the leader should apply next.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct MembershipPlan<'a> {
-    /// One promotion or demotion.
+    /// At most one promotion or demotion, with the member's new role.
     pub role_change: Option<(&'a MemberInfo, Role)>,
-    /// Workers without a Node. A manager without a Node is demoted first.
+    /// The workers to evict because they have no Node or have left. A manager in that situation is
+    /// demoted first.
     pub evictions: Vec<&'a MemberInfo>,
     /// New values of [`ROLE_LABEL`], by Node name.
     pub labels: Vec<(&'a str, Role)>,
-    /// Nodes whose member is up although their network is marked as unavailable.
+    /// The Nodes whose `NetworkUnavailable` condition should be cleared, because their member is
+    /// up.
     pub available: Vec<&'a str>,
 }
 
-/// The member name for a Node name. Node names may contain dots and may be longer than member names.
+/// Derives the member name from a Node name. A Node name that contains dots or is too long for a
+/// member name is shortened, and gets a hash suffix.
 pub fn member_name(node: &str) -> Result<NodeName, NameError> {
     NodeName::new(node).or_else(|_| {
         let hash = data_encoding::HEXLOWER.encode(&Sha256::digest(node)[..4]);
@@ -79,8 +85,8 @@ pub fn member_name(node: &str) -> Result<NodeName, NameError> {
     })
 }
 
-/// The Node name for a member. A member chooses its own labels, so the label [`NODE_NAME_LABEL`] counts only if it matches the
-/// member's name, which is unique.
+/// Returns the Node name of a member. A member chooses its own labels, so [`NODE_NAME_LABEL`] is
+/// trusted only if it maps to the member's name, which is unique.
 pub fn kubernetes_node_name<'a>(member: &'a NodeName, labels: &'a Labels) -> &'a str {
     let matches = |node: &&str| member_name(node).is_ok_and(|name| name == *member);
     labels
@@ -89,8 +95,9 @@ pub fn kubernetes_node_name<'a>(member: &'a NodeName, labels: &'a Labels) -> &'a
         .unwrap_or(member.as_str())
 }
 
-/// Plans the leader's next changes. `members` are in the order in which they joined. Roles change one at a time, and a
-/// manager is demoted only when the remaining managers have a vote.
+/// Plans the leader's next membership changes. `members` must be in the order in which they joined.
+/// Roles change one at a time, and a manager is demoted only when the remaining managers are Raft
+/// voters.
 pub fn plan<'a>(
     members: &'a [MemberInfo],
     nodes: &BTreeMap<&'a str, &'a KubernetesNode>,
@@ -109,7 +116,8 @@ pub fn plan<'a>(
     });
     let candidates = members.iter().filter(|it| it.status != MemberStatus::Left);
     let candidates = candidates.filter_map(|it| Some((it, *nodes.get(it.node.as_str())?)));
-    // No worker gets the CA key to fill the seat of a Node that has yet to join.
+    // While an eligible Node has yet to join, do not promote a worker in its place. Promotion would
+    // give that worker the CA key.
     let candidates = candidates
         .filter(|(member, it)| !is_awaiting || member.is_manager || it.is_manager_eligible());
     let desired = select_managers(candidates.collect());
@@ -118,7 +126,8 @@ pub fn plan<'a>(
         let role = match present.get(name) {
             _ if kube_node.is_control_plane => return None,
             Some(member) if member.is_manager || desired.contains(member) => Role::Manager,
-            // The administrator, or the bootstrap pod, has chosen this Node before it joined.
+            // Keep the label: the administrator or the bootstrap pod chose this Node as a manager
+            // before it joined.
             None if kube_node.role == Some(Role::Manager) => return None,
             _ => Role::Worker,
         };
@@ -152,7 +161,8 @@ fn next_role_change<'a>(
     if up().count() * 2 <= desired.len() || !up().all(|it| it.is_manager && it.is_voter) {
         return None;
     }
-    // A manager that is down goes first: the others may be needed for the quorum until then.
+    // Demote managers that are down first, because the running ones may be needed for the quorum
+    // until then.
     let surplus = members
         .iter()
         .filter(|it| it.is_manager && !desired.contains(it));
@@ -160,12 +170,13 @@ fn next_role_change<'a>(
     first.map(|member| (member, Role::Worker))
 }
 
-/// The members that should be managers: those of the control plane. Workers fill up to three where the control plane
-/// has no Node, or two, of which neither could fail.
+/// Returns the members that should be managers, which are normally the control-plane Nodes. If the
+/// control plane has no Node, or has two (which tolerates no failure), workers are added to make
+/// three managers.
 fn select_managers<'a>(
     mut candidates: Vec<(&'a MemberInfo, &KubernetesNode)>,
 ) -> Vec<&'a MemberInfo> {
-    // A manager that is only unreachable keeps its role.
+    // A manager that is down keeps its role if its Node is in the control plane or is still ready.
     candidates.retain(|(member, kube_node)| {
         member.is_up() || (member.is_manager && (kube_node.is_control_plane || kube_node.is_ready))
     });
@@ -185,7 +196,8 @@ fn select_managers<'a>(
         0 | 2 => 3,
         count => count.min(MAX_MANAGERS),
     });
-    // Nodes that are leaving must not take the majority with them.
+    // If at least half of the managers are on Nodes that are leaving, drop those managers, so that
+    // their removal does not cost the quorum.
     let staying = || candidates.iter().filter(|(_, it)| !it.is_leaving);
     let is_fit = |(_, it): &(_, &KubernetesNode)| it.is_control_plane || control_plane_count == 0;
     if staying().count() * 2 <= candidates.len() && staying().any(is_fit) {
@@ -195,7 +207,7 @@ fn select_managers<'a>(
 }
 
 impl KubernetesNode {
-    /// Whether Kubernetes gives this Node the managers' token.
+    /// Whether this Node may become a manager. Only such Nodes get the managers' Kubernetes token.
     pub fn is_manager_eligible(&self) -> bool {
         self.is_control_plane || self.role == Some(Role::Manager)
     }

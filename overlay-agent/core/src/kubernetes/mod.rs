@@ -1,7 +1,9 @@
-//! Decisions that follow from Kubernetes objects: the [`members`] of the overlay with their [`admission`] and
-//! [`evictions`], and the [`services`] that the BPF programs handle.
+//! Decisions that are derived from Kubernetes objects: the overlay's [`members`] with their
+//! [`admission`] and [`evictions`], the [`services`] that the BPF programs handle, and an estimate
+//! of the [`service_cidr`].
 //!
-//! The agent converts the objects to the plain structs of these modules, so this crate needs no Kubernetes library.
+//! The agent converts the objects to the plain structs of these modules, so this crate needs no
+//! Kubernetes library.
 
 pub mod admission;
 pub mod evictions;
@@ -9,5 +11,5 @@ pub mod members;
 pub mod service_cidr;
 pub mod services;
 
-/// Namespace and name of an object.
+/// The namespace and the name of a Kubernetes object.
 pub type NamespacedName = (String, String);

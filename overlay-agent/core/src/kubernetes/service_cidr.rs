@@ -1,7 +1,10 @@
-//! Estimates the Service CIDR from the assigned ClusterIPs. Before Kubernetes 1.33, no read-only API reports it.
+//! Estimates the Service CIDR from the assigned ClusterIPs. Before Kubernetes 1.33, no read-only
+//! API reports it.
 //!
-//! The API server guarantees two things: the CIDR has at most [`MAX_HOST_BITS`], and the Service `default/kubernetes` has the first
-//! usable address of the primary CIDR. It does not check that nodes and pods are outside the CIDR, but a cluster needs that to work.
+//! The API server guarantees two things: the CIDR has at most [`MAX_HOST_BITS`] host bits, and the
+//! Service `default/kubernetes` has the first usable address of the primary CIDR. The estimate also
+//! assumes that nodes and pods are outside the CIDR. The API server does not check this, but a
+//! working cluster requires it.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -9,24 +12,28 @@ use ipnet::IpNet;
 
 use crate::address::family::nets_overlap;
 
-/// `maxCIDRBits` in `cmd/kube-apiserver/app/options/validation.go`.
+/// Maximum number of host bits in a Service CIDR (`maxCIDRBits` in
+/// `cmd/kube-apiserver/app/options/validation.go`).
 const MAX_HOST_BITS: u8 = 20;
 
-/// What a node knows about the Service CIDR.
+/// The observations from which a node estimates the Service CIDR.
 #[derive(Debug, Default)]
 pub struct ServiceCidrEvidence {
     pub cluster_ips: Vec<IpAddr>,
     /// The ClusterIP of the Service `default/kubernetes`.
     pub api_service: Option<IpAddr>,
-    /// Addresses outside the CIDR. They must not come from tenants or other nodes, which could then narrow the estimate.
+    /// Addresses that are known to be outside the Service CIDR. They must not come from tenants or
+    /// other nodes, which could otherwise narrow the estimate.
     pub outside: Vec<IpNet>,
 }
 
 impl ServiceCidrEvidence {
-    /// The subnets in which pods may reach only Services, for each family that `configured` does not cover.
+    /// Returns the estimated Service CIDRs for each IP family that `configured` does not cover.
+    /// Within these subnets, pods may reach only Services.
     ///
-    /// An encrypted network fails closed with the upper bound. A plain network has nothing to protect, and gets the lower bound.
-    /// A family whose last Service was deleted keeps its `earlier` estimate, because clients may still use the address.
+    /// An encrypted network fails closed and uses the upper bound. A plain network has nothing to
+    /// protect and uses the lower bound. A family whose last Service was deleted keeps its
+    /// `earlier` estimate, because clients may still use the address.
     pub fn estimate(
         &self,
         is_encrypted: bool,
@@ -48,7 +55,8 @@ impl ServiceCidrEvidence {
 
     /// The smallest subnets that contain all ClusterIPs. They are part of the Service CIDR.
     fn lower_bound(&self) -> Vec<IpNet> {
-        // A cluster whose CIDR was changed can have ClusterIPs in several blocks of the maximum size.
+        // A cluster whose CIDR was changed can have ClusterIPs in several blocks of the maximum
+        // size.
         let mut by_block: BTreeMap<IpNet, IpNet> = BTreeMap::new();
         for &address in &self.cluster_ips {
             let host = IpNet::from(address);
@@ -61,7 +69,8 @@ impl ServiceCidrEvidence {
         by_block.into_values().collect()
     }
 
-    /// The largest subnets that are consistent with the evidence. They contain the Service CIDR of each family that is in use.
+    /// The largest subnets that are consistent with the evidence. They contain the Service CIDR of
+    /// each family that is in use.
     fn upper_bound(&self) -> Vec<IpNet> {
         let widen = |lower: IpNet| {
             // The primary CIDR cannot extend below the address before the API service.
@@ -102,7 +111,8 @@ mod tests {
 
     use super::*;
 
-    /// The first ClusterIP is that of the API service.
+    /// Returns the lower and the upper bound as text. The first of `cluster_ips` is the address of
+    /// the API service.
     fn bounds(cluster_ips: &str, outside: &str) -> [String; 2] {
         let cluster_ips = cluster_ips.split_whitespace().map(|it| it.parse().unwrap());
         let cluster_ips: Vec<IpAddr> = cluster_ips.collect();

@@ -1,4 +1,5 @@
-//! Which ports of ClusterIPs the programs serve, and by which backends. kube-proxy serves the others.
+//! Decides which ClusterIP ports the BPF programs load-balance, and to which backends. kube-proxy
+//! handles all other ports.
 
 use std::{collections::BTreeMap, net::IpAddr, num::NonZeroU16};
 
@@ -11,39 +12,42 @@ use crate::{
     dataplane::routing::DesiredService,
 };
 
-/// A Service with a ClusterIP.
+/// The relevant fields of a Kubernetes Service that has a ClusterIP.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServiceInfo {
     pub addresses: Vec<IpAddr>,
-    /// Those of TCP and UDP, with their names.
+    /// The name, protocol and number of each TCP or UDP port.
     pub ports: Vec<(String, Protocol, NonZeroU16)>,
-    /// 0 without affinity.
+    /// The session affinity timeout in seconds, or 0 if the Service has no affinity.
     pub affinity_seconds: u32,
-    /// Whether clients reach the backends of their own node alone.
+    /// Whether clients may reach only the backends on their own node
+    /// (`internalTrafficPolicy: Local`).
     pub has_local_traffic_policy: bool,
 }
 
-/// Backends with the same ports: an EndpointSlice, or a subset of Endpoints.
+/// A group of backends with the same ports: an EndpointSlice, or one subset of an Endpoints object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EndpointSliceInfo {
     pub service: NamespacedName,
-    /// By the names that they have in the service.
+    /// The backends' target ports, each with the name of the corresponding Service port.
     pub ports: Vec<(String, NonZeroU16)>,
     pub backends: Vec<SliceBackend>,
 }
 
-/// One that serves.
+/// A backend in an EndpointSlice that is serving traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SliceBackend {
     pub address: IpAddr,
-    /// Else it is terminating.
+    /// Whether the backend is ready. If not, it is terminating but still serving.
     pub is_ready: bool,
     pub is_local: bool,
-    /// Whether it is meant for this node, and for its zone; `None` without such hints.
+    /// Whether the backend's topology hints include this node (index 0) and this node's zone (index
+    /// 1). An element is `None` if the backend has no hints of that kind.
     pub hints: [Option<bool>; 2],
 }
 
-/// What the kernel needs of them in a network with these subnets.
+/// Converts Kubernetes Services and their EndpointSlices to the data plane's services for network
+/// `vni`, whose subnets are `subnets`.
 pub fn cluster_ip_services<'a>(
     vni: Vni,
     subnets: &[IpNet],
@@ -67,7 +71,8 @@ pub fn cluster_ip_services<'a>(
                 let chosen =
                     select_backends(service, backends_for_port(&slices, port_name, address));
                 let target = chosen.first().map_or(*port, |(_, target)| *target);
-                // The programs reach endpoints alone, and have one target for a port.
+                // The BPF programs can forward only to overlay endpoints, and support only one
+                // target port per service port. Other ports are left to kube-proxy.
                 if chosen
                     .iter()
                     .all(|(it, port)| is_inside(&it.address) && *port == target)
@@ -81,7 +86,8 @@ pub fn cluster_ip_services<'a>(
                 }
             }
             if by_backends.is_empty() {
-                // Connections that the programs have go on.
+                // Keep an entry without ports, so that the connections that the BPF programs
+                // already track continue to work.
                 by_backends.insert(Vec::new(), Vec::new());
             }
             let each = by_backends.into_iter();
@@ -98,7 +104,7 @@ pub fn cluster_ip_services<'a>(
     desired
 }
 
-/// A backend, with the port at which it listens.
+/// A backend and the port on which it listens.
 type BackendTarget = (SliceBackend, NonZeroU16);
 
 fn backends_for_port(
@@ -114,7 +120,8 @@ fn backends_for_port(
     per_slice.flatten().filter(is_of_family).collect()
 }
 
-/// Those that get new connections, by kube-proxy's rules.
+/// Returns the backends that should receive new connections, following kube-proxy's rules for
+/// readiness, traffic policy and topology hints.
 fn select_backends(
     service: &ServiceInfo,
     mut candidates: Vec<BackendTarget>,
@@ -154,7 +161,7 @@ mod tests {
         }
     }
 
-    /// For each entry: its address, ports and backends.
+    /// Returns the ports and backends of each resulting service as text.
     fn served(
         has_local_traffic_policy: bool,
         slices: &[(&str, u16, &[SliceBackend])],

@@ -1,9 +1,12 @@
+//! Tests for choosing managers and evictions from the Kubernetes Nodes.
+
 use proptest::prelude::*;
 
 use super::*;
 
-/// Members and Nodes, described by letters: `c`ontrol plane, `m`anager, `d`own, `l`eaving, Node `g`one, not `j`oined
-/// yet, labelled as a manager by the `a`dministrator.
+/// A set of members and Nodes. Each is described by a string of flags: `c` control plane, `m`
+/// manager, `d` down, `l` leaving, `g` Node deleted, `j` not joined yet, `a` labelled as a manager
+/// by the administrator.
 #[derive(Debug, Clone)]
 struct MembershipFixture {
     members: Vec<MemberInfo>,
@@ -38,7 +41,7 @@ impl MembershipFixture {
         Self { members, nodes }
     }
 
-    /// Lets the agents that have the managers' token annotate their Nodes.
+    /// Simulates the agents that have the managers' token writing their ID to their Node.
     fn prove_agents(&mut self) {
         for member in self.members.iter().filter(|it| it.is_up()) {
             let kube_node = self.nodes.get_mut(&member.node);
@@ -88,7 +91,8 @@ impl MembershipFixture {
     }
 }
 
-/// The letters after all changes, with `-` for an evicted member.
+/// Applies plans until nothing changes, and returns each member's resulting flags. An evicted
+/// member is shown as `-`.
 fn settled(before: &[&str]) -> Vec<String> {
     let mut fixture = MembershipFixture::new(before);
     fixture.settle();
