@@ -1,8 +1,8 @@
-//! Address blocks: which node assigns which addresses of a network.
+//! Address blocks, which determine which node may assign which addresses of a network.
 //!
-//! A block is leased through the log once, and the node then assigns its addresses without the log.
-//! The blocks of a node that left, was removed or was evicted stay closed until every epoch that
-//! the node may know has retired, because until then it may still send packets from them.
+//! A node leases a block once through the Raft log, and then assigns the block's addresses locally.
+//! When a node leaves, is removed or is evicted, its blocks stay unavailable until every key epoch
+//! that it may know has retired, because it could send packets from those addresses until then.
 
 mod allocate;
 
@@ -23,19 +23,19 @@ use crate::{
 };
 pub use allocate::block_size;
 
-/// An address that a node asks another one for.
+/// A request from one node to another to give up an unused address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddressReleaseRequest {
     pub network: Vni,
     pub family: Family,
-    /// `None` for any.
+    /// The specific address that is needed, or `None` if any address of the family will do.
     pub address: Option<IpAddr>,
 }
 
-/// Why a node gets no block.
+/// Why an address block cannot be leased or returned.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum BlockError {
-    /// The network has no subnet of the family.
+    /// The network has no subnet of the requested IP family.
     #[error(
         "network {network} has no {family} subnet{REMEDY}request an address of the other IP \
          family"
@@ -44,7 +44,7 @@ pub enum BlockError {
         network: NetworkName,
         family: Family,
     },
-    /// No address of the network is free.
+    /// All addresses of the network are leased.
     #[error(
         "no address is free in {range} of network {network}: {blocks} blocks are leased; detach \
          endpoints, remove nodes that are permanently down, or create a larger network"
@@ -54,19 +54,19 @@ pub enum BlockError {
         range: IpNet,
         blocks: usize,
     },
-    /// The node has as many blocks of the network as it can have.
+    /// The node has reached the limit of blocks per node in this network.
     #[error(
         "the node has reached the limit of {limit} address blocks in network \
          {network}{REMEDY}use a larger block size for the network"
     )]
     TooMany { network: NetworkName, limit: usize },
-    /// The cluster has as many blocks as it can have.
+    /// The cluster has reached the limit of leased blocks.
     #[error(
         "the cluster has reached the limit of {limit} leased address blocks{REMEDY}use a larger \
          block size for networks"
     )]
     Full { limit: usize },
-    /// The node counts blocks that the log does not have.
+    /// The node reports more blocks than the cluster state has leased to it.
     #[error(
         "the node reports {known} address blocks of network {network}, but the cluster state has \
          {leased}{REMEDY}the node must claim the missing blocks"
@@ -98,7 +98,7 @@ pub enum BlockError {
         network: NetworkName,
         prefix: u8,
     },
-    /// Another node assigns these addresses.
+    /// The requested addresses overlap a block that is already leased.
     #[error(
         "{wanted} overlaps address block {block}, which is leased to node {holder}{REMEDY}choose \
          another address, or attach the endpoint on that node"
@@ -108,7 +108,8 @@ pub enum BlockError {
         block: IpNet,
         holder: NodeId,
     },
-    /// A node that is gone assigned these addresses, and may still use them.
+    /// The requested addresses were leased to a node that has left the cluster and may still be
+    /// using them.
     #[error(
         "{wanted} overlaps address block {block} of node {holder}, which is no longer in the \
          cluster{REMEDY}wait until key epoch {epoch} is retired, or run `overlay keys rotate \
@@ -120,7 +121,7 @@ pub enum BlockError {
         holder: NodeId,
         epoch: u32,
     },
-    /// The node does not hold the block that it returns.
+    /// The node tried to return a block that is not leased to it.
     #[error(
         "node {node} does not hold address block {block} of network {network}{REMEDY}the node \
          must fetch its list of blocks again"
@@ -132,21 +133,21 @@ pub enum BlockError {
     },
 }
 
-/// A lease of a block.
+/// The assignment of an address block to a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct Lease {
     block: IpNet,
     node: NodeId,
-    /// The epoch whose retirement frees the block. It is set when the node is gone.
+    /// The key epoch whose retirement frees the block. It is set when the node leaves the cluster.
     closing: Option<u32>,
 }
 
-/// The blocks of a subnet, by their first address.
+/// The leased blocks of one subnet, keyed by their first address.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 struct SubnetBlocks {
     leases: BTreeMap<u128, Lease>,
-    /// The address at which the search for a free block begins, so that a returned block is not
-    /// leased again at once.
+    /// The address at which the search for a free block starts, so that a returned block is not
+    /// leased again immediately.
     cursor: u128,
 }
 
@@ -157,13 +158,14 @@ impl SubnetBlocks {
             .filter(move |lease| lease.node == *node && lease.closing.is_none())
     }
 
-    /// The last lease that shares an address with `first` to `last`.
+    /// Returns the highest lease that overlaps the address range `first..=last`.
     fn overlapping_lease(&self, first: u128, last: u128) -> Option<&Lease> {
         let (_, lease) = self.leases.range(..=last).next_back()?;
         (bounds(&lease.block).1 >= first).then_some(lease)
     }
 
-    /// The next free block of the subnet, with the largest size that is still available.
+    /// Returns the next free block of the subnet. If no block of the configured size is free,
+    /// returns the largest smaller one.
     fn find_free_block(&self, subnet: &Subnet) -> Option<IpNet> {
         let (first, last) = bounds(&subnet.range());
         let cursor = self.cursor.clamp(first, last);
@@ -173,7 +175,7 @@ impl SubnetBlocks {
         })
     }
 
-    /// The first free block of `prefix` bits from `from`.
+    /// Returns the first free block with prefix length `prefix` in the address range `from..=last`.
     fn first_free_block(
         &self,
         subnet: &Subnet,
@@ -200,29 +202,32 @@ impl SubnetBlocks {
     }
 }
 
-/// Whether a range has an address that endpoints may use. At most three addresses of a subnet are
-/// reserved.
+/// Whether the range `first..=last` contains an address that endpoints may use. Checking four
+/// addresses is enough, because a subnet reserves at most three.
 pub fn has_usable_address(subnet: &Subnet, first: u128, last: u128) -> bool {
     (first..=last)
         .take(4)
         .any(|number| subnet.is_usable(family::address_from_u128(subnet.family(), number)))
 }
 
-/// The blocks of all networks.
+/// The leased address blocks of all networks.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct AddressBlocks {
     networks: BTreeMap<Vni, BTreeMap<Family, SubnetBlocks>>,
 }
 
 impl AddressBlocks {
-    /// Most blocks of one node in one network and family.
+    /// Maximum number of blocks per node in one network and IP family.
     pub const MAX_PER_NODE: usize = 1024;
-    /// Most blocks of all networks.
+    /// Maximum total number of leased blocks in the cluster.
     pub const MAX: usize = 262_144;
 
-    /// Leases a block to `node` and returns all blocks that it has. `known` is the number of blocks
-    /// that the node knows of: a node that missed the answer asks with the same number and gets the
-    /// same answer.
+    /// Leases a block to `node`, and returns all blocks that the node holds in this network and IP
+    /// family.
+    ///
+    /// `known` is the number of blocks that the node knows it holds. It makes the request
+    /// idempotent: a node that missed the response retries with the same number, and gets the same
+    /// result.
     pub fn lease(
         &mut self,
         network: &ClusterNetwork,
@@ -251,8 +256,11 @@ impl AddressBlocks {
         Ok(held)
     }
 
-    /// Whether a node that knows of `known` blocks and holds `held` needs one more, and may have it. If it holds more than
-    /// it knows of, it has missed an answer.
+    /// Whether a lease request should allocate a new block. `held` is the node's number of blocks
+    /// in the cluster state, and `known` is the number that the node reported.
+    ///
+    /// Returns `false` if `held` is greater, because the node has missed an earlier response. Fails
+    /// if `known` is greater or if a limit is reached.
     pub fn needs_another_block(
         &self,
         network: &ClusterNetwork,
@@ -272,7 +280,8 @@ impl AddressBlocks {
         }
     }
 
-    /// The refusal where no address is free. If some wait for an epoch to retire, it names one of them.
+    /// Returns the error for a network without free addresses. If any block is waiting for an epoch
+    /// to retire, the error identifies that block.
     pub fn no_free_address_error(&self, network: &ClusterNetwork, family: Family) -> BlockError {
         let subnet = match subnet_for_family(network, family) {
             Ok(subnet) => subnet,
@@ -300,8 +309,9 @@ impl AddressBlocks {
         }
     }
 
-    /// Leases exactly `block`: a single address that a user has chosen, or a block that the node
-    /// holds and that is missing in a restored backup. It returns the lease that covers the block.
+    /// Leases exactly `block` to `node`, and returns the lease that covers it. The block is either
+    /// a single address that a user has chosen, or a block that the node holds but that is missing
+    /// from a restored backup.
     pub fn claim(
         &mut self,
         network: &ClusterNetwork,
@@ -365,7 +375,7 @@ impl AddressBlocks {
         Ok(block)
     }
 
-    /// Takes back a block in which the node has no endpoint.
+    /// Ends the node's lease of a block. The node must have no endpoint in the block.
     pub fn release(
         &mut self,
         network: &ClusterNetwork,
@@ -395,8 +405,8 @@ impl AddressBlocks {
         }
     }
 
-    /// Closes the blocks of a node that is gone until `epoch` has retired. It returns their
-    /// networks.
+    /// Marks the blocks of a departed node as unavailable until `epoch` has retired. Returns the
+    /// VNIs of the affected networks.
     pub fn close_node_blocks(&mut self, node: &NodeId, epoch: u32) -> Vec<Vni> {
         let mut affected = Vec::new();
         for (vni, families) in &mut self.networks {
@@ -416,7 +426,8 @@ impl AddressBlocks {
         affected
     }
 
-    /// Frees the blocks that wait for an epoch below `oldest`.
+    /// Frees the blocks of departed nodes whose epoch has retired. `oldest` is the oldest epoch
+    /// that is still live.
     pub fn free_retired(&mut self, oldest: u32) {
         for blocks in self.networks.values_mut().flat_map(BTreeMap::values_mut) {
             blocks
@@ -425,7 +436,7 @@ impl AddressBlocks {
         }
     }
 
-    /// The number of blocks of a network, including those of nodes that are gone.
+    /// Returns the number of leased blocks in a network, including the blocks of departed nodes.
     pub fn count(&self, vni: Vni) -> usize {
         self.networks
             .get(&vni)
@@ -447,12 +458,12 @@ impl AddressBlocks {
             .collect()
     }
 
-    /// Forgets a network with all its blocks.
+    /// Removes all leases of a network.
     pub fn remove_network(&mut self, vni: Vni) {
         self.networks.remove(&vni);
     }
 
-    /// Every block that a node holds, with its network and holder.
+    /// Iterates over all active leases, as VNI, holder and block.
     pub fn held(&self) -> impl Iterator<Item = (Vni, NodeId, IpNet)> {
         self.networks.iter().flat_map(|(vni, families)| {
             families
@@ -463,7 +474,7 @@ impl AddressBlocks {
         })
     }
 
-    /// The blocks that a node holds.
+    /// Returns the blocks that a node holds, grouped by network.
     pub fn held_by(&self, node: &NodeId) -> BTreeMap<Vni, Vec<IpNet>> {
         self.networks
             .iter()
@@ -512,7 +523,7 @@ impl AddressBlocks {
         Ok(())
     }
 
-    /// Describes an inconsistency of the blocks.
+    /// Checks the invariants of the leases, and returns a description of the first violation.
     pub fn find_inconsistency<'a>(
         &self,
         network: impl Fn(Vni) -> Option<&'a ClusterNetwork>,
@@ -620,7 +631,11 @@ mod tests {
         let mut lease = |n, known| blocks.lease(&network, &node(n), Family::V4, known);
         assert_eq!(lease(1, 0), Ok(vec![net("10.0.9.0/28")]));
         assert_eq!(lease(2, 0), Ok(vec![net("10.0.9.16/28")]));
-        assert_eq!(lease(1, 0), Ok(vec![net("10.0.9.0/28")]), "asked again");
+        assert_eq!(
+            lease(1, 0),
+            Ok(vec![net("10.0.9.0/28")]),
+            "a retry must return the same block"
+        );
         let both = vec![net("10.0.9.0/28"), net("10.0.9.32/28")];
         assert_eq!(lease(1, 1), Ok(both));
         assert!(matches!(lease(1, 3), Err(BlockError::Unknown { .. })));

@@ -1,4 +1,5 @@
-//! What leads into and out of a network. The managers keep it as labels, which every release has.
+//! A network's options for egress, gateways and DNS. They are stored as network labels, which every
+//! release can read.
 
 use std::collections::BTreeMap;
 
@@ -11,13 +12,14 @@ const DNS_LABEL: &str = "overlay.dns";
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ConnectivityOptions {
-    /// Whether endpoints reach the outside; `None` if nobody has said.
+    /// Whether endpoints may reach destinations outside the overlay. `None` if the option was not
+    /// specified.
     pub egress: Option<bool>,
-    /// `docker network create --internal` made it.
+    /// Whether the network was created with `docker network create --internal`.
     pub internal: bool,
-    /// Hosts are part of it.
+    /// Whether hosts are connected to the network through gateways.
     pub gateway: bool,
-    /// Its endpoints get no resolver.
+    /// Whether the overlay's DNS resolver is disabled for the network's endpoints.
     pub without_dns: bool,
 }
 
@@ -32,17 +34,18 @@ impl ConnectivityOptions {
         }
     }
 
-    /// Whether containers of Docker have a way out. In an encrypted network they have none unless somebody asked for it.
+    /// Whether Docker containers in the network get egress. By default, they do in an unencrypted
+    /// network and do not in an encrypted one.
     pub fn allows_docker_egress(self, encrypted: bool) -> bool {
         !self.internal && self.egress.unwrap_or(!encrypted)
     }
 
-    /// Whether the gateway is a way out for all endpoints.
+    /// Whether the network's gateways provide egress for all endpoints.
     pub fn has_gateway_egress(self) -> bool {
         self.gateway && !self.internal && self.egress == Some(true)
     }
 
-    /// Adds the labels that say so.
+    /// Returns `labels` extended with the labels that encode these options.
     pub fn add_to_labels(self, labels: Labels) -> Result<Labels, NameError> {
         let mut labels = BTreeMap::from(labels);
         for (key, value) in [
@@ -56,7 +59,7 @@ impl ConnectivityOptions {
         Labels::new(labels)
     }
 
-    /// Whether a label is one of these.
+    /// Whether `key` is one of the labels that encode these options.
     pub fn is_option_label(key: &str) -> bool {
         [EGRESS_LABEL, INTERNAL_LABEL, GATEWAY_LABEL, DNS_LABEL].contains(&key)
     }
@@ -108,7 +111,7 @@ mod tests {
             ..requested
         };
         assert!(!internal.allows_docker_egress(false) && !internal.has_gateway_egress());
-        // As release 0.3 stored `--opt egress`.
+        // Release 0.3 stored `--opt egress` without the gateway option.
         let stored = ConnectivityOptions {
             gateway: false,
             ..requested

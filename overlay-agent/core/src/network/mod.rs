@@ -1,4 +1,5 @@
-//! Networks: their replicated state, their attachment rules, and the address blocks that nodes lease in them.
+//! Networks: their replicated state, their attachment rules, and the address blocks that nodes
+//! lease in them.
 
 pub mod blocks;
 pub mod connectivity;

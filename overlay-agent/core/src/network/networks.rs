@@ -1,4 +1,5 @@
-//! Networks: names, VNIs, subnets, and who may attach.
+//! The cluster's networks in the replicated state: their names, VNIs, subnets and attachment
+//! policies.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -23,26 +24,27 @@ use crate::{
     time::Timestamp,
 };
 
-/// The network that an operator wants to create.
+/// The parameters for creating a network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkRequest {
     pub name: NetworkName,
-    /// The requested VNI; `None` assigns one.
+    /// The VNI to use. If `None`, the cluster allocates one.
     pub vni: Option<Vni>,
     pub encrypted: bool,
-    /// Whether every user of a node may attach endpoints, or only an orchestrator.
+    /// Whether users may attach endpoints manually. If `false`, only an orchestrator may attach
+    /// them.
     pub attachable: bool,
     /// Broadcast and multicast reach every node with an endpoint (head-end replication).
     pub replicate: bool,
-    /// The largest inner IP packet in bytes; `None` follows the cluster's settings.
+    /// The largest inner IP packet in bytes. If `None`, the cluster's MTU policy applies.
     pub mtu: Option<u32>,
-    /// One or two, of different families.
+    /// One subnet, or one IPv4 and one IPv6 subnet.
     pub subnets: Vec<SubnetRequest>,
     pub rules: Vec<Rule>,
     pub labels: Labels,
 }
 
-/// A network of the cluster.
+/// A network as stored in the cluster state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterNetwork {
     pub name: NetworkName,
@@ -57,13 +59,13 @@ pub struct ClusterNetwork {
     pub created: Timestamp,
 }
 
-/// Why a change of the networks is refused.
+/// Why a change to the cluster's networks is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum NetworkError {
     /// No network has this VNI.
     #[error("no network has VNI {0}{REMEDY}list the networks with `overlay network ls`")]
     Unknown(Vni),
-    /// Another network has the name.
+    /// Another network already has this name.
     #[error("network {name} already exists (VNI {holder}){REMEDY}choose another name")]
     NameTaken { name: NetworkName, holder: Vni },
     /// The VNI is not available.
@@ -88,7 +90,8 @@ pub enum NetworkError {
         other: IpNet,
         holder: NetworkName,
     },
-    /// The subnet contains the address of a node, which the overlay would hide.
+    /// The subnet contains a node's underlay address, which would become unreachable from the
+    /// network.
     #[error(
         "subnet {subnet} contains {address}, the address of node {holder}{REMEDY}choose another \
          subnet"
@@ -98,7 +101,7 @@ pub enum NetworkError {
         address: IpAddr,
         holder: NodeName,
     },
-    /// A node has an address inside a subnet, which the overlay would hide.
+    /// A node's underlay address is inside the subnet of an existing network.
     #[error(
         "address {address} is within {subnet} of network {holder}{REMEDY}advertise another \
          address, or remove that network"
@@ -115,10 +118,10 @@ pub enum NetworkError {
     #[error("the network has {given} constraints, but the limit is {max}{REMEDY}specify fewer \
          constraints", max = ClusterNetwork::MAX_RULES)]
     TooManyRules { given: usize },
-    /// The cluster has as many networks as it can have.
+    /// The cluster has reached its limit of networks.
     #[error("the cluster has reached the limit of {limit} networks{REMEDY}remove unused networks")]
     Full { limit: usize },
-    /// Too many removed networks wait for the retirement of an epoch.
+    /// Too many VNIs of removed networks are still waiting for a key epoch to retire.
     #[error(
         "{limit} removed networks are still waiting for a key epoch to be retired{REMEDY}run \
          `overlay keys rotate --wait` first"
@@ -165,12 +168,13 @@ pub enum AttachPolicyError {
 impl ClusterNetwork {
     pub const MAX_RULES: usize = 16;
 
-    /// Whether a node with these labels may host endpoints of the network.
+    /// Checks that a node with these labels may host endpoints of the network.
     pub fn may_host(&self, node: &Labels) -> Result<(), AttachPolicyError> {
         self.check_rules(RuleSubject::Node, node)
     }
 
-    /// Whether an endpoint may attach. `managed` is whether an orchestrator makes the request.
+    /// Checks that an endpoint may attach, given the labels of its node and its own labels.
+    /// `managed` is whether the request comes from an orchestrator.
     pub fn may_attach(
         &self,
         managed: bool,
@@ -208,9 +212,9 @@ pub struct Networks {
 }
 
 impl Networks {
-    /// Most networks of a cluster.
+    /// Maximum number of networks in a cluster.
     pub const MAX: usize = 4096;
-    /// Most VNIs of removed networks that wait for the retirement of an epoch.
+    /// Maximum number of VNIs of removed networks that can be waiting for a key epoch to retire.
     pub const MAX_CLOSING: usize = 65_536;
 
     pub fn get(&self, vni: Vni) -> Result<&ClusterNetwork, NetworkError> {
@@ -235,13 +239,13 @@ impl Networks {
         })
     }
 
-    /// The VNIs of removed networks that are not free yet.
+    /// Returns the VNIs of removed networks that cannot be reused yet.
     pub fn closing(&self) -> impl Iterator<Item = Vni> {
         self.vnis.closing()
     }
 
-    /// Creates a network. `nodes` are the addresses of all nodes, and `vnis` is the range of the
-    /// settings.
+    /// Creates a network and returns its VNI. `nodes` holds the underlay addresses of all nodes,
+    /// and `vnis` is the configured range for VNI allocation.
     pub fn create<'a>(
         &mut self,
         now: Timestamp,
@@ -278,7 +282,7 @@ impl Networks {
         Ok(vni)
     }
 
-    /// Checks all of `request` except for the VNI.
+    /// Validates everything in `request` except the VNI, and returns the validated subnets.
     fn check_request<'a>(
         &self,
         request: &NetworkRequest,
@@ -340,7 +344,7 @@ impl Networks {
         Ok(subnets)
     }
 
-    /// Whether a node may have these addresses, none of which may be inside a subnet of a network.
+    /// Checks that none of a node's underlay addresses is inside the subnet of a network.
     pub fn check_node_addresses(
         &self,
         addresses: impl IntoIterator<Item = IpAddr>,
@@ -360,8 +364,8 @@ impl Networks {
         Ok(())
     }
 
-    /// Whether a network may be removed: it must have no endpoints, and exactly `discarded` address
-    /// blocks.
+    /// Checks that a network may be removed. It must have no endpoints, and its number of leased
+    /// `blocks` must equal the number that the caller agreed to discard.
     pub fn check_remove(
         &self,
         vni: Vni,
@@ -383,7 +387,8 @@ impl Networks {
         Ok(())
     }
 
-    /// Removes a network. If it had blocks, its VNI waits until `epoch` has retired.
+    /// Removes a network. If the network had leased blocks, its VNI cannot be reused until `epoch`
+    /// has retired.
     pub fn remove(&mut self, vni: Vni, had_blocks: bool, epoch: u32) -> Option<ClusterNetwork> {
         let network = self.networks.remove(&vni)?;
         if had_blocks {
@@ -392,7 +397,8 @@ impl Networks {
         Some(network)
     }
 
-    /// Frees the VNIs that wait for an epoch below `oldest`.
+    /// Frees the VNIs of removed networks whose epoch has retired. `oldest` is the oldest epoch
+    /// that is still live.
     pub fn free_retired(&mut self, oldest: u32) {
         self.vnis.free_retired(oldest);
     }
@@ -401,7 +407,7 @@ impl Networks {
         self.vnis.skip_after_restore();
     }
 
-    /// Describes an inconsistency of the networks.
+    /// Checks the invariants of the networks, and returns a description of the first violation.
     pub fn find_inconsistency(&self) -> Option<String> {
         if self.networks.len() > Self::MAX {
             return Some(format!(

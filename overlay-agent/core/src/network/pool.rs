@@ -1,4 +1,5 @@
-//! The addresses that a node assigns from its leased blocks, without a round trip to a manager.
+//! A node's local address allocator. It assigns addresses from the node's leased blocks without
+//! contacting a manager.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,10 +19,10 @@ use crate::{
     time::Instant,
 };
 
-/// Why a pool assigns no address, or not the requested one.
+/// Why a pool cannot assign an address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PoolError {
-    /// Every address of the node's blocks is in use or rests.
+    /// Every address in the node's blocks is in use, reserved or quarantined.
     #[error(
         "no address is free in the {blocks} address blocks that this node holds in \
          {subnet}{REMEDY}lease another block"
@@ -32,13 +33,13 @@ pub enum PoolError {
          subnet"
     )]
     Outside { address: IpAddr, subnet: IpNet },
-    /// The address is not of a block of this node.
+    /// The address is not in any block that is leased to this node.
     #[error(
         "{address} is not in any address block that this node holds in {subnet}{REMEDY}claim the \
          address from the managers first"
     )]
     NotLeased { address: IpAddr, subnet: IpNet },
-    /// The address is reserved in the network.
+    /// The address is the subnet's network, broadcast or gateway address.
     #[error(
         "{address} cannot be assigned to an endpoint: the first and last addresses of {subnet} \
          and the gateway {gateway} are reserved"
@@ -56,39 +57,42 @@ pub enum PoolError {
     InUse { address: IpAddr },
 }
 
-/// A block of this node.
+/// An address block that is leased to this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Block {
     last: u128,
-    /// When it came. Whoever asked for it has not taken an address yet.
+    /// When this node learned of the lease. A new block is not returned immediately, because the
+    /// request that needed it may not have allocated an address yet.
     leased_at: Instant,
 }
 
-/// The addresses that a node assigns in one subnet.
+/// The allocation state of this node's addresses in one subnet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AddressPool {
     subnet: Subnet,
-    /// By their first address.
+    /// The leased blocks, keyed by their first address.
     blocks: BTreeMap<u128, Block>,
-    /// The blocks that this node is returning, and assigns nothing from.
+    /// The blocks that this node is returning to the managers. No address is allocated from them.
     returning: BTreeSet<IpNet>,
     used: BTreeSet<u128>,
-    /// Addresses that are assigned only to who names them, whether an endpoint has them or not.
+    /// Addresses that are assigned only on explicit request. A reserved address may also be in
+    /// `used`.
     reserved: BTreeSet<u128>,
-    /// Released addresses with the time of that. Other nodes may not know yet that an address was released.
+    /// Recently released addresses, each with its release time. Other nodes may not have learned of
+    /// the release yet.
     quarantined: BTreeMap<u128, Instant>,
     quarantine: Duration,
-    /// The address at which the next search begins, so that the address released last is assigned
-    /// last.
+    /// The address at which the next search starts. Allocation is round-robin, so a released
+    /// address is reused as late as possible.
     cursor: u128,
 }
 
 impl AddressPool {
-    /// Most released addresses that are kept back. Beyond them, the one that was released first is
-    /// free.
+    /// Maximum number of quarantined addresses. At this limit, the oldest one is freed early.
     pub const MAX_QUARANTINED: usize = 65_536;
 
-    /// An empty pool; released addresses rest for `rest`.
+    /// Creates an empty pool. A released address is not allocated again for the duration
+    /// `quarantine`.
     pub fn new(subnet: Subnet, quarantine: Duration) -> Self {
         Self {
             subnet,
@@ -102,8 +106,8 @@ impl AddressPool {
         }
     }
 
-    /// Sets the blocks that the log leases to this node. It returns addresses that are in use
-    /// outside these blocks: they stay in use until the node detaches their endpoints.
+    /// Replaces the blocks that are leased to this node. Returns the addresses that are in use
+    /// outside these blocks. Those addresses stay in use until their endpoints are detached.
     pub fn set_blocks(
         &mut self,
         blocks: impl IntoIterator<Item = IpNet>,
@@ -116,7 +120,7 @@ impl AddressPool {
             .filter(|block| Family::from_address(block.addr()) == family)
             .map(|block| {
                 let (first, last) = bounds(&block);
-                // A part of a block is as old as the whole was.
+                // A block that was split from another block inherits its lease time.
                 let leased_at =
                     block_containing(&before, first).map_or(now, |whole| whole.leased_at);
                 (first, Block { last, leased_at })
@@ -136,7 +140,7 @@ impl AddressPool {
             .collect()
     }
 
-    /// Assigns a free address.
+    /// Allocates the next free address.
     pub fn allocate(&mut self, now: Instant) -> Result<IpAddr, PoolError> {
         self.expire_quarantine(now);
         let cursor = self.cursor;
@@ -154,7 +158,8 @@ impl AddressPool {
         Ok(address_from_u128(self.subnet.family(), number))
     }
 
-    /// Assigns a free address, or the one that has rested longest if there is no other in the network.
+    /// Allocates a free address or, if there is none, the address that has been quarantined
+    /// longest. Use this only when the network has no other free address.
     pub fn allocate_or_reuse(&mut self, now: Instant) -> Result<IpAddr, PoolError> {
         self.allocate(now).or_else(|empty| {
             let is_available =
@@ -171,7 +176,7 @@ impl AddressPool {
         })
     }
 
-    /// The first free address from `from` up to `until`.
+    /// Returns the first free address in the range `from..=until`.
     fn first_free(&self, from: u128, until: u128) -> Option<u128> {
         self.blocks
             .iter()
@@ -180,8 +185,8 @@ impl AddressPool {
                 if first > last || self.is_returning(first) {
                     return None;
                 }
-                // The search skips used addresses in order, so it costs at most as much as the block
-                // has used addresses, whatever its size.
+                // This scan stops at the first free address, so its cost is bounded by the number
+                // of occupied addresses and not by the block's size.
                 (first..=last).find(|number| self.is_free(*number))
             })
     }
@@ -200,8 +205,8 @@ impl AddressPool {
         self.returning.iter().any(|block| block.contains(&address))
     }
 
-    /// Assigns the address that a user has requested, even if it was released only just now,
-    /// because the user knows about it.
+    /// Allocates an explicitly requested address. The quarantine does not apply, because the user
+    /// chose the address deliberately.
     pub fn allocate_specific(&mut self, requested: IpAddr) -> Result<(), PoolError> {
         let number = self.check_assignable(requested)?;
         if !self.used.insert(number) {
@@ -211,7 +216,7 @@ impl AddressPool {
         Ok(())
     }
 
-    /// Counts an address as in use that an endpoint has already, whoever it is leased to.
+    /// Marks the address of an existing endpoint as in use, even if it is not leased to this node.
     pub fn adopt(&mut self, address: IpAddr) {
         if self.subnet.net().contains(&address) {
             let number = address_to_u128(address);
@@ -220,14 +225,16 @@ impl AddressPool {
         }
     }
 
-    /// Counts an address as reserved that was reserved earlier, whoever it is leased to.
+    /// Marks the address of an existing reservation as reserved, even if it is not leased to this
+    /// node.
     pub fn adopt_reserved(&mut self, address: IpAddr) {
         if self.subnet.net().contains(&address) {
             self.reserved.insert(address_to_u128(address));
         }
     }
 
-    /// Keeps an address for who names it. One that an endpoint has may be reserved, too.
+    /// Excludes an address from automatic allocation. The address may currently be in use by an
+    /// endpoint.
     pub fn reserve(&mut self, requested: IpAddr) -> Result<(), PoolError> {
         let number = self.check_assignable(requested)?;
         self.reserved.insert(number);
@@ -235,14 +242,14 @@ impl AddressPool {
         Ok(())
     }
 
-    /// Ends a reservation. The address is free once no endpoint has it.
+    /// Releases a reservation. The address becomes free as soon as no endpoint uses it.
     pub fn unreserve(&mut self, reserved: IpAddr) {
         if Family::from_address(reserved) == self.subnet.family() {
             self.reserved.remove(&address_to_u128(reserved));
         }
     }
 
-    /// The number of an address that this node may assign.
+    /// Checks that this node may assign the address, and returns it as an integer.
     fn check_assignable(&self, requested: IpAddr) -> Result<u128, PoolError> {
         let subnet = self.subnet.net();
         if !subnet.contains(&requested) {
@@ -268,7 +275,7 @@ impl AddressPool {
         Ok(number)
     }
 
-    /// Releases an address, which is not assigned again for a while.
+    /// Releases an address and puts it in quarantine.
     pub fn release(&mut self, released: IpAddr, now: Instant) {
         let number = address_to_u128(released);
         if Family::from_address(released) != self.subnet.family() || !self.used.remove(&number) {
@@ -295,31 +302,33 @@ impl AddressPool {
             .retain(|_, released| *released + quarantine > now);
     }
 
-    /// Addresses in use.
+    /// Returns the number of addresses that endpoints are using.
     pub fn used_count(&self) -> usize {
         self.used.len()
     }
 
-    /// Addresses that endpoints have or that are reserved, of which none is in a block.
+    /// Returns the used or reserved addresses that are not in any of this node's blocks.
     pub fn unleased(&self) -> impl Iterator<Item = IpAddr> {
         let taken = self.used.union(&self.reserved);
         let unleased = taken.filter(|number| !is_in_blocks(&self.blocks, **number));
         unleased.map(|number| address_from_u128(self.subnet.family(), *number))
     }
 
-    /// Whether an endpoint needs no lease. An endless block is not counted through.
+    /// Whether an address can be allocated without a new lease. The search stops at the first free
+    /// address, so it is fast even for huge blocks.
     pub fn has_free(&self) -> bool {
         self.first_free(0, u128::MAX).is_some()
     }
 
-    /// A block that this node does without: nothing in it is in use or was a while ago, and as many addresses as it may
-    /// need soon are free without it.
+    /// Returns a block that this node can give back. The block must have been unused for the
+    /// quarantine period, and the other blocks must have at least one free address for every four
+    /// that are taken.
     pub fn surplus_block(&self, now: Instant) -> Option<IpNet> {
         let taken = self.used.union(&self.reserved).count() as u128;
         let reserve = taken.div_ceil(4);
         let blocks = self.blocks.iter();
         let all = blocks.map(|(first, block)| self.usable_count(*first, block.last));
-        // Resting addresses are free soon.
+        // Quarantined addresses count as free, because they will be available soon.
         let free = all.sum::<u128>().saturating_sub(taken);
         self.free_parts(now, self.quarantine)
             .filter(|(block, part)| block == part && !self.returning.contains(block))
@@ -330,7 +339,7 @@ impl AddressPool {
             })
     }
 
-    /// The number of addresses in a range that endpoints may have.
+    /// Returns the number of addresses in `first..=last` that endpoints may use.
     fn usable_count(&self, first: u128, last: u128) -> u128 {
         let (lowest, highest) = bounds(&self.subnet.net());
         let special = BTreeSet::from([lowest, highest, address_to_u128(self.subnet.gateway())]);
@@ -342,8 +351,11 @@ impl AddressPool {
         last - first + 1 - unusable as u128
     }
 
-    /// The largest part of a block that is free, or the one that holds `wanted`. Addresses that were released less than
-    /// `heard` ago are not, because other nodes may not know it yet. Without `split` it is a whole block.
+    /// Returns the largest free part of a block, or the free part that contains `requested`. Unless
+    /// `split` is set, only completely free blocks qualify.
+    ///
+    /// An address that was released less than `propagation_delay` ago does not count as free,
+    /// because other nodes may not have learned of the release yet.
     pub fn find_spare(
         &self,
         requested: Option<IpAddr>,
@@ -360,8 +372,8 @@ impl AddressPool {
             .map(|(block, part)| SpareRange { block, part })
     }
 
-    /// Assigns nothing more from a block of this node, which is being returned. Who has proposed that cannot take it back:
-    /// the managers may have decided it.
+    /// Stops allocating from a block that this node is about to return. This cannot be undone,
+    /// because the managers may already have committed the proposal.
     pub fn start_returning(&mut self, block: IpNet) {
         self.returning.insert(block);
     }
@@ -370,7 +382,8 @@ impl AddressPool {
         &self.returning
     }
 
-    /// The free parts of each block that has been here for so long, as nets.
+    /// Returns the free prefixes of the blocks as `(block, part)` pairs. Blocks that were leased,
+    /// and addresses that were released, less than `quarantine` ago are excluded.
     fn free_parts(
         &self,
         now: Instant,
@@ -412,15 +425,16 @@ impl AddressPool {
     }
 }
 
-/// A part of a block that a node can do without.
+/// A free address range that this node can yield to another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SpareRange {
     pub block: IpNet,
-    /// The whole block, or a part that must become a block before it can be returned.
+    /// The free range. If it is smaller than `block`, it must become a separate block before it can
+    /// be returned.
     pub part: IpNet,
 }
 
-/// The fewest nets that make up a range.
+/// Returns the smallest set of prefixes that exactly covers `first..=last`.
 fn range_to_nets(family: Family, first: u128, last: u128) -> Vec<IpNet> {
     match (
         address_from_u128(family, first),
@@ -529,7 +543,7 @@ mod tests {
         assert_eq!(
             pool.surplus_block(at(29)),
             None,
-            "who asked for them is to come"
+            "newly leased blocks are not surplus"
         );
         let address = pool.allocate(at(30)).expect("an address");
         assert_eq!(pool.surplus_block(at(30)), Some(net("fd00::2:0/112")));
@@ -544,7 +558,7 @@ mod tests {
         assert_eq!(
             pool.surplus_block(at(69)),
             None,
-            "others may still send there"
+            "the released address is still quarantined"
         );
         assert_eq!(pool.surplus_block(at(70)), Some(net("fd00::1:0/112")));
 
@@ -553,10 +567,10 @@ mod tests {
         assert_eq!(
             one.surplus_block(at(30)),
             None,
-            "the next endpoint waits for nobody"
+            "a free address must remain for the next endpoint"
         );
 
-        // Of the first block two are for nobody.
+        // Two addresses of the first block are unusable: the network address and the gateway.
         let mut first = self::pool("10.0.9.0/24", &["10.0.9.0/30", "10.0.9.4/30"]);
         for _ in 0..2 {
             let address = first.allocate(at(30)).expect("an address");
@@ -568,15 +582,17 @@ mod tests {
     #[test]
     fn reserved_address_is_allocated_only_on_explicit_request() {
         let mut pool = pool("10.0.9.0/24", &["10.0.9.8/31"]);
-        let [first, second] = ["10.0.9.8", "10.0.9.9"].map(|text| text.parse().expect("one"));
-        pool.reserve(first).expect("it is ours");
+        let [first, second] =
+            ["10.0.9.8", "10.0.9.9"].map(|text| text.parse().expect("an address"));
+        pool.reserve(first).expect("the address is leased");
         assert_eq!(pool.allocate(at(0)), Ok(second));
         assert!(pool.allocate_or_reuse(at(0)).is_err());
-        pool.allocate_specific(first).expect("it is named");
+        pool.allocate_specific(first)
+            .expect("an explicit request gets the reserved address");
         pool.release(first, at(0));
         assert!(
             pool.allocate_or_reuse(at(99)).is_err(),
-            "it outlives its endpoint"
+            "the reservation must outlive the endpoint"
         );
         pool.set_blocks([], at(99));
         assert_eq!(pool.unleased().collect::<Vec<_>>(), [first, second]);
@@ -590,14 +606,18 @@ mod tests {
         let mut pool = pool("10.0.9.0/24", &["10.0.9.16/28", "10.0.9.40/32"]);
         let propagation_delay = Duration::from_secs(3);
         let used = "10.0.9.17".parse().expect("an address");
-        pool.allocate_specific(used).expect("it is ours");
+        pool.allocate_specific(used).expect("the address is leased");
         let spare = |pool: &AddressPool, requested: Option<&str>, now| {
             let requested = requested.map(|text| text.parse().expect("an address"));
             let spare = pool.find_spare(requested, true, at(now), propagation_delay)?;
             assert!(spare.block.contains(&spare.part));
             Some(spare.part.to_string())
         };
-        assert_eq!(spare(&pool, None, 2), None, "it has just come");
+        assert_eq!(
+            spare(&pool, None, 2),
+            None,
+            "newly leased blocks are not spare"
+        );
         assert_eq!(spare(&pool, None, 3).as_deref(), Some("10.0.9.24/29"));
         assert_eq!(
             spare(&pool, Some("10.0.9.19"), 3).as_deref(),
@@ -606,7 +626,7 @@ mod tests {
         assert_eq!(spare(&pool, Some("10.0.9.17"), 3), None);
         let whole = pool
             .find_spare(None, false, at(3), propagation_delay)
-            .expect("one is free");
+            .expect("a block is free");
         assert_eq!(whole.part, net("10.0.9.40/32"));
         pool.release(used, at(3));
         assert_eq!(spare(&pool, Some("10.0.9.17"), 5), None);
@@ -621,8 +641,8 @@ mod tests {
     #[test]
     fn oldest_quarantined_address_is_reused_when_pool_is_empty() {
         let mut pool = pool("10.0.9.0/24", &["10.0.9.8/31"]);
-        let first = pool.allocate(at(0)).expect("one");
-        let second = pool.allocate(at(0)).expect("another");
+        let first = pool.allocate(at(0)).expect("an address");
+        let second = pool.allocate(at(0)).expect("an address");
         pool.release(second, at(1));
         pool.release(first, at(2));
         assert!(pool.allocate(at(3)).is_err());

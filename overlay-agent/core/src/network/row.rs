@@ -1,4 +1,5 @@
-//! What managers store of a network beside [`ClusterNetwork`](super::networks::ClusterNetwork).
+//! The row in which managers store a network's attributes that are not part of
+//! [`ClusterNetwork`](super::networks::ClusterNetwork).
 
 use overlay_ebpf::abi::Vni;
 use serde::{Deserialize, Serialize};
@@ -15,7 +16,7 @@ use crate::{
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NetworkAttributes {
-    /// In an operator's words.
+    /// A free-form description that the operator provides.
     pub description: String,
 }
 

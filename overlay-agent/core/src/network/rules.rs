@@ -1,6 +1,7 @@
-//! Rules of a network: which nodes and endpoints may attach, by their labels.
+//! Label constraints that restrict which nodes and endpoints may attach to a network.
 //!
-//! As text: `node.zone==a`, `endpoint.tier!=db`, `node.gpu` (has the label), `!node.gpu` (has not).
+//! Examples of the text form: `node.zone==a`, `endpoint.tier!=db`, `node.gpu` (the label is
+//! present) and `!node.gpu` (the label is absent).
 
 use std::{fmt, str::FromStr};
 
@@ -11,7 +12,7 @@ use crate::{
     diagnostic::REMEDY,
 };
 
-/// Whose labels a rule checks.
+/// The kind of object whose labels a rule checks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RuleSubject {
     /// The node that the endpoint is on.
@@ -36,7 +37,8 @@ enum Condition {
     Absent,
 }
 
-/// One rule; all rules of a network must hold.
+/// A constraint on one label of a node or endpoint. An endpoint may attach only if all of the
+/// network's rules hold.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Rule {
@@ -45,10 +47,10 @@ pub struct Rule {
     condition: Condition,
 }
 
-/// Why a text is not a rule.
+/// Why a string cannot be parsed as a rule.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RuleError {
-    /// The text has neither form, or does not say whose label it means.
+    /// The string is malformed, or lacks the `node.` or `endpoint.` prefix.
     #[error(
         "`{0}` is not a valid constraint{REMEDY}write `node.KEY==VALUE`, `node.KEY!=VALUE`, \
          `node.KEY` or `!node.KEY`, or the same with `endpoint.` in place of `node.`"
@@ -89,7 +91,7 @@ impl FromStr for Rule {
             ("endpoint", rest) => (RuleSubject::Endpoint, rest),
             _ => return Err(syntax_error()),
         };
-        // A key has neither `=` nor `!`, so the first of either ends it.
+        // A label key cannot contain `=` or `!`, so the key ends at the first of these characters.
         let end = rest.find(['=', '!']).unwrap_or(rest.len());
         let (key, rest) = rest.split_at(end);
         let condition = if absent {

@@ -1,5 +1,5 @@
-//! The VNIs that have been assigned. None is assigned again while a packet or a node may still use
-//! it for a removed network.
+//! VNI allocation. The VNI of a removed network is not reused while a node or an in-flight packet
+//! may still refer to that network.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,16 +8,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::{cluster::names::NetworkName, diagnostic::REMEDY};
 
-/// Why a network gets no VNI, or not the requested one.
+/// Why a VNI cannot be assigned to a network.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum VniError {
-    /// Another network has the VNI.
+    /// Another network already has this VNI.
     #[error(
         "VNI {vni} belongs to network {holder}{REMEDY}choose another VNI, or omit it to have one \
          allocated"
     )]
     Taken { vni: Vni, holder: NetworkName },
-    /// A removed network had the VNI, and nodes may still hold addresses of it.
+    /// The VNI belonged to a removed network in which nodes may still hold addresses.
     #[error(
         "VNI {vni} belonged to a removed network, and nodes may still use it until key epoch \
          {epoch} is retired{REMEDY}choose another VNI, or run `overlay keys rotate --wait` first"
@@ -28,7 +28,7 @@ pub enum VniError {
         "all VNIs from {first} to {last} are in use{REMEDY}remove networks, or widen the range"
     )]
     Exhausted { first: Vni, last: Vni },
-    /// More VNIs were requested explicitly than can be remembered.
+    /// The limit on explicitly requested VNIs has been reached.
     #[error(
         "the cluster has reached the limit of {limit} explicitly chosen VNIs{REMEDY}omit the VNI \
          to have one allocated"
@@ -36,14 +36,16 @@ pub enum VniError {
     TooManyNamed { limit: usize },
 }
 
-/// The VNIs that have been assigned. The networks know which of them are in use.
+/// Tracks which VNIs have been assigned. The caller supplies which of them existing networks are
+/// using.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VniAllocator {
     /// The next VNI to assign. All lower ones have been assigned in this pass through the range.
     next: u32,
-    /// VNIs that networks requested explicitly, from `next` on. They count as assigned.
+    /// Explicitly requested VNIs that are at or above `next`. Automatic allocation skips them.
     named: BTreeSet<Vni>,
-    /// VNIs of removed networks that had blocks, with the epoch whose retirement frees them.
+    /// The VNIs of removed networks that had leased blocks, each with the key epoch whose
+    /// retirement frees it.
     closing: BTreeMap<Vni, u32>,
 }
 
@@ -58,15 +60,15 @@ impl Default for VniAllocator {
 }
 
 impl VniAllocator {
-    /// Most explicitly requested VNIs that are remembered.
+    /// Maximum number of explicitly requested VNIs that the allocator tracks.
     pub const MAX_EXPLICIT: usize = 65_536;
 
-    /// VNIs that are skipped when a backup is restored, because networks created since the backup
-    /// may have them.
+    /// The number of VNIs to skip after a backup is restored, because networks created since the
+    /// backup may have used them.
     pub const RESTORE_GAP: u32 = 4096;
 
-    /// Assigns a VNI of the range that no network has, and that none has had since the range was
-    /// last exhausted.
+    /// Allocates a VNI in `first..=last` that is not in use. A previously assigned VNI is reused
+    /// only after the end of the range has been reached.
     pub fn allocate(
         &mut self,
         (first, last): (Vni, Vni),
@@ -92,7 +94,8 @@ impl VniAllocator {
         Ok(vni)
     }
 
-    /// Assigns the VNI that a network requests.
+    /// Assigns an explicitly requested VNI. `holder` is the network that currently has this VNI, if
+    /// any.
     pub fn allocate_specific(
         &mut self,
         vni: Vni,
@@ -115,12 +118,12 @@ impl VniAllocator {
         Ok(())
     }
 
-    /// Keeps the VNI of a removed network until `epoch` has retired.
+    /// Prevents the VNI of a removed network from being reused until `epoch` has retired.
     pub fn close(&mut self, vni: Vni, epoch: u32) {
         self.closing.insert(vni, epoch);
     }
 
-    /// Frees the VNIs that wait for an epoch below `oldest`.
+    /// Frees the VNIs whose epoch has retired. `oldest` is the oldest epoch that is still live.
     pub fn free_retired(&mut self, oldest: u32) {
         self.closing.retain(|_, epoch| *epoch >= oldest);
     }

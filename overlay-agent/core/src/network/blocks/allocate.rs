@@ -1,5 +1,6 @@
-//! Which free addresses the leader leases next. The log takes any block that is free, so this may change from release
-//! to release.
+//! The leader's policy for choosing which free addresses to lease next.
+//!
+//! The replicated state machine accepts any free block, so this policy may differ between releases.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -15,18 +16,24 @@ use crate::{
     cluster::id::NodeId,
 };
 
-/// A block has at most one in so many of the free addresses that there are for each member, so that all can have some.
+/// A new block is at most one member's share of the free addresses divided by this number, so that
+/// addresses remain for every member.
 const FAIR_SHARE_DIVISOR: u128 = 4;
-/// A block has at least one in so many of the addresses that its node holds already, so that a node with many endpoints
-/// asks seldom and has few blocks.
+/// The size limit of a new block is at least the number of addresses that the node already holds
+/// divided by this number. A node with many endpoints thus needs few requests and few blocks.
 const GROWTH_DIVISOR: u128 = 8;
-/// Services leave so many addresses at the end of a large network to gateways.
+/// Maximum number of addresses at the end of a subnet that service allocation leaves free for
+/// gateways.
 const MAX_GATEWAY_ADDRESSES: u128 = 4095;
 
 impl AddressBlocks {
-    /// The block that a node gets next in a cluster of `members`: large while most of the network is free, and down to a
-    /// single address when little is. It is taken from the longest stretch of free addresses, so that those that came back
-    /// are leased late. Nothing is leased that is `used`, whoever holds it.
+    /// Chooses the next block for a node that holds the blocks `held`, in a cluster of `members`
+    /// nodes.
+    ///
+    /// Blocks are large while most of the network is free, and shrink to a single address as it
+    /// fills up. The block is taken from the longest free range, so that recently returned
+    /// addresses are reused late. It never contains an address in `used`, even if that address is
+    /// not leased.
     pub fn choose_next_block(
         &self,
         network: &ClusterNetwork,
@@ -61,14 +68,17 @@ impl AddressBlocks {
                 }
                 None
             });
-            // Of two that are as long, the first.
+            // `max_by_key` returns the last maximum, so reverse the order to prefer the first of
+            // two equally long ranges.
             let (_, at) = fits.rev().max_by_key(|(length, _)| *length)?;
             family::net(family, at, family.bits() - host_bits)
         })
     }
 
-    /// An address that is neither leased nor `used`. People name the first ones for containers, and gateways have the
-    /// last: services go down from below those.
+    /// Chooses a service address that is neither leased nor in `used`.
+    ///
+    /// Users tend to choose the first addresses for containers, and gateways take the last ones.
+    /// Service addresses are therefore allocated downwards, starting below the gateways' range.
     pub fn choose_service_address(
         &self,
         vni: Vni,
@@ -90,7 +100,7 @@ impl AddressBlocks {
         })
     }
 
-    /// The block that has an address, and its node.
+    /// Returns the leased block that contains `address`, and the node that holds it.
     pub fn block_containing(&self, vni: Vni, address: IpAddr) -> Option<(IpNet, NodeId)> {
         let blocks = self.subnet_blocks(vni, Family::from_address(address))?;
         let lease = blocks.overlapping_lease(address_to_u128(address), address_to_u128(address))?;
@@ -98,14 +108,15 @@ impl AddressBlocks {
     }
 }
 
-/// Addresses of a block.
+/// Returns the number of addresses in a block.
 pub fn block_size(block: &IpNet) -> u128 {
     let (first, last) = bounds(block);
     (last - first).saturating_add(1)
 }
 
 impl SubnetBlocks {
-    /// The stretches between `first` and `last` that are neither leased nor used.
+    /// Returns the inclusive address ranges within `first..=last` that are neither leased nor in
+    /// `used`.
     fn free_ranges(
         &self,
         family: Family,
@@ -162,7 +173,7 @@ mod tests {
         let block =
             blocks.choose_next_block(network, Family::V4, &held, members, &BTreeSet::new())?;
         let claimed = blocks.claim(network, &node(n), block);
-        assert_eq!(claimed, Ok(block), "what is chosen is free");
+        assert_eq!(claimed, Ok(block), "the chosen block must be free");
         Some(block)
     }
 
@@ -174,10 +185,10 @@ mod tests {
         assert_eq!(first, "10.0.9.0/28".parse().ok());
         let mut many = AddressBlocks::default();
         let all = (0..253).map(|n| lease(&mut many, &network, n, 253));
-        let all: BTreeSet<_> = all.map(|block| block.expect("one is free")).collect();
+        let all: BTreeSet<_> = all.map(|block| block.expect("a block is free")).collect();
         assert_eq!(all.len(), 253);
         assert!(all.iter().all(|block| block.prefix_len() == 32));
-        assert_eq!(lease(&mut many, &network, 0, 253), None, "none is left");
+        assert_eq!(lease(&mut many, &network, 0, 253), None, "no block is left");
     }
 
     #[test]
@@ -197,15 +208,17 @@ mod tests {
     fn released_blocks_are_chosen_late_and_used_addresses_never() {
         let network = network_with_subnet("10.0.9.0/28");
         let mut blocks = AddressBlocks::default();
-        let first = lease(&mut blocks, &network, 1, 9).expect("one");
-        let second = lease(&mut blocks, &network, 1, 9).expect("another");
+        let first = lease(&mut blocks, &network, 1, 9).expect("a first block");
+        let second = lease(&mut blocks, &network, 1, 9).expect("a second block");
         blocks
             .release(&network, &node(1), first)
-            .expect("it is held");
+            .expect("the node holds the block");
         let used = BTreeSet::from(["10.0.9.9".parse().expect("an address")]);
         let mut later = Vec::new();
         while let Some(block) = blocks.choose_next_block(&network, Family::V4, &[], 9, &used) {
-            blocks.claim(&network, &node(2), block).expect("it is free");
+            blocks
+                .claim(&network, &node(2), block)
+                .expect("the block is free");
             later.push(block);
         }
         assert!(
@@ -215,7 +228,7 @@ mod tests {
         assert_eq!(
             later.len(),
             11,
-            "{later:?}, beside {second} and the one in use"
+            "{later:?} must be all addresses except {second} and the used one"
         );
     }
 }
