@@ -1,4 +1,4 @@
-//! The actions that a node's state machine asks its caller to perform.
+//! The output of the node's state machine: actions that its caller must perform.
 
 use std::net::SocketAddr;
 
@@ -9,36 +9,41 @@ use crate::{
     key::rotation::{Acknowledgement, Alarm, RotationDigest},
 };
 
-/// What the caller of [`Member`](super::Member) must do.
+/// An action that the caller of [`NodeMachine`](super::NodeMachine) must perform.
 #[derive(Debug)]
 pub enum NodeAction {
-    /// Send a datagram.
+    /// Send a gossip datagram.
     Send { to: SocketAddr, bytes: Vec<u8> },
-    /// Run anti-entropy with this member, beginning with [`Member::start_sync`](super::Member::start_sync).
+    /// Run an anti-entropy exchange with this member, starting with
+    /// [`NodeMachine::start_sync`](super::NodeMachine::start_sync).
     Sync { peer: NodeId, address: SocketAddr },
-    /// Ask a manager for changes of the view, and pass them to [`Member::update_view`](super::Member::update_view).
+    /// Fetch a view update from a manager, and pass it to
+    /// [`NodeMachine::update_view`](super::NodeMachine::update_view).
     PullView,
-    /// Ask managers for the secrets of an epoch until one returns them, and pass them to
-    /// [`Member::secrets`](super::Member::secrets).
+    /// Request the secrets of an epoch from the managers until one returns them, and pass them to
+    /// [`NodeMachine::handle_secrets`](super::NodeMachine::handle_secrets).
     PullSecrets(EpochName),
-    /// Send an acknowledgement to a peer. It may be lost, because the rotation repeats it.
+    /// Send a key rotation acknowledgement to a peer. Delivery need not be reliable, because the
+    /// rotation retransmits it.
     Acknowledge {
         peer: NodeId,
         address: SocketAddr,
         message: Acknowledgement,
     },
-    /// Report a digest to a manager.
+    /// Report the digest of this node's key rotation progress to a manager.
     ReportDigest(RotationDigest),
-    /// Make the kernel equal to this data plane, and pass the SAs that the kernel then holds to
-    /// [`Member::handle_applied`](super::Member::handle_applied). A later action of this kind replaces this one.
+    /// Apply this data plane to the kernel, and pass the SAs that are then installed to
+    /// [`NodeMachine::handle_applied`](super::NodeMachine::handle_applied). A later `Apply` action
+    /// supersedes this one.
     Apply {
         attempt: u64,
         data_plane: Box<DataPlane>,
     },
-    /// Store this generation in place of the node's own count of starts, which is too low.
+    /// Persist this generation. It replaces the node's stored count of agent starts, which turned
+    /// out to be too low.
     SaveGeneration(Generation),
-    /// Show an alarm to the operator.
+    /// Report a key rotation alarm to the operator.
     Alarm(Alarm),
-    /// Show the operator that an endpoint of another node is not accepted.
+    /// Report to the operator that another node's endpoint was rejected.
     ReportRejected(RejectedEndpoint),
 }

@@ -1,5 +1,8 @@
-//! How a node gets an address when it has none left: from the managers, else one that its own endpoint had a moment ago,
-//! else from a node that has more than it needs.
+//! Finds an address for a node that has run out of them.
+//!
+//! The node first requests a lease from the managers. If that fails, it reuses an address that one
+//! of its own endpoints released recently. As a last resort, it requests an address from a node
+//! that has spare ones.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,36 +19,36 @@ use crate::{
     replicated::command::Command,
 };
 
-/// How many nodes are asked for one address.
+/// Maximum number of nodes that may decline before the search for an address is abandoned.
 const MAX_QUERIED_NODES: usize = 16;
 
-/// The search for one address.
+/// The state of the search for one address.
 #[derive(Debug, Default)]
 pub struct AddressSearch {
-    /// Whether addresses that were released a moment ago are taken.
+    /// Whether the next allocation attempt may reuse recently released addresses.
     pub reuse_quarantined: bool,
     declined: BTreeSet<NodeId>,
 }
 
-/// What to do after the managers have refused a lease, and before they are asked again.
+/// The next step after the managers have rejected a lease request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SearchStep {
-    /// Look at the own addresses again.
+    /// Retry the allocation from this node's own pool.
     Retry,
-    /// Look at them again when a newer view of the cluster has come.
+    /// Wait for a newer cluster view, and then retry the allocation.
     WaitForView,
-    /// Ask this node to give up an address.
+    /// Request that this node releases an address, and then retry the lease request.
     QueryNode {
         node: NodeId,
         at: SocketAddr,
         request: AddressReleaseRequest,
     },
-    /// There is none.
+    /// No address is available, so the search has failed.
     Exhausted,
 }
 
 impl AddressSearch {
-    /// Decides what to do after the managers have refused `command`.
+    /// Returns the next step after the managers have rejected `command` with `error`.
     pub fn on_lease_rejected(
         &mut self,
         machine: &NodeMachine,
@@ -81,7 +84,7 @@ impl AddressSearch {
                 };
                 (vec![*holder], request)
             }
-            // This node has given a block up, and its view does not show that yet.
+            // This node has returned a block, but its view does not reflect that yet.
             (_, BlockError::Unknown { .. }) => return SearchStep::WaitForView,
             _ => return SearchStep::Exhausted,
         };
@@ -95,7 +98,8 @@ impl AddressSearch {
         }
     }
 
-    /// Takes the answer of a node that was asked.
+    /// Records whether a queried node yielded an address. A node that declined is not queried
+    /// again.
     pub fn on_response(&mut self, node: NodeId, yielded: bool) {
         if !yielded {
             self.declined.insert(node);
@@ -104,7 +108,8 @@ impl AddressSearch {
 }
 
 impl NodeMachine {
-    /// The control address of another node that is up.
+    /// Returns the control address of another node, or `None` if gossip does not consider that node
+    /// up.
     fn live_peer_address(&self, node: &NodeId) -> Option<SocketAddr> {
         let peer = self
             .view()
@@ -115,7 +120,8 @@ impl NodeMachine {
         is_up.then_some(peer.contact.control)
     }
 
-    /// The nodes that hold more addresses than they have endpoints, those with the most first.
+    /// Returns the nodes that have leased more addresses than their endpoints use, sorted by
+    /// descending number of spare addresses.
     fn nodes_with_spare_addresses(&self, vni: Vni, family: Family) -> Vec<NodeId> {
         let mut used: BTreeMap<&NodeId, u128> = BTreeMap::new();
         for (node, endpoint) in self

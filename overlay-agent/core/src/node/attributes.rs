@@ -1,4 +1,5 @@
-//! What a member tells of its endpoints beside their records, and what it hears of others'.
+//! Publishes the labels and aliases of this node's endpoints through gossip, and reads those of
+//! other nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,12 +26,14 @@ use crate::{
     time::Instant,
 };
 
-/// What the rows of an endpoint tell of it. Labels are known at the start of the agent, names when its engine has told them.
+/// The row group for an endpoint's labels. Labels and aliases are in separate groups, because
+/// labels are known when the agent starts, whereas aliases are known only after the container
+/// runtime has reported them.
 const LABELS_GROUP: &str = "labels";
 const NAMES_GROUP: &str = "names";
 
 impl NodeMachine {
-    /// Gives an endpoint these further names instead of those that it had.
+    /// Replaces an endpoint's DNS aliases and publishes the change.
     pub fn set_aliases(
         &mut self,
         vni: Vni,
@@ -44,7 +47,8 @@ impl NodeMachine {
         Ok(())
     }
 
-    /// Gives an endpoint these labels instead of those that it had. The network's rules are not asked again.
+    /// Replaces an endpoint's labels and publishes the change. The network's label constraints are
+    /// not checked again.
     pub fn relabel(
         &mut self,
         vni: Vni,
@@ -77,7 +81,7 @@ impl NodeMachine {
             .flat_map(|known| known.addresses.iter().map(|(ip, _)| *ip))
             .collect();
         let none = BTreeSet::new();
-        // One that has ended has no names.
+        // A detached endpoint has no aliases.
         let names = if known.is_none() { &none } else { names };
         let changes = self.aliases.set(vni, endpoint, &addresses, names);
         self.backends_changed = true;
@@ -92,8 +96,12 @@ impl NodeMachine {
         }
     }
 
-    /// Tells further names in the way that releases before rows read, while there are members of such a release. After that
-    /// only what would be wrong is withdrawn, so that no name is missing while rows spread.
+    /// Publishes aliases as legacy endpoint records while any member runs a release that cannot
+    /// read rows.
+    ///
+    /// Once all members can read rows, this only withdraws the legacy records that have become
+    /// outdated. The other legacy records stay, so that no alias disappears while the rows
+    /// propagate.
     fn publish_alias_records(
         &mut self,
         records: Vec<EndpointRecord>,
@@ -114,7 +122,8 @@ impl NodeMachine {
         Ok(())
     }
 
-    /// Tells labels and further names of an endpoint, unless rows are held back.
+    /// Publishes an endpoint's labels and aliases as rows. While any member cannot read rows,
+    /// withdraws them instead.
     pub(super) fn publish_attributes(
         &mut self,
         endpoint: &LocalEndpoint,
@@ -151,7 +160,7 @@ impl NodeMachine {
             .try_for_each(|group| self.withdraw_rows(endpoint, group, 0, now))
     }
 
-    /// Withdraws rows of an endpoint, the first `kept` excepted.
+    /// Withdraws an endpoint's rows in `group`, starting at part number `first_part`.
     fn withdraw_rows(
         &mut self,
         endpoint: &LocalEndpoint,
@@ -171,8 +180,8 @@ impl NodeMachine {
         Ok(())
     }
 
-    /// Tells the facts of all endpoints in the other way when the first member of an earlier release has joined, or the last
-    /// one was updated.
+    /// Republishes the attributes of all endpoints when the gossip format must change. That happens
+    /// when the first member without row support joins, and when the last such member is upgraded.
     pub(super) fn sync_attribute_format(&mut self, now: Instant) {
         let held_back = peers_without_support(self.view.peers.values())
             .next()
@@ -188,12 +197,13 @@ impl NodeMachine {
             let _unpublished = self.publish_attributes(&endpoint, now);
         }
         if held_back {
-            // The earlier release reads no tombstones of rows either.
+            // Releases without row support cannot read the tombstones of rows either.
             self.gossip.compact_tombstones(now);
         }
     }
 
-    /// What is told of the endpoints of all nodes beside their records, in one network or in all.
+    /// Returns the gossiped labels and aliases of the endpoints of all nodes. If `network` is
+    /// given, the result is limited to that network.
     pub fn endpoint_attributes(
         &self,
         network: Option<Vni>,
@@ -212,7 +222,8 @@ impl NodeMachine {
         all
     }
 
-    /// The further names of endpoints of this node, and of others with their owners.
+    /// Iterates over the DNS aliases of all local and remote endpoints, each with the node that
+    /// hosts the endpoint.
     pub fn aliases(&self) -> impl Iterator<Item = (NodeId, &Alias)> {
         let own = self.aliases.iter().map(|alias| (self.view.node, alias));
         own.chain(
@@ -230,7 +241,7 @@ pub(super) fn attributes_from_row(row: &NodeRow) -> Option<(Vni, MacAddr, Endpoi
     }
 }
 
-/// The further names that are told of an endpoint.
+/// Returns the valid aliases among an endpoint's gossiped attributes.
 pub(super) fn aliases_from_attributes(
     endpoint: &EndpointRecord,
     attributes: &EndpointAttributes,
@@ -262,7 +273,7 @@ mod tests {
 
     const NOW: Instant = Instant::from_start(std::time::Duration::ZERO);
 
-    /// The first `updated` of the nodes have this release.
+    /// Returns a view in which the first `updated` nodes run a release that can read rows.
     fn view(updated: u8) -> ClusterView {
         let mut view = testing::view();
         for n in 1..=updated {
@@ -282,7 +293,7 @@ mod tests {
             host: plan::HostSettings::default(),
             rotation: RotationSettings::default(),
         };
-        let mut machine = NodeMachine::new(settings, view, NOW).expect("a member");
+        let mut machine = NodeMachine::new(settings, view, NOW).expect("a state machine");
         let mut rng = StdRng::seed_from_u64(1);
         machine.announce(NOW, &mut rng).expect("a record");
         machine
@@ -303,7 +314,7 @@ mod tests {
         }
     }
 
-    /// The names that are told in records of the earlier form, and the rows.
+    /// Returns the aliases that are published as legacy records, and the published rows.
     fn published(machine: &NodeMachine) -> (Vec<Alias>, Vec<NodeRow>) {
         let bodies = machine.gossip.store().live_records().map(|(_, body)| body);
         let (mut names, mut rows) = (Vec::new(), Vec::new());
@@ -328,9 +339,9 @@ mod tests {
         let web = ["web".to_owned()].into();
         member
             .set_aliases(vni, &name, &web, NOW, rng)
-            .expect("told");
+            .expect("aliases are published");
         let (names, rows) = published(&member);
-        assert_eq!((names.len(), rows.len()), (1, 0), "node 5 reads no rows");
+        assert_eq!((names.len(), rows.len()), (1, 0), "node 5 cannot read rows");
 
         member.view = view(5);
         member.sync_members(NOW);
@@ -338,21 +349,21 @@ mod tests {
         assert_eq!(
             (names.len(), rows.len()),
             (1, 2),
-            "no name is missing meanwhile"
+            "the legacy record must stay while the rows propagate"
         );
         let attributes = member
             .endpoint_attributes(None)
             .into_values()
             .next()
-            .expect("facts");
+            .expect("attributes");
         assert_eq!(attributes.names, web);
         assert_eq!(attributes.labels().get("tier"), Some("web"));
 
         let front = ["front".to_owned()].into();
         member
             .set_aliases(vni, &name, &front, NOW, rng)
-            .expect("told");
-        assert_eq!(published(&member).0, [], "the earlier name is told nowhere");
+            .expect("aliases are published");
+        assert_eq!(published(&member).0, [], "the old alias must be withdrawn");
 
         member.view = view(4);
         member.sync_members(NOW);
@@ -360,7 +371,7 @@ mod tests {
         assert_eq!(
             (names.len(), rows.len()),
             (1, 0),
-            "node 5 is of the earlier release"
+            "node 5 runs the older release again"
         );
 
         let own = member.view.networks[&vni].name.to_string();

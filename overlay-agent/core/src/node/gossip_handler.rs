@@ -21,8 +21,8 @@ use crate::{
 };
 
 impl NodeMachine {
-    /// Publishes the node's own record. Gossip then treats the records of this start as complete,
-    /// so the endpoints of an earlier agent must have been adopted before.
+    /// Publishes this node's own record. Gossip then considers this agent process's records
+    /// complete, so the endpoints of the previous process must be adopted first.
     pub fn announce(&mut self, now: Instant, rng: &mut impl CryptoRng) -> Result<(), PublishError> {
         self.publish_node(now)?;
         self.gossip.finish_publishing(now);
@@ -38,7 +38,7 @@ impl NodeMachine {
             vteps: own.contact.vteps.iter().collect(),
             control: own.contact.control,
             software: own.contact.software.to_string(),
-            // Gossip replaces the boot nonce.
+            // A placeholder: the gossip engine fills in the real boot nonce.
             boot: BootNonce::from_bytes([0; 16]),
         });
         let actions = self.gossip.publish(now, body)?;
@@ -46,13 +46,14 @@ impl NodeMachine {
         Ok(())
     }
 
-    /// Announces to other members that this agent stops. The kernel keeps its objects.
+    /// Announces to the other members that this agent is stopping. The kernel objects stay in
+    /// place.
     pub fn leave(&mut self, now: Instant) {
         let actions = self.gossip.leave(now);
         self.handle_gossip_actions(actions, now);
     }
 
-    /// Takes a datagram from the network.
+    /// Processes a received gossip datagram.
     pub fn handle_datagram(
         &mut self,
         from: SocketAddr,
@@ -65,14 +66,14 @@ impl NodeMachine {
         self.recompute(now, rng);
     }
 
-    /// Begins an anti-entropy exchange with a member. It returns the exchange, which
-    /// [`Self::continue_sync`] takes together with the peer's answer, and the first message.
+    /// Starts an anti-entropy exchange with a member. Returns the session and the first message to
+    /// send. Pass the session and the peer's response to [`Self::continue_sync`].
     pub fn start_sync(&mut self, peer: NodeId) -> (SyncSession, Vec<u8>) {
         self.gossip.start_sync(peer)
     }
 
-    /// Takes the peer's answer and returns the next message, or `None` when the exchange is
-    /// complete.
+    /// Processes the peer's anti-entropy response. Returns the next message to send, or `None` when
+    /// the exchange is complete.
     pub fn continue_sync(
         &mut self,
         sync: &mut SyncSession,
@@ -86,7 +87,7 @@ impl NodeMachine {
         Ok(next)
     }
 
-    /// Answers a member's message of anti-entropy.
+    /// Processes an anti-entropy request from a member, and returns the response.
     pub fn respond_to_sync(
         &mut self,
         peer: NodeId,
@@ -100,7 +101,7 @@ impl NodeMachine {
         Ok(response)
     }
 
-    /// Ends an exchange. `sync` is `None` if the exchange failed.
+    /// Finishes an anti-entropy exchange. `sync` is `None` if the exchange failed.
     pub fn finish_sync(
         &mut self,
         peer: NodeId,
@@ -131,7 +132,7 @@ impl NodeMachine {
                 GossipAction::RecordChanged { owner, key } => {
                     self.on_record_changed(owner, key, now)
                 }
-                // Only the status output needs this, and it asks gossip directly.
+                // Only the status output needs member liveness, and it queries gossip directly.
                 GossipAction::MemberHint { .. } => {}
                 GossipAction::EpochHint { .. } => self.actions.push(NodeAction::PullView),
                 GossipAction::RequestSync { peer } => {
@@ -148,17 +149,19 @@ impl NodeMachine {
 
     fn on_record_changed(&mut self, owner: NodeId, key: RecordKey, now: Instant) {
         match key {
-            // Changes of this node's own endpoints are handled where they are made.
+            // The methods that change this node's own endpoints already handle those changes.
             RecordKey::Endpoint { .. } | RecordKey::Row(_) if owner == self.view.node => {}
             RecordKey::Endpoint { .. } | RecordKey::Row(_) => self.schedule_validation(now),
             RecordKey::Ephemeral { .. } => {
                 if let Some(RecordBody::Ephemeral(record)) = self.gossip.store().get(owner, &key) {
-                    // The rotation refuses the record of a node that shares no encrypted network
-                    // with this one. [`Self::pair`] passes it again if that changes.
+                    // The rotation rejects the record of a node that shares no encrypted network
+                    // with this node. `sync_rotation_peers` passes the record again if that
+                    // changes.
                     let _unpaired = self.rotation.handle_record(owner, &record, now);
                 }
             }
-            // A manager has moved, and the view may come from there alone.
+            // A manager's address has changed. Pull the view, which may be available only at the
+            // new address.
             RecordKey::Node if self.moved_managers().any(|(manager, _)| manager == owner) => {
                 self.actions.push(NodeAction::PullView);
             }
@@ -166,7 +169,8 @@ impl NodeMachine {
         }
     }
 
-    /// Managers that are not where the view says, by their own records.
+    /// Returns the managers whose gossiped control address differs from the address in the view,
+    /// each with its gossiped address.
     pub fn moved_managers(&self) -> impl Iterator<Item = (NodeId, SocketAddr)> {
         let managers = self.view.peers.iter();
         let managers = managers.filter(|(_, peer)| peer.role == Role::Manager);

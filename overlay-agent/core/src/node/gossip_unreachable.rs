@@ -1,8 +1,9 @@
-//! Nodes that gossip calls down and that may be up: whom to call over TCP, and when.
+//! Schedules TCP checks of the nodes that gossip considers down.
 //!
-//! A firewall that lets TCP through and drops UDP makes a running node seem down to everybody. A call
-//! over the control connection tells the two apart. Calls are few, because a host that drops all UDP
-//! has every node to call, and a node that nobody hears is called by every other.
+//! A firewall that allows TCP but drops UDP makes a running node appear down to all other nodes. A
+//! check over the control connection distinguishes this case from a real failure. Checks are
+//! rate-limited for two reasons: a host that drops all UDP must check every other node, and every
+//! other node checks that host.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -10,17 +11,18 @@ use rand::{Rng, RngExt as _};
 
 use crate::{cluster::id::NodeId, time::Instant};
 
-/// Calls that may be under way at a time.
+/// Maximum number of TCP checks in progress at the same time.
 pub const MAX_CONCURRENT_CHECKS: usize = 4;
-/// The shortest time between two calls to a node, which is longer than a call takes.
+/// Minimum interval between regular checks of one node. It is longer than a check can take.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// The time from the first answer to the call that confirms it: gossip is about to hear a node that has just started.
+/// The delay from the first successful check to the check that confirms it. If the node has only
+/// just started, gossip will see it within this time.
 const CONFIRM_DELAY: Duration = Duration::from_secs(10);
-/// What each member adds to the time between two calls to a node. However many they are, together they
-/// call it 20 times a second.
+/// The interval between checks of one node grows by this much per cluster member. All members
+/// together thus check a node at most 20 times per second, regardless of cluster size.
 const INTERVAL_PER_MEMBER: Duration = Duration::from_millis(50);
 
-/// The nodes that are down by gossip.
+/// The TCP check state of each node that gossip considers down.
 #[derive(Debug, Default)]
 pub struct GossipUnreachable {
     nodes: BTreeMap<NodeId, CheckState>,
@@ -30,13 +32,14 @@ pub struct GossipUnreachable {
 struct CheckState {
     last_check: Instant,
     next_check: Instant,
-    /// How many calls in a row the node has answered.
+    /// The number of consecutive successful checks.
     successes: u32,
 }
 
 impl GossipUnreachable {
-    /// Takes over which nodes are down by gossip, and returns those to call now: at most `room`, those
-    /// that wait longest first. `members` is the number of nodes of the cluster.
+    /// Updates the set of nodes that gossip considers `down`, and returns the nodes that are due
+    /// for a check. At most `limit` nodes are returned, the most overdue first. `members` is the
+    /// cluster size.
     pub fn next_checks(
         &mut self,
         now: Instant,
@@ -74,7 +77,7 @@ impl GossipUnreachable {
         due.into_iter().map(|(_, node)| node).collect()
     }
 
-    /// Takes the end of a call.
+    /// Records whether a node responded to a TCP check.
     pub fn record_result(&mut self, node: NodeId, responded: bool) {
         if let Some(state) = self.nodes.get_mut(&node) {
             state.successes = match responded {
@@ -87,7 +90,7 @@ impl GossipUnreachable {
         }
     }
 
-    /// The nodes that are down by gossip and have answered two calls in a row.
+    /// Returns the nodes that gossip considers down but that passed two consecutive TCP checks.
     pub fn reachable_over_tcp(&self) -> impl Iterator<Item = NodeId> {
         let reachable = self.nodes.iter().filter(|(_, state)| state.successes > 1);
         reachable.map(|(node, _)| *node)
@@ -129,7 +132,7 @@ mod tests {
             );
         }
         assert_eq!(calls, [1, 11, 41, 71]);
-        // It is heard again.
+        // Gossip sees the node as up again.
         assert!(
             tracker
                 .next_checks(at(200), [], 3, MAX_CONCURRENT_CHECKS, rng)
@@ -180,7 +183,7 @@ mod tests {
                         .len()
                 })
                 .sum();
-            assert!(calls < 45, "{calls} calls in second {second}");
+            assert!(calls < 45, "{calls} checks in second {second}");
         }
     }
 }

@@ -20,7 +20,7 @@ use crate::{
 };
 
 impl NodeMachine {
-    /// Takes the secrets of an epoch that a manager returned.
+    /// Processes the secrets of an epoch, which a manager has returned.
     pub fn handle_secrets(
         &mut self,
         name: EpochName,
@@ -38,7 +38,7 @@ impl NodeMachine {
         Ok(())
     }
 
-    /// Takes an acknowledgement that a peer sent over its own connection.
+    /// Processes a key rotation acknowledgement that `peer` sent over its own connection.
     pub fn handle_acknowledgement(
         &mut self,
         peer: NodeId,
@@ -51,7 +51,8 @@ impl NodeMachine {
         Ok(())
     }
 
-    /// Takes the SAs that the kernel holds after an attempt.
+    /// Processes the result of a [`NodeAction::Apply`]. `installed` holds the SAs that are in the
+    /// kernel after that attempt.
     pub fn handle_applied(
         &mut self,
         attempt: u64,
@@ -65,12 +66,12 @@ impl NodeMachine {
         self.recompute(now, rng);
     }
 
-    /// Takes the kernel's counters for the SAs of a slot.
+    /// Passes the kernel's usage counters for the SAs of a slot to the key rotation.
     pub fn handle_usage(&mut self, peer: PeerIndex, slot: SlotKey, usage: SaUsage) {
         self.rotation.handle_usage(peer, slot, usage);
     }
 
-    /// Makes gossip use the secrets of the view's epochs.
+    /// Updates the gossip engine's secrets to match the live epochs in the view.
     pub(super) fn sync_epochs(&mut self) {
         let retained: BTreeSet<_> = self.view.epochs.live.iter().copied().collect();
         let expired: Vec<_> = self
@@ -92,7 +93,8 @@ impl NodeMachine {
         }
     }
 
-    /// Passes the nodes that share an encrypted network with this one to the rotation.
+    /// Updates the key rotation with the current epochs and with the peers that share an encrypted
+    /// network with this node.
     pub(super) fn sync_rotation_peers(&mut self, now: Instant, rng: &mut impl CryptoRng) {
         self.revision += 1;
         let view = epochs::log_view(&self.view, self.revision, &self.topology);
@@ -112,7 +114,8 @@ impl NodeMachine {
         self.paired = paired;
     }
 
-    /// Executes the actions of the rotation, or passes them on to the caller.
+    /// Executes the key rotation's pending actions, or forwards them to the caller as
+    /// [`NodeAction`]s.
     pub(super) fn handle_rotation_actions(&mut self, now: Instant) {
         while let Some(action) = self.rotation.next_action() {
             match action {
@@ -123,8 +126,8 @@ impl NodeMachine {
                     self.actions.push(NodeAction::PullSecrets(name))
                 }
                 rotation::RotationAction::Publish(record) => {
-                    // An error is ignored: a node that was removed is in no roster, so the others
-                    // would refuse its record too.
+                    // Ignore a failure: a removed node is not in the member list, so other nodes
+                    // would reject its record anyway.
                     if let Ok(actions) = self.gossip.publish(now, RecordBody::Ephemeral(record)) {
                         self.handle_gossip_actions(actions, now);
                     }
@@ -149,7 +152,7 @@ impl NodeMachine {
         }
     }
 
-    /// Withdraws this node's ephemeral keys of epochs that have ended.
+    /// Withdraws this node's ephemeral key records for retired epochs from gossip.
     fn withdraw_expired_keys(&mut self, now: Instant) {
         let live: BTreeSet<_> = self.rotation.records().map(|record| record.epoch).collect();
         let expired: Vec<_> = self

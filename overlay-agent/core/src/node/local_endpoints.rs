@@ -21,7 +21,7 @@ use crate::{
     time::Instant,
 };
 
-/// Why an endpoint is not attached.
+/// Why an endpoint could not be attached or published.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NodeAttachError {
     #[error(transparent)]
@@ -30,7 +30,7 @@ pub enum NodeAttachError {
     Publish(#[from] PublishError),
 }
 
-/// Why an endpoint is not detached, or why the other nodes are not informed of it.
+/// Why an endpoint could not be detached, or why its removal could not be published.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NodeDetachError {
     #[error(transparent)]
@@ -40,9 +40,12 @@ pub enum NodeDetachError {
 }
 
 impl NodeMachine {
-    /// Attaches an endpoint and publishes it. If the error is [`attach::EndpointError::LeaseNeeded`], the
-    /// caller proposes the command in it, pulls the view and tries again; if that is refused, an
-    /// [`AddressSearch`](super::address_search::AddressSearch) says what else there is, and whether `rested` addresses are given.
+    /// Attaches an endpoint and publishes it through gossip.
+    ///
+    /// On [`attach::EndpointError::LeaseNeeded`], the caller should propose the included command,
+    /// pull the view and retry. If the managers reject the command, an
+    /// [`AddressSearch`](super::address_search::AddressSearch) determines the next step and the
+    /// value of `reuse_quarantined`.
     pub fn attach(
         &mut self,
         request: attach::EndpointRequest,
@@ -62,14 +65,15 @@ impl NodeMachine {
                 .detach(&self.view, &network, &endpoint.name, now);
             return Err(error.into());
         }
-        // Without them it works, too.
+        // Ignore a failure, because the endpoint works without its labels and aliases being
+        // published.
         let _unpublished = self.publish_attributes(&endpoint, now);
         self.on_local_endpoint_changed(&endpoint);
         self.recompute(now, rng);
         Ok(endpoint)
     }
 
-    /// Detaches an endpoint and withdraws its record.
+    /// Detaches an endpoint and withdraws its gossip records.
     pub fn detach(
         &mut self,
         network: &str,
@@ -92,7 +96,8 @@ impl NodeMachine {
         Ok(endpoint)
     }
 
-    /// Reaches an endpoint by another name of its network namespace from now on.
+    /// Updates the reference to an endpoint's network namespace, and the name of its interface
+    /// there.
     pub fn set_endpoint_netns(
         &mut self,
         vni: Vni,
@@ -108,7 +113,8 @@ impl NodeMachine {
         }
     }
 
-    /// Gives an endpoint another name, if that is free; whether it has it now.
+    /// Renames an endpoint if `to` is a valid and unused name. Returns whether the endpoint has the
+    /// name `to` afterwards.
     pub fn rename_endpoint(
         &mut self,
         vni: Vni,
@@ -128,7 +134,8 @@ impl NodeMachine {
         Ok(true)
     }
 
-    /// Keeps an address for who names it. The errors are those of [`Self::attach`].
+    /// Reserves an address, so that it is assigned only on explicit request. Handle errors as for
+    /// [`Self::attach`].
     pub fn reserve(
         &mut self,
         request: ReservationRequest,
@@ -147,7 +154,7 @@ impl NodeMachine {
         self.endpoints.unreserve(&self.view, network, address)
     }
 
-    /// The addresses that endpoints of a network have, on all nodes.
+    /// Returns the addresses of all local and remote endpoints in a network.
     pub fn used_addresses(&self, network: Vni) -> BTreeSet<IpAddr> {
         let own = self.endpoints.iter().filter(|it| it.vni == network);
         let own = own.flat_map(|endpoint| endpoint.addresses.iter().map(|(ip, _)| *ip));
@@ -157,12 +164,14 @@ impl NodeMachine {
         own.chain(others).collect()
     }
 
-    /// The next change of this node's leases, if one is due, see [`Endpoints::next_lease_command`](attach::LocalEndpoints::next_lease_command).
+    /// Returns the command for the next due change of this node's leases, if any. See
+    /// [`LocalEndpoints::next_lease_command`](attach::LocalEndpoints::next_lease_command).
     pub fn next_lease_command(&mut self, now: Instant) -> Option<Command> {
         self.endpoints.next_lease_command(&self.view, now)
     }
 
-    /// What to propose so that another node gets an address that this one can do without, see [`Endpoints::yield_address`](attach::LocalEndpoints::yield_address).
+    /// Returns the command to propose in order to free a spare address for another node. See
+    /// [`LocalEndpoints::yield_address`](attach::LocalEndpoints::yield_address).
     pub fn yield_address(
         &mut self,
         request: &AddressReleaseRequest,
@@ -173,7 +182,8 @@ impl NodeMachine {
             .yield_address(&self.view, request, split, now)
     }
 
-    /// Whether [`Self::yield_address`] would find an address at this time if nothing changes.
+    /// Whether [`Self::yield_address`] would find an address at time `at`, assuming that nothing
+    /// else changes.
     pub fn can_yield_address(
         &self,
         request: &AddressReleaseRequest,
@@ -199,9 +209,9 @@ impl NodeMachine {
         Ok(())
     }
 
-    /// Handles that an endpoint of this node was attached or detached. The endpoints of other nodes
-    /// are checked again only if one of them has the same MAC, because a check takes longer the
-    /// more endpoints there are.
+    /// Updates the derived state after a local endpoint was attached or detached. Remote endpoints
+    /// are revalidated only if one of them has the same MAC address, because validation is slow in
+    /// a large cluster.
     fn on_local_endpoint_changed(&mut self, endpoint: &LocalEndpoint) {
         for (address, _) in &endpoint.addresses {
             self.services.remove_restored(endpoint.vni, *address);

@@ -1,8 +1,9 @@
-//! One member of a cluster, without I/O: it combines its view of the managers' log, gossip, the key
-//! rotation and its endpoints.
+//! The sans-I/O state machine of a cluster node. It combines the node's view of the cluster state,
+//! gossip, key rotation and the local endpoints into a desired data plane.
 //!
-//! The caller passes in every input with the time, executes the actions of [`NodeMachine::take_actions`]
-//! after each input, and calls [`NodeMachine::advance`] at [`NodeMachine::deadline`].
+//! The caller passes in each input together with the current time, and then executes the actions
+//! from [`NodeMachine::take_actions`]. It also calls [`NodeMachine::advance`] at
+//! [`NodeMachine::deadline`].
 
 mod action;
 pub mod address_search;
@@ -62,13 +63,13 @@ use crate::{
 /// The identity and the settings of a [`NodeMachine`].
 pub struct NodeMachineConfig {
     pub key: SigningKey,
-    /// The number of this start of the agent, larger than that of every earlier start.
+    /// The agent's start counter. It must be greater than at every earlier start.
     pub generation: Generation,
-    /// Random bytes that are new with every start.
+    /// A random nonce that is generated at every agent start.
     pub boot: BootNonce,
-    /// The seed of every random choice that gossip makes.
+    /// The seed for the gossip engine's random number generator.
     pub seed: [u8; 32],
-    /// The newest epoch that an earlier agent of this node has seen.
+    /// The newest key epoch that a previous agent process on this node has seen.
     pub newest_epoch: Option<EpochName>,
     pub host: HostSettings,
     pub rotation: rotation::RotationSettings,
@@ -76,17 +77,17 @@ pub struct NodeMachineConfig {
 
 type MemberKeys = Arc<BTreeMap<NodeId, VerifyingKey>>;
 
-/// One node of the cluster, without I/O.
+/// The sans-I/O state machine of one cluster node.
 pub struct NodeMachine {
     view: ClusterView,
     host: HostSettings,
     gossip: Gossip<MemberKeys>,
     rotation: Rotation,
-    /// The gossip secrets that this node has, of epochs in the view.
+    /// The gossip secrets that this node has fetched for the live epochs.
     secrets: BTreeMap<EpochName, Secret>,
     endpoints: LocalEndpoints,
     aliases: LocalAliases,
-    /// Whether there is a member of a release that reads no rows.
+    /// Whether publishing rows is suspended because a member runs a release that cannot read them.
     rows_held_back: bool,
     accepted: AcceptedEndpoints,
     remote_aliases: Vec<(NodeId, Alias)>,
@@ -94,25 +95,28 @@ pub struct NodeMachine {
     services: ServiceBackends,
     desired_services: CopyOnWrite<Vec<DesiredService>>,
     kubernetes: Option<KubernetesState>,
-    /// Whether the backends of this node, or those that get new connections, may have changed.
+    /// Whether the local service backends, or the set of backends that receive new connections, may
+    /// have changed.
     backends_changed: bool,
-    /// The endpoints that the previous agent accepted, and the time until which they count.
+    /// The remote endpoints that the previous agent process accepted, and the time at which they
+    /// expire.
     restored: Option<(Vec<(NodeId, EndpointRecord)>, Instant)>,
-    /// Whether an anti-entropy exchange has succeeded since the start.
+    /// Whether an anti-entropy exchange has succeeded since the agent started.
     has_synced: bool,
     rejections: PendingRejections,
     sas: SaTracker,
-    /// The peers that the rotation knows. A new peer's ephemeral records are taken from gossip,
-    /// because they may have arrived before the peer was paired.
+    /// The peers that the key rotation already knows. When a peer is added, its ephemeral key
+    /// records are replayed from the gossip store, because they may have arrived earlier.
     paired: BTreeSet<PeerIndex>,
-    /// This node as in the last view that held it.
+    /// This node's identity and addresses from the last view that listed it. They remain available
+    /// after the node is removed.
     local_node: desired::LocalNode,
-    /// The number of views that the rotation was given.
+    /// A counter that numbers the views passed to the key rotation.
     revision: u64,
-    /// Whether endpoint records have changed since the last check.
+    /// Whether endpoint records have changed since they were last validated.
     claims_changed: bool,
-    /// When the changed records are checked; `None` is at once. Records of other nodes wait,
-    /// because they come in bursts.
+    /// When the changed records are due for validation, or `None` to validate immediately. Changes
+    /// from other nodes are delayed, because they arrive in bursts.
     claims_due: Option<Instant>,
     /// Whether the nodes that share a network with this one may have changed.
     topology_changed: bool,
@@ -124,10 +128,10 @@ pub struct NodeMachine {
     actions: Vec<NodeAction>,
 }
 
-/// A node that is not in its own view.
+/// Why a [`NodeMachine`] cannot be created.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NodeMachineError {
-    /// The managers' roster lacks this node.
+    /// The view's member list does not contain this node.
     #[error(
         "node {0} is not in the member list, because it left or was removed{REMEDY}join the \
          cluster again"
@@ -136,7 +140,7 @@ pub enum NodeMachineError {
 }
 
 impl NodeMachine {
-    /// Makes a member from a view that it pulled from a manager or had stored.
+    /// Creates the state machine from a view that was pulled from a manager or loaded from disk.
     pub fn new(
         config: NodeMachineConfig,
         view: ClusterView,
@@ -192,7 +196,7 @@ impl NodeMachine {
             secrets: BTreeMap::new(),
             endpoints,
             aliases: LocalAliases::default(),
-            // Until the node is announced.
+            // No rows are published until `announce` has checked the members' releases.
             rows_held_back: true,
             accepted: AcceptedEndpoints::default(),
             remote_aliases: Vec::new(),
@@ -216,7 +220,7 @@ impl NodeMachine {
         })
     }
 
-    /// Takes the actions that the caller must execute, in this order.
+    /// Removes and returns the pending actions. The caller must execute them in order.
     pub fn take_actions(&mut self) -> Vec<NodeAction> {
         std::mem::take(&mut self.actions)
     }
@@ -237,7 +241,7 @@ impl NodeMachine {
         &self.gossip
     }
 
-    /// The kinds of networks that the other node shares with this one.
+    /// Returns the kinds of network (plain or encrypted) that `node` shares with this node.
     pub fn shared_path_kinds(&self, node: &NodeId) -> BTreeSet<PathKind> {
         self.topology.shared_path_kinds(node, &self.view)
     }

@@ -14,7 +14,7 @@ use crate::{
 };
 
 impl NodeMachine {
-    /// Replaces the settings of this host.
+    /// Replaces this host's data plane settings and recomputes the data plane.
     pub fn set_host_settings(
         &mut self,
         host: HostSettings,
@@ -26,7 +26,7 @@ impl NodeMachine {
         self.recompute(now, rng);
     }
 
-    /// Does everything that is due at `now`.
+    /// Runs all timers that have expired at `now`.
     pub fn advance(&mut self, now: Instant, rng: &mut impl CryptoRng) {
         if self.gossip.next_timeout() <= now {
             let actions = self.gossip.handle_timeout(now);
@@ -45,7 +45,8 @@ impl NodeMachine {
         self.recompute(now, rng);
     }
 
-    /// When [`Self::advance`] is due if no input arrives before.
+    /// Returns the time at which [`Self::advance`] must be called, unless another input arrives
+    /// first.
     pub fn deadline(&self) -> Instant {
         let gossip = self.gossip.next_timeout();
         let restored = self.restored.as_ref().map(|(_, until)| *until);
@@ -61,7 +62,8 @@ impl NodeMachine {
         .fold(gossip, Instant::min)
     }
 
-    /// Recomputes everything whose inputs have changed.
+    /// Recomputes the derived state whose inputs have changed, and queues a new data plane if
+    /// necessary.
     pub(super) fn recompute(&mut self, now: Instant, rng: &mut impl CryptoRng) {
         if self.claims_changed && self.claims_due.is_none_or(|due| due <= now) {
             self.claims_changed = false;
@@ -101,8 +103,8 @@ impl NodeMachine {
                 data_plane.routing.kubernetes = self.kubernetes.clone().filter(is_hosted);
                 data_plane
             });
-            // A node that was removed gets an empty data plane; the rotation has raised an alarm
-            // about it.
+            // A removed node gets an empty data plane. The key rotation has already raised an alarm
+            // about the removal.
             let data_plane = data_plane.unwrap_or_else(|_removed| self.closed_data_plane());
             self.actions
                 .retain(|action| !matches!(action, NodeAction::Apply { .. }));
@@ -124,7 +126,8 @@ impl NodeMachine {
             remote_endpoints: Default::default(),
             probes: BTreeMap::new(),
             path_mtus: BTreeMap::new(),
-            // The host's programs keep sending to the containers, so its `unreachable` routes stay until it leaves.
+            // Processes on the host may keep sending to container addresses, so the `unreachable`
+            // routes stay until the node leaves the cluster.
             routing: crate::dataplane::routing::Routing {
                 gateway_subnets: plan::routing::gateway_subnets(&self.view),
                 ..Default::default()

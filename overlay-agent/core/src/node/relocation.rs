@@ -1,4 +1,5 @@
-//! The contact of a node whose host has other addresses than before.
+//! Detects that a host's IP addresses have changed, and derives the node's new advertised addresses
+//! ([`Contact`]).
 
 use std::{
     collections::BTreeMap,
@@ -16,32 +17,34 @@ use crate::{
     time::Instant,
 };
 
-/// A new address on the device of the old one must stay for this long before the node takes it.
+/// How long a new address must be stable before the node adopts it, if it is on the same device or
+/// in the same subnet as the old address.
 const SAME_LINK_DELAY: Duration = Duration::from_secs(4);
-/// An address of another subnet on another device, or on one that is not known to have had the old one, must stay for
-/// this long. The old one may come back meanwhile, after a link was down or while the host starts.
+/// How long a new address must be stable before the node adopts it, if it is in another subnet and
+/// not known to be on the old address's device. The delay is long because the old address may
+/// return, for example after a link flap or during boot.
 const OTHER_LINK_DELAY: Duration = Duration::from_secs(60);
 
-/// Where a host has an address.
+/// The device and prefix length with which an IP address is assigned on the host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AddressAssignment {
-    /// Index of the device.
+    /// The ifindex of the device.
     pub device: u32,
     pub prefix_length: u8,
 }
 
-/// The addresses of a host.
+/// A snapshot of the IP addresses that are assigned on the host.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct HostAddresses {
     pub all: BTreeMap<IpAddr, AddressAssignment>,
-    /// Those from which the host sends to other nodes.
+    /// The source addresses that the host uses to reach other nodes.
     pub source_addresses: Vteps,
 }
 
-/// Follows the addresses of a host, and says when its node has moved.
+/// Tracks the host's addresses over time, and reports when the node should advertise new ones.
 #[derive(Debug, Default)]
 pub struct RelocationDetector {
-    /// The devices that had the addresses of the node.
+    /// The ifindex of the device on which each of the node's advertised addresses was last seen.
     known_devices: BTreeMap<IpAddr, u32>,
     candidate: Option<(Contact, Instant)>,
 }
@@ -51,7 +54,7 @@ impl HostAddresses {
         self.all.contains_key(&address)
     }
 
-    /// Whether both addresses are of one subnet. The host has the first one.
+    /// Whether `other` is in the subnet of `present`, which must be one of the host's addresses.
     fn in_same_subnet(&self, present: IpAddr, other: IpAddr) -> bool {
         let assignment = self.all.get(&present);
         let subnet =
@@ -61,18 +64,21 @@ impl HostAddresses {
 }
 
 impl RelocationDetector {
-    /// Whether the host has had one of these addresses. Otherwise another host may translate them.
+    /// Whether any of the contact's addresses has been seen on this host. If not, the host may be
+    /// behind NAT.
     pub fn has_seen(&self, contact: &Contact) -> bool {
         let mut own = contact.addresses();
         own.any(|address| self.known_devices.contains_key(&address))
     }
 
-    /// Whether the host had all addresses of the node at the last look, or none that is new.
+    /// Whether no address change is pending: at the last poll, the host had all advertised
+    /// addresses or no replacement for them.
     pub const fn is_settled(&self) -> bool {
         self.candidate.is_none()
     }
 
-    /// The contact that the node should have now; `None` if it stays as it is, or for the moment.
+    /// Returns the contact that the node should switch to. Returns `None` if the addresses are
+    /// unchanged, or if the new addresses have not been stable for long enough.
     pub fn poll(
         &mut self,
         node: &NodeId,
@@ -112,8 +118,8 @@ impl RelocationDetector {
     }
 }
 
-/// The contact with the present addresses of the host; `None` if it is the same, or if no address
-/// can replace one that is gone.
+/// Returns `contact` with each lost address replaced by the host's current source address. Returns
+/// `None` if nothing changes, or if a lost address has no replacement.
 fn updated_contact(node: &NodeId, contact: &Contact, host: &HostAddresses) -> Option<Contact> {
     if contact.is_placeholder(node) {
         let first = host.source_addresses.iter().next()?;
@@ -145,10 +151,12 @@ mod tests {
     const NODE: NodeId = NodeId::from_bytes([7; 16]);
 
     fn contact(addresses: &[&str]) -> Contact {
-        let addresses = addresses.iter().map(|text| text.parse().expect("one"));
+        let addresses = addresses
+            .iter()
+            .map(|text| text.parse().expect("an address"));
         let vteps: Vteps = addresses.collect();
         Contact {
-            control: SocketAddr::new(vteps.iter().next().expect("one"), 7946),
+            control: SocketAddr::new(vteps.iter().next().expect("an address"), 7946),
             vteps,
             software: SoftwareVersion::new("0.3.0").expect("a version"),
         }
@@ -161,7 +169,7 @@ mod tests {
         };
         let all = addresses
             .iter()
-            .map(|(text, device)| (text.parse().expect("one"), assignment(*device)));
+            .map(|(text, device)| (text.parse().expect("an address"), assignment(*device)));
         let all: BTreeMap<IpAddr, AddressAssignment> = all.collect();
         HostAddresses {
             source_addresses: all.keys().copied().collect(),
@@ -181,7 +189,7 @@ mod tests {
             relocation.poll(&NODE, &old, &host(addresses), after(at))
         };
         assert_eq!(poll(&[("192.0.2.2", 2)], 0), None);
-        // For a moment it has none, and for another one a wrong one.
+        // The host briefly has no address, and then briefly has a transient one.
         assert_eq!(poll(&[], 3), None);
         assert_eq!(poll(&[("192.0.2.77", 2)], 6), None);
         assert_eq!(poll(&[("192.0.2.52", 2)], 9), None);
@@ -206,7 +214,7 @@ mod tests {
         assert_eq!(relocation.poll(&NODE, &old, &elsewhere, after(66)), None);
         assert_eq!(relocation.poll(&NODE, &old, &elsewhere, after(125)), None);
         let moved = relocation.poll(&NODE, &old, &elsewhere, after(126));
-        assert_eq!(moved, Some(new), "the device is gone");
+        assert_eq!(moved, Some(new), "after the old device was removed");
     }
 
     #[test]

@@ -13,15 +13,16 @@ use crate::{
     time::Instant,
 };
 
-/// Time from the first changed endpoint record of another node to the check of all such records,
-/// because changes come in bursts.
+/// The delay from the first change of a remote endpoint record until all such records are
+/// validated. It coalesces bursts of changes.
 const VALIDATION_DELAY: Duration = Duration::from_millis(20);
-/// Each accepted endpoint extends that time by this much, because the check takes longer the more
-/// endpoints there are.
+/// The amount added to [`VALIDATION_DELAY`] for each accepted endpoint, because validation takes
+/// longer with more endpoints.
 const VALIDATION_DELAY_PER_ENDPOINT: Duration = Duration::from_micros(2);
 
 impl NodeMachine {
-    /// Whether [`Self::accepted_endpoints`] has what the other nodes had told when this one started.
+    /// Whether [`Self::accepted_endpoints`] reflects everything that other nodes had published when
+    /// this agent started.
     pub fn is_synced(&self) -> bool {
         (self.has_synced && !self.claims_changed) || self.view.peers.len() == 1
     }
@@ -30,7 +31,7 @@ impl NodeMachine {
         &self.accepted
     }
 
-    /// The endpoints of other nodes that have not been accepted for a while.
+    /// Returns the rejected remote endpoints that have been reported to the operator.
     pub fn rejected_endpoints(&self) -> impl Iterator<Item = &RejectedEndpoint> {
         self.rejections.reported()
     }
@@ -40,8 +41,8 @@ impl NodeMachine {
         self.claims_due = None;
     }
 
-    /// Delays the next check of other nodes' endpoints, because changes come in bursts and a check
-    /// takes longer the more endpoints there are.
+    /// Schedules a delayed validation of the remote endpoints, unless one is already pending. The
+    /// delay coalesces bursts of changes.
     pub(super) fn schedule_validation(&mut self, now: Instant) {
         if !self.claims_changed {
             self.claims_changed = true;
@@ -50,7 +51,8 @@ impl NodeMachine {
         }
     }
 
-    /// Checks the endpoints of other nodes.
+    /// Validates all remote endpoints in the gossip store, and updates the accepted endpoints,
+    /// aliases and service backends.
     pub(super) fn validate_remote_endpoints(&mut self, now: Instant) {
         let own = self.endpoints.iter().map(|of| (of.vni, of.mac)).collect();
         let local_id = self.view.node;
@@ -98,12 +100,12 @@ impl NodeMachine {
                 *known = std::mem::take(known).merge(announced);
             }
         }
-        // A node names its own endpoints alone.
+        // A node may publish aliases only for addresses that are leased to it.
         aliases.retain(|(owner, alias)| {
             let mut addresses = alias.addresses.iter();
             addresses.all(|address| self.view.is_leased_to(owner, alias.vni, *address))
         });
-        // While members are updated, a name may be told in both ways.
+        // During an upgrade, an alias may be published both as a row and as a legacy record.
         aliases.sort_unstable();
         aliases.dedup();
         self.remote_aliases = aliases;

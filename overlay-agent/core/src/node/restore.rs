@@ -16,19 +16,19 @@ use crate::{
     time::Instant,
 };
 
-/// Longest time after a start during which an agent uses the endpoints that its predecessor
-/// accepted.
+/// How long after startup the agent may keep using the remote endpoints that the previous agent
+/// process accepted.
 const RESTORED_ENDPOINTS_TTL: Duration = Duration::from_secs(60);
 
 impl NodeMachine {
-    /// Takes over the SAs that an earlier agent left in the kernel. It must be called before every
+    /// Adopts the SAs that the previous agent process left in the kernel. Must be called before any
     /// other method.
     pub fn adopt_sas(&mut self, peer: PeerIndex, sas: &[AdoptedSa], transmit: Option<Transmit>) {
         self.rotation.adopt(peer, sas, transmit);
     }
 
-    /// Takes over the endpoints that an earlier agent attached, and returns those that make no sense. It must be called
-    /// before [`Self::announce`].
+    /// Adopts and publishes the local endpoints of the previous agent process. Returns the invalid
+    /// endpoints, which are not adopted. Must be called before [`Self::announce`].
     pub fn adopt_endpoints(
         &mut self,
         endpoints: Vec<LocalEndpoint>,
@@ -43,17 +43,18 @@ impl NodeMachine {
         Ok(invalid)
     }
 
-    /// Takes over the reservations of an earlier agent.
+    /// Adopts the address reservations of the previous agent process.
     pub fn adopt_reservations(&mut self, reservations: Vec<Reservation>, now: Instant) {
         self.endpoints
             .adopt_reservations(&self.view, reservations, now);
     }
 
-    /// Takes over the endpoints of other nodes that the previous agent accepted. They count until
-    /// gossip has records of their owners, so that a restart of the agent removes nothing from the
-    /// kernel. It must be called before [`Self::announce`].
+    /// Restores the remote endpoints that the previous agent process accepted. They stay in effect
+    /// until gossip delivers their owners' records, so that an agent restart removes nothing from
+    /// the kernel. Must be called before [`Self::announce`].
     ///
-    /// The view on disk may be a second older than they are and lack their leases.
+    /// The endpoints are treated as already accepted, because the stored view may be a second older
+    /// and lack their leases.
     pub fn restore_remote_endpoints(
         &mut self,
         endpoints: Vec<(NodeId, EndpointRecord)>,

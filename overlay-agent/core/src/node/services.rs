@@ -1,4 +1,5 @@
-//! What a member knows of the endpoints behind services.
+//! Selects the backends of each service from the local and remote endpoints, and holds the service
+//! state from Kubernetes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,12 +21,14 @@ impl NodeMachine {
         &self.services
     }
 
-    /// Takes over the backends that the previous agent left in the kernel, for as long as [`Self::restore`] its endpoints.
+    /// Restores the service backends that the previous agent process left in the kernel. They
+    /// expire together with the endpoints from [`Self::restore_remote_endpoints`].
     pub fn restore_backends(&mut self, restored: RestoredBackends) {
         self.services.restore(restored);
     }
 
-    /// Takes over what the previous agent was told: the orchestrator may be away. It must be called before [`Self::announce`].
+    /// Restores the Kubernetes state of the previous agent process, because the API server may be
+    /// unreachable at startup. Must be called before [`Self::announce`].
     pub fn restore_kubernetes_state(&mut self, restored: Option<KubernetesState>) {
         self.kubernetes = restored;
     }
@@ -45,7 +48,8 @@ impl NodeMachine {
         self.recompute(now, rng);
     }
 
-    /// The paths to the backends of this node's endpoints.
+    /// Returns the data paths to the remote backends of all services in the networks that this node
+    /// hosts.
     pub fn backend_paths(&self) -> BTreeSet<PathId> {
         let hosted = self.hosted_networks();
         let services = self.services.iter();
@@ -58,7 +62,8 @@ impl NodeMachine {
         .collect()
     }
 
-    /// Takes those of them that do not answer.
+    /// Sets the backend paths that fail their health checks. Backends on those paths receive no new
+    /// connections.
     pub fn set_unreachable_paths(
         &mut self,
         paths: BTreeSet<PathId>,
@@ -69,12 +74,13 @@ impl NodeMachine {
         self.recompute(now, rng);
     }
 
-    /// The networks of this node's endpoints.
+    /// Returns the networks in which this node has endpoints.
     pub fn hosted_networks(&self) -> BTreeSet<Vni> {
         self.endpoints.iter().map(|endpoint| endpoint.vni).collect()
     }
 
-    /// Chooses among the accepted endpoints, of which rows have told these facts.
+    /// Selects service backends among the accepted remote endpoints. `attributes` holds the
+    /// endpoints' gossiped labels and aliases.
     pub(super) fn select_remote_backends(
         &mut self,
         attributes: &BTreeMap<(NodeId, Vni, MacAddr), EndpointAttributes>,
@@ -108,7 +114,8 @@ impl NodeMachine {
         self.services.select_remote(candidates);
     }
 
-    /// Chooses among this node's endpoints, and says what the kernel needs of all.
+    /// Selects service backends among the local endpoints, and recomputes the desired services for
+    /// the data plane.
     pub(super) fn sync_backends(&mut self) {
         if !self.services.is_empty() {
             let mut aliases: BTreeMap<_, Vec<_>> = BTreeMap::new();
@@ -127,7 +134,8 @@ impl NodeMachine {
                         name: endpoint.name.as_str().into(),
                         addresses: addresses.collect(),
                     },
-                    // Its engine is asked for them after the start.
+                    // Aliases may still be pending, because they are queried from the container
+                    // runtime after startup.
                     pending: (aliases.is_none(), false),
                     aliases: aliases.unwrap_or_default(),
                     labels: endpoint.labels.clone(),

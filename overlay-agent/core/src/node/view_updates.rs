@@ -9,7 +9,7 @@ use crate::{
 };
 
 impl NodeMachine {
-    /// Takes the changes of the view that a manager returned.
+    /// Applies a view update that a manager has returned.
     pub fn update_view(
         &mut self,
         update: ViewUpdate,
@@ -35,8 +35,8 @@ impl NodeMachine {
         Ok(())
     }
 
-    /// Closes all networks of this node, because the managers report that it is not a member any
-    /// more.
+    /// Closes all networks on this node. Call this when the managers report that the node has been
+    /// removed from the cluster.
     pub fn handle_removal(&mut self, now: Instant, rng: &mut impl CryptoRng) {
         if self.view.peers.remove(&self.view.node).is_some() {
             self.sync_with_view(now, rng);
@@ -50,7 +50,7 @@ impl NodeMachine {
         self.recompute(now, rng);
     }
 
-    /// Updates what depends on the nodes, networks and leases of the view.
+    /// Updates the state that depends on the view's members, networks and leases.
     pub(super) fn sync_members(&mut self, now: Instant) {
         let actions = self.gossip.set_member_list(now, member_keys(&self.view));
         self.handle_gossip_actions(actions, now);
@@ -58,8 +58,8 @@ impl NodeMachine {
         if let Some(own) = self.view.peers.get(&self.view.node) {
             self.local_node = plan::local_node(own);
         }
-        // An error is ignored: a node that was removed is in no roster, so the others would refuse
-        // its record too.
+        // Ignore a failure: a removed node is not in the member list, so other nodes would reject
+        // its record anyway.
         let _unpublished = self.publish_node(now);
         self.sync_attribute_format(now);
         self.request_validation();

@@ -1,4 +1,4 @@
-//! The view of the log that the rotation needs.
+//! Extracts the parts of the cluster view that the key rotation needs.
 
 use super::{PeerTopology, pairs};
 use crate::{
@@ -6,9 +6,11 @@ use crate::{
     replicated::view::ClusterView,
 };
 
-/// The view of the log for the rotation, in which the peers are the nodes that share an encrypted
-/// network with this one. `revision` must grow with every call; the revision of the log is not
-/// enough, because the shared networks can change without a log entry.
+/// Builds the key rotation's view, whose peers are the nodes that share an encrypted network with
+/// this node.
+///
+/// `revision` must increase with every call. The cluster state's revision cannot be used, because
+/// the shared networks can change without a Raft log entry.
 pub fn log_view(view: &ClusterView, revision: u64, topology: &PeerTopology) -> LogView {
     let encrypted = topology
         .peers

@@ -1,10 +1,12 @@
-//! The desired data plane of this node, derived from its view of the cluster. The functions here
-//! have no effects: the same inputs give the same data plane.
+//! Derives this node's desired data plane from its view of the cluster. All functions here are
+//! pure.
 //!
-//! - [`claims`](crate::endpoint::claims): which endpoints of other nodes are accepted
-//! - [`pairs`]: which nodes share a network with this one, and whether it is encrypted
-//! - [`epochs`]: the view of the log that the rotation needs
-//! - [`data_plane`]: the complete [`DataPlane`], which the reconciler applies to the kernel
+//! - [`pairs`] finds the nodes that share a network with this node.
+//! - [`epochs`] builds the key rotation's view of the cluster state.
+//! - `routing` derives the gateways, published ports and owned subnets.
+//! - [`data_plane`] builds the complete [`DataPlane`], which the reconciler applies to the kernel.
+//!
+//! Remote endpoints have already been validated by [`claims`](crate::endpoint::claims).
 
 pub mod epochs;
 pub mod pairs;
@@ -42,7 +44,8 @@ use crate::{
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostSettings {
     pub xdp: XdpMode,
-    /// One drop in this many is reported to `events`; 0 reports none.
+    /// One in this many dropped packets is reported to the `events` BPF map. 0 disables the
+    /// reports.
     pub event_sample: u32,
     pub map_sizes: MapSizes,
 }
@@ -66,7 +69,7 @@ impl Default for HostSettings {
 /// Why no data plane can be derived.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
-    /// The view lacks the node that it was made for.
+    /// The node is missing from the member list of its own view.
     #[error(
         "node {0} is not in the cluster state that it received from a manager: the node left or \
          was removed"
@@ -74,20 +77,21 @@ pub enum PlanError {
     NotAMember(NodeId),
 }
 
-/// The nodes that share a network with this one, and their endpoints in those networks. It is kept
-/// apart from the rest of the plan, because it takes the longest to compute and a rotation does not
-/// change it.
+/// The nodes that share a network with this node, and their endpoints in those networks.
+///
+/// This is cached separately from the rest of the plan, because it is the most expensive part to
+/// compute and key rotation does not affect it.
 #[derive(Debug, Clone, Default)]
 pub struct PeerTopology {
-    /// The VTEP of each node, if it has an address family in common with this one, and the networks
-    /// that both share.
+    /// For each peer, its VTEP and the networks that it shares with this node. The VTEP is `None`
+    /// if the two nodes have no IP family in common.
     peers: BTreeMap<NodeId, (Option<IpAddr>, BTreeSet<Vni>)>,
     endpoints: CopyOnWrite<Vec<RemoteEndpoint>>,
 }
 
 impl PeerTopology {
-    /// Finds the nodes for the owner of `view`, whose endpoints are `local`. The result is empty if
-    /// the view lacks its owner.
+    /// Computes the topology for the node that owns `view` and has the endpoints `local`. The
+    /// result is empty if that node is not a member.
     pub fn new(view: &ClusterView, local: &[LocalEndpoint], remote: &AcceptedEndpoints) -> Self {
         let Some(node) = view.peers.get(&view.node) else {
             return Self::default();
@@ -114,7 +118,8 @@ impl PeerTopology {
                 })
             })
             .collect();
-        // The endpoints are most of an agent's memory in a large cluster.
+        // Release the spare capacity, because endpoints account for most of an agent's memory in a
+        // large cluster.
         endpoints.shrink_to_fit();
         Self {
             peers,
@@ -122,7 +127,7 @@ impl PeerTopology {
         }
     }
 
-    /// The kinds of networks that the node shares with this one.
+    /// Returns the kinds of network (plain or encrypted) that `node` shares with this node.
     pub fn shared_path_kinds(&self, node: &NodeId, view: &ClusterView) -> BTreeSet<PathKind> {
         let shared = self.peers.get(node).into_iter();
         let networks = shared.flat_map(|(_, networks)| networks);
@@ -139,12 +144,13 @@ fn hosted_networks(view: &ClusterView, local: &[LocalEndpoint]) -> BTreeSet<Vni>
     local.map(|endpoint| endpoint.vni).collect()
 }
 
-/// The desired data plane of the node that owns `view`.
+/// Builds the desired data plane of the node that owns `view`.
 ///
-/// `local` holds the node's endpoints; those in networks that the view lacks are left out, which
-/// closes them. `reached` must be made from the same view and endpoints. `sas` holds the SAs that
-/// the rotation wants; encrypted networks to a peer without an entry are closed. SAs of a peer that
-/// shares no encrypted network with the node are left out.
+/// - `local` holds the node's endpoints. Endpoints in networks that are not in the view are
+///   omitted, which blocks their traffic.
+/// - `topology` must have been computed from the same view and endpoints.
+/// - `sas` holds the SAs that the key rotation requires. Encrypted traffic to a peer without an
+///   entry is blocked. The SAs of a peer that shares no encrypted network are omitted.
 pub fn data_plane(
     view: &ClusterView,
     host: &HostSettings,
@@ -191,13 +197,13 @@ pub fn data_plane(
         routing: routing::desired_routing(view, &local, &topology.endpoints),
         local_endpoints: local,
         remote_endpoints: topology.endpoints.clone(),
-        // Their namespace is the agent's.
+        // The agent fills in the probe settings, because it owns the probe namespace.
         probes: BTreeMap::new(),
         path_mtus: BTreeMap::new(),
     })
 }
 
-/// This node in the form that the data plane needs.
+/// Converts this node's entry in the view to the data plane's representation.
 pub fn local_node(node: &ViewPeer) -> desired::LocalNode {
     desired::LocalNode {
         index: node.index,

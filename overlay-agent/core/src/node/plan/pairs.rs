@@ -1,4 +1,4 @@
-//! Which nodes share a network with this one.
+//! Determines which nodes share a network with this node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,8 +8,8 @@ use crate::{
     cluster::id::NodeId, endpoint::claims::AcceptedEndpoints, network::networks::ClusterNetwork,
 };
 
-/// Networks in which both this node and another node have endpoints, by the other node. A network
-/// is listed for as long as the other node has an endpoint in it.
+/// Returns, for each other node, the networks in which both it and this node have an endpoint.
+/// `hosted` holds the networks of this node's endpoints.
 pub fn shared_networks(
     hosted: &BTreeSet<Vni>,
     remote: &AcceptedEndpoints,
@@ -23,7 +23,8 @@ pub fn shared_networks(
     shared
 }
 
-/// Whether one of the networks is encrypted. A network that the view lacks counts as encrypted.
+/// Whether any of `networks` is encrypted. To fail closed, a network that is not in `known` counts
+/// as encrypted.
 pub fn any_encrypted(networks: &BTreeSet<Vni>, known: &BTreeMap<Vni, ClusterNetwork>) -> bool {
     networks
         .iter()

@@ -1,4 +1,4 @@
-//! Gateways, published ports and owned subnets of this node's data plane.
+//! Derives the gateways, published ports and owned subnets of this node's data plane.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,14 +22,16 @@ use crate::{
     replicated::view::ClusterView,
 };
 
-/// `local` are in networks of the view.
+/// Builds the routing part of the desired data plane. Every endpoint in `local` must belong to a
+/// network in `view`.
 pub fn desired_routing(
     view: &ClusterView,
     local: &[LocalEndpoint],
     remote: &[RemoteEndpoint],
 ) -> Routing {
     let mut grants: Vec<_> = owned::grants(&view.rows).collect();
-    // A network that was made later comes first.
+    // Ignore a grant that overlaps a network, which can happen if the network was created after the
+    // grant.
     grants.retain(|(_, grant)| owned::check_subnet(grant.subnet, view.networks.values()).is_ok());
     let gateways = local.iter().filter(|endpoint| endpoint.is_gateway());
     let gateways: Vec<_> = gateways
@@ -44,7 +46,7 @@ pub fn desired_routing(
             .collect(),
         gateways,
         owned: active_owned_subnets(view, &grants, local, remote),
-        // The member has them at hand.
+        // `NodeMachine` fills in the services and the Kubernetes state from its cached values.
         services: Default::default(),
         kubernetes: None,
     }
@@ -85,7 +87,8 @@ fn desired_gateway(
     }
 }
 
-/// The grants whose endpoint is on the node that has them.
+/// Returns the granted subnets whose owning endpoint currently exists on the node that holds the
+/// grant.
 fn active_owned_subnets(
     view: &ClusterView,
     grants: &[(NodeId, SubnetGrant)],

@@ -1,4 +1,4 @@
-//! A view of a small cluster for tests.
+//! Test fixtures: the view of a small cluster.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -94,7 +94,8 @@ pub fn authority() -> Authority {
     Authority::generate(CLUSTER, &Validity::default(), TIME, rng).unwrap()
 }
 
-/// The view of node 1: five nodes, an encrypted network and a plain one.
+/// Returns the view of node 1 in a cluster with five nodes, one encrypted network and one plain
+/// network.
 pub fn view() -> ClusterView {
     let current = EpochName {
         incarnation: 0,
@@ -129,12 +130,13 @@ pub fn view() -> ClusterView {
     }
 }
 
-/// Address `host` of node `n`'s block, 10.x.n.0/24.
+/// Returns address `host` in the block 10.x.n.0/24 that node `n` holds in the network with VNI
+/// `number`.
 pub fn ip(number: u32, n: u8, host: u8) -> IpAddr {
     [10, u8::try_from(number - 4096).unwrap(), n, host].into()
 }
 
-/// Node `n` has 10.x.n.0/24 of both networks.
+/// Returns the leases of node `n`: the block 10.x.n.0/24 in each of the two networks.
 pub fn leases(n: u8) -> BTreeMap<Vni, Vec<IpNet>> {
     [BLUE, GREEN]
         .map(|number| (vni(number), vec![IpNet::new_assert(ip(number, n, 0), 24)]))

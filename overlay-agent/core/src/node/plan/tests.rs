@@ -1,3 +1,5 @@
+//! Tests for validating remote endpoints and deriving the desired data plane from a view.
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_ebpf::abi::{Epoch, Lane, MacAddr, Slot};
@@ -319,10 +321,13 @@ fn accepted_endpoint_keeps_address_while_it_is_unleased() {
     assert_eq!(accepted_in(&view, &before), before);
     assert!(
         accepted_in(&view, &AcceptedEndpoints::default()).is_empty(),
-        "it is no claim"
+        "a new endpoint needs a lease"
     );
     view.leases.insert(id(3), lease);
-    assert!(accepted_in(&view, &before).is_empty(), "another has it");
+    assert!(
+        accepted_in(&view, &before).is_empty(),
+        "the address is leased to another node"
+    );
 }
 
 #[test]
@@ -386,7 +391,7 @@ fn any_announcement() -> impl Strategy<Value = (NodeId, EndpointRecord)> {
 }
 
 proptest! {
-    /// Whatever one node tells, what was believed of the others stays.
+    /// No announcement by one node can displace the accepted endpoints of other nodes.
     #[test]
     fn malicious_member_cannot_affect_other_nodes_endpoints(
         honest in prop::collection::vec((2u8..5, 1u8..9), 0..12),
@@ -405,10 +410,10 @@ proptest! {
         }
     }
 
-    /// The order in which records come decides nothing.
+    /// The result of validation does not depend on the order in which records arrive.
     #[test]
     fn claim_validation_is_order_independent(mut all in prop::collection::vec(any_announcement(), 0..40)) {
-        // A node has one record of each network and MAC.
+        // Gossip stores at most one record per node, VNI and MAC address.
         let mut seen = BTreeSet::new();
         all.retain(|(owner, endpoint)| seen.insert((*owner, endpoint.vni, endpoint.mac)));
         let forward = accept(&all);
