@@ -1,4 +1,4 @@
-//! Blocked and narrow paths in words, with what helps.
+//! Turns probe results for blocked paths and small path MTUs into problem messages with remedies.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -11,15 +11,15 @@ use crate::{
     diagnostic::{ProblemCode, Subject},
 };
 
-/// So many nodes are named one by one.
+/// Maximum number of node names listed in a message. Longer lists are shortened.
 const MAX_LISTED_NODES: usize = 3;
 
-/// What carries the packets of a path on the wire, as a firewall calls it.
+/// The underlay protocol and port that carry a path's packets, in the terms used by firewall rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WireProtocol {
-    /// VXLAN.
+    /// VXLAN on this UDP port.
     Udp(u16),
-    /// IP protocol 50.
+    /// Native ESP (IP protocol 50).
     Esp,
     EspInUdp(u16),
 }
@@ -44,20 +44,22 @@ impl fmt::Display for WireProtocol {
     }
 }
 
-/// A path, and what else is known of its peer.
+/// The probe results for a path, with the details about its peer that are needed to explain a
+/// fault.
 #[derive(Debug, Clone, Copy)]
 pub struct ObservedPath<'a> {
     pub name: &'a str,
     pub kind: PathKind,
     pub report: PathReport,
     pub protocol: WireProtocol,
-    /// The port on which the peer hears this node.
+    /// The peer's control-plane port, on which it still receives this node's traffic.
     pub control_port: u16,
-    /// Whether frames of the peer still come.
+    /// Whether this node still receives frames from the peer, so that only the outbound direction
+    /// is blocked.
     pub receives_from_peer: bool,
 }
 
-/// What is wrong with one or more paths.
+/// A problem that affects one or more paths.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PathProblem {
     pub message: String,
@@ -66,7 +68,7 @@ pub struct PathProblem {
     pub subjects: Vec<Subject>,
 }
 
-/// The same fault has the same key.
+/// A fault of a path. Paths with equal faults are reported together as one problem.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Fault {
     Blocked {
@@ -100,7 +102,8 @@ impl Fault {
         }
         Some(Self::MtuTooSmall {
             kind,
-            // Containers are told to send less, but none has to take less than this.
+            // Path MTU discovery makes containers send smaller packets, but they need not go below
+            // the IPv6 minimum. Only an MTU below that minimum is a problem.
             mtu: report
                 .reduced_mtu()
                 .filter(|mtu| *mtu < MIN_INNER_MTU_IPV6)?,
@@ -169,7 +172,7 @@ impl Fault {
     }
 }
 
-/// The names, the first of them if there are many.
+/// Formats node names as an English list. A long list is shortened to its first names and a count.
 fn format_node_list(names: &[&str]) -> String {
     match names {
         [] => "no node".to_owned(),
@@ -185,7 +188,8 @@ fn format_node_list(names: &[&str]) -> String {
     }
 }
 
-/// What is wrong with these paths; the same fault of many is one problem.
+/// Returns the problems of the observed paths. A fault that several paths share becomes a single
+/// problem.
 pub fn problems<'a>(observed: impl IntoIterator<Item = ObservedPath<'a>>) -> Vec<PathProblem> {
     let mut faults: BTreeMap<Fault, Vec<&str>> = BTreeMap::new();
     for path in observed {

@@ -1,12 +1,13 @@
-//! Echo messages (RFC 792), without what the kernel writes: identifier and checksum.
+//! Builds and parses ICMP echo messages (RFC 792). The kernel fills in the identifier and the
+//! checksum.
 
 const ICMP_ECHO_REQUEST: u8 = 8;
 const ICMP_ECHO_REPLY: u8 = 0;
 const ICMP_HEADER_LEN: usize = 8;
-/// Of the IPv4 header in front.
+/// The length of the IPv4 header that precedes the ICMP message.
 const IPV4_HEADER_LEN: usize = 20;
 
-/// The request whose IP packet has `size` bytes.
+/// Builds an echo request that is padded so that the whole IP packet is `size` bytes long.
 pub fn build_request(sequence: u16, size: u32) -> Vec<u8> {
     let size = usize::try_from(size).unwrap_or(usize::MAX);
     let length = size
@@ -18,7 +19,7 @@ pub fn build_request(sequence: u16, size: u32) -> Vec<u8> {
     message
 }
 
-/// The sequence number of a reply; `None` if it is none.
+/// Returns the sequence number of an echo reply, or `None` if `message` is not an echo reply.
 pub fn parse_reply(message: &[u8]) -> Option<u16> {
     match message {
         &[ICMP_ECHO_REPLY, 0, _, _, _, _, high, low, ..] => Some(u16::from_be_bytes([high, low])),
@@ -37,7 +38,7 @@ mod tests {
         fn reply_to_request_is_parsed(sequence: u16, size in 28_u32..9001) {
             let mut message = build_request(sequence, size);
             prop_assert_eq!(message.len() + IPV4_HEADER_LEN, size as usize);
-            prop_assert_eq!(parse_reply(&message), None, "it is a request");
+            prop_assert_eq!(parse_reply(&message), None, "a request must not parse as a reply");
             message[0] = ICMP_ECHO_REPLY;
             prop_assert_eq!(parse_reply(&message), Some(sequence));
         }

@@ -1,11 +1,13 @@
-//! Probes on the data path: whom to ask when, and what the answers mean.
+//! Schedules probes on the data path, and derives reachability, loss, latency and path MTU from the
+//! replies.
 //!
-//! Each pair of nodes that share a network ask each other by echo requests between hidden endpoints
-//! ([`crate::dataplane::probes_sent`]). The caller sends the [`Probe`]s of [`Prober::advance`], which it calls
-//! every [`TICK_INTERVAL`], and passes in the answers.
+//! Nodes that share a network send ICMP echo requests between their hidden endpoints
+//! ([`crate::dataplane::probes`]). The caller invokes [`Prober::advance`] every [`TICK_INTERVAL`],
+//! sends the returned [`Probe`]s, and passes in the replies.
 //!
-//! All probes share a budget, so that a node of a large cluster costs no more than one of a small one. Peers
-//! from which nothing comes back go first: a blocked path is named within half a minute in both.
+//! All probes share a bandwidth budget, so a node's probe traffic does not grow with the cluster.
+//! Unresponsive peers have priority, so a blocked path is detected within 30 seconds in both small
+//! and large clusters.
 
 pub mod cause;
 pub mod echo;
@@ -28,21 +30,26 @@ use crate::time::Instant;
 
 /// The time between two calls of [`Prober::advance`].
 pub const TICK_INTERVAL: Duration = Duration::from_secs(1);
-/// Whoever has not answered by then has not answered; a late answer still counts for the path.
+/// A probe counts as lost if no reply arrives within this time. A late reply still marks the path
+/// as reachable.
 pub const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time between two calls of [`Prober::update_counters`].
 pub const COUNTER_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Bytes a second that this node sends on the wire. With the answers, and the probes of the others and the answers to
-/// those, it is four times as much.
+/// The budget for this node's probes, in bytes per second on the wire. Total probe traffic is four
+/// times as much, because of the replies and the peers' own probes.
 const TOTAL_BYTE_RATE: u32 = 200;
-/// Of them, those for small probes, if there are many peers.
+/// The part of [`TOTAL_BYTE_RATE`] that is used for small (reachability) probes when there are many
+/// peers.
 const SMALL_BYTE_RATE: u32 = 150;
-/// Bytes a second for large probes that the first path has, two share, and so on: containers wait for what is found.
+/// The budget for large (MTU) probes in bytes per second, which is divided by the number of paths.
+/// It is high when there are few paths, because containers lose large packets until the path MTU is
+/// found.
 const MTU_SEARCH_BYTE_RATE: u32 = 2000;
-/// Bytes that may be saved up for small probes, because something may be wrong with many paths at once.
+/// The burst capacity of the budget for small probes, in bytes. It allows many paths that fail
+/// simultaneously to be probed quickly.
 const SMALL_BURST_BYTES: u32 = 12_000;
-/// The same for large ones.
+/// The burst capacity of the budget for large (MTU) probes, in bytes.
 const LARGE_BURST_BYTES: u32 = 4000;
 
 /// An echo request to send.
@@ -50,32 +57,32 @@ const LARGE_BURST_BYTES: u32 = 4000;
 pub struct Probe {
     pub path: PathId,
     pub sequence: u16,
-    /// Of the IP packet, in bytes.
+    /// The size of the IP packet in bytes.
     pub size: u32,
 }
 
 impl Probe {
-    /// Bytes on the wire: Ethernet, and headers of the usual underlay.
+    /// Estimates the probe's size on the wire in bytes, assuming an IPv4 underlay over Ethernet.
     fn wire_size(&self) -> u32 {
         let carrier = Encapsulation::new(self.path.kind == PathKind::Encrypted, 0);
         14 + outer_len(self.size, Family::V4, carrier)
     }
 }
 
-/// Frames between this node and a peer since the programs were loaded.
+/// The number of frames exchanged with a peer since the BPF programs were loaded.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct TrafficCounters {
     pub sent: u64,
     pub received: u64,
 }
 
-/// What is known of the traffic with a peer.
+/// The recent traffic between this node and a peer.
 #[derive(Debug, Clone, Copy, Default)]
 struct PeerActivity {
     traffic: TrafficCounters,
-    /// Probes that this node has sent since.
+    /// The number of probes sent to the peer since `traffic` was last updated.
     probes_sent: u64,
-    /// When frames last came.
+    /// When the receive counter was last seen to increase.
     last_received: Option<Instant>,
 }
 
@@ -85,12 +92,12 @@ struct SentProbe {
     at: Instant,
 }
 
-/// The probes of one node.
+/// Schedules a node's probes and tracks the state of each path.
 #[derive(Debug)]
 pub struct Prober {
     paths: BTreeMap<PathId, PathState>,
     peers: BTreeMap<PeerIndex, PeerActivity>,
-    /// Probes without an answer, by sequence number.
+    /// The probes that are awaiting a reply, keyed by sequence number.
     in_flight: BTreeMap<u16, SentProbe>,
     sequence: u16,
     small_budget: ByteBudget,
@@ -98,7 +105,7 @@ pub struct Prober {
     last_tick: Option<Instant>,
 }
 
-/// Bytes that may be sent.
+/// A token bucket that limits the bytes sent as probes.
 #[derive(Debug, Clone, Copy)]
 struct ByteBudget {
     bytes: i64,
@@ -133,7 +140,8 @@ impl ByteBudget {
         self.bytes = self.bytes.saturating_add(bytes).min(self.capacity.into());
     }
 
-    /// Takes the bytes if more than `left` are there; a large packet may take more than there are.
+    /// Deducts `bytes` if the balance exceeds `reserve`, and returns whether it did. A large packet
+    /// may make the balance negative.
     fn try_consume(&mut self, bytes: u32, reserve: u32) -> bool {
         let is_available = self.bytes > i64::from(reserve);
         if is_available {
@@ -144,7 +152,8 @@ impl ByteBudget {
 }
 
 impl Prober {
-    /// Replaces the paths to probe, each with the largest packet of its containers in bytes. Known paths go on.
+    /// Replaces the set of paths to probe. Each path maps to the MTU of its endpoints in bytes.
+    /// Paths that were already being probed keep their state.
     pub fn set_paths(&mut self, now: Instant, paths: &BTreeMap<PathId, u32>) {
         self.paths.retain(|path, _| paths.contains_key(path));
         self.in_flight
@@ -167,13 +176,13 @@ impl Prober {
         self.peers = peers;
     }
 
-    /// Whether there is anything to probe.
+    /// Whether there are no paths to probe.
     pub fn is_idle(&self) -> bool {
         self.paths.is_empty()
     }
 
-    /// Takes the frames that were counted with each peer. A peer to which containers send and from which nothing
-    /// comes is probed at once.
+    /// Updates the frame counters of each peer. If containers have sent to a peer but nothing was
+    /// received from it, the peer is probed immediately.
     pub fn update_counters(
         &mut self,
         now: Instant,
@@ -189,7 +198,8 @@ impl Prober {
                 activity.last_received = Some(now);
                 continue;
             }
-            // The programs may have been loaded anew.
+            // The subtraction saturates, because the counters are reset when the BPF programs are
+            // reloaded.
             if traffic.sent.saturating_sub(before.sent) > probes
                 && before != TrafficCounters::default()
             {
@@ -202,7 +212,7 @@ impl Prober {
         }
     }
 
-    /// The probes to send now.
+    /// Expires the probes that have timed out, and returns the probes to send now.
     pub fn advance(&mut self, now: Instant) -> Vec<Probe> {
         let expired: Vec<u16> = self
             .in_flight
@@ -220,7 +230,8 @@ impl Prober {
         let elapsed = self.last_tick.map_or(Duration::ZERO, |at| now.since(at));
         self.last_tick = Some(now);
         let paths = u32::try_from(self.paths.len()).unwrap_or(u32::MAX);
-        // A small cluster needs little for small probes, and finds a narrow path the sooner.
+        // A small cluster needs less of the budget for small probes. The remainder speeds up path
+        // MTU discovery.
         let small = SMALL_BYTE_RATE.min(paths.saturating_mul(15));
         self.small_budget.refill(SMALL_BYTE_RATE, elapsed);
         let large = (TOTAL_BYTE_RATE - small).max(MTU_SEARCH_BYTE_RATE / paths.max(1));
@@ -235,7 +246,7 @@ impl Prober {
         let mut probes = Vec::new();
         for (urgency, _, path) in due {
             let probe = self.next_probe(path, SMALL_PROBE_SIZE);
-            // What is regular leaves something for what is wrong.
+            // Routine probes must leave half of the burst capacity for suspect paths.
             let reserve = match urgency {
                 Urgency::Suspect { .. } => 0,
                 Urgency::New | Urgency::Regular => SMALL_BURST_BYTES / 2,
@@ -278,7 +289,8 @@ impl Prober {
         }
     }
 
-    /// Takes an answer. One that was not asked for, or of another peer than was asked, changes nothing.
+    /// Processes an echo reply. A reply that matches no pending probe on `path` only marks the path
+    /// as reachable. A reply on an unknown path is ignored.
     pub fn handle_reply(&mut self, now: Instant, path: PathId, sequence: u16) {
         let is_same_path = |sent: &SentProbe| sent.probe.path == path;
         match self.in_flight.get(&sequence).copied().filter(is_same_path) {
@@ -296,7 +308,7 @@ impl Prober {
         }
     }
 
-    /// What is known of a path; `None` if it is not probed.
+    /// Returns the probe results for a path, or `None` if the path is not being probed.
     pub fn report(&self, path: PathId) -> Option<PathReport> {
         self.paths.get(&path).map(PathState::report)
     }
@@ -305,14 +317,15 @@ impl Prober {
         self.paths.iter().map(|(id, path)| (*id, path.report()))
     }
 
-    /// Whether frames of the peer still come over this silent path: its probes arrive, and the answers do not.
+    /// Whether frames from the peer still arrive on a path whose probes get no replies. If so, only
+    /// the direction towards the peer is blocked.
     pub fn receives_from_peer(&self, now: Instant, path: PathId) -> bool {
         let other = PathKind::from_encrypted(path.kind == PathKind::Plain);
         let other = self.report(PathId {
             kind: other,
             ..path
         });
-        // Frames are counted by peer, and these may have come over the other path.
+        // Frames are counted per peer, so they may have arrived over the peer's other path.
         if other.is_some_and(|other| other.reachable == Some(true)) {
             return false;
         }
@@ -324,7 +337,8 @@ impl Prober {
         let (Some(since), Some(activity)) = (since, activity) else {
             return false;
         };
-        // What was counted at the beginning may have come before it.
+        // Ignore the first counter poll after the outage started, because it may include frames
+        // from before the outage.
         activity.since(since) > COUNTER_POLL_INTERVAL
             && now.since(activity) <= COUNTER_POLL_INTERVAL * 3
     }

@@ -1,80 +1,86 @@
-//! What the probes of one path have shown.
+//! The probe state of a single path: reachability, loss, latency and path MTU discovery.
 
 use std::time::Duration;
 
 use super::REPLY_TIMEOUT;
 use crate::time::Instant;
 
-/// Bytes of a small probe: IPv4 and ICMP headers, and eight of data.
+/// The size of a small (reachability) probe: the IPv4 and ICMP headers plus eight bytes of data.
 pub const SMALL_PROBE_SIZE: u32 = 20 + 8 + 8;
 
-/// From the first look at a path to its first probe: the peer makes its endpoint, too.
+/// The delay before a new path is first probed, which gives the peer time to create its probe
+/// endpoint.
 const FIRST_PROBE_DELAY: Duration = Duration::from_secs(3);
-/// Between probes that are answered.
+/// The probe interval while the peer is replying.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
-/// Between probes that are not.
+/// The probe interval after a probe got no reply.
 const RETRY_INTERVAL: Duration = Duration::from_secs(3);
-/// Between probes of a path that is known to be blocked.
+/// The probe interval for a path that is known to be blocked.
 const BLOCKED_PROBE_INTERVAL: Duration = Duration::from_secs(5);
-/// A path is blocked if so many probes in a row were not answered, over so long a time: agents restart, and gossip
-/// needs a while to tell that a host is down.
+/// A path counts as blocked after this many consecutive lost probes, provided that they span at
+/// least [`MIN_OUTAGE_UNTIL_BLOCKED`]. The delay tolerates agent restarts, and gives gossip time to
+/// detect a host that is down.
 const MISSES_UNTIL_BLOCKED: u32 = 5;
+/// Minimum duration of an outage before the path counts as blocked.
 const MIN_OUTAGE_UNTIL_BLOCKED: Duration = Duration::from_secs(14);
-/// What is due so soon is done now: ticks come a little early or late, and the next one is a second away.
+/// An event that is due within this time is handled in the current tick. Ticks can be slightly
+/// early or late, and the next tick is a full second later.
 pub const TICK_TOLERANCE: Duration = Duration::from_millis(500);
 
-/// Losses of one size until packets of that size count as too large.
+/// The number of lost probes of one size after which that size counts as too large for the path.
 const LOSSES_UNTIL_TOO_LARGE: u8 = 3;
-/// The largest packet is found to within so many bytes.
+/// The precision of path MTU discovery in bytes.
 const MTU_SEARCH_PRECISION: u32 = 8;
-/// Until the largest packet is sent again: paths change.
+/// The interval at which path MTU discovery is repeated, because the underlay path can change.
 const MTU_RECHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Most probes that the loss is of.
+/// The number of recent probes over which the loss rate is calculated.
 const LOSS_WINDOW: u32 = 16;
 
-/// How much a probe matters.
+/// The priority of a due probe. Smaller values are sent first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Urgency {
-    /// Something seems to be wrong, and is not sure yet. The fewer probes it needs to be sure, the sooner.
+    /// The path may be blocked. `needs` is the number of further lost probes that would confirm
+    /// this, so paths that are closest to a verdict are probed first.
     Suspect {
         needs: u32,
     },
-    /// Nothing is known yet.
+    /// The path has no probe result yet.
     New,
     Regular,
 }
 
-/// What is known of a path.
+/// The probe results for one path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PathReport {
-    /// Whether the peer answers; `None` if that is not known yet.
+    /// Whether the peer replies to probes, or `None` if that is not known yet.
     pub reachable: Option<bool>,
-    /// Of the latest probes, those that were not answered, in percent; `None` before the first.
+    /// The percentage of recent probes that got no reply, or `None` before the first result.
     pub loss: Option<u8>,
-    /// Of the latest answer.
+    /// The round-trip time of the most recent small probe that got a reply.
     pub latency: Option<Duration>,
-    /// The largest packet that came back, in bytes; `None` before that is known.
+    /// The discovered path MTU: the largest probe that got a reply, in bytes. `None` until the
+    /// first search finishes.
     pub mtu: Option<u32>,
-    /// The largest packet that containers send.
+    /// The MTU of the containers' interfaces in bytes.
     pub endpoint_mtu: u32,
 }
 
 impl PathReport {
-    /// The largest packet that comes through, if that is smaller than those of containers.
+    /// Returns the discovered path MTU if it is smaller than the containers' MTU.
     pub fn reduced_mtu(&self) -> Option<u32> {
         self.mtu.filter(|mtu| *mtu < self.endpoint_mtu)
     }
 }
 
-/// The search for the largest packet that comes back.
+/// A binary search for the path MTU.
 #[derive(Debug, Clone, Copy)]
 struct MtuSearch {
     endpoint_mtu: u32,
-    /// The largest that came back, and the smallest that did not.
+    /// The largest probe size that got a reply. With `smallest_lost`, it bounds the search range.
     largest_ok: u32,
     smallest_lost: u32,
-    /// Losses of the size that is tried.
+    /// The number of lost probes of the size that is currently being tried.
     losses: u8,
     next_probe_at: Instant,
     found: Option<u32>,
@@ -92,7 +98,8 @@ impl MtuSearch {
         }
     }
 
-    /// The largest first: it mostly comes through.
+    /// Returns the probe size to try next. The full endpoint MTU is tried first, because it usually
+    /// works.
     const fn probe_size(&self) -> u32 {
         if self.smallest_lost > self.endpoint_mtu {
             self.endpoint_mtu
@@ -130,16 +137,17 @@ impl MtuSearch {
     }
 }
 
-/// A path and its probes.
+/// The probe schedule and results of one path.
 #[derive(Debug, Clone, Copy)]
 pub struct PathState {
     next_probe_at: Instant,
-    /// When the first probe was sent that was not answered, and how many since.
+    /// If the most recent probes were lost: when the first of them was sent, and how many there
+    /// are.
     outage: Option<(Instant, u32)>,
     suspect: bool,
     reachable: Option<bool>,
     latency: Option<Duration>,
-    /// One bit for each of the latest probes, set if it was lost.
+    /// A bit mask of the recent probes. A bit is set if the probe was lost.
     lost: u16,
     sample_count: u32,
     mtu_search: MtuSearch,
@@ -159,7 +167,7 @@ impl PathState {
         }
     }
 
-    /// Takes the size of the largest packets of containers.
+    /// Sets the containers' MTU, and restarts path MTU discovery if the value has changed.
     pub fn set_endpoint_mtu(&mut self, now: Instant, mtu: u32) {
         if self.mtu_search.endpoint_mtu != mtu {
             self.mtu_search = MtuSearch::new(now, mtu);
@@ -170,7 +178,7 @@ impl PathState {
         self.next_probe_at
     }
 
-    /// `None` if no probe is due.
+    /// Returns the priority of the path's next small probe, or `None` if no probe is due.
     pub fn urgency(&self, now: Instant) -> Option<Urgency> {
         (self.next_probe_at <= now + TICK_TOLERANCE).then_some(match self.reachable {
             Some(false) => Urgency::Regular,
@@ -185,12 +193,13 @@ impl PathState {
         })
     }
 
-    /// A larger probe that is due: whether it can wait for others, since when, and its size. There is none while small
-    /// ones are lost.
+    /// Returns the MTU probe that is due, as a sort key: whether it can wait for other paths, when
+    /// it became due, and its size. Returns `None` while small probes are being lost.
     pub fn due_mtu_probe(&self, now: Instant) -> Option<(bool, Instant, u32)> {
         let is_reachable = self.reachable == Some(true) && self.outage.is_none();
         let search = &self.mtu_search;
-        // In a large cluster the paths that were wide are due at all times.
+        // Rechecks of paths with the full MTU have low priority, because in a large cluster some of
+        // them are always due.
         let can_wait = search.found == Some(search.endpoint_mtu)
             && search.losses == 0
             && search.smallest_lost > search.endpoint_mtu;
@@ -198,7 +207,8 @@ impl PathState {
             .then(|| (can_wait, search.next_probe_at, search.probe_size()))
     }
 
-    /// Containers send, and nothing comes back.
+    /// Probes the path immediately and with priority. Called when containers send to the peer but
+    /// nothing is received from it.
     pub fn mark_suspect(&mut self, now: Instant) {
         if self.reachable == Some(true) && self.outage.is_none() && !self.suspect {
             self.suspect = true;
@@ -216,7 +226,7 @@ impl PathState {
                     RETRY_INTERVAL
                 };
         } else {
-            // The answer decides what is tried next.
+            // Wait for the reply or the timeout, which determines the next size to try.
             self.mtu_search.next_probe_at = now + REPLY_TIMEOUT;
         }
     }
@@ -238,7 +248,8 @@ impl PathState {
         self.mark_reachable(now);
     }
 
-    /// An answer to a probe that was given up.
+    /// Marks the path as reachable. This is also called for a late reply to a probe that has
+    /// already timed out.
     pub fn mark_reachable(&mut self, now: Instant) {
         self.outage = None;
         self.reachable = Some(true);
@@ -247,7 +258,7 @@ impl PathState {
 
     pub fn on_timeout(&mut self, now: Instant, sent_at: Instant, size: u32) {
         if size != SMALL_PROBE_SIZE {
-            // If the path is silent altogether, the size is not why.
+            // During an outage, a lost probe does not indicate that it was too large.
             if self.outage.is_none() {
                 self.mtu_search.on_timeout(now, size);
             }

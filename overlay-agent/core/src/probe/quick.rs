@@ -1,6 +1,8 @@
-//! Probes for somebody who watches: a few paths are asked several times a second, so that a cut shows at once.
+//! High-frequency probes for live monitoring. A few paths are probed several times per second, so
+//! that an outage is visible immediately.
 //!
-//! Nothing acts upon what they find. The [`Prober`](super::Prober) is slower, because its verdicts change names and services.
+//! The results are only displayed. The [`Prober`](super::Prober) is deliberately slower, because
+//! its results affect DNS and services.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -12,11 +14,13 @@ use crate::time::Instant;
 
 /// The time between two calls of [`QuickProber::advance`].
 pub const TICK_INTERVAL: Duration = Duration::from_millis(200);
-/// Paths that are probed, and as many more that have become silent meanwhile.
+/// Maximum number of requested paths that are probed. Up to this many additional paths continue to
+/// be probed because they have stopped replying.
 pub const MAX_PATHS: usize = 16;
-/// A path is silent when no answer has come for so many ticks. One that is only slow has late answers.
+/// A path counts as unreachable after more than this many ticks without any reply. Late replies
+/// count, so a path with high latency stays reachable.
 const MAX_UNANSWERED: usize = 4;
-/// Probes that the loss is of.
+/// The number of recent probes over which the loss rate is calculated.
 const LOSS_WINDOW: usize = 25;
 
 #[derive(Debug, Default)]
@@ -28,7 +32,7 @@ pub struct QuickProber {
 #[derive(Debug, Default)]
 struct PathHistory {
     sent: VecDeque<SentProbe>,
-    /// Probes that were sent since an answer last came.
+    /// The number of probes sent since the last reply was received.
     unanswered: usize,
 }
 
@@ -42,15 +46,19 @@ struct SentProbe {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct QuickReport {
     pub is_unreachable: bool,
-    /// Of the probes before the last one that was answered, in percent.
+    /// The packet loss in percent. While the path is reachable, the probes sent after the last
+    /// successful one are excluded, because their replies may still arrive.
     pub loss: u8,
-    /// The median.
+    /// The median round-trip time of the recent probes.
     pub latency: Option<Duration>,
 }
 
 impl QuickProber {
-    /// The sequence number to send over each path: the first of `wanted`, and those that wait for an answer and are still
-    /// among them, because a path that is cut carries no traffic.
+    /// Returns the paths to probe in this tick, each with its sequence number.
+    ///
+    /// The first [`MAX_PATHS`] of `requested` are probed. A path that is awaiting a reply also
+    /// continues to be probed while it is anywhere in `requested`, because a broken path carries no
+    /// traffic and so drops down that list.
     pub fn advance(&mut self, now: Instant, requested: &[PathId]) -> Vec<(PathId, u16)> {
         let first = &requested[..requested.len().min(MAX_PATHS)];
         let mut remaining = MAX_PATHS;
@@ -92,7 +100,8 @@ impl QuickProber {
         }
     }
 
-    /// `None` if the path is not probed, or only since a moment.
+    /// Returns the results for a path, or `None` if the path is not being probed or has no results
+    /// yet.
     pub fn report(&self, path: PathId) -> Option<QuickReport> {
         let PathHistory { sent, unanswered } = self.paths.get(&path)?;
         let waiting = sent.iter().rev().take_while(|sent| sent.latency.is_none());

@@ -1,3 +1,5 @@
+//! Tests of the prober against simulated links, and of the resulting problem messages.
+
 use proptest::prelude::*;
 
 use super::{
@@ -8,13 +10,14 @@ use crate::{cluster::log::settings::ClusterSettings, dataplane::testing::index};
 
 const MTU: u32 = 1450;
 
-/// What becomes of probes to one peer.
+/// The simulated behaviour of one path to a peer.
 #[derive(Debug, Clone, Copy, Default)]
 struct SimulatedLink {
     blocked: bool,
-    /// Larger packets are lost.
+    /// The path MTU. Larger probes are lost.
     mtu: Option<u32>,
-    /// Frames a second that containers send, and get answers to unless it is blocked.
+    /// The frames per second that containers send. Each frame gets a response unless the link is
+    /// blocked.
     traffic: u64,
 }
 
@@ -23,12 +26,13 @@ struct Simulation {
     links: BTreeMap<PathId, SimulatedLink>,
     counters: BTreeMap<PeerIndex, TrafficCounters>,
     seconds: u64,
-    /// On the wire, by this node's probes.
+    /// The total bytes that this node's probes have used on the wire.
     bytes: u64,
 }
 
 impl Simulation {
-    /// Peers 2 and up, with these kinds of paths each.
+    /// Creates a simulation with `peers` peers, numbered from 2. Each peer has one path of each
+    /// kind in `kinds`.
     fn new(peers: u32, kinds: &[PathKind]) -> Self {
         let paths = (2..2 + peers).flat_map(|peer| {
             let path = move |kind: &PathKind| PathId {
@@ -83,7 +87,7 @@ impl Simulation {
         }
     }
 
-    /// Seconds until the path answers, or does not.
+    /// Runs until the path's reachability equals `reachable`, and returns the elapsed seconds.
     fn run_until_reachability(&mut self, path: PathId, reachable: bool) -> u64 {
         let started = self.seconds;
         while self.report(path).reachable != Some(reachable) {
@@ -179,7 +183,7 @@ fn path_mtu_is_discovered() {
     assert_eq!(
         sim.report(path).reachable,
         Some(true),
-        "small ones come through"
+        "small probes still get replies"
     );
     sim.link(path).mtu = None;
     sim.run(120);
@@ -206,7 +210,7 @@ fn one_way_block_is_detected_from_receive_counters() {
     let mut sim = Simulation::new(1, &[PathKind::Plain]);
     sim.run(30);
     sim.link(path).blocked = true;
-    // Its own probes arrive.
+    // The peer's own probes still arrive.
     while sim.report(path).reachable == Some(true) {
         sim.counters.get_mut(&path.peer).unwrap().received += 1;
         sim.tick();
@@ -276,7 +280,8 @@ fn same_fault_on_many_paths_is_reported_as_one_problem() {
 }
 
 proptest! {
-    /// Whatever is lost: only a path that was silent for long is called blocked, and the budget holds.
+    /// For any loss pattern, a path is reported as blocked only after a long time without replies,
+    /// and the byte budget is respected.
     #[test]
     fn sporadic_loss_does_not_mark_path_blocked(
         lost in prop::collection::vec(prop::bool::weighted(0.6), 300),
@@ -284,7 +289,7 @@ proptest! {
     ) {
         let mut sim = Simulation::new(peers, &[PathKind::Plain]);
         let path = plain(index(2));
-        // When a probe was last answered.
+        // The time of the last reply, in seconds.
         let mut answered = 0;
         for lost in lost {
             sim.link(path).blocked = lost;
