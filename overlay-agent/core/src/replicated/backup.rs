@@ -1,9 +1,9 @@
-//! A backup of the managers' state, as one file.
+//! The backup file format for the cluster state.
 //!
-//! `magic (8) ‖ version (1) ‖ cluster (16) ‖ made (8) ‖ length (8) ‖ sealed state`; numbers are
-//! big-endian, times in milliseconds. The state is sealed ([`seal`]) with a key that
-//! the operator keeps. The header is authenticated with the state, so a backup with a changed
-//! header does not open.
+//! The layout is `magic (8) ‖ version (1) ‖ cluster (16) ‖ creation time (8) ‖ length (8) ‖ sealed
+//! state`. Numbers are big-endian, and times are in milliseconds. The state is encrypted ([`seal`])
+//! with a key that the operator keeps. The header is authenticated together with the state, so a
+//! backup with a modified header cannot be opened.
 
 use std::str::FromStr;
 
@@ -29,10 +29,11 @@ const MAGIC: &[u8; 8] = b"OVLBACKU";
 const VERSION: u8 = 1;
 const HEADER_LEN: usize = MAGIC.len() + 1 + 16 + 8 + 8;
 
-/// Longest backup in bytes.
+/// Maximum size of a backup in bytes.
 pub const MAX_LEN: usize = HEADER_LEN + seal::OVERHEAD + snapshot::MAX_LEN;
 
-/// The key of a backup. The operator gets it once; it is zeroized when dropped and never printed.
+/// The encryption key of a backup. It is shown to the operator once. It is zeroized on drop and
+/// redacted in `Debug` output.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BackupKey(Secret);
 
@@ -41,7 +42,7 @@ impl BackupKey {
         Self(Secret::random(rng))
     }
 
-    /// `OVLBAK-1-<key>-<checksum>`: see [`key_text`].
+    /// Formats the key as `OVLBAK-1-<key>-<checksum>`. See [`key_text`].
     pub fn to_text(&self) -> Zeroizing<String> {
         key_text::encode(KeyKind::Backup, &self.0)
     }
@@ -55,25 +56,25 @@ impl FromStr for BackupKey {
     }
 }
 
-/// Why a backup cannot be made or opened.
+/// Why a backup cannot be created or opened.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BackupError {
-    /// There is no cluster whose state could be saved.
+    /// No cluster has been initialised, so there is no state to back up.
     #[error("there is no cluster yet, so there is nothing to back up")]
     Empty,
-    /// The bytes are not a backup.
+    /// The file does not start with the backup magic bytes.
     #[error(
         "the file is not a backup of an overlay cluster{REMEDY}specify a file that `overlay \
          backup` wrote"
     )]
     NotABackup,
-    /// A later release has made the backup.
+    /// The backup has an unknown format version, so a later release wrote it.
     #[error(
         "the backup has format version {version}, but this release supports version \
          {VERSION}{REMEDY}restore it with the release that wrote it, or with a later release"
     )]
     Version {
-        /// The version that it names.
+        /// The format version in the backup's header.
         version: u8,
     },
     /// The backup is incomplete.
@@ -82,46 +83,46 @@ pub enum BackupError {
          or use an older backup"
     )]
     Truncated {
-        /// Bytes that are there.
+        /// The actual file size in bytes.
         found: u64,
-        /// Bytes that it had.
+        /// The expected file size in bytes.
         expected: u64,
     },
-    /// Bytes follow the backup.
+    /// The file has extra bytes after the end of the backup.
     #[error("the backup has {extra} unexpected bytes at its end{REMEDY}copy the file again")]
     Trailing {
-        /// How many.
+        /// The number of extra bytes.
         extra: u64,
     },
-    /// The backup belongs to another cluster than the one to restore.
+    /// The backup belongs to a different cluster than the one being restored.
     #[error(
         "the backup belongs to cluster {theirs}, but the cluster to restore is {ours}{REMEDY}use \
          a backup of the cluster that you are restoring"
     )]
     ForeignCluster {
-        /// The backup's.
+        /// The cluster ID in the backup.
         theirs: ClusterId,
-        /// The wanted one.
+        /// The ID of the cluster being restored.
         ours: ClusterId,
     },
-    /// The backup was made with another key.
+    /// The backup was encrypted with a different key.
     #[error(
         "the backup key is wrong: the backup was encrypted with key {sealed}, but the given key \
          is {given}{REMEDY}use the key that was printed when this backup was created"
     )]
     WrongKey {
-        /// Name of the key it was made with.
+        /// The ID of the key with which the backup was encrypted.
         sealed: KeyId,
-        /// Name of the key that was given.
+        /// The ID of the key that was supplied.
         given: KeyId,
     },
-    /// The backup has changed since it was made.
+    /// Authentication failed, so the backup was modified after it was created.
     #[error(
         "the backup was corrupted or modified after it was created{REMEDY}copy the file again, \
          or use another backup"
     )]
     Corrupt,
-    /// The backup opens, but its state is not valid.
+    /// The backup was decrypted, but the cluster state in it is invalid.
     #[error("cannot use the cluster state in the backup: {0}")]
     State(#[from] DecodeError),
     /// The state is longer than the cipher allows.
@@ -129,12 +130,12 @@ pub enum BackupError {
     TooLong(SealError),
 }
 
-/// A backup with a decoded header, whose state is still sealed.
+/// A backup whose header has been parsed, but whose state is still encrypted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Backup<'a> {
-    /// The cluster in the header, which is not authenticated before [`Backup::open`].
+    /// The cluster ID from the header. It is not authenticated until [`Backup::open`] succeeds.
     pub cluster: ClusterId,
-    /// When it was made, by the clock of the manager.
+    /// The creation time according to the manager's clock.
     pub created_at: Timestamp,
     sealed: &'a [u8],
 }
@@ -148,7 +149,7 @@ const fn seal_subject(cluster: ClusterId, created_at: Timestamp) -> SealSubject 
 }
 
 impl<'a> Backup<'a> {
-    /// Makes a backup of the state.
+    /// Encrypts the state and returns the contents of the backup file.
     pub fn seal(
         state: &LogState,
         created_at: Timestamp,
@@ -209,7 +210,8 @@ impl<'a> Backup<'a> {
         })
     }
 
-    /// Opens the state. The backup must be of the cluster `wanted`, if one is given.
+    /// Decrypts and validates the state. If `expected_cluster` is given, the backup must belong to
+    /// that cluster.
     pub fn open(
         &self,
         key: &BackupKey,

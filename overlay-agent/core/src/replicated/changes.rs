@@ -1,4 +1,5 @@
-//! The most recent changes of the log, from which a node gets the difference to its view.
+//! A bounded history of changes to the cluster state, from which managers compute incremental view
+//! updates.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -7,20 +8,20 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::{id::NodeId, rows::RowKey};
 
-/// A part of the state that was added, changed or removed.
+/// Identifies a part of the cluster state that was added, changed or removed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum LogChange {
     Member(NodeId),
     Network(Vni),
-    /// The address blocks that this node holds.
+    /// The address blocks of the given node.
     Blocks(NodeId),
     Epochs,
     Settings,
-    /// The trusted roots.
+    /// The trusted root certificates.
     Trust,
     Row {
         key: RowKey,
-        /// Whether nodes could read it before or after.
+        /// Whether the row was readable by all nodes before or after the change.
         node_readable: bool,
     },
 }
@@ -29,12 +30,12 @@ pub enum LogChange {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ChangeHistory {
     recent: VecDeque<(u64, LogChange)>,
-    /// The revision up to which changes are forgotten.
+    /// The newest revision of which any change has been pruned.
     pruned_through: u64,
 }
 
 impl ChangeHistory {
-    /// Most changes that are kept. A node that lacks more gets the whole view.
+    /// Maximum number of changes in the history. A node that is further behind gets a full view.
     pub const CAPACITY: usize = 4096;
 
     pub fn record(&mut self, revision: u64, change: LogChange) {
@@ -50,7 +51,7 @@ impl ChangeHistory {
         self.recent.push_back(change);
     }
 
-    /// The changes after `revision`; `None` if some of them are forgotten.
+    /// Returns the changes after `revision`, or `None` if some of them have been pruned.
     pub fn after(&self, revision: u64) -> Option<BTreeSet<LogChange>> {
         (revision >= self.pruned_through).then(|| {
             let start = self.recent.partition_point(|(at, _)| *at <= revision);
@@ -61,13 +62,13 @@ impl ChangeHistory {
         })
     }
 
-    /// Whether one of them is of a row.
+    /// Whether the history contains a change to a row.
     pub fn has_row_changes(&self) -> bool {
         let is_row = |change: &LogChange| matches!(change, LogChange::Row { .. });
         self.recent.iter().any(|(_, change)| is_row(change))
     }
 
-    /// Describes an inconsistency of the changes.
+    /// Checks the invariants of the history, and returns a description of a violation.
     pub fn find_inconsistency(&self, revision: u64) -> Option<String> {
         let revisions = || self.recent.iter().map(|(at, _)| *at);
         let is_consistent = self.recent.len() <= Self::CAPACITY

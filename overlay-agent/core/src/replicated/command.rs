@@ -1,4 +1,4 @@
-//! The commands of the managers' log, and their results.
+//! The commands in the Raft log, and their results.
 
 use std::net::IpAddr;
 
@@ -26,7 +26,7 @@ use crate::{
     network::networks::NetworkRequest,
 };
 
-/// A new cluster, with its first manager.
+/// The initial state of a new cluster, including its first manager.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Genesis {
     pub cluster: ClusterId,
@@ -34,37 +34,39 @@ pub struct Genesis {
     pub authority: Authority,
     pub manager: JoinCandidate,
     pub tokens: Tokens,
-    /// Epoch 1 of incarnation 0.
+    /// The first key epoch, which is number 1 of incarnation 0.
     pub epoch: NewEpoch,
     pub policy: RotationPolicy,
     pub settings: ClusterSettings,
 }
 
-/// One entry of the log. The proposer has checked who asks for it, and the log checks that it fits
-/// the state.
+/// An entry in the Raft log. The proposing manager has authorized the requester, and the state
+/// machine checks that the command is valid in the current state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// Makes the cluster. It is always the first command.
+    /// Creates the cluster. This is always the first command.
     Initialise(Box<Genesis>),
-    /// Begins the next incarnation after a backup was restored. Tokens are replaced, because the
-    /// old ones may have been rotated since the backup. Nodes that were evicted since the backup
-    /// are members again and must be evicted again. Nodes claim the blocks that they hold before
-    /// the epoch of the older incarnation is retired.
+    /// Starts the next incarnation after a backup was restored.
+    ///
+    /// The join tokens are replaced, because the stored ones may have been rotated since the
+    /// backup. Nodes that were evicted since the backup are members again, and must be evicted
+    /// again. Nodes reclaim their address blocks before the last epoch of the old incarnation is
+    /// retired.
     Restore {
         next: NewEpoch,
         tokens: Tokens,
     },
 
-    /// Moves the time of the log to the proposer's clock, however far. The proposer or an operator
-    /// has compared that clock with those of the other managers.
+    /// Advances the cluster time to the proposer's clock, even by more than the usual limit. The
+    /// proposer or an operator has compared that clock with those of the other managers.
     ConfirmTime,
 
-    /// Admits a node in the role of its token.
+    /// Admits a node with the role that its join token grants.
     Join {
         token: TokenHash,
         applicant: JoinCandidate,
     },
-    /// Changes the contact of a node.
+    /// Updates a node's advertised addresses and software version.
     SetContact {
         node: NodeId,
         contact: Contact,
@@ -88,14 +90,15 @@ pub enum Command {
     Leave {
         node: NodeId,
     },
-    /// Forgets a node that has left or that the proposer sees as `down`. Keys change only with the
-    /// next rotation, so a node that somebody else may control must be evicted instead.
+    /// Removes a node that has left, or that the proposer considers `down`. The keys do not change
+    /// until the next rotation, so a node that may be compromised must be evicted instead.
     Remove {
         node: NodeId,
         down: bool,
     },
-    /// Removes a node that may still take part, and excludes its key forever. The node knows tokens
-    /// and secrets, so this command replaces the tokens, and the next epoch is due at once.
+    /// Removes a node that may still be running, and permanently bans its key. The node knows the
+    /// join tokens and epoch secrets, so the tokens are replaced and a key rotation becomes due
+    /// immediately.
     Evict {
         node: NodeId,
         tokens: Tokens,
@@ -105,52 +108,54 @@ pub enum Command {
         token: Token,
     },
 
-    /// Adds a trusted root, whose key all managers get. `expected` is the root that issues now
-    /// (compare-and-set).
+    /// Adds a trusted root CA, whose private key all managers receive. `expected` must be the
+    /// current issuer (compare-and-set).
     IntroduceRoot {
         expected: RootDigest,
         authority: Box<Authority>,
     },
-    /// Makes a trusted root issue instead of `expected`. Tokens name the root, so they are
-    /// replaced.
+    /// Makes the trusted `root` the issuer in place of `expected`. The join tokens are replaced,
+    /// because they contain the issuer's digest.
     PromoteRoot {
         expected: RootDigest,
         root: RootDigest,
         tokens: Tokens,
-        /// Whether to do it although nodes may not know the root yet.
+        /// Whether to promote the root even if some nodes may not trust it yet.
         force: bool,
     },
-    /// Removes a trusted root and zeroizes its key. `expected` is the root that issues now.
+    /// Removes a trusted root CA and zeroizes its key. `expected` must be the current issuer.
     RetireRoot {
         expected: RootDigest,
         root: RootDigest,
-        /// Whether to do it although nodes may have no certificate of another root yet. Such nodes
-        /// must join again.
+        /// Whether to retire the root even if some nodes may not have a certificate from another
+        /// root yet. Those nodes must join again.
         force: bool,
     },
 
     CreateNetwork(NetworkRequest),
-    /// Removes a network together with its address blocks, whose number must be `discard`. The
-    /// proposer has checked that it has no endpoints.
+    /// Removes a network and its address blocks. `discard` must equal the number of leased blocks.
+    /// `endpoints` is the number of endpoints that the proposer found, and must be zero.
     RemoveNetwork {
         vni: Vni,
         endpoints: u32,
         discard: u32,
     },
-    /// Removes those of `candidates` that have no address blocks. The proposer names networks
-    /// without endpoints.
+    /// Removes each network in `candidates` that has no leased address blocks. The proposer lists
+    /// only networks without endpoints.
     PruneNetworks {
         candidates: Vec<Vni>,
     },
 
-    /// Leases one more block to a node that knows `known` blocks of its own.
+    /// Leases another address block to a node. `known` is the number of blocks that the node knows
+    /// it holds, which makes retries idempotent.
     LeaseBlock {
         network: Vni,
         node: NodeId,
         family: Family,
         known: u32,
     },
-    /// Leases exactly this block, or confirms the node's own block that contains it.
+    /// Leases exactly this block to a node. If the node already holds a block that contains it,
+    /// returns that block instead.
     ClaimBlock {
         network: Vni,
         node: NodeId,
@@ -162,35 +167,35 @@ pub enum Command {
         block: IpNet,
     },
 
-    /// Stages the epoch after the current one (compare-and-set).
+    /// Stages the next key epoch. `expected` must be the current epoch (compare-and-set).
     StageEpoch {
         expected: EpochName,
         next: NewEpoch,
         reason: RotationReason,
     },
-    /// Makes the staged epoch the current one, in which all nodes then send.
+    /// Makes the staged epoch the current one, so that all nodes start sending with its keys.
     ActivateEpoch {
         expected: EpochName,
         readiness: Readiness,
     },
-    /// Retires the epoch before the current one, whose secrets are zeroized.
+    /// Retires the previous epoch and zeroizes its secrets.
     RetireEpoch {
         expected: EpochName,
     },
     SetRotationPolicy(RotationPolicy),
     SetSettings(ClusterSettings),
 
-    /// Changes rows. All that later releases store in the log are rows.
+    /// Writes or deletes rows. All state that was added in release 0.4 or later is stored in rows.
     WriteRows(RowWrite),
 }
 
 impl Command {
-    /// The version that [`Self::encode`] writes.
+    /// The format version that [`Self::encode`] writes.
     pub const VERSION: u8 = 1;
-    /// Longest encoded command in bytes.
+    /// Maximum size of an encoded command in bytes.
     pub const MAX_LEN: usize = 256 * 1024;
 
-    /// Makes the command that leases a single address, which a user has chosen.
+    /// Builds the command that leases a single, explicitly requested address to `node`.
     pub fn claim_address(network: Vni, node: NodeId, address: IpAddr) -> Self {
         Self::ClaimBlock {
             network,
@@ -199,7 +204,8 @@ impl Command {
         }
     }
 
-    /// Encodes [`Self::VERSION`] and the command in postcard. The bytes may hold secrets.
+    /// Encodes the command as [`Self::VERSION`] followed by its postcard serialization. The result
+    /// may contain secrets.
     pub fn encode(&self) -> Zeroizing<Vec<u8>> {
         wire::encode(Self::VERSION, self)
     }
@@ -212,7 +218,7 @@ impl Command {
 /// The result of an accepted command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CommandOutcome {
-    /// The state is as the command wants it, perhaps since an earlier command.
+    /// The command's effect is in place. An earlier command may already have had the same effect.
     Done,
     Joined {
         node: NodeId,
@@ -220,7 +226,7 @@ pub enum CommandOutcome {
         role: Role,
         admission: Admission,
     },
-    /// A node was evicted. The next epoch is due, so `StageEpoch` must be proposed at once.
+    /// A node was evicted. The leader must propose `StageEpoch` immediately to replace the keys.
     Evicted {
         index: PeerIndex,
     },
@@ -230,7 +236,8 @@ pub enum CommandOutcome {
     Pruned {
         networks: Vec<Vni>,
     },
-    /// All blocks that the node holds in the network and family, or the claimed block.
+    /// For `LeaseBlock`, all blocks that the node holds in the network and IP family. For
+    /// `ClaimBlock`, the block that covers the claim.
     Leased {
         blocks: Vec<IpNet>,
     },

@@ -1,4 +1,5 @@
-//! Why the log refuses a command. A refused command changes nothing.
+//! The errors with which the replicated state machine rejects a command. A rejected command changes
+//! nothing.
 
 use serde::{Deserialize, Serialize};
 
@@ -19,23 +20,23 @@ use crate::{
     time::Timestamp,
 };
 
-/// Why a command is refused. Every manager refuses it with the same words.
+/// Why a command was rejected. Every manager derives the same error for the same command.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum LogCommandError {
-    /// There is no cluster in the log.
+    /// No cluster has been initialised yet.
     #[error(
         "there is no cluster yet{REMEDY}create one with `overlay init`, or join an existing \
          cluster"
     )]
     NotInitialised,
-    /// The log has a cluster already.
+    /// A cluster has already been initialised.
     #[error(
         "cluster {cluster} already exists on these managers{REMEDY}leave that cluster first, or \
          join it instead"
     )]
     AlreadyInitialised { cluster: ClusterId },
-    /// The clock of the leader is far ahead of the log, because it is wrong or the cluster was off
-    /// for long.
+    /// The leader's clock is far ahead of the time of the last command. Either the clock is wrong,
+    /// or the cluster was shut down for a long time.
     #[error(
         "the leader's clock ({clock}) is more than a week ahead of the time in the Raft log \
          ({log}){REMEDY}set the clock if it is wrong; if the cluster was shut down for that \
@@ -66,14 +67,14 @@ pub enum LogCommandError {
         name: NodeName,
         network: NetworkName,
     },
-    /// A backup was restored, and nodes first claim the addresses that they hold, which the backup
-    /// may lack.
+    /// New leases are suspended after a restore, until the nodes have reclaimed the addresses that
+    /// may be missing from the backup.
     #[error(
         "the cluster state was restored from a backup, and the nodes are still claiming their \
          existing addresses: new address blocks can be leased after epoch {epoch:?} is retired"
     )]
     Restoring { epoch: EpochName },
-    /// The change of labels or rules would exclude a node that holds addresses of the network.
+    /// The new labels would violate the constraints of a network in which the node holds addresses.
     #[error(
         "the change would exclude node {name} from a network in which it holds addresses \
          ({broken}){REMEDY}first detach the node's endpoints from that network"

@@ -1,4 +1,4 @@
-//! Nodes, networks and epochs for the tests.
+//! Test fixtures for the replicated state: nodes, networks, tokens and epochs.
 
 use std::sync::LazyLock;
 
@@ -31,7 +31,7 @@ use crate::{
     time::Timestamp,
 };
 
-/// Seconds since the samples' start.
+/// Returns the timestamp that is `seconds` after the fixtures' fixed start time.
 pub fn now(seconds: u64) -> Timestamp {
     Timestamp::from_secs(1_800_000_000 + seconds)
 }
@@ -67,7 +67,7 @@ pub fn applicant(n: u8) -> JoinCandidate {
 
 pub const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
 
-/// An authority of the samples' cluster, made at their start.
+/// Returns the `n`th test CA of [`CLUSTER`], created at the fixtures' start time.
 pub fn authority(n: u8) -> Authority {
     static AUTHORITIES: LazyLock<Vec<Authority>> = LazyLock::new(|| {
         let make = |n| {
@@ -79,7 +79,7 @@ pub fn authority(n: u8) -> Authority {
     AUTHORITIES[usize::from(n)].clone()
 }
 
-/// Tokens with secrets of `n` and `n + 1`.
+/// Returns join tokens whose secrets are filled with the bytes `n` (worker) and `n + 1` (manager).
 pub fn tokens(n: u8) -> Tokens {
     let token = |n| Token {
         secret: TokenSecret::new([n; TokenSecret::LEN]),
@@ -96,7 +96,7 @@ pub fn worker_token_hash(n: u8) -> TokenHash {
     tokens(n).worker.hash(CLUSTER)
 }
 
-/// An epoch with secrets of its own.
+/// Returns an epoch whose secrets are derived from its incarnation and number.
 pub fn epoch(incarnation: u32, number: u32) -> NewEpoch {
     let byte = |salt: u32| u8::try_from((incarnation * 64 + number * 4 + salt) % 251).unwrap_or(0);
     NewEpoch {
@@ -119,7 +119,7 @@ pub fn labels(pairs: &[(&str, &str)]) -> Labels {
     Labels::new(pairs.collect()).expect("labels")
 }
 
-/// An attachable, encrypted network.
+/// Returns the request for an attachable, encrypted network.
 pub fn network(name: &str, subnet: &str) -> NetworkRequest {
     NetworkRequest {
         name: NetworkName::new(name).expect("a name"),
@@ -139,7 +139,8 @@ pub fn network(name: &str, subnet: &str) -> NetworkRequest {
     }
 }
 
-/// A cluster with node 1 as its manager, tokens 1 (worker) and 2 (manager).
+/// Returns the command that creates a cluster with node 1 as its manager and `tokens(1)` as its
+/// join tokens.
 pub fn genesis() -> Command {
     Command::Initialise(Box::new(Genesis {
         cluster: CLUSTER,
@@ -159,14 +160,14 @@ pub fn initial_state() -> LogState {
     state
 }
 
-/// Applies what must be accepted.
+/// Applies a command. Panics if the command is rejected or leaves the state inconsistent.
 pub fn apply(state: &mut LogState, at: u64, command: Command) -> CommandOutcome {
     let outcome = state.apply(now(at), command);
     assert_eq!(state.find_inconsistency(), None);
     outcome.unwrap_or_else(|error| panic!("{error}"))
 }
 
-/// Node `n` joins as a worker by the first token.
+/// Joins node `n` as a worker, using the initial worker token.
 pub fn join(state: &mut LogState, n: u8) -> CommandOutcome {
     let command = Command::Join {
         token: worker_token_hash(1),

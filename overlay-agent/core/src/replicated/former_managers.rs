@@ -1,7 +1,8 @@
 //! Records which CA keys a node knew when it stopped being a manager.
 //!
-//! A manager holds the private key of every trusted root, and demotion cannot take that knowledge back. When such a
-//! node is evicted later, the leader replaces the root, as it does for a node that is evicted while it is a manager.
+//! A manager holds the private key of every trusted root, and may retain those keys after it is
+//! demoted. If such a node is evicted later, the leader replaces the root, just as it does when a
+//! current manager is evicted.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -22,15 +23,17 @@ use crate::{
     time::Timestamp,
 };
 
-/// Time that the manager handling an eviction has to introduce the new root itself, before the leader does.
+/// How long the leader waits after an eviction before it introduces a new root. During this time,
+/// the manager that handles the eviction can introduce the root itself.
 const INTRODUCTION_DELAY: Duration = Duration::from_secs(5);
 
-/// The row of one former manager. The row belongs to the cluster and is named after the node ID, so it outlives the
-/// node's membership.
+/// The row that records a former manager. Its subject is the cluster and its name is the node ID,
+/// so the row outlives the node's membership.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct FormerManager {
-    /// A host that leaves and joins again has a new node ID, but keeps its name.
+    /// The node's name. It identifies a host that leaves and joins again, which gets a new node ID
+    /// but keeps its name.
     name: String,
     /// When the node stopped being a manager, in milliseconds since the Unix epoch.
     until: u64,
@@ -51,8 +54,9 @@ impl FormerManager {
 }
 
 impl ClusterState {
-    /// The command that records `node` as a former manager and deletes obsolete records. `None` if `node` is not a
-    /// manager, or if a member runs a release that cannot read rows.
+    /// Returns the command that records `node` as a former manager and deletes obsolete records.
+    /// Returns `None` if `node` is not a manager, or if a member runs a release that cannot read
+    /// rows.
     pub(crate) fn record_former_manager(&self, node: &NodeId) -> Option<Command> {
         let member = self.member_list().get(node).filter(|it| it.is_manager())?;
         let mut present = self.member_list().iter().filter(|(_, it)| it.is_present());
@@ -75,7 +79,8 @@ impl ClusterState {
         Some(Command::WriteRows(write))
     }
 
-    /// Whether the host of member `node` holds, or has held, the key of the root that issues certificates.
+    /// Whether the host of member `node` holds, or has held, the key of the root that issues
+    /// certificates.
     pub fn knows_ca_key(&self, node: &NodeId) -> bool {
         let Some(member) = self.member_list().get(node) else {
             return false;
@@ -88,8 +93,9 @@ impl ClusterState {
             })
     }
 
-    /// The step that is due at `now` because an evicted node knows the key of the issuing root. The step follows from
-    /// the log alone, so a new leader completes a replacement that a crash interrupted.
+    /// Returns the root rotation step that is due at `now` because an evicted node knows the
+    /// issuing root's key. The step depends only on the replicated state, so a new leader can
+    /// complete a replacement that a crash interrupted.
     pub(super) fn exposed_root_step(&self, now: Timestamp) -> Option<RootAction> {
         let issuer = self.trust().issuer().digest();
         let evicted_at = self.exposed_since(issuer)?;
@@ -121,7 +127,7 @@ impl ClusterState {
         oldest.map(|root| root.digest())
     }
 
-    /// When the first node that knows the key of `root` was evicted.
+    /// Returns the time of the earliest eviction of a node that knows the key of `root`, if any.
     fn exposed_since(&self, root: RootDigest) -> Option<Timestamp> {
         let holders = self
             .former_managers()
@@ -161,7 +167,7 @@ mod tests {
         },
     };
 
-    /// A leader with a clock in seconds.
+    /// A simulated leader with a clock that counts seconds.
     struct Leader {
         state: LogState,
         seconds: u64,
@@ -176,7 +182,7 @@ mod tests {
     }
 
     impl Leader {
-        /// Node 1 is a manager. Nodes 2 to 6 are workers.
+        /// Creates a cluster in which node 1 is a manager and nodes 2 to 6 are workers.
         fn new() -> Self {
             let mut state = initial_state();
             for n in 1..=6 {
@@ -221,7 +227,8 @@ mod tests {
             self.propose(Command::Evict { node, tokens });
         }
 
-        /// Runs the leader's root duty for this long. Returns whether another root issues afterwards.
+        /// Runs the leader's root rotation task for `seconds`. Returns whether the issuing root has
+        /// changed.
         fn replaces_root_within(&mut self, seconds: u64) -> bool {
             let before = self.log().trust().issuer().digest();
             for _ in 0..seconds / 5 {
@@ -238,7 +245,8 @@ mod tests {
 
     #[test]
     fn evicting_a_host_that_ever_held_the_ca_key_replaces_the_root_once() {
-        // Each case ends the managership of node 2 and returns the member that is evicted.
+        // Each case starts with node 2 as a manager, may demote it or make it leave, and returns
+        // the member to evict.
         let cases: [fn(&mut Leader) -> u8; 4] = [
             |_| 2,
             |leader| {

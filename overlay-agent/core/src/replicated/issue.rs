@@ -1,5 +1,5 @@
-//! Certificates, join tokens and changes of the root, which a leader makes with the authorities in
-//! the log.
+//! Operations with the CAs in the cluster state: issuing certificates, building join tokens, and
+//! rotating the root.
 
 use std::time::Duration;
 
@@ -23,10 +23,10 @@ use crate::{
     time::Timestamp,
 };
 
-/// Why a manager does not issue a certificate.
+/// Why a manager cannot issue a certificate.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IssueError {
-    /// The node is not a member, or not any more.
+    /// The node is not a current member.
     #[error(transparent)]
     MemberList(#[from] MemberListError),
     /// The role of the node has changed since the request.
@@ -44,24 +44,25 @@ pub enum IssueError {
 }
 
 impl ClusterState {
-    /// How soon after an eviction a new root is introduced because of it.
+    /// A root that is introduced within this time after an eviction is considered a response to the
+    /// eviction, and is promoted early.
     const EVICTION_ROOT_WINDOW: Duration = Duration::from_secs(60);
-    /// How long the living nodes may take to know a new root: each asks a manager for changes at least
-    /// every ten seconds.
+    /// The time within which all running nodes learn of a new root. Each node pulls view updates at
+    /// least every ten seconds.
     pub const ROOT_PROPAGATION_DELAY: Duration = Duration::from_secs(20);
 
-    /// The roots that are trusted now.
+    /// Returns the currently trusted root certificates.
     pub const fn trust(&self) -> &TrustBundle {
         self.authorities().trust()
     }
 
-    /// The authority that issues certificates now.
+    /// Returns the CA that currently issues certificates.
     pub fn authority(&self) -> Result<Authority, AuthorityError> {
         self.authorities().issuer()
     }
 
-    /// Issues a certificate for a member, in DER. The caller has checked that the requester has the
-    /// member's key.
+    /// Issues a DER-encoded certificate for a member. The caller must have verified that the
+    /// requester holds the member's private key.
     pub fn issue_certificate(
         &self,
         key: &VerifyingKey,
@@ -83,8 +84,8 @@ impl ClusterState {
         Ok(authority.issue_for_member(member.joined, key, role, validity, now, rng)?)
     }
 
-    /// The command that a leader proposes for the authority without an operator, if one is due. A
-    /// new root has the lifetime of the present one.
+    /// Returns the command for the next automatic root rotation step, if one is due. A new root
+    /// gets the same lifetime as the current one.
     pub fn next_root_step(
         &self,
         clock: Timestamp,
@@ -124,8 +125,8 @@ impl ClusterState {
         }))
     }
 
-    /// The command by which a waiting root issues from now on. Join tokens name the root, so there are
-    /// new ones.
+    /// Builds the command that makes `root` the issuer. It also replaces the join tokens, because
+    /// they contain the issuer's digest.
     pub fn promote_root_command(
         &self,
         root: RootDigest,
@@ -141,8 +142,9 @@ impl ClusterState {
         }
     }
 
-    /// The root that replaces the one whose key an evicted manager knew, and when it issues: then all
-    /// living nodes know it, because they follow the log. A node that is away then joins again.
+    /// Returns the pending root that was introduced in response to a manager's eviction, and the
+    /// time at which to promote it. By that time, all running nodes trust the root. A node that is
+    /// down during this period must join again.
     fn root_after_eviction(&self) -> Option<(RootDigest, Timestamp)> {
         let (root, introduced) = self.authorities().pending_root()?;
         let mut evicted = self.member_list().evicted().values();
@@ -157,8 +159,8 @@ impl ClusterState {
         })
     }
 
-    /// The join token of a role, which names the present root. [`Self::tokens`] says whether it has
-    /// expired.
+    /// Returns the join token for a role, including the digest of the current issuer. Use
+    /// [`Self::tokens`] to check whether the token has expired.
     pub fn join_token(&self, role: Role) -> JoinToken {
         JoinToken {
             role,

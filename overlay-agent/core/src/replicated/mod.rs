@@ -1,29 +1,31 @@
-//! The replicated state of the managers: a deterministic state machine whose input is their log.
+//! The managers' replicated state: a deterministic state machine whose input is the Raft log.
 //!
-//! [`state::LogState::apply`] takes one [`command::Command`] after the other and returns a
-//! [`command::CommandOutcome`] or a [`error::LogCommandError`]. It uses neither raft nor disks nor
-//! clocks: the time of the leader is part of each command, and never goes back. The same commands
-//! give the same bytes of a [`snapshot`] on every manager, and a refused command changes nothing.
+//! [`state::LogState::apply`] applies one [`command::Command`] at a time, and returns a
+//! [`command::CommandOutcome`] or an [`error::LogCommandError`]. It does not depend on Raft, disks
+//! or clocks. Each log entry carries the leader's time, and the state's time never decreases. The
+//! same commands produce a byte-identical [`snapshot`] on every manager, and a rejected command
+//! changes nothing.
 //!
-//! | part | holds |
+//! | Module | Contents |
 //! |---|---|
-//! | [`roster`](crate::cluster::roster), [`member`](crate::cluster::member) | who belongs to the cluster, with indices that are never given twice |
-//! | [`authorities`](crate::cluster::log::authorities) | the trusted roots with their keys: what issues certificates |
+//! | [`member_list`](crate::cluster::member_list), [`member`](crate::cluster::member) | the cluster's members, whose indices are never reused |
+//! | [`authorities`](crate::cluster::log::authorities) | the trusted root CAs and their keys |
 //! | [`tokens`](crate::cluster::log::tokens) | the join tokens |
-//! | [`network`](crate::network) | networks, and who may attach |
-//! | [`network::blocks`](crate::network::blocks) | which node gives which addresses |
-//! | [`key::epochs`](crate::key::epochs) | key epochs, their secrets, and how far a rotation is |
-//! | [`settings`](crate::cluster::log::settings) | what all nodes must have alike |
-//! | [`rows`](crate::cluster::rows::log) | all that release 0.4 and later ones store |
+//! | [`network`](crate::network) | the networks and their attachment policies |
+//! | [`network::blocks`](crate::network::blocks) | the address blocks leased to each node |
+//! | [`key::epochs`](crate::key::epochs) | the key epochs, their secrets, and the rotation phase |
+//! | [`settings`](crate::cluster::log::settings) | the settings that must be equal on all nodes |
+//! | [`rows`](crate::cluster::rows::log) | all state that was added in release 0.4 or later |
 //!
-//! A node pulls its [`view`] of this state, without secrets, and assigns addresses from its
-//! [`pool`](crate::network::pool). The proposer of a command has checked who asks for it, and the log checks that it
-//! fits. What a command does is the same in every release; what a release decides in its own way,
-//! its leader [`prepare`](crate::control::prepare)s.
+//! Each node pulls a [`view`] of this state without secrets, and assigns addresses from its own
+//! [`pool`](crate::network::pool). The proposer of a command authorizes the requester, and the
+//! state machine checks that the command is valid. A command has the same effect in every release.
+//! Decisions that may differ between releases are taken by the leader in
+//! [`prepare`](crate::control::prepare).
 //!
-//! A node that is gone may still know epochs and use what it had. Its address blocks, and the VNIs
-//! of removed networks with blocks, are therefore free only when the newest epoch of that time has
-//! retired.
+//! A departed node may still know epoch secrets and use its old addresses. Its address blocks, and
+//! the VNIs of removed networks that had blocks, are therefore freed only after the newest epoch at
+//! the time of removal has retired.
 
 pub mod backup;
 mod changes;

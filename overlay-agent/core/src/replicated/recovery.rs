@@ -1,4 +1,5 @@
-//! A cluster whose managers are gone goes on under another host, with the state of a backup.
+//! Disaster recovery: makes a host a manager of the state from a backup, after the cluster's
+//! managers have been lost.
 
 use super::{
     command::Command,
@@ -13,9 +14,11 @@ use crate::cluster::{
     names::NodeName,
 };
 
-/// Makes a host a manager in the state of a backup. One that was a worker keeps its index; any other is
-/// a new node, which joins with `token`. Nodes of the backup that have its name or address are gone, so
-/// they get others.
+/// Makes `host` a manager in the state from a backup.
+///
+/// A host that is already a member keeps its index. Any other host joins as a new node, using
+/// `token`. Members that have the host's name or address are assumed to be lost, and get a
+/// different name or a placeholder address.
 pub fn admit_manager(
     state: &mut LogState,
     host: JoinCandidate,
@@ -137,7 +140,7 @@ mod tests {
         };
         let at = state.cluster().expect("a cluster").time();
         state.apply(at, evict).expect("evicted");
-        let error = admit(&mut state, 2, 2, 7).expect_err("its key is void");
+        let error = admit(&mut state, 2, 2, 7).expect_err("the node's key is revoked");
         assert!(error.to_string().contains("was evicted"), "{error}");
     }
 }

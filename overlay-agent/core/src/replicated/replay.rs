@@ -1,4 +1,5 @@
-//! One log in all releases: their managers must have the same state after each command.
+//! Replays a recorded Raft log to check that every release reaches the same state after each
+//! command.
 
 #![allow(clippy::disallowed_methods, reason = "logs are files")]
 
@@ -19,10 +20,11 @@ use crate::{
     time::Timestamp,
 };
 
-/// The time of a command in milliseconds, its bytes, and the beginning of the hash of the state after it.
+/// A log entry: the command's time in milliseconds, the encoded command, and a hash prefix of the
+/// resulting state.
 type Entry = (u64, Vec<u8>, [u8; 8]);
 
-/// A log with the states that release 0.2.0 (commit 97ed0f9) has of it. No later release has other commands.
+/// A Raft log with the state hashes that release 0.2.0 (commit 97ed0f9) computed for it.
 const RECORDED_LOG: &[u8] = include_bytes!("replay/0.2.0.log");
 
 fn state_hash(state: &LogState) -> [u8; 8] {
@@ -46,12 +48,12 @@ fn replay_matches_states_of_earlier_releases() {
     assert!(accepted > 200, "{accepted} commands were accepted");
 }
 
-/// The file that the two below write.
+/// Returns the path of the file that `write_log` and `answer_log` write.
 fn log_path() -> String {
     std::env::var("OVERLAY_LOG").expect("OVERLAY_LOG is a path")
 }
 
-/// Writes a new log, with the states that this release has of it.
+/// Generates a new log, with the state hashes that this release computes.
 #[test]
 #[ignore = "writes to the path in OVERLAY_LOG"]
 fn write_log() {
@@ -74,7 +76,8 @@ fn write_log() {
             let at = now(seconds.unsigned_abs());
             let cluster = state.cluster().expect("a cluster");
             let command = command(cluster, &step, fresh);
-            // What leaders of this release write is in it, too.
+            // Some commands go through `prepare`, so that the log also contains the commands that
+            // this release's leaders write.
             let commands = match prepare(cluster, command.clone(), &Default::default()) {
                 Ok(PreparedCommand::Write(commands)) if seconds % 2 == 0 => commands,
                 _ => vec![command],
@@ -88,7 +91,8 @@ fn write_log() {
     std::fs::write(log_path(), postcard::to_stdvec(&log).expect("encodes")).expect("writes");
 }
 
-/// Replaces the states in a log, which a later release wrote, by those that this one has.
+/// Replaces the state hashes in a log that a later release wrote with the hashes that this release
+/// computes.
 #[test]
 #[ignore = "changes the file in OVERLAY_LOG"]
 fn answer_log() {

@@ -1,9 +1,9 @@
 //! The errors with which managers reject a row write.
 //!
 //! These enums are part of the wire format: a leader sends them to the proposer, which may run
-//! another release. The order of their variants and fields must not change. The features that return
-//! them, [`endpoint::owned`](crate::endpoint::owned) and [`service::decide`](crate::service::decide),
-//! are in a higher layer.
+//! another release. The order of their variants and fields must not change. The features that
+//! return them, [`endpoint::owned`](crate::endpoint::owned) and
+//! [`service::admission`](crate::service::admission), are in a higher layer.
 
 use std::net::IpAddr;
 
@@ -22,12 +22,12 @@ use crate::{
     diagnostic::REMEDY,
 };
 
-/// Most subnets behind the endpoints of one node.
+/// Maximum number of subnets that the endpoints of one node can own.
 pub const MAX_OWNED_SUBNETS: usize = 256;
-/// Most ports of one service.
+/// Maximum number of ports per service.
 pub const MAX_PORTS: usize = 64;
 
-/// Why the log refuses a write.
+/// Why the managers reject a row write.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum RowWriteError {
     #[error(
@@ -35,10 +35,11 @@ pub enum RowWriteError {
          try again"
     )]
     Changed(Box<RowKey>),
-    /// What the row would belong to does not exist, or ends without the log.
+    /// The row's subject does not exist in the cluster state, or is an endpoint, whose lifetime the
+    /// managers do not track.
     #[error("{0} does not exist in the cluster state")]
     Subject(RowSubject),
-    /// A row that the write did not look at, or that has no proper name.
+    /// The write has no expected version for the row, or the row's name or value is invalid.
     #[error("the change to {0:?} is malformed{REMEDY}upgrade the node that requested the change")]
     Malformed(Box<RowKey>),
     #[error("{key} is too large: {len} bytes, and the limit is {MAX_VALUE_LEN}{REMEDY}shorten it")]
@@ -98,7 +99,7 @@ pub enum OwnedSubnetError {
     TooMany,
 }
 
-/// Why there is no such service.
+/// Why a service cannot be created or changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum ServiceError {
     #[error(
@@ -145,7 +146,8 @@ pub enum ServiceError {
     Full,
 }
 
-/// Refuses what needs rows as long as one of these members runs a release that reads none.
+/// Checks that all `members` run a release that can read rows. Call this before using a feature
+/// that needs rows.
 pub fn check_releases<'a>(
     members: impl IntoIterator<Item = (&'a NodeName, &'a SoftwareVersion)>,
 ) -> Result<(), RowWriteError> {

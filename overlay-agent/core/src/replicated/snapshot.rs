@@ -1,4 +1,5 @@
-//! The encoded state, for a manager that is far behind and for backups.
+//! The snapshot encoding of the replicated state, used for backups and for managers that are too
+//! far behind to replay the Raft log.
 
 use zeroize::Zeroizing;
 
@@ -8,16 +9,17 @@ use crate::cluster::{
     rows::log::Rows,
 };
 
-/// The version of a state that has never had rows.
+/// The format version of a snapshot without rows, which older releases can read.
 const VERSION: u8 = 1;
-/// The version of a state with its rows.
+/// The format version of a snapshot that includes rows.
 const VERSION_WITH_ROWS: u8 = 2;
 
-/// Longest snapshot in bytes. A state at all its limits has about 170 MiB.
+/// Maximum size of a snapshot in bytes. A state that reaches every limit takes about 170 MiB.
 pub const MAX_LEN: usize = 256 * 1024 * 1024;
 
 impl LogState {
-    /// The whole state, secrets included: a version and postcard. Equal states give equal bytes.
+    /// Encodes the whole state, including secrets, as a version byte followed by postcard data.
+    /// Equal states produce identical bytes.
     pub fn encode(&self) -> Zeroizing<Vec<u8>> {
         match self.cluster() {
             Some(cluster) if cluster.has_had_rows() => {
@@ -27,7 +29,7 @@ impl LogState {
         }
     }
 
-    /// Decodes a state, and checks that commands can produce it.
+    /// Decodes a snapshot, and checks that the state satisfies all invariants.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let what = "Raft snapshot";
         let state: Self = if bytes.first() == Some(&VERSION_WITH_ROWS) {

@@ -1,4 +1,4 @@
-//! The state of the managers, and its changes by commands.
+//! The managers' replicated state, and the application of commands to it.
 
 use std::time::Duration;
 
@@ -40,15 +40,16 @@ use crate::{
     time::Timestamp,
 };
 
-/// The state that the managers replicate. It is empty until a cluster is made.
+/// The state that the managers replicate. It is empty until a cluster is initialised.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct LogState {
     cluster: Option<Box<ClusterState>>,
 }
 
 impl LogState {
-    /// Applies the next command of the log. `at` is the clock of the leader that proposed it. A
-    /// refused command changes nothing. The same commands give the same state, byte for byte.
+    /// Applies the next command of the Raft log. `at` is the time on the leader that proposed the
+    /// command. A rejected command changes nothing, and the same commands always produce a
+    /// byte-identical state.
     pub fn apply(
         &mut self,
         at: Timestamp,
@@ -65,7 +66,7 @@ impl LogState {
         }
     }
 
-    /// The cluster; `None` before it is made.
+    /// Returns the cluster state, or `None` if no cluster has been initialised.
     pub fn cluster(&self) -> Option<&ClusterState> {
         self.cluster.as_deref()
     }
@@ -77,7 +78,8 @@ impl LogState {
         self
     }
 
-    /// Describes an inconsistency of the state, which may come from a damaged disk.
+    /// Checks the state's invariants, and returns a description of the first violation. A violation
+    /// can result from disk corruption.
     pub fn find_inconsistency(&self) -> Option<String> {
         self.cluster
             .as_ref()
@@ -85,14 +87,14 @@ impl LogState {
     }
 }
 
-/// The state of a cluster.
+/// The replicated state of an initialised cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterState {
     id: ClusterId,
     /// The number of accepted commands.
     revision: u64,
-    /// The time of the last accepted command. It never goes back, whatever the clock of a new
-    /// leader says.
+    /// The time of the last accepted command. It never decreases, even if a new leader's clock is
+    /// behind.
     time: Timestamp,
     authorities: Authorities,
     member_list: MemberList,
@@ -102,14 +104,15 @@ pub struct ClusterState {
     epochs: Epochs,
     settings: ClusterSettings,
     changes: ChangeHistory,
-    /// Part of the snapshot by itself, because a state without rows is encoded as releases before them read it.
+    /// The rows are serialized separately in the snapshot, so that a state without rows keeps the
+    /// encoding that older releases can read.
     #[serde(skip)]
     rows: Rows,
 }
 
 impl ClusterState {
-    /// The farthest that a command may move the time of the log. It is longer than the longest
-    /// rotation interval, so a cluster that rotates its keys never reaches it.
+    /// The maximum amount by which one command may advance the cluster time. It exceeds the longest
+    /// key rotation interval, so a running cluster never reaches it.
     pub const MAX_TIME_JUMP: Duration = Duration::from_secs(8 * 24 * 3600);
 
     fn new(at: Timestamp, genesis: Genesis) -> Result<(Self, CommandOutcome), LogCommandError> {
@@ -197,7 +200,8 @@ impl ClusterState {
         &self.rows
     }
 
-    /// Whether the state has a part that releases without rows cannot read.
+    /// Whether the state contains rows or row changes, which releases without row support cannot
+    /// read.
     pub fn has_had_rows(&self) -> bool {
         !self.rows.is_empty() || self.changes.has_row_changes()
     }
@@ -206,12 +210,13 @@ impl ClusterState {
         &self.changes
     }
 
-    /// The time of the log for a leader with this clock, which [`Epochs::due_action`] needs.
+    /// Returns the cluster time for a leader whose clock shows `clock`. The result is never before
+    /// the last command. [`Epochs::due_action`] expects this time.
     pub fn now(&self, clock: Timestamp) -> Timestamp {
         self.time.max(clock)
     }
 
-    /// The secrets of an epoch, for a node that takes part.
+    /// Returns the secrets of an epoch. Fails unless `node` is a current member.
     pub fn secrets(
         &self,
         node: &NodeId,
@@ -221,8 +226,9 @@ impl ClusterState {
         Ok(self.epochs.secrets(epoch)?)
     }
 
-    /// Refuses a leader's clock that is too far ahead of the log. The time of the log never goes
-    /// back, so one wrong clock would stop every schedule until that time.
+    /// Rejects a command if the leader's clock is too far ahead of the cluster time. The cluster
+    /// time never decreases, so one wrong clock would stall every schedule until real time caught
+    /// up.
     fn check_clock(&self, at: Timestamp, command: &Command) -> Result<(), LogCommandError> {
         match command {
             Command::ConfirmTime | Command::Restore { .. } => Ok(()),
@@ -234,8 +240,8 @@ impl ClusterState {
         }
     }
 
-    /// Applies a command. Every branch checks everything before it changes anything, and only an
-    /// accepted command advances time and revision.
+    /// Applies a command. Each command is fully validated before it changes anything, and only an
+    /// accepted command advances the time and the revision.
     fn apply(
         &mut self,
         at: Timestamp,
@@ -465,8 +471,8 @@ impl ClusterState {
         Ok(CommandOutcome::Evicted { index })
     }
 
-    /// Closes the address blocks of a node that is gone. The node knows all epochs that are kept
-    /// now, so its addresses are free only when those have retired.
+    /// Closes the address blocks of a departed node and deletes its rows. The node knows all live
+    /// epochs, so its addresses become free only after those epochs have retired.
     fn release_node_resources(&mut self, node: &NodeId) -> CommandOutcome {
         self.blocks.close_node_blocks(node, self.epochs.newest());
         rows::remove_node_rows(&mut self.rows, *node);
@@ -522,7 +528,7 @@ impl ClusterState {
         self.record_change(LogChange::Network(vni));
     }
 
-    /// Whether the node may lease addresses for new endpoints of the network.
+    /// Rejects a drained node, which may not lease addresses for new endpoints.
     fn check_not_drained(&self, vni: Vni, node: &NodeId) -> Result<(), LogCommandError> {
         let member = self.member_list.present_member(node)?;
         let network = self.networks.get(vni)?;
@@ -535,7 +541,8 @@ impl ClusterState {
         Ok(())
     }
 
-    /// The network, if the node may host endpoints of it.
+    /// Checks that the node is a member and satisfies the network's constraints, and returns the
+    /// network.
     fn check_may_host(&self, vni: Vni, node: &NodeId) -> Result<&ClusterNetwork, LogCommandError> {
         let member = self.member_list.present_member(node)?;
         let network = self.networks.get(vni)?;
@@ -545,7 +552,8 @@ impl ClusterState {
         Ok(network)
     }
 
-    /// The network, if the node may lease any of its addresses now.
+    /// Checks that the node may currently lease a new block in the network, and returns the
+    /// network.
     pub(crate) fn check_may_lease(
         &self,
         vni: Vni,
@@ -579,8 +587,8 @@ impl ClusterState {
         node: &NodeId,
         block: IpNet,
     ) -> Result<CommandOutcome, LogCommandError> {
-        // A whole block is one that the node held before a backup was restored, and a drained node
-        // keeps its blocks.
+        // A drained node may not claim single addresses. A larger block is one that the node held
+        // before a backup was restored, and a drained node may keep those.
         if block.prefix_len() == block.max_prefix_len() {
             self.check_not_drained(vni, node)?;
         }
@@ -643,7 +651,7 @@ impl ClusterState {
     }
 }
 
-/// Whether the log has what a row belongs to.
+/// Returns a predicate for whether a row's subject exists in the cluster state.
 fn subject_exists(member_list: &MemberList, networks: &Networks) -> impl Fn(&RowSubject) -> bool {
     |subject| match subject {
         RowSubject::Cluster => true,
@@ -653,7 +661,7 @@ fn subject_exists(member_list: &MemberList, networks: &Networks) -> impl Fn(&Row
     }
 }
 
-/// The addresses of the members that take part.
+/// Returns the underlay addresses of all current members, each with the member's name.
 fn node_addresses(member_list: &MemberList) -> impl Iterator<Item = (std::net::IpAddr, &NodeName)> {
     member_list
         .iter()

@@ -1,4 +1,5 @@
-//! Random commands: what holds after each, and that the same commands give the same state.
+//! Tests of the replicated state machine. Random command sequences check its invariants and its
+//! determinism.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -37,7 +38,8 @@ use crate::{
 
 const NODES: u8 = 8;
 
-/// A step; what it means depends on the state, so that many are accepted.
+/// An abstract command. It is resolved against the current state, so that many of the generated
+/// commands are accepted.
 #[derive(Debug, Clone)]
 pub(super) enum Step {
     Join {
@@ -127,7 +129,7 @@ pub(super) enum Step {
     Lanes {
         lanes: u8,
     },
-    /// To a release that reads rows, or back.
+    /// Upgrades node `n` to a release that can read rows, or downgrades it if `rows` is `false`.
     Update {
         n: u8,
         rows: bool,
@@ -181,13 +183,14 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Steps, each some seconds after the last, or before it: clocks of leaders differ.
+/// Generates steps, each with the seconds elapsed since the previous step. The value can be
+/// negative, because leaders' clocks differ.
 pub(super) fn steps() -> impl Strategy<Value = Vec<(i32, Step)>> {
     let seconds = prop_oneof![8 => -5..90_i32, 1 => Just(12 * 3600)];
     prop::collection::vec((seconds, step()), 0..80)
 }
 
-/// An epoch after `cluster`'s, with secrets that no other has.
+/// Returns the epoch that follows the cluster's newest epoch, with distinct secrets.
 fn next_epoch(cluster: &ClusterState, incarnation: u32) -> NewEpoch {
     let number = cluster.epochs().newest() + 1;
     let mut next = epoch(0, number);
@@ -283,7 +286,7 @@ pub(super) fn command(cluster: &ClusterState, step: &Step, fresh: u8) -> Command
             discard,
         } => {
             let vni = nth_network(cluster, at);
-            let blocks = u32::try_from(cluster.blocks().count(vni)).expect("few");
+            let blocks = u32::try_from(cluster.blocks().count(vni)).expect("a small number");
             Command::RemoveNetwork {
                 vni,
                 endpoints: endpoints.into(),
@@ -296,7 +299,8 @@ pub(super) fn command(cluster: &ClusterState, step: &Step, fresh: u8) -> Command
         Step::Lease { at, n, again } => {
             let network = nth_network(cluster, at);
             let leased = cluster.blocks().held_by(&node(n)).remove(&network);
-            let leased = u32::try_from(leased.map_or(0, |leased| leased.len())).expect("few");
+            let leased =
+                u32::try_from(leased.map_or(0, |leased| leased.len())).expect("a small number");
             Command::LeaseBlock {
                 network,
                 node: node(n),
@@ -399,7 +403,8 @@ impl RowValue for Text {
     const KIND: &'static str = "a-kind-of-tomorrow";
 }
 
-/// What must never happen twice, over the whole history.
+/// Checks the invariants that span the whole history, such as that no node index, VNI or epoch
+/// number is assigned twice.
 #[derive(Default)]
 struct InvariantChecker {
     indices: BTreeMap<PeerIndex, NodeId>,
@@ -408,7 +413,7 @@ struct InvariantChecker {
     numbers: BTreeMap<u32, EpochName>,
     /// Evicted nodes with the newest epoch that they may know.
     evicted: BTreeMap<NodeId, u32>,
-    /// Blocks of nodes that are gone, with the newest epoch that they may know.
+    /// The blocks of departed nodes, each with the newest epoch that its node may know.
     closed: Vec<(Vni, IpNet, u32)>,
 }
 
@@ -432,7 +437,7 @@ impl InvariantChecker {
             prop_assert!(self.assigned_vnis.insert(*vni), "VNI {} again", vni);
         }
         for name in after.epochs().names() {
-            let secrets = after.epochs().secrets(name).expect("kept");
+            let secrets = after.epochs().secrets(name).expect("a live epoch");
             let known = self.epochs.entry(name).or_insert_with(|| secrets.clone());
             prop_assert_eq!(&*known, secrets);
             let named = *self.numbers.entry(name.number).or_insert(name);
@@ -451,7 +456,8 @@ impl InvariantChecker {
         self.check_blocks(before, after)
     }
 
-    /// An address of a node that is gone is not another's before the node's epochs retired.
+    /// Checks that no address of a departed node is leased again before the epochs that the node
+    /// knew have retired.
     fn check_blocks(
         &mut self,
         before: &ClusterState,
@@ -499,7 +505,7 @@ fn check_view_sync(
         (None, ViewUpdate::Delta(delta)) => panic!("{delta:?}"),
     }
     let Ok(ViewUpdate::Full(full)) = cluster.view_update(id, None) else {
-        panic!("the whole view");
+        panic!("expected a full view");
     };
     prop_assert_eq!(view.as_ref(), Some(&*full));
     Ok(())
@@ -520,7 +526,7 @@ proptest! {
             seconds = (seconds + i64::from(*elapsed)).max(0);
             let at = now(seconds.unsigned_abs());
             let before = state.cluster().expect("a cluster").clone();
-            let fresh = u8::try_from(10 + count * 2).expect("few");
+            let fresh = u8::try_from(10 + count * 2).expect("a small number");
             let command = command(&before, step, fresh);
             prop_assert_eq!(Command::decode(&command.encode()), Ok(command.clone()));
             log.push((at, command.clone()));
@@ -541,9 +547,9 @@ proptest! {
             if count == middle {
                 from_snapshot = LogState::decode(&state.encode()).expect("a snapshot");
             } else if from_snapshot.apply(at, command) != result {
-                prop_assert!(false, "another result than of the snapshot");
+                prop_assert!(false, "the state restored from the snapshot gave a different result");
             }
-            let id = node(u8::try_from(count).expect("few") % NODES + 1);
+            let id = node(u8::try_from(count).expect("a small number") % NODES + 1);
             let view = views.entry(id).or_default();
             check_view_sync(state.cluster().expect("a cluster"), view, &id)?;
         }
@@ -599,7 +605,9 @@ fn large_clock_jump_requires_confirmation() {
     let mut state = initial_state();
     let year = 366 * 24 * 3600;
     let command = || Command::SetSettings(ClusterSettings::default());
-    let error = state.apply(now(year), command()).expect_err("a leap");
+    let error = state
+        .apply(now(year), command())
+        .expect_err("the clock jump is rejected");
     assert!(error.to_string().contains("set the clock"), "{error}");
     super::fixtures::apply(&mut state, year, Command::ConfirmTime);
     super::fixtures::apply(&mut state, year, command());
@@ -681,7 +689,10 @@ fn eviction_revokes_join_tokens() {
     let old = worker_token_hash(1);
     assert!(state.apply(now(1), join(3, old)).is_err());
     let new = worker_token_hash(5);
-    assert!(state.apply(now(1), join(2, new)).is_err(), "its key");
+    assert!(
+        state.apply(now(1), join(2, new)).is_err(),
+        "the evicted key must be rejected"
+    );
     super::fixtures::apply(&mut state, 1, join(3, new));
 }
 
@@ -698,7 +709,9 @@ fn labels_cannot_exclude_a_node_that_holds_addresses() {
         node: node(1),
         labels: labels(&[("old", "")]),
     };
-    let error = state.apply(now(0), exclude.clone()).expect_err("a holder");
+    let error = state
+        .apply(now(0), exclude.clone())
+        .expect_err("the node holds an address");
     assert!(error.to_string().contains("`!node.old`"), "{error}");
     let back = Command::ReturnBlock {
         network: vni,

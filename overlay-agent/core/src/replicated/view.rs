@@ -1,7 +1,8 @@
-//! The view of the managers' state that a node gets, complete or as the difference to its last one.
+//! The view of the cluster state that managers send to a node, either in full or as a delta.
 //!
-//! A view holds no secret and no token. A node pulls with the version that it has, and gets the
-//! changes since then, or the whole view if those are not known any more.
+//! A view contains no secrets and no join tokens. A node pulls updates by sending its current
+//! version. The manager responds with the changes since that version, or with the full view if
+//! those changes have been pruned.
 
 use std::{collections::BTreeMap, fmt, net::IpAddr};
 
@@ -32,7 +33,8 @@ use crate::{
     time::Timestamp,
 };
 
-/// The version of the state in a view. A later incarnation is newer, whatever its revision.
+/// The version of the cluster state in a view. Versions are ordered by incarnation first and by
+/// revision second.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ViewVersion {
     pub incarnation: u32,
@@ -45,7 +47,7 @@ impl fmt::Display for ViewVersion {
     }
 }
 
-/// A node as the other nodes see it, without its labels.
+/// A member as other nodes see it. Its labels are not included.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ViewPeer {
     pub index: PeerIndex,
@@ -54,7 +56,7 @@ pub struct ViewPeer {
     pub role: Role,
     pub availability: Availability,
     pub contact: Contact,
-    /// The time of the last join. Certificates that were issued before it are void.
+    /// The time of the node's most recent join. Certificates that were issued earlier are invalid.
     pub joined: Timestamp,
 }
 
@@ -72,7 +74,7 @@ impl ViewPeer {
     }
 }
 
-/// The members that hold rows back.
+/// Returns the members whose release cannot read rows.
 pub fn peers_without_support<'a>(
     peers: impl IntoIterator<Item = &'a ViewPeer>,
 ) -> impl Iterator<Item = &'a ViewPeer> {
@@ -87,32 +89,33 @@ pub struct EpochsView {
     pub phase: RotationPhase,
     /// The epochs that are not retired, the oldest first.
     pub live: Vec<EpochName>,
-    /// When the last rotation began.
+    /// When the last key rotation started.
     pub rotated: Timestamp,
     pub policy: RotationPolicy,
 }
 
-/// Everything that a node gets from the managers.
+/// The part of the cluster state that one node receives from the managers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterView {
     pub cluster: ClusterId,
     pub version: ViewVersion,
     pub time: Timestamp,
-    /// The roots that verify the certificates of nodes.
+    /// The root CAs against which node certificates are verified.
     pub trust: TrustBundle,
-    /// The node for which the view was made.
+    /// The node for which this view was built.
     pub node: NodeId,
     pub labels: Labels,
-    /// The members that take part, including this node.
+    /// All current members, including this node.
     pub peers: BTreeMap<NodeId, ViewPeer>,
     /// The networks that this node may host endpoints of.
     pub networks: BTreeMap<Vni, ClusterNetwork>,
-    /// The address blocks of each node in these networks, against which the addresses of endpoints
-    /// are checked.
+    /// The address blocks that each node holds in the visible networks. The addresses of remote
+    /// endpoints are validated against them.
     pub leases: BTreeMap<NodeId, Leases>,
     pub epochs: EpochsView,
     pub settings: ClusterSettings,
-    /// The rows that nodes may read, of what this node sees. They travel beside the view ([`ViewUpdate`]).
+    /// The node-readable rows whose subject is visible to this node. They are serialized
+    /// separately, as part of a [`ViewUpdate`].
     #[serde(skip)]
     pub rows: Rows,
 }
@@ -120,7 +123,8 @@ pub struct ClusterView {
 /// Address blocks of one node, by network.
 pub type Leases = BTreeMap<Vni, Vec<IpNet>>;
 
-/// The changes from one version to another. `None` in a map means removed.
+/// The changes between two versions of a view. A `None` value in a map means that the entry was
+/// removed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ViewDelta {
     pub from: ViewVersion,
@@ -129,7 +133,8 @@ pub struct ViewDelta {
     pub trust: Option<TrustBundle>,
     pub peers: BTreeMap<NodeId, Option<ViewPeer>>,
     pub networks: BTreeMap<Vni, Option<ClusterNetwork>>,
-    /// All leases of each changed node, which are empty if it has none.
+    /// The complete leases of each node whose leases have changed. An empty value means that the
+    /// node has none.
     pub leases: BTreeMap<NodeId, Leases>,
     pub epochs: Option<EpochsView>,
     pub settings: Option<ClusterSettings>,
@@ -139,7 +144,7 @@ pub struct ViewDelta {
 
 pub type RowChanges = BTreeMap<RowKey, Option<Row>>;
 
-/// The answer of a manager to a node that pulls.
+/// A manager's response to a node's request for its view.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(from = "EncodedUpdate<Box<ClusterView>, Box<ViewDelta>, Rows, RowChanges>")]
 pub enum ViewUpdate {
@@ -147,7 +152,8 @@ pub enum ViewUpdate {
     Delta(Box<ViewDelta>),
 }
 
-/// The form of an [`ViewUpdate`] in messages and files. The first two are what releases before rows read.
+/// The serialized form of a [`ViewUpdate`] in messages and files. Releases without row support can
+/// read only the first two variants.
 #[derive(Serialize, Deserialize)]
 enum EncodedUpdate<V, D, R, C> {
     Full(V),
@@ -194,7 +200,7 @@ impl ViewUpdate {
         }
     }
 
-    /// Whether the update changes rows, which also end with their network.
+    /// Whether the update may change rows. Removing a network also removes its rows.
     pub fn affects_rows(&self) -> bool {
         match self {
             Self::Full(_) => true,
@@ -202,7 +208,7 @@ impl ViewUpdate {
         }
     }
 
-    /// Whether the update changes who may have which address.
+    /// Whether the update changes the address blocks that are leased to nodes.
     pub fn affects_leases(&self) -> bool {
         match self {
             Self::Full(_) => true,
@@ -211,7 +217,7 @@ impl ViewUpdate {
     }
 }
 
-/// Why a node refuses an update.
+/// Why a node rejects a view update.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ViewUpdateError {
     /// The update is older than the node's view, because the managers were restored or the manager
@@ -225,7 +231,7 @@ pub enum ViewUpdateError {
         offered: ViewVersion,
         known: ViewVersion,
     },
-    /// The difference does not begin at the node's version.
+    /// The delta does not start at the node's current version.
     #[error(
         "the incremental update starts at cluster state version {from}, but this node has \
          version {known}{REMEDY}fetch the full cluster state"
@@ -240,7 +246,7 @@ pub enum ViewUpdateError {
          node{REMEDY}fetch it from this cluster's managers"
     )]
     Foreign { cluster: ClusterId, node: NodeId },
-    /// The roots in the update belong to another cluster.
+    /// The root CAs in the update belong to another cluster.
     #[error(
         "the root CAs in the received cluster state belong to cluster {roots}, but this node \
          belongs to cluster {cluster}{REMEDY}try another manager"
@@ -259,7 +265,8 @@ impl ClusterState {
         }
     }
 
-    /// The update for `node`, which must take part. `have` is the version that it has.
+    /// Builds the view update for `node`, which must be a current member. `have` is the version of
+    /// the node's current view, if it has one.
     pub fn view_update(
         &self,
         node: &NodeId,
@@ -273,7 +280,7 @@ impl ClusterState {
         })
     }
 
-    /// Whether the node sees what a row belongs to, and reads rows.
+    /// Whether the member may see rows with this subject, and runs a release that can read rows.
     fn can_see(&self, member: &ClusterMember, subject: &RowSubject) -> bool {
         let is_visible = match subject {
             RowSubject::Network(vni) => {
@@ -285,7 +292,7 @@ impl ClusterState {
         is_visible && rows::supported_by(&member.contact.software)
     }
 
-    /// Those of the rows that the node may read.
+    /// Filters `rows` to those that the member may read.
     fn readable_rows<'a>(
         &self,
         member: &ClusterMember,
@@ -350,9 +357,11 @@ impl ClusterState {
         }
     }
 
-    /// The changes after a version. It is `None` if the node needs the whole view, because the
-    /// version is too old or of another incarnation, or because the node's own labels may have
-    /// changed and with them the networks that it sees.
+    /// Returns the changes since version `from`, or `None` if the node needs a full view.
+    ///
+    /// A full view is needed if `from` is too old or belongs to another incarnation. It is also
+    /// needed if the node's own member entry has changed, because its labels determine which
+    /// networks it sees.
     fn delta(&self, node: &NodeId, member: &ClusterMember, from: ViewVersion) -> Option<ViewDelta> {
         let to = self.version();
         if from.incarnation != to.incarnation || from.revision > to.revision {
@@ -371,7 +380,8 @@ impl ClusterState {
             settings: None,
             rows: BTreeMap::new(),
         };
-        // The node forgets the rows of nodes and networks that have changed: one may have ended, and another begun.
+        // Resend all rows of a changed node or network. The receiver discards those rows when it
+        // applies the delta, because the subject may have been removed and recreated.
         let add_rows_of = |delta: &mut ViewDelta, subject| {
             let rows = self.readable_rows(member, rows::log::for_subject(self.rows(), subject));
             delta.rows.extend(rows.map(|(key, row)| (key, Some(row))));
@@ -423,7 +433,7 @@ impl ClusterView {
         own.map_or_else(String::new, |own| own.name.to_string())
     }
 
-    /// Whether the log leased `address` of a network to `holder`.
+    /// Whether `address` in `network` is in a block that is leased to `holder`.
     pub fn is_leased_to(&self, holder: &NodeId, network: Vni, address: IpAddr) -> bool {
         self.leases
             .get(holder)
@@ -431,7 +441,7 @@ impl ClusterView {
             .is_some_and(|blocks| blocks.iter().any(|block| block.contains(&address)))
     }
 
-    /// Applies an update. A refused update changes nothing.
+    /// Applies an update. A rejected update changes nothing.
     pub fn apply(&mut self, update: ViewUpdate) -> Result<(), ViewUpdateError> {
         let known = self.version;
         self.check_roots(&update)?;
@@ -533,12 +543,13 @@ fn apply_map_changes<K: Ord, V>(map: &mut BTreeMap<K, V>, changes: BTreeMap<K, O
 }
 
 impl ViewUpdate {
-    /// The version that [`Self::encode`] writes.
+    /// The format version that [`Self::encode`] writes.
     pub const VERSION: u8 = 1;
-    /// Longest encoded update in bytes. A cluster at all its limits has about 85 MiB.
+    /// Maximum size of an encoded update in bytes. The view of a cluster that reaches every limit
+    /// takes about 85 MiB.
     pub const MAX_LEN: usize = 96 * 1024 * 1024;
 
-    /// Encodes [`Self::VERSION`] and the update in postcard.
+    /// Encodes the update as [`Self::VERSION`] followed by its postcard serialization.
     pub fn encode(&self) -> Vec<u8> {
         wire::encode(Self::VERSION, self).to_vec()
     }
@@ -607,7 +618,10 @@ mod tests {
         assert_eq!((second.peers.len(), third.peers.len()), (3, 3));
         assert_eq!((second.networks.len(), third.networks.len()), (2, 1));
         assert_eq!((second.blocks().len(), third.blocks().len()), (1, 0));
-        assert!(third.leases.is_empty(), "of a network that it may not host");
+        assert!(
+            third.leases.is_empty(),
+            "leases of a hidden network must not be visible"
+        );
         let block = second.blocks()[&vni][0];
         assert!(second.is_leased_to(&node(2), vni, block.addr()));
         assert!(!second.is_leased_to(&node(3), vni, block.addr()));
