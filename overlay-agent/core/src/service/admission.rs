@@ -1,6 +1,7 @@
-//! Which addresses a service gets, and what the managers refuse of one.
+//! Allocates service addresses, and validates services on the leader.
 //!
-//! Its addresses are leased to no node: the leader writes no service into a block, and no block over a service.
+//! A service's addresses are never leased to a node. The leader rejects both a service address
+//! inside a leased block and a block that contains a service address.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -18,7 +19,7 @@ use crate::{
     },
 };
 
-/// The name that a service has if somebody calls it so.
+/// Validates a service name and converts it to lower case.
 pub fn normalize_name(text: &str) -> Result<String, ServiceError> {
     match is_dns_label(text, b"-_") {
         true => Ok(text.to_ascii_lowercase()),
@@ -27,7 +28,7 @@ pub fn normalize_name(text: &str) -> Result<String, ServiceError> {
 }
 
 impl ServiceAttributes {
-    /// What is wrong with the ports.
+    /// Checks that no port is listed twice, and that there are at most [`MAX_PORTS`] ports.
     pub fn check_ports(&self) -> Result<(), ServiceError> {
         let mut seen = BTreeSet::new();
         match self
@@ -46,13 +47,14 @@ impl ServiceAttributes {
         }
     }
 
-    /// Its entries in the map `services`, at the most.
+    /// Returns an upper bound for the service's number of entries in the `services` BPF map.
     fn max_map_entries(&self) -> usize {
         self.addresses.len() * (self.ports.len().max(2) + 1)
     }
 }
 
-/// An address of each family of the network: the `named` one, or a free one that no endpoint has `used`.
+/// Returns one service address for each IP family of the network. It is the address in `requested`
+/// if there is one, and otherwise a free address. `used` holds the addresses of existing endpoints.
 pub fn allocate_addresses(
     log: &ClusterState,
     network: &ClusterNetwork,
@@ -88,7 +90,8 @@ fn check_usable(network: &ClusterNetwork, addresses: &[IpAddr]) -> Result<(), Se
     })
 }
 
-/// What the leader asks of a write.
+/// Validates the services in a row write before the leader proposes it. Checks their names, ports
+/// and addresses, and the capacity of the `services` BPF map.
 pub fn check_write(log: &ClusterState, write: &RowWrite) -> Result<(), ServiceError> {
     let written = write.rows.iter();
     let written = written.filter_map(|(key, row)| ClusterService::from_row(key, &row.as_ref()?.1));
@@ -103,7 +106,7 @@ pub fn check_write(log: &ClusterState, write: &RowWrite) -> Result<(), ServiceEr
             .contains_key(&ClusterService::key(it.network, &it.name))
     });
     for service in written {
-        // The log refuses a row of no network.
+        // Skip an unknown network here, because the state machine rejects the write later.
         let Ok(network) = log.networks().get(service.network) else {
             continue;
         };
@@ -138,7 +141,7 @@ pub fn check_write(log: &ClusterState, write: &RowWrite) -> Result<(), ServiceEr
         .ok_or(ServiceError::Full)
 }
 
-/// What the leader asks of a block that a node claims.
+/// Checks that a block that a node claims contains no service address.
 pub fn check_block(log: &ClusterState, network: Vni, block: IpNet) -> Result<(), ServiceError> {
     let mut addresses = row::service_addresses(log.rows(), network);
     let within = addresses.find(|(address, _)| block.contains(address));

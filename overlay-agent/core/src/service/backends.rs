@@ -1,4 +1,5 @@
-//! Which endpoints stand behind each service, and which of them get new connections.
+//! Selects the endpoints that are the backends of each service, and decides which of them receive
+//! new connections.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,7 +18,7 @@ use crate::{
     replicated::view::ClusterView,
 };
 
-/// An endpoint behind a service.
+/// An endpoint that a service has selected as a backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Backend {
     pub node: NodeId,
@@ -28,11 +29,12 @@ pub struct Backend {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum BackendState {
-    /// It gets new connections.
+    /// The backend receives new connections.
     Ready,
-    /// Its node is drained: it gets them only where none is ready.
+    /// The backend's node is drained. The backend receives new connections only if no backend is
+    /// ready.
     Drained,
-    /// Its node does not answer on the data path.
+    /// The backend's node does not reply to probes on the data path.
     Unreachable,
 }
 
@@ -48,25 +50,28 @@ impl BackendState {
     }
 }
 
-/// An endpoint, with all by which a service may choose it.
+/// An endpoint with the name, aliases and labels by which a service can select it.
 pub struct BackendCandidate<'a> {
     pub network: Vni,
     pub backend: Backend,
     pub aliases: Vec<&'a str>,
     pub labels: Labels,
-    /// Whether its names, and whether its labels, may not have been told since the start of this agent.
+    /// Whether the endpoint's aliases (first) and labels (second) may still be unknown because the
+    /// agent has just started.
     pub pending: (bool, bool),
 }
 
-/// The addresses of the services that an endpoint's address was behind when this agent started.
+/// Maps each backend's VNI and address to the addresses of the services that it belonged to when
+/// this agent started.
 pub type RestoredBackends = BTreeMap<(Vni, IpAddr), Vec<IpAddr>>;
 
-/// The services that a node sees.
+/// The services in a node's view, with their selected backends.
 #[derive(Debug, Default)]
 pub struct ServiceBackends {
-    /// Ascending by network and name.
+    /// All services, sorted by network and name.
     all: Vec<ClusterService>,
-    /// The backends of this node and of the others, each in the order of `all`.
+    /// The local backends of each service, indexed like `all`. `remote` holds the backends on other
+    /// nodes in the same way.
     local: Vec<Vec<Backend>>,
     remote: Vec<Vec<Backend>>,
     restored: RestoredBackends,
@@ -74,7 +79,8 @@ pub struct ServiceBackends {
 }
 
 impl ServiceBackends {
-    /// Takes the services of a view; whether they are others, whose backends must be chosen anew.
+    /// Updates the services from `view`. Returns whether they have changed, in which case the
+    /// caller must select the backends again.
     pub fn sync_with_view(&mut self, view: &ClusterView) -> bool {
         let all: Vec<_> = row::all_services(&view.rows).collect();
         if all == self.all {
@@ -98,12 +104,15 @@ impl ServiceBackends {
         true
     }
 
-    /// An endpoint stays behind these services as long as it is [untold](BackendCandidate::pending).
+    /// Sets the backends that were restored from the previous agent process. An endpoint stays a
+    /// backend of its restored services while its attributes are
+    /// [pending](BackendCandidate::pending).
     pub fn restore(&mut self, restored: RestoredBackends) {
         self.restored = restored;
     }
 
-    /// Another endpoint may get the address of one that has ended.
+    /// Removes the restored entry for an address, so that a new endpoint that reuses the address
+    /// does not inherit its services.
     pub fn remove_restored(&mut self, network: Vni, address: IpAddr) {
         self.restored.remove(&(network, address));
     }
@@ -197,12 +206,12 @@ impl ServiceBackends {
         selected
     }
 
-    /// Takes the paths that do not answer; whether they are others.
+    /// Replaces the set of unreachable paths. Returns whether the set has changed.
     pub fn set_unreachable(&mut self, unreachable: BTreeSet<PathId>) -> bool {
         std::mem::replace(&mut self.unreachable, unreachable) != self.unreachable
     }
 
-    /// Each service with its backends.
+    /// Iterates over the services, each with its local and remote backends.
     pub fn iter(
         &self,
     ) -> impl Iterator<Item = (&ClusterService, impl Iterator<Item = &Backend> + Clone)> {
@@ -211,7 +220,7 @@ impl ServiceBackends {
         self.all.iter().zip(backends)
     }
 
-    /// `None` for a backend of this node.
+    /// Returns the data path to the backend's node, or `None` for a local backend.
     pub fn backend_path(view: &ClusterView, network: Vni, backend: &Backend) -> Option<PathId> {
         let peer = view.peers.get(&backend.node);
         Some(PathId {
@@ -238,7 +247,8 @@ impl ServiceBackends {
         }
     }
 
-    /// What the kernel needs of the services in these networks.
+    /// Returns the data plane's services for the `hosted` networks, each with the backends that
+    /// should receive new connections.
     pub fn desired_services(
         &self,
         view: &ClusterView,
@@ -299,7 +309,7 @@ mod tests {
         log::write(&mut view.rows, 1, write, |_| true).unwrap();
     }
 
-    /// The only endpoint of a node.
+    /// Returns a candidate for the single endpoint of `node`.
     fn candidate(node: u8, name: &str) -> BackendCandidate<'static> {
         BackendCandidate {
             network: vni(BLUE),
@@ -314,7 +324,7 @@ mod tests {
         }
     }
 
-    /// The nodes that get new connections, by service.
+    /// Returns, for each service, the nodes whose backends receive new connections.
     fn nodes(services: &ServiceBackends, view: &ClusterView) -> Vec<Vec<u8>> {
         let node = |address: &IpAddr| (1..=5).find(|node| ip(BLUE, *node, 9) == *address).unwrap();
         let desired = services.desired_services(view, &[vni(BLUE)].into());

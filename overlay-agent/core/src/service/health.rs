@@ -1,7 +1,9 @@
-//! Which paths to backends answer: asked each second, which [other probes](crate::probe) cannot afford.
+//! Health checks for the data paths to service backends. These paths are probed once per second,
+//! which would be too expensive for the [general probes](crate::probe).
 //!
-//! The endpoint that answers probes ends with its agent, and containers do not. So a node that falls silent is called
-//! at its agent's port, too: a host that refuses there is up.
+//! A node's probe endpoint disappears when its agent stops, but its containers keep running. If a
+//! node stops replying, the checker therefore also opens a TCP connection to its agent's port.
+//! "Connection refused" shows that the host is still up.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,27 +11,30 @@ use overlay_ebpf::abi::PeerIndex;
 
 use crate::probe::PathId;
 
-/// Paths that are asked in one round. Of more, each has its turn less often, unless it has missed an answer.
+/// Maximum number of paths probed in one round. If there are more paths, they take turns. A path
+/// that has missed a reply is probed in every round.
 const MAX_PATHS_PER_ROUND: usize = 256;
-/// Rounds without an answer, after which a path is silent.
+/// A path is unreachable after more than this many rounds without a reply.
 const MAX_UNANSWERED_ROUNDS: u8 = 3;
-/// Probes of a round after a miss, so that a busy path does not pass for a broken one.
+/// The number of probes per round after a missed reply, so that a congested path is not mistaken
+/// for a broken one.
 const PROBES_AFTER_MISS: usize = 3;
-/// Calls of one round.
+/// Maximum number of TCP connection attempts in one round.
 const MAX_CONNECTS_PER_ROUND: usize = 32;
-/// Rounds that an agent may take from its first answer to that of its probes' endpoint.
+/// The number of rounds that a restarted agent has, after it first accepts a TCP connection, to
+/// bring up its probe endpoint.
 const STARTUP_GRACE_ROUNDS: u8 = 15;
 
-/// What became of a call to a node's agent.
+/// The result of a TCP connection attempt to a node's agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConnectOutcome {
     AgentUp,
-    /// The host answers, and no agent does.
+    /// The host refused the connection, so it is up but its agent is not running.
     HostOnly,
     NoResponse,
 }
 
-/// What to do in one second.
+/// The probes to send and the TCP connections to attempt in one round, which lasts one second.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct HealthCheckRound {
     pub probes: Vec<PathId>,
@@ -38,13 +43,15 @@ pub struct HealthCheckRound {
 
 #[derive(Debug, Clone, Copy, Default)]
 struct PathHealth {
-    /// Rounds since the last sign of life.
+    /// The number of rounds since the last probe reply or other evidence that the host is up.
     unanswered: u8,
-    /// The agent may not have made its endpoint yet.
+    /// Whether the peer's agent was found to be down. When it starts again, it needs time to create
+    /// its probe endpoint.
     is_agent_down: bool,
-    /// Rounds in which nothing is held against it.
+    /// The number of remaining rounds in which a missing reply is not counted.
     grace_rounds: u8,
-    /// Nothing can be sent, so the peer has no excuse.
+    /// Whether the path is closed because it has no keys. No traffic can be sent, so the path
+    /// becomes unreachable even if the host is up.
     is_closed: bool,
 }
 
@@ -61,18 +68,19 @@ impl PathHealth {
 #[derive(Debug, Default)]
 pub struct HealthChecker {
     paths: BTreeMap<PathId, PathHealth>,
-    /// Where the next round begins.
+    /// The position in `paths` at which the next round starts.
     cursor: usize,
 }
 
 impl HealthChecker {
-    /// Begins the next round, with these paths and whether each is closed for want of keys.
+    /// Starts the next round. `paths` maps each path to check to whether it is closed because it
+    /// has no keys.
     pub fn next_round(&mut self, paths: &BTreeMap<PathId, bool>) -> HealthCheckRound {
         self.paths.retain(|id, _| paths.contains_key(id));
         for (id, is_closed) in paths {
             let path = self.paths.entry(*id).or_default();
-            // Rounds without keys are not lost probes: a path that opens gets the full time to
-            // answer. A path that is silent already stays so until it answers.
+            // Rounds without keys are not lost probes, so a path that opens gets the full timeout.
+            // A path that is already unreachable stays unreachable until a reply arrives.
             if path.is_closed && !is_closed && !path.is_unreachable() {
                 path.unanswered = 0;
             }
@@ -144,7 +152,8 @@ mod tests {
         (1..=count).map(|peer| (path(peer), false)).collect()
     }
 
-    /// The round in which a path is silent, if so many rounds bring no answer and calls go so.
+    /// Runs up to `rounds` rounds in which probes get no reply and connection attempts end with
+    /// `outcome`. Returns the round in which the path becomes unreachable.
     fn rounds_until_unreachable(
         health: &mut HealthChecker,
         rounds: u32,
@@ -194,7 +203,7 @@ mod tests {
         assert!(health.unreachable_paths().iter().eq(closed.keys()));
     }
 
-    /// A path that has had no keys for this many rounds.
+    /// Returns a checker with one path that has had no keys for `rounds` rounds.
     fn closed_for(rounds: u8) -> HealthChecker {
         let (mut health, mut closed) = (HealthChecker::default(), paths(1));
         closed.values_mut().for_each(|is_closed| *is_closed = true);

@@ -1,11 +1,12 @@
-//! Services: one address and name for many endpoints of a network.
+//! Services: a virtual address and DNS name that load-balance connections across endpoints of a
+//! network.
 //!
-//! | part | says |
+//! | Module | Purpose |
 //! |---|---|
-//! | [`row`] | what the managers store of one |
-//! | [`admission`] | which address it gets, and what is refused |
-//! | [`backends`] | which endpoints stand behind it, and which of them get new connections |
-//! | [`health`] | which nodes of these answer |
+//! | [`row`] | the representation of a service in the cluster state |
+//! | [`admission`] | address allocation and validation on the leader |
+//! | [`backends`] | the selection of backends, and of those that receive new connections |
+//! | [`health`] | health checks of the paths to the backends' nodes |
 
 pub mod admission;
 pub mod backends;

@@ -1,4 +1,5 @@
-//! What managers store of a service: a row of its network, which has the service's name.
+//! The representation of a service in the cluster state: a row whose subject is the service's
+//! network and whose name is the service's name.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -16,28 +17,30 @@ use crate::{
     },
 };
 
-/// Label of a network with the names of the services that are made with it, with commas between them.
+/// The network label that lists the services to create together with the network, separated by
+/// commas.
 pub const INITIAL_SERVICES_LABEL: &str = "overlay.services";
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ServiceAttributes {
-    /// One of each family of the network.
+    /// The service's virtual addresses, one for each IP family of the network.
     pub addresses: Vec<IpAddr>,
-    /// Without any, each port leads to the same one of the backends.
+    /// The service's ports. If empty, every port is forwarded to the same port on the backends.
     pub ports: BTreeSet<ServicePort>,
-    /// The labels of its backends. Without any, they are the endpoints that have its name.
+    /// The labels that an endpoint must have to be a backend. If empty, the backends are the
+    /// endpoints whose name or alias equals the service's name.
     pub selector: Labels,
     pub affinity: Affinity,
 }
 
-/// Which connections have the same backend.
+/// The session affinity of a service, which determines the connections that share a backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Affinity {
     #[default]
     None,
-    /// Those of one address.
+    /// Connections from the same client address go to the same backend.
     Client,
 }
 
@@ -52,7 +55,7 @@ impl ManagerRowValue for ServiceAttributes {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterService {
     pub network: Vni,
-    /// In lower case.
+    /// The service's name, in lower case.
     pub name: String,
     pub attributes: ServiceAttributes,
 }
@@ -62,7 +65,7 @@ impl ClusterService {
         RowKey::new::<ServiceAttributes>(RowSubject::Network(network), name)
     }
 
-    /// `None` if the row is of another kind.
+    /// Decodes a service from a row. Returns `None` if the row does not describe a service.
     pub(super) fn from_row(key: &RowKey, fields: &crate::cluster::rows::RowFields) -> Option<Self> {
         match key.of {
             RowSubject::Network(network) if key.kind == ServiceAttributes::KIND => Some(Self {
@@ -91,13 +94,13 @@ impl ClusterService {
     }
 }
 
-/// Ascending by network and name.
+/// Iterates over all services, sorted by network and name.
 pub fn all_services(rows: &Rows) -> impl Iterator<Item = ClusterService> {
     rows.iter()
         .filter_map(|(key, row)| ClusterService::from_row(key, &row.fields))
 }
 
-/// The addresses of a network's services, each with the name of its own.
+/// Iterates over the service addresses in a network, each with the name of its service.
 pub fn service_addresses(rows: &Rows, network: Vni) -> impl Iterator<Item = (IpAddr, String)> {
     let rows = log::for_subject(rows, RowSubject::Network(network));
     let services = rows.filter_map(|(key, row)| ClusterService::from_row(key, &row.fields));
@@ -111,7 +114,7 @@ pub fn service_addresses(rows: &Rows, network: Vni) -> impl Iterator<Item = (IpA
     )
 }
 
-/// The name of the service that has an address.
+/// Returns the name of the service that has `address` in `network`, if any.
 pub fn service_by_address(rows: &Rows, network: Vni, address: IpAddr) -> Option<String> {
     service_addresses(rows, network).find_map(|(own, name)| (own == address).then_some(name))
 }
