@@ -1,44 +1,50 @@
-//! Limits on the cost of a flood: token buckets per source and for all sources. A datagram from an
-//! unknown address is charged before anything is computed. A datagram from a member's address is
-//! charged only once it has proved authentic.
+//! Token buckets that limit the cost of a gossip flood, per source address and in total.
+//!
+//! A datagram from an unknown address is charged before any cryptographic work. A datagram from a
+//! member's address is charged only after it has been authenticated.
 
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 use crate::time::Instant;
 
-/// Most sources with a bucket of their own; all others share one.
+/// Maximum number of source addresses that have their own token bucket. Further sources are subject
+/// only to the total limits.
 pub const MAX_SOURCES: usize = 4096;
 
-/// A rate per second, and a burst after a pause.
+/// The parameters of a token bucket: its refill rate and its capacity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rate {
     pub per_second: u32,
     pub burst: u32,
 }
 
-/// Datagrams of one address. A busy node sends about 20 per second to all others together.
+/// Rate limit for the datagrams from one source address. A busy node sends about 20 datagrams per
+/// second in total.
 pub const PER_SOURCE_RATE: Rate = Rate {
     per_second: 200,
     burst: 400,
 };
-/// Datagrams of all addresses that signed records of members name.
+/// Combined rate limit for the datagrams from all addresses that appear in members' signed node
+/// records.
 pub const MEMBER_RATE: Rate = Rate {
     per_second: 4000,
     burst: 8000,
 };
-/// Datagrams of all other addresses. They have a limit of their own, so that a flood with forged
-/// addresses takes nothing from members.
+/// Combined rate limit for the datagrams from addresses that belong to no member. It is separate
+/// from [`MEMBER_RATE`], so that a flood from spoofed addresses cannot starve the members.
 pub const NON_MEMBER_RATE: Rate = Rate {
     per_second: 200,
     burst: 400,
 };
-/// Reports to the caller about epochs or starts that an unauthenticated header names.
+/// Rate limit for rare reactions that another host can trigger, such as reporting an unknown epoch
+/// from an unauthenticated header.
 pub const HINT_RATE: Rate = Rate {
     per_second: 1,
     burst: 4,
 };
 
-/// Answers to anti-entropy messages of one member. An exchange of 50,000 endpoints takes about 300.
+/// Rate limit for the anti-entropy requests of one member. Syncing 50,000 endpoints takes about 300
+/// requests.
 pub const SYNC_REQUEST_RATE: Rate = Rate {
     per_second: 50,
     burst: 500,
@@ -47,7 +53,7 @@ pub const SYNC_REQUEST_RATE: Rate = Rate {
 #[derive(Debug, Clone)]
 pub struct TokenBucket {
     rate: Rate,
-    /// In units of 2⁻³² tokens.
+    /// The available tokens as a fixed-point number with 32 fractional bits.
     tokens: u64,
     last_refill: Instant,
 }
@@ -73,7 +79,7 @@ impl TokenBucket {
             .min(limit);
     }
 
-    /// Takes a token and returns whether there was one.
+    /// Consumes one token. Returns `false` if no token is available.
     pub fn try_acquire(&mut self, now: Instant) -> bool {
         self.refill(now);
         let rest = self.tokens.checked_sub(1 << 32);
@@ -87,7 +93,7 @@ impl TokenBucket {
     }
 }
 
-/// Decides which datagrams are read.
+/// Rate-limits incoming gossip datagrams, per source address and in total.
 #[derive(Debug)]
 pub struct DatagramLimiter {
     members: TokenBucket,
@@ -106,14 +112,16 @@ impl DatagramLimiter {
         }
     }
 
-    /// Whether a datagram is read. `is_member` is whether a member's signed record names the
-    /// address.
+    /// Charges a datagram from `source`, and returns whether it is within the rate limits.
+    ///
+    /// `is_member` must be set if the address appears in a member's signed node record.
     pub fn admit(&mut self, now: Instant, source: IpAddr, is_member: bool) -> bool {
         if self.sources.len() >= MAX_SOURCES
             && !self.sources.contains_key(&source)
             && now.since(self.last_sweep) >= Duration::from_secs(1)
         {
-            // A full bucket is equal to a new one, so it can be dropped.
+            // Free space by dropping full buckets. A full bucket behaves like a new one, so no
+            // state is lost.
             self.sources.retain(|_, bucket| !bucket.is_full(now));
             self.last_sweep = now;
         }
@@ -159,7 +167,11 @@ mod tests {
         assert_eq!(taken(&mut bucket, at(99)), 0);
         assert_eq!(taken(&mut bucket, at(101)), 1);
         assert_eq!(taken(&mut bucket, at(60_000)), 3);
-        assert_eq!(taken(&mut bucket, at(0)), 0, "time never goes back");
+        assert_eq!(
+            taken(&mut bucket, at(0)),
+            0,
+            "an earlier time must not refill the bucket"
+        );
         assert_eq!(taken(&mut bucket, Instant::from_start(Duration::MAX)), 3);
     }
 
@@ -183,6 +195,6 @@ mod tests {
         assert!(limiter.sources.len() <= MAX_SOURCES);
         assert!(admitted(&mut limiter, at(0), 1, true));
         assert!(admitted(&mut limiter, at(60_000), 100_001, false));
-        assert!(limiter.sources.len() <= 1 + 1, "the rested are forgotten");
+        assert!(limiter.sources.len() <= 1 + 1, "full buckets are dropped");
     }
 }

@@ -1,4 +1,4 @@
-//! Which nodes belong to the cluster, according to the managers' log.
+//! Gossip's read-only view of the member list, which comes from the Raft log.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -6,10 +6,10 @@ use ed25519_dalek::VerifyingKey;
 
 use crate::cluster::id::NodeId;
 
-/// The members and their keys. Gossip only reads them, because the managers' log decides who is a
-/// member.
+/// Provides the cluster's members and their public keys. Gossip cannot modify them, because
+/// membership is decided in the Raft log.
 pub trait MemberKeyLookup {
-    /// The public key of a member; `None` for every other node.
+    /// Returns the public key of `node`, or `None` if it is not a member.
     fn public_key(&self, node: NodeId) -> Option<&VerifyingKey>;
 
     fn members(&self) -> impl Iterator<Item = NodeId>;

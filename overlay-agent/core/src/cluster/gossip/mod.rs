@@ -1,19 +1,17 @@
-//! Gossip between nodes: which members are up, and the records that each owns.
+//! The gossip protocol, through which nodes detect failed members and distribute their records.
 //!
-//! A datagram passes these modules in this order:
+//! - [`limits`]: rate limits for incoming datagrams
+//! - [`envelope`]: AES-256-GCM encryption of each datagram
+//! - [`membership`]: SWIM failure detection with foca, whose result is only a hint
+//! - [`record`]: the records, each signed by the node that owns it
+//! - [`store`]: the newest version of each record, and the deletions
+//! - [`anti_entropy`]: store synchronization over mutual TLS, which makes up for lost datagrams
+//! - [`member_keys`]: the members' public keys, for verifying records
+//! - [`engine`]: the sans-I/O state machine that combines these modules
 //!
-//! - [`limits`]: token buckets, which are checked before anything is computed
-//! - [`envelope`]: AES-256-GCM around each datagram
-//! - [`membership`]: foca (SWIM), whose result is only a hint
-//! - [`record`]: records signed by their owner
-//! - [`store`]: the newest record of each key, and which records were deleted
-//! - [`anti_entropy`]: repairs losses of datagrams over mutual TLS
-//! - [`engine`]: all of it together as one node, without I/O
-//!
-//! All members share the key of the envelope, so any of them can forge the datagrams of another.
-//! The envelope alone therefore proves nothing about a member. A record counts because its owner
-//! has signed it. Statements without a signature, which are those about who is up, are hints that
-//! never create a peer or an SA.
+//! All members share the secret of the envelope, so any member can forge another member's
+//! datagrams. A record is therefore trusted only because of its owner's signature. Liveness updates
+//! are unsigned, so they are treated as hints and never create a peer or an SA.
 
 pub mod anti_entropy;
 pub mod engine;

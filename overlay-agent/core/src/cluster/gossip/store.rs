@@ -1,24 +1,24 @@
-//! The newest record of each key of each owner, and the deletions.
+//! Stores the newest gossip record for each owner and key, and tracks deletions.
 //!
-//! The last write wins: of the records with one owner and key the highest version stays. Only the
-//! owner assigns its versions, so there is no second writer, and no clock is needed.
+//! Among the records with the same owner and key, the highest version wins. Only the owner assigns
+//! versions, so there are no concurrent writers and no clock is needed.
 //!
 //! # Deletions
 //!
-//! A deletion is a tombstone, which is a record with a higher version than the one it deletes. A
-//! node that has the tombstone refuses the old record from every sender. Tombstones end in one of
-//! two ways:
+//! An owner deletes a record by publishing a tombstone with a higher version. A node that has the
+//! tombstone rejects the old record from any sender. A tombstone is discarded in two cases:
 //!
-//! - The owner leaves the roster. All its records are dropped, and none is accepted again.
-//! - The owner raises its *floor*: a signed record that voids everything that the owner wrote below
-//!   version F. The owner first writes every live record again, above F, and gives them time to
-//!   spread. A node that has the floor drops and refuses everything below it, tombstones included.
-//!   It keeps the floor as long as the owner is a member. A deleted record is below its tombstone,
-//!   which is below F, so the floor excludes everything that the tombstone excluded. The floor only
-//!   rises, because it is a record with a version too, and an owner signs no lower one.
+//! - The owner leaves the member list. All its records are dropped, and no more are accepted.
+//! - The owner raises its *floor*, a signed record that invalidates all of the owner's records
+//!   below some version F. Before that, the owner republishes every live record above F and gives
+//!   the records time to propagate. A node that has the floor drops and rejects every record below
+//!   F, including tombstones, and keeps the floor as long as the owner is a member. A deleted
+//!   record is older than its tombstone, which is below F, so the deleted record cannot reappear.
+//!   The floor never decreases, because it is itself a versioned record and an owner never signs a
+//!   lower floor.
 //!
-//! Tombstones are never dropped by age, because a node that was away for longer would bring the
-//! record back.
+//! Tombstones never expire by age. A node that was offline for longer than the expiry time would
+//! reintroduce the deleted record.
 
 use std::collections::BTreeMap;
 
@@ -32,30 +32,32 @@ use super::{
 };
 use crate::cluster::id::{ClusterId, NodeId};
 
-/// Most records of one owner, tombstones included. A node has about 1,000 endpoints, each with a row or two.
+/// Maximum number of records per owner, including tombstones. This is sized for about 1,000
+/// endpoints per node, each with one or two rows.
 pub const MAX_RECORDS_PER_OWNER: usize = 8192;
-/// Number of all records from which on an owner gets no more than [`GUARANTEED_RECORDS_PER_OWNER`].
+/// Limit on the total number of records. Once it is reached, only owners with fewer than
+/// [`GUARANTEED_RECORDS_PER_OWNER`] records can add more.
 pub const MAX_RECORDS: usize = 1 << 18;
-/// Number of records that each member can always have.
+/// Number of records that each member may store even when the store is full.
 pub const GUARANTEED_RECORDS_PER_OWNER: usize = 64;
 
-/// Number of groups of owners that anti-entropy compares. The first byte of the node id, which is a
-/// hash, selects the group.
+/// Number of buckets into which anti-entropy groups the owners. The first byte of the node id,
+/// which is a hash, selects the bucket.
 pub const BUCKETS: usize = 256;
 
-/// Why a record was not accepted.
+/// The reason why the store rejected a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RecordStoreError {
-    /// The store has this record or a newer one.
+    /// The store already has this record or a newer version of it.
     #[error(
         "this node already has the gossip record or a newer version of it, so the received copy \
          is ignored"
     )]
     AlreadyKnown,
-    /// The record is below the owner's floor.
+    /// The record's version is below its owner's floor.
     #[error("the gossip record was revoked by the node that published it")]
     BelowFloor,
-    /// The owner is not in the roster.
+    /// The owner is not in the member list.
     #[error("the gossip record belongs to node {0}, which is not in the member list")]
     NotMember(NodeId),
     /// The record is not signed by its owner.
@@ -64,7 +66,7 @@ pub enum RecordStoreError {
          that has the cluster's gossip encryption key forged it"
     )]
     Signature(NodeId),
-    /// The owner has too many records.
+    /// The owner has reached its record quota.
     #[error(
         "node {0} has reached the maximum number of gossip records (announcements, such as its \
          endpoints), so further records from that node are rejected"
@@ -72,20 +74,21 @@ pub enum RecordStoreError {
     Quota(NodeId),
 }
 
-/// The keys that a record has changed.
+/// Lists which of an owner's records were added, modified or deleted by an update to the store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RecordChange {
     pub owner: NodeId,
-    /// Keys with a changed content. It is empty if the owner has written the same content again.
+    /// The keys whose content changed. Empty if the owner republished identical content.
     pub keys: Vec<RecordKey>,
 }
 
 #[derive(Debug, Default)]
 struct OwnerRecords {
-    /// Records ascending by key. A list needs less memory than a tree, whose nodes are half empty:
-    /// most owners have a few dozen records, and there are tens of thousands of records in all.
+    /// The records, sorted by key. A vector uses less memory than a B-tree, whose nodes are half
+    /// empty. This matters because most owners have only a few dozen records, while the store has
+    /// tens of thousands.
     records: Vec<(RecordKey, StoredRecord)>,
-    /// The exclusive or of the hashes of all records.
+    /// The XOR of the hashes of all of this owner's records.
     digest: u128,
     floor: RecordVersion,
     newest: RecordVersion,
@@ -93,7 +96,8 @@ struct OwnerRecords {
 }
 
 impl OwnerRecords {
-    /// The index of the record of a key, or the index at which it belongs.
+    /// Returns the index of the record with this key, or `Err` with the index at which to insert
+    /// it.
     fn find(&self, key: &RecordKey) -> Result<usize, usize> {
         self.records.binary_search_by(|(at, _)| at.cmp(key))
     }
@@ -111,11 +115,11 @@ impl OwnerRecords {
 #[derive(Debug)]
 struct StoredRecord {
     signed: SignedRecord,
-    /// The result of [`RecordKey::sync_position`], which is kept because it costs a hash.
+    /// The result of [`RecordKey::sync_position`], cached because it requires a SHA-256 hash.
     position: u64,
 }
 
-/// One line of an owner's listing in anti-entropy.
+/// A record together with its position in the anti-entropy order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PositionedRecord<'a> {
     pub position: u64,
@@ -138,8 +142,8 @@ impl RecordStore {
         }
     }
 
-    /// Accepts a record if it is new, has room and is signed by its owner. The cheapest check comes
-    /// first.
+    /// Stores a record if it is newer than the stored version, fits the quota and is signed by its
+    /// owner. The expensive signature check runs last.
     pub fn apply(
         &mut self,
         signed: SignedRecord,
@@ -165,7 +169,7 @@ impl RecordStore {
         let count = known.map_or(0, |known| known.records.len());
         let room = count < GUARANTEED_RECORDS_PER_OWNER
             || (count < MAX_RECORDS_PER_OWNER && self.record_count < MAX_RECORDS);
-        // The floor is always accepted, because it makes room.
+        // A floor record is exempt from the quota, because it frees space.
         if stored.is_none() && !room && key != RecordKey::Floor {
             return Err(RecordStoreError::Quota(owner));
         }
@@ -175,7 +179,7 @@ impl RecordStore {
         Ok(self.insert(signed, record))
     }
 
-    /// Stores a record. `record` is the decoded form of `signed`.
+    /// Stores a record without checking it. `record` must be the decoded form of `signed`.
     fn insert(&mut self, signed: SignedRecord, record: Record) -> RecordChange {
         let Record {
             owner: name,
@@ -190,7 +194,7 @@ impl RecordStore {
         let mut keys = Vec::new();
         match owner.find(&key) {
             Err(at) => {
-                // The list grows by an eighth, because doubling it would waste memory.
+                // Grow the vector by an eighth, because the default doubling would waste memory.
                 if owner.records.len() == owner.records.capacity() {
                     owner.records.reserve_exact(4 + owner.records.len() / 8);
                 }
@@ -199,7 +203,8 @@ impl RecordStore {
                     .records
                     .insert(at, (key, StoredRecord { signed, position }));
                 self.record_count += 1;
-                // A tombstone for an unknown record changes nothing.
+                // Report a change only for a live record. A tombstone for an unknown key changes no
+                // content.
                 if content.body().is_some() {
                     keys.push(key);
                 }
@@ -215,7 +220,7 @@ impl RecordStore {
             }
         }
         if let RecordContent::Floor(floor) = content {
-            // A lower floor is ignored, because only a hostile owner signs one.
+            // Never lower the floor. Only a malicious owner would sign a lower one.
             owner.floor = owner.floor.max(floor);
             let is_below_floor = |stored: &mut StoredRecord| stored.signed.version() < floor;
             for (key, stored) in owner.records.extract_if(.., |(key, stored)| {
@@ -232,7 +237,8 @@ impl RecordStore {
         RecordChange { owner: name, keys }
     }
 
-    /// Drops all records of nodes that left the roster, and returns their keys.
+    /// Drops all records of owners that are not in `member_list`, and returns the keys of the live
+    /// records among them.
     pub fn retain_members(&mut self, member_list: &impl MemberKeyLookup) -> Vec<RecordChange> {
         self.owners
             .extract_if(.., |owner, _| member_list.public_key(*owner).is_none())
@@ -252,23 +258,24 @@ impl RecordStore {
             .collect()
     }
 
-    /// The record of a key, tombstones and floors included.
+    /// Returns the signed record for a key, even if it is a tombstone or a floor.
     pub fn get_signed(&self, owner: NodeId, key: &RecordKey) -> Option<&SignedRecord> {
         let stored = self.owners.get(&owner)?.get(key)?;
         Some(&stored.signed)
     }
 
-    /// The live record of a key.
+    /// Returns the body of the record for a key, or `None` if the record is missing or deleted.
     pub fn get(&self, owner: NodeId, key: &RecordKey) -> Option<RecordBody> {
         self.get_signed(owner, key)?.record().content.into_body()
     }
 
-    /// Whether a key is alive or deleted.
+    /// Returns whether the store has any record for the key, including a tombstone.
     pub fn contains(&self, owner: NodeId, key: &RecordKey) -> bool {
         self.get_signed(owner, key).is_some()
     }
 
-    /// The node record of an owner, with the version whose generation is the owner's start.
+    /// Returns the owner's node record and its version. The version's generation identifies the
+    /// owner's current agent run.
     pub fn node_record(&self, owner: NodeId) -> Option<(RecordVersion, NodeRecord)> {
         let record = self.get_signed(owner, &RecordKey::Node)?.record();
         match record.content.into_body()? {
@@ -277,7 +284,7 @@ impl RecordStore {
         }
     }
 
-    /// All live records.
+    /// Iterates over the records of all owners, skipping tombstones and floors.
     pub fn live_records(&self) -> impl Iterator<Item = (NodeId, RecordBody)> {
         self.owners.iter().flat_map(|(name, owner)| {
             owner
@@ -286,7 +293,7 @@ impl RecordStore {
         })
     }
 
-    /// All records of one owner, including tombstones and the floor.
+    /// Iterates over one owner's records, including tombstones and the floor.
     pub fn records_of(&self, owner: NodeId) -> impl Iterator<Item = &SignedRecord> {
         self.owners
             .get(&owner)
@@ -294,7 +301,7 @@ impl RecordStore {
             .flat_map(|owner| owner.entries().map(|stored| &stored.signed))
     }
 
-    /// The number of records, including tombstones and floors.
+    /// Returns the number of records, including tombstones and floors.
     pub const fn len(&self) -> usize {
         self.record_count
     }
@@ -319,14 +326,16 @@ impl RecordStore {
             .map_or(RecordVersion::default(), |owner| owner.floor)
     }
 
-    /// The digest of an owner's records, which is equal on two nodes that hold the same. It covers
-    /// only the records of that owner, so an owner that forces a collision hides only its own
+    /// Returns the digest of an owner's records. Two nodes have the same digest if they hold the
+    /// same records of that owner.
+    ///
+    /// Each digest covers a single owner, so an owner that crafts a collision can hide only its own
     /// records.
     pub fn digest(&self, owner: NodeId) -> u128 {
         self.owners.get(&owner).map_or(0, |owner| owner.digest)
     }
 
-    /// The owners of a bucket with their digests, ascending.
+    /// Iterates over the owners in a bucket and their digests, in ascending order of node id.
     pub fn bucket_digests(&self, bucket: u8) -> impl Iterator<Item = (NodeId, u128)> {
         let mut first = [0; 16];
         first[0] = bucket;
@@ -337,7 +346,7 @@ impl RecordStore {
             .map(|(name, owner)| (*name, owner.digest))
     }
 
-    /// One hash per bucket, which is zero for an empty one.
+    /// Returns a hash of the owner digests in each bucket. The hash of an empty bucket is zero.
     pub fn bucket_hashes(&self) -> Vec<u64> {
         let mut hashes: Vec<Option<Sha256>> = vec![None; BUCKETS];
         for (name, owner) in &self.owners {
@@ -359,7 +368,7 @@ impl RecordStore {
             .collect()
     }
 
-    /// An owner's records in the order of places.
+    /// Returns an owner's records, sorted by sync position.
     pub fn records_by_position(&self, owner: NodeId) -> Vec<PositionedRecord<'_>> {
         let mut list: Vec<_> = self
             .owners
@@ -449,7 +458,7 @@ mod tests {
         let mut other = RecordStore::new(CLUSTER);
         other.apply(old, &member_list()).expect("new");
         let change = other.apply(new, &member_list()).expect("newer");
-        assert_eq!(change.keys, [], "the same content says nothing new");
+        assert_eq!(change.keys, [], "identical content is not a change");
         assert_eq!(store.digest(id(1)), other.digest(id(1)));
         assert_eq!(store.bucket_hashes(), other.bucket_hashes());
     }
@@ -507,7 +516,7 @@ mod tests {
         assert_eq!(
             change.expect("newer").keys,
             [],
-            "a tombstone's end is no news"
+            "dropping a tombstone is not a change"
         );
         assert_eq!((store.len(), store.tombstone_count(id(1))), (1, 0));
         assert_eq!(
@@ -527,7 +536,7 @@ mod tests {
             .expect("new");
         store
             .apply(signed(10, RecordContent::Floor(version(2))), &member_list())
-            .expect("a newer record, if a lying one");
+            .expect("a newer floor record is stored");
         assert_eq!(store.floor(id(1)), version(8));
         assert_eq!(
             store.apply(signed(5, endpoint(1)), &member_list()),
@@ -553,8 +562,8 @@ mod tests {
     fn owner_at_quota_can_still_raise_its_floor() {
         let mut store = RecordStore::new(CLUSTER);
         for n in 0..MAX_RECORDS_PER_OWNER as u64 {
-            // The records are inserted without `apply`, because signing and checking 4,096 of them
-            // would add nothing to the test.
+            // Bypass `apply`, because verifying thousands of signatures would only slow down the
+            // test.
             let signed = signed(n, endpoint(n));
             let record = signed.record();
             store.insert(signed, record);
@@ -566,7 +575,7 @@ mod tests {
         );
         store
             .apply(signed(more, endpoint(0)), &member_list())
-            .expect("a key it has");
+            .expect("updating an existing key needs no quota");
         let change = store.apply(
             signed(more + 1, RecordContent::Floor(version(more))),
             &member_list(),
@@ -579,8 +588,8 @@ mod tests {
     }
 
     proptest! {
-        /// Steps of one owner, delivered to two nodes in any order with repetitions, leave both with the
-        /// owner's own state as soon as each has seen each.
+        /// Two stores receive one owner's writes in different orders and with duplicates. Both must
+        /// end up with the owner's state once they have received every write.
         #[test]
         fn stores_converge_in_any_delivery_order(
             steps in prop::collection::vec((0u64..6, 0u8..5), 1..30),

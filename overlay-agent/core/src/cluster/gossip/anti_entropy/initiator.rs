@@ -1,4 +1,5 @@
-//! The asking side of an exchange, which keeps what is left to ask of one peer.
+//! The client side of an anti-entropy exchange. It tracks which differences to one peer's store are
+//! still unresolved.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -12,13 +13,13 @@ use crate::cluster::{
     id::NodeId,
 };
 
-/// The content of an answer.
+/// The data that the caller must apply after a sync response.
 #[derive(Debug, Default)]
 pub struct SyncProgress {
     /// Records that must be applied before [`SyncInitiator::next_request`] is called.
     pub records: Vec<SignedRecord>,
-    /// Nodes that the peer considers down. It is empty unless this node asked as one that has just
-    /// started.
+    /// The nodes that the peer considers down. Empty unless this node opened the exchange with
+    /// `just_started` set.
     pub down: Vec<NodeId>,
 }
 
@@ -29,7 +30,7 @@ enum PendingRequest {
     Versions { ranges: Vec<OwnerRange> },
 }
 
-/// A range of places of one owner, both ends included.
+/// An inclusive range of sync positions among the records of one owner.
 #[derive(Debug, Clone, Copy)]
 struct OwnerRange {
     owner: NodeId,
@@ -37,25 +38,28 @@ struct OwnerRange {
     to: u64,
 }
 
-/// One exchange with one peer.
+/// The state of an anti-entropy exchange that this node started with one peer.
 #[derive(Debug)]
 pub struct SyncInitiator {
     peer: NodeId,
     just_started: bool,
     pending: PendingRequest,
     rounds: u32,
-    /// Buckets that differ, and whose owners have not been asked for.
+    /// The buckets whose hashes differ and whose owner digests have not been compared yet.
     buckets: VecDeque<u8>,
-    /// Ranges that differ, and that have not been listed.
+    /// The position ranges that may differ and have not been listed to the peer yet.
     ranges: VecDeque<OwnerRange>,
-    /// Records that the peer has asked for.
+    /// The owner and position of each record that the peer requested and that has not been sent
+    /// yet.
     requested_by_peer: VecDeque<(NodeId, u64)>,
     done: bool,
 }
 
 impl SyncInitiator {
-    /// Starts an exchange and returns the first message to `peer`. `fresh` is whether this node has
-    /// just started.
+    /// Starts an exchange and returns the first request for `peer`.
+    ///
+    /// If `just_started` is set, the request also fetches the list of nodes that the peer considers
+    /// down.
     pub fn start(peer: NodeId, just_started: bool, store: &RecordStore) -> (Self, Vec<u8>) {
         let hash = root_hash(store);
         let initiator = Self {
@@ -81,7 +85,7 @@ impl SyncInitiator {
         self.peer
     }
 
-    /// Decodes an answer and notes what to ask next.
+    /// Decodes a response and queues the follow-up work for [`Self::next_request`].
     pub fn receive(
         &mut self,
         bytes: &[u8],
@@ -105,8 +109,8 @@ impl SyncInitiator {
                 if owners.iter().any(|id| !buckets.contains(&id.as_bytes()[0])) {
                     return Err(SyncError::Unexpected);
                 }
-                // The peer may name an owner more than once, which must not repeat the questions
-                // about it.
+                // Deduplicate the owners, so that a peer cannot cause repeated requests by listing
+                // one owner many times.
                 let owners: BTreeSet<_> = owners.into_iter().collect();
                 self.ranges
                     .extend(owners.into_iter().map(|owner| OwnerRange {
@@ -147,7 +151,7 @@ impl SyncInitiator {
         Ok(progress)
     }
 
-    /// The next message, or `None` when both sides have the same records.
+    /// Returns the next request, or `None` when both sides have the same records.
     pub fn next_request(&mut self, store: &RecordStore) -> Result<Option<Vec<u8>>, SyncError> {
         let is_drained =
             self.buckets.is_empty() && self.ranges.is_empty() && self.requested_by_peer.is_empty();
@@ -199,7 +203,8 @@ impl SyncInitiator {
         }
         let mut listings = Vec::new();
         let mut ranges = Vec::new();
-        // Records that the peer has asked for go first, which keeps their list short.
+        // Add no listings while many requested records are still unsent. This bounds the queue of
+        // requested records.
         let mut room = match self.requested_by_peer.len() < MAX_LISTED_RECORDS {
             true => MAX_LISTED_RECORDS,
             false => 0,

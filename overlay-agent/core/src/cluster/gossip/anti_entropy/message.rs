@@ -1,4 +1,5 @@
-//! The messages of an exchange: one version byte, then postcard.
+//! The messages of an anti-entropy exchange. Each is encoded as a version byte followed by
+//! postcard.
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
@@ -10,45 +11,47 @@ use crate::cluster::{
     id::NodeId,
 };
 
-/// Longest message in bytes.
+/// Maximum length of a sync message, in bytes.
 pub const MAX_MESSAGE_LEN: usize = 1 << 18;
-/// Bytes of records or listings from which on a message takes no more of them.
+/// Target size of a message's records or digests, in bytes. The sender adds no more once this size
+/// is reached.
 pub(super) const BATCH_BYTES: usize = 48 << 10;
-/// Most nodes that one message can report as down.
+/// Maximum number of nodes that one message can report as down.
 pub const MAX_DOWN_NODES: usize = 1024;
-/// Most records that one message lists.
+/// Maximum number of listing entries in one message.
 pub(super) const MAX_LISTED_RECORDS: usize = 1500;
 
-/// Most messages of one exchange, which is given up beyond them: 50,000 endpoints take about 300.
+/// Maximum number of requests before an exchange is aborted. Syncing 50,000 endpoints takes about
+/// 300.
 pub(super) const MAX_ROUNDS: u32 = 4096;
 
 const VERSION: u8 = 1;
 
-/// Why a message of anti-entropy is refused.
+/// An error that aborts an anti-entropy exchange.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SyncError {
-    /// The message is longer than any valid one.
+    /// The message is longer than [`MAX_MESSAGE_LEN`].
     #[error("the gossip sync message is too large: {0} bytes, and the limit is {MAX_MESSAGE_LEN}")]
     TooLong(usize),
-    /// The sender runs another release.
+    /// The sender uses a different version of the sync protocol.
     #[error(
         "the gossip sync message does not have protocol version {VERSION}: upgrade the older \
          agent"
     )]
     Version,
-    /// The bytes do not decode as a message, or the message contradicts itself.
+    /// The message cannot be decoded, is inconsistent, or has too many entries.
     #[error("the peer's gossip sync message is malformed")]
     Malformed,
-    /// The answer belongs to another question.
+    /// The response does not match the pending request.
     #[error("the peer's gossip sync response does not match the request")]
     Unexpected,
-    /// The exchange takes too many messages.
+    /// The exchange exceeded the limit on round trips.
     #[error(
         "the gossip sync was aborted because it took more than {} messages",
         MAX_ROUNDS
     )]
     TooManyRounds,
-    /// The peer sends too many messages.
+    /// The peer exceeded its rate limit for sync requests.
     #[error("too many gossip sync messages in a short time: try again later")]
     Busy,
     /// The sender is not a member of the cluster.
@@ -60,12 +63,12 @@ pub enum SyncError {
 pub(super) enum SyncRequest {
     Root {
         hash: u64,
-        /// Whether the sender has just started, so that the answer also names the nodes that are
+        /// Whether the sender has just started. If so, the response also lists the nodes that are
         /// down.
         fresh: bool,
     },
     Owners {
-        /// Ascending. `digests` covers every owner in these buckets.
+        /// The bucket numbers in ascending order. `digests` covers every owner in these buckets.
         buckets: Vec<u8>,
         digests: Vec<(NodeId, u128)>,
     },
@@ -89,23 +92,23 @@ pub(super) enum SyncResponse {
     },
     Delta {
         records: Vec<Vec<u8>>,
-        /// The owner and the place of each record that the asking side should send.
+        /// The owner and sync position of each record that the initiator should send next.
         wanted: Vec<(NodeId, u64)>,
         /// The number of listings that were compared completely.
         done: u32,
-        /// The first place in the next listing that was not compared.
+        /// The sync position at which to resume the first listing that was not compared completely.
         resume: u64,
     },
 }
 
-/// The records that one side has of an owner between two places.
+/// A summary of the records that the initiator has for one owner within a range of sync positions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Listing {
     pub owner: NodeId,
     pub from: u64,
-    /// The last place, which is included.
+    /// The last sync position of the range, inclusive.
     pub to: u64,
-    /// Ascending by place.
+    /// One entry per record, sorted by sync position.
     pub entries: Vec<ListingEntry>,
 }
 
@@ -113,7 +116,8 @@ pub(super) struct Listing {
 pub(super) struct ListingEntry {
     pub position: u64,
     pub version: RecordVersion,
-    /// The first bits of the record's hash, which distinguish two records with one version.
+    /// The first 32 bits of the record's hash. They distinguish different records that have the
+    /// same version.
     pub tag: u32,
 }
 
@@ -146,9 +150,11 @@ pub(super) fn decode<M: DeserializeOwned + Serialize>(bytes: &[u8]) -> Result<M,
     }
 }
 
-/// Decodes the records of a message. A record that this agent cannot read is skipped, because a
-/// newer release may have written it. More than a message takes are refused, because each costs a
-/// check of its signature.
+/// Decodes the records of a sync message.
+///
+/// A record that fails to decode is skipped, because a newer release may have written it. A batch
+/// that is larger than a correct sender produces is rejected, because each record costs a signature
+/// check.
 pub(super) fn decode_records(bytes: &[Vec<u8>]) -> Result<Vec<SignedRecord>, SyncError> {
     if bytes.iter().map(Vec::len).sum::<usize>() >= BATCH_BYTES + MAX_RECORD_LEN {
         return Err(SyncError::Malformed);
@@ -160,7 +166,7 @@ pub(super) fn decode_records(bytes: &[Vec<u8>]) -> Result<Vec<SignedRecord>, Syn
         .collect())
 }
 
-/// One hash for a whole store.
+/// Hashes all bucket hashes into one value that summarizes the whole store.
 pub(super) fn root_hash(store: &RecordStore) -> u64 {
     use sha2::{Digest as _, Sha256};
     let mut hash = Sha256::new();

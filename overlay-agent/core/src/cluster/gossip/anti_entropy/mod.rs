@@ -1,21 +1,24 @@
-//! Push and pull of records between two members over mutual TLS, which repairs losses of datagrams.
+//! Anti-entropy: two members compare their record stores over mutual TLS and exchange the
+//! differences. This repairs the effects of lost gossip datagrams.
 //!
-//! One side asks. The other answers each message from its store alone and keeps no state:
+//! The initiator drives the exchange. The responder is stateless and builds each response from its
+//! store alone:
 //!
 //! ```text
-//!   asks                                       answers
-//!   Root     hash of everything            →
-//!                                          ←   InSync, and it ends; or Buckets: 256 hashes
-//!   Owners   digests, differing buckets    →
-//!                                          ←   Differ: whose digests differ     (until all are asked)
-//!   Versions what it has of those owners   →
-//!                                          ←   Delta: records it lacks, and which ones to bring
-//!   Versions those records, and further    →   …                               (until nothing is left)
+//!   Initiator                               Responder
+//!   Root: hash of the whole store         →
+//!                                         ← InSync (done), or Buckets: 256 bucket hashes
+//!   Owners: digests in differing buckets  →                               (repeated as needed)
+//!                                         ← Differ: owners whose digests differ
+//!   Versions: listings for those owners   →
+//!                                         ← Delta: newer records, and requests for records
+//!   Versions: records and more listings   → …                             (until none remain)
 //! ```
 //!
-//! Two equal stores cost two messages of a few bytes. A message has at most [`MAX_MESSAGE_LEN`] bytes;
-//! what does not fit is asked for again from where the message stopped. Records are applied as they
-//! arrive, so the exchange after an interrupted one finds fewer differences.
+//! Syncing two equal stores takes two messages of a few bytes. A message has at most
+//! [`MAX_MESSAGE_LEN`] bytes. If the data does not fit, the next request resumes where the previous
+//! message stopped. Records are applied as they arrive, so an interrupted exchange still makes
+//! progress.
 
 mod initiator;
 mod message;
@@ -29,7 +32,7 @@ pub use responder::{SyncResponder, decode_request};
 #[cfg(test)]
 mod tests;
 
-/// A question that carries records, for tests with forged ones.
+/// Encodes a sync request that carries arbitrary records, so that tests can send forged records.
 #[cfg(test)]
 pub(crate) fn request_with_records(records: Vec<Vec<u8>>) -> Vec<u8> {
     message::encode(&message::SyncRequest::Versions {

@@ -1,4 +1,4 @@
-//! Records of a store in the order in which anti-entropy lists them.
+//! Looks up the records of a store by sync position, the order in which anti-entropy lists them.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,9 @@ use crate::cluster::{
     id::NodeId,
 };
 
-/// The records of the owners in one message. A message may name an owner often, and the owner is sorted once.
+/// Caches each owner's records, sorted by sync position, while one message is processed. A message
+/// may refer to an owner many times, and the cache ensures that the owner's records are sorted only
+/// once.
 pub struct PositionIndex<'a> {
     store: &'a RecordStore,
     owners: BTreeMap<NodeId, Vec<PositionedRecord<'a>>>,
@@ -24,7 +26,7 @@ impl<'a> PositionIndex<'a> {
         }
     }
 
-    /// An owner's records at a place or after, in the order of places.
+    /// Returns the owner's records whose sync position is `from` or higher, in ascending order.
     pub fn records_from(&mut self, owner: NodeId, from: u64) -> &[PositionedRecord<'a>] {
         let list = self
             .owners
@@ -33,7 +35,7 @@ impl<'a> PositionIndex<'a> {
         &list[list.partition_point(|listed| listed.position < from)..]
     }
 
-    /// An owner's record at a place.
+    /// Returns the owner's record at exactly this sync position.
     pub fn get(&mut self, owner: NodeId, position: u64) -> Option<&'a SignedRecord> {
         let first = self.records_from(owner, position).first()?;
         (first.position == position).then_some(first.signed)

@@ -1,4 +1,4 @@
-//! The answering side of an exchange, whose answers depend only on the question and the store.
+//! The server side of an anti-entropy exchange. It keeps no state between requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,15 +16,16 @@ use crate::cluster::{
     id::NodeId,
 };
 
-/// A decoded question. Its records must be applied before [`SyncResponder::reply`] is called.
+/// A decoded sync request. The caller must apply its records before calling
+/// [`SyncResponder::reply`].
 #[derive(Debug)]
 pub struct SyncResponder {
     request: SyncRequest,
-    /// The records that the peer sent with the question.
+    /// The records that the peer sent with the request.
     pub records: Vec<SignedRecord>,
 }
 
-/// Decodes a question.
+/// Decodes a sync request, and checks that its lists are sorted and within the size limits.
 pub fn decode_request(bytes: &[u8]) -> Result<SyncResponder, SyncError> {
     let mut request: SyncRequest = decode(bytes)?;
     let mut received = Vec::new();
@@ -61,7 +62,9 @@ pub fn decode_request(bytes: &[u8]) -> Result<SyncResponder, SyncError> {
 }
 
 impl SyncResponder {
-    /// Makes the answer. `down` are the nodes that membership considers down here, for a peer that
+    /// Builds and encodes the response.
+    ///
+    /// `down` lists the nodes that this node considers down. The list is sent only to a peer that
     /// has just started.
     pub fn reply(
         &self,

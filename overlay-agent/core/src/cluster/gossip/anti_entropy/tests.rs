@@ -1,3 +1,5 @@
+//! Tests of anti-entropy exchanges between in-memory record stores.
+
 use std::collections::BTreeMap;
 
 use ed25519_dalek::{SigningKey, VerifyingKey};
@@ -57,7 +59,8 @@ fn signed_record(owner: u8, counter: u64, content: RecordContent) -> SignedRecor
     SignedRecord::new(record, CLUSTER, &signing_key(owner)).expect("valid")
 }
 
-/// Runs one exchange to its end: bytes of all messages, and of the largest.
+/// Runs one exchange to completion. Returns the total size of all messages and the size of the
+/// largest message, in bytes.
 fn exchange(
     local: &mut RecordStore,
     remote: &mut RecordStore,
@@ -79,7 +82,10 @@ fn exchange(
         for record in progress.records {
             let _settled = local.apply(record, member_list);
         }
-        match initiator.next_request(local).expect("ends") {
+        match initiator
+            .next_request(local)
+            .expect("within the round limit")
+        {
             Some(next) => request = next,
             None => return (all, largest),
         }
@@ -190,7 +196,9 @@ fn endless_exchange_is_aborted() {
         down: Vec::new(),
     });
     initiator.receive(&buckets, &store).expect("well formed");
-    initiator.next_request(&store).expect("goes on");
+    initiator
+        .next_request(&store)
+        .expect("the exchange continues");
     let differ = message::encode(&message::SyncResponse::Differ {
         owners: vec![id(1)],
     });
@@ -213,7 +221,8 @@ fn endless_exchange_is_aborted() {
     assert!(rounds < 10_000);
 }
 
-/// The least of a few, which is not the machine's other work.
+/// Returns the shortest of five run times of `work`, which filters out noise from other load on the
+/// machine.
 #[expect(clippy::disallowed_types, reason = "measured is the code, not time")]
 fn min_elapsed(mut work: impl FnMut()) -> std::time::Duration {
     let time = |_| {
@@ -221,7 +230,7 @@ fn min_elapsed(mut work: impl FnMut()) -> std::time::Duration {
         work();
         start.elapsed()
     };
-    (0..5).map(time).min().expect("some")
+    (0..5).map(time).min().expect("at least one run")
 }
 
 #[test]
@@ -247,7 +256,7 @@ fn repeated_owner_in_a_message_is_cheap() {
     });
     assert!(elapsed.as_millis() < 20, "{elapsed:?}");
 
-    // The other side asks for one record as often.
+    // The initiator must be equally fast when a response requests the same record many times.
     let (mut initiator, _) = SyncInitiator::start(id(2), false, &store);
     let reply = |message| message::encode(&message);
     let buckets = reply(message::SyncResponse::Buckets {
@@ -264,12 +273,18 @@ fn repeated_owner_in_a_message_is_cheap() {
         resume: 0,
     });
     initiator.receive(&buckets, &store).expect("well formed");
-    initiator.next_request(&store).expect("goes on");
+    initiator
+        .next_request(&store)
+        .expect("the exchange continues");
     initiator.receive(&differ, &store).expect("well formed");
-    initiator.next_request(&store).expect("goes on");
+    initiator
+        .next_request(&store)
+        .expect("the exchange continues");
     let elapsed = min_elapsed(|| {
         initiator.receive(&delta, &store).expect("well formed");
-        initiator.next_request(&store).expect("goes on");
+        initiator
+            .next_request(&store)
+            .expect("the exchange continues");
     });
     assert!(elapsed.as_millis() < 20, "{elapsed:?}");
 }
@@ -289,7 +304,7 @@ proptest! {
     fn arbitrary_bytes_never_panic(mut bytes in prop::collection::vec(any::<u8>(), 0..600)) {
         let roster = member_list(1);
         let store = store([signed_record(1, 1, endpoint(1))], &roster);
-        // Past the version byte.
+        // Prepend a valid version byte, so that the input reaches the decoder.
         bytes.insert(0, 1);
         if let Ok(responder) = decode_request(&bytes) {
             responder.reply(&store, &roster, std::iter::empty());

@@ -1,12 +1,13 @@
-//! One node's gossip, without I/O.
+//! The sans-I/O gossip state machine of one node.
 //!
-//! Bytes and time are the inputs, and [`GossipAction`]s are the outputs. The caller
+//! The inputs are received bytes and the current time, and the outputs are [`GossipAction`]s. The
+//! caller must:
 //!
-//! - hands every datagram to [`Gossip::handle_datagram`] and sends what comes back,
-//! - calls [`Gossip::handle_timeout`] at [`Gossip::next_timeout`],
-//! - publishes the node's records and calls [`Gossip::finish_publishing`] once all of them are published,
-//! - carries anti-entropy over mutual TLS when [`GossipAction::RequestSync`] asks for it,
-//! - reports when an epoch is staged, activated and retired, and who is in the roster.
+//! - pass every datagram to [`Gossip::handle_datagram`] and perform the returned actions,
+//! - call [`Gossip::handle_timeout`] at [`Gossip::next_timeout`],
+//! - publish the node's records, and then call [`Gossip::finish_publishing`],
+//! - run an anti-entropy exchange over mutual TLS for each [`GossipAction::RequestSync`],
+//! - report when an epoch is staged, activated or retired, and when the member list changes.
 
 mod peers;
 mod publish;
@@ -39,74 +40,80 @@ use crate::{
     time::Instant,
 };
 
-/// What the caller of [`Gossip`] must do.
+/// An action that the caller of [`Gossip`] must perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GossipAction {
-    /// Send a datagram.
+    /// Send a UDP datagram.
     Send { to: SocketAddr, bytes: Vec<u8> },
-    /// The record of this key has changed: [`Gossip::store`] has the live one, if there is one.
+    /// A record was added, updated or deleted. Read its current value from [`Gossip::store`].
     RecordChanged { owner: NodeId, key: RecordKey },
-    /// A member seems to be up or down. It is only for display, because a hint must not change the
-    /// data plane.
+    /// The failure detector considers a member up or down. This is only for display: a hint must
+    /// not change the data plane.
     MemberHint { node: NodeId, up: bool },
-    /// Ask a manager for newer epochs, because a datagram names one that this node does not accept.
-    /// The epoch and the sender `from` are not authenticated.
+    /// Fetch newer epochs from a manager, because a datagram uses an epoch that this node does not
+    /// have. Neither `epoch` nor the sender `from` is authenticated.
     EpochHint { epoch: EpochId, from: NodeId },
-    /// Run anti-entropy with this member, beginning with [`Gossip::start_sync`].
+    /// Run an anti-entropy exchange with this member, starting with [`Gossip::start_sync`].
     RequestSync { peer: NodeId },
-    /// Store this generation as that of the node. Other nodes have records of this node with a
-    /// higher version than it has written, so its count of starts was lost, and it continues with
-    /// this generation.
+    /// Persist this value as the node's generation.
+    ///
+    /// Another node holds a record of this node whose version is higher than any that this agent
+    /// wrote, which means that the stored generation was lost. Gossip has switched to the given
+    /// generation.
     GenerationRaised { generation: Generation },
 }
 
-/// The identity of this node, and what gossip needs to start.
+/// The identity of this node and the other inputs of [`Gossip::new`].
 pub struct GossipSettings {
     pub cluster: ClusterId,
     pub key: SigningKey,
-    /// The number of this start of the agent, larger than that of every earlier start.
+    /// The generation of this agent run. It must be higher than that of every earlier run.
     pub generation: Generation,
-    /// Random bytes that are new with every start.
+    /// A random nonce, which must be new for every start of the agent.
     pub boot: BootNonce,
-    /// The seed of every random choice.
+    /// The seed for all of gossip's random choices.
     pub seed: [u8; 32],
-    /// The managers, with which anti-entropy begins before the addresses of other members are
-    /// known.
+    /// The managers. They serve as the first anti-entropy peers, before the addresses of other
+    /// members are known.
     pub managers: Vec<NodeId>,
 }
 
-/// Time from a member's return to the anti-entropy exchange with it.
+/// Average delay between a member coming back up and the anti-entropy exchange with that member.
 const REJOIN_SYNC_DELAY: Duration = Duration::from_secs(2);
 
-/// How long the records of a node that left are expected from others.
+/// How long records of a removed member are expected to keep arriving from other nodes. During this
+/// time they are dropped without being counted as unverified.
 const DEPARTED_RETENTION: Duration = Duration::from_secs(600);
-/// How long after its start a node may hear of some that left just before.
+/// How long after startup the records of non-members are dropped without being counted as
+/// unverified. They may belong to a node that left just before this node started.
 const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(15);
-/// The most nodes that are remembered for that.
+/// Maximum number of recently removed members that are tracked.
 const MAX_DEPARTED: usize = 1024;
 
-/// Counts of datagrams, and of what was refused in them, for metrics.
+/// Counters of gossip datagrams and of rejected input, exported as metrics.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct GossipCounters {
-    /// Datagrams to members.
+    /// Datagrams sent to members.
     pub sent: u64,
-    /// Datagrams that members have made.
+    /// Authentic, well-formed datagrams received from members.
     pub received: u64,
     /// Datagrams that were dropped because they exceeded a rate limit.
     pub rate_limited: u64,
-    /// Datagrams that were not opened for any other reason than the next two.
+    /// Datagrams dropped before decryption because of an invalid header, or an unknown sender,
+    /// epoch or boot nonce.
     pub unopened: u64,
-    /// Datagrams that were received before or are too old.
+    /// Datagrams that were duplicates or older than the replay window.
     pub replayed: u64,
-    /// Datagrams with a wrong tag.
+    /// Datagrams with an invalid authentication tag.
     pub forged: u64,
-    /// Payloads or records that no valid agent writes.
+    /// Payloads or records that failed to decode or validate.
     pub malformed: u64,
-    /// Records without a valid signature of their owner, or of a node that is not a member.
+    /// Records that had an invalid signature, or whose owner is not a member.
     pub unverified_records: u64,
-    /// Records beyond the quota of their owner.
+    /// Records rejected because their owner has reached its quota.
     pub over_quota: u64,
-    /// Datagrams that were not sent, because a key, an address or a counter was missing.
+    /// Datagrams not sent because the key or the peer's address was unknown, or the datagram
+    /// counter was exhausted.
     pub unsent: u64,
 }
 
@@ -126,31 +133,34 @@ pub struct Gossip<R> {
     limiter: DatagramLimiter,
     epoch_hint_limit: TokenBucket,
     generation_raise_limit: TokenBucket,
-    /// One bucket for each member that sends questions of anti-entropy.
+    /// Rate limiters for incoming anti-entropy requests, one per member.
     sync_request_limits: BTreeMap<NodeId, TokenBucket>,
-    /// The addresses in the signed records of members, with the number of members that have each.
+    /// The control IP addresses from the members' signed node records, each with the number of
+    /// members that use it.
     addresses: BTreeMap<IpAddr, u32>,
     started: Instant,
-    /// Nodes that were members until lately: others still pass their records on.
+    /// Recently removed members and the time of their removal. Other nodes may still forward their
+    /// records.
     departed: BTreeMap<NodeId, Instant>,
-    /// Own records for which dissemination had no room.
+    /// The keys of this node's records that did not fit into the broadcast queue yet.
     unsent: BTreeSet<RecordKey>,
     timers: timers::GossipTimers,
     counters: GossipCounters,
     rng: StdRng,
 }
 
-/// What became of a record that another node sent.
+/// The result of applying a record received from another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RecordOutcome {
     New,
-    /// It was known, or is refused without a look at its signature.
+    /// The record was not stored, for example because it was already known or its owner is not a
+    /// member.
     Ignored,
-    /// It has not the signature of its owner.
+    /// The record does not carry a valid signature of its owner.
     Forged,
 }
 
-/// The senders from which the envelope accepts datagrams.
+/// Provides [`EnvelopeOpener`] with the valid senders and their boot nonces.
 struct KnownSenders<'a, R> {
     local_node: NodeId,
     member_list: &'a R,
@@ -215,7 +225,7 @@ impl<R: MemberKeyLookup> Gossip<R> {
         self.local_node
     }
 
-    /// All records, including those of this node.
+    /// Returns the store of all gossip records, including this node's own.
     pub const fn store(&self) -> &RecordStore {
         &self.store
     }
@@ -228,24 +238,26 @@ impl<R: MemberKeyLookup> Gossip<R> {
         self.counters
     }
 
-    /// Accepts datagrams of a staged or active epoch.
+    /// Starts accepting datagrams that are encrypted under a staged or active epoch.
     pub fn accept_epoch(&mut self, epoch: EpochName, secret: &Secret) {
         self.opener.accept(epoch, secret);
     }
 
-    /// Accepts an epoch, and seals with it from this call on.
+    /// Encrypts all further datagrams under `epoch`, and accepts incoming datagrams of that epoch.
     pub fn activate_epoch(&mut self, epoch: EpochName, secret: &Secret) {
         self.opener.accept(epoch, secret);
         self.sealer.activate(epoch, secret);
     }
 
-    /// Ends the grace period of an epoch, whose secret and keys are zeroized.
+    /// Stops using and accepting `epoch` when its grace period ends. Its secret and derived keys
+    /// are zeroized.
     pub fn retire_epoch(&mut self, epoch: EpochName) {
         self.opener.retire(epoch.into());
         self.sealer.retire(epoch.into());
     }
 
-    /// Replaces the roster, and removes everything of nodes that are not in it.
+    /// Replaces the member list, and drops the records and all other state of nodes that are not in
+    /// the new list.
     pub fn set_member_list(&mut self, now: Instant, member_list: R) -> Vec<GossipAction> {
         let mut actions = Vec::new();
         let removed: Vec<_> = self
@@ -279,8 +291,11 @@ impl<R: MemberKeyLookup> Gossip<R> {
         actions
     }
 
-    /// Announces to a few members that this node stops, so that no member has to detect it. Its
-    /// records stay, because the roster decides who belongs to the cluster.
+    /// Notifies a few members that this node is shutting down, so that they need not wait for
+    /// failure detection.
+    ///
+    /// The node's records stay valid, because only the member list determines who belongs to the
+    /// cluster.
     pub fn leave(&mut self, now: Instant) -> Vec<GossipAction> {
         let mut actions = Vec::new();
         let effects = self.membership.leave(now);
@@ -288,7 +303,8 @@ impl<R: MemberKeyLookup> Gossip<R> {
         actions
     }
 
-    /// Takes a datagram from the network. One that no member has made costs at most a MAC check.
+    /// Processes a received datagram. A datagram that does not come from a member costs at most one
+    /// check of the authentication tag.
     pub fn handle_datagram(
         &mut self,
         now: Instant,
@@ -313,8 +329,9 @@ impl<R: MemberKeyLookup> Gossip<R> {
                 return actions;
             }
         };
-        // Anybody can send from a member's address. If forged datagrams counted against that address's
-        // limit, they would displace the member's own, and the member would be declared down.
+        // Charge a member's address only after authentication, because source addresses can be
+        // spoofed. Otherwise forged datagrams could use up the member's rate limit, and the member
+        // would be declared down.
         if is_member && !self.limiter.admit(now, from.ip(), true) {
             self.counters.rate_limited += 1;
             return actions;
@@ -324,8 +341,8 @@ impl<R: MemberKeyLookup> Gossip<R> {
             return actions;
         };
         self.counters.received += 1;
-        // Records are applied first, because the message may refer to a start that one of them
-        // announces.
+        // Apply the records first. The SWIM message may refer to a new generation of a node that
+        // one of these records announces.
         for record in std::mem::take(&mut message.records) {
             match SignedRecord::decode(record) {
                 Ok(signed) => {
@@ -373,7 +390,8 @@ impl<R: MemberKeyLookup> Gossip<R> {
         }
     }
 
-    /// Applies a record. With `spread` it is also passed on if there is room.
+    /// Applies a record received from another node. If `rebroadcast` is set and the record is new,
+    /// it is also queued for forwarding, provided that the broadcast queue has room.
     fn apply_record(
         &mut self,
         now: Instant,
@@ -433,7 +451,8 @@ impl<R: MemberKeyLookup> Gossip<R> {
         RecordOutcome::New
     }
 
-    /// Whether the node was a member until lately, also before this one has started.
+    /// Returns whether `node` may have been a member until recently. This is true of every node
+    /// shortly after startup, because removals before the start are unknown.
     fn may_have_left(&self, node: NodeId, now: Instant) -> bool {
         self.departed.contains_key(&node) || now.since(self.started) < STARTUP_GRACE_PERIOD
     }
@@ -447,7 +466,8 @@ impl<R: MemberKeyLookup> Gossip<R> {
         }
     }
 
-    /// Seals the payloads of membership and passes its hints on.
+    /// Encrypts the SWIM layer's outgoing payloads, and converts them and its liveness hints into
+    /// actions.
     fn apply_effects(
         &mut self,
         now: Instant,
@@ -475,8 +495,8 @@ impl<R: MemberKeyLookup> Gossip<R> {
         }
     }
 
-    /// The number of objects in memory that grow with what others send, for which the simulation
-    /// checks a bound.
+    /// Returns the number of in-memory objects whose count depends on input from other nodes. The
+    /// simulation checks that this number stays bounded.
     pub fn tracked_objects(&self) -> usize {
         let Self {
             unsent,

@@ -1,16 +1,18 @@
-//! The choice of a peer for anti-entropy.
+//! Selects the peer for the next anti-entropy exchange.
 
 use rand::{RngExt as _, seq::IteratorRandom as _};
 
 use super::Gossip;
 use crate::cluster::{gossip::member_keys::MemberKeyLookup, id::NodeId};
 
-/// One in this many exchanges is with a manager, so that no two halves of a cluster stay separated.
+/// On average, one in this many exchanges is with a manager. This prevents the cluster from
+/// splitting into groups that never sync with each other.
 const MANAGER_SYNC_RATIO: u32 = 8;
 
 impl<R: MemberKeyLookup> Gossip<R> {
-    /// Chooses any member whose address is known, even one that is considered down, because that
-    /// reunites a partitioned cluster. It chooses a manager while no other address is known.
+    /// Picks a random member whose address is known, or a manager if no address is known yet.
+    ///
+    /// Members that are considered down are included, because syncing with them heals a partition.
     pub(super) fn choose_sync_peer(&mut self) -> Option<NodeId> {
         let local_node = self.local_node;
         let manager = self

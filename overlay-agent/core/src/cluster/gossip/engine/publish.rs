@@ -1,4 +1,4 @@
-//! The records that this node publishes.
+//! Publishes, withdraws and compacts this node's own gossip records.
 
 use std::time::Duration;
 
@@ -18,22 +18,26 @@ use crate::{
     time::Instant,
 };
 
-/// Time that rewritten records have to spread before the floor voids the old ones. A node that
-/// missed them would drop the old ones and lack both until its next anti-entropy exchange.
+/// Time allowed for rewritten records to propagate before a floor record invalidates their old
+/// versions.
+///
+/// A node that received the floor first would drop the old versions, and lack the records until its
+/// next anti-entropy exchange.
 const FLOOR_DELAY: Duration = Duration::from_secs(30);
-/// Tombstones, beyond the number of live records, from which on the floor is raised.
+/// Minimum number of tombstones that triggers compaction. There must also be at least as many
+/// tombstones as live records.
 const COMPACTION_THRESHOLD: usize = 64;
 
-/// Why a record of this node cannot be published.
+/// An error from publishing or withdrawing one of this node's records.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PublishError {
     /// The content of the record is invalid.
     #[error("cannot publish the gossip record: {0}")]
     Record(#[from] RecordError),
-    /// This node is not in the roster, or has too many records.
+    /// This node is not in the member list, or has reached its record quota.
     #[error("cannot publish the gossip record: {0}")]
     Rejected(#[from] RecordStoreError),
-    /// The floor is raised by [`Gossip::finish_publishing`] and never deleted.
+    /// The floor record cannot be withdrawn. Gossip manages it, see [`Gossip::finish_publishing`].
     #[error(
         "cannot withdraw the floor record: other nodes need it to recognize which of this node's \
          gossip announcements are outdated"
@@ -42,8 +46,10 @@ pub enum PublishError {
 }
 
 impl<R: MemberKeyLookup> Gossip<R> {
-    /// Publishes a record of this node, unless it is published already. The boot nonce of a node
-    /// record is replaced by the one of this start, with which the datagrams are sealed.
+    /// Publishes a record of this node, unless an identical record is already published.
+    ///
+    /// In a node record, the boot nonce is overwritten with the nonce that this agent uses for its
+    /// datagrams.
     pub fn publish(
         &mut self,
         now: Instant,
@@ -58,7 +64,8 @@ impl<R: MemberKeyLookup> Gossip<R> {
         self.write_record(now, RecordContent::Live(body))
     }
 
-    /// Withdraws a record of this node from all nodes. A record that does not exist is ignored.
+    /// Deletes one of this node's records cluster-wide by publishing a tombstone. Does nothing if
+    /// the record does not exist.
     pub fn withdraw(
         &mut self,
         now: Instant,
@@ -79,7 +86,8 @@ impl<R: MemberKeyLookup> Gossip<R> {
         Ok(actions)
     }
 
-    /// Writes all live records again, so that a floor can soon replace the tombstones.
+    /// Republishes all live records with new versions, and schedules a floor record that replaces
+    /// the older tombstones.
     pub fn compact_tombstones(&mut self, now: Instant) {
         if self.store.tombstone_count(self.local_node) > 0 && !self.timers.has_pending_floor() {
             let below = self.rewrite_live_records(now);
@@ -87,9 +95,11 @@ impl<R: MemberKeyLookup> Gossip<R> {
         }
     }
 
-    /// Declares that this node has published all its records. A record of an earlier start that was
-    /// not published again is voided soon after one of that start is received; until then other
-    /// nodes keep it.
+    /// Signals that this node has published all its records after startup.
+    ///
+    /// Other nodes may still hold records from an earlier run of this agent. Once such a record is
+    /// received, a floor record is scheduled to invalidate all that were not republished. Until
+    /// then, the other nodes keep them.
     pub fn finish_publishing(&mut self, now: Instant) {
         self.timers.publishing_finished = true;
         self.expire_stale_records(now);
@@ -137,7 +147,8 @@ impl<R: MemberKeyLookup> Gossip<R> {
             .collect())
     }
 
-    /// Writes every live record again, and returns a version that all of them reach.
+    /// Republishes every live record with a new version. Returns a lower bound of the new versions,
+    /// for use as the floor.
     fn rewrite_live_records(&mut self, now: Instant) -> RecordVersion {
         let below = RecordVersion {
             generation: self.generation,
@@ -156,8 +167,8 @@ impl<R: MemberKeyLookup> Gossip<R> {
         below
     }
 
-    /// Queues own records for dissemination while there is room: the node record first, then
-    /// endpoints.
+    /// Moves this node's unsent records into the broadcast queue until the queue is full. The node
+    /// record goes first, followed by the endpoints.
     pub(super) fn queue_unsent_records(&mut self) {
         while let Some(key) = self.unsent.first().copied() {
             let signed = self.store.get_signed(self.local_node, &key);
@@ -168,9 +179,11 @@ impl<R: MemberKeyLookup> Gossip<R> {
         }
     }
 
-    /// Handles a record of this node that another node sent. It is mostly one of an earlier start.
-    /// A higher version than this start has written means that the stored generation was lost or
-    /// that a second node has this key, so this node continues with a higher generation.
+    /// Handles a record of this node that was received from another node. Usually the record comes
+    /// from an earlier run of this agent.
+    ///
+    /// If its version is higher than any that this run has written, then the stored generation was
+    /// lost or a second node uses the same key. This node then switches to a higher generation.
     pub(super) fn handle_own_record(
         &mut self,
         now: Instant,

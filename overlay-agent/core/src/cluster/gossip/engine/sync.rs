@@ -1,4 +1,5 @@
-//! The anti-entropy exchanges of a node.
+//! Connects anti-entropy exchanges to the [`Gossip`] state machine, both as initiator and as
+//! responder.
 
 use super::{Gossip, GossipAction, RecordOutcome};
 use crate::{
@@ -14,15 +15,17 @@ use crate::{
     time::Instant,
 };
 
-/// False signatures in one message, after which its other records are not looked at: members check what
-/// they pass on, and each check takes long.
+/// Number of invalid signatures after which the remaining records of a message are skipped.
+///
+/// Signature checks are expensive, and a correct member never forwards a record without verifying
+/// it.
 const MAX_FORGED_RECORDS: u32 = 16;
 
-/// An exchange that this node has started.
+/// An anti-entropy exchange in progress that this node initiated.
 #[derive(Debug)]
 pub struct SyncSession {
     initiator: SyncInitiator,
-    /// Whether the exchange has brought a new record.
+    /// Whether the peer has sent at least one record that this node did not have.
     has_new_records: bool,
     down: Vec<NodeId>,
 }
@@ -34,7 +37,7 @@ impl SyncSession {
 }
 
 impl<R: MemberKeyLookup> Gossip<R> {
-    /// Begins an exchange, and returns the first message for the peer.
+    /// Starts an anti-entropy exchange, and returns its state and the first request for the peer.
     pub fn start_sync(&mut self, peer: NodeId) -> (SyncSession, Vec<u8>) {
         let (initiator, message) = SyncInitiator::start(peer, !self.timers.synced, &self.store);
         let sync = SyncSession {
@@ -45,8 +48,10 @@ impl<R: MemberKeyLookup> Gossip<R> {
         (sync, message)
     }
 
-    /// Takes the peer's answer and returns the next message, or `None` when the exchange is over.
-    /// The caller then calls [`Gossip::finish_sync`].
+    /// Processes the peer's response, and returns the next request and the resulting actions.
+    ///
+    /// The request is `None` when the exchange is complete. The caller must then call
+    /// [`Gossip::finish_sync`].
     pub fn continue_sync(
         &mut self,
         now: Instant,
@@ -61,7 +66,8 @@ impl<R: MemberKeyLookup> Gossip<R> {
         Ok((sync.initiator.next_request(&self.store)?, actions))
     }
 
-    /// Answers a message of `peer`, whose certificate the caller has checked.
+    /// Processes a sync request and returns the response. The caller must have authenticated `peer`
+    /// by its certificate.
     pub fn handle_sync_request(
         &mut self,
         now: Instant,
@@ -88,7 +94,8 @@ impl<R: MemberKeyLookup> Gossip<R> {
         Ok((reply, actions))
     }
 
-    /// Ends an exchange. `sync` is `None` if the peer could not be reached or the exchange failed.
+    /// Finishes an exchange and schedules the next one. `sync` is `None` if the peer was
+    /// unreachable or the exchange failed.
     pub fn finish_sync(
         &mut self,
         now: Instant,
@@ -116,7 +123,7 @@ impl<R: MemberKeyLookup> Gossip<R> {
         actions
     }
 
-    /// Applies the records of a message, and returns whether one was new.
+    /// Applies the records of a sync message, and returns whether any of them was new.
     fn apply_records(
         &mut self,
         now: Instant,
@@ -139,9 +146,13 @@ impl<R: MemberKeyLookup> Gossip<R> {
         has_new_records
     }
 
-    /// Whether a record from an exchange is passed on to others. A record from its own owner is,
-    /// because the others lack it. Any other record is passed on only while few are waiting,
-    /// because a node that was away lacks records that all others have.
+    /// Returns whether a record received through anti-entropy should also be gossiped to other
+    /// nodes.
+    ///
+    /// A record that comes directly from its owner is always forwarded, because other nodes
+    /// probably lack it too. Other records are forwarded only while the broadcast queue is short,
+    /// because a node that catches up after an outage receives many records that all other nodes
+    /// already have.
     fn should_rebroadcast(&self, peer: NodeId, owner: NodeId) -> bool {
         const MAX_BACKLOG: usize = 32;
         peer == owner || self.membership.record_backlog() < MAX_BACKLOG

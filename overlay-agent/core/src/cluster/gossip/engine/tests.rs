@@ -1,3 +1,5 @@
+//! Tests of the [`Gossip`] state machine, with messages passed between nodes in memory.
+
 use std::{net::IpAddr, sync::Arc};
 
 use ed25519_dalek::VerifyingKey;
@@ -79,7 +81,8 @@ fn start_node(n: u8, generation: u64) -> Gossip<Members> {
     gossip
 }
 
-/// Runs one exchange that `one` asks for.
+/// Runs a complete anti-entropy exchange with `one` as the initiator, and returns the initiator's
+/// actions.
 fn exchange(
     one: &mut Gossip<Members>,
     other: &mut Gossip<Members>,
@@ -90,8 +93,10 @@ fn exchange(
     loop {
         let (reply, _) = other
             .handle_sync_request(now, one.id(), &request)
-            .expect("answers");
-        let (next, acts) = one.continue_sync(now, &mut sync, &reply).expect("goes on");
+            .expect("the request is accepted");
+        let (next, acts) = one
+            .continue_sync(now, &mut sync, &reply)
+            .expect("the exchange continues");
         actions.extend(acts);
         match next {
             Some(next) => request = next,
@@ -102,7 +107,7 @@ fn exchange(
     actions
 }
 
-/// Everything that a node sends until then.
+/// Fires all timers that are due up to `until`, and returns the resulting actions.
 fn run_until(gossip: &mut Gossip<Members>, until: Instant) -> Vec<GossipAction> {
     let mut actions = Vec::new();
     while gossip.next_timeout() <= until {
@@ -305,7 +310,7 @@ fn sync_is_members_only_and_rate_limited_per_member() {
     let non_member = id(9);
     let error = one
         .handle_sync_request(at(0), non_member, &request)
-        .expect_err("a stranger");
+        .expect_err("the peer is not a member");
     assert_eq!(error, SyncError::NotMember(non_member));
     let mut count_accepted = |peer| {
         (0..1000)

@@ -1,4 +1,5 @@
-//! The timers of gossip.
+//! Schedules gossip's timed work: sending batches of records, anti-entropy exchanges and floor
+//! records.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -17,38 +18,41 @@ use crate::{
     time::Instant,
 };
 
-/// Time for which changed records are gathered before they are sent together.
+/// How long changed records are collected, so that they can be sent in one batch.
 const BATCH_DELAY: Duration = Duration::from_millis(10);
-/// Least time between two such sendings.
+/// Minimum time between two batches of gossip datagrams.
 const MIN_GOSSIP_INTERVAL: Duration = Duration::from_millis(50);
-/// Number of waiting updates from which on they are sent early, because two datagrams hold fewer.
+/// If more updates than this are queued, they are sent before the next periodic gossip round. Two
+/// datagrams hold fewer updates than this.
 const BACKLOG_THRESHOLD: usize = 64;
-/// Time that the signed record of a restarted member may take to arrive before it is asked for.
+/// How long to wait for the new node record of a restarted member before fetching it through
+/// anti-entropy.
 const MISSING_RECORD_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Longest time between two anti-entropy exchanges.
+/// Maximum interval between anti-entropy exchanges, before jitter is applied.
 const MAX_SYNC_INTERVAL: Duration = Duration::from_secs(60);
-/// Time to the next exchange after one that brought a record. Each exchange that brings none
-/// doubles it.
+/// Interval after an anti-entropy exchange that delivered a new record. The interval doubles with
+/// each exchange that delivers none.
 const MIN_SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Everything that is due at some time, except for foca's timers.
+/// Gossip's deadlines and the state that determines them.
+/// [`GossipMembership`](super::GossipMembership) keeps the SWIM timers separately.
 #[derive(Debug)]
 pub(super) struct GossipTimers {
     next_gossip: Option<Instant>,
     last_gossip: Instant,
     pub next_sync: Instant,
-    /// The peer of the next exchange; `None` chooses one at random.
+    /// The peer for the next anti-entropy exchange. If `None`, a random peer is chosen.
     pub sync_peer: Option<NodeId>,
     /// Members that went down and have not come back.
     pub down: BTreeSet<NodeId>,
-    /// Whether an exchange has succeeded since the start.
+    /// Whether an anti-entropy exchange has succeeded since the agent started.
     pub synced: bool,
-    /// The number of successive exchanges that brought nothing or failed.
+    /// The number of consecutive anti-entropy exchanges that failed or delivered no new record.
     pub idle_syncs: u32,
-    /// Whether this node has published all its records.
+    /// Whether this node has published all its records after startup.
     pub publishing_finished: bool,
-    /// Whether other nodes still have records of an earlier start of this node.
+    /// Whether other nodes still hold records from an earlier run of this agent.
     pub has_stale_records: bool,
     pending_floor: Option<(Instant, RecordVersion)>,
     missing_record: Option<(Instant, NodeId, BootNonce)>,
@@ -71,14 +75,15 @@ impl GossipTimers {
         }
     }
 
-    /// Schedules an early sending, because there are records or updates to send.
+    /// Schedules a gossip round soon, ahead of the periodic one, to send queued records or
+    /// membership updates.
     pub fn schedule_gossip(&mut self, now: Instant) {
         let soon = (now + BATCH_DELAY).max(self.last_gossip + MIN_GOSSIP_INTERVAL);
         self.next_gossip.get_or_insert(soon);
     }
 
-    /// Notes that a datagram named a start without a signed record. Only one such start is waited
-    /// for at a time.
+    /// Starts a timeout for the node record of `sender`, whose datagram carried an unknown boot
+    /// nonce. Does nothing if such a timeout is already running.
     pub fn await_node_record(&mut self, now: Instant, sender: NodeId, boot: BootNonce) {
         self.missing_record
             .get_or_insert((now + MISSING_RECORD_TIMEOUT, sender, boot));
@@ -92,8 +97,10 @@ impl GossipTimers {
         self.pending_floor = Some((at, below));
     }
 
-    /// Notes that a member went down or came back. A member that comes back may have records that
-    /// others lack, so an exchange with it follows.
+    /// Records that a member went down or came back up.
+    ///
+    /// A returning member may have records that other nodes lack, so an anti-entropy exchange with
+    /// it is scheduled `after` from now.
     pub fn node_changed(&mut self, now: Instant, after: Duration, node: NodeId, up: bool) {
         if !up {
             self.down.insert(node);
@@ -102,7 +109,8 @@ impl GossipTimers {
         }
     }
 
-    /// Moves the next exchange forward to this time, if it is later.
+    /// Schedules the next anti-entropy exchange for `at`, unless an earlier exchange is already
+    /// scheduled.
     pub fn schedule_sync(&mut self, at: Instant, partner: Option<NodeId>) {
         if at < self.next_sync {
             self.next_sync = at;
@@ -110,7 +118,8 @@ impl GossipTimers {
         }
     }
 
-    /// The time to the next exchange.
+    /// Returns the delay until the next anti-entropy exchange, which backs off exponentially while
+    /// exchanges deliver nothing.
     pub fn sync_interval(&self) -> Duration {
         MAX_SYNC_INTERVAL.min(MIN_SYNC_INTERVAL * (1 << self.idle_syncs.min(6)))
     }
@@ -128,13 +137,13 @@ impl GossipTimers {
     }
 }
 
-/// Takes the content of a slot if it is due.
+/// Takes the value out of `slot` if its deadline, as returned by `at`, has been reached.
 fn take_if_due<T>(slot: &mut Option<T>, at: impl Fn(&T) -> Instant, now: Instant) -> Option<T> {
     slot.take_if(|value| at(value) <= now)
 }
 
 impl<R: MemberKeyLookup> Gossip<R> {
-    /// The latest time at which [`Gossip::handle_timeout`] must be called.
+    /// Returns the time by which [`Gossip::handle_timeout`] must be called.
     pub fn next_timeout(&self) -> Instant {
         let deadline = self.timers.next_deadline();
         self.membership
@@ -152,9 +161,9 @@ impl<R: MemberKeyLookup> Gossip<R> {
             let effects = self.membership.gossip(now);
             self.apply_effects(now, effects, &mut actions);
         }
-        // Own records that wait for room do not wait for anti-entropy, and a long queue does not
-        // wait for foca's period. A healed partition causes one, because it gives every member a
-        // new identity.
+        // Send again soon if this node's records are waiting for queue space, or if the queue is
+        // long. They would otherwise wait for anti-entropy or for foca's periodic round. The queue
+        // grows long when a partition heals, because every member then gets a new identity.
         if !self.unsent.is_empty() || self.membership.backlog() > BACKLOG_THRESHOLD {
             self.timers.schedule_gossip(now);
         }
@@ -187,8 +196,8 @@ impl<R: MemberKeyLookup> Gossip<R> {
         actions
     }
 
-    /// A random time from a half to one and a half of `duration`, so that nodes that started
-    /// together drift apart.
+    /// Multiplies `duration` by a random factor between 0.5 and 1.5, so that nodes that started
+    /// together do not stay synchronized.
     pub(super) fn jittered(&mut self, duration: Duration) -> Duration {
         duration.mul_f64(self.rng.random_range(0.5..1.5))
     }

@@ -1,4 +1,4 @@
-//! The header of a datagram, 49 bytes that are not encrypted.
+//! The 49-byte cleartext header of a gossip datagram.
 
 use std::fmt;
 
@@ -9,11 +9,11 @@ use crate::cluster::id::{EpochName, NodeId};
 
 pub const HEADER_LEN: usize = 49;
 
-/// The version that this release writes and reads.
+/// The version of the datagram format that this release supports.
 pub(super) const VERSION: u8 = 1;
 
-/// 128 random bits that each start of an agent draws. The node id and these bits determine the key
-/// of its datagrams.
+/// 128 random bits that an agent generates at every start. They are an input to the key of its
+/// datagrams, along with its node id and the epoch's secret.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct BootNonce([u8; 16]);
 
@@ -33,8 +33,10 @@ impl fmt::Debug for BootNonce {
     }
 }
 
-/// The name of an epoch in a header. It omits the hash of the secret, because a wrong secret fails
-/// the check of the tag.
+/// Identifies an epoch in a datagram header.
+///
+/// Unlike [`EpochName`], it omits the hash of the secrets, because a wrong secret already fails
+/// authentication.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EpochId {
     pub incarnation: u32,
@@ -64,19 +66,19 @@ pub struct EnvelopeHeader {
     pub counter: u64,
 }
 
-/// Why bytes are not a gossip datagram.
+/// An error from parsing the header of a gossip datagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum HeaderError {
-    /// The datagram is too short for a header, one byte and a tag.
+    /// The datagram is too short to hold a header, one payload byte and an authentication tag.
     #[error(
         "the gossip datagram is too short ({0} bytes): another program may be sending to this \
          port"
     )]
     TooShort(usize),
-    /// The datagram is longer than any node sends.
+    /// The datagram exceeds the maximum datagram size.
     #[error("the gossip datagram is too large: {0} bytes, and the limit is {limit}", limit = super::MAX_DATAGRAM_LEN)]
     TooLong(usize),
-    /// The datagram has a version that this agent does not read.
+    /// This agent does not support the datagram's format version.
     #[error(
         "the gossip datagram has protocol version {0}, but this agent supports version \
          {VERSION}: upgrade the older agent"
@@ -96,8 +98,8 @@ impl EnvelopeHeader {
         bytes
     }
 
-    /// Splits a datagram into the decoded header, its bytes as associated data, and the sealed
-    /// part.
+    /// Splits a datagram into the decoded header, the raw header (the AEAD's associated data), and
+    /// the ciphertext with its tag.
     pub fn split(datagram: &[u8]) -> Result<(Self, &[u8; HEADER_LEN], &[u8]), HeaderError> {
         if datagram.len() > super::MAX_DATAGRAM_LEN {
             return Err(HeaderError::TooLong(datagram.len()));
@@ -124,7 +126,7 @@ impl EnvelopeHeader {
     }
 }
 
-/// Copies a field of the header, whose length is that of the result.
+/// Copies a header field into an array. Panics unless `bytes` has exactly `N` bytes.
 fn to_array<const N: usize>(bytes: &[u8]) -> [u8; N] {
     let mut array = [0; N];
     array.copy_from_slice(bytes);

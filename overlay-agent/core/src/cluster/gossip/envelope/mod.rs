@@ -1,4 +1,4 @@
-//! The envelope around each gossip datagram.
+//! The envelope that encrypts and authenticates each gossip datagram with AES-256-GCM.
 //!
 //! ```text
 //!  0        1               5           9          25           41          49
@@ -8,15 +8,16 @@
 //! +---------+---------------+-----------+----------+------------+-----------+------------------+
 //! ```
 //!
-//! Integers are big-endian. The first 49 bytes are not encrypted and are the associated data.
+//! Integers are big-endian. `incarnation` and `number` identify the epoch. The first 49 bytes are
+//! not encrypted, and are authenticated as associated data.
 //!
-//! - key = HKDF-SHA256(ikm = the epoch's gossip secret, no salt, info = `"overlay gossip datagram v1"` ‖
-//!   sender ‖ boot nonce), 32 bytes
+//! - key = HKDF-SHA256(ikm = the epoch's gossip secret, no salt, info =
+//!   `"overlay gossip datagram v1"` ‖ sender ‖ boot nonce), 32 bytes
 //! - nonce = 4 zero bytes ‖ counter
 //!
-//! Each start of an agent draws a new boot nonce, and the counter only advances through all epochs
-//! of that start, so no key is used twice with one nonce. `vectors.txt` beside this file has
-//! examples.
+//! A nonce is never reused with the same key: an agent generates a new boot nonce at every start,
+//! and its counter keeps increasing across epochs. `vectors.txt` in this directory has test
+//! vectors.
 
 mod header;
 mod open;
@@ -37,16 +38,16 @@ use zeroize::Zeroizing;
 
 use crate::{cluster::id::NodeId, secret::Secret};
 
-/// Longest datagram in bytes, header and tag included. With IPv6 and UDP header it has the 1280 bytes that every path
-/// takes (RFC 8200 section 5).
+/// Maximum length of a datagram in bytes, including header and tag. With the IPv6 and UDP headers,
+/// the packet fits the minimum IPv6 MTU of 1280 bytes (RFC 8200 section 5).
 pub const MAX_DATAGRAM_LEN: usize = 1280 - 40 - 8;
 pub const TAG_LEN: usize = 16;
-/// Longest payload in bytes of a datagram.
+/// Maximum length of a datagram's payload, in bytes.
 pub const MAX_PAYLOAD_LEN: usize = MAX_DATAGRAM_LEN - HEADER_LEN - TAG_LEN;
 
 const KEY_LABEL: &[u8] = b"overlay gossip datagram v1";
 
-/// Derives the key of all datagrams of one sender's start in one epoch.
+/// Derives the AES key that `sender` uses during one epoch and one run of its agent.
 fn datagram_key(secret: &Secret, sender: NodeId, boot: BootNonce) -> Box<Secret> {
     let mut key = Zeroizing::new([0; Secret::LEN]);
     Hkdf::<Sha256>::new(None, secret.expose())

@@ -1,10 +1,12 @@
-//! Opens datagrams, with at most one MAC check for each.
+//! Authenticates and decrypts received gossip datagrams, with at most one tag check per datagram.
 //!
-//! An authentic datagram comes from a node that has the epoch's secret, which every member has. A
-//! hostile member can therefore forge the datagrams of another. With a counter far ahead it can
-//! also move the other's replay window, after which the real datagrams count as too old until the
-//! other starts again. The records of that member still travel by anti-entropy, which authenticates
-//! by certificate, so only the hints about who is up are disturbed.
+//! Authentication proves only that the sender has the epoch's secret, which all members share. A
+//! malicious member can therefore forge another member's datagrams. By sending a very high counter
+//! it can also advance the victim's replay window, so that the victim's real datagrams are dropped
+//! as too old until the victim restarts.
+//!
+//! Such an attack disturbs only the liveness hints. The victim's records still propagate through
+//! anti-entropy, which authenticates peers by certificate.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -18,31 +20,32 @@ use crate::{
     secret::Secret,
 };
 
-/// Most epochs that are accepted at once: the staged one, the active one and the one in its grace
-/// period.
+/// Maximum number of epochs that are accepted simultaneously: the staged epoch, the active epoch,
+/// and the previous epoch during its grace period.
 pub const MAX_EPOCHS: usize = 3;
-/// Most derived keys that are kept at once. A dropped key must be derived again, and its replay
-/// window stays.
+/// Maximum number of cached datagram keys. An evicted key is derived again when needed, and the
+/// sender's replay window is unaffected.
 pub const MAX_CACHED_KEYS: usize = 8192;
 
-/// The senders from which datagrams are accepted.
+/// Looks up the nodes from which datagrams are accepted.
 pub trait SenderLookup {
-    /// Whether the node is in the roster and is not this node.
+    /// Returns whether `node` is in the member list and is not the local node.
     fn is_member(&self, node: NodeId) -> bool;
 
-    /// The boot nonce of the node's newest signed record.
+    /// Returns the boot nonce from the node's newest signed node record.
     fn boot_nonce(&self, node: NodeId) -> Option<BootNonce>;
 }
 
-/// The content of an authentic datagram, which only a node with the epoch's gossip secret can make.
+/// A decrypted datagram. Its authentication proves that it was created with the epoch's gossip
+/// secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OpenedEnvelope {
     pub sender: NodeId,
     pub payload: Vec<u8>,
 }
 
-/// Why a datagram was not opened. The fields of the errors come from a header that is not
-/// authenticated.
+/// The reason why a received datagram was rejected. The fields come from the unauthenticated header
+/// and cannot be trusted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
     #[error(transparent)]
@@ -53,13 +56,14 @@ pub enum OpenError {
          the datagram is ignored"
     )]
     NotMember(NodeId),
-    /// The datagram is sealed with an epoch whose secret this node does not have.
+    /// The datagram is encrypted under an epoch whose secret this node does not have.
     #[error(
         "cannot decrypt the gossip datagram from {sender}: this node does not have the key \
          version (epoch {epoch}) that it is encrypted with"
     )]
     UnknownEpoch { sender: NodeId, epoch: EpochId },
-    /// No signed record of the sender names this boot nonce.
+    /// The boot nonce does not match the sender's signed node record, or that record has not
+    /// arrived.
     #[error(
         "cannot verify the gossip datagram from {sender}: that node's agent has started or \
          restarted, and this node has not received the signed announcement of that start yet"
@@ -79,21 +83,22 @@ pub enum OpenError {
     Forged { sender: NodeId },
 }
 
-/// The receiving side of a node's envelopes.
+/// Authenticates and decrypts incoming datagrams, and rejects replays.
 #[derive(Debug, Default)]
 pub struct EnvelopeOpener {
-    /// The secrets are boxed, as the keys are, so that no copy of a secret stays behind when the
-    /// container moves its elements.
+    /// The accepted epochs, oldest first. Secrets and keys are boxed, so that a container leaves no
+    /// copy of them in memory when it moves its elements.
     epochs: Vec<(EpochId, Box<Secret>)>,
     keys: BTreeMap<(NodeId, EpochId), (BootNonce, Box<Secret>)>,
-    /// The keys in the order in which they were derived, because the oldest is dropped first.
+    /// The cached keys in order of derivation. The oldest key is evicted first.
     key_order: VecDeque<(NodeId, EpochId)>,
-    /// One replay window per member, kept as long as the member's boot nonce stays the same.
+    /// One replay window per member. A window is reset when the member's boot nonce changes.
     windows: BTreeMap<NodeId, (BootNonce, ReplayWindow)>,
 }
 
 impl EnvelopeOpener {
-    /// Accepts an epoch until it is retired. Beyond [`MAX_EPOCHS`] the oldest epoch is retired.
+    /// Accepts datagrams of `epoch` until it is retired. If this exceeds [`MAX_EPOCHS`], the oldest
+    /// epoch is retired.
     pub fn accept(&mut self, epoch: EpochName, secret: &Secret) {
         let epoch = EpochId::from(epoch);
         self.retire(epoch);
@@ -105,7 +110,7 @@ impl EnvelopeOpener {
         }
     }
 
-    /// Forgets the secret of an epoch and every key derived from it; both are zeroized.
+    /// Removes and zeroizes the secret of `epoch` and every key derived from it.
     pub fn retire(&mut self, epoch: EpochId) {
         self.epochs.retain(|(accepted, _)| *accepted != epoch);
         self.keys.retain(|(_, key_epoch), _| *key_epoch != epoch);
@@ -116,7 +121,7 @@ impl EnvelopeOpener {
         self.epochs.last().map(|(epoch, _)| *epoch)
     }
 
-    /// Forgets the key and the window of a node that left the roster.
+    /// Removes the cached keys and the replay window of a node that has left the member list.
     pub fn remove_node(&mut self, node: NodeId) {
         self.windows.remove(&node);
         self.keys.retain(|(owner, _), _| *owner != node);

@@ -1,21 +1,23 @@
-//! The replay window, which remembers the received counters of one sender's start (RFC 6479).
+//! A sliding anti-replay window (RFC 6479) for the datagram counters of one sender and boot nonce.
 
 const WORDS: usize = 17;
 
-/// The newest counter and the 1,024 or more before it. An older counter counts as received.
+/// Tracks which of the most recent counters were received. The window covers the highest counter
+/// and at least 1,024 before it. Older counters are treated as already received.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ReplayWindow {
-    /// One more than the newest counter; zero before the first.
+    /// The highest received counter plus one, or zero if nothing has been received.
     next: u64,
-    /// A ring of words; the newest may be partly filled, so one word is not counted in [`Self::SPAN`].
+    /// A ring buffer with one bit per counter. The newest word may be only partly used, so
+    /// [`Self::SPAN`] excludes one word.
     seen: [u64; WORDS],
 }
 
 impl ReplayWindow {
-    /// Least number of counters below the newest that are distinguished.
+    /// Minimum number of counters below the highest one that the window tracks individually.
     pub const SPAN: u64 = 64 * (WORDS as u64 - 1);
 
-    /// Whether a datagram of this counter may still be opened.
+    /// Returns whether `counter` has not been received yet and is not older than the window.
     pub fn is_new(&self, counter: u64) -> bool {
         if counter >= self.next {
             return true;
@@ -27,11 +29,12 @@ impl ReplayWindow {
         self.seen[word_index(counter)] & bit_mask(counter) == 0
     }
 
-    /// Marks a counter as received. It is called only after the tag was checked, so that a forged
-    /// datagram cannot move the window.
+    /// Marks `counter` as received. Call this only after authenticating the datagram, so that a
+    /// forged datagram cannot advance the window.
     pub fn mark_received(&mut self, counter: u64) {
         if counter >= self.next {
-            // The words in between hold counters that have left the window.
+            // Clear the words that the window advances into. Their bits belong to counters that
+            // have left the window.
             let newest = match self.next {
                 0 => None,
                 next => Some((next - 1) / 64),

@@ -1,4 +1,5 @@
-//! Seals datagrams, with one key per epoch and one counter for the whole life of an agent.
+//! Encrypts outgoing gossip datagrams. The key changes with each epoch, and one counter numbers all
+//! datagrams until the agent exits.
 
 use aes_gcm::aead::{Aead as _, Payload};
 
@@ -11,16 +12,16 @@ use crate::{
     secret::Secret,
 };
 
-/// Why a datagram cannot be sealed.
+/// An error from encrypting a gossip datagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum EnvelopeSealError {
-    /// No epoch has been activated, or the last one was retired.
+    /// No epoch has been activated yet, or the active epoch was retired.
     #[error(
         "cannot encrypt the gossip datagram: this node has not fetched the current encryption \
          secrets from a manager yet"
     )]
     NoEpoch,
-    /// The counter has reached its end, where it stops.
+    /// The datagram counter has reached its maximum. It never wraps around.
     #[error(
         "cannot send gossip because the counter that numbers this agent's datagrams is \
          exhausted: restart the agent"
@@ -34,7 +35,7 @@ pub enum EnvelopeSealError {
     Length(usize),
 }
 
-/// The sending side of one start of a node.
+/// Encrypts this node's outgoing datagrams during one run of the agent.
 #[derive(Debug)]
 pub struct EnvelopeSealer {
     sender: NodeId,
@@ -44,7 +45,10 @@ pub struct EnvelopeSealer {
 }
 
 impl EnvelopeSealer {
-    /// `boot` must be new: two sealers with one boot nonce would repeat nonces.
+    /// Creates a sealer without an active epoch.
+    ///
+    /// `boot` must be freshly generated. Two sealers with the same boot nonce would reuse AES-GCM
+    /// nonces.
     pub const fn new(sender: NodeId, boot: BootNonce) -> Self {
         Self {
             sender,
@@ -54,14 +58,14 @@ impl EnvelopeSealer {
         }
     }
 
-    /// Seals with this epoch from this call on. The counter continues, so that returning to an
-    /// earlier epoch is safe.
+    /// Encrypts all further datagrams under `epoch`. The counter is not reset, so returning to an
+    /// earlier epoch cannot reuse a nonce.
     pub fn activate(&mut self, epoch: EpochName, secret: &Secret) {
         let key = datagram_key(secret, self.sender, self.boot);
         self.epoch = Some((epoch.into(), key));
     }
 
-    /// Forgets the key if it is the one in use.
+    /// Drops the encryption key if `epoch` is the active epoch.
     pub fn retire(&mut self, epoch: EpochId) {
         if self.epoch() == Some(epoch) {
             self.epoch = None;
@@ -81,7 +85,7 @@ impl EnvelopeSealer {
         if payload.is_empty() || payload.len() > MAX_PAYLOAD_LEN {
             return Err(EnvelopeSealError::Length(payload.len()));
         }
-        // The last value is never used, because it marks the end of the counter.
+        // `u64::MAX` is reserved to mark the counter as exhausted.
         if self.counter == u64::MAX {
             return Err(EnvelopeSealError::Exhausted);
         }

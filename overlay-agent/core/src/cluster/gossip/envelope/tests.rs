@@ -1,3 +1,5 @@
+//! Tests of the encryption, authentication and replay protection of gossip datagrams.
+
 use std::collections::BTreeMap;
 
 use data_encoding::HEXLOWER;
@@ -38,7 +40,8 @@ fn secret(n: u8) -> Secret {
     Secret::new([n; 32])
 }
 
-/// Node 1 sends in epoch 7, and who receives knows it.
+/// Returns a sealer for node 1 in epoch 7, and an opener and a sender list that accept its
+/// datagrams.
 fn pair() -> (EnvelopeSealer, EnvelopeOpener, TestSenders) {
     let mut sealer = EnvelopeSealer::new(node(1), boot(1));
     sealer.activate(epoch(7), &secret(7));
@@ -115,7 +118,9 @@ fn restart_resets_the_replay_window() {
     restarted.activate(epoch(7), &secret(7));
     senders.0.insert(node(1), boot(2));
     let new = restarted.seal(b"new").expect("seals");
-    opener.open(&new, &senders).expect("a window of its own");
+    opener
+        .open(&new, &senders)
+        .expect("a restart resets the replay window");
     assert_eq!(
         opener.open(&old, &senders),
         Err(OpenError::UnknownBootNonce {
@@ -167,9 +172,12 @@ fn opener_keeps_only_the_newest_epochs() {
 fn counter_exhaustion_persists_across_epochs() {
     let (mut sealer, ..) = pair();
     sealer.skip_to(u64::MAX - 1);
-    let last = sealer.seal(b"x").expect("the last");
+    let last = sealer.seal(b"x").expect("the last counter is usable");
     assert_eq!(
-        EnvelopeHeader::split(&last).expect("ours").0.counter,
+        EnvelopeHeader::split(&last)
+            .expect("valid encoding")
+            .0
+            .counter,
         u64::MAX - 1
     );
     assert_eq!(sealer.seal(b"x"), Err(EnvelopeSealError::Exhausted));
@@ -180,7 +188,7 @@ fn counter_exhaustion_persists_across_epochs() {
 #[test]
 fn payload_size_limits_are_enforced() {
     let (mut sealer, mut opener, senders) = pair();
-    // 1232 bytes fit an IPv6 packet of 1280.
+    // 1232 bytes plus the IPv6 and UDP headers equal the minimum IPv6 MTU of 1280 bytes.
     let longest = sealer.seal(&[0; MAX_PAYLOAD_LEN]).expect("fits");
     assert_eq!(longest.len(), 1232);
     opener.open(&longest, &senders).expect("opens");
@@ -259,7 +267,7 @@ proptest! {
             counter,
         };
         let datagram = [&header.encode()[..], &sealed].concat();
-        let (read, aad, rest) = EnvelopeHeader::split(&datagram).expect("ours");
+        let (read, aad, rest) = EnvelopeHeader::split(&datagram).expect("valid encoding");
         prop_assert_eq!(read, header);
         prop_assert_eq!(aad, &header.encode());
         prop_assert_eq!(rest, sealed);

@@ -1,4 +1,5 @@
-//! The parameters of foca, which were found by simulation (docs/development/benchmarks/gossip.md).
+//! The parameters of foca, the SWIM implementation. They were tuned by simulation, see
+//! docs/development/benchmarks/gossip.md.
 
 use std::{
     num::{NonZeroU8, NonZeroUsize},
@@ -11,15 +12,17 @@ use crate::cluster::gossip::envelope::MAX_PAYLOAD_LEN;
 
 const ONE: NonZeroUsize = NonZeroUsize::MIN;
 
-/// Returns the parameters for a roster of `nodes` nodes.
+/// Returns foca's parameters for a cluster of `nodes` members.
 ///
-/// - Each node sends one probe per second, a ping with an answer, whatever the size of the cluster.
-/// - Each node sends a change to so many others that all receive it without anti-entropy. If each
-///   of n nodes sends it to t random others, one node is missed with probability e⁻ᵗ and any of
-///   them with n · e⁻ᵗ: t = 9 + ln n makes that 10⁻⁴.
-/// - A suspected node has the time that its refutation needs to reach every node.
-/// - A node that is down is probed now and then, so that a healed partition is noticed. No member
-///   is forgotten by time, because [`crate::cluster::gossip::roster`] decides who is a member.
+/// - Each node sends one probe (a ping that must be acknowledged) per second, regardless of cluster
+///   size.
+/// - Each node retransmits an update often enough that all nodes receive it without anti-entropy.
+///   If each of n nodes sends it to t random peers, a given node misses it with probability e⁻ᵗ,
+///   and some node misses it with probability n · e⁻ᵗ. Choosing t = 9 + ln n reduces the latter to
+///   10⁻⁴.
+/// - The suspicion timeout is long enough for a suspected node's refutation to reach every node.
+/// - Nodes that are down are probed occasionally, so that a healed partition is detected. They
+///   never expire, because the [member list](crate::cluster::member_list) determines membership.
 pub fn config(nodes: usize) -> Config {
     let magnitude = (nodes.max(9) as f64 + 1.0).log10();
     let transmissions = (9.0 + (nodes.max(2) as f64).ln()).ceil() as u8;

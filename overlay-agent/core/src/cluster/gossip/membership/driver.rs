@@ -1,4 +1,4 @@
-//! Runs foca with its timers, and filters what it is given.
+//! Drives foca, the SWIM implementation: runs its timers and validates the messages passed to it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,24 +23,25 @@ use crate::{
     time::Instant,
 };
 
-/// Most records that wait to be sent on. Anti-entropy delivers those beyond.
+/// Maximum number of records in the broadcast queue. Records that do not fit are delivered by
+/// anti-entropy.
 pub const MAX_BROADCASTS: usize = 256;
 
-/// By how much the statements of others may advance a member's rejoin counter. The member may
-/// advance it further in a datagram of its own.
+/// Maximum amount by which a third party's update may raise a member's rejoin counter. The limit
+/// does not apply to datagrams from the member itself.
 const MAX_REJOIN_ADVANCE: u32 = 4;
 
-/// A change of what foca considers a member's state.
+/// A notification that the failure detector considers a member to have come up or gone down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LivenessHint {
     Up(NodeId),
     Down(NodeId),
 }
 
-/// The effects of a call to foca.
+/// The datagrams and liveness changes that result from a call to foca.
 #[derive(Debug, Default)]
 pub struct MembershipEffects {
-    /// Payloads to seal and send.
+    /// The payloads to encrypt and send, each with its destination node.
     pub sends: Vec<(NodeId, Vec<u8>)>,
     pub hints: Vec<LivenessHint>,
 }
@@ -50,12 +51,12 @@ type Timers = BTreeMap<(Instant, u64), Timer<GossipIdentity>>;
 pub struct GossipMembership {
     foca: Foca<GossipIdentity, FocaCodec, StdRng, RecordBroadcastHandler>,
     timers: Timers,
-    /// Gives timers of one instant an order.
+    /// A counter that orders timers with the same deadline.
     sequence: u64,
     /// The newest identity of each member.
     identities: BTreeMap<NodeId, GossipIdentity>,
     up: BTreeSet<NodeId>,
-    /// Limits the announcements to members that considered this node down.
+    /// Rate-limits this node's re-announcements to members that had declared it down.
     reannounce_limit: TokenBucket,
 }
 
@@ -118,8 +119,10 @@ impl GossipMembership {
         }
     }
 
-    /// Calls foca and gathers the effects. An error is ignored: it reports invalid input of a peer
-    /// or a timer that events have overtaken, and leaves foca's state valid.
+    /// Calls foca, collects the resulting effects, and returns whether the call succeeded.
+    ///
+    /// Errors are safe to ignore. They indicate invalid input from a peer or an obsolete timer, and
+    /// foca's state stays valid.
     fn with_foca(
         &mut self,
         now: Instant,
@@ -139,7 +142,7 @@ impl GossipMembership {
         call(&mut self.foca, &mut runtime).is_ok()
     }
 
-    /// Adds a member with a signed node record, so that foca probes it.
+    /// Adds a member whose signed node record has arrived, so that foca starts probing it.
     pub fn add_member(
         &mut self,
         now: Instant,
@@ -163,13 +166,16 @@ impl GossipMembership {
         effects
     }
 
-    /// Takes a message of an authentic sender, without its records. `generation_of` returns the
-    /// generation of a member's newest signed record. These parts are dropped:
+    /// Processes the SWIM part of an authenticated datagram. The caller handles the records.
     ///
-    /// - a message whose source is not the sender of the datagram,
-    /// - statements of the sender about itself or others that name a start without a signed record,
-    /// - a statement that another member has rejoined many times at once, which would override that
-    ///   member's own messages.
+    /// `generation_of` returns the generation of a member's newest signed node record. The
+    /// following input is dropped:
+    ///
+    /// - the whole message, if its source is not the sender of the datagram,
+    /// - claims about any node, including the sender, whose generation does not match that node's
+    ///   signed record,
+    /// - an update that raises another member's rejoin counter by a large step, because it would
+    ///   override that member's own messages.
     pub fn receive(
         &mut self,
         now: Instant,
@@ -204,8 +210,9 @@ impl GossipMembership {
         self.with_foca(now, &mut effects, |foca, runtime| {
             foca.handle_data(&payload, runtime)
         });
-        // The sender considered this node down, so it is sent the new identity. It answers in the
-        // same way if this node considers it down, so a partition heals in a few round trips.
+        // The sender had declared this node down, so announce the renewed identity to it. The
+        // sender does the same if this node had declared it down, which heals a partition within a
+        // few round trips.
         let declared_down = message.header.message == Kind::TurnUndead;
         if declared_down && *self.foca.identity() != local && self.reannounce_limit.try_acquire(now)
         {
@@ -225,7 +232,8 @@ impl GossipMembership {
         }
     }
 
-    /// Takes the nodes that a peer reports as down, on a node that has just started.
+    /// Marks the given nodes as down. A node that has just started gets this list from its first
+    /// anti-entropy peer.
     pub fn mark_down(&mut self, now: Instant, down: &[NodeId]) -> MembershipEffects {
         let mut effects = MembershipEffects::default();
         for node in down {
@@ -239,7 +247,7 @@ impl GossipMembership {
         effects
     }
 
-    /// Removes a node that has left the roster.
+    /// Stops tracking a node that has left the member list.
     pub fn remove(&mut self, now: Instant, node: NodeId) -> MembershipEffects {
         let mut effects = MembershipEffects::default();
         if let Some(identity) = self.identities.remove(&node) {
@@ -266,7 +274,7 @@ impl GossipMembership {
         debug_assert!(allowed.is_ok(), "only sizes change");
     }
 
-    /// Continues under a later generation of this node.
+    /// Switches this node's SWIM identity to a higher generation.
     pub fn set_generation(&mut self, now: Instant, generation: Generation) -> MembershipEffects {
         let mut effects = MembershipEffects::default();
         let identity = GossipIdentity {
@@ -280,13 +288,14 @@ impl GossipMembership {
         effects
     }
 
-    /// Queues a record for dissemination, and returns whether there was room.
+    /// Queues a record for broadcast. Returns `false` if the queue is full.
     pub fn broadcast(&mut self, record: &SignedRecord) -> bool {
         self.foca.custom_broadcast_backlog() < MAX_BROADCASTS
             && self.foca.add_broadcast(record.bytes()).is_ok()
     }
 
-    /// Sends the queued records to a few members at once, without waiting for the next period.
+    /// Immediately sends the queued records and updates to a few members, without waiting for the
+    /// next periodic round.
     pub fn gossip(&mut self, now: Instant) -> MembershipEffects {
         let mut effects = MembershipEffects::default();
         if self.backlog() > 0 {
@@ -295,7 +304,8 @@ impl GossipMembership {
         effects
     }
 
-    /// Probes a member that is considered down.
+    /// Announces this node to a member that is considered down, to find out whether it is reachable
+    /// again.
     pub fn announce_to(&mut self, now: Instant, node: NodeId) -> MembershipEffects {
         let mut effects = MembershipEffects::default();
         if let Some(identity) = self.identities.get(&node).copied() {
@@ -306,7 +316,8 @@ impl GossipMembership {
         effects
     }
 
-    /// Announces to a few members that this node stops, so that no member has to detect it.
+    /// Notifies a few members that this node is shutting down, so that they need not wait for
+    /// failure detection.
     pub fn leave(&mut self, now: Instant) -> MembershipEffects {
         let mut effects = MembershipEffects::default();
         self.with_foca(now, &mut effects, |foca, runtime| {
@@ -336,12 +347,12 @@ impl GossipMembership {
         self.up.contains(&node)
     }
 
-    /// The members that are considered up, without this node.
+    /// Returns the members that are considered up, excluding this node.
     pub const fn up(&self) -> &BTreeSet<NodeId> {
         &self.up
     }
 
-    /// The known members that are considered down.
+    /// Returns the known members that are considered down.
     pub fn down(&self) -> impl Iterator<Item = NodeId> {
         self.identities
             .keys()
@@ -349,7 +360,7 @@ impl GossipMembership {
             .filter(|node| !self.up.contains(node))
     }
 
-    /// The number of member updates and records that wait to be sent.
+    /// Returns the number of membership updates and records that are queued for sending.
     pub fn backlog(&self) -> usize {
         self.foca.updates_backlog() + self.foca.custom_broadcast_backlog()
     }
@@ -358,14 +369,15 @@ impl GossipMembership {
         self.foca.custom_broadcast_backlog()
     }
 
-    /// The number of objects in memory, for which the simulation checks a bound.
+    /// Returns the number of timers, identities and queued items. The simulation checks that this
+    /// number stays bounded.
     pub fn tracked_objects(&self) -> usize {
         self.timers.len() + self.identities.len() + self.backlog()
     }
 }
 
-/// foca's handler for records. Each record was checked before it reaches foca: see
-/// [`GossipMembership::broadcast`].
+/// Lets foca broadcast gossip records. It does not check signatures, because records reach foca
+/// only through [`GossipMembership::broadcast`], after they were verified.
 struct RecordBroadcastHandler;
 
 struct BroadcastKey {

@@ -1,10 +1,10 @@
-//! Which members are up, according to foca (SWIM) with an identity and a wire format of its own.
-//! The result is only a hint.
+//! Failure detection with the SWIM protocol, using the foca crate with a custom identity and wire
+//! format. The resulting up or down state is only a hint.
 //!
-//! A member's identity is its node id, the generation of its newest signed node record, and how
-//! often it has rejoined since that start. Its address is the one in that record. No datagram can
-//! name another address, so no node can redirect the probes of another. Statements of others about
-//! a member count only if they agree with the member's own signed record: see
+//! A member's SWIM identity consists of its node id, the generation of its newest signed node
+//! record, and the number of times that it has rejoined in that generation. Its address comes from
+//! the same record. Datagrams carry no addresses, so a node cannot redirect the probes for another
+//! node. Updates about a member are accepted only if they match the member's signed record, see
 //! [`GossipMembership::receive`].
 
 mod config;

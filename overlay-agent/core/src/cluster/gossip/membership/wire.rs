@@ -1,26 +1,28 @@
-//! The payload of a datagram: foca's message, then records.
+//! The wire format of a gossip datagram's payload: a SWIM message followed by records.
 //!
 //! ```text
 //! source (28) ‖ its incarnation (2) ‖ destination (28) ‖ kind (1) [‖ node (28)] [‖ probe (1)]
-//!   ‖ count (2) ‖ count × [identity (28) ‖ incarnation (2) ‖ state (1)] ‖ … × [length (2) ‖ record]
+//!   ‖ count (2) ‖ count × [identity (28) ‖ incarnation (2) ‖ state (1)]
+//!   ‖ … × [length (2) ‖ record]
 //! identity = node id (16) ‖ generation (8) ‖ rejoined (4)
 //! ```
 //!
-//! Integers are big-endian and of fixed width: each message has one encoding. A broadcast has no count
-//! and no members.
+//! Sizes are in bytes. Integers are big-endian and of fixed width, so each message has exactly one
+//! encoding. A message of kind `Broadcast` omits the count and the member updates.
 
 use bytes::{Buf, BufMut};
 use foca::{Codec, Header, Incarnation, Member, Message as Kind, State};
 
 use crate::cluster::id::{Generation, NodeId};
 
-/// One start of one node, which is what foca considers a member.
+/// The SWIM identity of a node during one run of its agent. foca treats each identity as a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct GossipIdentity {
     pub node: NodeId,
     /// The generation of the node's newest signed record.
     pub generation: Generation,
-    /// Counts how often the cluster declared the node down within this start although it was up.
+    /// The number of times that the node has rejoined in this generation after being wrongly
+    /// declared down.
     pub rejoined: u32,
 }
 
@@ -45,22 +47,23 @@ impl foca::Identity for GossipIdentity {
     }
 }
 
-/// Why a payload is invalid or cannot be written.
+/// An error from encoding or decoding a gossip payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PayloadError {
-    /// The payload ends within a field.
+    /// The payload ends in the middle of a field.
     #[error("the gossip payload is truncated in the middle of a field")]
     Truncated,
-    /// A kind or a state does not exist.
+    /// The message kind or a member's state has an undefined value.
     #[error("the gossip payload has a field with the invalid value {0}")]
     InvalidValue(u8),
-    /// Bytes follow a message whose kind ends before them, or a record is empty.
+    /// The message has unexpected trailing bytes, or contains an empty record.
     #[error("the gossip payload has unexpected trailing bytes or an empty record")]
     Trailing,
-    /// There are more records than fit into a datagram.
+    /// The payload has more than [`MAX_RECORDS_IN_DATAGRAM`] records.
     #[error("the gossip payload has more than {MAX_RECORDS_IN_DATAGRAM} records")]
     TooManyRecords,
-    /// The message has no room for another member. foca then sends it without the rest.
+    /// The output buffer has no room for another member update. foca then sends the message without
+    /// the remaining updates.
     #[error("the gossip payload has no room for another member")]
     Full,
 }
@@ -92,7 +95,7 @@ fn get_u16(buf: &mut impl Buf) -> Result<u16, PayloadError> {
     buf.try_get_u16().map_err(|_| PayloadError::Truncated)
 }
 
-/// The codec that foca uses for its messages.
+/// Encodes and decodes foca's message headers and member updates in this module's wire format.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct FocaCodec;
 
@@ -234,10 +237,10 @@ impl Codec<GossipIdentity> for FocaCodec {
     }
 }
 
-/// Most records in one datagram, of which the smallest has 90 bytes.
+/// Maximum number of records in one datagram. The smallest valid record has 90 bytes.
 pub const MAX_RECORDS_IN_DATAGRAM: usize = 20;
 
-/// A decoded payload, which is checked before it is passed to foca.
+/// A decoded gossip payload. It must be validated before it is passed to foca.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Message<'a> {
     pub header: Header<GossipIdentity>,
@@ -245,7 +248,7 @@ pub struct Message<'a> {
     pub records: Vec<&'a [u8]>,
 }
 
-/// Decodes a payload. One invalid part makes the whole payload invalid.
+/// Decodes a gossip payload. If any part is invalid, the whole payload is rejected.
 pub fn parse(mut payload: &[u8]) -> Result<Message<'_>, PayloadError> {
     let header = FocaCodec.decode_header(&mut payload)?;
     let mut members = Vec::new();
@@ -280,7 +283,7 @@ pub fn parse(mut payload: &[u8]) -> Result<Message<'_>, PayloadError> {
 }
 
 impl Message<'_> {
-    /// Encodes the payload for foca, with the members that are left and without the records.
+    /// Re-encodes the header and the member updates for foca, omitting the records.
     pub fn encode_without_records(&self) -> Result<Vec<u8>, PayloadError> {
         let mut payload = Vec::with_capacity(128 + 31 * self.members.len());
         FocaCodec.encode_header(&self.header, &mut payload)?;

@@ -1,4 +1,4 @@
-//! The content of a record.
+//! The types of gossip records and the rules for validating their content.
 
 use std::{
     fmt,
@@ -18,14 +18,15 @@ use crate::cluster::{
     rows::NodeRow,
 };
 
-/// Most addresses in one record.
+/// Maximum number of IP addresses in one record.
 pub const MAX_ADDRESSES: usize = 8;
-/// Longest name of an endpoint in bytes, which is that of one DNS label.
+/// Maximum length of an endpoint name in bytes. It equals the limit for a DNS label.
 pub const MAX_NAME_LEN: usize = 63;
-/// Longest name of a software version in bytes.
+/// Maximum length of the software version string, in bytes.
 pub const MAX_SOFTWARE_LEN: usize = 32;
 
-/// The version of a record. One counter orders all records of an owner over all its starts.
+/// The version of a record. Versions order all records of one owner, including across agent
+/// restarts.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
@@ -35,9 +36,11 @@ pub struct RecordVersion {
 }
 
 impl RecordVersion {
-    /// The largest value of either part. It is far above what any node reaches (a start each
-    /// millisecond for 8,900 years) and far below the end of the range: whatever version was
-    /// published in the name of a node, the node can still publish a higher one.
+    /// The maximum value of both the generation and the counter.
+    ///
+    /// No node reaches it in practice: that would take one restart per millisecond for 8,900 years.
+    /// It is also far below `u64::MAX`, so incrementing a version that was published in a node's
+    /// name cannot overflow.
     pub const LIMIT: u64 = 1 << 48;
 
     pub const fn is_out_of_range(self) -> bool {
@@ -51,11 +54,11 @@ impl fmt::Display for RecordVersion {
     }
 }
 
-/// A node's record of itself. The generation in its version is the start of the agent that wrote
-/// it.
+/// The record in which a node announces its addresses. The generation in the record's version
+/// identifies the agent run that wrote it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRecord {
-    /// The underlay addresses of the node's tunnel endpoint, at least one.
+    /// The underlay addresses of the node's VXLAN tunnel endpoint. Never empty.
     pub vteps: Vec<IpAddr>,
     /// The address at which the node listens: UDP for gossip, TCP for mutual TLS.
     pub control: SocketAddr,
@@ -65,17 +68,17 @@ pub struct NodeRecord {
     pub boot: BootNonce,
 }
 
-/// The addresses of an endpoint. One address, the usual number, needs no allocation of its own.
+/// The IP addresses of an endpoint. The usual case of a single address needs no heap allocation.
 pub type Addresses = SmallVec<[IpAddr; 1]>;
 
-/// An endpoint, which is the network interface of a container.
+/// The record that announces an endpoint, which is a container's interface in a network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndpointRecord {
     pub vni: Vni,
     pub mac: MacAddr,
-    /// At least one.
+    /// The endpoint's IP addresses. Never empty.
     pub ips: Addresses,
-    /// A DNS label, or empty.
+    /// The endpoint's name as a DNS label, or empty if it has no name.
     pub name: CompactString,
 }
 
@@ -83,13 +86,13 @@ pub struct EndpointRecord {
 pub enum RecordBody {
     Node(NodeRecord),
     Endpoint(EndpointRecord),
-    /// The public half of an ephemeral key.
+    /// The node's ephemeral X25519 public key for one epoch.
     Ephemeral(EphemeralRecord),
-    /// All that later releases tell.
+    /// An extensible row. New releases add their data as rows instead of adding variants here.
     Row(NodeRow),
 }
 
-/// The subject of a record. An owner has one record of each key.
+/// Identifies a record among those of its owner. An owner has at most one record per key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum RecordKey {
     Node,
@@ -101,13 +104,16 @@ pub enum RecordKey {
         epoch: EpochName,
     },
     Floor,
-    /// The hash of the row's own key ([`RowKey::hash`](crate::cluster::rows::RowKey::hash)).
+    /// A row, identified by the hash of its key
+    /// ([`RowKey::hash`](crate::cluster::rows::RowKey::hash)).
     Row([u8; 16]),
 }
 
 impl RecordKey {
-    /// The position in the order of anti-entropy. The floor is last, because it voids records whose
-    /// replacements must arrive before it.
+    /// Returns the record's position in the order in which anti-entropy transfers records.
+    ///
+    /// The floor record comes last. It invalidates old records, so their replacements must arrive
+    /// first.
     pub fn sync_position(&self) -> u64 {
         if *self == Self::Floor {
             return u64::MAX;
@@ -151,10 +157,10 @@ impl RecordBody {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RecordContent {
     Live(RecordBody),
-    /// A tombstone, which deletes the record of this key.
+    /// A tombstone, which marks the record with this key as deleted.
     Deleted(RecordKey),
-    /// Voids everything that the owner wrote below this version and did not write again. It
-    /// replaces the tombstones (see [`crate::cluster::gossip::store`]).
+    /// Invalidates all of the owner's records whose version is lower than the given one. A floor
+    /// allows tombstones to be discarded, see [`crate::cluster::gossip::store`].
     Floor(RecordVersion),
 }
 
@@ -189,13 +195,13 @@ pub struct Record {
     pub content: RecordContent,
 }
 
-/// Why the content of a record is invalid.
+/// The reason why the content of a record is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RecordValidationError {
-    /// One part of the version is above [`Version::LIMIT`].
+    /// The generation or the counter exceeds [`RecordVersion::LIMIT`].
     #[error("record version {0} is out of range: each part is limited to {limit}", limit = RecordVersion::LIMIT)]
     Version(RecordVersion),
-    /// The record has no address or too many.
+    /// The record has no IP address, or more than [`MAX_ADDRESSES`].
     #[error("the record has {0} addresses, but must have 1 to {MAX_ADDRESSES}")]
     Addresses(usize),
     /// The address is multicast, unspecified or broadcast.
@@ -215,23 +221,26 @@ pub enum RecordValidationError {
         "the software version is longer than {MAX_SOFTWARE_LEN} bytes or is not printable ASCII"
     )]
     Software,
-    /// The MAC address is a group address or all zeros.
+    /// The MAC address is a multicast address or all zeros.
     #[error("MAC address {0} is a multicast address or all zeros")]
     Mac(MacAddr),
-    /// The ephemeral key is a point of small order, whose shared secret would be zero.
+    /// The ephemeral public key is all zeros. This is a point of small order, so the shared secret
+    /// would be zero.
     #[error("the public key from which encryption keys are derived is all zeros")]
     ZeroKey,
-    /// The number of lanes is not 1 to 16.
+    /// The lane count is outside the range 1 to 16.
     #[error("the record specifies {0} lanes (IPsec keys used in parallel), but a pair of nodes must \
          have 1 to {max}", max = Lane::COUNT)]
     Lanes(u8),
-    /// A tombstone of the floor would let deleted records return.
+    /// The record is a tombstone for the floor. Deleting the floor would allow deleted records to
+    /// reappear.
     #[error(
         "the record deletes a node's floor record, which must always exist because it marks the \
          node's older announcements as outdated"
     )]
     DeletedFloor,
-    /// A floor above itself would void its owner's own later records.
+    /// The floor is higher than the version of the floor record itself, so it would invalidate the
+    /// owner's future records.
     #[error(
         "the record marks all versions below {floor} as outdated, which includes its own version \
          {version}"
@@ -285,7 +294,7 @@ impl Record {
                     _ => Err(RecordValidationError::Lanes(ephemeral.lanes)),
                 }
             }
-            // Its fields are for who reads them.
+            // Rows are opaque to gossip. The code that reads a row validates its fields.
             RecordContent::Live(RecordBody::Row(_)) => Ok(()),
             RecordContent::Deleted(RecordKey::Floor) => Err(RecordValidationError::DeletedFloor),
             RecordContent::Deleted(_) => Ok(()),
@@ -317,7 +326,8 @@ fn validate_unicast(address: IpAddr) -> Result<(), RecordValidationError> {
     Ok(())
 }
 
-/// Whether a record can hold the name: a DNS label that has these characters besides letters and digits.
+/// Returns whether `name` has 1 to [`MAX_NAME_LEN`] ASCII letters, digits or `extra_chars`, and
+/// neither starts nor ends with a hyphen.
 pub fn is_dns_label(name: &str, extra_chars: &[u8]) -> bool {
     let inner = |byte: u8| byte.is_ascii_alphanumeric() || extra_chars.contains(&byte);
     (1..=MAX_NAME_LEN).contains(&name.len())

@@ -1,4 +1,4 @@
-//! Records: what a node publishes about itself, signed with its key.
+//! Gossip records: the data that a node publishes about itself, signed with its node key.
 //!
 //! Datagrams and anti-entropy use the same encoding:
 //!
@@ -9,8 +9,8 @@
 //! ```
 //!
 //! The owner signs `"overlay gossip record v1"` ‖ cluster id ‖ all bytes before the signature, so a
-//! record of one cluster is invalid in another. A record has exactly one encoding, and bytes that
-//! decode but would be written otherwise are refused, so that equal records have equal hashes.
+//! record from one cluster is invalid in another. Non-canonical encodings are rejected, which
+//! guarantees that equal records have equal hashes.
 
 mod body;
 mod signed;

@@ -1,4 +1,4 @@
-//! A record with the signature of its owner.
+//! Encodes, signs and verifies gossip records.
 
 use std::{cell::RefCell, collections::HashSet};
 
@@ -11,25 +11,26 @@ use crate::{
     diagnostic::REMEDY,
 };
 
-/// Longest signed record in bytes, which fits a datagram beside foca's own message.
+/// Maximum length of a signed record in bytes. A record of this size fits into one datagram
+/// together with a SWIM message.
 pub const MAX_RECORD_LEN: usize = 1024;
 
 const VERSION: u8 = 1;
 const SIGNATURE_LABEL: &[u8] = b"overlay gossip record v1";
 
-/// Why bytes are not a valid signed record.
+/// An error from creating or decoding a signed record.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
-    /// The bytes are too few or too many.
+    /// The record is too short to hold a signature, or is longer than [`MAX_RECORD_LEN`].
     #[error("the signed gossip record has {0} bytes, but must have 66 to {MAX_RECORD_LEN}")]
     Length(usize),
-    /// The record has a version that this agent does not read.
+    /// This agent does not support the record's format version.
     #[error(
         "the gossip record has format version {0}, but this agent supports version \
          {VERSION}{REMEDY}upgrade the older agent"
     )]
     Version(u8),
-    /// The bytes are not postcard, or not in the one valid encoding.
+    /// The record is not valid postcard, or is not in the canonical encoding.
     #[error("the gossip record is not correctly encoded")]
     Encoding,
     /// The content of the record is invalid.
@@ -40,9 +41,12 @@ pub enum RecordError {
     },
 }
 
-/// A record in its encoded form, which saves memory: a node holds tens of thousands and reads few
-/// of them at a time. Decoding checks everything but the signature. [`SignedRecord::verify`] checks that
-/// separately, because most records that arrive are known already.
+/// A gossip record with its owner's signature.
+///
+/// The record stays encoded to save memory, because a node holds tens of thousands of records and
+/// reads only a few at a time. Decoding validates everything except the signature.
+/// [`SignedRecord::verify`] is a separate step, so that it can be skipped for the majority of
+/// received records, which are already known.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SignedRecord {
     /// The version byte, the body and the signature.
@@ -50,26 +54,28 @@ pub struct SignedRecord {
     hash: [u8; 16],
 }
 
-/// The message of a panic that cannot happen, because [`SignedRecord`] checks its bytes when it is made.
+/// Panic message for decoding a [`SignedRecord`]. The panic is unreachable, because the bytes are
+/// validated at construction.
 const ALREADY_VALIDATED: &str = "the bytes were read when the record was made";
 
-/// Hashes of records with a good signature, each with its cluster.
+/// The cluster id and hash of each record whose signature has been verified.
 type VerificationCache = HashSet<(ClusterId, [u8; 16])>;
 
 thread_local! {
-    /// What was checked since [`enable_verification_cache`].
+    /// The records that this thread has verified. `None` until [`enable_verification_cache`] is
+    /// called.
     static VERIFICATION_CACHE: RefCell<Option<VerificationCache>> = const { RefCell::new(None) };
 }
 
-/// From now on this thread checks the signature of each record once. A simulated cluster needs this, in which every node
-/// gets the same records.
+/// Caches successful signature checks on the current thread. This speeds up simulations, in which
+/// many nodes on one thread verify the same records.
 pub fn enable_verification_cache() {
     VERIFICATION_CACHE.set(Some(HashSet::new()));
 }
 
 impl SignedRecord {
-    /// Signs a record with the owner's key. It fails for a record that every other node would
-    /// refuse.
+    /// Validates a record and signs it with the owner's key. Fails if the record is invalid or too
+    /// long, because other nodes would reject it.
     pub fn new(record: Record, cluster: ClusterId, key: &SigningKey) -> Result<Self, RecordError> {
         record.validate().map_err(|reason| RecordError::Invalid {
             owner: record.owner,
@@ -84,7 +90,7 @@ impl SignedRecord {
         Ok(Self::from_validated_bytes(&bytes))
     }
 
-    /// Decodes the bytes of [`SignedRecord::bytes`], without checking the signature.
+    /// Decodes and validates the output of [`SignedRecord::bytes`]. Does not verify the signature.
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
         let Some((signed, _)) = bytes.split_last_chunk::<{ Signature::BYTE_SIZE }>() else {
             return Err(RecordError::Length(bytes.len()));
@@ -109,8 +115,8 @@ impl SignedRecord {
         Ok(Self::from_validated_bytes(bytes))
     }
 
-    /// Whether the owner has signed the record for this cluster. `key` is the owner's key in the
-    /// roster.
+    /// Returns whether the record carries its owner's signature for `cluster`. `key` is the owner's
+    /// public key from the member list.
     pub fn verify(&self, cluster: ClusterId, key: &VerifyingKey) -> bool {
         if NodeId::of(key) != self.owner() {
             return false;
@@ -147,17 +153,17 @@ impl SignedRecord {
         postcard::from_bytes(self.body()).expect(ALREADY_VALIDATED)
     }
 
-    /// Reads the owner without decoding the rest.
+    /// Returns the owner without decoding the record's content.
     pub fn owner(&self) -> NodeId {
         self.owner_and_version().0
     }
 
-    /// Reads the version without decoding the rest.
+    /// Returns the version without decoding the record's content.
     pub fn version(&self) -> RecordVersion {
         self.owner_and_version().1
     }
 
-    /// Decodes the first fields of [`Record`].
+    /// Decodes only the first two fields of the [`Record`].
     fn owner_and_version(&self) -> (NodeId, RecordVersion) {
         let (head, _content) = postcard::take_from_bytes(self.body()).expect(ALREADY_VALIDATED);
         head
@@ -171,19 +177,22 @@ impl SignedRecord {
         &self.bytes
     }
 
-    /// The first 16 bytes of the SHA-256 of the encoded record.
+    /// Returns the first 16 bytes of the SHA-256 hash of the encoded record.
     pub const fn hash(&self) -> u128 {
         u128::from_be_bytes(self.hash)
     }
 
-    /// Whether it replaces the other record of its key, which the higher version does. If an owner
-    /// signs two records with one version, all nodes still choose the same one.
+    /// Returns whether this record replaces `other`, which has the same owner and key.
+    ///
+    /// The higher version wins. The hash breaks ties, so all nodes choose the same record even if
+    /// an owner signs two records with one version.
     pub fn supersedes(&self, other: &Self) -> bool {
         (self.version(), self.hash) > (other.version(), other.hash)
     }
 }
 
-/// Encodes version byte and body, which the signature covers together with a label and the cluster.
+/// Encodes the version byte and the body. The signature covers these bytes, a label and the cluster
+/// id.
 fn encode(record: &Record) -> Vec<u8> {
     postcard::to_extend(record, vec![VERSION]).expect("a record has an encoding")
 }
@@ -274,7 +283,7 @@ mod tests {
     #[test]
     fn non_canonical_encoding_is_rejected() {
         let signed = SignedRecord::new(record(endpoint("")), CLUSTER, &key(1)).expect("valid");
-        // The counter 9, a varint of one byte, written in two.
+        // Re-encode the counter (9) as a two-byte varint instead of the canonical single byte.
         let at = 1 + 16 + 1;
         let mut bytes = signed.bytes().to_vec();
         assert_eq!(bytes[at], 9);
