@@ -45,10 +45,10 @@ use std::{
     path::Path,
 };
 
-use self::{generation::GenerationMap, lock::PinLock};
-#[cfg(feature = "aya-log")]
 use overlay_core::dataplane::desired::MapSizes;
 
+#[cfg(feature = "aya-log")]
+pub use self::logs::LogReader;
 pub use self::{
     attach::TcHook,
     clear::clear,
@@ -57,7 +57,6 @@ pub use self::{
     events::{DropEvents, RingBufReader, enable_capture, monotonic_now},
     grace::start_grace_period,
     loader::{Loader, PreloadedPrograms},
-    logs::LogReader,
     maps::{ConfigMap, Maps, MapsDigest, ObservedMaps, PeerMap, peer_underlay_ifindexes},
     netlink::NetlinkError,
     pinned::PinnedBpf,
@@ -65,6 +64,7 @@ pub use self::{
     table::Table,
     verify::{ProgramReport, ProgramVerdict},
 };
+use self::{generation::GenerationMap, lock::PinLock};
 pub use overlay_protocols::config::DEFAULT_PIN_ROOT;
 
 /// A loaded data plane with exclusive write access. Dropping this value releases the lock and
