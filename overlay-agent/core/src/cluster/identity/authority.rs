@@ -1,5 +1,5 @@
-//! The cluster's certificate authority: a root that signs itself, and the certificates that it
-//! issues to nodes.
+//! The cluster's certificate authority (CA), which creates the self-signed root certificate and
+//! issues node certificates.
 
 use std::{fmt, time::Duration};
 
@@ -25,20 +25,22 @@ use crate::{
     time::Timestamp,
 };
 
-/// The last second that a certificate can have: 9999-12-31 23:59:59 (RFC 5280 section 4.1.2.5).
+/// The latest time that a certificate can represent, 9999-12-31 23:59:59, in Unix seconds (RFC 5280
+/// section 4.1.2.5).
 const MAX_CERTIFICATE_TIME_SECS: u64 = 253_402_300_799;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// The lifetimes of certificates.
+/// The validity periods of issued certificates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Validity {
-    /// The lifetime of a node's certificate from its issue on. It ends with the root at the latest.
+    /// How long a node certificate is valid after it is issued. It never outlives its root
+    /// certificate.
     pub node: Duration,
-    /// The lifetime of a root from its creation on.
+    /// How long a root certificate is valid after it is created.
     pub root: Duration,
-    /// How long before its issue a certificate begins. The clock of another host may be this much
-    /// behind the issuer's, and the tolerance of the verifier more.
+    /// How far a certificate's `notBefore` lies before the time of issue. A verifier's clock may
+    /// lag behind the issuer's by this much plus [`CLOCK_TOLERANCE`].
     pub backdate: Duration,
 }
 
@@ -52,36 +54,35 @@ impl Default for Validity {
     }
 }
 
-/// Why a certificate cannot be issued, or an authority not be restored.
+/// An error from issuing a certificate or restoring a CA.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AuthorityError {
-    /// The certificate would end before it begins, or after the year 9999.
+    /// The validity period is empty, or ends after the year 9999.
     #[error(
         "cannot issue a certificate that is valid from {} to {}{REMEDY}check the clock of this \
          host and the configured validity period",
         .begins, .ends
     )]
     Validity {
-        /// The first moment of the certificate.
+        /// The requested `notBefore` time.
         begins: Timestamp,
-        /// The last moment of the certificate.
+        /// The requested `notAfter` time.
         ends: Timestamp,
     },
-    /// The root has expired, so certificates that it issues are not valid.
+    /// The root certificate has expired, so it cannot issue valid certificates.
     #[error(
         "root CA {root} expired on {}, and the clock of this host shows {}{REMEDY}set the clock \
          if it is wrong, or replace the root CA",
         .ended, .now
     )]
     RootExpired {
-        /// The root.
         root: RootDigest,
-        /// When it ended.
+        /// The time at which the root certificate expired.
         ended: Timestamp,
-        /// This host's time.
+        /// The current time on this host.
         now: Timestamp,
     },
-    /// The node has joined at a time that is in the future for this host.
+    /// The node's join time is in the future according to this host's clock.
     #[error(
         "the node joined on {} according to the Raft log, but the clock of this manager shows \
          only {}{REMEDY}set the clock; if a wrong clock moved the log's time ahead, wait until \
@@ -89,31 +90,29 @@ pub enum AuthorityError {
         .joined, .now
     )]
     LogAhead {
-        /// When the node joined, by the log.
+        /// The node's join time according to the Raft log.
         joined: Timestamp,
-        /// This host's time.
+        /// The current time on this host.
         now: Timestamp,
     },
-    /// The stored root is damaged.
+    /// The root certificate is corrupt.
     #[error("cannot use the stored root CA certificate: {0}")]
     Root(#[from] CertificateError),
-    /// The stored key is that of another root.
+    /// The stored private key does not match the root certificate.
     #[error(
         "the stored CA key does not belong to root CA {root}{REMEDY}restore the key and the \
          certificate from the same backup"
     )]
-    KeyMismatch {
-        /// The root.
-        root: RootDigest,
-    },
-    /// The encoder has refused the certificate.
+    KeyMismatch { root: RootDigest },
+    /// rcgen failed to encode the certificate.
     #[error("cannot encode the certificate: {0}")]
     Encode(#[from] rcgen::Error),
 }
 
-/// A root with its key, which issues certificates. The key is zeroized when dropped. It is
-/// serialized with the root, so the result may only go into encrypted places: TLS between managers,
-/// or their sealed state.
+/// A CA: a root certificate and its private key, which is zeroized on drop.
+///
+/// The serialized form includes the private key. It must only be sent over TLS between managers, or
+/// written to their encrypted state.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(try_from = "StoredAuthority", into = "StoredAuthority")]
 pub struct Authority {
@@ -122,7 +121,7 @@ pub struct Authority {
 }
 
 impl Authority {
-    /// Makes a root for a new cluster, or one that replaces an older root.
+    /// Generates a CA with a new key, either for a new cluster or to replace an older CA.
     pub fn generate(
         cluster: ClusterId,
         validity: &Validity,
@@ -143,7 +142,8 @@ impl Authority {
         Ok(Self { key, root })
     }
 
-    /// Restores an authority from its stored key and root.
+    /// Restores a CA from its stored private key and root certificate. Fails if the two do not
+    /// match.
     pub fn restore(key: &Secret, root: RootCertificate) -> Result<Self, AuthorityError> {
         let key = SigningKey::from_bytes(key.expose());
         if key.verifying_key() != *root.key() {
@@ -158,14 +158,15 @@ impl Authority {
         &self.root
     }
 
-    /// The key, which is only for the managers' sealed state.
+    /// Returns the CA's private key. It must only be stored in the managers' encrypted state.
     pub fn key(&self) -> Secret {
         Secret::new(self.key.to_bytes())
     }
 
-    /// Issues a certificate for the node with this key, in DER. The caller must have checked that
-    /// the requester has the key ([`csr`](super::csr)) and may have the role (by a token or the
-    /// roster).
+    /// Issues a DER-encoded certificate for the public key `node`.
+    ///
+    /// The caller must have verified that the requester holds the private key (see
+    /// [`csr`](super::csr)), and that a join token or the member list grants it `role`.
     pub fn issue(
         &self,
         node: &VerifyingKey,
@@ -177,8 +178,10 @@ impl Authority {
         self.issue_for_member(Timestamp::from_millis(0), node, role, validity, now, rng)
     }
 
-    /// Issues a certificate for a member that joined at `joined`. It does not begin before
-    /// [`earliest_not_before`], so that it differs from certificates of an earlier membership.
+    /// Issues a certificate for a member that joined at `joined`.
+    ///
+    /// The validity starts no earlier than [`earliest_not_before`], which distinguishes the
+    /// certificate from those of an earlier membership of the same node.
     pub fn issue_for_member(
         &self,
         joined: Timestamp,
@@ -227,21 +230,25 @@ impl Authority {
     }
 }
 
-/// The earliest beginning of a certificate for a node that joined at `joined`, in whole seconds as
-/// certificates have them. The node joined by the clock of the managers' log, which may be ahead of
-/// the clocks of the issuing manager and of others.
+/// Returns the earliest `notBefore` for the certificate of a node that joined at `joined`, rounded
+/// down to whole seconds as X.509 requires.
+///
+/// The result allows for clock skew. The join time comes from the Raft log, whose time may be ahead
+/// of the clocks of the issuer and the verifiers.
 pub fn earliest_not_before(joined: Timestamp) -> Timestamp {
     Timestamp::from_secs(joined.saturating_sub(CLOCK_TOLERANCE).as_secs())
 }
 
-/// The time before which a certificate belongs to an earlier membership and is void. It is a little
-/// earlier than [`earliest_not_before`], because the first manager's certificate is issued before the log
-/// has its cluster.
+/// Returns the revocation cutoff for a node that joined at `joined`. A certificate with an earlier
+/// `notBefore` belongs to a previous membership and is rejected.
+///
+/// The cutoff is slightly earlier than [`earliest_not_before`], because the first manager's
+/// certificate is issued before the cluster is recorded in the Raft log.
 pub fn revocation_cutoff(joined: Timestamp) -> Timestamp {
     earliest_not_before(joined).saturating_sub(CLOCK_TOLERANCE)
 }
 
-/// Compares the roots, because equal roots have equal keys.
+/// Compares only the root certificates, because equal certificates imply equal keys.
 impl PartialEq for Authority {
     fn eq(&self, other: &Self) -> bool {
         self.root == other.root
@@ -250,10 +257,10 @@ impl PartialEq for Authority {
 
 impl Eq for Authority {}
 
-/// An authority as it is stored and sent between managers.
+/// The serialized form of an [`Authority`], used on disk and between managers.
 #[derive(Serialize, Deserialize)]
 struct StoredAuthority {
-    /// DER.
+    /// The DER-encoded root certificate.
     root: Vec<u8>,
     key: Secret,
 }
@@ -281,7 +288,7 @@ impl fmt::Debug for Authority {
     }
 }
 
-/// The subject of a certificate: see [`super::x509`].
+/// Builds a certificate's subject name in the format that [`super::x509`] describes.
 fn subject_name(cluster: ClusterId, role: &str, node: NodeId) -> DistinguishedName {
     let mut name = DistinguishedName::new();
     name.push(DnType::OrganizationName, cluster.to_string());
@@ -290,8 +297,8 @@ fn subject_name(cluster: ClusterId, role: &str, node: NodeId) -> DistinguishedNa
     name
 }
 
-/// The parameters of a certificate: name, times and a serial number of 16 random bytes (RFC 5280
-/// section 4.1.2.2).
+/// Builds certificate parameters with the given subject and validity period, and a random 16-byte
+/// serial number (RFC 5280 section 4.1.2.2).
 fn certificate_params(
     name: DistinguishedName,
     begins: Timestamp,
@@ -304,7 +311,8 @@ fn certificate_params(
     }
     let mut serial = [0; 16];
     rng.fill_bytes(&mut serial);
-    // The serial number must be positive and of fixed length, and DER would omit a leading zero.
+    // Clear the top bit to keep the serial number positive. Set the next bit to keep its length
+    // fixed, because DER omits leading zero bytes.
     serial[0] = serial[0] & 0x7f | 0x40;
     let epoch = date_time_ymd(1970, 1, 1);
     let mut params = CertificateParams::default();
@@ -340,7 +348,7 @@ mod tests {
             certificate.issuer().to_string(),
             format!("O={CLUSTER}, OU=authority, CN={issuer}")
         );
-        // Another implementation accepts the signature.
+        // Cross-check the signatures with x509-parser's independent verifier.
         let root = pki.authority.root().der();
         let (_, root) = X509Certificate::from_der(root).expect("X.509");
         certificate
@@ -354,7 +362,7 @@ mod tests {
         let pki = Pki::new(1);
         let hour = Duration::from_secs(60 * 60);
         let identity = pki.identity(&pki.node_key(1));
-        // The root does not begin earlier.
+        // The node certificate is backdated by one hour, like its root.
         assert_eq!(identity.not_before, NOW.saturating_sub(hour));
         assert_eq!(identity.not_after, NOW.saturating_add(90 * DAY));
         let root = pki.authority.root();
@@ -401,7 +409,8 @@ mod tests {
         let now = NOW.saturating_add(DAY);
         assert_eq!(issue(now, now), Ok(earliest_not_before(now)));
         assert_eq!(issue(NOW, now), Ok(now.saturating_sub(DAY / 24)));
-        // The log may be ahead of this clock by what verifiers tolerate.
+        // The join time in the Raft log may be ahead of the issuer's clock, as long as verifiers
+        // still tolerate the resulting `notBefore`.
         let ahead = now.saturating_add(2 * CLOCK_TOLERANCE);
         assert_eq!(issue(ahead, now), Ok(earliest_not_before(ahead)));
         let joined = ahead.saturating_add(Duration::from_secs(1));
@@ -426,7 +435,8 @@ mod tests {
 
     #[test]
     fn root_may_expire_after_2050() {
-        // RFC 5280 section 4.1.2.5: years from 2050 on are written in another type.
+        // Dates from 2050 on are encoded as GeneralizedTime instead of UTCTime (RFC 5280 section
+        // 4.1.2.5).
         let now = Timestamp::from_secs(2_500_000_000);
         let authority =
             Authority::generate(CLUSTER, &Validity::default(), now, &mut rng(1)).expect("issues");

@@ -1,42 +1,44 @@
-//! Secrets as text that people copy: groups of base32 (RFC 4648, without padding), and a checksum
-//! that distinguishes a copying mistake from a wrong secret.
+//! Encodes secrets as text for operators to copy: groups of unpadded base32 (RFC 4648) and a
+//! checksum. The checksum distinguishes a typo from a wrong secret.
 
 use data_encoding::BASE32_NOPAD;
 use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 
-/// Length of a checksum in bytes, which misses one copying mistake in 2^40.
+/// Length of the checksum in bytes. It fails to detect one in 2^40 typos.
 const CHECKSUM_LEN: usize = 5;
 
-/// Why a group of digits is not valid. The errors quote nothing of it, because it may be secret.
+/// An error from decoding a base32 group. Errors never quote the input, because it may be secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Base32Error {
-    /// Characters are missing or were added.
+    /// The group has too few or too many characters.
     #[error("it has {found} characters instead of {expected}")]
     Length {
-        /// Length in bytes.
+        /// The actual length in bytes.
         found: usize,
-        /// What it should be.
+        /// The required length in bytes.
         expected: usize,
     },
-    /// A character is not part of the alphabet.
+    /// A character is not in the base32 alphabet.
     #[error("character {position} is not one of A to Z or 2 to 7")]
     Digit {
-        /// The position of the character, from 1 on.
+        /// The 1-based position of the invalid character.
         position: usize,
     },
-    /// The last digit has bits that do not fit into the bytes.
+    /// The unused trailing bits of the last character are not zero.
     #[error("its last character is wrong")]
     SpareBits,
 }
 
-/// Appends the digits of `bytes`. For a secret, the caller must have reserved enough room, because
-/// a text that grows leaves a copy behind.
+/// Appends the base32 encoding of `bytes` to `text`.
+///
+/// If the bytes are secret, the caller must reserve enough capacity first, because a reallocation
+/// would leave a copy in memory.
 pub(super) fn encode_into(text: &mut String, bytes: &[u8]) {
     BASE32_NOPAD.encode_append(bytes, text);
 }
 
-/// Decodes a group of digits.
+/// Decodes a base32 group that encodes exactly `N` bytes.
 pub(super) fn decode<const N: usize>(text: &str) -> Result<Zeroizing<[u8; N]>, Base32Error> {
     let expected = BASE32_NOPAD.encode_len(N);
     if text.len() != expected {
@@ -58,14 +60,15 @@ pub(super) fn decode<const N: usize>(text: &str) -> Result<Zeroizing<[u8; N]>, B
     Ok(bytes)
 }
 
-/// Appends `-` and the checksum of the text so far.
+/// Appends a hyphen and the checksum of the existing text.
 pub(super) fn push_checksum(text: &mut String) {
     let checksum = checksum(text);
     text.push('-');
     encode_into(text, &checksum);
 }
 
-/// Whether `written` is the checksum of `text`, the part before its `-`.
+/// Returns whether `written` is the base32 checksum of `text`. `text` must exclude the hyphen that
+/// precedes the checksum.
 pub(super) fn checksum_matches(text: &str, written: &str) -> bool {
     decode::<CHECKSUM_LEN>(written).is_ok_and(|written| *written == checksum(text))
 }

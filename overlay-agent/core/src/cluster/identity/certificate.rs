@@ -1,11 +1,15 @@
-//! Checks a certificate, which proves the identity of a peer.
+//! Verifies the certificates with which peers prove their identity.
 //!
-//! A chain has one link: the node's certificate and a root of the [`TrustBundle`]. Only
-//! certificates in the exact form that [`authority`](super::authority) issues are accepted:
-//! Ed25519, one form of the frame (spare bits of a signature would let one certificate have two
-//! hashes), and the three extensions that say what the key is for. Unknown extensions are ignored
-//! unless they are critical. A certificate cannot say that its node was evicted, so the roster
-//! decides about that ([`revocation`](super::revocation)).
+//! A node certificate must be signed directly by a root in the [`TrustBundle`]. It must also have
+//! exactly the form that [`authority`](super::authority) issues:
+//!
+//! - an Ed25519 key and signature,
+//! - the canonical outer DER encoding, because unused signature bits would give one certificate two
+//!   hashes,
+//! - the basic constraints, key usage and extended key usage extensions.
+//!
+//! Unknown extensions are ignored unless they are critical. Evicted nodes are not detected here:
+//! [`revocation`](super::revocation) checks the member list for that.
 
 #[cfg(test)]
 mod tests;
@@ -26,26 +30,27 @@ use crate::{
 
 pub use super::certificate_error::{CertificateError, MAX_LEN};
 
-/// How far the clocks of two hosts may differ before certificates are refused because of it.
+/// The clock skew between hosts that is tolerated when a certificate's validity period is checked.
 pub const CLOCK_TOLERANCE: Duration = Duration::from_secs(5 * 60);
 
-/// The content of a verified certificate.
+/// The identity and validity period from a verified certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertificateIdentity {
-    /// The hash of `key`.
+    /// The node's id, which is the hash of `key`.
     pub node: NodeId,
-    /// The role at the time of issue. The role in the roster may differ.
+    /// The node's role when the certificate was issued. Its current role in the member list may
+    /// differ.
     pub role: Role,
     pub cluster: ClusterId,
     pub key: VerifyingKey,
-    /// The root that issued it.
+    /// The digest of the root certificate that issued this certificate.
     pub issuer: RootDigest,
     pub not_before: Timestamp,
     pub not_after: Timestamp,
 }
 
 impl CertificateIdentity {
-    /// Returns the identity if it is that of the node that was called.
+    /// Fails unless the certificate belongs to the node `expected`.
     pub fn expect_node(self, expected: NodeId) -> Result<Self, CertificateError> {
         if self.node == expected {
             Ok(self)
@@ -57,7 +62,7 @@ impl CertificateIdentity {
         }
     }
 
-    /// Returns the identity if the certificate has this role.
+    /// Fails unless the certificate has the role `expected`.
     pub fn expect_role(self, expected: Role) -> Result<Self, CertificateError> {
         if self.role == expected {
             Ok(self)
@@ -75,8 +80,9 @@ impl CertificateIdentity {
     }
 }
 
-/// Verifies the certificate `der` at the time `now`, with [`CLOCK_TOLERANCE`]. The TLS handshake
-/// must prove separately that the peer has the key.
+/// Verifies a DER-encoded certificate at the time `now`, allowing for [`CLOCK_TOLERANCE`].
+///
+/// This does not prove that the peer holds the private key. The TLS handshake must do that.
 pub fn verify(
     der: &[u8],
     trust: &TrustBundle,
@@ -93,11 +99,15 @@ pub fn verify(
     Ok(identity)
 }
 
-/// Verifies a certificate that has expired and is valid otherwise. Its owner may only renew it, and
-/// only as a member of the roster, which the caller must check.
+/// Verifies a certificate that has expired but is otherwise valid. An unexpired certificate is
+/// rejected.
 ///
-/// A node that was off during a change of the root shows a certificate of a retired one. A manager
-/// that accepts such a node without a token passes a bundle that still has that root.
+/// The caller must allow the holder nothing but renewal, and must check that the holder is in the
+/// member list.
+///
+/// A node that was offline during a CA rotation presents a certificate from a retired root. To
+/// accept such a node without a join token, a manager passes a bundle that still contains that
+/// root.
 pub fn verify_for_renewal(
     der: &[u8],
     trust: &TrustBundle,
@@ -114,10 +124,11 @@ pub fn verify_for_renewal(
     }
 }
 
-/// Verifies the certificate of the manager at which a node joins. Of the roots that the manager
-/// shows, only the one in the node's join token is trusted.
+/// Verifies the certificate of the manager through which this node is joining.
 ///
-/// `roots` come from the peer, so at most [`super::trust::MAX_ROOTS`] of them are checked.
+/// Among the `roots` that the manager presents, only the one that matches `pin` from the join token
+/// is trusted. The list is untrusted input, so at most [`super::trust::MAX_ROOTS`] entries are
+/// examined.
 pub fn verify_pinned<'a>(
     der: &[u8],
     roots: impl IntoIterator<Item = &'a [u8]>,
@@ -137,8 +148,8 @@ pub fn verify_pinned<'a>(
     Ok((trust, manager))
 }
 
-/// Whether the owner of the certificate's key has signed `message`, as a TLS handshake does to
-/// prove the possession of the key. Nothing else in the certificate is checked here.
+/// Verifies that `message` was signed with the certificate's key, which is how a TLS handshake
+/// proves possession of the key. The certificate itself is not verified.
 pub fn verify_possession(
     der: &[u8],
     message: &[u8],
@@ -150,12 +161,12 @@ pub fn verify_possession(
         .map_err(|_| CertificateError::KeyNotProven)
 }
 
-/// The key in a certificate, without any check of the certificate.
+/// Extracts the public key from a certificate without verifying the certificate.
 pub fn unverified_key(der: &[u8]) -> Result<VerifyingKey, CertificateError> {
     X509::parse(der).map(|certificate| certificate.key)
 }
 
-/// Checks everything except for the end of the certificate.
+/// Performs all checks of [`verify`] except for the expiry of the node certificate.
 fn verify_ignoring_expiry(
     der: &[u8],
     trust: &TrustBundle,

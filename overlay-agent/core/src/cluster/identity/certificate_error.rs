@@ -1,4 +1,4 @@
-//! Why a certificate is refused.
+//! The errors of certificate parsing and verification.
 
 use super::{Role, root_digest::RootDigest};
 use crate::{
@@ -7,26 +7,28 @@ use crate::{
     time::Timestamp,
 };
 
-/// Longest certificate that is read. An issued one has about 600 bytes.
+/// Maximum accepted length of a certificate, in bytes. The cluster's certificates have about 600
+/// bytes.
 pub const MAX_LEN: usize = 4096;
 
-/// Why a certificate is refused.
+/// The reason why a certificate was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CertificateError {
-    /// The certificate is longer than any issued one.
+    /// The certificate is longer than [`MAX_LEN`].
     #[error("the certificate is too large: {len} bytes, and the limit is {MAX_LEN}")]
     TooLong {
-        /// Its length in bytes.
+        /// The certificate's length in bytes.
         len: usize,
     },
-    /// The certificate does not have the one form in which certificates are issued: its algorithm,
-    /// encoding, name or extensions differ.
+    /// The certificate's algorithm, encoding, subject or extensions differ from those that the
+    /// cluster's CA issues.
     #[error("the certificate is not a valid overlay cluster certificate: {what}")]
     Malformed {
-        /// The part that differs from the issued form.
+        /// A description of the defect.
         what: &'static str,
     },
-    /// The certificate has a critical extension that is not known here (RFC 5280 section 4.2).
+    /// The certificate has a critical extension that this release does not support (RFC 5280
+    /// section 4.2).
     #[error(
         "the certificate has the critical extension {oid}, which this release does not \
          support{REMEDY}upgrade this node"
@@ -38,40 +40,41 @@ pub enum CertificateError {
     /// The certificate belongs to another cluster.
     #[error("the certificate belongs to cluster {theirs}, but this node belongs to cluster {ours}")]
     ForeignCluster {
-        /// The cluster in the certificate. It is not proven if no root is known for it.
+        /// The cluster id in the certificate. It is unverified, because this node has no root of
+        /// that cluster.
         theirs: ClusterId,
-        /// The cluster of the trusted roots.
+        /// The id of this node's cluster.
         ours: ClusterId,
     },
-    /// The certificate names this cluster, but the root that issued it is not trusted, or not any
-    /// more.
+    /// The certificate claims to belong to this cluster, but its issuer is not among the trusted
+    /// roots.
     #[error(
         "the certificate was issued by root CA {issuer}, which this cluster does not trust: the \
          CA was retired, or this node has not received it yet{REMEDY}if a node was down while \
          the root CA was rotated, join that node again"
     )]
     UnknownIssuer {
-        /// The key of the issuer, as the certificate names it.
+        /// The hash of the issuer's key, taken from the certificate's issuer name.
         issuer: String,
     },
-    /// The certificate names a root that did not sign it.
+    /// The certificate's signature does not verify against the root that it claims as its issuer.
     #[error(
         "the certificate is not signed by its stated issuer, root CA {root}: the certificate is \
          forged or corrupt"
     )]
     Signature {
-        /// The root.
+        /// The root that the certificate claims as its issuer.
         root: RootDigest,
     },
-    /// The node id is not the hash of the key.
+    /// The node id in the subject is not the hash of the certificate's public key.
     #[error("the certificate is for node {named}, but contains the key of node {actual}")]
     NodeIdMismatch {
-        /// The node in the subject.
+        /// The node id in the certificate's subject.
         named: NodeId,
-        /// The node of the key.
+        /// The node id derived from the certificate's public key.
         actual: NodeId,
     },
-    /// The certificate has expired.
+    /// The certificate's `notAfter` time has passed by more than the clock tolerance.
     #[error(
         "the certificate of node {node} expired on {}, and the clock of this host shows \
          {}{REMEDY}set the clock if it is wrong; otherwise the node renews its certificate as \
@@ -79,15 +82,15 @@ pub enum CertificateError {
         .ended, .now
     )]
     Expired {
-        /// The owner of the certificate.
+        /// The node that the certificate belongs to.
         node: NodeId,
-        /// When it ended.
+        /// The time at which the certificate expired.
         ended: Timestamp,
-        /// This host's time.
+        /// The current time on this host.
         now: Timestamp,
     },
-    /// The certificate begins in the future. A certificate begins before it is issued, so a clock
-    /// is wrong.
+    /// The certificate's validity starts in the future. Certificates are backdated, so the clock of
+    /// this host or of the issuer must be wrong.
     #[error(
         "the certificate is not valid yet: the clock of this host shows {}, but the certificate \
          is valid from {}{REMEDY}set the clock of this host or of the manager that issued the \
@@ -95,79 +98,79 @@ pub enum CertificateError {
         .now, .begins
     )]
     NotYetValid {
-        /// When it begins.
+        /// The time at which the certificate becomes valid.
         begins: Timestamp,
-        /// This host's time.
+        /// The current time on this host.
         now: Timestamp,
     },
-    /// The root has expired, which managers prevent by replacing it years before.
+    /// The issuing root certificate has expired. Managers normally replace a root years before it
+    /// expires.
     #[error(
         "root CA {root} expired on {}, and the clock of this host shows {}{REMEDY}set the clock \
          if it is wrong, or replace the root CA",
         .ended, .now
     )]
     RootExpired {
-        /// The root.
         root: RootDigest,
-        /// When it ended.
+        /// The time at which the root certificate expired.
         ended: Timestamp,
-        /// This host's time.
+        /// The current time on this host.
         now: Timestamp,
     },
-    /// The certificate is still valid, but was used for the renewal of an expired one.
+    /// A certificate that is still valid was presented to the renewal service for expired
+    /// certificates.
     #[error(
         "the certificate of node {node} has not expired (it is valid until {}), so the node must \
          renew it over an authenticated connection",
         .ends
     )]
     NotExpired {
-        /// The owner of the certificate.
+        /// The node that the certificate belongs to.
         node: NodeId,
-        /// When it ends.
+        /// The time at which the certificate expires.
         ends: Timestamp,
     },
-    /// Another node answered than the one that was called.
+    /// The peer is not the node that this node tried to connect to.
     #[error(
         "expected to reach node {expected}, but node {actual} responded: the address has moved \
          to a different node, or traffic is being redirected"
     )]
     UnexpectedNode {
-        /// The node that was called.
+        /// The node that this node tried to connect to.
         expected: NodeId,
-        /// The node that answered.
+        /// The node that responded.
         actual: NodeId,
     },
-    /// The peer has another role than the one that is needed.
+    /// The peer does not have the role that the operation requires.
     #[error("node {node} is a {actual}, but this operation requires a {expected}")]
     UnexpectedRole {
-        /// The peer.
         node: NodeId,
-        /// The role that is needed.
+        /// The role that the operation requires.
         expected: Role,
-        /// The role in the certificate.
+        /// The role in the peer's certificate.
         actual: Role,
     },
-    /// The peer shows a certificate without having its key.
+    /// The peer failed to prove that it holds the private key of its certificate.
     #[error("the peer does not have the private key of the certificate that it presented")]
     KeyNotProven,
-    /// The manager belongs to the cluster of the join token, but the root of that cluster has
-    /// changed since.
+    /// The manager presented the root that the join token pins, but its certificate comes from a
+    /// different root. The CA was rotated after the token was created.
     #[error(
         "the join token refers to root CA {pin}, which no longer issues the certificates of this \
          cluster's managers{REMEDY}get the current token with `overlay token show` on a manager"
     )]
     StalePin {
-        /// The digest in the token.
+        /// The root certificate digest from the join token.
         pin: RootDigest,
     },
-    /// The manager has shown no root that the join token names.
+    /// None of the root certificates that the manager presented matches the join token.
     #[error(
         "the manager does not belong to the cluster of the join token: it did not present a root \
          CA with the digest {pin}{REMEDY}check that the token is for this cluster, that it was \
          printed after the last CA rotation, and that the manager's address is correct"
     )]
     PinMismatch {
-        /// The digest in the token.
+        /// The root certificate digest from the join token.
         pin: RootDigest,
     },
 }

@@ -1,10 +1,12 @@
-//! The certificate request of a node: PKCS#10 (RFC 2986) with the node's key and nothing else.
+//! Certificate signing requests (CSRs) in PKCS#10 format (RFC 2986) that contain only a node's
+//! public key.
 //!
-//! The signature proves that the sender has the key, or has got the request from its owner: a
-//! request is always the same and names no connection. It can yield only a certificate for that
-//! key. A request has no names and no attributes, because the node id is the hash of the key and
-//! the role comes from the join token or the roster. A request with names or attributes is refused
-//! unread.
+//! A node's CSR is always identical and is not bound to a connection, so it can be replayed. A
+//! replay is harmless, because it only yields a certificate for the original key.
+//!
+//! A CSR needs no subject name or attributes: the node id is the hash of the key, and the role
+//! comes from the join token or the member list. A CSR that has either is rejected without parsing
+//! them.
 
 use ed25519_dalek::VerifyingKey;
 use rcgen::{CertificateParams, DistinguishedName};
@@ -16,31 +18,31 @@ use super::{
 };
 use crate::{cluster::id::NodeId, diagnostic::REMEDY};
 
-/// A request with the signature of the key that it contains.
+/// A CSR whose signature has been verified against the public key that it contains.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertificateRequest {
     key: VerifyingKey,
 }
 
-/// Why a request is refused.
+/// The reason why a CSR was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CsrError {
-    /// The bytes are not exactly one request in DER with an Ed25519 signature.
+    /// The input is not exactly one DER-encoded CSR with an Ed25519 signature.
     #[error("the certificate request ({len} bytes) is not valid DER with an Ed25519 signature")]
     Malformed {
-        /// The length of the request.
+        /// The length of the input in bytes.
         len: usize,
     },
-    /// The request has more than a key.
+    /// The CSR contains more than a public key, such as a subject name or attributes.
     #[error(
         "the certificate request has an unexpected format: it must contain an Ed25519 key, and \
          no names or attributes"
     )]
     Content,
-    /// The key is not valid, or is a weak one for which anybody can sign.
+    /// The public key is invalid, or is a weak key whose signatures can be forged.
     #[error("the key in the certificate request is invalid or weak{REMEDY}generate a new key")]
     Key,
-    /// The signature is not made with the key in the request.
+    /// The signature does not verify against the public key in the CSR.
     #[error(
         "the certificate request is not signed with the key that it contains: the sender does \
          not have the private key"
@@ -48,15 +50,15 @@ pub enum CsrError {
     Signature,
 }
 
-/// The version 0 and the empty name, which precede the key.
+/// The DER encoding of version 0 and an empty subject name, which precede the public key.
 const BEFORE_KEY: [u8; 5] = [0x02, 0x01, 0x00, 0x30, 0x00];
-/// The empty set of attributes, which follows the key.
+/// The DER encoding of an empty attribute set, which follows the public key.
 const AFTER_KEY: [u8; 2] = [0xa0, 0x00];
-/// The length of the signed content, without its two bytes of tag and length.
+/// Length of the signed content in bytes, excluding its two-byte DER tag and length.
 const CONTENT_LEN: usize = BEFORE_KEY.len() + PUBLIC_KEY_LEN + AFTER_KEY.len();
 
 impl CertificateRequest {
-    /// Makes the request of the node with this `key`, in DER.
+    /// Creates a DER-encoded CSR for the node with this key.
     pub fn sign(key: &NodeKey) -> Result<Vec<u8>, AuthorityError> {
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
@@ -104,7 +106,7 @@ mod tests {
     fn csr_yields_the_senders_key_and_node_id() {
         let key = key(1);
         let der = CertificateRequest::sign(&key).expect("signs");
-        let request = CertificateRequest::parse(&der).expect("ours");
+        let request = CertificateRequest::parse(&der).expect("valid encoding");
         assert_eq!(request.key(), &key.public());
         assert_eq!(request.node_id(), key.node_id());
     }
@@ -170,7 +172,7 @@ mod tests {
         fn csr_round_trips(seed in any::<u64>()) {
             let key = key(seed);
             let der = CertificateRequest::sign(&key).expect("signs");
-            let request = CertificateRequest::parse(&der).expect("ours");
+            let request = CertificateRequest::parse(&der).expect("valid encoding");
             prop_assert_eq!(request.key(), &key.public());
         }
     }

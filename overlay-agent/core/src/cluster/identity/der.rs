@@ -1,27 +1,28 @@
-//! DER of what is signed with Ed25519: certificates (RFC 5280) and certificate requests (RFC 2986)
-//! are both `SEQUENCE { body, algorithm, BIT STRING signature }`, keys are in the forms of RFC
-//! 8410.
+//! DER helpers for structures signed with Ed25519.
 //!
-//! The frame around the body is not signed, so it is parsed by hand and accepted in one form only.
-//! A root is named by the hash of all its bytes, and a spare bit in the frame would give it a
-//! second name.
+//! Certificates (RFC 5280) and certificate requests (RFC 2986) both have the form
+//! `SEQUENCE { body, algorithm, BIT STRING signature }`. Keys are encoded as in RFC 8410.
+//!
+//! The signature does not cover the outer frame, so this module parses the frame by hand and
+//! accepts only the canonical encoding. A root certificate is identified by the hash of all its
+//! bytes, and an alternative encoding would give it a second digest.
 
 use ed25519_dalek::{Signature, Signer as _, SigningKey, VerifyingKey};
 
-/// `AlgorithmIdentifier` of Ed25519, without parameters (RFC 8410 section 3).
+/// The DER-encoded `AlgorithmIdentifier` of Ed25519, which has no parameters (RFC 8410 section 3).
 const ALGORITHM: [u8; 7] = [0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70];
 
-/// Tag, length and number of unused bits of a signature's BIT STRING.
+/// The tag, length and unused-bit count of the signature's BIT STRING.
 const SIGNATURE_HEADER: [u8; 3] = [0x03, 0x41, 0x00];
 
-/// `SubjectPublicKeyInfo` up to the key.
+/// The bytes of an Ed25519 `SubjectPublicKeyInfo` that precede the raw key.
 const PUBLIC_KEY_HEADER: [u8; 12] = [
     0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00,
 ];
 pub(super) const PUBLIC_KEY_LEN: usize = PUBLIC_KEY_HEADER.len() + 32;
 
-/// The content of `der`, which must be one SEQUENCE with its length in the shortest form (X.690
-/// section 10.1).
+/// Returns the content of a DER SEQUENCE. Returns `None` unless `der` is exactly one SEQUENCE whose
+/// length uses the shortest encoding (X.690 section 10.1).
 fn sequence_content(der: &[u8]) -> Option<&[u8]> {
     let (len, content) = match der {
         [0x30, len @ 0..=0x7f, content @ ..] => (usize::from(*len), content),
@@ -34,8 +35,8 @@ fn sequence_content(der: &[u8]) -> Option<&[u8]> {
     (content.len() == len).then_some(content)
 }
 
-/// Splits a signed structure into body and signature. It is `None` for any other form than the
-/// issued one.
+/// Splits a certificate or CSR into its signed body and its signature. Returns `None` unless the
+/// frame is canonical and uses Ed25519.
 pub(super) fn split_signed(der: &[u8]) -> Option<(&[u8], Signature)> {
     let (rest, signature) = sequence_content(der)?.split_last_chunk::<64>()?;
     let rest = rest.strip_suffix(&SIGNATURE_HEADER)?;
@@ -44,8 +45,8 @@ pub(super) fn split_signed(der: &[u8]) -> Option<(&[u8], Signature)> {
     Some((body, Signature::from_bytes(signature)))
 }
 
-/// The key of a `SubjectPublicKeyInfo`. It is `None` for another kind of key and for a weak key,
-/// which accepts signatures that nobody made.
+/// Extracts the Ed25519 key from a `SubjectPublicKeyInfo`. Returns `None` for other key types, and
+/// for weak keys, whose signatures can be forged.
 pub(super) fn parse_public_key(info: &[u8]) -> Option<VerifyingKey> {
     let key = info.strip_prefix(&PUBLIC_KEY_HEADER)?.try_into().ok()?;
     VerifyingKey::from_bytes(key)
@@ -53,7 +54,7 @@ pub(super) fn parse_public_key(info: &[u8]) -> Option<VerifyingKey> {
         .filter(|key| !key.is_weak())
 }
 
-/// Signs for rcgen without copying the key.
+/// Lets rcgen sign with a borrowed Ed25519 key, which avoids copying the private key.
 pub(super) struct RcgenSigner<'a>(pub(super) &'a SigningKey);
 
 impl rcgen::PublicKeyData for RcgenSigner<'_> {
@@ -72,7 +73,7 @@ impl rcgen::SigningKey for RcgenSigner<'_> {
     }
 }
 
-/// A public key in the form that rcgen certifies.
+/// Adapts an Ed25519 public key for use as the subject key of an rcgen certificate.
 pub(super) struct RcgenPublicKey<'a>(pub(super) &'a VerifyingKey);
 
 impl rcgen::PublicKeyData for RcgenPublicKey<'_> {
@@ -117,7 +118,7 @@ mod tests {
     fn split_handles_every_length_encoding() {
         for len in [0, 1, 40, 50, 51, 52, 127, 128, 200, 255, 256, 300, 1000] {
             let der = signed(len);
-            let (body, signature) = split_signed(&der).expect("ours");
+            let (body, signature) = split_signed(&der).expect("valid encoding");
             assert!(body.len() >= len + 2 && body.ends_with(&vec![5; len]));
             assert_eq!(signature.to_bytes(), [7; 64]);
         }
@@ -126,9 +127,10 @@ mod tests {
     #[test]
     fn modified_frame_is_rejected() {
         let der = signed(40);
-        let (body, _) = split_signed(&der).expect("ours");
+        let (body, _) = split_signed(&der).expect("valid encoding");
         let body_at = der.len() - 74 - body.len();
-        // Only the signature protects the content of the body and the signature itself.
+        // Flip bits only in the frame. Changes to the body or the signature are caught later, by
+        // the signature check.
         let frame = (0..body_at + 2).chain(der.len() - 74..der.len() - 64);
         for at in frame {
             for bit in 0..8 {
@@ -155,7 +157,8 @@ mod tests {
 
     #[test]
     fn weak_keys_are_rejected() {
-        // The neutral element is a weak key: a signature of zeros is valid for every message.
+        // The curve's neutral element is a weak key: a trivial signature is valid for every
+        // message.
         let mut neutral = [0; 32];
         neutral[0] = 1;
         let key = VerifyingKey::from_bytes(&neutral).expect("on the curve");

@@ -1,5 +1,7 @@
-//! The text of keys that an operator keeps: `OVLKEY-1-<key>-<checksum>`, with 52 characters of
-//! base32 for the key and 8 for the checksum.
+//! The text form of unlock keys and backup keys, which operators store.
+//!
+//! An unlock key is `OVLKEY-1-<key>-<checksum>`, and a backup key starts with `OVLBAK` instead. The
+//! key has 52 base32 characters and the checksum has 8.
 
 use std::fmt;
 
@@ -8,15 +10,15 @@ use zeroize::Zeroizing;
 use super::base32::{self, Base32Error};
 use crate::{diagnostic::REMEDY, secret::Secret};
 
-/// Length of a key's text in bytes.
+/// Length of a key's text form, in bytes.
 pub const TEXT_LEN: usize = 70;
 
-/// The purpose of a key, with which its text begins.
+/// The purpose of a key, which determines the prefix of its text form.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyKind {
-    /// The key unlocks a manager after a restart.
+    /// The key that unlocks a manager's state after a restart.
     Unlock,
-    /// The key opens a backup.
+    /// The key that decrypts a backup.
     Backup,
 }
 
@@ -38,57 +40,42 @@ impl fmt::Display for KeyKind {
     }
 }
 
-/// Why a text is not a key of the expected kind. The errors do not quote the text, because it may
-/// have a secret.
+/// An error from parsing the text form of a key. Errors never quote the input, because it may
+/// contain a secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum KeyTextError {
-    /// The text does not look like such a key.
+    /// The text does not start with the prefix of the expected kind of key.
     #[error(
         "this is not a valid {kind}: the key must start with {}1-, with no space or line break \
          before it",
         .kind.prefix()
     )]
-    NotAKey {
-        /// The expected kind.
-        kind: KeyKind,
-    },
-    /// The key has a later version.
+    NotAKey { kind: KeyKind },
+    /// The key has an unsupported format version.
     #[error(
         "this {kind} has a format version other than 1{REMEDY}upgrade to a release that supports \
          it"
     )]
-    Version {
-        /// The expected kind.
-        kind: KeyKind,
-    },
-    /// The key has too few or too many groups.
+    Version { kind: KeyKind },
+    /// The text does not consist of four hyphen-separated groups.
     #[error(
         "this {kind} has {found} hyphen-separated groups instead of 4: the key is truncated, or \
          extra text was copied with it"
     )]
     Groups {
-        /// The expected kind.
         kind: KeyKind,
-        /// How many there are.
+        /// The number of groups in the text.
         found: usize,
     },
-    /// The key has a copying mistake.
+    /// The group that holds the secret is not valid base32 of the right length.
     #[error(
         "the third hyphen-separated group of this {kind} is invalid ({error}){REMEDY}copy the \
          key again"
     )]
-    Key {
-        /// The expected kind.
-        kind: KeyKind,
-        /// The mistake.
-        error: Base32Error,
-    },
+    Key { kind: KeyKind, error: Base32Error },
     /// The checksum does not match the key.
     #[error("the checksum of this {kind} does not match{REMEDY}copy the key again")]
-    Checksum {
-        /// The expected kind.
-        kind: KeyKind,
-    },
+    Checksum { kind: KeyKind },
 }
 
 pub(crate) fn encode(kind: KeyKind, key: &Secret) -> Zeroizing<String> {

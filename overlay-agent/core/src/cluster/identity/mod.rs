@@ -1,12 +1,14 @@
-//! The identity of a node, and the certificates that prove it.
+//! Node identities, the certificates that prove them, and the encryption of a manager's stored
+//! state.
 //!
 //! A node is identified by its Ed25519 key ([`node_key`]), whose hash is its
-//! [`NodeId`](crate::cluster::id::NodeId). To join, it sends a [`token`] and a request ([`csr`]),
-//! and gets a certificate from the cluster's [`authority`]. It shows that certificate to every
-//! other node, which checks it ([`certificate`]) against the trusted roots ([`trust`]) and the
-//! roster ([`revocation`]), and it renews the certificate in time ([`renewal`]). A manager's files
-//! are sealed ([`seal`]) with a key that is itself sealed ([`unlock`]), and a
-//! [`backup`](crate::replicated::backup) is sealed with a key of its own.
+//! [`NodeId`](crate::cluster::id::NodeId). To join, the node sends a join [`token`] and a
+//! certificate request ([`csr`]), and receives a certificate from the cluster's CA ([`authority`]).
+//! Peers verify that certificate ([`certificate`]) against the trusted roots ([`trust`]) and the
+//! member list ([`revocation`]). The node renews its certificate before it expires ([`renewal`]).
+//!
+//! A manager's files are encrypted ([`seal`]) with a data key, which is itself stored encrypted
+//! ([`unlock`]). A [`backup`](crate::replicated::backup) is encrypted with a separate key.
 
 pub mod authority;
 mod base32;

@@ -1,4 +1,4 @@
-//! The key of a node, which is the node's identity.
+//! The Ed25519 key that identifies a node, and its PKCS#8 and PEM encodings.
 
 use std::fmt;
 
@@ -9,27 +9,30 @@ use zeroize::Zeroizing;
 use super::pem::{self, PemError};
 use crate::cluster::id::NodeId;
 
-/// PKCS#8 of an Ed25519 key up to its 32 bytes (RFC 8410 section 7, version 1, without the public
-/// key: rustls and OpenSSL read both, this one has a fixed form).
+/// The bytes of a PKCS#8 Ed25519 key that precede the 32-byte seed (RFC 8410 section 7).
+///
+/// This is version 1, which omits the public key. rustls and OpenSSL read both versions, but
+/// version 1 has a fixed layout.
 const PKCS8_HEADER: [u8; 16] = [
     0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
 ];
 
-/// Length of a key in PKCS#8.
+/// Length of a PKCS#8-encoded node key, in bytes.
 pub const PKCS8_LEN: usize = PKCS8_HEADER.len() + 32;
 
-/// The Ed25519 key of a node: zeroized when dropped, printed as the node's id.
+/// A node's private Ed25519 key. It is zeroized on drop, and its `Debug` output shows only the node
+/// id.
 ///
-/// It signs three kinds of things that cannot be taken for each other: TLS 1.3 handshakes (64
-/// spaces and a label, RFC 8446 section 4.4.3), certificate requests (DER), and signed records (a
-/// label).
+/// The key signs three kinds of messages, whose prefixes keep them from being confused: TLS 1.3
+/// handshakes (64 spaces and a label, RFC 8446 section 4.4.3), certificate requests (DER), and
+/// gossip records (a label).
 #[derive(Clone)]
 pub struct NodeKey(SigningKey);
 
-/// Why bytes or a text are not a node key. The errors quote nothing of them.
+/// An error from decoding a node key. Errors never quote the key material.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NodeKeyError {
-    /// The text is not PEM.
+    /// The text is not valid PEM.
     #[error("cannot read the node key: {0}")]
     Pem(#[from] PemError),
     /// The bytes are not an Ed25519 key in PKCS#8.
@@ -38,7 +41,7 @@ pub enum NodeKeyError {
          and a valid key has {PKCS8_LEN}"
     )]
     Pkcs8 {
-        /// Length of the DER in bytes.
+        /// The length of the DER input in bytes.
         len: usize,
     },
 }
@@ -62,12 +65,12 @@ impl NodeKey {
         self.0.sign(message)
     }
 
-    /// The key with which gossip signs records.
+    /// Returns the underlying key, which gossip uses to sign records.
     pub const fn signing_key(&self) -> &SigningKey {
         &self.0
     }
 
-    /// The key in the format that rustls needs.
+    /// Encodes the key as PKCS#8 DER, the format that rustls requires.
     pub fn to_pkcs8(&self) -> Zeroizing<[u8; PKCS8_LEN]> {
         let mut der = Zeroizing::new([0; PKCS8_LEN]);
         der[..PKCS8_HEADER.len()].copy_from_slice(&PKCS8_HEADER);
@@ -82,7 +85,7 @@ impl NodeKey {
             .ok_or(NodeKeyError::Pkcs8 { len: der.len() })
     }
 
-    /// The key in the format of its file, which only root can read.
+    /// Encodes the key as PEM for the key file, which must be readable only by root.
     pub fn to_pem(&self) -> Zeroizing<String> {
         pem::encode(pem::PRIVATE_KEY, self.to_pkcs8().as_slice())
     }
@@ -108,7 +111,7 @@ mod tests {
 
     #[test]
     fn rfc_8410_example_key_parses() {
-        // The example of section 10.3.
+        // The example key from RFC 8410 section 10.3.
         let text = "-----BEGIN PRIVATE KEY-----\n\
                     MC4CAQAwBQYDK2VwBCIEINTuctv5E1hK1bbY8fdp+K06/nwoy/HU++CXqI9EdVhC\n\
                     -----END PRIVATE KEY-----\n";
@@ -139,7 +142,7 @@ mod tests {
         })
         .expect("a key");
         assert_eq!(format!("{key:?}"), format!("NodeKey(of {})", key.node_id()));
-        let error = NodeKey::from_pkcs8(&[0xab; 47]).expect_err("no key");
+        let error = NodeKey::from_pkcs8(&[0xab; 47]).expect_err("invalid key");
         assert!(!error.to_string().contains("171"), "{error}");
     }
 

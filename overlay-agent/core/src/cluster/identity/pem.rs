@@ -1,25 +1,26 @@
-//! The text form of keys and certificates (RFC 7468): one label, base64 in lines of 64.
+//! PEM encoding of keys and certificates (RFC 7468). Each text holds a single block with lines of
+//! 64 base64 characters.
 
 use data_encoding::BASE64;
 use zeroize::Zeroizing;
 
-/// Label of a private key in PKCS#8.
+/// The PEM label of a PKCS#8 private key.
 pub const PRIVATE_KEY: &str = "PRIVATE KEY";
-/// Label of a certificate.
+/// The PEM label of an X.509 certificate.
 pub const CERTIFICATE: &str = "CERTIFICATE";
 
-/// Base64 digits of a line.
+/// Number of base64 characters per line.
 const LINE_LEN: usize = 64;
-/// Longest text that is read. A node's certificate has about 1000 bytes.
+/// Maximum accepted length of a PEM text, in bytes. A node certificate has about 1000 bytes.
 pub const MAX_LEN: usize = 16 * 1024;
 
-/// Why a text is not valid PEM. The errors do not quote the text, because it may be a key.
+/// An error from decoding PEM. Errors never quote the input, because it may be a private key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PemError {
-    /// The text is larger than any that this program writes.
+    /// The text is longer than [`MAX_LEN`].
     #[error("the PEM data is too large: {len} bytes, and the limit is {MAX_LEN}")]
     TooLong {
-        /// Its length in bytes.
+        /// The length of the text in bytes.
         len: usize,
     },
     /// The text is not exactly one block with the expected label.
@@ -28,21 +29,19 @@ pub enum PemError {
          block and nothing else"
     )]
     Frame {
-        /// The expected label.
+        /// The expected PEM label, such as `CERTIFICATE`.
         label: &'static str,
     },
-    /// The content of the block is not base64.
+    /// The content of the block is not valid base64.
     #[error("the `{label}` block is not valid base64: the file is corrupt")]
-    Base64 {
-        /// The label of the block.
-        label: &'static str,
-    },
+    Base64 { label: &'static str },
 }
 
-/// Encodes `der`. The text is zeroized when dropped, because it may be a key.
+/// Encodes `der` as a PEM block. The result is zeroized on drop, because it may be a private key.
 pub fn encode(label: &'static str, der: &[u8]) -> Zeroizing<String> {
     let digits = Zeroizing::new(BASE64.encode(der));
-    // The text has room for everything, because a string that grows leaves copies behind.
+    // Allocate the full size up front, because a reallocation would leave a copy of the key in
+    // memory.
     let mut text = Zeroizing::new(String::with_capacity(
         digits.len() + digits.len() / LINE_LEN + 2 * label.len() + 40,
     ));
@@ -62,7 +61,7 @@ pub fn encode(label: &'static str, der: &[u8]) -> Zeroizing<String> {
     text
 }
 
-/// Decodes a text that is exactly one block with this label.
+/// Decodes a text that consists of exactly one PEM block with the given label.
 pub fn decode(label: &'static str, text: &str) -> Result<Zeroizing<Vec<u8>>, PemError> {
     if text.len() > MAX_LEN {
         return Err(PemError::TooLong { len: text.len() });
@@ -102,7 +101,7 @@ mod tests {
     #[test]
     fn wrong_label_error_names_the_expected_label() {
         let text = encode(CERTIFICATE, b"der");
-        let error = decode(PRIVATE_KEY, &text).expect_err("no key");
+        let error = decode(PRIVATE_KEY, &text).expect_err("invalid key");
         assert_eq!(error, PemError::Frame { label: PRIVATE_KEY });
         assert!(error.to_string().contains("BEGIN PRIVATE KEY"));
         assert!(decode(CERTIFICATE, &text.replace("ZGVy", "ZGV*")).is_err());
@@ -112,7 +111,7 @@ mod tests {
         #[test]
         fn pem_round_trips(der in proptest::collection::vec(any::<u8>(), 0..400)) {
             let text = encode(PRIVATE_KEY, &der);
-            let read = decode(PRIVATE_KEY, &text).expect("ours");
+            let read = decode(PRIVATE_KEY, &text).expect("valid encoding");
             prop_assert_eq!(read.as_slice(), der.as_slice());
         }
 

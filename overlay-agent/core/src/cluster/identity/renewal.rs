@@ -1,4 +1,4 @@
-//! When a node renews its certificate, and a cluster its root.
+//! Decides when a node renews its certificate and when the cluster replaces its root CA.
 
 use std::time::Duration;
 
@@ -11,30 +11,33 @@ use super::{
 };
 use crate::{cluster::id::NodeId, time::Timestamp};
 
-/// The time over which the nodes of a cluster spread their renewals after the root has changed.
+/// The period over which nodes spread their certificate renewals after a new root CA starts
+/// issuing.
 pub const ROOT_CHANGE_RENEWAL_WINDOW: Duration = Duration::from_secs(60 * 60);
 
-/// Longest time between two attempts.
+/// Maximum delay between two renewal attempts.
 pub const MAX_RETRY_DELAY: Duration = Duration::from_secs(10 * 60);
 
-/// The next step of a node for its certificate.
+/// The action that a node must take for its own certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RenewalDecision {
-    /// Do nothing before this time.
+    /// No renewal is needed before this time.
     At(Timestamp),
-    /// Renew the certificate now, over a connection that it authenticates.
+    /// Renew now, over a connection authenticated with the current certificate.
     Due,
-    /// Renew the certificate now, with the service for expired ones.
+    /// The certificate has expired. Renew it now through the renewal service for expired
+    /// certificates.
     Expired,
-    /// The certificate cannot be renewed, because every manager would refuse it.
+    /// The certificate cannot be renewed, because every manager would reject it.
     Invalid(CertificateError),
 }
 
-/// Decides about the node's own certificate `der`. `role` is the node's role in the roster.
+/// Decides whether this node must renew its certificate `der`. `role` is the node's role in the
+/// member list.
 ///
-/// A node renews its certificate at once when its role has changed. A manager also does when the
-/// root has changed: join tokens name the new root, so a joining node refuses a manager that shows
-/// the old one. The other nodes renew within [`ROOT_CHANGE_RENEWAL_WINDOW`] after a change of the root.
+/// A node renews immediately if its role has changed. A manager also renews immediately if the
+/// issuing root has changed, because join tokens pin the new root and joining nodes would reject
+/// the old certificate. Workers renew within [`ROOT_CHANGE_RENEWAL_WINDOW`] of a root change.
 pub fn decide(der: &[u8], role: Role, trust: &TrustBundle, now: Timestamp) -> RenewalDecision {
     let identity = match certificate::verify(der, trust, now) {
         Ok(identity) => identity,
@@ -51,19 +54,22 @@ pub fn decide(der: &[u8], role: Role, trust: &TrustBundle, now: Timestamp) -> Re
     }
 }
 
-/// The delay after the `failures`-th failure in a row, which about doubles each time. The random
-/// number spreads nodes that failed together.
+/// Returns the delay before the next attempt after `failures` consecutive failures.
+///
+/// The delay grows exponentially. `random` adds jitter, so that nodes that failed together do not
+/// retry together.
 pub fn retry_after(failures: u32, random: u32) -> Duration {
     let max_delay = MAX_RETRY_DELAY.min(Duration::from_secs(1 << failures.min(10)));
     let half = max_delay / 2;
     half + half.mul_f64(f64::from(random) / f64::from(u32::MAX))
 }
 
-/// The time from which the owner renews its certificate and tries until it succeeds.
+/// Returns the time at which a node starts trying to renew its certificate.
 ///
-/// It is after two thirds of the lifetime and up to a twelfth more. Each node has its own share of
-/// that twelfth, so that nodes that joined together do not renew together. A quarter of the
-/// lifetime remains for attempts. After a change of the root the time is within [`ROOT_CHANGE_RENEWAL_WINDOW`].
+/// Renewal starts after two thirds of the lifetime plus a per-node offset of up to one twelfth. The
+/// offset keeps nodes that joined together from renewing together. At least a quarter of the
+/// lifetime remains for retries. If the issuing root has changed, renewal starts within
+/// [`ROOT_CHANGE_RENEWAL_WINDOW`] of the change.
 pub fn renew_after(identity: &CertificateIdentity, trust: &TrustBundle) -> Timestamp {
     let lifetime = identity.not_after.since(identity.not_before);
     let regular = identity
@@ -79,14 +85,15 @@ pub fn renew_after(identity: &CertificateIdentity, trust: &TrustBundle) -> Times
     regular.min(crossover)
 }
 
-/// The time from which managers should replace a root. It is after two thirds of the root's
-/// lifetime, long before the root would shorten the certificates that it issues.
+/// Returns the time at which managers should replace a root CA: after two thirds of its lifetime.
+/// This is long before the root's expiry would shorten the certificates that it issues.
 pub fn replace_after(root: &RootCertificate) -> Timestamp {
     let lifetime = root.not_after().since(root.not_before());
     root.not_before().saturating_add(lifetime / 3 * 2)
 }
 
-/// A part of `whole` that depends only on the node. The parts of all nodes are spread evenly.
+/// Returns an offset within `window` that is derived from the node id. The offsets of different
+/// nodes are uniformly distributed.
 fn node_jitter(window: Duration, node: NodeId) -> Duration {
     let hash: [u8; 32] = Sha256::new()
         .chain_update(b"overlay-cluster renewal jitter v1")

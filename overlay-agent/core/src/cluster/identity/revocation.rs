@@ -1,34 +1,36 @@
-//! Which valid certificates are refused, because of the roster.
+//! Checks the holder of a valid certificate against the member list.
 //!
-//! There are no revocation lists. A certificate only proves whose key it is. The roster, which the
-//! managers' log decides and every node has, says who is a member. An evicted node is refused as
-//! soon as the other node has learned of it, and a node that left and joined again needs a
-//! certificate that was issued since. A node has the lower of the roles in its certificate and in
-//! the roster: a manager that became a worker loses its rights at once, and a worker that became a
-//! manager must renew its certificate first.
+//! There are no certificate revocation lists. A certificate only binds a key to a node. Membership
+//! is determined by the member list, which every node receives from the Raft log. A node rejects an
+//! evicted peer as soon as it learns of the eviction. A node that left and rejoined needs a
+//! certificate that was issued after it rejoined.
+//!
+//! A peer's effective role is the lower of its roles in the certificate and in the member list. A
+//! demoted manager therefore loses its privileges immediately, while a promoted worker must renew
+//! its certificate first.
 
 use super::{Role, authority::revocation_cutoff, certificate::CertificateIdentity};
 use crate::{cluster::id::NodeId, diagnostic::REMEDY, time::Timestamp};
 
-/// The state of a node in the roster.
+/// The status of a node according to the member list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MemberStatus {
-    /// The node is a member.
+    /// The node is currently a member.
     Member {
         role: Role,
-        /// A certificate that was issued earlier is void.
+        /// The time of the node's latest join. Certificates issued before it are rejected.
         joined: Timestamp,
     },
     /// The node has left, and may join again.
     Left,
     /// The node was a member and was evicted.
     Evicted,
-    /// The node is not in the roster. It may have joined just now, and this node has not learned of
-    /// it yet.
+    /// The node is not in the member list. It may have joined so recently that this node has not
+    /// learned of it yet.
     Unknown,
 }
 
-/// The members of the cluster, as far as this node knows them.
+/// Looks up a node's status in the local copy of the member list.
 pub trait MemberStatusLookup {
     fn member_status(&self, node: NodeId) -> MemberStatus;
 }
@@ -39,16 +41,17 @@ impl<F: Fn(NodeId) -> MemberStatus> MemberStatusLookup for F {
     }
 }
 
-/// The result for a peer that is accepted.
+/// The result of accepting a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerAdmission {
-    /// The rights of the peer.
+    /// The peer's effective role, which determines its permissions.
     pub role: Role,
-    /// Whether its certificate names another role than the roster: its owner should renew it.
+    /// Whether the peer should renew its certificate, because the role in the certificate differs
+    /// from the role in the member list.
     pub needs_renewal: bool,
 }
 
-/// Why a peer with a good certificate is refused.
+/// The reason why a peer with a valid certificate was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum MemberStatusError {
     /// The node was evicted from the cluster.
@@ -56,20 +59,14 @@ pub enum MemberStatusError {
         "node {node} was evicted from the cluster{REMEDY}to rejoin, the host needs a new node \
          key and a join token"
     )]
-    Evicted {
-        /// The peer.
-        node: NodeId,
-    },
+    Evicted { node: NodeId },
     /// The node has left the cluster.
     #[error(
         "node {node} has left the cluster{REMEDY}to use the node again, join it to the cluster \
          again"
     )]
-    Left {
-        /// The peer.
-        node: NodeId,
-    },
-    /// The certificate belongs to a membership that has ended.
+    Left { node: NodeId },
+    /// The certificate was issued before the node's latest join.
     #[error(
         "the certificate of node {node} is from an earlier membership: it is valid from {}, but \
          the node last joined on {}{REMEDY}the node must present the certificate from its latest \
@@ -77,25 +74,21 @@ pub enum MemberStatusError {
         .begins, .joined
     )]
     EarlierMembership {
-        /// The peer.
         node: NodeId,
-        /// When the certificate begins.
+        /// The certificate's `notBefore` time.
         begins: Timestamp,
-        /// When the node joined, by the log.
+        /// The time of the node's latest join according to the Raft log.
         joined: Timestamp,
     },
-    /// The node is not in the roster.
+    /// The node is not in this node's member list.
     #[error(
         "node {node} is not in this node's member list{REMEDY}if that node has just joined, wait \
          for the automatic retry; otherwise join it to the cluster"
     )]
-    Unknown {
-        /// The peer.
-        node: NodeId,
-    },
+    Unknown { node: NodeId },
 }
 
-/// Whether the roster accepts this peer, and with which role.
+/// Checks a verified peer against the member list, and returns its effective role.
 pub fn admit(
     peer: &CertificateIdentity,
     member_list: &impl MemberStatusLookup,
@@ -181,7 +174,7 @@ mod tests {
             admit_with_status(&peer, MemberStatus::Member { role, joined })
         };
         let latest = peer.not_before.saturating_add(2 * CLOCK_TOLERANCE);
-        // Certificates have times in seconds, the log in milliseconds.
+        // Certificate times have a resolution of seconds, while the Raft log uses milliseconds.
         assert!(admitted(latest.saturating_add(Duration::from_millis(999))).is_ok());
         let joined = latest.saturating_add(Duration::from_secs(1));
         let (node, begins) = (peer.node, peer.not_before);
@@ -191,7 +184,7 @@ mod tests {
             joined,
         };
         assert_eq!(admitted(joined), Err(earlier));
-        // The certificate was issued when the node was a member.
+        // The test's join time lies before `NOW`, the time at which the certificate was issued.
         assert!(joined < NOW);
     }
 }

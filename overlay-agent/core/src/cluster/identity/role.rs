@@ -1,23 +1,24 @@
-//! The role of a node in its cluster.
+//! The two roles that a node can have, worker and manager, and their text forms.
 
 use std::{fmt, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 
-/// The role of a node in its cluster.
+/// The role of a node in its cluster. Roles are ordered by privilege.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// The node carries traffic.
+    /// The node runs containers and forwards their traffic, but has no vote in Raft.
     Worker,
-    /// The node carries traffic, and decides about the cluster with the other managers.
+    /// In addition to a worker's duties, the node stores the cluster state and votes on changes to
+    /// it.
     Manager,
 }
 
 impl Role {
     pub const ALL: [Self; 2] = [Self::Worker, Self::Manager];
 
-    /// The name of the role in certificates and for people.
+    /// Returns the name of the role, as used in certificates and in user-facing output.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Worker => "worker",
@@ -25,7 +26,7 @@ impl Role {
         }
     }
 
-    /// The letter of the role in join tokens.
+    /// Returns the letter that represents the role in join tokens.
     pub const fn letter(self) -> char {
         match self {
             Self::Worker => 'W',
@@ -40,7 +41,7 @@ impl fmt::Display for Role {
     }
 }
 
-/// A text does not name a role.
+/// An error from parsing a [`Role`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{text}` is not a valid role: use `worker` or `manager`")]
 pub struct RoleError {
@@ -70,7 +71,7 @@ mod tests {
             assert_eq!(role.to_string().parse(), Ok(role));
         }
         for text in ["", "Worker", "authority", "manager "] {
-            let error = text.parse::<Role>().expect_err("no role");
+            let error = text.parse::<Role>().expect_err("invalid role");
             assert!(error.to_string().starts_with(&format!("`{text}`")));
         }
     }

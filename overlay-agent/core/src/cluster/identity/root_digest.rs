@@ -1,4 +1,4 @@
-//! The name of a root certificate.
+//! The digest that identifies a root CA certificate.
 
 use std::{fmt, str::FromStr};
 
@@ -6,7 +6,7 @@ use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-/// The SHA-256 of a root's DER, by which join tokens name the root.
+/// The SHA-256 hash of a DER-encoded root certificate. Join tokens use it to pin the root.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RootDigest([u8; Self::LEN]);
 
@@ -26,7 +26,7 @@ impl RootDigest {
     }
 }
 
-/// Writes 64 hexadecimal digits, as `sha256sum` does.
+/// Formats the digest as 64 hexadecimal digits, like `sha256sum`.
 impl fmt::Display for RootDigest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         HEXLOWER.encode_display(&self.0).fmt(f)
@@ -39,7 +39,7 @@ impl fmt::Debug for RootDigest {
     }
 }
 
-/// A text is not the digest of a root.
+/// An error from parsing a [`RootDigest`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{text}` is not a valid root CA digest: use 64 hexadecimal digits")]
 pub struct RootDigestError {

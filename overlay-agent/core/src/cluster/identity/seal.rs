@@ -1,15 +1,16 @@
-//! A manager's state at rest, sealed with AES-256-GCM.
+//! Encrypts ("seals") a manager's state at rest with AES-256-GCM.
 //!
 //! A sealed blob is `version (1) ‖ key id (8) ‖ session (16) ‖ nonce (12) ‖ ciphertext ‖ tag (16)`.
-//! Everything before the ciphertext is authenticated, together with the cluster, the kind and the
-//! number of the sealed value, so that one blob cannot replace another. An old blob in its own
-//! place is not detected here.
+//! The tag also authenticates the header and the value's [`SealSubject`], so one blob cannot be
+//! substituted for another. Rolling back to an older blob with the same subject is not detected
+//! here.
 //!
-//! The nonces are random, because a counter that must survive restarts could be lost. That is safe
-//! for 2^32 seals with one AES key (NIST SP 800-38D section 8.3: two equal nonces with a
-//! probability below 2^-32). So each AES key belongs to a *session*: it is
-//! `HKDF-SHA256(key, label ‖ session)` with a random session name. Each [`Sealer`] draws a session
-//! of its own, and a new one before it has sealed 2^32 blobs, so the key itself has no limit.
+//! Nonces are random, because a counter would have to survive restarts and could be lost. Random
+//! nonces are safe for 2^32 encryptions per AES key, where the collision probability stays below
+//! 2^-32 (NIST SP 800-38D section 8.3). To respect that limit, the AES key is derived per
+//! *session*, as `HKDF-SHA256(key, label ‖ session)` with a random session id. Each [`Sealer`]
+//! starts its own session, and starts another after 2^32 blobs. The input key can therefore be used
+//! indefinitely.
 
 use std::fmt;
 
@@ -33,38 +34,42 @@ const NONCE_LEN: usize = 12;
 const TAG_LEN: usize = 16;
 const HEADER_LEN: usize = 1 + KEY_ID_LEN + SESSION_LEN + NONCE_LEN;
 
-/// By how much a blob is longer than what is in it.
+/// Number of bytes that encryption adds to a plaintext.
 pub const OVERHEAD: usize = HEADER_LEN + TAG_LEN;
 
-/// Seals under one AES key.
+/// Maximum number of encryptions under one derived AES key.
 const SEALS_PER_SESSION: u64 = 1 << 32;
 
-/// Kinds of what is sealed. The numbers are on disk.
+/// The type of an encrypted value. The discriminants are part of the on-disk format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum SealKind {
-    /// The data key itself, under an unlock key or a disk key.
+    /// The data key, encrypted with an unlock key or a disk key.
     DataKey = 1,
-    /// An entry of the managers' log, by its index.
+    /// A Raft log entry. The subject's number is the entry's index.
     LogEntry = 2,
-    /// A snapshot of the replicated state, by the index of its last entry.
+    /// A snapshot of the replicated state. The subject's number is the index of its last Raft log
+    /// entry.
     Snapshot = 3,
-    /// The key of the cluster's authority, by the first 8 bytes of its root's digest.
+    /// The private key of the cluster's CA. The subject's number is the first 8 bytes of the root
+    /// certificate's digest.
     AuthorityKey = 4,
-    /// The key of this node.
+    /// The private key of this node.
     NodeKey = 5,
-    /// What the managers' consensus keeps beside the log: vote, last committed index, membership.
+    /// Raft metadata that is stored in addition to the log entries: the vote, the last committed
+    /// index and the membership.
     Consensus = 6,
-    /// A backup of the replicated state, by the time at which it was made.
+    /// A backup of the replicated state. The subject's number is the backup's creation time.
     Backup = 7,
 }
 
-/// The kind and the number of a sealed value. The value opens only with the same subject.
+/// Identifies an encrypted value. The subject is authenticated as associated data, so decryption
+/// succeeds only with the subject used for encryption.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct SealSubject {
     pub cluster: ClusterId,
     pub kind: SealKind,
-    /// The number among the values of this kind.
+    /// Distinguishes values of the same kind. See [`SealKind`] for its meaning.
     pub number: u64,
 }
 
@@ -79,7 +84,7 @@ impl fmt::Display for SealSubject {
     }
 }
 
-/// The name of a key, which is the first 8 bytes of a hash of it.
+/// Identifies an encryption key by the first 8 bytes of its hash, without revealing the key.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct KeyId([u8; KEY_ID_LEN]);
 
@@ -108,55 +113,54 @@ impl fmt::Debug for KeyId {
     }
 }
 
-/// Why a blob cannot be opened.
+/// An error from encrypting or decrypting a blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SealError {
-    /// The blob is incomplete, or the bytes are not a blob.
+    /// The blob is too short to hold a header and an authentication tag.
     #[error("the encrypted state is too short: {len} bytes, and the minimum is {OVERHEAD}")]
     TooShort {
-        /// Its length in bytes.
+        /// The length of the blob in bytes.
         len: usize,
     },
-    /// The blob has a later version.
+    /// The blob has an unsupported format version.
     #[error(
         "the encrypted state has format version {version}, but this release supports version \
          {VERSION}{REMEDY}upgrade this node, or restore a backup"
     )]
     Version {
-        /// The version that it names.
+        /// The version in the blob's header.
         version: u8,
     },
-    /// The blob is sealed with another key.
+    /// The blob was encrypted with a different key.
     #[error(
         "the state is encrypted with key {sealed}, but the given key is {given}{REMEDY}use the \
          key that the state was encrypted with"
     )]
     WrongKey {
-        /// The key that it names.
+        /// The key id in the blob's header.
         sealed: KeyId,
-        /// The key that was tried.
+        /// The id of the key that the caller supplied.
         given: KeyId,
     },
-    /// The blob has changed since it was sealed, or was sealed as something else.
+    /// Authentication failed: the blob was modified, or was encrypted for a different subject.
     #[error(
         "the stored data ({subject}) was corrupted or replaced after it was \
          encrypted{REMEDY}restore a backup, or remove this manager and join it again"
     )]
     Corrupt {
-        /// The expected subject.
+        /// The subject that the caller supplied.
         subject: SealSubject,
     },
-    /// The value is longer than the cipher allows.
+    /// The plaintext exceeds the size limit of AES-GCM.
     #[error("the data ({subject}) is too large to encrypt: {len} bytes")]
     TooLong {
-        /// The subject of the value.
         subject: SealSubject,
-        /// The length of the value.
+        /// The length of the plaintext in bytes.
         len: usize,
     },
 }
 
-/// Seals and opens values with one key.
+/// Encrypts and decrypts stored values with one key.
 pub struct Sealer {
     key: Secret,
     id: KeyId,
@@ -187,7 +191,8 @@ impl Sealer {
         self.id
     }
 
-    /// Seals `plain`. The blob is [`OVERHEAD`] bytes longer.
+    /// Encrypts `plaintext` and binds it to `subject`. The result is [`OVERHEAD`] bytes longer than
+    /// the plaintext.
     pub fn seal(
         &mut self,
         subject: SealSubject,
@@ -223,13 +228,13 @@ impl Sealer {
         Ok(blob)
     }
 
-    /// Opens a blob: see [`open`].
+    /// Decrypts a blob with this sealer's key. See [`open`].
     pub fn open(&self, subject: SealSubject, blob: &[u8]) -> Result<Zeroizing<Vec<u8>>, SealError> {
         open(&self.key, subject, blob)
     }
 }
 
-/// Opens a blob that was sealed with this key as `subject`.
+/// Decrypts a blob. Fails unless it was encrypted with the same key and subject.
 pub fn open(
     key: &Secret,
     subject: SealSubject,
@@ -278,7 +283,7 @@ fn random_bytes<const N: usize>(rng: &mut impl CryptoRng) -> [u8; N] {
 
 fn session_cipher(key: &Secret, session: &[u8; SESSION_LEN]) -> Aes256Gcm {
     let mut derived = Zeroizing::new([0; 32]);
-    // Random keys need no salt (RFC 5869 section 3.3).
+    // HKDF needs no salt when its input key is uniformly random (RFC 5869 section 3.3).
     Hkdf::<Sha256>::new(None, key.expose())
         .expand_multi_info(
             &[b"overlay-cluster seal session v1\0", session],
@@ -288,7 +293,8 @@ fn session_cipher(key: &Secret, session: &[u8; SESSION_LEN]) -> Aes256Gcm {
     Aes256Gcm::new(derived.as_slice().try_into().expect("32 bytes"))
 }
 
-/// The authenticated data beside the ciphertext, in which every part has a fixed length.
+/// Builds the associated data for AES-GCM. Every part has a fixed length, so the concatenation is
+/// unambiguous.
 fn associated_data(header: &[u8], subject: SealSubject) -> Vec<u8> {
     let SealSubject {
         cluster,
@@ -367,7 +373,7 @@ mod tests {
         ];
         for subject in elsewhere {
             assert_eq!(
-                sealer.open(subject, &blob).expect_err("exchanged"),
+                sealer.open(subject, &blob).expect_err("wrong subject"),
                 SealError::Corrupt { subject }
             );
         }

@@ -1,4 +1,4 @@
-//! A cluster with its authority, for tests.
+//! Test helpers: a cluster CA with deterministic keys, and generators of corrupted input.
 
 use std::time::Duration;
 
@@ -68,7 +68,7 @@ pub(super) fn issue(authority: &Authority, key: &NodeKey, role: Role, now: Times
         .expect("a certificate")
 }
 
-/// Each copy of `bytes` with one bit flipped.
+/// Yields one copy of `bytes` per bit with that bit flipped, along with the bit's index.
 pub(super) fn bit_flips(bytes: &[u8]) -> impl Iterator<Item = (usize, Vec<u8>)> + '_ {
     (0..bytes.len() * 8).map(|bit| {
         let mut changed = bytes.to_vec();
@@ -77,7 +77,8 @@ pub(super) fn bit_flips(bytes: &[u8]) -> impl Iterator<Item = (usize, Vec<u8>)> 
     })
 }
 
-/// A few copies of `bytes` with several bytes changed, and shorter ones.
+/// Yields 2000 copies of `bytes`, each with up to four random bytes overwritten. Some copies are
+/// also truncated.
 pub(super) fn mutations(bytes: &[u8], seed: u64) -> impl Iterator<Item = Vec<u8>> + '_ {
     let mut rng = rng(seed);
     (0..2000).map(move |_| {

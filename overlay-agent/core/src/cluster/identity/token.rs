@@ -1,10 +1,16 @@
-//! Join tokens, which an operator gives to a host that should join.
+//! Join tokens, with which an operator authorizes a host to join the cluster.
 //!
-//! `OVL1-W-<root>-<secret>-<checksum>`: version, role (`W`orker or `M`anager), SHA-256 of the root
-//! certificate (52 characters), secret of 20 random bytes (32), checksum of everything before it
-//! (8). The root lets the joining node verify the manager, and the secret lets the manager accept
-//! the node. Managers keep the secret in their log ([`log::tokens`](crate::cluster::log::tokens)),
-//! where a command names it by its hash.
+//! The text form is `OVL1-W-<root>-<secret>-<checksum>`. Its groups are:
+//!
+//! - the format version,
+//! - the role, `W` for worker or `M` for manager,
+//! - the SHA-256 hash of the root certificate (52 characters), with which the joining node
+//!   authenticates the manager,
+//! - a secret of 20 random bytes (32 characters), with which the manager authenticates the node,
+//! - a checksum of the preceding text (8 characters).
+//!
+//! Managers store the secret in the cluster state ([`log::tokens`](crate::cluster::log::tokens)). A
+//! join command in the Raft log refers to the secret by its hash.
 
 use std::{fmt, str::FromStr};
 
@@ -21,11 +27,13 @@ use super::{
 };
 use crate::{cluster::id::ClusterId, diagnostic::REMEDY};
 
-/// Length of a token's text in bytes.
+/// Length of a token's text form, in bytes.
 pub const TEXT_LEN: usize = 101;
 
-/// The secret part of a token. It is serialized as its bytes, so the result may only go into
-/// encrypted places: TLS, or the sealed state of a manager.
+/// The secret part of a join token.
+///
+/// It serializes as raw bytes, so it must only be sent over TLS or written to a manager's encrypted
+/// state.
 #[derive(Clone, Zeroize, ZeroizeOnDrop, Serialize, Deserialize)]
 pub struct TokenSecret([u8; Self::LEN]);
 
@@ -47,7 +55,7 @@ impl TokenSecret {
     }
 }
 
-/// Compares in constant time.
+/// Compares the secrets in constant time, to avoid a timing side channel.
 impl PartialEq for TokenSecret {
     fn eq(&self, other: &Self) -> bool {
         self.0.ct_eq(&other.0).into()
@@ -62,8 +70,10 @@ impl fmt::Debug for TokenSecret {
     }
 }
 
-/// The SHA-256 of a label, the cluster id and a token's secret, which does not reveal the secret.
-/// It needs neither salt nor stretching, because nobody can guess 160 random bits.
+/// The SHA-256 hash of a label, the cluster id and a token's secret.
+///
+/// The hash needs neither a salt nor key stretching, because the secret has 160 random bits and
+/// cannot be guessed.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub struct TokenHash([u8; Self::LEN]);
 
@@ -84,7 +94,8 @@ impl TokenHash {
     }
 }
 
-/// Compares in constant time, so that the time does not reveal how much of a guess is right.
+/// Compares the hashes in constant time, so that timing does not reveal how much of a guess is
+/// correct.
 impl PartialEq for TokenHash {
     fn eq(&self, other: &Self) -> bool {
         self.0.as_slice().ct_eq(other.0.as_slice()).into()
@@ -102,53 +113,54 @@ impl fmt::Debug for TokenHash {
 /// A decoded join token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinToken {
-    /// The role that the token gives.
+    /// The role that the token grants to the joining node.
     pub role: Role,
-    /// The root that the manager must show.
+    /// The digest of the root certificate that must have issued the manager's certificate.
     pub root: RootDigest,
     pub secret: TokenSecret,
 }
 
-/// Why a text is not a join token. The errors do not quote the text, because it may have a secret.
+/// An error from parsing a join token. Errors never quote the input, because it may contain a
+/// secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TokenParseError {
-    /// The text does not look like a join token.
+    /// The text does not start with a join token's prefix.
     #[error(
         "this is not a valid join token: a token must start with OVL1-W- or OVL1-M-, with no \
          space or line break before it"
     )]
     NotAToken,
-    /// The token has a later version.
+    /// The token has a newer format version than this release supports.
     #[error(
         "this join token has format version {version}, but this release supports version \
          1{REMEDY}upgrade this host"
     )]
     Version {
-        /// The version that it names.
+        /// The version in the token's prefix.
         version: u16,
     },
-    /// The letter of the role is unknown.
+    /// The role letter is neither `W` nor `M`.
     #[error(
         "the role letter of this join token is neither W (worker) nor M (manager){REMEDY}copy \
          the token again"
     )]
     Role,
-    /// The token has too few or too many groups.
+    /// The token does not consist of five hyphen-separated groups.
     #[error(
         "this join token has {found} hyphen-separated groups instead of 5: the token is \
          truncated, or extra text was copied with it"
     )]
     Groups {
-        /// How many there are.
+        /// The number of groups in the text.
         found: usize,
     },
-    /// The digest of the root has a copying mistake.
+    /// The group that holds the root digest is not valid base32 of the right length.
     #[error(
         "the third hyphen-separated group of this join token is invalid ({0}){REMEDY}copy the \
          token again"
     )]
     Root(Base32Error),
-    /// The secret has a copying mistake.
+    /// The group that holds the secret is not valid base32 of the right length.
     #[error(
         "the fourth hyphen-separated group of this join token is invalid ({0}){REMEDY}copy the \
          token again"
@@ -168,12 +180,12 @@ impl JoinToken {
         }
     }
 
-    /// The hash by which a command of the managers' log names the token.
+    /// Returns the hash that identifies this token in Raft log commands.
     pub fn hash(&self, cluster: ClusterId) -> TokenHash {
         TokenHash::from_secret(&self.secret, cluster)
     }
 
-    /// The text of the token, which is zeroized when dropped because it has the secret.
+    /// Returns the token's text form. The string contains the secret, so it is zeroized on drop.
     pub fn to_text(&self) -> Zeroizing<String> {
         let mut text = Zeroizing::new(String::with_capacity(TEXT_LEN));
         text.push_str("OVL1-");
@@ -196,8 +208,8 @@ impl FromStr for JoinToken {
             .and_then(|text| text.split_once('-'))
             .ok_or(TokenParseError::NotAToken)?;
         if version != "1" {
-            // Only versions of up to three digits are quoted, so that the error never has a part of
-            // a secret.
+            // Quote the version only if it has at most three digits, so that the error cannot leak
+            // part of a secret.
             return Err(match version.parse() {
                 Ok(version @ 2..1000) => TokenParseError::Version { version },
                 _ => TokenParseError::NotAToken,

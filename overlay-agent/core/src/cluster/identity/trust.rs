@@ -1,14 +1,15 @@
-//! The roots that the nodes of a cluster trust.
+//! The root CA certificates that a cluster's nodes trust.
 //!
-//! There is one root, and for a time two while the root changes. A change has three steps, each of
-//! which is an entry of the managers' log:
+//! Normally there is one root, and during a CA rotation there are two. A rotation has three steps,
+//! each of which is a Raft log entry:
 //!
-//! 1. [`TrustBundle::introduce`]: the new root is made known to all nodes; the old one still
-//!    issues.
-//! 2. [`TrustBundle::promote`]: the new one issues. Nodes renew within an hour or so of it
-//!    ([`renewal`](super::renewal)). Join tokens name the root, so they are made anew here.
-//! 3. [`TrustBundle::retire`]: once every node of the roster has a certificate of the new root, the
-//!    old one is trusted no more.
+//! 1. [`TrustBundle::introduce`]: all nodes start trusting the new root. The old root still issues
+//!    certificates.
+//! 2. [`TrustBundle::promote`]: the new root starts issuing. Nodes renew their certificates within
+//!    about an hour ([`renewal`](super::renewal)). The join tokens are regenerated, because they
+//!    pin the root.
+//! 3. [`TrustBundle::retire`]: the old root is removed, once every member has a certificate from
+//!    the new root.
 
 use std::fmt;
 
@@ -23,17 +24,19 @@ use crate::{cluster::id::ClusterId, diagnostic::REMEDY, time::Timestamp};
 
 pub use super::root_digest::{RootDigest, RootDigestError};
 
-/// Most roots that are trusted at once: the old one, the new one, and one that was abandoned
-/// between them.
+/// Maximum number of simultaneously trusted roots: the old root, the new root, and one from an
+/// abandoned rotation.
 pub const MAX_ROOTS: usize = 3;
 
-/// A root certificate in the valid form with its own signature. Only its digest proves that it is
-/// the cluster's.
+/// A well-formed root certificate with a valid self-signature.
+///
+/// This alone does not prove that the certificate is the cluster's root. Its digest must also match
+/// a trusted value.
 #[derive(Clone, PartialEq, Eq)]
 pub struct RootCertificate {
     der: Vec<u8>,
     digest: RootDigest,
-    /// The encoded subject of the certificate.
+    /// The DER-encoded subject name.
     subject: Vec<u8>,
     cluster: ClusterId,
     key: VerifyingKey,
@@ -95,10 +98,10 @@ impl fmt::Debug for RootCertificate {
     }
 }
 
-/// Why a change of the trusted roots is refused.
+/// An error from changing or loading the set of trusted roots.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TrustError {
-    /// As many roots are trusted as possible.
+    /// The bundle already has [`MAX_ROOTS`] roots.
     #[error(
         "the cluster already trusts the maximum of {MAX_ROOTS} root CAs{REMEDY}retire one of \
          them first"
@@ -107,56 +110,50 @@ pub enum TrustError {
     /// The root belongs to another cluster.
     #[error("root CA {root} belongs to cluster {theirs}, not to cluster {ours}")]
     ForeignRoot {
-        /// The root.
         root: RootDigest,
-        /// Its cluster.
+        /// The cluster that the rejected root belongs to.
         theirs: ClusterId,
-        /// The cluster of the trusted roots.
+        /// The cluster that the trusted roots belong to.
         ours: ClusterId,
     },
-    /// The root is not trusted.
+    /// The root is not in the bundle.
     #[error("root CA {root} is not trusted{REMEDY}add it to the trusted root CAs first")]
-    Unknown {
-        /// The root.
-        root: RootDigest,
-    },
-    /// The root issues certificates, so it cannot be retired.
+    Unknown { root: RootDigest },
+    /// The root currently issues certificates, so it cannot be retired.
     #[error(
         "cannot retire root CA {root}, because it issues the certificates of this \
          cluster{REMEDY}promote another root CA first"
     )]
-    ActiveIssuer {
-        /// The root.
-        root: RootDigest,
-    },
-    /// A root in a stored bundle is damaged.
+    ActiveIssuer { root: RootDigest },
+    /// A root certificate in a stored bundle is corrupt.
     #[error("a stored root CA certificate is corrupt: {0}")]
     Root(#[from] CertificateError),
-    /// A stored bundle has no roots, or lacks the issuing one.
+    /// A stored bundle has duplicate roots, or its issuer index is out of range.
     #[error(
         "the stored list of root CAs is corrupt: it has {roots} entries, and the index of the \
          issuing CA is {issuer}"
     )]
     CorruptBundle {
-        /// How many there are.
+        /// The number of roots in the stored bundle.
         roots: usize,
-        /// Index of the issuing one.
+        /// The stored index of the issuing root.
         issuer: usize,
     },
 }
 
-/// The trusted roots of one cluster, at least one, of which one issues certificates.
+/// The root certificates that a cluster trusts. The bundle is never empty, and exactly one of its
+/// roots issues certificates.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "StoredTrustBundle", into = "StoredTrustBundle")]
 pub struct TrustBundle {
     roots: Vec<RootCertificate>,
     issuer: usize,
-    /// When the issuing root began to issue.
+    /// The time at which the issuing root was promoted.
     promoted_at: Timestamp,
 }
 
 impl TrustBundle {
-    /// Makes the bundle of a new cluster, or of a node that joins one.
+    /// Creates a bundle with a single root, for a new cluster or a joining node.
     pub fn new(root: RootCertificate) -> Self {
         Self {
             promoted_at: root.not_before,
@@ -173,12 +170,12 @@ impl TrustBundle {
         &self.roots
     }
 
-    /// The root that issues certificates.
+    /// Returns the root that currently issues certificates.
     pub fn issuer(&self) -> &RootCertificate {
         &self.roots[self.issuer]
     }
 
-    /// Since when that root issues, by the clock of the managers' log.
+    /// Returns the time at which the issuing root was promoted, according to the Raft log.
     pub const fn promoted_at(&self) -> Timestamp {
         self.promoted_at
     }
@@ -187,7 +184,7 @@ impl TrustBundle {
         self.roots.iter().find(|it| it.digest == root)
     }
 
-    /// Adds a trusted root. Repeating it changes nothing.
+    /// Adds a trusted root. Does nothing if the root is already trusted.
     pub fn introduce(&mut self, root: RootCertificate) -> Result<(), TrustError> {
         if root.cluster != self.cluster() {
             return Err(TrustError::ForeignRoot {
@@ -206,7 +203,8 @@ impl TrustBundle {
         Ok(())
     }
 
-    /// Makes a trusted root issue from now on. Repeating it changes nothing.
+    /// Switches certificate issuance to a trusted root. Does nothing if that root is already the
+    /// issuer.
     pub fn promote(&mut self, root: RootDigest, now: Timestamp) -> Result<(), TrustError> {
         let issuer = self.index_of(root)?;
         if issuer != self.issuer {
@@ -216,7 +214,7 @@ impl TrustBundle {
         Ok(())
     }
 
-    /// Removes a trusted root. Certificates that it has issued are refused from now on.
+    /// Removes a trusted root, which invalidates all certificates that it issued.
     pub fn retire(&mut self, root: RootDigest) -> Result<(), TrustError> {
         let index = self.index_of(root)?;
         if index == self.issuer {
@@ -237,7 +235,7 @@ impl TrustBundle {
     }
 }
 
-/// A bundle as it is stored and sent.
+/// The serialized form of a [`TrustBundle`], used on disk and on the wire.
 #[derive(Clone, Serialize, Deserialize)]
 struct StoredTrustBundle {
     roots: Vec<Vec<u8>>,
@@ -272,7 +270,8 @@ impl TryFrom<StoredTrustBundle> for TrustBundle {
         }
         let mut bundle = Self::new(RootCertificate::from_der(&roots[issuer])?);
         bundle.promoted_at = promoted;
-        // The stored order is kept, so that decoding and encoding a bundle gives the same bytes.
+        // Preserve the stored order, so that decoding and re-encoding a bundle yields the same
+        // bytes.
         let mut ordered = Vec::new();
         for der in &roots {
             let root = RootCertificate::from_der(der)?;
@@ -307,7 +306,7 @@ mod tests {
         let root = Pki::new(1).authority.root().clone();
         assert_eq!(RootDigest::from_der(root.der()), root.digest());
         assert_eq!(root.digest().to_string().parse(), Ok(root.digest()));
-        let error = "00".parse::<RootDigest>().expect_err("no digest");
+        let error = "00".parse::<RootDigest>().expect_err("invalid digest");
         assert!(
             error
                 .to_string()
@@ -317,8 +316,8 @@ mod tests {
 
     #[test]
     fn bit_flips_in_a_root_are_rejected() {
-        // These include changes of the number of unused bits in the signature, which most parsers
-        // ignore, and which would give the same root another digest.
+        // The flips also cover the signature's unused-bit count. Most parsers ignore that field,
+        // which would allow one root to have two digests.
         let root = Pki::new(1).authority.root().clone();
         for (bit, changed) in bit_flips(root.der()) {
             assert!(RootCertificate::from_der(&changed).is_err(), "bit {bit}");
@@ -372,8 +371,8 @@ mod tests {
         pki.trust.retire(old.digest()).expect("retired");
         assert_eq!(pki.trust.issuer(), &next);
         assert!(!good(&pki.trust, &by_old) && good(&pki.trust, &by_next));
-        // A node that was off during the change is accepted by a manager that still knows the old
-        // root.
+        // A node that was offline during the rotation can renew only if the manager's bundle still
+        // contains the old root.
         let much_later = NOW.saturating_add(100 * DAY);
         let renewal = |trust| certificate::verify_for_renewal(&by_old, trust, much_later);
         assert!(renewal(&pki.trust).is_err());

@@ -1,10 +1,13 @@
-//! The key that seals a manager's state, and the lock on that key.
+//! Protects the key with which a manager's state is encrypted at rest.
 //!
-//! State is sealed with a *data key*, which stays the same when the lock changes. The data key is
-//! itself sealed: with the *unlock key*, which an operator keeps and enters after a restart
-//! (autolock), or with a *disk key* in a file beside it. The disk key lets the agent start without
-//! an operator, but does not protect against anybody who can read the disk. To change the lock,
-//! only the 32 bytes of the data key are sealed again.
+//! The state is encrypted with a *data key*. The data key is in turn encrypted ("locked") with one
+//! of two keys:
+//!
+//! - With autolock, an *unlock key* that an operator keeps and enters after each restart.
+//! - Otherwise, a *disk key* that is stored in a file on the same disk. It lets the agent start
+//!   unattended, but gives no protection against an attacker who can read the disk.
+//!
+//! Changing the lock re-encrypts only the 32-byte data key, not the state.
 
 use std::{fmt, str::FromStr};
 
@@ -19,15 +22,17 @@ use super::{
 };
 use crate::{cluster::id::ClusterId, diagnostic::REMEDY, secret::Secret};
 
-/// The key with which an operator unlocks a manager. It is zeroized when dropped and never printed.
+/// The key with which an operator unlocks a manager. It is zeroized on drop and redacted in `Debug`
+/// output.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UnlockKey(Secret);
 
-/// The key that unlocks a manager without an operator. It is in a file that only root can read.
+/// The key that unlocks a manager when autolock is off. It is stored in a file that only root can
+/// read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiskKey(Secret);
 
-/// The key that seals the state.
+/// The key that encrypts a manager's stored state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DataKey(Secret);
 
@@ -36,7 +41,7 @@ impl UnlockKey {
         Self(Secret::random(rng))
     }
 
-    /// `OVLKEY-1-<key>-<checksum>`: see [`key_text`].
+    /// Returns the text form `OVLKEY-1-<key>-<checksum>`. See [`key_text`].
     pub fn to_text(&self) -> Zeroizing<String> {
         key_text::encode(KeyKind::Unlock, &self.0)
     }
@@ -59,7 +64,7 @@ impl DiskKey {
         Self(key)
     }
 
-    /// The key for its file, which is the only place where it may go.
+    /// Returns the raw key. It must only be written to the disk key file.
     pub const fn secret(&self) -> &Secret {
         &self.0
     }
@@ -70,7 +75,7 @@ impl DataKey {
         Self(Secret::random(rng))
     }
 
-    /// Names the key without giving it away.
+    /// Returns a short hash that identifies the key without revealing it.
     pub fn fingerprint(&self) -> String {
         let hash = Sha256::new()
             .chain_update(b"overlay data key")
@@ -79,19 +84,19 @@ impl DataKey {
         HEXLOWER.encode(&hash[..8])
     }
 
-    /// Makes a sealer, which seals and opens state.
+    /// Creates a [`Sealer`] that encrypts and decrypts state with this key.
     pub fn sealer(&self, rng: &mut impl CryptoRng) -> Sealer {
         Sealer::new(&self.0, rng)
     }
 }
 
-/// The kind of key that locks a data key.
+/// The kind of key with which a data key is encrypted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum LockKind {
-    /// The key is on the same disk.
+    /// A [`DiskKey`], which is stored on the same disk as the state.
     Disk = 1,
-    /// An operator has the key (autolock).
+    /// An [`UnlockKey`], which an operator keeps (autolock).
     Unlock = 2,
 }
 
@@ -104,7 +109,7 @@ impl fmt::Display for LockKind {
     }
 }
 
-/// A key with its kind.
+/// A reference to either kind of key that can encrypt a data key.
 #[derive(Debug, Clone, Copy)]
 pub enum LockKey<'a> {
     Disk(&'a DiskKey),
@@ -127,38 +132,37 @@ impl LockKey<'_> {
     }
 }
 
-/// Why the state cannot be unlocked. An error changes nothing.
+/// An error from decrypting the data key. The stored state is left unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum UnlockError {
-    /// The key is of the other kind.
+    /// A disk key was supplied where an unlock key is required, or vice versa.
     #[error("the manager's state is locked with the {needed}, not with the {given}")]
     WrongLockKind {
-        /// What it is locked with.
+        /// The kind of key that encrypted the data key.
         needed: LockKind,
-        /// What was given.
+        /// The kind of key that the caller supplied.
         given: LockKind,
     },
-    /// The key is of the right kind, but is another one.
+    /// The supplied key is of the right kind, but is not the key that encrypted the data key.
     #[error(
         "the {lock} is wrong: the state is locked with key {sealed}, but the given key is \
          {given}; the key has been changed, or the given key belongs to another manager or \
          cluster"
     )]
     WrongKey {
-        /// The kind of key.
         lock: LockKind,
-        /// Name of the key that locks the state.
+        /// The id of the key that encrypted the data key.
         sealed: KeyId,
-        /// Name of the key that was given.
+        /// The id of the key that the caller supplied.
         given: KeyId,
     },
-    /// The file is damaged.
+    /// The file with the encrypted data key is corrupt.
     #[error(
         "the file that holds the manager's encrypted data key is corrupt{REMEDY}restore it from \
          a backup, or remove this manager and join it again"
     )]
     Corrupt,
-    /// The file has a later version.
+    /// The file with the encrypted data key has an unsupported format version.
     #[error(
         "the file that holds the manager's encrypted data key has an unsupported format \
          version{REMEDY}upgrade this node"
@@ -166,7 +170,7 @@ pub enum UnlockError {
     Version,
 }
 
-/// A locked data key, as it is stored on disk.
+/// An encrypted data key, as it is stored on disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LockedKey {
     lock: LockKind,
@@ -176,11 +180,11 @@ pub struct LockedKey {
 const BLOB_LEN: usize = Secret::LEN + OVERHEAD;
 
 impl LockedKey {
-    /// `version (1) ‖ lock (1) ‖ sealed data key`.
+    /// Length in bytes of the encoded form, `version (1) ‖ lock kind (1) ‖ encrypted data key`.
     pub const LEN: usize = 2 + BLOB_LEN;
     const VERSION: u8 = 1;
 
-    /// Locks a data key.
+    /// Encrypts the data key `data` with `key`.
     pub fn new(
         data: &DataKey,
         key: LockKey<'_>,
@@ -196,7 +200,7 @@ impl LockedKey {
         Self { lock, blob }
     }
 
-    /// The kind of key that unlocks it.
+    /// Returns the kind of key that is needed to decrypt the data key.
     pub const fn lock(&self) -> LockKind {
         self.lock
     }
@@ -224,9 +228,10 @@ impl LockedKey {
         }
     }
 
-    /// Locks the same data key with another key: a new unlock key, or the other kind when autolock
-    /// is turned on or off. The sealed state stays as it is. Anybody who kept the old file and its
-    /// key still has the data key.
+    /// Re-encrypts the data key with `new`, to change the unlock key or to turn autolock on or off.
+    ///
+    /// The data key and the encrypted state do not change. A copy of the old file and the old key
+    /// therefore still yields the data key.
     pub fn relock(
         &self,
         old: LockKey<'_>,
@@ -362,7 +367,7 @@ mod tests {
                 given: LockKind::Disk
             })
         );
-        // A key with the same bytes is still of another kind.
+        // A disk key must be rejected even if its bytes equal those of the unlock key.
         let same = DiskKey::new(key.0.clone());
         assert!(locked.unlock(LockKey::Disk(&same), CLUSTER).is_err());
         let elsewhere = ClusterId::from_bytes([2; 16]);

@@ -1,9 +1,12 @@
-//! The fields of certificates in the one form that is accepted. Nothing here is verified yet.
+//! Parses X.509 certificates in the exact profile that the cluster issues. Parsing does not verify
+//! the signature or the validity period.
 //!
-//! The subject is `O = cluster id, OU = role, CN = node id`, as `openssl x509 -subject` shows it. A
-//! root has `authority` as its role, and the hash of its key, made like a node id, as its node.
-//! There is no alternative name, because peers are identified by node id. A certificate without a
-//! host name also cannot be used for a web server.
+//! The subject is `O = cluster id, OU = role, CN = node id`, as shown by `openssl x509 -subject`.
+//! In a root certificate, the role is `authority` and the CN is the hash of the CA's key, computed
+//! like a node id.
+//!
+//! Certificates have no subject alternative name, because peers are identified by node id. Without
+//! a host name, a certificate also cannot be misused for a web server.
 
 use ed25519_dalek::{Signature, VerifyingKey};
 use x509_parser::{
@@ -28,25 +31,26 @@ use crate::{
     time::Timestamp,
 };
 
-/// Role of a root in its subject.
+/// The role (OU attribute) in the subject of a root certificate.
 pub(super) const AUTHORITY_ROLE: &str = "authority";
 
-/// Bits of the extension KeyUsage, from the left (RFC 5280 section 4.2.1.3).
+/// Flags of the KeyUsage extension. Bit 0 is the first bit of the BIT STRING (RFC 5280 section
+/// 4.2.1.3).
 const DIGITAL_SIGNATURE: u16 = 1 << 0;
 const KEY_CERT_SIGN: u16 = 1 << 5;
 
-/// The purpose of a certificate's key.
+/// The use of the key that a certificate's extensions permit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum CertificatePurpose {
-    /// The key authenticates a node in mutual TLS, on both sides.
+    /// The key authenticates a node in mutual TLS, as both client and server.
     Node,
-    /// The key issues certificates of nodes, but not of other authorities.
+    /// The key signs node certificates. It cannot sign intermediate CAs.
     Authority,
 }
 
 pub(super) struct X509<'a> {
     tbs: TbsCertificate<'a>,
-    /// The signed part of the certificate.
+    /// The raw `tbsCertificate`, which the signature covers.
     body: &'a [u8],
     signature: Signature,
     subject: [&'a str; 3],
@@ -118,7 +122,8 @@ impl<'a> X509<'a> {
             .map_err(|_| malformed("its subject has no valid node id"))
     }
 
-    /// The encoded subject, which the certificates that it issues name as their issuer.
+    /// Returns the DER-encoded subject name. For a root, it equals the issuer name in the
+    /// certificates that the root signs.
     pub(super) fn raw_subject(&self) -> &'a [u8] {
         self.tbs.subject.as_raw()
     }
@@ -127,7 +132,8 @@ impl<'a> X509<'a> {
         self.tbs.issuer.as_raw()
     }
 
-    /// The hash of the issuer's key that the certificate names.
+    /// Returns the hash of the issuer's key from the issuer name, truncated and escaped for use in
+    /// error messages.
     pub(super) fn issuer_key(&self) -> String {
         parse_name(&self.tbs.issuer).map_or_else(
             || "(unrecognised issuer name)".to_owned(),
@@ -167,7 +173,8 @@ impl<'a> X509<'a> {
     }
 }
 
-/// The organization, organizational unit and common name, if the name has exactly these.
+/// Returns the organization, organizational unit and common name. Returns `None` unless the name
+/// has exactly these attributes in this order.
 fn parse_name<'a>(name: &X509Name<'a>) -> Option<[&'a str; 3]> {
     const ATTRIBUTES: [Oid<'static>; 3] = [
         OID_X509_ORGANIZATION_NAME,
@@ -193,7 +200,8 @@ fn timestamp(time: &ASN1Time) -> Result<Timestamp, CertificateError> {
         .map_err(|_| malformed("it is dated before 1970"))
 }
 
-/// The purpose that the extensions allow. Each extension may occur once.
+/// Determines the certificate's purpose from its basic constraints and key usage extensions. A
+/// duplicate of any of these extensions is rejected.
 fn parse_purpose(tbs: &TbsCertificate<'_>) -> Result<CertificatePurpose, CertificateError> {
     let (mut constraints, mut usage, mut extended) = (None, None, None);
     for extension in tbs.extensions() {

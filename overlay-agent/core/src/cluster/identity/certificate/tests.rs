@@ -1,3 +1,5 @@
+//! Tests of certificate verification, with valid, expired, forged and malformed certificates.
+
 use proptest::prelude::*;
 use rcgen::{
     BasicConstraints, CertificateParams, CustomExtension, DistinguishedName, DnType,
@@ -13,7 +15,7 @@ use crate::cluster::identity::{
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// What is issued, to be changed.
+/// Returns the parameters of a valid node certificate, for tests to modify.
 fn params(key: &NodeKey, role: &str) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.not_before = date_time_ymd(2026, 5, 28);
@@ -36,7 +38,8 @@ fn subject(cluster: &str, role: &str, node: &str) -> DistinguishedName {
     name
 }
 
-/// Signed by the cluster's authority, which would never issue it.
+/// Signs arbitrary parameters with the cluster's CA key, to produce certificates that the CA would
+/// never issue.
 fn sign(pki: &Pki, key: &NodeKey, params: &CertificateParams) -> Vec<u8> {
     let root = pki.authority.root();
     let secret = pki.authority.key();
@@ -47,7 +50,7 @@ fn sign(pki: &Pki, key: &NodeKey, params: &CertificateParams) -> Vec<u8> {
 }
 
 fn verify_error(pki: &Pki, key: &NodeKey, params: &CertificateParams) -> CertificateError {
-    verify(&sign(pki, key, params), &pki.trust, NOW).expect_err("never issued")
+    verify(&sign(pki, key, params), &pki.trust, NOW).expect_err("the certificate must be rejected")
 }
 
 #[test]
@@ -62,7 +65,7 @@ fn issued_certificate_verifies_and_yields_identity() {
         assert_eq!(identity.key, key.public());
         assert_eq!(identity.issuer, pki.trust.issuer().digest());
     }
-    // The changes of other tests are changes of something good.
+    // The unmodified parameters must verify, or the other tests could fail for the wrong reason.
     let der = sign(&pki, &key, &params(&key, "worker"));
     assert!(verify(&der, &pki.trust, NOW).is_ok());
 }
@@ -109,7 +112,7 @@ fn expiry_is_distinguished_from_a_slow_clock() {
     let (node, hour) = (key.node_id(), 60 * MINUTE);
     let (begins, ended) = (NOW.saturating_sub(hour), NOW.saturating_add(90 * DAY));
 
-    // An hour that it was dated back, and five minutes.
+    // The certificate is backdated by 60 minutes, and the clock tolerance adds 5 more.
     assert!(at(NOW.saturating_sub(65 * MINUTE)).is_ok());
     let now = NOW.saturating_sub(65 * MINUTE + Duration::from_millis(1));
     assert_eq!(at(now), Err(CertificateError::NotYetValid { begins, now }));
@@ -138,7 +141,7 @@ fn renewal_accepts_only_expired_certificates() {
         at(early),
         Err(CertificateError::NotYetValid { .. })
     ));
-    // Everything else is verified as ever.
+    // All checks other than expiry still apply.
     let foreign = Pki::for_cluster(ClusterId::from_bytes([2; 16]), 1);
     let foreign = foreign.issue(&key, Role::Worker);
     assert!(matches!(
@@ -163,7 +166,7 @@ fn foreign_cluster_is_distinguished_from_forged_issuer() {
             ours: CLUSTER
         })
     );
-    // Another authority under the name of ours.
+    // Forge a certificate that has our CA's issuer name but is signed with a different key.
     let root = pki.authority.root();
     let forger = pki.node_key(2);
     let mut name = CertificateParams::default();
@@ -182,7 +185,8 @@ fn foreign_cluster_is_distinguished_from_forged_issuer() {
             root: root.digest()
         })
     );
-    // A node is no authority, whatever its certificate says of the issuer.
+    // A certificate that a node has issued must be rejected, because only roots are trusted as
+    // issuers.
     let mut name = CertificateParams::default();
     name.distinguished_name = subject(
         &CLUSTER.to_string(),
@@ -275,7 +279,7 @@ fn key_usage_other_than_mutual_tls_is_rejected() {
             "{number}"
         );
     }
-    // A root that issued itself a certificate with the extensions of a root.
+    // The root certificate has a CA's extensions, so it must not pass as a node certificate.
     assert!(matches!(
         verify(pki.authority.root().der(), &pki.trust, NOW),
         Err(CertificateError::Malformed { what }) if what.contains("not a node certificate")
@@ -298,7 +302,8 @@ fn unknown_extensions_are_ignored_unless_critical() {
             oid: "1.3.9.7".to_owned()
         }
     );
-    // Known to the parser, and not looked at here.
+    // The parser knows this critical extension (inhibitAnyPolicy), but the verifier does not
+    // implement it.
     let mut constraint = CustomExtension::from_oid_content(&[2, 5, 29, 54], vec![2, 1, 0]);
     constraint.set_criticality(true);
     params.custom_extensions = vec![constraint];
@@ -306,7 +311,7 @@ fn unknown_extensions_are_ignored_unless_critical() {
         verify_error(&pki, &key, &params),
         CertificateError::CriticalExtension { oid } if oid == "2.5.29.54"
     ));
-    // Key usage once more.
+    // Add a second key usage extension.
     params.custom_extensions = vec![CustomExtension::from_oid_content(
         &[2, 5, 29, 15],
         vec![3, 2, 2, 4],
@@ -349,7 +354,7 @@ fn joining_node_trusts_only_the_pinned_root() {
     assert_eq!(identity.node, key.node_id());
     assert_eq!(trust.roots(), std::slice::from_ref(new));
 
-    // The manager has a certificate of the new root, the token names the old one.
+    // The manager's certificate comes from the new root, but the join token pins the old root.
     let pin = old.digest();
     assert_eq!(
         verify_pinned(&manager, roots, pin, NOW),
@@ -365,7 +370,7 @@ fn joining_node_trusts_only_the_pinned_root() {
         verify_pinned(&worker, roots, new.digest(), NOW),
         Err(CertificateError::UnexpectedRole { .. })
     ));
-    // The pinned bytes must be a root.
+    // A pin that matches a node certificate instead of a root must be rejected.
     let pin = RootDigest::from_der(&manager);
     assert!(verify_pinned(&manager, [manager.as_slice()], pin, NOW).is_err());
 }
