@@ -140,7 +140,7 @@ impl NetlinkMonitor {
         };
         Ok(match notification {
             Notification::Message(kind) => {
-                tracing::trace!(%origin, kind, "heard");
+                tracing::trace!(%origin, kind, "received a netlink notification");
                 origin
             }
             Notification::Overrun => ChangeSource::Overrun,
