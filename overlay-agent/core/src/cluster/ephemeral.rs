@@ -1,4 +1,6 @@
-//! The X25519 key of one node, one epoch and one start of its agent.
+//! Ephemeral X25519 keys, from which each pair of nodes derives its IPsec keys.
+//!
+//! A node generates a new key for every epoch and for every start of its agent.
 
 use std::fmt;
 
@@ -9,7 +11,7 @@ use x25519_dalek::StaticSecret;
 
 use crate::cluster::id::{EpochName, Generation};
 
-/// The public half: 32 bytes, the u-coordinate in little-endian order (RFC 7748 section 5).
+/// An X25519 public key: the 32-byte u-coordinate in little-endian order (RFC 7748 section 5).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PublicKey([u8; Self::LEN]);
 
@@ -37,8 +39,10 @@ impl fmt::Debug for PublicKey {
     }
 }
 
-/// A key pair. Its secret half is in no format that could be written, and gone when this is dropped:
-/// then nobody can compute the pair keys again that followed from it.
+/// An X25519 key pair.
+///
+/// The private key cannot be serialized and exists only until this value is dropped. After that,
+/// this node cannot derive the IPsec keys that were based on it again.
 pub struct EphemeralKey {
     pub(crate) secret: StaticSecret,
     public: PublicKey,
@@ -70,31 +74,32 @@ impl fmt::Debug for EphemeralKey {
     }
 }
 
-/// What a node says to all of its ephemeral key: the body of a signed gossip record. The envelope
-/// names the node.
+/// The body of the signed gossip record in which a node announces its ephemeral public key. The
+/// enclosing record identifies the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EphemeralRecord {
     pub epoch: EpochName,
     pub generation: Generation,
     pub public: PublicKey,
-    /// Lanes that the node wants with each peer, 1 to 16; a pair has the larger number of its two.
+    /// The number of lanes that the node requests with each peer, 1 to 16. A pair of nodes uses the
+    /// larger of their two requests.
     pub lanes: u8,
 }
 
-/// Bytes that are no [`EphemeralRecord`].
+/// An error from decoding an [`EphemeralRecord`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EphemeralRecordError {
-    /// The first byte names a version that this release does not read.
+    /// This release does not support the format version in the first byte.
     #[error("the ephemeral key record has format version {0}, but this release supports version \
          {version}; upgrade the older node", version = EphemeralRecord::VERSION)]
     Version(u8),
-    /// Nothing, or bytes that do not follow the encoding.
+    /// The input is empty or is not valid postcard.
     #[error("the ephemeral key record is malformed: {0}")]
     Malformed(#[from] postcard::Error),
-    /// More follows after the record.
+    /// The given number of unexpected bytes follows the record.
     #[error("the ephemeral key record has {0} unexpected bytes at its end")]
     Trailing(usize),
-    /// A pair has 1 to 16 lanes.
+    /// The lane count is outside the range 1 to 16.
     #[error("the ephemeral key record requests {0} lanes, but the allowed range is 1 to 16")]
     Lanes(u8),
 }
@@ -102,7 +107,7 @@ pub enum EphemeralRecordError {
 impl EphemeralRecord {
     pub const VERSION: u8 = 1;
 
-    /// Version byte, then postcard.
+    /// Encodes the record as a version byte followed by postcard.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = vec![Self::VERSION];
         bytes.extend(postcard::to_stdvec(self).expect("fixed fields encode"));

@@ -1,4 +1,4 @@
-//! Names of clusters, nodes and epochs.
+//! Identifiers of clusters, nodes, epochs and agent runs.
 
 use std::{fmt, str::FromStr};
 
@@ -7,7 +7,7 @@ use ed25519_dalek::VerifyingKey;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use sha2::{Digest as _, Sha256};
 
-/// A text that is not the identifier it was offered as.
+/// An error from parsing a node id or cluster id.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{text}` is not a valid {kind}: use 32 hexadecimal digits")]
 pub struct IdError {
@@ -15,7 +15,7 @@ pub struct IdError {
     text: String,
 }
 
-/// A 16-byte identifier, 32 lower-case hexadecimal digits as text.
+/// Defines a 16-byte identifier type whose text form is 32 lower-case hexadecimal digits.
 macro_rules! id {
     ($(#[$doc:meta])* $name:ident, $what:literal) => {
         $(#[$doc])*
@@ -85,14 +85,15 @@ macro_rules! id {
 }
 
 id! {
-    /// A node: the first 16 bytes of the SHA-256 of its Ed25519 public key, so that who has the id
-    /// can check the key, and nobody can choose another's.
+    /// Identifies a node by the first 16 bytes of the SHA-256 hash of its Ed25519 public key.
+    ///
+    /// A key can therefore be checked against an id, and a node cannot claim another node's id.
     NodeId,
     "node id"
 }
 
 id! {
-    /// A cluster: 16 random bytes of its first manager.
+    /// Identifies a cluster by 16 random bytes, which its first manager generates.
     ClusterId,
     "cluster id"
 }
@@ -106,15 +107,18 @@ impl NodeId {
     }
 }
 
-/// Name of an epoch. Two epochs of one number differ in their hash; managers that were restored from a
-/// backup go on under the next incarnation, and nodes refuse older ones.
+/// Identifies an epoch.
+///
+/// The hash distinguishes two epochs that have the same number but different secrets. Managers that
+/// were restored from a backup continue with the next incarnation, and nodes then reject older
+/// incarnations.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct EpochName {
-    /// Times the managers' state was restored.
+    /// The number of times that the cluster state was restored from a backup.
     pub incarnation: u32,
-    /// Advances by one with each rotation.
+    /// The sequence number of the epoch, incremented by each key rotation.
     pub number: u32,
-    /// First 8 bytes of the SHA-256 of the epoch's secrets under a label of their own.
+    /// The first 8 bytes of a domain-separated SHA-256 hash of the epoch's secrets.
     pub hash: [u8; 8],
 }
 
@@ -135,7 +139,8 @@ impl fmt::Debug for EpochName {
     }
 }
 
-/// Start of a node's agent: larger with every start. With the epoch it names an ephemeral key.
+/// Identifies one run of a node's agent, and increases with every start. An epoch and a generation
+/// together identify one of the node's ephemeral keys.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
@@ -170,7 +175,7 @@ mod tests {
             "é",
             "3031323334353637383961626364656600",
         ] {
-            let error = text.parse::<NodeId>().expect_err("no id");
+            let error = text.parse::<NodeId>().expect_err("invalid id");
             assert!(
                 error
                     .to_string()

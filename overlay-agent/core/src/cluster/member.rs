@@ -1,4 +1,4 @@
-//! A member of the cluster, as the log stores it.
+//! The entry that the cluster state holds for each member: its key, role and addresses.
 
 use std::{
     fmt,
@@ -24,31 +24,31 @@ use crate::{
     time::Timestamp,
 };
 
-/// Whether a node takes new endpoints.
+/// Whether a node accepts new endpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Availability {
     Active,
-    /// The node keeps its endpoints and gets no further address block.
+    /// The node keeps its existing endpoints, but is not allocated any more address blocks.
     Drain,
 }
 
-/// Whether a member takes part.
+/// Whether a member is still in the cluster or has left it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Presence {
     Present,
-    /// The member has left. It keeps its name and index until it is removed, and may join again.
+    /// The member has left. It keeps its name and index until it is removed, and may rejoin.
     Left {
         at: Timestamp,
     },
 }
 
-/// A node's Ed25519 public key (RFC 8032 section 5.1.2), 32 bytes. It is a point of the curve and
-/// not one of the weak keys, for which signatures of nobody are valid.
+/// A node's 32-byte Ed25519 public key (RFC 8032 section 5.1.2). It is guaranteed to be a valid
+/// curve point and not a weak key, whose signatures could be forged.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "[u8; 32]", into = "[u8; 32]")]
 pub struct MemberKey(VerifyingKey);
 
-/// The bytes are not a public key that a node may have.
+/// The error for bytes that are not a valid Ed25519 public key, or that are a weak key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0} is not a valid Ed25519 public key, or is a weak key{REMEDY}generate a new node key")]
 pub struct InvalidMemberKey(String);
@@ -66,7 +66,7 @@ impl MemberKey {
         &self.0
     }
 
-    /// The id of the node with this key.
+    /// Returns the node id that is derived from this key.
     pub fn id(&self) -> NodeId {
         NodeId::of(&self.0)
     }
@@ -92,7 +92,7 @@ impl fmt::Debug for MemberKey {
     }
 }
 
-/// Addresses between which a node's tunnels run: at most one per family.
+/// The underlay addresses of a node's VXLAN tunnel endpoint, at most one per address family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Vteps {
     pub v4: Option<Ipv4Addr>,
@@ -106,7 +106,7 @@ impl Vteps {
         v4.into_iter().chain(v6)
     }
 
-    /// The address of the same family as `other`.
+    /// Returns the VTEP that has the same address family as `other`.
     pub fn same_family_as(&self, other: IpAddr) -> Option<IpAddr> {
         self.iter()
             .find(|address| address.is_ipv4() == other.is_ipv4())
@@ -114,7 +114,7 @@ impl Vteps {
 }
 
 impl FromIterator<IpAddr> for Vteps {
-    /// Takes the last address of each family.
+    /// Keeps only the last address of each family.
     fn from_iter<I: IntoIterator<Item = IpAddr>>(addresses: I) -> Self {
         let mut vteps = Self::default();
         for address in addresses {
@@ -127,7 +127,7 @@ impl FromIterator<IpAddr> for Vteps {
     }
 }
 
-/// The addresses and the software version of a node, which the node updates itself.
+/// A node's addresses and software version. The node itself keeps them up to date.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Contact {
     pub vteps: Vteps,
@@ -136,13 +136,13 @@ pub struct Contact {
     pub software: SoftwareVersion,
 }
 
-/// Why the contact of a node is not valid.
+/// The reason why a node's advertised addresses are invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum ContactError {
-    /// The node has no VTEP, so it cannot have tunnels.
+    /// The node has no VTEP address, so it cannot send or receive overlay traffic.
     #[error("the node has no VTEP address{REMEDY}advertise one with `--advertise`")]
     NoVtep,
-    /// Other hosts cannot reach the address.
+    /// The address is in a special-use range, so other hosts cannot reach it.
     #[error(
         "{address} is in the {what} address range{REMEDY}advertise an address that the other \
          nodes can reach"
@@ -151,7 +151,7 @@ pub enum ContactError {
     /// The control address has port 0.
     #[error("control address {0} has no port{REMEDY}specify a port")]
     NoPort(SocketAddr),
-    /// The control address has a scope, which is valid only on its own host.
+    /// The control address has an IPv6 scope id or flow information, which other hosts cannot use.
     #[error(
         "control address {0} has an IPv6 scope ID, which is valid only on its own \
          host{REMEDY}advertise a global or unique local address"
@@ -173,8 +173,8 @@ impl Contact {
             return Err(ContactError::NoPort(self.control));
         }
         match self.control {
-            // The encoding omits scope and flow information, so the states of two managers could
-            // differ in them.
+            // Serialization drops the scope id and the flow information, so allowing them could
+            // cause the managers' states to diverge.
             SocketAddr::V6(v6) if v6.scope_id() != 0 || v6.flowinfo() != 0 => {
                 Err(ContactError::Scoped(self.control))
             }
@@ -182,8 +182,10 @@ impl Contact {
         }
     }
 
-    /// The contact of a node whose address another host has now: a unique local address (RFC 4193)
-    /// that is made of the node's id, and that no host has.
+    /// Returns a placeholder contact for a node whose address has been taken over by another host.
+    ///
+    /// The placeholder is a unique local address (RFC 4193) derived from the node id, and no host
+    /// uses it.
     pub fn to_placeholder(&self, node: &NodeId) -> Self {
         let address = placeholder_address(node);
         Self {
@@ -197,7 +199,7 @@ impl Contact {
         self.control.ip() == placeholder_address(node)
     }
 
-    /// Every address of the node.
+    /// Iterates over the node's VTEPs and its control IP address.
     pub fn addresses(&self) -> impl Iterator<Item = IpAddr> + use<> {
         self.vteps.iter().chain([self.control.ip()])
     }
@@ -209,10 +211,10 @@ fn placeholder_address(node: &NodeId) -> IpAddr {
     bytes.into()
 }
 
-/// A member of the cluster.
+/// A node's entry in the member list.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterMember {
-    /// The index of the node, which is assigned once and never to another node.
+    /// The node's peer index. It is assigned once and is never reused for another node.
     pub index: PeerIndex,
     pub name: NodeName,
     pub key: MemberKey,
@@ -221,8 +223,8 @@ pub struct ClusterMember {
     pub presence: Presence,
     pub contact: Contact,
     pub labels: Labels,
-    /// The time of the last join. Certificates that were issued before it belong to an earlier
-    /// membership and are void.
+    /// The time of the node's latest join. Certificates issued before it belong to an earlier
+    /// membership and are rejected.
     pub joined: Timestamp,
 }
 

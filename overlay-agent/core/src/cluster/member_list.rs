@@ -1,4 +1,4 @@
-//! The roster: the present and the former members of the cluster.
+//! The member list: the cluster's current members, the nodes that have left, and the evicted nodes.
 
 use std::{
     collections::BTreeMap,
@@ -21,13 +21,13 @@ use crate::{
     time::Timestamp,
 };
 
-/// Why a change of the roster is refused.
+/// The reason why a lookup or change of the member list failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum MemberListError {
     /// No member has this id.
     #[error("there is no node {0} in this cluster{REMEDY}list the nodes with `overlay node ls`")]
     Unknown(NodeId),
-    /// The node was evicted; its key is void for good.
+    /// The node was evicted, so its key is permanently revoked.
     #[error(
         "node {node} was evicted (name {name}, index {index}){REMEDY}remove its node key, and \
          join with a new key"
@@ -37,22 +37,22 @@ pub enum MemberListError {
         name: NodeName,
         index: PeerIndex,
     },
-    /// The member has left, and does not take part until it joins again.
+    /// The node has left the cluster and has not rejoined.
     #[error("node {name} has left the cluster{REMEDY}join it to the cluster again, or remove it")]
     HasLeft { name: NodeName },
-    /// Another node has the name.
+    /// Another node already uses the requested name.
     #[error(
         "name {wanted} belongs to node {holder}{REMEDY}choose another name, or remove that node \
          if it no longer exists"
     )]
     NameTaken { wanted: NodeName, holder: NodeId },
-    /// Another node has the address.
+    /// Another node already uses the VTEP address.
     #[error(
         "address {address} belongs to node {holder}{REMEDY}advertise another address, or remove \
          that node if it no longer exists"
     )]
     AddressTaken { address: IpAddr, holder: NodeName },
-    /// Another node has the control address.
+    /// Another node already uses the same control address and port.
     #[error(
         "control address {address} belongs to node {holder}{REMEDY}choose another address or port"
     )]
@@ -63,7 +63,7 @@ pub enum MemberListError {
     /// The node's addresses are not valid.
     #[error(transparent)]
     Contact(#[from] ContactError),
-    /// The node is a member under another name.
+    /// The joining node is already a member under a different name.
     #[error(
         "node {node} is already a member under the name {name}, not {wanted}{REMEDY}join as \
          {name}, or rename the node"
@@ -73,7 +73,7 @@ pub enum MemberListError {
         name: NodeName,
         wanted: NodeName,
     },
-    /// The node is a member with another role than that of the token.
+    /// The joining node is already a member, and its role differs from that of the join token.
     #[error(
         "node {name} is already a {role}, but the join token is for a {wanted}{REMEDY}change its \
          role with `overlay node promote` or `overlay node demote`"
@@ -83,22 +83,23 @@ pub enum MemberListError {
         role: Role,
         wanted: Role,
     },
-    /// The node is the last manager, and the cluster must have one.
+    /// The change would leave the cluster without a manager.
     #[error("node {name} is the last manager{REMEDY}promote another node first")]
     LastManager { name: NodeName },
-    /// The node still takes part, so it must leave or be evicted before it is removed.
+    /// The node cannot be removed, because it is still running and has not left. It can only be
+    /// evicted.
     #[error(
         "node {name} is not down and has not left the cluster{REMEDY}stop the node, run `overlay \
          leave` on it, or evict it with `--force`"
     )]
     NotDown { name: NodeName },
-    /// The cluster has as many nodes as it can have.
+    /// The cluster has reached [`MemberList::MAX`] members.
     #[error(
         "the cluster has reached the limit of {limit} nodes{REMEDY}remove nodes that no longer \
          exist"
     )]
     Full { limit: usize },
-    /// All node indices have been assigned, and none is assigned twice.
+    /// All node indices have been assigned. Indices are never reused.
     #[error(
         "all {max} node indices have been assigned, and indices are never reused{REMEDY}create a \
          new cluster",
@@ -107,7 +108,8 @@ pub enum MemberListError {
     IndicesExhausted,
 }
 
-/// A node that was evicted. It is kept forever, so that its key is never accepted again.
+/// The record of an evicted node. It is kept forever, so that the node's key is never accepted
+/// again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EvictedNode {
     pub index: PeerIndex,
@@ -115,7 +117,7 @@ pub struct EvictedNode {
     pub at: Timestamp,
 }
 
-/// A node that asks to join.
+/// The key, name, addresses and labels of a node that requests to join.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinCandidate {
     pub key: MemberKey,
@@ -124,23 +126,24 @@ pub struct JoinCandidate {
     pub labels: Labels,
 }
 
-/// The result of a join.
+/// Describes how a successful join changed the member list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Admission {
     /// The node is a new member with a new index.
     New,
-    /// The node had left, and is a member again with its old index.
+    /// The node had left, and rejoins with its previous index.
     Back,
-    /// The node was a member already: the join was repeated, or has a new address.
+    /// The node was already a member. It repeated the join request, possibly with new addresses.
     Again,
 }
 
-/// The members by id, and the next index to assign.
+/// The cluster's members and evicted nodes, keyed by node id.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberList {
     members: BTreeMap<NodeId, ClusterMember>,
     evicted: BTreeMap<NodeId, EvictedNode>,
-    /// The next index. It is above [`PeerIndex::MAX`] when all have been assigned.
+    /// The index for the next new member. It exceeds [`PeerIndex::MAX`] once all indices have been
+    /// assigned.
     next_index: u32,
 }
 
@@ -155,11 +158,11 @@ impl Default for MemberList {
 }
 
 impl MemberList {
-    /// Most members, including those that have left.
+    /// Maximum number of members, including those that have left.
     pub const MAX: usize = 16_384;
 
-    /// Indices that are skipped when a backup is restored, because nodes that joined since the
-    /// backup may have them.
+    /// Number of node indices to skip when a backup is restored. Nodes that joined after the backup
+    /// was taken may be using them.
     pub const RESTORE_GAP: u32 = 4096;
 
     pub fn get(&self, node: &NodeId) -> Option<&ClusterMember> {
@@ -192,7 +195,7 @@ impl MemberList {
             .filter(|(_, member)| member.is_manager())
     }
 
-    /// Whether certificates of this node are accepted.
+    /// Returns the node's status, which determines whether its certificates are accepted.
     pub fn membership_state(&self, node: &NodeId) -> MemberStatus {
         match self.members.get(node) {
             Some(member) if member.is_present() => MemberStatus::Member {
@@ -205,7 +208,8 @@ impl MemberList {
         }
     }
 
-    /// The member, whether it takes part or has left.
+    /// Returns the node's entry, even if the node has left. Fails if the node is unknown or was
+    /// evicted.
     pub fn member(&self, node: &NodeId) -> Result<&ClusterMember, MemberListError> {
         if let Some(member) = self.members.get(node) {
             return Ok(member);
@@ -220,7 +224,7 @@ impl MemberList {
         })
     }
 
-    /// The member, if it takes part.
+    /// Returns the node's entry. Fails if the node has left, is unknown or was evicted.
     pub fn present_member(&self, node: &NodeId) -> Result<&ClusterMember, MemberListError> {
         let member = self.member(node)?;
         if member.is_present() {
@@ -232,7 +236,8 @@ impl MemberList {
         }
     }
 
-    /// Whether `applicant` may join as `role`, and how.
+    /// Checks that `candidate` may join as `role`, and returns whether it would be a new, returning
+    /// or existing member.
     pub fn check_join(
         &self,
         candidate: &JoinCandidate,
@@ -267,8 +272,10 @@ impl MemberList {
         }
     }
 
-    /// Admits the applicant if [`Self::check_join`] allows it. A repeated join changes only the
-    /// contact. A former member with the same name is forgotten.
+    /// Admits `candidate` if [`Self::check_join`] allows it.
+    ///
+    /// A repeated join updates only the node's contact. If a different node with the same name has
+    /// left, its entry is removed.
     pub fn join(
         &mut self,
         now: Timestamp,
@@ -309,7 +316,7 @@ impl MemberList {
         Ok((index, admission))
     }
 
-    /// Whether the node may have this contact, which must not have an address of another member.
+    /// Checks that `contact` is valid and does not use an address of another current member.
     pub fn check_contact(&self, node: &NodeId, contact: &Contact) -> Result<(), MemberListError> {
         contact.check()?;
         for (_, other) in self
@@ -317,8 +324,8 @@ impl MemberList {
             .iter()
             .filter(|(id, other)| *id != node && other.is_present())
         {
-            // A VTEP belongs to one node only, but control addresses may share a host and differ in
-            // the port.
+            // VTEP addresses must be unique. Control addresses may share an IP address if their
+            // ports differ.
             if let Some(address) = contact
                 .vteps
                 .iter()
@@ -339,8 +346,10 @@ impl MemberList {
         Ok(())
     }
 
-    /// The former member that had this name. A node deletes its key when it leaves, so it comes
-    /// back as another node, which may have the name.
+    /// Returns the member with this name if it has left.
+    ///
+    /// A node deletes its key when it leaves, so the host returns with a new node id and may reuse
+    /// the name.
     fn former_member_named(&self, name: &NodeName) -> Option<NodeId> {
         let (node, member) = self.by_name(name)?;
         (!member.is_present()).then_some(*node)
@@ -399,7 +408,8 @@ impl MemberList {
         Ok(())
     }
 
-    /// Forgets a member that has left or that the managers see as `down`.
+    /// Removes a member. The member must have left, or `down` must indicate that the managers
+    /// consider it down.
     pub fn remove(&mut self, node: &NodeId, down: bool) -> Result<(), MemberListError> {
         let member = self.member(node)?;
         if member.is_present() && !down {
@@ -412,13 +422,13 @@ impl MemberList {
         Ok(())
     }
 
-    /// Whether the node may be evicted: it must be a member, and not the last manager.
+    /// Checks that the node can be evicted: it must be a member, and must not be the last manager.
     pub fn check_evict(&self, node: &NodeId) -> Result<(), MemberListError> {
         self.member(node)?;
         self.check_not_last_manager(node)
     }
 
-    /// Removes a member that may still take part, and excludes its key forever.
+    /// Removes a member, even a running one, and permanently bans its key.
     pub fn evict(&mut self, now: Timestamp, node: &NodeId) -> Result<PeerIndex, MemberListError> {
         self.check_evict(node)?;
         let Some(member) = self.members.remove(node) else {
@@ -433,7 +443,7 @@ impl MemberList {
         Ok(member.index)
     }
 
-    /// Skips the indices that may have been assigned after the backup was made.
+    /// Skips the node indices that may have been assigned after the restored backup was taken.
     pub fn skip_indices_after_restore(&mut self) {
         self.next_index = self
             .next_index
@@ -459,8 +469,8 @@ impl MemberList {
             .ok_or(MemberListError::Unknown(*node))
     }
 
-    /// Describes an inconsistency of the roster, which a damaged disk or an error in this file can
-    /// cause.
+    /// Checks the member list's invariants, and returns a description of the first violation. A
+    /// violation indicates disk corruption or a bug in this module.
     pub fn find_inconsistency(&self) -> Option<String> {
         if self.members.len() > Self::MAX {
             return Some(format!(
@@ -584,14 +594,17 @@ mod tests {
         back.contact = applicant(2).contact;
         members.leave(now(1), &ids[1]).expect("leaves");
         let name = applicant(2).name;
-        assert!(members.rename(&ids[2], name).is_err(), "nobody takes it");
+        assert!(
+            members.rename(&ids[2], name).is_err(),
+            "a rename cannot take the name of a node that left"
+        );
         let (index, admission) = members
             .join(now(2), back.clone(), Role::Worker)
             .expect("joins");
         assert_eq!((index.get(), admission), (4, Admission::New));
         assert_eq!(members.membership_state(&ids[1]), MemberStatus::Unknown);
         assert_eq!(members.find_inconsistency(), None);
-        // The old key, if it still exists, belongs to a node that has no name any more.
+        // The old key cannot rejoin, because the new node has taken over its name and address.
         let error = members
             .join(now(3), applicant(2), Role::Worker)
             .expect_err("the address and the name are taken");

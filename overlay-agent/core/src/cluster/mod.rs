@@ -1,4 +1,5 @@
-//! What the nodes of a cluster agree on, and how.
+//! The building blocks of a cluster: identifiers, certificates, the member list, gossip, and the
+//! feature-independent parts of the replicated state.
 
 pub mod ephemeral;
 pub mod gossip;
@@ -10,5 +11,6 @@ pub mod member_list;
 pub mod names;
 pub mod rows;
 
-/// Where a node takes connections of others if nobody says otherwise: TCP for control connections, UDP for gossip.
+/// The default port on which an agent listens for other nodes: TCP for control connections and UDP
+/// for gossip.
 pub const DEFAULT_PORT: u16 = 7790;

@@ -1,6 +1,8 @@
-//! Texts in the log that must have a certain form: names of nodes and networks, labels, versions.
+//! Validated string types for the cluster state: node names, network names, labels and software
+//! versions.
 //!
-//! Each text is checked once, where it is made or decoded, so the state machine relies on its form.
+//! Each value is validated when it is constructed or deserialized, so the Raft state machine can
+//! rely on its format.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -8,24 +10,23 @@ use serde::{Deserialize, Serialize};
 
 use crate::{diagnostic::REMEDY, text::visible::is_control};
 
-/// Why a text does not have the required form.
+/// The reason why a name, label or version string is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
-    /// The text is not a DNS label (RFC 1123 section 2.1), which names nodes in DNS and in
-    /// certificates.
+    /// The node name is not a lower-case DNS label (RFC 1123 section 2.1).
     #[error(
         "`{0}` is not a valid node name{REMEDY}use 1 to 63 lower-case letters (`a` to `z`), \
          digits and `-`, with no `-` at the start or end"
     )]
     NodeName(String),
-    /// The text is not a name that `docker network create` accepts.
+    /// The network name does not follow the rules of `docker network create`.
     #[error(
         "`{0}` is not a valid network name{REMEDY}use 1 to {max} letters, digits, `_`, `.` and \
          `-`, starting with a letter or digit",
         max = NetworkName::MAX
     )]
     NetworkName(String),
-    /// The text is not a valid key of a label.
+    /// The label key is empty, is too long, or contains a forbidden character.
     #[error(
         "`{0}` is not a valid label key{REMEDY}use 1 to {max} printable characters other than \
          spaces, `=` and `!`",
@@ -39,15 +40,16 @@ pub enum NameError {
         max = Labels::MAX_VALUE
     )]
     LabelValue(String),
-    /// An object has too many labels.
+    /// A node or network has more than [`Labels::MAX`] labels.
     #[error("{0} labels exceed the limit of {max}{REMEDY}use fewer labels", max = Labels::MAX)]
     TooManyLabels(usize),
-    /// The text is not a valid version of a node's software.
+    /// The software version is empty, is too long, or is not printable ASCII.
     #[error("`{0}` is not a valid version{REMEDY}use 1 to {max} printable characters", max = SoftwareVersion::MAX)]
     Version(String),
 }
 
-/// The part of a text that an error quotes, which is cut because anybody may have written the text.
+/// Prepares untrusted text for quoting in an error: truncates it to 80 characters and replaces
+/// control characters.
 pub(crate) fn sanitize_for_error(text: &str) -> String {
     text.chars()
         .take(80)
@@ -114,17 +116,18 @@ macro_rules! text {
 }
 
 text! {
-    /// Name of a node: a DNS label in lower case (RFC 1123 section 2.1).
+    /// The name of a node, which is a lower-case DNS label (RFC 1123 section 2.1).
     NodeName, NodeName, is_dns_label
 }
 
 text! {
-    /// Name of a network: what `docker network create` takes, at most 128 bytes.
+    /// The name of a network. It follows the rules of `docker network create` and has at most 128
+    /// bytes.
     NetworkName, NetworkName, is_network_name
 }
 
 text! {
-    /// Version of a node's software, as `overlay --version` prints it.
+    /// The version of a node's software, as printed by `overlay --version`.
     SoftwareVersion, Version, is_version
 }
 
@@ -135,7 +138,8 @@ impl NetworkName {
 impl SoftwareVersion {
     pub const MAX: usize = 64;
 
-    /// Major and minor number of the release; `None` if it is named in another way.
+    /// Returns the major and minor version numbers, or `None` if the string does not start with
+    /// them.
     pub fn release(&self) -> Option<(u32, u32)> {
         let mut numbers = self.as_str().split('.').map(str::parse);
         Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
@@ -163,7 +167,7 @@ fn is_version(text: &str) -> bool {
     (1..=SoftwareVersion::MAX).contains(&text.len()) && text.bytes().all(|b| b.is_ascii_graphic())
 }
 
-/// Labels of a node or network.
+/// The key-value labels of a node or network, validated for number, length and characters.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(
     try_from = "BTreeMap<String, String>",
@@ -172,11 +176,11 @@ fn is_version(text: &str) -> bool {
 pub struct Labels(BTreeMap<String, String>);
 
 impl Labels {
-    /// Most labels of one object.
+    /// Maximum number of labels per node or network.
     pub const MAX: usize = 32;
-    /// Longest key in bytes.
+    /// Maximum length of a label key, in bytes.
     pub const MAX_KEY: usize = 64;
-    /// Longest value in bytes.
+    /// Maximum length of a label value, in bytes.
     pub const MAX_VALUE: usize = 128;
 
     pub fn new(labels: BTreeMap<String, String>) -> Result<Self, NameError> {
@@ -204,7 +208,7 @@ impl Labels {
     }
 }
 
-/// Whether a label may have this key and value.
+/// Checks the length and the characters of a label's key and value.
 pub fn check_label(key: &str, value: &str) -> Result<(), NameError> {
     let is_key = (1..=Labels::MAX_KEY).contains(&key.len())
         && key

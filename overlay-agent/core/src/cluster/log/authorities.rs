@@ -1,9 +1,9 @@
-//! The cluster's authority in the log: the trusted roots with their private keys, so that every
-//! manager can issue certificates.
+//! The root CAs in the cluster state. Their private keys are replicated too, so that every manager
+//! can issue certificates.
 //!
-//! A change of the root has three steps, each by compare-and-set from the issuing root: a new root
-//! is introduced and promoted, and then the old one is retired
-//! ([`crate::cluster::identity::trust`]).
+//! A CA rotation has three steps: introduce the new root, promote it, and retire the old root (see
+//! [`crate::cluster::identity::trust`]). Each step is a compare-and-set on the currently issuing
+//! root.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -23,7 +23,7 @@ use crate::{
     time::Timestamp,
 };
 
-/// A step that waits until the nodes have had time to follow the one before.
+/// A step of a CA rotation that must wait until the nodes have had time to apply the previous step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RootStep {
     Promoted,
@@ -39,10 +39,10 @@ impl std::fmt::Display for RootStep {
     }
 }
 
-/// Why a change of the authority is refused.
+/// The reason why a step of a CA rotation was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum RootRotationError {
-    /// Another command has changed the issuing root before this one (compare-and-set).
+    /// The compare-and-set failed, because another command changed the issuing root first.
     #[error(
         "the issuing root CA has changed: the command expected {expected}, but the current one \
          is {found}{REMEDY}check the cluster state and try again"
@@ -61,22 +61,23 @@ pub enum RootRotationError {
         theirs: ClusterId,
         ours: ClusterId,
     },
-    /// As many roots are trusted as possible.
+    /// The cluster already trusts [`MAX_ROOTS`] roots.
     #[error(
         "the cluster already trusts the maximum of {MAX_ROOTS} root CAs{REMEDY}retire one of \
          them first"
     )]
     Full,
-    /// The root is not trusted.
+    /// The root is not among the trusted roots.
     #[error("root CA {root} is not trusted{REMEDY}add it to the trusted root CAs first")]
     Unknown { root: RootDigest },
-    /// The root issues certificates, so it cannot be retired.
+    /// The root currently issues certificates, so it cannot be retired.
     #[error(
         "cannot retire root CA {root}, because it issues the certificates of this \
          cluster{REMEDY}promote another root CA first"
     )]
     ActiveIssuer { root: RootDigest },
-    /// The nodes may not know the root yet, or have no certificate of it yet.
+    /// The previous step is too recent. Some nodes may not trust the new root yet, or may not have
+    /// a certificate from it.
     #[error(
         "root CA {root} cannot be {what} before {due}, because the nodes need time to apply the \
          previous step of the CA rotation{REMEDY}wait, or force this step and then rejoin the \
@@ -111,26 +112,26 @@ impl From<TrustError> for RootRotationError {
     }
 }
 
-/// The next step of the leader for the authority.
+/// The next step of an automatic CA rotation, which the leader must propose.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RootAction {
-    /// Make a new root and propose it, because the issuing one has passed two thirds of its
+    /// Generate and introduce a new root, because the issuing root has passed two thirds of its
     /// lifetime.
     Introduce,
-    /// Propose that this root issues certificates.
+    /// Switch certificate issuance to this root.
     Promote(RootDigest),
-    /// Propose that this root is retired.
+    /// Stop trusting this root.
     Retire(RootDigest),
 }
 
-/// The private key of a trusted root.
+/// The private key of a trusted root, and the time at which the root was introduced.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct RootKey {
     key: Secret,
     introduced: Timestamp,
 }
 
-/// The trusted roots and their keys.
+/// The cluster's trusted root certificates and their private keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Authorities {
     trust: TrustBundle,
@@ -138,15 +139,16 @@ pub struct Authorities {
 }
 
 impl Authorities {
-    /// The time that nodes have to follow one step before the next, unless it is forced.
+    /// Minimum time between two rotation steps, which lets the nodes apply the first step. A forced
+    /// step ignores it.
     pub const MIN_STEP_INTERVAL: Duration = ROOT_CHANGE_RENEWAL_WINDOW;
-    /// The time from the introduction to the promotion when no operator changes the root.
+    /// Time from introducing a root to promoting it in an automatic rotation.
     pub const PROMOTE_AFTER: Duration = Duration::from_secs(7 * 24 * 3600);
-    /// The time from the promotion to the retirement when no operator changes the root. With the
-    /// default validity, all certificates of the old root have expired by then.
+    /// Time from promoting a root to retiring the old root in an automatic rotation. With the
+    /// default validity, all certificates from the old root have expired by then.
     pub const RETIRE_AFTER: Duration = Duration::from_secs(100 * 24 * 3600);
 
-    /// The authorities of a new cluster that begins at `now`.
+    /// Creates the CA state of a new cluster, with `authority` as its only root.
     pub fn new(
         cluster: ClusterId,
         authority: &Authority,
@@ -171,7 +173,7 @@ impl Authorities {
         &self.trust
     }
 
-    /// The authority that issues certificates now.
+    /// Returns the CA that currently issues certificates.
     pub fn issuer(&self) -> Result<Authority, AuthorityError> {
         self.authority(self.trust.issuer().digest())
     }
@@ -183,7 +185,7 @@ impl Authorities {
         }
     }
 
-    /// Adds a trusted root, whose key all managers get. Repeating it changes nothing.
+    /// Adds a trusted root and its private key. Does nothing if the root is already trusted.
     pub fn introduce(
         &mut self,
         expected: RootDigest,
@@ -200,7 +202,7 @@ impl Authorities {
         Ok(())
     }
 
-    /// Whether `root` may issue certificates from `now` on.
+    /// Checks that `root` may become the issuing root at the time `now`.
     pub fn check_promote(
         &self,
         expected: RootDigest,
@@ -228,7 +230,7 @@ impl Authorities {
         Ok(self.trust.promote(root, now)?)
     }
 
-    /// Removes a trusted root and forgets its key.
+    /// Removes a trusted root and deletes its private key.
     pub fn retire(
         &mut self,
         expected: RootDigest,
@@ -237,7 +239,8 @@ impl Authorities {
         now: Timestamp,
     ) -> Result<(), RootRotationError> {
         self.check_expected(expected)?;
-        // A step that is never possible is refused for that reason, not with a time to wait.
+        // Try the step on a copy first. If it can never succeed, report that reason instead of a
+        // time to wait.
         self.trust.clone().retire(root)?;
         check_step_interval(
             root,
@@ -251,7 +254,8 @@ impl Authorities {
         Ok(())
     }
 
-    /// A root that was introduced and does not issue yet, and when that was.
+    /// Returns the root that has been introduced but not yet promoted, and the time of its
+    /// introduction.
     pub fn pending_root(&self) -> Option<(RootDigest, Timestamp)> {
         let entry = self
             .keys
@@ -263,7 +267,7 @@ impl Authorities {
         is_pending.then_some((root, introduced))
     }
 
-    /// The step that is due at `now`, if no operator takes it before.
+    /// Returns the step of the automatic CA rotation that is due at `now`, if any.
     pub fn due_action(&self, now: Timestamp) -> Option<RootAction> {
         let issuer = self.trust.issuer();
         let newest = self
@@ -300,7 +304,8 @@ impl Authorities {
         }
     }
 
-    /// Describes an inconsistency of the authorities.
+    /// Checks that the roots belong to `cluster` and that each has a matching private key. Returns
+    /// a description of the first violation.
     pub fn find_inconsistency(&self, cluster: ClusterId) -> Option<String> {
         if self.trust.cluster() != cluster {
             return Some(format!(
@@ -423,7 +428,7 @@ mod tests {
     fn issuer(state: &LogState, der: &[u8], at: u64) -> RootDigest {
         let trust = cluster(state).trust();
         certificate::verify(der, trust, now(at))
-            .expect("good")
+            .expect("valid certificate")
             .issuer
     }
 
@@ -449,7 +454,11 @@ mod tests {
             apply(&mut state, 10, introduce(1, 2));
             state
         };
-        assert_eq!(step(&ordinary, 1000), None, "it has a week");
+        assert_eq!(
+            step(&ordinary, 1000),
+            None,
+            "a routine rotation waits a week"
+        );
         let evict = Command::Evict {
             node: node(2),
             tokens: tokens(9),
@@ -457,7 +466,7 @@ mod tests {
         apply(&mut state, 10, evict);
         apply(&mut state, 11, introduce(1, 2));
         assert_eq!(step(&state, 30), None);
-        let promote = step(&state, 31).expect("the living nodes know it");
+        let promote = step(&state, 31).expect("promotion is due early after an eviction");
         apply(&mut state, 31, promote);
         assert_eq!(cluster(&state).join_token(Role::Worker).root, root(2));
         assert_eq!(step(&state, 32), None);
@@ -496,7 +505,7 @@ mod tests {
         let bytes = state.encode();
         let key = authority(1).key();
         let has_key = bytes.windows(32).any(|window| window == key.expose());
-        assert!(!has_key, "the key of a retired root is forgotten");
+        assert!(!has_key, "the key of a retired root is deleted");
     }
 
     #[test]
@@ -527,7 +536,7 @@ mod tests {
             apply_error(&state, 3, introduce(2, 4)),
             RootRotationError::Full
         );
-        // Introducing the same root again does not count as another root.
+        // Introducing the same root twice must not count towards `MAX_ROOTS`.
         apply(&mut state, 4, introduce(2, 3));
         apply(&mut state, 5, retire(2, 1, true));
     }
@@ -597,7 +606,8 @@ mod tests {
             issue(&state, 2, Role::Worker, 3600),
             Err(IssueError::MemberList(MemberListError::HasLeft { .. }))
         ));
-        // The node has joined again, and first shows its old certificate, then the new one.
+        // After the node rejoins, its old certificate must be rejected and its new certificate
+        // accepted.
         let command = Command::Join {
             token: crate::replicated::fixtures::worker_token_hash(1),
             applicant: crate::replicated::fixtures::applicant(2),
@@ -606,10 +616,10 @@ mod tests {
         let new = issue(&state, 2, Role::Worker, 7200).expect("issued");
         let admit = |der: &[u8]| {
             let log = cluster(&state);
-            let peer = certificate::verify(der, log.trust(), now(7200)).expect("good");
+            let peer = certificate::verify(der, log.trust(), now(7200)).expect("valid certificate");
             revocation::admit(&peer, &|node| log.member_list().membership_state(&node))
         };
-        let error = admit(&old).expect_err("of the membership before");
+        let error = admit(&old).expect_err("the certificate is from an earlier membership");
         assert!(matches!(
             error,
             revocation::MemberStatusError::EarlierMembership { .. }
@@ -658,11 +668,14 @@ mod tests {
         let mut state = initial_state();
         let rng = &mut StdRng::seed_from_u64(80);
         let (mut steps, mut issuers) = (Vec::new(), vec![root(1)]);
-        // 20 years, a few days at a time, as the log lets time pass.
+        // Simulate 20 years in steps of three days, because the Raft log limits how far its time
+        // advances per command.
         for day in (0..7300).step_by(3) {
             let at = day * 86_400;
             apply(&mut state, at, Command::ConfirmTime);
-            let command = cluster(&state).next_root_step(now(at), rng).expect("made");
+            let command = cluster(&state)
+                .next_root_step(now(at), rng)
+                .expect("the next step is computed");
             let Some(command) = command else { continue };
             steps.push(match &command {
                 Command::IntroduceRoot { .. } => 'i',

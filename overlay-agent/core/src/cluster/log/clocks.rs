@@ -1,21 +1,24 @@
-//! Which time it is, when the clocks of the managers differ.
+//! Compares the managers' clocks, so that the leader can detect that its own clock is wrong.
 
 use crate::{cluster::identity::certificate::CLOCK_TOLERANCE, time::Timestamp};
 
-/// What the leader learns from the clocks of the other managers.
+/// The result of comparing the leader's clock with those of the other managers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ClockAgreement {
     /// More than half of the managers agree with the leader's clock.
     InSync,
-    /// More than half of them agree on another time, which was this one when the leader's clock was
-    /// read.
+    /// More than half of the managers agree on a different time. The value is their time at the
+    /// moment when the leader read its own clock.
     Skewed(Timestamp),
-    /// No more than half of them agree, or there is only one manager.
+    /// No majority of the managers agrees on a time, or there is only one manager.
     #[default]
     NoMajority,
 }
 
-/// Compares the leader's clock with those that answered. There are so many managers with a vote.
+/// Compares the leader's clock `own` with the clocks of the other managers that responded.
+///
+/// `voters` is the total number of voting managers. Clocks agree if they are within
+/// [`CLOCK_TOLERANCE`] of each other.
 pub fn compare(own: Timestamp, others: &[Timestamp], voters: usize) -> ClockAgreement {
     let mut all = [others, &[own]].concat();
     all.sort_unstable();
@@ -60,10 +63,11 @@ mod tests {
             ClockAgreement::Skewed(at(100))
         );
         assert_eq!(compare(0, &[DAY, 2 * DAY], 3), ClockAgreement::NoMajority);
-        // One manager of three is down.
+        // One of the three managers is down.
         assert_eq!(compare(0, &[1], 3), ClockAgreement::InSync);
         assert_eq!(compare(0, &[DAY], 3), ClockAgreement::NoMajority);
-        // Two cannot tell who is wrong, and one is asked by nobody.
+        // Two managers that disagree cannot determine which clock is wrong. A single manager has no
+        // clock to compare with.
         assert_eq!(compare(0, &[DAY], 2), ClockAgreement::NoMajority);
         assert_eq!(compare(0, &[1], 2), ClockAgreement::InSync);
         assert_eq!(compare(0, &[], 1), ClockAgreement::NoMajority);

@@ -1,4 +1,4 @@
-//! Settings of the data plane that all nodes of a cluster share.
+//! The cluster-wide data plane settings and their validation.
 
 use std::net::IpAddr;
 
@@ -17,7 +17,8 @@ use crate::{
     diagnostic::REMEDY,
 };
 
-/// The position of slot and lane in a packet's mark: see [`MarkLayout`].
+/// The layout of the packet mark (`skb->mark`) that carries a packet's slot and lane. This is the
+/// serializable form of [`MarkLayout`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mark {
     pub value: u32,
@@ -42,38 +43,39 @@ impl Default for Mark {
     }
 }
 
-/// The MTU of a network that does not set one.
+/// Determines the MTU of networks that do not specify their own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum MtuPolicy {
-    /// The MTU follows from the routes of the underlay.
+    /// Derive the MTU from the underlay's routes.
     #[default]
     Derived,
-    /// The derived MTU, but at most this many bytes of an inner IP packet.
+    /// Derive the MTU from the underlay's routes, but limit the inner IP packet to this many bytes.
     AtMost(u32),
 }
 
-/// A range from which `network create` takes a subnet if none is given.
+/// An address range from which `network create` allocates a subnet if the user specifies none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SubnetPool {
     pub net: IpNet,
-    /// Bits of a subnet's prefix.
+    /// The prefix length of the allocated subnets.
     pub prefix: u8,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterSettings {
-    /// UDP destination port of the underlay (RFC 7348 section 5).
+    /// The UDP destination port of VXLAN (RFC 7348 section 5).
     pub port: u16,
-    /// UDP destination port of ESP in UDP (RFC 3948); `None` is plain ESP.
+    /// The UDP destination port for ESP in UDP (RFC 3948). If `None`, ESP is sent without UDP
+    /// encapsulation.
     pub esp_in_udp_port: Option<u16>,
     pub mark: Mark,
-    /// The number of SAs per pair and direction. `None` derives it from the CPUs of a node, at most
-    /// 4.
+    /// The number of parallel SAs per node pair and direction. If `None`, each node derives the
+    /// number from its CPU count, up to 4.
     pub lanes: Option<u8>,
     pub mtu: MtuPolicy,
-    /// Bytes after which the kernel ends an SA; `None` is unlimited.
+    /// The number of bytes after which the kernel expires an SA. `None` means unlimited.
     pub hard_byte_limit: Option<u64>,
-    /// The first and the last VNI for networks that do not request one.
+    /// The inclusive range from which a VNI is allocated for networks that do not request one.
     pub vnis: (Vni, Vni),
     pub subnet_pools: Vec<SubnetPool>,
 }
@@ -103,29 +105,30 @@ fn all_vnis() -> (Vni, Vni) {
     }
 }
 
-/// Why settings are not valid.
+/// The reason why cluster settings are invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum SettingsError {
-    /// The port is 0.
+    /// A UDP port is set to 0.
     #[error("{setting} is 0, which is not a valid port{REMEDY}use 1 to 65535")]
     ZeroPort { setting: PortSetting },
-    /// VXLAN and ESP in UDP have the same port, so they could not be distinguished.
+    /// VXLAN and ESP in UDP use the same port, so their packets could not be distinguished.
     #[error("port and esp_in_udp_port are both {port}{REMEDY}use two different ports")]
     SamePort { port: u16 },
-    /// The value, the mask and the shift of the mark do not fit together.
+    /// The packet mark's value, mask and shift are inconsistent with each other.
     #[error(
         "mark value {value:#010x}, mask {mask:#010x} and shift {shift} are inconsistent: the \
          mask must cover the value and the 12 bits that start at the shift, and the value must \
          not use any of those 12 bits"
     )]
     Mark { value: u32, mask: u32, shift: u32 },
-    /// The number of lanes is 0, or more than the four bits of a lane allow.
+    /// The lane count is 0, or exceeds the 16 that the four-bit lane field can represent.
     #[error("a lane count of {lanes} is outside the allowed range{REMEDY}use 1 to {max} lanes", max = Lane::COUNT)]
     Lanes { lanes: u8 },
-    /// The MTU is out of range: IPv6 needs 1280 (RFC 8200 section 5), and IPv4 needs [`MIN_INNER_MTU`].
+    /// The MTU is out of range. The minimum is 1280 for IPv6 (RFC 8200 section 5) and
+    /// [`MIN_INNER_MTU`] for IPv4.
     #[error("an MTU of {mtu} is outside the allowed range{REMEDY}use {least} to {MAX_MTU} bytes")]
     Mtu { mtu: u32, least: u32 },
-    /// The byte limit would end an SA faster than a rotation replaces it.
+    /// The byte limit is so low that an SA could expire before a key rotation replaces it.
     #[error(
         "with a byte limit of {limit} per SA, SAs would expire before they can be \
          replaced{REMEDY}use at least {MIN_BYTE_LIMIT}"
@@ -134,25 +137,25 @@ pub enum SettingsError {
     /// The range of VNIs is empty.
     #[error("the VNI range {first} to {last} is empty{REMEDY}put the smaller VNI first")]
     Vnis { first: Vni, last: Vni },
-    /// The pool gives no subnet.
+    /// The pool has host bits set, or cannot be divided into subnets of the given prefix length.
     #[error(
         "pool {net} cannot be divided into /{prefix} subnets{REMEDY}use a pool address with no \
          host bits set, and a subnet prefix that is longer than the pool's prefix and at most \
          /30 (IPv4) or /126 (IPv6)"
     )]
     Pool { net: IpNet, prefix: u8 },
-    /// Hosts treat the addresses of the pool specially.
+    /// The pool overlaps a special-use address range, such as loopback or multicast.
     #[error(
         "pool {net} overlaps the {what} address range{REMEDY}use private addresses \
          (RFC 1918, RFC 4193)"
     )]
     SpecialPool { net: IpNet, what: SpecialUse },
-    /// There are too many subnet pools.
+    /// There are more than [`ClusterSettings::MAX_POOLS`] subnet pools.
     #[error("{given} subnet pools exceed the limit of {max}{REMEDY}use fewer pools", max = ClusterSettings::MAX_POOLS)]
     Pools { given: usize },
 }
 
-/// A setting that is a port.
+/// Identifies which of the two UDP port settings an error refers to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PortSetting {
     Vxlan,
@@ -168,10 +171,10 @@ impl std::fmt::Display for PortSetting {
     }
 }
 
-/// Largest IP packet.
+/// Maximum MTU in bytes, which is the size of the largest IP packet.
 pub const MAX_MTU: u32 = 65_535;
-/// Least byte limit of an SA. A second at 100 Gbit/s has 12.5 GB, and a rotation takes several
-/// seconds.
+/// Minimum value of an SA's byte limit. At 100 Gbit/s an SA carries 12.5 GB per second, and a key
+/// rotation takes several seconds.
 pub const MIN_BYTE_LIMIT: u64 = 1 << 36;
 
 impl ClusterSettings {
@@ -228,7 +231,7 @@ impl ClusterSettings {
     }
 }
 
-/// Whether endpoints with addresses of this family may have this MTU.
+/// Checks that `mtu` is within the allowed range for endpoints of the given address family.
 pub fn check_mtu(mtu: u32, family: Family) -> Result<(), SettingsError> {
     let least = match family {
         Family::V4 => MIN_INNER_MTU,

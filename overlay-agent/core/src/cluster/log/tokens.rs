@@ -1,6 +1,8 @@
-//! The join tokens in the log: one secret per role, so that every manager can show the tokens at
-//! any time. A command names a token by the hash of its secret. [`crate::cluster::identity::token`]
-//! makes the text of a token.
+//! The join tokens in the cluster state.
+//!
+//! One secret is stored per role, so that every manager can display the tokens at any time. A join
+//! command refers to a token by the hash of its secret. [`crate::cluster::identity::token`] defines
+//! the text form.
 
 use std::time::Duration;
 
@@ -14,16 +16,16 @@ use crate::{
     time::Timestamp,
 };
 
-/// The token of a role.
+/// The secret and the expiry time of one role's join token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
     pub secret: TokenSecret,
-    /// The time from which the token is not valid; `None` is never.
+    /// The time at which the token expires. `None` means that it never expires.
     pub expires: Option<Timestamp>,
 }
 
 impl Token {
-    /// Makes a token that is valid for `lifetime` from `now` on; `None` is forever.
+    /// Generates a token that expires `lifetime` after `now`, or never if `lifetime` is `None`.
     pub fn random(now: Timestamp, lifetime: Option<Duration>, rng: &mut impl CryptoRng) -> Self {
         Self {
             secret: TokenSecret::random(rng),
@@ -36,44 +38,45 @@ impl Token {
     }
 }
 
-/// The tokens of both roles.
+/// The cluster's current join tokens for workers and for managers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tokens {
     pub worker: Token,
     pub manager: Token,
 }
 
-/// Why a token is not valid, or cannot be set.
+/// The reason why a presented join token, or a replacement token, was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum JoinTokenError {
-    /// The token is not of this cluster, or was replaced.
+    /// The token does not belong to this cluster, or has been rotated.
     #[error(
         "the join token is not valid, or was rotated{REMEDY}get the current token with `overlay \
          token show` on a manager"
     )]
     Unknown,
-    /// The token has expired.
+    /// The token matches the current token of `role`, but its expiry time has passed.
     #[error(
         "the {role} token has expired{REMEDY}rotate it with `overlay token rotate` on a manager \
          and use the new token"
     )]
     Expired { role: Role },
-    /// The new token is already in use.
+    /// The replacement token has the same secret as one of the current tokens.
     #[error("the new {role} token is already in use{REMEDY}generate a new random token")]
     AlreadyInUse { role: Role },
-    /// The tokens of both roles are the same, so the role could not be determined.
+    /// The worker and manager tokens are identical, so the role of a joining node would be
+    /// ambiguous.
     #[error(
         "the worker and manager join tokens are identical{REMEDY}generate two different random \
          tokens"
     )]
     Identical,
-    /// The new token has already expired.
+    /// The expiry time of the replacement token has already passed.
     #[error("the new {role} token has already expired{REMEDY}choose a later expiry time")]
     AlreadyExpired { role: Role },
 }
 
 impl Tokens {
-    /// Makes a token for each role with the same lifetime.
+    /// Generates a token for each role. Both tokens have the given lifetime.
     pub fn random(now: Timestamp, lifetime: Option<Duration>, rng: &mut impl CryptoRng) -> Self {
         Self {
             worker: Token::random(now, lifetime, rng),
@@ -81,8 +84,11 @@ impl Tokens {
         }
     }
 
-    /// Makes new tokens with the lifetimes of these. An expired token is replaced by one that
-    /// expires at once, because an operator who let it expire wants no node to join.
+    /// Generates replacement tokens that keep the current expiry times, but are valid for at least
+    /// 60 seconds.
+    ///
+    /// An expired token gets only this minimum, because an operator who let it expire does not want
+    /// nodes to join.
     pub fn regenerate(&self, now: Timestamp, rng: &mut impl CryptoRng) -> Self {
         let soon = now.saturating_add(Duration::from_secs(60));
         let mut renew = |token: &Token| Token {
@@ -102,14 +108,15 @@ impl Tokens {
         }
     }
 
-    /// The role of a token of `cluster` at `now`.
+    /// Returns the role that the token with this hash grants. Fails if the token is unknown or has
+    /// expired at `now`.
     pub fn role_of(
         &self,
         cluster: ClusterId,
         hash: &TokenHash,
         now: Timestamp,
     ) -> Result<Role, JoinTokenError> {
-        // Both tokens are always compared, so that the time taken does not reveal the role.
+        // Always compare both tokens, so that timing does not reveal which one matched.
         let worker = self.worker.hash(cluster) == *hash;
         let manager = self.manager.hash(cluster) == *hash;
         let role = match (worker, manager) {
@@ -123,7 +130,7 @@ impl Tokens {
         }
     }
 
-    /// Whether both tokens are valid at `now` and differ.
+    /// Checks that the two tokens differ and that neither has expired at `now`.
     pub fn check(&self, now: Timestamp) -> Result<(), JoinTokenError> {
         if self.worker.secret == self.manager.secret {
             return Err(JoinTokenError::Identical);
@@ -140,7 +147,7 @@ impl Tokens {
         Ok(())
     }
 
-    /// Whether `next` may replace both tokens, which must all be new.
+    /// Checks that `next` is valid and reuses none of the current secrets.
     pub fn check_replace(&self, next: &Self, now: Timestamp) -> Result<(), JoinTokenError> {
         next.check(now)?;
         for role in [Role::Worker, Role::Manager] {
@@ -149,7 +156,7 @@ impl Tokens {
         Ok(())
     }
 
-    /// Replaces the token of one role; the old one is void at once.
+    /// Replaces the token of one role. The old token becomes invalid immediately.
     pub fn rotate(
         &mut self,
         role: Role,

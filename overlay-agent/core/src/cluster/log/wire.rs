@@ -1,4 +1,4 @@
-//! The encoding of commands, snapshots and views in messages and files: a version byte, then
+//! The encoding of commands, snapshots and views in messages and files: a version byte followed by
 //! postcard.
 
 use serde::{Serialize, de::DeserializeOwned};
@@ -6,13 +6,14 @@ use zeroize::Zeroizing;
 
 use crate::diagnostic::REMEDY;
 
-/// Why bytes do not decode.
+/// An error from [`decode`]. In each variant, `what` is the name of the value that was being
+/// decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// The bytes are empty, so they lack the version.
+    /// The input is empty, so it lacks even the version byte.
     #[error("the {what} is empty, so it was truncated{REMEDY}fetch it again")]
     Empty { what: &'static str },
-    /// Another release has written the bytes.
+    /// The input has a format version that this release does not support.
     #[error(
         "the {what} has format version {found}, but this release supports version \
          {known}{REMEDY}run the same release on all managers"
@@ -22,7 +23,7 @@ pub enum DecodeError {
         found: u8,
         known: u8,
     },
-    /// The bytes are more than this release writes.
+    /// The input exceeds the size limit for its type.
     #[error(
         "the {what} has {len} bytes, which exceeds the limit of {max}: it is corrupt or forged"
     )]
@@ -31,22 +32,24 @@ pub enum DecodeError {
         len: usize,
         max: usize,
     },
-    /// The bytes are not postcard of the type.
+    /// The input is not a valid postcard encoding of the expected type.
     #[error("the {what} is corrupt ({reason}){REMEDY}fetch or restore it again")]
     Corrupt {
         what: &'static str,
         reason: postcard::Error,
     },
-    /// Bytes follow the end of the value.
+    /// Unexpected bytes follow the encoded value.
     #[error("the {what} has {extra} unexpected bytes at its end: it is corrupt or forged")]
     Trailing { what: &'static str, extra: usize },
-    /// The value decodes but contradicts itself.
+    /// The value was decoded, but violates an invariant of its type.
     #[error("the {what} is inconsistent ({fault}){REMEDY}restore another backup")]
     Inconsistent { what: &'static str, fault: String },
 }
 
-/// Encodes `version` and `value` in one allocation, because a buffer that grows would leave copies
-/// of secrets behind.
+/// Encodes `version` followed by `value`.
+///
+/// The buffer is allocated once at its final size, because a reallocation would leave copies of
+/// secrets in memory.
 pub fn encode(version: u8, value: &impl Serialize) -> Zeroizing<Vec<u8>> {
     let size = postcard::experimental::serialized_size(value)
         .unwrap_or_else(|error| unreachable!("types of the log have a postcard form: {error}"));
@@ -58,7 +61,8 @@ pub fn encode(version: u8, value: &impl Serialize) -> Zeroizing<Vec<u8>> {
     }
 }
 
-/// Decodes a value that takes up all of `bytes`.
+/// Decodes a value that occupies all of `bytes`. Rejects input that is longer than `max` bytes.
+/// `what` is the value's name in error messages.
 pub fn decode<T: DeserializeOwned>(
     what: &'static str,
     version: u8,

@@ -1,6 +1,7 @@
-//! The rows that managers write, as the log holds them.
+//! The table of manager-written rows in the cluster state.
 //!
-//! A write names the rows that it was decided on with their versions, and the log refuses it if one of them has changed.
+//! Writes use optimistic concurrency. Each write lists the row versions that it is based on, and is
+//! rejected if any of those rows has changed.
 
 use std::collections::BTreeMap;
 
@@ -11,16 +12,16 @@ use serde::{Deserialize, Serialize};
 use super::{ManagerRowValue, RowFields, RowKey, RowReaders, RowSubject};
 use crate::{cluster::id::NodeId, text::visible::is_control};
 
-/// Most rows of a cluster.
+/// Maximum number of manager-written rows in a cluster.
 pub const MAX_ROWS: usize = 8192;
-/// Longest value of a row in bytes.
+/// Maximum length of a row's JSON value, in bytes.
 pub const MAX_VALUE_LEN: usize = 4096;
-/// Longest kind or name in bytes.
+/// Maximum length of a row's kind or name, in bytes.
 const MAX_NAME_LEN: usize = 128;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Row {
-    /// The revision of the log that wrote it.
+    /// The revision of the cluster state at which the row was last written.
     pub version: u64,
     pub readers: RowReaders,
     pub fields: RowFields,
@@ -28,17 +29,19 @@ pub struct Row {
 
 pub type Rows = BTreeMap<RowKey, Row>;
 
-/// A change of rows, all or none.
+/// A set of row changes that is applied atomically.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct RowWrite {
-    /// The versions on which it was decided; 0 is a row that was not there. Each row that changes is among them.
+    /// The row versions that this write is based on. Version 0 means that the row must not exist.
+    /// Every row that the write changes must be listed.
     pub expected_versions: BTreeMap<RowKey, u64>,
-    /// `None` removes the row.
+    /// The new content of each changed row. `None` deletes the row.
     pub rows: BTreeMap<RowKey, Option<(RowReaders, RowFields)>>,
 }
 
 impl RowWrite {
-    /// Writes `facts` in place of what a row of `rows` says.
+    /// Builds a write that stores `value` in one row, conditional on that row's current version in
+    /// `rows`. Fields unknown to `T` are preserved.
     pub fn set<T: ManagerRowValue>(
         rows: &Rows,
         subject: RowSubject,
@@ -58,18 +61,19 @@ impl RowWrite {
     }
 }
 
-/// What the rows of the managers say of `of`.
+/// Reads the row of kind `T` with the given subject and name. Returns the default value if the row
+/// does not exist.
 pub fn read<T: ManagerRowValue>(rows: &Rows, subject: RowSubject, name: &str) -> T {
     let row = rows.get(&RowKey::new::<T>(subject, name));
     row.map_or_else(T::default, |row| row.fields.read())
 }
 
-/// Why [`write()`] rejected a write.
+/// The reason why [`write()`] rejected a write.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RowStoreError {
-    /// The row has another version than the one that the write is based on.
+    /// The row's current version differs from the version that the write expects.
     Conflict(Box<RowKey>),
-    /// The subject of a row is not in the log.
+    /// The node, network or other subject of a row does not exist in the cluster state.
     UnknownSubject(RowSubject),
     /// The write lists no version for the row, or the row's kind or name is invalid.
     Malformed(Box<RowKey>),
@@ -83,8 +87,11 @@ fn is_valid_name(name: &CompactString) -> bool {
     name.len() <= MAX_NAME_LEN && !name.contains(is_control)
 }
 
-/// Applies a write in the given revision. Returns the keys of the rows that it changes, and whether nodes could read each
-/// before or after. `exists` says whether a subject is in the log.
+/// Applies `write` atomically, and stamps the written rows with `version`. `exists` reports whether
+/// a subject exists in the cluster state.
+///
+/// Returns the key of each changed row, with a flag that is set if the row was readable by
+/// [`RowReaders::Nodes`] before or after the write.
 pub fn write(
     rows: &mut Rows,
     version: u64,
@@ -135,7 +142,7 @@ pub fn write(
     Ok(changed.collect())
 }
 
-/// The rows of one subject.
+/// Iterates over all rows that belong to `subject`.
 pub fn for_subject(rows: &Rows, subject: RowSubject) -> impl Iterator<Item = (&RowKey, &Row)> {
     let first = RowKey {
         of: subject,
@@ -146,7 +153,8 @@ pub fn for_subject(rows: &Rows, subject: RowSubject) -> impl Iterator<Item = (&R
         .take_while(move |(key, _)| key.of == subject)
 }
 
-/// Describes a row that no write makes.
+/// Checks the invariants that [`write()`] maintains, and returns a description of the first
+/// violation.
 pub fn find_inconsistency(
     rows: &Rows,
     revision: u64,
@@ -164,12 +172,12 @@ pub fn find_inconsistency(
     invalid.or_else(|| (rows.len() > MAX_ROWS).then(|| "there are too many records".into()))
 }
 
-/// Removes what belongs to a network that ends.
+/// Removes the rows of a deleted network.
 pub fn remove_network_rows(rows: &mut Rows, vni: Vni) {
     rows.retain(|key, _| key.of != RowSubject::Network(vni));
 }
 
-/// Removes what belongs to a node that is no member any more.
+/// Removes the rows of a node that has been removed from the cluster.
 pub fn remove_node_rows(rows: &mut Rows, node: NodeId) {
     rows.retain(|key, _| key.of != RowSubject::Node(node));
 }
@@ -230,7 +238,7 @@ mod tests {
         let write_error = |rows: &mut Rows, text: &str, exists| {
             let change = RowWrite::set(rows, RowSubject::Cluster, text, &text_value(text));
             let before = rows.clone();
-            let error = write(rows, 1, change, |_| exists).expect_err("refused");
+            let error = write(rows, 1, change, |_| exists).expect_err("must be rejected");
             assert_eq!(*rows, before);
             error
         };

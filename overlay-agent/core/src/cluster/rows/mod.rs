@@ -1,14 +1,17 @@
-//! Rows: facts of the cluster to which later releases can add.
+//! Rows: extensible key-value entries, which let new releases add cluster data without breaking
+//! older nodes.
 //!
-//! A row has a key, which names its kind and what it belongs to, and a value with named fields. Who does not know a field
-//! skips it and keeps it when it writes the row again. Who does not know a kind stores its rows and passes them on.
+//! A row's key consists of a subject, a kind and a name. Its value is a JSON object. A node ignores
+//! unknown fields, and preserves them when it rewrites the row. It also stores and forwards rows of
+//! unknown kinds.
 //!
-//! | written by | travels in | ends with |
+//! | Writer | Distribution | Deleted with |
 //! |---|---|---|
-//! | managers ([`ManagerRowValue`]) | the log, and the views of those who may read it ([`log`]) | its [`RowSubject`] |
-//! | a node, of its own endpoints ([`NodeRowValue`]) | gossip, under the node's signature ([`NodeRow`]) | the node's membership |
+//! | Managers ([`ManagerRowValue`]) | Raft log and readers' views ([`log`]) | Its [`RowSubject`] |
+//! | A node ([`NodeRowValue`]) | Signed gossip records ([`NodeRow`]) | The node's membership |
 //!
-//! Releases before [`MIN_RELEASE`] cannot read rows. So none is written or sent while such a node is a member.
+//! Releases older than [`MIN_RELEASE`] cannot decode rows, so no rows are written or sent while any
+//! member runs such a release.
 
 pub mod log;
 
@@ -21,17 +24,20 @@ use sha2::{Digest as _, Sha256};
 
 use super::{id::NodeId, names::SoftwareVersion};
 
-/// The first release that reads rows, major and minor.
+/// The major and minor version of the first release that supports rows.
 pub const MIN_RELEASE: (u32, u32) = (0, 4);
 
-/// Whether a node of this release reads rows.
+/// Returns whether a node that runs `software` can decode rows.
 pub fn supported_by(software: &SoftwareVersion) -> bool {
     software
         .release()
         .is_some_and(|release| release >= MIN_RELEASE)
 }
 
-/// What a row belongs to, and ends with. It never gets another variant: other things are rows of a kind with a name.
+/// The object that a row belongs to. The row is deleted together with this object.
+///
+/// Never add a variant. Represent a new type of object as a new row kind, and identify each object
+/// by the row's name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum RowSubject {
     Cluster,
@@ -55,7 +61,7 @@ impl fmt::Display for RowSubject {
 pub struct RowKey {
     pub of: RowSubject,
     pub kind: CompactString,
-    /// Tells the rows of one kind and subject apart.
+    /// Distinguishes rows that have the same kind and subject.
     pub name: CompactString,
 }
 
@@ -68,7 +74,7 @@ impl RowKey {
         }
     }
 
-    /// The first 16 bytes of the SHA-256 of the key.
+    /// Returns the first 16 bytes of the SHA-256 hash of the encoded key.
     pub fn hash(&self) -> [u8; 16] {
         let bytes = postcard::to_stdvec(self).expect("a key has an encoding");
         let hash: [u8; 32] = Sha256::digest(bytes).into();
@@ -88,30 +94,32 @@ impl fmt::Display for RowKey {
     }
 }
 
-/// What this release knows of one kind of rows: a struct that writes each of its fields, and has a default for each that is
-/// missing.
+/// The typed value of one kind of row.
+///
+/// An implementation must be a struct that serializes all its fields, and that uses a default for
+/// each field missing on deserialization.
 pub trait RowValue: Serialize + DeserializeOwned + Default {
     const KIND: &'static str;
 }
 
-/// Facts that managers write.
+/// A row value that managers write to the Raft log.
 pub trait ManagerRowValue: RowValue {
     const READERS: RowReaders = RowReaders::Managers;
 }
 
-/// Facts that a node writes of its own endpoints, for all members.
+/// A row value that a node publishes about its own endpoints. Gossip distributes it to all members.
 pub trait NodeRowValue: RowValue {}
 
-/// Who may read a row of the managers.
+/// Specifies which nodes may read a manager-written row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum RowReaders {
     #[default]
     Managers,
-    /// The nodes that may see what it belongs to.
+    /// Every node that is allowed to see the row's subject.
     Nodes,
 }
 
-/// The value of a row: the text of a JSON object.
+/// The value of a row, stored as the text of a JSON object.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct RowFields(String);
 
@@ -122,7 +130,8 @@ impl RowFields {
         Self::default().merged_with(value)
     }
 
-    /// These fields with `facts` in place of what they said. Others stay as they are.
+    /// Returns a copy in which the fields of `value` are overwritten. Fields unknown to `T` are
+    /// preserved.
     pub fn merged_with<T: RowValue>(&self, value: &T) -> Self {
         let mut object = self.object();
         match serde_json::to_value(value) {
@@ -132,7 +141,8 @@ impl RowFields {
         Self(serde_json::Value::Object(object).to_string())
     }
 
-    /// What it says of this kind. Fields in another form than this release knows count as missing, all of them.
+    /// Deserializes the fields as `T`. If any field has an unexpected type, returns `T::default()`
+    /// for the whole value.
     pub fn read<T: RowValue>(&self) -> T {
         serde_json::from_str(&self.0).unwrap_or_default()
     }
@@ -150,7 +160,7 @@ impl RowFields {
     }
 }
 
-/// A row that a node writes.
+/// A row that a node publishes through gossip.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRow {
     pub key: RowKey,
@@ -158,7 +168,7 @@ pub struct NodeRow {
 }
 
 impl NodeRow {
-    /// What it says, if it is of this kind.
+    /// Deserializes the row's value, or returns `None` if the row is not of `T`'s kind.
     pub fn read<T: NodeRowValue>(&self) -> Option<T> {
         (self.key.kind == T::KIND).then(|| self.fields.read())
     }
