@@ -23,7 +23,7 @@ use overlay_core::{
 use overlay_ebpf::abi::{Epoch, PeerIndex, Vni};
 
 use super::{
-    ApplyOutcome, DataPath, InheritedSas, PendingChanges, ReconcilerEvent, installed_sas,
+    ApplyOutcome, DataPath, InheritedState, PendingChanges, ReconcilerEvent, installed_sas,
     map_usage::map_usage,
     pass_times::{PassKind, PassTimes},
 };
@@ -460,7 +460,7 @@ impl HostDataPath {
                 }
                 self.last_apply = Instant::now();
                 bpf::start_grace_period();
-                tracing::debug!(target: LOG, took = ?started.elapsed(), steps = report.done.len(), "followed");
+                tracing::debug!(target: LOG, took = ?started.elapsed(), steps = report.done.len(), "applied the desired state incrementally");
                 return self.build_outcome(Some(&report));
             }
             // A step failed or the cached state is unreliable, so fall through to a full check.
@@ -560,12 +560,13 @@ fn oldest_epoch(desired: &DataPlane) -> Option<Epoch> {
 }
 
 impl DataPath for HostDataPath {
-    async fn take_over(&mut self) -> Result<InheritedSas, Message> {
+    async fn take_over(&mut self) -> Result<InheritedState, Message> {
         // The monitor opens before the first observation, so that it reports every later change.
         self.monitor = Some(NetlinkMonitor::open().map_err(|error| Message::from_display(&error))?);
         let last = LastDesired::read(&self.directories.run)
             .map_err(|error| Message::from_display(&error))?;
         self.previous_settings = last.as_ref().map(LastDesired::settings).unwrap_or_default();
+        let kubernetes = last.and_then(LastDesired::into_kubernetes_state);
         let initial = self.initial.clone();
         let mut host = self.open_host(&initial)?;
         host.take_over()
@@ -576,7 +577,10 @@ impl DataPath for HostDataPath {
             .observe_initial()
             .await
             .map_err(|error| Message::from_display(&error))?;
-        Ok(installed_sas::list_adoptable(objects))
+        Ok(InheritedState {
+            sas: installed_sas::list_adoptable(objects),
+            kubernetes,
+        })
     }
 
     async fn apply(

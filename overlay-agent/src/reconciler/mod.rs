@@ -22,6 +22,7 @@ use overlay_core::{
     dataplane::{
         desired::{DataPlane, LocalEndpoint},
         path::PathId,
+        routing::KubernetesState,
     },
     diagnostic::Message,
     key::rotation::{AdoptedSa, SaUsage, SlotKey, Transmit},
@@ -42,6 +43,15 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// The SAs that a previous agent left in the kernel, by peer, with the epoch and slot that it used
 /// for sending.
 pub type InheritedSas = BTreeMap<PeerIndex, (Vec<AdoptedSa>, Option<Transmit>)>;
+
+/// The part of a previous agent's data plane that the node continues with.
+#[derive(Debug, Default)]
+pub struct InheritedState {
+    pub sas: InheritedSas,
+    /// The ClusterIP services of the last stored data plane. `None` after a reboot, and outside
+    /// Kubernetes.
+    pub kubernetes: Option<KubernetesState>,
+}
 
 /// The state of the kernel's data plane after an attempt to apply the desired state, or after a
 /// check.
@@ -85,9 +95,9 @@ pub enum ReconcilerEvent {
 
 /// The kernel operations that [`ReconcilerThread`] drives. All methods run on that thread.
 pub trait DataPath {
-    /// Takes over the overlay's kernel objects and returns the SAs that a previous agent left. The
-    /// error is a message for the operator.
-    fn take_over(&mut self) -> impl Future<Output = Result<InheritedSas, Message>>;
+    /// Takes over the overlay's kernel objects and returns the state that a previous agent left.
+    /// The error is a message for the operator.
+    fn take_over(&mut self) -> impl Future<Output = Result<InheritedState, Message>>;
 
     /// Updates the kernel to match `desired`. Stops between two steps if `changes` is closed.
     fn apply(
@@ -230,7 +240,7 @@ impl ReconcilerThread {
     /// the [`DataPath`] on the new thread.
     pub async fn start<P: DataPath>(
         path: impl FnOnce() -> P + Send + 'static,
-    ) -> Result<(Self, InheritedSas, ReconcilerStarter), Message> {
+    ) -> Result<(Self, InheritedState, ReconcilerStarter), Message> {
         let changes = Arc::new(PendingChanges::default());
         let (inherited, inherited_rx) = oneshot::channel();
         let (sink_tx, sink_rx) = oneshot::channel();
@@ -287,7 +297,7 @@ impl ReconcilerStarter {
 async fn run(
     mut path: impl DataPath,
     changes: &PendingChanges,
-    inherited: oneshot::Sender<Result<InheritedSas, Message>>,
+    inherited: oneshot::Sender<Result<InheritedState, Message>>,
     sink_rx: oneshot::Receiver<EventSink>,
 ) {
     let result = path.take_over().await;

@@ -235,7 +235,7 @@ async fn start(
     })
     .await;
     let (reconciler, inherited, starter) = started.unwrap_or_else(|error| panic!("{error}"));
-    assert_eq!(inherited, InheritedSas::new());
+    assert_eq!(inherited.sas, InheritedSas::new());
     let (sender, events) = mpsc::channel();
     starter.start(move |event| {
         let _ignored = sender.send(event);

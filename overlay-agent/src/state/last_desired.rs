@@ -7,7 +7,7 @@ use overlay_core::dataplane::{
     desired::{self, DataPlane, Direction, Keying, SecurityAssociation},
     file::{DataPlaneAsFile, File, FileError, LazySeq, SettingsSection},
     key_id::KeyId,
-    routing::Routing,
+    routing::{KubernetesState, Routing},
 };
 use overlay_ebpf::abi::{Epoch, Lane, PeerIndex, Slot};
 use serde::{Deserialize, Serialize, Serializer, ser::SerializeStruct as _};
@@ -171,14 +171,8 @@ impl LastDesired {
         atomic_file::read_json(&path(run_dir), REMEDY)
     }
 
-    /// Deserializes only the routing section, because the other sections grow with the cluster.
-    pub fn routing(run_dir: &Path) -> Result<Option<Routing>, StateError> {
-        #[derive(Deserialize)]
-        struct RoutingOnly {
-            routing: Option<Routing>,
-        }
-        let part: Option<RoutingOnly> = atomic_file::read_json(&path(run_dir), REMEDY)?;
-        Ok(part.and_then(|part| part.routing))
+    pub fn into_kubernetes_state(self) -> Option<KubernetesState> {
+        self.routing.kubernetes
     }
 
     pub fn remove(run_dir: &Path) -> Result<(), StateError> {

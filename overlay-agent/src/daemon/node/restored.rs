@@ -108,25 +108,16 @@ fn endpoints_from_disk(run: &Path) -> Vec<(u32, EndpointRecord)> {
         .collect()
 }
 
-/// Recovers the last known Kubernetes Service state from disk. Only the Service CIDRs survive a
-/// reboot.
-pub fn restore_kubernetes_state(directories: &Directories) -> Option<KubernetesState> {
-    let routing = LastDesired::routing(&directories.run).unwrap_or_else(|error| {
-        tracing::warn!(target: LOG, %error, "failed to read the stored Kubernetes service state; it is unavailable until the \
-             next sync with Kubernetes");
+/// Rebuilds the Kubernetes state after a reboot, which only the Service CIDRs survive.
+pub fn restore_service_cidrs(directories: &Directories) -> Option<KubernetesState> {
+    let stored = crate::state::service_subnets::read(&directories.state);
+    let cluster_ip_rules = stored.unwrap_or_else(|error| {
+        tracing::warn!(target: LOG, %error, "cannot read the stored Service CIDRs");
         None
-    });
-    routing.and_then(|it| it.kubernetes).or_else(|| {
-        let stored = crate::state::service_subnets::read(&directories.state);
-        let rules = stored.unwrap_or_else(|error| {
-            tracing::warn!(target: LOG, %error, "cannot read the stored Service CIDRs");
-            None
-        })?;
-        let services = Default::default();
-        Some(KubernetesState {
-            cluster_ip_rules: rules,
-            services,
-        })
+    })?;
+    Some(KubernetesState {
+        cluster_ip_rules,
+        services: Default::default(),
     })
 }
 

@@ -47,7 +47,7 @@ use super::{
     probing::Probing,
     quick_probing::QuickProbing,
     reporter::Reporter,
-    restored::{LOG, restore_backends, restore_kubernetes_state, restore_remote_endpoints},
+    restored::{LOG, restore_backends, restore_remote_endpoints, restore_service_cidrs},
     role::RoleController,
     stop_signal::StopSignal,
     upstream::{Upstream, UpstreamError},
@@ -220,10 +220,12 @@ impl NodeRuntime {
         let stored_endpoints = endpoints::read(&directories.run)?;
         let accepted = restore_remote_endpoints(&directories, &stored.view);
         let backends = restore_backends(&directories.pins);
-        let kubernetes_state = restore_kubernetes_state(&directories);
-        let (reconciler, found, begin) = ReconcilerThread::start(path)
+        let (reconciler, inherited, begin) = ReconcilerThread::start(path)
             .await
             .map_err(StartError::DataPath)?;
+        let kubernetes_state = inherited
+            .kubernetes
+            .or_else(|| restore_service_cidrs(&directories));
 
         let clock = MonotonicClock::start();
         let mut rng = rand::rng();
@@ -241,7 +243,7 @@ impl NodeRuntime {
         };
         let view = Arc::new(stored.view.clone());
         let mut member = NodeMachine::new(settings, stored.view, clock.now())?;
-        for (peer, (sas, transmit)) in found {
+        for (peer, (sas, transmit)) in inherited.sas {
             member.adopt_sas(peer, &sas, transmit);
         }
         for (endpoint, fault) in member.adopt_endpoints(stored_endpoints, clock.now())? {

@@ -75,7 +75,9 @@ use crate::{
         tls::{Tls, TlsIdentity},
     },
     kernel::{host::Directories, probe_netns::ProbeNetns},
-    reconciler::{ApplyOutcome, DataPath, InheritedSas, PendingChanges, ReconcilerEvent},
+    reconciler::{
+        ApplyOutcome, DataPath, InheritedSas, InheritedState, PendingChanges, ReconcilerEvent,
+    },
     state::{last_desired::DesiredRecord, manager::ManagerFiles, membership::MembershipFiles},
 };
 
@@ -166,7 +168,7 @@ impl FakeDataPath {
 }
 
 impl DataPath for FakeDataPath {
-    async fn take_over(&mut self) -> Result<InheritedSas, overlay_core::diagnostic::Message> {
+    async fn take_over(&mut self) -> Result<InheritedState, overlay_core::diagnostic::Message> {
         let kernel = self.kernel();
         let mut found = InheritedSas::new();
         for ((peer, ..), (_, sa)) in &kernel.sas {
@@ -183,7 +185,10 @@ impl DataPath for FakeDataPath {
         for (peer, transmit) in &kernel.transmit {
             found.entry(*peer).or_default().1 = Some(*transmit);
         }
-        Ok(found)
+        Ok(InheritedState {
+            sas: found,
+            kubernetes: None,
+        })
     }
 
     async fn apply(
