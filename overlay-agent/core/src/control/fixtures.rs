@@ -1,4 +1,4 @@
-//! A cluster with its authority, its tokens and its log, for the tests.
+//! Test fixtures for the control protocol: a cluster with a CA, join tokens and cluster state.
 
 use rand::{SeedableRng as _, rngs::StdRng};
 
@@ -51,7 +51,7 @@ pub(super) fn node(n: u8) -> NodeId {
     key(n).node_id()
 }
 
-/// A request for the certificate of node `n`.
+/// Returns the DER-encoded certificate request of node `n`.
 pub(super) fn request(n: u8) -> Vec<u8> {
     CertificateRequest::sign(&key(n)).expect("signs")
 }
@@ -63,7 +63,7 @@ pub(super) fn applicant(n: u8) -> JoinCandidate {
     }
 }
 
-/// An epoch that bears the name of its secrets.
+/// Returns an epoch with deterministic secrets and a name whose hash matches them.
 pub(super) fn epoch(number: u32) -> NewEpoch {
     let secrets = EpochSecrets::random(&mut rng(number.into()));
     NewEpoch {
@@ -72,7 +72,7 @@ pub(super) fn epoch(number: u32) -> NewEpoch {
     }
 }
 
-/// Node 1 is the manager.
+/// An initialized cluster whose only member is node 1, a manager.
 pub(super) struct ControlFixture {
     pub(super) authority: Authority,
     pub(super) trust: TrustBundle,
@@ -121,7 +121,7 @@ impl ControlFixture {
         outcome.unwrap_or_else(|error| panic!("{error}"))
     }
 
-    /// Node `n` becomes a member.
+    /// Applies the command that adds node `n` to the cluster.
     pub(super) fn admit(&mut self, n: u8, token: &JoinToken) -> CommandOutcome {
         self.apply(Command::Join {
             token: token_hash(token, CLUSTER),
@@ -150,7 +150,7 @@ impl ControlFixture {
         self.log().epochs().current()
     }
 
-    /// The join of node `n` as a worker, now.
+    /// Returns valid parameters for node `n` to join as a worker.
     pub(super) fn join_params(&self, n: u8) -> JoinParams {
         JoinParams {
             token: self.worker_token.clone(),

@@ -1,6 +1,8 @@
-//! Decides what a node answers, from a request, its sender and the state of the managers' log.
-//! Nothing here waits: where the log must change first, the caller proposes the command and then
-//! asks again with the new state.
+//! Decides how to respond to a control request, based on the request, its sender and the cluster
+//! state.
+//!
+//! The handler does no I/O and never waits. If a request requires a change to the cluster state,
+//! the calling code proposes the command, and then calls the handler again with the new state.
 
 use ed25519_dalek::VerifyingKey;
 
@@ -37,12 +39,12 @@ use crate::{
     time::Timestamp,
 };
 
-/// The sender of a request, as its certificate names it. It has the lower of the roles in its
-/// certificate and in the roster.
+/// The sender of a request, as identified by its certificate. Its effective role is the lower of
+/// its roles in the certificate and in the member list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Caller {
     pub node: NodeId,
-    /// The role in the certificate.
+    /// The role in the sender's certificate.
     pub role: Role,
 }
 
@@ -55,65 +57,68 @@ impl From<&CertificateIdentity> for Caller {
     }
 }
 
-/// The state from which requests are decided at one moment.
+/// Decides on control requests, using a snapshot of this node's state.
 #[derive(Debug, Clone, Copy)]
 pub struct ControlHandler<'a> {
-    /// This node.
     pub local_node: NodeId,
-    /// The id of the cluster and its trusted roots.
+    /// The cluster's trusted root certificates, which also provide the cluster id.
     pub trust: &'a TrustBundle,
-    /// The state of the log; `None` on a node that is not a manager.
+    /// The replicated cluster state. `None` if this node is not a manager.
     pub log: Option<&'a ClusterState>,
-    /// The time on this host's clock.
+    /// The current wall-clock time on this host.
     pub now: Timestamp,
 }
 
-/// A certificate that may be issued once the log has the node, and not before.
+/// The key and role for a certificate that has been approved. The certificate must not be issued
+/// until the node's membership is committed to the Raft log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertificateGrant {
     pub key: VerifyingKey,
     pub role: Role,
 }
 
-/// A join that is permitted.
+/// A join request that has passed all checks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AcceptedJoin {
     pub grant: CertificateGrant,
-    /// The command to propose before the certificate is issued. It is `None` if the node is already
-    /// such a member, because the answer to an earlier request was lost.
+    /// The command to commit before the certificate is issued.
+    ///
+    /// `None` if the node is already a member with this role and these addresses, which happens
+    /// when it retries after a lost response.
     pub command: Option<Command>,
 }
 
-/// What the caller must do about a member's request.
+/// The action that this node must take to handle a member's request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RequestDecision {
     Respond(MemberResponse),
-    /// Propose the command. If another manager leads and the command was not `forwarded`, forward
-    /// it to that manager.
+    /// Propose the command to Raft. If another manager is the leader, forward the command to it,
+    /// unless `forwarded` is already set.
     Propose {
         command: Box<Command>,
         forwarded: bool,
     },
-    /// Issue the certificate and answer with it.
+    /// Issue the certificate and return it in the response.
     IssueCertificate(CertificateGrant),
-    /// Pass the acknowledgement to the rotation.
+    /// Pass the acknowledgement to the key rotation state machine.
     Acknowledge(Acknowledgement),
-    /// Pass the digest to the managers' schedule.
+    /// Pass the node's key rotation progress to the managers' rotation schedule.
     ReportDigest(NodeId, RotationDigest),
-    /// Pass the message to gossip and answer with its reply.
+    /// Pass the anti-entropy request to gossip, and respond with gossip's reply.
     Sync(NodeId, Vec<u8>),
-    /// Return such an address to the managers, if this node can do without.
+    /// Release a matching IP address to the managers, if this node does not need it.
     ReleaseAddress(AddressReleaseRequest),
-    /// Answer the question about this node.
+    /// Respond to the JSON-encoded overview request with this node's status.
     Overview(Vec<u8>),
-    /// Wait until the log has a version newer than this one, which the caller has, and decide
-    /// again. After the longest wait, answer as to a pull with this version.
+    /// Wait until the cluster state is newer than this version, which the requester already has,
+    /// and then handle the request again. If the wait times out, respond as for
+    /// [`MemberRequest::PullView`] with this version.
     Wait(ViewVersion),
 }
 
 impl<'a> ControlHandler<'a> {
-    /// Whether a node may join. The token is checked first, so that a node without a valid one
-    /// learns nothing else.
+    /// Checks that a node may join. The token is checked first, so that a node without a valid
+    /// token learns nothing else about the cluster.
     pub fn check_join(&self, join: &JoinParams) -> Result<AcceptedJoin, JoinAdmissionError> {
         let log = self.log.ok_or(JoinAdmissionError::NotManager)?;
         let requested_role = self.check_token(log, join)?;
@@ -147,7 +152,8 @@ impl<'a> ControlHandler<'a> {
         Ok(AcceptedJoin { grant, command })
     }
 
-    /// The answer to a join that is in the log, with the certificate that was issued.
+    /// Builds the response to a join, after the join has been committed and `certificate` has been
+    /// issued.
     pub fn join_response(
         &self,
         grant: &CertificateGrant,
@@ -164,7 +170,8 @@ impl<'a> ControlHandler<'a> {
             unreachable!("who has nothing gets the whole view");
         };
         if !view.rows.is_empty() {
-            // They do not travel with this answer, but with the whole view that the node pulls first.
+            // The join response does not carry rows. Reset the revision, so that the node's first
+            // pull fetches a full view that includes them.
             view.version.revision = 0;
         }
         Ok(JoinGrant {
@@ -177,8 +184,8 @@ impl<'a> ControlHandler<'a> {
         })
     }
 
-    /// Whether a member's certificate may be renewed. The new certificate has the role that the
-    /// node has in the roster now.
+    /// Checks that a member may renew its certificate. The new certificate gets the node's current
+    /// role from the member list.
     pub fn check_renewal(
         &self,
         caller: Caller,
@@ -203,7 +210,7 @@ impl<'a> ControlHandler<'a> {
         })
     }
 
-    /// The answer to a renewal, with the certificate that was issued.
+    /// Builds the response to a renewal request from the newly issued certificate.
     pub fn renewal_response(
         &self,
         grant: &CertificateGrant,
@@ -211,13 +218,15 @@ impl<'a> ControlHandler<'a> {
     ) -> RenewedCertificate {
         RenewedCertificate {
             certificate,
-            // The roots of the log include the one that has issued the certificate.
+            // Prefer the roots from the cluster state, which are certain to include the
+            // certificate's issuer.
             trust: self.log.map_or(self.trust, ClusterState::trust).clone(),
             role: grant.role,
         }
     }
 
-    /// Decides on a request of a member.
+    /// Decides how to handle a member's request. An error becomes a [`MemberResponse::Rejected`]
+    /// response.
     pub fn handle_member_request(&self, caller: Caller, request: MemberRequest) -> RequestDecision {
         self.decide(caller, request).unwrap_or_else(|error| {
             RequestDecision::Respond(MemberResponse::Rejected(Box::new(error)))
@@ -229,8 +238,8 @@ impl<'a> ControlHandler<'a> {
         caller: Caller,
         request: MemberRequest,
     ) -> Result<RequestDecision, MemberRequestError> {
-        // A node that is not a manager has no log here, so its caller has checked the roster
-        // before.
+        // Only managers have the cluster state. On a worker, the calling code has already checked
+        // the sender against the member list.
         if let Some(log) = self.log {
             log.member_list()
                 .present_member(&caller.node)
@@ -308,7 +317,8 @@ impl<'a> ControlHandler<'a> {
                 root: *token.root.as_bytes(),
             });
         }
-        // The time of the log counts, because the log decides by it again.
+        // Check the expiry against the Raft log's time, because the state machine uses that time
+        // when it applies the join.
         let actual_role = log
             .tokens()
             .role_of(log.id(), &token_hash(token, log.id()), log.now(self.now))
@@ -330,8 +340,8 @@ impl<'a> ControlHandler<'a> {
         Ok(())
     }
 
-    /// Whether a node of the roster may join again, and whether the log has to change for it. A
-    /// join never changes the role of a member.
+    /// Checks that a node in the member list may join again, and returns whether the join requires
+    /// a Raft command. A join can never change a member's role.
     fn check_rejoin(
         &self,
         log: &'a ClusterState,
@@ -367,7 +377,8 @@ fn member_list_error(error: MemberListError) -> JoinAdmissionError {
     JoinAdmissionError::Log(LogCommandError::MemberList(error))
 }
 
-/// The secrets of those `epochs` that the log still has.
+/// Returns the secrets of the requested epochs that are still in the cluster state. Fails if none
+/// of them is available.
 fn secrets_response(
     log: &ClusterState,
     node: &NodeId,

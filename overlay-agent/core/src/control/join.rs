@@ -1,5 +1,7 @@
-//! The join: a node sends a token and a certificate request, and gets a certificate, the trusted
-//! roots and its first view of the cluster.
+//! The messages of the join protocol.
+//!
+//! A node sends a join token and a certificate request. The manager responds with a certificate,
+//! the trusted roots and the node's first view of the cluster.
 
 use overlay_ebpf::abi::PeerIndex;
 use serde::{Deserialize, Serialize};
@@ -28,21 +30,21 @@ use crate::{
     time::Timestamp,
 };
 
-/// A node that asks to become a member.
+/// The data that a node sends to a manager in order to join the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinParams {
     pub token: JoinToken,
-    /// The certificate request in DER: see [`crate::cluster::identity::csr`].
+    /// The DER-encoded certificate request. See [`crate::cluster::identity::csr`].
     pub request: Vec<u8>,
     pub name: NodeName,
-    /// The VTEPs, the control address, and the version of the software.
+    /// The node's VTEPs, control address and software version.
     pub contact: Contact,
     pub labels: Labels,
-    /// The time on the host's clock when the request was made.
+    /// The time on the joining host's clock, with which the manager detects clock skew.
     pub clock: Timestamp,
 }
 
-/// The identity and the contact of a host that is to join.
+/// The key, name, addresses and labels of the local host, from which a join request is built.
 #[derive(Debug, Clone)]
 pub struct JoiningNode<'a> {
     pub key: &'a NodeKey,
@@ -51,7 +53,7 @@ pub struct JoiningNode<'a> {
     pub labels: Labels,
 }
 
-/// Why a joining host cannot make a request, before any manager is asked.
+/// An error from building a join request locally, before any manager is contacted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum JoinRequestError {
     #[error(transparent)]
@@ -63,8 +65,9 @@ pub enum JoinRequestError {
 }
 
 impl JoinParams {
-    /// Makes the request of a host that was given `token`, at the time `clock` of the host. Spaces
-    /// around the token are ignored, because it is read from a file or a command line.
+    /// Builds a join request. `clock` is the current time on this host.
+    ///
+    /// Whitespace around `token` is ignored, because the token comes from a file or a command line.
     pub fn new(
         token: &str,
         joiner: JoiningNode<'_>,
@@ -88,7 +91,7 @@ impl JoinParams {
     }
 }
 
-/// The request of a joining node.
+/// The message that a joining node sends to a manager.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JoinRequest {
     Join(Box<JoinParams>),
@@ -99,21 +102,21 @@ impl ControlMessage for JoinRequest {
     const MAX_LEN_BY_KIND: &'static [usize] = &[16 * 1024];
 }
 
-/// The answer to an accepted join.
+/// The credentials and initial state that a node receives when its join is accepted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinGrant {
-    /// DER of the node's certificate. Its issuer is among the roots of `trust`, so no other
-    /// certificate is needed between them.
+    /// The node's DER-encoded certificate. It is signed directly by a root in `trust`, so there are
+    /// no intermediate certificates.
     pub certificate: Vec<u8>,
     pub trust: TrustBundle,
     pub cluster: ClusterId,
     pub index: PeerIndex,
-    /// The role that the token gives.
+    /// The role that the join token granted.
     pub role: Role,
     pub view: ClusterView,
 }
 
-/// The answer of the manager to a join.
+/// The manager's response to a [`JoinRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JoinResponse {
     Joined(Box<JoinGrant>),
@@ -125,11 +128,13 @@ impl ControlMessage for JoinResponse {
     const MAX_LEN_BY_KIND: &'static [usize] = &[ViewUpdate::MAX_LEN + 64 * 1024, 64 * 1024];
 }
 
-/// Why a node may not join, in words for the operator of that node. [`JoinAdmissionError::manager_log_message`] has
-/// the words for the manager's log.
+/// The reason why a manager rejected a join.
+///
+/// The `Display` text is written for the operator of the joining node.
+/// [`JoinAdmissionError::manager_log_message`] provides the text that the manager logs.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum JoinAdmissionError {
-    /// The token names a root that this cluster does not trust.
+    /// The token pins a root CA that this cluster does not trust.
     #[error(
         "the join token refers to root CA {root}, which cluster {cluster} does not \
          trust{REMEDY}use a token of the cluster that this manager belongs to; if the root CA \
@@ -137,16 +142,16 @@ pub enum JoinAdmissionError {
         root = RootDigest::from_bytes(*.root)
     )]
     ForeignToken { cluster: ClusterId, root: [u8; 32] },
-    /// The token is not valid, or not any more.
+    /// The token's secret is unknown or has expired.
     #[error(transparent)]
     Token(JoinTokenError),
-    /// The role that the token names is not the role of its secret.
+    /// The token's role letter does not match the role that its secret grants.
     #[error(
         "the join token is marked as a {claimed} token, but contains the secret of the {actual} \
          token{REMEDY}use the token exactly as `overlay token show` prints it"
     )]
     TokenRoleMismatch { actual: Role, claimed: Role },
-    /// The clocks are so far apart that certificates would be refused.
+    /// The clocks of the node and the manager differ so much that certificates would be rejected.
     #[error(
         "the clocks of the joining host ({node}) and the manager ({manager}) are {apart} s \
          apart, and the limit is {tolerance} s{REMEDY}synchronise the clocks of both hosts, for \
@@ -158,7 +163,7 @@ pub enum JoinAdmissionError {
     /// The certificate request is invalid.
     #[error("{0}")]
     InvalidCsr(String),
-    /// The node has left the cluster in another role.
+    /// The node previously left the cluster, and its role then differs from the token's role.
     #[error(
         "node {name} left the cluster as a {role} and cannot rejoin with a {wanted} \
          token{REMEDY}join with the {role} token, or first remove the node with `overlay node \
@@ -169,35 +174,35 @@ pub enum JoinAdmissionError {
         role: Role,
         wanted: Role,
     },
-    /// The log refuses the node, for example because it was evicted, or because another node has
-    /// its name or address.
+    /// The cluster state does not allow the join, for example because the node was evicted or
+    /// another node uses its name or address.
     #[error(transparent)]
     Log(LogCommandError),
-    /// The node that was asked is not a manager, and only managers admit nodes.
+    /// The contacted node is not a manager, and only managers can admit nodes.
     #[error(
         "the node at this address is not a manager of the cluster{REMEDY}join with the address \
          of a manager"
     )]
     NotManager,
-    /// The managers have no leader that could accept the command.
+    /// The managers have no leader that could commit the join.
     #[error(
         "the managers cannot process the join request at the moment ({0}){REMEDY}try again, or \
          join through another manager"
     )]
     Unavailable(String),
-    /// The manager has too many requests at once.
+    /// The manager is handling too many concurrent requests.
     #[error("the manager is busy{REMEDY}try again in a few seconds")]
     Busy,
 }
 
 impl JoinAdmissionError {
-    /// Whether the same request may succeed later.
+    /// Returns whether retrying the same request later may succeed.
     pub const fn is_transient(&self) -> bool {
         matches!(self, Self::Unavailable(_) | Self::Busy)
     }
 
-    /// The refusal in words for the manager's log: which node was refused and why, and whether the
-    /// operator should act.
+    /// Returns the message that the manager logs for this rejection. It includes the node's name,
+    /// the reason and, where useful, advice for the manager's operator.
     pub fn manager_log_message(&self, name: &NodeName) -> String {
         let advice = match self {
             Self::Token(JoinTokenError::Unknown) | Self::ForeignToken { .. } => {
@@ -213,7 +218,7 @@ impl JoinAdmissionError {
     }
 }
 
-/// The hash by which a command of the managers' log names a token.
+/// Returns the hash that identifies a join token in Raft log commands.
 pub fn token_hash(token: &JoinToken, cluster: ClusterId) -> TokenHash {
     token.hash(cluster)
 }

@@ -1,5 +1,7 @@
-//! Messages between members. Every node answers acknowledgements, anti-entropy and questions about itself; only
-//! managers answer the rest.
+//! The requests and responses that members exchange over mutual TLS.
+//!
+//! Every node handles key acknowledgements, anti-entropy, address releases and overview requests.
+//! Only managers handle the other requests.
 
 use std::net::SocketAddr;
 
@@ -31,47 +33,48 @@ use crate::{
     },
 };
 
-/// A request or a message of a member.
+/// A request from one member to another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MemberRequest {
-    /// Asks a manager for what has changed since the version that the node has.
+    /// Requests from a manager the changes to the sender's view since the version `have`, or the
+    /// full view if `have` is `None`.
     PullView { have: Option<ViewVersion> },
-    /// Asks a manager for the secrets of these epochs, at most [`MAX_EPOCHS`].
+    /// Requests from a manager the secrets of up to [`MAX_EPOCHS`] epochs.
     PullSecrets { epochs: Vec<EpochName> },
-    /// Asks a manager for a new certificate before the present one ends.
+    /// Requests from a manager a new certificate, before the sender's current certificate expires.
     Renew { request: Vec<u8> },
-    /// Acknowledges something to the peer that the message names.
+    /// Delivers a key rotation acknowledgement to the peer that it is addressed to.
     Acknowledge(#[serde(with = "nested::acknowledgement")] Acknowledgement),
-    /// Reports to a manager how far the sender is with an epoch.
+    /// Reports the sender's key rotation progress to a manager.
     ReportDigest(#[serde(with = "nested::digest")] RotationDigest),
-    /// Carries one message of an anti-entropy exchange to any member.
+    /// Carries an anti-entropy request, which any member can handle.
     Sync(Vec<u8>),
-    /// Asks a manager to propose a command for the log.
+    /// Requests that a manager propose a command to the Raft log.
     Propose {
         command: Box<Command>,
-        /// Whether a manager that does not lead has forwarded the command. It is then not forwarded
-        /// again.
+        /// Whether a follower has already forwarded this command to the leader. A command is
+        /// forwarded at most once.
         forwarded: bool,
     },
-    /// As [`Self::PullView`], but the manager answers only when there is something newer than the
-    /// version that the node has, or after its longest wait with the answer that nothing has
-    /// changed.
+    /// The long-polling form of [`Self::PullView`]. The manager responds when the cluster state is
+    /// newer than `have`. If the wait times out, it responds that nothing has changed.
     WatchView { have: ViewVersion },
-    /// Asks any member to return an address that it can do without, because the managers have none left. The answer comes
-    /// when it is free.
+    /// Requests that a member release an unused IP address, because the managers have none left to
+    /// allocate. The member responds once the address is free.
     ReleaseAddress(AddressReleaseRequest),
-    /// Asks any member about itself, for somebody who looks at the cluster. Question and answer are JSON.
+    /// Requests a member's status for the cluster-wide overview. Both the request and the response
+    /// are JSON.
     Overview(Vec<u8>),
 }
 
-/// The longest question of a [`MemberRequest::Overview`], in bytes.
+/// Maximum length of the JSON in a [`MemberRequest::Overview`], in bytes.
 pub const MAX_OVERVIEW_REQUEST_LEN: usize = 16 * 1024;
 
 impl ControlMessage for MemberRequest {
     const NAME: &'static str = "node request";
     const MAX_LEN_BY_KIND: &'static [usize] = &[
         32,
-        // The name of an epoch has at most 18 bytes.
+        // An encoded epoch name has at most 18 bytes.
         16 + 18 * MAX_EPOCHS,
         1024,
         16 + Acknowledgement::MAX_LEN,
@@ -96,7 +99,7 @@ impl ControlMessage for MemberRequest {
     }
 }
 
-/// The answer to a [`MemberRequest`].
+/// The response to a [`MemberRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MemberResponse {
     View(ViewUpdate),
@@ -133,24 +136,25 @@ impl ControlMessage for MemberResponse {
     }
 }
 
-/// Why a member's request is refused.
+/// The reason why a [`MemberRequest`] was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum MemberRequestError {
-    /// The log of the manager does not have the sender as a member, although the roster that TLS
-    /// used did.
+    /// The sender is not a current member in the manager's cluster state, although it was in the
+    /// member list used for the TLS handshake.
     #[error(transparent)]
     MemberList(MemberListError),
-    /// The node that was asked is not a manager, and only managers have the log.
+    /// The request needs the cluster state, but the receiving node is not a manager.
     #[error(
         "the node that received the request is not a manager{REMEDY}send the request to a manager"
     )]
     NotManager,
-    /// The secrets of none of the epochs are kept.
+    /// The manager has the secrets of none of the requested epochs.
     #[error(transparent)]
     Epoch(EpochError),
     #[error(transparent)]
     Renewal(CertificateRenewalError),
-    /// The acknowledgement is not from the sender of the request, or not for this node.
+    /// The acknowledgement's cluster, sender or recipient does not match the connection on which it
+    /// arrived.
     #[error(
         "rejected a key acknowledgement from {from} to {to} in cluster {cluster}: its sender or \
          recipient does not match the connection"
@@ -160,48 +164,47 @@ pub enum MemberRequestError {
         from: NodeId,
         to: NodeId,
     },
-    /// The anti-entropy message is invalid, or the sender sends too many.
+    /// The anti-entropy request is invalid, or the sender exceeded its rate limit.
     #[error("{0}")]
     Sync(String),
     #[error(transparent)]
     Proposal(CommandProposalError),
-    /// The node needs its addresses, or could not return one.
+    /// The receiving node needs all its addresses, or failed to release one.
     #[error("the node that received the request has no address that it can release")]
     NoAddress,
-    /// The node cannot answer a question about itself.
+    /// The receiving node failed to handle the overview request.
     #[error("{0}")]
     Overview(String),
 }
 
-/// Why a command was not accepted.
+/// The reason why proposing a command to the Raft log failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum CommandProposalError {
-    /// The sender may not propose the command.
+    /// The sender does not have permission to propose the command.
     #[error(transparent)]
     Denied(#[from] PermissionError),
-    /// The log refused the command, which changed nothing.
+    /// The Raft state machine rejected the command. The cluster state is unchanged.
     #[error(transparent)]
     Log(#[from] LogCommandError),
-    /// The manager that was asked is not the leader.
+    /// The manager that received the request is not the leader.
     #[error("the manager that received the request is not the leader{REMEDY}{}", leader_hint(.leader))]
     NotLeader {
         leader: Option<(NodeId, SocketAddr)>,
     },
-    /// It is unknown whether the command is or will be in the log, so only a command that is safe
-    /// to repeat may be proposed again.
+    /// The command may or may not be committed. Only an idempotent command may be proposed again.
     #[error(
         "the managers did not confirm the change in time ({0}){REMEDY}check the cluster state \
          before you try again, because the change may still be applied"
     )]
     OutcomeUnknown(String),
-    /// There is no leader, so nothing was changed.
+    /// The managers have no leader. The cluster state is unchanged.
     #[error(
         "the managers have no leader ({0}){REMEDY}make sure that a quorum (more than half of the \
          managers) is running and connected"
     )]
     NoLeader(String),
-    /// The managers cannot accept the command, because it is too long or would leave them without a
-    /// majority. Nothing was changed.
+    /// The command is too large, or would leave the managers without a quorum. The cluster state is
+    /// unchanged.
     #[error("{0}")]
     Majority(diagnostic::Message),
 }

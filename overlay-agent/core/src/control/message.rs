@@ -1,5 +1,8 @@
-//! The format of all messages: a version byte, then an enum in postcard, whose first byte is the
-//! kind. These two bytes determine how long the message may be, before memory is reserved for it.
+//! The framing of control messages: a version byte followed by a postcard-encoded enum, whose first
+//! byte is the message kind.
+//!
+//! These two bytes determine the message's maximum length, so a receiver can check the length
+//! before allocating memory.
 
 use serde::{Serialize, de::DeserializeOwned};
 use zeroize::Zeroizing;
@@ -9,30 +12,32 @@ use crate::{
     diagnostic::REMEDY,
 };
 
-/// Length of version and kind, the bytes that [`limit`] needs.
+/// Length of the version and kind bytes, which [`max_len`] takes as input.
 pub const HEADER_LEN: usize = 2;
 
-/// A message of a service, in one direction.
+/// The request type or the response type of a control service.
 pub trait ControlMessage: Serialize + DeserializeOwned {
-    /// The name of the message in errors.
+    /// The name of this message type in error messages.
     const NAME: &'static str;
     const VERSION: u8 = 1;
-    /// The longest message in bytes for each kind, including version and kind.
+    /// The maximum encoded length of each message kind in bytes, including the header. The list is
+    /// indexed by enum variant.
     const MAX_LEN_BY_KIND: &'static [usize];
 
-    /// Checks rules that postcard cannot check.
+    /// Checks the constraints that deserialization does not enforce, such as limits on list
+    /// lengths.
     fn validate(&self) -> Result<(), &'static str> {
         Ok(())
     }
 }
 
-/// Why bytes are not a message, or why a message cannot be sent.
+/// An error from encoding or decoding a control message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MessageError {
-    /// The bytes do not decode as the type.
+    /// The bytes are not a valid encoding of the message type.
     #[error(transparent)]
     Decode(#[from] DecodeError),
-    /// The message is from another release.
+    /// The message has a protocol version that this release does not support.
     #[error(
         "the {what} has protocol version {found}, but this release supports version \
          {known}{REMEDY}run the same release on all nodes"
@@ -42,19 +47,19 @@ pub enum MessageError {
         found: u8,
         known: u8,
     },
-    /// This release does not know the kind.
+    /// This release does not know the message kind.
     #[error(
         "the {what} has the unknown message type {kind}{REMEDY}run the same release on all nodes"
     )]
     UnknownKind { what: &'static str, kind: u8 },
-    /// The message is longer than its kind allows.
+    /// The message exceeds the size limit for its kind.
     #[error("the {what} is too large: {len} bytes, and the limit for its message type is {limit}")]
     TooLong {
         what: &'static str,
         len: usize,
         limit: usize,
     },
-    /// The message decodes, but breaks a rule.
+    /// The message was decoded, but failed [`ControlMessage::validate`].
     #[error("the {what} is invalid: {fault}")]
     Invalid {
         what: &'static str,
@@ -62,7 +67,8 @@ pub enum MessageError {
     },
 }
 
-/// The longest message in bytes that may begin with this version and kind.
+/// Returns the maximum length in bytes of a message with this header. Fails if the version or the
+/// kind is unknown.
 pub fn max_len<M: ControlMessage>(
     [version, kind]: [u8; HEADER_LEN],
 ) -> Result<usize, MessageError> {
@@ -80,7 +86,7 @@ pub fn max_len<M: ControlMessage>(
         .ok_or(MessageError::UnknownKind { what, kind })
 }
 
-/// Encodes a message. The bytes are zeroized when dropped, because they may hold secrets.
+/// Encodes a message. The result is zeroized on drop, because it may contain secrets.
 pub fn encode<M: ControlMessage>(message: &M) -> Result<Zeroizing<Vec<u8>>, MessageError> {
     let bytes = wire::encode(M::VERSION, message);
     check_len::<M>(&bytes)?;

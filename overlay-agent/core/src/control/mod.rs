@@ -1,20 +1,22 @@
-//! Messages between nodes over mutual TLS, and the answers of a manager.
+//! The control protocol: the messages that nodes exchange over mutual TLS, and the logic that
+//! handles them.
 //!
-//! Four services, each with its own messages ([`message`]: a version byte, a kind, postcard; no
-//! kind is longer than its limit):
+//! There are four services. [`message`] defines their common framing and size limits.
 //!
-//! | service | who calls | messages |
+//! | Service | Client | Purpose |
 //! |---|---|---|
-//! | [`join`] | anybody with a token | one request: a certificate and the first view for a token |
-//! | [`renew`] | a member whose certificate has expired | one request: a new certificate |
-//! | [`member`] | a member | views, [`secrets`] of epochs, acknowledgements, anti-entropy, proposals |
-//! | [`raft`] | a manager, of a manager | how the managers agree on their log |
+//! | [`join`] | A host with a join token | Obtain a certificate and the first view |
+//! | [`renew`] | A member with an expired certificate | Obtain a new certificate |
+//! | [`member`] | A member | Views, [`secrets`], key acknowledgements, anti-entropy, proposals |
+//! | [`raft`] | A manager | Raft replication between managers |
 //!
-//! [`handler`] decides on a request: from the request, its sender and the state of the managers'
-//! log it derives an answer, a command for the log, or a task for the caller. It checks the log on
-//! every request, because the roster that a TLS handshake used may be an hour old. [`permission`]
-//! says who may propose which command. [`prepare`] runs the checks of the features on the leader,
-//! before a command is appended. [`new_cluster`] makes the first entry of the log.
+//! [`handler`] turns a request into a response, a Raft command, or a task for the calling code. It
+//! checks the sender against the cluster state on every request, because the member list used for
+//! the TLS handshake may be an hour old.
+//!
+//! [`permission`] defines which nodes may propose which commands. [`prepare`] runs the features'
+//! checks on the leader before a command is appended. [`new_cluster`] creates the first entry of
+//! the Raft log.
 
 pub mod handler;
 pub mod join;

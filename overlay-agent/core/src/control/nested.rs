@@ -1,5 +1,7 @@
-//! Messages of other modules inside a message of this one. They are bytes in their own format, so
-//! that decoding them runs their own checks.
+//! Serde adapters that embed key rotation messages in control messages.
+//!
+//! Each embedded message is carried as a byte string in its own format, so that decoding it also
+//! runs its own validation.
 
 macro_rules! nested {
     ($module:ident, $type:ty) => {

@@ -1,4 +1,4 @@
-//! A new cluster, made from the name and the address of its first manager and from random numbers.
+//! Generates the initial state of a new cluster: its id, CA, join tokens and first epoch.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ use crate::{
     time::Timestamp,
 };
 
-/// The first manager of a new cluster, and the settings that it chooses.
+/// The identity of a new cluster's first manager, and the initial cluster settings.
 #[derive(Debug, Clone)]
 pub struct FirstManager<'a> {
     pub key: &'a NodeKey,
@@ -32,33 +32,36 @@ pub struct FirstManager<'a> {
     pub settings: ClusterSettings,
     pub policy: RotationPolicy,
     pub validity: Validity,
-    /// Lifetime of the first join tokens; `None` is unlimited.
+    /// The lifetime of the initial join tokens. `None` means that they never expire.
     pub token_lifetime: Option<Duration>,
 }
 
-/// A new cluster, which exists once its [`Genesis`] is the first entry of the log. It must be
-/// proposed within minutes, because the manager's certificate must not begin long before the
-/// manager joins.
+/// The initial state of a cluster. The cluster exists once its [`Genesis`] is committed as the
+/// first Raft log entry.
+///
+/// The genesis must be proposed within a few minutes. A certificate that is much older than the
+/// manager's recorded join time is rejected as belonging to an earlier membership.
 #[derive(Debug, Clone)]
 pub struct NewCluster {
     pub genesis: Genesis,
-    /// DER of the first manager's certificate.
+    /// The first manager's DER-encoded certificate.
     pub certificate: Vec<u8>,
 }
 
-/// Why a new cluster cannot be made.
+/// An error from generating a new cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum NewClusterError {
-    /// The key of the node is not valid.
+    /// The first manager's public key is invalid or weak.
     #[error(transparent)]
     Key(#[from] InvalidMemberKey),
     #[error(transparent)]
     Authority(#[from] AuthorityError),
 }
 
-/// Makes the id, the authority, the tokens and the secrets of epoch 1 of a new cluster. `founder`
-/// is not checked here: the log refuses an invalid one, for example with an unreachable address,
-/// when it applies the command.
+/// Generates the id, the CA, the join tokens and the first epoch of a new cluster.
+///
+/// `first` is not validated here. The Raft state machine rejects an invalid manager, such as one
+/// with an unreachable address, when it applies the genesis command.
 pub fn new_cluster(
     first: FirstManager<'_>,
     now: Timestamp,
@@ -135,7 +138,8 @@ mod tests {
             validity: Validity::default(),
             token_lifetime: Some(Duration::from_secs(3600)),
         };
-        let created = new_cluster(first_manager, now(0), &mut rng(seed + 100)).expect("founds");
+        let created = new_cluster(first_manager, now(0), &mut rng(seed + 100))
+            .expect("the cluster is created");
         (key, created)
     }
 
@@ -144,12 +148,15 @@ mod tests {
         let (key, created) = bootstrap_cluster(1);
         let mut state = LogState::default();
         let initialise = Command::Initialise(Box::new(created.genesis.clone()));
-        state.apply(now(0), initialise).expect("begins");
+        state
+            .apply(now(0), initialise)
+            .expect("the genesis applies");
         assert_eq!(state.find_inconsistency(), None);
         let cluster = state.cluster().expect("a cluster");
         let trust = TrustBundle::new(created.genesis.authority.root().clone());
         assert_eq!(*cluster.trust(), trust);
-        let identity = certificate::verify(&created.certificate, &trust, now(0)).expect("good");
+        let identity =
+            certificate::verify(&created.certificate, &trust, now(0)).expect("valid certificate");
         assert_eq!(
             (identity.node, identity.role),
             (key.node_id(), Role::Manager)
@@ -171,11 +178,13 @@ mod tests {
         let admitted = |at| {
             let mut state = LogState::default();
             let initialise = Command::Initialise(Box::new(created.genesis.clone()));
-            state.apply(now(at), initialise).expect("begins");
+            state
+                .apply(now(at), initialise)
+                .expect("the genesis applies");
             let cluster = state.cluster().expect("a cluster");
             let (trust, member_list) = (cluster.trust(), cluster.member_list());
             let identity = certificate::verify(&created.certificate, trust, now(at));
-            revocation::admit(&identity.expect("good"), &|node| {
+            revocation::admit(&identity.expect("valid certificate"), &|node| {
                 member_list.membership_state(&node)
             })
         };
@@ -189,7 +198,9 @@ mod tests {
         let (first, created) = bootstrap_cluster(1);
         let mut state = LogState::default();
         let initialise = Command::Initialise(Box::new(created.genesis));
-        state.apply(now(0), initialise).expect("begins");
+        state
+            .apply(now(0), initialise)
+            .expect("the genesis applies");
         let cluster = state.cluster().expect("a cluster").clone();
         let key = NodeKey::generate(&mut rng(9));
         let joiner = JoiningNode {
@@ -223,7 +234,7 @@ mod tests {
                 &mut rng(10),
             );
             let identity = certificate::verify(&issued.expect("issued"), cluster.trust(), now(1));
-            assert_eq!(identity.expect("good").role, role);
+            assert_eq!(identity.expect("valid certificate").role, role);
         }
         assert!(matches!(
             JoinParams::new("OVL1-W-", joiner.clone(), now(1)),

@@ -1,5 +1,7 @@
-//! Who may propose which command. The log checks only that a command fits its state, so this is the
-//! only check of the sender.
+//! Authorizes the commands that members propose.
+//!
+//! This is the only check of the proposer. The Raft state machine checks only that a command is
+//! valid for the current state.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,19 +12,19 @@ use crate::{
     replicated::command::Command,
 };
 
-/// Why a member may not propose a command.
+/// The reason why a member is not permitted to propose a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum PermissionError {
-    /// A worker may change only itself.
+    /// A worker tried to change another node. Workers may change only themselves.
     #[error(
         "worker {node} may not {what} of another node{REMEDY}run the command on that node or on \
          a manager"
     )]
     OtherNode { node: NodeId, what: CommandKind },
-    /// The command changes the whole cluster, which only managers may do.
+    /// The command affects the whole cluster, so only managers may propose it.
     #[error("worker {node} may not {what}{REMEDY}run the command on a manager")]
     ManagersOnly { node: NodeId, what: CommandKind },
-    /// The command must be given on the host of a manager, not over the network.
+    /// The command is accepted only locally on a manager's host, never over the network.
     #[error(
         "node {node} may not {what} over the network{REMEDY}run the command on the manager's own \
          host"
@@ -30,7 +32,7 @@ pub enum PermissionError {
     LocalOnly { node: NodeId, what: CommandKind },
 }
 
-/// What a command does, for [`PermissionError`].
+/// The category of a command, which a [`PermissionError`] uses to describe the denied action.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CommandKind {
     CreateCluster,
@@ -70,7 +72,7 @@ impl std::fmt::Display for CommandKind {
     }
 }
 
-/// Whether `node`, now in `role`, may propose `command`.
+/// Checks that `node`, whose effective role is `role`, may propose `command`.
 pub fn check_permission(
     node: NodeId,
     role: Role,
@@ -88,13 +90,14 @@ pub fn check_permission(
     }
 }
 
-/// Who may propose a command.
+/// The set of nodes that may propose a command.
 enum PermissionScope {
-    /// Nobody over the network: the command makes or replaces the log, on the host of a manager.
+    /// No remote node. The command creates or replaces the cluster state, so it must be issued
+    /// locally on a manager.
     Host,
-    /// The node that the command changes, and all managers.
+    /// The given node, which the command changes, and all managers.
     Own(NodeId),
-    /// All managers.
+    /// Only managers.
     Cluster,
 }
 

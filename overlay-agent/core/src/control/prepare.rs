@@ -1,7 +1,9 @@
-//! What the leader writes to the log for a command that was proposed.
+//! Checks a proposed command on the leader, and translates it into the commands to append to the
+//! Raft log.
 //!
-//! A command does the same in every release, because managers of two releases must get the same state. What this release
-//! decides in another way, its leader therefore writes as other commands, which all releases know.
+//! A logged command must have the same effect in every release, because managers that run different
+//! releases must reach the same state. New behaviour is therefore implemented here: the leader
+//! expresses it as a sequence of commands that all releases understand.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -28,20 +30,22 @@ use crate::{
     service,
 };
 
-/// What the leader does for a command.
+/// The action that the leader must take for a proposed command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PreparedCommand {
-    /// Write these commands, one directly after the other. The outcome of the last one is the answer.
+    /// Append these commands consecutively. The proposer receives the outcome of the last one.
     Write(Vec<Command>),
-    /// Write nothing: the state is as the command wants it.
+    /// Append nothing and return this outcome, because the cluster state already satisfies the
+    /// command.
     AlreadyApplied(CommandOutcome),
 }
 
-/// Why the leader writes nothing.
+/// The reason why the leader rejected a command without appending it to the Raft log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PrepareError {
     pub error: LogCommandError,
-    /// Whether addresses are free only after a rotation, so that it must begin now.
+    /// Whether the leader must start a key rotation now, because the requested addresses become
+    /// free only after a rotation.
     pub needs_rotation: bool,
 }
 
@@ -54,17 +58,18 @@ impl<R: Into<LogCommandError>> From<R> for PrepareError {
     }
 }
 
-/// What the leader has heard by gossip.
+/// Information from gossip that the leader uses in addition to the cluster state.
 #[derive(Debug, Clone, Default)]
 pub struct GossipObservations {
-    /// The addresses that endpoints of the command's network have. They are leased to nobody else, even if their lease is
-    /// missing.
+    /// The IP addresses that endpoints use in the command's network. They are not leased to any
+    /// node, even if no lease for them is recorded.
     pub used_addresses: BTreeSet<IpAddr>,
-    /// The nodes that are alive; `None` while the leader cannot know.
+    /// The nodes that gossip considers up. `None` while the leader has no reliable liveness
+    /// information.
     pub live_nodes: Option<BTreeSet<NodeId>>,
 }
 
-/// Prepares a command for the log.
+/// Validates `command` against the cluster state, and returns the commands to append in its place.
 pub fn prepare(
     log: &ClusterState,
     command: Command,
@@ -108,7 +113,7 @@ pub fn prepare(
     Ok(PreparedCommand::Write(commands.collect()))
 }
 
-/// The node that is no longer a manager after the command, if it was one.
+/// Returns the node that `command` demotes or removes, which may be a manager.
 pub const fn departing_manager(command: &Command) -> Option<&NodeId> {
     match command {
         Command::SetRole {
@@ -122,7 +127,8 @@ pub const fn departing_manager(command: &Command) -> Option<&NodeId> {
     }
 }
 
-/// Whether [`prepare`] looks at more than the command. Such commands are prepared and written one at a time.
+/// Returns whether the result of [`prepare`] depends on the cluster state. Such commands must be
+/// prepared and committed one at a time.
 pub const fn depends_on_log(command: &Command) -> bool {
     departing_manager(command).is_some()
         || matches!(
@@ -135,7 +141,8 @@ pub const fn depends_on_log(command: &Command) -> bool {
         )
 }
 
-/// Chooses the block, and how large it is.
+/// Chooses the position and size of the next address block for `node`, and turns the lease request
+/// into a claim of that block.
 fn prepare_lease(
     log: &ClusterState,
     vni: Vni,
@@ -176,7 +183,8 @@ fn prepare_lease(
     }
 }
 
-/// A node that claims a part of its own block wants it to be a block of its own, so that it can return the rest.
+/// Expands a block claim. If the node claims part of a block that it already holds, the larger
+/// block is split, so that the node can return the other parts separately.
 fn prepare_claim(log: &ClusterState, network: Vni, node: NodeId, block: IpNet) -> Vec<Command> {
     let claim = |block| Command::ClaimBlock {
         network,
@@ -207,7 +215,8 @@ fn prepare_claim(log: &ClusterState, network: Vni, node: NodeId, block: IpNet) -
     std::iter::once(parent).chain(pieces).collect()
 }
 
-/// The fewest blocks that make up `whole` without `part`.
+/// Returns the fewest CIDR blocks that cover `parent` except for `part`. Blocks without a usable
+/// address are omitted.
 fn split_block(subnet: &Subnet, parent: IpNet, part: IpNet) -> Vec<IpNet> {
     let mut pieces = Vec::new();
     let mut rest = parent;
@@ -226,13 +235,19 @@ fn split_block(subnet: &Subnet, parent: IpNet, part: IpNet) -> Vec<IpNet> {
     pieces
 }
 
-/// Whether the node takes new endpoints. The log refuses single addresses to one that does not, so its blocks stay whole.
+/// Returns whether the node accepts new endpoints.
+///
+/// The blocks of a draining node must not be split, because the state machine rejects its claims of
+/// single addresses.
 fn is_active(log: &ClusterState, node: &NodeId) -> bool {
     let member = log.member_list().present_member(node);
     member.is_ok_and(|member| member.availability == Availability::Active)
 }
 
-/// A node that leaves in order uses nothing any more: its addresses need not wait for an epoch to retire.
+/// Returns all of the node's address blocks before the node leaves.
+///
+/// A node that leaves gracefully has stopped using its addresses, so they can be reused without
+/// waiting for an epoch to retire.
 fn prepare_leave(log: &ClusterState, node: NodeId) -> Vec<Command> {
     let leased = log.blocks().held_by(&node).into_iter();
     let blocks = leased.flat_map(|(network, blocks)| {
@@ -246,9 +261,11 @@ fn prepare_leave(log: &ClusterState, node: NodeId) -> Vec<Command> {
     blocks.chain([Command::Leave { node }]).collect()
 }
 
-/// An address belongs to the host that has it: a node that has moved there takes it from one that is down, as when two
-/// hosts have exchanged theirs. The other one gets an address that no host has, and asks for its present one when it is
-/// back.
+/// Lets `node` take over addresses that are recorded for members that are down, for example after
+/// two hosts have swapped addresses.
+///
+/// Each displaced member gets a placeholder address, and registers its real address when it comes
+/// back up.
 fn prepare_set_contact(
     log: &ClusterState,
     node: NodeId,
@@ -273,7 +290,10 @@ fn prepare_set_contact(
         .collect()
 }
 
-/// Names that differ in letter case only are one name to DNS and to people. Networks of earlier releases may have such.
+/// Rejects a network name that differs from an existing name only in letter case, because DNS is
+/// case-insensitive and users would confuse the names.
+///
+/// Networks created by earlier releases may still have such names.
 fn check_network_name(log: &ClusterState, request: &NetworkRequest) -> Result<(), NetworkError> {
     let requested = request.name.as_str();
     let existing = log

@@ -1,8 +1,9 @@
-//! Messages between managers: the messages of raft, and digests that nodes reported to a manager
-//! which is not the leader.
+//! The messages between managers: Raft RPCs, clock queries, and key rotation digests that followers
+//! forward to the leader.
 //!
-//! The messages of raft are bytes in the format of the raft library. [`RaftHeader`] names the cluster and
-//! the two managers. The bytes hold the secrets of epochs, because entries and snapshots do.
+//! A Raft RPC is an opaque payload in the Raft library's format, with a [`RaftHeader`] that
+//! identifies the cluster and the two managers. Payloads are sensitive, because log entries and
+//! snapshots contain epoch secrets.
 
 use std::fmt;
 
@@ -21,13 +22,15 @@ use crate::{
     time::Timestamp,
 };
 
-/// Longest message of raft in bytes. It has room for one command, and for one chunk of a snapshot.
+/// Maximum length of a Raft payload in bytes. It is large enough for one command or one snapshot
+/// chunk.
 pub const MAX_PAYLOAD_LEN: usize = 400 * 1024;
 
-/// Most digests in one message.
+/// Maximum number of key rotation digests in one message.
 pub const MAX_DIGESTS: usize = 128;
 
-/// Bytes that may hold secrets, so they are zeroized when dropped and never printed.
+/// An encoded Raft RPC. It may contain secrets, so it is zeroized on drop and redacted in `Debug`
+/// output.
 #[derive(Clone, PartialEq, Eq)]
 pub struct RaftPayload(Zeroizing<Vec<u8>>);
 
@@ -73,11 +76,11 @@ impl<'de> Deserialize<'de> for RaftPayload {
     }
 }
 
-/// Names the log of a cluster, which changes when a backup is restored.
+/// Identifies a cluster's Raft log. Restoring a backup starts a log with a new identity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogIdentity {
     pub cluster: ClusterId,
-    /// How many times the log was restored from a backup.
+    /// The number of times that the cluster state was restored from a backup.
     pub incarnation: u32,
 }
 
@@ -100,34 +103,34 @@ impl fmt::Display for LogIdentity {
     }
 }
 
-/// The sender and the receiver of a message.
+/// Identifies the sender and the recipient of a message between managers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftHeader {
-    /// The sender's log; `None` while the sender has none.
+    /// The identity of the sender's Raft log, or `None` if the sender has no cluster state yet.
     pub log: Option<LogIdentity>,
     pub from: PeerIndex,
     pub to: PeerIndex,
 }
 
-/// A message from one manager to another.
+/// A request from one manager to another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RaftRequest {
-    /// The sender, which leads, sends entries of the log or none.
+    /// Raft's AppendEntries RPC from the leader. Without entries, it is a heartbeat.
     Append { head: RaftHeader, body: RaftPayload },
-    /// The sender wants to become the leader.
+    /// Raft's RequestVote RPC from a candidate.
     Vote { head: RaftHeader, body: RaftPayload },
-    /// One chunk of a snapshot.
+    /// Raft's InstallSnapshot RPC, with one chunk of a snapshot.
     Snapshot { head: RaftHeader, body: RaftPayload },
-    /// Digests that nodes reported to the sender.
+    /// Key rotation digests that nodes reported to the sender, forwarded to the leader.
     Digests {
         head: RaftHeader,
         digests: Vec<ReportedDigest>,
     },
-    /// Asks for the time.
+    /// Requests the recipient's wall-clock time, to detect clock skew between managers.
     Clock { head: RaftHeader },
 }
 
-/// The digest of a node, as a manager passes it on.
+/// A node's key rotation digest, as forwarded by a manager.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReportedDigest {
     pub node: NodeId,
@@ -167,16 +170,16 @@ impl ControlMessage for RaftRequest {
     }
 }
 
-/// The answer to a [`RaftRequest`].
+/// The response to a [`RaftRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RaftResponse {
     Append(RaftPayload),
     Vote(RaftPayload),
     Snapshot(RaftPayload),
-    /// The digests were accepted.
+    /// The forwarded key rotation digests were accepted.
     Accepted,
     Rejected(RaftRequestError),
-    /// The time on the clock of the host.
+    /// The responding manager's wall-clock time.
     Clock(Timestamp),
 }
 
@@ -185,32 +188,34 @@ impl ControlMessage for RaftResponse {
     const MAX_LEN_BY_KIND: &'static [usize] = &[1024, 1024, 1024, 2, 8 * 1024, 16];
 }
 
-/// Why a manager refuses a message of another manager.
+/// The reason why a manager rejected another manager's request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum RaftRequestError {
-    /// The receiver has no log.
+    /// The recipient is not running Raft, because it is not a manager or has not started its
+    /// manager role yet.
     #[error(
         "the node that received the Raft request is not a manager, or has not started its \
          manager yet; the request will be retried"
     )]
     NoLog,
-    /// The log of the receiver does not have the sender as a member, although the roster that TLS
-    /// used did.
+    /// The sender has been evicted according to the recipient's cluster state, although it passed
+    /// the TLS handshake.
     #[error("node {node} is no longer a member of the cluster")]
     NotMember { node: NodeId },
-    /// The sender uses the index of another node.
+    /// The sender's index in the header differs from its index in the member list.
     #[error(
         "node {node} claims node index {claimed}, which is not its own: the state of that node \
          is corrupt"
     )]
     IndexMismatch { node: NodeId, claimed: PeerIndex },
-    /// The message is for another manager.
+    /// The request is addressed to a different manager.
     #[error(
         "the Raft request is for manager {wanted}, but reached manager {own}: the address has \
          moved to a different node"
     )]
     Misdirected { wanted: PeerIndex, own: PeerIndex },
-    /// The managers were restored from a backup, and one of the two took no part in that.
+    /// The two managers have different Raft logs, typically because one of them missed a restore
+    /// from a backup.
     #[error(
         "the receiver's Raft log ({here}) differs from the sender's ({there}): the manager with \
          the older log must delete its state and be promoted again"
@@ -219,17 +224,19 @@ pub enum RaftRequestError {
         here: LogIdentity,
         there: LogIdentity,
     },
-    /// The receiver cannot decode the message of raft.
+    /// The recipient cannot decode the Raft payload.
     #[error("cannot decode the Raft message ({0}): run the same release on all managers")]
     Malformed(String),
-    /// The receiver is about to stop, or its disk fails.
+    /// The recipient's Raft instance is stopping, because of a shutdown or a disk failure.
     #[error("the manager that received the Raft request is stopping: {0}")]
     Stopped(String),
 }
 
-/// Whether a manager accepts a message of another manager, by its own log. A sender that this log
-/// lacks is accepted, because the log may lag and learn of a new manager only from that manager;
-/// TLS has checked before that the sender is a manager.
+/// Checks the header of another manager's request against this manager's index and cluster state.
+///
+/// A sender that is missing from the cluster state is accepted. The local state may lag, and may
+/// learn of a new manager only from that manager. The TLS handshake has already verified that the
+/// sender is a manager.
 pub fn check(
     head: &RaftHeader,
     caller: NodeId,
@@ -340,7 +347,7 @@ mod tests {
     proptest! {
         #[test]
         fn requests_round_trip(request in any_request()) {
-            let bytes = message::encode(&request).expect("short");
+            let bytes = message::encode(&request).expect("within the size limit");
             let decoded = message::decode::<RaftRequest>(&bytes);
             prop_assert_eq!(decoded.as_ref(), Ok(&request));
             for len in 0..bytes.len() {
@@ -358,7 +365,7 @@ mod tests {
         assert!(message::encode(&request(MAX_PAYLOAD_LEN)).is_ok());
         let long = message::encode(&request(MAX_PAYLOAD_LEN + 100));
         assert!(matches!(long, Err(MessageError::TooLong { .. })));
-        // One command fits, with room for what raft adds to it.
+        // The largest command must fit into a payload, with room for Raft's own metadata.
         const { assert!(Command::MAX_LEN + 1024 < MAX_PAYLOAD_LEN) };
         let digests = |count| RaftRequest::Digests {
             head: head(2, 0),
@@ -371,7 +378,7 @@ mod tests {
             ],
         };
         assert!(message::encode(&digests(MAX_DIGESTS)).is_ok());
-        let many = message::encode(&digests(MAX_DIGESTS + 1)).expect("short");
+        let many = message::encode(&digests(MAX_DIGESTS + 1)).expect("within the size limit");
         let many = message::decode::<RaftRequest>(&many);
         assert!(matches!(many, Err(MessageError::Invalid { .. })));
     }
@@ -397,7 +404,8 @@ mod tests {
             check(&head, node(from), index(1), fixture.state.cluster())
         };
         assert_eq!(check_from(&fixture, head(2, 0), 2), Ok(()));
-        // The log may lag behind the roster that TLS uses, which has node 3.
+        // Node 3 is not in the cluster state yet. It must be accepted, because that state may lag
+        // behind the member list used by TLS.
         assert_eq!(check_from(&fixture, head(3, 0), 3), Ok(()));
         let fresh = RaftHeader {
             log: None,

@@ -1,5 +1,7 @@
-//! The renewal of a certificate. An expired one is renewed at a service of its own, a valid one by
-//! a message between members.
+//! The messages for certificate renewal.
+//!
+//! A node with an expired certificate uses the dedicated renewal service defined here. A node with
+//! a valid certificate sends [`MemberRequest::Renew`](super::member::MemberRequest::Renew) instead.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,10 +15,10 @@ use crate::{
     diagnostic::REMEDY,
 };
 
-/// The request of a member whose certificate has expired.
+/// The request of a member whose certificate has already expired.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RenewRequest {
-    /// DER of the certificate request.
+    /// Requests a new certificate. `request` is a DER-encoded CSR.
     Renew { request: Vec<u8> },
 }
 
@@ -25,13 +27,14 @@ impl ControlMessage for RenewRequest {
     const MAX_LEN_BY_KIND: &'static [usize] = &[1024];
 }
 
-/// A new certificate and the present roots, because the node may have been off while they changed.
+/// A renewed certificate and the currently trusted roots. The roots are included because they may
+/// have changed while the node was offline.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RenewedCertificate {
-    /// DER.
+    /// The new DER-encoded certificate.
     pub certificate: Vec<u8>,
     pub trust: TrustBundle,
-    /// The role of the node in the roster, which is now that of the certificate.
+    /// The role in the new certificate, which is the node's current role in the member list.
     pub role: Role,
 }
 
@@ -46,28 +49,28 @@ impl ControlMessage for RenewResponse {
     const MAX_LEN_BY_KIND: &'static [usize] = &[32 * 1024, 4096];
 }
 
-/// Why a certificate is not renewed.
+/// The reason why a certificate renewal was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum CertificateRenewalError {
     /// The certificate request is invalid.
     #[error("{0}")]
     InvalidCsr(String),
-    /// The request has the key of another node, and a renewal keeps the key.
+    /// The CSR contains a key other than the requester's. A renewal cannot change the key.
     #[error(
         "node {node} requested a certificate for the key of node {other}: a node can renew only \
          its own certificate, and must join again to use a new key"
     )]
     KeyMismatch { node: NodeId, other: NodeId },
-    /// The node is not a member.
+    /// The requester is not a current member of the cluster.
     #[error(transparent)]
     MemberList(MemberListError),
-    /// The node that was asked is not a manager, and only managers issue certificates.
+    /// The contacted node is not a manager, and only managers issue certificates.
     #[error(
         "the node that received the renewal request is not a manager{REMEDY}send the request to \
          a manager"
     )]
     NotManager,
-    /// The authority cannot issue certificates at the moment.
+    /// The manager's CA is temporarily unable to issue certificates.
     #[error("the manager cannot issue certificates at the moment ({0}){REMEDY}try another manager")]
     Unavailable(String),
 }

@@ -1,4 +1,4 @@
-//! The secrets of epochs, as a manager sends them to a member.
+//! The response in which a manager sends epoch secrets to a member.
 
 use std::fmt;
 
@@ -13,36 +13,39 @@ use crate::{
     },
 };
 
-/// Most epochs in one request, which is as many as are live.
+/// Maximum number of epochs in one request. It equals the number of epochs that can be live
+/// simultaneously.
 pub const MAX_EPOCHS: usize = LogView::MAX_EPOCHS;
 
-/// Secrets by epoch, which are zeroized when dropped and never printed.
+/// The secrets of the requested epochs. They are zeroized on drop and redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecretsResponse(pub(super) Vec<(EpochName, EpochSecrets)>);
 
-/// Why the secrets in a response are not those that were asked for.
+/// The reason why a [`SecretsResponse`] does not match its request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SecretsResponseError {
-    /// The response has an epoch that was not asked for.
+    /// The response contains an epoch that was not requested.
     #[error(
         "a manager sent the secrets of epoch {0:?}, which this node did not request{REMEDY}try \
          another manager"
     )]
     Unrequested(EpochName),
-    /// The response has an epoch twice.
+    /// The response contains the same epoch twice.
     #[error(
         "a manager sent the secrets of epoch {0:?} twice in one response{REMEDY}try another \
          manager"
     )]
     Duplicate(EpochName),
-    /// The secrets do not match the name of the epoch, which is their hash.
+    /// The hash of the secrets differs from the hash in the epoch's name.
     #[error(transparent)]
     Mismatch(#[from] SecretsMismatchError),
 }
 
 impl SecretsResponse {
-    /// Returns the secrets if all of them belong to the epochs in `asked`. An epoch that has
-    /// retired in the meantime is missing.
+    /// Returns the secrets, after checking that each epoch was requested, appears once and matches
+    /// its hash.
+    ///
+    /// A requested epoch may be missing from the result if it has retired in the meantime.
     pub fn into_verified(
         self,
         requested: &[EpochName],
@@ -59,7 +62,7 @@ impl SecretsResponse {
         Ok(self.0)
     }
 
-    /// The epochs whose secrets are in the response.
+    /// Iterates over the names of the epochs in the response.
     pub fn epochs(&self) -> impl Iterator<Item = EpochName> {
         self.0.iter().map(|(name, _)| *name)
     }

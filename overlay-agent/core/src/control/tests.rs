@@ -1,4 +1,4 @@
-//! What a manager answers, and the form of the messages.
+//! Tests of the control request handler and of the encoding of control messages.
 
 use overlay_ebpf::abi::Vni;
 use proptest::prelude::*;
@@ -38,14 +38,18 @@ use crate::{
 };
 
 fn join_error(fixture: &ControlFixture, join: &JoinParams) -> JoinAdmissionError {
-    let error = fixture.handler().check_join(join).expect_err("refused");
+    let error = fixture
+        .handler()
+        .check_join(join)
+        .expect_err("must be rejected");
     for message in [error.to_string(), error.manager_log_message(&join.name)] {
         assert!(message.len() > 20, "{message}");
     }
     error
 }
 
-/// What a manager does about a join, to its end.
+/// Performs all of a manager's steps for a join: checks the request, applies the command, issues
+/// the certificate and builds the response.
 fn complete_join(fixture: &mut ControlFixture, n: u8, join: &JoinParams) -> super::join::JoinGrant {
     let AcceptedJoin { grant, command } = fixture.handler().check_join(join).expect("may join");
     if let Some(command) = command {
@@ -66,7 +70,8 @@ fn join_returns_a_certificate_and_a_view() {
     assert_eq!((joined.cluster, joined.role), (CLUSTER, Role::Worker));
     assert_eq!(joined.view.node, node(2));
     assert_eq!(joined.view.peers[&node(2)].index, joined.index);
-    let identity = certificate::verify(&joined.certificate, &joined.trust, now(0)).expect("good");
+    let identity =
+        certificate::verify(&joined.certificate, &joined.trust, now(0)).expect("valid certificate");
     assert_eq!((identity.node, identity.role), (node(2), Role::Worker));
 
     let join = JoinParams {
@@ -87,7 +92,7 @@ fn repeated_join_is_idempotent() {
     assert_eq!(complete_join(&mut fixture, 2, &join), first);
     assert_eq!(fixture.log().revision(), revision);
 
-    // From a new address, the log learns of the address.
+    // Repeating the join from a new address updates the node's contact in the cluster state.
     let moved = JoinParams {
         contact: contact(9),
         ..join
@@ -123,13 +128,13 @@ fn join_cannot_change_a_members_role() {
         ),
         "{error}"
     );
-    // In its own role it comes back, under its old index.
+    // With a token for its original role, the node can rejoin.
     let join = fixture.join_params(2);
     assert!(
         fixture
             .handler()
             .check_join(&join)
-            .expect("may")
+            .expect("the node may rejoin")
             .command
             .is_some()
     );
@@ -145,7 +150,8 @@ fn evicted_node_cannot_rejoin() {
         node: node(2),
         tokens,
     });
-    // Its token is void; a good one does not help.
+    // The eviction rotated the join tokens, so the old token is rejected. A valid new token must
+    // not readmit the node either.
     assert_eq!(
         join_error(&fixture, &fixture.join_params(2)),
         JoinAdmissionError::Token(JoinTokenError::Unknown)
@@ -179,7 +185,7 @@ fn token_errors_take_precedence_over_other_errors() {
     let fixture = ControlFixture::new();
     let mut rng = rng(50);
     let root = fixture.authority.root().digest();
-    // Its name is taken too: who has no token does not learn of it.
+    // The requested name is also taken, but a node without a valid token must not learn that.
     let taken = JoinParams {
         name: applicant(1).name,
         ..fixture.join_params(2)
@@ -380,7 +386,7 @@ fn pull_view_returns_full_view_or_delta() {
         other => panic!("{other:?}"),
     };
     let ViewUpdate::Full(view) = pull(&fixture, None) else {
-        panic!("a difference to nothing")
+        panic!("expected a full view")
     };
     fixture.admit(3, &fixture.worker_token.clone());
     assert!(matches!(
@@ -418,7 +424,7 @@ fn only_members_get_secrets_and_only_of_live_epochs() {
     );
     let opened = response
         .into_verified(&[first, unknown])
-        .expect("as asked for");
+        .expect("the secrets match the request");
     assert_eq!(opened.len(), 1);
     assert_eq!(opened[0].1.check(first), Ok(()));
     assert!(matches!(
@@ -426,7 +432,7 @@ fn only_members_get_secrets_and_only_of_live_epochs() {
         MemberRequestError::Epoch(_)
     ));
 
-    // From the moment of the eviction on there is nothing.
+    // An evicted node must not get any secrets.
     let tokens = crate::replicated::fixtures::tokens(40);
     fixture.apply(Command::Evict {
         node: node(2),
@@ -486,7 +492,8 @@ fn caller_has_the_lower_of_certificate_and_member_role() {
             ..
         }
     ));
-    // Its certificate still says worker: it renews first.
+    // A manager whose certificate still has the worker role must renew it before it gets a
+    // manager's permissions.
     assert!(matches!(
         expect_rejected(propose(&fixture, worker(2))),
         MemberRequestError::Proposal(CommandProposalError::Denied(
@@ -711,7 +718,7 @@ fn message_limits_and_validation_are_enforced() {
     };
     let none = MemberRequest::PullSecrets { epochs: Vec::new() };
     assert!(matches!(
-        decode::<MemberRequest>(&encode(&none).expect("short")),
+        decode::<MemberRequest>(&encode(&none).expect("within the size limit")),
         Err(MessageError::Invalid { .. })
     ));
     assert!(encode(&many).map_or(true, |bytes| decode::<MemberRequest>(&bytes).is_err()));
@@ -739,7 +746,7 @@ fn nested_acknowledgement_is_validated() {
         )),
         ..acknowledgement(node(2), node(1))
     };
-    let bytes = encode(&MemberRequest::Acknowledge(bad)).expect("short");
+    let bytes = encode(&MemberRequest::Acknowledge(bad)).expect("within the size limit");
     assert!(matches!(
         decode::<MemberRequest>(&bytes),
         Err(MessageError::Decode(_))

@@ -1,3 +1,5 @@
+//! Tests of how the leader checks and rewrites proposed commands.
+
 use super::*;
 use crate::{
     cluster::member::Role,
@@ -17,7 +19,7 @@ fn net(text: &str) -> IpNet {
     text.parse().expect("a net")
 }
 
-/// Nodes 1 to `nodes`, and a network.
+/// Returns a cluster state with nodes 1 to `nodes` and a network named `blue`.
 fn state(nodes: u8, subnet: &str) -> LogState {
     let mut state = initial_state();
     for n in 2..=nodes {
@@ -32,7 +34,8 @@ fn state(nodes: u8, subnet: &str) -> LogState {
     state
 }
 
-/// Prepares and applies a command, as a leader does.
+/// Prepares a command and applies the result, as the leader would. `used` lists the addresses that
+/// gossip reports as in use.
 fn propose(
     state: &mut LogState,
     command: Command,
@@ -128,13 +131,13 @@ fn claiming_part_of_an_own_block_splits_it() {
         "10.0.9.12/30",
     ];
     assert_eq!(leased_blocks(&state, 1), blocks.map(net));
-    // Of a piece without an address for endpoints there is nothing to keep.
+    // The split drops 10.0.9.0/31, because that piece has no address that an endpoint could use.
     propose(&mut state, claim(1, "10.0.9.2/31"), &[]).expect("split");
     assert_eq!(
         leased_blocks(&state, 1)[..2],
         ["10.0.9.2/31", "10.0.9.4/30"].map(net)
     );
-    // Another node's is refused as ever.
+    // A claim of another node's block is passed on unchanged, for the state machine to reject.
     let others = prepare(
         state.cluster().expect("a cluster"),
         claim(2, "10.0.9.9/32"),
@@ -157,7 +160,7 @@ fn blocks_of_a_drained_node_are_not_split() {
         0,
         Command::SetAvailability { node, availability },
     );
-    propose(&mut state, claim(1, "10.0.9.8/31"), &[]).expect("it is its own");
+    propose(&mut state, claim(1, "10.0.9.8/31"), &[]).expect("the node already holds the block");
     assert_eq!(leased_blocks(&state, 1), [net("10.0.9.0/28")]);
 }
 
@@ -180,7 +183,8 @@ fn graceful_leave_releases_addresses_immediately() {
             down: true,
         },
     );
-    let rejected = propose(&mut removed, lease(1, 0), &[]).expect_err("it may still use it");
+    let rejected = propose(&mut removed, lease(1, 0), &[])
+        .expect_err("the removed node may still use the address");
     assert!(rejected.needs_rotation, "{}", rejected.error);
 }
 
@@ -198,7 +202,7 @@ fn two_nodes_can_swap_addresses() {
         };
         let log = state.cluster().expect("a cluster");
         let Ok(PreparedCommand::Write(commands)) = prepare(log, command, &observed) else {
-            panic!("it is written");
+            panic!("expected commands to append");
         };
         for command in commands {
             state.apply(now(0), command)?;
@@ -210,14 +214,14 @@ fn two_nodes_can_swap_addresses() {
             .map(|(_, member)| member.contact.control);
         Ok::<_, LogCommandError>(all.collect::<Vec<_>>())
     };
-    let rejected = renew(2, 3, &[1, 3]).expect_err("node 3 is there");
+    let rejected = renew(2, 3, &[1, 3]).expect_err("node 3 is up");
     assert!(
         rejected.to_string().contains("belongs to node node-3"),
         "{rejected}"
     );
     let between = renew(2, 3, &[1]).expect("node 3 is down");
     assert!(between.contains(&contact(3).control) && !between.contains(&contact(2).control));
-    let after = renew(3, 2, &[1, 2]).expect("nobody has it");
+    let after = renew(3, 2, &[1, 2]).expect("the address is free");
     assert!(
         [1, 2, 3]
             .iter()
@@ -237,7 +241,8 @@ fn network_names_are_unique_ignoring_case() {
             .to_string()
             .contains("network blue already exists")
     );
-    // Those of earlier releases go on.
+    // Bypass `prepare` to create a clashing name, as an earlier release could. The clash must not
+    // prevent creating other networks.
     apply(&mut state, 0, other);
     let third = Command::CreateNetwork(network("green", "10.0.11.0/24"));
     propose(&mut state, third, &[]).expect("another name");
