@@ -867,7 +867,7 @@ fn second_loader_times_out_and_reports_the_lock_holder() {
 const VICTIM_ENV: &str = "OVERLAY_TEST_VICTIM_OF";
 
 #[test]
-fn a_load_killed_at_any_moment_is_completed_by_the_next() {
+fn load_killed_at_any_point_is_completed_by_the_next_load() {
     if let Some(root) = std::env::var_os(VICTIM_ENV) {
         load_until_killed(Path::new(&root));
     }
@@ -883,7 +883,7 @@ fn a_load_killed_at_any_moment_is_completed_by_the_next() {
             let mut child = Command::new(std::env::current_exe().unwrap())
                 .args([
                     "--exact",
-                    "a_load_killed_at_any_moment_is_completed_by_the_next",
+                    "kernel_bpf_pins::load_killed_at_any_point_is_completed_by_the_next_load",
                 ])
                 .env(VICTIM_ENV, &fixture.root)
                 .stdout(Stdio::null())
@@ -892,7 +892,8 @@ fn a_load_killed_at_any_moment_is_completed_by_the_next() {
             // Spread the kills over the time from the first load to the second takeover.
             thread::sleep(3 * once * round / ROUNDS);
             child.kill().unwrap();
-            child.wait().unwrap();
+            let status = child.wait().unwrap();
+            assert_eq!(status.code(), None, "the child exited before it was killed");
             // The state that the killed process left behind can be either taken over or cleared.
             if round % 2 == 0 {
                 let mut bpf = fixture.load(TcHook::Auto);
