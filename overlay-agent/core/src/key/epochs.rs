@@ -1,9 +1,10 @@
-//! The key epochs of the cluster, and the progress of a rotation.
+//! The key epochs in the cluster state, and the progress of the current key rotation.
 //!
-//! Only commands of the log change this record, by compare-and-set from e to e+1, and only the time
-//! in the log counts: a change of the leader neither starts nor delays a rotation. Rotations do not
-//! overlap:
-//! `Stable(e)` → `Staging(e+1)` → `Activated(e+1, retiring e)` → `Stable(e+1)`.
+//! Only Raft commands change this state, each by compare-and-set on the expected epoch. All timing
+//! uses the Raft log's time, so a leader change neither triggers nor delays a rotation. Rotations
+//! never overlap:
+//!
+//! `Stable(e)` → `Staging(e+1)` → `Activated(e+1, retiring e)` → `Stable(e+1)`
 
 use std::{collections::BTreeMap, fmt, time::Duration};
 
@@ -13,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::schedule::EpochSecrets;
 use crate::{cluster::id::EpochName, diagnostic::REMEDY, time::Timestamp};
 
-/// The next epoch. Its name is derived from its secrets by the key schedule.
+/// A newly generated epoch. Its name contains a hash of its secrets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewEpoch {
     pub name: EpochName,
@@ -30,16 +31,16 @@ impl NewEpoch {
     }
 }
 
-/// Why a rotation has begun.
+/// The reason why a key rotation was started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RotationReason {
-    /// The interval has passed.
+    /// The rotation interval has elapsed.
     Schedule,
-    /// An operator has run `overlay keys rotate`.
+    /// An operator ran `overlay keys rotate`.
     Operator,
-    /// An SA has used its share of the sequence space or of its bytes.
+    /// An SA has reached its soft limit for sequence numbers or bytes.
     Volume,
-    /// A node that was evicted knows the current epoch.
+    /// An evicted node knows the secrets of the current epoch.
     Eviction,
 }
 
@@ -54,44 +55,45 @@ impl fmt::Display for RotationReason {
     }
 }
 
-/// Why a staged epoch becomes the current one.
+/// The condition under which a staged epoch is activated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Readiness {
-    /// The leader has found that all live nodes have staged the epoch.
+    /// All live nodes have reported that they staged the epoch.
     All,
-    /// The deadline has passed before all nodes were ready. The others recover without further
-    /// steps.
+    /// The staging deadline passed before all nodes were ready. The lagging nodes catch up on their
+    /// own.
     Deadline,
 }
 
-/// The progress of the rotation.
+/// The current phase of the cluster's key rotation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RotationPhase {
     Stable,
-    /// All nodes install the inbound SAs of `next`.
+    /// Nodes are installing the SAs of the epoch `next`, but still send with the current epoch.
     Staging {
         next: EpochName,
         reason: RotationReason,
         since: Timestamp,
     },
-    /// All nodes send in the current epoch, and still receive in `retiring`.
+    /// Nodes send with the new current epoch, but still accept packets of the epoch `retiring`.
     Activated {
         retiring: EpochName,
         since: Timestamp,
     },
 }
 
-/// How often epochs change, and how long a rotation may take.
+/// The cluster-wide timing of key rotations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RotationPolicy {
-    /// The time from the beginning of one rotation to that of the next.
+    /// The time between the starts of two scheduled rotations.
     pub interval: Duration,
-    /// Longest time from staging to activation, if some nodes are not ready. Such nodes can delay
-    /// the retirement by the same time.
+    /// Maximum time from staging to activation when some nodes are not ready. Such nodes can also
+    /// delay the old epoch's retirement by this long.
     pub deadline: Duration,
-    /// Least time from activation to retirement.
+    /// Minimum time from activating the new epoch to retiring the old one.
     pub grace: Duration,
-    /// The deadline and the grace while an evicted node knows an epoch that is in use.
+    /// Replaces `deadline` while an evicted node knows the secrets of a live epoch. `urgent_grace`
+    /// likewise replaces `grace`.
     pub urgent_deadline: Duration,
     pub urgent_grace: Duration,
 }
@@ -132,10 +134,10 @@ impl RotationPolicy {
     }
 }
 
-/// Why a change of the epochs is refused.
+/// The reason why a key rotation command or a request for epoch secrets was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum EpochError {
-    /// Another command has changed the current epoch before this one (compare-and-set).
+    /// The compare-and-set failed, because another command changed the epochs first.
     #[error(
         "the current epoch has changed: the command expected epoch {expected:?}, but the cluster \
          state has {found:?}{REMEDY}check `overlay keys status` and try again"
@@ -144,59 +146,59 @@ pub enum EpochError {
         expected: EpochName,
         found: EpochName,
     },
-    /// A rotation is already under way.
+    /// A rotation is already in progress.
     #[error(
         "a key rotation to epoch {to} is already in progress{REMEDY}wait for it to finish \
          (`overlay keys rotate --wait`)"
     )]
     Rotating { to: EpochName },
-    /// There is no epoch that is staged or retires, as the command needs.
+    /// The command requires a staged or retiring epoch, but the rotation is in a different phase.
     #[error(
         "no epoch is {wanted}, because the key rotation is in a different phase{REMEDY}check \
          `overlay keys status`"
     )]
     NotInPhase { wanted: RequiredPhase },
-    /// The new epoch does not have the next number of the same incarnation.
+    /// The new epoch's incarnation and number do not directly follow those of the current epoch.
     #[error("epoch {given:?} cannot follow epoch {after:?}: a new epoch must have the next number")]
     NotNext { given: EpochName, after: EpochName },
-    /// The new epoch has a secret of an earlier one.
+    /// The new epoch reuses a secret or the hash of a live epoch.
     #[error(
         "epoch {given:?} reuses a secret or hash of epoch {of:?}{REMEDY}generate new random \
          secrets"
     )]
     ReusedSecret { given: EpochName, of: EpochName },
-    /// The secrets for gossip and for data are the same.
+    /// The epoch's gossip secret and data secret are identical.
     #[error(
         "the gossip secret and the data secret of epoch {given:?} are identical{REMEDY}generate \
          two different random secrets"
     )]
     SameSecrets { given: EpochName },
-    /// The interval has not passed yet.
+    /// A scheduled rotation was proposed before the rotation interval had elapsed.
     #[error(
         "the next scheduled key rotation is not due until {due}{REMEDY}run `overlay keys rotate` \
          to rotate the keys immediately"
     )]
     NotDue { due: Timestamp },
-    /// The deadline or the grace has not passed yet.
+    /// The staging deadline or the grace period has not elapsed yet.
     #[error("epoch {epoch} cannot be {wanted} before {due}{REMEDY}wait until then")]
     TooEarly {
         epoch: EpochName,
         wanted: RequiredPhase,
         due: Timestamp,
     },
-    /// The command names an eviction as its reason, but no evicted node knows the current epoch.
+    /// The rotation's stated reason is an eviction, but no evicted node knows the current epoch.
     #[error(
         "the reason given for the key rotation is an eviction, but no evicted node has the \
          secrets of epoch {current}{REMEDY}specify a different reason"
     )]
     NoEviction { current: EpochName },
-    /// The interval is out of bounds.
+    /// The rotation interval is shorter than 10 minutes or longer than 7 days.
     #[error(
         "a key rotation interval of {given:?} is outside the allowed range{REMEDY}use an \
          interval between 10 minutes and 7 days"
     )]
     Interval { given: Duration },
-    /// The rotation would take longer than the interval.
+    /// The deadline and the grace period together are at least as long as the rotation interval.
     #[error(
         "the deadline and grace period of a key rotation add up to {rotation:?}, which is too \
          long for the rotation interval of {interval:?}{REMEDY}shorten them, or rotate less often"
@@ -205,13 +207,13 @@ pub enum EpochError {
         rotation: Duration,
         interval: Duration,
     },
-    /// The urgent deadline or grace is longer than the ordinary one.
+    /// The urgent deadline or grace period is longer than its normal counterpart.
     #[error(
         "the deadline or grace period of an urgent key rotation is longer than that of a normal \
          rotation{REMEDY}shorten the urgent value"
     )]
     UrgentSlower,
-    /// The secrets of the epoch are not kept, or never were.
+    /// The requested epoch has retired or never existed, so its secrets are not stored.
     #[error(
         "the managers do not have the secrets of epoch {wanted:?}; the current epoch is \
          {current:?}{REMEDY}request the current epoch"
@@ -222,7 +224,7 @@ pub enum EpochError {
     },
 }
 
-/// The phase of an epoch that a command needs.
+/// The phase that a rejected command required or tried to reach, for use in error messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RequiredPhase {
     Staged,
@@ -240,20 +242,22 @@ impl fmt::Display for RequiredPhase {
     }
 }
 
-/// The next step of the leader.
+/// The key rotation step that the leader must take next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EpochAction {
-    /// Draw secrets and propose the epoch after the current one.
+    /// Generate new secrets and propose staging the next epoch.
     Stage(RotationReason),
-    /// Propose the activation of the epoch, because the deadline has passed.
+    /// Propose activating this epoch, because the staging deadline has passed.
     Activate(EpochName),
-    /// Propose the retirement of the epoch, unless a live node delays it ([`Epochs::retirement_deadline`]).
+    /// Propose retiring this epoch, unless a live node is not ready yet (see
+    /// [`Epochs::retirement_deadline`]).
     Retire(EpochName),
-    /// Do nothing before `until`, but activate a staged epoch earlier if all live nodes are ready.
+    /// No step is due before `until`. A staged epoch may still be activated earlier, if all live
+    /// nodes are ready.
     Wait { until: Timestamp },
 }
 
-/// An epoch that is not retired.
+/// The secrets and the staging time of an epoch that has not been retired.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct StoredEpoch {
     name: EpochName,
@@ -261,22 +265,24 @@ struct StoredEpoch {
     since: Timestamp,
 }
 
-/// The key epochs of the cluster, and the progress of a rotation.
+/// The cluster's live key epochs with their secrets, and the state of the key rotation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Epochs {
     current: EpochName,
     phase: RotationPhase,
-    /// The epochs by number: the current one, and the one that is staged or retires.
+    /// The live epochs by number: the current epoch, plus the staged or retiring epoch during a
+    /// rotation.
     live: BTreeMap<u32, StoredEpoch>,
-    /// When the last rotation began.
+    /// The time at which the latest rotation started.
     rotated: Timestamp,
-    /// The largest number of an epoch that an evicted node may know, while such an epoch is kept.
+    /// The number of the newest epoch that an evicted node may know. `None` once all such epochs
+    /// have retired.
     newest_compromised: Option<u32>,
     policy: RotationPolicy,
 }
 
 impl Epochs {
-    /// The epochs of a new cluster.
+    /// Creates the epoch state of a new cluster. `first` must be epoch 1 of incarnation 0.
     pub fn new(
         now: Timestamp,
         first: NewEpoch,
@@ -316,7 +322,8 @@ impl Epochs {
         self.phase
     }
 
-    /// The epoch for which nodes exchange keys: the staged one, or else the current one.
+    /// Returns the epoch for which nodes should set up SAs: the staged epoch if there is one, and
+    /// otherwise the current epoch.
     pub const fn target(&self) -> EpochName {
         match self.phase {
             RotationPhase::Staging { next, .. } => next,
@@ -328,8 +335,11 @@ impl Epochs {
         &self.policy
     }
 
-    /// The last epoch before a backup was restored, until it has retired. During that time nodes
-    /// learn the new incarnation and claim the blocks that they hold.
+    /// Returns the previous incarnation's last epoch if it is still retiring after a restore from a
+    /// backup.
+    ///
+    /// During this period, nodes learn of the new incarnation and reclaim the address blocks that
+    /// they hold.
     pub fn restoring(&self) -> Option<EpochName> {
         match self.phase {
             RotationPhase::Activated { retiring, .. }
@@ -343,23 +353,24 @@ impl Epochs {
         }
     }
 
-    /// When the last rotation began.
+    /// Returns the time at which the latest rotation started.
     pub const fn rotated(&self) -> Timestamp {
         self.rotated
     }
 
-    /// Epochs that are not retired, the oldest first.
+    /// Iterates over the epochs that have not been retired, oldest first.
     pub fn names(&self) -> impl Iterator<Item = EpochName> {
         self.live.values().map(|stored| stored.name)
     }
 
-    /// When an epoch was staged.
+    /// Returns the time at which an epoch was staged, or `None` if the epoch is not live.
     pub fn staged_at(&self, name: EpochName) -> Option<Timestamp> {
         let stored = self.live.get(&name.number)?;
         (stored.name == name).then_some(stored.since)
     }
 
-    /// The secrets of an epoch that is not retired. The caller has checked the requester.
+    /// Returns the secrets of a live epoch. The caller must have checked that the requester is a
+    /// member.
     pub fn secrets(&self, name: EpochName) -> Result<&EpochSecrets, EpochError> {
         self.live
             .get(&name.number)
@@ -371,21 +382,22 @@ impl Epochs {
             })
     }
 
-    /// Number of the newest epoch whose secrets a node may have.
+    /// Returns the number of the newest epoch whose secrets a node may have fetched.
     pub fn newest(&self) -> u32 {
         self.live
             .last_key_value()
             .map_or(self.current.number, |(number, _)| *number)
     }
 
-    /// Number of the oldest epoch that is not retired.
+    /// Returns the number of the oldest epoch that has not been retired.
     pub fn oldest(&self) -> u32 {
         self.live
             .first_key_value()
             .map_or(self.current.number, |(number, _)| *number)
     }
 
-    /// Whether an evicted node knows an epoch that is not retired.
+    /// Returns whether an evicted node may know the secrets of a live epoch. If so, rotations use
+    /// the urgent deadline and grace period.
     pub const fn is_urgent(&self) -> bool {
         self.newest_compromised.is_some()
     }
@@ -406,9 +418,12 @@ impl Epochs {
         }
     }
 
-    /// The time until which live nodes that are not ready in the current epoch delay the retirement
-    /// of the last one, because it is the only epoch in which they can send. Nothing delays it
-    /// while an evicted node knows it. It is `None` if no epoch retires.
+    /// Returns the latest time at which the previous epoch is retired, or `None` if no epoch is
+    /// retiring.
+    ///
+    /// Until then, live nodes that are not ready for the new epoch delay the retirement, because
+    /// they can send only with the previous epoch. They get no extra time during an urgent
+    /// rotation.
     pub fn retirement_deadline(&self) -> Option<Timestamp> {
         let RotationPhase::Activated { since, .. } = self.phase else {
             return None;
@@ -421,14 +436,14 @@ impl Epochs {
         Some(since.saturating_add(self.grace().saturating_add(extension)))
     }
 
-    /// Whether the current epoch is known to an evicted node.
+    /// Returns whether an evicted node may know the secrets of the current epoch.
     fn is_current_compromised(&self) -> bool {
         self.newest_compromised
             .is_some_and(|number| self.current.number <= number)
     }
 
-    /// The step that is due at `at`. It depends only on this record and the time, so every new
-    /// leader finds the same step.
+    /// Returns the step that is due at the time `at`. The result depends only on the replicated
+    /// state and the time, so a new leader computes the same step.
     pub fn due_action(&self, at: Timestamp) -> EpochAction {
         let (until, action) = match self.phase {
             RotationPhase::Stable if self.is_current_compromised() => {
@@ -454,7 +469,8 @@ impl Epochs {
         }
     }
 
-    /// Stages the epoch after `expected`, which must be the current one.
+    /// Starts a rotation by staging `next`. Fails unless `expected` is the current epoch and no
+    /// rotation is in progress.
     pub fn stage(
         &mut self,
         now: Timestamp,
@@ -508,7 +524,7 @@ impl Epochs {
         Ok(())
     }
 
-    /// Makes the staged epoch the current one.
+    /// Promotes the staged epoch to the current epoch. The previous epoch starts retiring.
     pub fn activate(
         &mut self,
         now: Timestamp,
@@ -541,8 +557,8 @@ impl Epochs {
         Ok(())
     }
 
-    /// Forgets the secrets of the epoch that retires, and returns the number of the oldest epoch
-    /// that is kept.
+    /// Deletes the secrets of the retiring epoch, and returns the number of the oldest remaining
+    /// epoch.
     pub fn retire(&mut self, now: Timestamp, expected: EpochName) -> Result<u32, EpochError> {
         let wanted = RequiredPhase::Activated;
         let RotationPhase::Activated { retiring, since } = self.phase else {
@@ -568,14 +584,14 @@ impl Epochs {
         Ok(self.oldest())
     }
 
-    /// Ends the urgent rotation once no kept epoch is known to an evicted node.
+    /// Leaves urgent mode once every epoch that an evicted node may know has been retired.
     fn clear_retired_compromise(&mut self) {
         let oldest = self.oldest();
         self.newest_compromised = self.newest_compromised.filter(|number| *number >= oldest);
     }
 
-    /// Notes that an evicted node may know every epoch that is kept, so that the next one is due at
-    /// once.
+    /// Records that an evicted node may know all live epochs. A new rotation becomes due as soon as
+    /// none is in progress.
     pub fn mark_compromised(&mut self) {
         self.newest_compromised = Some(self.newest());
     }
@@ -586,8 +602,10 @@ impl Epochs {
         Ok(())
     }
 
-    /// Continues under the next incarnation, after this state was restored from a backup. Nodes may
-    /// use epochs that the backup lacks, so all epochs of the older incarnation retire together.
+    /// Switches to the next incarnation after the cluster state was restored from a backup.
+    ///
+    /// Nodes may be using epochs that the backup does not contain, so all epochs of the old
+    /// incarnation retire together.
     pub fn restore(&mut self, now: Timestamp, next: NewEpoch) -> Result<(), EpochError> {
         let is_successor = self.current.incarnation.checked_add(1) == Some(next.name.incarnation)
             && next.name.number > self.newest();
@@ -638,7 +656,7 @@ impl Epochs {
         }
     }
 
-    /// Describes an inconsistency of the epochs.
+    /// Checks the invariants of the epoch state, and returns a description of the first violation.
     pub fn find_inconsistency(&self) -> Option<String> {
         if let Err(error) = self.policy.check() {
             return Some(error.to_string());
@@ -803,7 +821,7 @@ mod tests {
         assert_eq!(
             epochs.retirement_deadline(),
             Some(now(4)),
-            "nobody is waited for"
+            "an urgent rotation does not wait for lagging nodes"
         );
         epochs.retire(now(4), first).expect("retires");
         assert!(!epochs.is_urgent());
@@ -839,7 +857,7 @@ mod tests {
         let mut stage = |next| {
             epochs
                 .stage(now(1), first, next, RotationReason::Operator)
-                .expect_err("refused")
+                .expect_err("must be rejected")
         };
         for (incarnation, number) in [(0, 1), (0, 3), (1, 2)] {
             let error = stage(epoch(incarnation, number));
@@ -862,7 +880,7 @@ mod tests {
             .expect("stages");
         assert!(
             epochs.restore(now(1), epoch(1, 2)).is_err(),
-            "a number again"
+            "an epoch number cannot be reused"
         );
         epochs.restore(now(1), epoch(1, 3)).expect("restored");
         assert_eq!(epochs.current(), epoch(1, 3).name);

@@ -1,4 +1,5 @@
-//! Keys: epochs, the key of each SA, and how they change without a lost packet.
+//! Key management: the cluster's epochs, the derivation of IPsec keys, and key rotation without
+//! packet loss.
 
 pub mod epochs;
 pub mod rotation;

@@ -1,9 +1,10 @@
-//! The SAs of all peers on their way from the rotation to the kernel.
+//! Tracks SAs between the key rotation state machine and the kernel, and turns the results of data
+//! plane updates into [`KernelEvent`]s.
 //!
-//! The rotation hands out each key once, so a key is kept here until the kernel has installed or
-//! refused it. A slot that is not wanted any more is remembered until the kernel holds none of its
-//! SAs, even if it was never installed, because the rotation waits for the removal of every slot
-//! that it has handed out.
+//! The state machine emits each key only once, so the key is stored here until the kernel has
+//! installed or rejected it. A released slot is tracked until the kernel has none of its SAs. This
+//! applies even if the slot was never installed, because the state machine waits for a removal
+//! event for every slot that it has emitted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,15 +12,16 @@ use overlay_ebpf::abi::{Lane, PeerIndex};
 
 use super::rotation::{KernelEvent, Keying, PeerSas, Sa, SlotKey};
 
-/// One SA that the kernel holds.
+/// Identifies an SA that is installed in the kernel.
 pub type InstalledSa = (PeerIndex, SlotKey, Lane);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum InstallState {
-    /// The rotation has handed out the keys, and the kernel has not reported a result.
+    /// The keys have been received from the state machine, and the installation result is not known
+    /// yet.
     Pending,
     Installed,
-    /// The kernel has refused or lost an SA, and the rotation has been informed.
+    /// An SA failed to install or was lost, and this has been reported to the state machine.
     Broken,
 }
 
@@ -27,18 +29,20 @@ enum InstallState {
 pub struct SaTracker {
     desired: BTreeMap<PeerIndex, PeerSas>,
     slots: BTreeMap<(PeerIndex, SlotKey), InstallState>,
-    /// The first attempt that includes the present SAs of a peer.
+    /// For each peer, the number of the first installation attempt that includes its current
+    /// desired SAs.
     first_attempt: BTreeMap<PeerIndex, u64>,
     attempt: u64,
 }
 
 impl SaTracker {
-    /// The SAs that the kernel should hold for each peer.
+    /// Returns the SAs that the kernel should have for each peer.
     pub const fn desired(&self) -> &BTreeMap<PeerIndex, PeerSas> {
         &self.desired
     }
 
-    /// Replaces the SAs that the kernel should hold for a peer.
+    /// Replaces the desired SAs of a peer. Keys that are still waiting to be installed are carried
+    /// over.
     pub fn set_desired(&mut self, peer: PeerIndex, mut sas: PeerSas) {
         let before = self.desired.remove(&peer).unwrap_or_default();
         for sa in &mut sas.sas {
@@ -46,8 +50,8 @@ impl SaTracker {
             if let (Keying::Adopted, Some(old)) = (&sa.keying, previous) {
                 sa.keying = old.keying.clone();
             }
-            // An SA that an earlier agent has installed comes without a key and is already in the
-            // kernel.
+            // An untracked SA without a key was installed by a previous agent run, so it is already
+            // in the kernel.
             let state = match sa.keying {
                 Keying::Adopted => InstallState::Installed,
                 Keying::Keyed(_) => InstallState::Pending,
@@ -58,14 +62,16 @@ impl SaTracker {
         self.desired.insert(peer, sas);
     }
 
-    /// Begins an attempt to install the wanted SAs, and returns its number.
+    /// Starts an attempt to install the desired SAs, and returns the attempt's number.
     pub const fn start_attempt(&mut self) -> u64 {
         self.attempt += 1;
         self.attempt
     }
 
-    /// The events that follow from an attempt, where `held` are all SAs that the kernel holds after
-    /// it. Peers whose SAs were replaced after the attempt began are left to the next attempt.
+    /// Compares the desired SAs with `installed`, which lists all SAs in the kernel after the
+    /// attempt, and returns the resulting events.
+    ///
+    /// Peers whose desired SAs changed after the attempt started are left for the next attempt.
     pub fn finish_attempt(
         &mut self,
         attempt: u64,
@@ -132,7 +138,7 @@ impl SaTracker {
             .collect()
     }
 
-    /// Drops the keys of a slot, which nothing needs once the kernel has installed or refused them.
+    /// Drops a slot's keys, which are not needed once the kernel has installed or rejected them.
     fn drop_keys(&mut self, peer: PeerIndex, slot: SlotKey) {
         let sas = self.desired.get_mut(&peer).map(|sas| sas.sas.iter_mut());
         for sa in sas.into_iter().flatten() {
@@ -182,7 +188,7 @@ mod tests {
         Keying::Keyed(KeyMaterial::new([7; KeyMaterial::LEN]))
     }
 
-    /// Inbound SAs of two lanes for each slot.
+    /// Returns desired inbound SAs with two lanes in each of the given slots.
     fn sas(slots: &[(u8, Keying)]) -> PeerSas {
         let sa = |(slot, keying): &(u8, Keying), lane| Sa {
             direction: Direction::In,
@@ -220,7 +226,8 @@ mod tests {
         let mut all = SaTracker::default();
         all.set_desired(peer(), sas(&[(1, keyed())]));
         assert_eq!(keys(&all), 2);
-        // The rotation repeats the SA without its key before the kernel has answered.
+        // The state machine emits the SA again without its key, before the installation result is
+        // known.
         all.set_desired(peer(), sas(&[(1, Keying::Adopted)]));
         assert_eq!(keys(&all), 2);
         let attempt = all.start_attempt();
@@ -240,15 +247,15 @@ mod tests {
         let attempt = all.start_attempt();
         let events = all.finish_attempt(attempt, &installed(&[(1, 0)]));
         assert_eq!(events, [(peer(), slot(1), KernelEvent::Failed)]);
-        assert_eq!(keys(&all), 0, "a refused key is not tried again");
+        assert_eq!(keys(&all), 0, "a rejected key is not retried");
         assert_eq!(all.finish_attempt(attempt, &installed(&[(1, 0)])), []);
-        // The rotation does not want the slot any more.
+        // The state machine releases the failed slot.
         all.set_desired(peer(), sas(&[]));
         let attempt = all.start_attempt();
         assert_eq!(
             all.finish_attempt(attempt, &installed(&[(1, 0)])),
             [],
-            "still there"
+            "an SA is still installed"
         );
         let events = all.finish_attempt(attempt, &installed(&[]));
         assert_eq!(events, [(peer(), slot(1), KernelEvent::Removed)]);

@@ -1,9 +1,11 @@
-//! The messages between two peers. A message has the sender's ephemeral keys, the SAs that it has
-//! staged for the receiver, and the slot in which it sends. Each message has the complete state, so
-//! any one that arrives is enough, and lost, repeated or late messages do no harm.
+//! The acknowledgement message, with which two peers coordinate their SAs.
 //!
-//! The sender signs the envelope around the message. The body still names the cluster and both
-//! nodes, so that another node cannot use a signed message.
+//! A message contains the sender's ephemeral keys, the inbound SAs that it has installed for the
+//! recipient, and the slot in which it transmits. Every message carries the complete state, so
+//! lost, duplicated and reordered messages are harmless.
+//!
+//! The enclosing transport authenticates the sender. The body also identifies the cluster and both
+//! nodes, so that a message cannot be replayed to a different node.
 
 use overlay_ebpf::abi::{Epoch, PeerIndex, Slot};
 use serde::{Deserialize, Serialize};
@@ -13,98 +15,104 @@ use crate::{
     key::schedule::PublicKey,
 };
 
-/// One message from a node to one peer.
+/// A node's complete key rotation state towards one peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Acknowledgement {
     pub cluster: ClusterId,
     pub from: NodeId,
     pub to: NodeId,
-    /// The index of the sender, with which its SPIs begin.
+    /// The sender's peer index, which forms the leading bits of its SPIs.
     pub index: PeerIndex,
-    /// The start of the sender's agent.
+    /// The generation of the sender's agent.
     pub generation: Generation,
-    /// Grows within a generation whenever one of the next fields changes.
+    /// The message's sequence number. Within a generation, it increases whenever the reported state
+    /// changes.
     pub sequence: u64,
-    /// The last message of the receiver that the sender has received.
+    /// The latest message that the sender has received from the recipient.
     pub seen: Option<MessageId>,
-    /// Whether the sender repeats the message until a message of the receiver names it in `seen`.
+    /// Whether the sender will retransmit this message until the recipient confirms it in its own
+    /// `seen` field.
     pub wants_reply: bool,
-    /// The state of each live epoch, at most [`Self::MAX_EPOCHS`].
+    /// The sender's state for each active or staged epoch, with at most [`Self::MAX_EPOCHS`]
+    /// entries.
     pub epochs: Vec<EpochState>,
-    /// The slots of SAs towards the receiver that the sender's kernel holds, at most
-    /// [`Self::MAX_SLOTS`].
+    /// The slots in which the sender has outbound SAs towards the recipient, with at most
+    /// [`Self::MAX_SLOTS`] entries.
     pub outbound_slots: Vec<Slot>,
-    /// The slot among `held` in which the sender sends, and its epoch.
+    /// The slot in which the sender currently transmits, and that slot's epoch. The slot must be in
+    /// `outbound_slots`.
     pub transmit: Option<(Slot, Epoch)>,
 }
 
-/// Names one message of the other node.
+/// Identifies one acknowledgement among all that a node has sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct MessageId {
     pub generation: Generation,
     pub sequence: u64,
 }
 
-/// The state of one epoch between the two nodes.
+/// The sender's ephemeral key and SAs for one epoch, as reported in an [`Acknowledgement`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EpochState {
     pub epoch: EpochName,
-    /// The sender's ephemeral key in this epoch and generation.
+    /// The sender's ephemeral public key for this epoch and generation.
     pub public: PublicKey,
     pub lanes: u8,
-    /// The SAs on which the sender can receive now.
+    /// The inbound SAs that the sender has installed for traffic from the recipient.
     pub staged: Option<StagedSas>,
-    /// The last staging of the receiver that the sender cannot use.
+    /// The latest set of SAs that the recipient staged and that the sender cannot use.
     pub rejected: Option<RejectedStaging>,
 }
 
-/// Inbound SAs that are installed for exactly these keys, so the receiver of the message may send
-/// on them.
+/// Describes inbound SAs that a node has installed. The peer that receives this description may
+/// transmit with them, provided that the generation and public key match its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StagedSas {
-    /// The agent start of the message's receiver, which will send on these SAs.
+    /// The generation of the peer that will transmit with these SAs, which is the recipient of the
+    /// acknowledgement.
     pub sender_generation: Generation,
-    /// The ephemeral key of the message's receiver.
+    /// The ephemeral public key of the peer that will transmit with these SAs.
     pub sender_public: PublicKey,
     pub slot: Slot,
-    /// Lanes 0 to `lanes - 1` are installed.
+    /// The number of installed lanes, which are numbered from 0.
     pub lanes: u8,
-    /// The number of the staging: see `keys::pair`.
+    /// The unique number of this set of SAs, an input to their keys. See
+    /// [`crate::key::schedule::pair`].
     pub session: u64,
 }
 
-/// A staging whose SAs the kernel of the sending side has refused or lost, so their keys cannot be
-/// used again.
+/// Identifies staged SAs that the transmitting node's kernel failed to install or lost. Their keys
+/// must not be reused, so the receiving node must stage new SAs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RejectedStaging {
-    /// The agent start of the node that staged the SAs.
+    /// The generation of the node that staged the SAs.
     pub receiver_generation: Generation,
     pub session: u64,
 }
 
-/// Why bytes are not an [`Acknowledgement`].
+/// An error from decoding an [`Acknowledgement`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AcknowledgementError {
-    /// The first byte names a version that this release does not read.
+    /// This release does not support the format version in the first byte.
     #[error("the key acknowledgement has format version {0}, but this release supports version \
          {version}; upgrade the older node", version = Acknowledgement::VERSION)]
     Version(u8),
-    /// The bytes are empty or do not decode.
+    /// The input is empty or is not valid postcard.
     #[error("the key acknowledgement is malformed: {0}")]
     Malformed(#[from] postcard::Error),
-    /// Bytes follow the message.
+    /// The given number of unexpected bytes follows the message.
     #[error("the key acknowledgement has {0} unexpected bytes at its end")]
     Trailing(usize),
-    /// The message is longer than any that this release writes.
+    /// The message is longer than [`Acknowledgement::MAX_LEN`].
     #[error("the key acknowledgement is too large: {0} bytes, and the limit is {max}", max = Acknowledgement::MAX_LEN)]
     TooLong(usize),
-    /// A list has too many entries, or one entry twice.
+    /// The list of epochs or slots is too long or has duplicates, or the epochs are not sorted.
     #[error("the key acknowledgement lists too many or duplicate {0}")]
     List(&'static str),
-    /// The number of lanes is not 1 to 16.
+    /// A lane count is outside the range 1 to 16.
     #[error("the key acknowledgement specifies {0} lanes, but the allowed range is 1 to 16")]
     Lanes(u8),
-    /// The slot in which the sender sends is missing among those that it holds.
+    /// The transmit slot is not among the sender's outbound slots.
     #[error(
         "the key acknowledgement specifies slot {0} for sending, but does not list that slot as \
          installed"
@@ -114,14 +122,15 @@ pub enum AcknowledgementError {
 
 impl Acknowledgement {
     pub const VERSION: u8 = 1;
-    /// Most epochs in one message: the active and the staged one.
+    /// Maximum number of epochs in one message: the active epoch and the staged epoch.
     pub const MAX_EPOCHS: usize = 2;
-    /// Most slots of one direction of a pair at one time.
+    /// Maximum number of slots that exist simultaneously in one direction between two nodes.
     pub const MAX_SLOTS: usize = 4;
-    /// Longest message in bytes, which fits one datagram.
+    /// Maximum length of an encoded message in bytes. A message of this size fits into one
+    /// datagram.
     pub const MAX_LEN: usize = 400;
 
-    /// Encodes the version byte and the message in postcard.
+    /// Encodes the message as a version byte followed by postcard.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = vec![Self::VERSION];
         bytes.extend(postcard::to_stdvec(self).expect("plain fields encode"));

@@ -1,4 +1,5 @@
-//! States in which the rotation stays safe, but an operator must act.
+//! Alarms for key rotation faults that require an operator's attention. The rotation remains secure
+//! in each of these states.
 
 use overlay_ebpf::abi::{PeerIndex, Slot};
 
@@ -9,18 +10,21 @@ use crate::{
     key::schedule::PublicKey,
 };
 
-/// An alarm. Each kind is raised once per peer until the peer has a new agent, or once until this
-/// agent ends.
+/// A key rotation fault to report to the operator.
+///
+/// An alarm about a peer is raised once per kind, until that peer's agent restarts. Other alarms
+/// stay raised until this agent exits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, thiserror::Error)]
 pub enum Alarm {
-    /// A record has this node's identity and its generation, but another key.
+    /// A gossip record has this node's id and generation, but a different ephemeral key.
     #[error(
         "another agent runs with this node's identity (both have the start counter \
          {generation}): the disk was cloned, or two agents are running{REMEDY}stop one of the \
          agents and join its host as a new node"
     )]
     Cloned { generation: Generation },
-    /// The kernel or a peer has seen a later start of this node's agent than the present one.
+    /// The kernel's SAs or a peer show that this node has already used its current generation or a
+    /// higher one.
     #[error(
         "this node was started from an old copy of its state: the agent's start counter is \
          {ours}, but other nodes have already seen it at {known}{REMEDY}restart the agent, which \
@@ -28,7 +32,8 @@ pub enum Alarm {
          --force` and join the cluster again"
     )]
     GenerationBehind { ours: Generation, known: Generation },
-    /// A peer has published two ephemeral keys for one epoch and generation. The first one is kept.
+    /// A peer published two different ephemeral keys for the same epoch and generation. This node
+    /// keeps using the first key.
     #[error(
         "node {peer} published two different keys ({kept} and {refused}) without restarting its \
          agent, which means that its disk was cloned and two copies are running{REMEDY}stop one \
@@ -39,7 +44,8 @@ pub enum Alarm {
         kept: PublicKey,
         refused: PublicKey,
     },
-    /// The managers were restored from a backup and offer epochs of an older incarnation.
+    /// The managers offer epochs of an older incarnation than this node has already seen, so their
+    /// state was rolled back.
     #[error(
         "the managers were started from an old copy of their state: they offer encryption keys \
          (epoch {offered:?}) from before restore number {seen} of the cluster from a backup, \
@@ -53,19 +59,20 @@ pub enum Alarm {
          independently{REMEDY}stop one of the groups"
     )]
     ConflictingSecrets { kept: EpochName, refused: EpochName },
-    /// The log names more epochs than can be live.
+    /// The cluster state lists more live epochs than this release supports.
     #[error(
         "the cluster state lists {0} versions of the encryption keys (epochs) in use at the same \
          time, which is more than this release supports: the managers run a different release"
     )]
     TooManyEpochs(usize),
-    /// A peer's ephemeral key is of small order.
+    /// A peer's ephemeral public key is a point of small order, so no shared secret can be derived
+    /// from it.
     #[error(
         "node {peer} published the invalid public key {public}, from which no encryption keys \
          can be derived{REMEDY}treat the node as compromised and evict it"
     )]
     InvalidPeerKey { peer: PeerIndex, public: PublicKey },
-    /// The kernel has refused the SAs of a peer several times in a row.
+    /// The kernel failed to install a peer's SAs several times in a row.
     #[error(
         "the kernel rejected the IPsec keys for encrypted traffic with node {peer} {failures} \
          times in a row ({direction:?}, key set {slot}){REMEDY}check the agent's log for data \
@@ -77,7 +84,7 @@ pub enum Alarm {
         slot: Slot,
         failures: u32,
     },
-    /// The log does not have this node as a member.
+    /// This node has been removed from the member list.
     #[error(
         "this node was removed from the cluster, so its encrypted networks are closed (their \
          traffic is dropped){REMEDY}join the cluster again"
@@ -86,7 +93,8 @@ pub enum Alarm {
 }
 
 impl Alarm {
-    /// The peer that the alarm concerns; `None` if it concerns this node or the managers.
+    /// Returns the peer that the alarm concerns, or `None` if it concerns this node or the
+    /// managers.
     pub const fn peer(&self) -> Option<PeerIndex> {
         match self {
             Self::PeerCloned { peer, .. }

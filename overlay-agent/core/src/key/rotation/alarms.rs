@@ -1,4 +1,4 @@
-//! The open alarms of a node.
+//! Deduplicates a node's active key rotation alarms, and queues them for reporting.
 
 use std::{collections::BTreeMap, mem::discriminant};
 
@@ -6,7 +6,8 @@ use overlay_ebpf::abi::PeerIndex;
 
 use super::alarm::Alarm;
 
-/// Keeps one alarm per kind and peer, so that a hostile peer cannot hide the alarms of others.
+/// The active alarms. At most one alarm is stored per kind and peer, so that a malicious peer
+/// cannot crowd out the alarms about other peers.
 #[derive(Debug, Default)]
 pub(crate) struct Alarms {
     local: Vec<Alarm>,
@@ -22,8 +23,8 @@ impl Alarms {
         };
         let same = |known: &Alarm| discriminant(known) == discriminant(&alarm);
         match open.iter_mut().find(|known| same(known)) {
-            // An alarm of the node itself is replaced by a more serious one of its kind, such as a
-            // generation that is further behind.
+            // For this node's own alarms, a more severe alarm replaces an earlier one of the same
+            // kind, for example when the generation is further behind.
             Some(known) if alarm.peer().is_none() && *known < alarm => *known = alarm,
             Some(_) => return,
             None => open.push(alarm),
@@ -33,7 +34,8 @@ impl Alarms {
         self.unreported.push(alarm);
     }
 
-    /// Closes the alarms of a peer, because it has a new agent or is not a peer any more.
+    /// Clears all alarms about a peer. Called when the peer's agent restarts or the peer is
+    /// removed.
     pub fn clear(&mut self, peer: PeerIndex) {
         self.by_peer.remove(&peer);
         self.unreported.retain(|alarm| alarm.peer() != Some(peer));

@@ -1,5 +1,5 @@
-//! The report of a node to the managers about an epoch: how many peers are ready, which are not,
-//! and why.
+//! The progress report ("digest") that each node sends to the managers about an epoch: how many of
+//! its peers are ready, and why the others are not.
 
 use std::fmt;
 
@@ -8,17 +8,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::id::{EpochName, Generation};
 
-/// Why a pair is not ready in an epoch, as one of its two nodes sees it.
+/// The reason why this node's SAs with a peer are not ready in an epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum LagReason {
-    /// The peer has published no key for the epoch, because its agent does not run or does not know
-    /// the epoch.
+    /// The peer has not published an ephemeral key for the epoch. Its agent is down or has not
+    /// learned of the epoch.
     NoKey,
-    /// The peer's key is of small order.
+    /// The peer's ephemeral public key is a point of small order, and is therefore unusable.
     BrokenKey,
-    /// The kernel of this node does not hold the SAs yet.
+    /// This node's kernel has not installed the SAs yet.
     NotInstalled,
-    /// The peer has not acknowledged that it can receive.
+    /// The peer has not acknowledged that it has installed its inbound SAs.
     NotAcknowledged,
 }
 
@@ -35,45 +35,48 @@ impl fmt::Display for LagReason {
     }
 }
 
-/// A report of one node.
+/// A node's report to the managers on its readiness for an epoch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RotationDigest {
     pub generation: Generation,
-    /// Grows with every digest of a generation.
+    /// A counter that increases with every digest within one generation.
     pub sequence: u64,
-    /// The staged epoch, or else the active one.
+    /// The epoch that the report covers: the staged epoch if there is one, and otherwise the active
+    /// epoch.
     pub epoch: EpochName,
     /// Whether the node has the secrets of the epoch.
     pub has_secrets: bool,
-    /// Peers that share an encrypted network with the node.
+    /// The number of peers that share an encrypted network with the node.
     pub peers: u32,
-    /// The number of those peers that are ready in both directions.
+    /// The number of peers whose SAs are ready in both directions.
     pub ready: u32,
-    /// The other peers, or an empty list if they are more than [`Self::MAX_LAGGARDS`].
+    /// The peers that are not ready, sorted by index. Empty if there are more than
+    /// [`Self::MAX_LAGGARDS`].
     pub laggards: Vec<(PeerIndex, LagReason)>,
-    /// The oldest epoch of which the node's kernel holds an SA.
+    /// The oldest epoch for which the node still has an SA in its kernel.
     pub oldest: Option<Epoch>,
-    /// An epoch with an SA that approaches its limit of packets or bytes.
+    /// The newest epoch in which an SA is approaching its packet or byte limit, if any.
     pub exhausted: Option<Epoch>,
 }
 
-/// Why bytes are not a [`RotationDigest`].
+/// An error from decoding a [`RotationDigest`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DigestError {
-    /// The first byte names a version that this release does not read.
+    /// This release does not support the format version in the first byte.
     #[error("the key rotation report has format version {0}, but this release supports version \
          {version}; upgrade the older node", version = RotationDigest::VERSION)]
     Version(u8),
-    /// The bytes are empty or do not decode.
+    /// The input is empty or is not valid postcard.
     #[error("the key rotation report is malformed: {0}")]
     Malformed(#[from] postcard::Error),
-    /// Bytes follow the digest.
+    /// The given number of unexpected bytes follows the digest.
     #[error("the key rotation report has {0} unexpected bytes at its end")]
     Trailing(usize),
-    /// The digest is longer than any that this release writes.
+    /// The digest is longer than [`RotationDigest::MAX_LEN`].
     #[error("the key rotation report is too large: {0} bytes, and the limit is {max}", max = RotationDigest::MAX_LEN)]
     TooLong(usize),
-    /// The list is too long, not ascending, or does not fit the counts.
+    /// The list of lagging peers is too long, is unsorted, or contradicts the counts of total and
+    /// ready peers.
     #[error(
         "the key rotation report is inconsistent: its list of lagging peers does not match its \
          count of {ready} ready peers out of {peers}"
@@ -83,12 +86,12 @@ pub enum DigestError {
 
 impl RotationDigest {
     pub const VERSION: u8 = 1;
-    /// Most peers that one digest names. If more are not ready, their names do not help an operator
-    /// yet.
+    /// Maximum number of lagging peers that a digest lists. While more peers are lagging, a list of
+    /// them would not help an operator.
     pub const MAX_LAGGARDS: usize = 256;
     pub const MAX_LEN: usize = 1200;
 
-    /// Encodes the version byte and the digest in postcard.
+    /// Encodes the digest as a version byte followed by postcard.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = vec![Self::VERSION];
         bytes.extend(postcard::to_stdvec(self).expect("plain fields encode"));
@@ -114,7 +117,7 @@ impl RotationDigest {
         Ok(digest)
     }
 
-    /// Peers that are not ready.
+    /// Returns the number of peers that are not ready.
     pub const fn lagging(&self) -> u32 {
         self.peers.saturating_sub(self.ready)
     }

@@ -1,4 +1,5 @@
-//! The live epochs of this node: their roles, and the key material for new SAs.
+//! This node's state for each live epoch: the epoch's role, and the key material for deriving new
+//! SAs.
 
 use std::collections::BTreeMap;
 
@@ -10,35 +11,37 @@ use crate::{
     key::schedule::{EphemeralKey, EpochSecrets},
 };
 
-/// One live epoch.
+/// This node's state for an epoch that has not been retired.
 #[derive(Debug)]
 pub(crate) struct LiveEpoch {
     pub role: EpochRole,
-    /// The secrets and this node's ephemeral key. It is `None` before the secrets are pulled, and
-    /// once the epoch retires.
+    /// The epoch's secrets and this node's ephemeral key. `None` until the secrets have been
+    /// fetched, and again once the epoch starts retiring.
     pub material: Option<EpochKeyMaterial>,
 }
 
-/// The material from which the keys of an epoch are derived. All of it is dropped together.
+/// The inputs from which the SA keys of one epoch are derived. They are always dropped together.
 #[derive(Debug)]
 pub(crate) struct EpochKeyMaterial {
     pub secrets: EpochSecrets,
     pub ephemeral: EphemeralKey,
-    /// For each peer, the last of its stagings from which outbound keys were derived. Only later
-    /// stagings are accepted, so no key is derived twice. The entry of a peer that has left is
-    /// kept, because the peer may come back while `ephemeral` lives.
+    /// For each peer, the latest of its offered SA sets for which this node derived outbound keys.
+    ///
+    /// Only later offers are accepted, so no key is derived twice. An entry outlives its peer,
+    /// because the peer may return while `ephemeral` is still in use.
     pub last_used_staging: BTreeMap<PeerIndex, StagingId>,
 }
 
-/// The generation and the session of a staging. They are ordered, because the sessions of a later
-/// generation start again.
+/// Identifies a set of SAs that a peer staged. Ids are ordered by generation first, because session
+/// numbers restart in each generation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct StagingId {
     pub generation: Generation,
     pub session: u64,
 }
 
-/// The live epochs by name. Before the first view of the log, no epoch counts as retired.
+/// This node's live epochs. No epoch is considered retired until the first view of the cluster
+/// state arrives.
 #[derive(Debug, Default)]
 pub(crate) struct LiveEpochs {
     pub is_synced: bool,
@@ -46,8 +49,9 @@ pub(crate) struct LiveEpochs {
 }
 
 impl LiveEpochs {
-    /// The role of the epoch of an SA; `None` if the epoch has retired. An adopted SA has only the
-    /// number of its epoch, which then decides.
+    /// Returns the role of an SA's epoch, or `None` if the epoch has retired.
+    ///
+    /// An SA adopted from an earlier agent has no epoch `name`, so it is matched by `number` alone.
     pub fn role(&self, number: Epoch, name: Option<EpochName>) -> Option<EpochRole> {
         if let Some(name) = name {
             return self.live.get(&name).map(|epoch| epoch.role);
@@ -57,7 +61,8 @@ impl LiveEpochs {
         }
         let last = self.live.keys().next_back()?;
         if number.get() > last.number {
-            // The earlier agent that installed the SA had read a newer log.
+            // The previous agent, which installed the SA, had seen newer cluster state than this
+            // agent has.
             return Some(EpochRole::Staged);
         }
         self.live
@@ -67,7 +72,8 @@ impl LiveEpochs {
             .map(|(_, epoch)| epoch.role)
     }
 
-    /// The newest epoch that is not retiring, for which keys are exchanged.
+    /// Returns the newest epoch that is not retiring. This is the epoch for which SAs are being set
+    /// up.
     pub fn target(&self) -> Option<EpochName> {
         self.live
             .iter()
@@ -76,7 +82,8 @@ impl LiveEpochs {
             .map(|(name, _)| *name)
     }
 
-    /// Whether messages about an epoch are kept, because it is live or newer than every known one.
+    /// Returns whether the epoch is live or newer than all known epochs. Peer messages about any
+    /// other epoch are ignored.
     pub fn is_live_or_future(&self, name: EpochName) -> bool {
         match self.live.keys().next_back() {
             Some(last) => self.live.contains_key(&name) || name > *last,
@@ -123,7 +130,7 @@ mod tests {
         assert_eq!(
             role(6),
             Some(EpochRole::Staged),
-            "the log that we see is behind"
+            "the local cluster state is lagging"
         );
     }
 

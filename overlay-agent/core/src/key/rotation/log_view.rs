@@ -1,4 +1,4 @@
-//! The view of the managers' log that the rotation of one node needs.
+//! The subset of the cluster state that a node's key rotation needs.
 
 use std::collections::BTreeMap;
 
@@ -9,41 +9,45 @@ use crate::{
     key::epochs::RotationPhase,
 };
 
-/// How an epoch is used.
+/// The role of a live epoch in the key rotation. Variants are ordered by increasing preference for
+/// transmitting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum EpochRole {
-    /// Traffic leaves the epoch as soon as a peer is ready in the active one. No SA is made in it,
-    /// because its secrets are dropped.
+    /// The previous epoch. Traffic to a peer moves off it as soon as that peer is ready in the
+    /// active epoch. Its secrets have been dropped, so no new SAs can be created.
     Retiring,
-    /// SAs are made for the epoch. It carries traffic only to a peer that has no other SA.
+    /// The next epoch, whose SAs are being installed. It carries traffic only to a peer for which
+    /// the active epoch has no SA.
     Staged,
-    /// The epoch carries the traffic.
+    /// The current epoch, which normally carries all traffic.
     Active,
 }
 
-/// A node of the roster that shares an encrypted network with this node.
+/// A member that shares an encrypted network with this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RotationMember {
     pub node: NodeId,
 }
 
-/// The log at one revision. An epoch that is missing here has retired.
+/// The epochs and peers at one revision of the cluster state. An earlier epoch that is not listed
+/// has retired.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogView {
-    /// Grows with every view. A view that is older than the last one is ignored.
+    /// A counter that increases with every view. A view is ignored unless its revision is higher
+    /// than that of the previous view.
     pub revision: u64,
-    /// The epochs that are not retired, at most [`Self::MAX_EPOCHS`].
+    /// The live epochs and their roles, with at most [`Self::MAX_EPOCHS`] entries.
     pub epochs: BTreeMap<EpochName, EpochRole>,
-    /// Whether this node is in the roster.
+    /// Whether this node is still in the member list.
     pub is_member: bool,
     pub peers: BTreeMap<PeerIndex, RotationMember>,
 }
 
 impl LogView {
-    /// Most epochs at one time: the retiring, the active and the staged one.
+    /// Maximum number of simultaneously live epochs: one retiring, one active and one staged.
     pub const MAX_EPOCHS: usize = 3;
 
-    /// The role of each epoch while the rotation is in `phase`.
+    /// Returns the role of each live epoch, given the current epoch and the rotation phase.
     pub fn roles(current: EpochName, phase: RotationPhase) -> BTreeMap<EpochName, EpochRole> {
         let other = match phase {
             RotationPhase::Stable => None,

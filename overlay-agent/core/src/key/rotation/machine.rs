@@ -1,4 +1,5 @@
-//! The state machine of one node, which turns inputs into [`RotationAction`]s.
+//! The sans-I/O key rotation state machine of one node, which turns its inputs into
+//! [`RotationAction`]s.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,49 +23,53 @@ use crate::{
     time::Instant,
 };
 
-/// The identity of this node.
+/// The identifiers of the local node that the key rotation uses in messages and key derivation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RotationIdentity {
     pub cluster: ClusterId,
     pub node: NodeId,
     pub index: PeerIndex,
-    /// The number of this start of the agent, larger than that of every earlier start.
+    /// The generation of this agent run. It must be higher than that of every earlier run.
     pub generation: Generation,
 }
 
-/// What the caller of [`Rotation`] must do.
+/// An action that the caller of [`Rotation`] must perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RotationAction {
-    /// Show an alarm to the operator.
+    /// Report an alarm to the operator.
     Alarm(Alarm),
-    /// Ask managers for the secrets of an epoch until one returns them, and pass them to
+    /// Request this epoch's secrets from the managers until one responds, and pass the secrets to
     /// [`Rotation::handle_secrets`].
     PullSecrets(EpochName),
-    /// Sign a record and publish it by gossip.
+    /// Sign this record and publish it through gossip.
     Publish(EphemeralRecord),
-    /// Replace the kernel's SAs of this peer by these, and report the result for each slot to
-    /// [`Rotation::handle_kernel_event`]. A key is in only one such action, so the executor keeps it until the
-    /// kernel has installed or refused it, and then forgets it.
+    /// Replace the peer's SAs in the kernel with `sas`, and report the result for each slot to
+    /// [`Rotation::handle_kernel_event`].
+    ///
+    /// Each key is emitted only once. The caller must keep the key until the kernel has installed
+    /// or rejected it, and must then drop it.
     Apply { peer: PeerIndex, sas: PeerSas },
-    /// Sign a message and send it to this peer. It may be lost, because it is repeated.
+    /// Send this acknowledgement to the peer over an authenticated channel. It may be lost, because
+    /// the state machine retransmits it.
     Send {
         peer: PeerIndex,
         message: Acknowledgement,
     },
-    /// Report a digest to the managers.
+    /// Send this progress report to the managers.
     Digest(RotationDigest),
 }
 
-/// Why the node refuses an input.
+/// The reason why the key rotation rejected an input.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RotationError {
-    /// The secrets are not those that the log names.
+    /// The secrets do not match the hash in the epoch's name.
     #[error(transparent)]
     WrongSecrets(#[from] SecretsMismatchError),
     /// The sender shares no encrypted network with this node, or is not a member.
     #[error("node {0} shares no encrypted network with this node, or was removed")]
     UnknownPeer(NodeId),
-    /// The body of the message names other nodes than the envelope, or another cluster.
+    /// The cluster, sender or recipient in the message does not match the authenticated sender and
+    /// this node.
     #[error(
         "a message signed by {signer} refers to a different node or cluster: node {signer} is \
          compromised or faulty"
@@ -72,15 +77,17 @@ pub enum RotationError {
     Misdirected { signer: NodeId },
 }
 
-/// The kernel's counters of one SA.
+/// The kernel's usage counters for one SA.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SaUsage {
-    /// The packets that were sent, or the highest sequence number that was received.
+    /// For an outbound SA, the number of packets sent. For an inbound SA, the highest sequence
+    /// number received.
     pub sequence: u64,
     pub bytes: u64,
 }
 
-/// The rotation of one node.
+/// The key rotation state machine of one node. After each input, the caller must drain
+/// [`Self::next_action`].
 #[derive(Debug)]
 pub struct Rotation {
     settings: RotationSettings,
@@ -89,8 +96,8 @@ pub struct Rotation {
     revision: Option<u64>,
     /// The newest epoch that this node has seen.
     newest: Option<EpochName>,
-    /// Whether the rotation has ended until the agent starts again, because the node was removed or
-    /// a later start of it exists.
+    /// Whether the rotation is halted until the agent restarts. This happens if the node was
+    /// removed, or if its generation has been used before.
     stopped: bool,
     nodes: BTreeMap<NodeId, PeerIndex>,
     peers: BTreeMap<PeerIndex, PeerRotation>,
@@ -98,7 +105,7 @@ pub struct Rotation {
     alarms: Alarms,
     pending_pulls: BTreeSet<EpochName>,
     pending_publishes: BTreeSet<EpochName>,
-    /// The peers that may have SAs to apply or a message to send.
+    /// The peers that may have SA changes to apply or a message to send.
     dirty_peers: BTreeSet<PeerIndex>,
     deadlines: BTreeSet<(Instant, PeerIndex)>,
     exhausted: Option<Epoch>,
@@ -137,14 +144,16 @@ impl Rotation {
         }
     }
 
-    /// Sets the newest epoch that an earlier agent has seen, so that epochs of an older incarnation
-    /// are refused.
+    /// Restores the newest epoch that a previous agent run had seen, so that epochs of an older
+    /// incarnation are still rejected after a restart.
     pub fn restore_newest_epoch(&mut self, newest: EpochName) {
         self.newest = self.newest.max(Some(newest));
     }
 
-    /// Takes over the SAs of a peer that an earlier agent installed, and the slot that the peer's
-    /// map entry names. It must be called before the first view of the log.
+    /// Adopts the SAs that a previous agent run installed for `peer`. `transmit` is the slot
+    /// selected in the peer's BPF map entry.
+    ///
+    /// This must be called before the first [`Self::handle_log_view`].
     pub fn adopt(&mut self, peer: PeerIndex, sas: &[AdoptedSa], transmit: Option<Transmit>) {
         let ours = self.identity.generation;
         let local_generation = |sa: &AdoptedSa| match sa.direction {
@@ -163,7 +172,8 @@ impl Rotation {
         self.update_peer(peer, 0, |peer, ctx| peer.adopt(sas, transmit, ctx));
     }
 
-    /// Takes a view of the log, unless it is older than the last one.
+    /// Applies a new view of the cluster state. A view that is not newer than the previous one is
+    /// ignored.
     pub fn handle_log_view(&mut self, view: &LogView, now: Instant, rng: &mut impl CryptoRng) {
         self.now = self.now.max(now);
         if self.stopped || self.revision.is_some_and(|known| view.revision <= known) {
@@ -185,7 +195,7 @@ impl Rotation {
         }
     }
 
-    /// Drops every secret and every SA, because this node was removed from the cluster.
+    /// Drops all secrets and SAs after this node was removed from the cluster.
     fn handle_eviction(&mut self) {
         self.stopped = true;
         self.alarms.raise(Alarm::Evicted);
@@ -294,8 +304,8 @@ impl Rotation {
         }
     }
 
-    /// Takes the secrets of an epoch that a manager returned. Secrets that the log does not ask for
-    /// are dropped.
+    /// Accepts the epoch secrets that a manager returned, and generates this node's ephemeral key
+    /// for the epoch. The secrets are dropped if they are not needed.
     pub fn handle_secrets(
         &mut self,
         name: EpochName,
@@ -326,7 +336,8 @@ impl Rotation {
         Ok(())
     }
 
-    /// Takes an ephemeral record from gossip, whose signature was checked.
+    /// Processes an ephemeral key record from gossip. The caller must have verified that `signer`
+    /// signed it.
     pub fn handle_record(
         &mut self,
         signer: NodeId,
@@ -343,8 +354,10 @@ impl Rotation {
         Ok(())
     }
 
-    /// Checks a record of this node that another node sent. Only this agent or an earlier one can
-    /// have written it, unless the node was cloned or has lost its generation.
+    /// Checks a gossip record that carries this node's own signature.
+    ///
+    /// Raises an alarm if neither this agent run nor an earlier one can have written the record.
+    /// The node must then have been cloned or have lost its stored generation.
     fn check_own_record(&mut self, record: &EphemeralRecord) {
         let RotationIdentity { generation, .. } = self.identity;
         if record.generation > generation {
@@ -365,7 +378,8 @@ impl Rotation {
         }
     }
 
-    /// Takes a message of a peer, whose signature was checked.
+    /// Processes an acknowledgement from a peer. The caller must have authenticated `signer` as its
+    /// sender.
     pub fn handle_acknowledgement(
         &mut self,
         signer: NodeId,
@@ -390,7 +404,8 @@ impl Rotation {
             .ok_or(RotationError::UnknownPeer(node))
     }
 
-    /// Takes what the executor has done to a slot of a peer, or what it has found.
+    /// Processes the report that the SAs of a slot were installed, failed to install, were removed
+    /// or were lost.
     pub fn handle_kernel_event(
         &mut self,
         peer: PeerIndex,
@@ -406,7 +421,8 @@ impl Rotation {
         }
     }
 
-    /// Takes the kernel's counters of an SA.
+    /// Processes the kernel's counters for an SA. If a soft limit has been reached, the next digest
+    /// requests a key rotation.
     pub fn handle_usage(&mut self, peer: PeerIndex, slot: SlotKey, usage: SaUsage) {
         let is_over_limit = usage.sequence >= self.settings.sequence_limit
             || usage.bytes >= self.settings.byte_limit;
@@ -424,7 +440,7 @@ impl Rotation {
         }
     }
 
-    /// Does everything that is due at `now`.
+    /// Runs all timers that are due at `now`.
     pub fn handle_timeout(&mut self, now: Instant) {
         self.now = self.now.max(now);
         let due: Vec<_> = self
@@ -438,14 +454,14 @@ impl Rotation {
         }
     }
 
-    /// When [`Self::handle_timeout`] is due if no input arrives before.
+    /// Returns the time by which [`Self::handle_timeout`] must be called, if any timer is running.
     pub fn deadline(&self) -> Option<Instant> {
         let peers = self.deadlines.first().map(|(at, _)| *at);
         let digest = self.next_digest_at();
         [peers, digest].into_iter().flatten().min()
     }
 
-    /// Takes the next action; `None` if there is none.
+    /// Removes and returns the next pending action.
     pub fn next_action(&mut self) -> Option<RotationAction> {
         if let Some(alarm) = self.alarms.pop_unreported() {
             return Some(RotationAction::Alarm(alarm));
@@ -490,7 +506,7 @@ impl Rotation {
         })
     }
 
-    /// The records of this node that gossip should hold.
+    /// Returns the ephemeral key records that this node should currently have published in gossip.
     pub fn records(&self) -> impl Iterator<Item = EphemeralRecord> {
         self.epochs
             .live
@@ -498,18 +514,20 @@ impl Rotation {
             .filter_map(|name| self.local_record(*name))
     }
 
-    /// The open alarms.
+    /// Iterates over the alarms that are currently raised.
     pub fn alarms(&self) -> impl Iterator<Item = &Alarm> {
         self.alarms.open()
     }
 
-    /// The slot and the lanes in which this node sends to a peer.
+    /// Returns the outbound SAs that carry traffic to `peer`, or `None` if no usable SAs exist.
     pub fn transmit(&self, peer: PeerIndex) -> Option<Transmit> {
         self.peers.get(&peer)?.transmit()
     }
 
-    /// For each peer in the log: its index, the slot in which this node sends and since when, and
-    /// what is missing in the newest epoch.
+    /// Iterates over the current peers.
+    ///
+    /// Each item has the peer's index, the transmit slot with the time at which it was selected,
+    /// and the reason why the peer is not ready in the newest epoch.
     pub fn peers(
         &self,
     ) -> impl Iterator<Item = (PeerIndex, Option<(Transmit, Instant)>, Option<LagReason>)> {
@@ -593,7 +611,8 @@ impl Rotation {
         })
     }
 
-    /// Passes an input to a peer and then updates the peer's SAs.
+    /// Applies `input` to a peer's state and then reconciles the peer's SAs. Creates the state if
+    /// the peer is new.
     fn update_peer(
         &mut self,
         index: PeerIndex,
@@ -611,7 +630,8 @@ impl Rotation {
         self.digest.dirty = true;
     }
 
-    /// Runs `work` with a peer and its context, and then updates the peer's deadline.
+    /// Calls `work` with a peer's state and the shared context. Afterwards, updates the peer's
+    /// timer, and drops a removed peer that has no SAs left.
     fn with_peer_context(
         &mut self,
         index: PeerIndex,

@@ -1,37 +1,40 @@
-//! The rotation of keys: the state machine of each node, and the schedule of the managers.
+//! Key rotation: the state machine that runs on each node, and the schedule that the managers
+//! follow.
 //!
-//! # One node
+//! # On each node
 //!
-//! [`Rotation`] derives the SAs of each peer from the managers' log, the messages of peers and the
-//! reports of the kernel. For every ordered pair of nodes and every live epoch:
+//! [`Rotation`] computes the SAs for each peer from the cluster state, the peers' messages and
+//! kernel events. These steps run for each direction between two nodes, in each epoch:
 //!
-//! 1. Both nodes pull the epoch's secrets, make an ephemeral key each and publish it
+//! 1. Both nodes fetch the epoch's secrets. Each generates an ephemeral key and publishes it
 //!    ([`RotationAction::Publish`]).
 //! 2. The receiver chooses a slot and a session number, derives the keys and installs inbound SAs.
-//! 3. Once its kernel has them, it sends an [`Acknowledgement`]. The sender learns the slot only
-//!    from that message, so the receiver is ready by then.
-//! 4. The sender installs outbound SAs with the same keys, and sends in them when the log makes the
-//!    epoch active: one write of the peer's map entry.
-//! 5. When the log retires the old epoch, the sender removes its outbound SAs after
-//!    [`RotationSettings::drain`]. The receiver removes its inbound SAs when the sender has
-//!    reported that, or after [`RotationSettings::linger`].
+//! 3. Once the SAs are in its kernel, the receiver sends an [`Acknowledgement`].
+//! 4. The sender installs outbound SAs with the same keys. When the managers activate the epoch,
+//!    the sender switches to these SAs with a single write to the peer's BPF map entry.
+//! 5. When the managers retire the old epoch, the sender removes its old outbound SAs after
+//!    [`RotationSettings::drain`]. The receiver removes its old inbound SAs once the sender reports
+//!    this, or after [`RotationSettings::linger`].
 //!
-//! A new start of either agent (generation) repeats steps 1 to 4 within the epoch, and the old SAs
-//! are removed when they are replaced. A key leaves the state machine once, in one
-//! [`RotationAction::Apply`], and no copy stays behind.
+//! When either agent restarts with a new generation, steps 1 to 4 are repeated within the same
+//! epoch, and the old SAs are removed once they are replaced.
 //!
-//! | guarantee | by |
-//! |---|---|
-//! | receive before send | the slot is named only in the acknowledgement |
-//! | no outbound key twice | `keys::pair`, "Session"; each key handed out once |
-//! | a slot is not reused while anyone knows it | the receiver passes over what either end holds; a sender removes first |
-//! | bounded SAs | four slots per direction and peer, those being removed among them |
-//! | no secret outlives its use | an epoch's secrets go when it begins to retire |
+//! # Guarantees
 //!
-//! # The managers
+//! - Inbound SAs exist before traffic is sent, because the sender learns the slot only from the
+//!   acknowledgement.
+//! - An outbound key is never used twice. Session numbers are unique (see
+//!   [`crate::key::schedule::pair`]), and each key is emitted in only one
+//!   [`RotationAction::Apply`], after which the state machine keeps no copy.
+//! - A slot number is not reused while either node has SAs in it. The receiver skips such numbers,
+//!   and a sender removes its old SAs before it installs new ones in the same slot.
+//! - Each peer has at most four slots per direction, including those being removed.
+//! - An epoch's secrets are dropped as soon as the epoch starts retiring.
 //!
-//! [`schedule`] decides from the log, the clock and the [`RotationDigest`]s of the nodes when an epoch is
-//! staged, activated and retired. [`status`] describes the same for an operator.
+//! # On the managers
+//!
+//! [`schedule`] decides when an epoch is staged, activated and retired, based on the cluster state,
+//! the time and the nodes' [`RotationDigest`]s. [`status`] summarizes this state for operators.
 
 mod acknowledgement;
 mod alarm;

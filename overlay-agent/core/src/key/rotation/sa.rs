@@ -1,10 +1,11 @@
-//! The SAs that the kernel should hold for one peer, in the form of the agent's desired data plane.
+//! The types that describe one peer's desired SAs to the data plane, and the results that the data
+//! plane reports back.
 
 use overlay_ebpf::abi::{Epoch, Lane, Slot};
 
 use crate::{cluster::id::Generation, secret::KeyMaterial};
 
-/// The direction of an SA as seen from this node. Receive sorts before transmit, because it is
+/// The direction of an SA, as seen from this node. `In` sorts before `Out`, because inbound SAs are
 /// installed first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Direction {
@@ -12,17 +13,17 @@ pub enum Direction {
     Out,
 }
 
-/// Whether an SA comes with its key.
+/// Specifies whether a desired SA must be installed with a new key or only retained.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Keying {
-    /// The SA must be installed with this key, which is handed out only here.
+    /// The SA must be installed with this key. The key is emitted only this once.
     Keyed(KeyMaterial),
-    /// The key was handed out before, by this agent or an earlier one. The SA is kept and never
-    /// installed again.
+    /// The key was emitted earlier, by this agent or a previous run. The SA must be retained, and
+    /// must never be reinstalled.
     Adopted,
 }
 
-/// One SA of a peer.
+/// A desired SA for one lane of the traffic to or from a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sa {
     pub direction: Direction,
@@ -34,25 +35,26 @@ pub struct Sa {
     pub keying: Keying,
 }
 
-/// Which outbound SAs carry the traffic to a peer: lanes 0 to `lanes - 1` of a slot.
+/// Selects the outbound SAs that carry traffic to a peer: lanes 0 to `lanes - 1` of one slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Transmit {
     pub epoch: Epoch,
     pub slot: Slot,
-    /// 1 to 16.
+    /// The number of lanes in use, 1 to 16.
     pub lanes: u8,
 }
 
-/// All SAs of one peer. They are empty for a peer to which encrypted networks are closed.
+/// The desired SAs of one peer. If there are none, encrypted traffic to the peer is dropped.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PeerSas {
-    /// `None` keeps encrypted networks to this peer closed.
+    /// The SAs to transmit with. If `None`, encrypted traffic to the peer is dropped.
     pub transmit: Option<Transmit>,
-    /// The SAs in both directions, receive first.
+    /// The SAs of both directions, with the inbound SAs first.
     pub sas: Vec<Sa>,
 }
 
-/// An SA that the agent finds in the kernel at its start, from the map `sas`.
+/// An SA that a previous agent run installed. The agent finds these in the `sas` BPF map at
+/// startup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AdoptedSa {
     pub direction: Direction,
@@ -63,22 +65,23 @@ pub struct AdoptedSa {
     pub receiver_generation: Generation,
 }
 
-/// The SAs of one slot and direction of a peer, which are installed and removed together.
+/// Identifies one of a peer's slots by direction and number. The SAs of a slot are installed and
+/// removed together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SlotKey {
     pub direction: Direction,
     pub slot: Slot,
 }
 
-/// What the executor has done to a slot, or has found.
+/// A change in the kernel state of a slot's SAs, as reported by the data plane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum KernelEvent {
-    /// All lanes are installed.
+    /// The SAs of all lanes were installed.
     Installed,
-    /// Some lanes could not be installed. The others must be removed.
+    /// At least one lane's SA could not be installed. The slot's other SAs must be removed.
     Failed,
-    /// The kernel holds none of the slot's SAs, which are not desired any more.
+    /// The slot was released, and all its SAs have been removed from the kernel.
     Removed,
-    /// An installed lane is missing, because it was removed by hand or reached its hard limit.
+    /// An installed SA has disappeared, because it was deleted manually or reached its hard limit.
     Lost,
 }

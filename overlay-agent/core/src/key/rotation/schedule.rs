@@ -1,9 +1,9 @@
-//! The step of a rotation that the managers must take next.
+//! Decides which key rotation step the managers must take next.
 //!
-//! [`next_step`] is a pure function of the log's record of epochs, the clock, the live nodes and their
-//! digests. Any manager may call it, but only the log commits a step, by compare-and-set on the one
-//! before. The times of a step are times in the log, so a change of the leader neither hastens nor
-//! delays it.
+//! [`next_step`] is a pure function of the replicated epoch state, the time, the live nodes and
+//! their digests. Any manager may call it, but a step takes effect only when Raft commits it as a
+//! compare-and-set. All deadlines use the Raft log's time, so a leader change neither hastens nor
+//! delays a step.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,32 +16,32 @@ use crate::{
     time::Timestamp,
 };
 
-/// Everything on which a step depends.
+/// The inputs from which the next key rotation step is computed.
 #[derive(Debug, Clone, Copy)]
 pub struct ScheduleInput<'a> {
     pub epochs: &'a Epochs,
-    /// The time of the log, which never goes back.
+    /// The Raft log's current time, which never decreases.
     pub now: Timestamp,
-    /// The members of the roster that gossip considers up.
+    /// The members that gossip considers up.
     pub live: &'a BTreeSet<PeerIndex>,
-    /// The last digest of each node.
+    /// The latest progress report from each node.
     pub digests: &'a BTreeMap<PeerIndex, RotationDigest>,
 }
 
-/// The step that the leader proposes.
+/// The key rotation step that the leader should propose.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RotationStep {
-    /// Draw the secrets of the next epoch and stage it.
+    /// Generate the secrets of the next epoch and stage it.
     Stage(RotationReason),
     Activate(EpochName, Readiness),
     Retire(EpochName),
-    /// Do nothing until this time, unless an input changes.
+    /// Do nothing until `until`, unless an input changes.
     Wait {
         until: Timestamp,
     },
 }
 
-/// The step that is due now.
+/// Returns the step that is due, based on the deadlines and on the nodes' readiness.
 pub fn next_step(input: &ScheduleInput<'_>) -> RotationStep {
     let ScheduleInput { epochs, now, .. } = *input;
     let is_ready = || laggards(input).is_empty();
@@ -72,7 +72,8 @@ pub fn next_step(input: &ScheduleInput<'_>) -> RotationStep {
     }
 }
 
-/// Whether an SA of the current epoch approaches its limit of packets or bytes.
+/// Returns whether any node reports that an SA of the current epoch is approaching its packet or
+/// byte limit.
 fn is_exhausted(input: &ScheduleInput<'_>) -> bool {
     let current = input.epochs.current().number;
     let exhausted =
@@ -80,19 +81,19 @@ fn is_exhausted(input: &ScheduleInput<'_>) -> bool {
     input.digests.values().any(exhausted)
 }
 
-/// Why a node delays a step.
+/// The reason why a node is not ready for the newest epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Laggard {
-    /// No digest of the node about this epoch has arrived.
+    /// The node has not sent a progress report for this epoch.
     NoDigest,
-    /// The node has not pulled the secrets.
+    /// The node has not fetched the epoch's secrets.
     NoSecrets,
-    /// This many of the node's pairs with live nodes are not ready.
+    /// The node's SAs with this many live peers are not ready.
     Pairs(u32),
 }
 
-/// The live nodes that are not ready in the newest epoch. Pairs with nodes that are down do not
-/// count.
+/// Returns the live nodes that are not ready for the newest epoch. Missing SAs with peers that are
+/// down do not count.
 pub fn laggards(input: &ScheduleInput<'_>) -> BTreeMap<PeerIndex, Laggard> {
     let target = input.epochs.target();
     input
@@ -122,8 +123,8 @@ pub fn laggards(input: &ScheduleInput<'_>) -> BTreeMap<PeerIndex, Laggard> {
         .collect()
 }
 
-/// The number of live nodes that report SAs of an epoch before the current one. Receivers keep
-/// theirs for a while after the epoch has retired.
+/// Returns the number of live nodes that still report SAs from before the current epoch. Inbound
+/// SAs linger for a while after their epoch has retired.
 pub fn count_old_sa_holders(input: &ScheduleInput<'_>) -> usize {
     let current = input.epochs.current().number;
     let has_old_sas = |index: &&PeerIndex| {

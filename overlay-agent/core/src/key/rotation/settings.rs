@@ -1,49 +1,54 @@
-//! Durations and limits of the rotation of one node.
+//! The timeouts and limits of a node's key rotation.
 
 use std::time::Duration;
 
-/// The settings of the rotation. The defaults suit a cluster of any size, and tests shorten them.
+/// The tuning parameters of a node's key rotation. The defaults suit clusters of any size, and
+/// tests use shorter times.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RotationSettings {
-    /// The number of lanes that this node asks for, 1 to 16.
+    /// The number of lanes that this node requests per peer, 1 to 16.
     pub lanes: u8,
-    /// With up to this many peers a node receives on twice as many, so that TCP has its own. With more, the SAs
-    /// would take too much memory.
+    /// A node with at most this many peers receives on twice as many lanes, which gives TCP traffic
+    /// lanes of its own. With more peers, the additional SAs would use too much memory.
     pub max_peers_for_double_lanes: usize,
-    /// How long a sender keeps SAs after it has switched to others, for packets that still carry
-    /// their mark.
+    /// How long outbound SAs are kept after traffic has switched to another slot. Queued packets
+    /// may still carry the old slot's mark.
     pub drain: Duration,
-    /// How long a receiver keeps the SAs of a retired epoch, unless the sender has dropped them
-    /// before. The sender may learn later than the receiver that the epoch has retired.
+    /// How long inbound SAs are kept after their epoch has retired, unless the sender reports
+    /// earlier that it has removed its own. The sender may learn of the retirement later than the
+    /// receiver.
     pub linger: Duration,
-    /// How long a sender without newer SAs continues in those of a retired epoch, because the peer
-    /// is slow or its agent restarts. Afterwards the pair is closed. It is less than
-    /// [`Self::linger`].
+    /// How long a node keeps transmitting with a retired epoch if it has no newer SAs for the peer,
+    /// for example because the peer is slow or restarting. After that, encrypted traffic to the
+    /// peer is dropped. Must be less than [`Self::linger`].
     pub transmit_grace: Duration,
-    /// The delay before an acknowledgement is repeated for the first time; it doubles up to
+    /// The initial retransmission delay for an unconfirmed acknowledgement. It doubles up to
     /// [`Self::resend_max`].
     pub resend: Duration,
     pub resend_max: Duration,
-    /// The delay before an SA that the kernel refused is made again; it doubles up to
-    /// [`Self::retry_max`]. It is extended to a whole multiple of itself, at most to twice its
-    /// length, so that all refused SAs are made together.
+    /// The initial delay before SAs that the kernel rejected are created again. It doubles up to
+    /// [`Self::retry_max`].
+    ///
+    /// The retry time is rounded up to a multiple of the delay, so that the retries for all peers
+    /// coincide. The rounding at most doubles the wait.
     pub retry: Duration,
     pub retry_max: Duration,
-    /// Refusals in a row after which an alarm is raised.
+    /// The number of consecutive SA installation failures that raises an alarm.
     pub failure_alarm_threshold: u32,
-    /// The least time between two digests. While an epoch changes, there is at least one in ten
-    /// times this.
+    /// Minimum time between two progress reports to the managers. During a rotation, a report is
+    /// repeated after ten times this interval even if nothing has changed.
     pub digest_interval: Duration,
-    /// The sequence number of an SA at which a rotation is requested. The default is half of ESN's
-    /// 2⁶⁴ (RFC 4303 section 2.2.1).
+    /// The SA sequence number at which a key rotation is requested. The default is half of the 2⁶⁴
+    /// extended sequence numbers (RFC 4303 section 2.2.1).
     pub sequence_limit: u64,
-    /// The number of bytes of an SA at which a rotation is requested. The default is half of the
-    /// data plane's hard limit.
+    /// The number of bytes carried by an SA at which a key rotation is requested. The default is
+    /// half of the data plane's hard limit.
     pub byte_limit: u64,
 }
 
 impl RotationSettings {
-    /// On how many lanes a node with so many peers receives, unless the sender asks for more.
+    /// Returns the number of inbound lanes per peer for a node that has `peers` peers. A peer may
+    /// request more lanes.
     pub fn inbound_lanes(&self, peers: usize) -> u8 {
         if peers <= self.max_peers_for_double_lanes {
             (2 * self.lanes).min(16)

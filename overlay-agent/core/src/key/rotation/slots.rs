@@ -1,4 +1,4 @@
-//! The slots of one peer: at most four in each direction, whatever happens.
+//! Tracks the SA slots of one peer. There are never more than four slots per direction.
 
 use overlay_ebpf::abi::{Epoch, Slot};
 
@@ -13,41 +13,45 @@ use super::{
     sa::{Direction, SlotKey},
 };
 
-/// The progress of the SAs of a slot.
+/// The installation state of a slot's SAs.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum SlotProgress {
-    /// The keys by lane, which the executor has not received.
+    /// The keys, indexed by lane, have been derived but not yet passed to the data plane.
     New(Vec<KeyMaterial>),
-    /// The executor has the keys, and no copy is left here.
+    /// The keys have been passed to the data plane, and no copy remains here.
     Installing,
     /// The kernel has installed the SAs.
     Ready,
-    /// The slot is not desired any more. Its number is free once the executor has removed the SAs.
+    /// The slot has been released. Its number can be reused once the data plane reports that the
+    /// SAs were removed.
     Removing,
-    /// The slot was dropped before the executor received it, so no removal will be reported.
+    /// The slot was released before its keys were passed to the data plane, so no removal will be
+    /// reported.
     Cancelled,
 }
 
-/// The SAs of one slot and direction.
+/// The state of one slot, which holds one SA per lane in one direction.
 #[derive(Debug)]
 pub(crate) struct SlotState {
     pub key: SlotKey,
     pub epoch: Epoch,
-    /// The name of the epoch; `None` for an adopted slot.
+    /// The full name of the slot's epoch. `None` for a slot adopted from a previous agent run.
     pub name: Option<EpochName>,
     pub lanes: u8,
     pub sender_generation: Generation,
     pub receiver_generation: Generation,
-    /// The number that the receiver gave to the staging; 0 for an adopted slot.
+    /// The session number that the receiving node assigned to these SAs, or 0 for an adopted slot.
     pub session: u64,
-    /// Age among the slots of this peer and direction: larger is newer.
+    /// The creation order among the peer's slots. A larger value means a newer slot.
     pub order: u64,
     pub progress: SlotProgress,
-    /// When the slot was made or began to carry the traffic.
+    /// The time at which the slot was created, installed or selected for transmitting, whichever
+    /// happened last.
     pub since: Instant,
-    /// Since when no packet is sent in the slot, as far as this node knows.
+    /// The time since which the slot has carried no packets, as far as this node knows. `None`
+    /// while it may be in use.
     pub idle_since: Option<Instant>,
-    /// When the slot ends although the sender has not reported it as idle.
+    /// The time at which a slot of a retired epoch is released, even if it has not become idle.
     pub expires: Option<Instant>,
 }
 
@@ -59,7 +63,7 @@ impl SlotState {
         )
     }
 
-    /// Ends the use of the slot, and drops keys that the executor has not received.
+    /// Marks the slot for removal. Keys that have not been passed to the data plane are dropped.
     pub fn release(&mut self) {
         self.progress = match self.progress {
             SlotProgress::New(_) | SlotProgress::Cancelled => SlotProgress::Cancelled,
@@ -74,12 +78,12 @@ impl SlotState {
     }
 }
 
-/// All slots of a peer.
+/// The inbound and outbound slots of one peer.
 #[derive(Debug, Default)]
 pub(crate) struct Slots(Vec<SlotState>);
 
 impl Slots {
-    /// Most slots of one direction, including those that are being removed.
+    /// Maximum number of slots per direction, including those that are being removed.
     pub const MAX: usize = Acknowledgement::MAX_SLOTS;
 
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &SlotState> {
@@ -117,8 +121,8 @@ impl Slots {
         self.0.is_empty()
     }
 
-    /// Forgets a slot that the executor has removed, unless the slot is still desired. Returns
-    /// whether it did.
+    /// Deletes a released slot after the data plane has removed its SAs. Returns `false` if no such
+    /// released slot exists.
     pub fn confirm_removal(&mut self, key: SlotKey) -> bool {
         let before = self.0.len();
         self.0
@@ -126,8 +130,10 @@ impl Slots {
         self.0.len() < before
     }
 
-    /// Makes room for one more slot of a direction. If there is none, the oldest slot that is not
-    /// `needed` begins to be removed, and the result is `false` until it is gone.
+    /// Returns whether another slot fits in `direction`.
+    ///
+    /// If the limit is reached and no removal is pending, releases the oldest slot that is not
+    /// `needed`. The result stays `false` until that slot has been removed.
     pub fn make_room(&mut self, direction: Direction, needed: impl Fn(&SlotState) -> bool) -> bool {
         if self.in_direction(direction).count() < Self::MAX {
             return true;
@@ -145,7 +151,7 @@ impl Slots {
         false
     }
 
-    /// Forgets slots that were dropped before the executor received them.
+    /// Deletes the slots that were released before their keys were passed to the data plane.
     pub fn drop_cancelled(&mut self) {
         self.0
             .retain(|state| state.progress != SlotProgress::Cancelled);
@@ -156,7 +162,7 @@ impl Slots {
         self.0.push(state);
     }
 
-    /// The newest slot of a direction that is in use and satisfies `fits`.
+    /// Returns the newest slot in `direction` that has not been released and satisfies `predicate`.
     pub fn newest(
         &self,
         direction: Direction,
@@ -167,7 +173,8 @@ impl Slots {
             .max_by_key(|state| state.order)
     }
 
-    /// The next slot number after `last` that neither node still uses.
+    /// Returns the next slot number after `last` that neither node is using. Slot numbers wrap
+    /// around.
     pub fn next_free_inbound(&self, last: Slot, peer_slots: &[Slot]) -> Slot {
         let taken = |slot: Slot| {
             peer_slots.contains(&slot)

@@ -1,5 +1,5 @@
-//! The content of `overlay keys status`: a manager reports on the cluster, and each node on its
-//! peers.
+//! The data for `overlay keys status`: a manager's summary of the cluster, and each node's status
+//! per peer.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -15,27 +15,28 @@ use crate::{
     time::{Instant, Timestamp},
 };
 
-/// The state of the cluster's epochs.
+/// The cluster-wide progress of key rotation, as seen by a manager.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterRotationStatus {
     pub epoch: EpochName,
     pub phase: RotationPhase,
     /// The time since the newest epoch was staged.
     pub age: Duration,
-    /// When the interval ends. A rotation under way ends first.
+    /// The time of the next scheduled rotation. A rotation that is still in progress must finish
+    /// first.
     pub next_rotation: Timestamp,
-    /// The number of live nodes. `staged` is how many of them are ready in the newest epoch.
+    /// The number of live nodes, of which `staged` are ready for the newest epoch.
     pub live: usize,
     pub staged: usize,
-    /// The live nodes that are not ready in the newest epoch, and why.
+    /// The live nodes that are not ready for the newest epoch, each with the reason.
     pub laggards: BTreeMap<PeerIndex, Laggard>,
-    /// The nodes that ready nodes report as not ready.
+    /// The nodes that their peers report as not ready for the newest epoch.
     pub reported_lagging: BTreeMap<PeerIndex, LagReport>,
     /// The number of live nodes that still hold SAs of an epoch before `epoch`.
     pub old_sa_holders: usize,
 }
 
-/// How many nodes report a node as not ready, and the first reason that they give.
+/// The number of peers that report a node as not ready, and the reason given by the first of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LagReport {
     pub reporters: u32,
@@ -71,40 +72,41 @@ impl ClusterRotationStatus {
     }
 }
 
-/// The state of one peer, as a node sees it.
+/// This node's key rotation status for one peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerRotationStatus {
     pub peer: PeerIndex,
-    /// The SAs in which the node sends; `None` if encrypted networks to the peer are closed.
+    /// The SAs that carry traffic to the peer. `None` if there are none, in which case encrypted
+    /// traffic to the peer is dropped.
     pub transmit: Option<TransmitStatus>,
-    /// What is missing in the newest epoch.
+    /// The reason why the peer is not ready for the newest epoch, or `None` if it is ready.
     pub lag: Option<LagReason>,
 }
 
-/// The SAs that carry the traffic to a peer.
+/// The identity and usage of the outbound SAs that carry traffic to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TransmitStatus {
     pub epoch: Epoch,
     pub slot: Slot,
     pub lanes: u8,
-    /// The time since this node began to send in them, or since the agent's start if it adopted
-    /// them.
+    /// How long this node has transmitted with these SAs. For adopted SAs, this is the time since
+    /// the agent started.
     pub age: Duration,
-    /// The bytes of all lanes.
+    /// The number of bytes sent, summed over all lanes.
     pub bytes: u64,
-    /// The largest sequence number of a lane.
+    /// The highest ESP sequence number among the lanes.
     pub sequence: u64,
 }
 
 impl TransmitStatus {
-    /// Used part of the sequence numbers, 0 to 1.
+    /// Returns the fraction of the 64-bit sequence number space that has been used, from 0 to 1.
     pub fn sequence_share(&self) -> f64 {
         self.sequence as f64 / u64::MAX as f64
     }
 }
 
-/// The state of all peers of a node. `usage` returns the kernel's counters of the SAs that carry
-/// the traffic.
+/// Returns the key rotation status of each peer. `usage` holds the kernel's counters for each
+/// peer's transmitting SAs.
 pub fn peers(
     rotation: &Rotation,
     usage: &BTreeMap<PeerIndex, SaUsage>,

@@ -1,4 +1,5 @@
-//! The two secrets of an epoch.
+//! The two secrets of an epoch, one for gossip and one for IPsec, and the hash that identifies
+//! them.
 
 use rand::CryptoRng;
 use serde::{Deserialize, Serialize};
@@ -6,20 +7,22 @@ use sha2::{Digest as _, Sha256};
 
 use crate::{cluster::id::EpochName, diagnostic::REMEDY, secret::Secret};
 
-/// Separates the name of an epoch from every other hash of its secrets.
+/// The domain separation label for the hash in an epoch's name.
 const NAME_LABEL: &[u8] = b"overlay-cluster/epoch-name/v1";
 
-/// The secrets of one epoch: independent, so that neither gives away the other. They are serialized
-/// only into what is itself encrypted: TLS, and the sealed state of a manager.
+/// The secrets of one epoch. They are generated independently, so neither reveals the other.
+///
+/// The serialized form must only be sent over TLS or written to a manager's encrypted state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EpochSecrets {
-    /// G_e: keys of gossip datagrams follow from it.
+    /// The secret from which the keys of gossip datagrams are derived, written as G_e in formulas.
     pub gossip: Secret,
-    /// S_e: keys of SAs follow from it and from a pair's ephemeral keys.
+    /// The secret from which SA keys are derived, together with the two nodes' ephemeral keys. It
+    /// is written as S_e in formulas.
     pub data: Secret,
 }
 
-/// Secrets that are not those of the epoch which they were offered for.
+/// The error for secrets whose hash does not match the name of the expected epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the secrets received for epoch {expected:?} belong to epoch {found:?}{REMEDY}fetch them \
@@ -38,8 +41,10 @@ impl EpochSecrets {
         }
     }
 
-    /// The name of the epoch `number` with these secrets. Its hash is the first 8 bytes of
-    /// `SHA-256(label ‖ G_e ‖ S_e)`: of 512 random bits it reveals nothing that could be searched.
+    /// Returns the name of the epoch that has these secrets.
+    ///
+    /// The name's hash is the first 8 bytes of `SHA-256(label ‖ G_e ‖ S_e)`. It is safe to publish,
+    /// because the 512 random input bits cannot be brute-forced.
     pub fn name(&self, incarnation: u32, number: u32) -> EpochName {
         let digest: [u8; 32] = Sha256::new()
             .chain_update(NAME_LABEL)
@@ -56,7 +61,7 @@ impl EpochSecrets {
         }
     }
 
-    /// Whether these are the secrets of the epoch `expected`.
+    /// Checks that these secrets match the hash in `expected`.
     pub fn check(&self, expected: EpochName) -> Result<(), SecretsMismatchError> {
         let found = self.name(expected.incarnation, expected.number);
         if found == expected {

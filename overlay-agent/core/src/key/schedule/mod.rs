@@ -1,8 +1,11 @@
-//! The key schedule: what a pair of nodes derives, and from what.
+//! The key schedule, with which two nodes derive the keys of their ESP SAs.
 //!
-//! - [`epoch_secrets`]: two secrets per epoch, made by a manager, pulled by every node over TLS.
-//! - [`ephemeral`](crate::cluster::ephemeral): an X25519 key per node, epoch and agent start, never written anywhere.
-//! - [`pair`]: both together, and the names of all that took part, give the key of one ESP SA.
+//! - [`epoch_secrets`]: the two secrets that a manager generates per epoch, and that every node
+//!   fetches over TLS.
+//! - [`ephemeral`](crate::cluster::ephemeral): an X25519 key per node, epoch and agent run. The
+//!   private key is never stored.
+//! - [`pair`]: derives each SA's key from the epoch's data secret, the ephemeral keys and the
+//!   identities of both nodes.
 
 pub mod epoch_secrets;
 pub mod pair;

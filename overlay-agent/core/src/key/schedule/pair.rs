@@ -1,32 +1,40 @@
-//! Keys of the SAs between two nodes.
+//! Derives the keys of the SAs between two nodes.
 //!
 //! ```text
-//! ss  = X25519(x_i, X_j)                      RFC 7748 section 6.1; zero is refused
+//! ss  = X25519(x_i, X_j)                      RFC 7748 section 6.1; zero is rejected
 //! PRK = HKDF-Extract(salt = S_e, IKM = ss)    RFC 5869 section 2.2, SHA-256
 //! OKM = HKDF-Expand(PRK, info, 36)            RFC 5869 section 2.3
 //! ```
 //!
-//! `info` is 178 bytes, every field of fixed length, so two different SAs cannot have one encoding:
+//! `x_i` is this node's ephemeral private key, `X_j` is the peer's ephemeral public key, and `S_e`
+//! is the epoch's data secret. `info` has 178 bytes. All its fields have a fixed length, so two
+//! different SAs never have the same encoding:
 //!
-//! | bytes | field |
+//! | Bytes | Field |
 //! |---|---|
 //! | 24 | [`LABEL`] |
 //! | 16 | cluster id |
 //! | 16 | epoch: incarnation, number (big-endian `u32` each), hash of the secrets |
-//! | 56 | sender: node id (16), generation (big-endian `u64`), X (32) |
-//! | 56 | receiver: the same |
+//! | 56 | sender: node id (16), generation (big-endian `u64`), public key (32) |
+//! | 56 | receiver: same layout as the sender |
 //! | 8 | session, big-endian |
 //! | 1 | slot |
 //! | 1 | lane |
 //!
-//! **Session.** Two nodes may make SAs several times within one epoch and one generation of each: they
-//! share no encrypted network for a while, or a kernel loses an SA, or refuses it. Slots come round
-//! again after 256, so they cannot tell these SAs apart. The receiver therefore numbers all that it
-//! stages by one counter that only grows while its agent lives, and puts the number into the
-//! acknowledgement: no OKM repeats within a generation of the receiver. The sender does not rely on
-//! that: for each peer and epoch it keeps the largest number that it has used and takes only larger
-//! ones (`rotation::peer`). It can forget the number together with its ephemeral key of that
-//! epoch, without which no such OKM can be made again.
+//! # Session numbers
+//!
+//! Two nodes may create SAs several times within the same epoch and generations. This happens if
+//! they temporarily share no encrypted network, or if a kernel loses or rejects an SA. Slot numbers
+//! wrap around after 256, so they cannot keep these keys distinct.
+//!
+//! The receiver therefore gives each set of SAs a session number from a counter that only increases
+//! while its agent runs, and sends the number in its acknowledgement. As a result, no OKM repeats
+//! within one generation of the receiver.
+//!
+//! The sender does not rely on the receiver for this. For each peer and epoch, it records the
+//! highest session number that it has used and accepts only higher numbers (see `rotation::peer`).
+//! It discards this record together with its ephemeral key for the epoch, without which the same
+//! OKM cannot be derived again.
 
 use hkdf::Hkdf;
 use overlay_ebpf::abi::{Lane, Slot};
@@ -40,16 +48,17 @@ use crate::{
     secret::KeyMaterial,
 };
 
-/// First bytes of `info`: no other use of these PRKs has them.
+/// The domain separation label at the start of HKDF's `info` input. No other use of the pair secret
+/// has this prefix.
 pub const LABEL: &[u8; 24] = b"overlay-cluster/esp-sa/1";
 
 const INFO_LEN: usize = LABEL.len() + 16 + 16 + 2 * SaParty::LEN + 8 + 1 + 1;
 
-/// Why two nodes have no keys in common.
+/// An error from deriving the secret shared with a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PairError {
-    /// The peer's public key is of small order: the shared secret would be zero whatever our key
-    /// is. No honest node has such a key (RFC 7748 section 6.1).
+    /// The peer's public key is a point of small order, so the shared secret would be zero
+    /// regardless of our key. A correct node never generates such a key (RFC 7748 section 6.1).
     #[error(
         "the peer's ephemeral key {0} is invalid (a small-order point), so the peer is faulty or \
          compromised{REMEDY}evict the peer"
@@ -57,7 +66,7 @@ pub enum PairError {
     ZeroSharedSecret(PublicKey),
 }
 
-/// One end of an SA.
+/// The identity and ephemeral public key of an SA's sender or receiver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SaParty {
     pub node: NodeId,
@@ -69,14 +78,16 @@ impl SaParty {
     const LEN: usize = 16 + 8 + PublicKey::LEN;
 }
 
-/// All that tells one SA from another: the transcript of the derivation.
+/// The values that uniquely identify an SA. Their encoding is the `info` input to HKDF when the
+/// SA's key is derived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SaTranscript {
     pub cluster: ClusterId,
     pub epoch: EpochName,
     pub sender: SaParty,
     pub receiver: SaParty,
-    /// Number of this staging among all of the receiver's agent.
+    /// The number that the receiver assigned to this set of SAs. It is unique within the receiver's
+    /// generation.
     pub session: u64,
     pub slot: Slot,
     pub lane: Lane,
@@ -108,7 +119,8 @@ impl SaTranscript {
     }
 }
 
-/// PRK of two nodes in one epoch: the same on both, for both directions.
+/// The HKDF pseudorandom key (PRK) that two nodes share in one epoch. The SA keys for both
+/// directions are derived from it.
 #[derive(Zeroize, ZeroizeOnDrop)]
 pub struct PairSecret([u8; 32]);
 
@@ -131,7 +143,7 @@ impl PairSecret {
         Ok(secret)
     }
 
-    /// The keying material of one SA.
+    /// Derives the AES-GCM key and salt of the SA that `transcript` identifies.
     pub fn derive_key(&self, transcript: &SaTranscript) -> KeyMaterial {
         let mut okm = Zeroizing::new([0; KeyMaterial::LEN]);
         Hkdf::<Sha256>::from_prk(&self.0)

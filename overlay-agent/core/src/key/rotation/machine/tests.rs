@@ -1,4 +1,5 @@
-//! Two machines, wired by hand.
+//! Tests of two connected [`Rotation`] state machines. Each test delivers the messages and kernel
+//! events itself.
 
 mod alarms;
 
@@ -43,7 +44,8 @@ fn machine(node: usize, generation: u64) -> Rotation {
 }
 
 impl Pair {
-    /// Both know the log, epoch 1 and each other's keys.
+    /// Creates two nodes that have the cluster state, the secrets of epoch 1 and each other's
+    /// ephemeral keys.
     fn new() -> Self {
         let mut pair = Self {
             rng: StdRng::seed_from_u64(1),
@@ -67,7 +69,7 @@ impl Pair {
         name
     }
 
-    /// A node hears of the log, and has the secrets at once.
+    /// Delivers the current cluster state to a node, immediately followed by the epoch secrets.
     fn deliver_log_view(&mut self, node: usize) {
         self.revision += 1;
         let peer = RotationMember { node: id(1 - node) };
@@ -94,7 +96,7 @@ impl Pair {
             for record in records {
                 self.nodes[1 - node]
                     .handle_record(id(node), &record, self.now)
-                    .expect("of a peer");
+                    .expect("the sender is a peer");
             }
         }
     }
@@ -106,7 +108,7 @@ impl Pair {
             .for_each(|node| node.handle_timeout(self.now));
     }
 
-    /// What a node wants now: the last SAs, and all messages.
+    /// Drains a node's actions. Returns the last desired SAs and all outgoing messages.
     fn actions(&mut self, node: usize) -> (Option<PeerSas>, Vec<Acknowledgement>) {
         let (mut last, mut messages) = (None, Vec::new());
         while let Some(action) = self.nodes[node].next_action() {
@@ -127,11 +129,12 @@ impl Pair {
         for message in messages {
             self.nodes[node]
                 .handle_acknowledgement(id(1 - node), message, self.now)
-                .expect("of a peer");
+                .expect("the sender is a peer");
         }
     }
 
-    /// Installs all that is new, and says in which slots.
+    /// Reports all of a node's new SAs as installed. Returns their slots and the node's outgoing
+    /// messages.
     fn install(&mut self, node: usize) -> (Vec<SlotKey>, Vec<Acknowledgement>) {
         let (sas, mut messages) = self.actions(node);
         let keys = new(sas.as_ref());
@@ -142,7 +145,8 @@ impl Pair {
         (keys, messages)
     }
 
-    /// Lets both do what they want until neither wants anything; the SAs that each then has.
+    /// Installs SAs and exchanges messages for four simulated seconds, which is enough for both
+    /// nodes to converge.
     fn run(&mut self) {
         for _ in 0..20 {
             for node in 0..2 {
@@ -170,7 +174,11 @@ fn slot_is_advertised_only_after_inbound_install() {
     let mut pair = Pair::new();
     let (sas, before) = pair.actions(0);
     let keys = new(sas.as_ref());
-    assert_eq!(keys.len(), 1, "inbound, before anything was heard");
+    assert_eq!(
+        keys.len(),
+        1,
+        "inbound SAs are created before any acknowledgement"
+    );
     assert_eq!(keys[0].direction, Direction::In);
     pair.advance(Duration::from_secs(5));
     let staged = |messages: &[Acknowledgement]| {
@@ -181,7 +189,7 @@ fn slot_is_advertised_only_after_inbound_install() {
             .next_back()
     };
     let sent = [before, pair.actions(0).1].concat();
-    assert!(!sent.is_empty(), "it talks");
+    assert!(!sent.is_empty(), "acknowledgements are sent");
     assert_eq!(staged(&sent), None);
     pair.report(0, keys[0], KernelEvent::Installed);
     let sent = pair.actions(0).1;
@@ -193,7 +201,7 @@ fn each_key_is_emitted_only_once() {
     let mut pair = Pair::new();
     let (sas, _) = pair.actions(0);
     assert_eq!(new(sas.as_ref()).len(), 1);
-    // Anything that makes the machine say it all again.
+    // Provide more input. No input may cause the state machine to emit a key a second time.
     pair.nodes[0].handle_usage(
         index(1),
         new(sas.as_ref())[0],
@@ -210,7 +218,7 @@ fn each_key_is_emitted_only_once() {
     };
     pair.report(0, key, KernelEvent::Lost);
     let (sas, _) = pair.actions(0);
-    let sas = sas.expect("it is closed");
+    let sas = sas.expect("the lost slot is released");
     assert_eq!(sas.transmit, None);
     assert!(sas.sas.iter().all(|sa| sa.keying == Keying::Adopted));
 }
@@ -241,11 +249,14 @@ fn unpolled_inputs_do_not_leak_slots() {
         pair.advance(Duration::from_secs(1));
         let record = EphemeralRecord {
             generation: Generation(generation),
-            ..pair.nodes[1].records().next().expect("its key")
+            ..pair.nodes[1]
+                .records()
+                .next()
+                .expect("the node's ephemeral key record")
         };
         pair.nodes[0]
             .handle_record(id(1), &record, pair.now)
-            .expect("of a peer");
+            .expect("the sender is a peer");
     }
     let (sas, _) = pair.actions(0);
     assert!(new(sas.as_ref()).len() <= 4);
@@ -268,12 +279,15 @@ fn traffic_changes_to_the_staged_epoch_when_the_log_activates_it() {
     (0..2).for_each(|node| pair.deliver_log_view(node));
     assert_eq!(epoch(&pair), Some(2));
     let live = &pair.nodes[0].epochs.live[&old];
-    assert!(live.material.is_none(), "no key can be made of it any more");
+    assert!(
+        live.material.is_none(),
+        "a retiring epoch's key material is dropped"
+    );
     pair.epochs.remove(&old);
     (0..2).for_each(|node| pair.deliver_log_view(node));
     pair.advance(Duration::from_secs(16));
     let (sas, _) = pair.actions(0);
-    let sas = sas.expect("the old ones go");
+    let sas = sas.expect("the old SAs are released");
     assert!(sas.sas.iter().all(|sa| sa.epoch.get() == 2));
 }
 
@@ -283,7 +297,7 @@ fn traffic_to_a_slow_peer_continues_briefly_after_retirement() {
     pair.run();
     let next = pair.add_epoch(2, EpochRole::Active);
     pair.epochs = [(next, EpochRole::Active)].into();
-    // The other node hears of nothing.
+    // Only node 0 learns of the new epoch.
     pair.deliver_log_view(0);
     let epoch = |pair: &Pair| pair.nodes[0].transmit(index(1)).map(|now| now.epoch.get());
     let settings = RotationSettings::default();
@@ -295,7 +309,7 @@ fn traffic_to_a_slow_peer_continues_briefly_after_retirement() {
     assert_eq!(epoch(&pair), Some(1));
     pair.advance(Duration::from_millis(1));
     assert_eq!(epoch(&pair), None);
-    // It comes.
+    // The slow peer catches up, and traffic resumes in the new epoch.
     pair.deliver_log_view(1);
     pair.exchange_records();
     pair.run();
@@ -329,7 +343,7 @@ fn adopted_sas_are_used_until_replaced() {
     assert_eq!(
         pair.nodes[0].transmit(index(1)),
         transmit,
-        "the log changes nothing"
+        "the first view keeps the adopted transmit slot"
     );
     pair.exchange_records();
     pair.run();
@@ -344,7 +358,7 @@ fn adopted_sas_are_used_until_replaced() {
     assert_eq!(
         generations,
         [Generation(2)],
-        "the old ones are gone after the drain"
+        "the old SAs are released after draining"
     );
 }
 
@@ -381,7 +395,7 @@ fn adoption_keeps_only_the_newest_slots() {
         .collect();
     node.adopt(index(1), &adopted, None);
     let Some(RotationAction::Apply { sas, .. }) = node.next_action() else {
-        panic!("the others go");
+        panic!("expected the desired SAs to be applied");
     };
     let slots: Vec<_> = sas.sas.iter().map(|sa| sa.slot.get()).collect();
     assert_eq!(slots, [3, 4, 5, 6]);
@@ -417,7 +431,7 @@ fn failed_sa_installs_are_retried_together() {
             pair.report(node, key, KernelEvent::Failed);
         }
         let (left, _) = pair.actions(node);
-        assert!(new(left.as_ref()).is_empty(), "not again at once");
+        assert!(new(left.as_ref()).is_empty(), "the retry must be delayed");
     }
     let mut again = [None; 2];
     for _ in 0..30 {
@@ -428,7 +442,7 @@ fn failed_sa_installs_are_retried_together() {
             }
         }
     }
-    let first = again[0].expect("it is made again");
+    let first = again[0].expect("the SAs are retried");
     assert_eq!(again[1], Some(first));
 }
 

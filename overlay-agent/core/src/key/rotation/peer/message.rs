@@ -1,4 +1,4 @@
-//! The exchange of messages with one peer.
+//! Sends, retransmits and processes the acknowledgements exchanged with one peer.
 
 use super::{PeerContext, PeerRotation};
 use crate::{
@@ -13,23 +13,25 @@ use crate::{
 };
 
 impl PeerRotation {
-    /// Sends the next message at once, because the peer waits for what has changed.
+    /// Schedules an acknowledgement immediately and resets the retransmission backoff. Used for
+    /// changes that the peer is waiting for.
     pub(crate) fn send_soon(&mut self, ctx: &PeerContext<'_>) {
         self.outbox.dirty = true;
         self.outbox.resend_delay = ctx.settings.resend;
         self.outbox.schedule(ctx.now);
     }
 
-    /// Takes a message whose signature and names were checked.
+    /// Processes an acknowledgement. The caller must have verified its sender, recipient and
+    /// cluster.
     pub fn receive(&mut self, message: &Acknowledgement, ctx: &mut PeerContext<'_>) {
-        // The answer is delayed a little, because other changes can then go into the same message.
+        // Delay the reply slightly, so that other changes can be batched into the same message.
         let reply_at = ctx.now + ctx.settings.resend / 4;
         if message.wants_reply {
             self.outbox.schedule(reply_at);
         }
         if !self.observe_generation(message.generation, ctx) {
-            // The message is from an earlier agent of the peer or from a restored one, which learns
-            // the newer generation from the answer.
+            // The message comes from an earlier run of the peer's agent, or from a peer whose state
+            // was rolled back. Reply, so that the peer learns of its newer generation.
             self.outbox.schedule(reply_at);
             return;
         }
@@ -54,8 +56,8 @@ impl PeerRotation {
                 sequence: self.outbox.sequence,
             });
         if !confirms && self.outbox.confirmed {
-            // The peer has lost the last message, because it has a new agent or was unpaired in
-            // between.
+            // The peer had confirmed our last message but has lost that state, because it restarted
+            // or temporarily removed this node as a peer. Send the message again.
             self.outbox.resend_delay = ctx.settings.resend;
             self.outbox.schedule(reply_at);
         }
@@ -89,16 +91,16 @@ impl PeerRotation {
         remote.offer = state.staged;
         if let Some(rejected) = state.rejected
             && rejected.receiver_generation == ctx.generation
-            // A session with a higher number has not been staged yet, so the peer cannot have
-            // refused it.
+            // Ignore a session number that this node has not assigned yet, because the peer cannot
+            // have rejected it.
             && rejected.session <= *ctx.counter
         {
             remote.rejected_by_peer = rejected.session;
         }
     }
 
-    /// Marks inbound slots as idle that are older than the slot in which the peer sends and that
-    /// the peer's kernel does not hold any more.
+    /// Marks an inbound slot as idle if it is older than the peer's transmit slot and the peer has
+    /// removed its outbound SAs for it.
     fn mark_idle_inbound_slots(&mut self, now: Instant) {
         let Some((slot, _)) = self.peer_transmit else {
             return;
@@ -120,7 +122,7 @@ impl PeerRotation {
         }
     }
 
-    /// The message to send, if one is due.
+    /// Builds the next acknowledgement if one is due, and schedules its retransmission.
     pub fn next_message(&mut self, ctx: &mut PeerContext<'_>) -> Option<Acknowledgement> {
         if self.outbox.send_at.is_none_or(|at| at > ctx.now) || self.removed {
             return None;

@@ -1,4 +1,4 @@
-//! The rotation with one peer: the state of both nodes, and the SAs between them.
+//! The key rotation state for one peer: the peer's reported keys, and the SAs in both directions.
 
 mod message;
 mod reconcile;
@@ -23,7 +23,7 @@ use crate::{
     time::Instant,
 };
 
-/// The parts of the node's state machine that each peer uses.
+/// The node-wide state of [`Rotation`](super::Rotation) that the per-peer logic needs.
 pub(crate) struct PeerContext<'a> {
     pub settings: &'a RotationSettings,
     pub inbound_lanes: u8,
@@ -32,8 +32,8 @@ pub(crate) struct PeerContext<'a> {
     pub index: PeerIndex,
     pub generation: Generation,
     pub epochs: &'a mut LiveEpochs,
-    /// Numbers stagings, messages and slots. One counter serves all peers, so that a peer which
-    /// leaves and comes back never gets a number twice.
+    /// The source of session numbers, message sequence numbers and slot ordering. All peers share
+    /// this counter, so that a peer that is removed and re-added never sees a number twice.
     pub counter: &'a mut u64,
     pub alarms: &'a mut Alarms,
     pub now: Instant,
@@ -46,26 +46,27 @@ impl PeerContext<'_> {
     }
 }
 
-/// The state of one epoch that the peer has reported in its present generation.
+/// The state that the peer has reported for one epoch in its current generation.
 #[derive(Debug)]
 struct PeerEpoch {
     epoch: EpochName,
     public: PublicKey,
     lanes: u8,
-    /// The pair secret, which is derived when it is first needed and dropped together with this
-    /// node's key material.
+    /// The secret shared with the peer. It is derived on first use, and dropped together with this
+    /// node's key material for the epoch.
     secret: Option<PairSecret>,
-    /// Whether the peer's key is of small order.
+    /// Whether the peer's public key is a point of small order, and therefore unusable.
     has_invalid_key: bool,
-    /// The SAs that the peer has staged for this node.
+    /// The inbound SAs that the peer has installed for traffic from this node.
     offer: Option<StagedSas>,
-    /// The last session of this node's stagings that the peer cannot use.
+    /// The session number of the latest SAs that this node offered and the peer rejected, or 0 if
+    /// there are none.
     rejected_by_peer: u64,
-    /// The last session of the peer's stagings that this node cannot use.
+    /// The session number of the latest SAs that the peer offered and this node rejected.
     rejected_locally: Option<u64>,
 }
 
-/// The delay before something that failed is tried again.
+/// Exponential backoff for retrying failed SA installations.
 #[derive(Debug, Default)]
 struct RetryBackoff {
     failures: u32,
@@ -73,9 +74,11 @@ struct RetryBackoff {
 }
 
 impl RetryBackoff {
-    /// Schedules the next attempt. It is at a whole multiple of the delay, because a kernel that
-    /// refuses the SAs of one peer mostly refuses those of others too: all are then tried together,
-    /// with one plan for all.
+    /// Records a failure and schedules the next attempt.
+    ///
+    /// The retry time is rounded up to a multiple of the delay. A kernel that rejects one peer's
+    /// SAs usually rejects those of other peers too, and the rounding batches all retries into one
+    /// data plane update.
     fn record_failure(&mut self, settings: &RotationSettings, now: Instant) {
         let wait = settings.retry * 2u32.saturating_pow(self.failures.min(16));
         let wait = wait.min(settings.retry_max);
@@ -88,8 +91,9 @@ impl RetryBackoff {
     }
 }
 
-/// Limits the work that a peer can cause in this node's kernel to this many new slots per
-/// [`RotationSettings::retry`]. A valid peer needs one per direction and epoch.
+/// Limits how many slots can be created for one peer per [`RotationSettings::retry`] period, which
+/// bounds the kernel work that a peer can cause. A well-behaved peer needs one slot per direction
+/// and epoch.
 #[derive(Debug, Default)]
 struct SlotBudget {
     window_start: Option<Instant>,
@@ -99,7 +103,8 @@ struct SlotBudget {
 impl SlotBudget {
     const MAX_SLOTS: u32 = 8;
 
-    /// Takes one slot from the budget, or returns when the next is available.
+    /// Consumes one slot from the budget. If the budget is exhausted, returns the time at which it
+    /// is refilled.
     fn spend(&mut self, settings: &RotationSettings, now: Instant) -> Result<(), Instant> {
         let over = |since: Instant| now.since(since) >= settings.retry;
         if self.window_start.is_none_or(over) {
@@ -115,18 +120,18 @@ impl SlotBudget {
     }
 }
 
-/// The schedule of messages to the peer.
+/// The transmission and retransmission state of the acknowledgements to one peer.
 #[derive(Debug, Default)]
 struct Outbox {
-    /// The number of the last message with a change.
+    /// The sequence number of the latest message that carried a state change.
     sequence: u64,
-    /// Whether the peer has received that message.
+    /// Whether the peer has confirmed the message with the number `sequence`.
     confirmed: bool,
-    /// Whether something has changed since the last message.
+    /// Whether the state has changed since the last message was built.
     dirty: bool,
-    /// When the next message is sent; `None` if there is none.
+    /// The time at which the next message is due, or `None` if no message is scheduled.
     send_at: Option<Instant>,
-    /// The delay from that message to its repetition.
+    /// The delay before the next message is retransmitted. It doubles with each retransmission.
     resend_delay: Duration,
 }
 
@@ -136,22 +141,23 @@ impl Outbox {
     }
 }
 
-/// The state of the rotation with one peer.
+/// This node's key rotation state for one peer.
 #[derive(Debug)]
 pub(crate) struct PeerRotation {
     pub index: PeerIndex,
-    /// The id of the peer. It is `None` for a peer with adopted SAs until the log names it.
+    /// The peer's node id. `None` for a peer known only from adopted SAs, until the cluster state
+    /// provides the id.
     pub node: Option<NodeId>,
-    /// Whether the log does not pair the two nodes any more. The peer is then forgotten once its
-    /// SAs are gone.
+    /// Whether the peer has been dropped from the cluster state's peer list. The entry is deleted
+    /// once all its SAs have been removed.
     pub removed: bool,
     generation: Option<Generation>,
-    /// The newest message that was received.
+    /// The id of the newest acknowledgement received from the peer.
     seen: Option<MessageId>,
     peer_epochs: Vec<PeerEpoch>,
     peer_outbound_slots: Vec<Slot>,
-    /// Whether the newest message is from the peer's present agent to the present agent of this
-    /// node. Neither accepts what an earlier agent has staged.
+    /// Whether the peer's newest acknowledgement refers to this node's current generation. Neither
+    /// side accepts SAs that were staged for an earlier generation.
     peer_knows_generation: bool,
     peer_transmit: Option<(Slot, Epoch)>,
     pub slots: Slots,
@@ -161,18 +167,20 @@ pub(crate) struct PeerRotation {
     inbound_retry: RetryBackoff,
     outbound_retry: RetryBackoff,
     outbox: Outbox,
-    /// Whether the desired SAs differ from those that were handed out last.
+    /// Whether the desired SAs have changed since the last call to [`Self::take_sas`].
     sas_changed: bool,
-    /// When [`Self::reconcile`] is due if no input arrives before.
+    /// The time at which [`Self::reconcile`] must run next, unless an input triggers it earlier.
     reconcile_at: Option<Instant>,
 }
 
 impl PeerRotation {
-    /// Most epochs that are known of a peer at one time.
+    /// Maximum number of epochs for which a peer's reported state is stored.
     const MAX_EPOCHS: usize = 3;
 
-    /// `first_slot` should be random, because a random number is seldom one that the peer still
-    /// holds.
+    /// Creates the state for a new peer.
+    ///
+    /// `first_slot` should be random, so that new slots are unlikely to collide with slots in which
+    /// the peer still has old SAs.
     pub fn new(index: PeerIndex, first_slot: u8) -> Self {
         Self {
             index,
@@ -196,7 +204,8 @@ impl PeerRotation {
         }
     }
 
-    /// Takes over the SAs that an earlier agent installed.
+    /// Adopts the SAs that a previous agent run installed in the kernel. Slots with missing lanes
+    /// are released.
     pub fn adopt(
         &mut self,
         sas: &[AdoptedSa],
@@ -225,13 +234,14 @@ impl PeerRotation {
                 if sa.lane.get() == state.lanes {
                     state.lanes += 1;
                 } else {
-                    // The earlier agent stopped between two lanes, or a lane was removed by hand.
+                    // The slot's lanes have a gap. The previous agent stopped partway through an
+                    // update, or an SA was deleted manually.
                     state.release();
                 }
                 continue;
             }
-            // An agent of this release never leaves more slots than the limit. If there are more,
-            // the newest are kept.
+            // If the kernel has more slots than the limit, adopt only the newest. An agent of this
+            // release never leaves that many.
             let newer: BTreeSet<_> = sas[at..]
                 .iter()
                 .map(key)
@@ -269,9 +279,10 @@ impl PeerRotation {
         self.sas_changed = true;
     }
 
-    /// Pairs the peer with this node, as the log does. A message is scheduled even if nothing
-    /// changes, because two nodes that were paired before may not receive each other's records
-    /// again.
+    /// Activates the peer after the cluster state has listed it.
+    ///
+    /// An acknowledgement is always scheduled, because gossip may not redeliver the ephemeral key
+    /// records if the two nodes were peers before.
     pub fn join(&mut self, node: NodeId, ctx: &PeerContext<'_>) {
         self.node = Some(node);
         self.removed = false;
@@ -279,8 +290,8 @@ impl PeerRotation {
         self.outbox.schedule(ctx.now + ctx.settings.resend * 4);
     }
 
-    /// Ends the pairing, as the log does. All SAs are dropped, and nothing that the peer has
-    /// reported counts if it is paired again.
+    /// Deactivates the peer after the cluster state has dropped it. Releases all its SAs and
+    /// discards everything that the peer has reported.
     pub fn leave(&mut self, ctx: &mut PeerContext<'_>) {
         ctx.alarms.clear(self.index);
         let slots = std::mem::take(&mut self.slots);
@@ -292,25 +303,29 @@ impl PeerRotation {
         }
     }
 
-    /// Notes that this node's keys for the peer have changed, so the last message is out of date.
+    /// Marks the last acknowledgement as outdated, because this node's epochs or ephemeral keys
+    /// have changed.
     pub fn epochs_changed(&mut self) {
         self.outbox.dirty = true;
     }
 
-    /// Whether the desired SAs have changed.
+    /// Returns whether [`Self::take_sas`] has a change to emit.
     pub fn has_sa_changes(&self) -> bool {
         self.sas_changed
     }
 
-    /// Takes the ephemeral key in a record of the peer.
+    /// Stores the peer's ephemeral key from a gossip record, unless the record is from an older
+    /// generation.
     pub fn handle_record(&mut self, record: &EphemeralRecord, ctx: &mut PeerContext<'_>) {
         if self.observe_generation(record.generation, ctx) {
             self.record_peer_key(record.epoch, record.public, record.lanes, ctx);
         }
     }
 
-    /// Whether a message of this generation counts. A higher generation is a new agent of the peer,
-    /// which voids everything that the earlier one reported; only the SAs in both kernels stay.
+    /// Tracks the peer's generation, and returns `false` if `generation` is outdated.
+    ///
+    /// A higher generation means that the peer's agent restarted. Everything that the previous run
+    /// reported is then discarded, but the installed SAs stay in use.
     fn observe_generation(&mut self, generation: Generation, ctx: &mut PeerContext<'_>) -> bool {
         match self.generation {
             Some(known) if generation < known => return false,
@@ -329,7 +344,10 @@ impl PeerRotation {
         true
     }
 
-    /// The index in `theirs` of an epoch, if its key is the known one or the first.
+    /// Stores the peer's ephemeral key for an epoch, and returns its index in `peer_epochs`.
+    ///
+    /// Returns `None` if the epoch has retired. Also returns `None`, and raises an alarm, if the
+    /// peer previously reported a different key.
     fn record_peer_key(
         &mut self,
         epoch: EpochName,
@@ -376,7 +394,7 @@ impl PeerRotation {
         Some(self.peer_epochs.len() - 1)
     }
 
-    /// Takes what the executor has done to a slot, or what it has found.
+    /// Updates a slot after its SAs were installed, failed to install, were removed or were lost.
     pub fn handle_kernel_event(
         &mut self,
         key: SlotKey,
@@ -433,8 +451,8 @@ impl PeerRotation {
                 if self.slots.confirm_removal(key) && !inbound {
                     self.outbox.dirty = true;
                     if live {
-                        // The peer drops SAs of a retired epoch without a message. Those of a live
-                        // epoch would stay until it retires, so the message is sent soon.
+                        // Report the removal promptly. The peer expires the SAs of a retired epoch
+                        // by itself, but would keep those of a live epoch until that epoch retires.
                         self.outbox.resend_delay = ctx.settings.resend;
                         self.outbox.schedule(ctx.now + ctx.settings.resend);
                     }
@@ -443,7 +461,8 @@ impl PeerRotation {
         }
     }
 
-    /// The desired SAs, with the keys that were not handed out before.
+    /// Returns the desired SAs if they have changed since the last call. Keys are included only for
+    /// SAs that have not been emitted before.
     pub fn take_sas(&mut self) -> Option<PeerSas> {
         if !std::mem::take(&mut self.sas_changed) {
             return None;
@@ -481,7 +500,7 @@ impl PeerRotation {
         })
     }
 
-    /// The slot and the lanes in which this node sends to the peer.
+    /// Returns the outbound SAs that currently carry traffic to the peer.
     pub fn transmit(&self) -> Option<Transmit> {
         let state = self.outbound(self.transmit?)?;
         Some(Transmit {
@@ -491,7 +510,7 @@ impl PeerRotation {
         })
     }
 
-    /// Since when this node sends in that slot.
+    /// Returns the time at which this node started transmitting in the current slot.
     pub fn transmit_since(&self) -> Option<Instant> {
         Some(self.outbound(self.transmit?)?.since)
     }
@@ -503,7 +522,8 @@ impl PeerRotation {
         })
     }
 
-    /// What is missing before both directions are ready in an epoch.
+    /// Returns the reason why the SAs of `epoch` are not ready in both directions, or `None` if
+    /// they are ready.
     pub fn lag(&self, epoch: EpochName, generation: Generation) -> Option<LagReason> {
         let Some(remote) = self.peer_epochs.iter().find(|remote| remote.epoch == epoch) else {
             return Some(LagReason::NoKey);
@@ -546,7 +566,7 @@ impl PeerRotation {
         })
     }
 
-    /// When the peer is due for an update or a message if no input arrives before.
+    /// Returns the time at which the next reconciliation or acknowledgement for this peer is due.
     pub fn deadline(&self) -> Option<Instant> {
         let send_at = self.outbox.send_at.filter(|_| self.node.is_some());
         [self.reconcile_at, send_at].into_iter().flatten().min()

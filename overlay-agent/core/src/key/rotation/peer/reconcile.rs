@@ -1,7 +1,7 @@
-//! The rules by which the SAs of one peer are staged, switched and retired.
+//! Decides when one peer's SAs are installed, selected for transmitting, and removed.
 //!
-//! [`PeerRotation::reconcile`] is idempotent. It is called after every input and at every deadline, so
-//! no rule depends on the order in which inputs arrive.
+//! [`PeerRotation::reconcile`] is idempotent, and runs after every input and at every deadline. Its
+//! rules therefore do not depend on the order in which inputs arrive.
 
 use overlay_ebpf::abi::{Epoch, Lane};
 
@@ -45,7 +45,7 @@ impl PeerRotation {
         }
         self.select_transmit_slot(ctx);
         if self.retire_slots(ctx) {
-            // The slot that carried the traffic may have been dropped.
+            // Select again, because the transmit slot may be among the released slots.
             self.select_transmit_slot(ctx);
         }
         self.slots.drop_cancelled();
@@ -55,7 +55,7 @@ impl PeerRotation {
         self.reconcile_at = Some(self.reconcile_at.map_or(at, |set| set.min(at)));
     }
 
-    /// Drops pair secrets whose epoch has no key material any more.
+    /// Drops the pair secrets of epochs whose key material this node has discarded.
     fn drop_stale_secrets(&mut self, ctx: &PeerContext<'_>) {
         for remote in &mut self.peer_epochs {
             let live = ctx.epochs.live.get(&remote.epoch);
@@ -65,7 +65,8 @@ impl PeerRotation {
         }
     }
 
-    /// Derives the pair secret of the epoch if it is missing, and returns whether there is one.
+    /// Derives the pair secret for an epoch if necessary. Returns `false` if an input is missing or
+    /// the peer's key is invalid.
     fn ensure_pair_secret(&mut self, name: EpochName, ctx: &mut PeerContext<'_>) -> bool {
         let Some(remote) = self
             .peer_epochs
@@ -93,7 +94,7 @@ impl PeerRotation {
         !remote.has_invalid_key
     }
 
-    /// Installs inbound SAs for the peer's present key, unless there are some already.
+    /// Creates inbound SAs for the peer's current ephemeral key, unless usable SAs already exist.
     fn stage_inbound(&mut self, name: EpochName, ctx: &mut PeerContext<'_>) {
         let (Some(node), Some(generation)) = (self.node, self.generation) else {
             return;
@@ -131,8 +132,8 @@ impl PeerRotation {
                 Some(self.slots.newest(Direction::In, of_epoch)?.key.slot)
             })
             .collect();
-        // The peer may send in any slot that its kernel holds, and only a message of its present
-        // agent to this one says which slots those are.
+        // Never evict a slot that the peer might transmit in. The peer's list of slots is reliable
+        // only once it has acknowledged this node's current generation.
         let (peer_knows_generation, peer_slots) =
             (self.peer_knows_generation, &self.peer_outbound_slots);
         let room = self.slots.make_room(Direction::In, |state| {
@@ -181,7 +182,8 @@ impl PeerRotation {
         self.push_slot(Direction::In, sa_name, keys, ctx);
     }
 
-    /// Installs outbound SAs once for what the peer has staged for this node's present key.
+    /// Creates the outbound SAs that match the inbound SAs offered by the peer. Each offer is used
+    /// at most once, and must match this node's current ephemeral key.
     fn stage_outbound(&mut self, name: EpochName, ctx: &mut PeerContext<'_>) {
         let (Some(node), Some(generation)) = (self.node, self.generation) else {
             return;
@@ -225,7 +227,8 @@ impl PeerRotation {
             .get(&self.index)
             .is_some_and(|used| *used >= staging)
         {
-            // These keys were handed out before, so the peer is asked for another staging.
+            // The keys for this offer were already emitted and must not be reused. Reject the
+            // offer, so that the peer stages new SAs.
             if remote.rejected_locally != Some(offer.session) {
                 remote.rejected_locally = Some(offer.session);
                 self.send_soon(ctx);
@@ -237,15 +240,16 @@ impl PeerRotation {
             slot: offer.slot,
         };
         if let Some(state) = self.slots.get_mut(key) {
-            // The peer has given the number to new SAs, so it does not hold the old ones, and
-            // packets on them are lost already.
+            // The peer has reused this slot number for new SAs, so it has removed the old ones.
+            // Release ours without draining, because packets sent with them are lost anyway.
             if !state.is_released() {
                 state.release();
                 self.sas_changed = true;
             }
             return;
         }
-        // Packets on a slot that was in use may not have left this host yet.
+        // Evict only slots that have drained. Packets marked for a recently used slot may still be
+        // queued on this host.
         let (transmit_slot, now, drain) = (self.transmit, ctx.now, ctx.settings.drain);
         let drained = |state: &SlotState| state.idle_since.map(|idle| idle + drain);
         let room = self.slots.make_room(Direction::Out, |state| {
@@ -296,7 +300,8 @@ impl PeerRotation {
         self.push_slot(Direction::Out, sa_name, keys, ctx);
     }
 
-    /// The pair secret, the peer's public key, and the number of lanes from the peer.
+    /// Returns the pair secret, the peer's ephemeral public key, and the number of lanes for
+    /// traffic from the peer.
     fn pair_secret(
         &self,
         name: EpochName,
@@ -339,13 +344,16 @@ impl PeerRotation {
         self.outbox.dirty |= direction == Direction::Out;
     }
 
-    /// Chooses the slot in which this node sends: one of the active epoch before a staged before a
-    /// retiring one, and in each epoch the newest that is installed. If there is none, traffic
-    /// stays in its slot until [`Self::retire_slots`] drops that.
+    /// Selects the outbound slot that carries traffic to the peer.
+    ///
+    /// The active epoch is preferred, then a staged epoch, then a retiring epoch. Within an epoch,
+    /// the newest installed slot wins. If no live epoch has a slot, the current slot stays selected
+    /// until [`Self::retire_slots`] releases it.
     fn select_transmit_slot(&mut self, ctx: &mut PeerContext<'_>) {
         let sends = self.transmit.and_then(|slot| self.outbound(slot));
         if !ctx.epochs.is_synced && sends.is_some_and(SlotState::is_ready) {
-            // The log was not read yet, and the earlier agent that chose the slot had read it.
+            // Keep the previous agent's choice until the first cluster state arrives. That agent
+            // had the cluster state when it chose the slot.
             return;
         }
         let ahead = self.peer_transmit.map(|(_, epoch)| epoch);
@@ -355,8 +363,8 @@ impl PeerRotation {
             .filter(|state| state.is_ready())
             .filter_map(|state| {
                 let role = match ctx.epochs.role(state.epoch, state.name) {
-                    // The peer sends in this epoch already, so the log of one of the two nodes is
-                    // behind.
+                    // The peer already transmits in this epoch, so this node's cluster state is
+                    // probably lagging. Treat the epoch as active.
                     Some(EpochRole::Staged) if ahead == Some(state.epoch) => {
                         Some(EpochRole::Active)
                     }
@@ -383,7 +391,8 @@ impl PeerRotation {
         self.sas_changed = true;
         self.outbox.dirty = true;
         if before == self.transmit_epoch() {
-            // Without this message the peer would keep the replaced SAs until the epoch retires.
+            // The slot changed within one epoch. Notify the peer now, or it would keep the replaced
+            // SAs until the epoch retires.
             self.send_soon(ctx);
         }
     }
@@ -392,16 +401,16 @@ impl PeerRotation {
         Some(self.outbound(self.transmit?)?.epoch)
     }
 
-    /// Drops slots that were replaced or whose epoch has retired, once they are unused or their
-    /// time is over. Returns whether it dropped any.
+    /// Releases the slots that were replaced or whose epoch has retired, once they have drained or
+    /// expired. Returns whether any slot was released.
     fn retire_slots(&mut self, ctx: &mut PeerContext<'_>) -> bool {
         let (drain, linger, overtime) = (
             ctx.settings.drain,
             ctx.settings.linger,
             ctx.settings.transmit_grace,
         );
-        // Whether the epoch of each slot is live, and whether a newer slot of that epoch is
-        // installed.
+        // For each slot, determine whether its epoch is live and whether a newer slot of the same
+        // epoch is installed.
         let slot_status: Vec<_> = self
             .slots
             .iter()

@@ -1,3 +1,5 @@
+//! Tests of when the managers stage, activate and retire epochs.
+
 use std::time::Duration;
 
 use overlay_ebpf::abi::Epoch;
@@ -44,7 +46,7 @@ struct ScheduleFixture {
 }
 
 impl ScheduleFixture {
-    /// Three nodes, all ready in epoch 1.
+    /// Creates a cluster of three live nodes that are all ready in epoch 1.
     fn new() -> Self {
         let policy = RotationPolicy::default();
         Self {
@@ -66,7 +68,7 @@ impl ScheduleFixture {
         cluster
     }
 
-    /// All are ready in epoch 2, which is active.
+    /// Creates a cluster in which epoch 2 has just been activated and all nodes are ready.
     fn activated() -> Self {
         let mut cluster = Self::staging();
         let activated = cluster.epochs.activate(at(0), name(2), Readiness::All);
@@ -112,7 +114,11 @@ fn rotation_is_due_after_twelve_hours_of_log_time() {
 fn an_exhausted_sa_of_the_current_epoch_does_not_wait_for_the_interval() {
     let mut cluster = ScheduleFixture::new();
     cluster.digest(2).exhausted = Some(Epoch::new(0));
-    assert_eq!(cluster.step(1), wait(12 * 3600), "that epoch is over");
+    assert_eq!(
+        cluster.step(1),
+        wait(12 * 3600),
+        "an exhausted SA of an old epoch is ignored"
+    );
     cluster.digest(2).exhausted = Some(Epoch::new(1));
     assert_eq!(cluster.step(1), RotationStep::Stage(RotationReason::Volume));
 }
@@ -131,7 +137,7 @@ fn epoch_activates_as_soon_as_all_live_nodes_have_staged() {
     let activate = RotationStep::Activate(name(2), Readiness::All);
     assert_eq!(cluster.step(1), activate);
     assert_eq!(cluster.step(60), activate);
-    // A fourth one holds it up as soon as it is alive.
+    // A fourth node that is not ready delays the activation only while it is live.
     cluster.digests.insert(index(4), ready(1));
     assert_eq!(cluster.step(1), activate);
     cluster.live.insert(index(4));
@@ -155,7 +161,7 @@ fn pairs_with_dead_nodes_do_not_delay_activation() {
     assert_eq!(
         laggards(&cluster.input(1))[&index(1)],
         Laggard::Pairs(1),
-        "once it lives it counts"
+        "a lagging peer counts once it is live"
     );
 }
 
@@ -182,14 +188,14 @@ fn old_epoch_retires_after_grace_while_receivers_linger() {
     assert_eq!(
         count_old_sa_holders(&cluster.input(60)),
         0,
-        "nobody waits for the dead"
+        "nodes that are down are not counted"
     );
 }
 
 #[test]
 fn unready_live_node_delays_retirement_by_one_deadline() {
     let mut cluster = ScheduleFixture::activated();
-    // It was taken for dead when the epoch became active, and lives.
+    // Node 2 is not ready with node 3, which was considered down during activation but is live.
     let late = cluster.digest(2);
     (late.ready, late.laggards) = (1, vec![(index(3), LagReason::NotAcknowledged)]);
     assert_eq!(cluster.step(60), wait(120));

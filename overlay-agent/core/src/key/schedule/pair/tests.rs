@@ -1,3 +1,5 @@
+//! Tests of the SA key derivation, including a check against the published test vectors.
+
 use std::collections::BTreeSet;
 
 use data_encoding::HEXLOWER;
@@ -7,7 +9,8 @@ use sha2::Digest as _;
 use super::*;
 use crate::secret::Secret;
 
-/// The published vectors: blocks of `name = value` between empty lines.
+/// One test vector from `vectors.txt`. Vectors are blocks of `name = value` lines, separated by
+/// empty lines.
 struct Vector<'a>(&'a str);
 
 impl<'a> Vector<'a> {
@@ -69,7 +72,8 @@ impl<'a> Vector<'a> {
     }
 }
 
-/// HMAC-SHA-256 from the hash alone (RFC 2104), for keys of 32 bytes.
+/// An independent implementation of HMAC-SHA-256 (RFC 2104) for 32-byte keys, used to cross-check
+/// the HKDF library.
 fn hmac(key: &[u8; 32], message: &[&[u8]]) -> [u8; 32] {
     let pad = |byte: u8| {
         let mut block = [byte; 64];
@@ -129,7 +133,7 @@ fn small_order_peer_key_is_rejected() {
         EpochSecrets::random(&mut rng),
         EphemeralKey::random(&mut rng),
     );
-    // 0, 1 and p − 1 (RFC 7748 section 6.1).
+    // The u-coordinates 0, 1 and p − 1 are points of small order (RFC 7748 section 6.1).
     let mut last = [0xff; 32];
     (last[0], last[31]) = (0xec, 0x7f);
     let mut one = [0; 32];

@@ -1,4 +1,4 @@
-//! States that no machine can mend.
+//! Tests of the faults that the key rotation cannot repair by itself and reports as alarms.
 
 use super::*;
 use crate::key::schedule::PublicKey;
@@ -7,7 +7,8 @@ fn alarms(pair: &Pair) -> Vec<Alarm> {
     pair.nodes[0].alarms().copied().collect()
 }
 
-/// A record that node 0 hears, of an agent that has another key than the one it knows.
+/// Delivers to node 0 an ephemeral key record of node `from`, with the given generation and public
+/// key.
 fn deliver_record(pair: &mut Pair, from: usize, generation: u64, public: PublicKey) {
     let record = EphemeralRecord {
         epoch: *pair.epochs.keys().next().expect("epoch 1"),
@@ -17,10 +18,10 @@ fn deliver_record(pair: &mut Pair, from: usize, generation: u64, public: PublicK
     };
     pair.nodes[0]
         .handle_record(id(from), &record, pair.now)
-        .expect("of a member");
+        .expect("the sender is a member");
 }
 
-/// The managers' log has this epoch and no other.
+/// Delivers to node 0 a cluster state in which `name` is the only epoch.
 fn deliver_single_epoch(pair: &mut Pair, name: EpochName) {
     pair.epochs = [(name, EpochRole::Active)].into();
     pair.revision += 1;
@@ -49,7 +50,11 @@ fn cloned_node_raises_alarms_locally_and_on_peers() {
     let generation = Generation(1);
     assert_eq!(alarms(&pair), [Alarm::Cloned { generation }]);
     deliver_record(&mut pair, 1, 1, clone);
-    let kept = pair.nodes[1].records().next().expect("its key").public;
+    let kept = pair.nodes[1]
+        .records()
+        .next()
+        .expect("the node's ephemeral key record")
+        .public;
     let (peer, refused) = (index(1), clone);
     let known = Alarm::PeerCloned {
         peer,
@@ -96,11 +101,15 @@ fn reused_generation_stops_the_rotation() {
     assert_eq!(alarms(&pair), [Alarm::GenerationBehind { ours, known }]);
     pair.deliver_log_view(0);
     pair.advance(Duration::from_secs(5));
-    assert_eq!(pair.nodes[0].records().count(), 0, "it says nothing");
+    assert_eq!(
+        pair.nodes[0].records().count(),
+        0,
+        "a stopped rotation publishes no keys"
+    );
     assert_eq!(
         pair.nodes[0].transmit(index(1)),
         Some(transmit),
-        "what it found goes on"
+        "the adopted SAs stay in use"
     );
 }
 
