@@ -1,13 +1,14 @@
-//! Names of the networks that this node hosts endpoints of.
+//! The DNS records for the networks in which this node has endpoints.
 //!
-//! A name is one of a network's: endpoints on one node or several may share it. The
-//! same name in two networks is two names, and who is in both finds that of the network that was
-//! attached first, or asks for `NAME.NETWORK`.
+//! Names are scoped to a network, and several endpoints on any nodes may share a name. If a client
+//! is in two networks that both have a name, the network that was attached first wins. The client
+//! can query `NAME.NETWORK` to select the other network.
 //!
-//! A [service](crate::service) hides the endpoints of its name behind its own addresses; `tasks.NAME` has theirs.
+//! The name of a [service](crate::service) resolves to the service's virtual addresses, and shadows
+//! endpoints with the same name. `tasks.NAME` resolves to the service's backends.
 //!
-//! Endpoints of nodes that this one does not hear, or not on the data path, are answered only where there are no others:
-//! their host may be down or behind a firewall, and their address lead nowhere.
+//! Endpoints on nodes that are unreachable by gossip or over the data path are returned only if the
+//! name has no other endpoints, because their host may be down or behind a firewall.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -22,40 +23,41 @@ use crate::{
     service::backends::ServiceBackends,
 };
 
-/// Bytes of a DNS label (RFC 1035 section 2.3.4).
+/// Maximum length of a DNS label in bytes (RFC 1035 section 2.3.4).
 const MAX_LABEL_LEN: usize = 63;
 
-/// The names of all networks.
+/// The forward and reverse DNS records of all networks that have local endpoints.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct DnsNames {
     networks: BTreeMap<Vni, NetworkZone>,
-    /// Whether other nodes may have names that they have not told yet. Then nobody hears that there is no such name.
+    /// Whether names from other nodes may still be missing. While this is set, the DNS server must
+    /// not respond that a name does not exist.
     pub incomplete: bool,
 }
 
-/// The names of one network, in lower case. There are tens of thousands: they stand in three
-/// allocations.
+/// The names of one network, in lower case. A network can have tens of thousands of names, so they
+/// are packed into three allocations.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 struct NetworkZone {
     name: String,
     subnets: Vec<IpNet>,
-    /// All labels, one after the other.
+    /// All names, concatenated. Each [`NameEntry`] refers to a range of this string.
     text: String,
-    /// Ascending by label and address, each once.
+    /// The entries for forward lookups, sorted by name and without duplicates.
     by_label: Vec<NameEntry>,
-    /// Ascending by address, each once.
+    /// The entries for reverse lookups, sorted by address, with one entry per address.
     by_address: Vec<NameEntry>,
 }
 
-/// An address and its label.
+/// Associates one IP address with one name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct NameEntry {
-    /// Where the label begins in the text, and its length.
+    /// The byte offset of the name in [`NetworkZone::text`].
     start: u32,
     length: u8,
-    /// Whether its node is not heard.
+    /// Whether the node that hosts this address is unreachable.
     unreachable: bool,
-    /// Whether it is the address of a service.
+    /// Whether the address is a service's virtual IP.
     is_service: bool,
     address: IpAddr,
 }
@@ -71,7 +73,8 @@ impl NetworkZone {
     fn sort(&mut self) {
         let text = &self.text;
         self.by_address.clone_from(&self.by_label);
-        // The label that was given last counts.
+        // If an address has several names, the name added last wins. Reverse the list, because the
+        // deduplication keeps the first entry.
         self.by_address.reverse();
         self.by_address.sort_by_key(|named| named.address);
         self.by_address.dedup_by_key(|named| named.address);
@@ -112,20 +115,23 @@ impl NetworkZone {
     }
 }
 
-/// Names as they are gathered.
+/// Collects networks and names, and then sorts them into a [`DnsNames`].
 #[derive(Debug, Default)]
 pub struct DnsNamesBuilder(DnsNames);
 
 impl DnsNamesBuilder {
-    /// Adds a network. Addresses of its subnets are asked of nobody else.
+    /// Adds a network. Reverse lookups within its `subnets` are resolved locally and never
+    /// forwarded upstream.
     pub fn add_network(&mut self, vni: Vni, name: &str, subnets: impl IntoIterator<Item = IpNet>) {
         let network = self.0.networks.entry(vni).or_default();
         network.name = name.to_ascii_lowercase();
         network.subnets = subnets.into_iter().collect();
     }
 
-    /// Adds addresses of a node that is heard or `away` to a name of a network. What is no label, and a network that was
-    /// not added, is passed over.
+    /// Adds `addresses` to the name `label` in a network. `unreachable` marks them as hosted on an
+    /// unreachable node.
+    ///
+    /// Does nothing if the name is invalid or the network has not been added.
     pub fn add_addresses(
         &mut self,
         vni: Vni,
@@ -136,7 +142,8 @@ impl DnsNamesBuilder {
         self.insert(vni, label, unreachable, false, addresses);
     }
 
-    /// Gives a name these addresses, whichever endpoints have it.
+    /// Adds a service's virtual IPs under its name. They shadow any endpoints that have the same
+    /// name.
     pub fn add_service(&mut self, vni: Vni, label: &str, addresses: &[IpAddr]) {
         self.insert(vni, label, false, true, addresses.iter().copied());
     }
@@ -179,27 +186,29 @@ impl DnsNamesBuilder {
     }
 }
 
-/// The addresses of a name, each once.
+/// The addresses that a name resolves to, grouped by whether their node is reachable.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct NameAddresses {
     pub reachable: Vec<IpAddr>,
-    /// Those on nodes that are not heard.
+    /// The addresses of endpoints on unreachable nodes.
     pub unreachable: Vec<IpAddr>,
 }
 
-/// What there is to a name.
+/// The result of a forward or reverse DNS lookup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NameLookup<T> {
     Found(T),
-    /// It would be ours, and does not exist.
+    /// The overlay is authoritative for the name, and the name does not exist.
     NotFound,
-    /// Others may know it.
+    /// The name is unknown here, but an upstream DNS server may resolve it.
     NotAuthoritative,
 }
 
 impl DnsNames {
-    /// Names in those networks of the view that have local endpoints. `reaches` says whether another node is heard, and
-    /// answers over the data path of a network.
+    /// Builds the DNS records for the networks in `view` that have local endpoints.
+    ///
+    /// `is_reachable` returns whether a remote node is reachable both by gossip and over the given
+    /// kind of data path.
     pub fn build<'a>(
         view: &ClusterView,
         local: impl IntoIterator<Item = &'a LocalEndpoint>,
@@ -219,7 +228,8 @@ impl DnsNames {
                 names.add_network(endpoint.vni, network.name.as_str(), subnets);
             }
         }
-        // Before the endpoints: an address has the name of its endpoint.
+        // Add services and aliases before endpoints. The name added last wins in reverse lookups,
+        // so an address resolves to its endpoint's own name.
         for (service, backends) in services.iter() {
             let Some(network) = view.networks.get(&service.network) else {
                 continue;
@@ -252,7 +262,7 @@ impl DnsNames {
             let addresses = endpoint.addresses.iter().map(|(address, _)| *address);
             names.add_addresses(endpoint.vni, &endpoint.name, false, addresses);
         }
-        // The endpoints of an owner follow each other.
+        // Endpoints are grouped by node, so cache the latest reachability result.
         let mut cached = None;
         for (node, endpoint) in remote.endpoints() {
             let Some(network) = view.networks.get(&endpoint.vni) else {
@@ -270,7 +280,8 @@ impl DnsNames {
         names.build()
     }
 
-    /// Addresses of a name, given as its labels, for who is in the networks `scope`.
+    /// Resolves a name, given as its DNS labels, for a client that is attached to the networks in
+    /// `scope`. The networks are searched in order.
     pub fn lookup<'a>(
         &self,
         scope: &[Vni],
@@ -282,7 +293,7 @@ impl DnsNames {
         };
         let rest: Vec<_> = labels.collect();
         let label = join_labels(&[first]);
-        // A further name may have dots itself.
+        // An alias may contain dots, so try the full name before interpreting it as `NAME.NETWORK`.
         let full_name = join_labels(&[&[first], rest.as_slice()].concat());
         let networks = scope.iter().filter_map(|vni| self.networks.get(vni));
         let found = networks.clone().find_map(|network| {
@@ -308,14 +319,15 @@ impl DnsNames {
                     unreachable: addresses(unreachable),
                 })
             }
-            // Names without a dot are of nobody but the networks: no answer from elsewhere may send
-            // what is for an endpoint out of the network while the endpoint is away.
+            // Never forward single-label names. While an endpoint is down, an upstream response
+            // could otherwise redirect its traffic out of the overlay.
             None if rest.is_empty() => NameLookup::NotFound,
             None => NameLookup::NotAuthoritative,
         }
     }
 
-    /// Label and network of an address, for who is in the networks `scope`.
+    /// Returns the name and the network name for an IP address, for a client that is attached to
+    /// the networks in `scope`.
     pub fn reverse_lookup(&self, scope: &[Vni], address: IpAddr) -> NameLookup<(&str, &str)> {
         let networks = scope.iter().filter_map(|vni| self.networks.get(vni));
         let mut within = false;
@@ -335,13 +347,15 @@ impl DnsNames {
     }
 }
 
-/// Whether these are letters, digits, hyphens and underscores, what endpoints are named with.
+/// Returns whether `label` has 1 to 63 letters, digits, hyphens or underscores, the characters
+/// allowed in endpoint names.
 fn is_label(label: &[u8]) -> bool {
     let inner = |b: &u8| b.is_ascii_alphanumeric() || b"-_".contains(b);
     (1..=MAX_LABEL_LEN).contains(&label.len()) && label.iter().all(inner)
 }
 
-/// The length of a name, of one label or several.
+/// Returns the length of `name` if it has at most 255 bytes and all its dot-separated labels are
+/// valid.
 fn valid_name_len(name: &str) -> Option<u8> {
     let mut labels = name.split('.');
     let length = u8::try_from(name.len()).ok()?;
@@ -350,7 +364,7 @@ fn valid_name_len(name: &str) -> Option<u8> {
         .then_some(length)
 }
 
-/// The name of these labels in lower case, if endpoints can have it.
+/// Joins DNS labels into a lower-case, dot-separated name. Returns `None` if any label is invalid.
 fn join_labels(labels: &[&[u8]]) -> Option<String> {
     let mut name = String::new();
     for label in labels {
@@ -365,7 +379,7 @@ fn join_labels(labels: &[&[u8]]) -> Option<String> {
     Some(name)
 }
 
-/// Whether a network's name, which may have dots, is these labels.
+/// Compares a network name, which may contain dots, with a list of DNS labels, ignoring case.
 fn name_equals_labels(name: &str, labels: &[&[u8]]) -> bool {
     let mut parts = name.split('.').map(str::as_bytes);
     let mut labels = labels.iter();
@@ -531,7 +545,7 @@ mod tests {
             find(&names, &[GREEN], "web"),
             NameLookup::Found(green.clone())
         );
-        // The network attached first.
+        // If both networks have the name, the network that was attached first wins.
         assert_eq!(
             find(&names, &[GREEN, BLUE], "web"),
             NameLookup::Found(green.clone())
@@ -548,7 +562,7 @@ mod tests {
             find(&names, &both, &qualified(GREEN)),
             NameLookup::Found(green)
         );
-        // Not of a network that the asker is not in.
+        // A client must not resolve the names of a network that it is not attached to.
         assert_eq!(find(&names, &[BLUE], "db"), NameLookup::NotFound);
         assert_eq!(
             find(&names, &[BLUE], &qualified(GREEN)),
@@ -576,7 +590,7 @@ mod tests {
             find(&names, &[BLUE], "web.com"),
             NameLookup::NotAuthoritative
         );
-        // A dot within a label is no dot between labels.
+        // A single label that contains a literal dot must not be treated as two labels.
         let scope = [vni(BLUE)];
         let odd: [&[u8]; 1] = [b"web.blue"];
         assert_eq!(names.lookup(&scope, odd), NameLookup::NotFound);

@@ -1,24 +1,34 @@
-//! The deciding part of the overlay network: no I/O, no clock, no randomness of its own.
+//! The sans-I/O core of the overlay network. This crate performs no I/O, reads no clock and has no
+//! source of randomness.
 //!
-//! Time, random numbers and bytes are passed in; actions come out, which the agent does. So a thousand nodes run in one
-//! process, from one seed.
+//! The agent passes in the time, random numbers and received bytes, and performs the actions that
+//! are returned. This lets a deterministic simulation run a thousand nodes in one process from a
+//! single seed.
 //!
-//! The modules form layers. Outside its tests, a module imports only modules that are listed before it:
+//! The modules form layers. Outside its tests, a module imports only modules that are listed before
+//! it:
 //!
-//! 1. [`diagnostic`], [`secret`], [`time`], [`text`], [`address`]: value types, parsing, and the codes of problems and events.
-//! 2. [`cluster`]: node identity, the member list, gossip, rows, and the parts of the Raft log that belong to no feature.
+//! 1. [`diagnostic`], [`secret`], [`time`], [`text`], [`address`]: value types, parsing, and the
+//!    codes of problems and events.
+//! 2. [`cluster`]: node identity, the member list, gossip, rows, and the feature-independent parts
+//!    of the Raft log.
 //! 3. [`key`], [`network`]: the features whose state has its own Raft commands.
-//! 4. [`replicated`]: the Raft state machine, which combines layers 2 and 3, and each node's view of it.
-//! 5. [`dataplane`], [`probe`]: the steps that bring the kernel to a desired state, and the probes of the data path.
-//! 6. [`service`], [`endpoint`]: the features that read the replicated state and store their own state in rows.
-//! 7. [`control`]: requests between nodes. The leader runs the features' checks here before it appends a command.
+//! 4. [`replicated`]: the Raft state machine, which combines layers 2 and 3, and each node's view
+//!    of its state.
+//! 5. [`dataplane`], [`probe`]: the steps that bring the kernel to a desired state, and the probes
+//!    of the data path.
+//! 6. [`service`], [`endpoint`]: the features that read the replicated state and store their own
+//!    state in rows.
+//! 7. [`control`]: requests between nodes. The leader runs the features' checks here before it
+//!    appends a command.
 //! 8. [`node`]: the state machine of one node, which computes its desired data plane.
-//! 9. [`dns_names`], [`firewall`], [`kubernetes`]: decisions for the agent's integrations. No other module imports them.
+//! 9. [`dns_names`], [`firewall`], [`kubernetes`]: the logic for the agent's integrations. No other
+//!    module imports them.
 //!
 //! The tests in `xtask/src/test/layers.rs` reject import cycles.
 #![forbid(unsafe_code)]
 
-// What fuzz targets and tests share names the crate.
+// Code that the unit tests share with the fuzz targets refers to this crate as `overlay_core`.
 #[cfg(test)]
 extern crate self as overlay_core;
 

@@ -1,4 +1,4 @@
-//! Keying material: zeroized when dropped, never printed.
+//! Wrappers for key material, which is zeroized on drop and redacted in `Debug` output.
 
 use std::fmt;
 
@@ -6,8 +6,9 @@ use rand::CryptoRng;
 use serde::{Deserialize, Serialize};
 use zeroize::{Zeroize, ZeroizeOnDrop};
 
-/// 32 secret bytes: half of an epoch, the key of a manager's state, the secret of a token. It is
-/// serialized as its bytes: only into what is itself encrypted (TLS, sealed state).
+/// A 32-byte secret, such as one of an epoch's secrets or the key that encrypts a manager's state.
+///
+/// It serializes as raw bytes, so it must only be sent over TLS or written to encrypted storage.
 #[derive(Clone, Zeroize, ZeroizeOnDrop, Serialize, Deserialize)]
 pub struct Secret([u8; Self::LEN]);
 
@@ -24,13 +25,14 @@ impl Secret {
         secret
     }
 
-    /// The bytes for the key derivation or cipher that uses them, and for nothing else.
+    /// Returns the raw bytes. Pass them only to the key derivation function or cipher that needs
+    /// them.
     pub const fn expose(&self) -> &[u8; Self::LEN] {
         &self.0
     }
 }
 
-/// In constant time.
+/// Compares the secrets in constant time, to avoid a timing side channel.
 impl PartialEq for Secret {
     fn eq(&self, other: &Self) -> bool {
         subtle::ConstantTimeEq::ct_eq(self.0.as_slice(), other.0.as_slice()).into()
@@ -45,10 +47,12 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// AES-256-GCM keying material of one ESP SA: 32-byte key ‖ 4-byte salt (RFC 4106 section 8.1).
+/// The AES-256-GCM keying material of one ESP SA: a 32-byte key followed by a 4-byte salt (RFC 4106
+/// section 8.1).
 #[derive(Clone, PartialEq, Eq, Zeroize, ZeroizeOnDrop)]
 pub struct KeyMaterial(
-    /// Boxed: what holds it is moved about, and each move would leave a copy behind. Without a key it is small.
+    /// The bytes are boxed, so that moving the owner leaves no copy of the key in memory. Boxing
+    /// also keeps types with an optional key small.
     Box<[u8; Self::LEN]>,
 );
 
@@ -61,7 +65,7 @@ impl KeyMaterial {
         key
     }
 
-    /// The bytes for the system call that installs them, and for nothing else.
+    /// Returns the raw bytes. Pass them only to the system call that installs the SA.
     pub fn expose(&self) -> &[u8; Self::LEN] {
         &self.0
     }

@@ -1,12 +1,13 @@
-//! Time as it is passed in. Nothing in this crate reads a clock.
+//! The wall-clock and monotonic time types. Callers pass the time in, because this crate never
+//! reads a clock.
 
 use std::{fmt, time::Duration};
 
 use ::time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use serde::{Deserialize, Serialize};
 
-/// Wall-clock time in milliseconds since the Unix epoch: what certificates, tokens and the
-/// managers' log speak of.
+/// Wall-clock time in milliseconds since the Unix epoch, as used for certificates, join tokens and
+/// the Raft log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Timestamp(u64);
 
@@ -27,7 +28,7 @@ impl Timestamp {
         self.0 / 1000
     }
 
-    /// Ends at the largest time instead of wrapping.
+    /// Adds `duration`, and clamps the result to the maximum timestamp instead of overflowing.
     pub fn saturating_add(self, duration: Duration) -> Self {
         let millis = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         Self(self.0.saturating_add(millis))
@@ -38,18 +39,19 @@ impl Timestamp {
         Self(self.0.saturating_sub(millis))
     }
 
-    /// How long ago `earlier` was; zero if it is still to come.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is later than `self`.
     pub const fn since(self, earlier: Self) -> Duration {
         Duration::from_millis(self.0.saturating_sub(earlier.0))
     }
 
-    /// How far two times are from each other, whichever is the earlier one.
+    /// Returns the distance between two timestamps, regardless of their order.
     pub const fn abs_diff(self, other: Self) -> Duration {
         Duration::from_millis(self.0.abs_diff(other.0))
     }
 }
 
-/// In UTC, to the second: `2026-11-29T19:08:00Z` (RFC 3339 section 5.6).
+/// Formats the time in UTC with a resolution of seconds, such as `2026-11-29T19:08:00Z` (RFC 3339
+/// section 5.6).
 impl fmt::Display for Timestamp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = i64::try_from(self.as_secs())
@@ -60,7 +62,7 @@ impl fmt::Display for Timestamp {
     }
 }
 
-/// Monotonic time of one process, since a start of its own choice: what timeouts speak of.
+/// Monotonic time for timeouts, measured from an arbitrary origin that the process chooses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Instant(Duration);
 
@@ -77,8 +79,10 @@ impl Instant {
         self.0.saturating_sub(earlier.0)
     }
 
-    /// The first time from this one on that is a whole number of steps after the start: what waits for the same
-    /// step is done together. Without a step, and near the end of time, it is this one.
+    /// Rounds up to the next multiple of `step` since the origin, so that timers with the same step
+    /// fire together.
+    ///
+    /// Returns `self` unchanged if `step` is zero or the result would overflow.
     pub fn round_up_to(self, step: Duration) -> Self {
         let rounded = self
             .0

@@ -1,17 +1,21 @@
-//! The definition of a table of codes.
+//! The macro and types with which the tables of problem codes and event codes are defined.
 
-/// What the text of a problem or an event can reveal about networks. This decides whether a worker may read it.
+/// Specifies which networks the text of a problem or event can reveal information about. This
+/// determines whether a worker may read the text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scope {
-    /// The text describes hosts, the underlay or the cluster, and contains nothing from inside a network.
+    /// The text describes hosts, the underlay or the cluster, and contains nothing from inside a
+    /// network.
     Node,
-    /// The text describes only the networks that the subjects list, with their endpoints and services.
+    /// The text describes only the networks listed as its subjects, including their endpoints and
+    /// services.
     Subjects,
-    /// The text can describe any network, for example because it quotes the kernel. Use this scope when in doubt.
+    /// The text can describe any network, for example because it quotes the kernel. Use this scope
+    /// when in doubt.
     Any,
 }
 
-/// One row of a table of codes.
+/// The name, scope and description of one problem code or event code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CodeInfo {
     /// The code as it appears in JSON.
@@ -21,9 +25,11 @@ pub struct CodeInfo {
     pub meaning: &'static str,
 }
 
-/// Defines a code type with one constant per row. A row is `CONSTANT = "name", Scope, "meaning";`.
+/// Defines a code type with one constant per row. Each row has the form
+/// `CONSTANT = "name", Scope, "meaning";`.
 ///
-/// The type holds a string instead of being an enum, so that an agent passes on the codes of later releases unchanged.
+/// The type wraps a string instead of being an enum, so that an agent can forward the codes of
+/// newer releases unchanged.
 macro_rules! codes {
     ($(#[$doc:meta])* pub struct $type:ident { $($constant:ident = $name:literal, $scope:ident, $meaning:literal;)* }) => {
         $(#[$doc])*
@@ -34,7 +40,7 @@ macro_rules! codes {
         impl $type {
             $(#[doc = $meaning] pub const $constant: Self = Self(std::borrow::Cow::Borrowed($name));)*
 
-            /// The code that stands in for a missing one. Releases before 0.5 send no codes.
+            /// The placeholder for a missing code. Releases before 0.5 send no codes.
             pub const UNKNOWN: Self = Self(std::borrow::Cow::Borrowed("unknown"));
 
             /// Every code that this release reports.
@@ -44,7 +50,8 @@ macro_rules! codes {
                 meaning: $meaning,
             },)*];
 
-            /// The scope of the code, or the widest scope if this release does not know the code.
+            /// Returns the code's scope, or the widest scope if this release does not know the
+            /// code.
             pub fn scope(&self) -> $crate::diagnostic::Scope {
                 let row = Self::ALL.iter().find(|row| row.name == self.0);
                 row.map_or($crate::diagnostic::Scope::Any, |row| row.scope)

@@ -1,15 +1,16 @@
-//! Text for people, with the position of its remedy.
+//! Human-readable messages that consist of a description and an optional remedy.
 //!
-//! An error prints as "what went wrong: what to do", and the API returns the two parts in separate fields. The author of
-//! the error declares where the remedy starts by writing `{REMEDY}` in place of the colon:
+//! An error is displayed as `description: remedy`, and the API returns the two parts in separate
+//! fields. An error type marks the start of its remedy by writing `{REMEDY}` in place of the colon:
 //!
 //! ```text
 //! #[error("network {name} exists{REMEDY}choose another name")]
 //! ```
 //!
-//! [`Message::from_display`] formats the error and records where that separator was written. It does not search the text, so
-//! neither the wording nor a colon in a user's input moves the boundary. The boundary survives errors that wrap other
-//! errors. It does not survive `to_string`, so store a [`Message`] instead of a `String`.
+//! [`Message::from_display`] formats the error and records where that separator was written. It
+//! does not search the text, so neither the wording nor a colon in user input can move the
+//! boundary. The boundary is preserved when one error wraps another. `to_string` loses it, so store
+//! a [`Message`] instead of a `String`.
 
 use std::{
     fmt::{self, Write as _},
@@ -31,8 +32,10 @@ pub enum RemedySeparator {
 }
 
 impl RemedySeparator {
-    /// The text of the separator. `fmt` has no channel for metadata, so [`Recorder`] recognises a separator by the address
-    /// of this string. The string is on the heap because the linker may merge equal literals.
+    /// Returns the text of the separator.
+    ///
+    /// `fmt` cannot pass metadata, so [`Recorder`] recognises a separator by the address of this
+    /// string. The string is heap-allocated, because the linker may merge equal literals.
     fn text(self) -> &'static str {
         static COLON: LazyLock<String> = LazyLock::new(|| ": ".to_owned());
         static LABELLED: LazyLock<String> = LazyLock::new(|| "; remedy: ".to_owned());
@@ -49,7 +52,8 @@ impl fmt::Display for RemedySeparator {
     }
 }
 
-/// A description of what went wrong, and optionally a remedy. It prints exactly like the value that it was made from.
+/// A description of a failure with an optional remedy. It displays exactly like the value that it
+/// was created from.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Message {
     description: String,
@@ -57,25 +61,27 @@ pub struct Message {
 }
 
 impl Message {
-    /// Formats `value`. If it writes several separators, the last one starts the remedy.
+    /// Formats `value` and splits the text at the remedy separator. If there are several
+    /// separators, the last one starts the remedy.
     pub fn from_display(value: &(impl fmt::Display + ?Sized)) -> Self {
         let mut recorder = Recorder::default();
-        // The recorder never fails. If `value` does, the message is the text up to that point.
+        // Writing to the recorder cannot fail. If formatting `value` fails, keep the text written
+        // so far.
         let _partial = write!(recorder, "{value}");
         recorder.0
     }
 
-    /// The text before the remedy.
+    /// Returns the text before the remedy.
     pub fn description(&self) -> &str {
         &self.description
     }
 
-    /// What the operator can do; empty if the message has no remedy.
+    /// Returns the advice for the operator, or an empty string if the message has no remedy.
     pub fn remedy(&self) -> &str {
         self.remedy.as_ref().map_or("", |(_, remedy)| remedy)
     }
 
-    /// The same description with a different remedy.
+    /// Sets or replaces the remedy, and keeps the description.
     #[must_use]
     pub fn with_remedy(mut self, remedy: impl Into<String>) -> Self {
         let separator = self.remedy.map_or(REMEDY, |(separator, _)| separator);
@@ -94,7 +100,7 @@ impl fmt::Display for Message {
     }
 }
 
-/// A message without a remedy.
+/// Creates a message without a remedy.
 impl From<String> for Message {
     fn from(description: String) -> Self {
         Self {
@@ -104,14 +110,15 @@ impl From<String> for Message {
     }
 }
 
-/// A message without a remedy.
+/// Creates a message without a remedy.
 impl From<&str> for Message {
     fn from(description: &str) -> Self {
         description.to_owned().into()
     }
 }
 
-/// On the wire a message is one string, so the receiver gets the remedy as part of the description.
+/// Serializes the message as a single string, so the receiver sees the remedy as part of the
+/// description.
 impl Serialize for Message {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_str(&self.to_string())
@@ -169,7 +176,7 @@ mod tests {
         OwnRemedy(Inner),
     }
 
-    /// Text that contains what the separators print.
+    /// A regex for random text that can contain the same characters as the remedy separators.
     const TEXT: &str = "(: |; remedy: |[a-zA-Z`. ]){0,8}";
 
     proptest! {

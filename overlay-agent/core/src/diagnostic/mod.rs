@@ -1,7 +1,8 @@
-//! What the agent reports to an operator, in a form that programs can use without reading the text.
+//! Machine-readable descriptions of the problems and events that the agent reports to operators.
 //!
-//! A problem or an event has a stable code and a list of subjects. Decisions use those two. The [`Message`] is for
-//! people, and its wording may change in any release.
+//! Each problem or event has a stable code and a list of subjects, and software must base its
+//! decisions only on these. The [`Message`] is for humans, and its wording may change in any
+//! release.
 
 mod code;
 mod event_code;

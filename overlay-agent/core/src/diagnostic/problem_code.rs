@@ -1,18 +1,19 @@
-//! The codes of problems.
+//! The stable codes that identify kinds of problems.
 //!
-//! To add a code, add a row with its [`Scope`](super::Scope). Then update `docs/reference/codes.md` with
-//! `cargo test -p overlay-agent --lib -- --ignored write_reference`. A released code keeps its name and its meaning.
+//! To add a code, add a row with its [`Scope`](super::Scope). Then update `docs/reference/codes.md`
+//! with `cargo test -p overlay-agent --lib -- --ignored write_reference`. Never change the name or
+//! the meaning of a released code.
 
 super::code::codes! {
     /// The stable identifier of the kind of a problem.
     pub struct ProblemCode {
-        // The agent
+        // Problems of the agent itself
         AGENT_START_FAILED = "agent_start_failed", Any, "The agent cannot start this node from the state that is stored on its disk.";
         STATE_WRITE_FAILED = "state_write_failed", Node, "The agent cannot write the node's state to disk.";
         COUNTERS_UNREADABLE = "counters_unreadable", Any, "The agent cannot read the counters of dropped packets from the kernel, so the reported drops are incomplete.";
         METRICS_UNAVAILABLE = "metrics_unavailable", Node, "The agent cannot listen on the address in the `metrics.listen` setting, so Prometheus cannot scrape this node.";
 
-        // Membership and managers
+        // Problems with cluster membership and managers
         NODE_REMOVED = "node_removed", Node, "The managers have removed or evicted this node from the cluster. The host must join again to use the cluster's networks.";
         NODE_ADDRESS_STALE = "node_address_stale", Any, "The host's IP address has changed, and the managers have not accepted the new address. Other nodes still use the old one.";
         GOSSIP_BLOCKED = "gossip_blocked", Node, "Other nodes respond on the cluster's control port over TCP, but not over UDP, usually because of a firewall. Nodes use UDP to announce endpoints and to detect failed nodes (gossip).";
@@ -24,7 +25,7 @@ super::code::codes! {
         MANAGER_CLOCK_SKEW = "manager_clock_skew", Node, "The system clock of one manager differs too much from the clocks of the majority of managers.";
         TWO_MANAGERS = "two_managers", Node, "The cluster has two voting managers, so it loses its quorum if either one fails.";
 
-        // Keys
+        // Problems with encryption keys and SAs
         EPOCH_SECRETS_UNAVAILABLE = "epoch_secrets_unavailable", Node, "This node cannot fetch the secrets from which it derives its encryption keys. The managers issue new secrets at each key rotation, and this node cannot use the new keys without them.";
         NODE_CLONED = "node_cloned", Node, "Another agent runs with the identity of this node, for example because this host's disk was cloned.";
         NODE_STATE_OUTDATED = "node_state_outdated", Node, "This node was started from an old copy of its state directory, such as a disk snapshot. Other nodes have already seen a later start of its agent.";
@@ -39,7 +40,7 @@ super::code::codes! {
         SA_FOREIGN = "sa_foreign", Node, "The kernel has an IPsec key (security association) that the agent has no record of, under an identifier that the overlay needs. Encrypted traffic that needs this identifier is dropped until the keys are rotated.";
         TRANSMIT_SLOT_MISSING = "transmit_slot_missing", Node, "No encryption key is selected for sending to another node, so traffic to that node on encrypted networks is dropped.";
 
-        // The host
+        // Problems with the host's configuration
         VTEP_UNASSIGNED = "vtep_unassigned", Node, "The IP address that this node uses for tunnel traffic to other nodes (its VTEP address) is not assigned to any of the host's network interfaces.";
         XFRM_CONFLICT = "xfrm_conflict", Node, "Other software on this host, such as a VPN, has IPsec (XFRM) policies or keys that interfere with the overlay's traffic.";
         ESP_PORT_SHARED = "esp_port_shared", Node, "Other software on this host uses the UDP port that the `esp_in_udp_port` setting selects for the overlay's encrypted traffic.";
@@ -54,7 +55,7 @@ super::code::codes! {
         KERNEL_CHANGE_FAILED = "kernel_change_failed", Any, "The agent could not make one change to the kernel's network configuration, such as adding an interface or a route, or skipped the change because an earlier one failed.";
         KERNEL_CHANGE_REVERTED = "kernel_change_reverted", Any, "Other software on this host keeps undoing a change that the agent makes to the kernel's network configuration.";
 
-        // Paths to peers
+        // Problems on the underlay paths to peers
         PEER_ROUTE_MISSING = "peer_route_missing", Node, "This host has no route to the IP address of another node, so it cannot send container traffic to that node.";
         PEER_DEVICE_UNSUPPORTED = "peer_device_unsupported", Node, "The host's route to another node uses a network interface that cannot carry the overlay's packets.";
         RP_FILTER_STRICT = "rp_filter_strict", Node, "The host's `rp_filter` sysctl is set to strict reverse-path filtering, which makes the kernel drop the overlay's encrypted traffic.";
@@ -63,7 +64,7 @@ super::code::codes! {
         PATH_CLOSED = "path_closed", Node, "This node drops container traffic for another node instead of sending it, for example because the two nodes have no shared encryption keys.";
         PATH_MTU_TOO_SMALL = "path_mtu_too_small", Node, "The MTU of the path to another node is too small for the overlay network's MTU, so large packets from containers are lost.";
 
-        // Networks, endpoints and services
+        // Problems of networks, endpoints and services
         NETWORK_ROUTE_OVERLAP = "network_route_overlap", Subjects, "The subnet of an overlay network overlaps a route of this host, so the network's containers on this host cannot reach the addresses behind that route.";
         NETWORK_VNI_SHARED = "network_vni_shared", Subjects, "A VXLAN interface of other software uses the same VXLAN ID (VNI) and UDP port as an overlay network. That interface receives no traffic from the cluster's other nodes.";
         NETWORK_IPSEC_UNAVAILABLE = "network_ipsec_unavailable", Subjects, "This node drops the traffic of an encrypted network, because its kernel lacks IPsec support.";
@@ -82,7 +83,7 @@ super::code::codes! {
         SERVICE_PORTS_FULL = "service_ports_full", Any, "There are more service ports or backends than the eBPF load balancer supports. The host's own rules (such as those of kube-proxy) handle the remaining services, whose backends do not see the client addresses.";
         SERVICE_CONNECTIONS_FULL = "service_connections_full", Node, "The kernel table (BPF map) of connections to services was full or nearly full within the last hour, so new connections were rejected. Established connections are not affected.";
 
-        // Docker
+        // Problems of the Docker integration
         DOCKER_IPV6_ONLY_UNSUPPORTED = "docker_ipv6_only_unsupported", Subjects, "The cluster has an IPv6-only network, but the Docker version on this host cannot create such networks, so its containers cannot use that network.";
         DOCKER_NETWORK_MISSING = "docker_network_missing", Any, "The agent could not create one of the cluster's networks in Docker on this host, so `docker run --network` cannot use it here.";
         DOCKER_NETWORK_UNUSABLE = "docker_network_unusable", Any, "A Docker network on this host uses the overlay's driver but does not correspond to a network of the cluster, so containers cannot start in it.";
@@ -91,7 +92,7 @@ super::code::codes! {
         DOCKER_INTERFACE_MISSING = "docker_interface_missing", Subjects, "A running Docker container has lost its interface in an overlay network, so it cannot send or receive traffic on that network.";
         DOCKER_RESTART_FAILED = "docker_restart_failed", Any, "A Docker container that uses an overlay network should be running according to its restart policy, but it fails to start.";
 
-        // Kubernetes
+        // Problems of the Kubernetes integration
         KUBERNETES_CONFIG_INVALID = "kubernetes_config_invalid", Node, "The agent cannot determine the name of its Kubernetes Node, or how to connect to the Kubernetes API server.";
         KUBERNETES_API_UNREACHABLE = "kubernetes_api_unreachable", Node, "A request from the agent to the Kubernetes API server failed.";
         KUBERNETES_OBJECT_MISSING = "kubernetes_object_missing", Node, "A Kubernetes object that the installation manifest `overlay.yaml` creates does not exist.";
@@ -106,7 +107,7 @@ super::code::codes! {
         KUBERNETES_POLICIES_IGNORED = "kubernetes_policies_ignored", Any, "The Kubernetes cluster has NetworkPolicies, but the overlay does not enforce them. Every pod can reach every other pod.";
         KUBERNETES_SYNC_FAILED = "kubernetes_sync_failed", Any, "The agent failed to synchronize with Kubernetes for a reason that has no code of its own. The problem's message has the details.";
 
-        // Views of the whole cluster
+        // Problems reported by the cluster-wide overview
         HOST_OUTDATED = "host_outdated", Node, "A host runs an older release that does not support cluster-wide queries such as `overlay status --cluster`, so its data is missing from the result.";
         HOST_REFUSED = "host_refused", Node, "A host refused the connection for a cluster-wide query, so its data is missing from the result. Its agent may not be running.";
         HOST_SLOW = "host_slow", Node, "A host responded too slowly to a cluster-wide query such as `overlay status --cluster`, so its data is missing from the result.";

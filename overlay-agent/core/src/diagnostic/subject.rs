@@ -1,4 +1,4 @@
-//! The objects that a problem or an event is about.
+//! Identifies the nodes, networks, services and endpoints that a problem or event concerns.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,12 +9,13 @@ pub enum SubjectKind {
     Network,
     Service,
     Endpoint,
-    /// A kind of a later release.
+    /// A kind of subject that was added in a newer release.
     #[serde(other)]
     Unknown,
 }
 
-/// An object that a problem or an event is about. The node that reports it is implied.
+/// An object that a problem or event concerns. The reporting node is implied, and is not listed as
+/// a subject.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Subject {
     pub kind: SubjectKind,
@@ -25,15 +26,15 @@ pub struct Subject {
 }
 
 impl Subject {
-    /// Maximum number of nodes among the subjects of one problem. A blocked port can affect every node of the cluster,
-    /// and a report must not grow with the cluster.
+    /// Maximum number of nodes among the subjects of one problem. A blocked port can affect every
+    /// node, and the size of a report must not grow with the cluster.
     pub const MAX_NODES: usize = 16;
 
     pub fn node(name: impl ToString) -> Self {
         Self::new(SubjectKind::Node, name, None)
     }
 
-    /// The first [`Self::MAX_NODES`] of these nodes.
+    /// Returns a node subject for each of the first [`Self::MAX_NODES`] names.
     pub fn nodes(names: &[&str]) -> Vec<Self> {
         names.iter().take(Self::MAX_NODES).map(Self::node).collect()
     }

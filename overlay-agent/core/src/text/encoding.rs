@@ -1,19 +1,21 @@
-//! The text in a file as Windows, PowerShell and editors save it: with a byte-order mark, in UTF-16, with other line ends.
+//! Decodes text files as Windows, PowerShell and other editors save them: with a byte-order mark,
+//! in UTF-16, or with CR or CRLF line endings.
 
 use zeroize::Zeroizing;
 
 use crate::diagnostic::REMEDY;
 
-/// Byte-order mark of UTF-8.
+/// The UTF-8 encoding of the byte-order mark, U+FEFF.
 const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
 
-/// Why bytes are no text. It quotes nothing of them.
+/// An error from decoding a text file. Errors never quote the content, because it may be secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TextEncodingError {
-    /// Latin-1, Windows-1252 or the like.
+    /// The file is not valid UTF-8. It probably uses a legacy encoding such as Latin-1 or
+    /// Windows-1252.
     #[error("has a character in line {line} that is not valid UTF-8{REMEDY}save it as UTF-8")]
     InvalidUtf8 { line: usize },
-    /// Text never has them, and UTF-16 without a byte-order mark has many.
+    /// The file contains NUL bytes, which suggests UTF-16 without a byte-order mark.
     #[error("contains NUL bytes and may be encoded as UTF-16{REMEDY}save it as UTF-8")]
     NulBytes,
     #[error("contains invalid UTF-16{REMEDY}save it as UTF-8")]
@@ -22,12 +24,15 @@ pub enum TextEncodingError {
     Utf32,
 }
 
-/// Whether the bytes name another encoding than UTF-8 by their byte-order mark.
+/// Returns whether `bytes` starts with a UTF-16 byte-order mark.
 pub fn is_utf16(bytes: &[u8]) -> bool {
     matches!(bytes, [0xff, 0xfe, ..] | [0xfe, 0xff, ..])
 }
 
-/// Text with `\n` at its line ends. It may hold a secret: it is zeroized when dropped, and no copy of it is left behind.
+/// Decodes UTF-8 or UTF-16, removes the byte-order mark, and converts all line endings to LF.
+///
+/// The text may be secret, so the result is zeroized on drop and no intermediate copy is left in
+/// memory.
 pub fn decode(bytes: &[u8]) -> Result<Zeroizing<String>, TextEncodingError> {
     match bytes {
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => Err(TextEncodingError::Utf32),
@@ -68,7 +73,8 @@ fn decode_utf16(
     if !rest.is_empty() {
         return Err(TextEncodingError::InvalidUtf16);
     }
-    // A unit of two bytes has at most three in UTF-8.
+    // Reserve the worst case to avoid a reallocation: one UTF-16 code unit needs at most three
+    // bytes in UTF-8.
     let mut text = Zeroizing::new(String::with_capacity(units.len() * 3));
     for character in char::decode_utf16(units.iter().map(|pair| unit(*pair))) {
         text.push(character.map_err(|_| TextEncodingError::InvalidUtf16)?);
@@ -82,7 +88,8 @@ mod tests {
 
     use super::*;
 
-    /// What `Set-Content -Encoding Unicode` and `>` of PowerShell write.
+    /// Encodes `text` as UTF-16 with a byte-order mark, like PowerShell's `>` and
+    /// `Set-Content -Encoding Unicode`.
     fn to_utf16(text: &str, bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
         let units = "\u{feff}".encode_utf16().chain(text.encode_utf16());
         units.flat_map(bytes).collect()
@@ -120,7 +127,7 @@ mod tests {
             (b"\xff\xfea\0\0\0", TextEncodingError::NulBytes),
             (b"\xff\xfe\0\0a\0\0\0", TextEncodingError::Utf32),
         ] {
-            let error = decode(bytes).expect_err("no text");
+            let error = decode(bytes).expect_err("invalid encoding");
             assert_eq!(error, expected);
             assert!(error.to_string().ends_with(": save it as UTF-8"));
         }
@@ -139,7 +146,8 @@ mod tests {
             for bytes in [text.clone().into(), to_utf16(&text, u16::to_le_bytes)] {
                 let decoded = decode(&bytes).unwrap();
                 prop_assert_eq!(&*decoded, &text);
-                // A text that had grown would have left a copy behind.
+                // A larger capacity would mean that the string was reallocated, which leaves a copy
+                // of the text in memory.
                 prop_assert!(decoded.capacity() <= bytes.len() * 3 / 2 + 1);
             }
         }

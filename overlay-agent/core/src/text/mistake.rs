@@ -1,18 +1,23 @@
-//! Why a refused value looks right and is not: characters that come with a copy from a web page or a document, and
-//! numbers that programs read in two ways.
+//! Explains why a rejected value is invalid even though it looks correct.
+//!
+//! It detects Unicode look-alike characters pasted from web pages or documents, and IPv4 addresses
+//! with ambiguous leading zeros.
 
 use std::fmt;
 
-/// What is to be written again.
+/// A mistake in user input that is hard to see.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InputMistake<'a> {
-    /// A character that no keyboard writes there.
+    /// An invisible or look-alike Unicode character, which was probably pasted instead of typed.
     Character(char),
-    /// An IPv4 address whose numbers are octal to some programs (`inet_aton`) and decimal to others.
+    /// An IPv4 address with a leading zero. Some parsers, such as `inet_aton`, read the number as
+    /// octal, while others read it as decimal.
     LeadingZero { address: &'a str },
 }
 
-/// The first mistake of a value that was refused. It quotes addresses at the most, so the value may be a secret.
+/// Returns the first hard-to-see mistake in a rejected value.
+///
+/// The result quotes at most an IPv4 address, so `text` may be a secret.
 pub fn find_mistake(text: &str) -> Option<InputMistake<'_>> {
     let confusable = text
         .chars()
@@ -22,7 +27,7 @@ pub fn find_mistake(text: &str) -> Option<InputMistake<'_>> {
         .or_else(|| find_leading_zero(text).map(|address| InputMistake::LeadingZero { address }))
 }
 
-/// The first IPv4 address in the text that has a number with a leading zero.
+/// Returns the first IPv4 address in `text` that has an octet with a leading zero.
 pub fn find_leading_zero(text: &str) -> Option<&str> {
     let words = text.split(|c: char| !c.is_ascii_digit() && c != '.');
     let is_padded = |part: &str| part.len() > 1 && part.starts_with('0');
@@ -32,7 +37,7 @@ pub fn find_leading_zero(text: &str) -> Option<&str> {
     })
 }
 
-/// What the character is, if it is one that people copy and do not type.
+/// Returns a description of `character` if it is invisible or resembles an ASCII character.
 const fn describe_confusable(character: char) -> Option<&'static str> {
     Some(match character {
         '\u{a0}' | '\u{2000}'..='\u{200a}' | '\u{202f}' | '\u{205f}' | '\u{3000}' => {

@@ -1,10 +1,10 @@
-//! Text that people write and text that others see.
+//! Helpers for parsing user input and for displaying untrusted text.
 //!
-//! - [`encoding`]: from the bytes of a file to its text, however an editor saved it
-//! - [`mistake`]: why a refused value looks right and is not
-//! - [`parse_error`]: what a parser says of a value, in words
-//! - [`subnet`]: subnets as people write them
-//! - [`visible`]: no terminal acts on what it prints
+//! - [`encoding`]: decodes text files regardless of byte-order mark and line endings
+//! - [`mistake`]: finds hard-to-see mistakes in a rejected value
+//! - [`parse_error`]: turns TOML and JSON parser errors into helpful messages
+//! - [`subnet`]: parses subnets in CIDR notation strictly
+//! - [`visible`]: escapes the characters that a terminal would interpret
 
 pub mod encoding;
 pub mod mistake;

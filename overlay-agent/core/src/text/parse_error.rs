@@ -1,24 +1,26 @@
-//! What a parser of TOML or JSON says of a value, in words for people.
+//! Turns the errors of the TOML and JSON parsers into messages that help a user fix the input.
 
 use super::mistake::find_mistake;
 
-/// What to write where an address belongs.
+/// The message for an invalid IP address, with examples of the expected format.
 pub const INVALID_ADDRESS: &str =
     "not a valid IP address: write an address such as 192.0.2.1 or 2001:db8::1";
 const INVALID_SOCKET_ADDRESS: &str = "not a valid address with a port: write an address such as 192.0.2.1:7790 or \
      [2001:db8::1]:7790";
 
-/// Why a TOML text is refused, without the place.
+/// Explains a TOML parse error in `text`. The message does not include the line and column.
 pub fn explain_toml(error: &toml::de::Error, text: &str) -> String {
     let span = error.span().unwrap_or_default();
     let value = text.get(span.clone()).unwrap_or_default();
-    // A table may have comments with anything.
+    // Do not search a multi-line span for mistakes. It may be a table whose comments contain
+    // arbitrary characters.
     let value = if value.contains('\n') { "" } else { value };
     let message = explain(error.message(), value);
     if message != error.message().trim_end() {
         return message;
     }
-    // Where no value begins, what stands on either side is at fault.
+    // The span itself showed no mistake. If the parser found no value at all, the cause may be a
+    // character on either side of the error position.
     let (before, after) = text.split_at_checked(span.start).unwrap_or_default();
     let adjacent = [before.chars().next_back(), after.chars().next()];
     explain(
@@ -27,7 +29,7 @@ pub fn explain_toml(error: &toml::de::Error, text: &str) -> String {
     )
 }
 
-/// Why a JSON text is refused, without the place.
+/// Explains a JSON parse error in `text`. The message does not include the line and column.
 pub fn explain_json(error: &serde_json::Error, text: &[u8]) -> String {
     let message = error.to_string();
     let location = format!(" at line {} column {}", error.line(), error.column());
@@ -35,7 +37,8 @@ pub fn explain_json(error: &serde_json::Error, text: &[u8]) -> String {
     explain(message, value_before(text, error.line(), error.column()))
 }
 
-/// The string that ends there: a value is refused when it has been read.
+/// Returns the JSON string that ends at the given position, or an empty string if there is none.
+/// serde_json reports an invalid value only after it has read the value.
 fn value_before(text: &[u8], line: usize, column: usize) -> &str {
     let line = text
         .split(|byte| *byte == b'\n')
@@ -49,7 +52,7 @@ fn value_before(text: &[u8], line: usize, column: usize) -> &str {
     value.map_or("", |(_, value)| value)
 }
 
-/// A message about a value, with the mistake that cannot be seen.
+/// Rewords a parser's `message`, and appends a hint if `value` contains a hard-to-see mistake.
 pub fn explain(message: &str, value: &str) -> String {
     let message = match message.trim_end() {
         "invalid IP address syntax" => INVALID_ADDRESS,

@@ -1,4 +1,5 @@
-//! Subnets as people write them, in arguments, files and JSON.
+//! Strict parsing of subnets in CIDR notation, for command-line arguments, configuration files and
+//! JSON.
 
 use std::net::IpAddr;
 
@@ -8,7 +9,7 @@ use serde::{Deserialize as _, Deserializer, de};
 use super::mistake::{InputMistake, find_leading_zero};
 use crate::diagnostic::REMEDY;
 
-/// A text that is no subnet.
+/// An error from parsing a subnet in CIDR notation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SubnetParseError {
     #[error("not a valid subnet{REMEDY}write ADDRESS/PREFIX, such as 10.0.9.0/24")]
@@ -21,7 +22,10 @@ fn leading_zero_mistake(address: &str) -> InputMistake<'_> {
     InputMistake::LeadingZero { address }
 }
 
-/// A subnet, whose host bits may be set. `ipnet` itself reads 010.0.0.0/8 as 10.0.0.0/8, where others read 8.0.0.0/8.
+/// Parses a subnet in CIDR notation. Host bits may be set.
+///
+/// Unlike `ipnet`'s parser, this rejects leading zeros: `ipnet` reads 010.0.0.0/8 as 10.0.0.0/8,
+/// while other software reads it as 8.0.0.0/8.
 pub fn parse(text: &str) -> Result<IpNet, SubnetParseError> {
     let text = text.trim();
     if let Some(address) = find_leading_zero(text) {
@@ -29,7 +33,7 @@ pub fn parse(text: &str) -> Result<IpNet, SubnetParseError> {
     }
     let (address, length) = text.split_once('/').ok_or(SubnetParseError::Malformed)?;
     let address: IpAddr = address.parse().map_err(|_| SubnetParseError::Malformed)?;
-    // A number may be parsed with a sign, too.
+    // Require plain digits, because Rust's integer parser also accepts a leading plus sign.
     if !length.bytes().all(|digit| digit.is_ascii_digit()) {
         return Err(SubnetParseError::Malformed);
     }
@@ -37,13 +41,13 @@ pub fn parse(text: &str) -> Result<IpNet, SubnetParseError> {
     IpNet::new(address, length).map_err(|_| SubnetParseError::Malformed)
 }
 
-/// For `#[serde(deserialize_with)]`.
+/// Deserializes a subnet with [`parse`], for use in `#[serde(deserialize_with)]`.
 pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<IpNet, D::Error> {
     let text = String::deserialize(deserializer)?;
     parse(&text).map_err(de::Error::custom)
 }
 
-/// For `#[serde(deserialize_with)]` of a field that may be left out.
+/// Deserializes an optional subnet with [`parse`], for use in `#[serde(deserialize_with)]`.
 pub fn deserialize_option<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<IpNet>, D::Error> {
@@ -52,7 +56,7 @@ pub fn deserialize_option<'de, D: Deserializer<'de>>(
         .transpose()
 }
 
-/// For `#[serde(deserialize_with)]` of a list.
+/// Deserializes a list of subnets with [`parse`], for use in `#[serde(deserialize_with)]`.
 pub fn deserialize_list<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Vec<IpNet>, D::Error> {
@@ -104,7 +108,7 @@ mod tests {
         #[test]
         fn random_input_agrees_with_ipnet(text in "[0-9a-f:./ ]{0,20}") {
             if let Ok(net) = parse(&text) {
-                // Nothing is read that `ipnet` reads as another.
+                // If `ipnet` also accepts the text, both parsers must return the same subnet.
                 prop_assert_eq!(text.trim().parse::<IpNet>().ok().unwrap_or(net), net);
             }
         }

@@ -1,11 +1,12 @@
-//! Makes visible what a terminal would act on: names, labels, file names and messages that others have written.
+//! Escapes the characters that a terminal would interpret, so that untrusted names, labels, file
+//! names and messages can be printed safely.
 //!
-//! Escape sequences (ECMA-48) begin with a control character. Bidirectional marks (UAX 9) show text in another order than it
-//! has.
+//! This covers control characters, which start escape sequences (ECMA-48), and bidirectional
+//! formatting characters, which reorder the displayed text (UAX 9).
 
 use std::borrow::Cow;
 
-/// Whether a terminal acts on the character instead of showing it.
+/// Returns whether a terminal would interpret `character` instead of displaying it.
 pub const fn is_control(character: char) -> bool {
     matches!(
         character,
@@ -19,15 +20,16 @@ pub const fn is_control(character: char) -> bool {
     )
 }
 
-/// Text with lines: each other character that a terminal acts on is written as `\u001b`, which JSON reads as that
-/// character.
+/// Escapes all control characters except newlines and tabs. Escapes have the form `\u001b`, so
+/// escaping JSON text does not change its meaning.
 pub fn escape_text(text: &str) -> Cow<'_, str> {
     escape(text, |character| {
         is_control(character) && !matches!(character, '\n' | '\t')
     })
 }
 
-/// A part of a line: line ends and tabs are escaped, too, so that a name cannot look like another line.
+/// Escapes all control characters, including newlines and tabs, so that an untrusted name cannot
+/// fake another line of output.
 pub fn escape_line(text: &str) -> Cow<'_, str> {
     escape(text, is_control)
 }
