@@ -1,4 +1,5 @@
-//! The client of the control channel: calls a node by its id and checks its answers.
+//! Client side of the control channel: connects to a node by its ID, sends requests and validates
+//! the responses.
 
 use std::{
     io,
@@ -53,28 +54,27 @@ use super::{
 };
 use crate::daemon::tls::{self, AlpnService, PeerError, Tls, join_server_name, server_name};
 
-/// Why a call to a node failed.
+/// Error from a control-channel request to another node.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    /// The TCP connection failed.
     #[error("cannot connect to the node at {address}: {error}")]
     Connect {
         address: SocketAddr,
         error: io::Error,
     },
-    /// One side does not trust the other.
+    /// The TLS handshake failed, for example because this node rejected the server's certificate.
     #[error("TLS handshake with {address} failed: {error}")]
     Handshake {
         address: SocketAddr,
         error: io::Error,
     },
-    /// The other side does not trust this node, and its alert says why.
+    /// The server rejected this node with a TLS alert, which gives the reason.
     #[error("{address} rejected this node ({alert:?}){REMEDY}{}", alert_remedy(*.alert))]
     Alert {
         address: SocketAddr,
         alert: AlertDescription,
     },
-    /// The node did not answer in time.
+    /// The TCP connect, the TLS handshake or the request timed out. `stage` names which one.
     #[error("{address} did not respond within {time:?} ({stage})")]
     Timeout {
         address: SocketAddr,
@@ -86,25 +86,25 @@ pub enum ClientError {
         address: SocketAddr,
         error: FrameError,
     },
-    /// The node closed the connection instead of answering: it is stopping, is too busy, or does
-    /// not admit this node.
+    /// The server closed the connection without responding. The server is shutting down, is
+    /// overloaded, or does not admit this node.
     #[error(
         "{address} closed the connection without responding{REMEDY}try again, or use another node"
     )]
     Closed { address: SocketAddr },
-    /// An earlier request on this connection was dropped half-way.
+    /// An earlier request on this connection failed or was cancelled before its response was read.
     #[error("an earlier request on this connection did not complete{REMEDY}open a new connection")]
     Broken,
-    /// The answer belongs to another kind of request.
+    /// The response type does not match the request.
     #[error(
         "node {node} sent an unexpected type of response{REMEDY}upgrade the node that runs the \
          older release"
     )]
     Unexpected { node: NodeId },
-    /// The peer is not trusted any more.
+    /// The peer failed verification after the handshake, for example because it was evicted.
     #[error(transparent)]
     Peer(#[from] PeerError),
-    /// Only a manager may answer this request.
+    /// The request requires a manager, and the peer is a worker.
     #[error(
         "node {node} is not a manager, and only managers are trusted for this \
          request{REMEDY}send the request to a manager"
@@ -112,20 +112,20 @@ pub enum ClientError {
     NotManager { node: NodeId },
     #[error("cannot read this host's clock")]
     NoClock,
-    /// The manager refused the join.
+    /// The manager rejected the join request.
     #[error("the join request was rejected: {0}")]
     JoinRejected(Box<JoinAdmissionError>),
     #[error("certificate renewal was rejected: {0}")]
     RenewRejected(CertificateRenewalError),
     #[error(transparent)]
     Rejected(Box<MemberRequestError>),
-    /// This node's own request for a certificate is invalid.
+    /// This node's own certificate signing request is invalid.
     #[error(transparent)]
     Request(#[from] CsrError),
     /// The certificate that the manager issued is invalid.
     #[error("the manager issued an invalid certificate: {0}")]
     InvalidCertificate(#[from] CertificateError),
-    /// The parts of an answer contradict each other.
+    /// The fields of a response contradict each other or the manager's certificate.
     #[error("the manager's response is inconsistent: {0}")]
     Inconsistent(&'static str),
     #[error(transparent)]
@@ -134,10 +134,10 @@ pub enum ClientError {
     Tls(#[from] rustls::Error),
 }
 
-/// How long to read what a broken connection had received before it broke.
+/// How long to wait for a pending TLS alert after a write to the connection has failed.
 const ALERT_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What the operator can do about an alert of the other side.
+/// Returns advice for the operator about a TLS alert that the server sent.
 fn alert_remedy(alert: AlertDescription) -> &'static str {
     match alert {
         AlertDescription::CertificateRevoked => {
@@ -160,7 +160,7 @@ fn alert_remedy(alert: AlertDescription) -> &'static str {
     }
 }
 
-/// Calls other members of the cluster.
+/// Opens control-channel connections to other nodes of the cluster.
 #[derive(Clone)]
 pub struct ControlClient {
     tls: Tls,
@@ -168,13 +168,13 @@ pub struct ControlClient {
     renew: TlsConnector,
     pub(super) raft: TlsConnector,
     pub(super) limits: ClientLimits,
-    /// Test nodes share a process, so they listen elsewhere than at the documentation addresses by
-    /// which they are known.
+    /// Redirects connections in tests. Test nodes share a process, so they cannot listen on the
+    /// documentation-range addresses that they advertise.
     #[cfg(test)]
     pub address_overrides: AddressOverrides,
 }
 
-/// Where a node really listens, by the address under which it is known.
+/// Maps a test node's advertised address to the address that it really listens on.
 #[cfg(test)]
 pub type AddressOverrides =
     Arc<std::sync::RwLock<std::collections::BTreeMap<SocketAddr, SocketAddr>>>;
@@ -211,7 +211,7 @@ impl ControlClient {
         overrides.get(&address).copied().unwrap_or(address)
     }
 
-    /// Connects to `node`, and to no other that may answer at `address`.
+    /// Connects to `node` at `address`. Fails if the server's certificate belongs to another node.
     pub async fn connect(
         &self,
         address: SocketAddr,
@@ -232,8 +232,10 @@ impl ControlClient {
         Ok(connection)
     }
 
-    /// Renews a certificate that has expired, at a manager. `request` is the request for a
-    /// certificate, as DER. [`ControlConnection::renew`] renews one that is still valid.
+    /// Asks the manager `node` to renew this node's expired certificate. `request` is a DER-encoded
+    /// certificate signing request.
+    ///
+    /// Use [`ControlConnection::renew`] for a certificate that is still valid.
     pub async fn renew(
         &self,
         address: SocketAddr,
@@ -263,7 +265,8 @@ impl ControlClient {
     }
 }
 
-/// Whether a manager answers at the address, whose cluster has or had this root.
+/// Returns whether a TLS server responds to a join handshake at `address`. `root` is the digest of
+/// the cluster's current or former root CA.
 pub async fn is_manager_reachable(
     address: SocketAddr,
     root: RootDigest,
@@ -279,7 +282,8 @@ pub async fn is_manager_reachable(
             shutdown_tls(&mut stream).await;
             true
         }
-        // Its root may have changed since.
+        // A failed handshake counts as reachable, because the cluster's root CA may have been
+        // rotated.
         Err(error) => matches!(
             error,
             ClientError::Handshake { .. } | ClientError::Alert { .. }
@@ -287,8 +291,11 @@ pub async fn is_manager_reachable(
     }
 }
 
-/// Joins the cluster of the token at a manager, which must be `cluster` if that is given. Returns the manager's identity and its answer: a
-/// certificate for the key of the request, and roots that include the token's.
+/// Joins a cluster through the manager at `address`. If `cluster` is given, the manager must belong
+/// to that cluster.
+///
+/// Returns the manager's identity and its validated grant. The grant holds a certificate for the
+/// key in the request, and root CAs that include the one pinned by the join token.
 pub async fn join(
     address: SocketAddr,
     join: JoinParams,
@@ -299,7 +306,8 @@ pub async fn join(
     join_from(None, address, join, cluster, clock, limits).await
 }
 
-/// Does a [`join`] from the local address `source`. Without a source address, the routing table chooses it.
+/// Like [`join`], but connects from the local address `source`. If `source` is `None`, the routing
+/// table selects the source address.
 pub async fn join_from(
     source: Option<IpAddr>,
     address: SocketAddr,
@@ -380,7 +388,7 @@ fn check_renewed(
     Ok(renewed)
 }
 
-/// A connection to a member, for one request after the other.
+/// An authenticated connection to another node. It carries one request at a time.
 pub struct ControlConnection {
     stream: TlsStream<TcpStream>,
     certificates: Vec<CertificateDer<'static>>,
@@ -388,7 +396,8 @@ pub struct ControlConnection {
     node: NodeId,
     tls: Tls,
     limits: ClientLimits,
-    /// Whether a request was sent and its answer not read. The next request would get that answer.
+    /// Set while a request's response has not been read. A further request would receive that stale
+    /// response.
     broken: bool,
 }
 
@@ -397,12 +406,14 @@ impl ControlConnection {
         self.node
     }
 
-    /// Whether the connection can take another request.
+    /// Returns `false` if an earlier request was interrupted, so that the connection cannot be
+    /// reused.
     pub const fn is_usable(&self) -> bool {
         !self.broken
     }
 
-    /// Sends any request. The methods below also check the answer.
+    /// Sends a request and returns the response without checking its type. A rejection is returned
+    /// as [`ClientError::Rejected`].
     pub async fn request(
         &mut self,
         request: &MemberRequest,
@@ -411,7 +422,8 @@ impl ControlConnection {
             return Err(ClientError::Broken);
         }
         self.peer_role()?;
-        // The connection also counts as broken if this future is dropped half-way.
+        // Set the flag first, so that the connection stays marked broken if this future is
+        // cancelled.
         self.broken = true;
         let response = exchange(&mut self.stream, request, self.address, self.limits).await?;
         self.broken = false;
@@ -421,7 +433,7 @@ impl ControlConnection {
         }
     }
 
-    /// Gets the changes of the view since `have`, or the whole view.
+    /// Fetches the changes to the cluster view since version `have`, or the full view.
     pub async fn pull_view(
         &mut self,
         have: Option<ViewVersion>,
@@ -435,8 +447,8 @@ impl ControlConnection {
         }
     }
 
-    /// Gets the changes of the view since `have`, as soon as there are some. The answer is empty if
-    /// that takes long.
+    /// Long-polls for changes to the cluster view since version `have`. The update is empty if
+    /// nothing changes before the server's timeout.
     pub async fn watch_view(&mut self, have: ViewVersion) -> Result<ViewUpdate, ClientError> {
         match self
             .request_from_manager(&MemberRequest::WatchView { have })
@@ -447,7 +459,8 @@ impl ControlConnection {
         }
     }
 
-    /// Gets the secrets of those of `epochs` that are live, each checked against its epoch's name.
+    /// Fetches the secrets of the requested epochs, omitting epochs that are not live. Each set of
+    /// secrets is verified against the hash in its [`EpochName`].
     pub async fn pull_secrets(
         &mut self,
         epochs: Vec<EpochName>,
@@ -460,7 +473,8 @@ impl ControlConnection {
         }
     }
 
-    /// Gets a new certificate for the key of `request`, which must be this node's own.
+    /// Renews this node's certificate. `request` is a certificate signing request for this node's
+    /// own key.
     pub async fn renew(&mut self, request: Vec<u8>) -> Result<RenewedCertificate, ClientError> {
         let own = CertificateRequest::parse(&request)?.node_id();
         match self
@@ -489,7 +503,7 @@ impl ControlConnection {
         }
     }
 
-    /// Sends one message of an anti-entropy exchange and returns the answer.
+    /// Sends one message of a gossip anti-entropy exchange and returns the peer's reply.
     pub async fn sync(&mut self, message: Vec<u8>) -> Result<Vec<u8>, ClientError> {
         match self.request(&MemberRequest::Sync(message)).await? {
             MemberResponse::Sync(response) => Ok(response),
@@ -497,7 +511,7 @@ impl ControlConnection {
         }
     }
 
-    /// Asks the node about itself.
+    /// Sends an encoded overview request to the peer and returns the encoded response.
     pub async fn query_overview(&mut self, request: Vec<u8>) -> Result<Vec<u8>, ClientError> {
         match self.request(&MemberRequest::Overview(request)).await? {
             MemberResponse::Overview(response) => Ok(response),
@@ -505,7 +519,7 @@ impl ControlConnection {
         }
     }
 
-    /// Asks the node to return an address to the managers.
+    /// Asks the peer to release an IP address to the managers, so that it can be allocated again.
     pub async fn request_address(
         &mut self,
         address: AddressReleaseRequest,
@@ -519,8 +533,8 @@ impl ControlConnection {
         }
     }
 
-    /// Asks a manager to put a command in the log. `forwarded` says that the caller is a manager
-    /// that does not lead.
+    /// Asks a manager to append `command` to the Raft log. `forwarded` is set when a follower
+    /// relays the command to the leader.
     pub async fn propose(
         &mut self,
         command: Command,
@@ -534,12 +548,12 @@ impl ControlConnection {
         }
     }
 
-    /// Ends the connection with a TLS alert.
+    /// Closes the connection gracefully with a TLS `close_notify` alert.
     pub async fn close(mut self) {
         shutdown_tls(&mut self.stream).await;
     }
 
-    /// Sends any request, but only if the peer is a manager.
+    /// Like [`Self::request`], but fails with [`ClientError::NotManager`] if the peer is a worker.
     pub async fn request_from_manager(
         &mut self,
         request: &MemberRequest,
@@ -550,7 +564,8 @@ impl ControlConnection {
         self.request(request).await
     }
 
-    /// The peer's present role. The peer may have been evicted since the handshake.
+    /// Verifies the peer's certificate again and returns its current role. The peer may have been
+    /// evicted since the handshake.
     fn peer_role(&self) -> Result<Role, ClientError> {
         let now = self.tls.now().ok_or(ClientError::NoClock)?;
         let members = &**self.tls.members();
@@ -606,8 +621,8 @@ async fn connect_tls_from(
         .await
         .map_err(timed_out("connect", limits.connect_timeout))?
         .map_err(|error| ClientError::Connect { address, error })?;
-    // A peer waits for each small message. If this fails, messages arrive later and nothing else
-    // changes.
+    // Disable Nagle's algorithm, because the peer waits for each small message. A failure only adds
+    // latency.
     let _ = stream.set_nodelay(true);
     keepalive::enable(&stream);
     timeout(limits.handshake_timeout, connector.connect(name, stream))
@@ -622,7 +637,7 @@ async fn connect_tls_from(
         })
 }
 
-/// Sends `request` and waits for the answer to it.
+/// Sends `request` and waits for the response.
 pub(super) async fn exchange<Q, A>(
     stream: &mut TlsStream<TcpStream>,
     request: &Q,
@@ -636,8 +651,8 @@ where
     let exchange = async {
         match frame::send(stream, request, limits.transfer).await {
             Ok(()) => frame::receive(stream, limits.response_timeout, limits.transfer).await,
-            // A server that refuses its client may close the connection before the whole request is
-            // sent. Its alert came first and can still be read.
+            // A server that rejects the client may close the connection before the whole request is
+            // written. Its TLS alert was sent before the close and can still be read.
             Err(FrameError::Io(broken)) => {
                 match frame::receive::<A>(stream, ALERT_READ_TIMEOUT, limits.transfer).await {
                     Err(FrameError::Io(error)) if received_alert(&error).is_some() => {
@@ -668,8 +683,10 @@ where
     }
 }
 
-/// The alert that ended the connection, if the peer sent one. In TLS 1.3 a server refuses its
-/// client after the client has finished the handshake.
+/// Extracts the TLS alert that the peer sent from an I/O error, if there is one.
+///
+/// In TLS 1.3 the server rejects a client certificate after the client has finished its handshake,
+/// so an alert can also surface on a later read.
 fn received_alert(error: &io::Error) -> Option<AlertDescription> {
     let inner = error.get_ref()?;
     let tls = inner
@@ -681,7 +698,8 @@ fn received_alert(error: &io::Error) -> Option<AlertDescription> {
     }
 }
 
-/// The reason for which this node refuses the other side. TLS would print its debug form.
+/// Extracts the [`PeerError`] for which this node rejected the server, because rustls would print
+/// its `Debug` form. Other errors are returned unchanged.
 fn unwrap_peer_error(error: io::Error) -> io::Error {
     let inner = error.get_ref();
     let refusal = match inner.and_then(|inner| inner.downcast_ref()) {
@@ -693,7 +711,7 @@ fn unwrap_peer_error(error: io::Error) -> io::Error {
     refusal.map_or(error, io::Error::other)
 }
 
-/// Ends the connection with a TLS alert. The peer may be gone already.
+/// Sends a TLS `close_notify` alert. Errors are ignored, because the peer may have disconnected.
 pub(super) async fn shutdown_tls(stream: &mut TlsStream<TcpStream>) {
     let _ = timeout(Duration::from_secs(1), stream.shutdown()).await;
 }

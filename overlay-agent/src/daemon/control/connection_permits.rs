@@ -1,4 +1,4 @@
-//! Limits the number of connections, in all and for each source or node.
+//! Limits the number of concurrent connections, both in total and per source address or node.
 
 use std::{
     collections::HashMap,
@@ -6,7 +6,8 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-/// The permits for connections, counted by the source or node that holds them.
+/// A pool of connection permits with a total limit and a limit per key. The key `K` is a source
+/// address or a node ID.
 #[derive(Debug)]
 pub struct ConnectionPermits<K> {
     max_total: usize,
@@ -20,18 +21,18 @@ struct PermitCounts<K> {
     by_key: HashMap<K, usize>,
 }
 
-/// Why a connection gets no permit.
+/// The limit that prevented a connection from getting a permit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ConnectionLimitError {
-    /// All permits are taken.
+    /// All permits of the pool are in use.
     #[error("the limit of {0} connections has been reached")]
     Total(usize),
-    /// The source or node has as many permits as it may have.
+    /// The source address or node already holds its maximum number of permits.
     #[error("the limit of {0} connections per peer has been reached")]
     PerPeer(usize),
 }
 
-/// The permit of one connection. Dropping it makes it free again.
+/// A permit for one connection. It is released on drop.
 #[derive(Debug)]
 pub struct ConnectionPermit<K: Eq + Hash> {
     permits: Arc<ConnectionPermits<K>>,
@@ -70,7 +71,7 @@ impl<K: Eq + Hash + Copy> ConnectionPermits<K> {
         })
     }
 
-    /// The number of permits that are taken.
+    /// Returns the number of permits that are currently held, over all keys.
     pub fn in_use(&self) -> usize {
         self.lock().total
     }

@@ -1,9 +1,9 @@
-//! Messages on a stream: the length of each as u32, big-endian, then the message
-//! ([`overlay_core::control::message`]).
+//! Length-prefixed framing for the control channel. Each frame is a big-endian `u32` length
+//! followed by a message (see [`overlay_core::control::message`]).
 //!
-//! The first two bytes of a message say how long it may be. A longer one ends the connection before
-//! room is made for it, and no more room is made at once than [`MAX_PREALLOCATION`]: what a peer promises to send
-//! costs nothing.
+//! The first two bytes of a message determine its maximum length. A longer message is rejected
+//! before a buffer is allocated. At most [`MAX_PREALLOCATION`] bytes are allocated up front, so a
+//! peer cannot exhaust memory just by announcing a large message.
 
 use std::{io, time::Duration};
 
@@ -16,37 +16,36 @@ use zeroize::Zeroizing;
 
 use super::limits::TransferTimeout;
 
-/// Bytes of the length.
+/// Size of the length prefix in bytes.
 pub const LENGTH_PREFIX_LEN: usize = 4;
 
-/// Bytes for which room is made at once. Every message that may hold secrets fits, so that no
-/// growing buffer leaves copies of them.
+/// Maximum number of bytes allocated for a message before its body arrives. Every message that can
+/// contain secrets fits, so no reallocation leaves copies of secrets in freed memory.
 pub const MAX_PREALLOCATION: usize = 512 * 1024;
 
-/// Why no message was sent or received. The stream is unusable afterwards.
+/// Error from sending or receiving a frame. The stream is unusable afterwards.
 #[derive(Debug, thiserror::Error)]
 pub enum FrameError {
-    /// The connection broke.
     #[error("the connection failed: {0}")]
     Io(#[from] io::Error),
-    /// The bytes are no message, or too many.
+    /// The message is malformed or exceeds the size limit for its kind.
     #[error(transparent)]
     Message(#[from] MessageError),
-    /// The announced length is shorter than any message.
+    /// The length prefix is smaller than the message header.
     #[error("the announced message length of {len} bytes is too short")]
     TooShort {
         /// The announced length in bytes.
         len: usize,
     },
-    /// The peer sent nothing.
+    /// No message started to arrive within the idle timeout.
     #[error("the peer sent nothing for {0:?}")]
     IdleTimeout(Duration),
-    /// The message took too long to pass.
+    /// The message was not completely sent or received within its [`TransferTimeout`].
     #[error("a message was not transferred within {0:?}")]
     TransferTimeout(Duration),
 }
 
-/// Sends one message.
+/// Encodes `message`, writes it with its length prefix, and flushes the stream.
 pub async fn send<M: ControlMessage>(
     stream: &mut (impl AsyncWrite + Unpin),
     message: &M,
@@ -69,8 +68,10 @@ pub async fn send<M: ControlMessage>(
     Ok(())
 }
 
-/// Receives the next message; `None` if the peer closed the connection before beginning one. The
-/// peer may be silent for `idle` first. The stream is unusable if this future is dropped half-way.
+/// Receives the next message, waiting up to `idle` for its first byte. Returns `None` if the peer
+/// closed the connection between messages.
+///
+/// This function is not cancel safe: the stream is unusable if the future is dropped mid-message.
 pub async fn receive<M: ControlMessage>(
     stream: &mut (impl AsyncRead + Unpin),
     idle: Duration,
@@ -82,8 +83,8 @@ pub async fn receive<M: ControlMessage>(
         .map_err(|_| FrameError::IdleTimeout(idle))?;
     match first {
         Ok(0) => return Ok(None),
-        // The peer closed the connection without a TLS alert. No message had begun, so none is cut
-        // short.
+        // The peer closed the connection without a TLS `close_notify`. No message had started, so
+        // nothing was truncated.
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
         Ok(_) => {}
         Err(error) => return Err(error.into()),
@@ -153,7 +154,7 @@ mod tests {
 
     async fn receive_from_bytes(bytes: &[u8]) -> Result<Option<MemberRequest>, FrameError> {
         let (mut near, mut far) = duplex(1 << 16);
-        far.write_all(bytes).await.expect("room");
+        far.write_all(bytes).await.expect("the buffer has room");
         drop(far);
         receive(&mut near, TRANSFER.base, TRANSFER).await
     }
@@ -168,13 +169,15 @@ mod tests {
         let sent = messages.clone();
         let sender = tokio::spawn(async move {
             for message in &sent {
-                send(&mut far, message, TRANSFER).await.expect("goes");
+                send(&mut far, message, TRANSFER)
+                    .await
+                    .expect("send succeeds");
             }
         });
         for message in messages {
             let received = receive(&mut near, TRANSFER.base, TRANSFER)
                 .await
-                .expect("comes");
+                .expect("receive succeeds");
             assert_eq!(received, Some(message));
         }
         sender.await.expect("sends");
@@ -184,7 +187,7 @@ mod tests {
 
     #[tokio::test]
     async fn invalid_length_is_rejected_before_reading_body() {
-        // A renewal of 64 MiB.
+        // The header announces a renewal request of 64 MiB.
         let error = receive_from_bytes(&[4, 0, 0, 0, 1, 2])
             .await
             .expect_err("too long");
@@ -203,7 +206,7 @@ mod tests {
         }
         let error = receive_from_bytes(&[0, 0, 0, 9, 1, 99])
             .await
-            .expect_err("no kind");
+            .expect_err("unknown message kind");
         assert!(matches!(
             error,
             FrameError::Message(MessageError::UnknownKind { kind: 99, .. })
@@ -214,9 +217,11 @@ mod tests {
     async fn truncated_message_is_an_error() {
         let error = receive_from_bytes(&[0, 0, 0, 9, 1, 5, 7])
             .await
-            .expect_err("cut");
+            .expect_err("truncated message");
         assert!(matches!(error, FrameError::Io(_)), "{error}");
-        let error = receive_from_bytes(&[0, 0]).await.expect_err("cut");
+        let error = receive_from_bytes(&[0, 0])
+            .await
+            .expect_err("truncated message");
         assert!(matches!(error, FrameError::Io(_)), "{error}");
         assert!(matches!(receive_from_bytes(&[]).await, Ok(None)));
     }
@@ -235,7 +240,7 @@ mod tests {
         let started = Instant::now();
         let received = receive::<MemberRequest>(&mut near, TRANSFER.base * 50, TRANSFER).await;
         assert!(matches!(received, Err(FrameError::TransferTimeout(_))));
-        // The whole message takes over a minute of it.
+        // Receiving the whole trickled message would take longer than this bound.
         assert!(started.elapsed() < TRANSFER.base * 50);
         slow.abort();
     }

@@ -1,18 +1,20 @@
-//! Limits on time, size and number, so that no peer, admitted or not, can keep a node busy.
+//! Timeouts and connection limits of the control channel. They prevent any peer, authenticated or
+//! not, from tying up a node's resources.
 
 use std::time::Duration;
 
-/// How fast a message must pass: a fixed time, and more for a long one. The limit covers the whole
-/// message, so a peer cannot keep a connection by a byte now and then.
+/// Deadline for transferring one message: a base time plus a time proportional to its length.
+///
+/// The deadline covers the whole message, so a peer cannot hold a connection by trickling bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TransferTimeout {
     pub base: Duration,
-    /// Bytes per second.
+    /// Minimum transfer rate in bytes per second.
     pub min_rate: u32,
 }
 
 impl TransferTimeout {
-    /// The time that a message of `len` bytes may take.
+    /// Returns the time allowed for transferring a message of `len` bytes.
     pub fn for_len(self, len: usize) -> Duration {
         let rate = u64::from(self.min_rate.max(1));
         let millis = (len as u64).saturating_mul(1000) / rate;
@@ -20,34 +22,34 @@ impl TransferTimeout {
     }
 }
 
-/// Limits of a server.
+/// Connection limits and timeouts of the control-channel server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ServerLimits {
-    /// The number of connections that are not, or not yet, a member's: handshakes, joins and
-    /// renewals. Their permits are separate, so that strangers do not take those of members.
+    /// Maximum number of connections that are not authenticated as a member's: handshakes in
+    /// progress, joins and renewals. They have a separate pool, so they cannot crowd out members.
     pub unauthenticated: usize,
-    /// The number of strangers' connections from one address.
+    /// Maximum number of unauthenticated connections from one IP address.
     pub unauthenticated_per_source: usize,
-    /// The number of members' connections.
+    /// Maximum total number of connections from authenticated members.
     pub members: usize,
-    /// The number of connections of one member.
+    /// Maximum number of connections from one member.
     pub per_member: usize,
-    /// The number of managers' connections for raft. Their permits are separate.
+    /// Maximum total number of Raft connections from managers. They do not count towards `members`.
     pub managers: usize,
-    /// The number of raft connections of one manager.
+    /// Maximum number of Raft connections from one manager.
     pub per_manager: usize,
-    /// The time from the first byte to the end of the handshake.
+    /// Time allowed from accepting a connection until the TLS handshake completes.
     pub handshake_timeout: Duration,
-    /// How long a member may be silent between two requests.
+    /// How long a member's connection may be idle between requests before it is closed.
     pub idle_timeout: Duration,
-    /// How often a silent member is looked up in the roster. An evicted node's connection is closed
-    /// after this time at most.
+    /// How often the peer of an idle connection is checked against the member list. An evicted
+    /// node's idle connection is closed within this time.
     pub recheck_interval: Duration,
-    /// How fast a request must arrive and an answer must be received.
+    /// Deadline for receiving a request and for sending a response.
     pub transfer: TransferTimeout,
-    /// How long this node may take to find the answer.
+    /// Time allowed for this node to handle one request.
     pub handler_timeout: Duration,
-    /// How long requests under way may take when the server stops.
+    /// Time that in-flight requests get to finish when the server shuts down.
     pub shutdown_grace: Duration,
 }
 
@@ -73,16 +75,16 @@ impl Default for ServerLimits {
     }
 }
 
-/// Limits of a client.
+/// Timeouts of the control-channel client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClientLimits {
-    /// How long TCP may take to connect.
+    /// Time allowed for establishing the TCP connection.
     pub connect_timeout: Duration,
-    /// How long the TLS handshake may take.
+    /// Time allowed for the TLS handshake.
     pub handshake_timeout: Duration,
-    /// How long the server may take to begin its answer.
+    /// How long to wait for the first byte of the response.
     pub response_timeout: Duration,
-    /// How fast a request must be received and an answer must arrive.
+    /// Deadline for sending a request and for receiving a response.
     pub transfer: TransferTimeout,
 }
 
@@ -91,7 +93,8 @@ impl Default for ClientLimits {
         Self {
             connect_timeout: Duration::from_secs(5),
             handshake_timeout: Duration::from_secs(5),
-            // This is longer than a server takes, because its refusal says more than a timeout.
+            // Longer than the server's `handler_timeout`, because a rejection from the server is
+            // more informative than a client-side timeout.
             response_timeout: Duration::from_secs(35),
             transfer: ServerLimits::default().transfer,
         }

@@ -1,17 +1,18 @@
-//! The control channel between nodes: one message at a time, each way, over mutual TLS.
+//! The control channel: a request-response protocol between nodes over mutual TLS. Each connection
+//! carries one request at a time.
 //!
-//! | part | does |
+//! | Module | Purpose |
 //! |---|---|
-//! | [`frame`] | puts a length before each message, and reserves no memory beyond the limit of its kind |
-//! | [`limits`], [`connection_permits`] | how long a peer may take, and how many connections it may have |
-//! | [`server`] | accepts connections, identifies the peer, and passes requests to a [`server::ControlService`] |
-//! | [`request_handler`] | the [`server::ControlService`] of a node: decides by [`overlay_core::control::handler`] |
-//! | [`keepalive`] | ends connections to hosts that are gone |
-//! | [`client`] | calls a node by its id, and checks its answers |
-//! | [`raft`] | calls another manager |
+//! | [`frame`] | Length-prefixed framing, with a size limit for each kind of message |
+//! | [`limits`], [`connection_permits`] | Timeouts and connection limits |
+//! | [`server`] | Accepts connections, authenticates peers and dispatches to a [`server::ControlService`] |
+//! | [`request_handler`] | The node's [`server::ControlService`], which applies [`overlay_core::control::handler`] |
+//! | [`keepalive`] | Detects dead peers with TCP keepalive |
+//! | [`client`] | Connects to a node by its ID and validates its responses |
+//! | [`raft`] | Client for Raft RPCs between managers |
 //!
-//! [`super::tls`] decides in the handshake whether a peer is admitted, and again on every request,
-//! because nodes are evicted while they are connected.
+//! [`super::tls`] verifies the peer during the handshake and again on every request, because a node
+//! can be evicted while it is connected.
 
 pub mod client;
 pub mod connection_permits;

@@ -1,4 +1,4 @@
-//! Calls another manager.
+//! Control-channel client for Raft RPCs between managers.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -16,22 +16,25 @@ use super::{
 };
 use crate::daemon::tls::{self, AlpnService, Tls, server_name};
 
-/// How long a manager may take to answer: it does so at once, or after one write to its disk.
+/// How long to wait for the response to a Raft RPC. A manager responds immediately or after a
+/// single disk write.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A connection between managers, for one request after the other.
+/// A connection to another manager. It carries one Raft RPC at a time.
 pub struct RaftConnection {
     stream: TlsStream<TcpStream>,
     certificates: Vec<CertificateDer<'static>>,
     address: SocketAddr,
     tls: Tls,
     limits: ClientLimits,
-    /// Whether a request was sent and its answer not read.
+    /// Set while a request's response has not been read. A further request would receive that stale
+    /// response.
     broken: bool,
 }
 
 impl ControlClient {
-    /// Connects to the manager `node`, and to no other that may answer at `address`.
+    /// Opens a Raft connection to the manager `node` at `address`. Fails if the server is another
+    /// node or is not a manager.
     pub async fn connect_manager(
         &self,
         address: SocketAddr,
@@ -57,7 +60,8 @@ impl ControlClient {
 }
 
 impl RaftConnection {
-    /// Whether the connection can take another request.
+    /// Returns `false` if an earlier request was interrupted, so that the connection cannot be
+    /// reused.
     pub const fn is_usable(&self) -> bool {
         !self.broken
     }
@@ -67,19 +71,20 @@ impl RaftConnection {
             return Err(ClientError::Broken);
         }
         self.check_peer_is_manager()?;
-        // The connection also counts as broken if this future is dropped half-way.
+        // Set the flag first, so that the connection stays marked broken if this future is
+        // cancelled.
         self.broken = true;
         let response = exchange(&mut self.stream, request, self.address, self.limits).await?;
         self.broken = false;
         Ok(response)
     }
 
-    /// Ends the connection with a TLS alert.
+    /// Closes the connection gracefully with a TLS `close_notify` alert.
     pub async fn close(mut self) {
         shutdown_tls(&mut self.stream).await;
     }
 
-    /// Checks that the peer is still a manager, because raft requests contain secrets.
+    /// Checks that the peer is still a manager, because Raft requests contain secrets.
     fn check_peer_is_manager(&self) -> Result<(), ClientError> {
         let now = self.tls.now().ok_or(ClientError::NoClock)?;
         let members = &**self.tls.members();

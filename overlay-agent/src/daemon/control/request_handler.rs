@@ -1,5 +1,5 @@
-//! Answers the requests of other nodes. The rules are in
-//! [`overlay_core::control::handler`], the state is in the node's [`ControlBackend`].
+//! Handles control-channel requests from other nodes. The sans-I/O rules are in
+//! [`overlay_core::control::handler`], and [`ControlBackend`] provides the node's state.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -40,34 +40,34 @@ use super::{
     server::ControlService,
 };
 
-/// The name of these events in the log and in the setting `log.level`.
+/// Log target. Users filter on this name in `log.level`, so it does not follow the module path.
 const LOG: &str = "overlay_agent::daemon::control::desk";
 
-/// How long a follower waits for its own log to catch up with the leader's.
+/// How long a follower waits for a newly joined node to appear in its copy of the cluster state.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a request for changes waits when there are none: less than
-/// [`super::limits::ServerLimits::handler_timeout`].
+/// How long a `WatchView` request waits for a change before it returns an empty update. Must be
+/// less than [`super::limits::ServerLimits::handler_timeout`].
 pub const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The time between two looks at the log without a change, because the log of a node that has
-/// stopped being a manager announces none.
+/// How often a long poll re-reads the cluster state without a change notification. A node that has
+/// been demoted from manager sends no notifications.
 const LOG_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long the managers may take to elect a leader after one has failed.
+/// How long a proposal is retried while the managers elect a new leader.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The time between two attempts to reach the leader.
+/// Delay between attempts to reach the leader.
 const RETRY_DELAY: Duration = Duration::from_millis(300);
 
-/// The time from a change of the log to the answers to the requests that wait for one. Commands
-/// come in bursts, and each answer goes to every node.
+/// Delay between a change of the cluster state and the responses to pending long polls. Commands
+/// arrive in bursts and every node gets a response, so the delay batches the changes.
 const WATCH_DEBOUNCE: Duration = Duration::from_millis(20);
 
-/// An additional check of hosts that join with a valid token and a new key.
+/// An additional admission check for hosts that join with a valid token and a new node key.
 pub trait JoinPolicy: std::fmt::Debug + Send + Sync {
-    /// Returns the reason if the host that connects `from` this address may not join. `name_holder` is the member
-    /// that has the requested name now.
+    /// Returns an error if the host connecting from the address `from` may not join. `name_holder`
+    /// is the member that currently has the requested node name, if any.
     fn check(
         &self,
         from: IpAddr,
@@ -76,40 +76,43 @@ pub trait JoinPolicy: std::fmt::Debug + Send + Sync {
     ) -> Result<(), JoinAdmissionError>;
 }
 
-/// What [`RequestHandler`] needs of its node.
+/// The node state and operations that [`RequestHandler`] depends on.
 pub trait ControlBackend: Send + Sync + 'static {
-    /// Passes the state of the log to `read`, or `None` on a node that has no log. The state does
-    /// not change during the call.
+    /// Calls `read` with the replicated cluster state, or with `None` if this node has no Raft log.
+    /// The state does not change during the call.
     fn with_log(&self, read: &mut dyn FnMut(Option<&ClusterState>));
-    /// Whether this manager's log follows that of the other managers; `None` on a node that has no log. It does not if the
-    /// manager is cut off from them, or was removed and has not learnt of it.
+    /// Returns whether this manager's Raft log is keeping up with the other managers, or `None` if
+    /// this node has no Raft log. The result is `false` if the manager is partitioned from the
+    /// others, or was removed without learning of its removal.
     fn is_current(&self) -> Option<bool> {
         Some(true)
     }
-    /// Announces changes of the log's state.
+    /// Returns a receiver that is notified whenever the cluster state changes.
     fn changes(&self) -> watch::Receiver<u64>;
-    /// Issues a certificate as DER. The error says why this node cannot, such as a locked
-    /// authority.
+    /// Issues a DER-encoded node certificate. The error explains why this node cannot issue one,
+    /// for example because the CA is locked.
     fn issue_certificate(&self, key: &VerifyingKey, role: Role) -> Result<Vec<u8>, String>;
-    /// Puts a command in the log if this node leads. The caller has checked that the sender may ask
-    /// for it.
+    /// Appends `command` to the Raft log if this node is the leader. The caller must already have
+    /// authorized the sender.
     fn propose(
         &self,
         command: Command,
     ) -> BoxFuture<'_, Result<CommandOutcome, CommandProposalError>>;
-    /// Passes an acknowledgement to the rotation. The request handler has checked that it comes
-    /// from the peer that it names.
+    /// Passes a peer's acknowledgement to the key rotation logic. The request handler has verified
+    /// that the sender named in the message is the authenticated peer.
     fn on_acknowledgement(&self, message: Acknowledgement);
-    /// Passes a node's report to the schedule of rotations.
+    /// Passes a node's key rotation digest to the rotation scheduler.
     fn on_digest(&self, node: NodeId, digest: RotationDigest);
-    /// Answers one message of an anti-entropy exchange.
+    /// Handles one message of a gossip anti-entropy exchange and returns the reply.
     fn handle_sync(&self, peer: NodeId, message: &[u8]) -> Result<Vec<u8>, SyncError>;
-    /// Returns such an address to the managers, if this node can do without; whether it has.
+    /// Releases an IP address that matches `request` to the managers, if this node can spare one.
+    /// Returns whether an address was released.
     fn yield_address(&self, request: AddressReleaseRequest) -> BoxFuture<'_, bool> {
         let _ = request;
         Box::pin(async { false })
     }
-    /// Answers a question about this node, or says why it cannot.
+    /// Handles an encoded overview request about this node. The error is a message for the
+    /// requester.
     fn handle_overview(
         &self,
         caller: Caller,
@@ -118,18 +121,19 @@ pub trait ControlBackend: Send + Sync + 'static {
         let _ = (caller, request);
         Box::pin(async { Err("it does not collect statistics".into()) })
     }
-    /// Answers the raft request of another manager.
+    /// Handles a Raft RPC from another manager.
     fn handle_raft(&self, from: NodeId, request: RaftRequest) -> BoxFuture<'_, RaftResponse> {
         let _ = (from, request);
         Box::pin(async { RaftResponse::Rejected(RaftRequestError::NoLog) })
     }
 }
 
-/// Answers the requests of other nodes by the rules of [`ControlHandler`].
+/// Serves requests from other nodes: [`ControlHandler`] decides on each request, and this type
+/// performs the resulting I/O.
 pub struct RequestHandler {
     local_id: NodeId,
     backend: Arc<dyn ControlBackend>,
-    /// The client that forwards commands to the leader.
+    /// Forwards commands to the leader.
     client: ControlClient,
     join_policy: Option<Arc<dyn JoinPolicy>>,
 }
@@ -153,8 +157,10 @@ impl RequestHandler {
         })
     }
 
-    /// Puts a command in the log, here or through the manager that leads. The caller has checked
-    /// that the sender may ask for the command.
+    /// Appends `command` to the Raft log, forwarding it to the leader if necessary. The caller must
+    /// already have authorized the sender.
+    ///
+    /// A command that is already `forwarded` is neither forwarded again nor retried.
     pub async fn propose(
         &self,
         command: Command,
@@ -170,7 +176,8 @@ impl RequestHandler {
                 }
                 result => result,
             };
-            // Nothing was done yet: the leader is gone and the managers are electing the next one.
+            // These errors mean that the command was not appended, typically because a leader
+            // election is in progress. Retrying is therefore safe.
             let is_retryable = matches!(
                 result,
                 Err(CommandProposalError::NoLeader(_) | CommandProposalError::NotLeader { .. })
@@ -182,17 +189,19 @@ impl RequestHandler {
         }
     }
 
-    /// Whether answers from this node's log are up to date, as far as the node knows; `None` without a log.
+    /// Returns whether this node believes its copy of the cluster state to be up to date, or `None`
+    /// if it has no Raft log.
     pub fn is_current(&self) -> Option<bool> {
         self.backend.is_current()
     }
 
     fn now(&self) -> Timestamp {
-        // A handshake fails if the clock cannot be read, so no request gets here without a time.
+        // A TLS handshake fails if the clock cannot be read, so no request reaches the fallback.
         self.client.tls().now().unwrap_or(Timestamp::from_millis(0))
     }
 
-    /// Runs `decide` on the present log, trust and time.
+    /// Calls `decide` with a [`ControlHandler`] built from the current cluster state, root CAs and
+    /// time.
     fn decide<T>(&self, decide: impl FnOnce(&ControlHandler<'_>) -> T) -> T {
         let trust = self.client.tls().members().trust();
         let now = self.now();
@@ -217,7 +226,8 @@ impl RequestHandler {
         join: &JoinParams,
     ) -> Result<JoinGrant, JoinAdmissionError> {
         let accepted = self.decide(|handler| handler.check_join(join));
-        // The policy also sees a host whose name is taken, because the host may have replaced that member.
+        // The join policy also checks a host whose name or address is taken, because that host may
+        // be the replacement for the existing member.
         let is_new_host = match &accepted {
             Ok(it) => !self.decide(|handler| is_present(handler, &NodeId::of(&it.grant.key))),
             Err(rejection) => matches!(
@@ -248,7 +258,7 @@ impl RequestHandler {
         self.decide(|handler| handler.join_response(&issue, certificate))
     }
 
-    /// Waits until the log of this manager contains the node.
+    /// Waits until the joining node appears in this manager's copy of the cluster state.
     async fn wait_for_member(
         &self,
         issue: &CertificateGrant,
@@ -282,8 +292,9 @@ impl RequestHandler {
         Ok(self.decide(|handler| handler.renewal_response(issue, certificate)))
     }
 
-    /// Answers when the log has something newer than `have`, or after [`LONG_POLL_TIMEOUT`]. Each waiting
-    /// request costs a timer and one look at the version per change of the log.
+    /// Long poll: responds once the cluster state is newer than `have`, or after
+    /// [`LONG_POLL_TIMEOUT`]. Each waiting request costs one timer, and one version check per state
+    /// change.
     async fn watch_view(&self, caller: Caller, have: ViewVersion) -> MemberResponse {
         let mut changes = self.backend.changes();
         let decide = || {
@@ -314,12 +325,12 @@ impl RequestHandler {
         let request = MemberRequest::PullView { have: Some(have) };
         match self.decide(|handler| handler.handle_member_request(caller, request)) {
             RequestDecision::Respond(response) => response,
-            // The rules answer every pull at once.
+            // Unreachable in practice: `ControlHandler` responds to every `PullView` directly.
             _ => MemberResponse::Accepted,
         }
     }
 
-    /// Answers a request of a member, which may be this node.
+    /// Handles a request from a cluster member. The caller may be this node itself.
     pub async fn handle_member_request(
         &self,
         caller: Caller,
@@ -367,7 +378,7 @@ impl RequestHandler {
     }
 }
 
-/// Sends a command to the leader, which puts it in the log.
+/// Forwards a command to the leader, which appends it to the Raft log.
 pub async fn forward_to_leader(
     client: &ControlClient,
     leader: NodeId,
@@ -401,8 +412,8 @@ fn is_present(handler: &ControlHandler<'_>, node: &NodeId) -> bool {
         .is_some_and(|log| log.member_list().present_member(node).is_ok())
 }
 
-/// Why a join failed whose command is not in the log. The managers may have decided otherwise than
-/// this one.
+/// Converts a failed proposal of a join command into a join error. The command can be rejected when
+/// it is applied, even though it passed this manager's own check.
 fn to_join_error(rejection: CommandProposalError) -> JoinAdmissionError {
     match rejection {
         CommandProposalError::Log(LogCommandError::Token(rejection)) => {
@@ -456,7 +467,7 @@ impl ControlService for RequestHandler {
     }
 }
 
-/// Logs a refused renewal, and warns if the node was evicted.
+/// Logs a rejected certificate renewal, as a warning if the node was evicted.
 fn log_rejected_renewal(caller: Caller, rejection: &CertificateRenewalError) {
     let node = caller.node;
     match rejection {

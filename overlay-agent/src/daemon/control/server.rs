@@ -1,8 +1,8 @@
-//! The server of the control channel: accepts connections and answers their requests.
+//! Server side of the control channel: accepts connections and serves their requests.
 //!
-//! A connection takes a permit for strangers until its peer is known to be a member, and then one
-//! for members. Every wait has a limit: for the whole handshake, for each whole request, for the
-//! answer, and for the peer to receive it.
+//! A connection holds a permit from the unauthenticated pool until its peer is authenticated. It
+//! then exchanges that permit for one from the member or manager pool. Every stage has a timeout:
+//! the handshake, receiving a request, handling it, and sending the response.
 
 use std::{
     io,
@@ -42,43 +42,43 @@ use super::{
 };
 use crate::daemon::tls::{self, AlpnError, AlpnService, PeerError, Tls};
 
-/// Answers the requests. A request that is not answered within [`ServerLimits::handler_timeout`] is dropped
-/// where it waits.
+/// Handles the requests that the control server receives. A handler's future is cancelled if it
+/// does not complete within [`ServerLimits::handler_timeout`].
 pub trait ControlService: Send + Sync + 'static {
     fn join(&self, from: SocketAddr, request: JoinRequest) -> BoxFuture<'_, JoinResponse>;
     fn renew(&self, caller: Caller, request: RenewRequest) -> BoxFuture<'_, RenewResponse>;
     fn member(&self, caller: Caller, request: MemberRequest) -> BoxFuture<'_, MemberResponse>;
-    /// Answers a raft request. The caller is a manager.
+    /// Handles a Raft RPC. The server has already verified that `caller` is a manager.
     fn raft(&self, caller: Caller, request: RaftRequest) -> BoxFuture<'_, RaftResponse>;
 }
 
-/// Why this side ended a connection, or why it broke.
+/// The reason why the server closed a connection, or why the connection failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectionError {
-    /// The handshake failed. The source error says who the peer is or claims to be.
+    /// The TLS handshake failed. The source error names the peer's real or claimed identity.
     #[error("the TLS handshake failed: {0}")]
     Handshake(#[source] io::Error),
-    /// The handshake took too long.
     #[error("the TLS handshake did not complete within {0:?}")]
     HandshakeTimeout(Duration),
     #[error(transparent)]
     Protocol(#[from] AlpnError),
     #[error(transparent)]
     NoPermit(#[from] ConnectionLimitError),
-    /// The peer is not admitted any more.
+    /// The peer failed verification after the handshake, for example because it was evicted.
     #[error(transparent)]
     Peer(#[from] PeerError),
     #[error(transparent)]
     Frame(#[from] FrameError),
-    /// The answer took too long.
+    /// The request handler exceeded [`ServerLimits::handler_timeout`].
     #[error("the request did not complete within {0:?}")]
     HandlerTimeout(Duration),
-    /// The validity of certificates cannot be checked without a clock.
+    /// The clock could not be read, so certificate validity cannot be checked.
     #[error("cannot read this host's clock")]
     NoClock,
 }
 
-/// The server of all services of the control channel, at one address.
+/// Serves all control-channel protocols (member, join, renew and Raft) on one listener. ALPN
+/// selects the protocol.
 pub struct ControlServer {
     tls: Tls,
     member: Arc<ServerConfig>,
@@ -90,12 +90,12 @@ pub struct ControlServer {
     unauthenticated: Arc<ConnectionPermits<IpAddr>>,
     members: Arc<ConnectionPermits<NodeId>>,
     managers: Arc<ConnectionPermits<NodeId>>,
-    /// When the log last warned of a peer of another release. The warnings are limited because any
-    /// stranger can cause them.
+    /// When the last warning about a peer with an incompatible release was logged. These warnings
+    /// are rate-limited, because any unauthenticated peer can trigger them.
     last_warning: Mutex<Option<Instant>>,
 }
 
-/// The shortest time between two warnings of peers of other releases.
+/// Minimum interval between warnings about peers that run an incompatible release.
 const MIN_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 impl ControlServer {
@@ -123,8 +123,9 @@ impl ControlServer {
         }))
     }
 
-    /// Serves until `stop` is true or its sender is gone. Then it accepts no more connections,
-    /// closes the silent ones, and answers requests under way within [`ServerLimits::shutdown_grace`].
+    /// Serves connections until `stop` becomes true or its sender is dropped. The server then stops
+    /// accepting, closes idle connections, and gives in-flight requests
+    /// [`ServerLimits::shutdown_grace`] to finish.
     pub async fn serve(self: Arc<Self>, listener: TcpListener, stop: watch::Receiver<bool>) {
         let mut connections = JoinSet::new();
         let mut stopped = pin!(wait_for_stop(stop.clone()));
@@ -136,8 +137,8 @@ impl ControlServer {
                 accepted = listener.accept() => match accepted {
                     Ok((stream, from)) => self.clone().accept(&mut connections, stream, from, &stop),
                     Err(error) => {
-                        // Either this connection failed or no more files can be opened; connections
-                        // that end free some.
+                        // Either this one connection failed or the process is out of file
+                        // descriptors. Wait for other connections to close and free some.
                         tracing::warn!(%error, "failed to accept a control connection");
                         sleep(Duration::from_millis(100)).await;
                     }
@@ -192,8 +193,8 @@ impl ControlServer {
         unauthenticated_permit: ConnectionPermit<IpAddr>,
         stop: watch::Receiver<bool>,
     ) -> Result<(), ConnectionError> {
-        // A peer waits for each small message. If this fails, messages arrive later and nothing
-        // else changes.
+        // Disable Nagle's algorithm, because the peer waits for each small message. A failure only
+        // adds latency.
         let _ = stream.set_nodelay(true);
         keepalive::enable(&stream);
         let limit = self.limits.handshake_timeout;
@@ -236,7 +237,7 @@ impl ControlServer {
                     .await?;
             }
         }
-        // The peer may have closed the connection already.
+        // Ignore errors: the peer may have closed the connection already.
         let _ = timeout(Duration::from_secs(1), stream.shutdown()).await;
         Ok(())
     }
@@ -263,7 +264,8 @@ impl ControlServer {
         let service = match AlpnService::from_client_hello(&start.client_hello()) {
             Ok(service) => service,
             Err(error) => {
-                // Any service refuses an unknown protocol with an alert that tells the client.
+                // Continue the handshake with an arbitrary service's configuration, so that rustls
+                // sends the client a `no_application_protocol` alert.
                 let _alerted = start.into_stream(self.member.clone()).await;
                 return Err(error.into());
             }
@@ -281,7 +283,7 @@ impl ControlServer {
         Ok((service, stream))
     }
 
-    /// The peer at the other end, if it is still admitted.
+    /// Verifies the peer's certificate against the current member list and returns its identity.
     fn authenticate(
         &self,
         certificates: Option<&[CertificateDer<'_>]>,
@@ -298,7 +300,8 @@ impl ControlServer {
         from: SocketAddr,
     ) -> Result<(), ConnectionError> {
         let transfer = self.limits.transfer;
-        // A client that joins has only a token, so it may not be silent for as long as a member.
+        // A joining client is not authenticated yet, so it gets a shorter idle timeout than a
+        // member.
         if let Some(request) = frame::receive(stream, transfer.base, transfer).await? {
             let response = self.with_timeout(self.service.join(from, request)).await?;
             frame::send(stream, &response, transfer).await?;
@@ -321,7 +324,7 @@ impl ControlServer {
         Ok(())
     }
 
-    /// Answers one request after the other, as long as the peer is admitted.
+    /// Serves requests one at a time until the peer disconnects or fails re-authentication.
     async fn serve_requests<'a, Q: ControlMessage, A: ControlMessage>(
         &'a self,
         stream: &mut TlsStream<TcpStream>,
@@ -357,7 +360,7 @@ impl ControlServer {
                 return Ok(());
             };
             let caller = self.authenticate(certificates, service)?;
-            // A request that waits for changes does not delay the server's stop.
+            // A long poll is cancelled at shutdown, so that it does not delay the shutdown.
             let is_long_poll = is_long_poll(&request);
             let response = tokio::select! {
                 biased;
@@ -376,8 +379,8 @@ impl ControlServer {
     }
 }
 
-/// Returns when the server must stop.
+/// Completes when shutdown is requested.
 async fn wait_for_stop(mut stop: watch::Receiver<bool>) {
-    // An error means that the sender is gone, which also stops the server.
+    // An error means that the sender was dropped, which also counts as a shutdown request.
     let _ = stop.wait_for(|stop| *stop).await;
 }

@@ -1,4 +1,4 @@
-//! Nodes in one process, with real sockets on the loopback interface.
+//! Tests of the control-channel client and server, run in one process over loopback sockets.
 
 use std::{
     collections::BTreeMap,
@@ -67,7 +67,7 @@ use crate::daemon::tls::{AlpnService, Tls, TlsIdentity, TrustSource, server_name
 
 const NOW: Timestamp = Timestamp::from_secs(1_800_000_000);
 const SHORT_DELAY: Duration = Duration::from_millis(300);
-/// Long enough for a loaded machine.
+/// Generous, so that the tests also pass on a heavily loaded machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn rng(seed: u64) -> StdRng {
@@ -85,7 +85,7 @@ impl TimeProvider for FixedClock {
     }
 }
 
-/// What every node of a test knows.
+/// The root CAs and the member list, shared by all nodes of a test.
 #[derive(Debug)]
 struct TestMembers {
     trust: Arc<TrustBundle>,
@@ -103,13 +103,13 @@ impl TrustSource for TestMembers {
     }
 }
 
-/// A member that joined an hour ago.
+/// Returns the status of a member that joined an hour ago.
 fn member(role: Role) -> MemberStatus {
     let joined = NOW.saturating_sub(Duration::from_secs(3600));
     MemberStatus::Member { role, joined }
 }
 
-/// A manager that leads.
+/// A backend that acts as the Raft leader and applies commands directly to an in-memory state.
 struct FakeManager {
     state: RwLock<LogState>,
     changes: watch::Sender<u64>,
@@ -159,7 +159,7 @@ impl ControlBackend for FakeManager {
     }
 }
 
-/// A cluster whose only manager serves requests.
+/// A cluster with a single manager, whose control server is running.
 struct ControlChannelFixture {
     id: NodeId,
     members: Arc<TestMembers>,
@@ -288,7 +288,8 @@ impl ControlChannelFixture {
         }
     }
 
-    /// Joins node `n` over the wire. The client can call members.
+    /// Joins node `n` to the cluster through the control server, and returns a client with that
+    /// node's new certificate.
     async fn join(&self, n: u8) -> ControlClient {
         let clock = Arc::new(FixedClock(NOW));
         let joined = join(
@@ -321,11 +322,13 @@ impl ControlChannelFixture {
 }
 
 fn tls(key: &NodeKey, certificate: &[u8], members: &Arc<TestMembers>, now: Timestamp) -> Tls {
-    let own = Arc::new(TlsIdentity::new(key.clone(), certificate).expect("its own"));
+    let own = Arc::new(
+        TlsIdentity::new(key.clone(), certificate).expect("the certificate matches the key"),
+    );
     Tls::new(own, members.clone(), Arc::new(FixedClock(now)))
 }
 
-/// Whether the server ends this connection soon.
+/// Returns whether the server closes `stream` within [`TEST_TIMEOUT`].
 async fn is_closed_by_server(stream: &mut TcpStream) -> bool {
     let end = async {
         let mut rest = Vec::new();
@@ -343,7 +346,7 @@ async fn node_joins_pulls_syncs_renews_and_leaves() {
         .await
         .expect("connects");
     let Ok(ViewUpdate::Full(view)) = connection.pull_view(None).await else {
-        panic!("the whole view")
+        panic!("expected a full view")
     };
     assert_eq!(view.peers.len(), 2);
     let update = connection.pull_view(Some(view.version)).await;
@@ -384,7 +387,7 @@ async fn node_joins_pulls_syncs_renews_and_leaves() {
         connection.propose(leave, false).await.expect("leaves"),
         CommandOutcome::Done
     );
-    // The manager's log applies at once.
+    // The leave command takes effect immediately, so further requests are rejected.
     assert!(connection.pull_view(None).await.is_err());
     connection.close().await;
 }
@@ -396,12 +399,12 @@ async fn watch_returns_on_change_and_does_not_delay_shutdown() {
     let connect = || client.connect(fixture.address, fixture.id);
     let mut waiting = connect().await.expect("connects");
     let Ok(ViewUpdate::Full(view)) = waiting.pull_view(None).await else {
-        panic!("the whole view")
+        panic!("expected a full view")
     };
     let have = view.version;
     let waiter = tokio::spawn(async move { (waiting.watch_view(have).await, waiting) });
     tokio::time::sleep(SHORT_DELAY).await;
-    assert!(!waiter.is_finished(), "there is nothing new");
+    assert!(!waiter.is_finished(), "the watch returned without a change");
     let started = Instant::now();
     let rename = Command::Rename {
         node: key(2).node_id(),
@@ -410,7 +413,7 @@ async fn watch_returns_on_change_and_does_not_delay_shutdown() {
     fixture.manager.propose(rename).await.expect("renames");
     let (update, mut waiting) = waiter.await.expect("no panic");
     assert!(started.elapsed() < TEST_TIMEOUT, "{:?}", started.elapsed());
-    let version = match update.expect("news") {
+    let version = match update.expect("a view update") {
         ViewUpdate::Full(view) => view.version,
         ViewUpdate::Delta(delta) => delta.to,
     };
@@ -420,7 +423,7 @@ async fn watch_returns_on_change_and_does_not_delay_shutdown() {
     tokio::time::sleep(SHORT_DELAY).await;
     let started = Instant::now();
     fixture.stop.send_replace(true);
-    fixture.serving.await.expect("ends");
+    fixture.serving.await.expect("the server stops");
     assert!(
         started.elapsed() < limits().shutdown_grace,
         "{:?}",
@@ -444,8 +447,8 @@ async fn join_fails_on_name_conflict_and_on_foreign_manager() {
         client_limits(),
     )
     .await;
-    let ClientError::JoinRejected(rejection) = rejection.expect_err("taken") else {
-        panic!("another error")
+    let ClientError::JoinRejected(rejection) = rejection.expect_err("the name is taken") else {
+        panic!("expected JoinRejected")
     };
     assert!(
         matches!(*rejection, JoinAdmissionError::Log(_)),
@@ -486,7 +489,10 @@ async fn expired_certificate_can_only_be_renewed() {
     let renewed = client.renew(fixture.address, fixture.id, request).await;
     assert_eq!(renewed.expect("renews").role, Role::Worker);
     let rejection = match client.connect(fixture.address, fixture.id).await {
-        Ok(mut connection) => connection.pull_view(None).await.expect_err("refused"),
+        Ok(mut connection) => connection
+            .pull_view(None)
+            .await
+            .expect_err("the server rejects the client"),
         Err(error) => error,
     };
     assert!(matches!(
@@ -522,7 +528,10 @@ async fn evicted_node_gets_revoked_alert_even_after_server_closes() {
         let rejection = match client.connect(fixture.address, fixture.id).await {
             Ok(mut connection) => {
                 tokio::time::sleep(Duration::from_millis(wait)).await;
-                connection.pull_view(None).await.expect_err("refused")
+                connection
+                    .pull_view(None)
+                    .await
+                    .expect_err("the server rejects the client")
             }
             Err(error) => error,
         };
@@ -554,7 +563,7 @@ async fn eviction_closes_open_connection() {
     fixture.set_member_status(key(2).node_id(), MemberStatus::Evicted);
     let mut rest = Vec::new();
     let end = timeout(TEST_TIMEOUT, stream.read_to_end(&mut rest)).await;
-    assert!(end.is_ok(), "it is still open");
+    assert!(end.is_ok(), "the connection is still open");
 }
 
 #[tokio::test]
@@ -564,7 +573,7 @@ async fn garbage_closes_connection_before_and_after_handshake() {
     stream
         .write_all(b"GET / HTTP/1.1\r\n\r\n")
         .await
-        .expect("goes");
+        .expect("write succeeds");
     assert!(is_closed_by_server(&mut stream).await);
 
     let client = fixture.join(2).await;
@@ -573,14 +582,15 @@ async fn garbage_closes_connection_before_and_after_handshake() {
         .client_config(AlpnService::Member)
         .expect("a config");
     let connector = tokio_rustls::TlsConnector::from(Arc::new(tls));
-    // An unknown kind, another version, and a view that has 64 MiB.
+    // Three invalid headers: an unknown message kind, an unsupported version, and a view request of
+    // 64 MiB.
     for garbage in [[0, 0, 0, 9, 1, 99], [0, 0, 0, 9, 7, 0], [4, 0, 0, 0, 1, 0]] {
         let stream = TcpStream::connect(fixture.address).await.expect("connects");
         let mut stream = connector
             .connect(server_name(fixture.id), stream)
             .await
             .expect("a member");
-        stream.write_all(&garbage).await.expect("goes");
+        stream.write_all(&garbage).await.expect("write succeeds");
         let mut rest = Vec::new();
         let end = timeout(TEST_TIMEOUT, stream.read_to_end(&mut rest)).await;
         assert!(end.is_ok() && rest.is_empty(), "{garbage:?}");
@@ -599,7 +609,7 @@ async fn stalled_handshakes_time_out_and_do_not_block_members() {
     let mut stalled = Vec::new();
     for _ in 0..8 {
         let mut stream = TcpStream::connect(fixture.address).await.expect("connects");
-        // The beginning of a TLS record that never ends.
+        // Send a TLS record header, but never its body.
         let _ = stream.write_all(&[22, 3, 1, 2, 0]).await;
         stalled.push(stream);
     }
@@ -621,11 +631,11 @@ async fn shutdown_closes_idle_connections_and_stops_accepting() {
         .await
         .expect("connects");
     assert!(member.pull_view(None).await.is_ok());
-    fixture.stop.send(true).expect("it serves");
+    fixture.stop.send(true).expect("the server is running");
     timeout(TEST_TIMEOUT, fixture.serving)
         .await
-        .expect("it stops")
-        .expect("in order");
+        .expect("the server stops in time")
+        .expect("the server does not panic");
     assert!(member.pull_view(None).await.is_err());
     assert!(!member.is_usable());
     assert!(TcpStream::connect(fixture.address).await.is_err());
