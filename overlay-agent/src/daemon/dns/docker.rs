@@ -1,9 +1,10 @@
-//! The resolver of a container that Docker's own DNS server serves as well.
+//! DNS resolver for a container in which Docker's embedded DNS server also runs.
 //!
-//! Programs ask [`ADDRESS`](super::ADDRESS), from where rules of the Docker engine lead them to its server. A
-//! table of ours leads them here first ([`DnsRedirect`]). What no endpoint has is asked of Docker's server,
-//! at the same address and with [`BYPASS_MARK`], which passes our table. So neither the engine's rules nor the port
-//! of its server matter, both of which it changes.
+//! Applications send queries to [`ADDRESS`](super::ADDRESS), and Docker's NAT rules redirect them
+//! to Docker's server. Our nftables table ([`DnsRedirect`]) redirects them to this resolver first.
+//! Queries that match no endpoint are forwarded to the same address with the packet mark
+//! [`BYPASS_MARK`], which skips our table and so reaches Docker's server. This resolver therefore
+//! depends neither on Docker's rules nor on the port of its server, both of which Docker changes.
 
 use std::{
     io,
@@ -25,19 +26,23 @@ use crate::kernel::{
     netns_worker::NetnsWorker,
 };
 
-/// Where the resolver is. The next agent's has the same place: connection tracking goes on to lead there whoever asks
-/// often from the same ports. Port 53 stays free for a DNS server on all addresses.
+/// Address that the resolver listens on. It is fixed across agent restarts, because conntrack
+/// entries keep redirecting clients that reuse their source port to the old address. Port 53 is
+/// left free for a DNS server in the container that binds the wildcard address.
 const LISTEN_ADDRESS: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, 12), 20_053);
 
-/// Of the packets to Docker's server: `ovlD`.
+/// Packet mark (ASCII `ovlD`) that exempts queries for Docker's DNS server from our redirect.
 const BYPASS_MARK: u32 = 0x6f76_6c44;
 
-/// Opens the sockets of a resolver in the network namespace of the calling thread, and leads queries there. With
-/// them comes the namespace, by no path: an open file would keep others from unmounting that.
+/// Opens the resolver's sockets in the calling thread's network namespace, and installs the
+/// redirect to them.
+///
+/// Also returns a handle to the namespace. The handle is not opened through the namespace's bind
+/// mount, because an open file there would prevent other software from unmounting it.
 pub fn open() -> Result<(StdSockets, DnsRedirect, Netns), SocketsError> {
     let socket_error = |attempt| move |source| SocketsError::Socket { attempt, source };
     let sockets = match sockets::open(LISTEN_ADDRESS) {
-        // A program of the container has it: any other will do.
+        // A process in the container uses the port, so fall back to an ephemeral port.
         Err(SocketsError::AddressInUse(..)) => {
             sockets::open(SocketAddrV4::new(*LISTEN_ADDRESS.ip(), 0))
         }
@@ -63,7 +68,7 @@ pub fn open() -> Result<(StdSockets, DnsRedirect, Netns), SocketsError> {
     ))
 }
 
-/// Docker's DNS server of one container.
+/// Client for Docker's embedded DNS server in one container.
 #[derive(Debug)]
 pub struct DockerDnsServer {
     netns: Arc<Netns>,
@@ -78,7 +83,7 @@ impl DockerDnsServer {
         }
     }
 
-    /// Its answer, as one to the client.
+    /// Forwards `query` to Docker's DNS server and returns the response to send to the client.
     pub async fn query(&self, query: &Query) -> io::Result<Vec<u8>> {
         let transport = query.transport();
         let opened = self
@@ -102,7 +107,8 @@ fn marked_socket(transport: Transport) -> io::Result<Socket> {
     };
     let socket = Socket::new(Domain::IPV4, kind.nonblocking(), None)?;
     socket.set_mark(BYPASS_MARK)?;
-    // From here the answer that there is no such name is let through.
+    // An nftables rule drops NXDOMAIN responses from Docker's server unless they are sent to the
+    // resolver's address, so bind to that address.
     socket.bind(&SocketAddrV4::new(*LISTEN_ADDRESS.ip(), 0).into())?;
     Ok(socket)
 }

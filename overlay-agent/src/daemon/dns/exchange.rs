@@ -1,4 +1,4 @@
-//! Sends one DNS query to one server, and receives its response.
+//! Sends one DNS query to an upstream server and receives its response.
 
 use std::{
     io,
@@ -14,13 +14,14 @@ use tokio::{
 
 use super::answer::{MAX_UDP_PAYLOAD, Query, Transport};
 
-/// Datagrams that are no answer, before a resolver is given up: somebody guesses.
+/// Number of invalid datagrams after which a query fails. That many suggest a spoofing attempt that
+/// is guessing the query ID.
 const MAX_INVALID_RESPONSES: usize = 16;
 
-/// A socket for one query, not connected yet.
+/// An unconnected socket for one upstream query.
 ///
-/// It is of the client's own transport: an answer that is too long for UDP says so, and the client comes again
-/// over TCP.
+/// The socket uses the same transport as the client did. A response that is too long for UDP has
+/// the truncation flag set, and the client then retries over TCP.
 #[derive(Debug)]
 pub enum QuerySocket {
     Udp(UdpSocket),
@@ -41,7 +42,8 @@ impl QuerySocket {
     }
 }
 
-/// The answer of a resolver, as one to the client.
+/// Sends `query` to `resolver` under a random ID, and returns the response rewritten for the
+/// client.
 pub async fn exchange(
     query: &Query,
     socket: QuerySocket,
@@ -69,7 +71,7 @@ async fn exchange_udp(
     socket: &UdpSocket,
 ) -> io::Result<Vec<u8>> {
     socket.send(bytes).await?;
-    // One more than may come: a datagram that is cut is known.
+    // One byte more than the maximum, so that an oversized datagram can be detected.
     let mut buffer = [0; MAX_UDP_PAYLOAD + 1];
     for _ in 0..MAX_INVALID_RESPONSES {
         let len = socket.recv(&mut buffer).await?;
@@ -98,11 +100,12 @@ async fn exchange_tcp(
     })
 }
 
-/// A message over TCP has its length before it (RFC 1035 section 4.2.2).
+/// Writes a DNS message with the two-byte length prefix that TCP requires (RFC 1035 section 4.2.2).
 pub async fn write_message(stream: &mut TcpStream, message: &[u8]) -> io::Result<()> {
     let len = u16::try_from(message.len())
         .map_err(|_| io::Error::other("a DNS message cannot exceed 65,535 bytes"))?;
-    // In one segment: some implementations read no further than the first.
+    // Write the length and the message in one segment, because some implementations read only the
+    // first segment.
     let mut bytes = Vec::with_capacity(2 + message.len());
     bytes.extend(len.to_be_bytes());
     bytes.extend(message);

@@ -1,9 +1,10 @@
-//! Forwarding: what is of no network is asked of the resolvers of this host, from the network namespace
-//! of the agent, or of the Docker engine's server in the container.
+//! Forwards DNS queries for names outside the overlay. They go either to the host's resolvers, from
+//! the agent's network namespace, or to Docker's DNS server in the container.
 //!
-//! Each query has a socket of its own, connected to one resolver, so its port is random and only that
-//! resolver is heard; its number is random too. Queries under way are bounded, in all and for each
-//! question: a resolver that asks a container that asks us goes round that often, and no more.
+//! To resist spoofing, each query has a random ID and its own socket, which has a random port and
+//! is connected to one resolver. In-flight queries are limited in total and per DNS question. The
+//! limit per question breaks forwarding loops, such as an upstream resolver that queries a
+//! container, which in turn queries this resolver.
 
 use std::{
     collections::HashMap,
@@ -28,16 +29,17 @@ use super::{
     lock,
 };
 
-/// Bounds of forwarding.
+/// Concurrency limits and timeouts for forwarded DNS queries.
 #[derive(Debug, Clone)]
 pub struct ForwardLimits {
-    /// Queries under way.
+    /// Maximum number of queries in flight.
     pub max_in_flight: usize,
-    /// Of these, with one question.
+    /// Maximum number of in-flight queries with the same DNS question (name, type and class).
     pub max_per_question: usize,
-    /// For one resolver's answer.
+    /// How long to wait for one resolver before trying the next.
     pub resolver_timeout: Duration,
-    /// For all resolvers together. A client asks again after five seconds.
+    /// Time allowed for trying all resolvers. It is below the five seconds after which clients
+    /// retry.
     pub total_timeout: Duration,
 }
 
@@ -56,7 +58,7 @@ impl Default for ForwardLimits {
 pub struct Forwarder {
     limits: ForwardLimits,
     resolvers: Mutex<Arc<[SocketAddr]>>,
-    /// Place of the resolver that answered last.
+    /// Index of the resolver that last responded successfully. That resolver is tried first.
     preferred: AtomicUsize,
     permits: Semaphore,
     in_flight: Mutex<HashMap<Question, usize>>,
@@ -73,7 +75,7 @@ impl Forwarder {
         }
     }
 
-    /// Returns whether they are others than before.
+    /// Replaces the upstream resolvers. Returns whether the list changed.
     pub fn set_resolvers(&self, resolvers: Vec<SocketAddr>) -> bool {
         let mut current = lock(&self.resolvers);
         let changed = **current != *resolvers;
@@ -84,20 +86,23 @@ impl Forwarder {
         changed
     }
 
-    /// The answer of a resolver of this host, or a failure; `None` if not even that can be written.
+    /// Forwards `query` to the host's resolvers and returns the response, or SERVFAIL if none
+    /// responds. Returns `None` if even the error response cannot be encoded.
     pub async fn forward(&self, query: &Query) -> Option<Vec<u8>> {
         self.with_limits(query, self.query_host_resolvers(query))
             .await
     }
 
-    /// The answer of a Docker engine's server, or a failure; `None` if not even that can be written.
+    /// Forwards `query` to Docker's DNS server and returns the response, or SERVFAIL on failure.
+    /// Returns `None` if even the error response cannot be encoded.
     pub async fn forward_to_docker(
         &self,
         query: &Query,
         server: &DockerDnsServer,
     ) -> Option<Vec<u8>> {
         let response = async {
-            // It goes through resolvers itself, so it has the time of all.
+            // Docker's server tries several upstream resolvers itself, so it gets the total
+            // timeout.
             match timeout(self.limits.total_timeout, server.query(query)).await {
                 Ok(Ok(response)) => return Some(response),
                 Ok(Err(error)) => tracing::debug!("query to Docker's DNS server failed: {error}"),
@@ -108,7 +113,8 @@ impl Forwarder {
         self.with_limits(query, response).await
     }
 
-    /// Awaits an answer if no more are being awaited than may be.
+    /// Awaits `response` if the in-flight limits allow another query. Returns SERVFAIL if a limit
+    /// is reached or `response` yields `None`.
     async fn with_limits(
         &self,
         query: &Query,
@@ -171,7 +177,7 @@ impl Forwarder {
     }
 }
 
-/// A question that is being asked.
+/// Counts one in-flight query against the per-question limit until dropped.
 struct InFlightGuard<'a> {
     questions: &'a Mutex<HashMap<Question, usize>>,
     question: &'a Question,

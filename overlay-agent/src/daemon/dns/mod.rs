@@ -1,20 +1,24 @@
-//! The resolver inside the containers: names of endpoints and services, and everything else from the
-//! host's resolvers.
+//! The DNS resolver inside containers. It resolves endpoint and service names, and forwards all
+//! other queries to the host's resolvers.
 //!
-//! These decide, without I/O:
+//! Sans-I/O logic:
 //!
-//! - [`names`]: which names there are, from the endpoints of this node and those that are believed of
-//!   others
-//! - [`answer`]: from a query's bytes to an answer, or to forward it
-//! - [`upstream`]: the resolvers and search domains that a host names
-//! - [`rate_limit`]: how fast queries are taken
+//! - [`names`]: the name table, built from local endpoints and validated remote endpoints
+//! - [`answer`]: parses a query and decides whether to respond or to forward it
+//! - [`upstream`]: parses the host's resolvers and search domains
+//! - [`rate_limit`]: limits a container's query rate
 //!
-//! These do: [`sockets`] in a container's network namespace, [`serve`], [`forward`], and [`docker`] in
-//! the containers of Docker.
+//! I/O:
 //!
-//! A socket keeps its network namespace alive, and with it the endpoint's interface. So the resolver
-//! looks once a second whether each namespace is still what its endpoint was attached by, and closes
-//! the sockets if it is not; the kernel then ends the namespace as it would have without us.
+//! - [`sockets`]: opens the sockets in a container's network namespace
+//! - [`serve`]: serves queries on those sockets
+//! - [`forward`] and [`exchange`]: query upstream servers
+//! - [`docker`]: cooperates with Docker's embedded DNS server
+//!
+//! An open socket keeps its network namespace alive, including the endpoint's interface. Once a
+//! second, the agent therefore checks that each endpoint's namespace reference still points to the
+//! same namespace. If not, the agent closes the sockets so that the kernel can destroy the
+//! namespace.
 
 pub mod docker;
 mod exchange;
@@ -55,55 +59,58 @@ use crate::kernel::{
     netns_worker::NetnsWorker,
 };
 
-/// Where a container finds the resolver: the address that Docker's has.
+/// Address at which containers reach the resolver. Docker's embedded DNS server uses the same one.
 pub const ADDRESS: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, 11), 53);
 
-/// Between two looks at the namespaces and at /etc/resolv.conf.
+/// How often to check for deleted network namespaces and to re-read `/etc/resolv.conf`.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Who else serves DNS in a container.
+/// Whether the resolver shares a container with Docker's embedded DNS server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ResolverMode {
-    /// Nobody: the resolver has [`ADDRESS`], and asks the resolvers of this host for what is of no network.
+    /// There is no other DNS server. The resolver binds [`ADDRESS`] and forwards names outside the
+    /// overlay to the host's resolvers.
     Standalone,
-    /// A Docker engine, at [`ADDRESS`]. The resolver answers there before it, and asks it for all that no
-    /// endpoint has.
+    /// Docker's DNS server is at [`ADDRESS`]. The resolver intercepts queries to that address, and
+    /// forwards those that match no endpoint to Docker's server.
     WithDocker,
 }
 
-/// Why a container has no resolver. Its endpoint works without.
+/// Error from starting a container's resolver. The endpoint still works, without overlay DNS names.
 #[derive(Debug, thiserror::Error)]
 pub enum DnsError {
     #[error(transparent)]
     Netns(#[from] netns::NetnsError),
-    /// Its own queries would come back to the agent.
+    /// The namespace is the agent's own, where forwarded queries would loop back to the agent.
     #[error("{0} is the agent's own network namespace, which keeps using the host's DNS resolver")]
     HostNetns(String),
     #[error("cannot start the DNS resolver in network namespace {netns}: {source}")]
     Sockets { netns: String, source: SocketsError },
 }
 
-/// The resolvers of all containers of this node.
+/// Manages the DNS resolvers of all containers on this node.
 #[derive(Debug)]
 pub struct Dns {
     shared: Arc<Shared>,
     containers: Arc<AsyncMutex<Containers>>,
-    /// The resolvers of the configuration; without, those of [`upstream::RESOLV_CONF`].
+    /// Upstream resolvers from the agent's configuration. If the list is empty, the resolvers in
+    /// [`upstream::RESOLV_CONF`] are used.
     configured: Arc<Mutex<Vec<SocketAddr>>>,
     enabled: bool,
     poll_task: JoinHandle<()>,
 }
 
-/// What a host's /etc/resolv.conf says now.
+/// A snapshot of the host's `/etc/resolv.conf`.
 struct ResolvConf(Vec<u8>);
 
 impl ResolvConf {
-    /// Without the file libc asks the resolver of this host, as it does if the file names none.
+    /// Reads the file. A missing file is treated as empty, as libc does: both mean that the
+    /// resolver on localhost is used.
     fn read() -> Self {
         Self(fs::read(upstream::RESOLV_CONF).unwrap_or_default())
     }
 
-    /// Who is to be asked.
+    /// Returns the `configured` upstream resolvers, or the file's resolvers if none are configured.
     fn resolvers(&self, configured: &Mutex<Vec<SocketAddr>>) -> Vec<SocketAddr> {
         let configured = lock(configured).clone();
         match configured.is_empty() {
@@ -118,28 +125,31 @@ impl ResolvConf {
     }
 }
 
-/// An endpoint, of which a node has one with that name in a network.
+/// Identifies a local endpoint by its network and its name, which is unique in that network on this
+/// node.
 type EndpointId = (Vni, String);
 
 #[derive(Debug, Default)]
 struct Containers {
     resolvers: HashMap<NetnsId, Resolver>,
-    /// In the order of attachment.
+    /// The attached endpoints, oldest first.
     attached: Vec<Attachment>,
-    /// Opens the sockets to Docker's servers; there since the first of them.
+    /// Thread that enters container namespaces to open sockets to Docker's DNS servers. It is
+    /// started for the first Docker container.
     visitor: Option<NetnsWorker>,
 }
 
 #[derive(Debug)]
 struct Attachment {
     endpoint: EndpointId,
-    /// What the endpoint was attached by.
+    /// The namespace reference that was given when the endpoint was attached.
     netns: NetnsRef,
     id: NetnsId,
 }
 
 impl Dns {
-    /// Needs a tokio runtime. There are no names before [`Self::update`].
+    /// Starts the DNS service. Must be called within a tokio runtime. The name table is empty until
+    /// [`Self::update`] is called.
     pub fn start(config: &config::Dns) -> Self {
         Self::with_limits(
             config,
@@ -181,7 +191,7 @@ impl Dns {
         }
     }
 
-    /// Takes over what a reload can change: the resolvers that are asked for the rest.
+    /// Applies a reloaded configuration. Only the upstream resolvers can change at run time.
     pub fn reload(&self, config: &config::Dns) {
         *lock(&self.configured) = configured_resolvers(config);
         self.shared
@@ -189,14 +199,15 @@ impl Dns {
             .set_resolvers(ResolvConf::read().resolvers(&self.configured));
     }
 
-    /// From now on these are the names.
+    /// Replaces the name table that all resolvers use.
     pub fn update(&self, names: DnsNames) {
         *lock(&self.shared.names) = Arc::new(names);
     }
 
-    /// Gives the container of an endpoint the names of the endpoint's network, and a resolver at
-    /// [`ADDRESS`] if it has none yet. To attach again changes nothing. Of several endpoints in a container, one
-    /// that is [`ResolverMode::WithDocker`] decides.
+    /// Lets an endpoint's container resolve the names of the endpoint's network, and starts a
+    /// resolver at [`ADDRESS`] if the container has none. This call is idempotent.
+    ///
+    /// If a container has several endpoints, [`ResolverMode::WithDocker`] takes precedence.
     pub async fn attach(
         &self,
         netns: &NetnsRef,
@@ -260,7 +271,7 @@ impl Dns {
         Ok(())
     }
 
-    /// An endpoint has another name from now on.
+    /// Records an endpoint's new name, so that [`Self::detach`] finds the endpoint under that name.
     pub async fn rename(&self, vni: Vni, from: &str, to: &str) {
         let mut containers = self.containers.lock().await;
         for attachment in &mut containers.attached {
@@ -270,8 +281,8 @@ impl Dns {
         }
     }
 
-    /// Takes the names of the endpoint's network from its container, and the resolver if it was the last.
-    /// The sockets are closed when this returns.
+    /// Stops resolving the names of the endpoint's network in its container. If this was the
+    /// container's last endpoint, the resolver's sockets are closed before this call returns.
     pub async fn detach(&self, vni: Vni, endpoint: &str) {
         let mut containers = self.containers.lock().await;
         containers.attached.retain(|attachment| {
@@ -280,12 +291,12 @@ impl Dns {
         containers.reconcile().await;
     }
 
-    /// Containers that have a resolver.
+    /// Returns the number of containers that have a resolver.
     pub async fn resolver_count(&self) -> usize {
         self.containers.lock().await.resolvers.len()
     }
 
-    /// Closes all sockets.
+    /// Stops all resolvers and closes their sockets.
     pub async fn stop(&self) {
         self.poll_task.abort();
         let mut containers = self.containers.lock().await;
@@ -298,7 +309,7 @@ impl Dns {
 
 impl Drop for Dns {
     fn drop(&mut self) {
-        // It holds the containers, and they the sockets.
+        // The task holds a reference to `containers`, which would keep the sockets open.
         self.poll_task.abort();
     }
 }
@@ -312,7 +323,8 @@ impl Containers {
         Ok(self.visitor.insert(visitor).clone())
     }
 
-    /// Gives each resolver its networks, and ends those without.
+    /// Updates each resolver's list of networks from the attachments, and stops the resolvers that
+    /// have no network left.
     async fn reconcile(&mut self) {
         let mut scopes: HashMap<NetnsId, Vec<Vni>> = HashMap::new();
         for Attachment { endpoint, id, .. } in &self.attached {
@@ -340,7 +352,8 @@ impl Containers {
     }
 }
 
-/// Ends the resolvers of namespaces that are gone, and follows /etc/resolv.conf.
+/// Background task that stops the resolvers of deleted network namespaces and applies changes to
+/// `/etc/resolv.conf`.
 async fn poll_host(
     containers: Arc<AsyncMutex<Containers>>,
     shared: Arc<Shared>,
@@ -388,6 +401,7 @@ fn configured_resolvers(config: &config::Dns) -> Vec<SocketAddr> {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Nothing of ours panics while it holds one, and each change is whole.
+    // Poisoning can be ignored: no code panics while holding these locks, and no update leaves a
+    // value half-written.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

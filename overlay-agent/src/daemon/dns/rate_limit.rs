@@ -1,4 +1,4 @@
-//! How fast queries are taken: a token bucket.
+//! Token-bucket rate limiter for DNS queries.
 
 use std::time::Duration;
 
@@ -6,16 +6,17 @@ use tokio::time::Instant;
 
 #[derive(Debug)]
 pub struct QueryRateLimiter {
-    /// Between two queries.
+    /// Time between queries at the sustained rate.
     interval: Duration,
-    /// How far the next may lie behind now.
+    /// Burst size expressed as time: `interval` multiplied by the number of queries in a burst.
     burst: Duration,
-    /// When the next may be taken; `None` before the first.
+    /// Earliest time at which the next query may be processed. `None` before the first query.
     next: Option<Instant>,
 }
 
 impl QueryRateLimiter {
-    /// `rate` queries a second, and `burst` at once after a silence.
+    /// Creates a limiter that allows `rate` queries per second, and up to `burst` queries without
+    /// delay after an idle period.
     pub fn new(rate: u32, burst: u32) -> Self {
         let interval = Duration::from_secs(1) / rate.max(1);
         Self {
@@ -25,7 +26,7 @@ impl QueryRateLimiter {
         }
     }
 
-    /// Takes a query, and returns when it may be taken.
+    /// Consumes one token and returns the time at which the query may be processed.
     pub fn reserve(&mut self, now: Instant) -> Instant {
         let earliest = now.checked_sub(self.burst - self.interval).unwrap_or(now);
         let slot = self.next.map_or(earliest, |next| next.max(earliest));

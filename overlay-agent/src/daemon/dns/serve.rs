@@ -1,7 +1,7 @@
-//! The sockets in one network namespace, and the answers to what comes to them.
+//! Serves DNS queries over UDP and TCP in one container's network namespace.
 //!
-//! What a container sends costs bounded work: queries are taken at a bounded rate, and the rest waits in
-//! the socket's buffer until the kernel drops it.
+//! Queries are processed at a limited rate, which bounds the work that a container can cause.
+//! Excess queries wait in the socket's receive buffer, and the kernel drops them when it is full.
 
 use std::{
     io,
@@ -32,17 +32,17 @@ use super::{
 };
 use crate::kernel::dns_redirect::DnsRedirect;
 
-/// Bounds of one container.
+/// Resource limits of one container's resolver.
 #[derive(Debug, Clone)]
 pub struct DnsLimits {
-    /// Queries a second.
+    /// Sustained rate in queries per second.
     pub rate: u32,
-    /// Queries at once after a silence.
+    /// Number of queries that are processed without delay after an idle period.
     pub burst: u32,
-    /// Queries being forwarded.
+    /// Maximum number of queries that are being forwarded concurrently.
     pub forwarded: usize,
     pub connections: usize,
-    /// For the next query of a connection.
+    /// How long a TCP connection may take to send its next query before it is closed.
     pub idle_timeout: Duration,
 }
 
@@ -58,24 +58,24 @@ impl Default for DnsLimits {
     }
 }
 
-/// What the resolvers of all containers share.
+/// State shared by the resolvers of all containers.
 #[derive(Debug)]
 pub struct Shared {
     pub names: Mutex<Arc<DnsNames>>,
-    /// Domains by which containers complete names of endpoints, before they ask for these.
+    /// Search domains that containers append to an endpoint's name before they query the bare name.
     pub search: Mutex<Arc<[Name]>>,
     pub forwarder: Forwarder,
     pub limits: DnsLimits,
 }
 
-/// What the resolver of a container needs if a Docker engine has a server there as well.
+/// Additional resolver state for a container in which Docker's embedded DNS server also runs.
 #[derive(Debug)]
 pub struct DockerDns {
     pub redirect: DnsRedirect,
     pub server: DockerDnsServer,
 }
 
-/// The resolver of one container; its sockets are closed as it is dropped.
+/// The DNS resolver of one container. Dropping it closes its sockets.
 #[derive(Debug)]
 pub struct Resolver {
     scope: Arc<Mutex<Arc<[Vni]>>>,
@@ -84,7 +84,7 @@ pub struct Resolver {
 }
 
 impl Resolver {
-    /// Needs a tokio runtime.
+    /// Spawns the UDP and TCP server tasks. Must be called within a tokio runtime.
     pub fn start(sockets: Sockets, shared: Arc<Shared>, docker_dns: Option<DockerDns>) -> Self {
         let (redirect, docker) = match docker_dns {
             Some(DockerDns { redirect, server }) => (Some(redirect), Some(server)),
@@ -114,7 +114,8 @@ impl Resolver {
         self.redirect.is_some()
     }
 
-    /// Closes the sockets of a container that has no endpoint any more.
+    /// Stops the resolver after its container's last endpoint was detached, and lets NXDOMAIN
+    /// responses from Docker's DNS server through again.
     pub async fn detach(self) {
         if let Some(redirect) = &self.redirect {
             redirect.allow_nxdomain();
@@ -122,20 +123,20 @@ impl Resolver {
         self.stop().await;
     }
 
-    /// Closes the sockets. The next agent opens them again.
+    /// Removes the redirect, if any, and closes the sockets. A restarted agent opens them again.
     pub async fn stop(mut self) {
-        // First: nothing may be sent to sockets that are gone.
+        // Remove the redirect first, so that no query is redirected to a closed socket.
         if let Some(redirect) = self.redirect.take() {
             redirect.remove();
         }
         for task in &mut self.tasks {
             task.abort();
-            // It was aborted: its end is no error.
+            // The task was aborted, so a cancellation error is expected.
             let _ = task.await;
         }
     }
 
-    /// The networks that the container is in, the first attached first.
+    /// Sets the networks whose names the container can resolve, in the order of attachment.
     pub fn set_scope(&self, scope: impl Into<Arc<[Vni]>>) {
         *lock(&self.scope) = scope.into();
     }
@@ -143,7 +144,7 @@ impl Resolver {
 
 impl Drop for Resolver {
     fn drop(&mut self) {
-        // With the tasks go the sockets, which hold the network namespace.
+        // The tasks own the sockets, which keep the network namespace alive.
         for task in &self.tasks {
             task.abort();
         }
@@ -159,7 +160,7 @@ struct ResolverContext {
     docker: Option<DockerDnsServer>,
 }
 
-/// What is to be done for a query.
+/// The action to take for a received query.
 enum QueryDecision {
     Drop,
     Answer(Vec<u8>),
@@ -167,12 +168,12 @@ enum QueryDecision {
 }
 
 impl ResolverContext {
-    /// Waits until another query may be taken.
+    /// Waits until the rate limiter allows another query.
     async fn throttle(&self) {
         let mut limiter = self.limiter.lock().await;
         let now = Instant::now();
         let slot = limiter.reserve(now);
-        // The timer would wait for its next tick, a millisecond, whatever it is asked for.
+        // Skip the timer if there is no delay: tokio would still wait for its next 1 ms tick.
         if slot > now {
             sleep_until(slot).await;
         }
@@ -211,7 +212,7 @@ impl ResolverContext {
 
 async fn serve_udp(socket: Arc<UdpSocket>, context: Arc<ResolverContext>) {
     let mut forwards = JoinSet::new();
-    // One more than may come: a datagram that is cut is known, and dropped.
+    // One byte more than the maximum, so that an oversized datagram is detected and dropped.
     let mut buffer = [0; MAX_QUERY_BYTES + 1];
     loop {
         context.throttle().await;
@@ -240,7 +241,7 @@ async fn serve_udp(socket: Arc<UdpSocket>, context: Arc<ResolverContext>) {
 }
 
 fn reply(socket: &UdpSocket, response: &[u8], client: SocketAddr) {
-    // A client that is gone, or takes nothing, has no answer: it asks again.
+    // If the response cannot be sent immediately, drop it. The client will retry.
     if let Err(error) = socket.try_send_to(response, client) {
         tracing::debug!(%client, "failed to send a DNS response: {error}");
     }
@@ -249,7 +250,7 @@ fn reply(socket: &UdpSocket, response: &[u8], client: SocketAddr) {
 async fn serve_tcp(listener: TcpListener, context: Arc<ResolverContext>) {
     let mut connections = JoinSet::new();
     loop {
-        // With all places taken the next waits in the listener's queue.
+        // At the connection limit, new connections wait in the listen backlog.
         while connections.len() >= context.shared.limits.connections {
             connections.join_next().await;
         }
@@ -300,7 +301,8 @@ async fn read_message(stream: &mut TcpStream, buffer: &mut [u8]) -> io::Result<u
     Ok(len)
 }
 
-/// What fails once may fail at once again: without file descriptors, for example.
+/// Logs a socket error and pauses briefly. This avoids a busy loop when the error persists, for
+/// example when the process is out of file descriptors.
 async fn back_off(attempt: &str, error: &io::Error) {
     tracing::debug!("cannot {attempt}: {error}");
     sleep(Duration::from_millis(50)).await;

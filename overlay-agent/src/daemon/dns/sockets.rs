@@ -1,4 +1,4 @@
-//! The sockets of a resolver.
+//! Opens the UDP and TCP sockets of a container's DNS resolver.
 
 use std::{
     io,
@@ -11,10 +11,10 @@ use rustix::net::{
     sockopt::{set_ip_freebind, set_socket_reuseaddr},
 };
 
-/// Connections that wait to be accepted.
+/// Listen backlog of the TCP socket.
 const BACKLOG: i32 = 64;
 
-/// Why there are no sockets.
+/// Error from opening a resolver's sockets.
 #[derive(Debug, thiserror::Error)]
 pub enum SocketsError {
     #[error(
@@ -29,14 +29,15 @@ pub enum SocketsError {
     },
 }
 
-/// Sockets that no runtime serves yet: they are opened on a thread that ends.
+/// A resolver's sockets before they are registered with tokio. They are opened on a short-lived
+/// thread inside the container's network namespace.
 #[derive(Debug)]
 pub struct StdSockets {
     udp: UdpSocket,
     tcp: TcpListener,
 }
 
-/// The sockets of one container, not served yet.
+/// A resolver's sockets, registered with the tokio runtime and ready to be served.
 #[derive(Debug)]
 pub struct Sockets {
     pub udp: tokio::net::UdpSocket,
@@ -58,10 +59,10 @@ pub fn open(address: SocketAddrV4) -> Result<StdSockets, SocketsError> {
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let socket = socket_with(AddressFamily::INET, kind, flags, None)
             .map_err(socket_error("open a socket"))?;
-        // The loopback device may come up later.
+        // `IP_FREEBIND` allows binding while the loopback interface is still down.
         set_ip_freebind(&socket, true).map_err(socket_error("set IP_FREEBIND"))?;
         if kind == SocketType::STREAM {
-            // Connections of a resolver before may still be closing.
+            // Connections of a previous resolver may still be closing on this port.
             set_socket_reuseaddr(&socket, true).map_err(socket_error("set SO_REUSEADDR"))?;
         }
         bind(&socket, &address).map_err(socket_error("bind the socket"))?;
@@ -77,7 +78,7 @@ pub fn open(address: SocketAddrV4) -> Result<StdSockets, SocketsError> {
 }
 
 impl StdSockets {
-    /// Those of UDP and TCP.
+    /// Returns the local addresses of the UDP socket and the TCP socket, in that order.
     pub fn addresses(&self) -> io::Result<(SocketAddrV4, SocketAddrV4)> {
         let v4 = |address| match address {
             SocketAddr::V4(address) => Ok(address),
@@ -86,7 +87,7 @@ impl StdSockets {
         Ok((v4(self.udp.local_addr()?)?, v4(self.tcp.local_addr()?)?))
     }
 
-    /// Gives the sockets to the runtime of the caller.
+    /// Registers the sockets with the caller's tokio runtime.
     pub fn into_async(self) -> Result<Sockets, SocketsError> {
         let socket_error = |source| SocketsError::Socket {
             attempt: "register the sockets with the async runtime",

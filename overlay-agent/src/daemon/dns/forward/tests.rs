@@ -1,3 +1,5 @@
+//! Tests of DNS forwarding against mock resolvers on the loopback interface.
+
 use std::{net::Ipv4Addr, str::FromStr as _};
 
 use hickory_proto::{
@@ -42,7 +44,7 @@ fn response_to(query: &[u8], last: u8) -> Message {
     response
 }
 
-/// A resolver that sends what `say` makes of each query.
+/// Starts a mock UDP resolver that replies to each query with the datagrams that `respond` returns.
 async fn spawn_resolver(
     mut respond: impl FnMut(&[u8]) -> Vec<Vec<u8>> + Send + 'static,
 ) -> SocketAddr {
@@ -131,7 +133,7 @@ async fn failing_resolvers_are_skipped_and_working_one_is_preferred() {
     );
     assert!(
         started.elapsed() < limits().resolver_timeout,
-        "the silent one was asked again"
+        "the unresponsive resolver was queried again"
     );
 }
 
@@ -178,7 +180,7 @@ async fn servfail_is_returned_within_total_timeout() {
         took < limits().total_timeout + limits().resolver_timeout,
         "{took:?}"
     );
-    // A host that names none.
+    // A host without any configured resolver also gets SERVFAIL.
     let forwarder = Forwarder::new(vec![], limits());
     let response = forwarder
         .forward(&query("example.com.", Transport::Udp))
@@ -209,14 +211,14 @@ async fn per_question_limit_stops_loops_without_blocking_other_queries() {
         tokio::task::yield_now().await;
     }
     let started = Instant::now();
-    // Whatever its case.
+    // The per-question limit compares names case-insensitively.
     let fourth = forwarder
         .forward(&query("EXAMPLE.com.", Transport::Udp))
         .await;
     assert_eq!(parse_response(fourth).1, ResponseCode::ServFail);
     assert!(
         started.elapsed() < limits().resolver_timeout,
-        "it was asked"
+        "the query was forwarded despite the limit"
     );
     forwarder.set_resolvers(vec![working_resolver(1).await]);
     let other = forwarder
