@@ -1,5 +1,6 @@
-//! Addresses for containers, from those that the cluster leases to this node. Each is kept on disk until the engine releases
-//! it, also through a reboot.
+//! The Docker IPAM driver. It assigns container addresses from those that the cluster leases to
+//! this node. Each assignment is persisted, even across reboots, until the Docker daemon releases
+//! it.
 
 use std::{
     collections::BTreeMap,
@@ -27,30 +28,34 @@ use crate::{
     daemon::agent::check_outside_docker_range,
 };
 
-/// For whom the addresses are kept.
+/// Owner label of the address reservations that are created for Docker containers.
 pub const OWNER: &str = "a container of Docker";
 
-/// How long an address waits for the container that had it: an engine releases it when a container stops, also to start it
-/// anew.
+/// How long a released address is preferred for reuse. Docker releases an address whenever its
+/// container stops, including during a restart, and the container should get the same address back.
 const ADDRESS_REUSE_WINDOW: Duration = Duration::from_secs(30);
-/// How long a container may take from its address to its endpoint.
+/// Time allowed between a container's request for a specific address and the creation of its
+/// endpoint. The claim on the address expires afterwards.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Addresses whose containers were stopped a moment ago, the last stopped last. The engine does not say which container an
-/// address is for.
+/// Tracks recently released and claimed addresses, so that a restarted container gets its previous
+/// address. This is a heuristic, because Docker's IPAM requests do not identify the container.
 #[derive(Debug, Default)]
 pub struct AddressTracker(Mutex<AddressTrackerState>);
 
 #[derive(Debug, Default)]
 struct AddressTrackerState {
-    /// Of containers that end and have not released them yet, and whether the engine starts them by itself.
+    /// Addresses of stopping containers that Docker has not released yet. The value is whether
+    /// Docker restarts the container automatically.
     stopping: BTreeMap<(Vni, IpAddr), bool>,
     free: Vec<ReleasedAddress>,
-    /// When the engine began to ask for everything again, after its own start.
+    /// When the Docker daemon last started to replay its IPAM requests, which it does at startup.
     docker_started: Option<Instant>,
-    /// Addresses that an engine may ask for though containers have them, and since when.
+    /// In-use addresses that Docker may request once more without a conflict, and when each was
+    /// added.
     replayable: BTreeMap<(Vni, IpAddr), Instant>,
-    /// Addresses that `--ip` named, of containers that may not have their endpoints yet.
+    /// Addresses requested with `--ip` whose endpoints may not exist yet, and the time of each
+    /// request.
     claimed: BTreeMap<(Vni, IpAddr), Instant>,
 }
 
@@ -67,8 +72,9 @@ impl AddressTracker {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The engine asks for everything again: for these addresses, too, which containers that have run on have, or devices
-    /// that are no containers.
+    /// Records that the Docker daemon is replaying its IPAM requests after a start. It may request
+    /// the `taken` addresses again. They belong to containers that kept running, or to devices that
+    /// are not containers.
     fn on_docker_start(&self, vni: Vni, taken: impl IntoIterator<Item = IpAddr>) {
         let mut tracker = self.lock();
         let now = Instant::now();
@@ -78,7 +84,8 @@ impl AddressTracker {
         tracker.replayable.extend(taken);
     }
 
-    /// The container with these addresses ends; the engine releases them next, and may give them to the same one.
+    /// Records that the container with these addresses is stopping. Docker releases the addresses
+    /// next, and may request them again for the same container.
     pub fn on_container_stop(&self, vni: Vni, addresses: &[IpAddr], restarts: bool) {
         let mut tracker = self.lock();
         for address in addresses {
@@ -88,18 +95,20 @@ impl AddressTracker {
         }
     }
 
-    /// Whether the container with this address ends.
+    /// Returns whether the container with this address is stopping.
     fn is_stopping(&self, vni: Vni, address: IpAddr) -> bool {
         self.lock().stopping.contains_key(&(vni, address))
     }
 
-    /// Whether an engine may ask for an address though somebody has it, once.
+    /// Returns whether Docker may request this address although it is in use. The permit is
+    /// consumed, so it works only once.
     fn take_replay_permit(&self, vni: Vni, address: IpAddr) -> bool {
         let since = self.lock().replayable.remove(&(vni, address));
         since.is_some_and(|since| since.elapsed() < ADDRESS_REUSE_WINDOW)
     }
 
-    /// Gives an address to the container that names it; `false` if it goes to another at this moment.
+    /// Claims an explicitly requested address. Returns `false` if another container has a pending
+    /// claim on it.
     fn try_claim(&self, vni: Vni, address: IpAddr) -> bool {
         let mut tracker = self.lock();
         tracker
@@ -112,12 +121,12 @@ impl AddressTracker {
         is_free
     }
 
-    /// The address has no container, or another than that which named it.
+    /// Drops the claim on an address that was released or could not be reserved.
     fn unclaim(&self, vni: Vni, address: IpAddr) {
         self.lock().claimed.remove(&(vni, address));
     }
 
-    /// The address is of one container from now on.
+    /// Records that the address was assigned to a container, so it cannot be reused or replayed.
     fn mark_assigned(&self, vni: Vni, address: IpAddr) {
         let mut tracker = self.lock();
         tracker.replayable.remove(&(vni, address));
@@ -137,8 +146,9 @@ impl AddressTracker {
         });
     }
 
-    /// The address for a container that may have had one: that of the last stopped, or while the engine starts, that of one
-    /// which it starts by itself.
+    /// Takes the most recently released address, which probably belonged to the requesting
+    /// container. While the Docker daemon is starting, addresses of containers that it restarts
+    /// automatically are preferred.
     fn take_reusable(&self, vni: Vni, family: Family) -> Option<IpAddr> {
         let mut tracker = self.lock();
         tracker
@@ -181,7 +191,8 @@ impl Driver {
             return Ok(to_response(gateway));
         }
         let Some(network) = self.network_by_subnet(&pool).await? else {
-            // `--aux-address`, before the network is made.
+            // Docker requests `--aux-address` addresses before the network exists. Accept them as
+            // given.
             return request.address.map(to_response).ok_or_else(|| {
                 ApiError::new(
                     Code::NotFound,
@@ -201,7 +212,7 @@ impl Driver {
                     .reserved_by_others(vni, OWNER)?
                     .contains(&address)
             {
-                // `--aux-address`, again after the engine's start.
+                // After a restart, Docker replays its request for an `--aux-address`.
                 return Ok(to_response(address));
             }
             let is_taken = !is_replay && self.agent.local_addresses(vni)?.contains(&address);
@@ -246,13 +257,14 @@ impl Driver {
         Ok(to_response(reservation.address))
     }
 
-    /// The engine ignores a failure, and does not ask again.
+    /// Handles `ReleaseAddress`. Docker ignores a failure and does not retry.
     pub(super) async fn release_address(&self, request: ReleaseAddress) -> Result<Value, ApiError> {
         let ReleaseAddress { pool, address } = request;
         if let Some(network) = self.network_by_subnet(&pool.pool).await? {
             let vni = network.vni;
-            // Since Docker 29 it releases those of a running container that has no IPv6, and where only this engine removes
-            // the network, those of `--aux-address`.
+            // Ignore the release of an address that is still needed. Docker 29 and later releases
+            // the addresses of a running container that has no IPv6. Docker also releases
+            // `--aux-address` addresses when the network is removed from this Docker daemon only.
             let is_used = !self.addresses.is_stopping(vni, address)
                 && self.agent.local_addresses(vni)?.contains(&address);
             if is_used
@@ -271,7 +283,7 @@ impl Driver {
                 .end_reservation(name, address.to_string())
                 .await
             {
-                // A gateway, or an address that was never given.
+                // No reservation exists: the address is a gateway or was never assigned.
                 Err(error) if error.code == Code::NotFound => {}
                 result => {
                     result?;
@@ -282,7 +294,8 @@ impl Driver {
         Ok(Value::Object(Default::default()))
     }
 
-    /// The cluster's network with this subnet, when it has its name. No other has the subnet.
+    /// Finds the cluster network with the subnet `pool`, which is unique in the cluster. If the
+    /// network still has its placeholder name, waits up to [`NAMING_TIMEOUT`] for the real one.
     async fn network_by_subnet(&self, pool: &IpNet) -> Result<Option<ClusterNetwork>, ApiError> {
         let started = Instant::now();
         loop {
@@ -328,7 +341,7 @@ mod tests {
         assert!(tracker.try_claim(blue, address) && !tracker.try_claim(blue, address));
         tracker.mark_assigned(blue, address);
         assert_eq!(tracker.take_reusable(blue, Family::V4), None);
-        // It ends, and starts anew.
+        // The container restarts and can claim the address again.
         tracker.on_container_stop(blue, &[address], false);
         assert!(tracker.try_claim(blue, address));
     }

@@ -1,4 +1,4 @@
-//! What the driver asks of the engine of this host, over the engine's own API.
+//! A minimal client for the HTTP API of this host's Docker daemon.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,16 +18,16 @@ use tokio::{net::UnixStream, time::timeout};
 
 use super::protocol::{DockerId, or_default};
 
-/// For an answer. Some calls wait while the engine starts a container.
+/// Timeout for a Docker API request. Some requests block while Docker is starting a container.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const JSON: &str = "application/json";
 const TAR: &str = "application/x-tar";
-/// Letters of an identifier that commands print.
+/// Length of the abbreviated container IDs that Docker commands print.
 const SHORT_ID_LEN: usize = 12;
-/// Bytes of an answer: that about a thousand containers has some megabytes.
+/// Maximum size of a response body. A listing of a thousand containers takes several megabytes.
 const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
 
-/// Why the engine did not do what was asked.
+/// Error from a request to the Docker daemon.
 #[derive(Debug, thiserror::Error)]
 pub enum DockerClientError {
     #[error("cannot connect to the Docker daemon at {}: {source}", path.display())]
@@ -44,12 +44,12 @@ pub enum DockerClientError {
 }
 
 impl DockerClientError {
-    /// Whether the engine has such a thing already.
+    /// Returns whether Docker responded with HTTP 409, which means that the object already exists.
     pub const fn is_conflict(&self) -> bool {
         matches!(self, Self::Api { status: 409, .. })
     }
 
-    /// Whether the engine says that there is no such thing.
+    /// Returns whether Docker responded with HTTP 404, which means that the object does not exist.
     pub const fn is_not_found(&self) -> bool {
         matches!(self, Self::Api { status: 404, .. })
     }
@@ -57,7 +57,7 @@ impl DockerClientError {
 
 type Result<T> = std::result::Result<T, DockerClientError>;
 
-/// A network, as the engine lists it.
+/// A network as returned by the Docker API.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct DockerNetwork {
@@ -73,7 +73,8 @@ pub struct DockerNetwork {
     pub ipam: Ipam,
     #[serde(default, deserialize_with = "or_default")]
     pub labels: BTreeMap<String, String>,
-    /// Of running containers, by container; that of one that is starting has the endpoint's identifier after `ep-`.
+    /// The network's running containers, keyed by container ID. A container that is still starting
+    /// is keyed by `ep-` followed by its endpoint ID.
     #[serde(default, deserialize_with = "or_default")]
     pub containers: BTreeMap<String, NetworkContainer>,
 }
@@ -93,7 +94,7 @@ pub struct IpamConfig {
     pub subnet: Option<IpNet>,
     #[serde(rename = "IPRange", default, deserialize_with = "net_or_none")]
     pub range: Option<IpNet>,
-    /// Of devices that are no containers, by name.
+    /// Addresses set aside with `--aux-address` for devices that are not containers, keyed by name.
     #[serde(
         rename = "AuxiliaryAddresses",
         default,
@@ -110,19 +111,20 @@ pub struct NetworkContainer {
     pub endpoint: String,
 }
 
-/// A container, as the engine lists it.
+/// An entry of the Docker API's container list.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct ContainerSummary {
     id: String,
-    /// Each with a slash before it.
+    /// The container's names. Docker prefixes each with a slash.
     #[serde(default, deserialize_with = "or_default")]
     names: BTreeSet<String>,
     #[serde(default)]
     network_settings: NetworkSettings,
 }
 
-/// A container, as far as its names and its state go.
+/// The parts of Docker's container inspection result that the driver uses: names, state and
+/// networks.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ContainerDetails {
@@ -143,7 +145,7 @@ pub struct ContainerDetails {
 #[serde(rename_all = "PascalCase", default)]
 pub struct ContainerState {
     pub running: bool,
-    /// Why it did not start.
+    /// Docker's error message if the container failed to start.
     pub error: String,
 }
 
@@ -170,7 +172,7 @@ pub struct ContainerConfig {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct NetworkSettings {
-    /// Where its network namespace is.
+    /// Path of the container's network namespace.
     #[serde(rename = "SandboxKey")]
     pub sandbox: String,
     #[serde(deserialize_with = "or_default")]
@@ -186,13 +188,13 @@ pub struct ContainerNetwork {
     pub endpoint: String,
     #[serde(rename = "Aliases", deserialize_with = "or_default")]
     pub aliases: BTreeSet<String>,
-    /// Since Docker 25.
+    /// The container's DNS names in this network. Reported by Docker 25 and later.
     #[serde(rename = "DNSNames", deserialize_with = "or_default")]
     pub dns_names: BTreeSet<String>,
 }
 
 impl DockerNetwork {
-    /// The identifiers of all endpoints, also of containers that are starting.
+    /// Returns the IDs of all endpoints in the network, including those of starting containers.
     pub fn endpoints(&self) -> BTreeSet<String> {
         let containers = self.containers.iter();
         containers
@@ -202,7 +204,8 @@ impl DockerNetwork {
             .collect()
     }
 
-    /// The container of an endpoint, and its key. While the engine starts it, that is the endpoint's identifier after `ep-`.
+    /// Returns the container that owns `endpoint`, with its key in [`Self::containers`]. The key is
+    /// the container ID, or `ep-<endpoint ID>` while the container is starting.
     pub fn container(&self, endpoint: &DockerId) -> Option<(&str, &NetworkContainer)> {
         let id = endpoint.as_str();
         let mut containers = self.containers.iter();
@@ -214,19 +217,20 @@ impl DockerNetwork {
 }
 
 impl ContainerDetails {
-    /// Whether the engine starts it by itself after its own start.
+    /// Returns whether the restart policy starts this container when the Docker daemon starts.
     pub fn auto_restarts(&self) -> bool {
         ["always", "unless-stopped"].contains(&self.host_config.restart_policy.name.as_str())
     }
 
-    /// Names by which other containers of a network find this one.
+    /// Returns the DNS names under which other containers in `network` can reach this container.
     pub fn names_in(&self, network: &ContainerNetwork) -> BTreeSet<String> {
         let service = self.config.labels.get("com.docker.swarm.service.name");
         let name = self.name.trim_start_matches('/').to_owned();
         let all = network.aliases.iter().chain(&network.dns_names);
         let is_id = |name: &str| name.len() >= SHORT_ID_LEN && self.id.starts_with(name);
-        // Programs tell others their host name, which is the beginning of the identifier unless somebody chose another. Nobody
-        // asks for the whole one.
+        // Omit the container ID from the aliases, but keep the hostname. The hostname defaults to
+        // the short ID, and applications advertise it to their peers. The full ID is never looked
+        // up.
         all.filter(|name| !is_id(name))
             .cloned()
             .chain(service.cloned())
@@ -241,19 +245,19 @@ where
     D: Deserializer<'de>,
 {
     let text = Option::<String>::deserialize(from)?;
-    // The engine writes an empty text for none.
+    // Docker sends an empty string if no range is set.
     Ok(text.and_then(|text| text.parse().ok()))
 }
 
-/// How much of an answer is awaited.
+/// How much of a response body to read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum BodyMode {
     Complete,
-    /// The engine writes on for as long as it is heard.
+    /// Read only the first chunk. Used for event streams, which never end.
     FirstFrame,
 }
 
-/// The engine of this host. Each request has a connection of its own.
+/// Client for this host's Docker daemon. It opens a new connection for each request.
 #[derive(Debug, Clone)]
 pub struct DockerClient {
     socket: PathBuf,
@@ -274,13 +278,14 @@ impl DockerClient {
         self.request(Method::GET, "/networks", None).await
     }
 
-    /// One network with its containers. The engine answers also while it starts one of them.
+    /// Inspects a network, including its containers. Unlike [`Self::container`], this does not
+    /// block while Docker is starting one of those containers.
     pub async fn network(&self, id: &DockerId) -> Result<DockerNetwork> {
         let path = format!("/networks/{}", id.as_str());
         self.request(Method::GET, &path, None).await
     }
 
-    /// Whether networks may be without IPv4, as from Docker 28 on.
+    /// Returns whether Docker supports networks without IPv4, which requires Docker 28 (API 1.48).
     pub async fn supports_ipv6_only(&self) -> Result<bool> {
         #[derive(Deserialize)]
         struct Version {
@@ -306,19 +311,20 @@ impl DockerClient {
         Ok(())
     }
 
-    /// The identifiers of all containers.
+    /// Returns the IDs of all containers, running or not.
     pub async fn containers(&self) -> Result<Vec<String>> {
         self.list_containers("").await.map(ids)
     }
 
-    /// The identifiers of those that have not started, or have ended.
+    /// Returns the IDs of the containers in the `created` or `exited` state.
     pub async fn stopped_containers(&self) -> Result<Vec<String>> {
-        // `{"status":["created","exited"]}`
+        // The filter is the URL encoding of `{"status":["created","exited"]}`.
         let filters = "&filters=%7B%22status%22%3A%5B%22created%22%2C%22exited%22%5D%7D";
         self.list_containers(filters).await.map(ids)
     }
 
-    /// The names of a container's networks. The engine answers also while it starts the container.
+    /// Returns the names of the networks that the named container is connected to. This uses the
+    /// container list, which does not block while Docker is starting the container.
     pub async fn container_networks(&self, container: &str) -> Result<BTreeSet<String>> {
         let name = format!("/{}", container.trim_start_matches('/'));
         let mut all = self.list_containers("").await?.into_iter();
@@ -332,15 +338,16 @@ impl DockerClient {
         self.request(Method::GET, &path, None).await
     }
 
-    /// One container. The engine answers when it is not about to start or stop it.
+    /// Inspects a container. Docker delays the response while it is starting or stopping the
+    /// container.
     pub async fn container(&self, id: &str) -> Result<ContainerDetails> {
         let path = format!("/containers/{id}/json");
         self.request(Method::GET, &path, None).await
     }
 
-    /// Returns when a container has another name.
+    /// Subscribes to Docker's events and waits until any container is renamed.
     pub async fn wait_for_rename(&self) -> Result<()> {
-        // `{"event":["rename"],"type":["container"]}`
+        // The filter is the URL encoding of `{"event":["rename"],"type":["container"]}`.
         let path = "/events?filters=%7B%22event%22%3A%5B%22rename%22%5D%2C%22type%22%3A%5B%22container%22%5D%7D";
         let content = (JSON, Bytes::new());
         let (status, event) = self
@@ -361,7 +368,8 @@ impl DockerClient {
         Ok(())
     }
 
-    /// Makes a managed plugin from an archive with its description and files.
+    /// Creates a managed Docker plugin from a tar archive of its configuration and root file
+    /// system.
     pub async fn create_plugin(&self, name: &str, archive: Vec<u8>) -> Result<()> {
         let path = format!("/plugins/create?name={name}");
         let content = (TAR, Bytes::from(archive));
@@ -369,7 +377,7 @@ impl DockerClient {
             .await
     }
 
-    /// Enables it, unless it is.
+    /// Enables a managed plugin. Does nothing if it is already enabled.
     pub async fn enable_plugin(&self, name: &str) -> Result<()> {
         #[derive(Deserialize)]
         struct Plugin {
@@ -386,7 +394,7 @@ impl DockerClient {
             .await
     }
 
-    /// Disables it, unless a network uses it.
+    /// Disables a managed plugin. Docker rejects this while a network uses the plugin.
     pub async fn disable_plugin(&self, name: &str) -> Result<()> {
         let path = format!("/plugins/{name}/disable");
         self.request_without_timeout(Method::POST, &path, (JSON, Bytes::new()))
@@ -399,7 +407,8 @@ impl DockerClient {
             .await
     }
 
-    /// Has something done that may take long, whatever is answered.
+    /// Sends a request that may take longer than [`REQUEST_TIMEOUT`], and discards a successful
+    /// response's body.
     async fn request_without_timeout(
         &self,
         method: Method,
@@ -464,7 +473,7 @@ impl DockerClient {
             Ok((status, bytes.map_err(|error| broken(&error))?))
         };
         let mut read = std::pin::pin!(read);
-        // The connection moves the bytes of the answer; it ends with the exchange.
+        // The connection future performs the I/O, so it must be polled while the response is read.
         tokio::select! {
             read = &mut read => return read,
             result = connection => if let Err(error) = result {
@@ -479,7 +488,7 @@ fn ids(all: Vec<ContainerSummary>) -> Vec<String> {
     all.into_iter().map(|listed| listed.id).collect()
 }
 
-/// Reads an answer with its HTTP status.
+/// Deserializes a JSON response body, or converts a non-2xx status into [`DockerClientError::Api`].
 fn parse_response<T: DeserializeOwned>((status, bytes): (u16, Bytes)) -> Result<T> {
     if !(200..300).contains(&status) {
         #[derive(Deserialize)]
@@ -494,7 +503,7 @@ fn parse_response<T: DeserializeOwned>((status, bytes): (u16, Bytes)) -> Result<
                 .unwrap_or_else(|_| format!("HTTP status {status}")),
         });
     }
-    // Some calls answer nothing.
+    // Some API calls return an empty body. Treat it as JSON `null`.
     let content: &[u8] = if bytes.trim_ascii().is_empty() {
         b"null"
     } else {

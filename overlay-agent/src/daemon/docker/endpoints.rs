@@ -1,5 +1,5 @@
-//! Containers of an engine. `CreateEndpoint` makes the endpoint, with everything that can fail; the engine then moves its
-//! interface into the container, whether this agent runs or not.
+//! Handles the Docker driver's endpoint calls. `CreateEndpoint` performs every step that can fail.
+//! Docker then moves the interface into the container, which works even if the agent is down.
 
 use std::{
     collections::BTreeSet,
@@ -34,19 +34,20 @@ use crate::{
     state::docker_ids::StoredDockerEndpoint,
 };
 
-/// How long an engine may take from `Join` until the container has its interface.
+/// Time allowed after `Join` for Docker to move the interface into the container.
 const CONTAINER_START_TIMEOUT: Duration = Duration::from_secs(60);
-/// Between two looks at whether it has, first and later.
+/// Initial interval for polling whether Docker has moved the interface. It grows up to
+/// [`MAX_POLL_INTERVAL`].
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How often the engine is asked for what a container is called, once it has started it.
+/// Delays between attempts to inspect a container that has just started, to get its names.
 pub const INSPECT_DELAYS: [Duration; 4] = [
     Duration::from_millis(100),
     Duration::from_secs(1),
     Duration::from_secs(5),
     Duration::from_secs(20),
 ];
-/// How often a container that is gone is detached.
+/// Maximum number of attempts to detach the endpoint of an exited container.
 const MAX_DETACH_ATTEMPTS: u32 = 5;
 
 impl Driver {
@@ -63,11 +64,12 @@ impl Driver {
             .await?;
         let _guard = self.ids.endpoint_lock(id).lock().await;
         if let Some(endpoint) = self.endpoint_locked(id)? {
-            // The engine asks again.
+            // Docker repeated the call, so return the existing endpoint.
             return Ok(to_response(endpoint));
         }
         let name = provisional_name(id.short());
-        // Before it is made: whatever becomes of the call or the agent, it is found again and ended.
+        // Persist the record before creating the endpoint. If the call is interrupted or the agent
+        // crashes, the endpoint can then still be found and removed.
         let stored = StoredDockerEndpoint {
             cluster: self.agent.cluster_id().unwrap_or_default(),
             network: create.ids.network.as_str().to_owned(),
@@ -96,7 +98,8 @@ impl Driver {
         }
     }
 
-    /// Ends other endpoints whose addresses the engine gives anew: it was killed, or gave up, and has forgotten them.
+    /// Removes other endpoints that hold one of `addresses`. Docker reassigns an address after it
+    /// has lost track of an endpoint, because the daemon was killed or abandoned a container start.
     async fn remove_conflicting_endpoints(
         &self,
         id: &DockerId,
@@ -115,13 +118,14 @@ impl Driver {
         Ok(())
     }
 
-    /// An endpoint with its present name.
+    /// Looks up the local endpoint for a Docker endpoint ID, under the lock that prevents a rename.
     async fn endpoint(&self, id: &DockerId) -> Result<Option<LocalEndpoint>, ApiError> {
         let _guard = self.ids.endpoint_lock(id).lock().await;
         self.endpoint_locked(id)
     }
 
-    /// The same for who holds [`super::ids::DockerIdStore::naming`].
+    /// Like [`Self::endpoint`], for callers that already hold
+    /// [`super::id_store::DockerIdStore::endpoint_lock`].
     fn endpoint_locked(&self, id: &DockerId) -> Result<Option<LocalEndpoint>, ApiError> {
         match self.ids.endpoint(id) {
             Some(stored) => self.agent.find_local_endpoint(stored.vni, &stored.name),
@@ -156,14 +160,16 @@ impl Driver {
         let (driver, at) = (self.clone(), join.ids.clone());
         let sandbox = sandbox_path(&join.sandbox);
         tokio::spawn(async move { driver.track_container_start(at, sandbox).await });
-        // The engine publishes ports on its own bridge, which it adds only to a container without a gateway.
+        // Return no gateway if the container publishes ports. Docker publishes ports through its
+        // own bridge, which it only connects to containers that have no gateway.
         let mut gateways = self.agent.egress_gateways(&endpoint)?;
         gateways.retain(|_| join.published_ports().is_empty());
         Ok(response::joined(&interface, egress, &gateways))
     }
 
-    /// Whether a container that joins a network has another one with a way out. The engine offers the container's ports to one
-    /// network after the other, in any order, until one has taken them.
+    /// Returns whether the joining container is also connected to another network that allows
+    /// egress. Docker offers a container's published ports to each of its networks, in any order,
+    /// until one accepts them.
     async fn has_other_egress_network(&self, at: &EndpointRef) -> bool {
         let found = async {
             let networks = self.docker.networks().await?;
@@ -177,7 +183,8 @@ impl Driver {
         };
         let (Ok((networks, names)), Ok(clusters)) = (found.await, self.agent.cluster_networks())
         else {
-            // Better a port that leads nowhere than a container that does not start.
+            // If the lookup fails, assume there is such a network. An unreachable port is better
+            // than a container that fails to start.
             return true;
         };
         let mut attached = networks
@@ -193,7 +200,8 @@ impl Driver {
         })
     }
 
-    /// Follows a container that the engine starts.
+    /// After `Join`, waits for Docker to move the interface into the container, adopts the
+    /// interface, and gives the endpoint the container's name and aliases.
     pub(super) async fn track_container_start(self: Arc<Self>, at: EndpointRef, sandbox: PathBuf) {
         let started = Instant::now();
         let named = tokio::spawn({
@@ -203,7 +211,7 @@ impl Driver {
         let mut pause = MIN_POLL_INTERVAL;
         loop {
             let Ok(Some(endpoint)) = self.endpoint(&at.endpoint).await else {
-                // It did not start, and is gone.
+                // The container failed to start, and its endpoint has been removed.
                 return;
             };
             if self.ids.left_endpoints().contains(&at.endpoint) {
@@ -214,7 +222,8 @@ impl Driver {
                 && started.elapsed() < CONTAINER_START_TIMEOUT
             {
                 sleep(pause).await;
-                // Containers that start together take long, and each look takes time from them.
+                // Back off: when many containers start together, frequent polling slows them down
+                // further.
                 pause = (pause * 5 / 4).min(MAX_POLL_INTERVAL);
             }
             match self.adopt_interface(&at.endpoint, &sandbox).await {
@@ -235,10 +244,13 @@ impl Driver {
         self.sync_aliases_with_retry(&at).await;
     }
 
-    /// Takes over an interface that the engine has moved; `false` if it is not there. It may have got its name meanwhile.
+    /// Adopts an interface that Docker has moved into the namespace `sandbox`. Returns `false` if
+    /// the interface is not there. The endpoint is looked up again, because it may have been
+    /// renamed.
     async fn adopt_interface(&self, id: &DockerId, sandbox: &Path) -> Result<bool, ApiError> {
         let _guard = self.ids.endpoint_lock(id).lock().await;
-        // After `Leave`, the interface stays in the container until the engine removes it.
+        // After `Leave`, the interface stays in the container until Docker removes it, and must not
+        // be adopted.
         if self.ids.left_endpoints().contains(id) {
             return Ok(false);
         }
@@ -248,7 +260,8 @@ impl Driver {
         }
     }
 
-    /// Gives the endpoint the name of its container, which the engine tells while it starts it.
+    /// Renames the endpoint after its container. The name comes from the network inspection, which
+    /// Docker serves even while the container is starting.
     async fn name_from_container(&self, at: &EndpointRef) {
         let Ok(network) = self.docker.network(&at.network).await else {
             return;
@@ -256,12 +269,13 @@ impl Driver {
         if let Some((_, container)) = network.container(&at.endpoint)
             && !self.rename(&at.endpoint, &container.name).await
         {
-            // Another container had the name until somebody renamed it.
+            // The name is held by the endpoint of a container that has since been renamed, so
+            // update all names.
             self.sync_endpoint_names(&network).await;
         }
     }
 
-    /// Gives endpoints of a network the names that their containers have now.
+    /// Renames the endpoints in `network` to match the current names of their containers.
     pub(super) async fn sync_endpoint_names(&self, network: &DockerNetwork) {
         let stored = self.ids.endpoints();
         let stored = stored
@@ -274,7 +288,7 @@ impl Driver {
                 (!label.is_empty() && label != stored.name).then(|| (id, container.name.clone()))
             })
             .collect();
-        // Each name that becomes free may be that of another.
+        // Repeat, because each rename may free the name that another endpoint needs.
         for _ in 0..renamed.len() {
             let mut remaining = Vec::new();
             for (id, name) in renamed {
@@ -292,7 +306,8 @@ impl Driver {
         }
     }
 
-    /// Gives an endpoint the name of its container; `false` if another has it.
+    /// Renames an endpoint after its container. Returns `false` only if another endpoint has that
+    /// name.
     async fn rename(&self, id: &DockerId, container: &str) -> bool {
         let _guard = self.ids.endpoint_lock(id).lock().await;
         let Some(stored) = self.ids.endpoint(id) else {
@@ -319,7 +334,8 @@ impl Driver {
         }
     }
 
-    /// Gives the endpoint of a container that has just started all names that it has in the engine.
+    /// Runs [`Self::sync_aliases`] for a newly started container, retrying until Docker lists the
+    /// container.
     pub(super) async fn sync_aliases_with_retry(&self, at: &EndpointRef) {
         for pause in INSPECT_DELAYS {
             sleep(pause).await;
@@ -330,7 +346,8 @@ impl Driver {
         }
     }
 
-    /// Gives the endpoint all names that its container has in the engine; `false` if the engine does not know it.
+    /// Copies the container's name, DNS aliases and restart policy from Docker to the endpoint.
+    /// Returns `false` if Docker does not report the container.
     async fn sync_aliases(&self, at: &EndpointRef) -> bool {
         let Some((container, names)) = self.inspect_container(at).await else {
             return false;
@@ -351,7 +368,8 @@ impl Driver {
         true
     }
 
-    /// The container of an endpoint, and its names in the network.
+    /// Inspects the container that owns an endpoint. Returns its details and its DNS names in the
+    /// endpoint's network.
     pub(super) async fn inspect_container(
         &self,
         at: &EndpointRef,
@@ -365,7 +383,8 @@ impl Driver {
         Some((container, names))
     }
 
-    /// The engine takes the interface back to the host next.
+    /// Handles `Leave` by releasing the interface, which Docker then moves back to the host
+    /// namespace.
     pub(super) async fn leave(&self, at: EndpointRef) -> Result<Value, ApiError> {
         let _guard = self.ids.endpoint_lock(&at.endpoint).lock().await;
         if let Some(endpoint) = self.endpoint_locked(&at.endpoint)? {
@@ -377,7 +396,8 @@ impl Driver {
         Ok(json!({}))
     }
 
-    /// The engine need not wait: who gets the address next waits for the end.
+    /// Handles `DeleteEndpoint`. The endpoint is removed in the background, so Docker need not
+    /// wait. The next endpoint with the same address waits for the removal instead.
     pub(super) fn delete_endpoint(self: &Arc<Self>, at: EndpointRef) -> Value {
         if let Some(stored) = self.ids.endpoint(&at.endpoint) {
             self.addresses
@@ -392,7 +412,8 @@ impl Driver {
         json!({})
     }
 
-    /// Detaches a container, and forgets it. The engine does not ask again, so this tries again by itself.
+    /// Detaches an endpoint and deletes its stored record. A failed detach is retried here, because
+    /// Docker does not repeat the call.
     pub(super) async fn remove_endpoint(&self, id: &DockerId) -> Result<(), ApiError> {
         let _guard = self.ids.endpoint_lock(id).lock().await;
         if let Some(stored) = self.ids.endpoint(id) {
@@ -411,7 +432,8 @@ impl Driver {
                 .map(|(address, _)| address)
                 .eq(stored.addresses.iter())
             {
-                // After a reboot another container may have the name.
+                // The endpoint does not exist, or after a reboot its name belongs to another
+                // container.
                 return Ok(());
             }
             match self
@@ -445,7 +467,8 @@ fn has_egress(network: &ClusterNetwork) -> bool {
     ConnectivityOptions::from_labels(&network.labels).allows_docker_egress(network.encrypted)
 }
 
-/// Where a container's namespace is: the engine names it below `/var/run`, which leads to `/run`.
+/// Converts the network namespace path that Docker reports to its real location. Docker uses
+/// `/var/run`, which is a symlink to `/run`.
 pub fn sandbox_path(named: &str) -> PathBuf {
     let path = Path::new(named);
     match path.strip_prefix("/var/run") {

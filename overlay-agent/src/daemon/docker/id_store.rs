@@ -1,4 +1,5 @@
-//! What the engine's identifiers mean, in memory and on disk.
+//! Persistent mapping from Docker's network and endpoint IDs to the overlay's networks and
+//! endpoints.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,22 +22,24 @@ use crate::{
 /// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::daemon::docker::known";
 
-/// Networks and endpoints of the engine, by its identifiers. Those of a cluster that this host has left mean nothing.
+/// Maps Docker's IDs to cluster networks and local endpoints. Lookups ignore records from a cluster
+/// that this host has left.
 pub struct DockerIdStore {
     agent: Arc<DockerHandle>,
     networks: PersistentMap<StoredDockerNetwork>,
     endpoints: PersistentMap<StoredDockerEndpoint>,
     endpoint_locks: [tokio::sync::Mutex<()>; 64],
-    /// Endpoints between the engine's `Leave` and their next `Join` or their deletion.
+    /// Endpoints for which Docker has called `Leave`, until their next `Join` or their deletion.
     left_endpoints: Mutex<BTreeSet<DockerId>>,
 }
 
-/// Entries that are on disk when a change returns.
+/// A map that is saved to a file. Each change is on disk when the call returns.
 #[derive(Debug)]
 struct PersistentMap<T> {
     path: PathBuf,
     entries: Mutex<Entries<T>>,
-    /// The version on disk. Held while the file is written, once for all changes that wait.
+    /// Version of the entries that is on disk. The lock is held while the file is written, and one
+    /// write covers all changes that were waiting for the lock.
     written_version: tokio::sync::Mutex<u64>,
 }
 
@@ -51,7 +54,8 @@ where
     T: Clone + PartialEq + Serialize + DeserializeOwned + Send + 'static,
 {
     fn load(path: PathBuf) -> Self {
-        // Without them the engine's calls fail in words, and its containers can be started anew.
+        // Continue with an empty map. Docker's calls for the lost IDs then fail with an error
+        // message, and the affected containers can be restarted.
         let by_id = docker_ids::read(&path).unwrap_or_else(|error| {
             tracing::error!(target: LOG, %error, "failed to read the stored records of Docker networks or endpoints");
             BTreeMap::new()
@@ -125,13 +129,15 @@ impl DockerIdStore {
         }
     }
 
-    /// Held while an endpoint gets another name, or ends.
+    /// Returns the lock to hold while an endpoint is created, renamed or removed. The locks are
+    /// striped, so several endpoints can share one.
     pub fn endpoint_lock(&self, id: &DockerId) -> &tokio::sync::Mutex<()> {
         let sum = id.as_str().bytes().fold(0, u8::wrapping_add);
         &self.endpoint_locks[usize::from(sum) % self.endpoint_locks.len()]
     }
 
-    /// The endpoints that have left their container. The agent must not touch their interfaces.
+    /// Returns the endpoints for which Docker has called `Leave`. The agent must not touch their
+    /// interfaces.
     pub fn left_endpoints(&self) -> MutexGuard<'_, BTreeSet<DockerId>> {
         self.left_endpoints
             .lock()
@@ -158,7 +164,7 @@ impl DockerIdStore {
         self.networks.set(id, None).await
     }
 
-    /// Networks of the engine that are of this cluster.
+    /// Returns the Docker networks that belong to the current cluster, with their VNIs.
     pub fn networks(&self) -> Vec<(DockerId, Vni)> {
         let mut all = self.networks.all();
         all.retain(|(_, network)| self.is_current_cluster(&network.cluster));
@@ -167,7 +173,7 @@ impl DockerIdStore {
             .collect()
     }
 
-    /// Networks of a cluster that this host has left.
+    /// Returns the Docker networks that belong to a cluster that this host has left.
     pub fn former_cluster_networks(&self) -> Vec<DockerId> {
         if !self.agent.is_membership_known() {
             return Vec::new();
@@ -195,7 +201,7 @@ impl DockerIdStore {
         self.endpoints.set(id, None).await
     }
 
-    /// All endpoints of the engine, also those of a cluster that this host has left.
+    /// Returns all stored Docker endpoints, including those from a cluster that this host has left.
     pub fn endpoints(&self) -> Vec<(DockerId, StoredDockerEndpoint)> {
         self.endpoints.all()
     }

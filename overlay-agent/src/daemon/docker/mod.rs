@@ -1,17 +1,20 @@
-//! Containers of Docker join by Docker's own commands: the agent is a network and IPAM driver of the engine on its host.
+//! The agent's Docker network driver and IPAM driver. They let users connect containers to overlay
+//! networks with ordinary Docker commands.
 //!
-//! | part | does |
+//! | Module | Purpose |
 //! |---|---|
-//! | [`protocol`] | reads what the engine asks, without I/O |
-//! | [`server`] | serves the driver's socket |
-//! | [`networks`] | makes networks that the engine creates |
-//! | [`follow_networks`] | keeps the engine's networks equal to the cluster's |
-//! | [`translate`] | says which network of the one is which of the other, without I/O |
-//! | [`addresses`] | gives addresses that the cluster leases to this node |
-//! | [`endpoints`] | makes endpoints, and follows their interfaces into the containers |
-//! | [`resync`] | ends what the engine has lost, and goes on with what it has |
-//! | [`docker`] | asks the engine what it does not tell: names |
-//! | [`ids`] | remembers what the engine's identifiers mean |
+//! | [`protocol`] | Parses Docker's plugin requests, without I/O |
+//! | [`socket`], [`server`] | Open and serve the driver's socket |
+//! | [`networks`] | Handles Docker's calls to create and delete networks |
+//! | [`network_sync`] | Keeps Docker's networks in sync with the cluster's |
+//! | [`translate`] | Converts between Docker networks and cluster networks, without I/O |
+//! | [`addresses`] | Assigns container addresses (IPAM) |
+//! | [`endpoints`] | Creates endpoints and tracks their interfaces into containers |
+//! | [`resync`] | Resumes endpoints after an agent restart, and removes orphaned ones |
+//! | [`restarts`] | Starts containers that failed because the driver was unavailable |
+//! | [`renames`] | Applies `docker rename` to endpoints |
+//! | [`client`] | Calls the Docker API, for example to get container names |
+//! | [`id_store`] | Persists the mapping from Docker's IDs to networks and endpoints |
 
 mod addresses;
 pub mod client;
@@ -54,37 +57,40 @@ use super::{
 };
 use crate::api::{ApiError, Code, status::Problem};
 
-/// Socket for the managed plugin of swarms, in the run directory. The plugin sees the folder, so nothing else is there.
+/// Socket of the managed plugin for Docker Swarm, relative to the run directory. Its directory is
+/// mounted into the plugin, so it must contain nothing else.
 pub const SWARM_SOCKET: &str = "docker/swarm.sock";
 
-/// Between two looks for an engine on a host that has none.
+/// How often to check for a Docker daemon on a host that has none.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Whose networks a socket serves.
+/// The kind of Docker networks that a driver socket serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scope {
-    /// Those of one engine.
+    /// Networks of this host's Docker daemon (Docker's `local` scope).
     Local,
-    /// Those of a swarm.
+    /// Docker Swarm networks (Docker's `global` scope).
     Swarm,
-    /// None: the configuration turns the driver off, and the service manager has its socket.
+    /// The driver is disabled in the configuration, but the service manager still passes its
+    /// socket. Calls that would create something are rejected with an explanation.
     Off,
 }
 
-/// The driver behind a socket.
+/// Handles the Docker plugin calls that arrive on one socket.
 pub struct Driver {
     agent: Arc<DockerHandle>,
     docker: DockerClient,
     ids: Arc<DockerIdStore>,
     scope: Scope,
-    /// Notified when there is something to do for the networks.
+    /// Wakes the network sync task when a Docker network has been created.
     wake: Arc<Notify>,
     addresses: Arc<AddressTracker>,
-    /// Networks that were removed from the engine alone, and when.
+    /// Cluster networks that were recently removed from this Docker daemon only, and when. The
+    /// network sync waits before it recreates them.
     recently_removed: Mutex<BTreeMap<Vni, Instant>>,
-    /// Containers that shall run and do not start.
+    /// Problems to report for containers that have a restart policy but fail to start.
     restart_problems: Mutex<Vec<Problem>>,
-    /// Containers that run and have no interface.
+    /// Problems to report for running containers whose overlay interface is missing.
     interface_problems: Mutex<Vec<Problem>>,
 }
 
@@ -107,7 +113,7 @@ impl Driver {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Does what an engine asks.
+    /// Dispatches one plugin call from Docker and returns the JSON response.
     async fn handle_call(self: Arc<Self>, call: DriverRequest) -> Result<Value, ApiError> {
         match call {
             DriverRequest::Activate => Ok(response::activated()),
@@ -132,7 +138,8 @@ impl Driver {
                 ))
             }
             DriverRequest::AllocateNetwork(create) => {
-                // What is answered takes the place of the options that were given.
+                // Echo the options, because Docker replaces the network's options with those in the
+                // response.
                 let options = create.options();
                 self.create_network(create).await?;
                 Ok(json!({ "Options": options }))
@@ -142,7 +149,8 @@ impl Driver {
                 tokio::spawn(async move { self.free_network(&network.network).await });
                 Ok(json!({}))
             }
-            // An engine of a swarm only has no container in it any more.
+            // In a swarm, this call only means that this host has no containers left in the
+            // network.
             DriverRequest::DeleteNetwork(_) if self.scope == Scope::Swarm => Ok(json!({})),
             DriverRequest::DeleteNetwork(network) => {
                 self.delete_network(&network.network).await?;
@@ -162,10 +170,10 @@ impl Driver {
         }
     }
 
-    /// Takes back what a call has made after the engine was told that it failed.
+    /// Undoes a call that succeeded after Docker had already received a timeout error for it.
     async fn roll_back(self: Arc<Self>, call: DriverRequest, response: &Value) {
         let result = match call {
-            // The swarm has it, whatever this engine can.
+            // The swarm network exists regardless of whether this host's call failed.
             DriverRequest::CreateNetwork(_) if self.scope == Scope::Swarm => Ok(()),
             DriverRequest::AllocateNetwork(create) => {
                 self.free_network(&create.network).await;
@@ -189,7 +197,8 @@ impl Driver {
     }
 }
 
-/// The driver of this host; it ends with [`Self::stop`].
+/// The running Docker plugin, with its sockets and background tasks. Shut it down with
+/// [`Self::stop`].
 pub struct DockerPlugin {
     driver: Arc<Driver>,
     tasks: Vec<JoinHandle<()>>,
@@ -197,7 +206,8 @@ pub struct DockerPlugin {
 }
 
 impl DockerPlugin {
-    /// Waits for an engine on this host, and then serves it. Without the driver an engine that asks hears why.
+    /// Spawns the plugin's tasks, which serve the driver as soon as Docker is present on this host.
+    /// If the driver is disabled, Docker's calls get an error that says so.
     pub fn start(agent: &Arc<DockerHandle>, config: &config::Docker) -> Self {
         let (stop, stopped) = watch::channel(false);
         let known = Arc::new(DockerIdStore::load(agent));
@@ -246,13 +256,14 @@ impl DockerPlugin {
         }
     }
 
-    /// Answers what was asked, and closes the sockets.
+    /// Finishes in-flight calls and closes the sockets.
     pub async fn stop(self) {
         self.stop.send_replace(true);
         for task in self.tasks {
             let _timed_out = timeout(server::RESPONSE_TIMEOUT, task).await;
         }
-        // Who leaves the cluster may remove the package next, and Docker would wait for the driver of each at its start.
+        // Remove the networks of a former cluster before exiting. The operator may uninstall the
+        // package next, and at startup Docker would wait for the missing driver of each network.
         let _timed_out = timeout(
             server::RESPONSE_TIMEOUT,
             self.driver.remove_former_cluster_networks(),
@@ -261,7 +272,8 @@ impl DockerPlugin {
     }
 }
 
-/// Serves a socket as soon as there is an engine to call, which looks for drivers in `plugins`.
+/// Serves the driver on the socket passed by the service manager, or else at `path` once Docker is
+/// installed or running. `plugins` is the directory in which Docker discovers plugins.
 async fn serve(
     driver: Arc<Driver>,
     path: PathBuf,
@@ -279,7 +291,7 @@ async fn serve(
     }
     let mut warned = false;
     loop {
-        // The folder is there since the engine's first start.
+        // Docker creates the parent of the plugin directory when it first starts.
         let is_installed = plugins.parent().is_some_and(Path::is_dir);
         if driver.docker.socket().exists() || is_installed {
             match socket::bind(&path).await {
@@ -302,7 +314,7 @@ async fn serve(
     }
 }
 
-/// Keeps the engine's networks equal to the cluster's.
+/// Background task that keeps Docker's networks in sync with the cluster's networks.
 async fn run_network_sync(driver: Arc<Driver>, mut stop: watch::Receiver<bool>) {
     loop {
         let views = driver.agent.subscribe_views();
@@ -320,7 +332,7 @@ async fn run_network_sync(driver: Arc<Driver>, mut stop: watch::Receiver<bool>) 
     }
 }
 
-/// Returns when the cluster has other networks than `known`.
+/// Waits until the cluster's networks differ from `known`.
 async fn wait_for_network_change(
     driver: &Driver,
     views: Option<ViewReceiver>,

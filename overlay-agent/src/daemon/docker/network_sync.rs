@@ -1,4 +1,5 @@
-//! Keeps the networks of the engine equal to those of the cluster: one of each is one of the other, with the same name.
+//! Keeps Docker's networks in sync with the cluster's networks, so that each cluster network has
+//! one Docker network with the same name.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -28,17 +29,20 @@ use crate::api::{
 /// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::daemon::docker::follow_networks";
 
-/// How long a network that was removed from the engine alone stays away.
+/// How long to wait before recreating a cluster network that was removed from this Docker daemon.
 const RECREATE_DELAY: Duration = Duration::from_secs(10);
-/// How long a network may have no name. Then its engine, or the agent beside it, is gone.
+/// How long a network may keep its placeholder name before it is deleted. After that time, the
+/// Docker daemon that created it, or that host's agent, is presumed to be down.
 const UNNAMED_NETWORK_TIMEOUT: Duration = Duration::from_secs(120);
-/// Between two looks at the engine without news.
+/// Interval between syncs when nothing triggers one earlier.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
-/// How often a network is made again that the managers did not take for a moment.
+/// Maximum number of retries when the managers temporarily fail to recreate a network under its
+/// real name.
 const MAX_RECREATE_ATTEMPTS: u32 = 5;
 
 impl Driver {
-    /// Makes the networks of the engine equal to those of the cluster; how long until the next look.
+    /// Reconciles Docker's networks with the cluster's and reports any problems. Returns the delay
+    /// until the next sync.
     pub(super) async fn sync_networks(&self) -> Duration {
         self.remove_former_cluster_networks().await;
         let Ok(networks) = self.agent.cluster_networks() else {
@@ -61,7 +65,8 @@ impl Driver {
                         .await,
                 );
             } else if Time(network.created).age(crate::clock::now()) > UNNAMED_NETWORK_TIMEOUT {
-                // Workers can't, and managers do it once.
+                // Ignore errors: workers may not remove networks, and only one manager's attempt
+                // succeeds.
                 let _removed = self
                     .agent
                     .networks
@@ -109,7 +114,8 @@ impl Driver {
         next
     }
 
-    /// Sees that the engine has a network of the cluster; a problem if it can't.
+    /// Ensures that Docker has a network for the cluster network `network`. Returns a problem if
+    /// that is not possible.
     async fn sync_network(
         &self,
         network: &ClusterNetwork,
@@ -122,7 +128,7 @@ impl Driver {
             .find(|docker_network| docker_network.name == name)
         else {
             if !is_swarm_network(network) && !self.was_recently_removed(network.vni) {
-                // The engine would add a subnet of IPv4 that nobody wants.
+                // Docker before version 28 would add an unwanted IPv4 subnet.
                 if is_ipv6_only(network) && !self.docker.supports_ipv6_only().await.ok()? {
                     return Some(Problem {
                         severity: Severity::Warning,
@@ -160,7 +166,8 @@ impl Driver {
         }
         match self.ids.network(&docker_network.id) {
             Some(vni) if vni == network.vni => None,
-            // Of a network that was removed, and made anew with the same name.
+            // The Docker network belongs to a deleted cluster network of the same name. It is
+            // removed later in this sync.
             Some(vni) if !networks.contains_key(&vni) => None,
             None if matches_cluster_network(docker_network, network) => {
                 self.save_network(&docker_network.id, network.vni).await;
@@ -170,7 +177,8 @@ impl Driver {
         }
     }
 
-    /// Gives a network of this engine its name; `false` if the engine does not tell it yet.
+    /// Replaces the placeholder name of a network that this host's Docker daemon created with its
+    /// real name. Returns `false` if Docker does not list the network yet.
     async fn name_network(
         &self,
         unnamed: &ClusterNetwork,
@@ -179,7 +187,7 @@ impl Driver {
     ) -> Result<bool, Problem> {
         let stored = self.ids.networks();
         let Some((id, _)) = stored.iter().find(|(_, vni)| *vni == unnamed.vni) else {
-            // Of another node.
+            // Another node's Docker daemon created the network, so that node names it.
             return Ok(true);
         };
         let Some(docker_network) = docker_networks
@@ -190,8 +198,9 @@ impl Driver {
         };
         let name = &docker_network.name;
         if networks.values().any(|other| other.name.as_str() == name) {
-            // Docker's network stays, and is none of the cluster: its containers don't start. In the cluster's network they might
-            // send in clear what somebody wants encrypted.
+            // The cluster already has a network with this name. Leave the Docker network unmapped,
+            // so that its containers fail to start. Mapping it to the existing cluster network
+            // could send traffic unencrypted that the user wanted encrypted.
             let _absent = self
                 .agent
                 .networks
@@ -210,7 +219,7 @@ impl Driver {
                 Ok(true)
             }
             Err(error) => {
-                // Docker's network stays here, too, and the status names it.
+                // The Docker network remains without a cluster network, and the status reports it.
                 tracing::warn!(target: LOG, network = %name, %error, "failed to add a Docker network to the cluster");
                 let _absent = self
                     .agent
@@ -223,7 +232,8 @@ impl Driver {
         }
     }
 
-    /// Makes a network anew under its name.
+    /// Deletes the placeholder network and creates it again under the Docker network's name.
+    /// Returns the VNI of the new network.
     async fn recreate_with_name(
         &self,
         unnamed: &ClusterNetwork,
@@ -249,7 +259,7 @@ impl Driver {
                 Ok(created) => return Ok(created.vni),
                 Err(error) if attempts == MAX_RECREATE_ATTEMPTS => return Err(error),
                 Err(error) if error.code == Code::Conflict => {
-                    // An earlier try has made it, and its answer was lost.
+                    // An earlier attempt may have created the network, and its response was lost.
                     let networks = self.agent.cluster_networks()?;
                     let mut same = networks.values().filter(|network| {
                         matches_cluster_network(docker_network, network)
@@ -273,7 +283,8 @@ impl Driver {
         }
     }
 
-    /// Gives no container an address that `--aux-address` names.
+    /// Reserves the network's `--aux-address` addresses, so that no container is assigned one of
+    /// them.
     async fn reserve_aux_addresses(&self, docker_network: &DockerNetwork) {
         let others = docker_network
             .ipam
@@ -309,7 +320,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Removes networks of a cluster that this host has left.
+    /// Removes the Docker networks that belong to a cluster that this host has left.
     pub(super) async fn remove_former_cluster_networks(&self) {
         for id in self.ids.former_cluster_networks() {
             if let Err(error) = self.remove_network_and_record(&id).await {
@@ -318,10 +329,11 @@ impl Driver {
         }
     }
 
-    /// Removes networks that the cluster does not have any more, whether the engine lists them or not: it does those of a
-    /// swarm only while it uses them.
+    /// Removes the Docker networks whose cluster network was deleted. This works from the stored
+    /// IDs, because Docker lists a swarm network only while this host uses it.
     async fn remove_deleted_networks(&self) {
-        // Before the cluster's, which then has all of them that are there.
+        // Read the stored IDs before the cluster's networks. Otherwise a network created in between
+        // would look deleted.
         let stored = self.ids.networks();
         let Ok(networks) = self.agent.cluster_networks() else {
             return;
@@ -340,7 +352,8 @@ impl Driver {
     }
 }
 
-/// A network of this driver that the cluster does not have: what is wrong with its name, if anything.
+/// Returns a problem that explains why a Docker network of this driver has no cluster network, or
+/// `None` if that is reported elsewhere.
 fn orphan_network_problem(
     docker_network: &DockerNetwork,
     networks: &BTreeMap<Vni, ClusterNetwork>,
@@ -348,7 +361,7 @@ fn orphan_network_problem(
     let name = &docker_network.name;
     let mut names = networks.values().map(|network| network.name.as_str());
     if names.clone().any(|other| other == name) {
-        // It is told as that of another network.
+        // `sync_network` already reports this as a name conflict.
         return None;
     }
     let reason = match NetworkName::new(name.clone()) {
@@ -378,7 +391,7 @@ fn is_ipv6_only(network: &ClusterNetwork) -> bool {
     subnets.all(|subnet| subnet.net().addr().is_ipv6())
 }
 
-/// A network of the engine has the subnet of a network with another name.
+/// Builds the problem for Docker network `name` having the subnet of cluster network `other`.
 fn subnet_conflict_problem(name: &str, other: &str) -> Problem {
     Problem {
         severity: Severity::Warning,
@@ -389,7 +402,7 @@ fn subnet_conflict_problem(name: &str, other: &str) -> Problem {
     }
 }
 
-/// Another network of the engine has the name.
+/// Builds the problem for a cluster network whose name is taken by an unrelated Docker network.
 fn name_conflict_problem(name: &str, detail: &str) -> Problem {
     Problem {
         severity: Severity::Warning,

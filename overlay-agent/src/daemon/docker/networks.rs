@@ -1,8 +1,10 @@
-//! Networks that an engine creates and removes.
+//! Handles Docker's calls to create and delete networks.
 //!
-//! An engine does not tell the name of a network that it creates, and has it in its API a moment later. So the cluster's
-//! network is made at once, which finds out all that may be wrong, under the engine's identifier. When the name is known, it
-//! takes the place of that ([`super::follow_networks`]). Meanwhile no other node shows the network to its engine.
+//! `CreateNetwork` does not include the network's name, which appears in the Docker API shortly
+//! afterwards. The cluster network is therefore created immediately under a placeholder name
+//! derived from Docker's ID, so that any error reaches the user's command. [`super::network_sync`]
+//! later replaces the placeholder with the real name. Until then, other nodes do not create the
+//! network in their Docker daemons.
 
 use std::{
     collections::BTreeMap,
@@ -21,11 +23,11 @@ use super::{
 };
 use crate::api::{ApiError, Code};
 
-/// For a network to get its name.
+/// How long to wait for a network's placeholder name to be replaced by its real name.
 pub const NAMING_TIMEOUT: Duration = Duration::from_secs(6);
-/// For the last containers of a network that a swarm has removed.
+/// How long to wait for the last containers to leave a network that Docker Swarm has removed.
 const SWARM_REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
-/// Between two looks at whether it has.
+/// Interval for polling whether a network has received its real name.
 pub const NAMING_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Driver {
@@ -34,7 +36,7 @@ impl Driver {
         let networks = self.agent.cluster_networks()?;
         let stored = self.ids.network(&create.network);
         let existing = match stored.filter(|vni| networks.contains_key(vni)) {
-            // The engine may ask twice.
+            // Docker may repeat the call.
             Some(vni) => Some(vni),
             None => spec.find_existing(&networks, (self.scope, &self.agent.node_id()?))?,
         };
@@ -64,8 +66,11 @@ impl Driver {
         Ok(json!({}))
     }
 
-    /// The engine forgets a network; the cluster's stays, because `docker network prune` calls the same. That of a compose
-    /// project goes with it where the engine made it and nobody uses it: the next `up` makes it anew.
+    /// Handles `DeleteNetwork`. The cluster network normally remains, because
+    /// `docker network prune` sends the same call.
+    ///
+    /// A Docker Compose network is also removed from the cluster if this host created it and it is
+    /// unused. The next `docker compose up` recreates it.
     pub(super) async fn delete_network(&self, id: &DockerId) -> Result<(), ApiError> {
         let vni = self.ids.network(id);
         let networks = self.agent.cluster_networks().unwrap_or_default();
@@ -78,7 +83,7 @@ impl Driver {
                     .remove_network(network.name.to_string())
                     .await
                 {
-                    // It gets its name at this moment, and stays.
+                    // The network is being recreated under its real name right now, so it remains.
                     Err(error) if matches!(error.code, Code::NotFound | Code::Conflict) => {}
                     removed => removed?,
                 }
@@ -96,7 +101,8 @@ impl Driver {
         result.map_err(|error| ApiError::from_error(Code::Internal, &error))
     }
 
-    /// The swarm has removed a network, and with its last container the cluster's goes, too.
+    /// Handles `FreeNetwork` from Docker Swarm: removes the cluster network once its last container
+    /// has left.
     pub(super) async fn free_network(&self, id: &DockerId) {
         let started = Instant::now();
         while let Some(vni) = self.ids.network(id) {
@@ -125,7 +131,8 @@ impl Driver {
         }
     }
 
-    /// The cluster's network that an engine means. It may not have its name yet.
+    /// Returns the cluster network for a Docker network ID. Waits up to [`NAMING_TIMEOUT`] for the
+    /// network to appear under its real name.
     pub(super) async fn resolve_network(&self, id: &DockerId) -> Result<ClusterNetwork, ApiError> {
         let started = Instant::now();
         loop {

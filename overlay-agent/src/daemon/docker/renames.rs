@@ -1,4 +1,4 @@
-//! `docker rename`: other containers find this one by its new name at once.
+//! Watches for `docker rename`, so that a container's new name resolves in DNS immediately.
 
 use std::{sync::Arc, time::Duration};
 
@@ -6,10 +6,10 @@ use tokio::{sync::watch, time::sleep};
 
 use super::Driver;
 
-/// Until the next attempt to hear of renamed containers.
+/// Delay before subscribing to Docker's rename events again after an error.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Runs until `stop` is true.
+/// Updates endpoint names after each container rename, until `stop` becomes true.
 pub async fn run(driver: Arc<Driver>, mut stop: watch::Receiver<bool>) {
     let watch_renames = async {
         loop {

@@ -1,5 +1,7 @@
-//! Containers that shall always run, and that the engine could not start: it was there before the agent or its node, or the
-//! node took no endpoints. The engine does not try again.
+//! Starts containers with a restart policy that Docker failed to start because of this driver.
+//!
+//! That happens if Docker starts before the agent or its node is ready, or while the node does not
+//! accept endpoints. Docker does not retry by itself.
 
 use overlay_core::diagnostic::ProblemCode;
 
@@ -7,14 +9,15 @@ use super::{DRIVER, Driver, client::ContainerDetails};
 use crate::api::status::{Problem, Severity};
 
 impl Driver {
-    /// Starts them; `false` if one still does not start, or the engine does not answer yet.
+    /// Starts the containers that failed because of this driver. Returns `false` if one still
+    /// fails, or if the Docker daemon does not respond yet.
     pub(super) async fn restart_failed_containers(&self) -> bool {
         let Ok(all) = self.docker.stopped_containers().await else {
             return false;
         };
         let mut problems = Vec::new();
         for id in all {
-            // One that is about to start answers late, and needs nothing.
+            // Inspection times out for a container that Docker is starting, which needs no help.
             let Ok(container) = self.docker.container(&id).await else {
                 continue;
             };
@@ -49,7 +52,8 @@ impl Driver {
     }
 }
 
-/// Whether the engine would have started the container, had this driver been there and willing.
+/// Returns whether a container with a restart policy failed to start because this driver was
+/// unavailable or rejected a call. This is inferred from Docker's error message.
 fn failed_due_to_driver(container: &ContainerDetails) -> bool {
     let error = &container.state.error;
     container.auto_restarts()

@@ -1,5 +1,5 @@
-//! After a start of the agent, and from time to time: what the engine has and what the agent knows of it are made equal. The
-//! engine may have been killed, or have called while no agent ran.
+//! Reconciles the agent's endpoints and addresses with Docker's containers, at agent startup and
+//! periodically. They can diverge if Docker was killed or sent calls while the agent was down.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,23 +31,25 @@ use crate::{
 /// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::daemon::docker::lost";
 
-/// Between two looks. What is missing in both is lost.
+/// Interval between scans. An object is only treated as orphaned if two consecutive scans find it
+/// so.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
-/// The first are soon: containers may have ended while no agent ran.
+/// Shorter delays before the first scans, because containers may have exited while the agent was
+/// down.
 const INITIAL_DELAYS: [Duration; 2] = [Duration::from_secs(3), Duration::from_secs(5)];
-/// Between two attempts to reach an engine that is starting.
+/// Polling interval while waiting for the Docker daemon to start or for the membership to change.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// What was missing at the last look.
+/// The endpoints, addresses and interfaces that one scan found to be orphaned or missing.
 #[derive(Default)]
 struct Orphans {
     endpoints: BTreeSet<DockerId>,
     addresses: BTreeSet<(Vni, IpAddr)>,
-    /// Containers that run and whose interface is gone, with the name of the network.
+    /// Running containers whose overlay interface is missing, as (container name, network name).
     interfaces: BTreeSet<(String, String)>,
 }
 
-/// Runs until `stop` is true.
+/// Runs the periodic resync with Docker until `stop` becomes true.
 pub async fn run(driver: Arc<Driver>, mut stop: watch::Receiver<bool>) {
     let resync = async {
         while driver.agent.membership().is_none() || driver.docker.containers().await.is_err() {
@@ -97,7 +99,8 @@ fn missing_interface_problem(container: &str, network: &str) -> Problem {
 }
 
 impl Driver {
-    /// Waits for this long, or until this host is another member.
+    /// Sleeps for `pause`, but returns early if this host's cluster membership is replaced by a new
+    /// one.
     async fn sleep_unless_membership_changes(
         &self,
         pause: Duration,
@@ -113,7 +116,9 @@ impl Driver {
         }
     }
 
-    /// Goes on with the containers that an earlier agent or membership knew: their names, and those that were about to start.
+    /// Resumes work on the stored endpoints after an agent restart or a membership change.
+    /// Endpoints whose containers were starting are tracked again, and the others get their names
+    /// refreshed.
     fn resume_endpoints(self: Arc<Self>) {
         for (endpoint, stored) in self.ids.endpoints() {
             let Ok(network) = DockerId::try_from(stored.network.clone()) else {
@@ -129,7 +134,7 @@ impl Driver {
         }
     }
 
-    /// Whether the endpoint is not known to be in its container yet.
+    /// Returns whether the agent has not yet seen the endpoint's interface inside its container.
     fn is_awaiting_container(&self, stored: &StoredDockerEndpoint) -> bool {
         let endpoint = self.agent.find_local_endpoint(stored.vni, &stored.name);
         let endpoint = endpoint.ok().flatten();
@@ -142,16 +147,17 @@ impl Driver {
                 let namespace = sandbox_path(&container.network_settings.sandbox);
                 return self.track_container_start(at, namespace).await;
             }
-            // An engine that starts many containers answers late.
+            // Docker responds slowly while it is starting many containers.
             sleep(pause).await;
         }
     }
 
-    /// Containers that the engine has in the network and the agent has not: this host has left its cluster meanwhile, or the
-    /// agent was removed with all that it had made.
+    /// Returns the containers that Docker lists in `network` but that have no local endpoint, as
+    /// (container name, network name). This happens after the host has left its cluster, or after
+    /// the agent was uninstalled with all its state.
     fn disconnected_containers(&self, network: &DockerNetwork) -> Vec<(String, String)> {
         let containers = network.containers.iter();
-        // Those that are starting have no name yet.
+        // Skip containers that are still starting, which Docker keys by `ep-<endpoint ID>`.
         let running = containers.filter(|(key, _)| !key.starts_with("ep-"));
         let disconnected = running.filter(|(_, container)| {
             let id = DockerId::try_from(container.endpoint.clone()).ok();
@@ -168,7 +174,8 @@ impl Driver {
             .collect()
     }
 
-    /// Detaches containers and releases addresses that the engine does not have any more.
+    /// Removes the endpoints and address reservations that Docker does not know, if the previous
+    /// scan (`before`) found them too. Returns the findings of this scan.
     async fn remove_orphans(&self, before: &Orphans) -> Orphans {
         if !self.agent.is_membership_known() {
             return Orphans::default();
@@ -187,7 +194,7 @@ impl Driver {
                 Err(error) if error.is_not_found() => {
                     listed.insert(network.as_str().to_owned(), BTreeSet::new())
                 }
-                // An engine that does not answer may have all of them.
+                // If Docker does not respond, all containers may still exist, so remove nothing.
                 Err(_) => return Orphans::default(),
             };
         }

@@ -1,7 +1,7 @@
-//! Serves the driver's socket to the engine.
+//! HTTP server for Docker's plugin calls on the driver's Unix socket.
 //!
-//! An engine that loses a connection asks again without saying what: no connection is closed before its answer, and the
-//! engine closes those that it does not need.
+//! If a connection is lost, Docker retries the call without its body. The server therefore never
+//! closes a connection before responding, and leaves it to Docker to close idle connections.
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -22,15 +22,15 @@ use super::{
     protocol::{DriverRequest, response},
 };
 
-/// An engine gets an answer within this time, whatever it is.
+/// Time allowed for handling a call. Docker receives an error response if the call takes longer.
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(9);
-/// For the content of a call.
+/// Time allowed for reading a request body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Bytes of a call: the longest names some thousand ports.
+/// Maximum size of a request body. The largest requests list several thousand published ports.
 const MAX_BODY_BYTES: usize = 4 * 1024 * 1024;
 const MEDIA_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";
 
-/// Serves until `stop` is true, and then finishes what was asked.
+/// Serves connections until `stop` becomes true, then lets in-flight calls finish.
 pub async fn serve(driver: Arc<Driver>, listener: &UnixListener, mut stop: watch::Receiver<bool>) {
     let mut connections = JoinSet::new();
     loop {
@@ -69,9 +69,9 @@ async fn serve_connection(driver: Arc<Driver>, stream: UnixStream, stop: watch::
     }
 }
 
-/// Returns when the driver shall stop.
+/// Completes when shutdown is requested.
 async fn wait_for_stop(mut stop: watch::Receiver<bool>) {
-    // An error is that nobody is left who could say so.
+    // An error means that the sender was dropped, which also counts as a shutdown request.
     let _ended = stop.wait_for(|stop| *stop).await;
 }
 
@@ -101,7 +101,8 @@ async fn respond(
     Ok(response)
 }
 
-/// The work goes on if the engine hangs up or the answer is late: what was begun comes to an end.
+/// Parses and handles one call. The handler runs in its own task, so that it completes even if
+/// Docker disconnects or the call times out.
 async fn dispatch(driver: Arc<Driver>, path: &str, content: &[u8]) -> Value {
     let call = match DriverRequest::parse(path, content) {
         Ok(call) => call,
@@ -113,7 +114,7 @@ async fn dispatch(driver: Arc<Driver>, path: &str, content: &[u8]) -> Value {
         Ok(Ok(Err(error))) => response::error(&error),
         Ok(Err(error)) => response::error(&error),
         Err(_) => {
-            // For the engine it has failed.
+            // Docker sees this call as failed, so roll it back if it succeeds later.
             tokio::spawn(async move {
                 if let Ok(Ok(response)) = task.await {
                     driver.roll_back(call, &response).await;

@@ -1,4 +1,5 @@
-//! The driver's socket: root's alone, from the service manager or made here.
+//! Obtains the Docker driver's Unix socket, by socket activation or by binding it. Only root may
+//! connect to it.
 
 use std::{
     io,
@@ -14,10 +15,11 @@ use tokio::net::UnixListener;
 
 use crate::daemon::api::{AccessPolicy, Socket, SocketError};
 
-/// What the service manager calls the socket (`FileDescriptorName=`).
+/// Name of the socket in the systemd unit (`FileDescriptorName=`).
 const FD_NAME: &str = "docker";
 
-/// The socket that the service manager has opened before the engine's start, once.
+/// Takes the socket passed by the service manager, which opens it before Docker starts. Only the
+/// first call can return it.
 pub fn inherited() -> Option<UnixListener> {
     static TAKEN: Once = Once::new();
     let mut found = None;
@@ -28,7 +30,8 @@ pub fn inherited() -> Option<UnixListener> {
 fn take_listen_fd() -> Option<UnixListener> {
     let mut passed = sd_notify::listen_fds_with_names().ok()?;
     let (fd, _) = passed.find(|(_, name)| name == FD_NAME)?;
-    // SAFETY: the service manager opened the descriptor for this process, and the caller takes it once.
+    // SAFETY: the service manager passed this open descriptor to the process, and `inherited` calls
+    // this function only once, so the descriptor has no other owner.
     let fd = unsafe { OwnedFd::from_raw_fd(fd) };
     listener(fd)
         .inspect_err(
@@ -43,7 +46,7 @@ fn listener(fd: OwnedFd) -> io::Result<UnixListener> {
     UnixListener::from_std(listener)
 }
 
-/// Makes a socket that root alone may use (0600).
+/// Binds a socket at `path` with mode 0600, so that only the agent's user (root) can connect.
 pub async fn bind(path: &Path) -> Result<Socket, SocketError> {
     let access = AccessPolicy {
         owner: rustix::process::geteuid().as_raw(),

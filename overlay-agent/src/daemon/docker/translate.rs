@@ -1,4 +1,4 @@
-//! From networks of an engine to networks of the cluster, and back, without I/O.
+//! Converts between Docker networks and cluster networks, without I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,14 +28,16 @@ use crate::{
     daemon::agent::DOCKER_IPAM_LABEL,
 };
 
-/// Label of a network that a swarm made: engines make it by themselves where they need it.
+/// Marks a cluster network that Docker Swarm created. The agent does not create it in Docker,
+/// because each Docker daemon of the swarm does so on demand.
 const SWARM_LABEL: &str = "overlay.swarm";
-/// Label that Docker compose gives to the networks of a project.
+/// Label that Docker Compose sets on a project's networks.
 const COMPOSE_PROJECT_LABEL: &str = "com.docker.compose.project";
-/// Option of networks that the driver has the engine create: the network of the cluster that it stands for.
+/// Driver option that the agent sets when it creates a Docker network for an existing cluster
+/// network. The value is that network's VNI.
 const VNI_OPTION: &str = "overlay.vni";
 
-/// What an engine wants of a network that it creates.
+/// The parsed settings of a network that Docker asks the driver to create.
 #[derive(Debug)]
 pub struct DockerNetworkSpec {
     pub id: DockerId,
@@ -63,7 +65,8 @@ impl DockerNetworkSpec {
         })
     }
 
-    /// The network of the cluster that the engine means; `None` if one is to be made.
+    /// Finds the existing cluster network that this request refers to, by VNI or by subnets.
+    /// Returns `None` if a new network must be created.
     pub fn find_existing(
         &self,
         networks: &BTreeMap<Vni, ClusterNetwork>,
@@ -72,7 +75,8 @@ impl DockerNetworkSpec {
         if let Some(vni) = self.cluster_vni {
             return match networks.contains_key(&vni) {
                 true => Ok(Some(vni)),
-                // It was removed a moment ago.
+                // The cluster network was deleted after the agent asked Docker to create its
+                // counterpart.
                 false => Err(unknown_network(&self.id)),
             };
         }
@@ -88,7 +92,8 @@ impl DockerNetworkSpec {
         }
     }
 
-    /// Whether the network is what was asked for.
+    /// Checks that an existing cluster network with the same subnets also matches the requested
+    /// options.
     fn check_compatible(
         &self,
         network: &ClusterNetwork,
@@ -131,7 +136,8 @@ impl DockerNetworkSpec {
             return Err(differs("its MTU or VNI differs"));
         }
         let uses_docker_ipam = |pool: &PoolData| pool.address_space != ADDRESS_SPACE;
-        // This engine has made the network before, and `docker network rm` removed it from this engine alone.
+        // Docker's own IPAM is acceptable if this host created the network earlier, and
+        // `docker network rm` then removed it from this Docker daemon only.
         let created_here = network.labels.get(DOCKER_IPAM_LABEL) == Some(&own.to_string());
         if scope == Scope::Local && !created_here && self.pools.iter().any(uses_docker_ipam) {
             return Err(ApiError::new(
@@ -148,7 +154,7 @@ impl DockerNetworkSpec {
         Ok(())
     }
 
-    /// The network to make. It has no name yet.
+    /// Builds the request that creates the cluster network under a placeholder name.
     pub fn into_unnamed_request(mut self, scope: Scope) -> Result<NetworkCreate, ApiError> {
         let is_default_pool = |pool: &&PoolData| {
             scope == Scope::Local
@@ -203,7 +209,8 @@ impl DockerNetworkSpec {
     }
 }
 
-/// Whether an engine chooses such a subnet where nobody names one: `default-address-pools` of Docker's own defaults.
+/// Returns whether `subnet` is one that Docker picks when the user specifies none, according to
+/// Docker's built-in `default-address-pools`.
 fn is_docker_default_pool(subnet: &IpNet) -> bool {
     let pools = [([172, 16, 0, 0], 12, 16), ([192, 168, 0, 0], 16, 20)];
     pools.iter().any(|&(address, prefix, size)| {
@@ -212,7 +219,7 @@ fn is_docker_default_pool(subnet: &IpNet) -> bool {
     })
 }
 
-/// The engine means a network that the cluster does not have.
+/// Builds the error for a Docker network that has no corresponding cluster network.
 pub fn unknown_network(id: &DockerId) -> ApiError {
     ApiError::new(
         Code::NotFound,
@@ -221,7 +228,7 @@ pub fn unknown_network(id: &DockerId) -> ApiError {
     )
 }
 
-/// Whether the engine of node `own` made the network for a compose project.
+/// Returns whether the Docker daemon of node `own` created `network` for a Docker Compose project.
 pub fn is_compose_network(network: &ClusterNetwork, own: &NodeId) -> bool {
     network.labels.get(COMPOSE_PROJECT_LABEL).is_some()
         && network.labels.get(DOCKER_IPAM_LABEL) == Some(&own.to_string())
@@ -231,12 +238,13 @@ pub fn is_swarm_network(network: &ClusterNetwork) -> bool {
     network.labels.get(SWARM_LABEL).is_some()
 }
 
-/// Whether a network of an engine is of this driver, or of the managed plugin that passes calls on to it.
+/// Returns whether a Docker network uses this driver, directly or through the managed plugin that
+/// forwards calls to it.
 pub fn uses_overlay_driver(network: &DockerNetwork) -> bool {
     network.driver.split(':').next() == Some(DRIVER)
 }
 
-/// Whether a network of an engine can be that of the cluster with the same name.
+/// Returns whether a Docker network has the same name and subnets as the cluster network.
 pub fn matches_cluster_network(network: &DockerNetwork, cluster: &ClusterNetwork) -> bool {
     let configured = network.ipam.config.iter();
     let subnets: BTreeSet<_> = configured.filter_map(|config| config.subnet).collect();
@@ -248,7 +256,7 @@ fn subnets_of(network: &ClusterNetwork) -> BTreeSet<IpNet> {
     subnets.map(|subnet| subnet.net()).collect()
 }
 
-/// What the engine is to create for a network of the cluster.
+/// Builds the body of the Docker API request that creates the counterpart of a cluster network.
 pub fn docker_create_body(network: &ClusterNetwork) -> Value {
     let config = network.subnets.values().map(|subnet| {
         let mut config = json!({
@@ -286,7 +294,7 @@ pub fn docker_create_body(network: &ClusterNetwork) -> Value {
     })
 }
 
-/// Labels that people gave.
+/// Returns the labels that users set, without the overlay's internal labels.
 fn user_labels(labels: &Labels) -> impl Iterator<Item = (&str, &str)> {
     labels.iter().filter(|(key, _)| {
         !ConnectivityOptions::is_option_label(key)
@@ -300,7 +308,8 @@ fn user_labels(labels: &Labels) -> impl Iterator<Item = (&str, &str)> {
     })
 }
 
-/// The network of the cluster in the place of one without a name, which the engine of node `own` has made.
+/// Builds the request that recreates the placeholder network `unnamed` with the name and labels of
+/// `docker_network`. `own` is the node whose Docker daemon created the network.
 pub fn named_request(
     unnamed: &ClusterNetwork,
     docker_network: &DockerNetwork,
@@ -315,8 +324,8 @@ pub fn named_request(
                 .map(|value| (key.into(), value.into())),
         );
     }
-    // Docker's own address management knows this host alone. It begins with the lowest addresses, so other hosts get the
-    // upper half.
+    // Docker's built-in IPAM is unaware of other hosts. It assigns the lowest addresses first, so
+    // the cluster allocates from the upper half for the other hosts.
     let uses_docker_ipam = docker_network.ipam.driver != DRIVER && docker_network.scope != "swarm";
     if uses_docker_ipam {
         labels.insert(DOCKER_IPAM_LABEL.into(), own.to_string());
@@ -354,7 +363,8 @@ pub fn named_request(
     })
 }
 
-/// The half of a subnet, or of the range for addresses, that an engine comes to last if it takes the lowest free address.
+/// Returns the upper half of `range`, or of `subnet` if there is no range. Docker's built-in IPAM
+/// reaches these addresses last, because it assigns the lowest free address.
 fn upper_half(subnet: IpNet, range: Option<IpNet>) -> IpNet {
     let all = range.unwrap_or(subnet);
     let halves = all.subnets(all.prefix_len() + 1);
