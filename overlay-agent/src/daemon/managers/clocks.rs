@@ -1,5 +1,5 @@
-//! Compares the clock of the leader with those of the other managers, so that a wrong one does not
-//! get into the log.
+//! Compares the leader's clock with those of the other managers, so that timestamps from a wrong
+//! clock do not enter the Raft log.
 
 use std::{
     sync::{Mutex, MutexGuard, PoisonError},
@@ -25,28 +25,29 @@ use super::{
 };
 use crate::{daemon::store::Proposal, finding::Finding};
 
-/// How long a comparison counts.
+/// How long the result of a clock comparison is reused before the clocks are compared again.
 const COMPARISON_TTL: Duration = Duration::from_secs(60);
-/// How far a command may move the time of the log without a comparison.
+/// How far a command may advance the cluster state's time before a clock comparison is required.
 const MAX_UNCHECKED_LEAP: Duration = Duration::from_secs(10 * 60);
-/// How long another manager may take to say its time.
+/// How long to wait for another manager to report its time.
 const CLOCK_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What the last comparison has shown.
+/// Holds the result of the latest clock comparison between the managers.
 #[derive(Debug, Default)]
 pub(super) struct ClockSkewMonitor(Mutex<ClockComparison>);
 
 #[derive(Debug, Default)]
 struct ClockComparison {
-    /// When it was, and the time on this host's clock.
+    /// When the comparison ran, on the monotonic clock and on this host's wall clock.
     at: Option<(Instant, Timestamp)>,
     agreement: ClockAgreement,
-    /// The managers whose clocks are wrong, with their times.
+    /// One finding for each manager whose clock disagrees with the majority.
     findings: Vec<Finding>,
 }
 
 impl ClockComparison {
-    /// Whether it counts, now that this host's clock says so: not after the clock was set.
+    /// Returns whether the comparison still applies at the wall-clock time `now`. It does not if
+    /// this host's clock has been stepped since.
     fn is_valid(&self, now: Timestamp) -> bool {
         self.at.is_some_and(|(at, then)| {
             now.abs_diff(then.saturating_add(at.elapsed())) <= CLOCK_TOLERANCE
@@ -63,14 +64,15 @@ impl ClockSkewMonitor {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// For the operator: whose clocks are wrong.
+    /// Returns the clock skew findings to show to the operator.
     pub(super) fn findings(&self) -> Vec<Finding> {
         self.state().findings.clone()
     }
 }
 
 impl Inner {
-    /// The present time: that of this host's clock, unless most managers agree on another one.
+    /// Returns the current time from this host's clock, or the majority's time if most managers
+    /// agree that this clock is wrong.
     pub(super) fn now(&self) -> Option<Timestamp> {
         let now = self.setup.clock.now()?;
         let comparison = self.clocks.state();
@@ -82,7 +84,8 @@ impl Inner {
         })
     }
 
-    /// Asks the other managers for the time, unless they were asked a moment ago.
+    /// Queries the other voters' clocks and records whether they agree with this host's. Does
+    /// nothing if the last comparison is still fresh.
     pub(super) async fn compare_clocks(&self) {
         let now = self.setup.clock.now();
         if now.is_none_or(|now| self.clocks.state().is_fresh(now)) {
@@ -144,8 +147,10 @@ impl Inner {
         };
     }
 
-    /// The time for a command. If the cluster was switched off for so long that the log refuses
-    /// commands, the time is confirmed first, provided that the managers' clocks agree.
+    /// Returns the timestamp with which to propose `command`.
+    ///
+    /// After a long cluster downtime, the cluster state rejects commands because of the time jump.
+    /// If a majority of the managers' clocks agree, this function first commits `ConfirmTime`.
     pub(super) async fn timestamp_for(&self, command: &Command) -> Option<Timestamp> {
         let log = self.with_log(|log| log.map(ClusterState::time));
         let now = self.now()?;
@@ -162,7 +167,8 @@ impl Inner {
             let _guard = self.write_gate.read().await;
             let command = Command::ConfirmTime;
             let confirm = self.raft.client_write(Proposal { at: now, command });
-            // If this fails, the log refuses the command and says why.
+            // If this fails, the caller's command is rejected with an error that explains the time
+            // jump.
             if let Ok(Ok(_)) = timeout(self.setup.timing.propose_timeout, confirm).await {
                 tracing::info!(
                     "the Raft log had no new entries since {log}; the managers agree that the \

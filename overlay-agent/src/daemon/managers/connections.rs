@@ -1,7 +1,8 @@
-//! The connections to the other managers, and when each manager last answered.
+//! Pools the Raft connections to the other managers, and tracks when each manager was last seen.
 //!
-//! openraft gives up a call that takes longer than a heartbeat. The call continues here and its
-//! connection is used again, so that a distant or slow manager can still be reached.
+//! openraft cancels an RPC that takes longer than the heartbeat interval. Here the RPC runs to
+//! completion in its own task and its connection is reused, so that a distant or slow manager stays
+//! reachable.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -25,18 +26,18 @@ use crate::daemon::{
     store::StateReader,
 };
 
-/// How many calls to one manager may be under way.
+/// Maximum number of concurrent RPCs to one manager.
 const MAX_IN_FLIGHT: usize = 8;
 
-/// Why another manager did not answer.
+/// Error from a Raft RPC to another manager.
 #[derive(Debug, thiserror::Error)]
 pub enum RaftCallError {
     #[error("manager {to}: {error}")]
     Client { to: u64, error: Box<ClientError> },
-    /// The manager takes calls and answers none.
+    /// [`MAX_IN_FLIGHT`] RPCs to the manager are still waiting for a response.
     #[error("manager {to} has not responded to the previous {MAX_IN_FLIGHT} requests")]
     Busy { to: u64 },
-    /// The membership contains the manager, but nothing names its address.
+    /// The manager is in the Raft membership, but its address is unknown.
     #[error("manager {to} is not in the member list, so its address is unknown")]
     NoAddress { to: u64 },
     #[error("manager {to} rejected the request: {refused}")]
@@ -46,19 +47,20 @@ pub enum RaftCallError {
          older release"
     )]
     Unexpected { to: u64 },
-    /// The call was made while this node was stopping.
+    /// The RPC was cancelled because this node is shutting down.
     #[error("this node is shutting down")]
     Stopped,
 }
 
-/// The connections to all other managers.
+/// Connection pools and reachability state for all other managers, keyed by Raft ID.
 pub struct RaftConnections {
     client: ControlClient,
     own: PeerIndex,
     reader: StateReader,
     pools: Mutex<HashMap<u64, Arc<ManagerPool>>>,
     last_seen: Mutex<BTreeMap<u64, Instant>>,
-    /// Why managers that are up are not heard, such as a wrong clock.
+    /// The latest TLS or authentication error for each manager that is running but cannot be
+    /// connected to, for example because of a wrong clock.
     rejections: Mutex<BTreeMap<u64, String>>,
 }
 
@@ -83,7 +85,7 @@ impl RaftConnections {
         })
     }
 
-    /// The head of a message to manager `to`.
+    /// Builds the header for a Raft message to manager `to`.
     pub fn head(&self, to: PeerIndex) -> RaftHeader {
         RaftHeader {
             log: self
@@ -94,18 +96,18 @@ impl RaftConnections {
         }
     }
 
-    /// Notes that a manager has answered or called.
+    /// Records that a request or a response was just received from manager `from`.
     pub fn mark_seen(&self, from: u64) {
         lock(&self.last_seen).insert(from, Instant::now());
         lock(&self.rejections).remove(&from);
     }
 
-    /// Why a manager that is up does not talk with this one, if that is so.
+    /// Returns the TLS or authentication error that prevents communication with `manager`, if any.
     pub fn rejection_reason(&self, manager: u64) -> Option<String> {
         lock(&self.rejections).get(&manager).cloned()
     }
 
-    /// The managers that answered or called within `time`, this one included.
+    /// Returns the managers that were seen within the last `time`, including this manager.
     pub fn reachable(&self, time: Duration) -> BTreeSet<u64> {
         let last_seen = lock(&self.last_seen);
         let is_recent = |(_, at): &(&u64, &Instant)| at.elapsed() <= time;
@@ -113,7 +115,8 @@ impl RaftConnections {
         others.chain([raft_id(self.own)]).collect()
     }
 
-    /// The address of manager `to`, from the log, or else from raft's membership.
+    /// Looks up the address of manager `to` in the member list. Uses `fallback`, the address from
+    /// the Raft membership, if the manager is not listed.
     fn resolve_address(&self, to: u64, fallback: Option<ManagerAddress>) -> Option<ManagerAddress> {
         self.reader
             .with(|state| address::lookup_in_member_list(state.cluster()?, to))
@@ -130,7 +133,7 @@ impl RaftConnections {
         lock(&self.pools).entry(to).or_insert_with(new).clone()
     }
 
-    /// Calls manager `to`. The call continues if this future is dropped.
+    /// Sends a Raft RPC to manager `to`. The RPC runs to completion even if this future is dropped.
     pub async fn call(
         self: &Arc<Self>,
         to: u64,
@@ -184,7 +187,8 @@ impl RaftConnections {
         request: &RaftRequest,
     ) -> Result<RaftResponse, ClientError> {
         let idle = lock(&pool.idle).pop();
-        // The other side may have closed this connection since. Messages of raft may be repeated.
+        // The peer may have closed the pooled connection, so retry on a new one after a failure.
+        // Raft messages are safe to repeat.
         if let Some(mut connection) = idle
             && let Ok(response) = connection.request(request).await
         {
@@ -197,7 +201,7 @@ impl RaftConnections {
         Ok(response)
     }
 
-    /// Closes all connections.
+    /// Closes all idle connections and drops the pools.
     pub async fn close(&self) {
         let pools: Vec<_> = lock(&self.pools).drain().collect();
         for (_, pool) in pools {

@@ -1,5 +1,5 @@
-//! The digests that nodes report. Every manager keeps those that it gets and passes them on to the
-//! leader.
+//! Stores the key rotation digests (progress reports) that nodes send. Each manager keeps the
+//! digests that it receives and forwards them to the leader.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,22 +15,22 @@ use overlay_core::{
 use overlay_ebpf::abi::PeerIndex;
 use tokio::sync::Notify;
 
-/// The last digest of each node.
+/// The latest key rotation digest of each node.
 #[derive(Debug, Default)]
 pub struct DigestStore {
     state: Mutex<DigestState>,
-    /// Notified when a new digest has come.
+    /// Notified when a new digest has been recorded.
     pub received: Notify,
-    /// Notified when a new digest must be passed on.
+    /// Notified when there are digests to forward to the leader.
     pub forward_needed: Notify,
 }
 
 #[derive(Debug, Default)]
 struct DigestState {
     by_index: BTreeMap<PeerIndex, RotationDigest>,
-    /// The nodes that reported to this manager itself.
+    /// The nodes that report directly to this manager.
     direct: BTreeMap<NodeId, PeerIndex>,
-    /// Those of the nodes in `direct` whose digest the leader does not have.
+    /// The nodes in `direct` whose latest digest has not been forwarded to the leader.
     unforwarded: BTreeSet<NodeId>,
 }
 
@@ -39,8 +39,9 @@ impl DigestStore {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes the digest of a node, which reported it to this manager or, if `direct` is false, to
-    /// another. Digests of nodes that are not members are ignored, and so are old ones.
+    /// Records a node's digest. `direct` is `true` if the node reported to this manager, and
+    /// `false` if another manager forwarded the digest. Outdated digests and digests of non-members
+    /// are ignored.
     pub fn record(&self, log: &ClusterState, node: NodeId, digest: RotationDigest, direct: bool) {
         let Ok(member) = log.member_list().present_member(&node) else {
             return;
@@ -61,7 +62,7 @@ impl DigestStore {
             state.unforwarded.insert(node);
             self.forward_needed.notify_one();
         } else {
-            // The node reports to another manager now.
+            // The node has switched to reporting to another manager.
             state.direct.remove(&node);
             state.unforwarded.remove(&node);
         }
@@ -69,14 +70,15 @@ impl DigestStore {
         self.received.notify_one();
     }
 
-    /// Marks all digests as new to the leader, because another manager leads now.
+    /// Queues all directly reported digests for forwarding again. Call this when the leader
+    /// changes.
     pub fn requeue_all(&self) {
         let mut state = self.lock();
         state.unforwarded = state.direct.keys().copied().collect();
         self.forward_needed.notify_one();
     }
 
-    /// Takes some of the digests that must be passed on.
+    /// Removes up to [`MAX_DIGESTS`] digests from the forwarding queue and returns them.
     pub fn take_unforwarded(&self) -> Vec<ReportedDigest> {
         let mut state = self.lock();
         let nodes: Vec<NodeId> = state
@@ -101,7 +103,7 @@ impl DigestStore {
         batch
     }
 
-    /// Marks digests that did not reach the leader as new again.
+    /// Queues digests again after forwarding them to the leader failed.
     pub fn requeue(&self, digests: &[ReportedDigest]) {
         let mut state = self.lock();
         for ReportedDigest { node, .. } in digests {
@@ -111,7 +113,8 @@ impl DigestStore {
         }
     }
 
-    /// Passes the digests of all members to `read`, and forgets those of other nodes.
+    /// Discards the digests of nodes that are not members, then calls `read` with the remaining
+    /// ones.
     pub fn with_digests<T>(
         &self,
         log: &ClusterState,

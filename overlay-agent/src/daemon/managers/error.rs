@@ -1,4 +1,4 @@
-//! Why a manager does not run.
+//! Errors that prevent a manager from starting or running.
 
 use std::path::PathBuf;
 
@@ -9,7 +9,7 @@ use overlay_ebpf::abi::PeerIndex;
 
 use crate::daemon::store::StoreError;
 
-/// What helps a manager without its log.
+/// Advice for a manager whose Raft log is missing or outdated.
 const REPROMOTE_REMEDY: &str = "on another manager, run `overlay node demote` and then `overlay node promote` for this \
      node; if the other managers have no quorum, create a backup on any of them and restore it \
      with `overlay restore`";
@@ -18,45 +18,45 @@ const REPROMOTE_REMEDY: &str = "on another manager, run `overlay node demote` an
 pub enum RaftManagerError {
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The time limits of raft contradict each other.
+    /// openraft rejected the configured heartbeat and election timeouts.
     #[error("the Raft timeouts are inconsistent: {0}")]
     Timing(String),
-    /// openraft did not start, or has stopped.
+    /// openraft failed to start or has stopped.
     #[error("Raft failed on this manager: {0}")]
     Raft(String),
-    /// The store of this manager is missing.
+    /// The Raft store file does not exist.
     #[error(
         "the Raft log {path} is missing, so this manager does not vote{REMEDY}{REPROMOTE_REMEDY}"
     )]
     NoStore { path: PathBuf },
-    /// The store is an older copy: the manager would vote against what it has decided.
+    /// The Raft store was replaced by an older copy. Running on it could contradict votes and
+    /// entries that this manager has already acknowledged.
     #[error(
         "{path} is an outdated copy of the Raft log, so this manager does not \
          vote{REMEDY}{REPROMOTE_REMEDY}"
     )]
     StaleLog { path: PathBuf },
-    /// The store has a cluster already, and must not get another.
+    /// Bootstrapping failed because the Raft store already contains a cluster.
     #[error(
         "{path} already contains cluster {cluster}{REMEDY}this node is already a manager of that \
          cluster"
     )]
     ClusterExists { path: PathBuf, cluster: ClusterId },
-    /// A new cluster numbers its nodes from 1.
+    /// Bootstrapping requires node index 1, because a new cluster numbers its nodes from 1.
     #[error("the first manager must have index 1, but this node has index {0}")]
     FirstIndex(PeerIndex),
-    /// The log refused the first command.
+    /// The command that initializes or restores the cluster could not be committed.
     #[error(transparent)]
     Rejected(#[from] CommandProposalError),
-    /// The backup contains no cluster.
     #[error("the backup does not contain a cluster{REMEDY}use another backup")]
     EmptyBackup,
-    /// The backup does not contain this node.
+    /// The backup does not list this node as a manager with this index.
     #[error(
         "the backup does not list this node as the manager with index {0}{REMEDY}restore it on a \
          node that was a manager when the backup was created"
     )]
     NotInBackup(PeerIndex),
-    /// The operating system gave no random numbers.
+    /// The operating system's random number generator failed.
     #[error("failed to get random numbers from the operating system: {0}")]
     Random(getrandom::Error),
 }

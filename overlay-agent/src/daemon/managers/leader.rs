@@ -1,5 +1,7 @@
-//! Carries out the leader's duties. Each task looks for what is due after every change and at every
-//! tick, and does nothing on a manager that does not lead.
+//! Background tasks of a manager. The leader drives key rotation and changes the set of Raft
+//! voters. Followers forward digests to the leader, and every manager purges retired secrets.
+//!
+//! The leader's tasks check for work after each change of the cluster state and on each tick.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -27,18 +29,18 @@ use super::{
     voters::{self, VoterState, VoterStep},
 };
 
-/// How long the leader collects digests before it looks at them.
+/// How long to batch incoming key rotation digests before evaluating or forwarding them.
 const DIGEST_DEBOUNCE: Duration = Duration::from_millis(50);
 
 impl Inner {
-    /// Returns when this manager stops.
+    /// Completes when this manager shuts down.
     pub(super) async fn stopped(&self) {
         let mut stop = self.stop.subscribe();
-        // An error means that the sender is gone, which also stops the manager.
+        // An error means that the sender was dropped, which also counts as a shutdown.
         let _ = stop.wait_for(|stop| *stop).await;
     }
 
-    /// Waits for a change of the log, for `other`, or a tick.
+    /// Waits until the cluster state changes, `other` completes, or one tick has passed.
     async fn wait_for_work(
         &self,
         changes: &mut watch::Receiver<u64>,
@@ -51,10 +53,10 @@ impl Inner {
         }
     }
 
-    /// Stages, activates and retires epochs.
+    /// Leader task that advances key rotation by staging, activating and retiring epochs.
     pub(super) async fn drive_key_rotation(self: Arc<Self>) {
         let mut changes = self.reader.changes();
-        // The last error of a step that fails, so that the log gets it once.
+        // The most recent error, kept so that a repeated failure is logged only once.
         let mut last_error = String::new();
         loop {
             self.wait_for_work(&mut changes, async {
@@ -126,7 +128,7 @@ impl Inner {
         }
     }
 
-    /// The command that stages the epoch after the current one, with fresh secrets.
+    /// Builds the command that stages the next key epoch, with newly generated secrets.
     pub(super) fn stage_epoch_command(
         &self,
         reason: RotationReason,
@@ -146,7 +148,7 @@ impl Inner {
         })
     }
 
-    /// Keeps the voters equal to the managers of the roster.
+    /// Leader task that keeps the Raft voters equal to the managers in the member list.
     pub(super) async fn sync_voters(self: Arc<Self>) {
         let mut changes = self.reader.changes();
         loop {
@@ -178,7 +180,7 @@ impl Inner {
         }
     }
 
-    /// Carries out one change of voters. The caller holds [`Inner::voter_change_lock`].
+    /// Performs one Raft membership change. The caller must hold [`Inner::voter_change_lock`].
     pub(super) async fn change_voters(
         &self,
         step: &VoterStep,
@@ -195,7 +197,8 @@ impl Inner {
                 (ChangeMembers::AddNodes(nodes), true)
             }
             VoterStep::Promote(id) => (ChangeMembers::AddVoterIds([*id].into()), true),
-            // A leader that loses its vote stays a learner, so that it learns who leads next.
+            // A leader that removes itself as a voter stays a learner, so that it finds out who the
+            // next leader is.
             VoterStep::TakeOut(id) => (
                 ChangeMembers::RemoveVoters([*id].into()),
                 *id == state.leader,
@@ -213,7 +216,7 @@ impl Inner {
         }
     }
 
-    /// The voters after the change that is under way.
+    /// Returns the set of voters that will apply once the current membership change completes.
     fn target_voters(&self) -> BTreeSet<u64> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
@@ -221,7 +224,7 @@ impl Inner {
         configs.last().cloned().unwrap_or_default()
     }
 
-    /// Passes the digests that nodes report to this manager on to the leader.
+    /// Follower task that forwards the digests reported to this manager to the leader.
     pub(super) async fn forward_digests(self: Arc<Self>) {
         let mut leader = None;
         loop {
@@ -267,8 +270,8 @@ impl Inner {
         }
     }
 
-    /// Replaces the log by a snapshot after each rotation, on every manager, because the log still
-    /// contains the secrets of the epoch that was retired.
+    /// Triggers a Raft snapshot whenever a key epoch is retired. The snapshot purges the Raft log,
+    /// whose entries still contain that epoch's secrets. This task runs on every manager.
     pub(super) async fn purge_retired_secrets(self: Arc<Self>) {
         let mut changes = self.reader.changes();
         let mut oldest = self.oldest_epoch();
@@ -289,7 +292,8 @@ impl Inner {
     }
 }
 
-/// The members that are alive, as [`super::Liveness`] says. This node always is.
+/// Returns the indexes of the members in `alive` (see [`super::Liveness`]), or of all members if
+/// `alive` is `None`. The local node `own` always counts as alive.
 pub(super) fn live_peers(
     log: &ClusterState,
     alive: Option<&BTreeSet<overlay_core::cluster::id::NodeId>>,

@@ -1,20 +1,22 @@
-//! The managers' part of a node: openraft over the store and the control channel, and the leader's
-//! duties.
+//! The Raft side of a manager node: runs openraft on the Raft store and the control channel, and
+//! runs the leader's tasks.
 //!
-//! | part | does |
+//! | Module | Purpose |
 //! |---|---|
-//! | [`setup`] | what a manager needs of its node |
-//! | [`address`], [`wire`], [`connections`], [`network`] | raft between managers, over TLS |
-//! | [`voters`], [`leader`] | decides and carries out the leader's duties: epochs, and who has a vote |
-//! | [`clocks`] | compares the clocks of the managers |
-//! | [`digests`] | passes the digests of nodes to the leader |
-//! | [`propose`], [`serve`] | puts commands in the log, and answers other managers |
-//! | [`start`] | starts a first manager, a restarted or promoted one, or one from a backup |
+//! | [`setup`] | Configuration and dependencies that the node supplies |
+//! | [`start`] | Bootstraps, restarts, promotes or restores a manager |
+//! | [`address`], [`wire`], [`connections`], [`network`] | Raft transport between managers, over TLS |
+//! | [`leader`] | Background tasks, such as key rotation and voter changes |
+//! | [`voters`] | Decides the next change of the Raft voters |
+//! | [`clocks`] | Detects clock skew between managers |
+//! | [`digests`] | Collects the nodes' key rotation digests for the leader |
+//! | [`propose`] | Appends commands to the Raft log |
+//! | [`serve`] | Handles RPCs from other managers |
+//! | [`status`], [`error`] | Status and error types |
 //!
-//! A manager's number in raft is its node index, which is never given twice. The voters follow the
-//! roster, one change at a time, and a change begins only if a majority of the voters that it
-//! leaves answers. A manager that is demoted or removed loses its vote first and its role
-//! afterwards.
+//! A manager's Raft ID is its node index, which is never reused. The set of voters tracks the
+//! member list, one change at a time. A change starts only if a majority of the resulting voters is
+//! reachable. A manager that is demoted or removed loses its vote first and its role afterwards.
 
 mod clocks;
 mod connections;
@@ -68,7 +70,8 @@ use crate::{
 
 type Metrics = RaftMetrics<u64, openraft::BasicNode>;
 
-/// A running manager. Clones are the same manager; it runs until [`Self::shutdown`].
+/// Handle to a running Raft manager. Clones share the same manager, which runs until
+/// [`Self::shutdown`] is called.
 #[derive(Clone)]
 pub struct RaftManager(Arc<Inner>);
 
@@ -82,35 +85,38 @@ struct Inner {
     started: Instant,
     stop: watch::Sender<bool>,
     tasks: std::sync::Mutex<JoinSet<()>>,
-    /// Held while the voters change.
+    /// Serializes changes to the set of Raft voters.
     voter_change_lock: Mutex<()>,
-    /// Held while a command is prepared and written that depends on the one before.
+    /// Serializes the commands that are prepared from the current cluster state, so that each one
+    /// sees the effect of the previous one.
     prepare_lock: Mutex<()>,
-    /// Held during a batch of evictions. The leader stages no epoch meanwhile.
+    /// Held during a batch of evictions. The leader does not start a key rotation meanwhile.
     eviction_lock: Mutex<()>,
-    /// Held to write by all who add to the log, and alone while another manager takes the lead: it stands for election only
-    /// after a silence.
+    /// Held shared while appending to the Raft log, and exclusively during a leadership transfer.
+    /// Writes must pause then, because followers only start an election when the leader sends
+    /// nothing.
     write_gate: RwLock<()>,
 }
 
 impl RaftManager {
-    /// Passes the state of the log to `read`. No command is applied meanwhile, so `read` must be
-    /// quick.
+    /// Calls `read` with the cluster state, or with `None` if there is none yet. No command can be
+    /// applied meanwhile, so `read` must be quick.
     pub fn with_log<T>(&self, read: impl FnOnce(Option<&ClusterState>) -> T) -> T {
         self.0.with_log(read)
     }
 
-    /// A copy of the whole state, for a backup.
+    /// Returns a copy of the whole replicated state, for a backup.
     pub fn state(&self) -> LogState {
         self.0.reader.with(LogState::clone)
     }
 
-    /// Announces changes of the log. The value is the revision, 0 without a cluster.
+    /// Subscribes to changes of the cluster state. The value is the revision, or 0 before the
+    /// cluster is initialized.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.0.reader.changes()
     }
 
-    /// The manager that leads and its control address, if there is one.
+    /// Returns the current leader's node ID and control address, if a leader is known.
     pub fn leader(&self) -> Option<(NodeId, SocketAddr)> {
         self.0.leader()
     }
@@ -119,20 +125,20 @@ impl RaftManager {
         self.0.is_leader(&self.0.raft.metrics().borrow())
     }
 
-    /// Whether the managers can decide, as far as this one knows: it leads a majority, or hears
-    /// from the leader.
+    /// Returns whether this manager sees a quorum: either it is the leader and reaches a majority,
+    /// or it is a follower in contact with the leader.
     pub fn has_quorum(&self) -> bool {
         self.0.has_quorum(&self.0.raft.metrics().borrow())
     }
 
-    /// The index of the last entry that is in force here.
+    /// Returns the index of the last Raft log entry that this manager has applied.
     pub fn last_applied(&self) -> Option<u64> {
         let metrics = self.0.raft.metrics();
         let metrics = metrics.borrow();
         Some(metrics.last_applied?.index)
     }
 
-    /// Why this manager has stopped by itself; `None` if it runs.
+    /// Returns the fatal error that stopped openraft, or `None` while it is running.
     pub fn fatal_error(&self) -> Option<String> {
         let metrics = self.0.raft.metrics();
         let metrics = metrics.borrow();
@@ -143,7 +149,8 @@ impl RaftManager {
             .map(ToString::to_string)
     }
 
-    /// Takes a digest that a node has reported to this manager. The node may be this one.
+    /// Records a key rotation digest that `node` reported directly to this manager. `node` may be
+    /// the local node.
     pub fn record_digest(&self, node: NodeId, digest: RotationDigest) {
         self.0.with_log(|log| {
             if let Some(log) = log {
@@ -152,13 +159,13 @@ impl RaftManager {
         });
     }
 
-    /// The status of the managers, for the operator.
+    /// Returns this manager's view of the Raft group, for display to the operator.
     pub fn status(&self) -> RaftStatus {
         self.0.status()
     }
 
-    /// The status of the epochs, for the operator: which nodes have staged, which lag, and why.
-    /// Only the leader has all digests.
+    /// Returns the progress of key rotation: which nodes have staged the new epoch, and which lag
+    /// and why. The result is complete only on the leader, which receives all digests.
     pub fn rotation_status(&self) -> Option<ClusterRotationStatus> {
         let clock = self.0.now()?;
         let alive = self.0.setup.liveness.alive();
@@ -175,7 +182,8 @@ impl RaftManager {
         })
     }
 
-    /// Ends all tasks and closes the store. The other managers notice that this one is silent.
+    /// Stops the background tasks and openraft, which closes the store. The other managers are not
+    /// notified, and detect the shutdown by timeout.
     pub async fn shutdown(&self) {
         self.0.stop.send_replace(true);
         let mut tasks = {
@@ -201,7 +209,8 @@ impl Inner {
             && metrics.current_leader == Some(raft_id(self.setup.index))
     }
 
-    /// Whether this manager leads and has applied everything that earlier leaders decided.
+    /// Returns whether this manager is the leader and has applied an entry of its own term, and
+    /// therefore everything that earlier leaders committed.
     fn is_established_leader(&self) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
@@ -218,7 +227,7 @@ impl Inner {
         Some((node, control))
     }
 
-    /// The address of a manager in raft's membership.
+    /// Returns the address that the Raft membership records for `manager`.
     fn raft_address(&self, manager: u64) -> Option<ManagerAddress> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
@@ -232,14 +241,15 @@ impl Inner {
         metrics.membership_config.voter_ids().collect()
     }
 
-    /// The managers as this one sees them; `None` before it has a cluster.
+    /// Collects the input for deciding the next voter change. Returns `None` if there is no cluster
+    /// state yet.
     fn voter_state(&self) -> Option<VoterState> {
         let managers = self.with_log(|log| log.map(voters::eligible_managers))?;
         let metrics = self.raft.metrics().borrow().clone();
         let membership = metrics.membership_config.membership();
         let last = metrics.last_log_index.unwrap_or(0);
         let matched = metrics.replication.unwrap_or_default();
-        // A few entries may be on their way.
+        // A manager counts as caught up even if a few entries are still in flight.
         let near = |matched: u64| matched + 8 >= last;
         Some(VoterState {
             leader: raft_id(self.setup.index),
@@ -258,19 +268,21 @@ impl Inner {
         })
     }
 
-    /// Whether another manager has answered lately.
+    /// Returns whether `manager` was seen within [`Timing::unreachable_after`].
     fn is_reachable(&self, manager: u64) -> bool {
         let window = self.setup.timing.unreachable_after();
         self.connections.reachable(window).contains(&manager)
     }
 
-    /// Whether the managers can decide, as far as this one knows.
+    /// Returns whether this manager sees a quorum. During a membership change, a leader needs a
+    /// majority of both the old and the new voters.
     fn has_quorum(&self, metrics: &Metrics) -> bool {
         if metrics.running_state.is_err() {
             return false;
         }
         if !self.is_leader(metrics) {
-            // A leader that has just restarted still counts itself as the leader.
+            // Exclude this manager: after a restart, a former leader still reports itself as the
+            // current leader.
             return metrics.current_leader.is_some_and(|leader| {
                 leader != raft_id(self.setup.index) && self.is_reachable(leader)
             });
@@ -284,7 +296,7 @@ impl Inner {
             .all(|voters| has_majority(voters, &reachable))
     }
 
-    /// The name of a manager.
+    /// Returns the node name for a Raft ID, or `number <ID>` if the member list has no such node.
     fn manager_name(&self, manager: u64) -> String {
         let name = self.with_log(|log| {
             let listed = log?.member_list();
@@ -294,15 +306,15 @@ impl Inner {
         name.unwrap_or_else(|| format!("number {manager}"))
     }
 
-    /// The names of the managers that do not answer.
+    /// Builds the part of an error message that lists the unreachable voters and the quorum size.
     fn describe_unreachable(&self) -> String {
         let reachable = self
             .connections
             .reachable(self.setup.timing.unreachable_after());
         let metrics = self.raft.metrics().borrow().clone();
         let membership = metrics.membership_config.membership();
-        // While the voters change there are two sets of them. The one without a majority is the
-        // obstacle.
+        // During joint consensus there are two sets of voters. Report the set that lacks a
+        // majority.
         let configs = membership.get_joint_config();
         let lacking = configs.iter().find(|it| !has_majority(it, &reachable));
         let voters = lacking.cloned().unwrap_or_else(|| self.voters());
@@ -340,8 +352,7 @@ impl Inner {
         let configs = membership.get_joint_config();
         let known = |index: &u64| voters.contains(index) || learners.contains(index);
         let managers = all.into_iter().map(|index| {
-            // While the voters change, a manager that is in only one of the two sets has no full
-            // vote.
+            // During joint consensus, only a manager that is in both sets counts as a voter.
             let votes = configs.iter().all(|voters| voters.contains(&index));
             let voting_role = match (listed.contains_key(&index), votes) {
                 (false, _) => VotingRole::Leaving,
@@ -363,7 +374,8 @@ impl Inner {
             }
         });
         let managers = managers.collect();
-        // One that has just started hears from the leader in a moment.
+        // Do not report a lost quorum right after startup, before the leader has had time to make
+        // contact.
         let quorum =
             self.has_quorum(&metrics) || self.started.elapsed() < self.setup.timing.leader_timeout;
         let failure = metrics

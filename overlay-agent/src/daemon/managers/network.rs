@@ -1,4 +1,4 @@
-//! The network of openraft: its calls as messages between managers.
+//! Implements openraft's network traits by sending its RPCs over the control channel.
 
 use std::{sync::Arc, time::Duration};
 
@@ -27,7 +27,7 @@ fn unreachable<E: std::error::Error>(error: &(impl std::error::Error + 'static))
     RPCError::Unreachable(Unreachable::new(error))
 }
 
-/// Opens a [`RaftPeerClient`] to each of the other managers, for openraft.
+/// Creates a [`RaftPeerClient`] for each manager that openraft needs to contact.
 pub struct RaftClientFactory(pub Arc<RaftConnections>);
 
 impl RaftNetworkFactory<RaftTypes> for RaftClientFactory {
@@ -42,7 +42,7 @@ impl RaftNetworkFactory<RaftTypes> for RaftClientFactory {
     }
 }
 
-/// Sends openraft's calls to one manager.
+/// Sends openraft's RPCs to one other manager.
 pub struct RaftPeerClient {
     connections: Arc<RaftConnections>,
     target: u64,

@@ -1,4 +1,4 @@
-//! Puts commands in the managers' log.
+//! Proposes commands to the Raft log, including the voter changes that must precede some of them.
 
 use std::collections::BTreeSet;
 
@@ -33,15 +33,18 @@ use crate::daemon::{
     store::{ApplyResult, Proposal},
 };
 
-/// How often a block is chosen that turns out to be taken.
+/// Maximum number of attempts to lease an address block if the chosen block is already taken.
 const MAX_LEASE_ATTEMPTS: u32 = 5;
-/// How many commands are sent before the first is decided. Up to thirty, `join_all` polls them in their order.
+/// Maximum number of commands proposed concurrently. Must not exceed 30, because `join_all` only
+/// polls that many futures in order.
 const MAX_PIPELINED: usize = 24;
 
 impl RaftManager {
-    /// Puts a command in the log if this manager leads; the error names the leader if another one
-    /// does. The answer comes within [`super::Timing::leader_timeout`], [`super::Timing::membership_timeout`] and
-    /// [`super::Timing::propose_timeout`] together.
+    /// Appends `command` to the Raft log and returns its outcome. If another manager is the leader,
+    /// the error names that manager.
+    ///
+    /// The call takes at most the sum of [`super::Timing::leader_timeout`],
+    /// [`super::Timing::membership_timeout`] and [`super::Timing::propose_timeout`].
     pub async fn propose(&self, command: Command) -> Result<CommandOutcome, CommandProposalError> {
         self.0.wait_for_leader().await?;
         let removed = self
@@ -53,14 +56,15 @@ impl RaftManager {
         }
     }
 
-    /// Stops this manager from starting a key rotation until the guard is dropped, so that one rotation
-    /// follows several evictions.
+    /// Prevents this manager from starting a key rotation until the guard is dropped, so that a
+    /// batch of evictions causes only one rotation.
     pub async fn defer_rotation(&self) -> MutexGuard<'_, ()> {
         self.0.eviction_lock.lock().await
     }
 
-    /// Begins a rotation to the next epoch, whichever manager leads. [`CommandOutcome::Done`] means
-    /// that it has begun; the leader completes it.
+    /// Starts a key rotation, forwarding the command to the leader if necessary.
+    /// [`CommandOutcome::Done`] means that the rotation has started. The leader completes it in the
+    /// background.
     pub async fn rotate(
         &self,
         reason: RotationReason,
@@ -74,8 +78,8 @@ impl RaftManager {
         }
     }
 
-    /// The command that begins a rotation, with fresh secrets, for callers that propose it
-    /// themselves.
+    /// Builds the command that starts a key rotation, with newly generated secrets, for callers
+    /// that propose it themselves.
     pub fn stage_epoch_command(
         &self,
         reason: RotationReason,
@@ -85,7 +89,8 @@ impl RaftManager {
 }
 
 impl Inner {
-    /// Puts a command in the log in the way that this release has of it.
+    /// Translates `command` into the commands that this release writes for it, based on the current
+    /// cluster state (see [`prepare()`]), and appends them to the Raft log.
     async fn prepare_and_write(
         &self,
         command: Command,
@@ -125,7 +130,8 @@ impl Inner {
                 }
             };
             match written {
-                // A manager that has just begun to lead may not have applied all that was decided before.
+                // Retry: a newly elected leader may have chosen the block before applying all
+                // earlier leases.
                 Err(CommandProposalError::Log(LogCommandError::Block(BlockError::Taken {
                     ..
                 }))) if attempts < MAX_LEASE_ATTEMPTS
@@ -138,14 +144,15 @@ impl Inner {
         }
     }
 
-    /// Writes commands one directly after the other, and returns the outcome of the last one.
+    /// Appends `commands` in order without waiting for each commit, and returns the last outcome.
     async fn write_all(
         &self,
         commands: Vec<Command>,
     ) -> Result<CommandOutcome, CommandProposalError> {
         let mut outcome = CommandOutcome::Done;
         for batch in commands.chunks(MAX_PIPELINED) {
-            // They reach the log in this order, because each is sent when it is first polled.
+            // The commands enter the Raft log in order, because each is submitted when it is first
+            // polled.
             let written = batch.iter().map(|command| self.write(command.clone()));
             for written in join_all(written).await {
                 outcome = written?;
@@ -154,7 +161,8 @@ impl Inner {
         Ok(outcome)
     }
 
-    /// Begins a rotation, at whose end the addresses of nodes that are gone are free.
+    /// Starts a key rotation, unless one is in progress. The addresses of removed nodes become
+    /// available again when a rotation completes.
     async fn rotate_for_addresses(&self) {
         let stable = self.with_log(|log| log.map(|log| log.epochs().phase()));
         if stable != Some(RotationPhase::Stable) {
@@ -176,7 +184,8 @@ impl Inner {
         }
     }
 
-    /// Waits until this manager leads a majority, or knows who leads.
+    /// Waits until this manager is the leader and has a quorum. Fails with `NotLeader` as soon as
+    /// another reachable manager is the leader, or with `NoLeader` after the timeout.
     async fn wait_for_leader(&self) -> Result<(), CommandProposalError> {
         let time = self.setup.timing.leader_timeout;
         let mut metrics = self.raft.metrics();
@@ -200,8 +209,8 @@ impl Inner {
                     let leader = self.leader();
                     return Err(CommandProposalError::NotLeader { leader });
                 }
-                // The metrics do not change when a manager begins or stops answering, so this also
-                // looks at every heartbeat.
+                // openraft's metrics do not change when a manager becomes reachable or unreachable,
+                // so also check again at every heartbeat interval.
                 let changed = timeout(self.setup.timing.heartbeat, metrics.changed());
                 if let Ok(Err(_)) = changed.await {
                     return Err(CommandProposalError::NoLeader(
@@ -215,7 +224,8 @@ impl Inner {
             .unwrap_or_else(|_| Err(CommandProposalError::NoLeader(self.describe_unreachable())))
     }
 
-    /// Puts a command in the log without checking who leads.
+    /// Timestamps `command`, appends it to the Raft log and waits until it is applied. Does not
+    /// wait for a leader election.
     pub(super) async fn write(
         &self,
         command: Command,
@@ -225,7 +235,7 @@ impl Inner {
             return Err(CommandProposalError::Majority(Message::from_display(
                 &format_args!(
                     "the command is {len} bytes long, which exceeds the limit of {} \
-                 bytes{REMEDY}split the change into smaller requests",
+                     bytes{REMEDY}split the change into smaller requests",
                     Command::MAX_LEN
                 ),
             )));
@@ -262,8 +272,8 @@ impl Inner {
         }
     }
 
-    /// Carries out a command that demotes, removes or evicts manager `of`, which first loses its
-    /// vote.
+    /// Executes a command that demotes, removes or evicts `manager`, after removing that manager
+    /// from the Raft membership.
     async fn remove_manager(
         &self,
         manager: u64,
@@ -302,7 +312,7 @@ impl Inner {
         self.prepare_and_write(command).await
     }
 
-    /// Checks whether the log would accept the command at this moment.
+    /// Checks that `command` would succeed by applying it to a copy of the current cluster state.
     async fn dry_run(&self, command: &Command) -> Result<(), CommandProposalError> {
         let Some(at) = self.timestamp_for(command).await else {
             return Ok(());
@@ -312,8 +322,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Makes another manager the leader, which then carries out the command. A leader that took
-    /// away its own vote would continue to lead, and no other would be elected.
+    /// Hands leadership to another manager and forwards `command` to it. This is necessary because
+    /// a leader that removes its own vote keeps leading, so no successor would be elected.
     async fn transfer_leadership(
         &self,
         command: Command,
@@ -322,13 +332,14 @@ impl Inner {
         let own = raft_id(self.setup.index);
         let mut metrics = self.raft.metrics();
         let config = self.raft.runtime_config();
-        // The other managers hear from no leader and elect one of them.
+        // Stop sending heartbeats and do not stand for election, so that the followers elect a new
+        // leader.
         config.heartbeat(false);
         config.elect(false);
         let other = |leader: Option<u64>| leader.is_some_and(|leader| leader != own);
         let transferred = metrics.wait_for(|now| other(now.current_leader));
-        // They wait for a silent leader for one election timeout, and for at most another one
-        // before they stand for election.
+        // Followers wait one election timeout for an unresponsive leader, and at most one more
+        // before they start an election.
         let elected = self.setup.timing.election.1 * 3;
         let transferred = timeout(elected, transferred).await.is_ok();
         config.heartbeat(true);

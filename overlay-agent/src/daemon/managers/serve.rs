@@ -1,4 +1,4 @@
-//! Answers the messages of other managers.
+//! Handles incoming Raft RPCs from other managers.
 
 use openraft::error::RaftError;
 use overlay_core::{
@@ -16,7 +16,7 @@ use super::{
 };
 
 impl RaftManager {
-    /// Answers another manager. TLS has checked that it is one.
+    /// Handles a Raft RPC. The TLS layer has already verified that `from` is a manager.
     pub async fn handle_raft(&self, from: NodeId, request: RaftRequest) -> RaftResponse {
         self.0
             .handle_request(from, request)

@@ -1,4 +1,4 @@
-//! What a manager needs of its node.
+//! Configuration and dependencies that a node supplies to start its Raft manager.
 
 use std::{
     collections::BTreeSet,
@@ -17,13 +17,13 @@ use zeroize::Zeroizing;
 use super::address::ManagerAddress;
 use crate::daemon::{control::client::ControlClient, store::seal::Seal};
 
-/// The source of the time in the managers' log.
+/// Source of the timestamps that are recorded in the Raft log.
 pub trait Clock: Send + Sync + 'static {
-    /// The present time; `None` if the clock of this host cannot be read.
+    /// Returns the current time, or `None` if the clock cannot be read.
     fn now(&self) -> Option<Timestamp>;
 }
 
-/// The clock of this host.
+/// A [`Clock`] that reads the system's wall clock.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct HostClock;
 
@@ -35,22 +35,25 @@ impl Clock for HostClock {
     }
 }
 
-/// What gossip knows of the cluster.
+/// Gives the manager access to the node liveness and address usage that gossip has observed.
 pub trait Liveness: Send + Sync + 'static {
-    /// The nodes that are alive; `None` until gossip can know, and then all nodes count as alive. A rotation does not wait
-    /// for the others. A node that is alive after all has until the old epoch retires.
+    /// Returns the nodes that gossip considers alive. Returns `None` until gossip has enough
+    /// information, and all nodes then count as alive.
+    ///
+    /// Key rotation does not wait for other nodes. A node that is wrongly considered down can catch
+    /// up until the old epoch is retired.
     fn alive(&self) -> Option<BTreeSet<NodeId>>;
 
-    /// The addresses of a network that endpoints have.
+    /// Returns the addresses that endpoints currently use in `network`.
     fn used_addresses(&self, network: Vni) -> BTreeSet<IpAddr>;
 }
 
-/// The source of the epochs' secrets.
+/// Supplies the random number generators from which key epoch secrets are generated.
 pub trait RngSource: Send + Sync + 'static {
     fn rng(&self) -> Result<StdRng, getrandom::Error>;
 }
 
-/// The random numbers of the operating system.
+/// An [`RngSource`] that seeds each generator from the operating system.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct HostRandom;
 
@@ -62,21 +65,22 @@ impl RngSource for HostRandom {
     }
 }
 
-/// How fast managers notice a failure, and how long they wait.
+/// Raft intervals and timeouts, which determine how quickly managers detect a failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timing {
-    /// The time between two heartbeats of the leader. Each must be answered within that time.
+    /// Interval between the leader's heartbeats. It is also the timeout for each heartbeat's
+    /// response.
     pub heartbeat: Duration,
-    /// A manager stands for election if it hears from no leader for a random time between these
-    /// two.
+    /// Minimum and maximum election timeout. A follower starts an election if it receives nothing
+    /// from a leader for a random time in this range.
     pub election: (Duration, Duration),
-    /// How often the leader looks at its duties if nothing changes.
+    /// How often the background tasks check for work when the cluster state does not change.
     pub tick: Duration,
-    /// How long a command may take to be decided once there is a leader.
+    /// How long to wait for a command to be committed once there is a leader.
     pub propose_timeout: Duration,
-    /// How long the managers may take to have a leader.
+    /// How long to wait for a leader to be elected.
     pub leader_timeout: Duration,
-    /// How long one change of voters may take.
+    /// How long to wait for one change of the Raft membership to be committed.
     pub membership_timeout: Duration,
 }
 
@@ -94,13 +98,13 @@ impl Default for Timing {
 }
 
 impl Timing {
-    /// A manager that was silent for this long does not answer.
+    /// Returns how long a manager may go without contact before it counts as unreachable.
     pub const fn unreachable_after(&self) -> Duration {
         self.election.1
     }
 }
 
-/// What a manager needs of its node.
+/// The identity, storage location and dependencies needed to start a Raft manager.
 #[derive(Clone)]
 pub struct ManagerSetup {
     pub node: NodeId,
@@ -108,10 +112,11 @@ pub struct ManagerSetup {
     /// The control address of this node, at which the other managers reach it.
     pub control: SocketAddr,
     pub client: ControlClient,
-    /// The path of the store. Its directory must exist.
+    /// Path of the Raft store file. Its directory must exist.
     pub store: PathBuf,
     pub seal: Arc<dyn Seal>,
-    /// The index of an entry that the log on disk had; `None` for a new log.
+    /// A log index that the Raft store is known to have reached, used to detect an outdated copy of
+    /// the store. `None` for a new store.
     pub min_log_index: Option<u64>,
     pub clock: Arc<dyn Clock>,
     pub liveness: Arc<dyn Liveness>,

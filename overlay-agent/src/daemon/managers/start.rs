@@ -1,5 +1,5 @@
-//! Starts a manager: the first one of a cluster, or one after a restart, after a promotion, or from
-//! a backup.
+//! Starts a Raft manager: when a cluster is created, after a restart, after a promotion, or from a
+//! backup.
 
 use std::{
     fs, io,
@@ -33,23 +33,23 @@ use super::{
 };
 use crate::daemon::store::{self, LogStore, StateMachine, StoreError};
 
-/// The number of log entries between two snapshots.
+/// Number of new Raft log entries after which a snapshot is built.
 const ENTRIES_PER_SNAPSHOT: u64 = 1000;
 
-/// A manager that lacks more entries than this gets a snapshot.
+/// A follower that lags by more entries than this receives a snapshot instead.
 const REPLICATION_LAG_THRESHOLD: u64 = 2000;
 
-/// The size of a snapshot's chunk in bytes.
+/// Maximum size of one chunk when a snapshot is sent to a follower.
 const SNAPSHOT_CHUNK_BYTES: u64 = 256 * 1024;
 
-/// How long a chunk may take to be sent, or a whole snapshot to be written to disk.
+/// Time allowed for sending one snapshot chunk, or for writing the whole snapshot to disk.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long openraft may hold the store after its shutdown.
+/// How long to wait for a previous openraft instance to release the store file after its shutdown.
 const STORE_LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How many epoch numbers a restore skips, because kernels may have SAs of epochs that are newer
-/// than the backup.
+/// Number of epoch numbers that a restore skips. The nodes' kernels may still have SAs of epochs
+/// that are newer than the backup, and those numbers must not be reused.
 const EPOCH_GAP: u32 = 1 << 16;
 
 fn raft_config(timing: &Timing) -> Result<Arc<Config>, RaftManagerError> {
@@ -64,7 +64,7 @@ fn raft_config(timing: &Timing) -> Result<Arc<Config>, RaftManagerError> {
         replication_lag_threshold: REPLICATION_LAG_THRESHOLD,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(ENTRIES_PER_SNAPSHOT),
         snapshot_max_chunk_size: SNAPSHOT_CHUNK_BYTES,
-        // Log entries contain secrets, so none stay in the log once a snapshot includes them.
+        // Log entries contain secrets, so purge all entries that a snapshot covers.
         max_in_snapshot_log_to_keep: 0,
         ..Config::default()
     };
@@ -89,7 +89,8 @@ async fn open_store(setup: &ManagerSetup) -> Result<(LogStore, StateMachine), St
     }
 }
 
-/// Runs raft on the store, whatever it contains.
+/// Opens or creates the Raft store, and starts openraft and the background tasks. The store need
+/// not contain a cluster.
 async fn start(setup: ManagerSetup) -> Result<RaftManager, RaftManagerError> {
     let config = raft_config(&setup.timing)?;
     let (mut log, machine) = open_store(&setup).await?;
@@ -149,8 +150,8 @@ impl Inner {
         );
     }
 
-    /// Makes this manager the leader at once if it is the only voter, because there is no other to
-    /// wait for.
+    /// Triggers an election immediately if this manager is the only voter, which avoids waiting for
+    /// the election timeout.
     async fn elect_if_sole_voter(&self) -> Result<(), RaftManagerError> {
         let own = raft_id(self.setup.index);
         let stopped = |error: &dyn std::fmt::Display| RaftManagerError::Raft(error.to_string());
@@ -167,7 +168,8 @@ impl Inner {
 }
 
 impl RaftManager {
-    /// Returns the manager if `done` is a success, and shuts it down otherwise.
+    /// Returns the manager together with the value of `result`, or shuts the manager down if
+    /// `result` is an error.
     async fn or_shutdown<T>(
         self,
         result: Result<T, RaftManagerError>,
@@ -213,7 +215,7 @@ async fn initialize_cluster(inner: &Inner, genesis: Genesis) -> Result<(), RaftM
     }
     wait_for_leadership(inner).await?;
     let path = inner.setup.store.clone();
-    // After a restart the log may have been applied only now.
+    // Check again: after a restart, the Raft log may only have been applied during the election.
     if let Some(cluster) = inner.with_log(|log| log.map(|log| log.id())) {
         return Err(RaftManagerError::ClusterExists { path, cluster });
     }
@@ -246,7 +248,8 @@ async fn wait_for_leadership(inner: &Inner) -> Result<(), RaftManagerError> {
         .unwrap_or_else(|_| Err(RaftManagerError::Rejected(no_leader())))
 }
 
-/// Starts a manager on its own store. It does not wait for a leader.
+/// Restarts a manager from its existing Raft store, without waiting for a leader. Fails if the
+/// store is missing.
 pub async fn open(setup: ManagerSetup) -> Result<RaftManager, RaftManagerError> {
     if !exists(&setup.store)? {
         return Err(RaftManagerError::NoStore {
@@ -258,15 +261,18 @@ pub async fn open(setup: ManagerSetup) -> Result<RaftManager, RaftManagerError> 
     Ok(manager.or_shutdown(result).await?.0)
 }
 
-/// Starts a promoted manager. With an empty store it waits until the leader gives it the log and
-/// then a vote. The node's certificate must already name the role of a manager. An existing store
-/// is used, because the promotion may have begun before a restart, or the node may have been a
-/// manager earlier.
+/// Starts the manager of a node that is being promoted. With an empty store, the manager waits for
+/// the leader to replicate the Raft log and then to add it as a voter. The node's certificate must
+/// already have the manager role.
+///
+/// An existing store is reused, because the promotion may have started before a restart, or the
+/// node may have been a manager earlier.
 pub async fn await_promotion(setup: ManagerSetup) -> Result<RaftManager, RaftManagerError> {
     start(setup).await
 }
 
-/// Removes the store of a node that is not a manager any more, because it contains secrets.
+/// Deletes the Raft store of a former manager, because the store contains secrets. A missing file
+/// is not an error.
 pub fn remove_store(store: &Path) -> Result<(), RaftManagerError> {
     match fs::remove_file(store) {
         Err(source) if source.kind() != io::ErrorKind::NotFound => {
@@ -284,9 +290,11 @@ fn exists(path: &Path) -> Result<bool, RaftManagerError> {
     })
 }
 
-/// Makes this node the only manager of the cluster in a backup, under the next incarnation. The
-/// other managers of the backup become workers: they remove their state ([`remove_store`]) and can be
-/// promoted again. The store must be empty.
+/// Restores the cluster from `backup` under the next incarnation, with this node as its only
+/// manager. The Raft store must be empty.
+///
+/// The backup's other managers become workers. They delete their stores ([`remove_store`]) and can
+/// then be promoted again.
 pub async fn restore(
     setup: ManagerSetup,
     backup: &LogState,
@@ -323,7 +331,7 @@ pub async fn restore(
     };
     let result = result.await;
     if result.is_err() {
-        // The manager must not continue in the incarnation of the backup.
+        // Delete the store, so that the manager cannot later run in the backup's old incarnation.
         remove_store(&path)?;
     }
     result
@@ -345,8 +353,8 @@ async fn commit_restore(
     tokens: Tokens,
     others: Vec<overlay_core::cluster::id::NodeId>,
 ) -> Result<(), RaftManagerError> {
-    // The leader's duties would otherwise give the log to the backup's other managers before they
-    // are demoted.
+    // Block voter changes. Otherwise the leader would replicate the Raft log to the backup's other
+    // managers before they are demoted.
     let _changing = inner.voter_change_lock.lock().await;
     inner.elect_if_sole_voter().await?;
     wait_for_leadership(inner).await?;
@@ -355,7 +363,7 @@ async fn commit_restore(
         let role = Role::Worker;
         inner.write(Command::SetRole { node, role }).await?;
     }
-    // A promoted manager gets a snapshot, which must be of this incarnation.
+    // Build a new snapshot, so that managers promoted later receive one from the new incarnation.
     inner
         .raft
         .trigger()

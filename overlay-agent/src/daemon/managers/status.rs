@@ -1,4 +1,4 @@
-//! The status of the managers, for `overlay status` and `overlay node ls`.
+//! Status of the managers' Raft group, as shown by `overlay status` and `overlay node ls`.
 
 use std::net::SocketAddr;
 
@@ -7,27 +7,27 @@ use serde::{Deserialize, Serialize};
 
 use crate::finding::Finding;
 
-/// The status of the managers, as one of them sees it.
+/// Status of the Raft group, as seen by one manager.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RaftStatus {
     pub leader: Option<NodeId>,
-    /// Whether this manager leads.
+    /// Whether the reporting manager is the leader.
     pub is_leader: bool,
-    /// The number of elections so far.
+    /// The current Raft term, which increases with each election.
     pub term: u64,
-    /// Whether the managers can decide, as far as this one knows.
+    /// Whether the reporting manager sees a quorum.
     pub quorum: bool,
-    /// The last entry of this manager's log, and the last one that it has applied.
+    /// Index of the last entry in the reporting manager's Raft log.
     pub last_log: u64,
     pub applied: u64,
     pub managers: Vec<RaftMemberStatus>,
-    /// Why raft stopped; `None` while it runs. The usual cause is a failing disk.
+    /// The fatal error that stopped Raft, usually a disk failure. `None` while Raft is running.
     pub failure: Option<String>,
-    /// What is wrong, and what the operator can do.
+    /// Problems to show to the operator, with their remedies.
     pub findings: Vec<Finding>,
 }
 
-/// The status of one manager.
+/// Raft status of one manager, as seen by the reporting manager.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftMemberStatus {
     pub index: u64,
@@ -36,26 +36,26 @@ pub struct RaftMemberStatus {
     pub control: Option<SocketAddr>,
     #[serde(rename = "place")]
     pub voting_role: VotingRole,
-    /// Whether the reporting manager has heard from this one lately. A manager that does not lead
-    /// hears from the leader alone.
+    /// Whether the reporting manager has recently had contact with this manager. A follower only
+    /// has contact with the leader.
     #[serde(rename = "answers")]
     pub is_reachable: bool,
-    /// The number of entries that the manager lacks, which only the leader knows.
+    /// Number of Raft log entries by which this manager lags. Only the leader reports it.
     pub lag: Option<u64>,
 }
 
-/// The part that a manager has in decisions.
+/// A manager's role in the Raft membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum VotingRole {
-    /// The manager has a vote.
+    /// The manager votes and counts towards the quorum.
     Voter,
-    /// The manager gets the log, and a vote as soon as it has all of it.
+    /// The manager receives the Raft log, and becomes a voter once it has caught up.
     #[serde(rename = "CatchesUp")]
     Learner,
-    /// The roster contains the manager, but it does not get the log yet.
+    /// The node is a manager in the member list, but has not been added to the Raft membership yet.
     #[serde(rename = "Waits")]
     Pending,
-    /// The node is not a manager any more, but is still in raft's membership.
+    /// The node has lost the manager role, but is still in the Raft membership.
     #[serde(rename = "Leaves")]
     Leaving,
 }

@@ -1,5 +1,6 @@
-//! Decides the leader's next step in changing the voters. The decision depends on the log and on
-//! which managers answer, and never on when this manager began to lead.
+//! Decides the leader's next change to the Raft membership, without I/O. The decision depends only
+//! on the current state and on which managers are reachable, so a new leader can continue where the
+//! previous one stopped.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,50 +13,50 @@ use overlay_core::{
 
 use super::address::{ManagerAddress, raft_id};
 
-/// The managers, as the leader sees them.
+/// The leader's view of the managers and the Raft membership. Managers are identified by Raft ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VoterState {
-    /// The number of the leader.
+    /// The leader's own Raft ID.
     pub leader: u64,
-    /// The members of the roster whose role is manager.
+    /// The nodes that have the manager role in the member list, and so should be voters.
     pub managers: BTreeMap<u64, ManagerAddress>,
     pub voters: BTreeSet<u64>,
-    /// The managers that get the log and have no vote.
+    /// The managers that receive the Raft log but do not vote.
     pub learners: BTreeSet<u64>,
-    /// Whether a change of voters has begun and not ended.
+    /// Whether Raft is in joint consensus, that is, a change of voters is in progress.
     pub joint: bool,
-    /// The managers that answered lately, the leader included.
+    /// The managers that were recently in contact with the leader, and the leader itself.
     pub reachable: BTreeSet<u64>,
-    /// The managers whose log is as long as the leader's, or nearly.
+    /// The managers whose Raft log is at most a few entries behind the leader's.
     pub caught_up: BTreeSet<u64>,
 }
 
-/// The next change of voters. Only one is under way at a time.
+/// The next change to the Raft membership. Only one change is in progress at a time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum VoterStep {
     Nothing,
-    /// Ends a change that an earlier leader began.
+    /// Completes a joint-consensus change that an earlier leader started.
     FinishChange,
-    /// Gives the log to a manager.
+    /// Adds a manager as a learner, so that it receives the Raft log.
     AddLearner(u64, ManagerAddress),
-    /// Gives a vote to a manager that has the log.
+    /// Promotes a learner that has caught up to a voter.
     Promote(u64),
-    /// Takes the vote and the log from a node that is not a manager any more.
+    /// Removes a voter that has lost the manager role from the Raft membership.
     TakeOut(u64),
-    /// Takes the log from a node that has no vote.
+    /// Removes a learner that has lost the manager role from the Raft membership.
     Forget(u64),
-    /// This change is due, but would leave no majority that answers.
+    /// Waits, because the pending change would leave no reachable majority.
     Hold(BlockedChange),
 }
 
-/// A change of voters that must wait until more managers answer.
+/// A change of voters that must wait until more managers are reachable.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BlockedChange {
     Promote(u64),
     TakeOut(u64),
 }
 
-/// The next step towards voters that are the managers of the roster.
+/// Returns the next step towards a set of voters that equals the managers in the member list.
 pub fn next_voter_step(state: &VoterState) -> VoterStep {
     let VoterState {
         leader: own,
@@ -70,7 +71,7 @@ pub fn next_voter_step(state: &VoterState) -> VoterStep {
         return VoterStep::FinishChange;
     }
     let mut blocked = None;
-    // The leader comes last, because it can carry out all the other changes first.
+    // Remove the leader last, so that it can perform all other removals first.
     let removed = voters
         .iter()
         .copied()
@@ -101,18 +102,18 @@ pub fn next_voter_step(state: &VoterState) -> VoterStep {
 }
 
 impl VoterState {
-    /// Whether more than half of `voters` answer.
+    /// Returns whether more than half of `voters` are reachable.
     pub fn has_majority(&self, voters: &BTreeSet<u64>) -> bool {
         has_majority(voters, &self.reachable)
     }
 }
 
-/// Whether more than half of `voters` are `answering`.
+/// Returns whether more than half of `voters` are in `reachable`.
 pub fn has_majority(voters: &BTreeSet<u64>, reachable: &BTreeSet<u64>) -> bool {
     voters.intersection(reachable).count() * 2 > voters.len()
 }
 
-/// Why a manager must keep its vote for now.
+/// The reason why a voter cannot be removed at present.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum VoterRemovalError {
     #[error(
@@ -127,7 +128,7 @@ pub enum VoterRemovalError {
     NoMajority { reachable: usize, left: usize },
 }
 
-/// The voters without `gone`, if a majority of them answers.
+/// Returns the voters that remain without `removed`. Fails unless a majority of them is reachable.
 pub fn voters_without(
     state: &VoterState,
     removed: u64,
@@ -146,16 +147,19 @@ pub fn voters_without(
     Ok(remaining)
 }
 
-/// The manager that a command demotes, removes or evicts, if any. It loses its vote before the
-/// command is in the log, because afterwards it is not admitted any more, and its answer may be
-/// needed for the change of voters.
+/// Returns the node ID and Raft ID of the manager that `command` demotes, removes or evicts, if
+/// any.
+///
+/// That manager must lose its vote before the command is committed. Afterwards its Raft connections
+/// are rejected, but the change of voters may need its acknowledgement.
 pub fn manager_to_remove(log: &ClusterState, command: &Command) -> Option<(NodeId, u64)> {
     let node = prepare::departing_manager(command)?;
     let member = log.member_list().get(node).filter(|it| it.is_manager())?;
     Some((*node, raft_id(member.index)))
 }
 
-/// The managers of the roster that can read the log, by their number in raft. Releases before rows read none with rows.
+/// Returns the managers in the member list that can read the Raft log, keyed by Raft ID. Once the
+/// cluster state has contained rows, managers on a release without row support are excluded.
 pub fn eligible_managers(log: &ClusterState) -> BTreeMap<u64, ManagerAddress> {
     let managers = log.member_list().managers();
     managers
@@ -231,10 +235,10 @@ mod tests {
             next_voter_step(&now),
             VoterStep::Hold(BlockedChange::TakeOut(2))
         );
-        let error = voters_without(&now, 2).expect_err("needed");
+        let error = voters_without(&now, 2).expect_err("needed for quorum");
         assert!(error.to_string().contains("only 1 of the 2"), "{error}");
-        // Manager 3 is down and not in the roster any more: it loses its vote first, and then
-        // manager 2.
+        // Once the unreachable manager 3 is also removed from the member list, it loses its vote
+        // before manager 2 does.
         now.managers.remove(&3);
         assert_eq!(next_voter_step(&now), VoterStep::TakeOut(3));
         let alone = voter_state(&[1], &[1], &[1]);
@@ -242,7 +246,8 @@ mod tests {
     }
 
     proptest! {
-        /// If a majority answers, one still answers after every step, whatever the leader sees.
+        /// Starting from any state with a reachable majority, every step preserves a reachable
+        /// majority.
         #[test]
         fn no_step_loses_the_majority(
             managers in btree_set(1..=7u64, 1..=7),
@@ -265,11 +270,12 @@ mod tests {
             if !now.has_majority(&now.voters) {
                 return Ok(());
             }
-            // The leader loses its own vote only if the other voters have a majority that answers.
+            // Apply steps until none is left. No step may lose the majority, including the leader's
+            // removal.
             for _ in 0..40 {
                 match next_voter_step(&now) {
                     VoterStep::Nothing | VoterStep::Hold(_) => break,
-                    VoterStep::FinishChange => unreachable!("nothing was begun"),
+                    VoterStep::FinishChange => unreachable!("no joint change is in progress"),
                     VoterStep::AddLearner(id, address) => {
                         prop_assert_eq!(now.managers.get(&id), Some(&address));
                         prop_assert!(now.learners.insert(id));

@@ -1,4 +1,4 @@
-//! Clocks that are wrong, and clusters that were switched off for long.
+//! Tests of clock skew between managers, and of time jumps after a long cluster downtime.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -31,10 +31,10 @@ async fn majority_clock_confirms_long_gap_and_overrides_skewed_leader() {
         findings.iter().any(|note| note.to_string().contains(&name)),
         "{findings:?}"
     );
-    // Its clock is set.
+    // Correcting the leader's clock clears the finding.
     clock.ahead.store(0, Ordering::SeqCst);
     cluster
-        .wait_until("nothing to report", |cluster| {
+        .wait_until("the findings are cleared", |cluster| {
             let status = cluster.nodes[&leader].manager().status();
             status.findings.is_empty()
         })
@@ -49,7 +49,7 @@ async fn single_manager_needs_confirm_time_after_long_gap() {
     let rejection = cluster
         .try_propose(set_lanes(2))
         .await
-        .expect_err("who knows");
+        .expect_err("a single manager cannot confirm the time jump");
     assert!(
         rejection.to_string().contains("overlay confirm-time"),
         "{rejection}"

@@ -1,4 +1,4 @@
-//! Managers that die and come back.
+//! Tests of manager crashes, restarts and leader failover.
 
 use overlay_core::{
     control::member::CommandProposalError,
@@ -42,7 +42,7 @@ async fn single_manager_bootstraps_once_and_survives_restart() {
         manager.propose(set_lanes(3)).await,
         Ok(CommandOutcome::Done)
     );
-    // It is alone, and waits for nobody's sign of life.
+    // A sole voter elects itself immediately, without waiting for the election timeout.
     assert!(started.elapsed() < timing().election.0 * 5);
     assert_eq!(cluster.with_log(1, lanes_of), Some(3));
     assert_ne!(manager.0.reader.with(LogState::encode), before);
@@ -56,11 +56,17 @@ async fn open_fails_on_missing_or_invalid_store() {
         .add(1, overlay_core::cluster::identity::Role::Manager)
         .await;
     let setup = cluster.nodes[&1].setup.clone();
-    let error = open(setup.clone()).await.err().expect("nothing is there");
+    let error = open(setup.clone())
+        .await
+        .err()
+        .expect("the store is missing");
     assert!(matches!(error, RaftManagerError::NoStore { .. }), "{error}");
     assert!(!setup.store.exists());
     std::fs::write(&setup.store, b"noise").expect("writes");
-    let error = open(setup.clone()).await.err().expect("noise");
+    let error = open(setup.clone())
+        .await
+        .err()
+        .expect("the store is invalid");
     assert!(
         matches!(
             error,
@@ -79,18 +85,21 @@ async fn leader_failover_keeps_committed_entries() {
         cluster.propose(set_lanes(n)).await;
     }
     let leader = cluster.wait_for_leader().await;
-    let follower = cluster.running().find(|n| *n != leader).expect("another");
+    let follower = cluster
+        .running()
+        .find(|n| *n != leader)
+        .expect("a follower");
     let rejection = cluster.nodes[&follower]
         .manager()
         .propose(set_lanes(5))
         .await;
-    let rejection = rejection.expect_err("it does not lead");
+    let rejection = rejection.expect_err("a follower rejects proposals");
     assert!(
         matches!(rejection, CommandProposalError::NotLeader { leader: Some((node, _)) }
             if node == super::harness::node(leader)),
         "{rejection}"
     );
-    // Its handler knows the way.
+    // The follower's request handler forwards the command to the leader.
     let forwarded = cluster.nodes[&follower]
         .handler
         .propose(set_lanes(5), false)
@@ -103,10 +112,10 @@ async fn leader_failover_keeps_committed_entries() {
     assert_eq!(cluster.with_log(next, lanes_of), Some(5));
     cluster.propose(set_lanes(6)).await;
 
-    // Who was away learns what was decided without it.
+    // After a restart, the former leader catches up on the entries that it missed.
     cluster.restart(leader).await;
     cluster
-        .wait_until("the dead is back", |cluster| {
+        .wait_until("the restarted manager catches up", |cluster| {
             cluster.try_with_log(leader, lanes_of) == Some(Some(6))
         })
         .await;
@@ -125,30 +134,34 @@ async fn five_managers_tolerate_two_failures_and_report_the_third() {
 
     cluster.kill(others[1]).await;
     let started = Instant::now();
-    let mut last = cluster.running().next().expect("one is left");
+    let mut last = cluster.running().next().expect("a running manager");
     loop {
         let manager = cluster.nodes[&last].manager();
         let result = timeout(TEST_TIMEOUT, manager.propose(set_lanes(8)))
             .await
-            .expect("bounded");
+            .expect("the proposal returns in time");
         match result.expect_err("no majority") {
             CommandProposalError::NoLeader(message) => {
                 assert!(message.contains("3 of 5 managers are needed"), "{message}");
                 assert!(message.contains("node-"), "{message}");
                 break;
             }
-            // One that leads goes on to lead, and says itself that it has no majority.
+            // A leader stays leader without a quorum, so try that node next. It reports the lost
+            // quorum itself.
             CommandProposalError::NotLeader { leader } => {
                 let leads =
                     |n: &u8| leader.is_some_and(|(node, _)| cluster.nodes[n].setup.node == node);
                 let leads = cluster.running().find(leads);
                 last = leads.unwrap_or(last);
             }
-            // It was one a moment ago.
+            // The leader has not noticed the lost quorum yet.
             CommandProposalError::OutcomeUnknown(_) => {}
             other => panic!("{other}"),
         }
-        assert!(started.elapsed() < TEST_TIMEOUT, "it does not notice");
+        assert!(
+            started.elapsed() < TEST_TIMEOUT,
+            "the lost quorum was not detected"
+        );
     }
     let status = cluster.nodes[&last].manager().status();
     assert!(!status.quorum);
@@ -158,7 +171,7 @@ async fn five_managers_tolerate_two_failures_and_report_the_third() {
             .contains("data plane keeps running"),
         "{status:?}"
     );
-    // What was decided can be read still.
+    // The committed state remains readable without a quorum.
     assert_eq!(
         cluster.with_log(last, lanes_of).map(|lanes| lanes >= 7),
         Some(true)

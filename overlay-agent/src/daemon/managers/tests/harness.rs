@@ -1,4 +1,5 @@
-//! Nodes of one process that know each other by addresses of documentation.
+//! Test harness that runs several managers in one process. They advertise documentation-range
+//! addresses, which are redirected to loopback ports.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -71,7 +72,7 @@ use crate::daemon::{
 
 pub const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
 
-/// Long enough for a loaded machine.
+/// Generous, so that the tests also pass on a heavily loaded machine.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub fn rng(seed: u64) -> StdRng {
@@ -118,7 +119,7 @@ pub fn tokens(n: u8) -> Tokens {
     }
 }
 
-/// Time goes on as it does, and a test moves it.
+/// A clock shared by all test nodes. It runs in real time, and tests can also advance it.
 #[derive(Debug)]
 pub struct SharedTestClock {
     started: Instant,
@@ -143,7 +144,7 @@ impl Clock for SharedTestClock {
     }
 }
 
-/// The clock of one host.
+/// One node's clock: the shared test clock plus an offset of `ahead` milliseconds.
 #[derive(Debug)]
 pub struct SkewedClock {
     time: Arc<SharedTestClock>,
@@ -177,7 +178,7 @@ impl Seal for TestSeal {
     }
 }
 
-/// Nodes that gossip believes alive.
+/// A [`Liveness`] whose set of live nodes the test controls.
 #[derive(Debug)]
 pub struct FakeLiveness(pub RwLock<Option<BTreeSet<NodeId>>>);
 
@@ -206,7 +207,8 @@ impl RngSource for SeededRngSource {
     }
 }
 
-/// What one node is: its log says who is a member, and before it has one the others do.
+/// The control backend and trust source of one test node. It takes membership from the node's own
+/// cluster state, and falls back to a shared list for nodes that the state does not contain.
 pub struct TestBackend {
     trust: Arc<TrustBundle>,
     fallback_members: Arc<RwLock<BTreeMap<NodeId, MemberStatus>>>,
@@ -225,7 +227,7 @@ impl TestBackend {
     }
 }
 
-/// Of a node that the log does not have yet.
+/// Returns the fallback status for a node that is not in the cluster state yet.
 fn initial_status(role: Role) -> MemberStatus {
     let joined = Timestamp::from_millis(0);
     MemberStatus::Member { role, joined }
@@ -314,7 +316,7 @@ pub struct TestManagerNode {
 
 impl TestManagerNode {
     pub fn manager(&self) -> RaftManager {
-        self.backend.manager().expect("it runs")
+        self.backend.manager().expect("the manager is running")
     }
 
     async fn serve(&mut self, overrides: &AddressOverrides, n: u8) {
@@ -332,7 +334,7 @@ impl TestManagerNode {
     async fn stop(&mut self) {
         let managers = self.backend.manager.write().unwrap().take();
         if let Some((_, serving)) = self.serving.take() {
-            // Its connections end with it.
+            // Aborting the server task also closes its connections.
             serving.abort();
             let _ = serving.await;
         }
@@ -341,8 +343,8 @@ impl TestManagerNode {
         }
     }
 
-    /// What was spawned for its connections ends a little later, and until then the store is open. A process takes
-    /// all of it along.
+    /// Waits until the stopped node's store file is unlocked. The tasks of its connections hold the
+    /// file for a moment after shutdown, whereas a real process would release it on exit.
     async fn wait_for_store_unlock(&self) {
         let Ok(file) = std::fs::File::open(&self.setup.store) else {
             return;
@@ -353,7 +355,7 @@ impl TestManagerNode {
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        panic!("the store is open ten seconds after the end of its agent");
+        panic!("the store is still locked ten seconds after shutdown");
     }
 }
 
@@ -377,7 +379,7 @@ pub fn timing() -> Timing {
     }
 }
 
-/// Two seconds to stage, two of grace.
+/// Returns a rotation policy with a staging deadline and a grace period of two seconds each.
 pub fn policy() -> RotationPolicy {
     RotationPolicy {
         interval: Duration::from_secs(3600),
@@ -389,7 +391,7 @@ pub fn policy() -> RotationPolicy {
 }
 
 impl RaftTestCluster {
-    /// One manager, node 1.
+    /// Creates a cluster whose only manager is node 1.
     pub async fn new() -> Self {
         let mut cluster = Self::empty();
         cluster.add(1, Role::Manager).await;
@@ -433,15 +435,16 @@ impl RaftTestCluster {
         }
     }
 
-    /// `n` managers.
+    /// Creates a cluster with managers 1 to `n`, and waits until all are voters.
     pub async fn with_managers(n: u8) -> Self {
         let mut cluster = Self::new().await;
         for next in 2..=n {
             cluster.join(next).await;
         }
         cluster
-            // And all know it: a change that is under way wants the majority of before as well.
-            .wait_until("all have a vote", |cluster| {
+            // Wait until every manager sees the final membership. An unfinished change also needs a
+            // majority of the old voters.
+            .wait_until("all managers are voters", |cluster| {
                 cluster
                     .running()
                     .all(|at| cluster.voter_count(at) == usize::from(n))
@@ -465,10 +468,12 @@ impl RaftTestCluster {
             .expect("issues")
     }
 
-    /// A node that serves, and runs no manager yet.
+    /// Adds node `n` with a running control server, but without a Raft manager.
     pub async fn add(&mut self, n: u8, role: Role) {
         let certificate = self.certificate(n, role);
-        let own = Arc::new(TlsIdentity::new(key(n), &certificate).expect("its own"));
+        let own = Arc::new(
+            TlsIdentity::new(key(n), &certificate).expect("the certificate matches the key"),
+        );
         let fallback = self.fallback_members.clone();
         fallback
             .write()
@@ -519,7 +524,7 @@ impl RaftTestCluster {
         *self.nodes[&n].backend.manager.write().unwrap() = Some(managers);
     }
 
-    /// Node `n` joins by the managers' token, and waits for its promotion.
+    /// Joins node `n` with the manager token, and starts its manager, which then awaits promotion.
     pub async fn join(&mut self, n: u8) {
         let token = tokens(1).manager.hash(CLUSTER);
         let applicant = applicant(n);
@@ -534,12 +539,13 @@ impl RaftTestCluster {
         self.set_manager(n, managers);
     }
 
-    /// The handler of any node that runs takes the command where it belongs.
+    /// Proposes `command` through a running node, which forwards it to the leader. Panics on
+    /// failure.
     pub async fn propose(&self, command: Command) -> CommandOutcome {
         let started = Instant::now();
         loop {
             match self.try_propose(command.clone()).await {
-                // On a busy machine an election takes longer than a handler waits for it.
+                // On a busy machine, an election can outlast the request handler's timeout.
                 Err(CommandProposalError::NoLeader(_)) if started.elapsed() < TEST_TIMEOUT => {}
                 result => return result.unwrap_or_else(|error| panic!("{error}")),
             }
@@ -572,7 +578,7 @@ impl RaftTestCluster {
         self.nodes.iter().filter_map(run)
     }
 
-    /// The node that leads, if those that run agree on it.
+    /// Returns the leader's node number, if all running managers agree on the leader.
     pub fn leader(&self) -> Option<u8> {
         let mut running = self.running();
         let leader = running.find(|n| self.nodes[n].manager().is_leader())?;
@@ -586,7 +592,7 @@ impl RaftTestCluster {
         self.running().all(agrees).then_some(leader)
     }
 
-    /// Managers that have a vote for good.
+    /// Returns the number of full voters, as seen by node `seen_by`.
     fn voter_count(&self, seen_by: u8) -> usize {
         let managers = self.nodes[&seen_by].manager().status().managers;
         let votes = |it: &&RaftMemberStatus| it.voting_role == VotingRole::Voter;
@@ -607,7 +613,7 @@ impl RaftTestCluster {
             for n in self.running() {
                 eprintln!("{n}: {:#?}", self.nodes[&n].manager().status());
             }
-            panic!("not in time: {description}");
+            panic!("timed out waiting for: {description}");
         }
     }
 
@@ -623,7 +629,7 @@ impl RaftTestCluster {
         node.wait_for_store_unlock().await;
     }
 
-    /// The agent starts again on its store.
+    /// Restarts node `n`'s control server and manager on its existing store.
     pub async fn restart(&mut self, n: u8) {
         let overrides = self.address_overrides.clone();
         let node = self.nodes.get_mut(&n).expect("a node");
@@ -638,13 +644,13 @@ impl RaftTestCluster {
         }
     }
 
-    /// What `read` makes of the log of a node.
+    /// Calls `read` with node `n`'s cluster state. Panics if the node has none.
     pub fn with_log<T>(&self, n: u8, read: impl FnOnce(&ClusterState) -> T) -> T {
         let managers = self.nodes[&n].manager();
         managers.with_log(|log| read(log.expect("a cluster")))
     }
 
-    /// The same, once the node has a log.
+    /// Like [`Self::with_log`], but returns `None` if the node has no cluster state yet.
     pub fn try_with_log<T>(&self, n: u8, read: impl FnOnce(&ClusterState) -> T) -> Option<T> {
         let managers = self.nodes[&n].manager();
         managers.with_log(|log| log.map(read))
@@ -654,7 +660,7 @@ impl RaftTestCluster {
         self.with_log(n, |log| log.epochs().current())
     }
 
-    /// A node says that it is ready in an epoch.
+    /// Builds the digest of a node that is ready for `epoch`.
     pub fn ready_digest(epoch: EpochName, sequence: u64) -> RotationDigest {
         RotationDigest {
             generation: Generation(1),
@@ -670,7 +676,7 @@ impl RaftTestCluster {
     }
 }
 
-/// A command that leaves a trace which is easy to find.
+/// Builds a command whose effect is easy to check with [`lanes_of`].
 pub fn set_lanes(lanes: u8) -> Command {
     Command::SetSettings(ClusterSettings {
         lanes: Some(lanes),

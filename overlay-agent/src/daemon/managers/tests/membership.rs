@@ -1,4 +1,4 @@
-//! Who has a vote follows the roster.
+//! Tests that the Raft voters track the managers in the member list.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -35,7 +35,10 @@ fn set<const N: usize>(ids: [u64; N]) -> BTreeSet<u64> {
 async fn manager_is_demoted_promoted_again_and_evicted() {
     let mut cluster = RaftTestCluster::with_managers(3).await;
     let leader = cluster.wait_for_leader().await;
-    let other = cluster.running().find(|n| *n != leader).expect("another");
+    let other = cluster
+        .running()
+        .find(|n| *n != leader)
+        .expect("a follower");
     cluster.propose(set_role(other, Role::Worker)).await;
     let voters = cluster.voters(leader);
     assert!(
@@ -51,7 +54,7 @@ async fn manager_is_demoted_promoted_again_and_evicted() {
     let managers = await_promotion(setup).await.expect("starts");
     cluster.set_manager(other, managers);
     cluster
-        .wait_until("it has a vote again", |cluster| {
+        .wait_until("the manager is a voter again", |cluster| {
             cluster.voters(leader) == set([1, 2, 3])
         })
         .await;
@@ -62,7 +65,7 @@ async fn manager_is_demoted_promoted_again_and_evicted() {
     };
     cluster.propose(evict).await;
     cluster
-        .wait_until("the next epoch is staged at once", |cluster| {
+        .wait_until("the next epoch is staged immediately", |cluster| {
             cluster.with_log(leader, |log| {
                 log.epochs().current().number > 1
                     || matches!(log.epochs().phase(), RotationPhase::Staging { .. })
@@ -74,7 +77,7 @@ async fn manager_is_demoted_promoted_again_and_evicted() {
         .client
         .connect_manager(cluster.nodes[&other].setup.control, node(other));
     assert!(matches!(call.await, Err(ClientError::Handshake { .. })));
-    // It is not let in, and disturbs nobody.
+    // Stopping the evicted node does not affect the cluster.
     cluster.kill(other).await;
     cluster.propose(set_lanes(2)).await;
     cluster.stop().await;
@@ -85,7 +88,8 @@ async fn demoted_leader_transfers_leadership_first() {
     let mut cluster = RaftTestCluster::with_managers(2).await;
     let leader = cluster.wait_for_leader().await;
     let other = 3 - leader;
-    // The other stands for election after a silence, and a cluster always has something to decide.
+    // Keep proposing commands during the transfer, as a real cluster does. The follower only starts
+    // an election if the leader stops sending.
     let busy = async {
         for turn in 0_u8.. {
             let _ignored = cluster.try_propose(set_lanes(1 + turn % 4)).await;
@@ -94,7 +98,7 @@ async fn demoted_leader_transfers_leadership_first() {
     };
     tokio::select! {
         demoted = cluster.try_propose(set_role(leader, Role::Worker)) => {
-            demoted.expect("the other leads");
+            demoted.expect("the follower takes over");
         }
         () = busy => {}
     }
@@ -130,13 +134,13 @@ async fn demotion_that_would_lose_quorum_is_rejected() {
     let dead = u64::from(others[0]);
     let window = unreachable_after(&cluster, leader);
     cluster
-        .wait_until("it is missed", |cluster| {
+        .wait_until("the dead manager is unreachable", |cluster| {
             let managers = cluster.nodes[&leader].manager();
             !managers.0.connections.reachable(window).contains(&dead)
         })
         .await;
     let rejection = cluster.try_propose(set_role(others[1], Role::Worker)).await;
-    let rejection = rejection.expect_err("the dead one would be half of the rest");
+    let rejection = rejection.expect_err("the remaining voters would have no quorum");
     assert!(
         matches!(rejection, CommandProposalError::Majority(_)),
         "{rejection}"
@@ -146,7 +150,7 @@ async fn demotion_that_would_lose_quorum_is_rejected() {
         "{rejection}"
     );
     assert_eq!(cluster.voters(leader), set([1, 2, 3]));
-    // The dead one goes first.
+    // The demotion succeeds once the dead manager has been removed.
     let down = Command::Remove {
         node: node(others[0]),
         down: true,
@@ -176,19 +180,22 @@ async fn raft_service_rejects_workers() {
             };
             let body = RaftPayload::new(vec![1].into());
             let request = RaftRequest::Vote { head, body };
-            connection.request(&request).await.expect_err("refused")
+            connection
+                .request(&request)
+                .await
+                .expect_err("a worker is rejected")
         }
         Err(rejection) => rejection,
     };
-    // The alert may be lost behind a request that nobody reads.
+    // The TLS alert can be lost if the server closes the connection with the request unread.
     let is_refusal = matches!(
         rejection,
         ClientError::Alert { .. } | ClientError::Frame { .. } | ClientError::Closed { .. }
     );
     assert!(is_refusal, "{rejection}");
-    // It is a member for all that.
+    // The worker can still connect to the member service.
     assert!(cluster.nodes[&2].client.connect(at, node(1)).await.is_ok());
-    // Nor is a worker called for it.
+    // A manager also does not open a Raft connection to a worker.
     let at = cluster.nodes[&2].setup.control;
     let rejection = cluster.nodes[&1].client.connect_manager(at, node(2)).await;
     let rejection = rejection.err().expect("a worker");
@@ -197,12 +204,12 @@ async fn raft_service_rejects_workers() {
         "{rejection}"
     );
 
-    // A certificate alone makes no manager, nor does the roster alone.
+    // A manager certificate is not enough: the member list must have the manager role too.
     let certificate = cluster.certificate(2, Role::Manager);
     cluster.nodes[&2]
         .own
         .set_certificate(&certificate)
-        .expect("its own");
+        .expect("the certificate matches the key");
     let at = cluster.nodes[&1].setup.control;
     let client = &cluster.nodes[&2].client;
     let rejection = match client.connect_manager(at, node(1)).await {
@@ -243,7 +250,7 @@ async fn restore_creates_single_manager_and_others_can_be_promoted() {
     let error = restore(setup.clone(), &backup, tokens(5))
         .await
         .err()
-        .expect("a store is there");
+        .expect("the store is not empty");
     assert!(
         error.to_string().contains("move the file elsewhere"),
         "{error}"
@@ -262,11 +269,12 @@ async fn restore_creates_single_manager_and_others_can_be_promoted() {
     let managers = cluster.with_log(1, |log| log.member_list().managers().count());
     assert_eq!(managers, 1);
 
-    // One with the log of before is kept away from the new one, whoever promotes it.
+    // A manager that still has its pre-restore Raft log cannot join the restored cluster, even if
+    // it is promoted.
     cluster.propose(set_role(2, Role::Manager)).await;
     cluster.restart(2).await;
     cluster
-        .wait_until("it is a learner that learns nothing", |cluster| {
+        .wait_until("node 2 is a learner that does not catch up", |cluster| {
             let status = cluster.nodes[&1].manager().status();
             status.managers.iter().any(|it| {
                 it.index == 2 && it.voting_role == status::VotingRole::Learner && it.lag != Some(0)
@@ -280,7 +288,7 @@ async fn restore_creates_single_manager_and_others_can_be_promoted() {
     );
     assert_eq!(cluster.voters(1), set([1]));
     assert!(cluster.nodes[&1].manager().is_leader());
-    // It begins anew.
+    // The promotion succeeds once the old store has been deleted.
     cluster.kill(2).await;
     remove_store(&cluster.nodes[&2].setup.store).expect("removes");
     cluster.add(2, Role::Manager).await;
@@ -289,11 +297,13 @@ async fn restore_creates_single_manager_and_others_can_be_promoted() {
         .expect("starts");
     cluster.set_manager(2, again);
     cluster
-        .wait_until("it has a vote", |cluster| cluster.voters(1) == set([1, 2]))
+        .wait_until("node 2 is a voter", |cluster| {
+            cluster.voters(1) == set([1, 2])
+        })
         .await;
-    // It may have a vote before it reads what it was sent.
+    // The manager may become a voter before it has applied the state that it received.
     cluster
-        .wait_until("it has the new log", |cluster| {
+        .wait_until("node 2 has the restored state", |cluster| {
             cluster.try_with_log(2, |log| log.version().incarnation) == Some(1)
         })
         .await;

@@ -1,4 +1,4 @@
-//! Managers in one process: real stores on disk, real TLS on the loopback interface.
+//! Tests of several managers in one process, with real stores on disk and TLS over loopback.
 
 mod clocks;
 mod failures;

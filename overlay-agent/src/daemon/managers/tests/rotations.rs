@@ -1,4 +1,4 @@
-//! Rotations from their beginning to their end.
+//! Tests of how the leader drives a key rotation from start to finish.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -17,7 +17,7 @@ async fn scheduled_rotation_continues_after_leader_failover() {
     assert_eq!(cluster.epoch(leader).number, 1);
     cluster.time.advance(policy().interval);
     cluster
-        .wait_until("it is staged", |cluster| {
+        .wait_until("the next epoch is staged", |cluster| {
             cluster.with_log(leader, |log| {
                 matches!(
                     log.epochs().phase(),
@@ -32,7 +32,7 @@ async fn scheduled_rotation_continues_after_leader_failover() {
     cluster.kill(leader).await;
     let next = cluster.wait_for_leader().await;
     cluster
-        .wait_until("it has ended", |cluster| {
+        .wait_until("the rotation has finished", |cluster| {
             cluster.with_log(next, |log| {
                 log.epochs().current().number == 2 && log.epochs().phase() == RotationPhase::Stable
             })
@@ -40,11 +40,11 @@ async fn scheduled_rotation_continues_after_leader_failover() {
         .await;
     cluster.restart(leader).await;
     cluster
-        .wait_until("all know", |cluster| {
+        .wait_until("the restarted manager has the new epoch", |cluster| {
             cluster.try_with_log(leader, |log| log.epochs().current()) == Some(cluster.epoch(next))
         })
         .await;
-    // No other rotation was begun.
+    // The new leader did not start a second rotation.
     cluster.with_log(next, |log| assert_eq!(log.epochs().newest(), 2));
     cluster.stop().await;
 }
@@ -53,8 +53,11 @@ async fn scheduled_rotation_continues_after_leader_failover() {
 async fn manual_rotation_activates_once_all_live_nodes_are_ready() {
     let mut cluster = RaftTestCluster::with_managers(3).await;
     let leader = cluster.wait_for_leader().await;
-    let follower = cluster.running().find(|n| *n != leader).expect("another");
-    // Gossip has just begun.
+    let follower = cluster
+        .running()
+        .find(|n| *n != leader)
+        .expect("a follower");
+    // Gossip has just started and has no liveness information yet.
     *cluster.liveness.0.write().unwrap() = None;
     let result = cluster.nodes[&follower]
         .manager()
@@ -72,7 +75,7 @@ async fn manual_rotation_activates_once_all_live_nodes_are_ready() {
     };
     let next = staged(leader).expect("staged");
     assert_eq!(next.number, 2);
-    // The three of them are alive, and report to one that does not lead.
+    // All three nodes are alive and report to a follower, which forwards their digests.
     let alive = BTreeSet::from([node(1), node(2), node(3)]);
     *cluster.liveness.0.write().unwrap() = Some(alive);
     for n in 1..=3 {
@@ -80,14 +83,16 @@ async fn manual_rotation_activates_once_all_live_nodes_are_ready() {
         follower.record_digest(node(n), RaftTestCluster::ready_digest(next, 1));
     }
     cluster
-        .wait_until("it is activated", |cluster| cluster.epoch(leader) == next)
+        .wait_until("the next epoch is activated", |cluster| {
+            cluster.epoch(leader) == next
+        })
         .await;
     let status = cluster.nodes[&leader]
         .manager()
         .rotation_status()
         .expect("a status");
     assert_eq!((status.epoch, status.live, status.staged), (next, 3, 3));
-    // A second one has to wait for the end of the first.
+    // A second rotation is rejected if the first is still in progress.
     let again = cluster.nodes[&leader]
         .manager()
         .rotate(RotationReason::Operator)
@@ -107,7 +112,7 @@ async fn only_exhausted_sa_of_member_in_current_epoch_starts_rotation() {
     let manager = cluster.nodes[&1].manager();
     let mut digest = RaftTestCluster::ready_digest(cluster.epoch(1), 1);
     manager.record_digest(node(1), digest.clone());
-    // Of somebody who is no member.
+    // An exhausted SA reported by a non-member is ignored.
     let mut foreign = digest.clone();
     foreign.exhausted = Some(Epoch::new(1));
     manager.record_digest(node(9), foreign);
@@ -118,7 +123,7 @@ async fn only_exhausted_sa_of_member_in_current_epoch_starts_rotation() {
     digest.exhausted = Some(Epoch::new(1));
     manager.record_digest(node(1), digest.clone());
     cluster
-        .wait_until("it is staged", |cluster| {
+        .wait_until("the next epoch is staged", |cluster| {
             cluster.with_log(1, |log| log.epochs().newest()) == 2
         })
         .await;
@@ -128,9 +133,10 @@ async fn only_exhausted_sa_of_member_in_current_epoch_starts_rotation() {
             RotationPhase::Staging { reason, .. } if reason != RotationReason::Volume
         ));
     });
-    // It is said once more, and is not of the epoch of today any longer.
+    // After the rotation, a repeated report refers to an old epoch and must not start another
+    // rotation.
     cluster
-        .wait_until("it has ended", |cluster| {
+        .wait_until("the rotation has finished", |cluster| {
             cluster.with_log(1, |log| {
                 log.epochs().current().number == 2 && log.epochs().phase() == RotationPhase::Stable
             })
@@ -150,19 +156,22 @@ async fn retired_epoch_secrets_are_purged_from_the_log() {
     let manager = cluster.nodes[&1].manager();
     let first = cluster.with_log(1, |log| {
         let epochs = log.epochs();
-        epochs.secrets(epochs.current()).expect("kept").clone()
+        epochs
+            .secrets(epochs.current())
+            .expect("the current secrets")
+            .clone()
     });
     manager
         .rotate(RotationReason::Operator)
         .await
-        .expect("begins");
+        .expect("the rotation starts");
     cluster
-        .wait_until("it has ended", |cluster| {
+        .wait_until("the rotation has finished", |cluster| {
             cluster.with_log(1, |log| log.epochs().oldest() == 2)
         })
         .await;
     cluster
-        .wait_until("the log is short", |cluster| {
+        .wait_until("the Raft log is purged", |cluster| {
             let metrics = cluster.nodes[&1].manager().0.raft.metrics();
             let metrics = metrics.borrow();
             metrics.purged == metrics.last_applied
@@ -170,12 +179,12 @@ async fn retired_epoch_secrets_are_purged_from_the_log() {
         .await;
     drop(manager);
     cluster.kill(1).await;
-    // Another manager gets what is left as a snapshot.
+    // A new manager receives the state as a snapshot, which must not contain the retired secret.
     cluster.restart(1).await;
     cluster.wait_for_leader().await;
     cluster.join(2).await;
     cluster
-        .wait_until("it has a vote", |cluster| cluster.voters(1).len() == 2)
+        .wait_until("node 2 is a voter", |cluster| cluster.voters(1).len() == 2)
         .await;
     assert_eq!(cluster.epoch(2), cluster.epoch(1));
     assert_eq!(
