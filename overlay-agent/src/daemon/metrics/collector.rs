@@ -1,4 +1,5 @@
-//! Reads the values of the metrics: those of `overlay status`, and what it only sums up.
+//! Collects the metric values for a scrape: the data behind `overlay status`, plus the per-peer and
+//! per-network details that the status only summarizes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -40,11 +41,12 @@ use crate::{
 /// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::daemon::agent::metrics";
 
-/// What must be kept from one scrape to the next.
+/// State that persists between scrapes.
 #[derive(Debug)]
 struct ScrapeState {
     started: SystemTime,
-    /// Devices of endpoints by name and index.
+    /// Traffic totals per network, summed over endpoint interfaces. Each interface is identified by
+    /// its name and ifindex.
     networks: Mutex<MonotonicTotals<(String, u32), Vni>>,
     peers: Mutex<MonotonicTotals<u32, ()>>,
 }
@@ -78,7 +80,6 @@ impl MetricsCollector {
         }
     }
 
-    /// The values of all metrics.
     async fn read_metrics(&self) -> Readings {
         let scrape = &self.scrape;
         let mut readings = Readings {
@@ -87,7 +88,8 @@ impl MetricsCollector {
             now: since_epoch(SystemTime::now()),
             ..Readings::default()
         };
-        // The status waits for other programs most of the time.
+        // Read concurrently, because the status spends most of its time waiting for other
+        // processes.
         let (status, counters, endpoints) = tokio::join!(
             self.status.status(),
             self.read_bpf_counters(),
@@ -130,7 +132,8 @@ impl MetricsCollector {
         readings
     }
 
-    /// What the programs have counted for each peer, and for each processor; none before they are loaded.
+    /// Reads the BPF traffic counters per peer and the decrypted-packet counters per CPU. Both are
+    /// empty until the BPF programs are loaded.
     async fn read_bpf_counters(&self) -> (BTreeMap<PeerKey, PeerStats>, Vec<PacketCount>) {
         let pins = self.pins.clone();
         let read = tokio::task::spawn_blocking(move || -> Result<_, BpfError> {
@@ -159,7 +162,7 @@ impl MetricsSource for MetricsCollector {
     }
 }
 
-/// The services in networks of this node's endpoints.
+/// Returns the services of the networks in which this node has endpoints, with connection counts.
 async fn service_readings(runtime: Arc<NodeRuntime>) -> Vec<Service> {
     let read = tokio::task::spawn_blocking(move || {
         let counters = runtime.count_connections().unwrap_or_else(|error| {
@@ -174,7 +177,7 @@ async fn service_readings(runtime: Arc<NodeRuntime>) -> Vec<Service> {
 
 fn decrypted_readings(counters: &[PacketCount]) -> Vec<DecryptedReading> {
     let counters = counters.iter().enumerate();
-    // Virtual machines have hundreds of processors that are never plugged in.
+    // Skip idle CPUs: a virtual machine can have hundreds of possible CPUs that are never online.
     counters
         .filter(|(cpu, count)| *cpu == 0 || count.packets > 0)
         .map(|(cpu, count)| DecryptedReading {
@@ -185,7 +188,7 @@ fn decrypted_readings(counters: &[PacketCount]) -> Vec<DecryptedReading> {
         .collect()
 }
 
-/// What the kernel has counted.
+/// Traffic counters read from the kernel, per peer and per endpoint interface.
 struct KernelCounters {
     peers: BTreeMap<PeerKey, PeerStats>,
     endpoints: Result<BTreeMap<String, EndpointCounters>, RtnlError>,
@@ -267,7 +270,7 @@ fn peer_readings(
                 PathKind::Plain => "plain",
                 PathKind::Encrypted => "encrypted",
             },
-            // A node that is down answers nothing: its paths are no matter of their own.
+            // Omit the path state of a peer that is down, since all its probes fail anyway.
             up: report.reachable.filter(|_| up.contains(&path.peer.get())),
             loss: report.loss.map(|percent| f64::from(percent) / 100.0),
             round_trip: report.latency,
@@ -298,7 +301,7 @@ fn peer_readings(
     merge::limit_cardinality(peers.collect(), totals.get(&()))
 }
 
-/// The names of all nodes by index.
+/// Maps each node's peer index to its name.
 fn node_names(view: &ClusterView) -> BTreeMap<u32, &str> {
     let peers = view.peers.values();
     peers
@@ -352,7 +355,7 @@ fn key_readings(
 ) -> KeyReadings {
     let now = crate::clock::now();
     let since = |time: Timestamp| Time(time).age(now);
-    // Only the leader has heard from all.
+    // Only the leader receives key rotation reports from all nodes.
     let leader = runtime
         .manager
         .raft_manager()
@@ -366,7 +369,7 @@ fn key_readings(
             .chain(rotation.reported_lagging.keys())
             .filter_map(name)
     });
-    // Nodes that lag are often blamed, too.
+    // Deduplicate: a node that the leader sees lagging is often also reported by its peers.
     let lagging: BTreeSet<String> = lagging.collect();
     KeyReadings {
         epoch: view.epochs.current.number,
@@ -392,8 +395,9 @@ fn local_manager_reading(raft: &RaftStatus) -> LocalManagerReading {
     }
 }
 
-/// Every reason of our programs and barriers, and what else there is: Prometheus does not notice the first packet of a
-/// reason that appears with it.
+/// Returns a reading for each drop counter in `seen`, plus zeros for all other drop reasons of the
+/// BPF programs and the barriers. Prometheus would miss the first drop if a series only appeared
+/// with that drop.
 fn drop_readings(seen: &[Drop]) -> Vec<DropReading> {
     let reasons = DropReason::ALL.iter();
     let programs = reasons.flat_map(|reason| {
@@ -407,7 +411,7 @@ fn drop_readings(seen: &[Drop]) -> Vec<DropReading> {
         let layer = match drop.layer {
             Layer::Program => "program",
             Layer::Kernel => "kernel",
-            // Messages of gossip have a metric of their own.
+            // Rejected gossip messages have a separate metric.
             Layer::Gossip | Layer::Unknown => continue,
         };
         drops.insert((layer, &drop.reason, &drop.direction), drop.packets);

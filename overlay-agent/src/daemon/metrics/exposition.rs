@@ -1,4 +1,4 @@
-//! Samples as text, in both formats that Prometheus reads.
+//! Encodes metric samples in the OpenMetrics or the Prometheus text format.
 
 use std::fmt;
 
@@ -17,11 +17,11 @@ use super::{
 };
 use crate::reconciler::pass_times::DurationHistogram;
 
-/// Readings as a source of metrics.
+/// Adapts [`Readings`] to the [`Collector`] trait of `prometheus_client`.
 #[derive(Debug)]
 struct Exposition(Readings);
 
-/// The answer to a scrape.
+/// Encodes `readings` as the body of a scrape response.
 pub fn encode_metrics(readings: Readings, format: TextFormat) -> Result<String, fmt::Error> {
     let mut registry = Registry::default();
     registry.register_collector(Box::new(Exposition(readings)));

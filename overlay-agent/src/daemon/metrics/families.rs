@@ -1,14 +1,14 @@
-//! Every family of metrics: its name, type, unit, labels, and what it says. The endpoint, the reference in
-//! the documentation and the tests of dashboard and rules go by this list.
+//! Defines every metric family: its name, type, unit, labels and help text. The HTTP endpoint, the
+//! reference documentation, and the tests of the dashboard and alert rules all use this list.
 
-/// How the values of a family are read.
+/// The Prometheus metric type of a family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FamilyKind {
-    /// It only rises, and begins again at 0 when what counts it does.
+    /// A value that only increases. It resets to 0 when its source restarts.
     Counter,
     Gauge,
     Histogram,
-    /// Always 1: the labels say it.
+    /// A constant 1 whose labels carry the information.
     Info,
 }
 
@@ -23,20 +23,21 @@ impl FamilyKind {
     }
 }
 
-/// A family of metrics.
+/// Describes one metric. Its series differ only in their label values.
 #[derive(Debug, PartialEq, Eq)]
 pub struct MetricFamily {
     pub kind: FamilyKind,
-    /// Without the unit and what a type adds.
+    /// The base name, without the unit and without a type suffix such as `_total`.
     pub name: &'static str,
-    /// Empty for numbers of nothing in particular.
+    /// The unit suffix, such as `seconds`. Empty for dimensionless values.
     pub unit: &'static str,
     pub labels: &'static [&'static str],
     pub help: &'static str,
 }
 
 impl MetricFamily {
-    /// The name in queries; a histogram adds `_bucket`, `_sum` and `_count`.
+    /// Returns the name used in PromQL queries. For a histogram, the series additionally end in
+    /// `_bucket`, `_sum` and `_count`.
     pub fn full_name(&self) -> String {
         let mut name = self.name.to_owned();
         if !self.unit.is_empty() {

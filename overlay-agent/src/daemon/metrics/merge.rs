@@ -1,15 +1,17 @@
-//! One row for all peers of a node that has very many.
+//! Limits metric cardinality by merging the per-peer series when a node has too many peers.
 
 use std::collections::BTreeMap;
 
 use super::readings::{PathReading, PeerReading, SaReading, Traffic};
 
-/// Up to so many peers have rows of their own.
+/// Maximum number of peers that get individual series. Above it, all peers are merged into one.
 pub const MAX_PEER_SERIES: usize = 2000;
-/// Stands for all peers together; no node can have this name.
+/// Value of the `peer` label for the merged series. It is not a valid node name, so it cannot
+/// clash.
 pub const ALL_PEERS: &str = "(all)";
 
-/// Makes of too many peers one, which has the worst values of them all. `traffic` is their total.
+/// Returns `peers` unchanged if there are at most [`MAX_PEER_SERIES`]. Otherwise returns one merged
+/// reading with the worst value of each gauge. `traffic` is the total over all peers.
 pub fn limit_cardinality(peers: Vec<PeerReading>, traffic: Traffic) -> Vec<PeerReading> {
     if peers.len() <= MAX_PEER_SERIES {
         return peers;

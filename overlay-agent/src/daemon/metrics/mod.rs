@@ -1,15 +1,16 @@
-//! Metrics of this node for Prometheus, over HTTP. Nothing is read while nobody asks.
+//! Serves this node's Prometheus metrics over HTTP. Values are only collected when a scrape
+//! arrives.
 //!
-//! | part | does |
+//! | Module | Purpose |
 //! |---|---|
-//! | [`families`] | names every metric |
-//! | [`readings`] | plain values of one moment |
-//! | [`collector`] | reads those values from the agent and the kernel |
-//! | [`totals`] | keeps totals from going down |
-//! | [`merge`] | makes one row of too many peers |
-//! | [`samples`] | says which value belongs to which metric |
-//! | [`exposition`], [`TextFormat`] | write them as the scraper wants |
-//! | [`server`] | answers over HTTP |
+//! | [`families`] | Defines every metric |
+//! | [`readings`] | Holds the values of one scrape |
+//! | [`collector`] | Reads those values from the agent and the kernel |
+//! | [`totals`] | Keeps summed counters monotonic |
+//! | [`merge`] | Merges per-peer series when there are too many peers |
+//! | [`samples`] | Maps the values to metric families |
+//! | [`exposition`] | Encodes the samples in the [`TextFormat`] that the scraper accepts |
+//! | [`server`] | Serves the HTTP endpoint |
 
 mod collector;
 pub mod exposition;
@@ -35,10 +36,11 @@ use self::server::MetricsServer;
 use super::agent::ReportedProblems;
 use crate::api::status::{Problem, Severity};
 
-/// Between two attempts to listen.
+/// Delay between attempts to bind the metrics address.
 const BIND_RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// Serves the metrics of an agent until `stop` is true. While the address can't be had, the agent's status says so.
+/// Serves the agent's metrics at `address` until `stop` becomes true. If binding fails, it is
+/// retried, and the failure is reported as a problem in the agent's status.
 pub async fn serve(
     source: MetricsCollector,
     problems: Arc<ReportedProblems>,

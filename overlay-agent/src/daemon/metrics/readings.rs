@@ -1,27 +1,27 @@
-//! What there is to measure at one moment, in plain values.
+//! Plain data types that hold the metric values of one scrape.
 
 use std::time::Duration;
 
 use crate::{api::service::Service, reconciler::pass_times::PassTimes};
 
-/// The values of one scrape. What is not known is absent there, too.
+/// The values of one scrape. A value that is `None` is omitted from the output.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Readings {
     pub version: &'static str,
-    /// Since the Unix epoch.
+    /// Start time of the agent, relative to the Unix epoch.
     pub started: Duration,
     pub now: Duration,
-    /// Every state that a host can be in, and whether it is.
+    /// The name of each membership state, and whether the host is in that state.
     pub states: Vec<(&'static str, bool)>,
     pub problems: Vec<(&'static str, u64)>,
     pub drops: Vec<DropReading>,
-    /// Packets and bytes that each processor got from IPsec.
+    /// Packets and bytes that IPsec decrypted, per CPU.
     pub decrypted: Vec<DecryptedReading>,
-    /// `None` on a host that is in no cluster.
+    /// `None` if the host is not in a cluster.
     pub node: Option<NodeReadings>,
 }
 
-/// What only a node has.
+/// Metric values that exist only while the host is a cluster member.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct NodeReadings {
     pub name: String,
@@ -31,17 +31,17 @@ pub struct NodeReadings {
     pub services: Vec<Service>,
     pub keys: KeyReadings,
     pub reconciler: ReconcilerReadings,
-    /// Nodes of the cluster by state.
+    /// Number of cluster nodes in each state.
     pub nodes: Vec<(&'static str, u64)>,
     pub gossip_sent: u64,
     pub gossip_received: u64,
-    /// Refused messages of gossip by reason.
+    /// Number of rejected gossip messages for each reason.
     pub gossip_rejected: Vec<(&'static str, u64)>,
     pub gossip_unsent: u64,
     pub managers: Option<ManagerReadings>,
 }
 
-/// Packets and bytes in both directions.
+/// Packet and byte counters for sent and received traffic.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Traffic {
     pub sent_packets: u64,
@@ -50,7 +50,7 @@ pub struct Traffic {
     pub received_bytes: u64,
 }
 
-/// Packets that were dropped for one reason.
+/// Number of packets dropped for one combination of layer, reason and direction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DropReading {
     pub layer: &'static str,
@@ -59,7 +59,7 @@ pub struct DropReading {
     pub packets: u64,
 }
 
-/// What a processor got from IPsec.
+/// Packets and bytes that IPsec decrypted on one CPU.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DecryptedReading {
     pub cpu: String,
@@ -67,47 +67,48 @@ pub struct DecryptedReading {
     pub bytes: u64,
 }
 
-/// A node that shares a network with this one.
+/// Metric values for one peer, that is, a node that shares a network with this node.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct PeerReading {
     pub name: String,
     pub traffic: Traffic,
-    /// Whether encrypted networks are closed to it; `None` if it shares none.
+    /// Whether encrypted traffic to the peer is dropped for lack of an outbound SA. `None` if the
+    /// peer shares no encrypted network with this node.
     pub closed: Option<bool>,
-    /// The SAs that carry the traffic to it.
+    /// The outbound SAs that are currently used for traffic to the peer.
     pub sas: Option<SaReading>,
     pub paths: Vec<PathReading>,
 }
 
-/// The SAs of one peer.
+/// Age and usage of the outbound IPsec SAs to one peer.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct SaReading {
     pub epoch: u32,
     pub age: Duration,
-    /// Used parts, 0 to 1.
+    /// Fraction of the packet sequence number space that is used, from 0 to 1.
     pub sequence: f64,
     pub volume: Option<f64>,
 }
 
-/// The data path to a peer, for one kind of networks.
+/// Probe results for the unencrypted or the encrypted data path to a peer.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct PathReading {
-    /// `plain` or `encrypted`.
+    /// The kind of path: `plain` or `encrypted`.
     pub network: &'static str,
     pub up: Option<bool>,
-    /// 0 to 1.
+    /// Fraction of recent probes that were lost, from 0 to 1.
     pub loss: Option<f64>,
     pub round_trip: Option<Duration>,
 }
 
-/// A network with endpoints on this node.
+/// Metric values for a network that has endpoints on this node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NetworkReading {
     pub name: String,
     pub encrypted: bool,
     pub closed: bool,
     pub endpoints: u64,
-    /// Of its endpoints, also of those that were detached.
+    /// Total traffic of the network's local endpoints, including endpoints that have been detached.
     pub traffic: Traffic,
 }
 
@@ -116,16 +117,16 @@ pub struct KeyReadings {
     pub epoch: u32,
     pub age: Duration,
     pub interval: Duration,
-    /// Of the present phase; zero while no rotation is under way.
+    /// Time spent in the current key rotation phase. Zero if no rotation is in progress.
     pub phase: Duration,
-    /// Nodes that are not ready in the newest epoch.
+    /// Names of the nodes that are not ready for the newest key epoch.
     pub lagging: Vec<String>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ReconcilerReadings {
     pub times: PassTimes,
-    /// Name, entries and capacity of each map.
+    /// Name, number of entries and capacity of each BPF map.
     pub maps: Vec<(&'static str, u64, u64)>,
 }
 
@@ -134,11 +135,11 @@ pub struct ManagerReadings {
     pub total: u64,
     pub reachable: u64,
     pub quorum: bool,
-    /// `None` on a worker.
+    /// This node's own Raft state. `None` on a worker.
     pub local: Option<LocalManagerReading>,
 }
 
-/// What a manager knows of itself.
+/// The Raft state of the local manager.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LocalManagerReading {
     pub is_leader: bool,

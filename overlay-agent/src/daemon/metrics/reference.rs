@@ -1,4 +1,5 @@
-//! The list of metrics in the documentation, and what else there goes by their names.
+//! Generates the metrics reference in the documentation, and checks that the dashboard and the
+//! alert rules use only metrics that exist.
 
 use std::{collections::BTreeSet, fmt::Write as _, fs, path::PathBuf};
 
@@ -49,7 +50,7 @@ fn write_reference() {
     fs::write(doc_path("README.md"), page + &render_reference()).unwrap();
 }
 
-/// Everything in a text that is named as our metrics are.
+/// Returns all words in `text` that start with the metric prefix `overlay_`.
 fn metric_names_in(text: &str) -> BTreeSet<&str> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     words.filter(|word| word.starts_with("overlay_")).collect()

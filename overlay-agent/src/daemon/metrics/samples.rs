@@ -1,4 +1,4 @@
-//! Which values a reading gives to which family.
+//! Converts [`Readings`] into labelled samples, grouped by metric family.
 
 use overlay_core::service::backends::BackendState;
 
@@ -8,7 +8,7 @@ use super::{
 };
 use crate::reconciler::pass_times::DurationHistogram;
 
-/// A value of a family.
+/// The value of one sample, tagged with its metric type.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Value {
     Counter(u64),
@@ -17,17 +17,17 @@ pub enum Value {
     Info,
 }
 
-/// A value with those of its family's labels, in their order.
+/// One value with its label values, in the order of [`MetricFamily::labels`].
 #[derive(Debug, Clone, PartialEq)]
 pub struct Sample<'a> {
     pub labels: Vec<&'a str>,
     pub value: Value,
 }
 
-/// The samples of one scrape, family by family.
+/// The samples of one scrape, grouped by metric family.
 pub type Samples<'a> = Vec<(&'static MetricFamily, Vec<Sample<'a>>)>;
 
-/// The samples of these readings. A family without any is left out.
+/// Converts `readings` into samples. Families that have no samples are omitted.
 pub fn samples(readings: &Readings) -> Samples<'_> {
     let mut samples = Builder(Vec::new());
     samples.add_one(&f::BUILD, [readings.version], Value::Info);
@@ -74,7 +74,8 @@ impl From<std::time::Duration> for Value {
     }
 }
 
-/// A number for a gauge. None that is measured here comes near 2⁵³, above which it would be rounded.
+/// Converts an integer to a gauge value. An `f64` rounds integers above 2⁵³, but no gauge here gets
+/// that large.
 fn gauge(value: u64) -> Value {
     Value::Gauge(value as f64)
 }
@@ -265,7 +266,8 @@ impl<'a> Builder<'a> {
         let used = || {
             node.services.iter().flat_map(|service| {
                 let backends = service.backends.iter();
-                // Until its node has told it after a start, a backend has no name to tell it from others.
+                // After an agent restart, a backend has no endpoint name until its node announces
+                // it. Skip such backends, because their labels would not be unique.
                 let used =
                     backends.filter(|it| it.connections.total > 0 && !it.endpoint.is_empty());
                 used.map(|it| {

@@ -14,20 +14,20 @@ use crate::http_server::{self, HttpResponse, error_response, method_not_allowed,
 
 pub const PATH: &str = "/metrics";
 
-/// For the values to be read: Prometheus waits for ten seconds.
+/// Time allowed for collecting the metrics. It is below Prometheus's scrape timeout of 10 seconds.
 const READ_TIMEOUT: Duration = Duration::from_secs(8);
-/// Scrapes within this time get the same values.
+/// How long collected values are reused for further scrapes.
 const CACHE_TTL: Duration = Duration::from_secs(1);
 
-/// Where the values come from.
+/// Supplies the metric values for a scrape.
 pub trait MetricsSource: Send + Sync + 'static {
     fn read(&self) -> impl Future<Output = Readings> + Send;
 }
 
-/// Answers scrapes of one source.
+/// HTTP server that responds to Prometheus scrapes with the values of a [`MetricsSource`].
 pub struct MetricsServer<S> {
     source: S,
-    /// What was read last, and when.
+    /// The most recent readings and the time at which they were collected.
     cache: Mutex<Option<(Instant, Readings)>>,
 }
 
@@ -39,7 +39,7 @@ impl<S: MetricsSource> MetricsServer<S> {
         })
     }
 
-    /// Serves until `stop` is true or its sender is gone, and then cuts what is left.
+    /// Serves until `stop` becomes true or its sender is dropped, then aborts any open connections.
     pub async fn serve(self: Arc<Self>, listener: TcpListener, mut stop: watch::Receiver<bool>) {
         let stop = async move { drop(stop.wait_for(|stop| *stop).await) };
         http_server::serve(listener, stop, move |request| self.clone().handle(request)).await;
@@ -97,7 +97,7 @@ mod tests {
     use super::*;
     use crate::http_server::{HEADER_READ_TIMEOUT, MAX_CONNECTIONS};
 
-    /// Counts how often it is read.
+    /// A metrics source that counts how often it is read.
     #[derive(Clone, Default)]
     struct CountingSource(Arc<AtomicU32>);
 
@@ -157,7 +157,8 @@ mod tests {
         );
         assert!(response.contains("\noverlay_build_info"), "{response}");
         send_request(address, "GET /metrics?x=1").await;
-        // The second is within a second, unless others had the processor.
+        // The second scrape is served from the cache, unless a busy machine delayed it past the
+        // TTL.
         assert!(source.0.load(Ordering::Relaxed) == 1 || started.elapsed() >= CACHE_TTL);
     }
 

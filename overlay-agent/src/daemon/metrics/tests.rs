@@ -1,4 +1,4 @@
-//! What a scraper gets.
+//! Tests of the text output that a Prometheus scrape receives.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -10,7 +10,7 @@ use crate::reconciler::pass_times::{PassKind, PassTimes};
 
 const FORMATS: [TextFormat; 2] = [TextFormat::OpenMetrics, TextFormat::Prometheus];
 
-/// A manager that knows everything, with so many peers.
+/// Returns the readings of a manager with `peers` peers, with a value for every metric family.
 fn full_readings(peers: usize) -> Readings {
     let traffic = Traffic {
         sent_packets: 1_234_567,
@@ -150,7 +150,7 @@ fn non_member_exports_only_host_metrics() {
     );
 }
 
-/// The text of a label in a line, read as the format says.
+/// Parses and unescapes the value of the only label in a sample line.
 fn parse_label(line: &str) -> Option<String> {
     let mut text = String::new();
     let mut letters = line.split_once("=\"")?.1.chars();
@@ -198,7 +198,7 @@ proptest! {
 #[test]
 fn thousand_peers_encode_in_less_than_100_ms() {
     let readings = full_readings(1000);
-    // Others may have the processor for a while.
+    // Measure the thread's CPU time, so that other load on the machine does not affect the result.
     let used = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap();
     let times = (0..20).map(|_| {
         let readings = readings.clone();

@@ -1,16 +1,19 @@
-//! Totals that never go down, although what is counted comes and goes.
+//! Sums counters into totals that never decrease, even when individual counters are reset or
+//! removed.
 
 use std::collections::BTreeMap;
 
 use super::readings::Traffic;
 
-/// Totals of groups `G`, each of parts `P` with counters of their own.
+/// Traffic totals per group `G` (such as a network), summed over parts `P` (such as interfaces)
+/// that each have their own counters.
 ///
-/// What a part counted before the first reading is left out: after a restart of the agent all totals begin at 0, which
-/// Prometheus understands, and not somewhere below the last value, which it would take for as much new traffic.
+/// Traffic counted before the first reading is excluded, so all totals restart at 0 when the agent
+/// restarts. Prometheus handles that as a counter reset. If a total restarted somewhere below its
+/// last value, Prometheus would count that whole value as new traffic.
 #[derive(Debug)]
 pub struct MonotonicTotals<P, G> {
-    /// What each part had counted at the last reading.
+    /// Each part's counters at the previous reading.
     parts: BTreeMap<P, Traffic>,
     groups: BTreeMap<G, Traffic>,
     has_baseline: bool,
@@ -27,7 +30,8 @@ impl<P, G> Default for MonotonicTotals<P, G> {
 }
 
 impl<P: Ord, G: Ord> MonotonicTotals<P, G> {
-    /// Takes what all parts that there are have counted by now; `None` for one that could not be read.
+    /// Adds each part's increase since the previous call to its group's total. `parts` must list
+    /// every existing part, with `None` if its counters could not be read.
     pub fn update(&mut self, parts: impl IntoIterator<Item = (P, G, Option<Traffic>)>) {
         let mut read = BTreeMap::new();
         for (part, group, now) in parts {
@@ -53,7 +57,7 @@ impl<P: Ord, G: Ord> MonotonicTotals<P, G> {
         self.groups.get(group).copied().unwrap_or_default()
     }
 
-    /// Forgets the other groups.
+    /// Removes the totals of the groups for which `keep` returns `false`.
     pub fn retain(&mut self, keep: impl Fn(&G) -> bool) {
         self.groups.retain(|group, _| keep(group));
     }
@@ -73,7 +77,8 @@ impl Traffic {
         self.zip_with(other, u64::saturating_add)
     }
 
-    /// A counter that is lower than before has begun anew.
+    /// Returns the increase since `before`. A counter that has decreased is assumed to have
+    /// restarted at 0.
     fn since(self, before: Self) -> Self {
         self.zip_with(before, |now, before| now.checked_sub(before).unwrap_or(now))
     }
@@ -101,11 +106,11 @@ mod tests {
         assert_eq!(totals.get(&"blue").sent_bytes, 15);
         totals.update([("b", "blue", sent(6))]);
         assert_eq!(totals.get(&"blue").sent_bytes, 16);
-        // It could not be read, and then has what it carried meanwhile.
+        // After a failed read, the next reading accounts for the traffic in between.
         totals.update([("b", "blue", None)]);
         totals.update([("b", "blue", sent(8))]);
         assert_eq!(totals.get(&"blue").sent_bytes, 18);
-        // The device was made anew.
+        // The interface was recreated, which reset its counter.
         totals.update([("b", "blue", sent(1))]);
         assert_eq!(totals.get(&"blue").sent_bytes, 19);
         totals.retain(|network| *network != "blue");
