@@ -1,4 +1,5 @@
-//! The file of the store: two tables of sealed values, and the thread that works on them.
+//! The redb file of the Raft store. It has two tables of sealed (encrypted) values, and writes run
+//! on a blocking thread.
 
 use std::{
     fs::OpenOptions,
@@ -20,21 +21,21 @@ use super::{
     seal::{Seal, ValueName},
 };
 
-/// The log entries by index.
+/// Raft log entries, keyed by log index.
 const LOG_TABLE: TableDefinition<u64, &[u8]> = TableDefinition::new("log");
-/// The other values, by name.
+/// The vote, the snapshot, and the committed and purged log IDs, keyed by name.
 const META_TABLE: TableDefinition<&str, &[u8]> = TableDefinition::new("rest");
 
-/// The version of the values in the file. A reader refuses others.
+/// Format version of the stored values. Values with another version are rejected.
 const VERSION: u8 = 1;
 
-/// The most bytes in a value: a snapshot with openraft's metadata.
+/// Maximum size of a value in bytes: the largest snapshot plus room for openraft's metadata.
 const MAX_LEN: usize = overlay_core::replicated::snapshot::MAX_LEN + (1 << 20);
 
-/// Memory for pages of the file. The default of redb is 1 GiB.
+/// Size of redb's page cache. The default would be 1 GiB.
 const CACHE_BYTES: usize = 8 << 20;
 
-/// A change of the file. Either all changes of one call are made or none.
+/// One write to the database. All changes passed to [`Database::commit`] are applied atomically.
 #[derive(Debug)]
 pub enum StoreChange {
     Put(ValueName, Vec<u8>),
@@ -42,12 +43,12 @@ pub enum StoreChange {
     Delete(Bound<u64>, Bound<u64>),
 }
 
-/// Whether a change must be on disk when the call returns.
+/// Whether a commit is flushed to disk before it returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SyncMode {
     /// The change is on disk when the call returns.
     Immediate,
-    /// The change may be lost in a power failure, but nothing else is.
+    /// A power failure may lose this change, but does not affect earlier durable changes.
     Deferred,
 }
 
@@ -56,7 +57,7 @@ pub struct Database {
     seal: Arc<dyn Seal>,
 }
 
-/// The name of a value that is not in the log.
+/// Returns the key of a value in [`META_TABLE`], or `None` for a Raft log entry.
 const fn meta_key(name: ValueName) -> Option<&'static str> {
     match name {
         ValueName::LogEntry(_) => None,
@@ -91,14 +92,15 @@ impl Database {
             source: Box::new(source),
         };
         let backend = FileBackend::new(file).map_err(open_error)?;
-        // redb panics at pages that make no sense.
+        // redb can panic on corrupted pages.
         let opened = catch_unwind(AssertUnwindSafe(|| {
             let mut file = redb::Builder::new()
                 .set_cache_size(CACHE_BYTES)
                 .create_with_backend(backend)?;
             match file.check_integrity()? {
                 true => Ok(file),
-                // What it repairs it takes from an earlier change, and a manager must not forget a vote or an entry.
+                // redb repaired the file by rolling back to an earlier commit. Treat that as
+                // corruption, because Raft is unsafe if a manager loses a vote or a log entry.
                 false => {
                     let message = "the database failed its integrity check".to_owned();
                     Err(redb::StorageError::Corrupted(message).into())
@@ -120,7 +122,7 @@ impl Database {
         Ok(Self { file, seal })
     }
 
-    /// Seals `value` and returns the change that writes it.
+    /// Encodes and seals `value`, and returns a change to pass to [`Self::commit`].
     pub fn prepare_put(
         &self,
         name: ValueName,
@@ -148,7 +150,7 @@ impl Database {
             .map_err(|source| StoreError::Decode { name, source })
     }
 
-    /// Reads a value that is not in the log.
+    /// Reads a value from the metadata table. Always returns `None` for [`ValueName::LogEntry`].
     pub fn get<T: DeserializeOwned>(&self, name: ValueName) -> Result<Option<T>, StoreError> {
         let Some(key) = meta_key(name) else {
             return Ok(None);
@@ -160,7 +162,7 @@ impl Database {
             .transpose()
     }
 
-    /// The first `limit` entries of a range, in order.
+    /// Returns up to `limit` Raft log entries from the index range `range`, in ascending order.
     pub fn entries<T: DeserializeOwned>(
         &self,
         range: impl RangeBounds<u64>,
@@ -219,7 +221,7 @@ impl Database {
         Ok(())
     }
 
-    /// Makes the changes on a thread that may wait for the disk.
+    /// Applies `changes` in one transaction, on tokio's blocking thread pool.
     pub async fn commit(
         self: &Arc<Self>,
         changes: Vec<StoreChange>,
@@ -230,7 +232,8 @@ impl Database {
     }
 }
 
-/// redb panics at a range that ends before it begins.
+/// Returns whether the range contains no index. Callers must check this, because redb panics on a
+/// range whose end is before its start.
 fn is_empty_range((from, to): (Bound<u64>, Bound<u64>)) -> bool {
     let first = match from {
         Bound::Included(first) => Some(first),

@@ -1,4 +1,4 @@
-//! The errors of the store.
+//! Errors of the Raft store, and their conversion to openraft's error type.
 
 use std::{io, path::PathBuf};
 
@@ -7,19 +7,20 @@ use overlay_core::{cluster::log::wire::DecodeError, diagnostic::REMEDY};
 
 use super::{StorageError, seal::ValueName};
 
-/// Why a manager's state could not be read or written. openraft stops at the first error.
+/// Error from reading or writing a manager's Raft store. openraft shuts down on the first storage
+/// error.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     /// The file could not be opened or created.
     #[error("cannot open {path}: {source}; check the directory and its permissions")]
     Open { path: PathBuf, source: io::Error },
-    /// Other users may open the file.
+    /// The file's permissions allow access by other users.
     #[error(
         "{path} has mode {mode:04o}, so other users can access it{REMEDY}run `chmod 600` on the \
          file, and check whether anyone has accessed it"
     )]
     Mode { path: PathBuf, mode: u32 },
-    /// redb rejected the file.
+    /// redb could not open the file, for example because another agent has it open.
     #[error(
         "cannot open {path}: {source}; if another agent has the file open, stop that agent; \
          otherwise restore a backup"
@@ -28,37 +29,38 @@ pub enum StoreError {
         path: PathBuf,
         source: Box<redb::DatabaseError>,
     },
-    /// The file is damaged.
+    /// The file failed redb's integrity check.
     #[error(
         "the Raft log {path} is corrupted{REMEDY}on another manager, run `overlay node demote` \
          and then `overlay node promote` for this node; if this is the only manager, restore a \
          backup with `overlay restore`"
     )]
     Corrupted { path: PathBuf },
-    /// A backup must not replace the votes and entries that a manager has confirmed.
+    /// A restore found an existing store. A backup must not overwrite votes and log entries that
+    /// the manager has acknowledged.
     #[error(
         "{path} already contains manager state{REMEDY}move the file elsewhere first, so that no \
          data is lost"
     )]
     NotEmpty { path: PathBuf },
-    /// A transaction failed, because the disk is full or failing.
+    /// A redb transaction failed, usually because the disk is full or faulty.
     #[error("this manager's Raft store failed: {0}; check the disk")]
     Database(Box<redb::Error>),
-    /// A value could not be sealed or opened.
+    /// A value could not be encrypted or decrypted.
     #[error("{name}: {reason}")]
     Seal { name: ValueName, reason: String },
-    /// A value could not be decoded.
+    /// A decrypted value could not be deserialized.
     #[error("{name}: {source}")]
     Decode {
         name: ValueName,
         source: DecodeError,
     },
-    /// The thread that works on the file ended early.
+    /// The blocking task that writes to the file panicked or was cancelled.
     #[error("the Raft store task exited unexpectedly: {0}")]
     Task(#[from] tokio::task::JoinError),
 }
 
-/// redb has an error for each of its calls.
+/// Implements `From` for redb's error types, of which there is one per operation.
 macro_rules! from_redb {
     ($($error:ty),*) => {
         $(
@@ -80,7 +82,7 @@ from_redb!(
 );
 
 impl StoreError {
-    /// The error in the form that openraft needs.
+    /// Wraps this error in openraft's storage error type.
     pub(super) fn to_storage_error(
         &self,
         subject: ErrorSubject<u64>,
@@ -90,7 +92,7 @@ impl StoreError {
     }
 }
 
-/// Turns errors of the store into those that openraft needs.
+/// Converts a [`StoreError`] result into openraft's read or write error.
 #[expect(
     clippy::result_large_err,
     reason = "openraft's traits give the error its size"

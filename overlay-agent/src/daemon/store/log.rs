@@ -1,4 +1,4 @@
-//! The log of openraft in the file.
+//! Implements openraft's log storage traits on top of the redb file.
 
 use std::{
     fmt::Debug,
@@ -18,10 +18,10 @@ use super::{
     seal::ValueName,
 };
 
-/// Entries that one read for replication gives at the most.
+/// Maximum number of log entries returned by one read for replication.
 const MAX_BATCH_ENTRIES: usize = 256;
 
-/// The log and the vote.
+/// Persistent storage for the Raft log and the vote.
 #[derive(Clone)]
 pub struct LogStore {
     database: Arc<Database>,
@@ -91,8 +91,8 @@ impl RaftLogStorage<RaftTypes> for LogStore {
             .map_read_err(ErrorSubject::Vote)
     }
 
-    /// The committed index only tells openraft how far to apply at a start. If it is lost, the
-    /// leader sends it again.
+    /// Saves the committed log ID without flushing it to disk. openraft only uses it to decide how
+    /// many entries to apply at startup, and the leader sends it again if it is lost.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
         let put = self.database.prepare_put(ValueName::Committed, &committed);
         let put = put.map_write_err(ErrorSubject::Store)?;

@@ -1,4 +1,5 @@
-//! The state of the managers, to which openraft applies the log, and its snapshots.
+//! The Raft state machine: holds the cluster state in memory, applies committed log entries to it,
+//! and builds and installs snapshots.
 
 use std::{
     io::Cursor,
@@ -21,7 +22,7 @@ use super::{
     seal::ValueName,
 };
 
-/// The state, and the last log entry that it includes.
+/// The cluster state, with the last applied log ID and the Raft membership at that point.
 #[derive(Debug, Clone, Default)]
 struct AppliedState {
     state: LogState,
@@ -32,24 +33,26 @@ struct AppliedState {
 struct Shared {
     database: Arc<Database>,
     applied: RwLock<AppliedState>,
-    /// Sends the revision of the cluster after each change.
+    /// Publishes the revision of the cluster state after each change.
     revision: watch::Sender<u64>,
-    /// The last log entry in the snapshot on disk. It is locked while a snapshot is written:
-    /// openraft may install one while it makes another, and the older must not replace the newer,
-    /// whose entries are purged.
+    /// ID of the last log entry in the snapshot on disk.
+    ///
+    /// The lock is held while a snapshot is written, because openraft may install one snapshot
+    /// while it builds another. The older snapshot must not replace the newer one, whose log
+    /// entries are purged.
     last_snapshot: Mutex<Option<LogId>>,
 }
 
-/// A snapshot on disk.
+/// The on-disk form of a Raft snapshot.
 #[derive(Serialize, Deserialize)]
 pub(super) struct StoredSnapshot {
     pub meta: SnapshotMeta,
-    /// The state as [`LogState::encode`] writes it.
+    /// The cluster state, serialized with [`LogState::encode`].
     pub state: Zeroizing<Vec<u8>>,
 }
 
 impl Shared {
-    // A panic while the state was locked stops openraft, but readers can still use the state.
+    // Ignore poisoning: a panic under the lock stops openraft, but readers can still use the state.
     fn read(&self) -> RwLockReadGuard<'_, AppliedState> {
         self.applied.read().unwrap_or_else(PoisonError::into_inner)
     }
@@ -79,31 +82,33 @@ fn revision(state: &LogState) -> u64 {
     state.cluster().map_or(0, |cluster| cluster.revision())
 }
 
-/// Reads the state that this manager has applied, which may lag behind the leader's.
+/// Read access to the cluster state that this manager has applied. It may lag behind the leader's.
 #[derive(Clone)]
 pub struct StateReader {
     shared: Arc<Shared>,
 }
 
 impl StateReader {
-    /// Passes the state to `read`. No command is applied meanwhile, so `read` must be quick.
+    /// Calls `read` with the cluster state under a read lock. No command can be applied meanwhile,
+    /// so `read` must be quick.
     pub fn with<T>(&self, read: impl FnOnce(&LogState) -> T) -> T {
         read(&self.shared.read().state)
     }
 
-    /// Announces changes of the state. The value is the revision, 0 without a cluster.
+    /// Subscribes to changes of the cluster state. The value is the revision, or 0 before the
+    /// cluster is initialized.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.shared.revision.subscribe()
     }
 }
 
-/// The state machine of openraft.
+/// Implements openraft's [`RaftStateMachine`] for the cluster state.
 pub struct StateMachine {
     shared: Arc<Shared>,
 }
 
 impl StateMachine {
-    /// Starts with the last snapshot on disk.
+    /// Loads the state from the snapshot on disk, or starts with an empty state if there is none.
     pub(super) fn load(database: Arc<Database>) -> Result<Self, StoreError> {
         let stored: Option<StoredSnapshot> = database.get(ValueName::Snapshot)?;
         let current = match stored {
@@ -202,7 +207,7 @@ impl RaftStateMachine<RaftTypes> for StateMachine {
     ) -> Result<(), StorageError> {
         let subject = || ErrorSubject::Snapshot(Some(meta.signature()));
         let bytes = Zeroizing::new(snapshot.into_inner());
-        // The snapshot is decoded before it is stored, because an invalid one must not replace the
+        // Decode the snapshot before storing it, because an invalid snapshot must not replace the
         // one on disk.
         let state = decode(&bytes).map_read_err(subject())?;
         let stored = StoredSnapshot {
@@ -239,7 +244,7 @@ fn to_raft_snapshot(StoredSnapshot { meta, mut state }: StoredSnapshot) -> Snaps
     }
 }
 
-/// Makes a snapshot of the state at the moment when openraft asks.
+/// Builds and persists a snapshot of the current cluster state when openraft requests one.
 pub struct SnapshotBuilder {
     shared: Arc<Shared>,
 }
@@ -248,7 +253,8 @@ impl RaftSnapshotBuilder<RaftTypes> for SnapshotBuilder {
     async fn build_snapshot(&mut self) -> Result<Snapshot<RaftTypes>, StorageError> {
         let stored = {
             let current = self.shared.read();
-            // Equal log ids give equal bytes, so the log id names the snapshot.
+            // Snapshots with the same last log ID are identical, so that ID serves as the snapshot
+            // ID.
             let snapshot_id = match current.last_applied {
                 Some(last) => last.to_string(),
                 None => "empty".to_owned(),

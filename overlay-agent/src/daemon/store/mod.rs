@@ -1,9 +1,11 @@
-//! The files of a manager: the log on which the managers agree, and the state that results from it.
+//! A manager's Raft store: the Raft log and the cluster state that results from applying it.
 //!
-//! One redb file contains the vote, the log and the last snapshot. All of it is sealed (see
-//! [`seal`]) and useless without the manager's key. The state itself is in memory: at a start it is
-//! the last snapshot, and openraft applies again what was committed since. An entry is on disk
-//! before openraft counts it; a snapshot is on disk before its entries are purged.
+//! One redb file contains the vote, the Raft log and the latest snapshot. Every value is encrypted
+//! with the manager's key (see [`seal`]). The cluster state itself is held in memory. At startup it
+//! is loaded from the snapshot, and openraft replays the entries committed since then.
+//!
+//! An entry is on disk before openraft treats it as stored, and a snapshot is on disk before the
+//! entries that it covers are purged.
 
 mod database;
 mod error;
@@ -31,7 +33,7 @@ type Membership = openraft::StoredMembership<u64, openraft::BasicNode>;
 type SnapshotMeta = openraft::SnapshotMeta<u64, openraft::BasicNode>;
 type StorageError = openraft::StorageError<u64>;
 
-/// Opens or creates the store in the file `path`, which only its owner may read.
+/// Opens or creates the Raft store at `path`. Fails if the file is accessible to other users.
 pub fn open(path: &Path, seal: Arc<dyn Seal>) -> Result<(LogStore, StateMachine), StoreError> {
     let database = Arc::new(Database::open(path, seal)?);
     let machine = StateMachine::load(Arc::clone(&database))?;

@@ -1,4 +1,4 @@
-//! Creates a store from a backup.
+//! Creates a manager's Raft store from a backup of the cluster state.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,12 +17,13 @@ use super::{
     seal::{Seal, ValueName},
 };
 
-/// Creates the store of manager `id` at `node` from a backup, which is an encoded [`LogState`].
-/// This manager is then the only one, and others can be promoted again. Its next command must be
-/// `Restore`, which advances the incarnation.
+/// Creates a Raft store at `path` from `backup`. The only voter is the manager with Raft ID `id`
+/// and address `node`, and further managers can be promoted afterwards. The next command must be
+/// `Restore`, which increments the cluster's incarnation.
 ///
-/// The backup becomes the snapshot of a log whose first entry is purged, because a manager that is
-/// promoted later can get this state only as a snapshot.
+/// The backup is stored as a snapshot, and the first log entry is marked as purged. That forces
+/// openraft to send the snapshot to managers that are promoted later, which is the only way for
+/// them to get this state.
 pub async fn restore(
     path: &Path,
     seal: Arc<dyn Seal>,

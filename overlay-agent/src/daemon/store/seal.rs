@@ -1,4 +1,4 @@
-//! Seals the values of the store under a key that the caller brings.
+//! Encryption at rest ("sealing") for the values in the Raft store. The caller supplies the key.
 
 use std::{
     error::Error,
@@ -16,17 +16,17 @@ use overlay_core::cluster::{
 use rand::rngs::StdRng;
 use zeroize::Zeroizing;
 
-/// The name of a value in the store. Each value is sealed together with its name, so that it cannot
-/// be opened under another one.
+/// Identifies a value in the Raft store. The name is authenticated together with the value, so a
+/// ciphertext cannot be decrypted under another name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ValueName {
-    /// The log entry with this index.
+    /// The Raft log entry with this index.
     LogEntry(u64),
     Snapshot,
     Vote,
-    /// The id of the last log entry that is committed.
+    /// The ID of the last committed log entry.
     Committed,
-    /// The id of the last log entry that was purged.
+    /// The ID of the last purged log entry.
     Purged,
 }
 
@@ -42,28 +42,30 @@ impl fmt::Display for ValueName {
     }
 }
 
-/// Why a value could not be sealed or opened.
+/// Error from encrypting or decrypting a stored value.
 pub type StoreSealError = Box<dyn Error + Send + Sync>;
 
-/// Authenticated encryption under the manager's key.
+/// Authenticated encryption of stored values under the manager's key.
 ///
-/// It need not detect that a value was replaced by an older one of the same name. Restoring a
-/// backup does that on purpose, with a command of its own.
+/// An implementation need not detect that a value was replaced by an older one of the same name.
+/// Restoring a backup rolls the state back deliberately, and has its own command.
 pub trait Seal: Send + Sync + 'static {
     fn seal(&self, name: ValueName, plain: &[u8]) -> Result<Vec<u8>, StoreSealError>;
 
     fn open(&self, name: ValueName, sealed: &[u8]) -> Result<Zeroizing<Vec<u8>>, StoreSealError>;
 }
 
-/// Seals values with the data key of a manager, which is itself locked on disk.
+/// Encrypts stored values with the manager's data key, which is itself stored encrypted on disk.
 pub struct ManagerSeal {
     cluster: ClusterId,
-    /// Each use draws a nonce and counts towards the limit of the sealer's session.
+    /// Behind a mutex, because each encryption draws a random nonce and counts towards the usage
+    /// limit of the sealer's session.
     sealer: Mutex<(Sealer, StdRng)>,
 }
 
 impl ManagerSeal {
-    /// `rng` is seeded by the operating system.
+    /// Creates the seal. `rng` must be seeded from the operating system, because it supplies
+    /// nonces.
     pub fn new(key: &DataKey, cluster: ClusterId, mut rng: StdRng) -> Self {
         let sealer = key.sealer(&mut rng);
         Self {
@@ -90,7 +92,7 @@ impl ManagerSeal {
 
 impl Seal for ManagerSeal {
     fn seal(&self, name: ValueName, plain: &[u8]) -> Result<Vec<u8>, StoreSealError> {
-        // A panic can only have drawn a nonce without using it.
+        // Poisoning is harmless: at worst, the panicking thread drew a nonce without using it.
         let mut sealer = self.sealer.lock().unwrap_or_else(PoisonError::into_inner);
         let (sealer, rng) = &mut *sealer;
         Ok(sealer.seal(self.subject(name), plain, rng)?)

@@ -1,5 +1,5 @@
-//! openraft's own tests of a store, and tests of disks, seals and restarts, which openraft does not
-//! know.
+//! Runs openraft's storage test suite, and tests the cases that it does not cover: restarts,
+//! encryption, corrupted files and restores.
 
 use std::{
     collections::BTreeMap, fs, io::Cursor, os::unix::fs::PermissionsExt as _, path::PathBuf,
@@ -51,7 +51,8 @@ use super::{
     *,
 };
 
-/// Does not encrypt, but shows whether the store seals every value under its name.
+/// A fake seal that only obfuscates. It prefixes each value with its name and a key number, so
+/// tests can check that the store seals every value under the right name.
 struct TestSeal(u8);
 
 impl Seal for TestSeal {
@@ -155,7 +156,7 @@ fn settings(lanes: u8) -> Proposal {
     }
 }
 
-/// The network of the only manager, which has nobody to call.
+/// A Raft network for a single-manager cluster. Every RPC fails as unreachable.
 struct NullNetwork;
 
 impl RaftNetworkFactory<RaftTypes> for NullNetwork {
@@ -199,7 +200,8 @@ impl RaftNetwork<RaftTypes> for NullNetwork {
     }
 }
 
-/// Opens the store again. openraft's tasks hold it for a moment after its shutdown.
+/// Opens the store, retrying while it is locked. openraft's tasks keep the file open for a moment
+/// after shutdown.
 async fn reopen(
     directory: &tempfile::TempDir,
     seal: u8,
@@ -212,13 +214,13 @@ async fn reopen(
             result => return result,
         }
     }
-    panic!("somebody holds the store");
+    panic!("the store is still locked");
 }
 
 async fn start(directory: &tempfile::TempDir) -> (Raft<RaftTypes>, StateReader) {
     let (log, machine) = reopen(directory, 1).await.expect("opens");
     let reader = machine.reader();
-    let config = Arc::new(Config::default().validate().expect("sound"));
+    let config = Arc::new(Config::default().validate().expect("a valid config"));
     let raft = Raft::new(1, config, NullNetwork, log, machine)
         .await
         .expect("starts");
@@ -238,7 +240,7 @@ async fn state_survives_restart() {
     raft.wait(None)
         .current_leader(1, "leads")
         .await
-        .expect("leads");
+        .expect("becomes leader");
     let mut changes = reader.changes();
     let write = async |proposal| raft.client_write(proposal).await.expect("written").data.0;
     assert!(matches!(
@@ -250,7 +252,7 @@ async fn state_survives_restart() {
         Some(Err(LogCommandError::AlreadyInitialised { .. }))
     ));
     write(settings(2)).await;
-    raft.trigger().snapshot().await.expect("asked for");
+    raft.trigger().snapshot().await.expect("snapshot triggered");
     raft.wait(None)
         .metrics(|metrics| metrics.snapshot.is_some(), "a snapshot")
         .await
@@ -259,16 +261,16 @@ async fn state_survives_restart() {
     changes
         .wait_for(|revision| *revision == 3)
         .await
-        .expect("told");
+        .expect("change notification");
     let before = reader.with(LogState::encode);
-    raft.shutdown().await.expect("ends");
+    raft.shutdown().await.expect("Raft shuts down");
     drop((raft, reader));
 
     let (raft, reader) = start(&directory).await;
     raft.wait(None)
         .current_leader(1, "leads")
         .await
-        .expect("leads");
+        .expect("becomes leader");
     raft.wait(None)
         .metrics(
             |metrics| metrics.last_applied.map(|id| id.index) == metrics.last_log_index,
@@ -278,7 +280,7 @@ async fn state_survives_restart() {
         .expect("applied");
     assert_eq!(lanes(&reader), Some(3));
     assert_eq!(reader.with(LogState::encode), before);
-    raft.shutdown().await.expect("ends");
+    raft.shutdown().await.expect("Raft shuts down");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -290,10 +292,10 @@ async fn nothing_on_disk_is_readable_without_the_seal() {
     raft.wait(None)
         .current_leader(1, "leads")
         .await
-        .expect("leads");
+        .expect("becomes leader");
     raft.client_write(genesis()).await.expect("written");
-    raft.trigger().snapshot().await.expect("asked for");
-    raft.shutdown().await.expect("ends");
+    raft.trigger().snapshot().await.expect("snapshot triggered");
+    raft.shutdown().await.expect("Raft shuts down");
     drop(raft);
     let bytes = fs::read(store_path(&directory)).expect("the file");
     let find = |text: &[u8]| bytes.windows(text.len()).any(|window| window == text);
@@ -321,7 +323,10 @@ async fn older_snapshot_does_not_replace_newer() {
     let older = builder.build_snapshot().await.expect("a snapshot");
     machine.apply([entry(2)]).await.expect("applied");
     let newer = builder.build_snapshot().await.expect("a snapshot");
-    machine.save_snapshot(older).await.expect("passed over");
+    machine
+        .save_snapshot(older)
+        .await
+        .expect("an older snapshot is skipped");
     let current = machine.get_current_snapshot().await.expect("read");
     assert_eq!(current.map(|current| current.meta), Some(newer.meta));
 }
@@ -333,7 +338,12 @@ async fn undecodable_snapshot_is_not_installed() {
     let meta = SnapshotMeta::default();
     let garbage = Box::new(Cursor::new(vec![1, 1, 0]));
     let error = machine.install_snapshot(&meta, garbage).await;
-    assert!(error.expect_err("noise").to_string().contains("snapshot"));
+    assert!(
+        error
+            .expect_err("an invalid snapshot")
+            .to_string()
+            .contains("snapshot")
+    );
     let current = machine.get_current_snapshot().await.expect("read");
     assert!(current.is_none());
 }
@@ -346,7 +356,9 @@ fn world_readable_store_is_rejected() {
     let mode = |path| fs::metadata(path).expect("a file").permissions().mode() & 0o777;
     assert_eq!(mode(&path), 0o600);
     fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).expect("changed");
-    let error = open(&path, Arc::new(TestSeal(1))).err().expect("refused");
+    let error = open(&path, Arc::new(TestSeal(1)))
+        .err()
+        .expect("open fails");
     assert!(error.to_string().contains("0644"), "{error}");
 }
 
@@ -395,7 +407,7 @@ fn opening_store_twice_fails_with_remedy() {
     let first = open_in(&directory);
     let error = open(&store_path(&directory), Arc::new(TestSeal(1)))
         .err()
-        .expect("refused");
+        .expect("open fails");
     assert!(error.to_string().contains("stop that agent"), "{error}");
     drop(first);
 }
@@ -404,7 +416,9 @@ fn opening_store_twice_fails_with_remedy() {
 async fn restored_store_continues_in_next_incarnation() {
     let mut backup = LogState::default();
     let Proposal { at, command } = genesis();
-    backup.apply(at, command).expect("begins");
+    backup
+        .apply(at, command)
+        .expect("the cluster is initialized");
     let directory = tempfile::tempdir().expect("a directory");
     let path = store_path(&directory);
     let node = BasicNode::new("192.0.2.1:7946");
@@ -421,7 +435,7 @@ async fn restored_store_continues_in_next_incarnation() {
     raft.wait(None)
         .current_leader(1, "leads")
         .await
-        .expect("leads");
+        .expect("becomes leader");
     let token = |n| Token {
         secret: TokenSecret::new([n; TokenSecret::LEN]),
         expires: None,
@@ -451,5 +465,5 @@ async fn restored_store_continues_in_next_incarnation() {
     let incarnation =
         reader.with(|state| state.cluster().map(|cluster| cluster.version().incarnation));
     assert_eq!(incarnation, Some(1));
-    raft.shutdown().await.expect("ends");
+    raft.shutdown().await.expect("Raft shuts down");
 }
