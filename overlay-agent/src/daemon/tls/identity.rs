@@ -1,4 +1,4 @@
-//! The certificate and key that this node shows.
+//! The certificate and private key that this node presents in TLS handshakes.
 
 use std::sync::{Arc, PoisonError, RwLock};
 
@@ -22,24 +22,25 @@ use rustls::{
 
 use super::TrustSource;
 
-/// Why a certificate cannot be this node's.
+/// The reason why a certificate cannot be used as this node's TLS identity.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TlsIdentityError {
-    /// No certificate.
+    /// The certificate cannot be parsed.
     #[error("this node's certificate cannot be used: {0}")]
     Certificate(#[from] CertificateError),
-    /// Another node's.
+    /// The certificate's public key does not match this node's key.
     #[error(
         "the certificate does not belong to this node ({node}){REMEDY}restore the node key and \
          the certificate from the same backup, or join the cluster again"
     )]
     KeyMismatch {
-        /// This node.
+        /// The ID of the local node.
         node: NodeId,
     },
 }
 
-/// This node's key, and the certificate of today: connections that begin later show a renewed one.
+/// This node's private key and current certificate. After a renewal, new connections present the
+/// new certificate.
 #[derive(Debug)]
 pub struct TlsIdentity {
     key: Arc<NodeSigningKey>,
@@ -53,14 +54,14 @@ impl TlsIdentity {
         Ok(Self { key, current })
     }
 
-    /// Shows this certificate from now on.
+    /// Replaces the certificate for future handshakes. Fails if it was issued for another key.
     pub fn set_certificate(&self, certificate: &[u8]) -> Result<(), TlsIdentityError> {
         let certified = Arc::new(self.key.clone().certified(certificate)?);
         *self.current.write().unwrap_or_else(PoisonError::into_inner) = certified;
         Ok(())
     }
 
-    /// DER of the certificate that is shown now.
+    /// Returns the current certificate in DER encoding.
     pub fn certificate(&self) -> Vec<u8> {
         let current = self.current();
         current
@@ -94,8 +95,8 @@ impl ResolvesClientCert for TlsIdentity {
     }
 }
 
-/// The certificate followed by the trusted roots: a joining node looks for the one that its token
-/// names.
+/// Presents this node's certificate followed by all trusted root CAs. A joining node searches that
+/// chain for the root that its join token pins.
 #[derive(Debug)]
 pub(super) struct JoinCertResolver {
     pub(super) identity: Arc<TlsIdentity>,
@@ -114,7 +115,8 @@ impl ResolvesServerCert for JoinCertResolver {
     }
 }
 
-/// The key as rustls asks for it. ring's own type is not zeroized.
+/// Adapts the node key to rustls's signing traits. ring's key type is avoided because it is not
+/// zeroized on drop.
 #[derive(Debug, Clone)]
 struct NodeSigningKey(NodeKey);
 

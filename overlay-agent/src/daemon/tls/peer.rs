@@ -1,4 +1,4 @@
-//! Whether the peer is let in.
+//! Verifies a TLS peer's certificate against the cluster's root CAs and the member list.
 
 use std::sync::Arc;
 
@@ -25,44 +25,40 @@ use rustls::{
 
 use super::{AlpnService, TrustSource, parse_server_name};
 
-/// Who is at the other end.
+/// An authenticated peer: the identity in its certificate, and its admission by the member list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TlsPeer {
     pub identity: CertificateIdentity,
     pub admission: PeerAdmission,
 }
 
-/// Why a peer is not let in.
+/// The reason why a TLS peer was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PeerError {
-    /// It shows none, or a bad certificate.
+    /// The peer's certificate is invalid or untrusted.
     #[error(transparent)]
     Certificate(#[from] CertificateError),
-    /// Its certificate is good, and the roster does not want it.
+    /// The certificate is valid, but the member list does not admit the node.
     #[error(transparent)]
     Refused(#[from] MemberStatusError),
-    /// It shows no certificate.
+    /// The peer presented no certificate.
     #[error("the peer did not present a certificate")]
     Nobody,
-    /// It was called by a name that is no node's.
+    /// The server name that this node dialed does not encode a node ID.
     #[error("the TLS server name {name} is not a valid node ID")]
-    Name {
-        /// The name.
-        name: String,
-    },
-    /// It is a member, and wants what managers alone have.
+    Name { name: String },
+    /// The peer is a worker, but the requested service is only for managers.
     #[error(
         "node {node} is not a manager{REMEDY}its certificate or the member list has the worker \
          role; a newly promoted node must renew its certificate first"
     )]
-    NotManager {
-        /// The peer.
-        node: NodeId,
-    },
+    NotManager { node: NodeId },
 }
 
-/// Who is at the other end of a connection whose handshake is done: a long one is asked again now
-/// and then, because certificates expire and nodes are evicted.
+/// Verifies the peer of an established connection and returns its identity.
+///
+/// Call this repeatedly on long-lived connections, because certificates expire and nodes are
+/// evicted.
 pub fn verify_peer(
     certificates: Option<&[CertificateDer<'_>]>,
     service: AlpnService,
@@ -75,7 +71,8 @@ pub fn verify_peer(
     verify_certificate(certificate, service, members, now)
 }
 
-/// The manager at the other end of a join, and the root by which it is known.
+/// Verifies the manager's certificate chain during a join, against the root CA that the join token
+/// pins. Returns that root CA as a trust bundle, and the manager's identity.
 pub fn verify_join_manager(
     certificates: Option<&[CertificateDer<'_>]>,
     root: RootDigest,
@@ -120,21 +117,21 @@ pub(super) fn timestamp(now: UnixTime) -> Timestamp {
     Timestamp::from_secs(now.as_secs())
 }
 
-/// The client of a service for members.
+/// Verifies client certificates for the services that only cluster members may use.
 #[derive(Debug)]
 pub(super) struct MemberClientVerifier {
     pub(super) service: AlpnService,
     pub(super) members: Arc<dyn TrustSource>,
 }
 
-/// The server of a service for members: whoever the service lets in, it has a valid certificate
-/// itself.
+/// Verifies that a server is the cluster member that was dialed. The server needs an unexpired
+/// certificate for every service, even one that accepts expired client certificates.
 #[derive(Debug)]
 pub(super) struct MemberServerVerifier {
     pub(super) members: Arc<dyn TrustSource>,
 }
 
-/// The server of a join.
+/// Verifies the manager during a join, against the root CA that the join token pins.
 #[derive(Debug)]
 pub(super) struct PinnedRootVerifier {
     pub(super) root: RootDigest,
@@ -156,15 +153,15 @@ impl MemberServerVerifier {
     }
 }
 
-/// The error for a connection that this node began: in our words, for who reads the log or the
-/// command's output here.
+/// Builds the rustls error for a rejected server certificate. It wraps the [`PeerError`], so that
+/// the local log or command output can show the exact reason.
 fn reject_server(error: PeerError) -> Error {
     tracing::debug!(%error, "rejected the certificate of the node that this agent connected to");
     Error::InvalidCertificate(to_tls_error(error))
 }
 
-/// The error for a connection that the peer began: where TLS has an alert for it, the peer is told
-/// why. Our words are in the log.
+/// Builds the rustls error for a rejected client certificate. If TLS has a matching alert (expired
+/// or revoked), the client receives that alert. The exact reason is logged locally.
 fn reject_client(error: PeerError) -> Error {
     tracing::debug!(%error, "rejected the certificate of a connecting node");
     Error::InvalidCertificate(match error {
@@ -194,7 +191,7 @@ fn verify_handshake(
     Ok(HandshakeSignatureValid::assertion())
 }
 
-/// The part that all verifiers have in common: Ed25519 in TLS 1.3, and nothing in older versions.
+/// Implements the signature methods that all verifiers share. They accept only Ed25519 in TLS 1.3.
 macro_rules! handshake_signatures {
     () => {
         fn verify_tls12_signature(

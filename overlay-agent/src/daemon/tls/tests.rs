@@ -1,4 +1,4 @@
-//! Pairs of connections in memory, with a clock of their own.
+//! Tests of TLS authentication, using in-memory client and server connections and a fixed clock.
 
 use std::{
     collections::BTreeMap,
@@ -48,7 +48,7 @@ impl TimeProvider for FixedClock {
     }
 }
 
-/// What all nodes of a test know.
+/// The CA, the trusted roots and the member list, shared by all nodes of a test.
 #[derive(Debug)]
 struct TlsTestCluster {
     authority: Authority,
@@ -105,7 +105,10 @@ impl TlsTestCluster {
         self.set_member_status(id, member(role));
         TlsTestNode {
             id,
-            identity: Arc::new(TlsIdentity::new(key.clone(), &certificate).expect("its own")),
+            identity: Arc::new(
+                TlsIdentity::new(key.clone(), &certificate)
+                    .expect("the certificate matches the key"),
+            ),
             key,
             certificate,
             cluster: self.clone(),
@@ -160,7 +163,8 @@ fn client_connection(config: ClientConfig, name: ServerName<'static>) -> ClientC
     ClientConnection::new(Arc::new(config), name).expect("a connection")
 }
 
-/// Moves bytes until both sides are silent. What each side says in the end.
+/// Transfers TLS records in both directions until neither side has more to send. Returns the
+/// client's result and the server's result.
 fn handshake(
     client: &mut ClientConnection,
     server: &mut ServerConnection,
@@ -169,19 +173,23 @@ fn handshake(
     loop {
         let (mut to_server, mut to_client) = (Vec::new(), Vec::new());
         while client.wants_write() {
-            client.write_tls(&mut to_server).expect("memory");
+            client
+                .write_tls(&mut to_server)
+                .expect("in-memory I/O succeeds");
         }
         let mut rest = to_server.as_slice();
         while !rest.is_empty() && at_server.is_ok() {
-            server.read_tls(&mut rest).expect("memory");
+            server.read_tls(&mut rest).expect("in-memory I/O succeeds");
             at_server = server.process_new_packets().map(|_| ());
         }
         while server.wants_write() {
-            server.write_tls(&mut to_client).expect("memory");
+            server
+                .write_tls(&mut to_client)
+                .expect("in-memory I/O succeeds");
         }
         let mut rest = to_client.as_slice();
         while !rest.is_empty() && at_client.is_ok() {
-            client.read_tls(&mut rest).expect("memory");
+            client.read_tls(&mut rest).expect("in-memory I/O succeeds");
             at_client = client.process_new_packets().map(|_| ());
         }
         if to_server.is_empty() && to_client.is_empty() {
@@ -190,16 +198,16 @@ fn handshake(
     }
 }
 
-/// The text of an error that has ours in it.
+/// Returns the message of the [`PeerError`] that is wrapped in a rustls error.
 fn rejection_message(result: Result<(), Error>) -> String {
-    match result.expect_err("refused") {
+    match result.expect_err("the handshake fails") {
         Error::InvalidCertificate(CertificateError::Other(OtherError(error))) => error.to_string(),
         other => panic!("{other}"),
     }
 }
 
 fn received_alert(result: Result<(), Error>) -> AlertDescription {
-    match result.expect_err("refused") {
+    match result.expect_err("the handshake fails") {
         Error::AlertReceived(alert) => alert,
         other => panic!("{other}"),
     }
@@ -217,7 +225,7 @@ fn members_authenticate_each_other() {
     assert_eq!(handshake(&mut client, &mut server), (Ok(()), Ok(())));
     assert_eq!(client.protocol_version(), Some(ProtocolVersion::TLSv1_3));
     assert_eq!(client.alpn_protocol(), Some(AlpnService::Member.alpn()));
-    // Nobody on the way learns who was called.
+    // The client sends no SNI, so an on-path observer cannot see which node was dialed.
     assert_eq!(server.server_name(), None);
 
     let at_client = verify_peer(
@@ -239,10 +247,16 @@ fn members_authenticate_each_other() {
     assert_eq!(at_server.identity.node, a.id);
     assert_eq!(at_server.admission.role, Role::Worker);
 
-    client.writer().write_all(b"hello").expect("memory");
+    client
+        .writer()
+        .write_all(b"hello")
+        .expect("in-memory I/O succeeds");
     assert_eq!(handshake(&mut client, &mut server), (Ok(()), Ok(())));
     let mut received = [0; 5];
-    server.reader().read_exact(&mut received).expect("memory");
+    server
+        .reader()
+        .read_exact(&mut received)
+        .expect("in-memory I/O succeeds");
     assert_eq!(&received, b"hello");
 }
 
@@ -302,7 +316,7 @@ fn foreign_cluster_is_rejected_by_both_sides() {
         AlertDescription::CertificateUnknown
     );
 
-    // A client that trusts anybody is refused by the server.
+    // Even if the client trusts the foreign cluster, the server rejects the client.
     let config = a
         .tls(NOW)
         .client_config(AlpnService::Member)
@@ -332,7 +346,10 @@ fn expired_certificate_is_accepted_only_for_renewal() {
     );
     let late = NOW.saturating_add(91 * DAY);
     let renewed = issue(&cluster.authority, &manager.key, Role::Manager, late);
-    manager.identity.set_certificate(&renewed).expect("its own");
+    manager
+        .identity
+        .set_certificate(&renewed)
+        .expect("the certificate matches the key");
     let connect = |service| {
         let mut client = worker.client(service, &manager, late);
         let mut server = manager.server(service, late);
@@ -356,7 +373,10 @@ fn expired_certificate_is_accepted_only_for_renewal() {
     assert_eq!(peer.expect("a member").identity.node, worker.id);
 
     let renewed = issue(&cluster.authority, &worker.key, Role::Worker, late);
-    worker.identity.set_certificate(&renewed).expect("its own");
+    worker
+        .identity
+        .set_certificate(&renewed)
+        .expect("the certificate matches the key");
     let (_, at_server, _) = connect(AlpnService::Renew);
     assert!(rejection_message(at_server).contains("is valid until"));
     let (at_client, at_server, _) = connect(AlpnService::Member);
@@ -392,7 +412,7 @@ fn evicted_or_unknown_node_is_rejected_by_both_sides() {
     let (at_client, _) = connect(&b, &a);
     assert!(rejection_message(at_client).contains("not in this node's member list"));
 
-    // An eviction is noticed on a connection that is already there.
+    // An eviction is also detected on an established connection.
     cluster.set_member_status(a.id, member(Role::Worker));
     let mut client = a.client(AlpnService::Member, &b, NOW);
     let mut server = b.server(AlpnService::Member, NOW);
@@ -424,7 +444,7 @@ fn departed_node_and_stale_certificate_are_rejected_by_both_sides() {
     for (status, message) in [
         (MemberStatus::Left, "has left"),
         (
-            // Its certificate begins an hour before.
+            // The certificate's validity starts an hour before this join time.
             MemberStatus::Member { role, joined: NOW },
             "from an earlier membership",
         ),
@@ -442,7 +462,7 @@ fn departed_node_and_stale_certificate_are_rejected_by_both_sides() {
             .issue_for_member(NOW, &a.key.public(), role, &validity, NOW, &mut rng(9));
     a.identity
         .set_certificate(&issued.expect("issues"))
-        .expect("its own");
+        .expect("the certificate matches the key");
     assert_eq!(connect(&a, &b), (Ok(()), Ok(())));
 }
 
@@ -454,7 +474,8 @@ fn client_without_certificate_is_rejected() {
     for service in [AlpnService::Member, AlpnService::Renew] {
         let mut config = join_client_config(root, Arc::new(FixedClock(NOW))).expect("a config");
         config.alpn_protocols = vec![service.alpn().to_vec()];
-        // It takes the server for who it is, which shows no root to members.
+        // Use the member verifier, because these services do not send the root CA that the join
+        // verifier needs.
         let verifier = peer::MemberServerVerifier {
             members: cluster.clone(),
         };
@@ -555,11 +576,16 @@ fn handshakes_succeed_during_root_rotation() {
         )
     };
     assert!(connect(&old, &new).0.is_err());
-    cluster.change_trust(|trust| trust.introduce(next.root().clone()).expect("room"));
+    cluster.change_trust(|trust| {
+        trust
+            .introduce(next.root().clone())
+            .expect("the bundle has room")
+    });
     assert_eq!(connect(&old, &new), (Ok(()), Ok(())));
     assert_eq!(connect(&new, &old), (Ok(()), Ok(())));
 
-    // Both roots are shown; a token is good at the managers whose certificate its root issued.
+    // A manager presents both roots, but a token only works with managers whose certificate was
+    // issued by the token's root.
     let join = |root, server: &TlsTestNode| {
         let config = join_client_config(root, Arc::new(FixedClock(NOW))).expect("a config");
         let mut server = server.server(AlpnService::Join, NOW);
@@ -580,7 +606,7 @@ fn handshakes_succeed_during_root_rotation() {
     assert!(rejection_message(connect(&new, &old).0).contains("does not trust"));
     old.identity
         .set_certificate(&issue(&next, &old.key, Role::Manager, NOW))
-        .expect("its own");
+        .expect("the certificate matches the key");
     assert_eq!(connect(&new, &old), (Ok(()), Ok(())));
 }
 
@@ -597,7 +623,7 @@ fn identity_rejects_certificate_of_another_key() {
         TlsIdentity::new(a.key.clone(), b"no certificate"),
         Err(TlsIdentityError::Certificate(_))
     ));
-    // The one that it had is still shown.
+    // The node still presents its previous certificate.
     let mut client = a.client(AlpnService::Member, &b, NOW);
     let mut server = b.server(AlpnService::Member, NOW);
     assert_eq!(handshake(&mut client, &mut server), (Ok(()), Ok(())));
@@ -645,10 +671,17 @@ fn service_is_selected_from_client_hello_alpn() {
         config.alpn_protocols = protocols.iter().map(|it| it.to_vec()).collect();
         let mut hello = Vec::new();
         let mut client = client_connection(config, server_name(b.id));
-        client.write_tls(&mut hello).expect("memory");
+        client
+            .write_tls(&mut hello)
+            .expect("in-memory I/O succeeds");
         let mut acceptor = Acceptor::default();
-        acceptor.read_tls(&mut hello.as_slice()).expect("memory");
-        let accepted = acceptor.accept().expect("a hello").expect("whole");
+        acceptor
+            .read_tls(&mut hello.as_slice())
+            .expect("in-memory I/O succeeds");
+        let accepted = acceptor
+            .accept()
+            .expect("a hello")
+            .expect("a complete ClientHello");
         AlpnService::from_client_hello(&accepted.client_hello())
     };
     for service in AlpnService::ALL {
@@ -662,7 +695,8 @@ fn service_is_selected_from_client_hello_alpn() {
         Err(AlpnError::MultipleProtocols)
     );
 
-    // The next release offers its own protocol first, and the one after it no longer this one.
+    // The next release offers its own protocol version first, then this one. The release after that
+    // omits this version.
     assert_eq!(
         negotiate(&[b"overlay-member/2", member]),
         Ok(AlpnService::Member)
