@@ -1,4 +1,5 @@
-//! Addresses that a node keeps for who names them.
+//! API types for address reservations. A reserved IP address is only assigned to an endpoint that
+//! requests it explicitly.
 
 use std::net::IpAddr;
 
@@ -11,22 +12,24 @@ use serde::{Deserialize, Serialize};
 
 use super::{ApiError, Code};
 
-/// Longest owner in bytes.
+/// Maximum length of a reservation's `owner` text, in bytes.
 const MAX_OWNER_BYTES: usize = 256;
 
-/// `POST /v1/addresses`, answered by the [`Reservation`].
+/// Request body of `POST /v1/addresses`. The response is a [`Reservation`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ReserveRequest {
-    /// Name of a network.
+    /// Name of the network in which to reserve the address.
     pub network: String,
-    /// `None` chooses one.
+    /// The address to reserve. If `None`, the agent allocates one.
     #[serde(default)]
     pub address: Option<IpAddr>,
-    /// Of the chosen address; `None` is IPv4 if the network has it.
+    /// IP family of the address to allocate. If `None`, IPv4 is used if the network has an IPv4
+    /// subnet.
     #[serde(default)]
     pub family: Option<IpFamily>,
-    /// For whom, in their own words. Who reserves an address again must name the same.
+    /// Free-form text that identifies the holder of the reservation. Reserving the same address
+    /// again succeeds only with the same owner.
     #[serde(default)]
     pub owner: String,
 }
@@ -39,7 +42,7 @@ pub enum IpFamily {
 }
 
 impl ReserveRequest {
-    /// The request to the member.
+    /// Validates the request and converts it to the core crate's [`ReservationRequest`].
     pub fn into_request(self) -> Result<ReservationRequest, ApiError> {
         if self.owner.len() > MAX_OWNER_BYTES || self.owner.chars().any(char::is_control) {
             return Err(ApiError::new(
@@ -74,16 +77,17 @@ impl ReserveRequest {
     }
 }
 
-/// An address that this node keeps. Endpoints get it only if they name it, and it stays when they end.
+/// An IP address that is reserved on this node. It is only assigned to an endpoint that requests it
+/// explicitly, and it stays reserved when that endpoint is detached.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reservation {
     pub network: String,
     pub vni: Vni,
     pub address: IpAddr,
-    /// Of the network's subnet.
+    /// Prefix length of the subnet that contains the address.
     pub prefix_length: u8,
     pub owner: String,
-    /// The endpoint of this node that has the address now.
+    /// Name of the local endpoint that currently uses the address, if any.
     #[serde(default)]
     pub endpoint: Option<String>,
 }

@@ -1,4 +1,4 @@
-//! From the bytes of a request to what it asks for.
+//! Parses JSON request bodies, and reports errors without echoing strings that may be secrets.
 
 use overlay_core::text::{encoding, parse_error};
 use serde::de::DeserializeOwned;
@@ -6,16 +6,16 @@ use serde_path_to_error::Segment;
 
 use super::{ApiError, Code};
 
-/// The body of a request. No bytes at all are an empty object.
+/// Deserializes a JSON request body. An empty body is treated as `{}`.
 pub fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
     let text;
     let bytes = match bytes {
         [] => b"{}",
         [0xef, 0xbb, 0xbf, ..] | [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => {
-            // A file that an editor saved with a byte-order mark.
+            // The body starts with a byte-order mark, which some editors write to files.
             text = encoding::decode(bytes)
                 .map_err(|error| ApiError::bad_request(&format_args!("the request {error}")))?;
-            // PowerShell adds one to text that has one.
+            // Strip further byte-order marks: PowerShell adds one even if the text already has one.
             text.trim_start_matches('\u{feff}').as_bytes()
         }
         _ => bytes,
@@ -46,12 +46,14 @@ pub fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
             SAME_RELEASE_REMEDY,
         ));
     }
-    // `invalid type: string "…"` would quote a secret that stands in the wrong place.
+    // Redact quoted values: `invalid type: string "…"` would echo a secret that was put in the
+    // wrong field.
     let message = redact_quoted(&parse_error::explain_json(&error, bytes));
     Err(data_error(&field, location, &message))
 }
 
-/// What `serde` refuses by itself has no remedy; what this project refuses has one behind its last colon.
+/// Converts a serde data error into an API error. serde's own messages contain no remedy. Messages
+/// from this project's value parsers have a remedy after the last colon.
 fn data_error(field: &str, location: &str, message: &str) -> ApiError {
     const SCHEMA_ERROR_PREFIXES: [&str; 4] = [
         "unknown field",
@@ -84,8 +86,8 @@ fn value_error(text: &str) -> ApiError {
 
 const SAME_RELEASE_REMEDY: &str = "use an `overlay` command from the same release as the agent";
 
-/// The field at which a request was refused, such as `subnets[0].gateway`. Names that are none of this API end it: they may be a
-/// secret in the wrong place.
+/// Formats the path of the rejected field, such as `subnets[0].gateway`. The path is cut at the
+/// first key that does not look like an API field name, because that key may be a misplaced secret.
 fn format_field_path(path: &serde_path_to_error::Path) -> String {
     let mut text = String::new();
     for segment in path {
@@ -104,7 +106,7 @@ fn format_field_path(path: &serde_path_to_error::Path) -> String {
     }
 }
 
-/// The text without what stands in double quotes.
+/// Replaces everything from the first to the last double quote in `text` with an ellipsis.
 fn redact_quoted(text: &str) -> String {
     let Some((before, rest)) = text.split_once('"') else {
         return text.to_owned();

@@ -1,4 +1,4 @@
-//! The cluster as a whole, and this node's part in it.
+//! API types for cluster operations: init, join, leave, tokens, autolock, backup and restore.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -16,43 +16,45 @@ use serde::{Deserialize, Serialize};
 
 use super::{SecretText, Time, secret::Blob};
 
-/// `POST /v1/cluster/init`: a new cluster, of which this node is the first manager.
+/// Request body of `POST /v1/cluster/init`, which creates a cluster with this node as its first
+/// manager.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct InitRequest {
-    /// Addresses that the other nodes reach, at most one of each family: tunnels run between them. The
-    /// control address is the first, with the port of `listen`.
+    /// Addresses at which other nodes reach this node, at most one per IP family. They are used as
+    /// tunnel endpoints. The control address is the first one, with the port of `listen`.
     pub advertise: Vec<IpAddr>,
-    /// Where the agent takes connections of other nodes; `None` is the first of `advertise` and
-    /// [`DEFAULT_PORT`](super::DEFAULT_PORT).
+    /// Address on which the agent listens for other nodes. Defaults to the first `advertise`
+    /// address with [`DEFAULT_PORT`](super::DEFAULT_PORT).
     #[serde(default)]
     pub listen: Option<SocketAddr>,
-    /// `None` is the host's name.
+    /// The node's name. Defaults to the hostname.
     #[serde(default)]
     pub name: Option<NodeName>,
     #[serde(default)]
     pub labels: Labels,
-    /// Whether an operator must unlock a manager after each start.
+    /// Whether an operator must unlock each manager after its agent starts.
     #[serde(default)]
     pub autolock: bool,
-    /// `None` is 12 hours.
+    /// Interval between key rotations. Defaults to 12 hours.
     #[serde(default)]
     pub key_rotation_interval_seconds: Option<u64>,
-    /// Where networks without a subnet get theirs from; none is 10.0.0.0/8 in parts of /24.
+    /// Pools from which subnets are allocated for networks that specify none. If empty, /24 subnets
+    /// are allocated from 10.0.0.0/8.
     #[serde(default)]
     pub subnet_pools: Vec<SubnetPool>,
-    /// UDP port between the nodes' tunnels; `None` is 4789.
+    /// UDP port of the VXLAN tunnels between nodes. Defaults to 4789.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vxlan_port: Option<u16>,
 }
 
-/// A pool of subnets.
+/// An address range that is divided into equally sized subnets for new networks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SubnetPool {
     #[serde(deserialize_with = "subnet::deserialize")]
     pub net: IpNet,
-    /// Prefix length of each subnet.
+    /// Prefix length of the subnets that are allocated from `net`.
     pub prefix: u8,
 }
 
@@ -65,20 +67,20 @@ impl From<SubnetPool> for overlay_core::cluster::log::settings::SubnetPool {
     }
 }
 
-/// What a new cluster is.
+/// Response to `POST /v1/cluster/init`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Initialised {
     #[serde(flatten)]
     pub membership: Membership,
-    /// Control addresses of managers, to join at.
+    /// Control addresses of the managers, through which other hosts can join.
     pub managers: Vec<SocketAddr>,
     pub worker_token: SecretText,
-    /// With `autolock`.
+    /// The key that unlocks the managers. Present only if `autolock` was requested.
     #[serde(default)]
     pub unlock_key: Option<SecretText>,
 }
 
-/// This node in its cluster.
+/// This node's identity and role in its cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Membership {
     pub cluster: ClusterId,
@@ -88,133 +90,139 @@ pub struct Membership {
     pub role: Role,
 }
 
-/// `POST /v1/cluster/join`, answered by a [`Membership`].
+/// Request body of `POST /v1/cluster/join`. The response is a [`Membership`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct JoinRequest {
     pub token: SecretText,
-    /// Control addresses of managers; the first that answers is taken.
+    /// Control addresses of managers. The node joins through the first one that responds.
     pub managers: Vec<SocketAddr>,
-    /// Empty is the address that this host reaches the manager from.
+    /// Addresses at which other nodes reach this node. If empty, the source address of the
+    /// connection to the manager is used.
     #[serde(default)]
     pub advertise: Vec<IpAddr>,
-    /// As for [`InitRequest::listen`].
+    /// Address on which the agent listens for other nodes. See [`InitRequest::listen`].
     #[serde(default)]
     pub listen: Option<SocketAddr>,
-    /// `None` is the host's name.
+    /// The node's name. Defaults to the hostname.
     #[serde(default)]
     pub name: Option<NodeName>,
     #[serde(default)]
     pub labels: Labels,
 }
 
-/// `POST /v1/cluster/leave`.
+/// Request body of `POST /v1/cluster/leave`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LeaveRequest {
-    /// Also with endpoints attached, as a manager, or with no manager in reach.
+    /// Leave even if endpoints are attached, this node is a manager, or no manager is reachable.
     #[serde(default)]
     pub force: bool,
 }
 
-/// `POST /v1/cluster/unlock`.
+/// Request body of `POST /v1/cluster/unlock`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct UnlockRequest {
     pub key: SecretText,
 }
 
-/// `GET /v1/cluster/unlock-key`, `POST /v1/cluster/unlock-key/rotate`, and the answer of
+/// Response to `GET /v1/cluster/unlock-key`, `POST /v1/cluster/unlock-key/rotate` and
 /// `PUT /v1/cluster/autolock`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnlockKey {
     pub autolock: bool,
-    /// `None` without autolock.
+    /// The unlock key. `None` if autolock is disabled.
     #[serde(default)]
     pub key: Option<SecretText>,
 }
 
-/// `PUT /v1/cluster/autolock`.
+/// Request body of `PUT /v1/cluster/autolock`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AutolockRequest {
     pub enabled: bool,
 }
 
-/// `GET /v1/cluster/tokens/{role}` and `POST /v1/cluster/tokens/{role}/rotate`.
+/// Response to `GET /v1/cluster/tokens/{role}` and `POST /v1/cluster/tokens/{role}/rotate`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinToken {
     pub role: Role,
     pub token: SecretText,
-    /// The first time at which it opens nothing; `None` is never.
+    /// Time from which the token is rejected. `None` if it never expires.
     #[serde(default)]
     pub expires: Option<Time>,
-    /// Control addresses of managers, to join at.
+    /// Control addresses of the managers, through which other hosts can join.
     pub managers: Vec<SocketAddr>,
 }
 
-/// `POST /v1/cluster/tokens/{role}/rotate`.
+/// Request body of `POST /v1/cluster/tokens/{role}/rotate`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RotateToken {
-    /// `None` is never.
+    /// Lifetime of the new token. If `None`, it never expires.
     #[serde(default)]
     pub expires_in_seconds: Option<u64>,
 }
 
-/// `POST /v1/cluster/ca/rotate`.
+/// Response to `POST /v1/cluster/ca/rotate`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CaRotation {
-    /// SHA-256 of the new root certificate, hexadecimal: new join tokens pin it.
+    /// Hex-encoded SHA-256 digest of the new root certificate. New join tokens pin this digest.
     pub root: String,
-    /// Until then nodes trust the old root too.
+    /// Time until which nodes also trust the previous root certificate.
     #[serde(default)]
     pub old_until: Option<Time>,
 }
 
-/// `POST /v1/cluster/confirm-time`: the log goes on at the time of the leading manager's clock.
+/// Response to `POST /v1/cluster/confirm-time`, which advances the cluster state's time to the
+/// leader's clock after a long downtime.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConfirmedTime {
     pub time: Time,
-    /// When the managers last decided something.
+    /// The cluster state's time before the confirmation, that is, when the last command was
+    /// committed.
     pub before: Time,
 }
 
-/// `POST /v1/cluster/backup`: the managers' state, sealed under a key that is nowhere else.
+/// Response to `POST /v1/cluster/backup`: the encrypted cluster state and its key. The key is not
+/// stored anywhere else.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backup {
     pub backup: Blob,
     pub key: SecretText,
 }
 
-/// `POST /v1/cluster/restore`: this node becomes the first manager of the cluster that the backup is
-/// of, under the next incarnation; answered by a [`Restored`].
+/// Request body of `POST /v1/cluster/restore`. This node becomes the first manager of the restored
+/// cluster, under a new incarnation. The response is a [`Restored`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RestoreRequest {
     pub backup: Blob,
     pub key: SecretText,
-    /// Empty is what the backup says of this node.
+    /// Addresses at which other nodes reach this node. If empty, this node's addresses in the
+    /// backup are used.
     #[serde(default)]
     pub advertise: Vec<IpAddr>,
-    /// As for [`InitRequest::listen`].
+    /// Address on which the agent listens for other nodes. See [`InitRequest::listen`].
     #[serde(default)]
     pub listen: Option<SocketAddr>,
-    /// Name of a host that is new to the cluster; `None` is the host's name.
+    /// The node's name if this host is not in the backup. Defaults to the hostname.
     #[serde(default)]
     pub name: Option<NodeName>,
-    /// Also while a manager of the backup answers: then there are two clusters.
+    /// Restore even if a manager from the backup is still reachable. This results in two separate
+    /// clusters.
     #[serde(default)]
     pub force: bool,
 }
 
-/// What a restored cluster is.
+/// Response to `POST /v1/cluster/restore`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Restored {
     #[serde(flatten)]
     pub membership: Membership,
-    /// Whether the living nodes do not know this manager: each joins again at it, and keeps its
-    /// endpoints.
+    /// Whether the surviving nodes must join again, because they do not know this manager. They
+    /// keep their endpoints when they do.
     #[serde(default)]
     pub nodes_join_again: bool,
 }

@@ -1,3 +1,5 @@
+//! API types for attaching and listing endpoints, which are containers' interfaces in a network.
+
 use std::{fmt, net::IpAddr, path::PathBuf};
 
 use ipnet::IpNet;
@@ -13,46 +15,49 @@ use serde::{Deserialize, Serialize};
 
 use super::{ApiError, Code};
 
-/// Name of a container's interface if nobody says otherwise.
+/// Name of the interface inside the container if the request does not specify one.
 pub const DEFAULT_INTERFACE: &str = "eth0";
 
-/// `POST /v1/endpoints`, answered by the [`Endpoint`].
+/// Request body of `POST /v1/endpoints`. The response is an [`Endpoint`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct EndpointAttach {
-    /// Name of a network.
+    /// Name of the network to attach to.
     pub network: String,
-    /// A DNS label, unique in the network on this node; `None` is the name of the network namespace.
+    /// The endpoint's name: a DNS label that is unique in the network on this node. Defaults to the
+    /// name of the network namespace.
     #[serde(default)]
     pub name: Option<String>,
     pub netns: Netns,
-    /// Name of the container's interface; `None` is [`DEFAULT_INTERFACE`].
+    /// Name of the interface inside the container. Defaults to [`DEFAULT_INTERFACE`].
     #[serde(default)]
     pub interface: Option<String>,
-    /// `None` is made of the address.
+    /// The interface's MAC address. If `None`, it is derived from the endpoint's IP address.
     #[serde(default)]
     pub mac: Option<MacAddr>,
-    /// For families that are not named here, an address is chosen.
+    /// Requested IP addresses. An address is allocated for each of the network's IP families that
+    /// is missing here.
     #[serde(default)]
     pub addresses: Vec<IpAddr>,
-    /// Beside those to the subnets of the network.
+    /// Routes to add in the container, in addition to those for the network's subnets.
     #[serde(default)]
     pub routes: Vec<RouteSpec>,
     #[serde(default)]
     pub labels: Labels,
-    /// Ports of the host that lead to it, each `[ADDR:]HOST:ENDPOINT[/udp]`.
+    /// Host ports to forward to the endpoint, each written as `[ADDR:]HOST:ENDPOINT[/udp]`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub publish: Vec<PublishedPort>,
-    /// Subnets behind it.
+    /// Subnets for which this endpoint acts as the router.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub owns: Vec<OwnedSpec>,
-    /// Whether an orchestrator asks: networks that are not attachable take no others.
+    /// Whether the request comes from an orchestrator. A network that is not `attachable` accepts
+    /// only such requests.
     #[serde(default)]
     pub managed: bool,
 }
 
 impl EndpointAttach {
-    /// The request to the member, with what was left out.
+    /// Validates the request, fills in defaults, and converts it to the core crate's request type.
     pub fn into_request(self) -> Result<attach::EndpointRequest, ApiError> {
         let name = match (self.name, &self.netns) {
             (Some(name), _) => name,
@@ -68,7 +73,8 @@ impl EndpointAttach {
                 ));
             }
         };
-        // They stand in the alias of a device, which other programs print.
+        // Reject control characters: the namespace is recorded in an interface alias, which other
+        // tools print.
         if self.netns.to_string().contains(visible::is_control) {
             return Err(ApiError::new(
                 Code::BadRequest,
@@ -101,9 +107,9 @@ impl EndpointAttach {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Netns {
-    /// `/run/netns/NAME`.
+    /// A named namespace at `/run/netns/NAME`, as created by `ip netns add`.
     Name(String),
-    /// The namespace of a process.
+    /// The network namespace of the process with this PID.
     Pid(u32),
     Path(PathBuf),
 }
@@ -119,7 +125,8 @@ impl From<Netns> for NetnsRef {
 }
 
 impl Netns {
-    /// `None` for a gateway, and as long as a container engine has not started the container.
+    /// Converts an internal namespace reference. Returns `None` for a gateway, and for a container
+    /// that its runtime has not started yet.
     pub fn of(netns: NetnsRef) -> Option<Self> {
         match netns {
             NetnsRef::Name(name) => Some(Self::Name(name)),
@@ -140,17 +147,17 @@ impl fmt::Display for Netns {
     }
 }
 
-/// A subnet behind an endpoint.
+/// A subnet for which an endpoint acts as the router.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OwnedSpec(#[serde(deserialize_with = "subnet::deserialize")] pub IpNet);
 
-/// A route in the container.
+/// A route to add inside the container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RouteSpec {
     #[serde(deserialize_with = "subnet::deserialize")]
     pub to: IpNet,
-    /// The next hop; `None` if the destinations are on the link.
+    /// The next hop. `None` for an on-link route.
     #[serde(default)]
     pub via: Option<IpAddr>,
 }
@@ -179,47 +186,48 @@ impl RouteSpec {
     }
 }
 
-/// `GET /v1/endpoints` lists them, `GET /v1/endpoints/{network}/{name}` is one of this node.
+/// An endpoint, as listed by `GET /v1/endpoints`. `GET /v1/endpoints/{network}/{name}` returns a
+/// single local endpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Endpoint {
     pub network: String,
     pub vni: Vni,
     pub name: String,
-    /// Name of the node that it is on.
+    /// Name of the node that hosts the endpoint.
     pub node: String,
-    /// Whether that is this node.
+    /// Whether the endpoint is on the node that served the request.
     pub local: bool,
     pub mac: MacAddr,
     pub addresses: Vec<IpAddr>,
-    /// Of endpoints of this node whose container has started.
+    /// The endpoint's network namespace. Only set for local endpoints whose container has started.
     #[serde(default)]
     pub netns: Option<Netns>,
-    /// Of endpoints of this node.
+    /// Name of the interface inside the container. Only set for local endpoints.
     #[serde(default)]
     pub interface: Option<String>,
     #[serde(default)]
     pub labels: Labels,
-    /// Whether it is its host.
+    /// Whether this endpoint connects the host itself to the network.
     #[serde(default)]
     pub gateway: bool,
-    /// Of endpoints of this node.
+    /// Host ports that are forwarded to the endpoint. Only set for local endpoints.
     #[serde(default)]
     pub published: Vec<PublishedPort>,
     #[serde(default)]
     pub owns: Vec<IpNet>,
-    /// What keeps it from sending and receiving, and what to do.
+    /// Why the endpoint cannot send or receive traffic, with a remedy. `None` if it works.
     #[serde(default)]
     pub problem: Option<String>,
 }
 
-/// Parameters of `GET /v1/endpoints`.
+/// Query parameters of `GET /v1/endpoints`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct EndpointQuery {
-    /// Only those of this network.
+    /// List only the endpoints of this network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<String>,
-    /// Those of other nodes too.
+    /// Also list the endpoints on other nodes.
     #[serde(default)]
     pub all: bool,
 }

@@ -1,45 +1,48 @@
+//! The error response of the local API, and its error codes.
+
 use std::fmt;
 
 use overlay_core::diagnostic::{Message, REMEDY};
 use serde::{Deserialize, Serialize};
 
-/// What kind of error it is. Each has one HTTP status.
+/// Machine-readable category of an API error. Each code maps to one HTTP status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Code {
-    /// 400: what was asked for makes no sense.
+    /// 400: the request is malformed or has invalid values.
     BadRequest,
     /// 403: the caller may not use the API, or a policy forbids it.
     Forbidden,
-    /// 404: no such network, node, endpoint or path.
+    /// 404: the network, node, endpoint or URL path does not exist.
     NotFound,
-    /// 405: the path takes another method.
+    /// 405: the path does not support this HTTP method.
     MethodNotAllowed,
-    /// 408: the request did not come in time.
+    /// 408: the client did not send the request in time.
     RequestTimeout,
-    /// 409: it does not fit the present state: a name is taken, subnets overlap, endpoints are left.
+    /// 409: the request conflicts with the current state, for example because a name is taken,
+    /// subnets overlap, or endpoints are still attached.
     Conflict,
-    /// 413: the body is longer than any that is needed.
+    /// 413: the request body exceeds the size limit.
     TooLarge,
-    /// 429: too many connections.
+    /// 429: the API has too many open connections.
     Busy,
-    /// 409: this node belongs to no cluster.
+    /// 409: this node is not part of a cluster.
     NotMember,
-    /// 409: only a manager can do it.
+    /// 409: the operation requires a manager, and this node is a worker.
     NotManager,
-    /// 423: the managers' state is locked.
+    /// 423: this manager's stored state is locked by autolock.
     Locked,
-    /// 500: this host could not.
+    /// 500: the operation failed on this host.
     Internal,
-    /// 501: not in this release.
+    /// 501: this release does not support the operation.
     Unsupported,
-    /// 503: no manager, or no quorum of them, can be reached.
+    /// 503: no manager is reachable, or the managers have no quorum.
     NoQuorum,
     /// 503: the agent is starting or stopping.
     Unavailable,
-    /// 504: the answer was not found in time. What was asked for may still happen.
+    /// 504: the operation timed out. It may still take effect.
     Timeout,
-    /// A code of a later release.
+    /// A code that a newer release introduced.
     #[serde(other)]
     Unknown,
 }
@@ -65,7 +68,8 @@ impl Code {
         Self::Unknown,
     ];
 
-    /// HTTP status (RFC 9110 section 15; 423 is of RFC 4918, 429 of RFC 6585).
+    /// Returns the HTTP status for this code (RFC 9110 section 15; 423 is from RFC 4918, 429 from
+    /// RFC 6585).
     pub const fn status(self) -> u16 {
         match self {
             Self::BadRequest => 400,
@@ -84,7 +88,8 @@ impl Code {
         }
     }
 
-    /// Whether the request itself is at fault, whatever the state of agent and cluster.
+    /// Returns whether the request itself is invalid, regardless of the state of the agent and the
+    /// cluster.
     pub const fn is_input(self) -> bool {
         matches!(
             self,
@@ -93,13 +98,13 @@ impl Code {
     }
 }
 
-/// Why a request has no answer. It holds no secret.
+/// The body of an API error response. It never contains secrets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ApiError {
     pub code: Code,
-    /// What went wrong, on what.
+    /// Describes what failed and which object was affected.
     pub message: String,
-    /// What the operator can do; empty if the message says all.
+    /// Advice for the operator. Empty if the message needs none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub remedy: String,
 }
@@ -131,7 +136,7 @@ impl ApiError {
         Self::from_error(Code::NotFound, error)
     }
 
-    /// This node belongs to no cluster.
+    /// Returns the error for a node that is not part of a cluster.
     pub fn not_member() -> Self {
         Self::new(
             Code::NotMember,
@@ -140,7 +145,7 @@ impl ApiError {
         )
     }
 
-    /// The managers' state cannot be read before an operator unlocks it.
+    /// Returns the error for a manager whose state an operator must unlock first.
     pub fn locked() -> Self {
         Self::new(
             Code::Locked,
@@ -149,7 +154,7 @@ impl ApiError {
         )
     }
 
-    /// Only a manager can do it.
+    /// Returns the error for a manager-only operation that was requested on a worker.
     pub fn not_manager() -> Self {
         Self::new(
             Code::NotManager,

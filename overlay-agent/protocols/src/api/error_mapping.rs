@@ -1,4 +1,4 @@
-//! Refusals of the cluster core, as errors of the API.
+//! Converts the errors of `overlay_core` into API errors with the appropriate [`Code`].
 
 use overlay_core::{
     cluster::{log::tokens::JoinTokenError, member_list::MemberListError},

@@ -1,3 +1,5 @@
+//! API types for the agent's event stream, `GET /v1/events`.
+
 use std::collections::BTreeMap;
 
 use overlay_core::diagnostic::{EventCode, ProblemCode, Subject};
@@ -6,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::Time;
 
 string_enum! {
-    /// What something happened to.
+    /// The category of an event, usually the type of object that it concerns.
     #[derive(PartialOrd, Ord)]
     pub enum Kind {
         Agent = "agent",
@@ -15,11 +17,11 @@ string_enum! {
         Network = "network",
         Endpoint = "endpoint",
         Service = "service",
-        /// Key epochs and SAs.
+        /// A change of key epochs or IPsec SAs.
         Keys = "keys",
-        /// A sampled dropped packet.
+        /// A sample of the packets that the data plane dropped.
         Drop = "drop",
-        /// A human must act.
+        /// A condition that needs an operator's intervention.
         Alarm = "alarm",
         #[serde(other)]
         Unknown = "unknown",
@@ -40,20 +42,23 @@ impl Kind {
     ];
 }
 
-/// Something that happened: one line of `GET /v1/events` (JSON lines).
+/// One event. `GET /v1/events` returns one per line, in JSON Lines format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
-    /// Grows by one; a gap is events that this reader was too slow for.
+    /// Increases by one with each event. A gap means that the client read too slowly and missed
+    /// events.
     pub sequence: u64,
     pub time: Time,
     pub kind: Kind,
-    /// One word: `create`, `remove`, `join`, `stage`, `activate`, `retire`, `evict`, …
+    /// A one-word verb, such as `create`, `remove`, `join`, `stage`, `activate`, `retire` or
+    /// `evict`.
     pub action: String,
-    /// Name of the network, node, endpoint, epoch or drop reason.
+    /// Name of the network, node, endpoint, epoch or drop reason that the event concerns.
     pub name: String,
     #[serde(default)]
     pub attributes: BTreeMap<String, String>,
-    /// The kind of event. Programs use this field, because the `name` of some events is a message.
+    /// Machine-readable type of the event. Clients should match on this field, because the `name`
+    /// of some events is a free-form message.
     #[serde(default)]
     pub code: EventCode,
     /// The code of the problem, if the event reports that a problem appeared or disappeared.
@@ -63,14 +68,14 @@ pub struct Event {
     pub subjects: Vec<Subject>,
 }
 
-/// Parameters of `GET /v1/events`.
+/// Query parameters of `GET /v1/events`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct EventQuery {
-    /// Whether to go on after those that the agent still remembers.
+    /// Whether to keep streaming new events after the buffered ones have been sent.
     #[serde(default)]
     pub follow: bool,
-    /// Only those with a greater sequence.
+    /// Return only events with a sequence number greater than this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub after: Option<u64>,
 }

@@ -1,4 +1,5 @@
-//! Connections of containers, as the programs count them while somebody looks.
+//! API types for flows: container connections, which the BPF programs count while flow monitoring
+//! is on.
 
 use std::net::IpAddr;
 
@@ -6,130 +7,137 @@ use serde::{Deserialize, Serialize};
 
 use super::status::Problem;
 
-/// `POST /v1/flows`, answered by [`Flows`]. Of each list that is not empty one value must match.
+/// Request body of `POST /v1/flows`. The response is [`Flows`].
+///
+/// A flow is selected if, for every non-empty list, it matches at least one value in that list.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct FlowFilters {
-    /// Name or address of either end, or of the service.
+    /// Matches the name or address of the client, the server or the service.
     pub name: Vec<String>,
-    /// Name or address of the client.
+    /// Matches the name or address of the client.
     pub source: Vec<String>,
-    /// Name or address of the server, or of the service.
+    /// Matches the name or address of the server or the service.
     pub destination: Vec<String>,
     pub service: Vec<String>,
-    /// Of either end.
+    /// Matches the name of the client's or the server's node.
     pub node: Vec<String>,
     pub network: Vec<String>,
-    /// Such as `tcp`, or with the port of the server or the service, `tcp 80`.
+    /// Matches a protocol such as `tcp`, or a protocol with the server's or service's port, such as
+    /// `tcp 80`.
     pub protocol: Vec<String>,
-    /// Of either end, or of the service.
+    /// Matches the port of the client, the server or the service.
     pub port: Vec<u16>,
     pub verdict: Vec<Verdict>,
     pub encryption: Vec<FlowEncryption>,
 }
 
-/// The flows of all hosts, those with drops and then the fastest first.
+/// The flows of all hosts. Flows with drops come first, then the rest by descending byte rate.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Flows {
     pub flows: Vec<Flow>,
-    /// What keeps the list from being whole.
+    /// Reasons why the list may be incomplete.
     #[serde(default)]
     pub problems: Vec<Problem>,
 }
 
 string_enum! {
-    /// What became of the packets of a flow.
+    /// Whether a flow's packets were forwarded or dropped.
     pub enum Verdict {
         Forwarded = "forwarded",
-        /// Some were dropped.
+        /// Some packets were forwarded and some were dropped.
         Partial = "partial",
         Dropped = "dropped",
     }
 }
 
 string_enum! {
-    /// How a flow travels.
+    /// Whether a flow is encrypted between hosts, or why that does not apply.
     #[derive(PartialOrd, Ord)]
     pub enum FlowEncryption {
         Encrypted = "encrypted",
         Plain = "plain",
-        /// Both ends are on one host.
+        /// Both ends are on the same host, so the flow does not use a tunnel.
         Local = "local",
-        /// It enters or leaves the network on the host of its container.
+        /// One end is outside the overlay. The flow enters or leaves the network on the container's
+        /// own host.
         Outside = "outside",
     }
 }
 
-/// Both directions of a connection.
+/// Statistics for both directions of one connection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Flow {
     pub network: String,
-    /// `tcp`, `udp`, `icmp`, or `ip` and a number.
+    /// `tcp`, `udp`, `icmp`, or `ip <protocol number>` for any other protocol.
     pub protocol: String,
     pub client: FlowParty,
     pub server: FlowParty,
-    /// Whether nothing told client and server apart, so that they may be the other way round.
+    /// Whether the client and server roles are a guess, and so may be swapped.
     pub guessed: bool,
-    /// What the client asked for, if that is not the server itself.
+    /// The service that the client connected to. `None` if the client addressed the server
+    /// directly.
     #[serde(default)]
     pub service: Option<FlowService>,
     pub encryption: FlowEncryption,
     pub verdict: Verdict,
-    /// Of the last packet that was dropped.
+    /// Reason and location of the flow's most recent packet drop.
     #[serde(default)]
     pub drop: Option<FlowDrop>,
-    /// Whether TCP has begun to end it.
+    /// Whether either end has started to close the TCP connection.
     pub closed: bool,
 }
 
-/// One end of a flow, and what it has sent since the counting began.
+/// One end of a flow, with counters for the traffic that it has sent since monitoring started.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FlowParty {
-    /// Of the endpoint that has the address.
+    /// Name of the endpoint that has `address`, if known.
     #[serde(default)]
     pub name: Option<String>,
     #[serde(default)]
     pub node: Option<String>,
     pub address: IpAddr,
-    /// As the other end sees it. It is 0 where there is none, and in the sum of connections for which there was no room.
+    /// This end's port, as the other end sees it. It is 0 for protocols without ports, and in an
+    /// entry that aggregates connections which did not fit in the flow table.
     pub port: u16,
     pub packets: u64,
     pub bytes: u64,
     pub dropped: u64,
     pub bytes_per_second: u64,
     pub dropped_per_second: u64,
-    /// Of TCP, if the end's own host has told.
+    /// Number of TCP retransmissions by this end. Only known if this end's own host reported the
+    /// flow.
     #[serde(default)]
     pub retransmits: Option<u64>,
     #[serde(default)]
     pub retransmits_per_second: Option<u64>,
-    /// From a segment to its acknowledgement.
+    /// TCP round-trip time, measured from a segment that this end sent to its acknowledgement.
     #[serde(default)]
     pub round_trip_microseconds: Option<u32>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FlowService {
-    /// `None` if it is gone.
+    /// The service's name. `None` if the service has been deleted.
     #[serde(default)]
     pub name: Option<String>,
     pub address: IpAddr,
     pub port: u16,
-    /// The port of the client's socket.
+    /// The port of the client's socket, before any source port translation.
     pub client_port: u16,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FlowDrop {
     pub reason: String,
-    /// What the reason means.
+    /// Human-readable explanation of `reason`.
     pub text: String,
-    /// Where it was dropped.
+    /// Name of the node that dropped the packet.
     pub node: String,
 }
 
 impl FlowParty {
-    /// Its name, or else its address.
+    /// Returns the endpoint's name for display, or its IP address if it has no name.
     pub fn title(&self) -> String {
         let name = self.name.clone();
         name.unwrap_or_else(|| self.address.to_string())
@@ -144,7 +152,8 @@ impl Flow {
             .saturating_add(server.bytes_per_second)
     }
 
-    /// The longer of the two ends' times is often that of an acknowledgement that waited for an answer.
+    /// Returns the smaller of the two ends' round-trip times. The larger one is often inflated by a
+    /// delayed ACK that waited for the application's reply.
     pub fn round_trip_microseconds(&self) -> Option<u32> {
         let times = [&self.client, &self.server].map(|end| end.round_trip_microseconds);
         times.into_iter().flatten().min()

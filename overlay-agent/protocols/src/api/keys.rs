@@ -1,4 +1,5 @@
-//! Key epochs: which there is, how far a rotation is, who lags and why.
+//! API types for key rotation: the current epoch, a rotation's progress, and the nodes that delay
+//! it.
 
 use overlay_core::{
     cluster::id::EpochName,
@@ -15,14 +16,15 @@ use serde::{Deserialize, Serialize};
 
 use super::Time;
 
-/// An epoch. Two of one number differ in incarnation and hash.
+/// Identifies a key epoch. Two epochs with the same number are distinguished by incarnation and
+/// hash.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Epoch {
-    /// Advances by one with each rotation.
+    /// Increases by one with each key rotation.
     pub number: u32,
-    /// Times the managers' state was restored.
+    /// Number of times that the cluster state has been restored from a backup.
     pub incarnation: u32,
-    /// Names its secrets and reveals nothing of them, hexadecimal.
+    /// Hex-encoded hash that identifies the epoch's secrets without revealing them.
     pub hash: String,
 }
 
@@ -37,87 +39,91 @@ impl From<EpochName> for Epoch {
 }
 
 string_enum! {
-    /// Where a rotation is.
+    /// The phase of a key rotation.
     pub enum Phase {
-        /// No rotation is under way.
+        /// No rotation is in progress.
         Stable = "stable",
-        /// All nodes install receive SAs of the next epoch; traffic is in the current one.
+        /// Nodes are installing inbound SAs for the next epoch. Traffic still uses the current
+        /// epoch.
         Staging = "staging",
-        /// Traffic moves to the new epoch; SAs of the one before still receive.
+        /// Senders are switching to the new epoch. Inbound SAs of the previous epoch remain
+        /// installed.
         Activated = "activated",
-        /// The rotation is over, and receivers still hold SAs of the epoch before.
+        /// The rotation has finished, but some nodes still hold inbound SAs of the previous epoch.
         Retiring = "retiring",
         #[serde(other)]
         Unknown = "unknown",
     }
 }
 
-/// `GET /v1/keys`.
+/// Response to `GET /v1/keys`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct KeysStatus {
-    /// What the managers say; `None` if none of them can be reached.
+    /// The cluster-wide rotation state from the managers. `None` if no manager is reachable.
     pub cluster: Option<ClusterKeys>,
-    /// Each peer that shares an encrypted network with this node.
+    /// Key state for each peer that shares an encrypted network with this node.
     pub peers: Vec<PeerKeys>,
 }
 
-/// The cluster's epochs.
+/// The cluster-wide state of key rotation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterKeys {
-    /// The one that traffic belongs to.
+    /// The epoch whose keys currently encrypt traffic.
     pub epoch: Epoch,
     pub phase: Phase,
-    /// The one that is being staged.
+    /// The epoch that is being staged. Only set in the `staging` phase.
     #[serde(default)]
     pub next: Option<Epoch>,
-    /// When the phase began; `None` if the rotation is over.
+    /// When the current phase started. `None` in the `stable` and `retiring` phases.
     #[serde(default)]
     pub since: Option<Time>,
-    /// Since the newest epoch was staged.
+    /// Time since the newest epoch was staged.
     pub age_seconds: u64,
     pub interval_seconds: u64,
     pub next_rotation: Time,
-    /// Live nodes, and those of them that are ready in the newest epoch.
+    /// Number of nodes that are alive. `staged` counts how many of them are ready for the newest
+    /// epoch.
     pub live: usize,
     pub staged: usize,
     pub laggards: Vec<Laggard>,
-    /// Live nodes that still hold SAs of an epoch before the current one.
+    /// Number of live nodes that still hold SAs of an epoch older than the current one.
     #[serde(default)]
     pub keepers: usize,
 }
 
-/// A node that is not ready in the newest epoch.
+/// A node that is not ready for the newest key epoch, and so delays the rotation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Laggard {
     pub index: PeerIndex,
     pub name: String,
     pub reason: String,
-    /// Other nodes that wait for it.
+    /// Number of other nodes that report waiting for this node.
     pub blamed_by: u32,
 }
 
-/// The SAs with one peer, as this node sees them.
+/// State of the IPsec SAs between this node and one peer.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PeerKeys {
     pub index: PeerIndex,
     pub name: String,
-    /// The SAs that carry traffic to the peer; `None` if it is closed to encrypted networks.
+    /// The outbound SAs that are in use. `None` if there are none, so that encrypted networks'
+    /// traffic to the peer is dropped.
     pub sends: Option<Sends>,
-    /// What is missing in the newest epoch.
+    /// Why this node and the peer are not ready for the newest epoch. `None` if they are.
     #[serde(default)]
     pub lag: Option<String>,
 }
 
-/// The SAs that carry the traffic to a peer.
+/// The outbound IPsec SAs that carry traffic to one peer.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct Sends {
     pub epoch: u32,
     pub slot: u8,
     pub lanes: u8,
     pub age_seconds: u64,
-    /// Of all lanes.
+    /// Bytes sent, summed over all lanes.
     pub bytes: u64,
-    /// Used part of the sequence numbers of the lane that used most, 0 to 1.
+    /// Fraction of the sequence number space that the busiest lane has used, from 0 to 1.
     pub sequence_share: f64,
 }
 
@@ -195,29 +201,30 @@ impl PeerKeys {
     }
 }
 
-/// `POST /v1/keys/rotate` begins a rotation and does not wait for its end.
+/// Response to `POST /v1/keys/rotate`, which starts a rotation without waiting for it to finish.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RotationBegun {
-    /// The rotation is over when this epoch is the current one and the phase is `stable`.
+    /// The new epoch. The rotation has finished when this epoch is current and the phase is
+    /// `stable`.
     pub epoch: Epoch,
 }
 
-/// `PUT /v1/keys/policy`: what is not named stays as it is.
+/// Request body of `PUT /v1/keys/policy`. Omitted fields keep their current values.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PolicyRequest {
-    /// From one rotation to the next: 10 minutes to 7 days.
+    /// Interval between rotations, from 10 minutes to 7 days.
     #[serde(default)]
     pub interval_seconds: Option<u64>,
-    /// From staging to activation, if not all nodes are ready before.
+    /// Maximum time from staging an epoch to activating it, even if some nodes are not ready.
     #[serde(default)]
     pub deadline_seconds: Option<u64>,
-    /// From activation to the end of the old keys.
+    /// Time from activating an epoch until the previous epoch's keys are removed.
     #[serde(default)]
     pub grace_seconds: Option<u64>,
 }
 
-/// The policy after it.
+/// Response to `PUT /v1/keys/policy`: the key rotation policy after the update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Policy {
     pub interval_seconds: u64,

@@ -1,6 +1,7 @@
-//! What calls of the local API ask and answer, as JSON.
+//! Request and response types of the agent's local JSON API.
 
-/// Makes an enum whose variants have the same word in JSON and for people.
+/// Defines an enum whose variants each have one string, used both in JSON and by the `name()`
+/// method.
 macro_rules! string_enum {
     ($(#[$of:meta])* pub enum $name:ident {
         $($(#[$about:meta])* $variant:ident = $word:literal,)*
@@ -40,7 +41,7 @@ pub mod service;
 pub mod status;
 pub mod time;
 
-/// All of them.
+/// Re-exports all request and response types in one flat namespace.
 pub mod types {
     pub use super::{
         address::*, cluster::*, endpoint::*, event::*, flow::*, keys::*, network::*, node::*,
@@ -55,7 +56,7 @@ pub use overlay_core::diagnostic::{EventCode, ProblemCode, REMEDY, Subject, Subj
 pub use secret::SecretText;
 pub use time::Time;
 
-/// Nothing to say: a request without parameters, a response without content.
+/// The JSON object `{}`, used for requests without parameters and responses without content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Empty {}

@@ -1,3 +1,5 @@
+//! API types for creating, inspecting, updating and pruning networks.
+
 use std::net::IpAddr;
 
 use ipnet::IpNet;
@@ -15,26 +17,29 @@ use serde::{Deserialize, Serialize};
 
 use super::{Time, endpoint::Endpoint};
 
-/// `POST /v1/networks`, answered by the [`Network`].
+/// Request body of `POST /v1/networks`. The response is a [`Network`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NetworkCreate {
     pub name: NetworkName,
-    /// `None` has one given.
+    /// The VNI to use. If `None`, the cluster allocates one.
     #[serde(default)]
     pub vni: Option<Vni>,
     #[serde(default)]
     pub encrypted: bool,
-    /// Whether anyone who may use the agent attaches, or only orchestrators.
+    /// Whether any API user may attach endpoints. If `false`, only orchestrators may.
     #[serde(default = "yes")]
     pub attachable: bool,
-    /// Broadcast and multicast reach every node with an endpoint (head-end replication).
+    /// Whether broadcast and multicast frames are sent to every node that has an endpoint in the
+    /// network (head-end replication).
     #[serde(default)]
     pub replicate: bool,
-    /// Largest inner IP packet, bytes; `None` follows the underlay.
+    /// Maximum size of an inner IP packet in bytes. If `None`, it is derived from the underlay's
+    /// MTU.
     #[serde(default)]
     pub mtu: Option<u32>,
-    /// One or two, of different families; none takes one from the cluster's pools.
+    /// The network's subnets, at most one per IP family. If empty, one is allocated from the
+    /// cluster's pools.
     #[serde(default)]
     pub subnets: Vec<SubnetSpec>,
     #[serde(default)]
@@ -47,16 +52,16 @@ const fn yes() -> bool {
     true
 }
 
-/// A subnet of a network.
+/// A requested subnet for a new network. Omitted fields get defaults.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SubnetSpec {
     #[serde(deserialize_with = "subnet::deserialize")]
     pub subnet: IpNet,
-    /// `None` is the first host address.
+    /// The gateway address. Defaults to the subnet's first host address.
     #[serde(default)]
     pub gateway: Option<IpAddr>,
-    /// Where addresses are given from; `None` is the subnet.
+    /// The range from which endpoint addresses are allocated. Defaults to the whole subnet.
     #[serde(default, deserialize_with = "subnet::deserialize_option")]
     pub ip_range: Option<IpNet>,
     /// Prefix length of the address blocks that nodes lease.
@@ -91,7 +96,7 @@ impl From<NetworkCreate> for NetworkRequest {
     }
 }
 
-/// `GET /v1/networks` lists them.
+/// A network, as listed by `GET /v1/networks`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Network {
     pub name: NetworkName,
@@ -99,7 +104,7 @@ pub struct Network {
     pub encrypted: bool,
     pub attachable: bool,
     pub replicate: bool,
-    /// `None` follows the underlay.
+    /// The configured MTU. `None` if it is derived from the underlay's MTU.
     #[serde(default)]
     pub mtu: Option<u32>,
     pub subnets: Vec<Subnet>,
@@ -108,7 +113,7 @@ pub struct Network {
     pub created: Time,
 }
 
-/// A subnet of a network, with nothing left out.
+/// A subnet of an existing network, with all defaults filled in.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Subnet {
     pub subnet: IpNet,
@@ -145,50 +150,51 @@ impl From<&ClusterNetwork> for Network {
     }
 }
 
-/// `GET /v1/networks/{network}`.
+/// Response to `GET /v1/networks/{network}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkDetail {
     #[serde(flatten)]
     pub network: Network,
-    /// In an operator's words; empty if nobody has described it.
+    /// Free-form description set by an operator. Empty if none is set.
     #[serde(default)]
     pub description: String,
-    /// Those that this node knows of.
+    /// The network's endpoints that this node knows about.
     pub endpoints: Vec<Endpoint>,
-    /// Address blocks by node.
+    /// The address blocks that each node has leased in the network.
     pub blocks: Vec<Blocks>,
 }
 
-/// `PATCH /v1/networks/{network}`: what is left out stays. Answered by the [`NetworkDetail`].
+/// Request body of `PATCH /v1/networks/{network}`. Omitted fields are unchanged. The response is a
+/// [`NetworkDetail`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NetworkUpdate {
-    /// One line of at most 512 bytes; an empty one removes it.
+    /// New description: one line of at most 512 bytes. An empty string removes the description.
     #[serde(default)]
     pub description: Option<String>,
 }
 
-/// Address blocks of a node in a network.
+/// The address blocks that one node has leased in a network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Blocks {
-    /// Name of the node.
+    /// Name of the node that holds the leases.
     pub node: String,
     pub blocks: Vec<IpNet>,
 }
 
-/// `POST /v1/prune/networks`: removes networks without endpoints.
+/// Request body of `POST /v1/prune/networks`, which removes networks that have no endpoints.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PruneRequest {
-    /// Only those that were made so long ago.
+    /// Remove only networks that are at least this many seconds old.
     #[serde(default)]
     pub older_than_seconds: Option<u64>,
-    /// Only those with all these labels.
+    /// Remove only networks that have all of these labels.
     #[serde(default)]
     pub labels: Labels,
 }
 
-/// What was removed.
+/// Response to `POST /v1/prune/networks`: the networks that were removed.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Pruned {
     pub networks: Vec<NetworkName>,

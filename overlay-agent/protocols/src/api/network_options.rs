@@ -1,4 +1,4 @@
-//! What `--opt` says of a network, to `overlay network create` and to `docker network create -d ovl`.
+//! Parses the `--opt` options of `overlay network create` and `docker network create -d ovl`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,25 +9,27 @@ use overlay_core::{
 };
 use overlay_ebpf::abi::Vni;
 
-/// Options of a network.
+/// The parsed `--opt` options of a network.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NetworkOptions {
     pub encrypted: bool,
     pub replicate: bool,
     pub mtu: Option<u32>,
     pub vni: Option<Vni>,
-    /// Whether endpoints reach the outside; `None` leaves it to what the network is.
+    /// Whether endpoints may reach destinations outside the overlay. If `None`, the default for the
+    /// kind of network applies.
     pub egress: Option<bool>,
-    /// Whether hosts are part of it; `None` is whether `egress` was asked for.
+    /// Whether hosts get a gateway endpoint in the network. If `None`, they do when `egress` is
+    /// requested.
     pub gateway: Option<bool>,
     pub without_dns: bool,
-    /// Names of the services that are made with it.
+    /// Names of the services to create together with the network.
     pub services: BTreeSet<String>,
 }
 
 impl NetworkOptions {
-    /// Reads pairs of a name and its value, if it has one. A name that is not known is refused: it may be a misspelt
-    /// `encrypted`.
+    /// Parses pairs of an option name and its optional value. Unknown names are rejected, because a
+    /// misspelt `encrypted` would otherwise silently create an unencrypted network.
     pub fn parse<'a>(
         given: impl IntoIterator<Item = (&'a str, Option<&'a str>)>,
     ) -> Result<Self, String> {
@@ -49,7 +51,7 @@ impl NetworkOptions {
                 ));
             }
             match name {
-                // As docker has it, the name alone is enough.
+                // As in Docker, a boolean option without a value means `true`.
                 "encrypted" => options.encrypted = parse_bool_option(name, value)?,
                 "replicate" => options.replicate = parse_bool_option(name, value)?,
                 "egress" => options.egress = Some(parse_bool_option(name, value)?),
@@ -102,13 +104,14 @@ impl NetworkOptions {
         Ok(options)
     }
 
-    /// The value of the label [`INITIAL_SERVICES_LABEL`].
+    /// Returns the comma-separated service names, as stored in the [`INITIAL_SERVICES_LABEL`]
+    /// label. Returns `None` if there are no services.
     pub fn made_with(&self) -> Option<String> {
         let names: Vec<_> = self.services.iter().map(String::as_str).collect();
         Some(names.join(",")).filter(|names| !names.is_empty())
     }
 
-    /// Adds the label that names its services.
+    /// Adds [`INITIAL_SERVICES_LABEL`] to `labels` if services were requested.
     pub fn label_services(&self, labels: Labels) -> Result<Labels, NameError> {
         let mut labels = BTreeMap::from(labels);
         labels.extend(
@@ -118,7 +121,7 @@ impl NetworkOptions {
         Labels::new(labels)
     }
 
-    /// `internal` is Docker's `--internal`.
+    /// Returns the network's connectivity options. `internal` is Docker's `--internal` flag.
     pub fn ways(&self, internal: bool) -> ConnectivityOptions {
         ConnectivityOptions {
             egress: self.egress,

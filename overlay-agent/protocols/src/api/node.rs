@@ -1,3 +1,5 @@
+//! API types for listing, updating, removing and pinging the nodes of a cluster.
+
 use std::net::{IpAddr, SocketAddr};
 
 use overlay_core::cluster::{
@@ -15,7 +17,7 @@ use super::{
 };
 
 string_enum! {
-    /// A manager among the managers.
+    /// Whether a manager is the Raft leader and, if not, whether it is reachable.
     pub enum ManagerStatus {
         Leader = "leader",
         Reachable = "reachable",
@@ -25,26 +27,26 @@ string_enum! {
     }
 }
 
-/// `GET /v1/nodes` lists them, `GET /v1/nodes/{node}` is one: by name, id, the beginning of an id, or
-/// `self`.
+/// A cluster node, as returned by `GET /v1/nodes` and `GET /v1/nodes/{node}`. `{node}` is a name,
+/// an ID, an ID prefix or `self`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
     pub id: NodeId,
-    /// Whether it is this node.
+    /// Whether this entry describes the node that served the request.
     #[serde(rename = "self")]
     pub is_self: bool,
     pub name: NodeName,
     pub index: PeerIndex,
     pub role: Role,
     pub status: NodeStatus,
-    /// Why it is down, where that is known, and what to do.
+    /// Why the node is down, with a remedy, if the cause is known.
     #[serde(default)]
     pub reason: Option<String>,
     pub availability: Availability,
-    /// Of managers.
+    /// The node's Raft status. `None` for a worker.
     #[serde(default)]
     pub manager_status: Option<ManagerStatus>,
-    /// Addresses between which its tunnels run.
+    /// The node's VXLAN tunnel endpoint addresses.
     pub vteps: Vec<IpAddr>,
     pub control: SocketAddr,
     pub software: String,
@@ -52,7 +54,8 @@ pub struct Node {
     pub joined: Time,
 }
 
-/// `PATCH /v1/nodes/{node}`: what is left out stays. Answered by the [`Node`].
+/// Request body of `PATCH /v1/nodes/{node}`. Omitted fields are unchanged. The response is a
+/// [`Node`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeUpdate {
@@ -64,58 +67,63 @@ pub struct NodeUpdate {
     pub availability: Option<Availability>,
     #[serde(default)]
     pub labels_add: Labels,
-    /// Keys.
+    /// Keys of the labels to remove.
     #[serde(default)]
     pub labels_remove: Vec<String>,
-    /// Addresses that the other nodes reach, at most one of each family; the control address is the
-    /// first, with the port that it has. The node follows within seconds.
+    /// New addresses at which other nodes reach the node, at most one per IP family. The first
+    /// becomes the control address, with its port unchanged. The node applies the change within
+    /// seconds.
     #[serde(default)]
     pub advertise: Vec<IpAddr>,
 }
 
-/// Parameters of `DELETE /v1/nodes/{node}`.
+/// Query parameters of `DELETE /v1/nodes/{node}`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RemoveQuery {
-    /// Evict it, whatever it does: its key is void for good, and all keys change at once.
+    /// Evict the node regardless of its state. Its node key is revoked permanently, and all
+    /// encryption keys are rotated immediately.
     #[serde(default)]
     pub force: bool,
 }
 
-/// A node that was removed.
+/// Response to `DELETE /v1/nodes/{node}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Removed {
     pub name: NodeName,
     pub evicted: bool,
-    /// Of a manager that was evicted: until then hosts should not join, because it knew the key by which
-    /// they recognise managers.
+    /// Set if a manager was evicted. No host should join before this time, because the evicted
+    /// manager knew the CA key by which joining hosts authenticate managers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub no_joins_until: Option<Time>,
 }
 
-/// `POST /v1/nodes/{node}/ping`: one probe of the data path for each kind of networks that the node shares with this one.
+/// Response to `POST /v1/nodes/{node}/ping`. The data path is probed once for each kind of network
+/// (unencrypted or encrypted) that the two nodes share.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ping {
     pub node: NodeName,
     pub paths: Vec<PingedPath>,
 }
 
-/// The answer to a probe.
+/// The result of probing one data path.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PingedPath {
     pub network: NetworkKind,
-    /// There and back; `None` without an answer.
+    /// Round-trip time. `None` if the probe got no reply.
     #[serde(default)]
     pub latency_microseconds: Option<u64>,
-    /// Size of the largest packets of containers, bytes; `None` if such a probe has no answer.
+    /// Size in bytes of the largest container packet, confirmed by a probe of that size. `None` if
+    /// that probe got no reply.
     #[serde(default)]
     pub mtu: Option<u32>,
-    /// Why there is likely no answer.
+    /// The likely reason why a probe got no reply.
     #[serde(default)]
     pub problem: Option<Problem>,
 }
 
-/// The node that a text names: `self`, a name, an id, or the beginning of one id alone.
+/// Finds the node that `text` refers to: `self`, a node name, a node ID, or an unambiguous ID
+/// prefix.
 pub fn find<'a, T>(
     nodes: impl IntoIterator<Item = (NodeId, &'a NodeName, T)>,
     own: NodeId,

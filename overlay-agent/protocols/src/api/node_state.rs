@@ -4,7 +4,7 @@ use overlay_core::cluster::member;
 use serde::{Deserialize, Serialize};
 
 string_enum! {
-    /// Whether a node takes new endpoints.
+    /// Whether a node accepts new endpoints.
     pub enum Availability {
         Active = "active",
         /// The node keeps its endpoints and gets no new ones, which is what Docker calls `pause`.
@@ -32,13 +32,14 @@ impl From<Availability> for member::Availability {
 }
 
 string_enum! {
-    /// How a node seems to this one: a hint, by gossip. No peer and no SA goes by it.
+    /// A node's liveness, as this node sees it through gossip. It is only a hint: tunnels and SAs
+    /// are not added or removed because of it.
     pub enum NodeStatus {
         Ready = "ready",
-        /// Not heard of, and not given up.
+        /// The node has stopped responding, but has not been declared down yet.
         Suspect = "suspect",
         Down = "down",
-        /// Took its leave.
+        /// The node announced that it is leaving.
         Left = "left",
         #[serde(other)]
         Unknown = "unknown",

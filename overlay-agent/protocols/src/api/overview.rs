@@ -1,4 +1,5 @@
-//! The whole cluster at one moment, as its hosts tell it. Rates are those of the last second.
+//! API types for the overview: a snapshot of the whole cluster, assembled from each host's report.
+//! Rates cover the last second.
 
 use std::net::IpAddr;
 
@@ -13,42 +14,42 @@ use super::{
     status::{Drop, EpochStatus, NetworkKind, Problem, Severity, State},
 };
 
-/// Parameters of `GET /v1/overview`.
+/// Query parameters of `GET /v1/overview`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct OverviewQuery {
-    /// Whether the hosts count and tell their [`Traffic`].
+    /// Whether the hosts count their [`Traffic`] and include it in their reports.
     pub traffic: bool,
-    /// Whether this follows another such call within a few seconds. Then hosts have less time, and those that were silent
-    /// are not waited for.
+    /// Whether this request is a refresh within a few seconds of the previous one. If so, hosts get
+    /// a shorter timeout, and hosts that did not respond last time are not waited for.
     pub live: bool,
-    /// A host whose lists are as long as in a small cluster.
+    /// Name of a host whose lists get the full length limit, even in a large cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub focus: Option<String>,
 }
 
-/// `GET /v1/overview`.
+/// Response to `GET /v1/overview`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Overview {
-    /// The host that was asked.
+    /// Name of the node that served the request.
     pub node: String,
     pub time: Time,
     pub epoch: EpochStatus,
     pub networks: NetworkNames,
-    /// In the order in which they joined.
+    /// All hosts of the cluster, in the order in which they joined.
     pub hosts: Vec<Host>,
-    /// The host that is furthest at one of its limits, if any is.
+    /// Name of the most overloaded host, if any host has reached a resource limit.
     #[serde(default)]
     pub bottleneck: Option<String>,
 }
 
-/// Of the networks that the host knows, those that somebody who looks must be told of.
+/// Names of the networks that a viewer of the overview should be warned about, by reason.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct NetworkNames {
     pub plain: Vec<String>,
-    /// Encrypted, with a way out.
+    /// Encrypted networks that allow egress, which is unencrypted.
     pub egress: Vec<String>,
-    /// Of these, other hosts tell this worker nothing.
+    /// Networks that are hidden from this worker, so other hosts omit them from their reports.
     pub hidden: Vec<String>,
 }
 
@@ -60,101 +61,105 @@ pub struct Host {
     pub status: NodeStatus,
     pub software: String,
     pub address: IpAddr,
-    /// A worker knows only its own.
+    /// The host's labels. If a worker serves the request, only its own labels are known.
     #[serde(default)]
     pub labels: Labels,
-    /// When it last answered or was up by gossip; `None` if neither has happened since the agent's start.
+    /// When the host last responded or gossip saw it alive. `None` if neither has happened since
+    /// the agent started.
     #[serde(default)]
     pub last_seen: Option<Time>,
-    /// `None` if it does not answer.
+    /// The host's own report. `None` if it did not respond.
     #[serde(default)]
     pub report: Option<HostReport>,
-    /// Why there is no report. It is a warning if the host is up, and only too old to tell.
+    /// Why `report` is missing. The severity is only a warning if the host is up but its release is
+    /// too old to report.
     #[serde(default)]
     pub silence: Option<Problem>,
 }
 
-/// What a host says of itself. Its lists begin with what matters most, and are cut the shorter the larger the cluster is.
+/// A host's report about itself. Its lists are sorted by importance, and are truncated more in
+/// larger clusters.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostReport {
     pub state: State,
     pub epoch: u32,
     pub endpoints: usize,
-    /// Peers that share an encrypted network with it, and those of them with live SAs.
+    /// Number of peers that share an encrypted network with the host. `open` counts how many of
+    /// them have live SAs.
     pub peers: usize,
     pub open: usize,
-    /// Those with endpoints on it.
+    /// Number of unencrypted networks that have endpoints on the host.
     pub plain_networks: usize,
     pub problems: Vec<Problem>,
 
-    /// The newest first, without samples of drops.
+    /// Recent events, newest first. Dropped-packet samples are excluded.
     pub events: Vec<Event>,
     pub load: Load,
     #[serde(default)]
     pub traffic: Option<Traffic>,
 }
 
-/// How near a host is to its limits.
+/// How close a host is to the limits of its network interface and CPUs.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Load {
-    /// The busiest of those that lead to peers.
+    /// The busiest of the underlay interfaces through which peers are reached.
     #[serde(default)]
     pub device: Option<DeviceLoad>,
-    /// The time of the processor that spends most in soft interrupts.
+    /// Share of time spent in softirqs on the CPU that spends the most.
     pub soft_interrupts_percent: u8,
-    /// The limit that it is at.
+    /// Describes the limit that the host has reached, if any.
     #[serde(default)]
     pub limit: Option<Problem>,
 }
 
-/// All that passes a device, also what is not the overlay's.
+/// Load of an underlay interface, including traffic that does not belong to the overlay.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct DeviceLoad {
     pub name: String,
-    /// `None` if the driver does not tell, as that of many virtual machines.
+    /// Link speed in Mbit/s. `None` if the driver does not report it, as in many virtual machines.
     #[serde(default)]
     pub speed_megabits: Option<u32>,
     pub sent_bytes_per_second: u64,
     pub received_bytes_per_second: u64,
-    /// The faster direction against the speed.
+    /// Utilization of the busier direction, relative to the link speed.
     #[serde(default)]
     pub used_percent: Option<u8>,
     pub packets_per_second: u64,
-    /// By its queues, in both directions.
+    /// Packets per second that the interface's queues drop, in both directions.
     pub dropped_per_second: u64,
 }
 
-/// What the containers of a host exchange.
+/// The container traffic of one host.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Traffic {
-    /// To all peers, also those that are not listed.
+    /// Encrypted traffic to all peers, including peers that are omitted from `links`.
     pub encrypted_bytes_per_second: u64,
     pub plain_bytes_per_second: u64,
     pub links: Vec<Link>,
-    /// Of those that are not listed.
+    /// Number of links that are omitted from `links`.
     pub other_links: usize,
     pub containers: Vec<ContainerTraffic>,
-    /// Of those with flows that are not listed.
+    /// Number of containers with flows that are omitted from `containers`.
     pub other_containers: usize,
-    /// The counters of the last hour.
+    /// The host's drop counters for the last hour.
     pub drops: Vec<Drop>,
-    /// Flows with drops.
+    /// The flows that have dropped packets.
     pub dropped: Vec<Flow>,
-    /// Packets that the programs had no room to count.
+    /// Packets per second that the BPF programs could not count because the flow table was full.
     pub missed_per_second: u64,
 }
 
-/// What passes in a second, seen from one end.
+/// Per-second traffic rates, from the point of view of one end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Rates {
     pub sent_bytes: u64,
     pub received_bytes: u64,
-    /// Of this end.
+    /// TCP retransmissions per second by this end only.
     pub retransmits: u64,
     pub dropped: u64,
 }
 
-/// The data path from a host to a peer, for one kind of networks.
+/// The unencrypted or the encrypted data path from a host to one peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Link {
     pub peer: String,
@@ -164,48 +169,50 @@ pub struct Link {
     pub latency_microseconds: Option<u64>,
     #[serde(default)]
     pub loss_percent: Option<u8>,
-    /// Largest packet of containers, bytes.
+    /// Size in bytes of the largest container packet that the path carries.
     #[serde(default)]
     pub mtu: Option<u32>,
-    /// Whether it has no live SA.
+    /// Whether traffic to the peer is dropped because there is no live SA.
     pub closed: bool,
-    /// Why nothing passes.
+    /// Why no traffic gets through on this path, if it is blocked.
     #[serde(default)]
     pub blocked: Option<Problem>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerTraffic {
-    /// Of the endpoint, or an address behind one.
+    /// The endpoint's name, or an IP address in a subnet that an endpoint routes.
     pub name: String,
     pub network: String,
     pub per_second: Rates,
-    /// The ways that any of its flows take, also of those whose partners are not listed.
+    /// The encryption states of all the container's flows, including flows to unlisted partners.
     pub encryption: Vec<FlowEncryption>,
     pub partners: Vec<Partner>,
-    /// Of those that are not listed.
+    /// Number of partners that are omitted from `partners`.
     pub other_partners: usize,
 }
 
-/// Whom a container talks to.
+/// An endpoint or address with which a container exchanges traffic.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Partner {
-    /// Or its address.
+    /// The partner's endpoint name, or its IP address if it has no name.
     pub name: String,
     #[serde(default)]
     pub node: Option<String>,
-    /// By which the container reaches it.
+    /// The service through which the container reaches the partner, if any.
     #[serde(default)]
     pub service: Option<String>,
     pub encryption: FlowEncryption,
     pub per_second: Rates,
-    /// Of the fastest connection of TCP that has one.
+    /// Round-trip time of the TCP connection with the highest byte rate among those that have a
+    /// measurement.
     #[serde(default)]
     pub round_trip_microseconds: Option<u32>,
 }
 
 impl Host {
-    /// Whether it should have answered, and has not.
+    /// Returns whether the host failed to respond. A host whose release is too old to report does
+    /// not count.
     pub fn is_silent(&self) -> bool {
         let mut silence = self.silence.iter();
         silence.any(|silence| silence.severity != Severity::Warning)

@@ -1,11 +1,14 @@
+//! Wrappers for secrets and backups in API messages. Their `Debug` output hides the contents.
+
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-/// A join token, unlock key or backup key as text: zeroized when dropped, never printed by accident.
+/// A join token, unlock key or backup key in text form. It is zeroized on drop and redacted in
+/// `Debug` output.
 ///
-/// It is serialized as its text, for the socket alone.
+/// It serializes as plain text, so it must only be serialized for the API socket.
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct SecretText(Zeroizing<String>);
@@ -15,7 +18,7 @@ impl SecretText {
         Self(text.into())
     }
 
-    /// The text for who must have it, and for nothing else.
+    /// Returns the secret. Pass it only to its intended recipient, and never log it.
     pub fn expose(&self) -> &str {
         &self.0
     }
@@ -39,7 +42,7 @@ impl fmt::Debug for SecretText {
     }
 }
 
-/// The sealed bytes of a backup, in JSON as base64 (RFC 4648 section 4).
+/// The encrypted bytes of a backup. In JSON they are encoded as base64 (RFC 4648 section 4).
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct Blob(pub Vec<u8>);
 

@@ -1,4 +1,5 @@
-//! Services: one address and name for many endpoints.
+//! API types for services. A service is a virtual IP address and DNS name that load-balances across
+//! endpoints.
 
 use std::net::IpAddr;
 
@@ -14,27 +15,31 @@ use overlay_core::{
 use overlay_ebpf::abi::Vni;
 use serde::{Deserialize, Serialize};
 
-/// `POST /v1/services`, answered by the [`Service`].
+/// Request body of `POST /v1/services`. The response is a [`Service`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ServiceCreate {
     pub name: String,
-    /// Name or VNI.
+    /// The network's name or VNI.
     pub network: String,
-    /// One is chosen for each family of the network that is missing here.
+    /// Requested virtual IP addresses. One is allocated for each of the network's IP families that
+    /// is missing here.
     #[serde(default)]
     pub addresses: Vec<IpAddr>,
-    /// Without any, each port leads to the same one of the backends.
+    /// The service's ports. If empty, every port is forwarded to the same port number on the
+    /// backends.
     #[serde(default)]
     pub ports: Vec<ServicePort>,
-    /// The labels of its backends. Without any, they are the endpoints that have its name.
+    /// Labels that select the backends. If empty, the backends are the endpoints with the service's
+    /// name.
     #[serde(default)]
     pub selector: Labels,
     #[serde(default)]
     pub affinity: Affinity,
 }
 
-/// `PATCH /v1/services/{network}/{name}`: what is given takes the place of what the service has.
+/// Request body of `PATCH /v1/services/{network}/{name}`. Each field that is present replaces the
+/// service's current value.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct ServiceUpdate {
@@ -56,7 +61,7 @@ pub struct Service {
 }
 
 impl Service {
-    /// Without its backends.
+    /// Converts a service from the cluster state. `backends` is left empty.
     pub fn of(service: &ClusterService, network: &ClusterNetwork) -> Self {
         let facts = &service.attributes;
         Self {
@@ -72,20 +77,20 @@ impl Service {
     }
 }
 
-/// An endpoint behind a service, as the node that answers sees it.
+/// An endpoint that receives a service's connections, as seen by the node that served the request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceBackend {
     pub endpoint: String,
     pub node: String,
     pub addresses: Vec<IpAddr>,
     pub state: BackendState,
-    /// Of the clients on the node that answers.
+    /// Connections to this backend from clients on the node that served the request.
     pub connections: Connections,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Connections {
     pub open: u64,
-    /// Since it became a backend.
+    /// Number of connections opened since the endpoint became a backend.
     pub total: u64,
 }

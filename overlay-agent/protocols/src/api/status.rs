@@ -1,4 +1,4 @@
-//! How this node is: what an operator looks at first.
+//! API types for this node's health: its status, problems, drop counters and peers.
 
 use std::net::IpAddr;
 
@@ -16,12 +16,12 @@ use super::{
     node_state::{Availability, NodeStatus},
 };
 
-/// `GET /v1/version`.
+/// Response to `GET /v1/version`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Version {
-    /// Of the agent.
+    /// The agent's release version.
     pub version: String,
-    /// Of this API.
+    /// Version number of the local API.
     pub api: u32,
     pub pid: u32,
 }
@@ -36,27 +36,28 @@ impl Version {
     }
 }
 
-/// This node's part in a cluster.
+/// This host's cluster membership state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum State {
     NoCluster,
-    /// A manager whose state an operator must unlock.
+    /// The node is a manager, and an operator must unlock its stored state.
     Locked,
     Joining,
     Member,
-    /// It was removed; its encrypted networks are closed.
+    /// The node was evicted from the cluster. Traffic on its encrypted networks is dropped.
     Evicted,
-    /// It belongs to a cluster and does not run; the problems say why.
+    /// The host belongs to a cluster, but its node is not running. [`Status::problems`] gives the
+    /// reason.
     Stopped,
     #[serde(other)]
     Unknown,
 }
 
-/// `GET /v1/status`.
+/// Response to `GET /v1/status`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
-    /// Of the agent.
+    /// The agent's release version.
     pub version: String,
     pub state: State,
     #[serde(default)]
@@ -82,7 +83,7 @@ pub struct Status {
     pub problems: Vec<Problem>,
 }
 
-/// This node in its cluster.
+/// The local node's identity, role and availability.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SelfNode {
     pub id: String,
@@ -92,32 +93,36 @@ pub struct SelfNode {
     pub availability: Availability,
 }
 
-/// Whether all that should be encrypted is.
+/// Summary of which of this node's traffic is encrypted.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Encryption {
-    /// Networks with endpoints on this node.
+    /// Number of encrypted networks that have endpoints on this node.
     pub encrypted_networks: usize,
     pub plain_networks: Vec<String>,
-    /// Encrypted networks whose Docker containers reach the outside, because somebody asked for it.
+    /// Encrypted networks for which egress was explicitly enabled, so that their Docker containers
+    /// can reach destinations outside the overlay.
     #[serde(default)]
     pub egress: Vec<String>,
-    /// Peers that share an encrypted network with this node, and those of them with live SAs.
+    /// Number of peers that share an encrypted network with this node. `open` counts how many of
+    /// them have live SAs.
     pub peers: usize,
     pub open: usize,
-    /// The others: nothing of an encrypted network goes to them, also not in clear.
+    /// Peers without live SAs. Traffic to them on encrypted networks is dropped, and never sent
+    /// unencrypted.
     pub closed: Vec<ClosedPeer>,
-    /// Cleartext packets of encrypted networks that a barrier stopped, on the way out or in.
+    /// Number of unencrypted packets of encrypted networks that a barrier dropped, outbound or
+    /// inbound.
     pub cleartext_stopped: u64,
 }
 
-/// A peer without live SAs.
+/// A peer that has no live IPsec SAs, so that traffic to it on encrypted networks is dropped.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClosedPeer {
     pub name: String,
     pub why: String,
 }
 
-/// The epoch that traffic belongs to.
+/// The key epoch that currently encrypts traffic, and the state of its rotation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EpochStatus {
     pub number: u32,
@@ -126,22 +131,23 @@ pub struct EpochStatus {
     pub next_rotation: Time,
 }
 
-/// The managers, as this node sees them.
+/// Reachability and quorum of the managers, as seen by this node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Managers {
     pub total: usize,
     pub reachable: usize,
-    /// Of them all, those that have a vote: a new one gets the log first. `None` on a worker, which does
-    /// not know.
+    /// Number of managers that vote. A new manager only votes after it has caught up on the Raft
+    /// log. `None` on a worker, which does not have this information.
     #[serde(default)]
     pub voters: Option<usize>,
-    /// Whether more than half can be reached. Without it traffic goes on and nothing can be changed.
+    /// Whether more than half of the managers are reachable. Without a quorum, traffic continues
+    /// but the cluster state cannot change.
     pub quorum: bool,
     #[serde(default)]
     pub leader: Option<String>,
 }
 
-/// Nodes of the cluster.
+/// Counts of the cluster's nodes by state.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Nodes {
     pub total: usize,
@@ -154,75 +160,77 @@ pub struct Nodes {
     pub outdated: Vec<String>,
 }
 
-/// The UDP port between the tunnels of the cluster's nodes.
+/// The UDP port of the cluster's VXLAN tunnels.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VxlanPort {
     pub port: u16,
-    /// Devices and sockets of other software on this host that have it, too.
+    /// Other software's interfaces and sockets on this host that use the same port.
     #[serde(default)]
     pub shared_with: Vec<String>,
 }
 
-/// Endpoints that this node knows.
+/// Number of local and remote endpoints that this node knows about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Endpoints {
     pub local: usize,
     pub remote: usize,
 }
 
-/// Who dropped a packet.
+/// The component that dropped a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Layer {
-    /// Our programs.
+    /// The overlay's BPF programs.
     Program,
-    /// XFRM or the firewall.
+    /// The kernel's IPsec (XFRM) layer or the firewall.
     Kernel,
-    /// The agent: datagrams of gossip, and records in them.
+    /// The agent, which rejected gossip datagrams or records in them.
     Gossip,
     #[serde(other)]
     Unknown,
 }
 
-/// Dropped packets.
+/// A counter of the packets that were dropped for one reason.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Drop {
     pub layer: Layer,
-    /// Name of a drop reason, or of a counter of the kernel.
+    /// Name of the BPF drop reason or of the kernel counter.
     pub reason: String,
-    /// Where in the path; empty for counters of the kernel.
+    /// Where in the data path the packets were dropped. Empty for kernel counters.
     #[serde(default)]
     pub direction: String,
     pub packets: u64,
-    /// How many of them within the last hour.
+    /// Number of these packets that were dropped within the last hour.
     #[serde(default)]
     pub lately: Option<u64>,
     #[serde(default)]
     pub bytes: Option<u64>,
-    /// What the reason means.
+    /// Human-readable explanation of `reason`.
     pub text: String,
 }
 
 string_enum! {
-    /// How much it matters.
+    /// How serious a [`Problem`] is.
     #[derive(PartialOrd, Ord)]
     pub enum Severity {
-        /// Nothing fails yet.
+        /// Nothing is failing yet.
         Warning = "warning",
-        /// Traffic or control fails.
+        /// Traffic or the control plane is failing.
         Error = "error",
-        /// A human must act: a clone, a restored state, an attack.
+        /// An operator must intervene, for example because of a cloned node, a restored state or an
+        /// attack.
         Alarm = "alarm",
         #[serde(other)]
         Unknown = "unknown",
     }
 }
 
-/// Something that is not as it should be.
+/// A fault or risk that the agent has detected, with advice on how to resolve it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {
     pub severity: Severity,
-    /// The kind of problem. Programs use this field, because the wording of the message may change.
+    /// Machine-readable type of the problem. Clients should match on this field, because the
+    /// wording of the message may change.
     #[serde(default)]
     pub code: ProblemCode,
     #[serde(default)]
@@ -233,8 +241,8 @@ pub struct Problem {
 }
 
 impl Problem {
-    /// A problem without subjects. The remedy is the text after [`REMEDY`](super::REMEDY), if `error` writes that
-    /// separator.
+    /// Creates a problem without subjects. The remedy is the text after [`REMEDY`](super::REMEDY),
+    /// if `error` writes that separator.
     pub fn from_error(
         severity: Severity,
         code: ProblemCode,
@@ -250,8 +258,8 @@ impl Problem {
         }
     }
 
-    /// Whether both report the same condition, even if the figures in their messages differ. Problems from a release
-    /// without codes are the same only if they are identical.
+    /// Returns whether both problems report the same condition, even if numbers in their messages
+    /// differ. Problems from a release without codes match only if they are identical.
     pub fn is_same(&self, other: &Self) -> bool {
         match self.code == ProblemCode::UNKNOWN {
             true => self == other,
@@ -259,7 +267,7 @@ impl Problem {
         }
     }
 
-    /// A problem with the code `unknown`.
+    /// Creates a problem with the code `unknown`.
     #[deprecated(
         since = "0.5.0",
         note = "use `Problem::from_error`, which takes a code"
@@ -269,43 +277,43 @@ impl Problem {
     }
 }
 
-/// `GET /v1/peers` lists them: the nodes that this one has tunnels with.
+/// A node to which this node has a tunnel, as listed by `GET /v1/peers`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peer {
     pub index: PeerIndex,
     pub name: String,
     pub status: NodeStatus,
-    /// Why it is down, where that is known, and what to do.
+    /// Why the peer is down, with a remedy, if the cause is known.
     #[serde(default)]
     pub reason: Option<String>,
     pub vtep: IpAddr,
-    /// Device and MTU of the route to it.
+    /// The underlay interface of the route to the peer. `path_mtu` is that route's MTU.
     #[serde(default)]
     pub device: Option<String>,
     #[serde(default)]
     pub path_mtu: Option<u32>,
-    /// The SAs that carry traffic to it; `None` if it shares no encrypted network with this node, or is
-    /// closed.
+    /// Key epoch of the outbound SAs to the peer. `None` if the peer shares no encrypted network
+    /// with this node, or has no live SAs.
     #[serde(default)]
     pub epoch: Option<u32>,
     #[serde(default)]
     pub slot: Option<u8>,
     #[serde(default)]
     pub lanes: u8,
-    /// Why encrypted networks are closed to it.
+    /// Why traffic to the peer on encrypted networks is dropped, if it is.
     #[serde(default)]
     pub closed: Option<String>,
     pub tx_packets: u64,
     pub tx_bytes: u64,
     pub rx_packets: u64,
     pub rx_bytes: u64,
-    /// What probes show, one for each kind of networks that it shares with this node.
+    /// Probe results, one for each kind of network (unencrypted or encrypted) shared with the peer.
     #[serde(default)]
     pub paths: Vec<PeerPath>,
 }
 
 string_enum! {
-    /// How the packets of a network go to other nodes.
+    /// Whether a network's traffic between nodes is encrypted.
     pub enum NetworkKind {
         Plain = "plain",
         Encrypted = "encrypted",
@@ -323,20 +331,21 @@ impl From<PathKind> for NetworkKind {
     }
 }
 
-/// The data path to a peer, for one kind of networks.
+/// Probe results for the unencrypted or the encrypted data path to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerPath {
     pub network: NetworkKind,
-    /// Whether the peer answers. `None` if that is not known, because the path is new or closed.
+    /// Whether the peer replies to probes. `None` if that is unknown, because the path is new or
+    /// closed.
     #[serde(default)]
     pub answers: Option<bool>,
-    /// Of the latest probes, those without an answer.
+    /// Percentage of recent probes that got no reply.
     #[serde(default)]
     pub loss_percent: Option<u8>,
-    /// Of the latest answer, there and back.
+    /// Round-trip time of the most recent successful probe.
     #[serde(default)]
     pub latency_microseconds: Option<u64>,
-    /// Largest packet of a container that comes through and back, bytes.
+    /// Size in bytes of the largest container packet that passes in both directions.
     #[serde(default)]
     pub mtu: Option<u32>,
 }

@@ -1,10 +1,12 @@
+//! The timestamp type of the local API.
+
 use std::{fmt, time::Duration};
 
 use ::time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use overlay_core::time::Timestamp;
 use serde::{Deserialize, Serialize, de};
 
-/// A time of the cluster, in JSON as RFC 3339 text in UTC, to the second.
+/// A point in time. In JSON it is an RFC 3339 string in UTC, with a resolution of one second.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Time(pub Timestamp);
 
@@ -13,12 +15,12 @@ impl Time {
         Self(Timestamp::from_secs(seconds))
     }
 
-    /// How long ago it was at `now`; zero if it is still to come.
+    /// Returns the time elapsed from `self` to `now`, or zero if `self` is in the future.
     pub const fn age(self, now: Self) -> Duration {
         now.0.since(self.0)
     }
 
-    /// How long it is until then; zero if it is past.
+    /// Returns the time remaining from `now` until `self`, or zero if `self` is in the past.
     pub const fn until(self, now: Self) -> Duration {
         self.0.since(now.0)
     }
