@@ -1,5 +1,8 @@
-//! What a Docker engine asks of a network and IPAM driver. It posts JSON to a path that names the call, and gets JSON back,
-//! with a message where the call failed (docs/extend/plugins_network.md of Docker's documentation, and its sources).
+//! Docker's plugin protocol for network and IPAM drivers.
+//!
+//! The Docker daemon posts JSON to a path that names the call. The driver responds with JSON, which
+//! contains an error message if the call failed. See `docs/extend/plugins_network.md` in Docker's
+//! documentation, and Docker's source code.
 
 use std::{collections::BTreeMap, fmt, net::IpAddr};
 
@@ -9,19 +12,19 @@ use overlay_ebpf::abi::MacAddr;
 use serde::{Deserialize, Deserializer, Serialize, de::DeserializeOwned};
 use serde_json::{Map, Value, json};
 
-/// The driver's name, and that of its socket. `overlay` is the engine's own.
+/// Name of the driver and of its socket. The name `overlay` is taken by Docker's built-in driver.
 pub const DRIVER: &str = "ovl";
 
-/// Options of the driver itself among those of a network.
+/// Key under which Docker nests the user's `--opt` values in a network's options.
 const GENERIC_OPTION: &str = "com.docker.network.generic";
 const INTERNAL_OPTION: &str = "com.docker.network.internal";
 const PORTMAP_OPTION: &str = "com.docker.network.portmap";
-/// Options that the engine itself adds begin with this.
+/// Prefix of the options that Docker itself adds.
 const DOCKER_OPTION_PREFIX: &str = "com.docker.network.";
 const ADDRESS_TYPE_OPTION: &str = "RequestAddressType";
 const GATEWAY_ADDRESS_TYPE: &str = "com.docker.network.gateway";
 
-/// Why a request can't be read.
+/// Error from parsing a Docker plugin request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProtocolError {
     #[error(
@@ -29,7 +32,8 @@ pub enum ProtocolError {
          than the Docker daemon"
     )]
     UnknownCall(String),
-    /// What an engine sends when a connection broke before the answer.
+    /// The body is empty. Docker retries a call in this form if the connection broke before the
+    /// response.
     #[error(
         "the {0} request has no body, because the connection to the driver was interrupted: try \
          again"
@@ -39,7 +43,7 @@ pub enum ProtocolError {
     InvalidBody { call: &'static str, reason: String },
 }
 
-/// A call, with what it says.
+/// A parsed plugin call from the Docker daemon.
 #[derive(Debug, Clone, PartialEq)]
 pub enum DriverRequest {
     Activate,
@@ -53,7 +57,7 @@ pub enum DriverRequest {
     EndpointInfo(EndpointRef),
     Join(Join),
     Leave(EndpointRef),
-    /// Calls that this driver has no use for.
+    /// A call that needs no action from this driver, such as `DiscoverNew`.
     Ignored,
     IpamCapabilities,
     AddressSpaces,
@@ -64,7 +68,7 @@ pub enum DriverRequest {
 }
 
 impl DriverRequest {
-    /// Reads the call that was posted to a path.
+    /// Parses a call from its URL path and JSON body.
     pub fn parse(path: &str, body: &[u8]) -> Result<Self, ProtocolError> {
         Ok(match path.trim_start_matches('/') {
             "Plugin.Activate" => Self::Activate,
@@ -109,7 +113,7 @@ impl DriverRequest {
     }
 }
 
-/// The beginning of a text that an error names.
+/// Returns the first 80 characters of `text`, escaped for use in an error message.
 fn excerpt(text: &str) -> String {
     let prefix: String = text.chars().take(80).collect();
     visible::escape_line(&prefix).into_owned()
@@ -119,7 +123,7 @@ fn parse_body<T: DeserializeOwned>(call: &'static str, body: &[u8]) -> Result<T,
     if body.trim_ascii().is_empty() {
         return Err(ProtocolError::EmptyBody(call));
     }
-    // A list would do for a structure, too.
+    // Parse as an object first, because serde would also accept a JSON array for a struct.
     let content = serde_json::from_slice::<Map<String, Value>>(body);
     let read = content.and_then(|content| serde_json::from_value(content.into()));
     read.map_err(|error| ProtocolError::InvalidBody {
@@ -128,7 +132,7 @@ fn parse_body<T: DeserializeOwned>(call: &'static str, body: &[u8]) -> Result<T,
     })
 }
 
-/// `null` is what the engine writes for a map or list that is empty.
+/// Deserializes `null` as the default value. Docker writes `null` for empty maps and lists.
 pub fn or_default<'de, T, D>(deserializer: D) -> Result<T, D::Error>
 where
     T: Default + Deserialize<'de>,
@@ -137,7 +141,7 @@ where
     Ok(Option::deserialize(deserializer)?.unwrap_or_default())
 }
 
-/// An empty text is what the engine writes for what there is none of.
+/// Parses an optional string field. Docker writes an empty string for an absent value.
 fn or_none<'de, T, D>(deserializer: D) -> Result<Option<T>, D::Error>
 where
     T: std::str::FromStr<Err: fmt::Display>,
@@ -153,7 +157,8 @@ where
     }
 }
 
-/// Its identifier with the engine: 64 hexadecimal digits, or 25 letters and digits in a swarm.
+/// Docker's ID of a network or an endpoint: 64 hexadecimal digits, or 25 letters and digits in a
+/// swarm.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct DockerId(String);
@@ -165,16 +170,16 @@ impl DockerId {
         &self.0
     }
 
-    /// The part that people see.
+    /// Returns the first 12 characters, as Docker commands display them.
     pub fn short(&self) -> &str {
         &self.0[..self.0.len().min(12)]
     }
 }
 
-/// Label of a network whose name is not known yet: the identifier that its engine gave it.
+/// Label that marks a network which still has a placeholder name. Its value is Docker's network ID.
 pub const UNNAMED_LABEL: &str = "overlay.engine";
 
-/// Whether an engine has just made the network, which takes its name in a moment.
+/// Returns whether the network was just created through Docker and still has its placeholder name.
 pub fn is_unnamed(network: &ClusterNetwork) -> bool {
     network.labels.get(UNNAMED_LABEL).is_some()
 }
@@ -218,11 +223,12 @@ pub struct EndpointRef {
     pub endpoint: DockerId,
 }
 
-/// One subnet of a network that the engine creates.
+/// One subnet of a network that Docker is creating.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct PoolData {
-    /// That of the driver if it gives the addresses, else the engine's own.
+    /// [`ADDRESS_SPACE`] if this driver assigns the addresses, otherwise the address space of
+    /// Docker's built-in IPAM.
     #[serde(default)]
     pub address_space: String,
     pub pool: IpNet,
@@ -243,12 +249,13 @@ pub struct CreateNetwork {
 }
 
 impl CreateNetwork {
-    /// Subnets, those of IPv4 first.
+    /// Returns the network's subnets, IPv4 first.
     pub fn pools(&self) -> impl Iterator<Item = &PoolData> {
         self.ipv4.iter().chain(&self.ipv6)
     }
 
-    /// What `--opt` says, by name; a swarm gives the options without a layer of their own.
+    /// Returns the user's `--opt` values by name. Docker nests them under
+    /// `com.docker.network.generic`, whereas Docker Swarm passes them at the top level.
     pub fn options(&self) -> BTreeMap<String, String> {
         let given = match self.options.get(GENERIC_OPTION) {
             Some(Value::Object(generic)) => generic,
@@ -264,7 +271,7 @@ impl CreateNetwork {
             .collect()
     }
 
-    /// Whether it was made with `--internal`.
+    /// Returns whether the network is being created with `--internal`.
     pub fn is_internal(&self) -> bool {
         self.options.get(INTERNAL_OPTION).is_some_and(is_true)
     }
@@ -309,7 +316,7 @@ pub struct CreateEndpoint {
 }
 
 impl CreateEndpoint {
-    /// What `--driver-opt` says: labels of the endpoint.
+    /// Returns the user's `--driver-opt` values, which become the endpoint's labels.
     pub fn labels(&self) -> BTreeMap<String, String> {
         let own = self.options.iter();
         own.filter(|(name, _)| !name.starts_with("com.docker."))
@@ -322,7 +329,7 @@ impl CreateEndpoint {
 pub struct Join {
     #[serde(flatten)]
     pub ids: EndpointRef,
-    /// Where the network namespace of the container is, or will be.
+    /// Path of the container's network namespace, which may not exist yet.
     #[serde(rename = "SandboxKey", default)]
     pub sandbox: String,
     #[serde(rename = "Options", default, deserialize_with = "or_default")]
@@ -330,7 +337,8 @@ pub struct Join {
 }
 
 impl Join {
-    /// The ports of the host that `-p` names, unless another network leads to them.
+    /// Returns the host ports that were requested with `-p`. The list is empty if another of the
+    /// container's networks has already published them.
     pub fn published_ports(&self) -> Vec<u64> {
         let ports = self.options.get(PORTMAP_OPTION).and_then(Value::as_array);
         ports
@@ -345,14 +353,15 @@ impl Join {
 pub struct RequestPool {
     #[serde(rename = "Pool", default, deserialize_with = "or_none")]
     pub pool: Option<IpNet>,
-    /// What `--ip-range` says.
+    /// The range given with `--ip-range`.
     #[serde(rename = "SubPool", default, deserialize_with = "or_none")]
     pub range: Option<IpNet>,
     #[serde(rename = "V6", default)]
     pub is_ipv6: bool,
 }
 
-/// A pool as this driver names it to the engine: the subnet, and after a space the range for addresses.
+/// The ID by which this driver identifies an address pool to Docker. Its text form is the subnet,
+/// optionally followed by a space and the allocation range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub struct PoolId {
@@ -400,7 +409,7 @@ pub struct RequestAddress {
 }
 
 impl RequestAddress {
-    /// Whether it is the address that no container gets.
+    /// Returns whether Docker is requesting the subnet's gateway address rather than a container's.
     pub fn is_gateway(&self) -> bool {
         self.options
             .get(ADDRESS_TYPE_OPTION)
@@ -418,7 +427,8 @@ pub struct ReleaseAddress {
 }
 
 impl ReleaseAddress {
-    /// What takes the answer to a request back; `None` if nothing was given.
+    /// Builds the release that undoes a successful `RequestAddress`. Returns `None` if `response`
+    /// assigned no container address.
     pub fn for_rollback(request: &RequestAddress, response: &Value) -> Option<Self> {
         let given: IpNet = response.get("Address")?.as_str()?.parse().ok()?;
         (!request.is_gateway()).then(|| Self {
@@ -428,7 +438,7 @@ impl ReleaseAddress {
     }
 }
 
-/// Answers.
+/// Builders for the JSON responses to Docker's plugin calls.
 pub mod response {
     use super::*;
 
@@ -436,12 +446,14 @@ pub mod response {
         json!({"Implements": ["NetworkDriver", "IpamDriver"]})
     }
 
-    /// `scope` is `local` for networks of one engine, `global` for those of a swarm.
+    /// Builds the `GetCapabilities` response. `scope` is `local` for networks of a single Docker
+    /// daemon, or `global` for swarm networks.
     pub fn network_capabilities(scope: &str) -> Value {
         json!({"Scope": scope, "ConnectivityScope": "global"})
     }
 
-    /// After its own restart the engine asks again for the addresses of running containers.
+    /// Builds the IPAM `GetCapabilities` response. It asks Docker to replay the address requests of
+    /// running containers after a daemon restart.
     pub fn ipam_capabilities() -> Value {
         json!({"RequiresMACAddress": false, "RequiresRequestReplay": true})
     }
@@ -458,7 +470,8 @@ pub mod response {
         json!({"Address": format!("{address}/{prefix_length}"), "Data": {}})
     }
 
-    /// The engine takes what the endpoint has beyond what it gave itself.
+    /// Builds the `CreateEndpoint` response. Pass `mac` only if Docker did not specify one, because
+    /// the response may only contain values that the request lacked.
     pub fn endpoint(mac: Option<MacAddr>) -> Value {
         match mac {
             Some(mac) => json!({"Interface": {"MacAddress": mac.to_string()}}),
@@ -466,8 +479,9 @@ pub mod response {
         }
     }
 
-    /// The engine moves `interface` into the container, and names it `eth` and a number. It adds a bridge of its own for a
-    /// way out without `gateways`.
+    /// Builds the `Join` response. Docker moves `interface` into the container and renames it to
+    /// `eth<N>`. If `has_egress` is set and `gateways` is empty, Docker also connects its own
+    /// bridge for egress.
     pub fn joined(interface: &str, has_egress: bool, gateways: &[std::net::IpAddr]) -> Value {
         let mut joined = json!({
             "InterfaceName": {"SrcName": interface, "DstPrefix": "eth"},
@@ -484,15 +498,17 @@ pub mod response {
         joined
     }
 
-    /// Network drivers say `Err`, IPAM drivers `Error`. The engine keeps the message as the reason why a container does not
-    /// run, and the driver's name tells it from others.
+    /// Builds an error response with both `Err` (for network calls) and `Error` (for IPAM calls).
+    ///
+    /// Docker stores the message as the reason why a container failed to start. The driver-name
+    /// prefix lets the agent recognize its own errors there.
     pub fn error(message: &impl fmt::Display) -> Value {
         let message = format!("{DRIVER}: {message}");
         json!({"Err": message, "Error": message})
     }
 }
 
-/// The address space of networks whose addresses this driver gives.
+/// Name of the IPAM address space for networks whose addresses this driver assigns.
 pub const ADDRESS_SPACE: &str = "ovl";
 
 #[cfg(test)]

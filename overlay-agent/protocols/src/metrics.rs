@@ -1,18 +1,19 @@
-//! Which text format a scraper wants (RFC 9110 section 12.5.1).
+//! Selects the metrics text format from a scraper's `Accept` header (RFC 9110 section 12.5.1).
 
 use prometheus_client::encoding::prometheus_text;
 
-/// A text format of metrics.
+/// A text exposition format for metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TextFormat {
-    /// OpenMetrics 1.0.
+    /// The OpenMetrics text format, version 1.0.
     OpenMetrics,
-    /// Prometheus' own, version 0.0.4.
+    /// The Prometheus text format, version 0.0.4.
     Prometheus,
 }
 
 impl TextFormat {
-    /// The format for a header `Accept`: OpenMetrics for who names it and does not like plain text better.
+    /// Selects the format for an `Accept` header. OpenMetrics is chosen only if the header lists it
+    /// with a weight at least as high as that of `text/plain`.
     pub fn negotiate(accept: &str) -> Self {
         let mut open = 0;
         let mut plain = 0;
@@ -41,7 +42,8 @@ impl TextFormat {
     }
 }
 
-/// The weight `q=0.5` in thousandths. One that makes no sense is 0: who wrote it gets what everybody can read.
+/// Parses a weight parameter such as `q=0.5` into thousandths. An invalid weight counts as 0, so
+/// the client falls back to the universally supported Prometheus format.
 fn parse_quality(parameter: &str) -> Option<u16> {
     let (name, value) = parameter.split_once('=')?;
     if !name.trim().eq_ignore_ascii_case("q") {
@@ -66,7 +68,7 @@ mod tests {
             ("", TextFormat::Prometheus),
             ("*/*", TextFormat::Prometheus),
             ("text/html, */*;q=0.1", TextFormat::Prometheus),
-            // Prometheus 2.42.
+            // The header that Prometheus 2.42 sends.
             (
                 "application/openmetrics-text;version=1.0.0,application/openmetrics-text;version=0.0.1;q=0.75,text/plain;version=0.0.4;q=0.5,*/*;q=0.1",
                 TextFormat::OpenMetrics,

@@ -1,9 +1,9 @@
 //! Parses the rules by which a host forbids kernel modules: modprobe.d(5) files and the kernel command line.
 
-/// The name of the kernel command line as the source of a rule.
+/// The value of [`Rule::source`] for rules that come from the kernel command line.
 pub const COMMAND_LINE: &str = "the kernel command line";
 
-/// A rule that keeps a module from being loaded.
+/// A host rule that can prevent a kernel module from being loaded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rule {
     /// The path of the file on the host, or [`COMMAND_LINE`].
@@ -13,7 +13,8 @@ pub struct Rule {
     kind: Kind,
 }
 
-/// Module names and patterns are stored with `_` for `-`, because modprobe treats the two as equal.
+/// The type and operands of a rule. Module names and patterns are stored with `_` in place of `-`,
+/// because modprobe treats the two as equal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Kind {
     Blacklist(String),
@@ -27,9 +28,10 @@ enum Kind {
 }
 
 impl Rule {
-    /// Whether the rule forbids the module `name`, which the kernel requests as `alias`.
+    /// Returns whether the rule forbids the module `name`, which the kernel requests as `alias`.
     ///
-    /// `blacklist` counts, although `modprobe NAME` ignores it: it states that the module must not be loaded automatically.
+    /// A `blacklist` rule counts, although `modprobe NAME` ignores it, because it states that the
+    /// module must not be loaded automatically.
     pub fn forbids(&self, name: &str, alias: &str) -> bool {
         let names = [name, alias].map(normalize);
         let matches = |pattern: &str| {
@@ -43,7 +45,8 @@ impl Rule {
     }
 }
 
-/// The forbidding rules in the modprobe.d file at `path`.
+/// Returns the rules in a modprobe.d file that can forbid a module. `path` is recorded as their
+/// source.
 pub fn parse_file(path: &str, content: &str) -> Vec<Rule> {
     let content = content.replace("\\\n", "");
     let rules = content.lines().filter_map(|line| {
@@ -68,7 +71,8 @@ pub fn parse_file(path: &str, content: &str) -> Vec<Rule> {
     rules.collect()
 }
 
-/// The rules in `modprobe.blacklist=`, which modprobe applies, and in `module_blacklist=`, which the kernel applies.
+/// Returns the rules in the kernel parameters `modprobe.blacklist=`, which modprobe applies, and
+/// `module_blacklist=`, which the kernel applies.
 pub fn parse_command_line(line: &str) -> Vec<Rule> {
     let mut rules = Vec::new();
     for parameter in line.replace('"', "").split_ascii_whitespace() {
@@ -88,7 +92,7 @@ pub fn parse_command_line(line: &str) -> Vec<Rule> {
     rules
 }
 
-/// Whether an `install` command wraps the loading of its module, and so does not forbid it.
+/// Returns whether an `install` command still loads its module, and so is only a wrapper.
 fn loads_module(command: &[&str]) -> bool {
     let words = command.iter().take_while(|word| !word.starts_with('#'));
     let words: Vec<_> = words.map(|word| word.trim_matches(';')).collect();

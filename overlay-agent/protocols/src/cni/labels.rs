@@ -1,6 +1,7 @@
 //! The labels that identify an endpoint's container and pod.
 //!
-//! Kubernetes allows no colon in a key, so no pod passes for one of another namespace.
+//! The pod and namespace labels have a colon in their keys. Kubernetes forbids colons in label
+//! keys, so a pod cannot use its own labels to pose as a pod of another namespace.
 
 use std::collections::BTreeMap;
 
@@ -9,11 +10,12 @@ use overlay_core::{
     kubernetes::NamespacedName,
 };
 
-/// Labels by which the endpoints of runtimes are found again.
+/// Label with the container ID. Together with [`CONFIGURATION_LABEL`], it identifies the endpoint
+/// in later CNI calls.
 pub(super) const CONTAINER_LABEL: &str = "cni.container";
 pub(super) const CONFIGURATION_LABEL: &str = "cni.configuration";
 
-/// Whether a label is one of these.
+/// Returns whether `key` is one of the labels that identify a CNI attachment.
 fn is_cni_label(key: &str) -> bool {
     [CONTAINER_LABEL, CONFIGURATION_LABEL].contains(&key)
 }
@@ -22,12 +24,12 @@ const NAMESPACE_LABEL: &str = "kubernetes:namespace";
 const POD_LABEL: &str = "kubernetes:pod";
 const NAMESPACE_LABEL_PREFIX: &str = "namespace:";
 
-/// The beginning of a pod's name that a label has room for.
+/// Truncates a pod name to the maximum length of a label value.
 pub fn truncate_pod_name(pod: &str) -> &str {
     &pod[..pod.floor_char_boundary(Labels::MAX_VALUE)]
 }
 
-/// Those that say which pod it is.
+/// Returns the labels that record a pod's namespace and name.
 pub fn pod_identity_labels(namespace: &str, pod: &str) -> [(String, String); 2] {
     [
         (NAMESPACE_LABEL, namespace),
@@ -36,7 +38,8 @@ pub fn pod_identity_labels(namespace: &str, pod: &str) -> [(String, String); 2] 
     .map(|(key, value)| (key.into(), value.into()))
 }
 
-/// The pod of an endpoint, by its [`truncate_pod_name`] name.
+/// Reads the pod's namespace and name from an endpoint's labels. The name may have been shortened
+/// by [`truncate_pod_name`].
 pub fn pod_of(endpoint: &Labels) -> Option<NamespacedName> {
     Some((
         endpoint.get(NAMESPACE_LABEL)?.into(),
@@ -44,7 +47,8 @@ pub fn pod_of(endpoint: &Labels) -> Option<NamespacedName> {
     ))
 }
 
-/// What an endpoint shall have in place of its `present` ones. Those that are too long or too many are left out.
+/// Computes an endpoint's labels from its pod's and namespace's labels, keeping the identity labels
+/// from `current`. Labels that are invalid or exceed the limit on their number are dropped.
 pub fn desired_endpoint_labels(
     current: &Labels,
     pod: &BTreeMap<String, String>,

@@ -1,4 +1,5 @@
-//! Calls of container runtimes to the plugin `ovl`: by the [`specification`] of CNI, and by podman's [`netavark`].
+//! Parses container runtimes' calls to the `ovl` network plugin, and builds the results. Two
+//! protocols are supported: CNI ([`specification`]) and Podman's [`netavark`].
 
 pub mod labels;
 mod netavark;
@@ -27,30 +28,32 @@ use serde_json::Value;
 use self::labels::{CONFIGURATION_LABEL, CONTAINER_LABEL};
 use crate::api::{ApiError, Code};
 
-/// `POST /v1/cni`: how the plugin was run.
+/// Request body of `POST /v1/cni`: the arguments, environment and standard input with which the
+/// container runtime ran the plugin.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PluginCall {
     pub arguments: Vec<String>,
-    /// The variables whose names begin with `CNI_`.
+    /// The environment variables whose names start with `CNI_`.
     pub environment: BTreeMap<String, String>,
     pub input: String,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PluginAnswer {
-    /// What the plugin prints.
+    /// The JSON that the plugin prints to standard output, if any.
     pub output: Option<Value>,
 }
 
-/// What a runtime wants.
+/// The operation that a container runtime requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CniOperation {
     Add(Box<AddRequest>),
     Delete(Attachment),
-    /// With the addresses that the runtime knows of it.
+    /// Checks that an attachment still exists with the addresses that the runtime has recorded for
+    /// it.
     Check(Attachment, Vec<IpNet>),
-    /// Removes the attachments of a configuration, but those that are `valid`.
+    /// Removes all attachments of the network configuration, except those listed in `valid`.
     GarbageCollect {
         configuration: String,
         valid: BTreeSet<Attachment>,
@@ -60,10 +63,10 @@ pub enum CniOperation {
     },
 }
 
-/// An endpoint, as runtimes name it.
+/// Identifies an endpoint in the way that container runtimes do.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Attachment {
-    /// The runtime's name of the network.
+    /// The name of the network in the runtime's configuration.
     pub configuration: String,
     pub container: String,
     pub interface: String,
@@ -74,33 +77,33 @@ pub struct AddRequest {
     pub attachment: Attachment,
     pub network: String,
     netns: String,
-    /// Of the container; empty if the runtime does not say.
+    /// The container's or pod's name. Empty if the runtime does not supply one.
     name: String,
     aliases: Vec<String>,
     addresses: Vec<IpAddr>,
     mac: Option<MacAddr>,
     ports: Vec<PublishedPort>,
-    /// That of Kubernetes, if it is a pod.
+    /// The Kubernetes namespace, if the container is a pod.
     namespace: Option<String>,
-    /// Whether the runtime itself keeps sockets on the ports, as podman does.
+    /// Whether the runtime itself keeps sockets bound to the published ports, as Podman does.
     pub holds_ports: bool,
     protocol: PluginProtocol,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum PluginProtocol {
-    /// With the result so far.
+    /// CNI, with the result of the previous plugins in the chain.
     Cni(specification::CniResult),
     Netavark,
 }
 
-/// What an endpoint has got.
+/// The interface and addresses of a newly attached endpoint, to report to the runtime.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AddResult {
     pub host_device: String,
     pub mac: MacAddr,
     pub mtu: u32,
-    /// Each with its gateway, if the network has them.
+    /// The endpoint's addresses, each with its gateway if the network has one.
     pub addresses: Vec<(IpNet, Option<IpAddr>)>,
     pub has_default_route: bool,
     pub resolver: Option<IpAddr>,
@@ -145,7 +148,8 @@ fn parse_published_port(
 }
 
 impl Attachment {
-    /// `None` if no runtime has made the endpoint.
+    /// Recovers the attachment from an endpoint's labels. Returns `None` if the endpoint was not
+    /// created through this plugin.
     pub fn from_endpoint(endpoint: &LocalEndpoint) -> Option<Self> {
         Some(Self {
             configuration: endpoint.labels.get(CONFIGURATION_LABEL)?.to_owned(),
@@ -156,7 +160,8 @@ impl Attachment {
 }
 
 impl AddRequest {
-    /// Two containers may have one name: if it `is_taken`, the endpoint's ends with the beginning of the id.
+    /// Builds the request that attaches the endpoint. The endpoint is named after the container. If
+    /// `is_taken` reports that name as used, a prefix of the container ID is appended.
     pub fn to_attach_request(
         &self,
         is_taken: impl Fn(&str) -> bool,

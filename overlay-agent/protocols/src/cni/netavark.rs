@@ -1,4 +1,4 @@
-//! The plugin interface of netavark, 1.0.0.
+//! Implements version 1.0.0 of the plugin interface of netavark, Podman's network backend.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -44,9 +44,9 @@ struct NetavarkPortMapping {
     host_ip: String,
     host_port: u16,
     container_port: u16,
-    /// With commas between them.
+    /// One or more protocol names, separated by commas.
     protocol: String,
-    /// How many ports there are.
+    /// Number of consecutive ports that this mapping covers.
     range: u16,
 }
 
@@ -59,7 +59,8 @@ pub(super) fn parse_operation(call: &PluginCall) -> Result<CniOperation, ApiErro
         network_options: options,
     } = call.parse_input()?;
     let attachment = Attachment {
-        // A list of CNI may have the same name, and its `GC` knows none of these containers.
+        // Add a prefix, because a CNI configuration may have the same name, and its `GC` call would
+        // remove these containers as unknown.
         configuration: format!("netavark {}", network.name),
         container: container_id,
         interface: options.interface_name,

@@ -1,4 +1,4 @@
-//! The Container Network Interface, 0.3.0 to 1.1.0.
+//! Implements the Container Network Interface (CNI) specification, versions 0.3.0 to 1.1.0.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -12,7 +12,8 @@ use super::{
 };
 use crate::api::ApiError;
 
-/// What each call needs. A `DEL` works whatever else is wrong.
+/// The only configuration field that every call needs. It is parsed separately, so that `DEL` works
+/// even if the rest of the configuration is invalid.
 #[derive(Deserialize)]
 struct NetConfName {
     name: String,
@@ -23,7 +24,7 @@ struct NetConfName {
 struct NetConf {
     cni_version: String,
     name: String,
-    /// `None` is `name`.
+    /// The overlay network to attach to. Defaults to `name`.
     network: Option<String>,
     runtime_config: Option<CniRuntimeConfig>,
     prev_result: Option<CniResult>,
@@ -31,7 +32,7 @@ struct NetConf {
 
 #[derive(Deserialize)]
 struct GcConfig {
-    /// It may be `null`, and not missing.
+    /// The attachments to keep. The field may be `null`, but must be present.
     #[serde(
         rename = "cni.dev/valid-attachments",
         deserialize_with = "Option::deserialize"
@@ -59,11 +60,12 @@ struct CniRuntimeConfig {
 #[serde(untagged)]
 enum Aliases {
     List(Vec<String>),
-    /// As podman has them.
+    /// Aliases keyed by network name, as Podman sends them.
     ByNetwork(BTreeMap<String, Vec<String>>),
 }
 
-/// containerd begins the names with capitals.
+/// An entry of the `portMappings` capability. The aliases exist because containerd capitalizes the
+/// field names.
 #[derive(Deserialize)]
 struct CniPortMapping {
     #[serde(rename = "hostPort", alias = "HostPort")]
@@ -76,7 +78,7 @@ struct CniPortMapping {
     address: String,
 }
 
-/// A result, to which each plugin of a chain adds.
+/// A CNI result. Each plugin in a chain extends the result of the previous one.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct CniResult {
@@ -190,7 +192,7 @@ fn parse_add(call: &PluginCall, attachment: Attachment) -> Result<AddRequest, Ap
     })
 }
 
-/// With a prefix length or without.
+/// Parses an IP address and ignores an optional `/prefix` suffix.
 fn parse_address(text: &str) -> Result<IpAddr, ApiError> {
     text.split_once('/')
         .map_or(text, |(address, _)| address)

@@ -1,7 +1,7 @@
-//! The configuration file of the daemon: what each host sets for itself. What the cluster agreed on is
-//! in the managers' log.
+//! The agent's configuration file, which holds per-host settings. Cluster-wide settings are part of
+//! the replicated cluster state instead.
 //!
-//! Everything has a default. `docs/overlay-agent.toml` shows each setting with it.
+//! Every setting has a default, which `docs/overlay-agent.toml` shows.
 
 pub mod pod_network;
 mod reload;
@@ -32,27 +32,28 @@ pub use self::{
 };
 pub use overlay_core::cluster::DEFAULT_PORT;
 
-/// The pin directory of a node's data plane. Tests and demos with several nodes on one host give
-/// each its own.
+/// Default directory for the data plane's pinned BPF objects. Tests and demos that run several
+/// nodes on one host give each node its own.
 pub const DEFAULT_PIN_ROOT: &str = "/sys/fs/bpf/overlay";
-/// The directory of the files that are kept across reboots.
+/// Default directory for files that must survive a reboot.
 pub const DEFAULT_STATE_DIR: &str = "/var/lib/overlay";
-/// The directory of the files that end with a reboot, as the kernel's objects do.
+/// Default directory for files that describe kernel state, and so must not survive a reboot.
 pub const DEFAULT_RUN_DIR: &str = "/run/overlay";
 
-/// Length of the longest file.
+/// Maximum size of the configuration file.
 pub const MAX_CONFIG_BYTES: usize = 1 << 20;
-/// The most entries of a hash map in the kernel, whose buckets take 16 bytes of at most 4 GiB.
+/// The kernel's limit on the entries of a BPF hash map: each bucket takes 16 bytes, and all buckets
+/// must fit in 4 GiB.
 const MAX_MAP_ENTRIES: i64 = 1 << 28;
 
-/// Why a text is no configuration.
+/// Error from parsing or validating the configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     #[error("{}, line {line}{}: {message}", path.display(), setting_suffix(setting))]
     Syntax {
         path: PathBuf,
         line: usize,
-        /// Left of the `=` in that line.
+        /// The key that is assigned in the offending line, if there is one.
         setting: Option<String>,
         message: String,
     },
@@ -72,11 +73,11 @@ fn setting_suffix(setting: &Option<String>) -> String {
         .unwrap_or_default()
 }
 
-/// The configuration of one daemon.
+/// The parsed configuration file of one agent.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
-    /// Name of this node in the cluster; without it, the first label of the host name.
+    /// Name of this node in the cluster. Defaults to the first label of the hostname.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub name: Option<NodeName>,
     pub control: Control,
@@ -90,13 +91,13 @@ pub struct Config {
     pub metrics: Metrics,
 }
 
-/// Where other nodes reach this one.
+/// The `[control]` section: the address on which the agent listens for other nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Control {
-    /// `::` stands for the first address that the node advertises.
+    /// Listen address. The default `::` means the first address that the node advertises.
     pub listen: IpAddr,
-    /// TCP for control connections, UDP for gossip.
+    /// Port used for both TCP control connections and UDP gossip.
     pub port: Port,
 }
 
@@ -109,15 +110,16 @@ impl Default for Control {
     }
 }
 
-/// Where the agent keeps its files.
+/// The `[directories]` section: where the agent stores its files.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct DirectoryPaths {
-    /// Survives a reboot: the node's identity, used keys, a manager's log.
+    /// Directory for persistent state: the node's identity, the record of used keys, and a
+    /// manager's Raft log.
     pub state: AbsolutePath,
-    /// Ends with a reboot.
+    /// Directory for runtime state, which a reboot clears.
     pub run: AbsolutePath,
-    /// On a BPF file system.
+    /// Directory for pinned BPF objects. It must be on a BPF file system.
     pub pins: AbsolutePath,
 }
 
@@ -131,12 +133,12 @@ impl Default for DirectoryPaths {
     }
 }
 
-/// Where the commands of this host reach the agent.
+/// The `[api]` section: the Unix socket through which local commands reach the agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Api {
     pub socket: AbsolutePath,
-    /// Who may use the socket beside root.
+    /// Group whose members may use the socket, in addition to root.
     pub group: GroupName,
 }
 
@@ -149,7 +151,7 @@ impl Default for Api {
     }
 }
 
-/// What the agent says, and how.
+/// The `[log]` section: the format and verbosity of the agent's log.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Log {
@@ -160,22 +162,24 @@ pub struct Log {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
-    /// The journal if systemd started the agent with it, else text on a terminal, else JSON.
+    /// Uses the journal if systemd connected the agent to it, text on a terminal, and JSON
+    /// otherwise.
     #[default]
     Auto,
     Journal,
-    /// One object a line on standard error.
+    /// One JSON object per line on standard error.
     Json,
-    /// For people, on standard error.
+    /// Human-readable text on standard error.
     Text,
 }
 
-/// What this host sets of the data plane.
+/// The `[data_plane]` section: this host's settings for the BPF data plane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct DataPlane {
     pub xdp: XdpMode,
-    /// One drop in this many is reported to `overlay dataplane events`; 0 reports none.
+    /// Sampling rate for `overlay dataplane events`: one in this many dropped packets is reported.
+    /// 0 disables the reports.
     pub event_sample: u32,
     pub map_sizes: MapSizes,
 }
@@ -191,16 +195,16 @@ impl Default for DataPlane {
     }
 }
 
-/// The resolver inside the containers.
+/// The `[dns]` section: the DNS resolver inside containers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Dns {
     pub enabled: bool,
-    /// Who is asked for names that are not of a network, in this order; none are those of
-    /// /etc/resolv.conf, which is read again when it changes.
+    /// Resolvers for names outside the overlay, in order of preference. If empty, the resolvers in
+    /// `/etc/resolv.conf` are used, and changes to that file are picked up.
     pub upstream: Vec<Upstream>,
-    /// Whether an endpoint `db` hides `db.corp.example`, where `corp.example` is a search domain of this
-    /// host.
+    /// Whether endpoint names take precedence over this host's search domains. If so, an endpoint
+    /// `db` shadows `db.corp.example` when `corp.example` is a search domain.
     pub endpoints_first: bool,
 }
 
@@ -214,15 +218,15 @@ impl Default for Dns {
     }
 }
 
-/// The network driver for the Docker engine of this host.
+/// The `[docker]` section: the network driver for this host's Docker daemon.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Docker {
-    /// Whether there is one where an engine is found.
+    /// Whether to serve the driver when Docker is present on this host.
     pub enabled: bool,
-    /// The engine's socket.
+    /// Path of the Docker daemon's API socket.
     pub engine: AbsolutePath,
-    /// Where the engine looks for sockets of drivers.
+    /// Directory in which Docker discovers plugin sockets.
     pub plugins: AbsolutePath,
 }
 
@@ -236,19 +240,19 @@ impl Default for Docker {
     }
 }
 
-/// The pod network of Kubernetes.
+/// The `[kubernetes]` section: settings for running as the Kubernetes pod network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Kubernetes {
     pub enabled: bool,
     pub encrypted: bool,
-    /// Of the pods.
+    /// Subnets from which pods get their addresses.
     #[serde(deserialize_with = "subnet::deserialize_list")]
     pub subnets: Vec<IpNet>,
-    /// Of ClusterIPs, beside those that the API server tells.
+    /// ClusterIP ranges, in addition to those that the Kubernetes API server reports.
     #[serde(deserialize_with = "subnet::deserialize_list")]
     pub service_subnets: Vec<IpNet>,
-    /// Of the pod network that the cluster moves away from.
+    /// Subnets of the previous pod network, during a migration from it.
     #[serde(deserialize_with = "subnet::deserialize_list")]
     pub former_subnets: Vec<IpNet>,
     /// Names of members that are not Kubernetes Nodes. Any other member without a Node is evicted.
@@ -269,11 +273,11 @@ impl Default for Kubernetes {
     }
 }
 
-/// The metrics for Prometheus.
+/// The `[metrics]` section: the Prometheus endpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Metrics {
-    /// Without it they are not served.
+    /// Address on which to serve metrics. If unset, no metrics are served.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub listen: Option<MetricsAddress>,
 }
@@ -283,7 +287,7 @@ impl Dns {
 }
 
 impl Config {
-    /// `path` is for errors.
+    /// Parses and validates the TOML in `text`. `path` is only used in error messages.
     pub fn parse(path: &Path, text: &str) -> Result<Self, ConfigError> {
         let config: Self =
             toml::from_str(text).map_err(|error| syntax_error(path, text, &error))?;
@@ -295,7 +299,8 @@ impl Config {
         })
     }
 
-    /// What no single setting can tell.
+    /// Returns an error message if settings that are individually valid conflict with each other or
+    /// exceed a limit.
     fn find_conflict(&self) -> Option<String> {
         let DirectoryPaths { state, run, pins } = &self.directories;
         for (a, first, b, second) in [
@@ -334,7 +339,7 @@ impl Config {
         })
     }
 
-    /// Settings that make sense and cannot work on any host.
+    /// Returns a message for each setting that is syntactically valid but cannot work on any host.
     pub fn unusable_settings(&self) -> Vec<String> {
         let mut problems = Vec::new();
         let vxlan = desired::DataPlaneSettings::default().port;
@@ -354,8 +359,8 @@ impl Config {
         problems
     }
 
-    /// The settings that differ from their defaults and count when a node joins or makes a cluster, and
-    /// how a node gets them that is in one.
+    /// Returns the non-default settings that only take effect when a node creates or joins a
+    /// cluster. Each comes with advice for a node that is already a member.
     pub fn join_only_settings(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
         let port = self.control.port != Port::DEFAULT;
         let both = [("name", self.name.is_some()), ("control.port", port)];
@@ -363,7 +368,7 @@ impl Config {
         set.map(|(name, _)| (name, reload_remedy(name)))
     }
 
-    /// The name set, else the first label of the host name.
+    /// Returns the configured node name, or else the first label of the hostname `host`.
     pub fn node_name(&self, host: &str) -> Result<NodeName, ConfigError> {
         match &self.name {
             Some(name) => Ok(name.clone()),

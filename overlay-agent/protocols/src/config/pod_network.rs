@@ -13,7 +13,7 @@ use crate::api::network::{Network, NetworkCreate, SubnetSpec};
 
 pub const POD_NETWORK_NAME: &str = "pods";
 
-/// Where nobody names any: what most guides give to `kubeadm init`.
+/// Pod subnets used if none are configured. Most guides pass these to `kubeadm init`.
 const DEFAULT_POD_SUBNETS: [IpNet; 2] = [
     IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(10, 244, 0, 0)), 16),
     IpNet::new_assert(
@@ -29,7 +29,10 @@ const POD_CONNECTIVITY: ConnectivityOptions = ConnectivityOptions {
     without_dns: true,
 };
 
-/// `of_proxy` is what kube-proxy takes for the pods' subnets. `families` are those that the cluster has.
+/// Builds the request that creates the pod network.
+///
+/// The subnets come from `settings`, or else from kube-proxy's `proxy_subnets`. If both are empty,
+/// the defaults are used for the IP families of the addresses in `families`.
 pub fn create_request(
     settings: &Kubernetes,
     proxy_subnets: &[IpNet],
@@ -62,7 +65,8 @@ pub fn create_request(
     })
 }
 
-/// How the network that is there differs from the settings.
+/// Describes how the existing pod network differs from the settings, or returns `None` if it
+/// matches.
 pub fn settings_mismatch(settings: &Kubernetes, network: &Network) -> Option<&'static str> {
     let has = |subnet: &IpNet| network.subnets.iter().any(|it| it.subnet == *subnet);
     match (settings.encrypted, network.encrypted) {

@@ -1,4 +1,4 @@
-//! What SIGHUP changes, and what waits for a restart.
+//! Decides which configuration changes a SIGHUP applies, and which require a restart.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,8 @@ use toml::Value;
 
 use super::Config;
 
-/// Settings that a running daemon takes over. Each other is kept as it was at the start, and named.
+/// Settings that a running agent applies on reload. Changes to other settings are reported and
+/// ignored.
 pub const RELOADABLE: [&str; 4] = [
     "data_plane.event_sample",
     "data_plane.xdp",
@@ -14,18 +15,18 @@ pub const RELOADABLE: [&str; 4] = [
     "log.level",
 ];
 
-/// What became of a configuration that was read again.
+/// The outcome of reloading the configuration file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReloadResult {
-    /// In force from now on.
+    /// The configuration that is in effect after the reload.
     pub config: Config,
-    /// Settings that changed and are taken over.
+    /// Names of the changed settings that were applied.
     pub applied: Vec<String>,
-    /// Settings that changed and stay as they were.
+    /// Names of the changed settings that cannot be reloaded, and so keep their old values.
     pub ignored: Vec<String>,
 }
 
-/// How a changed setting that a running daemon keeps comes into force.
+/// Returns advice on how to apply a change to `setting`, which a reload does not apply.
 pub fn reload_remedy(setting: &str) -> &'static str {
     match setting {
         "name" => {
@@ -45,7 +46,8 @@ pub fn reload_remedy(setting: &str) -> &'static str {
 }
 
 impl Config {
-    /// This configuration with those settings of `next` that a running daemon takes over.
+    /// Applies the [`RELOADABLE`] settings of `next` to a copy of this configuration, and lists
+    /// which changes were applied or ignored.
     pub fn reload(&self, next: &Self) -> ReloadResult {
         let (old, new) = (self.settings(), next.settings());
         let names = old
@@ -67,10 +69,10 @@ impl Config {
         }
     }
 
-    /// Every setting that has a value, by its full name.
+    /// Returns every setting that has a value, keyed by its dotted name such as `log.level`.
     pub(super) fn settings(&self) -> BTreeMap<String, Value> {
         let mut settings = BTreeMap::new();
-        // Paths that are no UTF-8 cannot come from a file, which is.
+        // Serialization only fails for non-UTF-8 paths, which a TOML file cannot contain.
         if let Ok(Value::Table(table)) = Value::try_from(self) {
             flatten(String::new(), table, &mut settings);
         }

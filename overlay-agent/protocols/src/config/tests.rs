@@ -1,3 +1,5 @@
+//! Tests of configuration parsing and reloading, and of the example file in the documentation.
+
 use std::collections::BTreeSet;
 
 use super::*;
@@ -12,7 +14,7 @@ fn parse_error(text: &str) -> String {
     parse(text).unwrap_err().to_string()
 }
 
-/// The example with its commented settings in force.
+/// Returns the example configuration with all its commented-out settings enabled.
 fn uncommented_example() -> String {
     let setting = |line: &str| {
         let rest = line.strip_prefix('#')?;
@@ -38,7 +40,10 @@ fn example_shows_every_setting_with_its_default() {
     let shown = parse(&uncommented_example()).unwrap();
     let name = shown.name.clone().expect("the example shows `name`");
     let metrics = shown.metrics.clone();
-    assert!(metrics.listen.is_some(), "the example shows where");
+    assert!(
+        metrics.listen.is_some(),
+        "the example lacks `metrics.listen`"
+    );
     let expected = Config {
         name: Some(name),
         metrics,
@@ -102,7 +107,7 @@ fn reload_applies_reloadable_settings_and_lists_the_rest() {
         reloaded.ignored.iter().collect::<BTreeSet<_>>(),
         ignored.map(str::to_owned).iter().collect()
     );
-    // What is in force differs from what was by exactly what was taken over.
+    // The resulting configuration differs from the original in exactly the applied settings.
     let again = config.reload(&reloaded.config);
     assert_eq!(again.applied, RELOADABLE);
     assert!(again.ignored.is_empty(), "{again:?}");
@@ -231,7 +236,7 @@ fn node_name_defaults_to_short_hostname() {
 #[test]
 fn unusable_and_join_only_settings_are_reported() {
     let faults = |text: &str| {
-        let config = Config::parse(Path::new("agent.toml"), text).expect("it makes sense");
+        let config = Config::parse(Path::new("agent.toml"), text).expect("a valid configuration");
         config.unusable_settings()
     };
     assert_eq!(faults(""), [""; 0]);
@@ -252,7 +257,7 @@ fn unusable_and_join_only_settings_are_reported() {
         Path::new("agent.toml"),
         "name = \"a\"\n[control]\nport = 7791",
     );
-    let config = config.expect("it makes sense");
+    let config = config.expect("a valid configuration");
     let for_new: Vec<_> = config.join_only_settings().map(|(name, _)| name).collect();
     assert_eq!(for_new, ["name", "control.port"]);
     assert_eq!(Config::default().join_only_settings().count(), 0);

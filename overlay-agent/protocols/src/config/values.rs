@@ -1,4 +1,5 @@
-//! Values that have a form, checked as they are read, so that errors name their line.
+//! Validated value types for configuration settings. They are checked during deserialization, so
+//! that an error can name the line.
 
 use std::{
     fmt,
@@ -12,7 +13,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 
-/// A text that is not what a setting takes.
+/// Error for a configuration value that is not valid for its setting.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigValueError {
     #[error("`{0}` is not a valid absolute path: start it with `/` and do not use `..`")]
@@ -53,7 +54,7 @@ macro_rules! text {
     };
 }
 
-/// A path from the root, without `..`.
+/// An absolute path that contains no `..` component.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String")]
 pub struct AbsolutePath(PathBuf);
@@ -71,7 +72,7 @@ impl TryFrom<String> for AbsolutePath {
         let path = Path::new(&text);
         let plain = path.is_absolute() && !text.contains('\0');
         if plain && path.components().all(|part| part.as_os_str() != "..") {
-            // Of its parts: two ways to write a path are equal.
+            // Normalize the path, so that different spellings of it compare equal.
             Ok(Self(path.components().collect()))
         } else {
             Err(ConfigValueError::Path(text))
@@ -87,7 +88,7 @@ impl Deref for AbsolutePath {
     }
 }
 
-/// A TCP and UDP port.
+/// A non-zero TCP or UDP port number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "u16", into = "u16")]
 pub struct Port(NonZero<u16>);
@@ -114,7 +115,7 @@ impl From<Port> for u16 {
     }
 }
 
-/// Name of a group of this host, which need not exist.
+/// A syntactically valid Unix group name. The group need not exist on this host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct GroupName(String);
@@ -155,7 +156,7 @@ impl fmt::Display for GroupName {
 
 text!(GroupName);
 
-/// What is logged: a level, or levels of modules.
+/// A log filter: a global level, per-module levels, or both.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct LogLevel {
@@ -163,7 +164,7 @@ pub struct LogLevel {
     targets: Targets,
 }
 
-// `Targets` could be and is not.
+// `Targets` does not implement `Eq`, although its `PartialEq` is a full equivalence relation.
 impl Eq for LogLevel {}
 
 impl LogLevel {
@@ -186,7 +187,8 @@ impl TryFrom<String> for LogLevel {
 
     fn try_from(text: String) -> Result<Self, ConfigValueError> {
         let has_valid_level = |part: &str| {
-            // `Targets` takes any word for a module and logs all of it.
+            // Check the level explicitly: `Targets` would treat a misspelt level as a module name
+            // and log everything for that module.
             let level = part.rsplit_once('=').map_or(part, |(_, level)| level);
             !level.is_empty() && LevelFilter::from_str(level).is_ok()
         };
@@ -200,8 +202,9 @@ impl TryFrom<String> for LogLevel {
     }
 }
 
-/// Leaves out the lines of the library under the managers' log, unless the level names it or asks for
-/// all. While a manager is away it has several for each heartbeat, and `overlay status` says it once.
+/// Disables openraft's log messages, unless the filter mentions openraft or its level is `debug` or
+/// `trace`. While a manager is down, openraft logs several lines per heartbeat, and
+/// `overlay status` already reports the outage.
 fn silence_openraft(targets: Targets, text: &str) -> Targets {
     const OPENRAFT_TARGET: &str = "openraft";
     let all = [tracing::Level::DEBUG, tracing::Level::TRACE].map(LevelFilter::from_level);
@@ -221,7 +224,7 @@ impl fmt::Display for LogLevel {
 
 text!(LogLevel);
 
-/// A resolver; its port is 53 if none is named.
+/// The address of an upstream DNS resolver. The port defaults to 53.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Upstream(SocketAddr);
@@ -259,7 +262,8 @@ impl fmt::Display for Upstream {
 
 text!(Upstream);
 
-/// Where metrics are served.
+/// A listen address for the metrics endpoint. It has a non-zero port and is neither multicast nor
+/// broadcast.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct MetricsAddress(SocketAddr);

@@ -1,7 +1,7 @@
-//! From a query to an answer, or to forward it.
+//! Parses a container's DNS query and decides whether to respond, forward it or drop it.
 //!
-//! Every byte of a query is somebody else's. What is not understood is refused with an empty answer of
-//! the query's size or less, and what is no query at all gets none.
+//! Queries are untrusted input. An unsupported query gets an error response that is no larger than
+//! the query. Input that is not a query gets no response.
 
 use std::net::IpAddr;
 
@@ -14,17 +14,19 @@ use overlay_core::dns_names::{DnsNames, NameAddresses, NameLookup};
 use overlay_ebpf::abi::Vni;
 use rand::{SeedableRng as _, rngs::SmallRng, seq::SliceRandom as _};
 
-/// Seconds for which an answer may be kept: an endpoint can move, or end, at any time.
+/// TTL of this resolver's records, in seconds. It is short because an endpoint can move or be
+/// removed at any time.
 pub const TTL: u32 = 5;
-/// Bytes of a query.
+/// Maximum size of a query. Larger queries are dropped.
 pub const MAX_QUERY_BYTES: usize = 1232;
-/// Bytes of an answer over UDP, whatever the client takes: no fragment on any path.
+/// Maximum size of a UDP response in bytes, even if the client accepts more. It avoids IP
+/// fragmentation on any path.
 pub const MAX_UDP_PAYLOAD: usize = 1232;
-/// Bytes of an answer over UDP without EDNS (RFC 1035 section 4.2.1).
+/// Maximum size of a UDP response in bytes for a client without EDNS (RFC 1035 section 4.2.1).
 const MIN_UDP_PAYLOAD: usize = 512;
-/// Addresses of one answer; of more, some are left out.
+/// Maximum number of addresses in one response. Further addresses are omitted.
 pub const MAX_ADDRESSES: usize = 512;
-/// Bytes of a header.
+/// Size of the DNS message header in bytes.
 const HEADER_LEN: usize = 12;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,37 +35,40 @@ pub enum Transport {
     Tcp,
 }
 
-/// What becomes of a query.
+/// The action to take for a received DNS message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum QueryVerdict {
-    /// It is none.
+    /// Send no response, because the input is not a valid query.
     Drop,
     Respond(Vec<u8>),
     Forward(Query),
 }
 
-/// Who answers what no endpoint has.
+/// The server that resolves names which match no endpoint.
 #[derive(Debug, Clone, Copy)]
 pub enum ForwardTarget<'a> {
-    /// The resolvers of the host. Nobody is asked for what would be an endpoint's: names without a dot, names
-    /// completed by one of these domains of an endpoint's, and addresses of the networks.
+    /// The host's resolvers. Names that belong to the overlay are never forwarded: single-label
+    /// names, endpoint names with one of the `search` domains appended, and reverse lookups in the
+    /// networks' subnets.
     Host { search: &'a [Name] },
-    /// The Docker engine's server in the container, which has names of its own of every kind.
+    /// Docker's embedded DNS server in the container. It has its own names of every kind, so all
+    /// unmatched queries are forwarded.
     Docker,
 }
 
-/// A well-formed query.
+/// A parsed and validated DNS query from a client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Query {
     metadata: Metadata,
     question: Question,
     edns: Option<ClientEdns>,
     transport: Transport,
-    /// Whether somebody may have the name who has not told yet: programs do not ask again for what does not exist.
+    /// Whether the name table may still lack endpoints of other nodes. If so, SERVFAIL is returned
+    /// instead of NXDOMAIN, because clients do not retry after NXDOMAIN.
     names_incomplete: bool,
 }
 
-/// What is taken over of a client's EDNS.
+/// The fields of a client's EDNS OPT record that this resolver uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct ClientEdns {
     max_payload: u16,
@@ -80,7 +85,7 @@ impl Query {
         self.transport
     }
 
-    /// Bytes that the answer may have.
+    /// Returns the maximum response size in bytes for this query's transport and EDNS payload size.
     pub fn max_response_len(&self) -> usize {
         match (self.transport, self.edns) {
             (Transport::Tcp, _) => u16::MAX.into(),
@@ -91,8 +96,8 @@ impl Query {
         }
     }
 
-    /// The query to ask of another resolver under the number `id`. It has what is understood of the
-    /// client's, and nothing else.
+    /// Encodes the query for an upstream resolver with the message ID `id`. Only the fields that
+    /// this resolver understands are copied from the client's query.
     pub fn to_upstream_query(&self, id: u16) -> Option<Vec<u8>> {
         let mut message = Message::new(id, MessageType::Query, OpCode::Query);
         message.metadata.recursion_desired = self.metadata.recursion_desired;
@@ -105,8 +110,9 @@ impl Query {
         message.to_vec().ok()
     }
 
-    /// What another resolver answered to [`Self::to_upstream_query`], as an answer to the client. `None` if it
-    /// is no answer to that: another number, another question, no answer at all.
+    /// Converts an upstream resolver's response to [`Self::to_upstream_query`] into the response
+    /// for the client. Returns `None` if `bytes` is not a response, or has a different ID or
+    /// question.
     pub fn relay_response(&self, id: u16, bytes: &[u8]) -> Option<Vec<u8>> {
         let mut decoder = BinDecoder::new(bytes);
         let header = Header::read(&mut decoder).ok()?;
@@ -131,12 +137,13 @@ impl Query {
         Some(response)
     }
 
-    /// An answer without records.
+    /// Encodes a response with the given response code and no records.
     pub fn error_response(&self, code: ResponseCode) -> Option<Vec<u8>> {
         encode(&self.empty_response(code))
     }
 
-    /// Whether another resolver refused to answer, so that the next is asked.
+    /// Returns whether an upstream response is SERVFAIL, REFUSED or NOTIMP, in which case the next
+    /// resolver should be tried.
     pub fn is_upstream_failure(response: &[u8]) -> bool {
         let mut decoder = BinDecoder::new(response);
         Header::read(&mut decoder).is_ok_and(|header| {
@@ -147,7 +154,7 @@ impl Query {
         })
     }
 
-    /// There is no such name, as far as that is known.
+    /// Responds with NXDOMAIN, or with SERVFAIL while the name table is incomplete.
     fn name_not_found(&self) -> QueryVerdict {
         match self.names_incomplete {
             true => self
@@ -166,7 +173,8 @@ impl Query {
         message
     }
 
-    /// An answer of ours.
+    /// Builds an authoritative response with the records in `data`, truncated to the client's size
+    /// limit.
     fn authoritative_response(
         &self,
         code: ResponseCode,
@@ -181,7 +189,7 @@ impl Query {
         loop {
             match encode(&message) {
                 Some(bytes) if bytes.len() <= limit => return QueryVerdict::Respond(bytes),
-                // The whole set is to be asked for over TCP.
+                // Set the TC flag, so that the client fetches the full set over TCP.
                 _ if !message.answers.is_empty() => {
                     message.metadata.truncation = true;
                     let fewer = message.answers.len() * 7 / 8;
@@ -193,8 +201,8 @@ impl Query {
     }
 }
 
-/// What becomes of the bytes of a client that is in the networks `scope`. `seed` orders the addresses of a
-/// service.
+/// Decides how to handle the DNS message `bytes` from a container that is attached to the networks
+/// in `scope`. `seed` randomizes the order of the returned addresses.
 pub fn handle_query(
     bytes: &[u8],
     transport: Transport,
@@ -258,12 +266,13 @@ pub fn handle_query(
             ResponseCode::NoError,
             address_records(&found, query_type, seed),
         ),
-        // Top-level domains have names without a dot: a resolver in the container may walk the tree.
+        // Top-level domains are also single-label names. Forward zone queries for them, because a
+        // recursive resolver in the container may be walking the DNS tree.
         NameLookup::NotFound if forwards_to_docker || is_zone_record_type(query_type) => {
             QueryVerdict::Forward(query)
         }
         NameLookup::NotFound => query.name_not_found(),
-        // The client goes on to the name as it was given.
+        // NXDOMAIN makes the client continue with the bare name, which resolves to the endpoint.
         NameLookup::NotAuthoritative
             if !is_zone_record_type(query_type)
                 && is_search_expansion(names, scope, search, name) =>
@@ -274,8 +283,8 @@ pub fn handle_query(
     }
 }
 
-/// Whether `name` is what a resolver library makes of an endpoint's name before it asks for that: by
-/// default it completes a name without a dot first.
+/// Returns whether `name` is an endpoint's name with one of the `search` domains appended. By
+/// default, stub resolvers try such expansions before a single-label name itself.
 fn is_search_expansion(names: &DnsNames, scope: &[Vni], search: &[Name], name: &Name) -> bool {
     search
         .iter()
@@ -294,7 +303,7 @@ fn parse_query(bytes: &[u8], transport: Transport) -> Result<Query, QueryVerdict
         return Err(QueryVerdict::Drop);
     }
     let header = Header::read(&mut BinDecoder::new(bytes)).map_err(|_| QueryVerdict::Drop)?;
-    // An answer to an answer could go on for ever.
+    // Never respond to a response, which could create an endless loop.
     if header.message_type != MessageType::Query {
         return Err(QueryVerdict::Drop);
     }
@@ -330,7 +339,7 @@ fn parse_query(bytes: &[u8], transport: Transport) -> Result<Query, QueryVerdict
     Ok(query)
 }
 
-/// Without question and records.
+/// Builds a response that has only a header, without a question or records.
 fn response_header(query: &Metadata, code: ResponseCode) -> Message {
     let mut message = Message::response(query.id, query.op_code);
     message.metadata = Metadata::response_from_request(query);
@@ -339,7 +348,7 @@ fn response_header(query: &Metadata, code: ResponseCode) -> Message {
     message
 }
 
-/// Ours, to clients and to other resolvers.
+/// Builds the EDNS OPT record that this resolver sends to clients and to upstream resolvers.
 fn server_edns(dnssec_ok: bool) -> Edns {
     let mut edns = Edns::new();
     edns.set_max_payload(MAX_UDP_PAYLOAD as u16);
@@ -351,16 +360,18 @@ fn encode(message: &Message) -> Option<Vec<u8>> {
     message.to_vec().ok()
 }
 
-/// Names are equal whatever their case (RFC 4343).
+/// Compares two DNS questions. Names are compared case-insensitively (RFC 4343).
 fn is_same_question(one: &Question, other: &Question) -> bool {
     one.name() == other.name()
         && one.query_type() == other.query_type()
         && one.query_class() == other.query_class()
 }
 
-/// Those of the family that is asked for, in an order that differs from seed to seed, so that each
-/// address is first as often as the others. Those that are away are answered only where no other is heard: programs try
-/// them in an order of their own.
+/// Returns the records for the queried address family, shuffled with `seed` so that each address is
+/// first equally often.
+///
+/// Unreachable addresses are only returned if there is no reachable one. Listing them last would
+/// not help, because clients reorder the addresses.
 fn address_records(found: &NameAddresses, query_type: RecordType, seed: u64) -> Vec<RData> {
     let addresses = match found.reachable.is_empty() {
         true => &found.unreachable,
@@ -379,13 +390,15 @@ fn address_records(found: &NameAddresses, query_type: RecordType, seed: u64) -> 
     data
 }
 
-/// The address that a name of in-addr.arpa or ip6.arpa points to.
+/// Returns the IP address that an `in-addr.arpa` or `ip6.arpa` name encodes, if it encodes a whole
+/// address.
 fn reverse_lookup_address(name: &Name) -> Option<IpAddr> {
     let net = name.parse_arpa_name().ok()?;
     (net.prefix_len() == net.max_prefix_len()).then(|| net.addr())
 }
 
-/// `web.my-network.`; `web.` where the network's name is no DNS name.
+/// Builds the name for a PTR record, such as `web.my-network.`. Falls back to `web.` if the
+/// network's name is not a valid DNS name.
 fn ptr_target(label: &str, network: &str) -> Option<Name> {
     let label = [label.as_bytes()];
     let parts = label
@@ -397,7 +410,7 @@ fn ptr_target(label: &str, network: &str) -> Option<Name> {
     Some(name)
 }
 
-/// Types that describe zones, not hosts.
+/// Returns whether the record type describes a zone (NS, SOA or DNSSEC) rather than a host.
 fn is_zone_record_type(query_type: RecordType) -> bool {
     matches!(query_type, RecordType::NS | RecordType::SOA) || query_type.is_dnssec()
 }

@@ -1,11 +1,13 @@
-//! DNS messages and `resolv.conf`. Queries are answered from the name table in [`overlay_core::dns_names`].
+//! Handles DNS messages and parses `resolv.conf`. Names are resolved from the name table in
+//! [`overlay_core::dns_names`].
 
 pub mod answer;
 pub mod upstream;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-/// Whether a query can be forwarded there: not to nobody, and not to a group.
+/// Returns whether queries can be forwarded to `resolver`: it must be a unicast address with a
+/// non-zero port.
 pub fn is_valid_resolver(resolver: SocketAddr) -> bool {
     let ip = resolver.ip().to_canonical();
     !ip.is_unspecified()

@@ -1,5 +1,4 @@
-//! What a host says of names that are of no network: the resolvers that are asked for them, and the
-//! domains by which short names are completed.
+//! Parses the host's `resolv.conf` for its upstream resolvers and search domains.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -9,15 +8,15 @@ use resolv_conf::ScopedIp;
 
 use super::is_valid_resolver;
 
-/// Where this host names its resolvers.
+/// Path of the host's resolver configuration.
 pub const RESOLV_CONF: &str = "/etc/resolv.conf";
-/// Resolvers at the most.
+/// Maximum number of resolvers that are taken from `resolv.conf`.
 pub const MAX_RESOLVERS: usize = 8;
-/// Search domains at the most.
+/// Maximum number of search domains that are taken from `resolv.conf`.
 const MAX_SEARCH_DOMAINS: usize = 32;
 
-/// The resolvers of a resolv.conf(5), in their order; the resolver of this host if it names none. Left
-/// out is what cannot be asked: addresses with a zone, groups.
+/// Returns the name servers of a resolv.conf(5) file in order, or localhost if it lists none.
+/// Duplicates, non-unicast addresses and IPv6 addresses with a zone are skipped.
 pub fn parse_resolvers(text: &[u8]) -> Vec<SocketAddr> {
     let configured = parse(text).nameservers;
     if configured.is_empty() {
@@ -41,8 +40,8 @@ pub fn parse_resolvers(text: &[u8]) -> Vec<SocketAddr> {
     resolvers
 }
 
-/// The search domains of a resolv.conf(5), which Docker copies into its containers. If it names none,
-/// libc takes the domain of the host name.
+/// Returns the search domains of a resolv.conf(5) file, which Docker copies into its containers. If
+/// the file lists none, the domain part of `host_name` is used, as in libc.
 pub fn search_domains(text: &[u8], host_name: &str) -> Vec<Name> {
     let config = parse(text);
     let mut configured: Vec<&str> = config
@@ -64,7 +63,7 @@ pub fn search_domains(text: &[u8], host_name: &str) -> Vec<Name> {
     domains
 }
 
-/// A line that is not understood is passed over, as libc does.
+/// Parses a resolv.conf(5) file. Invalid lines are skipped, as in libc.
 fn parse(text: &[u8]) -> resolv_conf::Config {
     let decoded = encoding::decode(text).unwrap_or_default();
     let text = if decoded.is_empty() {
@@ -95,7 +94,8 @@ mod tests {
         );
         assert_eq!(domains("", "node-1.example.org"), ["example.org."]);
         assert_eq!(domains("", "node-1"), Vec::<String>::new());
-        // "None" to libc, and so does systemd-resolved write it.
+        // `search .` means "no search domains" to libc, and systemd-resolved writes it for that
+        // purpose.
         assert_eq!(
             domains("search .\n", "node-1.example.org"),
             Vec::<String>::new()

@@ -31,7 +31,7 @@ pub fn parse(listing: &str) -> Table {
     table
 }
 
-/// The arguments that describe the agent's accept rule for `passing`.
+/// Returns the iptables arguments for the agent's rule that accepts `traffic`.
 pub fn accept_arguments(traffic: AcceptedTraffic) -> Vec<String> {
     let mut arguments = Vec::new();
     let mut add = |words: &[&str]| arguments.extend(words.iter().map(|word| (*word).to_owned()));
@@ -110,7 +110,8 @@ fn parse_rule(words: &[String]) -> Rule {
     rule
 }
 
-/// A target extension such as `LOG` is parsed as a jump to a chain that does not exist, which has no effect.
+/// Parses the target of `-j` or `-g`. A target extension such as `LOG` is parsed as a jump to a
+/// chain that does not exist, which has no effect.
 fn parse_verdict(option: &str, target: &str) -> Verdict {
     match target {
         "ACCEPT" => Verdict::Accept,

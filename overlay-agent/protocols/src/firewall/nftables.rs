@@ -1,4 +1,4 @@
-//! Parses chains in nft's JSON (libnftables-json(5)), and writes rules in it.
+//! Parses chains from nft's JSON output (libnftables-json(5)), and encodes rules in that format.
 
 use std::{net::IpAddr, ops::RangeInclusive};
 
@@ -38,8 +38,9 @@ pub fn hides_iptables_matches(listing: &[Value]) -> bool {
         })
 }
 
-/// Takes comments and conditions from `iptables`, the same chain as `iptables-nft` lists it. Nothing is taken if the two
-/// listings do not line up, because the chain has changed between them.
+/// Copies comments and conditions into `chain` from `iptables`, which is the same chain as listed
+/// by `iptables-nft`. Does nothing if the two listings do not line up, which means that the chain
+/// changed between them.
 pub fn add_iptables_matches(chain: &mut Chain, iptables: &Chain) {
     let interfaces = |rule: &Rule| -> Vec<Condition> {
         let is_interface = |it: &&Condition| {
@@ -72,7 +73,8 @@ pub fn add_iptables_matches(chain: &mut Chain, iptables: &Chain) {
     }
 }
 
-/// The statements of the agent's accept rule for `passing`, in the form that `iptables-nft` writes and can print.
+/// Returns the statements of the agent's rule that accepts `traffic`, in a form that `iptables-nft`
+/// also writes and can print.
 pub fn accept_statements(traffic: AcceptedTraffic) -> Vec<Value> {
     let conditions = accept::conditions(traffic).into_iter().map(|condition| {
         let (key, value) = match condition {
@@ -88,7 +90,7 @@ pub fn accept_statements(traffic: AcceptedTraffic) -> Vec<Value> {
         .collect()
 }
 
-/// A rule with a verdict map yields one [`Rule`] for each entry.
+/// Parses one nft rule. A rule with a verdict map yields one [`Rule`] for each map entry.
 fn parse_rule(object: &Value) -> Vec<Rule> {
     let mut rule = Rule {
         handle: object["handle"].as_u64(),
@@ -159,7 +161,7 @@ fn parse_verdict(kind: &str, body: &Value) -> Verdict {
     }
 }
 
-/// The conditions for comparing `left` with the value or set `right`.
+/// Converts an nft match that compares `left` with the value or set `right` into conditions.
 fn parse_conditions(left: &Value, right: &Value, negated: bool) -> Vec<Condition> {
     let set = right.get("set").unwrap_or(right).as_array();
     let values = set.map_or(std::slice::from_ref(right), Vec::as_slice);
@@ -181,7 +183,7 @@ fn parse_conditions(left: &Value, right: &Value, negated: bool) -> Vec<Condition
         _ => None,
     };
     let condition = condition.unwrap_or(Condition::Unknown).negated_if(negated);
-    // A header field never matches packets of the other family, negated or not.
+    // A match on an IP header field implies the IP family, even if the match is negated.
     let header = header.map(Condition::Family);
     header.into_iter().chain([condition]).collect()
 }
@@ -194,7 +196,7 @@ fn parse_family(value: &Value) -> Option<Family> {
     }
 }
 
-/// `None` for a reference to a named set.
+/// Parses an interface or conntrack state name. Returns `None` for a reference to a named set.
 fn parse_name(value: &Value) -> Option<String> {
     let name = value.as_str().filter(|name| !name.starts_with('@'));
     name.map(str::to_owned)

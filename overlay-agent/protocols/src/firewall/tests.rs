@@ -1,4 +1,5 @@
-//! Tests the parsers together with the decisions that are made on their output.
+//! Tests the firewall parsers together with the rule placement and drop detection that use their
+//! output.
 
 use overlay_core::{
     dataplane::objects::AcceptedTraffic::{
@@ -14,7 +15,9 @@ use serde_json::{Value, json};
 
 use super::{iptables, nftables};
 
-/// A filter table with this policy in `FORWARD`. A rule is `CHAIN ARGUMENTS`, or `FORWARD` and the name of an own rule.
+/// Builds a filter table whose `FORWARD` chain has the given policy. Each rule is
+/// `CHAIN ARGUMENTS`. The name of an `AcceptedTraffic` variant expands to the arguments of the
+/// agent's accept rule.
 fn table(policy: &str, rules: &[&str]) -> Table {
     let mut listing = format!("-P FORWARD {policy}\n");
     for rule in rules {

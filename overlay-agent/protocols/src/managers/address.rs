@@ -1,5 +1,5 @@
-//! The address of a manager, as raft keeps it: its node id, which TLS checks, and its control
-//! address.
+//! A manager's address as stored in the Raft membership: its node ID, which TLS verifies, and its
+//! control address.
 
 use std::{fmt, net::SocketAddr, str::FromStr};
 
@@ -7,14 +7,14 @@ use openraft::BasicNode;
 use overlay_core::{cluster::id::NodeId, replicated::state::ClusterState};
 use overlay_ebpf::abi::PeerIndex;
 
-/// The node id and the control address of a manager.
+/// The node ID and control address of a manager. Its text form is `<node ID>@<socket address>`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ManagerAddress {
     pub node: NodeId,
     pub control: SocketAddr,
 }
 
-/// The text is not the address of a manager.
+/// Error for a string that is not a valid [`ManagerAddress`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is not a valid manager address: expected a node ID, an @ and a socket address")]
 pub struct ManagerAddressError(String);
@@ -50,19 +50,19 @@ impl FromStr for ManagerAddress {
     }
 }
 
-/// The number of a manager in raft, which is its node index.
+/// Returns a manager's Raft ID, which equals its node index.
 pub fn raft_id(index: PeerIndex) -> u64 {
     index.get().into()
 }
 
-/// The node index of a manager, from its number in raft.
+/// Converts a Raft ID to a node index. Returns `None` if the ID is out of range.
 pub fn peer_index(id: u64) -> Option<PeerIndex> {
     u32::try_from(id)
         .ok()
         .and_then(|index| PeerIndex::new(index).ok())
 }
 
-/// The member with this number, at its present control address.
+/// Returns the current address of the member with Raft ID `id`, according to the member list.
 pub fn lookup_in_member_list(log: &ClusterState, id: u64) -> Option<ManagerAddress> {
     let index = peer_index(id)?;
     log.member_list()

@@ -1,4 +1,5 @@
-//! What managers say to each other about their log.
+//! The Raft protocol between managers: openraft's type configuration, manager addresses and the
+//! wire format.
 
 pub mod address;
 pub mod wire;
@@ -15,7 +16,7 @@ use overlay_core::{
 use serde::{Deserialize, Serialize};
 
 openraft::declare_raft_types!(
-    /// The types on which the managers agree. A manager's id in raft is its node index.
+    /// openraft's type configuration for the cluster. A manager's Raft ID is its node index.
     pub RaftTypes:
         D = Proposal,
         R = ApplyResult,
@@ -26,13 +27,13 @@ openraft::declare_raft_types!(
         AsyncRuntime = openraft::TokioRuntime,
 );
 
-/// A command, and the time at which the leader proposed it.
+/// The payload of a Raft log entry: a command and the time at which the leader proposed it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Proposal {
     pub at: Timestamp,
     pub command: Command,
 }
 
-/// The result of a log entry; `None` for the entries that openraft writes for itself.
+/// The result of applying a Raft log entry. `None` for openraft's own blank and membership entries.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ApplyResult(pub Option<Result<CommandOutcome, LogCommandError>>);

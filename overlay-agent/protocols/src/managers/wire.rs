@@ -1,5 +1,5 @@
-//! The messages of openraft as bytes: a version, then postcard. The checks cover what openraft
-//! itself accepts from a peer unchecked.
+//! Wire format of openraft's messages: a version byte followed by postcard. Decoding also validates
+//! the fields that openraft would accept from a peer without checking.
 
 use openraft::{
     EntryPayload, Membership,
@@ -22,7 +22,7 @@ use super::address::{ManagerAddress, raft_id};
 
 const VERSION: u8 = 1;
 
-/// The most managers in one membership, with those that are to become voters.
+/// Maximum number of managers in a Raft membership, including learners.
 const MAX_MANAGERS: usize = 256;
 
 pub type AppendRequest = AppendEntriesRequest<RaftTypes>;
@@ -32,16 +32,17 @@ pub type RaftVoteResponse = VoteResponse<u64>;
 pub type SnapshotChunkRequest = InstallSnapshotRequest<RaftTypes>;
 pub type SnapshotChunkResponse = Result<InstallSnapshotResponse<u64>, InstallSnapshotError>;
 
-/// The message is longer than [`MAX_PAYLOAD_LEN`].
+/// Error for an encoded message that exceeds [`MAX_PAYLOAD_LEN`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("a Raft message between managers has {0} bytes, but the limit is {MAX_PAYLOAD_LEN}")]
 pub struct MessageTooLong(pub usize);
 
-/// A message from another manager.
+/// A Raft message that is received from another manager and must be validated.
 pub trait InboundMessage: DeserializeOwned {
     const NAME: &'static str;
 
-    /// What is wrong with the message if manager `from` sent it; `None` if nothing is.
+    /// Returns the reason why the message is invalid when sent by manager `from`, or `None` if it
+    /// is valid.
     fn validation_error(&self, from: PeerIndex) -> Option<&'static str>;
 }
 
@@ -53,7 +54,7 @@ pub fn encode(message: &impl Serialize) -> Result<RaftPayload, MessageTooLong> {
     Ok(RaftPayload::new(bytes))
 }
 
-/// Decodes and checks a message that manager `from` has sent.
+/// Decodes and validates a message from manager `from`.
 pub fn decode<T: InboundMessage>(
     body: &RaftPayload,
     from: PeerIndex,
@@ -66,7 +67,7 @@ pub fn decode<T: InboundMessage>(
     }
 }
 
-/// Whether a vote names its sender: a manager can stand for election or lead only in its own name.
+/// Returns whether `vote` is for the sender. A manager may only campaign or lead under its own ID.
 fn is_vote_for_sender(vote: &openraft::Vote<u64>, from: PeerIndex) -> bool {
     vote.leader_id.node_id == raft_id(from)
 }
@@ -140,7 +141,7 @@ impl InboundMessage for SnapshotChunkRequest {
             Some("the snapshot ID is too long")
         } else {
             membership_error(self.meta.last_membership.membership())
-                // The snapshot belongs to a log that has no membership yet.
+                // Skip the check if the snapshot contains no membership yet.
                 .filter(|_| self.meta.last_membership.log_id().is_some())
         }
     }
@@ -246,7 +247,7 @@ mod tests {
     }
 
     fn decode_error<T: InboundMessage + Serialize>(message: &T, from: u32) -> Option<String> {
-        let body = encode(message).expect("short");
+        let body = encode(message).expect("within the size limit");
         decode::<T>(&body, manager(from))
             .err()
             .map(|it| it.to_string())
@@ -254,20 +255,20 @@ mod tests {
 
     #[test]
     fn messages_round_trip() {
-        let body = encode(&append(3)).expect("short");
-        let again: AppendRequest = decode(&body, manager(1)).expect("good");
+        let body = encode(&append(3)).expect("within the size limit");
+        let again: AppendRequest = decode(&body, manager(1)).expect("a valid message");
         assert_eq!(encode(&again), Ok(body));
-        let body = encode(&chunk()).expect("short");
+        let body = encode(&chunk()).expect("within the size limit");
         assert_eq!(
             decode::<SnapshotChunkRequest>(&body, manager(1)),
             Ok(chunk())
         );
-        let body = encode(&vote()).expect("short");
+        let body = encode(&vote()).expect("within the size limit");
         assert_eq!(decode::<RaftVoteRequest>(&body, manager(1)), Ok(vote()));
         let response: SnapshotChunkResponse = Ok(InstallSnapshotResponse {
             vote: openraft::Vote::new(4, 1),
         });
-        let body = encode(&response).expect("short");
+        let body = encode(&response).expect("within the size limit");
         assert_eq!(
             decode::<SnapshotChunkResponse>(&body, manager(1)),
             Ok(response)
@@ -281,13 +282,13 @@ mod tests {
             decode_error(&vote(), 2),
             decode_error(&chunk(), 2),
         ] {
-            assert!(error.expect("refused").contains("the sender is not the"));
+            assert!(error.expect("rejected").contains("the sender is not the"));
         }
         let mut committed = vote();
         committed.vote.committed = true;
         assert!(
             decode_error(&committed, 1)
-                .expect("refused")
+                .expect("rejected")
                 .contains("marked as committed")
         );
     }
@@ -298,7 +299,7 @@ mod tests {
         gap.entries.remove(1);
         assert!(
             decode_error(&gap, 1)
-                .expect("refused")
+                .expect("rejected")
                 .contains("not consecutive")
         );
         let mut missing_node_id = append(2);
@@ -309,14 +310,14 @@ mod tests {
         ));
         assert!(
             decode_error(&missing_node_id, 1)
-                .expect("refused")
+                .expect("rejected")
                 .contains("node ID")
         );
         let mut empty = append(1);
         empty.entries[0].payload = EntryPayload::Membership(Membership::default());
         assert!(
             decode_error(&empty, 1)
-                .expect("refused")
+                .expect("rejected")
                 .contains("set of managers is not valid")
         );
         empty.entries[0].payload = EntryPayload::Membership(Membership::new(
@@ -325,14 +326,14 @@ mod tests {
         ));
         assert!(
             decode_error(&empty, 1)
-                .expect("refused")
+                .expect("rejected")
                 .contains("set of managers is not valid")
         );
         let mut far = chunk();
         far.offset = u64::MAX;
         assert!(
             decode_error(&far, 1)
-                .expect("refused")
+                .expect("rejected")
                 .contains("beyond the maximum snapshot size")
         );
         let long = SnapshotChunkRequest {
@@ -366,7 +367,7 @@ mod tests {
                 1 => encode(&chunk()),
                 _ => encode(&vote()),
             };
-            let mut bytes = body.expect("short").as_bytes().to_vec();
+            let mut bytes = body.expect("within the size limit").as_bytes().to_vec();
             for (at, byte) in changes {
                 let at = at.index(bytes.len());
                 bytes[at] = byte;

@@ -1,4 +1,5 @@
-//! Makes flows with names of what the programs have counted, and says which entries may go.
+//! Converts the BPF programs' flow counters into API flows with names and rates, and decides which
+//! map entries have expired.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,29 +16,29 @@ use overlay_ebpf::{
 use super::{flows::flow_verdict, per_second};
 use crate::api::flow::{Flow, FlowDrop, FlowEncryption, FlowParty, FlowService};
 
-/// How long a flow is listed after its last packet.
+/// How long a flow is still listed after its last packet.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The maps at one moment.
+/// A copy of the BPF flow counters at one point in time.
 #[derive(Debug, Clone, Default)]
 pub struct FlowSnapshot {
-    /// By the clock of the programs.
+    /// When the snapshot was taken, on the clock that the BPF programs use for their timestamps.
     pub time: Duration,
     pub flows: BTreeMap<CountedFlowKey, CountedFlow>,
 }
 
-/// Who has an address.
+/// The endpoint or service to which an IP address belongs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AddressOwner {
     Endpoint { name: String, node: NodeId },
     Service { name: String },
 }
 
-/// By VNI and address.
+/// Maps a VNI and an IP address to the address's owner.
 pub type AddressOwners = BTreeMap<(u32, IpAddr), AddressOwner>;
 
 impl FlowSnapshot {
-    /// The addresses whose owners [`Self::to_flows`] wants to know, each with its VNI.
+    /// Returns the (VNI, address) pairs whose owners must be looked up for [`Self::to_flows`].
     pub fn addresses(&self) -> BTreeSet<(u32, IpAddr)> {
         let flow_addresses = |(key, flow): (&CountedFlowKey, &CountedFlow)| {
             let [one, other] = key.addresses;
@@ -46,7 +47,10 @@ impl FlowSnapshot {
         self.flows.iter().flat_map(flow_addresses).collect()
     }
 
-    /// The entries to remove. When the map fills up, those go early that have had no packet since `before`, or have ended.
+    /// Returns the keys of the idle flows, which should be removed from the BPF map.
+    ///
+    /// If the map is more than half full, flows expire as soon as they are closed or have had no
+    /// packet since the snapshot `before`.
     pub fn expired_keys(&self, before: &Self) -> Vec<CountedFlowKey> {
         let is_filling = self.flows.len() > CountedFlowKey::MOST / 2;
         let since = match is_filling {
@@ -60,7 +64,8 @@ impl FlowSnapshot {
         expired.map(|(key, _)| *key).collect()
     }
 
-    /// Each flow of a network in the view, with its rates since `before`.
+    /// Converts the counters to API flows, with rates since the snapshot `before`. Flows of
+    /// networks that are not in `view` are skipped.
     pub fn to_flows(&self, before: &Self, owners: &AddressOwners, view: &ClusterView) -> Vec<Flow> {
         let peers = view.peers.iter();
         let resolver = FlowResolver {
@@ -81,7 +86,7 @@ struct FlowResolver<'a> {
     elapsed: Duration,
     owners: &'a AddressOwners,
     view: &'a ClusterView,
-    /// By index.
+    /// Maps each peer index to its node ID.
     nodes: BTreeMap<u32, NodeId>,
 }
 
@@ -174,7 +179,8 @@ impl FlowResolver<'_> {
         }
     }
 
-    /// What a service refuses still has the service's address as that of its server.
+    /// Returns the service that the flow was addressed to, if any. A connection that the service
+    /// rejected was never translated, so its server address is still the service's address.
     fn service(
         &self,
         vni: u32,
@@ -207,13 +213,17 @@ impl FlowResolver<'_> {
     }
 }
 
-/// Which end is the client. Where no SYN and no service has said so, it is the one whose port is in the higher range
-/// (RFC 6335 section 6, with the ephemeral ports of Linux), or else, as a guess, the one that began.
+/// Returns the index of the end that is the client, and whether that is a guess.
+///
+/// A SYN or a service lookup identifies the client. Failing that, the client is the end whose port
+/// is in the higher range (RFC 6335 section 6, with Linux's ephemeral range). As a last resort, the
+/// end that sent first is guessed.
 fn infer_client(key: &CountedFlowKey, flow: &CountedFlow) -> (usize, bool) {
     let [one, other] = [0, 1].map(|number| {
         let (end, port) = (&flow.ends[number], key.ports[number]);
         let range = [1, 1024, 32_768].map(|first| port >= first);
-        // Of TCP, the first packet that was counted is one from the middle.
+        // For TCP without a SYN, the first counted packet is from mid-connection and so proves
+        // nothing.
         let sent_first = end.has(FlowEnd::FIRST) && key.protocol != u64::from(TCP);
         (end.has(FlowEnd::OPENED), range, sent_first, port)
     });
@@ -223,7 +233,8 @@ fn infer_client(key: &CountedFlowKey, flow: &CountedFlow) -> (usize, bool) {
     )
 }
 
-/// What IPv6 says on each link by itself: it asks for routers, and reports its groups.
+/// Returns whether the flow is IPv6 link-local multicast housekeeping, such as router solicitations
+/// and MLD reports.
 fn is_ipv6_link_multicast(key: &CountedFlowKey) -> bool {
     let is_link_group = |ip: &Ip| ip.bytes.starts_with(&[0xff, 0x02]);
     key.ports == [0; 2] && key.addresses.iter().any(is_link_group)
@@ -258,7 +269,7 @@ mod tests {
         assert_eq!((client.bytes, client.bytes_per_second), (2000, 2000));
         assert_eq!((server.bytes, server.bytes_per_second), (500, 0));
         assert_eq!(client.retransmits_per_second, Some(2));
-        assert_eq!(server.retransmits, None, "only its own host knows");
+        assert_eq!(server.retransmits, None, "known only on the sending host");
         assert_eq!(flow.service.as_ref().unwrap().name.as_deref(), Some("sql"));
         assert_eq!(flow.encryption, FlowEncryption::Encrypted);
         assert_eq!(flow.verdict, Verdict::Forwarded);

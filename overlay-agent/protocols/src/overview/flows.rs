@@ -1,4 +1,5 @@
-//! Chooses among flows, and makes one list of those that the hosts at both ends have counted.
+//! Filters flows, and merges the reports from the hosts at both ends of each connection into one
+//! list.
 
 use std::{
     cmp::Reverse,
@@ -12,7 +13,8 @@ use overlay_ebpf::abi::Connection;
 use crate::api::flow::{Flow, FlowFilters, FlowParty, Verdict};
 
 impl FlowFilters {
-    /// Each value is compared with each flow.
+    /// Maximum total number of filter values. It bounds the cost, because each value is compared
+    /// with each flow.
     pub const MOST: usize = 64;
 
     pub fn values(&self) -> usize {
@@ -34,8 +36,12 @@ impl FlowFilters {
             && self.matches_ignoring_verdict(flow)
     }
 
-    /// What a host tells of its flows, and how many more would match. The host at the other end of a flow may have another
-    /// verdict, and only that of the client knows the service: such flows follow, so that both halves meet.
+    /// Selects up to `max_flows` flows for `host` to report. Also returns the number of matching
+    /// flows that were omitted.
+    ///
+    /// The host at the other end may see a different verdict, and only the client's host knows the
+    /// service. Flows that might match after merging are therefore appended after the direct
+    /// matches.
     pub fn choose<'a>(
         &self,
         flows: impl Iterator<Item = &'a Flow>,
@@ -123,14 +129,16 @@ pub(super) const fn flow_verdict(client: &FlowParty, server: &FlowParty) -> Verd
     }
 }
 
-/// Less for what is listed first: flows with drops, then the fastest, then the largest.
+/// Returns a key that sorts flows with drops first, then by descending byte rate, then by
+/// descending total bytes.
 pub fn sort_key(flow: &Flow) -> impl Ord + use<> {
     let bytes = flow.client.bytes.saturating_add(flow.server.bytes);
     let has_drops = flow.verdict != Verdict::Forwarded;
     Reverse((has_drops, flow.bytes_per_second(), bytes))
 }
 
-/// What is the same in both hosts' flows of one connection.
+/// Identifies a connection regardless of which host reported it: the network, the protocol, and
+/// both ends in sorted order.
 pub type FlowId = (String, String, [(IpAddr, u16); 2]);
 
 pub fn flow_id(flow: &Flow) -> FlowId {
@@ -139,7 +147,9 @@ pub fn flow_id(flow: &Flow) -> FlowId {
     (flow.network.clone(), flow.protocol.clone(), ends)
 }
 
-/// A host is believed only of flows that it has an end of or has dropped, and of no drops but its own.
+/// Validates a flow that `host` reported. The flow is accepted only if one of its ends is on that
+/// host, or if that host dropped it. Any drop is attributed to `host`, so a host cannot blame
+/// another.
 pub fn validate_reported_flow(host: &str, mut flow: Flow) -> Option<Flow> {
     let is_end = [&flow.client, &flow.server]
         .iter()
@@ -150,7 +160,8 @@ pub fn validate_reported_flow(host: &str, mut flow: Flow) -> Option<Flow> {
     (is_end || flow.verdict == Verdict::Dropped && flow.drop.is_some()).then_some(flow)
 }
 
-/// Each connection once, from flows with the name of the host that has counted them.
+/// Merges reports into one flow per connection, sorted by [`sort_key`]. Each input flow is paired
+/// with the name of the host that reported it.
 pub fn merge<'a>(counted: impl IntoIterator<Item = (&'a str, Flow)>) -> Vec<Flow> {
     let mut merged = BTreeMap::new();
     for (host, flow) in counted {
@@ -164,10 +175,12 @@ pub fn merge<'a>(counted: impl IntoIterator<Item = (&'a str, Flow)>) -> Vec<Flow
     flows
 }
 
-/// Adds what `host` has counted to what the host at the other end has.
+/// Merges the flow that `host` reported into `known`, the same connection as reported from its
+/// other end.
 fn merge_into(known: &mut Flow, mut reported: Flow, host: &str) {
     if known.client.address != reported.client.address {
-        // One host has not seen the beginning. Who knows of a service knows the client.
+        // The reports disagree on the roles, because one host missed the start of the connection.
+        // Prefer the report that knows the service, or that did not guess.
         let swapped = if reported.service.is_some() || known.guessed && !reported.guessed {
             &mut *known
         } else {
@@ -204,7 +217,8 @@ mod tests {
         *,
     };
 
-    /// Of the client's host, and of the server's, which takes the server for the client.
+    /// Returns one connection as reported by the client's host and by the server's host. The
+    /// server's host has the roles reversed.
     fn both_ends() -> [Flow; 2] {
         let mut fixture = FlowFixture::new();
         let counted = fixture.flow(("shop", 2000), ("db", 5432));

@@ -1,4 +1,5 @@
-//! Which host is the bottleneck: how near each is to the speed of its link, of its busiest processor, and of its queues.
+//! Computes how close each host is to saturating its link, its busiest CPU or its queues, and finds
+//! the cluster's bottleneck.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -10,19 +11,21 @@ use crate::api::{
     status::{Problem, Severity},
 };
 
-/// From this share on, a link or a processor is at its limit.
+/// Utilization at or above which a link or a CPU counts as saturated.
 const SATURATION_PERCENT: u8 = 80;
-/// Queues are, from so many drops in a second and one packet in so many. Drivers also count frames of unknown protocols.
+/// Queues count as overloaded from this drop rate, provided that at least one in
+/// [`MAX_PACKETS_PER_DROP`] packets is dropped. A few drops are normal, because drivers also count
+/// frames of unknown protocols.
 const MIN_DROPS_PER_SECOND: u64 = 10;
 const MAX_PACKETS_PER_DROP: u64 = 1000;
 
-/// The counters of a host at one moment.
+/// A host's cumulative CPU and interface counters at one point in time.
 #[derive(Debug, Clone, Default)]
 pub struct LoadCounters {
     pub time: Duration,
-    /// Of each processor.
+    /// Cumulative softirq time of each CPU.
     pub soft_interrupts: Vec<Duration>,
-    /// Those that lead to peers, by name.
+    /// Counters of the underlay interfaces through which peers are reached, by interface name.
     pub devices: BTreeMap<String, DeviceCounters>,
 }
 
@@ -31,7 +34,7 @@ pub struct DeviceCounters {
     pub speed_megabits: Option<u32>,
     pub sent_bytes: u64,
     pub received_bytes: u64,
-    /// In both directions, as `dropped`.
+    /// Packets sent and received. `dropped` also covers both directions.
     pub packets: u64,
     pub dropped: u64,
 }
@@ -99,7 +102,8 @@ impl Load {
         })
     }
 
-    /// Greater for a host that is nearer to a limit.
+    /// Returns a key that is greater for a more saturated host. Queue drops outrank high
+    /// utilization.
     fn saturation(&self) -> (bool, u8) {
         let device = self.device.as_ref();
         let used = device.and_then(|device| device.used_percent).unwrap_or(0);
@@ -136,7 +140,7 @@ fn percent(part: u128, total: u128) -> u8 {
     (part * 100 / total.max(1)).min(100) as u8
 }
 
-/// Of the hosts that are at a limit, the one that is furthest.
+/// Returns the most saturated host among those that have reached a limit.
 pub fn find_bottleneck(hosts: &[Host]) -> Option<&Host> {
     let loads = hosts
         .iter()
@@ -151,7 +155,7 @@ pub fn find_bottleneck(hosts: &[Host]) -> Option<&Host> {
 mod tests {
     use super::*;
 
-    /// After half a second on a link of 1 Gbit/s.
+    /// Returns the load after half a second with the given counts, on a 1 Gbit/s link.
     fn load(bytes: u64, dropped: u64, soft_millis: u64) -> Load {
         let counters = |time, soft, device| LoadCounters {
             time: Duration::from_millis(time),
@@ -184,7 +188,7 @@ mod tests {
             message(load(0, 0, 450)),
             "one CPU spends 90% of its time in soft interrupts"
         );
-        assert_eq!(message(load(0, 2, 0)), "", "frames of a switch");
+        assert_eq!(message(load(0, 2, 0)), "", "a few drops are normal");
         assert_eq!(message(load(40_000_000, 20, 300)), "");
     }
 

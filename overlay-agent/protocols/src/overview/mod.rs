@@ -1,6 +1,8 @@
-//! What hosts ask each other so that any of them can show the cluster, and how the answers are made.
+//! The overview protocol, with which any node queries all other nodes to show the whole cluster,
+//! and the functions that compute the responses.
 //!
-//! Questions and answers are JSON inside messages between members, so that a release may add fields.
+//! Requests and responses are JSON inside control-channel messages, so that a new release can add
+//! fields.
 
 pub mod flow_counters;
 pub mod flows;
@@ -19,21 +21,22 @@ use crate::api::{
     status::{Problem, Severity},
 };
 
-/// The longest list in a [`HostReport`](crate::api::overview::HostReport).
+/// Maximum length of each list in a [`HostReport`](crate::api::overview::HostReport).
 pub const MAX_LIST_ITEMS: usize = 200;
-/// The most flows in a [`FlowList`].
+/// Maximum number of flows in a [`FlowList`].
 pub const MAX_FLOWS: usize = 2000;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum OverviewRequest {
-    /// Answered by a [`HostReport`](crate::api::overview::HostReport) whose lists have at most so many items.
+    /// Requests a [`HostReport`](crate::api::overview::HostReport) whose lists have at most
+    /// `max_items` entries.
     Report {
         traffic: bool,
         #[serde(rename = "most")]
         max_items: usize,
     },
-    /// Answered by a [`FlowList`].
+    /// Requests a [`FlowList`] with at most `max_items` flows.
     Flows {
         filters: Box<FlowFilters>,
         #[serde(rename = "most")]
@@ -41,26 +44,29 @@ pub enum OverviewRequest {
     },
 }
 
-/// The flows that one host has counted.
+/// One host's response to [`OverviewRequest::Flows`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct FlowList {
     pub flows: Vec<Flow>,
-    /// Flows that match, and are not listed.
+    /// Number of matching flows that were omitted because of the limit.
     pub left_out: usize,
     pub missed_per_second: u64,
 }
 
-/// The length of each host's lists: all answers together are no longer than those of forty hosts.
+/// Returns the list length to request from each of `hosts` hosts. It shrinks in large clusters, so
+/// that all responses together are about the size of 40 full reports.
 pub fn list_limit(hosts: usize) -> usize {
     (40 * MAX_LIST_ITEMS / hosts.max(1)).clamp(4, MAX_LIST_ITEMS)
 }
 
-/// The same for flows.
+/// Returns the number of flows to request from each of `hosts` hosts. It shrinks in large clusters,
+/// so that all responses together are about the size of 10 full lists.
 pub fn flow_limit(hosts: usize) -> usize {
     (10 * MAX_FLOWS / hosts.max(1)).clamp(10, MAX_FLOWS)
 }
 
-/// The warning that a host's figures are too low, if it misses packets.
+/// Returns a warning that `host`'s rates are too low, if its full flow table leaves packets
+/// uncounted.
 pub fn uncounted_packets_warning(host: &str, per_second: u64) -> Option<Problem> {
     (per_second > 0).then(|| Problem {
         severity: Severity::Warning,
@@ -74,7 +80,8 @@ pub fn uncounted_packets_warning(host: &str, per_second: u64) -> Option<Problem>
     })
 }
 
-/// The warning that a worker sees only its own part of some networks, if there are any.
+/// Returns a warning that other hosts omit some networks from their reports to this worker, if any
+/// networks are hidden.
 pub fn hidden_networks_warning(names: &NetworkNames) -> Option<Problem> {
     (!names.hidden.is_empty()).then(|| Problem {
         severity: Severity::Warning,
@@ -89,7 +96,8 @@ pub fn hidden_networks_warning(names: &NetworkNames) -> Option<Problem> {
     })
 }
 
-/// A count as a rate. What happened at all is at least 1.
+/// Converts `count` events within `time` to a per-second rate. It rounds up, so a non-zero count
+/// never yields 0.
 pub fn per_second(count: u64, time: std::time::Duration) -> u64 {
     let rate = (u128::from(count) * 1_000_000).div_ceil(time.as_micros().max(1));
     u64::try_from(rate).unwrap_or(u64::MAX)

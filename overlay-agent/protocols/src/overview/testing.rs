@@ -1,4 +1,5 @@
-//! Counts as the programs would leave them: `shop` and `cache` are on this host, `db` is on another, behind the service `sql`.
+//! Test fixture that simulates the BPF flow counters. The endpoints `shop` and `cache` are on this
+//! host. The endpoint `db` is on another host, behind the service `sql`.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -59,11 +60,12 @@ impl FlowFixture {
             IpAddr::V4(address) => Ip {
                 bytes: mapped(address.octets()),
             },
-            IpAddr::V6(_) => unreachable!("the first subnet is of IPv4"),
+            IpAddr::V6(_) => unreachable!("the first subnet is IPv4"),
         }
     }
 
-    /// The entry of a connection of TCP that has just had a packet. Its first end is the client, which is on this host.
+    /// Creates or updates the entry of a TCP connection, as if a packet had just passed. End 0 is
+    /// the client, which is on this host.
     pub fn flow(&mut self, client: (&str, u16), server: (&str, u16)) -> FlowEditor<'_> {
         let key = CountedFlowKey {
             addresses: [self.ip(client.0), self.ip(server.0)],

@@ -1,4 +1,4 @@
-//! Adds the flows of a host up, by container and by peer.
+//! Aggregates a host's flows into traffic rates per container and per peer.
 
 use std::{
     cmp::Reverse,
@@ -10,15 +10,16 @@ use crate::api::{
     overview::{ContainerTraffic, Partner, Rates},
 };
 
-/// Partners that are listed of each container.
+/// Maximum number of communication partners that are listed for each container.
 const MAX_LISTED_PARTNERS: usize = 8;
 
-/// The containers of `host` that have flows, the fastest first.
+/// Sums the flows for each container on `host`. The result is sorted by descending byte rate.
 pub fn sum_by_container(flows: &[Flow], host: &str) -> Vec<ContainerTraffic> {
     type Partners<'a> = BTreeMap<(String, Option<&'a str>, Option<&'a str>), (Partner, u64)>;
     let mut found: BTreeMap<(&str, String), Partners> = BTreeMap::new();
     for (flow, own, other) in ends_on_host(flows, host) {
-        // What comes from outside is in the list of the container that gets it.
+        // Skip an external address: its traffic is already listed under the container that it talks
+        // to.
         if own.name.is_none() && flow.encryption == FlowEncryption::Outside {
             continue;
         }
@@ -76,7 +77,8 @@ fn sum_partners(name: String, network: &str, mut partners: Vec<Partner>) -> Cont
     }
 }
 
-/// What passes between `host` and each peer, by its name and whether it is encrypted.
+/// Sums the traffic between `host` and each peer. The key is the peer's name and whether the
+/// traffic is encrypted.
 pub fn sum_by_peer<'a>(flows: &'a [Flow], host: &str) -> BTreeMap<(&'a str, bool), Rates> {
     let mut links: BTreeMap<_, Rates> = BTreeMap::new();
     for (flow, own, other) in ends_on_host(flows, host) {
@@ -89,7 +91,7 @@ pub fn sum_by_peer<'a>(flows: &'a [Flow], host: &str) -> BTreeMap<(&'a str, bool
     links
 }
 
-/// Each end that is on the host, with its flow and the other end.
+/// Yields `(flow, local end, other end)` for each flow end that is on `host`.
 fn ends_on_host<'a>(
     flows: &'a [Flow],
     host: &str,

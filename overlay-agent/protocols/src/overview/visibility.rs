@@ -1,8 +1,9 @@
-//! What a host may tell the node that queries it.
+//! Decides which information a host may share with the node that sent an overview request.
 //!
-//! A worker may not see inside a network that has constraints, unless the worker has addresses in that network. The
-//! decision uses the code and the subjects of a problem or an event, and never its text. It fails closed: while a network
-//! is hidden, a host shares only what is known to be about other things.
+//! A worker may not see inside a network that has constraints, unless the worker has addresses in
+//! that network. The decision uses the code and the subjects of a problem or an event, and never
+//! its text. It fails closed: while any network is hidden, a host shares only problems and events
+//! that provably do not concern a hidden network.
 
 use std::collections::BTreeSet;
 
@@ -18,14 +19,14 @@ use crate::api::{event::Event, status::Problem};
 /// The networks that one caller may and may not see, by name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Visibility {
-    /// `false` for a manager and for this node, which see everything.
+    /// `false` if the caller is a manager or this node itself, both of which see everything.
     restricted: bool,
     visible: BTreeSet<String>,
     hidden: BTreeSet<String>,
 }
 
 impl Visibility {
-    /// `caller` is `None` for a query from this node.
+    /// Computes the visibility for `caller`, which is `None` for a query from this node.
     pub fn new(caller: Option<Caller>, view: &ClusterView) -> Self {
         let is_manager = |caller: &Caller| {
             let role = view.peers.get(&caller.node).map(|peer| peer.role);
@@ -54,8 +55,9 @@ impl Visibility {
         self.hidden.iter()
     }
 
-    /// Hides a network that had constraints and was removed. Call this before checking events older than the removal:
-    /// the view no longer has the network, or has a new network with the same name.
+    /// Hides a network that had constraints and was removed. Call this before checking events that
+    /// are older than the removal, because the view then lacks the network or has a new one with
+    /// the same name.
     pub fn hide_removed(&mut self, network: &str) {
         if self.restricted {
             self.visible.remove(network);
@@ -75,7 +77,8 @@ impl Visibility {
         self.shows(scope, &event.subjects)
     }
 
-    /// The problem itself, or a placeholder that reveals only its severity.
+    /// Returns the problem if the caller may see it, or else a placeholder that reveals only its
+    /// severity.
     pub fn redact(&self, problem: &Problem) -> Problem {
         if self.shows(problem.code.scope(), &problem.subjects) {
             return problem.clone();
@@ -129,8 +132,8 @@ mod tests {
     const HIDDEN: &str = "net-4096";
     const OPEN: &str = "net-4097";
 
-    /// Node 2 is a worker without addresses in the constrained network, node 3 is a worker with addresses in it, and
-    /// node 4 is a manager without any.
+    /// Returns the visibility for a caller. Node 2 is a worker without addresses in the constrained
+    /// network, node 3 is a worker with addresses in it, and node 4 is a manager without any.
     fn visibility(node: u8, role: Role) -> Visibility {
         let mut view = view();
         let rule = "node.zone==a".parse().unwrap();
@@ -156,7 +159,8 @@ mod tests {
         }
     }
 
-    /// Whether the caller sees the problem. The event that reports the problem must get the same decision.
+    /// Returns whether the caller sees the problem, and asserts that the event which reports the
+    /// problem gets the same decision.
     fn shows(visibility: &Visibility, problem: &Problem) -> bool {
         let event = json!({
             "sequence": 1, "time": "2026-01-01T00:00:00Z", "kind": "agent", "action": "problem", "name": problem.message,
@@ -250,7 +254,7 @@ mod tests {
         for (visibility, expected) in [
             (visibility(3, Role::Worker), true),
             (visibility(4, Role::Manager), true),
-            // The certificate and the cluster state must both say "manager".
+            // The caller must be a manager in both its certificate and the cluster state.
             (visibility(2, Role::Manager), false),
             (visibility(4, Role::Worker), false),
         ] {

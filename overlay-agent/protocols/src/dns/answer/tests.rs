@@ -1,3 +1,5 @@
+//! Tests of how DNS queries are resolved, rejected and forwarded, including random input.
+
 use std::{collections::BTreeSet, str::FromStr as _, sync::LazyLock};
 
 use overlay_core::dns_names::DnsNamesBuilder;
@@ -7,7 +9,7 @@ use super::*;
 
 const SEED: u64 = 7;
 
-/// Of the host.
+/// The search domains of the simulated host.
 static SEARCH: LazyLock<Vec<Name>> =
     LazyLock::new(|| vec![Name::from_str("corp.example.").unwrap()]);
 
@@ -19,7 +21,8 @@ fn vni() -> Vni {
     Vni::new(4096).unwrap()
 }
 
-/// `web` has two addresses of each family, `many` more than an answer holds, `four` one of IPv4.
+/// Returns the test name table. `web` has two addresses of each family, `four` has one IPv4
+/// address, and `many` has more addresses than fit in a response.
 fn names() -> &'static DnsNames {
     static NAMES: LazyLock<DnsNames> = LazyLock::new(build_names);
     &NAMES
@@ -108,7 +111,7 @@ fn response_has_addresses_of_the_queried_family() {
     assert!(v4.answers.iter().all(|record| record.ttl == TTL));
 }
 
-/// Programs do not ask again for what does not exist.
+/// Clients do not retry after NXDOMAIN, so it must not be returned prematurely.
 #[test]
 fn unknown_names_get_servfail_while_names_are_incomplete() {
     let mut partial = build_names();
@@ -140,7 +143,7 @@ fn unknown_names_get_servfail_while_names_are_incomplete() {
     }
 }
 
-/// `getaddrinfo` puts the addresses into an order of its own.
+/// Listing unreachable addresses last would not help, because `getaddrinfo` reorders them.
 #[test]
 fn unreachable_addresses_are_omitted_if_others_are_reachable() {
     let half = resolve("half.", RecordType::A);
@@ -186,7 +189,8 @@ fn dotted_names_and_zone_queries_are_forwarded() {
     assert!(is_forwarded(".", RecordType::NS));
     assert!(is_forwarded("com.", RecordType::DS));
     assert!(is_forwarded("com.", RecordType::NS));
-    // No answer from elsewhere may stand in for an endpoint.
+    // Host queries for single-label names are not forwarded, so an upstream cannot impersonate an
+    // endpoint.
     for query_type in [
         RecordType::A,
         RecordType::HTTPS,
@@ -212,7 +216,8 @@ fn endpoint_shadows_its_search_domain_expansion() {
             assert_eq!(response.response_code, ResponseCode::NXDomain, "{name}");
         }
     }
-    // What no endpoint has may be a host's outside, asked for by its short name or its whole one.
+    // A name that matches no endpoint is forwarded, because it may belong to a host outside the
+    // overlay.
     for name in [
         "printer.corp.example.",
         "corp.example.",
@@ -260,7 +265,7 @@ fn non_endpoint_names_are_forwarded_to_docker() {
     for (name, query_type) in [
         ("web.", RecordType::A),
         ("web.my_net.", RecordType::AAAA),
-        // An endpoint without addresses of that family.
+        // This endpoint has no IPv6 address, but the query is still not forwarded.
         ("four.", RecordType::AAAA),
         ("1.1.0.10.in-addr.arpa.", RecordType::PTR),
     ] {
@@ -294,7 +299,7 @@ fn addresses_are_shuffled_evenly() {
             forward_to_host(),
             seed,
         ) else {
-            panic!("no answer")
+            panic!("expected a response")
         };
         let response = Message::from_vec(&bytes).unwrap();
         let is_one = response.answers[0].data.to_string() == "10.0.0.1";
@@ -319,7 +324,7 @@ fn oversized_udp_response_is_truncated_and_flagged() {
         (huge, MAX_UDP_PAYLOAD),
     ] {
         let QueryVerdict::Respond(bytes) = verdict(&message, Transport::Udp) else {
-            panic!("no answer")
+            panic!("expected a response")
         };
         assert!(
             bytes.len() <= limit && bytes.len() > limit * 3 / 4,
@@ -342,7 +347,8 @@ fn tiny_edns_payload_size_is_raised_to_the_minimum() {
         message.edns = Some(server_edns(true));
         message.to_vec().unwrap()
     };
-    // The class of the OPT record, which ends with TTL and length.
+    // Overwrite the OPT record's class field, which holds the payload size. Only the TTL and the
+    // data length follow it.
     let class = bytes.len() - 8;
     bytes[class..class + 2].copy_from_slice(&[0, 1]);
     let QueryVerdict::Respond(bytes) = handle_query(
@@ -353,7 +359,7 @@ fn tiny_edns_payload_size_is_raised_to_the_minimum() {
         forward_to_host(),
         SEED,
     ) else {
-        panic!("no answer")
+        panic!("expected a response")
     };
     let response = Message::from_vec(&bytes).unwrap();
     assert_eq!(response.answers.len(), 2);
@@ -426,7 +432,7 @@ fn unsupported_queries_get_the_matching_error_code() {
     let mut edns = server_edns(false);
     edns.set_version(1);
     later.edns = Some(edns);
-    // 16 is BADVERS here, and BADSIG of TSIG (RFC 8945 section 3).
+    // Compare numerically: code 16 means both BADVERS and TSIG's BADSIG (RFC 8945 section 3).
     assert_eq!(u16::from(code(&later)), u16::from(ResponseCode::BADVERS));
 }
 
@@ -441,7 +447,7 @@ fn client_without_networks_gets_nxdomain() {
         forward_to_host(),
         SEED,
     ) else {
-        panic!("no answer")
+        panic!("expected a response")
     };
     let code = Message::from_vec(&bytes).unwrap().response_code;
     assert_eq!(code, ResponseCode::NXDomain);
@@ -454,7 +460,7 @@ fn forwarded(message: &Message, transport: Transport) -> Query {
     }
 }
 
-/// What another resolver says to `query`, asked as 1.
+/// Builds an upstream resolver's response to `query`, forwarded with message ID 1.
 fn upstream_response(query: &Query) -> Message {
     let outgoing = Message::from_vec(&query.to_upstream_query(1).unwrap()).unwrap();
     let mut answer = outgoing.into_response();
@@ -562,16 +568,17 @@ fn upstream_failures_are_recognized() {
     assert!(!is_refused(ResponseCode::NXDomain) && !is_refused(ResponseCode::NoError));
 }
 
-/// A refusal, or an answer that fits; never more than asked for.
+/// Handles `bytes` as a query, and asserts that any response or forwarded query is well-formed and
+/// within its size limit.
 fn assert_invariants(bytes: &[u8], transport: Transport) {
     match handle_query(bytes, transport, names(), &[vni()], forward_to_host(), SEED) {
         QueryVerdict::Drop => {}
         QueryVerdict::Respond(answer) => {
             assert!(transport == Transport::Tcp || answer.len() <= MAX_UDP_PAYLOAD);
-            assert_eq!(answer[..2], bytes[..2], "the number");
+            assert_eq!(answer[..2], bytes[..2], "the message ID");
             let message = Message::from_vec(&answer).unwrap();
             assert_eq!(message.message_type, MessageType::Response);
-            // What answers is itself no query.
+            // A response that is fed back as input must be dropped.
             let again = handle_query(
                 &answer,
                 transport,
@@ -632,7 +639,7 @@ proptest! {
     ) {
         let query = forwarded(&query_message("example.com.", RecordType::A), Transport::Udp);
         prop_assert_eq!(query.relay_response(1, &bytes), None);
-        // A true beginning, and anything after.
+        // A valid header and question, followed by random bytes.
         let mut answer = upstream_response(&query).to_vec().unwrap();
         answer.truncate(HEADER_LEN + 13 + 4);
         answer.extend(after);
