@@ -70,7 +70,7 @@ impl EphemeralKey {
 
 impl fmt::Debug for EphemeralKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Ephemeral({})", self.public)
+        write!(f, "EphemeralKey({})", self.public)
     }
 }
 
@@ -152,7 +152,7 @@ mod tests {
     fn debug_shows_only_the_public_key() {
         let key = EphemeralKey::from_bytes([0xab; 32]);
         let printed = format!("{key:?}");
-        assert_eq!(printed, format!("Ephemeral({})", key.public()));
+        assert_eq!(printed, format!("EphemeralKey({})", key.public()));
         assert!(!printed.contains("abab"));
     }
 

@@ -46,7 +46,7 @@ impl RaftPayload {
 
 impl fmt::Debug for RaftPayload {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Body({} bytes)", self.0.len())
+        write!(f, "RaftPayload({} bytes)", self.0.len())
     }
 }
 
@@ -391,7 +391,7 @@ mod tests {
         };
         let text = format!("{request:?}");
         assert!(
-            text.contains("Body(3 bytes)") && !text.contains("171"),
+            text.contains("RaftPayload(3 bytes)") && !text.contains("171"),
             "{text}"
         );
     }

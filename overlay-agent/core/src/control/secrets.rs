@@ -70,6 +70,6 @@ impl SecretsResponse {
 
 impl fmt::Debug for SecretsResponse {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Handout(…)")
+        f.write_str("SecretsResponse(…)")
     }
 }

@@ -417,7 +417,7 @@ fn only_members_get_secrets_and_only_of_live_epochs() {
     else {
         panic!("no secrets")
     };
-    assert_eq!(format!("{response:?}"), "Handout(…)");
+    assert_eq!(format!("{response:?}"), "SecretsResponse(…)");
     assert_eq!(
         response.clone().into_verified(&[]),
         Err(SecretsResponseError::Unrequested(first))
@@ -762,7 +762,7 @@ fn debug_redacts_secrets() {
         epochs: vec![fixture.current_epoch()],
     };
     let decision = fixture.handler().handle_member_request(manager(1), request);
-    assert!(format!("{decision:?}").contains("Handout(…)"));
+    assert!(format!("{decision:?}").contains("SecretsResponse(…)"));
 }
 
 proptest! {

@@ -104,10 +104,10 @@ impl Inner {
             let request = RaftRequest::Clock {
                 head: self.connections.head(address::peer_index(manager)?),
             };
-            let targets = self
+            let call = self
                 .connections
                 .call(manager, self.raft_address(manager), request);
-            match timeout(CLOCK_QUERY_TIMEOUT, targets).await {
+            match timeout(CLOCK_QUERY_TIMEOUT, call).await {
                 Ok(Ok(RaftResponse::Clock(time))) => Some((manager, time)),
                 _ => None,
             }

@@ -135,7 +135,7 @@ impl ManagerSetup {
 
 impl fmt::Debug for ManagerSetup {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Setup")
+        f.debug_struct("ManagerSetup")
             .field("node", &self.node)
             .field("index", &self.index)
             .field("store", &self.store)

@@ -207,7 +207,7 @@ fn node_readings(
         .manager
         .raft_manager()
         .map(|managers| managers.status());
-    let own_role = view.peers.get(&view.node).map(|raft| raft.role.name());
+    let own_role = view.peers.get(&view.node).map(|peer| peer.role.name());
     NodeReadings {
         name: node.name.clone(),
         role: own_role.unwrap_or_default(),

@@ -94,7 +94,11 @@ impl RootCertificate {
 
 impl fmt::Debug for RootCertificate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Root({} of cluster {})", self.digest, self.cluster)
+        write!(
+            f,
+            "RootCertificate({} of cluster {})",
+            self.digest, self.cluster
+        )
     }
 }
 

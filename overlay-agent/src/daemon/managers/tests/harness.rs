@@ -217,7 +217,7 @@ pub struct TestBackend {
 
 impl std::fmt::Debug for TestBackend {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Desktop")
+        f.write_str("TestBackend")
     }
 }
 
