@@ -1,4 +1,4 @@
-//! Running `overlay-bench` and reading what it prints.
+//! Runs `overlay-bench` on the host and in VMs, and parses its output.
 
 use std::fmt::Display;
 use std::path::Path;
@@ -15,12 +15,13 @@ use crate::vm::{self, Guest, Job, Stream};
 use crate::workspace::Workspace;
 use crate::{command, ui};
 
-/// A setting takes minutes; this is far above that, and ends what hangs.
+/// Timeout for one run of `overlay-bench`. A setting takes minutes, so only a hung run reaches it.
 const RUN_TIMEOUT: Duration = Duration::from_secs(3600);
-/// A load prints when it is done, and none takes longer than this, emulated on a busy machine.
+/// Maximum time that a benchmark in a VM may run without output. Each load prints a result when it
+/// finishes, and no load takes this long, even emulated on a busy machine.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(240);
 
-/// Runs the plan.
+/// Runs the measurements of a [`BenchPlan`].
 pub struct Collector<'a> {
     pub workspace: &'a Workspace,
     pub bench: &'a Path,
@@ -29,7 +30,8 @@ pub struct Collector<'a> {
 }
 
 impl Collector<'_> {
-    /// Adds the runs to the record, those that count instructions twice.
+    /// Runs every measurement of the plan and adds it to `results`. If the plan checks
+    /// repeatability, the instruction-counted settings run twice.
     pub fn run(&self, results: &mut BenchResults) {
         let (on_host, in_vm): (Vec<Setting>, Vec<Setting>) =
             self.plan.settings.iter().partition(|s| s.runs_on_host());
@@ -105,7 +107,7 @@ impl Collector<'_> {
     }
 
     fn run_on_host(&self, argv: &[String]) -> Result<BenchOutput> {
-        // It removes what it has made when it is told to end, and so when we end.
+        // The benchmark cleans up on SIGTERM. `--pdeathsig` sends that signal when xtask exits.
         let mut command = Command::new("setpriv");
         command
             .args(["--pdeathsig", "TERM", "timeout", "--kill-after=10"])
@@ -134,7 +136,7 @@ impl Collector<'_> {
         })
     }
 
-    /// All in one guest.
+    /// Boots one guest, and measures all of `details` and `settings` in it.
     fn measure_in_guest(
         &self,
         settings: &[Setting],
@@ -253,13 +255,15 @@ impl Collector<'_> {
     }
 }
 
-/// The other settings go on; the verb fails at its end.
+/// Records a failed measurement. The remaining measurements still run, and `cargo xtask bench`
+/// fails after the last one.
 fn record_failure(results: &mut BenchResults, label: &dyn Display, error: &Error) {
     ui::warn(format_args!("{label}: {error:#}"));
     results.failures.push(format!("{label}: {error:#}"));
 }
 
-/// Who could not take part, and which driver encrypted, is part of the result.
+/// Adds the `note:` lines from the benchmark's stderr to the results. They report skipped
+/// competitors and the crypto driver in use.
 fn record_notes(stderr: &str, setting: Setting, results: &mut BenchResults) {
     for note in stderr
         .lines()
@@ -272,20 +276,20 @@ fn record_notes(stderr: &str, setting: Setting, results: &mut BenchResults) {
     }
 }
 
-/// What a verb said, and on which kernel.
+/// The output of one `overlay-bench` run, and the release of the kernel that it ran on.
 struct BenchOutput {
     kernel: String,
     stdout: String,
     stderr: String,
 }
 
-/// The path of the program is this machine's own.
+/// Formats the command line for the report, without the binary's machine-specific path.
 fn display_command(argv: &[String]) -> String {
     let arguments = argv.get(1..).unwrap_or_default();
     format!("overlay-bench {}", arguments.join(" "))
 }
 
-/// A line of JSON each; an error if there is none.
+/// Parses one JSON value per line. Empty output is an error.
 fn parse_json_lines<T: serde::de::DeserializeOwned>(out: &str) -> Result<Vec<T>> {
     let rows: Vec<T> = out
         .lines()

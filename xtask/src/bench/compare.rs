@@ -1,15 +1,16 @@
-//! How well a second run repeats the first.
+//! Checks that benchmark results are repeatable, by comparing the ratios from two runs.
 
 use super::results::{BenchResults, BenchRun};
 use super::setting::Setting;
 
-/// The difference that quoted ratios may have, as a share.
+/// Maximum relative difference between two runs for a ratio to count as repeatable (0.02 is 2 %).
 pub const TOLERANCE: f64 = 0.02;
 
-/// Three loads in one, whose shares the scheduler decides: no ratio of it is quoted.
+/// The load that runs three traffic types concurrently. It is excluded from the repeatability
+/// check, because the scheduler determines each type's share.
 const MIXED_LOAD: &str = "mix";
 
-/// A ratio of ours to another, in two runs.
+/// The ratio of this project's rate to a competitor's rate, as measured in two runs.
 #[derive(Debug, PartialEq)]
 pub struct RepeatedRatio {
     pub setting: Setting,
@@ -20,13 +21,13 @@ pub struct RepeatedRatio {
 }
 
 impl RepeatedRatio {
-    /// As a share of the first.
+    /// Returns the absolute difference between the two ratios, as a fraction of the first ratio.
     pub fn difference(&self) -> f64 {
         (self.second / self.first - 1.0).abs()
     }
 }
 
-/// Every ratio that was measured twice, the largest difference first.
+/// Returns every ratio that was measured twice, sorted by descending difference between the runs.
 pub fn repeated_ratios(results: &BenchResults) -> Vec<RepeatedRatio> {
     let mut repeats = Vec::new();
     for setting in results.settings() {
@@ -54,7 +55,8 @@ pub fn repeated_ratios(results: &BenchResults) -> Vec<RepeatedRatio> {
     repeats
 }
 
-/// Rates, ours divided by the other's; not of ours to itself.
+/// Divides this project's median rate by that of the competitor `against`. Returns `None` if a rate
+/// is missing, the divisor is zero, or `against` is this project.
 fn ratio(run: &BenchRun, load: &str, against: &str) -> Option<f64> {
     let (ours, theirs) = (run.summary(load, "ours")?, run.summary(load, against)?);
     (against != "ours" && theirs.median > 0.0).then(|| ours.median / theirs.median)

@@ -1,8 +1,9 @@
-//! Measurements that compare nobody: single programs, growth, the agent.
+//! Benchmarks that measure only this project: individual BPF programs, scaling with map size, and
+//! the control plane.
 
 use std::collections::BTreeMap;
 
-/// A verb of `overlay-bench`, beside `traffic`.
+/// A subcommand of `overlay-bench` other than `traffic`.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, serde::Serialize, serde::Deserialize,
 )]
@@ -20,7 +21,7 @@ pub enum Detail {
 impl Detail {
     pub const ALL: [Self; 3] = [Self::Programs, Self::Growth, Self::Control];
 
-    /// As `overlay-bench` has it.
+    /// Returns the name of the `overlay-bench` subcommand.
     pub fn name(self) -> &'static str {
         match self {
             Self::Programs => "programs",
@@ -29,7 +30,7 @@ impl Detail {
         }
     }
 
-    /// As a heading.
+    /// Returns the section heading for the report.
     pub fn title(self) -> &'static str {
         match self {
             Self::Programs => "Individual BPF programs",
@@ -38,13 +39,17 @@ impl Detail {
         }
     }
 
-    /// Arguments where instructions are counted: they hardly vary, and nothing is cached or missed. `None` where that
-    /// says nothing.
+    /// Returns the `overlay-bench` arguments for a VM that counts instructions, or `None` if an
+    /// instruction count is meaningless for this benchmark.
+    ///
+    /// Few repetitions suffice, because instruction counts barely vary and do not depend on CPU
+    /// caches.
     pub fn counted_arguments(self) -> Option<&'static [&'static str]> {
         match self {
             Self::Programs => Some(&["programs", "--runs=51"]),
             Self::Growth => Some(&["growth", "--runs=256"]),
-            // SAs need ESP, which the running kernel may lack.
+            // Only the SA measurements run in the VM. They need ESP, which the host kernel may
+            // lack.
             Self::Control => Some(&[
                 "control",
                 "--starts=0",
@@ -60,23 +65,24 @@ impl Detail {
     }
 }
 
-/// A line of output: numbers and names by what they are.
+/// One JSON line of benchmark output, as a map from column name to value.
 pub type Row = BTreeMap<String, serde_json::Value>;
 
-/// What one verb printed in one place.
+/// The output of one [`Detail`] benchmark on one kernel.
 #[derive(Debug, serde::Serialize, serde::Deserialize)]
 pub struct DetailReport {
     pub detail: Detail,
-    /// Whether times count instructions.
+    /// Whether the time columns hold instruction counts instead of nanoseconds.
     pub counted: bool,
-    /// `uname -r`.
+    /// The kernel release, as printed by `uname -r`.
     pub kernel: String,
     pub command: String,
     pub rows: Vec<Row>,
 }
 
 impl DetailReport {
-    /// Tables of the rows: one for each set of columns, in the order in which they came.
+    /// Groups the rows into one table per distinct set of columns, in order of first appearance.
+    /// Each table starts with a header row.
     pub fn tables(&self) -> Vec<Vec<Vec<String>>> {
         let mut tables: Vec<(Vec<&str>, Vec<Vec<String>>)> = Vec::new();
         for row in &self.rows {

@@ -1,4 +1,4 @@
-//! What it was measured on.
+//! Describes the machine on which a benchmark runs.
 
 use std::fs;
 use std::process::Command;
@@ -8,25 +8,26 @@ use anyhow::Result;
 use crate::command;
 use crate::workspace::Workspace;
 
-/// The machine and the sources.
+/// The hardware, software versions and source revision that produced a set of benchmark results.
 #[derive(Debug, serde::Serialize, serde::Deserialize)]
 pub struct MachineInfo {
     #[serde(rename = "processor")]
     pub cpu_model: String,
     pub cpus: usize,
     pub memory_gib: u64,
-    /// `uname -r`.
+    /// The host's kernel release, as printed by `uname -r`.
     pub kernel: String,
     pub qemu: String,
-    /// The commit, with `+` if the sources differ from it.
+    /// The abbreviated commit hash, followed by `+` if the working tree has uncommitted changes.
     pub commit: String,
-    /// Load average of the last minute at the start: above zero, others were at work too.
+    /// The one-minute load average when the benchmark started. A nonzero value means that other
+    /// processes were using the CPUs.
     pub load_average: f64,
-    /// UTC.
+    /// The start time in UTC, as `YYYY-MM-DD HH:MM`.
     pub date: String,
 }
 
-/// Asks the system; what it does not say stays empty.
+/// Collects information about this machine. A value that cannot be read is left empty or zero.
 pub fn describe(workspace: &Workspace) -> Result<MachineInfo> {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let first_line = |program: &str, arguments: &[&str]| {

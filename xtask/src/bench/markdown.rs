@@ -1,10 +1,11 @@
-//! The result as a page.
+//! Renders benchmark results as a Markdown page.
 
 use super::results::BenchResults;
 use super::setting::Setting;
 use super::{ratios, terminal};
 
-/// The page; `plots` are the files of the settings beside it.
+/// Renders the results page. `plots` pairs each setting with the name of its SVG file, which must
+/// be in the same directory as the page.
 pub fn render(results: &BenchResults, name: &str, plots: &[(Setting, String)]) -> String {
     let machine = &results.machine;
     let mut text = format!(
@@ -81,7 +82,7 @@ pub fn render(results: &BenchResults, name: &str, plots: &[(Setting, String)]) -
     text
 }
 
-/// Rows as a Markdown table, the first one being the head.
+/// Renders a Markdown table. The first row is the header.
 fn render_table(rows: &[Vec<String>]) -> String {
     let mut text = String::new();
     for (number, row) in rows.iter().enumerate() {

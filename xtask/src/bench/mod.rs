@@ -1,8 +1,8 @@
-//! The verb `bench`: the same loads over this project and over what it competes with, and what came
-//! of it against the targets.
+//! `cargo xtask bench`: runs the same traffic loads over this project and its competitors, and
+//! compares the results.
 //!
-//! The measuring is done by `overlay-bench` of the crate `tests`, on the running kernel and in the VM;
-//! here its samples are collected, compared, and written down.
+//! The `overlay-bench` program of the `tests` crate takes the measurements, on the host kernel and
+//! in VMs. This module collects its samples and writes the reports.
 
 mod collect;
 mod compare;
@@ -67,12 +67,12 @@ pub struct Arguments {
     build: build::Options,
 }
 
-/// Loads of `--quick`.
+/// The loads that `--quick` selects unless `--loads` is given.
 const QUICK_LOADS: [&str; 3] = ["tcp-1", "udp-64", "udp-round-trip"];
-/// Competitors of `--quick`.
+/// The competitors that `--quick` selects unless `--competitors` is given.
 const QUICK_COMPETITORS: [&str; 3] = ["ours", "docker", "kernel"];
 
-/// Runs all, prints the table, writes the files.
+/// Runs the selected benchmarks, prints the result tables and writes the report files.
 pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
     if !setup::is_root() {
         bail!(
@@ -113,7 +113,7 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
     Ok(())
 }
 
-/// What is run of what could be.
+/// The measurements selected on the command line, with defaults applied.
 #[derive(Debug)]
 pub struct BenchPlan {
     settings: Vec<Setting>,
@@ -122,7 +122,8 @@ pub struct BenchPlan {
     competitors: Vec<String>,
     rounds: u32,
     duration: u64,
-    /// Turns and length of what counts instructions, which hardly varies.
+    /// Number of rounds for instruction-counted settings. Few are needed, because instruction
+    /// counts barely vary.
     counted_rounds: u32,
     counted_duration: u64,
     repeat: bool,
@@ -181,14 +182,14 @@ impl BenchPlan {
     }
 }
 
-/// As it was typed, for the page.
+/// Returns the command line that started this process, for quoting in the report.
 fn command_line() -> String {
     let argv = std::env::args().skip(1);
     let argv: Vec<String> = argv.map(|word| command::quote(&word)).collect();
     format!("cargo xtask {}", argv.join(" "))
 }
 
-/// Writes JSON, page and plots.
+/// Writes the results to `directory` as a JSON file, a Markdown page and SVG plots.
 fn save(results: &BenchResults, directory: &std::path::Path, name: &str) -> Result<()> {
     fs::create_dir_all(directory)
         .with_context(|| format!("failed to create {}", directory.display()))?;

@@ -1,26 +1,26 @@
-//! Bar plots, as SVG.
+//! Renders benchmark results as SVG bar charts.
 
 use std::fmt::Write as _;
 
 use super::results::BenchResults;
 use super::setting::Setting;
 
-/// What the bars are compared with.
+/// The competitor whose rate is plotted as 1.
 const BASELINE: &str = "kernel";
 const COLORS: [&str; 6] = [
     "#2f6fab", "#c2632c", "#8a8f98", "#4f9152", "#9b6bb0", "#c9a227",
 ];
 const BAR_WIDTH: f64 = 14.0;
 const GROUP_GAP: f64 = 22.0;
-/// A letter of a name is at most this wide, on average.
+/// Upper estimate of the average width of a label character, in pixels.
 const CHAR_WIDTH: f64 = 7.0;
-/// Width of an entry of the legend.
 const LEGEND_ENTRY_WIDTH: f64 = 125.0;
 const LEFT_MARGIN: f64 = 46.0;
 const TOP_MARGIN: f64 = 44.0;
 const HEIGHT: f64 = 220.0;
 
-/// A group of bars per load, a bar per competitor: its rate as a multiple of the kernel's best case.
+/// Plots one group of bars per load and one bar per competitor. A bar shows the competitor's rate
+/// as a multiple of the [`BASELINE`] rate. Returns `None` if the baseline was not measured.
 pub fn render_ratios(results: &BenchResults, setting: Setting) -> Option<String> {
     let run = results.first_run(setting)?;
     let competitors = run.competitors();
@@ -48,7 +48,7 @@ pub fn render_ratios(results: &BenchResults, setting: Setting) -> Option<String>
         .iter()
         .map(|(load, _)| CHAR_WIDTH * load.len() as f64);
     let group = names.fold(all_bars + GROUP_GAP, f64::max);
-    // Wide enough for the legend too.
+    // The chart must be wide enough for both the bars and the legend.
     let width = (LEFT_MARGIN + group * groups.len() as f64 + 10.0)
         .max(LEFT_MARGIN + LEGEND_ENTRY_WIDTH * competitors.len() as f64);
     let y = |ratio: f64| TOP_MARGIN + HEIGHT * (1.0 - ratio / top);

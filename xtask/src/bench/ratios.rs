@@ -1,30 +1,31 @@
-//! The ratios of medians that the report lists.
+//! Computes the "Selected ratios" table of the benchmark report, which compares this project's
+//! medians with those of its competitors.
 
 use super::results::{BenchResults, BenchRun};
 use super::setting::Setting;
 
-/// What is compared of a load.
+/// The quantity that a comparison uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Metric {
-    /// The rate.
+    /// Throughput in the load's unit. Higher is better.
     Rate,
-    /// The median time of a round trip.
+    /// Median round-trip time. Lower is better.
     Time,
 }
 
-/// One ratio of ours to another.
+/// Specifies one ratio between this project's result and a competitor's result.
 #[derive(Debug)]
 struct Comparison {
     setting: Setting,
     load: &'static str,
     metric: Metric,
     against: &'static str,
-    /// Where the other is measured.
+    /// The setting from which the competitor's result is taken.
     against_setting: Setting,
 }
 
 impl Comparison {
-    /// The same against the other's unencrypted network.
+    /// Changes the comparison to use the competitor's result on an unencrypted network.
     const fn against_cleartext(self) -> Self {
         Self {
             against_setting: PlainNewest,
@@ -33,11 +34,11 @@ impl Comparison {
     }
 }
 
-/// A target held against a record.
+/// One row of the "Selected ratios" table.
 #[derive(Debug, PartialEq)]
 pub struct LabelledRatio {
     pub label: String,
-    /// Ours divided by the other.
+    /// This project's median divided by the median that it is compared with.
     pub ratio: f64,
 }
 
@@ -75,7 +76,7 @@ const COMPARISONS: &[Comparison] = &[
     comparison(PlainNewest, "udp-round-trip", Time, "kernel"),
 ];
 
-/// The targets of which the record has both sides.
+/// Computes every selected ratio for which `results` contains both measurements.
 pub fn compute(results: &BenchResults) -> Vec<LabelledRatio> {
     COMPARISONS
         .iter()
@@ -107,7 +108,8 @@ pub fn compute(results: &BenchResults) -> Vec<LabelledRatio> {
         .collect()
 }
 
-/// Each load that has a target on the newest kernel, against itself on the usual one.
+/// Compares this project's rate on the newest kernel with its rate on the stable kernel, for each
+/// load that [`COMPARISONS`] lists for `setting`.
 fn compare_with_stable_kernel(results: &BenchResults, setting: Setting) -> Vec<LabelledRatio> {
     let comparisons = COMPARISONS
         .iter()
@@ -130,7 +132,8 @@ fn compare_with_stable_kernel(results: &BenchResults, setting: Setting) -> Vec<L
     loads.into_iter().filter_map(ratio_for).collect()
 }
 
-/// `runs`: ours, and that of the other.
+/// Divides this project's median in the run `ours` by the median of the competitor `against` in the
+/// run `theirs`.
 fn ratio(
     [ours, theirs]: [Option<&BenchRun>; 2],
     load: &str,

@@ -1,4 +1,4 @@
-//! All that was measured, as it is kept in JSON.
+//! The benchmark results, in the form in which they are saved as JSON.
 
 use std::collections::BTreeMap;
 
@@ -7,39 +7,39 @@ use super::machine::MachineInfo;
 use super::setting::Setting;
 use super::statistics::{self, SampleSummary};
 
-/// The record of a benchmark.
+/// All measurements from one invocation of `cargo xtask bench`.
 #[derive(Debug, serde::Serialize, serde::Deserialize)]
 pub struct BenchResults {
     pub machine: MachineInfo,
-    /// The command that made it.
+    /// The command line that produced these results.
     pub command: String,
     pub runs: Vec<BenchRun>,
     pub reports: Vec<DetailReport>,
-    /// Who could not take part, which driver encrypted.
+    /// Remarks from the benchmark, such as skipped competitors and the crypto driver in use.
     pub notes: Vec<String>,
-    /// What did not run to its end.
+    /// An error message for each measurement that did not complete.
     pub failures: Vec<String>,
 }
 
-/// One pass of a setting.
+/// The samples from one run of `overlay-bench traffic` in one setting.
 #[derive(Debug, serde::Serialize, serde::Deserialize)]
 pub struct BenchRun {
     pub setting: Setting,
-    /// `uname -r` of the kernel.
+    /// The kernel release, as printed by `uname -r`.
     pub kernel: String,
-    /// The command that measured, on that kernel.
+    /// The `overlay-bench` command line that produced the samples.
     pub command: String,
     pub samples: Vec<Sample>,
 }
 
-/// A line of `overlay-bench traffic`.
+/// One measurement, parsed from one output line of `overlay-bench traffic`.
 #[derive(Debug, Clone, PartialEq, serde::Serialize, serde::Deserialize)]
 pub struct Sample {
     pub cipher: String,
     pub competitor: String,
     pub load: String,
     pub round: u32,
-    /// In the load's unit; more is better.
+    /// The measured rate, in the load's unit. Higher is better.
     pub value: f64,
     pub details: BTreeMap<String, f64>,
 }
@@ -56,18 +56,18 @@ impl BenchResults {
         }
     }
 
-    /// The settings of which there are runs.
+    /// Returns the settings that have at least one run.
     pub fn settings(&self) -> impl Iterator<Item = Setting> {
         let has_run = |setting: &Setting| self.runs.iter().any(|run| run.setting == *setting);
         Setting::ALL.into_iter().filter(has_run)
     }
 
-    /// The first run of a setting; a second one only shows how well it repeats.
+    /// Returns the run of `setting` that the reports show. A second run only checks repeatability.
     pub fn first_run(&self, setting: Setting) -> Option<&BenchRun> {
         self.runs.iter().find(|run| run.setting == setting)
     }
 
-    /// The second run.
+    /// Returns the run that repeated `setting` to check repeatability, if there was one.
     pub fn second_run(&self, setting: Setting) -> Option<&BenchRun> {
         let mut runs = self.runs.iter().filter(|run| run.setting == setting);
         runs.nth(1)
@@ -75,17 +75,17 @@ impl BenchResults {
 }
 
 impl BenchRun {
-    /// The loads, in the order in which they ran.
+    /// Returns the names of the loads, in the order in which they ran.
     pub fn loads(&self) -> Vec<&str> {
         unique_in_order(self.samples.iter().map(|sample| sample.load.as_str()))
     }
 
-    /// The competitors, in the order in which they took turns.
+    /// Returns the names of the competitors, in the order in which they ran.
     pub fn competitors(&self) -> Vec<&str> {
         unique_in_order(self.samples.iter().map(|sample| sample.competitor.as_str()))
     }
 
-    /// Of what is compared.
+    /// Returns the median and spread of a competitor's rate under one load.
     pub fn summary(&self, load: &str, competitor: &str) -> Option<SampleSummary> {
         statistics::summarize(
             self.samples_for(load, competitor)
@@ -93,7 +93,7 @@ impl BenchRun {
         )
     }
 
-    /// Of what came along.
+    /// Returns the median and spread of the secondary metric `name`, such as `p50_us`.
     pub fn detail_summary(
         &self,
         load: &str,

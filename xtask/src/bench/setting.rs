@@ -1,8 +1,9 @@
-//! Where the loads run, with which encryption, and in which time.
+//! Benchmark settings. A setting is a combination of kernel, cipher, MTU and clock (wall-clock time
+//! or instruction count).
 
 use std::fmt;
 
-/// One table of the result.
+/// The conditions under which the traffic loads run. Each setting produces one result table.
 #[derive(
     Debug,
     Clone,
@@ -50,7 +51,7 @@ impl Setting {
         Self::AesGcmWall,
     ];
 
-    /// As in the files.
+    /// Returns the name that identifies the setting in result files and on the command line.
     pub fn name(self) -> &'static str {
         match self {
             Self::PlainHere => "plain-here",
@@ -65,7 +66,7 @@ impl Setting {
         }
     }
 
-    /// As a heading.
+    /// Returns the section heading for the report.
     pub fn title(self) -> &'static str {
         match self {
             Self::PlainHere => "Unencrypted, host kernel, wall-clock time",
@@ -80,7 +81,7 @@ impl Setting {
         }
     }
 
-    /// The cipher, as `overlay-bench` names it.
+    /// Returns the value for the `--cipher` option of `overlay-bench`.
     pub fn cipher(self) -> &'static str {
         match self {
             Self::PlainHere | Self::PlainCounted | Self::PlainNewest | Self::PlainJumbo => "plain",
@@ -89,12 +90,13 @@ impl Setting {
         }
     }
 
-    /// Whether it runs in a VM, and one whose time counts instructions.
+    /// Whether the setting runs in a VM whose clock is derived from the instruction count.
     pub fn is_counted(self) -> bool {
         !matches!(self, Self::PlainHere | Self::AesGcmWall)
     }
 
-    /// Of one on the newest kernel, the same on the usual kernel of the VM.
+    /// For a setting that uses the newest kernel, returns the equivalent setting on the default VM
+    /// kernel.
     pub fn stable_counterpart(self) -> Option<Self> {
         match self {
             Self::PlainNewest => Some(Self::PlainCounted),
@@ -103,7 +105,7 @@ impl Setting {
         }
     }
 
-    /// Largest IP packet on the wire, bytes.
+    /// Returns the underlay MTU, in bytes.
     pub fn wire_mtu(self) -> u32 {
         match self {
             Self::PlainJumbo | Self::NullJumbo => 9000,

@@ -1,14 +1,14 @@
-//! Median and spread.
+//! Computes the median and spread of benchmark samples.
 
-/// What is said of several measurements of the same.
+/// Statistics over repeated measurements of one quantity.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct SampleSummary {
     pub median: f64,
-    /// Largest less smallest, as a share of the median.
+    /// The range of the samples (maximum minus minimum), as a fraction of the median.
     pub spread: f64,
 }
 
-/// `None` of nothing.
+/// Computes the median and spread. Returns `None` if `values` is empty.
 pub fn summarize(values: impl Iterator<Item = f64>) -> Option<SampleSummary> {
     let mut values: Vec<f64> = values.collect();
     values.sort_by(f64::total_cmp);

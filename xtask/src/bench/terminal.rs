@@ -1,11 +1,12 @@
-//! The result as text.
+//! Renders benchmark results as plain text for the terminal.
 
 use super::compare::{self, TOLERANCE};
 use super::ratios::{self, LabelledRatio};
 use super::results::{BenchResults, BenchRun};
 use crate::table;
 
-/// Tables of all settings, repeats, and ratios.
+/// Renders all result tables, followed by the notes, the repeatability summary and the selected
+/// ratios.
 pub fn render(results: &BenchResults) -> String {
     let mut text = String::new();
     for setting in results.settings() {
@@ -39,7 +40,8 @@ pub fn render(results: &BenchResults) -> String {
     text
 }
 
-/// A row per load and unit, a column per competitor: median, and spread where there is one.
+/// Builds a table with one row per load and metric, and one column per competitor. A cell holds the
+/// median, and for rates also the spread if it is at least 0.1 %.
 pub fn rows(run: &BenchRun) -> Vec<Vec<String>> {
     let competitors = run.competitors();
     let mut rows = vec![
@@ -82,7 +84,8 @@ pub fn rows(run: &BenchRun) -> Vec<Vec<String>> {
     rows
 }
 
-/// Unit of a load's value in a table, and how much of the measured unit that is.
+/// Returns the display unit for a load, and the divisor that converts a measured value to that
+/// unit.
 pub fn unit(load: &str) -> (&'static str, f64) {
     match load {
         "tcp-1" | "tcp-8" | "big-tcp" => ("Mbit/s", 1e6),
@@ -92,7 +95,7 @@ pub fn unit(load: &str) -> (&'static str, f64) {
     }
 }
 
-/// Three digits that matter, or all before the point.
+/// Formats a number with two decimal places below 10, one below 100, and none otherwise.
 fn format_number(value: f64) -> String {
     match value.abs() {
         value if value >= 100.0 || value == 0.0 => format!("{:.0}", value),
@@ -101,7 +104,8 @@ fn format_number(value: f64) -> String {
     }
 }
 
-/// How well the second run repeats the first.
+/// Describes how closely the second run's ratios match the first run's. Returns `None` if nothing
+/// was measured twice.
 pub fn repeatability_summary(results: &BenchResults) -> Option<String> {
     let repeats = compare::repeated_ratios(results);
     let worst = repeats.first()?;
@@ -123,7 +127,7 @@ pub fn repeatability_summary(results: &BenchResults) -> Option<String> {
     ))
 }
 
-/// A row per ratio.
+/// Builds the "Selected ratios" table, including its header row.
 pub fn ratio_rows(selected: &[LabelledRatio]) -> Vec<Vec<String>> {
     let header = ["setting · load · comparison", "ratio"].map(str::to_owned);
     let rows = selected
