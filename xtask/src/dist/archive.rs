@@ -1,4 +1,5 @@
-//! The archive: the same files below one directory, for hosts without Debian's packages.
+//! Builds the release tarball for hosts that cannot install Debian packages. It contains the same
+//! files as the Debian package.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -9,7 +10,8 @@ use super::Compression;
 use super::release::Release;
 use crate::command;
 
-/// Packs a directory under its own name.
+/// Creates a reproducible `.tar.gz` of the directory `stage` in `out`, and returns its path. The
+/// archive is named after the directory.
 pub fn build(
     stage: &Path,
     release: &Release,

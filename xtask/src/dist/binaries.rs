@@ -1,4 +1,4 @@
-//! The programs that are packed.
+//! Builds the binaries that go into the release packages.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -10,10 +10,10 @@ use super::tree::{KUBERNETES_AGENT, PLUGIN, PROGRAMS};
 use crate::workspace::{Workspace, create_dir_atomically};
 use crate::{bpf, build, command, ui};
 
-/// In the root `Cargo.toml`.
+/// The cargo profile for packaged binaries, defined in the root `Cargo.toml`.
 const PROFILE: &str = "packed";
 
-/// Builds them small and without debug information; the directory that they are in.
+/// Builds size-optimised binaries without debug information, and returns their directory.
 pub fn build_optimised(workspace: &Workspace, target: Target) -> Result<PathBuf> {
     let bpf_object = bpf::ensure_current(workspace)?;
     let _timed = ui::timed(format_args!(
@@ -40,7 +40,8 @@ pub fn build_optimised(workspace: &Workspace, target: Target) -> Result<PathBuf>
     for mut cargo in [agent, plugin] {
         cargo
             .current_dir(&workspace.root)
-            // The same bytes on every machine, whatever its tools would make.
+            // Name the BPF object explicitly, so that the binaries do not depend on this machine's
+            // BPF toolchain.
             .env("OVERLAY_BPF_OBJECT", &bpf_object)
             .env(
                 "CARGO_ENCODED_RUSTFLAGS",
@@ -52,18 +53,19 @@ pub fn build_optimised(workspace: &Workspace, target: Target) -> Result<PathBuf>
     Ok(workspace.target.join(target.triple()).join(PROFILE))
 }
 
-/// Those of `cargo xtask build`.
+/// Builds the same debug binaries as `cargo xtask build`, and returns their directory.
 pub fn build_debug(workspace: &Workspace) -> Result<PathBuf> {
     let overlay = build::run(workspace, build::Options::default())?;
     let directory = overlay.parent().map(Path::to_owned);
     directory.context("the path of the binary has no parent directory")
 }
 
-/// Copies of programs for this machine without debug information, in a directory of xtask's.
+/// Copies the native binaries from `programs` into xtask's cache without their debug information.
+/// Returns the directory of the copies.
 pub fn copy_stripped(workspace: &Workspace, programs: &Path) -> Result<PathBuf> {
     let directory = workspace.cache_dir().join("stripped");
     create_dir_atomically(&directory, |directory| {
-        // The previous release is built without these.
+        // The build of the previous release does not include these binaries.
         let optional = [PLUGIN, KUBERNETES_AGENT].into_iter();
         let optional = optional.filter(|name| programs.join(name).exists());
         for name in PROGRAMS.into_iter().chain(optional) {
@@ -79,10 +81,11 @@ pub fn copy_stripped(workspace: &Workspace, programs: &Path) -> Result<PathBuf> 
     Ok(directory)
 }
 
-/// Keeps the directories of this machine out of the programs: the same bytes wherever the clone and cargo's files are.
+/// Returns rustc flags that remove machine-specific paths from the binaries, so that the build is
+/// reproducible in any directory.
 fn remap_path_flags(workspace: &Workspace) -> Result<Vec<String>> {
     let crates = bpf::registry_source_dir(&workspace.root)?;
-    // Of those that fit the compiler takes the last one.
+    // The order matters: if several prefixes match a path, rustc uses the last one.
     let names = [
         (&workspace.root, "/overlay"),
         (&workspace.build, "/build"),

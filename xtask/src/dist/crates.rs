@@ -1,5 +1,5 @@
-//! The crates that go into the programs: those of the agent, and of the BPF programs in it. What only runs while they
-//! are built, as macros do, is none of them.
+//! Lists the crates that are compiled into the agent and its BPF programs. Build-time dependencies,
+//! such as procedural macros, are excluded.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -12,25 +12,27 @@ use super::target::Target;
 use crate::workspace::Workspace;
 use crate::{bpf, command};
 
-/// Name and version, which are unique in a lock file unless two sources have the same.
+/// A crate's name and version. The pair is unique in a lock file, unless two sources provide the
+/// same version.
 pub type CrateId = (String, String);
 
-/// One crate.
+/// The metadata of a crate that the SBOM and the licence file need.
 #[derive(Debug)]
 pub struct Crate {
-    /// An SPDX expression.
+    /// The crate's licence, as an SPDX expression.
     pub licence: String,
     pub description: Option<String>,
-    /// SHA-256 of its archive; none for our own.
+    /// SHA-256 of the crate's registry archive. `None` for workspace crates.
     pub checksum: Option<String>,
-    /// Where its sources are.
+    /// The directory that contains the crate's sources.
     pub directory: PathBuf,
     pub dependencies: BTreeSet<CrateId>,
 }
 
 pub type Crates = BTreeMap<CrateId, Crate>;
 
-/// All of them, by what cargo builds and what `Cargo.lock` has of each.
+/// Lists the crates in the binaries for `target`, using `cargo tree`, `cargo metadata` and
+/// `Cargo.lock`.
 pub fn collect(workspace: &Workspace, target: Target) -> Result<Crates> {
     let mut dependencies = BTreeMap::new();
     for (package, triple) in [
@@ -48,7 +50,10 @@ pub fn collect(workspace: &Workspace, target: Target) -> Result<Crates> {
     load_metadata(workspace, dependencies)
 }
 
-/// Reads lines such as `2bytes v1.12.2 (*)`, each of which is needed by the last one above that has a smaller number.
+/// Parses the output of `cargo tree --prefix=depth` into `dependencies`.
+///
+/// A line such as `2bytes v1.12.2 (*)` starts with its depth. Its parent is the nearest preceding
+/// line with a smaller depth.
 fn parse_cargo_tree(
     text: &str,
     dependencies: &mut BTreeMap<CrateId, BTreeSet<CrateId>>,
@@ -119,7 +124,7 @@ fn load_metadata(
             .license
             .with_context(|| format!("{name} {version} does not declare a licence"))?;
         let krate = Crate {
-            // The notation of old manifests.
+            // Old manifests write `/` instead of the SPDX operator `OR`.
             licence: licence.replace(" / ", "/").replace('/', " OR "),
             description: package.description,
             checksum: checksums.remove(&id),
@@ -136,7 +141,7 @@ fn load_metadata(
     Ok(crates)
 }
 
-/// Those of `Cargo.lock`.
+/// Reads the checksums of registry crates from `Cargo.lock`.
 fn read_checksums(workspace: &Workspace) -> Result<BTreeMap<CrateId, String>> {
     #[derive(Deserialize)]
     struct Lockfile {

@@ -1,4 +1,4 @@
-//! The Debian package: what dpkg is told of the files, and the scripts that it runs.
+//! Builds the Debian package, including its control files and maintainer scripts.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -19,7 +19,8 @@ const MAINTAINER_SCRIPTS: [(&str, &str); 3] = [
     ("postrm", include_str!("debian/postrm")),
 ];
 
-/// Beside the libraries: `nft` for encrypted networks, `groupadd` for the scripts.
+/// Dependencies other than shared libraries. Encrypted networks need `nft` (nftables), and the
+/// maintainer scripts need `groupadd` (passwd).
 const EXTRA_DEPENDS: [&str; 2] = ["nftables", "passwd"];
 
 const DESCRIPTION: &str = "encrypted overlay network for containers
@@ -29,7 +30,8 @@ const DESCRIPTION: &str = "encrypted overlay network for containers
  This package contains overlay-agent, the daemon that runs on every host, and
  overlay, the command-line tool that controls it.";
 
-/// Packs the files below a directory, which gets dpkg's own beside them.
+/// Adds a changelog and the control files to the directory `stage`, and packs it into a `.deb` in
+/// `out`. Returns the path of the package.
 pub fn build(
     stage: &Path,
     target: Target,
@@ -70,7 +72,8 @@ pub fn build(
         .arg("--build")
         .arg(stage)
         .arg(&deb)
-        // Time of all that is newer.
+        // dpkg-deb clamps newer file timestamps to this value, which makes the package
+        // reproducible.
         .env("SOURCE_DATE_EPOCH", release.epoch.to_string())
         .stdout(std::process::Stdio::null());
     command::run(&mut dpkg_deb)?;
@@ -107,7 +110,7 @@ fn control(stage: &Path, target: Target, release: &Release) -> Result<String> {
     ))
 }
 
-/// Debian's policy wants one.
+/// Generates a minimal changelog, which Debian policy requires.
 fn changelog(release: &Release) -> Result<String> {
     Ok(format!(
         "overlay ({}) unstable; urgency=medium\n\n  * See CHANGELOG.md in the source repository \
@@ -117,7 +120,7 @@ fn changelog(release: &Release) -> Result<String> {
     ))
 }
 
-/// By which `dpkg --verify` finds what was changed.
+/// Generates the `md5sums` control file, which `dpkg --verify` uses to detect modified files.
 fn md5sums(stage: &Path) -> Result<String> {
     let mut md5sum = Command::new("sh");
     md5sum

@@ -1,4 +1,5 @@
-//! For Kubernetes: an image with the files of the package and what they run, and the manifest that names it.
+//! Builds the container image and the manifest for Kubernetes. The image contains the packaged
+//! files and the tools that the agent runs.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,11 +14,11 @@ use crate::rootfs;
 use crate::workspace::{Workspace, create_dir_atomically};
 
 const MANIFEST: &str = include_str!("overlay.yaml");
-/// Debian's suites, each with its C library.
+/// The Debian suites on which the image can be based, oldest first, each with its glibc version.
 const SUITES: [(&str, [u32; 2]); 2] = [("bookworm", [2, 36]), ("trixie", [2, 41])];
 const PACKAGES: [&str; 5] = ["nftables", "iptables", "kmod", "ethtool", "libgcc-s1"];
 
-/// Writes both into `out`.
+/// Writes the image archive and the manifest into `out`, and returns their paths.
 pub fn build(
     workspace: &Workspace,
     files: &InstallTree,
@@ -69,7 +70,8 @@ pub fn build(
     Ok([archive, manifest])
 }
 
-/// For clap. Runtimes would complete a shorter name each in their own way.
+/// Validates the `--image` argument. The name must include a registry and a tag, because container
+/// runtimes expand short names differently.
 pub fn parse_image_name(text: &str) -> Result<String> {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "._-:/".contains(c);
     let has_parts = text.split_once('/').is_some_and(|(registry, rest)| {

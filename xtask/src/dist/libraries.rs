@@ -1,5 +1,5 @@
-//! Which packages have the libraries that programs need, and from which version on: by the versions of the symbols
-//! that they name.
+//! Derives the shared library packages that binaries depend on, and their minimum versions, from
+//! the binaries' ELF symbol versions.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -8,10 +8,10 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result, bail};
 use object::build::elf::{Builder, VersionData};
 
-/// How the symbols of a library begin their versions, and its package.
+/// Maps the prefix of an ELF symbol version to the Debian package that provides the library.
 const SYMBOL_VERSION_PREFIXES: [(&str, &str); 2] = [("GLIBC_", "libc6"), ("GCC_", "libgcc-s1")];
 
-/// Such as `libc6 (>= 2.34)`.
+/// Returns the entries for the package's `Depends` field, such as `libc6 (>= 2.34)`.
 pub fn debian_dependencies(programs: &[PathBuf]) -> Result<Vec<String>> {
     let format_dependency = |(package, version): (&str, Vec<u32>)| {
         let version: Vec<String> = version.iter().map(u32::to_string).collect();
@@ -23,7 +23,7 @@ pub fn debian_dependencies(programs: &[PathBuf]) -> Result<Vec<String>> {
         .collect())
 }
 
-/// The numbers of the oldest one that does.
+/// Returns the oldest glibc version that can run `programs`, such as `[2, 34]`.
 pub fn required_glibc_version(programs: &[PathBuf]) -> Result<Vec<u32>> {
     Ok(required_versions(programs)?
         .remove("libc6")

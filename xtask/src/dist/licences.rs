@@ -1,4 +1,5 @@
-//! What the licences of the crates ask for: their texts, with the names of who holds the rights.
+//! Collects the licence texts and copyright notices that must be distributed with the third-party
+//! crates.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -8,7 +9,7 @@ use anyhow::{Context as _, Result};
 
 use super::crates::Crates;
 
-/// How the names of such files begin, in capitals.
+/// Upper-case prefixes of the file names that contain a licence or a copyright notice.
 const LICENCE_FILE_PREFIXES: [&str; 6] = [
     "LICENSE",
     "LICENCE",
@@ -18,7 +19,8 @@ const LICENCE_FILE_PREFIXES: [&str; 6] = [
     "UNLICENSE",
 ];
 
-/// All texts that come with the crates, each once, below the crates that have it.
+/// Renders a list of the crates, followed by their licence texts. Each distinct text appears once,
+/// under the names of the crates that use it.
 pub fn render(crates: &Crates) -> Result<String> {
     let mut texts: BTreeMap<String, Vec<String>> = BTreeMap::new();
     let mut all = String::from("Crates included in the binaries, and their licences:\n\n");

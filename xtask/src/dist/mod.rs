@@ -1,4 +1,5 @@
-//! The verb `dist`: what a host installs, as a Debian package and as an archive of the same files, and what Kubernetes runs.
+//! `cargo xtask dist`: builds the release artifacts. These are a Debian package, a tarball with the
+//! same files, and a container image and manifest for Kubernetes.
 
 mod archive;
 mod binaries;
@@ -23,7 +24,7 @@ use self::tree::{InstallTree, Sources};
 use crate::workspace::{Workspace, create_dir_atomically};
 use crate::{command, setup, ui};
 
-/// What packing needs besides cargo.
+/// The tools, other than cargo, that are needed to build the packages.
 pub const TOOLS: &[setup::Tool] = &[
     setup::Tool {
         probe: &["dpkg-deb"],
@@ -60,16 +61,16 @@ pub struct Arguments {
     image: Option<String>,
 }
 
-/// How the files are packed.
+/// The trade-off between package size and packaging time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Compression {
     /// Compressed for distribution. Higher levels would add a minute to the build.
     Small,
-    /// As fast as it gets.
+    /// Minimal or no compression, for development and tests.
     Fast,
 }
 
-/// The verb.
+/// Runs `cargo xtask dist`.
 pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
     setup::ensure(workspace, TOOLS)?;
     let native = Target::native()?;
@@ -104,7 +105,8 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
     let name = arguments.image.as_deref();
     match kubernetes::build(workspace, &files, target, &release, name, &out) {
         Ok(both) => artifacts.extend(both),
-        // It is made of Debian's packages, and the others are made on Ubuntu, too.
+        // The image is assembled from Debian packages, but the other artifacts can also be built on
+        // Ubuntu. So this failure is fatal only if `--image` was given.
         Err(error) if name.is_none() => {
             ui::warn(format_args!("skipping the Kubernetes image: {error:#}"))
         }
@@ -117,14 +119,15 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
     write_checksums(&out)
 }
 
-/// Image and manifest alone, of programs that are there already: for tests.
+/// Builds only the Kubernetes image and manifest, for tests, from the existing binaries in
+/// `programs`.
 pub fn build_test_image(workspace: &Workspace, programs: &Path, out: &Path) -> Result<()> {
     let release = Release::for_tests(workspace);
     let files = collect_test_files(workspace, &release, programs, None)?;
     kubernetes::build(workspace, &files, Target::native()?, &release, None, out).map(drop)
 }
 
-/// The Debian package alone, of programs that are there already: for tests.
+/// Builds only the Debian package, for tests, from the existing binaries in `programs`.
 pub fn build_test_deb(
     workspace: &Workspace,
     release: &Release,
@@ -156,7 +159,8 @@ fn collect_test_files(
     tree::collect(workspace, Target::native()?, release, sources)
 }
 
-/// Writes both packages into `out`, by way of the directory `stage`.
+/// Writes the Debian package and the tarball into `out`. `stage` is a temporary directory that is
+/// removed afterwards.
 fn pack(
     files: &InstallTree,
     target: Target,
@@ -174,7 +178,7 @@ fn pack(
     Ok([deb, archive])
 }
 
-/// The packages in `out`, by name.
+/// Returns the sorted file names of the release artifacts in `out`.
 fn list_artifacts(out: &Path) -> Result<Vec<String>> {
     let entries = fs::read_dir(out).with_context(|| format!("failed to list {}", out.display()))?;
     let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
@@ -190,7 +194,8 @@ fn list_artifacts(out: &Path) -> Result<Vec<String>> {
     Ok(packages)
 }
 
-/// `overlay_*.deb` names one package then.
+/// Removes earlier artifacts for `target`, so that a pattern such as `overlay_*.deb` matches only
+/// the new package.
 fn remove_old_artifacts(out: &Path, target: Target) -> Result<()> {
     let suffixes = [
         format!("_{}.deb", target.debian_arch()),
@@ -207,7 +212,7 @@ fn remove_old_artifacts(out: &Path, target: Target) -> Result<()> {
     Ok(())
 }
 
-/// As `sha256sum --check` reads it.
+/// Writes the checksums of all artifacts in `out`, in the format that `sha256sum --check` reads.
 fn write_checksums(out: &Path) -> Result<()> {
     let mut sha256sum = std::process::Command::new("sha256sum");
     sha256sum.current_dir(out).args(list_artifacts(out)?);
@@ -220,7 +225,8 @@ fn write_checksums(out: &Path) -> Result<()> {
 mod tests {
     use super::*;
 
-    /// Packs the same files in a directory of this name.
+    /// Packs a fixed set of files in a temporary directory named after `name`, and returns the
+    /// contents of both packages.
     fn build_packages(name: &str) -> [Vec<u8>; 2] {
         let directory = std::env::temp_dir().join(format!("overlay-{name}-{}", std::process::id()));
         let out = directory.join("out");
@@ -239,14 +245,15 @@ mod tests {
         let packages =
             pack(&files, native, &release, Compression::Fast, &stage, &out).expect("packs");
         let bytes = packages.map(|package| fs::read(package).expect("a package"));
-        fs::remove_dir_all(&directory).expect("our own directory");
+        fs::remove_dir_all(&directory).expect("the directory is removed");
         bytes
     }
 
     #[test]
     fn packages_are_reproducible() {
         let first = build_packages("first");
-        // File systems and archives keep times in seconds.
+        // Timestamps in archives have a resolution of one second, so let the clock advance by more
+        // than that.
         std::thread::sleep(std::time::Duration::from_millis(1100));
         let second = build_packages("another-directory");
         assert!(first == second, "the packages differ");

@@ -1,4 +1,4 @@
-//! Version and time of what is packed.
+//! Determines the version and timestamp of the release packages.
 
 use std::process::Command;
 
@@ -7,18 +7,20 @@ use anyhow::{Context as _, Result};
 use crate::command;
 use crate::workspace::Workspace;
 
-/// Of what a package is made.
+/// The version and timestamp that identify a build of the packages.
 #[derive(Debug, Clone)]
 pub struct Release {
-    /// As Debian compares it.
+    /// The package version, in a form that sorts correctly under Debian's rules.
     pub version: String,
-    /// Seconds since 1970: the time of every file.
+    /// The modification time of every packaged file, in seconds since the Unix epoch.
     pub epoch: u64,
 }
 
 impl Release {
-    /// That of the commit: `0.4.0`, until the tag `v0.4.0` says that this is released. Commits after it sort after the
-    /// release, by their time.
+    /// Derives the version and timestamp from the current commit.
+    ///
+    /// The version is the crate version, such as `0.4.0`, up to and including the tag `v0.4.0`.
+    /// Later commits get a snapshot version that sorts after the release, in order of commit time.
     pub fn from_git(workspace: &Workspace) -> Result<Self> {
         let version = env!("CARGO_PKG_VERSION");
         let git = |arguments: &[&str]| {
@@ -27,7 +29,7 @@ impl Release {
         };
         let source_date_epoch = std::env::var("SOURCE_DATE_EPOCH").ok();
         let Ok(commit) = git(&["log", "-1", "--format=%ct %H"]) else {
-            // Sources without their history.
+            // The sources are not in a Git clone, so the timestamp must come from the environment.
             let epoch = source_date_epoch.context(
                 "cannot get the date of the sources from Git: build in a Git clone, or set \
                  SOURCE_DATE_EPOCH to the date in seconds since 1970",
@@ -57,7 +59,8 @@ impl Release {
         })
     }
 
-    /// Like [`Self::from_git`], but also works without Git. The date of a package for tests does not matter.
+    /// Like [`Self::from_git`], but also works without Git. The date of a package for tests does
+    /// not matter.
     pub fn for_tests(workspace: &Workspace) -> Self {
         Self::from_git(workspace).unwrap_or_else(|_| Self {
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -65,7 +68,8 @@ impl Release {
         })
     }
 
-    /// The time as `date` writes it.
+    /// Formats the release timestamp in UTC. `format` is a `date(1)` format argument, such as
+    /// `+%Y`.
     pub fn format_date(&self, format: &str) -> Result<String> {
         date(self.epoch, format)
     }
@@ -83,7 +87,8 @@ fn date(epoch: u64, format: &str) -> Result<String> {
     Ok(command::capture(&mut date)?.trim().to_owned())
 }
 
-/// Debian sorts `+` after the end of a version, and before a higher number.
+/// Formats the version of a commit after a release. Debian sorts a version with a `+` suffix after
+/// that release and before the next release.
 fn snapshot_version(version: &str, stamp: &str, hash: &str) -> String {
     format!("{version}+git{stamp}.{hash}")
 }

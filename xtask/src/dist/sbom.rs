@@ -1,4 +1,4 @@
-//! The list of parts of the programs, in the JSON of CycloneDX 1.5.
+//! Generates the software bill of materials (SBOM) for the binaries, in CycloneDX 1.5 JSON format.
 
 use anyhow::Result;
 use serde_json::{Value, json};
@@ -6,10 +6,10 @@ use serde_json::{Value, json};
 use super::crates::{Crate, CrateId, Crates};
 use super::release::Release;
 
-/// The crate whose programs these are.
+/// The crate that the SBOM describes. All other crates are listed as its components.
 const MAIN_CRATE: &str = "overlay-agent";
 
-/// The text of the list.
+/// Returns the SBOM as JSON text.
 pub fn render(crates: &Crates, release: &Release) -> Result<String> {
     let program = |id: &CrateId| id.0 == MAIN_CRATE;
     let (programs, libraries): (Vec<_>, Vec<_>) = crates.iter().partition(|(id, _)| program(id));
@@ -57,7 +57,7 @@ fn component(id: &CrateId, krate: &Crate, kind: &str) -> Value {
     component
 }
 
-/// The package URL, in which `+` is written out.
+/// Returns a crate's package URL (purl). A `+` in the version is percent-encoded.
 fn package_url((name, version): &CrateId) -> String {
     format!("pkg:cargo/{name}@{}", version.replace('+', "%2B"))
 }

@@ -1,4 +1,4 @@
-//! Machines that packages are for, and what building for them takes.
+//! The CPU architectures for which packages can be built, and the cross-compilation setup for each.
 
 use std::path::Path;
 use std::process::Command;
@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, bail};
 use crate::workspace::Workspace;
 use crate::{command, setup, ui};
 
-/// A kind of machine.
+/// A CPU architecture for which packages can be built.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Target {
     #[value(name = "x86_64", alias = "amd64", alias = "x86_64-unknown-linux-gnu")]
@@ -17,7 +17,7 @@ pub enum Target {
     Aarch64,
 }
 
-/// What compiles and links C for the other kind.
+/// The C toolchain for cross-compiling to x86_64.
 const CROSS_X86_64: &[setup::Tool] = &[
     setup::Tool {
         probe: &["x86_64-linux-gnu-gcc"],
@@ -44,7 +44,7 @@ const CROSS_AARCH64: &[setup::Tool] = &[
 ];
 
 impl Target {
-    /// That of this machine.
+    /// Returns this machine's architecture, or an error if packages cannot be built for it.
     pub fn native() -> Result<Self> {
         match std::env::consts::ARCH {
             "x86_64" => Ok(Self::X86_64),
@@ -58,7 +58,7 @@ impl Target {
         }
     }
 
-    /// As Linux names it.
+    /// Returns the architecture name that `uname -m` prints.
     pub const fn linux_arch(self) -> &'static str {
         match self {
             Self::X86_64 => "x86_64",
@@ -66,7 +66,7 @@ impl Target {
         }
     }
 
-    /// As Debian names it.
+    /// Returns the architecture name that Debian packages use.
     pub const fn debian_arch(self) -> &'static str {
         match self {
             Self::X86_64 => "amd64",
@@ -74,7 +74,7 @@ impl Target {
         }
     }
 
-    /// As Rust names it.
+    /// Returns the Rust target triple.
     pub const fn triple(self) -> &'static str {
         match self {
             Self::X86_64 => "x86_64-unknown-linux-gnu",
@@ -82,7 +82,8 @@ impl Target {
         }
     }
 
-    /// Gets what building for it takes, and tells cargo of it.
+    /// If this target is not the native one, installs its cross toolchain and sets the linker on
+    /// `cargo`.
     pub fn configure_cargo(self, workspace: &Workspace, cargo: &mut Command) -> Result<()> {
         if self == Self::native()? {
             return Ok(());
@@ -100,7 +101,7 @@ impl Target {
         Ok(())
     }
 
-    /// Rust's own library for it.
+    /// Installs the Rust standard library for this target with rustup, if it is missing.
     fn ensure_rust_std(self) -> Result<()> {
         let triple = self.triple();
         let is_installed = || -> Result<bool> {

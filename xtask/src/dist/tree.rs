@@ -1,4 +1,4 @@
-//! The files that a host gets, and where.
+//! Assembles the files that the packages install, with their installation paths.
 
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
@@ -14,25 +14,28 @@ use super::{crates, licences, sbom};
 use crate::command;
 use crate::workspace::{Workspace, create_dir_atomically};
 
-/// The agent's configuration, which whoever runs the host may change.
+/// The installation path of the agent's configuration file, which the administrator may edit.
 pub const CONFIG_PATH: &str = "etc/overlay/overlay-agent.toml";
 
-/// Both are in `usr/bin`.
+/// The binaries that every package installs in `usr/bin`.
 pub const PROGRAMS: [&str; 2] = ["overlay", "overlay-agent"];
 
 /// The agent with the Kubernetes client. `overlay-agent` executes it when Kubernetes is configured.
 pub const KUBERNETES_AGENT: &str = "overlay-agent-kubernetes";
 
-/// The plugin for podman and containerd, and where Debian's builds of them look for it.
+/// The file name of the network plugin for Podman and containerd. Their Debian builds look for it
+/// in [`PLUGIN_DIRECTORIES`].
 pub const PLUGIN: &str = "ovl";
 const PLUGIN_DIRECTORIES: [&str; 2] = ["usr/lib/cni", "usr/lib/netavark"];
-/// By these they know the network `ovl`.
+/// The files that define the network `ovl` for containerd and Podman, as pairs of repository path
+/// and installation path.
 pub const PLUGIN_FILES: [(&str, &str); 2] = [
     ("docs/cni/99-ovl.conflist", "etc/cni/net.d/99-ovl.conflist"),
     ("docs/cni/ovl.json", "etc/containers/networks/ovl.json"),
 ];
 
-/// Files of the repository, and where `docs/install.md` puts them.
+/// Files that are installed unchanged, as pairs of repository path and installation path. The paths
+/// must match `docs/install.md`.
 const STATIC_FILES: [(&str, &str); 7] = [
     ("docs/overlay-agent.toml", CONFIG_PATH),
     (
@@ -61,43 +64,46 @@ const STATIC_FILES: [(&str, &str); 7] = [
     ),
 ];
 
-/// Where each shell looks for the completions of a command, in which `%` stands for its name.
+/// The path at which each shell looks for a command's completions. `%` is replaced with the
+/// command's name.
 const COMPLETIONS: [(&str, &str); 3] = [
     ("bash", "usr/share/bash-completion/completions/%"),
     ("fish", "usr/share/fish/vendor_completions.d/%.fish"),
     ("zsh", "usr/share/zsh/vendor-completions/_%"),
 ];
 
-/// The manual, with alert rules and a dashboard.
+/// The repository directory that contains the manual, the alert rules and the dashboard.
 const DOCS_SOURCE_DIR: &str = "docs";
 
 const DOCS_INSTALL_DIR: &str = "usr/share/doc/overlay";
 
 const COPYRIGHT_TEMPLATE: &str = include_str!("debian/copyright");
 
-/// What a file is made of.
+/// The content of an installed file: either bytes in memory, or the path of an executable to copy.
 #[derive(Debug)]
 enum Content {
     Text(Vec<u8>),
     Program(PathBuf),
 }
 
-/// All files by their paths, without the first `/`.
+/// The files to install, keyed by installation path without the leading `/`.
 #[derive(Debug, Default)]
 pub struct InstallTree(BTreeMap<String, Content>);
 
-/// Where the parts come from.
+/// The inputs of [`collect`] that vary between packages.
 #[derive(Debug)]
 pub struct Sources<'a> {
-    /// The directory of the programs.
+    /// The directory that contains the binaries to package.
     pub programs: &'a Path,
-    /// The same, or that of programs which run here: they print their manual pages.
+    /// A directory of binaries that can run on this machine, to generate manual pages and
+    /// completions. It differs from `programs` only when cross-compiling.
     pub native_programs: &'a Path,
-    /// Another configuration than that of the repository.
+    /// If set, replaces the default agent configuration from the repository.
     pub configuration: Option<Vec<u8>>,
 }
 
-/// Puts everything together.
+/// Collects all files of a package: binaries, configuration, systemd units, documentation, licences
+/// and the SBOM.
 pub fn collect(
     workspace: &Workspace,
     target: Target,
@@ -166,7 +172,8 @@ impl InstallTree {
         self.0.insert(destination, Content::Program(source));
     }
 
-    /// Everything below a directory of the repository.
+    /// Recursively adds the files in `relative_dir`, a repository directory, to the installed
+    /// documentation.
     fn add_docs(&mut self, workspace: &Workspace, relative_dir: &Path) -> Result<()> {
         let directory = workspace.root.join(relative_dir);
         let reading = || format!("failed to read {}", directory.display());
@@ -211,7 +218,7 @@ impl InstallTree {
         fs::remove_dir_all(&pages).with_context(|| format!("failed to remove {}", pages.display()))
     }
 
-    /// Writes them below a directory.
+    /// Writes all files under the directory `root`, with fixed permissions.
     pub fn write(&self, root: &Path) -> Result<()> {
         for (name, content) in &self.0 {
             let destination = root.join(name);
@@ -225,7 +232,7 @@ impl InstallTree {
             written?;
             set_mode(&destination, if program { 0o755 } else { 0o644 })?;
         }
-        // Whatever the umask.
+        // Set the directory modes explicitly, so that they do not depend on the umask.
         let directories = self
             .0
             .keys()
@@ -242,7 +249,7 @@ pub fn set_mode(path: &Path, mode: u32) -> Result<()> {
         .with_context(|| format!("failed to set the mode of {}", path.display()))
 }
 
-/// Writes a file, and makes the directories that it is in.
+/// Writes a file, creating its parent directories if necessary.
 pub fn write(destination: &Path, text: &[u8]) -> Result<()> {
     create_parent_dirs(destination)?;
     fs::write(destination, text)
@@ -257,7 +264,8 @@ fn create_parent_dirs(path: &Path) -> Result<()> {
         .with_context(|| format!("failed to create {}", directory.display()))
 }
 
-/// The licence of the project with its text, as Debian's machine-readable form has it.
+/// Generates the package's `copyright` file in Debian's machine-readable format, including the
+/// licence text.
 fn copyright(workspace: &Workspace) -> Result<String> {
     let path = workspace.root.join("LICENSE-MIT");
     let text =
@@ -278,7 +286,7 @@ fn copyright(workspace: &Workspace) -> Result<String> {
         .replace("@MIT@\n", &indented.collect::<String>()))
 }
 
-/// Without name and time, which would differ from build to build.
+/// Compresses `text` reproducibly: the gzip header has no file name or timestamp.
 pub fn gzip(text: &[u8]) -> Result<Vec<u8>> {
     let mut gzip = Command::new("gzip");
     gzip.args(["--no-name", "--best"])
