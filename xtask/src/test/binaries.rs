@@ -1,4 +1,4 @@
-//! Building test binaries.
+//! Builds the test binaries and locates them in cargo's output.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -10,31 +10,35 @@ use super::targets::{END_TO_END_TARGET, TESTS_CRATE, TestTarget, packages};
 use crate::command;
 use crate::workspace::Workspace;
 
-/// The crate of the programs that end-to-end tests run.
+/// The crate that provides the binaries which the end-to-end tests run.
 const AGENT_CRATE: &str = "overlay-agent";
 
-/// A test program, or a module of one.
+/// A compiled test binary, or one module of the end-to-end test binary.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TestBinary {
-    /// For the user, and by its prefix for [`super::places`].
+    /// The name shown to the user. Its prefix also determines where the tests run: see
+    /// [`super::environments`].
     pub name: String,
-    /// What the names of its tests begin with, where the program has others, too.
+    /// For a module, the prefix of its test names, such as `plain_tcp::`. `None` for a whole
+    /// binary.
     pub prefix: Option<String>,
-    /// The program.
+    /// The path of the test executable.
     pub path: PathBuf,
-    /// Directory of its crate, in which cargo would run it.
+    /// The crate's directory, which is the working directory that cargo would use for the tests.
     pub directory: PathBuf,
-    /// Whether its tests run one after the other: labs would take each other's processors.
+    /// Whether the tests run on a single thread, because concurrent test clusters would compete for
+    /// CPUs.
     pub serial: bool,
 }
 
-/// Builds the whole workspace, its programs too, in one go: cargo does side by side what it can.
+/// Builds all targets of the workspace in one cargo invocation, which maximizes parallelism.
+/// Returns the test binaries for `targets`.
 pub fn build_all(workspace: &Workspace, targets: &[TestTarget]) -> Result<Vec<TestBinary>> {
     let built = build(workspace, &["build", "--workspace", "--all-targets"])?;
     find_binaries(targets, &built)
 }
 
-/// Builds these only, and the agent with those that run it.
+/// Builds only the test binaries for `targets`, and the agent if any of them are end-to-end tests.
 pub fn build_selected(workspace: &Workspace, targets: &[TestTarget]) -> Result<Vec<TestBinary>> {
     let (end_to_end, others): (Vec<&TestTarget>, Vec<&TestTarget>) = targets
         .iter()
@@ -55,7 +59,7 @@ pub fn build_selected(workspace: &Workspace, targets: &[TestTarget]) -> Result<V
         )?);
     }
     if !end_to_end.is_empty() {
-        // In one go: cargo links the agent while it compiles the tests.
+        // With a single invocation, cargo can link the agent while it compiles the tests.
         let mut arguments = vec!["build", "--bins"];
         arguments.extend(
             [AGENT_CRATE, TESTS_CRATE]
@@ -69,7 +73,7 @@ pub fn build_selected(workspace: &Workspace, targets: &[TestTarget]) -> Result<V
     find_binaries(targets, &built)
 }
 
-/// The cargo target that it is in.
+/// Returns the name of the cargo target that contains the tests of `target`.
 fn cargo_target_name(target: &TestTarget) -> &str {
     match target.module {
         Some(_) => END_TO_END_TARGET,
@@ -81,7 +85,7 @@ fn package_args(name: &str) -> [&str; 2] {
     ["--package", name]
 }
 
-/// Test programs by the file that cargo began with.
+/// Maps the root source file of each cargo target to its test executable.
 type BuiltBinaries = BTreeMap<PathBuf, PathBuf>;
 
 fn build(workspace: &Workspace, arguments: &[&str]) -> Result<BuiltBinaries> {
@@ -149,7 +153,8 @@ fn find_binaries(targets: &[TestTarget], built: &BuiltBinaries) -> Result<Vec<Te
         let path = built.get(source).with_context(|| {
             format!("cargo did not build a test binary for {}", source.display())
         })?;
-        // `src/lib.rs`, `tests/NAME.rs` or `tests/NAME/main.rs`.
+        // The source is `src/lib.rs`, `tests/NAME.rs` or `tests/NAME/main.rs`, so its depth in the
+        // crate varies.
         let crate_directory = source
             .ancestors()
             .find(|dir| dir.join("Cargo.toml").exists());
@@ -168,7 +173,8 @@ fn find_binaries(targets: &[TestTarget], built: &BuiltBinaries) -> Result<Vec<Te
     targets.iter().map(find).collect()
 }
 
-/// The examples in the documentation, which cargo alone can run.
+/// Returns the command that runs the doctests of `package`. Doctests have no binary, so only cargo
+/// can run them.
 pub fn doctest_command(workspace: &Workspace, package: &str) -> Command {
     let mut cargo = command::cargo();
     cargo

@@ -1,18 +1,20 @@
-//! The files that the work at hand touches, by what git says.
+//! Lists recently changed files with Git, so that related tests can run first.
 
 use std::path::Path;
 use std::process::Command;
 
 use crate::command;
 
-/// Paths below `root` that differ from the last commit, or that commits of the day before it changed. None without git.
+/// Returns the files that have uncommitted changes or were changed in the 24 hours up to the last
+/// commit. Paths are relative to `root`. The list is empty if Git fails.
 pub fn changed_files(root: &Path) -> Vec<String> {
     let git = |arguments: &[&str]| {
         let mut git = Command::new("git");
         git.arg("-C").arg(root).args(arguments);
         command::capture(&mut git).unwrap_or_default()
     };
-    // By the last commit's time: a clone may be tested much later.
+    // Count back from the last commit instead of the current time, because a clone may be tested
+    // much later.
     let last: i64 = git(&["log", "-1", "--format=%ct"])
         .trim()
         .parse()

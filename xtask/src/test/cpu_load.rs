@@ -1,10 +1,10 @@
-//! A busy machine, on which tests show what they expect of time.
+//! Generates CPU load for `--busy`, to expose timing-sensitive tests.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
-/// Loops that take all the processor time they can get, until this is dropped.
+/// Keeps busy-loop threads running until it is dropped.
 pub struct CpuLoad(Arc<AtomicBool>);
 
 impl CpuLoad {

@@ -1,16 +1,17 @@
-//! Where a test binary must hold. A test that needs a kernel feature which this machine lacks runs in a guest.
+//! Selects the kernels on which each test module runs. A test runs in a guest if it needs a feature
+//! that the host kernel lacks.
 
 use std::fmt;
 
 use crate::vm::{Flavour, Kernel};
 use crate::{ipsec, ui};
 
-/// A place where tests run.
+/// The kernel on which a test runs: the host's or a guest's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TestEnvironment {
-    /// A guest: a kernel, and which build of it.
+    /// A guest that runs the given kernel version, in QEMU or as user-mode Linux.
     Guest(Flavour, Kernel),
-    /// The running kernel.
+    /// This machine's running kernel.
     Host,
 }
 
@@ -24,17 +25,18 @@ impl fmt::Display for TestEnvironment {
     }
 }
 
-/// What this machine can do.
+/// The properties of this machine that determine which tests can run on it.
 #[derive(Debug, Clone, Default)]
 pub struct HostCapabilities {
-    /// Kernel tests and guests need it.
+    /// Whether xtask runs as root, which kernel tests and guests require.
     pub root: bool,
-    /// Whether the running kernel has IPsec as the data plane uses it.
+    /// Whether the running kernel supports the IPsec features that the data plane uses.
     pub ipsec: bool,
 }
 
 impl HostCapabilities {
-    /// Looks at this machine.
+    /// Probes the running kernel for IPsec support. Without `root`, IPsec is reported as
+    /// unavailable.
     pub fn detect(root: bool) -> Self {
         let ipsec = root && ipsec::is_supported();
         if root && !ipsec {
@@ -47,22 +49,24 @@ impl HostCapabilities {
     }
 }
 
-/// How much is tested where.
+/// The options that control which kernels each test runs on.
 #[derive(Debug, Clone, Copy)]
 pub struct KernelMatrix<'a> {
-    /// Kernels of guests, oldest first.
+    /// The selected guest kernels, oldest first.
     pub kernels: &'a [Kernel],
-    /// Each on every kernel that can run it.
+    /// Whether to run each test on every selected kernel that supports it.
     pub all_kernels: bool,
-    /// Each in one place: the running kernel where it can, else the newest one of a guest.
+    /// Whether to run each test only once: on the host if possible, otherwise on the newest
+    /// selected guest kernel.
     pub quick: bool,
-    /// Guests run Debian's own kernels, also where user-mode Linux would do.
+    /// Whether to use Debian's kernels in QEMU even for tests that could run in user-mode Linux.
     pub qemu: bool,
     /// User-mode kernels that are neither cached nor prebuilt.
     pub unbuilt: &'a [Kernel],
 }
 
-/// Modules with a test that differs on the oldest kernel, and the test: the programs have other helpers for frames there.
+/// The tests that also run on the oldest kernel, as pairs of module and test name. On that kernel,
+/// the BPF programs use different helpers to process frames.
 const OLDEST_KERNEL_TESTS: [(&str, &str); 2] = [
     (
         "encrypted_frames",
@@ -74,13 +78,14 @@ const OLDEST_KERNEL_TESTS: [(&str, &str); 2] = [
     ),
 ];
 
-/// Modules with a test of what newer kernels do in another way.
+/// The tests that also run on the newest kernel because it behaves differently, as pairs of module
+/// and test name.
 const NEWEST_KERNEL_TESTS: [(&str, &str); 6] = [
     (
         "encrypted_flows",
         "slow_path_is_taken_once_per_slot_and_lane",
     ),
-    // Endpoints are netkit devices there.
+    // On the newest kernel, endpoints use netkit devices.
     (
         "encrypted_gateways",
         "host_and_owned_subnet_traffic_is_always_encrypted",
@@ -100,20 +105,22 @@ const NEWEST_KERNEL_TESTS: [(&str, &str); 6] = [
     ),
 ];
 
-/// The processors of its guest.
+/// Returns the number of guest CPUs that the test module `name` needs.
 pub fn guest_cpus(name: &str) -> u32 {
     if name == "vm_cpu_steering" { 4 } else { 1 }
 }
 
-/// Whether it runs in a guest whose time counts instructions.
+/// Whether the test module `name` needs a guest whose clock is derived from the instruction count.
 pub fn counts_instructions(name: &str) -> bool {
     name.starts_with("counted_")
 }
 
-/// The places for a binary of this name; none if they need root.
+/// Returns the environments in which the test module `name` runs. The list is empty if the module
+/// needs root and xtask is unprivileged.
 ///
-/// A user-mode kernel takes about seven minutes to build. That pays off for the kernel that runs most tests, and for the
-/// newest one, whose tests start whole clusters. The few tests for an older unbuilt kernel run on Debian's build in QEMU.
+/// A user-mode kernel takes about seven minutes to build. That is worthwhile for the kernel that
+/// runs most tests, and for the newest kernel, whose tests start whole clusters. The few tests for
+/// an older unbuilt kernel run on Debian's build in QEMU instead.
 pub fn for_module(
     name: &str,
     host: &HostCapabilities,
@@ -137,7 +144,8 @@ pub fn for_module(
     sort_and_dedup(envs.collect())
 }
 
-/// The places for a binary of this name if every user-mode kernel is available.
+/// Returns the environments for the test module `name`, assuming that every user-mode kernel is
+/// available.
 fn preferred(
     name: &str,
     host: &HostCapabilities,
@@ -167,23 +175,25 @@ fn preferred(
     let (oldest, newest) = (kernels.iter().min().copied(), kernels.iter().max().copied());
     let guest = |flavour| move |kernel| TestEnvironment::Guest(flavour, kernel);
     match name {
-        // Only there are system calls fast enough for Kubernetes.
+        // Only the newest kernel has netkit, and system calls that are fast enough for Kubernetes.
         "vm_netkit" | "encrypted_kubernetes" => {
             return vec![TestEnvironment::Guest(flavour, Kernel::Newest)];
         }
-        // User-mode Linux has one processor, and no NIC.
+        // This module needs QEMU, because user-mode Linux has only one CPU and no NIC.
         "vm_cpu_steering" => return Vec::from_iter(newest.map(guest(Flavour::Debian))),
         _ => {}
     }
     let runs_on_host = match prefix {
         "docker" | "kernel" | "plain" => true,
         "encrypted" => host.ipsec,
-        // What would disturb this machine, such as unloading modules, or needs a time of its own.
+        // `vm_` tests would disrupt the host, for example by unloading kernel modules. `counted_`
+        // tests need an instruction-counting clock.
         _ => false,
     };
     let mut envs = Vec::from_iter(runs_on_host.then_some(TestEnvironment::Host));
     if quick {
-        // Without IPsec the running kernel refuses half of what `kernel` tests try.
+        // On a host without IPsec, many operations of the `kernel_` tests fail, so those tests also
+        // run in a guest.
         if !runs_on_host || (prefix == "kernel" && !host.ipsec) {
             envs.extend(newest.map(guest(flavour)));
         }
@@ -192,7 +202,7 @@ fn preferred(
     if all_kernels {
         let flavour = match name {
             "kernel_netlink" | "kernel_bpf_pins" => Flavour::UserMode,
-            // Debian's own modules.
+            // This module tests loading Debian's own kernel modules.
             "vm_modules" => Flavour::Debian,
             _ => flavour,
         };
@@ -200,18 +210,19 @@ fn preferred(
         return envs;
     }
     match name {
-        // The verifier of each kernel judges them.
+        // The verifier differs between kernel versions, so test all of them.
         "kernel_verified_insns" => {
             envs.extend(kernels.iter().copied().map(guest(Flavour::Debian)));
         }
-        // They ask the kernel which helpers it has.
+        // The BPF programs adapt to the helpers that the kernel provides, so also test the oldest
+        // kernel.
         "kernel_programs" => envs.extend(oldest.map(guest(Flavour::Debian))),
-        // XFRM is what the running kernel may lack.
+        // These tests need XFRM, which the host kernel may lack.
         "kernel_netlink" => envs.extend(newest.map(guest(Flavour::UserMode))),
-        // Before TCX, programs are attached in another way.
+        // Kernels without TCX attach BPF programs differently.
         "kernel_bpf_pins" => envs.extend(oldest.map(guest(Flavour::UserMode))),
         _ if !runs_on_host => envs.extend(newest.map(guest(flavour))),
-        // They need nothing that the running kernel lacks.
+        // The host kernel has every feature that the remaining modules need.
         _ => {}
     }
     if OLDEST_KERNEL_TESTS
@@ -230,7 +241,8 @@ fn preferred(
     envs
 }
 
-/// Whether a test of a module runs in a place: of some modules, further kernels run only what differs.
+/// Whether `test` of the module `name` runs in `env`. On additional kernels, a module listed in
+/// [`OLDEST_KERNEL_TESTS`] or [`NEWEST_KERNEL_TESTS`] runs only its listed tests.
 pub fn should_run(name: &str, test: &str, env: TestEnvironment, matrix: KernelMatrix<'_>) -> bool {
     let TestEnvironment::Guest(_, kernel) = env else {
         return true;
@@ -440,7 +452,7 @@ mod tests {
         assert_eq!(for_module("encrypted_tcp", &IPSEC, QUICK_MATRIX), [Host]);
     }
 
-    /// How the documentation writes a place.
+    /// Returns the label that `docs/development/promises.md` uses for an environment.
     fn doc_label(env: TestEnvironment) -> String {
         match env {
             Host => "here".to_owned(),

@@ -1,5 +1,5 @@
-//! What is known of each test's last run on this machine: the next one begins with what failed, and then with what
-//! takes long.
+//! Stores the duration and result of each test's last run on this machine, so that the next run can
+//! start with failed and slow tests.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -10,14 +10,14 @@ use anyhow::{Context as _, Result};
 use super::task::Task;
 use crate::workspace::write_if_changed;
 
-/// How the last run of a task ended.
+/// The duration and result of a task's most recent run.
 #[derive(Debug, Clone, Copy, PartialEq, serde::Serialize, serde::Deserialize)]
 pub struct LastRun {
     pub seconds: f32,
     pub failed: bool,
 }
 
-/// Of all tasks that have run, by [`key`].
+/// The most recent run of every task, indexed by [`key`].
 #[derive(Debug, Default, PartialEq)]
 pub struct TestHistory(BTreeMap<String, LastRun>);
 
@@ -26,7 +26,8 @@ fn key(task: &Task) -> String {
 }
 
 impl TestHistory {
-    /// Empty where there is none that can be read: only the order depends on it.
+    /// Loads the history, or returns an empty one if the file is missing or corrupt. This is
+    /// harmless, because the history affects only the order of tests.
     pub fn load(file: &Path) -> Self {
         let text = fs::read(file).unwrap_or_default();
         Self(serde_json::from_slice(&text).unwrap_or_default())

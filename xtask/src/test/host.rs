@@ -1,4 +1,4 @@
-//! Tests on this machine, as plain processes.
+//! Runs test binaries on the host, as child processes.
 
 use std::io::{Read, Result as IoResult};
 use std::os::unix::process::ExitStatusExt as _;
@@ -11,7 +11,8 @@ use anyhow::{Context as _, Result};
 use crate::command;
 use crate::vm::Stream;
 
-/// Runs a command and passes on what it writes, as it comes. Returns the exit status as a shell has it.
+/// Runs a command and streams its stdout and stderr to `output`. Returns the exit status, or 128
+/// plus the signal number if a signal killed the command.
 pub fn run(command: &mut Command, output: &mut dyn FnMut(Stream, &[u8])) -> Result<i32> {
     let mut child = command
         .stdin(Stdio::null())
@@ -54,7 +55,8 @@ fn forward(
     });
 }
 
-/// A program that is ended, with all it started, at the time limit or when xtask ends.
+/// Returns a wrapper command, to which the caller appends a program and its arguments. The wrapper
+/// terminates the program and its children after `seconds`, or when xtask exits.
 pub fn command_with_timeout(seconds: u64) -> Command {
     let mut command = Command::new("setpriv");
     command

@@ -1,4 +1,5 @@
-//! Checks that the modules of the agent form layers, without import cycles. Test code may import anything.
+//! Checks that the modules of the agent form layers, without import cycles. Test code may import
+//! anything.
 
 mod imports;
 
@@ -9,7 +10,8 @@ use std::{
 
 use self::imports::Imports;
 
-/// The modules of `overlay-core` that the Raft log and the rows may import. None of them is a feature.
+/// The modules of `overlay-core` that `cluster::log` and `cluster::rows` may import. The list must
+/// not include feature modules, such as `endpoint` or `service`.
 const BASE_MODULES: [&str; 6] = ["address", "cluster", "diagnostic", "secret", "text", "time"];
 
 /// Maps each submodule of one module to the sibling modules that it imports.
@@ -21,7 +23,7 @@ fn read_crate(directory: &str) -> Imports {
     Imports::read(&workspace.join(directory))
 }
 
-/// The name of the submodule of `parent` that `path` leads into.
+/// Returns the direct submodule of `parent` that contains `path`, if there is one.
 fn child_of<'a>(parent: &[&str], path: &'a [String]) -> Option<&'a str> {
     let (prefix, rest) = path.split_at_checked(parent.len())?;
     rest.first()
@@ -29,8 +31,8 @@ fn child_of<'a>(parent: &[&str], path: &'a [String]) -> Option<&'a str> {
         .map(String::as_str)
 }
 
-/// Builds the import graph of the submodules of `parent`. An item that `parent` re-exports counts for the submodule
-/// that it comes from.
+/// Builds the import graph of the submodules of `parent`. An item that `parent` re-exports is
+/// attributed to the submodule that defines it.
 fn graph<'a>(imports: &'a Imports, parent: &[&str]) -> Graph<'a> {
     let reexports: BTreeMap<&str, &str> = imports
         .paths
@@ -60,7 +62,8 @@ fn graph<'a>(imports: &'a Imports, parent: &[&str]) -> Graph<'a> {
 
 /// Returns one cycle of the graph, written as `a -> b -> a`.
 fn find_cycle(mut graph: Graph<'_>) -> Option<String> {
-    // A module that imports no remaining module is in no cycle.
+    // Repeatedly remove modules that import no remaining module, because they cannot be part of a
+    // cycle.
     while let Some((&leaf, _)) = graph.iter().find(|(_, imported)| imported.is_empty()) {
         graph.remove(leaf);
         for imported in graph.values_mut() {

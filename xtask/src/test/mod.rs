@@ -1,4 +1,5 @@
-//! The verb `test`: every test wherever it must hold.
+//! `cargo xtask test`: builds the tests, and runs each one on the host or in the guests that it
+//! requires.
 
 mod binaries;
 mod change;
@@ -48,17 +49,17 @@ use crate::{
     bpf, command, conda, deno, docker, kubernetes, previous_release, promtool, setup, ui, vm,
 };
 
-/// The test module that loads the programs with logging.
+/// The test module that needs the BPF object with logging enabled.
 const LOG_MODULE: &str = "plain_log";
 
-/// The test modules that do nothing without the release before this one.
+/// The test modules that are skipped if the previous release is unavailable.
 const UPGRADE_MODULES: [&str; 4] = [
     "vm_netkit",
     "encrypted_releases",
     "plain_releases",
     PACKAGE_MODULE,
 ];
-/// Those that run it where it is there.
+/// The test modules that use the previous release if it is available.
 const PREVIOUS_RELEASE_MODULES: [&str; 5] = [
     UPGRADE_MODULES[0],
     UPGRADE_MODULES[1],
@@ -67,28 +68,28 @@ const PREVIOUS_RELEASE_MODULES: [&str; 5] = [
     "encrypted_cluster",
 ];
 
-/// The one that installs the Debian package.
+/// The test module that installs the Debian package.
 const PACKAGE_MODULE: &str = "plain_package";
-/// Tests that run the plugin `ovl`.
+/// The test modules that run the CNI plugin `ovl`.
 const CNI_MODULES: [&str; 3] = ["docker_and_cni", "plain_cni", PACKAGE_MODULE];
 
-/// The test module that lets Prometheus judge.
+/// The test module that validates metrics with `promtool`.
 const METRICS_MODULE: &str = "plain_metrics";
 
-/// The test module of the page, which runs a browser and checks the scripts.
+/// The test module for the web UI, which runs a browser and lints the scripts.
 const WEB_UI_MODULE: &str = "plain_web";
 
-/// The one test of that module that needs `deno` from conda-forge.
+/// The only web UI test that needs `deno` from conda-forge.
 const DENO_TEST: &str = "plain_web::scripts_pass_format_lint_and_type_checks";
 
-/// Part of the names of test modules that run Docker engines.
+/// Test modules whose names contain this word need the Docker daemons.
 const DOCKER_KEYWORD: &str = "docker";
 
-/// The same for Kubernetes, and the module that runs its own suite.
+/// Test modules whose names contain this word need Kubernetes.
 const KUBERNETES_KEYWORD: &str = "kubernetes";
 const KUBERNETES_SUITE_MODULE: &str = "plain_kubernetes_suite";
 
-/// The crate whose documentation has examples that run.
+/// The crate whose doctests are run.
 const DOCTEST_CRATE: &str = "overlay-ebpf";
 
 /// Arguments of `test`.
@@ -127,13 +128,15 @@ pub struct Arguments {
     timeout: u64,
 }
 
-/// Names the `overlay` of the release before this one to tests.
+/// The environment variable that passes the path of the previous release's `overlay` binary to
+/// tests.
 const PREVIOUS_BIN_ENV: &str = "OVERLAY_PREVIOUS_BIN";
 
-/// What the random choices of property tests follow from.
+/// The environment variable that seeds the property tests.
 const SEED_ENV: &str = "PROPTEST_RNG_SEED";
 
-/// How much some tests do, and what `--long` makes of it.
+/// The environment variables that control how long some tests run, with the values that `--long`
+/// sets.
 const LONG_RUN_ENV: [(&str, &str); 4] = [
     ("OVERLAY_ROTATIONS", "10"),
     ("OVERLAY_EVENTS", "all"),
@@ -141,14 +144,15 @@ const LONG_RUN_ENV: [(&str, &str); 4] = [
     ("OVERLAY_SOAK_MINUTES", "30"),
 ];
 
-/// What every test program is run with.
+/// The configuration that all tasks of a test run share.
 struct RunContext {
     workspace: Workspace,
-    /// The `overlay` of the release before this one.
+    /// The path of the previous release's `overlay` binary, if it was built.
     previous_binary: Option<PathBuf>,
-    /// Docker engines, packages and other programs, each by the variable that names it.
+    /// The paths of external test dependencies, such as Docker daemons and packages. Each is paired
+    /// with the environment variable that passes it to tests.
     dependencies: Vec<(&'static str, PathBuf)>,
-    /// Those of [`LONG_RUN_ENV`] that differ from what the tests do by themselves.
+    /// The variables of [`LONG_RUN_ENV`] that the user or `--long` has set.
     length_overrides: Vec<(&'static str, OsString)>,
     seed: String,
     long: bool,
@@ -157,7 +161,7 @@ struct RunContext {
 }
 
 impl RunContext {
-    /// What a task finds in its environment.
+    /// Returns the environment variables for the test process of `task`.
     fn environment(&self, task: &Task) -> Vec<(&'static str, OsString)> {
         let workspace = &self.workspace;
         let mut environment: Vec<(&str, OsString)> = vec![
@@ -178,13 +182,13 @@ impl RunContext {
         environment
     }
 
-    /// Where logs of failed tests are kept.
+    /// Returns the directory in which the logs of failed tests are saved.
     fn log_dir(&self) -> PathBuf {
         self.workspace.cache_dir().join("logs")
     }
 }
 
-/// Runs everything and prints the summary; returns the exit status.
+/// Runs the selected tests, prints the summary and returns the exit status.
 pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
     let mut stopwatch = Stopwatch::start();
     let filter = arguments.filter.as_deref();
@@ -197,7 +201,7 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
     }
     let root = setup::is_root();
     if root && targets.iter().any(|target| target.package == TESTS_CRATE) {
-        // Before the IPsec check, which runs `ip`.
+        // Install the tools before the IPsec check, which runs `ip`.
         setup::ensure(workspace, setup::NETWORK_TOOLS)?;
     }
     let host = HostCapabilities::detect(root);
@@ -234,7 +238,7 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
     let is_full_run = filter.is_none() && root;
     build_bpf_if_needed(workspace, &targets, root)?;
     let binaries = if is_full_run {
-        // The network is waited for while processors compile.
+        // Download the test dependencies while the tests compile.
         thread::scope(|scope| {
             let fetched = scope.spawn(|| setup::fetch_for_tests(workspace));
             let built = binaries::build_all(workspace, &targets)?;
@@ -319,7 +323,8 @@ fn unbuilt_kernels(workspace: &Workspace) -> Result<Vec<vm::Kernel>> {
     Ok(unbuilt)
 }
 
-/// Downloads or builds the kernels of `tasks`. A build in the middle of the run would make other tests time out.
+/// Downloads or builds the kernels of `tasks`. A build in the middle of the run would make other
+/// tests time out.
 fn prepare_kernels(workspace: &Workspace, tasks: &[Task]) -> Result<()> {
     let envs: BTreeSet<TestEnvironment> = tasks.iter().map(|task| task.env).collect();
     for env in envs {
@@ -336,7 +341,8 @@ fn prepare_kernels(workspace: &Workspace, tasks: &[Task]) -> Result<()> {
     Ok(())
 }
 
-/// Gets what these tests run besides this release.
+/// Builds or downloads the dependencies of the selected `targets`, and returns the shared
+/// configuration for the run.
 fn prepare_context(
     workspace: &Workspace,
     arguments: &Arguments,
@@ -398,12 +404,14 @@ fn prepare_context(
     })
 }
 
-/// The one that was asked for, or the same in each run: a change is not to fail for a choice that no run before it made.
+/// Returns the property test seed from the environment, or else a fixed seed. With a random seed, a
+/// change could fail on an unrelated input that no earlier run had tried.
 fn seed() -> String {
     std::env::var(SEED_ENV).unwrap_or_else(|_| "1".to_owned())
 }
 
-/// What failed last, what the work at hand touches and what takes long comes first.
+/// Sorts the tasks so that previously failed tests run first, then tests related to recent changes,
+/// then the slowest tests.
 fn sort_tasks(
     workspace: &Workspace,
     tasks: &mut [Task],
@@ -444,7 +452,7 @@ fn record_history(history: &mut TestHistory, reporter: &Reporter) {
     }
 }
 
-/// Says what will run, and where, before anything is built.
+/// Prints which tests will run in which environments.
 fn print_plan(targets: &[TestTarget], envs: impl Fn(&TestTarget) -> Vec<TestEnvironment>) {
     let mut lines: Vec<(Vec<TestEnvironment>, Vec<&str>)> = Vec::new();
     for target in targets {
@@ -466,13 +474,13 @@ fn print_plan(targets: &[TestTarget], envs: impl Fn(&TestTarget) -> Vec<TestEnvi
     }
 }
 
-/// Builds the BPF programs if these tests run the agent.
+/// Builds the BPF programs if `targets` includes tests of the `tests` crate and xtask runs as root.
 fn build_bpf_if_needed(workspace: &Workspace, targets: &[TestTarget], root: bool) -> Result<()> {
     if targets.iter().all(|target| target.package != TESTS_CRATE) {
         return Ok(());
     }
     if !root {
-        // What needs the programs needs root too.
+        // Every test that needs the BPF programs also needs root, so the build can be skipped.
         ui::warn("not running as root: skipping the tests that need kernel privileges or a VM");
         return Ok(());
     }

@@ -1,4 +1,5 @@
-//! What runs first: what failed in the last run, what the change touches, what takes long.
+//! Orders the tests so that failures appear early: previously failed tests first, then tests
+//! related to recent changes, then the slowest tests.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -6,16 +7,17 @@ use std::collections::BTreeSet;
 use super::history::{LastRun, TestHistory};
 use super::task::Task;
 
-/// How long a test takes that has never run here, s.
+/// The assumed duration of a test that has never run on this machine.
 const DEFAULT_DURATION_SECS: f32 = 30.0;
 
-/// Words of paths that say nothing of what a file is about.
+/// Words in file paths that are too common to indicate a file's topic.
 const STOP_WORDS: [&str; 12] = [
     "agent", "core", "ebpf", "json", "kernel", "main", "node", "overlay", "plain", "test", "tests",
     "toml",
 ];
 
-/// What files are about, by their paths: `daemon/docker/endpoints.rs` is about Docker and endpoints.
+/// Topic words extracted from file paths. For example, `daemon/docker/endpoints.rs` yields
+/// `daemon`, `docker` and `endpoint`.
 #[derive(Debug, Default)]
 pub struct Keywords(BTreeSet<String>);
 
@@ -24,7 +26,7 @@ impl Keywords {
         Self(paths.into_iter().flat_map(extract_keywords).collect())
     }
 
-    /// How many of them a test's name has.
+    /// Counts the keywords that occur in the test name `name`.
     fn count_matches(&self, name: &str) -> usize {
         let words: BTreeSet<String> = extract_keywords(name).collect();
         words.intersection(&self.0).count()
@@ -37,7 +39,8 @@ fn extract_keywords(text: &str) -> impl Iterator<Item = String> {
         .filter(|word| word.len() > 3 && !STOP_WORDS.contains(&word.as_str()))
 }
 
-/// Puts tasks into the order in which workers take them. `changed` tells whether a task's own source has changed.
+/// Sorts `tasks` into the order in which they should start. `changed` returns whether a task's own
+/// source has changed.
 pub fn sort(
     tasks: &mut [Task],
     history: &TestHistory,
@@ -51,7 +54,7 @@ pub fn sort(
         });
         let source_changed = changed(task);
         let keyword_matches = keywords.count_matches(&task.name());
-        // Whole seconds are exact enough, and can be compared.
+        // Truncate the duration to whole seconds, because `f32` does not implement `Ord`.
         Reverse((
             last_run.failed,
             source_changed,

@@ -1,11 +1,11 @@
-//! What a test run said.
+//! Parses libtest's output to determine the outcome of a test run.
 
 use std::ops::AddAssign;
 use std::time::Duration;
 
 use anyhow::Result;
 
-/// Sums of libtest's closing lines.
+/// The numbers of passed, failed and ignored tests, as in libtest's summary line.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct TestCounts {
     pub passed: u64,
@@ -22,7 +22,7 @@ impl AddAssign for TestCounts {
 }
 
 impl TestCounts {
-    /// Reads `test result: ok. 3 passed; 0 failed; 1 ignored; …`.
+    /// Parses a summary line such as `test result: ok. 3 passed; 0 failed; 1 ignored; …`.
     fn parse(line: &str) -> Option<Self> {
         let (_verdict, rest) = line.strip_prefix("test result: ")?.split_once(". ")?;
         let number = |label: &str| {
@@ -37,16 +37,18 @@ impl TestCounts {
     }
 }
 
-/// What libtest wrote, to its end or so far. With `--test-threads=1` it names a test before it runs
-/// it: `test NAME ... `, and then the verdict.
+/// The parsed output of libtest, which may be incomplete.
+///
+/// With `--test-threads=1`, libtest prints `test NAME ... ` before it runs a test, and the result
+/// afterwards. This identifies the running test.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct LibtestLog {
     pub counts: TestCounts,
     /// Names of failed tests.
     pub failed: Vec<String>,
-    /// The test that has no verdict yet.
+    /// The test that has started but has no result yet.
     pub running: Option<String>,
-    /// Tests of the binary that runs, and how many of them have a verdict.
+    /// The number of tests that libtest announced for the current binary.
     total: u64,
     done: u64,
 }
@@ -54,7 +56,7 @@ pub struct LibtestLog {
 impl LibtestLog {
     pub fn parse(output: &str) -> Self {
         let mut log = Self::default();
-        // What single lines say, until a closing line says it.
+        // Counts the results of individual tests until a summary line supersedes them.
         let mut open = TestCounts::default();
         for line in output.lines() {
             if let Some(closed) = TestCounts::parse(line) {
@@ -71,7 +73,7 @@ impl LibtestLog {
                 log.running = Some(name.to_owned());
                 log.record_verdict(verdict, &mut open);
             } else {
-                // What the test's children wrote may stand between.
+                // Output from the test's child processes can push the result onto a later line.
                 log.record_verdict(line, &mut open);
             }
         }
@@ -79,7 +81,8 @@ impl LibtestLog {
         log
     }
 
-    /// Takes the running test's verdict, if it is one.
+    /// Records `verdict` as the result of the running test. Text that is not a libtest result is
+    /// ignored.
     fn record_verdict(&mut self, verdict: &str, counts: &mut TestCounts) {
         let word = verdict.split(',').next().unwrap_or_default();
         let count = match word {
@@ -98,7 +101,7 @@ impl LibtestLog {
         }
     }
 
-    /// Where it is, for somebody who waits.
+    /// Describes the running test and the number of finished tests, for progress messages.
     pub fn progress(&self) -> String {
         let Self { total, done, .. } = self;
         match &self.running {
@@ -109,35 +112,36 @@ impl LibtestLog {
     }
 }
 
-/// Reads `running 3 tests`.
+/// Parses the number of tests from a line such as `running 3 tests`.
 fn announced(line: &str) -> Option<u64> {
     let (count, noun) = line.strip_prefix("running ")?.split_once(' ')?;
     noun.starts_with("test").then(|| count.parse().ok())?
 }
 
-/// A failed test, or a run that failed by itself, and what it said.
+/// A failed test, or a failure of the test process itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TestFailure {
-    /// Empty where no test is to blame.
+    /// The name of the failed test. Empty if the failure cannot be attributed to a test.
     pub test: String,
-    /// Without the functions that it came through.
+    /// The failure output, without backtraces.
     pub message: String,
 }
 
-/// How a task ended.
+/// The result of one run of a test binary.
 #[derive(Debug, Clone)]
 pub struct TestOutcome {
     pub counts: TestCounts,
     pub failures: Vec<TestFailure>,
-    /// Whether every test has a verdict.
+    /// Whether the run finished normally, so that every test has a result.
     pub is_complete: bool,
-    /// Whether the run ended with success.
+    /// Whether the test process exited with status 0.
     succeeded: bool,
     pub duration: Duration,
 }
 
 impl TestOutcome {
-    /// Judges by libtest's lines and by the exit status: each alone can lie.
+    /// Determines the outcome from both libtest's output and the exit status, because either one
+    /// alone can miss a failure.
     pub fn from_output(output: &str, status: Result<i32>, duration: Duration) -> Self {
         let LibtestLog {
             mut counts,
@@ -192,7 +196,7 @@ impl TestOutcome {
     }
 }
 
-/// What libtest has kept of a failed test's output, without backtraces.
+/// Extracts a failed test's captured output from libtest's report, and removes backtraces.
 fn failure_message(output: &str, test: &str) -> String {
     let header = format!("---- {test} stdout ----");
     let section = output
@@ -206,7 +210,8 @@ fn failure_message(output: &str, test: &str) -> String {
         if line.eq_ignore_ascii_case("stack backtrace:") {
             backtrace = true;
         }
-        // Frames are `  12: function` and `      at file`.
+        // A backtrace ends at the first unindented line, because all of its frame lines are
+        // indented.
         backtrace &= line.starts_with(' ') || line.eq_ignore_ascii_case("stack backtrace:");
         if !backtrace && !line.trim().is_empty() && !line.starts_with("note: ") {
             message.push(line);

@@ -1,4 +1,5 @@
-//! What the tests of the Debian package need: a fresh Debian, and packages of this release and the one before it.
+//! Prepares the inputs of the Debian package tests: a fresh Debian root file system, and packages
+//! of the current and previous releases.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,7 +13,7 @@ use crate::{command, mirror, previous_release, setup, ui};
 
 const SUITE: &str = "bookworm";
 
-/// Changes whenever [`debian_rootfs`] makes something else of the same packages.
+/// Part of the cache key. Increment it whenever the output of [`debian_rootfs`] changes.
 const RECIPE_VERSION: &str = "1";
 
 const TOOLS: &[setup::Tool] = &[setup::Tool {
@@ -21,7 +22,10 @@ const TOOLS: &[setup::Tool] = &[setup::Tool {
     purpose: "installs a Debian system for the package tests",
 }];
 
-/// Each by the variable that names it to tests. `overlay` and `before` are the commands of both releases.
+/// Builds the root file system and both packages. Returns each path with the environment variable
+/// that passes it to tests.
+///
+/// `overlay` and `previous_overlay` are the `overlay` binaries of the two releases.
 pub fn prepare(
     workspace: &Workspace,
     overlay: &Path,
@@ -53,7 +57,8 @@ pub fn prepare(
     ])
 }
 
-/// The root directory of a Debian with what the package depends on, made once for all clones of this machine.
+/// Returns a Debian root file system with the package's dependencies installed. It is created in
+/// the shared cache on first use.
 pub fn debian_rootfs(workspace: &Workspace) -> Result<PathBuf> {
     setup::ensure(workspace, TOOLS)?;
     workspace
@@ -72,7 +77,7 @@ pub fn debian_rootfs(workspace: &Workspace) -> Result<PathBuf> {
             let result = command::run(&mut mmdebstrap);
             fs::remove_file(&sources).context("failed to remove a sources list")?;
             result?;
-            // Tests install into a copy that nobody keeps.
+            // Disable dpkg's `fsync` calls, because tests install into a disposable copy.
             fs::write(entry.join("etc/dpkg/dpkg.cfg.d/fast"), "force-unsafe-io\n")
                 .context("failed to configure dpkg")
         })

@@ -1,4 +1,5 @@
-//! Tests side by side. Most of them wait most of the time: for timers, for an answer, for a process to end.
+//! Runs tests concurrently on a pool of worker threads. There are more workers than CPUs, because
+//! most tests mainly wait for timers, responses or processes.
 
 use std::process::Command;
 use std::sync::Arc;
@@ -16,18 +17,21 @@ use super::task::Task;
 use super::{RunContext, host, retry};
 use crate::vm::{Flavour, Guest, Job, Options, Stream};
 
-/// How long nothing may be printed while tests run.
+/// A progress message is printed after this long without any test event.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(20);
 
-/// How long a guest may print nothing: no single test takes as long.
+/// A guest that produces no output for this long is killed. No single test takes this long.
 const GUEST_IDLE_TIMEOUT: Duration = Duration::from_secs(900);
 
-/// Memory of a guest that runs tests at their full length, MiB: what passes the wire is kept to the end.
+/// Guest memory for `--long` runs. These tests keep all captured packets in memory until they
+/// finish.
 const LONG_RUN_MEMORY_MIB: u32 = 6144;
 
-/// Runs all tasks, until one fails for good, unless the rest is wanted too.
+/// Runs the tasks. Unless `--no-fail-fast` is set, returns as soon as a task has failed and will
+/// not be retried.
 ///
-/// Workers that still run then end with this process, and all that they have started with them.
+/// After an early return, the remaining workers and their child processes are terminated when xtask
+/// exits.
 pub fn run(run: &Arc<RunContext>, tasks: Vec<Task>) -> Reporter {
     let cpu_count = thread::available_parallelism().map_or(1, usize::from);
     let emulated = tasks.iter().filter(|task| task.is_emulated()).count();
@@ -69,12 +73,13 @@ struct Worker {
     run: Arc<RunContext>,
     queue: Arc<TaskQueue>,
     events: Sender<(usize, TaskEvent)>,
-    /// The guest of the last task, for the next one of its place, its kind of time and its processors.
+    /// The previous task's guest, with its environment, instruction-counting flag and CPU count.
+    /// The next task reuses the guest if all three match.
     guest: Option<(TestEnvironment, (bool, u32), Guest)>,
 }
 
 impl Worker {
-    /// Runs tasks until none is left.
+    /// Runs tasks until the queue is empty. If `emulates` is set, the worker prefers QEMU tasks.
     fn work(mut self, emulates: bool) {
         let queue = Arc::clone(&self.queue);
         let last = |worker: &Self| worker.guest.as_ref().map(|(env, ..)| *env);
@@ -86,7 +91,7 @@ impl Worker {
                 None => TaskResult::Single(first),
                 Some(retry_task) => {
                     self.emit(index, TaskEvent::Retrying(first.clone()));
-                    // A test may have left something in it.
+                    // Retry in a fresh guest, because the failed test may have left state behind.
                     self.guest = None;
                     let second = queue.run_exclusive(|| self.run_attempt(index, &retry_task));
                     TaskResult::Retried(first, second)
@@ -100,7 +105,8 @@ impl Worker {
         }
     }
 
-    /// Nobody may listen any more.
+    /// Sends an event to the reporter. Errors are ignored, because the reporter stops receiving
+    /// after a failure.
     fn emit(&self, task: usize, event: TaskEvent) {
         let _ignored = self.events.send((task, event));
     }
@@ -165,7 +171,7 @@ impl Worker {
     }
 }
 
-/// How a run of a task went, and all that it printed.
+/// The outcome and the combined stdout and stderr of one run of a task.
 #[derive(Debug, Clone)]
 pub struct Attempt {
     pub outcome: TestOutcome,

@@ -1,11 +1,12 @@
-//! Tasks for workers that run side by side, and a turn for one that must run alone.
+//! The task queue that the test workers share. It also lets one worker run while all others are
+//! paused.
 
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
 use super::environments::TestEnvironment;
 use super::task::Task;
 
-/// Tasks in the order in which they are taken.
+/// A thread-safe queue of test tasks, ordered by priority.
 #[derive(Debug)]
 pub struct TaskQueue {
     tasks: Vec<Task>,
@@ -17,7 +18,7 @@ pub struct TaskQueue {
 struct QueueState {
     pending: Vec<usize>,
     running: usize,
-    /// Who waits for the others to end, or runs alone.
+    /// The number of workers that are waiting for exclusive access or currently have it.
     exclusive_requests: usize,
     exclusive_running: bool,
 }
@@ -55,7 +56,8 @@ impl TaskQueue {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The next task for a worker, which says [`TaskQueue::finish_task`] after it. Waits while another worker wants to be alone.
+    /// Returns the index of a worker's next task. Blocks while another worker has or awaits
+    /// exclusive access. The caller must call [`TaskQueue::finish_task`] after running the task.
     pub fn next_task(&self, emulates: bool, last: Option<TestEnvironment>) -> Option<usize> {
         let mut state = self.wait_until(self.lock(), |state| state.exclusive_requests == 0);
         let task = take_next(&mut state.pending, &self.tasks, emulates, last)?;
@@ -68,7 +70,8 @@ impl TaskQueue {
         self.changed.notify_all();
     }
 
-    /// Does something while no other task runs.
+    /// Waits until no other task is running, and then runs `action` with exclusive access. The
+    /// caller must hold an unfinished task.
     pub fn run_exclusive<T>(&self, action: impl FnOnce() -> T) -> T {
         let mut state = self.lock();
         state.running -= 1;
@@ -90,8 +93,11 @@ impl TaskQueue {
     }
 }
 
-/// The next task for a worker: the first of its kind, one that its guest can run before others; then
-/// whatever is left.
+/// Removes and returns a worker's next task from `pending`, in this order of preference:
+///
+/// 1. For a QEMU worker (`emulates`), a task that can reuse its guest, whose environment is `last`.
+/// 2. A QEMU task for a QEMU worker, or a non-QEMU task for any other worker.
+/// 3. Any remaining task.
 fn take_next(
     pending: &mut Vec<usize>,
     tasks: &[Task],
@@ -151,12 +157,15 @@ mod tests {
                     while let Some(task) = queue.next_task(false, None) {
                         assert!(
                             !exclusive.load(Ordering::SeqCst),
-                            "beside one that is alone"
+                            "a task started during an exclusive task"
                         );
                         thread::sleep(work);
                         if task % 5 == 0 {
                             queue.run_exclusive(|| {
-                                assert!(!exclusive.swap(true, Ordering::SeqCst), "two are alone");
+                                assert!(
+                                    !exclusive.swap(true, Ordering::SeqCst),
+                                    "exclusive tasks overlap"
+                                );
                                 thread::sleep(work);
                                 exclusive.store(false, Ordering::SeqCst);
                             });

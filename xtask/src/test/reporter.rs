@@ -1,4 +1,4 @@
-//! What all workers do, as the user sees it.
+//! Prints the progress and results of the test workers, and saves the logs of failed tasks.
 
 use std::fs;
 use std::path::PathBuf;
@@ -14,37 +14,37 @@ use super::task::Task;
 use crate::ui;
 use crate::vm::{self, Stream};
 
-/// What a worker tells of a task.
+/// An event that a worker sends to the [`Reporter`] about a task.
 pub enum TaskEvent {
     Started,
     Output(Stream, Vec<u8>),
-    /// It failed, and runs again as soon as nothing else does.
+    /// The first attempt failed. The task will be retried when no other task is running.
     Retrying(Attempt),
     Finished(TaskResult),
 }
 
-/// How a task ended.
+/// The attempts of a finished task.
 #[derive(Debug, Clone)]
 pub enum TaskResult {
     Single(Attempt),
-    /// It failed, and what failed ran again, alone.
+    /// The failed first attempt, and the retry that ran with no other tasks.
     Retried(Attempt, Attempt),
 }
 
 impl TaskResult {
-    /// The run that counts.
+    /// Returns the attempt that determines whether the task passed.
     pub const fn last_attempt(&self) -> &Attempt {
         match self {
             Self::Single(attempt) | Self::Retried(_, attempt) => attempt,
         }
     }
 
-    /// Whether it held in the second run only.
+    /// Whether the task failed at first and passed on retry.
     pub const fn is_flaky(&self) -> bool {
         matches!(self, Self::Retried(_, second) if second.outcome.is_success())
     }
 
-    /// Each test once.
+    /// Returns the test counts across both attempts, counting each retried test only once.
     pub fn counts(&self) -> TestCounts {
         let mut counts = self.last_attempt().outcome.counts;
         if let Self::Retried(first, _) = self
@@ -57,19 +57,19 @@ impl TaskResult {
     }
 }
 
-/// A task that has ended.
+/// The result of a task, with the task's index in the queue.
 #[derive(Debug)]
 pub struct FinishedTask {
     pub task: usize,
     pub result: TaskResult,
-    /// Files with all that a failed task printed, run by run.
+    /// The log files of a failed or flaky task, one per attempt.
     pub logs: Vec<PathBuf>,
 }
 
-/// Shows what happens, and keeps how tasks ended.
+/// Prints task events as they arrive, and collects the results.
 pub struct Reporter {
     queue: Arc<TaskQueue>,
-    /// Where logs of failed tasks are kept.
+    /// The directory in which the logs of failed tasks are saved.
     logs: PathBuf,
     running: Vec<RunningTask>,
     finished: Vec<FinishedTask>,
@@ -78,7 +78,7 @@ pub struct Reporter {
 struct RunningTask {
     task: usize,
     started: Instant,
-    /// Its standard output so far.
+    /// The stdout of the current attempt so far.
     stdout: Vec<u8>,
     is_retry: bool,
 }
@@ -101,13 +101,13 @@ impl Reporter {
         &self.finished
     }
 
-    /// Whether a task failed for good.
+    /// Whether the most recently finished task failed, even after any retry.
     pub fn has_failed(&self) -> bool {
         let last = self.finished.last();
         last.is_some_and(|done| !done.result.last_attempt().outcome.is_success())
     }
 
-    /// Whether output is shown as it comes.
+    /// Whether test output is printed live, which is the case if there is only one task.
     fn streams_output(&self) -> bool {
         self.tasks().len() == 1
     }
@@ -186,7 +186,8 @@ impl Reporter {
         format!("{} ({})", task.name(), task.env)
     }
 
-    /// All that a failed run printed, unless it was shown as it came, and why it ended if that is not in it.
+    /// Prints a failed attempt's output, unless it was already printed live. If the attempt ended
+    /// abnormally, also prints the reason.
     fn print_failure(&self, attempt: &Attempt) {
         if !self.streams_output() {
             vm::write_to_stdio(Stream::Out, &attempt.log);
@@ -199,7 +200,7 @@ impl Reporter {
         }
     }
 
-    /// Writes the logs of a task down, one file for each run.
+    /// Writes one log file per attempt, and returns the paths.
     fn save_logs(&self, task: usize, result: &TaskResult) -> Result<Vec<PathBuf>> {
         fs::create_dir_all(&self.logs)
             .with_context(|| format!("failed to create {}", self.logs.display()))?;
@@ -218,7 +219,7 @@ impl Reporter {
         files.collect()
     }
 
-    /// Says what still runs, to somebody who waits.
+    /// Prints the number of finished tasks and the progress of the running ones.
     pub fn print_progress(&self) {
         if self.streams_output() {
             return;
@@ -258,7 +259,8 @@ mod tests {
     use super::super::task::testing::task;
     use super::*;
 
-    /// Its log is shown, and must not look like verdicts to whoever reads the output of these tests.
+    /// Creates an attempt whose log differs from `output`. The reporter prints the log, and libtest
+    /// lines in it would be mistaken for results of xtask's own tests.
     fn attempt(output: &str, status: Result<i32>) -> Attempt {
         let log = format!("status {status:?}").into_bytes();
         Attempt {
@@ -278,7 +280,7 @@ mod tests {
         assert!(result.is_flaky());
         assert_eq!((result.counts().passed, result.counts().failed), (2, 0));
         assert!(!TaskResult::Retried(first.clone(), first).is_flaky());
-        // All of them ran again.
+        // After a crash, the retry reruns every test, so the first attempt's results do not count.
         let died = attempt("running 2 tests\ntest a ... ok\n", Err(anyhow!("it died")));
         let complete = attempt("running 2 tests\ntest a ... ok\ntest b ... ok\n", Ok(0));
         assert_eq!(TaskResult::Retried(died, complete).counts().passed, 2);

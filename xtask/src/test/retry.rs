@@ -1,11 +1,13 @@
-//! Which failures a test may take back by a second run, alone: those that a busy machine can cause.
+//! Decides which failed tests are retried in isolation. Only failures that an overloaded machine
+//! could cause qualify.
 
 use super::environments::TestEnvironment;
 use super::outcome::TestOutcome;
 use super::task::{Task, TestFilter};
 use crate::vm::Kernel;
 
-/// Modules that show what is promised of every single frame, key and file: what fails there has failed.
+/// Modules that check guarantees about every single frame, key or file. One failed test disproves
+/// the guarantee, so it is not retried.
 const NO_RETRY_MODULES: [&str; 5] = [
     "encrypted_never_accepted",
     "encrypted_no_cleartext",
@@ -14,18 +16,19 @@ const NO_RETRY_MODULES: [&str; 5] = [
     "vm_soak",
 ];
 
-/// How other tests begin to say that something leaked, was lost, or that a nonce was used twice: the same word as in
-/// `tests/src/lab/broken.rs`.
+/// The prefix with which a test reports a leak, data loss or nonce reuse. Such failures are never
+/// retried. Must match the marker in `tests/src/ensure_invariant.rs`.
 const PROMISE_BROKEN_MARKER: &str = "PROMISE BROKEN";
 
-/// What runs once more, if anything: the failed tests, or all where some have no verdict.
+/// Returns the task to run as a retry, or `None` if the outcome is final. The retry runs only the
+/// failed tests, or all of the task's tests if the run was cut short.
 pub fn task_to_retry(task: &Task, outcome: &TestOutcome) -> Option<Task> {
     let broken = outcome
         .failures
         .iter()
         .any(|failure| failure.message.contains(PROMISE_BROKEN_MARKER));
     let is_final = NO_RETRY_MODULES.contains(&task.binary.name.as_str()) && outcome.is_complete;
-    // A KASAN report ends the guest, and a second run that passes does not refute it.
+    // A KASAN report crashes the guest, and a successful retry would not disprove the report.
     let has_kasan = matches!(task.env, TestEnvironment::Guest(_, Kernel::Kasan));
     if outcome.is_success() || broken || is_final || has_kasan {
         return None;
@@ -59,7 +62,7 @@ mod tests {
     #[test]
     fn only_failed_tests_are_retried() {
         let task = task("plain_tcp", TestEnvironment::Host);
-        let retry = task_to_retry(&task, &failed("not within 30 s")).expect("a second look");
+        let retry = task_to_retry(&task, &failed("not within 30 s")).expect("a retry");
         assert_eq!(retry.tests, TestFilter::Named(vec!["a".to_owned()]));
         let died =
             TestOutcome::from_output("", Err(anyhow::anyhow!("the guest died")), Duration::ZERO);
@@ -89,7 +92,7 @@ mod tests {
         );
         let task = task("encrypted_no_cleartext", TestEnvironment::Host);
         assert_eq!(task_to_retry(&task, &failed("not within 30 s")), None);
-        // Of a guest that died nothing is known.
+        // A guest crash does not show that a guarantee was broken, so the task is retried.
         let died = TestOutcome::from_output("", Err(anyhow::anyhow!("it died")), Duration::ZERO);
         assert_eq!(task_to_retry(&task, &died), Some(task.clone()));
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::conda;
 
-/// Why a test is skipped.
+/// The missing prerequisite that causes a test to be skipped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SkipReason {
     Root,
@@ -25,7 +25,8 @@ impl Skipped {
         self.0.is_empty()
     }
 
-    /// One line for each reason: the tests, and how to run them.
+    /// Returns one message per skip reason, which lists the skipped tests and explains how to
+    /// enable them.
     pub fn notices(&self) -> impl Iterator<Item = String> {
         self.0.iter().map(|(reason, names)| {
             let (requirement, remedy) = match reason {

@@ -1,9 +1,9 @@
-//! Where the time of a test run went.
+//! Times the phases of a test run for the summary.
 
 use std::fmt;
 use std::time::{Duration, Instant};
 
-/// Measures phases that follow each other.
+/// Measures the durations of consecutive phases.
 pub struct Stopwatch {
     lap_started: Instant,
     laps: Vec<(&'static str, Duration)>,
@@ -17,7 +17,7 @@ impl Stopwatch {
         }
     }
 
-    /// Ends a phase and gives it its name.
+    /// Records the current phase under `name`, and starts the next phase.
     pub fn lap(&mut self, name: &'static str) {
         let now = Instant::now();
         self.laps.push((name, now - self.lap_started));

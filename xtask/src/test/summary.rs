@@ -1,5 +1,5 @@
-//! The end of a test run, as a person or a pipeline reads it: a table, and then what to know of it, which fits on a
-//! screen.
+//! Prints the summary of a test run: a result table, and a footer with the failures and the overall
+//! result. The footer fits on one screen.
 
 use std::time::Duration;
 
@@ -10,27 +10,28 @@ use super::skipped::Skipped;
 use super::task::Task;
 use crate::table;
 
-/// Lines after the table.
+/// Maximum number of lines that are printed after the result table.
 const MAX_FOOTER_LINES: usize = 40;
 
-/// Lines that a failure takes at least: below, its cause would be cut off.
+/// Minimum number of footer lines for each failure that is shown. Fewer lines would cut off the
+/// cause.
 const MIN_FAILURE_LINES: usize = 8;
 
-/// Characters of a line that is quoted.
+/// Lines of failure output are truncated to this many characters.
 const MAX_LINE_CHARS: usize = 300;
 
-/// What the run was about, besides its tasks.
+/// Information for the summary, in addition to the task results.
 pub struct Summary<'a> {
     pub skipped: Skipped,
-    /// Repeats the random choices of property tests.
+    /// The seed that reproduces the inputs of the property tests.
     pub seed: &'a str,
-    /// Where the time went.
+    /// The formatted durations of the run's phases.
     pub time: String,
-    /// Whether somebody must not take what was left out for success.
+    /// Whether this is a CI run, in which skipped tests count as a failure.
     pub is_ci: bool,
 }
 
-/// Prints it; returns the exit status.
+/// Prints the result table and the footer, and returns the exit status for xtask.
 pub fn print(reporter: &Reporter, summary: &Summary<'_>) -> i32 {
     println!("\n{}", render_table(reporter.tasks(), reporter.finished()));
     let (lines, status) = render_footer(reporter.tasks(), reporter.finished(), summary);
@@ -38,7 +39,7 @@ pub fn print(reporter: &Reporter, summary: &Summary<'_>) -> i32 {
     status
 }
 
-/// A row for each subject and place.
+/// Renders a table with one row per test module and environment.
 fn render_table(tasks: &[Task], done: &[FinishedTask]) -> String {
     struct Row<'a> {
         name: &'a str,
@@ -152,7 +153,8 @@ fn render_footer(
     ));
     after.push(summary.time.clone());
 
-    // Whatever happened, the last failures and the verdict stay in sight.
+    // Reserve space for the overall result, and fill the remaining lines with the most recent
+    // failures.
     let max_lines = MAX_FOOTER_LINES.saturating_sub(after.len());
     let shown = failed.len().min(max_lines / MIN_FAILURE_LINES);
     let each = max_lines.checked_div(shown).unwrap_or_default();
@@ -180,7 +182,7 @@ fn format_log_paths(done: &FinishedTask) -> String {
     }
 }
 
-/// What failed tests said, each under its name where there are several.
+/// Formats the output of failed tests. If there are several, each is preceded by the test's name.
 fn failure_lines(failures: &[TestFailure]) -> Vec<String> {
     let mut lines = Vec::new();
     for TestFailure { test, message } in failures {
@@ -203,7 +205,8 @@ fn truncate_line(line: &str) -> String {
     }
 }
 
-/// The beginning and, as errors end with their cause, more of the end.
+/// Shortens `lines` to `max_lines` by omitting the middle. More lines are kept at the end, because
+/// error messages end with their cause.
 fn elide_middle(lines: &[String], max_lines: usize) -> Vec<String> {
     if lines.len() <= max_lines || max_lines < 4 {
         return lines.iter().take(max_lines).cloned().collect();

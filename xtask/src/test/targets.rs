@@ -1,5 +1,5 @@
-//! Which test binaries there are and which of them a filter means, by what cargo and their sources say:
-//! known before anything is built.
+//! Discovers the test targets and selects those that match a filter. This uses only
+//! `cargo metadata` and the sources, so nothing needs to be built first.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -10,36 +10,37 @@ use anyhow::{Context as _, Result};
 use crate::command;
 use crate::workspace::Workspace;
 
-/// The crate of the tests that need a place of their own.
+/// The crate that contains the end-to-end tests, which may need root or a guest.
 pub const TESTS_CRATE: &str = "overlay-tests";
 
-/// Its test program that has most of them, a module for each subject.
+/// The test binary that contains most end-to-end tests, with one module per subject.
 pub const END_TO_END_TARGET: &str = "end_to_end";
 
-/// What cargo makes a test program of, or a module of [`END_TO_END_TARGET`].
+/// A cargo target that has tests, or one module of [`END_TO_END_TARGET`].
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TestTarget {
-    /// Its crate.
+    /// The name of the crate that contains the target.
     pub package: String,
-    /// Name of the cargo target or module; of those of the crate `tests`, the prefix tells where it runs.
+    /// The name of the cargo target or module. In the `tests` crate, its prefix determines where
+    /// the tests run.
     pub name: String,
-    /// Whether these are the unit tests of a library or program.
+    /// Whether these are the unit tests of a library or binary.
     pub unit: bool,
-    /// The file that cargo begins with.
+    /// The root source file of the cargo target.
     pub source: PathBuf,
-    /// The file of the module.
+    /// The module's source file, if this is a module of [`END_TO_END_TARGET`].
     pub module: Option<PathBuf>,
 }
 
-/// What a filter means.
+/// The targets and tests that a command-line filter selects.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Selection {
     pub targets: Vec<TestTarget>,
-    /// The filter for their tests, if it is not part of the binaries' names.
+    /// The filter for individual test names. `None` if all tests of the selected targets run.
     pub test_filter: Option<String>,
 }
 
-/// All targets with tests, in order of crate and name.
+/// Returns all targets that have tests, sorted by crate and name.
 pub fn discover(workspace: &Workspace) -> Result<Vec<TestTarget>> {
     let mut cargo = command::cargo();
     cargo
@@ -48,7 +49,7 @@ pub fn discover(workspace: &Workspace) -> Result<Vec<TestTarget>> {
     expand_modules(parse_metadata(&command::capture(&mut cargo)?)?)
 }
 
-/// Puts its modules in the place of [`END_TO_END_TARGET`].
+/// Replaces [`END_TO_END_TARGET`] with one target for each of its modules.
 fn expand_modules(targets: Vec<TestTarget>) -> Result<Vec<TestTarget>> {
     let mut all = Vec::new();
     for target in targets {
@@ -70,7 +71,8 @@ fn expand_modules(targets: Vec<TestTarget>) -> Result<Vec<TestTarget>> {
     Ok(all)
 }
 
-/// `NAME.rs` or `NAME/mod.rs` beside the file that names the module.
+/// Returns the source file of the module `name`: `NAME.rs` or `NAME/mod.rs` in the directory of
+/// `parent_file`.
 fn module_file(parent_file: &Path, name: &str) -> PathBuf {
     let file = parent_file.with_file_name(format!("{name}.rs"));
     match file.exists() {
@@ -116,8 +118,10 @@ fn parse_metadata(metadata: &str) -> Result<Vec<TestTarget>> {
     Ok(targets)
 }
 
-/// Those of the crate `tests` whose names contain the filter, whole; else every one whose sources have a
-/// test with such a name.
+/// Applies a command-line filter to the targets.
+///
+/// If `filter` matches target names in the `tests` crate, all tests of those targets are selected.
+/// Otherwise, the result contains every target whose sources define a matching test.
 pub fn select(all: Vec<TestTarget>, filter: Option<&str>) -> Selection {
     let Some(filter) = filter else {
         return Selection {
@@ -134,7 +138,8 @@ pub fn select(all: Vec<TestTarget>, filter: Option<&str>) -> Selection {
             test_filter: None,
         };
     }
-    // libtest compares with the whole path of a test; a source knows the last part of it.
+    // libtest matches the filter against a test's full path, but a source file contains only the
+    // last segment.
     let name = filter.rsplit("::").next().unwrap_or(filter);
     let has_matching_test = |target: &TestTarget| {
         source_files(target)
@@ -148,7 +153,8 @@ pub fn select(all: Vec<TestTarget>, filter: Option<&str>) -> Selection {
     }
 }
 
-/// The files of a target: all beside its first one, unless they are targets themselves.
+/// Returns the source files of a target: the file itself for a single-file test, and otherwise all
+/// Rust files under the directory of its root file.
 pub fn source_files(target: &TestTarget) -> Vec<PathBuf> {
     let first = target.module.as_ref().unwrap_or(&target.source);
     let is_single_file = !target.unit
@@ -173,7 +179,8 @@ pub fn source_files(target: &TestTarget) -> Vec<PathBuf> {
     files
 }
 
-/// Names in a source that can be those of tests: functions, and what a macro makes functions of.
+/// Returns the identifiers in the source `text` that could be test names: function names, and the
+/// `name: …;` entries of test-generating macros.
 fn candidate_test_names(text: &str) -> impl Iterator<Item = &str> {
     text.lines().filter_map(|line| {
         let line = line.trim_start();
@@ -189,7 +196,7 @@ fn candidate_test_names(text: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// The crates of these targets.
+/// Returns the names of the crates that contain `targets`.
 pub fn packages<'a>(targets: impl IntoIterator<Item = &'a TestTarget>) -> BTreeSet<&'a str> {
     let names = targets.into_iter().map(|target| target.package.as_str());
     names.collect()
@@ -206,7 +213,7 @@ mod tests {
             .output()
             .expect("cargo runs");
         let targets =
-            parse_metadata(&String::from_utf8_lossy(&metadata.stdout)).expect("cargo's answer");
+            parse_metadata(&String::from_utf8_lossy(&metadata.stdout)).expect("valid metadata");
         expand_modules(targets).expect("the tests' modules")
     }
 
@@ -233,7 +240,7 @@ mod tests {
 
     #[test]
     fn a_test_is_found_by_its_name_whatever_makes_it() {
-        // By its own name, within a module, and made by a macro.
+        // Find a test by its bare name, by its module path, and when a macro generates it.
         assert_eq!(
             selected("a_test_is_found_by_its_name_whatever"),
             (vec!["xtask".to_owned()], true)

@@ -1,4 +1,4 @@
-//! One run of a test program: which of its tests, and where.
+//! Splits test binaries into tasks, the units of work that the test workers run.
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -10,7 +10,7 @@ use super::environments::TestEnvironment;
 use crate::command;
 use crate::vm::Flavour;
 
-/// What a worker does in one go.
+/// One invocation of a test binary in one environment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Task {
     pub env: TestEnvironment,
@@ -18,17 +18,18 @@ pub struct Task {
     pub tests: TestFilter,
 }
 
-/// Which tests of a program run.
+/// Selects which tests of a binary run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TestFilter {
-    /// Those whose names contain this; all, if it is empty.
+    /// The tests whose names contain this string. An empty string selects all tests.
     Matching(String),
-    /// Those of these names.
+    /// The tests with exactly these names.
     Named(Vec<String>),
 }
 
 impl Task {
-    /// For people, and to know it again in the next run.
+    /// Returns the name used in output and in the test history: the test's name for a single test,
+    /// and otherwise the binary's name.
     pub fn name(&self) -> String {
         match &self.tests {
             TestFilter::Named(names) if !self.may_run_multiple_tests() => names[0].clone(),
@@ -36,17 +37,17 @@ impl Task {
         }
     }
 
-    /// Whether it may be more than one test.
+    /// Returns `false` only if the task selects exactly one test by name.
     pub fn may_run_multiple_tests(&self) -> bool {
         !matches!(&self.tests, TestFilter::Named(names) if names.len() == 1)
     }
 
-    /// Emulation takes a processor of its own.
+    /// Whether the task runs in QEMU, which fully occupies one host CPU.
     pub const fn is_emulated(&self) -> bool {
         matches!(self.env, TestEnvironment::Guest(Flavour::Debian, _))
     }
 
-    /// Arguments for libtest.
+    /// Returns the libtest arguments for this task. With `long`, ignored tests are included.
     pub fn arguments(&self, long: bool) -> Vec<String> {
         let single_thread = self.binary.serial.then(|| "--test-threads=1".to_owned());
         let ignored = long.then(|| "--include-ignored".to_owned());
@@ -63,8 +64,11 @@ impl Task {
     }
 }
 
-/// The runs of a program in a place. Tests that make hosts of their own run one by one: the longest first, and each
-/// again if it fails. Of the others there are hundreds, which take less time than a start of the program.
+/// Creates the tasks that run `binary` in `env`.
+///
+/// Each end-to-end test gets its own task, so that it can be ordered by duration and retried
+/// individually. Unit tests and `kernel_` tests share one task per binary or module, because there
+/// are hundreds, and each takes less time than starting the binary.
 pub fn for_binary(
     binary: &TestBinary,
     env: TestEnvironment,
@@ -100,7 +104,7 @@ pub fn for_binary(
         .collect()
 }
 
-/// The names of a program's tests; those that are left out otherwise only if asked for.
+/// Lists the tests in `binary`. Tests marked `#[ignore]` are included only if `ignored` is set.
 pub fn list_tests(binary: &TestBinary, ignored: bool) -> Result<BTreeSet<String>> {
     let names = |more: &[&str]| -> Result<BTreeSet<String>> {
         let mut program = Command::new(&binary.path);
@@ -122,7 +126,8 @@ pub fn list_tests(binary: &TestBinary, ignored: bool) -> Result<BTreeSet<String>
 pub mod testing {
     use super::*;
 
-    /// One with a test program of its own, or the module of this name.
+    /// Creates a fake test binary. A `name` that contains `_` is treated as a module of the
+    /// end-to-end binary.
     pub fn binary(name: &str) -> TestBinary {
         TestBinary {
             name: name.to_owned(),

@@ -28,7 +28,7 @@ fn tests_cited_by_threat_model_exist() {
     let last_cells = rows.filter_map(|row| row.rsplit(" | ").next());
     let cited = Vec::from_iter(last_cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)));
     assert!(cited.len() > 50, "only {} tests are cited", cited.len());
-    // A test is a function, or a row of the macro in `kernel_programs`.
+    // A test is defined either as a function or as an entry of the test macro in `kernel_programs`.
     let exists = |name| {
         [format!("fn {name}("), format!("    {name}: ")]
             .iter()

@@ -8,8 +8,8 @@ type ItemPath = Vec<String>;
 #[derive(Default)]
 pub struct Imports {
     pub modules: Vec<ItemPath>,
-    /// Pairs of a module and a path that the module refers to. A path into another crate appears as a path below the
-    /// module itself.
+    /// Pairs of a module and a path that the module refers to. A path into another crate appears as
+    /// a path below the module itself.
     pub paths: Vec<(ItemPath, ItemPath)>,
 }
 
@@ -70,7 +70,8 @@ impl Imports {
         module
     }
 
-    /// Records the path or `use` tree at the start of `tokens`, relative to `path`. Returns the tokens after it.
+    /// Records the path or `use` tree at the start of `tokens`, relative to `path`. Returns the
+    /// tokens after it.
     fn add_paths<'a, 'b>(
         &mut self,
         mut tokens: &'a [&'b str],
@@ -121,7 +122,8 @@ fn item_len(tokens: &[&str]) -> usize {
     tokens.len()
 }
 
-/// Splits Rust source into words, literals, `::` and single characters. Drops comments and whitespace.
+/// Splits Rust source into words, literals, `::` and single characters. Drops comments and
+/// whitespace.
 fn tokenize(mut source: &str) -> Vec<&str> {
     let mut tokens = Vec::new();
     while !source.is_empty() {
