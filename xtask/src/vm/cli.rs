@@ -1,4 +1,4 @@
-//! The verb `vm`.
+//! `cargo xtask vm`: boots a guest and runs a command or an interactive shell in it.
 
 use std::io::IsTerminal as _;
 use std::path::PathBuf;
@@ -47,7 +47,7 @@ pub struct Arguments {
     command: Vec<String>,
 }
 
-/// Which kernels a verb runs on.
+/// The guest kernels that the `--kernel` option selects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum KernelChoice {
     /// Debian 12
@@ -65,7 +65,7 @@ pub enum KernelChoice {
 }
 
 impl KernelChoice {
-    /// The kernels meant, oldest first.
+    /// Returns the selected kernels, oldest first.
     pub fn kernels(self) -> &'static [Kernel] {
         match self {
             Self::V6_1 => &[Kernel::V6_1],
@@ -77,7 +77,8 @@ impl KernelChoice {
     }
 }
 
-/// Runs the command in a guest, or a shell; returns the exit status.
+/// Runs the command or a shell on each selected kernel. Returns the first nonzero exit status, or
+/// 0.
 pub fn run(workspace: &Workspace, arguments: Arguments) -> Result<i32> {
     let Arguments {
         kernel,
@@ -120,7 +121,7 @@ pub fn run(workspace: &Workspace, arguments: Arguments) -> Result<i32> {
     Ok(status)
 }
 
-/// An interactive shell on our terminal, without time limit.
+/// Runs an interactive login shell in a guest, without a timeout.
 fn run_shell(workspace: &Workspace, options: &Options) -> Result<i32> {
     if !std::io::stdin().is_terminal() {
         bail!(
@@ -131,7 +132,8 @@ fn run_shell(workspace: &Workspace, options: &Options) -> Result<i32> {
     run_interactive(workspace, options, "exec bash -l")
 }
 
-/// A line of shell on our terminal, without time limit.
+/// Boots a guest and runs the shell command `line` in it, attached to xtask's terminal and without
+/// a timeout.
 pub fn run_interactive(workspace: &Workspace, options: &Options, line: &str) -> Result<i32> {
     if !std::io::stdin().is_terminal() {
         bail!(

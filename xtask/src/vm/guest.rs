@@ -1,4 +1,4 @@
-//! A booted guest that runs one command after the other.
+//! Boots a guest and runs commands in it, one at a time.
 
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;
@@ -20,25 +20,27 @@ use crate::command::quote;
 use crate::workspace::Workspace;
 use crate::{setup, ui};
 
-/// How long a boot may take; emulated on a busy machine, it is a tenth of this.
+/// Maximum time for a guest to boot. An emulated boot on a busy machine takes about a tenth of
+/// this.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Held while a guest is prepared: what is fetched and cached is made once.
+/// Serializes the preparation of guests, so that concurrent threads do not download or build the
+/// same file twice.
 static PREPARE_LOCK: Mutex<()> = Mutex::new(());
 
-/// One of the two outputs of a command.
+/// Identifies the stdout or stderr of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stream {
     Out,
     Err,
 }
 
-/// A running guest; dropping it kills it.
+/// A running guest. Dropping this value kills the guest.
 #[derive(Debug)]
 pub struct Guest {
-    // Dropped before the servers, which end with it.
+    // Declared before `shares`, so that the guest is killed before its virtiofsd servers.
     process: GuestProcess,
-    /// What serves this machine's files to it.
+    /// The virtiofsd servers that export host directories to the guest.
     shares: Vec<VirtiofsShare>,
     commands: UnixStream,
     events: Receiver<(Stream, OutputEvent)>,
@@ -46,12 +48,12 @@ pub struct Guest {
     timeout: Duration,
 }
 
-/// A guest whose process has just begun.
+/// A guest whose process has started but has not finished booting.
 pub struct BootingGuest {
-    /// Kernel and kind, for the user.
+    /// The kernel release and virtualization type, for messages.
     pub description: String,
     pub process: GuestProcess,
-    /// What it mounts once it is up, above this machine's files.
+    /// The file systems to mount in the guest after it has booted.
     pub mounts: Vec<Mount>,
     pub shares: Vec<VirtiofsShare>,
 }
@@ -62,9 +64,9 @@ enum OutputEvent {
     Closed,
 }
 
-/// An output handler that passes everything on at once.
+/// An output callback that immediately writes a command's output to xtask's own stdout or stderr.
 pub fn write_to_stdio(stream: Stream, bytes: &[u8]) {
-    // A closed pipe is noticed by whoever closed it.
+    // Ignore write errors, which mean that the reader has closed the pipe.
     let _ignored = match stream {
         Stream::Out => {
             let mut out = std::io::stdout().lock();
@@ -75,15 +77,16 @@ pub fn write_to_stdio(stream: Stream, bytes: &[u8]) {
 }
 
 impl Guest {
-    /// Fetches what is missing, boots, and mounts the shares.
+    /// Fetches any missing tools and the kernel, boots the guest, and mounts the shared
+    /// directories.
     ///
-    /// The guest is killed when the calling thread ends, so call it from one
-    /// that lives as long as the guest.
+    /// The guest is killed when the calling thread exits, so that thread must outlive the guest.
     pub fn boot(workspace: &Workspace, options: &Options) -> Result<Self> {
         Self::boot_with(workspace, options, false)
     }
 
-    /// With `terminal`, our terminal is the guest's `/dev/hvc0`.
+    /// Like [`Self::boot`]. If `terminal` is set, xtask's terminal is also available as
+    /// `/dev/terminal` in the guest.
     pub(super) fn boot_with(
         workspace: &Workspace,
         options: &Options,
@@ -148,8 +151,8 @@ impl Guest {
         Ok(guest)
     }
 
-    /// Runs a command; `output` gets what it writes, as it comes. Returns its
-    /// exit status as a shell has it (128 + signal).
+    /// Runs a command and streams its stdout and stderr to `output`. Returns the exit status, or
+    /// 128 plus the signal number if a signal killed the command.
     pub fn run(&mut self, job: &Job, output: &mut dyn FnMut(Stream, &[u8])) -> Result<i32> {
         let mut line = job.to_shell_line(&self.directory);
         line.push('\n');
@@ -161,7 +164,7 @@ impl Guest {
             .with_context(|| format!("failed to run `{}` in the guest", job.line))
     }
 
-    /// Runs a command that must succeed, and returns its standard output.
+    /// Runs a command and returns its stdout. A nonzero exit status is an error.
     pub fn capture(&mut self, job: &Job) -> Result<String> {
         let (mut out, mut err) = (Vec::new(), Vec::new());
         let status = self.run(job, &mut |stream, bytes| match stream {
@@ -179,8 +182,9 @@ impl Guest {
             .with_context(|| format!("the output of `{}` is not valid UTF-8", job.line))
     }
 
-    /// Paths in the guest are as here: the sources and the store read-only, the target directory and the
-    /// shares writable. They may lie where the guest has a tmpfs.
+    /// Mounts the workspace and the shared cache read-only at their host paths, followed by
+    /// `mounts`. Explicit mounts are needed because a tmpfs in the guest, such as `/tmp`, may hide
+    /// these paths.
     fn mount(&mut self, workspace: &Workspace, mounts: Vec<Mount>) -> Result<()> {
         let host_dirs = [workspace.root.as_path(), workspace.store.root()];
         let host_dirs = host_dirs.into_iter().filter(|directory| directory.exists());
@@ -198,7 +202,8 @@ impl Guest {
             .context("failed to mount the workspace in the guest")
     }
 
-    /// Waits for the marker in both outputs.
+    /// Forwards output until the end-of-command marker has arrived on both stdout and stderr, and
+    /// returns the exit status. Kills the guest if either timeout expires.
     fn wait_for_exit_status(
         &mut self,
         timeout: Duration,
@@ -256,7 +261,8 @@ impl Guest {
     }
 }
 
-/// Passes what comes from one output of the guest on, taken apart.
+/// Spawns a thread that reads one output stream of the guest, splits it into data and exit
+/// statuses, and sends them to the channel `to`.
 fn forward(stream: Stream, mut from: UnixStream, marker: &str, to: Sender<(Stream, OutputEvent)>) {
     let mut scanner = MarkerScanner::new(marker);
     thread::spawn(move || {
@@ -273,12 +279,12 @@ fn forward(stream: Stream, mut from: UnixStream, marker: &str, to: Sender<(Strea
                 }
             }
         }
-        // The guest may have been dropped meanwhile.
+        // The send fails if the `Guest` has already been dropped.
         let _ignored = to.send((stream, OutputEvent::Closed));
     });
 }
 
-/// A word that no command's output contains by accident.
+/// Generates an end-of-command marker that is very unlikely to occur in any command's output.
 fn generate_marker() -> String {
     let now = SystemTime::now()
         .duration_since(UNIX_EPOCH)

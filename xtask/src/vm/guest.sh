@@ -1,10 +1,11 @@
-# Second stage of a guest, in the host's root: runs the command lines that xtask sends. Standard output,
-# standard error and commands have a channel each; a marker in both outputs tells the end of a command and
-# its status.
+# Second boot stage of a guest, running on the host's root file system. Executes the command lines
+# that xtask sends. Commands, stdout and stderr each have their own channel. After each command, a
+# marker with the exit status is written to both stdout and stderr.
 export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 export HOME=/root TERM=dumb LANG=C.UTF-8
 echo overlay-vm > /proc/sys/kernel/hostname
-# Table of mounts instead of one `mount` for each: emulated, every process costs up to 0.1 s.
+# Use one fstab instead of several `mount` commands: under emulation, each process costs up to 0.1
+# s.
 echo "\
 tmpfs /tmp tmpfs mode=1777 0 0
 devpts /dev/pts devpts X-mount.mkdir 0 0
@@ -27,7 +28,8 @@ if [ -d /sys/class/virtio-ports ]; then
         esac
     done
 else
-    # User-mode Linux has terminals. Programs get pipes, as everywhere: some write colours to a terminal.
+    # In user-mode Linux the channels are terminals. Give commands pipes instead, because some
+    # programs write colour codes to a terminal.
     ln -s /proc/self/fd/0 /dev/stdin
     ln -s /proc/self/fd/1 /dev/stdout
     ln -s /proc/self/fd/2 /dev/stderr

@@ -1,14 +1,14 @@
-//! A command for the guest, and how it becomes one line of bash.
+//! Describes a command to run in a guest, and encodes it as one line of bash.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::command::quote;
 
-/// A command for the guest.
+/// A command to run in a guest, with its environment, working directory and timeouts.
 #[derive(Debug, Clone)]
 pub struct Job {
-    /// The words, quoted.
+    /// The shell-quoted command line.
     pub(super) line: String,
     environment: Vec<(String, String)>,
     directory: Option<PathBuf>,
@@ -17,18 +17,18 @@ pub struct Job {
 }
 
 impl Job {
-    /// A program with its arguments.
+    /// Creates a job from a program name and its arguments.
     pub fn new<W: AsRef<str>>(argv: impl IntoIterator<Item = W>) -> Self {
         let argv: Vec<String> = argv.into_iter().map(|w| quote(w.as_ref())).collect();
         Self::from_shell_line(argv.join(" "))
     }
 
-    /// A script for bash.
+    /// Creates a job that runs `text` with `bash -c`.
     pub fn script(text: &str) -> Self {
         Self::new(["bash", "-c", text])
     }
 
-    /// A line for the guest's own shell.
+    /// Creates a job from a line that the guest's command loop evaluates as it is, without quoting.
     pub(super) fn from_shell_line(line: String) -> Self {
         Self {
             line,
@@ -39,32 +39,33 @@ impl Job {
         }
     }
 
-    /// Adds a variable to its environment.
+    /// Sets an environment variable for the command.
     pub fn env(mut self, name: &str, value: impl AsRef<Path>) -> Self {
         let value = value.as_ref().to_string_lossy().into_owned();
         self.environment.push((name.to_owned(), value));
         self
     }
 
-    /// A working directory other than that of the workspace.
+    /// Sets the working directory. The default is the workspace root.
     pub fn directory(mut self, directory: impl Into<PathBuf>) -> Self {
         self.directory = Some(directory.into());
         self
     }
 
-    /// A time limit other than that of [`super::Options`].
+    /// Overrides the timeout from [`super::Options`] for this job.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
         self
     }
 
-    /// How long it may print nothing. A guest that hangs is found sooner by it than by the time limit.
+    /// Sets the maximum time that the command may run without output. This detects a hung guest
+    /// sooner than the overall timeout.
     pub fn idle_timeout(mut self, idle_timeout: Duration) -> Self {
         self.idle_timeout = Some(idle_timeout);
         self
     }
 
-    /// One line of bash.
+    /// Encodes the job as one line of bash. `directory` is the default working directory.
     pub(super) fn to_shell_line(&self, directory: &Path) -> String {
         let directory = self.directory.as_deref().unwrap_or(directory);
         let mut line = format!("cd {} &&", quote(&directory.to_string_lossy()));

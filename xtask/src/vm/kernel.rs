@@ -1,4 +1,4 @@
-//! The kernels of guests, and Debian's own builds of them.
+//! Defines the guest kernel versions, and downloads Debian's builds of them.
 
 use std::fmt;
 use std::fs;
@@ -11,8 +11,8 @@ use anyhow::{Context as _, Result, bail};
 use crate::workspace::{Workspace, write_if_changed};
 use crate::{command, mirror, setup, ui};
 
-/// A kernel that a guest can run: the oldest supported one, the one that Debian's stable releases run today, and the one that
-/// they run next.
+/// A kernel version that a guest can run. The versions cover the oldest supported kernel, the
+/// current stable Debian kernel, and the next Debian kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub enum Kernel {
     /// Debian 12
@@ -28,10 +28,10 @@ pub enum Kernel {
 }
 
 impl Kernel {
-    /// Those of stable releases, oldest first.
+    /// The kernels of stable Debian releases, oldest first. `Newest` and `Kasan` are not included.
     pub const ALL: [Self; 2] = [Self::V6_1, Self::V6_12];
 
-    /// Version as people write it.
+    /// Returns the name used on the command line and in messages.
     pub fn version(self) -> &'static str {
         match self {
             Self::V6_1 => "6.1",
@@ -41,7 +41,8 @@ impl Kernel {
         }
     }
 
-    /// How the names of its packages go on after `linux-image-` and `linux-source-`.
+    /// Returns the version that follows `linux-image-` and `linux-source-` in Debian's package
+    /// names. An empty string matches any version.
     pub(super) fn package_suffix(self) -> &'static str {
         match self {
             Self::Newest => "",
@@ -50,7 +51,7 @@ impl Kernel {
         }
     }
 
-    /// Debian suites that carry it, in order of preference.
+    /// Returns the Debian suites that provide this kernel, in order of preference.
     pub(super) fn suites(self) -> &'static [&'static str] {
         match self {
             Self::V6_1 => &["bookworm"],
@@ -66,18 +67,19 @@ impl fmt::Display for Kernel {
     }
 }
 
-/// A kernel on disk.
+/// An unpacked Debian kernel in the shared cache.
 #[derive(Debug, Clone)]
 pub struct KernelImage {
-    /// `uname -r`.
+    /// The kernel release, as printed by `uname -r`.
     pub release: String,
-    /// The kernel itself.
+    /// The path of the bootable kernel image.
     pub vmlinuz: PathBuf,
-    /// Its modules, what `/lib/modules/RELEASE` is to be.
+    /// The directory that the guest mounts at `/lib/modules/RELEASE`.
     pub modules: PathBuf,
 }
 
-/// Fetches a kernel, if it is not there yet. Needs no root.
+/// Returns Debian's build of `kernel`, downloading it into the shared cache on first use. The
+/// download does not require root.
 pub fn fetch(workspace: &Workspace, kernel: Kernel) -> Result<KernelImage> {
     const PACKAGE: &str = "linux-image-cloud-amd64";
     if !cfg!(target_arch = "x86_64") {
@@ -117,7 +119,7 @@ pub fn fetch(workspace: &Workspace, kernel: Kernel) -> Result<KernelImage> {
             command::run(Command::new("dpkg-deb").arg("-x").arg(deb).arg(dir))
                 .with_context(|| format!("failed to unpack {}", deb.display()))?;
         }
-        // From Debian 13 on, modules are below /usr.
+        // From Debian 13 on, the modules are in `/usr/lib` instead of `/lib`.
         if !dir.join("lib").exists() {
             fs::rename(dir.join("usr/lib"), dir.join("lib"))
                 .context("failed to move the modules")?;
@@ -128,7 +130,7 @@ pub fn fetch(workspace: &Workspace, kernel: Kernel) -> Result<KernelImage> {
                 found.deb.display()
             )
         })?;
-        // A package's installation does this; ours is only unpacked.
+        // Installing the package would run `depmod`, but it was only unpacked.
         command::run(
             Command::new(command::find_program("depmod").unwrap_or("depmod".into()))
                 .arg("-b")
@@ -144,8 +146,9 @@ pub fn fetch(workspace: &Workspace, kernel: Kernel) -> Result<KernelImage> {
     find_image(&dir).with_context(|| format!("failed to find the kernel in {}", dir.display()))
 }
 
-/// The current version of Debian unstable's kernel. The mirror is queried once per process, so all guests of a run boot
-/// the same kernel. If the mirror is unreachable, this is the result of the last successful query.
+/// The current version of Debian unstable's kernel. The mirror is queried once per process, so all
+/// guests of a run boot the same kernel. If the mirror is unreachable, this is the result of the
+/// last successful query.
 fn newest_version(workspace: &Workspace, package: &str) -> Result<String> {
     static VERSION: OnceLock<String> = OnceLock::new();
     if let Some(version) = VERSION.get() {
@@ -187,17 +190,17 @@ fn find_image(dir: &std::path::Path) -> Option<KernelImage> {
     })
 }
 
-/// Which build of a kernel a guest runs.
+/// The build of a kernel that a guest runs, which also determines how the guest is virtualized.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Flavour {
-    /// Debian's own, in QEMU.
+    /// Debian's binary kernel, running in QEMU.
     Debian,
-    /// User-mode Linux, built from Debian's source: an ordinary process.
+    /// User-mode Linux, which is built from Debian's source and runs as an ordinary process.
     UserMode,
 }
 
 impl Flavour {
-    /// What its guests need on this machine.
+    /// Returns the host tools that are needed to run a guest of this flavour.
     pub fn required_tools(self) -> &'static [setup::Tool] {
         match self {
             Self::Debian => setup::QEMU_TOOLS,

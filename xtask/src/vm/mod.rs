@@ -1,13 +1,14 @@
-//! Guests for tests: Debian's kernels in QEMU, and user-mode Linux, with this machine's own files.
+//! Runs test guests, either Debian's kernels in QEMU or user-mode Linux.
 //!
 //! ```no_run
 //! let mut guest = Guest::boot(&workspace, &Options::user_mode(Kernel::V6_12))?;
-//! let status = guest.run(&Job::new(["ip", "link"]), &mut vm::to_our_output)?;
+//! let status = guest.run(&Job::new(["ip", "link"]), &mut vm::write_to_stdio)?;
 //! ```
 //!
-//! The guest's root is this machine's root, read-only, with a tmpfs above it for what the guest writes; so
-//! every tool of this machine is there, and nothing the guest does stays. Only the target directory (and
-//! `--share`) is writable. There is no network to the outside.
+//! The guest's root file system is the host's, mounted read-only under a tmpfs overlay. All host
+//! tools are therefore available, and the guest's changes are discarded. Writes reach the host only
+//! in cargo's target directory and in directories given with `--share`. The guest has no external
+//! network access.
 
 mod cli;
 mod guest;
@@ -32,30 +33,30 @@ pub use user_mode::{
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// How a guest is booted.
+/// The configuration of a guest.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// The kernel it runs, and which build of it.
     pub kernel: Kernel,
     pub flavour: Flavour,
-    /// Virtual CPUs. One when `icount` is set, and in user-mode Linux.
+    /// The number of virtual CPUs. User-mode Linux and guests with `icount` always have one.
     pub cpus: u32,
-    /// Guest time counts instructions, one per nanosecond: ratios repeat to
-    /// about 1 %. Always emulated, always one CPU.
+    /// Whether the guest's clock advances by one nanosecond per instruction, which makes
+    /// performance ratios repeatable to about 1 %. Forces emulation with one CPU.
     pub icount: bool,
     /// Memory in MiB.
     pub memory: u32,
-    /// Further directories that the guest may write, at the same path.
+    /// Additional host directories that are mounted writable in the guest, at the same paths.
     pub shares: Vec<PathBuf>,
-    /// How long a job may take before the guest is killed.
+    /// The default timeout for a job. The guest is killed when it expires.
     pub timeout: Duration,
-    /// Whether the guest's console is shown as it comes; it is shown anyway
-    /// when the guest dies.
+    /// Whether to print the guest's console output live. The last lines are always printed if the
+    /// guest crashes.
     pub console: bool,
 }
 
 impl Options {
-    /// QEMU with one CPU, 2 GiB, ten minutes per job.
+    /// Returns the defaults for a QEMU guest: one CPU, 2 GiB of memory and a ten-minute job
+    /// timeout.
     pub fn new(kernel: Kernel) -> Self {
         Self {
             kernel,
@@ -69,7 +70,8 @@ impl Options {
         }
     }
 
-    /// User-mode Linux, whose memory costs only what the guest has touched.
+    /// Returns the defaults for a user-mode Linux guest. It gets more memory than a QEMU guest,
+    /// because only the pages that it touches use host memory.
     pub fn user_mode(kernel: Kernel) -> Self {
         Self {
             flavour: Flavour::UserMode,

@@ -1,22 +1,22 @@
-//! What a guest mounts once it is up, as lines of a table for `mount -a -T`.
+//! Generates the fstab entries that a guest mounts with `mount -a -T` after it has booted.
 
 use std::path::{Path, PathBuf};
 
-/// A line of the table.
+/// One fstab entry.
 #[derive(Debug)]
 pub struct Mount {
-    /// A device, a tag or a directory.
+    /// The device, virtiofs tag or directory to mount.
     pub source: String,
-    /// Where, in the guest.
+    /// The mount point in the guest.
     pub target: PathBuf,
-    /// Type of the file system.
     pub fs_type: &'static str,
-    /// Its options, separated by commas.
+    /// Comma-separated mount options.
     pub options: String,
 }
 
 impl Mount {
-    /// A directory of this machine, read-only, whatever the guest has mounted above it.
+    /// Creates a read-only bind mount of a host directory. The source is under `/run/host`, so this
+    /// works even if another mount in the guest hides the directory.
     pub fn bind_host_dir(directory: &Path, target: &Path) -> Self {
         let from = Path::new("/run/host").join(directory.strip_prefix("/").unwrap_or(directory));
         Self {
@@ -27,7 +27,7 @@ impl Mount {
         }
     }
 
-    /// The line, with its end.
+    /// Formats the entry as an fstab line, including the trailing newline.
     pub fn fstab_line(&self) -> String {
         let Self {
             source,
@@ -47,7 +47,7 @@ impl Mount {
     }
 }
 
-/// A text as a field of the table.
+/// Escapes whitespace and backslashes as octal sequences, as fstab fields require.
 fn escape_field(text: &str) -> String {
     text.chars()
         .map(|c| match c {

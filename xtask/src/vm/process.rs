@@ -1,4 +1,5 @@
-//! The process that a guest runs in: its channels, its console, its end.
+//! Manages the host process that runs a guest: its startup, I/O channels, console output and
+//! termination.
 
 use std::collections::VecDeque;
 use std::io::{BufRead as _, BufReader, Read};
@@ -12,10 +13,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use command_fds::CommandFdExt as _;
 
-/// Lines of the console kept for the message of a guest's death. A KASAN report has three stack traces.
+/// The number of console lines that are kept for the error message if the guest crashes. This is
+/// enough for a KASAN report, which has three stack traces.
 const MAX_CONSOLE_LINES: usize = 300;
 
-/// A running guest's process; dropping it kills the guest.
+/// The QEMU or user-mode Linux process of a running guest. Dropping this value kills the process.
 #[derive(Debug)]
 pub struct GuestProcess {
     process: Child,
@@ -23,12 +25,14 @@ pub struct GuestProcess {
     readers: Vec<JoinHandle<()>>,
 }
 
-/// The last lines of the guest's console and of the process's own messages.
+/// The most recent lines from the guest's console and from its host process's stderr.
 #[derive(Debug, Clone, Default)]
 struct ConsoleBuffer(Arc<Mutex<VecDeque<String>>>);
 
-/// The guest's ends of its channels. The process gets them under the numbers that they have here; no
-/// other child of ours does, since one that held them would hide the guest's death.
+/// The guest's ends of the sockets for commands, stdout and stderr.
+///
+/// The guest process inherits them under the same descriptor numbers. No other child process may
+/// inherit them, because an open copy would prevent the EOF that signals the guest's exit.
 #[derive(Debug)]
 pub struct Channels {
     pub commands: OwnedFd,
@@ -36,17 +40,18 @@ pub struct Channels {
     pub err: OwnedFd,
 }
 
-/// Where the guest's console and our terminal go.
+/// Controls how a guest is connected to xtask's terminal.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ConsoleOptions {
-    /// Whether the console is shown as it comes.
+    /// Whether to print the guest's console output live.
     pub console: bool,
-    /// Whether the guest has our terminal.
+    /// Whether the guest process inherits xtask's stdin and stdout for interactive use.
     pub terminal: bool,
 }
 
 impl GuestProcess {
-    /// Starts `process`, which writes the guest's console to `console`.
+    /// Starts the guest process. `console` holds the host end and the guest end of the socket to
+    /// which the process writes the guest's console.
     pub fn start(
         mut process: Command,
         console: (UnixStream, UnixStream),
@@ -74,7 +79,8 @@ impl GuestProcess {
         let mut child = process
             .spawn()
             .with_context(|| format!("failed to start {program}"))?;
-        // Our copies of the guest's ends would hide its end from us.
+        // Close this process's copies of the guest's descriptors. Otherwise the readers would not
+        // see EOF when the guest exits.
         drop(process);
         let console = ConsoleBuffer::default();
         let mut readers = vec![console.spawn_reader(console_host, display.console)];
@@ -88,7 +94,7 @@ impl GuestProcess {
         })
     }
 
-    /// Waits for the process to end by itself.
+    /// Waits up to `timeout` for the process to exit, and returns whether it did.
     pub fn wait(&mut self, timeout: Duration) -> bool {
         let deadline = Instant::now() + timeout;
         while Instant::now() < deadline {
@@ -100,14 +106,14 @@ impl GuestProcess {
         false
     }
 
-    /// Ends the guest and returns the last lines of the console.
+    /// Kills the guest and returns the last lines of its console output.
     pub fn kill_and_read_console(&mut self) -> String {
         self.kill();
         self.console.text()
     }
 
     fn kill(&mut self) {
-        // It may have ended already.
+        // Ignore errors, because the process may already have exited.
         let _ignored = self.process.kill();
         let _ignored = self.process.wait();
         for reader in self.readers.drain(..) {
@@ -123,7 +129,7 @@ impl Drop for GuestProcess {
 }
 
 impl ConsoleBuffer {
-    /// All that is kept.
+    /// Returns the buffered lines, joined by newlines.
     fn text(&self) -> String {
         let lines = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         lines.iter().cloned().collect::<Vec<_>>().join("\n")
@@ -153,14 +159,15 @@ impl ConsoleBuffer {
     }
 }
 
-/// A console line without the firmware's escape sequences.
+/// Removes control characters and the firmware's terminal escape sequences from a console line.
 fn strip_escapes(line: &[u8]) -> String {
     let mut text = String::new();
     let line = String::from_utf8_lossy(line);
     let mut chars = line.chars();
     while let Some(c) = chars.next() {
         if c == '\x1b' {
-            // ESC c, or ESC [ … letter.
+            // Skip either a two-character sequence such as `ESC c`, or `ESC [` up to its final
+            // letter.
             if chars.next() == Some('[') {
                 chars.by_ref().find(char::is_ascii_alphabetic);
             }
@@ -171,14 +178,14 @@ fn strip_escapes(line: &[u8]) -> String {
     text.trim_end().to_owned()
 }
 
-/// A command whose process is killed when xtask ends, in whatever way.
+/// Returns a command whose process receives SIGKILL when the spawning thread exits, even if xtask
+/// crashes.
 pub fn command_with_pdeathsig(program: &str) -> Command {
     let mut command = Command::new("setpriv");
     command.args(["--pdeathsig", "KILL", program]);
     command
 }
 
-/// Two connected sockets.
 pub fn socket_pair() -> Result<(UnixStream, UnixStream)> {
     UnixStream::pair().context("failed to create a socket pair for the guest")
 }

@@ -1,15 +1,16 @@
-//! Telling a guest's output from the marker that ends it.
+//! Splits a guest's output stream at the markers that signal the end of each command.
 
-/// A part of what came from one output of the guest.
+/// A parsed piece of a guest's stdout or stderr.
 #[derive(Debug, PartialEq, Eq)]
 pub enum OutputChunk {
     /// Output of the running command.
     Data(Vec<u8>),
-    /// The command ended with this status.
+    /// The command exited with this status.
     Exit(i32),
 }
 
-/// Finds `\x1eMARKER:STATUS\n` in a stream that arrives in arbitrary pieces.
+/// Finds the end-of-command marker `\x1eMARKER:STATUS\n` in a byte stream, even if it is split
+/// across reads.
 #[derive(Debug)]
 pub struct MarkerScanner {
     marker: Vec<u8>,
@@ -17,7 +18,8 @@ pub struct MarkerScanner {
 }
 
 impl MarkerScanner {
-    /// `marker` must not occur in any output; it is random for each boot.
+    /// Creates a scanner for `marker`, which is unique to each boot and must not occur in any
+    /// command's output.
     pub fn new(marker: &str) -> Self {
         Self {
             marker: format!("\x1e{marker}:").into_bytes(),
@@ -25,7 +27,8 @@ impl MarkerScanner {
         }
     }
 
-    /// Takes the next bytes. What may be the start of a marker is held back.
+    /// Processes the next bytes of the stream. Trailing bytes that could be the start of a marker
+    /// stay buffered until the next call.
     pub fn feed(&mut self, bytes: &[u8]) -> Vec<OutputChunk> {
         self.buffer.extend_from_slice(bytes);
         let mut chunks = Vec::new();
@@ -41,7 +44,8 @@ impl MarkerScanner {
         }
     }
 
-    /// Where a marker, or what may become one, starts in what is held.
+    /// Returns the buffer offset of the first complete or partial marker, or the buffer's length if
+    /// there is none.
     fn marker_start(&self) -> usize {
         (0..self.buffer.len())
             .find(|&at| {
@@ -51,7 +55,7 @@ impl MarkerScanner {
             .unwrap_or(self.buffer.len())
     }
 
-    /// Takes a whole marker from the front of what is held.
+    /// Removes a complete marker from the start of the buffer, and returns its exit status.
     fn take_marker(&mut self) -> Option<i32> {
         let rest = self.buffer.strip_prefix(self.marker.as_slice())?;
         let end = rest.iter().position(|&byte| byte == b'\n')?;

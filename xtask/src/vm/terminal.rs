@@ -1,11 +1,12 @@
-//! Our terminal, while it is the guest's.
+//! Saves and restores the terminal settings around an interactive guest session.
 
 use std::ffi::OsString;
 use std::process::{Command, Stdio};
 
 use crate::command;
 
-/// Our terminal's settings, restored on drop: QEMU killed leaves it raw.
+/// Restores the saved terminal settings on drop. QEMU leaves the terminal in raw mode when it is
+/// killed.
 pub struct TerminalGuard(Option<OsString>);
 
 impl TerminalGuard {
@@ -14,7 +15,7 @@ impl TerminalGuard {
         Self(settings)
     }
 
-    /// Rows and columns.
+    /// Returns the terminal's size as rows and columns.
     pub fn size() -> Option<(String, String)> {
         let size = stty(&["size".into()])?;
         let (rows, columns) = size.trim().split_once(' ')?;

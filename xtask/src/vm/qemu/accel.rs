@@ -1,5 +1,5 @@
-//! Whether guests run on the processor or are emulated. `/dev/kvm` can exist and
-//! yet be unable to run a stock guest, so it is tried, with a time limit.
+//! Chooses between KVM and emulation for QEMU guests. `/dev/kvm` can exist but fail to run a stock
+//! kernel, so KVM is tested by booting a guest with a timeout.
 
 use std::fs;
 use std::path::Path;
@@ -15,31 +15,33 @@ use crate::vm::process::ConsoleOptions;
 use crate::workspace::Workspace;
 use crate::{command, ui};
 
-/// How long a guest on KVM may take to say that it runs; it takes about one
-/// second where KVM works.
+/// Maximum time for the KVM test boot. It takes about one second if KVM works.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// The file that says so in the trial's result.
+/// The file in the probe's cache entry whose presence records that KVM works.
 const KVM_WORKS_MARKER: &str = "works";
 
-/// QEMU 7.2 emulates cmpxchg16b wrongly with several CPUs: the guest's allocator
-/// crashes. And it translates `rep stosb` byte by byte, which a guest that is told
-/// of fast string instructions clears every page with: without, forks and page
-/// faults take half the time.
+/// The QEMU CPU model for emulated guests.
+///
+/// `cx16` is disabled because QEMU 7.2 emulates `cmpxchg16b` incorrectly with several CPUs, which
+/// crashes the guest's allocator.
+///
+/// `erms` and `fsrm` are disabled because they make the guest clear pages with `rep stosb`, which
+/// QEMU emulates byte by byte. Without them, forks and page faults take half the time.
 const EMULATED_CPU: &str = "max,-cx16,-erms,-fsrm";
 
-/// How the guest's instructions are executed.
+/// The QEMU accelerator that executes the guest's instructions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Accel {
-    /// By the processor.
+    /// Hardware virtualization.
     Kvm,
-    /// By QEMU's translator.
+    /// Software emulation with QEMU's Tiny Code Generator.
     Tcg,
 }
 
 impl Accel {
-    /// Chooses for this machine. The result of the trial holds until the machine is booted anew or QEMU
-    /// changes.
+    /// Selects KVM if it works on this machine and `icount` is off. The result of the KVM probe is
+    /// cached until the host reboots or the QEMU version changes.
     pub fn detect(
         workspace: &Workspace,
         options: &Options,
@@ -71,7 +73,7 @@ impl Accel {
         })
     }
 
-    /// QEMU's arguments.
+    /// Returns the QEMU arguments for the accelerator, the CPU model and the CPU count.
     pub fn arguments(self, options: &Options) -> Vec<String> {
         let smp = options.cpus.to_string();
         let arguments: &[&str] = match self {
@@ -88,7 +90,8 @@ impl Accel {
             ],
             Self::Tcg => &[
                 "-accel",
-                // Side by side, CPUs of QEMU 7.2 crash where the kernel patches its own code.
+                // With multi-threaded TCG, QEMU 7.2 crashes when the guest kernel patches its own
+                // code.
                 "tcg,thread=single",
                 "-cpu",
                 EMULATED_CPU,

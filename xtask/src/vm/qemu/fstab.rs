@@ -1,20 +1,21 @@
-//! Tables of what a guest in QEMU mounts to get at this machine's files, for `mount -a -T`. Order counts.
+//! The fstab files with which a QEMU guest mounts the host's root file system during boot.
+//! `mount -a -T` processes the entries in order, so their order matters.
 
-/// What a shell needs to work at all.
+/// The pseudo file systems that the init script needs first.
 pub const EARLY: &str = "\
 proc /proc proc defaults 0 0
 sysfs /sys sysfs defaults 0 0
 devtmpfs /dev devtmpfs defaults 0 0
 ";
 
-/// The host's root, and the memory that takes the guest's changes.
+/// The host's root file system, and the tmpfs that stores the guest's changes to it.
 pub const HOST_ROOT: &str = "\
 root /host virtiofs ro 0 0
 tmpfs /above tmpfs defaults 0 0
 ";
 
-/// The guest's root. `switch_root` moves /dev, /proc and /sys there. `/run/host` is for bind mounts of what
-/// a tmpfs covers.
+/// The guest's writable root overlay. `switch_root` moves `/dev`, `/proc` and `/sys` into it.
+/// `/run/host` exposes the host's root, so that directories hidden by a tmpfs can be bind-mounted.
 pub const GUEST_ROOT: &str = "\
 overlay /new overlay lowerdir=/host,upperdir=/above/upper,workdir=/above/work 0 0
 tmpfs /new/run tmpfs mode=755 0 0

@@ -1,7 +1,6 @@
 #!/bin/dash
-# First process of the test VM: mounts the host's root below a tmpfs and goes on
-# there. Emulated, every process started here costs up to 0.1 s, hence tables of
-# mounts instead of one `mount` for each.
+# PID 1 of a QEMU guest. Mounts the host's root file system under a tmpfs overlay and switches to
+# it. Under emulation each process costs up to 0.1 s, so the mounts are batched in fstab files.
 export PATH=/bin
 fail() { echo "xtask: $*"; echo o > /proc/sysrq-trigger; sleep 9; }
 
@@ -15,6 +14,6 @@ mount -a -T /host.fstab || fail "cannot mount the host's root file system"
 mkdir /above/upper /above/work
 mount -a -T /new.fstab || fail "cannot mount a writable overlay on the host's root file system"
 cp -P /links/* /dev
-# The script is read by its descriptor: the initramfs goes away.
+# Pass guest.sh as an open file descriptor, because switch_root deletes the initramfs.
 exec 9< /guest.sh
 exec switch_root /new /bin/bash /proc/self/fd/9 9

@@ -1,6 +1,6 @@
-//! The initramfs of the test VM: a handful of this machine's programs with their
-//! libraries, and the modules needed to mount this machine's root. The rest comes
-//! from there.
+//! Builds the initramfs for QEMU guests. It contains a few host programs with their libraries, and
+//! the kernel modules needed to mount the host's root file system. That file system provides
+//! everything else.
 
 use std::collections::BTreeMap;
 use std::collections::hash_map::DefaultHasher;
@@ -19,7 +19,7 @@ use crate::command;
 use crate::vm::kernel::KernelImage;
 use crate::workspace::write_if_changed;
 
-/// Our own files.
+/// The scripts and fstab files of the initramfs, as pairs of file name and content.
 const EMBEDDED_FILES: &[(&str, &str)] = &[
     ("init", include_str!("init.sh")),
     ("guest.sh", include_str!("../guest.sh")),
@@ -28,7 +28,7 @@ const EMBEDDED_FILES: &[(&str, &str)] = &[
     ("new.fstab", fstab::GUEST_ROOT),
 ];
 
-/// What udev would put into /dev.
+/// The symlinks that udev would normally create in `/dev`. `init.sh` copies them there.
 const DEV_SYMLINKS: &[(&str, &str)] = &[
     ("links/fd", "/proc/self/fd"),
     ("links/stdin", "/proc/self/fd/0"),
@@ -36,10 +36,11 @@ const DEV_SYMLINKS: &[(&str, &str)] = &[
     ("links/stderr", "/proc/self/fd/2"),
 ];
 
-/// Modules without which nothing can be mounted or said.
+/// The kernel modules that the guest needs to mount its root file system and to communicate with
+/// xtask.
 const MODULES: &[&str] = &["virtio_pci", "virtio_console", "virtiofs", "overlay"];
 
-/// Programs that `init.sh` runs, by the path they get.
+/// The programs that `init.sh` runs, as pairs of initramfs path and host program name.
 const PROGRAMS: &[(&str, &str)] = &[
     ("/bin/dash", "dash"),
     ("/bin/mount", "mount"),
@@ -50,10 +51,11 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("/bin/switch_root", "switch_root"),
 ];
 
-/// Directories that `init.sh` mounts on.
+/// The directories that `init.sh` expects to exist, mostly as mount points.
 const MOUNT_POINTS: &[&str] = &["above", "dev", "host", "links", "new", "proc", "sys"];
 
-/// Returns the initramfs for this kernel, making it if any part is newer.
+/// Returns the path of the initramfs for `image`. It is cached in `dir` and rebuilt if any input
+/// has changed.
 pub fn ensure(image: &KernelImage, dir: &Path) -> Result<PathBuf> {
     let files = collect_files(image)?;
     let path = dir.join(format!(
@@ -67,7 +69,8 @@ pub fn ensure(image: &KernelImage, dir: &Path) -> Result<PathBuf> {
     Ok(path)
 }
 
-/// Path in the archive (without leading slash) → file of this machine.
+/// Lists the host files to include, as a map from archive path (without a leading slash) to host
+/// path.
 fn collect_files(image: &KernelImage) -> Result<BTreeMap<String, PathBuf>> {
     let mut files = BTreeMap::new();
     for (path, name) in PROGRAMS {
@@ -107,12 +110,13 @@ fn collect_files(image: &KernelImage) -> Result<BTreeMap<String, PathBuf>> {
     Ok(files)
 }
 
-/// The absolute paths in the output of `ldd`.
+/// Returns the absolute library paths in the output of `ldd`.
 fn parse_ldd(ldd: &str) -> impl Iterator<Item = &str> {
     ldd.split_whitespace().filter(|word| word.starts_with('/'))
 }
 
-/// Changes when the archive would.
+/// Hashes the inputs of the initramfs for its cache file name. Host files contribute their path,
+/// size and modification time.
 fn fingerprint(files: &BTreeMap<String, PathBuf>) -> Result<u64> {
     let mut hasher = DefaultHasher::new();
     (EMBEDDED_FILES, DEV_SYMLINKS, MOUNT_POINTS).hash(&mut hasher);
@@ -153,7 +157,8 @@ fn build_cpio(files: &BTreeMap<String, PathBuf>) -> Result<Vec<u8>> {
         }
         entries.insert(name.clone(), (MODE_EXECUTABLE, bytes));
     }
-    // A directory sorts before what is in it, as the kernel needs it.
+    // The kernel needs each directory to precede its contents, which the map's sort order
+    // guarantees.
     let inputs = entries
         .into_iter()
         .zip(1..)

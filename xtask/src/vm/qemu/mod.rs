@@ -1,4 +1,5 @@
-//! Guests that QEMU runs, with a Debian cloud kernel and this machine's files by virtiofs.
+//! Starts QEMU guests, which run a Debian cloud kernel and access the host's files through
+//! virtiofs.
 
 mod accel;
 mod fstab;
@@ -23,19 +24,19 @@ use super::process::{Channels, ConsoleOptions, GuestProcess, command_with_pdeath
 use crate::setup;
 use crate::workspace::Workspace;
 
-/// What QEMU is started with, besides the options.
+/// The inputs for QEMU's command line, in addition to the guest's [`Options`].
 struct BootConfig<'a> {
     image: &'a KernelImage,
     initramfs: &'a Path,
     accel: Accel,
-    /// Added to the kernel's command line.
+    /// Extra arguments for the guest kernel's command line.
     kernel_arguments: &'a str,
     shares: &'a [VirtiofsShare],
     channels: Option<Channels>,
     display: ConsoleOptions,
 }
 
-/// Fetches what is missing and starts QEMU.
+/// Prepares the kernel, the initramfs and the virtiofs shares, and starts QEMU.
 pub fn start(
     workspace: &Workspace,
     options: &Options,
@@ -68,7 +69,7 @@ pub fn start(
         &image.modules,
         &Path::new("/lib/modules").join(&image.release),
     )];
-    // The root is mounted already.
+    // Skip the first share, the host's root, which the initramfs mounts.
     mounts.extend(shares.iter().skip(1).map(|share| Mount {
         source: share.tag.clone(),
         target: share.path.clone(),
@@ -124,14 +125,15 @@ fn add_arguments(
     let memory = options.memory;
     qemu.args(["-nodefaults", "-no-user-config", "-display", "none"])
         .args(["-no-reboot", "-machine", "q35,memory-backend=ram"])
-        // virtiofsd maps the guest's memory.
+        // The guest's memory must be shareable, because virtiofsd maps it.
         .arg("-object")
         .arg(format!(
             "memory-backend-memfd,id=ram,size={memory}M,share=on"
         ))
         .args(["-m", &format!("{memory}M")])
         .args(config.accel.arguments(options));
-    // QEMU translates code again for each address at which it runs, so address randomization slows down every process.
+    // QEMU translates code again for each address at which it runs, so address randomization slows
+    // down every process.
     let layout = if options.icount { "" } else { " norandmaps" };
     qemu.arg("-kernel")
         .arg(&config.image.vmlinuz)
@@ -139,7 +141,7 @@ fn add_arguments(
         .arg(config.initramfs)
         .arg("-append")
         .arg(format!(
-            // A kernel that is broken must not go on testing.
+            // Panic on an oops, so that tests do not continue on a corrupted kernel.
             "console=ttyS0 quiet panic=-1 oops=panic mitigations=off{layout} {}",
             config.kernel_arguments
         ));
@@ -159,7 +161,7 @@ fn add_arguments(
             .arg("-device")
             .arg(format!("virtserialport,chardev={name},name=xtask.{name}"));
     }
-    // Two NICs with one queue each and a cable between them, for who loads virtio_net.
+    // Add two single-queue NICs that are connected to each other, for tests that load `virtio_net`.
     for nic in ["nic0", "nic1"] {
         qemu.args(["-netdev", &format!("hubport,id={nic},hubid=0")])
             .args(["-device", &format!("virtio-net-pci,netdev={nic},romfile=")]);

@@ -1,20 +1,20 @@
-//! Kernel modules and what they depend on, as `modules.dep` tells.
+//! Resolves kernel module dependencies from a `modules.dep` file.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, Result};
 
-/// The content of a `modules.dep`, as written by depmod.
+/// A parsed `modules.dep` file, as written by `depmod`.
 #[derive(Debug)]
 pub struct ModulesDep<'a> {
-    /// Module name → (file, files it needs), relative to the directory of
-    /// `modules.dep`.
+    /// Maps a module name to its file and the files of its dependencies. Paths are relative to the
+    /// directory of `modules.dep`.
     by_name: BTreeMap<String, (&'a str, Vec<&'a str>)>,
 }
 
 impl<'a> ModulesDep<'a> {
-    /// Reads lines of the form `file: file file …`. depmod lists all
-    /// dependencies, also the indirect ones.
+    /// Parses lines of the form `file: dependency dependency …`. `depmod` includes transitive
+    /// dependencies in each line.
     pub fn parse(text: &'a str) -> Self {
         let by_name = text
             .lines()
@@ -29,8 +29,8 @@ impl<'a> ModulesDep<'a> {
         Self { by_name }
     }
 
-    /// The files of these modules and of all they depend on. Names in `builtin`
-    /// (`modules.builtin`) need no file.
+    /// Returns the files of `modules` and of all their dependencies. Modules listed in `builtin`,
+    /// the content of `modules.builtin`, are skipped.
     pub fn resolve(&self, modules: &[&str], builtin: &str) -> Result<BTreeSet<&'a str>> {
         let builtin: BTreeSet<String> = builtin.lines().filter_map(module_name).collect();
         let mut files = BTreeSet::new();
@@ -49,7 +49,8 @@ impl<'a> ModulesDep<'a> {
     }
 }
 
-/// `kernel/net/ipv4/esp4.ko.xz` → `esp4`, with `-` and `_` being the same.
+/// Converts a path such as `kernel/net/ipv4/esp4.ko.xz` to the module name `esp4`. `-` is
+/// normalized to `_`.
 fn module_name(file: &str) -> Option<String> {
     let file = file.rsplit('/').next()?;
     let (name, _suffix) = file.split_once(".ko")?;

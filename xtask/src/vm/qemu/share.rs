@@ -1,4 +1,4 @@
-//! Directories of this machine in the guest: one virtiofsd for each.
+//! Exports host directories to a QEMU guest, with one virtiofsd process per directory.
 
 use std::io::Read as _;
 use std::os::fd::AsRawFd as _;
@@ -13,21 +13,22 @@ use command_fds::CommandFdExt as _;
 
 use crate::vm::process::command_with_pdeathsig;
 
-/// A served directory; dropping it ends the server.
+/// A host directory that a virtiofsd process exports. Dropping this value kills the process.
 #[derive(Debug)]
 pub struct VirtiofsShare {
-    /// Name by which the guest mounts it.
+    /// The virtiofs tag by which the guest mounts the directory.
     pub tag: String,
-    /// Where it is, here and in the guest.
+    /// The directory's path, which is the same on the host and in the guest.
     pub path: PathBuf,
-    /// Abstract socket that QEMU connects to: no file is left behind.
+    /// The name of the Unix socket to which QEMU connects. The socket is abstract, so it leaves no
+    /// file behind.
     pub socket: String,
     server: Child,
 }
 
 impl VirtiofsShare {
-    /// Serves `path`. With `fixed`, the guest may cache without asking, which
-    /// is right for what nobody changes meanwhile.
+    /// Starts a virtiofsd for `path`. If `immutable` is set, the guest caches files without
+    /// revalidating them, so they must not change while it runs.
     pub fn start(tag: &str, path: &Path, immutable: bool) -> Result<Self> {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let socket = format!(
@@ -47,10 +48,10 @@ impl VirtiofsShare {
         let server = command_with_pdeathsig(program)
             .arg(format!("--fd={}", listener.as_raw_fd()))
             .preserved_fds(vec![listener.into()])
-            // The options of the C and of the Rust virtiofsd.
+            // Both the C and the Rust implementation of virtiofsd accept this option syntax.
             .args(["-o", &format!("source={}", path.display())])
             .args(["-o", &format!("cache={cache}")])
-            // Its own mount namespace cannot be made for `/`.
+            // The default namespace sandbox does not work if the shared directory is `/`.
             .args(["-o", "sandbox=chroot"])
             .stdin(Stdio::null())
             .stdout(Stdio::null())
@@ -65,8 +66,8 @@ impl VirtiofsShare {
         })
     }
 
-    /// What the server said, if it has failed by itself. It ends well when QEMU
-    /// does.
+    /// Returns an error message with virtiofsd's stderr if the process has failed. virtiofsd exits
+    /// successfully when QEMU disconnects.
     pub fn failure(&mut self) -> Option<String> {
         let status = self.server.try_wait().ok().flatten()?;
         if status.success() {
@@ -84,7 +85,7 @@ impl VirtiofsShare {
 
 impl Drop for VirtiofsShare {
     fn drop(&mut self) {
-        // It may have ended already, with QEMU's connection.
+        // Ignore errors, because virtiofsd may already have exited when QEMU disconnected.
         let _ignored = self.server.kill();
         let _ignored = self.server.wait();
     }

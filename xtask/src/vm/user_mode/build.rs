@@ -1,4 +1,4 @@
-//! Building user-mode Linux from Debian's source package.
+//! Builds user-mode Linux from Debian's kernel source package, and implements `cargo xtask kernel`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -47,7 +47,8 @@ pub fn build(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
     Ok(())
 }
 
-/// Builds the kernel and its modules into `entry`; returns name and version of the source package.
+/// Builds the kernel and its modules into the cache entry `entry`. Returns the name and version of
+/// the source package.
 pub fn compile(
     workspace: &Workspace,
     kernel: Kernel,
@@ -58,7 +59,8 @@ pub fn compile(
     let _timed = ui::timed(format_args!(
         "building user-mode Linux {kernel} into the cache (about seven minutes on two cores, twice that with KASAN)"
     ));
-    // Not in the clone, whose path may contain a space: the kernel's build system rejects such paths.
+    // Build outside the clone, because its path may contain a space, which the kernel's build
+    // system rejects.
     let scratch = entry.join("build");
     let mut package = String::new();
     create_dir_atomically(&scratch, |dir| {
@@ -87,7 +89,7 @@ pub fn compile(
                 .arg("-C")
                 .arg(&source)
                 .arg("ARCH=um")
-                // The same source makes the same program.
+                // Fixed build metadata makes the kernel binary reproducible.
                 .env("KBUILD_BUILD_TIMESTAMP", "1970-01-01")
                 .env("KBUILD_BUILD_USER", "overlay")
                 .env("KBUILD_BUILD_HOST", "overlay");
@@ -103,7 +105,8 @@ pub fn compile(
         command::run(make().arg(format!("-j{jobs}")).args(["linux", "modules"]))?;
         let (built, program) = (source.join("linux"), entry.join(KERNEL_FILE));
         if kernel == Kernel::Kasan {
-            // The debug information maps the addresses of a report to source lines.
+            // Keep the debug information, which maps the addresses in a KASAN report to source
+            // lines.
             fs::copy(&built, &program)
                 .with_context(|| format!("failed to copy {}", built.display()))?;
         } else {
@@ -111,13 +114,14 @@ pub fn compile(
         }
         install_modules(&mut make(), dir, &entry.join(MODULES_DIR))
     })?;
-    // Two gigabytes that serve nothing else.
+    // The build tree takes two gigabytes and is not needed afterwards.
     fs::remove_dir_all(&scratch)
         .with_context(|| format!("failed to remove {}", scratch.display()))?;
     Ok(package)
 }
 
-/// Puts what `/lib/modules/RELEASE` is to hold into `modules`.
+/// Installs the kernel modules into `modules`, the directory that the guest mounts at
+/// `/lib/modules/RELEASE`.
 fn install_modules(make: &mut Command, scratch: &Path, modules: &Path) -> Result<()> {
     let root = scratch.join("installed");
     let mut path = std::ffi::OsString::from("INSTALL_MOD_PATH=");
@@ -133,7 +137,7 @@ fn install_modules(make: &mut Command, scratch: &Path, modules: &Path) -> Result
         .context("the kernel has no modules")??
         .path();
     for link in ["build", "source"] {
-        // Only some kernels make them.
+        // Only some kernel versions create these symlinks into the build tree.
         let _absent = fs::remove_file(release.join(link));
     }
     fs::rename(&release, modules).with_context(|| format!("failed to move {}", release.display()))

@@ -1,4 +1,5 @@
-//! User-mode kernels in the cache. A kernel gets there from a [`PrebuiltDir`] directory or from a build of its [`Recipe`].
+//! Manages the user-mode kernels in the shared cache. A kernel is either unpacked from a
+//! [`PrebuiltDir`] or built from its [`Recipe`].
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -28,7 +29,8 @@ pub fn is_available(workspace: &Workspace, kernel: Kernel) -> Result<bool> {
     Ok(cached.is_some() || find_prebuilt(kernel, &recipe)?.is_some())
 }
 
-/// The directory of prebuilt kernels, if one is selected and has `kernel`. Warns once if it does not have it.
+/// Returns the directory of prebuilt kernels, if one is configured and contains `kernel`. Warns
+/// once per kernel if the directory lacks a matching build.
 fn find_prebuilt(kernel: Kernel, recipe: &Recipe) -> Result<Option<PrebuiltDir>> {
     static WARNED: Mutex<BTreeSet<Kernel>> = Mutex::new(BTreeSet::new());
     let Some(prebuilt) = PrebuiltDir::from_environment()? else {

@@ -1,6 +1,6 @@
 #!/bin/bash
-# First process of a guest in user-mode Linux. Its root is this machine's, read-only: puts a tmpfs above it
-# and goes on there.
+# PID 1 of a user-mode Linux guest. The guest boots on the host's root file system, read-only. This
+# script adds a writable tmpfs overlay and switches to it.
 export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 fail() { echo "xtask: $*"; exit 1; }
 

@@ -1,5 +1,5 @@
-//! Guests in user-mode Linux: a kernel that is an ordinary process, as fast as the processor, with IPsec
-//! whatever this machine's kernel has. It has one CPU and no JIT compiler for BPF.
+//! Starts user-mode Linux guests. The guest kernel runs as an ordinary process without emulation,
+//! and supports IPsec even if the host kernel does not. It has one CPU and no BPF JIT compiler.
 
 mod build;
 mod cache;
@@ -24,7 +24,8 @@ use super::{Kernel, Options};
 use crate::command;
 use crate::workspace::Workspace;
 
-/// Where its memory can be, a sparse file. On a disk the guest is slower.
+/// Candidate directories for the sparse file that backs the guest's memory, in order of preference.
+/// A disk-backed directory makes the guest slower.
 const MEMORY_DIRS: [&str; 3] = ["/dev/shm", "/tmp", "/var/tmp"];
 
 /// Starts the kernel, after putting it into the cache if necessary.
@@ -40,8 +41,9 @@ pub fn start(
     let release = command::capture(Command::new(&program).arg("--version"))?;
     let release = release.trim();
     let (console_host, console_guest) = socket_pair()?;
-    // A process namespace, because a killed kernel leaves the processes of its guest behind. Its first process
-    // is a shell: the signal by which the kernel ends itself after a panic does not reach a first process.
+    // Use a PID namespace, because killing the kernel would otherwise leave the guest's processes
+    // running. A shell is PID 1, because PID 1 would ignore the signal with which the kernel
+    // terminates itself after a panic.
     let mut kernel = command_with_pdeathsig("unshare");
     kernel
         .args(["--pid", "--fork", "--kill-child=KILL"])
@@ -49,9 +51,9 @@ pub fn start(
         .arg(&program)
         .arg(format!("mem={}M", options.memory))
         .args(["root=/dev/root", "rootfstype=hostfs", "rootflags=/", "ro"])
-        // A kernel that is broken must not go on testing.
+        // Panic on an oops, so that tests do not continue on a corrupted kernel.
         .args(["quiet", "panic=-1", "oops=panic", "con=null"])
-        // Linux 6.1 waits half a minute for other randomness than this machine's otherwise.
+        // Trust the random seed from the host. Otherwise Linux 6.1 waits half a minute for entropy.
         .arg("random.trust_bootloader=on")
         .arg(format!("con0=null,fd:{}", console_guest.as_raw_fd()))
         .arg(format!("con1=fd:{},null", channels.commands.as_raw_fd()))
@@ -59,7 +61,8 @@ pub fn start(
         .arg(format!("con3=null,fd:{}", channels.err.as_raw_fd()))
         .arg(format!("xtask.marker={marker}"));
     if options.kernel == Kernel::Newest {
-        // Processes of the guest are stopped at less cost; older kernels cannot.
+        // seccomp intercepts the guest's system calls at lower cost. Older kernels do not support
+        // this mode.
         kernel.arg("seccomp=on");
     }
     if options.kernel == Kernel::Kasan {
@@ -96,7 +99,7 @@ pub fn start(
     })
 }
 
-/// A directory of this machine that the guest may write, at the same path.
+/// Returns a mount that makes a host directory writable in the guest, at the same path.
 fn hostfs_mount(directory: &Path) -> Mount {
     Mount {
         source: "none".to_owned(),
@@ -106,8 +109,8 @@ fn hostfs_mount(directory: &Path) -> Mount {
     }
 }
 
-/// Where the kernel notes its process id, and the name of the guest there. What guests that were killed
-/// have left goes.
+/// Returns the directory for the kernel's PID file (`uml_dir`) and a unique guest name (`umid`).
+/// Also removes the files left by xtask processes that have exited.
 fn allocate_umid(workspace: &Workspace) -> Result<(PathBuf, String)> {
     static COUNT: AtomicU32 = AtomicU32::new(0);
     let directory = workspace.cache_dir().join("user-mode");
@@ -117,7 +120,7 @@ fn allocate_umid(workspace: &Workspace) -> Result<(PathBuf, String)> {
         let name = entry.file_name();
         let owner = name.to_str().and_then(|name| name.split('-').next());
         if !owner.is_some_and(|pid| Path::new("/proc").join(pid).exists()) {
-            // Another xtask may remove it at the same time.
+            // Ignore errors, because another xtask process may remove the directory concurrently.
             let _ignored = fs::remove_dir_all(entry.path());
         }
     }
@@ -125,7 +128,7 @@ fn allocate_umid(workspace: &Workspace) -> Result<(PathBuf, String)> {
     Ok((directory, format!("{}-{count}", std::process::id())))
 }
 
-/// The first directory that has room for the guest's memory.
+/// Returns the first of [`MEMORY_DIRS`] that has `mib` MiB of free space.
 fn memory_directory(mib: u32) -> Result<&'static str> {
     let has_space = |directory: &str| {
         rustix::fs::statvfs(directory)

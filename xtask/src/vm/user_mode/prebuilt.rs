@@ -1,6 +1,8 @@
-//! Directories of prebuilt user-mode kernels. `cargo xtask kernel --out DIR` writes one, and `OVERLAY_KERNELS` selects one.
+//! Directories of prebuilt user-mode kernels. `cargo xtask kernel --out DIR` writes one, and
+//! `OVERLAY_KERNELS` selects one.
 //!
-//! Each kernel is two files: `linux-VERSION.tar.xz`, and `linux-VERSION.origin` with the hash of its recipe.
+//! Each kernel is two files: `linux-VERSION.tar.xz`, and `linux-VERSION.origin` with the hash of
+//! its recipe.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -41,7 +43,7 @@ impl PrebuiltDir {
         Ok(Some(Self(directory)))
     }
 
-    /// Checks that the directory has `kernel`, built by `recipe`.
+    /// Checks that the directory contains `kernel` and that it was built from `recipe`.
     pub fn check(&self, kernel: Kernel, recipe: &Recipe) -> Result<(), PrebuiltError> {
         let origin =
             fs::read_to_string(self.origin_path(kernel)).map_err(|_| PrebuiltError::Missing)?;
@@ -79,10 +81,12 @@ impl PrebuiltDir {
         })
     }
 
-    /// Writes `kernel` from the cache entry `entry` into the directory, and returns the path of the archive.
+    /// Writes `kernel` from the cache entry `entry` into the directory, and returns the path of the
+    /// archive.
     pub fn pack(&self, kernel: Kernel, entry: &Path) -> Result<PathBuf> {
         let (archive, origin) = (self.archive_path(kernel), self.origin_path(kernel));
-        // The origin file is written last, so an interrupted run leaves no archive that `check` accepts.
+        // The origin file is written last, so an interrupted run leaves no archive that `check`
+        // accepts.
         if origin.exists() {
             fs::remove_file(&origin)
                 .with_context(|| format!("cannot replace {}", origin.display()))?;

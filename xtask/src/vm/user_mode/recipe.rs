@@ -12,10 +12,10 @@ use crate::vm::Kernel;
 /// The inputs of a kernel build, in addition to Debian's source package.
 #[derive(Debug)]
 pub struct Recipe {
-    /// Options on top of `allnoconfig`.
+    /// The kernel configuration options to apply on top of `allnoconfig`.
     pub config: Vec<u8>,
     pub patch: PathBuf,
-    /// Hash of the options and the patch.
+    /// The hash of the configuration options and the patch, which is the kernel's cache key.
     pub digest: String,
 }
 
@@ -49,7 +49,8 @@ impl Recipe {
         })
     }
 
-    /// The text of the origin file for a kernel that this recipe built from `source`, a package name and version.
+    /// The text of the origin file for a kernel that this recipe built from `source`, a package
+    /// name and version.
     pub fn origin(&self, source: &str) -> String {
         format!("source {source}\nrecipe {}\n", self.digest)
     }
