@@ -1,5 +1,5 @@
-//! Building the BPF object: crate `overlay-ebpf` for the kernel's virtual
-//! machine, with `core` built from source.
+//! Builds the BPF object by compiling the `overlay-ebpf` crate for the BPF target, with `core`
+//! built from source.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,9 +12,9 @@ use crate::toolchain::Toolchain;
 use crate::workspace::{Workspace, write_if_changed};
 use crate::{bpf_linker, command, toolchain, ui};
 
-/// Builds the programs and puts the object where the agent's build finds it.
-/// With `log`, they tell what they do to each packet (and the object is then
-/// loadable by aya only).
+/// Builds the BPF object at the path where the agent's build script looks for it.
+///
+/// With `log`, the BPF programs log how they handle each packet. Only aya can load such an object.
 pub fn build(workspace: &Workspace, log: bool) -> Result<()> {
     let sources = bpf_object::hash_sources(&workspace.root)?;
     let object = workspace.bpf_object();
@@ -36,7 +36,8 @@ pub fn build(workspace: &Workspace, log: bool) -> Result<()> {
     bpf_object::write(&workspace.last_built_object(), &bytes, &provenance)
 }
 
-/// Returns a BPF object that matches the sources. The BPF toolchain is needed only if the checked-in object does not.
+/// Returns a BPF object that matches the sources. The BPF toolchain is needed only if the
+/// checked-in object is outdated.
 pub fn ensure_current(workspace: &Workspace) -> Result<PathBuf> {
     if let Some(object) = bpf_object::checked_in_if_current(workspace)? {
         return Ok(object);
@@ -48,7 +49,8 @@ pub fn ensure_current(workspace: &Workspace) -> Result<PathBuf> {
     Ok(workspace.bpf_object())
 }
 
-/// Such as `rustc 1.96.0 (ac68faa20 2026-05-25), host: x86_64-unknown-linux-gnu, LLVM version: 22.1.8`.
+/// Returns a one-line description of the compiler, such as `rustc 1.96.0 (ac68faa20 2026-05-25),
+/// host: x86_64-unknown-linux-gnu, LLVM version: 22.1.8`.
 fn describe_compiler(rust: &Toolchain) -> Result<String> {
     let output = command::capture(Command::new(&rust.rustc).arg("-vV"))?;
     let is_relevant = |line: &&str| {
@@ -63,12 +65,13 @@ fn describe_compiler(rust: &Toolchain) -> Result<String> {
         .join(", "))
 }
 
-/// Builds the programs that log, for the tests: no agent embeds them.
+/// Builds a separate BPF object with logging enabled. Tests load it, and the agent does not embed
+/// it.
 pub fn build_log_object(workspace: &Workspace) -> Result<()> {
     compile(workspace, true, &workspace.log_object()).map(drop)
 }
 
-/// Builds the programs, and returns the compiler and the linker.
+/// Compiles the BPF programs into `object`, and returns the compiler and linker that were used.
 fn compile(workspace: &Workspace, log: bool, object: &Path) -> Result<(Toolchain, PathBuf)> {
     let rust = toolchain::ensure(workspace)?;
     let linker = bpf_linker::ensure(workspace, &rust)?;
@@ -79,15 +82,16 @@ fn compile(workspace: &Workspace, log: bool, object: &Path) -> Result<(Toolchain
         rust.version.release,
         rust.version.llvm
     ));
-    // A directory of its own: this compiler is not the one that builds the
-    // agent, and cargo would rebuild the shared build-time crates each time.
+    // Use a separate target directory. This compiler can differ from the agent's, and cargo would
+    // otherwise rebuild the shared build dependencies on every switch.
     let scratch = workspace.cache_dir().join("bpf-build");
     let mut cargo = command::cargo_without_wrapper();
     cargo
         .current_dir(&workspace.root)
         .args(["build", "--package=overlay-ebpf", "--bin=overlay-ebpf"])
         .args(["--profile=bpf", "-Zbuild-std=core"])
-        // The same bytes wherever the clone and cargo's files are.
+        // Trimming paths makes the object independent of the location of the clone and of cargo's
+        // files.
         .args(["-Ztrim-paths", "--config=profile.bpf.trim-paths=\"all\""])
         .arg(format!("--target={}", target_triple()))
         .arg("--target-dir")
@@ -97,7 +101,7 @@ fn compile(workspace: &Workspace, log: bool, object: &Path) -> Result<(Toolchain
             workspace.build.join("xtask/bpf-build"),
         )
         .env("RUSTC", &rust.rustc)
-        // -Zbuild-std on a compiler that calls itself stable.
+        // Allows the `-Z` flags on a stable compiler.
         .env("RUSTC_BOOTSTRAP", "1")
         .env(
             "CARGO_ENCODED_RUSTFLAGS",
@@ -107,7 +111,7 @@ fn compile(workspace: &Workspace, log: bool, object: &Path) -> Result<(Toolchain
     if log {
         cargo.arg("--features=aya-log");
     }
-    // rustc looks `bpf-linker` up in PATH.
+    // rustc searches `PATH` for `bpf-linker`.
     if let Some(dir) = linker.parent() {
         cargo.env("PATH", command::prepend_to_path(dir)?);
     }
@@ -130,7 +134,7 @@ fn compile(workspace: &Workspace, log: bool, object: &Path) -> Result<(Toolchain
     Ok((rust, linker))
 }
 
-/// Where cargo keeps the sources of the crates that come from a registry.
+/// Returns the directory in which cargo unpacks the sources of registry crates.
 pub fn registry_source_dir(root: &Path) -> Result<PathBuf> {
     #[derive(serde::Deserialize)]
     struct Metadata {
@@ -156,7 +160,8 @@ pub fn registry_source_dir(root: &Path) -> Result<PathBuf> {
         .context("the BPF programs do not depend on aya-ebpf")
 }
 
-/// The kernel and `bpftool` read BTF, which stays; the rest is four fifths of the object.
+/// Removes the DWARF sections, which make up four fifths of the object. BTF is kept, because the
+/// kernel and `bpftool` read it.
 fn strip_debug_info(object: &[u8]) -> Result<Vec<u8>> {
     let mut elf = object::build::elf::Builder::read(object)?;
     for section in &mut elf.sections {
@@ -164,7 +169,8 @@ fn strip_debug_info(object: &[u8]) -> Result<Vec<u8>> {
         section.delete = name.starts_with(b".debug_") || name.starts_with(b".rel.debug_");
     }
     elf.delete_orphans();
-    // LLVM has one table for the names of sections and of symbols, which this library cannot write.
+    // LLVM stores section names and symbol names in one string table. The `object` crate cannot
+    // write such a table, so add a separate one for section names.
     let names = elf.sections.add();
     names.name = b".shstrtab"[..].into();
     names.sh_type = object::elf::SHT_STRTAB;
@@ -174,7 +180,7 @@ fn strip_debug_info(object: &[u8]) -> Result<Vec<u8>> {
     Ok(stripped)
 }
 
-/// BPF has the byte order of the machine that runs it.
+/// Returns the BPF target whose byte order matches this machine's.
 pub fn target_triple() -> &'static str {
     if cfg!(target_endian = "little") {
         "bpfel-unknown-none"
@@ -185,12 +191,11 @@ pub fn target_triple() -> &'static str {
 
 fn rustflags(crates: &Path) -> Vec<String> {
     vec![
-        // What `-Ztrim-paths` leaves of the path names the registry.
+        // `-Ztrim-paths` leaves the registry's name in source paths, so remap that prefix too.
         format!("--remap-path-prefix={}=/crates", crates.display()),
-        // aya-ebpf chooses the layout of `pt_regs` by it.
+        // aya-ebpf uses this setting to select the layout of `pt_regs`.
         format!("--cfg=bpf_target_arch=\"{}\"", std::env::consts::ARCH),
-        // The types of maps reach the kernel as BTF, which is made from debug
-        // information.
+        // The kernel receives map types as BTF, which the linker generates from debug information.
         "-Cdebuginfo=2".to_owned(),
         "-Clink-arg=--btf".to_owned(),
     ]

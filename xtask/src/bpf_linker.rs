@@ -1,6 +1,7 @@
-//! `bpf-linker`, which must read the bitcode of the compiler's LLVM: one found
-//! in `PATH` if its LLVM is the same, else one built once for all clones of this
-//! machine.
+//! Finds or builds a `bpf-linker` that can read the compiler's LLVM bitcode.
+//!
+//! A linker in `PATH` is used if it has the same major LLVM version as the compiler. Otherwise a
+//! linker is built and cached for all clones on this machine.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,15 +13,15 @@ use crate::toolchain::Toolchain;
 use crate::workspace::Workspace;
 use crate::{command, setup, ui};
 
-/// The release that is known to work, and the LLVMs it can be built with. A
-/// compiler with another LLVM gets the newest release instead.
+/// The `bpf-linker` release that is known to work. If the compiler's LLVM is outside
+/// [`SUPPORTED_LLVM_VERSIONS`], the newest release is built instead.
 const PINNED_VERSION: &str = "0.13.0";
 const SUPPORTED_LLVM_VERSIONS: std::ops::RangeInclusive<u32> = 21..=23;
 
-/// What the store calls it.
+/// The name prefix of the linker's entries in the shared cache.
 const STORE_KIND: &str = "bpf-linker";
 
-/// Returns a linker that fits `rust`, building it if need be.
+/// Returns a linker with the same LLVM version as `rust`, building one if necessary.
 pub fn ensure(workspace: &Workspace, rust: &Toolchain) -> Result<PathBuf> {
     let llvm = rust.version.llvm;
     if let Some(linker) = find_existing(workspace, llvm) {
@@ -50,8 +51,8 @@ pub fn ensure(workspace: &Workspace, rust: &Toolchain) -> Result<PathBuf> {
     })
 }
 
-/// Whether [`ensure`] has a chance for this LLVM; the error is the reason why
-/// not.
+/// Checks that [`ensure`] can find or build a linker for this major LLVM version. The error names
+/// the missing prerequisite.
 pub fn check_obtainable(workspace: &Workspace, llvm: u32) -> Result<()> {
     let package = format!("llvm-{llvm}-dev");
     if find_existing(workspace, llvm).is_some()
@@ -73,7 +74,8 @@ fn build(workspace: &Workspace, llvm: u32, prefix: &Path, root: &Path) -> Result
     ));
     let scratch = workspace.cache_dir().join("bpf-linker-build");
     let mut cargo = command::cargo_without_wrapper();
-    // LLVM does the work: to optimise the linker itself takes longer than that ever saves.
+    // A debug build suffices, because LLVM does most of the linker's work. An optimised build would
+    // cost more time than it saves.
     cargo.args([
         "install",
         "--quiet",
@@ -91,7 +93,7 @@ fn build(workspace: &Workspace, llvm: u32, prefix: &Path, root: &Path) -> Result
         .arg("--target-dir")
         .arg(&scratch)
         .env("LLVM_PREFIX", prefix)
-        // Settings meant for the workspace's own build.
+        // These flags are intended for the workspace's own crates.
         .env_remove("RUSTFLAGS")
         .env_remove("CARGO_ENCODED_RUSTFLAGS");
     command::run(&mut cargo).with_context(|| {
@@ -101,7 +103,7 @@ fn build(workspace: &Workspace, llvm: u32, prefix: &Path, root: &Path) -> Result
             prefix.display()
         )
     })?;
-    // Only the program is kept: its build directory is some hundred megabytes.
+    // The build directory takes several hundred megabytes, and only the installed binary is needed.
     let _ignored = fs::remove_dir_all(&scratch);
     Ok(())
 }
@@ -125,21 +127,22 @@ fn llvm_prefix(llvm: u32) -> PathBuf {
     format!("/usr/lib/llvm-{llvm}").into()
 }
 
-/// Whether LLVM's development files are there, not only its library.
+/// Whether LLVM's development files (`llvm-config` and the C headers) are installed.
 fn has_llvm(llvm: u32) -> bool {
     let prefix = llvm_prefix(llvm);
     prefix.join("bin/llvm-config").exists() && prefix.join("include/llvm-c").exists()
 }
 
-/// The major version of the LLVM that a `bpf-linker` uses: of the library it
-/// loads, or of the one linked into it.
+/// Returns the major LLVM version of a `bpf-linker` binary, whether it links LLVM dynamically or
+/// statically.
 fn llvm_version(linker: &Path) -> Option<u32> {
     let shared = command::capture(Command::new("ldd").arg(linker)).unwrap_or_default();
     parse_shared_llvm_version(&shared)
         .or_else(|| find_embedded_llvm_version(&fs::read(linker).ok()?))
 }
 
-/// Finds `libLLVM.so.22.1` or `libLLVM-22.so` in the output of `ldd`.
+/// Extracts the major version from a name such as `libLLVM.so.22.1` or `libLLVM-22.so` in the
+/// output of `ldd`.
 fn parse_shared_llvm_version(ldd: &str) -> Option<u32> {
     ldd.split_whitespace().find_map(|word| {
         let rest = word.strip_prefix("libLLVM")?;
@@ -150,7 +153,8 @@ fn parse_shared_llvm_version(ldd: &str) -> Option<u32> {
     })
 }
 
-/// Finds the identification `LLVM22.1.8` that LLVM's bitcode writer carries.
+/// Extracts the major version from the identification string of LLVM's bitcode writer, such as
+/// `LLVM22.1.8`.
 fn find_embedded_llvm_version(binary: &[u8]) -> Option<u32> {
     binary.windows(7).enumerate().find_map(|(at, window)| {
         if !window.starts_with(b"LLVM") {
@@ -163,7 +167,7 @@ fn find_embedded_llvm_version(binary: &[u8]) -> Option<u32> {
             .map(|&byte| char::from(byte))
             .take_while(|c| c.is_ascii_digit() || *c == '.')
             .collect();
-        // Two dots tell a version from a name such as `LLVM2`.
+        // Requiring two dots distinguishes a version from a name such as `LLVM2`.
         (text.matches('.').count() == 2)
             .then(|| leading_number(&text))
             .flatten()

@@ -1,4 +1,5 @@
-//! The BPF object in the repository, for whoever builds the agent without xtask, and a note of what it was made of.
+//! Maintains the checked-in BPF object and the record of its build inputs. The checked-in object
+//! allows the agent to be built without xtask.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -10,17 +11,18 @@ use serde::{Deserialize, Serialize};
 use crate::workspace::{Workspace, write_if_changed};
 use crate::{store, ui};
 
-/// What an object was made of. Whoever has the same gets the same bytes.
+/// The inputs of a BPF object's build. Identical inputs produce an identical object.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Provenance {
-    /// Its release, its LLVM and the machine it runs on.
+    /// The compiler's release, host triple and LLVM version.
     pub compiler: String,
     pub linker: String,
     /// SHA-256 of the sources of `overlay-ebpf`.
     pub sources: String,
 }
 
-/// The object in the sources below `root`. `overlay-agent/build.rs` knows this path, too.
+/// Returns the path of the checked-in object in the repository at `root`. `overlay-agent/build.rs`
+/// must use the same path.
 pub fn checked_in_path(root: &Path) -> PathBuf {
     root.join("overlay-agent/bpf/overlay.o")
 }
@@ -29,7 +31,7 @@ fn provenance_path(object: &Path) -> PathBuf {
     object.with_extension("json")
 }
 
-/// Writes an object, and beside it what it is made of.
+/// Writes a BPF object, and its provenance to a `.json` file in the same directory.
 pub fn write(object: &Path, bytes: &[u8], provenance: &Provenance) -> Result<()> {
     write_if_changed(object, bytes)?;
     let mut json = serde_json::to_string_pretty(provenance)?;
@@ -37,7 +39,8 @@ pub fn write(object: &Path, bytes: &[u8], provenance: &Provenance) -> Result<()>
     write_if_changed(&provenance_path(object), json.as_bytes()).map(drop)
 }
 
-/// Puts the object that was built last into the repository.
+/// Replaces the checked-in object with the most recently built one. Fails if the sources have
+/// changed since that build.
 pub fn update_checked_in(workspace: &Workspace) -> Result<()> {
     let (built, provenance) = read(&workspace.last_built_object())?;
     ensure!(
@@ -53,7 +56,7 @@ pub fn update_checked_in(workspace: &Workspace) -> Result<()> {
     Ok(())
 }
 
-/// The object in the repository, if it was made of the present sources.
+/// Returns the path of the checked-in object if it was built from the current sources.
 pub fn checked_in_if_current(workspace: &Workspace) -> Result<Option<PathBuf>> {
     let object = checked_in_path(&workspace.root);
     let Ok((_, provenance)) = read(&object) else {
@@ -62,7 +65,11 @@ pub fn checked_in_if_current(workspace: &Workspace) -> Result<Option<PathBuf>> {
     Ok((provenance.sources == hash_sources(&workspace.root)?).then_some(object))
 }
 
-/// Has the agent's build take `built`. It takes the newer one, and an object that did not change is not written anew.
+/// Updates the modification time of `built` if the agent's build script would otherwise embed a
+/// different, checked-in object.
+///
+/// The build script picks the newer of the two files, and a rebuild with unchanged output does not
+/// rewrite `built`.
 pub fn touch_if_shadowed(workspace: &Workspace, built: &Path) -> Result<()> {
     let checked_in = checked_in_path(&workspace.root);
     let modified = |path: &Path| fs::metadata(path).and_then(|file| file.modified());
@@ -84,7 +91,7 @@ fn read(object: &Path) -> Result<(Vec<u8>, Provenance)> {
     Ok((read(object)?, provenance))
 }
 
-/// The hash of the sources below `root`.
+/// Hashes the manifest and the Rust sources of `overlay-ebpf` in the repository at `root`.
 pub fn hash_sources(root: &Path) -> Result<String> {
     let package = root.join("overlay-ebpf");
     let mut files = vec![package.join("Cargo.toml")];

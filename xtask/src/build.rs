@@ -1,4 +1,5 @@
-//! The verb `build`: the BPF object, then the agent with the object inside.
+//! `cargo xtask build`: builds the BPF object, the CNI plugin, and the agent that embeds the
+//! object.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -30,7 +31,7 @@ pub struct Options {
     pub log: bool,
 }
 
-/// The verb.
+/// Runs `cargo xtask build`.
 pub fn build(workspace: &Workspace, arguments: Arguments) -> Result<()> {
     run(workspace, arguments.options)?;
     if arguments.keep {
@@ -39,14 +40,15 @@ pub fn build(workspace: &Workspace, arguments: Arguments) -> Result<()> {
     Ok(())
 }
 
-/// Builds both and returns the path of the `overlay` command.
+/// Builds the BPF object, the CNI plugin and the agent. Returns the path of the `overlay` binary.
 pub fn run(workspace: &Workspace, options: Options) -> Result<PathBuf> {
     bpf::build(workspace, options.log)?;
     plugin(workspace, options.release)?;
     agent(workspace, options)
 }
 
-/// Makes a command of cargo build the plugin `ovl`. It is static: runtimes may have other libraries than the host.
+/// Adds the cargo arguments that build the CNI plugin `ovl`. The plugin is linked statically,
+/// because a container runtime may have different shared libraries than the host.
 pub fn add_plugin_args<'a>(cargo: &'a mut Command, options: &[&str]) -> &'a mut Command {
     cargo
         .args(["rustc", "--package=overlay-cni", "--bin=ovl"])
@@ -54,21 +56,21 @@ pub fn add_plugin_args<'a>(cargo: &'a mut Command, options: &[&str]) -> &'a mut 
         .args(["--", "-Ctarget-feature=+crt-static"])
 }
 
-/// Builds the plugin, beside the agent.
+/// Builds the CNI plugin into the same directory as the agent.
 pub fn plugin(workspace: &Workspace, release: bool) -> Result<()> {
     let mut cargo = command::cargo();
     add_plugin_args(&mut cargo, release.then_some("--release").as_slice());
     command::run(cargo.current_dir(&workspace.root)).context("failed to build the CNI plugin")
 }
 
-/// Builds a program of the crate `tests` and returns its path.
+/// Builds an example program of the `tests` crate and returns its path.
 pub fn example(workspace: &Workspace, name: &str, release: bool) -> Result<PathBuf> {
     ui::step(format_args!("building {name}"));
     let mut cargo = command::cargo();
     cargo
         .current_dir(&workspace.root)
         .args(["build", "--package=overlay-tests", "--example", name])
-        // As the tests do, so that the library is built once for both.
+        // Use the same features as the tests, so that the crate's library is built only once.
         .arg("--features=kernel");
     if release {
         cargo.arg("--release");
@@ -78,7 +80,7 @@ pub fn example(workspace: &Workspace, name: &str, release: bool) -> Result<PathB
     Ok(overlay.with_file_name("examples").join(name))
 }
 
-/// Builds the agent alone, with whatever BPF object there is.
+/// Builds the agent with the existing BPF object, and returns the path of the `overlay` binary.
 fn agent(workspace: &Workspace, options: Options) -> Result<PathBuf> {
     ui::step("building the agent");
     let mut cargo = command::cargo();

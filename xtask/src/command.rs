@@ -1,5 +1,5 @@
-//! Running other programs: every failure names the command, what it was for,
-//! and what it answered.
+//! Helpers for running external programs. Errors include the command line, the exit status and any
+//! captured error output.
 
 use std::ffi::OsStr;
 use std::fmt::Write as _;
@@ -8,7 +8,7 @@ use std::process::{Command, Output, Stdio};
 
 use anyhow::{Context as _, Result, bail};
 
-/// Runs `command` with its output going where ours goes.
+/// Runs `command` with inherited stdout and stderr. A nonzero exit status is an error.
 pub fn run(command: &mut Command) -> Result<()> {
     let status = command
         .status()
@@ -19,8 +19,8 @@ pub fn run(command: &mut Command) -> Result<()> {
     Ok(())
 }
 
-/// Runs `command` in silence and returns its standard output; on failure the
-/// error holds what it wrote to standard error.
+/// Runs `command` and returns its stdout without printing it. If the command fails, the error
+/// includes its stderr.
 pub fn capture(command: &mut Command) -> Result<String> {
     let output = output(command)?;
     if !output.status.success() {
@@ -38,7 +38,7 @@ pub fn capture(command: &mut Command) -> Result<String> {
         .with_context(|| format!("the output of `{}` is not valid UTF-8", display(command)))
 }
 
-/// Whether `command` runs and succeeds; its output is thrown away.
+/// Returns whether `command` starts and exits successfully. Its output is discarded.
 pub fn succeeds(command: &mut Command) -> bool {
     command
         .stdin(Stdio::null())
@@ -55,7 +55,7 @@ fn output(command: &mut Command) -> Result<Output> {
         .with_context(|| format!("failed to start `{}`", display(command)))
 }
 
-/// The command as one would type it, for messages.
+/// Formats a command as a shell command line, for use in messages.
 pub fn display(command: &Command) -> String {
     let mut line = command.get_program().to_string_lossy().into_owned();
     for arg in command.get_args() {
@@ -65,7 +65,8 @@ pub fn display(command: &Command) -> String {
     line
 }
 
-/// `word` as one word of a bash command line, on one line.
+/// Quotes `word` as a single bash argument. Control characters are escaped, so the result fits on
+/// one line.
 pub fn quote(word: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_./=:,+@%".contains(c);
     if !word.is_empty() && word.chars().all(plain) {
@@ -104,17 +105,19 @@ fn is_executable(file: &Path) -> bool {
         .is_ok_and(|meta| meta.is_file() && meta.permissions().mode() & 0o111 != 0)
 }
 
-/// `PATH` with `dir` in front.
+/// Returns the value of `PATH` with `dir` prepended.
 pub fn prepend_to_path(dir: &Path) -> Result<std::ffi::OsString> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::join_paths(std::iter::once(dir.to_owned()).chain(std::env::split_paths(&path)))
         .with_context(|| format!("failed to add {} to PATH", dir.display()))
 }
 
-/// The cargo that runs us, so that `cargo +toolchain xtask` stays with it.
+/// Returns a command for the cargo binary that started xtask, so that `cargo +toolchain xtask`
+/// keeps using that toolchain.
 ///
-/// It is not told of our own package, as cargo has told us: build scripts that ask for such a variable (ring's) would
-/// run again, and all that depends on them would be compiled again, whenever cargo is called by hand in between.
+/// The variables that describe xtask's own package are removed from the environment. Some build
+/// scripts, such as ring's, track them. Alternating between xtask and plain cargo would otherwise
+/// rerun those scripts and recompile their dependents.
 pub fn cargo() -> Command {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| OsStr::new("cargo").to_owned());
     let mut command = Command::new(cargo);
@@ -130,8 +133,8 @@ pub fn cargo() -> Command {
     command
 }
 
-/// The same for what is not this workspace's code, or has another compiler: without the lints that a pipeline puts in
-/// front of the compiler.
+/// Like [`cargo`], but without the rustc wrapper through which CI runs clippy. Use it for code
+/// outside this workspace and for builds with another compiler.
 pub fn cargo_without_wrapper() -> Command {
     let mut command = cargo();
     command.env_remove("RUSTC_WORKSPACE_WRAPPER");

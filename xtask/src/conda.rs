@@ -9,16 +9,17 @@ use anyhow::{Context as _, Result};
 use crate::workspace::Workspace;
 use crate::{command, ui};
 
-/// How to get `micromamba`, for the end of a message.
+/// Advice on installing `micromamba`, to be appended to error messages.
 pub const INSTALL_HINT: &str =
     "install micromamba, the package manager for conda-forge, in a directory on PATH";
 
-/// Whether packages can be installed.
+/// Whether `micromamba` is installed, which is required to fetch conda-forge packages.
 pub fn is_available() -> bool {
     command::find_program("micromamba").is_some()
 }
 
-/// Makes an environment at `prefix` with these packages and options.
+/// Creates a conda environment at `prefix`. `arguments` holds the packages and options for
+/// `micromamba create`.
 pub fn install<'a>(arguments: impl IntoIterator<Item = &'a str>, prefix: &Path) -> Result<()> {
     let micromamba = command::find_program("micromamba")
         .with_context(|| format!("cannot install programs from conda-forge: {INSTALL_HINT}"))?;
@@ -31,7 +32,8 @@ pub fn install<'a>(arguments: impl IntoIterator<Item = &'a str>, prefix: &Path) 
     command::capture(&mut create).map(drop)
 }
 
-/// Returns the self-contained executable `name` of `package`, which is downloaded into the cache on first use.
+/// Returns the self-contained executable `name` of `package`, which is downloaded into the cache on
+/// first use.
 pub fn fetch_program(workspace: &Workspace, name: &str, package: &str) -> Result<PathBuf> {
     let entry = workspace.store.get_or_create(name, &[package], |entry| {
         let _timed = ui::timed(format_args!("fetching {package}"));

@@ -1,4 +1,5 @@
-//! The verb `demo`: an encrypted three-node cluster, here if the kernel has IPsec, else in a guest.
+//! `cargo xtask demo`: runs an encrypted three-node cluster, on the host if its kernel supports
+//! IPsec and in a VM otherwise.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -10,9 +11,9 @@ use crate::vm::{self, Guest, Job};
 use crate::workspace::Workspace;
 use crate::{bpf, build, command, ipsec, setup, ui};
 
-/// The example of the crate `tests` that is the demo.
+/// The name of the example in the `tests` crate that implements the demo.
 const DEMO_EXAMPLE: &str = "overlay-demo";
-/// The agents are slow on an emulated CPU.
+/// Timeout for the demo in QEMU. It is long because the agents run slowly on an emulated CPU.
 const QEMU_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 /// Arguments of `demo`.
@@ -36,9 +37,10 @@ pub struct Arguments {
     build: build::Options,
 }
 
-/// Returns the demo's exit status: 0 if every check held.
+/// Runs the demo and returns its exit status, which is 0 if every check passed.
 pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
-    // A user without root learns about missing tools and about root in one message.
+    // Defer this error, so that a non-root user sees the missing tools and the need for root in one
+    // message.
     let tools = setup::ensure(workspace, &setup::demo_tools());
     if !setup::is_root() {
         bail!(
@@ -68,7 +70,7 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
         let [program, rest @ ..] = argv.as_slice() else {
             bail!("the demo command line is empty");
         };
-        // It removes what it has made when it is told to end, and so when we end.
+        // The demo cleans up on SIGTERM. `--pdeathsig` sends that signal when xtask exits.
         let status = Command::new("setpriv")
             .args(["--pdeathsig", "TERM", program])
             .args(rest)
@@ -90,7 +92,8 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
     Guest::boot(workspace, &options)?.run(&job, &mut vm::write_to_stdio)
 }
 
-/// Chooses the guest and fetches its kernel; `None` if the demo runs on the running kernel. Never builds a kernel.
+/// Chooses the guest and fetches its kernel; `None` if the demo runs on the running kernel. Never
+/// builds a kernel.
 fn prepare_guest(workspace: &Workspace, arguments: &Arguments) -> Result<Option<vm::Options>> {
     let kernel = arguments.kernel;
     if arguments.host || (!arguments.qemu && ipsec::is_supported()) {
@@ -145,7 +148,7 @@ fn compile(
             "--package=overlay-tests",
         ])
         .args(["--bins", "--example", DEMO_EXAMPLE, "--profile", profile])
-        // Leaves out the Kubernetes client.
+        // Disabling the default features omits the Kubernetes client.
         .args(["--no-default-features", "--features=overlay-agent/aya-log"])
         .env("OVERLAY_BPF_OBJECT", bpf_object);
     command::run(&mut cargo).context("cannot build the demo")?;

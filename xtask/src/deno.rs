@@ -1,4 +1,5 @@
-//! `deno`, by which a test checks format, lints and types of the page's scripts. Nothing is built with it.
+//! Fetches `deno`, which a test uses to check the formatting, lints and types of the web UI's
+//! scripts. No build step needs it.
 
 use std::path::PathBuf;
 
@@ -7,12 +8,12 @@ use anyhow::Result;
 use crate::conda;
 use crate::workspace::Workspace;
 
-/// Names the program to tests.
+/// The environment variable that passes the path of `deno` to tests.
 pub const PATH_ENV: &str = "OVERLAY_DENO";
 
 const PACKAGE: &str = "deno=2.8.0";
 
-/// The program, fetched once for all clones of this machine.
+/// Returns the path of `deno`, downloading it into the shared cache on first use.
 pub fn fetch(workspace: &Workspace) -> Result<PathBuf> {
     conda::fetch_program(workspace, "deno", PACKAGE)
 }

@@ -1,4 +1,5 @@
-//! `cargo xtask deny`: checks the licences, sources and duplicate versions of dependencies against `deny.toml`.
+//! `cargo xtask deny`: checks the licences, sources and duplicate versions of dependencies against
+//! `deny.toml`.
 
 use std::process::Command;
 
@@ -17,7 +18,8 @@ pub fn run(workspace: &Workspace) -> Result<()> {
         None => conda::fetch_program(workspace, PROGRAM, PACKAGE)?,
     };
     ui::step("checking the licences, sources and duplicate versions of dependencies");
-    // The check is offline, and reads the licence of every crate in `Cargo.lock`.
+    // cargo-deny runs offline and reads the licence of every crate in `Cargo.lock`, so download the
+    // crates first.
     let mut fetch = command::cargo_without_wrapper();
     fetch.args(["fetch", "--locked", "--quiet"]);
     command::run(fetch.current_dir(&workspace.root))?;

@@ -1,4 +1,4 @@
-//! Docker engines for tests.
+//! Fetches the Docker releases that the tests run.
 
 use std::path::PathBuf;
 
@@ -7,19 +7,19 @@ use anyhow::Result;
 use crate::workspace::Workspace;
 use crate::{rootfs, ui};
 
-/// An engine that tests run.
+/// A Docker release that the tests run against.
 #[derive(Debug, Clone, Copy)]
 pub enum DockerRelease {
-    /// The oldest one that is supported.
+    /// Debian 12's Docker, which is the oldest supported release.
     Debian12,
-    /// The newest that Debian has.
+    /// The newest Docker release that Debian packages.
     Newest,
 }
 
 impl DockerRelease {
     pub const ALL: [Self; 2] = [Self::Debian12, Self::Newest];
 
-    /// Names its directory to tests.
+    /// Returns the environment variable that passes this release's root file system to tests.
     pub const fn env_var(self) -> &'static str {
         match self {
             Self::Debian12 => "OVERLAY_ENGINE_DEBIAN12",
@@ -27,8 +27,8 @@ impl DockerRelease {
         }
     }
 
-    /// The engine, podman, and what the image of the tests is made of. Since Debian 13 the command `docker` has a package of its
-    /// own, and `docker compose` is a part of it.
+    /// Returns the Debian packages for Docker, Podman and the test container image. From Debian 13
+    /// on, the `docker` CLI is a separate package, and `docker compose` is a plugin of that CLI.
     const fn packages(self) -> &'static [&'static str] {
         match self {
             Self::Debian12 => &[
@@ -49,7 +49,8 @@ impl DockerRelease {
         }
     }
 
-    /// The Debian suite that has it, and those that take its place where it cannot be had.
+    /// Returns the preferred Debian suite for this release, and the suites to try if that download
+    /// fails.
     const fn suites(self) -> (&'static str, &'static [&'static str]) {
         match self {
             Self::Debian12 => ("bookworm", &[]),
@@ -58,8 +59,8 @@ impl DockerRelease {
     }
 }
 
-/// The directories of all engines, each by the variable that names it to tests. They are fetched once for all clones
-/// of this machine.
+/// Returns the environment variable and the root file system path for each Docker release. Missing
+/// releases are downloaded into the shared cache.
 pub fn fetch(workspace: &Workspace) -> Result<Vec<(&'static str, PathBuf)>> {
     DockerRelease::ALL
         .into_iter()

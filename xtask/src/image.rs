@@ -1,4 +1,5 @@
-//! Images of containers, as archives in the OCI's layout. `docker load` takes them, too.
+//! Writes container images as tar archives in the OCI image layout. `docker load` also accepts
+//! these archives.
 
 use std::fs;
 use std::path::Path;
@@ -11,21 +12,23 @@ use crate::command;
 
 const MEDIA_TYPE_PREFIX: &str = "application/vnd.oci.image";
 
-/// An image of one layer.
+/// The metadata of a single-layer container image.
 #[derive(Debug)]
 pub struct OciImage<'a> {
-    /// With registry and tag.
+    /// The full image name, including registry and tag.
     pub name: &'a str,
-    /// As Debian names it.
+    /// The CPU architecture under its Debian name, such as `amd64`.
     pub architecture: &'a str,
-    /// What containers run, and how.
+    /// The `config` object of the OCI image configuration, with fields such as `Entrypoint` and
+    /// `Env`.
     pub config: Value,
-    /// The time of its files.
+    /// The modification time of every file in the image, in seconds since the Unix epoch.
     pub epoch: u64,
 }
 
 impl OciImage<'_> {
-    /// The same files make the same archive.
+    /// Writes the image to `archive`, with the directory `files` as its only layer. The output is
+    /// reproducible.
     pub fn pack(&self, files: &Path, archive: &Path) -> Result<()> {
         let layout = archive.with_extension("layout");
         fs::create_dir_all(layout.join("blobs/sha256"))

@@ -2,7 +2,8 @@
 
 use crate::command;
 
-/// Installs an SA in a temporary network namespace. Needs root and `ip`.
+/// Tests for IPsec support by installing an SA in a temporary network namespace. Requires root and
+/// `ip`.
 pub fn is_supported() -> bool {
     let key = "00".repeat(36);
     let script = format!(

@@ -1,5 +1,5 @@
-//! The verbs `load` and `unload`: the data plane of the built agent on an
-//! interface of this machine.
+//! `cargo xtask load` and `cargo xtask unload`: attach the data plane to a network interface of
+//! this machine, and detach it.
 
 use std::process::Command;
 
@@ -38,7 +38,7 @@ impl Mode {
     }
 }
 
-/// Builds, then loads, attaches and pins.
+/// Builds the agent, and uses it to load, attach and pin the BPF programs.
 pub fn load(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
     let Arguments { iface, mode, build } = arguments;
     require_root("loading BPF programs")?;
@@ -49,10 +49,11 @@ pub fn load(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
     command::run(&mut load).with_context(|| format!("failed to load the data plane on {iface}"))
 }
 
-/// Detaches and unpins what `load` left.
+/// Detaches and unpins the BPF programs that [`load`] installed.
 pub fn unload(workspace: &Workspace) -> Result<()> {
     require_root("unloading BPF programs")?;
-    // Whatever profile loaded it: the newest binary knows its own pins.
+    // `load` may have used either the debug or the release profile. Use the most recently built
+    // binary, which knows the current pin paths.
     let newest = [true, false]
         .map(|release| workspace.overlay_binary(release))
         .into_iter()

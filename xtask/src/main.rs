@@ -1,4 +1,5 @@
-//! Everything around the product: set-up, build, load, the test VM, tests.
+//! The project's development tool, `cargo xtask`. It installs dependencies, builds, tests,
+//! benchmarks and packages the product, and runs the test VMs.
 
 mod bench;
 mod bpf;

@@ -1,7 +1,7 @@
-//! Getting packages of another Debian suite without touching this machine's
-//! apt: a private state directory, and a sources list derived from the machine's
-//! own, so that its mirror, proxy and keys are used and no host name is written
-//! here.
+//! Downloads packages from any Debian suite without changing this machine's apt state.
+//!
+//! apt runs with a private state directory. Its sources list is derived from the machine's own, so
+//! the machine's mirror, proxy and keys apply, and no mirror host name is hard-coded.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,21 +11,22 @@ use anyhow::{Context as _, Result, bail};
 
 use crate::{command, setup};
 
-/// Used when the machine's own source names no key of its own.
+/// The keyring to use if the machine's apt source does not specify a signing key.
 const DEBIAN_KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 
-/// A package downloaded and its version.
+/// A downloaded Debian package.
 #[derive(Debug)]
 pub struct Download {
     pub package: String,
     pub version: String,
     pub deb: PathBuf,
-    /// The packages that it depends on in exactly one version: newer kernels come in several.
+    /// The `.deb` files of the dependencies that are pinned to an exact version. Newer kernels are
+    /// split into several such packages.
     pub dependencies: Vec<PathBuf>,
 }
 
-/// Downloads into `dir` the package that `metapackage` of one of the `suites`
-/// depends on and whose name starts with `prefix`.
+/// Downloads into `dir` the dependency of `metapackage` whose name starts with `prefix`. The
+/// `suites` are tried in order.
 pub fn download(suites: &[&str], metapackage: &str, prefix: &str, dir: &Path) -> Result<Download> {
     let description = format!("package {prefix}…");
     from_first_suite(suites, &description, dir, |apt| {
@@ -33,7 +34,7 @@ pub fn download(suites: &[&str], metapackage: &str, prefix: &str, dir: &Path) ->
     })
 }
 
-/// Downloads into `dir` the `packages` of a suite and all that they depend on, down to the C library.
+/// Downloads `packages` and all their transitive dependencies, including the C library, into `dir`.
 pub fn download_all(
     suite: &str,
     architecture: &str,
@@ -46,7 +47,7 @@ pub fn download_all(
     apt.download_all(packages)
 }
 
-/// Downloads into `dir` the source of a package; its description, as `dpkg-source` takes it.
+/// Downloads a source package into `dir`. Returns the path of its `.dsc` file, for `dpkg-source`.
 pub fn download_source(suite: &str, package: &str, dir: &Path) -> Result<PathBuf> {
     let apt = PrivateApt::new(dir)?;
     apt.update(&sources_list(suite)?.replacen("deb ", "deb-src ", 1))?;
@@ -59,19 +60,20 @@ pub fn download_source(suite: &str, package: &str, dir: &Path) -> Result<PathBuf
         .with_context(|| format!("apt-get did not download the source of {package}"))
 }
 
-/// The package that `metapackage` of one of the `suites` depends on today, with its version; nothing is downloaded.
+/// Returns the name and version of the kernel package that `metapackage` currently depends on,
+/// without downloading that package. The `suites` are tried in order.
 pub fn newest_version(suites: &[&str], metapackage: &str, scratch: &Path) -> Result<String> {
     let dir = scratch.join("newest");
     let found = from_first_suite(suites, metapackage, &dir, |apt| {
         let (package, version) = apt.resolve_metapackage(metapackage, "linux-")?;
         Ok(format!("{package} {version}"))
     });
-    // Lists of packages are large.
+    // Remove the package lists, which are large.
     let _absent = fs::remove_dir_all(&dir);
     found
 }
 
-/// A sources list of a suite, at the mirror of this machine.
+/// Returns an apt sources list for `suite` on this machine's Debian mirror.
 pub fn sources_list(suite: &str) -> Result<String> {
     let (source, key) = source_and_key()?;
     Ok(source.to_sources_list(suite, key.as_deref()))
@@ -85,7 +87,7 @@ fn source_and_key() -> Result<(AptSource, Option<String>)> {
         );
     }
     let source = match AptSource::detect() {
-        // Container images come without lists.
+        // Container images ship without apt package lists, so fetch the lists and retry.
         Err(_) if setup::is_root() => {
             setup::apt_update()?;
             AptSource::detect()?
@@ -99,12 +101,12 @@ fn source_and_key() -> Result<(AptSource, Option<String>)> {
     Ok((source, key))
 }
 
-/// Downloads into `dir` one package of a suite, without what it depends on.
+/// Downloads one package into `dir`, without its dependencies.
 pub fn download_package(suite: &str, package: &str, dir: &Path) -> Result<PathBuf> {
     from_first_suite(&[suite], package, dir, |apt| apt.download_package(package))
 }
 
-/// What `get` gets from the first suite that has it.
+/// Calls `get` with a private apt for each suite in turn, and returns the first successful result.
 fn from_first_suite<T>(
     suites: &[&str],
     description: &str,
@@ -129,7 +131,7 @@ fn from_first_suite<T>(
     )
 }
 
-/// The machine's own source of Debian's main archive.
+/// This machine's apt source for Debian's main archive.
 #[derive(Debug, PartialEq, Eq)]
 struct AptSource {
     uri: String,
@@ -148,8 +150,8 @@ impl AptSource {
         Self::from_index_targets(&targets)
     }
 
-    /// Picks from the lines of `apt-get indextargets`. The security archive has
-    /// the same origin but other suites, the plain release has the plain name.
+    /// Selects the source of the main Debian release from the output of `apt-get indextargets`. The
+    /// security and update archives have the same origin, but their codenames have a suffix.
     fn from_index_targets(targets: &str) -> Result<Self> {
         targets
             .lines()
@@ -171,13 +173,13 @@ impl AptSource {
             )
     }
 
-    /// File and line (or number of the stanza) that the source was read from.
+    /// Returns the file that defines this source, and the number of its line or deb822 stanza.
     fn location(&self) -> Option<(PathBuf, usize)> {
         let (file, number) = self.entry.rsplit_once(':')?;
         Some((file.into(), number.parse().ok()?))
     }
 
-    /// A sources list of one suite of this mirror.
+    /// Returns a one-line sources list for `suite` on this mirror.
     fn to_sources_list(&self, suite: &str, key: Option<&str>) -> String {
         let key = key.or_else(|| Path::new(DEBIAN_KEYRING).exists().then_some(DEBIAN_KEYRING));
         let option = key.map_or(String::new(), |key| format!("[signed-by={key}] "));
@@ -185,9 +187,10 @@ impl AptSource {
     }
 }
 
-/// The key that a source is checked with: `Signed-By:` of the deb822 stanza with
-/// this number, or `[signed-by=…]` of the line with this number. A key written
-/// out in the file itself is left alone.
+/// Returns the path of an apt source's signing key, given the `text` of its sources file.
+///
+/// `number` selects a one-line entry with `[signed-by=…]` or a deb822 stanza with `Signed-By:`,
+/// counting from 1. Inline keys are ignored.
 fn signed_by(text: &str, number: usize) -> Option<String> {
     let index = number.checked_sub(1)?;
     let file_name = |value: &str| {
@@ -215,8 +218,7 @@ fn signed_by(text: &str, number: usize) -> Option<String> {
         .and_then(file_name)
 }
 
-/// An apt that knows nothing but one sources list, and changes nothing outside
-/// its directory.
+/// An isolated apt instance. It uses a single sources list and writes only to its own directory.
 struct PrivateApt {
     dir: PathBuf,
     options: Vec<String>,
@@ -247,10 +249,10 @@ impl PrivateApt {
         set("Dir::Etc::sourcelist", &self.dir.join("sources.list"));
         set("Dir::Etc::sourceparts", &self.dir.join("parts"));
         set("Dir::Etc::preferencesparts", &self.dir.join("parts"));
-        // Package lists only; no translations, no descriptions of applications.
+        // Download only the package lists, without translations or application metadata.
         for option in [
             "Acquire::Languages=none",
-            // A mirror that does not answer is an error, not a warning.
+            // By default, apt only warns about an unreachable mirror.
             "APT::Update::Error-Mode=any",
             "Acquire::IndexTargets::deb::DEP-11::DefaultEnabled=false",
             "Acquire::IndexTargets::deb::CNF::DefaultEnabled=false",
@@ -261,7 +263,7 @@ impl PrivateApt {
             apt.args(["-o", option]);
         }
         if setup::is_root() {
-            // apt's own download user cannot enter every target directory.
+            // apt's unprivileged download user may not have access to the download directory.
             apt.args(["-o", "APT::Sandbox::User=root"]);
         }
         let output = apt
@@ -272,7 +274,7 @@ impl PrivateApt {
             .output()
             .with_context(|| format!("failed to start {program}"))?;
         if !output.status.success() {
-            // Without the options: they say nothing to the user.
+            // Omit the `-o` options from the message, because they do not help the user.
             bail!(
                 "`{program} {}` failed: {}",
                 arguments.join(" "),
@@ -320,7 +322,8 @@ impl PrivateApt {
             .with_context(|| format!("apt-get did not download {package}"))
     }
 
-    /// As no package is installed here, everything they depend on is missing.
+    /// Downloads `packages` with all their transitive dependencies. apt skips none of them, because
+    /// this instance's dpkg status file is empty.
     fn download_all(&self, packages: &[&str]) -> Result<Vec<PathBuf>> {
         let mut install = vec!["-qq", "-y", "--download-only", "--no-install-recommends"];
         install.push("install");
@@ -330,7 +333,7 @@ impl PrivateApt {
     }
 }
 
-/// The packages in a directory, by name.
+/// Returns the sorted paths of the `.deb` files in `directory`.
 fn list_debs(directory: &Path) -> Result<Vec<PathBuf>> {
     let mut debs: Vec<PathBuf> = fs::read_dir(directory)
         .with_context(|| format!("failed to list {}", directory.display()))?
@@ -341,8 +344,8 @@ fn list_debs(directory: &Path) -> Result<Vec<PathBuf>> {
     Ok(debs)
 }
 
-/// Of `apt-cache show METAPACKAGE`: the first dependency `NAME (= VERSION)`
-/// whose name starts with `prefix`.
+/// Finds the first dependency of the form `NAME (= VERSION)` whose name starts with `prefix`, in
+/// the output of `apt-cache show`.
 fn find_exact_dependency(show: &str, prefix: &str) -> Option<(String, String)> {
     let (name, version) = exact_dependencies(show).find(|(name, _)| name.starts_with(prefix))?;
     Some((name.to_owned(), version.to_owned()))

@@ -1,8 +1,8 @@
-//! The release before this one, for the tests of clusters in which both run: its sources and BPF programs as the
-//! repository has them, built with today's tools.
+//! Builds the previous release, for tests of mixed-version clusters. Its sources and BPF object
+//! come from the Git history, and are compiled with the current toolchain.
 //!
-//! `previous-release` in the root `Cargo.toml` names its commit. What it needs of other crates it shares with
-//! this release's build; only its own crates are compiled.
+//! `previous-release` in the root `Cargo.toml` specifies the commit. The build reuses the
+//! dependencies compiled for the current release, so only the workspace crates are compiled.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,11 +13,11 @@ use anyhow::{Context as _, Result};
 use crate::workspace::{Workspace, create_dir_atomically};
 use crate::{bpf_object, command, ui};
 
-/// Its programs.
+/// The binaries of the previous release that are cached.
 const PROGRAMS: [&str; 2] = ["overlay", "overlay-agent"];
 
-/// Builds it, once for all clones of this machine; its `overlay` command. `None` and a warning where the clone does
-/// not have the commit.
+/// Builds the previous release into the shared cache, and returns the path of its `overlay` binary.
+/// If the clone lacks the commit, prints a warning and returns `None`.
 pub fn build(workspace: &Workspace) -> Result<Option<PathBuf>> {
     let commit = &workspace.previous_release;
     if !has_commit(workspace, commit) {
@@ -36,14 +36,14 @@ pub fn build(workspace: &Workspace) -> Result<Option<PathBuf>> {
     Ok(Some(entry.join("overlay")))
 }
 
-/// A file of its sources.
+/// Returns the content that the repository file `path` had in the previous release.
 pub fn read_file(workspace: &Workspace, path: &str) -> Result<Vec<u8>> {
     let mut git = git(workspace);
     git.args(["show", &format!("{}:{path}", workspace.previous_release)]);
     Ok(command::capture(&mut git)?.into_bytes())
 }
 
-/// Puts its programs into `directory`.
+/// Builds `commit` and copies its binaries into `directory`.
 fn compile(workspace: &Workspace, commit: &str, directory: &Path) -> Result<()> {
     let root = workspace.cache_dir().join("previous-release");
     let source = root.join("source");
@@ -52,11 +52,12 @@ fn compile(workspace: &Workspace, commit: &str, directory: &Path) -> Result<()> 
     cargo
         .current_dir(&source)
         .args(["build", "--package=overlay-agent", "--bins", "--locked"])
-        // A test needs it soon, and not fast.
+        // For these test binaries, build time matters more than run-time speed.
         .args(["--config", "profile.dev.package.overlay-core.opt-level=0"])
         .env("CARGO_TARGET_DIR", root.join("target"))
         .env("CARGO_BUILD_BUILD_DIR", &workspace.build)
-        // Else it would take the newest, which is of this release.
+        // Without this variable, the build script would embed the newest BPF object, which belongs
+        // to the current release.
         .env("OVERLAY_BPF_OBJECT", bpf_object::checked_in_path(&source));
     command::run(&mut cargo).context("failed to build the previous release")?;
     for program in PROGRAMS {
@@ -81,7 +82,7 @@ fn has_commit(workspace: &Workspace, commit: &str) -> bool {
     command::succeeds(&mut git)
 }
 
-/// Its files, in `directory`.
+/// Extracts the source tree of `commit` into `directory`.
 fn extract(workspace: &Workspace, commit: &str, directory: &Path) -> Result<()> {
     let archive = directory.join("source.tar");
     command::run(

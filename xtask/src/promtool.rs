@@ -1,5 +1,7 @@
-//! `promtool`, by which tests let Prometheus judge our metrics and alerts. It is one program of a package whose server
-//! nobody needs: it is unpacked, and nothing is installed on this machine.
+//! Fetches `promtool`, which tests use to validate the metrics and alert rules.
+//!
+//! The binary is extracted from Debian's `prometheus` package. The package is not installed,
+//! because the Prometheus server is not needed.
 
 use std::fs;
 use std::path::PathBuf;
@@ -10,14 +12,14 @@ use anyhow::{Context as _, Result};
 use crate::workspace::Workspace;
 use crate::{command, mirror, ui};
 
-/// Names the program to tests.
+/// The environment variable that passes the path of `promtool` to tests.
 pub const PATH_ENV: &str = "OVERLAY_PROMTOOL";
 
 const PROGRAM: &str = "promtool";
 const PACKAGE: &str = "prometheus";
 const SUITE: &str = "bookworm";
 
-/// The program, fetched once for all clones of this machine.
+/// Returns the path of `promtool`, downloading it into the shared cache on first use.
 pub fn fetch(workspace: &Workspace) -> Result<PathBuf> {
     let entry = workspace.store.get_or_create(PROGRAM, &[SUITE], |entry| {
         let _timed = ui::timed(format_args!("fetching {PROGRAM} from Debian {SUITE}"));

@@ -1,5 +1,5 @@
-//! Root directories of Debian's packages with all that they need, unpacked side by side in the store. Nothing is
-//! installed on this machine.
+//! Creates root file systems in the shared cache by unpacking Debian packages and their
+//! dependencies. Nothing is installed on this machine.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -14,13 +14,14 @@ use crate::image::OciImage;
 use crate::workspace::Workspace;
 use crate::{command, mirror, ui};
 
-/// Changes whenever this module makes something else of the same packages.
+/// Part of the cache key. Increment it whenever this module's output for the same packages changes.
 const RECIPE_VERSION: &str = "2";
 
-/// What no program reads. The licences stay.
+/// Paths under `/usr/share` that are not unpacked, because no program reads them. Licence files are
+/// kept.
 const EXCLUDED_PATHS: [&str; 5] = ["doc/*/*.gz", "doc/*/examples", "locale", "man", "perl"];
 
-/// Where an engine mounts or writes something.
+/// Directories that must exist because a container runtime mounts on them or writes to them.
 const HOST_DIRECTORIES: [&str; 16] = [
     "dev",
     "etc/cni/net.d",
@@ -40,17 +41,18 @@ const HOST_DIRECTORIES: [&str; 16] = [
     "var/tmp",
 ];
 
-/// What an installation would have made.
+/// Basic system files that a real Debian installation would create, as pairs of path and content.
 const HOST_FILES: [(&str, &str); 5] = [
     ("etc/passwd", "root:x:0:0:root:/root:/bin/sh\n"),
     ("etc/group", "root:x:0:\ndocker:x:999:\n"),
     ("etc/hosts", "127.0.0.1 localhost\n"),
-    // Of a documentation network: nobody answers.
+    // This address is reserved for documentation (RFC 5737), so no DNS server responds.
     ("etc/resolv.conf", "nameserver 192.0.2.53\n"),
     ("usr/lib/os-release", "PRETTY_NAME=Debian\n"),
 ];
 
-/// The packages alone, as an image needs them.
+/// Returns a root file system that contains only `packages` and their dependencies, for use in a
+/// container image.
 pub fn fetch_minimal(
     workspace: &Workspace,
     suite: &str,
@@ -60,7 +62,8 @@ pub fn fetch_minimal(
     fetch(workspace, "packages", suite, target, packages, |_| Ok(()))
 }
 
-/// With what a host of tests needs beside them. One of them must be `busybox-static`.
+/// Like [`fetch_minimal`], but adds the directories, system files and container image that a test
+/// host needs. `packages` must include `busybox-static`.
 pub fn fetch_test_host(workspace: &Workspace, suite: &str, packages: &[&str]) -> Result<PathBuf> {
     fetch(
         workspace,
@@ -103,7 +106,7 @@ fn fetch(
     root.with_context(|| format!("failed to fetch {description}"))
 }
 
-/// Copies all that is in a directory into another.
+/// Recursively copies the contents of `from` into `to`, preserving file attributes.
 pub fn copy_tree(from: &Path, to: &Path) -> Result<()> {
     let mut cp = Command::new("cp");
     command::run(
@@ -120,7 +123,8 @@ fn prepare_test_host(root: &Path) -> Result<()> {
     }
     for (name, text) in HOST_FILES {
         let file = root.join(name);
-        // Some are links that lead out of here.
+        // Some of these paths are symlinks that point outside `root`. Remove them, so that the
+        // write does not follow them.
         let _ignored = fs::remove_file(&file);
         fs::write(&file, text).with_context(|| format!("failed to write {}", file.display()))?;
     }
@@ -160,7 +164,7 @@ fn unpack_deb(deb: &Path, root: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Puts `box.tar` into the root directory: an image that has busybox and its commands.
+/// Creates `box.tar` in `root`: a container image with busybox and its applets.
 fn build_busybox_image(root: &Path) -> Result<()> {
     let files = root.join("box");
     let bin = files.join("bin");
@@ -177,7 +181,7 @@ fn build_busybox_image(root: &Path) -> Result<()> {
         config: json!({
             "Cmd": ["sleep", "1000000000"],
             "Env": ["PATH=/bin"],
-            // No other signal ends a first process that does not ask for it.
+            // PID 1 of a container ignores other signals unless it installs a handler.
             "StopSignal": "KILL",
         }),
         epoch: 0,

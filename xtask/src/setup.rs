@@ -1,6 +1,7 @@
-//! Needed tools: what they are, which Debian package brings each, and getting
-//! them. On Debian as root they are installed; elsewhere the user is told
-//! exactly what is missing.
+//! Lists the external tools that xtask needs, and installs the Debian packages that provide them.
+//!
+//! Installation requires root on Debian. Otherwise, the error lists each missing tool and its
+//! package.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -14,18 +15,19 @@ use crate::{
     ui, vm,
 };
 
-/// Something a verb needs on this machine.
+/// An external program or file that an xtask command needs.
 #[derive(Debug, Clone, Copy)]
 pub struct Tool {
-    /// What to look for: a program name, or an absolute path.
+    /// Program names or absolute paths. The tool counts as installed if any of them exists.
     pub probe: &'static [&'static str],
-    /// Debian packages that bring it, the first known to apt being taken.
+    /// Alternative Debian packages that provide the tool. The first one that apt can find is
+    /// installed.
     pub packages: &'static [&'static str],
-    /// What it is for, for the message when it is missing.
+    /// The reason why the tool is needed, shown in the error message if it is missing.
     pub purpose: &'static str,
 }
 
-/// What booting the test VM needs.
+/// The tools needed to boot a guest in QEMU.
 pub const QEMU_TOOLS: &[Tool] = &[
     Tool {
         probe: &["qemu-system-x86_64"],
@@ -54,7 +56,7 @@ pub const QEMU_TOOLS: &[Tool] = &[
     },
 ];
 
-/// What guests in user-mode Linux need.
+/// The tools needed to boot a guest in user-mode Linux.
 pub const USER_MODE_TOOLS: &[Tool] = &[
     Tool {
         probe: &["xz"],
@@ -78,7 +80,7 @@ pub const USER_MODE_TOOLS: &[Tool] = &[
     },
 ];
 
-/// What building a user-mode kernel takes.
+/// The tools needed to build a user-mode Linux kernel.
 pub const KERNEL_BUILD_TOOLS: &[Tool] = &[
     Tool {
         probe: &["gcc"],
@@ -132,7 +134,7 @@ pub const KERNEL_BUILD_TOOLS: &[Tool] = &[
     },
 ];
 
-/// What the kernel tests, the demo and the benchmarks run.
+/// The tools that the kernel tests, the demo and the benchmarks run.
 pub const NETWORK_TOOLS: &[Tool] = &[
     Tool {
         probe: &["mount", "umount"],
@@ -262,7 +264,7 @@ pub const NETWORK_TOOLS: &[Tool] = &[
     },
 ];
 
-/// What the tests of the page need.
+/// The tools needed by the web UI tests.
 pub const BROWSER_TOOLS: &[Tool] = &[
     Tool {
         probe: &["chromium", "chromium-browser"],
@@ -276,7 +278,7 @@ pub const BROWSER_TOOLS: &[Tool] = &[
     },
 ];
 
-/// What the benchmark's competitors need besides.
+/// The tools that the benchmark needs to set up its competitors, in addition to [`NETWORK_TOOLS`].
 pub const BENCH_TOOLS: &[Tool] = &[
     Tool {
         probe: &["iptables"],
@@ -290,7 +292,7 @@ pub const BENCH_TOOLS: &[Tool] = &[
     },
 ];
 
-/// The part of [`NETWORK_TOOLS`] that the demo needs.
+/// Returns the subset of [`NETWORK_TOOLS`] that the demo needs.
 pub fn demo_tools() -> Vec<Tool> {
     const ONLY_FOR_TESTS: [&str; 4] = ["faketime", "iptables", "ipvsadm", "systemd"];
     let tools = NETWORK_TOOLS.iter().copied();
@@ -300,7 +302,6 @@ pub fn demo_tools() -> Vec<Tool> {
 }
 
 impl Tool {
-    /// Whether this machine has it.
     pub fn is_installed(&self) -> bool {
         self.probe.iter().any(|probe| {
             if probe.starts_with('/') {
@@ -312,7 +313,8 @@ impl Tool {
     }
 }
 
-/// The verb `setup`: everything that any verb would do by itself.
+/// Runs `cargo xtask setup`, which installs up front the dependencies that the other commands would
+/// install on demand.
 pub fn run(workspace: &Workspace) -> Result<()> {
     ensure(workspace, QEMU_TOOLS)?;
     ensure(workspace, USER_MODE_TOOLS)?;
@@ -352,7 +354,8 @@ pub fn fetch_for_tests(workspace: &Workspace) -> Result<()> {
     Ok(())
 }
 
-/// Gets the tools that are missing, or says what is missing and how to get it.
+/// Installs any of `tools` that are missing. If that fails, the error lists the missing tools and
+/// how to install them.
 pub fn ensure(workspace: &Workspace, tools: &[Tool]) -> Result<()> {
     let missing = |tools: &[Tool]| -> Vec<Tool> {
         tools
@@ -398,10 +401,9 @@ pub fn ensure(workspace: &Workspace, tools: &[Tool]) -> Result<()> {
     Ok(())
 }
 
-/// Installs Debian packages: of each group of alternatives the first that apt
-/// knows.
+/// Installs one Debian package from each group in `alternatives`: the first one that apt can find.
 pub fn install(alternatives: &[&[&str]]) -> Result<()> {
-    // One package may have several of the tools.
+    // Deduplicate, because one package can provide several tools.
     let first: BTreeSet<&str> = alternatives
         .iter()
         .filter_map(|c| c.first().copied())
@@ -437,12 +439,13 @@ pub fn install(alternatives: &[&[&str]]) -> Result<()> {
     install
         .args(["-qq", "-y", "--no-install-recommends", "install"])
         .args(&packages)
-        // dpkg writes a line per file; apt's errors go to standard error.
+        // Hide dpkg's verbose progress output. apt's errors still appear on stderr.
         .stdout(std::process::Stdio::null());
     if command::run(&mut install).is_ok() {
         return Ok(());
     }
-    // The usual reasons are a list older than the mirror, and an earlier run that was interrupted.
+    // The usual causes of failure are outdated package lists and an interrupted earlier
+    // installation. Repair both and retry.
     command::run(Command::new("dpkg").args(["--configure", "-a"]))
         .context("failed to complete an interrupted package installation")?;
     apt_update()?;
@@ -451,21 +454,22 @@ pub fn install(alternatives: &[&[&str]]) -> Result<()> {
     })
 }
 
-/// Installs the newest that the mirrors offer, whatever version is here and whatever the lists said.
+/// Refreshes apt's package lists, and installs the newest version of the packages even if an older
+/// version is installed.
 pub fn upgrade(alternatives: &[&[&str]]) -> Result<()> {
     apt_update()?;
     install(alternatives)
 }
 
-/// Refreshes apt's lists.
+/// Refreshes this machine's apt package lists.
 pub fn apt_update() -> Result<()> {
     ui::step("apt-get update");
     command::run(apt_get().args(["-qq", "update"]))
         .context("failed to update apt's package lists (check the network connection)")
 }
 
-/// Of each group the first package with an installation candidate; `None` when
-/// a group has none.
+/// Selects the first installable package from each group. Returns `None` if any group has no
+/// installable package.
 fn resolve_alternatives(alternatives: &[&[&str]]) -> Option<BTreeSet<String>> {
     alternatives
         .iter()
@@ -478,7 +482,7 @@ fn resolve_alternatives(alternatives: &[&[&str]]) -> Option<BTreeSet<String>> {
         .collect()
 }
 
-/// Whether apt could install `package`.
+/// Whether apt has an installation candidate for `package`.
 pub fn has_candidate(package: &str) -> bool {
     command::capture(
         Command::new("apt-cache")
@@ -493,7 +497,7 @@ pub fn has_candidate(package: &str) -> bool {
     })
 }
 
-/// Whether this process may install packages and load programs.
+/// Whether the effective user is root, as required to install packages and load BPF programs.
 pub fn is_root() -> bool {
     rustix::process::geteuid().is_root()
 }
@@ -501,7 +505,7 @@ pub fn is_root() -> bool {
 fn apt_get() -> Command {
     let mut apt = Command::new("apt-get");
     apt.env("DEBIAN_FRONTEND", "noninteractive")
-        // Another apt (a fresh machine's automatic upgrade) is waited for.
+        // Wait for the dpkg lock, which an automatic upgrade may hold on a freshly booted machine.
         .args(["-o", "DPkg::Lock::Timeout=600"])
         .stdin(std::process::Stdio::null());
     apt
@@ -514,8 +518,12 @@ mod tests {
 
     use super::*;
 
-    /// Parts of every Debian (coreutils, bash, dpkg, grep, tar and gzip are essential packages), and subcommands of
-    /// `overlay` that tests run by a method of the same name. `systemd-analyze` and `systemctl` are used only where they exist.
+    /// Names that need no entry in the tool lists:
+    ///
+    /// - Programs that every Debian system has. coreutils, bash, dpkg, grep, tar and gzip are
+    ///   essential packages.
+    /// - Subcommands of `overlay`, which tests pass to methods that also match [`CALL_PATTERNS`].
+    /// - `systemd-analyze` and `systemctl`, which are used only if they are installed.
     const IGNORED_PROGRAMS: &[&str] = &[
         "apt-get",
         "bash",
@@ -536,11 +544,12 @@ mod tests {
         "systemd-analyze",
     ];
 
-    /// How the tests, the demo and the agent name a program that they run.
+    /// Source fragments that precede the name of an external program in the tests, the demo and the
+    /// agent.
     const CALL_PATTERNS: &[&str] = &["Command::new(", "run(", "shell(", "command(", "succeed("];
 
     fn collect_sources(directory: &Path, found: &mut Vec<PathBuf>) {
-        for entry in fs::read_dir(directory).expect("the directory is there") {
+        for entry in fs::read_dir(directory).expect("the directory exists") {
             let path = entry.expect("an entry").path();
             if path.is_dir() {
                 collect_sources(&path, found);
@@ -550,7 +559,8 @@ mod tests {
         }
     }
 
-    /// The literal words that follow a call.
+    /// Returns the program names in the source `text`: string literals that directly follow one of
+    /// [`CALL_PATTERNS`].
     fn invoked_programs(text: &str) -> impl Iterator<Item = &str> {
         CALL_PATTERNS
             .iter()
@@ -576,13 +586,13 @@ mod tests {
                     || IGNORED_PROGRAMS.contains(&program);
                 assert!(
                     known,
-                    "{} runs `{program}`, which is missing in setup::NETWORK, BENCH and BROWSER",
+                    "{} runs `{program}`, which is missing from NETWORK_TOOLS, BENCH_TOOLS and BROWSER_TOOLS",
                     file.display()
                 );
                 seen += 1;
             }
         }
-        assert!(seen > 40, "only {seen} calls found: do CALLS still fit?");
+        assert!(seen > 40, "only {seen} calls found: check CALL_PATTERNS");
     }
 
     #[test]

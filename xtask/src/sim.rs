@@ -1,4 +1,5 @@
-//! `cargo xtask sim`: the figures of gossip at each size, as a table and as a plot.
+//! `cargo xtask sim`: simulates gossip at several cluster sizes, and reports the results as a table
+//! and a plot.
 
 use std::{fmt::Write as _, fs, path::PathBuf, process::Command};
 
@@ -24,7 +25,7 @@ pub struct Arguments {
     plot: Option<PathBuf>,
 }
 
-/// What the simulation prints of one size.
+/// The simulation's measurements for one cluster size.
 #[derive(Debug, Deserialize)]
 struct GossipResult {
     nodes: f64,
@@ -38,14 +39,14 @@ struct GossipResult {
     heal_members: f64,
 }
 
-/// One panel of the plot.
+/// One of the four charts in the SVG plot.
 struct Panel {
     title: &'static str,
     limit: Option<f64>,
     series: &'static [Series],
 }
 
-/// A name and what it plots.
+/// One line in a chart: its label, and a function that extracts its value from a result.
 type Series = (&'static str, fn(&GossipResult) -> f64);
 
 const PANELS: [Panel; 4] = [
@@ -146,7 +147,8 @@ fn render_table(reports: &[GossipResult]) -> String {
     text
 }
 
-/// Four panels, the number of nodes on a logarithmic axis.
+/// Renders the four charts as one SVG image. Each x-axis shows the number of nodes on a logarithmic
+/// scale.
 fn render_plot(reports: &[GossipResult]) -> String {
     let mut svg = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {} {}\" \

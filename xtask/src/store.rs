@@ -1,8 +1,8 @@
-//! What all clones of the project on this machine share: things that take long to get or to make, each
-//! under the hash of what it is made of.
+//! A cache of slow downloads and builds, shared by all clones of the project on this machine. Each
+//! entry is a directory named after the hash of its inputs.
 //!
-//! It lies in the user's cache directory and can be removed at any time. An entry is filled beside its
-//! place and renamed, so one that is there is whole.
+//! The cache is in the user's cache directory and can be deleted at any time. An entry is filled
+//! under a temporary name and then renamed, so an existing entry is always complete.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -15,17 +15,19 @@ use sha2::{Digest as _, Sha256};
 use crate::ui;
 use crate::workspace::create_dir_atomically;
 
-/// Entries that nobody has used for so long are removed when another one of their kind is made.
+/// Entries that have been unused for this long are removed when a new entry of the same kind is
+/// created.
 const MAX_UNUSED_AGE: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// The directory of all entries.
+/// A handle to the shared cache directory.
 #[derive(Debug, Clone)]
 pub struct Store {
     root: PathBuf,
 }
 
 impl Store {
-    /// The one in the user's cache directory; without a home it is in `fallback`.
+    /// Returns the store in the user's cache directory, or in `fallback` if neither
+    /// `XDG_CACHE_HOME` nor `HOME` is an absolute path.
     pub fn locate(fallback: &Path) -> Self {
         let absolute = |name| {
             let path = PathBuf::from(std::env::var_os(name)?);
@@ -37,22 +39,23 @@ impl Store {
         }
     }
 
-    /// Where everything is.
+    /// Returns the directory that contains all cache entries.
     pub fn root(&self) -> &Path {
         &self.root
     }
 
-    /// The entry that is made of `parts`, if it is there.
+    /// Returns the entry for `kind` and `key` if it exists, and marks it as recently used.
     pub fn get(&self, kind: &str, key: &[impl AsRef<str>]) -> Option<PathBuf> {
         let entry = self.entry_path(kind, key);
         let used = File::open(&entry).ok()?;
-        // Only the removal of what is unused goes by it.
+        // A failure is harmless, because the modification time is used only to expire unused
+        // entries.
         let _ignored = used.set_modified(SystemTime::now());
         Some(entry)
     }
 
-    /// The same; where it is not there, `fill` makes it in an empty directory. Another process that makes
-    /// it at the same time is waited for.
+    /// Returns the entry for `kind` and `key`. If it is missing, `fill` is called to populate an
+    /// empty directory. Waits if another process is creating an entry of the same kind.
     pub fn get_or_create(
         &self,
         kind: &str,
@@ -72,7 +75,7 @@ impl Store {
         Ok(entry)
     }
 
-    /// Makes the entry again. The old one stays in place until `fill` has succeeded.
+    /// Recreates an entry. The old entry stays in place until `fill` has succeeded.
     pub fn replace(
         &self,
         kind: &str,
@@ -90,7 +93,8 @@ impl Store {
         self.root.join(format!("{kind}-{}", &hash[..16]))
     }
 
-    /// Released by the kernel, however this process ends.
+    /// Takes the file lock for entries of this `kind`. The kernel releases the lock even if this
+    /// process crashes.
     fn lock(&self, kind: &str) -> Result<File> {
         fs::create_dir_all(&self.root)
             .with_context(|| format!("failed to create {}", self.root.display()))?;
@@ -107,7 +111,8 @@ impl Store {
         Ok(file)
     }
 
-    /// What cannot be removed stays.
+    /// Removes the entries of this `kind` that have been unused for [`MAX_UNUSED_AGE`]. Errors are
+    /// ignored.
     fn remove_unused(&self, kind: &str) {
         let entries = fs::read_dir(&self.root).into_iter().flatten().flatten();
         for entry in entries {
@@ -127,12 +132,12 @@ impl Store {
     }
 }
 
-/// SHA-256 of `parts`, hexadecimal.
+/// Returns the SHA-256 hash of `parts` in hexadecimal.
 pub fn hash(parts: impl IntoIterator<Item = impl AsRef<[u8]>>) -> String {
     let mut hash = Sha256::new();
     for part in parts {
         let part = part.as_ref();
-        // The length keeps `ab`, `c` and `a`, `bc` apart.
+        // The length prefix makes `["ab", "c"]` and `["a", "bc"]` hash differently.
         hash.update(part.len().to_le_bytes());
         hash.update(part);
     }
@@ -143,7 +148,7 @@ pub fn hash(parts: impl IntoIterator<Item = impl AsRef<[u8]>>) -> String {
 mod tests {
     use super::*;
 
-    /// A store of a test, removed at its end.
+    /// A store in a temporary directory that is removed on drop.
     struct TempStore(Store);
 
     impl TempStore {
@@ -166,7 +171,7 @@ mod tests {
     }
 
     fn read(entry: &Path) -> String {
-        fs::read_to_string(entry.join("text")).expect("a whole entry")
+        fs::read_to_string(entry.join("text")).expect("the entry is complete")
     }
 
     #[test]
@@ -174,14 +179,14 @@ mod tests {
         let TempStore(store) = &TempStore::new("once");
         let first = store
             .get_or_create("tool", &["1"], write("one"))
-            .expect("made");
+            .expect("created");
         let again = store
-            .get_or_create("tool", &["1"], |_| anyhow::bail!("made twice"))
+            .get_or_create("tool", &["1"], |_| anyhow::bail!("created twice"))
             .expect("found");
         assert_eq!((read(&first), &again), ("one".to_owned(), &first));
         let other = store
             .get_or_create("tool", &["2"], write("two"))
-            .expect("made");
+            .expect("created");
         assert_eq!(read(&other), "two");
         assert_ne!(
             store.entry_path("tool", &["ab", "c"]),
@@ -199,10 +204,10 @@ mod tests {
         assert!(interrupted.is_err());
         assert_eq!(store.get("tool", &["1"]), None);
         let complete = store.get_or_create("tool", &["1"], |dir| {
-            assert_eq!(fs::read_dir(dir)?.count(), 0, "left from before");
+            assert_eq!(fs::read_dir(dir)?.count(), 0, "stale files remain");
             write("whole")(dir)
         });
-        assert_eq!(read(&complete.expect("made")), "whole");
+        assert_eq!(read(&complete.expect("created")), "whole");
     }
 
     #[test]
@@ -211,14 +216,14 @@ mod tests {
         let make = |kind: &str, part: &str| {
             store
                 .get_or_create(kind, &[part], write(part))
-                .expect("made")
+                .expect("created")
         };
         let (old, other_kind) = (make("tool", "old"), make("tool-box", "old"));
         let recent = make("tool", "recent");
         for entry in [&old, &other_kind] {
             let long_ago = SystemTime::now() - 2 * MAX_UNUSED_AGE;
-            let dir = File::open(entry).expect("there");
-            dir.set_modified(long_ago).expect("our own file");
+            let dir = File::open(entry).expect("the entry exists");
+            dir.set_modified(long_ago).expect("the mtime is set");
         }
         make("tool", "new");
         assert!(!old.exists() && recent.exists() && other_kind.exists());

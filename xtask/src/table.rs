@@ -1,7 +1,7 @@
-//! Plain text tables.
+//! Renders plain-text tables for the terminal.
 
-/// Lays rows out in columns; the first row is the head, the first column is
-/// aligned left and all others right.
+/// Renders `rows` as aligned columns. The first column is left-aligned, and all others are
+/// right-aligned.
 pub fn render(rows: &[Vec<String>]) -> String {
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
     let width = |column: usize| {

@@ -1,6 +1,7 @@
-//! Which Rust compiler builds the BPF programs. They need the source of `core`
-//! (`-Zbuild-std`), and a `bpf-linker` with the compiler's own LLVM; a machine's
-//! default toolchain often has neither.
+//! Selects the Rust compiler that builds the BPF programs.
+//!
+//! The build needs the source of `core` (for `-Zbuild-std`) and a `bpf-linker` with the compiler's
+//! LLVM version. A machine's default toolchain often has neither.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -10,33 +11,34 @@ use anyhow::{Context as _, Result, bail};
 use crate::workspace::Workspace;
 use crate::{bpf_linker, command, setup, ui};
 
-/// The oldest compiler the workspace builds with (`rust-version`).
+/// The oldest compiler that can build the workspace. Must match `rust-version` in the root
+/// `Cargo.toml`.
 const MIN_RUST_VERSION: (u32, u32) = (1, 95);
 
-/// Debian's compiler and the source of its library.
+/// The path of Debian's compiler, which [`DEBIAN_PACKAGES`] installs along with the standard
+/// library source.
 const DEBIAN_RUSTC: &str = "/usr/bin/rustc";
 const DEBIAN_PACKAGES: &[&[&str]] = &[&["rustc-web"], &["rust-web-src"]];
 
 /// A compiler that can build the BPF programs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Toolchain {
-    /// The compiler itself, not rustup's proxy.
+    /// The path of the actual compiler binary, not of rustup's proxy.
     pub rustc: PathBuf,
-    /// What `rustc -vV` says of it.
     pub version: RustcVersion,
 }
 
-/// The parts of `rustc -vV` that decide.
+/// The fields of `rustc -vV` that determine whether a compiler is suitable.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RustcVersion {
-    /// Release, e.g. `1.96.0`.
+    /// The Rust version, such as `1.96.0`.
     pub release: String,
-    /// Major version of its LLVM.
+    /// The major version of the compiler's LLVM.
     pub llvm: u32,
 }
 
 impl RustcVersion {
-    /// Reads the output of `rustc -vV`.
+    /// Parses the output of `rustc -vV`.
     pub fn parse(verbose: &str) -> Result<Self> {
         let field = |name: &str| {
             verbose
@@ -66,7 +68,8 @@ impl RustcVersion {
     }
 }
 
-/// Finds a compiler, installing Debian's when nothing else fits.
+/// Returns a compiler that can build the BPF programs. Installs Debian's compiler if no installed
+/// one is suitable.
 pub fn ensure(workspace: &Workspace) -> Result<Toolchain> {
     let mut rejected = Vec::new();
     if let Some(toolchain) = find_usable(candidates(), workspace, &mut rejected) {
@@ -92,7 +95,8 @@ pub fn ensure(workspace: &Workspace) -> Result<Toolchain> {
     };
     let mut found = debian(&mut rejected);
     if found.is_none() {
-        // Lists as old as the machine's image offer the release's compiler, not the one of its updates.
+        // Outdated apt lists offer only the compiler of the original Debian release. Its updates
+        // may have a newer one.
         ui::note(format_args!(
             "{}; checking for a newer toolchain",
             rejected.join("; ")
@@ -125,7 +129,8 @@ fn find_usable(
         })
 }
 
-/// All compilers of this machine: the default one, rustup's, Debian's.
+/// Lists the installed compilers in order of preference: the default one, rustup's toolchains, then
+/// Debian's.
 fn candidates() -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut add = |mut rustc: Command| {
@@ -148,7 +153,7 @@ fn candidates() -> Vec<PathBuf> {
     found
 }
 
-/// Whether this compiler will do; the error is the reason why not.
+/// Checks that `rustc` can build the BPF programs. The error explains why it cannot.
 fn check_compiler(rustc: &Path, workspace: &Workspace) -> Result<Toolchain> {
     let version = RustcVersion::parse(&command::capture(Command::new(rustc).arg("-vV"))?)?;
     if version.is_too_old() {

@@ -1,32 +1,32 @@
-//! What xtask tells its user. Everything goes to standard error, so that the
-//! standard output of a guest's command can be piped.
+//! Prints xtask's progress messages and warnings. All of them go to stderr, so that the stdout of a
+//! guest command can be piped.
 
 use std::fmt::Display;
 use std::io::{IsTerminal as _, Write as _};
 use std::time::Instant;
 
-/// A step that may take a while, announced before it starts.
+/// Announces the start of a step that may take a while.
 pub fn step(message: impl Display) {
     print_line("==>", "1;34", message);
 }
 
-/// What came out of a step, or a fact the user should know.
+/// Prints an informational message, such as the result of a step.
 pub fn note(message: impl Display) {
     print_line("   ", "0", message);
 }
 
-/// Something left out or degraded; the work goes on.
+/// Prints a warning about a problem that does not stop the command.
 pub fn warn(message: impl Display) {
     print_line("warning:", "1;33", message);
 }
 
-/// Announces a step and, when dropped, how long it took.
+/// Announces a step, and returns a guard that reports the step's duration when dropped.
 pub fn timed(message: impl Display) -> StepTimer {
     step(&message);
     StepTimer(Instant::now())
 }
 
-/// See [`timed`].
+/// Prints the elapsed time when dropped, if it is at least two seconds. Created by [`timed`].
 pub struct StepTimer(Instant);
 
 impl Drop for StepTimer {
@@ -40,7 +40,7 @@ impl Drop for StepTimer {
 
 fn print_line(prefix: &str, color: &str, message: impl Display) {
     let mut err = std::io::stderr().lock();
-    // A closed standard error is no reason to stop the work.
+    // Ignore write errors, so that a closed stderr does not abort the command.
     let _ignored = if err.is_terminal() {
         writeln!(err, "\x1b[{color}m{prefix}\x1b[0m {message}")
     } else {

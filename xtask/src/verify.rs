@@ -1,5 +1,5 @@
-//! The verb `verify`: every program through the verifier of each kernel, and
-//! what that cost.
+//! `cargo xtask verify`: loads every BPF program on each kernel, and reports the verifier's
+//! statistics.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -24,27 +24,29 @@ pub struct Arguments {
     build: build::Options,
 }
 
-/// A line of `overlay dataplane verify --json`.
+/// The result for one BPF program, parsed from one line of `overlay dataplane verify --json`.
 #[derive(Debug, PartialEq, Eq, serde::Deserialize)]
 struct VerifierResult {
     program: String,
-    /// Instructions the verifier looked at, `None` if it refused.
+    /// The number of instructions that the verifier processed, or `None` if it rejected the
+    /// program.
     verified_insns: Option<u64>,
-    /// Size of the machine code.
+    /// The size of the JIT-compiled program, in bytes.
     jited_bytes: Option<u64>,
-    /// Time in the verifier, microseconds.
+    /// The time spent in the verifier, in microseconds.
     verify_us: Option<u64>,
-    /// Why the kernel refused the program.
+    /// The error message, if the kernel rejected the program.
     error: Option<String>,
 }
 
-/// What one kernel said.
+/// The verification results for all BPF programs on one kernel.
 struct KernelResult {
     kernel: String,
     result: Result<Vec<VerifierResult>>,
 }
 
-/// Prints the table; fails if any kernel refused a program.
+/// Verifies the BPF programs and prints a table of statistics. Fails if any kernel rejects a
+/// program.
 pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
     let Arguments {
         kernel,
@@ -109,8 +111,10 @@ fn verify_in_guest(guest: &mut Guest, job: &Job) -> Result<Vec<VerifierResult>> 
     interpret_output(status == 0, &out, &err)
 }
 
-/// A command that fails because a kernel refused a program still reports on the
-/// others; one that fails without naming a refusal has failed itself.
+/// Parses the output of `overlay dataplane verify`.
+///
+/// A failed command still yields results if it reports a rejected program. Any other failure is
+/// returned as an error.
 fn interpret_output(succeeded: bool, out: &[u8], err: &[u8]) -> Result<Vec<VerifierResult>> {
     let reports = parse_reports(&String::from_utf8_lossy(out));
     let has_rejection = |reports: &Vec<VerifierResult>| reports.iter().any(|r| r.error.is_some());
@@ -139,7 +143,7 @@ fn parse_reports(json: &str) -> Result<Vec<VerifierResult>> {
     Ok(reports)
 }
 
-/// `6.18.44-fc-v595` → `6.18`, the part that tells verifiers apart.
+/// Shortens a kernel release to its major and minor version, such as `6.18.44-fc-v595` to `6.18`.
 fn short_release(release: &str) -> String {
     let mut numbers = release.trim().splitn(3, '.');
     match (numbers.next(), numbers.next()) {
@@ -148,7 +152,8 @@ fn short_release(release: &str) -> String {
     }
 }
 
-/// One row per program; per kernel the instructions, the machine code, the time.
+/// Builds a table with one row per BPF program. Each kernel has three columns: verified
+/// instructions, JIT size and verification time.
 fn table_rows(columns: &[KernelResult]) -> Vec<Vec<String>> {
     let mut header = vec!["program".to_owned()];
     let mut programs: BTreeMap<&str, Vec<String>> = BTreeMap::new();
@@ -161,7 +166,7 @@ fn table_rows(columns: &[KernelResult]) -> Vec<Vec<String>> {
         ]);
         for report in column.result.iter().flatten() {
             let cells = programs.entry(&report.program).or_default();
-            // A program that the kernels before did not name.
+            // Pad the columns of earlier kernels that did not report this program.
             cells.resize(index * 3, "–".to_owned());
             let number = |value: Option<u64>| value.map_or("–".to_owned(), |v| v.to_string());
             let insns = match &report.error {
@@ -181,7 +186,8 @@ fn table_rows(columns: &[KernelResult]) -> Vec<Vec<String>> {
     std::iter::once(header).chain(rows).collect()
 }
 
-/// A line for each kernel or program that failed.
+/// Returns one message for each rejected program, and for each kernel on which verification could
+/// not run.
 fn failure_messages(columns: &[KernelResult]) -> Vec<String> {
     let mut failures = Vec::new();
     for KernelResult { kernel, result } in columns {

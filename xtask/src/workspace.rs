@@ -1,5 +1,4 @@
-//! Where things are: the workspace, its target directory, and what xtask keeps
-//! there.
+//! Locates the workspace and its build directories, and provides helpers for atomic file updates.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -9,23 +8,25 @@ use anyhow::{Context as _, Result};
 use crate::store::Store;
 use crate::{command, ui};
 
-/// The directories xtask works with.
+/// The directories and workspace metadata that xtask commands use.
 #[derive(Debug, Clone)]
 pub struct Workspace {
     /// The directory of the root `Cargo.toml`.
     pub root: PathBuf,
     /// Cargo's target directory.
     pub target: PathBuf,
-    /// Where cargo keeps what it makes on the way; the target directory, unless a setting names another.
+    /// Cargo's directory for intermediate artifacts (`build.build-dir`). It defaults to the target
+    /// directory.
     pub build: PathBuf,
-    /// Commit of the release before this one.
+    /// The Git commit of the previous release.
     pub previous_release: String,
-    /// What all clones on this machine share.
+    /// The cache that all clones on this machine share.
     pub store: Store,
 }
 
 impl Workspace {
-    /// Asks cargo, which knows of `CARGO_TARGET_DIR` and of configuration files.
+    /// Locates the workspace with `cargo metadata`, which honours `CARGO_TARGET_DIR` and cargo's
+    /// configuration files.
     pub fn find() -> Result<Self> {
         #[derive(serde::Deserialize)]
         struct Metadata {
@@ -42,7 +43,8 @@ impl Workspace {
         let mut cargo = command::cargo();
         cargo.args(["metadata", "--no-deps", "--format-version=1"]);
         if let Some(dir) = std::env::var_os("CARGO_MANIFEST_DIR") {
-            // The builds run in the workspace root, so a relative `CARGO_TARGET_DIR` must be resolved there too.
+            // The builds run in the workspace root, so a relative `CARGO_TARGET_DIR` must be
+            // resolved there too.
             cargo.current_dir(Path::new(&dir).join(".."));
         }
         let json =
@@ -63,36 +65,38 @@ impl Workspace {
         })
     }
 
-    /// What xtask itself makes and keeps for this clone. Removing it is always safe.
+    /// Returns the directory for the files that xtask generates for this clone. It is always safe
+    /// to delete.
     pub fn cache_dir(&self) -> PathBuf {
         self.target.join("xtask")
     }
 
-    /// The BPF object that the agent embeds. `overlay-agent/build.rs` knows this
-    /// path too.
+    /// Returns the path of the BPF object that the agent embeds. `overlay-agent/build.rs` must use
+    /// the same path.
     pub fn bpf_object(&self) -> PathBuf {
         self.build.join("bpf").join("overlay.o")
     }
 
-    /// The object without logging that was built last, with a note of what it is made of.
+    /// Returns the path of the most recently built BPF object without logging. Its provenance file
+    /// is in the same directory.
     pub fn last_built_object(&self) -> PathBuf {
         self.cache_dir().join("overlay.o")
     }
 
-    /// The object with logging that tests load, beside the one above: a change
-    /// of it must not rebuild the agent.
+    /// Returns the path of the BPF object with logging, which tests load. It is separate from
+    /// [`Self::bpf_object`], so that rebuilding it does not rebuild the agent.
     pub fn log_object(&self) -> PathBuf {
         self.cache_dir().join("overlay-log.o")
     }
 
-    /// The `overlay` command of this profile.
+    /// Returns the path of the `overlay` binary for the release or debug profile.
     pub fn overlay_binary(&self, release: bool) -> PathBuf {
         let profile = if release { "release" } else { "debug" };
         self.target.join(profile).join("overlay")
     }
 
-    /// Held while shared state (packages, toolchain, kernels) is made, so that
-    /// two xtasks do not make it twice. The kernel releases it however we end.
+    /// Takes a file lock that prevents two xtask processes in this clone from installing packages
+    /// or toolchains concurrently. The kernel releases the lock even if this process crashes.
     pub fn lock(&self) -> Result<File> {
         let path = self.cache_dir().join("lock");
         fs::create_dir_all(self.cache_dir())
@@ -108,8 +112,8 @@ impl Workspace {
     }
 }
 
-/// Makes the directory `to` by filling a temporary one beside it and renaming,
-/// so that an interrupted run leaves nothing that looks finished.
+/// Creates or replaces the directory `to`. `fill` populates a temporary directory that is then
+/// renamed, so an interrupted run never leaves an incomplete `to`.
 pub fn create_dir_atomically(to: &Path, fill: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
     let partial = append_suffix(to, "partial");
     remove_dir_if_exists(&partial)?;
@@ -121,8 +125,8 @@ pub fn create_dir_atomically(to: &Path, fill: impl FnOnce(&Path) -> Result<()>) 
         .with_context(|| format!("failed to rename {} to {}", partial.display(), to.display()))
 }
 
-/// Writes `to` by way of a temporary file and a rename, and only when that
-/// changes it: an unchanged modification time keeps cargo's caches warm.
+/// Atomically writes `bytes` to the file `to` unless it already has that content, and returns
+/// whether it wrote. Preserving the modification time of an unchanged file avoids cargo rebuilds.
 pub fn write_if_changed(to: &Path, bytes: &[u8]) -> Result<bool> {
     if fs::read(to).is_ok_and(|old| old == bytes) {
         return Ok(false);
@@ -137,7 +141,8 @@ pub fn write_if_changed(to: &Path, bytes: &[u8]) -> Result<bool> {
     Ok(true)
 }
 
-/// `6.1` → `6.1.partial`; `Path::with_extension` would take `.1` away.
+/// Appends `.suffix` to a path. Unlike `Path::with_extension`, this preserves the `.1` in a name
+/// such as `6.1`.
 fn append_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".");

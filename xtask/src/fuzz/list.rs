@@ -31,7 +31,8 @@ macro_rules! define_targets {
 }
 each_target!(define_targets);
 
-/// Returns the target called `name`, or else all targets whose names contain it. `None` selects every target.
+/// Returns the target called `name`, or else all targets whose names contain it. `None` selects
+/// every target.
 pub fn select(name: Option<&str>) -> Result<Vec<&'static Target>> {
     let Some(name) = name else {
         return Ok(ALL.iter().collect());

@@ -133,7 +133,8 @@ fn run_targets(
     Ok(runs)
 }
 
-/// Fuzzes one target. The corpus stays in cargo's target directory, and the next run starts from it.
+/// Fuzzes one target. The corpus stays in cargo's target directory, and the next run starts from
+/// it.
 fn run_target(
     workspace: &Workspace,
     program: &Path,
@@ -189,7 +190,8 @@ fn run_target(
     })
 }
 
-/// Minimizes a failing input within the time limit, and saves it in `crashers` for the tests to replay.
+/// Minimizes a failing input within the time limit, and saves it in `crashers` for the tests to
+/// replay.
 fn save_crasher(program: &Path, target: &Target, input: &Path, crashers: &Path) -> Result<PathBuf> {
     let minimized = input.with_extension("shorter");
     remove_if_exists(&minimized)?;
@@ -273,7 +275,7 @@ done
         let (program, input) = (directory.join("fuzzer"), directory.join("input"));
         fs::write(&program, FAKE_FUZZER).expect("a program");
         let executable = fs::Permissions::from_mode(0o700);
-        fs::set_permissions(&program, executable).expect("our own file");
+        fs::set_permissions(&program, executable).expect("the mode is set");
         fs::write(&input, "breaks it").expect("an input");
         let target = list::select(Some("arp")).expect("a target")[0];
         let crasher = save_crasher(&program, target, &input, &directory.join("crashers"))

@@ -12,8 +12,8 @@ use crate::{command, ui};
 
 /// The coverage instrumentation that libFuzzer needs, equivalent to clang's `-fsanitize=fuzzer`.
 ///
-/// No sanitizer is enabled. The fuzzed code is safe Rust, and a sanitizer would enlarge stack frames so much that the
-/// agent's stack limit could not be tested.
+/// No sanitizer is enabled. The fuzzed code is safe Rust, and a sanitizer would enlarge stack
+/// frames so much that the agent's stack limit could not be tested.
 const COVERAGE_FLAGS: &[&str] = &[
     "--cfg=fuzzing",
     "-Cpasses=sancov-module",
@@ -25,10 +25,12 @@ const COVERAGE_FLAGS: &[&str] = &[
 
 /// The stack size of the agent's tokio threads.
 const STACK_LIMIT_KIB: u32 = 2048;
-/// The address space limit. It is far above what any input needs, and makes a huge allocation fail immediately.
+/// The address space limit. It is far above what any input needs, and makes a huge allocation fail
+/// immediately.
 const MEMORY_LIMIT_KIB: u32 = 2 << 20;
 
-/// Builds the fuzzer with the installed compiler. `RUSTC_BOOTSTRAP` lets a stable compiler accept the flags.
+/// Builds the fuzzer with the installed compiler. `RUSTC_BOOTSTRAP` lets a stable compiler accept
+/// the flags.
 pub fn build(workspace: &Workspace) -> Result<PathBuf> {
     let _timed = ui::timed("building the fuzz targets (the first build takes a few minutes)");
     let version = command::capture(Command::new("rustc").arg("-vV"))?;

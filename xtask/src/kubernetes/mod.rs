@@ -1,4 +1,5 @@
-//! Kubernetes for tests: its programs from conda-forge, the rest of a node from Debian. All is kept in the store.
+//! Fetches Kubernetes for the tests into the shared cache. The Kubernetes binaries come from
+//! conda-forge, and the rest of a node's file system comes from Debian.
 
 mod suite;
 
@@ -11,7 +12,8 @@ use crate::workspace::{Workspace, create_dir_atomically};
 use crate::{build, conda, dist, rootfs, ui};
 
 const NEWEST_VERSION: &str = "1.34.3";
-/// That of [`suite`]. It has no EndpointSlice of version 1.
+/// The Kubernetes version that the end-to-end [`suite`] runs against. It does not have the `v1`
+/// EndpointSlice API.
 const OLDEST_VERSION: &str = "1.20.3";
 
 const PROGRAMS: [&str; 7] = [
@@ -44,7 +46,8 @@ const NODE_PACKAGES: [&str; 17] = [
     "sed",
 ];
 
-/// What is not of this release, each by the variable that names it to tests.
+/// Fetches the third-party files that the Kubernetes tests need. Returns each path with the
+/// environment variable that passes it to tests.
 pub fn fetch(workspace: &Workspace, with_suite: bool) -> Result<Vec<(&'static str, PathBuf)>> {
     let mut all = vec![
         (
@@ -66,7 +69,7 @@ pub fn fetch(workspace: &Workspace, with_suite: bool) -> Result<Vec<(&'static st
     Ok(all)
 }
 
-/// The same, and image and manifest of this release.
+/// Like [`fetch`], but also builds this project's container image and manifest.
 pub fn prepare(workspace: &Workspace, with_suite: bool) -> Result<Vec<(&'static str, PathBuf)>> {
     let mut all = fetch(workspace, with_suite)?;
     build::plugin(workspace, false)?;

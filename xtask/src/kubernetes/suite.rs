@@ -1,4 +1,5 @@
-//! Kubernetes' own suite and the image that it runs. Only Debian 12's source package has them, of release 1.20.2.
+//! Builds the upstream Kubernetes end-to-end test suite and its `agnhost` image. The only available
+//! source is Debian 12's package of Kubernetes 1.20.2.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -14,7 +15,7 @@ use crate::workspace::Workspace;
 use crate::{command, mirror, rootfs, setup, ui};
 
 const DEBIAN_SUITE: &str = "bookworm";
-/// Changes whenever [`build`] makes something else.
+/// Part of the cache key. Increment it whenever the output of [`build`] changes.
 const RECIPE_VERSION: &str = "1";
 
 const TOOLS: &[setup::Tool] = &[setup::Tool {
@@ -23,7 +24,7 @@ const TOOLS: &[setup::Tool] = &[setup::Tool {
     purpose: "unpacks the source of the Kubernetes test suite",
 }];
 
-/// What specs run in their pods beside `agnhost`.
+/// The packages whose tools the suite runs inside its pods, in addition to `agnhost`.
 const POD_PACKAGES: [&str; 13] = [
     "bind9-dnsutils",
     "bash",
@@ -40,7 +41,8 @@ const POD_PACKAGES: [&str; 13] = [
     "sed",
 ];
 
-/// A directory with `e2e.test` and `agnhost.tar`.
+/// Returns a cached directory that contains `e2e.test` and `agnhost.tar`, building both on first
+/// use.
 pub fn build(workspace: &Workspace) -> Result<PathBuf> {
     workspace
         .store
@@ -98,7 +100,7 @@ fn compile(
             ]);
         command::run(&mut go)
     };
-    // Files that specs of other groups read.
+    // Stub out the generated file assets. Only specs that this project does not run read them.
     let stub = "package generated\nimport \"os\"\n\
                 func Asset(string) ([]byte, error) { return nil, os.ErrNotExist }\n\
                 func AssetNames() []string { return nil }\n";
