@@ -134,7 +134,7 @@ fn snapshot_from_log(log: &ClusterState) -> MemberSnapshot {
         trust: Arc::new(log.trust().clone()),
         statuses: members
             .chain(member_list.evicted().keys())
-            .map(|node| (*node, member_list.membership_state(node)))
+            .map(|node| (*node, member_list.member_status(node)))
             .collect(),
     }
 }

@@ -196,7 +196,7 @@ impl MemberList {
     }
 
     /// Returns the node's status, which determines whether its certificates are accepted.
-    pub fn membership_state(&self, node: &NodeId) -> MemberStatus {
+    pub fn member_status(&self, node: &NodeId) -> MemberStatus {
         match self.members.get(node) {
             Some(member) if member.is_present() => MemberStatus::Member {
                 role: member.role,
@@ -573,7 +573,7 @@ mod tests {
     fn rejoining_node_keeps_its_index() {
         let (mut members, ids) = member_list(3);
         members.leave(now(1), &ids[1]).expect("leaves");
-        assert_eq!(members.membership_state(&ids[1]), MemberStatus::Left);
+        assert_eq!(members.member_status(&ids[1]), MemberStatus::Left);
         let (index, admission) = members
             .join(now(2), applicant(2), Role::Worker)
             .expect("joins");
@@ -581,7 +581,7 @@ mod tests {
         let joined = now(2);
         let role = Role::Worker;
         assert_eq!(
-            members.membership_state(&ids[1]),
+            members.member_status(&ids[1]),
             MemberStatus::Member { role, joined }
         );
     }
@@ -602,7 +602,7 @@ mod tests {
             .join(now(2), back.clone(), Role::Worker)
             .expect("joins");
         assert_eq!((index.get(), admission), (4, Admission::New));
-        assert_eq!(members.membership_state(&ids[1]), MemberStatus::Unknown);
+        assert_eq!(members.member_status(&ids[1]), MemberStatus::Unknown);
         assert_eq!(members.find_inconsistency(), None);
         // The old key cannot rejoin, because the new node has taken over its name and address.
         let error = members
@@ -618,7 +618,7 @@ mod tests {
     fn evicted_key_cannot_rejoin() {
         let (mut members, ids) = member_list(2);
         members.evict(now(1), &ids[1]).expect("evicted");
-        assert_eq!(members.membership_state(&ids[1]), MemberStatus::Evicted);
+        assert_eq!(members.member_status(&ids[1]), MemberStatus::Evicted);
         let error = members
             .join(now(2), applicant(2), Role::Worker)
             .expect_err("evicted");
@@ -680,7 +680,7 @@ mod tests {
         assert!(members.remove(&ids[1], false).is_err());
         members.leave(now(1), &ids[1]).expect("leaves");
         members.remove(&ids[1], false).expect("removed");
-        assert_eq!(members.membership_state(&ids[1]), MemberStatus::Unknown);
+        assert_eq!(members.member_status(&ids[1]), MemberStatus::Unknown);
     }
 
     #[test]

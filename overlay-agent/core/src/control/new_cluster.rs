@@ -161,7 +161,7 @@ mod tests {
             (identity.node, identity.role),
             (key.node_id(), Role::Manager)
         );
-        let member_list = |node| cluster.member_list().membership_state(&node);
+        let member_list = |node| cluster.member_list().member_status(&node);
         let admission = revocation::admit(&identity, &member_list).expect("admitted");
         assert_eq!(
             (admission.role, admission.needs_renewal),
@@ -185,7 +185,7 @@ mod tests {
             let (trust, member_list) = (cluster.trust(), cluster.member_list());
             let identity = certificate::verify(&created.certificate, trust, now(at));
             revocation::admit(&identity.expect("valid certificate"), &|node| {
-                member_list.membership_state(&node)
+                member_list.member_status(&node)
             })
         };
         assert!(admitted(1).is_ok());

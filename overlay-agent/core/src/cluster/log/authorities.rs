@@ -617,7 +617,7 @@ mod tests {
         let admit = |der: &[u8]| {
             let log = cluster(&state);
             let peer = certificate::verify(der, log.trust(), now(7200)).expect("valid certificate");
-            revocation::admit(&peer, &|node| log.member_list().membership_state(&node))
+            revocation::admit(&peer, &|node| log.member_list().member_status(&node))
         };
         let error = admit(&old).expect_err("the certificate is from an earlier membership");
         assert!(matches!(

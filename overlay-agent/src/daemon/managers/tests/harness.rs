@@ -241,7 +241,7 @@ impl TrustSource for TestBackend {
     fn member_status(&self, node: NodeId) -> MemberStatus {
         let fallback = self.fallback_members.read().unwrap().get(&node).copied();
         let in_log = self.manager().and_then(|managers| {
-            managers.with_log(|log| Some(log?.member_list().membership_state(&node)))
+            managers.with_log(|log| Some(log?.member_list().member_status(&node)))
         });
         match in_log {
             None | Some(MemberStatus::Unknown) => fallback.unwrap_or(MemberStatus::Unknown),
