@@ -487,11 +487,11 @@ mod tests {
             store.apply(forged, &member_list()),
             Err(RecordStoreError::Signature(id(1)))
         );
-        let mut roster = member_list();
-        roster.remove(&id(1));
+        let mut members = member_list();
+        members.remove(&id(1));
         let non_member = signed(1, endpoint(1));
         assert_eq!(
-            store.apply(non_member, &roster),
+            store.apply(non_member, &members),
             Err(RecordStoreError::NotMember(id(1)))
         );
         assert!(store.is_empty());
@@ -550,9 +550,9 @@ mod tests {
         store
             .apply(signed(1, endpoint(1)), &member_list())
             .expect("new");
-        let mut roster = member_list();
-        roster.remove(&id(1));
-        let changes = store.retain_members(&roster);
+        let mut members = member_list();
+        members.remove(&id(1));
+        let changes = store.retain_members(&members);
         assert_eq!(changes.len(), 1);
         assert_eq!(changes[0].keys, [endpoint(1).key()]);
         assert_eq!((store.len(), store.digest(id(1))), (0, 0));
@@ -625,16 +625,16 @@ mod tests {
                     }
                 }
             }
-            let roster = member_list();
+            let members = member_list();
             let mut stores = [RecordStore::new(CLUSTER), RecordStore::new(CLUSTER)];
             for index in order {
-                let _settled = stores[0].apply(index.get(&written).clone(), &roster);
+                let _settled = stores[0].apply(index.get(&written).clone(), &members);
             }
             for record in &written {
-                let _settled = stores[0].apply(record.clone(), &roster);
+                let _settled = stores[0].apply(record.clone(), &members);
             }
             for record in written.iter().rev().chain(&written) {
-                let _settled = stores[1].apply(record.clone(), &roster);
+                let _settled = stores[1].apply(record.clone(), &members);
             }
             for store in &stores {
                 let stored: BTreeSet<_> = store.live_records().map(|(_, body)| body.key()).collect();
