@@ -102,58 +102,58 @@ fn store(records: impl IntoIterator<Item = SignedRecord>, member_list: &Members)
 
 #[test]
 fn equal_stores_sync_in_two_short_messages() {
-    let roster = member_list(3);
+    let members = member_list(3);
     let records = || (1..=3).map(|n| signed_record(n, 1, endpoint(1)));
-    let mut stores = [store(records(), &roster), store(records(), &roster)];
+    let mut stores = [store(records(), &members), store(records(), &members)];
     let [one, other] = &mut stores;
-    let (all, _) = exchange(one, other, &roster);
+    let (all, _) = exchange(one, other, &members);
     assert!(all < 32, "{all} bytes");
 }
 
 #[test]
 fn one_exchange_converges_large_stores() {
-    let roster = member_list(20);
+    let members = member_list(20);
     let many = (0..2000u16).map(|n| signed_record(1, u64::from(n), endpoint(n)));
     let few = (2..=20).map(|n| signed_record(n, 1, endpoint(1)));
-    let mut full = store(many.chain(few), &roster);
+    let mut full = store(many.chain(few), &members);
     let mut empty = RecordStore::new(CLUSTER);
-    let (_, largest) = exchange(&mut empty, &mut full, &roster);
+    let (_, largest) = exchange(&mut empty, &mut full, &members);
     assert_eq!(empty.bucket_hashes(), full.bucket_hashes());
     assert!(largest < MAX_MESSAGE_LEN / 2, "{largest} bytes");
 
     let mut other = RecordStore::new(CLUSTER);
-    exchange(&mut full, &mut other, &roster);
+    exchange(&mut full, &mut other, &members);
     assert_eq!(other.bucket_hashes(), full.bucket_hashes());
 }
 
 #[test]
 fn single_change_lists_only_one_owner() {
-    let roster = member_list(20);
+    let members = member_list(20);
     let records =
         || (1..=20u8).flat_map(|n| (0..40).map(move |e| signed_record(n, e, endpoint(e as u16))));
-    let mut stores = [store(records(), &roster), store(records(), &roster)];
+    let mut stores = [store(records(), &members), store(records(), &members)];
     let [one, other] = &mut stores;
     other
-        .apply(signed_record(1, 99, endpoint(3)), &roster)
+        .apply(signed_record(1, 99, endpoint(3)), &members)
         .expect("new");
-    let (all, _) = exchange(one, other, &roster);
+    let (all, _) = exchange(one, other, &members);
     assert_eq!(one.bucket_hashes(), other.bucket_hashes());
     assert!(all < 5000, "{all} bytes");
 }
 
 #[test]
 fn synced_floor_drops_stale_records() {
-    let roster = member_list(1);
+    let members = member_list(1);
     let mut stale = store(
         (0..10).map(|n| signed_record(1, u64::from(n), endpoint(n))),
-        &roster,
+        &members,
     );
     let kept = [
         signed_record(1, 10, endpoint(0)),
         signed_record(1, 11, RecordContent::Floor(version(10))),
     ];
-    let mut current = store(kept, &roster);
-    exchange(&mut current, &mut stale, &roster);
+    let mut current = store(kept, &members);
+    exchange(&mut current, &mut stale, &members);
     assert_eq!((current.len(), stale.len()), (2, 2));
     assert_eq!(current.bucket_hashes(), stale.bucket_hashes());
 }
@@ -175,12 +175,12 @@ fn records_of_non_members_are_not_synced() {
 
 #[test]
 fn only_starting_nodes_receive_the_down_list() {
-    let roster = member_list(1);
-    let store = store([signed_record(1, 1, endpoint(1))], &roster);
+    let members = member_list(1);
+    let store = store([signed_record(1, 1, endpoint(1))], &members);
     for fresh in [true, false] {
         let (mut initiator, request) = SyncInitiator::start(id(2), fresh, &store);
         let responder = decode_request(&request).expect("well formed");
-        let reply = responder.reply(&store, &roster, [id(9)].into_iter());
+        let reply = responder.reply(&store, &members, [id(9)].into_iter());
         let progress = initiator.receive(&reply, &store).expect("well formed");
         assert_eq!(progress.down.len(), usize::from(fresh));
     }
@@ -188,8 +188,8 @@ fn only_starting_nodes_receive_the_down_list() {
 
 #[test]
 fn endless_exchange_is_aborted() {
-    let roster = member_list(1);
-    let store = store([signed_record(1, 1, endpoint(1))], &roster);
+    let members = member_list(1);
+    let store = store([signed_record(1, 1, endpoint(1))], &members);
     let (mut initiator, _) = SyncInitiator::start(id(2), false, &store);
     let buckets = message::encode(&message::SyncResponse::Buckets {
         hashes: vec![0; 256],
@@ -235,10 +235,10 @@ fn min_elapsed(mut work: impl FnMut()) -> std::time::Duration {
 
 #[test]
 fn repeated_owner_in_a_message_is_cheap() {
-    let roster = member_list(1);
+    let members = member_list(1);
     let store = store(
         (0..2000).map(|n| signed_record(1, u64::from(n), endpoint(n))),
-        &roster,
+        &members,
     );
     let listing = message::Listing {
         owner: id(1),
@@ -252,7 +252,7 @@ fn repeated_owner_in_a_message_is_cheap() {
     });
     let elapsed = min_elapsed(|| {
         let responder = decode_request(&request).expect("well formed");
-        responder.reply(&store, &roster, std::iter::empty());
+        responder.reply(&store, &members, std::iter::empty());
     });
     assert!(elapsed.as_millis() < 20, "{elapsed:?}");
 
@@ -302,12 +302,12 @@ fn oversized_record_batch_is_rejected() {
 proptest! {
     #[test]
     fn arbitrary_bytes_never_panic(mut bytes in prop::collection::vec(any::<u8>(), 0..600)) {
-        let roster = member_list(1);
-        let store = store([signed_record(1, 1, endpoint(1))], &roster);
+        let members = member_list(1);
+        let store = store([signed_record(1, 1, endpoint(1))], &members);
         // Prepend a valid version byte, so that the input reaches the decoder.
         bytes.insert(0, 1);
         if let Ok(responder) = decode_request(&bytes) {
-            responder.reply(&store, &roster, std::iter::empty());
+            responder.reply(&store, &members, std::iter::empty());
         }
         let (mut initiator, _) = SyncInitiator::start(id(2), true, &store);
         if initiator.receive(&bytes, &store).is_ok() {
