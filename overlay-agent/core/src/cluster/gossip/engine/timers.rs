@@ -111,10 +111,10 @@ impl GossipTimers {
 
     /// Schedules the next anti-entropy exchange for `at`, unless an earlier exchange is already
     /// scheduled.
-    pub fn schedule_sync(&mut self, at: Instant, partner: Option<NodeId>) {
+    pub fn schedule_sync(&mut self, at: Instant, peer: Option<NodeId>) {
         if at < self.next_sync {
             self.next_sync = at;
-            self.sync_peer = partner;
+            self.sync_peer = peer;
         }
     }
 
@@ -186,10 +186,13 @@ impl<R: MemberKeyLookup> Gossip<R> {
         if self.timers.next_sync <= now {
             let partner = self.timers.sync_peer.take();
             self.timers.next_sync = now + self.jittered(MAX_SYNC_INTERVAL);
-            let up = |node: &NodeId| {
+            let is_other_member = |node: &NodeId| {
                 self.member_list.public_key(*node).is_some() && *node != self.local_node
             };
-            if let Some(peer) = partner.filter(up).or_else(|| self.choose_sync_peer()) {
+            if let Some(peer) = partner
+                .filter(is_other_member)
+                .or_else(|| self.choose_sync_peer())
+            {
                 actions.push(GossipAction::RequestSync { peer });
             }
         }
