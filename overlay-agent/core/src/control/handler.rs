@@ -131,23 +131,23 @@ impl<'a> ControlHandler<'a> {
             key: *request.key(),
             role: requested_role,
         };
-        let applicant = JoinCandidate {
+        let candidate = JoinCandidate {
             key,
             name: join.name.clone(),
             contact: join.contact.clone(),
             labels: join.labels.clone(),
         };
         let command = match log.member_list().member(&request.node_id()) {
-            Ok(member) => self.check_rejoin(log, member, &applicant, requested_role)?,
+            Ok(member) => self.check_rejoin(log, member, &candidate, requested_role)?,
             Err(MemberListError::Unknown(_)) => true,
             Err(refusal) => return Err(member_list_error(refusal)),
         };
         log.member_list()
-            .check_join(&applicant, requested_role)
+            .check_join(&candidate, requested_role)
             .map_err(member_list_error)?;
         let command = command.then(|| Command::Join {
             token: token_hash(&join.token, log.id()),
-            applicant,
+            applicant: candidate,
         });
         Ok(AcceptedJoin { grant, command })
     }
@@ -346,16 +346,16 @@ impl<'a> ControlHandler<'a> {
         &self,
         log: &'a ClusterState,
         member: &ClusterMember,
-        applicant: &JoinCandidate,
+        candidate: &JoinCandidate,
         requested_role: Role,
     ) -> Result<bool, JoinAdmissionError> {
         if member.role == requested_role {
-            return Ok(!member.is_present() || member.contact != applicant.contact);
+            return Ok(!member.is_present() || member.contact != candidate.contact);
         }
         if member.is_present() {
             let error = log
                 .member_list()
-                .check_join(applicant, requested_role)
+                .check_join(candidate, requested_role)
                 .err();
             return Err(member_list_error(error.unwrap_or(
                 MemberListError::OtherRole {
