@@ -428,7 +428,7 @@ mod tests {
             [""; 0]
         );
 
-        kernel.facts = Some(now);
+        kernel.underlay = Some(now);
         let report = repair(&mut kernel);
         assert_eq!(report.done, []);
         assert!(report.is_complete());

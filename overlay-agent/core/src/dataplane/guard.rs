@@ -232,7 +232,7 @@ pub fn violations(objects: &Objects) -> Vec<String> {
 
 /// Returns why `step` is unsafe given the kernel state `objects`, or `None` if it may be executed.
 pub fn step_block_reason(objects: &Objects, step: &Step) -> Option<String> {
-    StepGuard::new(objects).step_blocked(step)
+    StepGuard::new(objects).block_reason(step)
 }
 
 /// Checks many steps against one kernel state, reusing an index of the open peers.
@@ -251,7 +251,7 @@ impl<'a> StepGuard<'a> {
     }
 
     /// Returns why `step` is unsafe in this guard's kernel state, or `None` if it may be executed.
-    pub fn step_blocked(&self, step: &Step) -> Option<String> {
+    pub fn block_reason(&self, step: &Step) -> Option<String> {
         match step {
             Step::Policy(Change::Remove(key)) => self.policy_in_use_reason(key),
             step => block_reason(self.objects, step),

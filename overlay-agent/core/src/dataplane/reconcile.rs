@@ -399,7 +399,7 @@ fn filter_allowed_steps(
     let guard = StepGuard::new(current);
     let mut allowed = Vec::new();
     for step in batch {
-        let Some(reason) = guard.step_blocked(&step) else {
+        let Some(reason) = guard.block_reason(&step) else {
             allowed.push(step);
             continue;
         };

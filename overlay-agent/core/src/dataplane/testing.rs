@@ -215,7 +215,7 @@ pub fn expect_ready<T>(future: impl Future<Output = T>) -> T {
 pub struct SimulatedKernel {
     pub objects: Objects,
     pub used_keys: BTreeSet<KeyId>,
-    pub facts: Option<UnderlayState>,
+    pub underlay: Option<UnderlayState>,
     /// The zero-based numbers of the steps that fail, counted since the kernel was created.
     pub failing: BTreeSet<usize>,
     /// The number of the first step that is not executed because the agent has been killed. All
@@ -239,7 +239,7 @@ impl Default for SimulatedKernel {
         Self {
             objects: Objects::default(),
             used_keys: BTreeSet::new(),
-            facts: None,
+            underlay: None,
             failing: BTreeSet::new(),
             killed_at: usize::MAX,
             executed: 0,
@@ -266,7 +266,7 @@ impl Kernel for SimulatedKernel {
         desired: &DataPlane,
     ) -> Result<UnderlayState, InjectedFailure> {
         Ok(self
-            .facts
+            .underlay
             .clone()
             .unwrap_or_else(|| underlay_state(desired)))
     }

@@ -278,7 +278,7 @@ fn device_that_changes_its_link_layer_is_never_without_an_audit() {
     kernel.log.clear();
     let mut underlay = underlay_state(&desired);
     underlay.layer3.insert("eth0".into());
-    kernel.facts = Some(underlay);
+    kernel.underlay = Some(underlay);
     let report = apply(&mut kernel, &desired);
     assert!(report.is_complete(), "{report:?}");
     let attach = position(
@@ -619,7 +619,7 @@ fn foreign_vxlan_on_the_port_never_closes_peers() {
         devices: [("flannel.1".to_owned(), Some(1))].into(),
     });
     for underlay in [&alone, &shared, &alone, &shared] {
-        kernel.facts = Some(underlay.clone());
+        kernel.underlay = Some(underlay.clone());
         let report = expect_ready(reconcile(&mut kernel, &desired, || false)).unwrap();
         assert!(report.is_complete(), "{report:?}");
         assert_eq!(kernel.violations, [""; 0]);
