@@ -160,7 +160,7 @@ impl PeerRotation {
         let session = ctx.next_sequence();
         let material = ctx.epochs.live[&name].material.as_ref();
         let our_public = material.map(|material| material.ephemeral.public());
-        let sa_name = SaTranscript {
+        let transcript = SaTranscript {
             cluster: ctx.cluster,
             epoch: name,
             sender: SaParty {
@@ -177,9 +177,9 @@ impl PeerRotation {
             slot,
             lane: FIRST_LANE,
         };
-        let keys = derive_lane_keys(secret, sa_name, lanes);
+        let keys = derive_lane_keys(secret, transcript, lanes);
         self.last_inbound = slot;
-        self.push_slot(Direction::In, sa_name, keys, ctx);
+        self.push_slot(Direction::In, transcript, keys, ctx);
     }
 
     /// Creates the outbound SAs that match the inbound SAs offered by the peer. Each offer is used
@@ -274,7 +274,7 @@ impl PeerRotation {
         let Some((secret, public, _)) = self.pair_secret(name, ctx) else {
             return;
         };
-        let sa_name = SaTranscript {
+        let transcript = SaTranscript {
             cluster: ctx.cluster,
             epoch: name,
             sender: SaParty {
@@ -291,13 +291,13 @@ impl PeerRotation {
             slot: offer.slot,
             lane: FIRST_LANE,
         };
-        let keys = derive_lane_keys(secret, sa_name, offer.lanes);
+        let keys = derive_lane_keys(secret, transcript, offer.lanes);
         if let Some(epoch) = ctx.epochs.live.get_mut(&name)
             && let Some(material) = &mut epoch.material
         {
             material.last_used_staging.insert(self.index, staging);
         }
-        self.push_slot(Direction::Out, sa_name, keys, ctx);
+        self.push_slot(Direction::Out, transcript, keys, ctx);
     }
 
     /// Returns the pair secret, the peer's ephemeral public key, and the number of lanes for
@@ -356,7 +356,7 @@ impl PeerRotation {
             // had the cluster state when it chose the slot.
             return;
         }
-        let ahead = self.peer_transmit.map(|(_, epoch)| epoch);
+        let peer_epoch = self.peer_transmit.map(|(_, epoch)| epoch);
         let best = self
             .slots
             .in_direction(Direction::Out)
@@ -365,7 +365,7 @@ impl PeerRotation {
                 let role = match ctx.epochs.role(state.epoch, state.name) {
                     // The peer already transmits in this epoch, so this node's cluster state is
                     // probably lagging. Treat the epoch as active.
-                    Some(EpochRole::Staged) if ahead == Some(state.epoch) => {
+                    Some(EpochRole::Staged) if peer_epoch == Some(state.epoch) => {
                         Some(EpochRole::Active)
                     }
                     None if Some(state.key.slot) != self.transmit => return None,
@@ -404,7 +404,7 @@ impl PeerRotation {
     /// Releases the slots that were replaced or whose epoch has retired, once they have drained or
     /// expired. Returns whether any slot was released.
     fn retire_slots(&mut self, ctx: &mut PeerContext<'_>) -> bool {
-        let (drain, linger, overtime) = (
+        let (drain, linger, transmit_grace) = (
             ctx.settings.drain,
             ctx.settings.linger,
             ctx.settings.transmit_grace,
@@ -431,7 +431,7 @@ impl PeerRotation {
             if !live && state.expires.is_none() {
                 state.expires = Some(match state.key.direction {
                     Direction::In => ctx.now + linger,
-                    Direction::Out => ctx.now + overtime,
+                    Direction::Out => ctx.now + transmit_grace,
                 });
             }
             let unused = !live && !state.is_ready();
