@@ -108,7 +108,7 @@ impl NodeMachine {
         now: Instant,
     ) -> Result<(), PublishError> {
         let use_legacy_records =
-            self.rows_held_back && !self.view.networks.contains_key(&ALIAS_VNI);
+            self.rows_suspended && !self.view.networks.contains_key(&ALIAS_VNI);
         for record in records {
             let (vni, mac) = (record.vni, record.mac);
             let actions = match use_legacy_records {
@@ -133,7 +133,7 @@ impl NodeMachine {
             (LABELS_GROUP, EndpointAttributes::default()),
             (NAMES_GROUP, EndpointAttributes::default()),
         ];
-        if !self.rows_held_back {
+        if !self.rows_suspended {
             attributes[0].1 = EndpointAttributes::new(endpoint.labels.clone(), BTreeSet::new());
             let names = self.aliases.for_endpoint(endpoint.vni, &endpoint.name);
             attributes[1].1 = EndpointAttributes::new(Labels::default(), names);
@@ -186,10 +186,10 @@ impl NodeMachine {
         let held_back = peers_without_support(self.view.peers.values())
             .next()
             .is_some();
-        if held_back == self.rows_held_back {
+        if held_back == self.rows_suspended {
             return;
         }
-        self.rows_held_back = held_back;
+        self.rows_suspended = held_back;
         if held_back {
             let _unpublished = self.publish_alias_records(self.aliases.records(), now);
         }

@@ -88,7 +88,7 @@ pub struct NodeMachine {
     endpoints: LocalEndpoints,
     aliases: LocalAliases,
     /// Whether publishing rows is suspended because a member runs a release that cannot read them.
-    rows_held_back: bool,
+    rows_suspended: bool,
     accepted: AcceptedEndpoints,
     remote_aliases: Vec<(NodeId, Alias)>,
     topology: PeerTopology,
@@ -197,7 +197,7 @@ impl NodeMachine {
             endpoints,
             aliases: LocalAliases::default(),
             // No rows are published until `announce` has checked the members' releases.
-            rows_held_back: true,
+            rows_suspended: true,
             accepted: AcceptedEndpoints::default(),
             remote_aliases: Vec::new(),
             topology: PeerTopology::default(),
