@@ -43,7 +43,7 @@ pub enum Urgency {
     /// The path may be blocked. `needs` is the number of further lost probes that would confirm
     /// this, so paths that are closest to a verdict are probed first.
     Suspect {
-        needs: u32,
+        misses_left: u32,
     },
     /// The path has no probe result yet.
     New,
@@ -185,7 +185,7 @@ impl PathState {
             _ if self.outage.is_some() || self.suspect => {
                 let missed = self.outage.map_or(0, |(_, missed)| missed);
                 Urgency::Suspect {
-                    needs: MISSES_UNTIL_BLOCKED.saturating_sub(missed),
+                    misses_left: MISSES_UNTIL_BLOCKED.saturating_sub(missed),
                 }
             }
             None => Urgency::New,
