@@ -48,7 +48,7 @@ fn replay_matches_states_of_earlier_releases() {
     assert!(accepted > 200, "{accepted} commands were accepted");
 }
 
-/// Returns the path of the file that `write_log` and `answer_log` write.
+/// Returns the path of the file that `write_log` and `rehash_log` write.
 fn log_path() -> String {
     std::env::var("OVERLAY_LOG").expect("OVERLAY_LOG is a path")
 }
@@ -95,7 +95,7 @@ fn write_log() {
 /// computes.
 #[test]
 #[ignore = "changes the file in OVERLAY_LOG"]
-fn answer_log() {
+fn rehash_log() {
     let log = std::fs::read(log_path()).expect("reads");
     let mut log: Vec<Entry> = postcard::from_bytes(&log).expect("a log");
     let mut state = LogState::default();
