@@ -63,7 +63,7 @@ impl NetworkOptions {
                     options.services = names
                         .collect::<Result<_, _>>()
                         .map_err(|refusal| format!("option `{text}`: {refusal}"))?;
-                    let length = options.made_with().map_or(0, |names| names.len());
+                    let length = options.initial_services().map_or(0, |names| names.len());
                     if length > Labels::MAX_VALUE {
                         return Err(format!(
                             "option `service` is longer than {} characters: create the remaining \
@@ -106,7 +106,7 @@ impl NetworkOptions {
 
     /// Returns the comma-separated service names, as stored in the [`INITIAL_SERVICES_LABEL`]
     /// label. Returns `None` if there are no services.
-    pub fn made_with(&self) -> Option<String> {
+    pub fn initial_services(&self) -> Option<String> {
         let names: Vec<_> = self.services.iter().map(String::as_str).collect();
         Some(names.join(",")).filter(|names| !names.is_empty())
     }
@@ -115,14 +115,14 @@ impl NetworkOptions {
     pub fn label_services(&self, labels: Labels) -> Result<Labels, NameError> {
         let mut labels = BTreeMap::from(labels);
         labels.extend(
-            self.made_with()
+            self.initial_services()
                 .map(|names| (INITIAL_SERVICES_LABEL.to_owned(), names)),
         );
         Labels::new(labels)
     }
 
     /// Returns the network's connectivity options. `internal` is Docker's `--internal` flag.
-    pub fn ways(&self, internal: bool) -> ConnectivityOptions {
+    pub fn connectivity(&self, internal: bool) -> ConnectivityOptions {
         ConnectivityOptions {
             egress: self.egress,
             internal,
@@ -153,7 +153,7 @@ mod tests {
         let has_gateway = |given: &[_]| {
             NetworkOptions::parse(given.to_vec())
                 .unwrap()
-                .ways(false)
+                .connectivity(false)
                 .gateway
         };
         assert!(has_gateway(&[("gateway", None)]) && has_gateway(&[("egress", None)]));

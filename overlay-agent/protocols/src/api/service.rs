@@ -63,15 +63,15 @@ pub struct Service {
 impl Service {
     /// Converts a service from the cluster state. `backends` is left empty.
     pub fn of(service: &ClusterService, network: &ClusterNetwork) -> Self {
-        let facts = &service.attributes;
+        let attributes = &service.attributes;
         Self {
             name: service.name.clone(),
             network: network.name.to_string(),
             vni: network.vni,
-            addresses: facts.addresses.clone(),
-            ports: facts.ports.iter().copied().collect(),
-            selector: facts.selector.clone(),
-            affinity: facts.affinity,
+            addresses: attributes.addresses.clone(),
+            ports: attributes.ports.iter().copied().collect(),
+            selector: attributes.selector.clone(),
+            affinity: attributes.affinity,
             backends: Vec::new(),
         }
     }

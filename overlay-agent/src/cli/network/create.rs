@@ -251,7 +251,7 @@ fn build_request(arguments: Arguments) -> Result<NetworkCreate, CliError> {
         subnets: build_subnet_specs(&arguments.subnets, &arguments.gateways, &arguments.ranges)?,
         rules: arguments.rules,
         labels: options
-            .ways(false)
+            .connectivity(false)
             .add_to_labels(values::collect_labels(&arguments.labels)?)
             .and_then(|labels| options.label_services(labels))
             .map_err(CliError::input)?,

@@ -58,7 +58,7 @@ impl DockerNetworkSpec {
             .map_err(|error| ApiError::from_error(Code::BadRequest, &error))?;
         Ok(Self {
             id: create.network.clone(),
-            connectivity: options.ways(create.is_internal()),
+            connectivity: options.connectivity(create.is_internal()),
             options,
             pools: create.pools().cloned().collect(),
             cluster_vni: stands_for.and_then(|vni| Vni::new(vni).ok()),
@@ -125,7 +125,7 @@ impl DockerNetworkSpec {
         }) {
             return Err(differs("its `--opt gateway` setting differs"));
         }
-        let services = self.options.made_with();
+        let services = self.options.initial_services();
         if services.is_some_and(|names| network.labels.get(INITIAL_SERVICES_LABEL) != Some(&names))
         {
             return Err(differs("its `--opt service` setting differs"));
