@@ -15,7 +15,7 @@ use crate::api::flow::{Flow, FlowFilters, FlowParty, Verdict};
 impl FlowFilters {
     /// Maximum total number of filter values. It bounds the cost, because each value is compared
     /// with each flow.
-    pub const MOST: usize = 64;
+    pub const MAX_VALUES: usize = 64;
 
     pub fn values(&self) -> usize {
         let texts = [
@@ -31,7 +31,7 @@ impl FlowFilters {
         texts + self.port.len() + self.verdict.len() + self.encryption.len()
     }
 
-    pub fn take(&self, flow: &Flow) -> bool {
+    pub fn matches(&self, flow: &Flow) -> bool {
         is_empty_or_any(&self.verdict, |verdict| *verdict == flow.verdict)
             && self.matches_ignoring_verdict(flow)
     }
@@ -42,13 +42,13 @@ impl FlowFilters {
     /// The host at the other end may see a different verdict, and only the client's host knows the
     /// service. Flows that might match after merging are therefore appended after the direct
     /// matches.
-    pub fn choose<'a>(
+    pub fn select<'a>(
         &self,
         flows: impl Iterator<Item = &'a Flow>,
         host: &str,
         max_flows: usize,
     ) -> (Vec<Flow>, usize) {
-        let (mut chosen, others): (Vec<_>, Vec<_>) = flows.partition(|flow| self.take(flow));
+        let (mut chosen, others): (Vec<_>, Vec<_>) = flows.partition(|flow| self.matches(flow));
         let omitted = chosen.len().saturating_sub(max_flows);
         let texts = [&self.name, &self.destination, &self.service, &self.protocol];
         let may_name_service = !self.port.is_empty() || texts.iter().any(|it| !it.is_empty());
@@ -279,11 +279,11 @@ mod tests {
             .iter()
             .zip([&at_client, &at_server])
             .flat_map(|(host, flow)| {
-                let (chosen, omitted) = filters.choose([flow].into_iter(), host, 10);
+                let (chosen, omitted) = filters.select([flow].into_iter(), host, 10);
                 assert_eq!(omitted, 0);
                 chosen.into_iter().map(|flow| (host.as_str(), flow))
             });
-        assert!(filters.take(&merge(reported)[0]));
+        assert!(filters.matches(&merge(reported)[0]));
     }
 
     #[test]
@@ -305,7 +305,7 @@ mod tests {
             flow.guessed
                 && serde_json::from_str::<FlowFilters>(filters)
                     .unwrap()
-                    .take(&flow)
+                    .matches(&flow)
         );
     }
 
@@ -315,7 +315,7 @@ mod tests {
         let is_match = |filters: &str| {
             serde_json::from_str::<FlowFilters>(filters)
                 .unwrap()
-                .take(&flow)
+                .matches(&flow)
         };
         let address = format!(r#"{{"source":["{}"]}}"#, flow.client.address);
         for filters in [

@@ -24,7 +24,7 @@ pub fn message(bytes: &[u8]) -> bool {
     } else {
         return serde_json::from_slice::<HostReport>(bytes).is_ok();
     }
-    let (selected, _) = filters.choose(reported.flows.iter(), "a", 10);
+    let (selected, _) = filters.select(reported.flows.iter(), "a", 10);
     let from_both_hosts = ["a", "b"]
         .into_iter()
         .flat_map(|host| selected.iter().map(move |flow| (host, flow.clone())));

@@ -134,7 +134,7 @@ impl OverviewClient {
         }
         problems.extend(rules::hidden_networks_warning(&network_names(&runtime)));
         let mut flows = flows::merge(counted);
-        flows.retain(|flow| filters.take(flow));
+        flows.retain(|flow| filters.matches(flow));
         Ok(Flows { flows, problems })
     }
 

@@ -97,7 +97,7 @@ impl OverviewResponder {
                 let all = sample.traffic.iter().flat_map(|sampled| &sampled.flows);
                 let shown = all.filter(|flow| visibility.shows_network(&flow.network));
                 let own = runtime.view().own_name();
-                let (flows, left_out) = filters.choose(shown, &own, limit.min(MAX_FLOWS));
+                let (flows, left_out) = filters.select(shown, &own, limit.min(MAX_FLOWS));
                 serde_json::to_vec(&FlowList {
                     flows,
                     left_out,
@@ -111,10 +111,10 @@ impl OverviewResponder {
 
 pub(super) fn check_filters(filters: &FlowFilters) -> Result<(), ApiError> {
     let length = serde_json::to_vec(filters).map_or(0, |json| json.len());
-    if filters.values() <= FlowFilters::MOST && length <= MAX_OVERVIEW_REQUEST_LEN / 2 {
+    if filters.values() <= FlowFilters::MAX_VALUES && length <= MAX_OVERVIEW_REQUEST_LEN / 2 {
         return Ok(());
     }
-    let (limit, bytes) = (FlowFilters::MOST, MAX_OVERVIEW_REQUEST_LEN / 2);
+    let (limit, bytes) = (FlowFilters::MAX_VALUES, MAX_OVERVIEW_REQUEST_LEN / 2);
     let message = format!("the filters exceed the limit of {limit} values or {bytes} bytes");
     Err(ApiError::new(
         Code::BadRequest,
