@@ -68,8 +68,8 @@ pub async fn run(directories: Directories, arguments: &Arguments) -> Result<Outc
                 }
                 next_scan_at = Instant::now() + next_poll_delay(scan_started.elapsed());
             }
-            heard = monitor.changed() => {
-                tracing::debug!(origin = %heard?, "received a change notification from the kernel");
+            notification = monitor.changed() => {
+                tracing::debug!(origin = %notification?, "received a change notification from the kernel");
                 scheduler.notified(start.elapsed());
             }
         }
