@@ -32,19 +32,19 @@ const MAX_TOKEN_LIFETIME: Duration = Duration::from_secs(100 * 365 * 86_400);
 
 /// Handles one API call about join tokens, the cluster time or the root CA.
 pub struct ClusterApi {
-    pub(super) running: Arc<NodeRuntime>,
+    pub(super) runtime: Arc<NodeRuntime>,
 }
 
 impl ClusterApi {
     pub(super) fn token(&self, role: Role) -> Result<JoinToken, ApiError> {
-        let running = &self.running;
-        let managers = require_manager(running)?;
-        let expires = managers.with_log(|log| log?.tokens().for_role(role).expires);
+        let runtime = &self.runtime;
+        let manager = require_manager(runtime)?;
+        let expires = manager.with_log(|log| log?.tokens().for_role(role).expires);
         Ok(JoinToken {
             role,
-            token: token_text(running, role)?,
+            token: token_text(runtime, role)?,
             expires: expires.map(Time),
-            managers: addresses(&running.view()),
+            managers: addresses(&runtime.view()),
         })
     }
 
@@ -53,7 +53,7 @@ impl ClusterApi {
         role: Role,
         request: RotateToken,
     ) -> Result<JoinToken, ApiError> {
-        let running = &self.running;
+        let runtime = &self.runtime;
         let (now, mut rng) = (now()?, rng()?);
         let lifetime = request.expires_in_seconds.map(Duration::from_secs);
         if lifetime.is_some_and(|lifetime| lifetime > MAX_TOKEN_LIFETIME) {
@@ -65,15 +65,15 @@ impl ClusterApi {
         }
         let token = Token::random(now, lifetime, &mut rng);
         let hash = token.secret.clone();
-        running
+        runtime
             .upstream
             .propose(Command::RotateToken { role, token })
             .await?;
         // The leader has committed the new token, but this manager may apply it slightly later.
-        let managers = require_manager(running)?;
-        let mut changes = managers.changes();
+        let manager = require_manager(runtime)?;
+        let mut changes = manager.changes();
         let seen = async {
-            while managers.with_log(|log| Some(log?.tokens().for_role(role).secret != hash))
+            while manager.with_log(|log| Some(log?.tokens().for_role(role).secret != hash))
                 != Some(false)
             {
                 if changes.changed().await.is_err() {
@@ -88,10 +88,10 @@ impl ClusterApi {
     /// Sets the cluster time to this host's clock, which the operator has verified. Fails unless
     /// this manager is the leader.
     pub(super) async fn confirm_time(&self) -> Result<ConfirmedTime, ApiError> {
-        let running = &self.running;
-        let managers = require_manager(running)?;
-        if let Some((leader, at)) = managers.leader().filter(|_| !managers.is_leader()) {
-            let view = running.view();
+        let runtime = &self.runtime;
+        let manager = require_manager(runtime)?;
+        if let Some((leader, at)) = manager.leader().filter(|_| !manager.is_leader()) {
+            let view = runtime.view();
             let name = view.peers.get(&leader).map(|peer| peer.name.to_string());
             return Err(ApiError::new(
                 Code::Conflict,
@@ -105,9 +105,9 @@ impl ClusterApi {
         }
         let time = |log: Option<&ClusterState>| log.map(ClusterState::time);
         let none = || ApiError::unavailable("this manager has not received the cluster state yet");
-        let before = managers.with_log(time).ok_or_else(none)?;
-        running.upstream.propose(Command::ConfirmTime).await?;
-        let now = managers.with_log(time).ok_or_else(none)?;
+        let before = manager.with_log(time).ok_or_else(none)?;
+        runtime.upstream.propose(Command::ConfirmTime).await?;
+        let now = manager.with_log(time).ok_or_else(none)?;
         Ok(ConfirmedTime {
             time: Time(now),
             before: Time(before),
@@ -117,7 +117,7 @@ impl ClusterApi {
     /// Starts a rotation of the root CA. The leader promotes the new root once every node trusts
     /// it, and retires the old root once the new root has issued every certificate.
     pub(super) async fn rotate_ca(&self) -> Result<CaRotation, ApiError> {
-        let root = introduce_root(&self.running).await?;
+        let root = introduce_root(&self.runtime).await?;
         Ok(CaRotation {
             root,
             old_until: None,

@@ -37,7 +37,7 @@ impl NamespaceWatcher {
                 if outcomes.changed().await.is_err() {
                     return;
                 }
-                let (gone, moved) = {
+                let (missing, moved) = {
                     let outcome = outcomes.borrow_and_update();
                     (outcome.missing_netns.clone(), outcome.moved.clone())
                 };
@@ -51,18 +51,18 @@ impl NamespaceWatcher {
                             .await;
                     }
                 }
-                if !gone.is_empty() {
-                    watcher.detach_exited(&node, &gone).await;
+                if !missing.is_empty() {
+                    watcher.detach_exited(&node, &missing).await;
                 }
             }
         });
     }
 
-    async fn detach_exited(&self, runtime: &NodeRuntime, gone: &BTreeSet<String>) {
+    async fn detach_exited(&self, runtime: &NodeRuntime, missing: &BTreeSet<String>) {
         let mut exited = runtime.endpoints();
-        exited.retain(|endpoint| gone.contains(&host_device(endpoint)));
+        exited.retain(|endpoint| missing.contains(&host_device(endpoint)));
         tokio::time::sleep(DETACH_GRACE_PERIOD).await;
-        let still_gone = runtime.outcomes().borrow().missing_netns.clone();
+        let still_missing = runtime.outcomes().borrow().missing_netns.clone();
         for endpoint in exited {
             let device = host_device(&endpoint);
             // During the grace period, a client may have detached this endpoint and attached
@@ -77,7 +77,7 @@ impl NamespaceWatcher {
             // unrelated process has reused it.
             let is_named = !matches!(endpoint.netns, NetnsRef::Pid(_));
             let is_back = is_named && Netns::open(&endpoint.netns).is_ok();
-            if is_back || !still_gone.contains(&device) {
+            if is_back || !still_missing.contains(&device) {
                 // The recreated namespace has no DNS resolver yet.
                 self.resolvers.ensure_resolver(&endpoint).await;
                 continue;

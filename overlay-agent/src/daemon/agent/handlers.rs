@@ -37,13 +37,13 @@ handlers! { |agent|
 
     // These handlers have no state, and are created from the running node for each call.
     unlock, unlock_key, rotate_unlock_key, set_autolock, backup
-        => ManagerStateApi = ManagerStateApi { running: agent.current.runtime()? };
+        => ManagerStateApi = ManagerStateApi { runtime: agent.current.runtime()? };
     token, rotate_token, rotate_ca, confirm_time
-        => ClusterApi = ClusterApi { running: agent.current.runtime()? };
-    keys, rotate_keys, set_key_policy => KeyApi = KeyApi { running: agent.current.runtime()? };
-    ping => PathApi = PathApi { running: agent.current.runtime()? };
+        => ClusterApi = ClusterApi { runtime: agent.current.runtime()? };
+    keys, rotate_keys, set_key_policy => KeyApi = KeyApi { runtime: agent.current.runtime()? };
+    ping => PathApi = PathApi { runtime: agent.current.runtime()? };
     nodes, node, update_node, remove_node => NodeApi = NodeApi {
-        running: agent.current.runtime()?,
+        runtime: agent.current.runtime()?,
         is_kubernetes: agent.lifecycle.options.join_policy.is_some(),
     };
 }

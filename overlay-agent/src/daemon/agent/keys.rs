@@ -16,12 +16,12 @@ use crate::{
 
 /// Handles one API call about key epochs.
 pub struct KeyApi {
-    pub(super) running: Arc<NodeRuntime>,
+    pub(super) runtime: Arc<NodeRuntime>,
 }
 
 impl KeyApi {
     pub(super) fn keys(&self) -> Result<KeysStatus, ApiError> {
-        let runtime = &self.running;
+        let runtime = &self.runtime;
         let status = runtime.status();
         let interval = status.epochs.policy.interval.as_secs();
         let name = |index| peer_name(runtime, index);
@@ -41,7 +41,7 @@ impl KeyApi {
     }
 
     pub(super) async fn rotate_keys(&self) -> Result<RotationBegun, ApiError> {
-        let runtime = &self.running;
+        let runtime = &self.runtime;
         let manager = require_manager(runtime)?;
         let command = manager
             .stage_epoch_command(RotationReason::Operator)
@@ -55,7 +55,7 @@ impl KeyApi {
     }
 
     pub(super) async fn set_key_policy(&self, request: PolicyRequest) -> Result<Policy, ApiError> {
-        let runtime = &self.running;
+        let runtime = &self.runtime;
         let manager = require_manager(runtime)?;
         let policy = manager.with_log(|log| log.map(|log| *log.epochs().policy()));
         let mut policy = policy.ok_or_else(|| {

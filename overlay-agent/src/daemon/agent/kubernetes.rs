@@ -100,7 +100,7 @@ impl KubernetesHandle {
 
     async fn evict(&self, node: &NodeId) -> Result<(), ApiError> {
         let nodes = NodeApi {
-            running: self.current.runtime()?,
+            runtime: self.current.runtime()?,
             is_kubernetes: true,
         };
         let evicted = nodes.remove_node(node.to_string(), RemoveQuery { force: true });
@@ -110,8 +110,8 @@ impl KubernetesHandle {
     /// Returns the network called `name`, or `None` if the network is unknown or no node is
     /// running.
     pub(in crate::daemon) fn network(&self, name: &str) -> Option<Network> {
-        let running = self.current.runtime().ok()?;
-        by_name(&running, name).as_ref().map(Network::from)
+        let runtime = self.current.runtime().ok()?;
+        by_name(&runtime, name).as_ref().map(Network::from)
     }
 
     /// Returns this node's peer index if its managers are unreachable or have no quorum. Returns

@@ -66,7 +66,7 @@ impl NodeLifecycle {
 
     /// Resumes the stored node, if any. A failure is recorded as [`HostState::Failed`].
     pub(super) async fn start(&self) {
-        let _turn = self.membership_lock.lock().await;
+        let _guard = self.membership_lock.lock().await;
         if let Err(error) = self.resume().await {
             tracing::error!(target: LOG, %error, "failed to start this host as a node of its cluster");
             self.current.set_state(HostState::Failed(error.to_string()));
@@ -75,9 +75,9 @@ impl NodeLifecycle {
 
     /// Stops the node and the resolvers permanently.
     pub(super) async fn stop(&self) {
-        let _turn = self.membership_lock.lock().await;
-        if let HostState::Running(running) = self.current.state() {
-            running.stop().await;
+        let _guard = self.membership_lock.lock().await;
+        if let HostState::Running(runtime) = self.current.state() {
+            runtime.stop().await;
         }
         self.current.set_state(HostState::Stopped);
         self.resolvers.stop().await;
@@ -85,11 +85,11 @@ impl NodeLifecycle {
 
     /// Applies new data plane settings to the running node and to every later one.
     pub(super) fn set_host_settings(&self, host: HostSettings) {
-        let mut kept = self.host.write().unwrap_or_else(PoisonError::into_inner);
-        kept.clone_from(&host);
-        drop(kept);
-        if let HostState::Running(running) = self.current.state() {
-            running.update(|member, now, rng| member.set_host_settings(host, now, rng));
+        let mut current = self.host.write().unwrap_or_else(PoisonError::into_inner);
+        current.clone_from(&host);
+        drop(current);
+        if let HostState::Running(runtime) = self.current.state() {
+            runtime.update(|machine, now, rng| machine.set_host_settings(host, now, rng));
         }
     }
 

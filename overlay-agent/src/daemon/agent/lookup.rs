@@ -52,12 +52,12 @@ pub(super) fn visible_networks(runtime: &NodeRuntime) -> BTreeMap<Vni, ClusterNe
 }
 
 /// Looks up a network by name among [`visible_networks`], without cloning the other networks.
-pub(super) fn by_name(running: &NodeRuntime, name: &str) -> Option<ClusterNetwork> {
+pub(super) fn by_name(runtime: &NodeRuntime, name: &str) -> Option<ClusterNetwork> {
     let is_named = |network: &&ClusterNetwork| network.name.as_str() == name;
-    let in_log = running.manager.raft_manager().and_then(|managers| {
-        managers.with_log(|log| Some(log?.networks().iter().find(is_named).cloned()))
+    let in_log = runtime.manager.raft_manager().and_then(|manager| {
+        manager.with_log(|log| Some(log?.networks().iter().find(is_named).cloned()))
     });
-    in_log.unwrap_or_else(|| running.view().networks.values().find(is_named).cloned())
+    in_log.unwrap_or_else(|| runtime.view().networks.values().find(is_named).cloned())
 }
 
 /// Returns all rows on a manager. On a worker, returns the rows in its cluster view.

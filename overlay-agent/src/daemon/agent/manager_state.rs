@@ -24,20 +24,20 @@ use crate::{
 
 /// Handles one API call about the state that this manager stores.
 pub struct ManagerStateApi {
-    pub(super) running: Arc<NodeRuntime>,
+    pub(super) runtime: Arc<NodeRuntime>,
 }
 
 impl ManagerStateApi {
     /// Unlocks this manager's stored state with the operator's unlock key, and starts Raft.
     pub(super) async fn unlock(&self, request: UnlockRequest) -> Result<(), ApiError> {
-        let running = &self.running;
+        let runtime = &self.runtime;
         let key: Key = request
             .key
             .expose()
             .trim()
             .parse()
             .map_err(|error| ApiError::bad_request(&error))?;
-        match running.manager.state() {
+        match runtime.manager.state() {
             ManagerState::Worker => return Err(ApiError::not_manager()),
             ManagerState::Running => {
                 return Err(ApiError::new(
@@ -48,7 +48,7 @@ impl ManagerStateApi {
             }
             ManagerState::Locked => {}
         }
-        running.unlock(&key).await.map_err(|error| match error {
+        runtime.unlock(&key).await.map_err(|error| match error {
             StartError::Manager(ManagerFilesError::Unlock(UnlockError::WrongKey { .. })) => {
                 ApiError::from_error(Code::Forbidden, &error)
             }
@@ -59,13 +59,13 @@ impl ManagerStateApi {
     /// Replaces the unlock key and returns the new key, which cannot be retrieved again. The old
     /// key becomes invalid.
     pub(super) fn rotate_unlock_key(&self) -> Result<UnlockKey, ApiError> {
-        let running = &self.running;
+        let runtime = &self.runtime;
         let mut rng = rng()?;
-        let rotated = running
+        let rotated = runtime
             .manager
-            .with_key(|key| running.manager.files.rotate_unlock_key(key, &mut rng));
+            .with_key(|key| runtime.manager.files.rotate_unlock_key(key, &mut rng));
         let key = rotated
-            .ok_or_else(|| manager_unavailable_error(running))?
+            .ok_or_else(|| manager_unavailable_error(runtime))?
             .map_err(|error| ApiError::conflict(&error))?;
         Ok(UnlockKey {
             autolock: true,
@@ -79,13 +79,13 @@ impl ManagerStateApi {
         &self,
         AutolockRequest { enabled }: AutolockRequest,
     ) -> Result<UnlockKey, ApiError> {
-        let running = &self.running;
+        let runtime = &self.runtime;
         let mut rng = rng()?;
-        let set = running
+        let set = runtime
             .manager
-            .with_key(|key| running.manager.files.set_autolock(enabled, key, &mut rng));
+            .with_key(|key| runtime.manager.files.set_autolock(enabled, key, &mut rng));
         let key = set
-            .ok_or_else(|| manager_unavailable_error(running))?
+            .ok_or_else(|| manager_unavailable_error(runtime))?
             .map_err(|error| errors::internal(&error))?;
         Ok(UnlockKey {
             autolock: enabled,
@@ -95,11 +95,11 @@ impl ManagerStateApi {
 
     /// Reports whether autolock is enabled. The unlock key is not stored, so it cannot be returned.
     pub(super) fn unlock_key(&self) -> Result<UnlockKey, ApiError> {
-        let running = &self.running;
-        if running.manager.state() == ManagerState::Worker {
+        let runtime = &self.runtime;
+        if runtime.manager.state() == ManagerState::Worker {
             return Err(ApiError::not_manager());
         }
-        let lock = running
+        let lock = runtime
             .manager
             .files
             .lock_kind()
@@ -112,9 +112,9 @@ impl ManagerStateApi {
 
     /// Returns the cluster state, encrypted with a new backup key that cannot be retrieved again.
     pub(super) fn backup(&self) -> Result<Backup, ApiError> {
-        let running = &self.running;
-        let managers = require_manager(running)?;
-        let state = managers.state();
+        let runtime = &self.runtime;
+        let manager = require_manager(runtime)?;
+        let state = manager.state();
         let (now, mut rng) = (now()?, rng()?);
         let key = BackupKey::generate(&mut rng);
         let sealed = SealedBackup::seal(&state, now, &key, &mut rng)

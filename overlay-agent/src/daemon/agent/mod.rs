@@ -151,13 +151,13 @@ impl Agent {
         let on_start: StartHook = {
             let (resolvers, gateways) = (resolvers.clone(), gateways.clone());
             let (cni, responder) = (cni.clone(), responder.clone());
-            Box::new(move |running| {
-                resolvers.spawn_dns_sync(running);
-                namespaces.spawn_exit_watcher(running);
-                gateways.spawn_gateway_sync(running);
-                grants.spawn_grant_sync(running);
-                cni.spawn_pending_delete_task(running);
-                responder.start_overview_responder(running);
+            Box::new(move |runtime| {
+                resolvers.spawn_dns_sync(runtime);
+                namespaces.spawn_exit_watcher(runtime);
+                gateways.spawn_gateway_sync(runtime);
+                grants.spawn_grant_sync(runtime);
+                cni.spawn_pending_delete_task(runtime);
+                responder.start_overview_responder(runtime);
             })
         };
         let lifecycle = NodeLifecycle::new(options, current.clone(), resolvers.clone(), on_start);

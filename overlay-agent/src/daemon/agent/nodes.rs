@@ -31,18 +31,18 @@ use crate::{
 
 /// Handles one API call about nodes.
 pub struct NodeApi {
-    pub(super) running: Arc<node::NodeRuntime>,
+    pub(super) runtime: Arc<node::NodeRuntime>,
     /// Whether the agent runs in Kubernetes, where nodes cannot be renamed.
     pub(super) is_kubernetes: bool,
 }
 
 impl NodeApi {
     pub(super) fn nodes(&self) -> Result<Vec<Node>, ApiError> {
-        Ok(list(&self.running))
+        Ok(list(&self.runtime))
     }
 
     pub(super) fn node(&self, name_or_id: String) -> Result<Node, ApiError> {
-        let runtime = &self.running;
+        let runtime = &self.runtime;
         find_node(runtime, &name_or_id)
     }
 
@@ -51,7 +51,7 @@ impl NodeApi {
         name_or_id: String,
         update: NodeUpdate,
     ) -> Result<Node, ApiError> {
-        let runtime = &self.running;
+        let runtime = &self.runtime;
         let node = find_node(runtime, &name_or_id)?;
         let id = node.id;
         let NodeUpdate {
@@ -115,7 +115,7 @@ impl NodeApi {
         name_or_id: String,
         RemoveQuery { force }: RemoveQuery,
     ) -> Result<Removed, ApiError> {
-        let runtime = &self.running;
+        let runtime = &self.runtime;
         let node = find_node(runtime, &name_or_id)?;
         let (now, mut rng) = (now()?, rng()?);
         let knows_ca_key = force
@@ -163,8 +163,8 @@ impl NodeApi {
 }
 
 /// Lists all nodes, ordered by peer index.
-pub(super) fn list(running: &node::NodeRuntime) -> Vec<Node> {
-    let mut nodes: Vec<Node> = NodeLister::new(running).nodes().collect();
+pub(super) fn list(runtime: &node::NodeRuntime) -> Vec<Node> {
+    let mut nodes: Vec<Node> = NodeLister::new(runtime).nodes().collect();
     nodes.sort_by_key(|node| node.index);
     nodes
 }

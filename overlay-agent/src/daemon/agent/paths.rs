@@ -48,12 +48,12 @@ pub(super) fn micros(latency: std::time::Duration) -> Option<u64> {
 
 /// Handles one API call about the data path to another node.
 pub struct PathApi {
-    pub(super) running: Arc<node::NodeRuntime>,
+    pub(super) runtime: Arc<node::NodeRuntime>,
 }
 
 impl PathApi {
     pub(super) async fn ping(&self, name_or_id: String) -> Result<Ping, ApiError> {
-        let runtime = &self.running;
+        let runtime = &self.runtime;
         let node = find_node(runtime, &name_or_id)?;
         let kinds = runtime.read(|machine| machine.shared_path_kinds(&node.id));
         let reject = |message, remedy| {

@@ -58,7 +58,7 @@ impl ReportedProblems {
     }
 
     /// Returns the problems from the latest [`Self::set_docker_problems`]. These are not logged.
-    pub(super) fn container_problems(&self) -> Vec<Problem> {
+    pub(super) fn docker_problems(&self) -> Vec<Problem> {
         let problems = self.docker_problems.lock();
         problems.unwrap_or_else(PoisonError::into_inner).clone()
     }

@@ -143,7 +143,7 @@ impl StatusReporter {
             drops,
             problems: Vec::new(),
         };
-        let running = match self.current.state() {
+        let runtime = match self.current.state() {
             HostState::NotMember | HostState::Stopped => {
                 status.problems = problems;
                 return status;
@@ -162,11 +162,11 @@ impl StatusReporter {
                 status.problems = problems;
                 return status;
             }
-            HostState::Running(running) => running,
+            HostState::Running(runtime) => runtime,
         };
-        let node = running.status();
-        let view = running.view();
-        status.state = match running.manager.state() {
+        let node = runtime.status();
+        let view = runtime.view();
+        status.state = match runtime.manager.state() {
             _ if node.eviction_reason.is_some() => State::Evicted,
             ManagerState::Locked => State::Locked,
             ManagerState::Worker | ManagerState::Running => State::Member,
@@ -185,18 +185,18 @@ impl StatusReporter {
             .sort_by_key(|drop| std::cmp::Reverse(drop.packets));
         self.count_recent(&mut status.drops, source);
         problems.extend(services::table_full_problem(&status.drops));
-        status.encryption = encryption_status(&running, &view, &node, &status.drops);
+        status.encryption = encryption_status(&runtime, &view, &node, &status.drops);
         status.epoch = Some(epoch_status(&view));
-        let managers = managers_status(&running, &view, &node);
-        problems.extend(no_quorum_problem(&running, &node, &managers));
+        let managers = managers_status(&runtime, &view, &node);
+        problems.extend(no_quorum_problem(&runtime, &node, &managers));
         problems.extend(gossip_unreachable::problems(&node.gossip, &view));
         status.managers = Some(managers);
         status.nodes = node_counts(&view, &node);
         status.endpoints = Endpoints {
-            local: running.endpoints().len(),
-            remote: running.read(|member| member.accepted_endpoints().len()),
+            local: runtime.endpoints().len(),
+            remote: runtime.read(|machine| machine.accepted_endpoints().len()),
         };
-        status.published = list_endpoints(&running, None, false);
+        status.published = list_endpoints(&runtime, None, false);
         status
             .published
             .retain(|endpoint| !endpoint.published.is_empty());
@@ -205,8 +205,8 @@ impl StatusReporter {
             port,
             shared_with: Vec::new(),
         });
-        self.collect_problems(&running, &node, &mut problems);
-        problems.extend(self.problems.container_problems());
+        self.collect_problems(&runtime, &node, &mut problems);
+        problems.extend(self.problems.docker_problems());
         status.problems = problems;
         status
     }
