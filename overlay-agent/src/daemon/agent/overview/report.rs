@@ -209,7 +209,7 @@ fn build_links(
         let mut closed = status.encryption.closed.iter();
         closed.find(|it| path.kind == PathKind::Encrypted && it.name == peer)
     };
-    let is_silent = |path: &PathId| {
+    let is_unreachable = |path: &PathId| {
         reports
             .get(path)
             .is_some_and(|it| it.reachable == Some(false))
@@ -227,7 +227,7 @@ fn build_links(
                 ),
                 "run `overlay keys status` and `overlay status` on both nodes".to_owned(),
             )),
-            None => is_silent(path).then(|| {
+            None => is_unreachable(path).then(|| {
                 (
                     ProblemCode::PATH_BLOCKED,
                     format!("{peer} does not respond to probes from {own} over {protocol}"),
@@ -259,7 +259,7 @@ fn build_links(
     let (blocked, working): (Vec<_>, Vec<_>) = sampled
         .links
         .iter()
-        .partition(|(path, peer, _)| is_silent(path) || closed_peer(path, peer).is_some());
+        .partition(|(path, peer, _)| is_unreachable(path) || closed_peer(path, peer).is_some());
     blocked
         .into_iter()
         .chain(working)
