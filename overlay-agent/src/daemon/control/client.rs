@@ -702,13 +702,13 @@ fn received_alert(error: &io::Error) -> Option<AlertDescription> {
 /// its `Debug` form. Other errors are returned unchanged.
 fn unwrap_peer_error(error: io::Error) -> io::Error {
     let inner = error.get_ref();
-    let refusal = match inner.and_then(|inner| inner.downcast_ref()) {
+    let peer_error = match inner.and_then(|inner| inner.downcast_ref()) {
         Some(rustls::Error::InvalidCertificate(rustls::CertificateError::Other(other))) => {
             other.0.downcast_ref::<PeerError>().cloned()
         }
         _ => None,
     };
-    refusal.map_or(error, io::Error::other)
+    peer_error.map_or(error, io::Error::other)
 }
 
 /// Sends a TLS `close_notify` alert. Errors are ignored, because the peer may have disconnected.

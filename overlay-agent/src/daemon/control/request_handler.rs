@@ -249,22 +249,22 @@ impl RequestHandler {
         if let Some(command) = accepted.command {
             self.propose(command, false).await.map_err(to_join_error)?;
         }
-        let issue = accepted.grant;
-        self.wait_for_member(&issue, &mut changes).await?;
+        let grant = accepted.grant;
+        self.wait_for_member(&grant, &mut changes).await?;
         let certificate = self
             .backend
-            .issue_certificate(&issue.key, issue.role)
+            .issue_certificate(&grant.key, grant.role)
             .map_err(JoinAdmissionError::Unavailable)?;
-        self.decide(|handler| handler.join_response(&issue, certificate))
+        self.decide(|handler| handler.join_response(&grant, certificate))
     }
 
     /// Waits until the joining node appears in this manager's copy of the cluster state.
     async fn wait_for_member(
         &self,
-        issue: &CertificateGrant,
+        grant: &CertificateGrant,
         changes: &mut watch::Receiver<u64>,
     ) -> Result<(), JoinAdmissionError> {
-        let node = NodeId::of(&issue.key);
+        let node = NodeId::of(&grant.key);
         let present = || self.decide(|handler| is_present(handler, &node));
         let waited = timeout(CATCH_UP_TIMEOUT, async {
             while !present() {
@@ -283,13 +283,13 @@ impl RequestHandler {
 
     fn issue_renewal(
         &self,
-        issue: &CertificateGrant,
+        grant: &CertificateGrant,
     ) -> Result<RenewedCertificate, CertificateRenewalError> {
         let certificate = self
             .backend
-            .issue_certificate(&issue.key, issue.role)
+            .issue_certificate(&grant.key, grant.role)
             .map_err(CertificateRenewalError::Unavailable)?;
-        Ok(self.decide(|handler| handler.renewal_response(issue, certificate)))
+        Ok(self.decide(|handler| handler.renewal_response(grant, certificate)))
     }
 
     /// Long poll: responds once the cluster state is newer than `have`, or after
@@ -344,8 +344,8 @@ impl RequestHandler {
                 .await
                 .map(|outcome| MemberResponse::Outcome(Box::new(outcome)))
                 .map_err(MemberRequestError::Proposal),
-            RequestDecision::IssueCertificate(issue) => self
-                .issue_renewal(&issue)
+            RequestDecision::IssueCertificate(grant) => self
+                .issue_renewal(&grant)
                 .map(|renewed| MemberResponse::Renewed(Box::new(renewed)))
                 .map_err(MemberRequestError::Renewal),
             RequestDecision::Acknowledge(message) => {
@@ -447,7 +447,7 @@ impl ControlService for RequestHandler {
             let RenewRequest::Renew { request } = request;
             let renewed = self
                 .decide(|handler| handler.check_renewal(caller, &request))
-                .and_then(|issue| self.issue_renewal(&issue));
+                .and_then(|grant| self.issue_renewal(&grant));
             match renewed {
                 Ok(renewed) => RenewResponse::Renewed(Box::new(renewed)),
                 Err(rejection) => {

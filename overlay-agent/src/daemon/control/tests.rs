@@ -98,8 +98,11 @@ impl TrustSource for TestMembers {
     }
 
     fn member_status(&self, node: NodeId) -> MemberStatus {
-        let roster = self.member_list.read().unwrap();
-        roster.get(&node).copied().unwrap_or(MemberStatus::Unknown)
+        let member_list = self.member_list.read().unwrap();
+        member_list
+            .get(&node)
+            .copied()
+            .unwrap_or(MemberStatus::Unknown)
     }
 }
 
@@ -312,12 +315,12 @@ impl ControlChannelFixture {
             .expect("a client")
     }
 
-    fn set_member_status(&self, node: NodeId, standing: MemberStatus) {
+    fn set_member_status(&self, node: NodeId, status: MemberStatus) {
         self.members
             .member_list
             .write()
             .unwrap()
-            .insert(node, standing);
+            .insert(node, status);
     }
 }
 
