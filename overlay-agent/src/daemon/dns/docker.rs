@@ -72,14 +72,14 @@ pub fn open() -> Result<(StdSockets, DnsRedirect, Netns), SocketsError> {
 #[derive(Debug)]
 pub struct DockerDnsServer {
     netns: Arc<Netns>,
-    visitor: NetnsWorker,
+    netns_worker: NetnsWorker,
 }
 
 impl DockerDnsServer {
-    pub fn new(netns: Netns, visitor: NetnsWorker) -> Self {
+    pub fn new(netns: Netns, netns_worker: NetnsWorker) -> Self {
         Self {
             netns: Arc::new(netns),
-            visitor,
+            netns_worker,
         }
     }
 
@@ -87,7 +87,7 @@ impl DockerDnsServer {
     pub async fn query(&self, query: &Query) -> io::Result<Vec<u8>> {
         let transport = query.transport();
         let opened = self
-            .visitor
+            .netns_worker
             .run(&self.netns, move || marked_socket(transport));
         let socket = opened
             .await

@@ -148,7 +148,7 @@ impl Forwarder {
         let resolvers = Arc::clone(&lock(&self.resolvers));
         let end = Instant::now() + self.limits.total_timeout;
         let first = self.preferred.load(Ordering::Relaxed);
-        let mut refused = None;
+        let mut last_failure = None;
         for step in 0..resolvers.len() {
             let index = (first + step) % resolvers.len();
             let deadline = end.min(Instant::now() + self.limits.resolver_timeout);
@@ -159,7 +159,7 @@ impl Forwarder {
             };
             match timeout_at(deadline, attempt).await {
                 Ok(Ok(response)) if Query::is_upstream_failure(&response) => {
-                    refused = Some(response)
+                    last_failure = Some(response)
                 }
                 Ok(Ok(response)) => {
                     self.preferred.store(index, Ordering::Relaxed);
@@ -173,7 +173,7 @@ impl Forwarder {
                 }
             }
         }
-        refused
+        last_failure
     }
 }
 

@@ -136,7 +136,7 @@ struct Containers {
     attached: Vec<Attachment>,
     /// Thread that enters container namespaces to open sockets to Docker's DNS servers. It is
     /// started for the first Docker container.
-    visitor: Option<NetnsWorker>,
+    netns_worker: Option<NetnsWorker>,
 }
 
 #[derive(Debug)]
@@ -249,10 +249,10 @@ impl Dns {
                     (opening.await?.map_err(error)?, None)
                 }
                 ResolverMode::WithDocker => {
-                    let visitor = containers.visitor()?;
+                    let netns_worker = containers.netns_worker()?;
                     let opening = opened.run(async || docker::open());
                     let (std, redirect, netns) = opening.await?.map_err(error)?;
-                    let server = DockerDnsServer::new(netns, visitor);
+                    let server = DockerDnsServer::new(netns, netns_worker);
                     (std, Some(DockerDns { redirect, server }))
                 }
             };
@@ -315,12 +315,12 @@ impl Drop for Dns {
 }
 
 impl Containers {
-    fn visitor(&mut self) -> Result<NetnsWorker, netns::NetnsError> {
-        if let Some(visitor) = &self.visitor {
-            return Ok(visitor.clone());
+    fn netns_worker(&mut self) -> Result<NetnsWorker, netns::NetnsError> {
+        if let Some(netns_worker) = &self.netns_worker {
+            return Ok(netns_worker.clone());
         }
-        let visitor = NetnsWorker::start()?;
-        Ok(self.visitor.insert(visitor).clone())
+        let netns_worker = NetnsWorker::start()?;
+        Ok(self.netns_worker.insert(netns_worker).clone())
     }
 
     /// Updates each resolver's list of networks from the attachments, and stops the resolvers that

@@ -163,7 +163,7 @@ struct ResolverContext {
 /// The action to take for a received query.
 enum QueryDecision {
     Drop,
-    Answer(Vec<u8>),
+    Respond(Vec<u8>),
     Forward(Query, OwnedSemaphorePermit),
 }
 
@@ -183,19 +183,19 @@ impl ResolverContext {
         let names = Arc::clone(&lock(&self.shared.names));
         let scope = Arc::clone(&lock(&self.scope));
         let search = Arc::clone(&lock(&self.shared.search));
-        let others = match self.docker {
+        let forward_to = match self.docker {
             Some(_) => ForwardTarget::Docker,
             None => ForwardTarget::Host { search: &search },
         };
-        match handle_query(bytes, transport, &names, &scope, others, rand::random()) {
+        match handle_query(bytes, transport, &names, &scope, forward_to, rand::random()) {
             QueryVerdict::Drop => QueryDecision::Drop,
-            QueryVerdict::Respond(response) => QueryDecision::Answer(response),
+            QueryVerdict::Respond(response) => QueryDecision::Respond(response),
             QueryVerdict::Forward(query) => {
                 match Arc::clone(&self.forward_permits).try_acquire_owned() {
                     Ok(permit) => QueryDecision::Forward(query, permit),
                     Err(_) => query
                         .error_response(ResponseCode::ServFail)
-                        .map_or(QueryDecision::Drop, QueryDecision::Answer),
+                        .map_or(QueryDecision::Drop, QueryDecision::Respond),
                 }
             }
         }
@@ -226,7 +226,7 @@ async fn serve_udp(socket: Arc<UdpSocket>, context: Arc<ResolverContext>) {
         };
         match context.decide(&buffer[..len], Transport::Udp) {
             QueryDecision::Drop => {}
-            QueryDecision::Answer(response) => reply(&socket, &response, client),
+            QueryDecision::Respond(response) => reply(&socket, &response, client),
             QueryDecision::Forward(query, permit) => {
                 let (socket, context) = (Arc::clone(&socket), Arc::clone(&context));
                 forwards.spawn(async move {
@@ -274,7 +274,7 @@ async fn serve_connection(mut stream: TcpStream, context: Arc<ResolverContext>) 
         context.throttle().await;
         let response = match context.decide(&buffer[..len], Transport::Tcp) {
             QueryDecision::Drop => return,
-            QueryDecision::Answer(response) => response,
+            QueryDecision::Respond(response) => response,
             QueryDecision::Forward(query, permit) => {
                 let response = context.forward(&query).await;
                 drop(permit);
