@@ -210,16 +210,16 @@ impl DockerPlugin {
     /// If the driver is disabled, Docker's calls get an error that says so.
     pub fn start(agent: &Arc<DockerHandle>, config: &config::Docker) -> Self {
         let (stop, stopped) = watch::channel(false);
-        let known = Arc::new(DockerIdStore::load(agent));
-        let (wake, released) = (Arc::<Notify>::default(), Arc::<AddressTracker>::default());
+        let ids = Arc::new(DockerIdStore::load(agent));
+        let (wake, addresses) = (Arc::<Notify>::default(), Arc::<AddressTracker>::default());
         let driver = |scope| {
             Arc::new(Driver {
                 agent: agent.clone(),
                 docker: DockerClient::new(config.engine.to_path_buf()),
-                ids: known.clone(),
+                ids: ids.clone(),
                 scope,
                 wake: wake.clone(),
-                addresses: released.clone(),
+                addresses: addresses.clone(),
                 recently_removed: Mutex::default(),
                 restart_problems: Mutex::default(),
                 interface_problems: Mutex::default(),

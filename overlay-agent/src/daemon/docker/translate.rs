@@ -50,7 +50,7 @@ pub struct DockerNetworkSpec {
 impl DockerNetworkSpec {
     pub fn from_request(create: &CreateNetwork) -> Result<Self, ApiError> {
         let mut given = create.options();
-        let stands_for = given.remove(VNI_OPTION).and_then(|vni| vni.parse().ok());
+        let cluster_vni = given.remove(VNI_OPTION).and_then(|vni| vni.parse().ok());
         let given = given
             .iter()
             .map(|(name, value)| (name.as_str(), Some(value.as_str())));
@@ -61,7 +61,7 @@ impl DockerNetworkSpec {
             connectivity: options.connectivity(create.is_internal()),
             options,
             pools: create.pools().cloned().collect(),
-            cluster_vni: stands_for.and_then(|vni| Vni::new(vni).ok()),
+            cluster_vni: cluster_vni.and_then(|vni| Vni::new(vni).ok()),
         })
     }
 
