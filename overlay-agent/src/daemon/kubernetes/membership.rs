@@ -73,7 +73,7 @@ impl Controller {
                 return Ok(());
             };
             if let LeaseHolder::Expired(since) = self.lease_holder(lease).await? {
-                return match own.machine.is_manager_eligible()
+                return match own.node.is_manager_eligible()
                     && self.are_all_nodes_newer(since).await?
                 {
                     true => self.clear_join_secret(&secret).await,
@@ -82,7 +82,7 @@ impl Controller {
             }
             return Err(error).context("failed to join the overlay cluster");
         }
-        if !own.machine.is_manager_eligible() {
+        if !own.node.is_manager_eligible() {
             return Err(problem_error(
                 Severity::Warning,
                 ProblemCode::KUBERNETES_CLUSTER_PENDING,

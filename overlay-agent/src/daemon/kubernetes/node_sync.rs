@@ -44,7 +44,7 @@ impl Controller {
             let has_token = self.manager_token.exists()
                 && self
                     .local_node()
-                    .is_some_and(|own| own.machine.is_manager_eligible());
+                    .is_some_and(|own| own.node.is_manager_eligible());
             let result = match self.agent.membership_state() {
                 MembershipState::Member {
                     id,

@@ -36,7 +36,7 @@ const SCALE_DOWN_TAINTS: [&str; 2] = ["ToBeDeletedByClusterAutoscaler", "karpent
 /// The relevant fields of this host's Kubernetes Node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LocalKubernetesNode {
-    pub machine: KubernetesNode,
+    pub node: KubernetesNode,
     /// The Node's addresses to advertise, at most one per IP family.
     pub addresses: Vec<IpAddr>,
     /// One sample address for each IP family that the Node's pods must have.
@@ -64,7 +64,7 @@ impl LocalKubernetesNode {
             families.clone_from(&addresses);
         }
         Self {
-            machine: parse_node(node),
+            node: parse_node(node),
             addresses,
             families,
             zone: node.labels().get("topology.kubernetes.io/zone").cloned(),
@@ -307,7 +307,7 @@ mod tests {
         ));
         assert_eq!(format!("{:?}", node.addresses), "[192.0.2.1, 2001:db8::1]");
         assert_eq!(format!("{:?}", node.families), "[10.244.1.0]");
-        assert!(node.machine.is_control_plane && node.machine.is_leaving && !node.machine.is_ready);
+        assert!(node.node.is_control_plane && node.node.is_leaving && !node.node.is_ready);
     }
 
     #[test]
