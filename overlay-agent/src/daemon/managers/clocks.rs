@@ -102,7 +102,7 @@ impl Inner {
         });
         let responses = targets.into_iter().map(|manager| async move {
             let request = RaftRequest::Clock {
-                head: self.connections.head(address::peer_index(manager)?),
+                head: self.connections.header(address::peer_index(manager)?),
             };
             let call = self
                 .connections

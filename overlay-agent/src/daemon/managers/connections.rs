@@ -86,7 +86,7 @@ impl RaftConnections {
     }
 
     /// Builds the header for a Raft message to manager `to`.
-    pub fn head(&self, to: PeerIndex) -> RaftHeader {
+    pub fn header(&self, to: PeerIndex) -> RaftHeader {
         RaftHeader {
             log: self
                 .reader
@@ -150,8 +150,8 @@ impl RaftConnections {
         let connections = self.clone();
         let task = tokio::spawn(async move {
             let _permit = permit;
-            let answer = connections.send_request(&pool, address, &request).await;
-            match &answer {
+            let result = connections.send_request(&pool, address, &request).await;
+            match &result {
                 Ok(_) => connections.mark_seen(to),
                 Err(
                     error @ (ClientError::Peer(_)
@@ -164,7 +164,7 @@ impl RaftConnections {
                     lock(&connections.rejections).remove(&to);
                 }
             }
-            answer
+            result
         });
         match task.await {
             Ok(Ok(RaftResponse::Rejected(rejection))) => Err(RaftCallError::Rejected {

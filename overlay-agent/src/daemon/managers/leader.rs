@@ -250,7 +250,7 @@ impl Inner {
                     break;
                 }
                 let request = RaftRequest::Digests {
-                    head: self.connections.head(index),
+                    head: self.connections.header(index),
                     digests: digests.clone(),
                 };
                 match self

@@ -222,8 +222,9 @@ impl Inner {
 
     fn leader(&self) -> Option<(NodeId, SocketAddr)> {
         let leader = self.raft.metrics().borrow().current_leader?;
-        let in_roster = self.with_log(|log| address::lookup_in_member_list(log?, leader));
-        let ManagerAddress { node, control } = in_roster.or_else(|| self.raft_address(leader))?;
+        let in_member_list = self.with_log(|log| address::lookup_in_member_list(log?, leader));
+        let ManagerAddress { node, control } =
+            in_member_list.or_else(|| self.raft_address(leader))?;
         Some((node, control))
     }
 

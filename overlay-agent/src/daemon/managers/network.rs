@@ -58,7 +58,7 @@ impl RaftPeerClient {
         let to = self.target;
         let index =
             address::peer_index(to).ok_or_else(|| unreachable(&RaftCallError::NoAddress { to }))?;
-        let request = request(self.connections.head(index));
+        let request = request(self.connections.header(index));
         let response = self
             .connections
             .call(to, self.address, request)
