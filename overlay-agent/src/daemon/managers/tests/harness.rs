@@ -245,7 +245,7 @@ impl TrustSource for TestBackend {
         });
         match in_log {
             None | Some(MemberStatus::Unknown) => fallback.unwrap_or(MemberStatus::Unknown),
-            Some(standing) => standing,
+            Some(status) => status,
         }
     }
 }
