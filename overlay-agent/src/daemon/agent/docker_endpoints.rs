@@ -275,7 +275,7 @@ impl DockerHandle {
             return Ok(false);
         };
         runtime
-            .moved(endpoint, netns.clone(), interface.clone())
+            .set_endpoint_location(endpoint, netns.clone(), interface.clone())
             .await;
         self.resolvers
             .ensure_resolver(&LocalEndpoint {
@@ -304,9 +304,14 @@ impl DockerHandle {
             NetnsRef::Runtime(endpoint.mac),
             pending_device_name(endpoint.vni, endpoint.mac),
         );
-        runtime.moved(&endpoint, netns, interface).await;
+        runtime
+            .set_endpoint_location(&endpoint, netns, interface)
+            .await;
         self.resolvers.close(vni, name).await;
-        if timeout(RELEASE_TIMEOUT, runtime.applied()).await.is_err() {
+        if timeout(RELEASE_TIMEOUT, runtime.wait_until_applied())
+            .await
+            .is_err()
+        {
             tracing::debug!(target: LOG,
                 endpoint = name,
                 "the reconciler is busy; Docker removes the interface without waiting for it"

@@ -141,7 +141,7 @@ impl EndpointApi {
         })?;
         self.resolvers.close(endpoint.vni, &endpoint.name).await;
         self.resolvers.update_dns_names(&runtime);
-        if !endpoint.exposed.owns.is_empty() && !runtime.is_abandoned() {
+        if !endpoint.exposed.owns.is_empty() && !runtime.has_lost_managers() {
             // Release the subnets before returning, because another node may request them next.
             let _guard = self.grants.lock().await;
             let _ignored = exposed::sync_subnet_grants(&runtime).await;

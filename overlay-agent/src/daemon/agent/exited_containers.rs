@@ -44,7 +44,7 @@ impl NamespaceWatcher {
                 for endpoint in node.endpoints() {
                     if let Some(process) = moved.get(&host_device(&endpoint)) {
                         let netns = NetnsRef::Pid(*process);
-                        node.known_by(&endpoint, netns.clone()).await;
+                        node.set_endpoint_netns(&endpoint, netns.clone()).await;
                         watcher
                             .resolvers
                             .ensure_resolver(&LocalEndpoint { netns, ..endpoint })

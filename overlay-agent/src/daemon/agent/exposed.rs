@@ -106,7 +106,7 @@ pub(super) async fn sync_subnet_grants(runtime: &NodeRuntime) -> Result<(), ApiE
                 .all(|(key, version)| view.rows.get(key).map_or(0, |row| row.version) != *version)
         })
         .await;
-    runtime.applied().await;
+    runtime.wait_until_applied().await;
     Ok(())
 }
 

@@ -121,7 +121,7 @@ impl KubernetesHandle {
             .current
             .runtime()
             .ok()
-            .filter(|it| it.is_abandoned())?
+            .filter(|it| it.has_lost_managers())?
             .view();
         Some(view.peers.get(&view.node)?.index)
     }

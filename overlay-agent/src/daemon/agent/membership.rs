@@ -197,7 +197,7 @@ impl NodeLifecycle {
     pub(super) async fn join(&self, request: JoinRequest) -> Result<Own, ApiError> {
         let _guard = self.membership_lock.lock().await;
         if let HostState::Running(runtime) = self.current.state()
-            && runtime.is_abandoned()
+            && runtime.has_lost_managers()
         {
             return self.rejoin(runtime, &request).await;
         }

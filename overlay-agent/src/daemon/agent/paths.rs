@@ -97,7 +97,7 @@ fn pinged_path(
     let problem = match pinged {
         Some(_) if latency.is_some() => None,
         Some(_) => runtime
-            .cause(PathId {
+            .diagnose_path(PathId {
                 peer: node.index,
                 kind,
             })

@@ -258,7 +258,7 @@ async fn wait_until_applied(runtime: &NodeRuntime, service: &ClusterService, sho
         (found.as_ref() == should_exist.then_some(service)).then_some(())
     };
     let _seen = wait_until_visible(runtime, is_visible).await;
-    runtime.applied().await;
+    runtime.wait_until_applied().await;
 }
 
 fn describe_service(

@@ -107,7 +107,7 @@ impl EndpointAttacher {
         if let Err(error) = result {
             let _rolled_back = self
                 .machine
-                .with(|machine, now, rng| machine.detach(&network, &endpoint.name, now, rng));
+                .update(|machine, now, rng| machine.detach(&network, &endpoint.name, now, rng));
             let _unwritten = self.writer.persist_endpoints().await;
             return Err(error);
         }
@@ -121,7 +121,7 @@ impl EndpointAttacher {
     pub async fn detach(&self, network: &str, name: &str) -> Result<LocalEndpoint, DetachError> {
         let endpoint = self
             .machine
-            .with(|machine, now, rng| machine.detach(network, name, now, rng))?;
+            .update(|machine, now, rng| machine.detach(network, name, now, rng))?;
         let attempt = self.machine.desired_attempt();
         if !is_provisional(name) {
             self.reporter.emit(NodeEventKind::EndpointDetached {
@@ -156,7 +156,7 @@ impl EndpointAttacher {
                 let network = &request.network;
                 let _rolled_back = self
                     .machine
-                    .with(|machine, _, _| machine.unreserve(network, reservation.address));
+                    .update(|machine, _, _| machine.unreserve(network, reservation.address));
             }
             return Err(error.into());
         }
@@ -166,7 +166,7 @@ impl EndpointAttacher {
     /// Releases a reserved IP address and persists the change.
     pub async fn unreserve(&self, network: &str, address: IpAddr) -> Result<(), ReleaseError> {
         self.machine
-            .with(|machine, _, _| machine.unreserve(network, address))?;
+            .update(|machine, _, _| machine.unreserve(network, address))?;
         Ok(self.writer.persist_reservations().await?)
     }
 
@@ -231,7 +231,7 @@ impl EndpointAttacher {
         netns: NetnsRef,
         interface: String,
     ) {
-        self.machine.with(|machine, now, rng| {
+        self.machine.update(|machine, now, rng| {
             machine.set_endpoint_netns(endpoint.vni, &endpoint.name, netns, interface, now, rng);
         });
         if let Err(error) = self.writer.persist_endpoints().await {
@@ -244,7 +244,7 @@ impl EndpointAttacher {
     pub async fn rename(&self, vni: Vni, from: &str, to: &str) -> bool {
         let renamed = self
             .machine
-            .with(|machine, now, rng| machine.rename_endpoint(vni, from, to, now, rng));
+            .update(|machine, now, rng| machine.rename_endpoint(vni, from, to, now, rng));
         if let Err(error) = self.writer.persist_endpoints().await {
             tracing::warn!(target: LOG, %error, "failed to store an endpoint's new name; the agent will use the old name after a \
                  restart");
@@ -274,7 +274,7 @@ impl EndpointAttacher {
     ) -> Result<(), StateError> {
         let result = self
             .machine
-            .with(|machine, now, rng| machine.relabel(vni, endpoint, labels, now, rng));
+            .update(|machine, now, rng| machine.relabel(vni, endpoint, labels, now, rng));
         if let Err(error) = result {
             tracing::warn!(target: LOG, %error, endpoint, "failed to publish all of an endpoint's labels to the other nodes");
         }
@@ -285,7 +285,7 @@ impl EndpointAttacher {
     pub fn set_aliases(&self, vni: Vni, endpoint: &str, names: &BTreeSet<String>) {
         let result = self
             .machine
-            .with(|machine, now, rng| machine.set_aliases(vni, endpoint, names, now, rng));
+            .update(|machine, now, rng| machine.set_aliases(vni, endpoint, names, now, rng));
         if let Err(error) = result {
             tracing::warn!(target: LOG, %error, endpoint, "failed to publish all of an endpoint's aliases to the other nodes");
         }

@@ -112,7 +112,7 @@ impl BackendMonitor {
     /// Counts the connections of each backend. This reads the whole BPF connection table, unless
     /// the node knows no services.
     pub fn count_connections(&self) -> Result<ConnectionCounts, BpfError> {
-        if self.machine.look(|machine| machine.services().is_empty()) {
+        if self.machine.read(|machine| machine.services().is_empty()) {
             return Ok(ConnectionCounts::default());
         }
         let Some(pinned) = PinnedBpf::open(&self.pins)? else {
@@ -133,7 +133,7 @@ impl BackendMonitor {
         counts: &ConnectionCounts,
         filter: impl Fn(&ClusterService) -> bool,
     ) -> Vec<Service> {
-        self.machine.look(|machine| {
+        self.machine.read(|machine| {
             let (view, services) = (machine.view(), machine.services());
             let all = services.iter().filter(|(service, _)| filter(service));
             let all = all.filter_map(|(service, backends)| {
@@ -161,7 +161,7 @@ impl BackendMonitor {
     pub(super) async fn probe_backends(self: Arc<Self>) {
         let mut outcomes = self.machine.outcomes();
         loop {
-            if self.machine.look(|machine| machine.services().is_empty()) {
+            if self.machine.read(|machine| machine.services().is_empty()) {
                 if outcomes.changed().await.is_err() {
                     return;
                 }
@@ -193,7 +193,7 @@ impl BackendMonitor {
                 Some(Ok((peer, liveness))) = calls.join_next() => health.handle_connect_outcome(peer, liveness),
                 _ = ticks.tick() => {
                     let outcome = self.machine.outcome();
-                    let paths = self.machine.look(|machine| machine.backend_paths()).into_iter().filter_map(|path| {
+                    let paths = self.machine.read(|machine| machine.backend_paths()).into_iter().filter_map(|path| {
                         let is_closed = path.kind == PathKind::Encrypted && outcome.keyless_peers.contains(&path.peer);
                         (is_closed || outcome.paths.contains_key(&path)).then_some((path, is_closed))
                     });
@@ -213,9 +213,9 @@ impl BackendMonitor {
                     let now = health.unreachable_paths();
                     if now != unreachable {
                         unreachable.clone_from(&now);
-                        self.machine.with(|machine, time, rng| machine.set_unreachable_paths(now, time, rng));
+                        self.machine.update(|machine, time, rng| machine.set_unreachable_paths(now, time, rng));
                     }
-                    if self.machine.look(|machine| machine.services().is_empty()) {
+                    if self.machine.read(|machine| machine.services().is_empty()) {
                         return;
                     }
                 }
@@ -253,7 +253,7 @@ impl BackendMonitor {
         let mut outcomes = self.machine.outcomes();
         let mut previous: Option<Vec<Service>> = None;
         while outcomes.changed().await.is_ok() {
-            if !self.machine.look(|machine| machine.is_synced()) {
+            if !self.machine.read(|machine| machine.is_synced()) {
                 continue;
             }
             let now = self.services(&ConnectionCounts::default(), |_| true);

@@ -60,7 +60,7 @@ impl GossipLoop {
             let deadline = self
                 .machine
                 .clock
-                .to_tokio(self.machine.look(|machine| machine.deadline()));
+                .to_tokio(self.machine.read(|machine| machine.deadline()));
             // Enforce a minimum interval, so that other tasks can run even if timers are constantly
             // due.
             let deadline = deadline.max(next_tick);
@@ -68,7 +68,7 @@ impl GossipLoop {
             // sleep.
             if deadline <= Instant::now() {
                 self.machine
-                    .with(|machine, now, rng| machine.advance(now, rng));
+                    .update(|machine, now, rng| machine.advance(now, rng));
                 next_tick = Instant::now() + MIN_TICK_INTERVAL;
                 continue;
             }
@@ -93,7 +93,7 @@ impl GossipLoop {
     /// Handles the datagram in `bytes`, whose length and source are `first`, and then any datagrams
     /// queued in the socket. Returns the number handled, which is at most [`MAX_RECEIVE_BURST`].
     fn receive_burst(&self, first: (usize, SocketAddr), bytes: &mut [u8]) -> usize {
-        self.machine.with(|machine, now, rng| {
+        self.machine.update(|machine, now, rng| {
             let (mut len, mut from) = first;
             for handled in 1..=MAX_RECEIVE_BURST {
                 let source = SocketAddr::new(from.ip().to_canonical(), from.port());

@@ -46,7 +46,7 @@ impl KeySync {
     pub(super) async fn pull_secrets(self: Arc<Self>) {
         let mut backoff = RETRY_BACKOFF;
         loop {
-            let wanted: Vec<_> = {
+            let requested: Vec<_> = {
                 let live = self.machine.view().epochs.live.clone();
                 let mut pending = self.queues.pending();
                 // Keep requests for epochs that are newer than any live epoch, because the view may
@@ -63,25 +63,25 @@ impl KeySync {
                     .copied()
                     .collect()
             };
-            if wanted.is_empty() {
+            if requested.is_empty() {
                 backoff.reset();
                 self.reporter
-                    .problem(ProblemCode::EPOCH_SECRETS_UNAVAILABLE, None);
+                    .set_problem(ProblemCode::EPOCH_SECRETS_UNAVAILABLE, None);
                 self.queues.secrets_requested.notified().await;
                 continue;
             }
-            match self.upstream.pull_secrets(wanted.clone()).await {
+            match self.upstream.pull_secrets(requested.clone()).await {
                 Ok(received) => {
                     for (name, secrets) in received {
                         self.queues.pending().pending_secrets.remove(&name);
-                        let result = self.machine.with(|machine, now, rng| {
+                        let result = self.machine.update(|machine, now, rng| {
                             machine.handle_secrets(name, secrets, now, rng)
                         });
                         if let Err(error) = result {
                             tracing::warn!(target: LOG, %name, %error, "rejected the secrets received for an epoch");
                         }
                     }
-                    let any_pending = wanted
+                    let any_pending = requested
                         .iter()
                         .any(|name| self.queues.pending().pending_secrets.contains(name));
                     if !any_pending {
@@ -96,7 +96,7 @@ impl KeySync {
                 }
                 Err(error) => {
                     if backoff.failures() > 2 {
-                        self.reporter.problem(
+                        self.reporter.set_problem(
                             ProblemCode::EPOCH_SECRETS_UNAVAILABLE,
                             Some(Message::from_display(&error)),
                         );

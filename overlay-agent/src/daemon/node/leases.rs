@@ -104,7 +104,7 @@ impl AddressLeaser {
             // harmless, because a later attempt includes this change too.
             let result = self
                 .machine
-                .with(|machine, now, rng| attempt(machine, skip_cooldown, now, rng));
+                .update(|machine, now, rng| attempt(machine, skip_cooldown, now, rng));
             (result, self.machine.desired_attempt())
         };
         match try_allocate(false) {
@@ -146,9 +146,9 @@ impl AddressLeaser {
                 Err(error) => error,
             };
             let step = match error.command_error() {
-                Some(LogCommandError::Block(refusal)) => self
+                Some(LogCommandError::Block(rejection)) => self
                     .machine
-                    .look(|machine| search.on_lease_rejected(machine, &command, refusal)),
+                    .read(|machine| search.on_lease_rejected(machine, &command, rejection)),
                 // The outcome may be unknown, so check the view for the lease. Retrying is safe,
                 // because a repeated command takes effect only once.
                 _ => SearchStep::WaitForView,
@@ -196,7 +196,9 @@ impl AddressLeaser {
 
     /// Waits a few seconds for a view that is newer than `version`. Returns whether one arrived.
     async fn wait_for_newer_view(&self, version: ViewVersion) -> bool {
-        self.views.comes(|view| view.version > version).await
+        self.views
+            .wait_for_view(|view| view.version > version)
+            .await
     }
 
     /// Returns whether the reconciler has applied the latest desired state, so that no detached
@@ -212,7 +214,7 @@ impl AddressLeaser {
     ) -> Result<CommandOutcome, UpstreamError> {
         let outcome = self.upstream.propose(command.clone()).await?;
         self.views
-            .comes(|view| view_reflects_outcome(view, command, &outcome))
+            .wait_for_view(|view| view_reflects_outcome(view, command, &outcome))
             .await;
         Ok(outcome)
     }
@@ -237,7 +239,7 @@ impl AddressLeaser {
         for _family in 0..2 {
             if let Some(command @ Command::LeaseBlock { .. }) = self
                 .machine
-                .with(|machine, now, _| machine.next_lease_command(now))
+                .update(|machine, now, _| machine.next_lease_command(now))
             {
                 self.propose_lease_change(&command).await?;
             }
@@ -252,7 +254,7 @@ impl AddressLeaser {
         while self.is_kernel_in_sync()
             && let Some(command) = self
                 .machine
-                .with(|machine, now, _| machine.next_lease_command(now))
+                .update(|machine, now, _| machine.next_lease_command(now))
         {
             if let Err(error) = self.propose_lease_change(&command).await {
                 tracing::debug!(target: LOG, %error, ?command, "failed to update the address block leases");
@@ -271,7 +273,7 @@ impl AddressLeaser {
             let command = match self.is_kernel_in_sync() {
                 true => self
                     .machine
-                    .with(|machine, now, _| machine.yield_address(&request, split, now)),
+                    .update(|machine, now, _| machine.yield_address(&request, split, now)),
                 false => None,
             };
             let Some(command) = command else {
@@ -280,7 +282,7 @@ impl AddressLeaser {
                 let soon = self.machine.clock.now() + PROPAGATION_DELAY;
                 if !self
                     .machine
-                    .look(|machine| machine.can_yield_address(&request, split, soon))
+                    .read(|machine| machine.can_yield_address(&request, split, soon))
                 {
                     return false;
                 }

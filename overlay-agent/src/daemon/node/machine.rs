@@ -78,7 +78,7 @@ pub(super) struct NodeState {
 impl SharedMachine {
     /// `view` must be the view with which the state machine was created.
     pub fn new(
-        member: NodeMachine,
+        machine: NodeMachine,
         view: Arc<ClusterView>,
         clock: MonotonicClock,
         queues: Arc<ActionQueues>,
@@ -87,7 +87,7 @@ impl SharedMachine {
         members: Arc<LiveMembers>,
     ) -> Self {
         Self {
-            machine: Mutex::new(member),
+            machine: Mutex::new(machine),
             state: Mutex::default(),
             clock,
             queues,
@@ -101,27 +101,30 @@ impl SharedMachine {
     }
 
     /// Passes the locked state machine to a read-only closure. No actions are dispatched.
-    pub fn look<T>(&self, look: impl FnOnce(&NodeMachine) -> T) -> T {
-        look(&self.machine())
+    pub fn read<T>(&self, read: impl FnOnce(&NodeMachine) -> T) -> T {
+        read(&self.machine())
     }
 
     /// Calls `work` with the locked state machine, then publishes any new view and dispatches the
     /// resulting actions.
     ///
     /// The lock is held during dispatch to keep the actions in order. Dispatching never blocks.
-    pub fn with<T>(&self, work: impl FnOnce(&mut NodeMachine, Instant, &mut ThreadRng) -> T) -> T {
-        let mut member = self.machine();
-        let done = work(&mut member, self.clock.now(), &mut rand::rng());
+    pub fn update<T>(
+        &self,
+        work: impl FnOnce(&mut NodeMachine, Instant, &mut ThreadRng) -> T,
+    ) -> T {
+        let mut machine = self.machine();
+        let result = work(&mut machine, self.clock.now(), &mut rand::rng());
         let known = self.view.borrow().version;
-        if member.view().version != known {
-            self.publish_view(member.view());
+        if machine.view().version != known {
+            self.publish_view(machine.view());
         }
-        for action in member.take_actions() {
+        for action in machine.take_actions() {
             self.execute(action);
         }
-        drop(member);
+        drop(machine);
         self.deadline_changed.notify_one();
-        done
+        result
     }
 
     fn execute(&self, action: NodeAction) {
@@ -208,14 +211,14 @@ impl SharedMachine {
     }
 
     pub(super) fn abort_sync(&self, peer: NodeId) {
-        self.with(|machine, now, rng| machine.finish_sync(peer, None, now, rng));
+        self.update(|machine, now, rng| machine.finish_sync(peer, None, now, rng));
     }
 
     /// Handles an outcome, drift report or SA usage report. Runs on the reconciler's thread.
     pub(super) fn on_reconciler_event(&self, event: ReconcilerEvent) {
         match event {
             ReconcilerEvent::Outcome(outcome) => {
-                self.with(|machine, now, rng| {
+                self.update(|machine, now, rng| {
                     machine.handle_applied(outcome.attempt, &outcome.installed_sas, now, rng);
                 });
                 let before = self.outcome.send_replace(Arc::new(outcome));
@@ -246,7 +249,7 @@ impl SharedMachine {
                 })
             }
             ReconcilerEvent::Usage(usage) => {
-                self.with(|machine, _, _| {
+                self.update(|machine, _, _| {
                     for ((peer, slot), usage) in &usage {
                         machine.handle_usage(*peer, *slot, *usage);
                     }
@@ -279,8 +282,8 @@ impl SharedMachine {
 
     /// Calls `read` with both the state machine and the [`NodeState`] locked.
     pub fn inspect<T>(&self, read: impl FnOnce(&NodeMachine, &NodeState) -> T) -> T {
-        let member = self.machine();
-        read(&member, &self.state())
+        let machine = self.machine();
+        read(&machine, &self.state())
     }
 
     /// Records whether the node is leaving the cluster, which suppresses alarms and the eviction event.
@@ -289,7 +292,7 @@ impl SharedMachine {
     }
 
     /// Returns whether the managers have reported that this node was removed from the cluster.
-    pub fn is_put_out(&self) -> bool {
+    pub fn is_evicted(&self) -> bool {
         self.state().eviction_reason.is_some()
     }
 
@@ -302,7 +305,7 @@ impl SharedMachine {
         drop(state);
         if is_new {
             self.reporter.emit(NodeEventKind::Evicted { reason });
-            self.with(|machine, now, rng| machine.handle_removal(now, rng));
+            self.update(|machine, now, rng| machine.handle_removal(now, rng));
         }
     }
 
@@ -312,7 +315,7 @@ impl SharedMachine {
     }
 
     /// Subscribes to the node's current cluster view and all later views.
-    pub fn views(&self) -> watch::Receiver<Arc<ClusterView>> {
+    pub fn subscribe_views(&self) -> watch::Receiver<Arc<ClusterView>> {
         self.view.subscribe()
     }
 
@@ -331,44 +334,45 @@ impl SharedMachine {
 
     /// Returns a copy of this node's endpoints.
     pub fn endpoints(&self) -> Vec<LocalEndpoint> {
-        self.look(|member| member.endpoints().to_vec())
+        self.read(|machine| machine.endpoints().to_vec())
     }
 
     pub fn reservations(&self) -> Vec<Reservation> {
-        self.look(|member| member.endpoints().reservations().cloned().collect())
+        self.read(|machine| machine.endpoints().reservations().cloned().collect())
     }
 
     /// Returns the accepted endpoints of all nodes, including this node. A local endpoint is
     /// included only after it has been announced through gossip.
-    pub fn everybody(&self) -> Vec<(NodeId, EndpointRecord)> {
-        self.look(|member| {
-            let own = member.view().node;
-            let others = member.accepted_endpoints().endpoints();
-            let mine = member.gossip().store().records_of(own);
-            let mine = mine.filter_map(|signed| match signed.record().content.into_body() {
+    pub fn cluster_endpoints(&self) -> Vec<(NodeId, EndpointRecord)> {
+        self.read(|machine| {
+            let own = machine.view().node;
+            let others = machine.accepted_endpoints().endpoints();
+            let local = machine.gossip().store().records_of(own);
+            let local = local.filter_map(|signed| match signed.record().content.into_body() {
                 Some(RecordBody::Endpoint(endpoint)) if endpoint.vni != ALIAS_VNI => {
                     Some((own, endpoint))
                 }
                 _ => None,
             });
-            mine.chain(others.map(|(node, endpoint)| (*node, endpoint.clone())))
+            local
+                .chain(others.map(|(node, endpoint)| (*node, endpoint.clone())))
                 .collect()
         })
     }
 
     /// Returns the reason why the endpoint with the host device `device` cannot carry traffic: its
     /// setup failed, or its network is closed. Returns `None` if the endpoint works.
-    pub fn problem_of(&self, vni: Vni, device: &str) -> Option<Message> {
+    pub fn endpoint_problem(&self, vni: Vni, device: &str) -> Option<Message> {
         let outcome = self.outcome.borrow();
-        let refused = outcome.failed_endpoints.get(device);
-        refused.or_else(|| outcome.closed.get(&vni)).cloned()
+        let failure = outcome.failed_endpoints.get(device);
+        failure.or_else(|| outcome.closed.get(&vni)).cloned()
     }
 
     /// Returns the nodes that gossip reports as up, including this node.
-    pub fn alive(&self) -> BTreeSet<NodeId> {
-        self.look(|member| {
-            let mut up = member.gossip().membership().up().clone();
-            up.insert(member.view().node);
+    pub fn live_nodes(&self) -> BTreeSet<NodeId> {
+        self.read(|machine| {
+            let mut up = machine.gossip().membership().up().clone();
+            up.insert(machine.view().node);
             up
         })
     }

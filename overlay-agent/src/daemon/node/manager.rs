@@ -96,10 +96,10 @@ pub(super) trait RunningNode: Send + Sync {
     fn machine(&self) -> &SharedMachine;
 
     /// Releases an address that another node requests. Returns whether one was released.
-    fn give_up(&self, request: AddressReleaseRequest) -> BoxFuture<'_, bool>;
+    fn yield_address(&self, request: AddressReleaseRequest) -> BoxFuture<'_, bool>;
 
     /// Responds to an overview request from another node.
-    fn answer_query(
+    fn handle_overview(
         &self,
         caller: Caller,
         query: Vec<u8>,
@@ -328,14 +328,14 @@ impl Liveness for ManagerRole {
         let node = self
             .runtime()
             .filter(|_| since.elapsed() >= GOSSIP_WARMUP)?;
-        Some(node.machine().alive())
+        Some(node.machine().live_nodes())
     }
 
     fn used_addresses(&self, network: Vni) -> BTreeSet<IpAddr> {
         let node = self.runtime();
         node.map(|node| {
             node.machine()
-                .look(|machine| machine.used_addresses(network))
+                .read(|machine| machine.used_addresses(network))
         })
         .unwrap_or_default()
     }
@@ -385,7 +385,7 @@ impl ControlBackend for ManagerRole {
 
     fn on_acknowledgement(&self, message: Acknowledgement) {
         if let Some(node) = self.runtime()
-            && let Err(error) = node.machine().with(|machine, now, rng| {
+            && let Err(error) = node.machine().update(|machine, now, rng| {
                 machine.handle_acknowledgement(message.from, &message, now, rng)
             })
         {
@@ -402,13 +402,13 @@ impl ControlBackend for ManagerRole {
     fn handle_sync(&self, peer: NodeId, message: &[u8]) -> Result<Vec<u8>, SyncError> {
         let node = self.runtime().ok_or(SyncError::Unexpected)?;
         node.machine()
-            .with(|machine, now, rng| machine.respond_to_sync(peer, message, now, rng))
+            .update(|machine, now, rng| machine.respond_to_sync(peer, message, now, rng))
     }
 
     fn yield_address(&self, request: AddressReleaseRequest) -> BoxFuture<'_, bool> {
         Box::pin(async move {
             match self.runtime() {
-                Some(node) => node.give_up(request).await,
+                Some(node) => node.yield_address(request).await,
                 None => false,
             }
         })
@@ -421,7 +421,7 @@ impl ControlBackend for ManagerRole {
     ) -> BoxFuture<'_, Result<Vec<u8>, String>> {
         Box::pin(async move {
             let node = self.runtime().ok_or("its agent is shutting down")?;
-            node.answer_query(caller, request).await
+            node.handle_overview(caller, request).await
         })
     }
 

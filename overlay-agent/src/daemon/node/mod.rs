@@ -211,11 +211,11 @@ impl RunningNode for NodeRuntime {
         &self.machine
     }
 
-    fn give_up(&self, request: AddressReleaseRequest) -> BoxFuture<'_, bool> {
+    fn yield_address(&self, request: AddressReleaseRequest) -> BoxFuture<'_, bool> {
         Box::pin(self.leaser.yield_address(request))
     }
 
-    fn answer_query(
+    fn handle_overview(
         &self,
         caller: Caller,
         query: Vec<u8>,

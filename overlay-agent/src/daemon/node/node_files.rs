@@ -191,7 +191,7 @@ impl StateWriter {
             Err(error) => Some(Message::from_display(&error)),
         };
         self.reporter
-            .problem(ProblemCode::STATE_WRITE_FAILED, error);
+            .set_problem(ProblemCode::STATE_WRITE_FAILED, error);
     }
 
     fn write_reservations(&self) -> Result<(), StateError> {
@@ -200,7 +200,7 @@ impl StateWriter {
 
     /// Calls [`Self::persist_state`] whenever the view or the generation changes.
     pub(super) async fn persist_on_change(self: Arc<Self>) {
-        let mut views = self.machine.views();
+        let mut views = self.machine.subscribe_views();
         loop {
             tokio::select! {
                 changed = views.changed() => {

@@ -45,14 +45,14 @@ use crate::{
 /// Access to the state machine, the cluster view and the manager role.
 impl NodeRuntime {
     pub fn read<T>(&self, read: impl FnOnce(&NodeMachine) -> T) -> T {
-        self.machine.look(read)
+        self.machine.read(read)
     }
 
     pub fn update<T>(
         &self,
         work: impl FnOnce(&mut NodeMachine, Instant, &mut ThreadRng) -> T,
     ) -> T {
-        self.machine.with(work)
+        self.machine.update(work)
     }
 
     pub fn outcomes(&self) -> watch::Receiver<Arc<ApplyOutcome>> {
@@ -64,7 +64,7 @@ impl NodeRuntime {
     }
 
     pub fn subscribe_views(&self) -> watch::Receiver<Arc<ClusterView>> {
-        self.machine.views()
+        self.machine.subscribe_views()
     }
 
     pub fn endpoints(&self) -> Vec<LocalEndpoint> {
@@ -72,15 +72,15 @@ impl NodeRuntime {
     }
 
     pub fn cluster_endpoints(&self) -> Vec<(NodeId, EndpointRecord)> {
-        self.machine.everybody()
+        self.machine.cluster_endpoints()
     }
 
     pub fn endpoint_problem(&self, vni: Vni, device: &str) -> Option<Message> {
-        self.machine.problem_of(vni, device)
+        self.machine.endpoint_problem(vni, device)
     }
 
     pub fn live_nodes(&self) -> BTreeSet<NodeId> {
-        self.machine.alive()
+        self.machine.live_nodes()
     }
 
     pub fn reservations(&self) -> Vec<Reservation> {
@@ -88,7 +88,7 @@ impl NodeRuntime {
     }
 
     pub fn is_evicted(&self) -> bool {
-        self.machine.is_put_out()
+        self.machine.is_evicted()
     }
 
     pub async fn pull_view(&self) -> Result<(), UpstreamError> {
@@ -96,18 +96,18 @@ impl NodeRuntime {
     }
 
     pub async fn wait_for_view(&self, predicate: impl Fn(&ClusterView) -> bool) -> bool {
-        self.views.comes(predicate).await
+        self.views.wait_for_view(predicate).await
     }
 
     pub fn set_problem(&self, code: ProblemCode, error: Option<Message>) {
-        self.reporter.problem(code, error);
+        self.reporter.set_problem(code, error);
     }
 
     pub async fn unlock(&self, key: &UnlockKey) -> Result<(), StartError> {
         self.role.unlock(key).await
     }
 
-    pub fn is_abandoned(&self) -> bool {
+    pub fn has_lost_managers(&self) -> bool {
         self.role.has_lost_managers()
     }
 }
@@ -133,11 +133,16 @@ impl NodeRuntime {
         self.attacher.unreserve(network, address).await
     }
 
-    pub async fn known_by(&self, endpoint: &LocalEndpoint, netns: NetnsRef) {
+    pub async fn set_endpoint_netns(&self, endpoint: &LocalEndpoint, netns: NetnsRef) {
         self.attacher.set_endpoint_netns(endpoint, netns).await;
     }
 
-    pub async fn moved(&self, endpoint: &LocalEndpoint, netns: NetnsRef, interface: String) {
+    pub async fn set_endpoint_location(
+        &self,
+        endpoint: &LocalEndpoint,
+        netns: NetnsRef,
+        interface: String,
+    ) {
         self.attacher
             .set_endpoint_location(endpoint, netns, interface)
             .await;
@@ -160,7 +165,7 @@ impl NodeRuntime {
         self.attacher.set_aliases(vni, endpoint, names);
     }
 
-    pub async fn applied(&self) {
+    pub async fn wait_until_applied(&self) {
         self.attacher.wait_until_applied().await;
     }
 
@@ -175,15 +180,15 @@ impl NodeRuntime {
         self.probing.ping_peer(peer, kinds).await
     }
 
-    pub fn cause(&self, path: PathId) -> Option<PathProblem> {
+    pub fn diagnose_path(&self, path: PathId) -> Option<PathProblem> {
         self.probing.diagnose_path(path)
     }
 
-    pub async fn probe_quickly(&self, wanted: impl Fn() -> Vec<PathId>) -> Infallible {
-        self.quick_probing.run_quick_probes(wanted).await
+    pub async fn run_quick_probes(&self, paths: impl Fn() -> Vec<PathId>) -> Infallible {
+        self.quick_probing.run_quick_probes(paths).await
     }
 
-    pub fn paths_now(&self) -> BTreeMap<PathId, PathReport> {
+    pub fn current_path_reports(&self) -> BTreeMap<PathId, PathReport> {
         self.quick_probing.current_path_reports()
     }
 
@@ -193,18 +198,18 @@ impl NodeRuntime {
 
     pub fn services(
         &self,
-        counted: &ConnectionCounts,
-        wanted: impl Fn(&ClusterService) -> bool,
+        counts: &ConnectionCounts,
+        filter: impl Fn(&ClusterService) -> bool,
     ) -> Vec<Service> {
-        self.backends.services(counted, wanted)
+        self.backends.services(counts, filter)
     }
 
-    pub async fn survey(
+    pub async fn query_overview(
         &self,
         live: bool,
-        question: impl Fn(&NodeId) -> Vec<u8>,
+        request: impl Fn(&NodeId) -> Vec<u8>,
     ) -> BTreeMap<NodeId, Result<Vec<u8>, OverviewError>> {
-        self.overview.query_overview(live, question).await
+        self.overview.query_overview(live, request).await
     }
 
     pub fn last_seen(&self, node: &NodeId) -> Option<Timestamp> {

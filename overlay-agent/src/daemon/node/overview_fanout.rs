@@ -120,19 +120,19 @@ impl OverviewFanout {
         let (view, started) = (self.machine.view(), Instant::now());
         let others = view.peers.iter().filter(|(id, _)| **id != view.node);
         let queries = others.map(|(id, peer)| {
-            let (survey, id, address) = (self.clone(), *id, peer.contact.control);
+            let (fanout, id, address) = (self.clone(), *id, peer.contact.control);
             let is_outdated = peers_without_support([peer]).next().is_some();
             let request = request(&id);
             async move {
                 if is_outdated {
                     return (id, Err(OverviewError::Outdated));
                 }
-                if live && let Some(error) = survey.retry_failed_query(id, address, &request) {
+                if live && let Some(error) = fanout.retry_failed_query(id, address, &request) {
                     return (id, Err(error));
                 }
                 // Spawn a task for each query, so that the TLS handshakes run on all CPUs.
                 let response =
-                    tokio::spawn(survey.query_node(id, address, request, live, started)).await;
+                    tokio::spawn(fanout.query_node(id, address, request, live, started)).await;
                 (id, response.unwrap_or(Err(OverviewError::Unreachable)))
             }
         });
@@ -222,7 +222,7 @@ impl OverviewFanout {
         let (view, time) = (self.machine.view(), self.reporter.wall_time());
         let now_up = self
             .machine
-            .look(|machine| machine.gossip().membership().up().clone());
+            .read(|machine| machine.gossip().membership().up().clone());
         let mut up = self.last_up();
         up.extend(now_up.into_iter().map(|node| (node, time)));
         up.retain(|node, _| view.peers.contains_key(node));

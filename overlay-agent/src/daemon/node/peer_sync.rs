@@ -85,14 +85,14 @@ impl PeerSync {
             sleep(DOWN_CHECK_INTERVAL).await;
             while let Some(result) = calls.try_join_next() {
                 if let Ok((node, is_reachable)) = result {
-                    self.unheard().record_result(node, is_reachable);
+                    self.gossip_unreachable().record_result(node, is_reachable);
                 }
             }
             let view = self.machine.view();
             let down: Vec<_> = self
                 .machine
-                .look(|machine| machine.gossip().membership().down().collect());
-            let due = self.unheard().next_checks(
+                .read(|machine| machine.gossip().membership().down().collect());
+            let due = self.gossip_unreachable().next_checks(
                 self.machine.clock.now(),
                 down,
                 view.peers.len(),
@@ -202,17 +202,20 @@ impl PeerSync {
         connection: &mut ControlConnection,
         peer: NodeId,
     ) -> Result<(), ClientError> {
-        let (mut sync, mut message) = self.machine.with(|machine, _, _| machine.start_sync(peer));
+        let (mut sync, mut message) = self
+            .machine
+            .update(|machine, _, _| machine.start_sync(peer));
         for _ in 0..MAX_SYNC_MESSAGES {
             let response = connection.sync(message).await?;
             let next = self
                 .machine
-                .with(|machine, now, rng| machine.continue_sync(&mut sync, &response, now, rng));
+                .update(|machine, now, rng| machine.continue_sync(&mut sync, &response, now, rng));
             match next {
                 Ok(Some(next)) => message = next,
                 Ok(None) => {
-                    self.machine
-                        .with(|machine, now, rng| machine.finish_sync(peer, Some(sync), now, rng));
+                    self.machine.update(|machine, now, rng| {
+                        machine.finish_sync(peer, Some(sync), now, rng)
+                    });
                     return Ok(());
                 }
                 Err(error) => {
@@ -227,11 +230,11 @@ impl PeerSync {
     }
 
     /// Returns the nodes that gossip reports as down but that accept control connections.
-    pub fn answering(&self) -> BTreeSet<NodeId> {
-        self.unheard().reachable_over_tcp().collect()
+    pub fn reachable_over_tcp(&self) -> BTreeSet<NodeId> {
+        self.gossip_unreachable().reachable_over_tcp().collect()
     }
 
-    fn unheard(&self) -> MutexGuard<'_, GossipUnreachable> {
+    fn gossip_unreachable(&self) -> MutexGuard<'_, GossipUnreachable> {
         self.gossip_unreachable
             .lock()
             .unwrap_or_else(PoisonError::into_inner)

@@ -48,7 +48,7 @@ const REPLY_HEADER_LEN: usize = 8;
 pub struct Probing {
     machine: Arc<SharedMachine>,
     reporter: Arc<Reporter>,
-    space: ProbeNetns,
+    netns: ProbeNetns,
     pins: PathBuf,
     prober: Mutex<Prober>,
     problems: Mutex<BTreeSet<PathProblem>>,
@@ -70,13 +70,13 @@ impl Probing {
     pub(super) fn new(
         machine: Arc<SharedMachine>,
         reporter: Arc<Reporter>,
-        space: ProbeNetns,
+        netns: ProbeNetns,
         pins: PathBuf,
     ) -> Self {
         Self {
             machine,
             reporter,
-            space,
+            netns,
             pins,
             prober: Mutex::default(),
             problems: Mutex::default(),
@@ -123,7 +123,7 @@ impl Probing {
     }
 
     pub(super) async fn socket(&self) -> Option<UdpSocket> {
-        let opened = match self.space.socket().await {
+        let opened = match self.netns.socket().await {
             Ok(None) => return None,
             Ok(Some(socket)) => UdpSocket::from_std(socket).map_err(|error| error.to_string()),
             Err(error) => Err(error.to_string()),
@@ -247,8 +247,8 @@ impl Probing {
     /// Publishes the reduced path MTUs, and emits events for new and resolved path problems.
     fn emit_path_problems(&self) {
         let reports = self.reports().into_iter();
-        let narrow = reports.filter_map(|(path, report)| Some((path, report.reduced_mtu()?)));
-        self.space.set_reduced_mtus(narrow.collect());
+        let reduced_mtus = reports.filter_map(|(path, report)| Some((path, report.reduced_mtu()?)));
+        self.netns.set_reduced_mtus(reduced_mtus.collect());
         let now = self.path_problems();
         let mut known = self.problems.lock();
         let known = known.as_deref_mut();
@@ -290,9 +290,9 @@ impl Probing {
             reachable: Some(false),
             ..prober.report(path)?
         };
-        let hears = prober.receives_from_peer(self.machine.clock.now(), path);
+        let receives_from_peer = prober.receives_from_peer(self.machine.clock.now(), path);
         drop(prober);
-        self.diagnose_paths(&[(path, (report, hears))].into())
+        self.diagnose_paths(&[(path, (report, receives_from_peer))].into())
             .pop_first()
     }
 
@@ -303,7 +303,7 @@ impl Probing {
         if faulty.is_empty() {
             return BTreeSet::new();
         }
-        self.machine.look(|machine| {
+        self.machine.read(|machine| {
             let view = machine.view();
             let up = machine.gossip().membership().up();
             let peers = view.peers.iter().filter(|(node, _)| up.contains(node));

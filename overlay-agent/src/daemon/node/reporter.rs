@@ -45,7 +45,7 @@ impl Reporter {
 
     /// Sets the problem with this `code`, or clears it if `error` is `None`. Emits an event when
     /// the problem appears or is resolved.
-    pub fn problem(&self, code: ProblemCode, error: Option<Message>) {
+    pub fn set_problem(&self, code: ProblemCode, error: Option<Message>) {
         let before = match &error {
             Some(error) => self.problems().insert(code.clone(), error.clone()),
             None => self.problems().remove(&code),

@@ -78,7 +78,7 @@ impl RoleController {
     /// Returns whether the managers are unreachable or, on a manager, have no quorum. Returns
     /// `false` if this node has been evicted.
     pub fn has_lost_managers(&self) -> bool {
-        !self.machine.is_put_out()
+        !self.machine.is_evicted()
             && match self.manager.raft_manager() {
                 Some(manager) => !manager.has_quorum(),
                 None => self
@@ -117,7 +117,7 @@ impl RoleController {
     }
 
     pub(super) async fn watch_role(self: Arc<Self>) {
-        let mut views = self.machine.views();
+        let mut views = self.machine.subscribe_views();
         loop {
             views.mark_unchanged();
             self.manager.changed.send_modify(|count| *count += 1);

@@ -220,7 +220,7 @@ impl NodeRuntime {
         let stored_endpoints = endpoints::read(&directories.run)?;
         let accepted = restore_remote_endpoints(&directories, &stored.view);
         let backends = restore_backends(&directories.pins);
-        let (reconciler, inherited, begin) = ReconcilerThread::start(path)
+        let (reconciler, inherited, starter) = ReconcilerThread::start(path)
             .await
             .map_err(StartError::DataPath)?;
         let kubernetes_state = inherited
@@ -367,7 +367,7 @@ impl NodeRuntime {
             stop,
         });
         let weak = Arc::downgrade(&node.machine);
-        begin.start(move |event| {
+        starter.start(move |event| {
             if let Some(machine) = weak.upgrade() {
                 machine.on_reconciler_event(event);
             }
@@ -408,13 +408,13 @@ impl NodeRuntime {
 async fn prune_connections(
     machine: Arc<SharedMachine>,
     calls: Arc<PeerCallQueue>,
-    survey: Arc<OverviewFanout>,
+    overview: Arc<OverviewFanout>,
 ) {
     loop {
         sleep(PRUNE_INTERVAL).await;
         let view = machine.view();
         calls.prune(|node| view.peers.contains_key(node));
-        survey.prune_overview();
+        overview.prune_overview();
     }
 }
 

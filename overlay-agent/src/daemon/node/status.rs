@@ -97,22 +97,22 @@ impl NodeRuntime {
 
     fn build_status(
         &self,
-        member: &NodeMachine,
+        machine: &NodeMachine,
         state: &NodeState,
         outcome: &ApplyOutcome,
     ) -> RuntimeStatus {
         let now = self.machine.clock.now();
-        let view = member.view();
+        let view = machine.view();
         let mut problems = self.reporter.unresolved();
         let sends = |peer: PeerIndex| {
-            let slot = member.rotation().transmit(peer)?.slot;
+            let slot = machine.rotation().transmit(peer)?.slot;
             let slot = SlotKey {
                 direction: Direction::Out,
                 slot,
             };
             Some((peer, *state.usage.get(&(peer, slot))?))
         };
-        let usage = member
+        let usage = machine
             .rotation()
             .peers()
             .filter_map(|(peer, ..)| sends(peer))
@@ -121,20 +121,20 @@ impl NodeRuntime {
         for (peer, ..) in &outcome.installed_sas {
             *sas.entry(*peer).or_default() += 1;
         }
-        let membership = member.gossip().membership();
+        let membership = machine.gossip().membership();
         RuntimeStatus {
             node: view.node,
             name: view.own_name(),
             version: view.version,
             time: view.time,
             epochs: view.epochs.clone(),
-            peers: peers(member.rotation(), &usage, now),
+            peers: peers(machine.rotation(), &usage, now),
             gossip: GossipStatus {
                 up: membership.up().clone(),
                 down: membership.down().collect(),
-                tcp_reachable: self.peers.answering(),
-                records: member.gossip().tracked_objects(),
-                counters: member.gossip().counters(),
+                tcp_reachable: self.peers.reachable_over_tcp(),
+                records: machine.gossip().tracked_objects(),
+                counters: machine.gossip().counters(),
                 unsent: self.gossip.unsent(),
                 overflowed: self.gossip.overflowed(),
             },
@@ -152,7 +152,7 @@ impl NodeRuntime {
             },
             eviction_reason: state.eviction_reason.clone(),
             alarms: state.alarms.iter().cloned().collect(),
-            rejected: member
+            rejected: machine
                 .rejected_endpoints()
                 .map(|it| Finding::from_rejected_endpoint(it, view))
                 .collect(),

@@ -359,7 +359,7 @@ fn address(number: u8) -> SocketAddr {
     ([192, 0, 2, number], 7946).into()
 }
 
-fn applicant(key: &NodeKey, number: u8) -> JoinCandidate {
+fn join_candidate(key: &NodeKey, number: u8) -> JoinCandidate {
     JoinCandidate {
         key: MemberKey::new(key.public().to_bytes()).unwrap(),
         name: NodeName::new(format!("node-{number}")).unwrap(),
@@ -408,7 +408,7 @@ impl NodeTestCluster {
         let genesis = Genesis {
             cluster,
             authority: authority.clone(),
-            manager: applicant(&keys[0], 1),
+            manager: join_candidate(&keys[0], 1),
             tokens: Tokens {
                 worker: token(1),
                 manager: token(2),
@@ -431,7 +431,7 @@ impl NodeTestCluster {
         for (key, number) in keys.iter().zip(1..).skip(1) {
             log.apply(Command::Join {
                 token: worker,
-                applicant: applicant(key, number),
+                applicant: join_candidate(key, number),
             })
             .unwrap();
         }
@@ -469,11 +469,11 @@ impl NodeTestCluster {
             }
         });
         let hosts = hosts.collect();
-        let mut world = Self { log, hosts };
+        let mut test_cluster = Self { log, hosts };
         for number in 1..=size {
-            world.start(number).await;
+            test_cluster.start(number).await;
         }
-        world
+        test_cluster
     }
 
     fn host(&self, number: u8) -> &NodeTestHost {

@@ -92,7 +92,7 @@ impl ViewSync {
             }
         };
         let time = self.reporter.wall_time();
-        *self.managers_heard() = Some(time);
+        *self.managers_last_seen() = Some(time);
         let result = match self.apply_update(update) {
             Err(ViewUpdateError::Gap { .. }) => {
                 self.apply_update(self.upstream.pull_view(None).await?)
@@ -118,7 +118,7 @@ impl ViewSync {
             return Ok(());
         }
         self.machine
-            .with(|machine, now, rng| machine.update_view(update, now, rng))
+            .update(|machine, now, rng| machine.update_view(update, now, rng))
     }
 
     /// Passes to [`Upstream`] the managers whose address in gossip differs from their address in
@@ -126,30 +126,30 @@ impl ViewSync {
     fn locate_moved_managers(&self) {
         let moved = self
             .machine
-            .look(|machine| machine.moved_managers().collect());
+            .read(|machine| machine.moved_managers().collect());
         self.upstream.set_moved_managers(moved);
     }
 
     /// Waits a few seconds for a view that satisfies the predicate, fetching updates in the
     /// meantime. Returns whether such a view arrived.
-    pub async fn comes(&self, is_wanted: impl Fn(&ClusterView) -> bool) -> bool {
+    pub async fn wait_for_view(&self, predicate: impl Fn(&ClusterView) -> bool) -> bool {
         // Fetch several times, because the responding manager may lag behind the leader.
         for wait in [0, 50, 200, 1000, 2000] {
-            let mut views = self.machine.views();
+            let mut views = self.machine.subscribe_views();
             let wait = Duration::from_millis(wait);
             // Reduce the result to a `bool` immediately: it holds a read lock that must not be held
             // across an await.
-            let comes = timeout(wait, views.wait_for(|view| is_wanted(view)))
+            let arrived = timeout(wait, views.wait_for(|view| predicate(view)))
                 .await
                 .is_ok_and(|seen| seen.is_ok());
-            if comes {
+            if arrived {
                 return true;
             }
             if self.pull_view().await.is_err() {
                 return false;
             }
         }
-        is_wanted(&self.machine.view())
+        predicate(&self.machine.view())
     }
 
     /// Long-polls the managers and applies each view update, until the node stops.
@@ -162,14 +162,14 @@ impl ViewSync {
                 Ok(()) => {
                     backoff.reset();
                     self.reporter
-                        .problem(ProblemCode::MANAGERS_UNREACHABLE, None);
+                        .set_problem(ProblemCode::MANAGERS_UNREACHABLE, None);
                 }
                 Err(UpstreamError::Removed(_)) => sleep(EVICTED_RETRY_DELAY).await,
                 Err(error) => {
                     // Report a problem only after repeated failures, because a manager may just be
                     // restarting.
                     if backoff.failures() > 2 {
-                        self.reporter.problem(
+                        self.reporter.set_problem(
                             ProblemCode::MANAGERS_UNREACHABLE,
                             Some(Message::from_display(&error)),
                         );
@@ -196,7 +196,7 @@ impl ViewSync {
     /// Updates this node's software version in the member list whenever the recorded version
     /// differs from the running one.
     pub(super) async fn report_release(self: Arc<Self>) {
-        let mut views = self.machine.views();
+        let mut views = self.machine.subscribe_views();
         let mut backoff = RETRY_BACKOFF;
         loop {
             let own = {
@@ -228,10 +228,10 @@ impl ViewSync {
 
     /// Returns the time of the last response from a manager.
     pub fn last_response(&self) -> Option<Timestamp> {
-        *self.managers_heard()
+        *self.managers_last_seen()
     }
 
-    fn managers_heard(&self) -> MutexGuard<'_, Option<Timestamp>> {
+    fn managers_last_seen(&self) -> MutexGuard<'_, Option<Timestamp>> {
         self.managers_last_seen
             .lock()
             .unwrap_or_else(PoisonError::into_inner)

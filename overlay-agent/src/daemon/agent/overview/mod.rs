@@ -148,7 +148,7 @@ impl OverviewClient {
     ) -> Result<Vec<(ListedNode, Result<T, OverviewError>)>, ApiError> {
         let own = runtime.view().node;
         let local = encode(&request(&own));
-        let others = runtime.survey(live, |node| encode(&request(node)));
+        let others = runtime.query_overview(live, |node| encode(&request(node)));
         let (local, mut responses) =
             tokio::join!(self.responder.handle_overview_request(None, &local), others);
         responses.insert(

@@ -203,7 +203,7 @@ fn build_links(
     sampled: &TrafficSample,
     limit: usize,
 ) -> Vec<Link> {
-    let (view, reports) = (runtime.view(), runtime.paths_now());
+    let (view, reports) = (runtime.view(), runtime.current_path_reports());
     let own = view.own_name();
     let closed_peer = |path: &PathId, peer: &str| {
         let mut closed = status.encryption.closed.iter();
