@@ -40,10 +40,10 @@ pub enum PeerError {
     Certificate(#[from] CertificateError),
     /// The certificate is valid, but the member list does not admit the node.
     #[error(transparent)]
-    Refused(#[from] MemberStatusError),
+    NotAdmitted(#[from] MemberStatusError),
     /// The peer presented no certificate.
     #[error("the peer did not present a certificate")]
-    Nobody,
+    NoCertificate,
     /// The server name that this node dialed does not encode a node ID.
     #[error("the TLS server name {name} is not a valid node ID")]
     Name { name: String },
@@ -67,7 +67,7 @@ pub fn verify_peer(
 ) -> Result<TlsPeer, PeerError> {
     let certificate = certificates
         .and_then(<[_]>::first)
-        .ok_or(PeerError::Nobody)?;
+        .ok_or(PeerError::NoCertificate)?;
     verify_certificate(certificate, service, members, now)
 }
 
@@ -80,7 +80,7 @@ pub fn verify_join_manager(
 ) -> Result<(TrustBundle, CertificateIdentity), PeerError> {
     let (certificate, roots) = certificates
         .and_then(<[_]>::split_first)
-        .ok_or(PeerError::Nobody)?;
+        .ok_or(PeerError::NoCertificate)?;
     Ok(certificate::verify_pinned(
         certificate,
         roots.iter().map(AsRef::as_ref),
@@ -99,7 +99,7 @@ fn verify_certificate(
     let identity = match service {
         AlpnService::Member | AlpnService::Raft => certificate::verify(certificate, &trust, now)?,
         AlpnService::Renew => certificate::verify_for_renewal(certificate, &trust, now)?,
-        AlpnService::Join => return Err(PeerError::Nobody),
+        AlpnService::Join => return Err(PeerError::NoCertificate),
     };
     let admission = revocation::admit(&identity, &|node| members.member_status(node))?;
     if service == AlpnService::Raft && admission.role != Role::Manager {
@@ -169,7 +169,7 @@ fn reject_client(error: PeerError) -> Error {
         PeerError::Certificate(CertificateError::NotYetValid { .. }) => {
             TlsCertificateError::NotValidYet
         }
-        PeerError::Refused(MemberStatusError::Evicted { .. }) => TlsCertificateError::Revoked,
+        PeerError::NotAdmitted(MemberStatusError::Evicted { .. }) => TlsCertificateError::Revoked,
         error => to_tls_error(error),
     })
 }

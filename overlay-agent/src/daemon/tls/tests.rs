@@ -427,7 +427,7 @@ fn evicted_or_unknown_node_is_rejected_by_both_sides() {
     };
     assert!(again().is_ok());
     cluster.set_member_status(a.id, MemberStatus::Evicted);
-    assert!(matches!(again(), Err(PeerError::Refused(_))));
+    assert!(matches!(again(), Err(PeerError::NotAdmitted(_))));
 }
 
 #[test]
@@ -550,7 +550,7 @@ fn joining_node_verifies_manager_by_pinned_root() {
             &*cluster,
             NOW
         ),
-        Err(PeerError::Nobody)
+        Err(PeerError::NoCertificate)
     );
 
     let other = TlsTestCluster::new(CLUSTER, 9).authority.root().digest();
