@@ -236,14 +236,21 @@ fn check_xfrm_conflicts(findings: &Findings) -> Check {
             "no XFRM policy or SA of other software affects overlay traffic",
         );
     }
-    let opens = findings.xfrm_conflicts.iter().any(|(opens, _)| *opens);
+    let leaks_cleartext = findings
+        .xfrm_conflicts
+        .iter()
+        .any(|(leaks_cleartext, _)| *leaks_cleartext);
     let list: Vec<&str> = findings
         .xfrm_conflicts
         .iter()
         .map(|(_, description)| description.as_str())
         .collect();
     problem_check(
-        if opens { Verdict::Fail } else { Verdict::Warn },
+        if leaks_cleartext {
+            Verdict::Fail
+        } else {
+            Verdict::Warn
+        },
         "XFRM",
         list.join("; "),
         "remove these policies and SAs, or change their selectors to exclude the nodes' underlay \
