@@ -26,14 +26,14 @@ pub(super) async fn gather(
     firewall: &FirewallView,
     routes: &RouteResolver<'_>,
     desired: &DataPlane,
-    facts: &mut UnderlayState,
+    underlay: &mut UnderlayState,
 ) -> Result<(), FirewallError> {
     let routing = &desired.routing;
     if routing.forwarded_families().is_empty() {
         return Ok(());
     }
     let mut rules = firewall.foreign_rules().await?;
-    facts.gateway_accepts = rules.gateway_accepts().await;
+    underlay.gateway_accepts = rules.gateway_accepts().await;
     let uplink_v4 = routes.egress_device(EXTERNAL_ADDRESS_V4.into()).await;
     let uplink_v6 = routes.egress_device(EXTERNAL_ADDRESS_V6.into()).await;
     for gateway in routing.gateways.iter().filter(|gateway| gateway.egress) {
@@ -50,7 +50,7 @@ pub(super) async fn gather(
                 },
             };
             for (chain, by_policy) in rules.blocking_chains(&path).await {
-                facts.egress_blocks.push(EgressBlock {
+                underlay.egress_blocks.push(EgressBlock {
                     vni: gateway.vni,
                     subnet: *subnet,
                     chain,

@@ -11,13 +11,13 @@ use overlay_core::dataplane::{
 use super::{
     addresses,
     bpf::{self, Bpf, BpfError, Maps, PinnedBpf},
-    clashes, endpoint_link, firewall,
+    endpoint_link, firewall,
     flow_state::FlowLeaseState,
     links,
     modules::support::SupportCache,
-    neighbours,
-    refused_xdp::XdpRejections,
-    routes, rtnl, sysctl, xfrm,
+    neighbours, route_conflicts, routes, rtnl, sysctl,
+    xdp_rejections::XdpRejections,
+    xfrm,
 };
 use crate::state::{StateError, original_sysctls::OriginalSysctls, used_keys::UsedKeys};
 
@@ -129,7 +129,7 @@ pub struct Host {
     pub(super) module_support: SupportCache,
     /// Whether an observation may change the host, for example by loading kernel modules. Set by
     /// [`Self::take_over`].
-    pub(super) load_modules: bool,
+    pub(super) may_change_host: bool,
     pub(super) desired_sizes: MapSizes,
     /// Device names by ifindex at the last observation, used to delete the map entries of removed
     /// devices.
@@ -141,7 +141,7 @@ pub struct Host {
     /// The VXLAN UDP port.
     pub(super) port: u16,
     /// The cached routing table scan, or `None` before the first scan.
-    pub(super) route_scan: Option<clashes::RouteScan>,
+    pub(super) route_scan: Option<route_conflicts::RouteScan>,
     /// The results that [`Self::scan_namespaces`] has collected so far.
     pub(super) namespace_scan: endpoint_link::NamespaceScan,
 }
@@ -178,7 +178,7 @@ impl Host {
             original_sysctls: OriginalSysctls::new(&directories.run),
             features: None,
             module_support: SupportCache::default(),
-            load_modules: false,
+            may_change_host: false,
             desired_sizes: settings.map_sizes,
             devices: BTreeMap::new(),
             xdp_rejections: XdpRejections::default(),
@@ -206,7 +206,7 @@ impl Host {
     /// Takes over the loaded BPF programs, which gives this process exclusive write access. If none
     /// are loaded, a later step calls [`Self::load_programs`].
     pub fn take_over(&mut self) -> Result<(), HostError> {
-        self.load_modules = true;
+        self.may_change_host = true;
         if let BpfAccess::ReadOnly(pinned) = &self.programs {
             let sizes = map_sizes(pinned, &self.desired_sizes);
             self.programs = BpfAccess::None;

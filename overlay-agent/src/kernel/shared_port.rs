@@ -31,7 +31,7 @@ pub(super) async fn detect(
     if others.is_empty() && !has_foreign_socket(&host.rtnl, port).await? {
         return Ok(None);
     }
-    if host.load_modules {
+    if host.may_change_host {
         known.add(port)?;
     }
     Ok(Some(SharedPort { devices: others }))

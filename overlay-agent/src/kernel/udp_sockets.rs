@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bound_sockets_of_both_families_are_found_until_they_close() {
+    fn bound_sockets_of_both_families_are_found() {
         for address in ["127.0.0.1", "::1"] {
             let address: IpAddr = address.parse().unwrap();
             let Ok(socket) = UdpSocket::bind((address, 0)) else {

@@ -16,10 +16,11 @@ use overlay_core::dataplane::{
 };
 
 use super::{
-    addresses, clashes, cpu_load, egress, features,
+    addresses, cpu_load, egress, features,
     host::{Host, HostError},
     links::{self, LinkDevice, LinkLayer},
     netns::Netns,
+    route_conflicts,
     routes::{self, RouteResolver},
     shared_port, sysctl, udp_sockets, unreachable,
     xfrm::ConflictSeverity,
@@ -33,7 +34,7 @@ pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayStat
         Some(features) => features,
         None => *host.features.insert(features::probe(&host.firewall).await),
     };
-    let support = host.module_support.get(desired, host.load_modules).await;
+    let support = host.module_support.get(desired, host.may_change_host).await;
     features.ipsec = support.ipsec;
     let all = links::list(&host.rtnl).await?;
     let candidates: Vec<_> = links::underlay_candidates(&all).collect();
@@ -52,7 +53,7 @@ pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayStat
     let shared_port = shared_port::detect(host, &all, desired.settings.port).await?;
     let devices = candidates.iter().map(|device| device.name.clone());
     let devices: BTreeSet<String> = devices.collect();
-    let mut facts = UnderlayState {
+    let mut underlay = UnderlayState {
         features,
         forbidden_modules: support.forbidden,
         rp_filter_all: read_sysctl_u8("net/ipv4/conf/all/rp_filter")?,
@@ -68,7 +69,8 @@ pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayStat
             .map(|device| device.name.clone())
             .collect(),
         xdp_errors: host.xdp_rejections.current_reasons(&all),
-        route_conflicts: clashes::find(&host.rtnl, &mut host.route_scan, &all, desired).await,
+        route_conflicts: route_conflicts::find(&host.rtnl, &mut host.route_scan, &all, desired)
+            .await,
         fallbacks: unreachable::fallbacks(host, &all, desired).await?,
         devices,
         layer3,
@@ -79,23 +81,23 @@ pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayStat
         ..UnderlayState::default()
     };
     let routes = RouteResolver::new(&host.rtnl, &all);
-    facts.routes = resolve_peer_routes(&routes, desired, &facts, None).await;
+    underlay.routes = resolve_peer_routes(&routes, desired, &underlay, None).await;
     if desired.networks.values().any(|network| network.encrypted)
         && routes::has_fwmark_rules(&host.rtnl).await?
     {
         let mark = Some(desired.settings.mark.value);
-        facts.marked_routes = Some(resolve_peer_routes(&routes, desired, &facts, mark).await);
+        underlay.marked_routes = Some(resolve_peer_routes(&routes, desired, &underlay, mark).await);
     }
-    let can_steer = cpu_steering::is_possible(desired.settings.xdp, &facts);
-    facts.steering = cpu_load::update_steering(host, can_steer);
+    let can_steer = cpu_steering::is_possible(desired.settings.xdp, &underlay);
+    underlay.steering = cpu_load::update_steering(host, can_steer);
     if features.nft {
-        facts.foreign_chains = host.firewall.foreign_chains().await?;
+        underlay.foreign_chains = host.firewall.foreign_chains().await?;
         let routes = RouteResolver::new(&host.rtnl, &all);
-        egress::gather(&host.firewall, &routes, desired, &mut facts).await?;
-        facts.owned_tables = host.firewall.owned_tables().await?;
+        egress::gather(&host.firewall, &routes, desired, &mut underlay).await?;
+        underlay.owned_tables = host.firewall.owned_tables().await?;
     }
     if desired.networks.values().any(|network| network.encrypted) {
-        facts.xfrm_conflicts = host
+        underlay.xfrm_conflicts = host
             .xfrm
             .find_conflicts(&desired.node.vteps)
             .await?
@@ -108,17 +110,17 @@ pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayStat
             .collect();
     }
     if let Some(port) = desired.settings.esp_in_udp_port {
-        facts.esp_in_udp_sockets =
+        underlay.esp_in_udp_sockets =
             udp_sockets::bound_to(port).map_err(|source| HostError::UdpSockets { source })?;
     }
-    Ok(facts)
+    Ok(underlay)
 }
 
 /// Resolves the route to each peer's VTEP for packets with `mark`. Unreachable peers are omitted.
 async fn resolve_peer_routes(
     routes: &RouteResolver<'_>,
     desired: &DataPlane,
-    facts: &UnderlayState,
+    underlay: &UnderlayState,
     mark: Option<u32>,
 ) -> BTreeMap<IpAddr, UnderlayRoute> {
     let mut found = BTreeMap::new();
@@ -128,7 +130,7 @@ async fn resolve_peer_routes(
             .vteps
             .iter()
             .find(|vtep| vtep.is_ipv4() == peer.vtep.is_ipv4());
-        let Some(&local) = local.filter(|local| facts.vteps.contains_key(local)) else {
+        let Some(&local) = local.filter(|local| underlay.vteps.contains_key(local)) else {
             continue;
         };
         match routes.resolve(peer.vtep, local, mark).await {

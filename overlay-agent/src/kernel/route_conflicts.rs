@@ -24,7 +24,7 @@ pub(super) struct RouteScan {
     subnets: BTreeSet<IpNet>,
     started: Instant,
     duration: Duration,
-    clashes: Vec<RouteConflict>,
+    conflicts: Vec<RouteConflict>,
 }
 
 impl RouteScan {
@@ -53,7 +53,7 @@ pub(super) async fn find(
     if let Some(scan) = cached
         && scan.is_valid_for(&subnets, started)
     {
-        return scan.clashes.clone();
+        return scan.conflicts.clone();
     }
     let overlaps = |route: &IpNet| {
         let mut subnets = subnets.iter();
@@ -67,7 +67,7 @@ pub(super) async fn find(
             return Vec::new();
         }
     };
-    let clashes: Vec<RouteConflict> = subnets
+    let conflicts: Vec<RouteConflict> = subnets
         .iter()
         .filter_map(|subnet| subnet::check_route_conflicts(subnet, &routes).err())
         .collect();
@@ -75,9 +75,9 @@ pub(super) async fn find(
         subnets,
         started,
         duration: started.elapsed(),
-        clashes: clashes.clone(),
+        conflicts: conflicts.clone(),
     });
-    clashes
+    conflicts
 }
 
 #[cfg(test)]
@@ -92,7 +92,7 @@ mod tests {
             subnets: subnets.clone(),
             started,
             duration: Duration::from_secs(1),
-            clashes: Vec::new(),
+            conflicts: Vec::new(),
         };
         assert!(scan.is_valid_for(&subnets, started + Duration::from_secs(19)));
         assert!(!scan.is_valid_for(&subnets, started + Duration::from_secs(20)));
