@@ -39,17 +39,17 @@ pub(super) fn digest(listing: &[Value]) -> [u8; 32] {
 /// Installs `wanted`, or deletes the table if `wanted` is `None`. Returns the installed table with
 /// the digest of its listing.
 pub(in crate::kernel) async fn replace(
-    wanted: Option<&GatewayTable>,
+    desired: Option<&GatewayTable>,
 ) -> Result<Option<AppliedGatewayTable>, FirewallError> {
     let mut script = format!("add table inet {NAME}\ndelete table inet {NAME}\n");
-    if let Some(wanted) = wanted {
+    if let Some(desired) = desired {
         script += &format!(
             "table inet {NAME} {{\n{}}}\n",
-            gateway_rules::render_chains(wanted)
+            gateway_rules::render_chains(desired)
         );
     }
     nft::run_script("install the gateway firewall rules", &script).await?;
-    let set = wanted.cloned().zip(nft::list_table(NAME).await?);
+    let set = desired.cloned().zip(nft::list_table(NAME).await?);
     Ok(set.map(|(table, listing)| AppliedGatewayTable {
         table,
         digest: digest(&listing),
