@@ -192,7 +192,7 @@ struct UnderlayScope {
     vteps: BTreeSet<IpAddr>,
     encrypted: bool,
     forwarded: BTreeSet<Family>,
-    enclosed: BTreeSet<ipnet::IpNet>,
+    gateway_subnets: BTreeSet<ipnet::IpNet>,
 }
 
 impl UnderlayScope {
@@ -201,7 +201,7 @@ impl UnderlayScope {
             vteps: desired.peers.values().map(|peer| peer.vtep).collect(),
             encrypted: desired.networks.values().any(|network| network.encrypted),
             forwarded: desired.routing.forwarded_families(),
-            enclosed: desired.routing.gateway_subnets.clone(),
+            gateway_subnets: desired.routing.gateway_subnets.clone(),
         }
     }
 
@@ -210,7 +210,7 @@ impl UnderlayScope {
         now.vteps.is_subset(&self.vteps)
             && (self.encrypted || !now.encrypted)
             && now.forwarded.is_subset(&self.forwarded)
-            && now.enclosed.is_subset(&self.enclosed)
+            && now.gateway_subnets.is_subset(&self.gateway_subnets)
     }
 }
 
@@ -537,14 +537,14 @@ impl Reconciler {
         };
         let decided = self.emit_steering_decision(emit);
         if !first && !self.desired_changed {
-            let facts = self.known.as_ref().map(|known| &known.underlay);
+            let underlay = self.known.as_ref().map(|known| &known.underlay);
             for step in &report.done {
                 let repaired = DriftEvent::Repaired(step.to_string());
                 emit(match step {
                     Step::Attachment(Change::Set(attachment, ()))
                         if attachment.program == Program::UnderlayAudit
-                            && !facts.is_some_and(|facts| {
-                                facts.is_underlay_device(&attachment.device)
+                            && !underlay.is_some_and(|underlay| {
+                                underlay.is_underlay_device(&attachment.device)
                             }) =>
                     {
                         DriftEvent::Routine(repaired.to_string())

@@ -275,8 +275,8 @@ impl ReconcilerThread {
     /// Stops the thread and waits for it to exit. The overlay's objects stay in the kernel.
     pub async fn stop(&self) {
         self.changes.close();
-        let mut ended = self.exited.clone();
-        let waited = tokio::time::timeout(STOP_TIMEOUT, ended.wait_for(|ended| *ended)).await;
+        let mut exited = self.exited.clone();
+        let waited = tokio::time::timeout(STOP_TIMEOUT, exited.wait_for(|exited| *exited)).await;
         if waited.is_err() {
             tracing::warn!(target: LOG, "timed out waiting for the data plane thread to finish its last step");
         }
