@@ -29,7 +29,7 @@ use rand::CryptoRng;
 use rustix::process::geteuid;
 use zeroize::Zeroizing;
 
-use super::{StateError, atomic_file, log_mark::LogWatermarkFile, private_file};
+use super::{StateError, atomic_file, log_watermark::LogWatermarkFile, private_file};
 
 const DIRECTORY: &str = "cluster/manager";
 /// The directory that holds the previous manager files while a backup is being restored.

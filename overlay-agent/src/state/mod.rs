@@ -9,7 +9,7 @@ pub mod endpoints;
 pub mod gateways;
 pub mod key_file;
 pub mod last_desired;
-pub mod log_mark;
+pub mod log_watermark;
 pub mod manager;
 pub mod membership;
 pub mod original_sysctls;

@@ -27,7 +27,7 @@ use crate::{
         members::LiveMembers,
         renewal::RenewalContext,
     },
-    state::log_mark::LogWatermark,
+    state::log_watermark::LogWatermark,
 };
 
 /// Log target for Raft failures. Users filter on this name, so it does not follow the module path.
