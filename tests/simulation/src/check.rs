@@ -101,10 +101,10 @@ impl Simulation {
     /// dropped or uses an epoch other than the current one. Each pair comes with the reason.
     pub fn broken_pairs(&self) -> Vec<(usize, usize, &'static str)> {
         let current = self.cluster().epochs().current().number;
-        let roster = self.cluster().member_list();
+        let member_list = self.cluster().member_list();
         let members: Vec<usize> = self
             .running_hosts()
-            .filter(|number| roster.present_member(&self.hosts[*number].id).is_ok())
+            .filter(|number| member_list.present_member(&self.hosts[*number].id).is_ok())
             .collect();
         let mut broken = Vec::new();
         for &from in &members {
@@ -132,11 +132,11 @@ impl Simulation {
 
     /// Returns the endpoint records that running members publish, by owner and record key.
     fn live_endpoints(&self) -> BTreeMap<(NodeId, RecordKey), RecordBody> {
-        let roster = self.cluster().member_list();
+        let member_list = self.cluster().member_list();
         let members = self
             .hosts
             .iter()
-            .filter(|host| roster.present_member(&host.id).is_ok());
+            .filter(|host| member_list.present_member(&host.id).is_ok());
         let own = members.filter_map(|host| Some((host.id, host.machine.as_ref()?)));
         let records = own.flat_map(|(id, machine)| {
             let signed = machine.gossip().store().records_of(id);
@@ -238,8 +238,8 @@ impl Simulation {
         let none = |sim: &mut Self| sim.count_leased(vni) == (0, 0);
         let free = self.run_until(seconds(600), seconds(1), none);
         assert!(free, "addresses have leaked: {:?}", self.count_leased(vni));
-        let roster = self.cluster().member_list();
-        let of_member = |host: &usize| roster.present_member(&self.hosts[*host].id).is_ok();
+        let member_list = self.cluster().member_list();
+        let of_member = |host: &usize| member_list.present_member(&self.hosts[*host].id).is_ok();
         assert!(
             !self.address_holders.values().any(of_member),
             "{:?}",

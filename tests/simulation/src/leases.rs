@@ -139,22 +139,25 @@ impl Simulation {
         let Some(machine) = &mut host.machine else {
             return self.fail_search(&search, "the agent is down");
         };
-        let rested = search.search.reuse_quarantined;
+        let reuse_quarantined = search.search.reuse_quarantined;
         let attempt = match &search.purpose {
             Purpose::Container(request) => {
-                let attached = machine.attach(request.clone(), rested, now, &mut self.rng);
+                let attached =
+                    machine.attach(request.clone(), reuse_quarantined, now, &mut self.rng);
                 attached.map(|endpoint| {
                     host.containers.insert((endpoint.vni, endpoint.name));
                 })
             }
-            Purpose::Reservation(request) => match machine.reserve(request.clone(), rested, now) {
-                Ok(_) => {
-                    let reserved = machine.endpoints().reservations().cloned();
-                    host.disk.reservations = reserved.collect();
-                    Ok(())
+            Purpose::Reservation(request) => {
+                match machine.reserve(request.clone(), reuse_quarantined, now) {
+                    Ok(_) => {
+                        let reserved = machine.endpoints().reservations().cloned();
+                        host.disk.reservations = reserved.collect();
+                        Ok(())
+                    }
+                    Err(error) => Err(error.into()),
                 }
-                Err(error) => Err(error.into()),
-            },
+            }
         };
         let command = match attempt {
             Ok(()) => {

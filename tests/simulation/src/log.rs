@@ -166,8 +166,8 @@ impl Simulation {
     /// unreachable. Returns `None` without a quorum.
     pub(crate) fn elect_leader(&mut self) -> Option<usize> {
         let managers: Vec<usize> = {
-            let roster = self.cluster().member_list().managers();
-            roster.filter_map(|(id, _)| self.host_by_id(id)).collect()
+            let members = self.cluster().member_list().managers();
+            members.filter_map(|(id, _)| self.host_by_id(id)).collect()
         };
         let votes = |this: &Self| {
             let up = managers.iter().copied().filter(|number| {
@@ -226,8 +226,8 @@ impl Simulation {
         let member = host.machine.as_ref()?;
         let grace_elapsed = self.now.since(host.healthy_since) >= LEADER_GRACE_PERIOD;
         let up = member.gossip().membership();
-        let roster = self.cluster().member_list().iter();
-        let present = roster.filter(|(_, member)| member.is_present());
+        let members = self.cluster().member_list().iter();
+        let present = members.filter(|(_, member)| member.is_present());
         let live = present.filter(|(id, _)| !grace_elapsed || **id == host.id || up.is_up(**id));
         let live = live.map(|(_, member)| member.index).collect();
         let step = schedule::next_step(&schedule::ScheduleInput {

@@ -131,8 +131,8 @@ impl Simulation {
                 && host.partition == 0
                 && now.since(host.healthy_since) >= RECOVERY_PERIOD
         };
-        let roster = self.cluster().member_list();
-        let present = |number: usize| roster.present_member(&self.hosts[number].id).is_ok();
+        let member_list = self.cluster().member_list();
+        let present = |number: usize| member_list.present_member(&self.hosts[number].id).is_ok();
         if !(present(from) && present(to) && self.share_encrypted_network(from, to)) {
             return;
         }
