@@ -188,7 +188,7 @@ fn agent_downtime_and_missing_del_leak_no_endpoints() -> Result<()> {
     ensure!(!cluster.lab.netns("a")?.ip("link")?.contains("eth0"));
     ensure!(fs::read_dir(cluster.agent(1)?.run_dir().join("gone"))?.count() == 0);
 
-    command::shell(
+    command::run_args(
         "ip",
         &format!("netns delete {}", cluster.lab.netns("c")?.name()),
     )?;
@@ -214,7 +214,8 @@ fn install_keeps_modified_config_unless_forced() -> Result<()> {
     ensure!(cluster.overlay(1, &install)? == cluster.overlay(1, &install)?);
     // The chroot contains no libraries, so this checks that the plugin is statically linked.
     ensure!(
-        command::shell("chroot", &format!("{root} /opt/cni/bin/ovl info"))?.contains("api_version")
+        command::run_args("chroot", &format!("{root} /opt/cni/bin/ovl info"))?
+            .contains("api_version")
     );
     let list = format!("{root}/etc/cni/net.d/99-ovl.conflist");
     fs::write(&list, "mine")?;

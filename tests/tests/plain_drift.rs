@@ -163,7 +163,7 @@ fn endpoint_is_removed_and_recreated_with_its_namespace() -> Result<()> {
     let watch = node.watch(&lab.keyring)?;
     let name = lab.netns("a")?.name().to_owned();
     let since = Instant::now();
-    overlay_tests::lab::command::shell("ip", &format!("netns del {name}"))?;
+    overlay_tests::lab::command::run_args("ip", &format!("netns del {name}"))?;
     watch.wait_for_line(
         since,
         &["its network namespace no longer exists"],
@@ -176,7 +176,7 @@ fn endpoint_is_removed_and_recreated_with_its_namespace() -> Result<()> {
         Ok(())
     })?;
     let since = Instant::now();
-    overlay_tests::lab::command::shell("ip", &format!("netns add {name}"))?;
+    overlay_tests::lab::command::run_args("ip", &format!("netns add {name}"))?;
     watch.wait_for_line(since, &["repaired: create endpoint"], REPAIR_TIMEOUT)?;
     watch.stop()
 }

@@ -177,7 +177,7 @@ fn apply_removes_an_endpoint_whose_namespace_was_deleted() -> Result<()> {
     lab.apply()?;
     let node = &lab.nodes[0];
     let name = lab.netns("a")?.name().to_owned();
-    command::shell("ip", &format!("netns del {name}"))?;
+    command::run_args("ip", &format!("netns del {name}"))?;
     // Retry, because the kernel deletes the namespace's devices asynchronously.
     let applied = eventually(Duration::from_secs(20), || {
         let applied = node.try_apply(&lab.keyring)?;
@@ -193,7 +193,7 @@ fn apply_removes_an_endpoint_whose_namespace_was_deleted() -> Result<()> {
     );
     let endpoints = node.show()?["endpoints"].to_string();
     ensure!(!endpoints.contains("local"), "{endpoints}");
-    command::shell("ip", &format!("netns add {name}"))?;
+    command::run_args("ip", &format!("netns add {name}"))?;
     lab.apply()?;
     eventually(Duration::from_secs(20), || {
         lab.ping("a", "b", "green")?.expect_no_loss()

@@ -57,7 +57,7 @@ impl FakeProcStat {
     fn mount(lab: &Lab) -> Result<Self> {
         let proc_stat = Self(lab.directory().join("stat").display().to_string());
         proc_stat.set(0, Duration::ZERO)?;
-        command::shell("mount", &format!("--bind {} /proc/stat", proc_stat.0))?;
+        command::run_args("mount", &format!("--bind {} /proc/stat", proc_stat.0))?;
         Ok(proc_stat)
     }
 
@@ -73,7 +73,7 @@ impl FakeProcStat {
 
 impl Drop for FakeProcStat {
     fn drop(&mut self) {
-        let _ignored = command::shell("umount", "/proc/stat");
+        let _ignored = command::run_args("umount", "/proc/stat");
     }
 }
 
@@ -158,7 +158,7 @@ fn all_cpus_decrypt_and_apply_the_same_checks() -> Result<()> {
     let map = node.map_path("processors");
     for cpu in 0..3 {
         let delete = format!("map delete pinned {} key {cpu} 0 0 0", map.display());
-        command::shell("bpftool", &delete)?;
+        command::run_args("bpftool", &delete)?;
     }
     fixture.wait_for_traffic().context("without the map")?;
     faults::flush_policies(node)?;

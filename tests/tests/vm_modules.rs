@@ -58,7 +58,7 @@ fn is_loaded(module: &str) -> bool {
 /// Unloads a module if it is loaded.
 fn unload(module: &str) -> Result<()> {
     if is_loaded(module) {
-        command::shell("rmmod", module)?;
+        command::run_args("rmmod", module)?;
     }
     Ok(())
 }
@@ -271,7 +271,7 @@ fn offload_module_is_loaded_through_systemd_and_never_pulls_in_esp() -> Result<(
     load.arg("modules")
         .env("PATH", &directory)
         .env("INVOCATION_ID", "0");
-    command::shell("modprobe", "esp4")?;
+    command::run_args("modprobe", "esp4")?;
     command::capture(&mut load, command::DEFAULT_TIMEOUT)?;
     let loaded = loaded_esp_modules();
     ensure!(loaded == ["esp4_offload", "esp4"], "loaded: {loaded:?}");

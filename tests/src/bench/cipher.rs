@@ -84,7 +84,7 @@ const CRYPTO_MODULES: [&str; 4] = ["aesni_intel", "esp4_offload", "wireguard", "
 /// Loads [`CRYPTO_MODULES`]. Failures are ignored, because a module may be built in or unavailable.
 pub(super) fn load_modules() {
     for module in CRYPTO_MODULES {
-        let _absent = command::shell("modprobe", module);
+        let _absent = command::run_args("modprobe", module);
     }
 }
 

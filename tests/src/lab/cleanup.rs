@@ -30,7 +30,7 @@ pub fn remove_leftovers() {
     }
     for directory in [Path::new(PIN_ROOT), &std::env::temp_dir()] {
         for name in leftovers(directory, "") {
-            remove_pins(&directory.join(name));
+            remove_directory(&directory.join(name));
         }
     }
     for name in leftovers(Path::new(LOCK_DIR), LOCK_PREFIX) {
@@ -46,7 +46,7 @@ pub(super) fn remove_lock(pins: &Path) {
 }
 
 /// Removes a directory recursively, ignoring errors.
-pub(super) fn remove_pins(directory: &Path) {
+pub(super) fn remove_directory(directory: &Path) {
     let _gone = fs::remove_dir_all(directory);
 }
 

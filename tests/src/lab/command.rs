@@ -38,7 +38,7 @@ pub fn capture(command: &mut Command, timeout: Duration) -> Result<String> {
 
 /// Like [`capture`], with [`DEFAULT_TIMEOUT`] and whitespace-separated arguments. No shell is
 /// involved.
-pub fn shell(program: &str, arguments: &str) -> Result<String> {
+pub fn run_args(program: &str, arguments: &str) -> Result<String> {
     capture(
         Command::new(program).args(arguments.split_whitespace()),
         DEFAULT_TIMEOUT,
@@ -212,7 +212,7 @@ mod tests {
 
     #[test]
     fn error_includes_command_line_and_stderr() {
-        let error = shell("cat", "/nonexistent").unwrap_err().to_string();
+        let error = run_args("cat", "/nonexistent").unwrap_err().to_string();
         assert!(error.contains("cat /nonexistent") && error.contains("No such file"));
     }
 }

@@ -25,7 +25,7 @@ pub struct Netns {
 
 impl Netns {
     pub fn new(name: &str) -> Result<Self> {
-        command::shell("ip", &format!("netns add {name}"))?;
+        command::run_args("ip", &format!("netns add {name}"))?;
         let netns = Self {
             name: name.to_owned(),
         };
@@ -64,7 +64,7 @@ impl Netns {
     /// Runs `ip` in the namespace with whitespace-separated arguments, and returns its standard
     /// output.
     pub fn ip(&self, arguments: &str) -> Result<String> {
-        command::shell("ip", &format!("-n {} {arguments}", self.name))
+        command::run_args("ip", &format!("-n {} {arguments}", self.name))
     }
 
     /// Writes a sysctl in the namespace. `path` is relative to `/proc/sys`.
@@ -167,5 +167,5 @@ impl Drop for Netns {
 
 /// Deletes the namespace called `name`, if it exists.
 pub(super) fn remove(name: &str) {
-    let _gone = command::shell("ip", &format!("netns del {name}"));
+    let _gone = command::run_args("ip", &format!("netns del {name}"));
 }

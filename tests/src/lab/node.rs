@@ -207,7 +207,7 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        cleanup::remove_pins(&self.pins);
+        cleanup::remove_directory(&self.pins);
         cleanup::remove_lock(&self.pins);
     }
 }

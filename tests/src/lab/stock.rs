@@ -124,7 +124,7 @@ impl StockNode {
                 let Some((_, vtep, _)) = self.pairs.iter().find(|p| p.2 == container.node) else {
                     continue;
                 };
-                command::shell(
+                command::run_args(
                     "bridge",
                     &format!(
                         "-n {} fdb add {mac} dev {vxlan} dst {vtep} self permanent",

@@ -193,10 +193,10 @@ impl Underlay {
 fn move_virtio_nics(ends: [(&Netns, &str); 2]) -> Result<()> {
     ensure!(in_test_vm()?, "the NICs of this machine are not for tests");
     // Reload the driver, so that NICs that an earlier lab renamed become `eth0` and `eth1` again.
-    command::shell("modprobe", "--remove virtio_net")?;
-    command::shell("modprobe", "virtio_net")?;
+    command::run_args("modprobe", "--remove virtio_net")?;
+    command::run_args("modprobe", "virtio_net")?;
     for (nic, (netns, name)) in ["eth0", "eth1"].into_iter().zip(ends) {
-        command::shell(
+        command::run_args(
             "ip",
             &format!("link set {nic} netns {} name {name}", netns.name()),
         )?;

@@ -73,7 +73,7 @@ impl HostPair {
         netns.ip("link set vx0 master br0")?;
         netns.ip("link set br0 up")?;
         netns.ip("link set vx0 up")?;
-        crate::lab::command::shell(
+        crate::lab::command::run_args(
             "bridge",
             &format!(
                 "-n {} fdb add {mac} dev vx0 dst {remote} self permanent",

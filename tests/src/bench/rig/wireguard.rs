@@ -74,5 +74,5 @@ fn create_tunnel(pair: &HostPair, allowed: impl Fn(usize) -> String) -> Result<(
 }
 
 fn generate_key() -> Result<String> {
-    command::shell("wg", "genkey")
+    command::run_args("wg", "genkey")
 }
