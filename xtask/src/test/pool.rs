@@ -39,14 +39,14 @@ pub fn run(run: &Arc<RunContext>, tasks: Vec<Task>) -> Reporter {
     let others = (tasks.len() - emulated).min(2 * cpu_count);
     let queue = Arc::new(TaskQueue::new(tasks));
     let (sender, events) = mpsc::channel();
-    for emulates in [vec![true; emulators], vec![false; others]].concat() {
+    for prefers_qemu in [vec![true; emulators], vec![false; others]].concat() {
         let worker = Worker {
             run: Arc::clone(run),
             queue: Arc::clone(&queue),
             events: sender.clone(),
             guest: None,
         };
-        thread::spawn(move || worker.work(emulates));
+        thread::spawn(move || worker.work(prefers_qemu));
     }
     drop(sender);
     report_events(run, Reporter::new(queue, run.log_dir()), &events)
@@ -80,10 +80,10 @@ struct Worker {
 
 impl Worker {
     /// Runs tasks until the queue is empty. If `emulates` is set, the worker prefers QEMU tasks.
-    fn work(mut self, emulates: bool) {
+    fn work(mut self, prefers_qemu: bool) {
         let queue = Arc::clone(&self.queue);
         let last = |worker: &Self| worker.guest.as_ref().map(|(env, ..)| *env);
-        while let Some(index) = queue.next_task(emulates, last(&self)) {
+        while let Some(index) = queue.next_task(prefers_qemu, last(&self)) {
             let task = &queue.tasks()[index];
             self.emit(index, TaskEvent::Started);
             let first = self.run_attempt(index, task);

@@ -58,9 +58,9 @@ impl TaskQueue {
 
     /// Returns the index of a worker's next task. Blocks while another worker has or awaits
     /// exclusive access. The caller must call [`TaskQueue::finish_task`] after running the task.
-    pub fn next_task(&self, emulates: bool, last: Option<TestEnvironment>) -> Option<usize> {
+    pub fn next_task(&self, prefers_qemu: bool, last: Option<TestEnvironment>) -> Option<usize> {
         let mut state = self.wait_until(self.lock(), |state| state.exclusive_requests == 0);
-        let task = take_next(&mut state.pending, &self.tasks, emulates, last)?;
+        let task = take_next(&mut state.pending, &self.tasks, prefers_qemu, last)?;
         state.running += 1;
         Some(task)
     }
@@ -101,14 +101,14 @@ impl TaskQueue {
 fn take_next(
     pending: &mut Vec<usize>,
     tasks: &[Task],
-    emulates: bool,
+    prefers_qemu: bool,
     last: Option<TestEnvironment>,
 ) -> Option<usize> {
     let find = |predicate: &dyn Fn(&Task) -> bool| {
         pending.iter().position(|&task| predicate(&tasks[task]))
     };
-    let at = find(&|task| task.is_emulated() && emulates && Some(task.env) == last)
-        .or_else(|| find(&|task| task.is_emulated() == emulates))
+    let at = find(&|task| task.is_emulated() && prefers_qemu && Some(task.env) == last)
+        .or_else(|| find(&|task| task.is_emulated() == prefers_qemu))
         .or_else(|| find(&|_| true))?;
     Some(pending.remove(at))
 }
@@ -134,10 +134,10 @@ mod tests {
             TestEnvironment::Guest(Flavour::UserMode, V6_12),
         ];
         let tasks = envs.map(|env| task("a", env));
-        let order = |emulates| {
+        let order = |prefers_qemu| {
             let (mut pending, mut last) = (Vec::from_iter(0..tasks.len()), None);
             let next = || {
-                let task = take_next(&mut pending, &tasks, emulates, last)?;
+                let task = take_next(&mut pending, &tasks, prefers_qemu, last)?;
                 last = Some(tasks[task].env);
                 Some(task)
             };

@@ -43,7 +43,7 @@ pub fn print(reporter: &Reporter, summary: &Summary<'_>) -> i32 {
 fn render_table(tasks: &[Task], done: &[FinishedTask]) -> String {
     struct Row<'a> {
         name: &'a str,
-        place: TestEnvironment,
+        env: TestEnvironment,
         counts: TestCounts,
         duration: Duration,
         verdict: &'static str,
@@ -54,11 +54,11 @@ fn render_table(tasks: &[Task], done: &[FinishedTask]) -> String {
         let (name, env) = (task.binary.name.as_str(), task.env);
         let known = rows
             .iter()
-            .position(|row| (row.name, row.place) == (name, env));
+            .position(|row| (row.name, row.env) == (name, env));
         let at = known.unwrap_or_else(|| {
             rows.push(Row {
                 name,
-                place: env,
+                env,
                 counts: TestCounts::default(),
                 duration: Duration::ZERO,
                 verdict: "ok",
@@ -74,7 +74,7 @@ fn render_table(tasks: &[Task], done: &[FinishedTask]) -> String {
             row.verdict = "flaky";
         }
     }
-    rows.sort_by(|a, b| (a.name, a.place).cmp(&(b.name, b.place)));
+    rows.sort_by(|a, b| (a.name, a.env).cmp(&(b.name, b.env)));
     let header = [
         "tests", "where", "passed", "failed", "ignored", "time", "result",
     ];
@@ -82,7 +82,7 @@ fn render_table(tasks: &[Task], done: &[FinishedTask]) -> String {
     cells.extend(rows.into_iter().map(|row| {
         vec![
             row.name.to_owned(),
-            row.place.to_string(),
+            row.env.to_string(),
             row.counts.passed.to_string(),
             row.counts.failed.to_string(),
             row.counts.ignored.to_string(),
