@@ -25,6 +25,7 @@ macro_rules! string_enum {
 pub mod address;
 mod body;
 pub mod cluster;
+mod deprecated;
 pub mod endpoint;
 pub mod error;
 mod error_mapping;
