@@ -14,6 +14,9 @@ use overlay_core::{
 
 use super::{links::LinkDevice, routes, rtnl::Handle};
 
+/// Log target. Users filter on this name, so it does not follow the module path.
+const LOG: &str = "overlay_agent::kernel::clashes";
+
 /// A scan's result is reused for this multiple of the scan's duration. This limits the share of
 /// time spent reading routes, of which a host may have a million.
 const SCAN_INTERVAL_FACTOR: u32 = 20;
@@ -62,7 +65,7 @@ pub(super) async fn find(
     let routes = match routes::list_main_table(handle, devices, overlaps).await {
         Ok(routes) => routes,
         Err(error) => {
-            tracing::warn!(%error, "failed to read the routing table; cannot check whether host routes overlap the \
+            tracing::warn!(target: LOG, %error, "failed to read the routing table; cannot check whether host routes overlap the \
                  subnets of overlay networks");
             return Vec::new();
         }
