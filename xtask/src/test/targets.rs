@@ -239,14 +239,14 @@ mod tests {
     }
 
     #[test]
-    fn a_test_is_found_by_its_name_whatever_makes_it() {
+    fn filter_matches_test_names_in_any_crate() {
         // Find a test by its bare name, by its module path, and when a macro generates it.
         assert_eq!(
-            selected("a_test_is_found_by_its_name_whatever"),
+            selected("filter_matches_test_names_in_any"),
             (vec!["xtask".to_owned()], true)
         );
         assert_eq!(
-            selected("targets::tests::a_test_is_found_by_its_name").0,
+            selected("targets::tests::filter_matches_test_names").0,
             ["xtask"]
         );
         assert_eq!(
