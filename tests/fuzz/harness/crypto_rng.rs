@@ -1,4 +1,5 @@
-//! Lets [`SplitMix64`] stand in for a cryptographic generator, so that the keys in seeds are reproducible.
+//! Lets [`SplitMix64`] stand in for a cryptographic generator, so that the keys in the fuzzer's
+//! seed inputs are reproducible.
 //!
 //! This file is separate from the harness because `overlay-ebpf` does not depend on `rand`.
 

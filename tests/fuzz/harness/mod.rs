@@ -1,7 +1,8 @@
 //! The harness of the `random_input` test programs, which run the fuzz targets without a fuzzer.
 //!
-//! It reads the checked-in seeds and derives further inputs from them. The inputs are the same on every machine.
-//! Each program includes this file with `#[path]`, so it may use only the standard library.
+//! It reads the seeds, which are valid inputs checked into the repository, and derives further
+//! inputs from them. The inputs are the same on every machine. Each program includes this file with
+//! `#[path]`, so it may use only the standard library.
 #![allow(dead_code, reason = "each program uses a part of the harness")]
 #![allow(clippy::disallowed_methods, reason = "seeds are files")]
 
@@ -47,7 +48,8 @@ impl Corpus {
         read_inputs(&self.directory().join("crashers"))
     }
 
-    /// Asserts that each target has a seed and accepts all of its seeds.
+    /// Asserts that each fuzz target has at least one seed input, and accepts all of its seed
+    /// inputs.
     pub fn assert_seeds_accepted(self, targets: &[Target]) {
         let seeds = self.seeds();
         for (name, target) in targets {
@@ -62,9 +64,10 @@ impl Corpus {
         }
     }
 
-    /// Asserts that the current code generates exactly the checked-in seeds.
+    /// Asserts that the current code generates exactly the checked-in seed inputs.
     ///
-    /// Earlier releases wrote those seeds, so this detects an accidental change of a wire or storage format.
+    /// Earlier releases wrote those inputs, so this detects an accidental change of a wire or
+    /// storage format.
     pub fn assert_seeds_match(self, generated: Vec<(impl Into<String>, Vec<u8>)>) {
         let generated: BTreeMap<String, _> = generated
             .into_iter()
@@ -155,7 +158,8 @@ pub fn mutate(input: &[u8], mut below: impl FnMut(usize) -> usize) -> Vec<u8> {
         bytes[offset] = match below(4) {
             0 => 0,
             1 => 0xff,
-            // Copying a byte gives one field the value of another.
+            // Copy a byte from elsewhere in the input, which can give one field the value of
+            // another field.
             2 => bytes[below(bytes.len())],
             _ => below(256) as u8,
         };

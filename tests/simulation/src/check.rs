@@ -97,8 +97,9 @@ impl Simulation {
         self.hosts.iter().position(|host| host.index == Some(index))
     }
 
-    /// Returns the ordered pairs of hosts that share an encrypted network, but whose traffic is
-    /// dropped or uses an epoch other than the current one. Each pair comes with the reason.
+    /// Returns each sender and receiver that share an encrypted network, but whose traffic is
+    /// dropped or uses the keys of an epoch other than the current one. Each pair of host numbers
+    /// comes with the reason.
     pub fn broken_pairs(&self) -> Vec<(usize, usize, &'static str)> {
         let current = self.cluster().epochs().current().number;
         let member_list = self.cluster().member_list();

@@ -32,7 +32,7 @@ pub struct NetworkConditions {
     pub stack_latency: Duration,
     /// Time to install one SA on even-numbered hosts. Odd-numbered hosts take a tenth of this time.
     pub sa_install_time: Duration,
-    /// Probability that a kernel rejects the SAs of a new slot.
+    /// Probability that a kernel fails to install the IPsec SAs of a new key slot.
     pub sa_failure_rate: f64,
 }
 

@@ -89,11 +89,11 @@ pub struct Host {
     pub actions: usize,
     pub crash_after: Option<usize>,
 
-    /// The data plane that is queued for the kernel, with its attempt number. `applying_plan` is
-    /// the one that is being applied.
+    /// The data plane that waits to be applied to the kernel, with the number of the attempt to
+    /// apply it. `applying_plan` holds the data plane that is currently being applied.
     pub(crate) pending_plan: Option<(u64, Box<DataPlane>)>,
     pub(crate) applying_plan: Option<(u64, Box<DataPlane>)>,
-    /// Attempt number of the newest data plane that the agent has requested.
+    /// The number of the newest attempt to apply a data plane that the agent has requested.
     pub(crate) desired_attempt: u64,
     pub(crate) applied_attempt: u64,
     pub(crate) next_wakeup: Option<Instant>,
@@ -151,8 +151,8 @@ impl Host {
         Generation(self.generation)
     }
 
-    /// Returns the remote endpoints that are installed in the kernel, which a restarted agent
-    /// restores.
+    /// Returns the remote endpoints that are installed in the kernel, each with its owning node. A
+    /// restarted agent starts with these endpoints.
     pub(crate) fn restored_endpoints(&self) -> Vec<(NodeId, EndpointRecord)> {
         let view = self.disk.view.iter().flat_map(|view| &view.peers);
         let owners: BTreeMap<_, _> = view.map(|(id, peer)| (peer.index, *id)).collect();

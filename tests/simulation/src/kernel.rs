@@ -1,6 +1,8 @@
-//! A model of a host's kernel: its installed SAs, its transmit slots and its local endpoints.
+//! A model of a host's kernel: its IPsec SAs, the key slot in which it transmits to each peer, and
+//! its local endpoints.
 //!
-//! The model assumes continuous traffic: a host sends to every open peer at every instant.
+//! The model assumes continuous traffic: at every instant, a host sends to every peer for which it
+//! has a transmit key.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,18 +22,18 @@ use overlay_ebpf::abi::{Epoch, Lane, PeerIndex, Vni};
 /// The first eight bytes of a key, which are enough to distinguish keys.
 pub type KeyId = u64;
 
-/// The installed SAs of one slot, one per lane.
+/// The installed IPsec SAs of one key slot. There is one SA for each parallel lane.
 #[derive(Debug, Clone)]
 pub struct KernelSlot {
     epoch: Epoch,
     sender_generation: u64,
     receiver_generation: u64,
     pub keys: BTreeMap<Lane, KeyId>,
-    /// For an outbound slot, the time at which the host stopped transmitting in it.
+    /// For an outbound key slot, the time at which the host stopped transmitting with its keys.
     last_sent: Option<Instant>,
 }
 
-/// The installed slots and the transmit slot for one peer.
+/// The key slots that are installed for one peer, and the slot used to transmit to that peer.
 #[derive(Debug, Default)]
 pub struct KernelPeer {
     pub slots: BTreeMap<SlotKey, KernelSlot>,
@@ -40,7 +42,7 @@ pub struct KernelPeer {
 
 type Keys = BTreeMap<Lane, KeyId>;
 
-/// A change to a peer's slots that could affect traffic.
+/// A change to a peer's IPsec key slots that could affect traffic.
 #[derive(Debug)]
 pub enum SlotChange {
     /// The host starts to transmit with these keys.
@@ -61,7 +63,7 @@ pub struct Kernel {
 }
 
 impl Kernel {
-    /// Maximum number of installed slots per peer and direction.
+    /// Maximum number of installed IPsec key slots per peer and direction.
     const MAX_SLOTS_PER_DIRECTION: usize = 4;
 
     /// Counts the SAs in `plan` that are not installed yet.
@@ -79,7 +81,7 @@ impl Kernel {
         sas.count()
     }
 
-    /// Applies `plan` to the kernel. `should_reject` is called for each new slot and decides
+    /// Applies `plan` to the kernel. `should_reject` is called for each new key slot and decides
     /// whether its installation fails.
     ///
     /// Returns the newly installed outbound keys, and the changes per peer that could affect
@@ -225,8 +227,8 @@ impl KernelPeer {
         sent
     }
 
-    /// Switches to the desired transmit slot if the SAs of all its lanes are installed. Otherwise
-    /// stops transmitting.
+    /// Switches transmission to the desired key slot if all of that slot's SAs are installed.
+    /// Otherwise stops transmitting.
     fn switch_tx_slot(&mut self, desired: Option<&Peer>, now: Instant) -> Option<SlotChange> {
         let transmit = desired.and_then(|peer| peer.transmit).filter(|transmit| {
             let slot = SlotKey {

@@ -32,7 +32,7 @@ use crate::{
     simulation::{Continuation, DEFAULT_NETWORK, Event, Proposal, Simulation},
 };
 
-/// Time limit for the search for one address.
+/// Time limit for a host to obtain a free IP address for one request.
 const SEARCH_TIMEOUT: Duration = seconds(25);
 /// Time limit for another node to hand over an address.
 const HANDOVER_TIMEOUT: Duration = seconds(8);
@@ -440,8 +440,8 @@ impl Simulation {
         }
     }
 
-    /// Returns whether a host was removed from the cluster and knows no live epoch, so that no
-    /// other host accepts its traffic.
+    /// Returns whether a host was removed from the cluster and has only the keys of expired epochs,
+    /// so that no other host accepts its traffic.
     fn is_locked_out(&self, number: usize) -> bool {
         let host = &self.hosts[number];
         let epochs = self.cluster().epochs();

@@ -65,7 +65,8 @@ impl Simulation {
         }
     }
 
-    /// Makes an agent pull the cluster view, with only the usual network and log delay.
+    /// Schedules an agent to fetch the cluster view from a manager, with no delay beyond the
+    /// network latency and the host's `log_delay`.
     pub fn pull_now(&mut self, number: usize) {
         self.schedule_pull(number, Duration::ZERO);
     }
@@ -191,7 +192,7 @@ impl Simulation {
         let id = self.hosts[next].id;
         self.managers.catch_up(&id);
         self.managers.leader = Some(id);
-        // The new leader has no digests until the nodes report them again.
+        // A new leader does not know the nodes' key rotation progress until they report it again.
         self.managers.digests.clear();
         Some(next)
     }

@@ -1,5 +1,5 @@
-//! Applies the agents' data planes to the simulated kernels, and detects packet loss that SA
-//! changes in the wrong order would cause.
+//! Applies the agents' data planes to the simulated kernels. Detects the packet loss that results
+//! if hosts install or remove IPsec SAs in the wrong order.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -79,7 +79,8 @@ impl Simulation {
         self.report_applied(number, applied);
     }
 
-    /// Records a loss if a slot change on host `number` would drop packets to or from `peer`.
+    /// Records a packet loss if a change to the IPsec key slots on host `number` would drop packets
+    /// to or from `peer`.
     pub(crate) fn check_for_loss(&mut self, number: usize, peer: PeerIndex, change: &SlotChange) {
         let Some(other) = self.by_index.get(&peer).copied() else {
             return;
@@ -163,7 +164,7 @@ impl Simulation {
         })
     }
 
-    /// Returns the outbound slot in which host `from` transmits to host `to`.
+    /// Returns the outbound IPsec key slot that host `from` uses to transmit to host `to`.
     pub fn tx_slot(&self, from: usize, to: usize) -> Option<SlotKey> {
         let peer = self.hosts[from].kernel.peers.get(&self.hosts[to].index?)?;
         Some(SlotKey {

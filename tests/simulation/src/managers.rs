@@ -43,7 +43,7 @@ pub struct Managers {
     log_offset: usize,
     replicas: BTreeMap<NodeId, Replica>,
     pub leader: Option<NodeId>,
-    /// The newest rotation digest that each node has reported to the leader.
+    /// The newest summary of its key rotation progress that each node has reported to the leader.
     pub digests: BTreeMap<PeerIndex, RotationDigest>,
 }
 

@@ -33,7 +33,8 @@ pub struct GossipReport {
 #[derive(Debug, Clone, PartialEq)]
 pub struct RotationReport {
     pub nodes: usize,
-    /// Time until all nodes have staged the next epoch and the leader activates it.
+    /// Time until all nodes have installed the next epoch's keys and the leader activates that
+    /// epoch.
     pub staged: Duration,
     /// Time until no node holds an SA of the previous epoch.
     pub removed: Duration,

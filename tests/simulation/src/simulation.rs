@@ -116,8 +116,8 @@ pub(crate) enum Event {
 #[derive(Debug)]
 pub(crate) struct SyncExchange {
     pub(crate) initiator: usize,
-    /// Generation of the initiating agent when the exchange started. A restart of that agent
-    /// cancels the exchange.
+    /// The start count of the initiating agent when the anti-entropy exchange began. A restart of
+    /// that agent cancels the exchange.
     pub(crate) generation: u64,
     pub(crate) responder: usize,
     pub(crate) sync: SyncSession,
@@ -181,8 +181,8 @@ pub struct Simulation {
     pub hosts: Vec<Host>,
     pub managers: Managers,
     pub lost: Vec<LostPacket>,
-    /// Number of losses while an agent was down, partitioned or still recovering. These losses are
-    /// tolerated.
+    /// Number of packet losses while an agent was down, partitioned or still recovering. These
+    /// losses are tolerated.
     pub expected_losses: usize,
     pub alarms: Vec<(usize, Alarm)>,
     /// Remote endpoints that a node rejected, as pairs of host number and reason.
@@ -385,7 +385,8 @@ impl Simulation {
         probability > 0.0 && self.rng.random_bool(probability)
     }
 
-    /// Starts the agent of a host. The agent adopts the state in the host's kernel and on its disk.
+    /// Starts the agent of a host. The agent takes over the state that a previous agent left in the
+    /// host's kernel and on its disk.
     pub fn start(&mut self, number: usize) {
         let now = self.now;
         if self.hosts[number].disk.view.is_none() {
@@ -481,7 +482,7 @@ impl Simulation {
     /// Removes the SAs of a slot from a host's kernel, and lets the agent notice the loss.
     pub fn lose_sa(&mut self, number: usize, peer: PeerIndex, slot: SlotKey) {
         let host = &mut self.hosts[number];
-        // Tolerate packet loss until the agent has replaced the slot.
+        // Tolerate packet loss until the agent has replaced the lost SAs.
         host.healthy_since = self.now;
         host.kernel.flush_slot(peer, slot, self.now);
         self.report_kernel_state(number);
@@ -586,8 +587,8 @@ impl Simulation {
                 if self.can_reach(from, to)
                     && let Some(machine) = &mut self.hosts[to].machine
                 {
-                    // A node that does not know the pair yet rejects the message, and the sender
-                    // retries.
+                    // A node that has no key state for the sender yet rejects the acknowledgement,
+                    // and the sender retries.
                     let _ignored =
                         machine.handle_acknowledgement(signer, &message, now, &mut self.rng);
                     self.process_actions(to);

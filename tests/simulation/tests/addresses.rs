@@ -138,8 +138,8 @@ fn addresses_of_removed_hosts_are_reusable_within_two_minutes() {
         sim.attach(host, container_request("web"));
         let attached = sim.run_until(seconds(120), seconds(1), |sim| {
             let waits = sim.hosts[host].containers.is_empty();
-            // Retry after a failure, as a user would whose error says that a rotation will free
-            // addresses.
+            // Retry after a failure. A user would do the same, because the error says that a key
+            // rotation will free addresses.
             if waits && !sim.failed_allocations.is_empty() {
                 sim.failed_allocations.clear();
                 sim.attach(host, container_request("web"));

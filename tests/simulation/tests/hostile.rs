@@ -73,7 +73,8 @@ fn forge_datagram(
         .secrets(epoch)
         .expect("the epoch has secrets");
     sealer.activate(epoch, &secrets.gossip);
-    // Advance the sealer's counter past the values that the real sender has used.
+    // Encrypt dummy datagrams to advance the datagram counter past the values that the real sender
+    // has used.
     for _ in 0..sim.hosts[from].traffic.datagrams {
         sealer.seal(b"x").expect("seals");
     }
@@ -188,8 +189,8 @@ fn forged_records_are_rejected_from_any_sender() {
             sim.run(ms(100));
         }
         let counters = gossip_of(&sim, to).counters();
-        // Each node rejects six of the records. The victim handles records in its own name
-        // separately, so its count is lower.
+        // Each node rejects six of the forged records. The impersonated node handles records in its
+        // own name separately, so its count is lower.
         assert!(
             counters.unverified_records + counters.malformed >= 4,
             "{counters:?}"

@@ -79,8 +79,9 @@ fn eviction_at_any_rotation_step_loses_no_packets() {
     }
 }
 
-/// Staging takes longer than an urgent rotation waits. Nodes that have not staged the new epoch
-/// keep sending in the previous one, which receivers accept for a while after it is retired.
+/// Installing the new keys takes longer than the urgent rotation after an eviction waits. Nodes
+/// that lack the new keys keep sending with the previous epoch's keys, which receivers accept for a
+/// while after that epoch is retired.
 #[test]
 fn eviction_with_slow_kernels_loses_no_packets() {
     let conditions = NetworkConditions {

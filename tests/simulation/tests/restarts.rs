@@ -63,8 +63,8 @@ fn crash_looping_agents_lose_no_packets() {
     assert_no_loss_or_alarms(&sim, "crashes");
 }
 
-/// Repeated restarts leave more slots behind than the limit per peer allows, and the peers may be
-/// sending in any of them.
+/// Repeated restarts leave more IPsec key slots in the kernel than the limit per peer allows, and
+/// the peers may be sending with the keys of any of those slots.
 #[test]
 fn repeated_crashes_during_rotation_lose_no_packets() {
     for seed in 0..60 {

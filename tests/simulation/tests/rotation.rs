@@ -183,8 +183,8 @@ fn convergence_checks_detect_inconsistent_state() {
     assert!(!sim.broken_pairs().is_empty());
 }
 
-/// Compares a node's traffic during a rotation, its view and the managers' snapshot between
-/// clusters of 15 and 60 nodes.
+/// Compares three sizes between clusters of 15 and 60 nodes: a node's traffic during a key
+/// rotation, its cluster view, and the managers' snapshot.
 #[test]
 fn per_node_traffic_and_state_grow_at_most_linearly() {
     let sizes = |hosts: usize| {
