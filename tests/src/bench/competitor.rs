@@ -6,7 +6,7 @@ use super::Cipher;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 #[value(rename_all = "kebab-case")]
 pub enum Competitor {
-    /// This project.
+    /// The overlay network that this project implements.
     Ours,
     /// Docker's overlay driver: a namespace with a bridge and a VXLAN device, an iptables rule
     /// that marks the VNI, an XFRM policy that matches the mark, and input rules.

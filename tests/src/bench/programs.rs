@@ -71,7 +71,8 @@ fn load_harness(sizes: &overlay_core::dataplane::desired::MapSizes) -> Result<Ha
 }
 
 /// Returns the overhead of the shim in nanoseconds, measured by running the shortest BPF program
-/// with and without it. The shim sets the skb fields that `BPF_PROG_TEST_RUN` cannot.
+/// with and without it. The shim is a wrapper program that sets the skb fields that
+/// `BPF_PROG_TEST_RUN` cannot.
 fn shim_cost(harness: &mut Harness, runs: u32) -> Result<u32> {
     let PacketPath { row, .. } = paths::sink_path();
     let rows = [row];
@@ -80,8 +81,8 @@ fn shim_cost(harness: &mut Harness, runs: u32) -> Result<u32> {
     Ok(with.saturating_sub(without))
 }
 
-/// Fills the maps from the first row's fixture, then runs the rows round-robin. Returns the sorted
-/// run times in nanoseconds.
+/// Fills the BPF maps from the first test case's fixture, then runs the test cases in `rows`
+/// round-robin. Returns the sorted run times in nanoseconds.
 fn fill_and_time(
     harness: &mut Harness,
     rows: &[Row],

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::json;
 
-/// The result of one round of one load over one competitor.
+/// The result of running one traffic load once over one of the compared network setups.
 #[derive(Debug, Clone)]
 pub struct Sample {
     pub cipher: &'static str,

@@ -41,7 +41,8 @@ use crate::lab::Netns;
 /// member.
 pub struct MaliciousMember {
     stored: StoredMembership,
-    /// A generation that is higher than that of every start of the real agent.
+    /// The generation (agent start counter) that this member claims. It is higher than any that the
+    /// real agent has used.
     generation: Generation,
     boot: BootNonce,
     client: ControlClient,
@@ -225,8 +226,8 @@ impl MaliciousMember {
         self.sign(&self.stored.key, &record)
     }
 
-    /// Returns a sealer that uses the shared gossip key to forge datagrams from `sender`. `boot`
-    /// must be the nonce of the sender's latest start.
+    /// Returns an [`EnvelopeSealer`] that encrypts datagrams with the shared gossip key, so that
+    /// they appear to come from `sender`. `boot` must be the nonce of the sender's latest start.
     pub fn sealer(
         &self,
         sender: NodeId,
@@ -282,8 +283,8 @@ struct VersionsMessage<'a> {
     listings: &'a [OwnerListing],
 }
 
-/// A listing of an owner's records in the range `from` to `to`. It has no entries, which states
-/// that the sender lacks all of those records.
+/// Lists the gossip records of `owner` that the sender has in the range `from` to `to`. The list is
+/// always empty, which means that the sender lacks all of those records.
 #[derive(Serialize)]
 struct OwnerListing {
     owner: NodeId,

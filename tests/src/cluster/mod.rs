@@ -276,8 +276,8 @@ impl Cluster {
         let node = self.lab.container(container)?.node;
         let number = self.lab.container(container)?.attachments().count();
         let interface = format!("eth{number}");
-        // The network may have just been created on another node, so this node must wait for it
-        // below.
+        // The network may have just been created on another node, so the code below waits until
+        // this node knows it before running the command.
         let mut arguments = vec![
             "endpoint",
             "attach",
@@ -412,7 +412,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Fails unless the node is a cluster member and reports no problems and nothing closed.
+    /// Fails unless the node is a cluster member, reports no problems, and has no network or peer
+    /// that is closed to traffic.
     pub fn check_healthy(&self, node: u32) -> Result<()> {
         let status = self.status(node)?;
         let closed = &status["encryption"]["closed"];
@@ -533,7 +534,8 @@ impl Cluster {
         Ok(address.to_owned())
     }
 
-    /// Returns the index of the Raft leader, as `via_node` lists it.
+    /// Returns the lab node number of the Raft leader, according to `overlay node ls` on
+    /// `via_node`.
     pub fn leader(&self, via_node: u32) -> Result<u32> {
         let nodes = self.json(via_node, &["node", "ls"])?;
         let is_leader = |node: &&Value| node["manager_status"] == "leader";

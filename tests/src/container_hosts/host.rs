@@ -24,7 +24,7 @@ use crate::lab::{Netns, eventually};
 /// A simulated host. Dropping it kills all of its processes.
 #[derive(Debug)]
 pub struct Host {
-    // Declared first, so that it is dropped first and kills all processes, including the sleeper.
+    // Declared first, so that it is dropped first and kills all processes, including `sleeper`.
     cgroups: Cgroups,
     /// An idle process that keeps the host's namespaces alive.
     sleeper: Process,

@@ -23,8 +23,9 @@ const FAULT_DURATION: Duration = Duration::from_millis(700);
 /// Time limit for traffic to resume after a repair, long enough for an emulated machine.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Returns a spec for two nodes with an encrypted network between containers `a` and `b`. Five
-/// lanes are needed to include a lane for non-TCP traffic as well as the TCP lanes.
+/// Returns a spec for two nodes with an encrypted network between containers `a` and `b`. The spec
+/// has five SA lanes (parallel SAs), so that non-TCP traffic gets a lane in addition to the TCP
+/// lanes.
 fn two_node_spec(family: Family) -> Spec {
     let node = || NodeSpec::new().family(family);
     Spec::new()
@@ -76,9 +77,10 @@ pub struct AttackFixture {
     // Declared first, so that it is dropped before the lab whose namespaces its threads use.
     pub traffic: MarkerTraffic,
     pub lab: Lab,
-    /// The nodes' transmit slot, which is also their epoch number.
+    /// The IPsec key slot in which both nodes transmit. The fixture also uses it as the epoch
+    /// number.
     slot: u8,
-    /// The nodes whose data plane the next repair must apply again.
+    /// The nodes on which the next repair must reapply the data plane.
     damaged_nodes: BTreeSet<u32>,
     failures: Vec<String>,
 }
@@ -158,7 +160,7 @@ impl AttackFixture {
         Ok(())
     }
 
-    /// Adds `node` to the nodes that the next repair applies again.
+    /// Makes the next repair reapply the data plane of `node`.
     pub fn mark_damaged(&mut self, node: u32) {
         self.damaged_nodes.insert(node);
     }

@@ -79,7 +79,8 @@ impl Default for Spec {
 }
 
 impl Spec {
-    /// Returns a spec with an empty switch, an MTU of 1500, one lane and XDP off.
+    /// Returns a spec with a switch and no nodes, an MTU of 1500, one SA per pair of nodes and
+    /// direction, and XDP off.
     pub fn new() -> Self {
         let mut settings = Map::new();
         // Emit an event for every drop, which helps to diagnose failing tests.

@@ -21,7 +21,8 @@ use super::{
 };
 
 const PORT: u16 = 4789;
-/// Bytes that a stock endpoint's MTU must leave for the outer headers, assuming IPv6 and ESP.
+/// Bytes reserved for the outer headers in the MTU of a [`StockNode`]'s endpoints, assuming IPv6
+/// and ESP.
 const OVERHEAD: u32 = 110;
 
 /// A network namespace with a VTEP address, and a bridge and a VXLAN device per network.
@@ -30,7 +31,7 @@ pub struct StockNode {
     /// The node's index in the cluster, starting at 1.
     pub index: u32,
     pub netns: Netns,
-    /// The slot in which the node transmits.
+    /// The IPsec key slot that the node uses to transmit.
     slot: u8,
     /// For each peer: the local VTEP, the peer's VTEP and the peer's index.
     pairs: Vec<(String, String, u32)>,
@@ -176,7 +177,7 @@ impl StockNode {
         Ok(())
     }
 
-    /// Switches the node to transmitting in `slot`.
+    /// Switches the node to transmitting with the IPsec keys in `slot`.
     pub(super) fn activate(&mut self, slot: u8) -> Result<()> {
         if self.encrypted {
             self.apply_policies(Some(self.slot), slot)?;

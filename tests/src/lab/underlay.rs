@@ -66,7 +66,8 @@ impl Underlay {
         if node.virtio {
             move_virtio_nics(ends)?;
         } else {
-            // Create the peer directly in the node's namespace, where its name is free.
+            // Create the other end of the veth pair directly in the node's namespace, where its
+            // name is not yet taken.
             self.netns.ip(&format!(
                 "link add {port} mtu {mtu} type veth peer name {WIRE} mtu {mtu} netns {}",
                 netns.name()

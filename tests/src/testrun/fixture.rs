@@ -1,4 +1,4 @@
-//! The default contents of the BPF maps for test runs, which a row can modify.
+//! The default contents of the BPF maps for test runs, which each test case can modify.
 //!
 //! The fixture describes node 1 of three. It has two local endpoints, each on an unencrypted and an
 //! encrypted network. The same networks extend to one IPv4 peer and one IPv6 peer.
@@ -123,8 +123,8 @@ pub const D: TestEndpoint = host(6);
 /// Addresses that belong to none of the fixture's endpoints.
 pub const UNKNOWN_HOST: TestEndpoint = host(99);
 
-/// The transmit slot for [`PEER4`]. The following constants give its lane count, and both values
-/// for [`PEER6`].
+/// The IPsec key slot used to transmit to [`PEER4`], which has [`LANES4`] parallel SAs. [`SLOT6`]
+/// and [`LANES6`] are the equivalents for [`PEER6`].
 pub const SLOT4: u8 = 0x12;
 pub const LANES4: u8 = 4;
 pub const SLOT6: u8 = 0xfe;

@@ -1,5 +1,5 @@
-//! Loads the BPF programs, runs test rows through them, and compares the results with each row's
-//! expectations.
+//! Loads the BPF programs, runs test cases ([`Row`]s) through them, and compares the results with
+//! each case's expectations.
 
 use std::{
     collections::BTreeMap,
@@ -34,7 +34,7 @@ use super::{
 const CONFIG_SIZE: usize = size_of::<Config>();
 const PIN_ROOT: &str = "/sys/fs/bpf/overlay-testrun";
 
-/// Map sizes that are sufficient for every test row.
+/// BPF map sizes that are sufficient for every test case.
 const MAP_SIZES: MapSizes = MapSizes {
     networks: 16,
     local_ports: 16,
@@ -48,8 +48,8 @@ const MAP_SIZES: MapSizes = MapSizes {
     events: 1 << 16,
 };
 
-/// The devices on which frames are captured when a row expects clones. Each is the receiving end of
-/// a veth pair.
+/// The devices on which frames are captured when a test case expects cloned frames. Each is the
+/// receiving end of a veth pair.
 const CAPTURE_DEVICES: [u32; 6] = [
     device::A + 100,
     device::B + 100,
@@ -63,18 +63,20 @@ const CAPTURE_DEVICES: [u32; 6] = [
 pub struct Harness {
     bpf: Bpf,
     flow_counters: CountedFlows,
-    /// The raw `config` map. `ConfigMap` cannot write the unconfigured state that some rows need.
+    /// The raw `config` map. `ConfigMap` cannot write the unconfigured state that some test cases
+    /// need.
     config: Array<MapData, [u8; CONFIG_SIZE]>,
     /// The raw `generation` map, which lets a test undo a generation increment.
     generation: Array<MapData, u64>,
     /// The raw `events` ring. [`Bpf::events`] would need an async runtime.
     events: RingBuf<MapData>,
-    /// The ring of sampled drops with their packet bytes, which the agent reads. `captured` holds
-    /// the drops of the watched network.
+    /// The ring buffer from which the agent reads a sample of the dropped packets. `captured` is
+    /// the ring buffer for the dropped packets of the one network that `watch` selects.
     samples: RingBuf<MapData>,
     captured: RingBuf<MapData>,
     watch: Array<MapData, [u8; size_of::<Watch>()]>,
-    /// The VNI of the last drop event, which the next run watches.
+    /// The VNI of the last drop event. The final run of a test case captures the dropped packets of
+    /// that network.
     last_drop_vni: Option<u32>,
     watched: bool,
     shim: Shim,
@@ -186,14 +188,15 @@ impl Harness {
         self.decap_l3
     }
 
-    /// Fills the maps and checks a row in four runs: two with flow monitoring on, and two with it
-    /// off. The last run can use cached lookups, and watches the network of the row's drop.
+    /// Fills the maps and checks a test case in four runs: two with flow monitoring on, and two
+    /// with it off. The last run can use cached lookups, and also captures the dropped packets of
+    /// the network in which the previous run dropped one.
     ///
     /// The error lists the mismatches of the first failing run.
     pub fn check(&mut self, row: &Row) -> Result<(), String> {
         self.fill(&row.fixture).map_err(|error| error.to_string())?;
         if matches!(row.drop, Some((DropReason::NoRoute, _))) {
-            // The route that an earlier row looked up must not be served from the cache.
+            // The route that an earlier test case looked up must not be served from the cache.
             std::thread::sleep(NEXT_HOP_CACHE_EXPIRY);
         }
         let checked = self
@@ -206,7 +209,7 @@ impl Harness {
         checked.map_err(|mismatches| format!("{}: {}\n{mismatches}", row.program, row.name))
     }
 
-    /// Runs a row twice with flow monitoring on, and checks the flow counters.
+    /// Runs a test case twice with flow monitoring on, and checks the flow counters.
     ///
     /// Monitoring must not change the result, except that XDP passes frames on to `underlay_rx`. No
     /// frame may be counted twice. A frame that is too big or has no SA or route must count as
@@ -263,7 +266,8 @@ impl Harness {
         written.map_err(|error| error.to_string())
     }
 
-    /// Runs a row once with the current contents of the maps, ignoring the row's fixture.
+    /// Runs a test case once with the current contents of the maps, ignoring the case's own
+    /// fixture.
     pub fn check_with_current_maps(&mut self, row: &Row) -> Result<(), String> {
         let mut mismatches = String::new();
         if let Err(error) = self.run_and_compare(row, &mut mismatches) {
@@ -305,7 +309,7 @@ impl Harness {
         let after_run = match self.run(row) {
             Ok(result) => result,
             // Since about Linux 6.15, a test run rejects an skb with a truncated IP header. Older
-            // kernels and XDP still cover such rows.
+            // kernels and XDP still cover such test cases.
             Err(error)
                 if error.kind() == io::ErrorKind::InvalidInput && has_truncated_ip_header(row) =>
             {
@@ -479,8 +483,9 @@ impl Harness {
         })
     }
 
-    /// Times one run of the row's packet with the maps from the last [`Self::fill`]. Running
-    /// without the shim avoids its overhead, but ignores the row's origin and VLAN tag.
+    /// Times one run of the test case's packet with the maps from the last [`Self::fill`]. Running
+    /// without the wrapper program (the shim) avoids its overhead, but ignores the case's origin
+    /// tag and VLAN tag.
     pub fn time(&mut self, row: &Row, with_shim: bool) -> io::Result<TimedRun> {
         if with_shim || row.program == program::UNDERLAY_RX_XDP {
             let RunResult {
@@ -567,7 +572,7 @@ impl CounterSnapshot {
         for (key, stats) in &self.peers {
             let old = before.peers.get(key).copied().unwrap_or_default();
             let peer = key.peer;
-            // Comparing bytes is enough, because an extra frame would increase the byte count.
+            // Report only the byte count. An unexpected extra frame would change that count too.
             if stats.tx_packets != old.tx_packets {
                 let bytes = stats.tx_bytes - old.tx_bytes;
                 traffic.push(PeerTraffic::Sent { peer, bytes });
@@ -592,7 +597,7 @@ fn drain_ring<T: CheckedBitPattern>(ring: &mut RingBuf<MapData>) -> Result<Vec<T
     Ok(records)
 }
 
-/// Returns whether a sampled packet matches the drop that the row expects.
+/// Returns whether a sampled packet matches the drop that the test case expects.
 fn sample_matches(
     sample: &DroppedPacket,
     row: &Row,
@@ -610,7 +615,7 @@ fn sample_matches(
         && sample.time != 0
 }
 
-/// Returns whether a drop event matches the drop that the row expects.
+/// Returns whether a drop event matches the drop that the test case expects.
 fn event_matches(
     event: &DropEvent,
     row: &Row,
@@ -629,7 +634,7 @@ fn event_matches(
         && event.time != 0
 }
 
-/// Returns whether the row passes a packet with a truncated IP header to a TC program.
+/// Returns whether the test case passes a packet with a truncated IP header to a TC program.
 fn has_truncated_ip_header(row: &Row) -> bool {
     let needed = match row.packet[12..14] {
         [0x08, 0x00] => 14 + 20,

@@ -1,12 +1,12 @@
 //! Table-driven tests of the BPF programs with `BPF_PROG_TEST_RUN`.
 //!
-//! Each row gives a packet and the map contents, and the expected verdict, bytes, mark, origin tag,
-//! counters and events.
+//! Each test case, called a row, gives a packet and the map contents, and the expected verdict,
+//! bytes, mark, origin tag (`skb->tc_index`), counters and events.
 //!
 //! - [`frames`] builds packets independently of the code under test.
 //! - [`fixture`] defines the default map contents.
 //! - [`mod@row`] describes one test case.
-//! - [`harness`] runs a row and compares the results.
+//! - [`harness`] runs a test case and compares the results.
 //! - [`capture`] records the frames that a program clones to other devices.
 //! - [`sandbox`] provides the network namespace with the devices, routes and neighbours.
 
@@ -23,8 +23,8 @@ pub use fixture::MapFixture;
 pub use harness::Harness;
 pub use row::{Row, row};
 
-/// Runs `rows` on the current kernel in a new network namespace. Panics with a list of all rows
-/// that fail.
+/// Runs the test cases in `rows` on the current kernel in a new network namespace. Panics with a
+/// list of all cases that fail.
 pub fn run(rows: Vec<Row>) {
     sandbox::run(move || {
         let Some(mut harness) = Harness::shared() else {

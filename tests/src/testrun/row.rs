@@ -47,7 +47,8 @@ pub struct Row {
     /// The device on which the program sees the packet.
     pub ifindex: u32,
     pub mark: u32,
-    /// The origin tag in `skb->tc_index` before the run.
+    /// The value of `skb->tc_index` before the run. The BPF programs use this tag to record a
+    /// packet's origin.
     pub origin: u16,
     /// The tag control information of a VLAN tag in the skb's metadata.
     pub vlan: Option<u16>,
@@ -66,7 +67,7 @@ pub struct Row {
     /// Whether the drop must emit a record in `events`. Only drops that generate a reply emit none.
     pub event: bool,
     pub traffic: Vec<PeerTraffic>,
-    /// Whether the row is skipped on kernels before Linux 6.3, which lack
+    /// Whether the test case is skipped on kernels before Linux 6.3, which lack
     /// `BPF_F_ADJ_ROOM_DECAP_L3_*`.
     pub needs_decap_l3: bool,
     /// The exact frames that the capture devices must receive, in order. `None` disables the
@@ -74,8 +75,8 @@ pub struct Row {
     pub captured: Option<Vec<(u32, Vec<u8>)>>,
 }
 
-/// Returns a row that expects its packet to pass unchanged, on the device to which `program` is
-/// normally attached.
+/// Returns a test case that expects its packet to pass unchanged, on the device to which `program`
+/// is normally attached.
 pub fn row(name: impl Into<String>, program: &'static str) -> Row {
     let ifindex = match program {
         program::ENDPOINT_TX => device::A,
@@ -125,7 +126,7 @@ impl Row {
         self
     }
 
-    /// Modifies the map contents for this row.
+    /// Modifies the contents of the BPF maps for this test case.
     pub fn with_maps(mut self, change: impl FnOnce(&mut MapFixture)) -> Self {
         change(&mut self.fixture);
         self

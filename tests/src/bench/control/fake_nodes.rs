@@ -94,8 +94,8 @@ impl<'a> FakeNodes<'a> {
         self.collect_records(FakeNode::records)
     }
 
-    /// Waits for the manager to stage a new epoch, and generates each fake node's ephemeral key for
-    /// it. Returns the signed records of these keys.
+    /// Waits for the manager to start a key rotation, and generates each fake node's ephemeral key
+    /// for the new epoch. Returns the signed records of these keys.
     pub fn advance_epoch(&mut self) -> Result<Vec<Vec<u8>>> {
         let known = self.relay_node()?.ephemerals.last().map(|last| last.epoch);
         let mut next = None;
@@ -180,7 +180,7 @@ impl<'a> FakeNodes<'a> {
         Ok(keys)
     }
 
-    /// Returns the fake node that joined last, whose view contains all nodes.
+    /// Returns the fake node that joined last, because its cluster view lists all nodes.
     fn relay_node(&self) -> Result<&FakeNode> {
         self.members.last().context("the member is missing")
     }
@@ -306,8 +306,8 @@ impl FakeNode {
         sign_record(&self.key, self.joined.cluster, counter, body)
     }
 
-    /// Reports to the agent of `node` that this fake node has staged SAs for the agent's ephemeral
-    /// keys in `live`.
+    /// Reports to the agent of `node` that this fake node has installed SAs for the agent's
+    /// ephemeral keys in `live`.
     async fn acknowledge(&self, node: u32, live: &[EphemeralRecord]) -> Result<()> {
         let generation = live.first().context("the agent has no key")?.generation;
         let (to, _) = self.agent(node)?;

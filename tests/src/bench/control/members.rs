@@ -58,8 +58,8 @@ pub fn measure(count: u32, encrypted: bool, pods: bool) -> Result<()> {
         }
         cluster.create_network(&network_name(number), &options)?;
         for container in ["a", "b"] {
-            // Attaching to an encrypted network may fail, because it is closed if the kernel lacks
-            // ESP.
+            // Tolerate a failure on an encrypted network, because that network is unusable if the
+            // kernel lacks ESP support.
             let attached = cluster.attach(container, &network_name(number), &[]);
             ensure!(encrypted || attached.is_ok(), "{attached:?}");
         }

@@ -145,7 +145,8 @@ fn build_lab(encrypted: bool) -> Result<Lab> {
 fn measure_apply(lab: &Lab, kind: &str, count: u32, keys: &Keyring) -> Result<()> {
     let node = lab.node(1)?;
     let first = apply(node, keys)?;
-    // A second run finds everything installed already, which measures the takeover time.
+    // The second run finds everything installed already, so it measures the time to take over
+    // existing kernel state.
     let second = apply(node, keys)?;
     ensure!(
         second.changes == 0,

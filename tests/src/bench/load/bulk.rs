@@ -7,11 +7,10 @@ use anyhow::Result;
 use super::{LoadPath, Measurement};
 use crate::lab::traffic::Iperf;
 
-/// Size of the transfer that replaces a run shorter than one second, which is iperf3's minimum
-/// duration.
+/// Number of bytes to transfer if the requested duration is below iperf3's minimum of one second.
 const SHORT_TRANSFER_BYTES: u64 = 16 << 20;
-/// Number of short transfers of which the median is reported. A single queue overflow can cost a
-/// short transfer a third of its rate.
+/// Number of fixed-size transfers to run. Their median is reported, because a single queue overflow
+/// can cost a short transfer a third of its rate.
 const SHORT_TRANSFER_COUNT: usize = 3;
 
 pub(super) fn run(path: &LoadPath<'_>, streams: u32, duration: Duration) -> Result<Measurement> {

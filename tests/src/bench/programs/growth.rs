@@ -96,7 +96,7 @@ fn sample_indices(size: u32) -> impl Iterator<Item = u32> {
     (0..count).map(move |number| (u64::from(number) * u64::from(size) / u64::from(count)) as u32)
 }
 
-/// Returns the test rows for packets that the local endpoint A sends.
+/// Returns the test cases for packets that the local endpoint A sends.
 fn tx_rows(kind: GrowthDimension, size: u32) -> Vec<Row> {
     let row = |packet| Row {
         verdict: Verdict::Redirect,
@@ -121,7 +121,7 @@ fn tx_rows(kind: GrowthDimension, size: u32) -> Vec<Row> {
     )
 }
 
-/// Returns the test rows for packets that remote endpoints send to the local endpoint A.
+/// Returns the test cases for packets that remote endpoints send to the local endpoint A.
 fn rx_rows(kind: GrowthDimension, size: u32) -> Vec<Row> {
     let row = |packet| Row {
         verdict: Verdict::Redirect,
@@ -151,8 +151,8 @@ fn rx_rows(kind: GrowthDimension, size: u32) -> Vec<Row> {
     )
 }
 
-/// Attaches `fixture` to the first row only. The fixture is large, and [`fill_and_time`] ignores
-/// the fixtures of the other rows.
+/// Attaches `fixture` to the first test case only. The fixture is large, and [`fill_and_time`]
+/// ignores the fixtures of the other test cases.
 fn with_fixture(fixture: MapFixture, mut rows: Vec<Row>) -> Vec<Row> {
     if let Some(first) = rows.first_mut() {
         first.fixture = fixture;

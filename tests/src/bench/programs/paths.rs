@@ -18,7 +18,8 @@ const ORIGIN_ENCRYPT: u16 = 0x6f76;
 /// The `skb->tc_index` tag that `endpoint_tx` sets on packets that it sends directly to the NIC.
 const ORIGIN_PLAINTEXT: u16 = 0x6f70;
 
-/// A packet mark for slot 0x12 and lane 0 in [`overlay_ebpf::abi::MarkLayout::DEFAULT`].
+/// The packet mark that selects the IPsec SA of key slot 0x12 and lane 0, in the layout
+/// [`overlay_ebpf::abi::MarkLayout::DEFAULT`].
 const OUR_MARK: u32 = 0x6120_00a7;
 /// The SPI of an outbound SA of the local node.
 const OWN_SPI: u32 = 0x1010;
@@ -116,7 +117,8 @@ pub(super) fn paths() -> Vec<PacketPath> {
             Verdict::Redirect,
         ),
     ];
-    // These programs read `tc_index`, which a test run can only set through the shim.
+    // The BPF programs below read `tc_index`, which a test run can only set through a wrapper
+    // program (the shim).
     let inside = frames::udp(50_000, PORT, &frames::vxlan(ENCRYPTED, &small));
     let reentering = frames::ethernet(
         REENTRY_MAC,

@@ -1,5 +1,5 @@
-//! Installs 1,000 load-balanced services in front of a rig's server, using the overlay, or IPVS or
-//! iptables as kube-proxy would.
+//! Installs 1,000 load-balanced services in front of the benchmark's server. The services use
+//! either the overlay's load balancer, or IPVS or iptables configured as kube-proxy would.
 //!
 //! IPVS and iptables are configured in the client's own network namespace. That is their best case,
 //! because it adds no hop and the hosts need no connection tracking.
@@ -34,8 +34,8 @@ fn service_address(path: &LoadPath<'_>, number: u32) -> Ipv4Addr {
     Ipv4Addr::from_bits(server & 0xffff_0000 | 0xf000 | number)
 }
 
-/// Returns the address of the service that the load uses. The service is in the middle of the rule
-/// list.
+/// Returns the address of the service that the benchmark sends traffic to. This service is in the
+/// middle of the list of services.
 pub fn measured_service(path: &LoadPath<'_>) -> SocketAddr {
     (service_address(path, SERVICE_COUNT / 2), PORT).into()
 }

@@ -1,4 +1,4 @@
-//! The rig for this project's overlay: lab nodes that the `overlay` command configures.
+//! The benchmark setup for this project's overlay: lab nodes that the `overlay` command configures.
 
 use anyhow::Result;
 use overlay_core::key::rotation::RotationSettings;
@@ -12,8 +12,9 @@ use crate::{
 
 pub(super) const NETWORK: &str = "net";
 
-/// Builds two nodes with the agent's default settings and lanes. The flow lease is set never to
-/// expire, because no agent runs to renew it.
+/// Builds two nodes with the agent's default settings and default number of SA lanes. The lease
+/// that lets the BPF programs cache flows is set never to expire, because no agent runs to renew
+/// it.
 pub(super) fn build(cipher: Cipher, wire_mtu: u32) -> Result<Lab> {
     let network = if cipher.is_encrypted() {
         NetworkSpec::encrypted(NETWORK, VNI)

@@ -1,5 +1,5 @@
-//! Two linked hosts and two containers without any overlay configuration, which the other
-//! competitors build on.
+//! Two linked hosts and two containers without any overlay configuration. The benchmark setups
+//! other than this project's are built on them.
 
 use anyhow::Result;
 

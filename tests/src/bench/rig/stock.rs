@@ -1,5 +1,5 @@
-//! Rigs built from standard kernel devices: the data paths of Docker and Flannel, and a minimal
-//! best-case setup.
+//! Benchmark setups built from standard kernel devices: the data paths of Docker and Flannel, and a
+//! minimal best-case setup.
 
 use anyhow::{Context as _, Result, bail};
 

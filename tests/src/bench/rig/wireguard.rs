@@ -1,4 +1,5 @@
-//! The WireGuard rigs: VXLAN over WireGuard, and containers routed directly through WireGuard.
+//! The WireGuard benchmark setups: VXLAN over WireGuard, and containers routed directly through
+//! WireGuard.
 
 use anyhow::Result;
 

@@ -76,7 +76,7 @@ fn check_transfer(a: &Netns, b: &Netns, to: IpAddr) -> Result<()> {
         "no packet above 64 KiB was sent"
     );
     let retransmits = Counters::read(a)?.get("Tcp RetransSegs")? - before;
-    // Dropping even one packet above 64 KiB would cause more retransmitted segments than this.
+    // Dropping even one packet above 64 KiB would cause at least 45 retransmitted segments.
     ensure!(
         retransmits < 45,
         "{retransmits} segments were retransmitted"

@@ -47,8 +47,9 @@ pub fn reduced_path_mtu_is_reported(
         .with_context(|| drop_summary(lab))?;
     transfer(a, b, target_ip, 1 << 20, MARKER).context("TCP over the narrowed path")?;
 
-    // Packets without DF must be fragmented once the containers know the MTU. Container a learns it
-    // from the router's limit, and container b from its node's device MTU.
+    // Packets without DF must be fragmented once the containers know the MTU. Container `a` learns
+    // the MTU from the router's limit, and container `b` from the MTU of its node's underlay
+    // device.
     a.ip("route flush cache")?;
     let narrow = format!("link set {WIRE} mtu {underlay_mtu}");
     lab.node(2)?.netns.ip(&narrow)?;

@@ -111,9 +111,9 @@ impl Drop for UdpSink {
     }
 }
 
-/// Enlarges a socket's receive buffer, so that delivered datagrams are not dropped while the reader
-/// waits for a CPU. The default buffer holds about 100 decrypted datagrams, which is two seconds of
-/// a [`super::Stream`].
+/// Enlarges a socket's receive buffer, so that delivered datagrams are not dropped while the
+/// receiving thread waits for a CPU. The default buffer holds about 100 decrypted datagrams, which
+/// is two seconds of a [`super::Stream`].
 pub(super) fn enlarge_receive_buffer(socket: &UdpSocket) -> io::Result<()> {
     const BUFFER_SIZE: usize = 8 << 20;
     sockopt::set_socket_recv_buffer_size_force(socket, BUFFER_SIZE)?;

@@ -25,9 +25,9 @@ use crate::lab::{
 /// Size of one ring block in bytes. A block holds consecutive frames of variable length.
 const BLOCK_SIZE: usize = 256 << 10;
 const BLOCK_COUNT: usize = 256;
-/// Time after which the kernel hands over a block that is not full. With sparse traffic, the ring
-/// overflows after this time multiplied by [`BLOCK_COUNT`], which must exceed the stalls of an
-/// emulated machine.
+/// Time after which the kernel hands over a block that is not full. With sparse traffic, an unread
+/// ring overflows after this time multiplied by [`BLOCK_COUNT`]. That product must exceed the
+/// longest stall of an emulated machine.
 pub(super) const BLOCK_RETIRE_TIMEOUT: Duration = Duration::from_millis(60);
 /// The nominal frame size, which `TPACKET_V3` only uses to validate the other ring sizes.
 const FRAME_SIZE: usize = 2048;
