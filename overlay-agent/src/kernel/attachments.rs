@@ -31,7 +31,7 @@ pub(super) async fn apply_change(
             attach_xdp(host, attachment).await
         }
         Change::Set(attachment, ()) => match host.ifindex(&attachment.device).await {
-            // The audit program is attached to every device of the host. That includes devices of
+            // `underlay_audit` is attached to every device of the host. That includes devices of
             // other software's containers, which can be deleted at any time.
             Err(HostError::NoDevice(_)) if attachment.program == Program::UnderlayAudit => Ok(()),
             index => Ok(host.bpf_mut()?.attach(attachment, index?)?),

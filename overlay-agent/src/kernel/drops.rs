@@ -56,8 +56,8 @@ pub async fn read() -> Result<Vec<KernelDropCounter>, DropCountersError> {
     Ok(collect_counters(errors, firewall))
 }
 
-/// Returns the barriers' counters, even if they are zero, followed by the nonzero XFRM error
-/// counters.
+/// Returns the drop counters of the XFRM block policies and of the overlay's firewall rules, even
+/// if they are zero, followed by the nonzero XFRM error counters.
 fn collect_counters(
     mut errors: BTreeMap<String, u64>,
     firewall: Option<FirewallCounters>,

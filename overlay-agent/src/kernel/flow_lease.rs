@@ -1,5 +1,6 @@
 //! Maintains the flow lease, which allows outbound encrypted traffic to use the nftables flowtable.
-//! The lease is granted only while conntrack is known to have an entry for each slot and lane.
+//! The lease is granted only while conntrack is known to have an entry for each SA lane (one of the
+//! parallel outbound SAs) of each peer's current key slot.
 //!
 //! If the agent stops renewing the lease, it expires, and packets take the slower path that does
 //! not depend on conntrack.
@@ -26,7 +27,7 @@ use super::{
 /// settings (`flow_offload_fixup_ct`, net/netfilter/nf_flow_table_core.c).
 const LEASE_DURATION: Duration = Duration::from_secs(60);
 
-/// Returns the UDP flows from this node to a peer, one for each lane of the current slot.
+/// Returns the UDP flows from this node to a peer, one for each SA lane of the current key slot.
 fn peer_flows(peer: &PeerEntry, port: u16) -> impl Iterator<Item = Flow> {
     let [source, destination]: [IpAddr; 2] = [&peer.local_vtep, &peer.vtep].map(from_mapped_bytes);
     let slot = u16::from(peer.tx.slot) << 4;
@@ -63,8 +64,8 @@ impl Host {
         }
     }
 
-    /// Creates the conntrack entries for peers that are about to open. Revokes the lease if that
-    /// fails.
+    /// Creates the conntrack entries for peers to which this node is about to send encrypted
+    /// traffic. Revokes the flow lease if that fails.
     pub(super) async fn create_conntrack_entries(
         &mut self,
         peers: impl Iterator<Item = &PeerEntry>,

@@ -257,7 +257,8 @@ pub async fn create(handle: &Handle, name: &str, link: &Link) -> Result<(), Link
             bring_up_vxlan(handle, name, *port).await?;
         }
         Link::VxlanShared { port } => {
-            // The `external` VXLAN device would block the port for all other devices.
+            // Delete the overlay's `external` VXLAN device, which would keep all other devices from
+            // using the UDP port.
             delete(handle, GRO_DEVICE).await?;
             if !matches!(find(handle, name).await?, Some(LinkDevice { kind: LinkKind::Vxlan(vxlan), .. })
                 if !vxlan.external && vxlan.port == *port)

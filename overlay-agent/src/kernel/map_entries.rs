@@ -266,7 +266,8 @@ async fn resolve_peer<'a>(
             index
         }
     };
-    // Closing a peer must succeed even if the device of its previous route was deleted.
+    // An entry without SA lanes stops encrypted traffic to the peer. Writing such an entry must
+    // succeed even if the device of the peer's previous route was deleted.
     let underlay_ifindex = match index {
         Some(index) => index,
         None if entry.tx.lanes == 0 => 0,

@@ -17,8 +17,9 @@ use super::{links::LinkDevice, routes, rtnl::Handle};
 /// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::kernel::clashes";
 
-/// A scan's result is reused for this multiple of the scan's duration. This limits the share of
-/// time spent reading routes, of which a host may have a million.
+/// The result of a routing table scan stays valid for the scan's duration multiplied by this
+/// factor. This limits the share of time spent reading routes, because a host may have a million
+/// routes.
 const SCAN_INTERVAL_FACTOR: u32 = 20;
 
 /// The cached result of the last routing table scan.

@@ -61,8 +61,8 @@ pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayStat
         not_forwarding: non_forwarding_devices(host, &candidates, desired)?,
         disable_xfrm: devices_with_disable_xfrm(&devices)?,
         flow_table_rejected: host.flow_lease.is_table_rejected(),
-        // Only virtio_net qualifies. Other drivers reset the link or give up queues when XDP is
-        // attached.
+        // Only virtio_net can attach XDP without disrupting traffic. Other drivers reset the link
+        // or give up queues.
         hitless_xdp: candidates
             .iter()
             .filter(|device| device.virtio)

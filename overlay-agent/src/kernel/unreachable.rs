@@ -56,7 +56,8 @@ pub(super) async fn observe(
     host: &Host,
 ) -> Result<BTreeMap<UnreachableRoute, UnreachableState>, HostError> {
     let stored = read_stored(host);
-    // Skip the dump if no routes can be installed, because a host may have a million routes.
+    // Skip the route dump if the agent has neither stored `unreachable` routes nor installed any
+    // since boot. The dump can be slow, because a host may have a million routes.
     if stored.is_empty() && !gateways::has_routes(&host.directories.run) {
         return Ok(BTreeMap::new());
     }

@@ -389,7 +389,8 @@ pub(super) async fn observe(
     let mut policies = handle.observe_policies_reusing(&known.policies).await?;
     let mut states = handle.observe_states_reusing(&known.states).await?;
     for previous in earlier {
-        // If both settings match an object, keep its interpretation under the current settings.
+        // If an object matches both the current and the earlier settings, keep the version that was
+        // read with the current settings.
         for (key, policy) in previous.observe_policies().await? {
             policies.entry(key).or_insert(policy);
         }

@@ -176,8 +176,8 @@ impl Bpf {
         let link = self.find_link(attachment, ifindex)?;
         match hook::for_program(attachment.program) {
             Hook::Xdp(mode) => match link {
-                // Check the mode, because attaching in the other XDP mode has already replaced this
-                // attachment.
+                // Remove the link only if it runs in the requested XDP mode. A link in the other
+                // mode belongs to a newer attachment that has replaced this one.
                 Some(link)
                     if self
                         .running_xdp(ifindex)?
@@ -259,8 +259,9 @@ pub(super) fn remove_link(link: &PinnedLink) -> Result<(), BpfError> {
     pin_root::unpin(&link.path)
 }
 
-/// Returns the sort key for detaching programs. Sending programs are detached first, and the audit
-/// programs last, because they are the final barrier.
+/// Returns the sort key for detaching programs. The programs that send overlay traffic are detached
+/// first. The `underlay_audit` programs are detached last, because they are the final check that
+/// stops unencrypted packets from leaving the host.
 pub(super) fn removal_order(name: &str) -> usize {
     if [program::UNDERLAY_AUDIT, program::UNDERLAY_AUDIT_L3].contains(&name) {
         return hook::PROGRAMS.len();

@@ -1,4 +1,5 @@
-//! Writes the `flow_lease` map, which holds the time at which the flow lease expires.
+//! Writes the `flow_lease` map, which holds the expiry time of the flow lease. Until that time,
+//! outbound encrypted traffic may use the nftables flowtable.
 
 use overlay_ebpf::abi::map;
 

@@ -138,8 +138,8 @@ impl<'a> Loader<'a> {
             && PROGRAMS
                 .iter()
                 .all(|program| pins.program_path(program).exists());
-        // Skip the load if this object is already pinned. Verifying the programs again would use
-        // most of the time available for a repair.
+        // Skip the load if the programs of this BPF object are already pinned. Running the verifier
+        // on them again would use most of the time available for repairing drift.
         if !(is_complete && pins.has_object(&name)) {
             let preloaded = self.preloaded.filter(|preloaded| {
                 pinned.is_empty()
@@ -161,8 +161,8 @@ impl<'a> Loader<'a> {
             lock,
         };
         bpf.update_attachments()?;
-        // Programs of another version may have run until this point, and cached decisions based on
-        // different rules.
+        // Invalidate the flow caches. Programs of another version may have run until this point,
+        // and the forwarding decisions that they cached may follow different rules.
         bpf.generation.advance()?;
         Ok(bpf)
     }
@@ -272,7 +272,7 @@ fn pin_maps(ebpf: &Ebpf, pins: &PinRoot, pinned: &[&str]) -> Result<(), BpfError
 }
 
 /// Pins the programs, atomically replacing each older pin. If all pinned programs are identical to
-/// the new ones, they stay, so that the takeover has no visible effect.
+/// the new ones, the old pins are kept, so that taking over the data plane has no visible effect.
 fn pin_programs(ebpf: &Ebpf, pins: &PinRoot) -> Result<(), BpfError> {
     let mut programs = Vec::new();
     let mut same = true;
@@ -318,9 +318,9 @@ fn map_ids(program: &ProgramInfo) -> Option<BTreeSet<u32>> {
     Some(program.map_ids().ok().flatten()?.into_iter().collect())
 }
 
-/// Returns whether the maps that two programs do not share have equal contents, or `None` if a map
-/// cannot be compared. Every load creates its own maps for constants (`.rodata`) and for the log
-/// buffer.
+/// Compares the maps that only one of two programs uses, given each program's map IDs. Returns
+/// whether their contents are equal, or `None` if a map cannot be compared. Such maps exist because
+/// every load creates its own maps for constants (`.rodata`) and for the log buffer.
 fn has_same_constants(old: &BTreeSet<u32>, new: &BTreeSet<u32>) -> Option<bool> {
     let read = |ids: &BTreeSet<u32>, others: &BTreeSet<u32>| {
         let mut sections = ids
@@ -328,8 +328,8 @@ fn has_same_constants(old: &BTreeSet<u32>, new: &BTreeSet<u32>) -> Option<bool> 
             .map(|&id| {
                 let info = MapInfo::from_id(id).ok()?;
                 if info.name() == LOG_MAP.as_bytes() {
-                    // Ignore the log buffer's contents. They are only in transit to a reader, which
-                    // keeps using the existing buffer.
+                    // Ignore the log buffer's contents, which are only log lines that have not been
+                    // read yet. A log reader keeps using the existing buffer.
                     return Some((info.name().to_vec(), Vec::new()));
                 }
                 let mut data = vec![0; info.value_size() as usize];

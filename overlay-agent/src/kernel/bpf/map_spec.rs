@@ -214,14 +214,14 @@ mod tests {
                 map::SENT_FLOWS,
                 map::TRANSLATION,
                 map::FRAGMENTS,
-                // Its size is derived from the `connections` setting.
+                // This map's size is derived from the `connections` setting.
                 map::CONNECTION_KEYS,
                 // The managers reject services beyond this map's capacity, and backends that do not
                 // fit are reported.
                 map::SERVICES,
                 map::BACKENDS,
                 map::BACKEND_STATS,
-                // The cluster state holds fewer rows than this map has entries.
+                // The cluster state cannot hold enough prefixes to fill this map.
                 map::PREFIXES,
                 map::NEXT_HOPS,
                 map::FLOW_LEASE,

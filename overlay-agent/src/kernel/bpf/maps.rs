@@ -83,10 +83,10 @@ impl Maps {
             prefixes: Prefixes::open(pins)?,
             endpoints: open_table(pins, map::ENDPOINTS)?,
             peers: PeerMap {
-                // Reading another peer's entry is harmless: the frame reaches a different cluster
-                // member, which drops it. On an encrypted network, the frame is encrypted with that
-                // member's own SA. Waiting would also be costly, because each new epoch replaces
-                // all entries.
+                // This map needs no grace period. If a BPF program reads another peer's entry, the
+                // frame reaches a different cluster member, which drops it. On an encrypted
+                // network, the frame is encrypted with that member's own SA. Waiting would also be
+                // costly, because each key rotation replaces all entries.
                 peers: open_table(pins, map::PEERS)?.without_grace_period(),
                 counters: PeerCounters::open(pins)?,
             },
@@ -131,8 +131,8 @@ impl Maps {
             vteps,
             memberships,
             service_maps,
-            // These maps have no desired state: the lease expires on its own, and `config` holds
-            // the number of CPUs.
+            // These maps have no desired state of their own. The flow lease expires by itself, and
+            // the number of CPUs for ESP steering is part of `config`.
             flow_lease: _,
             cpus: _,
         } = self;
@@ -182,8 +182,8 @@ impl Maps {
         Ok(open)
     }
 
-    /// Returns the service maps for writing. A writer has loaded the current release's data plane,
-    /// so missing maps are an error.
+    /// Returns the service maps for writing. Missing maps are an error, because a process that
+    /// writes maps has already loaded the current release's data plane, which includes them.
     pub fn service_maps_mut(&mut self) -> Result<&mut ServiceMaps, BpfError> {
         self.service_maps.as_mut().ok_or(BpfError::Missing {
             kind: "map",
@@ -270,7 +270,7 @@ impl ConfigMap {
     /// Writes the configuration with the current `abi_version`. Does nothing if it is unchanged.
     ///
     /// The kernel overwrites an array entry in place, word by word, while BPF programs may be
-    /// reading it. If a partially written entry would be inconsistent, the data plane is closed
+    /// reading it. If a partially written entry would be inconsistent, the data plane drops traffic
     /// during the update, which takes microseconds.
     pub fn put(&mut self, config: &Config) -> Result<(), BpfError> {
         let desired = Config {

@@ -376,8 +376,8 @@ pub(super) fn open_link(
         .and_then(|info| info.ok_or(io::Error::other("not an XDP, TCX or netkit link")))
         .map_err(BpfError::pin("query the BPF link at", &path))?;
     if info.attach_type == sys::attach_type(Hook::Netkit) && info.ifindex != 0 {
-        // The kernel reports the ifindex of the container side, but queries need the ifindex of the
-        // host side.
+        // For a netkit link, the kernel reports the ifindex of the container-side device, but
+        // `BPF_PROG_QUERY` needs the ifindex of the host-side device.
         info.ifindex = parse_link_pin(&path).map_or(0, |(_, ifindex)| ifindex);
     }
     Ok(Some(PinnedLink {

@@ -71,9 +71,9 @@ pub fn supports_decap_l3() -> Result<bool, BpfError> {
         })
 }
 
-/// Attaches a program to a veth that returns each received packet to the veth's peer with
-/// `bpf_redirect_peer`. With TCX, the program stays attached until the returned link is dropped.
-/// Without TCX, it stays until the device is deleted.
+/// Attaches a test program to a veth device. The program returns each received packet to the
+/// device's peer with `bpf_redirect_peer`. With TCX, the program stays attached until the returned
+/// link is dropped. Without TCX, it stays until the device is deleted.
 pub fn attach_redirect_peer_probe(ifindex: u32) -> Result<Option<OwnedFd>, BpfError> {
     const BPF_FUNC_REDIRECT_PEER: i32 = 155;
     const HOOK: Hook = Hook::TcIngress;

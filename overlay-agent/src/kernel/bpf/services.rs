@@ -49,8 +49,9 @@ impl ServiceMaps {
             .info()
             .map_err(map_error("open", map::CONNECTIONS))?;
         Ok(Some(Self {
-            // No grace period is needed, because the BPF programs read an entry twice. Waiting
-            // would be costly: the loss of one node replaces the entries of many services.
+            // This map needs no grace period, because the BPF programs look an entry up twice and
+            // use it only if both values match. Waiting would be costly: the loss of one node
+            // replaces the entries of many services.
             services: open_table(pins, map::SERVICES)?.without_grace_period(),
             backends: open_table(pins, map::BACKENDS)?,
             stats: open_table(pins, map::BACKEND_STATS)?,

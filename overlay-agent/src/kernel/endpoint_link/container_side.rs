@@ -289,8 +289,9 @@ async fn set_routes(
     desired: &EndpointLink,
 ) -> Result<(), EndpointLinkError> {
     let interface = &desired.interface;
-    // The route to an owned subnet is removed with its owner. Unless the default route also uses
-    // the overlay, the subnet's traffic would then leave through another interface.
+    // The route to a subnet behind another endpoint is removed together with that endpoint. Unless
+    // the default route also uses the overlay, the subnet's traffic would then leave through
+    // another interface. Add routing rules that prevent this.
     if desired.implied_routes.iter().all(|route| route.to.1 > 0) {
         for &Route {
             to: (address, length),

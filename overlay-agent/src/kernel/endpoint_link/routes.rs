@@ -19,8 +19,9 @@ use crate::kernel::{
     rtnl::{self, Handle, Tolerate as _},
 };
 
-/// Base metric of implied routes, higher than the default metrics. The ifindex is added so that
-/// each interface's routes have a distinct metric.
+/// Base metric of implied routes, which are derived from the endpoint's network. It is higher than
+/// the default metrics. The ifindex is added so that each interface's routes have a distinct
+/// metric.
 const IMPLIED_METRIC_BASE: u32 = 2000;
 
 /// The interface that a route uses, and the kind of the route.

@@ -1,9 +1,9 @@
-//! The table `inet overlay_flows`, whose flowtable caches the route, XFRM policy and SA of packets
-//! that re-enter through `ovl-in`. Later packets of the same slot and lane skip the firewall and
-//! the XFRM lookups.
+//! The table `inet overlay_flows`, whose flowtable caches the route, XFRM policy and SA of
+//! encapsulated packets that re-enter the host's IP stack through `ovl-in`. Later packets for the
+//! same key slot and SA lane skip the firewall and the XFRM lookups.
 //!
-//! This table is only an optimization, so it is separate from `inet overlay`, on which the barriers
-//! depend.
+//! This table is only an optimization, so it is separate from `inet overlay`, which is needed to
+//! keep unencrypted packets from leaving the host.
 
 use overlay_core::dataplane::objects::{FlowTable, REENTRY_DEVICE};
 use overlay_ebpf::packet::flow::{FIRST_LANE_PORT, LAST_LANE_PORT};
@@ -12,7 +12,8 @@ use serde_json::{Value, json};
 use super::table::{FAMILY, TableBuilder, difference, match_eq};
 
 pub(super) const NAME: &str = "overlay_flows";
-/// The conntrack zone of re-entered packets, which separates them from the host's own connections.
+/// The conntrack zone of the packets that re-enter the IP stack through `ovl-in`. It separates them
+/// from the host's own connections.
 pub const ZONE: u16 = 0x6f76;
 
 const FLOWS: &str = "flows";

@@ -86,9 +86,9 @@ pub(super) fn has_flag(table: &str, flag_name: &str) -> bool {
     })
 }
 
-/// Returns the chains of an owned table that may drop overlay traffic, or `None` if there are none.
-/// `table` is a listing in nft's text syntax. A chain is omitted if the table appears to have a
-/// rule that allows the traffic.
+/// Returns the chains that may drop overlay traffic in a table with the `owner` flag, or `None` if
+/// there are none. `table` is a listing in nft's text syntax. A chain is omitted if the table
+/// appears to have a rule that allows the traffic.
 pub(super) fn blocking_owned_table(
     name: &str,
     table: &str,

@@ -39,8 +39,8 @@ pub(super) fn render_chains(table: &GatewayTable) -> String {
         forward_rules(table),
     );
     if table.marks_replies {
-        // Do not overwrite a mark that other software has set. A reply with such a mark is left to
-        // the host's catch-all rule.
+        // Do not overwrite a mark that other software has set. The overlay's accept rules then do
+        // not match the reply, so a catch-all rule in the host's firewall may drop it.
         chain(
             "mark_replies",
             "type filter hook forward priority -400;",
@@ -124,11 +124,12 @@ fn cluster_ip_rules(table: &GatewayTable) -> Option<(&ClusterIpRules, &Gateway)>
 
 fn endpoint_ingress_rules(table: &GatewayTable) -> Vec<String> {
     vec![
-        // Clear the mark, because the mark for ESP from peers would bypass the host's firewall.
+        // Clear the packet mark. Otherwise a packet from an endpoint could carry the mark that
+        // identifies ESP from peers, and bypass the host's firewall.
         "meta mark set 0".into(),
         "ip daddr 127.0.0.0/8 drop".into(),
-        // Reverse-path check: the owner of a subnet must not spoof addresses that the host routes
-        // through another interface.
+        // Reverse-path check: an endpoint that is the router for a subnet must not spoof addresses
+        // that the host routes through another interface.
         "fib saddr . iif oif missing drop".into(),
         // Once masqueraded to the host's address, a packet to the VXLAN port could inject a frame
         // into any overlay network.
@@ -150,8 +151,8 @@ fn forward_rules(table: &GatewayTable) -> Vec<String> {
         rules.extend(former.map(|former| format!("{to} {former} accept")));
         let services = match_subnets("daddr", &cluster_ip.service_subnets);
         rules.extend(services.map(|services| format!("{from} {services} drop")));
-        // Exempt packets that were DNATed, because an estimate that is too wide can include a
-        // kube-proxy backend.
+        // Exempt packets that were DNATed, because the estimated Service CIDRs may be too wide and
+        // include the address of a kube-proxy backend.
         let estimated = match_subnets("daddr", &cluster_ip.estimated_service_subnets);
         rules.extend(estimated.map(|it| format!("{from} {it} ct status & dnat == 0 drop")));
     }

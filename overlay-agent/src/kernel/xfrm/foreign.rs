@@ -27,7 +27,8 @@ pub enum ConflictSeverity {
     Notice,
     /// The object causes overlay traffic to be dropped.
     DropsTraffic,
-    /// The object could let overlay traffic pass one of the three barriers unencrypted.
+    /// The object could disable one of the three checks that keep overlay traffic from leaving the
+    /// host unencrypted.
     LeaksCleartext,
 }
 
