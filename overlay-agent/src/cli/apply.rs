@@ -65,8 +65,8 @@ pub async fn run(directories: Directories, arguments: &Arguments) -> Result<Outc
     Ok(report::print(&report, !arguments.quiet))
 }
 
-/// Opens the host so that it also recognizes the kernel objects of the previously applied data
-/// plane. Returns the host and the settings of that previous data plane.
+/// Opens a [`Host`] that also recognizes the kernel objects created under the settings of
+/// previously applied data planes. Returns the `Host` and those previous settings.
 pub(super) fn open_host(
     directories: &Directories,
     desired: &DataPlane,

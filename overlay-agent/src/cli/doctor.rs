@@ -31,7 +31,8 @@ pub async fn run(
 ) -> Result<Outcome, CliError> {
     // If a data plane has been applied, check its port and VTEPs instead of the defaults.
     let last = match LastDesired::read(&directories.run) {
-        // Unprivileged members of the group `overlay` cannot read the record.
+        // Only root can read the file with the last applied data plane, so treat it as missing for
+        // other users.
         Err(_) if !rustix::process::geteuid().is_root() => None,
         last => last?,
     };
@@ -67,8 +68,8 @@ pub async fn run(
     Ok(Outcome::success_if(passed))
 }
 
-/// Lists the ports that firewalls must allow as checks. These checks always pass, because this host
-/// alone cannot test whether a port is open.
+/// Returns one check for each port that firewalls must allow. These checks always pass, because
+/// this host alone cannot test whether a port is open.
 fn port_checks(ports: &Ports) -> Vec<Check> {
     ports::required_ports(ports)
         .map(|(port, purpose)| passed_check("open between nodes", format!("{port}: {purpose}")))

@@ -269,7 +269,8 @@ struct FormatArguments {
 enum Outcome {
     /// The command succeeded and found no problems. Exit status 0.
     Success,
-    /// The command reported a problem, such as a closed network or peer. Exit status 1.
+    /// The command reported a problem, such as a network or peer whose traffic this host drops.
+    /// Exit status 1.
     Problem,
 }
 

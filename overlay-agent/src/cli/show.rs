@@ -67,7 +67,8 @@ struct PeerInfo {
     path_mtu: Option<u32>,
     epoch: u32,
     slot: u8,
-    /// Number of outbound lanes. 0 means that encrypted traffic to the peer is dropped.
+    /// Number of outbound SA lanes (parallel IPsec SAs). 0 means that encrypted traffic to the peer
+    /// is dropped.
     lanes: u8,
     tx_packets: u64,
     tx_bytes: u64,

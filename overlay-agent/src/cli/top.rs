@@ -24,7 +24,8 @@ use crate::api::{
 };
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of communication partners listed in a container's row.
+/// Maximum number of entries in a container's list of the endpoints and addresses with which it
+/// exchanges traffic.
 const MAX_LISTED_PARTNERS: usize = 2;
 
 #[derive(Debug, clap::Args)]

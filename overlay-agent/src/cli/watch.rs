@@ -83,8 +83,8 @@ struct DataPlaneWatcher {
     file: PathBuf,
     stop: StopSignal,
     reconciler: Reconciler,
-    /// Whether the stored [`DesiredRecord`] must still be marked as settled, which happens after
-    /// the next check that completes without failures.
+    /// Whether the stored [`DesiredRecord`] may still list the settings of earlier data planes.
+    /// They are removed from it after the next check that completes without failures.
     unsettled: bool,
 }
 

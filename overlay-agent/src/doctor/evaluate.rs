@@ -50,8 +50,8 @@ pub fn evaluate(findings: &Findings) -> Vec<Check> {
     checks
 }
 
-/// Checks that are meaningless without privileges, because an inaccessible feature appears to be
-/// missing.
+/// The names of the checks that need privileges. Without privileges, these checks would report an
+/// inaccessible feature as missing.
 const PRIVILEGED_CHECKS: [&str; 8] = [
     "TCX",
     "program order",

@@ -36,9 +36,9 @@ pub struct Findings {
     /// Whether the IPsec probe was skipped, because it would load a module that is forbidden or
     /// that no network needs.
     pub ipsec_skipped: bool,
-    /// The error from installing test SAs and an XFRM interface, or `None` if the probe succeeded
-    /// or was skipped. The probe covers the VTEPs' address families, or the kernel's families if
-    /// there are no VTEPs.
+    /// The error from installing test SAs and an XFRM interface, or `None` if this probe succeeded
+    /// or was skipped. The probe tests the address families of this host's VTEPs. If there are no
+    /// VTEPs, it tests the families that the kernel supports.
     pub ipsec_error: Option<String>,
     /// The highest-priority driver for `rfc4106(gcm(aes))` in /proc/crypto.
     pub aes_gcm: Option<String>,

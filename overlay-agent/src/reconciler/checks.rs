@@ -232,8 +232,8 @@ pub struct Reconciler {
     /// Whether the desired state has changed since the last pass. If so, the next pass's steps are
     /// not reported as repairs.
     desired_changed: bool,
-    /// The baseline for detecting drift by polling, from the last check. `None` while another check
-    /// is due anyway.
+    /// The polled kernel state at the last check, with which later polls are compared to detect
+    /// drift. `None` while another check is already due.
     polled: Option<PolledState>,
     problems: BTreeSet<Finding>,
     /// The most recently reported decision about steering ESP across CPUs.

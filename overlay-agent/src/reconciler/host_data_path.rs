@@ -43,11 +43,12 @@ use crate::{
 /// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::daemon::node::applier::path";
 
-/// New desired state cancels a running check, unless the last completed check is older than this. A
-/// stale check instead makes progress between changes.
+/// New desired state cancels a running check, unless the last completed check is older than this.
+/// In that case, the check scans a batch of endpoint namespaces between changes, and then finishes
+/// without interruption.
 const CHECK_STALE_AFTER: Duration = Duration::from_secs(10);
-/// Minimum number of endpoint namespaces that a stale check inspects between two changes. This
-/// takes about ten milliseconds.
+/// Minimum number of endpoint namespaces that a check inspects between two changes once
+/// [`CHECK_STALE_AFTER`] has passed. This takes about ten milliseconds.
 const MIN_SCAN_BATCH: usize = 8;
 /// Delay between applying a change and the next check, because endpoints are often attached in
 /// quick succession. The delay is skipped if the last completed check is older than
@@ -94,7 +95,7 @@ pub struct HostDataPath {
     /// The oldest epoch among the SAs of the last desired state.
     oldest_epoch: Option<Epoch>,
     problem: Option<Message>,
-    /// The networks that the last pass left closed, each with the reason.
+    /// The networks whose traffic this host drops after the last pass, each with the reason.
     closed: BTreeMap<Vni, Message>,
     /// The namespace for the probe endpoints, or `None` if probing was disabled because they could
     /// not be created.
@@ -297,8 +298,8 @@ impl HostDataPath {
         }
     }
 
-    /// Erases the keys that the kernel has installed or rejected. If the oldest desired epoch has
-    /// advanced, also prunes the ledger of used keys.
+    /// Erases from the desired state the SA keys that the kernel has installed or rejected. If the
+    /// oldest key epoch in the desired state has advanced, also prunes the ledger of used keys.
     fn erase_keys(&mut self) {
         let Some(reconciler) = &mut self.reconciler else {
             return;

@@ -42,8 +42,8 @@ pub fn list_installed(
         .collect()
 }
 
-/// Lists the SAs that a previous agent left in the kernel, with the epoch and slot that it used for
-/// sending to each peer.
+/// Lists the SAs that a previous agent left in the kernel, with the key epoch and key slot that the
+/// previous agent used for sending to each peer.
 pub fn list_adoptable(objects: &Objects) -> InheritedSas {
     let index = SaIndex::new(objects, &BTreeMap::new());
     let mut adoptable = InheritedSas::new();
@@ -69,8 +69,8 @@ pub fn list_adoptable(objects: &Objects) -> InheritedSas {
     adoptable
 }
 
-/// Aggregates the SA counters per peer and slot: the sum of the lanes' bytes, and their highest
-/// sequence number.
+/// Aggregates the SA counters per peer and key slot. The result has the total bytes and the highest
+/// sequence number of the slot's parallel SAs (lanes).
 pub fn usage(
     objects: &Objects,
     used: &BTreeMap<StateKey, xfrm::Usage>,

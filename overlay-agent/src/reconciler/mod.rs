@@ -40,11 +40,11 @@ const LOG: &str = "overlay_agent::daemon::node::applier";
 /// How long [`ReconcilerThread::stop`] waits for the thread to finish its last step.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The SAs that a previous agent left in the kernel, by peer, with the epoch and slot that it used
-/// for sending.
+/// The SAs that a previous agent left in the kernel, by peer, with the key epoch and key slot that
+/// the previous agent used for sending.
 pub type InheritedSas = BTreeMap<PeerIndex, (Vec<AdoptedSa>, Option<Transmit>)>;
 
-/// The part of a previous agent's data plane that the node continues with.
+/// The state that a starting agent takes over from the previous agent's data plane.
 #[derive(Debug, Default)]
 pub struct InheritedState {
     pub sas: InheritedSas,
@@ -89,7 +89,7 @@ pub enum ReconcilerEvent {
     Outcome(ApplyOutcome),
     /// The reconciler detected or repaired a change by other software.
     Drift(DriftEvent),
-    /// The usage of outbound and inbound SAs, by slot.
+    /// The usage counters of outbound and inbound SAs, by peer and key slot.
     Usage(BTreeMap<(PeerIndex, SlotKey), SaUsage>),
 }
 

@@ -23,8 +23,8 @@ pub struct DurationHistogram {
 }
 
 impl DurationHistogram {
-    /// Inclusive upper bounds of the buckets. They range from changing one endpoint to checking
-    /// tens of thousands.
+    /// Inclusive upper bounds of the buckets. They range from the time needed to change one
+    /// endpoint to the time needed to check tens of thousands of endpoints.
     pub const BUCKET_BOUNDS: [Duration; 9] = [
         Duration::from_millis(1),
         Duration::from_millis(5),

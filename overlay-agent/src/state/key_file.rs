@@ -34,7 +34,7 @@ fn read_bytes(path: &Path) -> Result<Zeroizing<Vec<u8>>, StateError> {
         .ok_or_else(|| StateError::content(path, "the file does not exist", remedy))
 }
 
-/// Generates a random key for every ordered pair of nodes and every lane.
+/// Generates a random key for each SA lane (parallel SA) of every ordered pair of nodes.
 pub fn generate(
     nodes: &[PeerIndex],
     lanes: u8,

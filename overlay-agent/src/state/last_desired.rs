@@ -140,8 +140,8 @@ impl LastDesired {
             .collect()
     }
 
-    /// Reconstructs the data plane. Its SAs are [`Keying::Adopted`], because the file does not
-    /// contain their keys.
+    /// Reconstructs the data plane. The file does not contain the SAs' keys, so the SAs are marked
+    /// [`Keying::Adopted`], like SAs that a previous agent left in the kernel.
     pub fn desired(&self) -> Result<DataPlane, FileError> {
         let mut desired = self.file.to_data_plane(&[])?;
         desired.routing = self.routing.clone();

@@ -229,8 +229,9 @@ impl ManagerFiles {
         Ok(self.watermark.remove()?)
     }
 
-    /// Moves the current state aside to make room for a later cluster incarnation. `incarnation` is
-    /// that of the current state, and [`Self::restore_stash`] undoes the move.
+    /// Moves the manager's files to a stash directory, to make room for the state restored from a
+    /// backup. `incarnation` is the cluster incarnation of the moved files. [`Self::restore_stash`]
+    /// undoes the move.
     pub fn stash(&self, incarnation: u32) -> Result<(), ManagerFilesError> {
         self.remove_stash()?;
         if self.directory.exists() {

@@ -179,9 +179,9 @@ impl MembershipFiles {
         }
     }
 
-    /// Chooses between the stored view and its checksummed copy. The copy wins unless it is older,
-    /// because a corrupted view may still decode. The stored view is newer if the agent exited
-    /// between writing the two files.
+    /// Chooses between the stored cluster view and its checksummed copy. The copy is preferred
+    /// unless it is older, because the stored view may be corrupted and still decode. The stored
+    /// view is newer if the agent exited between writing the two files.
     fn pick_newest_view(&self, stored: ClusterView) -> Result<ClusterView, StateError> {
         let copy = self.copies.read(stored.node, VIEW)?;
         let copy = copy.and_then(|copy| decode_view(&copy, stored.node).ok());
@@ -251,7 +251,7 @@ impl MembershipFiles {
         self.save_with_copy(GENERATION, format!("{generation}\n").as_bytes())
     }
 
-    /// Returns the newest epoch that this node has seen.
+    /// Returns the newest key epoch that this node has seen.
     pub fn newest_epoch(&self) -> Result<Option<EpochName>, StateError> {
         self.read_or_recover(EPOCH, |bytes| {
             postcard::from_bytes(bytes).map_err(|error| error.to_string())

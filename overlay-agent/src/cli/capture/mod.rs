@@ -235,7 +235,8 @@ impl Capture<'_> {
         let limit = self.arguments.count.map_or(u64::MAX, NonZeroU64::get);
         let is_filtered = !self.arguments.endpoints.is_empty();
         for packet in self.reorder.drain_until(until) {
-            // A packet on interface 0 was not seen on any of the requested endpoints.
+            // pcapng interface 0 holds dropped packets that were not seen on any of the requested
+            // endpoints.
             if is_filtered && packet.interface == 0 {
                 continue;
             }
