@@ -81,8 +81,8 @@ pub struct EphemeralRecord {
     pub epoch: EpochName,
     pub generation: Generation,
     pub public: PublicKey,
-    /// The number of lanes that the node requests with each peer, 1 to 16. A pair of nodes uses the
-    /// larger of their two requests.
+    /// The number of SA lanes (parallel IPsec SAs) that the node requests with each peer, 1 to 16.
+    /// A pair of nodes uses the larger of their two requests.
     pub lanes: u8,
 }
 
@@ -99,7 +99,7 @@ pub enum EphemeralRecordError {
     /// The given number of unexpected bytes follows the record.
     #[error("the ephemeral key record has {0} unexpected bytes at its end")]
     Trailing(usize),
-    /// The lane count is outside the range 1 to 16.
+    /// The number of SA lanes is outside the range 1 to 16.
     #[error("the ephemeral key record requests {0} lanes, but the allowed range is 1 to 16")]
     Lanes(u8),
 }

@@ -107,7 +107,7 @@ impl NodeId {
     }
 }
 
-/// Identifies an epoch.
+/// Identifies an epoch, the period during which the cluster uses one set of secrets.
 ///
 /// The hash distinguishes two epochs that have the same number but different secrets. Managers that
 /// were restored from a backup continue with the next incarnation, and nodes then reject older

@@ -127,7 +127,7 @@ impl FromIterator<IpAddr> for Vteps {
     }
 }
 
-/// A node's addresses and software version. The node itself keeps them up to date.
+/// A node's addresses and software version. The node itself keeps these values up to date.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Contact {
     pub vteps: Vteps,

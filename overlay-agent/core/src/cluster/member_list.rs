@@ -274,8 +274,8 @@ impl MemberList {
 
     /// Admits `candidate` if [`Self::check_join`] allows it.
     ///
-    /// A repeated join updates only the node's contact. If a different node with the same name has
-    /// left, its entry is removed.
+    /// A repeated join updates only the node's contact. If the name belongs to a different node
+    /// that has left, that node's entry is removed.
     pub fn join(
         &mut self,
         now: Timestamp,

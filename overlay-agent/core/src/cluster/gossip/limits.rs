@@ -1,7 +1,7 @@
 //! Token buckets that limit the cost of a gossip flood, per source address and in total.
 //!
-//! A datagram from an unknown address is charged before any cryptographic work. A datagram from a
-//! member's address is charged only after it has been authenticated.
+//! A datagram from an unknown address consumes a token before any cryptographic work. A datagram
+//! from a member's address consumes a token only after it has been authenticated.
 
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
@@ -36,8 +36,8 @@ pub const NON_MEMBER_RATE: Rate = Rate {
     per_second: 200,
     burst: 400,
 };
-/// Rate limit for rare reactions that another host can trigger, such as reporting an unknown epoch
-/// from an unauthenticated header.
+/// Rate limit for actions that are normally rare but that another host can trigger, such as
+/// reporting an unknown epoch found in an unauthenticated datagram header.
 pub const HINT_RATE: Rate = Rate {
     per_second: 1,
     burst: 4,
@@ -112,7 +112,7 @@ impl DatagramLimiter {
         }
     }
 
-    /// Charges a datagram from `source`, and returns whether it is within the rate limits.
+    /// Counts a datagram from `source`, and returns whether the datagram is within the rate limits.
     ///
     /// `is_member` must be set if the address appears in a member's signed node record.
     pub fn admit(&mut self, now: Instant, source: IpAddr, is_member: bool) -> bool {

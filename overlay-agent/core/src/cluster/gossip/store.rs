@@ -220,7 +220,8 @@ impl RecordStore {
             }
         }
         if let RecordContent::Floor(floor) = content {
-            // Never lower the floor. Only a malicious owner would sign a lower one.
+            // Never lower the floor (the owner's minimum valid record version). Only a malicious
+            // owner would sign a lower floor.
             owner.floor = owner.floor.max(floor);
             let is_below_floor = |stored: &mut StoredRecord| stored.signed.version() < floor;
             for (key, stored) in owner.records.extract_if(.., |(key, stored)| {

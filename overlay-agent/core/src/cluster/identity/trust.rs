@@ -320,8 +320,8 @@ mod tests {
 
     #[test]
     fn bit_flips_in_a_root_are_rejected() {
-        // The flips also cover the signature's unused-bit count. Most parsers ignore that field,
-        // which would allow one root to have two digests.
+        // The flipped bits include the unused-bit count of the signature's BIT STRING. Most parsers
+        // ignore that field, which would allow one root to have two digests.
         let root = Pki::new(1).authority.root().clone();
         for (bit, changed) in bit_flips(root.der()) {
             assert!(RootCertificate::from_der(&changed).is_err(), "bit {bit}");

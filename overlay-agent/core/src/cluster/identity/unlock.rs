@@ -230,8 +230,8 @@ impl LockedKey {
 
     /// Re-encrypts the data key with `new`, to change the unlock key or to turn autolock on or off.
     ///
-    /// The data key and the encrypted state do not change. A copy of the old file and the old key
-    /// therefore still yields the data key.
+    /// The data key and the encrypted state do not change. The old key can therefore still decrypt
+    /// the data key from a copy of the old file.
     pub fn relock(
         &self,
         old: LockKey<'_>,

@@ -67,7 +67,7 @@ pub enum RootRotationError {
          them first"
     )]
     Full,
-    /// The root is not among the trusted roots.
+    /// The root CA is not among the trusted roots.
     #[error("root CA {root} is not trusted{REMEDY}add it to the trusted root CAs first")]
     Unknown { root: RootDigest },
     /// The root currently issues certificates, so it cannot be retired.
@@ -118,9 +118,9 @@ pub enum RootAction {
     /// Generate and introduce a new root, because the issuing root has passed two thirds of its
     /// lifetime.
     Introduce,
-    /// Switch certificate issuance to this root.
+    /// Switch certificate issuance to this root CA.
     Promote(RootDigest),
-    /// Stop trusting this root.
+    /// Stop trusting this root CA.
     Retire(RootDigest),
 }
 

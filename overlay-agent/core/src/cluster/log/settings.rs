@@ -17,8 +17,8 @@ use crate::{
     diagnostic::REMEDY,
 };
 
-/// The layout of the packet mark (`skb->mark`) that carries a packet's slot and lane. This is the
-/// serializable form of [`MarkLayout`].
+/// The layout of the packet mark (`skb->mark`) that carries the key slot and SA lane that select a
+/// packet's IPsec SA. This is the serializable form of [`MarkLayout`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mark {
     pub value: u32,
@@ -121,7 +121,7 @@ pub enum SettingsError {
          not use any of those 12 bits"
     )]
     Mark { value: u32, mask: u32, shift: u32 },
-    /// The lane count is 0, or exceeds the 16 that the four-bit lane field can represent.
+    /// The number of SA lanes is 0 or more than 16, which is the limit of the four-bit lane field.
     #[error("a lane count of {lanes} is outside the allowed range{REMEDY}use 1 to {max} lanes", max = Lane::COUNT)]
     Lanes { lanes: u8 },
     /// The MTU is out of range. The minimum is 1280 for IPv6 (RFC 8200 section 5) and

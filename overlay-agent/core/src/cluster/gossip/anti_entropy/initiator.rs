@@ -1,5 +1,5 @@
-//! The client side of an anti-entropy exchange. It tracks which differences to one peer's store are
-//! still unresolved.
+//! The client side of an anti-entropy exchange. It tracks the unresolved differences between this
+//! node's record store and one peer's.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -45,9 +45,11 @@ pub struct SyncInitiator {
     just_started: bool,
     pending: PendingRequest,
     rounds: u32,
-    /// The buckets whose hashes differ and whose owner digests have not been compared yet.
+    /// The hash buckets that differ between the two stores, and whose per-owner digests have not
+    /// been compared yet.
     buckets: VecDeque<u8>,
-    /// The position ranges that may differ and have not been listed to the peer yet.
+    /// The ranges of sync positions in which the two stores may differ, and for which no listing
+    /// has been sent to the peer yet.
     ranges: VecDeque<OwnerRange>,
     /// The owner and position of each record that the peer requested and that has not been sent
     /// yet.
@@ -203,8 +205,8 @@ impl SyncInitiator {
         }
         let mut listings = Vec::new();
         let mut ranges = Vec::new();
-        // Add no listings while many requested records are still unsent. This bounds the queue of
-        // requested records.
+        // While many records that the peer requested are still unsent, send no further listings.
+        // Each listing can trigger more requests, so this bounds the queue.
         let mut room = match self.requested_by_peer.len() < MAX_LISTED_RECORDS {
             true => MAX_LISTED_RECORDS,
             false => 0,

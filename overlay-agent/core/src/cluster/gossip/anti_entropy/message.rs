@@ -94,7 +94,7 @@ pub(super) enum SyncResponse {
         records: Vec<Vec<u8>>,
         /// The owner and sync position of each record that the initiator should send next.
         wanted: Vec<(NodeId, u64)>,
-        /// The number of listings that were compared completely.
+        /// The number of the request's listings that the responder has compared completely.
         done: u32,
         /// The sync position at which to resume the first listing that was not compared completely.
         resume: u64,

@@ -47,18 +47,18 @@ pub enum GossipAction {
     Send { to: SocketAddr, bytes: Vec<u8> },
     /// A record was added, updated or deleted. Read its current value from [`Gossip::store`].
     RecordChanged { owner: NodeId, key: RecordKey },
-    /// The failure detector considers a member up or down. This is only for display: a hint must
-    /// not change the data plane.
+    /// The failure detector considers a member up or down. This is only for display: it must not
+    /// affect the data plane.
     MemberHint { node: NodeId, up: bool },
     /// Fetch newer epochs from a manager, because a datagram uses an epoch that this node does not
     /// have. Neither `epoch` nor the sender `from` is authenticated.
     EpochHint { epoch: EpochId, from: NodeId },
     /// Run an anti-entropy exchange with this member, starting with [`Gossip::start_sync`].
     RequestSync { peer: NodeId },
-    /// Persist this value as the node's generation.
+    /// Persist this value as the node's generation (its agent's start counter).
     ///
-    /// Another node holds a record of this node whose version is higher than any that this agent
-    /// wrote, which means that the stored generation was lost. Gossip has switched to the given
+    /// A peer holds one of this node's records with a higher version than this agent has written,
+    /// which means that the stored generation was lost. Gossip has already switched to the given
     /// generation.
     GenerationRaised { generation: Generation },
 }
@@ -122,7 +122,7 @@ pub struct Gossip<R> {
     cluster: ClusterId,
     key: SigningKey,
     generation: Generation,
-    /// The counter in the version of this node's next record.
+    /// The counter part of the `RecordVersion` for this node's next record.
     counter: u64,
     member_list: R,
     managers: Vec<NodeId>,
@@ -329,9 +329,9 @@ impl<R: MemberKeyLookup> Gossip<R> {
                 return actions;
             }
         };
-        // Charge a member's address only after authentication, because source addresses can be
-        // spoofed. Otherwise forged datagrams could use up the member's rate limit, and the member
-        // would be declared down.
+        // Count the datagram against the rate limit of a member's address only after
+        // authentication, because source addresses can be spoofed. Otherwise forged datagrams could
+        // use up the member's rate limit, and the member would be declared down.
         if is_member && !self.limiter.admit(now, from.ip(), true) {
             self.counters.rate_limited += 1;
             return actions;

@@ -97,9 +97,9 @@ impl<R: MemberKeyLookup> Gossip<R> {
 
     /// Signals that this node has published all its records after startup.
     ///
-    /// Other nodes may still hold records from an earlier run of this agent. Once such a record is
-    /// received, a floor record is scheduled to invalidate all that were not republished. Until
-    /// then, the other nodes keep them.
+    /// Other nodes may still hold records from an earlier run of this agent. When this node
+    /// receives such a record, it schedules a floor record, which invalidates every old record that
+    /// was not republished. The other nodes keep the old records until the floor record arrives.
     pub fn finish_publishing(&mut self, now: Instant) {
         self.timers.publishing_finished = true;
         self.expire_stale_records(now);

@@ -22,8 +22,8 @@ use crate::{
 const BATCH_DELAY: Duration = Duration::from_millis(10);
 /// Minimum time between two batches of gossip datagrams.
 const MIN_GOSSIP_INTERVAL: Duration = Duration::from_millis(50);
-/// If more updates than this are queued, they are sent before the next periodic gossip round. Two
-/// datagrams hold fewer updates than this.
+/// If the queue holds more updates than this, they are sent without waiting for the next periodic
+/// gossip round. The value is more than fits into two datagrams.
 const BACKLOG_THRESHOLD: usize = 64;
 /// How long to wait for the new node record of a restarted member before fetching it through
 /// anti-entropy.
@@ -163,7 +163,7 @@ impl<R: MemberKeyLookup> Gossip<R> {
         }
         // Send again soon if this node's records are waiting for queue space, or if the queue is
         // long. They would otherwise wait for anti-entropy or for foca's periodic round. The queue
-        // grows long when a partition heals, because every member then gets a new identity.
+        // grows long when a partition heals, because every member then gets a new SWIM identity.
         if !self.unsent.is_empty() || self.membership.backlog() > BACKLOG_THRESHOLD {
             self.timers.schedule_gossip(now);
         }

@@ -12,8 +12,8 @@ pub const HEADER_LEN: usize = 49;
 /// The version of the datagram format that this release supports.
 pub(super) const VERSION: u8 = 1;
 
-/// 128 random bits that an agent generates at every start. They are an input to the key of its
-/// datagrams, along with its node id and the epoch's secret.
+/// 128 random bits that an agent generates at every start. The key that encrypts the agent's
+/// datagrams is derived from this nonce, the node id and the epoch's secret.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct BootNonce([u8; 16]);
 

@@ -210,9 +210,9 @@ impl GossipMembership {
         self.with_foca(now, &mut effects, |foca, runtime| {
             foca.handle_data(&payload, runtime)
         });
-        // The sender had declared this node down, so announce the renewed identity to it. The
-        // sender does the same if this node had declared it down, which heals a partition within a
-        // few round trips.
+        // If the sender had declared this node down, announce this node's new SWIM identity to the
+        // sender. The sender does the same if this node had declared it down, which heals a
+        // partition within a few round trips.
         let declared_down = message.header.message == Kind::TurnUndead;
         if declared_down && *self.foca.identity() != local && self.reannounce_limit.try_acquire(now)
         {

@@ -39,8 +39,8 @@ impl RecordVersion {
     /// The maximum value of both the generation and the counter.
     ///
     /// No node reaches it in practice: that would take one restart per millisecond for 8,900 years.
-    /// It is also far below `u64::MAX`, so incrementing a version that was published in a node's
-    /// name cannot overflow.
+    /// It is also far below `u64::MAX`, so a node can increment the version of any record
+    /// attributed to it without overflow.
     pub const LIMIT: u64 = 1 << 48;
 
     pub const fn is_out_of_range(self) -> bool {
@@ -228,12 +228,12 @@ pub enum RecordValidationError {
     /// would be zero.
     #[error("the public key from which encryption keys are derived is all zeros")]
     ZeroKey,
-    /// The lane count is outside the range 1 to 16.
+    /// The number of SA lanes is outside the range 1 to 16.
     #[error("the record specifies {0} lanes (IPsec keys used in parallel), but a pair of nodes must \
          have 1 to {max}", max = Lane::COUNT)]
     Lanes(u8),
-    /// The record is a tombstone for the floor. Deleting the floor would allow deleted records to
-    /// reappear.
+    /// The record is a tombstone for the owner's floor record. Deleting the floor record would
+    /// allow deleted records to reappear.
     #[error(
         "the record deletes a node's floor record, which must always exist because it marks the \
          node's older announcements as outdated"

@@ -370,7 +370,8 @@ fn joining_node_trusts_only_the_pinned_root() {
         verify_pinned(&worker, roots, new.digest(), NOW),
         Err(CertificateError::UnexpectedRole { .. })
     ));
-    // A pin that matches a node certificate instead of a root must be rejected.
+    // Verification must fail if the join token pins a node certificate instead of a root
+    // certificate.
     let pin = RootDigest::from_der(&manager);
     assert!(verify_pinned(&manager, [manager.as_slice()], pin, NOW).is_err());
 }
