@@ -1,8 +1,8 @@
 //! The DNS records for the networks in which this node has endpoints.
 //!
 //! Names are scoped to a network, and several endpoints on any nodes may share a name. If a client
-//! is in two networks that both have a name, the network that was attached first wins. The client
-//! can query `NAME.NETWORK` to select the other network.
+//! is in two networks that both define the same name, the network that was attached first wins. The
+//! client can query `NAME.NETWORK` to select the other network.
 //!
 //! The name of a [service](crate::service) resolves to the service's virtual addresses, and shadows
 //! endpoints with the same name. `tasks.NAME` resolves to the service's backends.

@@ -57,7 +57,7 @@ impl From<&CertificateIdentity> for Caller {
     }
 }
 
-/// Decides on control requests, using a snapshot of this node's state.
+/// Decides how to respond to control requests, using a snapshot of this node's state.
 #[derive(Debug, Clone, Copy)]
 pub struct ControlHandler<'a> {
     pub local_node: NodeId,
@@ -106,12 +106,13 @@ pub enum RequestDecision {
     ReportDigest(NodeId, RotationDigest),
     /// Pass the anti-entropy request to gossip, and respond with gossip's reply.
     Sync(NodeId, Vec<u8>),
-    /// Release a matching IP address to the managers, if this node does not need it.
+    /// Give the requested IP address back to the managers, unless this node needs it. If the
+    /// request names no address, any unused address of the requested family will do.
     ReleaseAddress(AddressReleaseRequest),
     /// Respond to the JSON-encoded overview request with this node's status.
     Overview(Vec<u8>),
-    /// Wait until the cluster state is newer than this version, which the requester already has,
-    /// and then handle the request again. If the wait times out, respond as for
+    /// The requester already has this version of its view. Wait until the cluster state is newer,
+    /// and then handle the request again. If the wait times out, respond as if the request were a
     /// [`MemberRequest::PullView`] with this version.
     Wait(ViewVersion),
 }
@@ -170,8 +171,8 @@ impl<'a> ControlHandler<'a> {
             unreachable!("who has nothing gets the whole view");
         };
         if !view.rows.is_empty() {
-            // The join response does not carry rows. Reset the revision, so that the node's first
-            // pull fetches a full view that includes them.
+            // The view in a join response omits the rows (extensible key-value entries). Reset the
+            // revision, so that the node's first pull fetches a full view that includes them.
             view.version.revision = 0;
         }
         Ok(JoinGrant {

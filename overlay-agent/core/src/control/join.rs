@@ -163,7 +163,8 @@ pub enum JoinAdmissionError {
     /// The certificate request is invalid.
     #[error("{0}")]
     InvalidCsr(String),
-    /// The node previously left the cluster, and its role then differs from the token's role.
+    /// The node is rejoining after it left the cluster, and the token grants a different role than
+    /// the node had before.
     #[error(
         "node {name} left the cluster as a {role} and cannot rejoin with a {wanted} \
          token{REMEDY}join with the {role} token, or first remove the node with `overlay node \

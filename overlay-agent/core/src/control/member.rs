@@ -36,12 +36,12 @@ use crate::{
 /// A request from one member to another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MemberRequest {
-    /// Requests from a manager the changes to the sender's view since the version `have`, or the
-    /// full view if `have` is `None`.
+    /// A request to a manager for the changes to the sender's view of the cluster since version
+    /// `have`, or for the full view if `have` is `None`.
     PullView { have: Option<ViewVersion> },
-    /// Requests from a manager the secrets of up to [`MAX_EPOCHS`] epochs.
+    /// A request to a manager for the secrets of up to [`MAX_EPOCHS`] epochs.
     PullSecrets { epochs: Vec<EpochName> },
-    /// Requests from a manager a new certificate, before the sender's current certificate expires.
+    /// A request to a manager for a new certificate, sent before the current certificate expires.
     Renew { request: Vec<u8> },
     /// Delivers a key rotation acknowledgement to the peer that it is addressed to.
     Acknowledge(#[serde(with = "nested::acknowledgement")] Acknowledgement),
@@ -148,7 +148,7 @@ pub enum MemberRequestError {
         "the node that received the request is not a manager{REMEDY}send the request to a manager"
     )]
     NotManager,
-    /// The manager has the secrets of none of the requested epochs.
+    /// The manager does not have the secrets of any requested epoch.
     #[error(transparent)]
     Epoch(EpochError),
     #[error(transparent)]

@@ -61,8 +61,8 @@ impl<R: Into<LogCommandError>> From<R> for PrepareError {
 /// Information from gossip that the leader uses in addition to the cluster state.
 #[derive(Debug, Clone, Default)]
 pub struct GossipObservations {
-    /// The IP addresses that endpoints use in the command's network. They are not leased to any
-    /// node, even if no lease for them is recorded.
+    /// The IP addresses that endpoints use in the command's network. The leader avoids these
+    /// addresses when it chooses a block to lease, even if the cluster state lists them as free.
     pub used_addresses: BTreeSet<IpAddr>,
     /// The nodes that gossip considers up. `None` while the leader has no reliable liveness
     /// information.
@@ -183,8 +183,9 @@ fn prepare_lease(
     }
 }
 
-/// Expands a block claim. If the node claims part of a block that it already holds, the larger
-/// block is split, so that the node can return the other parts separately.
+/// Translates a node's claim of an address block into Raft commands. If the node claims part of a
+/// block that it already holds, the larger block is split, so that the node can give back the other
+/// parts separately.
 fn prepare_claim(log: &ClusterState, network: Vni, node: NodeId, block: IpNet) -> Vec<Command> {
     let claim = |block| Command::ClaimBlock {
         network,
@@ -244,7 +245,8 @@ fn is_active(log: &ClusterState, node: &NodeId) -> bool {
     member.is_ok_and(|member| member.availability == Availability::Active)
 }
 
-/// Returns all of the node's address blocks before the node leaves.
+/// Builds the commands that give back all of the node's address blocks, followed by the leave
+/// command.
 ///
 /// A node that leaves gracefully has stopped using its addresses, so they can be reused without
 /// waiting for an epoch to retire.

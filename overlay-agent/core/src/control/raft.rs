@@ -234,9 +234,9 @@ pub enum RaftRequestError {
 
 /// Checks the header of another manager's request against this manager's index and cluster state.
 ///
-/// A sender that is missing from the cluster state is accepted. The local state may lag, and may
-/// learn of a new manager only from that manager. The TLS handshake has already verified that the
-/// sender is a manager.
+/// A sender that is missing from the cluster state is accepted. This manager's state may lag, and
+/// the update that adds a new manager may come from the new manager itself. The TLS handshake has
+/// already verified that the sender is a manager.
 pub fn check(
     head: &RaftHeader,
     caller: NodeId,

@@ -25,7 +25,7 @@ pub struct CodeInfo {
     pub meaning: &'static str,
 }
 
-/// Defines a code type with one constant per row. Each row has the form
+/// Defines a code type with one constant per table entry. Each entry has the form
 /// `CONSTANT = "name", Scope, "meaning";`.
 ///
 /// The type wraps a string instead of being an enum, so that an agent can forward the codes of

@@ -1,8 +1,8 @@
 //! The stable codes that identify kinds of problems.
 //!
-//! To add a code, add a row with its [`Scope`](super::Scope). Then update `docs/reference/codes.md`
-//! with `cargo test -p overlay-agent --lib -- --ignored write_reference`. Never change the name or
-//! the meaning of a released code.
+//! To add a code, add an entry to the table below, with its [`Scope`](super::Scope). Then update
+//! `docs/reference/codes.md` with `cargo test -p overlay-agent --lib -- --ignored write_reference`.
+//! Never change the name or the meaning of a released code.
 
 super::code::codes! {
     /// The stable identifier of the kind of a problem.

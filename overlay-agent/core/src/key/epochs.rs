@@ -92,8 +92,8 @@ pub struct RotationPolicy {
     pub deadline: Duration,
     /// Minimum time from activating the new epoch to retiring the old one.
     pub grace: Duration,
-    /// Replaces `deadline` while an evicted node knows the secrets of a live epoch. `urgent_grace`
-    /// likewise replaces `grace`.
+    /// The value used instead of `deadline` while an evicted node knows the secrets of a live
+    /// epoch. `urgent_grace` likewise replaces `grace`.
     pub urgent_deadline: Duration,
     pub urgent_grace: Duration,
 }

@@ -249,7 +249,7 @@ mod tests {
         assert_eq!(events, [(peer(), slot(1), KernelEvent::Failed)]);
         assert_eq!(keys(&all), 0, "a rejected key is not retried");
         assert_eq!(all.finish_attempt(attempt, &installed(&[(1, 0)])), []);
-        // The state machine releases the failed slot.
+        // The state machine releases the failed key slot.
         all.set_desired(peer(), sas(&[]));
         let attempt = all.start_attempt();
         assert_eq!(

@@ -19,8 +19,8 @@ pub fn explain_toml(error: &toml::de::Error, text: &str) -> String {
     if message != error.message().trim_end() {
         return message;
     }
-    // The span itself showed no mistake. If the parser found no value at all, the cause may be a
-    // character on either side of the error position.
+    // The text that the error points to contains no hard-to-see mistake. If the parser found no
+    // value at all, the cause may be a character on either side of the error position.
     let (before, after) = text.split_at_checked(span.start).unwrap_or_default();
     let adjacent = [before.chars().next_back(), after.chars().next()];
     explain(

@@ -1,7 +1,7 @@
 //! The acknowledgement message, with which two peers coordinate their SAs.
 //!
 //! A message contains the sender's ephemeral keys, the inbound SAs that it has installed for the
-//! recipient, and the slot in which it transmits. Every message carries the complete state, so
+//! recipient, and the key slot in which it transmits. Every message carries the complete state, so
 //! lost, duplicated and reordered messages are harmless.
 //!
 //! The enclosing transport authenticates the sender. The body also identifies the cluster and both
@@ -39,8 +39,8 @@ pub struct Acknowledgement {
     /// The slots in which the sender has outbound SAs towards the recipient, with at most
     /// [`Self::MAX_SLOTS`] entries.
     pub outbound_slots: Vec<Slot>,
-    /// The slot in which the sender currently transmits, and that slot's epoch. The slot must be in
-    /// `outbound_slots`.
+    /// The key slot in which the sender currently transmits, and that slot's epoch. The slot must
+    /// be in `outbound_slots`.
     pub transmit: Option<(Slot, Epoch)>,
 }
 
@@ -74,7 +74,7 @@ pub struct StagedSas {
     /// The ephemeral public key of the peer that will transmit with these SAs.
     pub sender_public: PublicKey,
     pub slot: Slot,
-    /// The number of installed lanes, which are numbered from 0.
+    /// The number of installed SA lanes, which are numbered from 0.
     pub lanes: u8,
     /// The unique number of this set of SAs, an input to their keys. See
     /// [`crate::key::schedule::pair`].
@@ -106,13 +106,13 @@ pub enum AcknowledgementError {
     /// The message is longer than [`Acknowledgement::MAX_LEN`].
     #[error("the key acknowledgement is too large: {0} bytes, and the limit is {max}", max = Acknowledgement::MAX_LEN)]
     TooLong(usize),
-    /// The list of epochs or slots is too long or has duplicates, or the epochs are not sorted.
+    /// The list of epochs or key slots is too long or has duplicates, or the epochs are not sorted.
     #[error("the key acknowledgement lists too many or duplicate {0}")]
     List(&'static str),
-    /// A lane count is outside the range 1 to 16.
+    /// The number of SA lanes is outside the range 1 to 16.
     #[error("the key acknowledgement specifies {0} lanes, but the allowed range is 1 to 16")]
     Lanes(u8),
-    /// The transmit slot is not among the sender's outbound slots.
+    /// The key slot in which the sender transmits is not among its outbound slots.
     #[error(
         "the key acknowledgement specifies slot {0} for sending, but does not list that slot as \
          installed"
@@ -124,7 +124,7 @@ impl Acknowledgement {
     pub const VERSION: u8 = 1;
     /// Maximum number of epochs in one message: the active epoch and the staged epoch.
     pub const MAX_EPOCHS: usize = 2;
-    /// Maximum number of slots that exist simultaneously in one direction between two nodes.
+    /// Maximum number of key slots that exist simultaneously in one direction between two nodes.
     pub const MAX_SLOTS: usize = 4;
     /// Maximum length of an encoded message in bytes. A message of this size fits into one
     /// datagram.

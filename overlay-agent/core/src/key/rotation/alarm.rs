@@ -23,8 +23,8 @@ pub enum Alarm {
          agents and join its host as a new node"
     )]
     Cloned { generation: Generation },
-    /// The kernel's SAs or a peer show that this node has already used its current generation or a
-    /// higher one.
+    /// This node has already run with its current generation (agent start counter) or a higher one,
+    /// according to a peer or to the SAs in the kernel.
     #[error(
         "this node was started from an old copy of its state: the agent's start counter is \
          {ours}, but other nodes have already seen it at {known}{REMEDY}restart the agent, which \

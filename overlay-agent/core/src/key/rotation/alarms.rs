@@ -23,8 +23,8 @@ impl Alarms {
         };
         let same = |known: &Alarm| discriminant(known) == discriminant(&alarm);
         match open.iter_mut().find(|known| same(known)) {
-            // For this node's own alarms, a more severe alarm replaces an earlier one of the same
-            // kind, for example when the generation is further behind.
+            // An alarm that concerns no peer replaces a less severe alarm of the same kind, for
+            // example when this node's generation turns out to be further behind.
             Some(known) if alarm.peer().is_none() && *known < alarm => *known = alarm,
             Some(_) => return,
             None => open.push(alarm),

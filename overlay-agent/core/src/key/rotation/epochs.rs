@@ -25,7 +25,8 @@ pub(crate) struct LiveEpoch {
 pub(crate) struct EpochKeyMaterial {
     pub secrets: EpochSecrets,
     pub ephemeral: EphemeralKey,
-    /// For each peer, the latest of its offered SA sets for which this node derived outbound keys.
+    /// For each peer, the latest set of inbound SAs that the peer offered and for which this node
+    /// derived the matching outbound keys.
     ///
     /// Only later offers are accepted, so no key is derived twice. An entry outlives its peer,
     /// because the peer may return while `ephemeral` is still in use.
@@ -51,7 +52,8 @@ pub(crate) struct LiveEpochs {
 impl LiveEpochs {
     /// Returns the role of an SA's epoch, or `None` if the epoch has retired.
     ///
-    /// An SA adopted from an earlier agent has no epoch `name`, so it is matched by `number` alone.
+    /// An SA that a previous agent left in the kernel has no epoch `name`, so it is matched by
+    /// `number` alone.
     pub fn role(&self, number: Epoch, name: Option<EpochName>) -> Option<EpochRole> {
         if let Some(name) = name {
             return self.live.get(&name).map(|epoch| epoch.role);

@@ -150,7 +150,7 @@ impl Rotation {
         self.newest = self.newest.max(Some(newest));
     }
 
-    /// Adopts the SAs that a previous agent run installed for `peer`. `transmit` is the slot
+    /// Adopts the SAs that a previous agent run installed for `peer`. `transmit` is the key slot
     /// selected in the peer's BPF map entry.
     ///
     /// This must be called before the first [`Self::handle_log_view`].
@@ -404,8 +404,8 @@ impl Rotation {
             .ok_or(RotationError::UnknownPeer(node))
     }
 
-    /// Processes the report that the SAs of a slot were installed, failed to install, were removed
-    /// or were lost.
+    /// Processes a report from the data plane that a key slot's SAs were installed, failed to
+    /// install, were removed or were lost.
     pub fn handle_kernel_event(
         &mut self,
         peer: PeerIndex,
@@ -526,8 +526,8 @@ impl Rotation {
 
     /// Iterates over the current peers.
     ///
-    /// Each item has the peer's index, the transmit slot with the time at which it was selected,
-    /// and the reason why the peer is not ready in the newest epoch.
+    /// Each item has the peer's index, the key slot used for transmitting and the time of its
+    /// selection, and the reason why the peer is not ready in the newest epoch.
     pub fn peers(
         &self,
     ) -> impl Iterator<Item = (PeerIndex, Option<(Transmit, Instant)>, Option<LagReason>)> {

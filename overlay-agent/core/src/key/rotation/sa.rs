@@ -40,7 +40,7 @@ pub struct Sa {
 pub struct Transmit {
     pub epoch: Epoch,
     pub slot: Slot,
-    /// The number of lanes in use, 1 to 16.
+    /// The number of SA lanes in use, 1 to 16.
     pub lanes: u8,
 }
 
@@ -65,8 +65,8 @@ pub struct AdoptedSa {
     pub receiver_generation: Generation,
 }
 
-/// Identifies one of a peer's slots by direction and number. The SAs of a slot are installed and
-/// removed together.
+/// Identifies one of a peer's key slots by direction and number. The SAs of a slot are installed
+/// and removed together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SlotKey {
     pub direction: Direction,

@@ -88,7 +88,8 @@ pub enum Laggard {
     NoDigest,
     /// The node has not fetched the epoch's secrets.
     NoSecrets,
-    /// The node's SAs with this many live peers are not ready.
+    /// The node is not ready with some of its live peers, because their SAs are not set up yet. The
+    /// value is the number of those peers.
     Pairs(u32),
 }
 

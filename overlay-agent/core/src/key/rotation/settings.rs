@@ -6,10 +6,10 @@ use std::time::Duration;
 /// tests use shorter times.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RotationSettings {
-    /// The number of lanes that this node requests per peer, 1 to 16.
+    /// The number of SA lanes (parallel IPsec SAs) that this node requests per peer, 1 to 16.
     pub lanes: u8,
-    /// A node with at most this many peers receives on twice as many lanes, which gives TCP traffic
-    /// lanes of its own. With more peers, the additional SAs would use too much memory.
+    /// A node with at most this many peers receives on twice as many SA lanes, which gives TCP
+    /// traffic lanes of its own. With more peers, the additional SAs would use too much memory.
     pub max_peers_for_double_lanes: usize,
     /// How long outbound SAs are kept after traffic has switched to another slot. Queued packets
     /// may still carry the old slot's mark.
@@ -47,8 +47,8 @@ pub struct RotationSettings {
 }
 
 impl RotationSettings {
-    /// Returns the number of inbound lanes per peer for a node that has `peers` peers. A peer may
-    /// request more lanes.
+    /// Returns the number of inbound SA lanes per peer for a node that has `peers` peers. A peer
+    /// may request more lanes.
     pub fn inbound_lanes(&self, peers: usize) -> u8 {
         if peers <= self.max_peers_for_double_lanes {
             (2 * self.lanes).min(16)

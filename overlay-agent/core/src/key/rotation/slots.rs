@@ -1,4 +1,5 @@
-//! Tracks the SA slots of one peer. There are never more than four slots per direction.
+//! Tracks the key slots of one peer, each of which holds one set of IPsec SAs. There are never more
+//! than four slots per direction.
 
 use overlay_ebpf::abi::{Epoch, Slot};
 
@@ -35,23 +36,25 @@ pub(crate) enum SlotProgress {
 pub(crate) struct SlotState {
     pub key: SlotKey,
     pub epoch: Epoch,
-    /// The full name of the slot's epoch. `None` for a slot adopted from a previous agent run.
+    /// The full name of the key slot's epoch. `None` if a previous agent left the slot's SAs in the
+    /// kernel.
     pub name: Option<EpochName>,
     pub lanes: u8,
     pub sender_generation: Generation,
     pub receiver_generation: Generation,
-    /// The session number that the receiving node assigned to these SAs, or 0 for an adopted slot.
+    /// The session number that the receiving node assigned to these SAs, or 0 if a previous agent
+    /// left them in the kernel.
     pub session: u64,
-    /// The creation order among the peer's slots. A larger value means a newer slot.
+    /// The creation order among the peer's key slots. A larger value means a newer slot.
     pub order: u64,
     pub progress: SlotProgress,
-    /// The time at which the slot was created, installed or selected for transmitting, whichever
-    /// happened last.
+    /// The time at which the key slot was created, installed or selected for transmitting,
+    /// whichever happened last.
     pub since: Instant,
-    /// The time since which the slot has carried no packets, as far as this node knows. `None`
+    /// The time since which the key slot has carried no packets, as far as this node knows. `None`
     /// while it may be in use.
     pub idle_since: Option<Instant>,
-    /// The time at which a slot of a retired epoch is released, even if it has not become idle.
+    /// The time at which a key slot of a retired epoch is released, even if it has not become idle.
     pub expires: Option<Instant>,
 }
 
@@ -78,12 +81,12 @@ impl SlotState {
     }
 }
 
-/// The inbound and outbound slots of one peer.
+/// The inbound and outbound key slots of one peer.
 #[derive(Debug, Default)]
 pub(crate) struct Slots(Vec<SlotState>);
 
 impl Slots {
-    /// Maximum number of slots per direction, including those that are being removed.
+    /// Maximum number of key slots per direction, including those that are being removed.
     pub const MAX: usize = Acknowledgement::MAX_SLOTS;
 
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &SlotState> {
@@ -130,7 +133,7 @@ impl Slots {
         self.0.len() < before
     }
 
-    /// Returns whether another slot fits in `direction`.
+    /// Returns whether there is room for another key slot in `direction`.
     ///
     /// If the limit is reached and no removal is pending, releases the oldest slot that is not
     /// `needed`. The result stays `false` until that slot has been removed.
@@ -162,7 +165,8 @@ impl Slots {
         self.0.push(state);
     }
 
-    /// Returns the newest slot in `direction` that has not been released and satisfies `predicate`.
+    /// Returns the newest key slot in `direction` that has not been released and satisfies
+    /// `predicate`.
     pub fn newest(
         &self,
         direction: Direction,
@@ -173,7 +177,7 @@ impl Slots {
             .max_by_key(|state| state.order)
     }
 
-    /// Returns the next slot number after `last` that neither node is using. Slot numbers wrap
+    /// Returns the next key slot number after `last` that neither node is using. Slot numbers wrap
     /// around.
     pub fn next_free_inbound(&self, last: Slot, peer_slots: &[Slot]) -> Slot {
         let taken = |slot: Slot| {

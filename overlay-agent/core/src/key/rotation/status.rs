@@ -89,10 +89,10 @@ pub struct TransmitStatus {
     pub epoch: Epoch,
     pub slot: Slot,
     pub lanes: u8,
-    /// How long this node has transmitted with these SAs. For adopted SAs, this is the time since
-    /// the agent started.
+    /// How long this node has transmitted with these SAs. For SAs that a previous agent left in the
+    /// kernel, this is the time since the agent started.
     pub age: Duration,
-    /// The number of bytes sent, summed over all lanes.
+    /// The number of bytes sent, summed over all SA lanes.
     pub bytes: u64,
     /// The highest ESP sequence number among the lanes.
     pub sequence: u64,

@@ -99,8 +99,8 @@ impl PeerRotation {
         }
     }
 
-    /// Marks an inbound slot as idle if it is older than the peer's transmit slot and the peer has
-    /// removed its outbound SAs for it.
+    /// Marks an inbound key slot as idle if the peer transmits in a newer slot and has removed its
+    /// outbound SAs for the older slot.
     fn mark_idle_inbound_slots(&mut self, now: Instant) {
         let Some((slot, _)) = self.peer_transmit else {
             return;

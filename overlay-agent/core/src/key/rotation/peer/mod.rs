@@ -32,8 +32,9 @@ pub(crate) struct PeerContext<'a> {
     pub index: PeerIndex,
     pub generation: Generation,
     pub epochs: &'a mut LiveEpochs,
-    /// The source of session numbers, message sequence numbers and slot ordering. All peers share
-    /// this counter, so that a peer that is removed and re-added never sees a number twice.
+    /// The source of session numbers, message sequence numbers and the creation order of key slots.
+    /// All peers share this counter, so that a peer that is removed and re-added never sees a
+    /// number twice.
     pub counter: &'a mut u64,
     pub alarms: &'a mut Alarms,
     pub now: Instant,
@@ -91,9 +92,9 @@ impl RetryBackoff {
     }
 }
 
-/// Limits how many slots can be created for one peer per [`RotationSettings::retry`] period, which
-/// bounds the kernel work that a peer can cause. A well-behaved peer needs one slot per direction
-/// and epoch.
+/// Limits how many key slots can be created for one peer per [`RotationSettings::retry`] period,
+/// which bounds the kernel work that a peer can cause. A well-behaved peer needs one slot per
+/// direction and epoch.
 #[derive(Debug, Default)]
 struct SlotBudget {
     window_start: Option<Instant>,
@@ -103,8 +104,8 @@ struct SlotBudget {
 impl SlotBudget {
     const MAX_SLOTS: u32 = 8;
 
-    /// Consumes one slot from the budget. If the budget is exhausted, returns the time at which it
-    /// is refilled.
+    /// Counts one new key slot against the budget. If the budget is exhausted, returns the time at
+    /// which the budget is refilled.
     fn spend(&mut self, settings: &RotationSettings, now: Instant) -> Result<(), Instant> {
         let over = |since: Instant| now.since(since) >= settings.retry;
         if self.window_start.is_none_or(over) {
@@ -145,8 +146,8 @@ impl Outbox {
 #[derive(Debug)]
 pub(crate) struct PeerRotation {
     pub index: PeerIndex,
-    /// The peer's node id. `None` for a peer known only from adopted SAs, until the cluster state
-    /// provides the id.
+    /// The peer's node id. `None` for a peer known only from SAs that a previous agent left in the
+    /// kernel, until the cluster state provides the id.
     pub node: Option<NodeId>,
     /// Whether the peer has been dropped from the cluster state's peer list. The entry is deleted
     /// once all its SAs have been removed.
@@ -179,8 +180,8 @@ impl PeerRotation {
 
     /// Creates the state for a new peer.
     ///
-    /// `first_slot` should be random, so that new slots are unlikely to collide with slots in which
-    /// the peer still has old SAs.
+    /// `first_slot` should be random, so that new key slots are unlikely to collide with slots in
+    /// which the peer still has old SAs.
     pub fn new(index: PeerIndex, first_slot: u8) -> Self {
         Self {
             index,
@@ -204,8 +205,8 @@ impl PeerRotation {
         }
     }
 
-    /// Adopts the SAs that a previous agent run installed in the kernel. Slots with missing lanes
-    /// are released.
+    /// Adopts the SAs that a previous agent run installed in the kernel. Key slots that lack the SA
+    /// of a lane are released.
     pub fn adopt(
         &mut self,
         sas: &[AdoptedSa],
@@ -234,14 +235,14 @@ impl PeerRotation {
                 if sa.lane.get() == state.lanes {
                     state.lanes += 1;
                 } else {
-                    // The slot's lanes have a gap. The previous agent stopped partway through an
-                    // update, or an SA was deleted manually.
+                    // The key slot lacks the SA of at least one lane. The previous agent stopped
+                    // partway through an update, or an SA was deleted manually.
                     state.release();
                 }
                 continue;
             }
-            // If the kernel has more slots than the limit, adopt only the newest. An agent of this
-            // release never leaves that many.
+            // If the kernel has more key slots than the limit allows, keep only the newest. An
+            // agent of this release never leaves that many.
             let newer: BTreeSet<_> = sas[at..]
                 .iter()
                 .map(key)
@@ -394,7 +395,8 @@ impl PeerRotation {
         Some(self.peer_epochs.len() - 1)
     }
 
-    /// Updates a slot after its SAs were installed, failed to install, were removed or were lost.
+    /// Updates a key slot after its SAs were installed, failed to install, were removed or were
+    /// lost.
     pub fn handle_kernel_event(
         &mut self,
         key: SlotKey,
@@ -510,7 +512,7 @@ impl PeerRotation {
         })
     }
 
-    /// Returns the time at which this node started transmitting in the current slot.
+    /// Returns the time at which this node started transmitting in the current key slot.
     pub fn transmit_since(&self) -> Option<Instant> {
         Some(self.outbound(self.transmit?)?.since)
     }

@@ -45,7 +45,8 @@ impl PeerRotation {
         }
         self.select_transmit_slot(ctx);
         if self.retire_slots(ctx) {
-            // Select again, because the transmit slot may be among the released slots.
+            // Select the key slot for transmitting again, because the selected slot may have just
+            // been released.
             self.select_transmit_slot(ctx);
         }
         self.slots.drop_cancelled();
@@ -132,8 +133,8 @@ impl PeerRotation {
                 Some(self.slots.newest(Direction::In, of_epoch)?.key.slot)
             })
             .collect();
-        // Never evict a slot that the peer might transmit in. The peer's list of slots is reliable
-        // only once it has acknowledged this node's current generation.
+        // Never evict a key slot that the peer might transmit in. The peer's list of slots is
+        // reliable only once it has acknowledged this node's current generation.
         let (peer_knows_generation, peer_slots) =
             (self.peer_knows_generation, &self.peer_outbound_slots);
         let room = self.slots.make_room(Direction::In, |state| {
@@ -248,8 +249,8 @@ impl PeerRotation {
             }
             return;
         }
-        // Evict only slots that have drained. Packets marked for a recently used slot may still be
-        // queued on this host.
+        // Evict only key slots that have drained. Packets marked for a recently used slot may still
+        // be queued on this host.
         let (transmit_slot, now, drain) = (self.transmit, ctx.now, ctx.settings.drain);
         let drained = |state: &SlotState| state.idle_since.map(|idle| idle + drain);
         let room = self.slots.make_room(Direction::Out, |state| {
@@ -344,7 +345,7 @@ impl PeerRotation {
         self.outbox.dirty |= direction == Direction::Out;
     }
 
-    /// Selects the outbound slot that carries traffic to the peer.
+    /// Selects the outbound key slot that carries traffic to the peer.
     ///
     /// The active epoch is preferred, then a staged epoch, then a retiring epoch. Within an epoch,
     /// the newest installed slot wins. If no live epoch has a slot, the current slot stays selected
@@ -352,8 +353,9 @@ impl PeerRotation {
     fn select_transmit_slot(&mut self, ctx: &mut PeerContext<'_>) {
         let sends = self.transmit.and_then(|slot| self.outbound(slot));
         if !ctx.epochs.is_synced && sends.is_some_and(SlotState::is_ready) {
-            // Keep the previous agent's choice until the first cluster state arrives. That agent
-            // had the cluster state when it chose the slot.
+            // Keep transmitting in the key slot that the previous agent selected, until the first
+            // view of the cluster state arrives. That agent had the cluster state when it chose the
+            // slot.
             return;
         }
         let peer_epoch = self.peer_transmit.map(|(_, epoch)| epoch);
@@ -391,8 +393,8 @@ impl PeerRotation {
         self.sas_changed = true;
         self.outbox.dirty = true;
         if before == self.transmit_epoch() {
-            // The slot changed within one epoch. Notify the peer now, or it would keep the replaced
-            // SAs until the epoch retires.
+            // The key slot for transmitting changed within one epoch. Notify the peer now, or it
+            // would keep the replaced SAs until the epoch retires.
             self.send_soon(ctx);
         }
     }
@@ -401,16 +403,16 @@ impl PeerRotation {
         Some(self.outbound(self.transmit?)?.epoch)
     }
 
-    /// Releases the slots that were replaced or whose epoch has retired, once they have drained or
-    /// expired. Returns whether any slot was released.
+    /// Releases the key slots that were replaced or whose epoch has retired, once they have drained
+    /// or expired. Returns whether any slot was released.
     fn retire_slots(&mut self, ctx: &mut PeerContext<'_>) -> bool {
         let (drain, linger, transmit_grace) = (
             ctx.settings.drain,
             ctx.settings.linger,
             ctx.settings.transmit_grace,
         );
-        // For each slot, determine whether its epoch is live and whether a newer slot of the same
-        // epoch is installed.
+        // For each key slot, determine whether its epoch is live and whether a newer slot of the
+        // same epoch is installed.
         let slot_status: Vec<_> = self
             .slots
             .iter()

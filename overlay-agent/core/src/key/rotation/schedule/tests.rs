@@ -195,7 +195,8 @@ fn old_epoch_retires_after_grace_while_receivers_linger() {
 #[test]
 fn unready_live_node_delays_retirement_by_one_deadline() {
     let mut cluster = ScheduleFixture::activated();
-    // Node 2 is not ready with node 3, which was considered down during activation but is live.
+    // Node 2's SAs with node 3 are not ready. Node 3 is live, but was considered down during
+    // activation.
     let late = cluster.digest(2);
     (late.ready, late.laggards) = (1, vec![(index(3), LagReason::NotAcknowledged)]);
     assert_eq!(cluster.step(60), wait(120));
