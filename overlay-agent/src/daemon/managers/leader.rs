@@ -1,5 +1,6 @@
 //! Background tasks of a manager. The leader drives key rotation and changes the set of Raft
-//! voters. Followers forward digests to the leader, and every manager purges retired secrets.
+//! voters. Followers forward the nodes' key rotation progress reports (digests) to the leader, and
+//! every manager purges the secrets of retired key epochs.
 //!
 //! The leader's tasks check for work after each change of the cluster state and on each tick.
 
@@ -224,7 +225,8 @@ impl Inner {
         configs.last().cloned().unwrap_or_default()
     }
 
-    /// Follower task that forwards the digests reported to this manager to the leader.
+    /// Follower task that passes on to the leader the key rotation digests that nodes report to
+    /// this manager.
     pub(super) async fn forward_digests(self: Arc<Self>) {
         let mut leader = None;
         loop {

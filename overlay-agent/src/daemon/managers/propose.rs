@@ -35,8 +35,8 @@ use crate::daemon::{
 
 /// Maximum number of attempts to lease an address block if the chosen block is already taken.
 const MAX_LEASE_ATTEMPTS: u32 = 5;
-/// Maximum number of commands proposed concurrently. Must not exceed 30, because `join_all` only
-/// polls that many futures in order.
+/// Maximum number of commands proposed concurrently. Must not exceed 30, because `join_all` polls
+/// its futures in order only if there are at most 30.
 const MAX_PIPELINED: usize = 24;
 
 impl RaftManager {
@@ -130,8 +130,8 @@ impl Inner {
                 }
             };
             match written {
-                // Retry: a newly elected leader may have chosen the block before applying all
-                // earlier leases.
+                // Retry, because a newly elected leader may have chosen the address block before it
+                // had applied all earlier leases.
                 Err(CommandProposalError::Log(LogCommandError::Block(BlockError::Taken {
                     ..
                 }))) if attempts < MAX_LEASE_ATTEMPTS

@@ -40,8 +40,8 @@ pub trait Liveness: Send + Sync + 'static {
     /// Returns the nodes that gossip considers alive. Returns `None` until gossip has enough
     /// information, and all nodes then count as alive.
     ///
-    /// Key rotation does not wait for other nodes. A node that is wrongly considered down can catch
-    /// up until the old epoch is retired.
+    /// Key rotation waits only for these nodes. A node that is wrongly considered down can catch up
+    /// until the old epoch is retired.
     fn alive(&self) -> Option<BTreeSet<NodeId>>;
 
     /// Returns the addresses that endpoints currently use in `network`.

@@ -39,11 +39,11 @@ pub enum VoterStep {
     FinishChange,
     /// Adds a manager as a learner, so that it receives the Raft log.
     AddLearner(u64, ManagerAddress),
-    /// Promotes a learner that has caught up to a voter.
+    /// Turns a learner into a voter once the learner has caught up.
     Promote(u64),
-    /// Removes a voter that has lost the manager role from the Raft membership.
+    /// Removes a voter from the Raft membership, because it has lost the manager role.
     TakeOut(u64),
-    /// Removes a learner that has lost the manager role from the Raft membership.
+    /// Removes a learner from the Raft membership, because it has lost the manager role.
     Forget(u64),
     /// Waits, because the pending change would leave no reachable majority.
     Hold(BlockedChange),
@@ -159,7 +159,8 @@ pub fn manager_to_remove(log: &ClusterState, command: &Command) -> Option<(NodeI
 }
 
 /// Returns the managers in the member list that can read the Raft log, keyed by Raft ID. Once the
-/// cluster state has contained rows, managers on a release without row support are excluded.
+/// cluster state has contained rows (extensible key-value entries), managers whose release cannot
+/// decode rows are excluded.
 pub fn eligible_managers(log: &ClusterState) -> BTreeMap<u64, ManagerAddress> {
     let managers = log.member_list().managers();
     managers

@@ -55,8 +55,8 @@ impl ActionQueues {
 pub(super) struct PendingActions {
     /// The epochs whose secrets must be fetched.
     pub pending_secrets: BTreeSet<EpochName>,
-    /// The newest key digest to send to the managers.
+    /// The newest key rotation progress report to send to the managers.
     pub pending_digest: Option<RotationDigest>,
-    /// The newest generation to write to disk.
+    /// The newest generation to write to disk. A generation numbers one run of this node's agent.
     pub pending_generation: Option<Generation>,
 }

@@ -1,7 +1,7 @@
-//! Queues the acknowledgements and anti-entropy exchanges that a node sends over control
-//! connections.
+//! Queues the key rotation acknowledgements and the gossip anti-entropy exchanges that a node sends
+//! over control connections.
 //!
-//! Each peer has a short queue. A fixed pool of workers serves the peers in turn, so that a
+//! Each peer has a short queue. A fixed pool of worker tasks serves the peers in turn, so that a
 //! thousand peers do not need a thousand concurrent connections. Calls to an unreachable peer are
 //! dropped during a backoff period. The protocols retransmit lost calls.
 
@@ -34,12 +34,12 @@ pub enum PeerCall {
     Sync,
 }
 
-/// The queued calls to one peer, handed to a worker for sending.
+/// The queued calls to one peer, handed to a worker task for sending.
 pub struct CallBatch {
     pub peer: NodeId,
     pub address: SocketAddr,
     pub calls: VecDeque<PeerCall>,
-    /// An idle connection to the peer that the worker can reuse, if any.
+    /// An idle connection to the peer that the worker task can reuse, if any.
     pub connection: Option<ControlConnection>,
 }
 
@@ -52,7 +52,7 @@ pub struct PeerCallQueue {
 #[derive(Default)]
 struct State {
     peers: BTreeMap<NodeId, PeerCalls>,
-    /// The peers that have queued calls and are waiting for a worker, in arrival order.
+    /// The peers that have queued calls and are waiting for a worker task, in arrival order.
     ready: VecDeque<NodeId>,
     idle: BTreeMap<NodeId, (ControlConnection, Instant)>,
 }
@@ -60,7 +60,7 @@ struct State {
 struct PeerCalls {
     address: SocketAddr,
     calls: VecDeque<PeerCall>,
-    /// Whether a worker is serving this peer.
+    /// Whether a worker task is sending calls to this peer.
     busy: bool,
     backoff: Backoff,
     not_before: Option<Instant>,

@@ -18,7 +18,7 @@ use super::{
 use crate::kernel::bpf::{self, RingBufReader};
 
 /// Interval between reads of the ring buffer. It is short because the buffer holds only about 200
-/// packets, and because it delays the events for clients that follow them.
+/// packets, and because clients that stream events see a drop only after the next read.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of polls after which the ring buffer is reopened, in case it has been recreated.
 const POLLS_PER_REOPEN: u32 = 120;

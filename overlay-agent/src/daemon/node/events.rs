@@ -69,7 +69,8 @@ pub enum NodeEventKind {
     },
     NetworkRemoved {
         name: String,
-        /// Whether the network had constraints, which hid it from some workers.
+        /// Whether the network had constraints on the nodes that may host it. Constraints hide a
+        /// network from the workers that do not satisfy them.
         constrained: bool,
     },
     Service {

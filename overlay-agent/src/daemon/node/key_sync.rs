@@ -1,4 +1,5 @@
-//! Exchanges epoch secrets and key digests with the managers for key rotation.
+//! Fetches the secrets of key epochs from the managers, and sends them this node's key rotation
+//! progress reports (digests).
 
 use std::sync::Arc;
 
@@ -18,7 +19,7 @@ use super::{
 /// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::daemon::node::tasks";
 
-/// Fetches epoch secrets from the managers, and reports this node's key digest to them.
+/// Fetches epoch secrets from the managers, and reports this node's key rotation progress to them.
 pub(super) struct KeySync {
     machine: Arc<SharedMachine>,
     upstream: Arc<Upstream>,
@@ -108,7 +109,8 @@ impl KeySync {
         }
     }
 
-    /// Sends each new key digest to a manager, and retries until it is accepted or superseded.
+    /// Sends each new key rotation digest to a manager, and retries until the digest is accepted or
+    /// superseded.
     pub(super) async fn report_digests(self: Arc<Self>) {
         let mut backoff = RETRY_BACKOFF;
         loop {

@@ -89,7 +89,8 @@ impl AddressLeaser {
     /// Calls `attempt` until it can allocate its addresses, leasing address blocks as needed.
     ///
     /// The second argument of `attempt` allows it to reuse recently released addresses. Returns the
-    /// result of `attempt` and the number of the reconciler attempt that includes the change.
+    /// result of `attempt`, and the number of the reconciler pass that applies the change to the
+    /// kernel.
     pub(super) async fn allocate_with_lease<T>(
         &self,
         attempt: impl Fn(
@@ -173,7 +174,7 @@ impl AddressLeaser {
         }
     }
 
-    /// Requests that `node` release an address to the managers. Returns whether it did.
+    /// Asks `node` to release an address to the managers. Returns whether `node` released one.
     async fn request_address_from(
         &self,
         node: NodeId,
@@ -277,8 +278,8 @@ impl AddressLeaser {
                 false => None,
             };
             let Some(command) = command else {
-                // Keep waiting if a recently released address becomes free once its release has
-                // propagated to all nodes.
+                // Keep waiting only if an address will be free within `PROPAGATION_DELAY`, the time
+                // that its release needs to reach all nodes.
                 let soon = self.machine.clock.now() + PROPAGATION_DELAY;
                 if !self
                     .machine

@@ -39,8 +39,8 @@ use crate::{
     reconciler::{ApplyOutcome, ReconcilerEvent, checks::DriftEvent},
 };
 
-/// Maximum number of epochs with a pending request for secrets. No more epochs than this can be
-/// live.
+/// Maximum number of key epochs with a pending request for secrets. The cluster never has more live
+/// epochs than this.
 const MAX_PENDING_SECRETS: usize = 8;
 /// Maximum number of alarms kept for the status. A further alarm evicts the oldest one.
 const MAX_ALARMS: usize = 64;
@@ -361,7 +361,8 @@ impl SharedMachine {
     }
 
     /// Returns the reason why the endpoint with the host device `device` cannot carry traffic: its
-    /// setup failed, or its network is closed. Returns `None` if the endpoint works.
+    /// setup failed, or this host drops all traffic of its network. Returns `None` if the endpoint
+    /// works.
     pub fn endpoint_problem(&self, vni: Vni, device: &str) -> Option<Message> {
         let outcome = self.outcome.borrow();
         let failure = outcome.failed_endpoints.get(device);

@@ -1,5 +1,5 @@
-//! Persists the state that the next agent process needs: the cluster view, the newest epoch, the
-//! generation, the endpoints and the address reservations.
+//! Persists the state that the next agent process needs: the cluster view, the newest key epoch,
+//! the generation (the number of this agent run), the endpoints and the address reservations.
 
 use std::{
     collections::BTreeSet,
@@ -53,8 +53,8 @@ impl NodeFiles {
         }
     }
 
-    /// Saves the current epoch and then the view. The epoch is written first, because a lost view
-    /// can be fetched again.
+    /// Saves the current key epoch and then the view. The epoch is written first, because the view
+    /// can be fetched from the managers again if its write is lost.
     pub fn save_view(&self, view: &ClusterView) -> Result<(), StateError> {
         self.with_membership(|files| {
             files.save_epoch(view.epochs.current)?;
@@ -64,8 +64,8 @@ impl NodeFiles {
         })
     }
 
-    /// Saves the view if the stored view lacks the network of one of `endpoints`. An agent that
-    /// started with the stored view would remove that endpoint from the kernel.
+    /// Saves the view if the stored view lacks the network of one of `endpoints`. Otherwise, the
+    /// next agent would start from the stored view and remove that endpoint from the kernel.
     pub fn save_view_if_needed(
         &self,
         endpoints: &[LocalEndpoint],
@@ -167,8 +167,8 @@ impl StateWriter {
         }
     }
 
-    /// Writes the pending generation, the view and the reservations to disk. A failure is reported
-    /// as a status problem.
+    /// Writes any unsaved generation (the number of this agent run), the view and the reservations
+    /// to disk. A failure is reported as a status problem.
     pub(super) async fn persist_state(self: &Arc<Self>) {
         let writer = self.clone();
         let result = tokio::task::spawn_blocking(move || {

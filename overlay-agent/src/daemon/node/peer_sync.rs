@@ -1,5 +1,5 @@
-//! Sends acknowledgements, anti-entropy messages and reachability checks to peers over control
-//! connections.
+//! Sends key rotation acknowledgements, gossip anti-entropy messages and reachability checks to
+//! peers over control connections.
 
 use std::{
     collections::BTreeSet,
@@ -35,7 +35,8 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between passes that schedule TCP checks of the nodes that gossip reports as down.
 const DOWN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Sends the queued calls to peers, and checks over TCP the peers that gossip cannot reach.
+/// Sends the queued calls to peers, and tests whether the peers that gossip cannot reach are
+/// reachable over TCP.
 pub(super) struct PeerSync {
     machine: Arc<SharedMachine>,
     calls: Arc<PeerCallQueue>,

@@ -268,8 +268,8 @@ impl Probing {
         }
     }
 
-    /// Diagnoses the paths that are unreachable or have a reduced MTU. Nodes that gossip does not
-    /// report as up are skipped, because the node's failure explains its paths.
+    /// Diagnoses the paths that are unreachable or have a reduced MTU. Paths to nodes that gossip
+    /// does not report as up are skipped, because such paths are expected to fail.
     fn path_problems(&self) -> BTreeSet<PathProblem> {
         let now = self.machine.clock.now();
         let prober = self.prober();

@@ -35,8 +35,8 @@ impl QuickProbing {
         }
     }
 
-    /// Probes the paths that `paths` returns until the future is dropped. If there are too many,
-    /// only the first ones are probed.
+    /// Probes the paths that `paths` returns, until this method's future is dropped. If there are
+    /// too many paths, only the first ones are probed.
     pub async fn run_quick_probes(&self, paths: impl Fn() -> Vec<PathId>) -> Infallible {
         *self.probes() = QuickProber::default();
         let mut ticks = interval(TICK_INTERVAL);

@@ -108,7 +108,8 @@ fn endpoints_from_disk(run: &Path) -> Vec<(u32, EndpointRecord)> {
         .collect()
 }
 
-/// Rebuilds the Kubernetes state after a reboot, which only the Service CIDRs survive.
+/// Rebuilds the Kubernetes state from the Service CIDRs on disk. No other part of that state
+/// survives a reboot.
 pub fn restore_service_cidrs(directories: &Directories) -> Option<KubernetesState> {
     let stored = crate::state::service_subnets::read(&directories.state);
     let cluster_ip_rules = stored.unwrap_or_else(|error| {
@@ -121,7 +122,7 @@ pub fn restore_service_cidrs(directories: &Directories) -> Option<KubernetesStat
     })
 }
 
-/// Reads from the pinned BPF maps which services each backend address belongs to.
+/// Reads the pinned BPF maps to find the services that each backend address belongs to.
 pub fn restore_backends(pins: &Path) -> RestoredBackends {
     backends_from_maps(pins).unwrap_or_else(|error| {
         tracing::warn!(target: LOG, %error, "failed to read service backends from the BPF maps; remote backends are unavailable \
@@ -140,8 +141,8 @@ fn backends_from_maps(pins: &Path) -> Result<RestoredBackends, BpfError> {
         return Ok(restored);
     };
     let backends = maps.backends.read()?;
-    // Each service address has exactly one ICMP entry, so keeping only those visits each address
-    // once.
+    // Each service address has exactly one ICMP entry in the map. Keep only the ICMP entries, so
+    // that each address is visited once.
     let mut services = maps.services.read()?;
     services.retain(|key, _| key.protocol == u16::from(ICMP));
     for (key, Service { list, .. }) in services {

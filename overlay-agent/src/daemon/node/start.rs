@@ -1,4 +1,4 @@
-//! Starts a node: adopts the state that the previous agent process left, creates the node's
+//! Starts a node: takes over the state that the previous agent process left, creates the node's
 //! components, and spawns their tasks.
 
 use std::{

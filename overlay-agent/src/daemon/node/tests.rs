@@ -310,8 +310,8 @@ impl ControlBackend for TestBackend {
 
     fn on_acknowledgement(&self, message: Acknowledgement) {
         if let Some(node) = self.node.get().and_then(Weak::upgrade) {
-            // A node rejects an acknowledgement for SAs that it does not know yet. The sender
-            // retransmits it.
+            // A node rejects a key rotation acknowledgement for IPsec SAs that it does not know
+            // yet. The sender retransmits the acknowledgement.
             let _ignored = node.update(|machine, now, rng| {
                 machine.handle_acknowledgement(message.from, &message, now, rng)
             });
@@ -677,7 +677,8 @@ fn encrypted_endpoints_propagate_and_survive_agent_restart() {
         })
         .await;
 
-        // A restarted agent adopts the existing endpoints and SAs, and its peers keep their SAs.
+        // A restarted agent takes over the endpoints and IPsec SAs that are in the kernel, and its
+        // peers keep their SAs.
         let before = cluster
             .plan(2, |plan| plan.local_endpoints.clone())
             .unwrap();

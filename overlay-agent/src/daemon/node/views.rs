@@ -121,8 +121,8 @@ impl ViewSync {
             .update(|machine, now, rng| machine.update_view(update, now, rng))
     }
 
-    /// Passes to [`Upstream`] the managers whose address in gossip differs from their address in
-    /// the view.
+    /// Finds the managers whose address in gossip differs from their address in the view, and
+    /// passes them to [`Upstream`].
     fn locate_moved_managers(&self) {
         let moved = self
             .machine

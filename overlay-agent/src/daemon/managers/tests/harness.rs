@@ -660,7 +660,7 @@ impl RaftTestCluster {
         self.with_log(n, |log| log.epochs().current())
     }
 
-    /// Builds the digest of a node that is ready for `epoch`.
+    /// Builds the key rotation digest with which a node reports that it is ready for `epoch`.
     pub fn ready_digest(epoch: EpochName, sequence: u64) -> RotationDigest {
         RotationDigest {
             generation: Generation(1),
@@ -676,7 +676,8 @@ impl RaftTestCluster {
     }
 }
 
-/// Builds a command whose effect is easy to check with [`lanes_of`].
+/// Builds a command that sets the number of SA lanes (parallel IPsec SAs per peer). Tests use it
+/// because its effect is easy to check with [`lanes_of`].
 pub fn set_lanes(lanes: u8) -> Command {
     Command::SetSettings(ClusterSettings {
         lanes: Some(lanes),

@@ -112,7 +112,7 @@ async fn only_exhausted_sa_of_member_in_current_epoch_starts_rotation() {
     let manager = cluster.nodes[&1].manager();
     let mut digest = RaftTestCluster::ready_digest(cluster.epoch(1), 1);
     manager.record_digest(node(1), digest.clone());
-    // An exhausted SA reported by a non-member is ignored.
+    // The leader ignores a non-member's report that an IPsec SA is exhausted.
     let mut foreign = digest.clone();
     foreign.exhausted = Some(Epoch::new(1));
     manager.record_digest(node(9), foreign);
