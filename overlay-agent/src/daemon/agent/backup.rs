@@ -337,8 +337,8 @@ async fn check_old_managers_down(state: &LogState, own: Option<NodeId>) -> Resul
     ))
 }
 
-/// Switches to a new root CA immediately, so that the previous managers do not know the issuing
-/// key. New join tokens identify the new root.
+/// Switches to a new root CA immediately, so that certificates are issued with a key that the
+/// previous managers do not know. New join tokens identify the new root.
 async fn force_root_rotation(runtime: &NodeRuntime) -> Result<(), ApiError> {
     introduce_root(runtime).await?;
     let managers = require_manager(runtime)?;

@@ -129,7 +129,8 @@ impl ClusterApi {
 pub(super) async fn introduce_root(runtime: &NodeRuntime) -> Result<String, ApiError> {
     let manager = require_manager(runtime)?;
     let (clock, mut rng) = (now()?, rng()?);
-    // At most `MAX_ROOTS` roots can be trusted. At that limit, retire the oldest spare root first.
+    // At most `MAX_ROOTS` root CAs can be trusted. At that limit, first retire the oldest root that
+    // does not issue certificates.
     let oldest = manager.with_log(|log| {
         let log = log.filter(|log| log.trust().roots().len() >= MAX_ROOTS)?;
         Some((log.trust().issuer().digest(), log.oldest_spare_root()?))

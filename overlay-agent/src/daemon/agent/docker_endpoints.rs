@@ -56,8 +56,8 @@ pub type Networks = BTreeMap<Vni, ClusterNetwork>;
 /// Receives the node's current view of the cluster state and every update to it.
 pub type ViewReceiver = watch::Receiver<Arc<ClusterView>>;
 
-/// Identifies one run of the node, which begins with a join, a restore or a start. Handles from
-/// different runs are unequal under [`Weak::ptr_eq`].
+/// Identifies one run of the node, from a join, a restore or a start until the node stops. Handles
+/// from different runs are unequal under [`Weak::ptr_eq`].
 pub type MembershipHandle = Weak<NodeRuntime>;
 
 /// A request from the Docker daemon to create an endpoint.

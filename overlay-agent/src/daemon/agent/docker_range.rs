@@ -9,8 +9,8 @@ use crate::{
     daemon::node::NodeRuntime,
 };
 
-/// Marks a network whose first addresses are allocated by the Docker daemon that created it. The
-/// value identifies that daemon's node. Release 0.3 wrote `true` instead.
+/// The label of a network in which the Docker daemon that created it allocates the lowest
+/// addresses. The label's value identifies that daemon's node. Release 0.3 wrote `true` instead.
 pub const DOCKER_IPAM_LABEL: &str = "overlay.engine-addresses";
 
 /// Rejects an address in the range that the network's Docker daemon allocates from. Docker does not

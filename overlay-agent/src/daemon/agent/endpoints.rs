@@ -85,8 +85,8 @@ impl EndpointApi {
         Ok(response)
     }
 
-    /// Attaches an endpoint and requests its owned subnets from the managers. Detaches the endpoint
-    /// again if that request fails.
+    /// Attaches an endpoint, and requests the managers' permission to route the endpoint's own
+    /// subnets to it. Detaches the endpoint again if that request fails.
     async fn attach_with_grants(
         &self,
         runtime: &Arc<NodeRuntime>,

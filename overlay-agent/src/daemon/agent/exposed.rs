@@ -1,5 +1,5 @@
-//! Checks an endpoint's published ports against the host, and registers its owned subnets with the
-//! managers.
+//! Checks an endpoint's published ports against the host, and registers with the managers the
+//! subnets that are routed to the endpoint (its owned subnets).
 
 use std::{
     io::ErrorKind,
@@ -88,8 +88,8 @@ fn try_bind(port: &PublishedPort, address: IpAddr) -> std::io::Result<()> {
     socket.bind(&at.into())
 }
 
-/// Requests grants from the managers for the subnets that this node's endpoints own, and releases
-/// this node's other grants. The caller must hold [`SubnetGrants::lock`].
+/// Requests the managers' permission (a grant) for each subnet that is routed to an endpoint of
+/// this node, and releases this node's other grants. The caller must hold [`SubnetGrants::lock`].
 pub(super) async fn sync_subnet_grants(runtime: &NodeRuntime) -> Result<(), ApiError> {
     let Some(write) =
         runtime.read(|machine| owned::pending_write(machine.view(), machine.endpoints().iter()))

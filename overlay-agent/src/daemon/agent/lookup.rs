@@ -1,4 +1,5 @@
-//! Looks up networks and rows in the running node's copy of the cluster state.
+//! Looks up networks and rows (extensible key-value entries) in the running node's copy of the
+//! cluster state.
 
 use std::collections::BTreeMap;
 
@@ -60,15 +61,16 @@ pub(super) fn by_name(runtime: &NodeRuntime, name: &str) -> Option<ClusterNetwor
     in_log.unwrap_or_else(|| runtime.view().networks.values().find(is_named).cloned())
 }
 
-/// Returns all rows on a manager. On a worker, returns the rows in its cluster view.
+/// Returns the rows (extensible key-value entries) of the cluster state: all rows on a manager, and
+/// only those in the node's cluster view on a worker.
 pub(super) fn visible_rows(runtime: &NodeRuntime) -> Rows {
     let all = runtime.manager.raft_manager();
     let all = all.and_then(|manager| manager.with_log(|log| Some(log?.rows().clone())));
     all.unwrap_or_else(|| runtime.view().rows.clone())
 }
 
-/// Returns an error if a node runs a release without support for rows. As leader, such a node could
-/// not decode a command that writes rows.
+/// Returns an error if a node runs a release that predates rows, the extensible key-value entries
+/// of the cluster state. As leader, such a node could not decode a command that writes rows.
 pub(super) fn check_rows_supported(runtime: &NodeRuntime) -> Result<(), ApiError> {
     let view = runtime.view();
     let peers = view.peers.values();

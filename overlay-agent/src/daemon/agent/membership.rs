@@ -418,10 +418,11 @@ async fn check_advertised(
     }
 }
 
-/// Sends a join request to one manager, and retries temporary rejections. If `cluster` is given,
-/// the manager must belong to that cluster.
+/// Sends a join request to one manager, and retries after temporary rejections. If `cluster` is
+/// given, the manager must belong to that cluster.
 ///
-/// The outer error is final. After an inner error, the caller may try another manager.
+/// An error in the outer `Result` is final. After an error in the inner `Result`, the caller may
+/// try another manager.
 pub(super) async fn join_via_manager(
     source: Option<IpAddr>,
     manager: SocketAddr,
@@ -539,7 +540,7 @@ pub(super) fn save_credentials(
         .map_err(|error| errors::internal(&error))
 }
 
-/// Builds from `state` the full cluster view for the node that owns `key`.
+/// Builds the full cluster view that the node with the key `key` has of `state`.
 pub(super) fn build_view(state: &LogState, key: &NodeKey) -> Result<ClusterView, ApiError> {
     let node = key.node_id();
     let updated = state.cluster().map(|log| log.view_update(&node, None));

@@ -84,7 +84,7 @@ impl Resolvers {
             .filter(|_| self.is_dns_enabled(endpoint.vni))
         else {
             // DNS is disabled, but a previous agent may have run a resolver in this Docker
-            // container. Let the NXDOMAIN responses of Docker's own resolver through again.
+            // container. Stop dropping the NXDOMAIN responses of Docker's own resolver.
             if let (NetnsRef::Path(path), Ok(netns)) =
                 (&endpoint.netns, netns::Netns::open(&endpoint.netns))
                 && is_docker_netns(path)

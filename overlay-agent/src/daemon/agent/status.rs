@@ -105,7 +105,7 @@ impl StatusReporter {
     }
 
     /// Builds the status without running external commands such as `nft`. Uses the given kernel
-    /// drop counters, and omits the other users of the VXLAN port.
+    /// drop counters, and does not list the other software that uses the VXLAN port.
     pub(super) async fn build_status(&self, kernel: DropCounts) -> Status {
         self.assemble(kernel, KernelDrops::Cached).await
     }

@@ -70,8 +70,8 @@ impl RouterState {
     }
 }
 
-/// Extractor that rejects a call if this host lacks the required role, before the body is read.
-/// `TAKER` is a [`Taker`] cast to `u8`.
+/// Extractor that rejects a call before its body is read if this host lacks the required role.
+/// `TAKER` is that role: a [`Taker`] cast to `u8`.
 struct RequireRole<const TAKER: u8>;
 
 impl<const TAKER: u8> FromRequestParts<RouterState> for RequireRole<TAKER> {

@@ -294,8 +294,8 @@ pub async fn is_manager_reachable(
 /// Joins a cluster through the manager at `address`. If `cluster` is given, the manager must belong
 /// to that cluster.
 ///
-/// Returns the manager's identity and its validated grant. The grant holds a certificate for the
-/// key in the request, and root CAs that include the one pinned by the join token.
+/// Returns the manager's identity and its validated response. The response holds a certificate for
+/// the key in the request, and a set of root CAs that includes the root pinned by the join token.
 pub async fn join(
     address: SocketAddr,
     join: JoinParams,

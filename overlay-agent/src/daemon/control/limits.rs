@@ -25,7 +25,7 @@ impl TransferTimeout {
 /// Connection limits and timeouts of the control-channel server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ServerLimits {
-    /// Maximum number of connections that are not authenticated as a member's: handshakes in
+    /// Maximum number of connections whose peer is not authenticated as a member: handshakes in
     /// progress, joins and renewals. They have a separate pool, so they cannot crowd out members.
     pub unauthenticated: usize,
     /// Maximum number of unauthenticated connections from one IP address.

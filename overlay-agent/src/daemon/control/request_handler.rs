@@ -98,10 +98,10 @@ pub trait ControlBackend: Send + Sync + 'static {
         &self,
         command: Command,
     ) -> BoxFuture<'_, Result<CommandOutcome, CommandProposalError>>;
-    /// Passes a peer's acknowledgement to the key rotation logic. The request handler has verified
-    /// that the sender named in the message is the authenticated peer.
+    /// Passes a peer's key rotation state (an acknowledgement) to the key rotation logic. The
+    /// request handler has verified that the sender named in the message is the authenticated peer.
     fn on_acknowledgement(&self, message: Acknowledgement);
-    /// Passes a node's key rotation digest to the rotation scheduler.
+    /// Passes a node's key rotation progress report (a digest) to the rotation scheduler.
     fn on_digest(&self, node: NodeId, digest: RotationDigest);
     /// Handles one message of a gossip anti-entropy exchange and returns the reply.
     fn handle_sync(&self, peer: NodeId, message: &[u8]) -> Result<Vec<u8>, SyncError>;
@@ -196,7 +196,8 @@ impl RequestHandler {
     }
 
     fn now(&self) -> Timestamp {
-        // A TLS handshake fails if the clock cannot be read, so no request reaches the fallback.
+        // The fallback to 0 is never used for a request, because the TLS handshake already fails if
+        // the clock cannot be read.
         self.client.tls().now().unwrap_or(Timestamp::from_millis(0))
     }
 

@@ -14,8 +14,8 @@ use tokio::{
 
 use super::answer::{MAX_UDP_PAYLOAD, Query, Transport};
 
-/// Number of invalid datagrams after which a query fails. That many suggest a spoofing attempt that
-/// is guessing the query ID.
+/// Number of invalid datagrams after which a query fails. Such a number suggests that an attacker
+/// is trying to spoof a response by guessing the query ID.
 const MAX_INVALID_RESPONSES: usize = 16;
 
 /// An unconnected socket for one upstream query.

@@ -114,8 +114,8 @@ impl Resolver {
         self.redirect.is_some()
     }
 
-    /// Stops the resolver after its container's last endpoint was detached, and lets NXDOMAIN
-    /// responses from Docker's DNS server through again.
+    /// Stops the resolver after its container's last endpoint was detached, and stops dropping the
+    /// NXDOMAIN responses of Docker's DNS server.
     pub async fn detach(self) {
         if let Some(redirect) = &self.redirect {
             redirect.allow_nxdomain();

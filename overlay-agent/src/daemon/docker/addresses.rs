@@ -51,8 +51,8 @@ struct AddressTrackerState {
     free: Vec<ReleasedAddress>,
     /// When the Docker daemon last started to replay its IPAM requests, which it does at startup.
     docker_started: Option<Instant>,
-    /// In-use addresses that Docker may request once more without a conflict, and when each was
-    /// added.
+    /// Addresses that are in use but that Docker may request once more without a conflict. The
+    /// value is the time at which the entry was added.
     replayable: BTreeMap<(Vni, IpAddr), Instant>,
     /// Addresses requested with `--ip` whose endpoints may not exist yet, and the time of each
     /// request.
@@ -100,8 +100,8 @@ impl AddressTracker {
         self.lock().stopping.contains_key(&(vni, address))
     }
 
-    /// Returns whether Docker may request this address although it is in use. The permit is
-    /// consumed, so it works only once.
+    /// Returns whether Docker may request this address although it is in use. This call consumes
+    /// the permission, so it returns `true` only once.
     fn take_replay_permit(&self, vni: Vni, address: IpAddr) -> bool {
         let since = self.lock().replayable.remove(&(vni, address));
         since.is_some_and(|since| since.elapsed() < ADDRESS_REUSE_WINDOW)
@@ -262,8 +262,8 @@ impl Driver {
         let ReleaseAddress { pool, address } = request;
         if let Some(network) = self.network_by_subnet(&pool.pool).await? {
             let vni = network.vni;
-            // Ignore the release of an address that is still needed. Docker 29 and later releases
-            // the addresses of a running container that has no IPv6. Docker also releases
+            // Ignore the release of an address that is still needed. From version 29, Docker
+            // releases the addresses of a running container that has no IPv6. Docker also releases
             // `--aux-address` addresses when the network is removed from this Docker daemon only.
             let is_used = !self.addresses.is_stopping(vni, address)
                 && self.agent.local_addresses(vni)?.contains(&address);

@@ -65,8 +65,8 @@ impl Driver {
                         .await,
                 );
             } else if Time(network.created).age(crate::clock::now()) > UNNAMED_NETWORK_TIMEOUT {
-                // Ignore errors: workers may not remove networks, and only one manager's attempt
-                // succeeds.
+                // Ignore errors: every node attempts this removal, but workers may not remove
+                // networks and only one manager can succeed.
                 let _removed = self
                     .agent
                     .networks
@@ -199,8 +199,8 @@ impl Driver {
         let name = &docker_network.name;
         if networks.values().any(|other| other.name.as_str() == name) {
             // The cluster already has a network with this name. Leave the Docker network unmapped,
-            // so that its containers fail to start. Mapping it to the existing cluster network
-            // could send traffic unencrypted that the user wanted encrypted.
+            // so that its containers fail to start. If it were mapped to the existing cluster
+            // network, traffic that the user wanted encrypted could be sent unencrypted.
             let _absent = self
                 .agent
                 .networks
@@ -391,7 +391,8 @@ fn is_ipv6_only(network: &ClusterNetwork) -> bool {
     subnets.all(|subnet| subnet.net().addr().is_ipv6())
 }
 
-/// Builds the problem for Docker network `name` having the subnet of cluster network `other`.
+/// Builds the problem to report when the Docker network `name` has the same subnet as the cluster
+/// network `other`.
 fn subnet_conflict_problem(name: &str, other: &str) -> Problem {
     Problem {
         severity: Severity::Warning,

@@ -17,7 +17,8 @@ impl Driver {
         };
         let mut problems = Vec::new();
         for id in all {
-            // Inspection times out for a container that Docker is starting, which needs no help.
+            // Skip the container if inspecting it fails. A timeout means that Docker is already
+            // starting the container.
             let Ok(container) = self.docker.container(&id).await else {
                 continue;
             };

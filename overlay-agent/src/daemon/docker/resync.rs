@@ -31,8 +31,8 @@ use crate::{
 /// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::daemon::docker::lost";
 
-/// Interval between scans. An object is only treated as orphaned if two consecutive scans find it
-/// so.
+/// Interval between scans. An endpoint or address is treated as orphaned only if two consecutive
+/// scans find that Docker does not know it.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 /// Shorter delays before the first scans, because containers may have exited while the agent was
 /// down.
@@ -99,8 +99,8 @@ fn missing_interface_problem(container: &str, network: &str) -> Problem {
 }
 
 impl Driver {
-    /// Sleeps for `pause`, but returns early if this host's cluster membership is replaced by a new
-    /// one.
+    /// Sleeps for `pause`, but returns early if this host's node has started again since
+    /// `membership` was obtained, for example after a join.
     async fn sleep_unless_membership_changes(
         &self,
         pause: Duration,

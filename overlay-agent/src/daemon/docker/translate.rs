@@ -28,8 +28,8 @@ use crate::{
     daemon::agent::DOCKER_IPAM_LABEL,
 };
 
-/// Marks a cluster network that Docker Swarm created. The agent does not create it in Docker,
-/// because each Docker daemon of the swarm does so on demand.
+/// The label of a cluster network that Docker Swarm created. The agent does not create such a
+/// network in Docker, because each Docker daemon of the swarm does so on demand.
 const SWARM_LABEL: &str = "overlay.swarm";
 /// Label that Docker Compose sets on a project's networks.
 const COMPOSE_PROJECT_LABEL: &str = "com.docker.compose.project";

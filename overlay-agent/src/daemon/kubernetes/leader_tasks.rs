@@ -63,8 +63,9 @@ impl Controller {
         let actual = self.write_join_secret(&desired).await?;
         let actual = actual.context("another client modified the Secret `overlay` concurrently")?;
         if actual != desired {
-            // This node created a cluster but went down before publishing it, and another Node has
-            // created one since. Leave this node's cluster if it is still empty.
+            // This node created a cluster but went down before writing the join Secret, and another
+            // Node has created a second cluster since. Leave this node's cluster if it is still
+            // empty.
             if self.api.networks().await?.is_empty() && self.api.nodes().await?.len() == 1 {
                 self.leave().await?;
             }

@@ -130,8 +130,8 @@ impl Controller {
             return self.leave().await;
         }
         match self.api.join(self.join_request(own, &secret)?).await {
-            // A new index means that this node had been removed, so its IP addresses are not valid
-            // anymore.
+            // A new peer index means that this node had been removed from the cluster, so its
+            // overlay IP addresses are invalid.
             Ok(joined) if joined.index != index => self.leave().await,
             // Ignore a failed join: the status already reports that the managers are unreachable.
             _ => Ok(()),

@@ -204,7 +204,8 @@ impl Controller {
         Ok(())
     }
 
-    /// Applies the plan's labels and conditions, and revokes the managers' token on workers.
+    /// Sets the Node labels and conditions that `plan` lists, and deletes the helper pods on
+    /// workers to revoke their copy of the managers' token.
     async fn update_nodes(
         &self,
         sync: &NodeSync,

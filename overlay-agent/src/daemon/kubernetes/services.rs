@@ -30,8 +30,8 @@ const MIN_SYNC_INTERVAL: Duration = Duration::from_millis(20);
 struct ServiceInformers {
     services: Informer<ServiceInfo>,
     slices: Informer<Vec<EndpointSliceInfo>>,
-    /// The ServiceCIDR objects. `None` if the API server does not serve that kind, which is
-    /// standard since Kubernetes 1.33.
+    /// The ServiceCIDR objects, or `None` if the API server does not serve them. The ServiceCIDR
+    /// kind is standard since Kubernetes 1.33.
     subnets: Option<Informer<Vec<IpNet>>>,
 }
 

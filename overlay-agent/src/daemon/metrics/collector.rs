@@ -396,8 +396,8 @@ fn local_manager_reading(raft: &RaftStatus) -> LocalManagerReading {
 }
 
 /// Returns a reading for each drop counter in `seen`, plus zeros for all other drop reasons of the
-/// BPF programs and the barriers. Prometheus would miss the first drop if a series only appeared
-/// with that drop.
+/// BPF programs and of the kernel's checks against unencrypted traffic. Prometheus would miss the
+/// first drop if a series only appeared with that drop.
 fn drop_readings(seen: &[Drop]) -> Vec<DropReading> {
     let reasons = DropReason::ALL.iter();
     let programs = reasons.flat_map(|reason| {

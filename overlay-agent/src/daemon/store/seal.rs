@@ -58,8 +58,8 @@ pub trait Seal: Send + Sync + 'static {
 /// Encrypts stored values with the manager's data key, which is itself stored encrypted on disk.
 pub struct ManagerSeal {
     cluster: ClusterId,
-    /// Behind a mutex, because each encryption draws a random nonce and counts towards the usage
-    /// limit of the sealer's session.
+    /// The cipher state and its nonce generator. They need a mutex, because each encryption draws a
+    /// random nonce and counts towards the [`Sealer`]'s usage limit.
     sealer: Mutex<(Sealer, StdRng)>,
 }
 

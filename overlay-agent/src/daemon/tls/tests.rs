@@ -695,8 +695,8 @@ fn service_is_selected_from_client_hello_alpn() {
         Err(AlpnError::MultipleProtocols)
     );
 
-    // The next release offers its own protocol version first, then this one. The release after that
-    // omits this version.
+    // A client of the next release offers its own protocol version first, and then this release's
+    // version. A client that is two releases newer omits this release's version.
     assert_eq!(
         negotiate(&[b"overlay-member/2", member]),
         Ok(AlpnService::Member)

@@ -177,9 +177,9 @@ impl OverviewClient {
     }
 }
 
-/// Qualifies the `blocked` problem of a link to a peer whose agent appears to be stopped. Such a
-/// peer does not reply to probes, but its containers can still communicate. The problem is cleared
-/// if traffic is arriving from the peer.
+/// Adds a caveat to the `blocked` problem of a link to a peer whose agent appears to be stopped.
+/// Such a peer does not reply to probes, but its containers can still communicate. The problem is
+/// cleared if traffic is arriving from the peer.
 fn adjust_for_stopped_agent(link: &mut Link) {
     let Some(blocked) = link.blocked.as_mut().filter(|_| !link.closed) else {
         return;

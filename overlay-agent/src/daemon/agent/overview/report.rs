@@ -68,8 +68,8 @@ impl OverviewResponder {
     ) -> Result<Vec<u8>, ApiError> {
         let request = serde_json::from_slice(request).map_err(|it| ApiError::bad_request(&it))?;
         let runtime = self.current.runtime()?;
-        // Evaluate visibility only after taking the sample, so that it covers every network in the
-        // sample.
+        // Determine which networks the caller may see only after taking the sample, so that the
+        // decision covers every network in the sample.
         let visibility = || Visibility::new(caller, &runtime.view());
         let response = match request {
             OverviewRequest::Report {
@@ -329,8 +329,8 @@ mod tests {
     #[test]
     fn events_of_a_constrained_network_stay_hidden_after_its_removal() {
         let view = testing::view();
-        // `net-4096` has been reused by a new network without constraints. No network is called
-        // `removed`.
+        // Two cases: the name `net-4096` has been reused by a new network without constraints, and
+        // the name `removed` has not been reused.
         for network in ["net-4096", "removed"] {
             let history = |constrained| {
                 let detached = || NodeEventKind::EndpointDetached {

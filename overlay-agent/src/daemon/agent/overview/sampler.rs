@@ -48,7 +48,8 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 const KERNEL_DROPS_INTERVAL: Duration = Duration::from_secs(5);
 /// Time for which sampling continues after the last overview request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The BPF programs stop counting flows unless the agent renews this lease within this time.
+/// The BPF programs stop counting flows unless the agent renews its request for counting within
+/// this time.
 const FLOW_COUNTING_LEASE: Duration = Duration::from_secs(5);
 
 /// This host's status, load and traffic during the latest sampling interval.
