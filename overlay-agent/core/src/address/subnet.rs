@@ -149,7 +149,7 @@ pub struct Subnet {
 }
 
 impl Subnet {
-    /// The minimum and maximum number of host bits in a block of the default size.
+    /// The minimum and maximum number of host bits in a leased address block of the default size.
     const BLOCK_BITS: (u8, u8) = (4, 16);
 
     pub fn new(request: &SubnetRequest) -> Result<Self, SubnetError> {

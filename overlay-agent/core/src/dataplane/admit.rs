@@ -22,9 +22,9 @@ use super::{
 };
 use crate::diagnostic::ProblemCode;
 
-/// Removes the SAs that are unsafe to install from `compiled`, closes the peers that would transmit
-/// with them, and reports a problem for each SA. `used` holds every key that was ever installed on
-/// this node.
+/// Removes the SAs that are unsafe to install from `compiled`, and reports a problem for each of
+/// them. Encrypted traffic to a peer is blocked if it would use a removed SA. `used` holds the ID
+/// of every key that was ever installed on this node.
 pub fn admit(
     compiled: &mut Compiled,
     desired: &DataPlane,
@@ -131,9 +131,10 @@ fn check_installed_sa(
             REMEDY_NEW_SLOT.into(),
         ));
     }
-    // An SA without UDP encapsulation may stay until its slot is retired, so that every node can be
-    // configured to receive ESP in UDP before any node sends it. The reverse is rejected: with
-    // encapsulation turned off, the MTUs leave no room for the UDP header.
+    // An SA without UDP encapsulation may stay until its key slot is retired, so that every node
+    // can be configured to receive ESP in UDP before any node sends it. An encapsulating SA is
+    // rejected once encapsulation is turned off, because the MTUs then leave no room for the UDP
+    // header.
     if live.encap.is_some() && live.encap != desired.encap {
         return Some((
             ProblemCode::SA_UNSAFE,
@@ -179,8 +180,8 @@ fn check_new_sa(
     }
 }
 
-/// Reports a rejected SA as a problem. For an outbound SA, also removes its XFRM policy, and closes
-/// the peer if this node transmits to it in the SA's slot.
+/// Reports a rejected SA as a problem. For an outbound SA, also removes its XFRM policy. If this
+/// node transmits to the peer in the SA's key slot, blocks encrypted traffic to that peer.
 fn reject_sa(
     compiled: &mut Compiled,
     desired: &DataPlane,
@@ -209,8 +210,8 @@ fn reject_sa(
         {
             entry.tx = TX_CLOSED;
         }
-        // Check the desired slot instead of `entry.tx`, which has already been reset if another
-        // lane of the slot was rejected.
+        // Check the desired key slot instead of `entry.tx`, which has already been reset if another
+        // SA of the same key slot was rejected.
         closes = PeerIndex::new(desired_entry.peer)
             .ok()
             .and_then(|index| desired.peers.get(&index)?.transmit)
@@ -228,7 +229,7 @@ fn reject_sa(
     compiled.problems.push(Problem {
         code,
         subject,
-        // A rejected inbound SA also blocks traffic: the peer's packets in that slot cannot be
+        // A rejected inbound SA also blocks traffic: the peer's packets for that SA cannot be
         // decrypted.
         closes: closes || !outbound,
         reason: format!(

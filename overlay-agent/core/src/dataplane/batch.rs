@@ -145,7 +145,7 @@ mod tests {
     }
 
     proptest! {
-        /// The guard gives the same result for a step whether it is checked before the whole batch
+        /// The safety check gives the same result for a step whether it runs before the whole batch
         /// or immediately before the step.
         #[test]
         fn steps_of_a_batch_are_independent(

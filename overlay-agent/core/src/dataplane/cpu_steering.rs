@@ -113,8 +113,8 @@ impl CpuSteering {
             && let Some((decision, phase)) = decide(self.phase, now, &rates, is_possible)
         {
             (self.decision, self.phase) = (Some(decision), phase);
-            // Start measuring at the next sample, when the decision has taken effect. On a busy
-            // host, that takes several seconds.
+            // Discard this sample, so that measuring starts only after the steering change has
+            // taken effect. On a busy host, that takes several seconds.
             self.last_sample = None;
         }
         SteeringState {

@@ -58,8 +58,8 @@ pub struct DataPlaneSettings {
     /// ESP across paths and CPUs. `None`, the default, selects native ESP.
     pub esp_in_udp_port: Option<u16>,
     pub mark: MarkLayout,
-    /// `if_id` of the xfrm interface and of the inbound SAs. Lanes that carry non-TCP traffic use
-    /// [`datagrams_if_id`] instead.
+    /// `if_id` of the xfrm interface and of the inbound SAs. SA lanes that carry non-TCP traffic
+    /// use [`datagrams_if_id`] instead.
     pub if_id: u32,
     /// XFRM `reqid` of every SA and policy template that the agent installs.
     pub reqid: u32,
@@ -135,8 +135,8 @@ pub struct Peer {
     /// Networks that the peer shares in addition to those in which it has endpoints. Listing a
     /// network here allows SAs to be installed before the peer's first endpoint is known.
     pub networks: BTreeSet<Vni>,
-    /// The slot in which this node sends to the peer. If `None`, encrypted traffic to the peer is
-    /// dropped.
+    /// The IPsec key slot whose SAs encrypt this node's traffic to the peer. If `None`, encrypted
+    /// traffic to the peer is dropped.
     pub transmit: Option<Transmit>,
     /// The inbound and outbound SAs for this peer.
     pub sas: Vec<SecurityAssociation>,
@@ -262,8 +262,8 @@ pub struct RemoteEndpoint {
     pub addresses: Addresses,
 }
 
-/// Returns the `if_id` of the xfrm interface for lanes that carry non-TCP traffic. The value is far
-/// from [`DataPlaneSettings::if_id`], because other software may use the adjacent IDs.
+/// Returns the `if_id` of the xfrm interface for the SA lanes that carry non-TCP traffic. The value
+/// is far from [`DataPlaneSettings::if_id`], because other software may use the adjacent IDs.
 pub fn datagrams_if_id(if_id: u32) -> u32 {
     // Avoid 0, which the kernel treats as "no xfrm interface".
     (if_id ^ 1 << 30).max(1)

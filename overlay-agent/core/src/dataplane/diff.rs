@@ -155,7 +155,8 @@ impl Diff<'_> {
         }
     }
 
-    /// Whether a setting or device changes that all open peers and networks depend on.
+    /// Whether the desired state changes a global setting or recreates a shared device. All open
+    /// peers and networks depend on these.
     fn changes_shared_config(&self) -> bool {
         let config = match (self.current.maps.config, self.desired.maps.config) {
             (Some(old), Some(new)) => {
@@ -176,8 +177,8 @@ impl Diff<'_> {
         let mut blocks = self.desired.policies.entries_to_set(&self.current.policies);
         blocks.retain(|(_, policy)| policy.action == PolicyAction::Block);
         self.set_all(Step::Policy, blocks);
-        // Turn off forwarding on these devices before the gateway table stops filtering their
-        // traffic.
+        // Turn off forwarding on the host devices that do not need it any more, before the
+        // gateway's nftables table stops filtering their traffic.
         let mut opened = self.desired.sysctls.keys_to_remove(&self.current.sysctls);
         opened.retain(|path| is_foreign_forwarding_sysctl(path));
         self.remove_all(Step::Sysctl, opened);

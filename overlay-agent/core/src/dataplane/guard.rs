@@ -47,8 +47,8 @@ fn has_block_policy(objects: &Objects, vtep: IpAddr, port: u16) -> bool {
     has_block_policy_with(objects, objects.firewall.as_ref(), None, vtep, port)
 }
 
-/// Like [`has_block_policy`], but evaluated as if `firewall` were installed and the policy
-/// `without` had been removed.
+/// Like [`has_block_policy`], but assumes that `firewall` is installed and that the XFRM policy
+/// whose key is `without` has been removed.
 fn has_block_policy_with(
     objects: &Objects,
     firewall: Option<&Firewall>,
@@ -332,8 +332,8 @@ fn block_reason(objects: &Objects, step: &Step) -> Option<String> {
                 _ => None,
             }
         }
-        // An encrypted network may have been opened before this local VTEP was added. Adding the
-        // VTEP then requires its block policy.
+        // If an encrypted network is already open, a local VTEP may be added only after its XFRM
+        // block policy has been installed.
         Step::Vtep(Change::Set(key, vtep)) if vtep.role == VtepRole::Local => {
             let (address, port) = (from_mapped_bytes(&key.address), objects.maps.config?.port);
             (open_network_reason(objects).is_some() && !has_block_policy(objects, address, port))
@@ -422,8 +422,9 @@ fn open_network_reason(objects: &Objects) -> Option<String> {
         .map(|(key, _)| format!("encrypted network {} is still open", key.vni))
 }
 
-/// Returns a message about an open peer or network that would lose its block policy if `firewall`
-/// were installed and the policy `without` were removed. Returns `None` if there is none.
+/// Returns a message about an open peer or network that would lose its XFRM block policy if
+/// `firewall` were installed and the policy whose key is `without` were removed. Returns `None` if
+/// there is no such peer or network.
 fn lost_block_policy_reason(
     objects: &Objects,
     firewall: Option<&Firewall>,

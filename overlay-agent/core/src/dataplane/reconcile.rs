@@ -256,8 +256,8 @@ async fn execute_plan<K: Kernel>(
     if steps.is_empty() {
         return false;
     }
-    // Keep only these two maps of the desired objects. Holding all desired and current objects
-    // together would use too much memory in a large cluster.
+    // Drop all desired objects except the `endpoints` and `addresses` maps. Holding all desired and
+    // current objects together would use too much memory in a large cluster.
     let endpoints = desired.maps.endpoints.clone();
     let addresses = desired.maps.addresses.clone();
     drop(desired);
@@ -318,9 +318,10 @@ pub async fn clear<K: Kernel>(
     Ok(report)
 }
 
-/// Returns the replacement for a blocked peer step: an entry without a transmit slot, which still
-/// carries unencrypted networks. Returns `None` if the peer's current slot is still safe to use, or
-/// if that entry is already installed.
+/// Returns the step to execute in place of an unsafe peer update. The replacement writes a peer
+/// entry that blocks encrypted traffic but still carries unencrypted networks. Returns `None` if
+/// the peer's current key slot is still safe to use, or if the replacement entry is already
+/// installed.
 fn closed_peer_fallback(current: &Objects, step: &Step) -> Option<Step> {
     let Step::Peer(Change::Set(key, entry)) = step else {
         return None;
@@ -372,8 +373,8 @@ async fn execute_all<K: Kernel>(
                     current.apply(&step);
                     report.done.push(step);
                 }
-                // The next underlay observation records this failure, and the compiler then takes
-                // it into account.
+                // The step is only an optimization. Its failure appears in the next observed
+                // underlay state, so the next compilation takes it into account.
                 Err(error) if step.is_optional() => {
                     tracing::info!(target: LOG, %step, %error, "optional reconcile step failed; continuing without it");
                 }
@@ -389,8 +390,9 @@ async fn execute_all<K: Kernel>(
     }
 }
 
-/// Returns the steps of a batch that the guard allows. Each blocked step is recorded in `report`,
-/// and a blocked peer step may be replaced by one that closes the peer.
+/// Returns the steps of a batch that satisfy the safety rules. Each blocked step is recorded in
+/// `report`. A blocked peer update may be replaced by a step that stops encrypted traffic to the
+/// peer.
 fn filter_allowed_steps(
     current: &Objects,
     batch: impl Iterator<Item = Step>,

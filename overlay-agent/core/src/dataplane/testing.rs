@@ -68,8 +68,8 @@ pub fn sa(direction: Direction, peer: u32, slot: u8, lane: u8, variant: u8) -> S
     }
 }
 
-/// Returns a peer with inbound and outbound SAs for each of `slots`. This node sends to the peer in
-/// slot `transmit`.
+/// Returns a peer with inbound and outbound SAs for each key slot in `slots`. This node sends to
+/// the peer in key slot `transmit`.
 pub fn peer(number: u32, slots: &[u8], lanes: u8, transmit: Option<u8>) -> Peer {
     let mut sas = Vec::new();
     for &slot in slots {

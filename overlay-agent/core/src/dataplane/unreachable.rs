@@ -75,7 +75,8 @@ pub fn desired_routes(
         .filter(|subnet| !is_routed_elsewhere(subnet))
         .chain(gateways.flat_map(LocalEndpoint::subnets))
         .map(|subnet| (subnet, None));
-    // A fallback is removed with its network, and when a newer network contains its addresses.
+    // A fallback route is removed when its network is removed, or when the subnet of a newer
+    // network contains the route's destination.
     let fallbacks = underlay.fallbacks.iter().filter(|(to, network)| {
         gateway_subnets.contains(network)
             && !gateway_subnets.iter().any(|subnet| subnet.contains(*to))

@@ -317,7 +317,8 @@ fn is_unicast_vtep(address: IpAddr) -> bool {
         }
 }
 
-/// The node index whose SPIs look like the first word of a VXLAN header.
+/// The node index whose SPIs look like the first word of a VXLAN header. A node with this index
+/// cannot use ESP in UDP, because `underlay_audit` could mistake its packets for VXLAN.
 const VXLAN_LIKE_INDEX: u32 = overlay_ebpf::packet::vxlan::FLAGS >> 12;
 
 fn check_node(desired: &DataPlane, errors: &mut Vec<ValidationError>) {

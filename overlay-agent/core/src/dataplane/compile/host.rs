@@ -113,9 +113,9 @@ fn compile_links(plan: &Plan<'_>, objects: &mut Objects) {
     }
 }
 
-/// Returns the VXLAN device to create in order to register VXLAN GRO. Returns `None` if an
-/// `external` VXLAN device of other software already registers it, or if the port is shared and
-/// this node has no IPv4 VTEP.
+/// Returns the VXLAN device to create so that the kernel enables GRO for VXLAN on the overlay's UDP
+/// port. Returns `None` if an `external` VXLAN device of other software already enables it, or if
+/// other software shares the port and this node has no IPv4 VTEP.
 fn gro_device(plan: &Plan<'_>) -> Option<(&'static str, Link)> {
     let port = plan.desired.settings.port;
     let Some(shared) = &plan.underlay.shared_port else {
@@ -304,8 +304,8 @@ fn compile_attachments(
             XdpMode::Auto => {
                 let attach_native = match plan.underlay.hitless_xdp.contains(device) {
                     true => plan.underlay.steering.cpus > 0,
-                    // Keep a program that is already attached, because this driver may reset the
-                    // link to detach it.
+                    // Keep an XDP program that is already attached, because this device's driver
+                    // may reset the link when the program is detached.
                     false => observed.attachments.contains(&native),
                 };
                 if !attach_native {

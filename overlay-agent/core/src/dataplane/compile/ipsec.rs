@@ -26,8 +26,8 @@ use crate::{
 /// when several CPUs send on one SA.
 pub const REPLAY_WINDOW: u32 = 1024;
 
-/// Adds the IPsec objects to `objects`. A table that equals its counterpart in `observed` shares
-/// that allocation.
+/// Adds the IPsec objects to `objects`. To save memory, a collection of objects that equals its
+/// counterpart in `observed` shares that allocation.
 pub fn compile(
     plan: &Plan<'_>,
     observed: &Objects,
@@ -149,8 +149,8 @@ impl<'a> SaPlan<'a> {
     fn if_id(&self) -> u32 {
         let settings = &self.plan.desired.settings;
         let observed = self.observed.get(&self.key).map(|state| state.mode);
-        // Release 0.3 uses one interface for all lanes. An SA that it installed keeps that
-        // interface, because installed SAs are never modified.
+        // Release 0.3 uses one xfrm interface for all SA lanes. An SA that was installed by that
+        // release keeps its interface, because installed SAs are never modified.
         let stays = observed
             == Some(StateMode::Beet {
                 if_id: settings.if_id,
@@ -183,8 +183,9 @@ impl<'a> SaPlan<'a> {
             receiver_generation: sa.receiver_generation,
             key_id: match &sa.keying {
                 Keying::Keyed(material) => KeyId::from_material(material).0,
-                // A placeholder: `admit` replaces this entry with the one that the previous agent
-                // process wrote.
+                // The SA was left in the kernel by a previous agent process, so its key is unknown.
+                // `admit` replaces this placeholder with the map entry that the previous process
+                // wrote.
                 Keying::Adopted => [0; 8],
             },
         };

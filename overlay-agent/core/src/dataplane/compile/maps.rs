@@ -230,10 +230,11 @@ fn compile_vteps(plan: &Plan<'_>, maps: &mut MapEntries) {
     }
 }
 
-/// Builds the peer's entry in the `peers` BPF map. Returns `None` if there is no route to the peer,
-/// which then stays closed.
+/// Builds a peer's entry in the `peers` BPF map. Returns `None` if there is no route to the peer.
+/// Traffic to a peer without an entry is dropped.
 fn peer_entry(plan: &PeerPlan<'_>, measured: Option<u32>) -> Option<PeerEntry> {
-    // Fall back to the plain route, so that a peer that shares no network also gets an entry.
+    // Fall back to the route for unencrypted packets, so that a peer gets an entry even if it
+    // shares no network with this node.
     let mut routes = plan.routes().chain(plan.plain_route);
     let route = routes.next()?;
     let tx = match plan.peer.transmit {

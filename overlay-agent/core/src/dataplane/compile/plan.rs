@@ -30,7 +30,8 @@ pub struct Plan<'a> {
     pub desired: &'a DataPlane,
     pub underlay: &'a UnderlayState,
     pub peers: BTreeMap<PeerIndex, PeerPlan<'a>>,
-    /// Open networks with their MTU. A desired network without an entry stays closed.
+    /// The networks that may carry traffic, each with its MTU. Traffic of a desired network without
+    /// an entry is blocked.
     pub open_networks: BTreeMap<Vni, u32>,
     /// The flood targets of each network that replicates broadcasts: local endpoints first, then
     /// peers.
@@ -43,8 +44,8 @@ pub struct Plan<'a> {
     pub probes: Vec<ProbeNetwork<'a>>,
     /// Whether an encrypted network is desired and the kernel supports IPsec.
     pub ipsec: bool,
-    /// Whether an encrypted network is desired. If so, the barriers are installed even if the
-    /// network cannot be opened.
+    /// Whether an encrypted network is desired. If so, the barriers against unencrypted leaks are
+    /// installed even if that network cannot be opened.
     pub encrypted_desired: bool,
 }
 
@@ -62,7 +63,7 @@ pub struct PeerPlan<'a> {
     /// Whether the peer shares an unencrypted network with this node, and its route can carry that
     /// network's traffic.
     pub plain: bool,
-    /// Whether this node may send encrypted traffic to the peer in the slot given by
+    /// Whether this node may send encrypted traffic to the peer in the key slot given by
     /// [`Peer::transmit`]. Anything that prevents this is reported as a problem.
     pub may_transmit: bool,
 }
@@ -217,8 +218,8 @@ impl<'a> Plan<'a> {
     /// that kind of path.
     fn probe_network(&self, path: PathKind, netns: &'a NetnsRef) -> Option<ProbeNetwork<'a>> {
         let encrypted = path == PathKind::Encrypted;
-        // Use the largest MTU of these networks, so that a probe can be as large as any container's
-        // packet.
+        // Use the largest MTU among the open networks of this kind (plain or encrypted), so that a
+        // probe can be as large as any container's packet.
         let same_kind = self.open_networks.iter();
         let same_kind =
             same_kind.filter(|(vni, _)| self.desired.networks[vni].encrypted == encrypted);

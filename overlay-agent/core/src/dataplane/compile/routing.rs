@@ -34,9 +34,10 @@ pub fn compile(plan: &Plan<'_>, objects: &mut Objects) {
     for gateway in &routing.gateways {
         gateway_sysctls(plan, gateway, objects);
         if gateway.forwards() {
-            // A forwarding gateway matches `::/0`, which also covers IPv4 because the map stores
-            // IPv4-mapped addresses. Other nodes map this prefix to their own gateway, so they do
-            // not accept external source addresses from this one.
+            // Route `::/0` to a gateway that forwards traffic. The prefix also covers IPv4, because
+            // the `prefixes` map stores IPv4-mapped addresses. Other nodes route this prefix to
+            // their own gateway, so they reject packets with external source addresses from this
+            // node's gateway.
             let any_address = IpNet::new_assert(Ipv6Addr::UNSPECIFIED.into(), 0);
             objects
                 .maps

@@ -106,8 +106,8 @@ impl ServiceTables {
         truncated
     }
 
-    /// Adds ClusterIP services. Returns the names of those that did not fit, which the host's own
-    /// rules handle.
+    /// Adds ClusterIP services. Returns the names of the services that did not fit in the BPF maps.
+    /// Their traffic is left to the host's own NAT rules.
     fn add_cluster_ip_services<'a>(
         &mut self,
         services: &'a [DesiredService],
@@ -337,8 +337,8 @@ mod tests {
         assert_eq!(maps.backends.len(), MAX_BACKENDS);
         assert!(problems[0].reason.contains("including s2"), "{problems:?}");
 
-        // A ClusterIP service that does not fit is not truncated, but left entirely to the host's
-        // rules.
+        // A ClusterIP service whose backends do not fit in the map is not truncated. All its
+        // traffic is left to the host's NAT rules.
         let cluster_ip = services.map(|service| DesiredService {
             ports: vec!["80".parse().unwrap()],
             ..service

@@ -5,8 +5,8 @@ use std::fmt;
 use super::{Change, Drift};
 
 /// The state of the nftables table `inet overlay_flows`. Its flowtable caches the route, XFRM
-/// policy and SA of each slot and lane. Without the table, the kernel looks them up for every
-/// encrypted packet.
+/// policy and SA for each key slot and SA lane. Without the table, the kernel looks them up for
+/// every encrypted packet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FlowTable {
     /// The table is exactly as the agent installed it.

@@ -49,8 +49,8 @@ pub struct UnreachableState {
     pub is_installed: bool,
     /// Whether the route is in the file from which the next boot restores it.
     pub is_stored: bool,
-    /// Set only for a [fallback route](crate::dataplane::unreachable): a subnet of the overlay
-    /// network through whose gateway the destination was routed.
+    /// The subnet of the overlay network through whose gateway the destination was routed. It is
+    /// set only for a [fallback route](crate::dataplane::unreachable).
     pub via_subnet: Option<IpNet>,
 }
 

@@ -11,7 +11,7 @@ pub const HOP_DEVICE: &str = "ovl-hop";
 pub const REENTRY_DEVICE: &str = "ovl-in";
 /// The xfrm interface on which decrypted packets appear.
 pub const XFRM_DEVICE: &str = "ovl-xfrm";
-/// The xfrm interface for decrypted packets of the lanes that [carry non-TCP
+/// The xfrm interface for decrypted packets of the SA lanes that [carry non-TCP
 /// traffic](overlay_ebpf::abi::Lane::carries_datagrams). Unlike [`XFRM_DEVICE`], it does not use
 /// GRO.
 pub const DATAGRAM_DEVICE: &str = "ovl-datagrams";

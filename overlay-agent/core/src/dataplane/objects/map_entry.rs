@@ -96,8 +96,8 @@ macro_rules! entries {
     };
 }
 
-// A local port whose device was deleted is observed under a different name, so drift detection
-// reports it as both removed and new.
+// `local_ports` entries are keyed by device name. An entry whose device was deleted is observed
+// under a different name, so drift detection reports one removed and one new entry.
 entries! {
     abi::NetworkKey => abi::Network: |it| format!("networks[{}]", it.vni);
     String => abi::LocalPort: |it| format!("local_ports[{it}]");

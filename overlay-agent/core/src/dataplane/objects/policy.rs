@@ -20,7 +20,7 @@ pub struct PolicyKey {
     pub mark_mask: u32,
 }
 
-/// The policies from `source` to `destination`, for all slots and lanes.
+/// Returns the XFRM policies from `source` to `destination`, for all key slots and SA lanes.
 pub fn policies_between(
     policies: &BTreeMap<PolicyKey, Policy>,
     source: IpAddr,

@@ -59,8 +59,8 @@ pub struct Encap {
 
 impl Encap {
     /// Returns the UDP ports for an SA. The source port is 49152 (RFC 6335 section 6) plus the low
-    /// twelve bits of the SPI. Each slot and lane thus has its own source port, which lets routers
-    /// and NICs distribute the SAs across paths and queues.
+    /// twelve bits of the SPI. Each key slot and SA lane thus has its own source port, which lets
+    /// routers and NICs distribute the SAs across paths and queues.
     pub const fn new(spi: Spi, destination_port: u16) -> Self {
         Self {
             source_port: 0xc000 | (spi.get() & 0xfff) as u16,

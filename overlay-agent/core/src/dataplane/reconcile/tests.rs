@@ -20,8 +20,8 @@ fn apply(kernel: &mut SimulatedKernel, desired: &DataPlane) -> ReconcileReport {
 
 /// Applies `desired`, but simulates a crash of the agent after `steps` steps.
 fn apply_until(kernel: &mut SimulatedKernel, desired: &DataPlane, steps: usize) -> ReconcileReport {
-    // Use the kernel's kill switch instead of `should_stop`, so that the crash can happen inside a
-    // batch.
+    // Use the simulated kernel's `killed_at` instead of `should_stop`, so that the crash can happen
+    // inside a batch.
     kernel.killed_at = kernel.executed + steps;
     let report = apply(kernel, desired);
     kernel.killed_at = usize::MAX;
@@ -251,8 +251,8 @@ fn peer_that_moves_is_closed_until_its_new_address_is_ready() {
     peer.vtep = "192.0.2.102".parse().unwrap();
     moved.peers.insert(index(2), peer);
     assert!(apply(&mut kernel, &moved).is_complete());
-    // A peer entry is too large to be updated atomically, so a reader could see the new address
-    // with the old slot. The peer must be closed first.
+    // A peer entry is too large to be updated atomically, so a BPF program could read the new
+    // address with the old key slot. The peer must be closed first.
     let lanes: Vec<u8> = kernel
         .log
         .iter()
@@ -340,7 +340,7 @@ fn used_key_is_rejected_after_reboot() {
     assert_eq!(entry.tx.lanes, 0);
     assert!(kernel.objects.states.is_empty(), "no SA may be reinstalled");
     assert!(kernel.installed.values().all(|&times| times == 1));
-    // New keys in a new slot reopen the peer.
+    // New keys in a new key slot restore encrypted traffic to the peer.
     let mut renewed = example();
     renewed.peers.insert(index(2), peer(2, &[1], 2, Some(1)));
     assert!(apply(&mut kernel, &renewed).is_complete());
@@ -607,8 +607,8 @@ fn no_step_prints_a_key() {
     assert!(!printed.contains(&hex) && !printed.contains("[1, 0, 2, 0"));
 }
 
-/// The barriers switch between the exclusive-port and shared-port variants, in both directions,
-/// while peers and networks stay open.
+/// Peers and networks stay open while other software starts or stops sharing the VXLAN port,
+/// although the barriers against unencrypted leaks are replaced each time.
 #[test]
 fn foreign_vxlan_on_the_port_never_closes_peers() {
     let mut kernel = SimulatedKernel::default();
