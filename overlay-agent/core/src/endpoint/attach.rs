@@ -190,10 +190,11 @@ impl LocalEndpoints {
         self.iter().cloned().collect()
     }
 
-    /// Adopts the endpoints that the previous agent process attached.
+    /// Takes over the endpoints that the previous agent process attached.
     ///
-    /// Invalid endpoints, which an earlier release may have accepted, are returned instead of
-    /// adopted. A single invalid endpoint would prevent the whole data plane from being applied.
+    /// An earlier release may have accepted endpoints that this release considers invalid. These
+    /// are skipped and returned, because a single invalid endpoint would prevent the whole data
+    /// plane from being applied.
     pub fn adopt(
         &mut self,
         view: &ClusterView,

@@ -135,8 +135,9 @@ impl LocalEndpoints {
     }
 }
 
-/// Returns the node's preferred gateway address, counting down from the end of the range by node
-/// index. Users tend to choose the first addresses for their containers.
+/// Returns the preferred address for a node's gateway: the last address of the allocation range
+/// minus the node index. The start of the range is avoided, because users tend to choose those
+/// addresses for their containers.
 fn default_gateway_address(subnet: &Subnet, node: PeerIndex) -> Option<IpAddr> {
     let (first, last) = bounds(&subnet.range());
     let number = last

@@ -91,8 +91,8 @@ pub fn grants(rows: &Rows) -> impl Iterator<Item = (NodeId, SubnetGrant)> {
         .filter_map(|(key, row)| read_grant(key, &row.fields))
 }
 
-/// Returns the node whose subnet grants `write` changes. Returns `None` if the write touches any
-/// other row, including the grants of a second node.
+/// Returns the node whose subnet grants are changed by `write`. Returns `None` if the write touches
+/// any other row, including the grants of a second node.
 pub fn affected_node(write: &RowWrite) -> Option<NodeId> {
     let mut nodes = write
         .rows

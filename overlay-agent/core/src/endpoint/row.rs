@@ -37,8 +37,8 @@ impl EndpointAttributes {
         }
     }
 
-    /// Returns the labels, or an empty set if any of them is invalid. They come from another node
-    /// and are not trusted.
+    /// Returns the endpoint's labels, or an empty set if any label is invalid. The labels come from
+    /// another node and are not trusted.
     pub fn labels(&self) -> Labels {
         Labels::new(self.labels.clone()).unwrap_or_default()
     }

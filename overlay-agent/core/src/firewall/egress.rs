@@ -207,8 +207,8 @@ fn interface_matches(patterns: &[String], interface: Option<&str>) -> Matches {
     })
 }
 
-/// Returns how much of `subnet` lies within `ranges`. `None` represents the unknown address outside
-/// the cluster.
+/// Returns how much of `subnet` lies within `ranges`. A `subnet` of `None` represents an unknown
+/// address outside the cluster.
 fn subnet_matches(ranges: &[RangeInclusive<IpAddr>], subnet: Option<IpNet>) -> Matches {
     let matches = |range: &RangeInclusive<IpAddr>| {
         let subnet = subnet.unwrap_or_else(|| IpNet::new_assert(*range.start(), 0));

@@ -12,7 +12,7 @@ pub const GRACE_PERIOD: Duration = Duration::from_secs(60);
 /// The delay before evicting a member that is down, so that Nodes that are deleted together share a
 /// batch.
 const BATCH_DELAY: Duration = Duration::from_secs(3);
-/// The interval between batches starts at this value and doubles with each batch.
+/// The interval between eviction batches starts at this value and doubles with each batch.
 const MIN_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_INTERVAL: Duration = Duration::from_secs(60);
 /// After this time without a batch, the interval returns to its minimum.

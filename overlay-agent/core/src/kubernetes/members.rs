@@ -161,8 +161,8 @@ fn next_role_change<'a>(
     if up().count() * 2 <= desired.len() || !up().all(|it| it.is_manager && it.is_voter) {
         return None;
     }
-    // Demote managers that are down first, because the running ones may be needed for the quorum
-    // until then.
+    // Among the surplus managers, demote those that are down first. Until they are demoted, the
+    // running ones may be needed for the Raft quorum.
     let surplus = members
         .iter()
         .filter(|it| it.is_manager && !desired.contains(it));
@@ -196,8 +196,8 @@ fn select_managers<'a>(
         0 | 2 => 3,
         count => count.min(MAX_MANAGERS),
     });
-    // If at least half of the managers are on Nodes that are leaving, drop those managers, so that
-    // their removal does not cost the quorum.
+    // If at least half of the managers are on Nodes that are cordoned or about to be deleted,
+    // deselect those managers. Otherwise, deleting the Nodes would break the Raft quorum.
     let staying = || candidates.iter().filter(|(_, it)| !it.is_leaving);
     let is_fit = |(_, it): &(_, &KubernetesNode)| it.is_control_plane || control_plane_count == 0;
     if staying().count() * 2 <= candidates.len() && staying().any(is_fit) {

@@ -73,7 +73,8 @@ impl ServiceCidrEvidence {
     /// each family that is in use.
     fn upper_bound(&self) -> Vec<IpNet> {
         let widen = |lower: IpNet| {
-            // The primary CIDR cannot extend below the address before the API service.
+            // The Service `default/kubernetes` has the second address of the primary CIDR, which
+            // determines where that CIDR starts.
             let starts_at_api = |subnet: &IpNet| {
                 let second = subnet
                     .subnets(subnet.max_prefix_len())

@@ -320,9 +320,9 @@ impl AddressPool {
         self.first_free(0, u128::MAX).is_some()
     }
 
-    /// Returns a block that this node can give back. The block must have been unused for the
-    /// quarantine period, and the other blocks must have at least one free address for every four
-    /// that are taken.
+    /// Returns a block that this node can release to the managers. The block must have been unused
+    /// for the quarantine period. The remaining blocks must have at least one free address for
+    /// every four used or reserved addresses.
     pub fn surplus_block(&self, now: Instant) -> Option<IpNet> {
         let taken = self.used.union(&self.reserved).count() as u128;
         let reserve = taken.div_ceil(4);

@@ -21,8 +21,8 @@ use crate::{
 };
 
 impl NodeMachine {
-    /// Publishes this node's own record. Gossip then considers this agent process's records
-    /// complete, so the endpoints of the previous process must be adopted first.
+    /// Publishes this node's own gossip record. Gossip then considers this agent process's records
+    /// complete, so the caller must first restore the endpoints of the previous process.
     pub fn announce(&mut self, now: Instant, rng: &mut impl CryptoRng) -> Result<(), PublishError> {
         self.publish_node(now)?;
         self.gossip.finish_publishing(now);
@@ -149,14 +149,15 @@ impl NodeMachine {
 
     fn on_record_changed(&mut self, owner: NodeId, key: RecordKey, now: Instant) {
         match key {
-            // The methods that change this node's own endpoints already handle those changes.
+            // Ignore this node's own records. The methods that change local endpoints already
+            // update the derived state.
             RecordKey::Endpoint { .. } | RecordKey::Row(_) if owner == self.view.node => {}
             RecordKey::Endpoint { .. } | RecordKey::Row(_) => self.schedule_validation(now),
             RecordKey::Ephemeral { .. } => {
                 if let Some(RecordBody::Ephemeral(record)) = self.gossip.store().get(owner, &key) {
-                    // The rotation rejects the record of a node that shares no encrypted network
-                    // with this node. `sync_rotation_peers` passes the record again if that
-                    // changes.
+                    // The key rotation rejects the record of a node that shares no encrypted
+                    // network with this node. `sync_rotation_peers` passes the record again once
+                    // the two nodes share one.
                     let _unpaired = self.rotation.handle_record(owner, &record, now);
                 }
             }

@@ -66,7 +66,7 @@ impl NodeMachine {
         self.recompute(now, rng);
     }
 
-    /// Passes the kernel's usage counters for the SAs of a slot to the key rotation.
+    /// Passes the kernel's usage counters for the SAs of a key slot to the key rotation.
     pub fn handle_usage(&mut self, peer: PeerIndex, slot: SlotKey, usage: SaUsage) {
         self.rotation.handle_usage(peer, slot, usage);
     }

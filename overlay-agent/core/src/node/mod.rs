@@ -111,7 +111,7 @@ pub struct NodeMachine {
     /// This node's identity and addresses from the last view that listed it. They remain available
     /// after the node is removed.
     local_node: desired::LocalNode,
-    /// A counter that numbers the views passed to the key rotation.
+    /// A counter that numbers the cluster views that are passed to the key rotation.
     revision: u64,
     /// Whether endpoint records have changed since they were last validated.
     claims_changed: bool,
@@ -120,8 +120,8 @@ pub struct NodeMachine {
     claims_due: Option<Instant>,
     /// Whether the nodes that share a network with this one may have changed.
     topology_changed: bool,
-    /// Whether the rotation needs a new view, because the shared networks or the epochs may have
-    /// changed.
+    /// Whether the key rotation needs a new cluster view, because the shared networks or the key
+    /// epochs may have changed.
     pairs_changed: bool,
     /// Whether the data plane may have changed.
     plan_changed: bool,

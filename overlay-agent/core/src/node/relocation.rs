@@ -17,11 +17,11 @@ use crate::{
     time::Instant,
 };
 
-/// How long a new address must be stable before the node adopts it, if it is on the same device or
-/// in the same subnet as the old address.
+/// How long a new address must be stable before the node advertises it, if it is on the same device
+/// or in the same subnet as the old address.
 const SAME_LINK_DELAY: Duration = Duration::from_secs(4);
-/// How long a new address must be stable before the node adopts it, if it is in another subnet and
-/// not known to be on the old address's device. The delay is long because the old address may
+/// How long a new address must be stable before the node advertises it, if it is in another subnet
+/// and not known to be on the old address's device. The delay is long because the old address may
 /// return, for example after a link flap or during boot.
 const OTHER_LINK_DELAY: Duration = Duration::from_secs(60);
 

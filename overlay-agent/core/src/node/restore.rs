@@ -21,14 +21,14 @@ use crate::{
 const RESTORED_ENDPOINTS_TTL: Duration = Duration::from_secs(60);
 
 impl NodeMachine {
-    /// Adopts the SAs that the previous agent process left in the kernel. Must be called before any
-    /// other method.
+    /// Takes over the SAs that the previous agent process left in the kernel. Must be called before
+    /// any other method.
     pub fn adopt_sas(&mut self, peer: PeerIndex, sas: &[AdoptedSa], transmit: Option<Transmit>) {
         self.rotation.adopt(peer, sas, transmit);
     }
 
-    /// Adopts and publishes the local endpoints of the previous agent process. Returns the invalid
-    /// endpoints, which are not adopted. Must be called before [`Self::announce`].
+    /// Takes over and publishes the local endpoints of the previous agent process. Invalid
+    /// endpoints are skipped and returned. Must be called before [`Self::announce`].
     pub fn adopt_endpoints(
         &mut self,
         endpoints: Vec<LocalEndpoint>,
@@ -43,7 +43,7 @@ impl NodeMachine {
         Ok(invalid)
     }
 
-    /// Adopts the address reservations of the previous agent process.
+    /// Takes over the address reservations of the previous agent process.
     pub fn adopt_reservations(&mut self, reservations: Vec<Reservation>, now: Instant) {
         self.endpoints
             .adopt_reservations(&self.view, reservations, now);

@@ -52,7 +52,7 @@ pub struct ObservedPath<'a> {
     pub kind: PathKind,
     pub report: PathReport,
     pub protocol: WireProtocol,
-    /// The peer's control-plane port, on which it still receives this node's traffic.
+    /// The peer's control-plane port. This node can still reach that port.
     pub control_port: u16,
     /// Whether this node still receives frames from the peer, so that only the outbound direction
     /// is blocked.
@@ -102,8 +102,8 @@ impl Fault {
         }
         Some(Self::MtuTooSmall {
             kind,
-            // Path MTU discovery makes containers send smaller packets, but they need not go below
-            // the IPv6 minimum. Only an MTU below that minimum is a problem.
+            // Report a reduced MTU only if it is below the IPv6 minimum. Path MTU discovery makes
+            // containers send smaller packets, but they are not required to go below that minimum.
             mtu: report
                 .reduced_mtu()
                 .filter(|mtu| *mtu < MIN_INNER_MTU_IPV6)?,

@@ -42,9 +42,9 @@ const TOTAL_BYTE_RATE: u32 = 200;
 /// The part of [`TOTAL_BYTE_RATE`] that is used for small (reachability) probes when there are many
 /// peers.
 const SMALL_BYTE_RATE: u32 = 150;
-/// The budget for large (MTU) probes in bytes per second, which is divided by the number of paths.
-/// It is high when there are few paths, because containers lose large packets until the path MTU is
-/// found.
+/// Large (MTU) probes get a budget of at least this many bytes per second divided by the number of
+/// paths. A node with few paths thus finds their MTU quickly. Until then, containers lose large
+/// packets.
 const MTU_SEARCH_BYTE_RATE: u32 = 2000;
 /// The burst capacity of the budget for small probes, in bytes. It allows many paths that fail
 /// simultaneously to be probed quickly.

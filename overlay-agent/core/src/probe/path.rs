@@ -41,7 +41,7 @@ const LOSS_WINDOW: u32 = 16;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Urgency {
     /// The path may be blocked. `needs` is the number of further lost probes that would confirm
-    /// this, so paths that are closest to a verdict are probed first.
+    /// this. The paths with the smallest number are probed first.
     Suspect {
         misses_left: u32,
     },

@@ -30,7 +30,7 @@ pub enum LogChange {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ChangeHistory {
     recent: VecDeque<(u64, LogChange)>,
-    /// The newest revision of which any change has been pruned.
+    /// The newest revision whose changes have been partly or completely pruned from the history.
     pruned_through: u64,
 }
 

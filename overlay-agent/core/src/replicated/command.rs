@@ -34,7 +34,7 @@ pub struct Genesis {
     pub authority: Authority,
     pub manager: JoinCandidate,
     pub tokens: Tokens,
-    /// The first key epoch, which is number 1 of incarnation 0.
+    /// The cluster's first key epoch. It has epoch number 1 and incarnation 0.
     pub epoch: NewEpoch,
     pub policy: RotationPolicy,
     pub settings: ClusterSettings,

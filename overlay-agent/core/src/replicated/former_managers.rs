@@ -245,8 +245,8 @@ mod tests {
 
     #[test]
     fn evicting_a_host_that_ever_held_the_ca_key_replaces_the_root_once() {
-        // Each case starts with node 2 as a manager, may demote it or make it leave, and returns
-        // the member to evict.
+        // Each test case starts with node 2 as a manager. The function may demote node 2 or make it
+        // leave, and returns the number of the node to evict.
         let cases: [fn(&mut Leader) -> u8; 4] = [
             |_| 2,
             |leader| {

@@ -44,11 +44,11 @@ pub enum IssueError {
 }
 
 impl ClusterState {
-    /// A root that is introduced within this time after an eviction is considered a response to the
-    /// eviction, and is promoted early.
+    /// A root CA that is introduced within this time after an eviction is considered a response to
+    /// the eviction, and becomes the issuer earlier than usual.
     const EVICTION_ROOT_WINDOW: Duration = Duration::from_secs(60);
-    /// The time within which all running nodes learn of a new root. Each node pulls view updates at
-    /// least every ten seconds.
+    /// The time within which all running nodes learn of a new root CA. Each node pulls view updates
+    /// at least every ten seconds.
     pub const ROOT_PROPAGATION_DELAY: Duration = Duration::from_secs(20);
 
     /// Returns the currently trusted root certificates.

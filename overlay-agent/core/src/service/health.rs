@@ -50,7 +50,7 @@ struct PathHealth {
     is_agent_down: bool,
     /// The number of remaining rounds in which a missing reply is not counted.
     grace_rounds: u8,
-    /// Whether the path is closed because it has no keys. No traffic can be sent, so the path
+    /// Whether the path is closed because it has no IPsec keys. No traffic can be sent, so the path
     /// becomes unreachable even if the host is up.
     is_closed: bool,
 }
@@ -79,8 +79,9 @@ impl HealthChecker {
         self.paths.retain(|id, _| paths.contains_key(id));
         for (id, is_closed) in paths {
             let path = self.paths.entry(*id).or_default();
-            // Rounds without keys are not lost probes, so a path that opens gets the full timeout.
-            // A path that is already unreachable stays unreachable until a reply arrives.
+            // Rounds in which the path had no IPsec keys do not count as lost probes, so a path
+            // that gets its keys has the full timeout. A path that is already unreachable stays
+            // unreachable until a reply arrives.
             if path.is_closed && !is_closed && !path.is_unreachable() {
                 path.unanswered = 0;
             }

@@ -59,7 +59,7 @@ impl LocalEndpoints {
         self.reservations.values()
     }
 
-    /// Adopts the reservations of the previous agent process.
+    /// Takes over the address reservations of the previous agent process.
     pub fn adopt_reservations(
         &mut self,
         view: &ClusterView,

@@ -16,11 +16,11 @@ use crate::{
     cluster::id::NodeId,
 };
 
-/// A new block is at most one member's share of the free addresses divided by this number, so that
+/// Limits the size of a new block to `free addresses / members / FAIR_SHARE_DIVISOR`, so that
 /// addresses remain for every member.
 const FAIR_SHARE_DIVISOR: u128 = 4;
-/// The size limit of a new block is at least the number of addresses that the node already holds
-/// divided by this number. A node with many endpoints thus needs few requests and few blocks.
+/// A new block may exceed the fair share, up to `addresses that the node holds / GROWTH_DIVISOR`. A
+/// node with many endpoints thus needs few requests and few blocks.
 const GROWTH_DIVISOR: u128 = 8;
 /// Maximum number of addresses at the end of a subnet that service allocation leaves free for
 /// gateways.
