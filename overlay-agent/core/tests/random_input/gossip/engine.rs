@@ -37,7 +37,7 @@ const EPOCH: EpochName = EpochName {
 const LOCAL: u8 = 1;
 const ATTACKER: u8 = 2;
 const BYSTANDER: u8 = 3;
-/// Further steps in the input are ignored.
+/// Maximum number of steps that are executed from one fuzz input. Further steps are ignored.
 const MAX_STEPS: usize = 200;
 
 fn key(n: u8) -> SigningKey {
@@ -323,7 +323,7 @@ pub fn malicious_member(bytes: &[u8]) -> bool {
     fixture.accepted_record
 }
 
-/// Returns the seed, which has a step of each kind.
+/// Returns a valid fuzz input that contains a step of each kind.
 pub fn generate_seed() -> Vec<u8> {
     let record = [5, 2, 9, 0, 0];
     let gossip = [8, 0, 0];

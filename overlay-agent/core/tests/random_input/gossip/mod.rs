@@ -39,7 +39,8 @@ fn targets_accept_their_seeds() {
 fn truncated_seeds_are_rejected() {
     for (seed_name, seed) in CORPUS.seeds() {
         for (name, target) in TARGETS {
-            // A payload that ends after its header is valid.
+            // Skip `gossip_payload`, because a payload that is truncated after its header is still
+            // valid.
             if seed_name.starts_with(name) && name != "gossip_payload" {
                 for input in truncations(&seed) {
                     assert!(!target(input), "{} bytes of {seed_name}", input.len());
@@ -95,7 +96,7 @@ fn malicious_member_cannot_corrupt_or_stall_the_engine() {
         engine::malicious_member(&mutate(&seed, |limit| rng.below(limit)));
         let random_steps: Vec<u8> = (0..400)
             .map(|offset| match offset % 8 {
-                // The length field gives every step five bytes of data.
+                // Bytes 1 and 2 of each step are its big-endian length, which is fixed at five.
                 1 => 0,
                 2 => 5,
                 _ => rng.byte(),

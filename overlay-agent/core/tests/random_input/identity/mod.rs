@@ -52,8 +52,9 @@ fn crashers_do_not_panic() {
 fn bit_flips_are_rejected() {
     let seeds = CORPUS.seeds();
     for (name, target) in TARGETS {
-        // The `_body` targets sign the modified input. The issue time of stored roots has no signature, because the
-        // storage protects it.
+        // Two kinds of fuzz target may accept a flipped bit. The `_body` targets sign the modified
+        // input. The `roots` target parses stored root CAs, whose issue time is protected by the
+        // storage instead of a signature.
         let may_accept = name.ends_with("_body") || name == "roots";
         let (_, seed) = seeds
             .iter()

@@ -37,7 +37,8 @@ use overlay_core::{
 
 use crate::harness::{SplitMix64, Target};
 
-/// Each target has exactly one seed, which has the target's name.
+/// The fuzz targets. Each has exactly one valid sample input (seed), which is named after the
+/// target.
 pub const TARGETS: [Target; 11] = [
     ("token", token),
     ("unlock_key", unlock_key),
@@ -198,7 +199,7 @@ pub fn request_body(body: &[u8]) -> bool {
     let (_, key) = pkcs8.split_last_chunk().expect("longer than a key");
     let der = sign_der(body, Secret::new(*key));
     let accepted = request(&der);
-    // A key has exactly one valid request.
+    // Only one certificate request is valid for a given key.
     let expected = CertificateRequest::sign(&NODE).expect("signs");
     assert_eq!(accepted, der == expected);
     accepted
@@ -290,8 +291,8 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
         .issue(&NODE.public(), Role::Worker, &Validity::default(), NOW, rng)
         .expect("issues");
     let request = CertificateRequest::sign(&NODE).expect("signs");
-    // The body lies between the DER header and the 74 signature bytes. The header has 4 bytes for lengths from 256, and
-    // 2 bytes for lengths below 128.
+    // The signed body lies between the DER header and the 74 signature bytes. The header has 4
+    // bytes in the certificate (length 256 or more), and 2 bytes in the request (length below 128).
     let certificate_body = certificate[4..certificate.len() - 74].to_vec();
     let request_body = request[2..request.len() - 74].to_vec();
     let token = JoinToken::generate(Role::Worker, TRUST.issuer().digest(), rng);

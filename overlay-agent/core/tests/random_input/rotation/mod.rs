@@ -50,7 +50,8 @@ fn bit_flips_do_not_panic() {
     }
 }
 
-/// Unlike the shared mutations, these also insert and remove bytes.
+/// Mutates valid sample inputs. Unlike the mutation helper that the other tests share, this test
+/// also inserts and removes bytes.
 #[test]
 fn mutated_seeds_do_not_panic() {
     let mut rng = StdRng::seed_from_u64(1);

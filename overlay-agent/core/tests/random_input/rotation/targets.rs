@@ -20,7 +20,8 @@ use rand::{SeedableRng as _, rngs::StdRng};
 
 use crate::harness::Target;
 
-/// The message parsers. [`hostile_peer`] is not listed, because it accepts any input and has no seed.
+/// The fuzz targets for the message parsers. [`hostile_peer`] is not listed, because it accepts any
+/// input and has no sample input (seed).
 pub const TARGETS: [Target; 3] = [
     ("ephemeral_record", ephemeral_record),
     ("acknowledgement", acknowledgement),
@@ -207,7 +208,8 @@ impl Fixture {
                     outbound_slots,
                 };
                 assert!(Acknowledgement::from_bytes(&message.to_bytes()).is_ok());
-                // The message is rejected if the current view lacks the peer.
+                // Ignore the result: the acknowledgement is rejected if the peer is not in the
+                // current cluster view.
                 let _ = self
                     .rotation
                     .handle_acknowledgement(PEER, &message, self.now);
