@@ -35,15 +35,17 @@ pub struct Config {
     pub processors: u16,
 }
 
-/// Describes how `skb->mark` encodes the slot and lane of a packet that is passed to XFRM.
+/// Describes how `skb->mark` selects the IPsec SA for a packet that is passed to XFRM. The mark
+/// encodes a key slot (one set of SAs) and an SA lane (one of the parallel SAs in that set).
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
 pub struct MarkLayout {
     /// The fixed bits that identify a mark as the overlay's.
     pub value: u32,
-    /// All mark bits that the overlay uses: the fixed bits and the 12 bits of slot and lane.
+    /// All mark bits that the overlay uses: the fixed bits, and the 12 bits of key slot and SA
+    /// lane.
     pub mask: u32,
-    /// Bit offset of the field `slot << 4 | lane` within the mark.
+    /// Bit offset within the mark of the field `slot << 4 | lane`, which selects the IPsec SA.
     pub shift: u32,
 }
 
@@ -56,22 +58,22 @@ impl MarkLayout {
         shift: 16,
     };
 
-    /// Mask of the unshifted field that holds the slot (8 bits) and the lane (4 bits).
+    /// Mask of the unshifted field that holds the key slot (8 bits) and the SA lane (4 bits).
     pub const SLOT_LANE_MASK: u32 = 0xfff;
 
-    /// Returns the packet mark that selects the given slot and lane.
+    /// Returns the packet mark that selects the IPsec SA with the given key slot and SA lane.
     #[inline(always)]
     pub const fn mark(&self, slot: u8, lane: u8) -> u32 {
         self.value | ((slot as u32) << 4 | lane as u32) << (self.shift & 31)
     }
 
-    /// Extracts `slot << 4 | lane` from a packet mark.
+    /// Extracts the key slot and SA lane from a packet mark, as `slot << 4 | lane`.
     #[inline(always)]
     pub const fn slot_and_lane(&self, mark: u32) -> u16 {
         (mark >> (self.shift & 31) & Self::SLOT_LANE_MASK) as u16
     }
 
-    /// Returns the mask of the fixed bits, which excludes the slot and lane field.
+    /// Returns the mask of the mark's fixed bits, which excludes the key slot and SA lane.
     #[inline(always)]
     pub const fn fixed_mask(&self) -> u32 {
         self.mask & !(Self::SLOT_LANE_MASK << (self.shift & 31))
@@ -83,8 +85,8 @@ impl MarkLayout {
         mark & self.fixed_mask() == self.value
     }
 
-    /// Returns whether `mask` covers both `value` and the slot and lane field, those two do not
-    /// overlap, and `value` is nonzero.
+    /// Returns whether the layout is valid: `value` is nonzero and does not overlap the field for
+    /// the key slot and SA lane, and `mask` covers both.
     pub const fn is_consistent(&self) -> bool {
         if self.shift > 20 {
             return false;

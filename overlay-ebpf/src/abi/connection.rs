@@ -155,8 +155,8 @@ impl Connection {
         }
     }
 
-    /// Returns whether an entry that was last used at tick `seen` may be reused for another
-    /// connection.
+    /// Returns whether an entry that was last used at [tick](Self::tick) `seen` may be reused for
+    /// another connection.
     #[inline(always)]
     pub const fn has_expired(&self, seen: u64, now: u64) -> bool {
         // `seen` may exceed `now`, because another CPU may already be one tick ahead.

@@ -27,7 +27,7 @@ pub struct SentFlow {
     /// The value of the `generation` map before the first lookup, or 0 if the results must not be
     /// reused.
     pub generation: u64,
-    /// The flow's key, whose origin is the interface index of the sending device.
+    /// The flow's key. Its `origin` part is the interface index of the sending device.
     pub key: FlowKey,
     pub vni: u32,
     pub network: Network,
@@ -48,7 +48,7 @@ pub struct SentFlow {
 pub struct ReceivedFlow {
     /// The value of the `generation` map before the first lookup.
     pub generation: u64,
-    /// The flow's key, whose origin is the VNI.
+    /// The flow's key. Its `origin` part is the VNI.
     pub key: FlowKey,
     /// The outer source and destination addresses, copied verbatim from the IPv4 header.
     pub vteps: u64,

@@ -5,11 +5,11 @@ use bytemuck::{Pod, Zeroable};
 
 /// Value of the `flow_lease` array (one entry, index 0).
 ///
-/// While the lease is valid, conntrack has an entry for each slot and lane in which this node
-/// sends. `endpoint_tx` then gives all frames of a slot and lane the same source port, so that they
-/// match the flowtable on `ovl-in`. After the lease expires, entries may be missing, and a full
-/// conntrack table would drop packets that need a new entry. The packets are therefore not tracked
-/// without a lease.
+/// While the lease is valid, conntrack has an entry for each key slot and SA lane on which this
+/// node sends. `endpoint_tx` then gives all frames of one slot and lane the same source port, so
+/// that they match the netfilter flowtable on `ovl-in`. After the lease expires, entries may be
+/// missing, and a full conntrack table would drop packets that need a new entry. The packets are
+/// therefore not tracked without a lease.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Pod, Zeroable)]
 pub struct FlowLease {

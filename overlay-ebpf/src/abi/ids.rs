@@ -13,7 +13,7 @@ pub enum IdError {
     VniTooLarge(u32),
     /// The node index is 0, which means "no node", or does not fit in 20 bits.
     PeerIndexRange(u32),
-    /// The lane is not below [`Lane::COUNT`].
+    /// The SA lane number is not below [`Lane::COUNT`].
     LaneRange(u32),
     /// The SPI is in the reserved range 0 to 255 (RFC 4303 section 2.1).
     SpiReserved(u32),
@@ -137,8 +137,8 @@ impl fmt::Display for Epoch {
     }
 }
 
-/// Identifies one set of SAs from a sending node to a receiving node. Slot numbers advance modulo
-/// 256.
+/// A key slot, which identifies one set of IPsec SAs from a sending node to a receiving node. Slot
+/// numbers advance modulo 256.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Slot(u8);
@@ -159,14 +159,15 @@ impl fmt::Display for Slot {
     }
 }
 
-/// Identifies one of the parallel SAs in a slot. The hash of the inner flow selects the lane.
+/// An SA lane, which identifies one of the parallel IPsec SAs in a key slot. The hash of the inner
+/// flow selects the lane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "serde", serde(try_from = "u8", into = "u8"))]
 pub struct Lane(u8);
 
 impl Lane {
-    /// Maximum number of lanes per slot, because the lane occupies four bits of the SPI.
+    /// Maximum number of SA lanes per key slot, because the lane occupies four bits of the SPI.
     pub const COUNT: u32 = 16;
 
     pub const fn new(lane: u8) -> Result<Self, IdError> {
@@ -181,7 +182,7 @@ impl Lane {
         self.0
     }
 
-    /// Returns whether this lane is reserved for non-TCP traffic. See
+    /// Returns whether this SA lane is reserved for non-TCP traffic. See
     /// [`flow::lane`](crate::packet::flow::lane).
     pub const fn carries_datagrams(self) -> bool {
         self.0 & crate::packet::flow::DATAGRAM_LANE_BIT != 0
@@ -194,16 +195,16 @@ impl fmt::Display for Lane {
     }
 }
 
-/// Security parameters index (RFC 4303 section 2.1):
-/// `sender index (20 bits) | slot (8 bits) | lane (4 bits)`, so no two senders can collide.
+/// Security parameters index (RFC 4303 section 2.1). Its layout is `sender index (20 bits) | key
+/// slot (8 bits) | SA lane (4 bits)`, so the SPIs of two senders never collide.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "serde", serde(try_from = "u32", into = "u32"))]
 pub struct Spi(u32);
 
 impl Spi {
-    /// Builds the SPI with which `sender` transmits in a slot and lane. The result is never a
-    /// reserved SPI, because `sender` is at least 1.
+    /// Builds the SPI with which `sender` transmits in a key slot and SA lane. The result is never
+    /// a reserved SPI, because `sender` is at least 1.
     pub const fn of(sender: PeerIndex, slot: Slot, lane: Lane) -> Self {
         Self(sender.0 << 12 | (slot.0 as u32) << 4 | lane.0 as u32)
     }

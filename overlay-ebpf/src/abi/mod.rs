@@ -144,8 +144,8 @@ pub mod program {
     /// Handles packets that IPsec has authenticated and decrypted. Attached to TC ingress of the
     /// XFRM interface.
     pub const DECRYPTED_RX: &str = "decrypted_rx";
-    /// The last barrier, which drops cleartext packets of encrypted networks. Attached to TC egress
-    /// of every device that can carry underlay traffic.
+    /// The last check before the wire, which drops cleartext packets of encrypted networks.
+    /// Attached to TC egress of every device that can carry underlay traffic.
     pub const UNDERLAY_AUDIT: &str = "underlay_audit";
     /// The variant of [`UNDERLAY_AUDIT`] for devices whose packets start with the IP header.
     pub const UNDERLAY_AUDIT_L3: &str = "underlay_audit_l3";

@@ -18,10 +18,10 @@ pub struct PeerKey {
 pub struct TxState {
     /// Epoch of the SAs in `slot`. It is only informational, and the BPF programs do not use it.
     pub epoch: u32,
-    /// The slot whose SAs encrypt outgoing frames.
+    /// The key slot whose IPsec SAs encrypt outgoing frames.
     pub slot: u8,
-    /// Number of lanes in the slot, from 1 to 16. 0 means that there is no live outbound SA, so
-    /// frames of encrypted networks are dropped.
+    /// Number of parallel SAs (lanes) in the key slot, from 1 to 16. 0 means that there is no live
+    /// outbound SA, so frames of encrypted networks are dropped.
     pub lanes: u8,
     pub reserved: [u8; 2],
 }

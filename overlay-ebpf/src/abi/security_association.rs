@@ -1,5 +1,5 @@
-//! The `sas` map, which records the peer, epoch, slot and lane of each installed SA. It contains no
-//! key material.
+//! The `sas` map, which records the peer, key epoch, key slot and lane of each installed IPsec SA.
+//! It contains no key material.
 
 use bytemuck::{CheckedBitPattern, NoUninit, Pod, Zeroable};
 

@@ -129,7 +129,7 @@ mod tests {
         assert_eq!(fold(0xffff_0001), 1);
         assert_eq!(fold(0x0001_ffff), 1);
         assert_eq!(fold(sum(&[0xff; (1 << 16) - 2])), 0xffff);
-        // The 32-bit words sum to all ones twice, and the last word causes another carry.
+        // Two all-ones 32-bit words fill the sum, so adding the last word causes another carry.
         let bytes = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1, 0];
         assert_eq!(fold(sum(&bytes)), naive_sum(&bytes));
     }

@@ -27,11 +27,12 @@ impl Esp {
 }
 
 /// Returns the CPU that should decrypt the packets with this SPI, or `None` if `cpus` is 0. A
-/// sender's lanes map to different CPUs, and the mapping does not change when keys rotate.
+/// sender's parallel SAs (lanes) map to different CPUs, and the mapping does not change when keys
+/// rotate.
 #[inline(always)]
 pub const fn steering_cpu(spi: u32, cpus: u16) -> Option<u32> {
-    /// Offset between the CPUs of consecutive senders. It is a prime that exceeds the number of
-    /// lanes.
+    /// Offset between the CPUs chosen for consecutive sender indices. It is a prime that exceeds
+    /// the number of SA lanes.
     const STRIDE: u32 = 17;
     let (sender, lane) = (spi >> 12, spi & 0xf);
     (sender * STRIDE + lane).checked_rem(cpus as u32)

@@ -1,5 +1,5 @@
-//! Hashes the inner flow of a frame, and derives the outer UDP source port, IPv6 flow label and
-//! lane from that hash.
+//! Hashes the inner flow of a frame. The hash determines the outer UDP source port, the IPv6 flow
+//! label, and the SA lane (one of the parallel IPsec SAs to a peer).
 //!
 //! All packets of a flow must take the same path, and different flows should be distributed evenly
 //! over source ports (RFC 7348 section 5), flow labels and lanes. [`source_port`] uses the upper 14
@@ -79,7 +79,7 @@ pub const fn source_port(hash: u32) -> u16 {
     port
 }
 
-/// Returns the outer UDP source port shared by all frames of one slot and lane
+/// Returns the outer UDP source port shared by all frames of one key slot and SA lane
 /// (`slot << 4 | lane`), in the range 32768 to 36863.
 ///
 /// The range does not overlap that of [`source_port`], so that the firewall can decide by the port
@@ -95,14 +95,14 @@ pub const fn flow_label(hash: u32) -> u32 {
     hash & 0xf_ffff
 }
 
-/// The bit that is set in the numbers of the lanes for non-TCP traffic: 4 to 7, and 12 to 15.
+/// The bit that is set in the numbers of the SA lanes for non-TCP traffic: 4 to 7, and 12 to 15.
 ///
 /// GRO after IPsec decryption only adds overhead for non-TCP traffic. The inbound SAs of these
 /// lanes therefore deliver to an interface without GRO.
 pub const DATAGRAM_LANE_BIT: u8 = 4;
 
-/// Selects a flow's lane out of `lanes` lanes (1 to 16, with 0 treated as 1). With more than four
-/// lanes, TCP and non-TCP flows use separate lanes.
+/// Selects which of `lanes` parallel IPsec SAs carries a flow. `lanes` is 1 to 16, with 0 treated
+/// as 1. With more than four lanes, TCP and non-TCP flows use separate lanes.
 #[inline(always)]
 pub const fn lane(hash: u32, lanes: u8) -> u8 {
     let first = if hash & TCP_BIT != 0 || lanes <= DATAGRAM_LANE_BIT {
@@ -285,7 +285,8 @@ mod tests {
 
     #[test]
     fn a_few_flows_do_not_pile_up_on_one_lane() {
-        // Distribute eight parallel streams, as a benchmark tool would open them, over four lanes.
+        // Distribute eight parallel streams, as a benchmark tool would open them, over four SA
+        // lanes.
         let lanes: std::collections::BTreeSet<_> = (0..8)
             .map(|i| {
                 lane(
@@ -345,8 +346,8 @@ mod tests {
             for lanes in 1..=16 {
                 prop_assert!(lane(hash, lanes) < lanes);
             }
-            // One changed input may collide in a 32-bit hash, but two changes practically never
-            // both collide.
+            // Flipping one port bit may leave a 32-bit hash unchanged by chance. Try two different
+            // bits, which practically never both collide.
             let other = |n: u32| hash_v6(source, destination, protocol, ports ^ 1 << ((bit + n) % 32));
             prop_assert!(other(0) != hash || other(1) != hash);
         }

@@ -1,4 +1,5 @@
-//! The key of the flow cache: a frame's MAC addresses, its source IP address, and its origin.
+//! The key of the flow cache: a frame's MAC addresses, its source IP address, and its origin (an
+//! interface index or a VNI).
 //!
 //! Frames with the same key get the same map lookup results. A frame has no key if its handling
 //! depends on other fields. This applies to ARP, ICMPv6, IPv6 extension headers (which can hide

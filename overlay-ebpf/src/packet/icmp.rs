@@ -22,8 +22,8 @@ pub const MAX_MESSAGE_V4_LEN: usize = 576;
 pub const MAX_MESSAGE_V6_LEN: usize = 1280;
 
 /// Length of the ICMP error on paths that cannot carry [`MAX_MESSAGE_V4_LEN`] bytes. It quotes 20
-/// bytes after the IP header (a TCP header without options), because the kernel does not truncate a
-/// packet before a checksum field that it has yet to fill in.
+/// bytes after the IP header (a TCP header without options). A shorter quote could cut off an
+/// offloaded checksum field, and the kernel rejects such a truncation.
 pub const SHORT_MESSAGE_V4_LEN: usize = HEADERS_V4_LEN + ipv4::HEADER_LEN + 20;
 /// The IPv6 counterpart of [`SHORT_MESSAGE_V4_LEN`].
 pub const SHORT_MESSAGE_V6_LEN: usize = HEADERS_V6_LEN + ipv6::HEADER_LEN + 20;

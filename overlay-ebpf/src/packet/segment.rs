@@ -85,9 +85,10 @@ impl Segment {
     }
 }
 
-/// Returns the IP payload length: the `stated` length field minus the `header_len` bytes that it
-/// includes, capped at `available`. The field is needed because Ethernet pads short frames. A GSO
-/// packet above 64 KiB states 0, which yields `available`.
+/// Returns the IP payload length: the IP header's length field, `stated`, minus the `header_len`
+/// bytes that it includes, capped at `available`. The frame length alone is not enough, because
+/// Ethernet pads short frames. In a GSO packet above 64 KiB, `stated` is 0, and the result is
+/// `available`.
 #[inline(always)]
 fn payload_len(stated: u32, header_len: u32, available: u32) -> u32 {
     stated

@@ -200,8 +200,9 @@ extern "C" fn match_and_refresh(scratch: *mut Translation, number: u32) -> i32 {
         if has_expired && (connection.protocol != TCP || connection.is_closed()) {
             return ConnectionRef::NONE.0;
         }
-        // If the swap fails, another packet of the same connection has refreshed the entry. Only an
-        // expired entry may have been claimed by a new connection instead.
+        // The swap fails if another CPU wrote the timestamp first. For a live entry, that was a
+        // packet of the same connection, which is harmless. An expired entry may instead have been
+        // claimed by a new connection.
         if !compare_and_swap(&mut connection.seen, seen, scratch.now) && has_expired {
             return ConnectionRef::NONE.0;
         }

@@ -114,7 +114,7 @@ extern "C" fn count_frame(skb: *mut __sk_buff, vni_offset: u32, peer: u32, outco
     Bool::True
 }
 
-/// Which of the two ends of a flow's key sent a packet.
+/// Which of the two addresses in a flow's key is the sender of a packet.
 #[derive(Clone, Copy)]
 #[repr(i32)]
 enum Sender {
@@ -143,8 +143,8 @@ extern "C" fn parse_counted_packet(skb: *mut __sk_buff, vni_offset: u32) -> Send
         return Sender::None;
     }
     let length = ctx.len() - offset;
-    // The mask proves that the length is not 0. Verifiers before Linux 6.2 cannot infer that from a
-    // comparison.
+    // The mask proves to the verifier that the length is not 0. Before Linux 6.2, it cannot infer
+    // that from a comparison.
     let load_len =
         (black_box(length.min(MAX_HEADERS_LEN as u32) - 1) & (MAX_HEADERS_LEN as u32 - 1)) + 1;
     // SAFETY: `load_len` is at most the size of `scratch.headers`. The context pointer comes from
@@ -227,8 +227,8 @@ extern "C" fn update_flow_counters(
     Unit::Unit
 }
 
-/// Global function that updates a flow's TCP statistics from a forwarded frame, and records the
-/// service that the flow was opened to.
+/// Global function that updates a flow's TCP statistics from a forwarded frame. If the client
+/// connected to a service, it also records that service.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn track_flow_state(

@@ -122,8 +122,8 @@ pub fn config() -> Option<&'static Config> {
         .filter(|config| config.abi_version == ABI_VERSION)
 }
 
-/// Whether the flow lease is valid, which means that conntrack has an entry for every slot and lane
-/// on which this node sends.
+/// Whether the flow lease is valid, which means that conntrack has an entry for every key slot and
+/// SA lane on which this node sends.
 #[inline(always)]
 pub fn has_flow_lease() -> bool {
     // SAFETY: the helper has no preconditions.
@@ -132,8 +132,9 @@ pub fn has_flow_lease() -> bool {
         .is_some_and(|lease| lease.until > unsafe { bpf_ktime_get_coarse_ns() })
 }
 
-/// Returns the version number of the other maps' contents, which invalidates cached flows when it
-/// changes. It is 0 until an agent sets it, and nothing is cached during that time.
+/// Returns the generation: a version number for the contents of the other maps. A new generation
+/// invalidates all cached flows. It is 0 until an agent sets it, and nothing is cached during that
+/// time.
 ///
 /// Read it before the other maps. Otherwise, a result from before a change could be cached under
 /// the generation after the change.
@@ -185,7 +186,8 @@ shared_entry!(counting, COUNTING, Counting);
 macro_rules! get_or_insert {
     ($map:ident, $key:expr, $initial:expr) => {
         $map.get_ptr_mut($key).or_else(|| {
-            // The insertion fails if another CPU was first. The second lookup then finds its entry.
+            // The insertion fails if another CPU inserted the key first. The second lookup then
+            // finds that CPU's entry.
             let _ = $map.insert($key, $initial, BPF_NOEXIST.into());
             $map.get_ptr_mut($key)
         })
@@ -263,8 +265,8 @@ lookup!(membership, MEMBERSHIPS, MembershipKey => Membership);
 /// Returns the endpoint that may use an address as its source: the address's owner, or else the
 /// owner of the longest matching prefix.
 ///
-/// A service's address is also looked up by prefix, because a gateway sends the replies of services
-/// that its host handles.
+/// A service's address is also looked up by prefix. If the host itself handles the service, the
+/// replies come from the host's gateway endpoint with that source address.
 #[inline(always)]
 pub fn source_owner(first: AddressKey) -> Option<&'static Address> {
     let length = PrefixKey::WHOLE;

@@ -232,9 +232,9 @@ struct Datagram {
 
 /// Classifies a UDP datagram that may contain ESP.
 ///
-/// An IKE daemon may share the port, so a datagram without one of this node's SPIs is foreign. That
-/// includes keepalives, and IKE messages, which start with the non-ESP marker (SPI 0, RFC 3948
-/// section 2.2).
+/// An IKE daemon may share the port, so a datagram without one of this node's SPIs is
+/// [`Class::Foreign`]. That includes keepalives, and IKE messages, which start with the non-ESP
+/// marker (SPI 0, RFC 3948 section 2.2).
 #[inline(always)]
 fn esp_in_udp<F: Frame>(
     frame: &F,

@@ -166,8 +166,8 @@ fn record(drop: &Drop, length: u32, ifindex: u32, ethernet: &[u8; 14]) -> u32 {
 
 /// Returns [`CAPTURE`] if the network's drops are being captured, and otherwise 0.
 ///
-/// This is separate from `record`, whose frame already uses all the stack that the deepest call
-/// chain leaves.
+/// This is separate from `record`, because the deepest call chain has no BPF stack left to enlarge
+/// that function's stack frame.
 #[inline(never)]
 fn capture_flag(vni: u32) -> u32 {
     if maps::is_watched(vni) { CAPTURE } else { 0 }
@@ -231,8 +231,9 @@ fn export_packet(
             (*packet).vni = drop.vni;
             (*packet).peer = drop.peer;
             (*packet).bare = u32::from(outputs & STARTS_AT_L3 != 0);
-            // The mask proves that the length is not 0, which verifiers before Linux 6.2 cannot
-            // infer from a comparison. For an empty packet, it gives 256, and the load fails.
+            // The mask proves to the verifier that the length is not 0. Before Linux 6.2, it cannot
+            // infer that from a comparison. For an empty packet, the length becomes 256, and the
+            // load fails.
             let load_len = (captured_len.wrapping_sub(1) & (SNAP_LEN as u32 - 1)) + 1;
             let loaded = load((&raw mut (*packet).bytes).cast(), load_len);
             (*packet).shown = if loaded { captured_len } else { 0 };

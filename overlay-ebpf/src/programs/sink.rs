@@ -1,7 +1,8 @@
-//! The program at TC ingress of devices that exist only for a side effect. It drops every packet.
+//! The program at TC ingress of the helper devices `ovl-hop` and `ovl-gro`. It drops every packet.
 //!
-//! `ovl-hop` receives the packets that a process injects into `ovl-in`. `ovl-gro` exists to enable
-//! VXLAN GRO, and receives the packets that the receive programs passed on as foreign.
+//! `ovl-hop` receives the packets that a process injects into `ovl-in`. `ovl-gro` exists only to
+//! enable VXLAN GRO. It receives the VXLAN packets that the receive programs did not recognize as
+//! overlay traffic.
 
 use aya_ebpf::programs::TcContext;
 use overlay_ebpf::abi::{Direction, DropReason};

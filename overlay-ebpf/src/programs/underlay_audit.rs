@@ -1,5 +1,5 @@
-//! The program at TC egress of every device that can carry underlay traffic. It is barrier 3, the
-//! last check before the wire.
+//! The program at TC egress of every device that can carry underlay traffic. It is the last of the
+//! three barriers that keep an encrypted network's traffic from leaving the host as cleartext.
 //!
 //! A packet that `endpoint_tx` sent to XFRM leaves as ESP (native or in UDP) or is dropped. This
 //! check relies on the packet's origin tag and bytes, so no emptied or altered map can let it out
@@ -7,9 +7,9 @@
 //!
 //! Of the remaining traffic, the program inspects cleartext VXLAN and its fragments from or to a
 //! known VTEP. A packet of a plain network passes if `endpoint_tx` created it. Any other packet to
-//! the VXLAN port was injected by a local process. So was ESP that has one of this node's SPIs and
-//! comes from a socket: with only `CAP_NET_RAW`, a process can set the mark that selects the
-//! overlay's SA.
+//! the VXLAN port was injected by a local process. ESP that has one of this node's SPIs and comes
+//! from a socket was injected too: with only `CAP_NET_RAW`, a process can set the mark that selects
+//! the overlay's SA.
 //!
 //! There are two variants: one for devices with an Ethernet header, and one for devices whose
 //! packets start with the IP header (tun, WireGuard, IP tunnels, PPP).
@@ -198,8 +198,8 @@ fn check_udp(
     if !has_role(source, VtepRole::Local) && !has_role(destination, VtepRole::Remote) {
         return Ok(TC_CONTINUE);
     }
-    // Let other software's VXLAN on a shared port pass, unless its source is a remote VTEP. A peer
-    // would attribute a packet with such a forged source to another peer.
+    // Let other software's VXLAN on a shared port pass, unless its source address is a remote VTEP.
+    // That address is forged, and the receiver would attribute the packet to the node that owns it.
     let received = ctx.bytes::<8>(l4 + 8).map(vxlan::parse);
     if matches!(received, Some(Ok(vni)) if outer::is_foreign_vni(config, vni))
         && ctx.tc_index() != origin::PLAIN

@@ -187,7 +187,8 @@ fn inner_tos(frame: &[u8], offset: usize) -> Option<u8> {
     }
 }
 
-/// Models `underlay_rx` on ESP. An SPI that is not reserved encodes only the sender, the slot and the lane.
+/// Models `underlay_rx` on ESP. Checks that an unreserved SPI consists of exactly a sender index, a
+/// key slot and an SA lane.
 pub fn esp(frame: &[u8]) -> bool {
     check_esp(frame).is_some()
 }
@@ -424,7 +425,8 @@ fn check_tuple(frame: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// Checks that a frame has a flow cache key exactly if only its MACs and its source address remain to be validated.
+/// Checks which frames get a flow cache key: valid IPv4 without options, and IPv6 that directly
+/// carries TCP or UDP. For these, only the MACs and the source address remain to be validated.
 fn check_flow_key(frame: &[u8]) {
     let ipv4 = field::<34>(frame, 0).and_then(|it| FlowKey::ipv4(&bytemuck::cast(it), 7));
     let ipv6 = field::<54>(frame, 0).and_then(|it| FlowKey::ipv6(&bytemuck::cast(it), 7));

@@ -55,9 +55,11 @@ pub fn to_peer(
     Ok(unsafe { bpf_redirect(egress.ifindex, egress.flags()) } as i32)
 }
 
-/// Selects the device to which the packet is redirected, and sets the packet's mark and origin tag.
+/// Selects the device to which the packet is redirected, and sets the packet's mark and [`origin`]
+/// tag.
 ///
-/// This is barrier 1: on an encrypted network, it fails if the peer has no live outbound SA.
+/// On an encrypted network, it fails if the peer has no live outbound SA. This is the first of the
+/// three barriers against cleartext leaks.
 #[inline(always)]
 pub fn select_egress(
     ctx: &TcContext,

@@ -1,5 +1,5 @@
-//! Parses the fields of an outgoing frame that determine its lane, its outer source port and
-//! whether it fits the path MTU.
+//! Parses the fields of an outgoing frame that determine its IPsec SA lane, its outer source port
+//! and whether it fits the path MTU.
 
 use aya_ebpf::programs::TcContext;
 use overlay_ebpf::{
@@ -35,8 +35,8 @@ pub struct InnerFlow {
 }
 
 impl InnerFlow {
-    /// The smallest MTU that the sender can be asked to use. A frame that is not IP has no such
-    /// mechanism, so its value is `u32::MAX`.
+    /// The smallest MTU that an ICMP error can make the sender use. It is `u32::MAX` for a frame
+    /// that is not IP, because ICMP does not apply to it.
     #[inline(always)]
     pub const fn min_mtu(&self) -> u32 {
         match self.ip_version {
@@ -48,8 +48,8 @@ impl InnerFlow {
 
     /// Whether an ICMP error can make the sender use smaller packets.
     ///
-    /// Other packets are sent regardless of the path MTU, because anyone can lower that MTU with a
-    /// forged ICMP message.
+    /// If not, the packet is sent regardless of the path MTU, because anyone can lower that MTU
+    /// with a forged ICMP message.
     #[inline(always)]
     pub const fn can_shrink(&self) -> bool {
         self.packet_len > self.min_mtu()
@@ -100,8 +100,8 @@ pub fn parse(ctx: &TcContext, vni: u32, network: &Network) -> Result<InnerFlow, 
             if u32::from(ip.total_len) > l3_len || (ip.total_len == 0 && l3_len <= 0xffff) {
                 return Err(DropReason::TooShort);
             }
-            // All fragments of a datagram must use the same lane. Only the first one has ports, so
-            // ports are left out of the hash.
+            // All fragments of a datagram must use the same SA lane. Only the first fragment has
+            // ports, so ports are left out of the hash.
             let ports = if ip.is_fragment() || ip.has_options() {
                 0
             } else {

@@ -15,8 +15,8 @@ const V6: u32 = OVERHEAD_V6 as u32;
 
 /// Result of [`replicate_to`] for a position past the end of the flood list.
 const END: i32 = -1;
-/// Base of the failure results of [`replicate_to`], which returns `FAILED - room`. A failed attempt
-/// may still have added headroom.
+/// On failure, [`replicate_to`] returns `FAILED - room`, where `room` is the headroom in bytes. The
+/// caller needs it, because a failed attempt may still have added headroom.
 const FAILED: i32 = -2;
 
 /// Clones the frame for every target in the flood list. The list has local endpoints first, then

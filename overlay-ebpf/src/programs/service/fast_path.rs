@@ -1,5 +1,6 @@
 //! The fast path of service translation, which handles most packets: unfragmented TCP or UDP over
-//! IPv4, on a connection that has already had a packet in the current tick.
+//! IPv4, on a connection that has already had a packet in the current clock tick (about one
+//! second).
 //!
 //! It has the same effect as the slow path, but runs in a single function and does not use the
 //! [`Translation`](overlay_ebpf::abi::Translation) scratch entry.
@@ -67,8 +68,8 @@ fn translate(ctx: &TcContext, device: u32, side: Side) -> Option<Action> {
         return Some(Action::CONTINUE);
     }
     let Some(number) = connection_table::first_candidate(packet.tuple.hash()) else {
-        // There is no connection. A client's packet needs the slow path to open one. A packet to an
-        // endpoint is not a backend's reply, and stays unchanged.
+        // No connection matches. If the packet is from a client, the slow path must open one. If it
+        // is being delivered to an endpoint, it is not a backend's reply, and stays unchanged.
         return (side == Side::Backend).then_some(Action::CONTINUE);
     };
     let (now, connection) = (connection_table::now(), maps::connection(number)?);

@@ -50,7 +50,7 @@ extern "C" fn reject_packet(skb: *mut __sk_buff, scratch: *mut Translation, reje
         return Action::CONTINUE.0;
     };
     if select::destination_owner(scratch) == Owner::Endpoint {
-        // The address used to belong to a service, and now belongs to an endpoint.
+        // The destination address has been reassigned from a service to an endpoint.
         return Action::CONTINUE.0;
     }
     let ctx = TcContext::new(skb);

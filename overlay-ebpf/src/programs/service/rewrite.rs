@@ -120,8 +120,8 @@ pub fn headers<const IPV6: bool, const L4: usize>(
         let &[before] = words(ctx, at)?;
         add(change, flags | BPF_F_PSEUDO_HDR).then_some(())?;
         let &[after] = words(ctx, at)?;
-        // If the field did not change like a complete checksum, the checksum is offloaded. The
-        // helper would then ignore the port change, so skip the call.
+        // If the field did not change as a complete checksum would, the checksum is offloaded.
+        // `bpf_l4_csum_replace` would then ignore the port change, so skip the second call.
         if after % 0xffff != checksum::apply_diff(before, change) % 0xffff {
             return Some(());
         }

@@ -85,7 +85,7 @@ extern "C" fn select_connection(scratch: *mut Translation, existing: i32) -> i32
     found.0
 }
 
-/// Whether an existing connection can keep using [`Translation::backend`]. `opens` says whether the
+/// Whether an existing connection can keep using [`Translation::backend`]. `opens` is true if the
 /// packet could start a new connection instead.
 #[unsafe(no_mangle)]
 #[inline(never)]
@@ -103,8 +103,8 @@ extern "C" fn can_keep_backend(scratch: *mut Translation, existing: i32, opens: 
         if !opens.is_true() {
             return Bool::from(destination_owner(scratch) == Owner::Service);
         }
-        // A SYN that is retransmitted without a reply tries another backend. A SYN after a reply is
-        // either a duplicate or a new connection from the same port.
+        // If the backend never replied, a retransmitted SYN is sent to another backend. A SYN after
+        // a reply is either a duplicate or a new connection from the same port.
         let [client, backend] = connection.states;
         if connection.is_closed() || backend == 0 || client == FINISHED {
             return Bool::False;
