@@ -32,8 +32,8 @@ pub enum ProtocolError {
          than the Docker daemon"
     )]
     UnknownCall(String),
-    /// The body is empty. Docker retries a call in this form if the connection broke before the
-    /// response.
+    /// The request body is empty. Docker retries a call without its body if the connection broke
+    /// before the response arrived.
     #[error(
         "the {0} request has no body, because the connection to the driver was interrupted: try \
          again"
@@ -427,8 +427,8 @@ pub struct ReleaseAddress {
 }
 
 impl ReleaseAddress {
-    /// Builds the release that undoes a successful `RequestAddress`. Returns `None` if `response`
-    /// assigned no container address.
+    /// Builds the `ReleaseAddress` request that undoes a successful `RequestAddress`. Returns
+    /// `None` if `response` assigned no container address.
     pub fn for_rollback(request: &RequestAddress, response: &Value) -> Option<Self> {
         let given: IpNet = response.get("Address")?.as_str()?.parse().ok()?;
         (!request.is_gateway()).then(|| Self {

@@ -77,8 +77,11 @@ fn data_error(field: &str, location: &str, message: &str) -> ApiError {
     error
 }
 
-/// The error for a value that its own parser rejected. `serde_json` has already turned the parser's error into a string,
-/// which drops the position of the remedy. Parsers of values therefore use a fixed form: "what is wrong: what to write".
+/// Builds the API error for a field value that its type's parser rejected.
+///
+/// `serde_json` has already flattened the parser's error into a string, so the remedy is not
+/// marked. Value parsers therefore write `<problem>: <remedy>`, and the text is split at the last
+/// colon.
 fn value_error(text: &str) -> ApiError {
     let (message, remedy) = text.rsplit_once(": ").unwrap_or((text, ""));
     ApiError::new(Code::BadRequest, message, remedy)

@@ -194,7 +194,7 @@ pub struct Backup {
 }
 
 /// Request body of `POST /v1/cluster/restore`. This node becomes the first manager of the restored
-/// cluster, under a new incarnation. The response is a [`Restored`].
+/// cluster, whose incarnation (its count of restores) increases. The response is a [`Restored`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RestoreRequest {

@@ -118,7 +118,8 @@ impl ApiError {
         }
     }
 
-    /// Converts any error. The remedy is the text after [`REMEDY`], if the error writes that separator.
+    /// Converts any error. If its text contains the separator [`REMEDY`], the part after the
+    /// separator becomes the remedy.
     pub fn from_error(code: Code, error: &impl fmt::Display) -> Self {
         let message = Message::from_display(error);
         Self::new(code, message.description(), message.remedy())

@@ -61,7 +61,7 @@ pub struct Event {
     /// of some events is a free-form message.
     #[serde(default)]
     pub code: EventCode,
-    /// The code of the problem, if the event reports that a problem appeared or disappeared.
+    /// The [`ProblemCode`], if the event reports that a problem appeared or disappeared.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<ProblemCode>,
     #[serde(default)]

@@ -121,9 +121,9 @@ pub struct Sends {
     pub slot: u8,
     pub lanes: u8,
     pub age_seconds: u64,
-    /// Bytes sent, summed over all lanes.
+    /// Bytes sent, summed over all parallel SAs (lanes).
     pub bytes: u64,
-    /// Fraction of the sequence number space that the busiest lane has used, from 0 to 1.
+    /// Fraction of the ESP sequence number space that the busiest SA has used, from 0 to 1.
     pub sequence_share: f64,
 }
 

@@ -23,7 +23,8 @@ pub struct OverviewQuery {
     /// Whether this request is a refresh within a few seconds of the previous one. If so, hosts get
     /// a shorter timeout, and hosts that did not respond last time are not waited for.
     pub live: bool,
-    /// Name of a host whose lists get the full length limit, even in a large cluster.
+    /// Name of one host whose report is requested at full length. In a large cluster, the lists in
+    /// the other hosts' reports are shortened.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub focus: Option<String>,
 }
@@ -43,13 +44,14 @@ pub struct Overview {
     pub bottleneck: Option<String>,
 }
 
-/// Names of the networks that a viewer of the overview should be warned about, by reason.
+/// Names of the networks that the overview warns about, grouped by the reason for the warning.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct NetworkNames {
     pub plain: Vec<String>,
     /// Encrypted networks that allow egress, which is unencrypted.
     pub egress: Vec<String>,
-    /// Networks that are hidden from this worker, so other hosts omit them from their reports.
+    /// Networks that the requesting node, a worker, may not inspect. Other hosts omit them from
+    /// their reports.
     pub hidden: Vec<String>,
 }
 
@@ -77,8 +79,8 @@ pub struct Host {
     pub silence: Option<Problem>,
 }
 
-/// A host's report about itself. Its lists are sorted by importance, and are truncated more in
-/// larger clusters.
+/// A host's report about itself. Each list is sorted by importance and truncated. The larger the
+/// cluster, the shorter the lists.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostReport {
     pub state: State,
@@ -105,7 +107,7 @@ pub struct Load {
     /// The busiest of the underlay interfaces through which peers are reached.
     #[serde(default)]
     pub device: Option<DeviceLoad>,
-    /// Share of time spent in softirqs on the CPU that spends the most.
+    /// Percentage of time spent in softirqs, on the CPU where that percentage is highest.
     pub soft_interrupts_percent: u8,
     /// Describes the limit that the host has reached, if any.
     #[serde(default)]
@@ -139,11 +141,11 @@ pub struct Traffic {
     /// Number of links that are omitted from `links`.
     pub other_links: usize,
     pub containers: Vec<ContainerTraffic>,
-    /// Number of containers with flows that are omitted from `containers`.
+    /// Number of containers that have flows but are omitted from `containers`.
     pub other_containers: usize,
     /// The host's drop counters for the last hour.
     pub drops: Vec<Drop>,
-    /// The flows that have dropped packets.
+    /// The flows in which packets were dropped.
     pub dropped: Vec<Flow>,
     /// Packets per second that the BPF programs could not count because the flow table was full.
     pub missed_per_second: u64,
@@ -185,21 +187,23 @@ pub struct ContainerTraffic {
     pub name: String,
     pub network: String,
     pub per_second: Rates,
-    /// The encryption states of all the container's flows, including flows to unlisted partners.
+    /// The encryption states of all the container's flows, including flows whose other end is
+    /// omitted from `partners`.
     pub encryption: Vec<FlowEncryption>,
     pub partners: Vec<Partner>,
-    /// Number of partners that are omitted from `partners`.
+    /// Number of further endpoints or addresses that the container exchanges traffic with, but that
+    /// are omitted from `partners`.
     pub other_partners: usize,
 }
 
 /// An endpoint or address with which a container exchanges traffic.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Partner {
-    /// The partner's endpoint name, or its IP address if it has no name.
+    /// The endpoint name of the other end, or its IP address if it has no name.
     pub name: String,
     #[serde(default)]
     pub node: Option<String>,
-    /// The service through which the container reaches the partner, if any.
+    /// The service through which the container reaches the other end, if any.
     #[serde(default)]
     pub service: Option<String>,
     pub encryption: FlowEncryption,

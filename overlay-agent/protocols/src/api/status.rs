@@ -110,8 +110,8 @@ pub struct Encryption {
     /// Peers without live SAs. Traffic to them on encrypted networks is dropped, and never sent
     /// unencrypted.
     pub closed: Vec<ClosedPeer>,
-    /// Number of unencrypted packets of encrypted networks that a barrier dropped, outbound or
-    /// inbound.
+    /// Number of packets that were dropped, outbound or inbound, because they belong to an
+    /// encrypted network but were not encrypted.
     pub cleartext_stopped: u64,
 }
 
@@ -154,8 +154,9 @@ pub struct Nodes {
     pub ready: usize,
     pub down: usize,
     pub drained: usize,
-    /// Names of nodes whose release predates replicated records. Endpoint labels, network descriptions, services and
-    /// subnets behind endpoints are unavailable in the whole cluster until these nodes are upgraded.
+    /// Names of nodes that run a release too old for the newer record types of the cluster state.
+    /// Until these nodes are upgraded, the whole cluster cannot use endpoint labels, network
+    /// descriptions, services or subnets routed by endpoints.
     #[serde(default)]
     pub outdated: Vec<String>,
 }
@@ -241,8 +242,8 @@ pub struct Problem {
 }
 
 impl Problem {
-    /// Creates a problem without subjects. The remedy is the text after [`REMEDY`](super::REMEDY),
-    /// if `error` writes that separator.
+    /// Creates a problem that names no affected objects (subjects). If the text of `error` contains
+    /// the separator [`REMEDY`](super::REMEDY), the part after the separator becomes the remedy.
     pub fn from_error(
         severity: Severity,
         code: ProblemCode,
@@ -336,7 +337,7 @@ impl From<PathKind> for NetworkKind {
 pub struct PeerPath {
     pub network: NetworkKind,
     /// Whether the peer replies to probes. `None` if that is unknown, because the path is new or
-    /// closed.
+    /// has no live SAs.
     #[serde(default)]
     pub answers: Option<bool>,
     /// Percentage of recent probes that got no reply.

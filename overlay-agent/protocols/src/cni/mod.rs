@@ -92,7 +92,7 @@ pub struct AddRequest {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum PluginProtocol {
-    /// CNI, with the result of the previous plugins in the chain.
+    /// A CNI call. Holds the result of the previous plugins in the chain.
     Cni(specification::CniResult),
     Netavark,
 }

@@ -59,8 +59,8 @@ pub(super) fn parse_operation(call: &PluginCall) -> Result<CniOperation, ApiErro
         network_options: options,
     } = call.parse_input()?;
     let attachment = Attachment {
-        // Add a prefix, because a CNI configuration may have the same name, and its `GC` call would
-        // remove these containers as unknown.
+        // Prefix the name, because a CNI configuration may have the same name. That configuration's
+        // `GC` call would otherwise remove the endpoints of Podman's containers as unknown.
         configuration: format!("netavark {}", network.name),
         container: container_id,
         interface: options.interface_name,

@@ -64,8 +64,8 @@ enum Aliases {
     ByNetwork(BTreeMap<String, Vec<String>>),
 }
 
-/// An entry of the `portMappings` capability. The aliases exist because containerd capitalizes the
-/// field names.
+/// An entry of the `portMappings` capability. The serde aliases exist because containerd
+/// capitalizes the field names.
 #[derive(Deserialize)]
 struct CniPortMapping {
     #[serde(rename = "hostPort", alias = "HostPort")]

@@ -255,7 +255,8 @@ pub struct Kubernetes {
     /// Subnets of the previous pod network, during a migration from it.
     #[serde(deserialize_with = "subnet::deserialize_list")]
     pub former_subnets: Vec<IpNet>,
-    /// Names of members that are not Kubernetes Nodes. Any other member without a Node is evicted.
+    /// Names of overlay cluster members that are not Kubernetes Nodes. Any other member that has no
+    /// Kubernetes Node object is evicted.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub external_members: Vec<NodeName>,
 }

@@ -51,8 +51,8 @@ pub enum ForwardTarget<'a> {
     /// names, endpoint names with one of the `search` domains appended, and reverse lookups in the
     /// networks' subnets.
     Host { search: &'a [Name] },
-    /// Docker's embedded DNS server in the container. It has its own names of every kind, so all
-    /// unmatched queries are forwarded.
+    /// Docker's embedded DNS server in the container. It also resolves single-label names and
+    /// reverse lookups, so every query that matches no endpoint is forwarded.
     Docker,
 }
 
@@ -272,7 +272,8 @@ pub fn handle_query(
             QueryVerdict::Forward(query)
         }
         NameLookup::NotFound => query.name_not_found(),
-        // NXDOMAIN makes the client continue with the bare name, which resolves to the endpoint.
+        // NXDOMAIN makes the client retry without the search domain, and that name resolves to the
+        // endpoint.
         NameLookup::NotAuthoritative
             if !is_zone_record_type(query_type)
                 && is_search_expansion(names, scope, search, name) =>

@@ -32,7 +32,7 @@ pub fn hides_iptables_matches(listing: &[Value]) -> bool {
     statements
         .filter_map(|statement| statement.get("xt"))
         .any(|xt| {
-            // Before version 1.0.6, nft omits the name too.
+            // Before version 1.0.6, nft omits the match's name as well as its parameters.
             let name = xt["name"].as_str();
             name.is_none_or(|name| matches!(name, "comment" | "conntrack" | "mark" | "state"))
         })

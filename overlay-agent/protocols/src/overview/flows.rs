@@ -39,9 +39,9 @@ impl FlowFilters {
     /// Selects up to `max_flows` flows for `host` to report. Also returns the number of matching
     /// flows that were omitted.
     ///
-    /// The host at the other end may see a different verdict, and only the client's host knows the
-    /// service. Flows that might match after merging are therefore appended after the direct
-    /// matches.
+    /// A flow that does not match on this host may still match once the reports of both ends are
+    /// merged: the other host may have dropped packets, and only the client's host knows the
+    /// service. Such flows are appended after the direct matches.
     pub fn select<'a>(
         &self,
         flows: impl Iterator<Item = &'a Flow>,
@@ -179,8 +179,8 @@ pub fn merge<'a>(counted: impl IntoIterator<Item = (&'a str, Flow)>) -> Vec<Flow
 /// other end.
 fn merge_into(known: &mut Flow, mut reported: Flow, host: &str) {
     if known.client.address != reported.client.address {
-        // The reports disagree on the roles, because one host missed the start of the connection.
-        // Prefer the report that knows the service, or that did not guess.
+        // The reports disagree on which end is the client, because one host missed the start of the
+        // connection. Prefer the report that knows the service, or that did not guess.
         let swapped = if reported.service.is_some() || known.guessed && !reported.guessed {
             &mut *known
         } else {

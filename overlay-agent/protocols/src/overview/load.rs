@@ -13,9 +13,9 @@ use crate::api::{
 
 /// Utilization at or above which a link or a CPU counts as saturated.
 const SATURATION_PERCENT: u8 = 80;
-/// Queues count as overloaded from this drop rate, provided that at least one in
-/// [`MAX_PACKETS_PER_DROP`] packets is dropped. A few drops are normal, because drivers also count
-/// frames of unknown protocols.
+/// Minimum drop rate at which an interface's queues count as overloaded. In addition, at least one
+/// in [`MAX_PACKETS_PER_DROP`] packets must be dropped. A few drops are normal, because drivers
+/// also count frames of unknown protocols.
 const MIN_DROPS_PER_SECOND: u64 = 10;
 const MAX_PACKETS_PER_DROP: u64 = 1000;
 

@@ -65,8 +65,8 @@ pub fn flow_limit(hosts: usize) -> usize {
     (10 * MAX_FLOWS / hosts.max(1)).clamp(10, MAX_FLOWS)
 }
 
-/// Returns a warning that `host`'s rates are too low, if its full flow table leaves packets
-/// uncounted.
+/// Returns a warning that the rates reported by `host` are underestimated, if packets went
+/// uncounted because its flow table is full.
 pub fn uncounted_packets_warning(host: &str, per_second: u64) -> Option<Problem> {
     (per_second > 0).then(|| Problem {
         severity: Severity::Warning,

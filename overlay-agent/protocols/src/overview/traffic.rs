@@ -10,7 +10,8 @@ use crate::api::{
     overview::{ContainerTraffic, Partner, Rates},
 };
 
-/// Maximum number of communication partners that are listed for each container.
+/// Maximum number of endpoints or addresses that are listed as the other ends of one container's
+/// traffic.
 const MAX_LISTED_PARTNERS: usize = 8;
 
 /// Sums the flows for each container on `host`. The result is sorted by descending byte rate.

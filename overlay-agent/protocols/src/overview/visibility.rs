@@ -1,9 +1,9 @@
 //! Decides which information a host may share with the node that sent an overview request.
 //!
-//! A worker may not see inside a network that has constraints, unless the worker has addresses in
-//! that network. The decision uses the code and the subjects of a problem or an event, and never
-//! its text. It fails closed: while any network is hidden, a host shares only problems and events
-//! that provably do not concern a hidden network.
+//! A network with node constraints is hidden from a worker, unless the worker has addresses in that
+//! network. Whether a problem or an event is shared depends on its code and on the objects that it
+//! names (its subjects), never on its text. The check fails closed: while any network is hidden, a
+//! host shares only problems and events that provably do not concern a hidden network.
 
 use std::collections::BTreeSet;
 
@@ -55,9 +55,9 @@ impl Visibility {
         self.hidden.iter()
     }
 
-    /// Hides a network that had constraints and was removed. Call this before checking events that
-    /// are older than the removal, because the view then lacks the network or has a new one with
-    /// the same name.
+    /// Hides a removed network that had node constraints. Call this before checking events from
+    /// before the removal. The cluster view cannot decide for those events, because it lacks the
+    /// network or has a new one with the same name.
     pub fn hide_removed(&mut self, network: &str) {
         if self.restricted {
             self.visible.remove(network);

@@ -29,8 +29,9 @@ pub fn nftables_listing(bytes: &[u8]) -> bool {
     })
 }
 
-/// Checks that an accept rule is in place once it is inserted at its position, so that the agent never keeps moving it.
-/// Returns whether the chain `FORWARD` has rules.
+/// Inserts the agent's accept rules at their computed positions, and checks that they then count as
+/// correctly placed. Otherwise the agent would move them endlessly. Returns whether the chain
+/// `FORWARD` has rules.
 fn check_decisions(mut table: Table) -> bool {
     let path = EgressPath {
         gateway: "ovlg7".into(),

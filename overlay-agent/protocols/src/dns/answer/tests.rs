@@ -189,8 +189,8 @@ fn dotted_names_and_zone_queries_are_forwarded() {
     assert!(is_forwarded(".", RecordType::NS));
     assert!(is_forwarded("com.", RecordType::DS));
     assert!(is_forwarded("com.", RecordType::NS));
-    // Host queries for single-label names are not forwarded, so an upstream cannot impersonate an
-    // endpoint.
+    // Address and alias queries for single-label names are not forwarded, so an upstream resolver
+    // cannot impersonate an endpoint.
     for query_type in [
         RecordType::A,
         RecordType::HTTPS,
