@@ -248,8 +248,8 @@ fn readdressed_hosts_resume_traffic_without_nonce_reuse() -> Result<()> {
 #[test]
 fn rotations_under_load_cause_no_loss_or_duplicates() -> Result<()> {
     const PAUSE: Duration = Duration::from_secs(5);
-    // Run this many rotations back to back, and then as many again with pauses. Each takes ten
-    // seconds in an emulated VM.
+    // The test runs this number of key rotations back to back, and then the same number with
+    // pauses. Each rotation takes ten seconds in an emulated VM.
     let rotations: u64 = match std::env::var("OVERLAY_ROTATIONS") {
         Ok(number) => number.parse().context("OVERLAY_ROTATIONS")?,
         Err(_) => 2,
@@ -307,7 +307,7 @@ fn rotations_under_load_cause_no_loss_or_duplicates() -> Result<()> {
         "{lost} TCP segments were lost, and {baseline_loss} without a rotation"
     );
     assert_encrypted(&wire)?;
-    // Bits 4 to 11 of the SPI hold the slot number.
+    // Bits 4 to 11 of the SPI hold the number of the key slot.
     let slots: BTreeSet<u32> = wire.esp_headers().map(|esp| esp.spi >> 4 & 0xff).collect();
     ensure!(
         slots.len() as u64 > completed,
@@ -335,8 +335,8 @@ fn killing_agents_during_a_rotation_loses_no_packets() -> Result<()> {
     let capture = cluster.lab.capture()?;
     let echo = UdpEcho::start(cluster.lab.netns("b")?, cluster.lab.ip("b", "blue")?, 7)?;
     let stream = Stream::start(cluster.lab.netns("a")?, echo.address, 50, 200, PAYLOAD)?;
-    // First kill the agents outside a rotation. The kernel keeps forwarding, and the restarted
-    // agent adopts its state.
+    // First kill the agents while no key rotation is running. The kernel keeps forwarding, and each
+    // restarted agent takes over the existing kernel state.
     for node in [1, 2] {
         cluster.agent_mut(node)?.kill()?;
         thread::sleep(Duration::from_secs(1));
@@ -373,8 +373,8 @@ fn new_leader_completes_an_interrupted_rotation() -> Result<()> {
         .into_iter()
         .collect::<Result<Vec<_>>>()?;
     let capture = cluster.lab.capture()?;
-    // The first delay hits the rotation while the epoch is staged, and the second after it is
-    // activated.
+    // With the first delay (in milliseconds), the leader is killed while the new key epoch is
+    // staged. With the second, it is killed after the epoch has been activated.
     for after in [100, 5000] {
         let leader = eventually(SETTLE_TIMEOUT, || cluster.leader(1))?;
         let before = cluster.epoch(leader)?;

@@ -190,8 +190,8 @@ fn drift_is_repaired_without_leaking_cleartext() -> Result<()> {
     )?;
     ensure!(lab.ping("a", "b", "red")?.run()?.received == 0);
 
-    // A deleted outbound SA must not be reinstalled either. The peer stays closed, and the reason
-    // is reported.
+    // A deleted outbound SA must not be reinstalled with the same key, because it would reuse
+    // nonces. Traffic to the peer stays blocked, and the reason is reported.
     let since = Instant::now();
     inject_drift(&lab, node, "ip xfrm state deleteall src SELF dst PEER")?;
     watch.wait_for_line(

@@ -30,7 +30,8 @@ const GOSSIP_PORT: u16 = 7790;
 const SINK_PORT: u16 = 9999;
 /// Maximum growth of the target agent's memory in bytes, regardless of the flood's duration.
 const MEMORY_TOLERANCE: u64 = 4 << 20;
-/// Number of datagrams sent to a suspended agent. This exceeds its socket's receive buffer.
+/// Number of datagrams sent to a suspended agent. They are more than its socket's receive buffer
+/// can hold.
 const BURST: u64 = 8000;
 
 #[test]
@@ -45,8 +46,8 @@ fn floods_are_counted_and_cause_no_memory_growth_or_false_failure() -> Result<()
     let sink = UdpSink::start(cluster.lab.netns("a")?, SINK_PORT, "eth0", &[])?;
     let (_echo, stream) = cluster.start_stream("b", "a", "blue")?;
 
-    // Scrape the target first here and last below, so that the target's measurement interval
-    // contains the peer's.
+    // Scrape the flooded node's metrics before the peer's here, and after the peer's at the end.
+    // Its counters then cover every datagram that the peer counts as sent.
     let before = Metrics::scrape(&cluster, TARGET)?;
     let peer_before = Metrics::scrape(&cluster, PEER)?;
     let memory_before = cluster.agent(TARGET)?.anon_rss_bytes()?;
@@ -216,7 +217,8 @@ struct Flooder {
     vxlan: Vec<u8>,
     /// A datagram that the peer has sent to the target.
     replayed: Vec<u8>,
-    /// A datagram with the peer's header and an unused counter, so that only its authentication tag is wrong.
+    /// A gossip datagram with the peer's header and an unused counter, so that only its
+    /// authentication tag is wrong.
     forged: Vec<u8>,
 }
 

@@ -1,5 +1,5 @@
-//! Tests the flowtable fast path, in which the kernel caches the route of encrypted packets per
-//! slot and lane. Removing any state that the cache depends on must neither leak cleartext nor
+//! Tests the flowtable fast path, in which the kernel caches the route of encrypted packets per key
+//! slot and SA lane. Removing any state that the cache depends on must neither leak cleartext nor
 //! cause additional packet loss.
 
 use std::{fs, time::Duration};
@@ -56,7 +56,8 @@ fn slow_path_is_taken_once_per_slot_and_lane() -> Result<()> {
     lab.activate(2, 2)?;
     lab.retire(1)?;
     assert_flows_cached(&lab).context("after a change of keys")?;
-    // Expire the lease, as happens when no agent has renewed it for a minute.
+    // Expire the lease that enables the flowtable fast path, as happens when no agent has renewed
+    // the lease for a minute.
     maps::expire_flow_lease(lab.node(1)?)?;
     let slow_path = count_slow_path_packets(&lab)?;
     ensure!(

@@ -1,5 +1,5 @@
-//! Tests that TCP and non-TCP traffic use separate lanes, and arrive on separate xfrm interfaces
-//! after decryption.
+//! Tests that TCP and non-TCP traffic use separate SA lanes (parallel SAs to one peer), and arrive
+//! on separate xfrm interfaces after decryption.
 
 use anyhow::{Result, ensure};
 use overlay_core::dataplane::objects::{DATAGRAM_DEVICE, XFRM_DEVICE};

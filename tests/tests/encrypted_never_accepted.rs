@@ -38,8 +38,9 @@ use overlay_tests::{
 };
 
 const BLUE: u32 = 4096;
-/// The VNI of an unencrypted network. The fixture adds its endpoints manually, because a stock node
-/// cannot have both an unencrypted and an encrypted network.
+/// The VNI of an unencrypted network. The fixture adds its endpoints manually, because a lab node
+/// that uses the stock kernel's VXLAN and IPsec cannot have both an unencrypted and an encrypted
+/// network.
 const GREEN: u32 = 4097;
 /// The VNI of an encrypted network in which the peer has no endpoint.
 const RED: u32 = 4098;
@@ -295,8 +296,8 @@ fn check_cleartext_dropped(fixture: &InjectionFixture) -> Result<()> {
     fixture.assert_ping_works()
 }
 
-/// CVE-2023-28840: Docker dropped cleartext VXLAN of an encrypted network with a firewall rule, so an administrator's
-/// earlier accept rule let injected frames through.
+/// CVE-2023-28840: Docker relied on a firewall rule to drop cleartext VXLAN for an encrypted
+/// network, so an administrator's earlier accept rule let injected frames through.
 #[test]
 fn cleartext_for_encrypted_network_is_dropped_despite_accept_rules() -> Result<()> {
     for (family, xdp) in [
@@ -314,8 +315,8 @@ fn cleartext_for_encrypted_network_is_dropped_despite_accept_rules() -> Result<(
     Ok(())
 }
 
-/// CVE-2023-28842: Docker accepted cleartext VXLAN for an encrypted network until the network had a peer on another
-/// node. The first state in this test is such a node without peers.
+/// CVE-2023-28842: Docker accepted cleartext VXLAN for an encrypted network until the network had a
+/// peer on another node. This test therefore starts with a node that has no peers.
 #[test]
 fn cleartext_is_dropped_during_start_stop_and_restart() -> Result<()> {
     let mut fixture = InjectionFixture::new(Family::V4, "native")?;

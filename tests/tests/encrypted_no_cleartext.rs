@@ -1,6 +1,7 @@
 //! Tests that frames of an encrypted network never leave a host unencrypted, whichever kernel state
-//! is removed under traffic. Each of the three barriers must be sufficient alone, and the next
-//! apply must repair the damage.
+//! is removed under traffic. Each of the three barriers against cleartext (`endpoint_tx`, the XFRM
+//! block policy and `underlay_audit`) must be sufficient alone, and the next apply must repair the
+//! damage.
 
 use std::{
     fs::File,
@@ -182,8 +183,8 @@ fn deleting_map_entries_leaks_nothing_and_is_repaired() -> Result<()> {
     fixture.finish()
 }
 
-/// CVE-2023-28841: Docker sent cleartext when its firewall rules were missing. `vm_modules` covers the cause in that
-/// advisory, a missing kernel module.
+/// CVE-2023-28841: Docker sent cleartext when its firewall rules were missing. In that advisory,
+/// the cause was a missing kernel module, which the `vm_modules` tests cover.
 #[test]
 fn deleting_devices_and_rules_leaks_nothing_and_is_repaired() -> Result<()> {
     let mut fixture = AttackFixture::start(Family::V4)?;
@@ -201,8 +202,8 @@ fn deleting_devices_and_rules_leaks_nothing_and_is_repaired() -> Result<()> {
     fixture.finish()
 }
 
-/// A killed apply leaves a partial configuration. The steps are ordered so that no partial
-/// configuration leaks cleartext, and the next apply can complete it.
+/// Killing `overlay dataplane apply` leaves a partial configuration. Its steps are ordered so that
+/// no partial configuration leaks cleartext, and the next apply can complete the configuration.
 #[test]
 fn an_apply_killed_at_any_moment_leaks_nothing_and_is_repaired() -> Result<()> {
     const KILLS: u32 = 8;

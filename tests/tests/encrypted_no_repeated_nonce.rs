@@ -149,7 +149,7 @@ fn wait_for_idle_sas(netns: &Netns, own: IpAddr) -> Result<BTreeMap<u32, Outboun
     })
 }
 
-/// Returns the number of lanes that sent at least `packets` packets.
+/// Returns the number of SA lanes (parallel SAs to the peer) that sent at least `packets` packets.
 fn count_busy_lanes(sent: &SentEsp, packets: usize) -> usize {
     (0..LANES)
         .map(|lane| sent.sequences(spi(1, lane)).len())
@@ -167,7 +167,7 @@ fn spi(slot: u8, lane: u8) -> u32 {
     .spi()
 }
 
-/// Runs `flows` concurrent TCP transfers, so that the traffic uses several lanes.
+/// Runs `flows` concurrent TCP transfers, so that the traffic uses several SA lanes.
 fn run_parallel_transfers(lab: &Lab, to: IpAddr, flows: usize, length: usize) -> Result<()> {
     let (a, b) = (lab.netns("a")?, lab.netns("b")?);
     thread::scope(|scope| {

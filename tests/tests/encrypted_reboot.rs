@@ -44,8 +44,8 @@ fn send_to_all(text: &[u8]) {
     }
 }
 
-/// Simulates a reboot of node 1 without starting its agent. If `unit` is given, it runs before the
-/// default routes are restored.
+/// Simulates a reboot of node 1 without starting its agent. If the systemd unit `unit` is given, it
+/// runs before the default routes are restored.
 fn reboot(cluster: &mut Cluster, unit: Option<RoutesUnit>) -> Result<()> {
     if cluster.agent(1)?.is_running() {
         cluster.agent_mut(1)?.kill()?;

@@ -100,8 +100,8 @@ fn all_traffic_passes_as_esp_over_ipv6() -> Result<()> {
     check_all_traffic(Family::V6)
 }
 
-/// Checks that traffic passes as ESP in UDP, with one source port per lane. No agent is running,
-/// because `apply` has exited.
+/// Checks that traffic passes as ESP in UDP, with one source port per SA lane. No agent is running,
+/// because `overlay dataplane apply` has exited.
 fn check_esp_in_udp(family: Family, xdp: &str) -> Result<()> {
     const PORT: u16 = 4500;
     let spec = pair(family)

@@ -42,8 +42,8 @@ fn installed_sas(cluster: &Cluster) -> Result<BTreeSet<(Sa, String)>> {
     Ok(all)
 }
 
-/// CVE-2024-28860: Cilium used one key for the tunnels of all nodes. Their sequence numbers collided, which repeats
-/// AES-GCM nonces and lets a packet for one node be replayed to another.
+/// CVE-2024-28860: Cilium used one key for the tunnels of all nodes. The tunnels' sequence numbers
+/// collided, which repeated AES-GCM nonces and let a packet for one node be replayed to another.
 #[test]
 fn no_two_sas_share_a_key_across_nodes_directions_lanes_and_epochs() -> Result<()> {
     let containers = ["a", "b", "c"];

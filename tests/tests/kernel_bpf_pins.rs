@@ -1235,8 +1235,8 @@ fn feature_probes_match_the_kernel_version() {
             .block_on(redirect_peer::scrubs_packets())
             .unwrap();
         println!("bpf_redirect_peer scrubs: {scrubs}");
-        // Stable kernels before 6.16 may or may not have this behaviour, which is why the agent
-        // probes for it.
+        // Stable kernels before 6.16 may or may not scrub packet metadata in `bpf_redirect_peer`,
+        // which is why the agent probes for this behaviour.
         assert!(scrubs || release < (6, 16));
     });
 }

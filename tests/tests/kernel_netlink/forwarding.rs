@@ -81,8 +81,8 @@ fn per_device_forwarding_is_restored_with_the_global_sysctl() {
         sysctl::write(GLOBAL_FORWARDING, "0").unwrap();
         host.execute(&set).await.unwrap();
         assert!(forwarding_sysctls().values().all(|value| value == "1"));
-        // Only the global sysctl may be observed. The next apply would restore any other sysctl in
-        // this result.
+        // `observe` must report only the global sysctl. If it reported a per-device sysctl too, the
+        // next apply would restore that sysctl's original value.
         let observed = host.observe().await.unwrap();
         assert_eq!(
             observed.sysctls,

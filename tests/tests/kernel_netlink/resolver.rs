@@ -38,7 +38,8 @@ pub fn vni(number: u32) -> Vni {
     Vni::new(number).unwrap()
 }
 
-/// Returns test names: `web` exists in the networks blue and green, and `db` only in green.
+/// Returns the DNS names for the tests: `web` exists in the networks blue and green, and `db` only
+/// in green.
 pub fn names() -> DnsNamesBuilder {
     let mut names = DnsNamesBuilder::default();
     for (number, name, subnet) in [

@@ -295,7 +295,7 @@ fn endpoints_resolve_while_embedded_dns_is_slow_or_down() {
             for transport in [DnsTransport::Udp, DnsTransport::Tcp] {
                 let started = Instant::now();
                 assert_eq!(resolve(&netns, transport, name).await, failure, "{name}");
-                // The default timeout would be 4.5 seconds.
+                // The query must fail sooner than the default timeout of 4.5 seconds.
                 assert!(started.elapsed() < Duration::from_secs(4), "{name}");
                 assert_eq!(
                     resolve(&netns, transport, "web.").await,

@@ -54,8 +54,8 @@ pub fn rows() -> Vec<Row> {
     [rows, layer3].concat()
 }
 
-/// Converts a row for a layer 3 device by removing the Ethernet header. Returns `None` for non-IP
-/// frames, and for packets shorter than the 14 bytes that `BPF_PROG_TEST_RUN` requires.
+/// Converts a test case for a layer 3 device by removing the Ethernet header. Returns `None` for
+/// non-IP frames, and for packets shorter than the 14 bytes that `BPF_PROG_TEST_RUN` requires.
 fn without_ethernet(row: &Row) -> Option<Row> {
     let ip = matches!(row.packet[12..14], [0x08, 0x00] | [0x86, 0xdd]);
     (ip && row.packet.len() >= 28).then(|| Row {
@@ -149,8 +149,8 @@ fn ethernet_rows() -> Vec<Row> {
     rows
 }
 
-/// Rows for a VXLAN port that is shared with other software. That software's VNIs do not belong to
-/// any overlay network.
+/// Test cases for a VXLAN port that is shared with other software. That software's VNIs do not
+/// belong to any overlay network.
 fn shared_port_rows() -> Vec<Row> {
     let forged = out4(
         NON_PEER4,
@@ -202,8 +202,8 @@ fn shared_port_rows() -> Vec<Row> {
         .collect()
 }
 
-/// Rows for ESP that XFRM produced from a local process's packet. Packets in `BPF_PROG_TEST_RUN`
-/// always have a socket, so they look locally generated.
+/// Test cases for ESP that XFRM produced from a local process's packet. Packets in
+/// `BPF_PROG_TEST_RUN` always have a socket, so they look locally generated.
 fn local_socket_esp_rows() -> Vec<Row> {
     let v4 = Ipv4Fields::default();
     let esp = |spi: u32| [&spi.to_be_bytes()[..], &[0, 0, 0, 9], &[0x5a; 60]].concat();
@@ -298,8 +298,8 @@ fn local_socket_esp_rows() -> Vec<Row> {
         .collect()
 }
 
-/// Rows for packets that `endpoint_tx` passed to XFRM. Such a packet must be ESP or be dropped,
-/// regardless of its contents and of the state of the maps.
+/// Test cases for packets that `endpoint_tx` passed to XFRM. Such a packet must be ESP or be
+/// dropped, regardless of its contents and of the state of the maps.
 fn xfrm_bound_rows() -> Vec<Row> {
     const MARK: u32 = 0x6120_00a7;
     let states: [(&str, Change); 6] = [
@@ -421,7 +421,7 @@ fn xfrm_bound_rows() -> Vec<Row> {
     rows
 }
 
-/// Rows for traffic that the overlay did not generate.
+/// Test cases for traffic that the overlay did not generate.
 fn unrelated_traffic_rows() -> Vec<Row> {
     let v4 = Ipv4Fields::default();
     let encrypted = datagram(ENCRYPTED);
@@ -511,8 +511,8 @@ fn unrelated_traffic_rows() -> Vec<Row> {
     ]
 }
 
-/// Rows for fragments, IP options and extension headers, which could hide the UDP port from the
-/// filter.
+/// Test cases for fragments, IP options and extension headers, which could hide the UDP port from
+/// `underlay_audit`.
 fn obscured_port_rows() -> Vec<Row> {
     let encrypted = datagram(ENCRYPTED);
     let first = Ipv4Fields {

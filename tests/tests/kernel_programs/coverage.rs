@@ -1,5 +1,5 @@
-//! Checks the coverage of the test tables. Every drop reason must be produced by a row or be listed
-//! here with an explanation.
+//! Checks the coverage of the BPF programs' test tables. Every drop reason must be produced by a
+//! test case or be listed here with an explanation.
 
 use std::collections::BTreeSet;
 
@@ -12,8 +12,8 @@ const NEVER_ACCEPTED_SOURCE: &str = include_str!("../encrypted_never_accepted.rs
 /// Source code of the tests that populate the service maps and track connections.
 const SERVICES_SOURCE: &str = include_str!("../plain_services.rs");
 
-/// Drop reasons that no table row can produce. Each entry has an explanation and, if another test
-/// covers the reason, that test's source code.
+/// Drop reasons that no test case in the tables can produce. Each entry has an explanation and, if
+/// another test covers the reason, that test's source code.
 const TESTED_ELSEWHERE: [(DropReason, &str, Option<&str>); 8] = [
     (
         DropReason::ServiceNoPort,

@@ -25,7 +25,7 @@ fn padded(frame: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// Builds an ICMPv6 echo request from C to A with the given IP addresses.
+/// Builds an ICMPv6 echo request from endpoint C to endpoint A with the given IP addresses.
 fn packet6_between(source: Ip6, destination: Ip6) -> Vec<u8> {
     let message = frames::icmpv6(source, destination, (128, 0), [1, 2, 0, 1], &[0x5a; 56]);
     let packet = frames::ipv6(source, destination, ICMPV6, &message);
@@ -130,8 +130,8 @@ pub fn rows() -> Vec<Row> {
     rows
 }
 
-/// Rows for the reserved bits of the VXLAN header, which a receiver must ignore (RFC 7348 section
-/// 5).
+/// Test cases for the reserved bits of the VXLAN header, which a receiver must ignore (RFC 7348
+/// section 5).
 fn reserved_bit_rows() -> Vec<Row> {
     let mut rows = Vec::new();
     for from in [C, D] {
@@ -250,9 +250,9 @@ fn ecn_rows() -> Vec<Row> {
     rows
 }
 
-/// Rows for GSO packets. `BPF_PROG_TEST_RUN` sets no GSO type, so the kernel refuses to remove
-/// their headers. The rows can only check the rewritten Ethernet header and that the packet is
-/// dropped.
+/// Test cases for GSO packets. `BPF_PROG_TEST_RUN` sets no GSO type, so the kernel refuses to
+/// remove their headers. The cases can only check the rewritten Ethernet header and that the packet
+/// is dropped.
 fn gso_rows() -> Vec<Row> {
     [C, D]
         .into_iter()

@@ -22,12 +22,12 @@ fn tx(name: impl Into<String>, packet: &[u8]) -> Row {
 }
 
 /// Computes the packet mark that selects the XFRM policy, for the default mark layout. Bits 16 to
-/// 19 hold the lane, bits 20 to 27 hold the slot, and the other bits are fixed.
+/// 19 hold the SA lane, bits 20 to 27 hold the key slot, and the other bits are fixed.
 pub fn xfrm_mark(slot: u8, lanes: u8, hash: u32) -> u32 {
     0x6000_00a7 | (u32::from(slot) << 4 | u32::from(flow::lane(hash, lanes))) << 16
 }
 
-/// Returns two rows that expect `inner` to be encapsulated for the node of `to`: one on the
+/// Returns two test cases that expect `inner` to be encapsulated for the node of `to`: one on the
 /// unencrypted network and one on the encrypted network.
 fn expect_encapsulated(name: &str, to: TestEndpoint, inner: &Inner) -> [Row; 2] {
     let over6 = to.mac == D.mac;
@@ -213,7 +213,7 @@ fn local_delivery_rows() -> Vec<Row> {
     rows
 }
 
-/// Rows for frames addressed to the old MAC of a container that was recreated with a new MAC.
+/// Test cases for frames addressed to the old MAC of a container that was recreated with a new MAC.
 fn stale_mac_rows() -> Vec<Row> {
     let stale = |inner: &Inner| {
         let mut frame = inner.frame.clone();
@@ -325,8 +325,8 @@ fn unreachable_peer_rows() -> Vec<Row> {
     ]
 }
 
-/// A row whose input and expected output are literal bytes, so that a bug in the packet builders
-/// cannot hide a bug in the BPF program.
+/// A test case whose input and expected output are literal bytes, so that a bug in the packet
+/// builders cannot hide a bug in the BPF program.
 fn literal_byte_rows() -> Vec<Row> {
     let lldp = [
         0x02, 0x42, 0x0a, 0x00, 0x09, 0x04, // destination: C

@@ -1,5 +1,5 @@
-//! Tests ESP in UDP (RFC 3948). On ingress, the UDP header is removed. On egress, the audit must
-//! not mistake the packet for cleartext.
+//! Tests ESP in UDP (RFC 3948). On ingress, the UDP header is removed. On egress, `underlay_audit`
+//! must not mistake the packet for cleartext.
 
 use overlay_ebpf::abi::SaDirection;
 use overlay_tests::testrun::{
@@ -141,7 +141,8 @@ fn peer4_esp(ip: &Ipv4Fields, payload: &[u8]) -> Vec<u8> {
     from4(REMOTE4, LOCAL4, ip, ESP, payload)
 }
 
-/// Rows for other traffic on the ESP-in-UDP port, such as IKE and NAT keep-alives, which must pass.
+/// Test cases for other traffic on the ESP-in-UDP port, such as IKE and NAT keep-alives, which must
+/// pass.
 fn pass_rows() -> Vec<Row> {
     let v4 = Ipv4Fields::default();
     let options = Ipv4Fields {

@@ -13,7 +13,7 @@ use overlay_tests::testrun::{
 
 use super::common::*;
 
-/// The ifindex of the container side of A's device, where the capture listens.
+/// The ifindex of endpoint A's interface inside its container, where the test captures packets.
 const AT_A: u32 = device::A + 100;
 const AT_B: u32 = device::B + 100;
 const AT_ENCRYPTED_B: u32 = device::ENCRYPTED_B + 100;

@@ -41,7 +41,7 @@ fn endpoint_key(vni: u32, host: TestEndpoint) -> EndpointKey {
     }
 }
 
-/// Returns a row that sends `inner` from A to C on the encrypted network.
+/// Returns a test case that sends `inner` from endpoint A to C on the encrypted network.
 fn encrypted_tx_row(inner: &Inner) -> Row {
     row("a frame for a peer", program::ENDPOINT_TX)
         .packet(inner.frame.clone())
@@ -51,7 +51,7 @@ fn encrypted_tx_row(inner: &Inner) -> Row {
         .sent(PEER4, inner.frame.len())
 }
 
-/// Returns a row that sends `inner` from A to C on the unencrypted network.
+/// Returns a test case that sends `inner` from endpoint A to C on the unencrypted network.
 fn plain_tx_row(inner: &Inner) -> Row {
     row("a plain frame for a peer", program::ENDPOINT_TX)
         .packet(inner.frame.clone())
@@ -60,7 +60,7 @@ fn plain_tx_row(inner: &Inner) -> Row {
         .sent(PEER4, inner.frame.len())
 }
 
-/// Returns a row that receives `inner` from C for A on the unencrypted network.
+/// Returns a test case that receives `inner` from endpoint C for A on the unencrypted network.
 fn plain_rx_row(inner: &Inner) -> Row {
     row("a frame from a peer", program::UNDERLAY_RX)
         .packet(vxlan_from_peer4(PLAIN, &inner.frame))
@@ -68,8 +68,8 @@ fn plain_rx_row(inner: &Inner) -> Row {
         .received(PEER4, inner.frame.len())
 }
 
-/// Returns a row with the same input as `before` and with `change` applied to the maps. The caller
-/// adds the expected result.
+/// Returns a test case with the same input as `before` and with `change` applied to the maps. The
+/// caller adds the expected result.
 fn same_packet_after(before: &Row, name: &str, change: impl FnOnce(&mut MapFixture)) -> Row {
     row(name, before.program)
         .packet(before.packet.clone())
@@ -77,7 +77,8 @@ fn same_packet_after(before: &Row, name: &str, change: impl FnOnce(&mut MapFixtu
         .with_maps(change)
 }
 
-/// Returns pairs of rows that give the expected result for one frame before and after a map change.
+/// Returns pairs of test cases that give the expected result for one frame before and after a map
+/// change.
 fn map_change_cases() -> Vec<(Row, Row)> {
     let mut changes = Vec::new();
     for (to_c, from_c) in [
@@ -188,8 +189,8 @@ fn map_changes_invalidate_cached_flows() {
         for (before, after) in map_change_cases() {
             let name = &after.name;
             harness.check(&before).unwrap();
-            // Change the maps without advancing the generation. The stale result proves that the
-            // flow was cached.
+            // Change the maps without advancing the generation counter, which would invalidate the
+            // flow cache. The stale result proves that the flow was cached.
             harness
                 .fill_without_generation_bump(&after.fixture)
                 .unwrap();

@@ -13,7 +13,7 @@ fn tx(name: impl Into<String>, packet: Vec<u8>) -> Row {
     row(name, program::ENDPOINT_TX).packet(packet)
 }
 
-/// Returns a row that expects `inner` to be encapsulated unchanged for the IPv4 peer.
+/// Returns a test case that expects `inner` to be encapsulated unchanged for the IPv4 peer.
 fn expect_encapsulated(name: &str, inner: &Inner) -> Row {
     tx(name, inner.frame.clone())
         .redirects(outer4(TO_NIC4, PLAIN, inner))
@@ -197,7 +197,7 @@ pub fn rows() -> Vec<Row> {
     rows
 }
 
-/// Returns the flow hash of an IPv4 packet from A to C whose ports are not available.
+/// Returns the flow hash of an IPv4 packet from endpoint A to C whose ports are not available.
 fn portless_hash4(protocol: u8) -> u32 {
     debug_assert_ne!(protocol, ICMP);
     overlay_ebpf::packet::flow::hash_v4(A.ip4, C.ip4, protocol, 0)

@@ -27,7 +27,8 @@ fn frame(to: Mac, source: Ip6, destination: Ip6, message: &[u8]) -> Vec<u8> {
     frames::ethernet(to, A.mac, IPV6, &packet)
 }
 
-/// Builds a neighbour solicitation from A, with A's MAC in the source link-layer address option.
+/// Builds a neighbour solicitation from endpoint A, with A's MAC in the source link-layer address
+/// option.
 fn solicit(source: Ip6, target: Ip6) -> Vec<u8> {
     let option = frames::link_layer_option(1, A.mac);
     solicit_with(source, target, &option)
@@ -39,7 +40,7 @@ fn solicit_with(source: Ip6, target: Ip6, options: &[u8]) -> Vec<u8> {
     frame(frames::group_mac(group), source, group, &message)
 }
 
-/// Builds the neighbour advertisement that A should receive in response to a solicitation.
+/// Builds the neighbour advertisement that endpoint A should receive in response to a solicitation.
 fn advertisement_to_a(owner: Mac, target: Ip6, destination: Ip6, flags: u8) -> Vec<u8> {
     let option = frames::link_layer_option(2, owner);
     let message = frames::advertisement(target, destination, target, flags, &option);
@@ -47,7 +48,7 @@ fn advertisement_to_a(owner: Mac, target: Ip6, destination: Ip6, flags: u8) -> V
     frames::ethernet(A.mac, owner, IPV6, &packet)
 }
 
-/// Builds a neighbour advertisement from A to C.
+/// Builds a neighbour advertisement from endpoint A to endpoint C.
 fn advertise(source: Ip6, target: Ip6) -> Vec<u8> {
     let option = frames::link_layer_option(2, A.mac);
     let message = frames::advertisement(source, C.ip6, target, SOLICITED | OVERRIDE, &option);
@@ -58,7 +59,8 @@ fn tx(name: &str, packet: Vec<u8>) -> Row {
     row(name, program::ENDPOINT_TX).packet(packet)
 }
 
-/// Returns a row that expects `packet` to be encapsulated for the IPv4 peer that hosts C.
+/// Returns a test case that expects `packet` to be encapsulated for the IPv4 peer that hosts
+/// endpoint C.
 fn expect_encapsulated(name: &str, packet: Vec<u8>, source: Ip6, next: u8) -> Row {
     let inner = Inner {
         name: "",

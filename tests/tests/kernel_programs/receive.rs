@@ -81,8 +81,8 @@ pub fn rows() -> Vec<Row> {
     rows
 }
 
-/// Returns the row for a VLAN tag in the packet's metadata. The row applies only to TC, because XDP
-/// sees only tags that are still in the packet data.
+/// Returns the test case for a VLAN tag in the packet's metadata. The case applies only to TC,
+/// because XDP sees only tags that are still in the packet data.
 fn vlan_metadata_row() -> Row {
     let good = frames::udp(50_000, PORT, &frames::vxlan(PLAIN, &ping4(C, A).frame));
     row(
@@ -651,8 +651,8 @@ fn inner_frame_cases() -> Vec<Case> {
     cases
 }
 
-/// Rows for received ESP. Only XDP filters ESP, and only packets with one of the overlay's inbound
-/// SPIs. All other ESP passes to the host, where XFRM drops it if no SA matches.
+/// Test cases for received ESP. Only XDP filters ESP, and only packets with one of the overlay's
+/// inbound SPIs. All other ESP passes to the host, where XFRM drops it if no SA matches.
 fn esp_rows() -> Vec<Row> {
     let packet = |spi: u32| [&spi.to_be_bytes()[..], &[0, 0, 0, 1], &[0x5a; 60]].concat();
     let own_esp = packet(SPI4);

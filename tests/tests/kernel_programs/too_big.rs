@@ -18,7 +18,7 @@ fn tx(name: &str, packet: Vec<u8>) -> Row {
     row(name, program::ENDPOINT_TX).packet(packet)
 }
 
-/// Builds the ICMP "fragmentation needed" error that A should receive for `original`.
+/// Builds the ICMP "fragmentation needed" error that endpoint A should receive for `original`.
 fn needs_fragmentation(original: &[u8]) -> Vec<u8> {
     needs_fragmentation_with_mtu(MTU, original)
 }
@@ -40,7 +40,7 @@ fn needs_fragmentation_with_mtu(mtu: u32, original: &[u8]) -> Vec<u8> {
     frames::ethernet(A.mac, C.mac, IPV4, &packet)
 }
 
-/// Builds the ICMPv6 "packet too big" error that A should receive for `original`.
+/// Builds the ICMPv6 "packet too big" error that endpoint A should receive for `original`.
 fn packet_too_big(original: &[u8]) -> Vec<u8> {
     packet_too_big_with_mtu(MTU, C, original)
 }
@@ -231,7 +231,7 @@ fn network_mtu_rows() -> Vec<Row> {
     ]
 }
 
-/// Rows for a path whose MTU has dropped below the network's MTU.
+/// Test cases for a path whose MTU has dropped below the network's MTU.
 ///
 /// The IPv4 path has an MTU of 1300. Without encryption, 50 bytes of headers leave an inner MTU
 /// of 1250. With encryption, 52 bytes lie outside the ciphertext, which leaves 1248 (a multiple of
