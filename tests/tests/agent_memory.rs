@@ -67,8 +67,8 @@ const ENDPOINTS_PER_PEER: u32 = 50;
 /// Memory budget per remote endpoint: 7% above the measured 486 bytes.
 const ENDPOINT_BUDGET_BYTES: usize = 520;
 
-/// Memory budget per peer with one endpoint and 16 SAs (2 epochs, 2 directions, 4 lanes): 7% above
-/// the measured 9,003 bytes.
+/// Memory budget per peer with one endpoint and 16 SAs (2 key epochs, 2 directions, 4 SA lanes): 7%
+/// above the measured 9,003 bytes.
 const PEER_BUDGET_BYTES: usize = 9_600;
 /// Number of message exchanges to simulate. A key rotation needs fewer than this.
 const ROUNDS: u32 = 20;
@@ -143,8 +143,9 @@ fn memory_per_peer_during_rotation_is_within_budget() -> Result<()> {
     assert_within_budget(bytes_each, PEER_BUDGET_BYTES, "peer with its SAs")
 }
 
-/// Returns the rotation settings of a large cluster, which does not double its lanes. Memory use
-/// only matters in large clusters.
+/// Returns the key rotation settings of a large cluster, because memory use only matters there.
+/// Unlike a small cluster, a large one does not double the number of SA lanes (parallel SAs) per
+/// peer.
 fn large_cluster_settings() -> rotation::RotationSettings {
     rotation::RotationSettings {
         max_peers_for_double_lanes: 0,

@@ -226,8 +226,8 @@ fn invalid_requests_are_rejected_before_a_container_starts() -> Result<()> {
     ping(&hosts, 2, "next", "10.0.9.200")?;
     hosts.docker(2, &["rm", "-f", "next"])?;
 
-    // Addresses in the range that node 1's Docker daemon allocates on its own cannot be requested
-    // elsewhere.
+    // Node 1's Docker daemon allocates from the lower half of the subnet on its own, so no other
+    // daemon or command may request an address in that half.
     let low = ["run", "--network=blue", "--ip=10.0.9.5", "box", "true"];
     let (_, text) = hosts.docker_expect_failure(2, &low)?;
     ensure!(
@@ -607,7 +607,8 @@ fn scaled_compose_service_has_one_virtual_ip() -> Result<()> {
     check_backends(1, "shop-web-1", address)
 }
 
-/// Uninstalling the package leaves the cluster first, and must not leave Docker networks behind.
+/// When the Debian package is uninstalled, the node first leaves the cluster. No Docker network of
+/// that cluster may remain.
 #[test]
 fn leaving_the_cluster_removes_its_docker_networks() -> Result<()> {
     let (mut cluster, hosts) = two_hosts()?;

@@ -197,8 +197,8 @@ fn rejected_attach_does_not_affect_other_endpoints() -> Result<()> {
     cluster.overlay(1, &attach("red", "eth1"))?;
     cluster.check_healthy(1)?;
 
-    // A drained node rejects new endpoints, even managed ones. The availability `pause` is Docker's
-    // term and also drains the node.
+    // A drained node rejects new endpoints, even managed ones. Setting the availability to `pause`,
+    // a value taken from Docker Swarm, also drains the node.
     cluster.overlay(1, &["node", "update", "--availability", "pause", "node-2"])?;
     let netns = cluster.lab.netns("b")?.name().to_owned();
     let managed = [

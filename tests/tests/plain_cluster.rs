@@ -403,7 +403,8 @@ fn api_socket_is_restricted_to_root_and_the_group() -> Result<()> {
             path.display()
         );
     }
-    // Open the parent directories, so that only the socket's own permissions restrict access.
+    // Make the parent directories accessible to all users, so that only the socket's own
+    // permissions restrict access.
     for directory in agent.socket().ancestors().skip(1).take(3) {
         if directory.starts_with(cluster.lab.directory()) {
             std::fs::set_permissions(directory, std::fs::Permissions::from_mode(0o755))?;
@@ -548,7 +549,7 @@ fn a_locked_manager_is_unlocked_and_a_backup_is_restored() -> Result<()> {
         networks.contains("green") && !networks.contains("late"),
         "{networks}"
     );
-    // The worker adopts the restored cluster state.
+    // The worker switches to the restored cluster state, which lacks the network `late`.
     eventually(SETTLE_TIMEOUT, || {
         let networks = cluster.json(2, &["network", "ls"])?.to_string();
         ensure!(!networks.contains("late"), "{networks}");

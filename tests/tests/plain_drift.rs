@@ -13,8 +13,8 @@ use overlay_tests::{
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(20);
 /// The design goal for the median repair time. It is not enforced in a VM.
 const MAX_MEDIAN_REPAIR_TIME: Duration = Duration::from_secs(1);
-/// The watcher's built-in delays: the time that it waits for further kernel events, plus its pause
-/// after a check.
+/// The built-in delays of the process that watches for drift: the time that it waits for further
+/// kernel events, plus its pause after a check.
 const WATCH_DELAYS: Duration = Duration::from_millis(500);
 
 fn pair() -> Result<Lab> {

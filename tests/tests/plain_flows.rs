@@ -433,8 +433,9 @@ fn check_worker_cannot_see_hidden_network(cluster: &mut Cluster) -> Result<()> {
     check_worker_cannot_see_hidden_repairs(cluster)
 }
 
-/// A repair event's message contains the endpoint's device name, but not its network's name. The
-/// event must still be hidden from the worker.
+/// Checks that a worker cannot see the repair event of an endpoint in a network that is hidden from
+/// that worker. The event's message contains only the endpoint's device name, not the network's
+/// name.
 fn check_worker_cannot_see_hidden_repairs(cluster: &Cluster) -> Result<()> {
     let host = node_name(cluster.lab.container("vault")?.node);
     let events = |node| -> Result<Vec<Event>> {

@@ -54,8 +54,8 @@ fn next_hops_survive_a_carrier_flap() -> Result<()> {
     Ok(())
 }
 
-/// A veth rejects a native XDP program if its peer has more transmit queues than it has receive
-/// queues.
+/// A veth device rejects a native XDP program if the device has fewer receive queues than its peer
+/// has transmit queues.
 #[test]
 fn xdp_attach_failure_warns_and_the_network_works() -> Result<()> {
     let lab = Lab::new(pair(Spec::new().setting("xdp", "native"), Family::V4))?;

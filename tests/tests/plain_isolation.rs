@@ -52,8 +52,8 @@ fn unprivileged_user_cannot_access_manager_state_or_maps() -> Result<()> {
     let mut cluster = Cluster::up(spec_with_containers(&["a"]))?;
     cluster.create_connected_network("green", &[], &["a"])?;
     let state = cluster.agent(1)?.state_dir();
-    // Open the lab's directory, which would otherwise block the user regardless of the permissions
-    // that the agent sets.
+    // Make the lab's directory accessible to all users. It would otherwise block the unprivileged
+    // user regardless of the permissions that the agent sets.
     command::capture(
         Command::new("chmod").arg("755").args(state.parent()),
         COMMAND_TIMEOUT,

@@ -106,7 +106,7 @@ fn logging_programs_log_drops_and_the_reader_survives_reloads() -> Result<()> {
         Direction::FromEndpoint as u32
     );
     ping_unknown_address(&lab)?;
-    // The reader first prints the unread messages that were logged before it started.
+    // The command that reads the BPF log first prints the unread messages from before its start.
     let log = Watcher::start(&mut log_command(node)?, &line)?;
     ensure!(
         load_with_logging(node)? == first,
@@ -116,7 +116,8 @@ fn logging_programs_log_drops_and_the_reader_survives_reloads() -> Result<()> {
     ping_unknown_address(&lab)?;
     log.wait_for_line(since, &[&line], DEFAULT_TIMEOUT)?;
 
-    // When programs without logging are loaded, the reader exits and explains why.
+    // When BPF programs without logging are loaded, the command that reads the log exits and
+    // explains why.
     node.apply(&lab.keyring)?;
     log.wait_for_line(since, &["cargo xtask build --log"], DEFAULT_TIMEOUT)?;
     Ok(())

@@ -409,8 +409,8 @@ fn reload_applies_only_valid_reloadable_settings() -> Result<()> {
     let file_and_port = format!("{verbose}[control]\nport = 7999\n");
     fs::write(&file, &verbose)?;
     cluster.agent(1)?.reload()?;
-    // The reload is not logged at the current level. Detect it by creating networks until one
-    // appears in the agent's log.
+    // The agent does not log the reload at the current log level. Detect the reload by creating
+    // networks until one appears in the agent's log.
     eventually(SETTLE_TIMEOUT, || {
         let network = format!("loud-{}", network_names(&cluster, 1)?.len());
         created(&network)?;

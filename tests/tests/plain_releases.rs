@@ -165,7 +165,7 @@ fn a_node_joins_managers_of_the_other_release() -> Result<()> {
     Ok(())
 }
 
-/// A kind of row that only a future release knows.
+/// A kind of cluster state row that only a future release knows.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 struct FutureRowKind {
@@ -228,7 +228,8 @@ fn endpoints_with_label(cluster: &Cluster, node: u32, label: &str) -> Result<Vec
     Ok(names.map(str::to_owned).collect())
 }
 
-/// Node 2 runs the previous release, as does manager 3 until its upgrade. Node 4 acts as a later release.
+/// Node 2 runs the previous release, as does manager 3 until its upgrade. Node 4 simulates a future
+/// release.
 #[test]
 fn previous_current_and_future_releases_interoperate() -> Result<()> {
     let mut cluster = Cluster::new(spec_with_containers(&["a", "b", "c", "d"]))?;

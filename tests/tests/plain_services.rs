@@ -463,8 +463,9 @@ fn lost_backends_are_skipped_and_empty_service_fails_fast() -> Result<()> {
         thread::sleep(FAILOVER_TIMEOUT.saturating_sub(since.elapsed()));
         let before = fixture.inspect_backends()?;
         let distribution = fixture.distribution(40)?;
-        // Compare the lost backend's counters. A connection that tried it first would still succeed
-        // through another backend, but would be counted.
+        // Check that the lost backend's counters are unchanged. A connection that tried this
+        // backend first would still succeed through another backend, so only the counters reveal
+        // the attempt.
         ensure!(
             before.get(lost) == fixture.inspect_backends()?.get(lost),
             "{lost} still receives connections: {before:?}"

@@ -21,8 +21,8 @@ use overlay_tests::{
 };
 use serde_json::{Value, json};
 
-/// The releases that have fixtures. After the first release, `fields.txt` and `names.txt` list only
-/// each release's additions.
+/// The releases that have fixtures. The files `fields.txt` and `names.txt` of each later release
+/// list only what that release added.
 const RELEASES: [&str; 3] = ["0.2.0", "0.3.0", LATEST_RELEASE];
 const LATEST_RELEASE: &str = "0.4.0";
 
@@ -262,7 +262,7 @@ fn check_cluster_resumes(release: &str) -> Result<()> {
         })?;
     }
     cluster.create_connected_network("later", &[], &["c", "d"])?;
-    // Release 0.2 had no reservations.
+    // Release 0.2 had no address reservations.
     if release != RELEASES[0] {
         let reserved = cluster.json(1, &["address", "ls"])?;
         let recorded =
@@ -283,7 +283,8 @@ fn check_cluster_resumes(release: &str) -> Result<()> {
     check_fields_exist(cluster)
 }
 
-/// Checks the features that release 0.4 was the first to store.
+/// Checks the stored state that release 0.4 introduced: network descriptions, services and
+/// gateways.
 fn check_rows_services_and_gateways(stored: &StoredCluster) -> Result<()> {
     let (cluster, lab) = (&stored.cluster, &stored.cluster.lab);
     let open = cluster.json(2, &["network", "inspect", "open"])?;

@@ -193,8 +193,8 @@ fn restored_routes_survive_a_damaged_line_and_the_start_of_systemd_networkd() ->
         .context("no error")?;
     ensure!(format!("{error:#}").contains("line 1 of"), "{error:#}");
 
-    // Add routes with the protocol number that release 0.4 used. networkd removes them, which shows
-    // that it has finished cleaning up foreign routes.
+    // Add routes with the protocol number that release 0.4 used. systemd-networkd treats them as
+    // foreign and removes them, so their removal shows that its cleanup has finished.
     let host = &cluster.lab.node(2)?.netns;
     host.ip("route add unreachable 10.99.0.0/24 proto 111")?;
     host.ip("route add unreachable fd00:99::/64 proto 111")?;

@@ -24,7 +24,7 @@ fn busiest_cpu(lab: &Lab) -> Result<(usize, f64)> {
     let before = pinned.maps().cpus.decrypted_per_cpu()?;
     let echo = UdpEcho::start(lab.netns("b")?, lab.ip("b", "blue")?, 7000)?;
     lab.netns("a")?.enter(|| {
-        // Use fixed source ports, so that each flow hashes to the same lane in every run.
+        // Use fixed source ports, so that each flow hashes to the same SA lane in every run.
         (20_000..20_256).try_for_each(|port| {
             let socket = UdpSocket::bind(("0.0.0.0", port))?;
             socket.set_read_timeout(Some(Duration::from_secs(5)))?;

@@ -9,7 +9,8 @@ use overlay_tests::lab::command::BackgroundProcess;
 /// A Bash script that forks continuously for at most one minute.
 const FORK_LOOP: &str = "while ((SECONDS < 60)); do (:); done";
 
-/// User-mode Linux 6.12 panics in this test if the process is killed with a bare SIGKILL.
+/// User-mode Linux 6.12 can panic if a forking process receives SIGKILL. `BackgroundProcess::kill`
+/// avoids the panic by sending SIGSTOP first.
 #[test]
 fn killing_a_process_that_forks_does_not_crash_the_guest() -> Result<()> {
     for round in 0..40 {

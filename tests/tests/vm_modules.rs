@@ -83,8 +83,8 @@ fn assert_reports_missing_ipsec(applied: &ApplyOutput) -> Result<()> {
     Ok(())
 }
 
-/// CVE-2023-28841: on kernels without the module `xt_u32`, Docker silently sent the traffic of an encrypted network in
-/// cleartext.
+/// CVE-2023-28841: on kernels without the module `xt_u32`, Docker silently sent the traffic of an
+/// encrypted network in cleartext.
 #[test]
 fn network_stays_closed_and_reports_missing_esp_module() -> Result<()> {
     require_vm()?;
@@ -193,7 +193,7 @@ fn loaded_esp_modules() -> Vec<&'static str> {
     ESP_MODULES.into_iter().filter(|it| is_loaded(it)).collect()
 }
 
-/// Starts a process whose mount namespace hides the host's `/etc/modprobe.d`, as that of a pod does.
+/// Starts a process that simulates a pod: its mount namespace hides the host's `/etc/modprobe.d`.
 fn start_pod() -> Result<command::BackgroundProcess> {
     fs::create_dir_all("/etc/modprobe.d")?;
     let script = "mount -t tmpfs tmpfs /etc/modprobe.d && exec sleep infinity";

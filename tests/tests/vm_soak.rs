@@ -75,7 +75,8 @@ fn rotations_churn_and_killed_agents_leak_nothing_and_lose_no_connection() -> Re
     assert_no_growth("descriptors", &descriptors, DESCRIPTOR_TOLERANCE)
 }
 
-/// Prints a line immediately. The test harness would hold back the output of `println!`, and discard it on success.
+/// Prints a line immediately. The test harness would hold back the output of `println!`, and
+/// discard it on success.
 fn report(line: &str) {
     let _closed = writeln!(io::stderr(), "{line}");
 }
@@ -111,7 +112,7 @@ fn assert_no_growth(metric: &str, samples: &[u64], tolerance: u64) -> Result<()>
 /// `web` for the whole run.
 struct Soak {
     clients: Vec<Client>,
-    /// Numbered datagrams between the two nodes whose agents are killed.
+    /// A stream of numbered datagrams between containers on the two nodes whose agents are killed.
     stream: Stream,
     _echo: UdpEcho,
     _backends: Vec<Backend>,
@@ -199,8 +200,8 @@ impl Soak {
                 "{} lost its connection",
                 job.name
             );
-            // Detach only every second job. The other jobs simply exit, and their agent must detect
-            // that the namespace was deleted.
+            // Detach only every second short-lived container. The others simply exit, and their
+            // agent must detect that the namespace was deleted.
             if number % 2 == 0 {
                 let detach = ["endpoint", "detach", "blue", &job.name];
                 self.cluster.overlay(job.node, &detach)?;
@@ -264,7 +265,8 @@ impl Soak {
         })
     }
 
-    /// Waits until the rotation has ended, and until no node has more kernel objects than before the first round.
+    /// Waits until the key rotation has ended, and until no node has more kernel objects than
+    /// before the first round.
     fn wait_until_settled(&self, epoch: u64) -> Result<()> {
         for (node, baseline) in self.cluster.lab.nodes.iter().zip(&self.baseline) {
             let is_settled = || {
@@ -314,7 +316,8 @@ fn create_service(cluster: &Cluster, name: &str) -> Result<SocketAddr> {
     Ok((output.trim().parse::<IpAddr>()?, 80).into())
 }
 
-/// Fails unless all container traffic in the capture was encrypted. Returns the number of ESP packets.
+/// Fails unless all container traffic in the capture was encrypted. Returns the number of ESP
+/// packets.
 fn assert_only_ciphertext(capture: Capture) -> Result<u64> {
     let wire = capture.stop()?;
     wire.check_complete()?;
@@ -340,7 +343,8 @@ struct Job {
     _netns: Netns,
 }
 
-/// A client that keeps one connection to each backend of a service for the whole run, and keeps opening new ones.
+/// A client that keeps one connection to each backend of a service for the whole run, and also
+/// opens short connections continuously.
 struct Client {
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<Result<Result<u64>>>>,

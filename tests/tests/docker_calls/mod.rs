@@ -277,8 +277,8 @@ fn disabled_driver_returns_an_error_to_docker() -> Result<()> {
     Ok(())
 }
 
-/// Docker can release the address of a container that is still running. It also repeats its
-/// requests for the addresses of devices that are not containers.
+/// Docker can release the address of a container that is still running. Docker also repeats its
+/// requests for addresses that are reserved for other devices, such as a router.
 #[test]
 fn address_in_use_is_not_reallocated_after_docker_releases_it() -> Result<()> {
     let host = Host::new()?;

@@ -76,7 +76,8 @@ impl MockCluster {
         let mut conversations: Vec<Vec<_>> = (0..hosts).map(|_| Vec::new()).collect();
         for host in 0..hosts {
             for index in 0..container_count(host) - 1 {
-                // Skew the choice of partner, so that a few hosts receive most of the connections.
+                // Skew the choice of the destination host, so that a few hosts receive most of the
+                // connections.
                 let other = match kind((host, index)) {
                     "backup" => host / 20 * 20 + usize::from(host % 20 == 0),
                     _ => (rng.random::<f64>().powi(2) * hosts as f64) as usize * 7 % hosts,
