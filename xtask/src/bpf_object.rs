@@ -65,8 +65,8 @@ pub fn checked_in_if_current(workspace: &Workspace) -> Result<Option<PathBuf>> {
     Ok((provenance.sources == hash_sources(&workspace.root)?).then_some(object))
 }
 
-/// Updates the modification time of `built` if the agent's build script would otherwise embed a
-/// different, checked-in object.
+/// Updates the modification time of the locally built BPF object `built` if the agent's build
+/// script would otherwise embed a different, checked-in object.
 ///
 /// The build script picks the newer of the two files, and a rebuild with unchanged output does not
 /// rewrite `built`.

@@ -15,10 +15,11 @@ use crate::vm::{self, Guest, Job, Stream};
 use crate::workspace::Workspace;
 use crate::{command, ui};
 
-/// Timeout for one run of `overlay-bench`. A setting takes minutes, so only a hung run reaches it.
+/// Timeout for one run of `overlay-bench`. A run normally takes minutes, so only a hung run reaches
+/// this limit.
 const RUN_TIMEOUT: Duration = Duration::from_secs(3600);
-/// Maximum time that a benchmark in a VM may run without output. Each load prints a result when it
-/// finishes, and no load takes this long, even emulated on a busy machine.
+/// Maximum time that a benchmark in a VM may run without output. The benchmark prints a result
+/// after each traffic load, and no load takes this long, even emulated on a busy machine.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// Runs the measurements of a [`BenchPlan`].

@@ -15,7 +15,8 @@ pub struct BenchResults {
     pub command: String,
     pub runs: Vec<BenchRun>,
     pub reports: Vec<DetailReport>,
-    /// Remarks from the benchmark, such as skipped competitors and the crypto driver in use.
+    /// Remarks from the benchmark, such as the alternative data paths that it skipped and the
+    /// crypto driver in use.
     pub notes: Vec<String>,
     /// An error message for each measurement that did not complete.
     pub failures: Vec<String>,

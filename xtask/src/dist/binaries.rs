@@ -65,7 +65,8 @@ pub fn build_debug(workspace: &Workspace) -> Result<PathBuf> {
 pub fn copy_stripped(workspace: &Workspace, programs: &Path) -> Result<PathBuf> {
     let directory = workspace.cache_dir().join("stripped");
     create_dir_atomically(&directory, |directory| {
-        // The build of the previous release does not include these binaries.
+        // The previous release has neither the CNI plugin nor the Kubernetes agent, so both are
+        // optional.
         let optional = [PLUGIN, KUBERNETES_AGENT].into_iter();
         let optional = optional.filter(|name| programs.join(name).exists());
         for name in PROGRAMS.into_iter().chain(optional) {

@@ -9,9 +9,10 @@ use anyhow::{Result, bail};
 #[derive(Debug)]
 pub struct Target {
     pub name: &'static str,
-    /// The directory in `tests/fuzz` that has the target's seeds and crashers.
+    /// The directory in `tests/fuzz` that holds the target's initial inputs and saved failing
+    /// inputs.
     pub folder: &'static str,
-    /// The package whose `random_input` tests replay the seeds and crashers.
+    /// The crate whose `random_input` tests replay the target's initial and failing inputs.
     pub package: &'static str,
     /// The maximum input length, in bytes.
     pub max_len: usize,

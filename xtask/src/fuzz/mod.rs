@@ -259,7 +259,8 @@ mod tests {
 
     use super::*;
 
-    /// Fails on every non-empty input, and minimizes every input to an empty file.
+    /// A script that imitates the fuzzer. It fails on every non-empty input, and minimizes every
+    /// input to an empty file.
     const FAKE_FUZZER: &str = r#"#!/bin/sh
 for word; do
     case $word in -exact_artifact_path=*) : > "${word#*=}"; exit 0 ;; esac

@@ -79,7 +79,8 @@ struct Worker {
 }
 
 impl Worker {
-    /// Runs tasks until the queue is empty. If `prefers_qemu` is set, the worker prefers QEMU tasks.
+    /// Runs tasks until the queue is empty. If `prefers_qemu` is set, tasks that run in QEMU are
+    /// taken first.
     fn work(mut self, prefers_qemu: bool) {
         let queue = Arc::clone(&self.queue);
         let last = |worker: &Self| worker.guest.as_ref().map(|(env, ..)| *env);

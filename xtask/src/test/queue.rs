@@ -95,7 +95,8 @@ impl TaskQueue {
 
 /// Removes and returns a worker's next task from `pending`, in this order of preference:
 ///
-/// 1. For a QEMU worker (`prefers_qemu`), a task that can reuse its guest, whose environment is `last`.
+/// 1. For a QEMU worker (`prefers_qemu`), a task that can reuse the worker's running guest. `last`
+///    is that guest's environment.
 /// 2. A QEMU task for a QEMU worker, or a non-QEMU task for any other worker.
 /// 3. Any remaining task.
 fn take_next(

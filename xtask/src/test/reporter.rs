@@ -259,8 +259,9 @@ mod tests {
     use super::super::task::testing::task;
     use super::*;
 
-    /// Creates an attempt whose log differs from `output`. The reporter prints the log, and libtest
-    /// lines in it would be mistaken for results of xtask's own tests.
+    /// Creates an `Attempt` whose outcome is parsed from `output`, but whose log omits that text.
+    /// The reporter prints the log, and libtest lines in it would be mistaken for results of
+    /// xtask's own tests.
     fn attempt(output: &str, status: Result<i32>) -> Attempt {
         let log = format!("status {status:?}").into_bytes();
         Attempt {

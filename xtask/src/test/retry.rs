@@ -6,8 +6,8 @@ use super::outcome::TestOutcome;
 use super::task::{Task, TestFilter};
 use crate::vm::Kernel;
 
-/// Modules that check guarantees about every single frame, key or file. One failed test disproves
-/// the guarantee, so it is not retried.
+/// Test modules that check guarantees about every single frame, key or file. One failure disproves
+/// such a guarantee, so their failed tests are not retried.
 const NO_RETRY_MODULES: [&str; 5] = [
     "encrypted_never_accepted",
     "encrypted_no_cleartext",

@@ -66,7 +66,7 @@ pub fn start(
         kernel.arg("seccomp=on");
     }
     if options.kernel == Kernel::Kasan {
-        // By default the kernel continues after a report, and the test would pass.
+        // By default the kernel continues after a KASAN report, and the test would pass.
         kernel.arg("kasan.fault=panic");
     }
     if display.terminal {

@@ -1,8 +1,8 @@
-//! Directories of prebuilt user-mode kernels. `cargo xtask kernel --out DIR` writes one, and
-//! `OVERLAY_KERNELS` selects one.
+//! Directories of prebuilt user-mode kernels. `cargo xtask kernel --out DIR` writes such a
+//! directory, and `OVERLAY_KERNELS` selects it.
 //!
 //! Each kernel is two files: `linux-VERSION.tar.xz`, and `linux-VERSION.origin` with the hash of
-//! its recipe.
+//! the kernel's configuration options and patch.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,5 @@
-//! The recipe of a user-mode kernel, and the record of which recipe built a kernel.
+//! The build inputs ("recipe") of a user-mode Linux kernel, and the origin file that records which
+//! inputs a kernel was built from.
 
 use std::fs;
 use std::path::{Path, PathBuf};
