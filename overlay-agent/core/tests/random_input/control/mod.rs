@@ -22,7 +22,7 @@ fn write_seeds() {
 }
 
 #[test]
-fn targets_accept_their_seeds_but_no_truncation() {
+fn parsers_accept_valid_messages_and_reject_truncated_ones() {
     for (name, seed) in targets::generate_seeds() {
         let (_, target) = TARGETS
             .into_iter()
@@ -36,14 +36,14 @@ fn targets_accept_their_seeds_but_no_truncation() {
 }
 
 #[test]
-fn crashers_do_not_panic() {
+fn parsers_do_not_panic_on_saved_crash_inputs() {
     for (_, input) in CORPUS.crashers() {
         run_all(&TARGETS, &input);
     }
 }
 
 #[test]
-fn bit_flips_and_mutated_seeds_do_not_panic() {
+fn parsers_do_not_panic_on_bit_flipped_or_mutated_messages() {
     let mut rng = SplitMix64::new(1);
     for (_, seed) in targets::generate_seeds() {
         for input in bit_flips(&seed, 1) {

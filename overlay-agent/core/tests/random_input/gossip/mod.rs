@@ -31,12 +31,12 @@ fn write_seeds() {
 }
 
 #[test]
-fn targets_accept_their_seeds() {
+fn fuzz_targets_accept_their_valid_sample_inputs() {
     CORPUS.assert_seeds_accepted(&TARGETS);
 }
 
 #[test]
-fn truncated_seeds_are_rejected() {
+fn parsers_reject_truncated_valid_inputs() {
     for (seed_name, seed) in CORPUS.seeds() {
         for (name, target) in TARGETS {
             // Skip `gossip_payload`, because a payload that is truncated after its header is still
@@ -51,7 +51,7 @@ fn truncated_seeds_are_rejected() {
 }
 
 #[test]
-fn crashers_do_not_panic() {
+fn parsers_do_not_panic_on_saved_crash_inputs() {
     for (_, input) in CORPUS.crashers() {
         run_all(&TARGETS, &input);
         engine::malicious_member(&input);
@@ -68,7 +68,7 @@ fn bit_flips_do_not_panic() {
 }
 
 #[test]
-fn mutated_seeds_do_not_panic() {
+fn parsers_do_not_panic_on_mutated_valid_inputs() {
     let mut rng = SplitMix64::new(2);
     for (_, seed) in CORPUS.seeds() {
         for input in mutations(&seed, MUTATIONS_PER_SEED, &mut rng) {

@@ -22,7 +22,7 @@ fn write_seeds() {
 }
 
 #[test]
-fn each_target_accepts_only_its_own_seed() {
+fn each_fuzz_target_accepts_only_its_own_sample_input() {
     let seeds = CORPUS.seeds();
     assert_eq!(seeds.len(), TARGETS.len());
     for (name, target) in TARGETS {
@@ -33,7 +33,7 @@ fn each_target_accepts_only_its_own_seed() {
 }
 
 #[test]
-fn truncated_seeds_are_rejected() {
+fn parsers_reject_truncated_valid_inputs() {
     for (name, seed) in CORPUS.seeds() {
         for input in truncations(&seed) {
             assert!(!run_all(&TARGETS, input), "{} bytes of {name}", input.len());
@@ -42,7 +42,7 @@ fn truncated_seeds_are_rejected() {
 }
 
 #[test]
-fn crashers_do_not_panic() {
+fn parsers_do_not_panic_on_saved_crash_inputs() {
     for (_, input) in CORPUS.crashers() {
         run_all(&TARGETS, &input);
     }
@@ -67,7 +67,7 @@ fn bit_flips_are_rejected() {
 }
 
 #[test]
-fn mutated_seeds_do_not_panic() {
+fn parsers_do_not_panic_on_mutated_valid_inputs() {
     let mut rng = SplitMix64::new(6);
     for (_, seed) in CORPUS.seeds() {
         for _ in 0..MUTATIONS_PER_SEED {

@@ -22,7 +22,7 @@ fn write_seeds() {
 }
 
 #[test]
-fn each_target_accepts_only_its_own_seed() {
+fn each_fuzz_target_accepts_only_its_own_sample_input() {
     for (seed_name, seed) in CORPUS.seeds() {
         for (name, target) in TARGETS {
             assert_eq!(target(&seed), name == seed_name, "{name} on {seed_name}");
@@ -53,7 +53,7 @@ fn bit_flips_do_not_panic() {
 /// Mutates valid sample inputs. Unlike the mutation helper that the other tests share, this test
 /// also inserts and removes bytes.
 #[test]
-fn mutated_seeds_do_not_panic() {
+fn parsers_do_not_panic_on_mutated_valid_inputs() {
     let mut rng = StdRng::seed_from_u64(1);
     for (_, seed) in CORPUS.seeds() {
         for _ in 0..MUTATIONS_PER_SEED {

@@ -20,19 +20,19 @@ fn write_seeds() {
 }
 
 #[test]
-fn targets_accept_their_seeds() {
+fn fuzz_targets_accept_their_valid_sample_inputs() {
     CORPUS.assert_seeds_accepted(&TARGETS);
 }
 
 #[test]
-fn crashers_do_not_panic() {
+fn parsers_do_not_panic_on_saved_crash_inputs() {
     for (_, input) in CORPUS.crashers() {
         run_all(&TARGETS, &input);
     }
 }
 
 #[test]
-fn truncated_and_mutated_seeds_do_not_panic() {
+fn parsers_do_not_panic_on_truncated_or_mutated_inputs() {
     let mut rng = SplitMix64::new(1);
     for (_, seed) in targets::generate_seeds() {
         for input in truncations(&seed) {
