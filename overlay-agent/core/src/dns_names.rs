@@ -616,7 +616,7 @@ mod tests {
     }
 
     #[test]
-    fn dotted_alias_matches_only_exactly() {
+    fn alias_with_dots_resolves_only_by_its_exact_name() {
         let mut names = DnsNamesBuilder::default();
         names.add_network(vni(BLUE), "blue", []);
         names.add_addresses(vni(BLUE), "Api.Example.com", false, [ip(BLUE, 1, 1)]);

@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn target_and_protocol_are_optional() {
+    fn service_port_parses_without_target_port_or_protocol() {
         let read = |text: &str| text.parse::<ServicePort>().map(|port| port.to_string());
         assert_eq!(read("80").unwrap(), "80:80/tcp");
         assert_eq!(read("53:5353/UDP").unwrap(), "53:5353/udp");

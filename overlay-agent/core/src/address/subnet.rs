@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_are_a_256th_of_the_range_within_bounds() {
+    fn default_block_size_is_range_over_256_clamped_to_min_and_max() {
         for (text, prefix) in [
             ("10.0.0.0/8", 16),
             ("10.0.0.0/16", 24),

@@ -645,7 +645,7 @@ mod tests {
     }
 
     #[test]
-    fn duplicate_name_or_address_is_rejected_with_its_holder() {
+    fn duplicate_name_or_address_error_names_the_node_that_uses_it() {
         let (mut members, ids) = member_list(2);
         let mut other = applicant(3);
         other.name = applicant(2).name;
@@ -684,7 +684,7 @@ mod tests {
     }
 
     #[test]
-    fn last_index_is_assigned_once() {
+    fn join_fails_after_the_highest_node_index_is_assigned() {
         let (mut members, _) = member_list(1);
         members.next_index = PeerIndex::MAX;
         let (index, _) = members

@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn trials_cost_less_than_three_percent_per_hour() {
+    fn steering_trials_cost_at_most_three_percent_of_hourly_throughput() {
         for each in [0, 50, 80, 100, 104, 106, 300] {
             let mut host = Host::new(false, 4);
             let (mut is_on, steered) = (false, [(30, each); 4]);
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn restarted_agent_runs_a_new_trial() {
+    fn restarted_agent_runs_a_new_steering_trial() {
         let mut host = Host::new(true, 4);
         assert_eq!(
             host.run_interval(&[(40, 200); 4]),

@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn without_reentry_the_peer_is_closed_until_it_is_attached_again() {
+    fn peer_is_closed_until_detached_reentry_program_is_reattached() {
         let mut kernel = applied();
         let reentry = |a: &Attachment| a.program == Program::Reentry;
         kernel.objects.attachments.retain(|a| !reentry(a));
@@ -459,7 +459,7 @@ mod tests {
     }
 
     #[test]
-    fn own_steps_cause_one_more_check_and_failures_back_off() {
+    fn agent_changes_trigger_one_more_drift_check_and_failed_checks_back_off() {
         let mut scheduler = CheckScheduler::new(Duration::ZERO);
         scheduler.on_check_started();
         scheduler.notified(10 * MS);

@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn neighbouring_endpoints_get_different_names() {
+    fn consecutive_macs_and_vnis_get_distinct_device_names() {
         let names: HashSet<_> = (4096..4106)
             .flat_map(|vni| (0..=255).map(move |host| (vni, host)))
             .map(|(vni, host)| {

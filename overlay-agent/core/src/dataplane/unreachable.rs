@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fallback_outlives_gateway_and_owner_but_not_its_network() {
+    fn fallback_route_outlives_gateway_and_subnet_owner_but_not_network() {
         let mut host = host(&[]);
         host.local_endpoints.clear();
         host.routing.gateways.clear();

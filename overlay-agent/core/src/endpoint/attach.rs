@@ -704,7 +704,7 @@ mod tests {
     }
 
     #[test]
-    fn managed_network_rejects_unmanaged_requests() {
+    fn non_attachable_network_accepts_only_orchestrator_requests() {
         let mut view = view();
         view.networks.get_mut(&vni(BLUE)).unwrap().attachable = false;
         let mut all = endpoints(&view);
@@ -719,7 +719,7 @@ mod tests {
 
     /// Docker requests only an IPv4 address if a sysctl disables IPv6 in the container.
     #[test]
-    fn all_addresses_request_gets_no_other_family() {
+    fn request_with_complete_address_list_gets_no_address_of_other_family() {
         let view = dual_stack_view();
         let mut all = endpoints(&view);
         let own = ip(BLUE, 1, 77);
@@ -733,7 +733,7 @@ mod tests {
     }
 
     #[test]
-    fn family_without_block_requests_lease_and_allocates_nothing() {
+    fn attach_without_block_for_an_ip_family_needs_lease_and_allocates_nothing() {
         let view = dual_stack_view();
         let mut all = endpoints(&view);
         let EndpointError::LeaseNeeded { command, .. } =
@@ -763,7 +763,7 @@ mod tests {
     }
 
     #[test]
-    fn adopted_endpoints_keep_their_addresses() {
+    fn endpoints_of_previous_agent_keep_their_addresses() {
         let view = view();
         let mut before = endpoints(&view);
         let existing = before

@@ -746,7 +746,7 @@ mod tests {
     }
 
     #[test]
-    fn schedule_uses_log_time() {
+    fn scheduled_rotation_becomes_due_by_raft_log_time() {
         let mut epochs = epochs();
         let due = now(12 * HOUR);
         assert_eq!(epochs.due_action(now(1)), EpochAction::Wait { until: due });
@@ -787,7 +787,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_node_delays_until_the_deadline_only() {
+    fn slow_node_delays_epoch_activation_only_until_the_deadline() {
         let mut epochs = epochs();
         let (first, second) = (epochs.current(), epoch(0, 2).name);
         epochs
@@ -891,7 +891,7 @@ mod tests {
     }
 
     #[test]
-    fn restore_clears_compromise_of_dropped_epochs() {
+    fn restore_ends_urgent_rotation_if_it_drops_the_compromised_epochs() {
         let mut epochs = epochs();
         let (first, second) = (epochs.current(), epoch(0, 2).name);
         epochs.mark_compromised();
@@ -907,7 +907,7 @@ mod tests {
     }
 
     #[test]
-    fn the_interval_has_bounds() {
+    fn rotation_interval_must_be_between_10_minutes_and_7_days() {
         let policy = |minutes: u64| RotationPolicy {
             interval: Duration::from_secs(minutes * 60),
             ..RotationPolicy::default()

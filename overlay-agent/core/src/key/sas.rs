@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_lane_reports_the_slot_failed_once() {
+    fn key_slot_with_a_missing_sa_lane_is_reported_as_failed_once() {
         let mut all = SaTracker::default();
         all.set_desired(peer(), sas(&[(1, keyed())]));
         let attempt = all.start_attempt();
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn sas_desired_after_an_attempt_started_wait_for_the_next() {
+    fn sas_added_during_an_install_attempt_are_left_for_the_next_attempt() {
         let mut all = SaTracker::default();
         let attempt = all.start_attempt();
         all.set_desired(peer(), sas(&[(1, keyed())]));
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn adopted_sa_counts_as_installed_until_lost() {
+    fn sa_left_by_a_previous_agent_counts_as_installed_until_lost() {
         let mut all = SaTracker::default();
         all.set_desired(peer(), sas(&[(1, Keying::Adopted)]));
         let attempt = all.start_attempt();

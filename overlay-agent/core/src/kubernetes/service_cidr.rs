@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn the_second_family_and_a_former_cidr_get_their_own_bounds() {
+    fn second_ip_family_and_former_service_cidr_are_estimated_separately() {
         assert_eq!(
             bounds("10.43.0.1 172.20.9.9 fd00:96::7", "")[1],
             "10.43.0.0/16 172.16.0.0/12 fd00:96::/108"
@@ -171,7 +171,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_real_cidr_lies_between_the_bounds(
+        fn real_service_cidr_lies_between_lower_and_upper_estimate(
             address: u32,
             prefix in 12_u8..=28,
             offsets: Vec<u32>,

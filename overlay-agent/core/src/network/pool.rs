@@ -538,7 +538,7 @@ mod tests {
     }
 
     #[test]
-    fn block_is_surplus_when_idle_and_not_needed_soon() {
+    fn idle_address_block_is_surplus_if_enough_other_addresses_are_free() {
         let mut pool = pool("fd00::/64", &["fd00::1:0/112", "fd00::2:0/112"]);
         assert_eq!(
             pool.surplus_block(at(29)),

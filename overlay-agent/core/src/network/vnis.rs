@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn closing_vni_is_freed_when_epoch_retires() {
+    fn vni_of_removed_network_is_freed_when_key_epoch_retires() {
         let mut vnis = VniAllocator::default();
         vnis.close(vni(5000), 7);
         assert!(matches!(

@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn new_address_on_same_device_is_adopted_once_stable() {
+    fn new_address_on_same_device_is_advertised_once_stable() {
         let mut relocation = RelocationDetector::default();
         let old = contact(&["192.0.2.2"]);
         let mut poll = |addresses: &[(&str, u32)], at| {
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn address_on_other_device_is_adopted_after_longer_delay() {
+    fn address_on_other_device_is_advertised_after_longer_delay() {
         let (old, new) = (contact(&["192.0.2.2"]), contact(&["198.51.100.7"]));
         let elsewhere = host(&[("198.51.100.7", 3)]);
         let mut relocation = RelocationDetector::default();
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn new_address_in_same_subnet_after_boot_is_adopted_once_stable() {
+    fn new_address_in_same_subnet_after_boot_is_advertised_once_stable() {
         let old = contact(&["192.0.2.2"]);
         let mut relocation = RelocationDetector::default();
         let booted = host(&[("192.0.2.52", 2)]);

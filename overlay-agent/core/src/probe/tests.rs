@@ -114,7 +114,7 @@ const fn plain(peer: PeerIndex) -> PathId {
 }
 
 #[test]
-fn blocked_path_is_detected_within_30s_and_recovery_quickly() {
+fn blocked_path_is_detected_within_30s_and_its_recovery_is_detected_quickly() {
     let path = plain(index(2));
     for offset in 0..12 {
         let mut sim = Simulation::new(2, &PathKind::ALL);

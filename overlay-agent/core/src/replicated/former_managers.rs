@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn a_root_that_the_evicted_node_saw_introduced_does_not_count_as_a_replacement() {
+    fn pending_root_ca_known_to_evicted_manager_is_not_used_as_replacement() {
         let mut leader = Leader::new();
         for n in [2, 3] {
             leader.set_role(n, Role::Manager);

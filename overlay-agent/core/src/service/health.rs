@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn lost_host_or_path_is_unreachable_from_round_four_until_reply() {
+    fn path_is_unreachable_from_fourth_unanswered_round_until_a_reply_arrives() {
         for outcome in [ConnectOutcome::NoResponse, ConnectOutcome::AgentUp] {
             let mut health = healthy_checker();
             assert_eq!(rounds_until_unreachable(&mut health, 9, outcome), Some(4));
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn unreachable_path_that_gets_keys_stays_so_until_reply() {
+    fn path_stays_unreachable_after_getting_keys_until_a_reply_arrives() {
         let mut health = closed_for(MAX_UNANSWERED_ROUNDS + 1);
         let round = health.next_round(&paths(1));
         assert_eq!(health.unreachable_paths().len(), 1);

@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn certificate_is_not_valid_before_the_membership() {
+    fn certificate_validity_starts_no_earlier_than_the_join_time_allows() {
         let pki = Pki::new(1);
         let key = pki.node_key(1);
         let issue = |joined, now| {

@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn split_handles_every_length_encoding() {
+    fn signed_der_is_split_correctly_for_every_length_encoding() {
         for len in [0, 1, 40, 50, 51, 52, 127, 128, 200, 255, 256, 300, 1000] {
             let der = signed(len);
             let (body, signature) = split_signed(&der).expect("valid encoding");

@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_have_64_digits() {
+    fn pem_lines_wrap_at_64_characters() {
         let text = encode(CERTIFICATE, &[0; 60]);
         let lines: Vec<_> = text.lines().map(str::len).collect();
         assert_eq!(lines, [27, 64, 16, 25]);

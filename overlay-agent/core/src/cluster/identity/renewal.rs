@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn role_change_or_managers_root_change_renews_immediately() {
+    fn renewal_is_due_on_role_change_and_for_managers_on_root_ca_change() {
         let mut pki = Pki::new(6);
         let key = pki.node_key(1);
         let [worker, manager] = Role::ALL.map(|role| (role, pki.issue(&key, role)));

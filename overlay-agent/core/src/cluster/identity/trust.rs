@@ -462,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn roots_are_the_same_from_the_same_seed() {
+    fn same_rng_seed_generates_the_same_root_certificate() {
         assert_eq!(Pki::new(1).trust, Pki::new(1).trust);
         assert_ne!(Pki::new(1).trust, Pki::new(2).trust);
     }

@@ -628,7 +628,7 @@ mod tests {
     }
 
     #[test]
-    fn the_leader_replaces_a_root_in_time() {
+    fn automatic_root_ca_rotation_steps_become_due_on_schedule() {
         use rand::{SeedableRng as _, rngs::StdRng};
 
         let days = |n: u64| now(n * 86_400);

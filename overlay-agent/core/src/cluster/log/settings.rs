@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn each_bound_is_checked() {
+    fn out_of_range_settings_are_rejected() {
         let check = |change: fn(&mut ClusterSettings)| {
             let mut settings = ClusterSettings::default();
             change(&mut settings);

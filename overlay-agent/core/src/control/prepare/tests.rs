@@ -118,7 +118,7 @@ fn address_in_use_is_not_leased_even_without_a_lease() {
 }
 
 #[test]
-fn claiming_part_of_an_own_block_splits_it() {
+fn address_block_is_split_when_its_holder_claims_part_of_it() {
     let mut state = state(2, "10.0.9.0/24");
     propose(&mut state, lease(1, 0), &[]).expect("leased");
     let part = claim(1, "10.0.9.9/32");
@@ -249,7 +249,7 @@ fn network_names_are_unique_ignoring_case() {
 }
 
 #[test]
-fn other_commands_are_written_unchanged() {
+fn commands_that_need_no_preparation_are_appended_unchanged() {
     let state = state(1, "10.0.9.0/24");
     let log = state.cluster().expect("a cluster");
     for command in [

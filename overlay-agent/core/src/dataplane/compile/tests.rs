@@ -79,7 +79,7 @@ fn endpoint_without_namespace_compiles_to_no_objects() {
 }
 
 #[test]
-fn example_compiles_without_a_problem() {
+fn example_data_plane_compiles_without_problems() {
     let compiled = compiled(&example());
     assert_eq!(compiled.problems, []);
     let objects = &compiled.objects;
@@ -155,7 +155,7 @@ fn each_policy_selects_one_mark_and_one_sa() {
 }
 
 #[test]
-fn inactive_slots_keep_their_policies() {
+fn inactive_key_slots_keep_their_xfrm_policies() {
     let mut desired = example();
     desired.peers.insert(index(2), peer(2, &[0, 1], 2, Some(1)));
     let compiled = compiled(&desired);
@@ -282,7 +282,7 @@ fn vtep_on_no_device_closes_its_peers_and_keeps_the_endpoints() {
 }
 
 #[test]
-fn peer_without_transmit_slot_is_closed_but_keeps_its_sas() {
+fn peer_without_transmit_key_slot_is_closed_but_keeps_its_sas() {
     let mut desired = example();
     desired.peers.get_mut(&index(2)).unwrap().transmit = None;
     let compiled = compiled(&desired);
@@ -358,7 +358,7 @@ fn peer_esp_is_marked_when_a_foreign_chain_filters_input() {
 }
 
 #[test]
-fn owned_firewall_tables_are_reported_with_a_remedy() {
+fn nftables_table_owned_by_firewalld_causes_a_warning_with_remedy() {
     let desired = example();
     let mut underlay = underlay_state(&desired);
     underlay.owned_tables.insert(OwnedTable {
@@ -372,7 +372,7 @@ fn owned_firewall_tables_are_reported_with_a_remedy() {
 }
 
 #[test]
-fn ipv6_vteps_forward_globally_and_keep_router_advertisements() {
+fn ipv6_vtep_enables_global_forwarding_and_keeps_router_advertisements() {
     let mut desired = example();
     desired.node.vteps.push("2001:db8::1".parse().unwrap());
     desired.peers.get_mut(&index(2)).unwrap().vtep = "2001:db8::2".parse().unwrap();
@@ -429,7 +429,7 @@ fn mtu_limit_caps_derived_but_not_manual_mtu() {
 }
 
 #[test]
-fn flood_lists_are_dense_and_local_first() {
+fn flood_lists_have_no_gaps_and_start_with_local_endpoints() {
     let mut desired = example();
     desired.networks.get_mut(&vni(4097)).unwrap().replicate = true;
     remotes(&mut desired).push(remote(4097, 3, 9));

@@ -215,7 +215,7 @@ fn barriers_are_installed_before_peers_open() {
 }
 
 #[test]
-fn slot_switch_is_one_write_before_old_slot_is_removed() {
+fn peer_switches_key_slot_in_one_write_before_old_slot_is_removed() {
     let mut kernel = SimulatedKernel::default();
     apply(&mut kernel, &example());
     kernel.log.clear();
@@ -266,7 +266,7 @@ fn peer_that_moves_is_closed_until_its_new_address_is_ready() {
 }
 
 #[test]
-fn device_that_changes_its_link_layer_is_never_without_an_audit() {
+fn device_always_has_an_audit_program_while_its_link_layer_changes() {
     let mut desired = example();
     desired.networks.remove(&vni(4097));
     desired
@@ -298,7 +298,7 @@ fn device_that_changes_its_link_layer_is_never_without_an_audit() {
 }
 
 #[test]
-fn network_that_turns_plain_is_closed_in_between() {
+fn network_is_closed_while_its_encryption_is_turned_off() {
     let mut kernel = SimulatedKernel::default();
     apply(&mut kernel, &example());
     kernel.log.clear();
@@ -347,7 +347,7 @@ fn used_key_is_rejected_after_reboot() {
 }
 
 #[test]
-fn slot_in_use_with_another_key_is_not_rekeyed() {
+fn different_key_for_installed_sa_is_rejected_and_closes_peer() {
     let mut kernel = SimulatedKernel::default();
     apply(&mut kernel, &example());
     let before = installed_objects(&kernel);
@@ -371,7 +371,7 @@ fn slot_in_use_with_another_key_is_not_rekeyed() {
 }
 
 #[test]
-fn adopted_sas_are_left_unchanged() {
+fn sas_left_by_previous_agent_are_not_modified() {
     let mut kernel = SimulatedKernel::default();
     apply(&mut kernel, &example());
     kernel.log.clear();
@@ -392,7 +392,7 @@ fn adopted_sas_are_left_unchanged() {
 }
 
 #[test]
-fn changing_esp_in_udp_requires_a_new_slot() {
+fn changing_esp_in_udp_requires_a_new_key_slot() {
     let outbound = |kernel: &SimulatedKernel| -> Vec<bool> {
         let states = kernel.objects.states.values();
         states
@@ -483,7 +483,7 @@ fn failed_sa_keeps_peer_closed_while_other_steps_continue() {
 }
 
 #[test]
-fn missing_block_policy_closes_first_and_is_repaired() {
+fn peer_is_closed_before_missing_block_policy_is_reinstalled() {
     let mut kernel = SimulatedKernel::default();
     apply(&mut kernel, &example());
     kernel.log.clear();
@@ -567,7 +567,7 @@ proptest! {
     }
 
     #[test]
-    fn clear_leaves_nothing(a in any_data_plane(), kill in 0_usize..120) {
+    fn clear_removes_all_kernel_objects(a in any_data_plane(), kill in 0_usize..120) {
         let mut kernel = SimulatedKernel::default();
         apply(&mut kernel, &a);
         let mut left = kill;

@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn an_adopted_sa_has_the_role_of_its_number() {
+    fn sa_left_by_a_previous_agent_is_matched_to_its_epoch_by_number() {
         let epochs = epochs(&[
             (name(0, 4), EpochRole::Retiring),
             (name(0, 5), EpochRole::Active),
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn same_number_in_an_older_incarnation_is_retired() {
+    fn epoch_of_an_older_incarnation_is_retired_even_if_its_number_is_live() {
         let epochs = epochs(&[(name(1, 5), EpochRole::Active)]);
         assert_eq!(epochs.role(Epoch::new(5), Some(name(0, 5))), None);
         assert!(!epochs.is_live_or_future(name(0, 5)));

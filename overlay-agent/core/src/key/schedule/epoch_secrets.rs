@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn the_name_depends_on_both_secrets() {
+    fn epoch_name_depends_on_both_secrets() {
         let secrets = |gossip, data| EpochSecrets {
             gossip: Secret::new([gossip; 32]),
             data: Secret::new([data; 32]),

@@ -108,7 +108,7 @@ fn settled(before: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn managers_follow_the_control_plane_and_fill_up_to_three() {
+fn control_plane_nodes_become_managers_and_workers_are_added_to_reach_three() {
     for (before, after) in [
         (&["m", "c", ""][..], &["", "cm", ""][..]),
         (&["cm", "c", "", ""], &["cm", "cm", "m", ""]),
@@ -125,7 +125,7 @@ fn managers_follow_the_control_plane_and_fill_up_to_three() {
 }
 
 #[test]
-fn no_worker_takes_the_seat_of_a_node_that_the_administrator_chose() {
+fn no_worker_is_promoted_while_a_designated_manager_has_yet_to_join() {
     for (before, after) in [
         (&["cm", "c", "", "cj"][..], &["cm", "cm", "", "cj"][..]),
         (&["am", "", "a", "aj"], &["am", "", "am", "aj"]),

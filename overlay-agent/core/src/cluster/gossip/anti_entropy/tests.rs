@@ -127,7 +127,7 @@ fn one_exchange_converges_large_stores() {
 }
 
 #[test]
-fn single_change_lists_only_one_owner() {
+fn syncing_a_single_changed_record_transfers_little_data() {
     let members = member_list(20);
     let records =
         || (1..=20u8).flat_map(|n| (0..40).map(move |e| signed_record(n, e, endpoint(e as u16))));

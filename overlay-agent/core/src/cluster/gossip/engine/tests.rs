@@ -284,7 +284,7 @@ fn removing_a_member_drops_its_records_and_address() {
 }
 
 #[test]
-fn lost_generation_is_raised_above_own_old_records() {
+fn node_that_lost_its_generation_raises_it_above_its_old_records() {
     let (mut old, mut other) = (start_node(1, 5), start_node(2, 1));
     old.publish(at(0), endpoint(1)).expect("valid");
     exchange(&mut old, &mut other, at(10));

@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn records_follow_the_members() {
+    fn records_are_parsed_after_the_member_updates() {
         let identity = GossipIdentity {
             node: NodeId::from_bytes([1; 16]),
             generation: Generation(1),

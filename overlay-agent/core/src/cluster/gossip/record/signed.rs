@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_record_fits() {
+    fn largest_node_record_is_within_the_size_limit() {
         let ips = vec![IpAddr::from([0x20; 16]); super::super::MAX_ADDRESSES];
         let largest = record(RecordContent::Live(RecordBody::Node(NodeRecord {
             vteps: ips,

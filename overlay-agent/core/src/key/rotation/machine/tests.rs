@@ -242,7 +242,7 @@ fn lost_sa_is_replaced_in_a_new_slot() {
 }
 
 #[test]
-fn unpolled_inputs_do_not_leak_slots() {
+fn key_slots_stay_bounded_while_actions_are_not_drained() {
     let mut pair = Pair::new();
     let _ = pair.actions(0);
     for generation in 2..200 {
@@ -317,7 +317,7 @@ fn traffic_to_a_slow_peer_continues_briefly_after_retirement() {
 }
 
 #[test]
-fn adopted_sas_are_used_until_replaced() {
+fn sas_left_by_a_previous_agent_are_used_until_replaced() {
     let mut pair = Pair::new();
     pair.run();
     let transmit = pair.nodes[0].transmit(index(1));
@@ -380,7 +380,7 @@ fn misdirected_message_is_rejected() {
 }
 
 #[test]
-fn adoption_keeps_only_the_newest_slots() {
+fn only_the_newest_key_slots_of_a_previous_agent_are_kept() {
     let mut node = machine(0, 9);
     let lane = overlay_ebpf::abi::Lane::new(0).expect("a lane");
     let adopted: Vec<_> = (0..7)
@@ -402,7 +402,7 @@ fn adoption_keeps_only_the_newest_slots() {
 }
 
 #[test]
-fn slot_with_a_missing_lane_is_not_used_for_transmit() {
+fn key_slot_with_a_missing_sa_lane_is_not_used_for_transmit() {
     let mut node = machine(0, 9);
     let adopted = [0, 2].map(|lane| AdoptedSa {
         direction: Direction::Out,
@@ -447,7 +447,7 @@ fn failed_sa_installs_are_retried_together() {
 }
 
 #[test]
-fn a_node_with_few_peers_receives_on_twice_as_many_lanes() {
+fn node_with_few_peers_receives_on_twice_as_many_sa_lanes() {
     let mut pair = Pair::new();
     pair.nodes[1] = machine(1, 2);
     pair.nodes[1].settings.max_peers_for_double_lanes = 1;

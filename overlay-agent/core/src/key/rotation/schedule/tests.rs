@@ -111,7 +111,7 @@ fn rotation_is_due_after_twelve_hours_of_log_time() {
 }
 
 #[test]
-fn an_exhausted_sa_of_the_current_epoch_does_not_wait_for_the_interval() {
+fn exhausted_sa_of_the_current_epoch_triggers_an_immediate_rotation() {
     let mut cluster = ScheduleFixture::new();
     cluster.digest(2).exhausted = Some(Epoch::new(0));
     assert_eq!(
@@ -176,7 +176,7 @@ fn lagging_node_delays_activation_until_the_deadline() {
 }
 
 #[test]
-fn old_epoch_retires_after_grace_while_receivers_linger() {
+fn old_epoch_retires_after_the_grace_period_even_if_nodes_still_have_its_sas() {
     let mut cluster = ScheduleFixture::activated();
     cluster.digest(3).oldest = Some(Epoch::new(1));
     assert_eq!(cluster.step(59), wait(60));
