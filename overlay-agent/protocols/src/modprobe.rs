@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn other_rules_forbid_nothing() {
+    fn unrelated_or_harmless_modprobe_rules_do_not_forbid_esp4() {
         for content in [
             "# install esp4 /bin/false",
             "install esp4",

@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn owner_must_be_one_short_line() {
+    fn reservation_owner_must_be_one_short_line() {
         let request = |owner: &str| {
             serde_json::from_value::<ReserveRequest>(
                 serde_json::json!({"network": "n", "owner": owner}),

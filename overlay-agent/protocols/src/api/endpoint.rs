@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn omitted_fields_get_defaults() {
+    fn attach_request_defaults_endpoint_and_interface_names() {
         let request = attach(r#"{"network":"n","netns":{"name":"web-1"}}"#).unwrap();
         assert_eq!(request.name, "web-1");
         assert_eq!(request.interface, "eth0");

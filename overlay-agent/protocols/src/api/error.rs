@@ -188,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_declared_remedy_becomes_the_remedy() {
+    fn error_text_is_split_only_at_the_remedy_separator() {
         let error = ApiError::conflict(&format_args!("subnet a: taken{REMEDY}Choose: b or c"));
         assert_eq!(
             error,

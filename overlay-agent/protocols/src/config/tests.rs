@@ -115,7 +115,7 @@ fn reload_applies_reloadable_settings_and_lists_the_rest() {
 }
 
 #[test]
-fn unchanged_file_changes_nothing() {
+fn reloading_an_unchanged_file_keeps_the_config() {
     let config = parse(&uncommented_example()).unwrap();
     let reloaded = config.reload(&config);
     assert_eq!(reloaded.config, config);

@@ -56,7 +56,7 @@ fn chain_that_accepts_by_default_gets_no_rule_for_gateways() {
 }
 
 #[test]
-fn default_policy_is_overridden_after_all_rules() {
+fn accept_rule_goes_last_in_a_chain_with_drop_policy() {
     let rules = ["FORWARD -j DOCKER-USER", "FORWARD -d 192.0.2.9/32 -j DROP"];
     assert_eq!(positions(&table("DROP", &rules)), [Some(2), Some(2), None]);
     let returns = [rules[0], "FORWARD -j RETURN", rules[1]];
@@ -81,7 +81,7 @@ fn catch_all_rule_is_overridden_for_published_ports_only() {
 }
 
 #[test]
-fn docker_user_is_never_overridden() {
+fn accept_rule_is_never_placed_before_docker_user_chain() {
     let inside = ["FORWARD -j DOCKER-USER", "DOCKER-USER -j DROP"];
     assert_eq!(positions(&table("DROP", &inside)), [Some(1), Some(1), None]);
     let before = ["FORWARD -j DROP", "FORWARD -j DOCKER-USER"];
@@ -106,7 +106,7 @@ fn accept_rule_is_out_of_place_if_it_shadows_a_rule_that_may_drop() {
 }
 
 #[test]
-fn tunnel_traffic_is_accepted_at_the_head() {
+fn accept_rule_for_tunnel_traffic_must_come_first_in_the_chain() {
     for traffic in [Reentered, Esp] {
         let (own, other) = (format!("FORWARD {traffic:?}"), "FORWARD -j other");
         let in_place = |rules: &[&str]| is_in_place(&table("DROP", rules), "FORWARD", traffic);
@@ -155,7 +155,7 @@ fn rule_that_drops_a_whole_network_is_found() {
 }
 
 #[test]
-fn rule_that_leaves_some_egress_is_not_reported() {
+fn rule_that_drops_only_some_egress_is_not_reported() {
     for rules in [
         &[][..],
         &["FORWARD -d 192.0.2.9/32 -j DROP"],
@@ -184,7 +184,7 @@ fn rule_that_leaves_some_egress_is_not_reported() {
 }
 
 #[test]
-fn general_exceptions_do_not_hide_a_catch_all_rule() {
+fn catch_all_reject_is_found_behind_icmp_and_log_rules() {
     let rules = [
         "FORWARD -p icmp -j ACCEPT",
         "FORWARD -j LOG",
@@ -196,7 +196,7 @@ fn general_exceptions_do_not_hide_a_catch_all_rule() {
 }
 
 #[test]
-fn policy_is_reported_where_no_accept_rule_can_override_it() {
+fn drop_policy_is_reported_if_no_accept_rule_can_override_it() {
     for (rules, writable) in [(&[][..], false), (&["FORWARD -g a"], true)] {
         let dropped = find_drop(&table("DROP", rules), "FORWARD", &path(), writable);
         assert!(dropped.unwrap().unwrap().by_policy, "{rules:?}");
@@ -204,7 +204,7 @@ fn policy_is_reported_where_no_accept_rule_can_override_it() {
 }
 
 #[test]
-fn only_chains_on_the_path_are_requested() {
+fn drop_search_needs_listings_only_of_chains_on_the_egress_path() {
     let rules = [
         "FORWARD -j KUBE-SERVICES",
         "FORWARD -i cali+ -j cali-from",

@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn merge_takes_each_end_from_its_host_and_drops_from_either() {
+    fn merged_flow_has_counters_of_each_end_host_and_drops_of_both() {
         let flows = both_ends();
         let hosts = [&flows[0].client, &flows[0].server].map(|end| end.node.clone().unwrap());
         let hosts = hosts.each_ref().map(String::as_str);
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_drop_at_the_backend_is_found_by_the_name_of_the_service() {
+    fn service_filter_finds_flow_with_drops_on_the_backend_host() {
         let [at_client, _] = both_ends();
         let mut at_server = at_client.clone();
         (at_server.service, at_server.verdict) = (None, Verdict::Partial);
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn guessed_roles_match_in_both_directions() {
+    fn filter_matches_either_direction_if_the_client_is_guessed() {
         let mut fixture = FlowFixture::new();
         fixture
             .flow(("shop", 40_000), ("db", 50_051))

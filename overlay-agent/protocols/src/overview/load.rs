@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn each_limit_is_reported_with_its_measurement() {
+    fn saturated_link_cpu_or_queue_is_reported_with_its_measurement() {
         let message = |load: Load| load.limit.map(|limit| limit.message).unwrap_or_default();
         assert_eq!(
             message(load(60_000_000, 0, 0)),

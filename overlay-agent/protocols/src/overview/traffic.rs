@@ -129,7 +129,7 @@ mod tests {
     use super::{super::testing::FlowFixture, *};
 
     #[test]
-    fn connections_add_up_by_container_by_partner_and_by_peer() {
+    fn flow_rates_are_summed_per_container_other_end_and_peer_node() {
         let mut fixture = FlowFixture::new();
         let before = fixture.snapshot.clone();
         fixture.snapshot.time += Duration::from_secs(1);

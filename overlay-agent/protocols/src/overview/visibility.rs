@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn unattributable_problems_are_hidden() {
+    fn problems_that_may_concern_a_hidden_network_are_hidden() {
         let worker = visibility(2, Role::Worker);
         let parse = |subject| serde_json::from_value::<Subject>(subject).unwrap();
         let later_code = serde_json::from_value("of_a_later_release".into()).unwrap();
@@ -267,7 +267,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn rewording_a_message_changes_no_decision(
+        fn visibility_does_not_depend_on_message_text(
             code in prop::sample::select(all_codes().collect::<Vec<_>>()),
             subjects in prop::sample::subsequence(
                 vec![Subject::node("a"), Subject::network(OPEN), Subject::endpoint(HIDDEN, "b")],

@@ -73,19 +73,19 @@ fn write_seeds() {
 }
 
 #[test]
-fn targets_accept_their_seeds() {
+fn fuzz_targets_accept_their_valid_corpus_inputs() {
     CORPUS.assert_seeds_accepted(&TARGETS);
 }
 
 #[test]
-fn crashers_do_not_panic() {
+fn fuzz_targets_do_not_panic_on_past_crash_inputs() {
     for (_, input) in CORPUS.crashers() {
         run_all(&TARGETS, &input);
     }
 }
 
 #[test]
-fn truncated_and_mutated_seeds_do_not_panic() {
+fn parsers_do_not_panic_on_truncated_or_mutated_input() {
     let mut rng = SplitMix64::new(1);
     for (seed_name, seed) in CORPUS.seeds() {
         let (_, target) = TARGETS
@@ -102,7 +102,7 @@ fn truncated_and_mutated_seeds_do_not_panic() {
 }
 
 #[test]
-fn random_bytes_do_not_panic() {
+fn parsers_do_not_panic_on_random_bytes() {
     let mut rng = SplitMix64::new(2);
     for len in 0..400 {
         let mut input = rng.bytes(len);

@@ -605,7 +605,7 @@ fn assert_invariants(bytes: &[u8], transport: Transport) {
 
 proptest! {
     #[test]
-    fn any_bytes_are_answered_within_bounds_or_dropped(
+    fn random_queries_are_dropped_or_answered_within_size_limit(
         bytes in proptest::collection::vec(any::<u8>(), 0..600),
     ) {
         assert_invariants(&bytes, Transport::Udp);
@@ -613,7 +613,7 @@ proptest! {
     }
 
     #[test]
-    fn mutated_queries_are_answered_within_bounds_or_dropped(
+    fn mutated_queries_are_dropped_or_answered_within_size_limit(
         name in "[a-z]{1,3}(\\.my_net)?\\.|web\\.|many\\.|[0-9.]{2,9}in-addr\\.arpa\\.",
         query_type in any::<u16>(),
         changes in proptest::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..4),
@@ -633,7 +633,7 @@ proptest! {
     }
 
     #[test]
-    fn random_upstream_responses_are_ignored_or_bounded(
+    fn random_upstream_responses_are_ignored_or_fit_size_limit(
         bytes in proptest::collection::vec(any::<u8>(), 0..600),
         after in proptest::collection::vec(any::<u8>(), 0..600),
     ) {
