@@ -201,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn host_and_container_match_the_subject_or_an_attribute() {
+    fn host_and_container_filters_match_event_subject_or_attribute() {
         for (key, kind, name, attributes, expected) in [
             ("host", "node", "x", json!({}), true),
             ("host", "drop", "NoSa", json!({"peer": "x"}), true),

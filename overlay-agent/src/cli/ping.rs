@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn rounds_are_summarized_per_network_kind() {
+    fn probe_results_are_summarized_per_network_kind() {
         let mut rounds = ProbeRounds::default();
         assert_eq!(rounds.summaries(), []);
         for latency in [Some(1000), None, Some(4000)] {

@@ -181,7 +181,7 @@ fn every_help_shows_the_directory_options_under_their_own_heading() {
 }
 
 #[tokio::test]
-async fn listings_accept_host_and_container_as_filters() {
+async fn list_commands_accept_host_and_container_as_filter_keys() {
     let running = TestApiServer::start(FakeBackend::default()).await;
     for (line, expected) in [
         ("endpoint ls -aq -f host=n2", "web-2\n"),
@@ -469,7 +469,7 @@ async fn connect_and_disconnect_map_to_attach_and_detach() {
 }
 
 #[tokio::test]
-async fn rotate_wait_prints_each_phase() {
+async fn keys_rotate_with_wait_prints_each_rotation_phase() {
     let running = TestApiServer::start(FakeBackend::default()).await;
     assert_eq!(
         run_ok(&running, "keys rotate --wait").await,

@@ -220,7 +220,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn manager_parses_as_address_or_hostname() {
+    fn manager_argument_parses_as_address_or_hostname() {
         let address = |text: &str| ManagerTarget::Address(text.parse().unwrap());
         for (text, expected) in [
             ("192.0.2.1", address("192.0.2.1:7790")),

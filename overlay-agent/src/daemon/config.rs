@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn explicit_missing_file_is_an_error() {
+    fn missing_config_file_is_an_error_if_its_path_was_given() {
         let message = load(Some(Path::new("/no/such/file")))
             .unwrap_err()
             .to_string();

@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn explicit_format_is_used_unchanged() {
+    fn configured_log_format_overrides_auto_detection() {
         let anywhere = StderrInfo::default();
         for format in [LogFormat::Journal, LogFormat::Json, LogFormat::Text] {
             assert_eq!(resolve_format(format, &anywhere), format);

@@ -147,7 +147,7 @@ mod tests {
     use crate::daemon::testing::{apply, initial_state, join, node, tokens, view};
 
     #[test]
-    fn worker_uses_its_newest_view() {
+    fn worker_takes_member_list_from_its_newest_cluster_view() {
         let mut view = testing::view();
         let members = LiveMembers::new(&view);
         let (role, joined) = (Role::Worker, testing::TIME);

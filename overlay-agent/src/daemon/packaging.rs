@@ -133,7 +133,7 @@ fn routes_are_restored_before_the_network_comes_up() {
 }
 
 #[test]
-fn the_manual_installs_and_removes_every_file() {
+fn docs_cover_installing_and_removing_every_systemd_file() {
     let files = fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/systemd")).unwrap();
     for file in files {
         let file = file.unwrap().file_name();

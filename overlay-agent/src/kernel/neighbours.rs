@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn foreign_managed_entry_is_ignored() {
+    fn managed_neighbour_entry_of_other_software_is_ignored() {
         let mut message = NeighbourMessage::default();
         message.header.family = AddressFamily::Inet;
         message.attributes = vec![

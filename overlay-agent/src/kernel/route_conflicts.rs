@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cached_scan_expires_by_duration_and_on_subnet_change() {
+    fn cached_route_scan_expires_over_time_and_when_subnets_change() {
         let subnets: BTreeSet<IpNet> = ["10.0.9.0/24".parse().unwrap()].into();
         let started = Instant::now();
         let scan = RouteScan {

@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn usage_is_aggregated_per_slot() {
+    fn sa_usage_is_aggregated_per_key_slot() {
         let desired = example();
         let objects = applied(&desired);
         let used: BTreeMap<_, _> = objects

@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn every_ordered_pair_and_lane_has_a_distinct_key() {
+    fn every_ordered_node_pair_and_sa_lane_has_a_distinct_key() {
         let keys = keys(0);
         assert_eq!(keys.len(), 3 * 2 * 2);
         for (i, a) in keys.iter().enumerate() {

@@ -440,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn stash_is_restored_only_for_same_incarnation() {
+    fn stashed_manager_state_is_restored_only_for_same_cluster_incarnation() {
         let directory = Directory::new();
         let manager = manager(&directory);
         let before = manager.create(LockKind::Disk, &mut rng(1)).unwrap().key;

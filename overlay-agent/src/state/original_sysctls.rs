@@ -92,7 +92,7 @@ mod tests {
     use crate::state::atomic_file::testing::Directory;
 
     #[test]
-    fn first_saved_value_is_kept_until_removed() {
+    fn first_saved_sysctl_value_is_kept_until_removed() {
         let directory = Directory::new();
         let originals = OriginalSysctls::new(directory.path());
         let overwritten = |value: &str| BTreeMap::from([("net/b".to_owned(), value.to_owned())]);

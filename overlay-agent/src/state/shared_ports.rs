@@ -49,7 +49,7 @@ mod tests {
     use crate::state::atomic_file::testing::Directory;
 
     #[test]
-    fn ports_persist_until_cleared() {
+    fn shared_vxlan_ports_persist_until_cleared() {
         let directory = Directory::new();
         let ports = || SharedPorts::new(directory.path());
         assert!(!ports().contains(4789).unwrap());

@@ -137,7 +137,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_packet_is_drained_once_and_in_order(
+        fn reorder_buffer_returns_every_packet_once_in_timestamp_order(
             times in proptest::collection::vec(0..50_u64, 0..60),
             drain_times in proptest::collection::vec(0..60_u64, 0..5),
         ) {

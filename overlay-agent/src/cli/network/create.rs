@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn the_encrypted_flag_equals_the_option() {
+    fn encrypted_flag_is_equivalent_to_opt_encrypted() {
         for line in [
             "--encrypted n",
             "--encrypted -o encrypted n",

@@ -397,7 +397,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn container_parses_as_name_pid_or_path() {
+    fn container_argument_parses_as_netns_name_pid_or_path() {
         assert_eq!(parse_netns("web-1"), Ok(Netns::Name("web-1".into())));
         assert_eq!(parse_netns("pid:7"), Ok(Netns::Pid(7)));
         assert_eq!(

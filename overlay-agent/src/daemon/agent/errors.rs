@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn no_manager_advice_appears_only_in_remedy() {
+    fn error_for_missing_manager_separates_message_from_remedy() {
         let error = from_upstream(&UpstreamError::NoManager);
         assert_eq!(error.code, Code::NoQuorum);
         assert_eq!(error.message, "this node does not know of any manager");

@@ -396,7 +396,7 @@ async fn node_joins_pulls_syncs_renews_and_leaves() {
 }
 
 #[tokio::test]
-async fn watch_returns_on_change_and_does_not_delay_shutdown() {
+async fn view_long_poll_returns_on_change_and_does_not_delay_shutdown() {
     let fixture = ControlChannelFixture::new(1).await;
     let client = fixture.join(2).await;
     let connect = || client.connect(fixture.address, fixture.id);

@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn slice_keeps_serving_backends_and_defaults_to_ready() {
+    fn endpoint_slice_yields_ready_and_draining_backends_with_ready_as_default() {
         let yaml = "
             metadata: {name: web-1, namespace: shop, labels: {kubernetes.io/service-name: web}}
             addressType: IPv4

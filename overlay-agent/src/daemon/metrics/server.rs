@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn other_paths_and_methods_are_rejected_without_reading_metrics() {
+    async fn only_get_requests_for_the_metrics_path_collect_metrics() {
         let (address, source, _stop, _server) = start().await;
         for (request, status) in [
             ("GET /", "404 "),

@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn non_members_are_pruned() {
+    fn call_queue_drops_state_of_nodes_that_left_the_cluster() {
         let calls = PeerCallQueue::default();
         calls.push(peer(1), address(1), PeerCall::Sync);
         calls.try_next_batch().unwrap();

@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn value_opens_only_under_its_own_name() {
+    fn stored_value_decrypts_only_under_its_own_name() {
         let seal = seal(1, 1);
         for name in NAMES {
             let sealed = seal.seal(name, b"a vote").unwrap();
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_key_or_cluster_fails_to_open() {
+    fn decryption_fails_with_wrong_key_or_cluster_id() {
         let sealed = seal(1, 1).seal(ValueName::Vote, b"a vote").unwrap();
         let opened = seal(1, 1).open(ValueName::Vote, &sealed).unwrap();
         assert_eq!(opened.as_slice(), b"a vote");

@@ -232,7 +232,7 @@ fn lanes(reader: &StateReader) -> Option<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn state_survives_restart() {
+async fn cluster_state_survives_manager_restart() {
     let directory = tempfile::tempdir().expect("a directory");
     let (raft, reader) = start(&directory).await;
     let nodes = BTreeMap::from([(1, BasicNode::new("192.0.2.1:7946"))]);
@@ -284,7 +284,7 @@ async fn state_survives_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_on_disk_is_readable_without_the_seal() {
+async fn store_file_is_unreadable_without_its_encryption_key() {
     let directory = tempfile::tempdir().expect("a directory");
     let (raft, _) = start(&directory).await;
     let nodes = BTreeMap::from([(1, BasicNode::new("192.0.2.1:7946"))]);

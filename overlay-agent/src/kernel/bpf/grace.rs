@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn free_during_grace_period_needs_another_successful_one() {
+    fn entry_freed_during_grace_period_waits_for_next_successful_grace_period() {
         let periods = GracePeriods::new();
         let first = periods.record_free();
         let during_wait = Cell::new(None);

@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn flowtable_without_device_is_altered() {
+    fn flowtable_without_device_is_detected_as_altered() {
         let mut listing = objects(REENTRY_DEVICE);
         for object in &mut listing {
             if let Some(flows) = object["flowtable"].as_object_mut() {

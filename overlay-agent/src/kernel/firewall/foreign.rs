@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn owned_table_is_reported_until_it_allows_overlay_traffic() {
+    fn table_with_owner_flag_is_reported_until_it_allows_overlay_traffic() {
         let chain = |name: &str, traffic| ForeignChain {
             family: ChainFamily::Inet,
             table: "firewalld".into(),

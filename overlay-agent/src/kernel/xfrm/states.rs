@@ -495,7 +495,7 @@ mod tests {
     }
 
     #[test]
-    fn adopted_state_cannot_be_installed() {
+    fn sa_left_by_previous_agent_cannot_be_reinstalled_without_its_key() {
         let mut state = desired_state(StateMode::Transport);
         state.keying = Keying::Adopted;
         let result = install_request(nl::XFRM_MSG_NEWSA, &key(), &state);

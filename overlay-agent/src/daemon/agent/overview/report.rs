@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn events_that_do_not_name_their_hidden_network_are_hidden() {
+    fn worker_sees_no_event_that_may_reveal_a_hidden_network_without_naming_it() {
         let mut view = testing::view();
         let rule = "node.zone==a".parse().unwrap();
         view.networks.get_mut(&vni(BLUE)).unwrap().rules.push(rule);

@@ -94,7 +94,7 @@ fn expected_response(last: u8) -> (u16, ResponseCode, Vec<String>) {
 }
 
 #[tokio::test]
-async fn first_resolver_response_is_returned() {
+async fn queries_go_to_the_first_resolver_while_it_works() {
     let forwarder = Forwarder::new(
         vec![working_resolver(1).await, working_resolver(2).await],
         limits(),

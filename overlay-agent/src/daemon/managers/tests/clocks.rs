@@ -9,7 +9,7 @@ use super::harness::{RaftTestCluster, lanes_of, set_lanes};
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn majority_clock_confirms_long_gap_and_overrides_skewed_leader() {
+async fn majority_of_manager_clocks_confirms_time_jump_and_overrides_skewed_leader() {
     let mut cluster = RaftTestCluster::with_managers(3).await;
     let leader = cluster.wait_for_leader().await;
     let before = cluster.with_log(leader, ClusterState::time);
@@ -43,7 +43,7 @@ async fn majority_clock_confirms_long_gap_and_overrides_skewed_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn single_manager_needs_confirm_time_after_long_gap() {
+async fn single_manager_rejects_commands_after_time_jump_until_time_is_confirmed() {
     let mut cluster = RaftTestCluster::new().await;
     cluster.time.advance(20 * DAY);
     let rejection = cluster

@@ -50,7 +50,7 @@ async fn single_manager_bootstraps_once_and_survives_restart() {
 }
 
 #[tokio::test]
-async fn open_fails_on_missing_or_invalid_store() {
+async fn manager_fails_to_start_on_missing_or_invalid_raft_store() {
     let mut cluster = RaftTestCluster::empty();
     cluster
         .add(1, overlay_core::cluster::identity::Role::Manager)
