@@ -112,14 +112,14 @@ mod tests {
     }
 
     #[test]
-    fn example_of_rfc_1071_section_3() {
+    fn checksum_matches_example_in_rfc_1071_section_3() {
         let bytes = [0x00, 0x01, 0xf2, 0x03, 0xf4, 0xf5, 0xf6, 0xf7];
         assert_eq!(fold(sum(&bytes)), 0xddf2);
         assert_eq!(finish(sum(&bytes)), 0x220d);
     }
 
     #[test]
-    fn example_of_rfc_1624_section_4() {
+    fn checksum_update_matches_example_in_rfc_1624_section_4() {
         assert_eq!(update(0xdd2f, 0x5555, 0x3285), 0x0000);
     }
 

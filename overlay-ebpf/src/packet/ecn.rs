@@ -62,7 +62,7 @@ mod tests {
     ];
 
     #[test]
-    fn decapsulation_follows_figure_4_whatever_the_dscp() {
+    fn decapsulation_follows_rfc_6040_for_any_dscp() {
         for (inner, row) in FIGURE_4 {
             for (outer, expected) in [NOT_ECT, ECT_0, ECT_1, CE].into_iter().zip(row) {
                 for dscp in 0..64 {

@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cpu_steering_depends_on_sender_and_lane_but_not_slot() {
+    fn cpu_steering_depends_on_sender_and_sa_lane_but_not_key_slot() {
         let spi = |sender: u32, slot: u32, lane: u32| sender << 12 | slot << 4 | lane;
         for slot in [0, 7, 255] {
             let lanes = |sender| [0, 1, 2, 3].map(|lane| steering_cpu(spi(sender, slot, lane), 4));

@@ -263,14 +263,14 @@ mod tests {
     }
 
     #[test]
-    fn lane_ports_are_unique_and_disjoint_from_flow_ports() {
+    fn per_sa_source_ports_are_unique_and_disjoint_from_per_flow_ports() {
         let ports: std::collections::BTreeSet<u16> = (0..1 << 12).map(lane_port).collect();
         assert!(ports.iter().all(|port| *port < FIRST_SOURCE_PORT));
         assert!(ports.into_iter().eq(FIRST_LANE_PORT..=LAST_LANE_PORT));
     }
 
     #[test]
-    fn flows_of_one_lane_still_spread_over_source_ports() {
+    fn flows_of_one_sa_lane_still_spread_over_source_ports() {
         for (name, hash) in flow_sets() {
             for chosen in 0..4 {
                 let mut counts = vec![0; 256];
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn a_few_flows_do_not_pile_up_on_one_lane() {
+    fn eight_parallel_flows_use_several_sa_lanes() {
         // Distribute eight parallel streams, as a benchmark tool would open them, over four SA
         // lanes.
         let lanes: std::collections::BTreeSet<_> = (0..8)

@@ -377,13 +377,13 @@ mod tests {
         }
 
         #[test]
-        fn error_checks_handle_random_input(v4: [u8; ORIGINAL_V4_LEN], v6: [u8; ORIGINAL_V6_LEN]) {
+        fn may_send_error_does_not_panic_on_random_input(v4: [u8; ORIGINAL_V4_LEN], v6: [u8; ORIGINAL_V6_LEN]) {
             may_send_error_v4(&v4);
             may_send_error_v6(&v6);
         }
 
         #[test]
-        fn generated_errors_never_trigger_errors(v4: [u8; ORIGINAL_V4_LEN], v6: [u8; ORIGINAL_V6_LEN]) {
+        fn generated_icmp_errors_never_trigger_further_icmp_errors(v4: [u8; ORIGINAL_V4_LEN], v6: [u8; ORIGINAL_V6_LEN]) {
             let packet = message_v4(&v4, MAX_MESSAGE_V4_LEN, 1416);
             prop_assert!(!may_send_error_v4(packet.first_chunk().unwrap()));
             let packet = message_v6(&v6, MAX_MESSAGE_V6_LEN, 1396);

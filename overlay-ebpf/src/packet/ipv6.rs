@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn other_versions_are_rejected() {
+    fn ip_versions_other_than_6_are_rejected() {
         for version in (0..16).filter(|version| *version != 6) {
             let mut header = [0; HEADER_LEN];
             header[0] = version << 4;

@@ -15,7 +15,7 @@ const CORPUS: Corpus = Corpus("frames");
 const MUTATIONS_PER_SEED: usize = 4000;
 
 #[test]
-fn each_target_accepts_some_seeds_but_not_all() {
+fn each_fuzz_target_accepts_some_sample_frames_but_not_all() {
     let seeds = CORPUS.seeds();
     for (name, target) in TARGETS {
         let accepted = seeds.iter().filter(|(_, frame)| target(frame)).count();
@@ -25,7 +25,7 @@ fn each_target_accepts_some_seeds_but_not_all() {
 }
 
 #[test]
-fn whole_and_truncated_inputs_do_not_panic() {
+fn parsers_do_not_panic_on_whole_or_truncated_frames() {
     for (_, frame) in CORPUS.seeds().into_iter().chain(CORPUS.crashers()) {
         for truncated in truncations(&frame) {
             run_all(&TARGETS, truncated);
@@ -35,7 +35,7 @@ fn whole_and_truncated_inputs_do_not_panic() {
 }
 
 #[test]
-fn bit_flips_do_not_panic() {
+fn parsers_do_not_panic_on_frames_with_a_flipped_bit() {
     for (_, seed) in CORPUS.seeds() {
         for input in bit_flips(&seed, 1) {
             run_all(&TARGETS, &input);
@@ -44,7 +44,7 @@ fn bit_flips_do_not_panic() {
 }
 
 #[test]
-fn mutated_seeds_do_not_panic() {
+fn parsers_do_not_panic_on_mutated_frames() {
     let mut rng = SplitMix64::new(2);
     for (_, seed) in CORPUS.seeds() {
         for input in mutations(&seed, MUTATIONS_PER_SEED, &mut rng) {
@@ -54,7 +54,7 @@ fn mutated_seeds_do_not_panic() {
 }
 
 #[test]
-fn random_bytes_do_not_panic() {
+fn parsers_do_not_panic_on_random_bytes() {
     let mut rng = SplitMix64::new(3);
     for len in 0..200 {
         for _ in 0..100 {
