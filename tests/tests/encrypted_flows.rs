@@ -49,7 +49,7 @@ fn assert_flows_cached(lab: &Lab) -> Result<()> {
 }
 
 #[test]
-fn slow_path_is_taken_once_per_slot_and_lane() -> Result<()> {
+fn slow_path_is_taken_once_per_key_slot_and_sa_lane() -> Result<()> {
     let mut lab = pair()?;
     assert_flows_cached(&lab)?;
     lab.stage(2, 2)?;

@@ -51,7 +51,7 @@ fn only_tcp_goes_through_gro_after_decryption() -> Result<()> {
 }
 
 #[test]
-fn datagrams_are_not_delivered_without_their_interface_or_program() -> Result<()> {
+fn datagrams_are_not_delivered_without_their_xfrm_interface_or_bpf_program() -> Result<()> {
     let mut fixture = AttackFixture::start(Family::V4)?;
     let nothing_arrives = |fixture: &AttackFixture| {
         // The kernel detaches a BPF program shortly after its pin is removed.

@@ -182,7 +182,7 @@ fn run_parallel_transfers(lab: &Lab, to: IpAddr, flows: usize, length: usize) ->
 }
 
 #[test]
-fn no_nonce_repeats_under_gso_load_on_several_lanes() -> Result<()> {
+fn no_nonce_repeats_under_gso_load_on_several_sa_lanes() -> Result<()> {
     for outer in Family::BOTH {
         let lab = lab(outer)?;
         for inner in Family::BOTH {
@@ -485,7 +485,7 @@ fn send_vnet_frames(lab: &Lab, family: Family) -> Result<()> {
 }
 
 #[test]
-fn no_nonce_repeats_across_applies_and_a_slot_change() -> Result<()> {
+fn no_nonce_repeats_across_applies_and_a_key_slot_change() -> Result<()> {
     let mut lab = lab(Family::V4)?;
     let own_vtep = lab.node(1)?.desired.vteps[0];
     let capture = Capture::start(&lab.node(1)?.netns, &[WIRE.to_owned()], Direction::Both)?;

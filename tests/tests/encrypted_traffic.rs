@@ -137,12 +137,12 @@ fn check_esp_in_udp(family: Family, xdp: &str) -> Result<()> {
 }
 
 #[test]
-fn esp_in_udp_over_ipv4_has_a_port_per_lane() -> Result<()> {
+fn esp_in_udp_over_ipv4_has_a_source_port_per_sa_lane() -> Result<()> {
     check_esp_in_udp(Family::V4, "off")
 }
 
 #[test]
-fn esp_in_udp_over_ipv6_has_a_port_per_lane() -> Result<()> {
+fn esp_in_udp_over_ipv6_has_a_source_port_per_sa_lane() -> Result<()> {
     check_esp_in_udp(Family::V6, "off")
 }
 

@@ -933,7 +933,7 @@ fn load_until_killed(root: &Path) -> ! {
 }
 
 #[test]
-fn entries_are_written_read_and_deleted() {
+fn map_entries_are_written_read_and_deleted() {
     with_fixture("entry", |fixture| {
         let mut bpf = fixture.load(TcHook::Auto);
         let key = PeerKey { peer: 7 };
@@ -969,7 +969,7 @@ fn entries_are_written_read_and_deleted() {
 }
 
 #[test]
-fn generation_advances_on_every_change_and_load() {
+fn generation_counter_advances_on_every_map_change_and_program_load() {
     with_fixture("generation", |fixture| {
         let generation = || {
             let pin = fixture.pin_dir("maps").join(map::GENERATION);
@@ -1178,7 +1178,7 @@ fn verifier_error_includes_the_log_tail() {
 }
 
 #[test]
-fn the_object_loads_with_bpftool_and_maps_print_by_name() {
+fn bpftool_loads_the_bpf_object_and_prints_maps_with_field_names() {
     with_fixture("tool", |fixture| {
         let object = PathBuf::from(format!("/tmp/{}.o", fixture.local_netns));
         fs::write(&object, BPF_OBJECT).unwrap();

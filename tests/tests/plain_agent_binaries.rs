@@ -52,7 +52,7 @@ const COMMANDS: [&[&str]; 2] = [
 ];
 
 #[test]
-fn only_the_kubernetes_agent_contains_the_client() -> Result<()> {
+fn only_the_kubernetes_agent_contains_the_kubernetes_client() -> Result<()> {
     // Detect the client by the name of the environment variable from which it reads the API
     // server's address.
     let contains_client = |path: &Path| -> Result<bool> {
@@ -110,7 +110,7 @@ fn a_configuration_from_a_pipe_reaches_the_kubernetes_agent() -> Result<()> {
 }
 
 #[test]
-fn the_kubernetes_agent_has_the_process_name_of_the_agent() -> Result<()> {
+fn kubernetes_agent_keeps_the_process_name_overlay_agent() -> Result<()> {
     // The process blocks while reading its configuration from stdin, which leaves time to check its
     // name.
     let mut agent = Command::new(overlay_binary()?.with_file_name(KUBERNETES_AGENT))

@@ -221,7 +221,7 @@ fn nftables_rules_apply_but_default_policy_does_not() -> Result<()> {
 }
 
 #[test]
-fn accept_rules_that_release_0_4_left_at_the_head_are_removed() -> Result<()> {
+fn accept_rules_that_release_0_4_left_at_the_start_of_a_chain_are_removed() -> Result<()> {
     let mut fixture = Fixture::new()?;
     let [v4, v6] = &FAMILIES;
     fixture.0.agent_mut(1)?.stop()?;

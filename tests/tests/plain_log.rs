@@ -89,7 +89,7 @@ fn drop_event_has_symbolic_names() -> Result<()> {
 }
 
 #[test]
-fn logging_programs_log_drops_and_the_reader_survives_reloads() -> Result<()> {
+fn bpf_debug_log_shows_drops_and_stays_readable_across_program_reloads() -> Result<()> {
     let lab = pair()?;
     let node = lab.node(1)?;
     let failed = run(&mut log_command(node)?, DEFAULT_TIMEOUT)?;

@@ -82,7 +82,7 @@ fn find_program(program: &str) -> Option<PathBuf> {
 }
 
 #[test]
-fn a_start_runs_nft_four_times_and_an_attach_runs_nothing() -> Result<()> {
+fn agent_start_runs_nft_four_times_and_endpoint_attach_runs_no_command() -> Result<()> {
     let containers = ["a", "b", "c"];
     let node = containers
         .iter()

@@ -149,7 +149,7 @@ fn owned_subnet_stays_blocked_after_gateway_and_owner_are_removed() -> Result<()
 }
 
 #[test]
-fn routes_outlast_an_eviction_and_are_removed_by_leave_and_by_clear() -> Result<()> {
+fn unreachable_routes_survive_eviction_and_are_removed_by_leave_and_clear() -> Result<()> {
     let mut cluster = cluster(&["--opt=gateway"])?;
     attach_both(&mut cluster, &[])?;
     cluster.overlay(1, &["node", "rm", "--force", "--yes", "node-2"])?;

@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn stale_entry_is_removed_when_same_kind_is_created() {
+    fn creating_a_cache_entry_removes_stale_entries_of_the_same_kind() {
         let TempStore(store) = &TempStore::new("unused");
         let make = |kind: &str, part: &str| {
             store

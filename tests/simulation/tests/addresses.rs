@@ -41,7 +41,7 @@ fn start_container(
 }
 
 #[test]
-fn a_default_network_serves_250_containers_on_as_many_hosts() {
+fn slash_24_subnet_serves_250_hosts_with_one_container_each() {
     let (mut sim, _) = start_cluster(250, "10.9.0.0/24");
     sim.attach_everywhere();
     assert_eq!(sim.failed_allocations, []);

@@ -14,7 +14,7 @@ pub fn start_plain_cluster(seed: u64, hosts: usize, conditions: NetworkCondition
 }
 
 #[test]
-fn small_clusters_meet_gossip_targets() {
+fn gossip_in_small_clusters_stays_within_latency_and_bandwidth_limits() {
     for hosts in [3, 25] {
         let report = overlay_simulation::measure_gossip(hosts, 1, 0.01);
         println!("{}", report.table_row());

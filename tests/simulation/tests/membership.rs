@@ -112,7 +112,7 @@ fn node_removes_its_keys_on_learning_of_eviction() {
 }
 
 #[test]
-fn pair_reconnecting_within_one_epoch_never_reuses_a_key() {
+fn nodes_that_reconnect_within_one_epoch_never_reuse_a_key() {
     for seed in 0..6 {
         let conditions = match seed % 2 {
             0 => NetworkConditions::default(),

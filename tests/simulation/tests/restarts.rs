@@ -87,7 +87,7 @@ fn repeated_crashes_during_rotation_lose_no_packets() {
 }
 
 #[test]
-fn slots_wrap_around_after_many_restarts() {
+fn key_slot_numbers_wrap_around_after_many_restarts_without_packet_loss() {
     let mut sim = start_encrypted_cluster(6, 2, NetworkConditions::default());
     for _ in 0..150 {
         sim.kill(1);
@@ -179,7 +179,7 @@ fn partitioned_minority_recovers_after_several_epochs() {
 }
 
 #[test]
-fn node_restored_from_snapshot_detects_newer_generation() {
+fn node_restored_from_vm_snapshot_detects_its_outdated_restart_counter() {
     let mut sim = start_encrypted_cluster(1, 3, NetworkConditions::default());
     for _ in 0..3 {
         sim.kill(2);
@@ -203,7 +203,7 @@ fn node_restored_from_snapshot_detects_newer_generation() {
 }
 
 #[test]
-fn restarted_agent_preserves_data_plane_in_first_plan() {
+fn first_data_plane_after_agent_restart_keeps_existing_endpoints_and_sas() {
     let mut sim = start_encrypted_cluster(7, 3, NetworkConditions::default());
     let plan = |sim: &Simulation| sim.hosts[2].kernel.plan.clone().expect("a plan");
     let sas = |plan: &DataPlane| {

@@ -65,7 +65,7 @@ fn rotation_starts_when_interval_elapses() {
 }
 
 #[test]
-fn sa_near_its_limit_triggers_rotation() {
+fn sa_near_its_byte_limit_triggers_key_rotation() {
     let mut sim = start_encrypted_cluster(1, 3, NetworkConditions::default());
     let peer = sim.hosts[1].index.expect("joined");
     let slot: SlotKey = sim.tx_slot(0, 1).expect("open");
@@ -114,7 +114,7 @@ fn node_with_lagging_log_loses_no_packets() {
 }
 
 #[test]
-fn slow_kernels_lose_no_packets() {
+fn rotations_with_slow_sa_installation_lose_no_packets() {
     for seed in 0..4 {
         let conditions = NetworkConditions {
             sa_install_time: ms(150),

@@ -293,7 +293,7 @@ fn accept_rules_are_inserted_first_in_foreign_chains() {
 }
 
 #[test]
-fn owned_table_is_reported_and_overlay_table_is_still_installed() {
+fn table_owned_by_another_process_is_reported_and_overlay_table_is_installed() {
     in_new_netns(|| async {
         let view = firewall::FirewallView::default();
         // The netlink socket of this `nft` process owns the table, just as firewalld owns its

@@ -142,7 +142,7 @@ fn hop_pair_drift_is_detected_and_repaired_in_place() {
 }
 
 #[test]
-fn hop_pair_keeps_tunnel_segmentation() {
+fn hop_device_pair_keeps_tunnel_segmentation_offload_enabled() {
     in_new_netns(|| async {
         let handle = Handle::open().unwrap();
         links::create(&handle, HOP_DEVICE, &hop()).await.unwrap();
@@ -179,7 +179,7 @@ fn foreign_device_with_a_reserved_name_is_reported() {
 }
 
 #[test]
-fn gro_device_binds_the_port_for_both_families() {
+fn gro_device_binds_the_vxlan_port_for_ipv4_and_ipv6() {
     in_new_netns(|| async {
         let handle = Handle::open().unwrap();
         let desired = Link::VxlanExternal { port: 4790 };
@@ -235,7 +235,7 @@ fn port_conflict_error_identifies_the_other_user() {
 }
 
 #[test]
-fn xfrm_interface_has_the_if_id() {
+fn xfrm_interface_is_created_with_the_requested_if_id() {
     in_new_netns(|| async {
         let handle = Handle::open().unwrap();
         let desired = Link::Xfrm {

@@ -84,7 +84,7 @@ fn every_drop_reason_is_covered_here_or_elsewhere() {
 }
 
 #[test]
-fn every_program_has_rows_for_each_of_its_verdicts() {
+fn every_bpf_program_has_test_cases_for_each_of_its_verdicts() {
     use overlay_tests::testrun::row::Verdict::{Drop, Pass, Redirect};
     let rows: BTreeSet<_> = super::all_rows()
         .iter()
@@ -110,7 +110,7 @@ fn every_program_has_rows_for_each_of_its_verdicts() {
 }
 
 #[test]
-fn rows_are_unique() {
+fn bpf_test_cases_are_unique() {
     let mut names = BTreeSet::new();
     for row in super::all_rows() {
         assert!(

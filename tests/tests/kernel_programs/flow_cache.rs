@@ -214,7 +214,7 @@ fn map_changes_invalidate_cached_flows() {
 }
 
 #[test]
-fn nothing_is_cached_at_generation_zero() {
+fn no_flow_is_cached_while_the_map_generation_counter_is_zero() {
     on_one_cpu(|harness| {
         let (before, after) = map_change_cases().swap_remove(0);
         harness.fill(&before.fixture).unwrap();

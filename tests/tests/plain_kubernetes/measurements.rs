@@ -70,7 +70,7 @@ fn a_pod_starts_about_as_fast_as_with_the_stock_bridge() -> Result<()> {
 /// all Nodes.
 #[test]
 #[ignore = "a measurement"]
-fn an_agent_is_small_with_1000_nodes_and_30000_pods() -> Result<()> {
+fn agent_uses_little_memory_with_1000_nodes_and_30000_pods() -> Result<()> {
     Kubernetes::run(KubernetesRelease::Newest, 1, |cluster| {
         cluster.install(&[DISABLE_ENCRYPTION])?;
         cluster.kubectl("wait --for=condition=Ready nodes --all --timeout=200s")?;

@@ -83,7 +83,7 @@ const OLDEST_KERNEL_TESTS: [(&str, &str); 2] = [
 const NEWEST_KERNEL_TESTS: [(&str, &str); 6] = [
     (
         "encrypted_flows",
-        "slow_path_is_taken_once_per_slot_and_lane",
+        "slow_path_is_taken_once_per_key_slot_and_sa_lane",
     ),
     // On the newest kernel, endpoints use netkit devices.
     (
@@ -97,7 +97,7 @@ const NEWEST_KERNEL_TESTS: [(&str, &str); 6] = [
     ),
     (
         "encrypted_no_repeated_nonce",
-        "no_nonce_repeats_under_gso_load_on_several_lanes",
+        "no_nonce_repeats_under_gso_load_on_several_sa_lanes",
     ),
     (
         "encrypted_no_repeated_nonce",
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn first_run_builds_two_kernels_and_tests_every_version() {
+    fn empty_cache_needs_two_kernel_builds_and_still_tests_every_kernel_version() {
         let first = KernelMatrix {
             unbuilt: &[V6_1, V6_12, Kernel::Newest],
             ..DEFAULT_MATRIX

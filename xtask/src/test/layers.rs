@@ -112,7 +112,7 @@ fn daemon_modules_have_no_import_cycle() {
 }
 
 #[test]
-fn log_and_rows_import_no_feature() {
+fn cluster_log_and_rows_modules_import_no_feature_module() {
     let imports = read_crate("overlay-agent/core/src");
     for (module, path) in &imports.paths {
         if matches!(child_of(&["cluster"], module), Some("log" | "rows")) {

@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sorts_failed_then_changed_then_longest() {
+    fn failed_tests_run_first_then_changed_tests_then_the_slowest() {
         let names = ["quick", "long", "plain_docker", "edited", "failed"];
         let mut tasks = names.map(|name| task(name, TestEnvironment::Host));
         let mut history = TestHistory::default();

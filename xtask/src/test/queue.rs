@@ -126,7 +126,7 @@ mod tests {
     use crate::vm::Kernel::{V6_1, V6_12};
 
     #[test]
-    fn worker_prefers_its_guest_then_its_kind_then_any_task() {
+    fn worker_picks_tasks_by_guest_reuse_and_then_by_qemu_preference() {
         let envs = [
             TestEnvironment::Host,
             TestEnvironment::Guest(Flavour::Debian, V6_1),

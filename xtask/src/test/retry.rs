@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn broken_promise_is_not_retried() {
+    fn test_that_disproves_a_guarantee_is_not_retried() {
         let message = format!("Error: {PROMISE_BROKEN_MARKER}: 3 frames in clear");
         assert_eq!(
             task_to_retry(&task("plain_tcp", TestEnvironment::Host), &failed(&message)),

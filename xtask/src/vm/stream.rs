@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn marker_splits_output() {
+    fn end_of_command_marker_splits_guest_output() {
         let mut scanner = MarkerScanner::new("ab");
         assert_eq!(
             scanner.feed(b"one\n\x1eab:3\ntwo"),

@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn duplicate_packet_is_detected() {
+    fn duplicate_esp_packet_counts_as_nonce_reuse() {
         let twice = [esp(1, 1, 1), esp(1, 1, 1)];
         assert_eq!(wire(&twice).repeated_nonces().len(), 1);
     }
