@@ -546,7 +546,13 @@ mod tests {
 
     /// Source fragments that precede the name of an external program in the tests, the demo and the
     /// agent.
-    const CALL_PATTERNS: &[&str] = &["Command::new(", "run(", "shell(", "command(", "succeed("];
+    const CALL_PATTERNS: &[&str] = &[
+        "Command::new(",
+        "run(",
+        "run_args(",
+        "run_checked(",
+        "command(",
+    ];
 
     fn collect_sources(directory: &Path, found: &mut Vec<PathBuf>) {
         for entry in fs::read_dir(directory).expect("the directory exists") {
@@ -566,7 +572,7 @@ mod tests {
             .iter()
             .flat_map(|call| text.split(call).skip(1))
             .filter_map(|rest| rest.trim_start().strip_prefix('"')?.split('"').next())
-            .filter(|word| !word.is_empty())
+            .filter(|word| !word.is_empty() && !word.starts_with('-'))
             .filter(|word| word.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-'))
     }
 
