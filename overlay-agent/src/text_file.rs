@@ -1,5 +1,5 @@
 //! Reads user-supplied text files with a size limit, in any encoding that
-//! [`encoding`](overlay_core::text::encoding) supports.
+//! [`overlay_core::text::encoding`] supports.
 
 use std::{
     fs::File,

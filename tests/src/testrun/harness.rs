@@ -68,7 +68,7 @@ pub struct Harness {
     config: Array<MapData, [u8; CONFIG_SIZE]>,
     /// The raw `generation` map, which lets a test undo a generation increment.
     generation: Array<MapData, u64>,
-    /// The raw `events` ring. [`Bpf::events`] would need an async runtime.
+    /// The raw `events` ring. `PinnedBpf::events` would need an async runtime.
     events: RingBuf<MapData>,
     /// The ring buffer from which the agent reads a sample of the dropped packets. `captured` is
     /// the ring buffer for the dropped packets of the one network that `watch` selects.

@@ -25,7 +25,7 @@ pub struct InitRequest {
     /// tunnel endpoints. The control address is the first one, with the port of `listen`.
     pub advertise: Vec<IpAddr>,
     /// Address on which the agent listens for other nodes. Defaults to the first `advertise`
-    /// address with [`DEFAULT_PORT`](super::DEFAULT_PORT).
+    /// address with [`DEFAULT_PORT`](overlay_core::cluster::DEFAULT_PORT).
     #[serde(default)]
     pub listen: Option<SocketAddr>,
     /// The node's name. Defaults to the hostname.
