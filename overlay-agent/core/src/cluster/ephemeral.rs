@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn random_keys_differ() {
+    fn random_ephemeral_keys_differ() {
         let mut rng = StdRng::seed_from_u64(1);
         assert_ne!(
             EphemeralKey::random(&mut rng).public(),
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn debug_shows_only_the_public_key() {
+    fn ephemeral_key_debug_output_shows_only_the_public_key() {
         let key = EphemeralKey::from_bytes([0xab; 32]);
         let printed = format!("{key:?}");
         assert_eq!(printed, format!("EphemeralKey({})", key.public()));
@@ -158,7 +158,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn records_round_trip(
+        fn ephemeral_key_records_round_trip(
             incarnation: u32, number: u32, hash: [u8; 8], generation: u64, public: [u8; 32], lanes in 1..=16u8,
         ) {
             let record = EphemeralRecord {
@@ -175,13 +175,13 @@ mod tests {
         }
 
         #[test]
-        fn random_input_never_panics(bytes: Vec<u8>) {
+        fn ephemeral_key_record_parser_never_panics_on_random_input(bytes: Vec<u8>) {
             let _ = EphemeralRecord::from_bytes(&bytes);
         }
     }
 
     #[test]
-    fn unknown_version_is_reported() {
+    fn unknown_ephemeral_key_record_version_is_reported() {
         assert_eq!(
             EphemeralRecord::from_bytes(&[9, 0]),
             Err(EphemeralRecordError::Version(9))

@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn parse_error_quotes_the_input() {
+    fn node_id_parse_error_quotes_the_input() {
         for text in [
             "",
             "30",

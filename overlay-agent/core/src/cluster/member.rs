@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn contact_requires_reachable_addresses() {
+    fn node_contact_addresses_must_be_routable() {
         let contact = |vteps: &[&str], control: &str| Contact {
             vteps: vteps
                 .iter()

@@ -558,7 +558,7 @@ mod tests {
     }
 
     #[test]
-    fn index_is_not_reused_after_removal_or_eviction() {
+    fn node_index_is_not_reused_after_removal_or_eviction() {
         let (mut members, ids) = member_list(3);
         members.remove(&ids[1], true).expect("removed");
         members.evict(now(1), &ids[2]).expect("evicted");

@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn genesis_applies_and_admits_the_first_manager() {
+    fn cluster_initialisation_applies_and_admits_the_first_manager() {
         let (key, created) = bootstrap_cluster(1);
         let mut state = LogState::default();
         let initialise = Command::Initialise(Box::new(created.genesis.clone()));
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn first_certificate_tolerates_a_delayed_genesis() {
+    fn first_manager_certificate_tolerates_delayed_cluster_initialisation() {
         let (_, created) = bootstrap_cluster(1);
         let admitted = |at| {
             let mut state = LogState::default();

@@ -346,7 +346,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn requests_round_trip(request in any_request()) {
+        fn raft_requests_round_trip(request in any_request()) {
             let bytes = message::encode(&request).expect("within the size limit");
             let decoded = message::decode::<RaftRequest>(&bytes);
             prop_assert_eq!(decoded.as_ref(), Ok(&request));
@@ -397,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn only_managers_of_the_same_log_are_accepted() {
+    fn raft_requests_are_accepted_only_from_managers_of_the_same_log() {
         let mut fixture = ControlFixture::new();
         fixture.admit(2, &fixture.manager_token.clone());
         let check_from = |fixture: &ControlFixture, head: RaftHeader, from: u8| {

@@ -63,7 +63,7 @@ fn complete_join(fixture: &mut ControlFixture, n: u8, join: &JoinParams) -> supe
 }
 
 #[test]
-fn join_returns_a_certificate_and_a_view() {
+fn join_returns_a_certificate_and_a_cluster_view() {
     let mut fixture = ControlFixture::new();
     let join = fixture.join_params(2);
     let joined = complete_join(&mut fixture, 2, &join);
@@ -375,7 +375,7 @@ fn expect_rejected(decision: RequestDecision) -> MemberRequestError {
 }
 
 #[test]
-fn pull_view_returns_full_view_or_delta() {
+fn pulling_the_cluster_view_returns_it_in_full_or_as_a_delta() {
     let mut fixture = ControlFixture::new();
     fixture.admit(2, &fixture.worker_token.clone());
     let pull = |fixture: &ControlFixture, have| match fixture
@@ -575,7 +575,7 @@ fn digest() -> RotationDigest {
 }
 
 #[test]
-fn acknowledgement_must_match_sender_and_recipient() {
+fn key_rotation_acknowledgement_must_match_sender_and_recipient() {
     let mut fixture = ControlFixture::new();
     fixture.admit(2, &fixture.worker_token.clone());
     let send = |message| {
@@ -625,7 +625,7 @@ fn assert_round_trip<M: ControlMessage + PartialEq + std::fmt::Debug>(message: &
 }
 
 #[test]
-fn all_messages_round_trip() {
+fn all_control_messages_round_trip() {
     let mut fixture = ControlFixture::new();
     assert_round_trip(&JoinRequest::Join(Box::new(fixture.join_params(2))));
     let join = fixture.join_params(2);
@@ -738,7 +738,7 @@ fn message_limits_and_validation_are_enforced() {
 }
 
 #[test]
-fn nested_acknowledgement_is_validated() {
+fn key_rotation_acknowledgement_inside_a_member_request_is_validated() {
     let bad = Acknowledgement {
         transmit: Some((
             overlay_ebpf::abi::Slot::new(1),
@@ -767,7 +767,7 @@ fn debug_redacts_secrets() {
 
 proptest! {
     #[test]
-    fn decoding_random_input_never_panics(mut bytes in proptest::collection::vec(any::<u8>(), 0..400), kind in 0u8..8) {
+    fn control_message_decoders_never_panic_on_random_input(mut bytes in proptest::collection::vec(any::<u8>(), 0..400), kind in 0u8..8) {
         for known in [false, true] {
             if known && bytes.len() > 1 {
                 bytes[..2].copy_from_slice(&[1, kind]);

@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn one_source_cannot_starve_others() {
+    fn one_flooding_source_cannot_exhaust_the_gossip_rate_limit_of_others() {
         let mut limiter = DatagramLimiter::new(at(0));
         let flood = (0..100_000)
             .filter(|_| admitted(&mut limiter, at(0), 1, true))

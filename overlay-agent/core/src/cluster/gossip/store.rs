@@ -448,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn the_highest_version_wins_in_any_order() {
+    fn highest_record_version_wins_in_any_delivery_order() {
         let (old, new) = (signed(1, endpoint(1)), signed(2, endpoint(1)));
         let mut store = RecordStore::new(CLUSTER);
         store.apply(new.clone(), &member_list()).expect("new");
@@ -465,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_versions_resolve_deterministically() {
+    fn gossip_records_of_equal_version_resolve_the_same_in_any_order() {
         let mut second = endpoint(1);
         if let RecordContent::Live(RecordBody::Endpoint(endpoint)) = &mut second {
             endpoint.name = "other".into();
@@ -499,7 +499,7 @@ mod tests {
     }
 
     #[test]
-    fn tombstone_and_floor_prevent_resurrection() {
+    fn tombstone_and_version_floor_keep_a_deleted_record_from_returning() {
         let mut store = RecordStore::new(CLUSTER);
         let key = endpoint(1).key();
         let old = signed(1, endpoint(1));
@@ -530,7 +530,7 @@ mod tests {
     }
 
     #[test]
-    fn floor_never_decreases() {
+    fn minimum_accepted_record_version_never_decreases() {
         let mut store = RecordStore::new(CLUSTER);
         store
             .apply(signed(9, RecordContent::Floor(version(8))), &member_list())
@@ -560,7 +560,7 @@ mod tests {
     }
 
     #[test]
-    fn owner_at_quota_can_still_raise_its_floor() {
+    fn node_at_its_record_quota_can_still_raise_its_version_floor() {
         let mut store = RecordStore::new(CLUSTER);
         for n in 0..MAX_RECORDS_PER_OWNER as u64 {
             // Bypass `apply`, because verifying thousands of signatures would only slow down the

@@ -334,7 +334,7 @@ mod tests {
     };
 
     #[test]
-    fn the_subject_names_cluster_role_and_node() {
+    fn certificate_subject_names_cluster_role_and_node() {
         let pki = Pki::new(1);
         let key = pki.node_key(1);
         let der = pki.issue(&key, Role::Manager);
@@ -434,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn root_may_expire_after_2050() {
+    fn root_certificate_may_expire_after_2050() {
         // Dates from 2050 on are encoded as GeneralizedTime instead of UTCTime (RFC 5280 section
         // 4.1.2.5).
         let now = Timestamp::from_secs(2_500_000_000);
@@ -445,7 +445,7 @@ mod tests {
     }
 
     #[test]
-    fn unrepresentable_validity_is_rejected() {
+    fn unrepresentable_certificate_validity_period_is_rejected() {
         let generate = |validity: Validity, now| {
             Authority::generate(CLUSTER, &validity, now, &mut rng(1)).map(|_| ())
         };
@@ -474,7 +474,7 @@ mod tests {
     }
 
     #[test]
-    fn an_authority_is_restored_from_its_key_and_root() {
+    fn certificate_authority_is_restored_from_its_key_and_root_certificate() {
         let pki = Pki::new(1);
         let (key, root) = (pki.authority.key(), pki.authority.root().clone());
         let restored = Authority::restore(&key, root.clone()).expect("restored");

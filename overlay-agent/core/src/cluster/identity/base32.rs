@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_give_the_position_without_quoting_input() {
+    fn base32_errors_give_the_position_without_quoting_input() {
         let length = Base32Error::Length {
             found: 3,
             expected: 8,
@@ -116,7 +116,7 @@ mod tests {
         }
 
         #[test]
-        fn random_input_never_panics(text in ".{0,60}") {
+        fn base32_decoder_never_panics_on_random_input(text in ".{0,60}") {
             _ = decode::<32>(&text);
             _ = checksum_matches(&text, &text);
         }

@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn names_and_attributes_are_rejected() {
+    fn csr_with_names_or_attributes_is_rejected() {
         let key = key(3);
         let mut named = CertificateParams::default();
         named
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn substituted_key_is_rejected() {
+    fn csr_with_a_substituted_public_key_is_rejected() {
         let (own, other) = (key(4), key(5));
         let der = CertificateRequest::sign(&own).expect("signs");
         let at = der
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn bit_flips_and_mutations_are_rejected() {
+    fn bit_flipped_or_mutated_csr_is_rejected() {
         let der = CertificateRequest::sign(&key(6)).expect("signs");
         for (bit, changed) in bit_flips(&der) {
             assert!(CertificateRequest::parse(&changed).is_err(), "bit {bit}");
@@ -164,7 +164,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn random_input_is_rejected(der in proptest::collection::vec(any::<u8>(), 0..300)) {
+        fn random_bytes_are_rejected_as_a_csr(der in proptest::collection::vec(any::<u8>(), 0..300)) {
             prop_assert!(CertificateRequest::parse(&der).is_err());
         }
 

@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn modified_frame_is_rejected() {
+    fn signed_der_with_modified_framing_is_rejected() {
         let der = signed(40);
         let (body, _) = split_signed(&der).expect("valid encoding");
         let body_at = der.len() - 74 - body.len();
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn non_minimal_lengths_are_rejected() {
+    fn non_minimal_der_lengths_are_rejected() {
         assert!(sequence_content(&[0x30, 0x81, 1, 0]).is_none());
         assert!(sequence_content(&[0x30, 0x82, 0, 1, 0]).is_none());
         assert!(sequence_content(&[0x30, 0x80, 0, 0]).is_none());
@@ -167,7 +167,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn random_input_never_panics(der in proptest::collection::vec(any::<u8>(), 0..300)) {
+        fn der_parsers_never_panic_on_random_input(der in proptest::collection::vec(any::<u8>(), 0..300)) {
             _ = split_signed(&der);
             _ = parse_public_key(&der);
         }

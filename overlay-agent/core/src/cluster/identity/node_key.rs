@@ -148,7 +148,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn random_input_never_panics(
+        fn node_key_parsers_never_panic_on_random_input(
             der in proptest::collection::vec(any::<u8>(), 0..80),
             text in "-----BEGIN PRIVATE KEY-----[A-Za-z0-9+/=\n]{0,80}-----END PRIVATE KEY-----",
         ) {

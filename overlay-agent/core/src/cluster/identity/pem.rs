@@ -116,7 +116,7 @@ mod tests {
         }
 
         #[test]
-        fn random_input_never_panics(text in ".{0,200}") {
+        fn pem_decoder_never_panics_on_random_input(text in ".{0,200}") {
             _ = decode(PRIVATE_KEY, &text);
             _ = decode(CERTIFICATE, &format!("-----BEGIN CERTIFICATE-----{text}-----END CERTIFICATE-----"));
         }

@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn decision_distinguishes_valid_due_expired_and_invalid() {
+    fn renewal_check_distinguishes_valid_due_expired_and_invalid_certificates() {
         let pki = Pki::new(4);
         let key = pki.node_key(1);
         let der = pki.issue(&key, Role::Worker);

@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn member_list_overrides_the_certificate() {
+    fn member_list_status_and_role_override_those_in_the_certificate() {
         let pki = Pki::new(1);
         let mut peer = pki.identity(&pki.node_key(1));
         let node = peer.node;

@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn blob_is_bound_to_its_subject() {
+    fn sealed_blob_opens_only_for_the_same_cluster_kind_and_number() {
         let sealer = &mut sealer(1, 1);
         let blob = sealer.seal(ENTRY, b"state", &mut rng(2)).expect("seals");
         let elsewhere = [
@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn bit_flips_are_rejected() {
+    fn bit_flipped_sealed_blob_is_rejected() {
         let sealer = &mut sealer(1, 1);
         let blob = sealer
             .seal(ENTRY, b"some state", &mut rng(2))
@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn session_key_rotates_at_the_seal_limit() {
+    fn sealer_rotates_its_session_key_at_the_encryption_count_limit() {
         let (key, rng) = (Secret::new([1; 32]), &mut rng(1));
         let mut sealer = Sealer::with_limit(&key, 3, rng);
         let blobs: Vec<_> = (0..10)
@@ -424,7 +424,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn random_input_is_rejected(blob in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn random_bytes_are_rejected_as_a_sealed_blob(blob in proptest::collection::vec(any::<u8>(), 0..200)) {
             prop_assert!(sealer(1, 1).open(ENTRY, &blob).is_err());
         }
 

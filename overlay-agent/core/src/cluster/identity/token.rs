@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn text_format_is_stable() {
+    fn join_token_text_format_is_stable() {
         let text = "OVL1-W-AAAQEAYEAUDAOCAJBIFQYDIOB4IBCEQTCQKRMFYYDENBWHA5DYPQ-UCQ2FI5EUWTKPKFJVKV2ZLNOV6YLDMVT-JLSG4UT3";
         assert_eq!(sample_token().to_text().as_str(), text);
         assert_eq!(text.len(), TEXT_LEN);
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn typos_are_diagnosed_without_quoting_the_secret() {
+    fn join_token_typos_are_diagnosed_without_quoting_the_secret() {
         let token = sample_token();
         let text = token.to_text();
         let (body, checksum) = text.split_at(TEXT_LEN - 9);
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn bit_flips_are_rejected() {
+    fn bit_flipped_join_token_is_rejected() {
         let text = sample_token().to_text();
         let read = |bytes: &[u8]| {
             str::from_utf8(bytes).is_ok_and(|text| text.parse::<JoinToken>().is_ok())
@@ -346,7 +346,7 @@ mod tests {
         }
 
         #[test]
-        fn random_input_is_rejected(text in ".{0,120}", groups in "OVL1(-[A-Z2-7WM]{0,53}){0,6}") {
+        fn random_text_is_rejected_as_a_join_token(text in ".{0,120}", groups in "OVL1(-[A-Z2-7WM]{0,53}){0,6}") {
             prop_assert!(text.parse::<JoinToken>().is_err());
             prop_assert!(groups.parse::<JoinToken>().is_err());
         }

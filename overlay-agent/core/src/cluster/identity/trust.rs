@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn bundle_changes_are_idempotent_and_bounded() {
+    fn trust_bundle_changes_are_idempotent_and_root_count_is_bounded() {
         let mut pki = Pki::new(1);
         let first = pki.trust.issuer().digest();
         let roots: Vec<_> = (2..5)
@@ -442,7 +442,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn random_input_is_rejected(der in proptest::collection::vec(any::<u8>(), 0..700)) {
+        fn random_bytes_are_rejected_as_a_root_certificate(der in proptest::collection::vec(any::<u8>(), 0..700)) {
             prop_assert!(RootCertificate::from_der(&der).is_err());
             _ = postcard::from_bytes::<TrustBundle>(&der);
         }

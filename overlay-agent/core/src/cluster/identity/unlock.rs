@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn text_format_is_stable() {
+    fn unlock_key_text_format_is_stable() {
         let key = UnlockKey(Secret::new(std::array::from_fn(|i| i as u8)));
         let text = "OVLKEY-1-AAAQEAYEAUDAOCAJBIFQYDIOB4IBCEQTCQKRMFYYDENBWHA5DYPQ-632BC4T2";
         assert_eq!(key.to_text().as_str(), text);
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn typos_are_diagnosed_without_quoting_the_secret() {
+    fn unlock_key_typos_are_diagnosed_without_quoting_the_secret() {
         let text = unlock_key(1).to_text();
         let secret = &text[9..61];
         let kind = KeyKind::Unlock;
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn relock_keeps_sealed_state_readable() {
+    fn changing_the_unlock_key_keeps_encrypted_state_readable() {
         let rng = &mut rng(1);
         let disk = DiskKey::generate(rng);
         let data = DataKey::generate(rng);
@@ -419,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn bit_flips_are_rejected() {
+    fn bit_flipped_unlock_key_or_locked_data_key_is_rejected() {
         let key = unlock_key(1);
         let locked = LockedKey::new(&data_key(), LockKey::Unlock(&key), CLUSTER, &mut rng(4));
         let opens = |bytes: &[u8]| {
@@ -444,7 +444,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn random_input_never_panics(
+        fn unlock_key_and_locked_key_parsers_never_panic_on_random_input(
             bytes in proptest::collection::vec(any::<u8>(), 0..100),
             text in "(OVLKEY-1-)?.{0,80}",
         ) {
@@ -455,7 +455,7 @@ mod tests {
         }
 
         #[test]
-        fn keys_round_trip(seed: u64) {
+        fn unlock_key_and_locked_data_key_round_trip(seed: u64) {
             let key = unlock_key(seed);
             prop_assert_eq!(key.to_text().parse(), Ok(key.clone()));
             let locked = LockedKey::new(&data_key(), LockKey::Unlock(&key), CLUSTER, &mut rng(seed));

@@ -440,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn root_introduced_after_eviction_is_promoted_early() {
+    fn root_ca_introduced_after_an_eviction_becomes_the_issuer_early() {
         use rand::{SeedableRng as _, rngs::StdRng};
 
         let step = |state: &LogState, at| {
@@ -473,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn a_root_is_introduced_promoted_and_retired() {
+    fn root_ca_is_introduced_promoted_to_issuer_and_retired() {
         let mut state = initial_state();
         join(&mut state, 2);
         let old = issue(&state, 2, Role::Worker, 0).expect("issued");
@@ -509,7 +509,7 @@ mod tests {
     }
 
     #[test]
-    fn rotation_steps_check_issuer_and_order() {
+    fn root_ca_rotation_steps_check_current_issuer_and_order() {
         let mut state = initial_state();
         let expected = RootRotationError::IssuerChanged {
             expected: root(2),
@@ -567,7 +567,7 @@ mod tests {
     }
 
     #[test]
-    fn view_applies_root_changes_and_rejects_foreign_roots() {
+    fn cluster_view_applies_root_ca_changes_and_rejects_foreign_roots() {
         let mut state = initial_state();
         let mut view = full_view(&state);
         apply(&mut state, 0, introduce(1, 2));

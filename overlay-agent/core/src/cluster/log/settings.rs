@@ -249,7 +249,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn defaults_are_valid() {
+    fn default_cluster_settings_are_valid() {
         assert_eq!(ClusterSettings::default().check(), Ok(()));
     }
 

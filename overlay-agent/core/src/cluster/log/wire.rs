@@ -106,14 +106,14 @@ mod tests {
     }
 
     #[test]
-    fn encoding_round_trips() {
+    fn versioned_log_encoding_round_trips() {
         let bytes = encode(3, &"web".to_owned());
         assert_eq!(bytes.as_slice(), [3, 3, b'w', b'e', b'b']);
         assert_eq!(decode_text(&bytes), Ok("web".into()));
     }
 
     #[test]
-    fn invalid_bytes_are_rejected_with_a_specific_error() {
+    fn log_decoder_rejects_invalid_bytes_with_a_specific_error() {
         let what = "text";
         assert_eq!(decode_text(&[]), Err(DecodeError::Empty { what }));
         assert_eq!(

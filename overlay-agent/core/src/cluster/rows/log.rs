@@ -226,14 +226,14 @@ mod tests {
     }
 
     #[test]
-    fn rows_default_to_manager_only_readers() {
+    fn replicated_rows_are_readable_only_by_managers_by_default() {
         let write = RowWrite::set(&Rows::new(), RowSubject::Cluster, "", &text_value(""));
         let readers = write.rows.into_values().flatten().map(|(of, _)| of);
         assert_eq!(readers.collect::<Vec<_>>(), [RowReaders::Managers]);
     }
 
     #[test]
-    fn invalid_writes_change_nothing() {
+    fn invalid_writes_to_replicated_rows_change_nothing() {
         let mut rows = Rows::new();
         let write_error = |rows: &mut Rows, text: &str, exists| {
             let change = RowWrite::set(rows, RowSubject::Cluster, text, &text_value(text));

@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn old_releases_do_not_support_rows() {
+    fn releases_before_0_4_do_not_support_replicated_rows() {
         let known = |text: &str| supported_by(&SoftwareVersion::new(text).expect("a version"));
         assert!(
             ["0.4.0", "0.4.0+git3", "0.10.1", "1.0"]

@@ -107,7 +107,7 @@ fn retried_lease_returns_the_same_block() {
 }
 
 #[test]
-fn address_in_use_is_not_leased_even_without_a_lease() {
+fn address_observed_in_use_is_not_leased_although_no_node_holds_it() {
     let mut state = state(1, "10.0.9.0/30");
     let rejected = propose(&mut state, lease(1, 0), &["10.0.9.2"]).expect_err("none is free");
     assert!(!rejected.needs_rotation);
@@ -249,7 +249,7 @@ fn network_names_are_unique_ignoring_case() {
 }
 
 #[test]
-fn commands_that_need_no_preparation_are_appended_unchanged() {
+fn commands_independent_of_cluster_state_enter_the_raft_log_unchanged() {
     let state = state(1, "10.0.9.0/24");
     let log = state.cluster().expect("a cluster");
     for command in [

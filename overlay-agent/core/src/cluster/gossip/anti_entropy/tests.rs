@@ -111,7 +111,7 @@ fn equal_stores_sync_in_two_short_messages() {
 }
 
 #[test]
-fn one_exchange_converges_large_stores() {
+fn one_anti_entropy_exchange_converges_large_record_stores() {
     let members = member_list(20);
     let many = (0..2000u16).map(|n| signed_record(1, u64::from(n), endpoint(n)));
     let few = (2..=20).map(|n| signed_record(n, 1, endpoint(1)));
@@ -142,7 +142,7 @@ fn syncing_a_single_changed_record_transfers_little_data() {
 }
 
 #[test]
-fn synced_floor_drops_stale_records() {
+fn anti_entropy_drops_records_below_the_owners_version_floor() {
     let members = member_list(1);
     let mut stale = store(
         (0..10).map(|n| signed_record(1, u64::from(n), endpoint(n))),
@@ -174,7 +174,7 @@ fn records_of_non_members_are_not_synced() {
 }
 
 #[test]
-fn only_starting_nodes_receive_the_down_list() {
+fn only_starting_nodes_receive_the_list_of_down_members() {
     let members = member_list(1);
     let store = store([signed_record(1, 1, endpoint(1))], &members);
     for fresh in [true, false] {
@@ -187,7 +187,7 @@ fn only_starting_nodes_receive_the_down_list() {
 }
 
 #[test]
-fn endless_exchange_is_aborted() {
+fn endless_anti_entropy_exchange_is_aborted() {
     let members = member_list(1);
     let store = store([signed_record(1, 1, endpoint(1))], &members);
     let (mut initiator, _) = SyncInitiator::start(id(2), false, &store);
@@ -234,7 +234,7 @@ fn min_elapsed(mut work: impl FnMut()) -> std::time::Duration {
 }
 
 #[test]
-fn repeated_owner_in_a_message_is_cheap() {
+fn sync_message_that_repeats_a_record_owner_is_processed_quickly() {
     let members = member_list(1);
     let store = store(
         (0..2000).map(|n| signed_record(1, u64::from(n), endpoint(n))),
@@ -301,7 +301,7 @@ fn oversized_record_batch_is_rejected() {
 
 proptest! {
     #[test]
-    fn arbitrary_bytes_never_panic(mut bytes in prop::collection::vec(any::<u8>(), 0..600)) {
+    fn anti_entropy_never_panics_on_arbitrary_bytes(mut bytes in prop::collection::vec(any::<u8>(), 0..600)) {
         let members = member_list(1);
         let store = store([signed_record(1, 1, endpoint(1))], &members);
         // Prepend a valid version byte, so that the input reaches the decoder.
@@ -316,7 +316,7 @@ proptest! {
     }
 
     #[test]
-    fn messages_round_trip(
+    fn anti_entropy_requests_round_trip(
         records in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..50), 0..5),
         places in prop::collection::btree_set(any::<u64>(), 0..20),
         owner: [u8; 16], tag: u32,

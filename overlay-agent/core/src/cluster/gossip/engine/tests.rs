@@ -222,7 +222,7 @@ fn only_authentic_datagrams_count_against_the_limit_of_a_members_address() {
 }
 
 #[test]
-fn epoch_hints_are_rate_limited_and_only_for_newer_epochs() {
+fn hints_of_unknown_key_epochs_are_rate_limited_and_only_for_newer_ones() {
     let (mut one, mut two) = (start_node(1, 1), start_node(2, 1));
     exchange(&mut one, &mut two, at(10));
     let mut hints = |number| {
@@ -322,7 +322,7 @@ fn sync_is_members_only_and_rate_limited_per_member() {
 }
 
 #[test]
-fn nothing_is_sent_after_the_key_is_retired() {
+fn no_gossip_is_sent_after_its_key_epoch_is_retired() {
     let (mut one, mut two) = (start_node(1, 1), start_node(2, 1));
     exchange(&mut one, &mut two, at(10));
     one.retire_epoch(epoch(1));

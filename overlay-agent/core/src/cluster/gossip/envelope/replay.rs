@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_counter_is_new_once() {
+    fn replay_window_accepts_each_counter_only_once() {
         let mut window = ReplayWindow::default();
         for counter in 0..5000 {
             assert!(window.is_new(counter));
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn late_counters_within_the_window_are_accepted() {
+    fn replay_window_accepts_late_counters_within_its_span() {
         let mut window = ReplayWindow::default();
         window.mark_received(10_000);
         assert!(window.is_new(10_000 - ReplayWindow::SPAN));

@@ -70,7 +70,7 @@ fn sealed_datagram_opens_only_once() {
 }
 
 #[test]
-fn bit_flips_are_rejected_without_moving_the_window() {
+fn bit_flipped_datagram_is_rejected_without_moving_the_replay_window() {
     let (mut sealer, mut opener, senders) = pair();
     let datagram = sealer.seal(b"hello").expect("seals");
     for bit in 0..datagram.len() * 8 {
@@ -82,7 +82,7 @@ fn bit_flips_are_rejected_without_moving_the_window() {
 }
 
 #[test]
-fn unknown_sender_boot_or_epoch_derives_no_key() {
+fn datagram_with_unknown_sender_boot_nonce_or_epoch_derives_no_key() {
     let (mut sealer, mut opener, senders) = pair();
     let mut non_member = EnvelopeSealer::new(node(2), boot(1));
     non_member.activate(epoch(7), &secret(7));
@@ -132,7 +132,7 @@ fn restart_resets_the_replay_window() {
 }
 
 #[test]
-fn retired_epoch_is_rejected() {
+fn gossip_datagram_of_a_retired_key_epoch_is_rejected() {
     let (mut sealer, mut opener, senders) = pair();
     let early = sealer.seal(b"early").expect("seals");
     let late = sealer.seal(b"late").expect("seals");
@@ -160,7 +160,7 @@ fn wrong_epoch_secret_fails_authentication() {
 }
 
 #[test]
-fn opener_keeps_only_the_newest_epochs() {
+fn gossip_decryption_keeps_only_the_newest_key_epochs() {
     let mut opener = EnvelopeOpener::default();
     for number in [3, 1, 2, 4] {
         opener.accept(epoch(number), &secret(1));
@@ -169,7 +169,7 @@ fn opener_keeps_only_the_newest_epochs() {
 }
 
 #[test]
-fn counter_exhaustion_persists_across_epochs() {
+fn exhausted_gossip_send_counter_stays_exhausted_in_a_new_key_epoch() {
     let (mut sealer, ..) = pair();
     sealer.skip_to(u64::MAX - 1);
     let last = sealer.seal(b"x").expect("the last counter is usable");
@@ -206,7 +206,7 @@ fn payload_size_limits_are_enforced() {
 }
 
 #[test]
-fn matches_published_test_vectors() {
+fn gossip_envelope_matches_published_test_vectors() {
     let mut fields = BTreeMap::new();
     let mut checked = 0;
     for line in include_str!("vectors.txt")
@@ -256,7 +256,7 @@ fn matches_published_test_vectors() {
 
 proptest! {
     #[test]
-    fn headers_round_trip(
+    fn gossip_envelope_headers_round_trip(
         incarnation: u32, number: u32, sender: [u8; 16], boot: [u8; 16], counter: u64,
         sealed in prop::collection::vec(any::<u8>(), TAG_LEN + 1..100),
     ) {
@@ -274,7 +274,7 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_bytes_never_open(bytes in prop::collection::vec(any::<u8>(), 0..1500)) {
+    fn arbitrary_bytes_never_decrypt_as_a_gossip_datagram(bytes in prop::collection::vec(any::<u8>(), 0..1500)) {
         let (_, mut opener, senders) = pair();
         prop_assert!(opener.open(&bytes, &senders).is_err());
     }

@@ -342,7 +342,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn payloads_round_trip(
+        fn membership_gossip_payloads_round_trip(
             src in identity(), src_incarnation: u16, dst in identity(), message in kind(),
             members in prop::collection::vec((identity(), any::<u16>(), 0..3), 0..10),
         ) {
@@ -360,7 +360,7 @@ mod tests {
         }
 
         #[test]
-        fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..1400)) {
+        fn membership_gossip_parser_never_panics_on_arbitrary_bytes(bytes in prop::collection::vec(any::<u8>(), 0..1400)) {
             if let Ok(message) = parse(&bytes) {
                 message.encode_without_records().expect("fits");
             }

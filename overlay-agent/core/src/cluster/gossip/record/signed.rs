@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn bit_flips_are_rejected() {
+    fn bit_flipped_gossip_record_is_rejected() {
         let signed = SignedRecord::new(record(node(1)), CLUSTER, &key(1)).expect("valid");
         for bit in 0..signed.bytes().len() * 8 {
             let mut bytes = signed.bytes().to_vec();
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn floor_is_last_in_sync_order() {
+    fn version_floor_record_syncs_after_endpoint_records() {
         let vni = Vni::new(4096).expect("a VNI");
         for last in 0..100 {
             let mac = MacAddr([2, 0, 0, 0, 0, last]);
@@ -358,14 +358,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..400)) {
+        fn arbitrary_bytes_never_verify_as_a_signed_gossip_record(bytes in prop::collection::vec(any::<u8>(), 0..400)) {
             if let Ok(signed) = SignedRecord::decode(&bytes) {
                 prop_assert!(!signed.verify(CLUSTER, &key(1).verifying_key()));
             }
         }
 
         #[test]
-        fn records_round_trip(
+        fn signed_gossip_records_round_trip(
             generation in 0..=RecordVersion::LIMIT, counter in 0..=RecordVersion::LIMIT,
             public in prop::array::uniform32(1u8..), number: u32, incarnation: u32, hash: [u8; 8],
             lanes in 1u8..=16, deleted: bool,

@@ -71,7 +71,7 @@ fn issued_certificate_verifies_and_yields_identity() {
 }
 
 #[test]
-fn bit_flips_and_mutations_are_rejected() {
+fn bit_flipped_or_mutated_certificate_is_rejected() {
     let pki = Pki::new(1);
     let der = pki.issue(&pki.node_key(1), Role::Worker);
     assert!(der.len() < 700, "{}", der.len());
@@ -128,7 +128,7 @@ fn expiry_is_distinguished_from_a_slow_clock() {
 }
 
 #[test]
-fn renewal_accepts_only_expired_certificates() {
+fn expired_certificate_check_accepts_only_expired_but_otherwise_valid_ones() {
     let pki = Pki::new(1);
     let key = pki.node_key(1);
     let der = pki.issue(&key, Role::Worker);
@@ -391,7 +391,7 @@ fn signature_proves_key_possession() {
 }
 
 #[test]
-fn expected_node_and_role_are_checked() {
+fn certificate_of_an_unexpected_node_or_role_is_rejected() {
     let pki = Pki::new(1);
     let (key, other) = (pki.node_key(1), pki.node_key(2));
     let identity = pki.identity(&key);
@@ -409,14 +409,14 @@ fn expected_node_and_role_are_checked() {
 
 proptest! {
     #[test]
-    fn random_input_is_rejected(der in proptest::collection::vec(any::<u8>(), 0..700)) {
+    fn random_bytes_are_rejected_as_a_certificate(der in proptest::collection::vec(any::<u8>(), 0..700)) {
         let trust = Pki::new(1).trust;
         prop_assert!(verify(&der, &trust, NOW).is_err());
         prop_assert!(verify_for_renewal(&der, &trust, NOW).is_err());
     }
 
     #[test]
-    fn random_body_in_a_valid_frame_is_rejected(
+    fn certificate_with_random_body_in_valid_der_framing_is_rejected(
         body in proptest::collection::vec(any::<u8>(), 0..120),
     ) {
         let trust = Pki::new(1).trust;
