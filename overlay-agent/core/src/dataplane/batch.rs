@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn many_sas_form_few_batches_of_one_kind_each() {
+    fn steps_for_many_sas_form_few_batches_of_one_step_kind_each() {
         let mut desired = example();
         for number in 2..250 {
             let mut peer = peer(number, &[0], 4, Some(0));
@@ -148,7 +148,7 @@ mod tests {
         /// The safety check gives the same result for a step whether it runs before the whole batch
         /// or immediately before the step.
         #[test]
-        fn steps_of_a_batch_are_independent(
+        fn reconcile_steps_in_one_batch_do_not_depend_on_each_other(
             a in any_data_plane(),
             b in any_data_plane(),
             failing in proptest::collection::btree_set(0_usize..100, 0..20),

@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn bottleneck_is_reported_when_xdp_is_unavailable() {
+    fn cpu_bottleneck_is_reported_when_steering_lacks_xdp() {
         let mut underlay = underlay_state(&example());
         let modes = [
             XdpMode::Auto,
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn trial_ignores_samples_from_before_it_took_effect() {
+    fn cpu_steering_trial_ignores_load_samples_from_before_it_took_effect() {
         let Host {
             mut steering,
             now,
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn restarted_agent_runs_a_new_steering_trial() {
+    fn restarted_agent_runs_a_new_cpu_steering_trial() {
         let mut host = Host::new(true, 4);
         assert_eq!(
             host.run_interval(&[(40, 200); 4]),

@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn unused_next_hop_raises_no_alarm() {
+    fn next_hop_that_no_route_uses_raises_no_drift_alarm() {
         let kernel = applied();
         let mut underlay = underlay_state(&example());
         underlay.routes.clear();

@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn inner_frame_is_found_at_every_drop_point() {
+    fn inner_frame_of_a_dropped_packet_is_found_wherever_it_was_dropped() {
         let (frame, outer) = (frame(), vxlan_encapsulate(&frame(), 4097));
         for (direction, vni, data, is_l3, expected) in [
             (Direction::FromEndpoint, 4097, &frame[..], false, true),
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn flow_uses_ip_addresses_and_falls_back_to_macs() {
+    fn dropped_packet_is_described_by_ip_addresses_or_else_by_macs() {
         let flow = |source: &str, destination: &str, protocol: &str| {
             Some(Flow {
                 source: source.into(),

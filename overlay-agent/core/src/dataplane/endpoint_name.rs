@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn name_fits_the_kernel_limit_and_never_changes() {
+    fn endpoint_device_name_fits_the_kernel_limit_and_never_changes() {
         let name = host_device_name(Vni::new(4097).unwrap(), MacAddr([2, 0x42, 10, 0, 9, 2]));
         assert_eq!(name.len(), 14);
         assert_eq!(name, "ovled16e653066");

@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn calculation_includes_esp_in_udp_header() {
+    fn mtu_error_calculation_includes_the_esp_in_udp_header() {
         let error = network_mtu([ETHERNET], Encapsulation::EspInUdp, Some(1416)).unwrap_err();
         assert_eq!(
             error.to_string(),

@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_route_to_an_owned_subnet_gets_a_fallback() {
+    fn only_a_route_to_an_endpoint_owned_subnet_gets_an_unreachable_fallback() {
         let host = host(&["10.20.0.0/24", "8.8.8.0/24"]);
         assert_eq!(unreachable_destinations(&host, &[], &[]), NETWORK);
         assert_eq!(
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn fallback_route_outlives_gateway_and_subnet_owner_but_not_network() {
+    fn unreachable_fallback_route_outlives_gateway_and_subnet_owner_but_not_network() {
         let mut host = host(&[]);
         host.local_endpoints.clear();
         host.routing.gateways.clear();
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fallback_never_shadows_a_wider_route_or_a_newer_network() {
+    fn unreachable_fallback_route_never_shadows_a_wider_route_or_newer_network() {
         let mut host = host(&["10.20.0.0/24"]);
         let (stored, wider) = (["10.20.0.0/24"], "10.20.0.0/16");
         let expected = format!("{NETWORK} {wider}");

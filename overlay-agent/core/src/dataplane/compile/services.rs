@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn backend_lists_are_complete_after_every_step() {
+    fn service_backend_lists_are_complete_after_every_reconcile_step() {
         let mut current = Objects::default();
         for count in [1, 0, 1] {
             let desired = objects(count);

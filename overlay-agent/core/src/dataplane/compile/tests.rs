@@ -53,7 +53,7 @@ fn has_closing_problem(compiled: &Compiled, expected: &str) -> bool {
 }
 
 #[test]
-fn endpoint_without_namespace_compiles_to_no_objects() {
+fn endpoint_without_network_namespace_gets_no_kernel_objects() {
     let desired = example();
     let endpoint = &desired.local_endpoints[0];
     let device = host_device_name(endpoint.vni, endpoint.mac);
@@ -124,7 +124,7 @@ fn example_data_plane_compiles_without_problems() {
 }
 
 #[test]
-fn each_policy_selects_one_mark_and_one_sa() {
+fn each_xfrm_policy_selects_one_packet_mark_and_one_sa() {
     let desired = example();
     let compiled = compiled(&desired);
     let local = desired.node.vteps[0];
@@ -219,7 +219,7 @@ fn device_without_a_link_layer_carries_encrypted_networks_only() {
 }
 
 #[test]
-fn device_that_cannot_be_audited_closes_the_peers_behind_it() {
+fn underlay_device_with_unsupported_link_layer_closes_the_peers_behind_it() {
     let desired = example();
     let mut underlay = underlay_state(&desired);
     underlay
@@ -253,7 +253,7 @@ fn missing_firewall_tool_closes_encrypted_networks() {
 }
 
 #[test]
-fn peer_without_a_route_has_no_entry() {
+fn peer_without_an_underlay_route_has_no_bpf_map_entry() {
     let desired = example();
     let mut underlay = underlay_state(&desired);
     underlay.routes.remove(&desired.peers[&index(2)].vtep);
@@ -324,7 +324,7 @@ fn host_settings_that_break_or_bypass_ipsec_close_the_peers() {
 }
 
 #[test]
-fn reentry_device_has_an_address_for_loose_rp_filter() {
+fn device_for_decrypted_packets_has_an_address_for_loose_rp_filter() {
     let desired = example();
     let mut underlay = underlay_state(&desired);
     for filtering in [0, 2] {
@@ -336,7 +336,7 @@ fn reentry_device_has_an_address_for_loose_rp_filter() {
 }
 
 #[test]
-fn peer_esp_is_marked_when_a_foreign_chain_filters_input() {
+fn esp_from_peers_is_marked_when_a_foreign_firewall_chain_filters_input() {
     let desired = example();
     let mut underlay = underlay_state(&desired);
     let mut chain = |traffic| {
@@ -704,7 +704,7 @@ fn mark_overlapping_other_software_causes_a_warning() {
 }
 
 #[test]
-fn if_id_setting_applies_to_links_and_sas() {
+fn xfrm_if_id_setting_applies_to_the_xfrm_device_and_sas() {
     let mut desired = example();
     desired.settings.if_id = 5;
     let compiled = compiled(&desired);
@@ -894,7 +894,7 @@ fn invalid_data_planes_are_rejected_with_specific_errors() {
 }
 
 #[test]
-fn unchanged_large_maps_are_reused() {
+fn recompiling_the_data_plane_reuses_unchanged_large_bpf_map_contents() {
     let mut desired = example();
     let underlay = underlay_state(&desired);
     let observed = compile(&desired, &underlay).unwrap().objects;

@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_report_the_line_but_never_the_key() {
+    fn keys_file_errors_report_the_line_but_never_the_key() {
         let good = write(&[entry(0xab)]);
         for (from, to, line) in [
             ("lane = 15", "lane = 16", 6),
@@ -183,7 +183,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn arbitrary_text_never_panics(text in "\\PC*") {
+        fn keys_file_parser_never_panics_on_arbitrary_text(text in "\\PC*") {
             let _ = parse(&text);
         }
 

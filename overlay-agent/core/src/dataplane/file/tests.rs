@@ -124,7 +124,7 @@ fn error(text: &str) -> String {
 }
 
 #[test]
-fn errors_include_line_and_remedy() {
+fn data_plane_file_errors_include_line_and_remedy() {
     assert!(error("colour = 1\n").contains("line 5"));
     assert!(error("colour = 1\n").contains("unknown field `colour`"));
     let vni = error("[[networks]]\nname = \"blue\"\nvni = 7\n");
@@ -161,13 +161,13 @@ fn network_is_encrypted_by_default() {
 
 proptest! {
     #[test]
-    fn arbitrary_text_never_panics(text in "\\PC*") {
+    fn data_plane_file_parser_never_panics_on_arbitrary_text(text in "\\PC*") {
         let _ = File::parse(&text, Format::Toml);
         let _ = File::parse(&text, Format::Json);
     }
 
     #[test]
-    fn damaged_example_never_panics(at in 0_usize..4000, garbage in "\\PC{0,4}", cut in 0_usize..8) {
+    fn data_plane_file_parser_never_panics_on_a_damaged_example_file(at in 0_usize..4000, garbage in "\\PC{0,4}", cut in 0_usize..8) {
         let chars: Vec<char> = EXAMPLE.chars().collect();
         let at = at.min(chars.len());
         let text: String = chars[..at]

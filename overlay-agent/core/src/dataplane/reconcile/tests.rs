@@ -53,7 +53,7 @@ impl Kernel for ContestedKernel {
 }
 
 #[test]
-fn repeatedly_reverted_step_is_reported_as_unsettled() {
+fn kernel_change_that_is_reverted_on_every_pass_is_reported_as_unsettled() {
     let mut kernel = ContestedKernel(SimulatedKernel::default());
     let report = expect_ready(reconcile(&mut kernel, &example(), || false)).unwrap();
     let firewall = |step: &&Step| matches!(step, Step::Firewall(_));
@@ -148,7 +148,7 @@ fn opens_peer(step: &Step) -> bool {
 }
 
 #[test]
-fn second_apply_changes_nothing() {
+fn applying_the_same_desired_state_twice_changes_nothing() {
     let mut kernel = SimulatedKernel::default();
     let first = apply(&mut kernel, &example());
     assert!(first.is_complete(), "{first:?}");
@@ -186,7 +186,7 @@ fn attach_and_detach_steps_do_not_depend_on_endpoint_count() {
 }
 
 #[test]
-fn barriers_are_installed_before_peers_open() {
+fn block_policy_audit_program_and_sas_are_installed_before_peers_open() {
     let mut kernel = SimulatedKernel::default();
     apply(&mut kernel, &example());
     let open = position(&kernel, opens_peer);
@@ -266,7 +266,7 @@ fn peer_that_moves_is_closed_until_its_new_address_is_ready() {
 }
 
 #[test]
-fn device_always_has_an_audit_program_while_its_link_layer_changes() {
+fn underlay_device_keeps_its_audit_bpf_program_while_its_link_layer_changes() {
     let mut desired = example();
     desired.networks.remove(&vni(4097));
     desired
@@ -322,7 +322,7 @@ fn network_is_closed_while_its_encryption_is_turned_off() {
 }
 
 #[test]
-fn used_key_is_rejected_after_reboot() {
+fn previously_installed_sa_key_is_rejected_after_reboot() {
     let mut kernel = SimulatedKernel::default();
     apply(&mut kernel, &example());
     kernel.reboot();
@@ -501,7 +501,7 @@ fn peer_is_closed_before_missing_block_policy_is_reinstalled() {
 }
 
 #[test]
-fn clear_removes_peers_first_and_block_policies_last() {
+fn data_plane_teardown_removes_peers_first_and_block_policies_last() {
     let mut kernel = SimulatedKernel::default();
     apply(&mut kernel, &example());
     kernel.log.clear();
@@ -538,7 +538,7 @@ proptest! {
     }
 
     #[test]
-    fn failing_steps_never_open_anything(
+    fn failed_reconcile_steps_never_allow_plaintext_leaks_or_key_reuse(
         a in any_data_plane(),
         b in any_data_plane(),
         failing in proptest::collection::btree_set(0_usize..200, 0..40),
@@ -583,7 +583,7 @@ proptest! {
 }
 
 #[test]
-fn no_step_prints_a_key() {
+fn printed_reconcile_plan_contains_no_key_material() {
     let material = key(Direction::Out, 2, 0, 0, 0);
     let hex: String = material
         .expose()
