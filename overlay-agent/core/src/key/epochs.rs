@@ -721,7 +721,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rotation_stages_activates_and_retires() {
+    fn key_rotation_stages_and_activates_a_new_epoch_and_retires_the_old() {
         let mut epochs = epochs();
         let (first, second) = (epoch(0, 1).name, epoch(0, 2).name);
         epochs
@@ -832,7 +832,7 @@ mod tests {
     }
 
     #[test]
-    fn eviction_while_staging_expedites_and_repeats_the_rotation() {
+    fn eviction_while_staging_a_key_epoch_expedites_and_repeats_the_rotation() {
         let mut epochs = epochs();
         let (first, second) = (epochs.current(), epoch(0, 2).name);
         epochs
@@ -872,7 +872,7 @@ mod tests {
     }
 
     #[test]
-    fn restore_starts_the_next_incarnation() {
+    fn backup_restore_starts_a_key_epoch_of_the_next_cluster_incarnation() {
         let mut epochs = epochs();
         let first = epochs.current();
         epochs

@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_kept_until_the_kernel_has_it() {
+    fn sa_key_is_kept_in_memory_only_until_the_kernel_has_it() {
         let mut all = SaTracker::default();
         all.set_desired(peer(), sas(&[(1, keyed())]));
         assert_eq!(keys(&all), 2);
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn slot_withdrawn_before_install_is_reported_removed() {
+    fn key_slot_withdrawn_before_its_sas_are_installed_is_reported_removed() {
         let mut all = SaTracker::default();
         all.set_desired(peer(), sas(&[(1, keyed())]));
         all.set_desired(peer(), sas(&[]));

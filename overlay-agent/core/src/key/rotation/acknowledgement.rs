@@ -272,7 +272,7 @@ pub(crate) mod tests {
         }
 
         #[test]
-        fn random_input_never_panics(mut bytes in vec(any::<u8>(), 0..500), versioned: bool) {
+        fn rotation_acknowledgement_parser_never_panics_on_random_input(mut bytes in vec(any::<u8>(), 0..500), versioned: bool) {
             if versioned && !bytes.is_empty() {
                 bytes[0] = Acknowledgement::VERSION;
             }
@@ -280,7 +280,7 @@ pub(crate) mod tests {
         }
 
         #[test]
-        fn mutated_message_is_rejected_or_round_trips(
+        fn mutated_rotation_acknowledgement_is_rejected_or_round_trips(
             message in any_acknowledgement(), at: prop::sample::Index, byte: u8,
         ) {
             let mut bytes = message.to_bytes();

@@ -184,7 +184,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn digests_round_trip(digest in any_digest()) {
+        fn key_rotation_digests_round_trip(digest in any_digest()) {
             let bytes = digest.to_bytes();
             prop_assert!(bytes.len() <= RotationDigest::MAX_LEN, "{} bytes", bytes.len());
             prop_assert_eq!(RotationDigest::from_bytes(&bytes), Ok(digest));
@@ -194,7 +194,7 @@ mod tests {
         }
 
         #[test]
-        fn random_input_never_panics(
+        fn rotation_digest_parser_never_panics_on_random_input(
             mut bytes in proptest::collection::vec(any::<u8>(), 0..200), versioned: bool,
         ) {
             if versioned && !bytes.is_empty() {

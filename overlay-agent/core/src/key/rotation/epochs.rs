@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn no_epoch_is_retired_before_the_first_log_view() {
+    fn no_key_epoch_counts_as_retired_before_cluster_state_first_arrives() {
         assert_eq!(
             LiveEpochs::default().role(Epoch::new(1), None),
             Some(EpochRole::Active)

@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn make_room_releases_only_the_oldest_unneeded_key_slot() {
+    fn full_key_slot_table_releases_only_the_oldest_unneeded_slot() {
         let mut slots = Slots::default();
         (0..4).for_each(|slot| slots.push(state(Direction::In, slot)));
         let needed = |state: &SlotState| state.key.slot == Slot::new(0);

@@ -148,7 +148,7 @@ mod tests {
     };
 
     #[test]
-    fn status_lists_laggards_with_reasons() {
+    fn key_rotation_status_lists_lagging_nodes_with_reasons() {
         let index = |index| PeerIndex::new(index).expect("an index");
         let epoch = |number| fixtures::epoch(0, number);
         let (first, second) = (epoch(1).name, epoch(2).name);

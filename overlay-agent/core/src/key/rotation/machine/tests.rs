@@ -170,7 +170,7 @@ fn new(sas: Option<&PeerSas>) -> Vec<SlotKey> {
 }
 
 #[test]
-fn slot_is_advertised_only_after_inbound_install() {
+fn key_slot_is_advertised_only_after_its_inbound_sas_are_installed() {
     let mut pair = Pair::new();
     let (sas, before) = pair.actions(0);
     let keys = new(sas.as_ref());
@@ -197,7 +197,7 @@ fn slot_is_advertised_only_after_inbound_install() {
 }
 
 #[test]
-fn each_key_is_emitted_only_once() {
+fn each_sa_key_is_handed_out_for_installation_only_once() {
     let mut pair = Pair::new();
     let (sas, _) = pair.actions(0);
     assert_eq!(new(sas.as_ref()).len(), 1);
@@ -242,7 +242,7 @@ fn lost_sa_is_replaced_in_a_new_slot() {
 }
 
 #[test]
-fn key_slots_stay_bounded_while_actions_are_not_drained() {
+fn key_slots_stay_bounded_while_the_agent_runs_no_rotation_actions() {
     let mut pair = Pair::new();
     let _ = pair.actions(0);
     for generation in 2..200 {
@@ -292,7 +292,7 @@ fn traffic_changes_to_the_staged_epoch_when_the_log_activates_it() {
 }
 
 #[test]
-fn traffic_to_a_slow_peer_continues_briefly_after_retirement() {
+fn traffic_to_a_slow_peer_continues_briefly_after_its_key_epoch_retires() {
     let mut pair = Pair::new();
     pair.run();
     let next = pair.add_epoch(2, EpochRole::Active);
@@ -363,7 +363,7 @@ fn sas_left_by_a_previous_agent_are_used_until_replaced() {
 }
 
 #[test]
-fn misdirected_message_is_rejected() {
+fn rotation_acknowledgement_with_wrong_recipient_or_sender_is_rejected() {
     let mut pair = Pair::new();
     let (_, messages) = pair.install(0);
     let mut message = messages[0].clone();
@@ -447,7 +447,7 @@ fn failed_sa_installs_are_retried_together() {
 }
 
 #[test]
-fn node_with_few_peers_receives_on_twice_as_many_sa_lanes() {
+fn node_with_few_peers_receives_on_twice_as_many_parallel_sas() {
     let mut pair = Pair::new();
     pair.nodes[1] = machine(1, 2);
     pair.nodes[1].settings.max_peers_for_double_lanes = 1;

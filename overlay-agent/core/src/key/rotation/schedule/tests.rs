@@ -145,7 +145,7 @@ fn epoch_activates_as_soon_as_all_live_nodes_have_staged() {
 }
 
 #[test]
-fn pairs_with_dead_nodes_do_not_delay_activation() {
+fn sas_with_dead_nodes_do_not_delay_key_epoch_activation() {
     let mut cluster = ScheduleFixture::staging();
     cluster.live.remove(&index(3));
     for node in [1, 2] {
@@ -166,7 +166,7 @@ fn pairs_with_dead_nodes_do_not_delay_activation() {
 }
 
 #[test]
-fn lagging_node_delays_activation_until_the_deadline() {
+fn lagging_node_delays_key_epoch_activation_until_the_deadline() {
     let cluster = ScheduleFixture::staging();
     assert_eq!(cluster.step(59), wait(60));
     assert_eq!(
@@ -193,7 +193,7 @@ fn old_epoch_retires_after_the_grace_period_even_if_nodes_still_have_its_sas() {
 }
 
 #[test]
-fn unready_live_node_delays_retirement_by_one_deadline() {
+fn unready_live_node_delays_key_epoch_retirement_by_one_deadline() {
     let mut cluster = ScheduleFixture::activated();
     // Node 2's SAs with node 3 are not ready. Node 3 is live, but was considered down during
     // activation.
@@ -230,7 +230,7 @@ fn eviction_rotates_without_waiting_for_laggards() {
 }
 
 #[test]
-fn an_eviction_while_staging_makes_that_rotation_urgent_and_another_follows() {
+fn eviction_while_staging_makes_that_key_rotation_urgent_and_another_follows() {
     let mut cluster = ScheduleFixture::staging();
     assert_eq!(cluster.step(2), wait(60));
     cluster.epochs.mark_compromised();

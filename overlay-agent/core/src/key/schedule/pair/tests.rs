@@ -89,7 +89,7 @@ fn hmac(key: &[u8; 32], message: &[&[u8]]) -> [u8; 32] {
 }
 
 #[test]
-fn both_sides_match_published_test_vectors() {
+fn both_peers_derive_the_sa_keys_of_the_published_test_vectors() {
     for vector in Vector::all() {
         let (secrets, name) = (vector.secrets(), vector.transcript());
         secrets.check(name.epoch).expect("the epoch's hash");

@@ -71,7 +71,7 @@ fn cloned_node_raises_alarms_locally_and_on_peers() {
 }
 
 #[test]
-fn rolled_back_node_raises_generation_alarm() {
+fn node_with_rolled_back_restart_counter_raises_an_alarm() {
     let mut pair = Pair::new();
     deliver_record(&mut pair, 0, 4, PublicKey::from_bytes([9; 32]));
     let (ours, known) = (Generation(1), Generation(4));
@@ -79,7 +79,7 @@ fn rolled_back_node_raises_generation_alarm() {
 }
 
 #[test]
-fn reused_generation_stops_the_rotation() {
+fn reused_restart_counter_stops_key_rotation() {
     let mut node = machine(0, 3);
     let sa = AdoptedSa {
         direction: Direction::Out,
@@ -114,7 +114,7 @@ fn reused_generation_stops_the_rotation() {
 }
 
 #[test]
-fn older_incarnation_is_rejected() {
+fn key_epoch_of_an_older_cluster_incarnation_is_rejected() {
     let mut pair = Pair::new();
     let (newer, older) = (other_secrets().name(2, 5), other_secrets().name(1, 9));
     deliver_single_epoch(&mut pair, newer);
