@@ -492,7 +492,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_split_by_node_reachability() {
+    fn dns_lookup_separates_addresses_on_reachable_and_unreachable_nodes() {
         let announced = [
             (2, remote(BLUE, "web", 2, 1)),
             (3, remote(BLUE, "web", 3, 1)),
@@ -572,7 +572,7 @@ mod tests {
     }
 
     #[test]
-    fn networks_without_local_endpoints_have_no_names() {
+    fn networks_without_local_endpoints_have_no_dns_names() {
         let names = names(&[local(BLUE, "web", 1)], &[(2, remote(GREEN, "db", 2, 1))]);
         assert_eq!(find(&names, &[GREEN], "db"), NameLookup::NotFound);
         assert_eq!(names.networks.len(), 1);
@@ -663,7 +663,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_labels_are_skipped() {
+    fn invalid_dns_labels_are_skipped() {
         let mut names = DnsNamesBuilder::default();
         names.add_network(vni(BLUE), "blue", []);
         for label in ["", "a..b", ".a", "a b", "ä", &"a".repeat(64)] {
@@ -674,7 +674,7 @@ mod tests {
     }
 
     #[test]
-    fn duplicate_address_is_deduplicated_and_last_label_wins() {
+    fn dns_lists_a_repeated_address_once_and_reverse_lookup_gives_its_last_name() {
         let mut names = DnsNamesBuilder::default();
         names.add_network(vni(BLUE), "blue", []);
         for label in ["web", "db", "web", "db"] {

@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_overlap_when_a_packet_could_match_both() {
+    fn published_ports_overlap_when_a_packet_could_match_both() {
         for (one, other, overlap) in [
             ("80:1", "80:2", true),
             ("80:1", "[fd00::1]:80:1", true),

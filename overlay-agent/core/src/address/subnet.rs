@@ -437,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn default_route_is_not_a_conflict() {
+    fn default_route_does_not_conflict_with_a_subnet() {
         let routes = [
             (net("0.0.0.0/0"), "default".to_owned()),
             (net("10.0.0.0/16"), "eth0".to_owned()),

@@ -181,7 +181,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn wording_does_not_move_the_start_of_the_remedy(what in TEXT, remedy in TEXT) {
+        fn error_message_splits_into_description_and_remedy_whatever_its_wording(what in TEXT, remedy in TEXT) {
             let inner = || Inner::WithRemedy(what.clone(), remedy.clone());
             let cause = Inner::WithCause(what.clone(), remedy.clone());
             for (error, description, remedy) in [
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_has_the_wire_format_of_a_string() {
+    fn diagnostic_message_has_the_wire_format_of_a_string() {
         let message = Message::from("full").with_remedy("wait");
         let bytes = postcard::to_stdvec(&message).unwrap();
         assert_eq!(bytes, postcard::to_stdvec("full: wait").unwrap());

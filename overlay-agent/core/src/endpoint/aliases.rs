@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn alias_round_trips_through_record() {
+    fn dns_alias_round_trips_through_its_gossip_record() {
         let mut aliases = LocalAliases::default();
         let changes = aliases.set(BLUE, "web-1", &addresses(2), &names(&["web", "my_app"]));
         let read: Vec<_> = changes
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn dotted_alias_is_escaped_in_its_record() {
+    fn dotted_dns_alias_is_escaped_in_its_gossip_record() {
         let mut aliases = LocalAliases::default();
         let dotted = names(&["api.example.com", "a_-b.c_d", "_-", "x__y"]);
         let changes = aliases.set(BLUE, "web-1", &addresses(2), &dotted);

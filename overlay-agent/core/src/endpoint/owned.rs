@@ -204,7 +204,7 @@ mod tests {
     };
 
     #[test]
-    fn worker_may_write_only_its_own_subnet_grants() {
+    fn worker_may_write_subnet_ownership_grants_only_for_its_own_node() {
         let [own, other] = [1, 2].map(|byte| NodeId::from_bytes([byte; 16]));
         let grant = |node| RowKey::new::<OwnedSubnetAttributes>(RowSubject::Node(node), "");
         let may = |keys: &[RowKey]| {

@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn only_persistent_rejections_are_reported_and_only_once() {
+    fn rejected_endpoints_are_reported_only_if_persistent_and_only_once() {
         let mut rejections = PendingRejections::default();
         rejections.set(vec![rejected(1), rejected(2)], at(0));
         assert_eq!(rejections.take_due(at(1)), []);

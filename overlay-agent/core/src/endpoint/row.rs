@@ -98,7 +98,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn large_attributes_are_split_into_rows_within_size_limit(
+        fn large_endpoint_attributes_are_split_into_rows_within_the_size_limit(
             labels in proptest::collection::btree_map("[!-<>-~]{1,64}", "[ -~]{0,128}", 0..32),
             names in proptest::collection::btree_set("[a-z]{1,63}", 0..20),
         ) {

@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_registers_again_restarts_its_grace_period() {
+    fn kubernetes_node_that_registers_again_restarts_its_eviction_grace_period() {
         let (running, mut queue) = (member(1, MemberStatus::Ready), EvictionQueue::default());
         let mut batch = |seconds, candidates: &[&MemberInfo]| {
             let batch = queue.next_batch(Duration::from_secs(seconds), candidates);

@@ -130,14 +130,14 @@ mod tests {
     }
 
     #[test]
-    fn the_upper_bound_is_exact_for_the_defaults_of_kubeadm_k3s_and_kubespray() {
+    fn widest_service_cidr_estimate_is_exact_for_kubeadm_k3s_and_kubespray_defaults() {
         assert_eq!(bounds("10.96.0.1", "10.244.0.0/16")[1], "10.96.0.0/12");
         assert_eq!(bounds("10.43.0.1 10.43.0.10", "")[1], "10.43.0.0/16");
         assert_eq!(bounds("10.233.0.1", "10.233.64.0/18")[1], "10.233.0.0/18");
     }
 
     #[test]
-    fn the_upper_bound_excludes_the_node_but_never_a_cluster_ip() {
+    fn widest_service_cidr_estimate_excludes_node_addresses_but_never_a_cluster_ip() {
         let cluster_ips = "10.100.0.1 10.100.77.3";
         assert_eq!(bounds(cluster_ips, ""), ["10.100.0.0/17", "10.100.0.0/14"]);
         assert_eq!(bounds(cluster_ips, "10.101.3.4/32")[1], "10.100.0.0/16");
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn the_estimate_fails_closed_unless_the_network_is_plain_or_the_cidr_is_configured() {
+    fn service_cidr_estimate_is_widest_unless_network_is_plain_or_cidr_is_configured() {
         let api = "10.96.0.1".parse().unwrap();
         let evidence = ServiceCidrEvidence {
             cluster_ips: vec![api, "10.96.0.10".parse().unwrap()],

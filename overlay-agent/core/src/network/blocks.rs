@@ -664,7 +664,7 @@ mod tests {
     }
 
     #[test]
-    fn released_block_is_leased_again_last() {
+    fn released_address_block_is_leased_again_last() {
         let network = network_with_subnet("10.0.9.0/26");
         let mut blocks = AddressBlocks::default();
         let next = |blocks: &mut AddressBlocks, n: u8| {

@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn options_round_trip_through_labels() {
+    fn connectivity_options_round_trip_through_network_labels() {
         for egress in [None, Some(false), Some(true)] {
             for bits in 0..8 {
                 let options = ConnectivityOptions {

@@ -602,7 +602,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_free_part_of_a_block_is_spare() {
+    fn largest_free_part_of_an_address_block_is_offered_to_other_nodes() {
         let mut pool = pool("10.0.9.0/24", &["10.0.9.16/28", "10.0.9.40/32"]);
         let propagation_delay = Duration::from_secs(3);
         let used = "10.0.9.17".parse().expect("an address");

@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rules_match_labels() {
+    fn attach_rules_match_node_and_endpoint_labels() {
         let labels = [("zone", "a"), ("com.example.tier", "db")]
             .map(|(key, value)| (key.to_owned(), value.to_owned()));
         let labels = Labels::new(BTreeMap::from(labels)).expect("labels");
@@ -195,7 +195,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn arbitrary_text_never_panics(text in "\\PC{0,40}") {
+        fn attach_rule_parser_never_panics_on_arbitrary_text(text in "\\PC{0,40}") {
             let _ = text.parse::<Rule>();
         }
 

@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn placeholder_contact_is_replaced_by_host_address() {
+    fn placeholder_node_address_is_replaced_by_the_hosts_real_address() {
         let mut relocation = RelocationDetector::default();
         let placeholder = contact(&["192.0.2.2"]).to_placeholder(&NODE);
         assert_eq!(placeholder.check(), Ok(()));
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn relocation_waits_until_every_family_has_an_address() {
+    fn node_address_change_waits_until_every_ip_family_has_an_address() {
         let mut relocation = RelocationDetector::default();
         let old = contact(&["192.0.2.2", "2001:db8::2"]);
         for at in [0, 100] {

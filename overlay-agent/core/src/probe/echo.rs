@@ -35,7 +35,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn reply_to_request_is_parsed(sequence: u16, size in 28_u32..9001) {
+        fn icmp_echo_reply_yields_the_sequence_number_of_its_request(sequence: u16, size in 28_u32..9001) {
             let mut message = build_request(sequence, size);
             prop_assert_eq!(message.len() + IPV4_HEADER_LEN, size as usize);
             prop_assert_eq!(parse_reply(&message), None, "a request must not parse as a reply");

@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn each_failure_has_a_distinct_error() {
+    fn each_backup_failure_has_a_distinct_error() {
         let (_, bytes) = backup();
         let backup = Backup::parse(&bytes).expect("a backup");
         let wrong = backup.open(&key(2), None);
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn bit_flips_are_rejected() {
+    fn bit_flipped_backup_is_rejected() {
         let (_, bytes) = backup();
         for bit in 0..bytes.len() * 8 {
             let mut changed = bytes.clone();
@@ -327,7 +327,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn random_input_is_rejected(tail in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn random_bytes_are_rejected_as_a_backup(tail in proptest::collection::vec(any::<u8>(), 0..200)) {
             for bytes in [tail.clone(), [MAGIC.as_slice(), &[VERSION], &tail].concat()] {
                 if let Ok(backup) = Backup::parse(&bytes) {
                     prop_assert!(backup.open(&key(1), None).is_err());

@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn partly_pruned_revision_counts_as_pruned() {
+    fn change_history_gives_no_delta_across_a_partly_pruned_revision() {
         let mut changes = ChangeHistory::default();
         changes.record(1, LogChange::Settings);
         for vni in 0..ChangeHistory::CAPACITY as u32 {

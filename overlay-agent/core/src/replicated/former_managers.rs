@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_trust_bundle_delays_the_replacement_and_old_records_are_deleted() {
+    fn full_trust_bundle_delays_root_ca_replacement_and_ex_manager_list_is_bounded() {
         let mut leader = Leader::new();
         for n in 2..=6 {
             leader.set_role(n, Role::Manager);

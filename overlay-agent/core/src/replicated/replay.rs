@@ -33,7 +33,7 @@ fn state_hash(state: &LogState) -> [u8; 8] {
 }
 
 #[test]
-fn replay_matches_states_of_earlier_releases() {
+fn replaying_a_recorded_raft_log_gives_the_states_of_earlier_releases() {
     let log: Vec<Entry> = postcard::from_bytes(RECORDED_LOG).expect("a log");
     assert!(log.len() > 500);
     let mut state = LogState::default();

@@ -614,7 +614,7 @@ fn large_clock_jump_requires_confirmation() {
 }
 
 #[test]
-fn restore_blocks_leases_until_nodes_reclaim_their_blocks() {
+fn backup_restore_suspends_new_leases_while_nodes_reclaim_address_blocks() {
     let mut state = initial_state();
     super::fixtures::join(&mut state, 2);
     super::fixtures::apply(
@@ -697,7 +697,7 @@ fn eviction_revokes_join_tokens() {
 }
 
 #[test]
-fn labels_cannot_exclude_a_node_that_holds_addresses() {
+fn label_change_cannot_exclude_a_node_from_a_network_where_it_holds_addresses() {
     let mut state = initial_state();
     let mut request = network("a", "10.0.0.0/24");
     request.rules = vec!["!node.old".parse().expect("a rule")];

@@ -584,7 +584,7 @@ mod tests {
     }
 
     #[test]
-    fn view_has_peers_and_only_permitted_networks_and_leases() {
+    fn cluster_view_has_peers_and_only_permitted_networks_and_leases() {
         let mut state = initial_state();
         join(&mut state, 2);
         join(&mut state, 3);
@@ -634,7 +634,7 @@ mod tests {
     }
 
     #[test]
-    fn delta_is_minimal_and_reproduces_the_full_view() {
+    fn cluster_view_delta_is_minimal_and_reproduces_the_full_view() {
         let mut state = initial_state();
         join(&mut state, 2);
         let mut view = full_view(&state, 2);
@@ -662,7 +662,7 @@ mod tests {
     }
 
     #[test]
-    fn restored_state_is_sent_as_a_newer_full_view() {
+    fn state_restored_from_backup_is_sent_as_a_newer_full_cluster_view() {
         let mut state = initial_state();
         join(&mut state, 2);
         let backup = state.clone();

@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn restored_backend_is_kept_until_its_attributes_arrive() {
+    fn restored_service_backend_is_kept_until_its_endpoint_attributes_arrive() {
         let mut view = testing::view();
         write(&mut view, "web", 1, &[]);
         let mut services = ServiceBackends::default();

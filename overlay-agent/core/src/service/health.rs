@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn new_or_keyless_path_is_unreachable_after_four_rounds() {
+    fn new_or_keyless_peer_path_is_unreachable_after_four_health_check_rounds() {
         assert_eq!(
             rounds_until_unreachable(&mut HealthChecker::default(), 9, ConnectOutcome::AgentUp),
             Some(4)
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn path_that_gets_keys_late_has_the_full_timeout() {
+    fn peer_path_that_gets_keys_late_has_the_full_health_check_timeout() {
         for rounds in 0..=MAX_UNANSWERED_ROUNDS {
             let unreachable =
                 rounds_until_unreachable(&mut closed_for(rounds), 9, ConnectOutcome::AgentUp);

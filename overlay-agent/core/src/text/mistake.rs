@@ -112,7 +112,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn random_input_never_panics(text in any::<String>()) {
+        fn typo_detection_never_panics_on_random_input(text in any::<String>()) {
             if let Some(found) = find_mistake(&text) {
                 let _ = found.to_string();
             }

@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn rejected_value_is_explained() {
+    fn json_and_toml_errors_explain_why_a_value_is_rejected() {
         for (json, expected) in [
             (
                 r#"{"ip": ["10.0.0.1", "010.0.0.2"], "number": 1}"#,

@@ -106,7 +106,7 @@ mod tests {
         }
 
         #[test]
-        fn random_input_agrees_with_ipnet(text in "[0-9a-f:./ ]{0,20}") {
+        fn subnet_parser_agrees_with_the_ipnet_crate_on_random_input(text in "[0-9a-f:./ ]{0,20}") {
             if let Ok(net) = parse(&text) {
                 // If `ipnet` also accepts the text, both parsers must return the same subnet.
                 prop_assert_eq!(text.trim().parse::<IpNet>().ok().unwrap_or(net), net);

@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn node_returns_only_blocks_without_endpoints() {
+    fn node_returns_only_address_blocks_without_endpoints() {
         let view = view();
         let mut all = endpoints(&view);
         let first = all
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn view_reflects_outcome_only_after_lease_change_arrives() {
+    fn lease_command_counts_as_visible_only_once_the_cluster_view_has_its_change() {
         let view = view();
         let (mine, other) = (
             blocks(&view)[0],

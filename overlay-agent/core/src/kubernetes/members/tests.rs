@@ -136,7 +136,7 @@ fn no_worker_is_promoted_while_a_designated_manager_has_yet_to_join() {
 }
 
 #[test]
-fn members_without_a_node_are_evicted_and_members_that_are_down_stay() {
+fn members_without_a_kubernetes_node_are_evicted_and_down_members_stay() {
     for (before, after) in [
         (&["cm", "d", "dg", "g"][..], &["cm", "d", "-", "-"][..]),
         (&["cm", "cm", "cdm", ""], &["cm", "cm", "cdm", ""]),
@@ -150,7 +150,7 @@ fn members_without_a_node_are_evicted_and_members_that_are_down_stay() {
 }
 
 #[test]
-fn a_member_with_the_name_of_a_control_plane_node_is_not_promoted_without_proof() {
+fn member_named_like_a_control_plane_node_needs_identity_proof_for_promotion() {
     for agent in [None, Some(NodeId::from_bytes([9; 16]))] {
         let mut fixture = MembershipFixture::new(&["cm", "c"]);
         fixture.nodes.get_mut("1").unwrap().agent = agent;
@@ -160,7 +160,7 @@ fn a_member_with_the_name_of_a_control_plane_node_is_not_promoted_without_proof(
 }
 
 #[test]
-fn a_member_cannot_choose_its_node_by_a_label() {
+fn member_cannot_claim_another_kubernetes_node_through_a_label() {
     let labelled =
         |node: &str| Labels::new([(NODE_NAME_LABEL.into(), node.into())].into()).unwrap();
     let (plain, dotted) = (member_name("a").unwrap(), member_name("a.east").unwrap());

@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_with_many_endpoints_has_few_blocks() {
+    fn node_with_many_endpoints_needs_few_address_blocks() {
         let network = network_with_subnet("10.0.0.0/16");
         let mut blocks = AddressBlocks::default();
         let mut addresses = 0;
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn released_blocks_are_chosen_late_and_used_addresses_never() {
+    fn allocator_reuses_released_address_blocks_late_and_skips_used_addresses() {
         let network = network_with_subnet("10.0.9.0/28");
         let mut blocks = AddressBlocks::default();
         let first = lease(&mut blocks, &network, 1, 9).expect("a first block");

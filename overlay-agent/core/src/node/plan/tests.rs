@@ -150,7 +150,7 @@ fn peers_share_a_network_and_have_sas_only_if_it_is_encrypted() {
 }
 
 #[test]
-fn rotation_view_lists_only_peers_of_encrypted_networks() {
+fn key_rotation_covers_only_peers_of_encrypted_networks() {
     let mut view = view();
     let accepted = accept(&[announced(BLUE, 2, 1), announced(GREEN, 3, 1)]);
     let local = [local(BLUE, 1), local(GREEN, 1)];
@@ -412,7 +412,7 @@ proptest! {
 
     /// The result of validation does not depend on the order in which records arrive.
     #[test]
-    fn claim_validation_is_order_independent(mut all in prop::collection::vec(any_announcement(), 0..40)) {
+    fn validation_of_announced_endpoints_is_order_independent(mut all in prop::collection::vec(any_announcement(), 0..40)) {
         // Gossip stores at most one record per node, VNI and MAC address.
         let mut seen = BTreeSet::new();
         all.retain(|(owner, endpoint)| seen.insert((*owner, endpoint.vni, endpoint.mac)));

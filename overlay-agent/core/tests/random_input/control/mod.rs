@@ -65,7 +65,7 @@ fn parsers_do_not_panic_on_bit_flipped_or_mutated_messages() {
 }
 
 #[test]
-fn random_bytes_do_not_panic() {
+fn control_message_parsers_do_not_panic_on_random_bytes() {
     let mut rng = SplitMix64::new(2);
     for len in 0..300 {
         for variant in 0..8 {

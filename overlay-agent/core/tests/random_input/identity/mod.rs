@@ -49,7 +49,7 @@ fn parsers_do_not_panic_on_saved_crash_inputs() {
 }
 
 #[test]
-fn bit_flips_are_rejected() {
+fn identity_parsers_reject_bit_flipped_inputs() {
     let seeds = CORPUS.seeds();
     for (name, target) in TARGETS {
         // Two kinds of fuzz target may accept a flipped bit. The `_body` targets sign the modified
@@ -78,7 +78,7 @@ fn parsers_do_not_panic_on_mutated_valid_inputs() {
 }
 
 #[test]
-fn random_bytes_are_rejected() {
+fn identity_parsers_reject_random_bytes() {
     let mut rng = SplitMix64::new(7);
     for len in 0..300 {
         for _ in 0..4 {

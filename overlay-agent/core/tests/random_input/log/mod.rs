@@ -47,7 +47,7 @@ fn parsers_do_not_panic_on_saved_crash_inputs() {
 }
 
 #[test]
-fn bit_flips_do_not_panic() {
+fn raft_log_parsers_do_not_panic_on_bit_flips() {
     for (_, seed) in CORPUS.seeds() {
         for input in bit_flips(&seed, 3) {
             run_all(&TARGETS, &input);
@@ -66,7 +66,7 @@ fn parsers_do_not_panic_on_mutated_valid_inputs() {
 }
 
 #[test]
-fn random_bytes_do_not_panic() {
+fn raft_log_parsers_do_not_panic_on_random_bytes() {
     let mut rng = SplitMix64::new(3);
     for len in 0..300 {
         for _ in 0..20 {

@@ -31,7 +31,7 @@ fn each_fuzz_target_accepts_only_its_own_sample_input() {
 }
 
 #[test]
-fn whole_and_truncated_inputs_do_not_panic() {
+fn key_rotation_parsers_do_not_panic_on_whole_or_truncated_inputs() {
     for (_, input) in CORPUS.seeds().into_iter().chain(CORPUS.crashers()) {
         for truncated in truncations(&input) {
             run_all(&TARGETS, truncated);
@@ -42,7 +42,7 @@ fn whole_and_truncated_inputs_do_not_panic() {
 }
 
 #[test]
-fn bit_flips_do_not_panic() {
+fn key_rotation_parsers_do_not_panic_on_bit_flips() {
     for (_, seed) in CORPUS.seeds() {
         for input in bit_flips(&seed, 1) {
             run_all(&TARGETS, &input);
