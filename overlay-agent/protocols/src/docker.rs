@@ -582,7 +582,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_unknown_and_invalid_requests_get_clear_errors() {
+    fn empty_unknown_and_invalid_docker_plugin_requests_get_clear_errors() {
         let error = parse("/NetworkDriver.Join", " \n").unwrap_err();
         assert!(error.to_string().contains("try again"), "{error}");
         assert_eq!(parse("/Plugin.Activate", ""), Ok(DriverRequest::Activate));
@@ -605,7 +605,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn parser_never_panics_on_random_input(path in "(/(NetworkDriver|IpamDriver)\\.)?[A-Za-z]{0,20}", body in any::<Vec<u8>>()) {
+        fn docker_plugin_request_parser_never_panics_on_random_input(path in "(/(NetworkDriver|IpamDriver)\\.)?[A-Za-z]{0,20}", body in any::<Vec<u8>>()) {
             let _result = DriverRequest::parse(&path, &body);
         }
     }

@@ -131,7 +131,7 @@ mod tests {
     };
 
     #[test]
-    fn errors_do_not_quote_the_body() {
+    fn api_parse_errors_do_not_quote_the_request_body() {
         for body in [
             r#"{"key":"OVLKEY-secret","extra":"OVLKEY-secret"}"#,
             r#"{"key":["OVLKEY-secret"]}"#,
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_body_parses_and_unknown_fields_are_reported() {
+    fn empty_api_body_parses_and_unknown_fields_are_reported() {
         assert_eq!(parse::<Empty>(b""), Ok(Empty {}));
         let error = parse::<Empty>(br#"{"wait":true}"#).unwrap_err();
         assert!(error.message.contains("wait"), "{error}");

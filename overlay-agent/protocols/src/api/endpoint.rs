@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn routes_are_validated() {
+    fn attach_request_rejects_invalid_routes() {
         let route = |route: &str| {
             attach(&format!(
                 r#"{{"network":"n","netns":{{"name":"a"}},"routes":[{route}]}}"#

@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn core_errors_keep_their_message_and_get_a_code() {
+    fn core_errors_map_to_api_error_codes_and_remedies() {
         let unknown = MemberListError::Unknown(NodeId::from_bytes([1; 16]));
         let error = ApiError::from(&LogCommandError::MemberList(unknown));
         assert_eq!(error.code, Code::NotFound);

@@ -247,7 +247,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cluster_keys_report_phase_and_laggards_by_name() {
+    fn key_rotation_status_reports_phase_and_lagging_nodes_by_name() {
         let index = |index| PeerIndex::new(index).unwrap();
         let epoch = |number| EpochName {
             incarnation: 0,

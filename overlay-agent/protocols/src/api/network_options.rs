@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn egress_implies_gateway_unless_disabled() {
+    fn egress_network_option_implies_gateway_unless_disabled() {
         let has_gateway = |given: &[_]| {
             NetworkOptions::parse(given.to_vec())
                 .unwrap()
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn misspelt_option_is_rejected() {
+    fn misspelt_network_option_is_rejected() {
         let error = NetworkOptions::parse([("encrypt", None)]).unwrap_err();
         assert!(error.contains("encrypted"), "{error}");
     }

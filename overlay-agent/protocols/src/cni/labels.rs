@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn endpoint_gets_pod_and_namespace_labels_and_keeps_identity() {
+    fn endpoint_gets_pod_and_namespace_labels_and_keeps_cni_identity_labels() {
         let mut current = map(&[("cni.container", "c1"), ("old", "1")]);
         current.extend(pod_identity_labels("shop", &"p".repeat(253)));
         let current = Labels::new(current).unwrap();

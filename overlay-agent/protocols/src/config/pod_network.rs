@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn subnets_come_from_settings_then_kube_proxy_then_defaults() {
+    fn pod_subnets_come_from_settings_then_kube_proxy_then_defaults() {
         let chosen = |set: &[IpNet], proxy_subnets: &[IpNet], families: &[&str]| {
             let settings = Kubernetes {
                 subnets: set.to_vec(),

@@ -30,13 +30,13 @@ fn uncommented_example() -> String {
 }
 
 #[test]
-fn example_file_equals_the_defaults() {
+fn example_config_equals_the_defaults() {
     assert_eq!(parse(EXAMPLE).unwrap(), Config::default());
     assert_eq!(parse("").unwrap(), Config::default());
 }
 
 #[test]
-fn example_shows_every_setting_with_its_default() {
+fn example_config_shows_every_setting_with_its_default() {
     let shown = parse(&uncommented_example()).unwrap();
     let name = shown.name.clone().expect("the example shows `name`");
     let metrics = shown.metrics.clone();
@@ -63,7 +63,7 @@ fn example_shows_every_setting_with_its_default() {
 }
 
 #[test]
-fn example_marks_the_reloadable_settings() {
+fn example_config_marks_the_reloadable_settings() {
     let mut marked = BTreeSet::new();
     let mut section = String::new();
     let mut reload = false;
@@ -123,7 +123,7 @@ fn reloading_an_unchanged_file_keeps_the_config() {
 }
 
 #[test]
-fn error_includes_line_setting_and_remedy() {
+fn config_error_includes_line_setting_and_remedy() {
     let text = "[log]\nlevel = \"info\"\n\n[control]\nport = 0\n";
     let message = parse_error(text);
     assert!(message.contains("agent.toml, line 5, `port`"), "{message}");
@@ -142,7 +142,7 @@ fn unknown_setting_error_lists_valid_settings() {
 }
 
 #[test]
-fn malformed_values_are_rejected() {
+fn malformed_config_values_are_rejected() {
     for (text, expected) in [
         ("name = \"Node_1\"", "not a valid node name"),
         (

@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn bom_and_crlf_are_accepted() {
+    fn resolv_conf_with_bom_and_crlf_is_accepted() {
         let text = "\u{feff}nameserver 192.0.2.2\r\nnameserver 2001:db8::1\r\n";
         assert_eq!(resolvers(text), ["192.0.2.2:53", "[2001:db8::1]:53"]);
     }
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_lines_are_skipped() {
+    fn malformed_resolv_conf_lines_are_skipped() {
         let text = "nameserver\nnonsense\nnameserver 192.0.2.300\nnameserver 192.0.2.2\n\u{0}\n";
         assert_eq!(resolvers(text), ["192.0.2.2:53"]);
     }

@@ -67,7 +67,7 @@ fn accept_rule_goes_last_in_a_chain_with_drop_policy() {
 }
 
 #[test]
-fn catch_all_rule_is_overridden_for_published_ports_only() {
+fn catch_all_reject_rule_is_overridden_for_published_ports_only() {
     let specific = "FORWARD -s 192.0.2.9/32 -j DROP";
     for rules in [
         &[
@@ -204,7 +204,7 @@ fn drop_policy_is_reported_if_no_accept_rule_can_override_it() {
 }
 
 #[test]
-fn drop_search_needs_listings_only_of_chains_on_the_egress_path() {
+fn search_for_firewall_drop_rule_needs_only_chains_on_the_egress_path() {
     let rules = [
         "FORWARD -j KUBE-SERVICES",
         "FORWARD -i cali+ -j cali-from",

@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn address_round_trips_and_malformed_text_is_rejected() {
+    fn manager_address_round_trips_and_malformed_text_is_rejected() {
         for control in ["192.0.2.1:7946", "[2001:db8::1]:7946"] {
             let address = ManagerAddress {
                 node: NodeId::from_bytes([0xab; 16]),

@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_round_trip() {
+    fn raft_messages_round_trip() {
         let body = encode(&append(3)).expect("within the size limit");
         let again: AppendRequest = decode(&body, manager(1)).expect("a valid message");
         assert_eq!(encode(&again), Ok(body));
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn spoofed_sender_and_committed_vote_are_rejected() {
+    fn raft_message_with_spoofed_sender_or_vote_marked_committed_is_rejected() {
         for error in [
             decode_error(&append(1), 2),
             decode_error(&vote(), 2),
@@ -345,7 +345,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn decoder_never_panics_on_random_input(
+        fn raft_decoder_never_panics_on_random_input(
             mut bytes in vec(any::<u8>(), 0..300),
             from in 1..4u32,
             versioned: bool,
@@ -357,7 +357,7 @@ mod tests {
         }
 
         #[test]
-        fn decoder_never_panics_on_mutated_messages(
+        fn raft_decoder_never_panics_on_mutated_messages(
             which in 0..3,
             changes in vec((any::<prop::sample::Index>(), any::<u8>()), 1..5),
             from in 1..4u32,

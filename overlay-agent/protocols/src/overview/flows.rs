@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn merged_flow_has_counters_of_each_end_host_and_drops_of_both() {
+    fn flow_merged_from_both_hosts_keeps_each_ends_counters_and_drops() {
         let flows = both_ends();
         let hosts = [&flows[0].client, &flows[0].server].map(|end| end.node.clone().unwrap());
         let hosts = hosts.each_ref().map(String::as_str);
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn filter_matches_either_direction_if_the_client_is_guessed() {
+    fn flow_filter_matches_either_direction_if_the_client_end_is_guessed() {
         let mut fixture = FlowFixture::new();
         fixture
             .flow(("shop", 40_000), ("db", 50_051))
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn filters_require_one_matching_value_per_key() {
+    fn flow_filters_require_one_matching_value_per_key() {
         let [flow, _] = both_ends();
         let is_match = |filters: &str| {
             serde_json::from_str::<FlowFilters>(filters)

@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hidden_network_stays_hidden_however_the_message_spells_it() {
+    fn problem_about_hidden_network_is_redacted_regardless_of_message_text() {
         let worker = visibility(2, Role::Worker);
         for code in all_codes() {
             for subject in [
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_worker_sees_problems_of_hosts_and_of_its_own_networks() {
+    fn worker_sees_problems_of_hosts_and_of_its_own_networks() {
         let worker = visibility(2, Role::Worker);
         for (code, subject) in [
             // A node may have the same name as a hidden network.
@@ -267,7 +267,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn visibility_does_not_depend_on_message_text(
+        fn problem_visibility_does_not_depend_on_message_text(
             code in prop::sample::select(all_codes().collect::<Vec<_>>()),
             subjects in prop::sample::subsequence(
                 vec![Subject::node("a"), Subject::network(OPEN), Subject::endpoint(HIDDEN, "b")],

@@ -176,7 +176,7 @@ proptest! {
     }
 
     #[test]
-    fn any_accept_header_selects_a_format(
+    fn any_accept_header_selects_a_metrics_format(
         parts in prop::collection::vec(prop_oneof![
             Just(b"application/openmetrics-text".to_vec()),
             Just(b"text/plain;version=0.0.4".to_vec()),

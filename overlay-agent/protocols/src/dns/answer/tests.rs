@@ -113,7 +113,7 @@ fn response_has_addresses_of_the_queried_family() {
 
 /// Clients do not retry after NXDOMAIN, so it must not be returned prematurely.
 #[test]
-fn unknown_names_get_servfail_while_names_are_incomplete() {
+fn unknown_dns_names_get_servfail_while_name_table_is_incomplete() {
     let mut partial = build_names();
     partial.incomplete = true;
     let code = |name: &str, forward_to| {
@@ -205,7 +205,7 @@ fn dotted_names_and_zone_queries_are_forwarded() {
 }
 
 #[test]
-fn endpoint_shadows_its_search_domain_expansion() {
+fn endpoint_name_with_dns_search_domain_gets_nxdomain() {
     for name in [
         "web.corp.example.",
         "WEB.Corp.Example.",
@@ -367,7 +367,7 @@ fn tiny_edns_payload_size_is_raised_to_the_minimum() {
 }
 
 #[test]
-fn non_queries_are_dropped() {
+fn dns_responses_and_too_short_or_long_queries_are_dropped() {
     let mut response = query_message("web.", RecordType::A);
     response.metadata.message_type = MessageType::Response;
     assert_eq!(verdict(&response, Transport::Udp), QueryVerdict::Drop);
@@ -558,7 +558,7 @@ fn oversized_upstream_response_is_truncated_only_over_udp() {
 }
 
 #[test]
-fn upstream_failures_are_recognized() {
+fn servfail_and_refused_count_as_upstream_dns_failures_but_nxdomain_does_not() {
     let query = forwarded(
         &query_message("example.com.", RecordType::A),
         Transport::Udp,
