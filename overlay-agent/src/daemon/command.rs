@@ -266,7 +266,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reload_applies_changes_and_ignores_invalid_file() {
+    fn config_reload_applies_changes_and_ignores_invalid_file() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("agent.toml");
         let write = |text: &str| fs::write(&path, text).unwrap();

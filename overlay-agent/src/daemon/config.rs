@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn oversized_file_and_directory_are_rejected() {
+    fn config_path_to_oversized_file_or_directory_is_rejected() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("agent.toml");
         std::fs::write(&path, "#".repeat(MAX_CONFIG_BYTES + 1)).unwrap();

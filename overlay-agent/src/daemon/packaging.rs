@@ -73,7 +73,7 @@ fn config_lines(file: &'static str) -> impl Iterator<Item = &'static str> {
 }
 
 #[test]
-fn modules_are_loaded_outside_of_the_sandbox() {
+fn systemd_unit_loads_kernel_modules_outside_of_its_sandbox() {
     let before: Vec<_> = unit_setting("ExecStartPre").split(' ').collect();
     // The prefix `-` makes systemd ignore a failure, and `+` runs the command with full privileges.
     assert_eq!(before[0], format!("-+{PROGRAM}"));

@@ -502,7 +502,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn renewal_task_wakes_when_cluster_state_changes() {
+    async fn certificate_renewal_task_wakes_when_cluster_state_changes() {
         let fixture = RenewalFixture::new(2);
         let (log, changed) = watch::channel(0);
         let before = fixture.identity.certificate();

@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn status_cannot_inject_another_assignment() {
+    fn systemd_status_text_cannot_inject_another_notify_variable() {
         assert_eq!(single_line("2 nodes\nMAINPID=1\0"), "2 nodes MAINPID=1 ");
     }
 

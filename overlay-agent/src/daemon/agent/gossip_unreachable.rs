@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tcp_only_nodes_are_reported_as_one_problem() {
+    fn nodes_reachable_on_tcp_but_not_udp_are_reported_as_one_problem() {
         let view = view();
         let mut gossip = GossipStatus {
             up: [].into(),

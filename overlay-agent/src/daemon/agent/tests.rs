@@ -15,7 +15,7 @@ use crate::{
 };
 
 #[tokio::test(flavor = "multi_thread")]
-async fn non_member_rejects_all_node_and_manager_calls() {
+async fn agent_outside_a_cluster_rejects_all_node_and_manager_api_calls() {
     let directory = tempfile::tempdir().expect("a directory");
     let subdir = |name| directory.path().join(name);
     let options = Options {

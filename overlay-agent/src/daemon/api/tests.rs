@@ -283,7 +283,7 @@ async fn client_times_out_on_unresponsive_agent() {
 }
 
 #[tokio::test]
-async fn connections_over_the_limit_are_queued() {
+async fn api_connections_over_the_limit_are_queued() {
     let limits = ApiLimits {
         root_connections: 2,
         user_connections: 2,
@@ -300,7 +300,7 @@ async fn connections_over_the_limit_are_queued() {
 }
 
 #[tokio::test]
-async fn queue_timeout_or_full_queue_returns_busy() {
+async fn api_returns_busy_when_connection_queue_is_full_or_times_out() {
     let short = Duration::from_millis(50);
     for (queued_connections, queue_timeout) in [(1, short), (0, Duration::from_secs(60))] {
         let limits = ApiLimits {
@@ -409,7 +409,7 @@ async fn concurrent_event_streams_are_limited() {
 }
 
 #[tokio::test]
-async fn bind_sets_permissions_and_replaces_stale_socket() {
+async fn api_socket_bind_sets_permissions_and_replaces_stale_socket() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("run/agent.sock");
     fs::create_dir(path.parent().unwrap()).unwrap();

@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn permits_are_limited_per_key_and_in_total_and_released_on_drop() {
+    fn connection_permits_are_limited_per_peer_and_in_total_and_released_on_drop() {
         let permits = ConnectionPermits::new(3, 2);
         let first = permits.try_acquire('a').expect("free");
         let _second = permits.try_acquire('a').expect("free");

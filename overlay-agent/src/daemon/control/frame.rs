@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn messages_round_trip_in_order() {
+    async fn control_messages_round_trip_in_order() {
         let (mut near, mut far) = duplex(64);
         let messages = [
             MemberRequest::PullView { have: None },
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn invalid_length_is_rejected_before_reading_body() {
+    async fn invalid_control_frame_length_is_rejected_before_reading_body() {
         // The header announces a renewal request of 64 MiB.
         let error = receive_from_bytes(&[4, 0, 0, 0, 1, 2])
             .await
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn truncated_message_is_an_error() {
+    async fn truncated_control_message_is_an_error() {
         let error = receive_from_bytes(&[0, 0, 0, 9, 1, 5, 7])
             .await
             .expect_err("truncated message");
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn trickled_message_times_out() {
+    async fn slowly_sent_control_message_times_out() {
         let (mut near, mut far) = duplex(64);
         let slow = tokio::spawn(async move {
             for byte in [0, 0, 0, 200, 1, 5].into_iter().chain([0; 300]) {
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn idle_receive_and_blocked_send_time_out() {
+    async fn idle_receive_and_blocked_send_time_out_on_control_channel() {
         let (mut near, _far) = duplex(64);
         let received = receive::<MemberResponse>(&mut near, TRANSFER.base, TRANSFER).await;
         assert!(matches!(received, Err(FrameError::IdleTimeout(_))));
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn oversized_message_is_not_sent() {
+    async fn oversized_control_message_is_not_sent() {
         let (mut near, _far) = duplex(64);
         let request = RenewRequest::Renew {
             request: vec![0; 5000],

@@ -341,7 +341,7 @@ async fn is_closed_by_server(stream: &mut TcpStream) -> bool {
 }
 
 #[tokio::test]
-async fn node_joins_pulls_syncs_renews_and_leaves() {
+async fn node_joins_pulls_view_syncs_renews_certificate_and_leaves() {
     let fixture = ControlChannelFixture::new(1).await;
     let client = fixture.join(2).await;
     let mut connection = client
@@ -396,7 +396,7 @@ async fn node_joins_pulls_syncs_renews_and_leaves() {
 }
 
 #[tokio::test]
-async fn view_long_poll_returns_on_change_and_does_not_delay_shutdown() {
+async fn cluster_view_long_poll_returns_on_change_and_does_not_delay_shutdown() {
     let fixture = ControlChannelFixture::new(1).await;
     let client = fixture.join(2).await;
     let connect = || client.connect(fixture.address, fixture.id);
@@ -570,7 +570,7 @@ async fn eviction_closes_open_connection() {
 }
 
 #[tokio::test]
-async fn garbage_closes_connection_before_and_after_handshake() {
+async fn garbage_closes_control_connection_before_and_after_tls_handshake() {
     let fixture = ControlChannelFixture::new(1).await;
     let mut stream = TcpStream::connect(fixture.address).await.expect("connects");
     stream

@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn burst_passes_immediately_then_rate_applies() {
+    fn dns_rate_limiter_passes_burst_immediately_then_delays_queries() {
         let mut limiter = QueryRateLimiter::new(10, 3);
         let now = Instant::now() + Duration::from_secs(60);
         let mut delay = || (limiter.reserve(now) - now).as_millis();
@@ -49,7 +49,7 @@ mod tests {
     }
 
     #[test]
-    fn idle_time_refills_at_most_one_burst() {
+    fn idle_dns_rate_limiter_refills_at_most_one_burst() {
         let mut limiter = QueryRateLimiter::new(10, 3);
         let now = Instant::now() + Duration::from_secs(60);
         for _ in 0..3 {

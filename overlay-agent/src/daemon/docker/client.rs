@@ -532,7 +532,7 @@ mod tests {
     }
 
     #[test]
-    fn network_parses_with_null_and_empty_fields() {
+    fn docker_network_parses_with_null_and_empty_fields() {
         let text = r#"{"Name":"blue","Id":"0003","Driver":"ovl","Scope":"local","Labels":null,"Options":null,"Containers":{"ep-07":{"Name":"web","EndpointID":"07"}},
             "IPAM":{"Driver":"default","Options":null,"Config":[{"Subnet":"10.0.9.0/24","IPRange":"","Gateway":"10.0.9.1"}]}}"#;
         let network: DockerNetwork = serde_json::from_str(text).unwrap();

@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn other_hosts_get_the_upper_half_of_the_range() {
+    fn other_hosts_get_the_upper_half_of_the_docker_ip_range() {
         for (subnet, range, others) in [
             ("10.0.9.0/24", None, "10.0.9.128/25"),
             ("10.0.9.0/24", Some("10.0.9.64/28"), "10.0.9.72/29"),

@@ -250,7 +250,7 @@ mod tests {
         /// Starting from any state with a reachable majority, every step preserves a reachable
         /// majority.
         #[test]
-        fn no_step_loses_the_majority(
+        fn no_raft_voter_change_loses_the_majority(
             managers in btree_set(1..=7u64, 1..=7),
             voting_now in btree_set(1..=7u64, 1..=7),
             learning in btree_set(1..=7u64, 0..=7),

@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn excess_peers_merge_into_one_series_with_worst_values() {
+    fn peer_metrics_over_the_limit_merge_into_one_series_with_worst_values() {
         let peer = |number: usize| PeerReading {
             name: format!("n{number}"),
             closed: Some(number == 7),

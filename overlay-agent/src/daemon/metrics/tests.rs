@@ -90,7 +90,7 @@ fn full_readings(peers: usize) -> Readings {
 }
 
 #[test]
-fn manager_exports_every_family_once() {
+fn manager_exports_every_metric_family_once() {
     let readings = full_readings(1);
     let exported = samples(&readings);
     let exported: Vec<_> = exported

@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn total_starts_at_first_reading_and_survives_counter_resets() {
+    fn traffic_total_starts_at_first_reading_and_survives_counter_resets() {
         let mut totals = MonotonicTotals::default();
         totals.update([("a", "blue", sent(1000))]);
         assert_eq!(totals.get(&"blue").sent_bytes, 0);
@@ -119,7 +119,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn totals_never_decrease(readings in prop::collection::vec(
+        fn traffic_totals_never_decrease(readings in prop::collection::vec(
             prop::collection::btree_map(0..6_u8, prop::option::of(0..1000_u64), 0..6),
             0..20,
         )) {

@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn peer_is_served_by_one_worker_and_requeued_for_new_calls() {
+    fn call_queue_gives_peer_to_one_task_at_a_time_and_requeues_it_for_new_calls() {
         let calls = PeerCallQueue::default();
         for number in [1, 2, 1] {
             assert_eq!(

@@ -419,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn events_are_numbered_bounded_and_broadcast() {
+    fn node_events_are_numbered_kept_in_bounded_history_and_broadcast() {
         let events = NodeEvents::default();
         for number in 0..HISTORY_CAPACITY + 5 {
             events.push(TIME, problem(number));
@@ -462,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn view_diff_reports_added_and_removed_nodes_and_networks() {
+    fn cluster_view_diff_reports_added_and_removed_nodes_and_networks() {
         let before = testing::view();
         assert_eq!(view_events(&before, &before), []);
         let mut now = before.clone();

@@ -740,7 +740,7 @@ fn attach_persists_the_network_of_the_endpoint() {
 }
 
 #[test]
-fn proposal_never_reuses_an_idle_connection() {
+fn command_proposal_never_reuses_an_idle_manager_connection() {
     in_namespace(async {
         let mut cluster = NodeTestCluster::new(2).await;
         let host = cluster.host(2);
@@ -834,7 +834,7 @@ fn node_reports_its_release_to_the_managers() {
 }
 
 #[test]
-fn rotation_propagates_promptly_and_node_catches_up_after_manager_outage() {
+fn key_rotation_propagates_promptly_and_node_catches_up_after_manager_outage() {
     in_namespace(async {
         let mut cluster = NodeTestCluster::new(2).await;
         cluster.attach(1, "a").await.unwrap();

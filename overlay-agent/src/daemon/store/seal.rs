@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn stored_value_decrypts_only_under_its_own_name() {
+    fn raft_store_value_decrypts_only_under_its_own_name() {
         let seal = seal(1, 1);
         for name in NAMES {
             let sealed = seal.seal(name, b"a vote").unwrap();

@@ -363,7 +363,7 @@ fn world_readable_store_is_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn corrupted_file_is_rejected_or_fully_intact() {
+async fn corrupted_raft_store_is_rejected_or_reads_back_intact() {
     let directory = tempfile::tempdir().expect("a directory");
     let open = || Database::open(&store_path(&directory), Arc::new(TestSeal(1)));
     let entries = 0..40_u64;
@@ -413,7 +413,7 @@ fn opening_store_twice_fails_with_remedy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn restored_store_continues_in_next_incarnation() {
+async fn raft_store_restored_from_backup_continues_in_next_cluster_incarnation() {
     let mut backup = LogState::default();
     let Proposal { at, command } = genesis();
     backup

@@ -161,7 +161,7 @@ async fn responses_with_wrong_id_or_question_are_ignored() {
 }
 
 #[tokio::test]
-async fn servfail_is_returned_within_total_timeout() {
+async fn dns_forwarder_returns_servfail_in_time_if_no_resolver_responds() {
     let failure = (4711, ResponseCode::ServFail, vec![]);
     let started = Instant::now();
     let resolvers = vec![
@@ -189,7 +189,7 @@ async fn servfail_is_returned_within_total_timeout() {
 }
 
 #[tokio::test]
-async fn per_question_limit_stops_loops_without_blocking_other_queries() {
+async fn dns_per_question_limit_stops_forwarding_loops_without_blocking_other_queries() {
     let bounds = ForwardLimits {
         max_per_question: 3,
         max_in_flight: 8,
@@ -274,7 +274,7 @@ async fn tcp_query_is_forwarded_over_tcp() {
 }
 
 #[test]
-fn set_resolvers_reports_only_changes() {
+fn setting_dns_resolvers_returns_whether_they_changed() {
     let one: SocketAddr = ([192, 0, 2, 1], 53).into();
     let forwarder = Forwarder::new(vec![one], limits());
     assert!(!forwarder.set_resolvers(vec![one]));

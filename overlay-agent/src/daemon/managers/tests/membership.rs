@@ -233,7 +233,7 @@ async fn raft_service_rejects_workers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn restore_creates_single_manager_and_others_can_be_promoted() {
+async fn backup_restore_creates_single_manager_and_others_can_be_promoted() {
     let mut cluster = RaftTestCluster::with_managers(3).await;
     cluster.propose(set_lanes(5)).await;
     let leader = cluster.wait_for_leader().await;

@@ -107,7 +107,7 @@ async fn manual_rotation_activates_once_all_live_nodes_are_ready() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_exhausted_sa_of_member_in_current_epoch_starts_rotation() {
+async fn only_exhausted_ipsec_sa_of_member_in_current_epoch_starts_key_rotation() {
     let mut cluster = RaftTestCluster::new().await;
     let manager = cluster.nodes[&1].manager();
     let mut digest = RaftTestCluster::ready_digest(cluster.epoch(1), 1);
