@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_barrier_counters_and_nonzero_xfrm_errors() {
+    fn drop_counters_include_firewall_block_policy_and_nonzero_xfrm_errors() {
         let errors = [
             ("XfrmInError", 0),
             (BLOCK_POLICY, 0),
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_counter_is_none_rather_than_zero() {
+    fn missing_drop_counter_is_none_rather_than_zero() {
         let drops = collect_counters(BTreeMap::new(), None);
         assert_eq!(
             packets(&drops),

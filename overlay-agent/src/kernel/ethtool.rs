@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn missing_device_and_long_name_are_errors() {
+    fn ethtool_query_fails_for_missing_device_or_too_long_name() {
         let missing = is_gro_enabled("no-such-device").unwrap_err();
         assert_eq!(missing.raw_os_error(), Some(libc::ENODEV));
         assert!(is_gro_enabled("a-name-that-is-too-long").is_err());

@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_module_is_in_kernel_only_if_built_in() {
+    fn unloaded_module_counts_as_present_only_if_built_into_the_kernel() {
         let module = Module {
             name: "no_such_module",
             symbol: "no_such_symbol",

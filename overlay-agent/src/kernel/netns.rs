@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn name_with_path_traversal_is_rejected() {
+    fn netns_name_with_path_traversal_is_rejected() {
         for name in ["", "..", "a/b", "/proc/self/ns/net"] {
             let error = Netns::open(&NetnsRef::Name(name.to_owned())).unwrap_err();
             assert!(matches!(error, NetnsError::Name(_)), "{name:?}");
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn error_mentions_exited_process() {
+    fn opening_netns_of_missing_pid_reports_that_the_process_exited() {
         let error = Netns::open(&NetnsRef::Pid(u32::MAX)).unwrap_err();
         let message = error.to_string();
         assert!(message.contains("process 4294967295"), "{message}");
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn opening_a_fifo_fails_without_blocking() {
+    fn opening_a_fifo_as_netns_fails_without_blocking() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("pipe");
         let mode = rustix::fs::Mode::RUSR;

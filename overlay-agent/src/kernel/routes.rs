@@ -374,7 +374,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn destination_ignores_default_routes_and_other_tables() {
+    fn route_destination_is_none_for_default_routes_and_non_main_tables() {
         let route = |table: u8, length, address: Option<[u8; 4]>| {
             let mut route = RouteMessage::default();
             route.header.table = table;

@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn dump_with_any_interrupted_message_is_discarded() {
+    fn netlink_dump_with_any_interrupted_message_is_discarded() {
         let link = || Response::from(RouteNetlinkMessage::NewLink(Default::default()));
         let done = || {
             let mut done = link();

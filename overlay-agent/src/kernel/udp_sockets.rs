@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn other_ports_and_malformed_lines_are_ignored() {
+    fn udp_socket_table_parser_ignores_other_ports_and_malformed_lines() {
         let table =
             "  sl  local_address rem_address   st\n 1: 00000000:1194 00000000:0000 07\n 2: xx\n";
         assert_eq!(parse(table, 4500).count(), 1);

@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_grace_period_covers_all_earlier_frees() {
+    fn one_bpf_grace_period_covers_all_previously_freed_entries() {
         let (periods, count) = (GracePeriods::new(), Cell::new(0));
         let wait = || {
             count.set(count.get() + 1);

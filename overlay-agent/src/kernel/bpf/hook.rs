@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_attachable_program_is_in_the_object() {
+    fn every_attachable_bpf_program_is_in_the_bpf_object() {
         for program in ATTACHABLE {
             assert!(PROGRAMS.contains(&name(program)), "{program:?}");
         }

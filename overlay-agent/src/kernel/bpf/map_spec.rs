@@ -201,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_fixed_size_maps_lack_a_size_setting() {
+    fn only_fixed_size_bpf_maps_lack_a_size_setting() {
         let fixed: Vec<_> = map::ALL
             .into_iter()
             .filter(|name| size_setting(name, &MapSizes::default()).is_none())
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn properties_are_formatted_like_bpftool() {
+    fn bpf_map_properties_are_formatted_like_bpftool() {
         assert_eq!(format_property("type", 1), "HASH");
         assert_eq!(format_property("flags", 1), "0x1");
         assert_eq!(format_property("key size", 12), "12");

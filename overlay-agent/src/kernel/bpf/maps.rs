@@ -327,7 +327,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_independent_config_fields_update_in_place() {
+    fn bpf_config_updates_in_place_for_sampling_change_but_not_port_change() {
         let current = Config {
             port: 4789,
             ..Config::zeroed()

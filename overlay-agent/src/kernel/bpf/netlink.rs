@@ -462,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn error_includes_extended_ack_message() {
+    fn netlink_error_includes_extended_ack_message() {
         let text = encode(&DefaultNla::new(
             NLMSGERR_ATTR_MSG,
             b"no such kind\0".to_vec(),
@@ -484,7 +484,7 @@ mod tests {
     }
 
     #[test]
-    fn only_filters_of_kind_bpf_are_listed() {
+    fn only_tc_filters_of_kind_bpf_are_listed() {
         let decode = |kind: &str| {
             let mut filter = filter_message(1, Hook::TcIngress, 2, 3);
             filter.attributes = vec![

@@ -237,13 +237,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mount_rejects_root_outside_bpffs() {
+    fn mount_check_rejects_bpf_pin_root_outside_bpffs() {
         let root = PinRoot::new(&std::env::temp_dir().join("overlay-no-bpffs"));
         assert!(matches!(root.ensure_mounted(), Err(BpfError::NotBpffs(_))));
     }
 
     #[test]
-    fn version_listing_rejects_root_outside_bpffs() {
+    fn version_listing_rejects_bpf_pin_root_outside_bpffs() {
         let root = std::env::temp_dir();
         assert!(matches!(version_dirs(&root), Err(BpfError::NotBpffs(_))));
     }

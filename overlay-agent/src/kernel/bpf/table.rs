@@ -319,7 +319,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn digest_is_independent_of_entry_order() {
+    fn bpf_map_digest_is_independent_of_entry_order() {
         let digest_of = |entries: &[(u8, u8)]| {
             let mut digest = TableDigest::default();
             for (key, value) in entries {
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_enum_error_includes_map_and_key() {
+    fn invalid_enum_in_bpf_map_is_reported_with_map_name_and_key() {
         let good: [u8; 8] = to_array(&Vtep {
             role: VtepRole::Remote,
             peer: 7,

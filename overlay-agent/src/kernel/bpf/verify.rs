@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn log_tail_omits_subprogram_statistics() {
+    fn verifier_log_tail_omits_subprogram_statistics() {
         let statistics = "subprog 1 (open) global insns_self 85 insns_total 85 stack 0\n";
         let log = format!("the reason\n{}", statistics.repeat(100));
         assert_eq!(log_tail(&log), "the reason");

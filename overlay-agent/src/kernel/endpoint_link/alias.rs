@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn alias_round_trips() {
+    fn endpoint_interface_alias_round_trips() {
         for netns in [
             NetnsRef::Name("blue".to_owned()),
             NetnsRef::Pid(4711),
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_alias_is_rejected() {
+    fn interface_alias_of_other_software_is_rejected() {
         for alias in [
             "",
             "uplink",

@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn peers_round_trip_and_missing_rule_is_detected() {
+    fn esp_firewall_peers_round_trip_and_missing_rule_is_detected() {
         let peers: BTreeSet<IpAddr> = ["10.0.0.2", "2001:db8::2"]
             .map(|peer| peer.parse().unwrap())
             .into();

@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn table_round_trips_and_missing_objects_are_detected() {
+    fn nftables_flowtable_round_trips_and_missing_objects_are_detected() {
         let mut listing = vec![json!({ "metainfo": { "version": "1.0.6" } })];
         for (handle, mut object) in objects(REENTRY_DEVICE).into_iter().enumerate() {
             for body in object.as_object_mut().unwrap().values_mut() {

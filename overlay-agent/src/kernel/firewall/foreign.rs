@@ -161,7 +161,7 @@ mod tests {
         \t\treject with icmpx admin-prohibited\n\t}\n}\n";
 
     #[test]
-    fn owner_flag_is_parsed_only_from_flags_line() {
+    fn nftables_owner_flag_is_parsed_only_from_flags_line() {
         let has_owner = |table| has_flag(table, "owner");
         assert!(has_owner(OWNED));
         assert!(!has_owner("table ip owner {\n\tflags dormant\n}"));

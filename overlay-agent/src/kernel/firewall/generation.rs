@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn generation_id_is_found_among_other_attributes() {
+    fn nftables_generation_id_is_found_among_other_netlink_attributes() {
         let bytes = build_response(&[(3, b"nft"), (NFTA_GEN_ID, &[0, 0, 1, 2]), (2, &[0; 4])]);
         assert_eq!(parse(&bytes), Some(258));
         assert_eq!(parse(&build_response(&[(3, b"nft")])), None);
@@ -98,7 +98,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn parser_terminates_on_arbitrary_input(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn nftables_generation_parser_terminates_on_arbitrary_input(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             let mut response = build_response(&[]);
             response.extend(bytes);
             parse(&response);

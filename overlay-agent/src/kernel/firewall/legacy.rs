@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_chains_of_active_tables_are_listed() {
+    fn only_chains_of_active_legacy_iptables_tables_are_listed() {
         let chains: Vec<_> = chains_for_tables(ChainFamily::LegacyIp, "nat\nmangle\n").collect();
         assert_eq!(chains.len(), 3);
         assert!(chains.iter().all(|chain| chain.table == "mangle"));

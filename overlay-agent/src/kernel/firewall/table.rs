@@ -449,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn table_round_trips() {
+    fn firewall_table_round_trips() {
         let listing = nft_listing(&firewall());
         assert_eq!(parse_listing(&listing), firewall());
         let count = PacketCounter {
@@ -462,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn table_with_esp_in_udp_round_trips() {
+    fn firewall_table_with_esp_in_udp_round_trips() {
         let firewall = Firewall {
             esp_in_udp_port: Some(4500),
             ..firewall()
@@ -471,7 +471,7 @@ mod tests {
     }
 
     #[test]
-    fn table_with_shared_port_round_trips() {
+    fn firewall_table_with_shared_port_round_trips() {
         for encrypted in [false, true] {
             let mark = PacketMark {
                 value: 0x6000_00a7,
@@ -486,7 +486,7 @@ mod tests {
     }
 
     #[test]
-    fn table_from_release_0_3_is_recognized() {
+    fn firewall_table_from_release_0_3_is_recognized() {
         let firewall = Firewall {
             is_v0_3_layout: true,
             ..firewall()
@@ -495,14 +495,14 @@ mod tests {
     }
 
     #[test]
-    fn ipv4_only_table_round_trips() {
+    fn ipv4_only_firewall_table_round_trips() {
         let mut firewall = firewall();
         firewall.local_vteps.retain(IpAddr::is_ipv4);
         assert_eq!(parse_listing(&nft_listing(&firewall)), firewall);
     }
 
     #[test]
-    fn every_removed_object_is_detected() {
+    fn every_object_removed_from_firewall_table_is_detected() {
         let listing = nft_listing(&firewall());
         for removed in 1..listing.len() {
             let mut listing = listing.clone();

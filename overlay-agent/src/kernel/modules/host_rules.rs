@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn every_directory_is_read_and_missing_ones_are_skipped() {
+    fn every_modprobe_directory_is_read_and_missing_ones_are_skipped() {
         for directory in DIRECTORIES {
             let root = tempfile::tempdir().unwrap();
             assert!(sources(root.path()).is_empty());
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn file_in_etc_hides_the_distributions_file() {
+    fn modprobe_file_in_etc_overrides_same_name_in_usr_lib() {
         let root = tempfile::tempdir().unwrap();
         write(root.path(), "usr/lib/modprobe.d/a.conf", "blacklist a");
         write(root.path(), "etc/modprobe.d/a.conf", "");
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn absolute_links_are_resolved_in_the_hosts_root() {
+    fn absolute_modprobe_symlinks_are_resolved_in_the_host_root() {
         let root = tempfile::tempdir().unwrap();
         write(root.path(), "store/rules", "blacklist a");
         fs::create_dir_all(root.path().join("etc/modprobe.d")).unwrap();

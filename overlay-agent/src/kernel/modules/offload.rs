@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slow_offload_kernels_are_detected_by_release() {
+    fn kernels_that_are_slow_with_offload_are_detected_by_version() {
         for slow in ["6.12.115+deb13-amd64", "6.12.118", "6.12.120-1"] {
             assert!(is_slow_with_offload(slow), "{slow}");
         }

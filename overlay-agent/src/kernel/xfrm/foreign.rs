@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn forward_policy_conflicts_unless_it_allows_cleartext() {
+    fn foreign_xfrm_forward_policy_conflicts_unless_it_allows_cleartext() {
         let mut found = allow_policy("10.0.0.0", 8, 9001);
         found.info.direction = nl::XFRM_POLICY_FWD;
         assert_eq!(severity_of(found.clone()), None);
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn policy_for_other_protocol_or_port_does_not_conflict() {
+    fn foreign_xfrm_policy_for_other_protocol_or_port_does_not_conflict() {
         let mut tcp = allow_policy("10.0.0.0", 8, 1);
         tcp.info.selector.proto = libc::IPPROTO_TCP as u8;
         assert_eq!(severity_of(tcp), None);
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn severity_of_required_template_depends_on_priority() {
+    fn conflict_severity_of_foreign_xfrm_policy_requiring_ipsec_depends_on_priority() {
         let with_template = |priority| {
             let mut found = allow_policy("10.0.0.0", 8, priority);
             found.templates.push(UserTemplate::default());

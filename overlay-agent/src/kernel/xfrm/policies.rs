@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn policies_round_trip() {
+    fn xfrm_policies_round_trip() {
         for (key, policy) in [encrypt_policy(), block_policy()] {
             assert_eq!(
                 round_trip(&key, &policy).to_own_policy(&OWNERSHIP),
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn optional_template_is_detected_as_altered() {
+    fn xfrm_policy_with_optional_template_is_detected_as_altered() {
         let (key, policy) = encrypt_policy();
         let mut found = round_trip(&key, &policy);
         found.templates[0].optional = 1;
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_block_policy_is_ignored() {
+    fn foreign_xfrm_block_policy_is_not_recognized_as_own() {
         let (key, mut policy) = block_policy();
         policy.priority = 10;
         assert_eq!(round_trip(&key, &policy).to_own_policy(&OWNERSHIP), None);

@@ -431,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn error_includes_kernel_message_but_not_the_request() {
+    fn xfrm_error_includes_kernel_message_but_not_the_request_bytes() {
         let mut body = (-libc::EINVAL).to_ne_bytes().to_vec();
         body.extend([0xab; wire::HEADER_LEN]);
         body.extend(15u16.to_ne_bytes());

@@ -422,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn states_round_trip_without_key_material() {
+    fn xfrm_states_round_trip_without_key_material() {
         for mode in [StateMode::Transport, StateMode::Beet { if_id: 3 }] {
             let desired = desired_state(mode);
             let (found_key, found) = KernelSa::parse(&body(&desired))
@@ -461,7 +461,7 @@ mod tests {
     }
 
     #[test]
-    fn key_comparison_covers_every_byte() {
+    fn sa_key_comparison_detects_difference_in_last_byte() {
         let bytes = body(&desired_state(StateMode::Transport));
         let mut other = [0x5a; KeyMaterial::LEN];
         assert!(has_key(&bytes, &KeyMaterial::new(other)).unwrap());
@@ -470,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn changed_flags_mark_or_selector_are_detected_as_altered() {
+    fn sa_with_changed_flags_mark_or_selector_is_detected_as_altered() {
         let offset_of_flags = 224 - 8;
         let mut bytes = body(&desired_state(StateMode::Transport));
         bytes[offset_of_flags] = 0;

@@ -177,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn attributes_round_trip() {
+    fn netlink_attributes_round_trip() {
         let mut request = Request::without_body(0x10, 4)
             .attribute(31, &[&7u32.to_ne_bytes()])
             .attribute(18, &[b"abc", b"de"]);
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn request_buffer_is_never_reallocated() {
+    fn netlink_request_buffer_is_never_reallocated() {
         let request = Request::without_body(0x10, 0);
         let before = request.0.as_ptr();
         let request = request
@@ -203,7 +203,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn parsers_terminate_on_arbitrary_input(bytes in prop::collection::vec(any::<u8>(), 0..256)) {
+        fn netlink_parsers_terminate_on_arbitrary_input(bytes in prop::collection::vec(any::<u8>(), 0..256)) {
             prop_assert!(messages(&bytes).count() <= bytes.len());
             prop_assert!(attributes(&bytes).count() <= bytes.len());
         }
