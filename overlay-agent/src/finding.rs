@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn severity_and_remedy_do_not_depend_on_the_text() {
+    fn problem_severity_and_remedy_do_not_depend_on_message_text() {
         let subject = ProblemSubject::Endpoint {
             network: "blue".into(),
             name: "web".into(),
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn remedies_in_a_cluster_do_not_refer_to_a_keys_file() {
+    fn remedies_for_sa_problems_in_cluster_mode_suggest_keys_command_not_keygen() {
         for code in [
             ProblemCode::SA_MISSING,
             ProblemCode::SA_UNSAFE,

@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn message_only_output_appends_fields_to_message() {
+    fn message_only_log_output_appends_fields_to_message() {
         let file = Arc::new(tempfile::tempfile().unwrap());
         let layer = fmt::layer()
             .json()

@@ -15,7 +15,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_beyond_the_limit_are_counted() {
+    fn long_name_list_is_abbreviated_with_count_of_omitted_names() {
         assert_eq!(abbreviate(&[], 2), "");
         assert_eq!(abbreviate(&["a", "b"], 2), "a, b");
         assert_eq!(abbreviate(&["a", "b", "c", "d"], 2), "a, b and 2 more");

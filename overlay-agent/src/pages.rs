@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn error_names_the_unwritable_directory() {
+    fn man_page_error_names_the_unwritable_directory() {
         let error = write_man_pages(definitions(), Path::new("/proc/version/man")).unwrap_err();
         assert!(error.to_string().contains("/proc/version/man"), "{error}");
     }

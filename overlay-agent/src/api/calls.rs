@@ -316,14 +316,14 @@ mod tests {
     }
 
     #[test]
-    fn listing_flows_is_the_only_query() {
+    fn listing_flows_is_the_only_read_only_api_call_that_is_not_a_get() {
         let queries = CALLS.iter().filter(|call| call.is_query());
         let queries: Vec<_> = queries.map(|call| (call.method, call.path)).collect();
         assert_eq!(queries, [("POST", "/v1/flows")]);
     }
 
     #[test]
-    fn routes_are_unique() {
+    fn api_routes_are_unique() {
         for (number, call) in CALLS.iter().enumerate() {
             for other in &CALLS[..number] {
                 assert_ne!((call.method, call.path), (other.method, other.path));

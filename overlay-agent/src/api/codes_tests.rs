@@ -39,7 +39,7 @@ fn generate_reference() -> String {
 }
 
 #[test]
-fn the_documentation_lists_every_code() {
+fn documentation_lists_every_problem_and_event_code() {
     assert!(
         fs::read_to_string(DOCUMENT_PATH)
             .unwrap()
@@ -57,7 +57,7 @@ fn write_reference() {
 }
 
 #[test]
-fn codes_are_unique_and_in_snake_case() {
+fn problem_and_event_codes_are_unique_and_in_snake_case() {
     for rows in [ProblemCode::ALL, EventCode::ALL] {
         let mut names = BTreeSet::from(["unknown"]);
         for name in rows.iter().map(|row| row.name) {
@@ -86,7 +86,7 @@ fn problems_and_events_of_release_0_4_get_the_code_unknown() {
 }
 
 #[test]
-fn codes_of_later_releases_are_preserved() {
+fn unknown_problem_codes_of_later_releases_are_preserved() {
     let subjects = json!([{"kind": "policy", "name": "a", "namespace": "b"}]);
     let problem = json!({"severity": "error", "code": "policy_invalid", "subjects": subjects, "message": "m"});
     let problem: Problem = serde_json::from_value(problem).unwrap();

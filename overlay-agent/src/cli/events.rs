@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn drop_event_uses_names_where_known() {
+    fn packet_drop_event_shows_network_and_peer_names_where_known() {
         let names = NameTable {
             networks: [(4097, "green".to_owned())].into(),
             peers: BTreeMap::new(),

@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn every_alias_resolves_to_a_key() {
+    fn every_filter_alias_resolves_to_a_filter_key() {
         for (command, keys) in COMMANDS {
             for (alias, key) in keys.aliases {
                 assert!(
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn aliases_are_listed_and_completed() {
+    fn filter_aliases_are_listed_and_shell_completed() {
         assert_eq!(
             ENDPOINTS.to_string(),
             "name (or container), node (or host), network, label"

@@ -274,7 +274,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn aliases_are_replaced_before_the_request_is_sent() {
+    fn flow_filter_aliases_are_resolved_before_the_request_is_sent() {
         let given = [
             ("host", "n1"),
             ("node", "n2"),

@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_count_of_one_is_singular() {
+    fn pluralize_uses_singular_only_for_a_count_of_one() {
         assert_eq!(pluralize(0, "change", "changes"), "0 changes");
         assert_eq!(pluralize(1, "change", "changes"), "1 change");
         assert_eq!(pluralize_u64(2, "event", "events"), "2 events");

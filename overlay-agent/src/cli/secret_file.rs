@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn pending_file_is_private_and_removed_unless_finished() {
+    fn pending_secret_file_is_private_and_removed_unless_finished() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("key");
         let file = PendingFile::create(&path).ok().unwrap();

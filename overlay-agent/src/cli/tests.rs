@@ -98,7 +98,7 @@ async fn run_ok(running: &TestApiServer, line: &str) -> String {
 }
 
 #[test]
-fn arguments_are_consistent() {
+fn cli_definition_passes_clap_debug_assertions() {
     command().debug_assert();
 }
 

@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn pool_size_is_parsed_or_defaulted() {
+    fn address_pool_subnet_size_is_parsed_or_defaulted() {
         let size = |text| parse_pool(text).map(|pool| pool.prefix);
         assert_eq!(size("10.20.0.0/16"), Ok(24));
         assert_eq!(size("10.20.0.0/16,size=26"), Ok(26));

@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bucket_upper_bounds_are_inclusive() {
+    fn reconcile_duration_histogram_buckets_include_their_upper_bound() {
         let mut times = PassTimes::default();
         for millis in [0, 1, 2, 10_000, 10_001] {
             times.observe(PassKind::Check, Duration::from_millis(millis));

@@ -263,7 +263,7 @@ fn pins(directory: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
-fn pending_change_releases_moved_or_removed_endpoint() {
+fn endpoint_moved_or_removed_by_pending_desired_state_counts_as_being_released() {
     let containers = Containers(vec![File::open("/dev/null").unwrap()]);
     let [web, db] = [0, 1].map(|number| containers.endpoint(number));
     let changes = PendingChanges::default();
@@ -352,7 +352,7 @@ fn reconciler_applies_repairs_takes_over_and_clears() {
 /// Probe endpoints must appear quickly, because other nodes stop using the backends of a node that
 /// does not reply to probes.
 #[test]
-fn second_pass_creates_probe_endpoints_on_idle_and_busy_node() {
+fn second_reconcile_pass_creates_probe_endpoints_on_idle_and_busy_node() {
     for is_busy in [false, true] {
         in_namespace(async move {
             let mut fixture = ReconcilerFixture::new(1).await;

@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn existing_file_is_not_overwritten() {
+    fn backup_does_not_overwrite_existing_file() {
         let directory = Directory::new();
         let path = directory.path().join("cluster.backup");
         fs::write(&path, "another").unwrap();

@@ -74,7 +74,7 @@ mod tests {
     use crate::state::atomic_file::testing::Directory;
 
     #[test]
-    fn ids_round_trip_and_newer_format_is_rejected() {
+    fn stored_docker_ids_round_trip_and_newer_format_is_rejected() {
         let directory = Directory::new();
         let path = directory.path().join(ENDPOINTS_FILE);
         assert_eq!(

@@ -191,7 +191,7 @@ mod tests {
     use crate::state::atomic_file::testing::Directory;
 
     #[test]
-    fn last_desired_round_trips_without_keys() {
+    fn last_desired_state_round_trips_without_key_material() {
         let text = include_str!("../../../docs/examples/node-1.toml");
         let file = File::parse(text, Format::Toml).unwrap();
         let key = KeyEntry {

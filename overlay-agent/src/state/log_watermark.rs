@@ -86,7 +86,7 @@ mod tests {
     use crate::{daemon::testing::rng, state::atomic_file::testing::Directory};
 
     #[test]
-    fn watermark_matches_only_its_key_and_corrupt_file_is_ignored() {
+    fn raft_log_watermark_matches_only_its_data_key_and_corrupt_file_is_ignored() {
         let directory = Directory::new();
         let file = LogWatermarkFile::new(directory.path());
         assert_eq!(file.read().unwrap(), None);

@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn data_key_opens_after_concurrent_lock_changes() {
+    fn manager_data_key_unlocks_after_concurrent_autolock_and_unlock_key_changes() {
         let directory = Directory::new();
         let manager = manager(&directory);
         let created = manager.create(LockKind::Unlock, &mut rng(1)).unwrap();
@@ -428,7 +428,7 @@ mod tests {
     /// Removal must work without the cluster ID, which is unknown if the node's other files are
     /// damaged.
     #[test]
-    fn remove_deletes_current_and_stashed_state() {
+    fn removing_manager_files_deletes_current_and_stashed_state() {
         let directory = Directory::new();
         let manager = manager(&directory);
         manager.create(LockKind::Disk, &mut rng(1)).unwrap();
@@ -496,7 +496,7 @@ mod tests {
     }
 
     #[test]
-    fn crash_during_relock_leaves_old_or_new_lock() {
+    fn crash_while_toggling_autolock_leaves_manager_locked_despite_stale_disk_key() {
         let directory = Directory::new();
         let manager = manager(&directory);
         let data = manager.create(LockKind::Disk, &mut rng(1)).unwrap().key;
@@ -514,7 +514,7 @@ mod tests {
     }
 
     #[test]
-    fn create_rejects_existing_key_or_orphaned_store() {
+    fn creating_manager_data_key_rejects_existing_key_or_store_without_key() {
         let directory = Directory::new();
         let manager = manager(&directory);
         let data = manager.create(LockKind::Disk, &mut rng(1)).unwrap().key;

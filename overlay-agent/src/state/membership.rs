@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn generation_increases_with_each_start() {
+    fn node_generation_number_increases_with_each_start() {
         let directory = Directory::new();
         let files = MembershipFiles::new(directory.path());
         assert_eq!(files.next_generation().unwrap(), Generation(1));
@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn older_epoch_does_not_replace_newer() {
+    fn older_key_epoch_does_not_replace_newer_on_disk() {
         let directory = Directory::new();
         let files = MembershipFiles::new(directory.path());
         let epoch = |incarnation, number| EpochName {
@@ -416,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn insecure_or_unrecoverable_file_is_reported_by_name() {
+    fn insecure_or_unrecoverable_membership_file_is_reported_by_name() {
         let directory = Directory::new();
         let (files, _) = write_membership(&directory);
         let directory = directory.path().join(DIRECTORY);
@@ -463,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn view_that_differs_from_its_copy_is_used_only_if_newer() {
+    fn stored_cluster_view_that_differs_from_its_backup_copy_is_used_only_if_newer() {
         let directory = Directory::new();
         let (files, stored) = write_membership(&directory);
         let write = |view: &ClusterView| {
@@ -480,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_file_is_an_error_after_first_start() {
+    fn missing_membership_file_is_an_error_after_first_start() {
         let directory = Directory::new();
         let (files, _) = write_membership(&directory);
         files.next_generation().unwrap();
@@ -499,7 +499,7 @@ mod tests {
     }
 
     #[test]
-    fn view_of_another_node_is_rejected() {
+    fn stored_cluster_view_of_another_node_is_rejected() {
         let directory = Directory::new();
         let (files, _) = write_membership(&directory);
         files.save_view(&testing::view()).unwrap();

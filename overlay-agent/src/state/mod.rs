@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn content_error_splits_into_description_and_remedy() {
+    fn state_file_error_splits_into_description_and_remedy() {
         let error = StateError::content(Path::new("/keys"), "bad line", "correct the line");
         let message = Message::from_display(&error);
         assert_eq!(message.description(), "/keys: bad line");

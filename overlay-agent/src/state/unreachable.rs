@@ -75,7 +75,7 @@ mod tests {
     use crate::state::atomic_file::testing::Directory;
 
     #[test]
-    fn invalid_line_does_not_affect_other_routes() {
+    fn invalid_line_in_unreachable_routes_file_does_not_affect_other_routes() {
         let directory = Directory::new();
         let state = directory.path();
         let text = b"10.0.9.0/24\n\xff\0\n\n10.0.9.1/24\n::/0\n fd00:20::/64\t10.0.9.0/24\r\n";

@@ -137,7 +137,7 @@ mod tests {
     use crate::state::atomic_file::testing::Directory;
 
     #[test]
-    fn ledger_keeps_keys_and_discards_partial_line() {
+    fn used_key_ledger_keeps_key_ids_and_discards_partial_line() {
         let directory = Directory::new();
         let ledger = UsedKeys::new(&directory.path().join("deep/er"));
         let path = directory.path().join("deep/er").join(PERMANENT_FILE);
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn unreadable_ledger_is_an_error() {
+    fn unreadable_used_key_ledger_is_an_error() {
         let directory = Directory::new();
         let ledger = UsedKeys::new(directory.path());
         let path = directory.path().join(PERMANENT_FILE);
@@ -172,7 +172,7 @@ mod tests {
         assert!(ledger.read().is_err());
     }
     #[test]
-    fn epoch_keys_are_retained_until_next_epoch_retires() {
+    fn used_key_ledger_retains_keys_of_an_epoch_until_next_epoch_retires() {
         let directory = Directory::new();
         let mut ledger = UsedKeys::new(directory.path());
         let key = |number: u8| KeyId([number; 8]);

@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn dropped_packet_appears_once_with_its_reason() {
+    fn dropped_packet_appears_once_in_capture_with_its_drop_reason() {
         let mut buffer = ReorderBuffer::default();
         buffer.push_dropped(packet(11, PacketDirection::Sent, &[1, 2], Some("spoofed")));
         buffer.push_dropped(packet(

@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn docker_reference_command_parses() {
+    fn network_create_parses_example_from_docker_documentation() {
         let parsed =
             create("--opt encrypted --driver overlay --subnet 10.0.9.0/24 my-multi-host-network")
                 .unwrap();
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_arguments_are_rejected_with_a_reason() {
+    fn invalid_network_create_arguments_are_rejected_with_a_reason() {
         for (line, reason) in [
             ("-o encrypted=maybe n", "neither true nor false"),
             ("-o mtu n", "mtu=1400"),

@@ -82,7 +82,7 @@ fn describe_argument(argument: &clap::Arg, text: &mut String) {
 }
 
 #[test]
-fn the_reference_lists_the_directory_options() {
+fn command_reference_lists_the_directory_options() {
     let text = generate_reference();
     for option in ["--pin-dir", "--state-dir", "--run-dir", "--socket"] {
         assert!(text.contains(&format!("- `{option} ")), "{option}");
