@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn default_mark_avoids_docker_kube_proxy_and_cilium() {
+    fn default_fwmark_avoids_the_marks_of_docker_kube_proxy_and_cilium() {
         let layout = MarkLayout::DEFAULT;
         assert!(layout.is_consistent());
         for slot in 0..=255 {

@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn claimed_or_recently_seen_entry_is_not_expired() {
+    fn claimed_or_recently_seen_connection_entry_is_not_expired() {
         let closed = tcp_after(&[(Side::Client, tcp::RST)]);
         assert!(closed.has_expired(Connection::FREE, 2) && closed.has_expired(100, 105));
         assert!(!closed.has_expired(100, 104) && !closed.has_expired(100, 99));
@@ -285,7 +285,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn source_port_avoids_ephemeral_and_privileged_ranges(port: u16, attempt in 0..8_u32) {
+        fn connection_source_port_avoids_ephemeral_and_privileged_ranges(port: u16, attempt in 0..8_u32) {
             let source = Connection::source_port(port, attempt);
             prop_assert!(source < 32_768);
             prop_assert!(source >= 1024 || (source == port && attempt == 0));

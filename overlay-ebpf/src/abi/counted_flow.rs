@@ -209,7 +209,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn both_directions_share_a_key_with_opposite_ends(one: [u64; 2], other: [u64; 2], ports: [u16; 2]) {
+        fn both_directions_of_a_flow_share_one_counter_key_with_opposite_ends(one: [u64; 2], other: [u64; 2], ports: [u16; 2]) {
             prop_assume!(one != other);
             let tuple = Tuple {
                 source: Ip::of(one),

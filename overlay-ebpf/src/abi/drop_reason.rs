@@ -161,14 +161,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reason_numbers_are_contiguous_from_one() {
+    fn drop_reason_numbers_are_contiguous_from_one() {
         for (position, reason) in DropReason::ALL.iter().enumerate() {
             assert_eq!(*reason as usize, position + 1, "{}", reason.name());
         }
     }
 
     #[test]
-    fn every_reason_has_text_and_explanation() {
+    fn every_drop_reason_has_text_and_explanation() {
         for reason in DropReason::ALL {
             assert!(
                 reason.explanation().trim_end().ends_with('.'),

@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn parses_captured_request() {
+    fn captured_arp_request_is_parsed() {
         let arp = Arp::parse(&request()).unwrap();
         assert_eq!(
             arp,
@@ -129,13 +129,13 @@ mod tests {
     }
 
     #[test]
-    fn reply_matches_kernel_capture() {
+    fn arp_reply_matches_kernel_capture() {
         let reply = Arp::parse(&request()).unwrap().reply([2, 0, 0, 0, 0, 0x0b]);
         assert_eq!(reply, bytes::read::<14, 28, _>(&captures::ARP_REPLY));
     }
 
     #[test]
-    fn malformed_packets_return_specific_errors() {
+    fn malformed_arp_packets_return_specific_errors() {
         for (at, value, expected) in [
             (1, 6, ArpError::HardwareType),
             (2, 0x86, ArpError::ProtocolType),
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn distinguishes_probe_from_announcement() {
+    fn arp_probe_is_distinguished_from_gratuitous_arp() {
         let own = [10, 0, 9, 2];
         for (operation, sender_ip, target_ip, probe, gratuitous) in [
             (REQUEST, [0; 4], own, true, false),
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn probe_reply_targets_unspecified_address() {
+    fn reply_to_arp_probe_targets_unspecified_address() {
         let probe = Arp {
             sender_ip: [0; 4],
             ..Arp::parse(&request()).unwrap()
@@ -189,13 +189,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn packet_round_trips(mut packet: [u8; PACKET_LEN]) {
+        fn arp_packet_round_trips(mut packet: [u8; PACKET_LEN]) {
             packet[..6].copy_from_slice(&[0, 1, 8, 0, 6, 4]);
             prop_assert_eq!(Arp::parse(&packet).unwrap().to_bytes(), packet);
         }
 
         #[test]
-        fn parser_handles_random_input(random: [u8; PACKET_LEN], start in 0usize..=6) {
+        fn random_bytes_are_rejected_or_round_trip_as_arp(random: [u8; PACKET_LEN], start in 0usize..=6) {
             let mut packet = random;
             packet[..start].copy_from_slice(&[0, 1, 8, 0, 6, 4][..start]);
             if let Ok(arp) = Arp::parse(&packet) {
@@ -204,7 +204,7 @@ mod tests {
         }
 
         #[test]
-        fn reply_swaps_sender_and_target(mut packet: [u8; PACKET_LEN], mac: [u8; 6]) {
+        fn arp_reply_swaps_sender_and_target(mut packet: [u8; PACKET_LEN], mac: [u8; 6]) {
             packet[..6].copy_from_slice(&[0, 1, 8, 0, 6, 4]);
             let reply = Arp::parse(&packet).unwrap().reply(mac);
             let oracle = ArpPacketSlice::from_slice(&reply).unwrap();

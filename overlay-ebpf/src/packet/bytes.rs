@@ -68,20 +68,20 @@ mod tests {
     const FIELD: [u8; 6] = [0, 1, 2, 3, 4, 5];
 
     #[test]
-    fn field_may_end_at_last_byte_or_be_empty() {
+    fn header_field_read_may_end_at_last_byte_or_be_empty() {
         assert_eq!(read::<2, 4, _>(&FIELD), [2, 3, 4, 5]);
         assert_eq!(read::<6, 0, _>(&FIELD), []);
         assert_eq!(byte::<5, _>(&FIELD), 5);
     }
 
     #[test]
-    fn numbers_are_big_endian() {
+    fn header_integers_are_read_as_big_endian() {
         assert_eq!(be16::<1, _>(&FIELD), 0x0102);
         assert_eq!(be32::<2, _>(&FIELD), 0x0203_0405);
     }
 
     #[test]
-    fn write_changes_only_the_field() {
+    fn writing_a_header_field_leaves_other_bytes_unchanged() {
         let mut bytes = FIELD;
         write::<2, _, _>(&mut bytes, &[9, 9]);
         assert_eq!(bytes, [0, 1, 9, 9, 4, 5]);

@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_sum_folds_without_losing_a_carry() {
+    fn largest_checksum_sum_folds_without_losing_a_carry() {
         assert_eq!(fold(u32::MAX), 0xffff);
         assert_eq!(fold(0xffff_0001), 1);
         assert_eq!(fold(0x0001_ffff), 1);
@@ -136,7 +136,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn sum_matches_naive_implementation(even: [u8; 64], odd: [u8; 41]) {
+        fn ones_complement_sum_matches_naive_implementation(even: [u8; 64], odd: [u8; 41]) {
             prop_assert_eq!(fold(sum(&even)), naive_sum(&even));
             prop_assert_eq!(fold(sum(&odd)), naive_sum(&odd));
             let whole = [even.as_slice(), odd.as_slice()].concat();
@@ -144,7 +144,7 @@ mod tests {
         }
 
         #[test]
-        fn fold_keeps_the_value_modulo_65535(value: u32) {
+        fn checksum_fold_keeps_the_value_modulo_65535(value: u32) {
             prop_assert_eq!(fold(value) as u32 % 0xffff, value % 0xffff);
             // One's complement has two zeros, 0 and 0xffff. Only the input 0 folds to 0.
             prop_assert_eq!(fold(value) == 0, value == 0);
@@ -159,7 +159,7 @@ mod tests {
         }
 
         #[test]
-        fn update_agrees_with_a_fresh_checksum(mut bytes: [u8; 20], word in 0usize..10, new: u16) {
+        fn incremental_checksum_update_agrees_with_a_fresh_checksum(mut bytes: [u8; 20], word in 0usize..10, new: u16) {
             // Keep the first byte nonzero, as in every IP header. The checksum of an all-zero
             // message has two representations.
             bytes[0] |= 0x40;
@@ -172,7 +172,7 @@ mod tests {
         }
 
         #[test]
-        fn pseudo_header_is_the_sum_of_its_forty_bytes(
+        fn ipv6_pseudo_header_checksum_is_the_sum_of_its_forty_bytes(
             source: [u8; 16], destination: [u8; 16], length: u16, next_header: u8,
         ) {
             let mut header = [0; 40];

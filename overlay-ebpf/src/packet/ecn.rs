@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn congestion_maps_to_drop_reason() {
+    fn ecn_congestion_error_converts_to_its_drop_reason() {
         assert_eq!(DropReason::from(Congestion), DropReason::EcnCongestion);
     }
 }

@@ -60,7 +60,7 @@ mod tests {
     use crate::packet::captures;
 
     #[test]
-    fn parses_captured_header() {
+    fn captured_ethernet_header_is_parsed() {
         assert_eq!(
             Ethernet::parse(&bytes::read::<0, 14, _>(&captures::ARP_REQUEST)),
             Ethernet {
@@ -91,7 +91,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn header_round_trips(header: [u8; HEADER_LEN]) {
+        fn ethernet_header_round_trips(header: [u8; HEADER_LEN]) {
             prop_assert_eq!(Ethernet::parse(&header).to_bytes(), header);
         }
     }

@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn every_input_bit_changes_about_half_of_the_hash() {
+    fn every_input_bit_changes_about_half_of_the_flow_hash() {
         let base = [0x5a; 14];
         for bit in 0..14 * 8 {
             let mut flipped = 0;
@@ -336,7 +336,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn hash_is_deterministic_and_depends_on_ports(
+        fn flow_hash_is_deterministic_and_depends_on_ports(
             source: [u8; 16], destination: [u8; 16], protocol: u8, ports: u32, bit in 0u32..32,
         ) {
             let hash = hash_v6(source, destination, protocol, ports);

@@ -169,7 +169,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn ipv4_key_depends_only_on_macs_source_and_origin(
+        fn ipv4_flow_key_depends_only_on_macs_source_address_and_origin(
             frame in any_v4(),
             origin: u32,
             bit in 0..8 * V4,
@@ -183,7 +183,7 @@ mod tests {
         }
 
         #[test]
-        fn ipv6_key_covers_whole_source_address(frame in any_v6(), origin: u32, bit in 0..8 * V6) {
+        fn ipv6_flow_key_covers_whole_source_address(frame in any_v6(), origin: u32, bit in 0..8 * V6) {
             let key = v6(frame, origin).unwrap();
             let mut other = frame;
             other[bit / 8] ^= 1 << (bit % 8);
@@ -195,7 +195,7 @@ mod tests {
         }
 
         #[test]
-        fn ipv4_mapped_ipv6_source_has_no_key(
+        fn ipv4_mapped_ipv6_source_has_no_flow_key(
             v4_frame in any_v4(),
             v6_frame in any_v6(),
             origin: u32,

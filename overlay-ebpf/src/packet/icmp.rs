@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn v4_error_is_suppressed_for_errors_and_multicast() {
+    fn icmpv4_error_is_not_sent_for_icmp_errors_or_multicast() {
         assert!(may_send_error_v4(&original_v4()));
         let with = |changes: &[(usize, u8)]| {
             let mut packet = original_v4();
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn v6_error_is_suppressed_for_errors_but_not_multicast_destinations() {
+    fn icmpv6_error_is_sent_for_multicast_destinations_but_not_for_icmp_errors() {
         assert!(may_send_error_v6(&original_v6()));
         let with = |changes: &[(usize, u8)]| {
             let mut packet = original_v6();

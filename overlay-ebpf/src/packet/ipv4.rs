@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn parses_captured_header() {
+    fn captured_ipv4_header_is_parsed() {
         assert_eq!(
             Ipv4::parse(&captured()),
             Ok(Ipv4 {
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_headers_return_specific_errors() {
+    fn malformed_ipv4_headers_return_specific_errors() {
         for (at, value, expected) in [
             (0, 0x65, Err(Ipv4Error::Version)),
             (0, 0x44, Err(Ipv4Error::HeaderLength)),
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn first_middle_and_last_fragment_are_fragments() {
+    fn ipv4_fragment_check_detects_first_middle_and_last_fragments() {
         for (field, fragment) in [
             (0x0000, false),
             (0x4000, false),
@@ -228,7 +228,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn header_round_trips(mut header: [u8; HEADER_LEN], ihl in 5u8..=15) {
+        fn ipv4_header_round_trips(mut header: [u8; HEADER_LEN], ihl in 5u8..=15) {
             header[0] = 0x40 | ihl;
             header[2] |= 0x80;
             header[6] &= 0x7f;
@@ -240,7 +240,7 @@ mod tests {
         }
 
         #[test]
-        fn parser_matches_etherparse_on_random_input(mut header: [u8; HEADER_LEN], version_ihl in proptest::option::of(0x45u8..=0x46)) {
+        fn ipv4_parser_matches_etherparse_on_random_input(mut header: [u8; HEADER_LEN], version_ihl in proptest::option::of(0x45u8..=0x46)) {
             if let Some(byte) = version_ihl {
                 header[0] = byte;
             }

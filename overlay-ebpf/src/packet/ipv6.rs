@@ -81,7 +81,7 @@ mod tests {
     use crate::packet::{captures, ip_protocol};
 
     #[test]
-    fn parses_captured_header() {
+    fn captured_ipv6_header_is_parsed() {
         let mut source = [0; 16];
         source[..4].copy_from_slice(&[0x20, 0x01, 0x0d, 0xb8]);
         let mut destination = source;
@@ -120,13 +120,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn header_round_trips(mut header: [u8; HEADER_LEN]) {
+        fn ipv6_header_round_trips(mut header: [u8; HEADER_LEN]) {
             header[0] = 0x60 | (header[0] & 0xf);
             prop_assert_eq!(Ipv6::parse(&header).unwrap().to_bytes(), header);
         }
 
         #[test]
-        fn parser_matches_etherparse_on_random_input(header: [u8; HEADER_LEN]) {
+        fn ipv6_parser_matches_etherparse_on_random_input(header: [u8; HEADER_LEN]) {
             let oracle = Ipv6HeaderSlice::from_slice(&header);
             prop_assert_eq!(Ipv6::parse(&header).is_ok(), oracle.is_ok());
             let (Ok(ip), Ok(oracle)) = (Ipv6::parse(&header), oracle) else { return Ok(()) };

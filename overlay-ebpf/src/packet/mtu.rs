@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn plain_overhead_matches_outer_headers() {
+    fn unencrypted_mtu_overhead_matches_outer_header_length() {
         use crate::packet::outer::{OVERHEAD_V4, OVERHEAD_V6};
         // The overhead constants count the outer Ethernet header, whereas the MTU calculation
         // counts the inner one. Both have the same length.

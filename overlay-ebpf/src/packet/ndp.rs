@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn parses_captured_solicitation() {
+    fn captured_neighbour_solicitation_is_parsed() {
         let frame = &captures::SOLICITATION;
         assert_eq!(
             NeighbourSolicitation::parse(&message(frame)),
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn parses_captured_advertisements() {
+    fn captured_neighbour_advertisements_are_parsed() {
         let frame = &captures::ADVERTISEMENT;
         assert_eq!(
             NeighbourAdvertisement::parse(&message(frame)),
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn advertisement_matches_kernel_capture() {
+    fn neighbour_advertisement_matches_kernel_capture() {
         assert_eq!(
             build_advertisement(B, MAC_B, A, true),
             bytes::read::<14, 72, _>(&captures::ADVERTISEMENT)
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn checksum_covers_addresses_message_and_length() {
+    fn ndp_checksum_covers_addresses_message_and_length() {
         let frame = captures::SOLICITATION;
         assert!(solicitation_checksum_ok(&ip(&frame), &icmp(&frame)));
         // Corrupt the payload length, next header, addresses and message. The checksum does not
@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_messages_return_specific_errors() {
+    fn malformed_ndp_messages_return_specific_errors() {
         let solicitation = message(&captures::SOLICITATION);
         for (at, value, expected) in [
             (0, icmpv6_type::NEIGHBOUR_ADVERTISEMENT, NdpError::Type),
@@ -432,14 +432,14 @@ mod tests {
     }
 
     #[test]
-    fn only_hop_limit_255_is_valid() {
+    fn ndp_accepts_only_hop_limit_255() {
         assert!(
             (0..255).all(|hop_limit| !is_valid_hop_limit(hop_limit)) && is_valid_hop_limit(255)
         );
     }
 
     #[test]
-    fn address_kinds_agree_with_the_standard_library() {
+    fn ipv6_address_classification_agrees_with_the_standard_library() {
         for text in [
             "::",
             "::1",
@@ -477,7 +477,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn advertisement_round_trips(target: [u8; 16], mac: [u8; 6], destination: [u8; 16], solicited: bool) {
+        fn neighbour_advertisement_round_trips(target: [u8; 16], mac: [u8; 6], destination: [u8; 16], solicited: bool) {
             let mut target = target;
             target[0] &= 0x7f;
             let packet = build_advertisement(target, mac, destination, solicited);
@@ -494,7 +494,7 @@ mod tests {
         }
 
         #[test]
-        fn parser_handles_random_input(random: [u8; MESSAGE_LEN], icmp_type in 135u8..=136, option: [u8; 8]) {
+        fn random_ndp_message_parses_only_with_code_zero_and_non_multicast_target(random: [u8; MESSAGE_LEN], icmp_type in 135u8..=136, option: [u8; 8]) {
             let mut icmp = random;
             icmp[0] = icmp_type;
             icmp[1] &= 1;
@@ -509,7 +509,7 @@ mod tests {
         }
 
         #[test]
-        fn checksum_agrees_with_an_independent_implementation(
+        fn ndp_checksum_agrees_with_an_independent_implementation(
             mut header: [u8; 40], mut icmp: [u8; 32], right: bool,
         ) {
             header[4..7].copy_from_slice(&[0, 32, ip_protocol::ICMPV6]);

@@ -376,13 +376,13 @@ mod tests {
     }
 
     #[test]
-    fn overheads_are_fifty_and_seventy_bytes() {
+    fn vxlan_overhead_is_50_bytes_over_ipv4_and_70_over_ipv6() {
         assert_eq!((OVERHEAD_V4, OVERHEAD_V6, V4_LEN, V6_LEN), (50, 70, 64, 84));
         assert_eq!((MAX_INNER_LEN_V4, MAX_INNER_LEN_V6), (65_499, 65_519));
     }
 
     #[test]
-    fn oversized_frame_saturates_length_fields() {
+    fn oversized_inner_frame_saturates_outer_ip_length_fields() {
         let outer = OuterHeaders {
             inner_len: u16::MAX,
             ..capture_headers(49_152, 4096)
@@ -411,7 +411,7 @@ mod tests {
 
     proptest! {
            #[test]
-           fn etherparse_parses_v4_headers(
+           fn etherparse_parses_outer_ipv4_headers(
                outer in outer(), source: [u8; 4], destination: [u8; 4], inner: [u8; 14],
            ) {
                let headers = build_v4(&outer, source, destination, &inner);
@@ -436,7 +436,7 @@ mod tests {
            }
 
            #[test]
-           fn etherparse_parses_v6_headers(
+           fn etherparse_parses_outer_ipv6_headers(
                outer in outer(), source: [u8; 16], destination: [u8; 16], inner: [u8; 14],
            ) {
                let headers = build_v6(&outer, source, destination, &inner);

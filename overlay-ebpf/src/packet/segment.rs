@@ -148,7 +148,7 @@ mod tests {
         }
 
         #[test]
-        fn truncated_frame_does_not_read_stale_data(ipv6: bool, length in 0..80_usize) {
+        fn truncated_frame_yields_no_ports_from_beyond_its_end(ipv6: bool, length in 0..80_usize) {
             let mut frame = Vec::new();
             ip(ipv6).udp(5, 53).write(&mut frame, &[0; 60]).unwrap();
             let header = if ipv6 { 54 } else { 34 };

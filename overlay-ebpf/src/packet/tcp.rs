@@ -54,7 +54,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn reset_has_expected_sequence_and_ack_numbers(sequence: u32, acknowledged: Option<u32>, data in 0..1400_u32) {
+        fn tcp_reset_has_expected_sequence_and_ack_numbers(sequence: u32, acknowledged: Option<u32>, data in 0..1400_u32) {
             let mut request = TcpHeader::new(40_000, 80, sequence, 512);
             request.syn = acknowledged.is_none();
             request.ack = acknowledged.is_some();

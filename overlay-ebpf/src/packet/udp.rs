@@ -49,7 +49,7 @@ mod tests {
     use crate::packet::captures;
 
     #[test]
-    fn parses_captured_header() {
+    fn captured_udp_header_is_parsed() {
         assert_eq!(
             Udp::parse(&bytes::read::<34, 8, _>(&captures::VXLAN_V4)),
             Udp {
@@ -63,7 +63,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn header_round_trips(header: [u8; HEADER_LEN]) {
+        fn udp_header_round_trips(header: [u8; HEADER_LEN]) {
             prop_assert_eq!(Udp::parse(&header).to_bytes(), header);
         }
     }

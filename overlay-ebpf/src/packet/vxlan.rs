@@ -77,7 +77,7 @@ mod tests {
     use crate::packet::captures;
 
     #[test]
-    fn parses_captured_headers() {
+    fn captured_vxlan_headers_are_parsed() {
         assert_eq!(
             parse(&bytes::read::<42, 8, _>(&captures::VXLAN_V4)),
             Ok(4097)
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn reserved_bits_are_ignored_on_rx_and_rejected_on_tx() {
+    fn reserved_vxlan_bits_are_ignored_on_rx_and_rejected_on_tx() {
         const I: u32 = 4;
         for bit in 0..64 {
             let header = (u64::from_be_bytes(to_bytes(0xabcdef)) ^ 1 << (63 - bit)).to_be_bytes();
@@ -119,13 +119,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn header_round_trips(vni in 1u32..1 << 24) {
+        fn vxlan_header_round_trips(vni in 1u32..1 << 24) {
             prop_assert_eq!(parse(&to_bytes(vni)), Ok(vni));
             prop_assert_eq!(parse_outgoing(&to_bytes(vni)), Ok(vni));
         }
 
         #[test]
-        fn parser_handles_random_input(header: [u8; HEADER_LEN]) {
+        fn random_vxlan_header_is_accepted_on_tx_only_if_it_round_trips(header: [u8; HEADER_LEN]) {
             let received = parse(&header);
             match parse_outgoing(&header) {
                 Ok(vni) => prop_assert_eq!((to_bytes(vni), received), (header, Ok(vni))),
