@@ -28,7 +28,7 @@ struct CostBaseline {
 }
 
 #[test]
-fn instruction_counts_do_not_regress() -> Result<()> {
+fn bpf_instruction_counts_do_not_regress() -> Result<()> {
     if std::env::var_os("OVERLAY_COUNTED").is_none() {
         eprintln!("skipped: `cargo xtask test` runs this where time counts instructions");
         return Ok(());

@@ -19,7 +19,7 @@ use overlay_tests::{
 };
 
 #[test]
-fn daemons_of_both_releases_run_side_by_side() -> Result<()> {
+fn debian_12_and_newest_docker_daemons_run_side_by_side() -> Result<()> {
     let mut cluster = Cluster::new(spec_with_containers(&["a", "b"]))?;
     let mut hosts = DockerHosts::new(
         &mut cluster,
@@ -86,7 +86,7 @@ fn agent_can_attach_to_container_namespaces() -> Result<()> {
 }
 
 #[test]
-fn daemons_are_cleaned_up_after_a_panic() -> Result<()> {
+fn docker_daemons_are_cleaned_up_after_a_test_panics() -> Result<()> {
     let mut cluster = Cluster::new(spec_with_containers(&["a"]))?;
     let mut container = String::new();
     let test = AssertUnwindSafe(|| -> Result<()> {

@@ -37,7 +37,7 @@ fn smaller_router_mtu_is_propagated_to_the_container() -> Result<()> {
 }
 
 #[test]
-fn bogus_path_mtu_does_not_close_the_network() -> Result<()> {
+fn bogus_path_mtu_does_not_block_encrypted_traffic() -> Result<()> {
     let lab = Lab::up(pair(Spec::new().routed(), Family::V4))?;
     checks::bogus_path_mtu_does_not_block_traffic(&lab, NETWORK)
 }

@@ -46,7 +46,7 @@ fn assert_barrier_suffices(fixture: &AttackFixture, barrier: usize) -> Result<()
 }
 
 #[test]
-fn capture_sees_cleartext_when_all_barriers_are_removed() -> Result<()> {
+fn capture_sees_cleartext_without_xfrm_policies_and_underlay_audit() -> Result<()> {
     for family in Family::BOTH {
         let fixture = AttackFixture::start(family)?;
         let node = first_node(&fixture)?;
@@ -64,7 +64,7 @@ fn capture_sees_cleartext_when_all_barriers_are_removed() -> Result<()> {
 }
 
 #[test]
-fn endpoint_tx_alone_drops_frames_without_an_outbound_sa() -> Result<()> {
+fn endpoint_tx_program_alone_drops_frames_without_an_outbound_sa() -> Result<()> {
     for family in Family::BOTH {
         let mut fixture = AttackFixture::start(family)?;
         for peer in &mut fixture.lab.node_mut(1)?.desired.peers {
@@ -116,7 +116,7 @@ fn block_policy_alone_drops_packets_that_lost_their_mark() -> Result<()> {
 }
 
 #[test]
-fn underlay_audit_alone_drops_cleartext_that_xfrm_passes() -> Result<()> {
+fn underlay_audit_program_alone_drops_cleartext_that_xfrm_passes() -> Result<()> {
     for family in Family::BOTH {
         let fixture = AttackFixture::start(family)?;
         let node = first_node(&fixture)?;
@@ -205,7 +205,7 @@ fn deleting_devices_and_rules_leaks_nothing_and_is_repaired() -> Result<()> {
 /// Killing `overlay dataplane apply` leaves a partial configuration. Its steps are ordered so that
 /// no partial configuration leaks cleartext, and the next apply can complete the configuration.
 #[test]
-fn an_apply_killed_at_any_moment_leaks_nothing_and_is_repaired() -> Result<()> {
+fn dataplane_apply_killed_at_any_moment_leaks_no_cleartext_and_is_repaired() -> Result<()> {
     const KILLS: u32 = 8;
     let mut fixture = AttackFixture::start(Family::V4)?;
     // Measure the duration of a full apply with new keys, to spread the kills over that time.
@@ -270,7 +270,7 @@ fn start_and_stop_under_traffic_leak_nothing() -> Result<()> {
 /// `underlay_audit` is attached only to the devices that the last apply found. Until the next
 /// apply, a new device is protected by the other two barriers.
 #[test]
-fn moving_the_route_to_a_new_device_leaks_nothing() -> Result<()> {
+fn moving_the_underlay_route_to_a_new_device_leaks_no_cleartext() -> Result<()> {
     const WIRE: &str = "wire1";
     const PORT: &str = "port1new";
     let fixture = AttackFixture::start(Family::V4)?;

@@ -545,7 +545,7 @@ fn no_nonce_repeats_across_applies_and_a_key_slot_change() -> Result<()> {
 }
 
 #[test]
-fn no_key_is_installed_outbound_twice() -> Result<()> {
+fn outbound_sa_is_never_reinstalled_with_a_used_key() -> Result<()> {
     let mut lab = lab(Family::V4)?;
     let node = lab.node(1)?;
     node.clear()?;

@@ -250,7 +250,7 @@ fn config() -> Config {
 }
 
 #[test]
-fn fresh_load_pins_everything_and_clear_removes_it() {
+fn fresh_bpf_load_pins_all_maps_and_programs_and_clear_removes_them() {
     with_fixture("fresh", |fixture| {
         assert!(PinnedBpf::open(&fixture.root).unwrap().is_none());
         for tc in tc_hooks() {
@@ -280,7 +280,7 @@ fn fresh_load_pins_everything_and_clear_removes_it() {
 }
 
 #[test]
-fn takeover_keeps_entries_programs_and_attachments() {
+fn bpf_reload_keeps_map_entries_programs_and_attachments() {
     with_fixture("keep", |fixture| {
         for tc in tc_hooks() {
             let mut bpf = fixture.load(tc);
@@ -327,7 +327,7 @@ fn takeover_keeps_entries_programs_and_attachments() {
 }
 
 #[test]
-fn pins_of_release_0_2_are_opened_and_taken_over() {
+fn bpf_pins_of_release_0_2_are_opened_and_taken_over() {
     with_fixture("older", |fixture| {
         drop(fixture.load(TcHook::Auto));
         for later in [
@@ -368,7 +368,7 @@ fn take_over_repeatedly(fixture: &PinFixture, tc: TcHook, mut bpf: Bpf, flood: &
 }
 
 #[test]
-fn takeover_with_new_programs_loses_no_packets() {
+fn bpf_reload_with_new_programs_loses_no_packets() {
     with_fixture("swap", |fixture| {
         for tc in tc_hooks() {
             let mut bpf = fixture.load(tc);
@@ -385,7 +385,7 @@ fn takeover_with_new_programs_loses_no_packets() {
 }
 
 #[test]
-fn takeover_replaces_programs_atomically() {
+fn bpf_reload_replaces_programs_atomically() {
     with_fixture("gap", |fixture| {
         for tc in tc_hooks() {
             let mut bpf = fixture.load(tc);
@@ -712,7 +712,7 @@ fn tc_programs_run_before_foreign_programs() {
 }
 
 #[test]
-fn pin_directory_is_bound_to_one_namespace() {
+fn bpf_pin_directory_is_bound_to_one_network_namespace() {
     with_fixture("netns", |fixture| {
         let mut bpf = fixture.load(TcHook::Auto);
         if !bpf.uses_tcx() {
@@ -867,7 +867,7 @@ fn second_loader_times_out_and_reports_the_lock_holder() {
 const VICTIM_ENV: &str = "OVERLAY_TEST_VICTIM_OF";
 
 #[test]
-fn load_killed_at_any_point_is_completed_by_the_next_load() {
+fn bpf_load_killed_at_any_point_is_completed_by_the_next_load() {
     if let Some(root) = std::env::var_os(VICTIM_ENV) {
         load_until_killed(Path::new(&root));
     }
@@ -883,7 +883,7 @@ fn load_killed_at_any_point_is_completed_by_the_next_load() {
             let mut child = Command::new(std::env::current_exe().unwrap())
                 .args([
                     "--exact",
-                    "kernel_bpf_pins::load_killed_at_any_point_is_completed_by_the_next_load",
+                    "kernel_bpf_pins::bpf_load_killed_at_any_point_is_completed_by_the_next_load",
                 ])
                 .env(VICTIM_ENV, &fixture.root)
                 .stdout(Stdio::null())
@@ -1043,7 +1043,7 @@ fn invalid_entry_error_includes_map_name_and_key() {
 }
 
 #[test]
-fn writing_and_reading_entries_is_fast_enough_without_batches() {
+fn bpf_map_writes_and_reads_are_fast_enough_without_batching() {
     with_fixture("rate", |fixture| {
         const ENTRIES: u32 = 50_000;
         let mut bpf = fixture

@@ -207,7 +207,7 @@ fn agent_downtime_and_missing_del_leak_no_endpoints() -> Result<()> {
 }
 
 #[test]
-fn install_keeps_modified_config_unless_forced() -> Result<()> {
+fn cni_install_keeps_modified_config_unless_forced() -> Result<()> {
     let cluster = Cluster::new(overlay_tests::cluster::spec_with_containers(&["a"]))?;
     let root = cluster.lab.directory().display();
     let install = ["cni", "install", "--root", &root.to_string()];

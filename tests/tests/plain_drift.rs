@@ -48,7 +48,7 @@ fn measure_repair(
 }
 
 #[test]
-fn drift_is_reported_and_repaired_and_data_path_outlives_the_watcher() -> Result<()> {
+fn kernel_drift_is_reported_and_repaired_and_traffic_outlives_dataplane_watch() -> Result<()> {
     let lab = pair()?;
     lab.nodes[1].apply(&lab.keyring)?;
     let node = &lab.nodes[0];

@@ -19,7 +19,7 @@ fn pair(spec: Spec, family: Family) -> Spec {
 }
 
 #[test]
-fn stock_nodes_reach_each_other_over_every_underlay() -> Result<()> {
+fn kernel_vxlan_lab_nodes_reach_each_other_over_every_underlay() -> Result<()> {
     for family in Family::BOTH {
         for spec in [Spec::new(), Spec::new().routed(), Spec::new().mtu(9000)] {
             let lab = Lab::up(pair(spec, family))?;

@@ -76,7 +76,7 @@ impl Tun {
 }
 
 #[test]
-fn l3_devices_are_audited_and_rejected_for_plain_networks() -> Result<()> {
+fn layer_3_underlay_device_gets_audit_program_but_cannot_carry_plain_networks() -> Result<()> {
     let lab = Lab::up(
         Spec::new()
             .network(NetworkSpec::plain("green", VNI))

@@ -23,7 +23,7 @@ fn lab() -> Result<Lab> {
 }
 
 #[test]
-fn apply_is_idempotent_and_show_reports_no_differences() -> Result<()> {
+fn dataplane_apply_is_idempotent_and_show_reports_no_differences() -> Result<()> {
     let lab = lab()?;
     lab.apply()?;
     for node in &lab.nodes {
@@ -45,7 +45,7 @@ fn apply_is_idempotent_and_show_reports_no_differences() -> Result<()> {
 }
 
 #[test]
-fn show_counts_local_injections_dropped_by_the_firewall() -> Result<()> {
+fn dataplane_show_counts_local_injections_dropped_by_the_firewall() -> Result<()> {
     let lab = lab()?;
     let node = &lab.nodes[0];
     node.apply(&lab.keyring)?;
@@ -66,7 +66,7 @@ fn show_counts_local_injections_dropped_by_the_firewall() -> Result<()> {
 }
 
 #[test]
-fn show_lists_missing_state_and_exits_with_status_1() -> Result<()> {
+fn dataplane_show_lists_missing_kernel_state_and_exits_with_status_1() -> Result<()> {
     let lab = lab()?;
     let node = &lab.nodes[0];
     node.apply(&lab.keyring)?;
@@ -99,7 +99,7 @@ fn show_lists_missing_state_and_exits_with_status_1() -> Result<()> {
 }
 
 #[test]
-fn takeover_under_traffic_loses_no_packets() -> Result<()> {
+fn repeated_dataplane_apply_under_traffic_loses_no_packets() -> Result<()> {
     let lab = lab()?;
     lab.apply()?;
     lab.wait_for_ping("a", "b", "green")?;
@@ -202,7 +202,7 @@ fn apply_removes_an_endpoint_whose_namespace_was_deleted() -> Result<()> {
 }
 
 #[test]
-fn clear_leaves_nothing_behind() -> Result<()> {
+fn dataplane_clear_leaves_no_kernel_state_behind() -> Result<()> {
     for family in Family::BOTH {
         let node = || NodeSpec::new().family(family);
         let lab = Lab::new(

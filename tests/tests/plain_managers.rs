@@ -340,7 +340,7 @@ fn restart_without_saved_desired_state_does_not_interrupt_traffic() -> Result<()
 }
 
 #[test]
-fn reload_applies_only_valid_reloadable_settings() -> Result<()> {
+fn config_reload_applies_only_valid_reloadable_settings() -> Result<()> {
     let mut cluster = Cluster::up(spec_with_containers(&["a"]))?;
     let file = cluster.agent(1)?.config_path();
     let verbose = fs::read_to_string(&file)?;

@@ -48,7 +48,7 @@ impl Drop for KillOnDrop {
 }
 
 #[test]
-fn drop_events_have_names_and_follow_survives_agent_restart() -> Result<()> {
+fn drop_events_have_names_and_event_stream_survives_agent_restart() -> Result<()> {
     let mut cluster = cluster()?;
     let lines = cluster.lab.directory().join("events");
     let filters = "--filter type=drop --filter network=green --filter protocol=arp --format json";

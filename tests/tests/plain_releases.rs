@@ -134,7 +134,7 @@ fn rolling_upgrade_under_traffic_loses_no_packets() -> Result<()> {
 }
 
 #[test]
-fn a_node_joins_managers_of_the_other_release() -> Result<()> {
+fn node_joins_managers_of_an_older_or_newer_release() -> Result<()> {
     let (old, new) = (previous_binary()?, overlay_binary()?);
     for (managers, joiner) in [(&old, &new), (&new, &old)] {
         let mut cluster = Cluster::new(spec_with_containers(&["a", "b"]))?;

@@ -180,7 +180,7 @@ fn unreachable_routes_survive_eviction_and_are_removed_by_leave_and_clear() -> R
 }
 
 #[test]
-fn restored_routes_survive_a_damaged_line_and_the_start_of_systemd_networkd() -> Result<()> {
+fn unreachable_routes_survive_a_damaged_state_file_line_and_networkd_start() -> Result<()> {
     let mut cluster = cluster(&["--opt=gateway"])?;
     wait_for_unreachable_routes(&cluster, 2, &NETWORK_SUBNETS)?;
     cluster.agent_mut(2)?.kill()?;

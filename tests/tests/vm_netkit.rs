@@ -27,7 +27,7 @@ fn endpoint_devices(node: &Node, kind: &str) -> Result<Vec<String>> {
 }
 
 #[test]
-fn deleting_kernel_state_leaks_nothing_to_the_wire_or_the_host() -> Result<()> {
+fn deleting_kernel_state_with_netkit_leaks_nothing_to_the_wire_or_the_host() -> Result<()> {
     let mut fixture = AttackFixture::start(Family::V4)?;
     let netkit = endpoint_devices(fixture.lab.node(1)?, "netkit")?;
     ensure!(netkit.len() == 1, "{netkit:?}");

@@ -155,7 +155,7 @@ fn addresses_of_removed_hosts_are_reusable_within_two_minutes() {
 }
 
 #[test]
-fn reservation_survives_power_loss() {
+fn address_reservation_survives_power_loss() {
     let (mut sim, vni) = start_cluster(2, "10.9.0.0/29");
     sim.reserve(0, None, "db");
     sim.run(seconds(1));

@@ -101,7 +101,7 @@ fn rotation_survives_manager_outage_at_any_step() {
 }
 
 #[test]
-fn node_with_lagging_log_loses_no_packets() {
+fn node_with_lagging_cluster_log_loses_no_packets_during_key_rotation() {
     for delay in [3, 9, 12, 20] {
         let mut sim = start_encrypted_cluster(delay, 4, NetworkConditions::default());
         sim.hosts[3].log_delay = seconds(delay);
@@ -172,7 +172,7 @@ fn simulation_is_deterministic_per_seed() {
 /// The convergence checks themselves must detect a stale endpoint and a kernel that has lost its
 /// SAs.
 #[test]
-fn convergence_checks_detect_inconsistent_state() {
+fn simulator_convergence_checks_detect_stale_endpoint_and_lost_sas() {
     let mut sim = start_encrypted_cluster(2, 3, NetworkConditions::default());
     assert_eq!(sim.find_endpoint_mismatch(), None);
     let vni = sim.first_network();

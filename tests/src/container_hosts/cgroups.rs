@@ -211,7 +211,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hierarchy_parser_keeps_only_controller_options() {
+    fn cgroup_mount_parser_keeps_only_controller_options() {
         let mounts = "tmpfs /sys/fs/cgroup tmpfs rw,mode=755 0 0\n\
                       cgroup /sys/fs/cgroup/cpu cgroup rw,nosuid,relatime,cpu,cpuacct 0 0\n\
                       cgroup /sys/fs/cgroup/systemd cgroup rw,relatime,name=systemd 0 0\n\

@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_encode_network_node_and_container() {
+    fn lab_addresses_encode_network_node_and_container() {
         let position = EndpointPosition {
             network: 1,
             node: 2,

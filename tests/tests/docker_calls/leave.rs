@@ -108,7 +108,7 @@ impl Container {
 }
 
 #[test]
-fn agent_releases_interface_before_responding_to_leave() -> Result<()> {
+fn agent_releases_interface_before_responding_to_docker_leave_call() -> Result<()> {
     let mut container = Container::create()?;
     for round in 0..10 {
         container.join()?;
@@ -126,7 +126,7 @@ fn agent_releases_interface_before_responding_to_leave() -> Result<()> {
 }
 
 #[test]
-fn agent_ignores_interface_first_seen_after_leave() -> Result<()> {
+fn agent_ignores_interface_first_seen_after_docker_leave_call() -> Result<()> {
     let mut container = Container::create()?;
     container.join()?;
     // The agent ignores an interface that is down. This simulates a container that exits before the

@@ -184,7 +184,7 @@ fn recorded_calls_of_every_docker_release_are_handled() -> Result<()> {
 }
 
 #[test]
-fn malformed_and_repeated_calls_get_a_response() -> Result<()> {
+fn malformed_and_repeated_docker_driver_calls_get_a_response() -> Result<()> {
     let host = Host::new()?;
     let calls = recorded_calls()?;
     let names: BTreeSet<_> = calls.iter().map(|call| call.name).collect();
@@ -225,7 +225,7 @@ fn malformed_and_repeated_calls_get_a_response() -> Result<()> {
 }
 
 #[test]
-fn shuffled_calls_leak_no_endpoints() -> Result<()> {
+fn shuffled_docker_driver_calls_leak_no_endpoints() -> Result<()> {
     let host = Host::new()?;
     let mut calls = recorded_calls()?;
     calls.retain(|call| call.release == "26.1.5");

@@ -335,7 +335,7 @@ fn routes_are_reconciled_and_foreign_routes_are_preserved() {
 }
 
 #[test]
-fn renamed_or_moved_interface_is_replaced() {
+fn renamed_or_moved_container_interface_is_replaced() {
     in_new_netns(|| async {
         let handle = Handle::open().unwrap();
         let (container, elsewhere) = (Namespace::new(), Namespace::new());
@@ -361,7 +361,7 @@ fn renamed_or_moved_interface_is_replaced() {
 /// A host can itself run in a container. Interface indexes are per namespace, so an unrelated veth
 /// pair can have the same indexes as an endpoint.
 #[test]
-fn nested_host_veth_with_same_ifindexes_is_not_matched() {
+fn unrelated_veth_with_same_ifindexes_is_not_mistaken_for_an_endpoint() {
     in_new_netns(|| async {
         let handle = Handle::open().unwrap();
         let (container, nested, unrelated) = (Namespace::new(), Namespace::new(), Namespace::new());
@@ -407,7 +407,7 @@ fn deleting_the_namespace_removes_the_veth_pair() {
 }
 
 #[test]
-fn name_conflict_fails_without_leaving_devices() {
+fn endpoint_interface_name_conflict_fails_without_leaving_devices() {
     in_new_netns(|| async {
         let handle = Handle::open().unwrap();
         let container = Namespace::new();
@@ -439,7 +439,7 @@ fn name_conflict_fails_without_leaving_devices() {
 }
 
 #[test]
-fn host_namespace_is_rejected() {
+fn endpoint_in_the_host_network_namespace_is_rejected() {
     in_new_netns(|| async {
         let handle = Handle::open().unwrap();
         let own = NetnsRef::Path("/proc/thread-self/ns/net".into());

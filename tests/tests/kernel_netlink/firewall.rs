@@ -186,7 +186,7 @@ fn overlay_device_without_bpf_program_delivers_nothing_to_host() {
 }
 
 #[test]
-fn table_drift_is_detected_and_repaired() {
+fn nftables_table_drift_is_detected_and_repaired() {
     in_new_netns(|| async {
         // Reuse one `FirewallView` throughout, to check that it notices external changes.
         let view = firewall::FirewallView::default();

@@ -23,7 +23,7 @@ fn hop() -> Link {
 }
 
 #[test]
-fn hop_ipv6_segmentation_is_toggled_in_place() {
+fn ipv6_segmentation_is_toggled_without_recreating_the_hop_veth_pair() {
     in_new_netns(|| async {
         let handle = Handle::open().unwrap();
         links::create(&handle, HOP_DEVICE, &hop()).await.unwrap();
@@ -63,7 +63,7 @@ fn addr_assign_types(devices: &[&str]) -> String {
 }
 
 #[test]
-fn hop_pair_is_up_without_addresses_and_created_once() {
+fn hop_veth_pair_is_up_without_addresses_and_created_once() {
     in_new_netns(|| async {
         let handle = Handle::open().unwrap();
         assert!(links::observe(&handle).await.unwrap().is_empty());
@@ -114,7 +114,7 @@ fn hop_pair_is_up_without_addresses_and_created_once() {
 }
 
 #[test]
-fn hop_pair_drift_is_detected_and_repaired_in_place() {
+fn hop_veth_pair_drift_is_detected_and_repaired_in_place() {
     in_new_netns(|| async {
         let handle = Handle::open().unwrap();
         links::create(&handle, HOP_DEVICE, &hop()).await.unwrap();
@@ -209,7 +209,7 @@ fn gro_device_binds_the_vxlan_port_for_ipv4_and_ipv6() {
 }
 
 #[test]
-fn port_conflict_error_identifies_the_other_user() {
+fn vxlan_port_conflict_error_identifies_what_holds_the_port() {
     in_new_netns(|| async {
         let handle = Handle::open().unwrap();
         let desired = Link::VxlanExternal { port: 4789 };

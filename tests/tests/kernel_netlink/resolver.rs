@@ -340,7 +340,7 @@ fn detach_releases_port_53_immediately() {
 }
 
 #[test]
-fn attach_fails_while_container_listens_on_port_53() {
+fn dns_resolver_attach_fails_while_container_listens_on_port_53() {
     in_new_netns(|| async {
         let dns = start(None);
         let container = container();
@@ -372,7 +372,7 @@ fn attach_fails_while_container_listens_on_port_53() {
 }
 
 #[test]
-fn attach_rejects_the_agents_own_namespace() {
+fn dns_resolver_attach_rejects_the_agents_own_namespace() {
     in_new_netns(|| async {
         let dns = start(None);
         let own = NetnsRef::Path("/proc/thread-self/ns/net".into());

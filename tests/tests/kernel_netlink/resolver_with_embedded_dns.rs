@@ -372,7 +372,7 @@ fn nxdomain_is_suppressed_while_the_agent_is_down() {
 
 /// Some clients, such as nginx, use one socket for all their queries.
 #[test]
-fn long_lived_socket_sees_attach_and_detach() {
+fn long_lived_dns_client_socket_follows_resolver_attach_and_detach() {
     in_new_netns(|| async {
         if !supports_conntrack_filter() {
             println!("skipped: conntrack cannot delete flows by destination before Linux 6.9");

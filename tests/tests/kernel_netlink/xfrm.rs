@@ -113,7 +113,7 @@ async fn supports_esp(handle: &Handle) -> bool {
 }
 
 #[test]
-fn policies_are_added_observed_and_deleted() {
+fn xfrm_policies_are_added_observed_and_deleted() {
     in_new_netns(|| async {
         let handle = Handle::open(default_ownership()).unwrap();
         let mut desired = BTreeMap::new();
@@ -173,7 +173,7 @@ fn policies_are_added_observed_and_deleted() {
 }
 
 #[test]
-fn own_policy_is_replaced_and_foreign_policy_conflicts() {
+fn own_xfrm_policy_is_replaced_and_foreign_policy_conflicts() {
     in_new_netns(|| async {
         let handle = Handle::open(default_ownership()).unwrap();
         let (key, old) = encrypt_policy(address_pairs()[0], 0x1001);
@@ -197,7 +197,7 @@ fn own_policy_is_replaced_and_foreign_policy_conflicts() {
 }
 
 #[test]
-fn altered_policy_is_detected() {
+fn altered_xfrm_policy_is_detected() {
     in_new_netns(|| async {
         let handle = Handle::open(default_ownership()).unwrap();
         let (key, policy) = encrypt_policy(address_pairs()[0], 0x1001);
@@ -284,7 +284,7 @@ fn policies_that_drop_forwarded_packets_are_reported() {
 }
 
 #[test]
-fn larval_state_is_not_observed_and_is_resolved_by_installing() {
+fn larval_xfrm_state_is_ignored_and_replaced_by_installing_the_sa() {
     in_new_netns(|| async {
         let handle = Handle::open(default_ownership()).unwrap();
         let key = state_key(address_pairs()[0], 0x1001);
@@ -307,7 +307,7 @@ fn larval_state_is_not_observed_and_is_resolved_by_installing() {
 }
 
 #[test]
-fn states_are_added_observed_and_deleted() {
+fn xfrm_states_are_added_observed_and_deleted() {
     in_new_netns(|| async {
         let handle = Handle::open(default_ownership()).unwrap();
         if !supports_esp(&handle).await {
@@ -377,7 +377,7 @@ fn states_are_added_observed_and_deleted() {
 }
 
 #[test]
-fn state_with_conflicting_key_is_rejected_without_leaking_keys() {
+fn xfrm_state_with_conflicting_key_is_rejected_without_leaking_keys() {
     in_new_netns(|| async {
         let handle = Handle::open(default_ownership()).unwrap();
         if !supports_esp(&handle).await {
@@ -405,7 +405,7 @@ fn state_with_conflicting_key_is_rejected_without_leaking_keys() {
 }
 
 #[test]
-fn altered_and_foreign_states_are_distinguished() {
+fn altered_and_foreign_xfrm_states_are_distinguished() {
     in_new_netns(|| async {
         let handle = Handle::open(default_ownership()).unwrap();
         if !supports_esp(&handle).await {
@@ -456,7 +456,7 @@ fn altered_and_foreign_states_are_distinguished() {
 }
 
 #[test]
-fn thousands_of_states_are_installed_in_batches() {
+fn thousands_of_xfrm_states_are_installed_in_batches() {
     in_new_netns(|| async {
         let handle = Handle::open(default_ownership()).unwrap();
         if !supports_esp(&handle).await {
@@ -483,7 +483,7 @@ fn thousands_of_states_are_installed_in_batches() {
 }
 
 #[test]
-fn rejected_state_is_reported_and_does_not_fail_its_batch() {
+fn rejected_xfrm_state_is_reported_and_does_not_fail_its_batch() {
     in_new_netns(|| async {
         let handle = Handle::open(default_ownership()).unwrap();
         if !supports_esp(&handle).await {
@@ -518,7 +518,7 @@ fn rejected_state_is_reported_and_does_not_fail_its_batch() {
 }
 
 #[test]
-fn rejected_policy_does_not_fail_its_batch() {
+fn rejected_xfrm_policy_does_not_fail_its_batch() {
     in_new_netns(|| async {
         let handle = Handle::open(default_ownership()).unwrap();
         let pair = address_pairs()[0];
@@ -535,7 +535,7 @@ fn rejected_policy_does_not_fail_its_batch() {
 }
 
 #[test]
-fn error_counters_use_the_calling_threads_namespace() {
+fn xfrm_error_counters_use_the_calling_threads_namespace() {
     in_new_netns(|| async {
         let counters = match xfrm::error_counters() {
             Ok(counters) => counters,

@@ -58,7 +58,7 @@ const TESTED_ELSEWHERE: [(DropReason, &str, Option<&str>); 8] = [
 ];
 
 #[test]
-fn every_drop_reason_is_covered_here_or_elsewhere() {
+fn every_drop_reason_has_a_bpf_test_case_or_is_listed_as_tested_elsewhere() {
     let rows: BTreeSet<DropReason> = super::all_rows()
         .iter()
         .filter_map(|row| row.drop.map(|(reason, _)| reason))

@@ -11,7 +11,7 @@ use overlay_tests::{
 use super::{UI_TIMEOUT, WebProcess, assert_layout_ok, mock_agent, selector_for};
 
 #[test]
-fn map_is_readable_from_two_to_a_thousand_hosts_on_any_screen() -> Result<()> {
+fn web_ui_cluster_map_is_readable_from_2_to_1000_hosts_on_any_screen() -> Result<()> {
     let lab = Lab::new(spec_with_containers(&["unused"]))?;
     let netns = &lab.node(1)?.netns;
     let browser = Browser::start(netns, lab.directory())?;

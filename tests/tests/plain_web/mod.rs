@@ -91,7 +91,7 @@ fn assert_layout_ok(browser: &Browser) -> Result<()> {
 }
 
 #[test]
-fn scripts_pass_format_lint_and_type_checks() -> Result<()> {
+fn web_ui_scripts_pass_format_lint_and_type_checks() -> Result<()> {
     let deno = std::env::var_os("OVERLAY_DENO")
         .context("deno is missing: run `cargo xtask test plain_web`")?;
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../overlay-agent/src/cli/web/page");

@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parser_counts_lost_packets() {
+    fn ping_output_parser_counts_lost_packets() {
         let text = "PING 10.0.0.1\n\n--- 10.0.0.1 ping statistics ---\n\
             3 packets transmitted, 1 received, +2 errors, 66% packet loss, time 40ms\n\
             rtt min/avg/max/mdev = 0.030/0.041/0.060/0.010 ms\n";

@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn summary_counts_frames_by_protocol() {
+    fn capture_summary_counts_frames_by_protocol() {
         let wire = wire(&[esp(1, 1, 1), esp(1, 2, 2)]);
         assert_eq!(wire.summary().to_string(), "ESP: 2 frames, 140 bytes\n");
         assert_eq!(wire.count_containing(&[192, 0, 2, 2, 0, 0, 0, 1]), 2);
