@@ -131,7 +131,7 @@ mod tests {
     const REMEDY: &str = "`cargo xtask build --keep` rebuilds it";
 
     #[test]
-    fn checked_in_object_matches_sources() {
+    fn checked_in_bpf_object_matches_sources() {
         let workspace = Workspace::find().expect("a workspace");
         let (_, checked_in) = read(&checked_in_path(&workspace.root)).expect(REMEDY);
         let sources = hash_sources(&workspace.root).expect("sources");
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn checked_in_object_is_reproducible() {
+    fn checked_in_bpf_object_is_reproducible() {
         let workspace = Workspace::find().expect("a workspace");
         let (checked_in, checked_in_provenance) =
             read(&checked_in_path(&workspace.root)).expect(REMEDY);

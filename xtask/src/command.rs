@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quotes_only_when_needed() {
+    fn shell_arguments_are_quoted_only_when_needed() {
         assert_eq!(quote("--test-threads=1"), "--test-threads=1");
         assert_eq!(quote(""), "''");
         assert_eq!(quote("a b"), "'a b'");

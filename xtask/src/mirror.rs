@@ -370,7 +370,7 @@ Debian|main|bookworm|http://m.invalid/debian/|/etc/apt/sources.list.d/debian.sou
 ";
 
     #[test]
-    fn picks_main_release_source() {
+    fn apt_source_of_the_main_debian_release_is_selected() {
         let source = AptSource::from_index_targets(TARGETS).expect("found");
         assert_eq!(source.uri, "http://m.invalid/debian/");
         assert_eq!(

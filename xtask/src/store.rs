@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn entry_is_created_once_per_key() {
+    fn cache_entry_is_created_once_per_key() {
         let TempStore(store) = &TempStore::new("once");
         let first = store
             .get_or_create("tool", &["1"], write("one"))
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn partial_entry_is_recreated() {
+    fn partially_written_cache_entry_is_recreated() {
         let TempStore(store) = &TempStore::new("half");
         let interrupted = store.get_or_create("tool", &["1"], |dir| {
             write("half")(dir)?;

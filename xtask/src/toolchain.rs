@@ -193,7 +193,7 @@ LLVM version: 22.1.8
 ";
 
     #[test]
-    fn parses_release_and_llvm_version() {
+    fn rustc_version_output_yields_release_and_llvm_version() {
         let version = RustcVersion::parse(DEBIAN_VERSION_OUTPUT).expect("parses");
         assert_eq!((version.release.as_str(), version.llvm), ("1.96.0", 22));
         assert!(!version.is_too_old());
@@ -206,7 +206,7 @@ LLVM version: 22.1.8
     }
 
     #[test]
-    fn releases_below_minimum_are_too_old() {
+    fn rustc_releases_below_minimum_are_too_old() {
         let version = |release: &str| RustcVersion {
             release: release.to_owned(),
             llvm: 22,

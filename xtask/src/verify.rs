@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn program_missing_on_a_kernel_shows_dashes() {
+    fn verifier_table_shows_dashes_for_a_program_missing_on_a_kernel() {
         let only = r#"{"program":"new","verified_insns":7,"jited_bytes":8,"verify_us":1}"#;
         let rows = table_rows(&[column("6.1", LINES), column("6.12", only)]);
         let row = |name: &str| rows.iter().find(|row| row[0] == name).expect("present");
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn failure_without_rejected_program_is_a_command_error() {
+    fn verifier_run_failing_without_a_rejected_program_is_a_command_error() {
         assert_eq!(
             interpret_output(false, LINES.as_bytes(), b"")
                 .expect("reports")
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_output_is_a_failure() {
+    fn empty_bpf_verifier_report_is_a_failure() {
         assert_eq!(failure_messages(&[column("6.1", "\n")]).len(), 1);
     }
 

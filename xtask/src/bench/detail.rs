@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_are_grouped_by_columns_with_text_columns_first() {
+    fn benchmark_rows_form_one_table_per_column_set_with_text_columns_first() {
         let row = |text: &str| serde_json::from_str(text).unwrap();
         let report = DetailReport {
             detail: Detail::Programs,

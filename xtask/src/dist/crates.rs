@@ -170,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cargo_tree_depth_determines_parent() {
+    fn cargo_tree_parser_derives_dependencies_from_line_depth() {
         let text = "0a v1.0.0 (/src/a)\n1b v2.0.0\n2c v3.0.0\n1c v3.0.0 (*)\n1d v4.0.0\n";
         let mut dependencies = BTreeMap::new();
         parse_cargo_tree(text, &mut dependencies).expect("reads");

@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_are_compared_as_numbers() {
+    fn glibc_symbol_versions_are_compared_as_numbers() {
         let (_, old) = parse_symbol_version("GLIBC_2.4").expect("known");
         let (name, new) = parse_symbol_version("GLIBC_2.34").expect("known");
         assert!(name == "libc6" && new > old);
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn test_binary_depends_on_libc6() {
+    fn debian_dependencies_of_a_binary_include_libc6() {
         let this = std::env::current_exe().expect("a program");
         let needed = debian_dependencies(&[this]).expect("reads");
         assert!(

@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn exact_name_selects_one_target_and_substring_selects_all_matches() {
+    fn fuzz_target_filter_selects_the_exact_name_or_all_substring_matches() {
         assert_eq!(names(None).len(), ALL.len());
         assert_eq!(names(Some("certificate")), ["certificate"]);
         assert_eq!(names(Some("certif")), ["certificate", "certificate_body"]);
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn readme_lists_exactly_the_existing_targets() {
+    fn fuzz_readme_lists_exactly_the_existing_fuzz_targets() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/fuzz");
         let readme = fs::read_to_string(root.join("README.md")).expect("UTF-8");
         let first_cells = readme

@@ -69,7 +69,7 @@ mod tests {
 ";
 
     #[test]
-    fn completed_run_has_statistics_and_no_failure() {
+    fn completed_fuzz_run_has_statistics_and_no_failure() {
         let log = format!(
             "{START}#90210\tDONE   cov: 260 ft: 300 corp: 9/400b lim: 90 exec/s: 3007 rss: 60Mb
 Done 90210 runs in 30 second(s)
@@ -103,7 +103,7 @@ stat::number_of_executed_units: 17
     }
 
     #[test]
-    fn exceeded_limit_is_reported_with_the_libfuzzer_message() {
+    fn exceeded_fuzzing_limit_is_reported_with_the_libfuzzer_message() {
         let log = format!("{START}==7== ERROR: libFuzzer: timeout after 10 seconds\n");
         let failure = Report::parse(&log).failure;
         assert_eq!(failure.as_deref(), Some("timeout after 10 seconds"));

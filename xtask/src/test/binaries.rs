@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn error_names_unbuilt_target() {
+    fn missing_test_binary_error_names_the_cargo_target_source() {
         let program = target("agent", "overlay", true, "/w/agent/src/main.rs");
         let error = find_binaries(&[program], &parse_cargo_messages(MESSAGES).expect("parses"))
             .expect_err("no tests");

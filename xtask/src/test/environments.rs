@@ -462,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn promises_page_lists_the_kernels_of_each_test() {
+    fn documented_guarantees_list_the_kernels_that_each_test_runs_on() {
         let promises = include_str!("../../../docs/development/promises.md");
         let rows = promises
             .lines()

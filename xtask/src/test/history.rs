@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn history_round_trips_and_corrupt_file_loads_empty() {
+    fn test_run_history_round_trips_and_corrupt_file_loads_empty() {
         let name = format!("overlay-history-{}.json", std::process::id());
         let file = &std::env::temp_dir().join(name);
         let (task, last_run) = (

@@ -80,7 +80,7 @@ const METRICS_MODULE: &str = "plain_metrics";
 const WEB_UI_MODULE: &str = "plain_web";
 
 /// The only web UI test that needs `deno` from conda-forge.
-const DENO_TEST: &str = "plain_web::scripts_pass_format_lint_and_type_checks";
+const DENO_TEST: &str = "plain_web::web_ui_scripts_pass_format_lint_and_type_checks";
 
 /// Test modules whose names contain this word need the Docker daemons.
 const DOCKER_KEYWORD: &str = "docker";
@@ -492,7 +492,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn deno_test_exists() {
+    fn test_named_as_needing_deno_exists() {
         let (module, name) = DENO_TEST.split_once("::").unwrap();
         let source = std::fs::read_to_string(format!("../tests/tests/{module}/mod.rs")).unwrap();
         assert!(source.contains(&format!("fn {name}(")), "{DENO_TEST}");

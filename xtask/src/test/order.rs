@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn path_keywords_exclude_stop_words() {
+    fn test_ordering_keywords_from_file_paths_exclude_stop_words() {
         let keywords = Keywords::from_paths(["overlay-agent/core/src/node/attach/leases.rs"]);
         assert_eq!(
             keywords.0,

@@ -267,7 +267,7 @@ test result: FAILED. 1 passed; 1 failed; 1 ignored; 0 measured; 0 filtered out; 
     }
 
     #[test]
-    fn parses_counts_and_failure_messages() {
+    fn libtest_output_yields_counts_and_failure_messages() {
         let outcome = outcome(OUTPUT, Ok(101));
         let counts = TestCounts {
             passed: 1,
@@ -297,7 +297,7 @@ test result: FAILED. 1 passed; 1 failed; 1 ignored; 0 measured; 0 filtered out; 
     }
 
     #[test]
-    fn partial_output_yields_progress() {
+    fn partial_libtest_output_yields_running_test_and_progress() {
         let log =
             LibtestLog::parse("running 3 tests\ntest a ... ok\ntest slow ... said by a child\n");
         assert_eq!(log.running.as_deref(), Some("slow"));

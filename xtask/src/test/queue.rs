@@ -126,7 +126,7 @@ mod tests {
     use crate::vm::Kernel::{V6_1, V6_12};
 
     #[test]
-    fn worker_picks_tasks_by_guest_reuse_and_then_by_qemu_preference() {
+    fn test_worker_picks_tasks_by_vm_reuse_and_then_by_qemu_preference() {
         let envs = [
             TestEnvironment::Host,
             TestEnvironment::Guest(Flavour::Debian, V6_1),

@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn logs_of_both_attempts_are_saved() {
+    fn logs_of_both_attempts_of_a_retried_test_are_saved() {
         let name = format!("overlay-logs-{}", std::process::id());
         let logs = std::env::temp_dir().join(name);
         let tasks = ["a", "b"]

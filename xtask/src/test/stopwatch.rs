@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn displays_total_and_phases_on_one_line() {
+    fn stopwatch_displays_total_and_phase_times_on_one_line() {
         let lap = |name, seconds| (name, Duration::from_secs(seconds));
         let stopwatch = Stopwatch {
             lap_started: Instant::now(),

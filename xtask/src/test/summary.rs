@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn footer_fits_forty_lines_and_keeps_failure_cause() {
+    fn test_summary_fits_forty_lines_and_keeps_failure_cause() {
         let long: String = (0..500).map(|line| format!("line {line}\n")).collect();
         let message = long + "Caused by:\n    nobody answers";
         for count in [1, 3, 70] {

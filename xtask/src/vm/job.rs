@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn job_is_quoted_into_one_shell_line() {
+    fn vm_job_is_quoted_into_one_shell_line() {
         let line = Job::new(["printf", "a b\n"])
             .env("OVERLAY_BIN", "/t arget/overlay")
             .to_shell_line(Path::new("/work"));

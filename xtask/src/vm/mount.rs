@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whitespace_in_paths_is_escaped() {
+    fn whitespace_in_fstab_paths_is_escaped() {
         let mount = Mount::bind_host_dir(Path::new("/a b\\c"), Path::new("/x\ty"));
         assert_eq!(
             mount.fstab_line(),

@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn marker_split_across_reads_is_found() {
+    fn end_of_command_marker_split_across_reads_is_found() {
         let mut scanner = MarkerScanner::new("ab");
         let chunks: Vec<OutputChunk> = b"x\x1eab:127\n"
             .iter()
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn partial_marker_match_is_passed_through() {
+    fn partial_end_of_command_marker_is_passed_through_as_output() {
         let mut scanner = MarkerScanner::new("ab");
         let mut chunks = scanner.feed(b"\x1ea");
         assert_eq!(chunks, []);
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn output_without_marker_is_not_buffered() {
+    fn guest_output_without_end_of_command_marker_is_not_buffered() {
         assert_eq!(
             MarkerScanner::new("ab").feed(b"prompt> "),
             [data("prompt> ")]

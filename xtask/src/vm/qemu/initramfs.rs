@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn directories_come_before_their_content() {
+    fn initramfs_lists_directories_before_their_content() {
         let files = BTreeMap::from([("lib/a/b".to_owned(), PathBuf::from("/proc/version"))]);
         let bytes = build_cpio(&files).expect("written");
         let position = |name: &str| {

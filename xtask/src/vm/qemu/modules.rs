@@ -92,12 +92,12 @@ kernel/crypto/xts-mode.ko.xz:
     }
 
     #[test]
-    fn dash_and_underscore_are_equivalent() {
+    fn dash_and_underscore_are_equivalent_in_kernel_module_names() {
         assert!(ModulesDep::parse(DEP).resolve(&["xts_mode"], "").is_ok());
     }
 
     #[test]
-    fn error_names_unknown_module() {
+    fn unknown_kernel_module_is_named_in_the_error() {
         let error = ModulesDep::parse(DEP)
             .resolve(&["esp4"], "")
             .expect_err("missing");
