@@ -159,7 +159,7 @@ impl RulesetSnapshot {
         for (family, name) in foreign::tables_with_flags(&chains) {
             let table = nft::show_table(&family, &name).await?;
             let inside = |chain: &ForeignChain| {
-                chain.table == name && foreign::family_name(chain.family) == Some(family.as_str())
+                chain.table == name && nft::family_name(chain.family) == Some(family.as_str())
             };
             if foreign::has_flag(&table, "dormant") {
                 dormant.extend(traversed.iter().filter(|chain| inside(chain)).cloned());

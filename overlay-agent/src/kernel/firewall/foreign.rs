@@ -13,17 +13,7 @@ use overlay_core::{
 use overlay_protocols::firewall::nftables;
 use serde_json::{Value, json};
 
-use super::{AcceptRuleState, esp, flows, gateway, table};
-
-/// Returns nft's name for a chain family, or `None` for legacy iptables.
-pub(super) fn family_name(family: ChainFamily) -> Option<&'static str> {
-    match family {
-        ChainFamily::Ip => Some("ip"),
-        ChainFamily::Ip6 => Some("ip6"),
-        ChainFamily::Inet => Some("inet"),
-        ChainFamily::LegacyIp | ChainFamily::LegacyIp6 => None,
-    }
-}
+use super::{AcceptRuleState, esp, flows, gateway, nft::family_name, table};
 
 /// Returns the foreign base chains of type `filter` at the hooks that overlay traffic traverses.
 pub(super) fn filter_chains(listing: &[Value]) -> BTreeSet<ForeignChain> {

@@ -1,7 +1,7 @@
 //! Lists and changes the nftables ruleset by running the `nft` command, mostly with JSON input and
 //! output.
 
-use overlay_core::dataplane::objects::ChainName;
+use overlay_core::dataplane::objects::{ChainFamily, ChainName};
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
@@ -12,6 +12,16 @@ use super::{
 };
 
 const NFT: &str = "nft";
+
+/// Returns nft's name for a chain family, or `None` for legacy iptables.
+pub(super) fn family_name(family: ChainFamily) -> Option<&'static str> {
+    match family {
+        ChainFamily::Ip => Some("ip"),
+        ChainFamily::Ip6 => Some("ip6"),
+        ChainFamily::Inet => Some("inet"),
+        ChainFamily::LegacyIp | ChainFamily::LegacyIp6 => None,
+    }
+}
 
 /// Returns whether `nft` runs and can communicate with the kernel.
 pub(super) async fn is_available() -> bool {
@@ -39,7 +49,7 @@ pub(super) async fn list_chains() -> Result<Vec<Value>, FirewallError> {
 
 /// Lists a chain and its rules. The result is empty if the chain has been deleted.
 pub(super) async fn list_chain(chain: &ChainName) -> Result<Vec<Value>, FirewallError> {
-    let Some(family) = super::foreign::family_name(chain.family) else {
+    let Some(family) = family_name(chain.family) else {
         return Ok(Vec::new());
     };
     // Pass the names as JSON, because nft would parse command-line arguments as its own syntax.
