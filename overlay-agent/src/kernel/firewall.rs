@@ -24,8 +24,9 @@ use overlay_core::{
 };
 use serde_json::Value;
 
-use self::foreign_rules::{ForeignRules, Tables};
+use self::foreign_rules::ForeignRules;
 pub use self::legacy_size::{TableSize, table_sizes as legacy_table_sizes};
+use self::listed::Tables;
 
 mod command;
 mod esp;
@@ -37,6 +38,7 @@ mod gateway_rules;
 mod generation;
 mod legacy;
 mod legacy_size;
+mod listed;
 mod nft;
 mod table;
 

@@ -15,13 +15,12 @@ use overlay_core::{
 };
 use overlay_protocols::firewall::{iptables, nftables};
 
-use super::{AcceptRuleState, FirewallError, RulesetSnapshot, command, legacy, nft};
+use super::{
+    AcceptRuleState, FirewallError, RulesetSnapshot, command, legacy, listed::Tables, nft,
+};
 
 /// Maximum number of chains listed per nftables table. Listing a chain costs one `nft` invocation.
 const MAX_CHAINS: usize = 32;
-
-/// Firewall tables, keyed by family and name.
-pub(super) type Tables = BTreeMap<(ChainFamily, String), Table>;
 
 /// A snapshot of the nftables and legacy iptables chains that overlay traffic traverses.
 pub(in crate::kernel) struct ForeignRules {

@@ -11,7 +11,7 @@ use overlay_core::{
 };
 use overlay_protocols::firewall::iptables;
 
-use super::{AcceptRuleState, FirewallError, command, foreign_rules::Tables};
+use super::{AcceptRuleState, FirewallError, command, listed::Tables};
 
 /// The built-in chains that can drop overlay traffic, as table, chain and kind of traffic.
 const CHAINS: [(&str, &str, AcceptedTraffic); 6] = [
