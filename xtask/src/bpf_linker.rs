@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result, bail};
 
 use crate::toolchain::Toolchain;
 use crate::workspace::Workspace;
-use crate::{command, setup, ui};
+use crate::{apt, command, ui, user};
 
 /// The `bpf-linker` release that is known to work. If the compiler's LLVM is outside
 /// [`SUPPORTED_LLVM_VERSIONS`], the newest release is built instead.
@@ -30,7 +30,7 @@ pub fn ensure(workspace: &Workspace, rust: &Toolchain) -> Result<PathBuf> {
     let prefix = llvm_prefix(llvm);
     if !has_llvm(llvm) {
         let _lock = workspace.lock()?;
-        setup::install(&[&[&format!("llvm-{llvm}-dev")]]).with_context(|| {
+        apt::install(&[&[&format!("llvm-{llvm}-dev")]]).with_context(|| {
             format!(
                 "building bpf-linker for LLVM {llvm} requires {}",
                 prefix.display()
@@ -57,7 +57,7 @@ pub fn check_obtainable(workspace: &Workspace, llvm: u32) -> Result<()> {
     let package = format!("llvm-{llvm}-dev");
     if find_existing(workspace, llvm).is_some()
         || has_llvm(llvm)
-        || (setup::is_root() && setup::has_candidate(&package))
+        || (user::is_root() && apt::has_candidate(&package))
     {
         return Ok(());
     }

@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, bail};
 
 use crate::vm::{self, Guest, Job};
 use crate::workspace::Workspace;
-use crate::{bpf, build, command, ipsec, setup, ui};
+use crate::{bpf, build, command, ipsec, tools, ui, user};
 
 /// The name of the example in the `tests` crate that implements the demo.
 const DEMO_EXAMPLE: &str = "overlay-demo";
@@ -41,8 +41,8 @@ pub struct Arguments {
 pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
     // Defer this error, so that a non-root user sees the missing tools and the need for root in one
     // message.
-    let tools = setup::ensure(workspace, &setup::demo_tools());
-    if !setup::is_root() {
+    let tools = tools::ensure(workspace, &tools::demo_tools());
+    if !user::is_root() {
         bail!(
             "{}the demo needs root to create network namespaces: run `sudo -E env PATH=\"$PATH\" cargo xtask demo`",
             tools

@@ -6,7 +6,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result, bail};
 
 use crate::workspace::Workspace;
-use crate::{build, command, setup};
+use crate::{build, command, user};
 
 /// Arguments of `load`.
 #[derive(Debug, clap::Args)]
@@ -68,7 +68,7 @@ pub fn unload(workspace: &Workspace) -> Result<()> {
 }
 
 fn require_root(action: &str) -> Result<()> {
-    if !setup::is_root() {
+    if !user::is_root() {
         bail!(
             "{action} requires root: run this command as root, or try it in a VM with `cargo xtask \
              vm`"

@@ -1,6 +1,7 @@
 //! The project's development tool, `cargo xtask`. It installs dependencies, builds, tests,
 //! benchmarks and packages the product, and runs the test VMs.
 
+mod apt;
 mod bench;
 mod bpf;
 mod bpf_linker;
@@ -28,7 +29,9 @@ mod store;
 mod table;
 mod test;
 mod toolchain;
+mod tools;
 mod ui;
+mod user;
 mod verify;
 mod vm;
 mod workspace;

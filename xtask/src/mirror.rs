@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, bail};
 
-use crate::{command, setup};
+use crate::{apt, command, user};
 
 /// The keyring to use if the machine's apt source does not specify a signing key.
 const DEBIAN_KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
@@ -88,8 +88,8 @@ fn source_and_key() -> Result<(AptSource, Option<String>)> {
     }
     let source = match AptSource::detect() {
         // Container images ship without apt package lists, so fetch the lists and retry.
-        Err(_) if setup::is_root() => {
-            setup::apt_update()?;
+        Err(_) if user::is_root() => {
+            apt::apt_update()?;
             AptSource::detect()?
         }
         source => source?,
@@ -262,7 +262,7 @@ impl PrivateApt {
         for option in &self.options {
             apt.args(["-o", option]);
         }
-        if setup::is_root() {
+        if user::is_root() {
             // apt's unprivileged download user may not have access to the download directory.
             apt.args(["-o", "APT::Sandbox::User=root"]);
         }

@@ -9,7 +9,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result, bail};
 
 use crate::workspace::Workspace;
-use crate::{bpf_linker, command, setup, ui};
+use crate::{apt, bpf_linker, command, ui};
 
 /// The oldest compiler that can build the workspace. Must match `rust-version` in the root
 /// `Cargo.toml`.
@@ -83,7 +83,7 @@ pub fn ensure(workspace: &Workspace) -> Result<Toolchain> {
     let remedy = "install one of the following:\n  - the rust-src component (`rustup component add \
          rust-src`) and a bpf-linker that uses the same LLVM version as that toolchain\n  - the \
          Debian packages rustc-web and rust-web-src";
-    setup::install(DEBIAN_PACKAGES).with_context(|| {
+    apt::install(DEBIAN_PACKAGES).with_context(|| {
         format!(
             "building BPF programs requires a Rust toolchain with the standard library source; \
              {remedy}"
@@ -101,7 +101,7 @@ pub fn ensure(workspace: &Workspace) -> Result<Toolchain> {
             "{}; checking for a newer toolchain",
             rejected.join("; ")
         ));
-        setup::upgrade(DEBIAN_PACKAGES).context(remedy)?;
+        apt::upgrade(DEBIAN_PACKAGES).context(remedy)?;
         found = debian(&mut rejected);
     }
     drop(lock);

@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, bail};
 
 use crate::vm::{self, Guest, Job, Stream};
 use crate::workspace::Workspace;
-use crate::{build, command, setup, table, ui};
+use crate::{build, command, table, ui, user};
 
 /// Arguments of `verify`.
 #[derive(Debug, clap::Args)]
@@ -64,7 +64,7 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
         ]
     };
     let mut columns = Vec::new();
-    if setup::is_root() && !vm_only {
+    if user::is_root() && !vm_only {
         let [program, arguments @ ..] = argv(&overlay);
         let release = command::capture(Command::new("uname").arg("-r"))?;
         ui::step(format_args!("verifying on Linux {}", release.trim()));

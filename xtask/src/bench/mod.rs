@@ -25,7 +25,7 @@ use self::detail::Detail;
 use self::results::BenchResults;
 use self::setting::Setting;
 use crate::workspace::{Workspace, write_if_changed};
-use crate::{build, command, setup, ui, vm};
+use crate::{build, command, tools, ui, user, vm};
 
 /// Arguments of `bench`.
 #[derive(Debug, clap::Args)]
@@ -74,14 +74,14 @@ const QUICK_COMPETITORS: [&str; 3] = ["ours", "docker", "kernel"];
 
 /// Runs the selected benchmarks, prints the result tables and writes the report files.
 pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
-    if !setup::is_root() {
+    if !user::is_root() {
         bail!(
             "the benchmark needs root to create network namespaces: run `sudo -E env \
              PATH=\"$PATH\" cargo xtask bench`"
         );
     }
-    setup::ensure(workspace, setup::NETWORK_TOOLS)?;
-    setup::ensure(workspace, setup::BENCH_TOOLS)?;
+    tools::ensure(workspace, tools::NETWORK_TOOLS)?;
+    tools::ensure(workspace, tools::BENCH_TOOLS)?;
     let overlay = build::run(workspace, arguments.build)?;
     let bench = build::example(workspace, "overlay-bench", arguments.build.release)?;
 

@@ -22,21 +22,21 @@ pub use self::release::Release;
 pub use self::target::Target;
 use self::tree::{InstallTree, Sources};
 use crate::workspace::{Workspace, create_dir_atomically};
-use crate::{command, setup, ui};
+use crate::{command, tools, ui};
 
 /// The tools, other than cargo, that are needed to build the packages.
-pub const TOOLS: &[setup::Tool] = &[
-    setup::Tool {
+pub const TOOLS: &[tools::Tool] = &[
+    tools::Tool {
         probe: &["dpkg-deb"],
         packages: &["dpkg"],
         purpose: "builds the Debian package",
     },
-    setup::Tool {
+    tools::Tool {
         probe: &["strip"],
         packages: &["binutils"],
         purpose: "strips debug information from the binaries",
     },
-    setup::Tool {
+    tools::Tool {
         probe: &["gzip"],
         packages: &["gzip"],
         purpose: "compresses the manual pages and the archive",
@@ -72,7 +72,7 @@ pub enum Compression {
 
 /// Runs `cargo xtask dist`.
 pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
-    setup::ensure(workspace, TOOLS)?;
+    tools::ensure(workspace, TOOLS)?;
     let native = Target::native()?;
     let target = arguments.target.unwrap_or(native);
     let release = Release::from_git(workspace)?;
@@ -149,7 +149,7 @@ fn collect_test_files(
     programs: &Path,
     configuration: Option<Vec<u8>>,
 ) -> Result<InstallTree> {
-    setup::ensure(workspace, TOOLS)?;
+    tools::ensure(workspace, TOOLS)?;
     let programs = binaries::copy_stripped(workspace, programs)?;
     let sources = Sources {
         programs: &programs,

@@ -6,7 +6,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result, bail};
 
 use crate::workspace::Workspace;
-use crate::{command, setup, ui};
+use crate::{command, tools, ui};
 
 /// A CPU architecture for which packages can be built.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -18,25 +18,25 @@ pub enum Target {
 }
 
 /// The C toolchain for cross-compiling to x86_64.
-const CROSS_X86_64: &[setup::Tool] = &[
-    setup::Tool {
+const CROSS_X86_64: &[tools::Tool] = &[
+    tools::Tool {
         probe: &["x86_64-linux-gnu-gcc"],
         packages: &["gcc-x86-64-linux-gnu"],
         purpose: "compiles and links for x86_64",
     },
-    setup::Tool {
+    tools::Tool {
         probe: &["/usr/x86_64-linux-gnu/include/stdio.h"],
         packages: &["libc6-dev-amd64-cross"],
         purpose: "provides the C library for x86_64",
     },
 ];
-const CROSS_AARCH64: &[setup::Tool] = &[
-    setup::Tool {
+const CROSS_AARCH64: &[tools::Tool] = &[
+    tools::Tool {
         probe: &["aarch64-linux-gnu-gcc"],
         packages: &["gcc-aarch64-linux-gnu"],
         purpose: "compiles and links for aarch64",
     },
-    setup::Tool {
+    tools::Tool {
         probe: &["/usr/aarch64-linux-gnu/include/stdio.h"],
         packages: &["libc6-dev-arm64-cross"],
         purpose: "provides the C library for aarch64",
@@ -92,7 +92,7 @@ impl Target {
             Self::X86_64 => (CROSS_X86_64, "X86_64"),
             Self::Aarch64 => (CROSS_AARCH64, "AARCH64"),
         };
-        setup::ensure(workspace, tools)?;
+        tools::ensure(workspace, tools)?;
         self.ensure_rust_std()?;
         cargo.env(
             format!("CARGO_TARGET_{linker}_UNKNOWN_LINUX_GNU_LINKER"),

@@ -16,7 +16,7 @@ use sha2::{Digest as _, Sha256};
 
 use self::list::Target;
 use self::log::Report;
-use crate::setup::{self, Tool};
+use crate::tools::{self, Tool};
 use crate::workspace::Workspace;
 use crate::{command, table, ui};
 
@@ -66,7 +66,7 @@ struct Run {
 /// Returns the exit status, which is 1 if a target failed.
 pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
     let targets = list::select(arguments.target.as_deref())?;
-    setup::ensure(workspace, TOOLS)?;
+    tools::ensure(workspace, TOOLS)?;
     let program = program::build(workspace)?;
     let time = Duration::from_secs_f64(arguments.minutes * 60.0);
     let workers = thread::available_parallelism().map_or(1, usize::from);

@@ -12,13 +12,13 @@ use serde_json::json;
 use crate::dist::Target;
 use crate::image::OciImage;
 use crate::workspace::Workspace;
-use crate::{command, mirror, rootfs, setup, ui};
+use crate::{command, mirror, rootfs, tools, ui};
 
 const DEBIAN_SUITE: &str = "bookworm";
 /// Part of the cache key. Increment it whenever the output of [`build`] changes.
 const RECIPE_VERSION: &str = "1";
 
-const TOOLS: &[setup::Tool] = &[setup::Tool {
+const TOOLS: &[tools::Tool] = &[tools::Tool {
     probe: &["dpkg-source"],
     packages: &["dpkg-dev"],
     purpose: "unpacks the source of the Kubernetes test suite",
@@ -47,7 +47,7 @@ pub fn build(workspace: &Workspace) -> Result<PathBuf> {
     workspace
         .store
         .get_or_create("kubernetes-suite", &[RECIPE_VERSION], |entry| {
-            setup::ensure(workspace, TOOLS)?;
+            tools::ensure(workspace, TOOLS)?;
             let _timed = ui::timed("building the Kubernetes test suite (first run only)");
             let scratch = entry.join("scratch");
             let source = scratch.join("src/k8s.io/kubernetes");

@@ -4,6 +4,7 @@
 mod binaries;
 mod change;
 mod cpu_load;
+mod downloads;
 mod environments;
 mod history;
 mod host;
@@ -34,10 +35,10 @@ use std::time::Duration;
 use anyhow::{Result, anyhow, bail};
 
 use self::cpu_load::CpuLoad;
+pub use self::downloads::fetch_for_tests;
 use self::environments::{HostCapabilities, KernelMatrix, TestEnvironment, counts_instructions};
 use self::history::{LastRun, TestHistory};
 use self::order::Keywords;
-pub use self::packages::debian_rootfs;
 use self::reporter::Reporter;
 use self::skipped::{SkipReason, Skipped};
 use self::stopwatch::Stopwatch;
@@ -46,7 +47,7 @@ use self::targets::{Selection, TESTS_CRATE, TestTarget};
 use self::task::Task;
 use crate::workspace::Workspace;
 use crate::{
-    bpf, command, conda, deno, docker, kubernetes, previous_release, promtool, setup, ui, vm,
+    bpf, command, conda, deno, docker, kubernetes, previous_release, promtool, tools, ui, user, vm,
 };
 
 /// The test module that needs the BPF object with logging enabled.
@@ -199,10 +200,10 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
     if targets.is_empty() {
         bail!("no test name contains `{}`", filter.unwrap_or_default());
     }
-    let root = setup::is_root();
+    let root = user::is_root();
     if root && targets.iter().any(|target| target.package == TESTS_CRATE) {
         // Install the tools before the IPsec check, which runs `ip`.
-        setup::ensure(workspace, setup::NETWORK_TOOLS)?;
+        tools::ensure(workspace, tools::NETWORK_TOOLS)?;
     }
     let host = HostCapabilities::detect(root);
     let unbuilt = unbuilt_kernels(workspace)?;
@@ -240,7 +241,7 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
     let binaries = if is_full_run {
         // Download the test dependencies while the tests compile.
         thread::scope(|scope| {
-            let fetched = scope.spawn(|| setup::fetch_for_tests(workspace));
+            let fetched = scope.spawn(|| fetch_for_tests(workspace));
             let built = binaries::build_all(workspace, &targets)?;
             fetched
                 .join()
@@ -380,7 +381,7 @@ fn prepare_context(
         dependencies.push((promtool::PATH_ENV, promtool::fetch(workspace)?));
     }
     if is_selected(&[WEB_UI_MODULE]) {
-        setup::ensure(workspace, setup::BROWSER_TOOLS)?;
+        tools::ensure(workspace, tools::BROWSER_TOOLS)?;
         if conda::is_available() {
             dependencies.push((deno::PATH_ENV, deno::fetch(workspace)?));
         }

@@ -9,14 +9,14 @@ use anyhow::{Context as _, Result};
 
 use crate::dist::{self, Release};
 use crate::workspace::{Workspace, create_dir_atomically};
-use crate::{command, mirror, previous_release, setup, ui};
+use crate::{command, mirror, previous_release, tools, ui};
 
 const SUITE: &str = "bookworm";
 
 /// Part of the cache key. Increment it whenever the output of [`debian_rootfs`] changes.
 const RECIPE_VERSION: &str = "1";
 
-const TOOLS: &[setup::Tool] = &[setup::Tool {
+const TOOLS: &[tools::Tool] = &[tools::Tool {
     probe: &["mmdebstrap"],
     packages: &["mmdebstrap"],
     purpose: "installs a Debian system for the package tests",
@@ -60,7 +60,7 @@ pub fn prepare(
 /// Returns a Debian root file system with the package's dependencies installed. It is created in
 /// the shared cache on first use.
 pub fn debian_rootfs(workspace: &Workspace) -> Result<PathBuf> {
-    setup::ensure(workspace, TOOLS)?;
+    tools::ensure(workspace, TOOLS)?;
     workspace
         .store
         .get_or_create("debian", &[RECIPE_VERSION, SUITE], |entry| {

@@ -18,7 +18,7 @@ use super::stream::{MarkerScanner, OutputChunk};
 use super::{Flavour, Options, user_mode};
 use crate::command::quote;
 use crate::workspace::Workspace;
-use crate::{setup, ui};
+use crate::{tools, ui};
 
 /// Maximum time for a guest to boot. An emulated boot on a busy machine takes about a tenth of
 /// this.
@@ -93,7 +93,7 @@ impl Guest {
         terminal: bool,
     ) -> Result<Self> {
         let preparing = PREPARE_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
-        setup::ensure(workspace, options.flavour.required_tools())?;
+        tools::ensure(workspace, options.flavour.required_tools())?;
         let shares = options.shares.iter().map(|path| {
             path.canonicalize()
                 .with_context(|| format!("failed to share {}", path.display()))

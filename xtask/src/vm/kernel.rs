@@ -9,7 +9,7 @@ use std::sync::OnceLock;
 use anyhow::{Context as _, Result, bail};
 
 use crate::workspace::{Workspace, write_if_changed};
-use crate::{command, mirror, setup, ui};
+use crate::{command, mirror, tools, ui};
 
 /// A kernel version that a guest can run. The versions cover the oldest supported kernel, the
 /// current stable Debian kernel, and the next Debian kernel.
@@ -94,7 +94,7 @@ pub fn fetch(workspace: &Workspace, kernel: Kernel) -> Result<KernelImage> {
              `cargo xtask vm --user-mode`, or select only tests that run in user-mode Linux"
         );
     }
-    setup::ensure(workspace, setup::QEMU_TOOLS)?;
+    tools::ensure(workspace, tools::QEMU_TOOLS)?;
     let newest = match kernel {
         Kernel::Newest => newest_version(workspace, PACKAGE)?,
         _ => String::new(),
@@ -201,10 +201,10 @@ pub enum Flavour {
 
 impl Flavour {
     /// Returns the host tools that are needed to run a guest of this flavour.
-    pub fn required_tools(self) -> &'static [setup::Tool] {
+    pub fn required_tools(self) -> &'static [tools::Tool] {
         match self {
-            Self::Debian => setup::QEMU_TOOLS,
-            Self::UserMode => setup::USER_MODE_TOOLS,
+            Self::Debian => tools::QEMU_TOOLS,
+            Self::UserMode => tools::USER_MODE_TOOLS,
         }
     }
 }

@@ -21,7 +21,7 @@ use super::guest::BootingGuest;
 use super::kernel::{self, KernelImage};
 use super::mount::Mount;
 use super::process::{Channels, ConsoleOptions, GuestProcess, command_with_pdeathsig, socket_pair};
-use crate::setup;
+use crate::user;
 use crate::workspace::Workspace;
 
 /// The inputs for QEMU's command line, in addition to the guest's [`Options`].
@@ -44,7 +44,7 @@ pub fn start(
     channels: Channels,
     display: ConsoleOptions,
 ) -> Result<BootingGuest> {
-    if !setup::is_root() {
+    if !user::is_root() {
         bail!(
             "the test VM requires root because it shares this machine's files through virtiofsd: \
              run this command as root"

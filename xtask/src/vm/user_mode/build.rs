@@ -12,7 +12,7 @@ use super::prebuilt::PrebuiltDir;
 use super::recipe::Recipe;
 use crate::vm::{Kernel, KernelChoice};
 use crate::workspace::{Workspace, create_dir_atomically};
-use crate::{command, mirror, setup, ui};
+use crate::{command, mirror, tools, ui};
 
 /// Arguments of `kernel`.
 #[derive(Debug, clap::Args)]
@@ -55,7 +55,7 @@ pub fn compile(
     recipe: &Recipe,
     entry: &Path,
 ) -> Result<String> {
-    setup::ensure(workspace, setup::KERNEL_BUILD_TOOLS)?;
+    tools::ensure(workspace, tools::KERNEL_BUILD_TOOLS)?;
     let _timed = ui::timed(format_args!(
         "building user-mode Linux {kernel} into the cache (about seven minutes on two cores, twice that with KASAN)"
     ));

@@ -13,7 +13,7 @@ use super::prebuilt::{PREBUILT_DIR_ENV, PrebuiltDir, PrebuiltError};
 use super::recipe::Recipe;
 use crate::vm::Kernel;
 use crate::workspace::Workspace;
-use crate::{mirror, setup, ui};
+use crate::{mirror, tools, ui};
 
 /// Name of the kernel's executable in a cache entry and in an archive.
 pub const KERNEL_FILE: &str = "linux";
@@ -65,7 +65,7 @@ pub fn ensure(workspace: &Workspace, kernel: Kernel) -> Result<PathBuf> {
     let recipe = Recipe::read(&workspace.root, kernel)?;
     let fill = |entry: &Path| match find_prebuilt(kernel, &recipe)? {
         Some(prebuilt) => {
-            setup::ensure(workspace, setup::USER_MODE_TOOLS)?;
+            tools::ensure(workspace, tools::USER_MODE_TOOLS)?;
             prebuilt.unpack(kernel, entry)
         }
         None => compile(workspace, kernel, &recipe, entry),

@@ -1,0 +1,453 @@
+//! Lists the external tools that xtask needs, and installs the Debian packages that provide them.
+//!
+//! Installation requires root on Debian. Otherwise, the error lists each missing tool and its
+//! package.
+
+use std::path::Path;
+
+use anyhow::{Context as _, Result, bail};
+
+use crate::workspace::Workspace;
+use crate::{apt, command};
+
+/// An external program or file that an xtask command needs.
+#[derive(Debug, Clone, Copy)]
+pub struct Tool {
+    /// Program names or absolute paths. The tool counts as installed if any of them exists.
+    pub probe: &'static [&'static str],
+    /// Alternative Debian packages that provide the tool. The first one that apt can find is
+    /// installed.
+    pub packages: &'static [&'static str],
+    /// The reason why the tool is needed, shown in the error message if it is missing.
+    pub purpose: &'static str,
+}
+
+/// The tools needed to boot a guest in QEMU.
+pub const QEMU_TOOLS: &[Tool] = &[
+    Tool {
+        probe: &["qemu-system-x86_64"],
+        packages: &["qemu-system-x86"],
+        purpose: "runs the test VM",
+    },
+    Tool {
+        probe: &["/usr/lib/qemu/virtiofsd", "/usr/libexec/virtiofsd"],
+        packages: &["virtiofsd", "qemu-system-common"],
+        purpose: "shares this machine's files with the test VM",
+    },
+    Tool {
+        probe: &["depmod"],
+        packages: &["kmod"],
+        purpose: "loads kernel modules in the test VM",
+    },
+    Tool {
+        probe: &["mount"],
+        packages: &["mount"],
+        purpose: "mounts this machine's files in the test VM",
+    },
+    Tool {
+        probe: &["setpriv"],
+        packages: &["util-linux"],
+        purpose: "stops the test VM when xtask exits",
+    },
+];
+
+/// The tools needed to boot a guest in user-mode Linux.
+pub const USER_MODE_TOOLS: &[Tool] = &[
+    Tool {
+        probe: &["xz"],
+        packages: &["xz-utils"],
+        purpose: "unpacks the user-mode kernels",
+    },
+    Tool {
+        probe: &["unshare"],
+        packages: &["util-linux"],
+        purpose: "stops all of a guest's processes when the guest exits",
+    },
+    Tool {
+        probe: &["mount"],
+        packages: &["mount"],
+        purpose: "mounts this machine's files in the guest",
+    },
+    Tool {
+        probe: &["setpriv"],
+        packages: &["util-linux"],
+        purpose: "stops the guest when xtask exits",
+    },
+];
+
+/// The tools needed to build a user-mode Linux kernel.
+pub const KERNEL_BUILD_TOOLS: &[Tool] = &[
+    Tool {
+        probe: &["gcc"],
+        packages: &["gcc"],
+        purpose: "compiles the kernel",
+    },
+    Tool {
+        probe: &["make"],
+        packages: &["make"],
+        purpose: "builds the kernel",
+    },
+    Tool {
+        probe: &["patch"],
+        packages: &["patch"],
+        purpose: "patches the kernel source",
+    },
+    Tool {
+        probe: &["flex"],
+        packages: &["flex"],
+        purpose: "builds the kernel's configuration parser",
+    },
+    Tool {
+        probe: &["bison"],
+        packages: &["bison"],
+        purpose: "builds the kernel's configuration parser",
+    },
+    Tool {
+        probe: &["bc"],
+        packages: &["bc"],
+        purpose: "computes constants during the kernel build",
+    },
+    Tool {
+        probe: &["depmod"],
+        packages: &["kmod"],
+        purpose: "indexes the kernel's modules",
+    },
+    Tool {
+        probe: &["pahole"],
+        packages: &["dwarves"],
+        purpose: "generates the kernel's BTF",
+    },
+    Tool {
+        probe: &["/usr/include/libelf.h"],
+        packages: &["libelf-dev"],
+        purpose: "lets the kernel build read ELF files and BTF",
+    },
+    Tool {
+        probe: &["xz"],
+        packages: &["xz-utils"],
+        purpose: "compresses the kernel",
+    },
+];
+
+/// The tools that the kernel tests, the demo and the benchmarks run.
+pub const NETWORK_TOOLS: &[Tool] = &[
+    Tool {
+        probe: &["mount", "umount"],
+        packages: &["mount"],
+        purpose: "mounts small file systems for tests",
+    },
+    Tool {
+        probe: &["ip"],
+        packages: &["iproute2"],
+        purpose: "configures interfaces, network namespaces and XFRM",
+    },
+    Tool {
+        probe: &["tc"],
+        packages: &["iproute2"],
+        purpose: "configures TC filters on test interfaces",
+    },
+    Tool {
+        probe: &["bridge"],
+        packages: &["iproute2"],
+        purpose: "configures standard Linux VXLAN peers for tests",
+    },
+    Tool {
+        probe: &["ss"],
+        packages: &["iproute2"],
+        purpose: "waits for listening sockets",
+    },
+    Tool {
+        probe: &["nstat"],
+        packages: &["iproute2"],
+        purpose: "counts TCP retransmissions",
+    },
+    Tool {
+        probe: &["script"],
+        packages: &["bsdutils"],
+        purpose: "provides a terminal for tests of `overlay top`",
+    },
+    Tool {
+        probe: &["nsenter"],
+        packages: &["util-linux"],
+        purpose: "runs programs in namespaces",
+    },
+    Tool {
+        probe: &["unshare"],
+        packages: &["util-linux"],
+        purpose: "creates namespaces for the kernel tests",
+    },
+    Tool {
+        probe: &["setpriv"],
+        packages: &["util-linux"],
+        purpose: "stops tests when xtask exits",
+    },
+    Tool {
+        probe: &["sysctl"],
+        packages: &["procps"],
+        purpose: "reads kernel settings before and after a test",
+    },
+    Tool {
+        probe: &["modprobe"],
+        packages: &["kmod"],
+        purpose: "loads the kernel modules that the data plane needs",
+    },
+    Tool {
+        probe: &["rmmod"],
+        packages: &["kmod"],
+        purpose: "unloads kernel modules to test hosts that lack them",
+    },
+    Tool {
+        probe: &["nft"],
+        packages: &["nftables"],
+        purpose: "configures firewall rules for tests",
+    },
+    Tool {
+        probe: &[
+            "ip6tables-legacy-restore",
+            "iptables-nft-restore",
+            "ip6tables-legacy",
+            "iptables-nft",
+            "iptables-legacy",
+        ],
+        packages: &["iptables"],
+        purpose: "tests hosts whose firewall uses iptables",
+    },
+    Tool {
+        probe: &["ipvsadm"],
+        packages: &["ipvsadm"],
+        purpose: "provides a baseline for the load balancing benchmarks",
+    },
+    Tool {
+        probe: &["iptables-restore"],
+        packages: &["iptables"],
+        purpose: "provides a baseline for the load balancing benchmarks",
+    },
+    Tool {
+        probe: &["ethtool"],
+        packages: &["ethtool"],
+        purpose: "configures offloads on test interfaces",
+    },
+    Tool {
+        probe: &["tcpdump"],
+        packages: &["tcpdump"],
+        purpose: "captures underlay traffic",
+    },
+    Tool {
+        probe: &["iperf3"],
+        packages: &["iperf3"],
+        purpose: "generates test traffic",
+    },
+    Tool {
+        probe: &["ping"],
+        packages: &["iputils-ping"],
+        purpose: "generates test traffic",
+    },
+    Tool {
+        probe: &["faketime"],
+        packages: &["faketime"],
+        purpose: "sets the clock to the date on which a stored test cluster was created",
+    },
+    Tool {
+        probe: &["networkctl"],
+        packages: &["systemd"],
+        purpose: "tests that systemd-networkd does not delete the agent's routes",
+    },
+    Tool {
+        probe: &["bpftool"],
+        packages: &["bpftool"],
+        purpose: "inspects BPF programs and maps",
+    },
+];
+
+/// The tools needed by the web UI tests.
+pub const BROWSER_TOOLS: &[Tool] = &[
+    Tool {
+        probe: &["chromium", "chromium-browser"],
+        packages: &["chromium"],
+        purpose: "runs the web UI in tests",
+    },
+    Tool {
+        probe: &["chromedriver"],
+        packages: &["chromium-driver"],
+        purpose: "controls the browser in web UI tests",
+    },
+];
+
+/// The tools that the benchmark needs to set up its competitors, in addition to [`NETWORK_TOOLS`].
+pub const BENCH_TOOLS: &[Tool] = &[
+    Tool {
+        probe: &["iptables"],
+        packages: &["iptables"],
+        purpose: "installs the rules of Docker's data path for benchmarks",
+    },
+    Tool {
+        probe: &["wg"],
+        packages: &["wireguard-tools"],
+        purpose: "configures WireGuard keys and peers for benchmarks",
+    },
+];
+
+/// Returns the subset of [`NETWORK_TOOLS`] that the demo needs.
+pub fn demo_tools() -> Vec<Tool> {
+    const ONLY_FOR_TESTS: [&str; 4] = ["faketime", "iptables", "ipvsadm", "systemd"];
+    let tools = NETWORK_TOOLS.iter().copied();
+    tools
+        .filter(|tool| !ONLY_FOR_TESTS.contains(&tool.packages[0]))
+        .collect()
+}
+
+impl Tool {
+    pub fn is_installed(&self) -> bool {
+        self.probe.iter().any(|probe| {
+            if probe.starts_with('/') {
+                Path::new(probe).exists()
+            } else {
+                command::find_program(probe).is_some()
+            }
+        })
+    }
+}
+
+/// Installs any of `tools` that are missing. If that fails, the error lists the missing tools and
+/// how to install them.
+pub fn ensure(workspace: &Workspace, tools: &[Tool]) -> Result<()> {
+    let missing = |tools: &[Tool]| -> Vec<Tool> {
+        tools
+            .iter()
+            .copied()
+            .filter(|t| !t.is_installed())
+            .collect()
+    };
+    if missing(tools).is_empty() {
+        return Ok(());
+    }
+    let _lock = workspace.lock()?;
+    // Another xtask may have installed them while we waited for the lock.
+    let to_install = missing(tools);
+    if to_install.is_empty() {
+        return Ok(());
+    }
+    let alternatives: Vec<&[&str]> = to_install.iter().map(|tool| tool.packages).collect();
+    apt::install(&alternatives).with_context(|| {
+        let list: Vec<String> = to_install
+            .iter()
+            .map(|tool| {
+                format!(
+                    "  {} — {} (Debian: {})",
+                    tool.probe.join(" or "),
+                    tool.purpose,
+                    tool.packages.join(" or ")
+                )
+            })
+            .collect();
+        format!(
+            "the following required tools are missing:\n{}\ncannot install them automatically",
+            list.join("\n")
+        )
+    })?;
+    if let Some(tool) = missing(&to_install).first() {
+        bail!(
+            "installed the package {}, but still cannot find {}",
+            tool.packages.join(" or "),
+            tool.probe.join(" or ")
+        );
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::path::{Path, PathBuf};
+
+    use super::*;
+
+    /// Names that need no entry in the tool lists:
+    ///
+    /// - Programs that every Debian system has. coreutils, bash, dpkg, grep, tar and gzip are
+    ///   essential packages.
+    /// - Subcommands of `overlay`, which tests pass to methods that also match [`CALL_PATTERNS`].
+    /// - `systemd-analyze` and `systemctl`, which are used only if they are installed.
+    const IGNORED_PROGRAMS: &[&str] = &[
+        "apt-get",
+        "bash",
+        "cat",
+        "chroot",
+        "chmod",
+        "find",
+        "grep",
+        "systemctl",
+        "dpkg",
+        "getent",
+        "sh",
+        "sleep",
+        "tar",
+        "timeout",
+        "apply",
+        "watch",
+        "systemd-analyze",
+    ];
+
+    /// Source fragments that precede the name of an external program in the tests, the demo and the
+    /// agent.
+    const CALL_PATTERNS: &[&str] = &[
+        "Command::new(",
+        "run(",
+        "run_args(",
+        "run_checked(",
+        "command(",
+    ];
+
+    fn collect_sources(directory: &Path, found: &mut Vec<PathBuf>) {
+        for entry in fs::read_dir(directory).expect("the directory exists") {
+            let path = entry.expect("an entry").path();
+            if path.is_dir() {
+                collect_sources(&path, found);
+            } else if path.extension().is_some_and(|e| e == "rs") {
+                found.push(path);
+            }
+        }
+    }
+
+    /// Returns the program names in the source `text`: string literals that directly follow one of
+    /// [`CALL_PATTERNS`].
+    fn invoked_programs(text: &str) -> impl Iterator<Item = &str> {
+        CALL_PATTERNS
+            .iter()
+            .flat_map(|call| text.split(call).skip(1))
+            .filter_map(|rest| rest.trim_start().strip_prefix('"')?.split('"').next())
+            .filter(|word| !word.is_empty() && !word.starts_with('-'))
+            .filter(|word| word.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-'))
+    }
+
+    #[test]
+    fn tool_lists_cover_every_invoked_program() {
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+        let mut files = Vec::new();
+        for directory in ["tests/src", "tests/tests", "overlay-agent/src"] {
+            collect_sources(&root.join(directory), &mut files);
+        }
+        let mut seen = 0;
+        for file in files {
+            let text = fs::read_to_string(&file).expect("UTF-8");
+            for program in invoked_programs(&text) {
+                let mut tools = NETWORK_TOOLS.iter().chain(BENCH_TOOLS).chain(BROWSER_TOOLS);
+                let known = tools.any(|tool| tool.probe.contains(&program))
+                    || IGNORED_PROGRAMS.contains(&program);
+                assert!(
+                    known,
+                    "{} runs `{program}`, which is missing from NETWORK_TOOLS, BENCH_TOOLS and BROWSER_TOOLS",
+                    file.display()
+                );
+                seen += 1;
+            }
+        }
+        assert!(seen > 40, "only {seen} calls found: check CALL_PATTERNS");
+    }
+
+    #[test]
+    fn scan_for_invoked_programs_spans_lines_and_skips_paths() {
+        let text = "succeed(\n    \"ping\", \"-c 1\"); Command::new(\"/bin/x\"); x.run(name)";
+        assert_eq!(invoked_programs(text).collect::<Vec<_>>(), ["ping"]);
+    }
+}
