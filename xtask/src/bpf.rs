@@ -7,9 +7,10 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result};
 
+use crate::atomic::write_if_changed;
 use crate::bpf_object::{self, Provenance};
 use crate::toolchain::Toolchain;
-use crate::workspace::{Workspace, write_if_changed};
+use crate::workspace::Workspace;
 use crate::{bpf_linker, command, toolchain, ui};
 
 /// Builds the BPF object at the path where the agent's build script looks for it.

@@ -8,7 +8,8 @@ use std::time::SystemTime;
 use anyhow::{Context as _, Result, ensure};
 use serde::{Deserialize, Serialize};
 
-use crate::workspace::{Workspace, write_if_changed};
+use crate::atomic::write_if_changed;
+use crate::workspace::Workspace;
 use crate::{store, ui};
 
 /// The inputs of a BPF object's build. Identical inputs produce an identical object.

@@ -2,6 +2,7 @@
 //! benchmarks and packages the product, and runs the test VMs.
 
 mod apt;
+mod atomic;
 mod bench;
 mod bpf;
 mod bpf_linker;

@@ -10,7 +10,8 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result};
 
-use crate::workspace::{Workspace, create_dir_atomically};
+use crate::atomic::create_dir_atomically;
+use crate::workspace::Workspace;
 use crate::{bpf_object, command, ui};
 
 /// The binaries of the previous release that are cached.

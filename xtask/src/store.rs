@@ -12,8 +12,8 @@ use anyhow::{Context as _, Result};
 use data_encoding::HEXLOWER;
 use sha2::{Digest as _, Sha256};
 
+use crate::atomic::create_dir_atomically;
 use crate::ui;
-use crate::workspace::create_dir_atomically;
 
 /// Entries that have been unused for this long are removed when a new entry of the same kind is
 /// created.

@@ -24,7 +24,8 @@ use self::collect::Collector;
 use self::detail::Detail;
 use self::results::BenchResults;
 use self::setting::Setting;
-use crate::workspace::{Workspace, write_if_changed};
+use crate::atomic::write_if_changed;
+use crate::workspace::Workspace;
 use crate::{build, command, tools, ui, user, vm};
 
 /// Arguments of `bench`.

@@ -7,7 +7,8 @@ use anyhow::{Context as _, Result};
 
 use super::target::Target;
 use super::tree::{KUBERNETES_AGENT, PLUGIN, PROGRAMS};
-use crate::workspace::{Workspace, create_dir_atomically};
+use crate::atomic::create_dir_atomically;
+use crate::workspace::Workspace;
 use crate::{bpf, build, command, ui};
 
 /// The cargo profile for packaged binaries, defined in the root `Cargo.toml`.

@@ -9,9 +9,10 @@ use serde_json::json;
 
 use super::tree::{InstallTree, KUBERNETES_AGENT, PROGRAMS};
 use super::{Release, Target, libraries};
+use crate::atomic::create_dir_atomically;
 use crate::image::OciImage;
 use crate::rootfs;
-use crate::workspace::{Workspace, create_dir_atomically};
+use crate::workspace::Workspace;
 
 const MANIFEST: &str = include_str!("overlay.yaml");
 /// The Debian suites on which the image can be based, oldest first, each with its glibc version.

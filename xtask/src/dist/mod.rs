@@ -21,7 +21,8 @@ use anyhow::{Context as _, Result};
 pub use self::release::Release;
 pub use self::target::Target;
 use self::tree::{InstallTree, Sources};
-use crate::workspace::{Workspace, create_dir_atomically};
+use crate::atomic::create_dir_atomically;
+use crate::workspace::Workspace;
 use crate::{command, tools, ui};
 
 /// The tools, other than cargo, that are needed to build the packages.

@@ -11,8 +11,9 @@ use anyhow::{Context as _, Result};
 use super::release::Release;
 use super::target::Target;
 use super::{crates, licences, sbom};
+use crate::atomic::create_dir_atomically;
 use crate::command;
-use crate::workspace::{Workspace, create_dir_atomically};
+use crate::workspace::Workspace;
 
 /// The installation path of the agent's configuration file, which the administrator may edit.
 pub const CONFIG_PATH: &str = "etc/overlay/overlay-agent.toml";

@@ -8,7 +8,8 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
 
-use crate::workspace::{Workspace, create_dir_atomically};
+use crate::atomic::create_dir_atomically;
+use crate::workspace::Workspace;
 use crate::{build, conda, dist, rootfs, ui};
 
 const NEWEST_VERSION: &str = "1.34.3";

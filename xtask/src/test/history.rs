@@ -8,7 +8,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result};
 
 use super::task::Task;
-use crate::workspace::write_if_changed;
+use crate::atomic::write_if_changed;
 
 /// The duration and result of a task's most recent run.
 #[derive(Debug, Clone, Copy, PartialEq, serde::Serialize, serde::Deserialize)]

@@ -7,8 +7,9 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result};
 
+use crate::atomic::create_dir_atomically;
 use crate::dist::{self, Release};
-use crate::workspace::{Workspace, create_dir_atomically};
+use crate::workspace::Workspace;
 use crate::{command, mirror, previous_release, tools, ui};
 
 const SUITE: &str = "bookworm";

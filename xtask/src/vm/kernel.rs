@@ -8,7 +8,8 @@ use std::sync::OnceLock;
 
 use anyhow::{Context as _, Result, bail};
 
-use crate::workspace::{Workspace, write_if_changed};
+use crate::atomic::write_if_changed;
+use crate::workspace::Workspace;
 use crate::{command, mirror, tools, ui};
 
 /// A kernel version that a guest can run. The versions cover the oldest supported kernel, the

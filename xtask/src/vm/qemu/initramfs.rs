@@ -15,9 +15,9 @@ use anyhow::{Context as _, Result, bail};
 
 use super::fstab;
 use super::modules::ModulesDep;
+use crate::atomic::write_if_changed;
 use crate::command;
 use crate::vm::kernel::KernelImage;
-use crate::workspace::write_if_changed;
 
 /// The scripts and fstab files of the initramfs, as pairs of file name and content.
 const EMBEDDED_FILES: &[(&str, &str)] = &[

@@ -10,8 +10,9 @@ use anyhow::{Context as _, Result};
 use super::cache::{self, KERNEL_FILE, MODULES_DIR};
 use super::prebuilt::PrebuiltDir;
 use super::recipe::Recipe;
+use crate::atomic::create_dir_atomically;
 use crate::vm::{Kernel, KernelChoice};
-use crate::workspace::{Workspace, create_dir_atomically};
+use crate::workspace::Workspace;
 use crate::{command, mirror, tools, ui};
 
 /// Arguments of `kernel`.
