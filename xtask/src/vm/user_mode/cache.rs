@@ -9,18 +9,12 @@ use std::sync::{Mutex, PoisonError};
 use anyhow::{Context as _, Result, bail};
 
 use super::build;
+use super::layout::ORIGIN_FILE;
 use super::prebuilt::{PREBUILT_DIR_ENV, PrebuiltDir, PrebuiltError};
 use super::recipe::Recipe;
 use crate::vm::Kernel;
 use crate::workspace::Workspace;
 use crate::{mirror, tools, ui};
-
-/// Name of the kernel's executable in a cache entry and in an archive.
-pub const KERNEL_FILE: &str = "linux";
-/// Name of the directory with the kernel's modules.
-pub const MODULES_DIR: &str = "modules";
-/// Name of the file in a cache entry that records the source package and the recipe's hash.
-pub const ORIGIN_FILE: &str = "origin";
 
 /// Whether [`ensure`] can return `kernel` without building it.
 pub fn is_available(workspace: &Workspace, kernel: Kernel) -> Result<bool> {

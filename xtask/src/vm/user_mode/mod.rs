@@ -3,6 +3,8 @@
 
 mod build;
 mod cache;
+mod cli;
+mod layout;
 mod prebuilt;
 mod recipe;
 
@@ -14,9 +16,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context as _, Result, bail};
 
-pub use self::build::{Arguments, build};
-use self::cache::{KERNEL_FILE, MODULES_DIR};
 pub use self::cache::{ensure, is_available, update};
+pub use self::cli::{Arguments, build};
+use self::layout::{KERNEL_FILE, MODULES_DIR};
 use super::guest::BootingGuest;
 use super::mount::Mount;
 use super::process::{Channels, ConsoleOptions, GuestProcess, command_with_pdeathsig, socket_pair};

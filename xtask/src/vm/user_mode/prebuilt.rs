@@ -10,7 +10,7 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::cache::{KERNEL_FILE, MODULES_DIR, ORIGIN_FILE};
+use super::layout::{KERNEL_FILE, MODULES_DIR, ORIGIN_FILE};
 use super::recipe::Recipe;
 use crate::command;
 use crate::vm::Kernel;
