@@ -10,12 +10,13 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, bail};
 
+use super::booting::BootingGuest;
 use super::job::Job;
 use super::mount::Mount;
 use super::process::{Channels, ConsoleOptions, GuestProcess, socket_pair};
-use super::qemu::{self, VirtiofsShare};
+use super::share::VirtiofsShare;
 use super::stream::{MarkerScanner, OutputChunk};
-use super::{Flavour, Options, user_mode};
+use super::{Flavour, Options, qemu, user_mode};
 use crate::command::quote;
 use crate::workspace::Workspace;
 use crate::{tools, ui};
@@ -46,16 +47,6 @@ pub struct Guest {
     events: Receiver<(Stream, OutputEvent)>,
     directory: PathBuf,
     timeout: Duration,
-}
-
-/// A guest whose process has started but has not finished booting.
-pub struct BootingGuest {
-    /// The kernel release and virtualization type, for messages.
-    pub description: String,
-    pub process: GuestProcess,
-    /// The file systems to mount in the guest after it has booted.
-    pub mounts: Vec<Mount>,
-    pub shares: Vec<VirtiofsShare>,
 }
 
 #[derive(Debug)]

@@ -10,6 +10,7 @@
 //! in cargo's target directory and in directories given with `--share`. The guest has no external
 //! network access.
 
+mod booting;
 mod cli;
 mod guest;
 mod job;
@@ -17,6 +18,7 @@ mod kernel;
 mod mount;
 mod process;
 mod qemu;
+mod share;
 mod stream;
 mod terminal;
 mod user_mode;

@@ -5,7 +5,6 @@ mod accel;
 mod fstab;
 mod initramfs;
 mod modules;
-mod share;
 
 use std::os::fd::AsRawFd as _;
 use std::os::unix::net::UnixStream;
@@ -15,12 +14,12 @@ use std::process::Command;
 use anyhow::{Context as _, Result, bail};
 
 use self::accel::Accel;
-pub use self::share::VirtiofsShare;
 use super::Options;
-use super::guest::BootingGuest;
+use super::booting::BootingGuest;
 use super::kernel::{self, KernelImage};
 use super::mount::Mount;
 use super::process::{Channels, ConsoleOptions, GuestProcess, command_with_pdeathsig, socket_pair};
+use super::share::VirtiofsShare;
 use crate::user;
 use crate::workspace::Workspace;
 

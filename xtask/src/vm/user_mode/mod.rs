@@ -19,7 +19,7 @@ use anyhow::{Context as _, Result, bail};
 pub use self::cache::{ensure, is_available, update};
 pub use self::cli::{Arguments, build};
 use self::layout::{KERNEL_FILE, MODULES_DIR};
-use super::guest::BootingGuest;
+use super::booting::BootingGuest;
 use super::mount::Mount;
 use super::process::{Channels, ConsoleOptions, GuestProcess, command_with_pdeathsig, socket_pair};
 use super::{Kernel, Options};

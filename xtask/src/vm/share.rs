@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use anyhow::{Context as _, Result};
 use command_fds::CommandFdExt as _;
 
-use crate::vm::process::command_with_pdeathsig;
+use super::process::command_with_pdeathsig;
 
 /// A host directory that a virtiofsd process exports. Dropping this value kills the process.
 #[derive(Debug)]
