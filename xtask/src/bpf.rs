@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result};
 
 use crate::atomic::write_if_changed;
 use crate::bpf_object::{self, Provenance};
-use crate::toolchain::Toolchain;
+use crate::rustc::Toolchain;
 use crate::workspace::Workspace;
 use crate::{bpf_linker, command, toolchain, ui};
 

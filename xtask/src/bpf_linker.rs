@@ -9,7 +9,7 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, bail};
 
-use crate::toolchain::Toolchain;
+use crate::rustc::Toolchain;
 use crate::workspace::Workspace;
 use crate::{apt, command, ui, user};
 

@@ -24,6 +24,7 @@ mod mirror;
 mod previous_release;
 mod promtool;
 mod rootfs;
+mod rustc;
 mod setup;
 mod sim;
 mod store;
