@@ -29,6 +29,7 @@ mod setup;
 mod sim;
 mod store;
 mod table;
+mod target;
 mod test;
 mod toolchain;
 mod tools;

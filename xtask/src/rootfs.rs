@@ -9,8 +9,8 @@ use std::process::{Command, Stdio};
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 
-use crate::dist::Target;
 use crate::image::OciImage;
+use crate::target::Target;
 use crate::workspace::Workspace;
 use crate::{command, mirror, ui};
 

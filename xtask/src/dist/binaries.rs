@@ -5,9 +5,9 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result};
 
-use super::target::Target;
 use super::tree::{KUBERNETES_AGENT, PLUGIN, PROGRAMS};
 use crate::atomic::create_dir_atomically;
+use crate::target::Target;
 use crate::workspace::Workspace;
 use crate::{bpf, build, command, ui};
 

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result, ensure};
 use serde::Deserialize;
 
-use super::target::Target;
+use crate::target::Target;
 use crate::workspace::Workspace;
 use crate::{bpf, command};
 

@@ -6,10 +6,10 @@ use std::process::Command;
 use anyhow::{Context as _, Result};
 
 use super::release::Release;
-use super::target::Target;
 use super::tree::{self, CONFIG_PATH, PLUGIN_FILES, PROGRAMS};
 use super::{Compression, libraries};
 use crate::command;
+use crate::target::Target;
 
 const MAINTAINER: &str = "overlay developers <overlay@overlay.invalid>";
 

@@ -8,10 +8,11 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 
 use super::tree::{InstallTree, KUBERNETES_AGENT, PROGRAMS};
-use super::{Release, Target, libraries};
+use super::{Release, libraries};
 use crate::atomic::create_dir_atomically;
 use crate::image::OciImage;
 use crate::rootfs;
+use crate::target::Target;
 use crate::workspace::Workspace;
 
 const MANIFEST: &str = include_str!("overlay.yaml");

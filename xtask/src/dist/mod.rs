@@ -10,7 +10,6 @@ mod libraries;
 mod licences;
 mod release;
 mod sbom;
-mod target;
 mod tree;
 
 use std::fs;
@@ -19,9 +18,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 
 pub use self::release::Release;
-pub use self::target::Target;
 use self::tree::{InstallTree, Sources};
 use crate::atomic::create_dir_atomically;
+use crate::target::Target;
 use crate::workspace::Workspace;
 use crate::{command, tools, ui};
 

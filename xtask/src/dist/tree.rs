@@ -9,10 +9,10 @@ use std::process::{Command, Stdio};
 use anyhow::{Context as _, Result};
 
 use super::release::Release;
-use super::target::Target;
 use super::{crates, licences, sbom};
 use crate::atomic::create_dir_atomically;
 use crate::command;
+use crate::target::Target;
 use crate::workspace::Workspace;
 
 /// The installation path of the agent's configuration file, which the administrator may edit.
