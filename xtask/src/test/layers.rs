@@ -1,5 +1,5 @@
-//! Checks that the modules of the agent form layers, without import cycles. Test code may import
-//! anything.
+//! Checks that the modules of the agent and of xtask form layers, without import cycles. Test code
+//! may import anything.
 
 mod imports;
 
@@ -109,6 +109,16 @@ fn cluster_modules_have_no_import_cycle() {
 #[test]
 fn daemon_modules_have_no_import_cycle() {
     assert_acyclic("overlay-agent/src", &["daemon"]);
+}
+
+#[test]
+fn agent_modules_have_no_import_cycle() {
+    assert_acyclic("overlay-agent/src", &[]);
+}
+
+#[test]
+fn xtask_modules_have_no_import_cycle() {
+    assert_acyclic("xtask/src", &[]);
 }
 
 #[test]

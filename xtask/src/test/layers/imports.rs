@@ -14,10 +14,16 @@ pub struct Imports {
 }
 
 impl Imports {
-    /// Reads `lib.rs` in the directory `root`, and the modules that it declares.
+    /// Reads `lib.rs`, or else `main.rs`, in the directory `root`, and the modules that it declares.
     pub fn read(root: &Path) -> Self {
         let mut imports = Self::default();
-        imports.scan_file(root, &root.join("lib.rs"), &[]);
+        let library = root.join("lib.rs");
+        let file = if library.exists() {
+            library
+        } else {
+            root.join("main.rs")
+        };
+        imports.scan_file(root, &file, &[]);
         imports
     }
 
@@ -39,6 +45,8 @@ impl Imports {
             tokens = match tokens {
                 [] => return,
                 ["#", "[", "cfg", "(", "test", ")", "]", item @ ..] => &item[item_len(item)..],
+                // A module with an explicit path is a file borrowed from another crate.
+                ["#", "[", "path", "=", _, "]", item @ ..] => &item[item_len(item)..],
                 ["mod", name, ";", rest @ ..] => {
                     let child = self.add_module(module, name);
                     let base = root.join(child.join("/"));
