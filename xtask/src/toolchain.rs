@@ -8,28 +8,14 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, bail};
 
-use crate::rustc::{RustcVersion, Toolchain};
+use crate::rustc::{MIN_RUST_VERSION, RustcVersion, Toolchain};
 use crate::workspace::Workspace;
 use crate::{apt, bpf_linker, command, ui};
-
-/// The oldest compiler that can build the workspace. Must match `rust-version` in the root
-/// `Cargo.toml`.
-const MIN_RUST_VERSION: (u32, u32) = (1, 95);
 
 /// The path of Debian's compiler, which [`DEBIAN_PACKAGES`] installs along with the standard
 /// library source.
 const DEBIAN_RUSTC: &str = "/usr/bin/rustc";
 const DEBIAN_PACKAGES: &[&[&str]] = &[&["rustc-web"], &["rust-web-src"]];
-
-impl RustcVersion {
-    fn is_too_old(&self) -> bool {
-        let mut numbers = self.release.split('.').map(|n| n.parse::<u32>().ok());
-        match (numbers.next().flatten(), numbers.next().flatten()) {
-            (Some(major), Some(minor)) => (major, minor) < MIN_RUST_VERSION,
-            _ => true,
-        }
-    }
-}
 
 /// Returns a compiler that can build the BPF programs. Installs Debian's compiler if no installed
 /// one is suitable.
@@ -139,45 +125,4 @@ fn check_compiler(rustc: &Path, workspace: &Workspace) -> Result<Toolchain> {
         rustc: rustc.to_owned(),
         version,
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const DEBIAN_VERSION_OUTPUT: &str =
-        "rustc 1.96.0 (ac68faa20 2026-05-25) (built from a source tarball)
-binary: rustc
-commit-hash: ac68faa20c58cbccd01ee7208bf3b6e93a7d7f96
-commit-date: 2026-05-25
-host: x86_64-unknown-linux-gnu
-release: 1.96.0
-LLVM version: 22.1.8
-";
-
-    #[test]
-    fn rustc_version_output_yields_release_and_llvm_version() {
-        let version = RustcVersion::parse(DEBIAN_VERSION_OUTPUT).expect("parses");
-        assert_eq!((version.release.as_str(), version.llvm), ("1.96.0", 22));
-        assert!(!version.is_too_old());
-    }
-
-    #[test]
-    fn missing_llvm_version_is_an_error() {
-        let error = RustcVersion::parse("release: 1.96.0\n").expect_err("no LLVM");
-        assert!(error.to_string().contains("LLVM version"), "{error}");
-    }
-
-    #[test]
-    fn rustc_releases_below_minimum_are_too_old() {
-        let version = |release: &str| RustcVersion {
-            release: release.to_owned(),
-            llvm: 22,
-        };
-        assert!(version("1.94.1").is_too_old());
-        assert!(!version("1.95.0").is_too_old());
-        assert!(!version("1.98.0-nightly").is_too_old());
-        assert!(!version("2.0.0").is_too_old());
-        assert!(version("unknown").is_too_old());
-    }
 }
