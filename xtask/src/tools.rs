@@ -447,7 +447,7 @@ mod tests {
 
     #[test]
     fn scan_for_invoked_programs_spans_lines_and_skips_paths() {
-        let text = "succeed(\n    \"ping\", \"-c 1\"); Command::new(\"/bin/x\"); x.run(name)";
+        let text = "run_checked(\n    \"ping\", \"-c 1\"); Command::new(\"/bin/x\"); x.run(name)";
         assert_eq!(invoked_programs(text).collect::<Vec<_>>(), ["ping"]);
     }
 }
