@@ -488,7 +488,10 @@ mod tests {
         let printed = format!("{restored:?}");
         assert_eq!(
             printed,
-            format!("Authority(Root({} of cluster {CLUSTER}))", root.digest())
+            format!(
+                "Authority(RootCertificate({} of cluster {CLUSTER}))",
+                root.digest()
+            )
         );
     }
 
