@@ -54,9 +54,9 @@ impl ActionQueues {
 #[derive(Default)]
 pub(super) struct PendingActions {
     /// The epochs whose secrets must be fetched.
-    pub pending_secrets: BTreeSet<EpochName>,
+    pub secrets: BTreeSet<EpochName>,
     /// The newest key rotation progress report to send to the managers.
-    pub pending_digest: Option<RotationDigest>,
+    pub digest: Option<RotationDigest>,
     /// The newest generation to write to disk. A generation numbers one run of this node's agent.
-    pub pending_generation: Option<Generation>,
+    pub generation: Option<Generation>,
 }

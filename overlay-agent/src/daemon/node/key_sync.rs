@@ -53,11 +53,11 @@ impl KeySync {
                 // Keep requests for epochs that are newer than any live epoch, because the view may
                 // lag. Key rotation repeats a request if it still needs the secrets.
                 let newest = live.iter().max().copied();
-                pending.pending_secrets.retain(|name| {
+                pending.secrets.retain(|name| {
                     live.contains(name) || newest.is_none_or(|newest| *name > newest)
                 });
                 pending
-                    .pending_secrets
+                    .secrets
                     .iter()
                     .rev()
                     .take(MAX_EPOCHS)
@@ -74,7 +74,7 @@ impl KeySync {
             match self.upstream.pull_secrets(requested.clone()).await {
                 Ok(received) => {
                     for (name, secrets) in received {
-                        self.queues.pending().pending_secrets.remove(&name);
+                        self.queues.pending().secrets.remove(&name);
                         let result = self.machine.update(|machine, now, rng| {
                             machine.handle_secrets(name, secrets, now, rng)
                         });
@@ -84,7 +84,7 @@ impl KeySync {
                     }
                     let any_pending = requested
                         .iter()
-                        .any(|name| self.queues.pending().pending_secrets.contains(name));
+                        .any(|name| self.queues.pending().secrets.contains(name));
                     if !any_pending {
                         backoff.reset();
                         continue;
@@ -114,7 +114,7 @@ impl KeySync {
     pub(super) async fn report_digests(self: Arc<Self>) {
         let mut backoff = RETRY_BACKOFF;
         loop {
-            let Some(digest) = self.queues.pending().pending_digest.clone() else {
+            let Some(digest) = self.queues.pending().digest.clone() else {
                 self.queues.report_requested.notified().await;
                 continue;
             };
@@ -122,8 +122,8 @@ impl KeySync {
                 Ok(()) => {
                     backoff.reset();
                     let mut pending = self.queues.pending();
-                    if pending.pending_digest.as_ref() == Some(&digest) {
-                        pending.pending_digest = None;
+                    if pending.digest.as_ref() == Some(&digest) {
+                        pending.digest = None;
                     }
                 }
                 Err(error) => {

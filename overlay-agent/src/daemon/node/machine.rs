@@ -152,18 +152,18 @@ impl SharedMachine {
             NodeAction::PullView => self.queues.pull_requested.notify_one(),
             NodeAction::PullSecrets(name) => {
                 let mut pending = self.queues.pending();
-                pending.pending_secrets.insert(name);
-                while pending.pending_secrets.len() > MAX_PENDING_SECRETS {
-                    pending.pending_secrets.pop_first();
+                pending.secrets.insert(name);
+                while pending.secrets.len() > MAX_PENDING_SECRETS {
+                    pending.secrets.pop_first();
                 }
                 self.queues.secrets_requested.notify_one();
             }
             NodeAction::ReportDigest(digest) => {
-                self.queues.pending().pending_digest = Some(digest);
+                self.queues.pending().digest = Some(digest);
                 self.queues.report_requested.notify_one();
             }
             NodeAction::SaveGeneration(generation) => {
-                self.queues.pending().pending_generation = Some(generation);
+                self.queues.pending().generation = Some(generation);
                 self.queues.generation_changed.notify_one();
             }
             NodeAction::Apply {
@@ -222,7 +222,7 @@ impl SharedMachine {
                     machine.handle_applied(outcome.attempt, &outcome.installed_sas, now, rng);
                 });
                 let before = self.outcome.send_replace(Arc::new(outcome));
-                let now = self.outcome.borrow().clone();
+                let now = self.outcome();
                 for problem in now.problems.difference(&before.problems) {
                     self.reporter.emit(NodeEventKind::Problem(problem.clone()));
                 }

@@ -142,11 +142,11 @@ pub struct NodeRuntime {
 impl NodeRuntime {
     /// Spawns a task that is cancelled when the node stops.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let (mut stopped, task) = (self.stop.subscribe(), Box::pin(task));
+        let (stop, task) = (self.stop.clone(), Box::pin(task));
         self.tasks().spawn(async move {
             tokio::select! {
                 biased;
-                _ = stopped.wait_for(|stop| *stop) => {}
+                () = stop.stopped() => {}
                 () = task => {}
             }
         });

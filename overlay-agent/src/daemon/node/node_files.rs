@@ -172,7 +172,7 @@ impl StateWriter {
     pub(super) async fn persist_state(self: &Arc<Self>) {
         let writer = self.clone();
         let result = tokio::task::spawn_blocking(move || {
-            let generation = writer.queues.pending().pending_generation.take();
+            let generation = writer.queues.pending().generation.take();
             if let Some(generation) = generation {
                 writer.files.save_generation(generation)?;
             }
