@@ -17,6 +17,8 @@ use crate::packet::{
 
 /// Name of the BPF global constant that holds the number of entries in `connections`.
 pub const CONNECTIONS_LENGTH: &str = "CONNECTIONS_LENGTH";
+/// Name of the BPF global constant that holds the number of entries in `external_conns`.
+pub const EXTERNAL_LENGTH: &str = "EXTERNAL_LENGTH";
 /// Number of entries in `fragments`. A datagram holds an entry from its first fragment until
 /// another datagram overwrites the entry.
 pub const FRAGMENTS: usize = 1 << 12;

@@ -117,6 +117,12 @@ reasons! {
     ServiceNoConnection = 39, "connection to a service has ended";
     /// The table of connections to services (the BPF map `connections`) is full, so a new connection was rejected with an error to the client. Existing connections are not affected.
     ServiceTableFull = 40, "service connection table is full";
+    /// The endpoint already holds its share of the table of connections to services, so its new connection was rejected with an error. Other endpoints are not affected. `overlay status` names the endpoint.
+    ServiceQuota = 41, "endpoint has too many connections to services";
+    /// The client has so many connections to one port of a backend that no free source port was found. The new connection was rejected.
+    ServicePortsExhausted = 42, "no free source port for a connection to a backend";
+    /// The table of external clients' connections to published services (the BPF map `external_conns`) is full of established connections, so a new connection was rejected. Connections between endpoints are not affected.
+    ExternalTableFull = 43, "connection table for external clients is full";
 }
 
 /// The point in a packet's path at which it was dropped.

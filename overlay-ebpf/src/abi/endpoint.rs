@@ -71,7 +71,14 @@ pub struct AddressKey {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
 pub struct Address {
     pub mac: [u8; 6],
+    /// [`Self::BACKEND`], or zeroes.
     pub reserved: [u8; 2],
+}
+
+impl Address {
+    /// Value of `reserved` for the address of a service's backend, whether or not it is ready.
+    /// Direct connections to such an address are checked for collisions with service connections.
+    pub const BACKEND: [u8; 2] = [1, 0];
 }
 
 /// Key of the `prefixes` LPM trie. The endpoint in the entry's [`Address`] may send from any

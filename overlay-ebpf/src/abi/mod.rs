@@ -8,6 +8,7 @@
 //! Any change to a layout or its meaning must increment [`ABI_VERSION`]. The agent rejects pinned
 //! objects of another version.
 
+pub mod client;
 pub mod config;
 pub mod connection;
 pub mod counted_flow;
@@ -19,13 +20,17 @@ pub mod flow_lease;
 pub mod ids;
 pub mod network;
 pub mod peer;
+pub mod port_range;
+pub mod recent;
 pub mod security_association;
 pub mod service;
 pub mod stats;
 
+pub use client::{DeviceFlags, Quota, TotalUsage};
 pub use config::{Config, ConfigFlags, MarkLayout};
 pub use connection::{
-    CONNECTIONS_LENGTH, Connection, ConnectionKeys, FINISHED, FRAGMENTS, OPEN, Side, Translation,
+    CONNECTIONS_LENGTH, Connection, ConnectionKeys, EXTERNAL_LENGTH, FINISHED, FRAGMENTS, OPEN,
+    Side, Translation,
 };
 pub use counted_flow::{CountedFlow, CountedFlowKey, CountedPacket, Counting, FlowEnd};
 pub use drop_reason::{Direction, DropReason};
@@ -41,6 +46,8 @@ pub use network::{
     NetworkKey,
 };
 pub use peer::{Peer, PeerKey, TxState, Vtep, VtepKey, VtepRole};
+pub use port_range::PortRangeKey;
+pub use recent::{RecentTuples, Record};
 pub use security_association::{SaDirection, SecurityAssociation, SecurityAssociationKey};
 pub use service::{BackendKey, BackendStatsKey, GATEWAY_MAC, Ip, SERVICE_MAC, Service, ServiceKey};
 pub use stats::{CounterKey, PacketCount, PeerStats};
@@ -88,9 +95,17 @@ pub mod map {
     pub const COUNTED_PACKET: &str = "counted_packet";
     pub const COUNTED_FLOWS: &str = "counted_flows";
     pub const COUNTED_PAIRS: &str = "counted_pairs";
+    pub const DEVICE_FLAGS: &str = "device_flags";
+    pub const CLIENT_USAGE: &str = "client_usage";
+    pub const TOTAL_USAGE: &str = "total_usage";
+    pub const RECENT_TUPLES: &str = "recent_tuples";
+    pub const EXTERNAL_CONNS: &str = "external_conns";
+    pub const EXTERNAL_KEYS: &str = "external_keys";
+    pub const SERVICE_RANGES: &str = "service_ranges";
+    pub const PUBLISHED_PORTS: &str = "published_ports";
 
     /// The names of all maps in the BPF object, in the order in which a packet's path uses them.
-    pub const ALL: [&str; 35] = [
+    pub const ALL: [&str; 43] = [
         CONFIG,
         GENERATION,
         SENT_FLOWS,
@@ -101,6 +116,14 @@ pub mod map {
         SERVICES,
         BACKENDS,
         BACKEND_STATS,
+        DEVICE_FLAGS,
+        CLIENT_USAGE,
+        TOTAL_USAGE,
+        RECENT_TUPLES,
+        EXTERNAL_CONNS,
+        EXTERNAL_KEYS,
+        SERVICE_RANGES,
+        PUBLISHED_PORTS,
         LOCAL_PORTS,
         NETWORKS,
         ADDRESSES,

@@ -34,6 +34,9 @@ impl NetworkFlags {
     /// The network has services, so a frame for an endpoint may be a backend's reply that needs
     /// reverse translation.
     pub const SERVICES: u32 = 1 << 2;
+    /// A local endpoint is a backend of a published service, so a peer's gateway may send frames
+    /// from external addresses to the ports in `published_ports`.
+    pub const PUBLISHED: u32 = 1 << 3;
 }
 
 /// Key of `memberships`: a peer that hosts endpoints of a network.

@@ -67,6 +67,15 @@ pub struct Service {
     pub affinity: u16,
 }
 
+impl Service {
+    /// Bit of [`Self::list`] that is set if none of the listed backends is ready. A refused
+    /// connection is then not retried on another backend.
+    pub const NONE_READY: u64 = 1 << 0;
+    /// Bit that is clear in [`Self::list`]. The list whose ID also has this bit contains the
+    /// service's draining backends, which keep their UDP flows but get no new connections.
+    pub const DRAINING: u64 = 1 << 1;
+}
+
 impl ServiceKey {
     /// Maximum number of entries in `services`.
     pub const MOST: usize = 16_384;

@@ -15,11 +15,12 @@ use aya_ebpf::{
 };
 use overlay_ebpf::abi::{
     ABI_VERSION, Address, AddressKey, BackendKey, BackendStatsKey, Config, Connection,
-    ConnectionKeys, CountedFlow, CountedFlowKey, CountedPacket, CounterKey, Counting, Endpoint,
-    EndpointKey, FLOWS, FRAGMENTS, FloodKey, FloodTarget, FlowLease, Ip, LocalPort, LocalPortKey,
-    Membership, MembershipKey, NEXT_HOPS, Network, NetworkKey, NextHop, PacketCount, Peer, PeerKey,
-    PeerStats, PrefixKey, ReceivedFlow, SERVICE_MAC, SecurityAssociation, SecurityAssociationKey,
-    SentFlow, Service, ServiceKey, Translation, Vtep, VtepKey, Watch,
+    ConnectionKeys, CountedFlow, CountedFlowKey, CountedPacket, CounterKey, Counting, DeviceFlags,
+    Endpoint, EndpointKey, FLOWS, FRAGMENTS, FloodKey, FloodTarget, FlowLease, Ip, LocalPort,
+    LocalPortKey, Membership, MembershipKey, NEXT_HOPS, Network, NetworkKey, NextHop, PacketCount,
+    Peer, PeerKey, PeerStats, PortRangeKey, PrefixKey, Quota, ReceivedFlow, RecentTuples,
+    SERVICE_MAC, SecurityAssociation, SecurityAssociationKey, SentFlow, Service, ServiceKey,
+    TotalUsage, Translation, Vtep, VtepKey, Watch,
 };
 
 /// Map flag: allocate memory as entries are added, not for the maximum size in advance.
@@ -50,6 +51,28 @@ static BACKENDS: HashMap<BackendKey, Ip, { BackendKey::MOST }, NO_PREALLOC> = Ha
 #[btf_map(name = "backend_stats")]
 static BACKEND_STATS: HashMap<BackendStatsKey, u64, { BackendKey::MOST / 2 }, NO_PREALLOC> =
     HashMap::new();
+#[btf_map(name = "device_flags")]
+static DEVICE_FLAGS: Array<u64, { DeviceFlags::SLOTS }> = Array::new();
+#[btf_map(name = "client_usage")]
+static CLIENT_USAGE: HashMap<LocalPortKey, u64, { Quota::MOST_CLIENTS }, NO_PREALLOC> =
+    HashMap::new();
+#[btf_map(name = "total_usage")]
+static TOTAL_USAGE: Array<TotalUsage, 1> = Array::new();
+#[btf_map(name = "recent_tuples")]
+static RECENT_TUPLES: Array<RecentTuples, { RecentTuples::BUCKETS }> = Array::new();
+#[btf_map(name = "external_conns")]
+static EXTERNAL_CONNS: Array<Connection, 64> = Array::new();
+#[btf_map(name = "external_keys")]
+static EXTERNAL_KEYS: Array<ConnectionKeys, { ConnectionKeys::length(64) as usize }> = Array::new();
+/// Number of entries in `external_conns`. The loader overwrites it when it sets the map's size.
+#[unsafe(no_mangle)]
+static EXTERNAL_LENGTH: u32 = 64;
+/// The key of the two port tries without its prefix length.
+type PortRange = [u32; size_of::<PortRangeKey>() / 4 - 1];
+#[btf_map(name = "service_ranges")]
+static SERVICE_RANGES: LpmTrie<PortRange, Service, { PortRangeKey::MOST }> = LpmTrie::new();
+#[btf_map(name = "published_ports")]
+static PUBLISHED_PORTS: LpmTrie<PortRange, u32, { PortRangeKey::MOST }> = LpmTrie::new();
 #[btf_map(name = "local_ports")]
 static LOCAL_PORTS: HashMap<LocalPortKey, LocalPort, 64, NO_PREALLOC> = HashMap::new();
 #[btf_map(name = "networks")]

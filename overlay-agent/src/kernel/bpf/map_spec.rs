@@ -68,11 +68,25 @@ fn abi_shape(name: &str) -> (bpf_map_type, usize, usize) {
         map::DECRYPTED => cache::<abi::PacketCount>(),
         map::TRANSLATION => cache::<abi::Translation>(),
         map::FRAGMENTS => (ARRAY, size_of::<u32>(), size_of::<u64>()),
-        map::CONNECTION_KEYS => (ARRAY, size_of::<u32>(), size_of::<abi::ConnectionKeys>()),
-        map::CONNECTIONS => (ARRAY, size_of::<u32>(), size_of::<abi::Connection>()),
+        map::CONNECTION_KEYS | map::EXTERNAL_KEYS => {
+            (ARRAY, size_of::<u32>(), size_of::<abi::ConnectionKeys>())
+        }
+        map::CONNECTIONS | map::EXTERNAL_CONNS => {
+            (ARRAY, size_of::<u32>(), size_of::<abi::Connection>())
+        }
         map::SERVICES => hash::<abi::ServiceKey, abi::Service>(),
         map::BACKENDS => hash::<abi::BackendKey, abi::Ip>(),
         map::BACKEND_STATS => hash::<abi::BackendStatsKey, u64>(),
+        map::DEVICE_FLAGS => (ARRAY, size_of::<u32>(), size_of::<u64>()),
+        map::CLIENT_USAGE => hash::<abi::LocalPortKey, u64>(),
+        map::TOTAL_USAGE => (ARRAY, size_of::<u32>(), size_of::<abi::TotalUsage>()),
+        map::RECENT_TUPLES => (ARRAY, size_of::<u32>(), size_of::<abi::RecentTuples>()),
+        map::SERVICE_RANGES => (
+            LPM_TRIE,
+            size_of::<abi::PortRangeKey>(),
+            size_of::<abi::Service>(),
+        ),
+        map::PUBLISHED_PORTS => (LPM_TRIE, size_of::<abi::PortRangeKey>(), size_of::<u32>()),
         map::COUNTING => (ARRAY, size_of::<u32>(), size_of::<abi::Counting>()),
         map::COUNTED_PACKET => cache::<abi::CountedPacket>(),
         map::COUNTED_FLOWS | map::COUNTED_PAIRS => hash::<abi::CountedFlowKey, abi::CountedFlow>(),
