@@ -72,6 +72,40 @@ pub struct DesiredService {
     pub affinity_seconds: u32,
     /// The IPv4 and IPv6 addresses of the backends that receive new connections.
     pub backends: Vec<IpAddr>,
+    #[serde(default)]
+    pub readiness: BackendReadiness,
+    /// The ports that external clients can reach through the routing mesh. Each is also in `ports`,
+    /// unless `ports` is empty.
+    #[serde(default)]
+    pub published: Vec<ServicePort>,
+}
+
+/// The state of a service's backends, beyond the list of those that receive new connections.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BackendReadiness {
+    /// The backends that receive no new connections, but keep their UDP flows.
+    pub draining: Vec<IpAddr>,
+    /// The remaining backends, which keep only their established TCP connections.
+    pub not_ready: Vec<IpAddr>,
+    /// Whether [`DesiredService::backends`] is a last resort, because no backend is ready.
+    pub none_ready: bool,
+}
+
+impl DesiredService {
+    /// Returns the addresses of all backends, whether or not they are ready.
+    pub fn all_backends(&self) -> impl Iterator<Item = IpAddr> {
+        let BackendReadiness {
+            draining,
+            not_ready,
+            ..
+        } = &self.readiness;
+        self.backends
+            .iter()
+            .chain(draining)
+            .chain(not_ready)
+            .copied()
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

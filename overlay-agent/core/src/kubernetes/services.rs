@@ -97,6 +97,8 @@ pub fn cluster_ip_services<'a>(
                 addresses: vec![address],
                 ports,
                 affinity_seconds: service.affinity_seconds,
+                readiness: Default::default(),
+                published: Vec::new(),
                 backends,
             }));
         }

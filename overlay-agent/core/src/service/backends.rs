@@ -270,6 +270,8 @@ impl ServiceBackends {
                     Affinity::None => 0,
                     Affinity::Client => 3 * 3600,
                 },
+                readiness: Default::default(),
+                published: Vec::new(),
                 backends: selected
                     .flat_map(|(_, it)| it.addresses.iter().copied())
                     .collect(),

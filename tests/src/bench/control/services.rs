@@ -45,6 +45,8 @@ pub fn measure(count: u32) -> Result<()> {
             addresses: vec![[12, b, c, d].into()],
             ports: vec!["80:8080".parse()?],
             affinity_seconds: 0,
+            readiness: Default::default(),
+            published: Vec::new(),
             backends: backends.iter().map(|it| it.addresses[0]).collect(),
         })
     });

@@ -49,6 +49,8 @@ pub(super) fn install_overlay(lab: &Lab, path: &LoadPath<'_>) -> Result<()> {
             addresses: vec![service_address(path, number).into()],
             ports: vec![PORT.to_string().parse()?, format!("{PORT}/udp").parse()?],
             affinity_seconds: 0,
+            readiness: Default::default(),
+            published: Vec::new(),
             backends: vec![path.address],
         })
     };

@@ -271,6 +271,8 @@ mod tests {
             addresses: vec![Ipv4Addr::new(10, 99, 0, 1).into()],
             ports: vec!["80:8080".parse().unwrap()],
             affinity_seconds: 0,
+            readiness: Default::default(),
+            published: Vec::new(),
             backends: addresses.chain([[10, 99, 0, 2].into()]).collect(),
         };
         desired.routing.services = vec![service].into();
@@ -320,6 +322,8 @@ mod tests {
                 addresses: vec![Ipv4Addr::from_bits(number).into()],
                 ports: Vec::new(),
                 affinity_seconds: 0,
+                readiness: Default::default(),
+                published: Vec::new(),
                 backends: backends.collect(),
             }
         };
