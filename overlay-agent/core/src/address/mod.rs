@@ -2,5 +2,6 @@
 
 pub mod family;
 pub mod port;
+pub mod port_range;
 pub mod service_port;
 pub mod subnet;

@@ -4,9 +4,10 @@ use std::{fmt, net::IpAddr, num::NonZeroU16, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 
+use super::port_range::{PortRange, PortRangeError};
 use crate::diagnostic::REMEDY;
 
-/// Maximum number of published ports per endpoint.
+/// Maximum number of published ports per endpoint. A range counts as one.
 pub const MAX_PORTS: usize = 1024;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -15,24 +16,28 @@ pub enum Protocol {
     Udp,
 }
 
-/// A host port that is forwarded to an endpoint port. The text form is
-/// `[ADDR:]HOST:ENDPOINT[/udp]`.
+/// A host port that is forwarded to an endpoint port, or a range of host ports that is forwarded to
+/// a range of the same length. The text form is `[ADDR:]HOST[-LAST]:ENDPOINT[-LAST][/udp]`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct PublishedPort {
     /// The host address on which the port is published. `None` means all addresses, and `0.0.0.0`
     /// or `::` means all addresses of that family.
     pub address: Option<IpAddr>,
+    /// The first host port.
     pub host: NonZeroU16,
+    /// The first endpoint port.
     pub endpoint: NonZeroU16,
     pub protocol: Protocol,
+    /// The number of consecutive ports.
+    pub count: NonZeroU16,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ParsePublishedPortError {
     #[error(
         "not a valid published port{REMEDY}write [ADDR:]HOST:ENDPOINT[/udp] with ports from 1 to \
-         65535, such as 8080:80"
+         65535, such as 8080:80 or 8000-8009:9000-9009"
     )]
     Syntax,
     #[error("unsupported protocol for a published port{REMEDY}use tcp or udp")]
@@ -42,9 +47,25 @@ pub enum ParsePublishedPortError {
          address{REMEDY}use 127.0.0.1, or the address of a network interface"
     )]
     Address(IpAddr),
+    #[error(transparent)]
+    Range(PortRangeError),
 }
 
 impl PublishedPort {
+    pub const fn host_ports(&self) -> PortRange {
+        PortRange::starting_at(self.host, self.count)
+    }
+
+    pub const fn endpoint_ports(&self) -> PortRange {
+        PortRange::starting_at(self.endpoint, self.count)
+    }
+
+    /// Returns the endpoint port to which `host_port` is forwarded, or `None` if it is not one of
+    /// the host ports.
+    pub fn endpoint_port_for(&self, host_port: u16) -> Option<NonZeroU16> {
+        self.host_ports().map_onto(self.endpoint_ports(), host_port)
+    }
+
     /// Whether the port is published in the IP family of `other`.
     pub fn serves(&self, other: IpAddr) -> bool {
         self.address
@@ -58,7 +79,8 @@ impl PublishedPort {
 
     /// Whether a packet could match both published ports.
     pub fn overlaps(&self, other: &Self) -> bool {
-        (self.host, self.protocol) == (other.host, other.protocol)
+        self.protocol == other.protocol
+            && self.host_ports().overlaps(other.host_ports())
             && other.address.is_none_or(|address| self.serves(address))
             && self
                 .only_at()
@@ -73,17 +95,19 @@ impl FromStr for PublishedPort {
     fn from_str(text: &str) -> Result<Self, ParsePublishedPortError> {
         let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
         let mut parts = ports.rsplitn(3, ':');
-        let mut port = || {
-            parts
-                .next()
-                .and_then(|port| port.parse().ok())
-                .ok_or(ParsePublishedPortError::Syntax)
+        let (Some(endpoint), Some(host)) = (parts.next(), parts.next()) else {
+            return Err(ParsePublishedPortError::Syntax);
         };
-        let (endpoint, host) = (port()?, port()?);
+        let (host, endpoint) =
+            PortRange::parse_pair(host, endpoint).map_err(|error| match error {
+                PortRangeError::Syntax => ParsePublishedPortError::Syntax,
+                other => ParsePublishedPortError::Range(other),
+            })?;
         Ok(Self {
             address: parts.next().map(parse_host_address).transpose()?,
-            host,
-            endpoint,
+            host: host.first(),
+            endpoint: endpoint.first(),
+            count: host.count(),
             protocol: Protocol::named(protocol).ok_or(ParsePublishedPortError::Protocol)?,
         })
     }
@@ -130,7 +154,8 @@ impl fmt::Display for PublishedPort {
             Some(IpAddr::V6(address)) => write!(f, "[{address}]:")?,
             None => {}
         }
-        write!(f, "{}:{}/{}", self.host, self.endpoint, self.protocol)
+        let (host, endpoint) = (self.host_ports(), self.endpoint_ports());
+        write!(f, "{host}:{endpoint}/{}", self.protocol)
     }
 }
 
@@ -178,6 +203,28 @@ mod tests {
     }
 
     #[test]
+    fn published_ranges_map_each_port_by_its_position() {
+        let range = port("[fd00::1]:8000-8009:9000-9009/udp");
+        assert_eq!(range.to_string(), "[fd00::1]:8000-8009:9000-9009/udp");
+        let mapped = [7999, 8000, 8009, 8010].map(|it| range.endpoint_port_for(it).map(u16::from));
+        assert_eq!(mapped, [None, Some(9000), Some(9009), None]);
+        assert_eq!(port("80-80:81-81"), port("80:81"));
+        assert_eq!(port("1-65535:1-65535").count.get(), 65535);
+        for (invalid, reason) in [
+            ("90-80:90-80", "ends before it starts"),
+            ("80-89:80-88", "differ in their number of ports"),
+            ("80-89:80", "differ in their number of ports"),
+            ("80:80-89", "differ in their number of ports"),
+            ("0-9:0-9", "not a valid published port"),
+            ("80-:80-", "not a valid published port"),
+            ("1-2-3:1-2-3", "not a valid published port"),
+        ] {
+            let error = invalid.parse::<PublishedPort>().unwrap_err().to_string();
+            assert!(error.contains(reason), "{invalid}: {error}");
+        }
+    }
+
+    #[test]
     fn published_ports_overlap_when_a_packet_could_match_both() {
         for (one, other, overlap) in [
             ("80:1", "80:2", true),
@@ -187,6 +234,9 @@ mod tests {
             ("192.0.2.2:80:1", "192.0.2.1:80:1", false),
             ("80:1", "80:1/udp", false),
             ("80:1", "81:1", false),
+            ("80-89:1-10", "89:1", true),
+            ("80-89:1-10", "90-99:1-10", false),
+            ("80-89:1-10", "1-65535:1-65535", true),
         ] {
             assert_eq!(port(one).overlaps(&port(other)), overlap, "{one} {other}");
             assert_eq!(port(other).overlaps(&port(one)), overlap, "{other} {one}");

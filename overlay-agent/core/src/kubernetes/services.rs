@@ -82,6 +82,7 @@ pub fn cluster_ip_services<'a>(
                         port: *port,
                         protocol: *protocol,
                         target,
+                        count: NonZeroU16::MIN,
                     });
                 }
             }

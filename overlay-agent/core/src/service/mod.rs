@@ -11,4 +11,5 @@
 pub mod admission;
 pub mod backends;
 pub mod health;
+mod port_fields;
 pub mod row;

@@ -27,6 +27,7 @@ pub struct ServiceAttributes {
     /// The service's virtual addresses, one for each IP family of the network.
     pub addresses: Vec<IpAddr>,
     /// The service's ports. If empty, every port is forwarded to the same port on the backends.
+    #[serde(flatten, with = "super::port_fields")]
     pub ports: BTreeSet<ServicePort>,
     /// The labels that an endpoint must have to be a backend. If empty, the backends are the
     /// endpoints whose name or alias equals the service's name.
